@@ -99,11 +99,11 @@ pub(super) async fn exchange(
     gateway: &Arc<Gateway>,
     worker: &Arc<Worker>,
     outgoing: &Outgoing,
-    mut prefilled: Option<Prefilled>,
+    mut prefilled: Option<&mut Prefilled>,
     mut observer: Observer,
 ) -> Result<Response, Fault> {
     let is_written = AtomicBool::new(false);
-    let request = outgoing.request(worker, prefilled.as_ref());
+    let request = outgoing.request(worker, prefilled.as_deref());
     let mut response = pin!(gateway.upstream().send(request, &is_written));
     let mut silence = SilenceTimeout::new(worker);
     let accepted = async {
@@ -116,7 +116,7 @@ pub(super) async fn exchange(
         biased;
         response = &mut response => Some(response),
         () = accepted => None,
-        () = lost(prefilled.as_mut()) => return Err(not_received(observer, Fault::Transfer)),
+        () = lost(prefilled.as_deref_mut()) => return Err(not_received(observer, Fault::Transfer)),
         () = silence.expired() => return Err(silent(observer)),
     };
     let response = match early {
@@ -126,7 +126,7 @@ pub(super) async fn exchange(
             tokio::select! {
                 biased;
                 response = &mut response => response,
-                () = lost(prefilled.as_mut()) => return Err(not_received(observer, Fault::Transfer)),
+                () = lost(prefilled.as_deref_mut()) => return Err(not_received(observer, Fault::Transfer)),
                 () = silence.expired() => return Err(silent(observer)),
             }
         }
@@ -140,7 +140,7 @@ pub(super) async fn exchange(
     };
     let (parts, mut body) = response.into_parts();
     let mut first = None;
-    if let Some(prefilled) = &mut prefilled {
+    if let Some(prefilled) = prefilled {
         // Engines send the head of a stream before they receive the KV blocks.
         let frame = tokio::select! {
             biased;

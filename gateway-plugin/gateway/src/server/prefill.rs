@@ -124,6 +124,36 @@ impl Prefilled {
         }
     }
 
+    /// Excludes the workers that can be the cause of a failed transfer from the next attempt. `lost` are prefill workers, and `tried`
+    /// decode workers. If the cause is unknown, each of the two is excluded if another worker can replace it.
+    pub(super) fn exclude(
+        self,
+        gateway: &Gateway,
+        decode: WorkerId,
+        lost: &mut Vec<WorkerId>,
+        tried: &mut Vec<WorkerId>,
+    ) {
+        if !matches!(self.failed, Some(Failed::Possible(_))) {
+            lost.push(self.worker);
+            return;
+        }
+        let workers = gateway.workers();
+        let others = || {
+            let is_usable =
+                |other: &&Arc<Worker>| other.is_up() != Some(false) && !gateway.plugin().is_drained(&other.id);
+            workers.all().iter().filter(|other| other.id != self.worker && other.id != decode).filter(is_usable)
+        };
+        let has_prefill = others().any(|other| other.leg == Leg::Prefill && !lost.contains(&other.id));
+        let has_decode = others().any(|other| other.leg.answers() && !tried.contains(&other.id));
+        if has_prefill {
+            lost.push(self.worker);
+        }
+        // The same pair is not tried again.
+        if has_decode || !has_prefill {
+            tried.push(decode);
+        }
+    }
+
     /// Returns whether the first part of a response reports an error.
     pub(super) fn is_error(&self, first: &[u8]) -> bool {
         let mut output = Output::of(self.api);

@@ -200,12 +200,11 @@ async fn send(
                 Err(_) => break,
             };
         }
-        let prefill_worker = prefilled.as_ref().map(|prefilled| prefilled.worker.clone());
         if let Some(prefilled) = &prefilled {
             (decision.outcome, decision.predicted_tokens) = (prefilled.outcome, prefilled.predicted_tokens);
         }
         let observer = Observer::new(gateway, choice, decision.entry.clone(), in_flight, trace);
-        match exchange(gateway, &worker, outgoing, prefilled, observer).await {
+        match exchange(gateway, &worker, outgoing, prefilled.as_mut(), observer).await {
             Ok(response) => {
                 let is_busy =
                     matches!(response.status(), StatusCode::TOO_MANY_REQUESTS | StatusCode::SERVICE_UNAVAILABLE);
@@ -224,7 +223,9 @@ async fn send(
             }
             Err(Fault::Transfer) => {
                 is_unsplit = gateway.config().workers.transfer() == Transfer::Vllm;
-                lost.extend(prefill_worker);
+                if let Some(prefilled) = prefilled {
+                    prefilled.exclude(gateway, decision.worker, &mut lost, &mut tried);
+                }
             }
             Err(fault) => return (fault.response(), Some(decision)),
         }

@@ -134,3 +134,33 @@ async fn both_workers_of_sglang_get_the_same_room_and_a_lost_prefill_worker_is_r
     let rooms: Vec<_> = decode.requests().iter().map(|request| body(request)["bootstrap_room"].clone()).collect();
     assert!(rooms.iter().enumerate().all(|(at, room)| room.is_u64() && !rooms[..at].contains(room)), "{rooms:?}");
 }
+
+/// Hazard: the error of a decode worker is charged to the only prefill worker, and no pair is left.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_decode_worker_of_sglang_that_fails_while_the_prefill_worker_waits_is_replaced() {
+    let prefill = FakeWorker::start(|_| vec![Step::Await]).await;
+    let broken = FakeWorker::start(|_| vec![reply("500 Internal Server Error", "text/plain", "")]).await;
+    let decode = FakeWorker::start(|_| vec![chat_json("a")]).await;
+    let legs = ["prefill", "decode", "decode"];
+    let gateway = start(&[&prefill, &broken, &decode], &legs, &["engines.transfer = 'sglang'"]).await;
+    while broken.requests().is_empty() {
+        assert_eq!(gateway.chat(&chat_body("hello", false)).await.status(), 200);
+    }
+}
+
+/// Hazard: the only decode worker is excluded, because it reports that a prefill worker does not respond.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_prefill_worker_of_sglang_that_does_not_respond_is_replaced() {
+    let stalled = FakeWorker::start(|_| vec![Step::Await]).await;
+    let prefill = FakeWorker::start(|_| vec![chat_json("a")]).await;
+    let decode = FakeWorker::start(|request| match body(request)["bootstrap_port"] == 1 {
+        true => vec![reply("500 Internal Server Error", "text/plain", "")],
+        false => vec![chat_json("a")],
+    })
+    .await;
+    let extra = ["engines.transfer = 'sglang'", "w0.bootstrap_port = 1"];
+    let gateway = start(&[&stalled, &prefill, &decode], &["prefill", "prefill", "decode"], &extra).await;
+    while stalled.requests().is_empty() {
+        assert_eq!(gateway.chat(&chat_body("hello", false)).await.status(), 200);
+    }
+}
