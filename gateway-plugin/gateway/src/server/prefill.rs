@@ -182,17 +182,15 @@ pub(super) async fn start(
         let fails = request.prompt.api.is_some() && transfer == Transfer::Sglang;
         return if fails { Err(Fault::NoWorker) } else { Ok(None) };
     };
-    let is_own =
-        |body: &Map<String, Value>| body.contains_key("kv_transfer_params") || body.contains_key("bootstrap_room");
-    // The client organizes the transfer itself, or the worker reports the invalid body.
-    let Some(body) = serde_json::from_slice::<Map<String, Value>>(bytes).ok().filter(|body| !is_own(body)) else {
-        return Ok(None);
-    };
     match transfer {
         Transfer::Vllm => {
+            // The decode worker computes the prompt, or reports the invalid body.
+            let Ok(body) = serde_json::from_slice(bytes) else { return Ok(None) };
             let body = Bytes::from(Value::Object(one_token(body, api)).to_string());
             Ok(ask_vllm(gateway, request, api, &body, decode, lost).await)
         }
+        // The decode worker reports the invalid body. Other bodies are not parsed, because engines accept more than strict JSON.
+        Transfer::Sglang if !bytes.trim_ascii_end().ends_with(b"}") => Ok(None),
         Transfer::Sglang => {
             let (choice, decision) = select(gateway, request, decode, lost).ok_or(Fault::NoWorker)?;
             Ok(Some(ask_sglang(gateway, request, api, bytes, choice, decision)))
@@ -231,7 +229,8 @@ fn one_token(mut body: Map<String, Value>, api: Api) -> Map<String, Value> {
     body
 }
 
-/// Inserts fields at the end of a JSON object. All other bytes stay.
+/// Inserts fields at the end of a JSON object. All other bytes stay. Engines use the last value of a repeated key, so the fields
+/// replace those of the client.
 fn with_fields(body: &Bytes, fields: &str) -> Option<Bytes> {
     let object = body.trim_ascii_end().strip_suffix(b"}")?;
     let comma = if object.trim_ascii_end().ends_with(b"{") { "" } else { "," };

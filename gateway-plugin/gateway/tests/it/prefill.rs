@@ -164,3 +164,32 @@ async fn a_prefill_worker_of_sglang_that_does_not_respond_is_replaced() {
         assert_eq!(gateway.chat(&chat_body("hello", false)).await.status(), 200);
     }
 }
+
+/// Hazard: a decode worker of SGLang gets a request without a prefill worker, or with a host that the client names.
+#[tokio::test(flavor = "multi_thread")]
+async fn no_body_of_a_client_prevents_the_bootstrap_of_sglang() {
+    let prefill = FakeWorker::start(|_| vec![chat_json("a")]).await;
+    let decode = FakeWorker::start(|_| vec![chat_json("a")]).await;
+    let gateway = start(&[&prefill, &decode], &["prefill", "decode"], &["engines.transfer = 'sglang'"]).await;
+    for fields in [r#""bootstrap_room":null"#, r#""user":"\ud83d""#, r#""bootstrap_host":"other","bootstrap_room":7"#] {
+        let open = format!(r#"{{"prompt":"hello",{fields}"#);
+        let post = gateway.client.post(gateway.url("/v1/completions")).body(format!("{open}}}"));
+        assert_eq!(post.send().await.expect("it answers").status(), 200);
+        let sent = decode.requests().pop().expect("a request").body;
+        let text = String::from_utf8_lossy(&sent);
+        assert!(text.starts_with(&format!(r#"{open},"bootstrap_host":"127.0.0.1","#)), "{text}");
+        until("both get the same body", || prefill.requests().iter().any(|request| request.body == sent)).await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn transfer_parameters_of_a_client_do_not_replace_those_of_the_gateway() {
+    let (prefill, decode) = (prefiller().await, FakeWorker::start(|_| vec![chat_json("hi")]).await);
+    let gateway = start(&[&prefill, &decode], &["prefill", "decode"], &[]).await;
+    let mut request = long(false);
+    request["kv_transfer_params"] = json!({"remote_host": "other"});
+    assert_eq!(gateway.chat(&request).await.status(), 200);
+    let params = |worker: &FakeWorker| body(&worker.requests()[0])["kv_transfer_params"].clone();
+    assert_eq!(params(&decode), serde_json::from_str::<Value>(PARAMS).expect("JSON"));
+    assert_eq!(params(&prefill)["remote_host"], Value::Null);
+}
