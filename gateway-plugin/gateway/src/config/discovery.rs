@@ -122,6 +122,20 @@ impl WorkerList {
         Ok((workers, events))
     }
 
+    /// Returns the same as [`Self::with`], or the workers of `current` if no worker could generate a response only because a service
+    /// has not been looked up.
+    ///
+    /// # Errors
+    /// [`ConfigError`] if two workers are in conflict.
+    pub fn replacing(&self, current: &covey::Config, found: &Found) -> Result<Parsed, ConfigError> {
+        let (workers, events) = self.with(found)?;
+        let is_pending = self.services().any(|service| !found.contains_key(service));
+        if is_pending && !workers.iter().any(|worker| worker.leg.answers()) {
+            return Ok((current.workers.clone(), current.events.clone()));
+        }
+        Ok((workers, events))
+    }
+
     /// Returns a worker that an operator adds, with the endpoints of its events.
     ///
     /// # Errors

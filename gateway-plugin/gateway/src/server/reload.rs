@@ -31,11 +31,8 @@ impl Gateway {
     fn apply(&self, new: Config) -> Result<Vec<&'static str>, ConfigError> {
         let old = self.config();
         let fixed = old.fixed_differences(&new);
-        let (mut workers, mut events) = new.workers.with(&self.found.lock().unwrap_or_else(PoisonError::into_inner))?;
-        if workers.is_empty() {
-            // New services have not been looked up.
-            (workers, events) = (old.covey.workers.clone(), old.covey.events.clone());
-        }
+        let found = self.found.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        let (workers, events) = new.workers.replacing(&old.covey, &found)?;
         let covey = covey::Config { workers, events, ..new.covey.clone() };
         let reconfigured = self.covey().reconfigure(covey.clone());
         reconfigured.map_err(|error| ConfigError::new("configuration", error))?;

@@ -114,3 +114,24 @@ async fn workers_follow_dns_and_stay_while_it_does_not_respond() {
     assert!(!sending.is_finished(), "a request failed");
     sending.abort();
 }
+
+/// Hazard: after a reload, the gateway has no workers until the first lookup of a new service ends.
+#[tokio::test(flavor = "multi_thread")]
+async fn workers_stay_after_a_reload_until_the_new_service_is_found() {
+    let old = FakeWorker::start(|_| vec![chat_json("hi")]).await;
+    let new = FakeWorker::start(|_| vec![chat_json("hi")]).await;
+    let dns = Dns::start(&[&old]).await;
+    let server = format!("dns_server = '{}'", dns.address);
+    let gateway =
+        gateway_at(&[], &[&server, "workers = [{ url = 'http://_http._tcp.old.test', discover = 'srv' }]"]).await;
+    gateway.ready().await;
+    dns.set(Some(&[]));
+    let file = gateway.dir.path().join("covey.toml");
+    let text = std::fs::read_to_string(&file).expect("it is there");
+    std::fs::write(&file, text.replace("old.test", "new.test")).expect("written");
+    assert_eq!(gateway.client.post(gateway.admin_url("/reload")).send().await.expect("answered").status(), 200);
+    tokio::time::sleep(std::time::Duration::from_millis(500)).await;
+    assert_eq!(urls(&gateway), [old.url()].into());
+    dns.set(Some(&[&new]));
+    until("the new service is used", || urls(&gateway) == [new.url()].into()).await;
+}

@@ -77,7 +77,7 @@ impl Gateway {
         let _lock = self.reloading.lock().unwrap_or_else(PoisonError::into_inner);
         let config = self.config();
         let found = self.found.lock().unwrap_or_else(PoisonError::into_inner).clone();
-        let (workers, events) = config.workers.with(&found)?;
+        let (workers, events) = config.workers.replacing(&config.covey, &found)?;
         if workers != config.covey.workers {
             let (count, drained) = (workers.len(), workers.iter().filter(|worker| worker.is_drained).count());
             let covey = covey::Config { workers, events, ..config.covey.clone() };
