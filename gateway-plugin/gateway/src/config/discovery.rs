@@ -45,8 +45,17 @@ impl Service {
     }
 }
 
-/// Addresses of a service, and whether each is ready for requests.
-pub type Addresses = BTreeMap<SocketAddr, bool>;
+/// State of one address of a service.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct AddressState {
+    /// Whether it is ready for requests.
+    pub is_ready: bool,
+    /// Position of its port among the target ports of a pool, including those that are not active.
+    pub rank: Option<u16>,
+}
+
+/// Addresses of a service.
+pub type Addresses = BTreeMap<SocketAddr, AddressState>;
 
 /// Addresses of the services, as they were last found.
 pub type Found = BTreeMap<Service, Addresses>;
@@ -96,17 +105,19 @@ impl WorkerList {
         let mut all = self.listed.clone();
         let mut urls: BTreeSet<String> = all.iter().map(|worker| canonical(&worker.url)).collect();
         let mut drained = BTreeSet::new();
-        for (service, worker) in &self.services {
+        for (nth, (service, worker)) in self.services.iter().enumerate() {
+            let first = self.earlier_ports(nth);
             let mut last: Option<(IpAddr, u16)> = None;
-            for (address, is_ready) in found.get(service).into_iter().flatten() {
+            for (address, state) in found.get(service).into_iter().flatten() {
                 // The ports of a pod are its data-parallel ranks. Each rank has the next ports for its events.
-                let rank = last.filter(|(ip, _)| *ip == address.ip()).map_or(0, |(_, rank)| rank + 1);
+                let rank = last.filter(|(ip, _)| *ip == address.ip()).map_or(first, |(_, rank)| rank + 1);
+                let rank = state.rank.unwrap_or(rank);
                 last = Some((address.ip(), rank));
                 let url = canonical(&format!("http://{address}"));
                 if !urls.insert(url.clone()) {
                     continue;
                 }
-                if !is_ready {
+                if !state.is_ready {
                     drained.insert(url.clone());
                 }
                 let events_of = |port: Option<u16>| {
@@ -120,6 +131,15 @@ impl WorkerList {
         let (mut workers, events) = workers::parse(&all, &self.engines, self.has_remote_peers)?;
         workers.iter_mut().for_each(|worker| worker.is_drained = drained.contains(&worker.url));
         Ok((workers, events))
+    }
+
+    /// Returns the number of earlier services that are other ports of the same pods, with the same leg.
+    fn earlier_ports(&self, nth: usize) -> u16 {
+        let (service, worker) = &self.services[nth];
+        let earlier = self.services[..nth].iter().filter(|(other, settings)| {
+            (&other.name, other.discovery, settings.leg) == (&service.name, service.discovery, worker.leg)
+        });
+        u16::try_from(earlier.count()).unwrap_or(u16::MAX)
     }
 
     /// Returns the same as [`Self::with`], or the workers of `current` if no worker could generate a response only because a service

@@ -31,7 +31,7 @@ use covey_crdt::limits::BLOCK_UNITS_MAX;
 use rustls::ServerConfig;
 use tracing_subscriber::EnvFilter;
 
-pub use self::discovery::{Addresses, Discovery, Found, Service, WorkerList};
+pub use self::discovery::{AddressState, Addresses, Discovery, Found, Service, WorkerList};
 pub use self::error::ConfigError;
 pub(crate) use self::error::flag_of;
 pub use self::secrets::{ApiKey, Secret};

@@ -219,6 +219,33 @@ async fn each_active_port_of_a_pod_is_a_worker_and_a_changed_pool_has_other_port
     until("the new port is known", || workers(&picker) == urls(&["1:3004", "2:3004"])).await;
 }
 
+/// Hazard: a port reads the KV events of another rank, because a lower port is not active or is a separate service.
+#[tokio::test(flavor = "multi_thread")]
+async fn each_port_reads_the_events_of_its_own_rank() {
+    for (ports, flag) in [
+        (&[3000, 3002][..], None),
+        (&[3000, 3002], Some("--endpoint-target-ports=3000,3002")),
+        (&[8000], Some("--endpoint-target-ports=3000,3002")),
+    ] {
+        let cluster = Cluster::start().await;
+        cluster.pool(ports);
+        cluster.pod(1, true);
+        let mut partial = pod(json!({"app": "vllm"}), &json!({"podIP": ip(2)}));
+        partial["metadata"]["annotations"] = json!({"inference.networking.k8s.io/active-ports": "3002"});
+        cluster.event("ADDED", "pods", "partial", partial);
+        let setting = cluster.setting();
+        let extra = [&setting, "engines.events_port = 5557", "--secure-serving=false", "--pool-name=llama"];
+        let picker = picker_at(&[], &extra.into_iter().chain(flag).collect::<Vec<_>>()).await;
+        until("all ports are known", || workers(&picker).len() == 3).await;
+        let config = picker.running.gateway().covey().config();
+        let mut events: Vec<_> = config.events.iter().map(|(id, source)| format!("{id} {}", source.events)).collect();
+        events.sort_unstable();
+        let expected = [(1, 3000, 5557), (1, 3002, 5558), (2, 3002, 5558)];
+        let expected = expected.map(|(nth, port, events)| format!("http://{0}:{port} tcp://{0}:{events}", ip(nth)));
+        assert_eq!(events, expected, "{ports:?} {flag:?}");
+    }
+}
+
 #[test]
 fn the_flags_in_the_example_are_valid() {
     use clap::Parser as _;

@@ -12,7 +12,7 @@ use hickory_resolver::{Resolver, TokioResolver};
 use tokio::time::{sleep, timeout};
 use tracing::warn;
 
-use crate::config::{Addresses, Discovery, Service};
+use crate::config::{AddressState, Addresses, Discovery, Service};
 use crate::server::gateway::Gateway;
 
 /// Shortest and longest pause between two lookups. In between, the records determine it.
@@ -67,7 +67,7 @@ async fn look_up(server: Option<SocketAddr>, service: &Service) -> Result<(Addre
             result => result?,
         };
         valid_until = valid_until.min(ips.valid_until());
-        addresses.extend(ips.iter().map(|ip| (SocketAddr::new(ip, port), true)));
+        addresses.extend(ips.iter().map(|ip| (SocketAddr::new(ip, port), AddressState { is_ready: true, rank: None })));
     }
     Ok((addresses, valid_until))
 }

@@ -24,7 +24,7 @@ use tokio::task::JoinSet;
 use tokio::time::sleep;
 use tracing::{debug, info, warn};
 
-use crate::config::{Addresses, Discovery, Service};
+use crate::config::{AddressState, Addresses, Discovery, Service};
 use crate::server::gateway::Gateway;
 
 /// Time after which the API server ends a watch, in seconds. The watch continues immediately. A lost connection is detected five seconds
@@ -136,8 +136,8 @@ async fn follow<K, T>(
 
 fn union(parts: &BTreeMap<String, Addresses>) -> Addresses {
     let mut all = Addresses::new();
-    for (address, is_ready) in parts.values().flatten() {
-        *all.entry(*address).or_default() |= is_ready;
+    for (address, state) in parts.values().flatten() {
+        all.entry(*address).or_insert(*state).is_ready |= state.is_ready;
     }
     if all.keys().any(SocketAddr::is_ipv4) {
         // A Service with both kinds of addresses has two slices for each pod, which is one worker.
@@ -152,7 +152,7 @@ fn of_slice(slice: EndpointSlice, port: u16) -> Addresses {
         let ip: IpAddr = endpoint.addresses.first()?.parse().ok()?;
         let conditions = endpoint.conditions.unwrap_or_default();
         let is_ready = conditions.ready.unwrap_or(true) && !conditions.terminating.unwrap_or_default();
-        Some((SocketAddr::new(ip, port), is_ready))
+        Some((SocketAddr::new(ip, port), AddressState { is_ready, rank: None }))
     });
     endpoints.collect()
 }
@@ -217,17 +217,18 @@ async fn watch_pool(gateway: Arc<Gateway>, service: &Service, client: Client, na
 
 async fn watch_pods(gateway: Arc<Gateway>, service: Service, client: Client, namespace: String, pool: Pool) {
     let labels: Vec<_> = pool.selector.match_labels.iter().map(|(key, value)| format!("{key}={value}")).collect();
+    let mut ranks = pool.target_ports.iter().map(|port| port.number).zip(0..);
     let ports: Vec<_> = match service.port {
-        Some(port) => vec![port],
-        None => pool.target_ports.iter().map(|port| port.number).collect(),
+        Some(port) => vec![(port, ranks.find(|(target, _)| *target == port).map(|(_, rank)| rank))],
+        None => ranks.map(|(port, rank)| (port, Some(rank))).collect(),
     };
     let selector = watcher::Config::default().labels(&labels.join(","));
     let pods = Api::<Pod>::namespaced(client, &namespace);
     follow(pods, selector, |pod| of_pod(&pod, &ports), |pods| gateway.found(&service, union(pods))).await;
 }
 
-/// Returns the endpoints of a pod: one for each port that is in use.
-fn of_pod(pod: &Pod, ports: &[u16]) -> Addresses {
+/// Returns the endpoints of a pod: one for each port that is in use. `ports` contains each port with its rank.
+fn of_pod(pod: &Pod, ports: &[(u16, Option<u16>)]) -> Addresses {
     let status = pod.status.as_ref();
     let has_ended = matches!(status.and_then(|status| status.phase.as_deref()), Some("Succeeded" | "Failed"));
     let ip = status.and_then(|status| status.pod_ip.as_deref()?.parse::<IpAddr>().ok());
@@ -239,6 +240,6 @@ fn of_pod(pod: &Pod, ports: &[u16]) -> Addresses {
         // Ports that are no number are not in use.
         text.split(',').filter_map(|port| port.trim().parse().ok()).collect()
     });
-    let used = ports.iter().filter(|port| active.as_ref().is_none_or(|active| active.contains(port)));
-    used.map(|port| (SocketAddr::new(ip, *port), is_ready)).collect()
+    let used = ports.iter().filter(|(port, _)| active.as_ref().is_none_or(|active| active.contains(port)));
+    used.map(|&(port, rank)| (SocketAddr::new(ip, port), AddressState { is_ready, rank })).collect()
 }
