@@ -1,6 +1,9 @@
 //! Workers that operators add, drain and remove while gateways run. The labels of a worker's record contain its address and state,
 //! so that every gateway of the mesh applies them.
 //!
+//! A gateway can miss the tombstone between a removal and a new addition. The labels therefore contain the counter of the incarnation at
+//! the addition, and the highest counter wins.
+//!
 //! Not here: workers in the configuration (`config`), the effect of a drained worker on routing (`plugin`).
 
 use std::collections::BTreeMap;
@@ -20,6 +23,8 @@ use crate::workers::WorkerSpec;
 
 /// Pause between two comparisons of the records with the workers of this gateway.
 const PAUSE: Duration = Duration::from_millis(250);
+/// Beginnings of the labels that describe an added worker.
+const KEYS: [&str; 5] = ["added=", "url=", "events=", "replay=", "topic="];
 
 /// A worker that an operator added on one of the gateways.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -39,6 +44,27 @@ pub(crate) struct Entry {
     pub(crate) worker: AddedWorker,
     /// Whether it was added here, and has no record yet. Only then, an earlier removal does not apply to it.
     is_new: bool,
+    /// Counter of the worker's first incarnation after the addition; 0 while it is new.
+    counter: u64,
+}
+
+impl Entry {
+    /// Returns the entry of a record; `None` if no operator added the worker.
+    fn of(record: &WorkerView) -> Option<Self> {
+        let counter = record.labels.iter().find_map(|label| label.strip_prefix("added=")?.parse().ok());
+        Some(Self { worker: AddedWorker::of(record)?, is_new: false, counter: counter.unwrap_or_default() })
+    }
+
+    /// Returns the key that orders additions with the same ID. The labels break ties between concurrent additions.
+    fn order(&self) -> (u64, Vec<Arc<str>>) {
+        (self.counter, self.worker.labels().collect())
+    }
+
+    /// Returns the labels of the record, with this addition instead of any other.
+    fn labels(&self, record: &WorkerView) -> Vec<Arc<str>> {
+        let others = record.labels.iter().filter(|label| !KEYS.iter().any(|key| label.starts_with(key))).cloned();
+        others.chain(self.worker.labels()).chain([format!("added={}", self.counter).into()]).collect()
+    }
 }
 
 impl AddedWorker {
@@ -87,7 +113,7 @@ impl Covey {
         if self.config().workers.iter().any(|other| other.id == worker.spec.id || other.url == worker.spec.url) {
             return Err(StartError::Config("its ID or URL belongs to another worker"));
         }
-        self.added().insert(worker.spec.id.clone(), Entry { worker, is_new: true });
+        self.added().insert(worker.spec.id.clone(), Entry { worker, is_new: true, counter: 0 });
         self.change(|given| given)
     }
 
@@ -123,7 +149,7 @@ impl Covey {
         let (mut added, mut has_changed) = (self.added(), false);
         for record in self.plugin().records() {
             let (id, is_removed) = (&record.worker, record.incarnation.is_removed());
-            match (added.get_mut(id), AddedWorker::of(&record)) {
+            match (added.get_mut(id), Entry::of(&record)) {
                 (Some(entry), _) if is_removed => {
                     if !entry.is_new {
                         info!(worker = %id, "the worker was removed on another gateway");
@@ -131,17 +157,27 @@ impl Covey {
                         has_changed = true;
                     }
                 }
-                (Some(entry), Some(_)) => entry.is_new = false,
-                (Some(entry), None) => {
-                    // The record is new, or the engine has restarted.
-                    entry.is_new = false;
-                    let labels = record.labels.iter().cloned().chain(entry.worker.labels()).collect();
-                    // If the mesh thread is busy, the next comparison repeats it.
-                    let _ = self.plugin().worker_labelled(id, labels);
+                (Some(entry), published) => {
+                    if std::mem::take(&mut entry.is_new) {
+                        entry.counter = record.incarnation.counter;
+                    }
+                    match published {
+                        Some(published) if published.order() == entry.order() => {}
+                        Some(published) if published.order() > entry.order() => {
+                            info!(worker = %id, url = published.worker.spec.url, "the worker was added again on another gateway");
+                            *entry = published;
+                            has_changed = true;
+                        }
+                        // The record is new, the engine has restarted, or another gateway has published an earlier addition.
+                        Some(_) | None => {
+                            // If the mesh thread is busy, the next comparison repeats it.
+                            let _ = self.plugin().worker_labelled(id, entry.labels(&record));
+                        }
+                    }
                 }
-                (None, Some(worker)) if !is_removed => {
-                    info!(worker = %id, url = worker.spec.url, "the worker was added on another gateway");
-                    added.insert(id.clone(), Entry { worker, is_new: false });
+                (None, Some(entry)) if !is_removed => {
+                    info!(worker = %id, url = entry.worker.spec.url, "the worker was added on another gateway");
+                    added.insert(id.clone(), entry);
                     has_changed = true;
                 }
                 (None, _) => {}

@@ -2,10 +2,11 @@
 
 use std::time::Duration;
 
+use covey::{AddedWorker, WorkerSpec};
 use serde_json::Value;
 
 use crate::fake::{FakeWorker, chat_json, until};
-use crate::gateway::{chat_body, client, secret};
+use crate::gateway::{chat_body, client, gateway, secret};
 use crate::process::{Process, covey};
 
 fn start(worker: &FakeWorker, secret: &str, name: &str, seed: Option<&Process>) -> Process {
@@ -90,4 +91,33 @@ async fn a_worker_is_added_drained_and_removed_on_all_gateways() {
     let (_, json) = workers(&one, &["list", "--json"]);
     let json: Value = serde_json::from_str(&json).expect("JSON");
     assert_eq!((&json[0]["id"], &json[0]["drained"]), (&Value::from("w0"), &Value::from(false)));
+}
+
+/// Hazard: a worker is removed and added with another URL, and a gateway receives only the last record. The test writes the labels as
+/// the other gateways do.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_gateway_that_misses_a_removal_uses_the_new_url_and_the_old_one_does_not_return() {
+    let listed = FakeWorker::start(|_| vec![chat_json("hi")]).await;
+    let old = FakeWorker::start(|_| vec![chat_json("hi")]).await;
+    let new = FakeWorker::start(|_| vec![chat_json("hi")]).await;
+    let gateway = gateway(&[&listed], &[]).await;
+    let covey = gateway.running.gateway().covey();
+    let spec = WorkerSpec::parse(&format!("moved={}", old.url())).expect("a worker");
+    let id = spec.id.clone();
+    covey.add_worker(AddedWorker { spec, events: None }).expect("no conflict");
+    let labels = || {
+        let record = covey.plugin().records().into_iter().find(|record| record.worker == id);
+        record.map(|record| record.labels).unwrap_or_default()
+    };
+    let is_published = |worker: &FakeWorker| labels().contains(&format!("url={}", worker.url()).into());
+    let is_used = |worker: &FakeWorker| covey.workers().find(&id).is_some_and(|used| used.url == worker.url());
+    until("the old URL is published", || is_published(&old)).await;
+    let mut stale = labels();
+    assert!(covey.plugin().worker_labelled(&id, vec!["added=3".into(), format!("url={}", new.url()).into()]));
+    until("the new URL is used", || is_used(&new)).await;
+    // Another gateway has missed the removal, too. The last label shows that its change has arrived.
+    stale.push("other".into());
+    assert!(covey.plugin().worker_labelled(&id, stale));
+    until("the new URL is published again", || labels().contains(&"other".into()) && is_published(&new)).await;
+    assert!(is_used(&new) && !is_published(&old));
 }
