@@ -198,6 +198,26 @@ async fn the_prefill_worker_is_named_for_the_sidecar_and_has_the_coverage() {
     assert_eq!(changed_headers(envoy.reply().await).0["x-encoder-hosts-ports"], address(3));
 }
 
+/// Hazard: a prefill worker that fails each request is never ejected, because the errors come from the sidecar of the decode worker.
+#[tokio::test]
+async fn errors_of_the_sidecar_eject_the_prefill_worker() {
+    // Two workers count as failing, and no worker is ejected if more than half of them fail.
+    let workers = workers(4).await;
+    let legs = ["w0.leg = 'prefill'", "w1.leg = 'prefill'", "w2.leg = 'prefill'", "w3.leg = 'decode'"];
+    let picker = picker(&workers, &legs).await;
+    let mut named = Vec::new();
+    for status in ["200", "500", "500", "500", "200"] {
+        let mut envoy = Envoy::new(&picker).await;
+        envoy.send(head(false)).await;
+        envoy.send(Part::RequestBody(piece(&long_chat("sidecar"), true))).await;
+        named.push(changed_headers(envoy.reply().await).0["x-prefiller-host-port"].clone());
+        envoy.request_body().await;
+        envoy.respond(status, None).await;
+        crate::fake::until("the prompt is placed", || picker.running.gateway().mesh().status().blocks > 0).await;
+    }
+    assert!(named[..4].iter().all(|one| *one == named[0]) && named[4] != named[0], "{named:?}");
+}
+
 #[tokio::test]
 async fn health_is_reported_under_the_names_of_the_extension() {
     let workers = workers(1).await;

@@ -313,6 +313,10 @@ impl Exchange {
                     choice.responded(status.as_u16());
                     choice.first_token();
                     choice.finished(End::Completed);
+                } else if status.is_server_error() {
+                    // The sidecar relays the errors of these workers, and the response does not show which worker failed.
+                    choice.responded(status.as_u16());
+                    choice.finished(End::Failed);
                 }
             }
             self.is_answered = status.is_success();
