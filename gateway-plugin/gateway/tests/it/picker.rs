@@ -2,6 +2,7 @@
 
 mod envoy;
 
+use covey::{AddedWorker, WorkerSpec};
 use covey_gateway::server::picker::messages::{BodyMode, HttpTrailers, Part, Reply, ServingStatus};
 use tonic::Code;
 
@@ -123,6 +124,24 @@ async fn a_full_picker_answers_429_and_one_without_workers_503() {
     config.workers[0].is_drained = true;
     gateway.covey().reconfigure(config).expect("a valid configuration");
     assert_eq!(Envoy::new(&picker).await.request(&long_chat("not ready"), None).await, Err(503));
+}
+
+/// Hazard: a worker that was added on a gateway has a host name. Envoy uses another worker than the one that gets the placement.
+#[tokio::test]
+async fn a_worker_without_an_address_is_never_selected() {
+    let workers = workers(2).await;
+    let picker = picker(&workers[..1], &[]).await;
+    let covey = picker.running.gateway().covey();
+    let spec = WorkerSpec::parse(&format!("named=http://localhost:{}", workers[1].address.port())).expect("a worker");
+    let named = spec.id.clone();
+    covey.add_worker(AddedWorker { spec, events: None }).expect("no conflict");
+    let mut in_flight = Vec::new();
+    for nth in 0..8 {
+        let mut envoy = Envoy::new(&picker).await;
+        assert_eq!(envoy.request(&long_chat(&nth.to_string()), None).await, Ok(vec![workers[0].address.to_string()]));
+        in_flight.push(envoy);
+    }
+    assert_eq!(covey.plugin().own_load(&named).requests, 0);
 }
 
 /// Case 13.

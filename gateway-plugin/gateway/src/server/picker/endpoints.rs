@@ -4,7 +4,8 @@
 
 use std::net::{IpAddr, SocketAddr};
 
-use covey::workers::Worker;
+use covey::workers::{Worker, Workers};
+use covey_crdt::id::WorkerId;
 use prost_types::Struct;
 use prost_types::value::Kind;
 use url::{Host, Url};
@@ -20,6 +21,10 @@ const SUBSET: (&str, &str) = ("envoy.lb.subset_hint", "x-gateway-destination-end
 
 /// Returns the address of a worker, or `None` if its URL has a host name or a path: Envoy needs an address.
 pub(crate) fn endpoint(url: &str) -> Option<SocketAddr> {
+    // Each request calls this for all workers, and parsing a URL allocates.
+    if let Some(address) = url.strip_prefix("http://").and_then(|address| address.parse().ok()) {
+        return Some(address);
+    }
     let url = Url::parse(url).ok().filter(|url| url.path() == "/")?;
     let ip = match url.host()? {
         Host::Ipv4(ip) => IpAddr::V4(ip),
@@ -27,6 +32,13 @@ pub(crate) fn endpoint(url: &str) -> Option<SocketAddr> {
         Host::Domain(_) => return None,
     };
     Some(SocketAddr::new(ip, url.port_or_known_default()?))
+}
+
+/// Returns the workers that Envoy cannot use: those outside the subset, and those without an address, which operators can add on a gateway.
+pub(super) fn excluded(workers: &Workers, subset: Option<&Subset>) -> Vec<WorkerId> {
+    let is_allowed =
+        |worker: &Worker| subset.map_or_else(|| endpoint(&worker.url).is_some(), |subset| subset.allows(worker));
+    workers.all().iter().filter(|worker| !is_allowed(worker)).map(|worker| worker.id.clone()).collect()
 }
 
 /// The workers that Envoy allows for a request.
@@ -95,7 +107,6 @@ pub(super) fn selected(endpoints: &str) -> Struct {
 #[cfg(test)]
 mod tests {
     use covey::WorkerSpec;
-    use covey::workers::Workers;
     use prost_types::{ListValue, Value};
 
     use super::*;

@@ -20,7 +20,6 @@ use axum::http::Method;
 use covey::load::Leg;
 use covey::tokens::Api;
 use covey::{Choice, End, Hints, Prompt};
-use covey_crdt::id::WorkerId;
 use futures_util::{Stream, StreamExt as _};
 use tokio::sync::mpsc::Sender;
 use tonic::Status;
@@ -242,9 +241,7 @@ impl Exchange {
         let given = headers.get(TEST_SUBSET).and_then(|value| value.to_str().ok());
         let subset = Subset::of(metadata.as_ref()).or_else(|| given.map(|given| Subset::parse([given])));
         let workers = gateway.workers();
-        let excluded: Vec<WorkerId> = subset.map_or_else(Vec::new, |subset| {
-            workers.all().iter().filter(|worker| !subset.allows(worker)).map(|worker| worker.id.clone()).collect()
-        });
+        let excluded = endpoints::excluded(&workers, subset.as_ref());
         let response = routes::response_id(path).or_else(|| prompt.previous_response.clone());
         let only = match &response {
             Some(response) => holder(gateway, response).await,
