@@ -170,7 +170,8 @@ impl Plugin {
             service_us: self.parts.workers.service_us(),
             ignores_health: false,
         };
-        fleet.ignores_health = !table.routable().iter().any(|no| fleet.is_up(*no));
+        let is_allowed = |no: WorkerNo| !hints.is_subset || !hints.exclude.contains(fleet.id(no));
+        fleet.ignores_health = !table.routable().iter().any(|no| fleet.is_up(*no) && is_allowed(*no));
         let looked = self.look_up(key, &reading);
         let query = Query {
             uses: looked.as_ref().map_or(1, |overlap| self.uses(key, overlap, now_us)),

@@ -22,6 +22,8 @@ pub struct Hints<'a> {
     pub only: Option<&'a WorkerId>,
     /// Workers that are not selected, because they did not take the request.
     pub exclude: &'a [WorkerId],
+    /// Whether `exclude` contains the workers outside an allowed subset instead. Health is then ignored if no other worker is healthy.
+    pub is_subset: bool,
     /// The part of the request that the worker has to process. [`Leg::Single`] stands for all workers that generate responses.
     pub leg: Leg,
     /// Influence of the mesh. [`Covey::route`](crate::Covey::route) uses that of the model in the configuration instead.

@@ -45,6 +45,19 @@ async fn a_subset_limits_the_endpoints_and_an_empty_one_is_an_error() {
     assert!(Envoy::new(&picker).await.request(b"", None).await.is_ok());
 }
 
+/// Hazard: a healthy worker outside the subset causes 503 for a subset whose workers are ready, but fail their health checks.
+#[tokio::test]
+async fn health_is_ignored_if_the_subset_has_no_healthy_worker() {
+    let workers = workers(3).await;
+    let picker = picker(&workers, &[]).await;
+    workers[0].healthy.store(false, std::sync::atomic::Ordering::SeqCst);
+    crate::fake::until("the worker is down", || picker.running.gateway().workers().down() == 1).await;
+    let [down, up] = [0, 1].map(|nth: usize| workers[nth].address.to_string());
+    let body = long_chat("down");
+    assert_eq!(Envoy::new(&picker).await.request(&body, Some(&format!("{down},{up}"))).await, Ok(vec![up]));
+    assert_eq!(Envoy::new(&picker).await.request(&body, Some(&down)).await, Ok(vec![down]));
+}
+
 #[tokio::test]
 async fn follow_ups_go_to_the_endpoint_that_served_the_conversation() {
     let workers = workers(3).await;

@@ -257,7 +257,7 @@ impl Exchange {
             gateway.counters().waited.record_us(waited.as_micros() as u64);
         }
         let session = session(&gateway.config(), headers, &prompt);
-        let hints = Hints { session, only: only.as_ref(), exclude: &excluded, ..Hints::default() };
+        let hints = Hints { session, only: only.as_ref(), exclude: &excluded, is_subset: true, ..Hints::default() };
         let selected = select(gateway, &id, &prompt, &hints, 1, waited, &trace);
         let (mut choice, decision) = selected.map_err(|none| {
             debug!(request_id = id.as_str(), "a request failed: {none}");
@@ -274,7 +274,7 @@ impl Exchange {
             list.truncate(ENDPOINTS_MAX);
         }
         // llm-d's sidecar at the decode worker sends the request to these workers first.
-        let hints = Hints { session, exclude: &excluded, ..Hints::default() };
+        let hints = Hints { session, exclude: &excluded, is_subset: true, ..Hints::default() };
         let prefill = gateway.covey().route_prefill(&prompt, &hints, &mut choice);
         let encode = Hints { leg: Leg::Encode, ..hints };
         let encode = if has_media { gateway.covey().route(&prompt, &encode).ok() } else { None };
