@@ -108,7 +108,7 @@ async fn connected(
             async move {
                 match port {
                     Port::Router => indexer::call(gateway, request).await,
-                    Port::Clients | Port::Envoy | Port::Health => picker::call(gateway, request).await,
+                    Port::Clients | Port::Envoy | Port::Health => picker::call(gateway, request, port).await,
                 }
             }
         });

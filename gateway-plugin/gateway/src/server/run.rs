@@ -75,6 +75,7 @@ pub struct Running {
     reel: Arc<Reel>,
     listen: SocketAddr,
     admin_listen: SocketAddr,
+    health_listen: Option<SocketAddr>,
     stop: watch::Sender<bool>,
     stop_admin: watch::Sender<bool>,
     clients: JoinHandle<()>,
@@ -104,6 +105,7 @@ pub async fn start(config: Config, source: ConfigSource) -> Result<Running, RunE
     let covey = covey.map_err(RunError::Covey)?;
     let listen = clients.local_addr().map_err(RunError::System)?;
     let admin_listen = admin_listener.local_addr().map_err(RunError::System)?;
+    let health_listen = health.as_ref().map(TcpListener::local_addr).transpose().map_err(RunError::System)?;
     for (model, tokenizer) in &config.covey.tokens.tokenizers {
         for warning in tokenizer.warnings() {
             warn!(%model, "tokenizer: {warning}");
@@ -126,7 +128,7 @@ pub async fn start(config: Config, source: ConfigSource) -> Result<Running, RunE
         watchers.spawn(serve_clients(health, Arc::clone(&gateway), stop_admin.subscribe(), Port::Health));
     }
     let admin = serve(admin_listener, admin::router(Arc::clone(&gateway), &reel, hooks), &stop_admin);
-    Ok(Running { gateway, reel, listen, admin_listen, stop, stop_admin, clients, admin, watchers })
+    Ok(Running { gateway, reel, listen, admin_listen, health_listen, stop, stop_admin, clients, admin, watchers })
 }
 
 async fn bind(setting: &'static str, address: SocketAddr) -> Result<TcpListener, RunError> {
@@ -164,6 +166,12 @@ impl Running {
     #[must_use]
     pub const fn admin_listen(&self) -> SocketAddr {
         self.admin_listen
+    }
+
+    /// Returns the address for health checks over gRPC. Only a picker has one.
+    #[must_use]
+    pub const fn health_listen(&self) -> Option<SocketAddr> {
+        self.health_listen
     }
 
     /// Returns one line with the addresses and the most important settings.

@@ -255,11 +255,21 @@ async fn health_is_reported_under_the_names_of_the_extension() {
     let workers = workers(1).await;
     let picker = picker(&workers, &[]).await;
     for service in ["", "inference-extension", "envoy.service.ext_proc.v3.ExternalProcessor", "liveness", "readiness"] {
-        assert_eq!(health(&picker, service).await, Ok(ServingStatus::Serving), "{service}");
+        assert_eq!(health(picker.running.listen(), service).await, Ok(ServingStatus::Serving), "{service}");
     }
-    assert_eq!(health(&picker, "other").await, Err(Code::NotFound));
+    assert_eq!(health(picker.running.listen(), "other").await, Err(Code::NotFound));
     workers[0].healthy.store(false, std::sync::atomic::Ordering::SeqCst);
     crate::fake::until("the worker is down", || picker.running.gateway().workers().down() == 1).await;
-    assert_eq!(health(&picker, "readiness").await, Ok(ServingStatus::NotServing));
-    assert_eq!(health(&picker, "liveness").await, Ok(ServingStatus::Serving));
+    assert_eq!(health(picker.running.listen(), "readiness").await, Ok(ServingStatus::NotServing));
+    assert_eq!(health(picker.running.listen(), "liveness").await, Ok(ServingStatus::Serving));
+}
+
+/// Hazard: the port without TLS accepts the calls of Envoy.
+#[tokio::test]
+async fn the_health_port_serves_only_health_checks() {
+    let workers = workers(1).await;
+    let picker = picker_at(&[workers[0].url()], &[]).await;
+    let address = picker.running.health_listen().expect("a picker");
+    assert_eq!(health(address, "liveness").await, Ok(ServingStatus::Serving));
+    assert_eq!(Envoy::at(address).await.err(), Some(Code::Unimplemented));
 }

@@ -15,6 +15,7 @@ use tonic::server::{Grpc, StreamingService, UnaryService};
 use tonic::{Status, Streaming};
 use tonic_prost::ProstCodec;
 
+use super::super::clients::Port;
 use super::super::gateway::{Gateway, Readiness};
 use super::messages::{HealthCheckRequest, HealthCheckResponse, ProcessingRequest, ProcessingResponse, ServingStatus};
 use super::process::Exchange;
@@ -31,14 +32,15 @@ const MESSAGE_BYTES_MAX: usize = 256 << 20;
 /// Replies that wait for Envoy to read them.
 const REPLIES_MAX: usize = 16;
 
-/// Handles a call.
+/// Handles a call. The port for health checks has no TLS, so it serves nothing else.
 pub(in crate::server) async fn call(
     gateway: Arc<Gateway>,
     request: Request<Incoming>,
+    port: Port,
 ) -> Result<Response<Body>, Infallible> {
     let path = request.uri().path();
     Ok(match path.strip_prefix('/').and_then(|path| path.split_once('/')) {
-        Some((EXT_PROC, "Process")) => {
+        Some((EXT_PROC, "Process")) if port == Port::Envoy => {
             let grpc = Grpc::new(ProstCodec::<ProcessingResponse, ProcessingRequest>::default());
             let grpc = grpc.max_decoding_message_size(MESSAGE_BYTES_MAX).max_encoding_message_size(MESSAGE_BYTES_MAX);
             { grpc }.streaming(Process(gateway), request).await
@@ -46,7 +48,7 @@ pub(in crate::server) async fn call(
         Some(("grpc.health.v1.Health", "Check")) => {
             Grpc::new(ProstCodec::default()).unary(Check(gateway), request).await
         }
-        Some(_) | None => Status::unimplemented(format!("the picker has no method {path}")).into_http(),
+        Some(_) | None => Status::unimplemented(format!("this port of the picker has no method {path}")).into_http(),
     })
 }
 

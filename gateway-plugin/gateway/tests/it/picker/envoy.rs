@@ -1,6 +1,7 @@
 //! [`Envoy`]: calls a picker as Envoy does.
 
 use std::collections::BTreeMap;
+use std::net::SocketAddr;
 
 use covey_gateway::server::picker::messages::{
     BodyMode, HeaderMap, HeaderValue, HealthCheckRequest, HealthCheckResponse, HttpBody, HttpHeaders, Metadata, Part,
@@ -27,12 +28,12 @@ pub(super) const SUBSET: &str = "x-gateway-destination-endpoint-subset";
 
 /// Returns a gRPC client with its own connection.
 macro_rules! grpc {
-    ($picker:expr) => {{
-        let stream = TcpStream::connect($picker.running.listen()).await.expect("the picker listens");
+    ($address:expr) => {{
+        let stream = TcpStream::connect($address).await.expect("the picker listens");
         let handshake = http2::handshake(TokioExecutor::new(), TokioIo::new(stream)).await;
         let (sender, connection) = handshake.expect("HTTP/2");
         tokio::spawn(connection);
-        let origin = format!("http://{}", $picker.running.listen()).parse().expect("a URI");
+        let origin = format!("http://{}", $address).parse().expect("a URI");
         let service = service_fn(move |request| sender.clone().send_request(request));
         let mut grpc =
             Grpc::with_origin(service, origin).max_decoding_message_size(64 << 20).max_encoding_message_size(64 << 20);
@@ -49,11 +50,15 @@ pub(super) struct Envoy {
 
 impl Envoy {
     pub(super) async fn new(picker: &TestGateway) -> Self {
+        Self::at(picker.running.listen()).await.expect("the method exists")
+    }
+
+    pub(super) async fn at(address: SocketAddr) -> Result<Self, Code> {
         let (parts, sent) = mpsc::channel(1_000);
         let path = "/envoy.service.ext_proc.v3.ExternalProcessor/Process".parse().expect("a path");
         let codec = ProstCodec::<ProcessingRequest, ProcessingResponse>::default();
-        let call = grpc!(picker).streaming(tonic::Request::new(ReceiverStream::new(sent)), path, codec).await;
-        Self { parts, replies: call.expect("the method exists").into_inner() }
+        let call = grpc!(address).streaming(tonic::Request::new(ReceiverStream::new(sent)), path, codec).await;
+        Ok(Self { parts, replies: call.map_err(|status| status.code())?.into_inner() })
     }
 
     pub(super) async fn send(&self, part: Part) {
@@ -172,10 +177,10 @@ pub(super) fn changed_headers(response: ProcessingResponse) -> (BTreeMap<String,
     (set.map(|header| (header.key.clone(), text(header))).collect(), changes.remove_headers)
 }
 
-pub(super) async fn health(picker: &TestGateway, service: &str) -> Result<ServingStatus, Code> {
+pub(super) async fn health(address: SocketAddr, service: &str) -> Result<ServingStatus, Code> {
     let codec = ProstCodec::<HealthCheckRequest, HealthCheckResponse>::default();
     let request = tonic::Request::new(HealthCheckRequest { service: service.to_owned() });
     let path = "/grpc.health.v1.Health/Check".parse().expect("a path");
-    let reply: Result<tonic::Response<HealthCheckResponse>, Status> = grpc!(picker).unary(request, path, codec).await;
+    let reply: Result<tonic::Response<HealthCheckResponse>, Status> = grpc!(address).unary(request, path, codec).await;
     reply.map(|reply| reply.into_inner().status()).map_err(|status| status.code())
 }
