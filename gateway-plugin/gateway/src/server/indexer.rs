@@ -12,7 +12,9 @@ use std::future::{Ready, ready};
 use std::sync::Arc;
 
 use axum::http::{Request, Response};
+use covey::policy::Influence;
 use covey_crdt::hash::BlockHash;
+use covey_crdt::id::ModelName;
 use hyper::body::Incoming;
 use tonic::Status;
 use tonic::body::Body;
@@ -97,8 +99,12 @@ fn find(gateway: &Gateway, request: &PrefixRequest) -> Result<PrefixResponse, St
         0 => &request.hashes[..],
         max => &request.hashes[..request.hashes.len().min(max as usize)],
     };
+    let config = covey.config();
+    // Without matches, the router selects a worker by load.
+    let is_on = |model: &&ModelName| config.influence.get(*model).copied().unwrap_or_default() == Influence::On;
     // Before the first event of an engine, no worker has a block.
-    let Some(keyspace) = covey.config().models.first().and_then(|model| covey.block_sizes().keyspace(model)) else {
+    let Some(keyspace) = config.models.first().filter(is_on).and_then(|model| covey.block_sizes().keyspace(model))
+    else {
         return Ok(PrefixResponse::default());
     };
     let chain: Vec<_> = hashes.iter().map(|hash| BlockHash(hash.cast_unsigned())).collect();

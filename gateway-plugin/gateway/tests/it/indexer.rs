@@ -241,6 +241,22 @@ async fn golden_hashes_in_events_are_found() {
     }
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn the_kill_switch_hides_the_coverage_from_the_router() {
+    let (indexer, mut engine, _worker) = with_one_engine().await;
+    let client = Client::new(&indexer).await;
+    engine.store(&[1, 2, 3, 4], "GPU").await;
+    let hashes = keys(&[1, 2, 3, 4], PAGE, false, None);
+    until_found(&client, &hashes).await;
+    let file = indexer.dir.path().join("covey.toml");
+    let text = std::fs::read_to_string(&file).expect("it is there");
+    for (mode, matches) in [("off", 0), ("shadow", 0), ("on", 1)] {
+        std::fs::write(&file, format!("influence.'*' = '{mode}'\n{text}")).expect("written");
+        assert_eq!(indexer.client.post(indexer.admin_url("/reload")).send().await.expect("answered").status(), 200);
+        assert_eq!(client.matches(&hashes, 0).await.expect("it answers").len(), matches, "{mode}");
+    }
+}
+
 /// Four connections send 2,000 queries per second for 512 pages each, while the engine stores 200 prompts per second. The latency is
 /// printed and not checked, because other tests run at the same time.
 #[tokio::test(flavor = "multi_thread")]
