@@ -5,7 +5,7 @@ mod cluster;
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use covey::Hints;
@@ -14,10 +14,10 @@ use covey_crdt::id::WorkerId;
 use covey_crdt::keyspace::{Keyspace, Unit};
 use serde_json::{Value, json};
 use tokio::task::JoinSet;
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 
 use self::cluster::{Cluster, ip, pod};
-use crate::fake::{FakeWorker, chat_json, until};
+use crate::fake::{FakeWorker, chat_json, reply, until};
 use crate::gateway::{TestGateway, chat_body, gateway_at, picker_at};
 
 /// The setting that names the pool.
@@ -46,19 +46,7 @@ async fn no_request_fails_while_200_workers_flap_and_the_api_server_is_unreachab
     let slow = ["limits.health_interval = '2s'", "limits.probe_interval = '5s'"];
     let gateway = Arc::new(gateway_at(&[], &[POOL, &cluster.setting(), slow[0], slow[1]]).await);
     gateway.ready().await;
-    let mut sending = JoinSet::new();
-    for client in 0..4 {
-        let gateway = Arc::clone(&gateway);
-        sending.spawn(async move {
-            for nth in 0.. {
-                // The prompts repeat, so that no cache becomes full during a long outage.
-                let response =
-                    gateway.chat(&chat_body(&format!("{client} {} {}", nth % 100, "x".repeat(600)), false)).await;
-                assert_eq!(response.status(), 200, "request {nth}");
-                sleep(Duration::from_millis(5)).await;
-            }
-        });
-    }
+    let mut clients = Clients::start(&gateway);
     // They appear.
     for nth in 21..=PODS {
         cluster.pod(nth, nth % 3 == 0);
@@ -83,28 +71,76 @@ async fn no_request_fails_while_200_workers_flap_and_the_api_server_is_unreachab
         sleep(Duration::from_millis(100)).await;
     }
     // The API server is unreachable.
-    cluster.is_down.store(true, Ordering::SeqCst);
-    cluster.disconnect();
+    cluster.stop().await;
     (1..=PODS).for_each(|nth| cluster.pod(nth, true));
     let reloaded = Arc::clone(gateway.running.gateway());
     tokio::task::spawn_blocking(move || reloaded.reload()).await.expect("no panic").expect("a valid configuration");
     sleep(Duration::from_secs(outage)).await;
     assert_eq!(workers(&gateway).len(), usize::from(PODS), "the last workers stay");
-    cluster.is_down.store(false, Ordering::SeqCst);
+    clients.advance(20).await;
+    cluster.restart().await;
     until("the changes in the meantime are known", || ready(PODS.into())).await;
-    // Half of them disappear.
-    for nth in 1..=PODS / 2 {
-        cluster.pod(nth, false);
-    }
-    until("they get no new requests", || ready(usize::from(PODS / 2))).await;
+    // Half of them disappear: one quarter is not ready before, and one quarter is deleted while it is ready.
+    let (quarter, half) = (usize::from(PODS / 4), usize::from(PODS / 2));
+    (1..=PODS / 4).for_each(|nth| cluster.pod(nth, false));
+    until("they get no new requests", || ready(half + quarter)).await;
+    clients.avoid(&engines[..quarter]).await;
     (1..=PODS / 2).for_each(|nth| cluster.delete_pod(nth));
-    until("they are not listed", || workers(&gateway).len() == usize::from(PODS / 2)).await;
-    assert!(sending.try_join_next().is_none(), "a request failed");
+    until("they are not listed", || workers(&gateway).len() == half).await;
+    clients.avoid(&engines[..half]).await;
     for (key, worker) in &warm {
         assert_eq!(gateway.running.gateway().plugin().holder(key).as_ref(), Some(worker), "coverage is lost");
     }
     let requests: usize = engines.iter().map(|engine| engine.requests().len()).sum();
     eprintln!("{requests} requests, outage of {outage} s, {} workers kept their coverage", warm.len());
+}
+
+/// Clients that send requests all the time. Each must succeed within ten seconds.
+struct Clients {
+    sending: JoinSet<()>,
+    answered: Arc<[AtomicUsize; 4]>,
+}
+
+impl Clients {
+    /// Prompts of each client. They repeat, so that no cache becomes full during a long outage.
+    const PROMPTS: usize = 100;
+
+    fn start(gateway: &Arc<TestGateway>) -> Self {
+        let mut clients = Self { sending: JoinSet::new(), answered: Arc::default() };
+        for client in 0..clients.answered.len() {
+            let (gateway, answered) = (Arc::clone(gateway), Arc::clone(&clients.answered));
+            clients.sending.spawn(async move {
+                for nth in 0.. {
+                    let body = chat_body(&format!("{client} {} {}", nth % Self::PROMPTS, "x".repeat(600)), false);
+                    let request = async { gateway.chat(&body).await.error_for_status()?.bytes().await };
+                    timeout(Duration::from_secs(10), request).await.expect("a response in time").expect("success");
+                    answered[client].fetch_add(1, Ordering::SeqCst);
+                    sleep(Duration::from_millis(5)).await;
+                }
+            });
+        }
+        clients
+    }
+
+    /// Waits until each client has received `count` more responses. Panics if a request has failed.
+    async fn advance(&mut self, count: usize) {
+        let before = self.answered.each_ref().map(|answered| answered.load(Ordering::SeqCst));
+        until("the clients continue", || {
+            assert!(self.sending.try_join_next().is_none(), "a request failed");
+            self.answered.iter().zip(before).all(|(answered, before)| answered.load(Ordering::SeqCst) >= before + count)
+        })
+        .await;
+    }
+
+    /// Checks that no prompt is sent to these engines. They answer 500, because the gateway would repeat a refused connection elsewhere.
+    async fn avoid(&mut self, engines: &[FakeWorker]) {
+        // The requests in flight end first.
+        self.advance(2).await;
+        for engine in engines {
+            engine.answer(|_| vec![reply("500 Internal Server Error", "text/plain", "the pod has stopped")]);
+        }
+        self.advance(Self::PROMPTS + 1).await;
+    }
 }
 
 /// Places a different prompt at each worker. No request repeats these prompts.

@@ -1,6 +1,7 @@
 //! [`Cluster`]: a scripted API server of Kubernetes, which sends lists and watches.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::SocketAddr;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Instant;
@@ -11,7 +12,9 @@ use axum::extract::{Query, State};
 use axum::http::{StatusCode, Uri};
 use axum::response::{IntoResponse, Response};
 use serde_json::{Value, json};
-use tokio::sync::watch;
+use tokio::net::{TcpListener, TcpStream};
+use tokio::sync::{Notify, watch};
+use tokio::task::JoinHandle;
 
 /// Objects in one page of a list.
 const PAGE: usize = 64;
@@ -41,12 +44,17 @@ pub(super) struct Cluster {
     connection: AtomicU64,
     pub(super) is_down: AtomicBool,
     kubeconfig: tempfile::NamedTempFile,
+    address: SocketAddr,
+    stopping: Notify,
+    server: Mutex<Option<JoinHandle<()>>>,
 }
 
 impl Cluster {
     pub(super) async fn start() -> Arc<Self> {
-        let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.expect("a free port");
-        let server = format!("http://{}", listener.local_addr().expect("an address"));
+        // Few tests use this address, so that the port stays free during an outage.
+        let listener = TcpListener::bind("127.0.2.1:0").await.expect("a free port");
+        let address = listener.local_addr().expect("an address");
+        let server = format!("http://{address}");
         let config = json!({
             "apiVersion": "v1", "kind": "Config", "current-context": "c",
             "clusters": [{"name": "c", "cluster": {"server": server}}],
@@ -61,10 +69,36 @@ impl Cluster {
             connection: AtomicU64::new(0),
             is_down: AtomicBool::new(false),
             kubeconfig,
+            address,
+            stopping: Notify::new(),
+            server: Mutex::default(),
         });
-        let router = Router::new().fallback(serve).with_state(Arc::clone(&cluster));
-        tokio::spawn(async move { axum::serve(listener, router).await });
+        cluster.listen(listener);
         cluster
+    }
+
+    fn listen(self: &Arc<Self>, listener: TcpListener) {
+        let cluster = Arc::clone(self);
+        let server = axum::serve(listener, Router::new().fallback(serve).with_state(Arc::clone(self)));
+        let server = server.with_graceful_shutdown(async move { cluster.stopping.notified().await });
+        *self.server.lock().expect("not poisoned") = Some(tokio::spawn(async move { server.await.expect("no error") }));
+    }
+
+    /// Closes the port and all connections.
+    pub(super) async fn stop(&self) {
+        // A new watch would keep its connection open.
+        self.is_down.store(true, Ordering::SeqCst);
+        self.stopping.notify_one();
+        self.disconnect();
+        let server = self.server.lock().expect("not poisoned").take();
+        server.expect("it runs").await.expect("no panic");
+        assert!(TcpStream::connect(self.address).await.is_err(), "the port is open");
+    }
+
+    /// Opens the port again.
+    pub(super) async fn restart(self: &Arc<Self>) {
+        self.is_down.store(false, Ordering::SeqCst);
+        self.listen(TcpListener::bind(self.address).await.expect("the port is still free"));
     }
 
     /// The setting with the address of the server.
