@@ -44,24 +44,6 @@ fn keys(tokens: &[u32], page: usize, is_eagle: bool, salt: Option<&str>) -> Vec<
     keys
 }
 
-#[test]
-fn golden_hashes_of_sglang() {
-    let of = |tokens: &[u32], page| keys(tokens, page, false, None);
-    let eagle = |tokens: &[u32], page| keys(tokens, page, true, None);
-    assert_eq!(of(&[1, 2, 3, 4], 4), [-3488128144981237669]);
-    assert_eq!(of(&[1, 2, 3, 4, 5], 4), [-3488128144981237669, -3787494577174227566]);
-    assert_eq!(
-        of(&[10, 20, 30, 40, 50, 60, 70, 80], 2),
-        [978178666101069530, -895308556211281782, -8033692805846017938, 835415944263129316]
-    );
-    assert_eq!(eagle(&[10, 20, 30, 40], 4), [-2735951481331064195]);
-    assert_eq!(eagle(&[10, 20, 30, 40, 50], 2), [-8847804484166691499, 4989791362144317498]);
-    assert_eq!(eagle(&[1, 2, 3, 4, 5, 6], 4), [-638950109823820341, 3604587133525381017]);
-    assert_eq!(eagle(&[5, 6, 7, 8, 9, 10, 11, 12, 13], 4), [-2900568514773989563, -322435596280658912]);
-    assert_eq!(eagle(&[10, 20], 4), of(&[10, 20], 4));
-    assert_eq!(keys(&[1, 2, 3, 4], 4, false, Some("tenant-a")), [3718046898735569995]);
-}
-
 /// An engine whose events have the format of SGLang 0.5.
 struct Engine {
     socket: PubSocket,
@@ -223,21 +205,28 @@ async fn until_found(client: &Client, hashes: &[i64]) {
     }
 }
 
-/// Hazard: the indexer changes or drops the hashes of partial pages, of EAGLE's pairs or of salted prompts.
+/// Hazard: the indexer changes or drops the hashes of partial pages, of EAGLE's pairs or of salted prompts. The events contain the golden
+/// hashes of SGLang, and the queries contain hashes that are computed from the tokens.
 #[tokio::test(flavor = "multi_thread")]
 async fn golden_hashes_in_events_are_found() {
-    let (indexer, mut engine, _worker) = with_one_engine().await;
-    let client = Client::new(&indexer).await;
-    let pairs: Vec<_> = (5..13).map(|token| [token, token + 1]).collect();
-    for (hashes, tokens, salt) in [
-        (&[-3488128144981237669, -3787494577174227566][..], json!([1, 2, 3, 4, 5]), None),
-        (&[-2900568514773989563, -322435596280658912], json!(pairs), None),
-        (&[3718046898735569995_i64], json!([1, 2, 3, 4]), Some("tenant-a")),
+    let tens = [978178666101069530, -895308556211281782, -8033692805846017938, 835415944263129316];
+    for (tokens, page, is_eagle, salt, golden) in [
+        (&[1, 2, 3, 4][..], 4, false, None, &[-3488128144981237669_i64][..]),
+        (&[1, 2, 3, 4, 5], 4, false, None, &[-3488128144981237669, -3787494577174227566]),
+        (&[10, 20, 30, 40, 50, 60, 70, 80], 2, false, None, &tens),
+        (&[10, 20, 30, 40], 4, true, None, &[-2735951481331064195]),
+        (&[10, 20, 30, 40, 50], 2, true, None, &[-8847804484166691499, 4989791362144317498]),
+        (&[1, 2, 3, 4, 5, 6], 4, true, None, &[-638950109823820341, 3604587133525381017]),
+        (&[5, 6, 7, 8, 9, 10, 11, 12, 13], 4, true, None, &[-2900568514773989563, -322435596280658912]),
+        (&[10, 20], 4, true, None, &tens[..1]),
+        (&[1, 2, 3, 4], 4, false, Some("tenant-a"), &[3718046898735569995]),
     ] {
-        let event = json!({"type": "BlockStored", "block_hashes": hashes, "parent_block_hash": null, "token_ids": tokens,
-            "block_size": PAGE, "medium": "GPU", "cache_salt": salt});
+        let (indexer, mut engine, _worker) = with_one_engine().await;
+        let units = if is_eagle { json!(tokens.windows(2).collect::<Vec<_>>()) } else { json!(tokens) };
+        let event = json!({"type": "BlockStored", "block_hashes": golden, "parent_block_hash": null, "token_ids": units,
+            "block_size": page, "medium": "GPU", "cache_salt": salt});
         engine.publish(vec![event]).await;
-        until_found(&client, hashes).await;
+        until_found(&Client::new(&indexer).await, &keys(tokens, page, is_eagle, salt)).await;
     }
 }
 

@@ -222,6 +222,8 @@ async fn the_prefill_worker_is_named_for_the_sidecar_and_has_the_coverage() {
         envoy.respond("200", Some(&address(2))).await;
         crate::fake::until("the prompt is placed", || picker.running.gateway().mesh().status().blocks > 0).await;
     }
+    let prefiller = (0..2).find(|nth| first == Some(address(*nth))).expect("a prefill worker");
+    assert_eq!(crate::prefill::holders(&picker).await, [format!("w{prefiller}")], "the decode worker has no coverage");
     let image =
         r#"{"messages": [{"role": "user", "content": [{"type": "image_url", "image_url": {"url": "http://i"}}]}]}"#;
     let mut envoy = Envoy::new(&picker).await;

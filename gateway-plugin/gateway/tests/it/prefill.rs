@@ -34,7 +34,7 @@ async fn start(workers: &[&FakeWorker], legs: &[&str], extra: &[&str]) -> TestGa
 }
 
 /// Returns the workers with coverage.
-async fn holders(gateway: &TestGateway) -> Vec<String> {
+pub(crate) async fn holders(gateway: &TestGateway) -> Vec<String> {
     let text = gateway.client.get(gateway.admin_url("/mesh/state")).send().await.expect("it answers");
     let state: Value = serde_json::from_str(&text.text().await.expect("a body")).expect("JSON");
     let rows = state["workers"].as_array().expect("workers");
