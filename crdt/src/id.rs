@@ -1,14 +1,15 @@
 //! Identifiers of gateways, lives, models, workers and incarnations.
 //!
-//! Every text has at most [`NAME_BYTES_MAX`] printable bytes, so logs and metrics can contain it unchanged.
+//! Every text has at most [`NAME_BYTES_MAX`] printable bytes, so logs and metrics can contain it unchanged. Each op copies and
+//! compares several names, so short ones are stored inline.
 //!
 //! Not here: stamps (`stamp`), identity of blocks and chains (`hash`).
 
 use std::borrow::Borrow;
 use std::fmt;
 use std::hash::{Hash, Hasher};
-use std::sync::Arc;
 
+use smol_str::SmolStr;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use crate::limits::NAME_BYTES_MAX;
@@ -44,13 +45,8 @@ impl fmt::Display for NameError {
 
 impl std::error::Error for NameError {}
 
-/// Returns the shared text if it is a valid name, so that decoding a table of names copies none of them.
-fn shared(text: &Arc<str>) -> Result<Arc<str>, NameError> {
-    check(text).map(|()| Arc::clone(text))
-}
-
-fn checked(text: &str) -> Result<Arc<str>, NameError> {
-    check(text).map(|()| Arc::from(text))
+fn checked(text: SmolStr) -> Result<SmolStr, NameError> {
+    check(&text).map(|()| text)
 }
 
 /// Returns whether a text is a valid name.
@@ -67,7 +63,7 @@ fn check(text: &str) -> Result<(), NameError> {
         return Err(NameError::TooLong { bytes: text.len() });
     }
     // Each received op has three names. Nearly all are ASCII, which needs no decoding.
-    if text.bytes().all(|byte| byte.is_ascii_graphic()) {
+    if text.bytes().fold(true, |all, byte| all & byte.is_ascii_graphic()) {
         return Ok(());
     }
     if let Some((at, _)) = text.char_indices().find(|(_, c)| c.is_control() || c.is_whitespace()) {
@@ -80,7 +76,7 @@ macro_rules! name {
     ($(#[$doc:meta])* $type:ident) => {
         $(#[$doc])*
         #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
-        pub struct $type(Arc<str>);
+        pub struct $type(SmolStr);
 
         impl $type {
             /// Creates a name.
@@ -88,15 +84,7 @@ macro_rules! name {
             /// # Errors
             /// [`NameError`] if the text is empty, too long or unprintable.
             pub fn new(text: &str) -> Result<Self, NameError> {
-                checked(text).map(Self)
-            }
-
-            /// Creates a name that shares the text.
-            ///
-            /// # Errors
-            /// As for [`Self::new`].
-            pub fn shared(text: &Arc<str>) -> Result<Self, NameError> {
-                shared(text).map(Self)
+                checked(text.into()).map(Self)
             }
 
             /// Returns the text.
@@ -133,6 +121,12 @@ name! {
 name! {
     /// Name of a model.
     ModelName
+}
+
+impl ModelName {
+    pub(crate) fn decoded(text: SmolStr) -> Result<Self, NameError> {
+        checked(text).map(Self)
+    }
 }
 
 /// One start of one gateway: 48 bits of its start time in milliseconds, then 80 random bits (P14). Ids are ordered by
@@ -175,7 +169,7 @@ impl fmt::Debug for LifeId {
 /// One inference engine rank with a KV cache: its given id (or canonical URL) and data-parallel rank.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct WorkerId {
-    name: Arc<str>,
+    name: SmolStr,
     rank: u16,
     /// Hash of name and rank. Each op looks its worker up in several tables.
     hashed: u64,
@@ -188,7 +182,7 @@ impl Hash for WorkerId {
 }
 
 impl WorkerId {
-    fn of(name: Arc<str>, rank: u16) -> Self {
+    fn of(name: SmolStr, rank: u16) -> Self {
         Self { hashed: xxh3_64_with_seed(name.as_bytes(), rank.into()), name, rank }
     }
 
@@ -202,21 +196,17 @@ impl WorkerId {
     /// # Errors
     /// [`NameError`] if the text is empty, too long or unprintable.
     pub fn new(name: &str, rank: u16) -> Result<Self, NameError> {
-        Ok(Self::of(checked(name)?, rank))
+        Self::decoded(name.into(), rank)
     }
 
-    /// As [`Self::new`], but shares the text.
-    ///
-    /// # Errors
-    /// As for [`Self::new`].
-    pub fn shared(name: &Arc<str>, rank: u16) -> Result<Self, NameError> {
-        Ok(Self::of(shared(name)?, rank))
+    pub(crate) fn decoded(name: SmolStr, rank: u16) -> Result<Self, NameError> {
+        Ok(Self::of(checked(name)?, rank))
     }
 
     /// Returns the id of another data-parallel rank of the same engine.
     #[must_use]
     pub fn of_rank(&self, rank: u16) -> Self {
-        Self::of(Arc::clone(&self.name), rank)
+        Self::of(self.name.clone(), rank)
     }
 
     /// Returns the given id or canonical URL, without the rank.
@@ -247,13 +237,13 @@ impl fmt::Debug for WorkerId {
 /// A value that changes when an engine restarts (boot id, process start time…). Tokens are compared for equality only.
 /// Their order only selects one of two incarnations with equal counters. The empty token marks a removed worker (R5).
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct Token(Arc<str>);
+pub struct Token(SmolStr);
 
 impl Token {
     /// Returns the token of a removed worker.
     #[must_use]
     pub fn removed() -> Self {
-        Self(Arc::from(""))
+        Self(SmolStr::default())
     }
 
     /// Creates the token of a running engine.
@@ -261,15 +251,12 @@ impl Token {
     /// # Errors
     /// [`NameError`] if the text is empty, too long or unprintable.
     pub fn new(text: &str) -> Result<Self, NameError> {
-        checked(text).map(Self)
+        checked(text.into()).map(Self)
     }
 
-    /// As [`Self::new`], but shares the text.
-    ///
-    /// # Errors
-    /// As for [`Self::new`].
-    pub fn shared(text: &Arc<str>) -> Result<Self, NameError> {
-        shared(text).map(Self)
+    /// As [`Self::new`], but accepts the token of a removed worker.
+    pub(crate) fn decoded(text: SmolStr) -> Result<Self, NameError> {
+        if text.is_empty() { Ok(Self::removed()) } else { checked(text).map(Self) }
     }
 
     /// Returns the text; empty for a removed worker.

@@ -1,8 +1,9 @@
 //! Reading and writing of packed little-endian values.
 //!
-//! Not here: tables of names (`blob`).
+//! Not here: workers, keyspaces and stamps (`names`).
 
 use crate::hash::{BlockHash, PathId};
+use crate::limits::{CHAIN_BLOCKS_MAX, NAME_BYTES_MAX};
 use crate::state::address::{Tags, Tip};
 
 /// Bytes that do not parse, exceed a bound or contain an impossible value. Fault: the peer, or corruption. Nothing was
@@ -98,14 +99,24 @@ impl<'a> Reader<'a> {
         })
     }
 
+    /// Reads a tip that is not the root.
+    pub(super) fn placed_tip(&mut self) -> Decoded<Tip> {
+        let (at, tip) = (self.error(), self.tip()?);
+        if (1..=CHAIN_BLOCKS_MAX).contains(&tip.depth) { Ok(tip) } else { Err(at) }
+    }
+
+    /// Reads a text with its length.
+    pub(super) fn str(&mut self) -> Decoded<&'a str> {
+        let (at, len) = (self.error(), usize::from(self.u16()?));
+        if len > NAME_BYTES_MAX {
+            return Err(at);
+        }
+        std::str::from_utf8(self.take(len)?).map_err(|_| at)
+    }
+
     pub(super) fn hashes(&mut self, count: usize) -> Decoded<Vec<BlockHash>> {
         let (words, _) = self.take(8 * count)?.as_chunks();
         Ok(words.iter().map(|word| BlockHash(u64::from_le_bytes(*word))).collect())
-    }
-
-    /// Returns the value, or an error at the present offset.
-    pub(super) fn some<T>(&self, value: Option<T>) -> Decoded<T> {
-        value.ok_or(self.error())
     }
 
     pub(super) const fn is_at_end(&self) -> bool {

@@ -11,6 +11,7 @@ use crate::state::chain::ChainChunk;
 pub fn encode_chunks<'a>(chunks: impl IntoIterator<Item = &'a ChainChunk>) -> Vec<u8> {
     let mut rows = Writer::default();
     for chunk in chunks {
+        rows.bytes.reserve(chunk.bytes());
         rows.tip(chunk.base);
         rows.u16(u16::try_from(chunk.hashes.len()).expect("a chunk is part of one run"));
         rows.hashes(&chunk.hashes);

@@ -1,9 +1,9 @@
-//! Encoding of the ops of one life's log.
+//! Encoding of an op of a life's log.
 //!
 //! Not here: sequence numbers (`covey-mesh`).
 
-use super::blob::{BlobReader, BlobWriter};
-use super::bytes::DecodeError;
+use super::bytes::{DecodeError, Decoded, Reader, Writer};
+use super::names::{ReadNames, WriteNames};
 use super::record::{read_details, write_details};
 use crate::id::LifeId;
 use crate::limits::OP_BYTES_MAX;
@@ -13,71 +13,71 @@ const TOUCH: u8 = 1;
 const FLOOR: u8 = 2;
 const WORKER: u8 = 3;
 
-/// Encodes ops of one life's log.
+/// Size of a placement or a floor without the texts of its names.
+const FIXED_BYTES: usize = 83;
+
+/// Encodes an op.
 #[must_use]
-pub fn encode_ops<'a>(ops: impl IntoIterator<Item = &'a Op>) -> Vec<u8> {
-    let mut blob = BlobWriter::with_capacity(64);
-    for op in ops {
-        match op {
-            Op::Touch(touch) => {
-                blob.rows.u8(TOUCH);
-                blob.target(&touch.worker, &touch.incarnation, Some(&touch.keyspace));
-                blob.stamp(touch.stamp);
-                blob.rows.tip(touch.tip);
-            }
-            Op::Floor(raise) => {
-                blob.rows.u8(FLOOR);
-                blob.target(&raise.worker, &raise.incarnation, Some(&raise.keyspace));
-                blob.stamp(raise.stamp);
-                blob.rank(raise.floor);
-            }
-            Op::Worker(update) => {
-                blob.rows.u8(WORKER);
-                blob.target(&update.worker, &update.incarnation, None);
-                blob.stamp(update.stamp);
-                write_details(&mut blob, update.capacity_tokens, update.meta.as_ref());
-            }
+pub fn encode_op(op: &Op) -> Vec<u8> {
+    // Logs retain the allocation, so it has the exact size.
+    let mut rows = Writer::with_capacity(FIXED_BYTES + text_bytes(op));
+    rows.stamp(op.stamp());
+    match op {
+        Op::Touch(touch) => {
+            rows.u8(TOUCH);
+            rows.holder(&touch.worker, &touch.incarnation, &touch.keyspace);
+            rows.tip(touch.tip);
+        }
+        Op::Floor(raise) => {
+            rows.u8(FLOOR);
+            rows.holder(&raise.worker, &raise.incarnation, &raise.keyspace);
+            rows.rank(raise.floor);
+        }
+        Op::Worker(update) => {
+            rows.u8(WORKER);
+            rows.worker(&update.worker);
+            rows.incarnation(&update.incarnation);
+            write_details(&mut rows, update.capacity_tokens, update.meta.as_ref());
         }
     }
-    blob.finish()
+    rows.bytes
 }
 
-/// Decodes ops of the log of `life`.
+fn text_bytes(op: &Op) -> usize {
+    let (incarnation, model) = match op {
+        Op::Touch(Touch { incarnation, keyspace, .. }) | Op::Floor(FloorRaise { incarnation, keyspace, .. }) => {
+            (incarnation, keyspace.model.as_str())
+        }
+        Op::Worker(update) => (&update.incarnation, ""),
+    };
+    op.worker().name().len() + incarnation.token.as_str().len() + model.len()
+}
+
+/// Decodes an op of the log of `life`.
 ///
 /// # Errors
-/// [`DecodeError`] if the bytes do not parse, or an op is not valid in this log.
-pub fn decode_ops(bytes: &[u8], life: LifeId) -> Result<Vec<Op>, DecodeError> {
-    let mut blob = BlobReader::new(bytes)?;
-    let mut ops = Vec::new();
-    while !blob.rows.is_at_end() {
-        let at = blob.rows.error();
-        let op = read_op(&mut blob)?;
-        if !op.belongs_to(life) || blob.rows.error().offset - at.offset > OP_BYTES_MAX {
-            return Err(at);
-        }
-        ops.push(op);
-    }
-    Ok(ops)
+/// [`DecodeError`] if the bytes are not one op, or the op is not valid in this log.
+pub fn decode_op(bytes: &[u8], life: LifeId) -> Result<Op, DecodeError> {
+    let mut rows = Reader::new(bytes);
+    let op = read_op(&mut rows)?;
+    rows.end()?;
+    if op.belongs_to(life) && bytes.len() <= OP_BYTES_MAX { Ok(op) } else { Err(DecodeError { offset: 0 }) }
 }
 
-fn read_op(blob: &mut BlobReader<'_>) -> Result<Op, DecodeError> {
-    let at = blob.rows.error();
-    Ok(match blob.rows.u8()? {
+fn read_op(rows: &mut Reader<'_>) -> Decoded<Op> {
+    let (stamp, at) = (rows.stamp()?, rows.error());
+    Ok(match rows.u8()? {
         TOUCH => {
-            let (worker, incarnation, keyspace) = blob.holder()?;
-            let stamp = blob.stamp()?;
-            Op::Touch(Touch { worker, keyspace, incarnation, tip: blob.tip()?, stamp })
+            let (worker, incarnation, keyspace) = rows.holder()?;
+            Op::Touch(Touch { worker, keyspace, incarnation, tip: rows.placed_tip()?, stamp })
         }
         FLOOR => {
-            let (worker, incarnation, keyspace) = blob.holder()?;
-            let stamp = blob.stamp()?;
-            Op::Floor(FloorRaise { worker, keyspace, incarnation, floor: blob.rank()?, stamp })
+            let (worker, incarnation, keyspace) = rows.holder()?;
+            Op::Floor(FloorRaise { worker, keyspace, incarnation, floor: rows.rank()?, stamp })
         }
         WORKER => {
-            let target = blob.target()?;
-            let stamp = blob.stamp()?;
-            let (capacity_tokens, meta) = read_details(blob)?;
-            let (worker, incarnation) = (target.worker, target.incarnation);
+            let (worker, incarnation) = (rows.worker()?, rows.incarnation()?);
+            let (capacity_tokens, meta) = read_details(rows)?;
             Op::Worker(WorkerUpdate { worker, incarnation, capacity_tokens, meta, stamp })
         }
         _ => return Err(at),

@@ -4,6 +4,7 @@
 
 use super::blob::{BlobReader, BlobWriter};
 use super::bytes::{DecodeError, Decoded};
+use super::names::{ReadNames, WriteNames};
 use super::record::{read_details, write_details};
 use super::request::{read_cursor, write_cursor};
 use crate::id::WorkerId;
@@ -22,13 +23,14 @@ pub fn encode_reply(reply: &Reply) -> Vec<u8> {
     write_cursor(&mut blob, reply.next.as_ref());
     blob.rows.count(reply.workers.len());
     for (worker, record) in &reply.workers {
-        blob.target(worker, &record.incarnation, None);
-        write_details(&mut blob, record.capacity_tokens, record.meta.as_ref());
+        blob.worker(worker);
+        blob.incarnation(&record.incarnation);
+        write_details(&mut blob.rows, record.capacity_tokens, record.meta.as_ref());
         blob.optional_stamp(record.removed_at);
     }
     blob.rows.count(reply.holders.len());
     for holder in &reply.holders {
-        blob.target(&holder.worker, &holder.incarnation, Some(&holder.keyspace));
+        blob.holder(&holder.worker, &holder.incarnation, &holder.keyspace);
         blob.rank(holder.floor);
         blob.rows.count(holder.segments.len());
         for (stamp, tip) in &holder.segments {
@@ -60,10 +62,10 @@ pub fn decode_reply(bytes: &[u8]) -> Result<Reply, DecodeError> {
     let mut reply = Reply { tombstone_floor: blob.stamp()?, ..Reply::default() };
     (reply.answered, reply.answered_to) = (blob.rows.u32()?, blob.optional_stamp()?);
     reply.next = read_cursor(&mut blob)?;
-    for _ in 0..blob.rows.count(4)? {
+    for _ in 0..blob.rows.count(16)? {
         reply.workers.push(read_worker(&mut blob)?);
     }
-    for _ in 0..blob.rows.count(20)? {
+    for _ in 0..blob.rows.count(48)? {
         reply.holders.push(read_holder(&mut blob)?);
     }
     for _ in 0..blob.rows.count(28)? {
@@ -74,11 +76,10 @@ pub fn decode_reply(bytes: &[u8]) -> Result<Reply, DecodeError> {
 }
 
 fn read_worker(blob: &mut BlobReader<'_>) -> Decoded<(WorkerId, WorkerRecord)> {
-    let target = blob.target()?;
-    let (capacity_tokens, meta) = read_details(blob)?;
-    let record =
-        WorkerRecord { incarnation: target.incarnation, capacity_tokens, meta, removed_at: blob.optional_stamp()? };
-    Ok((target.worker, record))
+    let (worker, incarnation) = (blob.worker()?, blob.incarnation()?);
+    let (capacity_tokens, meta) = read_details(&mut blob.rows)?;
+    let record = WorkerRecord { incarnation, capacity_tokens, meta, removed_at: blob.optional_stamp()? };
+    Ok((worker, record))
 }
 
 fn read_holder(blob: &mut BlobReader<'_>) -> Decoded<HolderSlice> {
@@ -87,7 +88,7 @@ fn read_holder(blob: &mut BlobReader<'_>) -> Decoded<HolderSlice> {
     let count = blob.rows.count(38)?;
     let mut segments = Vec::with_capacity(count);
     for _ in 0..count {
-        segments.push((blob.stamp()?, blob.tip()?));
+        segments.push((blob.stamp()?, blob.rows.placed_tip()?));
     }
     Ok(HolderSlice { worker, keyspace, incarnation, floor, segments })
 }

@@ -4,7 +4,7 @@
 
 use super::blob::{BlobReader, BlobWriter};
 use super::bytes::{DecodeError, Decoded};
-use crate::id::{Incarnation, WorkerId};
+use super::names::{ReadNames, WriteNames};
 use crate::lane::LaneId;
 use crate::repair::request::{Cursor, Held, Question, Request, Window};
 use crate::stamp::Stamp;
@@ -20,7 +20,7 @@ pub fn encode_request(request: &Request) -> Vec<u8> {
     write_cursor(&mut blob, request.cursor.as_ref());
     blob.rows.flag(request.window.until.is_some());
     if let Some(worker) = &request.window.until {
-        write_worker(&mut blob, worker);
+        blob.worker(worker);
     }
     blob.rows.count(request.window.workers.len());
     for (worker, fingerprint) in &request.window.workers {
@@ -41,7 +41,7 @@ pub fn encode_request(request: &Request) -> Vec<u8> {
 pub fn decode_request(bytes: &[u8]) -> Result<Request, DecodeError> {
     let mut blob = BlobReader::new(bytes)?;
     let (salt, cursor) = (blob.rows.u64()?, read_cursor(&mut blob)?);
-    let until = if blob.rows.flag()? { Some(blob.target()?.worker) } else { None };
+    let until = if blob.rows.flag()? { Some(blob.worker()?) } else { None };
     let count = blob.rows.count(12)?;
     let mut workers = Vec::with_capacity(count);
     for _ in 0..count {
@@ -55,21 +55,18 @@ pub fn decode_request(bytes: &[u8]) -> Result<Request, DecodeError> {
     Ok(Request { salt, questions, cursor, window: Window { workers, until } })
 }
 
-fn write_worker(blob: &mut BlobWriter, worker: &WorkerId) {
-    blob.target(worker, &Incarnation::unknown(), None);
-}
-
 pub(super) fn write_cursor(blob: &mut BlobWriter, cursor: Option<&Cursor>) {
     match cursor {
         None => blob.rows.u8(0),
         Some(Cursor::Worker(None)) => blob.rows.u8(1),
         Some(Cursor::Worker(Some(worker))) => {
             blob.rows.u8(2);
-            write_worker(blob, worker);
+            blob.worker(worker);
         }
         Some(Cursor::Holder { worker, keyspace, lane, after }) => {
             blob.rows.u8(3);
-            blob.target(worker, &Incarnation::unknown(), Some(keyspace));
+            blob.worker(worker);
+            blob.keyspace(keyspace);
             blob.rows.u8(lane.0);
             blob.optional_stamp(*after);
         }
@@ -81,9 +78,9 @@ pub(super) fn read_cursor(blob: &mut BlobReader<'_>) -> Decoded<Option<Cursor>> 
     Ok(Some(match blob.rows.u8()? {
         0 => return Ok(None),
         1 => Cursor::Worker(None),
-        2 => Cursor::Worker(Some(blob.target()?.worker)),
+        2 => Cursor::Worker(Some(blob.worker()?)),
         3 => {
-            let (worker, _, keyspace) = blob.holder()?;
+            let (worker, keyspace) = (blob.worker()?, blob.keyspace()?);
             Cursor::Holder { worker, keyspace, lane: LaneId(blob.rows.u8()?), after: blob.optional_stamp()? }
         }
         _ => return Err(at),

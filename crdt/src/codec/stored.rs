@@ -1,10 +1,10 @@
-//! Encoding of feeds: one op or one whole state per blob. The bytes of an op are canonical, so the ops of two publishers
+//! Encoding of feeds: one op, or one whole state. The bytes of an op are canonical, so the ops of two publishers
 //! can be compared (P3).
 //!
 //! Not here: selection of the receivers (`covey-mesh`).
 
-use super::blob::{BlobReader, BlobWriter};
 use super::bytes::{DecodeError, Decoded, Reader, Writer};
+use super::names::{ReadNames, WriteNames};
 use crate::hash::BlockHash;
 use crate::id::WorkerId;
 use crate::lane::LaneId;
@@ -19,31 +19,37 @@ const IS_COMPLETE: u8 = 4;
 /// Sizes of entries: an address and two numbers with at least one hash, or an address and one number.
 const ADDED_BYTES_MIN: usize = 16 + 8 + 8;
 const REMOVED_BYTES: usize = 16 + 4;
+/// Sizes of an op and of a lane, without their entries and the texts of their names.
+const HEAD_BYTES: usize = 51;
+const LANE_BYTES: usize = 25;
 
 /// Encodes one op of a feed, or the whole state of a feed as an op that begins it.
 #[must_use]
 pub fn encode_stored(op: &StoredOp) -> Vec<u8> {
-    let mut blob = BlobWriter::with_capacity(64 + 8 * op.hashes());
+    // Logs retain the allocation, so it must not grow by doubling.
+    let head = HEAD_BYTES + op.worker.name().len() + op.key.incarnation.token.as_str().len();
+    let lanes: usize = op.lanes.iter().map(|lane| LANE_BYTES + lane.keyspace.model.as_str().len()).sum();
+    let mut rows = Writer::with_capacity(head + lanes + 8 * op.hashes());
     let flags = u8::from(op.begins) | u8::from(op.is_last) << 1 | u8::from(op.is_complete) << 2;
-    write_head(&mut blob, &op.worker, &op.key, flags);
-    blob.rows.count(op.lanes.len());
+    write_head(&mut rows, &op.worker, &op.key, flags);
+    rows.count(op.lanes.len());
     for lane in &op.lanes {
-        blob.target(&op.worker, &op.key.incarnation, Some(&lane.keyspace));
-        blob.rows.u8(lane.lane.0);
-        blob.rows.count(lane.added.len());
+        rows.keyspace(&lane.keyspace);
+        rows.u8(lane.lane.0);
+        rows.count(lane.added.len());
         for added in &lane.added {
-            write_address(&mut blob.rows, added.after);
-            blob.rows.u32(added.skipped);
-            blob.rows.count(added.hashes.len());
-            blob.rows.hashes(&added.hashes);
+            write_address(&mut rows, added.after);
+            rows.u32(added.skipped);
+            rows.count(added.hashes.len());
+            rows.hashes(&added.hashes);
         }
-        blob.rows.count(lane.removed.len());
+        rows.count(lane.removed.len());
         for removed in &lane.removed {
-            write_address(&mut blob.rows, removed.last);
-            blob.rows.u32(removed.blocks);
+            write_address(&mut rows, removed.last);
+            rows.u32(removed.blocks);
         }
     }
-    blob.finish()
+    rows.bytes
 }
 
 /// Decodes one op of a feed.
@@ -66,31 +72,30 @@ pub fn decode_feed(bytes: &[u8]) -> Result<StoredOp, DecodeError> {
     if is_valid { Ok(op) } else { Err(DecodeError { offset: 0 }) }
 }
 
-fn write_head(blob: &mut BlobWriter, worker: &WorkerId, key: &StoredKey, flags: u8) {
-    blob.target(worker, &key.incarnation, None);
-    blob.rows.u32(key.generation.counter);
-    blob.rows.u128(key.generation.life);
-    blob.rows.u64(key.position);
-    blob.rows.u32(key.part);
-    blob.rows.u8(flags);
+fn write_head(rows: &mut Writer, worker: &WorkerId, key: &StoredKey, flags: u8) {
+    rows.worker(worker);
+    rows.incarnation(&key.incarnation);
+    rows.u32(key.generation.counter);
+    rows.u128(key.generation.life);
+    rows.u64(key.position);
+    rows.u32(key.part);
+    rows.u8(flags);
 }
 
 fn read(bytes: &[u8]) -> Decoded<StoredOp> {
-    let mut blob = BlobReader::new(bytes)?;
-    let target = blob.target()?;
-    let generation = Generation { counter: blob.rows.u32()?, life: blob.rows.u128()? };
-    let (position, part) = (blob.rows.u64()?, blob.rows.u32()?);
-    let key = StoredKey { incarnation: target.incarnation, generation, position, part };
-    let at = blob.rows.error();
-    let (flags, count) = (blob.rows.u8()?, blob.rows.count(11)?);
+    let rows = &mut Reader::new(bytes);
+    let (worker, incarnation) = (rows.worker()?, rows.incarnation()?);
+    let generation = Generation { counter: rows.u32()?, life: rows.u128()? };
+    let (position, part) = (rows.u64()?, rows.u32()?);
+    let key = StoredKey { incarnation, generation, position, part };
+    let at = rows.error();
+    let (flags, count) = (rows.u8()?, rows.count(LANE_BYTES)?);
     if flags & !(BEGINS | IS_LAST | IS_COMPLETE) != 0 || count > 2 * KEYSPACES_PER_WORKER_MAX {
         return Err(at);
     }
     let mut lanes: Vec<StoredLane> = Vec::with_capacity(count);
     for _ in 0..count {
-        let (_, _, keyspace) = blob.holder()?;
-        let rows = &mut blob.rows;
-        let lane = LaneId(rows.u8()?);
+        let (keyspace, lane) = (rows.keyspace()?, LaneId(rows.u8()?));
         if lanes.iter().any(|other| other.lane == lane && other.keyspace == keyspace) {
             return Err(rows.error());
         }
@@ -98,14 +103,14 @@ fn read(bytes: &[u8]) -> Decoded<StoredOp> {
         let removed = (0..rows.count(REMOVED_BYTES)?).map(|_| read_removed(rows)).collect::<Decoded<_>>()?;
         lanes.push(StoredLane { keyspace, lane, added, removed });
     }
-    let at = blob.rows.error();
-    blob.rows.end()?;
+    let at = rows.error();
+    rows.end()?;
     let begins = flags & BEGINS != 0;
     if begins && lanes.iter().any(|lane| !lane.removed.is_empty()) {
         return Err(at);
     }
     let (is_last, is_complete) = (flags & IS_LAST != 0, flags & IS_COMPLETE != 0);
-    Ok(StoredOp { worker: target.worker, key, begins, is_last, is_complete, lanes })
+    Ok(StoredOp { worker, key, begins, is_last, is_complete, lanes })
 }
 
 fn write_address(rows: &mut Writer, address: Address) {

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use covey_crdt::chain::{ChainChunk, Tags, Tip};
 use covey_crdt::codec::{
-    DecodeError, decode_chunks, decode_ops, decode_reply, decode_request, encode_chunks, encode_ops, encode_reply,
+    DecodeError, decode_chunks, decode_op, decode_reply, decode_request, encode_chunks, encode_op, encode_reply,
     encode_request,
 };
 use covey_crdt::hash::{BlockHash, PathId};
@@ -17,20 +17,11 @@ use covey_crdt::replica::Replica;
 use covey_crdt::stamp::{Rank, Stamp};
 use proptest::prelude::*;
 
-use crate::generate::{self, History, TIGHT, incarnation, keyspace, life, meta, stamp, worker};
+use crate::generate::{self, TIGHT, incarnation, keyspace, life, meta, stamp, worker};
 use crate::hazards::{apply, touch};
 
 const WALK: WalkSizes = WalkSizes { window_workers: 1_024, request_bytes: 4_096, reply_bytes: 4_096 };
 const REPLY: ReplySizes = ReplySizes { bucket_segments: 1, buckets: 4, bytes: 4_096 };
-
-/// Returns the ops of each log, in order.
-fn logs(history: &History) -> BTreeMap<LifeId, Vec<Op>> {
-    let mut logs: BTreeMap<LifeId, Vec<Op>> = BTreeMap::new();
-    for entry in &history.entries {
-        logs.entry(entry.op.stamp().life).or_default().push(entry.op.clone());
-    }
-    logs
-}
 
 fn replica_of<'a>(entries: impl IntoIterator<Item = &'a crate::reference::Entry>) -> Replica {
     let mut replica = Replica::default();
@@ -69,15 +60,9 @@ impl Damage {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(300))]
     #[test]
-    fn ops_round_trip_alone_and_in_batches(history in generate::history(TIGHT)) {
-        for (life, ops) in logs(&history) {
-            prop_assert_eq!(decode_ops(&encode_ops(&ops), life), Ok(ops.clone()));
-            for op in &ops {
-                let alone = encode_ops([op]);
-                let back = decode_ops(&alone, life).expect("valid bytes");
-                prop_assert_eq!(&back, std::slice::from_ref(op));
-                prop_assert_eq!(encode_ops(&back), alone, "an op has one encoding");
-            }
+    fn ops_round_trip(history in generate::history(TIGHT)) {
+        for op in history.entries.iter().map(|entry| &entry.op) {
+            prop_assert_eq!(&decode_op(&encode_op(op), op.stamp().life).expect("valid bytes"), op);
         }
     }
 
@@ -86,9 +71,9 @@ proptest! {
         let mut replica = replica_of(&history.entries);
         let held: Vec<_> =
             history.entries.iter().map(|entry| replica.learn_chain(&entry.chain).expect("short enough").0).collect();
-        for (life, ops) in logs(&history) {
-            for op in try_ops(&damage.apply(encode_ops(&ops)), life).iter().flatten() {
-                let _ = replica.apply(op);
+        for op in history.entries.iter().map(|entry| &entry.op) {
+            if let Ok(op) = try_op(&damage.apply(encode_op(op)), op.stamp().life) {
+                let _ = replica.apply(&op);
                 prop_assert!(replica.is_consistent());
             }
         }
@@ -130,18 +115,18 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(3_000))]
     #[test]
     fn arbitrary_bytes_do_not_panic(bytes in prop::collection::vec(prop_oneof![Just(0u8), Just(1), any::<u8>()], 0..400)) {
-        let _ = (try_ops(&bytes, life(0)), try_chunks(&bytes), decode_request(&bytes), decode_reply(&bytes));
+        let _ = (try_op(&bytes, life(0)), try_chunks(&bytes), decode_request(&bytes), decode_reply(&bytes));
     }
 }
 
 #[test]
 fn truncated_bytes_are_rejected_or_contain_fewer_rows() {
-    let (ops, chunks) = (encode_ops(&golden_ops()), encode_chunks(&golden_chunks()));
-    for keep in 0..ops.len() {
-        if let Ok(fewer) = decode_ops(&ops[..keep], life(0)) {
-            assert_eq!(fewer, golden_ops()[..fewer.len()]);
-        }
+    for bytes in golden_ops().iter().map(encode_op) {
+        let is_valid = |bytes: &[u8]| decode_op(bytes, life(0)).is_ok();
+        assert!(is_valid(&bytes) && !is_valid(&[&bytes[..], &[0]].concat()), "trailing bytes");
+        assert!((0..bytes.len()).all(|keep| !is_valid(&bytes[..keep])), "truncated");
     }
+    let chunks = encode_chunks(&golden_chunks());
     for keep in 0..chunks.len() {
         if let Ok(fewer) = decode_chunks(&chunks[..keep]) {
             assert_eq!(fewer, golden_chunks()[..fewer.len()]);
@@ -156,8 +141,7 @@ fn truncated_bytes_are_rejected_or_contain_fewer_rows() {
     }
 }
 
-/// Decoded rows take at most this multiple of their bytes, and one row more (I9). The worst case is a worker update
-/// that sets nothing: 14 bytes.
+/// Decoded rows take at most this multiple of their bytes, and one row more (I9).
 const GROWTH_MAX: usize = 16;
 
 fn check_growth(rows: usize, row_bytes: usize, bytes: &[u8]) {
@@ -165,11 +149,11 @@ fn check_growth(rows: usize, row_bytes: usize, bytes: &[u8]) {
     assert!(decoded <= GROWTH_MAX * bytes.len() + row_bytes, "{rows} rows take {decoded} bytes, from {}", bytes.len());
 }
 
-fn try_ops(bytes: &[u8], life: LifeId) -> Result<Vec<Op>, DecodeError> {
-    let ops = decode_ops(bytes, life)?;
-    check_growth(ops.len(), size_of::<Op>(), bytes);
-    assert!(ops.iter().all(|op| op.belongs_to(life)));
-    Ok(ops)
+fn try_op(bytes: &[u8], life: LifeId) -> Result<Op, DecodeError> {
+    let op = decode_op(bytes, life)?;
+    assert!(op.belongs_to(life));
+    assert_eq!(encode_op(&op), bytes, "an op has one encoding");
+    Ok(op)
 }
 
 fn try_chunks(bytes: &[u8]) -> Result<Vec<ChainChunk>, DecodeError> {
@@ -183,15 +167,14 @@ fn try_chunks(bytes: &[u8]) -> Result<Vec<ChainChunk>, DecodeError> {
 #[test]
 fn i9_a_count_beyond_the_bytes_is_rejected_at_its_offset() {
     let huge = u32::MAX.to_le_bytes();
-    for (offset, table) in [(0, "texts"), (4, "targets"), (8, "lives")] {
+    for (offset, table) in [(0, "texts"), (4, "lives")] {
         let bytes = [&vec![0; offset][..], &huge].concat();
-        assert_eq!(decode_ops(&bytes, life(0)), Err(DecodeError { offset }), "{table}");
         assert_eq!(decode_reply(&bytes), Err(DecodeError { offset }), "{table}");
         assert_eq!(decode_request(&bytes), Err(DecodeError { offset }), "{table}");
     }
-    // 12 bytes of empty tables, 8 of the salt, 1 each for no cursor and no further workers.
-    assert_eq!(decode_request(&[&[0; 22][..], &huge].concat()), Err(DecodeError { offset: 22 }), "window");
-    assert_eq!(decode_request(&[&[0; 26][..], &huge].concat()), Err(DecodeError { offset: 26 }), "questions");
+    // 8 bytes of empty tables, 8 of the salt, 1 each for no cursor and no further workers.
+    assert_eq!(decode_request(&[&[0; 18][..], &huge].concat()), Err(DecodeError { offset: 18 }), "window");
+    assert_eq!(decode_request(&[&[0; 22][..], &huge].concat()), Err(DecodeError { offset: 22 }), "questions");
     assert_eq!(decode_chunks(&[&[0; 28][..], &huge].concat()), Err(DecodeError { offset: 30 }), "hashes");
     let deep = (CHAIN_BLOCKS_MAX + 1).to_le_bytes();
     assert!(decode_chunks(&[&[0; 16][..], &deep, &[0; 10]].concat()).is_err(), "a base beyond the longest chain");
@@ -202,13 +185,24 @@ fn ops_that_are_not_valid_in_the_log_are_rejected() {
     let at = stamp(1_000, 0, 0);
     let raise = |floor| {
         let (worker, keyspace, incarnation) = (worker(0), keyspace(0), incarnation(1));
-        encode_ops(&[Op::Floor(FloorRaise { worker, keyspace, incarnation, floor, stamp: at })])
+        encode_op(&Op::Floor(FloorRaise { worker, keyspace, incarnation, floor, stamp: at }))
     };
-    assert!(decode_ops(&raise(Rank::whole(at)), life(0)).is_ok());
-    assert!(decode_ops(&raise(Rank::whole(at)), life(1)).is_err(), "an op of another life");
+    assert!(decode_op(&raise(Rank::whole(at)), life(0)).is_ok());
+    assert!(decode_op(&raise(Rank::whole(at)), life(1)).is_err(), "an op of another life");
     let later = Stamp { life: life(1), ..at };
-    assert!(decode_ops(&raise(Rank::whole(later)), life(0)).is_err(), "a floor later than its op");
+    assert!(decode_op(&raise(Rank::whole(later)), life(0)).is_err(), "a floor later than its op");
 }
+
+/// Logs count the length of an op, but retain its allocation.
+#[test]
+fn i9_an_encoded_op_has_no_unused_capacity() {
+    let ops = golden_ops().into_iter().take(2).map(|op| encode_op(&op));
+    for bytes in ops.chain(crate::feeds::golden().into_iter().map(|(_, bytes)| bytes)) {
+        assert!(bytes.capacity() - bytes.len() <= 4, "{} bytes in {}", bytes.len(), bytes.capacity());
+    }
+}
+
+const TAGS: Tags = Tags { block: 0xb10c, anchor: 0xa2c4 };
 
 fn golden_ops() -> Vec<Op> {
     let (at, tip) =
@@ -274,18 +268,14 @@ fn hex(bytes: &[u8]) -> String {
     bytes.iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
-/// The layout of the first released format. A change needs a new version with its own file; this file stays.
-///
-const TAGS: Tags = Tags { block: 0xb10c, anchor: 0xa2c4 };
-
-/// The file was generated once, when the format was new. Until the first release, `COVEY_WRITE_GOLDEN=1` writes it again.
+/// After the first release, a change of the layout needs a new version with its own file. Until the first release, `COVEY_WRITE_GOLDEN=1` writes it again.
 #[test]
 fn the_layout_equals_the_golden_bytes() {
     let file = include_str!("../golden/wire-1.txt");
     let golden: BTreeMap<&str, &str> = file.lines().filter_map(|line| line.split_once(' ')).collect();
-    let mut built = vec![("batch".to_owned(), encode_ops(&golden_ops()))];
+    let mut built = Vec::new();
     for (op, kind) in golden_ops().iter().zip(["touch", "floor", "worker", "removal"]) {
-        built.push((format!("op-{kind}"), encode_ops([op])));
+        built.push((format!("op-{kind}"), encode_op(op)));
     }
     built.push(("chunks".to_owned(), encode_chunks(&golden_chunks())));
     built.extend(golden_repair());

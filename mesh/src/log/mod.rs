@@ -19,7 +19,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use covey_crdt::change::BlockRef;
-use covey_crdt::codec::{DecodeError, decode_ops, encode_ops};
+use covey_crdt::codec::{DecodeError, decode_op, encode_op};
 use covey_crdt::id::{LifeId, WorkerId};
 use covey_crdt::lattice::Merged;
 use covey_crdt::op::Op;
@@ -98,7 +98,7 @@ impl Logs {
             return;
         }
         let seq = self.vector.seq(ctx.life) + 1;
-        let bytes = Bytes::from(encode_ops([op]));
+        let bytes = Bytes::from(encode_op(op));
         let queued = op.tip().and_then(|tip| self.replica.retain(tip));
         assert!(self.apply(op).is_ok(), "the chain of an own op is stored");
         self.push.add(ctx.now, Some(seq), bytes.clone(), queued);
@@ -169,8 +169,7 @@ impl Logs {
                 duplicates += 1;
                 continue;
             }
-            let [op] = <[Op; 1]>::try_from(decode_ops(&bytes, life)?).map_err(|_| DecodeError { offset: 0 })?;
-            let op = (op, Bytes::from(bytes.into_vec()));
+            let op = (decode_op(&bytes, life)?, Bytes::from(bytes.into_vec()));
             if seq != self.vector.seq(life) + 1 || !self.apply_next(ctx, life, &op, Some(from)) {
                 self.hold(ctx, life, seq, Arc::new(op));
             }

@@ -7,7 +7,7 @@
 use std::collections::BTreeMap;
 
 use covey_crdt::change::BlockRef;
-use covey_crdt::codec::decode_ops;
+use covey_crdt::codec::decode_op;
 use covey_crdt::id::{LifeId, WorkerId};
 use covey_crdt::plant::{Plant, planted};
 use covey_crdt::stored::StoredKey;
@@ -157,7 +157,7 @@ impl Logs {
 
     /// Returns the chain of a retained op. If it was evicted, the op is sent without it. A peer that needs the chain then starts a repair session.
     fn chain_of(&self, life: LifeId, op: &[u8]) -> Option<BlockRef> {
-        self.replica.chains().resolve(decode_ops(op, life).ok()?.first()?.tip()?)
+        self.replica.chains().resolve(decode_op(op, life).ok()?.tip()?)
     }
 
     fn send_pulled_feed(&mut self, ctx: &mut Context, to: LifeId, ops: Vec<ByteBuf>) -> usize {

@@ -2,8 +2,7 @@
 //!
 //! Not here: the data for operators itself (`observe`).
 
-use bytes::Bytes;
-use covey_crdt::codec::decode_ops;
+use covey_crdt::codec::decode_op;
 use covey_crdt::id::{LifeId, WorkerId};
 use covey_crdt::op::Op;
 use covey_crdt::replica::Replica;
@@ -61,8 +60,7 @@ impl Node {
     pub fn own_ops(&self, from: u64) -> Vec<(u64, Op)> {
         let life = self.ctx.life;
         let ops = self.logs.gateways.retained_from(&life, from);
-        let decode = |bytes: &Bytes| decode_ops(bytes, life).expect("an own op decodes");
-        ops.flat_map(|op| decode(&op.bytes).into_iter().map(move |decoded| (op.position, decoded))).collect()
+        ops.map(|op| (op.position, decode_op(&op.bytes, life).expect("an own op decodes"))).collect()
     }
 
     /// Returns the bytes of retained ops, for the simulator.

@@ -83,7 +83,7 @@ fn held_ops_are_bounded_in_bytes_and_dropped_ones_are_pulled_i9() {
     place_chains(&mut net, 0, 200, 2);
     // All ops but the first one arrive.
     for (seq, op) in net.nodes[0].own_ops(first + 1) {
-        let ops = vec![ByteBuf::from(covey_crdt::codec::encode_ops([&op]))];
+        let ops = vec![ByteBuf::from(covey_crdt::codec::encode_op(&op))];
         net.deliver(0, 1, &Message::Ops(Box::new(Ops { life: net.life(0).into(), first: seq, ops, ..Ops::default() })));
         assert!(net.nodes[1].held_bytes() <= held_bytes);
     }

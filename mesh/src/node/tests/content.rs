@@ -51,7 +51,7 @@ fn deliver_without_content(net: &mut Net, chain: &[u64]) {
     net.place(0, chain.iter().copied());
     let seq = net.seq(0, 0);
     let op = net.nodes[0].own_ops(seq).pop().expect("the last op").1;
-    let ops = vec![ByteBuf::from(covey_crdt::codec::encode_ops([&op]))];
+    let ops = vec![ByteBuf::from(covey_crdt::codec::encode_op(&op))];
     net.deliver(0, 1, &Message::Ops(Box::new(Ops { life: net.life(0).into(), first: seq, ops, ..Ops::default() })));
 }
 
@@ -82,7 +82,7 @@ fn logs_that_wait_for_the_same_chain_share_its_requests() {
     for nth in 0..2 {
         let seq = net.seq(nth, nth);
         let op = net.nodes[nth].own_ops(seq).pop().expect("the last op").1;
-        let (life, ops) = (net.life(nth).into(), vec![ByteBuf::from(covey_crdt::codec::encode_ops([&op]))]);
+        let (life, ops) = (net.life(nth).into(), vec![ByteBuf::from(covey_crdt::codec::encode_op(&op))]);
         net.deliver(0, 2, &Message::Ops(Box::new(Ops { life, first: seq, ops, ..Ops::default() })));
     }
     net.run(1_000);
@@ -104,7 +104,7 @@ fn content_that_its_sender_no_longer_has_comes_from_another_peer() {
     // The op arrives from a gateway that is gone when its content is requested.
     let seq = net.seq(0, 0);
     let op = net.nodes[0].own_ops(seq).pop().expect("the last op").1;
-    let (life, ops) = (net.life(0).into(), vec![ByteBuf::from(covey_crdt::codec::encode_ops([&op]))]);
+    let (life, ops) = (net.life(0).into(), vec![ByteBuf::from(covey_crdt::codec::encode_op(&op))]);
     net.freeze(0);
     net.deliver(0, 1, &Message::Ops(Box::new(Ops { life, first: seq, ops, ..Ops::default() })));
     net.cut(0, 1);

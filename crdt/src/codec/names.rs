@@ -1,0 +1,137 @@
+//! Encoding of the values that contain texts or lives: workers, incarnations, keyspaces and stamps.
+//!
+//! An op contains its texts and lives. A repair message repeats them often, so it refers to tables (`blob`).
+//!
+//! Not here: plain numbers (`bytes`).
+
+use std::sync::Arc;
+
+use smol_str::SmolStr;
+
+use super::bytes::{Decoded, Reader, Writer};
+use crate::id::{Incarnation, LifeId, ModelName, Token, WorkerId};
+use crate::keyspace::{HashKeyId, HashScheme, Keyspace, Unit};
+use crate::limits::BLOCK_UNITS_MAX;
+use crate::stamp::{Hlc, Rank, Stamp};
+
+/// Writes values that contain texts or lives.
+pub(super) trait WriteNames {
+    fn rows(&mut self) -> &mut Writer;
+    fn text(&mut self, text: &str);
+    fn life(&mut self, life: LifeId);
+
+    fn worker(&mut self, worker: &WorkerId) {
+        self.text(worker.name());
+        self.rows().u16(worker.rank());
+    }
+
+    fn incarnation(&mut self, incarnation: &Incarnation) {
+        self.rows().u64(incarnation.counter);
+        self.text(incarnation.token.as_str());
+    }
+
+    fn keyspace(&mut self, keyspace: &Keyspace) {
+        self.text(keyspace.model.as_str());
+        let rows = self.rows();
+        rows.u8(keyspace.unit.to_byte());
+        rows.u32(keyspace.block_units);
+        rows.u8(keyspace.scheme.0);
+        rows.u64(keyspace.key_id.0);
+    }
+
+    fn holder(&mut self, worker: &WorkerId, incarnation: &Incarnation, keyspace: &Keyspace) {
+        self.worker(worker);
+        self.incarnation(incarnation);
+        self.keyspace(keyspace);
+    }
+
+    fn stamp(&mut self, stamp: Stamp) {
+        self.rows().u64(stamp.hlc.to_bits());
+        self.life(stamp.life);
+    }
+
+    fn optional_stamp(&mut self, stamp: Option<Stamp>) {
+        self.rows().flag(stamp.is_some());
+        if let Some(stamp) = stamp {
+            self.stamp(stamp);
+        }
+    }
+
+    fn rank(&mut self, rank: Rank) {
+        self.stamp(rank.stamp);
+        self.rows().u32(rank.depth);
+    }
+}
+
+/// Reads the values of [`WriteNames`].
+pub(super) trait ReadNames<'a> {
+    fn rows(&mut self) -> &mut Reader<'a>;
+    fn text(&mut self) -> Decoded<SmolStr>;
+    fn life(&mut self) -> Decoded<LifeId>;
+
+    fn worker(&mut self) -> Decoded<WorkerId> {
+        let at = self.rows().error();
+        WorkerId::decoded(self.text()?, self.rows().u16()?).map_err(|_| at)
+    }
+
+    fn incarnation(&mut self) -> Decoded<Incarnation> {
+        let (at, counter) = (self.rows().error(), self.rows().u64()?);
+        Ok(Incarnation { counter, token: Token::decoded(self.text()?).map_err(|_| at)? })
+    }
+
+    fn keyspace(&mut self) -> Decoded<Arc<Keyspace>> {
+        let at = self.rows().error();
+        let (model, rows) = (ModelName::decoded(self.text()?).map_err(|_| at)?, self.rows());
+        let (unit, block_units) = (Unit::from_byte(rows.u8()?).ok_or(at)?, rows.u32()?);
+        if !(1..=BLOCK_UNITS_MAX).contains(&block_units) {
+            return Err(at);
+        }
+        let (scheme, key_id) = (HashScheme(rows.u8()?), HashKeyId(rows.u64()?));
+        Ok(Arc::new(Keyspace { model, unit, block_units, scheme, key_id }))
+    }
+
+    fn holder(&mut self) -> Decoded<(WorkerId, Incarnation, Arc<Keyspace>)> {
+        Ok((self.worker()?, self.incarnation()?, self.keyspace()?))
+    }
+
+    fn stamp(&mut self) -> Decoded<Stamp> {
+        Ok(Stamp { hlc: Hlc::from_bits(self.rows().u64()?), life: self.life()? })
+    }
+
+    fn optional_stamp(&mut self) -> Decoded<Option<Stamp>> {
+        if self.rows().flag()? { self.stamp().map(Some) } else { Ok(None) }
+    }
+
+    fn rank(&mut self) -> Decoded<Rank> {
+        Ok(Rank { stamp: self.stamp()?, depth: self.rows().u32()? })
+    }
+}
+
+impl WriteNames for Writer {
+    fn rows(&mut self) -> &mut Writer {
+        self
+    }
+
+    fn text(&mut self, text: &str) {
+        self.u16(u16::try_from(text.len()).expect("names are bounded"));
+        self.bytes.extend_from_slice(text.as_bytes());
+    }
+
+    fn life(&mut self, life: LifeId) {
+        self.u128(life.0);
+    }
+}
+
+impl<'a> ReadNames<'a> for Reader<'a> {
+    fn rows(&mut self) -> &mut Self {
+        self
+    }
+
+    fn text(&mut self) -> Decoded<SmolStr> {
+        self.str().map(SmolStr::new)
+    }
+
+    fn life(&mut self) -> Decoded<LifeId> {
+        self.u128().map(LifeId)
+    }
+}
