@@ -10,13 +10,13 @@
 use std::fmt;
 
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed, xxh3_128};
-use zerocopy::IntoBytes;
 use zerocopy::byteorder::{LittleEndian, U32};
+use zerocopy::{Immutable, IntoBytes};
 
 use crate::keyspace::{HashKeyId, Keyspace, Unit};
 
 /// Chained 64-bit hash of one block.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Immutable, IntoBytes)]
 pub struct BlockHash(pub u64);
 
 /// 128-bit identity of a chain, folded over its block hashes from the root.

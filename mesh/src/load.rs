@@ -11,6 +11,7 @@ use std::ops::Bound::{Excluded, Unbounded};
 use covey_crdt::id::{LifeId, WorkerId};
 use covey_crdt::limits::WORKERS_MAX;
 use covey_crdt::plant::{Plant, planted};
+use covey_crdt::table::Table;
 
 use crate::context::Context;
 use crate::input::Load;
@@ -28,7 +29,7 @@ struct Register {
 /// Registers of this gateway.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct OwnLoads {
-    registers: BTreeMap<WorkerId, (Register, u64)>,
+    registers: Table<WorkerId, (Register, u64)>,
     /// Worker by the version of its last change.
     changed: BTreeMap<u64, WorkerId>,
     version: u64,
@@ -115,7 +116,7 @@ fn row(worker: &WorkerId, register: Register) -> LoadRow {
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Loads {
     pub(crate) own: OwnLoads,
-    peers: BTreeMap<LifeId, BTreeMap<WorkerId, Register>>,
+    peers: BTreeMap<LifeId, Table<WorkerId, Register>>,
 }
 
 impl Loads {
@@ -161,9 +162,10 @@ impl Loads {
         self.peers.remove(&peer);
     }
 
-    fn non_zero(&self, peer: LifeId) -> impl Iterator<Item = (&WorkerId, Load)> {
-        let registers = self.peers.get(&peer).into_iter().flatten();
-        registers.map(|(worker, register)| (worker, register.load)).filter(|(_, load)| *load != Load::default())
+    /// Returns the load of a peer at the workers at which it has any.
+    fn non_zero(&self, peer: LifeId) -> BTreeMap<&WorkerId, Load> {
+        let loads = self.peers.get(&peer).into_iter().flatten().map(|(worker, register)| (worker, register.load));
+        loads.filter(|(_, load)| *load != Load::default()).collect()
     }
 
     /// Returns whether this gateway or one of these peers lists a worker.

@@ -6,13 +6,12 @@
 //! Not here: the ops (`log`). Upholds I4 (positions never regress) and I9.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::ops::Bound::{Excluded, Unbounded};
 
 use covey_crdt::digest::Digest;
 use covey_crdt::id::{LifeId, WorkerId};
 use covey_crdt::limits::WORKERS_MAX;
 use covey_crdt::plant::{Plant, planted};
-use covey_crdt::stored::StoredKey;
+use covey_crdt::stored::{FeedState, StoredKey};
 use covey_crdt::table::SortedTable;
 
 use crate::limits::{LIVES_MAX, SEQ_MAX};
@@ -21,10 +20,11 @@ use crate::wire::{Row, rows};
 /// Positions of all logs.
 #[derive(Clone, Debug, Default)]
 pub struct Vector {
-    /// Ops applied, and the version of the last change.
-    lives: BTreeMap<LifeId, (u64, u64)>,
-    feeds: SortedTable<WorkerId, (StoredKey, u64)>,
-    changed_lives: BTreeMap<u64, LifeId>,
+    /// Number of ops applied from the log of each life.
+    lives: BTreeMap<LifeId, Entry<u64>>,
+    feeds: SortedTable<WorkerId, Entry<StoredKey>>,
+    /// The lives by the versions of their last changes. Those that still change are at the end, so an op moves few of them.
+    changed_lives: Vec<(u64, LifeId)>,
     /// Feeds that this gateway reads.
     own_feeds: BTreeSet<WorkerId>,
     /// Entries at or below the floor are neither stored nor compared.
@@ -33,21 +33,31 @@ pub struct Vector {
     hash: Digest,
 }
 
+/// Position of one log.
+#[derive(Clone, Copy, Debug)]
+struct Entry<P> {
+    position: P,
+    /// Version of the last change.
+    version: u64,
+    /// Its part of the hash of the vector.
+    element: Digest,
+}
+
 impl Vector {
     /// Returns the number of ops applied from the log of `life`.
     #[must_use]
     pub fn seq(&self, life: LifeId) -> u64 {
-        self.lives.get(&life).map_or(0, |(seq, _)| *seq)
+        self.lives.get(&life).map_or(0, |entry| entry.position)
     }
 
     /// Returns the entries of gateway lives.
     pub fn lives(&self) -> impl ExactSizeIterator<Item = (LifeId, u64)> + '_ {
-        self.lives.iter().map(|(life, (seq, _))| (*life, *seq))
+        self.lives.iter().map(|(life, entry)| (*life, entry.position))
     }
 
     /// Returns the entries of feeds.
     pub fn feeds(&self) -> impl ExactSizeIterator<Item = (&WorkerId, &StoredKey)> {
-        self.feeds.iter().map(|(worker, (key, _))| (worker, key))
+        self.feeds.iter().map(|(worker, entry)| (worker, &entry.position))
     }
 
     /// Returns the floor: lives at or below it are not counted.
@@ -69,19 +79,21 @@ impl Vector {
 
     /// Raises the entry of `life` to `seq`.
     pub(crate) fn advance(&mut self, life: LifeId, seq: u64) {
-        let before = self.lives.get(&life).copied();
-        let regresses = before.is_some_and(|(known, _)| known >= seq) && !planted(Plant::VectorJumpsBack);
-        if life <= self.floor || regresses {
+        if life <= self.floor {
             return;
         }
-        if let Some((known, version)) = before {
-            self.hash.remove(life_element(life, known));
-            self.changed_lives.remove(&version);
+        let entry = Entry { position: seq, version: self.version + 1, element: life_element(life, seq) };
+        match self.lives.get_mut(&life) {
+            Some(known) if known.position >= seq && !planted(Plant::VectorJumpsBack) => return,
+            Some(known) => {
+                let before = std::mem::replace(known, entry);
+                self.unlist(&before);
+            }
+            None => _ = self.lives.insert(life, entry),
         }
-        self.version += 1;
-        self.hash.add(life_element(life, seq));
-        self.lives.insert(life, (seq, self.version));
-        self.changed_lives.insert(self.version, life);
+        self.version = entry.version;
+        self.hash.add(entry.element);
+        self.changed_lives.push((entry.version, life));
     }
 
     /// Raises the floor and returns the lives that were removed.
@@ -102,8 +114,10 @@ impl Vector {
 
     /// Returns the oldest life if a vector of `most` lives has no space for `life`, because all others are newer.
     pub(crate) fn exceeded_by(&self, life: LifeId, most: usize) -> Option<LifeId> {
-        let oldest = self.lives.keys().next().copied().filter(|oldest| life < *oldest)?;
-        (self.lives.len() >= most.min(LIVES_MAX)).then_some(oldest)
+        if self.lives.len() < most.min(LIVES_MAX) {
+            return None;
+        }
+        self.lives.keys().next().copied().filter(|oldest| life < *oldest)
     }
 
     /// Keeps the `most` newest lives and returns the others. The floor rises to the newest life that does not fit.
@@ -113,7 +127,7 @@ impl Vector {
             return Vec::new();
         }
         if planted(Plant::VectorCutLocally) {
-            let least = self.changed_lives.values().next().copied();
+            let least = self.changed_lives.first().map(|(_, life)| *life);
             least.into_iter().for_each(|life| self.remove(life));
             return least.into_iter().collect();
         }
@@ -122,26 +136,41 @@ impl Vector {
     }
 
     fn remove(&mut self, life: LifeId) {
-        if let Some((seq, version)) = self.lives.remove(&life) {
-            self.hash.remove(life_element(life, seq));
-            self.changed_lives.remove(&version);
+        if let Some(entry) = self.lives.remove(&life) {
+            self.unlist(&entry);
         }
     }
 
+    /// Removes the entry of a life from the hash and from the list of changes.
+    fn unlist(&mut self, entry: &Entry<u64>) {
+        self.hash.remove(entry.element);
+        let nth = self.changed_lives.binary_search_by_key(&entry.version, |(version, _)| *version);
+        self.changed_lives.remove(nth.expect("each life is listed"));
+    }
+
     /// Sets the entry of a feed to the key of its replicated state. `None` removes it: the worker has a new incarnation.
-    pub(crate) fn set_feed(&mut self, worker: &WorkerId, key: Option<&StoredKey>) {
-        let before = self.feeds.get(worker);
-        if before.map(|(key, _)| key) == key || (before.is_none() && self.feeds.keys().len() >= WORKERS_MAX) {
-            return;
-        }
-        self.version += 1;
-        before.into_iter().for_each(|(before, _)| self.hash.remove(before.digest(worker)));
-        let Some(key) = key else { return drop(self.feeds.remove(worker)) };
-        self.hash.add(key.digest(worker));
-        match self.feeds.get_mut(worker) {
-            Some(entry) => *entry = (key.clone(), self.version),
-            None => self.feeds.insert(worker.clone(), (key.clone(), self.version)),
-        }
+    pub(crate) fn set_feed(&mut self, worker: &WorkerId, state: Option<&FeedState>) {
+        let (version, is_full) = (self.version + 1, self.feeds.keys().len() >= WORKERS_MAX);
+        let entry = state.map(|state| Entry { position: state.key.clone(), version, element: state.key_digest() });
+        let (before, after) = match (self.feeds.get_mut(worker), entry) {
+            (Some(known), Some(entry)) if known.element != entry.element => {
+                (std::mem::replace(known, entry).element, known.element)
+            }
+            (Some(known), None) => {
+                let before = known.element;
+                self.feeds.remove(worker);
+                (before, Digest::default())
+            }
+            (None, Some(entry)) if !is_full => {
+                let after = entry.element;
+                self.feeds.insert(worker.clone(), entry);
+                (Digest::default(), after)
+            }
+            _ => return,
+        };
+        self.version = version;
+        self.hash.remove(before);
+        self.hash.add(after);
     }
 
     /// Records whether this gateway reads a feed. Exchanges contain every change of such feeds.
@@ -156,11 +185,11 @@ impl Vector {
     /// Returns up to `most` entries of lives that changed after version `since`, and the version up to which they are
     /// complete.
     pub(crate) fn lives_since(&self, since: u64, most: usize) -> (Vec<(LifeId, u64)>, u64) {
-        let mut changed = self.changed_lives.range((Excluded(since), Unbounded));
-        let some: Vec<_> = changed.by_ref().take(most).map(|(version, life)| (*version, *life)).collect();
+        let changed = &self.changed_lives[self.changed_lives.partition_point(|(version, _)| *version <= since)..];
+        let some = &changed[..most.min(changed.len())];
         let last =
-            if changed.next().is_none() { self.version } else { some.last().map_or(since, |(version, _)| *version) };
-        (some.into_iter().map(|(_, life)| (life, self.seq(life))).collect(), last)
+            if changed.len() <= most { self.version } else { some.last().map_or(since, |(version, _)| *version) };
+        (some.iter().map(|(_, life)| (*life, self.seq(*life))).collect(), last)
     }
 
     /// Returns up to `most` entries of feeds that changed after version `since`, and the version up to which they are
@@ -170,10 +199,10 @@ impl Vector {
         let entry = |worker| self.feeds.get(worker).map(|entry| (worker, entry));
         let mut changed: Vec<_> =
             if own { self.own_feeds.iter().filter_map(entry).collect() } else { self.feeds.iter().collect() };
-        changed.retain(|(_, (_, version))| *version > since);
-        changed.sort_unstable_by_key(|(_, (_, version))| *version);
-        let last = changed.get(most).map_or(self.version, |(_, (_, next))| next - 1);
-        (changed.into_iter().take(most).map(|(worker, (key, _))| (worker, key)).collect(), last)
+        changed.retain(|(_, entry)| entry.version > since);
+        changed.sort_unstable_by_key(|(_, entry)| entry.version);
+        let last = changed.get(most).map_or(self.version, |(_, next)| next.version - 1);
+        (changed.into_iter().take(most).map(|(worker, entry)| (worker, &entry.position)).collect(), last)
     }
 }
 

@@ -308,13 +308,12 @@ pub fn frame_kind(frame: &[u8]) -> Option<&str> {
 }
 
 fn envelope<T: DeserializeOwned>(body: &[u8]) -> Result<T, RefuseFrame> {
-    let mut rest = body;
-    let mut reader = rmp_serde::Deserializer::new(&mut rest);
+    let mut reader = rmp_serde::Deserializer::from_read_ref(body);
     reader.set_max_depth(16);
-    let value = T::deserialize(&mut reader).map_err(|_| RefuseFrame::Malformed { offset: 2 });
-    drop(reader);
-    let offset = 2 + body.len() - rest.len();
-    if rest.is_empty() { value } else { value.and(Err(RefuseFrame::Malformed { offset })) }
+    let value = T::deserialize(&mut reader).map_err(|_| RefuseFrame::Malformed { offset: 2 })?;
+    // This reader copies no bytes twice, but does not report its position. Only at the end of the body, it finds no further marker.
+    let is_at_end = matches!(<()>::deserialize(&mut reader), Err(rmp_serde::decode::Error::InvalidMarkerRead(_)));
+    if is_at_end { Ok(value) } else { Err(RefuseFrame::Malformed { offset: 0 }) }
 }
 
 /// Splits packed rows; `None` if the bytes are not whole rows or there are too many.

@@ -17,7 +17,8 @@ use crate::id::WorkerId;
 use crate::stamp::{Floor, Stamp};
 use crate::state::address::{BlockRef, RunId};
 use crate::state::chain::ChainChunk;
-use crate::state::names::{LaneKey, worker_hash};
+use crate::state::lanes::LaneKey;
+use crate::state::names::worker_hash;
 use crate::state::placed::Placed;
 use crate::state::record::WorkerRecord;
 use crate::state::replica::Replica;
@@ -126,7 +127,7 @@ impl Draft<'_> {
                 return ControlFlow::Break(());
             }
             let hash = worker_hash(id);
-            if self.theirs.workers.contains(&(hash, worker_fingerprint(id, worker, self.salt))) {
+            if self.theirs.workers.contains(&(hash, worker_fingerprint(worker, self.salt))) {
                 continue;
             }
             self.record(id, &worker.record);
@@ -151,7 +152,7 @@ impl Draft<'_> {
     /// Describes the holders of a worker that the receiver has, too. Beyond the budget, each description has one bucket, so
     /// that the worker is completed.
     fn outlines(&mut self, id: &WorkerId, worker: &Worker) {
-        for (key, holder) in &worker.holders {
+        for (key, holder) in worker.holders.iter() {
             if holder.placed.blocks() == 0 {
                 if holder.placed.floor() > Floor::LOWEST {
                     self.holder_slice(id, &worker.record, key, &holder.placed);
@@ -167,7 +168,7 @@ impl Draft<'_> {
 
     /// Adds the holders of a worker, from a position inside one of them.
     fn holders(&mut self, id: &WorkerId, worker: &Worker, from: Option<(&LaneKey, Option<Stamp>)>) -> ControlFlow<()> {
-        for (key, holder) in &worker.holders {
+        for (key, holder) in worker.holders.iter() {
             let after = match from {
                 Some((first, _)) if key < first => continue,
                 Some((first, after)) if key == first => after,

@@ -10,7 +10,8 @@ use super::fingerprint::{floor_hash, incarnation_hash, seed, segment_fingerprint
 use super::request::{Held, Question};
 use crate::id::WorkerId;
 use crate::stamp::{Floor, Stamp};
-use crate::state::names::{LaneKey, worker_hash};
+use crate::state::lanes::LaneKey;
+use crate::state::names::worker_hash;
 use crate::state::replica::Replica;
 use crate::state::worker::{Holder, Worker};
 

@@ -9,7 +9,7 @@
 
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
-use crate::id::{Incarnation, WorkerId};
+use crate::id::Incarnation;
 use crate::stamp::Floor;
 use crate::state::placed::{Placed, Segment};
 use crate::state::worker::Worker;
@@ -54,8 +54,8 @@ pub(super) fn holder_fingerprint(seed: u64, placed: &Placed) -> u64 {
 }
 
 /// Returns the fingerprint of the record and placed coverage of a worker.
-pub(super) fn worker_fingerprint(id: &WorkerId, worker: &Worker, salt: u64) -> u64 {
-    xxh3_64_with_seed(&worker.placed_digest(id).0.to_be_bytes(), salt)
+pub(super) fn worker_fingerprint(worker: &Worker, salt: u64) -> u64 {
+    xxh3_64_with_seed(&worker.placed_digest().0.to_be_bytes(), salt)
 }
 
 fn incarnation_bytes(incarnation: &Incarnation) -> Vec<u8> {

@@ -61,7 +61,7 @@ pub(super) fn window(replica: &Replica, after: Option<&WorkerId>, workers_max: u
             window.until = last.cloned();
             break;
         }
-        window.workers.push((worker_hash(id), worker_fingerprint(id, worker, salt)));
+        window.workers.push((worker_hash(id), worker_fingerprint(worker, salt)));
         last = Some(id);
     }
     window

@@ -2,12 +2,11 @@
 //!
 //! Not here: keys and ops (`stored`), the blocks of a holder (`stored_set`), the choice of the ops that apply (`feeds`). Upholds I7.
 
-use std::collections::BTreeMap;
-use std::collections::btree_map::Entry;
 use std::sync::Arc;
 
 use super::chain::Chains;
-use super::names::{LaneKey, lane_hash};
+use super::lanes::{LaneKey, Lanes};
+use super::names::lane_hash;
 use super::shared::Shared;
 use super::stored::{StoredKey, StoredLane, StoredOp};
 use super::stored_set::StoredSet;
@@ -27,18 +26,25 @@ pub struct FeedState {
     pub is_last: bool,
     /// Whether it has all blocks of the cache.
     pub is_complete: bool,
-    /// The sets are boxed because a node of the map has room for eleven, and most feeds have one.
-    pub(super) lanes: BTreeMap<LaneKey, Box<StoredSet>>,
+    pub(super) lanes: Lanes<StoredSet>,
     blocks: usize,
-    digest: Digest,
+    digests: Digests,
+}
+
+/// Digests of a state as of its last op.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+struct Digests {
+    key: Digest,
+    contents: Digest,
+    whole: Digest,
 }
 
 impl FeedState {
     /// Replaces a feed (`None`: there was none) by the state that `op` begins.
     pub(super) fn begin(old: Option<Self>, shared: &mut Shared, op: &StoredOp) -> Self {
         old.into_iter().for_each(|old| old.free(shared));
-        let (key, lanes, digest) = (op.key.clone(), BTreeMap::new(), Digest::default());
-        let mut state = Self { key, is_last: false, is_complete: false, lanes, blocks: 0, digest };
+        let (key, lanes, digests) = (op.key.clone(), Lanes::default(), Digests::default());
+        let mut state = Self { key, is_last: false, is_complete: false, lanes, blocks: 0, digests };
         state.apply(shared, op);
         state
     }
@@ -63,26 +69,25 @@ impl FeedState {
         shared.counts.stored_blocks += self.blocks as u64;
         (self.key.position, self.key.part, self.key.generation) = (op.key.position, op.key.part, op.key.generation);
         (self.is_last, self.is_complete) = (op.is_last, op.is_complete);
-        let digest = self.computed_digest(&op.worker);
-        shared.replace(std::mem::replace(&mut self.digest, digest), digest);
+        let digests = self.computed_digests(&op.worker);
+        shared.replace(std::mem::replace(&mut self.digests, digests).whole, digests.whole);
         shared.changes.push(Change::Feed { worker: op.worker.clone(), feed: Some(Arc::new(FeedView::of(self))) });
-        shared.feed_moved(&op.worker);
+        shared.feed_changed(&op.worker);
     }
 
     /// Changes one holder. The bounds depend only on earlier ops of the feed, so they have the same effect on all replicas.
     fn change(&mut self, shared: &mut Shared, worker: &WorkerId, change: &StoredLane) {
-        let is_full = self.lanes.len() >= KEYSPACES_PER_WORKER_MAX;
-        let mut entry = match self.lanes.entry((Arc::clone(&change.keyspace), change.lane)) {
-            Entry::Occupied(known) => known,
-            Entry::Vacant(_) if is_full || change.added.is_empty() => return,
-            Entry::Vacant(new) => {
-                let holder =
-                    HolderKey { worker: worker.clone(), keyspace: Arc::clone(&change.keyspace), lane: change.lane };
-                let set = StoredSet::new(shared.take_slot(holder, Coverage::Stored), lane_hash(new.key()));
-                new.insert_entry(Box::new(set))
+        let (keyspace, lane, is_full) = (&change.keyspace, change.lane, self.lanes.len() >= KEYSPACES_PER_WORKER_MAX);
+        let set = match self.lanes.get_mut(keyspace, lane) {
+            Some(known) => known,
+            None if is_full || change.added.is_empty() => return,
+            None => {
+                let holder = HolderKey { worker: worker.clone(), keyspace: Arc::clone(keyspace), lane };
+                let key = (Arc::clone(keyspace), lane);
+                let set = StoredSet::new(shared.take_slot(holder, Coverage::Stored), lane_hash(&key));
+                self.lanes.insert(key, set)
             }
         };
-        let set = entry.get_mut();
         let others = self.blocks - set.count();
         for added in &change.added {
             if others + set.count() + added.blocks().len() <= 2 * STORED_BLOCKS_MAX {
@@ -91,8 +96,10 @@ impl FeedState {
         }
         change.removed.iter().for_each(|removed| set.remove(shared, *removed));
         self.blocks = others + set.count();
-        if set.count() == 0 {
-            entry.remove().free(shared);
+        if set.count() == 0
+            && let Some(empty) = self.lanes.remove(keyspace, lane)
+        {
+            empty.free(shared);
         }
     }
 
@@ -100,13 +107,13 @@ impl FeedState {
     pub(super) fn end(self, shared: &mut Shared, worker: &WorkerId) {
         self.free(shared);
         shared.changes.push(Change::Feed { worker: worker.clone(), feed: None });
-        shared.feed_moved(worker);
+        shared.feed_changed(worker);
     }
 
-    fn free(self, shared: &mut Shared) {
+    fn free(mut self, shared: &mut Shared) {
         shared.counts.stored_blocks -= self.blocks as u64;
-        shared.replace(self.digest, Digest::default());
-        self.lanes.into_values().for_each(|set| set.free(shared));
+        shared.replace(self.digest(), Digest::default());
+        self.lanes.take().into_iter().for_each(|(_, set)| set.free(shared));
     }
 
     /// Returns an op that begins the present state.
@@ -122,7 +129,7 @@ impl FeedState {
 
     /// Returns the holders that have blocks, in canonical order.
     pub fn lanes(&self) -> impl ExactSizeIterator<Item = (&LaneKey, &StoredSet)> {
-        self.lanes.iter().map(|(key, set)| (key, &**set))
+        self.lanes.iter()
     }
 
     /// Returns the number of blocks of all holders.
@@ -134,29 +141,37 @@ impl FeedState {
     /// Returns the digest of the whole state.
     #[must_use]
     pub const fn digest(&self) -> Digest {
-        self.digest
+        self.digests.whole
     }
 
-    fn computed_digest(&self, worker: &WorkerId) -> Digest {
-        let flags = [u8::from(self.is_last), u8::from(self.is_complete)];
-        Digest::of(&joined::<34>(&[&self.key.digest(worker).0.to_be_bytes(), &self.contents().0.to_be_bytes(), &flags]))
-    }
-
-    /// Returns the digest of the blocks without worker and key. Costs O(holders).
+    /// Returns the digest of worker and key.
     #[must_use]
-    pub fn contents(&self) -> Digest {
-        let mut all = Digest::default();
+    pub const fn key_digest(&self) -> Digest {
+        self.digests.key
+    }
+
+    /// Returns the digest of the blocks without worker and key.
+    #[must_use]
+    pub const fn contents(&self) -> Digest {
+        self.digests.contents
+    }
+
+    /// Costs O(holders).
+    fn computed_digests(&self, worker: &WorkerId) -> Digests {
+        let (key, mut contents) = (self.key.digest(worker), Digest::default());
         for set in self.lanes.values() {
-            all.add(Digest::of(&joined::<24>(&[&set.lane_hash.to_be_bytes(), &set.digest().0.to_be_bytes()])));
+            contents.add(Digest::of(&joined::<24>(&[&set.lane_hash.to_be_bytes(), &set.digest().0.to_be_bytes()])));
         }
-        all
+        let flags = [u8::from(self.is_last), u8::from(self.is_complete)];
+        let whole = Digest::of(&joined::<34>(&[&key.0.to_be_bytes(), &contents.0.to_be_bytes(), &flags]));
+        Digests { key, contents, whole }
     }
 
     /// Returns whether incremental counts and digests equal recomputed ones.
     pub(super) fn is_consistent(&self, worker: &WorkerId, chains: &Chains) -> bool {
         self.lanes.values().all(|set| set.is_consistent(chains))
-            && self.blocks == self.lanes.values().map(|set| set.count()).sum()
-            && self.digest == self.computed_digest(worker)
+            && self.blocks == self.lanes.values().map(StoredSet::count).sum()
+            && self.digests == self.computed_digests(worker)
     }
 }
 
@@ -182,7 +197,7 @@ impl FeedView {
     #[must_use]
     pub fn of(state: &FeedState) -> Self {
         let (is_last, is_complete) = (state.is_last, state.is_complete);
-        let keyspace = state.lanes.keys().next().map(|(keyspace, _)| Arc::clone(keyspace));
+        let keyspace = state.lanes().next().map(|((keyspace, _), _)| Arc::clone(keyspace));
         let (blocks, contents) = (state.blocks(), state.contents());
         Self { key: state.key.clone(), is_last, is_complete, blocks, keyspace, contents }
     }

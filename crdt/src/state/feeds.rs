@@ -3,7 +3,7 @@
 //! Not here: the state of one feed (`feed`), logs of feeds (`covey-mesh`).
 
 use super::replica::Replica;
-use super::stored::{FeedGap, FeedState, StoredKey, StoredOp};
+use super::stored::{FeedGap, FeedState, StoredOp};
 use crate::id::WorkerId;
 use crate::lattice::Merged;
 use crate::plant::{Plant, planted};
@@ -15,23 +15,22 @@ impl Replica {
     /// # Errors
     /// [`FeedGap`] if the op before it is missing. Nothing changed.
     pub fn apply_feed(&mut self, op: &StoredOp) -> Result<Merged, FeedGap> {
-        if op.key.incarnation.is_removed() || self.is_replaced(&op.worker, &op.key.incarnation) {
+        let worker = self.workers.get_mut(&op.worker);
+        let is_replaced = worker.as_ref().is_some_and(|worker| worker.has_replaced(&op.key.incarnation));
+        if is_replaced || op.key.incarnation.is_removed() {
             return Ok(Merged::Unchanged);
         }
-        let state = self.feed(&op.worker).filter(|state| state.key.incarnation == op.key.incarnation);
-        if state.is_some_and(|state| op.key <= state.key) {
-            return Ok(Merged::Unchanged);
+        let state = worker.and_then(|worker| worker.feed.as_mut());
+        match state.filter(|state| state.key.incarnation == op.key.incarnation) {
+            Some(state) if op.key <= state.key => Ok(Merged::Unchanged),
+            Some(state) if !op.begins && (state.precedes(&op.key) || planted(Plant::FeedGapApplied)) => {
+                state.apply(&mut self.shared, op);
+                Ok(Merged::Changed)
+            }
+            Some(state) if op.key.generation == state.key.generation => Err(FeedGap),
+            _ if op.begins => Ok(self.install_feed(op)),
+            _ => Err(FeedGap),
         }
-        let is_newer = state.is_none_or(|state| op.key.generation > state.key.generation);
-        if op.begins && is_newer {
-            return Ok(self.install_feed(op));
-        }
-        if op.begins || !state.is_some_and(|state| state.precedes(&op.key) || planted(Plant::FeedGapApplied)) {
-            return Err(FeedGap);
-        }
-        let (shared, feed) = self.feed_mut(&op.worker);
-        feed.as_mut().ok_or(FeedGap)?.apply(shared, op);
-        Ok(Merged::Changed)
     }
 
     /// Joins the whole state of a feed, which `op` begins: the state with the larger key remains.
@@ -45,8 +44,8 @@ impl Replica {
         if !is_present || self.feed(worker).is_some_and(|present| present.key >= *key) {
             return adopted;
         }
-        let (shared, feed) = self.feed_mut(worker);
-        *feed = Some(FeedState::begin(feed.take(), shared, op));
+        let feed = &mut self.workers.get_mut(worker).expect("the worker is present").feed;
+        *feed = Some(FeedState::begin(feed.take(), &mut self.shared, op));
         Merged::Changed
     }
 
@@ -67,11 +66,10 @@ impl Replica {
         self.entries(None).filter_map(|(id, worker)| Some((id, worker.feed.as_ref()?)))
     }
 
-    /// Returns the feeds that changed since the last call, each with its key; `None` if it has ended.
-    pub fn take_feeds_moved(&mut self) -> impl Iterator<Item = (WorkerId, Option<&StoredKey>)> {
-        self.shared.feeds_moved.drain(..).map(|id| {
-            let feed = self.workers.get(&id).and_then(|worker| worker.feed.as_ref());
-            (id, feed.map(|feed| &feed.key))
-        })
+    /// Returns a feed that changed since it was last returned, with its state; `None` as its state if it has ended.
+    pub fn next_changed_feed(&mut self) -> Option<(WorkerId, Option<&FeedState>)> {
+        let id = self.shared.changed_feeds.pop_front()?;
+        let state = self.feed(&id);
+        Some((id, state))
     }
 }

@@ -8,6 +8,7 @@ pub(crate) mod expanded;
 pub(crate) mod feed;
 mod feeds;
 pub(crate) mod inspect;
+pub(crate) mod lanes;
 pub(crate) mod names;
 pub mod placed;
 pub(crate) mod record;

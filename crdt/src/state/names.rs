@@ -2,16 +2,10 @@
 //!
 //! Not here: content. The bytes are part of the digest format, so a change is a new wire version.
 
-use std::sync::Arc;
-
 use xxhash_rust::xxh3::xxh3_64;
 
+use super::lanes::LaneKey;
 use crate::id::WorkerId;
-use crate::keyspace::Keyspace;
-use crate::lane::LaneId;
-
-/// A holder within one worker.
-pub type LaneKey = (Arc<Keyspace>, LaneId);
 
 /// Appends a text with its length.
 pub(crate) fn push_text(bytes: &mut Vec<u8>, text: &str) {

@@ -10,7 +10,6 @@ use std::sync::Arc;
 
 use super::address::{BlockRef, Tip};
 use super::chain::{ChainChunk, Chains, TooDeep};
-use super::feed::FeedState;
 use super::placed::Placed;
 use super::record::WorkerRecord;
 use super::shared::{Counts, Shared};
@@ -24,7 +23,6 @@ use crate::keyspace::Keyspace;
 use crate::lattice::Merged;
 use crate::limits::WORKERS_MAX;
 use crate::op::Op;
-use crate::plant::{Plant, planted};
 use crate::stamp::{Floor, Stamp};
 use crate::table::SortedTable;
 
@@ -52,10 +50,10 @@ impl Replica {
     /// [`ApplyError::Unresolved`] if the chain of the op is not stored.
     pub fn apply(&mut self, op: &Op) -> Result<Merged, ApplyError> {
         Ok(match op {
-            // An op of an older incarnation has no effect (R1), so its chain is not needed.
-            Op::Touch(touch) if self.is_replaced(&touch.worker, &touch.incarnation) => Merged::Unchanged,
             Op::Touch(touch) => match self.shared.chains.resolve(touch.tip) {
                 Some(end) => self.place(&touch.worker, &touch.keyspace, &touch.incarnation, end, touch.stamp),
+                // An op of an older incarnation has no effect (R1), so its chain is not needed.
+                None if self.is_replaced(&touch.worker, &touch.incarnation) => Merged::Unchanged,
                 // The chain was evicted, so peers may not have it either.
                 None if self.workers.get(&touch.worker).is_some_and(|worker| worker.is_below_floor(touch)) => {
                     Merged::Unchanged
@@ -105,14 +103,18 @@ impl Replica {
         incarnation: &Incarnation,
         act: impl FnOnce(&mut Placed, &mut Shared) -> Merged,
     ) -> Merged {
-        if incarnation.is_removed() {
-            return Merged::Unchanged;
-        }
-        let adopted = self.adopt(id, incarnation);
-        let Some(worker) = self.workers.get_mut(id) else { return adopted };
-        if worker.record.incarnation != *incarnation && !planted(Plant::DeadIncarnationApplied) {
-            return adopted;
-        }
+        let (worker, adopted) = match self.workers.get_mut(id) {
+            _ if incarnation.is_removed() => return Merged::Unchanged,
+            Some(worker) if worker.record.incarnation == *incarnation => (worker, Merged::Unchanged),
+            Some(worker) if worker.has_replaced(incarnation) => return Merged::Unchanged,
+            _ => {
+                let adopted = self.adopt(id, incarnation);
+                // The replica can be full.
+                let worker = self.workers.get_mut(id).filter(|worker| worker.record.incarnation >= *incarnation);
+                let Some(worker) = worker else { return adopted };
+                (worker, adopted)
+            }
+        };
         let Some(merged) = worker.change_placed(id, keyspace, &mut self.shared, act) else {
             self.over_bound += 1;
             return adopted;
@@ -122,8 +124,7 @@ impl Replica {
 
     /// Returns whether a newer incarnation of the worker replaced this one.
     pub(crate) fn is_replaced(&self, worker: &WorkerId, incarnation: &Incarnation) -> bool {
-        let is_replaced = self.record(worker).is_some_and(|record| record.incarnation > *incarnation);
-        is_replaced && !planted(Plant::DeadIncarnationApplied)
+        self.workers.get(worker).is_some_and(|worker| worker.has_replaced(incarnation))
     }
 
     /// Adopts a higher incarnation. All coverage of the lower one is removed (P1).
@@ -155,10 +156,7 @@ impl Replica {
             if is_removed && removed_at.is_none() {
                 return Merged::Unchanged;
             }
-            let worker = Worker::new(record);
-            self.shared.replace(Digest::default(), worker.record.digest(id));
-            self.shared.changes.push(Change::Worker(worker.view(id)));
-            self.workers.insert(id.clone(), Box::new(worker));
+            self.workers.insert(id.clone(), Box::new(Worker::new(id, record, &mut self.shared)));
         }
         self.count(id, before);
         let _ = self.raise_tombstone_floor(self.tombstones.required_floor());
@@ -182,10 +180,8 @@ impl Replica {
     }
 
     fn drop_record(&mut self, id: &WorkerId) {
-        if let Some(mut worker) = self.workers.remove(id) {
-            worker.clear(id, &mut self.shared);
-            self.shared.replace(worker.record.digest(id), Digest::default());
-            self.shared.changes.push(Change::WorkerFreed { worker: id.clone() });
+        if let Some(worker) = self.workers.remove(id) {
+            worker.free(id, &mut self.shared);
         }
     }
 
@@ -205,9 +201,7 @@ impl Replica {
         self.shared.replace(before, self.tombstones.digest());
         for id in cut {
             let Some(worker) = self.workers.get_mut(&id) else { continue };
-            let before = worker.record.digest(&id);
-            worker.record.removed_at = None;
-            self.shared.replace(before, worker.record.digest(&id));
+            worker.forget_removal(&id, &mut self.shared);
             let is_removed = worker.record.incarnation.is_removed();
             self.count(&id, Some((is_removed, None)));
         }
@@ -323,7 +317,7 @@ impl Replica {
     /// Returns the totals of one worker. Costs O(holders of the worker).
     #[must_use]
     pub fn totals(&self, worker: &WorkerId) -> Option<Totals> {
-        Some(self.workers.get(worker)?.totals(worker))
+        Some(self.workers.get(worker)?.totals())
     }
 
     /// Returns the placed coverage of all holders, in canonical order.
@@ -333,7 +327,7 @@ impl Replica {
 
     /// Returns the placed coverage of a worker, in canonical order.
     pub fn holders_in(&self, worker: &WorkerId) -> impl Iterator<Item = (&Arc<Keyspace>, &Placed)> {
-        let holders = self.workers.get(worker).into_iter().flat_map(|worker| &worker.holders);
+        let holders = self.workers.get(worker).into_iter().flat_map(|worker| worker.holders.iter());
         holders.map(|((keyspace, _), holder)| (keyspace, &holder.placed))
     }
 
@@ -347,18 +341,13 @@ impl Replica {
         self.workers.range((from, Bound::Unbounded)).map(|(id, worker)| (id, &**worker))
     }
 
-    /// Returns the feed of a worker, which must have a record, and the state that its changes affect.
-    pub(super) fn feed_mut(&mut self, id: &WorkerId) -> (&mut Shared, &mut Option<FeedState>) {
-        (&mut self.shared, &mut self.workers.get_mut(id).expect("the caller checked the record").feed)
-    }
-
     /// Returns whether all incremental digests and counts equal recomputed ones. For tests and the simulator.
     #[must_use]
     pub fn is_consistent(&self) -> bool {
         let (mut root, mut counts) = (self.tombstones.digest(), Counts::default());
-        for (id, worker) in self.workers.iter() {
-            root.add(worker.digest(id));
-            let totals = worker.totals(id);
+        for (_, worker) in self.workers.iter() {
+            root.add(worker.digest());
+            let totals = worker.totals();
             let is_removed = worker.record.incarnation.is_removed();
             counts.workers += u64::from(!is_removed);
             counts.removed += u64::from(is_removed);
@@ -367,7 +356,7 @@ impl Replica {
             counts.stored_blocks += totals.stored;
         }
         (root, counts) == (self.shared.root(), self.shared.counts)
-            && self.entries(None).flat_map(|(_, worker)| worker.holders.values()).all(|holder| holder.is_consistent())
+            && self.entries(None).all(|(id, worker)| worker.is_consistent(id))
             && self.feeds().all(|(id, feed)| feed.is_consistent(id, self.chains()))
             && self.chains().is_consistent()
     }

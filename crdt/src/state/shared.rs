@@ -2,6 +2,8 @@
 //!
 //! Not here: the workers (`worker`, `replica`).
 
+use std::collections::VecDeque;
+
 use super::address::RunId;
 use super::chain::Chains;
 use crate::change::{Change, Coverage, HolderKey, HolderSlot};
@@ -30,7 +32,7 @@ pub(crate) struct Shared {
     /// Changes that the read index has not taken yet.
     pub(crate) changes: Vec<Change>,
     /// Workers with a feed that changed since the last query.
-    pub(crate) feeds_moved: Vec<WorkerId>,
+    pub(crate) changed_feeds: VecDeque<WorkerId>,
     pub(crate) counts: Counts,
     root: Digest,
     slots_free: Vec<HolderSlot>,
@@ -77,9 +79,9 @@ impl Shared {
         self.slots_free.push(slot);
     }
 
-    pub(crate) fn feed_moved(&mut self, worker: &WorkerId) {
-        if self.feeds_moved.last() != Some(worker) {
-            self.feeds_moved.push(worker.clone());
+    pub(crate) fn feed_changed(&mut self, worker: &WorkerId) {
+        if self.changed_feeds.back() != Some(worker) {
+            self.changed_feeds.push_back(worker.clone());
         }
     }
 }

@@ -14,7 +14,7 @@ use xxhash_rust::xxh3::xxh3_64;
 
 use super::address::Address;
 pub use super::feed::FeedState;
-pub use super::names::LaneKey;
+pub use super::lanes::LaneKey;
 pub use super::stored_set::StoredSet;
 use crate::digest::{Digest, joined};
 use crate::hash::BlockHash;

@@ -5,18 +5,18 @@
 //!
 //! Not here: the coverage of a holder (`placed`), the replica (`replica`). Upholds I4 and I5 for incarnations.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use super::address::RunId;
 use super::feed::FeedState;
-use super::names::{LaneKey, holder_hash};
+use super::lanes::{LaneKey, Lanes};
+use super::names::holder_hash;
 use super::placed::Placed;
 use super::record::WorkerRecord;
 use super::shared::Shared;
 use crate::change::{Change, Coverage, HolderKey, WorkerView};
 use crate::digest::Digest;
-use crate::id::WorkerId;
+use crate::id::{Incarnation, WorkerId};
 use crate::keyspace::Keyspace;
 use crate::lane::LaneId;
 use crate::lattice::{Lattice, Merged};
@@ -48,7 +48,7 @@ impl Holder {
         Digest::of(&bytes)
     }
 
-    pub(crate) fn is_consistent(&self) -> bool {
+    fn is_consistent(&self) -> bool {
         self.digest == self.computed_digest() && self.placed.is_consistent()
     }
 
@@ -69,8 +69,9 @@ impl Holder {
 #[derive(Clone, Debug)]
 pub(crate) struct Worker {
     pub(crate) record: WorkerRecord,
-    /// The holders are boxed because a node of the map has room for eleven, and most workers have one.
-    pub(crate) holders: BTreeMap<LaneKey, Box<Holder>>,
+    /// Digest of the record as of its last change.
+    record_digest: Digest,
+    pub(crate) holders: Lanes<Holder>,
     /// Stored coverage, if the present incarnation has KV events.
     pub(crate) feed: Option<FeedState>,
 }
@@ -93,23 +94,49 @@ pub struct Totals {
 }
 
 impl Worker {
-    pub(crate) const fn new(record: WorkerRecord) -> Self {
-        Self { record, holders: BTreeMap::new(), feed: None }
+    /// Creates a worker without coverage and adds it to the root digest.
+    pub(crate) fn new(id: &WorkerId, record: WorkerRecord, shared: &mut Shared) -> Self {
+        let mut worker = Self { record, record_digest: Digest::default(), holders: Lanes::default(), feed: None };
+        worker.update_digest(id, shared);
+        shared.changes.push(Change::Worker(worker.view(id)));
+        worker
+    }
+
+    /// Removes the worker and its coverage from the replica.
+    pub(crate) fn free(mut self, id: &WorkerId, shared: &mut Shared) {
+        self.clear(id, shared);
+        shared.replace(self.record_digest, Digest::default());
+        shared.changes.push(Change::WorkerFreed { worker: id.clone() });
+    }
+
+    /// Forgets the last removal, because the floor of the tombstones has reached it.
+    pub(crate) fn forget_removal(&mut self, id: &WorkerId, shared: &mut Shared) {
+        self.record.removed_at = None;
+        self.update_digest(id, shared);
+    }
+
+    fn update_digest(&mut self, id: &WorkerId, shared: &mut Shared) {
+        let digest = self.record.digest(id);
+        shared.replace(std::mem::replace(&mut self.record_digest, digest), digest);
+    }
+
+    /// Returns whether the incremental digests equal recomputed ones.
+    pub(crate) fn is_consistent(&self, id: &WorkerId) -> bool {
+        self.record_digest == self.record.digest(id) && self.holders.values().all(Holder::is_consistent)
     }
 
     /// Joins a record. A higher incarnation removes all coverage first.
     pub(crate) fn merge(&mut self, id: &WorkerId, record: &WorkerRecord, shared: &mut Shared) -> Merged {
-        let before = self.record.digest(id);
         let incarnation = self.record.incarnation.clone();
         if self.record.merge(record) == Merged::Unchanged {
             return Merged::Unchanged;
         }
-        shared.replace(before, self.record.digest(id));
+        self.update_digest(id, shared);
         if self.record.incarnation != incarnation {
             self.clear(id, shared);
         }
         let capacity_tokens = self.record.capacity_tokens;
-        for ((keyspace, _), holder) in &mut self.holders {
+        for ((keyspace, _), holder) in self.holders.iter_mut() {
             let capacity = keyspace.capacity_blocks(capacity_tokens);
             let _ = holder.change(shared, |placed, shared| placed.shrink(shared, capacity));
         }
@@ -118,11 +145,11 @@ impl Worker {
     }
 
     /// Removes all coverage.
-    pub(crate) fn clear(&mut self, id: &WorkerId, shared: &mut Shared) {
+    fn clear(&mut self, id: &WorkerId, shared: &mut Shared) {
         if let Some(feed) = self.feed.take() {
             feed.end(shared, id);
         }
-        for (key, mut holder) in std::mem::take(&mut self.holders) {
+        for (key, mut holder) in self.holders.take() {
             holder.change(shared, Placed::clear);
             if planted(Plant::FloorOutlivesIncarnation) {
                 self.holders.insert(key, holder);
@@ -140,8 +167,7 @@ impl Worker {
         shared: &mut Shared,
         act: impl FnOnce(&mut Placed, &mut Shared) -> Merged,
     ) -> Option<Merged> {
-        let key = (Arc::clone(keyspace), LaneId::PLAIN);
-        if let Some(holder) = self.holders.get_mut(&key) {
+        if let Some(holder) = self.holders.get_mut(keyspace, LaneId::PLAIN) {
             return Some(holder.change(shared, act));
         }
         if self.holders.len() >= KEYSPACES_PER_WORKER_MAX {
@@ -150,16 +176,20 @@ impl Worker {
         let name = HolderKey { worker: id.clone(), keyspace: Arc::clone(keyspace), lane: LaneId::PLAIN };
         let slot = shared.take_slot(name, Coverage::Placed);
         let capacity = keyspace.capacity_blocks(self.record.capacity_tokens);
-        let mut holder =
+        let key = (Arc::clone(keyspace), LaneId::PLAIN);
+        let holder =
             Holder { hash: holder_hash(id, &key), placed: Placed::new(slot, capacity), digest: Digest::default() };
-        let merged = holder.change(shared, act);
-        self.holders.insert(key, Box::new(holder));
-        Some(merged)
+        Some(self.holders.insert(key, holder).change(shared, act))
+    }
+
+    /// Returns whether the worker has a newer incarnation than this one.
+    pub(crate) fn has_replaced(&self, incarnation: &Incarnation) -> bool {
+        self.record.incarnation > *incarnation && !planted(Plant::DeadIncarnationApplied)
     }
 
     /// Returns whether a floor makes a touch ineffective, whatever its chain is.
     pub(crate) fn is_below_floor(&self, touch: &Touch) -> bool {
-        let holder = self.holders.get(&(Arc::clone(&touch.keyspace), LaneId::PLAIN));
+        let holder = self.holders.get(&touch.keyspace, LaneId::PLAIN);
         self.record.incarnation == touch.incarnation
             && holder.is_some_and(|holder| touch.stamp < holder.placed.floor().stamp)
     }
@@ -168,25 +198,29 @@ impl Worker {
     pub(crate) fn move_run(
         &mut self,
         shared: &mut Shared,
-        key: &LaneKey,
+        (keyspace, lane): &LaneKey,
         coverage: Coverage,
         from: RunId,
         into: RunId,
     ) {
         match coverage {
             Coverage::Placed => {
-                self.holders.get_mut(key).expect("a used slot has a holder").placed.move_run(shared, from, into);
+                self.holders
+                    .get_mut(keyspace, *lane)
+                    .expect("a used slot has a holder")
+                    .placed
+                    .move_run(shared, from, into);
             }
             Coverage::Stored => {
-                let set = self.feed.as_mut().and_then(|feed| feed.lanes.get_mut(key));
+                let set = self.feed.as_mut().and_then(|feed| feed.lanes.get_mut(keyspace, *lane));
                 set.expect("a used slot has a holder").move_run(shared, from, into);
             }
         }
     }
 
     /// Returns the totals of the worker. Costs O(holders).
-    pub(crate) fn totals(&self, id: &WorkerId) -> Totals {
-        let mut totals = Totals { digest: self.digest(id), ..Totals::default() };
+    pub(crate) fn totals(&self) -> Totals {
+        let mut totals = Totals { digest: self.digest(), ..Totals::default() };
         for placed in self.holders.values().map(|holder| &holder.placed) {
             totals.holders += u64::from(placed.blocks() > 0);
             totals.blocks += u64::from(placed.blocks());
@@ -198,20 +232,20 @@ impl Worker {
     }
 
     /// Returns the digest of record, placed coverage and feed. Costs O(holders).
-    pub(crate) fn digest(&self, id: &WorkerId) -> Digest {
-        let mut digest = self.placed_digest(id);
+    pub(crate) fn digest(&self) -> Digest {
+        let mut digest = self.placed_digest();
         digest.add(self.feed.as_ref().map_or_else(Digest::default, |feed| feed.digest()));
         digest
     }
 
     /// Returns the digest of record and placed coverage: the part that a repair walk transfers.
-    pub(crate) fn placed_digest(&self, id: &WorkerId) -> Digest {
-        let mut digest = self.record.digest(id);
+    pub(crate) fn placed_digest(&self) -> Digest {
+        let mut digest = self.record_digest;
         self.holders.values().for_each(|holder| digest.add(holder.digest));
         digest
     }
 
-    pub(crate) fn view(&self, id: &WorkerId) -> Arc<WorkerView> {
+    fn view(&self, id: &WorkerId) -> Arc<WorkerView> {
         let (incarnation, capacity_tokens) = (self.record.incarnation.clone(), self.record.capacity_tokens);
         let labels = self.record.meta.as_ref().map(|meta| meta.labels.clone()).unwrap_or_default();
         Arc::new(WorkerView { worker: id.clone(), incarnation, capacity_tokens, labels })

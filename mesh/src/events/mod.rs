@@ -47,7 +47,7 @@ struct Feed {
     /// Ops of the local ingester that are not replicated yet, with the time of their creation.
     unpublished: VecDeque<(StoredOp, MonoTime)>,
     /// Keyspaces of its events.
-    keyspaces: BTreeSet<Arc<Keyspace>>,
+    keyspaces: Vec<Arc<Keyspace>>,
     /// Number of blocks that were there before the current batch and are still there.
     retained: usize,
     /// Time since which prompts have waited at the worker.
@@ -60,6 +60,12 @@ struct Feed {
 }
 
 impl Feed {
+    fn add_keyspace(&mut self, keyspace: &Arc<Keyspace>) {
+        if self.keyspaces.len() < KEYSPACES_PER_WORKER_MAX && !self.keyspaces.contains(keyspace) {
+            self.keyspaces.push(Arc::clone(keyspace));
+        }
+    }
+
     /// Counts the blocks that a batch removes. Returns whether it removed all that were there before it: the engine has cleared
     /// its cache.
     fn is_cleared_by(&mut self, op: &StoredOp, blocks_before: usize) -> bool {
@@ -136,9 +142,7 @@ impl Events {
             return ctx.note(Note::FeedOpDropped);
         }
         for lane in &op.lanes {
-            if feed.keyspaces.len() < KEYSPACES_PER_WORKER_MAX {
-                feed.keyspaces.insert(Arc::clone(&lane.keyspace));
-            }
+            feed.add_keyspace(&lane.keyspace);
         }
         if feed.unpublished.len() >= UNPUBLISHED_MAX {
             feed.unpublished.clear();
@@ -207,7 +211,7 @@ impl Events {
 
     /// Handles feeds with a state that differs from a peer's at the same position: an ingester or a replica is faulty.
     pub(crate) fn on_conflicts(&mut self, ctx: &mut Context, logs: &mut Logs) {
-        for (worker, key, peer) in std::mem::take(&mut logs.conflicts) {
+        while let Some((worker, key, peer)) = logs.conflicts.pop_front() {
             if self.open_generation(ctx, &worker, key) {
                 ctx.note(Note::FeedConflict { worker, peer });
             }

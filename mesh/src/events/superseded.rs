@@ -6,7 +6,7 @@
 //!
 //! Not here: expiry of idle placements (`idle_placements`).
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use covey_crdt::id::{LifeId, WorkerId};
@@ -26,7 +26,7 @@ impl Events {
     /// Removes the placements of workers after their engines have cleared their caches. If the gateway may not publish ops now, they are
     /// superseded later.
     pub(crate) fn remove_cleared(&mut self, ctx: &mut Context, logs: &mut Logs, may_publish: bool) {
-        for worker in std::mem::take(&mut self.cleared) {
+        while let Some(worker) = self.cleared.pop_first() {
             if let Some(feed) = self.feeds.get(&worker).filter(|_| may_publish) {
                 let through = logs.stamp(ctx);
                 remove_placements(ctx, logs, &worker, &feed.keyspaces, through);
@@ -43,10 +43,10 @@ impl Events {
         for (worker, feed) in self.feeds.iter_mut().collect::<BTreeMap<_, _>>() {
             let is_exact = feed.role == Role::Publisher && feed.report.health == FeedHealth::Exact;
             let Some(state) = logs.replica.feed(worker).filter(|state| is_exact && state.is_complete) else { continue };
-            if feed.keyspaces.len() >= KEYSPACES_PER_WORKER_MAX {
+            if feed.keyspaces.len() + state.lanes().len() > KEYSPACES_PER_WORKER_MAX {
                 feed.keyspaces.clear();
             }
-            feed.keyspaces.extend(state.lanes().map(|((keyspace, _), _)| Arc::clone(keyspace)));
+            state.lanes().for_each(|((keyspace, _), _)| feed.add_keyspace(keyspace));
             // The engine reports blocks only once it computes them, so placements of waiting prompts stay longer.
             feed.queued_since = loads.has_queue(worker, live).then(|| feed.queued_since.unwrap_or(ctx.now));
             let queued_ms = feed.queued_since.map_or(0, |since| ctx.now.since_ms(since));
@@ -63,7 +63,7 @@ fn remove_placements(
     ctx: &mut Context,
     logs: &mut Logs,
     worker: &WorkerId,
-    keyspaces: &BTreeSet<Arc<Keyspace>>,
+    keyspaces: &[Arc<Keyspace>],
     through: Stamp,
 ) {
     let holders = logs.replica.holders_in(worker).filter(|(keyspace, placed)| {

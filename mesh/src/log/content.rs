@@ -67,8 +67,9 @@ fn remove(parts: &mut Parts, peers: PeerSet) {
 }
 
 /// Chain content of all peers.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Default)]
 pub(crate) struct ContentRecord {
+    /// The links by their bits in a [`PeerSet`].
     links: Vec<Option<LinkState>>,
     /// The parts of each run, deepest first.
     runs: Table<RunId, Parts>,
@@ -77,17 +78,15 @@ pub(crate) struct ContentRecord {
     serial: u64,
 }
 
-impl Default for ContentRecord {
-    fn default() -> Self {
-        Self { links: vec![None; CONTENT_PEERS_MAX], runs: Table::default(), recent: VecDeque::new(), serial: 0 }
-    }
-}
-
 impl ContentRecord {
     /// Starts the record of a new link. Returns `false` if there are too many links.
     pub(crate) fn open(&mut self, life: LifeId) -> bool {
-        let Some(free) = self.links.iter_mut().find(|link| link.is_none()) else { return false };
-        *free = Some(LinkState { life, confirmed: [0; 3], received: [0; 3] });
+        let link = Some(LinkState { life, confirmed: [0; 3], received: [0; 3] });
+        match self.links.iter().position(Option::is_none) {
+            Some(free) => self.links[free] = link,
+            None if self.links.len() < CONTENT_PEERS_MAX => self.links.push(link),
+            None => return false,
+        }
         true
     }
 
@@ -142,7 +141,7 @@ impl ContentRecord {
         let arrived = |bit: &usize| {
             part.peers >> bit & 1 == 1 && self.links[*bit].is_some_and(|link| link.confirmed[class as usize] >= serial)
         };
-        (0..CONTENT_PEERS_MAX).filter(arrived).fold(0, |set, bit| set | 1 << bit)
+        (0..self.links.len()).filter(arrived).fold(0, |set, bit| set | 1 << bit)
     }
 
     /// Returns the serial number for a new content frame.

@@ -47,6 +47,18 @@ struct Log<P, T> {
     progress_at: MonoTime,
 }
 
+impl<P: Ord, T> Log<P, T> {
+    /// Records progress up to `head`. Returns whether this has removed the last claim of a peer.
+    fn advance(&mut self, head: Option<&P>, now: MonoTime) -> bool {
+        (self.pulled_at, self.progress_at) = (None, now);
+        if self.ahead.is_empty() {
+            return false;
+        }
+        self.ahead.retain(|_, claim| head.is_none_or(|head| *claim > *head));
+        self.missing_since.take_if(|_| self.ahead.is_empty()).is_some()
+    }
+}
+
 /// All logs of one kind. `Id` identifies a log, `P` is its position, `T` its op.
 #[derive(Clone, Debug)]
 pub(crate) struct LogSet<Id, P, T> {
@@ -93,22 +105,21 @@ impl<Id: Clone + Hash + Ord, P: Ord + Clone, T> LogSet<Id, P, T> {
         self.serial += 1;
         let serial = self.serial;
         self.retained_bytes += op.bytes.len();
-        self.advanced(id, Some(&op.position), op.at);
+        self.order.push_back((serial, id.clone()));
         let log = self.log(id, op.at);
+        let has_caught_up = log.advance(Some(&op.position), op.at);
         if log.retained.is_empty() {
             log.base = before;
         }
         log.retained.push_back((serial, op));
-        self.order.push_back((serial, id.clone()));
+        if has_caught_up {
+            self.behind.remove(id);
+        }
     }
 
-    /// Removes claims and held ops that the log has reached.
+    /// Removes claims that the log has reached.
     pub(crate) fn advanced(&mut self, id: &Id, head: Option<&P>, now: MonoTime) {
-        let Some(log) = self.logs.get_mut(id) else { return };
-        (log.pulled_at, log.progress_at) = (None, now);
-        log.ahead.retain(|_, claim| head.is_none_or(|head| *claim > *head));
-        if log.ahead.is_empty() {
-            log.missing_since = None;
+        if self.logs.get_mut(id).is_some_and(|log| log.advance(head, now)) {
             self.behind.remove(id);
         }
     }

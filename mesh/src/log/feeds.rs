@@ -21,8 +21,8 @@ use crate::observe::note::Note;
 impl Logs {
     /// Updates the vector entries of feeds that changed. Called after every change of the replica.
     pub(crate) fn sync_feeds(&mut self) {
-        for (worker, key) in self.replica.take_feeds_moved() {
-            self.vector.set_feed(&worker, key);
+        while let Some((worker, state)) = self.replica.next_changed_feed() {
+            self.vector.set_feed(&worker, state);
         }
     }
 
@@ -59,7 +59,7 @@ impl Logs {
         let op = decode_stored(&bytes)?;
         if self.replica.feed(&op.worker).is_some_and(|state| op.key <= state.key) {
             if self.contradicts(&op, &bytes) {
-                self.conflicts.push((op.worker.clone(), op.key.clone(), from));
+                self.conflicts.push_back((op.worker.clone(), op.key.clone(), from));
             }
             ctx.note(Note::Duplicate { ops: 1 });
             return Ok(());
@@ -116,7 +116,7 @@ impl Logs {
         }
         self.feeds.forget_claim(from, worker);
         if self.feed_digest(worker) != digest && self.replica.feed(worker).is_some_and(|state| state.key == key) {
-            self.conflicts.push((worker.clone(), key, from));
+            self.conflicts.push_back((worker.clone(), key, from));
         }
     }
 

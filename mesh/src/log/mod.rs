@@ -59,7 +59,7 @@ pub(crate) struct Logs {
     /// Logs with a next op that waits for chain content.
     unresolved: BTreeMap<LifeId, MissingContent>,
     /// States of feeds that differ from a peer's at the same position.
-    pub(crate) conflicts: Vec<(WorkerId, StoredKey, LifeId)>,
+    pub(crate) conflicts: VecDeque<(WorkerId, StoredKey, LifeId)>,
     clock: Hlc,
     pub(crate) ops_applied: u64,
     /// Test hook: placements are counted but not applied.
@@ -169,9 +169,11 @@ impl Logs {
                 duplicates += 1;
                 continue;
             }
-            let op = (decode_op(&bytes, life)?, Bytes::from(bytes.into_vec()));
-            if seq != self.vector.seq(life) + 1 || !self.apply_next(ctx, life, &op, Some(from)) {
-                self.hold(ctx, life, seq, Arc::new(op));
+            let (op, bytes) = (decode_op(&bytes, life)?, Bytes::from(bytes.into_vec()));
+            if seq == self.vector.seq(life) + 1 && self.apply_next(ctx, life, &op, Some(from)) {
+                self.record(ctx, life, seq, bytes);
+            } else {
+                self.hold(ctx, life, seq, Arc::new((op, bytes)));
             }
         }
         if duplicates > 0 {
@@ -200,17 +202,16 @@ impl Logs {
         loop {
             let head = self.vector.seq(life);
             let Some((seq, op)) = self.gateways.next_held(&life, Some(&head)) else { return };
-            if seq != head + 1 || !self.apply_next(ctx, life, &op, sender) {
+            if seq != head + 1 || !self.apply_next(ctx, life, &op.0, sender) {
                 return;
             }
+            self.record(ctx, life, seq, op.1.clone());
             self.gateways.release(&life, &seq);
         }
     }
 
-    /// Applies the next op of a log. Returns `false` if it has to wait for the clock or for chain content.
-    fn apply_next(&mut self, ctx: &mut Context, life: LifeId, op: &(Op, Bytes), sender: Option<LifeId>) -> bool {
-        let (op, bytes) = (&op.0, &op.1);
-        let seq = self.vector.seq(life) + 1;
+    /// Applies the next op of a log, which the caller then records. Returns `false` if it has to wait for the clock or for chain content.
+    fn apply_next(&mut self, ctx: &mut Context, life: LifeId, op: &Op, sender: Option<LifeId>) -> bool {
         if ctx.is_future(op.stamp()) && !planted(Plant::HeldCounted) {
             return false;
         }
@@ -221,7 +222,6 @@ impl Logs {
         self.unresolved.remove(&life);
         self.observe_stamp(op.stamp());
         ctx.note(Note::Applied { delay_ms: ctx.wall.0.saturating_sub(op.stamp().hlc.ms()) });
-        self.record(ctx, life, seq, bytes.clone());
         true
     }
 

@@ -198,6 +198,9 @@ impl Repair {
     /// Removes the targets that the vector has reached. Called after ops were applied.
     pub(crate) fn meet_targets(&mut self, now: MonoTime, logs: &Logs) {
         let before = self.targets.len();
+        if before == 0 {
+            return;
+        }
         let vector = &logs.vector;
         self.targets.retain(|life, seq| *life > vector.floor() && vector.seq(*life) < *seq);
         if self.targets.len() < before {

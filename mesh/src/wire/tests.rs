@@ -197,8 +197,10 @@ fn a_frame_that_is_cut_or_extended_anywhere_is_malformed() {
             let cut = Message::decode(&frame[..len]);
             assert!(matches!(cut, Err(RefuseFrame::Malformed { .. })), "{kind} cut to {len}: {cut:?}");
         }
-        let longer = [&frame[..], &[0]].concat();
-        assert_eq!(Message::decode(&longer), Err(RefuseFrame::Malformed { offset: frame.len() }), "{kind}");
+        for byte in 0..=u8::MAX {
+            let longer = Message::decode(&[&frame[..], &[byte]].concat());
+            assert_eq!(longer, Err(RefuseFrame::Malformed { offset: 0 }), "{kind} followed by {byte}");
+        }
     }
 }
 

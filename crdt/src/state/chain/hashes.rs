@@ -6,6 +6,8 @@
 use std::ops::{Index, Range};
 use std::sync::Arc;
 
+use zerocopy::IntoBytes;
+
 use crate::hash::BlockHash;
 
 /// Hashes in a page. With its two reference counts, a page has 2 KiB.
@@ -65,10 +67,10 @@ impl Hashes {
     pub(super) fn common(&self, from: usize, other: &[BlockHash]) -> usize {
         let mut same = 0;
         for slice in self.slices(from..self.len().min(from + other.len())) {
-            let pairs = slice.iter().zip(&other[same..]);
-            // Most pages are equal, and the compiler vectorizes a comparison that has no early exit.
-            if pairs.clone().fold(0, |differs, (one, other)| differs | (one.0 ^ other.0)) != 0 {
-                return same + pairs.take_while(|(one, other)| one == other).count();
+            let other = &other[same..][..slice.len()];
+            // Most pages are equal. Bytes are compared with the widest instructions of the processor.
+            if slice.as_bytes() != other.as_bytes() {
+                return same + slice.iter().zip(other).take_while(|(one, other)| one == other).count();
             }
             same += slice.len();
         }
@@ -78,7 +80,7 @@ impl Hashes {
     /// Appends hashes.
     pub fn extend(&mut self, hashes: &[BlockHash]) {
         let (head, rest) = hashes.split_at(hashes.len().min(PAGE - self.last().len()));
-        let filled: Page = if self.is_empty() { head.into() } else { [self.last(), head].concat().into() };
+        let filled = joined(self.last(), head);
         let mut pages = rest.chunks(PAGE).map(Page::from);
         let Some(last) = pages.next_back() else {
             self.last = Some(filled);
@@ -105,4 +107,16 @@ impl Index<usize> for Hashes {
     fn index(&self, nth: usize) -> &BlockHash {
         &self.page(nth / PAGE)[nth % PAGE]
     }
+}
+
+/// Returns a page with both lists. Copying them into a page of zeros needs one allocation, and is faster than chaining them.
+fn joined(first: &[BlockHash], second: &[BlockHash]) -> Page {
+    if first.is_empty() {
+        return second.into();
+    }
+    let mut page: Page = std::iter::repeat_n(BlockHash(0), first.len() + second.len()).collect();
+    let (head, tail) = Arc::get_mut(&mut page).expect("the page is new").split_at_mut(first.len());
+    head.copy_from_slice(first);
+    tail.copy_from_slice(second);
+    page
 }

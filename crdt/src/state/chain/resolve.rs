@@ -74,12 +74,13 @@ impl Chains {
             let run = self.run_mut(id);
             let mut paths = std::mem::take(&mut run.paths);
             paths.reserve_exact(run.anchors(depths.end).saturating_sub(paths.len()));
-            run.slices(depths).flatten().for_each(|hash| {
-                (depth, path) = (depth + 1, path.child(*hash));
-                if depth.is_multiple_of(ANCHOR_BLOCKS) {
+            for mut hashes in run.slices(depths) {
+                while let Some(to_anchor) = hashes.split_off(..(ANCHOR_BLOCKS - depth % ANCHOR_BLOCKS) as usize) {
+                    (depth, path) = (depth + to_anchor.len() as u32, path.extend(to_anchor));
                     paths.push(path);
                 }
-            });
+                (depth, path) = (depth + hashes.len() as u32, path.extend(hashes));
+            }
             run.paths = paths;
         }
         self.prepared = (end, Tip { path, depth: end.depth, tags: self.address(end).tags() });
