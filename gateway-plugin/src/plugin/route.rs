@@ -9,6 +9,7 @@ use std::time::Duration;
 use covey_crdt::hash::BlockHash;
 use covey_crdt::id::{Incarnation, WorkerId};
 use covey_crdt::keyspace::Keyspace;
+use covey_crdt::table::Set;
 use covey_mesh::input::Load;
 
 use super::outcome::{Outcome, Skipped};
@@ -27,7 +28,8 @@ struct Candidates<'a> {
     reading: &'a Reading,
     leg: Leg,
     only: Option<&'a WorkerId>,
-    exclude: &'a [WorkerId],
+    /// A set, because a subset of Envoy can exclude nearly all workers of a large fleet.
+    exclude: &'a Set<&'a WorkerId>,
     now_us: u64,
     /// Whether some gateways are silent.
     is_apart: bool,
@@ -157,12 +159,13 @@ impl Plugin {
         let now_us = self.parts.clock.now_us();
         let is_apart = self.silent_share() > 0.0;
         let (turn, word) = self.next_turn();
+        let exclude: Set<&WorkerId> = hints.exclude.iter().collect();
         let mut fleet = Candidates {
             table: &table,
             reading: &reading,
             leg: hints.leg,
             only: hints.only,
-            exclude: hints.exclude,
+            exclude: &exclude,
             now_us,
             is_apart,
             is_alone: false,
@@ -170,7 +173,7 @@ impl Plugin {
             service_us: self.parts.workers.service_us(),
             ignores_health: false,
         };
-        let is_allowed = |no: WorkerNo| !hints.is_subset || !hints.exclude.contains(fleet.id(no));
+        let is_allowed = |no: WorkerNo| !hints.is_subset || !exclude.contains(fleet.id(no));
         fleet.ignores_health = !table.routable().iter().any(|no| fleet.is_up(*no) && is_allowed(*no));
         let looked = self.look_up(key, &reading);
         let query = Query {
