@@ -72,16 +72,17 @@ impl Model {
 
     /// Returns the workers that have the beginning of `chain`.
     pub(super) fn lookup(&self, keyspace: &Arc<Keyspace>, chain: &[BlockHash]) -> Overlap {
-        let mut overlap = Overlap { version: self.version, ..Overlap::default() };
-        if let Some(first) = self.runs.find(chain, 0) {
-            self.follow(first, keyspace, chain, &mut overlap);
+        match self.runs.find(chain, 0) {
+            Some(first) => self.follow(first, keyspace, chain),
+            None => Overlap { version: self.version, ..Overlap::default() },
         }
-        overlap
     }
 
-    /// Adds the steps of placed and stored coverage.
-    fn follow(&self, first: &Run, keyspace: &Arc<Keyspace>, chain: &[BlockHash], overlap: &mut Overlap) {
-        let Overlap { steps, is_partly_hidden, .. } = overlap;
+    /// Returns the steps of placed and stored coverage. If it were inlined, a prompt without coverage would pay for its stack frame.
+    #[inline(never)]
+    fn follow(&self, first: &Run, keyspace: &Arc<Keyspace>, chain: &[BlockHash]) -> Overlap {
+        let mut overlap = Overlap { version: self.version, ..Overlap::default() };
+        let Overlap { steps, is_partly_hidden, .. } = &mut overlap;
         for (no, space) in self.spaces(keyspace, LaneId::PLAIN) {
             let is_first = steps.is_empty();
             walk(&self.runs, first, no, &space.workers, chain, steps);
@@ -97,6 +98,7 @@ impl Model {
                 steps.retain_mut(|step| step.subtract(&hidden));
             }
         }
+        overlap
     }
 
     /// Returns the feed of a worker.
@@ -129,37 +131,37 @@ impl Model {
         (self.runs.len(), self.holders.iter().flatten().count())
     }
 
-    pub(super) fn apply(&mut self, op: &Op) {
+    pub(super) fn apply(&mut self, op: Op) {
         self.version.changes += 1;
         match op {
-            Op::Run { run, start, hashes } => self.runs.set(*run, *start, hashes.clone()),
-            Op::RunFreed { run } => self.runs.free(*run),
+            Op::Run { run, start, hashes } => self.runs.set(run, start, hashes),
+            Op::RunFreed { run } => self.runs.free(run),
             Op::Holder { slot, cell, keyspace, lane, coverage } => {
-                self.holder(slot.0 as usize, cell, (keyspace, *lane), *coverage);
+                self.holder(slot.0 as usize, &cell, (&keyspace, lane), coverage);
             }
             Op::Feed { cell, feed } => {
-                self.known_mut(cell).feed.clone_from(feed);
+                self.known_mut(&cell).feed = feed;
                 self.forget_unused(cell.no());
             }
             Op::HolderFreed { slot } => self.holder_freed(slot.0 as usize),
             Op::Reach { slot, run, before, after } => {
                 let holder = self.holders.get(slot.0 as usize).copied().flatten().expect("a reach names a live holder");
-                self.runs.get_mut(*run).set_reach(holder.space, holder.worker, *before, *after);
+                self.runs.get_mut(run).set_reach(holder.space, holder.worker, before, after);
             }
             Op::Worker { cell, view } => {
-                self.known_mut(cell).view = Some(view.clone());
                 if view.incarnation.is_removed() {
                     self.recorded.remove(cell.no().0);
                 } else {
                     self.recorded.insert(cell.no().0);
                 }
+                self.known_mut(&cell).view = Some(view);
             }
             Op::WorkerFreed { cell } => {
-                self.known_mut(cell).view = None;
+                self.known_mut(&cell).view = None;
                 self.recorded.remove(cell.no().0);
                 self.forget_unused(cell.no());
             }
-            Op::Load { life, cell, load } => self.load(*life, cell, *load),
+            Op::Load { life, cell, load } => self.load(life, &cell, load),
         }
     }
 

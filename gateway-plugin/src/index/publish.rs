@@ -7,7 +7,6 @@
 //!
 //! Not here: the contents of a copy (`model`).
 
-use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
@@ -60,7 +59,7 @@ impl Index {
             *current
         };
         let spare = Some(Arc::new(Model::new(number)));
-        Writer { index: Arc::clone(self), life, number, spare, log: VecDeque::new(), log_start: 0 }
+        Writer { index: Arc::clone(self), life, number, spare, published: Vec::new(), waiting: Vec::new() }
     }
 }
 
@@ -124,22 +123,24 @@ pub struct Writer {
     number: u64,
     /// The copy of the writer. If it was published before, readers may still use it. `None`: a later life has started.
     spare: Option<Arc<Model>>,
-    /// Ops that were not applied to the writer's copy.
-    log: VecDeque<Op>,
-    /// Number of ops before the first one in `log`.
-    log_start: u64,
+    /// Ops that only the published copy has.
+    published: Vec<Op>,
+    /// Ops that neither copy has.
+    waiting: Vec<Op>,
 }
 
 impl Writer {
     /// Adds a change of the replica. Readers see it after the next [`Self::publish`].
     pub fn changed(&mut self, change: Change) {
-        self.log.extend(Op::of(change, &self.index.workers));
+        if let Some(op) = Op::of(change, &self.index.workers) {
+            self.waiting.push(op);
+        }
     }
 
     /// Sets the load of a gateway. That of this gateway is ignored, because it is counted in `load`.
     pub fn load(&mut self, life: LifeId, worker: &WorkerId, load: Load) {
         if life != self.life {
-            self.log.push_back(Op::Load { life, cell: self.index.workers.intern(worker), load });
+            self.waiting.push(Op::Load { life, cell: self.index.workers.intern(worker), load });
         }
     }
 
@@ -150,21 +151,25 @@ impl Writer {
 
     /// Publishes all changes. If readers use the old copy, this returns the time after which it must be called again.
     pub fn publish(&mut self) -> Option<Duration> {
-        let until = Version { life: self.number, changes: self.log_start + self.log.len() as u64 };
-        if self.index.published.load().version() == until {
+        if self.waiting.is_empty() {
             return None;
         }
-        let mut spare = self.spare.take()?;
-        if Arc::strong_count(&spare) > 1 && self.log.len() > LOG_OPS_MAX {
-            spare = Arc::new(Model::clone(&self.index.published.load()));
+        if self.waiting() > LOG_OPS_MAX && self.spare.as_ref().is_some_and(|spare| Arc::strong_count(spare) > 1) {
+            let current = self.index.published.load();
+            self.spare = (current.version().life == self.number).then(|| Arc::new(Model::clone(&current)));
+            self.published.clear();
         }
-        let Some(model) = Arc::get_mut(&mut spare) else {
-            self.spare = Some(spare);
-            return Some(PUBLISH_RETRY);
+        let Some(spare) = &mut self.spare else {
+            (self.published, self.waiting) = (Vec::new(), Vec::new());
+            return None;
         };
-        let seen = usize::try_from(model.version().changes - self.log_start).expect("a log fits into memory");
-        self.log.iter().skip(seen).for_each(|op| model.apply(op));
-        self.swap(spare);
+        let Some(model) = Arc::get_mut(spare) else { return Some(PUBLISH_RETRY) };
+        self.published.drain(..).for_each(|op| model.apply(op));
+        self.waiting.iter().for_each(|op| model.apply(op.clone()));
+        std::mem::swap(&mut self.published, &mut self.waiting);
+        let (model, mut retired) = (self.spare.take()?, None);
+        self.if_current(|| retired = Some(self.index.published.swap(model)));
+        self.spare = retired;
         None
     }
 
@@ -181,19 +186,6 @@ impl Writer {
     /// Returns the number of queued ops.
     #[must_use]
     pub fn waiting(&self) -> usize {
-        self.log.len()
-    }
-
-    fn swap(&mut self, model: Arc<Model>) {
-        let mut retired = None;
-        self.if_current(|| retired = Some(self.index.published.swap(model)));
-        let Some(retired) = retired else {
-            self.log.clear();
-            return;
-        };
-        let seen = usize::try_from(retired.version().changes - self.log_start).expect("a log fits into memory");
-        self.log.drain(..seen);
-        self.log_start += seen as u64;
-        self.spare = Some(retired);
+        self.published.len() + self.waiting.len()
     }
 }

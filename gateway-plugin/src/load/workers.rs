@@ -21,7 +21,7 @@ const SERVICE_FIRST_US: u64 = 2_000_000;
 /// Weight of the newest request in the mean.
 const SERVICE_SHARE_NEW: f64 = 0.05;
 
-type Numbers = covey_crdt::table::Table<WorkerId, WorkerNo>;
+type Cells = covey_crdt::table::Table<WorkerId, Arc<WorkerCell>>;
 
 /// An immutable list of workers.
 #[derive(Clone, Debug, Default)]
@@ -55,7 +55,7 @@ impl Table {
 #[derive(Debug, Default)]
 pub struct Workers {
     table: ArcSwap<Table>,
-    numbers: Mutex<Numbers>,
+    cells: Mutex<Cells>,
     /// Speed of all workers together.
     pace: Arc<Pace>,
     /// Averages over all workers.
@@ -74,21 +74,20 @@ impl Workers {
     /// Returns the cell of a worker.
     #[must_use]
     pub fn find(&self, id: &WorkerId) -> Option<Arc<WorkerCell>> {
-        let no = *self.lock().get(id)?;
-        self.table.load().cell(no).cloned()
+        self.lock().get(id).cloned()
     }
 
     /// Returns the cell of a worker. A new worker gets a number.
     #[must_use]
     pub fn intern(&self, id: &WorkerId) -> Arc<WorkerCell> {
-        let mut numbers = self.lock();
-        self.intern_locked(&mut numbers, id)
+        let mut cells = self.lock();
+        self.intern_locked(&mut cells, id)
     }
 
     /// Adds a worker that this gateway can select.
     pub fn add_routable(&self, id: &WorkerId) -> Arc<WorkerCell> {
-        let mut numbers = self.lock();
-        let cell = self.intern_locked(&mut numbers, id);
+        let mut cells = self.lock();
+        let cell = self.intern_locked(&mut cells, id);
         let mut table = Table::clone(&self.table.load());
         if let Err(at) = table.routable.binary_search(&cell.no()) {
             table.routable.insert(at, cell.no());
@@ -100,10 +99,10 @@ impl Workers {
 
     /// Removes a worker from those that this gateway can select. Returns `false` if it was not one of them.
     pub fn remove_routable(&self, id: &WorkerId) -> bool {
-        let numbers = self.lock();
-        let Some(no) = numbers.get(id) else { return false };
+        let cells = self.lock();
+        let Some(no) = cells.get(id).map(|cell| cell.no()) else { return false };
         let mut table = Table::clone(&self.table.load());
-        let Ok(at) = table.routable.binary_search(no) else { return false };
+        let Ok(at) = table.routable.binary_search(&no) else { return false };
         table.routable.remove(at);
         table.routable_bits.remove(no.0);
         self.table.store(Arc::new(table));
@@ -181,16 +180,16 @@ impl Workers {
         out.extend(table.by_no.iter().flatten().map(|cell| (cell.id().clone(), cell.load())));
     }
 
-    fn lock(&self) -> MutexGuard<'_, Numbers> {
-        self.numbers.lock().unwrap_or_else(PoisonError::into_inner)
+    fn lock(&self) -> MutexGuard<'_, Cells> {
+        self.cells.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn intern_locked(&self, numbers: &mut Numbers, id: &WorkerId) -> Arc<WorkerCell> {
-        if let Some(cell) = numbers.get(id).and_then(|no| self.table.load().cell(*no).cloned()) {
-            return cell;
+    fn intern_locked(&self, cells: &mut Cells, id: &WorkerId) -> Arc<WorkerCell> {
+        if let Some(cell) = cells.get(id) {
+            return Arc::clone(cell);
         }
         let mut table = Table::clone(&self.table.load());
-        Self::free_unused(&mut table, numbers);
+        Self::free_unused(&mut table, cells);
         let free = table.by_no.iter().position(Option::is_none).unwrap_or(table.by_no.len());
         let no = WorkerNo(u32::try_from(free).expect("fewer than 2^32 workers fit into memory"));
         let cell = Arc::new(WorkerCell::new(id.clone(), no, Arc::clone(&self.pace)));
@@ -198,20 +197,20 @@ impl Workers {
             table.by_no.push(None);
         }
         table.by_no[free] = Some(Arc::clone(&cell));
-        numbers.insert(id.clone(), no);
+        cells.insert(id.clone(), Arc::clone(&cell));
         self.table.store(Arc::new(table));
         cell
     }
 
-    /// Frees the numbers of workers that only the current table and its copy `table` contain.
-    fn free_unused(table: &mut Table, numbers: &mut Numbers) {
-        const TABLES: usize = 2;
+    /// Frees the numbers of workers that only `cells`, the current table and its copy `table` contain.
+    fn free_unused(table: &mut Table, cells: &mut Cells) {
+        const OWNERS: usize = 3;
         for slot in &mut table.by_no {
             let unused = slot
                 .as_ref()
-                .filter(|cell| Arc::strong_count(cell) == TABLES && !table.routable_bits.contains(cell.no().0));
+                .filter(|cell| Arc::strong_count(cell) == OWNERS && !table.routable_bits.contains(cell.no().0));
             if let Some(cell) = unused {
-                numbers.remove(cell.id());
+                cells.remove(cell.id());
                 *slot = None;
             }
         }

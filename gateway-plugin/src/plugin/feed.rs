@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use covey_crdt::change::Change;
 use covey_crdt::id::{LifeId, WorkerId};
+use covey_crdt::table::Table;
 use covey_mesh::input::Load;
 use covey_mesh::note::Note;
 use covey_mesh::output::FeedCommand;
@@ -46,7 +47,7 @@ pub struct Feed {
     /// Whether the replica became clean after the last version of the index.
     is_clean_unshown: bool,
     /// Queued tokens of other gateways by worker. Entries are never 0.
-    queued: BTreeMap<WorkerId, BTreeMap<LifeId, u64>>,
+    queued: Table<WorkerId, BTreeMap<LifeId, u64>>,
 }
 
 impl Feed {
@@ -56,7 +57,7 @@ impl Feed {
         if let Some(ingesting) = parts.ingesting.get() {
             ingesting.started(life);
         }
-        Self { writer, parts: parts.clone(), is_clean_unshown: false, queued: BTreeMap::new() }
+        Self { writer, parts: parts.clone(), is_clean_unshown: false, queued: Table::default() }
     }
 
     /// Applies a change of the replica.

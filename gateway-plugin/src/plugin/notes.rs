@@ -6,9 +6,17 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use covey_mesh::note::{DropReason, Note, RepairCost};
 
-/// All kinds, in the order of the counters.
+/// All kinds, in the order of the counters. A kind is found by a search, so those of each op and frame come first.
 const KINDS: [(&str, &str); 58] = [
     ("applied", ""),
+    ("feed_ops", ""),
+    ("feed_hashes", ""),
+    ("sent_frames", "push"),
+    ("sent_frames", "control"),
+    ("sent_frames", "repair"),
+    ("sent_bytes", "push"),
+    ("sent_bytes", "control"),
+    ("sent_bytes", "repair"),
     ("duplicate_ops", ""),
     ("dropped", "clock"),
     ("dropped", "incarnation"),
@@ -53,19 +61,11 @@ const KINDS: [(&str, &str); 58] = [
     ("clock", "behind"),
     ("token_flaps", ""),
     ("removed_again", ""),
-    ("feed_ops", ""),
-    ("feed_hashes", ""),
     ("feed_ops_dropped", ""),
     ("generations", ""),
     ("feed_conflicts", ""),
     ("taken_over", ""),
     ("fetched_feed_bytes", ""),
-    ("sent_frames", "push"),
-    ("sent_frames", "control"),
-    ("sent_frames", "repair"),
-    ("sent_bytes", "push"),
-    ("sent_bytes", "control"),
-    ("sent_bytes", "repair"),
 ];
 
 pub use covey_mesh::summary::DELAY_BOUNDS_MS;

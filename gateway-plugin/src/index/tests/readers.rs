@@ -92,3 +92,14 @@ fn a_new_life_replaces_the_index_of_the_old_one() {
     assert_eq!(new.publish(), None);
     assert_eq!(index.load().lookup(&keyspace(0), &hashes(0..4)).depth_of(WorkerNo(0)), 4);
 }
+
+#[test]
+fn a_replaced_writer_with_a_full_queue_does_not_copy_the_index_of_the_new_life() {
+    let (index, mut old) = index();
+    let _held = index.load();
+    feed(&mut old, [run(1, 0, 0..4), record(0, 1, "boot"), holder(0, 0, 0, 0)]);
+    assert_eq!(old.publish(), None);
+    let _new = index.writer(LifeId(8));
+    feed(&mut old, (0..=LOG_OPS_MAX as u32).map(|turn| reach(0, 1, turn % 2, 1 - turn % 2)));
+    assert_eq!((old.publish(), old.waiting(), index.load().size()), (None, 0, (0, 0)));
+}

@@ -70,6 +70,9 @@ impl EngineCache {
 
     /// Names the orphans that depend on a block which has just got its name.
     pub(super) fn name_orphans(&mut self, hash: u64, name: NodeId) {
+        if self.orphans.is_empty() {
+            return;
+        }
         self.orphans.remove(hash);
         let (mut next, mut due) = (Some((hash, name)), Vec::new());
         while let Some((hash, parent)) = next {

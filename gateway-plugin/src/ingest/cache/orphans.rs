@@ -35,6 +35,10 @@ impl Orphans {
         self.by_hash.len()
     }
 
+    pub(super) fn is_empty(&self) -> bool {
+        self.by_hash.is_empty()
+    }
+
     /// Stores an orphan. Returns `false` if there is no room.
     pub(super) fn insert(&mut self, hash: u64, orphan: Orphan) -> bool {
         self.remove(hash);
