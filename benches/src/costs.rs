@@ -10,7 +10,7 @@ use serde_json::{Map, Value, json};
 
 use crate::gateway::Gateway;
 use crate::peers::Pair;
-use crate::prompt::BLOCK_TOKENS;
+use crate::prompt::{BLOCK_TOKENS, Prompt};
 use crate::requests::Requests;
 use crate::subject::{Pairs, Subject};
 use crate::workload::{EVENT, LONG, WORKERS, Workload, prompts};
@@ -20,7 +20,8 @@ const BASELINE: &str = "benches/costs.json";
 const TOLERANCE_PERCENT: f64 = 3.0;
 /// Operations of each case.
 const CALLS: usize = 400;
-const CASES: [&str; 10] = [
+const CASES: [&str; 13] = [
+    "lookup_none",
     "lookup_128",
     "lookup_1250",
     "lookup_1250_events",
@@ -28,6 +29,8 @@ const CASES: [&str; 10] = [
     "store_64_event",
     "remove_64",
     "remove_64_event",
+    "remove_1_event",
+    "retouch_1250",
     "ingest_store_64",
     "push_and_apply_op",
     "request_20k",
@@ -51,6 +54,10 @@ pub(crate) fn run(case: &str) -> Result<(), String> {
     let mut gateway = Gateway::with(&workload, coverage, EVENT);
     let reader = gateway.reader();
     match case {
+        "lookup_none" => {
+            let other = Prompt::default().branch(0, 1, LONG);
+            count_each(|_| reader.look_up(&other, &mut Pairs::new()));
+        }
         "lookup_128" => count_each(|nth| reader.look_up(&workload.short[nth], &mut Pairs::new())),
         "lookup_1250" | "lookup_1250_events" => {
             count_each(|nth| reader.look_up(&workload.long[nth], &mut Pairs::new()))
@@ -62,6 +69,14 @@ pub(crate) fn run(case: &str) -> Result<(), String> {
             // The queue of unused blocks is filled first, so that freeing them counts.
             (0..3 * CALLS).for_each(|nth| _ = remove(nth % CALLS, LONG - EVENT * (1 + nth / CALLS)));
             count_each(|nth| remove(nth, LONG - 4 * EVENT));
+        }
+        "remove_1_event" => {
+            let held = workload.held();
+            count_each(|nth| gateway.remove(held[nth].0, held[nth].1, LONG - 1..LONG));
+        }
+        "retouch_1250" => {
+            let held = workload.held();
+            count_each(|nth| gateway.place(held[nth].0, &held[nth].1.blocks));
         }
         "ingest_store_64" => {
             let (mut cache, events) =

@@ -7,12 +7,14 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use covey::plugin::{Feed, Plugin, PluginConfig};
+use covey_crdt::chain::Tip;
 use covey_crdt::change::Coverage;
 use covey_crdt::hash::{BlockHash, HashKey};
 use covey_crdt::id::{GatewayName, Incarnation, LifeId, ModelName, Token, WorkerId};
 use covey_crdt::keyspace::{Keyspace, Unit};
 use covey_crdt::lane::LaneId;
-use covey_crdt::stamp::WallMs;
+use covey_crdt::op::{Op, Touch};
+use covey_crdt::stamp::{Hlc, Stamp, WallMs};
 use covey_crdt::stored::{Added, Generation, Removed, StoredKey, StoredLane, StoredOp};
 use covey_mesh::input::{Input, Local, MonoTime};
 use covey_mesh::limits::MAINTENANCE_MS;
@@ -138,6 +140,13 @@ impl Gateway {
         self.change(Local::Place { worker, keyspace, incarnation: self.incarnation.clone(), chain: chain.into() })
     }
 
+    /// Returns the op that would place a chain in `after_ms` milliseconds.
+    pub(crate) fn touch(&self, worker: usize, chain: &[BlockHash], after_ms: u64) -> Op {
+        let (worker, keyspace) = (self.workers[worker].0.clone(), Arc::clone(&self.keyspace));
+        let stamp = Stamp { hlc: Hlc::new(WALL_MS + self.now_ms + after_ms, 0), life: self.node.life() };
+        Op::Touch(Touch { worker, keyspace, incarnation: self.incarnation.clone(), tip: Tip::of(chain), stamp })
+    }
+
     /// Sets the capacity of a worker to its number of placed blocks plus `more`.
     pub(crate) fn limit(&mut self, worker: usize, more: isize) -> f64 {
         let (worker, started_at) = (self.workers[worker].0.clone(), self.incarnation.clone());
@@ -198,6 +207,6 @@ impl Reader for PluginReader {
     }
 
     fn look_up(&self, prompt: &Prompt, _: &mut Pairs) {
-        std::hint::black_box(self.plugin.reading().lookup(&self.keyspace, &prompt.blocks));
+        std::hint::black_box(&self.plugin.reading().lookup(&self.keyspace, &prompt.blocks));
     }
 }

@@ -8,6 +8,7 @@ use covey::ingest::{EngineCache, Event};
 use covey_crdt::change::Coverage;
 use covey_crdt::hash::HashKey;
 use covey_crdt::id::ModelName;
+use covey_crdt::lattice::Merged;
 
 use crate::gateway::Gateway;
 use crate::prompt::{Prompt, SHARED};
@@ -36,8 +37,18 @@ fn changes(subject: &mut dyn Subject, new: &[Prompt]) -> [f64; 6] {
     [branch, append, second, one, remove(last), remove(SECOND)]
 }
 
-/// Stores at full speed while more readers than cores are busy. Returns the 99th percentile in nanoseconds, and the largest age of the readers' view.
-fn with_readers(workload: &Workload) -> (f64, Duration) {
+/// Returns the median times for placing a long prompt again: from its hashes through the node, and from the tip of its op in a replica alone.
+fn retouches(workload: &Workload) -> [f64; 2] {
+    let (mut gateway, held) = (Gateway::with(workload, Coverage::Placed, EVENT), workload.held());
+    let long = held.iter().filter(|(_, prompt)| prompt.blocks.len() == LONG).cycle().take(5_000);
+    let whole = median(long.clone().map(|(worker, prompt)| gateway.place(*worker, &prompt.blocks)));
+    let ops: Vec<_> = long.zip(1..).map(|((worker, prompt), ms)| gateway.touch(*worker, &prompt.blocks, ms)).collect();
+    let mut replica = gateway.node.replica().clone();
+    [whole, median(ops.iter().map(|op| timed(|| assert_eq!(replica.apply(op), Ok(Merged::Changed)))))]
+}
+
+/// Stores at full speed while more readers than cores are busy. Returns the 99th percentile in nanoseconds, and the largest age of the readers' view in milliseconds.
+fn with_readers(workload: &Workload) -> [f64; 2] {
     let mut gateway = Gateway::with(workload, Coverage::Placed, EVENT);
     let (reader, is_done, new) = (gateway.reader(), AtomicBool::new(false), prompts(4, 30_000, FIRST.end));
     let (mut published_at, mut age) = (Instant::now(), Duration::ZERO);
@@ -58,7 +69,7 @@ fn with_readers(workload: &Workload) -> (f64, Duration) {
         };
         let p99 = quantile(99, new.iter().enumerate().map(store));
         is_done.store(true, Ordering::Relaxed);
-        (p99, age)
+        [p99, age.as_secs_f64() * 1e3]
     })
 }
 
@@ -83,12 +94,12 @@ pub(crate) fn measure(report: &mut Report, rival: Option<Rival>) {
         }
     }
 
-    let (mut gateway, held) = (Gateway::with(&workload, Coverage::Placed, EVENT), workload.held());
-    let long = held.iter().filter(|(_, prompt)| prompt.blocks.len() == LONG).cycle().take(5_000);
-    report.add("retouch_1250", "ns", median(long.map(|(worker, prompt)| gateway.place(*worker, &prompt.blocks))), None);
-    let (p99, age) = with_readers(&workload);
+    let [whole, by_tip] = alternate(&mut [()], |()| retouches(&workload))[0];
+    report.add("retouch_1250", "ns", whole, None);
+    report.add("retouch_1250_by_tip", "ns", by_tip, None);
+    let [p99, age_ms] = alternate(&mut [()], |()| with_readers(&workload))[0];
     report.add("store_64_busy_readers_p99", "ns", p99, None);
-    report.add("view_age_busy_readers_max", "ms", age.as_secs_f64() * 1e3, None);
+    report.add("view_age_busy_readers_max", "ms", age_ms, None);
 
     let mut cache = engine_cache();
     let mut ingest = |name, event: fn(&Prompt) -> Event| {
