@@ -15,9 +15,9 @@ use serde_bytes::ByteBuf;
 use crate::class::Class;
 use crate::input::MonoTime;
 use crate::limits::{FEEDS_PER_FRAME, LIVES_PER_FRAME, OTHER_FEEDS_MS};
-use crate::members::LastExchange;
+use crate::members::{LastExchange, Peer};
 use crate::node::Node;
-use crate::observe::note::{Note, RepairReason};
+use crate::observe::note::Note;
 use crate::output::{NewLife, Output};
 use crate::phase::Phase;
 use crate::vector::{decode_lives, encode_lives};
@@ -187,14 +187,12 @@ impl Node {
 
     /// Equal clean vectors must have equal digests (I1). Otherwise an op was lost with its writer, or there is a bug.
     fn compare_digests(&mut self, from: LifeId) {
-        let Some(last) = self.members.get(from).and_then(|peer| peer.last) else { return };
+        let Some(peer @ Peer { last: Some(last), .. }) = self.members.get(from) else { return };
         let is_comparable =
             self.repair.phase() == Phase::Clean && last.phase == Phase::Clean && last.vector == self.logs.vector.hash();
         if is_comparable && last.digest != Some(self.logs.replica.digest()) {
             self.ctx.note(Note::DigestMismatch { peer: from });
-            if self.members.get(from).is_some_and(|peer| peer.is_available(self.ctx.now)) {
-                self.repair.start(&mut self.ctx, &self.logs, from, RepairReason::Mismatch);
-            }
+            self.repair.on_mismatch(&mut self.ctx, &self.logs, from, peer);
         }
     }
 }

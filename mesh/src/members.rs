@@ -31,6 +31,8 @@ pub(crate) struct Peer {
     pub(crate) fit_since: Option<MonoTime>,
     /// Time before which it is not a donor.
     pub(crate) avoid_until: Option<MonoTime>,
+    /// Digest of a state of the peer that a repair session has merged completely.
+    pub(crate) merged: Option<Digest>,
     pub(crate) exchange_at: MonoTime,
     /// Whether the peer has accepted this gateway. Before, it ignores all requests.
     pub(crate) has_accepted: bool,

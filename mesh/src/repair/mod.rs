@@ -28,7 +28,7 @@ use crate::context::Context;
 use crate::input::MonoTime;
 use crate::limits::{ALL_JOINING_MS, ALONE_MS, RETRY_AFTER_MS_MAX, SESSION_MS, STUCK_MS};
 use crate::log::Logs;
-use crate::members::Members;
+use crate::members::{Members, Peer};
 use crate::observe::note::{AbortReason, Note, RepairReason};
 use crate::phase::Phase;
 use crate::vector::decode_lives;
@@ -90,6 +90,16 @@ impl Repair {
         }
     }
 
+    /// Starts a session with a peer whose digest differs. A state that was merged is not fetched again: the peer is the one that misses
+    /// something, and it may be unable to fetch it for a while.
+    pub(crate) fn on_mismatch(&mut self, ctx: &mut Context, logs: &Logs, donor: LifeId, peer: &Peer) {
+        let digest = peer.last.and_then(|last| last.digest);
+        if self.session.is_none() && peer.is_available(ctx.now) && peer.merged != digest {
+            self.start(ctx, logs, donor, RepairReason::Mismatch);
+            self.session.iter_mut().for_each(|session| session.cause = digest);
+        }
+    }
+
     fn request(&mut self, ctx: &mut Context, logs: &Logs, resend_content: bool) {
         let Some(session) = &mut self.session else { return };
         let request = ByteBuf::from(encode_request(&session.walk.request(&logs.replica)));
@@ -129,6 +139,9 @@ impl Repair {
         match session.walk.merge(&mut logs.replica, reply) {
             Ok(merged) => {
                 session.merged(ctx.now, message, merged);
+                if let Some(peer) = members.peers.get_mut(&from).filter(|_| session.walk.is_done()) {
+                    peer.merged = session.cause.or(peer.merged);
+                }
                 newest.into_iter().for_each(|stamp| logs.observe_stamp(stamp));
                 logs.sync_feeds();
                 if has_state {

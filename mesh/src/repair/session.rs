@@ -4,6 +4,7 @@
 
 use std::collections::BTreeMap;
 
+use covey_crdt::digest::Digest;
 use covey_crdt::id::LifeId;
 use covey_crdt::repair::{MergedReply, Walk, WalkSizes};
 
@@ -19,6 +20,8 @@ pub(super) struct Session {
     pub(super) donor: LifeId,
     pub(super) id: u64,
     pub(super) walk: Walk,
+    /// The donor's digest that caused the session, if a mismatch did.
+    pub(super) cause: Option<Digest>,
     /// The donor's vector with the first reply. It is adopted at the end.
     pub(super) start: BTreeMap<LifeId, u64>,
     /// The donor's vector with the last reply.
@@ -43,6 +46,7 @@ impl Session {
             donor,
             id,
             walk: Walk::new(id, sizes),
+            cause: None,
             start: BTreeMap::new(),
             donor_vector: BTreeMap::new(),
             has_merged: false,

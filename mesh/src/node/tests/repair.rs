@@ -138,3 +138,23 @@ fn a_lost_op_is_repaired_although_vectors_are_never_equal_p13() {
     assert!(net.count(1, started(RepairReason::Periodic)) > 0);
     assert_eq!(net.count(1, started(RepairReason::Mismatch)), 0);
 }
+
+/// Hazard: while a peer cannot fetch what it misses, its digest causes a session with each exchange.
+#[test]
+fn an_unchanged_state_of_a_peer_is_fetched_once() {
+    let mut net = Net::mesh(&["a", "b"]);
+    net.probe(0, "t");
+    net.run(50);
+    net.nodes[1].lose_placements();
+    let sessions =
+        |net: &Net| net.count(0, |note| matches!(note, Note::RepairStarted { why: RepairReason::Mismatch, .. }));
+    net.place(0, [1, 2]);
+    net.run(3_000);
+    assert!(!net.is_equal(0, 1));
+    assert_eq!(sessions(&net), 1);
+    net.probe(0, "restarted");
+    net.run(50);
+    net.place(0, [3]);
+    net.run(3_000);
+    assert_eq!(sessions(&net), 2, "another state of the peer is fetched");
+}
