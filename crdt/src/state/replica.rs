@@ -166,10 +166,10 @@ impl Replica {
     /// Updates counters and tombstones after a record changed. `before`: whether it was a tombstone, and its removal.
     /// A tombstone below the floor is dropped.
     fn count(&mut self, id: &WorkerId, before: Option<(bool, Option<Stamp>)>) {
-        if self.record(id).is_some_and(|record| record.incarnation.is_removed() && record.removed_at.is_none()) {
+        let mut after = self.record(id).map(|record| (record.incarnation.is_removed(), record.removed_at));
+        if after.take_if(|(is_removed, removed_at)| *is_removed && removed_at.is_none()).is_some() {
             self.drop_record(id);
         }
-        let after = self.record(id).map(|record| (record.incarnation.is_removed(), record.removed_at));
         let number =
             |of: Option<(bool, _)>, removed| u64::from(of.is_some_and(|(is_removed, _)| is_removed == removed));
         let counts = &mut self.shared.counts;

@@ -4,7 +4,7 @@
 //!
 //! Not here: touches (`placed`). Upholds I2, I4 (floor), I5 (floor).
 
-use super::{Mark, Placed, Segments};
+use super::{Mark, Placed, Segment, Segments, segment};
 use crate::lattice::Merged;
 use crate::plant::{Plant, planted};
 use crate::stamp::{Floor, Rank, Stamp};
@@ -19,11 +19,11 @@ impl Placed {
         }
         self.floor = floor;
         while let Some(stamp) = self.oldest().filter(|stamp| *stamp < floor.stamp) {
-            self.trim(shared, stamp, 0);
+            let segments = self.take_oldest(stamp);
+            self.trim(shared, segments, 0);
         }
-        if self.oldest() == Some(floor.stamp) {
-            self.trim(shared, floor.stamp, floor.depth.saturating_sub(1));
-        }
+        let segments = self.take_oldest(floor.stamp);
+        self.trim(shared, segments, floor.depth.saturating_sub(1));
         Merged::Changed
     }
 
@@ -41,37 +41,31 @@ impl Placed {
     pub(super) fn cut_to_capacity(&mut self, shared: &mut Shared) {
         while self.blocks > self.capacity {
             let stamp = self.oldest().expect("covered blocks belong to segments");
-            let keep = self.depth_without(stamp, self.blocks - self.capacity);
+            let segments = self.take_oldest(stamp);
+            let keep = depth_without(&segments, self.blocks - self.capacity);
             self.floor = self.floor.max(Rank { stamp, depth: keep + 1 });
-            self.trim(shared, stamp, keep);
+            self.trim(shared, segments, keep);
         }
     }
 
-    /// Returns the depth up to which blocks of `stamp` remain when the deepest `excess` of them are removed. Blocks of
-    /// equal depth have equal rank, so they are removed together.
-    fn depth_without(&self, stamp: Stamp, excess: u32) -> u32 {
-        let segments: Segments = self.segments_of(stamp).collect();
-        if let [one] = segments[..] {
-            return (one.start - 1).max(one.tip.depth.saturating_sub(excess));
+    /// Removes and returns the segments of a stamp, in the order of their path ids. No stamp is older, so they need no search.
+    fn take_oldest(&mut self, stamp: Stamp) -> Segments {
+        let mut taken = Segments::new();
+        while let Some(entry) = self.segments.first_entry().filter(|entry| entry.key().0 == stamp) {
+            let (key, span) = entry.remove_entry();
+            taken.push(segment((&key, &span)));
         }
-        let first = segments.iter().map(|segment| segment.start).min().unwrap_or(1);
-        let mut keep = segments.iter().map(|segment| segment.tip.depth).max().unwrap_or(0);
-        let mut removed = 0;
-        while removed < excess && keep >= first {
-            removed += segments.iter().filter(|one| (one.start..=one.tip.depth).contains(&keep)).count() as u32;
-            keep -= 1;
-        }
-        keep
+        taken.iter().for_each(|segment| self.segment_digest.remove(segment.element()));
+        taken
     }
 
-    /// Removes the blocks of `stamp`, the least recent one, that are deeper than `keep`.
-    fn trim(&mut self, shared: &mut Shared, stamp: Stamp, keep: u32) {
-        let mut segments = self.take_segments(stamp);
+    /// Puts the segments of the least recent stamp back, without the blocks that are deeper than `keep`.
+    fn trim(&mut self, shared: &mut Shared, mut segments: Segments, keep: u32) {
         // In the order of path ids, because the last path owns the shared blocks.
         for segment in segments.iter_mut().filter(|segment| segment.tip.depth > keep) {
             let keep = keep.max(segment.start - 1);
             for (run, depths) in shared.chains.descend(keep, segment.end) {
-                self.lower(shared, run, stamp, depths.start);
+                self.lower(shared, run, segment.stamp, depths.start);
             }
             segment.end = shared.chains.ancestor(segment.end, keep);
             // Most segments are removed completely and need no path id.
@@ -95,4 +89,20 @@ impl Placed {
         }
         self.cover(shared, run, last.end, end);
     }
+}
+
+/// Returns the depth up to which the blocks of one stamp remain when the deepest `excess` of them are removed. Blocks of
+/// equal depth have equal rank, so they are removed together.
+fn depth_without(segments: &[Segment], excess: u32) -> u32 {
+    if let [one] = segments {
+        return (one.start - 1).max(one.tip.depth.saturating_sub(excess));
+    }
+    let first = segments.iter().map(|segment| segment.start).min().unwrap_or(1);
+    let mut keep = segments.iter().map(|segment| segment.tip.depth).max().unwrap_or(0);
+    let mut removed = 0;
+    while removed < excess && keep >= first {
+        removed += segments.iter().filter(|one| (one.start..=one.tip.depth).contains(&keep)).count() as u32;
+        keep -= 1;
+    }
+    keep
 }
