@@ -93,8 +93,10 @@ pub(crate) fn measure(report: &mut Report) {
         report.add(&format!("snapshot_bytes_per_block{suffix}"), "bytes", bytes, None);
         report.add(&format!("bootstrap_cpu_ms{suffix}"), "ms", ms, None);
     }
-    for (name, workers) in [("apply_op_200_workers", 200), ("apply_op", 2_000)] {
-        let (mut pair, all) = Pair::with_conversations(workers);
-        report.add(name, "ns", pair.next_turns(&all), None);
-    }
+    let ns = alternate(&mut [200, 2_000], |workers| {
+        let (mut pair, all) = Pair::with_conversations(*workers);
+        [pair.next_turns(&all)]
+    });
+    report.add("apply_op_200_workers", "ns", ns[0][0], None);
+    report.add("apply_op", "ns", ns[1][0], None);
 }

@@ -74,9 +74,11 @@ pub(crate) fn measure(report: &mut Report) {
     report.add_against("hash_20k", "ns", ns[0][0], Some(("Dynamo's method", ns[1][0])));
 
     let workload = Workload::new();
-    for (name, unit, block_units) in [("request_20k", Unit::Tokens, BLOCK_TOKENS), ("request_80kb", Unit::Bytes, 256)] {
-        let requests = Requests::new(&workload, unit, block_units);
-        let prompts = workload.long.iter().cycle().take(5_000).map(|prompt| prompt.tokens(0..LONG));
-        report.add(name, "ns", median(prompts.map(|tokens| timed(|| requests.serve(&tokens)))), None);
-    }
+    let kinds = [(Unit::Tokens, BLOCK_TOKENS), (Unit::Bytes, 256)];
+    let ns = alternate(&mut kinds.map(|(unit, size)| Requests::new(&workload, unit, size)), |requests| {
+        let prompts = workload.long.iter().cycle().take(2_000).map(|prompt| prompt.tokens(0..LONG));
+        [median(prompts.map(|tokens| timed(|| requests.serve(&tokens))))]
+    });
+    report.add("request_20k", "ns", ns[0][0], None);
+    report.add("request_80kb", "ns", ns[1][0], None);
 }
