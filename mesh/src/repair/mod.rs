@@ -90,7 +90,7 @@ impl Repair {
         }
     }
 
-    /// Starts a session with a peer whose digest differs. A state that was merged is not fetched again: the peer is the one that misses
+    /// Starts a session with a peer that has another digest. A state that was merged is not fetched again: the peer is the one that misses
     /// something, and it may be unable to fetch it for a while.
     pub(crate) fn on_mismatch(&mut self, ctx: &mut Context, logs: &Logs, donor: LifeId, peer: &Peer) {
         let digest = peer.last.and_then(|last| last.digest);
