@@ -36,7 +36,7 @@ pub struct Prompt {
     form: Form,
     /// API of the request, if its response extends the prompt.
     pub api: Option<Api>,
-    /// Whether the prompt can be compared with coverage. Images and unknown formats cannot.
+    /// Whether the prompt can be compared with coverage. Batches and invalid bodies cannot.
     pub is_scorable: bool,
     /// Whether the client requested a stream.
     pub is_stream: bool,

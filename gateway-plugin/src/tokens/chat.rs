@@ -6,11 +6,11 @@
 use serde::Deserialize;
 use serde_json::Value;
 
-use super::content::Content;
+use super::content::{Content, opaque};
 use super::frame::{self, field};
 
 #[derive(Clone, Debug, Default, Deserialize)]
-pub(super) struct Message {
+struct Message {
     role: String,
     #[serde(default)]
     content: Content,
@@ -42,8 +42,19 @@ struct Function {
     arguments: Option<Value>,
 }
 
-/// Renders a message without its end.
-pub(super) fn open_message(message: &Message, out: &mut Vec<u8>) {
+/// Renders a message without its end. A message with an unknown format is rendered as its JSON.
+pub(super) fn open_raw_message(raw: &str, out: &mut Vec<u8>) -> Result<(), serde_json::Error> {
+    match serde_json::from_str(raw) {
+        Ok(message) => open_message(&message, out),
+        Err(_) => {
+            out.push(frame::MESSAGE);
+            field(out, frame::OPAQUE, &opaque(serde_json::from_str(raw)?));
+        }
+    }
+    Ok(())
+}
+
+fn open_message(message: &Message, out: &mut Vec<u8>) {
     field(out, frame::MESSAGE, &message.role);
     out.push(frame::BODY);
     reasoning(message.reasoning_content.as_ref().or(message.reasoning.as_ref()).map_or("", String::as_str), out);

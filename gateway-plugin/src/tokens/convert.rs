@@ -1,8 +1,8 @@
 //! Converts requests of the responses API and of Anthropic's messages API to chat requests, as vLLM does before it renders
 //! them.
 //!
-//! Not here: responses of these APIs (`output`). A request that vLLM renders in an unknown way has no conversion and is
-//! routed by load.
+//! Not here: responses of these APIs (`output`). Unknown tools, items and blocks are kept in a form that the tokenizer
+//! rejects, so that the request is compared by its text.
 
 use serde_json::{Map, Value, json};
 
@@ -43,6 +43,16 @@ fn text<'a>(value: &'a Value, field: &str) -> Option<&'a str> {
     value.get(field)?.as_str()
 }
 
+/// Returns a content part for a value that engines render in an unknown way. The type prevents that it is read as text.
+fn unknown_part(value: &Value) -> Value {
+    json!({"type": "unknown", "value": value})
+}
+
+/// Returns a message for an unknown item. It is not the assistant's, because later items would be merged into it and change the prefix.
+fn unknown_message(item: &Value) -> Value {
+    json!({"role": "tool", "content": [unknown_part(item)]})
+}
+
 fn responses(request: &mut Map<String, Value>, chat: &mut Map<String, Value>) -> Option<()> {
     if request.get("previous_response_id").is_some_and(|id| !id.is_null()) {
         // Only the engine that sent the previous response has its messages.
@@ -62,7 +72,9 @@ fn responses(request: &mut Map<String, Value>, chat: &mut Map<String, Value>) ->
             }
             let first = messages.len();
             for item in items {
-                response_item(item, &mut messages, first)?;
+                if response_item(&item, &mut messages, first).is_none() {
+                    messages.push(unknown_message(&item));
+                }
             }
         }
         Value::Null | Value::Bool(_) | Value::Number(_) | Value::Object(_) => return None,
@@ -71,12 +83,14 @@ fn responses(request: &mut Map<String, Value>, chat: &mut Map<String, Value>) ->
     // Unlike for chats, vLLM lets the tokenizer add its special tokens, even if the template has written them already.
     chat.insert("add_special_tokens".to_owned(), true.into());
     if let Some(Value::Array(tools)) = request.remove("tools").filter(|tools| tools != &json!([])) {
-        let tool = |tool: Value| {
-            let Value::Object(mut function) = tool else { return None };
-            let is_function = function.remove("type").is_some_and(|kind| kind == "function");
-            is_function.then(|| json!({"type": "function", "function": function}))
+        let tool = |mut tool: Value| {
+            if text(&tool, "type") != Some("function") {
+                return tool;
+            }
+            tool.as_object_mut().and_then(|function| function.remove("type"));
+            json!({"type": "function", "function": tool})
         };
-        chat.insert("tools".to_owned(), Value::Array(tools.into_iter().map(tool).collect::<Option<_>>()?));
+        chat.insert("tools".to_owned(), tools.into_iter().map(tool).collect());
     }
     if let Some(effort) = request.get("reasoning").and_then(|reasoning| text(reasoning, "effort")) {
         chat.insert("reasoning_effort".to_owned(), effort.into());
@@ -84,25 +98,25 @@ fn responses(request: &mut Map<String, Value>, chat: &mut Map<String, Value>) ->
     Some(())
 }
 
-/// Adds an input item. An assistant message can consist of several items.
-fn response_item(item: Value, messages: &mut Vec<Value>, first: usize) -> Option<()> {
-    let kind = text(&item, "type").unwrap_or("message").to_owned();
+/// Adds an input item. An assistant message can consist of several items. Returns `None` if the item is unknown.
+fn response_item(item: &Value, messages: &mut Vec<Value>, first: usize) -> Option<()> {
+    let kind = text(item, "type").unwrap_or("message").to_owned();
     let (field, value) = match kind.as_str() {
         "function_call" => {
             let function =
-                json!({"name": text(&item, "name")?, "arguments": text(&item, "arguments").unwrap_or_default()});
-            let call = json!({"id": text(&item, "call_id"), "type": "function", "function": function});
+                json!({"name": text(item, "name")?, "arguments": text(item, "arguments").unwrap_or_default()});
+            let call = json!({"id": text(item, "call_id"), "type": "function", "function": function});
             return tool_call(call, messages, first);
         }
         "function_call_output" => {
             let output = item.get("output").cloned();
-            messages.push(json!({"role": "tool", "content": output, "tool_call_id": text(&item, "call_id")}));
+            messages.push(json!({"role": "tool", "content": output, "tool_call_id": text(item, "call_id")}));
             return Some(());
         }
         "reasoning" => ("reasoning", first_text(item.get("content")).or_else(|| first_text(item.get("summary")))),
-        "message" if text(&item, "role") == Some("assistant") => ("content", first_text(item.get("content"))),
+        "message" if text(item, "role") == Some("assistant") => ("content", first_text(item.get("content"))),
         "message" => {
-            messages.push(json!({"role": text(&item, "role")?, "content": item.get("content")}));
+            messages.push(json!({"role": text(item, "role")?, "content": item.get("content")}));
             return Some(());
         }
         _ => return None,
@@ -144,28 +158,29 @@ fn messages(request: &mut Map<String, Value>, chat: &mut Map<String, Value>) -> 
     }
     let Value::Array(given) = request.remove("messages")? else { return None };
     for message in given {
-        match (text(&message, "role")?, message.get("content")?) {
-            ("system", content) => {
+        match (text(&message, "role"), message.get("content")) {
+            (Some("system"), Some(content)) => {
                 messages.extend(system_text(content).map(|text| json!({"role": "system", "content": text})));
             }
-            (role, content @ Value::String(_)) => messages.push(json!({"role": role, "content": content})),
-            (role, Value::Array(blocks)) => blocks_message(role, blocks, &mut messages)?,
-            _ => return None,
+            (Some(role), Some(content @ Value::String(_))) => messages.push(json!({"role": role, "content": content})),
+            (Some(role), Some(Value::Array(blocks))) => blocks_message(role, blocks, &mut messages),
+            _ => messages.push(unknown_message(&message)),
         }
     }
     chat.insert("messages".to_owned(), messages.into());
     if let Some(Value::Array(tools)) = request.remove("tools") {
         let tool = |tool: Value| {
-            let mut function = json!({"name": text(&tool, "name")?, "description": tool.get("description"),
+            let Some(name) = text(&tool, "name") else { return tool };
+            let mut function = json!({"name": name, "description": tool.get("description"),
                 "parameters": tool.get("input_schema")});
             for field in ["strict", "defer_loading"] {
                 if let Some(value) = tool.get(field).filter(|value| !value.is_null()) {
                     function[field] = value.clone();
                 }
             }
-            Some(json!({"type": "function", "function": function}))
+            json!({"type": "function", "function": function})
         };
-        chat.insert("tools".to_owned(), Value::Array(tools.into_iter().map(tool).collect::<Option<_>>()?));
+        chat.insert("tools".to_owned(), tools.into_iter().map(tool).collect());
     }
     let effort = request.get("output_config").and_then(|config| text(config, "effort"));
     let is_disabled = request.get("thinking").and_then(|thinking| text(thinking, "type")) == Some("disabled");
@@ -190,14 +205,14 @@ fn system_text(content: &Value) -> Option<String> {
 }
 
 /// Adds a message of content blocks. Results of tools become messages of their own, before the message.
-fn blocks_message(role: &str, blocks: &[Value], messages: &mut Vec<Value>) -> Option<()> {
+fn blocks_message(role: &str, blocks: &[Value], messages: &mut Vec<Value>) {
     let (mut parts, mut calls, mut reasoning) = (Vec::new(), Vec::new(), String::new());
     for block in blocks {
-        match text(block, "type")? {
+        match text(block, "type").unwrap_or_default() {
             "text" => parts.extend(
                 text(block, "text").filter(|text| !text.is_empty()).map(|text| json!({"type": "text", "text": text})),
             ),
-            "thinking" => reasoning.push_str(text(block, "thinking")?),
+            "thinking" => reasoning.push_str(text(block, "thinking").unwrap_or_default()),
             "redacted_thinking" => {}
             "tool_use" => {
                 let arguments = block.get("input").map_or_else(|| "{}".to_owned(), Value::to_string);
@@ -207,22 +222,11 @@ fn blocks_message(role: &str, blocks: &[Value], messages: &mut Vec<Value>) -> Op
                 );
             }
             "tool_result" if role == "user" => {
-                let result = match block.get("content") {
-                    None | Some(Value::Null) => String::new(),
-                    Some(Value::String(result)) => result.clone(),
-                    Some(Value::Array(items)) => {
-                        let texts =
-                            items.iter().map(|item| text(item, "text").filter(|_| text(item, "type") == Some("text")));
-                        texts.collect::<Option<Vec<_>>>()?.join("\n")
-                    }
-                    Some(_) => return None,
-                };
+                let result = tool_result(block.get("content"));
                 let id = text(block, "tool_use_id").unwrap_or_default();
                 messages.push(json!({"role": "tool", "tool_call_id": id, "content": result}));
             }
-            // The token ids of images are unknown. Other types are not supported.
-            "image" => parts.push(json!({"type": "image_url", "image_url": block.get("source")})),
-            _ => return None,
+            _ => parts.push(other_part(block)),
         }
     }
     let mut message = json!({"role": role});
@@ -233,13 +237,36 @@ fn blocks_message(role: &str, blocks: &[Value], messages: &mut Vec<Value>) -> Op
         message["tool_calls"] = calls.into();
     }
     match (&mut parts[..], role) {
-        ([], "user") => return Some(()),
+        ([], "user") => return,
         ([], _) => {}
         ([only], _) if text(only, "type") == Some("text") => message["content"] = only["text"].take(),
         _ => message["content"] = parts.into(),
     }
     messages.push(message);
-    Some(())
+}
+
+/// Returns the content of a tool's result: a string if it consists of text, otherwise parts.
+fn tool_result(content: Option<&Value>) -> Value {
+    fn plain(item: &Value) -> Option<&str> {
+        text(item, "text").filter(|_| text(item, "type") == Some("text"))
+    }
+    match content {
+        None | Some(Value::Null) => "".into(),
+        Some(Value::String(result)) => result.as_str().into(),
+        Some(Value::Array(items)) => match items.iter().map(plain).collect::<Option<Vec<_>>>() {
+            Some(texts) => texts.join("\n").into(),
+            None => items.iter().map(|item| plain(item).map_or_else(|| other_part(item), Value::from)).collect(),
+        },
+        Some(other) => json!([unknown_part(other)]),
+    }
+}
+
+/// Returns the part for a block whose token ids are unknown.
+fn other_part(block: &Value) -> Value {
+    match text(block, "type") {
+        Some("image") => json!({"type": "image_url", "image_url": block.get("source")}),
+        _ => unknown_part(block),
+    }
 }
 
 #[cfg(test)]
@@ -293,10 +320,6 @@ mod tests {
     #[test]
     fn unsupported_requests_have_no_conversion() {
         assert!(chat(Api::Responses, &json!({"input": "x", "previous_response_id": "resp_1"})).is_none());
-        assert!(chat(Api::Responses, &json!({"input": [{"type": "computer_call"}]})).is_none());
-        assert!(
-            chat(Api::Messages, &json!({"messages": [{"role": "user", "content": [{"type": "document"}]}]})).is_none()
-        );
         assert!(chat(Api::Messages, &json!([])).is_none());
         assert!(chat(Api::Chat, &json!({"messages": []})).is_none());
         assert!(chat(Api::Responses, &json!({"input": "x", "previous_response_id": null})).is_some());

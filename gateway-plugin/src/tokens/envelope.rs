@@ -10,7 +10,8 @@ use serde_json::Value;
 use serde_json::value::RawValue;
 
 use super::answer::AnswerForm;
-use super::chat::{self, Message};
+use super::chat;
+use super::content::CACHE_CONTROL;
 use super::frame::{self, field};
 use super::{Prompt, Unscorable};
 
@@ -160,11 +161,11 @@ impl<'a> Envelope<'a> {
 
     fn chat(&self) -> Result<(Vec<u8>, AnswerForm), Unscorable> {
         let raw = self.messages.ok_or(Unscorable::Shape)?.get();
-        let messages: Vec<Message> = serde_json::from_str(raw).map_err(|_| Unscorable::Shape)?;
+        let messages: Vec<&RawValue> = serde_json::from_str(raw).map_err(|_| Unscorable::Shape)?;
         let mut out = Vec::with_capacity(raw.len());
         self.options(&mut out)?;
         for message in &messages {
-            chat::open_message(message, &mut out);
+            chat::open_raw_message(message.get(), &mut out).map_err(|_| Unscorable::Shape)?;
             out.push(frame::END);
         }
         if self.continue_final_message == Some(true) {
@@ -188,7 +189,11 @@ impl<'a> Envelope<'a> {
             }
         }
         if let Some(raw) = self.tools {
-            let tools = compact(raw)?;
+            let mut tools: Value = serde_json::from_str(raw.get()).map_err(|_| Unscorable::Shape)?;
+            for tool in tools.as_array_mut().into_iter().flatten().filter_map(Value::as_object_mut) {
+                tool.retain(|name, _| name != CACHE_CONTROL);
+            }
+            let tools = tools.to_string();
             if tools != "[]" && tools != "null" {
                 field(out, frame::TOOLS, &tools);
             }

@@ -19,7 +19,7 @@ pub(super) const ARGUMENTS: u8 = 0xF8;
 pub(super) const CALL: u8 = 0xF9;
 /// Reasoning before the content.
 pub(super) const REASONING: u8 = 0xFA;
-/// Hash of a part without text, in hexadecimal digits.
+/// Media as a hash in hexadecimal digits, or an unknown part or message as JSON.
 pub(super) const OPAQUE: u8 = 0xFB;
 /// Separates two parts of a content.
 pub(super) const PART: u8 = 0xFC;
