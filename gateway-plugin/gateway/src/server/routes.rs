@@ -9,15 +9,15 @@ use percent_encoding::percent_decode_str;
 
 use covey::tokens::Api;
 
-/// Paths outside of `/v1/` that vLLM and SGLang serve to clients.
-const FORWARDED: [&str; 22] = [
+/// Paths outside of `/v1/` that vLLM and SGLang serve to clients. `/server_info` and `/get_server_info` are omitted, because
+/// SGLang's response contains its API keys.
+const FORWARDED: [&str; 20] = [
     "/classify",
     "/detokenize",
     "/embed",
     "/encode",
     "/generate",
     "/get_model_info",
-    "/get_server_info",
     "/inference/v1/generate",
     "/invocations",
     "/load",
@@ -25,7 +25,6 @@ const FORWARDED: [&str; 22] = [
     "/pooling",
     "/rerank",
     "/score",
-    "/server_info",
     "/tokenize",
     "/tokenizer_info",
     "/v2/embed",
@@ -34,7 +33,7 @@ const FORWARDED: [&str; 22] = [
     "/version",
     "/vertex_generate",
 ];
-/// Paths under `/v1/` that change an engine.
+/// Prefixes of the paths under `/v1/` that change an engine.
 const ADMINISTRATIVE: [&str; 2] = ["/v1/load_lora_adapter", "/v1/unload_lora_adapter"];
 
 /// Handling of a path.
@@ -53,8 +52,8 @@ pub(super) enum Route {
 /// Returns the handling of a request path. `allowed` contains the operator's additional paths.
 pub(super) fn of(path: &str, allowed: &[String]) -> Route {
     // Engines decode paths, so a rule for the encoded text could be evaded.
-    let decoded = percent_decode_str(path).decode_utf8_lossy();
-    let path = without_slash(&decoded);
+    let decoded = percent_decode_str(without_slash(path)).decode_utf8_lossy();
+    let path = &*decoded;
     match path {
         "/healthz" | "/health" | "/ping" => return Route::Healthz,
         "/readyz" => return Route::Readyz,
@@ -63,14 +62,23 @@ pub(super) fn of(path: &str, allowed: &[String]) -> Route {
     if let Some(api) = Api::ALL.into_iter().find(|api| api.path() == path) {
         return Route::Forward(Some(api));
     }
-    let is_plain = path.split('/').skip(1).all(|part| !part.is_empty() && part != "." && part != "..");
-    let is_inference =
-        path.starts_with("/v1/") && !ADMINISTRATIVE.contains(&path) || FORWARDED.binary_search(&path).is_ok();
-    if is_plain && (is_inference || allowed.iter().any(|allowed| allowed == path)) {
+    let lowercase = path.to_ascii_lowercase();
+    let is_administrative = ADMINISTRATIVE.iter().any(|prefix| lowercase.starts_with(prefix));
+    let is_inference = path.starts_with("/v1/") && !is_administrative || FORWARDED.binary_search(&path).is_ok();
+    if is_plain(path) && (is_inference || allowed.iter().any(|allowed| allowed == path)) {
         Route::Forward(None)
     } else {
         Route::Rejected
     }
+}
+
+/// Returns whether engines, and proxies in front of them, cannot read a decoded path as another one.
+fn is_plain(path: &str) -> bool {
+    // In Python's patterns, `$` also matches before a final newline. Proxies can decode again, or treat the others as separators.
+    let is_ambiguous =
+        |c: char| c.is_control() || matches!(c, '%' | '\\' | '?' | '#' | ';' | char::REPLACEMENT_CHARACTER);
+    let is_name = |part: &str| !matches!(part, "" | "." | "..") && part.trim() == part;
+    !path.contains(is_ambiguous) && path.split('/').skip(1).all(is_name)
 }
 
 /// Returns the ID in a path of a stored response, such as `/v1/responses/ID/cancel`.

@@ -163,6 +163,34 @@ async fn clients_cannot_administer_engines() {
     assert!(worker.requests().is_empty());
 }
 
+#[tokio::test]
+async fn no_spelling_of_an_administrative_path_is_forwarded() {
+    let worker = FakeWorker::start(|_| vec![chat_json("hi")]).await;
+    let gateway = gateway(&[&worker], &[]).await;
+    let ends = [
+        "%0A", "%0d%0a", "%00", "%09", "%20", "%C2%85", "%FF", "%250A", "%2F", "/%0A", "%0A/", ";a", "%3Fa", "%23",
+        "//", "",
+    ];
+    let paths = ["/v1/load_lora_adapter", "/v1/unload_lora_adapter", "/server_info", "/get_server_info"];
+    let others = [
+        "/v1/%0Aload_lora_adapter",
+        "/v1/%256coad_lora_adapter",
+        "/v1/LOAD_lora_adapter",
+        "/v1/..%5Csleep",
+        "/v1/..;/sleep",
+    ];
+    let spellings = paths.iter().flat_map(|path| ends.map(|end| format!("{path}{end}")));
+    for path in spellings.chain(others.map(str::to_owned)) {
+        let response = gateway.client.post(gateway.url(&path)).send().await.expect("answered");
+        assert_eq!(response.status(), 404, "{path}");
+    }
+    assert!(worker.requests().is_empty());
+    let allowing = crate::gateway::gateway(&[&worker], &["allow_paths = ['/server_info']"]).await;
+    for path in ["/server_info", "/v1/models/org%2Fmy%20model"] {
+        assert_eq!(allowing.client.post(allowing.url(path)).send().await.expect("answered").status(), 200, "{path}");
+    }
+}
+
 /// A broken response is incomplete for the client, too, and the coverage is not extended.
 #[tokio::test]
 async fn a_response_that_breaks_off_is_never_completed() {
