@@ -41,7 +41,8 @@ pub(crate) async fn run(args: &[String]) -> Result<(), Box<dyn Error>> {
         let secret = covey::load_secret(secret.as_ref())?;
         config.mesh = MeshSettings::new(name, NetConfig { listen: listen.parse()?, advertise: None, seeds, secret })?;
     }
-    let proxy = Arc::new(Proxy { covey: Covey::start(config)?, client: reqwest::Client::new() });
+    let client = covey::workers::http_client(|builder| builder)?;
+    let proxy = Arc::new(Proxy { covey: Covey::start(config)?, client });
     let router = Router::new().route("/v1/chat/completions", post(chat)).route("/readyz", get(ready));
     let listener = tokio::net::TcpListener::bind(listen).await?;
     Ok(axum::serve(listener, router.with_state(proxy)).await?)

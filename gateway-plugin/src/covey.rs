@@ -136,6 +136,11 @@ impl Covey {
         if let Some(fault) = config.fault() {
             return Err(StartError::Config(fault));
         }
+        config
+            .workers
+            .iter()
+            .try_for_each(|worker| client::check_ca_bundle(&worker.url))
+            .map_err(StartError::Config)?;
         let client = client::new(config.connect_timeout).map_err(StartError::Client)?;
         let seed = xxh3_64(format!("{}{}", config.mesh.name, std::process::id()).as_bytes());
         let plugin = Arc::new(Plugin::new(&PluginConfig { policy: config.policy, seed, ..PluginConfig::default() }));

@@ -18,7 +18,7 @@ use http::Uri;
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep};
 
-pub use self::client::{POOL_IDLE, is_local};
+pub use self::client::{POOL_IDLE, check_ca_bundle, http_client, is_local};
 pub(crate) use self::health::{unreachable, watch_health, watch_metrics};
 pub use self::probe::Requests;
 pub use self::spec::{InvalidWorker, WorkerSpec, is_localhost};

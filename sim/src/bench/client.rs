@@ -128,7 +128,7 @@ impl Client {
             // An error means that another provider is installed, which is sufficient.
             let _ = rustls::crypto::ring::default_provider().install_default();
         });
-        let client = reqwest::Client::builder().no_proxy().tcp_nodelay(true);
+        let client = reqwest::Client::builder().no_proxy().tls_certs_only([]).tcp_nodelay(true);
         let client = client.connect_timeout(CONNECT_MAX).read_timeout(SILENCE_MAX).build();
         Ok(Self { http: client.map_err(|why| format!("no HTTP client: {why}"))? })
     }

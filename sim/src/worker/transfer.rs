@@ -127,7 +127,7 @@ impl Transfers {
     pub(super) fn new(mode: Option<Mode>, own: SocketAddr) -> Self {
         // Fails if a provider is installed already.
         let _ = rustls::crypto::ring::default_provider().install_default();
-        let client = reqwest::Client::builder().no_proxy().build().expect("a client without TLS");
+        let client = reqwest::Client::builder().no_proxy().tls_certs_only([]).build().expect("a client without TLS");
         Self { mode, own, offered: Offered::default(), rooms: Mutex::default(), client }
     }
 

@@ -5,6 +5,7 @@
 use std::fmt;
 use std::time::Duration;
 
+use covey::workers::{check_ca_bundle, http_client};
 use reqwest::StatusCode;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
@@ -41,12 +42,11 @@ pub(super) struct AdminClient {
 impl AdminClient {
     /// Creates a client that waits at most `timeout` for each complete response.
     pub(super) fn new(admin: &str, timeout: Duration) -> Result<Self, ToolError> {
-        // Fails if a provider is installed already.
-        let _ = rustls::crypto::ring::default_provider().install_default();
         let base = admin.trim_end_matches('/');
         let base = if base.contains("://") { base.to_owned() } else { format!("http://{base}") };
-        let builder = reqwest::Client::builder().no_proxy().connect_timeout(timeout).timeout(timeout);
-        let http = builder.build().map_err(|error| no_response(admin, &error))?;
+        check_ca_bundle(&base).map_err(|problem| ToolError(format!("{admin}: {problem}")))?;
+        let http = http_client(|builder| builder.no_proxy().connect_timeout(timeout).timeout(timeout));
+        let http = http.map_err(|error| no_response(admin, &error))?;
         Ok(Self { admin: admin.to_owned(), base, http })
     }
 

@@ -81,6 +81,10 @@ impl WorkerList {
             let problem = "no worker generates responses; add one with the leg `decode`, or remove `leg`";
             return Err(ConfigError::new("workers", problem));
         }
+        for worker in &found {
+            let error = |problem| ConfigError::new("workers", format!("{}: {problem}", worker.url));
+            covey::workers::check_ca_bundle(&worker.url).map_err(error)?;
+        }
         let services = found.into_iter().map(|worker| Ok((service(&worker)?, worker))).collect::<Result<_, _>>()?;
         Ok(Self { listed, services, engines: settings.engines.clone(), has_remote_peers })
     }

@@ -64,6 +64,7 @@ pub(super) fn parse(
 fn spec(given: &WorkerSettings, has_remote_peers: bool) -> Result<WorkerSpec, ConfigError> {
     let text = given.id.as_ref().map_or_else(|| given.url.clone(), |id| format!("{id}={}", given.url));
     let spec = WorkerSpec::parse(&text).map_err(|error| ConfigError::new("workers", error))?;
+    covey::workers::check_ca_bundle(&spec.url).map_err(|problem| error(&spec.id, problem))?;
     if has_remote_peers && spec.loopback && !spec.named {
         let problem =
             "on each host of the mesh, this address is another engine; give the worker an id (--worker ID=URL)";

@@ -19,10 +19,8 @@ pub(super) struct Client(reqwest::Client);
 
 impl Client {
     pub(super) fn new() -> Result<Self, reqwest::Error> {
-        // Fails if a provider is installed already.
-        let _ = rustls::crypto::ring::default_provider().install_default();
-        let builder = reqwest::Client::builder().no_proxy().redirect(reqwest::redirect::Policy::none());
-        builder.timeout(TIMEOUT).build().map(Self)
+        let redirect = reqwest::redirect::Policy::none;
+        covey::workers::http_client(|builder| builder.no_proxy().redirect(redirect()).timeout(TIMEOUT)).map(Self)
     }
 }
 

@@ -14,6 +14,7 @@ use axum::http::{Request, Response};
 use covey::workers::is_local;
 use hyper_rustls::{HttpsConnector, HttpsConnectorBuilder};
 use hyper_util::client::legacy::connect::HttpConnector;
+use rustls::{ClientConfig, RootCertStore};
 use tower::Service as _;
 
 use super::body::WorkerBody;
@@ -37,7 +38,11 @@ pub(super) struct Upstream {
 impl Upstream {
     /// Must be called on a runtime.
     pub(super) fn new(connect_timeout: Duration) -> Self {
-        let connector = HttpsConnectorBuilder::new().with_platform_verifier();
+        // Without a CA bundle, plain HTTP must still work. No https server is trusted then.
+        let connector = HttpsConnectorBuilder::new().try_with_platform_verifier().unwrap_or_else(|_| {
+            let tls = ClientConfig::builder().with_root_certificates(RootCertStore::empty()).with_no_client_auth();
+            HttpsConnectorBuilder::new().with_tls_config(tls)
+        });
         let connector = connector.https_or_http().enable_http1().wrap_connector(http(connect_timeout));
         let idle = Arc::default();
         tokio::spawn(Idle::expire(Arc::downgrade(&idle)));

@@ -29,6 +29,40 @@ fn an_invalid_configuration_is_reported_with_its_flag_and_exit_code_2() {
     fails(&["frobnicate"], &[], 2, &["frobnicate"]);
 }
 
+/// Environment of a host without CA certificates.
+const NO_CA_BUNDLE: [(&str, &str); 2] = [("SSL_CERT_FILE", "/dev/null"), ("SSL_CERT_DIR", "/nonexistent")];
+
+#[tokio::test(flavor = "multi_thread")]
+async fn plain_http_needs_no_ca_bundle() {
+    let worker = FakeWorker::start(|_| vec![chat_json("hi")]).await;
+    let traces: &[&str] = if cfg!(feature = "otel") { &["traces.endpoint = 'http://127.0.0.1:1'"] } else { &[] };
+    let process = Process::with_env(&worker, traces, &NO_CA_BUNDLE);
+    let run =
+        |args: &[&str]| covey(args).args(["--admin", &process.admin]).envs(NO_CA_BUNDLE).output().expect("it runs");
+    until("it is converged", || run(&["status"]).status.success()).await;
+    let request = client().post(format!("http://{}/v1/chat/completions", process.listen));
+    assert_eq!(request.body(chat_body("x", false).to_string()).send().await.expect("answered").status(), 200);
+    let add = client().post(format!("http://{}/workers/add", process.admin));
+    let added = add.json(&serde_json::json!({"worker": "s=https://127.0.0.1:1"})).send().await.expect("answered");
+    assert!(added.text().await.expect("a reason").contains("CA certificates"));
+}
+
+#[test]
+fn https_without_a_ca_bundle_is_reported_with_its_solution() {
+    let words = ["CA certificates", "SSL_CERT_FILE"];
+    fails(&["gateway", "--model", "m", "--worker", "w=https://127.0.0.1:1"], &NO_CA_BUNDLE, 2, &words);
+    fails(&["status", "--admin", "https://127.0.0.1:1"], &NO_CA_BUNDLE, 3, &words);
+    for settings in [
+        "[[workers]]\nurl = 'https://h:1'",
+        "[[workers]]\nurl = 'https://h:1'\ndiscover = 'dns'",
+        "traces.endpoint = 'https://h:1'\n[[workers]]\nurl = 'http://h:1'",
+    ] {
+        let file = tempfile::NamedTempFile::new().expect("a file");
+        std::fs::write(file.path(), format!("models = ['m']\n{settings}")).expect("written");
+        fails(&["gateway", "--check", file.path().to_str().expect("a path")], &NO_CA_BUNDLE, 2, &words);
+    }
+}
+
 #[test]
 fn a_used_port_is_reported_with_its_flag() {
     let taken = std::net::TcpListener::bind("127.0.0.1:0").expect("a port");

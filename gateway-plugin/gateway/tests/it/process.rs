@@ -62,6 +62,14 @@ impl Process {
         Self::spawn(command, dir)
     }
 
+    /// Starts a gateway with these environment variables.
+    pub(crate) fn with_env(worker: &FakeWorker, extra: &[&str], env: &[(&str, &str)]) -> Self {
+        let Arguments { dir, flags } = Self::arguments(&[worker.url()], extra);
+        let mut command = covey(&[]);
+        command.args(flags).envs(env.iter().copied());
+        Self::spawn(command, dir)
+    }
+
     /// Reduces the drain delay, because most tests have no load balancer that has to detect the shutdown.
     fn arguments(urls: &[String], extra: &[&str]) -> Arguments {
         Arguments::new(urls, extra, &["limits.drain_delay = '10ms'"])
