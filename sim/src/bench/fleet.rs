@@ -32,7 +32,7 @@ use super::run::Setup;
 use super::switch::Switch;
 use super::{MODEL, PATIENCE, POLL, until};
 use crate::engine::BLOCK_TOKENS;
-use crate::worker::{self, WorkerArgs};
+use crate::worker::{self, History, WorkerArgs};
 
 /// Key of the mesh's block hashes: with it, this program computes the same hashes.
 pub(super) const HASH_KEY: [u8; 32] = [0x5a; 32];
@@ -56,6 +56,8 @@ struct Member {
 #[derive(Debug)]
 pub(super) struct Fleet {
     pub(super) engines: Vec<Worker>,
+    /// KV events of each engine; empty if engines publish none.
+    pub(super) histories: Vec<History>,
     pub(super) targets: Arc<Targets>,
     /// Network between the gateways, if it can be cut.
     pub(super) switch: Option<Switch>,
@@ -97,9 +99,10 @@ impl Fleet {
     /// Starts engines and gateways, and waits until the gateways are ready.
     pub(super) async fn start(setup: &Setup<'_>, client: &Client) -> Result<Self, String> {
         let files = TempDir::new().map_err(|why| format!("no temporary directory: {why}"))?;
-        let (mut engines, mut serving) = (Vec::new(), JoinSet::new());
+        let (mut engines, mut histories, mut serving) = (Vec::new(), Vec::new(), JoinSet::new());
         for index in 0..setup.options.workers {
             let (engine, worker) = start_engine(setup, format!("w{index}")).await?;
+            histories.extend(setup.replay_steps.map(|_| engine.keep_history()));
             serving.spawn(engine.serve());
             engines.push(worker);
         }
@@ -123,7 +126,8 @@ impl Fleet {
         let urls = clients.iter().map(|address| format!("http://{address}")).collect();
         let (targets, client) = (Arc::new(Targets::new(urls)), client.clone());
         let envoys = Vec::new();
-        let mut fleet = Self { engines, targets, switch, client, arm: setup.arm, gateways, envoys, serving, files };
+        let mut fleet =
+            Self { engines, histories, targets, switch, client, arm: setup.arm, gateways, envoys, serving, files };
         for gateway in 0..fleet.gateways.len() {
             fleet.ready(gateway).await?;
         }

@@ -99,7 +99,7 @@ impl<'a> Setup<'a> {
         }
         if let Some(recorder) = recorder {
             run.exact_share = exact_share(&samples);
-            let states = recorder.finish().await;
+            let states = recorder.finish(&fleet).await;
             run.problems.extend(states.wrong.first().cloned());
             run.states = Some(states);
         }

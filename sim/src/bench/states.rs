@@ -1,7 +1,7 @@
 //! Compares the engine states that gateways show with what the engines' caches contained at the same positions.
 //!
-//! A recorder follows the KV events of each engine. Another task loads the states from each gateway. After the run, the events are
-//! replayed up to the position of each state.
+//! A recorder loads the states from each gateway. After the run, the events are replayed up to the position of each state. They come
+//! from the engines directly: a subscriber loses events on a busy machine, and no later state could be compared.
 //!
 //! Not here: faults (`fault`). Upholds I7 for real processes.
 
@@ -15,23 +15,19 @@ use covey_crdt::lane::Tier;
 use covey_mesh::inspection::StoredPage;
 use serde::Serialize;
 use tokio::task::JoinSet;
-use tokio::time::{sleep, timeout};
-use zeromq::{DealerSocket, Socket as _, SocketRecv as _, SocketSend as _, SubSocket, ZmqError, ZmqMessage};
+use tokio::time::sleep;
 
 use super::client::Client;
 use super::fleet::{Fleet, HASH_KEY, PAGE_MAX};
-use super::gateway::Worker;
 use super::reader::Reader;
+use super::until;
 use crate::engine::BLOCK_TOKENS;
+use crate::worker::{History, payload};
 
 /// Pause between two states from a gateway.
 const LOAD_EVERY: Duration = Duration::from_millis(100);
-/// Time without events after which the recorder connects again. The engine may have restarted.
-const SILENCE: Duration = Duration::from_millis(300);
-/// Time until an engine sends events to a new subscriber.
-const SUBSCRIBED: Duration = Duration::from_millis(50);
-/// Metric that identifies a start of an engine.
-const START_METRIC: &str = "process_start_time_seconds ";
+/// Number of states that a run waits for.
+const STATES_MIN: usize = 32;
 
 /// An engine's name and start.
 type Start = (String, String);
@@ -45,14 +41,9 @@ struct State {
     blocks: Vec<BlockHash>,
 }
 
-#[derive(Default)]
-struct Record {
-    /// Payloads of KV events by their number, for each start in its order.
-    events: Vec<(Start, BTreeMap<u64, Bytes>)>,
-    states: BTreeMap<Start, Vec<State>>,
-}
+type Record = BTreeMap<Start, Vec<State>>;
 
-/// Records the events of all engines, and the states that gateways show.
+/// Records the states that gateways show.
 pub(super) struct Recorder {
     record: Arc<Mutex<Record>>,
     tasks: JoinSet<()>,
@@ -74,7 +65,6 @@ impl Recorder {
     pub(super) fn start(fleet: &Fleet) -> Self {
         let (record, mut tasks) = (Arc::<Mutex<Record>>::default(), JoinSet::new());
         for engine in &fleet.engines {
-            tasks.spawn(record_events(fleet.client.clone(), engine.clone(), Arc::clone(&record)));
             for gateway in fleet.running() {
                 let url = format!("{}/mesh/state/stored?worker={}", fleet.admin(gateway), engine.name);
                 tasks.spawn(record_states(
@@ -89,17 +79,23 @@ impl Recorder {
         Self { record, tasks }
     }
 
-    /// Compares all states.
-    pub(super) async fn finish(mut self) -> Compared {
+    /// Waits for enough states, with one from after the load, and compares all.
+    pub(super) async fn finish(mut self, fleet: &Fleet) -> Compared {
+        let count = || lock(&self.record).values().map(Vec::len).sum::<usize>();
+        let wanted = STATES_MIN.max(count() + 1);
+        // After a timeout, the result shows how few states there are.
+        let _ = until("enough states", async || count() >= wanted).await;
         self.tasks.shutdown().await;
         let mut record = lock(&self.record);
-        let Record { events, states } = &mut *record;
         let mut compared = Compared::default();
-        for (start, states) in states {
-            let Some(nth) = events.iter().position(|(known, _)| known == start) else { continue };
-            // Gateways can receive the events of a restarted engine before they know its new start.
-            let later = events[nth..].iter().filter(|((engine, _), _)| *engine == start.0);
-            compared.compare(&start.0, &mut later.map(|(_, events)| Process::new(events)).collect::<Vec<_>>(), states);
+        for (engine, history) in fleet.engines.iter().zip(&fleet.histories) {
+            let events = events_by_start(history);
+            for (nth, (start, _)) in events.iter().enumerate() {
+                let Some(states) = record.get_mut(&(engine.name.clone(), start.clone())) else { continue };
+                // Gateways can receive the events of a restarted engine before they know its new start.
+                let mut later: Vec<_> = events[nth..].iter().map(|(_, events)| Process::new(events)).collect();
+                compared.compare(&engine.name, &mut later, states);
+            }
         }
         compared
     }
@@ -112,7 +108,6 @@ impl Compared {
         states.sort_by_key(|state| state.position);
         for state in states {
             let caches: Vec<&[BlockHash]> = processes.iter_mut().filter_map(|of| of.cache(state.position)).collect();
-            // An event is missing here, or it arrived after the end.
             let Some(cached) = caches.first() else { return };
             self.states += 1;
             let wrong_in =
@@ -176,81 +171,28 @@ async fn record_states(client: Client, url: String, gateway: usize, engine: Stri
             blocks.sort_unstable();
             let (generation, position, is_complete) = (feed.generation, feed.position, feed.is_complete);
             let state = State { gateway, generation, position, is_complete, blocks };
-            lock(&record).states.entry((engine.clone(), feed.incarnation.token)).or_default().push(state);
+            lock(&record).entry((engine.clone(), feed.incarnation.token)).or_default().push(state);
         }
         sleep(LOAD_EVERY).await;
     }
 }
 
-async fn record_events(client: Client, engine: Worker, record: Arc<Mutex<Record>>) {
-    loop {
-        // Errors are expected while the engine restarts.
-        let _ = follow_events(&client, &engine, &record).await;
-        sleep(LOAD_EVERY).await;
+/// Returns the payloads of KV events by their number, for each start of an engine in its order.
+fn events_by_start(history: &History) -> Vec<(String, BTreeMap<u64, Bytes>)> {
+    let history = history.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut starts = Vec::new();
+    for batches in history.chunk_by(|one, next| one.0.total_cmp(&next.0).is_eq()) {
+        let payloads = batches.iter().map(|(_, batch)| (batch.seq, payload::vllm(BLOCK_TOKENS, &batch.events).into()));
+        // Gateways name a start by the text of the metric `process_start_time_seconds`.
+        starts.push((format!("{:.3}", batches[0].0), payloads.collect()));
     }
-}
-
-/// Returns the present start of an engine.
-async fn start_of(client: &Client, engine: &Worker) -> Option<Start> {
-    let metrics = client.page(&format!("{}/metrics", engine.url), PAGE_MAX).await.ok()?;
-    let start = metrics.lines().find_map(|line| line.strip_prefix(START_METRIC))?;
-    Some((engine.name.clone(), start.to_owned()))
-}
-
-/// Records events until none arrive.
-async fn follow_events(client: &Client, engine: &Worker, record: &Mutex<Record>) -> Result<(), ZmqError> {
-    let (Some(events), Some(replay)) = (&engine.events, &engine.replay) else { return Ok(()) };
-    let mut subscriber = SubSocket::new();
-    subscriber.connect(events).await?;
-    subscriber.subscribe("").await?;
-    sleep(SUBSCRIBED).await;
-    let Some(start) = start_of(client, engine).await else { return Ok(()) };
-    // Returns whether the message is an event of this start. The events of the next start have the same numbers.
-    let add = |message: ZmqMessage| {
-        let frames = message.into_vec();
-        let [.., number, payload] = &frames[..] else { return false };
-        let Ok(number) = <[u8; 8]>::try_from(&number[..]) else { return false };
-        if payload.is_empty() {
-            return false;
-        }
-        let mut record = lock(record);
-        let nth = record.events.iter().position(|(known, _)| *known == start).unwrap_or_else(|| {
-            record.events.push((start.clone(), BTreeMap::new()));
-            record.events.len() - 1
-        });
-        record.events[nth].1.entry(u64::from_be_bytes(number)).or_insert_with(|| payload.clone()) == payload
-    };
-    // Events before the subscription. The last message of a replay is empty.
-    let from = lock(record).events.iter().find(|(known, _)| *known == start).map_or(0, |(_, all)| all.len() as u64);
-    let mut dealer = DealerSocket::new();
-    dealer.connect(replay).await?;
-    let request = vec![Bytes::new(), Bytes::copy_from_slice(&from.to_be_bytes())];
-    dealer.send(ZmqMessage::try_from(request).expect("two frames")).await?;
-    let mut replayed = Vec::new();
-    while let Ok(message) = timeout(SILENCE, dealer.recv()).await {
-        let message = message?;
-        if message.iter().last().is_none_or(Bytes::is_empty) {
-            break;
-        }
-        replayed.push(message);
-    }
-    // On a busy machine, the engine can restart between the first request and the replay.
-    if start_of(client, engine).await.as_ref() != Some(&start) || !replayed.into_iter().all(add) {
-        return Ok(());
-    }
-    while let Ok(message) = timeout(SILENCE, subscriber.recv()).await {
-        if !add(message?) {
-            break;
-        }
-    }
-    Ok(())
+    starts
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
     use crate::engine::{Engine, EngineConfig, Job, RequestId};
-    use crate::worker::payload;
     use covey_mesh::input::MonoTime;
 
     /// Returns the events of an engine that computed some prompts, and its cache at the end.

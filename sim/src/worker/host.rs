@@ -14,7 +14,7 @@ use tokio::sync::{Notify, mpsc, oneshot};
 use tokio::time::{Instant, sleep_until};
 
 use super::kv::{Order, Orders};
-use crate::engine::{Engine, EngineConfig, Event, Job, KvTruth, Reject, RequestId, Stats};
+use crate::engine::{Engine, EngineConfig, Event, Job, KvBatch, KvTruth, Reject, RequestId, Stats};
 
 /// A fault: the body of `POST /covey/fault`.
 #[derive(Clone, Copy, Debug, PartialEq, Deserialize)]
@@ -29,6 +29,9 @@ pub(super) enum Fault {
     /// Clear the cache, like `reset_prefix_cache`. Fails while a block is in use.
     Reset,
 }
+
+/// All batches of KV events that an engine has created, each with the start of the engine in seconds of Unix time.
+pub(crate) type History = Arc<Mutex<Vec<(f64, KvBatch)>>>;
 
 /// An engine in real time.
 pub(super) struct Host {
@@ -46,6 +49,7 @@ struct HostState {
     clock_back_s: f64,
     next_id: u64,
     orders: mpsc::UnboundedSender<Order>,
+    history: Option<History>,
     /// Receivers of the content of the cache.
     truths: Vec<oneshot::Sender<(KvTruth, f64)>>,
     /// Receivers of the events of each request. A request has two more events than tokens.
@@ -62,6 +66,7 @@ impl Host {
             clock_back_s: 0.0,
             next_id: 0,
             orders: sender,
+            history: None,
             truths: Vec::new(),
             tickets: HashMap::new(),
         };
@@ -70,6 +75,11 @@ impl Host {
 
     pub(super) const fn config(&self) -> &EngineConfig {
         &self.config
+    }
+
+    /// Keeps all batches from now on.
+    pub(super) fn keep_history(&self) -> History {
+        Arc::clone(self.lock().history.get_or_insert_default())
     }
 
     /// Returns the start of the engine by its own clock, in seconds of Unix time.
@@ -176,6 +186,9 @@ impl HostState {
     /// Sends all events to their receivers. Errors are ignored, because a receiver can be dropped at any time.
     fn deliver(&mut self) {
         while let Some(batch) = self.engine.poll_kv() {
+            if let Some(history) = &self.history {
+                history.lock().unwrap_or_else(PoisonError::into_inner).push((self.started_unix_s, batch.clone()));
+            }
             let _ = self.orders.send(Order::Batch { unix_s: unix_s() - self.clock_back_s, batch });
         }
         if let Some(truth) = self.engine.poll_truth() {

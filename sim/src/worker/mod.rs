@@ -47,9 +47,9 @@ use tokio::sync::oneshot;
 use crate::engine::{EngineConfig, Job, KvBlock};
 use completion::{Completion, Route};
 use error::ApiError;
+pub(crate) use host::History;
 use host::{Fault, Host};
 pub use kv::KvArgs;
-#[cfg(test)]
 pub(crate) use kv::payload;
 use kv::{Orders, Publisher};
 use ranks::Ranks;
@@ -169,6 +169,11 @@ impl Worker {
     #[must_use]
     pub fn replay(&self) -> Option<&str> {
         self.publishers.first().and_then(|(publisher, _)| publisher.replay.as_deref())
+    }
+
+    /// Keeps all KV events of rank 0 from now on. Unlike a subscription, this cannot lose any.
+    pub(crate) fn keep_history(&self) -> History {
+        self.server.ranks.first().keep_history()
     }
 
     /// Returns the HTTP address.

@@ -45,3 +45,9 @@ fn nothing_is_predicted_from_the_old_cache_of_an_engine_after_its_restart_is_det
     let problems = run["problems"].as_array().unwrap();
     assert!(problems.iter().all(|why| !why.as_str().unwrap().contains("old cache")), "{text}");
 }
+
+/// Hazard: the comparison depends on a subscription, which loses events on a busy machine. Without replays, each loss is permanent.
+#[test]
+fn states_are_compared_even_if_engines_keep_no_events_for_replays() {
+    with_fault("restart-engine", &["--workers", "1", "--replay-steps", "0"]);
+}

@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 use tokio::time::timeout;
 use zeromq::{DealerSocket, Socket, SocketRecv, SocketSend, SubSocket, ZmqMessage};
 
-use crate::worker::Served;
+use crate::worker::{Served, until};
 
 const TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -191,7 +191,7 @@ async fn a_restarted_engine_has_the_same_addresses_and_an_empty_cache() {
     let (old_start, old) = (served.metric("process_start_time_seconds").await, truth(&served).await);
     let running = served.post("/v1/completions", r#"{"prompt": [1, 2], "max_tokens": 4000}"#);
     let restart = async {
-        tokio::time::sleep(Duration::from_millis(100)).await;
+        until(async || served.metric("vllm:num_requests_running").await > 0.0).await;
         fault(&served, json!({"kind": "restart", "clock_back_s": 3_600})).await;
     };
     let ((status, body), ()) = tokio::join!(running, restart);

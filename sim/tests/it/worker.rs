@@ -132,7 +132,7 @@ fn dechunked(head: &str, body: &str) -> String {
     text
 }
 
-async fn until(mut check: impl AsyncFnMut() -> bool) {
+pub(crate) async fn until(mut check: impl AsyncFnMut() -> bool) {
     tokio::time::timeout(TIMEOUT, async {
         while !check().await {
             tokio::time::sleep(Duration::from_millis(5)).await;

@@ -4,15 +4,16 @@
 use std::time::Duration;
 
 use serde_json::Value;
-use zeromq::{PubSocket, Socket as _, SocketSend as _, ZmqMessage};
+use zeromq::ZmqMessage;
 
 use crate::fake::{FakeWorker, chat_json};
 use crate::gateway::{client, secret};
 use crate::process::Process;
+use crate::publisher::Publisher;
 
 /// Publishes KV events in the array format of vLLM.
 struct Engine {
-    socket: PubSocket,
+    socket: Publisher,
     endpoint: String,
     seq: u64,
 }
@@ -21,8 +22,7 @@ type Stored<'a> = (&'a str, Vec<u64>, Option<u64>, Vec<u32>, u32, Option<u32>, &
 
 impl Engine {
     async fn start() -> Self {
-        let mut socket = PubSocket::new();
-        let endpoint = socket.bind("tcp://127.0.0.1:0").await.expect("it binds").to_string();
+        let (socket, endpoint) = Publisher::bind().await;
         Self { socket, endpoint, seq: 0 }
     }
 
@@ -97,8 +97,7 @@ async fn the_standby_publishes_events_after_the_publisher_has_died() {
         roles == ["\"publisher\"", "\"standby\""] && feeds.iter().all(|feed| feed["trouble"].is_null())
     };
     let feeds = until_feeds("two read the worker", &[&one, &two], roles).await;
-    // The engine sends events only when it has received the subscriptions.
-    tokio::time::sleep(Duration::from_millis(300)).await;
+    engine.socket.subscribed(2).await;
     engine.stored(100, 3).await;
     let at = |position: u64, blocks: u64| {
         move |feeds: &[Value]| {
@@ -120,8 +119,10 @@ async fn the_standby_publishes_events_after_the_publisher_has_died() {
     assert_eq!(forget("w9").await.expect("answered").status(), 404);
     let plain = client().post(format!("http://{}/workers/forget", one.admin)).body("{\"worker\":\"w0\"}").send().await;
     assert_eq!(plain.expect("answered").status(), 415, "web pages of other sites could send this");
+    // The first probe of the worker can have started a generation already.
+    let before = feed(&one).await["generation"].as_u64();
     assert_eq!(forget("w0").await.expect("answered").status(), 202);
-    let again = |feeds: &[Value]| at(1, 3)(feeds) && feeds.iter().all(|feed| feed["generation"] == 1);
+    let again = |feeds: &[Value]| at(1, 3)(feeds) && feeds.iter().all(|feed| feed["generation"].as_u64() > before);
     until_feeds("both replicas have the blocks again", &[&one, &two], again).await;
     assert_eq!(predicted(&two, 100..117).await, Some(12));
     // After the publisher has died, the standby publishes the next events.

@@ -12,11 +12,12 @@ use serde_json::json;
 use tokio::task::JoinSet;
 use tokio::time::interval;
 use tonic::Code;
-use zeromq::{PubSocket, Socket as _, SocketSend as _, ZmqMessage};
+use zeromq::ZmqMessage;
 
 use self::client::Client;
 use crate::fake::{FakeWorker, chat_json, until};
 use crate::gateway::{TestGateway, indexer_at, secret};
+use crate::publisher::Publisher;
 
 const PAGE: usize = 4;
 
@@ -46,7 +47,7 @@ fn keys(tokens: &[u32], page: usize, is_eagle: bool, salt: Option<&str>) -> Vec<
 
 /// An engine whose events have the format of SGLang 0.5.
 struct Engine {
-    socket: PubSocket,
+    socket: Publisher,
     endpoint: String,
     seq: u64,
     /// Copies of each page by the memory that contains them.
@@ -55,8 +56,7 @@ struct Engine {
 
 impl Engine {
     async fn start() -> Self {
-        let mut socket = PubSocket::new();
-        let endpoint = socket.bind("tcp://127.0.0.1:0").await.expect("it binds").to_string();
+        let (socket, endpoint) = Publisher::bind().await;
         Self { socket, endpoint, seq: 0, held: BTreeSet::new() }
     }
 
@@ -138,8 +138,9 @@ async fn a_router_finds_what_a_brute_force_search_finds_in_10_000_prompts() {
     one.ready().await;
     two.ready().await;
     let clients = [Client::new(&one).await, Client::new(&two).await];
-    // The engines send events only when they have received the subscriptions.
-    tokio::time::sleep(Duration::from_millis(500)).await;
+    for engine in &engines {
+        engine.socket.subscribed(2).await;
+    }
     let mut random = Random(7);
     for _ in 0..3_000 {
         let (tokens, nth) = (random.prompt(), random.below(4) as usize);
@@ -190,8 +191,7 @@ async fn with_one_engine() -> (TestGateway, Engine, FakeWorker) {
     let (worker, engine) = (FakeWorker::start(|_| vec![chat_json("unused")]).await, Engine::start().await);
     let indexer = indexer_at(&[worker.url()], &[&format!("w0.events = '{}'", engine.endpoint)]).await;
     indexer.ready().await;
-    // The engine sends events only when it has received the subscription.
-    tokio::time::sleep(Duration::from_millis(500)).await;
+    engine.socket.subscribed(1).await;
     (indexer, engine, worker)
 }
 

@@ -28,6 +28,7 @@ mod process;
 #[expect(dead_code, reason = "the test calls `run` instead of `main`")]
 mod proxy;
 mod proxying;
+mod publisher;
 mod ranks;
 mod refusals;
 mod registry;

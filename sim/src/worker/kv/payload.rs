@@ -10,7 +10,6 @@ use crate::engine::KvEvent;
 const INFALLIBLE: &str = "writing to memory cannot fail";
 
 /// Encodes a batch of rank 0 with the time 0.
-#[cfg(test)]
 pub(crate) fn vllm(block_tokens: u32, events: &[KvEvent]) -> Vec<u8> {
     encode(0.0, 0, block_tokens, events)
 }
