@@ -1,6 +1,7 @@
 //! [`Model`]: one version of the index.
 //!
-//! Only the first attention group is looked up. A worker has the larger of its placed and its stored coverage, because
+//! Feeds contain only groups with full attention, so all groups are looked up. Their numbers depend on the model.
+//! A worker has the largest of its placed and its stored coverages, because
 //! placements are removed later than events arrive. Only coverage in device memory counts. Not here: the two copies of the
 //! index (`publish`). Upholds I8: a published version does not change.
 
@@ -11,7 +12,7 @@ use covey_crdt::change::{Coverage, FeedView, WorkerView};
 use covey_crdt::hash::BlockHash;
 use covey_crdt::id::{LifeId, WorkerId};
 use covey_crdt::keyspace::Keyspace;
-use covey_crdt::lane::LaneId;
+use covey_crdt::lane::{LaneId, Tier};
 use covey_mesh::input::Load;
 
 use super::op::Op;
@@ -28,6 +29,16 @@ struct Space {
     lane: LaneId,
     coverage: Coverage,
     workers: Bits,
+}
+
+impl Space {
+    /// Returns whether lookups read this space.
+    fn is_read(&self) -> bool {
+        match self.coverage {
+            Coverage::Placed => self.lane == LaneId::PLAIN,
+            Coverage::Stored => self.lane.tier() == Tier::Device,
+        }
+    }
 }
 
 /// A holder: worker, keyspace and lane.
@@ -83,7 +94,7 @@ impl Model {
     fn follow(&self, first: &Run, keyspace: &Arc<Keyspace>, chain: &[BlockHash]) -> Overlap {
         let mut overlap = Overlap { version: self.version, ..Overlap::default() };
         let Overlap { steps, is_partly_hidden, .. } = &mut overlap;
-        for (no, space) in self.spaces(keyspace, LaneId::PLAIN) {
+        for (no, space) in self.spaces(keyspace).filter(|(_, space)| space.is_read()) {
             let is_first = steps.is_empty();
             walk(&self.runs, first, no, &space.workers, chain, steps);
             if is_first {
@@ -172,7 +183,8 @@ impl Model {
         (keyspace, lane): (&Arc<Keyspace>, LaneId),
         coverage: Coverage,
     ) {
-        let known = self.spaces(keyspace, lane).find(|(_, space)| space.coverage == coverage).map(|(no, _)| no);
+        let known =
+            self.spaces(keyspace).find(|(_, space)| (space.lane, space.coverage) == (lane, coverage)).map(|(no, _)| no);
         let space = known.unwrap_or_else(|| self.new_space(keyspace, lane, coverage));
         let entry = self.spaces[space.0 as usize].as_mut().expect("the space was just found or made");
         entry.workers.insert(cell.no().0);
@@ -212,10 +224,10 @@ impl Model {
         self.forget_unused(cell.no());
     }
 
-    /// Returns the spaces of a keyspace and lane. There are few keyspaces, and most are equal by their address.
-    fn spaces(&self, keyspace: &Arc<Keyspace>, lane: LaneId) -> impl Iterator<Item = (SpaceNo, &Space)> {
+    /// Returns the spaces of a keyspace. There are few keyspaces, and most are equal by their address.
+    fn spaces(&self, keyspace: &Arc<Keyspace>) -> impl Iterator<Item = (SpaceNo, &Space)> {
         let all = self.spaces.iter().zip(0..).filter_map(|(space, no)| Some((SpaceNo(no), space.as_ref()?)));
-        all.filter(move |(_, space)| space.lane == lane && space.keyspace == *keyspace)
+        all.filter(move |(_, space)| space.keyspace == *keyspace)
     }
 
     fn new_space(&mut self, keyspace: &Arc<Keyspace>, lane: LaneId, coverage: Coverage) -> SpaceNo {

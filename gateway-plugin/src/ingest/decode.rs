@@ -139,7 +139,10 @@ fn stored(fields: Fields<'_>) -> Result<Stored, Malformed> {
         medium: tier(optional(medium, text)?),
         extra,
         group: optional(group, integer)?.unwrap_or_default(),
-        is_full: matches!(optional(kind, text)?, None | Some("full_attention" | "mla_attention" | "unknown")),
+        is_full: matches!(
+            optional(kind, text)?,
+            None | Some("full_attention" | "sink_full_attention" | "mla_attention" | "unknown")
+        ),
     })
 }
 

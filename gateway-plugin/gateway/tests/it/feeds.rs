@@ -69,8 +69,8 @@ async fn until_feeds(what: &str, processes: &[&Process], wanted: impl Fn(&[Value
     }
 }
 
-async fn predicted(process: &Process, tokens: std::ops::Range<u32>) -> Option<u64> {
-    let prompt: Vec<u32> = tokens.collect();
+async fn predicted(process: &Process, tokens: impl IntoIterator<Item = u32>) -> Option<u64> {
+    let prompt: Vec<u32> = tokens.into_iter().collect();
     let body = serde_json::json!({ "model": "test-model", "prompt": prompt, "max_tokens": 1 }).to_string();
     let url = format!("http://{}/v1/completions", process.listen);
     let sent = client().post(url).body(body).send().await.expect("answered");
@@ -132,4 +132,70 @@ async fn the_standby_publishes_events_after_the_publisher_has_died() {
     engine.stored(200, 2).await;
     until_feeds("the standby published", &[&left], at(3, 4)).await;
     assert_eq!(predicted(&left, 200..209).await, Some(8));
+}
+
+/// Publishes batches to a mesh of three gateways. Returns the prediction of the gateway that does not subscribe. This is the first
+/// request, so no placement can hide missing coverage.
+async fn predicted_without_subscription(payloads: Vec<Vec<u8>>, prompt: Vec<u32>) -> Option<u64> {
+    let secret = secret();
+    let path = secret.path.to_str().expect("a path");
+    let worker = FakeWorker::start(|_| vec![chat_json("hi")]).await;
+    let mut engine = Engine::start().await;
+    let events = format!("w0.events = '{}'", engine.endpoint);
+    let start = |name: &str, seeds: &[&str]| {
+        let flags = ["--mesh-name", name, "--mesh-secret-file", path, "--mesh-listen", "127.0.0.1:0", &events];
+        Process::start(&worker, &[&flags[..], seeds].concat())
+    };
+    let one = start("one", &[]);
+    engine.socket.subscribed(1).await;
+    for payload in payloads {
+        engine.publish(payload).await;
+    }
+    let has_all = |feeds: &[Value]| feeds.iter().all(|feed| feed["position"] == engine.seq);
+    until_feeds("the batches are applied", &[&one], has_all).await;
+    let udp = one.banner.split(" udp ").nth(1).and_then(|rest| rest.split(' ').next()).expect("an address");
+    let all = [&one, &start("two", &["--mesh-seeds", udp]), &start("three", &["--mesh-seeds", udp])];
+    let other = |feeds: &[Value]| feeds.iter().position(|feed| feed["state"].is_null());
+    let feeds = until_feeds("all have the batches", &all, |feeds| has_all(feeds) && other(feeds).is_some()).await;
+    predicted(all[other(&feeds).expect("two gateways subscribe")], prompt).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn recorded_events_of_hybrid_models_are_found_by_a_gateway_that_does_not_subscribe() {
+    let lines = |name: String| -> Vec<Value> {
+        let text = std::fs::read_to_string(format!("{}/../tests/captures/{name}.jsonl", env!("CARGO_MANIFEST_DIR")));
+        text.expect("a capture").lines().map(|line| serde_json::from_str(line).expect("JSON")).collect()
+    };
+    let payload = |event: &Value| {
+        let hex = event["frames_hex"][2].as_str().expect("a payload");
+        (0..hex.len()).step_by(2).map(|at| u8::from_str_radix(&hex[at..at + 2], 16).expect("a byte")).collect()
+    };
+    // Full attention is group 5 of Gemma 3 and group 3 of Qwen3.5.
+    for capture in ["gemma3_bs32", "qwen35_first_hit"] {
+        let (events, requests) = (lines(format!("{capture}.events")), lines(format!("{capture}.requests")));
+        let hit = requests.iter().find(|request| request["num_cached_tokens"] != 0).expect("a cache hit");
+        let payloads = events.iter().filter(|event| event["t"].as_f64() < hit["t0"].as_f64()).map(payload).collect();
+        let prompt = serde_json::from_value(hit["prompt_token_ids"].clone()).expect("token ids");
+        assert_eq!(
+            predicted_without_subscription(payloads, prompt).await,
+            hit["num_cached_tokens"].as_u64(),
+            "{capture}"
+        );
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn all_kinds_of_full_attention_count_but_no_other_group_or_tier() {
+    let stored = |group: u32, kind: &str, medium: &str, blocks: u32| {
+        serde_json::json!({
+            "type": "BlockStored", "block_hashes": Vec::from_iter(1..=blocks), "token_ids": Vec::from_iter(0..4 * blocks),
+            "block_size": 4, "medium": medium, "group_idx": group, "kv_cache_spec_kind": kind,
+        })
+    };
+    for (group, kind) in [(1, "sink_full_attention"), (63, "mla_attention")] {
+        let events =
+            [stored(0, "sliding_window", "GPU", 4), stored(group, kind, "GPU", 2), stored(group, kind, "CPU", 3)];
+        let payload = rmp_serde::to_vec(&(1.0f64, &events[..])).expect("it encodes");
+        assert_eq!(predicted_without_subscription(vec![payload], (0..17).collect()).await, Some(8), "{kind}");
+    }
 }
