@@ -3,16 +3,16 @@
 SHELL := /bin/bash
 .SHELLFLAGS := -euo pipefail -c
 .DEFAULT_GOAL := help
-.PHONY: help demo race routers cpu nginx suite test verify fix bench bench-rivals plants cargo dashboard page-test check-dashboard promtool \
+.PHONY: help demo race routers cpu nginx suite test verify fix bench bench-rivals mutants cargo dashboard page-test check-dashboard promtool \
   lint-metrics check-prometheus check-otel check-vllm check-envoy check-zmq check-costs
 
 CARGO ?= cargo
 # Passed on to what a target runs: make demo ARGS='--gateways 4 --json out.json'
 ARGS ?=
 
-# Where `make plants` writes its figures, if anywhere.
+# Where `make mutants` writes its results, if anywhere.
 JSON ?=
-PLANTS_DIR := $(CURDIR)/target/plants
+MUTANTS_DIR := $(CURDIR)/target/mutants
 
 DENY_VERSION := 0.20.2
 TOOLS := $(CURDIR)/target/tools
@@ -82,14 +82,14 @@ nginx:
 	    nginx-light; } > /dev/null 2>&1 || true; \
 	  ! command -v systemctl > /dev/null || systemctl disable --now nginx > /dev/null 2>&1 || true; fi
 
-suite: cargo ## The published comparison in virtual time, whole: 240 workers, a hundred legs (a quarter of an hour; ARGS='--quick')
+suite: cargo ## The published comparison in virtual time, whole: 240 workers, a hundred scenarios (a quarter of an hour; ARGS='--quick')
 	@echo "building covey-sim (release; the first time takes up to 20 minutes on two cores)"
 	@$(CARGO) build --release --quiet -p covey-sim --bin covey-sim
 	@exec "$${CARGO_TARGET_DIR:-target}/release/covey-sim" eval --suite published $(ARGS)
 
-# One build for all tests: with the planted bugs (off unless a test asks for one) and traces over OTLP. Other features, or `-p`
+# One build for all tests: with the mutants (off unless a test asks for one) and traces over OTLP. Other features, or `-p`
 # instead of `--workspace`, would build a hundred libraries again.
-TEST := $(CARGO) test --workspace --features covey-sim/plants,covey-gateway/otel-check,covey-gateway/kubernetes
+TEST := $(CARGO) test --workspace --features covey-sim/mutants,covey-gateway/otel-check,covey-gateway/kubernetes
 
 test: cargo promtool page-test ## Run every test of the workspace, doc tests included
 	@$(TEST) --no-fail-fast $(ARGS)
@@ -145,10 +145,10 @@ check-envoy: cargo ## Send requests through the real Envoy with three pickers (d
 	  $(CARGO) build --profile demo -p covey-gateway --bin covey -p covey-sim --bin covey-sim && \
 	  "$${CARGO_TARGET_DIR:-target}/demo/covey-sim" envoy --envoy "$(ENVOY_VENV)/bin/real/envoy" $(ARGS); fi
 
-plants: cargo ## Hunt for every planted bug and print the table (JSON=FILE also writes it there)
-	@# In a directory of its own: no binary that people run is built with planted bugs.
-	@$(CARGO) build --release --quiet -p covey-sim --bin covey-sim --features plants --target-dir "$(PLANTS_DIR)"
-	@"$(PLANTS_DIR)/release/covey-sim" swarm --plant all $(if $(JSON),--json "$(JSON)") $(ARGS)
+mutants: cargo ## Search for every mutant and print the table (JSON=FILE also writes it there)
+	@# In a directory of its own: no binary that people run is built with mutants.
+	@$(CARGO) build --release --quiet -p covey-sim --bin covey-sim --features mutants --target-dir "$(MUTANTS_DIR)"
+	@"$(MUTANTS_DIR)/release/covey-sim" swarm --mutant all $(if $(JSON),--json "$(JSON)") $(ARGS)
 
 verify: cargo ## Check formatting, lints, docs, isolation, tidiness and licences; changes nothing
 	$(CARGO) fmt --all --check
@@ -158,9 +158,9 @@ verify: cargo ## Check formatting, lints, docs, isolation, tidiness and licences
 	$(CARGO) clippy -p covey-gateway --features otel-check,kubernetes --all-targets --quiet -- -D warnings
 	$(CARGO) clippy -p covey-gateway --test prometheus --test vllm --quiet -- -D warnings
 	RUSTDOCFLAGS="-D warnings" $(CARGO) doc -p covey-gateway --features otel,kubernetes --no-deps --quiet
-	$(CARGO) clippy -p covey-sim --features plants --all-targets --quiet -- -D warnings
-	@if $(CARGO) tree -p covey-gateway -e normal --prefix none -f '{f}' | grep -w plants; then \
-	  echo "a gateway must not be built with planted bugs (above)" >&2; exit 1; fi
+	$(CARGO) clippy -p covey-sim --features mutants --all-targets --quiet -- -D warnings
+	@if $(CARGO) tree -p covey-gateway -e normal --prefix none -f '{f}' | grep -w mutants; then \
+	  echo "a gateway must not be built with mutants (above)" >&2; exit 1; fi
 	@# Alone, because a workspace build unifies features and would hide that the simulator needs a socket.
 	$(CARGO) check --quiet -p covey-sim
 	@if $(CARGO) tree -p covey-sim -e normal --prefix none | grep -E '^(quinn|chitchat)'; then \

@@ -10,11 +10,11 @@ use covey::plugin::{Feed, Plugin, PluginConfig};
 use covey_crdt::chain::Tip;
 use covey_crdt::change::Coverage;
 use covey_crdt::hash::{BlockHash, HashKey};
-use covey_crdt::id::{GatewayName, Incarnation, LifeId, ModelName, Token, WorkerId};
+use covey_crdt::id::{GatewayName, Incarnation, ReplicaId, ModelName, BootId, WorkerId};
 use covey_crdt::keyspace::{Keyspace, Unit};
 use covey_crdt::lane::LaneId;
 use covey_crdt::op::{Op, Touch};
-use covey_crdt::stamp::{Hlc, Stamp, WallMs};
+use covey_crdt::timestamp::{Hlc, Timestamp, WallMs};
 use covey_crdt::stored::{Added, Generation, Removed, StoredKey, StoredLane, StoredOp};
 use covey_mesh::input::{Input, Local, MonoTime};
 use covey_mesh::limits::MAINTENANCE_MS;
@@ -61,8 +61,8 @@ impl Gateway {
             let worker = WorkerId::new(&format!("http://10.0.{}.{}:8000", no / 250, no % 250), 0).expect("a name");
             gateway.plugin.worker_seen(&worker);
             gateway.workers.push((worker.clone(), 0));
-            let (started_at, token) = (Incarnation::unknown(), gateway.incarnation.token.clone());
-            gateway.change(Local::Probed { worker: worker.clone(), started_at, token, capacity_tokens: None });
+            let (started_at, boot_id) = (Incarnation::unknown(), gateway.incarnation.boot_id.clone());
+            gateway.change(Local::Probed { worker: worker.clone(), started_at, boot_id, capacity_tokens: None });
             gateway.change(Local::CanReadEvents { worker, can: coverage == Coverage::Stored });
         }
         while coverage == Coverage::Stored
@@ -88,20 +88,20 @@ impl Gateway {
             cluster: "bench".into(),
             key_id: HashKey::ZERO.id(),
             block_bytes: 256,
-            placement_idle_ms: 900_000,
+            placement_ttl_ms: 900_000,
             expect_peers,
         };
-        let (life, plugin) = (LifeId::new(WALL_MS + now_ms, 1), Arc::new(Plugin::new(&PluginConfig::default())));
+        let (replica_id, plugin) = (ReplicaId::new(WALL_MS + now_ms, 1), Arc::new(Plugin::new(&PluginConfig::default())));
         Self {
-            node: Node::new(config, life, 1, MonoTime::from_ms(now_ms), WallMs(WALL_MS + now_ms)),
-            feed: plugin.feed(life),
+            node: Node::new(config, replica_id, 1, MonoTime::from_ms(now_ms), WallMs(WALL_MS + now_ms)),
+            feed: plugin.feed(replica_id),
             plugin,
             keyspace: keyspace(Unit::Tokens, BLOCK_TOKENS),
             now_ms,
             sent: Vec::new(),
             is_published: true,
             coverage: Coverage::Placed,
-            incarnation: Incarnation::unknown().next(Token::new("1764400000.5").expect("a token")),
+            incarnation: Incarnation::unknown().next(BootId::new("1764400000.5").expect("a boot ID")),
             workers: Vec::new(),
         }
     }
@@ -113,10 +113,10 @@ impl Gateway {
             while let Some(output) = self.node.poll_output() {
                 match output {
                     Output::Changed(change) => self.feed.changed(change),
-                    Output::Load { life, worker, load } => self.feed.load(life, &worker, load),
-                    Output::Note(note) => self.feed.note(&note),
-                    Output::Send { bytes, .. } => self.sent.push(Input::Received { from: self.node.life(), bytes }),
-                    Output::Close { .. } | Output::NewLife { .. } | Output::Feed(_) => {}
+                    Output::Load { replica_id, worker, load } => self.feed.load(replica_id, &worker, load),
+                    Output::MeshEvent(event) => self.feed.record_event(&event),
+                    Output::Send { bytes, .. } => self.sent.push(Input::Received { from: self.node.replica_id(), bytes }),
+                    Output::Close { .. } | Output::NewReplicaId { .. } | Output::Feed(_) => {}
                 }
             }
             self.is_published = self.feed.publish().is_none();
@@ -143,8 +143,8 @@ impl Gateway {
     /// Returns the op that would place a chain in `after_ms` milliseconds.
     pub(crate) fn touch(&self, worker: usize, chain: &[BlockHash], after_ms: u64) -> Op {
         let (worker, keyspace) = (self.workers[worker].0.clone(), Arc::clone(&self.keyspace));
-        let stamp = Stamp { hlc: Hlc::new(WALL_MS + self.now_ms + after_ms, 0), life: self.node.life() };
-        Op::Touch(Touch { worker, keyspace, incarnation: self.incarnation.clone(), tip: Tip::of(chain), stamp })
+        let timestamp = Timestamp { hlc: Hlc::new(WALL_MS + self.now_ms + after_ms, 0), replica_id: self.node.replica_id() };
+        Op::Touch(Touch { worker, keyspace, incarnation: self.incarnation.clone(), tip: Tip::of(chain), timestamp })
     }
 
     /// Sets the capacity of a worker to its number of placed blocks plus `more`.
@@ -152,7 +152,7 @@ impl Gateway {
         let (worker, started_at) = (self.workers[worker].0.clone(), self.incarnation.clone());
         let blocks = self.node.replica().totals(&worker).expect("a known worker").blocks;
         let capacity_tokens = Some(blocks.strict_add_signed(more as i64) * BLOCK_TOKENS as u64);
-        self.change(Local::Probed { worker, token: started_at.token.clone(), started_at, capacity_tokens })
+        self.change(Local::Probed { worker, boot_id: started_at.boot_id.clone(), started_at, capacity_tokens })
     }
 
     fn report(&mut self, worker: usize, added: Vec<Added>, removed: Vec<Removed>) -> f64 {

@@ -36,11 +36,11 @@ fn resident() -> f64 {
     kib.expect("the kernel reports RssAnon") * 1_024.0
 }
 
-/// Runs a case in a new process. Returns its figures.
+/// Runs a case in a new process. Returns its results.
 fn spawn(case: &str, environment: &[(&str, &str)]) -> Vec<f64> {
     let mut command = Command::new(std::env::current_exe().expect("this program has a path"));
     let output = command.args(["--resident", case]).envs(environment.iter().copied()).stderr(Stdio::inherit()).output();
-    serde_json::from_slice(&output.expect("this program can start itself").stdout).expect("the case prints its figures")
+    serde_json::from_slice(&output.expect("this program can start itself").stdout).expect("the case prints its results")
 }
 
 pub(crate) fn measure(report: &mut Report, rival: Option<Rival>) {
@@ -70,9 +70,9 @@ pub(crate) fn measure_fleet(report: &mut Report) {
     }
 }
 
-/// Prints the figures of a case.
+/// Prints the results of a case.
 pub(crate) fn run(case: &str, rival: Option<Rival>) -> Result<(), String> {
-    let figures = match (case, rival) {
+    let results = match (case, rival) {
         ("placed" | "placed-logs", _) => of_placements(case.ends_with("logs")),
         ("stored" | "stored-logs", _) => of_events(&mut gateway(Coverage::Stored, case.ends_with("logs"))),
         ("rival", Some(rival)) => of_events(&mut *(rival.new)()),
@@ -81,7 +81,7 @@ pub(crate) fn run(case: &str, rival: Option<Rival>) -> Result<(), String> {
         ("fleet-stored", _) => of_fleet(Coverage::Stored),
         _ => return Err(format!("there is no case {case:?}")),
     };
-    println!("{figures:?}");
+    println!("{results:?}");
     Ok(())
 }
 

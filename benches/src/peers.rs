@@ -1,7 +1,7 @@
 //! Two gateways: a new one fetches the whole state, then applies the other's ops.
 
 use covey_crdt::change::Coverage;
-use covey_crdt::id::LifeId;
+use covey_crdt::id::ReplicaId;
 use covey_mesh::input::{Input, Link, Member};
 use covey_mesh::limits::LOG_AGE_MS;
 
@@ -28,8 +28,8 @@ impl Pair {
     /// Starts a second gateway and runs until it has the state of the first.
     fn join(mut first: Gateway) -> Self {
         let mut second = Gateway::start("second", first.now_ms, true);
-        link(&mut first, second.node.life());
-        link(&mut second, first.node.life());
+        link(&mut first, second.node.replica_id());
+        link(&mut second, first.node.replica_id());
         let mut pair = Self { first, second, bytes: 0, ns: 0.0 };
         pair.converge();
         pair
@@ -75,21 +75,21 @@ impl Pair {
     }
 }
 
-fn link(gateway: &mut Gateway, peer: LifeId) {
+fn link(gateway: &mut Gateway, peer: ReplicaId) {
     gateway.handle(Input::Link(Link::Up(peer)));
     gateway.handle(Input::Member(Member::Up(peer)));
 }
 
 pub(crate) fn measure(report: &mut Report) {
     let workload = Workload::new();
-    let figures = alternate(&mut [Coverage::Placed, Coverage::Stored], |coverage| {
+    let results = alternate(&mut [Coverage::Placed, Coverage::Stored], |coverage| {
         let mut first = Gateway::with(&workload, *coverage, EVENT);
         // Otherwise the new gateway would pull the ops instead of the state.
         first.wait(LOG_AGE_MS);
         let pair = Pair::join(first);
         [pair.bytes as f64 / pair.second.node.replica().chains().blocks() as f64, pair.ns / 1e6]
     });
-    for ([bytes, ms], suffix) in figures.into_iter().zip(["", "_events"]) {
+    for ([bytes, ms], suffix) in results.into_iter().zip(["", "_events"]) {
         report.add(&format!("snapshot_bytes_per_block{suffix}"), "bytes", bytes, None);
         report.add(&format!("bootstrap_cpu_ms{suffix}"), "ms", ms, None);
     }

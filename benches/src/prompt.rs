@@ -4,7 +4,7 @@
 
 use std::ops::Range;
 
-use covey::ingest::{Event, Removed, Stored};
+use covey::kv_events::{Event, Removed, Stored};
 use covey_crdt::hash::BlockHash;
 use covey_crdt::table::mix;
 

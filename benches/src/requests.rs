@@ -1,6 +1,6 @@
 //! The work of a request thread: hashing, and a whole request from its tokens or text to the report of its end.
 
-use covey::ingest::Scope;
+use covey::kv_events::Scope;
 use covey::plugin::{End, Hints, RequestKey};
 use covey_crdt::change::Coverage;
 use covey_crdt::hash::{BlockHasher, HashKey};

@@ -23,7 +23,7 @@ pub trait Subject: Send {
 
 /// Lookups in an index.
 pub trait Reader: Sync {
-    /// Appends each worker that has the beginning of a prompt.
+    /// Appends each worker that has a prefix of a prompt.
     fn list(&self, prompt: &Prompt, pairs: &mut Pairs);
 
     /// Looks a prompt up, with the result in the cheapest form that has the depth of each worker.

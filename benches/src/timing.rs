@@ -23,7 +23,7 @@ pub(crate) fn median(values: impl IntoIterator<Item = f64>) -> f64 {
     quantile(50, values)
 }
 
-/// Measures subjects in alternating rounds. Returns the medians of the `N` figures of each.
+/// Measures subjects in alternating rounds. Returns the medians of the `N` results of each.
 pub(crate) fn alternate<S, const N: usize>(
     subjects: &mut [S],
     mut measure: impl FnMut(&mut S) -> [f64; N],

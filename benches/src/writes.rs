@@ -4,7 +4,7 @@ use std::ops::Range;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-use covey::ingest::{EngineCache, Event};
+use covey::kv_events::{EngineCache, Event};
 use covey_crdt::change::Coverage;
 use covey_crdt::hash::HashKey;
 use covey_crdt::id::ModelName;

@@ -1,6 +1,6 @@
 //! Changes of a replica as the read index receives them. The index is built only from these.
 //!
-//! Not here: recency, floors and digests, which lookups do not use. Runs and slots are local numbers of one replica.
+//! Not here: recency, watermarks and digests, which lookups do not use. Runs and slots are local numbers of one replica.
 //! They are never sent and never compared between replicas.
 
 use std::sync::Arc;

@@ -1,9 +1,9 @@
-//! Identifiers of gateways, lives, models, workers and incarnations.
+//! Identifiers of gateways, replica IDs, models, workers and incarnations.
 //!
 //! Every text has at most [`NAME_BYTES_MAX`] printable bytes, so logs and metrics can contain it unchanged. Each op copies and
 //! compares several names, so short ones are stored inline.
 //!
-//! Not here: stamps (`stamp`), identity of blocks and chains (`hash`).
+//! Not here: timestamps (`timestamp`), identity of blocks and chains (`hash`).
 
 use std::borrow::Borrow;
 use std::fmt;
@@ -115,7 +115,7 @@ macro_rules! name {
 }
 
 name! {
-    /// Configured name of a gateway. It remains the same after a restart, unlike a [`LifeId`].
+    /// Configured name of a gateway. It remains the same after a restart, unlike a [`ReplicaId`].
     GatewayName
 }
 name! {
@@ -132,10 +132,10 @@ impl ModelName {
 /// One start of one gateway: 48 bits of its start time in milliseconds, then 80 random bits (P14). Ids are ordered by
 /// start time.
 #[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct LifeId(pub u128);
+pub struct ReplicaId(pub u128);
 
-impl LifeId {
-    /// Creates the id of a life that started at `started_ms`, with the lower 80 bits of `random`. A time beyond 48 bits is
+impl ReplicaId {
+    /// Creates the id of a replica ID that started at `started_ms`, with the lower 80 bits of `random`. A time beyond 48 bits is
     /// replaced by the largest one.
     #[must_use]
     pub const fn new(started_ms: u64, random: u128) -> Self {
@@ -153,15 +153,15 @@ impl LifeId {
 const RANDOM_BITS: u32 = 80;
 const STARTED_MS_MAX: u64 = (1 << 48) - 1;
 
-impl fmt::Display for LifeId {
+impl fmt::Display for ReplicaId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{:032x}", self.0)
     }
 }
 
-impl fmt::Debug for LifeId {
+impl fmt::Debug for ReplicaId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        // The first digits are the start time, which is similar for all lives of a test.
+        // The first digits are the start time, which is similar for all replica IDs of a test.
         write!(f, "{:08x}", self.0 as u32)
     }
 }
@@ -234,19 +234,19 @@ impl fmt::Debug for WorkerId {
     }
 }
 
-/// A value that changes when an engine restarts (boot id, process start time…). Tokens are compared for equality only.
-/// Their order only selects one of two incarnations with equal counters. The empty token marks a removed worker (R5).
+/// A value that changes when an engine restarts (boot id, process start time…). Boot IDs are compared for equality only.
+/// Their order only selects one of two incarnations with equal counters. The empty boot ID marks a removed worker (R5).
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct Token(SmolStr);
+pub struct BootId(SmolStr);
 
-impl Token {
-    /// Returns the token of a removed worker.
+impl BootId {
+    /// Returns the boot ID of a removed worker.
     #[must_use]
     pub fn removed() -> Self {
         Self(SmolStr::default())
     }
 
-    /// Creates the token of a running engine.
+    /// Creates the boot ID of a running engine.
     ///
     /// # Errors
     /// [`NameError`] if the text is empty, too long or unprintable.
@@ -254,7 +254,7 @@ impl Token {
         checked(text.into()).map(Self)
     }
 
-    /// As [`Self::new`], but accepts the token of a removed worker.
+    /// As [`Self::new`], but accepts the boot ID of a removed worker.
     pub(crate) fn decoded(text: SmolStr) -> Result<Self, NameError> {
         if text.is_empty() { Ok(Self::removed()) } else { checked(text).map(Self) }
     }
@@ -266,38 +266,38 @@ impl Token {
     }
 }
 
-impl fmt::Debug for Token {
+impl fmt::Debug for BootId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(if self.0.is_empty() { "removed" } else { &self.0 })
     }
 }
 
-/// One lifetime of a worker's cache. The larger counter wins. At equal counters, the larger token wins (P12).
+/// One lifetime of a worker's cache. The larger counter wins. At equal counters, the larger boot ID wins (P12).
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Incarnation {
-    /// Number of observed token changes.
+    /// Number of observed boot ID changes.
     pub counter: u64,
-    /// Token of the engine.
-    pub token: Token,
+    /// Boot ID of the engine.
+    pub boot_id: BootId,
 }
 
 impl Incarnation {
     /// Returns the incarnation of a worker that has not been probed: the lowest one.
     #[must_use]
     pub fn unknown() -> Self {
-        Self { counter: 0, token: Token::removed() }
+        Self { counter: 0, boot_id: BootId::removed() }
     }
 
-    /// Returns the next incarnation, after the token changed to `token`.
+    /// Returns the next incarnation, after the boot ID changed to `boot_id`.
     #[must_use]
-    pub fn next(&self, token: Token) -> Self {
-        Self { counter: self.counter.saturating_add(1), token }
+    pub fn next(&self, boot_id: BootId) -> Self {
+        Self { counter: self.counter.saturating_add(1), boot_id }
     }
 
-    /// Returns whether the worker is removed: the counter was raised with the empty token.
+    /// Returns whether the worker is removed: the counter was raised with the empty boot ID.
     #[must_use]
     pub fn is_removed(&self) -> bool {
-        self.counter > 0 && self.token.as_str().is_empty()
+        self.counter > 0 && self.boot_id.as_str().is_empty()
     }
 }
 
@@ -315,19 +315,19 @@ mod tests {
     }
 
     #[test]
-    fn two_observers_of_one_token_create_the_same_incarnation() {
+    fn two_observers_of_one_boot_id_create_the_same_incarnation() {
         let old = Incarnation::unknown();
-        let token = Token::new("1764400000.5").expect("a valid token");
-        assert_eq!(old.next(token.clone()), old.next(token));
-        assert!(old.next(Token::removed()).is_removed());
+        let boot_id = BootId::new("1764400000.5").expect("a valid boot ID");
+        assert_eq!(old.next(boot_id.clone()), old.next(boot_id));
+        assert!(old.next(BootId::removed()).is_removed());
         assert!(!old.is_removed());
     }
 
     #[test]
-    fn p14_lives_are_ordered_by_their_start_time() {
-        let (old, new) = (LifeId::new(1_764_000_000_000, u128::MAX), LifeId::new(1_764_000_000_001, 0));
+    fn p14_replica_ids_are_ordered_by_their_start_time() {
+        let (old, new) = (ReplicaId::new(1_764_000_000_000, u128::MAX), ReplicaId::new(1_764_000_000_001, 0));
         assert!(old < new);
         assert_eq!((old.started_ms(), new.started_ms()), (1_764_000_000_000, 1_764_000_000_001));
-        assert_eq!(LifeId::new(u64::MAX, 0).started_ms(), STARTED_MS_MAX);
+        assert_eq!(ReplicaId::new(u64::MAX, 0).started_ms(), STARTED_MS_MAX);
     }
 }

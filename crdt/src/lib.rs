@@ -19,9 +19,9 @@ pub mod lane;
 pub mod lattice;
 pub mod limits;
 pub mod op;
-pub mod plant;
+pub mod mutant;
 pub mod repair;
-pub mod stamp;
+pub mod timestamp;
 mod state;
 pub mod table;
 

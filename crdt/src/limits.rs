@@ -2,7 +2,7 @@
 //!
 //! Not here: bounds of queues and frames (`covey-mesh`). Upholds I9.
 
-/// Bytes in the text of a worker id, gateway name, model or token.
+/// Bytes in the text of a worker id, gateway name, model or boot ID.
 pub const NAME_BYTES_MAX: usize = 256;
 /// Blocks in one chain. Half of agentic requests exceed 5,000 blocks.
 pub const CHAIN_BLOCKS_MAX: u32 = 131_072;
@@ -12,7 +12,7 @@ pub const RUN_BLOCKS_MAX: u32 = 4_096;
 pub const ANCHOR_BLOCKS: u32 = 16;
 /// Capacity of a holder in blocks when the capacity of its engine is unknown. Labelled wherever it is used.
 pub const CAPACITY_BLOCKS_UNKNOWN: u32 = 1 << 24;
-/// Bytes of text that count as one token when a token capacity applies to a byte keyspace (R12).
+/// Bytes of text that count as one boot ID when a boot ID capacity applies to a byte keyspace (R12).
 pub const BYTES_PER_TOKEN: u64 = 4;
 /// Lanes of one worker.
 pub const LANES_MAX: usize = 64;

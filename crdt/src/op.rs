@@ -6,9 +6,9 @@
 
 use std::sync::Arc;
 
-use crate::id::{Incarnation, LifeId, WorkerId};
+use crate::id::{Incarnation, ReplicaId, WorkerId};
 use crate::keyspace::Keyspace;
-use crate::stamp::{Floor, Stamp};
+use crate::timestamp::{Watermark, Timestamp};
 use crate::state::address::Tip;
 use crate::state::record::WorkerMeta;
 
@@ -17,8 +17,8 @@ use crate::state::record::WorkerMeta;
 pub enum Op {
     /// A gateway sent a chain to a worker.
     Touch(Touch),
-    /// The floor of a holder rises: idle expiry or reset.
-    Floor(FloorRaise),
+    /// The watermark of a holder rises: idle expiry or reset.
+    Watermark(WatermarkRaise),
     /// The record of a worker changes.
     Worker(WorkerUpdate),
 }
@@ -35,22 +35,22 @@ pub struct Touch {
     /// End of the chain.
     pub tip: Tip,
     /// Time of the placement.
-    pub stamp: Stamp,
+    pub timestamp: Timestamp,
 }
 
-/// A floor raise of a plain holder.
+/// A watermark raise of a plain holder.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct FloorRaise {
+pub struct WatermarkRaise {
     /// The worker.
     pub worker: WorkerId,
     /// Keyspace of the holder.
     pub keyspace: Arc<Keyspace>,
     /// Lifetime of the worker's cache.
     pub incarnation: Incarnation,
-    /// Blocks at or below this rank are removed. Never later than `stamp`.
-    pub floor: Floor,
+    /// Blocks at or below this rank are removed. Never later than `timestamp`.
+    pub watermark: Watermark,
     /// Time of the op.
-    pub stamp: Stamp,
+    pub timestamp: Timestamp,
 }
 
 /// An update of a worker record. A higher incarnation removes all coverage of the worker.
@@ -62,20 +62,20 @@ pub struct WorkerUpdate {
     pub incarnation: Incarnation,
     /// Capacity in tokens, if the update sets it. Within an incarnation, capacity only shrinks.
     pub capacity_tokens: Option<u64>,
-    /// Rules version, roster and labels, if the update sets them. The last stamp wins.
+    /// Rules version, roster and labels, if the update sets them. The last timestamp wins.
     pub meta: Option<WorkerMeta>,
     /// Time of the op.
-    pub stamp: Stamp,
+    pub timestamp: Timestamp,
 }
 
 impl Op {
-    /// Returns the stamp of the op. A replica holds the op back while it lies beyond the tolerance of the local clock.
+    /// Returns the timestamp of the op. A replica holds the op back while it lies beyond the tolerance of the local clock.
     #[must_use]
-    pub const fn stamp(&self) -> Stamp {
+    pub const fn timestamp(&self) -> Timestamp {
         match self {
-            Self::Touch(touch) => touch.stamp,
-            Self::Floor(raise) => raise.stamp,
-            Self::Worker(update) => update.stamp,
+            Self::Touch(touch) => touch.timestamp,
+            Self::Watermark(raise) => raise.timestamp,
+            Self::Worker(update) => update.timestamp,
         }
     }
 
@@ -84,7 +84,7 @@ impl Op {
     pub const fn tip(&self) -> Option<Tip> {
         match self {
             Self::Touch(touch) => Some(touch.tip),
-            Self::Floor(_) | Self::Worker(_) => None,
+            Self::Watermark(_) | Self::Worker(_) => None,
         }
     }
 
@@ -93,19 +93,19 @@ impl Op {
     pub const fn worker(&self) -> &WorkerId {
         match self {
             Self::Touch(touch) => &touch.worker,
-            Self::Floor(raise) => &raise.worker,
+            Self::Watermark(raise) => &raise.worker,
             Self::Worker(update) => &update.worker,
         }
     }
 
-    /// Returns whether the op is valid in the log of `life`: the life issued its stamp, and nothing in the op is later.
+    /// Returns whether the op is valid in the log of `replica_id`: the replica ID issued its timestamp, and nothing in the op is later.
     #[must_use]
-    pub fn belongs_to(&self, life: LifeId) -> bool {
+    pub fn belongs_to(&self, replica_id: ReplicaId) -> bool {
         let fits = match self {
             Self::Touch(_) => true,
-            Self::Floor(raise) => raise.floor.stamp <= raise.stamp,
-            Self::Worker(update) => update.meta.as_ref().is_none_or(|meta| meta.stamp == update.stamp),
+            Self::Watermark(raise) => raise.watermark.timestamp <= raise.timestamp,
+            Self::Worker(update) => update.meta.as_ref().is_none_or(|meta| meta.timestamp == update.timestamp),
         };
-        fits && self.stamp().life == life
+        fits && self.timestamp().replica_id == replica_id
     }
 }

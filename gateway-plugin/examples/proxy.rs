@@ -16,7 +16,7 @@ use axum::extract::State;
 use axum::http::{StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use axum::routing::{get, post};
-use covey::tokens::Api;
+use covey::request::Api;
 use covey::{Choice, Config, Covey, End, Hints, MeshSettings, ModelName, NetConfig, WorkerSpec};
 use futures_util::{StreamExt as _, stream};
 

@@ -436,11 +436,11 @@ tests:
         eval_time: 3m
         exp_samples:
           - {labels: '{alertname="CoveyMeshThreadRestarted", instance="a"}', value: 1}
-  - name: a new life without a fault
+  - name: a new replica ID without a fault
     interval: 15s
     input_series:
       - {series: 'covey_mesh_restarts_total{job="covey", instance="a", reason="stalled"}', values: '0x8 1x40'}
-      - {series: 'covey_mesh_restarts_total{job="covey", instance="b", reason="new_life"}', values: '0x8 1x40'}
+      - {series: 'covey_mesh_restarts_total{job="covey", instance="b", reason="new_replica_id"}', values: '0x8 1x40'}
     promql_expr_test:
       - expr: count by (alertname, instance) (ALERTS{alertstate="firing"})
         eval_time: 2m
@@ -514,11 +514,11 @@ tests:
         eval_time: 12m
         exp_samples:
           - {labels: '{alertname="CoveyHandshakesRefused", instance="a"}', value: 1}
-  - name: a gateway with many new lives
+  - name: a gateway with many new replica IDs
     interval: 15s
     input_series:
-      - {series: 'covey_mesh_restarts_total{job="covey", instance="a", reason="new_life"}', values: '0x8 4x40'}
-      - {series: 'covey_mesh_restarts_total{job="covey", instance="b", reason="new_life"}', values: '0x8 1x40'}
+      - {series: 'covey_mesh_restarts_total{job="covey", instance="a", reason="new_replica_id"}', values: '0x8 4x40'}
+      - {series: 'covey_mesh_restarts_total{job="covey", instance="b", reason="new_replica_id"}', values: '0x8 1x40'}
     promql_expr_test:
       - expr: count by (alertname, instance) (ALERTS{alertstate="firing"})
         eval_time: 2m
@@ -526,7 +526,7 @@ tests:
       - expr: count by (alertname, instance) (ALERTS{alertstate="firing"})
         eval_time: 3m
         exp_samples:
-          - {labels: '{alertname="CoveyNewLives", instance="a"}', value: 1}
+          - {labels: '{alertname="CoveyNewReplicaIds", instance="a"}', value: 1}
   - name: two gateways with one name
     interval: 15s
     input_series:

@@ -98,7 +98,7 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} cannot determine the state of the mesh"
           description: "Its mesh thread does not respond, or a connected peer does not reply."
-          action: "If covey_mesh_silent_seconds is high, see CoveyMeshThreadSilent. Otherwise, check CPU and log of the peer with the oldest covey_mesh_heard_timestamp_seconds."
+          action: "If covey_mesh_silent_seconds is high, see CoveyMeshThreadSilent. Otherwise, check CPU and log of the peer with the oldest covey_mesh_last_seen_timestamp_seconds."
       - alert: CoveyMeshSplit
         expr: >-
           count by (job) (up{job=~"covey.*"} == 1 and on (job, instance) covey_mesh_enabled == 1)
@@ -237,11 +237,11 @@ groups:
           summary: "{{ $labels.instance }} has refused handshakes for ten minutes: {{ $labels.reason }}"
           description: "A client of the mesh port is not accepted."
           action: "The log has its address. secret: it has another secret file or does not belong to the mesh. clock: the date of a machine is wrong. mismatch: it has another hash key or version."
-      - alert: CoveyNewLives
-        expr: increase(covey_mesh_restarts_total{reason="new_life"}[1h]) > 2
+      - alert: CoveyNewReplicaIds
+        expr: increase(covey_mesh_restarts_total{reason="new_replica_id"}[1h]) > 2
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }} started a new life {{ $value | humanize }} times in an hour"
+          summary: "{{ $labels.instance }} took a new replica ID {{ $value | humanize }} times in an hour"
           description: "The gateway keeps its replica and its requests. Each time, all connections are established again."
           action: "The log has the reason: the clock was set back, or the virtual machine was cloned or restored from a snapshot while the gateway ran."
       - alert: CoveyNameShared

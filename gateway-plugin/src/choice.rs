@@ -1,6 +1,6 @@
 //! [`Choice`]: a request at the worker that was selected for it.
 //!
-//! Not here: the selection (`plugin`), the meaning of response bodies (`output`). Upholds I6: a placement is recorded when the
+//! Not here: the selection (`plugin`), the meaning of response bodies (`response`). Upholds I6: a placement is recorded when the
 //! worker has the request, and extended only by content that was read. Decode workers are never holders.
 
 use std::sync::Arc;
@@ -9,8 +9,8 @@ use tokio::runtime::Handle;
 use tracing::warn;
 
 use crate::covey::Covey;
-use crate::load::Leg;
-use crate::output::Output;
+use crate::load::Role;
+use crate::response::Output;
 use crate::plugin::{End, Observation, RequestKey, Routed, Ticket};
 use crate::prompt::Prompt;
 use crate::workers::{Worker, unreachable};
@@ -73,10 +73,10 @@ impl Choice {
 
     /// Records that the engine has the request. All gateways then route follow-ups to this worker.
     ///
-    /// For a response in one piece, call it when the engine has had the request for 20 ms and has not rejected it. Otherwise,
+    /// For a non-streaming response, call it when the engine has had the request for 20 ms and has not rejected it. Otherwise,
     /// [`Self::responded`] is sufficient.
     pub fn sent(&mut self) {
-        if self.worker.leg == Leg::Decode {
+        if self.worker.role == Role::Decode {
             // The next prompt is computed by a prefill worker again.
             return;
         }
@@ -91,7 +91,7 @@ impl Choice {
         self.worker.record_activity();
         let is_accepted = (200..300).contains(&status);
         self.is_accepted = Some(is_accepted);
-        // The end of a response in one piece follows its head immediately. One placement for both is sufficient.
+        // The end of a non-streaming response follows its head immediately. One placement for both is sufficient.
         if is_accepted && (self.prompt.is_stream || self.prompt.api.is_none()) {
             self.sent();
         }
@@ -148,7 +148,7 @@ impl Choice {
             self.record(true);
         }
         self.compare(end);
-        let has_output = self.worker.leg == Leg::Single;
+        let has_output = self.worker.role == Role::Both;
         let is_extended = has_output && end != End::Failed && self.has_first_token();
         if self.is_accepted == Some(true) && !is_extended {
             self.sent();
@@ -190,7 +190,7 @@ impl Choice {
 
     /// Compares the usage that the worker reported with the prediction.
     fn compare(&self, end: End) {
-        if self.worker.leg == Leg::Decode {
+        if self.worker.role == Role::Decode {
             // Received blocks count as cached.
             return;
         }

@@ -13,9 +13,9 @@ use covey_crdt::limits::BLOCK_UNITS_MAX;
 use covey_mesh::net::{NetConfig, derive_hash_key};
 use http::HeaderValue;
 
-use crate::ingest::runner::Source;
-use crate::policy::{Influence, Policy};
-use crate::tokens::Tokenizer;
+use crate::kv_events::runner::Source;
+use crate::policy::{RoutingMode, Policy};
+use crate::request::Tokenizer;
 use crate::workers::WorkerSpec;
 
 /// Configuration of [`Covey`](crate::Covey). [`Config::new`] sets the defaults.
@@ -37,12 +37,12 @@ pub struct Config {
     pub worker_authorization: Option<HeaderValue>,
     /// How workers are chosen.
     pub policy: Policy,
-    /// Influence of the mesh on routing, by model. It is on for models that are missing.
-    pub influence: BTreeMap<ModelName, Influence>,
+    /// Routing mode, by model. It is on for models that are missing.
+    pub routing_mode: BTreeMap<ModelName, RoutingMode>,
     /// Size of a block of text in bytes, at most [`BLOCK_UNITS_MAX`]. All gateways of a mesh need the same.
     pub block_bytes: u32,
     /// Time after which an unused placement expires.
-    pub placement_idle: Duration,
+    pub placement_ttl: Duration,
     /// Length of a prompt in tokens from which a prefill worker computes it for a decode worker. 0: decode workers cannot
     /// compute prompts.
     pub prefill_tokens_min: u64,
@@ -67,9 +67,9 @@ impl Config {
             worker_capacity_tokens: None,
             worker_authorization: None,
             policy: Policy::default(),
-            influence: BTreeMap::new(),
+            routing_mode: BTreeMap::new(),
             block_bytes: 256,
-            placement_idle: Duration::from_secs(3_600),
+            placement_ttl: Duration::from_secs(3_600),
             prefill_tokens_min: 512,
             connect_timeout: Duration::from_secs(2),
             health_interval: Duration::from_secs(1),

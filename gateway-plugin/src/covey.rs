@@ -20,15 +20,15 @@ use xxhash_rust::xxh3::{xxh3_64, xxh3_128};
 use crate::choice::Choice;
 use crate::config::Config;
 use crate::feeds::{self, FeedBoard, Orders};
-use crate::ingest::runner::Source;
-use crate::load::Leg;
-use crate::plugin::{Hints, Ingesting, NoWorker, Plugin, PluginConfig, RequestKey};
+use crate::kv_events::runner::Source;
+use crate::load::Role;
+use crate::plugin::{Hints, Subscriptions, NoWorker, Plugin, PluginConfig, RequestKey};
 use crate::predictions::Predictions;
 use crate::prompt::{Prompt, Tokenizers, us_since};
 use crate::registry::{self, Added, AddedWorker};
-use crate::tokens::BlockSizes;
+use crate::request::BlockSizes;
 use crate::workers::{self, Worker, WorkerSpec, Workers, client};
-use crate::{note_log, peers};
+use crate::{mesh_event_log, peers};
 
 /// Keyspace of the IDs of stored responses, and the size of the hash of an ID in hexadecimal digits.
 const RESPONSES: &str = "responses-api";
@@ -145,13 +145,13 @@ impl Covey {
         let seed = xxh3_64(format!("{}{}", config.mesh.name, std::process::id()).as_bytes());
         let plugin = Arc::new(Plugin::new(&PluginConfig { policy: config.policy, seed, ..PluginConfig::default() }));
         let (orders, ordered) = Orders::new(&config.events);
-        plugin.ingest_with(Arc::clone(&orders) as Arc<dyn Ingesting>);
-        let make_host = wrap(note_log::logging(plugin.make_host()));
+        plugin.subscribe_with(Arc::clone(&orders) as Arc<dyn Subscriptions>);
+        let make_host = wrap(mesh_event_log::logging(plugin.make_host()));
         let net = config.mesh.net.clone();
         let mesh = covey_mesh::net::start(MeshConfig::new(node(&config), net, make_host)).map_err(StartError::Mesh)?;
         plugin.connect(mesh.clone());
         for worker in &config.workers {
-            plugin.worker_listed(&worker.id, worker.is_drained, worker.leg);
+            plugin.worker_listed(&worker.id, worker.is_drained, worker.role);
         }
         let covey = Arc::new(Self::new(config, plugin, mesh, client, orders));
         let mut tasks = Tasks::default();
@@ -186,7 +186,7 @@ impl Covey {
 
     /// Replaces the workers, models, tokenizers, event endpoints, and the intervals of checks. Requests in flight continue.
     ///
-    /// The mesh, the policy, the block sizes, `placement_idle` and `connect_timeout` keep their values. Call it within a tokio runtime.
+    /// The mesh, the policy, the block sizes, `placement_ttl` and `connect_timeout` keep their values. Call it within a tokio runtime.
     ///
     /// # Errors
     /// [`StartError::Config`] if the configuration cannot be used.
@@ -205,7 +205,7 @@ impl Covey {
             mesh: old.mesh.clone(),
             policy: old.policy,
             block_bytes: old.block_bytes,
-            placement_idle: old.placement_idle,
+            placement_ttl: old.placement_ttl,
             connect_timeout: old.connect_timeout,
             ..new
         };
@@ -222,8 +222,8 @@ impl Covey {
         self.current.store(Arc::new(current));
         for worker in &config.workers {
             match old_workers.find(&worker.id) {
-                None => self.plugin.worker_listed(&worker.id, worker.is_drained, worker.leg),
-                Some(_) => self.plugin.worker_configured(&worker.id, worker.is_drained, worker.leg),
+                None => self.plugin.worker_listed(&worker.id, worker.is_drained, worker.role),
+                Some(_) => self.plugin.worker_configured(&worker.id, worker.is_drained, worker.role),
             }
         }
         self.check(tasks);
@@ -260,8 +260,8 @@ impl Covey {
             let model = &prompt.key.keyspace().model;
             // An adapter belongs to the first model.
             let model = if current.config.tokens.adapters.contains(model) { &current.config.models[0] } else { model };
-            let influence = current.config.influence.get(model).copied().unwrap_or_default();
-            let routed = self.plugin.route(&prompt.key, &Hints { influence, ..*hints })?;
+            let routing_mode = current.config.routing_mode.get(model).copied().unwrap_or_default();
+            let routed = self.plugin.route(&prompt.key, &Hints { routing_mode, ..*hints })?;
             // The worker was removed after its selection. The next selection does not include it.
             let Some(worker) = self.current.load().workers.find(&routed.worker).cloned() else { continue };
             if routed.needs_report {
@@ -282,10 +282,10 @@ impl Covey {
     ) -> Option<Choice> {
         // The length of other prompts is unknown.
         let is_short = prompt.is_scorable && prompt.tokens() < self.config().prefill_tokens_min;
-        if decode.worker().leg != Leg::Decode || prompt.api.is_none() || is_short {
+        if decode.worker().role != Role::Decode || prompt.api.is_none() || is_short {
             return None;
         }
-        let prefill = self.route(prompt, &Hints { leg: Leg::Prefill, only: None, ..*hints }).ok()?;
+        let prefill = self.route(prompt, &Hints { role: Role::Prefill, only: None, ..*hints }).ok()?;
         if prefill.worker().is_up() == Some(false) && self.config().prefill_tokens_min > 0 {
             // No prefill worker is healthy.
             return None;
@@ -417,7 +417,7 @@ fn node(config: &Config) -> NodeConfig {
         cluster: config.mesh.cluster.clone(),
         key_id: config.mesh.hash_key.id(),
         block_bytes: config.block_bytes,
-        placement_idle_ms: u64::try_from(config.placement_idle.as_millis()).unwrap_or(u64::MAX),
+        placement_ttl_ms: u64::try_from(config.placement_ttl.as_millis()).unwrap_or(u64::MAX),
         expect_peers: config.mesh.net.as_ref().is_some_and(|net| !net.seeds.is_empty()),
     }
 }

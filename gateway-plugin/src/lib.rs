@@ -5,7 +5,7 @@
 //! gateways. The gateway forwards the requests.
 //!
 //! ```no_run
-//! # use covey::{Config, Covey, End, Hints, MeshSettings, ModelName, NetConfig, WorkerSpec, tokens::Api};
+//! # use covey::{Config, Covey, End, Hints, MeshSettings, ModelName, NetConfig, WorkerSpec, request::Api};
 //! # async fn send(url: &str, body: &[u8]) -> (u16, Vec<u8>) { (200, Vec::new()) }
 //! # async fn example(body: Vec<u8>) -> Result<(), Box<dyn std::error::Error>> {
 //! // Once. The gateway is alone without `mesh`.
@@ -32,7 +32,7 @@
 //! | [`Covey::start`] | once, within a tokio runtime |
 //! | [`Covey::prompt`] | when the request body has arrived |
 //! | [`Covey::route`] | to select a worker; again, with the worker in [`Hints::exclude`], if that worker did not take the request |
-//! | [`Choice::sent`] | if a response in one piece has not started after 20 ms |
+//! | [`Choice::sent`] | if a non-streaming response has not started after 20 ms |
 //! | [`Choice::responded`] | when the head of the response has arrived |
 //! | [`Choice::read`] | for each part of the body; [`Choice::first_token`] if the gateway does not have it |
 //! | [`Choice::finished`] | at the end; if the client disconnected, drop the choice |
@@ -42,16 +42,16 @@
 //! No call fails a request: if coverage is missing or stale, requests are routed by load. `examples/proxy.rs` is a complete gateway.
 //!
 //! The library contains no web framework and no command line. Without the feature `net`, it consists of [`plugin`], [`index`],
-//! [`policy`], [`load`], [`ingest`] and [`tokens`], and uses no runtime and no socket. The simulator is built on these parts.
+//! [`policy`], [`load`], [`kv_events`] and [`request`], and uses no runtime and no socket. The simulator is built on these parts.
 //! Not here: the meaning of coverage (`covey-crdt`), its exchange (`covey-mesh`), the `covey` binary (`covey-gateway`).
 
 pub mod bits;
 pub mod index;
-pub mod ingest;
+pub mod kv_events;
 pub mod load;
 pub mod plugin;
 pub mod policy;
-pub mod tokens;
+pub mod request;
 
 #[cfg(feature = "net")]
 mod choice;
@@ -62,9 +62,9 @@ mod covey;
 #[cfg(feature = "net")]
 mod feeds;
 #[cfg(feature = "net")]
-mod note_log;
+mod mesh_event_log;
 #[cfg(feature = "net")]
-pub mod output;
+pub mod response;
 #[cfg(feature = "net")]
 mod peers;
 #[cfg(feature = "net")]

@@ -11,7 +11,7 @@ use tracing::{info, warn};
 
 use crate::covey::Covey;
 use crate::plugin::{FeedState, Mismatch, Observation};
-use crate::tokens::Learned;
+use crate::request::Learned;
 use crate::workers::Worker;
 
 /// Upper bounds of the error histogram in tokens.

@@ -1,6 +1,6 @@
 //! Reads the prompt of a request: as token ids if there are a tokenizer and a block size, otherwise as text.
 //!
-//! Not here: tokenizers and templates (`tokens`), block hashes (`plugin::RequestKey`). Upholds I11: a request that cannot be read is
+//! Not here: tokenizers and templates (`request`), block hashes (`plugin::RequestKey`). Upholds I11: a request that cannot be read is
 //! routed by load, and the reason is counted.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -17,9 +17,9 @@ use xxhash_rust::xxh3::xxh3_64;
 
 use crate::config::TokenSettings;
 use crate::covey::Covey;
-use crate::ingest::Scope;
+use crate::kv_events::Scope;
 use crate::plugin::RequestKey;
-use crate::tokens::{
+use crate::request::{
     Answer, AnswerForm, Api, Continuation, Envelope, TokenPrompt, Tokenizer, Unscorable, chat_request,
     previous_response,
 };

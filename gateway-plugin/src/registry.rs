@@ -16,14 +16,14 @@ use tokio::time::sleep;
 use tracing::{info, warn};
 
 use crate::covey::{Covey, StartError};
-use crate::ingest::runner::Source;
-use crate::ingest::zmtp::Endpoint;
+use crate::kv_events::runner::Source;
+use crate::kv_events::zmtp::Endpoint;
 use crate::plugin::DRAINED;
 use crate::workers::WorkerSpec;
 
 /// Pause between two comparisons of the records with the workers of this gateway.
 const PAUSE: Duration = Duration::from_millis(250);
-/// Beginnings of the labels that describe an added worker.
+/// Prefixes of the labels that describe an added worker.
 const KEYS: [&str; 5] = ["added=", "url=", "events=", "replay=", "topic="];
 
 /// A worker that an operator added on one of the gateways.

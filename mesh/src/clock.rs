@@ -4,18 +4,18 @@
 //! of the local wall clock is detected at once. The median includes the local clock (even count: the lower middle). Of two
 //! gateways, the one with the faster clock publishes no ops.
 //!
-//! Not here: stamps (`log`). Time is an argument; nothing here reads a clock.
+//! Not here: timestamps (`log`). Time is an argument; nothing here reads a clock.
 
 use std::collections::BTreeMap;
 
-use covey_crdt::id::LifeId;
-use covey_crdt::plant::{Plant, planted};
-use covey_crdt::stamp::WallMs;
+use covey_crdt::id::ReplicaId;
+use covey_crdt::mutant::{Mutant, is_active};
+use covey_crdt::timestamp::WallMs;
 
 use crate::context::Context;
 use crate::input::MonoTime;
 use crate::limits::{EPS_MS, READING_MS};
-use crate::observe::note::{ClockState, Note};
+use crate::observe::mesh_event::{ClockState, MeshEvent};
 
 /// Wall clock of a peer relative to the local monotonic clock.
 #[derive(Clone, Copy, Debug)]
@@ -40,7 +40,7 @@ impl Reading {
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Clock {
     state: ClockState,
-    readings: BTreeMap<LifeId, Reading>,
+    readings: BTreeMap<ReplicaId, Reading>,
 }
 
 impl Clock {
@@ -48,38 +48,38 @@ impl Clock {
         self.state
     }
 
-    /// Returns whether the gateway may issue stamps (rule a).
+    /// Returns whether the gateway may issue timestamps (rule a).
     pub(crate) fn allows_ops(&self) -> bool {
-        self.state != ClockState::Ahead || planted(Plant::AheadPublishes)
+        self.state != ClockState::Ahead || is_active(Mutant::AheadPublishes)
     }
 
     /// Records the wall clock of a peer, `rtt_us` / 2 ago.
-    pub(crate) fn read(&mut self, now: MonoTime, peer: LifeId, wall: WallMs, rtt_us: u64) {
+    pub(crate) fn read(&mut self, now: MonoTime, peer: ReplicaId, wall: WallMs, rtt_us: u64) {
         self.readings.insert(peer, Reading::new(now, wall, rtt_us));
     }
 
-    pub(crate) fn forget_peer(&mut self, peer: LifeId) {
+    pub(crate) fn forget_peer(&mut self, peer: ReplicaId) {
         self.readings.remove(&peer);
     }
 
     /// Compares the local clock with the live peers' clocks.
-    pub(crate) fn compare(&mut self, ctx: &mut Context, is_live: impl Fn(LifeId) -> bool) {
+    pub(crate) fn compare(&mut self, ctx: &mut Context, is_live: impl Fn(ReplicaId) -> bool) {
         let ahead_ms = self.ahead_ms(ctx.now, ctx.wall, is_live);
         let state = state_of(ahead_ms);
         if state != self.state {
             self.state = state;
-            ctx.note(Note::Clock { state, ahead_ms: ahead_ms.unwrap_or(0) });
+            ctx.record_event(MeshEvent::Clock { state, ahead_ms: ahead_ms.unwrap_or(0) });
         }
     }
 
     /// Returns the milliseconds by which the local clock is ahead of the median; `None` without a live peer.
-    pub(crate) fn ahead_ms(&self, now: MonoTime, wall: WallMs, is_live: impl Fn(LifeId) -> bool) -> Option<i64> {
+    pub(crate) fn ahead_ms(&self, now: MonoTime, wall: WallMs, is_live: impl Fn(ReplicaId) -> bool) -> Option<i64> {
         let live = self.readings.iter().filter(|(peer, _)| is_live(**peer));
         median_ahead_ms(now, wall, live.map(|(_, reading)| *reading))
     }
 
     /// Returns the milliseconds by which a peer's clock is ahead of the local one.
-    pub(crate) fn offset_ms(&self, now: MonoTime, wall_ms: i128, peer: LifeId) -> Option<i64> {
+    pub(crate) fn offset_ms(&self, now: MonoTime, wall_ms: i128, peer: ReplicaId) -> Option<i64> {
         let peer_ms = self.readings.get(&peer)?.wall_ms(now)?;
         i64::try_from(peer_ms - wall_ms).ok()
     }
@@ -91,7 +91,7 @@ fn median_ahead_ms(now: MonoTime, wall: WallMs, others: impl Iterator<Item = Rea
         return None;
     }
     let own = i128::from(wall.0);
-    if !planted(Plant::MedianWithoutSelf) {
+    if !is_active(Mutant::MedianWithoutSelf) {
         walls.push(own);
     }
     let middle = (walls.len() - 1) / 2;

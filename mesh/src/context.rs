@@ -5,17 +5,17 @@
 use std::collections::VecDeque;
 
 use bytes::Bytes;
-use covey_crdt::id::LifeId;
-use covey_crdt::stamp::{Stamp, WallMs};
+use covey_crdt::id::ReplicaId;
+use covey_crdt::timestamp::{Timestamp, WallMs};
 use rand_chacha::ChaCha8Rng;
 use rand_chacha::rand_core::{Rng, SeedableRng};
 
 use crate::class::Class;
 use crate::input::MonoTime;
 use crate::limits::{EPS_MS, Sizes};
-use crate::observe::note::Note;
+use crate::observe::mesh_event::MeshEvent;
 use crate::observe::summary::Counters;
-use crate::output::{NewLife, Output};
+use crate::output::{NewReplicaId, Output};
 use crate::wire::Message;
 
 /// Context of one node.
@@ -25,22 +25,22 @@ pub(crate) struct Context {
     pub(crate) now: MonoTime,
     /// Wall clock at the current input.
     pub(crate) wall: WallMs,
-    /// The node's life.
-    pub(crate) life: LifeId,
+    /// The node's replica ID.
+    pub(crate) replica_id: ReplicaId,
     pub(crate) sizes: Sizes,
     pub(crate) counters: Counters,
-    /// Whether the node waits for a new life and ignores all input.
+    /// Whether the node waits for a new replica ID and ignores all input.
     pub(crate) is_halted: bool,
     random: ChaCha8Rng,
     outbox: VecDeque<Output>,
 }
 
 impl Context {
-    pub(crate) fn new(life: LifeId, seed: u64, now: MonoTime, wall: WallMs) -> Self {
+    pub(crate) fn new(replica_id: ReplicaId, seed: u64, now: MonoTime, wall: WallMs) -> Self {
         Self {
             now,
             wall,
-            life,
+            replica_id,
             sizes: Sizes::default(),
             counters: Counters::default(),
             is_halted: false,
@@ -49,10 +49,10 @@ impl Context {
         }
     }
 
-    /// Starts a new life. Queued outputs stay, except frames: the links of the old life are closed.
-    pub(crate) fn begin_life(&mut self, life: LifeId, now: MonoTime, wall: WallMs) {
-        self.outbox.retain(|output| !matches!(output, Output::Send { .. } | Output::Note(Note::Sent { .. })));
-        (self.life, self.now, self.wall) = (life, self.now.max(now), wall);
+    /// Starts a new replica ID. Queued outputs stay, except frames: the links of the old replica ID are closed.
+    pub(crate) fn adopt_replica_id(&mut self, replica_id: ReplicaId, now: MonoTime, wall: WallMs) {
+        self.outbox.retain(|output| !matches!(output, Output::Send { .. } | Output::MeshEvent(MeshEvent::Sent { .. })));
+        (self.replica_id, self.now, self.wall) = (replica_id, self.now.max(now), wall);
         (self.is_halted, self.counters) = (false, Counters::default());
     }
 
@@ -65,40 +65,40 @@ impl Context {
     }
 
     /// Counts and queues an observation.
-    pub(crate) fn note(&mut self, note: Note) {
-        self.counters.count(&note);
-        self.outbox.push_back(Output::Note(note));
+    pub(crate) fn record_event(&mut self, event: MeshEvent) {
+        self.counters.count(&event);
+        self.outbox.push_back(Output::MeshEvent(event));
     }
 
     /// Encodes and queues a message.
-    pub(crate) fn send(&mut self, to: LifeId, class: Class, message: &Message) {
+    pub(crate) fn send(&mut self, to: ReplicaId, class: Class, message: &Message) {
         self.send_frame(to, class, message.encode());
     }
 
     /// Queues an encoded frame. Several peers can share its bytes.
-    pub(crate) fn send_frame(&mut self, to: LifeId, class: Class, bytes: Bytes) {
-        self.note(Note::Sent { class, bytes: u32::try_from(bytes.len()).expect("frames are bounded") });
+    pub(crate) fn send_frame(&mut self, to: ReplicaId, class: Class, bytes: Bytes) {
+        self.record_event(MeshEvent::Sent { class, bytes: u32::try_from(bytes.len()).expect("frames are bounded") });
         self.outbox.push_back(Output::Send { to, class, bytes });
     }
 
     /// Reports an invalid frame and closes the link with its sender.
-    pub(crate) fn malformed(&mut self, peer: LifeId, offset: usize) {
-        self.note(Note::Malformed { peer, offset });
+    pub(crate) fn malformed(&mut self, peer: ReplicaId, offset: usize) {
+        self.record_event(MeshEvent::Malformed { peer, offset });
         self.outbox.push_back(Output::Close { peer });
     }
 
-    /// Requests a new life that starts after `after_ms`. The node ignores all input until then.
-    pub(crate) fn request_life(&mut self, why: NewLife, after_ms: u64) {
+    /// Requests a new replica ID that starts after `after_ms`. The node ignores all input until then.
+    pub(crate) fn request_replica_id(&mut self, why: NewReplicaId, after_ms: u64) {
         if !self.is_halted {
             self.is_halted = true;
-            let after_ms = after_ms.max(self.life.started_ms());
-            self.outbox.push_back(Output::NewLife { why, after_ms });
+            let after_ms = after_ms.max(self.replica_id.started_ms());
+            self.outbox.push_back(Output::NewReplicaId { why, after_ms });
         }
     }
 
-    /// Returns whether a stamp is ahead of the local clock by more than the tolerance.
-    pub(crate) const fn is_future(&self, stamp: Stamp) -> bool {
-        stamp.hlc.ms() > self.wall.0.saturating_add(EPS_MS)
+    /// Returns whether a timestamp is ahead of the local clock by more than the tolerance.
+    pub(crate) const fn is_future(&self, timestamp: Timestamp) -> bool {
+        timestamp.hlc.ms() > self.wall.0.saturating_add(EPS_MS)
     }
 
     /// Returns the time in `ms` milliseconds, plus or minus an eighth.
@@ -126,12 +126,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn frames_of_an_old_life_are_not_sent_in_the_next_one() {
-        let mut ctx = Context::new(LifeId(1), 0, MonoTime::default(), WallMs(0));
-        ctx.send_frame(LifeId(2), Class::Control, Bytes::from_static(b"request"));
-        ctx.request_life(NewLife::Cloned, 0);
-        ctx.begin_life(LifeId(3), MonoTime::default(), WallMs(0));
-        assert!(matches!(ctx.poll_output(), Some(Output::NewLife { .. })));
+    fn frames_of_an_old_replica_id_are_not_sent_in_the_next_one() {
+        let mut ctx = Context::new(ReplicaId(1), 0, MonoTime::default(), WallMs(0));
+        ctx.send_frame(ReplicaId(2), Class::Control, Bytes::from_static(b"request"));
+        ctx.request_replica_id(NewReplicaId::Cloned, 0);
+        ctx.adopt_replica_id(ReplicaId(3), MonoTime::default(), WallMs(0));
+        assert!(matches!(ctx.poll_output(), Some(Output::NewReplicaId { .. })));
         assert!(ctx.poll_output().is_none());
     }
 }

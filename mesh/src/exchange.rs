@@ -7,31 +7,31 @@
 //! Not here: requesting missing ops (`log::pull`), repair sessions (`repair`).
 
 use covey_crdt::digest::Digest;
-use covey_crdt::id::{GatewayName, LifeId};
-use covey_crdt::plant::{Plant, planted};
-use covey_crdt::stamp::WallMs;
+use covey_crdt::id::{GatewayName, ReplicaId};
+use covey_crdt::mutant::{Mutant, is_active};
+use covey_crdt::timestamp::WallMs;
 use serde_bytes::ByteBuf;
 
 use crate::class::Class;
 use crate::input::MonoTime;
-use crate::limits::{FEEDS_PER_FRAME, LIVES_PER_FRAME, OTHER_FEEDS_MS};
+use crate::limits::{FEEDS_PER_FRAME, REPLICA_IDS_PER_FRAME, OTHER_FEEDS_MS};
 use crate::members::{LastExchange, Peer};
 use crate::node::Node;
-use crate::observe::note::Note;
-use crate::output::{NewLife, Output};
+use crate::observe::mesh_event::MeshEvent;
+use crate::output::{NewReplicaId, Output};
 use crate::phase::Phase;
-use crate::vector::{decode_lives, encode_lives};
+use crate::version_vector::{decode_replica_ids, encode_replica_ids};
 use crate::wire::{Exchange, FeedRow, Message, OtherCluster};
 
 impl Node {
     /// Sends an exchange.
-    pub(crate) fn send_exchange(&mut self, to: LifeId) {
+    pub(crate) fn send_exchange(&mut self, to: ReplicaId) {
         let phase = self.repair.phase();
-        let reported = if planted(Plant::AdvertisesWhileDirty) && phase == Phase::Dirty { Phase::Clean } else { phase };
+        let reported = if is_active(Mutant::AdvertisesWhileDirty) && phase == Phase::Dirty { Phase::Clean } else { phase };
         let digest = self.logs.replica.digest().0.to_be_bytes();
         let groups = self.members.groups();
         let Some(peer) = self.members.peers.get_mut(&to) else { return };
-        let (lives, lives_sent) = self.logs.vector.lives_since(peer.sent.lives, LIVES_PER_FRAME);
+        let (replica_ids, replica_ids_sent) = self.logs.vector.replica_ids_since(peer.sent.replica_ids, REPLICA_IDS_PER_FRAME);
         // Entries of all feeds follow only every few seconds, those of feeds that this gateway reads with every exchange.
         let own = peer.sent.feeds_at > self.ctx.now;
         let sent = if own { &mut peer.sent.own_feeds } else { &mut peer.sent.feeds };
@@ -45,8 +45,8 @@ impl Node {
         }
         let row = |(worker, key)| FeedRow::new(worker, Some(key), self.logs.feed_digest(worker));
         let feeds = feeds.into_iter().map(row).collect();
-        peer.sent.lives = lives_sent;
-        if lives_sent < version || feeds_sent < version {
+        peer.sent.replica_ids = replica_ids_sent;
+        if replica_ids_sent < version || feeds_sent < version {
             // The rest of a long vector follows at once.
             peer.exchange_at = self.ctx.now;
         }
@@ -61,8 +61,8 @@ impl Node {
             phase: reported as u8,
             digest: ByteBuf::from(if reported == Phase::Clean { digest.to_vec() } else { Vec::new() }),
             vector: self.logs.vector.hash(),
-            floor: self.logs.vector.floor().into(),
-            lives: ByteBuf::from(encode_lives(lives)),
+            watermark: self.logs.vector.watermark().into(),
+            replica_ids: ByteBuf::from(encode_replica_ids(replica_ids)),
             feeds,
             content: self.logs.content.to_confirm(to),
             reads_events: self.events.can_read_any(),
@@ -72,11 +72,11 @@ impl Node {
     }
 
     /// Handles an exchange. The first one decides whether the peer is accepted.
-    pub(crate) fn on_exchange(&mut self, from: LifeId, exchange: &Exchange) {
-        let (Ok(name), Some(phase), Some(lives), Some(digest)) = (
+    pub(crate) fn on_exchange(&mut self, from: ReplicaId, exchange: &Exchange) {
+        let (Ok(name), Some(phase), Some(replica_ids), Some(digest)) = (
             GatewayName::new(&exchange.name),
             Phase::ALL.get(usize::from(exchange.phase)).copied(),
-            decode_lives(&exchange.lives),
+            decode_replica_ids(&exchange.replica_ids),
             decode_digest(&exchange.digest),
         ) else {
             return self.ctx.malformed(from, 0);
@@ -84,8 +84,8 @@ impl Node {
         if exchange.cluster != self.config.cluster {
             return self.refuse(from, name, &exchange.cluster);
         }
-        // A gateway below its floor takes a new life. A wrong floor would end all lives of the mesh.
-        if LifeId::from(exchange.floor) >= from {
+        // A gateway below its watermark takes a new replica ID. A wrong watermark would end all replica IDs of the mesh.
+        if ReplicaId::from(exchange.watermark) >= from {
             return self.ctx.malformed(from, 0);
         }
         if !self.accept(from, name, exchange.block_bytes) {
@@ -102,36 +102,36 @@ impl Node {
             peer.has_accepted |= exchange.echo_us > 0;
             peer.last = Some(LastExchange { at, mono_us, phase, digest, vector, reads_events, leaves });
         }
-        self.logs.raise_floor(&mut self.ctx, exchange.floor.into());
-        if !self.read_vector(from, &lives, &exchange.feeds) {
+        self.logs.raise_watermark(&mut self.ctx, exchange.watermark.into());
+        if !self.read_vector(from, &replica_ids, &exchange.feeds) {
             return self.ctx.malformed(from, 0);
         }
         self.logs.content.confirm(from, exchange.content);
         self.compare_digests(from);
     }
 
-    fn refuse(&mut self, peer: LifeId, name: GatewayName, theirs: &str) {
+    fn refuse(&mut self, peer: ReplicaId, name: GatewayName, theirs: &str) {
         let theirs: String = theirs.chars().filter(|c| !c.is_control()).take(64).collect();
         if self.config.expect_peers && !self.members.has_met {
             // Both sides refuse each other at the same time, so the peer's refusal may not arrive.
             self.members.refused = Some(theirs.clone());
         }
-        self.ctx.note(Note::OtherCluster { peer, name, theirs });
+        self.ctx.record_event(MeshEvent::OtherCluster { peer, name, theirs });
         let cluster = self.config.cluster.clone();
         self.ctx.send(peer, Class::Control, &Message::OtherCluster(OtherCluster { cluster }));
         self.ctx.output(Output::Close { peer });
     }
 
     /// Handles a refusal by a peer of another cluster.
-    pub(crate) fn on_refusal(&mut self, peer: LifeId, message: &OtherCluster) {
+    pub(crate) fn on_refusal(&mut self, peer: ReplicaId, message: &OtherCluster) {
         let theirs: String = message.cluster.chars().filter(|c| !c.is_control()).take(64).collect();
         self.members.refused = Some(theirs.clone());
-        self.ctx.note(Note::RefusedBy { peer, theirs });
+        self.ctx.record_event(MeshEvent::RefusedBy { peer, theirs });
         self.ctx.output(Output::Close { peer });
     }
 
     /// Returns whether the peer takes part from now on.
-    fn accept(&mut self, from: LifeId, name: GatewayName, block_bytes: u32) -> bool {
+    fn accept(&mut self, from: ReplicaId, name: GatewayName, block_bytes: u32) -> bool {
         let Some(peer) = self.members.peers.get_mut(&from) else { return false };
         if peer.is_accepted() {
             return true;
@@ -144,15 +144,15 @@ impl Node {
         self.members.has_met = true;
         self.members.refused = None;
         if name == self.config.name {
-            self.ctx.note(Note::SameName { peer: from, name: name.clone() });
+            self.ctx.record_event(MeshEvent::SameName { peer: from, name: name.clone() });
         }
         if block_bytes != self.config.block_bytes {
-            self.ctx.note(Note::OtherBlockSize { peer: from, name, theirs: block_bytes });
+            self.ctx.record_event(MeshEvent::OtherBlockSize { peer: from, name, theirs: block_bytes });
         }
         true
     }
 
-    fn read_clock(&mut self, from: LifeId, exchange: &Exchange) {
+    fn read_clock(&mut self, from: ReplicaId, exchange: &Exchange) {
         let now = self.ctx.now;
         let travelled = now.us.checked_sub(exchange.echo_us).and_then(|us| us.checked_sub(exchange.held_us));
         if let Some(rtt_us) = travelled.filter(|_| exchange.echo_us > 0) {
@@ -165,17 +165,17 @@ impl Node {
     }
 
     /// Records which ops the peer has and this node does not. Returns `false` if a feed entry is invalid.
-    fn read_vector(&mut self, from: LifeId, lives: &[(LifeId, u64)], feeds: &[FeedRow]) -> bool {
-        for (life, seq) in lives {
-            let own = self.logs.vector.seq(*life);
-            if *life == self.ctx.life && *seq > own {
-                self.ctx.request_life(NewLife::Restored, 0);
+    fn read_vector(&mut self, from: ReplicaId, replica_ids: &[(ReplicaId, u64)], feeds: &[FeedRow]) -> bool {
+        for (replica_id, seq) in replica_ids {
+            let own = self.logs.vector.seq(*replica_id);
+            if *replica_id == self.ctx.replica_id && *seq > own {
+                self.ctx.request_replica_id(NewReplicaId::Restored, 0);
                 return true;
             }
-            if *seq > own && *life > self.logs.vector.floor() {
-                self.logs.gateways.claim(self.ctx.now, from, life, *seq);
+            if *seq > own && *replica_id > self.logs.vector.watermark() {
+                self.logs.gateways.claim(self.ctx.now, from, replica_id, *seq);
             } else {
-                self.logs.gateways.forget_claim(from, life);
+                self.logs.gateways.forget_claim(from, replica_id);
             }
         }
         for row in feeds {
@@ -186,12 +186,12 @@ impl Node {
     }
 
     /// Equal clean vectors must have equal digests (I1). Otherwise an op was lost with its writer, or there is a bug.
-    fn compare_digests(&mut self, from: LifeId) {
+    fn compare_digests(&mut self, from: ReplicaId) {
         let Some(peer @ Peer { last: Some(last), .. }) = self.members.get(from) else { return };
         let is_comparable =
             self.repair.phase() == Phase::Clean && last.phase == Phase::Clean && last.vector == self.logs.vector.hash();
         if is_comparable && last.digest != Some(self.logs.replica.digest()) {
-            self.ctx.note(Note::DigestMismatch { peer: from });
+            self.ctx.record_event(MeshEvent::DigestMismatch { peer: from });
             self.repair.on_mismatch(&mut self.ctx, &self.logs, from, peer);
         }
     }

@@ -7,25 +7,25 @@
 
 use std::sync::Arc;
 
-use covey_crdt::id::LifeId;
+use covey_crdt::id::ReplicaId;
 use covey_crdt::placed::Placed;
-use covey_crdt::stamp::{Hlc, Stamp};
+use covey_crdt::timestamp::{Hlc, Timestamp};
 
 use crate::context::Context;
-use crate::events::raise_floor;
+use crate::events::raise_watermark;
 use crate::events::roles::is_owner;
 use crate::log::Logs;
 use crate::members::Members;
 use crate::node_config::NodeConfig;
 
-/// Raises the floors of placements that were not touched for the configured time.
+/// Raises the watermarks of placements that were not touched for the configured time.
 pub(crate) fn expire_idle(ctx: &mut Context, logs: &mut Logs, members: &Members, config: &NodeConfig) {
-    let Some(limit) = ctx.wall.0.checked_sub(config.placement_idle_ms) else { return };
-    let limit = Stamp { hlc: Hlc::new(limit, 0), life: LifeId(0) };
-    let has_idle = |placed: &Placed| placed.segments(None).next().is_some_and(|oldest| oldest.stamp < limit);
+    let Some(limit) = ctx.wall.0.checked_sub(config.placement_ttl_ms) else { return };
+    let limit = Timestamp { hlc: Hlc::new(limit, 0), replica_id: ReplicaId(0) };
+    let has_idle = |placed: &Placed| placed.segments(None).next().is_some_and(|oldest| oldest.timestamp < limit);
     let holders = logs.replica.holders().filter(|(_, _, placed)| has_idle(placed));
     let idle: Vec<_> = holders.map(|(worker, keyspace, _)| (worker.clone(), Arc::clone(keyspace))).collect();
     for (worker, keyspace) in idle.into_iter().filter(|(worker, _)| is_owner(config, members, worker)) {
-        raise_floor(ctx, logs, &worker, keyspace, limit);
+        raise_watermark(ctx, logs, &worker, keyspace, limit);
     }
 }

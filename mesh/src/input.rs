@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use covey_crdt::hash::BlockHash;
-use covey_crdt::id::{Incarnation, LifeId, Token, WorkerId};
+use covey_crdt::id::{Incarnation, ReplicaId, BootId, WorkerId};
 use covey_crdt::keyspace::Keyspace;
 use covey_crdt::stored::StoredOp;
 use serde::{Deserialize, Serialize};
@@ -45,13 +45,13 @@ impl MonoTime {
 pub enum Input {
     /// An event of the gateway that runs the node.
     Local(Local),
-    /// A frame from a peer. The transport has authenticated the peer's life.
+    /// A frame from a peer. The transport has authenticated the peer's replica ID.
     ///
     /// Links are reliable and ordered: the frames of one [`Class`](crate::class::Class) arrive in the order in which they
     /// were sent, without gaps and without duplicates, until the link goes down.
     Received {
         /// The peer.
-        from: LifeId,
+        from: ReplicaId,
         /// The frame.
         bytes: Bytes,
     },
@@ -59,8 +59,8 @@ pub enum Input {
     Link(Link),
     /// A report of the membership service. It may be late, wrong or flapping.
     Member(Member),
-    /// The transport found a second running process with this node's life: a cloned machine (P16).
-    LifeTaken,
+    /// The transport found a second running process with this node's replica ID: a cloned machine (P16).
+    ReplicaIdTaken,
     /// The deadline returned by [`Node::next_deadline`](crate::node::Node::next_deadline) has passed.
     Elapsed,
 }
@@ -85,8 +85,8 @@ pub enum Local {
         worker: WorkerId,
         /// The replicated incarnation when the probe was started (P12).
         started_at: Incarnation,
-        /// The engine's token.
-        token: Token,
+        /// The engine's boot ID.
+        boot_id: BootId,
         /// The engine's cache capacity in tokens, if it reports one.
         capacity_tokens: Option<u64>,
     },
@@ -109,7 +109,7 @@ pub enum Local {
         worker: WorkerId,
     },
     /// An operator discards all coverage of a worker, including coverage that is still in transit. The node raises the
-    /// incarnation and keeps the engine's token. Coverage from engine events is published again.
+    /// incarnation and keeps the engine's boot ID. Coverage from engine events is published again.
     RaiseIncarnation {
         /// The worker.
         worker: WorkerId,
@@ -135,24 +135,24 @@ pub enum Local {
         /// `false` if it no longer can.
         can: bool,
     },
-    /// An op that the gateway's ingester created from a batch of engine events.
+    /// An op that the gateway's subscriber created from a batch of engine events.
     FeedOp(Box<StoredOp>),
-    /// Progress of the gateway's ingester for a worker.
+    /// Progress of the gateway's subscriber for a worker.
     FeedReport {
         /// The worker.
         worker: WorkerId,
         /// The progress.
         report: FeedReport,
     },
-    /// The gateway's ingester requests the state of another gateway's ingester.
+    /// The gateway's subscriber requests the state of another gateway's subscriber.
     RequestHandOff {
         /// The worker.
         worker: WorkerId,
     },
-    /// The state of the gateway's ingester, for a peer that requested it.
+    /// The state of the gateway's subscriber, for a peer that requested it.
     HandOff {
         /// The peer.
-        to: LifeId,
+        to: ReplicaId,
         /// The worker.
         worker: WorkerId,
         /// The state, or `None` if there is no usable state.
@@ -176,7 +176,7 @@ pub struct Load {
 /// Routing statistics of a gateway, counted by its host.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RoutingStats {
-    /// Requests for which the worker reported cached tokens. The token sums cover these requests.
+    /// Requests for which the worker reported cached tokens. The boot ID sums cover these requests.
     pub measured: u64,
     /// Prompt tokens.
     pub prompt_tokens: u64,
@@ -194,21 +194,21 @@ pub struct RoutingStats {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Link {
     /// The link is up and the peer is authenticated.
-    Up(LifeId),
+    Up(ReplicaId),
     /// The link is down. Frames in transit are lost.
-    Down(LifeId),
+    Down(ReplicaId),
     /// The push queue is nearly full. The node stops pushing to this peer.
-    Blocked(LifeId),
+    Blocked(ReplicaId),
     /// The push queue has room again.
-    Writable(LifeId),
+    Writable(ReplicaId),
 }
 
 impl Link {
     /// Returns the peer.
     #[must_use]
-    pub const fn life(self) -> LifeId {
+    pub const fn replica_id(self) -> ReplicaId {
         match self {
-            Self::Up(life) | Self::Down(life) | Self::Blocked(life) | Self::Writable(life) => life,
+            Self::Up(replica_id) | Self::Down(replica_id) | Self::Blocked(replica_id) | Self::Writable(replica_id) => replica_id,
         }
     }
 }
@@ -217,7 +217,7 @@ impl Link {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Member {
     /// The peer is live.
-    Up(LifeId),
+    Up(ReplicaId),
     /// The peer is suspected to be dead.
-    Down(LifeId),
+    Down(ReplicaId),
 }

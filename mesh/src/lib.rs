@@ -25,10 +25,10 @@ mod observe;
 pub mod output;
 mod phase;
 mod repair;
-pub mod vector;
+pub mod version_vector;
 mod wire;
 mod workers;
 
 pub use events::feed;
-pub use observe::{inspection, note, status, summary};
+pub use observe::{inspection, mesh_event, status, summary};
 pub use wire::frame_kind;

@@ -22,8 +22,8 @@ pub const PULL_BYTES_MAX: usize = 256 * 1024;
 pub const PULL_LOGS_MAX: usize = 128;
 /// Chains in one request for content.
 pub const CONTENT_REQUEST_MAX: usize = 64;
-/// Vector entries of gateway lives in one exchange, 24 bytes each. The rest follows in the next one.
-pub const LIVES_PER_FRAME: usize = 1_024;
+/// Vector entries of gateway replica IDs in one exchange, 24 bytes each. The rest follows in the next one.
+pub const REPLICA_IDS_PER_FRAME: usize = 1_024;
 /// Vector entries of feeds in one exchange. The rest follows in the next one.
 pub const FEEDS_PER_FRAME: usize = 128;
 /// Largest number that a frame may contain. Sums over all rows of a frame cannot overflow.
@@ -72,8 +72,8 @@ pub const HELD_AGE_MS: u64 = 5_000;
 pub const WAITING_MAX: usize = 4_096;
 /// Pushed items that are kept for blocked peers.
 pub const PUSH_QUEUE_MAX: usize = 8_192;
-/// Lives in the vector. Older lives are cut (P14).
-pub const LIVES_MAX: usize = 4_096;
+/// Replica IDs in the vector. Older replica IDs are cut (P14).
+pub const REPLICA_IDS_MAX: usize = 4_096;
 /// Chain content without an op is dropped after this time, in milliseconds.
 pub const STAGED_MS: u64 = 5_000;
 /// Chunks of such content.
@@ -129,7 +129,7 @@ pub const STUCK_MS: u64 = 5_000;
 
 // --- Workers ----------------------------------------------------------------------------------------------------------
 
-/// Token changes of a worker within [`FLAP_MS`] after which further changes are ignored.
+/// Boot ID changes of a worker within [`FLAP_MS`] after which further changes are ignored.
 pub const FLAPS_MAX: usize = 4;
 /// Window for [`FLAPS_MAX`], in milliseconds.
 pub const FLAP_MS: u64 = 60_000;
@@ -142,7 +142,7 @@ pub const LOADS_PER_FRAME: usize = 256;
 
 /// An op that the publisher does not publish within this time is published by the standby, in milliseconds.
 pub const TAKEOVER_MS: u64 = 300;
-/// If ops of the local ingester cannot be applied for this time, it starts a new generation, in milliseconds.
+/// If ops of the local subscriber cannot be applied for this time, it starts a new generation, in milliseconds.
 pub const FEED_STUCK_MS: u64 = 2_000;
 /// A gateway owns feeds only after it has been clean and reachable for this time, in milliseconds.
 pub const SETTLE_MS: u64 = 3_000;
@@ -151,7 +151,7 @@ pub const SETTLE_MS: u64 = 3_000;
 pub const LINGER_MS: u64 = 10_000;
 /// Feeds that a gateway starts to read in one round of maintenance.
 pub const FEED_STARTS: usize = 16;
-/// An ingester without a report for this time is stale, in milliseconds.
+/// A subscriber without a report for this time is stale, in milliseconds.
 pub const REPORT_MS: u64 = 2_000;
 /// Placements of this age are still valid in a keyspace with engine events, because events lag, in milliseconds.
 pub const SUPERSEDED_MS: u64 = 1_000;
@@ -203,8 +203,8 @@ pub struct Sizes {
     pub frame_bytes: usize,
     /// Bytes of held ops: [`HELD_BYTES_MAX`].
     pub held_bytes: usize,
-    /// Lives in the vector: [`LIVES_MAX`].
-    pub lives: usize,
+    /// Replica IDs in the vector: [`REPLICA_IDS_MAX`].
+    pub replica_ids: usize,
     /// Tombstones of removed workers: [`covey_crdt::limits::TOMBSTONES_MAX`].
     pub tombstones: usize,
     /// Segments in one bucket: [`BUCKET_SEGMENTS`].
@@ -233,7 +233,7 @@ impl Sizes {
             unused_blocks: self.unused_blocks.min(most.unused_blocks),
             frame_bytes: self.frame_bytes.clamp(1, most.frame_bytes),
             held_bytes: self.held_bytes.min(most.held_bytes),
-            lives: self.lives.clamp(1, most.lives),
+            replica_ids: self.replica_ids.clamp(1, most.replica_ids),
             tombstones: self.tombstones.min(most.tombstones),
             bucket_segments: self.bucket_segments.clamp(1, most.bucket_segments),
             buckets: self.buckets.clamp(1, most.buckets),
@@ -254,7 +254,7 @@ impl Default for Sizes {
             unused_blocks: UNUSED_BLOCKS_MAX,
             frame_bytes: FRAME_BYTES_GOAL,
             held_bytes: HELD_BYTES_MAX,
-            lives: LIVES_MAX,
+            replica_ids: REPLICA_IDS_MAX,
             tombstones: covey_crdt::limits::TOMBSTONES_MAX,
             bucket_segments: BUCKET_SEGMENTS,
             buckets: BUCKETS_MAX,
@@ -269,12 +269,12 @@ impl Default for Sizes {
 // The largest op with one run of content fits a frame that is not full.
 const _: () = assert!(FRAME_BYTES_GOAL + 30 + 8 * (RUN_BLOCKS_MAX as usize) + OP_BYTES_MAX < FRAME_BYTES_MAX);
 const _: () = assert!(8 * HASHES_PER_OP_MAX + 2_048 + FRAME_BYTES_GOAL < FRAME_BYTES_MAX);
-const _: () = assert!(LOGS_MAX >= 2 * LIVES_MAX && LOGS_MAX >= 2 * WORKERS_MAX);
+const _: () = assert!(LOGS_MAX >= 2 * REPLICA_IDS_MAX && LOGS_MAX >= 2 * WORKERS_MAX);
 // A full exchange fits a frame.
-const _: () = assert!(24 * LIVES_PER_FRAME + FEEDS_PER_FRAME * (2 * NAME_BYTES_MAX + 96) < FRAME_BYTES_MAX / 2);
+const _: () = assert!(24 * REPLICA_IDS_PER_FRAME + FEEDS_PER_FRAME * (2 * NAME_BYTES_MAX + 96) < FRAME_BYTES_MAX / 2);
 const _: () =
     assert!((SUMMARY_PEERS_MAX + SUMMARY_WORKERS + SUMMARY_FEEDS) * (NAME_BYTES_MAX + 96) + 8_192 < FRAME_BYTES_MAX);
-// The state of an ingester has 51 bytes per block.
+// The state of a subscriber has 51 bytes per block.
 const _: () = assert!(51 * STORED_BLOCKS_MAX < TRANSFER_BYTES_MAX && TRANSFER_CHUNK_BYTES + 2_048 < FRAME_BYTES_MAX);
 const _: () = assert!(2 * REPLY_BYTES + 16 * WINDOW_WORKERS < FRAME_BYTES_MAX);
 const _: () = assert!(18 * BUCKETS_MAX + 28 < REPLY_BYTES);

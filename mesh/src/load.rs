@@ -8,9 +8,9 @@
 use std::collections::BTreeMap;
 use std::ops::Bound::{Excluded, Unbounded};
 
-use covey_crdt::id::{LifeId, WorkerId};
+use covey_crdt::id::{ReplicaId, WorkerId};
 use covey_crdt::limits::WORKERS_MAX;
-use covey_crdt::plant::{Plant, planted};
+use covey_crdt::mutant::{Mutant, is_active};
 use covey_crdt::table::Table;
 
 use crate::context::Context;
@@ -90,7 +90,7 @@ impl OwnLoads {
 
     /// Returns registers that changed after version `since`, at most one frame of them, and the version that they reach.
     pub(crate) fn rows_since(&self, since: u64) -> (Vec<LoadRow>, u64) {
-        if planted(Plant::LoadsDropped) {
+        if is_active(Mutant::LoadsDropped) {
             return (Vec::new(), self.version);
         }
         let mut changed = self.changed.range((Excluded(since), Unbounded));
@@ -116,12 +116,12 @@ fn row(worker: &WorkerId, register: Register) -> LoadRow {
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Loads {
     pub(crate) own: OwnLoads,
-    peers: BTreeMap<LifeId, Table<WorkerId, Register>>,
+    peers: BTreeMap<ReplicaId, Table<WorkerId, Register>>,
 }
 
 impl Loads {
     /// Stores registers received from a peer. The host receives those of live peers only.
-    pub(crate) fn on_rows(&mut self, ctx: &mut Context, from: LifeId, rows: &[LoadRow], is_live: bool) {
+    pub(crate) fn on_rows(&mut self, ctx: &mut Context, from: ReplicaId, rows: &[LoadRow], is_live: bool) {
         if rows.is_empty() {
             return;
         }
@@ -138,50 +138,50 @@ impl Loads {
                 registers.insert(worker.clone(), register);
             }
             if is_live && before.unwrap_or_default().load != load {
-                ctx.output(Output::Load { life: from, worker, load: Some(load) });
+                ctx.output(Output::Load { replica_id: from, worker, load: Some(load) });
             }
         }
     }
 
     /// Withdraws the registers of a peer that is no longer live. They are kept until the link is down.
-    pub(crate) fn clear_peer_load(&self, ctx: &mut Context, peer: LifeId) {
+    pub(crate) fn clear_peer_load(&self, ctx: &mut Context, peer: ReplicaId) {
         for (worker, _) in self.non_zero(peer) {
-            ctx.output(Output::Load { life: peer, worker: worker.clone(), load: None });
+            ctx.output(Output::Load { replica_id: peer, worker: worker.clone(), load: None });
         }
     }
 
     /// Restores the registers of a peer that is live again.
-    pub(crate) fn restore_peer_load(&self, ctx: &mut Context, peer: LifeId) {
+    pub(crate) fn restore_peer_load(&self, ctx: &mut Context, peer: ReplicaId) {
         for (worker, load) in self.non_zero(peer) {
-            ctx.output(Output::Load { life: peer, worker: worker.clone(), load: Some(load) });
+            ctx.output(Output::Load { replica_id: peer, worker: worker.clone(), load: Some(load) });
         }
     }
 
     /// Discards the registers of a peer without a link.
-    pub(crate) fn forget_peer(&mut self, peer: LifeId) {
+    pub(crate) fn forget_peer(&mut self, peer: ReplicaId) {
         self.peers.remove(&peer);
     }
 
     /// Returns the load of a peer at the workers at which it has any.
-    fn non_zero(&self, peer: LifeId) -> BTreeMap<&WorkerId, Load> {
+    fn non_zero(&self, peer: ReplicaId) -> BTreeMap<&WorkerId, Load> {
         let loads = self.peers.get(&peer).into_iter().flatten().map(|(worker, register)| (worker, register.load));
         loads.filter(|(_, load)| *load != Load::default()).collect()
     }
 
     /// Returns whether this gateway or one of these peers lists a worker.
-    pub(crate) fn is_listed(&self, worker: &WorkerId, live: &[LifeId]) -> bool {
+    pub(crate) fn is_listed(&self, worker: &WorkerId, live: &[ReplicaId]) -> bool {
         let theirs = || live.iter().filter_map(|peer| self.peers.get(peer)?.get(worker));
         self.own.is_listed(worker) || theirs().any(|register| register.is_listed)
     }
 
     /// Returns whether prompts wait at a worker, by the registers of this gateway and these peers.
-    pub(crate) fn has_queue(&self, worker: &WorkerId, live: &[LifeId]) -> bool {
+    pub(crate) fn has_queue(&self, worker: &WorkerId, live: &[ReplicaId]) -> bool {
         let mut theirs = live.iter().filter_map(|peer| self.peers.get(peer)?.get(worker));
         self.own.load(worker).queued_tokens > 0 || theirs.any(|register| register.load.queued_tokens > 0)
     }
 
     /// Returns the load per worker, summed over this gateway and these peers.
-    pub(crate) fn total(&self, live: &[LifeId]) -> BTreeMap<WorkerId, Load> {
+    pub(crate) fn total(&self, live: &[ReplicaId]) -> BTreeMap<WorkerId, Load> {
         let own = self.own.registers.iter().map(|(worker, (register, _))| (worker, register.load));
         let own = own.filter(|(_, load)| *load != Load::default());
         let mut total: BTreeMap<WorkerId, Load> = BTreeMap::new();

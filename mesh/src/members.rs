@@ -8,7 +8,7 @@
 use std::collections::BTreeMap;
 
 use covey_crdt::digest::Digest;
-use covey_crdt::id::{GatewayName, LifeId};
+use covey_crdt::id::{GatewayName, ReplicaId};
 
 use crate::context::Context;
 use crate::input::MonoTime;
@@ -37,7 +37,7 @@ pub(crate) struct Peer {
     /// Whether the peer has accepted this gateway. Before, it ignores all requests.
     pub(crate) has_accepted: bool,
     /// The part of the own vector that was sent on this link.
-    pub(crate) sent: SentVector,
+    pub(crate) sent: SentVersionVector,
 }
 
 /// Content of a peer's last exchange.
@@ -58,8 +58,8 @@ pub(crate) struct LastExchange {
 
 /// Versions of the own vector up to which entries were sent on a link.
 #[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct SentVector {
-    pub(crate) lives: u64,
+pub(crate) struct SentVersionVector {
+    pub(crate) replica_ids: u64,
     /// All feeds.
     pub(crate) feeds: u64,
     /// Feeds that this gateway reads.
@@ -95,10 +95,10 @@ impl Peer {
 /// All linked peers.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Members {
-    pub(crate) peers: BTreeMap<LifeId, Peer>,
+    pub(crate) peers: BTreeMap<ReplicaId, Peer>,
     /// Cluster name of a peer that refused this gateway, until a peer accepts it.
     pub(crate) refused: Option<String>,
-    /// Whether a peer was accepted in this life.
+    /// Whether a peer was accepted under this replica ID.
     pub(crate) has_met: bool,
 }
 
@@ -108,44 +108,44 @@ impl Members {
         self.peers.len().div_ceil(GROUP_PEERS).max(1) as u64
     }
 
-    pub(crate) fn get(&self, life: LifeId) -> Option<&Peer> {
-        self.peers.get(&life)
+    pub(crate) fn get(&self, replica_id: ReplicaId) -> Option<&Peer> {
+        self.peers.get(&replica_id)
     }
 
-    pub(crate) fn is_accepted(&self, life: LifeId) -> bool {
-        self.peers.get(&life).is_some_and(Peer::is_accepted)
+    pub(crate) fn is_accepted(&self, replica_id: ReplicaId) -> bool {
+        self.peers.get(&replica_id).is_some_and(Peer::is_accepted)
     }
 
-    pub(crate) fn is_live(&self, life: LifeId) -> bool {
-        self.peers.get(&life).is_some_and(Peer::is_live)
+    pub(crate) fn is_live(&self, replica_id: ReplicaId) -> bool {
+        self.peers.get(&replica_id).is_some_and(Peer::is_live)
     }
 
-    pub(crate) fn accepted(&self) -> Vec<LifeId> {
+    pub(crate) fn accepted(&self) -> Vec<ReplicaId> {
         self.select(Peer::is_accepted)
     }
 
-    pub(crate) fn live(&self) -> Vec<LifeId> {
+    pub(crate) fn live(&self) -> Vec<ReplicaId> {
         self.select(Peer::is_live)
     }
 
     /// Returns the peers that receive pushes.
-    pub(crate) fn open(&self) -> Vec<LifeId> {
+    pub(crate) fn open(&self) -> Vec<ReplicaId> {
         self.select(|peer| peer.is_accepted() && !peer.is_blocked)
     }
 
-    fn select(&self, fits: impl Fn(&Peer) -> bool) -> Vec<LifeId> {
-        self.peers.iter().filter(|(_, peer)| fits(peer)).map(|(life, _)| *life).collect()
+    fn select(&self, fits: impl Fn(&Peer) -> bool) -> Vec<ReplicaId> {
+        self.peers.iter().filter(|(_, peer)| fits(peer)).map(|(replica_id, _)| *replica_id).collect()
     }
 
     /// Returns the peers that can be donors: clean ones if there are any.
-    pub(crate) fn donors(&self, now: MonoTime) -> Vec<LifeId> {
+    pub(crate) fn donors(&self, now: MonoTime) -> Vec<ReplicaId> {
         let ready = |phase| self.select(|peer: &Peer| peer.is_available(now) && peer.phase() == Some(phase));
         let clean = ready(Phase::Clean);
         if clean.is_empty() { ready(Phase::Dirty) } else { clean }
     }
 
     /// Returns a peer if it can be a donor now, and otherwise a random other donor: many gateways may need the state of this peer.
-    pub(crate) fn donor_or_other(&self, ctx: &mut Context, peer: LifeId) -> LifeId {
+    pub(crate) fn donor_or_other(&self, ctx: &mut Context, peer: ReplicaId) -> ReplicaId {
         let is_available = self.get(peer).is_some_and(|peer| peer.is_available(ctx.now));
         let others = if is_available { Vec::new() } else { self.donors(ctx.now) };
         ctx.pick(&others).unwrap_or(peer)
@@ -167,11 +167,11 @@ impl Members {
     }
 
     /// Returns the peers with a due exchange, and schedules the next exchanges.
-    pub(crate) fn due_exchanges(&mut self, ctx: &mut crate::context::Context) -> Vec<LifeId> {
+    pub(crate) fn due_exchanges(&mut self, ctx: &mut crate::context::Context) -> Vec<ReplicaId> {
         let (mut due, now) = (Vec::new(), ctx.now);
-        for (life, peer) in self.peers.iter_mut().filter(|(_, peer)| peer.exchange_at <= now) {
+        for (replica_id, peer) in self.peers.iter_mut().filter(|(_, peer)| peer.exchange_at <= now) {
             peer.exchange_at = ctx.jittered(EXCHANGE_MS);
-            due.push(*life);
+            due.push(*replica_id);
         }
         due
     }

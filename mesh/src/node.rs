@@ -6,9 +6,9 @@
 //!
 //! Not here: received frames (`frames`), sockets, threads, clocks, logging.
 
-use covey_crdt::id::LifeId;
-use covey_crdt::plant::{Plant, planted};
-use covey_crdt::stamp::WallMs;
+use covey_crdt::id::ReplicaId;
+use covey_crdt::mutant::{Mutant, is_active};
+use covey_crdt::timestamp::WallMs;
 
 use crate::clock::Clock;
 use crate::context::Context;
@@ -21,8 +21,8 @@ use crate::log::Logs;
 use crate::members::{Members, Peer};
 pub use crate::node_config::NodeConfig;
 use crate::observe::gossip::Observer;
-use crate::observe::note::{ClockState, Note};
-use crate::output::{NewLife, Output};
+use crate::observe::mesh_event::{ClockState, MeshEvent};
+use crate::output::{NewReplicaId, Output};
 use crate::phase::Phase;
 use crate::repair::Repair;
 use crate::workers::Workers;
@@ -48,9 +48,9 @@ pub struct Node {
 impl Node {
     /// Creates a node. `seed` determines its jitter: equal seeds and inputs produce equal outputs.
     #[must_use]
-    pub fn new(config: NodeConfig, life: LifeId, seed: u64, now: MonoTime, wall: WallMs) -> Self {
+    pub fn new(config: NodeConfig, replica_id: ReplicaId, seed: u64, now: MonoTime, wall: WallMs) -> Self {
         let mut node = Self {
-            ctx: Context::new(life, seed, now, wall),
+            ctx: Context::new(replica_id, seed, now, wall),
             members: Members::default(),
             clock: Clock::default(),
             logs: Logs::default(),
@@ -79,7 +79,7 @@ impl Node {
     /// Handles an input. The outputs are available from [`Self::poll_output`].
     pub fn handle(&mut self, now: MonoTime, wall: WallMs, input: Input) {
         if self.ctx.is_halted {
-            return self.on_input_between_lives(input);
+            return self.on_input_between_replica_ids(input);
         }
         self.set_time(now, wall);
         if self.maintenance_at <= now {
@@ -87,7 +87,7 @@ impl Node {
             self.logs.trim(&self.ctx);
         }
         if self.ctx.is_halted {
-            self.on_input_between_lives(input);
+            self.on_input_between_replica_ids(input);
         } else {
             self.on_input(input);
         }
@@ -98,12 +98,12 @@ impl Node {
         }
     }
 
-    /// A life that has ended receives and publishes nothing. Events of the host take effect in the next one.
-    fn on_input_between_lives(&mut self, input: Input) {
+    /// A replica ID that has ended receives and publishes nothing. Events of the host take effect in the next one.
+    fn on_input_between_replica_ids(&mut self, input: Input) {
         match input {
             Input::Local(local) => self.on_local(local),
             Input::Member(member) => self.on_member(member),
-            Input::Received { .. } | Input::Link(_) | Input::LifeTaken | Input::Elapsed => {}
+            Input::Received { .. } | Input::Link(_) | Input::ReplicaIdTaken | Input::Elapsed => {}
         }
     }
 
@@ -113,8 +113,8 @@ impl Node {
             Input::Received { from, bytes } => self.on_received(from, &bytes),
             Input::Link(link) => self.on_link(link),
             Input::Member(member) => self.on_member(member),
-            Input::LifeTaken if planted(Plant::ClonedLifeContinues) => {}
-            Input::LifeTaken => self.ctx.request_life(NewLife::Cloned, 0),
+            Input::ReplicaIdTaken if is_active(Mutant::ClonedReplicaIdContinues) => {}
+            Input::ReplicaIdTaken => self.ctx.request_replica_id(NewReplicaId::Cloned, 0),
             Input::Elapsed => {}
         }
     }
@@ -133,18 +133,18 @@ impl Node {
         [self.logs.push_at(), self.members.next_exchange(), Some(self.maintenance_at)].into_iter().flatten().min()
     }
 
-    /// Starts a new life after [`Output::NewLife`], when all links are closed. The node keeps its replica, except after
-    /// [`NewLife::ClockStepped`].
-    pub fn begin_life(&mut self, life: LifeId, now: MonoTime, wall: WallMs) {
+    /// Starts a new replica ID after [`Output::NewReplicaId`], when all links are closed. The node keeps its replica, except after
+    /// [`NewReplicaId::ClockStepped`].
+    pub fn adopt_replica_id(&mut self, replica_id: ReplicaId, now: MonoTime, wall: WallMs) {
         let is_discarded = self.logs.clock().ms() > wall.0.saturating_add(EPS_MS / 2);
         for peer in self.members.peers.keys().copied().collect::<Vec<_>>() {
             self.link_down(peer);
         }
-        self.ctx.begin_life(life, now, wall);
+        self.ctx.adopt_replica_id(replica_id, now, wall);
         self.members.has_met = false;
-        self.logs.begin_life(&mut self.ctx, is_discarded);
-        self.repair.begin_life(now, is_discarded, self.config.expect_peers);
-        self.events.begin_life(now);
+        self.logs.adopt_replica_id(&mut self.ctx, is_discarded);
+        self.repair.adopt_replica_id(now, is_discarded, self.config.expect_peers);
+        self.events.adopt_replica_id(now);
         self.finish_turn();
     }
 
@@ -157,9 +157,9 @@ impl Node {
             return;
         }
         self.clock.compare(&mut self.ctx, |peer| self.members.is_live(peer));
-        let has_stepped_back = wall.0 < expected_ms && !planted(Plant::StepBackIgnored);
+        let has_stepped_back = wall.0 < expected_ms && !is_active(Mutant::StepBackIgnored);
         if has_stepped_back && self.logs.clock().ms() > wall.0 + EPS_MS / 2 {
-            self.ctx.request_life(NewLife::ClockStepped, 0);
+            self.ctx.request_replica_id(NewReplicaId::ClockStepped, 0);
         }
     }
 
@@ -173,7 +173,7 @@ impl Node {
             Local::FeedOp(op) => self.events.on_op(ctx, logs, *op),
             Local::FeedReport { worker, report } => self.events.on_report(ctx.now, &worker, report),
             Local::RequestHandOff { worker } => {
-                let givers = self.observer.ingesters(&worker, |seen| can_hand_off(seen.report.health));
+                let givers = self.observer.subscribers(&worker, |seen| can_hand_off(seen.report.health));
                 let givers: Vec<_> = givers.into_iter().filter(|peer| self.members.is_live(*peer)).collect();
                 self.events.request_hand_off(ctx, worker, &givers);
             }
@@ -211,24 +211,24 @@ impl Node {
     }
 
     fn on_link(&mut self, link: Link) {
-        let life = link.life();
-        if life == self.ctx.life {
+        let replica_id = link.replica_id();
+        if replica_id == self.ctx.replica_id {
             return;
         }
         match link {
             Link::Up(_) if self.members.peers.len() < PEERS_MAX => {
-                self.link_down(life);
-                self.members.peers.insert(life, Peer { exchange_at: self.ctx.now, ..Peer::default() });
+                self.link_down(replica_id);
+                self.members.peers.insert(replica_id, Peer { exchange_at: self.ctx.now, ..Peer::default() });
                 self.observer.has_news = true;
             }
-            Link::Up(_) => self.ctx.output(Output::Close { peer: life }),
+            Link::Up(_) => self.ctx.output(Output::Close { peer: replica_id }),
             Link::Down(_) => {
-                self.link_down(life);
+                self.link_down(replica_id);
                 self.observer.has_news = true;
             }
             Link::Blocked(_) | Link::Writable(_) => {
-                if let Some(peer) = self.members.peers.get_mut(&life) {
-                    peer.is_blocked = link == Link::Blocked(life);
+                if let Some(peer) = self.members.peers.get_mut(&replica_id) {
+                    peer.is_blocked = link == Link::Blocked(replica_id);
                     self.logs.schedule_push(self.ctx.now);
                 }
             }
@@ -236,29 +236,29 @@ impl Node {
     }
 
     /// A peer is lost: all state of its link is discarded.
-    fn link_down(&mut self, life: LifeId) {
-        if self.members.is_live(life) {
-            self.loads.clear_peer_load(&mut self.ctx, life);
+    fn link_down(&mut self, replica_id: ReplicaId) {
+        if self.members.is_live(replica_id) {
+            self.loads.clear_peer_load(&mut self.ctx, replica_id);
         }
-        self.loads.forget_peer(life);
-        self.clock.forget_peer(life);
-        self.repair.on_link_down(&mut self.ctx, life);
-        self.events.on_link_down(&mut self.ctx, &mut self.logs, life);
-        self.logs.forget_peer(life);
-        self.members.peers.remove(&life);
+        self.loads.forget_peer(replica_id);
+        self.clock.forget_peer(replica_id);
+        self.repair.on_link_down(&mut self.ctx, replica_id);
+        self.events.on_link_down(&mut self.ctx, &mut self.logs, replica_id);
+        self.logs.forget_peer(replica_id);
+        self.members.peers.remove(&replica_id);
     }
 
     fn on_member(&mut self, member: Member) {
-        let (life, is_up) = match member {
-            Member::Up(life) => (life, true),
-            Member::Down(life) => (life, false),
+        let (replica_id, is_up) = match member {
+            Member::Up(replica_id) => (replica_id, true),
+            Member::Down(replica_id) => (replica_id, false),
         };
-        let was_live = self.members.is_live(life);
-        let Some(peer) = self.members.peers.get_mut(&life) else { return };
+        let was_live = self.members.is_live(replica_id);
+        let Some(peer) = self.members.peers.get_mut(&replica_id) else { return };
         peer.member = Some(is_up);
-        match (was_live, self.members.is_live(life)) {
-            (true, false) => self.loads.clear_peer_load(&mut self.ctx, life),
-            (false, true) => self.loads.restore_peer_load(&mut self.ctx, life),
+        match (was_live, self.members.is_live(replica_id)) {
+            (true, false) => self.loads.clear_peer_load(&mut self.ctx, replica_id),
+            (false, true) => self.loads.restore_peer_load(&mut self.ctx, replica_id),
             _ => {}
         }
     }
@@ -331,8 +331,8 @@ impl Node {
         self.observer.has_news = true;
         match phase {
             Phase::Joining => {}
-            Phase::Clean => self.ctx.note(Note::Clean),
-            Phase::Dirty => self.ctx.note(Note::Dirty),
+            Phase::Clean => self.ctx.record_event(MeshEvent::Clean),
+            Phase::Dirty => self.ctx.record_event(MeshEvent::Dirty),
         }
     }
 }

@@ -17,7 +17,7 @@ pub struct NodeConfig {
     /// Bytes per block for text. If gateways differ, their coverage of text does not match.
     pub block_bytes: u32,
     /// Time after which an untouched placement expires, in milliseconds.
-    pub placement_idle_ms: u64,
+    pub placement_ttl_ms: u64,
     /// Whether peers are expected. If not, the node is ready at once.
     pub expect_peers: bool,
 }

@@ -4,28 +4,28 @@
 
 use bytes::Bytes;
 use covey_crdt::change::Change;
-use covey_crdt::id::{LifeId, WorkerId};
+use covey_crdt::id::{ReplicaId, WorkerId};
 
 use crate::class::Class;
 use crate::events::feed::Role;
 use crate::input::Load;
-use crate::observe::note::Note;
+use crate::observe::mesh_event::MeshEvent;
 
-/// Reason for a new life. The host closes all links and calls [`Node::begin_life`](crate::node::Node::begin_life) with a
+/// Reason for a new replica ID. The host closes all links and calls [`Node::adopt_replica_id`](crate::node::Node::adopt_replica_id) with a
 /// new id. The node keeps its replica, except after [`Self::ClockStepped`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub enum NewLife {
-    /// The wall clock stepped back behind stamps that were already issued or applied (rule d, R8).
+pub enum NewReplicaId {
+    /// The wall clock stepped back behind timestamps that were already issued or applied (rule d, R8).
     ClockStepped,
-    /// A peer's vector counts more ops of this life than the node wrote: the process was restored from a snapshot (R3).
+    /// A peer's vector counts more ops of this replica ID than the node wrote: the process was restored from a snapshot (R3).
     Restored,
-    /// A second process runs with this life: the machine was cloned (P16).
+    /// A second process runs with this replica ID: the machine was cloned (P16).
     Cloned,
-    /// This life is at or below the floor of the vectors (P14).
-    BelowFloor,
+    /// This replica ID is at or below the watermark of the vectors (P14).
+    BelowWatermark,
 }
 
-impl NewLife {
+impl NewReplicaId {
     /// Returns the name used in metrics and logs.
     #[must_use]
     pub const fn name(self) -> &'static str {
@@ -33,7 +33,7 @@ impl NewLife {
             Self::ClockStepped => "clock_stepped",
             Self::Restored => "restored",
             Self::Cloned => "cloned",
-            Self::BelowFloor => "below_floor",
+            Self::BelowWatermark => "below_watermark",
         }
     }
 }
@@ -48,14 +48,14 @@ pub enum FeedCommand {
         /// The role.
         role: Role,
     },
-    /// Requests the ingester's state for a peer. The host replies with [`Local::HandOff`](crate::input::Local::HandOff).
+    /// Requests the subscriber's state for a peer. The host replies with [`Local::HandOff`](crate::input::Local::HandOff).
     Export {
         /// The peer.
-        to: LifeId,
+        to: ReplicaId,
         /// The worker.
         worker: WorkerId,
     },
-    /// Delivers the ingester state that was requested with
+    /// Delivers the subscriber state that was requested with
     /// [`Local::RequestHandOff`](crate::input::Local::RequestHandOff).
     HandedOff {
         /// The worker.
@@ -79,7 +79,7 @@ pub enum Output {
     /// Sends a frame. The host delivers it in order or takes the link down. It never drops a frame silently.
     Send {
         /// The peer.
-        to: LifeId,
+        to: ReplicaId,
         /// The traffic class.
         class: Class,
         /// The frame.
@@ -88,14 +88,14 @@ pub enum Output {
     /// Closes the link after queued frames have been sent: the peer broke the protocol or was refused.
     Close {
         /// The peer.
-        peer: LifeId,
+        peer: ReplicaId,
     },
     /// A change of the replica, for the read index.
     Changed(Change),
     /// New value of a peer's load register.
     Load {
         /// The peer.
-        life: LifeId,
+        replica_id: ReplicaId,
         /// The worker.
         worker: WorkerId,
         /// The load, or `None` if the peer is not live and its load is unknown.
@@ -104,12 +104,12 @@ pub enum Output {
     /// A command for the component that reads engine events.
     Feed(FeedCommand),
     /// An observation for metrics and logs.
-    Note(Note),
-    /// Requests a new life. The node ignores all input until [`Node::begin_life`](crate::node::Node::begin_life).
-    NewLife {
+    MeshEvent(MeshEvent),
+    /// Requests a new replica ID. The node ignores all input until [`Node::adopt_replica_id`](crate::node::Node::adopt_replica_id).
+    NewReplicaId {
         /// The reason.
-        why: NewLife,
-        /// The start time of the new life must be later than this, whatever the wall clock shows (P14).
+        why: NewReplicaId,
+        /// The start time of the new replica ID must be later than this, whatever the wall clock shows (P14).
         after_ms: u64,
     },
 }

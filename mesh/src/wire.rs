@@ -4,7 +4,7 @@
 //! fix the layout of each version.
 
 use bytes::Bytes;
-use covey_crdt::id::{Incarnation, LifeId, Token, WorkerId};
+use covey_crdt::id::{Incarnation, ReplicaId, BootId, WorkerId};
 use covey_crdt::stored::{Generation, StoredKey};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -66,10 +66,10 @@ pub(crate) struct Exchange {
     pub digest: ByteBuf,
     /// Hash of the whole vector.
     pub vector: u64,
-    /// Floor of the vector (P14).
-    pub floor: Id,
-    /// Changed entries of gateway lives: 24-byte rows.
-    pub lives: ByteBuf,
+    /// Watermark of the vector (P14).
+    pub watermark: Id,
+    /// Changed entries of gateway replica IDs: 24-byte rows.
+    pub replica_ids: ByteBuf,
     /// Changed entries of feeds.
     pub feeds: Vec<FeedRow>,
     /// Serial numbers of the last chain content received from the receiver, per traffic class.
@@ -87,15 +87,15 @@ pub(crate) struct OtherCluster {
     pub cluster: String,
 }
 
-/// Position of a feed (R2), with the low 64 bits of the state's digest. An empty token stands for "no state".
+/// Position of a feed (R2), with the low 64 bits of the state's digest. An empty boot ID stands for "no state".
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct FeedRow {
     pub worker: String,
     pub rank: u16,
     pub counter: u64,
-    pub token: String,
+    pub boot_id: String,
     pub generation: u32,
-    pub life: Id,
+    pub replica_id: Id,
     pub position: u64,
     pub part: u32,
     pub digest: u64,
@@ -107,9 +107,9 @@ impl FeedRow {
             worker: worker.name().to_owned(),
             rank: worker.rank(),
             counter: key.map_or(0, |key| key.incarnation.counter),
-            token: key.map_or_else(String::new, |key| key.incarnation.token.as_str().to_owned()),
+            boot_id: key.map_or_else(String::new, |key| key.incarnation.boot_id.as_str().to_owned()),
             generation: key.map_or(0, |key| key.generation.counter),
-            life: LifeId(key.map_or(0, |key| key.generation.life)).into(),
+            replica_id: ReplicaId(key.map_or(0, |key| key.generation.replica_id)).into(),
             position: key.map_or(0, |key| key.position),
             part: key.map_or(0, |key| key.part),
             digest,
@@ -119,11 +119,11 @@ impl FeedRow {
     /// Returns worker and position; `None` if a name is invalid.
     pub(crate) fn read(&self) -> Option<(WorkerId, Option<StoredKey>)> {
         let worker = WorkerId::new(&self.worker, self.rank).ok()?;
-        if self.token.is_empty() {
+        if self.boot_id.is_empty() {
             return Some((worker, None));
         }
-        let incarnation = Incarnation { counter: self.counter, token: Token::new(&self.token).ok()? };
-        let generation = Generation { counter: self.generation, life: LifeId::from(self.life).0 };
+        let incarnation = Incarnation { counter: self.counter, boot_id: BootId::new(&self.boot_id).ok()? };
+        let generation = Generation { counter: self.generation, replica_id: ReplicaId::from(self.replica_id).0 };
         Some((worker, Some(StoredKey { incarnation, generation, position: self.position, part: self.part })))
     }
 }
@@ -132,7 +132,7 @@ impl FeedRow {
 /// One frame carries everything that changed within a push delay.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub(crate) struct Ops {
-    pub life: Id,
+    pub replica_id: Id,
     /// Number of the first op.
     pub first: u64,
     pub ops: Vec<ByteBuf>,
@@ -171,16 +171,16 @@ pub(crate) struct LoadRow {
 /// Request for the ops that follow these positions.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub(crate) struct Pull {
-    /// 24-byte rows: life, last op applied.
-    pub lives: ByteBuf,
+    /// 24-byte rows: replica ID, last op applied.
+    pub replica_ids: ByteBuf,
     pub feeds: Vec<FeedRow>,
 }
 
 /// The sender no longer retains the requested ops.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub(crate) struct Trimmed {
-    /// 24-byte rows: life, last op applied by the sender.
-    pub lives: ByteBuf,
+    /// 24-byte rows: replica ID, last op applied by the sender.
+    pub replica_ids: ByteBuf,
     pub feeds: Vec<FeedRow>,
 }
 
@@ -233,7 +233,7 @@ pub(crate) struct RepairEnd {
 /// Request for a chunk of a transfer.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub(crate) struct TransferRequest {
-    /// 0: state of a feed, 1: state of an ingester.
+    /// 0: state of a feed, 1: state of a subscriber.
     pub kind: u8,
     pub worker: String,
     pub rank: u16,
@@ -259,13 +259,13 @@ pub(crate) struct TransferChunk {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Id(#[serde(with = "serde_bytes")] pub [u8; 16]);
 
-impl From<LifeId> for Id {
-    fn from(life: LifeId) -> Self {
-        Self(life.0.to_be_bytes())
+impl From<ReplicaId> for Id {
+    fn from(replica_id: ReplicaId) -> Self {
+        Self(replica_id.0.to_be_bytes())
     }
 }
 
-impl From<Id> for LifeId {
+impl From<Id> for ReplicaId {
     fn from(id: Id) -> Self {
         Self(u128::from_be_bytes(id.0))
     }

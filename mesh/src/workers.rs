@@ -1,6 +1,6 @@
 //! Events of the local gateway about workers, converted to ops: placements, probes, removals and resets.
 //!
-//! A gateway issues no stamps before it has joined (rule e) and none while its clock is ahead of the mesh (rule a). Such ops are
+//! A gateway issues no timestamps before it has joined (rule e) and none while its clock is ahead of the mesh (rule a). Such ops are
 //! dropped and counted. They never delay a request.
 //!
 //! Workers that no gateway lists are removed here, too.
@@ -11,15 +11,15 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
 use covey_crdt::hash::BlockHash;
-use covey_crdt::id::{Incarnation, Token, WorkerId};
+use covey_crdt::id::{Incarnation, BootId, WorkerId};
 use covey_crdt::keyspace::Keyspace;
 use covey_crdt::limits::{KEYSPACES_PER_WORKER_MAX, WORKERS_MAX};
 use covey_crdt::op::{Op, Touch, WorkerUpdate};
-use covey_crdt::plant::{Plant, planted};
+use covey_crdt::mutant::{Mutant, is_active};
 use covey_crdt::worker::{WorkerMeta, WorkerRecord};
 
 use crate::context::Context;
-use crate::events::raise_floor;
+use crate::events::raise_watermark;
 use crate::events::roles::is_owner;
 use crate::input::{Local, MonoTime};
 use crate::limits::{FLAP_MS, FLAPS_MAX, UNLISTED_MS, WAITING_MAX};
@@ -27,15 +27,15 @@ use crate::load::Loads;
 use crate::log::Logs;
 use crate::members::Members;
 use crate::node_config::NodeConfig;
-use crate::observe::note::{DropReason, Note};
+use crate::observe::mesh_event::{DropReason, MeshEvent};
 
 /// State of the conversion from local events to ops.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Workers {
     /// Events that wait until the gateway has joined.
     waiting: VecDeque<Local>,
-    /// Recent token changes per worker.
-    token_changes: BTreeMap<WorkerId, VecDeque<MonoTime>>,
+    /// Recent boot ID changes per worker.
+    boot_id_changes: BTreeMap<WorkerId, VecDeque<MonoTime>>,
     /// Time since which no live gateway lists a worker.
     unlisted_since: BTreeMap<WorkerId, MonoTime>,
     /// Whether the gateway has shut down and no longer issues ops.
@@ -43,7 +43,7 @@ pub(crate) struct Workers {
 }
 
 impl Workers {
-    /// Handles an event about a worker, or keeps it until the gateway has joined and has a life.
+    /// Handles an event about a worker, or keeps it until the gateway has joined and has a replica ID.
     pub(crate) fn on_local(
         &mut self,
         ctx: &mut Context,
@@ -52,7 +52,7 @@ impl Workers {
         has_joined: bool,
         allows_ops: bool,
     ) {
-        if (has_joined && logs.can_publish(ctx)) || planted(Plant::StampsBeforeJoining) {
+        if (has_joined && logs.can_publish(ctx)) || is_active(Mutant::TimestampsBeforeJoining) {
             self.handle(ctx, logs, local, allows_ops);
         } else if self.waiting.len() < WAITING_MAX {
             self.waiting.push_back(local);
@@ -65,7 +65,7 @@ impl Workers {
         !self.waiting.is_empty()
     }
 
-    /// Handles the events that waited for the gateway to join. If its life ends during this, the others wait for the next one.
+    /// Handles the events that waited for the gateway to join. If its replica ID ends during this, the others wait for the next one.
     pub(crate) fn handle_waiting(&mut self, ctx: &mut Context, logs: &mut Logs, allows_ops: bool) {
         while logs.can_publish(ctx)
             && let Some(local) = self.waiting.pop_front()
@@ -86,12 +86,12 @@ impl Workers {
             Local::Place { worker, keyspace, incarnation, chain } => {
                 place(ctx, logs, worker, &keyspace, incarnation, &chain);
             }
-            Local::Probed { worker, started_at, token, capacity_tokens } => {
-                self.on_probe(ctx, logs, worker, &started_at, token, capacity_tokens);
+            Local::Probed { worker, started_at, boot_id, capacity_tokens } => {
+                self.on_probe(ctx, logs, worker, &started_at, boot_id, capacity_tokens);
             }
             Local::Removed { worker } => self.remove(ctx, logs, worker),
             Local::Reset { worker } => reset(ctx, logs, &worker),
-            Local::RaiseIncarnation { worker } => self.raise_with_same_token(ctx, logs, worker),
+            Local::RaiseIncarnation { worker } => self.raise_with_same_boot_id(ctx, logs, worker),
             Local::Labelled { worker, labels } => {
                 let record = logs.replica.record(&worker).filter(|record| !record.incarnation.is_removed());
                 let Some(incarnation) = record.map(|record| record.incarnation.clone()) else {
@@ -109,18 +109,18 @@ impl Workers {
         logs: &mut Logs,
         worker: WorkerId,
         started_at: &Incarnation,
-        token: Token,
+        boot_id: BootId,
         capacity_tokens: Option<u64>,
     ) {
         let unknown = Incarnation::unknown();
         let record = logs.replica.record(&worker);
         let current = record.map_or(&unknown, |record| &record.incarnation);
-        // P12: a probe that started before the incarnation was adopted may return the token of the previous engine.
-        if current != started_at && !planted(Plant::LateProbeBelieved) {
+        // P12: a probe that started before the incarnation was adopted may return the boot ID of the previous engine.
+        if current != started_at && !is_active(Mutant::LateProbeBelieved) {
             return drop_op(ctx, DropReason::Incarnation);
         }
-        if current.token != token || current.counter == 0 {
-            return self.raise_incarnation(ctx, logs, worker, token, capacity_tokens, None);
+        if current.boot_id != boot_id || current.counter == 0 {
+            return self.raise_incarnation(ctx, logs, worker, boot_id, capacity_tokens, None);
         }
         let known = record.and_then(|record| record.capacity_tokens);
         if capacity_tokens.is_some_and(|tokens| known.is_none_or(|known| tokens < known)) {
@@ -147,7 +147,7 @@ impl Workers {
             let since = *self.unlisted_since.entry(worker.clone()).or_insert(ctx.now);
             if ctx.now.since_ms(since) >= UNLISTED_MS && is_owner(config, members, &worker) {
                 self.remove(ctx, logs, worker.clone());
-                ctx.note(Note::RemovedAgain { worker });
+                ctx.record_event(MeshEvent::RemovedAgain { worker });
             }
         }
     }
@@ -155,18 +155,18 @@ impl Workers {
     /// Removes a worker, unless another gateway has done so.
     fn remove(&mut self, ctx: &mut Context, logs: &mut Logs, worker: WorkerId) {
         if logs.replica.record(&worker).is_some_and(|record| !record.incarnation.is_removed()) {
-            self.raise_incarnation(ctx, logs, worker, Token::removed(), None, None);
+            self.raise_incarnation(ctx, logs, worker, BootId::removed(), None, None);
         }
     }
 
     /// Discards the coverage of a worker while its engine continues to run (R11).
-    fn raise_with_same_token(&mut self, ctx: &mut Context, logs: &mut Logs, worker: WorkerId) {
+    fn raise_with_same_boot_id(&mut self, ctx: &mut Context, logs: &mut Logs, worker: WorkerId) {
         let record = logs.replica.record(&worker).filter(|record| !record.incarnation.is_removed());
         let Some(WorkerRecord { incarnation, capacity_tokens, meta, .. }) = record.cloned() else {
             return drop_op(ctx, DropReason::UnknownWorker);
         };
         let labels = meta.map(|meta| meta.labels);
-        self.raise_incarnation(ctx, logs, worker, incarnation.token, capacity_tokens, labels);
+        self.raise_incarnation(ctx, logs, worker, incarnation.boot_id, capacity_tokens, labels);
     }
 
     fn raise_incarnation(
@@ -174,7 +174,7 @@ impl Workers {
         ctx: &mut Context,
         logs: &mut Logs,
         worker: WorkerId,
-        token: Token,
+        boot_id: BootId,
         capacity_tokens: Option<u64>,
         labels: Option<Vec<Arc<str>>>,
     ) {
@@ -184,15 +184,15 @@ impl Workers {
             return drop_op(ctx, DropReason::Limit);
         }
         if current.is_some() && self.flaps(ctx.now, &worker) {
-            return ctx.note(Note::TokenFlaps { worker });
+            return ctx.record_event(MeshEvent::BootIdFlaps { worker });
         }
-        let incarnation = current.unwrap_or_else(Incarnation::unknown).next(token);
+        let incarnation = current.unwrap_or_else(Incarnation::unknown).next(boot_id);
         publish_update(ctx, logs, worker, incarnation, capacity_tokens, labels);
     }
 
-    /// Counts a token change. Returns whether there were too many.
+    /// Counts a boot ID change. Returns whether there were too many.
     fn flaps(&mut self, now: MonoTime, worker: &WorkerId) -> bool {
-        let recent = self.token_changes.entry(worker.clone()).or_default();
+        let recent = self.boot_id_changes.entry(worker.clone()).or_default();
         recent.retain(|at| now.since_ms(*at) < FLAP_MS);
         if recent.len() >= FLAPS_MAX {
             return true;
@@ -201,14 +201,14 @@ impl Workers {
         false
     }
 
-    /// Discards token changes that are no longer relevant.
+    /// Discards boot ID changes that are no longer relevant.
     pub(crate) fn trim(&mut self, now: MonoTime) {
-        self.token_changes.retain(|_, changes| changes.back().is_some_and(|last| now.since_ms(*last) < FLAP_MS));
+        self.boot_id_changes.retain(|_, changes| changes.back().is_some_and(|last| now.since_ms(*last) < FLAP_MS));
     }
 }
 
 fn drop_op(ctx: &mut Context, why: DropReason) {
-    ctx.note(Note::Dropped { why });
+    ctx.record_event(MeshEvent::Dropped { why });
 }
 
 fn publish_update(
@@ -219,9 +219,9 @@ fn publish_update(
     capacity_tokens: Option<u64>,
     labels: Option<Vec<Arc<str>>>,
 ) {
-    let stamp = logs.stamp(ctx);
-    let meta = labels.map(|labels| WorkerMeta { stamp, rules: 0, lanes: Vec::new(), labels });
-    logs.publish(ctx, &Op::Worker(WorkerUpdate { worker, incarnation, capacity_tokens, meta, stamp }));
+    let timestamp = logs.timestamp(ctx);
+    let meta = labels.map(|labels| WorkerMeta { timestamp, rules: 0, lanes: Vec::new(), labels });
+    logs.publish(ctx, &Op::Worker(WorkerUpdate { worker, incarnation, capacity_tokens, meta, timestamp }));
 }
 
 fn place(
@@ -247,8 +247,8 @@ fn place(
         return drop_op(ctx, DropReason::Limit);
     }
     let Ok((end, tip)) = logs.replica.learn_chain(chain) else { return drop_op(ctx, DropReason::Limit) };
-    let stamp = logs.stamp(ctx);
-    logs.publish(ctx, &Op::Touch(Touch { worker, keyspace: Arc::clone(keyspace), incarnation, tip, stamp }));
+    let timestamp = logs.timestamp(ctx);
+    logs.publish(ctx, &Op::Touch(Touch { worker, keyspace: Arc::clone(keyspace), incarnation, tip, timestamp }));
     logs.replica.release(end);
 }
 
@@ -259,7 +259,7 @@ fn reset(ctx: &mut Context, logs: &mut Logs, worker: &WorkerId) {
     }
     let keyspaces: Vec<_> = logs.replica.holders_in(worker).map(|(keyspace, _)| Arc::clone(keyspace)).collect();
     for keyspace in keyspaces {
-        let through = logs.stamp(ctx);
-        raise_floor(ctx, logs, worker, keyspace, through);
+        let through = logs.timestamp(ctx);
+        raise_watermark(ctx, logs, worker, keyspace, through);
     }
 }

@@ -7,7 +7,7 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
-use covey::ingest::{Event, Medium, Removed, Stored};
+use covey::kv_events::{Event, Medium, Removed, Stored};
 use covey_crdt::hash::{BlockHash, BlockHasher, HashKey};
 use covey_crdt::id::ModelName;
 use covey_crdt::keyspace::{HashKeyId, Keyspace, Unit};

@@ -1,6 +1,6 @@
 //! The command line of the simulator.
 //!
-//! Exit codes: 0 success, 1 a failure or a figure out of range, 2 wrong usage. Not here: the subcommands (`covey_sim`).
+//! Exit codes: 0 success, 1 a failure or a result out of range, 2 wrong usage. Not here: the subcommands (`covey_sim`).
 
 use std::process::ExitCode;
 
@@ -10,7 +10,7 @@ use covey_sim::bench::demo::{self, DemoArgs};
 use covey_sim::bench::envoy::{self, EnvoyArgs};
 use covey_sim::bench::events::{self, EventsArgs};
 use covey_sim::bench::race::{self, RaceArgs};
-use covey_sim::commands::{self, LegsArgs, RunArgs, ShrinkArgs, SwarmArgs};
+use covey_sim::commands::{self, ScenariosArgs, RunArgs, ShrinkArgs, SwarmArgs};
 use covey_sim::eval::{self, EvalArgs};
 use covey_sim::serve::{self, ServeArgs};
 use covey_sim::worker::{self, WorkerArgs};
@@ -36,7 +36,7 @@ enum Command {
     /// Compare predictions from KV events with the engines' reports, while caches are full and processes fail
     Events(Box<EventsArgs>),
     /// Run long scenarios in virtual time: partitions, restarts, deployments and large fleets under load
-    Legs(LegsArgs),
+    Scenarios(ScenariosArgs),
     /// Compare Covey with other routers under the same load, with real processes on this machine
     Race(Box<RaceArgs>),
     /// Run one plan of the deterministic simulator and print its result
@@ -63,7 +63,7 @@ fn main() -> ExitCode {
             Command::Envoy(args) => envoy::run(&args).await,
             Command::Eval(args) => eval::run(&args),
             Command::Events(args) => events::run(&args).await,
-            Command::Legs(args) => commands::legs(&args),
+            Command::Scenarios(args) => commands::scenarios(&args),
             Command::Race(args) => race::run(&args).await,
             Command::Run(args) => commands::run(&args),
             Command::Serve(args) => serve::run(&args).await,

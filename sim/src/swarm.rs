@@ -15,7 +15,7 @@ use std::time::Instant;
 use rustix::time::{ClockId, clock_gettime};
 
 use crate::invariants::Violation;
-use crate::marks;
+use crate::coverage_counters;
 use crate::plan::Plan;
 use crate::trace::{Collector, Tracer, first_difference};
 use crate::world::{Outcome, Watch, World};
@@ -47,8 +47,8 @@ pub struct Report {
     pub twice: u64,
     /// Failed seeds with their violations.
     pub failures: BTreeMap<u64, Vec<Violation>>,
-    /// Count of each mark.
-    pub marks: BTreeMap<&'static str, u64>,
+    /// Count of each coverage counter.
+    pub coverage_counters: BTreeMap<&'static str, u64>,
     /// Number of inputs and outputs of nodes, including second runs.
     pub events: u64,
     /// Number of written ops by seed.
@@ -74,10 +74,10 @@ impl Report {
         ops.get(ops.len() / 2).copied().unwrap_or(0)
     }
 
-    /// Returns the required marks that no seed set.
+    /// Returns the required coverage counters that no seed set.
     #[must_use]
-    pub fn marks_missing(&self) -> Vec<&'static str> {
-        marks::required().filter(|mark| !self.marks.contains_key(mark)).collect()
+    pub fn counters_missing(&self) -> Vec<&'static str> {
+        coverage_counters::required().filter(|counter| !self.coverage_counters.contains_key(counter)).collect()
     }
 
     fn add(&mut self, seed: u64, outcome: Outcome) {
@@ -88,8 +88,8 @@ impl Report {
             self.slowest_ms.insert(place, (ms, seed));
             self.slowest_ms.truncate(SLOWEST);
         }
-        for (mark, count) in outcome.marks {
-            *self.marks.entry(mark).or_default() += count;
+        for (counter, count) in outcome.coverage_counters {
+            *self.coverage_counters.entry(counter).or_default() += count;
         }
         if !outcome.violations.is_empty() {
             self.failures.insert(seed, outcome.violations);

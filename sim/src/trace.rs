@@ -11,7 +11,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use bytes::Bytes;
 use covey_crdt::digest::Digest;
 use covey_mesh::class::Class;
-use covey_mesh::note::Note;
+use covey_mesh::mesh_event::MeshEvent;
 
 use crate::plan::Plan;
 use crate::world::World;
@@ -38,8 +38,8 @@ pub struct Step {
     pub text: String,
     /// Whether a frame arrived.
     pub is_frame: bool,
-    /// Notes of nodes during the event.
-    pub notes: Vec<(usize, String)>,
+    /// Mesh events of nodes during the event.
+    pub mesh_events: Vec<(usize, String)>,
 }
 
 impl fmt::Display for Step {
@@ -50,7 +50,7 @@ impl fmt::Display for Step {
         if let Some(digest) = self.digest {
             write!(f, ", digest {:08x}", digest.0 >> 96)?;
         }
-        self.notes.iter().try_for_each(|(node, note)| write!(f, " [{}: {note}]", node_name(*node)))
+        self.mesh_events.iter().try_for_each(|(node, event)| write!(f, " [{}: {event}]", node_name(*node)))
     }
 }
 
@@ -64,8 +64,8 @@ pub trait Tracer: Send {
         true
     }
 
-    /// Receives a note of a node before the other outputs of the same turn.
-    fn note(&mut self, _world: &World, _node: usize, _note: &Note) {}
+    /// Receives a mesh event of a node before the other outputs of the same turn.
+    fn record_event(&mut self, _world: &World, _node: usize, _event: &MeshEvent) {}
 
     /// Receives a frame that a node sends.
     fn frame(&mut self, _node: usize, _class: Class, _frame: &Bytes) {}
@@ -126,7 +126,7 @@ impl Collected {
         let mut due: BTreeSet<u64> = self.0.back().map(|last| last.seq).into_iter().collect();
         let is_relevant = |step: &&Step| {
             let is_here = step.node.is_some_and(|node| nodes.is_empty() || nodes.contains(&node));
-            is_here && (step.is_frame || !step.notes.is_empty())
+            is_here && (step.is_frame || !step.mesh_events.is_empty())
         };
         due.extend(self.0.iter().rev().filter(is_relevant).take(most / 2).map(|step| step.seq));
         let mut found = Vec::new();
@@ -164,7 +164,7 @@ mod tests {
             hash,
             text: format!("frame {hash}"),
             is_frame: true,
-            notes: Vec::new(),
+            mesh_events: Vec::new(),
         };
         Collected(steps.iter().map(step).collect())
     }

@@ -1,12 +1,12 @@
 //! Requests and workers of the simulated mesh. Gateways send conversations with shared prefixes to workers.
 //!
-//! Not here: token-level workloads for real processes (`workload`).
+//! Not here: boot-id-level workloads for real processes (`workload`).
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use covey_crdt::hash::BlockHash;
-use covey_crdt::id::{ModelName, Token, WorkerId};
+use covey_crdt::id::{ModelName, BootId, WorkerId};
 use covey_crdt::keyspace::{HashKeyId, Keyspace, Unit};
 use covey_mesh::input::Load;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
@@ -157,11 +157,11 @@ impl Traffic {
         old
     }
 
-    /// Returns the token of an engine process. The order of tokens has no meaning.
+    /// Returns the boot ID of an engine process. The order of tokens has no meaning.
     #[must_use]
-    pub fn token(&self, worker: usize, process: u64) -> Token {
+    pub fn boot_id(&self, worker: usize, process: u64) -> BootId {
         let word = xxh3_64_with_seed(&(worker as u64).to_le_bytes(), self.seed ^ process);
-        Token::new(&format!("{word:x}")).expect("a valid token")
+        BootId::new(&format!("{word:x}")).expect("a valid boot ID")
     }
 
     /// Returns a random worker and load.

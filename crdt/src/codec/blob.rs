@@ -1,4 +1,4 @@
-//! Repair messages as blobs: tables of texts and lives, followed by rows that refer to them.
+//! Repair messages as blobs: tables of texts and replica IDs, followed by rows that refer to them.
 //!
 //! Not here: the rows. A table has at most 65,536 entries. Senders bound their messages far below that.
 
@@ -8,7 +8,7 @@ use smol_str::SmolStr;
 
 use super::bytes::{Decoded, Reader, Writer};
 use super::names::{ReadNames, WriteNames};
-use crate::id::LifeId;
+use crate::id::ReplicaId;
 
 /// Texts in one blob: far above the number of names in a message, and few enough to bound the memory for empty texts.
 const TEXTS_MAX: usize = 8_192;
@@ -41,7 +41,7 @@ impl<T: Ord> Entries<T> {
 pub(super) struct BlobWriter {
     pub(super) rows: Writer,
     texts: Entries<SmolStr>,
-    lives: Entries<LifeId>,
+    replica_ids: Entries<ReplicaId>,
 }
 
 impl BlobWriter {
@@ -53,7 +53,7 @@ impl BlobWriter {
     pub(super) fn finish(&self) -> Vec<u8> {
         let mut blob = Writer::default();
         self.texts.append_to(&mut blob);
-        self.lives.append_to(&mut blob);
+        self.replica_ids.append_to(&mut blob);
         blob.bytes.extend_from_slice(&self.rows.bytes);
         blob.bytes
     }
@@ -68,8 +68,8 @@ impl WriteNames for BlobWriter {
         self.rows.u16(self.texts.number(text.into(), |table| table.text(text)));
     }
 
-    fn life(&mut self, life: LifeId) {
-        self.rows.u16(self.lives.number(life, |table| table.life(life)));
+    fn replica_id(&mut self, replica_id: ReplicaId) {
+        self.rows.u16(self.replica_ids.number(replica_id, |table| table.replica_id(replica_id)));
     }
 }
 
@@ -77,7 +77,7 @@ impl WriteNames for BlobWriter {
 pub(super) struct BlobReader<'a> {
     pub(super) rows: Reader<'a>,
     texts: Vec<SmolStr>,
-    lives: Vec<LifeId>,
+    replica_ids: Vec<ReplicaId>,
 }
 
 impl<'a> BlobReader<'a> {
@@ -88,8 +88,8 @@ impl<'a> BlobReader<'a> {
             return Err(at);
         }
         let texts = (0..texts).map(|_| rows.text()).collect::<Decoded<_>>()?;
-        let lives = (0..rows.count(16)?).map(|_| rows.life()).collect::<Decoded<_>>()?;
-        Ok(Self { rows, texts, lives })
+        let replica_ids = (0..rows.count(16)?).map(|_| rows.replica_id()).collect::<Decoded<_>>()?;
+        Ok(Self { rows, texts, replica_ids })
     }
 }
 
@@ -103,8 +103,8 @@ impl<'a> ReadNames<'a> for BlobReader<'a> {
         self.texts.get(usize::from(self.rows.u16()?)).cloned().ok_or(at)
     }
 
-    fn life(&mut self) -> Decoded<LifeId> {
+    fn replica_id(&mut self) -> Decoded<ReplicaId> {
         let at = self.rows.error();
-        self.lives.get(usize::from(self.rows.u16()?)).copied().ok_or(at)
+        self.replica_ids.get(usize::from(self.rows.u16()?)).copied().ok_or(at)
     }
 }

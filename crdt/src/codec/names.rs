@@ -1,6 +1,6 @@
-//! Encoding of the values that contain texts or lives: workers, incarnations, keyspaces and stamps.
+//! Encoding of the values that contain texts or replica IDs: workers, incarnations, keyspaces and timestamps.
 //!
-//! An op contains its texts and lives. A repair message repeats them often, so it refers to tables (`blob`).
+//! An op contains its texts and replica IDs. A repair message repeats them often, so it refers to tables (`blob`).
 //!
 //! Not here: plain numbers (`bytes`).
 
@@ -9,16 +9,16 @@ use std::sync::Arc;
 use smol_str::SmolStr;
 
 use super::bytes::{Decoded, Reader, Writer};
-use crate::id::{Incarnation, LifeId, ModelName, Token, WorkerId};
+use crate::id::{Incarnation, ReplicaId, ModelName, BootId, WorkerId};
 use crate::keyspace::{HashKeyId, HashScheme, Keyspace, Unit};
 use crate::limits::BLOCK_UNITS_MAX;
-use crate::stamp::{Hlc, Rank, Stamp};
+use crate::timestamp::{Hlc, Rank, Timestamp};
 
-/// Writes values that contain texts or lives.
+/// Writes values that contain texts or replica IDs.
 pub(super) trait WriteNames {
     fn rows(&mut self) -> &mut Writer;
     fn text(&mut self, text: &str);
-    fn life(&mut self, life: LifeId);
+    fn replica_id(&mut self, replica_id: ReplicaId);
 
     fn worker(&mut self, worker: &WorkerId) {
         self.text(worker.name());
@@ -27,7 +27,7 @@ pub(super) trait WriteNames {
 
     fn incarnation(&mut self, incarnation: &Incarnation) {
         self.rows().u64(incarnation.counter);
-        self.text(incarnation.token.as_str());
+        self.text(incarnation.boot_id.as_str());
     }
 
     fn keyspace(&mut self, keyspace: &Keyspace) {
@@ -45,20 +45,20 @@ pub(super) trait WriteNames {
         self.keyspace(keyspace);
     }
 
-    fn stamp(&mut self, stamp: Stamp) {
-        self.rows().u64(stamp.hlc.to_bits());
-        self.life(stamp.life);
+    fn timestamp(&mut self, timestamp: Timestamp) {
+        self.rows().u64(timestamp.hlc.to_bits());
+        self.replica_id(timestamp.replica_id);
     }
 
-    fn optional_stamp(&mut self, stamp: Option<Stamp>) {
-        self.rows().flag(stamp.is_some());
-        if let Some(stamp) = stamp {
-            self.stamp(stamp);
+    fn optional_timestamp(&mut self, timestamp: Option<Timestamp>) {
+        self.rows().flag(timestamp.is_some());
+        if let Some(timestamp) = timestamp {
+            self.timestamp(timestamp);
         }
     }
 
     fn rank(&mut self, rank: Rank) {
-        self.stamp(rank.stamp);
+        self.timestamp(rank.timestamp);
         self.rows().u32(rank.depth);
     }
 }
@@ -67,7 +67,7 @@ pub(super) trait WriteNames {
 pub(super) trait ReadNames<'a> {
     fn rows(&mut self) -> &mut Reader<'a>;
     fn text(&mut self) -> Decoded<SmolStr>;
-    fn life(&mut self) -> Decoded<LifeId>;
+    fn replica_id(&mut self) -> Decoded<ReplicaId>;
 
     fn worker(&mut self) -> Decoded<WorkerId> {
         let at = self.rows().error();
@@ -76,7 +76,7 @@ pub(super) trait ReadNames<'a> {
 
     fn incarnation(&mut self) -> Decoded<Incarnation> {
         let (at, counter) = (self.rows().error(), self.rows().u64()?);
-        Ok(Incarnation { counter, token: Token::decoded(self.text()?).map_err(|_| at)? })
+        Ok(Incarnation { counter, boot_id: BootId::decoded(self.text()?).map_err(|_| at)? })
     }
 
     fn keyspace(&mut self) -> Decoded<Arc<Keyspace>> {
@@ -94,16 +94,16 @@ pub(super) trait ReadNames<'a> {
         Ok((self.worker()?, self.incarnation()?, self.keyspace()?))
     }
 
-    fn stamp(&mut self) -> Decoded<Stamp> {
-        Ok(Stamp { hlc: Hlc::from_bits(self.rows().u64()?), life: self.life()? })
+    fn timestamp(&mut self) -> Decoded<Timestamp> {
+        Ok(Timestamp { hlc: Hlc::from_bits(self.rows().u64()?), replica_id: self.replica_id()? })
     }
 
-    fn optional_stamp(&mut self) -> Decoded<Option<Stamp>> {
-        if self.rows().flag()? { self.stamp().map(Some) } else { Ok(None) }
+    fn optional_timestamp(&mut self) -> Decoded<Option<Timestamp>> {
+        if self.rows().flag()? { self.timestamp().map(Some) } else { Ok(None) }
     }
 
     fn rank(&mut self) -> Decoded<Rank> {
-        Ok(Rank { stamp: self.stamp()?, depth: self.rows().u32()? })
+        Ok(Rank { timestamp: self.timestamp()?, depth: self.rows().u32()? })
     }
 }
 
@@ -117,8 +117,8 @@ impl WriteNames for Writer {
         self.bytes.extend_from_slice(text.as_bytes());
     }
 
-    fn life(&mut self, life: LifeId) {
-        self.u128(life.0);
+    fn replica_id(&mut self, replica_id: ReplicaId) {
+        self.u128(replica_id.0);
     }
 }
 
@@ -131,7 +131,7 @@ impl<'a> ReadNames<'a> for Reader<'a> {
         self.str().map(SmolStr::new)
     }
 
-    fn life(&mut self) -> Decoded<LifeId> {
-        self.u128().map(LifeId)
+    fn replica_id(&mut self) -> Decoded<ReplicaId> {
+        self.u128().map(ReplicaId)
     }
 }

@@ -23,7 +23,7 @@ pub(super) fn write_details(rows: &mut Writer, capacity_tokens: Option<u64>, met
         rows.u64(tokens);
     }
     let Some(meta) = meta else { return };
-    rows.stamp(meta.stamp);
+    rows.timestamp(meta.timestamp);
     rows.u16(meta.rules);
     rows.u8(u8::try_from(meta.lanes.len()).expect("a roster is bounded"));
     for lane in &meta.lanes {
@@ -50,7 +50,7 @@ pub(super) fn read_details(rows: &mut Reader<'_>) -> Decoded<Details> {
 }
 
 fn read_meta(rows: &mut Reader<'_>) -> Decoded<WorkerMeta> {
-    let (stamp, rules) = (rows.stamp()?, rows.u16()?);
+    let (timestamp, rules) = (rows.timestamp()?, rows.u16()?);
     let at = rows.error();
     let lanes_len = usize::from(rows.u8()?);
     if lanes_len > LANES_MAX {
@@ -74,5 +74,5 @@ fn read_meta(rows: &mut Reader<'_>) -> Decoded<WorkerMeta> {
     for _ in 0..labels_len {
         labels.push(rows.str()?.into());
     }
-    Ok(WorkerMeta { stamp, rules, lanes, labels })
+    Ok(WorkerMeta { timestamp, rules, lanes, labels })
 }

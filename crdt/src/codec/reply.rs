@@ -9,7 +9,7 @@ use super::record::{read_details, write_details};
 use super::request::{read_cursor, write_cursor};
 use crate::id::WorkerId;
 use crate::repair::reply::{HolderSlice, Outline, Reply};
-use crate::stamp::Stamp;
+use crate::timestamp::Timestamp;
 use crate::state::record::WorkerRecord;
 
 /// Encodes a repair reply.
@@ -17,24 +17,24 @@ use crate::state::record::WorkerRecord;
 pub fn encode_reply(reply: &Reply) -> Vec<u8> {
     let segments = reply.holders.iter().map(|holder| holder.segments.len()).sum::<usize>();
     let mut blob = BlobWriter::with_capacity(64 + 38 * segments);
-    blob.stamp(reply.tombstone_floor);
+    blob.timestamp(reply.tombstone_watermark);
     blob.rows.u32(reply.answered);
-    blob.optional_stamp(reply.answered_to);
+    blob.optional_timestamp(reply.answered_to);
     write_cursor(&mut blob, reply.next.as_ref());
     blob.rows.count(reply.workers.len());
     for (worker, record) in &reply.workers {
         blob.worker(worker);
         blob.incarnation(&record.incarnation);
         write_details(&mut blob.rows, record.capacity_tokens, record.meta.as_ref());
-        blob.optional_stamp(record.removed_at);
+        blob.optional_timestamp(record.removed_at);
     }
     blob.rows.count(reply.holders.len());
     for holder in &reply.holders {
         blob.holder(&holder.worker, &holder.incarnation, &holder.keyspace);
-        blob.rank(holder.floor);
+        blob.rank(holder.watermark);
         blob.rows.count(holder.segments.len());
-        for (stamp, tip) in &holder.segments {
-            blob.stamp(*stamp);
+        for (timestamp, tip) in &holder.segments {
+            blob.timestamp(*timestamp);
             blob.rows.tip(*tip);
         }
     }
@@ -46,7 +46,7 @@ pub fn encode_reply(reply: &Reply) -> Vec<u8> {
         blob.rows.u32(outline.segments);
         blob.rows.count(outline.buckets.len());
         for (end, sum) in &outline.buckets {
-            blob.stamp(*end);
+            blob.timestamp(*end);
             blob.rows.u64(*sum);
         }
     }
@@ -59,8 +59,8 @@ pub fn encode_reply(reply: &Reply) -> Vec<u8> {
 /// [`DecodeError`] if the bytes are not one reply.
 pub fn decode_reply(bytes: &[u8]) -> Result<Reply, DecodeError> {
     let mut blob = BlobReader::new(bytes)?;
-    let mut reply = Reply { tombstone_floor: blob.stamp()?, ..Reply::default() };
-    (reply.answered, reply.answered_to) = (blob.rows.u32()?, blob.optional_stamp()?);
+    let mut reply = Reply { tombstone_watermark: blob.timestamp()?, ..Reply::default() };
+    (reply.answered, reply.answered_to) = (blob.rows.u32()?, blob.optional_timestamp()?);
     reply.next = read_cursor(&mut blob)?;
     for _ in 0..blob.rows.count(16)? {
         reply.workers.push(read_worker(&mut blob)?);
@@ -78,29 +78,29 @@ pub fn decode_reply(bytes: &[u8]) -> Result<Reply, DecodeError> {
 fn read_worker(blob: &mut BlobReader<'_>) -> Decoded<(WorkerId, WorkerRecord)> {
     let (worker, incarnation) = (blob.worker()?, blob.incarnation()?);
     let (capacity_tokens, meta) = read_details(&mut blob.rows)?;
-    let record = WorkerRecord { incarnation, capacity_tokens, meta, removed_at: blob.optional_stamp()? };
+    let record = WorkerRecord { incarnation, capacity_tokens, meta, removed_at: blob.optional_timestamp()? };
     Ok((worker, record))
 }
 
 fn read_holder(blob: &mut BlobReader<'_>) -> Decoded<HolderSlice> {
     let (worker, incarnation, keyspace) = blob.holder()?;
-    let floor = blob.rank()?;
+    let watermark = blob.rank()?;
     let count = blob.rows.count(38)?;
     let mut segments = Vec::with_capacity(count);
     for _ in 0..count {
-        segments.push((blob.stamp()?, blob.rows.placed_tip()?));
+        segments.push((blob.timestamp()?, blob.rows.placed_tip()?));
     }
-    Ok(HolderSlice { worker, keyspace, incarnation, floor, segments })
+    Ok(HolderSlice { worker, keyspace, incarnation, watermark, segments })
 }
 
 fn read_outline(blob: &mut BlobReader<'_>) -> Decoded<Outline> {
     let (worker, holder) = (blob.rows.u32()?, blob.rows.u64()?);
     let (fingerprint, segments) = (blob.rows.u64()?, blob.rows.u32()?);
     let count = blob.rows.count(18)?;
-    let mut buckets: Vec<(Stamp, u64)> = Vec::with_capacity(count);
+    let mut buckets: Vec<(Timestamp, u64)> = Vec::with_capacity(count);
     for _ in 0..count {
         let at = blob.rows.error();
-        let end = blob.stamp()?;
+        let end = blob.timestamp()?;
         if buckets.last().is_some_and(|(before, _)| *before >= end) {
             return Err(at);
         }

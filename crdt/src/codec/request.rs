@@ -7,7 +7,7 @@ use super::bytes::{DecodeError, Decoded};
 use super::names::{ReadNames, WriteNames};
 use crate::lane::LaneId;
 use crate::repair::request::{Cursor, Held, Question, Request, Window};
-use crate::stamp::Stamp;
+use crate::timestamp::Timestamp;
 
 const IS_LIST: u8 = 1;
 const IS_OPEN: u8 = 2;
@@ -68,7 +68,7 @@ pub(super) fn write_cursor(blob: &mut BlobWriter, cursor: Option<&Cursor>) {
             blob.worker(worker);
             blob.keyspace(keyspace);
             blob.rows.u8(lane.0);
-            blob.optional_stamp(*after);
+            blob.optional_timestamp(*after);
         }
     }
 }
@@ -81,7 +81,7 @@ pub(super) fn read_cursor(blob: &mut BlobReader<'_>) -> Decoded<Option<Cursor>> 
         2 => Cursor::Worker(Some(blob.worker()?)),
         3 => {
             let (worker, keyspace) = (blob.worker()?, blob.keyspace()?);
-            Cursor::Holder { worker, keyspace, lane: LaneId(blob.rows.u8()?), after: blob.optional_stamp()? }
+            Cursor::Holder { worker, keyspace, lane: LaneId(blob.rows.u8()?), after: blob.optional_timestamp()? }
         }
         _ => return Err(at),
     }))
@@ -91,14 +91,14 @@ fn write_question(blob: &mut BlobWriter, question: &Question) {
     blob.rows.u32(question.worker);
     blob.rows.u64(question.holder);
     blob.rows.u32(question.incarnation);
-    blob.rows.u64(question.floor);
-    blob.optional_stamp(question.after);
+    blob.rows.u64(question.watermark);
+    blob.optional_timestamp(question.after);
     blob.rows.count(question.buckets.len());
     for (end, held) in &question.buckets {
         let list = if matches!(held, Held::List(_)) { IS_LIST } else { 0 };
         blob.rows.u8(list | if end.is_none() { IS_OPEN } else { 0 });
         if let Some(end) = end {
-            blob.stamp(*end);
+            blob.timestamp(*end);
         }
         match held {
             Held::Sum(sum) => blob.rows.u64(*sum),
@@ -112,8 +112,8 @@ fn write_question(blob: &mut BlobWriter, question: &Question) {
 
 fn read_question(blob: &mut BlobReader<'_>) -> Decoded<Question> {
     let (worker, holder) = (blob.rows.u32()?, blob.rows.u64()?);
-    let (incarnation, floor, after) = (blob.rows.u32()?, blob.rows.u64()?, blob.optional_stamp()?);
-    let mut buckets: Vec<(Option<Stamp>, Held)> = Vec::new();
+    let (incarnation, watermark, after) = (blob.rows.u32()?, blob.rows.u64()?, blob.optional_timestamp()?);
+    let mut buckets: Vec<(Option<Timestamp>, Held)> = Vec::new();
     let mut before = after;
     for left in (0..blob.rows.count(5)?).rev() {
         let at = blob.rows.error();
@@ -126,16 +126,16 @@ fn read_question(blob: &mut BlobReader<'_>) -> Decoded<Question> {
         before = end;
         buckets.push((end, held));
     }
-    Ok(Question { worker, holder, incarnation, floor, after, buckets })
+    Ok(Question { worker, holder, incarnation, watermark, after, buckets })
 }
 
-fn read_bucket(blob: &mut BlobReader<'_>) -> Decoded<(Option<Stamp>, Held)> {
+fn read_bucket(blob: &mut BlobReader<'_>) -> Decoded<(Option<Timestamp>, Held)> {
     let at = blob.rows.error();
     let flags = blob.rows.u8()?;
     if flags > IS_LIST | IS_OPEN {
         return Err(at);
     }
-    let end = if flags & IS_OPEN == 0 { Some(blob.stamp()?) } else { None };
+    let end = if flags & IS_OPEN == 0 { Some(blob.timestamp()?) } else { None };
     if flags & IS_LIST == 0 {
         return Ok((end, Held::Sum(blob.rows.u64()?)));
     }
@@ -152,15 +152,15 @@ fn read_bucket(blob: &mut BlobReader<'_>) -> Decoded<(Option<Stamp>, Held)> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::id::LifeId;
-    use crate::stamp::Hlc;
+    use crate::id::ReplicaId;
+    use crate::timestamp::Hlc;
 
     #[test]
     fn buckets_out_of_order_are_rejected() {
-        let at = |ms| Some(Stamp { hlc: Hlc::new(ms, 0), life: LifeId(1) });
-        let is_valid = |after, ends: &[Option<Stamp>]| {
+        let at = |ms| Some(Timestamp { hlc: Hlc::new(ms, 0), replica_id: ReplicaId(1) });
+        let is_valid = |after, ends: &[Option<Timestamp>]| {
             let buckets = ends.iter().map(|end| (*end, Held::Sum(5))).collect();
-            let question = Question { worker: 1, holder: 2, incarnation: 3, floor: 4, after, buckets };
+            let question = Question { worker: 1, holder: 2, incarnation: 3, watermark: 4, after, buckets };
             decode_request(&encode_request(&Request { questions: vec![question], ..Request::default() })).is_ok()
         };
         assert!(is_valid(at(1), &[at(2), at(3), None]));

@@ -27,7 +27,7 @@ const LANE_BYTES: usize = 25;
 #[must_use]
 pub fn encode_stored(op: &StoredOp) -> Vec<u8> {
     // Logs retain the allocation, so it must not grow by doubling.
-    let head = HEAD_BYTES + op.worker.name().len() + op.key.incarnation.token.as_str().len();
+    let head = HEAD_BYTES + op.worker.name().len() + op.key.incarnation.boot_id.as_str().len();
     let lanes: usize = op.lanes.iter().map(|lane| LANE_BYTES + lane.keyspace.model.as_str().len()).sum();
     let mut rows = Writer::with_capacity(head + lanes + 8 * op.hashes());
     let flags = u8::from(op.begins) | u8::from(op.is_last) << 1 | u8::from(op.is_complete) << 2;
@@ -76,7 +76,7 @@ fn write_head(rows: &mut Writer, worker: &WorkerId, key: &StoredKey, flags: u8) 
     rows.worker(worker);
     rows.incarnation(&key.incarnation);
     rows.u32(key.generation.counter);
-    rows.u128(key.generation.life);
+    rows.u128(key.generation.replica_id);
     rows.u64(key.position);
     rows.u32(key.part);
     rows.u8(flags);
@@ -85,7 +85,7 @@ fn write_head(rows: &mut Writer, worker: &WorkerId, key: &StoredKey, flags: u8) 
 fn read(bytes: &[u8]) -> Decoded<StoredOp> {
     let rows = &mut Reader::new(bytes);
     let (worker, incarnation) = (rows.worker()?, rows.incarnation()?);
-    let generation = Generation { counter: rows.u32()?, life: rows.u128()? };
+    let generation = Generation { counter: rows.u32()?, replica_id: rows.u128()? };
     let (position, part) = (rows.u64()?, rows.u32()?);
     let key = StoredKey { incarnation, generation, position, part };
     let at = rows.error();

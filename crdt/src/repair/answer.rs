@@ -1,6 +1,6 @@
 //! The donor's side: answers a request within a byte budget.
 //!
-//! A reply can end at any worker, holder or stamp. Chain content counts towards the budget. If the chain of a segment does
+//! A reply can end at any worker, holder or timestamp. Chain content counts towards the budget. If the chain of a segment does
 //! not fit, the reply ends before the segment but includes the content that fits, so each reply makes progress.
 //!
 //! Not here: comparison of one holder (`compare`). Upholds I9.
@@ -14,7 +14,7 @@ use super::outline::outline;
 use super::reply::{HolderSlice, Reply};
 use super::request::{Cursor, Request, Window};
 use crate::id::WorkerId;
-use crate::stamp::{Floor, Stamp};
+use crate::timestamp::{Watermark, Timestamp};
 use crate::state::address::{BlockRef, RunId};
 use crate::state::chain::ChainChunk;
 use crate::state::lanes::LaneKey;
@@ -145,7 +145,7 @@ impl Draft<'_> {
     /// Adds a worker record.
     pub(super) fn record(&mut self, id: &WorkerId, record: &WorkerRecord) {
         let labels = record.meta.iter().flat_map(|meta| &meta.labels).map(|label| 4 + label.len()).sum::<usize>();
-        self.spend(WORKER_BYTES + id.name().len() + record.incarnation.token.as_str().len() + labels);
+        self.spend(WORKER_BYTES + id.name().len() + record.incarnation.boot_id.as_str().len() + labels);
         self.reply.workers.push((id.clone(), record.clone()));
     }
 
@@ -154,7 +154,7 @@ impl Draft<'_> {
     fn outlines(&mut self, id: &WorkerId, worker: &Worker) {
         for (key, holder) in worker.holders.iter() {
             if holder.placed.blocks() == 0 {
-                if holder.placed.floor() > Floor::LOWEST {
+                if holder.placed.watermark() > Watermark::LOWEST {
                     self.holder_slice(id, &worker.record, key, &holder.placed);
                 }
                 continue;
@@ -167,7 +167,7 @@ impl Draft<'_> {
     }
 
     /// Adds the holders of a worker, from a position inside one of them.
-    fn holders(&mut self, id: &WorkerId, worker: &Worker, from: Option<(&LaneKey, Option<Stamp>)>) -> ControlFlow<()> {
+    fn holders(&mut self, id: &WorkerId, worker: &Worker, from: Option<(&LaneKey, Option<Timestamp>)>) -> ControlFlow<()> {
         for (key, holder) in worker.holders.iter() {
             let after = match from {
                 Some((first, _)) if key < first => continue,
@@ -175,7 +175,7 @@ impl Draft<'_> {
                 Some(_) | None => None,
             };
             let nth = self.holder_slice(id, &worker.record, key, &holder.placed);
-            let sent = self.segments(nth, holder.placed.segments(after).map(|segment| segment.stamp), &holder.placed);
+            let sent = self.segments(nth, holder.placed.segments(after).map(|segment| segment.timestamp), &holder.placed);
             if let ControlFlow::Break(last) = sent {
                 let (worker, keyspace) = (id.clone(), Arc::clone(&key.0));
                 self.reply.next = Some(Cursor::Holder { worker, keyspace, lane: key.1, after: last.or(after) });
@@ -185,7 +185,7 @@ impl Draft<'_> {
         ControlFlow::Continue(())
     }
 
-    /// Adds a holder without segments: the floor is sent first. Returns its index.
+    /// Adds a holder without segments: the watermark is sent first. Returns its index.
     pub(super) fn holder_slice(
         &mut self,
         id: &WorkerId,
@@ -198,34 +198,34 @@ impl Draft<'_> {
             worker: id.clone(),
             keyspace: Arc::clone(&key.0),
             incarnation: record.incarnation.clone(),
-            floor: placed.floor(),
+            watermark: placed.watermark(),
             segments: Vec::new(),
         });
         self.reply.holders.len() - 1
     }
 
-    /// Adds the segments with the given ascending stamps to a holder. `Break`: the budget is spent after this stamp, `None`:
+    /// Adds the segments with the given ascending timestamps to a holder. `Break`: the budget is spent after this timestamp, `None`:
     /// before the first one.
     pub(super) fn segments(
         &mut self,
         nth: usize,
-        stamps: impl Iterator<Item = Stamp>,
+        timestamps: impl Iterator<Item = Timestamp>,
         placed: &Placed,
-    ) -> ControlFlow<Option<Stamp>> {
+    ) -> ControlFlow<Option<Timestamp>> {
         let mut last = None;
-        for stamp in stamps {
-            // Segments with one stamp are sent together, because a reply continues after a stamp.
-            if last == Some(stamp) {
+        for timestamp in timestamps {
+            // Segments with one timestamp are sent together, because a reply continues after a timestamp.
+            if last == Some(timestamp) {
                 continue;
             }
-            if !placed.segments_of(stamp).all(|segment| self.content(segment.end)) {
+            if !placed.segments_of(timestamp).all(|segment| self.content(segment.end)) {
                 return ControlFlow::Break(last);
             }
-            for segment in placed.segments_of(stamp) {
-                self.reply.holders[nth].segments.push((stamp, segment.tip));
+            for segment in placed.segments_of(timestamp) {
+                self.reply.holders[nth].segments.push((timestamp, segment.tip));
                 self.spend(SEGMENT_BYTES);
             }
-            (last, self.has_progress) = (Some(stamp), true);
+            (last, self.has_progress) = (Some(timestamp), true);
             if self.is_full() {
                 return ControlFlow::Break(last);
             }
@@ -283,7 +283,7 @@ impl Replica {
         let mut draft = Draft {
             replica: self,
             salt: request.salt,
-            reply: Reply { tombstone_floor: self.tombstone_floor(), ..Reply::default() },
+            reply: Reply { tombstone_watermark: self.tombstone_watermark(), ..Reply::default() },
             sizes,
             known,
             theirs: ReceiverWorkers::new(&request.window),

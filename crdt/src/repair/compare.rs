@@ -6,10 +6,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::ControlFlow;
 
 use super::answer::Draft;
-use super::fingerprint::{floor_hash, incarnation_hash, seed, segment_fingerprint, short};
+use super::fingerprint::{watermark_hash, incarnation_hash, seed, segment_fingerprint, short};
 use super::request::{Held, Question};
 use crate::id::WorkerId;
-use crate::stamp::{Floor, Stamp};
+use crate::timestamp::{Watermark, Timestamp};
 use crate::state::lanes::LaneKey;
 use crate::state::names::worker_hash;
 use crate::state::replica::Replica;
@@ -69,23 +69,23 @@ impl Draft<'_> {
         }
     }
 
-    /// Sends the missing part of a holder. `Break`: the budget was spent after this stamp.
-    fn compare(&mut self, own: &HolderRef<'_>, question: &Question) -> ControlFlow<Option<Stamp>> {
+    /// Sends the missing part of a holder. `Break`: the budget was spent after this timestamp.
+    fn compare(&mut self, own: &HolderRef<'_>, question: &Question) -> ControlFlow<Option<Timestamp>> {
         let (record, placed) = (&own.worker.record, &own.holder.placed);
         if incarnation_hash(&record.incarnation) != question.incarnation {
             self.record(own.id, record);
         }
         let mut slice = None;
-        if placed.floor() > Floor::LOWEST && floor_hash(placed.floor()) != question.floor {
+        if placed.watermark() > Watermark::LOWEST && watermark_hash(placed.watermark()) != question.watermark {
             slice = Some(self.holder_slice(own.id, record, own.key, placed));
         }
         let seed = seed(&record.incarnation, self.salt);
         let mut segments = placed.segments(question.after).peekable();
         let mut settled = None;
         for (end, held) in &question.buckets {
-            let mut bucket: Vec<(Stamp, u64)> = Vec::new();
-            while let Some(segment) = segments.next_if(|segment| end.is_none_or(|end| segment.stamp <= end)) {
-                bucket.push((segment.stamp, segment_fingerprint(seed, &segment)));
+            let mut bucket: Vec<(Timestamp, u64)> = Vec::new();
+            while let Some(segment) = segments.next_if(|segment| end.is_none_or(|end| segment.timestamp <= end)) {
+                bucket.push((segment.timestamp, segment_fingerprint(seed, &segment)));
             }
             match held {
                 Held::Sum(theirs) => {
@@ -101,8 +101,8 @@ impl Draft<'_> {
             }
             if !bucket.is_empty() {
                 let nth = *slice.get_or_insert_with(|| self.holder_slice(own.id, record, own.key, placed));
-                let stamps = bucket.into_iter().map(|(stamp, _)| stamp);
-                if let ControlFlow::Break(last) = self.segments(nth, stamps, placed) {
+                let timestamps = bucket.into_iter().map(|(timestamp, _)| timestamp);
+                if let ControlFlow::Break(last) = self.segments(nth, timestamps, placed) {
                     return ControlFlow::Break(last.or(settled));
                 }
             }

@@ -1,16 +1,16 @@
 //! Hashes that repair compares.
 //!
 //! Fingerprints of content are seeded with the number of the session and the incarnation of the worker. Two different
-//! contents with equal fingerprints in one session therefore differ in the next one. A segment is identified by stamp and
-//! tip. Its start is left out: the blocks above it have newer stamps anyway. So if two holders have equal fingerprints,
-//! each block of the donor is at the receiver with a stamp that is at least as new.
+//! contents with equal fingerprints in one session therefore differ in the next one. A segment is identified by timestamp and
+//! tip. Its start is left out: the blocks above it have newer timestamps anyway. So if two holders have equal fingerprints,
+//! each block of the donor is at the receiver with a timestamp that is at least as new.
 //!
 //! Not here: names (`state::names`). Fingerprints are never stored and never compared across sessions.
 
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
 use crate::id::Incarnation;
-use crate::stamp::Floor;
+use crate::timestamp::Watermark;
 use crate::state::placed::{Placed, Segment};
 use crate::state::worker::Worker;
 
@@ -20,7 +20,7 @@ const SHORT_BITS: u64 = (1 << 40) - 1;
 /// Returns the fingerprint of a segment.
 pub(super) fn segment_fingerprint(seed: u64, segment: &Segment) -> u64 {
     let mut bytes = [0; 40];
-    bytes[..24].copy_from_slice(&segment.stamp.to_bytes());
+    bytes[..24].copy_from_slice(&segment.timestamp.to_bytes());
     bytes[24..].copy_from_slice(&segment.tip.path.0.to_be_bytes());
     xxh3_64_with_seed(&bytes, seed)
 }
@@ -40,15 +40,15 @@ pub(super) fn incarnation_hash(incarnation: &Incarnation) -> u32 {
     (xxh3_64(&incarnation_bytes(incarnation)) as u32).max(1)
 }
 
-/// Returns the hash of a floor.
-pub(super) fn floor_hash(floor: Floor) -> u64 {
+/// Returns the hash of a watermark.
+pub(super) fn watermark_hash(watermark: Watermark) -> u64 {
     let mut bytes = [0; 28];
-    bytes[..24].copy_from_slice(&floor.stamp.to_bytes());
-    bytes[24..].copy_from_slice(&floor.depth.to_be_bytes());
+    bytes[..24].copy_from_slice(&watermark.timestamp.to_bytes());
+    bytes[24..].copy_from_slice(&watermark.depth.to_be_bytes());
     xxh3_64(&bytes)
 }
 
-/// Returns the fingerprint of the floor and segments of a holder.
+/// Returns the fingerprint of the watermark and segments of a holder.
 pub(super) fn holder_fingerprint(seed: u64, placed: &Placed) -> u64 {
     xxh3_64_with_seed(&placed.digest().0.to_be_bytes(), seed)
 }
@@ -60,6 +60,6 @@ pub(super) fn worker_fingerprint(worker: &Worker, salt: u64) -> u64 {
 
 fn incarnation_bytes(incarnation: &Incarnation) -> Vec<u8> {
     let mut bytes = incarnation.counter.to_be_bytes().to_vec();
-    bytes.extend_from_slice(incarnation.token.as_str().as_bytes());
+    bytes.extend_from_slice(incarnation.boot_id.as_str().as_bytes());
     bytes
 }

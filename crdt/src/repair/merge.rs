@@ -1,10 +1,10 @@
 //! The receiver's side: joins a reply into the replica.
 //!
-//! Not here: the position in the walk (`walk`). Upholds I3 and I5: floors are merged first, then touches.
+//! Not here: the position in the walk (`walk`). Upholds I3 and I5: watermarks are merged first, then touches.
 
 use super::reply::Reply;
 use crate::lattice::Merged;
-use crate::stamp::Floor;
+use crate::timestamp::Watermark;
 use crate::state::replica::{ApplyError, Replica};
 
 /// Joins the state in a reply. Returns the number of segments that changed the replica.
@@ -15,18 +15,18 @@ pub(super) fn merge(replica: &mut Replica, reply: &Reply) -> Result<u32, ApplyEr
     let tips = reply.holders.iter().flat_map(|holder| &holder.segments).map(|(_, tip)| *tip);
     let resolve = |tip| replica.chains().resolve(tip).ok_or(ApplyError::Unresolved(tip));
     let ends = tips.map(resolve).collect::<Result<Vec<_>, _>>()?;
-    let _ = replica.raise_tombstone_floor(reply.tombstone_floor);
+    let _ = replica.raise_tombstone_watermark(reply.tombstone_watermark);
     for (worker, record) in &reply.workers {
         let _ = replica.merge_record(worker, record);
     }
     let (mut next, mut new) = (ends.iter(), 0);
     for holder in &reply.holders {
         let (worker, keyspace, incarnation) = (&holder.worker, &holder.keyspace, &holder.incarnation);
-        if holder.floor > Floor::LOWEST {
-            let _ = replica.raise_floor(worker, keyspace, incarnation, holder.floor);
+        if holder.watermark > Watermark::LOWEST {
+            let _ = replica.raise_watermark(worker, keyspace, incarnation, holder.watermark);
         }
-        for ((stamp, _), end) in holder.segments.iter().zip(next.by_ref()) {
-            let merged = replica.place(worker, keyspace, incarnation, *end, *stamp);
+        for ((timestamp, _), end) in holder.segments.iter().zip(next.by_ref()) {
+            let merged = replica.place(worker, keyspace, incarnation, *end, *timestamp);
             new += u32::from(merged == Merged::Changed);
         }
     }

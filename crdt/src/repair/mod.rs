@@ -6,7 +6,7 @@
 //! replicas changed in the meantime:
 //! - Whatever was equal when it was compared is at the receiver at least as it was at the donor at the start, because
 //!   both states only grow.
-//! - The buckets of a holder are compared in the order of their stamps. A touch moves blocks to newer stamps only, so a
+//! - The buckets of a holder are compared in the order of their timestamps. A touch moves blocks to newer timestamps only, so a
 //!   block that leaves a bucket before the comparison appears in a later bucket.
 //!
 //! Modules of the receiver: `walk`, `question`, `merge`. Modules of the donor: `answer`, `compare`, `outline`. Both use the

@@ -27,12 +27,12 @@ pub(super) fn outline(
     for segment in holder.placed.segments(None) {
         let fingerprint = segment_fingerprint(seed, &segment);
         match buckets.last_mut() {
-            // Segments with one stamp are never separated, because buckets are addressed by stamps.
-            Some((end, sum)) if left > 0 || *end == segment.stamp => {
-                (*end, *sum) = (segment.stamp, u64::wrapping_add(*sum, fingerprint));
+            // Segments with one timestamp are never separated, because buckets are addressed by timestamps.
+            Some((end, sum)) if left > 0 || *end == segment.timestamp => {
+                (*end, *sum) = (segment.timestamp, u64::wrapping_add(*sum, fingerprint));
             }
             Some(_) | None => {
-                buckets.push((segment.stamp, fingerprint));
+                buckets.push((segment.timestamp, fingerprint));
                 left = sizes.next().unwrap_or(usize::MAX);
             }
         }

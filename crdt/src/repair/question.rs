@@ -4,12 +4,12 @@
 
 use super::compare::{HolderRef, holders_by_hash};
 use super::fingerprint::{
-    floor_hash, holder_fingerprint, incarnation_hash, seed, segment_fingerprint, short, worker_fingerprint,
+    watermark_hash, holder_fingerprint, incarnation_hash, seed, segment_fingerprint, short, worker_fingerprint,
 };
 use super::reply::Outline;
 use super::request::{Held, Question, Window};
 use crate::id::WorkerId;
-use crate::stamp::Stamp;
+use crate::timestamp::Timestamp;
 use crate::state::names::worker_hash;
 use crate::state::replica::Replica;
 
@@ -17,8 +17,8 @@ use crate::state::replica::Replica;
 #[derive(Clone, Debug)]
 pub(super) struct Comparison {
     pub(super) outline: Outline,
-    /// The comparison is complete up to this stamp.
-    pub(super) after: Option<Stamp>,
+    /// The comparison is complete up to this timestamp.
+    pub(super) after: Option<Timestamp>,
 }
 
 /// The remaining size of a request.
@@ -109,7 +109,7 @@ fn question(own: Option<&HolderRef<'_>>, comparison: &Comparison, budget: &mut B
         worker: outline.worker,
         holder: outline.holder,
         incarnation: own.map_or(0, |own| incarnation_hash(&own.worker.record.incarnation)),
-        floor: own.map_or(0, |own| floor_hash(own.holder.placed.floor())),
+        watermark: own.map_or(0, |own| watermark_hash(own.holder.placed.watermark())),
         after: comparison.after,
         buckets: Vec::new(),
     };
@@ -127,9 +127,9 @@ fn question(own: Option<&HolderRef<'_>>, comparison: &Comparison, budget: &mut B
         if budget.is_spent() && !question.buckets.is_empty() {
             break;
         }
-        let mut held: Vec<(Stamp, u64)> = Vec::new();
-        while let Some(segment) = segments.next_if(|segment| end.is_none_or(|end| segment.stamp <= end)) {
-            held.push((segment.stamp, segment_fingerprint(seed, &segment)));
+        let mut held: Vec<(Timestamp, u64)> = Vec::new();
+        while let Some(segment) = segments.next_if(|segment| end.is_none_or(|end| segment.timestamp <= end)) {
+            held.push((segment.timestamp, segment_fingerprint(seed, &segment)));
         }
         if end.is_some() && held.iter().fold(0u64, |sum, (_, fingerprint)| sum.wrapping_add(*fingerprint)) == theirs {
             combined = push_equal(&mut question.buckets, combined, end, theirs);
@@ -147,7 +147,7 @@ fn question(own: Option<&HolderRef<'_>>, comparison: &Comparison, budget: &mut B
 
 /// Adds a bucket that is equal on both sides, to the previous one if that is equal, too. Returns the number of buckets
 /// that are combined now.
-fn push_equal(buckets: &mut Vec<(Option<Stamp>, Held)>, combined: usize, end: Option<Stamp>, theirs: u64) -> usize {
+fn push_equal(buckets: &mut Vec<(Option<Timestamp>, Held)>, combined: usize, end: Option<Timestamp>, theirs: u64) -> usize {
     if (1..COMBINED_MAX).contains(&combined)
         && let Some((before, Held::Sum(sum))) = buckets.last_mut()
     {
@@ -160,9 +160,9 @@ fn push_equal(buckets: &mut Vec<(Option<Stamp>, Held)>, combined: usize, end: Op
 
 /// Adds a bucket that differs. Returns whether all of it fits into the budget.
 fn push_list(
-    buckets: &mut Vec<(Option<Stamp>, Held)>,
-    end: Option<Stamp>,
-    held: &[(Stamp, u64)],
+    buckets: &mut Vec<(Option<Timestamp>, Held)>,
+    end: Option<Timestamp>,
+    held: &[(Timestamp, u64)],
     usual: usize,
     budget: &mut Budget,
 ) -> bool {
@@ -172,7 +172,7 @@ fn push_list(
         return true;
     }
     let mut fit = held.len().min((budget.request_bytes / LISTED_BYTES).max(1));
-    // Segments with one stamp stay together.
+    // Segments with one timestamp stay together.
     while fit < held.len() && held[fit].0 == held[fit - 1].0 {
         fit += 1;
     }

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use super::request::Cursor;
 use crate::id::{Incarnation, WorkerId};
 use crate::keyspace::Keyspace;
-use crate::stamp::{Floor, Stamp};
+use crate::timestamp::{Watermark, Timestamp};
 use crate::state::address::Tip;
 use crate::state::record::WorkerRecord;
 
@@ -20,11 +20,11 @@ pub(crate) struct HolderSlice {
     pub(crate) keyspace: Arc<Keyspace>,
     /// Lifetime of the worker's cache.
     pub(crate) incarnation: Incarnation,
-    /// Floor of the holder. It is merged before the segments.
-    pub(crate) floor: Floor,
+    /// Watermark of the holder. It is merged before the segments.
+    pub(crate) watermark: Watermark,
     /// Touches, and the deepest block that each still covers. Merging one raises the whole path. That is exact once the
     /// newer segments are merged, and prefix-closed before.
-    pub(crate) segments: Vec<(Stamp, Tip)>,
+    pub(crate) segments: Vec<(Timestamp, Tip)>,
 }
 
 /// Short description of a donor's holder.
@@ -34,19 +34,19 @@ pub(crate) struct Outline {
     pub(crate) worker: u32,
     /// Hash of the holder's name.
     pub(crate) holder: u64,
-    /// Fingerprint of floor and segments.
+    /// Fingerprint of watermark and segments.
     pub(crate) fingerprint: u64,
     /// Number of segments.
     pub(crate) segments: u32,
-    /// Segments grouped by stamp, least recent first: last stamp and sum of the fingerprints of each bucket.
-    pub(crate) buckets: Vec<(Stamp, u64)>,
+    /// Segments grouped by timestamp, least recent first: last timestamp and sum of the fingerprints of each bucket.
+    pub(crate) buckets: Vec<(Timestamp, u64)>,
 }
 
 /// The answer to a part of a request. [`Walk::merge`](super::Walk::merge) joins it into a replica.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Reply {
-    /// Floor of the donor's tombstones.
-    pub(crate) tombstone_floor: Stamp,
+    /// Watermark of the donor's tombstones.
+    pub(crate) tombstone_watermark: Timestamp,
     /// Worker records.
     pub(crate) workers: Vec<(WorkerId, WorkerRecord)>,
     /// Coverage.
@@ -55,24 +55,24 @@ pub struct Reply {
     pub(crate) next: Option<Cursor>,
     /// Number of questions that are answered completely.
     pub(crate) answered: u32,
-    /// The next question is answered up to this stamp.
-    pub(crate) answered_to: Option<Stamp>,
+    /// The next question is answered up to this timestamp.
+    pub(crate) answered_to: Option<Timestamp>,
     /// Holders that the receiver must compare.
     pub(crate) outlines: Vec<Outline>,
 }
 
 impl Reply {
-    /// Returns the latest stamp or floor. A receiver must not merge a reply from beyond the tolerance of its clock.
+    /// Returns the latest timestamp or watermark. A receiver must not merge a reply from beyond the tolerance of its clock.
     #[must_use]
-    pub fn newest(&self) -> Option<Stamp> {
+    pub fn newest(&self) -> Option<Timestamp> {
         let records = self
             .workers
             .iter()
-            .flat_map(|(_, record)| record.meta.as_ref().map(|meta| meta.stamp).into_iter().chain(record.removed_at));
+            .flat_map(|(_, record)| record.meta.as_ref().map(|meta| meta.timestamp).into_iter().chain(record.removed_at));
         let holders = self.holders.iter().flat_map(|holder| {
-            holder.segments.iter().map(|(stamp, _)| *stamp).chain(std::iter::once(holder.floor.stamp))
+            holder.segments.iter().map(|(timestamp, _)| *timestamp).chain(std::iter::once(holder.watermark.timestamp))
         });
-        records.chain(holders).chain([self.tombstone_floor]).max().filter(|newest| *newest > Stamp::ZERO)
+        records.chain(holders).chain([self.tombstone_watermark]).max().filter(|newest| *newest > Timestamp::ZERO)
     }
 
     /// Returns whether the reply contains no state, only comparisons.

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use crate::id::WorkerId;
 use crate::keyspace::Keyspace;
 use crate::lane::LaneId;
-use crate::stamp::Stamp;
+use crate::timestamp::Timestamp;
 
 /// Position of a walk over workers. It is valid for every donor.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -22,8 +22,8 @@ pub(crate) enum Cursor {
         keyspace: Arc<Keyspace>,
         /// Lane of the holder.
         lane: LaneId,
-        /// Segments up to this stamp were sent. `None`: no segment of the holder was sent.
-        after: Option<Stamp>,
+        /// Segments up to this timestamp were sent. `None`: no segment of the holder was sent.
+        after: Option<Timestamp>,
     },
 }
 
@@ -64,12 +64,12 @@ pub(crate) struct Question {
     pub(crate) holder: u64,
     /// Hash of the worker's incarnation at the receiver; 0: unknown.
     pub(crate) incarnation: u32,
-    /// Hash of the holder's floor at the receiver.
-    pub(crate) floor: u64,
-    /// Only segments after this stamp are requested.
-    pub(crate) after: Option<Stamp>,
-    /// Buckets in ascending order: last stamp (`None`: no limit) and the segments of the receiver.
-    pub(crate) buckets: Vec<(Option<Stamp>, Held)>,
+    /// Hash of the holder's watermark at the receiver.
+    pub(crate) watermark: u64,
+    /// Only segments after this timestamp are requested.
+    pub(crate) after: Option<Timestamp>,
+    /// Buckets in ascending order: last timestamp (`None`: no limit) and the segments of the receiver.
+    pub(crate) buckets: Vec<(Option<Timestamp>, Held)>,
 }
 
 /// A request for missing state. [`Walk::request`](super::Walk::request) creates it, `Replica::reply` answers it.

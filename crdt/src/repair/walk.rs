@@ -11,7 +11,7 @@ use super::merge::merge;
 use super::question::{Budget, Comparison, differing, questions, window};
 use super::reply::Reply;
 use super::request::{Cursor, Request};
-use crate::stamp::Stamp;
+use crate::timestamp::Timestamp;
 use crate::state::address::Tip;
 use crate::state::replica::{ApplyError, Replica};
 
@@ -58,7 +58,7 @@ pub struct Walk {
     cursor: Option<Cursor>,
     pending: VecDeque<Comparison>,
     /// End of each question in the open request; `None`: the question covers the whole holder.
-    open_ends: Vec<Option<Stamp>>,
+    open_ends: Vec<Option<Timestamp>>,
     /// Whether the open request contains the cursor.
     walks: bool,
     reply_bytes: usize,

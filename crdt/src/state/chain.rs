@@ -29,7 +29,7 @@ use super::address::{BlockRef, RunId};
 use crate::change::{Change, HolderSlot};
 use crate::hash::BlockHash;
 use crate::limits::{CHAIN_BLOCKS_MAX, RUN_BLOCKS_MAX};
-use crate::plant::{Plant, planted};
+use crate::mutant::{Mutant, is_active};
 
 /// The chain would have more than [`CHAIN_BLOCKS_MAX`] blocks. Fault: the sender. Nothing was stored.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -108,7 +108,7 @@ impl Chains {
 
     /// Returns the run that continues `at` with the hash `next`.
     fn child(&self, at: BlockRef, next: BlockHash) -> Option<RunId> {
-        if planted(Plant::PathsByAlias) {
+        if is_active(Mutant::PathsByAlias) {
             let alias = self.runs.iter().position(|run| run.hash(run.start() + 1) == Some(next));
             return alias.map(|nth| RunId(nth as u32));
         }

@@ -14,20 +14,20 @@ use crate::change::HolderKey;
 use crate::hash::{BlockHash, PathId};
 use crate::id::WorkerId;
 use crate::lane::LaneId;
-use crate::stamp::{Floor, Stamp};
+use crate::timestamp::{Watermark, Timestamp};
 
-/// Stamp and depth of blocks, by path.
-pub type Blocks = BTreeMap<PathId, (Stamp, u32)>;
+/// Timestamp and depth of blocks, by path.
+pub type Blocks = BTreeMap<PathId, (Timestamp, u32)>;
 
 /// The whole content of a replica, block by block.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Expanded {
     /// Records of all workers, tombstones included.
     pub records: BTreeMap<WorkerId, WorkerRecord>,
-    /// Removals at or below this stamp are no longer stored.
-    pub tombstone_floor: Stamp,
-    /// Floor and covered blocks of every holder that has either.
-    pub coverage: BTreeMap<HolderKey, (Floor, Blocks)>,
+    /// Removals at or below this timestamp are no longer stored.
+    pub tombstone_watermark: Timestamp,
+    /// Watermark and covered blocks of every holder that has either.
+    pub coverage: BTreeMap<HolderKey, (Watermark, Blocks)>,
     /// State of every feed.
     pub feeds: BTreeMap<WorkerId, ExpandedFeed>,
 }
@@ -55,7 +55,7 @@ impl FeedState {
 }
 
 impl Placed {
-    /// Returns stamp and depth of every covered block, by path. Costs O(blocks); for tests and the simulator.
+    /// Returns timestamp and depth of every covered block, by path. Costs O(blocks); for tests and the simulator.
     #[must_use]
     pub fn expand(&self, chains: &Chains) -> Blocks {
         let mut all = BTreeMap::new();
@@ -64,7 +64,7 @@ impl Placed {
             let mut path = chains.tip(base).path;
             for (depth, block) in (segment.start..).zip(chains.since(base.depth, segment.end)) {
                 path = path.child(block);
-                all.insert(path, (segment.stamp, depth));
+                all.insert(path, (segment.timestamp, depth));
             }
         }
         all
@@ -75,18 +75,18 @@ impl Replica {
     /// Returns the whole content, block by block. Costs O(blocks).
     #[must_use]
     pub fn expand(&self) -> Expanded {
-        let is_used = |floor: Floor, blocks: u32| blocks > 0 || floor > Floor::LOWEST;
+        let is_used = |watermark: Watermark, blocks: u32| blocks > 0 || watermark > Watermark::LOWEST;
         let coverage = self
             .holders()
-            .filter(|(_, _, placed)| is_used(placed.floor(), placed.blocks()))
+            .filter(|(_, _, placed)| is_used(placed.watermark(), placed.blocks()))
             .map(|(worker, keyspace, placed)| {
                 let key = HolderKey { worker: worker.clone(), keyspace: Arc::clone(keyspace), lane: LaneId::PLAIN };
-                (key, (placed.floor(), placed.expand(self.chains())))
+                (key, (placed.watermark(), placed.expand(self.chains())))
             })
             .collect();
         Expanded {
             records: self.entries(None).map(|(id, worker)| (id.clone(), worker.record.clone())).collect(),
-            tombstone_floor: self.tombstone_floor(),
+            tombstone_watermark: self.tombstone_watermark(),
             coverage,
             feeds: self.feeds().map(|(worker, state)| (worker.clone(), state.expand(self.chains()))).collect(),
         }

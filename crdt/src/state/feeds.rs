@@ -6,7 +6,7 @@ use super::replica::Replica;
 use super::stored::{FeedGap, FeedState, StoredOp};
 use crate::id::WorkerId;
 use crate::lattice::Merged;
-use crate::plant::{Plant, planted};
+use crate::mutant::{Mutant, is_active};
 
 impl Replica {
     /// Applies one op of a worker's feed. An op of an older incarnation or generation, or of a state that is already
@@ -23,7 +23,7 @@ impl Replica {
         let state = worker.and_then(|worker| worker.feed.as_mut());
         match state.filter(|state| state.key.incarnation == op.key.incarnation) {
             Some(state) if op.key <= state.key => Ok(Merged::Unchanged),
-            Some(state) if !op.begins && (state.precedes(&op.key) || planted(Plant::FeedGapApplied)) => {
+            Some(state) if !op.begins && (state.precedes(&op.key) || is_active(Mutant::FeedGapApplied)) => {
                 state.apply(&mut self.shared, op);
                 Ok(Merged::Changed)
             }

@@ -12,14 +12,14 @@ use crate::digest::Digest;
 use crate::id::{Incarnation, WorkerId};
 use crate::lane::LaneMeta;
 use crate::lattice::{Lattice, Merged, raise};
-use crate::plant::{Plant, planted};
-use crate::stamp::Stamp;
+use crate::mutant::{Mutant, is_active};
+use crate::timestamp::Timestamp;
 
-/// Engine rules version, lane roster and labels. Within an incarnation, the last stamp wins.
+/// Engine rules version, lane roster and labels. Within an incarnation, the last timestamp wins.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct WorkerMeta {
     /// Time of the update that set it.
-    pub stamp: Stamp,
+    pub timestamp: Timestamp,
     /// Version of the engine's reuse rules.
     pub rules: u16,
     /// All lanes of the worker. A lane without coverage accepts only 0 tokens.
@@ -37,8 +37,8 @@ pub struct WorkerRecord {
     pub capacity_tokens: Option<u64>,
     /// Rules version, roster and labels; `None` until an update sets them.
     pub meta: Option<WorkerMeta>,
-    /// Latest removal of the worker, in any incarnation; `None`: never removed, or below the floor of the tombstones.
-    pub removed_at: Option<Stamp>,
+    /// Latest removal of the worker, in any incarnation; `None`: never removed, or below the watermark of the tombstones.
+    pub removed_at: Option<Timestamp>,
 }
 
 impl WorkerRecord {
@@ -53,14 +53,14 @@ impl WorkerRecord {
     pub fn digest(&self, worker: &WorkerId) -> Digest {
         let mut bytes = worker_bytes(worker);
         bytes.extend_from_slice(&self.incarnation.counter.to_be_bytes());
-        push_text(&mut bytes, self.incarnation.token.as_str());
+        push_text(&mut bytes, self.incarnation.boot_id.as_str());
         bytes.push(u8::from(self.capacity_tokens.is_some()) | u8::from(self.removed_at.is_some()) << 1);
         bytes.extend_from_slice(&self.capacity_tokens.unwrap_or(0).to_be_bytes());
         if let Some(removed_at) = self.removed_at {
             bytes.extend_from_slice(&removed_at.to_bytes());
         }
         if let Some(meta) = &self.meta {
-            bytes.extend_from_slice(&meta.stamp.to_bytes());
+            bytes.extend_from_slice(&meta.timestamp.to_bytes());
             bytes.extend_from_slice(&meta.rules.to_be_bytes());
             bytes.extend_from_slice(&(meta.lanes.len() as u32).to_be_bytes());
             for lane in &meta.lanes {
@@ -89,7 +89,7 @@ impl WorkerRecord {
     fn merge_capacity(&mut self, other: &Self) -> Merged {
         let replaces = match (self.capacity_tokens, other.capacity_tokens) {
             (None, Some(_)) => true,
-            (Some(mine), Some(theirs)) => theirs < mine || (theirs > mine && planted(Plant::CapacityGrows)),
+            (Some(mine), Some(theirs)) => theirs < mine || (theirs > mine && is_active(Mutant::CapacityGrows)),
             (_, None) => false,
         };
         if !replaces {
@@ -109,11 +109,11 @@ impl Lattice for WorkerRecord {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::id::Token;
+    use crate::id::BootId;
 
     #[test]
     fn capacity_only_shrinks_within_an_incarnation_and_is_reset_by_the_next() {
-        let first = Incarnation::unknown().next(Token::new("a").expect("a token"));
+        let first = Incarnation::unknown().next(BootId::new("a").expect("a boot ID"));
         let mut record = WorkerRecord::new(first.clone());
         let with = |incarnation: &Incarnation, capacity| WorkerRecord {
             capacity_tokens: Some(capacity),
@@ -122,7 +122,7 @@ mod tests {
         assert_eq!(record.merge(&with(&first, 100)), Merged::Changed);
         assert_eq!(record.merge(&with(&first, 200)), Merged::Unchanged);
         assert_eq!(record.merge(&with(&first, 50)), Merged::Changed);
-        let second = first.next(Token::new("b").expect("a token"));
+        let second = first.next(BootId::new("b").expect("a boot ID"));
         assert_eq!(record.merge(&with(&second, 200)), Merged::Changed);
         assert_eq!(record.merge(&with(&first, 10)), Merged::Unchanged);
         assert_eq!(record.capacity_tokens, Some(200));

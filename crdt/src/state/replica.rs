@@ -23,7 +23,7 @@ use crate::keyspace::Keyspace;
 use crate::lattice::Merged;
 use crate::limits::WORKERS_MAX;
 use crate::op::Op;
-use crate::stamp::{Floor, Stamp};
+use crate::timestamp::{Watermark, Timestamp};
 use crate::table::SortedTable;
 
 /// Reason why an op cannot be applied now. The replica is unchanged.
@@ -51,49 +51,49 @@ impl Replica {
     pub fn apply(&mut self, op: &Op) -> Result<Merged, ApplyError> {
         Ok(match op {
             Op::Touch(touch) => match self.shared.chains.resolve(touch.tip) {
-                Some(end) => self.place(&touch.worker, &touch.keyspace, &touch.incarnation, end, touch.stamp),
+                Some(end) => self.place(&touch.worker, &touch.keyspace, &touch.incarnation, end, touch.timestamp),
                 // An op of an older incarnation has no effect (R1), so its chain is not needed.
                 None if self.is_replaced(&touch.worker, &touch.incarnation) => Merged::Unchanged,
                 // The chain was evicted, so peers may not have it either.
-                None if self.workers.get(&touch.worker).is_some_and(|worker| worker.is_below_floor(touch)) => {
+                None if self.workers.get(&touch.worker).is_some_and(|worker| worker.is_below_watermark(touch)) => {
                     Merged::Unchanged
                 }
                 None => return Err(ApplyError::Unresolved(touch.tip)),
             },
-            Op::Floor(raise) => self.raise_floor(&raise.worker, &raise.keyspace, &raise.incarnation, raise.floor),
+            Op::Watermark(raise) => self.raise_watermark(&raise.worker, &raise.keyspace, &raise.incarnation, raise.watermark),
             Op::Worker(update) => {
                 let record = WorkerRecord {
                     incarnation: update.incarnation.clone(),
                     capacity_tokens: update.capacity_tokens,
                     meta: update.meta.clone(),
-                    removed_at: update.incarnation.is_removed().then_some(update.stamp),
+                    removed_at: update.incarnation.is_removed().then_some(update.timestamp),
                 };
                 self.merge_record(&update.worker, &record)
             }
         })
     }
 
-    /// Raises all blocks of a stored chain to `stamp` in a worker's coverage.
+    /// Raises all blocks of a stored chain to `timestamp` in a worker's coverage.
     pub fn place(
         &mut self,
         worker: &WorkerId,
         keyspace: &Arc<Keyspace>,
         incarnation: &Incarnation,
         end: BlockRef,
-        stamp: Stamp,
+        timestamp: Timestamp,
     ) -> Merged {
-        self.change_placed(worker, keyspace, incarnation, |placed, shared| placed.touch(shared, end, stamp))
+        self.change_placed(worker, keyspace, incarnation, |placed, shared| placed.touch(shared, end, timestamp))
     }
 
-    /// Raises the floor of a holder.
-    pub fn raise_floor(
+    /// Raises the watermark of a holder.
+    pub fn raise_watermark(
         &mut self,
         worker: &WorkerId,
         keyspace: &Arc<Keyspace>,
         incarnation: &Incarnation,
-        floor: Floor,
+        watermark: Watermark,
     ) -> Merged {
-        self.change_placed(worker, keyspace, incarnation, |placed, shared| placed.raise_floor(shared, floor))
+        self.change_placed(worker, keyspace, incarnation, |placed, shared| placed.raise_watermark(shared, watermark))
     }
 
     fn change_placed(
@@ -137,7 +137,7 @@ impl Replica {
 
     /// Joins the record of a worker.
     pub fn merge_record(&mut self, id: &WorkerId, record: &WorkerRecord) -> Merged {
-        let removed_at = record.removed_at.filter(|at| *at > self.tombstones.floor());
+        let removed_at = record.removed_at.filter(|at| *at > self.tombstones.watermark());
         let record = WorkerRecord { removed_at, ..record.clone() };
         let is_removed = record.incarnation.is_removed();
         let before = self.record(id).map(|record| (record.incarnation.is_removed(), record.removed_at));
@@ -159,13 +159,13 @@ impl Replica {
             self.workers.insert(id.clone(), Box::new(Worker::new(id, record, &mut self.shared)));
         }
         self.count(id, before);
-        let _ = self.raise_tombstone_floor(self.tombstones.required_floor());
+        let _ = self.raise_tombstone_watermark(self.tombstones.required_watermark());
         Merged::Changed
     }
 
     /// Updates counters and tombstones after a record changed. `before`: whether it was a tombstone, and its removal.
-    /// A tombstone below the floor is dropped.
-    fn count(&mut self, id: &WorkerId, before: Option<(bool, Option<Stamp>)>) {
+    /// A tombstone below the watermark is dropped.
+    fn count(&mut self, id: &WorkerId, before: Option<(bool, Option<Timestamp>)>) {
         let mut after = self.record(id).map(|record| (record.incarnation.is_removed(), record.removed_at));
         if after.take_if(|(is_removed, removed_at)| *is_removed && removed_at.is_none()).is_some() {
             self.drop_record(id);
@@ -175,8 +175,8 @@ impl Replica {
         let counts = &mut self.shared.counts;
         counts.workers = counts.workers + number(after, false) - number(before, false);
         counts.removed = counts.removed + number(after, true) - number(before, true);
-        let stamp = |of: Option<(bool, Option<Stamp>)>| of.and_then(|(_, removed_at)| removed_at);
-        self.tombstones.replace(id, stamp(before), stamp(after));
+        let timestamp = |of: Option<(bool, Option<Timestamp>)>| of.and_then(|(_, removed_at)| removed_at);
+        self.tombstones.replace(id, timestamp(before), timestamp(after));
     }
 
     fn drop_record(&mut self, id: &WorkerId) {
@@ -185,19 +185,19 @@ impl Replica {
         }
     }
 
-    /// Returns the floor of the tombstones: removals at or below it are no longer stored.
+    /// Returns the watermark of the tombstones: removals at or below it are no longer stored.
     #[must_use]
-    pub const fn tombstone_floor(&self) -> Stamp {
-        self.tombstones.floor()
+    pub const fn tombstone_watermark(&self) -> Timestamp {
+        self.tombstones.watermark()
     }
 
-    /// Raises the floor of the tombstones.
-    pub(crate) fn raise_tombstone_floor(&mut self, floor: Stamp) -> Merged {
-        if floor <= self.tombstones.floor() {
+    /// Raises the watermark of the tombstones.
+    pub(crate) fn raise_tombstone_watermark(&mut self, watermark: Timestamp) -> Merged {
+        if watermark <= self.tombstones.watermark() {
             return Merged::Unchanged;
         }
         let before = self.tombstones.digest();
-        let cut = self.tombstones.raise(floor);
+        let cut = self.tombstones.raise(watermark);
         self.shared.replace(before, self.tombstones.digest());
         for id in cut {
             let Some(worker) = self.workers.get_mut(&id) else { continue };
@@ -211,7 +211,7 @@ impl Replica {
     /// Sets the bound on tombstones. For the simulator, which needs a smaller one.
     pub fn set_tombstones_max(&mut self, max: usize) {
         self.tombstones.set_max(max);
-        let _ = self.raise_tombstone_floor(self.tombstones.required_floor());
+        let _ = self.raise_tombstone_watermark(self.tombstones.required_watermark());
     }
 
     /// Removes all workers and their coverage, and emits the matching changes. Chains that the caller retained remain

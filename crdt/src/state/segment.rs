@@ -4,13 +4,13 @@
 
 use super::address::{BlockRef, Tip};
 use crate::digest::Digest;
-use crate::stamp::Stamp;
+use crate::timestamp::Timestamp;
 
 /// Blocks last raised by one touch: the part of one path from depth `start` to `tip`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Segment {
     /// The touch.
-    pub stamp: Stamp,
+    pub timestamp: Timestamp,
     /// The deepest block.
     pub tip: Tip,
     /// Position of the deepest block in the chain store.
@@ -23,7 +23,7 @@ impl Segment {
     /// Returns the element of the holder's digest.
     pub(super) fn element(&self) -> Digest {
         let mut bytes = [0; 48];
-        bytes[..24].copy_from_slice(&self.stamp.to_bytes());
+        bytes[..24].copy_from_slice(&self.timestamp.to_bytes());
         bytes[24..28].copy_from_slice(&self.start.to_be_bytes());
         bytes[28..32].copy_from_slice(&self.tip.depth.to_be_bytes());
         bytes[32..].copy_from_slice(&self.tip.path.0.to_be_bytes());

@@ -5,7 +5,7 @@
 //! an op is a pure function of the ingest state and the engine's batch (P3). Ops contain net effects and are applied
 //! strictly in sequence. A missing op is fetched, never guessed. An op refers only to blocks that its feed has, and to the blocks before these.
 //!
-//! Here: keys and ops. Not here: applying them (`feed`); hashes of the engine, copies and orphans (the gateway's `ingest`); publishers and logs of feeds
+//! Here: keys and ops. Not here: applying them (`feed`); hashes of the engine, copies and orphans (the gateway's `kv_events`); publishers and logs of feeds
 //! (`covey-mesh`).
 
 use std::sync::Arc;
@@ -18,28 +18,28 @@ pub use super::lanes::LaneKey;
 pub use super::stored_set::StoredSet;
 use crate::digest::{Digest, joined};
 use crate::hash::BlockHash;
-use crate::id::{Incarnation, LifeId, WorkerId};
+use crate::id::{Incarnation, ReplicaId, WorkerId};
 use crate::keyspace::Keyspace;
 use crate::lane::LaneId;
 
 /// Size of an [`Added`] without its hashes and of a [`Removed`], counted in hashes.
 pub const ENTRY_HASHES: usize = 3;
 
-/// One continuous count of an engine's events: `(counter, life)`. A gap that cannot be filled starts the next one.
+/// One continuous count of an engine's events: `(counter, replica_id)`. A gap that cannot be filled starts the next one.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Generation {
     /// Number of restarts of the count.
     pub counter: u32,
-    /// Start of the life that opened it, and a hash of its content; 0 in the first generation. Two processes with one life therefore do
+    /// Start of the replica ID that opened it, and a hash of its content; 0 in the first generation. Two processes with one replica ID therefore do
     /// not open equal generations with different content.
-    pub life: u128,
+    pub replica_id: u128,
 }
 
 impl Generation {
-    /// Returns the next generation, opened by `life`.
+    /// Returns the next generation, opened by `replica_id`.
     #[must_use]
-    pub const fn next(self, life: LifeId) -> Self {
-        Self { counter: self.counter.saturating_add(1), life: life.0 }
+    pub const fn next(self, replica_id: ReplicaId) -> Self {
+        Self { counter: self.counter.saturating_add(1), replica_id: replica_id.0 }
     }
 }
 
@@ -63,9 +63,9 @@ impl StoredKey {
         Digest::of(&joined::<56>(&[
             &worker.hashed().to_be_bytes(),
             &self.incarnation.counter.to_be_bytes(),
-            &xxh3_64(self.incarnation.token.as_str().as_bytes()).to_be_bytes(),
+            &xxh3_64(self.incarnation.boot_id.as_str().as_bytes()).to_be_bytes(),
             &self.generation.counter.to_be_bytes(),
-            &self.generation.life.to_be_bytes(),
+            &self.generation.replica_id.to_be_bytes(),
             &self.position.to_be_bytes(),
             &self.part.to_be_bytes(),
         ]))

@@ -1,6 +1,6 @@
 //! A worker of a replica: its record and its holders.
 //!
-//! A higher incarnation removes placed and stored coverage, floors, capacity and metadata (P1). All lanes and floors of a
+//! A higher incarnation removes placed and stored coverage, watermarks, capacity and metadata (P1). All lanes and watermarks of a
 //! worker therefore belong to one lifetime of its cache.
 //!
 //! Not here: the coverage of a holder (`placed`), the replica (`replica`). Upholds I4 and I5 for incarnations.
@@ -22,8 +22,8 @@ use crate::lane::LaneId;
 use crate::lattice::{Lattice, Merged};
 use crate::limits::KEYSPACES_PER_WORKER_MAX;
 use crate::op::Touch;
-use crate::plant::{Plant, planted};
-use crate::stamp::{Floor, Stamp};
+use crate::mutant::{Mutant, is_active};
+use crate::timestamp::{Watermark, Timestamp};
 
 /// A holder of a worker.
 #[derive(Clone, Debug)]
@@ -36,7 +36,7 @@ pub(crate) struct Holder {
 }
 
 impl Holder {
-    /// Digest of name and coverage; the default digest if there is neither coverage nor a floor.
+    /// Digest of name and coverage; the default digest if there is neither coverage nor a watermark.
     fn computed_digest(&self) -> Digest {
         let placed = self.placed.digest();
         if placed == Digest::default() {
@@ -87,10 +87,10 @@ pub struct Totals {
     pub stored: u64,
     /// Digest of record and holders: equal for equal content.
     pub digest: Digest,
-    /// The highest floor; `None` before the first cut.
-    pub floor: Option<Stamp>,
+    /// The highest watermark; `None` before the first cut.
+    pub watermark: Option<Timestamp>,
     /// The latest touch that still covers blocks.
-    pub newest: Option<Stamp>,
+    pub newest: Option<Timestamp>,
 }
 
 impl Worker {
@@ -109,7 +109,7 @@ impl Worker {
         shared.changes.push(Change::WorkerFreed { worker: id.clone() });
     }
 
-    /// Forgets the last removal, because the floor of the tombstones has reached it.
+    /// Forgets the last removal, because the watermark of the tombstones has reached it.
     pub(crate) fn forget_removal(&mut self, id: &WorkerId, shared: &mut Shared) {
         self.record.removed_at = None;
         self.update_digest(id, shared);
@@ -151,7 +151,7 @@ impl Worker {
         }
         for (key, mut holder) in self.holders.take() {
             holder.change(shared, Placed::clear);
-            if planted(Plant::FloorOutlivesIncarnation) {
+            if is_active(Mutant::WatermarkOutlivesIncarnation) {
                 self.holders.insert(key, holder);
             } else {
                 shared.free_slot(holder.placed.slot());
@@ -184,14 +184,14 @@ impl Worker {
 
     /// Returns whether the worker has a newer incarnation than this one.
     pub(crate) fn has_replaced(&self, incarnation: &Incarnation) -> bool {
-        self.record.incarnation > *incarnation && !planted(Plant::DeadIncarnationApplied)
+        self.record.incarnation > *incarnation && !is_active(Mutant::DeadIncarnationApplied)
     }
 
-    /// Returns whether a floor makes a touch ineffective, whatever its chain is.
-    pub(crate) fn is_below_floor(&self, touch: &Touch) -> bool {
+    /// Returns whether a watermark makes a touch ineffective, whatever its chain is.
+    pub(crate) fn is_below_watermark(&self, touch: &Touch) -> bool {
         let holder = self.holders.get(&touch.keyspace, LaneId::PLAIN);
         self.record.incarnation == touch.incarnation
-            && holder.is_some_and(|holder| touch.stamp < holder.placed.floor().stamp)
+            && holder.is_some_and(|holder| touch.timestamp < holder.placed.watermark().timestamp)
     }
 
     /// Moves a holder's coverage of a run that is merged into its parent.
@@ -224,7 +224,7 @@ impl Worker {
         for placed in self.holders.values().map(|holder| &holder.placed) {
             totals.holders += u64::from(placed.blocks() > 0);
             totals.blocks += u64::from(placed.blocks());
-            totals.floor = totals.floor.max((placed.floor() > Floor::LOWEST).then(|| placed.floor().stamp));
+            totals.watermark = totals.watermark.max((placed.watermark() > Watermark::LOWEST).then(|| placed.watermark().timestamp));
             totals.newest = totals.newest.max(placed.newest());
         }
         totals.stored = self.feed.as_ref().map_or(0, |feed| feed.blocks() as u64);

@@ -145,7 +145,7 @@ fn batches_rebuild_the_coverage(history: &generate::History, schedule: &Schedule
     subject.release_all();
     for nth in 0..2 {
         let record = covey_crdt::worker::WorkerRecord::new(
-            generate::incarnation(6).next(covey_crdt::id::Token::new("restarted").expect("a printable token")),
+            generate::incarnation(6).next(covey_crdt::id::BootId::new("restarted").expect("a printable boot ID")),
         );
         let _ = subject.replica.merge_record(&generate::worker(nth), &record);
     }

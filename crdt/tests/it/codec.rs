@@ -9,15 +9,15 @@ use covey_crdt::codec::{
     encode_request,
 };
 use covey_crdt::hash::{BlockHash, PathId};
-use covey_crdt::id::LifeId;
+use covey_crdt::id::ReplicaId;
 use covey_crdt::limits::CHAIN_BLOCKS_MAX;
-use covey_crdt::op::{FloorRaise, Op, Touch, WorkerUpdate};
+use covey_crdt::op::{WatermarkRaise, Op, Touch, WorkerUpdate};
 use covey_crdt::repair::{ReplySizes, Request, Walk, WalkSizes};
 use covey_crdt::replica::Replica;
-use covey_crdt::stamp::{Rank, Stamp};
+use covey_crdt::timestamp::{Rank, Timestamp};
 use proptest::prelude::*;
 
-use crate::generate::{self, TIGHT, incarnation, keyspace, life, meta, stamp, worker};
+use crate::generate::{self, TIGHT, incarnation, keyspace, replica_id, meta, timestamp, worker};
 use crate::hazards::{apply, touch};
 
 const WALK: WalkSizes = WalkSizes { window_workers: 1_024, request_bytes: 4_096, reply_bytes: 4_096 };
@@ -62,7 +62,7 @@ proptest! {
     #[test]
     fn ops_round_trip(history in generate::history(TIGHT)) {
         for op in history.entries.iter().map(|entry| &entry.op) {
-            prop_assert_eq!(&decode_op(&encode_op(op), op.stamp().life).expect("valid bytes"), op);
+            prop_assert_eq!(&decode_op(&encode_op(op), op.timestamp().replica_id).expect("valid bytes"), op);
         }
     }
 
@@ -72,7 +72,7 @@ proptest! {
         let held: Vec<_> =
             history.entries.iter().map(|entry| replica.learn_chain(&entry.chain).expect("short enough").0).collect();
         for op in history.entries.iter().map(|entry| &entry.op) {
-            if let Ok(op) = try_op(&damage.apply(encode_op(op)), op.stamp().life) {
+            if let Ok(op) = try_op(&damage.apply(encode_op(op)), op.timestamp().replica_id) {
                 let _ = replica.apply(&op);
                 prop_assert!(replica.is_consistent());
             }
@@ -115,14 +115,14 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(3_000))]
     #[test]
     fn arbitrary_bytes_do_not_panic(bytes in prop::collection::vec(prop_oneof![Just(0u8), Just(1), any::<u8>()], 0..400)) {
-        let _ = (try_op(&bytes, life(0)), try_chunks(&bytes), decode_request(&bytes), decode_reply(&bytes));
+        let _ = (try_op(&bytes, replica_id(0)), try_chunks(&bytes), decode_request(&bytes), decode_reply(&bytes));
     }
 }
 
 #[test]
 fn truncated_bytes_are_rejected_or_contain_fewer_rows() {
     for bytes in golden_ops().iter().map(encode_op) {
-        let is_valid = |bytes: &[u8]| decode_op(bytes, life(0)).is_ok();
+        let is_valid = |bytes: &[u8]| decode_op(bytes, replica_id(0)).is_ok();
         assert!(is_valid(&bytes) && !is_valid(&[&bytes[..], &[0]].concat()), "trailing bytes");
         assert!((0..bytes.len()).all(|keep| !is_valid(&bytes[..keep])), "truncated");
     }
@@ -149,9 +149,9 @@ fn check_growth(rows: usize, row_bytes: usize, bytes: &[u8]) {
     assert!(decoded <= GROWTH_MAX * bytes.len() + row_bytes, "{rows} rows take {decoded} bytes, from {}", bytes.len());
 }
 
-fn try_op(bytes: &[u8], life: LifeId) -> Result<Op, DecodeError> {
-    let op = decode_op(bytes, life)?;
-    assert!(op.belongs_to(life));
+fn try_op(bytes: &[u8], replica_id: ReplicaId) -> Result<Op, DecodeError> {
+    let op = decode_op(bytes, replica_id)?;
+    assert!(op.belongs_to(replica_id));
     assert_eq!(encode_op(&op), bytes, "an op has one encoding");
     Ok(op)
 }
@@ -167,7 +167,7 @@ fn try_chunks(bytes: &[u8]) -> Result<Vec<ChainChunk>, DecodeError> {
 #[test]
 fn i9_a_count_beyond_the_bytes_is_rejected_at_its_offset() {
     let huge = u32::MAX.to_le_bytes();
-    for (offset, table) in [(0, "texts"), (4, "lives")] {
+    for (offset, table) in [(0, "texts"), (4, "replica_ids")] {
         let bytes = [&vec![0; offset][..], &huge].concat();
         assert_eq!(decode_reply(&bytes), Err(DecodeError { offset }), "{table}");
         assert_eq!(decode_request(&bytes), Err(DecodeError { offset }), "{table}");
@@ -182,15 +182,15 @@ fn i9_a_count_beyond_the_bytes_is_rejected_at_its_offset() {
 
 #[test]
 fn ops_that_are_not_valid_in_the_log_are_rejected() {
-    let at = stamp(1_000, 0, 0);
-    let raise = |floor| {
+    let at = timestamp(1_000, 0, 0);
+    let raise = |watermark| {
         let (worker, keyspace, incarnation) = (worker(0), keyspace(0), incarnation(1));
-        encode_op(&Op::Floor(FloorRaise { worker, keyspace, incarnation, floor, stamp: at }))
+        encode_op(&Op::Watermark(WatermarkRaise { worker, keyspace, incarnation, watermark, timestamp: at }))
     };
-    assert!(decode_op(&raise(Rank::whole(at)), life(0)).is_ok());
-    assert!(decode_op(&raise(Rank::whole(at)), life(1)).is_err(), "an op of another life");
-    let later = Stamp { life: life(1), ..at };
-    assert!(decode_op(&raise(Rank::whole(later)), life(0)).is_err(), "a floor later than its op");
+    assert!(decode_op(&raise(Rank::whole(at)), replica_id(0)).is_ok());
+    assert!(decode_op(&raise(Rank::whole(at)), replica_id(1)).is_err(), "an op of another replica ID");
+    let later = Timestamp { replica_id: replica_id(1), ..at };
+    assert!(decode_op(&raise(Rank::whole(later)), replica_id(0)).is_err(), "a watermark later than its op");
 }
 
 /// Logs count the length of an op, but retain its allocation.
@@ -206,32 +206,32 @@ const TAGS: Tags = Tags { block: 0xb10c, anchor: 0xa2c4 };
 
 fn golden_ops() -> Vec<Op> {
     let (at, tip) =
-        (stamp(1_764_000_000_000, 3, 0), Tip { path: PathId(0x0102_0304_0506_0708 << 64 | 9), depth: 77, tags: TAGS });
+        (timestamp(1_764_000_000_000, 3, 0), Tip { path: PathId(0x0102_0304_0506_0708 << 64 | 9), depth: 77, tags: TAGS });
     let (worker, keyspace, incarnation) = (worker(1), keyspace(1), incarnation(3));
     let touch = Touch {
         worker: worker.clone(),
         keyspace: Arc::clone(&keyspace),
         incarnation: incarnation.clone(),
         tip,
-        stamp: at,
+        timestamp: at,
     };
-    let raise = FloorRaise {
+    let raise = WatermarkRaise {
         worker: worker.clone(),
         keyspace,
         incarnation: incarnation.clone(),
-        floor: Rank { stamp: stamp(1_763_000_000_000, 1, 2), depth: 5 },
-        stamp: at,
+        watermark: Rank { timestamp: timestamp(1_763_000_000_000, 1, 2), depth: 5 },
+        timestamp: at,
     };
     let update =
-        WorkerUpdate { worker, incarnation, capacity_tokens: Some(120_000), meta: Some(meta(at, 3)), stamp: at };
+        WorkerUpdate { worker, incarnation, capacity_tokens: Some(120_000), meta: Some(meta(at, 3)), timestamp: at };
     let removal = WorkerUpdate {
         worker: generate::worker(0),
         incarnation: generate::incarnation(5),
         capacity_tokens: None,
         meta: None,
-        stamp: at,
+        timestamp: at,
     };
-    vec![Op::Touch(touch), Op::Floor(raise), Op::Worker(update), Op::Worker(removal)]
+    vec![Op::Touch(touch), Op::Watermark(raise), Op::Worker(update), Op::Worker(removal)]
 }
 
 fn golden_chunks() -> Vec<ChainChunk> {
@@ -243,8 +243,8 @@ fn golden_chunks() -> Vec<ChainChunk> {
 
 /// Returns the messages of a session in which all kinds of rows occur.
 fn golden_repair() -> Vec<(String, Vec<u8>)> {
-    let old = [touch(&[1, 2, 3], stamp(10, 0, 0)), touch(&[1, 4], stamp(20, 0, 1))];
-    let new = [touch(&[1, 2, 3, 5], stamp(30, 0, 2)), touch(&[7], stamp(40, 0, 0))];
+    let old = [touch(&[1, 2, 3], timestamp(10, 0, 0)), touch(&[1, 4], timestamp(20, 0, 1))];
+    let new = [touch(&[1, 2, 3, 5], timestamp(30, 0, 2)), touch(&[7], timestamp(40, 0, 0))];
     let mut donor = replica_of(old.iter().chain(&new));
     for op in golden_ops().iter().filter(|op| matches!(op, Op::Worker(_))).take(1) {
         let _ = donor.apply(op).expect("has no chain");
@@ -274,7 +274,7 @@ fn the_layout_equals_the_golden_bytes() {
     let file = include_str!("../golden/wire-1.txt");
     let golden: BTreeMap<&str, &str> = file.lines().filter_map(|line| line.split_once(' ')).collect();
     let mut built = Vec::new();
-    for (op, kind) in golden_ops().iter().zip(["touch", "floor", "worker", "removal"]) {
+    for (op, kind) in golden_ops().iter().zip(["touch", "watermark", "worker", "removal"]) {
         built.push((format!("op-{kind}"), encode_op(op)));
     }
     built.push(("chunks".to_owned(), encode_chunks(&golden_chunks())));

@@ -8,7 +8,7 @@ use covey_crdt::change::{Change, Coverage, FeedView, HolderKey, HolderSlot, RunI
 use covey_crdt::codec::{decode_feed, decode_stored, encode_stored};
 use covey_crdt::digest::Digest;
 use covey_crdt::hash::BlockHash;
-use covey_crdt::id::{Incarnation, Token};
+use covey_crdt::id::{Incarnation, BootId};
 use covey_crdt::lane::LaneId;
 use covey_crdt::lattice::Merged;
 use covey_crdt::limits::HASHES_PER_OP_MAX;
@@ -17,10 +17,10 @@ use covey_crdt::stored::{Added, FeedGap, Generation, Removed, StoredKey, StoredL
 use covey_crdt::worker::WorkerRecord;
 use proptest::prelude::*;
 
-use crate::generate::{keyspace, life, worker};
+use crate::generate::{keyspace, replica_id, worker};
 
 fn incarnation(counter: u64) -> Incarnation {
-    Incarnation { counter, token: Token::new(&format!("boot-{counter}")).expect("a token") }
+    Incarnation { counter, boot_id: BootId::new(&format!("boot-{counter}")).expect("a boot ID") }
 }
 
 /// One batch: for each of its ops, the lanes and blocks that it toggles.
@@ -46,7 +46,7 @@ fn build(incarnations: &[Vec<Vec<Batch>>]) -> FeedHistory {
     for (counter, generations) in (1..).zip(incarnations) {
         let (mut generation, mut sets) = (Generation::default(), BTreeMap::new());
         for batches in generations {
-            generation = generation.next(life(0));
+            generation = generation.next(replica_id(0));
             for (position, batch) in (7..).zip(batches) {
                 for (part, toggles) in (0..).zip(batch) {
                     let key = StoredKey { incarnation: incarnation(counter), generation, position, part };
@@ -369,7 +369,7 @@ fn an_op_with_blocks_outside_of_its_chain_is_rejected() {
 fn golden_op() -> StoredOp {
     let key = StoredKey {
         incarnation: incarnation(3),
-        generation: Generation::default().next(life(2)),
+        generation: Generation::default().next(replica_id(2)),
         position: 1_234,
         part: 0,
     };

@@ -1,24 +1,24 @@
 //! Histories: ops of a few gateways with inaccurate clocks about a few workers that restart often.
 //!
-//! A strategy draws a list of small actions, which shrink well. [`History::build`] converts them to ops. Stamps rise within
-//! a life, but clocks are skewed, and clock readings of different lives are often equal. Blocks have few different hashes,
+//! A strategy draws a list of small actions, which shrink well. [`History::build`] converts them to ops. Timestamps rise within
+//! a replica ID, but clocks are skewed, and clock readings of different replica IDs are often equal. Blocks have few different hashes,
 //! so chains branch at all kinds of positions, and one 64-bit hash occurs on many paths.
 
 use std::sync::Arc;
 
 use covey_crdt::chain::Tip;
 use covey_crdt::hash::{BlockHash, BlockHasher, HashKey};
-use covey_crdt::id::{Incarnation, LifeId, ModelName, Token, WorkerId};
+use covey_crdt::id::{Incarnation, ReplicaId, ModelName, BootId, WorkerId};
 use covey_crdt::keyspace::{HashKeyId, Keyspace, Unit};
 use covey_crdt::lane::{LaneId, LaneKind, LaneMeta};
-use covey_crdt::op::{FloorRaise, Op, Touch, WorkerUpdate};
-use covey_crdt::stamp::{Floor, Hlc, Rank, Stamp, WallMs};
+use covey_crdt::op::{WatermarkRaise, Op, Touch, WorkerUpdate};
+use covey_crdt::timestamp::{Watermark, Hlc, Rank, Timestamp, WallMs};
 use covey_crdt::worker::WorkerMeta;
 use proptest::prelude::*;
 
 use crate::reference::Entry;
 
-const LIVES: usize = 3;
+const REPLICA_IDS: usize = 3;
 
 /// Parameters of histories.
 #[derive(Clone, Copy, Debug)]
@@ -29,7 +29,7 @@ pub(crate) struct Shape {
     /// Tokens of capacity an update may carry; keyspaces have 16 tokens and 32 bytes a block.
     pub(crate) capacity_tokens_max: u64,
     pub(crate) naming: Naming,
-    /// Whether some touches reuse an earlier stamp with another chain, as a cloned gateway does (P16).
+    /// Whether some touches reuse an earlier timestamp with another chain, as a cloned gateway does (P16).
     pub(crate) is_cloned: bool,
 }
 
@@ -70,9 +70,9 @@ pub(crate) const CUT_3: Shape = Shape {
     is_cloned: false,
 };
 
-/// As [`TIGHT`], with reused stamps.
+/// As [`TIGHT`], with reused timestamps.
 pub(crate) const TIGHT_CLONED: Shape = Shape { is_cloned: true, ..TIGHT };
-/// As [`LONG`], with reused stamps.
+/// As [`LONG`], with reused timestamps.
 pub(crate) const LONG_CLONED: Shape = Shape { is_cloned: true, ..LONG };
 
 /// The kind of an op. Indices refer to earlier touches.
@@ -82,9 +82,9 @@ enum Deed {
     Touch(Vec<u8>),
     /// The chain of an earlier touch, kept up to a depth and extended.
     Again { earlier: prop::sample::Index, keep: u32, more: Vec<u8> },
-    /// A floor at the stamp of an earlier touch: whole, or at a depth inside it.
-    Floor { earlier: prop::sample::Index, depth: u32 },
-    /// A floor at the op's own stamp, as a reset is.
+    /// A watermark at the timestamp of an earlier touch: whole, or at a depth inside it.
+    Watermark { earlier: prop::sample::Index, depth: u32 },
+    /// A watermark at the op's own timestamp, as a reset is.
     Reset,
     /// A worker update.
     Update { capacity_tokens: Option<u64>, rules: Option<u16> },
@@ -92,12 +92,12 @@ enum Deed {
 
 #[derive(Clone, Debug)]
 struct Action {
-    life: usize,
+    replica_id: usize,
     worker: usize,
     keyspace: usize,
     incarnation: usize,
     wait_ms: u64,
-    /// Reuses the stamp of an earlier touch.
+    /// Reuses the timestamp of an earlier touch.
     reuse: Option<prop::sample::Index>,
     deed: Deed,
 }
@@ -117,14 +117,14 @@ fn deed(shape: Shape) -> impl Strategy<Value = Deed> {
     let again = (any::<prop::sample::Index>(), 0..=shape.chain_blocks_max as u32, letters(4), any::<bool>()).prop_map(
         |(earlier, keep, more, extend)| Deed::Again { earlier, keep, more: if extend { more } else { vec![] } },
     );
-    let floor = (any::<prop::sample::Index>(), prop_oneof![Just(0), 1..=shape.chain_blocks_max as u32])
-        .prop_map(|(earlier, depth)| Deed::Floor { earlier, depth });
+    let watermark = (any::<prop::sample::Index>(), prop_oneof![Just(0), 1..=shape.chain_blocks_max as u32])
+        .prop_map(|(earlier, depth)| Deed::Watermark { earlier, depth });
     let update = (prop::option::weighted(0.7, 1..=shape.capacity_tokens_max), prop::option::of(0u16..4))
         .prop_map(|(capacity_tokens, rules)| Deed::Update { capacity_tokens, rules });
     prop_oneof![
         8 => letters(shape.chain_blocks_max).prop_map(Deed::Touch),
         8 => again,
-        2 => floor,
+        2 => watermark,
         1 => Just(Deed::Reset),
         3 => update,
     ]
@@ -137,9 +137,9 @@ fn action(shape: Shape) -> impl Strategy<Value = Action> {
     let incarnation = prop_oneof![40 => Just(2usize), 2 => 0usize..2, 1 => 3usize..7];
     let reuse = prop::option::weighted(0.3, any::<prop::sample::Index>());
     let reuse = reuse.prop_map(move |earlier| earlier.filter(|_| shape.is_cloned));
-    (0..LIVES, worker, keyspace, incarnation, 0u64..3, reuse, deed(shape)).prop_map(
-        |(life, worker, keyspace, incarnation, wait_ms, reuse, deed)| Action {
-            life,
+    (0..REPLICA_IDS, worker, keyspace, incarnation, 0u64..3, reuse, deed(shape)).prop_map(
+        |(replica_id, worker, keyspace, incarnation, wait_ms, reuse, deed)| Action {
+            replica_id,
             worker,
             keyspace,
             incarnation,
@@ -152,14 +152,14 @@ fn action(shape: Shape) -> impl Strategy<Value = Action> {
 
 /// Returns histories of a shape.
 pub(crate) fn history(shape: Shape) -> impl Strategy<Value = History> {
-    let clocks = prop::collection::vec((0u64..12, prop_oneof![3 => Just(0u16), 1 => Just(u16::MAX - 1)]), LIVES);
+    let clocks = prop::collection::vec((0u64..12, prop_oneof![3 => Just(0u16), 1 => Just(u16::MAX - 1)]), REPLICA_IDS);
     (clocks, prop::collection::vec(action(shape), 1..=shape.actions_max))
         .prop_map(move |(clocks, actions)| History::build(shape.naming, &clocks, &actions))
 }
 
-/// Returns the life `nth`.
-pub(crate) fn life(nth: usize) -> LifeId {
-    LifeId(0x1000_0000_0000_0000_0000_0000_0000_0000 * (nth as u128 + 1) + 7)
+/// Returns the replica ID `nth`.
+pub(crate) fn replica_id(nth: usize) -> ReplicaId {
+    ReplicaId(0x1000_0000_0000_0000_0000_0000_0000_0000 * (nth as u128 + 1) + 7)
 }
 
 /// Returns the worker `nth`.
@@ -167,7 +167,7 @@ pub(crate) fn worker(nth: usize) -> WorkerId {
     WorkerId::new(&format!("http://10.0.0.{}:8000", nth + 1), nth as u16).expect("a printable name")
 }
 
-/// Returns a token keyspace with 16 tokens per block, or a byte keyspace with 32 bytes per block.
+/// Returns a boot ID keyspace with 16 tokens per block, or a byte keyspace with 32 bytes per block.
 pub(crate) fn keyspace(nth: usize) -> Arc<Keyspace> {
     let (unit, block_units) = if nth == 0 { (Unit::Tokens, 16) } else { (Unit::Bytes, 32) };
     let model = ModelName::new("model").expect("a printable name");
@@ -176,22 +176,22 @@ pub(crate) fn keyspace(nth: usize) -> Arc<Keyspace> {
 
 /// Returns an incarnation, in ascending order: unknown, two with counter 1, two with counter 2, a removal, a later one.
 pub(crate) fn incarnation(nth: usize) -> Incarnation {
-    let token = |text| Token::new(text).expect("a printable token");
-    let (counter, token) = match nth {
+    let boot_id = |text| BootId::new(text).expect("a printable boot ID");
+    let (counter, boot_id) = match nth {
         0 => return Incarnation::unknown(),
-        1 => (1, token("a")),
-        2 => (1, token("b")),
-        3 => (2, token("a")),
-        4 => (2, token("c")),
-        5 => (3, Token::removed()),
-        _ => (4, token("a")),
+        1 => (1, boot_id("a")),
+        2 => (1, boot_id("b")),
+        3 => (2, boot_id("a")),
+        4 => (2, boot_id("c")),
+        5 => (3, BootId::removed()),
+        _ => (4, boot_id("a")),
     };
-    Incarnation { counter, token }
+    Incarnation { counter, boot_id }
 }
 
-/// Returns a stamp of life `nth`.
-pub(crate) fn stamp(ms: u64, counter: u16, nth: usize) -> Stamp {
-    Stamp { hlc: Hlc::new(ms, counter), life: life(nth) }
+/// Returns a timestamp of replica ID `nth`.
+pub(crate) fn timestamp(ms: u64, counter: u16, nth: usize) -> Timestamp {
+    Timestamp { hlc: Hlc::new(ms, counter), replica_id: replica_id(nth) }
 }
 
 fn name_blocks(naming: Naming, letters: &[u8]) -> Vec<BlockHash> {
@@ -215,7 +215,7 @@ struct Building {
     naming: Naming,
     clocks: Vec<Hlc>,
     walls: Vec<u64>,
-    touched: Vec<(Stamp, Vec<u8>)>,
+    touched: Vec<(Timestamp, Vec<u8>)>,
     entries: Vec<Entry>,
 }
 
@@ -237,73 +237,73 @@ impl History {
 
 impl Building {
     fn push(&mut self, op: Op, chain: &[BlockHash]) {
-        assert!(op.belongs_to(op.stamp().life), "generated ops are valid in their log");
+        assert!(op.belongs_to(op.timestamp().replica_id), "generated ops are valid in their log");
         self.entries.push(Entry { op, chain: Arc::from(chain) });
     }
 
     fn act(&mut self, action: &Action) {
-        let nth = action.life;
+        let nth = action.replica_id;
         self.walls[nth] += action.wait_ms;
         self.clocks[nth] = self.clocks[nth].tick(WallMs(self.walls[nth]));
-        let fresh = Stamp { hlc: self.clocks[nth], life: life(nth) };
-        let stamp = action.reuse.and_then(|earlier| self.earlier(earlier)).map_or(fresh, |(stamp, _)| *stamp);
+        let fresh = Timestamp { hlc: self.clocks[nth], replica_id: replica_id(nth) };
+        let timestamp = action.reuse.and_then(|earlier| self.earlier(earlier)).map_or(fresh, |(timestamp, _)| *timestamp);
         match &action.deed {
-            Deed::Touch(letters) => self.touch(action, stamp, letters.clone()),
+            Deed::Touch(letters) => self.touch(action, timestamp, letters.clone()),
             Deed::Again { earlier, keep, more } => {
                 let mut letters = self.earlier(*earlier).map_or_else(|| vec![0], |(_, letters)| letters.clone());
                 letters.truncate((*keep as usize).max(1));
                 letters.extend_from_slice(more);
-                self.touch(action, stamp, letters);
+                self.touch(action, timestamp, letters);
             }
-            Deed::Floor { earlier, depth } => {
-                let at = self.earlier(*earlier).map_or(stamp, |(at, _)| *at).min(stamp);
-                self.floor(action, stamp, Rank { stamp: at, depth: *depth });
+            Deed::Watermark { earlier, depth } => {
+                let at = self.earlier(*earlier).map_or(timestamp, |(at, _)| *at).min(timestamp);
+                self.watermark(action, timestamp, Rank { timestamp: at, depth: *depth });
             }
-            Deed::Reset => self.floor(action, stamp, Floor::whole(stamp)),
+            Deed::Reset => self.watermark(action, timestamp, Watermark::whole(timestamp)),
             Deed::Update { capacity_tokens, rules } => {
                 let op = Op::Worker(WorkerUpdate {
                     worker: worker(action.worker),
                     incarnation: incarnation(action.incarnation),
                     capacity_tokens: *capacity_tokens,
-                    meta: rules.map(|rules| meta(stamp, rules)),
-                    stamp,
+                    meta: rules.map(|rules| meta(timestamp, rules)),
+                    timestamp,
                 });
                 self.push(op, &[]);
             }
         }
     }
 
-    fn earlier(&self, nth: prop::sample::Index) -> Option<&(Stamp, Vec<u8>)> {
+    fn earlier(&self, nth: prop::sample::Index) -> Option<&(Timestamp, Vec<u8>)> {
         (!self.touched.is_empty()).then(|| nth.get(&self.touched))
     }
 
-    fn touch(&mut self, action: &Action, stamp: Stamp, letters: Vec<u8>) {
+    fn touch(&mut self, action: &Action, timestamp: Timestamp, letters: Vec<u8>) {
         let chain = name_blocks(self.naming, &letters);
         let op = Op::Touch(Touch {
             worker: worker(action.worker),
             keyspace: keyspace(action.keyspace),
             incarnation: incarnation(action.incarnation),
             tip: tip(&chain),
-            stamp,
+            timestamp,
         });
-        self.touched.push((stamp, letters));
+        self.touched.push((timestamp, letters));
         self.push(op, &chain);
     }
 
-    fn floor(&mut self, action: &Action, stamp: Stamp, floor: Floor) {
-        let op = Op::Floor(FloorRaise {
+    fn watermark(&mut self, action: &Action, timestamp: Timestamp, watermark: Watermark) {
+        let op = Op::Watermark(WatermarkRaise {
             worker: worker(action.worker),
             keyspace: keyspace(action.keyspace),
             incarnation: incarnation(action.incarnation),
-            floor,
-            stamp,
+            watermark,
+            timestamp,
         });
         self.push(op, &[]);
     }
 }
 
-/// Returns metadata of an update at `stamp`.
-pub(crate) fn meta(stamp: Stamp, rules: u16) -> WorkerMeta {
+/// Returns metadata of an update at `timestamp`.
+pub(crate) fn meta(timestamp: Timestamp, rules: u16) -> WorkerMeta {
     let lane = |lane| LaneMeta {
         lane: LaneId(lane),
         kind: LaneKind::from_byte(lane),
@@ -311,7 +311,7 @@ pub(crate) fn meta(stamp: Stamp, rules: u16) -> WorkerMeta {
         block_tokens: 16,
     };
     WorkerMeta {
-        stamp,
+        timestamp,
         rules,
         lanes: (0..rules as u8).map(lane).collect(),
         labels: (0..rules).map(|nth| Arc::from(format!("zone={nth}"))).collect(),

@@ -3,43 +3,43 @@
 use std::sync::Arc;
 
 use covey_crdt::hash::BlockHash;
-use covey_crdt::op::{FloorRaise, Op, Touch, WorkerUpdate};
+use covey_crdt::op::{WatermarkRaise, Op, Touch, WorkerUpdate};
 use covey_crdt::replica::Replica;
-use covey_crdt::stamp::{Floor, Rank, Stamp};
+use covey_crdt::timestamp::{Watermark, Rank, Timestamp};
 
 use crate::changes::Mirror;
-use crate::generate::{incarnation, keyspace, life, stamp, tip, worker};
+use crate::generate::{incarnation, keyspace, replica_id, timestamp, tip, worker};
 use crate::reference::{Entry, expected};
 
-pub(crate) fn touch_of(incarnation_nth: usize, blocks: &[u64], at: Stamp) -> Entry {
+pub(crate) fn touch_of(incarnation_nth: usize, blocks: &[u64], at: Timestamp) -> Entry {
     let chain: Arc<[BlockHash]> = blocks.iter().map(|block| BlockHash(*block)).collect();
     let op = Op::Touch(Touch {
         worker: worker(0),
         keyspace: keyspace(0),
         incarnation: incarnation(incarnation_nth),
         tip: tip(&chain),
-        stamp: at,
+        timestamp: at,
     });
     Entry { op, chain }
 }
 
-pub(crate) fn touch(blocks: &[u64], at: Stamp) -> Entry {
+pub(crate) fn touch(blocks: &[u64], at: Timestamp) -> Entry {
     touch_of(1, blocks, at)
 }
 
-fn floor_of(incarnation_nth: usize, floor: Floor, at: Stamp) -> Entry {
+fn watermark_of(incarnation_nth: usize, watermark: Watermark, at: Timestamp) -> Entry {
     let (worker, keyspace, incarnation) = (worker(0), keyspace(0), incarnation(incarnation_nth));
-    let op = Op::Floor(FloorRaise { worker, keyspace, incarnation, floor, stamp: at });
+    let op = Op::Watermark(WatermarkRaise { worker, keyspace, incarnation, watermark, timestamp: at });
     Entry { op, chain: Arc::from([]) }
 }
 
-pub(crate) fn capacity_of(incarnation_nth: usize, blocks: u64, at: Stamp) -> Entry {
+pub(crate) fn capacity_of(incarnation_nth: usize, blocks: u64, at: Timestamp) -> Entry {
     let op = Op::Worker(WorkerUpdate {
         worker: worker(0),
         incarnation: incarnation(incarnation_nth),
         capacity_tokens: Some(blocks * 16),
         meta: None,
-        stamp: at,
+        timestamp: at,
     });
     Entry { op, chain: Arc::from([]) }
 }
@@ -83,18 +83,18 @@ fn agree(entries: &[Entry]) -> Vec<u32> {
 }
 
 #[test]
-fn p1_a_floor_belongs_to_its_incarnation() {
-    // The floor of the first incarnation is above the touch of the second one, because a clock is behind.
-    let old = floor_of(1, Rank::whole(stamp(90, 0, 0)), stamp(90, 0, 0));
-    let new = touch_of(3, &[1, 2], stamp(50, 0, 1));
+fn p1_a_watermark_belongs_to_its_incarnation() {
+    // The watermark of the first incarnation is above the touch of the second one, because a clock is behind.
+    let old = watermark_of(1, Rank::whole(timestamp(90, 0, 0)), timestamp(90, 0, 0));
+    let new = touch_of(3, &[1, 2], timestamp(50, 0, 1));
     assert_eq!(agree(&[old, new]), [1, 2]);
 }
 
 #[test]
 fn p1_a_capacity_belongs_to_its_incarnation() {
-    let small = capacity_of(1, 1, stamp(10, 0, 0));
-    let new = touch_of(3, &[1, 2, 3], stamp(50, 0, 1));
-    let room = capacity_of(3, 2, stamp(60, 0, 1));
+    let small = capacity_of(1, 1, timestamp(10, 0, 0));
+    let new = touch_of(3, &[1, 2, 3], timestamp(50, 0, 1));
+    let room = capacity_of(3, 2, timestamp(60, 0, 1));
     assert_eq!(agree(&[small.clone(), new.clone()]), [1, 2, 3]);
     assert_eq!(agree(&[small, new, room]), [1, 2]);
 }
@@ -102,10 +102,10 @@ fn p1_a_capacity_belongs_to_its_incarnation() {
 #[test]
 fn p1_of_two_tokens_with_one_counter_all_replicas_select_the_same() {
     let all = [
-        touch_of(1, &[1], stamp(50, 0, 0)),
-        touch_of(2, &[2, 3], stamp(40, 0, 1)),
-        floor_of(1, Rank::whole(stamp(60, 0, 0)), stamp(60, 0, 0)),
-        capacity_of(1, 1, stamp(61, 0, 0)),
+        touch_of(1, &[1], timestamp(50, 0, 0)),
+        touch_of(2, &[2, 3], timestamp(40, 0, 1)),
+        watermark_of(1, Rank::whole(timestamp(60, 0, 0)), timestamp(60, 0, 0)),
+        capacity_of(1, 1, timestamp(61, 0, 0)),
     ];
     assert_eq!(agree(&all), [1, 2]);
 }
@@ -113,7 +113,7 @@ fn p1_of_two_tokens_with_one_counter_all_replicas_select_the_same() {
 /// The old incarnation has the last reference to the chain. Adopting the new one removes it while the touch needs it.
 #[test]
 fn p1_a_touch_of_a_new_incarnation_survives_the_end_of_the_old_one() {
-    let (old, new) = (touch_of(1, &[1, 2], stamp(10, 0, 0)), touch_of(3, &[1, 2], stamp(20, 0, 0)));
+    let (old, new) = (touch_of(1, &[1, 2], timestamp(10, 0, 0)), touch_of(3, &[1, 2], timestamp(20, 0, 0)));
     let mut replica = Replica::default();
     apply(&mut replica, &old);
     let _ = replica.apply(&new.op).expect("the old incarnation refers to the chain");
@@ -123,53 +123,53 @@ fn p1_a_touch_of_a_new_incarnation_survives_the_end_of_the_old_one() {
 #[test]
 fn p2_two_chains_that_share_a_64_bit_hash_are_two_blocks() {
     let all = [
-        touch(&[1, 7], stamp(10, 0, 0)),
-        touch(&[2, 7], stamp(20, 0, 1)),
-        touch(&[2, 7, 7], stamp(15, 0, 0)),
-        floor_of(1, Rank { stamp: stamp(10, 0, 0), depth: 2 }, stamp(30, 0, 0)),
+        touch(&[1, 7], timestamp(10, 0, 0)),
+        touch(&[2, 7], timestamp(20, 0, 1)),
+        touch(&[2, 7, 7], timestamp(15, 0, 0)),
+        watermark_of(1, Rank { timestamp: timestamp(10, 0, 0), depth: 2 }, timestamp(30, 0, 0)),
     ];
     assert_eq!(agree(&all), [1, 1, 2, 3], "[1, 7] is removed, [2, 7] is not");
 }
 
 #[test]
 fn p2_a_cut_takes_one_of_two_aliases() {
-    let all = [touch(&[1, 7], stamp(10, 0, 0)), touch(&[2, 7], stamp(20, 0, 1)), capacity_of(1, 3, stamp(30, 0, 0))];
+    let all = [touch(&[1, 7], timestamp(10, 0, 0)), touch(&[2, 7], timestamp(20, 0, 1)), capacity_of(1, 3, timestamp(30, 0, 0))];
     assert_eq!(agree(&all), [1, 1, 2]);
 }
 
 #[test]
 fn capacity_that_grows_in_place_has_no_effect() {
     let all = [
-        touch(&[1, 2], stamp(10, 0, 0)),
-        touch(&[3], stamp(20, 0, 0)),
-        capacity_of(1, 1, stamp(30, 0, 0)),
-        capacity_of(1, 9, stamp(40, 0, 0)),
-        touch(&[4], stamp(15, 0, 1)),
+        touch(&[1, 2], timestamp(10, 0, 0)),
+        touch(&[3], timestamp(20, 0, 0)),
+        capacity_of(1, 1, timestamp(30, 0, 0)),
+        capacity_of(1, 9, timestamp(40, 0, 0)),
+        touch(&[4], timestamp(15, 0, 1)),
     ];
     assert_eq!(agree(&all), [1]);
 }
 
 #[test]
-fn i5_a_late_touch_does_not_restore_blocks_below_the_floor() {
+fn i5_a_late_touch_does_not_restore_blocks_below_the_watermark() {
     let all = [
-        touch(&[1, 2, 3, 4], stamp(10, 0, 0)),
-        touch(&[1, 2, 8], stamp(20, 0, 1)),
-        floor_of(1, Rank { stamp: stamp(10, 0, 0), depth: 4 }, stamp(21, 0, 0)),
-        touch(&[1, 2, 3, 4], stamp(10, 0, 0)),
-        touch(&[1, 9], stamp(9, 0, 1)),
+        touch(&[1, 2, 3, 4], timestamp(10, 0, 0)),
+        touch(&[1, 2, 8], timestamp(20, 0, 1)),
+        watermark_of(1, Rank { timestamp: timestamp(10, 0, 0), depth: 4 }, timestamp(21, 0, 0)),
+        touch(&[1, 2, 3, 4], timestamp(10, 0, 0)),
+        touch(&[1, 9], timestamp(9, 0, 1)),
     ];
     assert_eq!(agree(&all), [1, 2, 3, 3]);
 }
 
 #[test]
-fn equal_clock_readings_are_ordered_by_life() {
-    let tied = [touch(&[1], stamp(5, 3, 0)), touch(&[2], stamp(5, 3, 1)), touch(&[3], stamp(5, 3, 2))];
+fn equal_clock_readings_are_ordered_by_replica_id() {
+    let tied = [touch(&[1], timestamp(5, 3, 0)), touch(&[2], timestamp(5, 3, 1)), touch(&[3], timestamp(5, 3, 2))];
     let mut all = tied.to_vec();
-    all.push(capacity_of(1, 2, stamp(6, 0, 0)));
+    all.push(capacity_of(1, 2, timestamp(6, 0, 0)));
     agree(&all);
     let state = expected(&all);
-    let (floor, _) = state.coverage.values().next().expect("one holder");
-    assert_eq!(floor.stamp.life, life(0), "the smallest life is the least recent");
+    let (watermark, _) = state.coverage.values().next().expect("one holder");
+    assert_eq!(watermark.timestamp.replica_id, replica_id(0), "the smallest replica ID is the least recent");
 }
 
 /// Returns touches of chains that have several runs and branch inside one, and a capacity that cuts the longest chain.
@@ -177,10 +177,10 @@ pub(crate) fn several_long_chains() -> Vec<Entry> {
     let long: Vec<u64> = (0..9_000).collect();
     let branch: Vec<u64> = (0..5_000).chain(100_000..100_500).collect();
     vec![
-        touch(&long, stamp(10, 0, 0)),
-        touch(&branch, stamp(20, 0, 1)),
-        touch(&long[..4_096], stamp(30, 0, 0)),
-        capacity_of(1, 6_000, stamp(31, 0, 0)),
+        touch(&long, timestamp(10, 0, 0)),
+        touch(&branch, timestamp(20, 0, 1)),
+        touch(&long[..4_096], timestamp(30, 0, 0)),
+        capacity_of(1, 6_000, timestamp(31, 0, 0)),
     ]
 }
 
@@ -191,32 +191,32 @@ fn chains_longer_than_a_run_are_cut_extended_and_touched_again() {
     assert_eq!(depths.last(), Some(&5_500));
 }
 
-/// A cloned gateway uses one stamp for two chains (P16).
+/// A cloned gateway uses one timestamp for two chains (P16).
 #[test]
-fn p16_two_paths_with_one_stamp_both_survive() {
-    let at = stamp(10, 0, 0);
+fn p16_two_paths_with_one_timestamp_both_survive() {
+    let at = timestamp(10, 0, 0);
     let all = [touch(&[1, 2, 3], at), touch(&[1, 4], at), touch(&[1, 2], at)];
     assert_eq!(agree(&all), [1, 2, 2, 3]);
-    let newer = touch(&[1, 2], stamp(20, 0, 1));
-    assert_eq!(agree(&[&all[..], &[newer]].concat()), [1, 2, 2, 3], "the rest of both paths keeps its stamp");
+    let newer = touch(&[1, 2], timestamp(20, 0, 1));
+    assert_eq!(agree(&[&all[..], &[newer]].concat()), [1, 2, 2, 3], "the rest of both paths keeps its timestamp");
 }
 
 #[test]
-fn p16_blocks_with_one_stamp_and_depth_are_cut_together() {
-    let at = stamp(10, 0, 0);
-    let all = [touch(&[1, 2, 3], at), touch(&[1, 4, 5], at), capacity_of(1, 4, stamp(20, 0, 0))];
-    assert_eq!(agree(&all), [1, 2, 2], "both blocks at depth 3 have the rank of the floor");
-    let floor = floor_of(1, Rank { stamp: at, depth: 2 }, stamp(21, 0, 0));
-    assert_eq!(agree(&[&all[..], &[floor]].concat()), [1]);
+fn p16_blocks_with_one_timestamp_and_depth_are_cut_together() {
+    let at = timestamp(10, 0, 0);
+    let all = [touch(&[1, 2, 3], at), touch(&[1, 4, 5], at), capacity_of(1, 4, timestamp(20, 0, 0))];
+    assert_eq!(agree(&all), [1, 2, 2], "both blocks at depth 3 have the rank of the watermark");
+    let watermark = watermark_of(1, Rank { timestamp: at, depth: 2 }, timestamp(21, 0, 0));
+    assert_eq!(agree(&[&all[..], &[watermark]].concat()), [1]);
 }
 
-#[cfg(feature = "plants")]
+#[cfg(feature = "mutants")]
 #[test]
 fn p16_without_the_rule_the_state_depends_on_the_order() {
-    let at = stamp(10, 0, 0);
+    let at = timestamp(10, 0, 0);
     let all = [touch(&[1, 2, 3], at), touch(&[1, 4], at)];
-    let with_plant = || covey_crdt::plant::Plant::StampsKeyedAlone.with(|| agree(&all));
-    assert!(std::panic::catch_unwind(with_plant).is_err());
+    let with_mutant = || covey_crdt::mutant::Mutant::TimestampsKeyedAlone.with(|| agree(&all));
+    assert!(std::panic::catch_unwind(with_mutant).is_err());
 }
 
 struct Xorshift(u64);
@@ -236,7 +236,7 @@ fn hazard_16_memory_stays_flat_over_a_long_soak() {
     const ROUNDS: u64 = 40_000;
     let (mut replica, mut mirror, mut random) = (Replica::default(), Mirror::default(), Xorshift(0x9e37_79b9));
     let mut sessions: Vec<Vec<u64>> = vec![vec![]; 24];
-    apply(&mut replica, &capacity_of(1, 600, stamp(1, 0, 0)));
+    apply(&mut replica, &capacity_of(1, 600, timestamp(1, 0, 0)));
     let (mut early, mut late) = (0, 0);
     for round in 0..ROUNDS {
         let session = random.below(24) as usize;
@@ -247,7 +247,7 @@ fn hazard_16_memory_stays_flat_over_a_long_soak() {
         }
         let fresh = 1 + random.below(8);
         sessions[session].extend((0..fresh).map(|block| 1_000_000 + round * 10 + block));
-        apply(&mut replica, &touch(&sessions[session], stamp(10 + round, 0, (round % 3) as usize)));
+        apply(&mut replica, &touch(&sessions[session], timestamp(10 + round, 0, (round % 3) as usize)));
         for change in replica.take_changes() {
             mirror.apply(change);
         }
@@ -262,7 +262,7 @@ fn hazard_16_memory_stays_flat_over_a_long_soak() {
     assert!(late * 10 <= early * 11, "grew from {early} to {late} printed bytes");
     assert!(u64::from(mirror.runs_numbered) <= 1_200, "run numbers are reused: {}", mirror.runs_numbered);
     assert_eq!(mirror.slots_numbered, 1);
-    apply(&mut replica, &touch_of(3, &[1], stamp(1, 0, 0)));
+    apply(&mut replica, &touch_of(3, &[1], timestamp(1, 0, 0)));
     replica.take_changes();
     assert_eq!((replica.chains().runs(), replica.chains().blocks()), (1, 1));
 }

@@ -53,9 +53,9 @@ proptest! {
         any_order_gives_the_same_bits(&history, &one, &other);
     }
 
-    /// P16: paths that share a stamp all survive.
+    /// P16: paths that share a timestamp all survive.
     #[test]
-    fn any_order_gives_the_same_bits_with_reused_stamps(
+    fn any_order_gives_the_same_bits_with_reused_timestamps(
         history in generate::history(TIGHT_CLONED), one in schedule(), other in schedule(),
     ) {
         any_order_gives_the_same_bits(&history, &one, &other);
@@ -89,7 +89,7 @@ proptest! {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(600))]
     #[test]
-    fn any_order_gives_the_same_bits_with_long_chains_and_reused_stamps(
+    fn any_order_gives_the_same_bits_with_long_chains_and_reused_timestamps(
         history in generate::history(LONG_CLONED), one in schedule(), other in schedule(),
     ) {
         any_order_gives_the_same_bits(&history, &one, &other);
@@ -113,16 +113,16 @@ pub(crate) fn lattice_laws<L: Lattice + Debug>(a: &L, b: &L, c: &L) {
 fn record() -> impl Strategy<Value = WorkerRecord> {
     let capacity = prop::option::of(prop_oneof![0u64..4, Just(u64::MAX)]);
     let removed_at = prop::option::of(
-        (0u64..3, 0u16..2, 0usize..2).prop_map(|(ms, counter, life)| generate::stamp(ms, counter, life)),
+        (0u64..3, 0u16..2, 0usize..2).prop_map(|(ms, counter, replica_id)| generate::timestamp(ms, counter, replica_id)),
     );
     (0usize..7, capacity, prop::option::of((0u64..3, 0u16..2, 0usize..2)), removed_at).prop_map(
         |(incarnation, capacity_tokens, meta, removed_at)| WorkerRecord {
             removed_at,
             incarnation: generate::incarnation(incarnation),
             capacity_tokens,
-            // A stamp belongs to one update, so the metadata is a function of it.
-            meta: meta.map(|(ms, counter, life)| {
-                generate::meta(generate::stamp(ms, counter, life), (ms as u16 + counter) % 4)
+            // A timestamp belongs to one update, so the metadata is a function of it.
+            meta: meta.map(|(ms, counter, replica_id)| {
+                generate::meta(generate::timestamp(ms, counter, replica_id), (ms as u16 + counter) % 4)
             }),
         },
     )

@@ -12,9 +12,9 @@ use covey_crdt::hash::{BlockHash, PathId};
 use covey_crdt::id::{Incarnation, WorkerId};
 use covey_crdt::keyspace::{Keyspace, Unit};
 use covey_crdt::lane::LaneId;
-use covey_crdt::op::{FloorRaise, Op, Touch, WorkerUpdate};
+use covey_crdt::op::{WatermarkRaise, Op, Touch, WorkerUpdate};
 use covey_crdt::replica::Expanded;
-use covey_crdt::stamp::{Floor, Stamp};
+use covey_crdt::timestamp::{Watermark, Timestamp};
 use covey_crdt::worker::WorkerRecord;
 
 /// An op of a history, and the content of its chain if it has one.
@@ -24,8 +24,8 @@ pub(crate) struct Entry {
     pub(crate) chain: Arc<[BlockHash]>,
 }
 
-/// `(stamp, −depth)`: of two ranks the larger is the more recent.
-type Recency = (Stamp, Reverse<u32>);
+/// `(timestamp, −depth)`: of two ranks the larger is the more recent.
+type Recency = (Timestamp, Reverse<u32>);
 
 /// Returns the state of a replica that applied exactly these ops.
 pub(crate) fn expected(ops: &[Entry]) -> Expanded {
@@ -34,18 +34,18 @@ pub(crate) fn expected(ops: &[Entry]) -> Expanded {
         .into_iter()
         .filter_map(|(worker, keyspace)| {
             let held = holder(ops, &worker, &keyspace, &records[&worker]);
-            let nothing = held.0 == Floor::LOWEST && held.1.is_empty();
+            let nothing = held.0 == Watermark::LOWEST && held.1.is_empty();
             (!nothing).then_some((HolderKey { worker, keyspace, lane: LaneId::PLAIN }, held))
         })
         .collect();
-    Expanded { records, tombstone_floor: Stamp::ZERO, coverage, feeds: BTreeMap::new() }
+    Expanded { records, tombstone_watermark: Timestamp::ZERO, coverage, feeds: BTreeMap::new() }
 }
 
 /// Returns the worker and incarnation of an op. Only a worker update can remove a worker.
 fn target(op: &Op) -> Option<(&WorkerId, &Incarnation)> {
     match op {
         Op::Touch(touch) => Some((&touch.worker, &touch.incarnation)).filter(|(_, of)| !of.is_removed()),
-        Op::Floor(raise) => Some((&raise.worker, &raise.incarnation)).filter(|(_, of)| !of.is_removed()),
+        Op::Watermark(raise) => Some((&raise.worker, &raise.incarnation)).filter(|(_, of)| !of.is_removed()),
         Op::Worker(update) => Some((&update.worker, &update.incarnation)),
     }
 }
@@ -63,7 +63,7 @@ fn records(ops: &[Entry]) -> BTreeMap<WorkerId, WorkerRecord> {
         let capacity_tokens = updates().filter_map(|update| update.capacity_tokens).min();
         let meta = updates().filter_map(|update| update.meta.clone()).max();
         let removals = all.iter().filter(|update| update.worker == *worker && update.incarnation.is_removed());
-        WorkerRecord { incarnation, capacity_tokens, meta, removed_at: removals.map(|update| update.stamp).max() }
+        WorkerRecord { incarnation, capacity_tokens, meta, removed_at: removals.map(|update| update.timestamp).max() }
     };
     latest.into_iter().map(|(worker, incarnation)| (worker.clone(), record(&worker, incarnation))).collect()
 }
@@ -72,11 +72,11 @@ const fn update(op: &Op) -> Option<&WorkerUpdate> {
     if let Op::Worker(update) = op { Some(update) } else { None }
 }
 
-/// Returns the holders of all touches and floors, except those of removed workers.
+/// Returns the holders of all touches and watermarks, except those of removed workers.
 fn holders(ops: &[Entry], records: &BTreeMap<WorkerId, WorkerRecord>) -> BTreeSet<(WorkerId, Arc<Keyspace>)> {
     let mut all = BTreeSet::new();
     for entry in ops {
-        if let Op::Touch(Touch { worker, keyspace, .. }) | Op::Floor(FloorRaise { worker, keyspace, .. }) = &entry.op
+        if let Op::Touch(Touch { worker, keyspace, .. }) | Op::Watermark(WatermarkRaise { worker, keyspace, .. }) = &entry.op
             && records.get(worker).is_some_and(|record| !record.incarnation.is_removed())
         {
             all.insert((worker.clone(), Arc::clone(keyspace)));
@@ -85,19 +85,19 @@ fn holders(ops: &[Entry], records: &BTreeMap<WorkerId, WorkerRecord>) -> BTreeSe
     all
 }
 
-/// Returns the most recent `capacity` blocks above every published floor. The floor is the largest published one, or the
+/// Returns the most recent `capacity` blocks above every published watermark. The watermark is the largest published one, or the
 /// rank of the first block that does not fit.
 ///
-/// Intermediate cuts lead to the same floor: a block is cut if `capacity` other blocks have a higher rank. Ranks only rise,
-/// and a published floor that removes one of the others is above the block, too.
+/// Intermediate cuts lead to the same watermark: a block is cut if `capacity` other blocks have a higher rank. Ranks only rise,
+/// and a published watermark that removes one of the others is above the block, too.
 fn holder(
     ops: &[Entry],
     worker: &WorkerId,
     keyspace: &Arc<Keyspace>,
     record: &WorkerRecord,
-) -> (Floor, BTreeMap<PathId, (Stamp, u32)>) {
-    let mut floor: Recency = (Stamp::ZERO, Reverse(u32::MAX));
-    let mut touched: BTreeMap<PathId, (Stamp, u32)> = BTreeMap::new();
+) -> (Watermark, BTreeMap<PathId, (Timestamp, u32)>) {
+    let mut watermark: Recency = (Timestamp::ZERO, Reverse(u32::MAX));
+    let mut touched: BTreeMap<PathId, (Timestamp, u32)> = BTreeMap::new();
     let here = |on: &WorkerId, at: &Arc<Keyspace>, under: &Incarnation| {
         on == worker && at == keyspace && *under == record.incarnation
     };
@@ -108,28 +108,28 @@ fn holder(
             let mut path = PathId::ROOT;
             for (depth, hash) in (1..).zip(entry.chain.iter()) {
                 path = path.child(*hash);
-                let block = touched.entry(path).or_insert((touch.stamp, depth));
-                block.0 = block.0.max(touch.stamp);
+                let block = touched.entry(path).or_insert((touch.timestamp, depth));
+                block.0 = block.0.max(touch.timestamp);
             }
         }
-        if let Op::Floor(raise) = &entry.op
+        if let Op::Watermark(raise) = &entry.op
             && here(&raise.worker, &raise.keyspace, &raise.incarnation)
         {
-            floor = floor.max((raise.floor.stamp, Reverse(raise.floor.depth)));
+            watermark = watermark.max((raise.watermark.timestamp, Reverse(raise.watermark.depth)));
         }
     }
     let mut blocks: Vec<(Recency, PathId)> =
-        touched.into_iter().map(|(path, (stamp, depth))| ((stamp, Reverse(depth)), path)).collect();
-    blocks.retain(|(recency, _)| *recency > floor);
+        touched.into_iter().map(|(path, (timestamp, depth))| ((timestamp, Reverse(depth)), path)).collect();
+    blocks.retain(|(recency, _)| *recency > watermark);
     blocks.sort_by_key(|(recency, _)| Reverse(*recency));
     let room = capacity_blocks(keyspace, record.capacity_tokens);
     if let Some((first_out, _)) = blocks.get(room) {
-        floor = *first_out;
+        watermark = *first_out;
         // Blocks of equal rank are removed together.
-        blocks.retain(|(recency, _)| *recency > floor);
+        blocks.retain(|(recency, _)| *recency > watermark);
     }
-    let kept = blocks.into_iter().map(|((stamp, Reverse(depth)), path)| (path, (stamp, depth))).collect();
-    (Floor { stamp: floor.0, depth: floor.1.0 }, kept)
+    let kept = blocks.into_iter().map(|((timestamp, Reverse(depth)), path)| (path, (timestamp, depth))).collect();
+    (Watermark { timestamp: watermark.0, depth: watermark.1.0 }, kept)
 }
 
 /// A second implementation of R6.

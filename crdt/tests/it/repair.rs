@@ -9,10 +9,10 @@ use covey_crdt::change::{BlockRef, Change, RunId};
 use covey_crdt::codec::{decode_chunks, decode_reply, decode_request, encode_chunks, encode_reply, encode_request};
 use covey_crdt::repair::{Answer, MergeError, ReplySizes, Walk, WalkSizes};
 use covey_crdt::replica::{Expanded, Replica};
-use covey_crdt::stamp::Rank;
+use covey_crdt::timestamp::Rank;
 use proptest::prelude::*;
 
-use crate::generate::{self, CUT_3, History, LONG, LONG_CLONED, TIGHT, TIGHT_CLONED, stamp};
+use crate::generate::{self, CUT_3, History, LONG, LONG_CLONED, TIGHT, TIGHT_CLONED, timestamp};
 use crate::hazards::{apply, capacity_of, touch_of};
 use crate::reference::{Entry, expected};
 use crate::run::{Subject, Way, check_growth, check_state, parents};
@@ -195,13 +195,13 @@ fn replicas_are_a_lattice(history: &History, owners: &[u8], sizes: &[Sizes; 4]) 
 
 /// Checks that a state contains nothing beyond the state after all ops.
 fn check_within(state: &Expanded, whole: &Expanded) {
-    for (key, (floor, blocks)) in &state.coverage {
+    for (key, (watermark, blocks)) in &state.coverage {
         let is_present = whole.records[&key.worker].incarnation == state.records[&key.worker].incarnation;
-        let Some((final_floor, final_blocks)) = whole.coverage.get(key).filter(|_| is_present) else { continue };
-        assert!(floor <= final_floor, "a floor that no op sets");
-        for (path, (stamp, depth)) in blocks {
-            let is_kept = final_blocks.get(path).is_some_and(|(latest, _)| latest >= stamp);
-            let is_cut = Rank { stamp: *stamp, depth: *depth } <= *final_floor;
+        let Some((final_watermark, final_blocks)) = whole.coverage.get(key).filter(|_| is_present) else { continue };
+        assert!(watermark <= final_watermark, "a watermark that no op sets");
+        for (path, (timestamp, depth)) in blocks {
+            let is_kept = final_blocks.get(path).is_some_and(|(latest, _)| latest >= timestamp);
+            let is_cut = Rank { timestamp: *timestamp, depth: *depth } <= *final_watermark;
             assert!(is_kept || is_cut, "a block that no op places");
         }
     }
@@ -274,8 +274,8 @@ lattice_tests! {
     replicas_with_tight_caches_are_a_lattice, TIGHT;
     replicas_with_long_chains_are_a_lattice, LONG;
     replicas_with_aliased_chains_are_a_lattice, CUT_3;
-    p16_replicas_with_reused_stamps_are_a_lattice, TIGHT_CLONED;
-    p16_replicas_with_long_chains_and_reused_stamps_are_a_lattice, LONG_CLONED;
+    p16_replicas_with_reused_timestamps_are_a_lattice, TIGHT_CLONED;
+    p16_replicas_with_long_chains_and_reused_timestamps_are_a_lattice, LONG_CLONED;
 }
 
 macro_rules! change_tests {
@@ -293,7 +293,7 @@ macro_rules! change_tests {
 change_tests! {
     changes_during_a_session_lose_nothing_in_tight_caches, TIGHT;
     changes_during_a_session_lose_nothing_of_long_chains, LONG;
-    p16_changes_during_a_session_lose_no_reused_stamps, TIGHT_CLONED;
+    p16_changes_during_a_session_lose_no_reused_timestamps, TIGHT_CLONED;
 }
 
 proptest! {
@@ -318,9 +318,9 @@ proptest! {
 #[test]
 fn a_worker_that_restarts_between_two_replies_reaches_the_receiver() {
     let sizes = Sizes { reply: ReplySizes { bytes: 1, ..USUAL.reply }, replies: 1, ..USUAL };
-    let mut donor = replica_of(&[touch_of(1, &[1], stamp(1, 0, 1))]);
+    let mut donor = replica_of(&[touch_of(1, &[1], timestamp(1, 0, 1))]);
     let (mut receiver, mut session) = (Replica::default(), Session::new(sizes));
-    session.step(&mut donor, &mut receiver, |donor, _| apply(donor, &capacity_of(3, 9, stamp(2, 0, 1))));
+    session.step(&mut donor, &mut receiver, |donor, _| apply(donor, &capacity_of(3, 9, timestamp(2, 0, 1))));
     assert!(!session.walk.is_done() && receiver.digest() != donor.digest());
     while !session.walk.is_done() {
         session.step(&mut donor, &mut receiver, |_, _| {});

@@ -10,7 +10,7 @@ use covey_crdt::hash::{BlockHash, PathId};
 use covey_crdt::lattice::Merged;
 use covey_crdt::op::Op;
 use covey_crdt::replica::{ApplyError, Expanded, Replica};
-use covey_crdt::stamp::Rank;
+use covey_crdt::timestamp::Rank;
 use proptest::prelude::*;
 
 use crate::changes::Mirror;
@@ -119,7 +119,7 @@ impl Subject {
         let (end, tip) = self.replica.learn_chain(&entry.chain).expect("short enough");
         assert_eq!(tip, touch.tip);
         let merged = if matches!(way, Way::Direct) {
-            self.replica.place(&touch.worker, &touch.keyspace, &touch.incarnation, end, touch.stamp)
+            self.replica.place(&touch.worker, &touch.keyspace, &touch.incarnation, end, touch.timestamp)
         } else {
             self.replica.apply(&entry.op).expect("its content is stored")
         };
@@ -176,25 +176,25 @@ pub(crate) fn parents(entries: &[Entry]) -> BTreeMap<PathId, PathId> {
     all
 }
 
-/// Checks I3, and I5 within one state: no block is at or below the floor of its holder.
+/// Checks I3, and I5 within one state: no block is at or below the watermark of its holder.
 pub(crate) fn check_state(state: &Expanded, parents: &BTreeMap<PathId, PathId>) {
-    for (key, (floor, blocks)) in &state.coverage {
-        for (path, (stamp, depth)) in blocks {
-            assert!(Rank { stamp: *stamp, depth: *depth } > *floor, "{key:?}: {path:?} is below the floor");
+    for (key, (watermark, blocks)) in &state.coverage {
+        for (path, (timestamp, depth)) in blocks {
+            assert!(Rank { timestamp: *timestamp, depth: *depth } > *watermark, "{key:?}: {path:?} is below the watermark");
             let parent = parents[path];
             if parent == PathId::ROOT {
                 assert_eq!(*depth, 1);
                 continue;
             }
             let above = blocks.get(&parent).expect("I3: the parent of a covered block is covered");
-            assert!(above.0 >= *stamp && above.1 + 1 == *depth, "stamps never increase with depth");
+            assert!(above.0 >= *timestamp && above.1 + 1 == *depth, "timestamps never increase with depth");
         }
         let capacity = key.keyspace.capacity_blocks(state.records[&key.worker].capacity_tokens);
         assert!(blocks.len() <= capacity as usize, "{key:?} exceeds its capacity");
     }
 }
 
-/// Checks I4, and I5 between two successive states: incarnations and floors never regress.
+/// Checks I4, and I5 between two successive states: incarnations and watermarks never regress.
 pub(crate) fn check_growth(before: &Expanded, after: &Expanded) {
     for (worker, old) in &before.records {
         let new = &after.records[worker];
@@ -205,9 +205,9 @@ pub(crate) fn check_growth(before: &Expanded, after: &Expanded) {
         let room = |tokens: Option<u64>| tokens.unwrap_or(u64::MAX);
         assert!(room(new.capacity_tokens) <= room(old.capacity_tokens), "I4: {worker}'s capacity grew");
         assert!(new.meta >= old.meta, "the metadata of {worker} regressed");
-        for (key, (floor, _)) in before.coverage.range(..).filter(|(key, _)| key.worker == *worker) {
+        for (key, (watermark, _)) in before.coverage.range(..).filter(|(key, _)| key.worker == *worker) {
             let (now, _) = after.coverage.get(key).cloned().unwrap_or((Rank::LOWEST, BTreeMap::new()));
-            assert!(now >= *floor, "I4: the floor of {key:?} regressed");
+            assert!(now >= *watermark, "I4: the watermark of {key:?} regressed");
         }
     }
 }

@@ -3,32 +3,32 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use covey_crdt::change::Change;
-use covey_crdt::id::{Incarnation, Token, WorkerId};
+use covey_crdt::id::{Incarnation, BootId, WorkerId};
 use covey_crdt::lattice::Merged;
 use covey_crdt::limits::WORKERS_MAX;
 use covey_crdt::op::{Op, WorkerUpdate};
 use covey_crdt::replica::Replica;
-use covey_crdt::stamp::Stamp;
+use covey_crdt::timestamp::Timestamp;
 use proptest::prelude::*;
 
-use crate::generate::stamp;
+use crate::generate::timestamp;
 use crate::repair;
 
 fn worker(nth: usize) -> WorkerId {
     WorkerId::new(&format!("w{nth}"), 0).expect("a name")
 }
 
-fn update(nth: usize, counter: u64, token: Token, at: Stamp) -> Op {
-    let incarnation = Incarnation { counter, token };
-    Op::Worker(WorkerUpdate { worker: worker(nth), incarnation, capacity_tokens: None, meta: None, stamp: at })
+fn update(nth: usize, counter: u64, boot_id: BootId, at: Timestamp) -> Op {
+    let incarnation = Incarnation { counter, boot_id };
+    Op::Worker(WorkerUpdate { worker: worker(nth), incarnation, capacity_tokens: None, meta: None, timestamp: at })
 }
 
-fn removal(nth: usize, counter: u64, at: Stamp) -> Op {
-    update(nth, counter, Token::removed(), at)
+fn removal(nth: usize, counter: u64, at: Timestamp) -> Op {
+    update(nth, counter, BootId::removed(), at)
 }
 
-fn start(nth: usize, counter: u64, at: Stamp) -> Op {
-    update(nth, counter, Token::new("boot").expect("a token"), at)
+fn start(nth: usize, counter: u64, at: Timestamp) -> Op {
+    update(nth, counter, BootId::new("boot").expect("a boot ID"), at)
 }
 
 fn apply(replica: &mut Replica, op: &Op) -> Merged {
@@ -46,13 +46,13 @@ fn replica_of(ops: &[Op], max: usize) -> Replica {
     replica
 }
 
-/// Removals of each worker with rising counters and stamps, and a restart after the last one for some workers.
+/// Removals of each worker with rising counters and timestamps, and a restart after the last one for some workers.
 fn ops() -> impl Strategy<Value = Vec<Op>> {
     let one = (1u64..4, 0u64..20, any::<bool>());
     prop::collection::vec(one, 1..10).prop_map(|workers| {
         let mut ops = Vec::new();
         for (nth, (removals, first_ms, restarts)) in workers.into_iter().enumerate() {
-            let at = |counter| stamp(10 + first_ms + 3 * counter, nth as u16, nth % 3);
+            let at = |counter| timestamp(10 + first_ms + 3 * counter, nth as u16, nth % 3);
             ops.extend((1..=removals).map(|counter| removal(nth, counter, at(counter))));
             ops.extend(restarts.then(|| start(nth, removals + 1, at(removals + 1))));
         }
@@ -60,20 +60,20 @@ fn ops() -> impl Strategy<Value = Vec<Op>> {
     })
 }
 
-/// Returns the largest removal stamp that does not fit, over all workers.
-fn expected_floor(ops: &[Op], max: usize) -> Stamp {
-    let mut latest: BTreeMap<&WorkerId, Stamp> = BTreeMap::new();
+/// Returns the largest removal timestamp that does not fit, over all workers.
+fn expected_watermark(ops: &[Op], max: usize) -> Timestamp {
+    let mut latest: BTreeMap<&WorkerId, Timestamp> = BTreeMap::new();
     for op in ops {
         if let Op::Worker(update) = op
             && update.incarnation.is_removed()
         {
-            let known = latest.entry(&update.worker).or_insert(update.stamp);
-            *known = update.stamp.max(*known);
+            let known = latest.entry(&update.worker).or_insert(update.timestamp);
+            *known = update.timestamp.max(*known);
         }
     }
-    let mut stamps: Vec<Stamp> = latest.into_values().collect();
-    stamps.sort_unstable_by(|a, b| b.cmp(a));
-    stamps.get(max).copied().unwrap_or(Stamp::ZERO)
+    let mut timestamps: Vec<Timestamp> = latest.into_values().collect();
+    timestamps.sort_unstable_by(|a, b| b.cmp(a));
+    timestamps.get(max).copied().unwrap_or(Timestamp::ZERO)
 }
 
 proptest! {
@@ -86,20 +86,20 @@ proptest! {
         let (one, other) = (replica_of(&one, max), replica_of(&[&other[..], &ops[..]].concat(), max));
         prop_assert_eq!(one.expand(), other.expand());
         prop_assert_eq!(one.digest(), other.digest());
-        prop_assert_eq!(one.tombstone_floor(), expected_floor(&ops, max));
+        prop_assert_eq!(one.tombstone_watermark(), expected_watermark(&ops, max));
     }
 
     #[test]
-    fn a_repair_session_transfers_tombstones_and_their_floor(
+    fn a_repair_session_transfers_tombstones_and_their_watermark(
         ops in ops(), split in any::<prop::sample::Index>(), max in 0usize..5, bytes in 1usize..500,
     ) {
         let (early, late) = ops.split_at(split.index(ops.len()));
         let (donor, mut receiver) = (replica_of(early, max), replica_of(late, max));
         repair::session(&mut receiver, &donor, bytes);
-        prop_assert!(receiver.is_consistent() && receiver.tombstone_floor() >= donor.tombstone_floor());
-        // Each worker of the donor is at the receiver, unless the floor is above its removal.
+        prop_assert!(receiver.is_consistent() && receiver.tombstone_watermark() >= donor.tombstone_watermark());
+        // Each worker of the donor is at the receiver, unless the watermark is above its removal.
         for (id, record) in &donor.expand().records {
-            let is_cut = record.removed_at.is_some_and(|at| at <= receiver.tombstone_floor());
+            let is_cut = record.removed_at.is_some_and(|at| at <= receiver.tombstone_watermark());
             prop_assert!(is_cut || receiver.record(id).is_some_and(|own| own.incarnation >= record.incarnation));
         }
         let mut again = receiver.clone();
@@ -113,13 +113,13 @@ fn removed_workers_do_not_use_up_the_registry() {
     let mut replica = Replica::default();
     for nth in 0..2 * WORKERS_MAX {
         let ms = 10 + nth as u64;
-        let _ = apply(&mut replica, &start(nth, 1, stamp(ms, 0, 0)));
-        let _ = apply(&mut replica, &removal(nth, 2, stamp(ms, 1, 0)));
+        let _ = apply(&mut replica, &start(nth, 1, timestamp(ms, 0, 0)));
+        let _ = apply(&mut replica, &removal(nth, 2, timestamp(ms, 1, 0)));
     }
     let counts = replica.counts();
     assert_eq!((counts.workers, counts.removed as usize), (0, covey_crdt::limits::TOMBSTONES_MAX));
     for nth in 0..=WORKERS_MAX {
-        let _ = apply(&mut replica, &start(nth, 3, stamp(100_000, 0, 0)));
+        let _ = apply(&mut replica, &start(nth, 3, timestamp(100_000, 0, 0)));
     }
     assert_eq!((replica.counts().workers as usize, replica.over_bound()), (WORKERS_MAX, 1));
     assert!(replica.is_consistent());
@@ -130,17 +130,17 @@ fn removed_workers_do_not_use_up_the_registry() {
 fn an_op_about_a_worker_whose_tombstone_was_cut_creates_it_again() {
     let mut replica = Replica::default();
     replica.set_tombstones_max(1);
-    let (late, removed) = (start(0, 1, stamp(5, 0, 0)), removal(0, 2, stamp(10, 0, 0)));
+    let (late, removed) = (start(0, 1, timestamp(5, 0, 0)), removal(0, 2, timestamp(10, 0, 0)));
     let _ = apply(&mut replica, &removed);
     assert_eq!(apply(&mut replica, &late), Merged::Unchanged, "the tombstone rejects older incarnations");
-    let _ = apply(&mut replica, &removal(1, 2, stamp(20, 0, 0)));
-    assert_eq!((replica.record(&worker(0)), replica.tombstone_floor()), (None, stamp(10, 0, 0)));
+    let _ = apply(&mut replica, &removal(1, 2, timestamp(20, 0, 0)));
+    assert_eq!((replica.record(&worker(0)), replica.tombstone_watermark()), (None, timestamp(10, 0, 0)));
     let freed: BTreeSet<_> = replica
         .take_changes()
         .filter_map(|change| if let Change::WorkerFreed { worker } = change { Some(worker) } else { None })
         .collect();
     assert_eq!(freed, [worker(0)].into());
     assert_eq!(apply(&mut replica, &late), Merged::Changed);
-    assert_eq!(apply(&mut replica, &removed), Merged::Changed, "a removal below the floor removes the worker at once");
+    assert_eq!(apply(&mut replica, &removed), Merged::Changed, "a removal below the watermark removes the worker at once");
     assert_eq!(replica.record(&worker(0)), None);
 }

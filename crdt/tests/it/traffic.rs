@@ -5,7 +5,7 @@
 use covey_crdt::hash::BlockHash;
 use covey_crdt::replica::Replica;
 
-use crate::generate::{incarnation, keyspace, stamp};
+use crate::generate::{incarnation, keyspace, timestamp};
 use crate::repair::{Cost, REPLY_BYTES, USUAL, join};
 
 /// Returns a replica with `holders` holders and `segments` conversations of two blocks in each. `changed` selects the
@@ -16,7 +16,7 @@ fn replica_with(holders: usize, segments: usize, changed: impl Fn(usize, usize) 
         let chain: Vec<BlockHash> = chain.iter().map(|hash| BlockHash(*hash)).collect();
         let (end, _) = replica.learn_chain(&chain).expect("short enough");
         let worker = covey_crdt::id::WorkerId::new(&format!("http://10.0.{}.{}:8000", holder / 200, holder % 200), 0);
-        let _ = replica.place(&worker.expect("a name"), &keyspace(0), &incarnation(1), end, stamp(ms, 0, holder % 3));
+        let _ = replica.place(&worker.expect("a name"), &keyspace(0), &incarnation(1), end, timestamp(ms, 0, holder % 3));
         replica.release(end);
     };
     for holder in 0..holders {

@@ -1,8 +1,8 @@
-// Tests of the page in a real Chromium with invalid recordings and frames, extreme numbers, clocks that are set back, and errors of the page.
+// Tests of the page in a real Chromium with invalid recordings and snapshots, extreme numbers, clocks that are set back, and errors of the page.
 import assert from 'node:assert/strict';
 import { after, before, test } from 'node:test';
 
-import { recorded } from '../tools/fake-frames.mjs';
+import { recorded } from '../tools/fake-snapshots.mjs';
 import { serve } from '../tools/fake.mjs';
 import { launch, open, word } from './browser.mjs';
 
@@ -23,16 +23,16 @@ async function on(options, expected, body) {
 }
 
 const text = (page, selector) => page.locator(selector).innerText();
-const frames = (page) => page.locator('input[type=range]').evaluate((slider) => Number(slider.max) + 1);
+const snapshots = (page) => page.locator('input[type=range]').evaluate((slider) => Number(slider.max) + 1);
 const give = (page, name, list) => page.setInputFiles('#open-file', { name, mimeType: 'text/plain', buffer: Buffer.from(list.map((of) => (typeof of === 'string' ? of : JSON.stringify(of))).join('\n')) });
 
-test('an invalid recording does not replace the present frames, and the reason is shown', async () => {
+test('an invalid recording does not replace the present snapshots, and the reason is shown', async () => {
   await on({ every_ms: 300 }, null, async (page) => {
     const good = recorded({ seconds: 5 });
-    for (const [bad, why] of [[{ ...good[1], gateways: [null] }, 'line 2: invalid mesh frame: gateways[0] is not an object'], [JSON.stringify(good[1]).replace(/"t_ms":\d+/, '"t_ms":1e25'), 'line 2: invalid mesh frame: t_ms is not a whole number']]) {
+    for (const [bad, why] of [[{ ...good[1], gateways: [null] }, 'line 2: invalid mesh snapshot: gateways[0] is not an object'], [JSON.stringify(good[1]).replace(/"t_ms":\d+/, '"t_ms":1e25'), 'line 2: invalid mesh snapshot: t_ms is not a whole number']]) {
       await give(page, 'bad.jsonl', [good[0], bad, good[2]]);
       await page.waitForFunction((expected) => document.querySelector('.banner').textContent.includes(expected), why);
-      const before = await frames(page);
+      const before = await snapshots(page);
       await page.waitForFunction((held) => Number(document.querySelector('input[type=range]').max) + 1 > held + 2, before, { timeout: 4000 });
       assert.ok((await text(page, '.banner')).includes(why));
       assert.equal(await page.getAttribute('#app', 'data-connection'), 'live');
@@ -41,16 +41,16 @@ test('an invalid recording does not replace the present frames, and the reason i
   });
 });
 
-test('invalid live frames are reported and ignored', async () => {
+test('invalid live snapshots are reported and ignored', async () => {
   await on({ every_ms: 300 }, null, async (page, fake) => {
-    const whole = fake.mesh.frame.bind(fake.mesh);
-    const held = await frames(page);
-    fake.mesh.frame = () => ({ ...whole(), gateways: [null] });
+    const whole = fake.mesh.snapshot.bind(fake.mesh);
+    const held = await snapshots(page);
+    fake.mesh.snapshot = () => ({ ...whole(), gateways: [null] });
     await page.waitForFunction(() => /dropped so far: .*gateways\[0\] is not an object/.test(document.querySelector('.banner').textContent));
     await page.waitForSelector('#app[data-connection="broken"]', { timeout: 8000 });
     assert.equal(await word(page), 'unknown');
-    assert.ok((await frames(page)) <= held + 2);
-    fake.mesh.frame = whole;
+    assert.ok((await snapshots(page)) <= held + 2);
+    fake.mesh.snapshot = whole;
     await page.waitForSelector('#app[data-connection="live"]', { timeout: 8000 });
     assert.notEqual(await word(page), 'unknown');
   });
@@ -71,13 +71,13 @@ test('after an uncaught error the verdict stays unknown', async () => {
   }
 });
 
-test('no frames are lost if the clock of the viewer is set back', async () => {
+test('no snapshots are lost if the clock of the viewer is set back', async () => {
   await on({ every_ms: 300, past: 60 }, null, async (page, fake) => {
-    const held = await frames(page);
+    const held = await snapshots(page);
     assert.ok(held >= 60);
     fake.mesh.start_ms -= 600_000;
     await page.waitForFunction(() => /stepped back by 59\d s/.test(document.querySelector('#events').textContent), null, { timeout: 4000 });
-    assert.ok((await frames(page)) > held);
+    assert.ok((await snapshots(page)) > held);
     assert.equal(await page.getAttribute('#app', 'data-connection'), 'live');
   });
 });

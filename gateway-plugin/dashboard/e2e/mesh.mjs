@@ -84,7 +84,7 @@ test('a partition is visible within two seconds on both sides, and disappears af
   const [{ page }, { page: inside }] = views;
   try {
     await Promise.all([tables(page), tables(inside)]);
-    const whole = ({ word: of, ribbon, matrix }) => of === 'converged' && ribbon === 'group A' && !/no data|not connected|one-way|silent|unknown| old/.test(matrix);
+    const whole = ({ word: of, ribbon, matrix }) => of === 'converged' && ribbon === 'group A' && !/no data|not connected|one-way|unreachable|unknown| old/.test(matrix);
     await until(page, lonely.name, 20_000, whole);
     const before = (await shown(page, lonely.name)).matrix;
     fleet.switch.isolate(2);
@@ -94,7 +94,7 @@ test('a partition is visible within two seconds on both sides, and disappears af
     await Promise.all([
       watch('verdict', page, lonely.name, ({ word: of }) => of === 'partitioned' || of === 'unknown' || of === 'diverged' || of === 'degraded'),
       watch('ribbon', page, lonely.name, ({ ribbon }) => ribbon !== 'group A'),
-      watch('matrix', page, lonely.name, ({ matrix }) => /no data|not connected|one-way|silent/.test(matrix) && matrix !== before),
+      watch('matrix', page, lonely.name, ({ matrix }) => /no data|not connected|one-way|unreachable/.test(matrix) && matrix !== before),
       watch('verdict from inside', inside, fleet.gateways[0].name, ({ word: of }) => of !== 'converged' && of !== 'converging'),
     ]);
     console.log(`    cut off: ${JSON.stringify(took)} ms`);

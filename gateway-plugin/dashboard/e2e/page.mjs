@@ -1,9 +1,9 @@
-// Tests of the page in a real Chromium with generated frames: many gateways, interrupted streams, keys, narrow screens, files, the content
+// Tests of the page in a real Chromium with generated snapshots: many gateways, interrupted streams, keys, narrow screens, files, the content
 // security policy.
 import assert from 'node:assert/strict';
 import { after, before, test } from 'node:test';
 
-import { recorded } from '../tools/fake-frames.mjs';
+import { recorded } from '../tools/fake-snapshots.mjs';
 import { serve } from '../tools/fake.mjs';
 import { launch, open, word } from './browser.mjs';
 
@@ -71,8 +71,8 @@ test('after an interruption the page shows the age of its data until it is conne
     await new Promise((resolve) => fake.server.close(resolve));
     await page.waitForSelector('#app[data-connection="broken"]', { timeout: 2000 });
     assert.equal(await word(page), 'unknown');
-    assert.match(await text(page, '.banner'), /^Disconnected .*last frame \d+ s ago/);
-    assert.match(await text(page, '#verdict .why'), /^Disconnected, last frame \d+ s ago/);
+    assert.match(await text(page, '.banner'), /^Disconnected .*last snapshot \d+ s ago/);
+    assert.match(await text(page, '#verdict .why'), /^Disconnected, last snapshot \d+ s ago/);
     assert.match(await page.title(), /^disconnected/);
     assert.deepEqual(await page.locator('.panel').evaluateAll((panels) => [...new Set(panels.map((panel) => panel.dataset.state))]), ['disconnected']);
     const again = await serve({ port: Number(port), every_ms: 300, past: 90 });
@@ -94,11 +94,11 @@ test('a silent stream is broken', async () => {
   });
 });
 
-test('without frames the page shows that it is waiting', async () => {
+test('without snapshots the page shows that it is waiting', async () => {
   const fake = await serve({ past: 0, every_ms: 60_000 });
   const { page, close } = await open(browser, fake.url, { settle: false });
   try {
-    await page.waitForFunction(() => /waiting for its first frame/.test(document.querySelector('#verdict .why')?.textContent ?? ''));
+    await page.waitForFunction(() => /waiting for its first snapshot/.test(document.querySelector('#verdict .why')?.textContent ?? ''));
     assert.equal(await word(page), 'unknown');
     assert.equal(await page.locator('.panel:not([data-state="waiting"])').count(), 0);
   } finally {
@@ -162,7 +162,7 @@ test('a click on the ribbon or an event moves the cursor', async () => {
     await page.locator('#events button', { hasText: 'connected again' }).click();
     await page.waitForFunction(() => document.querySelector('.cursor-time').textContent.startsWith('40.00'));
     assert.equal(new URL(page.url()).hash, '#t=40');
-    await page.locator('#events input').fill('gw-2 life');
+    await page.locator('#events input').fill('gw-2 replica ID');
     assert.equal(await page.locator('#events button').count(), 1);
   });
 });
@@ -174,7 +174,7 @@ test('a link restores the moment', async () => {
   });
 });
 
-test('earlier frames of a live stream are marked, and a key returns to the last one', async () => {
+test('earlier snapshots of a live stream are marked, and a key returns to the last one', async () => {
   await on({ past: 60 }, {}, async (page) => {
     await page.keyboard.press('Home');
     await page.waitForSelector('#verdict[data-past]');
@@ -190,10 +190,10 @@ test('earlier frames of a live stream are marked, and a key returns to the last 
 
 test('recordings can be opened, and errors name the line', async () => {
   await on({}, {}, async (page) => {
-    const frames = recorded({ seconds: 20 });
-    await page.setInputFiles('#open-file', { name: 'bad.jsonl', mimeType: 'text/plain', buffer: Buffer.from(`${JSON.stringify(frames[0])}\nnonsense\n{}\n`) });
+    const snapshots = recorded({ seconds: 20 });
+    await page.setInputFiles('#open-file', { name: 'bad.jsonl', mimeType: 'text/plain', buffer: Buffer.from(`${JSON.stringify(snapshots[0])}\nnonsense\n{}\n`) });
     await page.waitForFunction(() => /line 2: not JSON/.test(document.querySelector('.banner').textContent));
-    await page.setInputFiles('#open-file', { name: 'incident.jsonl', mimeType: 'text/plain', buffer: Buffer.from(frames.map((frame) => JSON.stringify(frame)).join('\n')) });
+    await page.setInputFiles('#open-file', { name: 'incident.jsonl', mimeType: 'text/plain', buffer: Buffer.from(snapshots.map((snapshot) => JSON.stringify(snapshot)).join('\n')) });
     await page.waitForSelector('#app[data-connection="playback"]');
     assert.match(await text(page, '.top .label'), /incident\.jsonl/);
     assert.deepEqual(await cursor(page), [0, 39]);
@@ -202,7 +202,7 @@ test('recordings can be opened, and errors name the line', async () => {
       const transfer = new DataTransfer();
       transfer.items.add(new File([lines], 'dropped.jsonl'));
       return transfer;
-    }, frames.slice(0, 10).map((frame) => JSON.stringify(frame)).join('\n'));
+    }, snapshots.slice(0, 10).map((snapshot) => JSON.stringify(snapshot)).join('\n'));
     await page.dispatchEvent('body', 'drop', { dataTransfer: data });
     await page.waitForFunction(() => /dropped\.jsonl/.test(document.querySelector('.top .label').textContent));
   });
@@ -220,9 +220,9 @@ test('colours follow the system, and can be chosen', async () => {
 });
 
 test('a mismatch is shown in red and in words', async () => {
-  const frames = recorded({ seconds: 20 });
-  frames.slice(20).forEach((frame) => { frame.gateways[0].repair.mismatches = 1; });
-  await on({ playback: true, frames }, { hash: '#t=15' }, async (page) => {
+  const snapshots = recorded({ seconds: 20 });
+  snapshots.slice(20).forEach((snapshot) => { snapshot.gateways[0].repair.mismatches = 1; });
+  await on({ playback: true, snapshots }, { hash: '#t=15' }, async (page) => {
     await page.locator('#cuts').scrollIntoViewIfNeeded();
     assert.match(await text(page, '#cuts .alarm'), /1 mismatch in this window. This is a defect/);
     assert.equal(await page.locator('#traffic .fact[data-alarm="true"]').count(), 1);
@@ -230,9 +230,9 @@ test('a mismatch is shown in red and in words', async () => {
 });
 
 test('missing routing results are reported', async () => {
-  const frames = recorded({ seconds: 10 });
-  frames.forEach((frame) => frame.gateways.forEach((gateway) => { gateway.effect = null; }));
-  await on({ playback: true, frames }, {}, async (page) => {
+  const snapshots = recorded({ seconds: 10 });
+  snapshots.forEach((snapshot) => snapshot.gateways.forEach((gateway) => { gateway.effect = null; }));
+  await on({ playback: true, snapshots }, {}, async (page) => {
     await page.locator('#effect').scrollIntoViewIfNeeded();
     await page.waitForSelector('#effect[data-state="empty"]');
     assert.match(await text(page, '#effect .empty'), /^There are no routing results/);
@@ -248,7 +248,7 @@ test('the page needs little CPU time, and none while it is hidden', async () => 
     await page.waitForTimeout(5000);
     const two = await busy();
     const share = (two.TaskDuration - one.TaskDuration) / (two.Timestamp - one.Timestamp);
-    assert.ok(share < 0.2, `${(share * 100).toFixed(1)} % of a core while a frame comes each second`);
+    assert.ok(share < 0.2, `${(share * 100).toFixed(1)} % of a core while a snapshot comes each second`);
     const drawn = await page.evaluate(async () => {
       let count = 0;
       const { clearRect } = CanvasRenderingContext2D.prototype;
@@ -266,6 +266,6 @@ test('the page needs little CPU time, and none while it is hidden', async () => 
     });
     assert.equal(drawn[0], 0, 'nothing is drawn while the page is hidden');
     assert.ok(drawn[1] > 3, 'all of it is drawn when the page is looked at again');
-    console.log(`    ${(share * 100).toFixed(1)} % of a core with 8 gateways and a frame a second`);
+    console.log(`    ${(share * 100).toFixed(1)} % of a core with 8 gateways and a snapshot a second`);
   });
 });

@@ -44,8 +44,8 @@ const position = (page) => page.locator('input[type=range]').evaluate((slider) =
 test('each panel has data or a reason', async () => {
   await on('', async (page) => {
     assert.match(await page.locator('.top .label').innerText(), new RegExp(SEED));
-    const frames = await recorded();
-    assert.equal(await page.locator('input[type=range]').evaluate((slider) => Number(slider.max)), Math.min(3600, frames.length) - 1);
+    const snapshots = await recorded();
+    assert.equal(await page.locator('input[type=range]').evaluate((slider) => Number(slider.max)), Math.min(3600, snapshots.length) - 1);
     await page.keyboard.press('End');
     for (const panel of ['matrix', 'ribbon', 'propagation', 'workers', 'traffic', 'events']) {
       await page.locator(`#${panel}`).scrollIntoViewIfNeeded();
@@ -57,14 +57,14 @@ test('each panel has data or a reason', async () => {
 });
 
 test('the verdict follows the cursor', async () => {
-  const frames = await recorded();
-  const words = new Set(frames.map(({ verdict }) => verdict.word));
+  const snapshots = await recorded();
+  const words = new Set(snapshots.map(({ verdict }) => verdict.word));
   assert.ok(words.size > 1 && words.has('converged'), `the seed has a story: ${[...words]}`);
-  assert.ok(frames.some(({ faults }) => faults.length > 0), 'the seed has faults');
+  assert.ok(snapshots.some(({ faults }) => faults.length > 0), 'the seed has faults');
   await on('', async (page) => {
     for (const wanted of words) {
-      const at = frames.findIndex(({ verdict }) => verdict.word === wanted);
-      await page.evaluate((t) => { location.hash = `#t=${t}`; }, frames[at].t_ms / 1000);
+      const at = snapshots.findIndex(({ verdict }) => verdict.word === wanted);
+      await page.evaluate((t) => { location.hash = `#t=${t}`; }, snapshots[at].t_ms / 1000);
       await page.waitForFunction((word) => document.querySelector('#verdict').dataset.word === word, wanted, { timeout: 3000 });
     }
   });
@@ -80,8 +80,8 @@ test('it plays, pauses, and steps from event to event', async () => {
     await page.waitForTimeout(500);
     assert.equal(await position(page), paused);
     await page.keyboard.press('Home');
-    const frames = (await recorded()).slice(-3600);
-    const next = frames.findIndex(({ events }, at) => at > 0 && events.length > 0);
+    const snapshots = (await recorded()).slice(-3600);
+    const next = snapshots.findIndex(({ events }, at) => at > 0 && events.length > 0);
     assert.ok(next > 0, 'something happens');
     await page.locator('.t-eventOn').click();
     await page.waitForFunction((at) => Number(document.querySelector('input[type=range]').value) === at, next);
@@ -91,11 +91,11 @@ test('it plays, pauses, and steps from event to event', async () => {
 });
 
 test('a link restores the moment, and is kept up to date', async () => {
-  const frames = await recorded();
-  const middle = frames[Math.floor(frames.length / 2)];
+  const snapshots = await recorded();
+  const middle = snapshots[Math.floor(snapshots.length / 2)];
   await on(`#t=${middle.t_ms / 1000}`, async (page) => {
     assert.equal(await page.locator('#verdict').getAttribute('data-word'), middle.verdict.word);
     await page.keyboard.press('Home');
-    await page.waitForFunction((t) => location.hash === `#t=${t}`, frames[0].t_ms / 1000);
+    await page.waitForFunction((t) => location.hash === `#t=${t}`, snapshots[0].t_ms / 1000);
   });
 });

@@ -2,7 +2,7 @@
 import { Standing, guard } from './connection';
 import { Cursor, SPEEDS, Window, readLink } from './cursor';
 import { attr, el, setText } from './dom';
-import type { Info, MeshFrame } from './frame';
+import type { Info, MeshSnapshot } from './snapshot';
 import { moment } from './format';
 import { order } from './order';
 import type { Panel, Scene } from './panel';
@@ -24,7 +24,7 @@ import { TimeBar } from './timebar';
 const LIVE_SPAN_MS = 180_000;
 const INFO_AGAIN_MS = 2000;
 const TICK_MS = 250;
-/** Time for which a message about a dropped frame is shown. */
+/** Time for which a message about a dropped snapshot is shown. */
 const DROPPED_SHOWN_MS = 10_000;
 
 export function start(root: HTMLElement): void {
@@ -52,7 +52,7 @@ class App {
   private trouble = '';
   private notice = '';
   private noticeUntil = Infinity;
-  private droppedFrames = 0;
+  private droppedSnapshots = 0;
   private info: Info | null = null;
   private live: Live | null = null;
   private drawn = '';
@@ -94,7 +94,7 @@ class App {
     this.root.append(
       el('a', { class: 'skip', href: '#verdict' }, 'skip to the verdict'), header, this.banner, this.verdict.root, this.bar.root,
       el('main', {}, column('moment', moments), el('div', { class: 'column time' }, first?.root, el('div', { class: 'more' }, ...rest.map((panel) => panel.root))), workers.root),
-      el('footer', {}, 'Keys: ← → frame, shift ← → event, Home, End, space play, [ ] speed, L live. To show a recording, drop it onto the page. To create one: curl HOST:9080/api/recording > FILE'));
+      el('footer', {}, 'Keys: ← → snapshot, shift ← → event, Home, End, space play, [ ] speed, L live. To show a recording, drop it onto the page. To create one: curl HOST:9080/api/recording > FILE'));
     this.watchSight();
   }
 
@@ -139,25 +139,25 @@ class App {
       this.load(await recording(), found.label);
       return;
     }
-    this.standing.waiting(`Connected to ${found.label}; waiting for its first frame.`);
+    this.standing.waiting(`Connected to ${found.label}; waiting for its first snapshot.`);
     this.window.span_ms = LIVE_SPAN_MS;
     this.bar.showSpan(LIVE_SPAN_MS);
-    this.live = new Live({ frame: (frame) => this.frame(frame), dropped: (why) => this.dropped(why), broken: (why) => this.broken(why) });
+    this.live = new Live({ snapshot: (snapshot) => this.snapshot(snapshot), dropped: (why) => this.dropped(why), broken: (why) => this.broken(why) });
     this.live.start();
     this.request();
   }
 
-  private frame(frame: MeshFrame): void {
+  private snapshot(snapshot: MeshSnapshot): void {
     const wasEmpty = this.store.entries.length === 0;
-    this.store.push(frame);
-    this.standing.frame(performance.now());
+    this.store.push(snapshot);
+    this.standing.snapshot(performance.now());
     if (wasEmpty) this.restoreLink();
     this.request();
   }
 
   private dropped(why: string): void {
-    this.droppedFrames += 1;
-    this.notify(`This page cannot read frames of the gateway: ${this.droppedFrames} frame${this.droppedFrames === 1 ? '' : 's'} dropped so far: ${why}.`, performance.now() + DROPPED_SHOWN_MS);
+    this.droppedSnapshots += 1;
+    this.notify(`This page cannot read snapshots of the gateway: ${this.droppedSnapshots} snapshot${this.droppedSnapshots === 1 ? '' : 's'} dropped so far: ${why}.`, performance.now() + DROPPED_SHOWN_MS);
   }
 
   private broken(why: string): void {
@@ -187,10 +187,10 @@ class App {
     this.load(await file(of), of.name);
   }
 
-  /** The recording is read completely before it replaces the present frames. */
-  private load(frames: MeshFrame[] | string, label: string): void {
+  /** The recording is read completely before it replaces the present snapshots. */
+  private load(snapshots: MeshSnapshot[] | string, label: string): void {
     if (this.standing.isOver()) return;
-    const held = typeof frames === 'string' ? frames : hold(frames);
+    const held = typeof snapshots === 'string' ? snapshots : hold(snapshots);
     if (typeof held === 'string') {
       this.notify(`${label} cannot be shown: ${held}.`);
       return;
@@ -198,10 +198,10 @@ class App {
     this.live?.stop();
     this.back.hidden = this.info?.mode !== 'live';
     this.standing.playback();
-    this.info = { mode: 'playback', label, package_version: held.first()?.frame.source.package_version ?? '' };
+    this.info = { mode: 'playback', label, package_version: held.first()?.snapshot.source.package_version ?? '' };
     this.store.adopt(held);
     this.trouble = '';
-    this.notify(lost(frames.length, held));
+    this.notify(lost(snapshots.length, held));
     this.window.span_ms = null;
     this.bar.showSpan(null);
     this.cursor.live = false;
@@ -294,7 +294,7 @@ class App {
     });
   }
 
-  /** Updates ages, and detects that frames are missing. */
+  /** Updates ages, and detects that snapshots are missing. */
   private tick(): void {
     if (this.standing.isOver()) return;
     if (this.standing.tick(performance.now())) this.request();
@@ -323,10 +323,10 @@ class App {
   private scene(): Scene | null {
     const entry = this.store.entries[this.cursor.index()];
     if (!entry) return null;
-    const { frame } = entry;
+    const { snapshot } = entry;
     return {
-      store: this.store, cursor: this.cursor, window: this.window, entry, frame, order: order(frame.gateways),
-      simulated: frame.source.kind === 'simulated', connection: this.standing.connection, quiet_ms: this.standing.quiet_ms(performance.now()),
+      store: this.store, cursor: this.cursor, window: this.window, entry, snapshot, order: order(snapshot.gateways),
+      simulated: snapshot.source.kind === 'simulated', connection: this.standing.connection, quiet_ms: this.standing.quiet_ms(performance.now()),
     };
   }
 
@@ -338,13 +338,13 @@ class App {
     const scene = this.scene();
     attr(this.root, 'data-connection', connection.kind);
     if (!scene) {
-      const why = connection.kind === 'waiting' ? connection.why : 'Waiting for the first frame.';
+      const why = connection.kind === 'waiting' ? connection.why : 'Waiting for the first snapshot.';
       this.verdict.waiting(why);
       setText(this.status, 'waiting');
       this.panels.forEach((panel) => panel.waiting(why));
       return;
     }
-    const made = `${this.store.version} ${scene.entry.frame.seq} ${scene.entry.t_ms} ${scene.window.from_ms} ${scene.window.to_ms} ${connection.kind} ${this.cursor.live}`;
+    const made = `${this.store.version} ${scene.entry.snapshot.seq} ${scene.entry.t_ms} ${scene.window.from_ms} ${scene.window.to_ms} ${connection.kind} ${this.cursor.live}`;
     const isNew = made !== this.drawn;
     this.drawn = made;
     this.head(scene);
@@ -367,21 +367,21 @@ class App {
     if (!this.cursor.playing) this.writeLink();
   }
 
-  private head({ frame, entry, connection, quiet_ms, cursor, simulated, store }: Scene): void {
-    const { source } = frame;
+  private head({ snapshot, entry, connection, quiet_ms, cursor, simulated, store }: Scene): void {
+    const { source } = snapshot;
     const label = this.info?.label ?? source.viewer ?? '';
     setText(this.title, connection.kind === 'playback' ? `playback of ${label}${source.cluster && !simulated ? `, cluster ${source.cluster}` : ''}` : `cluster ${source.cluster}, reported by ${source.viewer ?? 'all gateways'}`);
-    document.title = `${connection.kind === 'broken' ? 'disconnected' : frame.verdict.word} · Covey · ${label}`;
+    document.title = `${connection.kind === 'broken' ? 'disconnected' : snapshot.verdict.word} · Covey · ${label}`;
     const broken = connection.kind === 'broken';
     setText(this.status, broken ? 'disconnected' : connection.kind === 'playback' ? 'playback' : 'live');
     attr(this.status, 'data-kind', connection.kind);
-    this.trouble = broken ? `Disconnected (${connection.why}), last frame ${Math.floor(quiet_ms / 1000)} s ago. The panels show its state.` : '';
+    this.trouble = broken ? `Disconnected (${connection.why}), last snapshot ${Math.floor(quiet_ms / 1000)} s ago. The panels show its state.` : '';
     this.showMessages();
-    const last = store.last()?.frame;
+    const last = store.last()?.snapshot;
     const isPast = !cursor.live && connection.kind !== 'playback' && last !== undefined;
     this.nowChip.hidden = !isPast;
     if (!isPast) return;
     attr(this.nowChip, 'data-word', broken ? 'unknown' : wordClass(last.verdict.word));
-    setText(this.nowChip, broken ? 'now: unknown' : `now: ${last.verdict.word} · the cursor is at ${moment(cursor.t_ms() - (entry.t_ms - frame.t_ms), simulated)}`);
+    setText(this.nowChip, broken ? 'now: unknown' : `now: ${last.verdict.word} · the cursor is at ${moment(cursor.t_ms() - (entry.t_ms - snapshot.t_ms), simulated)}`);
   }
 }

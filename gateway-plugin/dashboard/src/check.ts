@@ -1,7 +1,7 @@
 // Checks that received data has the expected types, including all elements.
 //
 // A check returns `null`, or the position and the error (`.gateways[2].name is not text`). It only creates text for errors, because it
-// runs for each cell of each frame.
+// runs for each cell of each snapshot.
 //
 // Not here: implausible values. Panels must be able to draw them.
 
@@ -11,14 +11,14 @@ export const text: Check = (value) => (typeof value === 'string' ? null : wrong(
 export const yesNo: Check = (value) => (typeof value === 'boolean' ? null : wrong(value, 'true or false'));
 export const anyNumber: Check = (value) => (Number.isFinite(value) ? null : wrong(value, 'a finite number'));
 export const amount: Check = (value) => (Number.isFinite(value) && (value as number) >= 0 ? null : wrong(value, 'a finite number from 0'));
-/** A time or a sequence number. It must be exact, because frames are ordered by it. */
+/** A time or a sequence number. It must be exact, because snapshots are ordered by it. */
 export const whole: Check = (value) => (Number.isSafeInteger(value) && (value as number) >= 0 ? null : wrong(value, 'a whole number from 0 to 2^53'));
 
 export function maybe(of: Check): Check {
   return (value) => (value === null ? null : of(value));
 }
 
-/** A field that is missing in older frames. */
+/** A field that is missing in older snapshots. */
 export function later(of: Check): Check {
   return (value) => (value === undefined ? null : of(value));
 }

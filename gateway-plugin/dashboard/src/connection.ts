@@ -1,11 +1,11 @@
 // State of the page's connection: waiting, live, broken or playback; handling of unexpected errors.
 //
-// A stream is only live while valid frames arrive. After an error of the page itself, the state is `broken` with `reload` and does not
+// A stream is only live while valid snapshots arrive. After an error of the page itself, the state is `broken` with `reload` and does not
 // change any more, because panels may be incomplete.
 //
-// Not here: receiving frames (`source`), showing the state (`panel`, `panels/verdict`).
+// Not here: receiving snapshots (`source`), showing the state (`panel`, `panels/verdict`).
 
-/** Time without valid frames after which a stream is broken. There is one frame per second. */
+/** Time without valid snapshots after which a stream is broken. There is one snapshot per second. */
 export const QUIET_MS = 3000;
 
 export type Connection =
@@ -16,10 +16,10 @@ export type Connection =
 
 export class Standing {
   private at: Connection = { kind: 'waiting', why: 'Connecting.' };
-  private heard_ms: number;
+  private last_seen_ms: number;
 
   constructor(now_ms: number) {
-    this.heard_ms = now_ms;
+    this.last_seen_ms = now_ms;
   }
 
   get connection(): Connection {
@@ -30,19 +30,19 @@ export class Standing {
     return this.at.kind === 'broken' && this.at.reload;
   }
 
-  /** Milliseconds since the last valid frame; 0 in playback. */
+  /** Milliseconds since the last valid snapshot; 0 in playback. */
   quiet_ms(now_ms: number): number {
-    return this.at.kind === 'playback' ? 0 : Math.max(0, now_ms - this.heard_ms);
+    return this.at.kind === 'playback' ? 0 : Math.max(0, now_ms - this.last_seen_ms);
   }
 
   waiting(why: string): void {
     this.to({ kind: 'waiting', why });
   }
 
-  /** A valid frame has arrived. */
-  frame(now_ms: number): void {
+  /** A valid snapshot has arrived. */
+  snapshot(now_ms: number): void {
     if (this.isOver()) return;
-    this.heard_ms = now_ms;
+    this.last_seen_ms = now_ms;
     this.to({ kind: 'live' });
   }
 
@@ -51,16 +51,16 @@ export class Standing {
   }
 
   /** The stream has ended or could not be opened. */
-  broken(why: string, now_ms: number, hasFrames: boolean): void {
+  broken(why: string, now_ms: number, hasSnapshots: boolean): void {
     if (this.at.kind === 'broken' || this.at.kind === 'playback') return;
-    if (hasFrames) this.to({ kind: 'broken', since: now_ms, why, reload: false });
-    else this.to({ kind: 'waiting', why: `No frame yet: ${why}. Trying again.` });
+    if (hasSnapshots) this.to({ kind: 'broken', since: now_ms, why, reload: false });
+    else this.to({ kind: 'waiting', why: `No snapshot yet: ${why}. Trying again.` });
   }
 
   /** Returns whether the stream is broken since the last call. */
   tick(now_ms: number): boolean {
-    if (this.at.kind !== 'live' || now_ms - this.heard_ms < QUIET_MS) return false;
-    this.broken(`no valid frame for ${QUIET_MS / 1000} s`, now_ms, true);
+    if (this.at.kind !== 'live' || now_ms - this.last_seen_ms < QUIET_MS) return false;
+    this.broken(`no valid snapshot for ${QUIET_MS / 1000} s`, now_ms, true);
     return true;
   }
 
@@ -78,7 +78,7 @@ export class Standing {
 export function guard(on: EventTarget, failed: (why: string) => void): void {
   on.addEventListener('error', (event) => {
     const { message, error } = event as Partial<ErrorEvent>;
-    // The browser only postpones notifications to the next frame.
+    // The browser only postpones notifications to the next snapshot.
     if (message?.startsWith('ResizeObserver loop')) return;
     failed(reason(error ?? message));
   });

@@ -7,7 +7,7 @@ export const SPEEDS = [0.25, 0.5, 1, 2, 4, 8, 16] as const;
 const LEAST_MS = 20_000;
 
 export class Cursor {
-  /** Whether it follows the last frame. */
+  /** Whether it follows the last snapshot. */
   live = true;
   playing = false;
   speed = 1;
@@ -31,7 +31,7 @@ export class Cursor {
     this.fixed_ms = t_ms;
   }
 
-  /** Follows the latest frame. */
+  /** Follows the latest snapshot. */
   follow(): void {
     this.live = true;
     this.playing = false;
@@ -60,13 +60,13 @@ export class Cursor {
     if (entry) this.seek(entry.t_ms);
   }
 
-  /** Moves to the next or previous frame with events. */
+  /** Moves to the next or previous snapshot with events. */
   stepEvent(direction: 1 | -1): void {
     this.playing = false;
     const { entries } = this.store;
     for (let at = this.index() + direction; at >= 0 && at < entries.length; at += direction) {
       const entry = entries[at];
-      if (entry && entry.frame.events.length > 0) {
+      if (entry && entry.snapshot.events.length > 0) {
         this.seek(entry.t_ms);
         return;
       }
@@ -78,7 +78,7 @@ export class Cursor {
     this.seek(this.ends()[0]);
   }
 
-  /** Moves to the last frame, and follows a live stream. */
+  /** Moves to the last snapshot, and follows a live stream. */
   end(isLive: boolean): void {
     this.playing = false;
     if (isLive) this.follow();
@@ -105,7 +105,7 @@ export class Cursor {
 
 /** The period that all panels show. */
 export class Window {
-  /** `null` shows all frames. */
+  /** `null` shows all snapshots. */
   span_ms: number | null = null;
   from_ms = 0;
   to_ms = 1;

@@ -1,11 +1,11 @@
-// Computes values from a frame and earlier ones: rates, differences of counters, lanes of the ribbon, cuts, mismatches.
+// Computes values from a snapshot and earlier ones: rates, differences of counters, lanes of the ribbon, cuts, mismatches.
 //
-// The numbers of a gateway have the age of its report, so rates refer to the time between reports, not between frames. The counters of
-// traffic, repair and propagation start at 0 in each life. The counters of routing results start at 0 with the process; a decrease
+// The numbers of a gateway have the age of its report, so rates refer to the time between reports, not between snapshots. The counters of
+// traffic, repair and propagation start at 0 in each replica ID. The counters of routing results start at 0 with the process; a decrease
 // shows that it was restarted.
 //
-// Not here: storing frames (`store`), sums over a window (`series`).
-import type { CoverageView, EffectView, GatewayView, MeshFrame, Phase, RepairView, TrafficView } from './frame';
+// Not here: storing snapshots (`store`), sums over a window (`series`).
+import type { CoverageView, EffectView, GatewayView, MeshSnapshot, Phase, RepairView, TrafficView } from './snapshot';
 
 export const CLASSES = ['push', 'control', 'repair'] as const;
 export type Class = (typeof CLASSES)[number];
@@ -38,7 +38,7 @@ export interface Rate {
 
 export interface Derived {
   lanes: Map<string, Lane>;
-  /** Ops applied since the last frame, by age; `null` if unknown. */
+  /** Ops applied since the last snapshot, by age; `null` if unknown. */
   propagation: number[] | null;
   /** Traffic per second by class, over all gateways with reports; `null` without reports. */
   traffic: Record<Class, Rate> | null;
@@ -49,7 +49,7 @@ export interface Derived {
   /** Milliseconds since the last use of the most recent block that was cut, over all workers. */
   frontier_ms: number | null;
   mismatches: Mismatch[];
-  /** Increase since the last frame. */
+  /** Increase since the last snapshot. */
   effect: EffectView | null;
   requests_balance: number | null;
   queued_balance: number | null;
@@ -57,7 +57,7 @@ export interface Derived {
 
 /** Last report of a gateway, for differences. */
 interface Known {
-  life: string;
+  replica_id: string;
   /** Time of its report, in displayed time. */
   at_ms: number;
   traffic: TrafficView | null;
@@ -67,19 +67,19 @@ interface Known {
   effect: EffectView | null;
 }
 
-/** Different floors are only a mismatch after this time, because reports have different ages. */
+/** Different watermarks are only a mismatch after this time, because reports have different ages. */
 const STAYS_MS = 5000;
 /** Reports with a smaller distance are the same report. */
 const SAME_SUMMARY_MS = 100;
 
 /** Returns the increase of a counter, or its value after a restart. */
-export function grown(before: number, now: number, sameLife: boolean): number {
-  return sameLife && now >= before ? now - before : now;
+export function grown(before: number, now: number, sameReplicaId: boolean): number {
+  return sameReplicaId && now >= before ? now - before : now;
 }
 
 /** Returns the increase of buckets, or their values after a restart. */
-export function grownBuckets(before: number[], now: number[], sameLife: boolean): number[] {
-  const whole = sameLife && before.length === now.length && now.every((count, at) => count >= (before[at] ?? 0));
+export function grownBuckets(before: number[], now: number[], sameReplicaId: boolean): number[] {
+  const whole = sameReplicaId && before.length === now.length && now.every((count, at) => count >= (before[at] ?? 0));
   return whole ? now.map((count, at) => count - (before[at] ?? 0)) : [...now];
 }
 
@@ -89,105 +89,105 @@ export function balance(values: number[]): number | null {
   return values.length > 1 && sum > 0 ? Math.max(...values) / (sum / values.length) : null;
 }
 
-/** Computes values that depend on earlier frames. Each stream of frames has its own. */
+/** Computes values that depend on earlier snapshots. Each stream of snapshots has its own. */
 export class Deriver {
   private known = new Map<string, Known>();
-  private floors = new Map<string, { incarnation: number; floor_ms: number | null }>();
-  /** Different floors at equal vectors: start time, and whether they were reported. */
+  private watermarks = new Map<string, { incarnation: number; watermark_ms: number | null }>();
+  /** Different watermarks at equal vectors: start time, and whether they were reported. */
   private differ = new Map<string, { since_ms: number; reported: boolean }>();
 
   /** `t_ms` never decreases, even if the clock of the viewer is set back. */
-  next(frame: MeshFrame, t_ms = frame.t_ms): Derived {
+  next(snapshot: MeshSnapshot, t_ms = snapshot.t_ms): Derived {
     const out: Derived = {
-      lanes: new Map(frame.gateways.map((gateway) => [gateway.name, lane(gateway)])),
+      lanes: new Map(snapshot.gateways.map((gateway) => [gateway.name, lane(gateway)])),
       propagation: null, traffic: null, applied: null, duplicate: null,
-      held: heldOps(frame),
-      cuts: this.cuts(frame),
-      frontier_ms: frontier(frame),
-      mismatches: this.mismatches(frame, t_ms),
+      held: heldOps(snapshot),
+      cuts: this.cuts(snapshot),
+      frontier_ms: frontier(snapshot),
+      mismatches: this.mismatches(snapshot, t_ms),
       effect: null,
-      ...balances(frame),
+      ...balances(snapshot),
     };
-    for (const gateway of frame.gateways) this.gateway(t_ms, gateway, out);
+    for (const gateway of snapshot.gateways) this.gateway(t_ms, gateway, out);
     return out;
   }
 
   private gateway(t_ms: number, gateway: GatewayView, out: Derived): void {
     if (gateway.age_ms === null) return;
     const before = this.known.get(gateway.name);
-    const sameLife = before?.life === gateway.life;
+    const sameReplicaId = before?.replica_id === gateway.replica_id;
     const at_ms = t_ms - gateway.age_ms;
     const now: Known = {
-      life: gateway.life, at_ms, rates: before?.rates ?? null,
+      replica_id: gateway.replica_id, at_ms, rates: before?.rates ?? null,
       traffic: gateway.traffic ?? before?.traffic ?? null, repair: gateway.repair ?? before?.repair ?? null,
       propagation: gateway.propagation ?? before?.propagation ?? null, effect: gateway.effect ?? before?.effect ?? null,
     };
     if (before) {
       const elapsed = at_ms - before.at_ms;
-      if (elapsed < SAME_SUMMARY_MS && sameLife) now.at_ms = before.at_ms;
-      if (gateway.traffic && before.traffic) this.traffic(before, now, gateway.traffic, elapsed, sameLife);
-      this.differences(gateway, before, sameLife, out);
+      if (elapsed < SAME_SUMMARY_MS && sameReplicaId) now.at_ms = before.at_ms;
+      if (gateway.traffic && before.traffic) this.traffic(before, now, gateway.traffic, elapsed, sameReplicaId);
+      this.differences(gateway, before, sameReplicaId, out);
     }
     if (now.rates && gateway.traffic) out.traffic = plus(out.traffic, now.rates);
     this.known.set(gateway.name, now);
   }
 
-  private traffic(before: Known, now: Known, traffic: TrafficView, elapsed: number, sameLife: boolean): void {
-    if (elapsed < SAME_SUMMARY_MS && sameLife) {
+  private traffic(before: Known, now: Known, traffic: TrafficView, elapsed: number, sameReplicaId: boolean): void {
+    if (elapsed < SAME_SUMMARY_MS && sameReplicaId) {
       now.traffic = before.traffic;
       return;
     }
     const seconds = Math.max(elapsed, SAME_SUMMARY_MS) / 1000;
     const rate = (name: Class): Rate => ({
-      bytes: grown(before.traffic?.[name].bytes ?? 0, traffic[name].bytes, sameLife) / seconds,
-      frames: grown(before.traffic?.[name].frames ?? 0, traffic[name].frames, sameLife) / seconds,
+      bytes: grown(before.traffic?.[name].bytes ?? 0, traffic[name].bytes, sameReplicaId) / seconds,
+      frames: grown(before.traffic?.[name].frames ?? 0, traffic[name].frames, sameReplicaId) / seconds,
     });
     now.rates = { push: rate('push'), control: rate('control'), repair: rate('repair') };
   }
 
-  private differences(gateway: GatewayView, before: Known, sameLife: boolean, out: Derived): void {
+  private differences(gateway: GatewayView, before: Known, sameReplicaId: boolean, out: Derived): void {
     const { repair, propagation, effect } = gateway;
     if (repair && before.repair) {
-      out.applied = (out.applied ?? 0) + grown(before.repair.applied_ops, repair.applied_ops, sameLife);
-      out.duplicate = (out.duplicate ?? 0) + grown(before.repair.duplicate_ops, repair.duplicate_ops, sameLife);
-      const more = grown(before.repair.mismatches, repair.mismatches, sameLife);
+      out.applied = (out.applied ?? 0) + grown(before.repair.applied_ops, repair.applied_ops, sameReplicaId);
+      out.duplicate = (out.duplicate ?? 0) + grown(before.repair.duplicate_ops, repair.duplicate_ops, sameReplicaId);
+      const more = grown(before.repair.mismatches, repair.mismatches, sameReplicaId);
       if (more > 0) out.mismatches.push({ gateway: gateway.name, text: `${more} mismatch${more > 1 ? 'es' : ''} found by ${gateway.name}: equal clean vectors, different digests` });
     }
     if (propagation && before.propagation) {
-      const more = grownBuckets(before.propagation, propagation, sameLife);
+      const more = grownBuckets(before.propagation, propagation, sameReplicaId);
       out.propagation = more.map((count, at) => count + (out.propagation?.[at] ?? 0));
     }
     if (effect && before.effect) out.effect = plusEffect(out.effect, grownEffect(before.effect, effect));
     else if (effect) out.effect = plusEffect(out.effect, { ...NO_EFFECT, in_flight: effect.in_flight });
   }
 
-  private cuts(frame: MeshFrame): Cut[] {
+  private cuts(snapshot: MeshSnapshot): Cut[] {
     const found: Cut[] = [];
-    for (const worker of frame.workers) {
+    for (const worker of snapshot.workers) {
       worker.by.forEach((coverage, at) => {
-        const name = frame.gateways[at]?.name;
+        const name = snapshot.gateways[at]?.name;
         if (!coverage || name === undefined) return;
         const key = `${name}\n${worker.id}`;
-        const [incarnation, , , floor_ms] = coverage;
-        const before = this.floors.get(key);
-        const rose = before?.incarnation === incarnation && floor_ms !== null && floor_ms > (before.floor_ms ?? -1);
+        const [incarnation, , , watermark_ms] = coverage;
+        const before = this.watermarks.get(key);
+        const rose = before?.incarnation === incarnation && watermark_ms !== null && watermark_ms > (before.watermark_ms ?? -1);
         if (rose) found.push({ gateway: name, worker: worker.id });
-        this.floors.set(key, { incarnation, floor_ms });
+        this.watermarks.set(key, { incarnation, watermark_ms });
       });
     }
     return found;
   }
 
-  /** Returns different floors at equal vectors. Each is returned once until it disappears. */
-  private mismatches(frame: MeshFrame, t_ms: number): Mismatch[] {
+  /** Returns different watermarks at equal vectors. Each is returned once until it disappears. */
+  private mismatches(snapshot: MeshSnapshot, t_ms: number): Mismatch[] {
     const found: Mismatch[] = [];
     const now: typeof this.differ = new Map();
-    for (const { worker, one, other, floors } of floorMismatches(frame)) {
-      const key = `${worker}\n${one}\n${other}\n${floors.join()}`;
+    for (const { worker, one, other, watermarks } of watermarkMismatches(snapshot)) {
+      const key = `${worker}\n${one}\n${other}\n${watermarks.join()}`;
       const known = this.differ.get(key) ?? { since_ms: t_ms, reported: false };
       now.set(key, known);
-      // The reports in a frame of a gateway have different ages, so the difference must last.
-      if (known.reported || (frame.source.viewer !== null && t_ms - known.since_ms < STAYS_MS)) continue;
+      // The reports in a snapshot of a gateway have different ages, so the difference must last.
+      if (known.reported || (snapshot.source.viewer !== null && t_ms - known.since_ms < STAYS_MS)) continue;
       known.reported = true;
       found.push({ gateway: other, text: `${one} and ${other} have equal clean vectors and cut ${worker} differently` });
     }
@@ -196,25 +196,25 @@ export class Deriver {
   }
 }
 
-export interface FloorMismatch {
+export interface WatermarkMismatch {
   worker: string;
   one: string;
   other: string;
-  floors: [number | null, number | null];
+  watermarks: [number | null, number | null];
 }
 
-/** Returns clean replicas with equal vectors and different floors in the same incarnation. */
-export function floorMismatches(frame: MeshFrame): FloorMismatch[] {
-  const found: FloorMismatch[] = [];
-  const clean = frame.gateways.map((gateway, at) => ({ ...gateway, at })).filter(({ phase, vector, left }) => phase === 'clean' && vector !== null && !left);
-  for (const worker of frame.workers) {
+/** Returns clean replicas with equal vectors and different watermarks in the same incarnation. */
+export function watermarkMismatches(snapshot: MeshSnapshot): WatermarkMismatch[] {
+  const found: WatermarkMismatch[] = [];
+  const clean = snapshot.gateways.map((gateway, at) => ({ ...gateway, at })).filter(({ phase, vector, left }) => phase === 'clean' && vector !== null && !left);
+  for (const worker of snapshot.workers) {
     const first = new Map<string, { name: string; coverage: CoverageView }>();
     for (const { name, vector, at } of clean) {
       const coverage = worker.by[at];
       if (!coverage || vector === null) continue;
       const seen = first.get(vector);
       if (!seen) first.set(vector, { name, coverage });
-      else if (seen.coverage[0] === coverage[0] && seen.coverage[3] !== coverage[3]) found.push({ worker: worker.id, one: seen.name, other: name, floors: [seen.coverage[3], coverage[3]] });
+      else if (seen.coverage[0] === coverage[0] && seen.coverage[3] !== coverage[3]) found.push({ worker: worker.id, one: seen.name, other: name, watermarks: [seen.coverage[3], coverage[3]] });
     }
   }
   return found;
@@ -229,18 +229,18 @@ function lane(gateway: GatewayView): Lane {
   };
 }
 
-function heldOps(frame: MeshFrame): number | null {
-  const held = frame.gateways.flatMap((gateway) => (gateway.replica ? [gateway.replica.ops_held] : []));
+function heldOps(snapshot: MeshSnapshot): number | null {
+  const held = snapshot.gateways.flatMap((gateway) => (gateway.replica ? [gateway.replica.ops_held] : []));
   return held.length > 0 ? held.reduce((sum, value) => sum + value, 0) : null;
 }
 
-function frontier(frame: MeshFrame): number | null {
-  const floors = frame.workers.flatMap((worker) => worker.by.flatMap((coverage) => coverage?.[3] ?? []));
-  return floors.length > 0 ? Math.max(0, frame.t_ms - Math.max(...floors)) : null;
+function frontier(snapshot: MeshSnapshot): number | null {
+  const watermarks = snapshot.workers.flatMap((worker) => worker.by.flatMap((coverage) => coverage?.[3] ?? []));
+  return watermarks.length > 0 ? Math.max(0, snapshot.t_ms - Math.max(...watermarks)) : null;
 }
 
-function balances(frame: MeshFrame): Pick<Derived, 'requests_balance' | 'queued_balance'> {
-  const up = frame.workers.filter((worker) => worker.up !== false);
+function balances(snapshot: MeshSnapshot): Pick<Derived, 'requests_balance' | 'queued_balance'> {
+  const up = snapshot.workers.filter((worker) => worker.up !== false);
   return {
     requests_balance: balance(up.map((worker) => worker.requests)),
     queued_balance: balance(up.map((worker) => worker.queued_tokens)),

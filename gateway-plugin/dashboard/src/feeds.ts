@@ -1,8 +1,8 @@
-// Text for the feed of a worker: readers, state and delay.
+// Text for the feed of a worker: subscribers, state and delay.
 //
 // Not here: cells and columns (`panels/workers`).
 import { count, duration } from './format';
-import type { FeedView } from './frame';
+import type { FeedView } from './snapshot';
 
 export interface FeedWords {
   /** A shape, because states must not depend on colour, and the name. */
@@ -17,14 +17,14 @@ export interface FeedWords {
 
 const SHAPES = { exact: '●', gap: '◐', bootstrapping: '○', stale: '✕', unknown: '–' };
 
-/** Older frames, workers without readers and new states are `unknown`. */
+/** Older snapshots, workers without subscribers and new states are `unknown`. */
 export function feedWords(feed: FeedView | null | undefined): FeedWords {
   if (!feed) return { state: `${SHAPES.unknown} unknown`, owner: '–', standby: '–', lag: '–', mark: 'unknown', about: 'No gateway reads events of this worker' };
   const mark = isState(feed.state) ? feed.state : 'unknown';
   const since = feed.for_ms === null ? '' : ` for ${duration(feed.for_ms)}`;
   const stored = feed.stored_blocks === null ? '' : `, ${count(feed.stored_blocks)} blocks${feed.is_complete === false ? ' or more' : ''} by its events`;
   const at = feed.position === null ? '' : `, batch ${feed.position}`;
-  const age = feed.age_ms === null ? ', without a reader' : `, reported ${duration(feed.age_ms)} ago`;
+  const age = feed.age_ms === null ? ', without a subscriber' : `, reported ${duration(feed.age_ms)} ago`;
   return {
     state: `${SHAPES[mark]} ${mark}`, owner: names(feed.publishers), standby: names(feed.standbys), lag: feed.lag_ms === null ? '–' : duration(feed.lag_ms), mark,
     about: `${mark}${since}${stored}${at}${age}`,

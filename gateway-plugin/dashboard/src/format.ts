@@ -84,11 +84,11 @@ function stepOf(least_s: number): number {
   return STEPS_S.find((step) => step >= least_s) ?? DAY_S * 2 ** Math.ceil(Math.log2(least_s / DAY_S));
 }
 
-/** Returns up to `TICKS_MAX` round times with a distance of at least `apart_px`. */
-export function ticks(from_ms: number, to_ms: number, width_px: number, apart_px: number, zero_ms: number): number[] {
+/** Returns up to `TICKS_MAX` round times with a distance of at least `spacing_px`. */
+export function ticks(from_ms: number, to_ms: number, width_px: number, spacing_px: number, zero_ms: number): number[] {
   const span = to_ms - from_ms;
   if (!(span > 0) || !Number.isFinite(span) || !(width_px >= 2)) return [];
-  const step = stepOf((span / 1000) * Math.max(apart_px / width_px, 1 / (TICKS_MAX - 1))) * 1000;
+  const step = stepOf((span / 1000) * Math.max(spacing_px / width_px, 1 / (TICKS_MAX - 1))) * 1000;
   const first = Math.ceil((from_ms - zero_ms) / step) * step + zero_ms;
   const found: number[] = [];
   for (let at = 0; at < TICKS_MAX; at += 1) {

@@ -1,4 +1,4 @@
-// The dashboard. It is redrawn after a new frame or a movement of the cursor, and not while it is hidden.
+// The dashboard. It is redrawn after a new snapshot or a movement of the cursor, and not while it is hidden.
 import 'uplot/dist/uPlot.min.css';
 import './style.css';
 

@@ -1,5 +1,5 @@
 // Order of gateways, and state of their links.
-import type { Cell, GatewayView, MeshFrame } from './frame';
+import type { Cell, GatewayView, MeshSnapshot } from './snapshot';
 
 const names = new Intl.Collator('en', { numeric: true });
 
@@ -14,16 +14,16 @@ export function order(gateways: Pick<GatewayView, 'name' | 'group' | 'left'>[]):
   return gateways.map((_, at) => at).sort((a, b) => rank(a) - rank(b) || names.compare(gateways[a]?.name ?? '', gateways[b]?.name ?? ''));
 }
 
-/** Milliseconds without an exchange after which a connected peer is silent. There is one exchange every 250 ms. */
-export const SILENT_MS = 1200;
+/** Milliseconds without an exchange after which a connected peer is unreachable. There is one exchange every 250 ms. */
+export const UNREACHABLE_MS = 1200;
 /** Largest age of a usable report. */
 export const STALE_MS = 3000;
 
 export type Link = 'both' | 'out' | 'in' | 'none' | 'unknown';
 
 /** Returns the state of a link. `out`: only the row can send. `in`: only the column can send. `unknown`: a recent report is missing. */
-export function link(frame: MeshFrame, row: number, column: number): Link {
-  const [one, other] = [frame.gateways[row], frame.gateways[column]];
+export function link(snapshot: MeshSnapshot, row: number, column: number): Link {
+  const [one, other] = [snapshot.gateways[row], snapshot.gateways[column]];
   const there = reaches(one, column);
   const back = reaches(other, row);
   if (there === null || back === null) return 'unknown';
@@ -33,13 +33,13 @@ export function link(frame: MeshFrame, row: number, column: number): Link {
 }
 
 /** Returns whether a gateway is connected without recent exchanges. */
-export function isSilent(cell: Cell | null | undefined): boolean {
-  return !!cell && cell[0] && (cell[1] ?? 0) > SILENT_MS;
+export function isUnreachable(cell: Cell | null | undefined): boolean {
+  return !!cell && cell[0] && (cell[1] ?? 0) > UNREACHABLE_MS;
 }
 
 /** Returns whether a cell is up to date. */
 export function isCurrent(row: GatewayView | undefined, cell: Cell | null | undefined): boolean {
-  return !!row && !!cell && row.age_ms !== null && row.age_ms <= STALE_MS && cell[0] && !isSilent(cell);
+  return !!row && !!cell && row.age_ms !== null && row.age_ms <= STALE_MS && cell[0] && !isUnreachable(cell);
 }
 
 function reaches(from: GatewayView | undefined, to: number): boolean | null {

@@ -2,7 +2,7 @@
 import type { Connection } from './connection';
 import type { Cursor, Window } from './cursor';
 import { attr, el, setText } from './dom';
-import type { MeshFrame } from './frame';
+import type { MeshSnapshot } from './snapshot';
 import type { Entry, Store } from './store';
 
 /** Data for drawing. */
@@ -12,12 +12,12 @@ export interface Scene {
   window: Window;
   /** Entry at the cursor. */
   entry: Entry;
-  frame: MeshFrame;
-  /** Positions in `frame.gateways` in the order of drawing. */
+  snapshot: MeshSnapshot;
+  /** Positions in `snapshot.gateways` in the order of drawing. */
   order: number[];
   simulated: boolean;
   connection: Connection;
-  /** Milliseconds since the last frame; 0 in playback. */
+  /** Milliseconds since the last snapshot; 0 in playback. */
   quiet_ms: number;
 }
 
@@ -27,7 +27,7 @@ export abstract class Panel {
   protected readonly legend = el('div', { class: 'legend' });
   protected readonly body = el('div', { class: 'body' });
   private readonly badge = el('span', { class: 'badge', hidden: true });
-  private readonly empty = el('p', { class: 'empty' }, 'Waiting for the first frame.');
+  private readonly empty = el('p', { class: 'empty' }, 'Waiting for the first snapshot.');
   visible = true;
   /** It was changed while it was not visible. */
   due = true;

@@ -1,4 +1,4 @@
-// Converts the frames of a period to points of lines.
+// Converts the snapshots of a period to points of lines.
 import type { Entry, Store } from './store';
 
 /** A point in time. Lines are interrupted at points without an entry. */
@@ -7,7 +7,7 @@ export interface Point {
   entry: Entry | null;
 }
 
-/** Returns the points of a period. Lines are interrupted where frames are missing. */
+/** Returns the points of a period. Lines are interrupted where snapshots are missing. */
 export function points(store: Store, from_ms: number, to_ms: number): Point[] {
   const [first, end] = store.range(from_ms, to_ms);
   const found: Point[] = [];

@@ -1,15 +1,15 @@
-// Sources of frames: the stream of a gateway, a recording from the server, a file.
+// Sources of snapshots: the stream of a gateway, a recording from the server, a file.
 //
-// The page reopens the stream itself instead of the browser. It thus detects an interruption at once, and requests the missed frames.
+// The page reopens the stream itself instead of the browser. It thus detects an interruption at once, and requests the missed snapshots.
 import { QUIET_MS, reason } from './connection';
-import { parseFrame, parseInfo, parseRecording, type Info, type MeshFrame } from './frame';
+import { parseSnapshot, parseInfo, parseRecording, type Info, type MeshSnapshot } from './snapshot';
 
 const AGAIN_MS = [500, 1000, 2000, 4000];
 const OPEN_MAX_MS = 8000;
 
 export interface Sink {
-  frame(frame: MeshFrame): void;
-  /** A frame was invalid and is ignored. */
+  snapshot(snapshot: MeshSnapshot): void;
+  /** A snapshot was invalid and is ignored. */
   dropped(why: string): void;
   /** The stream has ended or could not be opened. */
   broken(why: string): void;
@@ -25,7 +25,7 @@ export async function info(signal?: AbortSignal): Promise<Info | string> {
   }
 }
 
-export async function recording(): Promise<MeshFrame[] | string> {
+export async function recording(): Promise<MeshSnapshot[] | string> {
   try {
     const answer = await fetch('api/recording', { cache: 'no-store' });
     return answer.ok ? parseRecording(await answer.text()) : `api/recording: status ${answer.status}`;
@@ -64,27 +64,27 @@ export class Live {
     if (this.after > 0) this.after = await this.known();
     if (this.stopped) return;
     this.opened = performance.now();
-    const stream = new EventSource(`api/frames?after=${this.after}`);
+    const stream = new EventSource(`api/snapshots?after=${this.after}`);
     this.stream = stream;
-    stream.addEventListener('frame', (event) => {
-      const frame = parseFrame(String((event as MessageEvent).data));
-      if (typeof frame === 'string') {
-        this.sink.dropped(frame);
+    stream.addEventListener('snapshot', (event) => {
+      const snapshot = parseSnapshot(String((event as MessageEvent).data));
+      if (typeof snapshot === 'string') {
+        this.sink.dropped(snapshot);
         return;
       }
       this.received = performance.now();
       this.failures = 0;
-      this.after = frame.seq;
-      this.sink.frame(frame);
+      this.after = snapshot.seq;
+      this.sink.snapshot(snapshot);
     });
     stream.addEventListener('error', () => this.fail('the stream ended'));
   }
 
-  /** Returns the number of the last frame, or 0 if the source has restarted: its numbers start at 1 again. */
+  /** Returns the number of the last snapshot, or 0 if the source has restarted: its numbers start at 1 again. */
   private async known(): Promise<number> {
     try {
-      const frame = parseFrame(await (await fetch('api/frame', { cache: 'no-store' })).text());
-      return typeof frame === 'string' || frame.seq >= this.after ? this.after : 0;
+      const snapshot = parseSnapshot(await (await fetch('api/snapshot', { cache: 'no-store' })).text());
+      return typeof snapshot === 'string' || snapshot.seq >= this.after ? this.after : 0;
     } catch {
       return this.after;
     }
@@ -99,7 +99,7 @@ export class Live {
     this.failures += 1;
   }
 
-  /** Detects an open stream without frames. */
+  /** Detects an open stream without snapshots. */
   private look(): void {
     const now = performance.now();
     if (!this.stream || now - Math.max(this.received, this.opened) < QUIET_MS) return;
@@ -109,7 +109,7 @@ export class Live {
 }
 
 /** Reads a recording from a file. */
-export async function file(of: File): Promise<MeshFrame[] | string> {
+export async function file(of: File): Promise<MeshSnapshot[] | string> {
   try {
     return parseRecording(await of.text());
   } catch (thrown) {

@@ -1,27 +1,27 @@
-// Stores the last frames, up to one hour, in the order of their arrival.
+// Stores the last snapshots, up to one hour, in the order of their arrival.
 //
-// Each frame has a displayed time, which never decreases. It is the time of the frame until the clock of the viewer is set back. After
+// Each snapshot has a displayed time, which never decreases. It is the time of the snapshot until the clock of the viewer is set back. After
 // that, it is later by the size of this step, and an event describes the step.
 //
-// In large meshes, older frames lose their tables, so that memory is bounded. The data for the ribbon and the lines remains.
+// In large meshes, older snapshots lose their tables, so that memory is bounded. The data for the ribbon and the lines remains.
 import { reason } from './connection';
 import { Deriver, type Derived } from './derive';
-import type { EventView, MeshFrame } from './frame';
+import type { EventView, MeshSnapshot } from './snapshot';
 
-export const FRAMES_MAX = 3600;
-/** Largest number of cells and coverage rows over all frames. Each takes about 70 bytes. */
+export const SNAPSHOTS_MAX = 3600;
+/** Largest number of cells and coverage rows over all snapshots. Each takes about 70 bytes. */
 export const ROWS_MAX = 2_000_000;
-/** A larger distance between live frames is a gap. */
+/** A larger distance between live snapshots is a gap. */
 export const GAP_MS = 3500;
 
 export interface Entry {
-  frame: MeshFrame;
+  snapshot: MeshSnapshot;
   /** Displayed time. */
   t_ms: number;
-  /** Identifies frame and source, so that no frame is stored twice. */
+  /** Identifies snapshot and source, so that no snapshot is stored twice. */
   key: string;
   derived: Derived;
-  /** There is a gap before this frame. */
+  /** There is a gap before this snapshot. */
   gap: boolean;
   /** Its tables were removed. */
   thin: boolean;
@@ -43,25 +43,25 @@ export class Store {
   private ahead_ms = 0;
 
   constructor(
-    private readonly framesMax = FRAMES_MAX,
+    private readonly snapshotsMax = SNAPSHOTS_MAX,
     private readonly rowsMax = ROWS_MAX,
   ) {}
 
-  push(of: MeshFrame): Pushed {
+  push(of: MeshSnapshot): Pushed {
     const before = this.last();
-    const key = `${of.seq} ${of.t_ms} ${viewerLife(of)}`;
+    const key = `${of.seq} ${of.t_ms} ${viewerReplicaId(of)}`;
     const pushed = before ? this.follows(before, of, key) : 'added';
     if (pushed === 'repeated') return pushed;
-    const back_ms = before ? Math.max(0, before.frame.t_ms - of.t_ms) : 0;
+    const back_ms = before ? Math.max(0, before.snapshot.t_ms - of.t_ms) : 0;
     const ahead_ms = before && back_ms > 0 ? before.t_ms + 1 - of.t_ms : this.ahead_ms;
     const news = ownEvents(of, pushed === 'restarted', back_ms);
-    const frame = news.length > 0 ? { ...of, events: [...news, ...of.events] } : of;
+    const snapshot = news.length > 0 ? { ...of, events: [...news, ...of.events] } : of;
     const t_ms = of.t_ms + ahead_ms;
-    const gap = pushed === 'restarted' || (before !== undefined && t_ms - before.t_ms > GAP_MS && frame.source.kind !== 'simulated');
-    const rows = frame.gateways.length ** 2 + frame.workers.length * frame.gateways.length;
-    const derived = this.deriver.next(frame, t_ms);
+    const gap = pushed === 'restarted' || (before !== undefined && t_ms - before.t_ms > GAP_MS && snapshot.source.kind !== 'simulated');
+    const rows = snapshot.gateways.length ** 2 + snapshot.workers.length * snapshot.gateways.length;
+    const derived = this.deriver.next(snapshot, t_ms);
     this.ahead_ms = ahead_ms;
-    this.entries.push({ frame, t_ms, key, derived, gap, thin: false, rows });
+    this.entries.push({ snapshot, t_ms, key, derived, gap, thin: false, rows });
     this.keys.add(key);
     this.rows += rows;
     this.trim();
@@ -69,10 +69,10 @@ export class Store {
     return pushed;
   }
 
-  /** Compares a frame with the last one. After a restart of the source, the numbers start at 1 in another life. */
-  private follows({ frame: last }: Entry, of: MeshFrame, key: string): Pushed {
+  /** Compares a snapshot with the last one. After a restart of the source, the numbers start at 1 in another replica ID. */
+  private follows({ snapshot: last }: Entry, of: MeshSnapshot, key: string): Pushed {
     if (this.keys.has(key)) return 'repeated';
-    if (of.seq <= last.seq) return viewerLife(of) === viewerLife(last) && of.t_ms <= last.t_ms ? 'repeated' : 'restarted';
+    if (of.seq <= last.seq) return viewerReplicaId(of) === viewerReplicaId(last) && of.t_ms <= last.t_ms ? 'repeated' : 'restarted';
     return of.t_ms < last.t_ms ? 'stepped' : 'added';
   }
 
@@ -114,17 +114,17 @@ export class Store {
   }
 
   events(): { event: EventView; index: number }[] {
-    return this.entries.flatMap(({ frame }, index) => frame.events.map((event) => ({ event, index })));
+    return this.entries.flatMap(({ snapshot }, index) => snapshot.events.map((event) => ({ event, index })));
   }
 
-  /** Start of the displayed time: that of the simulation, or the first frame. */
+  /** Start of the displayed time: that of the simulation, or the first snapshot. */
   origin_ms(): number {
     const first = this.first();
-    return first && first.frame.source.kind !== 'simulated' ? first.t_ms : 0;
+    return first && first.snapshot.source.kind !== 'simulated' ? first.t_ms : 0;
   }
 
   private trim(): void {
-    while (this.entries.length > this.framesMax) {
+    while (this.entries.length > this.snapshotsMax) {
       const gone = this.entries.shift();
       this.rows -= gone && !gone.thin ? gone.rows : 0;
       if (gone) this.keys.delete(gone.key);
@@ -142,44 +142,44 @@ export class Store {
   }
 }
 
-/** Identifies the source: a gateway and its life, or the seed of a simulation. */
-function viewerLife(frame: MeshFrame): string {
-  return `${frame.source.viewer ?? ''} ${frame.source.seed ?? ''} ${frame.gateways.find(({ me }) => me)?.life ?? ''}`;
+/** Identifies the source: a gateway and its replica ID, or the seed of a simulation. */
+function viewerReplicaId(snapshot: MeshSnapshot): string {
+  return `${snapshot.source.viewer ?? ''} ${snapshot.source.seed ?? ''} ${snapshot.gateways.find(({ me }) => me)?.replica_id ?? ''}`;
 }
 
-/** Returns events about the sequence of frames. */
-function ownEvents({ t_ms, source: { viewer } }: MeshFrame, restarted: boolean, back_ms: number): EventView[] {
+/** Returns events about the sequence of snapshots. */
+function ownEvents({ t_ms, source: { viewer } }: MeshSnapshot, restarted: boolean, back_ms: number): EventView[] {
   const events: EventView[] = [];
-  if (restarted) events.push({ t_ms, gateway: viewer, kind: 'life', level: 'warn', text: 'the source of the frames has restarted' });
+  if (restarted) events.push({ t_ms, gateway: viewer, kind: 'replica_id', level: 'warn', text: 'the source of the snapshots has restarted' });
   if (back_ms > 0) events.push({ t_ms, gateway: viewer, kind: 'clock', level: 'warn', text: `the clock of the viewer stepped back by ${back_ms / 1000} s; the displayed time continues` });
   return events;
 }
 
 function thin(entry: Entry): void {
   entry.thin = true;
-  entry.frame.workers = [];
-  for (const gateway of entry.frame.gateways) {
+  entry.snapshot.workers = [];
+  for (const gateway of entry.snapshot.gateways) {
     gateway.sees = [];
     gateway.replica = gateway.traffic = gateway.repair = gateway.propagation = gateway.effect = null;
   }
 }
 
-/** Returns a message about the frames of a recording that were not stored. */
-export function lost(frames: number, { entries, dropped }: Store): string {
-  const twice = frames - entries.length - dropped;
+/** Returns a message about the snapshots of a recording that were not stored. */
+export function lost(snapshots: number, { entries, dropped }: Store): string {
+  const twice = snapshots - entries.length - dropped;
   const texts: string[] = [];
-  if (dropped > 0) texts.push(`The recording has more than ${entries.length} frames: its first ${dropped} are left out.`);
-  if (twice > 0) texts.push(`Repeated frames are left out: ${twice}.`);
+  if (dropped > 0) texts.push(`The recording has more than ${entries.length} snapshots: its first ${dropped} are left out.`);
+  if (twice > 0) texts.push(`Repeated snapshots are left out: ${twice}.`);
   return texts.join(' ');
 }
 
-/** Stores all frames of a recording. Returns the reason if this is not possible. */
-export function hold(frames: MeshFrame[]): Store | string {
+/** Stores all snapshots of a recording. Returns the reason if this is not possible. */
+export function hold(snapshots: MeshSnapshot[]): Store | string {
   const held = new Store();
   try {
-    for (const frame of frames) held.push(frame);
+    for (const snapshot of snapshots) held.push(snapshot);
   } catch (thrown) {
-    return `frame ${held.entries.length + held.dropped + 1} cannot be processed (${reason(thrown)})`;
+    return `snapshot ${held.entries.length + held.dropped + 1} cannot be processed (${reason(thrown)})`;
   }
   return held;
 }

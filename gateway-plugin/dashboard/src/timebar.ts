@@ -27,21 +27,21 @@ export class TimeBar {
   private readonly playIcon = svg('path', { d: ICONS['play'] });
   private readonly play: HTMLButtonElement;
   private readonly live: HTMLButtonElement;
-  private readonly slider = el('input', { type: 'range', min: 0, max: 0, step: 1, value: 0, 'aria-label': 'Time cursor, frame by frame' });
+  private readonly slider = el('input', { type: 'range', min: 0, max: 0, step: 1, value: 0, 'aria-label': 'Time cursor, snapshot by snapshot' });
   private readonly time = el('output', { class: 'cursor-time' }, '–');
   private readonly speed = el('select', { 'aria-label': 'Playback speed' }, ...SPEEDS.map((value) => el('option', { value, selected: value === 1 }, `${value}×`)));
   private readonly span = el('select', { 'aria-label': 'Displayed period' }, ...SPANS.map(([text, ms]) => el('option', { value: ms ?? 'all' }, text)));
 
   constructor(commands: Commands) {
     this.play = button('play', 'Play or pause (space)', () => commands.toggle(), this.playIcon);
-    this.live = el('button', { type: 'button', class: 'live', title: 'Follow the latest frame (L)' }, el('span', { class: 'pulse', 'aria-hidden': 'true' }), 'live');
+    this.live = el('button', { type: 'button', class: 'live', title: 'Follow the latest snapshot (L)' }, el('span', { class: 'pulse', 'aria-hidden': 'true' }), 'live');
     this.live.addEventListener('click', () => commands.live());
     this.slider.addEventListener('input', () => commands.seekIndex(Number(this.slider.value)));
     this.speed.addEventListener('change', () => commands.speed(Number(this.speed.value)));
     this.span.addEventListener('change', () => commands.span(this.span.value === 'all' ? null : Number(this.span.value)));
     const buttons = el('div', { class: 'transport', role: 'group', 'aria-label': 'Playback' },
-      button('home', 'To the start (Home)', () => commands.home()), button('eventBack', 'Previous event (Shift ←)', () => commands.event(-1)), button('back', 'Previous frame (←)', () => commands.step(-1)),
-      this.play, button('on', 'Next frame (→)', () => commands.step(1)), button('eventOn', 'Next event (Shift →)', () => commands.event(1)), button('end', 'To the end (End)', () => commands.end()));
+      button('home', 'To the start (Home)', () => commands.home()), button('eventBack', 'Previous event (Shift ←)', () => commands.event(-1)), button('back', 'Previous snapshot (←)', () => commands.step(-1)),
+      this.play, button('on', 'Next snapshot (→)', () => commands.step(1)), button('eventOn', 'Next event (Shift →)', () => commands.event(1)), button('end', 'To the end (End)', () => commands.end()));
     this.root = el('nav', { class: 'timebar', 'aria-label': 'Time' }, buttons, this.time, this.slider, this.live, this.speed, this.span);
   }
 
@@ -59,14 +59,14 @@ export class TimeBar {
   }
 
   draw(scene: Scene): void {
-    const { cursor, store, simulated, frame, entry, connection } = scene;
+    const { cursor, store, simulated, snapshot, entry, connection } = scene;
     attr(this.playIcon, 'd', (cursor.playing || (cursor.live && connection.kind !== 'playback') ? ICONS['pause'] : ICONS['play']) ?? '');
     this.slider.max = String(Math.max(0, store.entries.length - 1));
     this.slider.value = String(cursor.index());
     const behind = (store.last()?.t_ms ?? 0) - cursor.t_ms();
-    const text = moment(cursor.live ? frame.t_ms : cursor.t_ms() - (entry.t_ms - frame.t_ms), simulated);
+    const text = moment(cursor.live ? snapshot.t_ms : cursor.t_ms() - (entry.t_ms - snapshot.t_ms), simulated);
     setText(this.time, connection.kind === 'playback' || cursor.live ? text : `${text} (−${duration(behind)})`);
-    this.slider.setAttribute('aria-valuetext', `${text}, ${frame.verdict.word}`);
+    this.slider.setAttribute('aria-valuetext', `${text}, ${snapshot.verdict.word}`);
     this.live.hidden = connection.kind === 'playback';
     attr(this.live, 'aria-pressed', String(cursor.live));
     attr(this.live, 'data-broken', connection.kind === 'broken' ? 'true' : null);

@@ -1,23 +1,23 @@
 import { afterEach, beforeEach, describe, expect, it, vi } from 'vitest';
 
 import { QUIET_MS, Standing, guard, reason } from '../src/connection';
-import type { MeshFrame } from '../src/frame';
+import type { MeshSnapshot } from '../src/snapshot';
 import { standing } from '../src/panels/verdict';
 import { Live } from '../src/source';
 import { Store, hold, lost } from '../src/store';
-import { frame } from './made';
+import { snapshot } from './made';
 
 describe('the connection', () => {
-  it('is live only while valid frames arrive', () => {
+  it('is live only while valid snapshots arrive', () => {
     const of = new Standing(0);
-    of.frame(1000);
+    of.snapshot(1000);
     expect([of.tick(1000 + QUIET_MS - 1), of.connection.kind]).toEqual([false, 'live']);
     expect([of.tick(1000 + QUIET_MS), of.connection.kind]).toEqual([true, 'broken']);
-    of.frame(5000);
+    of.snapshot(5000);
     expect(of.connection.kind).toBe('live');
     expect(of.quiet_ms(5400)).toBe(400);
   });
-  it('is waiting, not broken, before the first frame', () => {
+  it('is waiting, not broken, before the first snapshot', () => {
     const of = new Standing(0);
     of.broken('no response', 10, false);
     expect(of.connection).toMatchObject({ kind: 'waiting', why: expect.stringContaining('no response') });
@@ -31,10 +31,10 @@ describe('the connection', () => {
   it('stays broken after a failure of the page', () => {
     for (const first of ['live', 'playback', 'waiting'] as const) {
       const of = new Standing(0);
-      if (first === 'live') of.frame(1);
+      if (first === 'live') of.snapshot(1);
       if (first === 'playback') of.playback();
       of.failed('x is undefined', 2);
-      of.frame(3);
+      of.snapshot(3);
       of.playback();
       of.waiting('again');
       of.broken('the stream ended', 4, true);
@@ -46,8 +46,8 @@ describe('the connection', () => {
 });
 
 describe('the verdict', () => {
-  const { verdict } = frame(1, 1000);
-  it('is unknown after the stream has ended, except for earlier frames', () => {
+  const { verdict } = snapshot(1, 1000);
+  it('is unknown after the stream has ended, except for earlier snapshots', () => {
     const broken = { kind: 'broken', since: 0, why: 'x', reload: false } as const;
     expect(standing(verdict, { kind: 'live' }, false, 0).word).toBe('converged');
     expect(standing(verdict, broken, false, 4000).word).toBe('unknown');
@@ -81,14 +81,14 @@ describe('the guard', () => {
 
 describe('a recording', () => {
   it('is stored completely or not at all', () => {
-    expect((hold([frame(1, 1000), frame(2, 2000)]) as Store).entries).toHaveLength(2);
-    expect(hold([frame(1, 1000), { ...frame(2, 2000), gateways: [null] } as unknown as MeshFrame])).toMatch(/^frame 2 cannot be processed/);
+    expect((hold([snapshot(1, 1000), snapshot(2, 2000)]) as Store).entries).toHaveLength(2);
+    expect(hold([snapshot(1, 1000), { ...snapshot(2, 2000), gateways: [null] } as unknown as MeshSnapshot])).toMatch(/^snapshot 2 cannot be processed/);
   });
 });
 
-describe('frames of a recording that are not stored', () => {
+describe('snapshots of a recording that are not stored', () => {
   it('are reported', () => {
-    const of = (seed: number, seq: number): MeshFrame => ({ ...frame(seq, seq * 500, undefined, undefined, { kind: 'simulated' }), source: { ...frame(1, 1).source, kind: 'simulated', viewer: null, seed } });
+    const of = (seed: number, seq: number): MeshSnapshot => ({ ...snapshot(seq, seq * 500, undefined, undefined, { kind: 'simulated' }), source: { ...snapshot(1, 1).source, kind: 'simulated', viewer: null, seed } });
     const two = [of(1, 1), of(1, 2), of(2, 1), of(2, 2)];
     expect(lost(4, hold(two) as Store)).toBe('');
     expect((hold(two) as Store).entries.map(({ t_ms }) => t_ms)).toEqual([500, 1000, 1001, 1501]);
@@ -108,32 +108,32 @@ describe('a stream', () => {
     }
     close(): void {}
     send(data: string): void {
-      this.dispatchEvent(Object.assign(new Event('frame'), { data }));
+      this.dispatchEvent(Object.assign(new Event('snapshot'), { data }));
     }
   }
   beforeEach(() => { vi.useFakeTimers(); vi.stubGlobal('EventSource', Source); });
   afterEach(() => { vi.useRealTimers(); vi.unstubAllGlobals(); });
 
-  it('reports and ignores invalid frames', async () => {
+  it('reports and ignores invalid snapshots', async () => {
     const reported: string[] = [];
     const of = new Standing(performance.now());
     const live = new Live({
-      frame: ({ seq }) => { of.frame(performance.now()); reported.push(`frame ${seq}`); },
+      snapshot: ({ seq }) => { of.snapshot(performance.now()); reported.push(`snapshot ${seq}`); },
       dropped: (why) => reported.push(why),
       broken: (why) => { of.broken(why, performance.now(), true); reported.push(why); },
     });
     live.start();
     await vi.advanceTimersByTimeAsync(0);
-    Source.last.send(JSON.stringify(frame(1, 1000)));
+    Source.last.send(JSON.stringify(snapshot(1, 1000)));
     expect(of.connection.kind).toBe('live');
     for (let second = 1; second <= 3; second += 1) {
       await vi.advanceTimersByTimeAsync(1000);
-      Source.last.send(JSON.stringify({ ...frame(1 + second, 1000 + second * 1000), gateways: [null] }));
+      Source.last.send(JSON.stringify({ ...snapshot(1 + second, 1000 + second * 1000), gateways: [null] }));
     }
-    expect(reported.slice(0, 2)).toEqual(['frame 1', 'invalid mesh frame: gateways[0] is not an object']);
+    expect(reported.slice(0, 2)).toEqual(['snapshot 1', 'invalid mesh snapshot: gateways[0] is not an object']);
     expect(reported).toContain('the stream is silent');
     expect(of.connection.kind).toBe('broken');
-    Source.last.send(JSON.stringify(frame(9, 9000)));
+    Source.last.send(JSON.stringify(snapshot(9, 9000)));
     expect(of.connection.kind).toBe('live');
     live.stop();
   });

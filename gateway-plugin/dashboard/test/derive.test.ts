@@ -1,15 +1,15 @@
 import { describe, expect, it } from 'vitest';
 
-import { Deriver, balance, floorMismatches, grown, grownBuckets } from '../src/derive';
-import type { EffectView } from '../src/frame';
-import { coverage, frame, gateway, worker } from './made';
+import { Deriver, balance, watermarkMismatches, grown, grownBuckets } from '../src/derive';
+import type { EffectView } from '../src/snapshot';
+import { coverage, snapshot, gateway, worker } from './made';
 
 describe('counters', () => {
-  it('grow by their difference within a life', () => {
+  it('grow by their difference within a replica ID', () => {
     expect(grown(10, 14, true)).toBe(4);
     expect(grown(10, 10, true)).toBe(0);
   });
-  it('restart at 0 in another life', () => {
+  it('restart at 0 in another replica ID', () => {
     expect(grown(10, 3, true)).toBe(3);
     expect(grown(10, 14, false)).toBe(14);
   });
@@ -27,45 +27,45 @@ const bytes = (push: number): { push: { frames: number; bytes: number }; control
 describe('rates', () => {
   it('refer to the time between reports', () => {
     const deriver = new Deriver();
-    deriver.next(frame(1, 1000, [gateway('a', { age_ms: 0, traffic: bytes(1000) })]));
-    const got = deriver.next(frame(2, 3000, [gateway('a', { age_ms: 0, traffic: bytes(5000) })]));
+    deriver.next(snapshot(1, 1000, [gateway('a', { age_ms: 0, traffic: bytes(1000) })]));
+    const got = deriver.next(snapshot(2, 3000, [gateway('a', { age_ms: 0, traffic: bytes(5000) })]));
     expect(got.traffic?.push).toEqual({ bytes: 2000, frames: 200 });
   });
   it('do not change without a new report', () => {
     const deriver = new Deriver();
-    deriver.next(frame(1, 1000, [gateway('a', { age_ms: 0, traffic: bytes(1000) })]));
-    deriver.next(frame(2, 2000, [gateway('a', { age_ms: 0, traffic: bytes(2000) })]));
-    const same = deriver.next(frame(3, 2250, [gateway('a', { age_ms: 250, traffic: bytes(2000) })]));
+    deriver.next(snapshot(1, 1000, [gateway('a', { age_ms: 0, traffic: bytes(1000) })]));
+    deriver.next(snapshot(2, 2000, [gateway('a', { age_ms: 0, traffic: bytes(2000) })]));
+    const same = deriver.next(snapshot(3, 2250, [gateway('a', { age_ms: 250, traffic: bytes(2000) })]));
     expect(same.traffic?.push.bytes).toBe(1000);
-    const next = deriver.next(frame(4, 3000, [gateway('a', { age_ms: 0, traffic: bytes(2500) })]));
+    const next = deriver.next(snapshot(4, 3000, [gateway('a', { age_ms: 0, traffic: bytes(2500) })]));
     expect(next.traffic?.push.bytes).toBe(500);
   });
   it('of a restarted gateway start at 0', () => {
     const deriver = new Deriver();
-    deriver.next(frame(1, 1000, [gateway('a', { age_ms: 0, life: 'x', traffic: bytes(90_000) })]));
-    const got = deriver.next(frame(2, 2000, [gateway('a', { age_ms: 0, life: 'y', traffic: bytes(300) })]));
+    deriver.next(snapshot(1, 1000, [gateway('a', { age_ms: 0, replica_id: 'x', traffic: bytes(90_000) })]));
+    const got = deriver.next(snapshot(2, 2000, [gateway('a', { age_ms: 0, replica_id: 'y', traffic: bytes(300) })]));
     expect(got.traffic?.push.bytes).toBe(300);
   });
   it('do not include earlier traffic', () => {
-    const got = new Deriver().next(frame(1, 1000, [gateway('a', { age_ms: 0, traffic: bytes(90_000), propagation: [5, 5] })]));
+    const got = new Deriver().next(snapshot(1, 1000, [gateway('a', { age_ms: 0, traffic: bytes(90_000), propagation: [5, 5] })]));
     expect(got.traffic).toBeNull();
     expect(got.propagation).toBeNull();
   });
   it('continue after a gap in the reports', () => {
     const deriver = new Deriver();
-    deriver.next(frame(1, 1000, [gateway('a', { age_ms: 0, propagation: [5, 0] })]));
-    deriver.next(frame(2, 2000, [gateway('a', { age_ms: null, propagation: null })]));
-    expect(deriver.next(frame(3, 3000, [gateway('a', { age_ms: 0, propagation: [7, 4] })])).propagation).toEqual([2, 4]);
+    deriver.next(snapshot(1, 1000, [gateway('a', { age_ms: 0, propagation: [5, 0] })]));
+    deriver.next(snapshot(2, 2000, [gateway('a', { age_ms: null, propagation: null })]));
+    expect(deriver.next(snapshot(3, 3000, [gateway('a', { age_ms: 0, propagation: [7, 4] })])).propagation).toEqual([2, 4]);
   });
 });
 
 describe('router effect', () => {
   const effect = (measured: number, hit: number, more: Record<string, number> = {}): EffectView => ({ measured, prompt_tokens: measured * 100, predicted_tokens: measured * 60, cached_tokens: measured * 50, in_flight: 2, outcomes: { hit, ...more } });
-  const increases = (...steps: [life: string, EffectView][]): (EffectView | null)[] => {
+  const increases = (...steps: [replica_id: string, EffectView][]): (EffectView | null)[] => {
     const deriver = new Deriver();
-    return steps.map(([life, of], at) => deriver.next(frame(at + 1, (at + 1) * 1000, [gateway('a', { life, effect: of })])).effect);
+    return steps.map(([replica_id, of], at) => deriver.next(snapshot(at + 1, (at + 1) * 1000, [gateway('a', { replica_id, effect: of })])).effect);
   };
-  it('continues in a new life of the process', () => {
+  it('continues in a new replica ID of the process', () => {
     const [, second, third] = increases(['x', effect(1000, 700)], ['y', effect(1004, 703, { miss: 1 })], ['z', effect(1004, 703, { miss: 1 })]);
     expect(second).toEqual(effect(4, 3, { miss: 1 }));
     expect(third).toEqual({ ...effect(0, 0, { miss: 0 }), in_flight: 2 });
@@ -80,9 +80,9 @@ describe('router effect', () => {
 });
 
 describe('cuts', () => {
-  const at = (seq: number, floors: [number | null, number | null], incarnation = 1): ReturnType<typeof frame> =>
-    frame(seq, seq * 1000, [gateway('a'), gateway('b')], [worker('w', floors.map((floor) => coverage({ floor, incarnation })))]);
-  it('result from higher floors', () => {
+  const at = (seq: number, watermarks: [number | null, number | null], incarnation = 1): ReturnType<typeof snapshot> =>
+    snapshot(seq, seq * 1000, [gateway('a'), gateway('b')], [worker('w', watermarks.map((watermark) => coverage({ watermark, incarnation })))]);
+  it('result from higher watermarks', () => {
     const deriver = new Deriver();
     expect(deriver.next(at(1, [100, null])).cuts).toEqual([]);
     expect(deriver.next(at(2, [200, 50])).cuts).toEqual([{ gateway: 'a', worker: 'w' }, { gateway: 'b', worker: 'w' }]);
@@ -100,16 +100,16 @@ describe('cuts', () => {
 });
 
 describe('mismatches', () => {
-  const two = (vector: string, floors: [number, number], phase: 'clean' | 'dirty' = 'clean', t_ms = 1000): ReturnType<typeof frame> =>
-    frame(1, t_ms, [gateway('a', { vector: 'v', phase: 'clean' }), gateway('b', { vector, phase })], [worker('w', floors.map((floor) => coverage({ floor })))]);
-  const seenByAll = (of: ReturnType<typeof frame>): ReturnType<typeof frame> => ({ ...of, source: { ...of.source, viewer: null } });
-  it('are different floors at equal clean vectors', () => {
-    expect(floorMismatches(two('v', [1, 2]))).toEqual([{ worker: 'w', one: 'a', other: 'b', floors: [1, 2] }]);
+  const two = (vector: string, watermarks: [number, number], phase: 'clean' | 'dirty' = 'clean', t_ms = 1000): ReturnType<typeof snapshot> =>
+    snapshot(1, t_ms, [gateway('a', { vector: 'v', phase: 'clean' }), gateway('b', { vector, phase })], [worker('w', watermarks.map((watermark) => coverage({ watermark })))]);
+  const seenByAll = (of: ReturnType<typeof snapshot>): ReturnType<typeof snapshot> => ({ ...of, source: { ...of.source, viewer: null } });
+  it('are different watermarks at equal clean vectors', () => {
+    expect(watermarkMismatches(two('v', [1, 2]))).toEqual([{ worker: 'w', one: 'a', other: 'b', watermarks: [1, 2] }]);
   });
-  it('are not different floors at different vectors, or of a dirty replica', () => {
-    expect(floorMismatches(two('u', [1, 2]))).toEqual([]);
-    expect(floorMismatches(two('v', [1, 2], 'dirty'))).toEqual([]);
-    expect(floorMismatches(two('v', [2, 2]))).toEqual([]);
+  it('are not different watermarks at different vectors, or of a dirty replica', () => {
+    expect(watermarkMismatches(two('u', [1, 2]))).toEqual([]);
+    expect(watermarkMismatches(two('v', [1, 2], 'dirty'))).toEqual([]);
+    expect(watermarkMismatches(two('v', [2, 2]))).toEqual([]);
   });
   it('are reported once by the simulator until they disappear', () => {
     const deriver = new Deriver();
@@ -120,14 +120,14 @@ describe('mismatches', () => {
   });
   it('are reported by a gateway only if they last', () => {
     const deriver = new Deriver();
-    const counts = [[1, 2], [3, 2], [3, 4], [3, 4], [3, 4]].map((floors, at) => deriver.next(two('v', floors as [number, number], 'clean', at * 3000)).mismatches.length);
+    const counts = [[1, 2], [3, 2], [3, 4], [3, 4], [3, 4]].map((watermarks, at) => deriver.next(two('v', watermarks as [number, number], 'clean', at * 3000)).mismatches.length);
     expect(counts).toEqual([0, 0, 0, 0, 1]);
   });
   it('are reported if a gateway has counted one', () => {
     const repair = { applied_ops: 0, duplicate_ops: 0, pulled_logs: 0, started: 0, done: 0, aborted: 0, deferred: 0, segments: 0, segments_new: 0, mismatches: 0 };
     const deriver = new Deriver();
-    deriver.next(frame(1, 1000, [gateway('a', { repair })]));
-    expect(deriver.next(frame(2, 2000, [gateway('a', { repair: { ...repair, mismatches: 2 } })])).mismatches[0]?.text).toContain('2 mismatches found by a');
+    deriver.next(snapshot(1, 1000, [gateway('a', { repair })]));
+    expect(deriver.next(snapshot(2, 2000, [gateway('a', { repair: { ...repair, mismatches: 2 } })])).mismatches[0]?.text).toContain('2 mismatches found by a');
   });
 });
 

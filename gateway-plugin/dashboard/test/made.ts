@@ -1,9 +1,9 @@
-// Constructs frames for tests. Fields without a value are unknown.
-import type { Cell, CoverageView, EventView, FaultView, GatewayView, MeshFrame, WorkerView } from '../src/frame';
+// Constructs snapshots for tests. Fields without a value are unknown.
+import type { Cell, CoverageView, EventView, FaultView, GatewayView, MeshSnapshot, WorkerView } from '../src/snapshot';
 
 export function gateway(name: string, of: Partial<GatewayView> = {}): GatewayView {
   return {
-    name, life: `life of ${name}`, me: false, left: false, age_ms: 0, phase: 'clean', digest: null, vector: null, group: 0, clock: null, clock_ahead_ms: null,
+    name, replica_id: `replica ID of ${name}`, me: false, left: false, age_ms: 0, phase: 'clean', digest: null, vector: null, group: 0, clock: null, clock_ahead_ms: null,
     replica: null, traffic: null, repair: null, propagation: null, effect: null, sees: [], ...of,
   };
 }
@@ -12,17 +12,17 @@ export function worker(id: string, by: (CoverageView | null)[], of: Partial<Work
   return { id, url: null, up: null, capacity_tokens: null, capacity_source: null, requests: 0, queued_tokens: 0, differs: false, by, ...of };
 }
 
-export function coverage({ incarnation = 1, blocks = 10, digest = 'd', floor = null, newest = null, age = 0 }: { incarnation?: number; blocks?: number; digest?: string; floor?: number | null; newest?: number | null; age?: number } = {}): CoverageView {
-  return [incarnation, blocks, digest, floor, newest, age];
+export function coverage({ incarnation = 1, blocks = 10, digest = 'd', watermark = null, newest = null, age = 0 }: { incarnation?: number; blocks?: number; digest?: string; watermark?: number | null; newest?: number | null; age?: number } = {}): CoverageView {
+  return [incarnation, blocks, digest, watermark, newest, age];
 }
 
 export function cell(linked: boolean, lag: number | null = 0): Cell {
   return [linked, 100, lag, lag === null ? null : 0, 400, 0];
 }
 
-export function frame(seq: number, t_ms: number, gateways: GatewayView[] = [gateway('a')], workers: WorkerView[] = [], more: { events?: EventView[]; faults?: FaultView[]; kind?: string } = {}): MeshFrame {
+export function snapshot(seq: number, t_ms: number, gateways: GatewayView[] = [gateway('a')], workers: WorkerView[] = [], more: { events?: EventView[]; faults?: FaultView[]; kind?: string } = {}): MeshSnapshot {
   return {
-    schema: 'covey-mesh-frame', version: 2, seq, t_ms,
+    schema: 'covey-mesh-snapshot', version: 2, seq, t_ms,
     source: { kind: more.kind ?? 'live', viewer: 'a', cluster: 'c', package_version: '0', seed: null },
     verdict: { word: 'converged', why: '', since_ms: 0, converged_ms: t_ms, worst_lag_ops: 0, worst_lag_ms: 0, eta_ms: null, seen: gateways.length, missing: 0 },
     gateways, workers, workers_hidden: 0, events: more.events ?? [], faults: more.faults ?? [], propagation_bounds_ms: [1, 10, 100],

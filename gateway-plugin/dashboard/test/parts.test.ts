@@ -3,15 +3,15 @@ import { describe, expect, it } from 'vitest';
 import { quantile } from '../src/buckets';
 import { age, bytes, count, duration, moment, percent, signed, ticks, tiny, TICKS_MAX } from '../src/format';
 import { feedWords } from '../src/feeds';
-import { parseFrame, parseInfo, parseRecording, type FeedView, type MeshFrame } from '../src/frame';
-import { isCurrent, isSilent, link, order } from '../src/order';
+import { parseSnapshot, parseInfo, parseRecording, type FeedView, type MeshSnapshot } from '../src/snapshot';
+import { isCurrent, isUnreachable, link, order } from '../src/order';
 import { estimates } from '../src/panels/clocks';
 import { isWanted } from '../src/panels/events';
 import { runs } from '../src/panels/ribbon';
 import { Store } from '../src/store';
-import { cell, coverage, event, frame, gateway, worker } from './made';
+import { cell, coverage, event, snapshot, gateway, worker } from './made';
 // @ts-expect-error a plain module without types
-import { recorded } from '../tools/fake-frames.mjs';
+import { recorded } from '../tools/fake-snapshots.mjs';
 
 describe('quantiles', () => {
   const bounds = [1, 10, 100];
@@ -46,43 +46,43 @@ describe('feeds', () => {
   });
   it('list all owners', () => {
     expect(feedWords({ ...feed, publishers: ['a', 'b'] }).owner).toBe('a, b');
-    expect(feedWords({ ...feed, publishers: [], state: 'stale', for_ms: null, lag_ms: null, position: null, stored_blocks: null, age_ms: null })).toMatchObject({ owner: 'none', lag: '–', about: 'stale, without a reader' });
+    expect(feedWords({ ...feed, publishers: [], state: 'stale', for_ms: null, lag_ms: null, position: null, stored_blocks: null, age_ms: null })).toMatchObject({ owner: 'none', lag: '–', about: 'stale, without a subscriber' });
   });
-  it('without a reader or with a new state are unknown', () => {
+  it('without a subscriber or with a new state are unknown', () => {
     expect([null, undefined].map((none) => feedWords(none).mark)).toEqual(['unknown', 'unknown']);
     expect([feedWords({ ...feed, state: 'splendid' }).state, feedWords({ ...feed, state: 'toString' }).state]).toEqual(['– unknown', '– unknown']);
   });
   it('are checked and optional', () => {
-    const line = (of: unknown): string => JSON.stringify(frame(1, 0, undefined, [{ ...worker('w', []), ...(of as object) }]));
-    expect([line({}), line({ feed: null }), line({ feed })].map((text) => typeof parseFrame(text))).toEqual(['object', 'object', 'object']);
-    expect(parseFrame(line({ feed: { ...feed, publishers: 'a' } }))).toContain('workers[0].feed.publishers is not a list');
+    const line = (of: unknown): string => JSON.stringify(snapshot(1, 0, undefined, [{ ...worker('w', []), ...(of as object) }]));
+    expect([line({}), line({ feed: null }), line({ feed })].map((text) => typeof parseSnapshot(text))).toEqual(['object', 'object', 'object']);
+    expect(parseSnapshot(line({ feed: { ...feed, publishers: 'a' } }))).toContain('workers[0].feed.publishers is not a list');
   });
 });
 
 describe('links', () => {
-  const two = (there: boolean, back: boolean, age_ms = 0): ReturnType<typeof frame> => frame(1, 0, [gateway('a', { sees: [null, cell(there)] }), gateway('b', { age_ms, sees: [cell(back), null] })]);
+  const two = (there: boolean, back: boolean, age_ms = 0): ReturnType<typeof snapshot> => snapshot(1, 0, [gateway('a', { sees: [null, cell(there)] }), gateway('b', { age_ms, sees: [cell(back), null] })]);
   it('are two-way, one-way, or none', () => {
     expect(link(two(true, true), 0, 1)).toBe('both');
     expect(link(two(true, false), 0, 1)).toBe('out');
     expect(link(two(true, false), 1, 0)).toBe('in');
     expect(link(two(false, false), 0, 1)).toBe('none');
   });
-  it('are silent without recent exchanges', () => {
-    expect([isSilent([true, 1300, 0, 0, 1, 1]), isSilent([true, 900, 0, 0, 1, 1]), isSilent([false, 1300, 0, 0, 1, 1]), isSilent(null)]).toEqual([true, false, false, false]);
+  it('are unreachable without recent exchanges', () => {
+    expect([isUnreachable([true, 1300, 0, 0, 1, 1]), isUnreachable([true, 900, 0, 0, 1, 1]), isUnreachable([false, 1300, 0, 0, 1, 1]), isUnreachable(null)]).toEqual([true, false, false, false]);
   });
   it('without recent reports or exchanges are not current', () => {
     expect([isCurrent(gateway('a'), cell(true)), isCurrent(gateway('a'), cell(false)), isCurrent(gateway('a', { age_ms: 9000 }), cell(true)), isCurrent(gateway('a', { age_ms: null }), cell(true)), isCurrent(gateway('a'), [true, 5000, 0, 0, 1, 1])]).toEqual([true, false, false, false, false]);
   });
   it('are unknown without recent reports of both sides', () => {
     expect(link(two(true, false, 60_000), 0, 1)).toBe('unknown');
-    expect(link(frame(1, 0, [gateway('a', { sees: [null, cell(true)] }), gateway('b', { sees: [null, null] })]), 0, 1)).toBe('unknown');
+    expect(link(snapshot(1, 0, [gateway('a', { sees: [null, cell(true)] }), gateway('b', { sees: [null, null] })]), 0, 1)).toBe('unknown');
   });
 });
 
 describe('the ribbon', () => {
   it('joins equal periods and is interrupted by gaps', () => {
     const store = new Store();
-    [[1000, 0], [2000, 0], [3000, 1], [20_000, 1]].forEach(([t = 0, group = 0], at) => store.push(frame(at + 1, t, [gateway('a', { group })])));
+    [[1000, 0], [2000, 0], [3000, 1], [20_000, 1]].forEach(([t = 0, group = 0], at) => store.push(snapshot(at + 1, t, [gateway('a', { group })])));
     expect(runs(store.entries, 'a').map(({ from_ms, to_ms, lane }) => [from_ms, to_ms, lane?.group])).toEqual([[1000, 3000, 0], [3000, 4000, 1], [20_000, 22_000, 1]]);
     expect(runs(store.entries, 'b').every(({ lane }) => lane === null)).toBe(true);
   });
@@ -90,7 +90,7 @@ describe('the ribbon', () => {
 
 describe('clocks', () => {
   it('are converted to offsets from the median', () => {
-    const of = frame(1, 0, [gateway('a', { clock_ahead_ms: -2, sees: [null, [true, 0, 0, 0, 800, 5]] }), gateway('b', { sees: [[true, 0, 0, 0, 800, -5], null] })]);
+    const of = snapshot(1, 0, [gateway('a', { clock_ahead_ms: -2, sees: [null, [true, 0, 0, 0, 800, 5]] }), gateway('b', { sees: [[true, 0, 0, 0, 800, -5], null] })]);
     expect(estimates(of, 1)).toEqual([{ from: 'a', ms: 3, half_ms: 0.4 }]);
     expect(estimates(of, 0)).toEqual([]);
   });
@@ -105,32 +105,32 @@ describe('events', () => {
   });
 });
 
-describe('frames', () => {
-  const line = JSON.stringify(frame(1, 1000));
+describe('snapshots', () => {
+  const line = JSON.stringify(snapshot(1, 1000));
   it('are refused with a reason', () => {
-    expect(parseFrame('{')).toBe('not JSON');
-    expect(parseFrame('{"schema":"x"}')).toContain('schema x');
-    expect(parseFrame(line.replace('"version":2', '"version":9'))).toContain('version 9');
-    expect(parseFrame(line.replace('"faults":[],', ''))).toContain('missing');
+    expect(parseSnapshot('{')).toBe('not JSON');
+    expect(parseSnapshot('{"schema":"x"}')).toContain('schema x');
+    expect(parseSnapshot(line.replace('"version":2', '"version":9'))).toContain('version 9');
+    expect(parseSnapshot(line.replace('"faults":[],', ''))).toContain('missing');
   });
   it('of a recording have one line each, and only the last one may be incomplete', () => {
     expect(parseRecording(`${line}\n${line}\n`)).toHaveLength(2);
     expect(parseRecording(`${line}\n${line.slice(0, 30)}`)).toHaveLength(1);
     expect(parseRecording(`${line}\nrubbish\n${line}\n`)).toBe('line 2: not JSON');
-    expect(parseRecording('\n')).toBe('it has no frames');
+    expect(parseRecording('\n')).toBe('it has no snapshots');
   });
   it('are checked completely, and errors have a position', () => {
-    const whole = frame(1, 1000, [gateway('a', {
+    const whole = snapshot(1, 1000, [gateway('a', {
       traffic: { push: { frames: 1, bytes: 1 }, control: { frames: 1, bytes: 1 }, repair: { frames: 1, bytes: 1 } },
       effect: { measured: 1, prompt_tokens: 1, predicted_tokens: 1, cached_tokens: 1, in_flight: 0, outcomes: { hit: 1 } }, propagation: [1, 2], sees: [null, cell(true)],
     })], [worker('w', [null, coverage()])], { events: [event('x')], faults: [{ kind: 'cut', gateways: ['a'], text: 'cut', since_ms: 0 }] });
-    expect(parseFrame(JSON.stringify(whole))).toEqual(whole);
-    const broken = (where: string, value: unknown): MeshFrame | string => {
+    expect(parseSnapshot(JSON.stringify(whole))).toEqual(whole);
+    const broken = (where: string, value: unknown): MeshSnapshot | string => {
       const copy = structuredClone(whole) as unknown as Record<string, never>;
       const names = where.split('.');
       const last = names.pop() ?? '';
       (names.reduce((at, name) => at[name] as never, copy) as Record<string, unknown>)[last] = value;
-      return parseFrame(JSON.stringify(copy).replaceAll('"INFINITE"', '1e999'));
+      return parseSnapshot(JSON.stringify(copy).replaceAll('"INFINITE"', '1e999'));
     };
     const places: [string, unknown, string][] = [
       ['gateways', [null], 'gateways[0] is not an object'], ['gateways', {}, 'gateways is not a list'], ['workers', [7], 'workers[0] is not an object'],
@@ -146,11 +146,11 @@ describe('frames', () => {
     for (const [where, value, why] of places) expect(broken(where, value), where).toContain(why);
   });
   it('have an exact time', () => {
-    for (const t_ms of ['1e25', '9007199254740993', '-1', '1.5', '1e999', 'null', '"5"']) expect(parseFrame(line.replace('"t_ms":1000', `"t_ms":${t_ms}`)), t_ms).toContain('t_ms is not a whole number');
-    expect(parseFrame(line.replace('"seq":1', '"seq":1e300'))).toContain('seq is not a whole number');
+    for (const t_ms of ['1e25', '9007199254740993', '-1', '1.5', '1e999', 'null', '"5"']) expect(parseSnapshot(line.replace('"t_ms":1000', `"t_ms":${t_ms}`)), t_ms).toContain('t_ms is not a whole number');
+    expect(parseSnapshot(line.replace('"seq":1', '"seq":1e300'))).toContain('seq is not a whole number');
   });
   it('of a recording are checked, and errors name the line', () => {
-    expect(parseRecording(`${line}\n\n${line.replace(/"gateways":.*?,"workers"/, '"gateways":[null],"workers"')}\n${line}`)).toBe('line 3: invalid mesh frame: gateways[0] is not an object');
+    expect(parseRecording(`${line}\n\n${line.replace(/"gateways":.*?,"workers"/, '"gateways":[null],"workers"')}\n${line}`)).toBe('line 3: invalid mesh snapshot: gateways[0] is not an object');
     // Only an incomplete last line is ignored.
     expect(parseRecording(`${line}\n${line.replace('"t_ms":1000', '"t_ms":1e25')}`)).toContain('line 2: ');
   });
@@ -187,8 +187,8 @@ describe('text', () => {
     const day = 86_400_000;
     expect(ticks(0, 10 * day, 900, 74, 0)).toEqual([0, 1, 2, 3, 4, 5, 6, 7, 8, 9, 10].map((days) => days * day));
     const windows: [number, number, number, number][] = [[0, 1e25, 900, 74], [1e25, 1e25 + 1e10, 900, 74], [0, Number.MAX_SAFE_INTEGER, 900, 74], [0, 3.6e9, 1e9, 1], [0, 3.6e9, 900, 0], [0, Infinity, 900, 74], [NaN, 5, 900, 74]];
-    for (const [from, to, width, apart] of windows) {
-      const found = ticks(from, to, width, apart, 0);
+    for (const [from, to, width, spacing] of windows) {
+      const found = ticks(from, to, width, spacing, 0);
       expect(found.length, `${from} to ${to}`).toBeLessThanOrEqual(TICKS_MAX);
       expect(new Set(found).size).toBe(found.length);
     }

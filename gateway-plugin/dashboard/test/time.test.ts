@@ -4,39 +4,39 @@ import { Cursor, Window, readLink } from '../src/cursor';
 import { stretches } from '../src/faults';
 import { points, trailingRatio } from '../src/series';
 import { Store } from '../src/store';
-import { event, frame, gateway, worker, coverage } from './made';
+import { event, snapshot, gateway, worker, coverage } from './made';
 
-function held(times: number[], at: (time: number) => Parameters<typeof frame>[4] = () => ({})): Store {
+function held(times: number[], at: (time: number) => Parameters<typeof snapshot>[4] = () => ({})): Store {
   const store = new Store();
-  times.forEach((time, place) => store.push(frame(place + 1, time, undefined, undefined, at(time))));
+  times.forEach((time, place) => store.push(snapshot(place + 1, time, undefined, undefined, at(time))));
   return store;
 }
 
 describe('the store', () => {
   it('drops the oldest', () => {
     const store = new Store(3);
-    [1, 2, 3, 4, 5].forEach((seq) => store.push(frame(seq, seq * 1000)));
-    expect(store.entries.map(({ frame: { seq } }) => seq)).toEqual([3, 4, 5]);
+    [1, 2, 3, 4, 5].forEach((seq) => store.push(snapshot(seq, seq * 1000)));
+    expect(store.entries.map(({ snapshot: { seq } }) => seq)).toEqual([3, 4, 5]);
     expect(store.dropped).toBe(2);
   });
-  it('ignores repeated frames and detects a restart of the source', () => {
+  it('ignores repeated snapshots and detects a restart of the source', () => {
     const store = held([1000, 2000]);
-    expect(store.push(frame(2, 2000))).toBe('repeated');
-    expect(store.push(frame(1, 1000))).toBe('repeated');
-    expect(store.push(frame(1, 9000))).toBe('restarted');
+    expect(store.push(snapshot(2, 2000))).toBe('repeated');
+    expect(store.push(snapshot(1, 1000))).toBe('repeated');
+    expect(store.push(snapshot(1, 9000))).toBe('restarted');
     expect(store.last()?.gap).toBe(true);
     expect(store.entries).toHaveLength(3);
   });
-  it('keeps all frames if the clock of the viewer is set back', () => {
+  it('keeps all snapshots if the clock of the viewer is set back', () => {
     const store = held(Array.from({ length: 100 }, (_, at) => 50_000 + at * 1000));
-    expect(store.push(frame(101, 90_000, undefined, undefined, { events: [event('x')] }))).toBe('stepped');
-    expect(store.push(frame(102, 91_000))).toBe('added');
-    expect(store.entries.map(({ frame: { seq } }) => seq)).toEqual(Array.from({ length: 102 }, (_, at) => at + 1));
+    expect(store.push(snapshot(101, 90_000, undefined, undefined, { events: [event('x')] }))).toBe('stepped');
+    expect(store.push(snapshot(102, 91_000))).toBe('added');
+    expect(store.entries.map(({ snapshot: { seq } }) => seq)).toEqual(Array.from({ length: 102 }, (_, at) => at + 1));
     expect(store.entries.slice(-3).map(({ t_ms }) => t_ms)).toEqual([149_000, 149_001, 150_001]);
-    expect(store.entries.slice(-3).map(({ frame: { t_ms } }) => t_ms)).toEqual([149_000, 90_000, 91_000]);
+    expect(store.entries.slice(-3).map(({ snapshot: { t_ms } }) => t_ms)).toEqual([149_000, 90_000, 91_000]);
     expect(store.events().map(({ event: { kind, text }, index }) => [kind, text, index])).toEqual([['clock', 'the clock of the viewer stepped back by 59 s; the displayed time continues', 100], ['other', 'x', 100]]);
     expect([store.at(149_000), store.at(149_001), store.at(150_500)]).toEqual([99, 100, 101]);
-    expect(store.push(frame(102, 91_000))).toBe('repeated');
+    expect(store.push(snapshot(102, 91_000))).toBe('repeated');
     const cursor = new Cursor(store);
     cursor.home();
     for (let at = 0; at < 101; at += 1) cursor.step(1);
@@ -48,23 +48,23 @@ describe('the store', () => {
     expect(shown).toEqual([...shown].sort((a, b) => a - b));
     expect(store.events()).toHaveLength(3);
   });
-  it('keeps all frames if the viewer restarts', () => {
-    const of = (seq: number, t_ms: number, life: string) => frame(seq, t_ms, [gateway('a', { me: true, life })]);
+  it('keeps all snapshots if the viewer restarts', () => {
+    const of = (seq: number, t_ms: number, replica_id: string) => snapshot(seq, t_ms, [gateway('a', { me: true, replica_id })]);
     const store = new Store();
     [1, 2, 3].forEach((seq) => store.push(of(seq, 10_000 + seq * 1000, 'x')));
     expect([store.push(of(1, 2000, 'y')), store.push(of(2, 3000, 'y'))]).toEqual(['restarted', 'added']);
-    expect(store.entries.map(({ frame: { seq }, t_ms, gap }) => [seq, t_ms, gap])).toEqual([[1, 11_000, false], [2, 12_000, false], [3, 13_000, false], [1, 13_001, true], [2, 14_001, false]]);
-    expect(store.events().map(({ event: { kind } }) => kind)).toEqual(['life', 'clock']);
-    // Repeated frames of any life are ignored. A new life of the same process is not a restart.
+    expect(store.entries.map(({ snapshot: { seq }, t_ms, gap }) => [seq, t_ms, gap])).toEqual([[1, 11_000, false], [2, 12_000, false], [3, 13_000, false], [1, 13_001, true], [2, 14_001, false]]);
+    expect(store.events().map(({ event: { kind } }) => kind)).toEqual(['replica_id', 'clock']);
+    // Repeated snapshots of any replica ID are ignored. A new replica ID of the same process is not a restart.
     expect([store.push(of(3, 13_000, 'x')), store.push(of(2, 3000, 'y')), store.push(of(3, 4000, 'z'))]).toEqual(['repeated', 'repeated', 'added']);
   });
   it('continues rates and faults after a step of the clock', () => {
     const traffic = (bytes: number) => ({ push: { frames: 0, bytes }, control: { frames: 0, bytes: 0 }, repair: { frames: 0, bytes: 0 } });
     const store = new Store();
     const fault = (since_ms: number) => ({ faults: [{ kind: 'cut', gateways: ['a'], text: 'cut', since_ms }] });
-    store.push(frame(1, 60_000, [gateway('a', { traffic: traffic(1000) })]));
-    store.push(frame(2, 20_000, [gateway('a', { traffic: traffic(1000) })]));
-    store.push(frame(3, 21_000, [gateway('a', { traffic: traffic(3000) })], [], fault(20_500)));
+    store.push(snapshot(1, 60_000, [gateway('a', { traffic: traffic(1000) })]));
+    store.push(snapshot(2, 20_000, [gateway('a', { traffic: traffic(1000) })]));
+    store.push(snapshot(3, 21_000, [gateway('a', { traffic: traffic(3000) })], [], fault(20_500)));
     expect(store.last()?.derived.traffic?.push.bytes).toBeCloseTo(2000, -1);
     expect(stretches(store.entries).map(({ from_ms, to_ms }) => [from_ms, to_ms])).toEqual([[60_501, 61_001]]);
     expect(points(store, 0, 99_000).map(({ t_ms }) => t_ms)).toEqual([60_000, 60_001, 61_001]);
@@ -75,7 +75,7 @@ describe('the store', () => {
     store.adopt(other);
     expect(store.entries.map(({ t_ms }) => t_ms)).toEqual([500, 501]);
     expect(store.version).toBeGreaterThan(version);
-    expect([store.push(frame(2, 100)), store.push(frame(3, 200))]).toEqual(['repeated', 'added']);
+    expect([store.push(snapshot(2, 100)), store.push(snapshot(3, 200))]).toEqual(['repeated', 'added']);
     expect(store.last()?.t_ms).toBe(601);
   });
   it('marks gaps', () => {
@@ -91,27 +91,27 @@ describe('the store', () => {
   it('removes old tables of large meshes, but not the lanes', () => {
     const store = new Store(100, 20);
     const gateways = () => [gateway('a', { sees: [null, [true, 1, 5, 1, 1, 1]] }), gateway('b', { sees: [null, null] })];
-    for (let seq = 1; seq <= 5; seq += 1) store.push(frame(seq, seq * 1000, gateways(), [worker('w', [coverage(), coverage()])]));
+    for (let seq = 1; seq <= 5; seq += 1) store.push(snapshot(seq, seq * 1000, gateways(), [worker('w', [coverage(), coverage()])]));
     expect(store.entries.map(({ thin }) => thin)).toEqual([true, true, false, false, false]);
-    expect(store.entries[0]?.frame.gateways[0]?.sees).toEqual([]);
+    expect(store.entries[0]?.snapshot.gateways[0]?.sees).toEqual([]);
     expect(store.entries[0]?.derived.lanes.get('a')?.lag).toBe(5);
-    expect(store.entries[4]?.frame.workers).toHaveLength(1);
+    expect(store.entries[4]?.snapshot.workers).toHaveLength(1);
   });
 });
 
 describe('the cursor', () => {
-  it('follows the last frame unless it is moved', () => {
+  it('follows the last snapshot unless it is moved', () => {
     const store = held([1000, 2000, 3000]);
     const cursor = new Cursor(store);
     expect(cursor.index()).toBe(2);
     cursor.step(-1);
     expect([cursor.live, cursor.index()]).toEqual([false, 1]);
-    store.push(frame(4, 4000));
+    store.push(snapshot(4, 4000));
     expect(cursor.index()).toBe(1);
     cursor.follow();
     expect(cursor.index()).toBe(3);
   });
-  it('stays within the stored frames', () => {
+  it('stays within the stored snapshots', () => {
     const cursor = new Cursor(held([1000, 2000]));
     cursor.step(-9);
     expect(cursor.t_ms()).toBe(1000);
@@ -161,7 +161,7 @@ describe('the cursor', () => {
 
 describe('the window', () => {
   const long = (): Store => held(Array.from({ length: 600 }, (_, at) => at * 1000));
-  it('ends with the last frame if the cursor follows it', () => {
+  it('ends with the last snapshot if the cursor follows it', () => {
     const [store, window] = [long(), new Window()];
     window.span_ms = 60_000;
     window.update(store, new Cursor(store));
@@ -173,7 +173,7 @@ describe('the window', () => {
     window.span_ms = 60_000;
     window.update(store, cursor);
     cursor.seek(570_000);
-    store.push(frame(601, 600_000));
+    store.push(snapshot(601, 600_000));
     window.update(store, cursor);
     expect(window.to_ms).toBe(599_000);
     cursor.seek(100_000);

@@ -1,4 +1,4 @@
-// Serves generated frames like a gateway, or with `--playback` like `covey-sim serve`. Options: `--gateways N`, `--workers N`, `--port N`,
+// Serves generated snapshots like a gateway, or with `--playback` like `covey-sim serve`. Options: `--gateways N`, `--workers N`, `--port N`,
 // `--seed N`.
 import { readFileSync, existsSync } from 'node:fs';
 import { createServer } from 'node:http';
@@ -6,9 +6,9 @@ import { extname, join, normalize } from 'node:path';
 import { parseArgs } from 'node:util';
 import { pathToFileURL } from 'node:url';
 
-import { FakeMesh, recorded } from './fake-frames.mjs';
+import { FakeMesh, recorded } from './fake-snapshots.mjs';
 
-export const POLICY = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self' data:; connect-src 'self'; base-uri 'none'; frame-ancestors 'none'; form-action 'none'";
+export const POLICY = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self' data:; connect-src 'self'; base-uri 'none'; snapshot-ancestors 'none'; form-action 'none'";
 const TYPES = { '.html': 'text/html; charset=utf-8', '.js': 'text/javascript', '.css': 'text/css', '.svg': 'image/svg+xml' };
 const dist = new URL('../dist/', import.meta.url).pathname;
 
@@ -20,31 +20,31 @@ function asset(path, answer) {
 }
 
 /** Starts the server. */
-export function serve({ playback = false, port = 0, gateways = 4, workers = 6, seed = 7, past = 60, every_ms = 1000, frames } = {}) {
+export function serve({ playback = false, port = 0, gateways = 4, workers = 6, seed = 7, past = 60, every_ms = 1000, snapshots } = {}) {
   const held = [];
   const listeners = new Set();
   const mesh = new FakeMesh({ gateways, workers, seed, start_ms: Date.now() - past * 1000 });
   const beat = () => {
     mesh.step(1000);
-    const frame = mesh.frame();
-    held.push(frame);
+    const snapshot = mesh.snapshot();
+    held.push(snapshot);
     if (held.length > 600) held.shift();
-    for (const send of listeners) send(frame);
+    for (const send of listeners) send(snapshot);
   };
   if (!playback) for (let at = 0; at < past; at += 1) beat();
   const timer = playback ? undefined : setInterval(beat, every_ms);
-  const recording = playback ? (frames ?? recorded({ gateways, workers, seed })) : [];
+  const recording = playback ? (snapshots ?? recorded({ gateways, workers, seed })) : [];
   const json = (answer, value) => answer.writeHead(200, { 'content-type': 'application/json' }).end(JSON.stringify(value));
   const server = createServer((request, answer) => {
     const url = new URL(request.url, 'http://localhost');
     if (url.pathname === '/api/info') return json(answer, { mode: playback ? 'playback' : 'live', label: playback ? `seed ${seed}` : 'gw-1', package_version: '0.1.0' });
-    if (url.pathname === '/api/frame') return json(answer, playback ? recording.at(-1) : held.at(-1));
-    if (url.pathname === '/api/recording') return answer.writeHead(200, { 'content-type': 'application/jsonl' }).end(recording.map((frame) => JSON.stringify(frame)).join('\n'));
-    if (url.pathname !== '/api/frames') return asset(url.pathname, answer);
+    if (url.pathname === '/api/snapshot') return json(answer, playback ? recording.at(-1) : held.at(-1));
+    if (url.pathname === '/api/recording') return answer.writeHead(200, { 'content-type': 'application/jsonl' }).end(recording.map((snapshot) => JSON.stringify(snapshot)).join('\n'));
+    if (url.pathname !== '/api/snapshots') return asset(url.pathname, answer);
     answer.writeHead(200, { 'content-type': 'text/event-stream', 'cache-control': 'no-store' });
-    const send = (frame) => answer.write(`event: frame\nid: ${frame.seq}\ndata: ${JSON.stringify(frame)}\n\n`);
+    const send = (snapshot) => answer.write(`event: snapshot\nid: ${snapshot.seq}\ndata: ${JSON.stringify(snapshot)}\n\n`);
     const after = url.searchParams.get('after');
-    held.filter((frame) => after === null ? frame === held.at(-1) : frame.seq > Number(after)).forEach(send);
+    held.filter((snapshot) => after === null ? snapshot === held.at(-1) : snapshot.seq > Number(after)).forEach(send);
     listeners.add(send);
     request.on('close', () => listeners.delete(send));
     return undefined;
@@ -58,5 +58,5 @@ export function serve({ playback = false, port = 0, gateways = 4, workers = 6, s
 if (import.meta.url === pathToFileURL(process.argv[1]).href) {
   const { values } = parseArgs({ options: { playback: { type: 'boolean' }, port: { type: 'string', default: '9099' }, gateways: { type: 'string', default: '4' }, workers: { type: 'string', default: '6' }, seed: { type: 'string', default: '7' } } });
   const { url } = await serve({ playback: values.playback ?? false, port: Number(values.port), gateways: Number(values.gateways), workers: Number(values.workers), seed: Number(values.seed) });
-  console.log(`generated frames: ${url}`);
+  console.log(`generated snapshots: ${url}`);
 }

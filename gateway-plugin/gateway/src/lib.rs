@@ -1,5 +1,5 @@
-//! The parts of the `covey` binary: command line ([`cli`]), settings ([`config`]), HTTP gateway ([`server`]), port for operators
-//! ([`admin`]), and the [`dashboard`] with its frames ([`frame`]).
+//! The parts of the `covey` binary: command line ([`cli`]), settings ([`config`]), HTTP gateway ([`server`]), admin port
+//! ([`admin`]), and the [`dashboard`] with its snapshots ([`status`]).
 //!
 //! The simulator uses the dashboard alone (feature `dashboard`). Not here: routing and coverage (`covey`).
 
@@ -11,7 +11,7 @@ pub mod cli;
 pub mod config;
 #[cfg(feature = "dashboard")]
 pub mod dashboard;
-pub mod frame;
+pub mod status;
 #[cfg(feature = "otel")]
 pub mod otel;
 #[cfg(feature = "server")]

@@ -29,8 +29,8 @@ use tracing_subscriber::{EnvFilter, Layer, Registry};
 static ALLOCATOR: MiMalloc = MiMalloc;
 
 const _: () = assert!(
-    cfg!(debug_assertions) || !covey_crdt::plant::COMPILED_IN,
-    "only tests run a gateway with planted bugs (feature `plants`)"
+    cfg!(debug_assertions) || !covey_crdt::mutant::COMPILED_IN,
+    "only tests run a gateway with mutants (feature `mutants`)"
 );
 
 fn main() -> ExitCode {

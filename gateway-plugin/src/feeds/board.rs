@@ -9,7 +9,7 @@ use covey_mesh::inspection::Hex128;
 use serde::Serialize;
 
 use crate::covey::Covey;
-use crate::ingest::runner::FeedReport;
+use crate::kv_events::runner::FeedReport;
 
 /// A feed as `/feeds` shows it.
 #[derive(Clone, Debug, Default, Serialize)]
@@ -18,7 +18,7 @@ pub struct FeedShown {
     pub worker: String,
     /// Role of this gateway for the feed.
     pub role: Role,
-    /// State of the reader; `None` if this gateway does not read the events.
+    /// State of the subscriber; `None` if this gateway does not read the events.
     pub state: Option<FeedHealth>,
     /// Incarnation of the worker in the replicated feed.
     pub incarnation: Option<u64>,
@@ -28,8 +28,8 @@ pub struct FeedShown {
     pub is_last: bool,
     /// Generation of the feed.
     pub generation: Option<u32>,
-    /// Life of the gateway that started the generation, in hexadecimal digits; zero for the first generation.
-    pub generation_life: Option<Hex128>,
+    /// Replica ID of the gateway that started the generation, in hexadecimal digits; zero for the first generation.
+    pub generation_replica_id: Option<Hex128>,
     /// Number of stored blocks on all tiers.
     pub blocks: Option<usize>,
     /// Digest of the stored blocks, in hexadecimal digits. It is equal on gateways with equal sets.
@@ -38,7 +38,7 @@ pub struct FeedShown {
     pub is_complete: bool,
     /// Reason why there is no connection to the engine.
     pub trouble: Option<String>,
-    /// Counters of the reader.
+    /// Counters of the subscriber.
     pub counted: BTreeMap<&'static str, u64>,
 }
 
@@ -72,7 +72,7 @@ impl FeedBoard {
 }
 
 impl Covey {
-    /// Returns the feeds of this gateway's workers: the state of the readers, and the replicated state.
+    /// Returns the feeds of this gateway's workers: the state of the subscribers, and the replicated state.
     #[must_use]
     pub fn feeds_shown(&self) -> Vec<FeedShown> {
         self.config().events.iter().map(|(worker, _)| self.feed_shown(worker)).collect()
@@ -90,7 +90,7 @@ impl Covey {
             position: view.as_ref().map(|view| view.key.position),
             is_last: view.as_ref().is_some_and(|view| view.is_last),
             generation: view.as_ref().map(|view| view.key.generation.counter),
-            generation_life: view.as_ref().map(|view| Hex128(view.key.generation.life)),
+            generation_replica_id: view.as_ref().map(|view| Hex128(view.key.generation.replica_id)),
             blocks: view.as_ref().map(|view| view.blocks),
             contents: view.as_ref().map(|view| Hex128(view.contents.0)),
             is_complete: view.is_some_and(|view| view.is_complete),

@@ -1,9 +1,9 @@
-//! Reads the KV events of workers: runs a reader for each worker that the mesh node assigns to this gateway.
+//! Reads the KV events of workers: runs a subscriber for each worker that the mesh node assigns to this gateway.
 //!
 //! ```text
-//! node ──commands──▶ Feeds ──starts──▶ reader (one task for each worker) ──ops──▶ Outbox ──▶ node
+//! node ──commands──▶ Feeds ──starts──▶ subscriber (one task for each worker) ──ops──▶ Outbox ──▶ node
 //! ```
-//! Not here: sockets and the meaning of events (`ingest`), the assignment of workers to gateways (`covey-mesh`).
+//! Not here: sockets and the meaning of events (`kv_events`), the assignment of workers to gateways (`covey-mesh`).
 
 mod board;
 mod orders;
@@ -14,7 +14,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use covey_crdt::change::FeedView;
-use covey_crdt::id::{Incarnation, LifeId, WorkerId};
+use covey_crdt::id::{Incarnation, ReplicaId, WorkerId};
 use covey_mesh::feed::Role;
 use covey_mesh::input::Local;
 use covey_mesh::output::FeedCommand;
@@ -28,30 +28,30 @@ use self::orders::Order;
 pub(crate) use self::orders::{Ordered, Orders};
 use self::outbox::{Outbox, submit_all};
 use crate::covey::Covey;
-use crate::ingest::intake::IntakeConfig;
-use crate::ingest::runner::{RunnerHandle, Sink};
+use crate::kv_events::subscriber::SubscriberConfig;
+use crate::kv_events::runner::{RunnerHandle, Sink};
 use crate::plugin::FeedState;
 
-/// Time limit for exporting the state of a reader to another gateway.
+/// Time limit for exporting the state of a subscriber to another gateway.
 const EXPORT_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The readers of this gateway.
+/// The subscribers of this gateway.
 struct Feeds {
     covey: Arc<Covey>,
     outbox: Arc<Outbox>,
-    life: LifeId,
-    readers: BTreeMap<WorkerId, RunnerHandle>,
+    replica_id: ReplicaId,
+    subscribers: BTreeMap<WorkerId, RunnerHandle>,
     incarnations: BTreeMap<WorkerId, Incarnation>,
     views: BTreeMap<WorkerId, FeedView>,
 }
 
-/// Runs the readers until the task is aborted.
+/// Runs the subscribers until the task is aborted.
 pub(crate) async fn run(covey: Arc<Covey>, mut ordered: Ordered) {
     let (inputs, submitted) = unbounded_channel();
     let submitting = submit_all(covey.mesh().clone(), submitted);
     let outbox = Arc::new(Outbox { covey: Arc::clone(&covey), inputs });
-    let (readers, incarnations, views) = (BTreeMap::new(), BTreeMap::new(), BTreeMap::new());
-    let mut feeds = Feeds { covey, outbox, life: LifeId(0), readers, incarnations, views };
+    let (subscribers, incarnations, views) = (BTreeMap::new(), BTreeMap::new(), BTreeMap::new());
+    let mut feeds = Feeds { covey, outbox, replica_id: ReplicaId(0), subscribers, incarnations, views };
     let executing = async {
         while let Some(order) = ordered.0.recv().await {
             feeds.handle(order).await;
@@ -63,18 +63,18 @@ pub(crate) async fn run(covey: Arc<Covey>, mut ordered: Ordered) {
 impl Feeds {
     async fn handle(&mut self, order: Order) {
         match order {
-            Order::Started(life) => self.start(life),
-            Order::LifeChanged(life) => {
-                self.life = life;
-                for reader in self.readers.values() {
-                    reader.life(life).await;
+            Order::Started(replica_id) => self.start(replica_id),
+            Order::ReplicaIdChanged(replica_id) => {
+                self.replica_id = replica_id;
+                for subscriber in self.subscribers.values() {
+                    subscriber.replica_id(replica_id).await;
                 }
             }
             Order::Command(command) => self.execute(command).await,
             Order::Feed(worker, feed) => {
                 self.covey.learn_block_size(&worker, feed.as_ref());
-                if let Some(reader) = self.readers.get(&worker) {
-                    reader.feed(feed.clone()).await;
+                if let Some(subscriber) = self.subscribers.get(&worker) {
+                    subscriber.feed(feed.clone()).await;
                 }
                 match feed {
                     Some(feed) => drop(self.views.insert(worker, feed)),
@@ -82,8 +82,8 @@ impl Feeds {
                 }
             }
             Order::Incarnation(worker, incarnation) => {
-                if let Some(reader) = self.readers.get(&worker) {
-                    reader.incarnation(incarnation.clone()).await;
+                if let Some(subscriber) = self.subscribers.get(&worker) {
+                    subscriber.incarnation(incarnation.clone()).await;
                 }
                 self.incarnations.insert(worker, incarnation);
             }
@@ -91,10 +91,10 @@ impl Feeds {
         }
     }
 
-    /// Applies a changed event endpoint: stops the reader of the worker and, if there still is an endpoint, lets the mesh node assign the
+    /// Applies a changed event endpoint: stops the subscriber of the worker and, if there still is an endpoint, lets the mesh node assign the
     /// feed again.
     fn source_changed(&mut self, worker: WorkerId) {
-        self.readers.remove(&worker);
+        self.subscribers.remove(&worker);
         self.covey.feeds().set_role(&worker, Role::Off);
         self.outbox.submit(Local::CanReadEvents { worker: worker.clone(), can: false });
         if self.covey.config().events.iter().any(|(with, _)| *with == worker) {
@@ -106,10 +106,10 @@ impl Feeds {
         }
     }
 
-    /// Stops all readers and reports the readable feeds, because a new node has no assignments.
-    fn start(&mut self, life: LifeId) {
-        self.life = life;
-        self.readers.clear();
+    /// Stops all subscribers and reports the readable feeds, because a new node has no assignments.
+    fn start(&mut self, replica_id: ReplicaId) {
+        self.replica_id = replica_id;
+        self.subscribers.clear();
         self.incarnations.clear();
         self.views.clear();
         for (worker, _) in &self.covey.config().events {
@@ -122,20 +122,20 @@ impl Feeds {
         match command {
             FeedCommand::Role { worker, role } => self.take_role(worker, role).await,
             FeedCommand::Export { to, worker } => {
-                let state = match self.readers.get(&worker).map(RunnerHandle::export) {
+                let state = match self.subscribers.get(&worker).map(RunnerHandle::export) {
                     Some(export) => timeout(EXPORT_TIMEOUT, export).await.ok().flatten(),
                     None => None,
                 };
                 self.outbox.submit(Local::HandOff { to, worker, state });
             }
             FeedCommand::HandedOff { worker, state } => {
-                if let Some(reader) = self.readers.get(&worker) {
-                    reader.handed_off(state).await;
+                if let Some(subscriber) = self.subscribers.get(&worker) {
+                    subscriber.handed_off(state).await;
                 }
             }
             FeedCommand::OpenGeneration { worker } => {
-                if let Some(reader) = self.readers.get(&worker) {
-                    reader.open_generation().await;
+                if let Some(subscriber) = self.subscribers.get(&worker) {
+                    subscriber.open_generation().await;
                 }
             }
         }
@@ -144,31 +144,31 @@ impl Feeds {
     async fn take_role(&mut self, worker: WorkerId, role: Role) {
         self.covey.feeds().set_role(&worker, role);
         if !role.ingests() {
-            self.readers.remove(&worker);
+            self.subscribers.remove(&worker);
             info!(%worker, "another gateway reads this worker's events");
             return self.covey.feed_changed(&worker, FeedState::None, None);
         }
-        if let Some(reader) = self.readers.get(&worker) {
-            return reader.role(role).await;
+        if let Some(subscriber) = self.subscribers.get(&worker) {
+            return subscriber.role(role).await;
         }
         let config = self.covey.config();
         let source = config.events.iter().find(|(with, _)| *with == worker).map(|(_, source)| source.clone());
         let (Some(source), Some(model)) = (source, config.models.first()) else { return };
         info!(%worker, events = %source.events, role = role.name(), "reading this worker's events");
-        let intake = IntakeConfig {
+        let subscriber = SubscriberConfig {
             worker: worker.clone(),
             model: model.clone(),
             key: config.mesh.hash_key,
-            life: self.life,
+            replica_id: self.replica_id,
             rank: self.covey.workers().find(&worker).and_then(|worker| worker.rank).map(u32::from),
             has_replay: source.replay.is_some(),
         };
-        let reader = RunnerHandle::start(intake, source, Arc::clone(&self.outbox) as Arc<dyn Sink>);
+        let subscriber = RunnerHandle::start(subscriber, source, Arc::clone(&self.outbox) as Arc<dyn Sink>);
         if let Some(incarnation) = self.incarnations.get(&worker) {
-            reader.incarnation(incarnation.clone()).await;
+            subscriber.incarnation(incarnation.clone()).await;
         }
-        reader.role(role).await;
-        reader.feed(self.views.get(&worker).cloned()).await;
-        self.readers.insert(worker, reader);
+        subscriber.role(role).await;
+        subscriber.feed(self.views.get(&worker).cloned()).await;
+        self.subscribers.insert(worker, subscriber);
     }
 }

@@ -1,22 +1,22 @@
-//! Messages from the mesh thread to the task that runs the readers. The mesh thread never waits.
+//! Messages from the mesh thread to the task that runs the subscribers. The mesh thread never waits.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use arc_swap::ArcSwap;
 use covey_crdt::change::{FeedView, WorkerView};
-use covey_crdt::id::{Incarnation, LifeId, WorkerId};
+use covey_crdt::id::{Incarnation, ReplicaId, WorkerId};
 use covey_mesh::output::FeedCommand;
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
 
-use crate::ingest::runner::Source;
-use crate::plugin::Ingesting;
+use crate::kv_events::runner::Source;
+use crate::plugin::Subscriptions;
 
 /// Message from the mesh thread.
 pub(super) enum Order {
     /// A new node has started with an empty replica.
-    Started(LifeId),
-    LifeChanged(LifeId),
+    Started(ReplicaId),
+    ReplicaIdChanged(ReplicaId),
     Command(FeedCommand),
     /// The replicated feed of a worker changed.
     Feed(WorkerId, Option<FeedView>),
@@ -65,13 +65,13 @@ impl Orders {
     }
 }
 
-impl Ingesting for Orders {
-    fn started(&self, life: LifeId) {
-        self.send(Order::Started(life));
+impl Subscriptions for Orders {
+    fn started(&self, replica_id: ReplicaId) {
+        self.send(Order::Started(replica_id));
     }
 
-    fn life_changed(&self, life: LifeId) {
-        self.send(Order::LifeChanged(life));
+    fn replica_id_changed(&self, replica_id: ReplicaId) {
+        self.send(Order::ReplicaIdChanged(replica_id));
     }
 
     fn command(&self, command: FeedCommand) {

@@ -1,4 +1,4 @@
-//! Passes the output of the readers on to the mesh node, in order, and reports their state.
+//! Passes the output of the subscribers on to the mesh node, in order, and reports their state.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,14 +13,14 @@ use tokio::time::sleep;
 use tracing::{info, warn};
 
 use crate::covey::Covey;
-use crate::ingest::intake::{Note, Why};
-use crate::ingest::runner::{FeedReport, Sink};
+use crate::kv_events::subscriber::{SubscriberEvent, Why};
+use crate::kv_events::runner::{FeedReport, Sink};
 use crate::plugin::FeedState;
 
 /// Pause before an input is submitted again, if the queue of the node was full.
 const RETRY: Duration = Duration::from_millis(2);
 
-/// Receives the output of all readers.
+/// Receives the output of all subscribers.
 pub(super) struct Outbox {
     pub(super) covey: Arc<Covey>,
     pub(super) inputs: UnboundedSender<Local>,
@@ -61,28 +61,28 @@ impl Sink for Outbox {
         self.submit(Local::RequestHandOff { worker: worker.clone() });
     }
 
-    fn note(&self, worker: &WorkerId, note: Note) {
-        match note {
-            Note::Generation { why: Why::Restart, position } => {
+    fn record_event(&self, worker: &WorkerId, event: SubscriberEvent) {
+        match event {
+            SubscriberEvent::Generation { why: Why::Restart, position } => {
                 info!(%worker, position, "the engine restarted: a new generation of its events starts");
             }
-            Note::Generation { why: Why::Raised, position } => {
+            SubscriberEvent::Generation { why: Why::Raised, position } => {
                 info!(%worker, position, "an operator removed the worker's coverage: a new generation of its events starts");
             }
-            Note::Generation { why: Why::Recovered, position } => {
+            SubscriberEvent::Generation { why: Why::Recovered, position } => {
                 info!(%worker, position, "all events of the engine are available again: a new generation starts");
             }
-            Note::Generation { why: why @ (Why::Outrun | Why::Stranded), position } => {
+            SubscriberEvent::Generation { why: why @ (Why::Outrun | Why::Stranded), position } => {
                 warn!(%worker, position, why = why.name(), "another generation of the events was replicated: starting a higher one");
             }
-            Note::Generation { why: why @ (Why::Late | Why::Gap), position } => {
+            SubscriberEvent::Generation { why: why @ (Why::Late | Why::Gap), position } => {
                 info!(%worker, position, why = why.name(), "events are not available, after a restart or a gap: a new generation starts");
             }
-            Note::Gap { from, to } => info!(%worker, from, to, "events are missing: requesting them again"),
-            Note::HandedOff { position } => {
+            SubscriberEvent::Gap { from, to } => info!(%worker, from, to, "events are missing: requesting them again"),
+            SubscriberEvent::HandedOff { position } => {
                 info!(%worker, position, "received the state of the events from another gateway")
             }
-            Note::HandOffRefused => warn!(%worker, "the state that another gateway sent cannot be used"),
+            SubscriberEvent::HandOffRefused => warn!(%worker, "the state that another gateway sent cannot be used"),
         }
     }
 

@@ -1,7 +1,7 @@
 //! The index: which workers have how much of a prompt.
 //!
 //! It is derived from the changes of the replica and the load registers of the mesh. Readers ([`Index::load`]) take no
-//! lock. Each life of the node has one [`Writer`]. Not here: coverage (`covey-crdt`), the selection of a worker (`policy`).
+//! lock. Each replica ID of the node has one [`Writer`]. Not here: coverage (`covey-crdt`), the selection of a worker (`policy`).
 
 mod model;
 mod op;

@@ -10,7 +10,7 @@ use std::sync::Arc;
 
 use covey_crdt::change::{Coverage, FeedView, WorkerView};
 use covey_crdt::hash::BlockHash;
-use covey_crdt::id::{LifeId, WorkerId};
+use covey_crdt::id::{ReplicaId, WorkerId};
 use covey_crdt::keyspace::Keyspace;
 use covey_crdt::lane::{LaneId, Tier};
 use covey_mesh::input::Load;
@@ -55,7 +55,7 @@ struct Known {
     holders: u32,
     view: Option<Arc<WorkerView>>,
     feed: Option<Arc<FeedView>>,
-    registers: BTreeMap<LifeId, Load>,
+    registers: BTreeMap<ReplicaId, Load>,
     others: Load,
 }
 
@@ -72,16 +72,16 @@ pub(super) struct Model {
 }
 
 impl Model {
-    /// Creates an empty version for a new life.
-    pub(super) fn new(life: u64) -> Self {
-        Self { version: Version { life, changes: 0 }, ..Self::default() }
+    /// Creates an empty version for a new replica ID.
+    pub(super) fn new(replica_id: u64) -> Self {
+        Self { version: Version { replica_id, changes: 0 }, ..Self::default() }
     }
 
     pub(super) const fn version(&self) -> Version {
         self.version
     }
 
-    /// Returns the workers that have the beginning of `chain`.
+    /// Returns the workers that have a prefix of `chain`.
     pub(super) fn lookup(&self, keyspace: &Arc<Keyspace>, chain: &[BlockHash]) -> Overlap {
         match self.runs.find(chain, 0) {
             Some(first) => self.follow(first, keyspace, chain),
@@ -172,7 +172,7 @@ impl Model {
                 self.recorded.remove(cell.no().0);
                 self.forget_unused(cell.no());
             }
-            Op::Load { life, cell, load } => self.load(life, &cell, load),
+            Op::Load { replica_id, cell, load } => self.load(replica_id, &cell, load),
         }
     }
 
@@ -200,7 +200,7 @@ impl Model {
         let holder =
             self.holders.get_mut(slot).and_then(Option::take).expect("a holder is freed once, after it was made");
         let space = &mut self.spaces[holder.space.0 as usize];
-        let entry = space.as_mut().expect("a holder's space lives as long as the holder");
+        let entry = space.as_mut().expect("a holder's space exists as long as the holder");
         entry.workers.remove(holder.worker.0);
         if entry.workers.is_empty() {
             *space = None;
@@ -210,12 +210,12 @@ impl Model {
         self.forget_unused(holder.worker);
     }
 
-    fn load(&mut self, life: LifeId, cell: &Arc<WorkerCell>, load: Load) {
+    fn load(&mut self, replica_id: ReplicaId, cell: &Arc<WorkerCell>, load: Load) {
         let known = self.known_mut(cell);
         if load == Load::default() {
-            known.registers.remove(&life);
+            known.registers.remove(&replica_id);
         } else {
-            known.registers.insert(life, load);
+            known.registers.insert(replica_id, load);
         }
         known.others = known.registers.values().fold(Load::default(), |sum, register| Load {
             requests: sum.requests.saturating_add(register.requests),

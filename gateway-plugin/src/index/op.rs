@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use covey_crdt::chain::Hashes;
 use covey_crdt::change::{Change, Coverage, FeedView, HolderSlot, RunId, WorkerView};
-use covey_crdt::id::LifeId;
+use covey_crdt::id::ReplicaId;
 use covey_crdt::keyspace::Keyspace;
 use covey_crdt::lane::LaneId;
 use covey_mesh::input::Load;
@@ -25,7 +25,7 @@ pub(super) enum Op {
     Feed { cell: Arc<WorkerCell>, feed: Option<Arc<FeedView>> },
     Worker { cell: Arc<WorkerCell>, view: Arc<WorkerView> },
     WorkerFreed { cell: Arc<WorkerCell> },
-    Load { life: LifeId, cell: Arc<WorkerCell>, load: Load },
+    Load { replica_id: ReplicaId, cell: Arc<WorkerCell>, load: Load },
 }
 
 impl Op {

@@ -11,9 +11,9 @@ use crate::load::WorkerNo;
 /// A version of the index. All parts of a result are from the same version (I8).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Version {
-    /// Number of lives of the node in this process; 0 before the first.
-    pub life: u64,
-    /// Number of changes since the start of the life.
+    /// Number of replica IDs of the node in this process; 0 before the first.
+    pub replica_id: u64,
+    /// Number of changes since the start of the replica ID.
     pub changes: u64,
 }
 
@@ -115,7 +115,7 @@ impl Step {
 /// Most results have two steps, which need no allocation: the holders of the conversation, and those of its system prompt.
 pub(super) type Steps = SmallVec<[Step; 2]>;
 
-/// The workers that have the beginning of a prompt.
+/// The workers that have a prefix of a prompt.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Overlap {
     pub(super) version: Version,

@@ -13,7 +13,7 @@ use std::time::Duration;
 use arc_swap::{ArcSwap, Guard};
 use covey_crdt::change::{Change, FeedView, WorkerView};
 use covey_crdt::hash::BlockHash;
-use covey_crdt::id::{LifeId, WorkerId};
+use covey_crdt::id::{ReplicaId, WorkerId};
 use covey_crdt::keyspace::Keyspace;
 use covey_mesh::input::Load;
 
@@ -32,15 +32,15 @@ pub const LOG_OPS_MAX: usize = 1 << 18;
 pub struct Index {
     published: ArcSwap<Model>,
     workers: Arc<Workers>,
-    /// Number of the life that can publish. Only writers lock it.
-    life: Mutex<u64>,
+    /// Number of the replica ID that can publish. Only writers lock it.
+    replica_id: Mutex<u64>,
 }
 
 impl Index {
     /// Creates an empty index.
     #[must_use]
     pub fn new(workers: Arc<Workers>) -> Self {
-        Self { published: ArcSwap::default(), workers, life: Mutex::new(0) }
+        Self { published: ArcSwap::default(), workers, replica_id: Mutex::new(0) }
     }
 
     /// Returns the current version. Keep it only for one decision, because it delays the version after the next.
@@ -49,17 +49,17 @@ impl Index {
         Reading(self.published.load())
     }
 
-    /// Returns the writer of a new life. The index is empty from now on, and the writers of earlier lives have no effect.
+    /// Returns the writer of a new replica ID. The index is empty from now on, and the writers of earlier replica IDs have no effect.
     #[must_use]
-    pub fn writer(self: &Arc<Self>, life: LifeId) -> Writer {
+    pub fn writer(self: &Arc<Self>, replica_id: ReplicaId) -> Writer {
         let number = {
-            let mut current = self.life.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut current = self.replica_id.lock().unwrap_or_else(PoisonError::into_inner);
             *current += 1;
             self.published.store(Arc::new(Model::new(*current)));
             *current
         };
         let spare = Some(Arc::new(Model::new(number)));
-        Writer { index: Arc::clone(self), life, number, spare, published: Vec::new(), waiting: Vec::new() }
+        Writer { index: Arc::clone(self), replica_id, number, spare, published: Vec::new(), waiting: Vec::new() }
     }
 }
 
@@ -73,7 +73,7 @@ impl Reading {
         self.0.version()
     }
 
-    /// Returns the workers that have the beginning of `chain`.
+    /// Returns the workers that have a prefix of `chain`.
     #[must_use]
     pub fn lookup(&self, keyspace: &Arc<Keyspace>, chain: &[BlockHash]) -> Overlap {
         self.0.lookup(keyspace, chain)
@@ -115,13 +115,13 @@ impl Reading {
     }
 }
 
-/// Writer of the index for one life of the node.
+/// Writer of the index for one replica ID of the node.
 #[derive(Debug)]
 pub struct Writer {
     index: Arc<Index>,
-    life: LifeId,
+    replica_id: ReplicaId,
     number: u64,
-    /// The copy of the writer. If it was published before, readers may still use it. `None`: a later life has started.
+    /// The copy of the writer. If it was published before, readers may still use it. `None`: a later replica ID has started.
     spare: Option<Arc<Model>>,
     /// Ops that only the published copy has.
     published: Vec<Op>,
@@ -138,15 +138,15 @@ impl Writer {
     }
 
     /// Sets the load of a gateway. That of this gateway is ignored, because it is counted in `load`.
-    pub fn load(&mut self, life: LifeId, worker: &WorkerId, load: Load) {
-        if life != self.life {
-            self.waiting.push(Op::Load { life, cell: self.index.workers.intern(worker), load });
+    pub fn load(&mut self, replica_id: ReplicaId, worker: &WorkerId, load: Load) {
+        if replica_id != self.replica_id {
+            self.waiting.push(Op::Load { replica_id, cell: self.index.workers.intern(worker), load });
         }
     }
 
-    /// Sets the life of this gateway. The contents are kept.
-    pub const fn set_life(&mut self, life: LifeId) {
-        self.life = life;
+    /// Sets the replica ID of this gateway. The contents are kept.
+    pub const fn set_replica_id(&mut self, replica_id: ReplicaId) {
+        self.replica_id = replica_id;
     }
 
     /// Publishes all changes. If readers use the old copy, this returns the time after which it must be called again.
@@ -156,7 +156,7 @@ impl Writer {
         }
         if self.waiting() > LOG_OPS_MAX && self.spare.as_ref().is_some_and(|spare| Arc::strong_count(spare) > 1) {
             let current = self.index.published.load();
-            self.spare = (current.version().life == self.number).then(|| Arc::new(Model::clone(&current)));
+            self.spare = (current.version().replica_id == self.number).then(|| Arc::new(Model::clone(&current)));
             self.published.clear();
         }
         let Some(spare) = &mut self.spare else {
@@ -173,9 +173,9 @@ impl Writer {
         None
     }
 
-    /// Runs `then` if no later life has started, and prevents one from starting during this. `then` must not block.
+    /// Runs `then` if no later replica ID has started, and prevents one from starting during this. `then` must not block.
     pub fn if_current(&self, then: impl FnOnce()) -> bool {
-        let current = self.index.life.lock().unwrap_or_else(PoisonError::into_inner);
+        let current = self.index.replica_id.lock().unwrap_or_else(PoisonError::into_inner);
         let is_current = *current == self.number;
         if is_current {
             then();

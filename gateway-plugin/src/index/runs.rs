@@ -1,4 +1,4 @@
-//! The runs of the chain store as lookups need them: found by their first block, each with the workers that have its beginning.
+//! The runs of the chain store as lookups need them: found by their first block, each with the workers that have its prefix.
 //!
 //! A chained hash identifies all blocks before it. A run is therefore found without its parent, and compared by one hash. If two chains have
 //! the same 64-bit hash at the same depth, a lookup can confuse them. The replica never does (P2).
@@ -9,7 +9,7 @@ use covey_crdt::chain::Hashes;
 use covey_crdt::change::RunId;
 use covey_crdt::hash::BlockHash;
 use covey_crdt::limits::RUN_BLOCKS_MAX;
-use covey_crdt::plant::{Plant, planted};
+use covey_crdt::mutant::{Mutant, is_active};
 use covey_crdt::table::mix;
 use hashbrown::HashTable;
 use smallvec::SmallVec;
@@ -64,7 +64,7 @@ impl Run {
 
     /// Changes the number of blocks that a worker has.
     pub(super) fn set_reach(&mut self, space: SpaceNo, worker: WorkerNo, before: u32, after: u32) {
-        if planted(Plant::IndexKeepsCut) && (1..before).contains(&after) {
+        if is_active(Mutant::IndexKeepsCut) && (1..before).contains(&after) {
             return;
         }
         let (word, bit) = (u16::try_from(worker.0 / 64).expect("workers are bounded"), 1 << (worker.0 % 64));

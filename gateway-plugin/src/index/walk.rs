@@ -8,7 +8,7 @@ use super::overlap::{Step, Steps};
 use super::runs::{Run, Runs, SpaceNo};
 use crate::bits::Bits;
 
-/// Appends the depths of those of `workers` that have the beginning of `chain` in a space, shallowest first. `first` is the run at which it starts.
+/// Appends the depths of those of `workers` that have a prefix of `chain` in a space, shallowest first. `first` is the run at which it starts.
 pub(super) fn walk(runs: &Runs, first: &Run, space: SpaceNo, workers: &Bits, chain: &[BlockHash], steps: &mut Steps) {
     // `alive`: the workers that have all blocks up to `depth`.
     let (mut alive, mut depth, mut next) = (workers.clone(), 0, Some(first));

@@ -10,10 +10,10 @@ use covey_mesh::input::Load;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use super::ejection::Ejection;
-use super::leg::Leg;
+use super::role::Role;
 use super::progress::{Pace, Progress};
 use super::slots::Slots;
-use super::unseen::Unseen;
+use super::external_load::ExternalLoad;
 
 /// Local number of a worker, an index into tables and bitsets. It stays valid as long as the worker can be selected, has a
 /// record in the replica, or has requests.
@@ -26,15 +26,15 @@ pub struct WorkerCell {
     id: WorkerId,
     no: WorkerNo,
     id_hash: u64,
-    masked: AtomicBool,
+    unhealthy: AtomicBool,
     drained: AtomicBool,
-    leg: AtomicU8,
+    role: AtomicU8,
     ejection: Ejection,
     requests: AtomicU32,
     queued_tokens: AtomicU64,
     progress: Progress,
     slots: Slots,
-    unseen: Unseen,
+    external_load: ExternalLoad,
 }
 
 impl WorkerCell {
@@ -44,15 +44,15 @@ impl WorkerCell {
             id,
             no,
             id_hash,
-            masked: AtomicBool::new(false),
+            unhealthy: AtomicBool::new(false),
             drained: AtomicBool::new(false),
-            leg: AtomicU8::new(Leg::default() as u8),
+            role: AtomicU8::new(Role::default() as u8),
             ejection: Ejection::default(),
             requests: AtomicU32::new(0),
             queued_tokens: AtomicU64::new(0),
             progress: Progress::new(fleet),
             slots: Slots::default(),
-            unseen: Unseen::default(),
+            external_load: ExternalLoad::default(),
         }
     }
 
@@ -76,13 +76,13 @@ impl WorkerCell {
 
     /// Returns whether this gateway cannot reach the worker.
     #[must_use]
-    pub fn is_masked(&self) -> bool {
-        self.masked.load(Ordering::Relaxed)
+    pub fn is_unhealthy(&self) -> bool {
+        self.unhealthy.load(Ordering::Relaxed)
     }
 
     /// Sets whether this gateway cannot reach the worker.
-    pub fn set_masked(&self, masked: bool) {
-        self.masked.store(masked, Ordering::Relaxed);
+    pub fn set_unhealthy(&self, unhealthy: bool) {
+        self.unhealthy.store(unhealthy, Ordering::Relaxed);
     }
 
     /// Returns whether the configuration or discovery of this gateway has drained the worker.
@@ -93,14 +93,14 @@ impl WorkerCell {
 
     /// Returns the part of a request that the worker processes.
     #[must_use]
-    pub fn leg(&self) -> Leg {
-        Leg::ALL[usize::from(self.leg.load(Ordering::Relaxed))]
+    pub fn role(&self) -> Role {
+        Role::ALL[usize::from(self.role.load(Ordering::Relaxed))]
     }
 
     /// Sets whether the worker gets no requests, and the part of a request that it processes.
-    pub fn configure(&self, is_drained: bool, leg: Leg) {
+    pub fn configure(&self, is_drained: bool, role: Role) {
         self.drained.store(is_drained, Ordering::Relaxed);
-        self.leg.store(leg as u8, Ordering::Relaxed);
+        self.role.store(role as u8, Ordering::Relaxed);
     }
 
     /// Returns whether the worker can get a request although it failed others. `word` is a random number for the request.
@@ -160,18 +160,18 @@ impl WorkerCell {
 
     /// Returns the load that the worker reports beyond that of all connected gateways. `accounted` are their queued tokens.
     #[must_use]
-    pub fn unseen(&self, accounted: u64, now_us: u64) -> Load {
-        self.unseen.remaining(accounted, now_us, |us| self.progress.in_us(us))
+    pub fn external_load(&self, accounted: u64, now_us: u64) -> Load {
+        self.external_load.remaining(accounted, now_us, |us| self.progress.in_us(us))
     }
 
-    /// Records a number of requests that the worker reports. `unseen` of them do not belong to connected gateways.
-    pub(super) fn report_unseen(&self, reported: u32, unseen: u32, tokens_each: f64, now_us: u64) {
-        self.unseen.report(reported, unseen, tokens_each, now_us);
+    /// Records a number of requests that the worker reports. `external_load` of them do not belong to connected gateways.
+    pub(super) fn report_external_load(&self, reported: u32, external_load: u32, tokens_each: f64, now_us: u64) {
+        self.external_load.report(reported, external_load, tokens_each, now_us);
     }
 
     /// Returns the reported requests, and those that do not belong to connected gateways.
-    pub(super) fn unseen_counts(&self, now_us: u64) -> (u32, u32) {
-        self.unseen.counts(now_us)
+    pub(super) fn external_counts(&self, now_us: u64) -> (u32, u32) {
+        self.external_load.counts(now_us)
     }
 
     /// Returns the time for a token relative to the average of all workers; 1 if it is similar or unknown.

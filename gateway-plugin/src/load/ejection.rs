@@ -1,7 +1,7 @@
 //! Outlier ejection: a worker with several failures in a row gets no requests for some seconds, and then a growing share.
 //!
 //! A worker that fails immediately seems to be idle, so that it would attract requests. Not here: workers that cannot be
-//! reached (they are masked), the maximum number of ejected workers (`workers`).
+//! reached (they are unhealthy), the maximum number of ejected workers (`workers`).
 
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 

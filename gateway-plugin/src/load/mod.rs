@@ -4,12 +4,12 @@
 
 mod cell;
 mod ejection;
-mod leg;
+mod role;
 mod progress;
 mod slots;
-mod unseen;
+mod external_load;
 mod workers;
 
 pub use cell::{WorkerCell, WorkerNo};
-pub use leg::Leg;
+pub use role::Role;
 pub use workers::{Table, Workers};

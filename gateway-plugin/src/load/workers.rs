@@ -13,7 +13,7 @@ use covey_mesh::input::Load;
 
 use super::cell::{WorkerCell, WorkerNo};
 use super::progress::Pace;
-use super::unseen::Averages;
+use super::external_load::Averages;
 use crate::bits::Bits;
 
 /// Time for which a request occupies a slot of an engine, before one has ended.
@@ -151,27 +151,27 @@ impl Workers {
         Some(Duration::from_micros(cell.ejection().eject(now_us)))
     }
 
-    /// Records a number of requests that a worker reports. `unseen` of them do not belong to connected gateways.
-    pub(crate) fn report_unseen(&self, cell: &WorkerCell, reported: u32, unseen: u32, now_us: u64) {
-        cell.report_unseen(reported, unseen, self.averages.tokens(), now_us);
+    /// Records a number of requests that a worker reports. `external_load` of them do not belong to connected gateways.
+    pub(crate) fn report_external_load(&self, cell: &WorkerCell, reported: u32, external_load: u32, now_us: u64) {
+        cell.report_external_load(reported, external_load, self.averages.tokens(), now_us);
         if !self.averages.is_due(now_us) {
             return;
         }
         let table = self.table.load();
         let (mut own, mut all) = (Load::default(), (0_u32, 0_u32));
         for cell in table.by_no.iter().flatten() {
-            let (load, (reported, unseen)) = (cell.load(), cell.unseen_counts(now_us));
+            let (load, (reported, external_load)) = (cell.load(), cell.external_counts(now_us));
             let queued = load.queued_tokens - cell.computed_of(load.queued_tokens, now_us).min(load.queued_tokens);
             own.requests = own.requests.saturating_add(load.requests);
             own.queued_tokens = own.queued_tokens.saturating_add(queued);
-            all = (all.0.saturating_add(reported), all.1.saturating_add(unseen));
+            all = (all.0.saturating_add(reported), all.1.saturating_add(external_load));
         }
         self.averages.sample(own, all.0, all.1);
     }
 
     /// Returns the share of reported requests that do not belong to connected gateways.
-    pub(crate) fn unseen_share(&self) -> f64 {
-        self.averages.unseen()
+    pub(crate) fn external_share(&self) -> f64 {
+        self.averages.external_load()
     }
 
     /// Appends the load of this gateway at all workers, also if it is zero.

@@ -4,7 +4,7 @@
 //! (tokenization), reports that are not multiples of the block size, differences of requests with salts or adapters only,
 //! and events of blocks that the worker does not reuse.
 //!
-//! Not here: reading the reports (`output`), log lines (`predictions`).
+//! Not here: reading the reports (`response`), log lines (`predictions`).
 
 use std::collections::{BTreeSet, VecDeque};
 use std::fmt;

@@ -1,6 +1,6 @@
 //! [`Feed`]: passes the outputs of the node on to the index, the view and the counters.
 //!
-//! There is one feed for each mesh thread. The feed of a later thread replaces it. A new life on the same thread keeps it.
+//! There is one feed for each mesh thread. The feed of a later thread replaces it. A new replica ID on the same thread keeps it.
 //! Not here: the trait of the driver (`host`), the index.
 
 use std::collections::BTreeMap;
@@ -8,15 +8,15 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use covey_crdt::change::Change;
-use covey_crdt::id::{LifeId, WorkerId};
+use covey_crdt::id::{ReplicaId, WorkerId};
 use covey_crdt::table::Table;
 use covey_mesh::input::Load;
-use covey_mesh::note::Note;
+use covey_mesh::mesh_event::MeshEvent;
 use covey_mesh::output::FeedCommand;
 
 use super::clock::Clock;
-use super::ingesting::Ingesting;
-use super::notes::Notes;
+use super::subscriptions::Subscriptions;
+use super::mesh_events::MeshEventCounters;
 use super::view::View;
 use crate::index::{Index, Writer};
 use crate::load::Workers;
@@ -27,8 +27,8 @@ pub(super) struct Parts {
     pub(super) workers: Arc<Workers>,
     pub(super) index: Arc<Index>,
     pub(super) view: Arc<View>,
-    pub(super) notes: Arc<Notes>,
-    pub(super) ingesting: Arc<OnceLock<Arc<dyn Ingesting>>>,
+    pub(super) mesh_events: Arc<MeshEventCounters>,
+    pub(super) subscriptions: Arc<OnceLock<Arc<dyn Subscriptions>>>,
     pub(super) clock: Clock,
 }
 
@@ -36,7 +36,7 @@ impl Parts {
     pub(super) fn new(clock: Clock) -> Self {
         let workers: Arc<Workers> = Arc::default();
         let index = Arc::new(Index::new(Arc::clone(&workers)));
-        Self { workers, index, view: Arc::default(), notes: Arc::default(), ingesting: Arc::default(), clock }
+        Self { workers, index, view: Arc::default(), mesh_events: Arc::default(), subscriptions: Arc::default(), clock }
     }
 }
 
@@ -47,25 +47,25 @@ pub struct Feed {
     /// Whether the replica became clean after the last version of the index.
     is_clean_unshown: bool,
     /// Queued tokens of other gateways by worker. Entries are never 0.
-    queued: Table<WorkerId, BTreeMap<LifeId, u64>>,
+    queued: Table<WorkerId, BTreeMap<ReplicaId, u64>>,
 }
 
 impl Feed {
-    pub(super) fn new(parts: &Parts, life: LifeId) -> Self {
-        let writer = parts.index.writer(life);
+    pub(super) fn new(parts: &Parts, replica_id: ReplicaId) -> Self {
+        let writer = parts.index.writer(replica_id);
         writer.if_current(|| parts.view.started());
-        if let Some(ingesting) = parts.ingesting.get() {
-            ingesting.started(life);
+        if let Some(subscriptions) = parts.subscriptions.get() {
+            subscriptions.started(replica_id);
         }
         Self { writer, parts: parts.clone(), is_clean_unshown: false, queued: Table::default() }
     }
 
     /// Applies a change of the replica.
     pub fn changed(&mut self, change: Change) {
-        if let Some(ingesting) = self.parts.ingesting.get() {
+        if let Some(subscriptions) = self.parts.subscriptions.get() {
             match &change {
-                Change::Feed { worker, feed } => ingesting.feed(worker, feed.as_deref()),
-                Change::Worker(view) => ingesting.record(view),
+                Change::Feed { worker, feed } => subscriptions.feed(worker, feed.as_deref()),
+                Change::Worker(view) => subscriptions.record(view),
                 Change::Run { .. }
                 | Change::RunFreed { .. }
                 | Change::Holder { .. }
@@ -80,22 +80,22 @@ impl Feed {
     }
 
     /// Sets the load of a gateway at a worker; `None` if the gateway is not live.
-    pub fn load(&mut self, life: LifeId, worker: &WorkerId, load: Option<Load>) {
-        self.note_queue(life, worker, load);
-        self.writer.load(life, worker, load.unwrap_or_default());
+    pub fn load(&mut self, replica_id: ReplicaId, worker: &WorkerId, load: Option<Load>) {
+        self.event_queue(replica_id, worker, load);
+        self.writer.load(replica_id, worker, load.unwrap_or_default());
     }
 
     /// Records the progress of a worker when the queue of another gateway becomes shorter. If the gateway is not live, its
     /// requests were not computed.
-    fn note_queue(&mut self, life: LifeId, worker: &WorkerId, load: Option<Load>) {
+    fn event_queue(&mut self, replica_id: ReplicaId, worker: &WorkerId, load: Option<Load>) {
         let (is_live, load) = (load.is_some(), load.unwrap_or_default());
-        let lives = self.queued.entry(worker.clone()).or_default();
-        let was_empty = lives.is_empty();
-        let before = lives.insert(life, load.queued_tokens).unwrap_or(0);
+        let replica_ids = self.queued.entry(worker.clone()).or_default();
+        let was_empty = replica_ids.is_empty();
+        let before = replica_ids.insert(replica_id, load.queued_tokens).unwrap_or(0);
         if load.queued_tokens == 0 {
-            lives.remove(&life);
+            replica_ids.remove(&replica_id);
         }
-        if lives.is_empty() {
+        if replica_ids.is_empty() {
             self.queued.remove(worker);
         }
         let Some(cell) = self.parts.workers.find(worker) else { return };
@@ -108,29 +108,29 @@ impl Feed {
     }
 
     /// Counts an observation of the node.
-    pub fn note(&mut self, note: &Note) {
-        self.parts.notes.count(note);
-        if let Note::Clock { state, .. } = note {
+    pub fn record_event(&mut self, event: &MeshEvent) {
+        self.parts.mesh_events.count(event);
+        if let MeshEvent::Clock { state, .. } = event {
             self.writer.if_current(|| self.parts.view.set_clock(*state));
         }
-        if matches!(note, Note::Clean) {
+        if matches!(event, MeshEvent::Clean) {
             self.is_clean_unshown = true;
         }
     }
 
     /// Passes a command to the component that reads engine events.
     pub fn command(&self, command: FeedCommand) {
-        if let Some(ingesting) = self.parts.ingesting.get() {
-            ingesting.command(command);
+        if let Some(subscriptions) = self.parts.subscriptions.get() {
+            subscriptions.command(command);
         }
     }
 
-    /// Sets the life of the gateway after the node took a new one. The index is kept. If the node discarded its replica,
+    /// Sets the replica ID of the gateway after the node took a new one. The index is kept. If the node discarded its replica,
     /// the changes that empty the index follow.
-    pub fn life_changed(&mut self, life: LifeId) {
-        self.writer.set_life(life);
-        if let Some(ingesting) = self.parts.ingesting.get() {
-            ingesting.life_changed(life);
+    pub fn replica_id_changed(&mut self, replica_id: ReplicaId) {
+        self.writer.set_replica_id(replica_id);
+        if let Some(subscriptions) = self.parts.subscriptions.get() {
+            subscriptions.replica_id_changed(replica_id);
         }
     }
 

@@ -6,10 +6,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use covey_crdt::change::Change;
-use covey_crdt::id::{LifeId, WorkerId};
+use covey_crdt::id::{ReplicaId, WorkerId};
 use covey_mesh::input::Load;
 use covey_mesh::net::{Host, MakeHost};
-use covey_mesh::note::Note;
+use covey_mesh::mesh_event::MeshEvent;
 use covey_mesh::output::FeedCommand;
 
 use super::Plugin;
@@ -20,12 +20,12 @@ impl Host for Feed {
         Self::changed(self, change);
     }
 
-    fn load(&mut self, life: LifeId, worker: &WorkerId, load: Option<Load>) {
-        Self::load(self, life, worker, load);
+    fn load(&mut self, replica_id: ReplicaId, worker: &WorkerId, load: Option<Load>) {
+        Self::load(self, replica_id, worker, load);
     }
 
-    fn note(&mut self, note: &Note) {
-        Self::note(self, note);
+    fn record_event(&mut self, event: &MeshEvent) {
+        Self::record_event(self, event);
     }
 
     fn feed(&mut self, command: FeedCommand) {
@@ -40,8 +40,8 @@ impl Host for Feed {
         Self::sample_load(self, out);
     }
 
-    fn life_changed(&mut self, life: LifeId) {
-        Self::life_changed(self, life);
+    fn replica_id_changed(&mut self, replica_id: ReplicaId) {
+        Self::replica_id_changed(self, replica_id);
     }
 }
 
@@ -51,7 +51,7 @@ impl Plugin {
     #[must_use]
     pub fn make_host(&self) -> MakeHost {
         let parts = self.parts.clone();
-        Arc::new(move |life| Box::new(Feed::new(&parts, life)))
+        Arc::new(move |replica_id| Box::new(Feed::new(&parts, replica_id)))
     }
 }
 
@@ -60,7 +60,7 @@ mod tests {
     use std::time::Instant;
 
     use covey_crdt::hash::HashKey;
-    use covey_crdt::id::{GatewayName, ModelName, Token};
+    use covey_crdt::id::{GatewayName, ModelName, BootId};
     use covey_crdt::keyspace::{Keyspace, Unit};
     use covey_mesh::net::{MeshConfig, start};
     use covey_mesh::node::NodeConfig;
@@ -84,7 +84,7 @@ mod tests {
             cluster: "c".into(),
             key_id: HashKey::ZERO.id(),
             block_bytes: 16,
-            placement_idle_ms: 900_000,
+            placement_ttl_ms: 900_000,
             expect_peers: false,
         };
         let mesh = start(MeshConfig::new(node, None, plugin.make_host())).expect("a mesh of one");
@@ -92,7 +92,7 @@ mod tests {
         let worker = WorkerId::new("w", 0).expect("a name");
         plugin.worker_seen(&worker);
         within_ten_seconds("a clean view", || !plugin.is_stale());
-        plugin.worker_probed(&worker, plugin.incarnation(&worker), Token::new("boot").expect("a token"), Some(1_000));
+        plugin.worker_probed(&worker, plugin.incarnation(&worker), BootId::new("boot").expect("a boot ID"), Some(1_000));
         within_ten_seconds("a record", || plugin.incarnation(&worker).counter == 1);
         let model = ModelName::new("m").expect("a name");
         let keyspace = Arc::new(Keyspace::new(model, Unit::Bytes, 16, HashKey::ZERO.id()).expect("a block size"));

@@ -18,8 +18,8 @@ mod detector;
 mod feed;
 #[cfg(feature = "net")]
 mod host;
-mod ingesting;
-mod notes;
+mod subscriptions;
+mod mesh_events;
 mod outcome;
 mod popular;
 mod request_key;
@@ -39,15 +39,15 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use covey_crdt::hash::BlockHash;
-use covey_crdt::id::LifeId;
+use covey_crdt::id::ReplicaId;
 use covey_mesh::input::Local;
 
 pub use self::clock::Clock;
 pub use self::detector::{Detector, Diagnosis, FeedState, Mismatch, Observation};
 pub use self::feed::Feed;
 use self::feed::Parts;
-pub use self::ingesting::Ingesting;
-pub use self::notes::{DELAY_BOUNDS_MS, Notes, NotesSnapshot};
+pub use self::subscriptions::Subscriptions;
+pub use self::mesh_events::{DELAY_BOUNDS_MS, MeshEventCounters, MeshEventCounts};
 pub use self::outcome::{End, Outcome, Skipped};
 pub use self::request_key::RequestKey;
 pub use self::routed::{Hints, NoWorker, Routed, RunnerUp, Shadow};
@@ -105,16 +105,16 @@ impl Plugin {
         let _already = self.sink.set(Box::new(sink));
     }
 
-    /// Returns the writer that applies the outputs of the node of `life` to the index. The index is empty and stale until
-    /// that node is clean. Writers of earlier lives have no effect from now on.
+    /// Returns the writer that applies the outputs of the node of `replica_id` to the index. The index is empty and stale until
+    /// that node is clean. Writers of earlier replica IDs have no effect from now on.
     #[must_use]
-    pub fn feed(&self, life: LifeId) -> Feed {
-        Feed::new(&self.parts, life)
+    pub fn feed(&self, replica_id: ReplicaId) -> Feed {
+        Feed::new(&self.parts, replica_id)
     }
 
     /// Sets the component that reads engine events. Call it before the mesh is started. Only the first call has an effect.
-    pub fn ingest_with(&self, ingesting: Arc<dyn Ingesting>) {
-        let _already = self.parts.ingesting.set(ingesting);
+    pub fn subscribe_with(&self, subscriptions: Arc<dyn Subscriptions>) {
+        let _already = self.parts.subscriptions.set(subscriptions);
     }
 
     /// Returns the policy.
@@ -129,10 +129,10 @@ impl Plugin {
         self.parts.index.load()
     }
 
-    /// Returns the observations of the mesh node, over all its lives.
+    /// Returns the observations of the mesh node, over all its replica IDs.
     #[must_use]
-    pub fn notes(&self) -> NotesSnapshot {
-        self.parts.notes.snapshot()
+    pub fn mesh_events(&self) -> MeshEventCounts {
+        self.parts.mesh_events.snapshot()
     }
 
     /// Returns the counters.

@@ -23,7 +23,7 @@ pub enum Outcome {
     Clock,
     /// The session selected the worker.
     Sticky,
-    /// Coverage is ignored, because of the policy or because the mesh has no influence.
+    /// Coverage is ignored, because of the policy or because the mesh has no routing mode.
     Off,
 }
 

@@ -1,6 +1,6 @@
 //! [`RequestKey`]: the block hashes of a prompt, and the state of the hasher, with which the response continues them.
 //!
-//! Not here: rendering a request (`tokens`), the hashes of token ids (`ingest::Scope`).
+//! Not here: rendering a request (`request`), the hashes of token ids (`kv_events::Scope`).
 
 use std::sync::Arc;
 
@@ -8,7 +8,7 @@ use covey_crdt::hash::{BlockHash, BlockHasher, HashKey};
 use covey_crdt::keyspace::{Keyspace, Unit};
 use covey_crdt::limits::CHAIN_BLOCKS_MAX;
 
-use crate::ingest::Scope;
+use crate::kv_events::Scope;
 use crate::policy::Prompt;
 
 /// The key of a prompt in the index.
@@ -69,7 +69,7 @@ impl RequestKey {
     /// Returns a hash that identifies the first 2, 8, 32, 128, … blocks, as many as the prompt has. Later turns of the
     /// conversation have the same hash, and few other prompts do. `None` if the prompt has less than two blocks.
     #[must_use]
-    pub fn stem(&self) -> Option<u64> {
+    pub fn affinity_key(&self) -> Option<u64> {
         let blocks = self.chain.len().checked_ilog2()?.checked_sub(1)? / 2;
         self.chain.get((2 << (2 * blocks)) - 1).map(|block| block.0)
     }
@@ -129,7 +129,7 @@ mod tests {
     use covey_crdt::id::ModelName;
 
     use super::*;
-    use crate::ingest::EngineCache;
+    use crate::kv_events::EngineCache;
 
     fn keyspace(unit: Unit, block_units: u32) -> Arc<Keyspace> {
         let model = ModelName::new("m").expect("a name");
@@ -137,14 +137,14 @@ mod tests {
     }
 
     #[test]
-    fn the_stem_is_equal_in_later_turns() {
+    fn the_affinity_key_is_equal_in_later_turns() {
         let (keyspace, key) = (keyspace(Unit::Bytes, 16), HashKey::ZERO);
         let text: Vec<u8> = (0..16 * 200_u32).map(|n| (n * n / 7) as u8).collect();
         let of = |blocks: usize| RequestKey::of_bytes(&keyspace, &key, b"", &text[..16 * blocks]);
-        let named = |blocks: usize| of(blocks).stem();
+        let named = |blocks: usize| of(blocks).affinity_key();
         assert_eq!([0, 1].map(named), [None, None]);
-        for (blocks, stem) in [(2, 2), (7, 2), (8, 8), (31, 8), (32, 32), (127, 32), (128, 128), (200, 128)] {
-            assert_eq!(named(blocks), of(200).chain().get(stem - 1).map(|block| block.0), "{blocks} blocks");
+        for (blocks, affinity_key) in [(2, 2), (7, 2), (8, 8), (31, 8), (32, 32), (127, 32), (128, 128), (200, 128)] {
+            assert_eq!(named(blocks), of(200).chain().get(affinity_key - 1).map(|block| block.0), "{blocks} blocks");
         }
     }
 

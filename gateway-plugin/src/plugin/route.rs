@@ -18,21 +18,21 @@ use super::ticket::Ticket;
 use super::workers::has_drained;
 use super::{Plugin, RequestKey, spans};
 use crate::index::{Overlap, Reading, Step};
-use crate::load::{Leg, Table, WorkerCell, WorkerNo};
-use crate::policy::{Choice, Fleet, Home, Influence, Policy, Query, Scored, choose};
+use crate::load::{Role, Table, WorkerCell, WorkerNo};
+use crate::policy::{Choice, Fleet, Fallback, RoutingMode, Policy, Query, Scored, choose};
 
 /// The workers of a decision.
 #[derive(Clone, Copy)]
 struct Candidates<'a> {
     table: &'a Table,
     reading: &'a Reading,
-    leg: Leg,
+    role: Role,
     only: Option<&'a WorkerId>,
     /// A set, because a subset of Envoy can exclude nearly all workers of a large fleet.
     exclude: &'a Set<&'a WorkerId>,
     now_us: u64,
-    /// Whether some gateways are silent.
-    is_apart: bool,
+    /// Whether some gateways are unreachable.
+    is_partitioned: bool,
     /// Whether the load of other gateways is ignored.
     is_alone: bool,
     /// A random number for the request.
@@ -44,20 +44,20 @@ struct Candidates<'a> {
 }
 
 impl Candidates<'_> {
-    /// Returns whether the worker has the leg, is healthy, and is neither drained nor removed. A request that only one worker can answer is
+    /// Returns whether the worker has the role, is healthy, and is neither drained nor removed. A request that only one worker can answer is
     /// also sent to a drained one.
     fn is_up(&self, worker: WorkerNo) -> bool {
         let Some(cell) = self.table.cell(worker).filter(|_| self.table.is_routable(worker)) else { return false };
         let record = self.reading.worker(worker);
-        let has_leg = if self.leg == Leg::Single { cell.leg().answers() } else { cell.leg() == self.leg };
-        has_leg
+        let has_role = if self.role == Role::Both { cell.role().answers() } else { cell.role() == self.role };
+        has_role
             && (self.ignores_health || self.is_healthy(cell))
             && !record.is_some_and(|view| view.incarnation.is_removed())
             && (self.only.is_some() || !(cell.is_drained() || record.is_some_and(has_drained)))
     }
 
     fn is_healthy(&self, cell: &WorkerCell) -> bool {
-        !cell.is_masked() && cell.admits(self.now_us, self.word)
+        !cell.is_unhealthy() && cell.admits(self.now_us, self.word)
     }
 
     fn id(&self, worker: WorkerNo) -> &WorkerId {
@@ -90,10 +90,10 @@ impl Fleet for Candidates<'_> {
         if self.is_alone { Load::default() } else { self.reading.others(worker) }
     }
 
-    fn unseen_load(&self, worker: WorkerNo, accounted: u64) -> Load {
+    fn external_load(&self, worker: WorkerNo, accounted: u64) -> Load {
         // If all gateways are connected, additional requests result from different times of the reports.
-        let cell = self.table.cell(worker).filter(|_| self.is_apart);
-        cell.map_or_else(Load::default, |cell| cell.unseen(accounted, self.now_us))
+        let cell = self.table.cell(worker).filter(|_| self.is_partitioned);
+        cell.map_or_else(Load::default, |cell| cell.external_load(accounted, self.now_us))
     }
 
     fn computed_of(&self, worker: WorkerNo, queued_tokens: u64) -> u64 {
@@ -115,7 +115,7 @@ impl Fleet for Candidates<'_> {
 }
 
 impl Plugin {
-    /// Looks up the workers that have the beginning of the prompt.
+    /// Looks up the workers that have a prefix of the prompt.
     ///
     /// # Errors
     /// [`Skipped`] if there is no lookup. The request is routed by load.
@@ -123,7 +123,7 @@ impl Plugin {
         self.look_up(key, &self.parts.index.load())
     }
 
-    /// Returns a worker that has the beginning of the prompt, also if the view is stale.
+    /// Returns a worker that has a prefix of the prompt, also if the view is stale.
     #[must_use]
     pub fn holder(&self, key: &RequestKey) -> Option<WorkerId> {
         let reading = self.parts.index.load();
@@ -131,7 +131,7 @@ impl Plugin {
         Some(self.parts.workers.table().cell(holder)?.id().clone())
     }
 
-    /// Returns the workers that have the beginning of a chain, with their numbers of blocks, deepest first; `None` if the view is
+    /// Returns the workers that have a prefix of a chain, with their numbers of blocks, deepest first; `None` if the view is
     /// stale.
     #[must_use]
     pub fn holders(&self, keyspace: &Arc<Keyspace>, chain: &[BlockHash]) -> Option<Vec<(WorkerId, u32)>> {
@@ -151,23 +151,23 @@ impl Plugin {
     /// Selects a worker. The request counts as load of the worker until the ticket is dropped.
     ///
     /// # Errors
-    /// [`NoWorker`] if all workers are masked, removed or excluded.
+    /// [`NoWorker`] if all workers are unhealthy, removed or excluded.
     pub fn route(&self, key: &RequestKey, hints: &Hints<'_>) -> Result<Routed, NoWorker> {
         // The reading is loaded before the table, so that the numbers of its workers are not reused.
         let reading = self.parts.index.load();
         let table = self.parts.workers.table();
         let now_us = self.parts.clock.now_us();
-        let is_apart = self.silent_share() > 0.0;
+        let is_partitioned = self.unreachable_share() > 0.0;
         let (turn, word) = self.next_turn();
         let exclude: Set<&WorkerId> = hints.exclude.iter().collect();
         let mut fleet = Candidates {
             table: &table,
             reading: &reading,
-            leg: hints.leg,
+            role: hints.role,
             only: hints.only,
             exclude: &exclude,
             now_us,
-            is_apart,
+            is_partitioned,
             is_alone: false,
             word,
             service_us: self.parts.workers.service_us(),
@@ -181,28 +181,28 @@ impl Plugin {
             overlap: looked.as_ref().ok(),
             prompt: key.prompt(),
             session: hints.session,
-            home: if is_apart { self.home(key) } else { None },
+            fallback: if is_partitioned { self.fallback(key) } else { None },
             turn,
         };
-        let influence = if self.policy == Policy::Mesh { hints.influence } else { Influence::On };
+        let routing_mode = if self.policy == Policy::CacheAware { hints.routing_mode } else { RoutingMode::On };
         let by_mesh = || choose(self.policy, &query, &fleet, word);
         let by_load = || {
             // Requests of other gateways count only if the workers report them.
-            let alone = Candidates { is_apart: true, is_alone: true, ..fleet };
-            choose(self.policy, &Query { overlap: None, uses: 1, home: None, ..query }, &alone, word)
+            let alone = Candidates { is_partitioned: true, is_alone: true, ..fleet };
+            choose(self.policy, &Query { overlap: None, uses: 1, fallback: None, ..query }, &alone, word)
         };
-        let (choice, shadow) = spans::policy(|| match influence {
-            Influence::On => (by_mesh(), None),
-            Influence::Off => (by_load(), None),
-            Influence::Shadow => (by_load(), by_mesh()),
+        let (choice, shadow) = spans::policy(|| match routing_mode {
+            RoutingMode::On => (by_mesh(), None),
+            RoutingMode::Off => (by_load(), None),
+            RoutingMode::Shadow => (by_load(), by_mesh()),
         });
         let Some(choice) = choice else {
             self.counters.no_worker();
             return Err(fleet.no_worker_error());
         };
-        let outcome = match influence {
-            Influence::On => self.label(&choice.chosen, &looked, &fleet, hints),
-            Influence::Off | Influence::Shadow => Outcome::Off,
+        let outcome = match routing_mode {
+            RoutingMode::On => self.label(&choice.chosen, &looked, &fleet, hints),
+            RoutingMode::Off | RoutingMode::Shadow => Outcome::Off,
         };
         self.counters.outcome(outcome);
         let shadow = shadow.map(|Choice { chosen, .. }| Shadow {
@@ -216,14 +216,14 @@ impl Plugin {
         Ok(routed)
     }
 
-    /// Returns the number of recent requests with the same cached beginning.
+    /// Returns the number of recent requests with the same cached prefix.
     fn uses(&self, key: &RequestKey, overlap: &Overlap, now_us: u64) -> u32 {
         let depth = overlap.steps().first().map_or(0, |step| step.depth) as usize;
         depth.checked_sub(1).and_then(|at| key.chain().get(at)).map_or(1, |block| self.popular.count(*block, now_us))
     }
 
-    fn home(&self, key: &RequestKey) -> Option<Home> {
-        Some(Home { key: key.stem()?, unseen: self.parts.workers.unseen_share() })
+    fn fallback(&self, key: &RequestKey) -> Option<Fallback> {
+        Some(Fallback { key: key.affinity_key()?, external_load: self.parts.workers.external_share() })
     }
 
     fn look_up(&self, key: &RequestKey, reading: &Reading) -> Result<Overlap, Skipped> {

@@ -10,8 +10,8 @@ use covey_crdt::id::{Incarnation, WorkerId};
 use super::outcome::Outcome;
 use super::ticket::Ticket;
 use crate::index::Version;
-use crate::load::Leg;
-use crate::policy::{Influence, Reason};
+use crate::load::Role;
+use crate::policy::{RoutingMode, Reason};
 
 /// Properties of a request besides its prompt.
 #[derive(Clone, Copy, Debug, Default)]
@@ -24,13 +24,13 @@ pub struct Hints<'a> {
     pub exclude: &'a [WorkerId],
     /// Whether `exclude` contains the workers outside an allowed subset instead. Health is then ignored if no other worker is healthy.
     pub is_subset: bool,
-    /// The part of the request that the worker has to process. [`Leg::Single`] stands for all workers that generate responses.
-    pub leg: Leg,
-    /// Influence of the mesh. [`Covey::route`](crate::Covey::route) uses that of the model in the configuration instead.
-    pub influence: Influence,
+    /// The part of the request that the worker has to process. [`Role::Both`] stands for all workers that generate responses.
+    pub role: Role,
+    /// Routing mode of the mesh. [`Covey::route`](crate::Covey::route) uses that of the model in the configuration instead.
+    pub routing_mode: RoutingMode,
 }
 
-/// The choice that the mesh would make, in a decision without its influence.
+/// The choice that the mesh would make, in a decision without its routing mode.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Shadow {
     /// The worker.

@@ -1,6 +1,6 @@
 //! Counters of decisions and placements.
 //!
-//! Not here: observations of the node (`notes`), names of metrics (`covey-gateway`).
+//! Not here: observations of the node (`mesh_events`), names of metrics (`covey-gateway`).
 
 use std::sync::atomic::{AtomicU64, Ordering};
 

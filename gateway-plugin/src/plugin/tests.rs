@@ -5,21 +5,21 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use covey_crdt::hash::HashKey;
-use covey_crdt::id::{GatewayName, LifeId, ModelName, Token, WorkerId};
+use covey_crdt::id::{GatewayName, ReplicaId, ModelName, BootId, WorkerId};
 use covey_crdt::keyspace::{Keyspace, Unit};
-use covey_crdt::stamp::WallMs;
+use covey_crdt::timestamp::WallMs;
 use covey_mesh::input::{Input, Load, Local, MonoTime};
 use covey_mesh::node::{Node, NodeConfig};
-use covey_mesh::note::{ClockState, Note};
+use covey_mesh::mesh_event::{ClockState, MeshEvent};
 use covey_mesh::output::Output;
 
 use super::*;
 
-mod influence;
+mod routing_mode;
 mod pace;
 mod rig;
 mod tickets;
-mod unseen;
+mod external_load;
 
 use self::rig::Rig;
 
@@ -43,7 +43,7 @@ fn on_a_clock() -> (Plugin, Arc<AtomicU64>) {
     let now_us = Arc::new(AtomicU64::new(1));
     let read = Arc::clone(&now_us);
     let clock = Clock::new(move || read.load(Ordering::Relaxed));
-    (Plugin::new(&PluginConfig { policy: Policy::Mesh, seed: 3, clock }), now_us)
+    (Plugin::new(&PluginConfig { policy: Policy::CacheAware, seed: 3, clock }), now_us)
 }
 
 fn key(text: &[u8]) -> RequestKey {
@@ -58,13 +58,13 @@ fn prompt(seed: u32) -> Vec<u8> {
 /// Hazard 13: a gateway without a mesh has a replica, too.
 #[test]
 fn a_single_gateway_routes_the_next_turn_to_the_same_worker() {
-    let mut rig = Rig::with_workers(Policy::Mesh, &["a", "b", "c", "d", "e"]);
+    let mut rig = Rig::with_workers(Policy::CacheAware, &["a", "b", "c", "d", "e"]);
     let mut text = prompt(1);
     assert_eq!(rig.outcome(&text), Outcome::None);
     let first = rig.serve(&text, b"the answer as the next turn will carry it, some forty bytes");
     text.extend(b"the answer as the next turn will carry it, some forty bytes");
     text.extend(b" and the next question");
-    // More requests with the same beginning would count as a shared prefix.
+    // More requests with the same prefix would count as a shared prefix.
     for _ in 0..3 {
         let next = rig.route(&key(&text));
         assert_eq!((next.outcome, &next.worker, next.reason), (Outcome::Hit, &first, crate::policy::Reason::Holder));
@@ -75,7 +75,7 @@ fn a_single_gateway_routes_the_next_turn_to_the_same_worker() {
 
 #[test]
 fn the_last_token_of_a_cached_prompt_is_computed() {
-    let mut rig = Rig::with_workers(Policy::Mesh, &["a"]);
+    let mut rig = Rig::with_workers(Policy::CacheAware, &["a"]);
     rig.serve(&prompt(1), b"");
     let again = rig.route(&key(&prompt(1)));
     assert_eq!((again.predicted_tokens, again.prompt_tokens), (399, 400));
@@ -85,7 +85,7 @@ fn the_last_token_of_a_cached_prompt_is_computed() {
 /// Hazard 11: a placement needs a worker that accepted the request.
 #[test]
 fn a_rejected_request_is_not_placed() {
-    let rig = Rig::with_workers(Policy::Mesh, &["a", "b"]);
+    let rig = Rig::with_workers(Policy::CacheAware, &["a", "b"]);
     let key = key(&prompt(1));
     let failed = rig.route(&key);
     rig.plugin.ended(failed.ticket, &key, b"never produced", End::Aborted);
@@ -106,15 +106,15 @@ fn a_rejected_request_is_not_placed() {
 /// Hazard 4: the label describes the selected worker.
 #[test]
 fn outcomes_describe_the_selected_worker() {
-    let mut rig = Rig::with_workers(Policy::Mesh, &["a", "b", "c"]);
+    let mut rig = Rig::with_workers(Policy::CacheAware, &["a", "b", "c"]);
     let holder = rig.serve(&prompt(1), b"");
     let exclude = [holder.clone()];
     let retried = rig.plugin.route(&key(&prompt(1)), &Hints { exclude: &exclude, ..Hints::default() });
     assert_eq!(retried.expect("two are left").outcome, Outcome::Unscorable);
-    rig.plugin.worker_masked(&holder, true);
+    rig.plugin.set_worker_unhealthy(&holder, true);
     assert_eq!(rig.outcome(&prompt(1)), Outcome::Unscorable);
     assert!(!rig.plugin.overlap(&key(&prompt(1))).expect("looked up").steps().is_empty(), "it is still held");
-    rig.plugin.worker_masked(&holder, false);
+    rig.plugin.set_worker_unhealthy(&holder, false);
     assert_eq!(rig.outcome(&prompt(1)), Outcome::Hit);
     // The worker has 8 % of the next prompt, which is not worth waiting for it.
     let mut other = prompt(1)[..128].to_vec();
@@ -128,7 +128,7 @@ fn outcomes_describe_the_selected_worker() {
     assert!(rig.plugin.worker_forgotten(&holder));
     rig.pump();
     let after = rig.plugin.incarnation(&holder);
-    assert_eq!((after.counter, after.token), (before.counter + 1, before.token));
+    assert_eq!((after.counter, after.boot_id), (before.counter + 1, before.boot_id));
     assert!(rig.plugin.overlap(&key(&prompt(1))).expect("looked up").steps().is_empty(), "nothing is held any more");
     rig.route(&key(&prompt(1)));
     rig.plugin.worker_removed(&holder);
@@ -140,7 +140,7 @@ fn outcomes_describe_the_selected_worker() {
 
 #[test]
 fn workers_of_other_gateways_are_not_selected() {
-    let mut rig = Rig::with_workers(Policy::Mesh, &["a"]);
+    let mut rig = Rig::with_workers(Policy::CacheAware, &["a"]);
     // A worker of another gateway has a record and coverage, but no address here.
     rig.probe("far", "boot");
     let incarnation = rig.plugin.incarnation(&id("far"));
@@ -158,7 +158,7 @@ fn workers_of_other_gateways_are_not_selected() {
 /// Hazard 14: keyspaces with different block sizes are separate.
 #[test]
 fn block_sizes_have_separate_keyspaces() {
-    let mut rig = Rig::with_workers(Policy::Mesh, &["a", "b"]);
+    let mut rig = Rig::with_workers(Policy::CacheAware, &["a", "b"]);
     rig.serve(&prompt(1), b"");
     let other = RequestKey::of_bytes(&keyspace(32), &HashKey::ZERO, b"", &prompt(1));
     assert_eq!(rig.route(&other).outcome, Outcome::None);
@@ -183,35 +183,35 @@ fn a_stale_view_is_not_used() {
     plugin.connect(Silent(Arc::clone(&silent)));
     let outcome = || plugin.route(&key(&prompt(1)), &Hints::default()).expect("a is usable").outcome;
     assert_eq!(outcome(), Outcome::Stale, "nothing fed it yet");
-    let mut rig = Rig::over(Arc::clone(&plugin), Arc::default(), LifeId(1));
+    let mut rig = Rig::over(Arc::clone(&plugin), Arc::default(), ReplicaId(1));
     rig.pump();
     assert_eq!(outcome(), Outcome::None);
     *silent.lock().expect("no test panicked") = VIEW_AGE_MAX + Duration::from_millis(1);
     assert_eq!(outcome(), Outcome::Stale, "the mesh thread stalls");
     *silent.lock().expect("no test panicked") = VIEW_AGE_MAX;
     assert_eq!(outcome(), Outcome::None);
-    rig.feed.note(&Note::Clock { state: ClockState::Ahead, ahead_ms: 400 });
+    rig.feed.record_event(&MeshEvent::Clock { state: ClockState::Ahead, ahead_ms: 400 });
     assert_eq!(outcome(), Outcome::Clock);
-    let _next_life = plugin.feed(LifeId(2));
-    assert_eq!(outcome(), Outcome::Stale, "a new life knows nothing until it is clean");
-    rig.feed.note(&Note::Clean);
+    let _next_replica_id = plugin.feed(ReplicaId(2));
+    assert_eq!(outcome(), Outcome::Stale, "a new replica ID knows nothing until it is clean");
+    rig.feed.record_event(&MeshEvent::Clean);
     rig.feed.publish();
-    assert_eq!(outcome(), Outcome::Stale, "an old life's word does not count");
+    assert_eq!(outcome(), Outcome::Stale, "an old replica ID's word does not count");
 }
 
 #[test]
 fn a_view_is_clean_only_after_publication() {
-    let rig = Rig::with_workers(Policy::Mesh, &["a"]);
-    let mut next = Rig::over(Arc::clone(&rig.plugin), Arc::clone(&rig.submitted), LifeId(2));
+    let rig = Rig::with_workers(Policy::CacheAware, &["a"]);
+    let mut next = Rig::over(Arc::clone(&rig.plugin), Arc::clone(&rig.submitted), ReplicaId(2));
     rig.submitted.lock().expect("no test panicked").clear();
     next.pump();
     assert!(!rig.plugin.is_stale());
-    let mut last = rig.plugin.feed(LifeId(3));
-    last.load(LifeId(9), &id("a"), Some(Load { requests: 1, queued_tokens: 1 }));
+    let mut last = rig.plugin.feed(ReplicaId(3));
+    last.load(ReplicaId(9), &id("a"), Some(Load { requests: 1, queued_tokens: 1 }));
     let held = rig.plugin.reading();
     assert_eq!(last.publish(), None, "to the copy without readers");
-    last.load(LifeId(9), &id("a"), Some(Load { requests: 2, queued_tokens: 1 }));
-    last.note(&Note::Clean);
+    last.load(ReplicaId(9), &id("a"), Some(Load { requests: 2, queued_tokens: 1 }));
+    last.record_event(&MeshEvent::Clean);
     assert!(last.publish().is_some(), "a reader holds the other one");
     assert!(rig.plugin.is_stale());
     drop(held);
@@ -221,7 +221,7 @@ fn a_view_is_clean_only_after_publication() {
 
 #[test]
 fn requests_without_a_lookup_are_labelled() {
-    let rig = Rig::with_workers(Policy::Mesh, &["a"]);
+    let rig = Rig::with_workers(Policy::CacheAware, &["a"]);
     assert_eq!(rig.outcome(b"fifteen bytes.."), Outcome::TooShort);
     assert_eq!(rig.plugin.overlap(&key(b"")), Err(Skipped::TooShort));
     for policy in [Policy::LeastLoad, Policy::RoundRobin, Policy::Sticky] {
@@ -236,7 +236,7 @@ fn requests_without_a_lookup_are_labelled() {
 
 #[test]
 fn a_restarted_worker_has_no_coverage() {
-    let mut rig = Rig::with_workers(Policy::Mesh, &["a", "b"]);
+    let mut rig = Rig::with_workers(Policy::CacheAware, &["a", "b"]);
     let holder = rig.serve(&prompt(1), b"");
     assert_eq!(rig.outcome(&prompt(1)), Outcome::Hit);
     let key = key(&prompt(1));
@@ -246,7 +246,7 @@ fn a_restarted_worker_has_no_coverage() {
     assert_eq!(rig.outcome(&prompt(1)), Outcome::None);
     rig.plugin.accepted(&mut before.ticket, &key);
     rig.pump();
-    assert_eq!(rig.outcome(&prompt(1)), Outcome::None, "routed to a life that is over: places nothing");
+    assert_eq!(rig.outcome(&prompt(1)), Outcome::None, "routed to a replica ID that is over: places nothing");
 }
 
 #[test]
@@ -264,18 +264,18 @@ fn a_full_queue_does_not_fail_requests() {
 }
 
 #[test]
-fn a_new_life_keeps_the_index_and_a_clock_step_empties_it() {
-    let mut rig = Rig::with_workers(Policy::Mesh, &["a", "b"]);
+fn a_new_replica_id_keeps_the_index_and_a_clock_step_empties_it() {
+    let mut rig = Rig::with_workers(Policy::CacheAware, &["a", "b"]);
     rig.serve(&prompt(1), b"");
     let wall = WallMs(1_000_000 + rig.now.us / 1_000);
-    let steps = [(Input::LifeTaken, wall, Outcome::Hit), (Input::Elapsed, WallMs(1_000), Outcome::None)];
+    let steps = [(Input::ReplicaIdTaken, wall, Outcome::Hit), (Input::Elapsed, WallMs(1_000), Outcome::None)];
     for (nth, (input, wall, outcome)) in (1..).zip(steps) {
         rig.node.handle(rig.now, wall, input);
         let outputs: Vec<_> = std::iter::from_fn(|| rig.node.poll_output()).collect();
-        assert!(matches!(outputs.last(), Some(Output::NewLife { .. })), "{outputs:?}");
-        let life = LifeId::new(nth, 7);
-        rig.node.begin_life(life, rig.now, wall);
-        rig.feed.life_changed(life);
+        assert!(matches!(outputs.last(), Some(Output::NewReplicaId { .. })), "{outputs:?}");
+        let replica_id = ReplicaId::new(nth, 7);
+        rig.node.adopt_replica_id(replica_id, rig.now, wall);
+        rig.feed.replica_id_changed(replica_id);
         rig.pump();
         assert_eq!((rig.outcome(&prompt(1)), rig.plugin.is_stale()), (outcome, false));
     }
@@ -283,7 +283,7 @@ fn a_new_life_keeps_the_index_and_a_clock_step_empties_it() {
 
 #[test]
 fn unlisted_workers_are_reported_and_not_used() {
-    let rig = Rig::with_workers(Policy::Mesh, &["a"]);
+    let rig = Rig::with_workers(Policy::CacheAware, &["a"]);
     rig.plugin.worker_unlisted(&id("a"));
     let submitted = rig.submitted.lock().expect("no test panicked").clone();
     assert!(matches!(submitted.as_slice(), [Local::Listed { is_listed: false, .. }]), "{submitted:?}");
@@ -297,7 +297,7 @@ fn the_error_without_a_worker_contains_the_reason() {
     assert_eq!(none.to_string(), "no worker can take the request: none is configured");
     plugin.worker_seen(&id("a"));
     plugin.worker_seen(&id("b"));
-    plugin.worker_masked(&id("a"), true);
+    plugin.set_worker_unhealthy(&id("a"), true);
     let exclude = [id("b")];
     let none = plugin
         .route(&key(b""), &Hints { exclude: &exclude, ..Hints::default() })

@@ -5,7 +5,7 @@
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
 use std::time::Duration;
 
-use covey_mesh::note::ClockState;
+use covey_mesh::mesh_event::ClockState;
 
 /// Maximum age of an index that is used.
 pub const VIEW_AGE_MAX: Duration = Duration::from_secs(1);
@@ -15,8 +15,8 @@ pub const VIEW_AGE_MAX: Duration = Duration::from_secs(1);
 pub struct View {
     clean_once: AtomicBool,
     is_clock_off: AtomicBool,
-    /// Share of silent gateways, as the bits of an `f64`.
-    silent_share: AtomicU64,
+    /// Share of unreachable gateways, as the bits of an `f64`.
+    unreachable_share: AtomicU64,
     /// Number of other gateways.
     others: AtomicU32,
 }
@@ -49,15 +49,15 @@ impl View {
         self.others.load(Ordering::Relaxed).saturating_add(1)
     }
 
-    /// Sets the share of other gateways that are silent.
-    pub fn set_silent_share(&self, share: f64) {
-        self.silent_share.store(share.clamp(0.0, 1.0).to_bits(), Ordering::Relaxed);
+    /// Sets the share of other gateways that are unreachable.
+    pub fn set_unreachable_share(&self, share: f64) {
+        self.unreachable_share.store(share.clamp(0.0, 1.0).to_bits(), Ordering::Relaxed);
     }
 
-    /// Returns the share of other gateways that are silent.
+    /// Returns the share of other gateways that are unreachable.
     #[must_use]
-    pub fn silent_share(&self) -> f64 {
-        f64::from_bits(self.silent_share.load(Ordering::Relaxed))
+    pub fn unreachable_share(&self) -> f64 {
+        f64::from_bits(self.unreachable_share.load(Ordering::Relaxed))
     }
 
     /// Returns whether the replica has been clean since the start of the node.

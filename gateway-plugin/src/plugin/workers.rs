@@ -5,11 +5,11 @@
 use std::sync::Arc;
 
 use covey_crdt::change::{FeedView, WorkerView};
-use covey_crdt::id::{Incarnation, Token, WorkerId};
+use covey_crdt::id::{Incarnation, BootId, WorkerId};
 use covey_mesh::input::{Load, Local};
 
 use super::Plugin;
-use crate::load::{Leg, WorkerCell};
+use crate::load::{Role, WorkerCell};
 
 /// Label of a worker that gets no requests from any gateway.
 pub const DRAINED: &str = "drained";
@@ -28,10 +28,10 @@ impl Plugin {
 
     /// Combines [`Self::worker_seen`] and [`Self::worker_configured`]. The settings apply before a request can be routed to the
     /// worker.
-    pub fn worker_listed(&self, worker: &WorkerId, is_drained: bool, leg: Leg) {
+    pub fn worker_listed(&self, worker: &WorkerId, is_drained: bool, role: Role) {
         // The reference keeps the cell in the table until it is routable.
         let cell = self.parts.workers.intern(worker);
-        cell.configure(is_drained, leg);
+        cell.configure(is_drained, role);
         self.worker_seen(cell.id());
     }
 
@@ -60,17 +60,17 @@ impl Plugin {
         &self,
         worker: &WorkerId,
         started_at: Incarnation,
-        token: Token,
+        boot_id: BootId,
         capacity_tokens: Option<u64>,
     ) {
-        self.submit(Local::Probed { worker: worker.clone(), started_at, token, capacity_tokens });
+        self.submit(Local::Probed { worker: worker.clone(), started_at, boot_id, capacity_tokens });
     }
 
-    /// Sets the share of other gateways that are silent. Their requests and placements are missing here. While the share is
+    /// Sets the share of other gateways that are unreachable. Their requests and placements are missing here. While the share is
     /// above 0, decisions include requests that only the workers report, and the worker that every gateway would select for
     /// the prompt.
-    pub fn set_silent_share(&self, share: f64) {
-        self.parts.view.set_silent_share(share);
+    pub fn set_unreachable_share(&self, share: f64) {
+        self.parts.view.set_unreachable_share(share);
     }
 
     /// Sets the number of gateways in the mesh, this one included. They share the slots of full workers.
@@ -97,28 +97,28 @@ impl Plugin {
     pub fn is_full(&self) -> bool {
         let reading = self.parts.index.load();
         let table = self.parts.workers.table();
-        let (now_us, gateways, is_apart) = (self.parts.clock.now_us(), self.gateways(), self.silent_share() > 0.0);
+        let (now_us, gateways, is_partitioned) = (self.parts.clock.now_us(), self.gateways(), self.unreachable_share() > 0.0);
         let is_used = |cell: &WorkerCell| {
-            !cell.is_masked()
+            !cell.is_unhealthy()
                 && !cell.is_drained()
-                && cell.leg().answers()
+                && cell.role().answers()
                 && cell.admits(now_us, now_us)
                 && !reading.worker(cell.no()).is_some_and(|view| view.incarnation.is_removed() || has_drained(view))
         };
         let mut used = table.routable().iter().filter_map(|no| table.cell(*no)).filter(|cell| is_used(cell)).peekable();
         let is_full = |cell: &Arc<WorkerCell>| {
             let (own, others) = (cell.load(), reading.others(cell.no()));
-            let unseen =
-                if is_apart { cell.unseen(own.queued_tokens + others.queued_tokens, now_us).requests } else { 0 };
-            cell.is_full(own.requests + others.requests + unseen, own.requests, gateways)
+            let external_load =
+                if is_partitioned { cell.external_load(own.queued_tokens + others.queued_tokens, now_us).requests } else { 0 };
+            cell.is_full(own.requests + others.requests + external_load, own.requests, gateways)
         };
         used.peek().is_some() && used.all(is_full)
     }
 
-    /// Returns the share of other gateways that are silent.
+    /// Returns the share of other gateways that are unreachable.
     #[must_use]
-    pub fn silent_share(&self) -> f64 {
-        self.parts.view.silent_share()
+    pub fn unreachable_share(&self) -> f64 {
+        self.parts.view.unreachable_share()
     }
 
     /// Returns the number of requests that all connected gateways have at the worker.
@@ -143,31 +143,31 @@ impl Plugin {
     pub fn worker_total_reported(&self, worker: &WorkerId, requests: u32, accounted_before: u32) {
         let accounted = accounted_before.max(self.accounted_requests(worker));
         if let Some(cell) = self.parts.workers.find(worker) {
-            let unseen = requests.saturating_sub(accounted);
-            self.parts.workers.report_unseen(&cell, requests, unseen, self.parts.clock.now_us());
+            let external_load = requests.saturating_sub(accounted);
+            self.parts.workers.report_external_load(&cell, requests, external_load, self.parts.clock.now_us());
         }
     }
 
     /// Returns the load that the worker reports beyond that of all connected gateways.
     #[must_use]
-    pub fn unseen_load(&self, worker: &WorkerId) -> Load {
+    pub fn external_load(&self, worker: &WorkerId) -> Load {
         let now_us = self.parts.clock.now_us();
         let cell = self.parts.workers.find(worker);
-        cell.map_or_else(Load::default, |cell| cell.unseen(self.accounted(&cell).queued_tokens, now_us))
+        cell.map_or_else(Load::default, |cell| cell.external_load(self.accounted(&cell).queued_tokens, now_us))
     }
 
     /// Sets whether this gateway fails to reach the worker. Other gateways are not affected.
-    pub fn worker_masked(&self, worker: &WorkerId, masked: bool) {
+    pub fn set_worker_unhealthy(&self, worker: &WorkerId, unhealthy: bool) {
         if let Some(cell) = self.parts.workers.find(worker) {
-            cell.set_masked(masked);
+            cell.set_unhealthy(unhealthy);
         }
     }
 
     /// Sets whether the worker gets no requests from this gateway, and the part of a request that it processes. Its coverage
     /// stays.
-    pub fn worker_configured(&self, worker: &WorkerId, is_drained: bool, leg: Leg) {
+    pub fn worker_configured(&self, worker: &WorkerId, is_drained: bool, role: Role) {
         if let Some(cell) = self.parts.workers.find(worker) {
-            cell.configure(is_drained, leg);
+            cell.configure(is_drained, role);
         }
     }
 

@@ -1,7 +1,7 @@
 //! Selects a worker: compares the two deepest useful holders with two sampled other workers.
 //!
 //! Not all workers are compared, because load is some milliseconds old and many gateways would select the same worker. The session's worker
-//! is compared, too, and wins ties. While some gateways are silent, so is the prompt's home.
+//! is compared, too, and wins ties. While some gateways are unreachable, so is the prompt's fallback worker.
 //!
 //! Not here: the sources of the numbers. The selection is pure: equal arguments give equal choices.
 
@@ -24,12 +24,12 @@ const USEFUL_SHARE: f64 = 0.1;
 const UNCACHED_WEIGHT: f64 = 1.5;
 /// Weight of a running request in tokens: small compared with a prompt, but enough to distribute decoding.
 const REQUEST_TOKENS: u64 = 128;
-/// Part of the prompt that its home is expected to have, divided by the share of requests that arrive at silent gateways.
-const HOME_FACTOR: f64 = 2.0;
+/// Part of the prompt that its fallback worker is expected to have, divided by the share of requests that arrive at unreachable gateways.
+const FALLBACK_FACTOR: f64 = 2.0;
 
-/// Recent requests with the same beginning above which the beginning counts as shared, such as a system prompt.
+/// Recent requests with the same prefix above which the prefix counts as shared, such as a system prompt.
 const SHARING: u32 = 3;
-/// Size of a shared beginning up to which it is ignored, in tokens: another worker has it after one request.
+/// Size of a shared prefix up to which it is ignored, in tokens: another worker has it after one request.
 const SHORT_TOKENS: u64 = 512;
 /// Maximum number of holders of a prompt that counts as part of a single conversation.
 const HOLDERS_FEW: usize = 2;
@@ -41,23 +41,23 @@ pub struct Query<'a> {
     pub overlap: Option<&'a Overlap>,
     /// Length of the prompt.
     pub prompt: Prompt,
-    /// Number of recent requests with the same cached beginning, including this one.
+    /// Number of recent requests with the same cached prefix, including this one.
     pub uses: u32,
     /// Hash of the session.
     pub session: Option<u64>,
-    /// Worker that silent gateways would select; `None` if no gateway is silent.
-    pub home: Option<Home>,
+    /// Worker that unreachable gateways would select; `None` if no gateway is unreachable.
+    pub fallback: Option<Fallback>,
     /// Number of requests that this gateway has routed before.
     pub turn: u64,
 }
 
 /// The worker that every gateway selects for a prompt without coverage, by rendezvous hashing.
 #[derive(Clone, Copy, Debug, PartialEq)]
-pub struct Home {
+pub struct Fallback {
     /// Hash that all turns of a conversation share.
     pub key: u64,
-    /// Share of the requests that arrive at silent gateways, 0 to 1.
-    pub unseen: f64,
+    /// Share of the requests that arrive at unreachable gateways, 0 to 1.
+    pub external_load: f64,
 }
 
 /// The workers and their load at one moment.
@@ -71,7 +71,7 @@ pub trait Fleet {
     /// Returns the load of the other connected gateways at the worker.
     fn others_load(&self, worker: WorkerNo) -> Load;
     /// Returns the load that the worker reports beyond `accounted` queued tokens of all gateways.
-    fn unseen_load(&self, worker: WorkerNo, accounted: u64) -> Load;
+    fn external_load(&self, worker: WorkerNo, accounted: u64) -> Load;
     /// Returns how many of the queued tokens the worker has computed by now.
     fn computed_of(&self, worker: WorkerNo, queued_tokens: u64) -> u64;
     /// Returns the number of tokens that the worker could compute while one of `requests` requests waits for a slot.
@@ -110,11 +110,11 @@ pub struct Choice {
 
 /// Selects a worker. Returns `None` if none can be used. `word` is the only source of randomness.
 pub fn choose(policy: Policy, query: &Query<'_>, fleet: &impl Fleet, word: u64) -> Option<Choice> {
-    let mut field = Field { query, fleet, home: None, uncached_weight: uncached_weight(query) };
-    field.home = query.home.filter(|_| policy == Policy::Mesh).and_then(|home| field.expected_at(home));
+    let mut field = Field { query, fleet, fallback: None, uncached_weight: uncached_weight(query) };
+    field.fallback = query.fallback.filter(|_| policy == Policy::CacheAware).and_then(|fallback| field.expected_at(fallback));
     let mut chance = Chance(word);
     match (policy, query.session) {
-        (Policy::Mesh, _) | (Policy::Sticky, None) => field.deepest_or_lighter(&mut chance),
+        (Policy::CacheAware, _) | (Policy::Sticky, None) => field.deepest_or_lighter(&mut chance),
         (Policy::LeastLoad, _) => field.least_loaded(&mut chance),
         (Policy::RoundRobin, _) => field.alone(field.usable_where(query.turn, |_| true)?, Reason::Turn),
         (Policy::Sticky, Some(session)) => field.alone(field.highest(session)?, Reason::Session),
@@ -122,16 +122,16 @@ pub fn choose(policy: Policy, query: &Query<'_>, fleet: &impl Fleet, word: u64) 
 }
 
 /// Returns the weight of uncached tokens. It is higher if only few workers have the prompt: moving a conversation computes it twice,
-/// while another copy of a shared beginning is useful.
+/// while another copy of a shared prefix is useful.
 fn uncached_weight(query: &Query<'_>) -> f64 {
     let deepest = query.overlap.and_then(|overlap| overlap.steps().first());
     let is_rare = deepest.is_some_and(|step| is_useful(query, step.depth) && step.len() as usize <= HOLDERS_FEW);
-    let is_rare = is_rare && !is_commonplace(query);
+    let is_rare = is_rare && !is_short_shared_prefix(query);
     if is_rare { UNCACHED_WEIGHT } else { 1.0 }
 }
 
-/// Returns whether workers have only a short beginning of the prompt, which many requests share.
-fn is_commonplace(query: &Query<'_>) -> bool {
+/// Returns whether workers have only a short prefix of the prompt, which many requests share.
+fn is_short_shared_prefix(query: &Query<'_>) -> bool {
     let deepest = query.overlap.and_then(|overlap| overlap.steps().first()).map_or(0, |step| step.depth);
     query.uses > SHARING && query.prompt.reusable_tokens(deepest) <= SHORT_TOKENS
 }
@@ -144,8 +144,8 @@ fn is_useful(query: &Query<'_>, depth: u32) -> bool {
 struct Field<'a, F> {
     query: &'a Query<'a>,
     fleet: &'a F,
-    /// The prompt's home, and the number of tokens that it is expected to have.
-    home: Option<(WorkerNo, u64)>,
+    /// The prompt's fallback worker, and the number of tokens that it is expected to have.
+    fallback: Option<(WorkerNo, u64)>,
     /// Weight of an uncached token compared with a queued one.
     uncached_weight: f64,
 }
@@ -171,7 +171,7 @@ impl<F: Fleet> Field<'_, F> {
             compared.push(self.scored(worker));
         }
         let of_session = self.query.session.and_then(|key| self.highest(key));
-        for worker in self.home.map(|(worker, _)| worker).into_iter().chain(of_session) {
+        for worker in self.fallback.map(|(worker, _)| worker).into_iter().chain(of_session) {
             if compared.iter().all(|other| other.worker != worker) {
                 compared.push(self.scored(worker));
             }
@@ -184,20 +184,20 @@ impl<F: Fleet> Field<'_, F> {
         &self,
         mut compared: Vec<Scored>,
         holders: usize,
-        home: Option<WorkerNo>,
+        fallback: Option<WorkerNo>,
         chance: &mut Chance,
     ) -> Option<Choice> {
         let lowest = compared.iter().map(|scored| scored.score).min()?;
         let equals = compared.iter().filter(|scored| scored.score == lowest).count();
-        // Workers that have a shared beginning must not get every request because of it.
-        let nth = if equals > 1 && is_commonplace(self.query) { chance.below(equals) } else { 0 };
+        // Workers that have a shared prefix must not get every request because of it.
+        let nth = if equals > 1 && is_short_shared_prefix(self.query) { chance.below(equals) } else { 0 };
         let any = (0..compared.len()).filter(|at| compared[*at].score == lowest).nth(nth)?;
-        let is_home = |scored: &Scored| scored.score == lowest && Some(scored.worker) == home;
-        let tied_home = compared.iter().position(is_home).filter(|_| equals > 1);
-        let at = tied_home.unwrap_or(any);
+        let is_fallback = |scored: &Scored| scored.score == lowest && Some(scored.worker) == fallback;
+        let tied_fallback = compared.iter().position(is_fallback).filter(|_| equals > 1);
+        let at = tied_fallback.unwrap_or(any);
         let reason = match holders {
-            _ if tied_home.is_some() => Reason::Session,
-            _ if at >= holders && self.is_chosen_as_home(&compared[at]) => Reason::Home,
+            _ if tied_fallback.is_some() => Reason::Session,
+            _ if at >= holders && self.is_chosen_as_fallback(&compared[at]) => Reason::Fallback,
             0 => Reason::Load,
             _ if at < holders => Reason::Holder,
             _ => Reason::Lighter,
@@ -225,33 +225,33 @@ impl<F: Fleet> Field<'_, F> {
         Some(Choice { chosen: self.scored(worker), reason, runners_up: Vec::new() })
     }
 
-    /// Returns the home and the number of tokens that it is expected to have; `None` if the number is too low to matter.
-    fn expected_at(&self, home: Home) -> Option<(WorkerNo, u64)> {
-        let share = (home.unseen * HOME_FACTOR).clamp(0.0, 1.0);
+    /// Returns the fallback worker and the number of tokens that it is expected to have; `None` if the number is too low to matter.
+    fn expected_at(&self, fallback: Fallback) -> Option<(WorkerNo, u64)> {
+        let share = (fallback.external_load * FALLBACK_FACTOR).clamp(0.0, 1.0);
         if share < USEFUL_SHARE {
             return None;
         }
         let all = self.query.prompt.reusable_tokens(u32::MAX);
-        self.highest(home.key).map(|worker| (worker, (all as f64 * share) as u64))
+        self.highest(fallback.key).map(|worker| (worker, (all as f64 * share) as u64))
     }
 
-    /// Returns whether the worker was selected because it is the home, and not because of its coverage.
-    fn is_chosen_as_home(&self, chosen: &Scored) -> bool {
+    /// Returns whether the worker was selected because it is the fallback worker, and not because of its coverage.
+    fn is_chosen_as_fallback(&self, chosen: &Scored) -> bool {
         let cached = self.query.prompt.reusable_tokens(chosen.depth);
-        self.home.is_some_and(|(worker, expected)| worker == chosen.worker && expected > cached)
+        self.fallback.is_some_and(|(worker, expected)| worker == chosen.worker && expected > cached)
     }
 
     fn scored(&self, worker: WorkerNo) -> Scored {
         let depth = self.query.overlap.map_or(0, |overlap| overlap.depth_of(worker));
         let own = self.fleet.own_load(worker);
         let others = self.fleet.others_load(worker);
-        let expected = self.home.filter(|(home, _)| *home == worker).map_or(0, |(_, tokens)| tokens);
+        let expected = self.fallback.filter(|(fallback, _)| *fallback == worker).map_or(0, |(_, tokens)| tokens);
         let uncached = self.uncached_tokens(depth, expected);
         let queued = own.queued_tokens.saturating_add(others.queued_tokens);
-        let unseen = self.fleet.unseen_load(worker, queued);
-        let requests = u64::from(own.requests) + u64::from(others.requests) + u64::from(unseen.requests);
+        let external_load = self.fleet.external_load(worker, queued);
+        let requests = u64::from(own.requests) + u64::from(others.requests) + u64::from(external_load.requests);
         let queued = queued - self.fleet.computed_of(worker, queued).min(queued);
-        let queued = queued.saturating_add(unseen.queued_tokens);
+        let queued = queued.saturating_add(external_load.queued_tokens);
         let waiting = self.fleet.waiting_tokens(worker, u32::try_from(requests + 1).unwrap_or(u32::MAX));
         // The worker computes the queue while requests wait for a slot.
         let busy = waiting.saturating_sub(queued).saturating_add(requests * REQUEST_TOKENS);
@@ -260,13 +260,13 @@ impl<F: Fleet> Field<'_, F> {
         Scored { worker, depth, queued, busy, score: work.saturating_add(busy) }
     }
 
-    /// Returns the tokens of the prompt that a worker with `depth` blocks has to compute, without a short shared beginning.
+    /// Returns the tokens of the prompt that a worker with `depth` blocks has to compute, without a short shared prefix.
     fn uncached_tokens(&self, depth: u32, expected: u64) -> u64 {
         let prompt = self.query.prompt;
         let deepest = self.query.overlap.and_then(|overlap| overlap.steps().first()).map_or(0, |step| step.depth);
         let own = prompt.reusable_tokens(depth).max(expected);
         let missing = prompt.reusable_tokens(deepest).saturating_sub(own);
-        prompt.tokens() - own - if is_commonplace(self.query) { missing } else { 0 }
+        prompt.tokens() - own - if is_short_shared_prefix(self.query) { missing } else { 0 }
     }
 
     /// Returns a random usable worker of the step that was not compared yet.

@@ -3,7 +3,7 @@
 //! Not here: the lookup of coverage (`index`), counting of requests (`load`), the labels of results (`plugin::Outcome`).
 
 mod choose;
-mod influence;
+mod routing_mode;
 mod prompt;
 #[cfg(test)]
 mod tests;
@@ -12,8 +12,8 @@ use std::fmt;
 use std::str::FromStr;
 
 pub(crate) use self::choose::mix;
-pub use self::choose::{Choice, Fleet, Home, Query, Scored, choose};
-pub use self::influence::{Influence, UnknownInfluence};
+pub use self::choose::{Choice, Fleet, Fallback, Query, Scored, choose};
+pub use self::routing_mode::{RoutingMode, UnknownRoutingMode};
 pub use self::prompt::Prompt;
 
 /// Methods of selecting a worker.
@@ -22,7 +22,7 @@ pub enum Policy {
     /// Compares the workers that have most of the prompt with sampled others. The score consists of uncached tokens, the load of the
     /// whole mesh and the speed of the worker. The session breaks ties.
     #[default]
-    Mesh,
+    CacheAware,
     /// The least loaded worker. Counts the load of the whole mesh and ignores coverage.
     LeastLoad,
     /// Each worker in turn.
@@ -33,13 +33,13 @@ pub enum Policy {
 
 impl Policy {
     /// All policies.
-    pub const ALL: [Self; 4] = [Self::Mesh, Self::LeastLoad, Self::RoundRobin, Self::Sticky];
+    pub const ALL: [Self; 4] = [Self::CacheAware, Self::LeastLoad, Self::RoundRobin, Self::Sticky];
 
     /// Returns the name on the command line.
     #[must_use]
     pub const fn name(self) -> &'static str {
         match self {
-            Self::Mesh => "mesh",
+            Self::CacheAware => "cache-aware",
             Self::LeastLoad => "least-load",
             Self::RoundRobin => "round-robin",
             Self::Sticky => "sticky",
@@ -49,13 +49,13 @@ impl Policy {
     /// Returns whether the policy uses the load of other gateways.
     #[must_use]
     pub const fn uses_others_load(self) -> bool {
-        matches!(self, Self::Mesh | Self::LeastLoad)
+        matches!(self, Self::CacheAware | Self::LeastLoad)
     }
 
     /// Returns whether the policy uses coverage.
     #[must_use]
     pub const fn uses_coverage(self) -> bool {
-        matches!(self, Self::Mesh)
+        matches!(self, Self::CacheAware)
     }
 }
 
@@ -100,10 +100,10 @@ pub enum Reason {
     Load,
     /// It was the worker's turn.
     Turn,
-    /// The session decided. With `mesh`, only between equally good workers.
+    /// The session decided. With `cache-aware`, only between equally good workers.
     Session,
-    /// A gateway is silent, and it would select this worker for the prompt, too.
-    Home,
+    /// A gateway is unreachable, and it would select this worker for the prompt, too.
+    Fallback,
 }
 
 impl Reason {
@@ -116,7 +116,7 @@ impl Reason {
             Self::Load => "load",
             Self::Turn => "turn",
             Self::Session => "session",
-            Self::Home => "home",
+            Self::Fallback => "fallback",
         }
     }
 }

@@ -6,7 +6,7 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use covey_crdt::id::{Incarnation, Token};
+use covey_crdt::id::{Incarnation, BootId};
 use tokio::time::{sleep, timeout};
 use tracing::{info, warn};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
@@ -19,9 +19,9 @@ use crate::plugin::REGISTERS_SETTLE;
 /// Time limit for a health check.
 const HEALTH_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Maximum pause between two reads of the metrics while at least [`SILENT_SHARE_MIN`] of the other gateways are silent.
-const SILENT_PAUSE_MAX: Duration = Duration::from_secs(1);
-const SILENT_SHARE_MIN: f64 = 0.5;
+/// Maximum pause between two reads of the metrics while at least [`UNREACHABLE_SHARE_MIN`] of the other gateways are unreachable.
+const UNREACHABLE_PAUSE_MAX: Duration = Duration::from_secs(1);
+const UNREACHABLE_SHARE_MIN: f64 = 0.5;
 /// Minimum pause between two requested reports, multiplied by the number of gateways. Together, all gateways request at most five reports
 /// per second from a worker.
 const REPORT_PAUSE: Duration = Duration::from_millis(200);
@@ -67,12 +67,12 @@ fn apply(covey: &Covey, worker: &Worker, change: Option<HealthChange>) {
     match change {
         None => {}
         Some(HealthChange::Up) => {
-            covey.plugin().worker_masked(&worker.id, false);
+            covey.plugin().set_worker_unhealthy(&worker.id, false);
             worker.request_probe();
             info!(worker = %worker.id, url = worker.url, "worker is up");
         }
         Some(HealthChange::Down) => {
-            covey.plugin().worker_masked(&worker.id, true);
+            covey.plugin().set_worker_unhealthy(&worker.id, true);
             warn!(worker = %worker.id, url = worker.url, "worker is down: this gateway does not send requests to it");
         }
     }
@@ -122,12 +122,12 @@ pub(crate) async fn watch_metrics(covey: Arc<Covey>, workers: Vec<Arc<Worker>>) 
     }
 }
 
-/// Returns the pause until the next read. Only the workers report the requests of silent gateways.
+/// Returns the pause until the next read. Only the workers report the requests of unreachable gateways.
 fn pause(covey: &Covey) -> Duration {
     let pause = covey.config().probe_interval;
     let plugin = covey.plugin();
-    let is_short = plugin.silent_share() >= SILENT_SHARE_MIN && plugin.policy().uses_others_load();
-    if is_short { pause.min(SILENT_PAUSE_MAX) } else { pause }
+    let is_short = plugin.unreachable_share() >= UNREACHABLE_SHARE_MIN && plugin.policy().uses_others_load();
+    if is_short { pause.min(UNREACHABLE_PAUSE_MAX) } else { pause }
 }
 
 /// Applies metrics to one of the ranks. Returns whether a warning was logged.
@@ -147,11 +147,11 @@ fn apply_metrics(
     if started_at.is_removed() && !covey.may_return(&worker.id) {
         return false;
     }
-    let Ok(token) = Token::new(&found.token) else { return false };
+    let Ok(boot_id) = BootId::new(&found.boot_id) else { return false };
     let configured = covey.config().worker_capacity_tokens;
     let capacity = configured.or(found.capacity_tokens);
-    covey.plugin().worker_probed(&worker.id, started_at, token, capacity);
-    let untracked = found.token == UNTRACKED;
+    covey.plugin().worker_probed(&worker.id, started_at, boot_id, capacity);
+    let untracked = found.boot_id == UNTRACKED;
     if !warned && (untracked || capacity.is_none()) {
         warn!(worker = %worker.id, untracked, capacity_known = capacity.is_some(),
             "the metrics of the worker are incomplete: restarts are not detected (untracked), or its cache counts as \

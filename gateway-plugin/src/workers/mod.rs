@@ -22,10 +22,10 @@ pub use self::client::{POOL_IDLE, check_ca_bundle, http_client, is_local};
 pub(crate) use self::health::{unreachable, watch_health, watch_metrics};
 pub use self::probe::Requests;
 pub use self::spec::{InvalidWorker, WorkerSpec, is_localhost};
-use crate::load::Leg;
+use crate::load::Role;
 use crate::plugin::Detector;
 
-/// Health checks that must fail in a row before a worker is masked.
+/// Health checks that must fail in a row before a worker is unhealthy.
 const FAILURES_MAX: u32 = 2;
 
 /// Number of probes that differ from the mesh's record after which a name counts as used twice. A restart can cause one.
@@ -47,7 +47,7 @@ pub(crate) enum HealthChange {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Probed {
     /// Identifies the engine process.
-    pub token: String,
+    pub boot_id: String,
     /// Cache size in tokens, if the engine reports it.
     pub capacity_tokens: Option<u64>,
     /// Its requests, if the engine reports them.
@@ -73,7 +73,7 @@ struct Address {
     uri: Uri,
     created: Instant,
     /// Milliseconds from `created` to the last activity.
-    heard_ms: AtomicU64,
+    last_seen_ms: AtomicU64,
     probe_requested: Notify,
     report_requested: Notify,
 }
@@ -84,7 +84,7 @@ impl Address {
         Self {
             uri,
             created: Instant::now(),
-            heard_ms: AtomicU64::new(0),
+            last_seen_ms: AtomicU64::new(0),
             probe_requested: Notify::new(),
             report_requested: Notify::new(),
         }
@@ -101,7 +101,7 @@ pub struct Worker {
     /// Data-parallel rank; `None` if the engine has only one.
     pub rank: Option<u16>,
     /// The part of a request that it processes.
-    pub leg: Leg,
+    pub role: Role,
     /// Port on which a prefill worker of SGLang offers KV blocks.
     pub bootstrap_port: u16,
     address: Arc<Address>,
@@ -115,7 +115,7 @@ impl Worker {
             id: spec.id.clone(),
             url: spec.url.clone(),
             rank: spec.sent_rank(),
-            leg: spec.leg,
+            role: spec.role,
             bootstrap_port: spec.bootstrap_port,
             address: Arc::clone(address),
             state: Mutex::default(),
@@ -135,13 +135,13 @@ impl Worker {
     /// Records activity: the worker sent bytes or answered a probe.
     pub fn record_activity(&self) {
         let now_ms = u64::try_from(self.address.created.elapsed().as_millis()).unwrap_or(u64::MAX);
-        self.address.heard_ms.store(now_ms, Ordering::Relaxed);
+        self.address.last_seen_ms.store(now_ms, Ordering::Relaxed);
     }
 
     /// Returns the time since the last activity.
     pub fn silent_for(&self) -> Duration {
-        let heard = Duration::from_millis(self.address.heard_ms.load(Ordering::Relaxed));
-        self.address.created.elapsed().saturating_sub(heard)
+        let last_seen = Duration::from_millis(self.address.last_seen_ms.load(Ordering::Relaxed));
+        self.address.created.elapsed().saturating_sub(last_seen)
     }
 
     /// Requests a probe of the worker's address now.
@@ -204,7 +204,7 @@ impl Worker {
         if let Some(found) = found {
             let before = state.probed.replace(found.clone());
             drop(state);
-            if before.is_some_and(|before| before.token != found.token) {
+            if before.is_some_and(|before| before.boot_id != found.boot_id) {
                 // Reports of the previous process do not apply to this one.
                 self.detector().forget();
             }
@@ -214,9 +214,9 @@ impl Worker {
     /// Compares the engine that was found with the one that the mesh had under this name before the probe. If the engine here stays
     /// the same and the mesh has another one, other gateways use the name for another worker.
     pub(crate) fn compared(&self, mesh: &Incarnation, found: &Probed) {
-        let is_same = self.last_probe().is_some_and(|before| before.token == found.token);
+        let is_same = self.last_probe().is_some_and(|before| before.boot_id == found.boot_id);
         let is_known = mesh.counter > 0 && !mesh.is_removed();
-        let differs = is_same && is_known && mesh.token.as_str() != found.token;
+        let differs = is_same && is_known && mesh.boot_id.as_str() != found.boot_id;
         let mut state = self.state();
         state.disputes = if differs { state.disputes + 1 } else { state.disputes.saturating_sub(1) };
         if state.disputes >= DISPUTES {
@@ -271,7 +271,7 @@ impl Workers {
                 let same = known.filter(|known| {
                     known.url == spec.url
                         && known.rank == spec.sent_rank()
-                        && (known.leg, known.bootstrap_port) == (spec.leg, spec.bootstrap_port)
+                        && (known.role, known.bootstrap_port) == (spec.role, spec.bootstrap_port)
                 });
                 same.map_or_else(|| Arc::new(Worker::new(spec, &address)), Arc::clone)
             })

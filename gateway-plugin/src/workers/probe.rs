@@ -9,7 +9,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use covey_crdt::id::Token;
+use covey_crdt::id::BootId;
 use http::HeaderValue;
 use http::header::AUTHORIZATION;
 use serde_json::Value;
@@ -27,7 +27,7 @@ const REQUEST_GAUGES: [(&str, bool); 4] = [
     ("sglang:num_running_reqs", false),
     ("sglang:num_queue_reqs", true),
 ];
-/// Token of engines that do not report a start time.
+/// Boot ID of engines that do not report a start time.
 pub(super) const UNTRACKED: &str = "untracked";
 
 /// Requests that an engine reports.
@@ -53,7 +53,7 @@ impl Requests {
 /// Metrics of an address, with one or several engines.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Metrics {
-    token: String,
+    boot_id: String,
     /// Tokens in a block.
     pub(crate) block_tokens: Option<u32>,
     /// Cache size of all ranks together.
@@ -72,7 +72,7 @@ impl Metrics {
         let of_rank = |rank| if self.ranks.is_empty() { self.capacity_tokens } else { self.ranks.get(&rank).copied() };
         // Requests of all ranks together cannot be assigned to one.
         let requests = rank.map_or(self.requests, |rank| self.requests_of.get(&rank).copied());
-        Probed { token: self.token.clone(), capacity_tokens: rank.map_or(self.capacity_tokens, of_rank), requests }
+        Probed { boot_id: self.boot_id.clone(), capacity_tokens: rank.map_or(self.capacity_tokens, of_rank), requests }
     }
 
     /// Returns whether the cache size of a rank is that of all ranks.
@@ -120,15 +120,15 @@ async fn body(mut response: reqwest::Response) -> Option<String> {
 
 /// Reads Prometheus text.
 fn parse(text: &str) -> Metrics {
-    let mut token = UNTRACKED.to_owned();
+    let mut boot_id = UNTRACKED.to_owned();
     let (mut capacity, mut block_tokens): (Option<u64>, _) = (None, None);
     let mut ranks = BTreeMap::new();
     let (mut requests, mut requests_of): (Option<Requests>, BTreeMap<u16, Requests>) = (None, BTreeMap::new());
     for line in text.lines() {
         if let Some(rest) = line.strip_prefix("process_start_time_seconds") {
             let value = rest.rsplit_once('}').map_or(rest, |(_, value)| value).split_whitespace().next();
-            if let Some(value) = value.filter(|value| Token::new(value).is_ok()) {
-                value.clone_into(&mut token);
+            if let Some(value) = value.filter(|value| BootId::new(value).is_ok()) {
+                value.clone_into(&mut boot_id);
             }
         } else if let Some(labels) = line.strip_prefix("vllm:cache_config_info{") {
             let number = |name| label(labels, name).and_then(|value| value.parse::<u64>().ok());
@@ -151,7 +151,7 @@ fn parse(text: &str) -> Metrics {
         }
     }
     let capacity_tokens = capacity.filter(|tokens| *tokens > 0);
-    Metrics { token, block_tokens, capacity_tokens, ranks, requests, requests_of }
+    Metrics { boot_id, block_tokens, capacity_tokens, ranks, requests, requests_of }
 }
 
 /// Returns rank and value of a gauge of requests.
@@ -202,7 +202,7 @@ mod tests {
     #[test]
     fn metrics_of_vllm_contain_start_time_and_capacity() {
         let expected = Probed {
-            token: "1.76440000123e+09".to_owned(),
+            boot_id: "1.76440000123e+09".to_owned(),
             capacity_tokens: Some(120_000),
             requests: Some(Requests { running: 3, waiting: 0 }),
         };
@@ -225,7 +225,7 @@ mod tests {
     #[test]
     fn other_text_is_an_untracked_engine_of_unknown_capacity() {
         for text in ["", "<html>", "vllm:cache_config_info{block_size=\"16\"", "process_start_time_seconds\n"] {
-            let expected = Probed { token: UNTRACKED.to_owned(), capacity_tokens: None, requests: None };
+            let expected = Probed { boot_id: UNTRACKED.to_owned(), capacity_tokens: None, requests: None };
             assert_eq!((parse(text).of(None), parse(text).of(Some(1))), (expected.clone(), expected), "{text:?}");
         }
         let unknown = "vllm:cache_config_info{block_size=\"16\",num_gpu_blocks=\"None\"} 1.0\n";

@@ -5,7 +5,7 @@ use std::fmt;
 use covey_crdt::id::WorkerId;
 use url::{Host, Url};
 
-use crate::load::Leg;
+use crate::load::Role;
 
 /// Default port on which a prefill worker of SGLang offers KV blocks.
 const BOOTSTRAP_PORT: u16 = 8_998;
@@ -41,7 +41,7 @@ pub struct WorkerSpec {
     /// Number of data-parallel ranks at the URL. This worker is one of them.
     pub ranks: u16,
     /// The part of a request that it processes.
-    pub leg: Leg,
+    pub role: Role,
     /// Port on which a prefill worker of SGLang offers KV blocks.
     pub bootstrap_port: u16,
     /// Whether it gets no requests, for example because it is not ready. Its coverage stays.
@@ -73,7 +73,7 @@ impl WorkerSpec {
             loopback: is_loopback(&url),
             url: canonical,
             ranks: 1,
-            leg: Leg::Single,
+            role: Role::Both,
             bootstrap_port: BOOTSTRAP_PORT,
             is_drained: false,
         })

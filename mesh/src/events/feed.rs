@@ -38,14 +38,14 @@ impl Role {
     }
 }
 
-/// Accuracy of an ingester. It is never `Exact` if the cache may differ (I12).
+/// Accuracy of a subscriber. It is never `Exact` if the cache may differ (I12).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum FeedHealth {
     /// No events and no replies arrive from the worker.
     #[default]
     Stale,
-    /// The content of the cache before the ingester started is unknown.
+    /// The content of the cache before the subscriber started is unknown.
     Bootstrapping,
     /// Events are missing and have been requested.
     Gap,
@@ -66,15 +66,15 @@ impl FeedHealth {
     }
 }
 
-/// Progress of an ingester.
+/// Progress of a subscriber.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FeedReport {
-    /// Accuracy of the ingester.
+    /// Accuracy of the subscriber.
     #[serde(rename = "state")]
     pub health: FeedHealth,
     /// Milliseconds since `health` last changed.
     pub since_ms: u64,
-    /// Milliseconds since the last sign of life on the event stream; `None` before the first.
+    /// Milliseconds since the last sign of replica ID on the event stream; `None` before the first.
     pub proven_ms: Option<u64>,
     /// Milliseconds between the creation of an event and its ingestion, by the two clocks.
     pub lag_ms: Option<u64>,

@@ -1,4 +1,4 @@
-//! Engine events: which gateway reads the feed of which worker, publishing its ops, and handing over ingester state.
+//! Engine events: which gateway reads the feed of which worker, publishing its ops, and handing over subscriber state.
 //!
 //! The first two gateways in the rendezvous order of a worker read its events. The first one publishes. The second one publishes
 //! ops that are still missing after 300 ms, so no gateway has to detect a failure. An op is the same on every gateway (P3).
@@ -15,23 +15,23 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
 use covey_crdt::codec::encode_stored;
-use covey_crdt::id::{LifeId, WorkerId};
+use covey_crdt::id::{ReplicaId, WorkerId};
 use covey_crdt::keyspace::Keyspace;
 use covey_crdt::lattice::Merged;
 use covey_crdt::limits::KEYSPACES_PER_WORKER_MAX;
-use covey_crdt::plant::{Plant, planted};
+use covey_crdt::mutant::{Mutant, is_active};
 use covey_crdt::stored::{Added, FeedGap, FeedState, StoredKey, StoredOp};
 use covey_crdt::table::Table;
 
 use self::feed::{FeedReport, Role};
-pub(crate) use self::superseded::raise_floor;
+pub(crate) use self::superseded::raise_watermark;
 pub(crate) use self::transfer::can_hand_off;
 use self::transfer::{Exports, Fetches};
 use crate::context::Context;
 use crate::input::MonoTime;
 use crate::limits::{CONFLICT_DOUBLINGS, CONFLICT_MS, FEED_STUCK_MS, REPORT_MS, SEQ_MAX, TAKEOVER_MS, UNPUBLISHED_MAX};
 use crate::log::Logs;
-use crate::observe::note::Note;
+use crate::observe::mesh_event::MeshEvent;
 use crate::observe::summary::FeedSeen;
 use crate::output::{FeedCommand, Output};
 
@@ -44,7 +44,7 @@ struct Feed {
     reported_at: MonoTime,
     /// Version of the last change of role or health.
     version: u64,
-    /// Ops of the local ingester that are not replicated yet, with the time of their creation.
+    /// Ops of the local subscriber that are not replicated yet, with the time of their creation.
     unpublished: VecDeque<(StoredOp, MonoTime)>,
     /// Keyspaces of its events.
     keyspaces: Vec<Arc<Keyspace>>,
@@ -54,8 +54,8 @@ struct Feed {
     queued_since: Option<MonoTime>,
     /// Last position at which a new generation was requested, its time, and the number of requests in this incarnation.
     conflict: Option<(StoredKey, MonoTime, u32)>,
-    /// Whether the local ingester has created other ops than the replicated ones. Then its next ops do not follow the
-    /// replicated state. They are dropped until it starts a new generation or receives the state of another ingester.
+    /// Whether the local subscriber has created other ops than the replicated ones. Then its next ops do not follow the
+    /// replicated state. They are dropped until it starts a new generation or receives the state of another subscriber.
     differs: bool,
 }
 
@@ -77,12 +77,12 @@ impl Feed {
         op.is_last && removed > 0 && self.retained == 0
     }
 
-    /// Compares an op of the local ingester with the replicated one at its position.
+    /// Compares an op of the local subscriber with the replicated one at its position.
     fn compare(&mut self, ctx: &mut Context, logs: &Logs, op: &StoredOp) {
         if !self.differs && logs.contradicts(op, &encode_stored(op)) {
             self.differs = true;
             self.unpublished.clear();
-            ctx.note(Note::FeedConflict { worker: op.worker.clone(), peer: ctx.life });
+            ctx.record_event(MeshEvent::FeedConflict { worker: op.worker.clone(), peer: ctx.replica_id });
         }
     }
 }
@@ -97,7 +97,7 @@ pub(crate) struct Events {
     /// Time of the next assignment of roles.
     assign_at: MonoTime,
     /// Gateways that could own feeds at the last assignment.
-    fit: Vec<(covey_crdt::id::GatewayName, LifeId)>,
+    fit: Vec<(covey_crdt::id::GatewayName, ReplicaId)>,
     version: u64,
     /// Whether a role or the health of a feed changed since the last summary.
     pub(crate) has_news: bool,
@@ -117,7 +117,7 @@ impl Events {
         self.feeds.get(worker).map_or(Role::Off, |feed| feed.role)
     }
 
-    /// Records the progress of the local ingester.
+    /// Records the progress of the local subscriber.
     pub(crate) fn on_report(&mut self, now: MonoTime, worker: &WorkerId, report: FeedReport) {
         let Some(feed) = self.feeds.get_mut(worker) else { return };
         if feed.report.health != report.health {
@@ -128,18 +128,18 @@ impl Events {
         (feed.report, feed.reported_at) = (report, now);
     }
 
-    /// Handles an op of the local ingester.
+    /// Handles an op of the local subscriber.
     pub(crate) fn on_op(&mut self, ctx: &mut Context, logs: &mut Logs, op: StoredOp) {
         let worker = op.worker.clone();
         let Some(feed) = self.feeds.get_mut(&worker).filter(|feed| feed.role.ingests()) else {
-            return ctx.note(Note::FeedOpDropped);
+            return ctx.record_event(MeshEvent::FeedOpDropped);
         };
         feed.differs &= !op.begins;
         if logs.replica.feed(&worker).is_some_and(|state| op.key <= state.key) {
             return feed.compare(ctx, logs, &op);
         }
         if feed.differs {
-            return ctx.note(Note::FeedOpDropped);
+            return ctx.record_event(MeshEvent::FeedOpDropped);
         }
         for lane in &op.lanes {
             feed.add_keyspace(&lane.keyspace);
@@ -147,15 +147,15 @@ impl Events {
         if feed.unpublished.len() >= UNPUBLISHED_MAX {
             feed.unpublished.clear();
             ctx.output(Output::Feed(FeedCommand::OpenGeneration { worker }));
-            return ctx.note(Note::FeedOpDropped);
+            return ctx.record_event(MeshEvent::FeedOpDropped);
         }
-        feed.unpublished.push_back((planted_impurity(op, ctx.life), ctx.now));
+        feed.unpublished.push_back((mutant_impurity(op, ctx.replica_id), ctx.now));
         if feed.role == Role::Publisher {
             self.publish(ctx, logs, &worker);
         }
     }
 
-    /// Publishes the local ingester's ops that follow the replicated state. Returns whether there were any.
+    /// Publishes the local subscriber's ops that follow the replicated state. Returns whether there were any.
     fn publish(&mut self, ctx: &mut Context, logs: &mut Logs, worker: &WorkerId) -> bool {
         let Some(feed) = self.feeds.get_mut(worker) else { return false };
         let (mut has_published, mut is_cleared) = (false, false);
@@ -176,7 +176,7 @@ impl Events {
         has_published
     }
 
-    /// Publishes ops that the publisher should have published. If ops before them were lost with their gateways, the ingester
+    /// Publishes ops that the publisher should have published. If ops before them were lost with their gateways, the subscriber
     /// starts a new generation.
     fn take_over(&mut self, ctx: &mut Context, logs: &mut Logs) {
         let (mut late, mut differing) = (Vec::new(), Vec::new());
@@ -201,7 +201,7 @@ impl Events {
         }
         for (worker, is_stuck) in late {
             if self.publish(ctx, logs, &worker) {
-                ctx.note(Note::TakenOver { worker });
+                ctx.record_event(MeshEvent::TakenOver { worker });
             } else if is_stuck && let Some(feed) = self.feeds.get_mut(&worker) {
                 feed.unpublished.clear();
                 ctx.output(Output::Feed(FeedCommand::OpenGeneration { worker }));
@@ -209,16 +209,16 @@ impl Events {
         }
     }
 
-    /// Handles feeds with a state that differs from a peer's at the same position: an ingester or a replica is faulty.
+    /// Handles feeds with a state that differs from a peer's at the same position: a subscriber or a replica is faulty.
     pub(crate) fn on_conflicts(&mut self, ctx: &mut Context, logs: &mut Logs) {
         while let Some((worker, key, peer)) = logs.conflicts.pop_front() {
             if self.open_generation(ctx, &worker, key) {
-                ctx.note(Note::FeedConflict { worker, peer });
+                ctx.record_event(MeshEvent::FeedConflict { worker, peer });
             }
         }
     }
 
-    /// Requests a new generation from the local ingester if this gateway publishes the feed or the ingester differs. A generation
+    /// Requests a new generation from the local subscriber if this gateway publishes the feed or the subscriber differs. A generation
     /// can contain a million blocks, so the delay between two requests doubles. Returns whether this is a new conflict.
     fn open_generation(&mut self, ctx: &mut Context, worker: &WorkerId, key: StoredKey) -> bool {
         let Some(feed) = self.feeds.get_mut(worker) else { return false };
@@ -254,7 +254,7 @@ impl Events {
     }
 }
 
-/// Returns the last report with its age added. An ingester without reports is stale (I12).
+/// Returns the last report with its age added. A subscriber without reports is stale (I12).
 fn aged(feed: &Feed, now: MonoTime) -> FeedReport {
     let age_ms = now.since_ms(feed.reported_at);
     let mut report = feed.report;
@@ -268,10 +268,10 @@ fn aged(feed: &Feed, now: MonoTime) -> FeedReport {
     report
 }
 
-/// [`Plant::FeedOpImpure`]: the op depends on the gateway that created it.
-fn planted_impurity(mut op: StoredOp, life: LifeId) -> StoredOp {
-    if planted(Plant::FeedOpImpure) {
-        let extra = covey_crdt::hash::BlockHash((life.0 >> 64) as u64);
+/// [`Mutant::FeedOpImpure`]: the op depends on the gateway that created it.
+fn mutant_impurity(mut op: StoredOp, replica_id: ReplicaId) -> StoredOp {
+    if is_active(Mutant::FeedOpImpure) {
+        let extra = covey_crdt::hash::BlockHash((replica_id.0 >> 64) as u64);
         if let Some(lane) = op.lanes.first_mut() {
             lane.added.push(Added::of(&[extra], 0));
         }

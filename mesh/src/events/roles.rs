@@ -4,12 +4,12 @@
 //! each side assigns all workers to its own gateways.
 //!
 //! The owners of a worker are the first gateways in the order of a rendezvous hash. The first one publishes the feed and expires idle
-//! placements, the second is the standby. If gateways disagree about the owner, no harm is done: both publish floor raises and feed
+//! placements, the second is the standby. If gateways disagree about the owner, no harm is done: both publish watermark raises and feed
 //! ops that do not depend on the publisher.
 //!
 //! Not here: publishing (`events`).
 
-use covey_crdt::id::{GatewayName, LifeId, WorkerId};
+use covey_crdt::id::{GatewayName, ReplicaId, WorkerId};
 use covey_crdt::limits::WORKERS_MAX;
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
@@ -67,13 +67,13 @@ impl Events {
     }
 
     /// Returns the gateways that can own feeds.
-    fn fit_gateways(&self, ctx: &Context, members: &Members, config: &NodeConfig) -> Vec<(GatewayName, LifeId)> {
+    fn fit_gateways(&self, ctx: &Context, members: &Members, config: &NodeConfig) -> Vec<(GatewayName, ReplicaId)> {
         // This gateway waits a little longer than its peers do, so that it does not own every feed for a moment.
-        let own = self.fit_since.map(|since| (&config.name, ctx.life, since.plus_ms(2 * EXCHANGE_MS)));
-        let peers = members.peers.iter().filter_map(|(life, peer)| Some((peer.name.as_ref()?, *life, peer.fit_since?)));
+        let own = self.fit_since.map(|since| (&config.name, ctx.replica_id, since.plus_ms(2 * EXCHANGE_MS)));
+        let peers = members.peers.iter().filter_map(|(replica_id, peer)| Some((peer.name.as_ref()?, *replica_id, peer.fit_since?)));
         let is_settled = |since: MonoTime| ctx.now.since_ms(since) >= SETTLE_MS || !config.expect_peers;
         let settled = own.into_iter().chain(peers).filter(|(_, _, since)| is_settled(*since));
-        settled.map(|(name, life, _)| (name.clone(), life)).collect()
+        settled.map(|(name, replica_id, _)| (name.clone(), replica_id)).collect()
     }
 
     fn assign(&mut self, ctx: &mut Context, logs: &mut Logs, members: &Members, config: &NodeConfig) {
@@ -85,8 +85,8 @@ impl Events {
             return;
         }
         self.assign_at = ctx.now.plus_ms(ASSIGN_MS);
-        // An ingester without a state requests a replay from its engine, so only a few start at a time.
-        let mut starts = self.fetches.ingester_states();
+        // A subscriber without a state requests a replay from its engine, so only a few start at a time.
+        let mut starts = self.fetches.subscriber_states();
         let mut roles = Vec::new();
         for worker in &self.readable {
             let next = self.next_role(ctx, logs, worker, &fit);
@@ -108,11 +108,11 @@ impl Events {
         }
     }
 
-    fn next_role(&self, ctx: &Context, logs: &Logs, worker: &WorkerId, fit: &[(GatewayName, LifeId)]) -> Role {
+    fn next_role(&self, ctx: &Context, logs: &Logs, worker: &WorkerId, fit: &[(GatewayName, ReplicaId)]) -> Role {
         let (first, second) = first_two(worker, fit);
-        let wanted = if first == Some(ctx.life) {
+        let wanted = if first == Some(ctx.replica_id) {
             Role::Publisher
-        } else if second == Some(ctx.life) {
+        } else if second == Some(ctx.replica_id) {
             Role::Standby
         } else {
             Role::Off
@@ -149,8 +149,8 @@ impl Events {
         }
     }
 
-    /// Keeps roles and ingesters in a new life. They are assigned again once the gateway is reachable.
-    pub(crate) fn begin_life(&mut self, now: MonoTime) {
+    /// Keeps roles and subscribers in a new replica ID. They are assigned again once the gateway is reachable.
+    pub(crate) fn adopt_replica_id(&mut self, now: MonoTime) {
         self.fetches = super::Fetches::default();
         self.exports = super::Exports::default();
         (self.fit_since, self.assign_at) = (None, now);
@@ -174,12 +174,12 @@ pub(crate) fn is_owner(config: &NodeConfig, members: &Members, worker: &WorkerId
     owner(worker, members.live_names().chain([&config.name])) == Some(&config.name)
 }
 
-/// Returns the first and the second owner of a worker's feed. Of two lives with one name, the newer one counts.
-fn first_two(worker: &WorkerId, fit: &[(GatewayName, LifeId)]) -> (Option<LifeId>, Option<LifeId>) {
+/// Returns the first and the second owner of a worker's feed. Of two replica IDs with one name, the newer one counts.
+fn first_two(worker: &WorkerId, fit: &[(GatewayName, ReplicaId)]) -> (Option<ReplicaId>, Option<ReplicaId>) {
     let (mut first, mut second) = (None, None);
-    for (name, life) in fit {
-        let next = Some((rank(worker, name), name, *life));
-        let has_name = |owner: Option<(u64, &GatewayName, LifeId)>| owner.is_some_and(|(_, known, _)| known == name);
+    for (name, replica_id) in fit {
+        let next = Some((rank(worker, name), name, *replica_id));
+        let has_name = |owner: Option<(u64, &GatewayName, ReplicaId)>| owner.is_some_and(|(_, known, _)| known == name);
         if has_name(first) {
             first = first.max(next);
         } else if next > first {
@@ -188,7 +188,7 @@ fn first_two(worker: &WorkerId, fit: &[(GatewayName, LifeId)]) -> (Option<LifeId
             second = next;
         }
     }
-    (first.map(|(_, _, life)| life), second.map(|(_, _, life)| life))
+    (first.map(|(_, _, replica_id)| replica_id), second.map(|(_, _, replica_id)| replica_id))
 }
 
 #[cfg(test)]

@@ -1,7 +1,7 @@
 //! Placements in a keyspace with engine events: they cover the time until the events arrive, then the events take precedence.
 //! If the engine clears its cache, they are removed at once.
 //!
-//! The publisher of a complete feed raises the floor of older placements. These floors are ops in the log of the gateway, not of the feed
+//! The publisher of a complete feed raises the watermark of older placements. These watermarks are ops in the log of the gateway, not of the feed
 //! (P3).
 //!
 //! Not here: expiry of idle placements (`idle_placements`).
@@ -9,11 +9,11 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use covey_crdt::id::{LifeId, WorkerId};
+use covey_crdt::id::{ReplicaId, WorkerId};
 use covey_crdt::keyspace::Keyspace;
 use covey_crdt::limits::KEYSPACES_PER_WORKER_MAX;
-use covey_crdt::op::{FloorRaise, Op};
-use covey_crdt::stamp::{Hlc, Rank, Stamp};
+use covey_crdt::op::{WatermarkRaise, Op};
+use covey_crdt::timestamp::{Hlc, Rank, Timestamp};
 
 use super::Events;
 use super::feed::{FeedHealth, Role};
@@ -28,14 +28,14 @@ impl Events {
     pub(crate) fn remove_cleared(&mut self, ctx: &mut Context, logs: &mut Logs, may_publish: bool) {
         while let Some(worker) = self.cleared.pop_first() {
             if let Some(feed) = self.feeds.get(&worker).filter(|_| may_publish) {
-                let through = logs.stamp(ctx);
+                let through = logs.timestamp(ctx);
                 remove_placements(ctx, logs, &worker, &feed.keyspaces, through);
             }
         }
     }
 
     /// Removes placements that the events of published feeds have superseded.
-    pub(crate) fn expire_superseded(&mut self, ctx: &mut Context, logs: &mut Logs, loads: &Loads, live: &[LifeId]) {
+    pub(crate) fn expire_superseded(&mut self, ctx: &mut Context, logs: &mut Logs, loads: &Loads, live: &[ReplicaId]) {
         if ctx.now < self.superseded_at {
             return;
         }
@@ -52,7 +52,7 @@ impl Events {
             let queued_ms = feed.queued_since.map_or(0, |since| ctx.now.since_ms(since));
             let age_ms = SUPERSEDED_MS + queued_ms.min(SUPERSEDED_QUEUED_MS);
             let Some(through) = ctx.wall.0.checked_sub(age_ms) else { continue };
-            let through = Stamp { hlc: Hlc::new(through, 0), life: LifeId(0) };
+            let through = Timestamp { hlc: Hlc::new(through, 0), replica_id: ReplicaId(0) };
             remove_placements(ctx, logs, worker, &feed.keyspaces, through);
         }
     }
@@ -64,27 +64,27 @@ fn remove_placements(
     logs: &mut Logs,
     worker: &WorkerId,
     keyspaces: &[Arc<Keyspace>],
-    through: Stamp,
+    through: Timestamp,
 ) {
     let holders = logs.replica.holders_in(worker).filter(|(keyspace, placed)| {
-        keyspaces.contains(*keyspace) && placed.segments(None).next().is_some_and(|oldest| oldest.stamp < through)
+        keyspaces.contains(*keyspace) && placed.segments(None).next().is_some_and(|oldest| oldest.timestamp < through)
     });
     let keyspaces: Vec<_> = holders.map(|(keyspace, _)| Arc::clone(keyspace)).collect();
     for keyspace in keyspaces {
-        raise_floor(ctx, logs, worker, keyspace, through);
+        raise_watermark(ctx, logs, worker, keyspace, through);
     }
 }
 
-/// Publishes a floor raise that removes placements up to `through`.
-pub(crate) fn raise_floor(
+/// Publishes a watermark raise that removes placements up to `through`.
+pub(crate) fn raise_watermark(
     ctx: &mut Context,
     logs: &mut Logs,
     worker: &WorkerId,
     keyspace: Arc<Keyspace>,
-    through: Stamp,
+    through: Timestamp,
 ) {
     let Some(incarnation) = logs.replica.record(worker).map(|record| record.incarnation.clone()) else { return };
-    let stamp = logs.stamp(ctx);
-    let floor = Rank::whole(through.min(stamp));
-    logs.publish(ctx, &Op::Floor(FloorRaise { worker: worker.clone(), keyspace, incarnation, floor, stamp }));
+    let timestamp = logs.timestamp(ctx);
+    let watermark = Rank::whole(through.min(timestamp));
+    logs.publish(ctx, &Op::Watermark(WatermarkRaise { worker: worker.clone(), keyspace, incarnation, watermark, timestamp }));
 }

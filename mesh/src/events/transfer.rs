@@ -1,16 +1,16 @@
 //! Transfers of whole states between two gateways, chunk by chunk: the state of a feed without retained ops, and the
-//! state of an ingester for its successor.
+//! state of a subscriber for its successor.
 //!
 //! The sender freezes the state, so that all chunks belong together. The receiver requests each chunk.
 //!
-//! Not here: the content (`covey_crdt::codec`, the gateway's ingester). Upholds I9: few transfers at a time, limited in size and
+//! Not here: the content (`covey_crdt::codec`, the gateway's subscriber). Upholds I9: few transfers at a time, limited in size and
 //! time.
 
 use std::collections::{BTreeMap, VecDeque};
 
 use bytes::Bytes;
 use covey_crdt::codec::{decode_feed, encode_stored};
-use covey_crdt::id::{LifeId, WorkerId};
+use covey_crdt::id::{ReplicaId, WorkerId};
 use covey_crdt::lattice::Merged;
 use serde_bytes::ByteBuf;
 
@@ -22,7 +22,7 @@ use crate::input::MonoTime;
 use crate::limits::{TRANSFER_BYTES_MAX, TRANSFER_CHUNK_BYTES, TRANSFER_MS, TRANSFERS_MAX};
 use crate::log::Logs;
 use crate::members::Members;
-use crate::observe::note::Note;
+use crate::observe::mesh_event::MeshEvent;
 use crate::output::{FeedCommand, Output};
 use crate::repair::Budget;
 use crate::wire::{Message, TransferChunk, TransferRequest};
@@ -32,15 +32,15 @@ use crate::wire::{Message, TransferChunk, TransferRequest};
 enum Kind {
     /// Replicated state of a feed.
     Feed,
-    /// State of an ingester.
-    Ingester,
+    /// State of a subscriber.
+    Subscriber,
 }
 
 impl Kind {
     const fn from_byte(byte: u8) -> Option<Self> {
         match byte {
             0 => Some(Self::Feed),
-            1 => Some(Self::Ingester),
+            1 => Some(Self::Subscriber),
             _ => None,
         }
     }
@@ -58,12 +58,12 @@ struct Export {
 
 /// States that are sent to peers.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Exports(BTreeMap<(LifeId, Key), Export>);
+pub(super) struct Exports(BTreeMap<(ReplicaId, Key), Export>);
 
 /// A state that is received from a peer.
 #[derive(Clone, Debug)]
 struct Fetch {
-    from: LifeId,
+    from: ReplicaId,
     id: u64,
     bytes: Vec<u8>,
     progress_at: MonoTime,
@@ -73,14 +73,14 @@ struct Fetch {
 #[derive(Clone, Debug, Default)]
 pub(super) struct Fetches {
     open: BTreeMap<Key, Fetch>,
-    waiting: VecDeque<(Key, LifeId)>,
+    waiting: VecDeque<(Key, ReplicaId)>,
 }
 
 impl Fetches {
-    /// Returns the number of ingester states that are being fetched or wait.
-    pub(super) fn ingester_states(&self) -> usize {
+    /// Returns the number of subscriber states that are being fetched or wait.
+    pub(super) fn subscriber_states(&self) -> usize {
         let keys = self.open.keys().chain(self.waiting.iter().map(|(key, _)| key));
-        keys.filter(|(kind, _)| *kind == Kind::Ingester).count()
+        keys.filter(|(kind, _)| *kind == Kind::Subscriber).count()
     }
 
     fn contains(&self, key: &Key) -> bool {
@@ -99,13 +99,13 @@ impl Events {
     }
 
     /// Fetches the state of a feed from a peer.
-    pub(crate) fn fetch_feed(&mut self, ctx: &mut Context, worker: WorkerId, from: LifeId) {
+    pub(crate) fn fetch_feed(&mut self, ctx: &mut Context, worker: WorkerId, from: ReplicaId) {
         self.fetch(ctx, (Kind::Feed, worker), from);
     }
 
-    /// Fetches the state of another gateway's ingester for the local one.
-    pub(crate) fn request_hand_off(&mut self, ctx: &mut Context, worker: WorkerId, givers: &[LifeId]) {
-        let key = (Kind::Ingester, worker.clone());
+    /// Fetches the state of another gateway's subscriber for the local one.
+    pub(crate) fn request_hand_off(&mut self, ctx: &mut Context, worker: WorkerId, givers: &[ReplicaId]) {
+        let key = (Kind::Subscriber, worker.clone());
         self.fetches.open.remove(&key);
         match ctx.pick(givers) {
             Some(giver) => self.fetch(ctx, key, giver),
@@ -113,7 +113,7 @@ impl Events {
         }
     }
 
-    fn fetch(&mut self, ctx: &mut Context, key: Key, from: LifeId) {
+    fn fetch(&mut self, ctx: &mut Context, key: Key, from: ReplicaId) {
         if !self.fetches.contains(&key) {
             self.fetches.waiting.push_back((key, from));
             self.start_fetches(ctx);
@@ -129,13 +129,13 @@ impl Events {
         }
     }
 
-    /// Sends a chunk, or starts the export of an ingester's state.
+    /// Sends a chunk, or starts the export of a subscriber's state.
     pub(crate) fn on_request(
         &mut self,
         ctx: &mut Context,
         logs: &Logs,
         budget: &mut Budget,
-        from: LifeId,
+        from: ReplicaId,
         message: &TransferRequest,
     ) {
         let (Some(kind), Ok(worker)) = (Kind::from_byte(message.kind), WorkerId::new(&message.worker, message.rank))
@@ -155,7 +155,7 @@ impl Events {
                     let state = logs.replica.whole_feed(&worker);
                     Some(state.map_or_else(Bytes::new, |state| Bytes::from(encode_stored(&state))))
                 }
-                Kind::Ingester => {
+                Kind::Subscriber => {
                     ctx.output(Output::Feed(FeedCommand::Export { to: from, worker }));
                     None
                 }
@@ -172,24 +172,24 @@ impl Events {
         }
     }
 
-    /// Sends the first chunk of an ingester state that the host exported. Its ops are published first: the successor publishes only
+    /// Sends the first chunk of a subscriber state that the host exported. Its ops are published first: the successor publishes only
     /// later ones.
     pub(crate) fn on_export(
         &mut self,
         ctx: &mut Context,
         logs: &mut Logs,
         budget: &mut Budget,
-        to: LifeId,
+        to: ReplicaId,
         worker: WorkerId,
         state: Option<Bytes>,
     ) {
         let _has_ops = self.publish(ctx, logs, &worker);
-        let key = (to, (Kind::Ingester, worker));
+        let key = (to, (Kind::Subscriber, worker));
         let Some(export) = self.exports.0.get_mut(&key).filter(|export| export.bytes.is_none()) else { return };
         let bytes = state.filter(|state| state.len() <= TRANSFER_BYTES_MAX).unwrap_or_default();
         let (_, (_, worker)) = &key;
         let (name, rank) = (worker.name().to_owned(), worker.rank());
-        let request = TransferRequest { kind: Kind::Ingester as u8, worker: name, rank, id: export.id, offset: 0 };
+        let request = TransferRequest { kind: Kind::Subscriber as u8, worker: name, rank, id: export.id, offset: 0 };
         send_chunk(ctx, to, &request, &bytes, budget);
         if bytes.len() <= TRANSFER_CHUNK_BYTES {
             self.exports.0.remove(&key);
@@ -199,7 +199,7 @@ impl Events {
     }
 
     /// Handles a chunk: requests the next one, or completes the transfer.
-    pub(crate) fn on_chunk(&mut self, ctx: &mut Context, logs: &mut Logs, from: LifeId, message: &TransferChunk) {
+    pub(crate) fn on_chunk(&mut self, ctx: &mut Context, logs: &mut Logs, from: ReplicaId, message: &TransferChunk) {
         let (Some(kind), Ok(worker)) = (Kind::from_byte(message.kind), WorkerId::new(&message.worker, message.rank))
         else {
             return ctx.malformed(from, 0);
@@ -228,7 +228,7 @@ impl Events {
         let from = self.fetches.open.remove(&key).map(|fetch| fetch.from);
         let (kind, worker) = key;
         match (kind, bytes) {
-            (Kind::Ingester, state) => {
+            (Kind::Subscriber, state) => {
                 if let Some(feed) = self.feeds.get_mut(&worker).filter(|_| state.is_some()) {
                     feed.differs = false;
                 }
@@ -237,7 +237,7 @@ impl Events {
             (Kind::Feed, Some(bytes)) => match decode_feed(&bytes) {
                 Ok(state) if state.worker == worker => {
                     if logs.install_feed(ctx, &state) == Merged::Changed {
-                        ctx.note(Note::FeedFetched { worker, bytes: bytes.len() as u64 });
+                        ctx.record_event(MeshEvent::FeedFetched { worker, bytes: bytes.len() as u64 });
                     }
                 }
                 _ => from.into_iter().for_each(|from| ctx.malformed(from, 0)),
@@ -263,7 +263,7 @@ impl Events {
     }
 
     /// Ends transfers with a peer after its link went down.
-    pub(crate) fn on_link_down(&mut self, ctx: &mut Context, logs: &mut Logs, peer: LifeId) {
+    pub(crate) fn on_link_down(&mut self, ctx: &mut Context, logs: &mut Logs, peer: ReplicaId) {
         self.exports.0.retain(|(to, _), _| *to != peer);
         let waiting = std::mem::take(&mut self.fetches.waiting);
         let (lost, kept): (VecDeque<_>, VecDeque<_>) = waiting.into_iter().partition(|(_, from)| *from == peer);
@@ -275,18 +275,18 @@ impl Events {
     }
 }
 
-/// Returns whether a gateway with this health can hand over the state of its ingester.
+/// Returns whether a gateway with this health can hand over the state of its subscriber.
 pub(crate) fn can_hand_off(health: FeedHealth) -> bool {
     health != FeedHealth::Stale
 }
 
-fn request(ctx: &mut Context, (kind, worker): &Key, from: LifeId, id: u64, offset: usize) {
+fn request(ctx: &mut Context, (kind, worker): &Key, from: ReplicaId, id: u64, offset: usize) {
     let (name, rank) = (worker.name().to_owned(), worker.rank());
     let message = TransferRequest { kind: *kind as u8, worker: name, rank, id, offset: offset as u64 };
     ctx.send(from, Class::Control, &Message::TransferRequest(message));
 }
 
-fn send_chunk(ctx: &mut Context, to: LifeId, request: &TransferRequest, state: &Bytes, budget: &mut Budget) {
+fn send_chunk(ctx: &mut Context, to: ReplicaId, request: &TransferRequest, state: &Bytes, budget: &mut Budget) {
     let offset = usize::try_from(request.offset).unwrap_or(usize::MAX).min(state.len());
     let end = (offset + TRANSFER_CHUNK_BYTES).min(state.len());
     budget.spend(end - offset);

@@ -9,7 +9,7 @@ use covey_crdt::chain::{ChainChunk, Tags, Tip};
 use covey_crdt::change::BlockRef;
 use covey_crdt::codec::{DecodeError, decode_chunks, encode_chunks};
 use covey_crdt::hash::PathId;
-use covey_crdt::id::LifeId;
+use covey_crdt::id::ReplicaId;
 use serde_bytes::ByteBuf;
 
 use super::Logs;
@@ -18,7 +18,7 @@ use crate::class::Class;
 use crate::context::Context;
 use crate::input::MonoTime;
 use crate::limits::{CONTENT_REQUEST_MAX, RETRY_MS, STAGED_MAX, STAGED_MS};
-use crate::observe::note::Note;
+use crate::observe::mesh_event::MeshEvent;
 use crate::wire::{Content, ContentRequest, Message, Ops, Row, rows};
 
 /// Chain content that the next op of a log needs.
@@ -34,7 +34,7 @@ pub(super) struct MissingContent {
 
 impl Logs {
     /// Stores the content of a frame until its ops arrive. Returns whether it continues content that is missing here.
-    pub(super) fn learn(&mut self, ctx: &mut Context, from: LifeId, content: &Content) -> Result<bool, DecodeError> {
+    pub(super) fn learn(&mut self, ctx: &mut Context, from: ReplicaId, content: &Content) -> Result<bool, DecodeError> {
         if content.chunks.is_empty() {
             return Ok(false);
         }
@@ -75,7 +75,7 @@ impl Logs {
     pub(crate) fn on_content(
         &mut self,
         ctx: &mut Context,
-        from: LifeId,
+        from: ReplicaId,
         content: &Content,
     ) -> Result<bool, DecodeError> {
         let has_gap = self.learn(ctx, from, content)?;
@@ -86,15 +86,15 @@ impl Logs {
             let answered = self.unresolved.values_mut().filter(|missing| requested.contains(&missing.tip));
             answered.for_each(|missing| (missing.is_requested, missing.has_gap) = (false, has_gap));
         }
-        for life in self.unresolved.keys().copied().collect::<Vec<_>>() {
-            self.drain(ctx, life, Some(from));
+        for replica_id in self.unresolved.keys().copied().collect::<Vec<_>>() {
+            self.drain(ctx, replica_id, Some(from));
         }
         Ok(self.unresolved.values().any(|missing| unknown.contains(&missing.tip)))
     }
 
-    /// Requests the chain of the next op of `life` from the peer that sent the op.
-    pub(super) fn request_content(&mut self, ctx: &mut Context, life: LifeId, tip: Tip, from: Option<LifeId>) {
-        let open = self.unresolved.get(&life).filter(|missing| missing.tip == tip);
+    /// Requests the chain of the next op of `replica_id` from the peer that sent the op.
+    pub(super) fn request_content(&mut self, ctx: &mut Context, replica_id: ReplicaId, tip: Tip, from: Option<ReplicaId>) {
+        let open = self.unresolved.get(&replica_id).filter(|missing| missing.tip == tip);
         if open.is_some_and(|missing| missing.is_requested) {
             return;
         }
@@ -104,14 +104,14 @@ impl Logs {
         // Without a sender, maintenance selects a peer.
         let requested_at = if from.is_some() { ctx.now } else { MonoTime::default() };
         let missing = MissingContent { tip, is_requested: from.is_some(), requested_at, has_gap };
-        self.unresolved.insert(life, missing);
+        self.unresolved.insert(replica_id, missing);
         if let Some(from) = from.filter(|_| !is_open) {
             send_request(ctx, from, tip, has_gap);
         }
     }
 
     /// Repeats requests without a reply, each to a random peer.
-    pub(crate) fn repeat_content_requests(&mut self, ctx: &mut Context, peers: &[LifeId]) {
+    pub(crate) fn repeat_content_requests(&mut self, ctx: &mut Context, peers: &[ReplicaId]) {
         for missing in self.unresolved.values_mut() {
             if ctx.now.since_ms(missing.requested_at) >= RETRY_MS
                 && let Some(peer) = ctx.pick(peers)
@@ -123,7 +123,7 @@ impl Logs {
     }
 
     /// Replies to a request for chain content.
-    pub(crate) fn on_content_request(&mut self, ctx: &mut Context, from: LifeId, request: &ContentRequest) -> bool {
+    pub(crate) fn on_content_request(&mut self, ctx: &mut Context, from: ReplicaId, request: &ContentRequest) -> bool {
         let Some(tips) = read_tips(&request.tips) else { return false };
         self.emit_changes(ctx);
         let peer = self.content.set_of(&[from]);
@@ -236,7 +236,7 @@ impl Logs {
     }
 
     /// Sends chain content that a repair reply needs. Returns its size.
-    pub(crate) fn send_chunks(&mut self, ctx: &mut Context, to: LifeId, chunks: Vec<(BlockRef, ChainChunk)>) -> usize {
+    pub(crate) fn send_chunks(&mut self, ctx: &mut Context, to: ReplicaId, chunks: Vec<(BlockRef, ChainChunk)>) -> usize {
         let peer = self.content.set_of(&[to]);
         let (mut all, mut rest) = (0, chunks.into_iter().peekable());
         while rest.peek().is_some() {
@@ -258,10 +258,10 @@ impl Logs {
     }
 }
 
-fn send_request(ctx: &mut Context, to: LifeId, tip: Tip, resend: bool) {
+fn send_request(ctx: &mut Context, to: ReplicaId, tip: Tip, resend: bool) {
     let mut tips = Vec::new();
     write_tip(&mut tips, tip);
-    ctx.note(Note::ContentRequested);
+    ctx.record_event(MeshEvent::ContentRequested);
     ctx.send(to, Class::Control, &Message::ContentRequest(ContentRequest { tips: ByteBuf::from(tips), resend }));
 }
 

@@ -12,7 +12,7 @@ use std::cmp::Ordering;
 use std::collections::VecDeque;
 
 use covey_crdt::change::{BlockRef, Change, RunId};
-use covey_crdt::id::LifeId;
+use covey_crdt::id::ReplicaId;
 use covey_crdt::table::Table;
 use smallvec::SmallVec;
 
@@ -26,7 +26,7 @@ const _: () = assert!(CONTENT_PEERS_MAX == PeerSet::BITS as usize);
 
 #[derive(Clone, Copy, Debug)]
 struct LinkState {
-    life: LifeId,
+    replica_id: ReplicaId,
     /// Serial number of the last content frame that has arrived at the peer, per class.
     confirmed: [u64; 3],
     /// Serial number of the last content frame received from the peer, per class.
@@ -80,8 +80,8 @@ pub(crate) struct ContentRecord {
 
 impl ContentRecord {
     /// Starts the record of a new link. Returns `false` if there are too many links.
-    pub(crate) fn open(&mut self, life: LifeId) -> bool {
-        let link = Some(LinkState { life, confirmed: [0; 3], received: [0; 3] });
+    pub(crate) fn open(&mut self, replica_id: ReplicaId) -> bool {
+        let link = Some(LinkState { replica_id, confirmed: [0; 3], received: [0; 3] });
         match self.links.iter().position(Option::is_none) {
             Some(free) => self.links[free] = link,
             None if self.links.len() < CONTENT_PEERS_MAX => self.links.push(link),
@@ -91,14 +91,14 @@ impl ContentRecord {
     }
 
     /// Discards the record of a link.
-    pub(crate) fn close(&mut self, life: LifeId) {
-        self.retract_all(life);
-        self.links.iter_mut().filter(|link| link.is_some_and(|link| link.life == life)).for_each(|link| *link = None);
+    pub(crate) fn close(&mut self, replica_id: ReplicaId) {
+        self.retract_all(replica_id);
+        self.links.iter_mut().filter(|link| link.is_some_and(|link| link.replica_id == replica_id)).for_each(|link| *link = None);
     }
 
     /// Records that a peer has no content: some that was sent is missing there.
-    pub(crate) fn retract_all(&mut self, life: LifeId) {
-        let bit = self.set_of(&[life]);
+    pub(crate) fn retract_all(&mut self, replica_id: ReplicaId) {
+        let bit = self.set_of(&[replica_id]);
         self.runs.retain(|_, parts| {
             remove(parts, bit);
             !parts.is_empty()
@@ -106,15 +106,15 @@ impl ContentRecord {
     }
 
     /// Returns the set of these peers. Peers without a record are left out.
-    pub(crate) fn set_of(&self, lives: &[LifeId]) -> PeerSet {
-        let open = self.links.iter().enumerate().filter_map(|(bit, link)| Some((bit, link.as_ref()?.life)));
-        open.filter(|(_, life)| lives.contains(life)).fold(0, |set, (bit, _)| set | 1 << bit)
+    pub(crate) fn set_of(&self, replica_ids: &[ReplicaId]) -> PeerSet {
+        let open = self.links.iter().enumerate().filter_map(|(bit, link)| Some((bit, link.as_ref()?.replica_id)));
+        open.filter(|(_, replica_id)| replica_ids.contains(replica_id)).fold(0, |set, (bit, _)| set | 1 << bit)
     }
 
     /// Returns the peers in a set.
-    pub(crate) fn peers(&self, set: PeerSet) -> impl Iterator<Item = LifeId> + '_ {
-        let open = self.links.iter().enumerate().filter_map(|(bit, link)| Some((bit, link.as_ref()?.life)));
-        open.filter(move |(bit, _)| set >> bit & 1 == 1).map(|(_, life)| life)
+    pub(crate) fn peers(&self, set: PeerSet) -> impl Iterator<Item = ReplicaId> + '_ {
+        let open = self.links.iter().enumerate().filter_map(|(bit, link)| Some((bit, link.as_ref()?.replica_id)));
+        open.filter(move |(bit, _)| set >> bit & 1 == 1).map(|(_, replica_id)| replica_id)
     }
 
     /// Returns depths of a run in descending order, each with peers that have the run up to it before the next frame of `class` arrives.
@@ -162,8 +162,8 @@ impl ContentRecord {
     }
 
     /// Records the arrival of a content frame, to be confirmed with the next exchange.
-    pub(crate) fn received_frame(&mut self, from: LifeId, class: u8, serial: u64) {
-        if let Some(link) = self.links.iter_mut().flatten().find(|link| link.life == from)
+    pub(crate) fn received_frame(&mut self, from: ReplicaId, class: u8, serial: u64) {
+        if let Some(link) = self.links.iter_mut().flatten().find(|link| link.replica_id == from)
             && let Some(last) = link.received.get_mut(usize::from(class))
         {
             *last = serial.max(*last);
@@ -171,13 +171,13 @@ impl ContentRecord {
     }
 
     /// Returns the serial numbers to confirm to a peer.
-    pub(crate) fn to_confirm(&self, peer: LifeId) -> [u64; 3] {
-        self.links.iter().flatten().find(|link| link.life == peer).map_or([0; 3], |link| link.received)
+    pub(crate) fn to_confirm(&self, peer: ReplicaId) -> [u64; 3] {
+        self.links.iter().flatten().find(|link| link.replica_id == peer).map_or([0; 3], |link| link.received)
     }
 
     /// Takes a peer's confirmation.
-    pub(crate) fn confirm(&mut self, peer: LifeId, serials: [u64; 3]) {
-        if let Some(link) = self.links.iter_mut().flatten().find(|link| link.life == peer) {
+    pub(crate) fn confirm(&mut self, peer: ReplicaId, serials: [u64; 3]) {
+        if let Some(link) = self.links.iter_mut().flatten().find(|link| link.replica_id == peer) {
             link.confirmed = serials;
         }
         // Entries are merged in the order in which they were sent, so that each is visited once.
@@ -204,7 +204,7 @@ impl ContentRecord {
     }
 
     /// Records that a peer does not have a run: it requested a chain that contains it.
-    pub(crate) fn retract(&mut self, peer: LifeId, run: RunId) {
+    pub(crate) fn retract(&mut self, peer: ReplicaId, run: RunId) {
         let bit = self.set_of(&[peer]);
         if let Some(parts) = self.runs.get_mut(&run) {
             remove(parts, bit);
@@ -262,14 +262,14 @@ mod tests {
     #[test]
     fn content_in_transit_counts_only_for_frames_that_cannot_overtake_it() {
         let mut record = ContentRecord::default();
-        assert!(record.open(LifeId(1)) && record.open(LifeId(2)));
-        let both = record.set_of(&[LifeId(1), LifeId(2)]);
+        assert!(record.open(ReplicaId(1)) && record.open(ReplicaId(2)));
+        let both = record.set_of(&[ReplicaId(1), ReplicaId(2)]);
         let serial = record.next_serial();
         record.sent(END, Class::Repair, serial, both);
         assert_eq!((record.holders(RUN, Class::Repair), record.holders(RUN, Class::Push)), (both, 0));
-        record.confirm(LifeId(1), [0, 0, serial]);
-        assert_eq!(record.holders(RUN, Class::Push), record.set_of(&[LifeId(1)]));
-        record.confirm(LifeId(2), [0, 0, serial]);
+        record.confirm(ReplicaId(1), [0, 0, serial]);
+        assert_eq!(record.holders(RUN, Class::Push), record.set_of(&[ReplicaId(1)]));
+        record.confirm(ReplicaId(2), [0, 0, serial]);
         assert_eq!(record.holders(RUN, Class::Push), both);
         assert!(record.recent.is_empty());
     }
@@ -277,23 +277,23 @@ mod tests {
     #[test]
     fn a_missing_chain_retracts_only_its_own_runs_and_a_closed_link_everything() {
         let mut record = ContentRecord::default();
-        assert!(record.open(LifeId(1)));
+        assert!(record.open(ReplicaId(1)));
         record.received(END, 1);
         record.received(BlockRef { run: RunId(8), ..END }, 1);
-        record.retract(LifeId(1), RUN);
+        record.retract(ReplicaId(1), RUN);
         assert_eq!((record.holders(RUN, Class::Push), record.holders(RunId(8), Class::Push)), (0, 1));
-        record.close(LifeId(1));
-        assert!(record.open(LifeId(3)));
+        record.close(ReplicaId(1));
+        assert!(record.open(ReplicaId(3)));
         assert_eq!(record.holders(RunId(8), Class::Push), 0);
     }
 
     #[test]
     fn confirmations_return_the_last_serial_of_each_class() {
         let mut record = ContentRecord::default();
-        assert!(record.open(LifeId(1)));
-        record.received_frame(LifeId(1), 2, 9);
-        record.received_frame(LifeId(1), 0, 4);
-        record.received_frame(LifeId(1), 3, 4);
-        assert_eq!(record.to_confirm(LifeId(1)), [4, 0, 9]);
+        assert!(record.open(ReplicaId(1)));
+        record.received_frame(ReplicaId(1), 2, 9);
+        record.received_frame(ReplicaId(1), 0, 4);
+        record.received_frame(ReplicaId(1), 3, 4);
+        assert_eq!(record.to_confirm(ReplicaId(1)), [4, 0, 9]);
     }
 }

@@ -10,8 +10,8 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::hash::Hash;
 
 use bytes::Bytes;
-use covey_crdt::id::LifeId;
-use covey_crdt::plant::{Plant, planted};
+use covey_crdt::id::ReplicaId;
+use covey_crdt::mutant::{Mutant, is_active};
 use covey_crdt::table::Table;
 
 use crate::input::MonoTime;
@@ -38,7 +38,7 @@ struct Log<P, T> {
     /// Received ops that cannot be applied yet, and their encoded sizes.
     held: BTreeMap<P, (T, usize)>,
     /// Peers that have more of the log than this node.
-    ahead: BTreeMap<LifeId, P>,
+    ahead: BTreeMap<ReplicaId, P>,
     /// Time since which some peer has more.
     missing_since: Option<MonoTime>,
     /// Time of the last pull without progress since.
@@ -203,7 +203,7 @@ impl<Id: Clone + Hash + Ord, P: Ord + Clone, T> LogSet<Id, P, T> {
         self.held_ops += u64::from(before.is_none());
         self.held_bytes = self.held_bytes + bytes - before.unwrap_or(0);
         let mut dropped = 0;
-        while self.held_bytes > bytes_max && !planted(Plant::HeldOpsUnbounded) {
+        while self.held_bytes > bytes_max && !is_active(Mutant::HeldOpsUnbounded) {
             // The next op of a log is applied at once, so the log that grows is the one with a gap.
             let Some((_, (_, bytes))) = self.logs.get_mut(id).and_then(|log| log.held.pop_last()) else { break };
             self.held_bytes -= bytes;
@@ -255,7 +255,7 @@ impl<Id: Clone + Hash + Ord, P: Ord + Clone, T> LogSet<Id, P, T> {
     }
 
     /// Records that a peer has a log up to `position`, which is more than this node has.
-    pub(crate) fn claim(&mut self, now: MonoTime, peer: LifeId, id: &Id, position: P) {
+    pub(crate) fn claim(&mut self, now: MonoTime, peer: ReplicaId, id: &Id, position: P) {
         if self.is_full_for(id) {
             return;
         }
@@ -267,19 +267,19 @@ impl<Id: Clone + Hash + Ord, P: Ord + Clone, T> LogSet<Id, P, T> {
     }
 
     /// Returns the position that a peer has reported, if this node has less.
-    pub(crate) fn claimed(&self, peer: LifeId, id: &Id) -> Option<&P> {
+    pub(crate) fn claimed(&self, peer: ReplicaId, id: &Id) -> Option<&P> {
         self.logs.get(id)?.ahead.get(&peer)
     }
 
     /// Discards the positions that a peer has reported: its link is down, or it cannot send the ops.
-    pub(crate) fn forget_peer(&mut self, peer: LifeId) {
+    pub(crate) fn forget_peer(&mut self, peer: ReplicaId) {
         for id in self.behind.clone() {
             self.forget_claim(peer, &id);
         }
     }
 
     /// Discards the position that a peer has reported for one log.
-    pub(crate) fn forget_claim(&mut self, peer: LifeId, id: &Id) {
+    pub(crate) fn forget_claim(&mut self, peer: ReplicaId, id: &Id) {
         // Only logs that are behind have claims.
         if !self.behind.contains(id) {
             return;
@@ -293,7 +293,7 @@ impl<Id: Clone + Hash + Ord, P: Ord + Clone, T> LogSet<Id, P, T> {
     }
 
     /// Returns the logs to pull now, each with the peers that have more. An unanswered pull is repeated after `retry_ms`.
-    pub(crate) fn due(&mut self, now: MonoTime, retry_ms: u64) -> Vec<(Id, Vec<LifeId>)> {
+    pub(crate) fn due(&mut self, now: MonoTime, retry_ms: u64) -> Vec<(Id, Vec<ReplicaId>)> {
         let mut due = Vec::new();
         for id in &self.behind {
             let Some(log) = self.logs.get_mut(id) else { continue };
@@ -363,7 +363,7 @@ impl<Id: Clone + Hash + Ord, P: Ord + Clone, T> LogSet<Id, P, T> {
     }
 
     /// Returns the logs of which a peer has more, with its position and the milliseconds since its first report.
-    pub(crate) fn missing_from(&self, now: MonoTime, peer: LifeId) -> impl Iterator<Item = (&Id, &P, u64)> {
+    pub(crate) fn missing_from(&self, now: MonoTime, peer: ReplicaId) -> impl Iterator<Item = (&Id, &P, u64)> {
         self.behind.iter().filter_map(move |id| {
             let log = self.logs.get(id)?;
             Some((id, log.ahead.get(&peer)?, log.missing_since.map_or(0, |since| now.since_ms(since))))

@@ -9,14 +9,14 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use covey_crdt::codec::{DecodeError, decode_stored, encode_stored};
-use covey_crdt::id::{LifeId, WorkerId};
+use covey_crdt::id::{ReplicaId, WorkerId};
 use covey_crdt::lattice::Merged;
 use covey_crdt::stored::{FeedGap, Generation, StoredKey, StoredOp};
 
 use super::Logs;
 use super::entries::Retained;
 use crate::context::Context;
-use crate::observe::note::Note;
+use crate::observe::mesh_event::MeshEvent;
 
 impl Logs {
     /// Updates the vector entries of feeds that changed. Called after every change of the replica.
@@ -26,7 +26,7 @@ impl Logs {
         }
     }
 
-    /// Applies an op that the local ingester created, and schedules its push.
+    /// Applies an op that the local subscriber created, and schedules its push.
     pub(crate) fn publish_feed_op(&mut self, ctx: &mut Context, op: &StoredOp) -> Result<Merged, FeedGap> {
         let bytes = Bytes::from(encode_stored(op));
         let merged = self.apply_feed_op(ctx, op, bytes.clone())?;
@@ -44,7 +44,7 @@ impl Logs {
             if op.begins {
                 self.feeds.jump(&op.worker);
                 if op.key.generation != Generation::default() {
-                    ctx.note(Note::Generation { worker: op.worker.clone() });
+                    ctx.record_event(MeshEvent::Generation { worker: op.worker.clone() });
                 }
             }
             self.ops_applied += 1;
@@ -55,13 +55,13 @@ impl Logs {
     }
 
     /// Handles a feed op from a peer.
-    pub(super) fn on_feed_op(&mut self, ctx: &mut Context, from: LifeId, bytes: Bytes) -> Result<(), DecodeError> {
+    pub(super) fn on_feed_op(&mut self, ctx: &mut Context, from: ReplicaId, bytes: Bytes) -> Result<(), DecodeError> {
         let op = decode_stored(&bytes)?;
         if self.replica.feed(&op.worker).is_some_and(|state| op.key <= state.key) {
             if self.contradicts(&op, &bytes) {
                 self.conflicts.push_back((op.worker.clone(), op.key.clone(), from));
             }
-            ctx.note(Note::Duplicate { ops: 1 });
+            ctx.record_event(MeshEvent::Duplicate { ops: 1 });
             return Ok(());
         }
         if let Err(FeedGap) = self.receive_feed_op(ctx, &op, bytes.clone()) {
@@ -70,7 +70,7 @@ impl Logs {
             let (held, size) = (Arc::new((op, bytes.clone())), bytes.len());
             let dropped = self.feeds.hold(ctx.now, &worker, key, held, size, ctx.sizes.held_bytes);
             if dropped > 0 {
-                ctx.note(Note::HeldOpsDropped { ops: dropped });
+                ctx.record_event(MeshEvent::HeldOpsDropped { ops: dropped });
             }
         }
         Ok(())
@@ -78,7 +78,7 @@ impl Logs {
 
     fn receive_feed_op(&mut self, ctx: &mut Context, op: &StoredOp, bytes: Bytes) -> Result<(), FeedGap> {
         if self.apply_feed_op(ctx, op, bytes)? == Merged::Changed {
-            ctx.note(Note::FeedApplied { hashes: u32::try_from(op.blocks()).unwrap_or(u32::MAX) });
+            ctx.record_event(MeshEvent::FeedApplied { hashes: u32::try_from(op.blocks()).unwrap_or(u32::MAX) });
             self.drain_feed(ctx, &op.worker);
         }
         Ok(())
@@ -92,12 +92,12 @@ impl Logs {
             let Ok(merged) = self.apply_feed_op(ctx, &op.0, op.1.clone()) else { return };
             self.feeds.release(worker, &key);
             if merged == Merged::Changed {
-                ctx.note(Note::FeedApplied { hashes: u32::try_from(op.0.blocks()).unwrap_or(u32::MAX) });
+                ctx.record_event(MeshEvent::FeedApplied { hashes: u32::try_from(op.0.blocks()).unwrap_or(u32::MAX) });
             }
         }
     }
 
-    /// Returns whether the replicated op at the position of `op` is another one. Then two ingesters disagree.
+    /// Returns whether the replicated op at the position of `op` is another one. Then two subscribers disagree.
     pub(crate) fn contradicts(&self, op: &StoredOp, bytes: &[u8]) -> bool {
         self.feeds.at(&op.worker, &op.key).is_some_and(|known| known.bytes != bytes)
     }
@@ -106,7 +106,7 @@ impl Logs {
     pub(crate) fn on_feed_position(
         &mut self,
         ctx: &Context,
-        from: LifeId,
+        from: ReplicaId,
         worker: &WorkerId,
         key: StoredKey,
         digest: u64,

@@ -1,6 +1,6 @@
 //! The replica, the vector that describes it, and the logs of ops that lead to it.
 //!
-//! Ops are applied strictly in the order of their log. An op waits while its stamp is ahead of the local clock or its chain
+//! Ops are applied strictly in the order of their log. An op waits while its timestamp is ahead of the local clock or its chain
 //! content is missing. The vector counts applied ops only (rule b).
 //!
 //! Here: publishing and applying ops of gateways. In submodules: the log type (`entries`), sending new ops (`push`), filling gaps
@@ -20,12 +20,12 @@ use std::sync::Arc;
 use bytes::Bytes;
 use covey_crdt::change::BlockRef;
 use covey_crdt::codec::{DecodeError, decode_op, encode_op};
-use covey_crdt::id::{LifeId, WorkerId};
+use covey_crdt::id::{ReplicaId, WorkerId};
 use covey_crdt::lattice::Merged;
 use covey_crdt::op::Op;
-use covey_crdt::plant::{Plant, planted};
+use covey_crdt::mutant::{Mutant, is_active};
 use covey_crdt::replica::{ApplyError, Replica};
-use covey_crdt::stamp::{Hlc, Stamp};
+use covey_crdt::timestamp::{Hlc, Timestamp};
 use covey_crdt::stored::{StoredKey, StoredOp};
 
 use self::chains::MissingContent;
@@ -35,9 +35,9 @@ use self::push::PushQueue;
 use crate::context::Context;
 use crate::input::MonoTime;
 use crate::limits::SEQ_MAX;
-use crate::observe::note::Note;
-use crate::output::{NewLife, Output};
-use crate::vector::Vector;
+use crate::observe::mesh_event::MeshEvent;
+use crate::output::{NewReplicaId, Output};
+use crate::version_vector::VersionVector;
 use crate::wire::Ops;
 
 /// A received op that waits, and its encoded form.
@@ -47,9 +47,9 @@ type Held<T> = Arc<(T, Bytes)>;
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Logs {
     pub(crate) replica: Replica,
-    pub(crate) vector: Vector,
-    /// Logs of gateway lives.
-    pub(crate) gateways: LogSet<LifeId, u64, Held<Op>>,
+    pub(crate) vector: VersionVector,
+    /// Logs of gateway replica IDs.
+    pub(crate) gateways: LogSet<ReplicaId, u64, Held<Op>>,
     /// Logs of worker feeds.
     pub(crate) feeds: LogSet<WorkerId, StoredKey, Held<StoredOp>>,
     pub(crate) content: ContentRecord,
@@ -57,9 +57,9 @@ pub(crate) struct Logs {
     /// Chain content that arrived before its op, kept in the chain store for a while.
     staged: VecDeque<(MonoTime, BlockRef)>,
     /// Logs with a next op that waits for chain content.
-    unresolved: BTreeMap<LifeId, MissingContent>,
+    unresolved: BTreeMap<ReplicaId, MissingContent>,
     /// States of feeds that differ from a peer's at the same position.
-    pub(crate) conflicts: VecDeque<(WorkerId, StoredKey, LifeId)>,
+    pub(crate) conflicts: VecDeque<(WorkerId, StoredKey, ReplicaId)>,
     clock: Hlc,
     pub(crate) ops_applied: u64,
     /// Test hook: placements are counted but not applied.
@@ -67,10 +67,10 @@ pub(crate) struct Logs {
 }
 
 impl Logs {
-    /// Issues a stamp: later than every stamp that was applied or issued before.
-    pub(crate) fn stamp(&mut self, ctx: &Context) -> Stamp {
+    /// Issues a timestamp: later than every timestamp that was applied or issued before.
+    pub(crate) fn timestamp(&mut self, ctx: &Context) -> Timestamp {
         self.clock = self.clock.tick(ctx.wall);
-        Stamp { hlc: self.clock, life: ctx.life }
+        Timestamp { hlc: self.clock, replica_id: ctx.replica_id }
     }
 
     /// Returns the reading of the logical clock.
@@ -78,16 +78,16 @@ impl Logs {
         self.clock
     }
 
-    /// Advances the logical clock to a stamp that was received.
-    pub(crate) fn observe_stamp(&mut self, stamp: Stamp) {
-        self.clock = self.clock.max(stamp.hlc);
+    /// Advances the logical clock to a timestamp that was received.
+    pub(crate) fn observe_timestamp(&mut self, timestamp: Timestamp) {
+        self.clock = self.clock.max(timestamp.hlc);
     }
 
-    /// Returns whether the node can publish ops now. If all lives in a full vector are newer, the node requests a new life: the
+    /// Returns whether the node can publish ops now. If all replica IDs in a full vector are newer, the node requests a new replica ID: the
     /// vector would not count the ops of this one (P14).
     pub(crate) fn can_publish(&self, ctx: &mut Context) -> bool {
-        if let Some(oldest) = self.vector.exceeded_by(ctx.life, ctx.sizes.lives) {
-            ctx.request_life(NewLife::BelowFloor, oldest.started_ms());
+        if let Some(oldest) = self.vector.exceeded_by(ctx.replica_id, ctx.sizes.replica_ids) {
+            ctx.request_replica_id(NewReplicaId::BelowWatermark, oldest.started_ms());
         }
         !ctx.is_halted
     }
@@ -97,12 +97,12 @@ impl Logs {
         if !self.can_publish(ctx) {
             return;
         }
-        let seq = self.vector.seq(ctx.life) + 1;
+        let seq = self.vector.seq(ctx.replica_id) + 1;
         let bytes = Bytes::from(encode_op(op));
         let queued = op.tip().and_then(|tip| self.replica.retain(tip));
         assert!(self.apply(op).is_ok(), "the chain of an own op is stored");
         self.push.add(ctx.now, Some(seq), bytes.clone(), queued);
-        self.record(ctx, ctx.life, seq, bytes);
+        self.record(ctx, ctx.replica_id, seq, bytes);
     }
 
     fn apply(&mut self, op: &Op) -> Result<Merged, ApplyError> {
@@ -113,37 +113,37 @@ impl Logs {
     }
 
     /// Counts and retains an op that was applied.
-    fn record(&mut self, ctx: &mut Context, life: LifeId, seq: u64, bytes: Bytes) {
-        self.vector.advance(life, seq);
+    fn record(&mut self, ctx: &mut Context, replica_id: ReplicaId, seq: u64, bytes: Bytes) {
+        self.vector.advance(replica_id, seq);
         self.ops_applied += 1;
         let op = Retained { position: seq, bytes, starts: false, at: ctx.now };
-        self.gateways.retain(&life, Some(seq - 1), op);
+        self.gateways.retain(&replica_id, Some(seq - 1), op);
         if seq == 1 {
-            let cut = self.vector.cut(ctx.sizes.lives);
-            self.remove_lives(ctx, &cut);
+            let cut = self.vector.cut(ctx.sizes.replica_ids);
+            self.remove_replica_ids(ctx, &cut);
         }
     }
 
-    /// Raises the floor of the vector to a peer's (P14).
-    pub(crate) fn raise_floor(&mut self, ctx: &mut Context, floor: LifeId) {
-        if floor > self.vector.floor() {
-            let cut = self.vector.raise_floor(floor);
-            self.remove_lives(ctx, &cut);
+    /// Raises the watermark of the vector to a peer's (P14).
+    pub(crate) fn raise_watermark(&mut self, ctx: &mut Context, watermark: ReplicaId) {
+        if watermark > self.vector.watermark() {
+            let cut = self.vector.raise_watermark(watermark);
+            self.remove_replica_ids(ctx, &cut);
         }
     }
 
-    /// Removes the logs of lives that were cut, and those at or below the floor of which only peers have ops.
-    fn remove_lives(&mut self, ctx: &mut Context, cut: &[LifeId]) {
-        let floor = self.vector.floor();
-        for life in cut.iter().copied().chain(self.gateways.through(&floor)) {
-            self.gateways.remove(&life);
-            self.unresolved.remove(&life);
+    /// Removes the logs of replica IDs that were cut, and those at or below the watermark of which only peers have ops.
+    fn remove_replica_ids(&mut self, ctx: &mut Context, cut: &[ReplicaId]) {
+        let watermark = self.vector.watermark();
+        for replica_id in cut.iter().copied().chain(self.gateways.through(&watermark)) {
+            self.gateways.remove(&replica_id);
+            self.unresolved.remove(&replica_id);
         }
         if !cut.is_empty() {
-            ctx.note(Note::VectorCut { lives: u32::try_from(cut.len()).unwrap_or(u32::MAX) });
+            ctx.record_event(MeshEvent::VectorCut { replica_ids: u32::try_from(cut.len()).unwrap_or(u32::MAX) });
         }
-        if ctx.life <= floor {
-            ctx.request_life(NewLife::BelowFloor, floor.started_ms());
+        if ctx.replica_id <= watermark {
+            ctx.request_replica_id(NewReplicaId::BelowWatermark, watermark.started_ms());
         }
     }
 
@@ -152,36 +152,36 @@ impl Logs {
     }
 
     /// Applies the ops of a frame, or holds them if ops before them are missing.
-    pub(crate) fn on_ops(&mut self, ctx: &mut Context, from: LifeId, frame: Ops) -> Result<(), DecodeError> {
+    pub(crate) fn on_ops(&mut self, ctx: &mut Context, from: ReplicaId, frame: Ops) -> Result<(), DecodeError> {
         self.learn(ctx, from, &frame.content)?;
-        let (life, first) = (LifeId::from(frame.life), frame.first);
+        let (replica_id, first) = (ReplicaId::from(frame.replica_id), frame.first);
         let last = first.saturating_add(frame.ops.len() as u64).saturating_sub(1);
         if !frame.ops.is_empty() && (first == 0 || last > SEQ_MAX) {
             return Err(DecodeError { offset: 0 });
         }
-        if life == ctx.life && last > self.vector.seq(life) {
-            ctx.request_life(NewLife::Restored, 0);
+        if replica_id == ctx.replica_id && last > self.vector.seq(replica_id) {
+            ctx.request_replica_id(NewReplicaId::Restored, 0);
             return Ok(());
         }
         let mut duplicates = 0;
         for (seq, bytes) in (first..).zip(frame.ops) {
-            if seq <= self.vector.seq(life) || life <= self.vector.floor() || self.gateways.holds(&life, &seq) {
+            if seq <= self.vector.seq(replica_id) || replica_id <= self.vector.watermark() || self.gateways.holds(&replica_id, &seq) {
                 duplicates += 1;
                 continue;
             }
-            let (op, bytes) = (decode_op(&bytes, life)?, Bytes::from(bytes.into_vec()));
-            if seq == self.vector.seq(life) + 1 && self.apply_next(ctx, life, &op, Some(from)) {
-                self.record(ctx, life, seq, bytes);
+            let (op, bytes) = (decode_op(&bytes, replica_id)?, Bytes::from(bytes.into_vec()));
+            if seq == self.vector.seq(replica_id) + 1 && self.apply_next(ctx, replica_id, &op, Some(from)) {
+                self.record(ctx, replica_id, seq, bytes);
             } else {
-                self.hold(ctx, life, seq, Arc::new((op, bytes)));
+                self.hold(ctx, replica_id, seq, Arc::new((op, bytes)));
             }
         }
         if duplicates > 0 {
-            ctx.note(Note::Duplicate { ops: duplicates });
+            ctx.record_event(MeshEvent::Duplicate { ops: duplicates });
         }
-        self.drain(ctx, life, Some(from));
-        if last > self.vector.seq(life) && life > self.vector.floor() {
-            self.gateways.claim(ctx.now, from, &life, last);
+        self.drain(ctx, replica_id, Some(from));
+        if last > self.vector.seq(replica_id) && replica_id > self.vector.watermark() {
+            self.gateways.claim(ctx.now, from, &replica_id, last);
         }
         for bytes in frame.feeds {
             self.on_feed_op(ctx, from, Bytes::from(bytes.into_vec()))?;
@@ -189,67 +189,67 @@ impl Logs {
         Ok(())
     }
 
-    fn hold(&mut self, ctx: &mut Context, life: LifeId, seq: u64, op: Held<Op>) {
+    fn hold(&mut self, ctx: &mut Context, replica_id: ReplicaId, seq: u64, op: Held<Op>) {
         let bytes = op.1.len();
-        let dropped = self.gateways.hold(ctx.now, &life, seq, op, bytes, ctx.sizes.held_bytes);
+        let dropped = self.gateways.hold(ctx.now, &replica_id, seq, op, bytes, ctx.sizes.held_bytes);
         if dropped > 0 {
-            ctx.note(Note::HeldOpsDropped { ops: dropped });
+            ctx.record_event(MeshEvent::HeldOpsDropped { ops: dropped });
         }
     }
 
     /// Applies held ops that follow the applied ones.
-    pub(crate) fn drain(&mut self, ctx: &mut Context, life: LifeId, sender: Option<LifeId>) {
+    pub(crate) fn drain(&mut self, ctx: &mut Context, replica_id: ReplicaId, sender: Option<ReplicaId>) {
         loop {
-            let head = self.vector.seq(life);
-            let Some((seq, op)) = self.gateways.next_held(&life, Some(&head)) else { return };
-            if seq != head + 1 || !self.apply_next(ctx, life, &op.0, sender) {
+            let head = self.vector.seq(replica_id);
+            let Some((seq, op)) = self.gateways.next_held(&replica_id, Some(&head)) else { return };
+            if seq != head + 1 || !self.apply_next(ctx, replica_id, &op.0, sender) {
                 return;
             }
-            self.record(ctx, life, seq, op.1.clone());
-            self.gateways.release(&life, &seq);
+            self.record(ctx, replica_id, seq, op.1.clone());
+            self.gateways.release(&replica_id, &seq);
         }
     }
 
     /// Applies the next op of a log, which the caller then records. Returns `false` if it has to wait for the clock or for chain content.
-    fn apply_next(&mut self, ctx: &mut Context, life: LifeId, op: &Op, sender: Option<LifeId>) -> bool {
-        if ctx.is_future(op.stamp()) && !planted(Plant::HeldCounted) {
+    fn apply_next(&mut self, ctx: &mut Context, replica_id: ReplicaId, op: &Op, sender: Option<ReplicaId>) -> bool {
+        if ctx.is_future(op.timestamp()) && !is_active(Mutant::HeldCounted) {
             return false;
         }
         if let Err(ApplyError::Unresolved(tip)) = self.apply(op) {
-            self.request_content(ctx, life, tip, sender);
+            self.request_content(ctx, replica_id, tip, sender);
             return false;
         }
-        self.unresolved.remove(&life);
-        self.observe_stamp(op.stamp());
-        ctx.note(Note::Applied { delay_ms: ctx.wall.0.saturating_sub(op.stamp().hlc.ms()) });
+        self.unresolved.remove(&replica_id);
+        self.observe_timestamp(op.timestamp());
+        ctx.record_event(MeshEvent::Applied { delay_ms: ctx.wall.0.saturating_sub(op.timestamp().hlc.ms()) });
         true
     }
 
     /// Returns whether the next op of some log waits for the local clock.
     pub(crate) fn waits_for_clock(&self, ctx: &Context) -> bool {
-        let mut next = self.gateways.with_held().into_iter().map(|life| (life, self.vector.seq(life) + 1));
-        next.any(|(life, seq)| self.gateways.held(&life, &seq).is_some_and(|op| ctx.is_future(op.0.stamp())))
+        let mut next = self.gateways.with_held().into_iter().map(|replica_id| (replica_id, self.vector.seq(replica_id) + 1));
+        next.any(|(replica_id, seq)| self.gateways.held(&replica_id, &seq).is_some_and(|op| ctx.is_future(op.0.timestamp())))
     }
 
     /// Applies held ops that the clock or new chain content has released.
     pub(crate) fn drain_all(&mut self, ctx: &mut Context) {
-        for life in self.gateways.with_held() {
-            self.drain(ctx, life, None);
+        for replica_id in self.gateways.with_held() {
+            self.drain(ctx, replica_id, None);
         }
     }
 
     /// Moves a log to the position of merged state (the end of a repair session).
-    pub(crate) fn jump(&mut self, ctx: &mut Context, life: LifeId, seq: u64) {
-        let is_ahead = seq > self.vector.seq(life) || planted(Plant::VectorJumpsBack);
-        if life == ctx.life || life <= self.vector.floor() || !is_ahead {
+    pub(crate) fn jump(&mut self, ctx: &mut Context, replica_id: ReplicaId, seq: u64) {
+        let is_ahead = seq > self.vector.seq(replica_id) || is_active(Mutant::VectorJumpsBack);
+        if replica_id == ctx.replica_id || replica_id <= self.vector.watermark() || !is_ahead {
             return;
         }
-        self.gateways.jump(&life);
-        self.vector.advance(life, seq);
-        self.gateways.advanced(&life, Some(&seq), ctx.now);
-        self.unresolved.remove(&life);
-        let cut = self.vector.cut(ctx.sizes.lives);
-        self.remove_lives(ctx, &cut);
+        self.gateways.jump(&replica_id);
+        self.vector.advance(replica_id, seq);
+        self.gateways.advanced(&replica_id, Some(&seq), ctx.now);
+        self.unresolved.remove(&replica_id);
+        let cut = self.vector.cut(ctx.sizes.replica_ids);
+        self.remove_replica_ids(ctx, &cut);
     }
 
     /// Discards what is too old or does not fit.
@@ -270,7 +270,7 @@ impl Logs {
     }
 
     /// Discards all state of a link.
-    pub(crate) fn forget_peer(&mut self, peer: LifeId) {
+    pub(crate) fn forget_peer(&mut self, peer: ReplicaId) {
         self.close_push(peer);
         self.content.close(peer);
         self.gateways.forget_peer(peer);
@@ -278,7 +278,7 @@ impl Logs {
     }
 
     /// Starts a new own log. The replica and the logs of others stay, unless `is_discarded`.
-    pub(crate) fn begin_life(&mut self, ctx: &mut Context, is_discarded: bool) {
+    pub(crate) fn adopt_replica_id(&mut self, ctx: &mut Context, is_discarded: bool) {
         let queued = self.push.clear();
         self.release_all(queued);
         self.content = ContentRecord::default();

@@ -8,8 +8,8 @@ use std::collections::BTreeMap;
 
 use covey_crdt::change::BlockRef;
 use covey_crdt::codec::decode_op;
-use covey_crdt::id::{LifeId, WorkerId};
-use covey_crdt::plant::{Plant, planted};
+use covey_crdt::id::{ReplicaId, WorkerId};
+use covey_crdt::mutant::{Mutant, is_active};
 use covey_crdt::stored::StoredKey;
 use serde_bytes::ByteBuf;
 
@@ -18,35 +18,35 @@ use super::entries::Retained;
 use crate::class::Class;
 use crate::context::Context;
 use crate::limits::{PULL_BYTES_MAX, PULL_LOGS_MAX};
-use crate::observe::note::Note;
-use crate::vector::{decode_lives, encode_lives};
+use crate::observe::mesh_event::MeshEvent;
+use crate::version_vector::{decode_replica_ids, encode_replica_ids};
 use crate::wire::{FeedRow, Message, Ops, Pull, Trimmed};
 
 /// Logs that a peer does not retain as far back as requested.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct NotRetained {
-    pub(crate) lives: Vec<LifeId>,
+    pub(crate) replica_ids: Vec<ReplicaId>,
     pub(crate) feeds: Vec<WorkerId>,
 }
 
-/// Logs to request from one peer: lives with their last applied op, and feeds.
-type Requested = (Vec<(LifeId, u64)>, Vec<FeedRow>);
+/// Logs to request from one peer: replica IDs with their last applied op, and feeds.
+type Requested = (Vec<(ReplicaId, u64)>, Vec<FeedRow>);
 
 impl Logs {
     /// Requests missing ops. `is_fetched` returns whether the complete state of a feed is being fetched.
     pub(crate) fn pull(&mut self, ctx: &mut Context, retry_ms: u64, is_fetched: impl Fn(&WorkerId) -> bool) {
-        let mut pulls: BTreeMap<LifeId, Requested> = BTreeMap::new();
-        for (life, having) in self.gateways.due(ctx.now, retry_ms) {
-            let head = self.vector.seq(life);
+        let mut pulls: BTreeMap<ReplicaId, Requested> = BTreeMap::new();
+        for (replica_id, having) in self.gateways.due(ctx.now, retry_ms) {
+            let head = self.vector.seq(replica_id);
             // An op that waits for the clock or for content is here already.
-            if self.gateways.holds(&life, &(head + 1)) {
+            if self.gateways.holds(&replica_id, &(head + 1)) {
                 continue;
             }
-            let peer = if having.contains(&life) { Some(life) } else { ctx.pick(&having) };
+            let peer = if having.contains(&replica_id) { Some(replica_id) } else { ctx.pick(&having) };
             let rows = peer.map(|peer| &mut pulls.entry(peer).or_default().0);
             if let Some(rows) = rows.filter(|rows| rows.len() < PULL_LOGS_MAX) {
-                rows.push((life, head));
-                self.gateways.pulled(ctx.now, &life);
+                rows.push((replica_id, head));
+                self.gateways.pulled(ctx.now, &replica_id);
             }
         }
         for (worker, having) in self.feeds.due(ctx.now, retry_ms) {
@@ -58,39 +58,39 @@ impl Logs {
                 self.feeds.pulled(ctx.now, &worker);
             }
         }
-        for (peer, (lives, feeds)) in pulls {
-            if !lives.is_empty() || !feeds.is_empty() {
-                ctx.note(Note::Pulled { logs: u32::try_from(lives.len() + feeds.len()).unwrap_or(u32::MAX) });
-                let lives = ByteBuf::from(encode_lives(lives));
-                ctx.send(peer, Class::Control, &Message::Pull(Pull { lives, feeds }));
+        for (peer, (replica_ids, feeds)) in pulls {
+            if !replica_ids.is_empty() || !feeds.is_empty() {
+                ctx.record_event(MeshEvent::Pulled { logs: u32::try_from(replica_ids.len() + feeds.len()).unwrap_or(u32::MAX) });
+                let replica_ids = ByteBuf::from(encode_replica_ids(replica_ids));
+                ctx.send(peer, Class::Control, &Message::Pull(Pull { replica_ids, feeds }));
             }
         }
     }
 
     /// Discards claims that are obsolete because the worker has a new incarnation. Returns the peers of the others.
-    fn valid_claims(&mut self, worker: &WorkerId, having: Vec<LifeId>) -> Vec<LifeId> {
+    fn valid_claims(&mut self, worker: &WorkerId, having: Vec<ReplicaId>) -> Vec<ReplicaId> {
         let is_valid =
-            |peer: &LifeId| self.feeds.claimed(*peer, worker).is_some_and(|key| self.is_newer_feed(worker, key));
-        let (valid, obsolete): (Vec<LifeId>, Vec<LifeId>) = having.into_iter().partition(is_valid);
+            |peer: &ReplicaId| self.feeds.claimed(*peer, worker).is_some_and(|key| self.is_newer_feed(worker, key));
+        let (valid, obsolete): (Vec<ReplicaId>, Vec<ReplicaId>) = having.into_iter().partition(is_valid);
         obsolete.into_iter().for_each(|peer| self.feeds.forget_claim(peer, worker));
         valid
     }
 
     /// Replies to a pull with the ops that follow, up to a limit. Returns `false` if the request is invalid.
-    pub(crate) fn on_pull(&mut self, ctx: &mut Context, from: LifeId, pull: &Pull) -> bool {
+    pub(crate) fn on_pull(&mut self, ctx: &mut Context, from: ReplicaId, pull: &Pull) -> bool {
         let feeds: Option<Vec<_>> = pull.feeds.iter().map(FeedRow::read).collect();
-        let (Some(lives), Some(feeds)) = (decode_lives(&pull.lives), feeds) else { return false };
+        let (Some(replica_ids), Some(feeds)) = (decode_replica_ids(&pull.replica_ids), feeds) else { return false };
         let mut trimmed = Trimmed::default();
         let (mut left, mut gone) = (PULL_BYTES_MAX, Vec::new());
-        for (life, head) in lives {
-            let seq = self.vector.seq(life);
+        for (replica_id, head) in replica_ids {
+            let seq = self.vector.seq(replica_id);
             if seq <= head {
                 continue;
             }
-            match self.gateways.after(&life, Some(&head)).map(|ops| batch(ops, left)) {
-                Some(ops) => left = left.saturating_sub(self.send_pulled(ctx, from, life, head + 1, ops, left)),
-                None if planted(Plant::TrimmedUnsaid) => {}
-                None => gone.push((life, seq)),
+            match self.gateways.after(&replica_id, Some(&head)).map(|ops| batch(ops, left)) {
+                Some(ops) => left = left.saturating_sub(self.send_pulled(ctx, from, replica_id, head + 1, ops, left)),
+                None if is_active(Mutant::TrimmedUnsaid) => {}
+                None => gone.push((replica_id, seq)),
             }
         }
         for (worker, after) in feeds {
@@ -104,7 +104,7 @@ impl Logs {
             }
         }
         if !gone.is_empty() || !trimmed.feeds.is_empty() {
-            trimmed.lives = ByteBuf::from(encode_lives(gone));
+            trimmed.replica_ids = ByteBuf::from(encode_replica_ids(gone));
             ctx.send(from, Class::Control, &Message::Trimmed(trimmed));
         }
         true
@@ -114,8 +114,8 @@ impl Logs {
     fn send_pulled(
         &mut self,
         ctx: &mut Context,
-        to: LifeId,
-        life: LifeId,
+        to: ReplicaId,
+        replica_id: ReplicaId,
         first: u64,
         ops: Vec<ByteBuf>,
         bytes_max: usize,
@@ -126,12 +126,12 @@ impl Logs {
         let mut rest = ops.into_iter().peekable();
         while spent < bytes_max && rest.peek().is_some() {
             let (mut frame, mut ends, mut bytes) =
-                (Ops { life: life.into(), first: next, ..Ops::default() }, Vec::new(), 0);
+                (Ops { replica_id: replica_id.into(), first: next, ..Ops::default() }, Vec::new(), 0);
             while bytes < ctx.sizes.frame_bytes
                 && let Some(op) = rest.next()
             {
                 bytes += op.len();
-                if let Some(end) = self.chain_of(life, &op) {
+                if let Some(end) = self.chain_of(replica_id, &op) {
                     // Content counts, too. Otherwise a frame could need more of it than a pull delivers, and no op would ever follow.
                     let known = |run| self.content.depth(run, Class::Control, peer);
                     bytes += 8 * (end.depth - self.replica.chains().last_known(end, &known).depth) as usize;
@@ -156,15 +156,15 @@ impl Logs {
     }
 
     /// Returns the chain of a retained op. If it was evicted, the op is sent without it. A peer that needs the chain then starts a repair session.
-    fn chain_of(&self, life: LifeId, op: &[u8]) -> Option<BlockRef> {
-        self.replica.chains().resolve(decode_op(op, life).ok()?.tip()?)
+    fn chain_of(&self, replica_id: ReplicaId, op: &[u8]) -> Option<BlockRef> {
+        self.replica.chains().resolve(decode_op(op, replica_id).ok()?.tip()?)
     }
 
-    fn send_pulled_feed(&mut self, ctx: &mut Context, to: LifeId, ops: Vec<ByteBuf>) -> usize {
+    fn send_pulled_feed(&mut self, ctx: &mut Context, to: ReplicaId, ops: Vec<ByteBuf>) -> usize {
         let mut spent = 0;
         let mut rest = ops.into_iter().peekable();
         while rest.peek().is_some() {
-            let (mut frame, mut bytes) = (Ops { life: ctx.life.into(), ..Ops::default() }, 0);
+            let (mut frame, mut bytes) = (Ops { replica_id: ctx.replica_id.into(), ..Ops::default() }, 0);
             while bytes < ctx.sizes.frame_bytes
                 && let Some(op) = rest.next()
             {
@@ -179,13 +179,13 @@ impl Logs {
 
     /// Handles the reply that ops are no longer retained. Returns the logs that need another way of repair, or `None` if the
     /// message is invalid.
-    pub(crate) fn on_trimmed(&mut self, from: LifeId, trimmed: &Trimmed) -> Option<NotRetained> {
-        let lives = decode_lives(&trimmed.lives)?;
+    pub(crate) fn on_trimmed(&mut self, from: ReplicaId, trimmed: &Trimmed) -> Option<NotRetained> {
+        let replica_ids = decode_replica_ids(&trimmed.replica_ids)?;
         let feeds: Vec<(WorkerId, Option<StoredKey>)> =
             trimmed.feeds.iter().map(FeedRow::read).collect::<Option<_>>()?;
-        let lives = lives.into_iter().filter(|(life, seq)| *seq > self.vector.seq(*life)).map(|(life, _)| life);
+        let replica_ids = replica_ids.into_iter().filter(|(replica_id, seq)| *seq > self.vector.seq(*replica_id)).map(|(replica_id, _)| replica_id);
         let feeds = feeds.into_iter().filter(|(worker, _)| self.feeds.claimed(from, worker).is_some());
-        Some(NotRetained { lives: lives.collect(), feeds: feeds.map(|(worker, _)| worker).collect() })
+        Some(NotRetained { replica_ids: replica_ids.collect(), feeds: feeds.map(|(worker, _)| worker).collect() })
     }
 }
 

@@ -10,7 +10,7 @@ use std::collections::{BTreeMap, VecDeque};
 
 use bytes::Bytes;
 use covey_crdt::change::BlockRef;
-use covey_crdt::id::LifeId;
+use covey_crdt::id::ReplicaId;
 use serde_bytes::ByteBuf;
 
 use super::Logs;
@@ -44,7 +44,7 @@ pub(super) struct PushQueue {
     queue: VecDeque<Published>,
     /// Number of the first op in the queue.
     first: u64,
-    cursors: BTreeMap<LifeId, Cursor>,
+    cursors: BTreeMap<ReplicaId, Cursor>,
     at: Option<MonoTime>,
 }
 
@@ -79,8 +79,8 @@ impl PushQueue {
     }
 
     /// Peers that have not received everything, by cursor.
-    fn behind(&self, open: &[LifeId], loads: u64) -> BTreeMap<Cursor, Vec<LifeId>> {
-        let mut groups: BTreeMap<Cursor, Vec<LifeId>> = BTreeMap::new();
+    fn behind(&self, open: &[ReplicaId], loads: u64) -> BTreeMap<Cursor, Vec<ReplicaId>> {
+        let mut groups: BTreeMap<Cursor, Vec<ReplicaId>> = BTreeMap::new();
         for peer in open {
             let Some(cursor) = self.cursors.get(peer) else { continue };
             if cursor.next < self.end() || cursor.loads < loads {
@@ -92,8 +92,8 @@ impl PushQueue {
     }
 
     /// Returns a frame with the ops from number `next` on, the ends of their chains, and the number after them.
-    fn frame(&self, life: LifeId, next: u64, bytes_max: usize) -> (Ops, Vec<BlockRef>, u64) {
-        let (mut frame, mut ends, mut bytes) = (Ops { life: life.into(), ..Ops::default() }, Vec::new(), 0);
+    fn frame(&self, replica_id: ReplicaId, next: u64, bytes_max: usize) -> (Ops, Vec<BlockRef>, u64) {
+        let (mut frame, mut ends, mut bytes) = (Ops { replica_id: replica_id.into(), ..Ops::default() }, Vec::new(), 0);
         let skip = usize::try_from(next - self.first).unwrap_or(usize::MAX);
         let mut last = next;
         for op in self.queue.iter().skip(skip) {
@@ -120,7 +120,7 @@ impl PushQueue {
 
 impl Logs {
     /// Starts pushing to a peer, unless this was done before. Earlier ops are pulled by the peer.
-    pub(crate) fn open_push(&mut self, now: MonoTime, peer: LifeId) {
+    pub(crate) fn open_push(&mut self, now: MonoTime, peer: ReplicaId) {
         let next = self.push.end();
         if let Entry::Vacant(cursor) = self.push.cursors.entry(peer) {
             cursor.insert(Cursor { next, loads: 0 });
@@ -129,7 +129,7 @@ impl Logs {
     }
 
     /// Stops pushing to a peer.
-    pub(super) fn close_push(&mut self, peer: LifeId) {
+    pub(super) fn close_push(&mut self, peer: ReplicaId) {
         self.push.cursors.remove(&peer);
     }
 
@@ -144,7 +144,7 @@ impl Logs {
     }
 
     /// Pushes new ops and load registers to the open peers, up to the limit of one turn.
-    pub(crate) fn push(&mut self, ctx: &mut Context, open: &[LifeId], loads: &OwnLoads) {
+    pub(crate) fn push(&mut self, ctx: &mut Context, open: &[ReplicaId], loads: &OwnLoads) {
         self.push.at = None;
         self.emit_changes(ctx);
         let mut encoded = 0;
@@ -165,8 +165,8 @@ impl Logs {
     }
 
     /// Sends the next frame to peers with the same cursor. Returns the bytes that were encoded.
-    fn push_frame(&mut self, ctx: &mut Context, cursor: Cursor, peers: &[LifeId], loads: &OwnLoads) -> usize {
-        let (mut frame, ends, next) = self.push.frame(ctx.life, cursor.next, ctx.sizes.frame_bytes);
+    fn push_frame(&mut self, ctx: &mut Context, cursor: Cursor, peers: &[ReplicaId], loads: &OwnLoads) -> usize {
+        let (mut frame, ends, next) = self.push.frame(ctx.replica_id, cursor.next, ctx.sizes.frame_bytes);
         let (rows, version) = loads.rows_since(cursor.loads);
         frame.loads = rows;
         let (reached, encoded) = self.send_ops(ctx, self.content.set_of(peers), Class::Push, &frame, &ends);

@@ -6,7 +6,7 @@
 
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
-use covey_crdt::stamp::WallMs;
+use covey_crdt::timestamp::WallMs;
 use ring::rand::{SecureRandom, SystemRandom};
 
 use crate::input::MonoTime;

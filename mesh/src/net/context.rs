@@ -1,4 +1,4 @@
-//! State shared by the tasks of one life, and the events that they send to the loop.
+//! State shared by the tasks of one replica ID, and the events that they send to the loop.
 //!
 //! Not here: the loop (`driver`).
 
@@ -8,7 +8,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use arc_swap::ArcSwap;
 use bytes::Bytes;
-use covey_crdt::id::LifeId;
+use covey_crdt::id::ReplicaId;
 use tokio::sync::{Notify, mpsc, oneshot};
 use tokio::task::{AbortHandle, JoinSet};
 
@@ -40,7 +40,7 @@ pub(super) enum Event {
         /// The connection.
         link: LinkId,
         /// The sender.
-        from: LifeId,
+        from: ReplicaId,
         /// The frame.
         bytes: Bytes,
     },
@@ -49,14 +49,14 @@ pub(super) enum Event {
         /// The connection.
         link: LinkId,
         /// The peer.
-        to: LifeId,
+        to: ReplicaId,
     },
     /// The connection has ended.
     Closed {
         /// The connection.
         link: LinkId,
         /// The peer.
-        life: LifeId,
+        replica_id: ReplicaId,
         /// The reason.
         why: LinkFailure,
         /// The peer refused this gateway or shuts down.
@@ -64,7 +64,7 @@ pub(super) enum Event {
     },
 }
 
-/// State shared by the tasks of one life.
+/// State shared by the tasks of one replica ID.
 #[derive(Debug)]
 pub(super) struct Context {
     pub(super) local: Arc<LocalPeer>,
@@ -122,7 +122,7 @@ impl Context {
         self.throttle.allows(address, why, self.now())
     }
 
-    /// Starts a task that ends with this life at the latest.
+    /// Starts a task that ends with this replica ID at the latest.
     pub(super) fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) -> AbortHandle {
         let mut tasks = self.tasks.lock().unwrap_or_else(PoisonError::into_inner);
         while tasks.try_join_next().is_some() {}

@@ -6,7 +6,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use covey_crdt::id::LifeId;
+use covey_crdt::id::ReplicaId;
 use quinn::{Connecting, Endpoint, Incoming};
 use tokio::sync::Semaphore;
 use tokio::time::timeout;
@@ -61,15 +61,15 @@ async fn resolve(context: Arc<Context>, index: usize, seed: String) {
 
 async fn dial(context: Arc<Context>, endpoint: Endpoint, address: SocketAddr, first_reply: Duration) {
     context.counters().dials.add(1);
-    let (life, result) = match try_dial(&context, &endpoint, address, first_reply).await {
-        Ok(life) => (Some(life), Ok(())),
-        Err(failed) => (failed.life, Err(failed.why)),
+    let (replica_id, result) = match try_dial(&context, &endpoint, address, first_reply).await {
+        Ok(replica_id) => (Some(replica_id), Ok(())),
+        Err(failed) => (failed.replica_id, Err(failed.why)),
     };
     if let Err(why) = result {
         context.counters().dials_failed.add(why);
         log_failure(&context, address, why, true);
     }
-    if context.plan().on_dialled(address, life, result, context.now()) {
+    if context.plan().on_dialled(address, replica_id, result, context.now()) {
         info!(%address, "a seed is this gateway's own address; ignoring it");
     }
     context.plan_changed.notify_one();
@@ -80,8 +80,8 @@ async fn try_dial(
     endpoint: &Endpoint,
     address: SocketAddr,
     first_reply: Duration,
-) -> Result<LifeId, Failed> {
-    let unidentified = |why| Failed { why, life: None };
+) -> Result<ReplicaId, Failed> {
+    let unidentified = |why| Failed { why, replica_id: None };
     let config = quinn::ClientConfig::clone(&context.client.load());
     let mut connecting =
         endpoint.connect_with(config, reachable(address, context.local.bound), SERVER_NAME).map_err(|error| {
@@ -131,9 +131,9 @@ async fn accept(context: &Arc<Context>, incoming: Incoming) {
     let accepted = match incoming.accept() {
         Ok(connecting) => match finish_tls(connecting).await {
             Ok(connection) => establish(context, connection, None).await,
-            Err(why) => Err(Failed { why, life: None }),
+            Err(why) => Err(Failed { why, replica_id: None }),
         },
-        Err(error) => Err(Failed { why: failure(&error), life: None }),
+        Err(error) => Err(Failed { why: failure(&error), replica_id: None }),
     };
     if let Err(failed) = accepted {
         context.counters().handshakes_refused.add(failed.why);
@@ -168,6 +168,6 @@ fn log_failure(context: &Context, address: SocketAddr, why: LinkFailure, dialled
         | LinkFailure::OwnAddress
         | LinkFailure::Mismatch
         | LinkFailure::Overloaded
-        | LinkFailure::LifeTaken => debug!(%address, dialled, why = why.name(), "connection attempt failed"),
+        | LinkFailure::ReplicaIdTaken => debug!(%address, dialled, why = why.name(), "connection attempt failed"),
     }
 }

@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use covey_crdt::id::LifeId;
+use covey_crdt::id::ReplicaId;
 
 use super::metrics::LinkFailure;
 use super::transport::HANDSHAKE_TIMEOUT;
@@ -59,8 +59,8 @@ struct Seed {
 #[derive(Debug)]
 struct Target {
     seeds: BTreeSet<usize>,
-    /// The life that replied last.
-    life: Option<LifeId>,
+    /// The replica ID that replied last.
+    replica_id: Option<ReplicaId>,
     next_at: MonoTime,
     backoff_ms: u64,
     /// Time at which a stable link with it was lost.
@@ -76,7 +76,7 @@ impl Target {
 
 #[derive(Debug)]
 struct Linked {
-    dialer: LifeId,
+    dialer: ReplicaId,
     since: MonoTime,
 }
 
@@ -86,20 +86,20 @@ struct Reported {
     down_at: Option<MonoTime>,
 }
 
-/// The plan of one life.
+/// The plan of one replica ID.
 #[derive(Debug)]
 pub(super) struct Plan {
-    own_life: LifeId,
+    own_replica_id: ReplicaId,
     own_addresses: BTreeSet<SocketAddr>,
     seeds: Vec<Seed>,
     targets: BTreeMap<SocketAddr, Target>,
-    linked: BTreeMap<LifeId, Linked>,
-    members: BTreeMap<LifeId, Reported>,
+    linked: BTreeMap<ReplicaId, Linked>,
+    members: BTreeMap<ReplicaId, Reported>,
     jitter: u64,
 }
 
 impl Plan {
-    pub(super) fn new(own_life: LifeId, own_addresses: &[SocketAddr], seeds: &[String], jitter: u64) -> Self {
+    pub(super) fn new(own_replica_id: ReplicaId, own_addresses: &[SocketAddr], seeds: &[String], jitter: u64) -> Self {
         let seed = |text: &String| Seed {
             text: text.clone(),
             next_at: MonoTime::default(),
@@ -107,7 +107,7 @@ impl Plan {
             is_resolving: false,
         };
         Self {
-            own_life,
+            own_replica_id,
             own_addresses: own_addresses.iter().copied().collect(),
             seeds: seeds.iter().map(seed).collect(),
             targets: BTreeMap::new(),
@@ -130,7 +130,7 @@ impl Plan {
         let in_progress = self.targets.values().filter(|target| target.is_dialling).count();
         let linked = &self.linked;
         let ready = self.targets.iter_mut().filter(|(_, target)| {
-            let is_linked = target.life.is_some_and(|life| linked.contains_key(&life));
+            let is_linked = target.replica_id.is_some_and(|replica_id| linked.contains_key(&replica_id));
             !target.is_dialling && !is_linked && target.next_at <= now
         });
         for (address, target) in ready.take(DIALS_MAX - in_progress.min(DIALS_MAX)) {
@@ -143,7 +143,7 @@ impl Plan {
     /// Returns the time of the next action if the plan does not change before. It is in the past if too many dials are in progress.
     pub(super) fn next_due(&self) -> Option<MonoTime> {
         let seeds = self.seeds.iter().filter(|seed| !seed.is_resolving).map(|seed| seed.next_at);
-        let is_linked = |target: &Target| target.life.is_some_and(|life| self.linked.contains_key(&life));
+        let is_linked = |target: &Target| target.replica_id.is_some_and(|replica_id| self.linked.contains_key(&replica_id));
         let targets = self.targets.values().filter(|target| !target.is_dialling && !is_linked(target));
         seeds.chain(targets.map(|target| target.next_at)).min()
     }
@@ -180,16 +180,16 @@ impl Plan {
         }
     }
 
-    /// Records that the membership service reports a life as live at an address.
-    pub(super) fn on_member_up(&mut self, life: LifeId, address: SocketAddr, now: MonoTime) {
-        if life != self.own_life && self.target(address, now).is_some() {
-            self.members.insert(life, Reported { address, down_at: None });
+    /// Records that the membership service reports a replica ID as live at an address.
+    pub(super) fn on_member_up(&mut self, replica_id: ReplicaId, address: SocketAddr, now: MonoTime) {
+        if replica_id != self.own_replica_id && self.target(address, now).is_some() {
+            self.members.insert(replica_id, Reported { address, down_at: None });
         }
     }
 
-    /// Records that the membership service reports a life as down.
-    pub(super) fn on_member_down(&mut self, life: LifeId, now: MonoTime) {
-        if let Some(reported) = self.members.get_mut(&life) {
+    /// Records that the membership service reports a replica ID as down.
+    pub(super) fn on_member_down(&mut self, replica_id: ReplicaId, now: MonoTime) {
+        if let Some(reported) = self.members.get_mut(&replica_id) {
             reported.down_at.get_or_insert(now);
         }
     }
@@ -208,7 +208,7 @@ impl Plan {
             let next_at = now.plus_ms(self.jittered(60));
             let target = Target {
                 seeds: BTreeSet::new(),
-                life: None,
+                replica_id: None,
                 next_at,
                 backoff_ms: BACKOFF_MS_MIN,
                 lost_at: None,
@@ -219,12 +219,12 @@ impl Plan {
         self.targets.get_mut(&address)
     }
 
-    /// Records the result of a dial. `life` is the peer, if it was identified. Returns whether the dial has just
+    /// Records the result of a dial. `replica_id` is the peer, if it was identified. Returns whether the dial has just
     /// revealed that the address is this gateway's own.
     pub(super) fn on_dialled(
         &mut self,
         address: SocketAddr,
-        life: Option<LifeId>,
+        replica_id: Option<ReplicaId>,
         result: Result<(), LinkFailure>,
         now: MonoTime,
     ) -> bool {
@@ -238,7 +238,7 @@ impl Plan {
         let is_own = result == Err(LinkFailure::OwnAddress);
         let Some(target) = self.targets.get_mut(&address) else { return false };
         target.is_dialling = false;
-        target.life = life.or(target.life);
+        target.replica_id = replica_id.or(target.replica_id);
         target.next_at = now.plus_ms(if is_own { OWN_ADDRESS_MS } else { wait_ms });
         if !is_quick {
             target.backoff_ms = next_backoff(target.backoff_ms);
@@ -247,23 +247,23 @@ impl Plan {
     }
 
     /// Records a new link. `addresses` are the peer's.
-    pub(super) fn on_link_up(&mut self, life: LifeId, dialer: LifeId, addresses: &[SocketAddr], now: MonoTime) {
-        self.linked.insert(life, Linked { dialer, since: now });
+    pub(super) fn on_link_up(&mut self, replica_id: ReplicaId, dialer: ReplicaId, addresses: &[SocketAddr], now: MonoTime) {
+        self.linked.insert(replica_id, Linked { dialer, since: now });
         for address in addresses {
             if let Some(target) = self.targets.get_mut(address) {
-                target.life = Some(life);
+                target.replica_id = Some(replica_id);
             }
         }
     }
 
     /// Records the loss of a link. The peer is dialled soon if the link was stable, and late if the peer has refused
     /// this gateway.
-    pub(super) fn on_link_down(&mut self, life: LifeId, is_refused: bool, now: MonoTime) {
-        let Some(link) = self.linked.remove(&life) else { return };
+    pub(super) fn on_link_down(&mut self, replica_id: ReplicaId, is_refused: bool, now: MonoTime) {
+        let Some(link) = self.linked.remove(&replica_id) else { return };
         let was_stable = !is_refused && now.since_ms(link.since) >= STABLE_LINK_MS;
         let soon_ms = self.jittered(100);
         let late_ms = self.jittered(BACKOFF_MS_MAX);
-        for target in self.targets.values_mut().filter(|target| target.life == Some(life)) {
+        for target in self.targets.values_mut().filter(|target| target.replica_id == Some(replica_id)) {
             if was_stable {
                 target.backoff_ms = BACKOFF_MS_MIN;
                 target.next_at = now.plus_ms(soon_ms);
@@ -280,12 +280,12 @@ impl Plan {
         }
     }
 
-    /// Returns whether the existing link with `life` is kept if this gateway dials the same life again. The peer relies
+    /// Returns whether the existing link with `replica_id` is kept if this gateway dials the same replica ID again. The peer relies
     /// on it: it treats a later dial as evidence that this gateway has lost the link.
-    pub(super) fn keeps_link(&self, life: LifeId, now: MonoTime) -> bool {
+    pub(super) fn keeps_link(&self, replica_id: ReplicaId, now: MonoTime) -> bool {
         self.linked
-            .get(&life)
-            .is_some_and(|link| link.dialer <= self.own_life || now.since_ms(link.since) >= CONCURRENT_DIAL_MS)
+            .get(&replica_id)
+            .is_some_and(|link| link.dialer <= self.own_replica_id || now.since_ms(link.since) >= CONCURRENT_DIAL_MS)
     }
 
     /// Returns a random number between three and five quarters of `ms`.

@@ -1,4 +1,4 @@
-//! The loop of the mesh thread: it opens the network, waits for events, and starts a new life if the node requests one.
+//! The loop of the mesh thread: it opens the network, waits for events, and starts a new replica ID if the node requests one.
 //!
 //! Not here: handling events (`turn`), the thread and its supervision (`watchdog`), links (`links`), sockets (`network`).
 
@@ -17,7 +17,7 @@ use super::host::Host;
 use super::links::Links;
 use super::membership::MemberChange;
 use super::network::{Base, Network};
-use super::platform::{new_life, random_seed};
+use super::platform::{new_replica_id, random_seed};
 use super::sampling::LoadSampler;
 use super::shared::{RunState, Shared, Stop};
 use super::transport::CloseCode;
@@ -31,16 +31,16 @@ const FLUSH_MS: u64 = 1_000;
 const FLUSH_POLL: Duration = Duration::from_millis(2);
 const CLOSE_WAIT: Duration = Duration::from_millis(200);
 
-/// Reason for the end of a life.
+/// Reason for the end of a replica ID.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum End {
     /// A stop was requested.
     Stopped,
     /// This thread had stalled and was replaced by another one.
     Replaced,
-    /// The gateway continues with a new life, and keeps its replica and its host.
-    NewLife {
-        /// The start time of the new life is later than this.
+    /// The gateway continues with a new replica ID, and keeps its replica and its host.
+    NewReplicaId {
+        /// The start time of the new replica ID is later than this.
         after_ms: u64,
     },
 }
@@ -53,19 +53,19 @@ pub(super) struct Setup {
     pub(super) state: Arc<RunState>,
 }
 
-/// Runs the mesh on the calling thread until it is stopped or replaced. Each life has its own runtime, which ends all
-/// tasks and sockets of the life. The error is for the log.
+/// Runs the mesh on the calling thread until it is stopped or replaced. Each replica ID has its own runtime, which ends all
+/// tasks and sockets of the replica ID. The error is for the log.
 pub(super) fn run(setup: &Setup) -> Result<(), String> {
     let mut driver = Driver::new(setup);
     loop {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
         let runtime = runtime.map_err(|error| error.to_string())?;
-        let end = runtime.block_on(driver.run_life());
+        let end = runtime.block_on(driver.run_with_replica_id());
         // A name resolution that hangs must not block the thread.
         runtime.shutdown_timeout(Duration::from_millis(50));
         match end {
             End::Stopped | End::Replaced => return Ok(()),
-            End::NewLife { .. } => {}
+            End::NewReplicaId { .. } => {}
         }
     }
 }
@@ -97,10 +97,10 @@ enum Wake {
 impl<'a> Driver<'a> {
     /// Creates the host and a node with an empty replica.
     pub(super) fn new(setup: &'a Setup) -> Self {
-        let (platform, life) = (&*setup.shared.platform, setup.state.life());
+        let (platform, replica_id) = (&*setup.shared.platform, setup.state.replica_id());
         let now = platform.mono();
-        let host = (setup.config.make_host)(life);
-        let node = Node::new(setup.config.node.clone(), life, random_seed(platform), now, platform.wall());
+        let host = (setup.config.make_host)(replica_id);
+        let node = Node::new(setup.config.node.clone(), replica_id, random_seed(platform), now, platform.wall());
         Self {
             setup,
             node,
@@ -115,9 +115,9 @@ impl<'a> Driver<'a> {
         }
     }
 
-    /// Runs one life. After [`End::NewLife`], the new life has begun and this method must be called again.
-    pub(super) async fn run_life(&mut self) -> End {
-        info!(name = %self.setup.config.node.name, life = %self.node.life(), "the mesh starts");
+    /// Runs one replica ID. After [`End::NewReplicaId`], the new replica ID has begun and this method must be called again.
+    pub(super) async fn run_with_replica_id(&mut self) -> End {
+        info!(name = %self.setup.config.node.name, replica_id = %self.node.replica_id(), "the mesh starts");
         loop {
             self.open_network();
             let wake = self.wait().await;
@@ -129,8 +129,8 @@ impl<'a> Driver<'a> {
             self.setup.state.beat(self.now());
             if let Some(end) = self.end.take() {
                 self.close_network(end).await;
-                if let End::NewLife { after_ms } = end {
-                    self.begin_life(after_ms);
+                if let End::NewReplicaId { after_ms } = end {
+                    self.adopt_replica_id(after_ms);
                 }
                 return end;
             }
@@ -154,7 +154,7 @@ impl<'a> Driver<'a> {
             return;
         };
         self.open_at = now.plus_ms(REOPEN_MS);
-        match Network::start(base, &self.setup.shared, &self.setup.config.node, self.node.life()) {
+        match Network::start(base, &self.setup.shared, &self.setup.config.node, self.node.replica_id()) {
             Ok(network) => {
                 let links = Links::new(Arc::clone(&network.context));
                 self.network = Some((network, links));
@@ -221,12 +221,12 @@ impl<'a> Driver<'a> {
         self.setup.state.links.store(Arc::default());
     }
 
-    /// Continues with a new life. Replica and host are kept.
-    fn begin_life(&mut self, after_ms: u64) {
+    /// Continues with a new replica ID. Replica and host are kept.
+    fn adopt_replica_id(&mut self, after_ms: u64) {
         let platform = &*self.setup.shared.platform;
-        let life = new_life(platform, after_ms);
-        self.node.begin_life(life, platform.mono(), platform.wall());
-        self.host.life_changed(life);
+        let replica_id = new_replica_id(platform, after_ms);
+        self.node.adopt_replica_id(replica_id, platform.mono(), platform.wall());
+        self.host.replica_id_changed(replica_id);
         self.carry_out_outputs();
         let registers: Vec<_> = self.sampler.registers().map(|(worker, load)| (worker.clone(), load)).collect();
         for (worker, load) in registers {
@@ -239,7 +239,7 @@ impl<'a> Driver<'a> {
 /// Returns the next item of a source, or waits forever if there is no source.
 async fn next<T>(source: Option<&mut mpsc::Receiver<T>>) -> T {
     match source {
-        Some(source) => source.recv().await.expect("the life ends before its channels"),
+        Some(source) => source.recv().await.expect("the replica ID ends before its channels"),
         None => pending().await,
     }
 }

@@ -7,7 +7,7 @@ use std::fmt;
 use std::net::SocketAddr;
 
 use bytes::Bytes;
-use covey_crdt::id::LifeId;
+use covey_crdt::id::ReplicaId;
 use quinn::{ConnectionError, ReadError, ReadExactError, RecvStream, WriteError};
 
 use crate::class::Class;
@@ -107,8 +107,8 @@ pub(super) fn prefix(frame: &[u8]) -> Bytes {
 /// The first frame of the control stream.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Hello {
-    /// Life of the sender. It must equal the life in its certificate.
-    pub(super) life: LifeId,
+    /// Replica ID of the sender. It must equal the replica ID in its certificate.
+    pub(super) replica_id: ReplicaId,
     /// The dialler's number of this connection; later dials have larger numbers. 0 from the accepting side.
     pub(super) dial: u64,
     /// Address at which the sender accepts connections.
@@ -118,7 +118,7 @@ pub(super) struct Hello {
 impl Hello {
     pub(super) fn encode(&self) -> Vec<u8> {
         let mut bytes = HELLO_MAGIC.to_vec();
-        bytes.extend_from_slice(&self.life.0.to_le_bytes());
+        bytes.extend_from_slice(&self.replica_id.0.to_le_bytes());
         bytes.extend_from_slice(&self.dial.to_le_bytes());
         bytes.extend_from_slice(self.advertised.to_string().as_bytes());
         bytes
@@ -126,10 +126,10 @@ impl Hello {
 
     fn decode(bytes: &[u8]) -> Option<Self> {
         let rest = bytes.strip_prefix(HELLO_MAGIC)?;
-        let (life, rest) = rest.split_first_chunk::<16>()?;
+        let (replica_id, rest) = rest.split_first_chunk::<16>()?;
         let (dial, address) = rest.split_first_chunk::<8>()?;
         Some(Self {
-            life: LifeId(u128::from_le_bytes(*life)),
+            replica_id: ReplicaId(u128::from_le_bytes(*replica_id)),
             dial: u64::from_le_bytes(*dial),
             advertised: std::str::from_utf8(address).ok()?.parse().ok()?,
         })
@@ -148,7 +148,7 @@ mod tests {
     #[test]
     fn a_hello_round_trips_and_a_truncated_one_does_not_parse() {
         for advertised in ["10.1.2.3:7946", "[2001:db8::1]:65535"] {
-            let hello = Hello { life: LifeId(5), dial: 9, advertised: advertised.parse().expect("an address") };
+            let hello = Hello { replica_id: ReplicaId(5), dial: 9, advertised: advertised.parse().expect("an address") };
             let bytes = hello.encode();
             assert!(bytes.len() <= HELLO_BYTES_MAX as usize);
             assert_eq!(Hello::decode(&bytes), Some(hello));

@@ -6,7 +6,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use covey_crdt::id::LifeId;
+use covey_crdt::id::ReplicaId;
 use quinn::{Connection, ConnectionError};
 use tokio::sync::oneshot;
 use tokio::time::timeout;
@@ -30,20 +30,20 @@ const MISMATCH_TIMEOUT: Duration = Duration::from_secs(1);
 pub(super) struct Failed {
     pub(super) why: LinkFailure,
     /// The peer, if it was identified.
-    pub(super) life: Option<LifeId>,
+    pub(super) replica_id: Option<ReplicaId>,
 }
 
-/// Identifies the peer, exchanges hellos and passes the link to the loop. Returns the peer's life. `dial` is the number
+/// Identifies the peer, exchanges hellos and passes the link to the loop. Returns the peer's replica ID. `dial` is the number
 /// of the connection if this side dialled.
 pub(super) async fn establish(
     context: &Arc<Context>,
     connection: Connection,
     dial: Option<u64>,
-) -> Result<LifeId, Failed> {
+) -> Result<ReplicaId, Failed> {
     let peer = identify(context, &connection).await?;
-    let life = peer.life;
-    let failed = |why| Failed { why, life: Some(life) };
-    if dial.is_some() && context.plan().keeps_link(life, context.now()) {
+    let replica_id = peer.replica_id;
+    let failed = |why| Failed { why, replica_id: Some(replica_id) };
+    if dial.is_some() && context.plan().keeps_link(replica_id, context.now()) {
         connection.close(CloseCode::Duplicate.code(), b"");
         return Err(failed(LinkFailure::Duplicate));
     }
@@ -59,7 +59,7 @@ pub(super) async fn establish(
     let link = Link {
         id,
         peer: greeted.peer.clone(),
-        dialer: if dial.is_some() { context.local.identity.life } else { life },
+        dialer: if dial.is_some() { context.local.identity.replica_id } else { replica_id },
         dial: dial.unwrap_or(greeted.hello.dial),
         advertised: canonical(greeted.hello.advertised),
         connection: connection.clone(),
@@ -69,7 +69,7 @@ pub(super) async fn establish(
     };
     let event = Event::Established { link: Box::new(link), is_kept };
     context.events.send(event).await.map_err(|_| failed(LinkFailure::Closed))?;
-    Ok(life)
+    Ok(replica_id)
 }
 
 /// Returns the peer's identity if both sides use the same protocol.
@@ -77,11 +77,11 @@ async fn identify(context: &Context, connection: &Connection) -> Result<Identity
     let address = canonical(connection.remote_address());
     let Some(peer) = peer_identity(connection) else {
         connection.close(CloseCode::Protocol.code(), b"the certificate identifies no gateway");
-        return Err(Failed { why: LinkFailure::Protocol, life: None });
+        return Err(Failed { why: LinkFailure::Protocol, replica_id: None });
     };
-    if peer.life == context.local.identity.life {
+    if peer.replica_id == context.local.identity.replica_id {
         connection.close(CloseCode::OwnAddress.code(), b"");
-        return Err(Failed { why: LinkFailure::OwnAddress, life: Some(peer.life) });
+        return Err(Failed { why: LinkFailure::OwnAddress, replica_id: Some(peer.replica_id) });
     }
     let protocol = &context.local.protocol;
     if uses_protocol(connection, protocol) {
@@ -101,7 +101,7 @@ async fn identify(context: &Context, connection: &Connection) -> Result<Identity
              use the same hash key file on every gateway, or complete the upgrade"
         );
     }
-    Err(Failed { why: LinkFailure::Mismatch, life: Some(peer.life) })
+    Err(Failed { why: LinkFailure::Mismatch, replica_id: Some(peer.replica_id) })
 }
 
 /// Returns the peer's protocol name from its close reason.
@@ -123,7 +123,7 @@ async fn greet(
     dial: Option<u64>,
 ) -> Result<Greeted, LinkFailure> {
     let local = &context.local;
-    let hello = Hello { life: local.identity.life, dial: dial.unwrap_or(0), advertised: local.advertised }.encode();
+    let hello = Hello { replica_id: local.identity.replica_id, dial: dial.unwrap_or(0), advertised: local.advertised }.encode();
     let ended = |_| connection.close_reason().map_or(LinkFailure::Closed, |error| failure(&error));
     let mut control_out = connection.open_uni().await.map_err(|error| failure(&error))?;
     let _ = control_out.set_priority(priority(Class::Control));
@@ -139,7 +139,7 @@ async fn greet(
         Some(Class::Push | Class::Repair) | None => Ok(None),
     };
     match hello {
-        Ok(Some(hello)) if hello.life == peer.life => {
+        Ok(Some(hello)) if hello.replica_id == peer.replica_id => {
             Ok(Greeted { peer, hello, is_dialler: dial.is_some(), control_out, control_in })
         }
         Ok(_) | Err(FrameError::TooLong { .. }) => {

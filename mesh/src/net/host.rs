@@ -6,10 +6,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use covey_crdt::change::Change;
-use covey_crdt::id::{LifeId, WorkerId};
+use covey_crdt::id::{ReplicaId, WorkerId};
 
 use crate::input::Load;
-use crate::observe::note::Note;
+use crate::observe::mesh_event::MeshEvent;
 use crate::output::FeedCommand;
 
 /// The gateway's components on the mesh thread: writer of the read index, load registers, metrics.
@@ -19,9 +19,9 @@ pub trait Host {
     /// Applies a change of the replica.
     fn changed(&mut self, change: Change);
     /// Sets the load of a gateway on a worker; `None` if the gateway is not live.
-    fn load(&mut self, life: LifeId, worker: &WorkerId, load: Option<Load>);
+    fn load(&mut self, replica_id: ReplicaId, worker: &WorkerId, load: Option<Load>);
     /// Records an observation of the node.
-    fn note(&mut self, note: &Note);
+    fn record_event(&mut self, event: &MeshEvent);
     /// Carries out a command for the component that reads engine events.
     fn feed(&mut self, command: FeedCommand);
     /// Publishes the changes of this turn to readers. Returns the delay after which it must be called again even if
@@ -29,10 +29,10 @@ pub trait Host {
     fn publish(&mut self) -> Option<Duration>;
     /// Appends this gateway's load per worker to `out`: all workers, or at least those with a changed load.
     fn sample_load(&mut self, out: &mut Vec<(WorkerId, Load)>);
-    /// Sets the life of the gateway. It is called when the node takes a new life and keeps the host.
-    fn life_changed(&mut self, life: LifeId);
+    /// Sets the replica ID of the gateway. It is called when the node takes a new replica ID and keeps the host.
+    fn replica_id_changed(&mut self, replica_id: ReplicaId);
 }
 
-/// Creates the host for a mesh thread. The node starts with the given life. It is called on that thread. The host of
+/// Creates the host for a mesh thread. The node starts with the given replica ID. It is called on that thread. The host of
 /// the previous thread must not publish after this call.
-pub type MakeHost = Arc<dyn Fn(LifeId) -> Box<dyn Host> + Send + Sync>;
+pub type MakeHost = Arc<dyn Fn(ReplicaId) -> Box<dyn Host> + Send + Sync>;

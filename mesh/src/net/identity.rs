@@ -7,8 +7,8 @@
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use covey_crdt::id::{GatewayName, LifeId};
-use covey_crdt::stamp::WallMs;
+use covey_crdt::id::{GatewayName, ReplicaId};
+use covey_crdt::timestamp::WallMs;
 use rcgen::{
     BasicConstraints, CertificateParams, DistinguishedName, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair,
     KeyUsagePurpose, PKCS_ED25519, SanType, SerialNumber, date_time_ymd,
@@ -32,11 +32,11 @@ const URI_PREFIX: &str = "spiffe://covey/gateway/";
 const PKCS8_ED25519: [u8; 16] =
     [0x30, 0x2e, 0x02, 0x01, 0x00, 0x30, 0x05, 0x06, 0x03, 0x2b, 0x65, 0x70, 0x04, 0x22, 0x04, 0x20];
 
-/// Name and life of a gateway, as stated in its certificate.
+/// Name and replica ID of a gateway, as stated in its certificate.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Identity {
     pub(super) name: GatewayName,
-    pub(super) life: LifeId,
+    pub(super) replica_id: ReplicaId,
 }
 
 /// This gateway as its peers see it.
@@ -61,17 +61,17 @@ impl Identity {
                 uri.push_str(&format!("%{byte:02X}"));
             }
         }
-        uri.push_str(&format!("/{}", self.life));
+        uri.push_str(&format!("/{}", self.replica_id));
         uri
     }
 
     fn from_uri(uri: &str) -> Option<Self> {
-        let (name, life) = uri.strip_prefix(URI_PREFIX)?.split_once('/')?;
-        if life.len() != 32 || !life.bytes().all(|b| b.is_ascii_digit() || (b'a'..=b'f').contains(&b)) {
+        let (name, replica_id) = uri.strip_prefix(URI_PREFIX)?.split_once('/')?;
+        if replica_id.len() != 32 || !replica_id.bytes().all(|b| b.is_ascii_digit() || (b'a'..=b'f').contains(&b)) {
             return None;
         }
         let name = String::from_utf8(unescape(name)?).ok()?;
-        Some(Self { name: GatewayName::new(&name).ok()?, life: LifeId(u128::from_str_radix(life, 16).ok()?) })
+        Some(Self { name: GatewayName::new(&name).ok()?, replica_id: ReplicaId(u128::from_str_radix(replica_id, 16).ok()?) })
     }
 
     /// Reads the identity from a certificate that TLS has verified. Returns `None` if it contains no covey URI.
@@ -173,7 +173,7 @@ mod tests {
     use super::*;
 
     fn identity(name: &str) -> Identity {
-        Identity { name: GatewayName::new(name).expect("a name"), life: LifeId(0xabc << 96 | 7) }
+        Identity { name: GatewayName::new(name).expect("a name"), replica_id: ReplicaId(0xabc << 96 | 7) }
     }
 
     #[test]
@@ -184,7 +184,7 @@ mod tests {
     }
 
     #[test]
-    fn a_certificate_identifies_a_peer_by_name_and_life() {
+    fn a_certificate_identifies_a_peer_by_name_and_replica_id() {
         let ca = MeshCa::derive(&[1; 32]).expect("derives");
         for name in ["g1", "eu-west/gw_1", "Zürich%20", "a.b~c"] {
             let leaf = ca.issue(&identity(name), WallMs(1_700_000_000_000), [9; 32]).expect("issues");
@@ -202,16 +202,16 @@ mod tests {
 
     #[test]
     fn foreign_uris_and_certificates_identify_no_gateway() {
-        let life = "0".repeat(32);
+        let replica_id = "0".repeat(32);
         for bad in [
-            "spiffe://other/gateway/g/".to_owned() + &life,
+            "spiffe://other/gateway/g/".to_owned() + &replica_id,
             format!("{URI_PREFIX}g"),
-            format!("{URI_PREFIX}/{life}"),
-            format!("{URI_PREFIX}g/{}", &life[1..]),
-            format!("{URI_PREFIX}g/+{}", &life[1..]),
-            format!("{URI_PREFIX}g%2/{life}"),
-            format!("{URI_PREFIX}g%0A/{life}"),
-            format!("{URI_PREFIX}g/{life}/x"),
+            format!("{URI_PREFIX}/{replica_id}"),
+            format!("{URI_PREFIX}g/{}", &replica_id[1..]),
+            format!("{URI_PREFIX}g/+{}", &replica_id[1..]),
+            format!("{URI_PREFIX}g%2/{replica_id}"),
+            format!("{URI_PREFIX}g%0A/{replica_id}"),
+            format!("{URI_PREFIX}g/{replica_id}/x"),
         ] {
             assert_eq!(Identity::from_uri(&bad), None, "{bad}");
         }

@@ -6,7 +6,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use covey_crdt::id::LifeId;
+use covey_crdt::id::ReplicaId;
 use quinn::Connection;
 use tokio::task::AbortHandle;
 
@@ -60,7 +60,7 @@ pub(super) struct Link {
     pub(super) id: LinkId,
     pub(super) peer: Identity,
     /// The side that dialled.
-    pub(super) dialer: LifeId,
+    pub(super) dialer: ReplicaId,
     /// The dialler's number of this connection.
     pub(super) dial: u64,
     /// Address at which the peer accepts connections.
@@ -79,7 +79,7 @@ pub(super) enum Preferred {
     New,
     /// The existing one.
     Existing,
-    /// The peer has lost the existing one, or a second process uses its life (P16). The traffic of the existing
+    /// The peer has lost the existing one, or a second process uses its replica ID (P16). The traffic of the existing
     /// connection decides.
     Undecided,
 }
@@ -87,7 +87,7 @@ pub(super) enum Preferred {
 impl Link {
     /// Compares this new connection with the existing link to the same peer.
     pub(super) fn compare(&self, existing: &Self) -> Preferred {
-        compare(self.peer.life, self.origin(), existing.origin())
+        compare(self.peer.replica_id, self.origin(), existing.origin())
     }
 
     const fn origin(&self) -> Origin {
@@ -132,7 +132,7 @@ impl Link {
         let path = self.connection.stats().path;
         LinkSnapshot {
             name: self.peer.name.to_string(),
-            life: self.peer.life.to_string(),
+            replica_id: self.peer.replica_id.to_string(),
             address: self.remote(),
             rtt_us: u64::try_from(path.rtt.as_micros()).unwrap_or(u64::MAX),
             packets_lost: path.lost_packets,
@@ -146,14 +146,14 @@ impl Link {
 /// The properties by which both sides select the same of two connections.
 #[derive(Clone, Copy)]
 struct Origin {
-    dialer: LifeId,
+    dialer: ReplicaId,
     dial: u64,
     since: MonoTime,
 }
 
 /// Selects one of two connections with `peer`. If both sides dialled at the same time, both keep the connection of the
-/// smaller life. Of two connections by the same dialler, the newer one is kept.
-fn compare(peer: LifeId, new: Origin, existing: Origin) -> Preferred {
+/// smaller replica ID. Of two connections by the same dialler, the newer one is kept.
+fn compare(peer: ReplicaId, new: Origin, existing: Origin) -> Preferred {
     if new.dialer == peer && new.since.since_ms(existing.since) >= SETTLED_MS {
         return Preferred::Undecided;
     }
@@ -165,10 +165,10 @@ fn compare(peer: LifeId, new: Origin, existing: Origin) -> Preferred {
 mod tests {
     use super::*;
 
-    const SMALL: LifeId = LifeId(1);
-    const LARGE: LifeId = LifeId(2);
+    const SMALL: ReplicaId = ReplicaId(1);
+    const LARGE: ReplicaId = ReplicaId(2);
 
-    const fn origin(dialer: LifeId, dial: u64, since_ms: u64) -> Origin {
+    const fn origin(dialer: ReplicaId, dial: u64, since_ms: u64) -> Origin {
         Origin { dialer, dial, since: MonoTime::from_ms(since_ms) }
     }
 

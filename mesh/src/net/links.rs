@@ -1,4 +1,4 @@
-//! The links of one life: at most one per peer. Both sides keep the same connection.
+//! The links of one replica ID: at most one per peer. Both sides keep the same connection.
 //!
 //! Not here: the tasks of a link (`streams`). All code here runs on the loop. Upholds the transport contract: a frame
 //! is delivered in order, or the link goes down.
@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
 use bytes::Bytes;
-use covey_crdt::id::LifeId;
+use covey_crdt::id::ReplicaId;
 use tokio::sync::oneshot;
 use tracing::{info, warn};
 
@@ -27,18 +27,18 @@ const LINKS_MAX: usize = PEERS_MAX + 44;
 /// it takes part in an exchange every 250 ms.
 const DECISION_MS: u64 = 400;
 
-/// The links of one life, and the inputs for the node that result from their events.
+/// The links of one replica ID, and the inputs for the node that result from their events.
 pub(super) struct Links {
     context: Arc<Context>,
-    links: BTreeMap<LifeId, Link>,
-    undecided: BTreeMap<LifeId, Undecided>,
-    /// Lives that the membership service reports as live, for peers with a link that is established after the report.
-    members: BTreeSet<LifeId>,
+    links: BTreeMap<ReplicaId, Link>,
+    undecided: BTreeMap<ReplicaId, Undecided>,
+    /// Replica IDs that the membership service reports as live, for peers with a link that is established after the report.
+    members: BTreeSet<ReplicaId>,
     inputs: VecDeque<Input>,
 }
 
 /// A connection of a peer that already has a settled link. If the existing link still carries traffic, two processes use
-/// the peer's life (P16). Otherwise, the peer has lost that link.
+/// the peer's replica ID (P16). Otherwise, the peer has lost that link.
 struct Undecided {
     link: Link,
     is_kept: oneshot::Sender<bool>,
@@ -77,9 +77,9 @@ impl Links {
                     self.inputs.push_back(Input::Link(LinkInput::Writable(to)));
                 }
             }
-            Event::Closed { link, life, why, is_refused } => {
-                if self.is_current(life, link) {
-                    self.on_closed(life, why, is_refused);
+            Event::Closed { link, replica_id, why, is_refused } => {
+                if self.is_current(replica_id, link) {
+                    self.on_closed(replica_id, why, is_refused);
                 }
             }
         }
@@ -89,28 +89,28 @@ impl Links {
     pub(super) fn on_member(&mut self, change: MemberChange) {
         let now = self.context.now();
         let member = match change {
-            MemberChange::Up(life, address) => {
-                self.members.insert(life);
-                self.context.plan().on_member_up(life, address, now);
+            MemberChange::Up(replica_id, address) => {
+                self.members.insert(replica_id);
+                self.context.plan().on_member_up(replica_id, address, now);
                 self.context.plan_changed.notify_one();
-                Member::Up(life)
+                Member::Up(replica_id)
             }
-            MemberChange::Down(life) => {
-                self.members.remove(&life);
-                self.context.plan().on_member_down(life, now);
-                Member::Down(life)
+            MemberChange::Down(replica_id) => {
+                self.members.remove(&replica_id);
+                self.context.plan().on_member_down(replica_id, now);
+                Member::Down(replica_id)
             }
         };
         self.inputs.push_back(Input::Member(member));
     }
 
-    fn is_current(&self, life: LifeId, id: LinkId) -> bool {
-        self.links.get(&life).is_some_and(|link| link.id == id)
+    fn is_current(&self, replica_id: ReplicaId, id: LinkId) -> bool {
+        self.links.get(&replica_id).is_some_and(|link| link.id == id)
     }
 
     fn on_established(&mut self, link: Link, is_kept: oneshot::Sender<bool>) {
-        let life = link.peer.life;
-        match self.links.get(&life).filter(|existing| !existing.has_ended()) {
+        let replica_id = link.peer.replica_id;
+        match self.links.get(&replica_id).filter(|existing| !existing.has_ended()) {
             None if self.links.len() >= LINKS_MAX => link.close(CloseCode::Refused),
             None => self.accept(link, is_kept),
             Some(existing) => match link.compare(existing) {
@@ -119,7 +119,7 @@ impl Links {
                 Preferred::Undecided => {
                     let (received, until) = (existing.received(), self.context.now().plus_ms(DECISION_MS));
                     let undecided = Undecided { link, is_kept, received, until };
-                    if let Some(earlier) = self.undecided.insert(life, undecided) {
+                    if let Some(earlier) = self.undecided.insert(replica_id, undecided) {
                         earlier.link.close(CloseCode::Duplicate);
                     }
                 }
@@ -128,19 +128,19 @@ impl Links {
     }
 
     fn accept(&mut self, link: Link, is_kept: oneshot::Sender<bool>) {
-        let life = link.peer.life;
-        if let Some(existing) = self.remove(life, LinkFailure::Duplicate, false) {
+        let replica_id = link.peer.replica_id;
+        if let Some(existing) = self.remove(replica_id, LinkFailure::Duplicate, false) {
             existing.close(CloseCode::Duplicate);
         }
         let (now, addresses) = (self.context.now(), [link.remote(), link.advertised]);
-        self.context.plan().on_link_up(life, link.dialer, &addresses, now);
-        info!(peer = %link.peer.name, %life, address = %link.remote(), "link up");
+        self.context.plan().on_link_up(replica_id, link.dialer, &addresses, now);
+        info!(peer = %link.peer.name, %replica_id, address = %link.remote(), "link up");
         // If the task has ended, the next tick removes the link.
         let _ = is_kept.send(true);
-        self.links.insert(life, link);
-        self.inputs.push_back(Input::Link(LinkInput::Up(life)));
-        if self.members.contains(&life) {
-            self.inputs.push_back(Input::Member(Member::Up(life)));
+        self.links.insert(replica_id, link);
+        self.inputs.push_back(Input::Link(LinkInput::Up(replica_id)));
+        if self.members.contains(&replica_id) {
+            self.inputs.push_back(Input::Member(Member::Up(replica_id)));
         }
     }
 
@@ -151,45 +151,45 @@ impl Links {
 
     /// Accepts or closes the undecided connections that are due.
     pub(super) fn decide(&mut self, now: MonoTime) {
-        let due: Vec<LifeId> =
-            self.undecided.iter().filter(|(_, undecided)| undecided.until <= now).map(|(life, _)| *life).collect();
-        for life in due {
-            let Some(undecided) = self.undecided.remove(&life) else { continue };
+        let due: Vec<ReplicaId> =
+            self.undecided.iter().filter(|(_, undecided)| undecided.until <= now).map(|(replica_id, _)| *replica_id).collect();
+        for replica_id in due {
+            let Some(undecided) = self.undecided.remove(&replica_id) else { continue };
             let is_alive = |link: &Link| !link.has_ended() && link.received() > undecided.received;
-            if self.links.get(&life).is_some_and(is_alive) {
+            if self.links.get(&replica_id).is_some_and(is_alive) {
                 let peer = &undecided.link.peer;
                 warn!(
-                    peer = %peer.name, %life, address = %undecided.link.remote(),
-                    "two processes use the same life, for example after a machine was cloned; refusing the second one"
+                    peer = %peer.name, %replica_id, address = %undecided.link.remote(),
+                    "two processes use the same replica ID, for example after a machine was cloned; refusing the second one"
                 );
-                undecided.link.close(CloseCode::LifeTaken);
+                undecided.link.close(CloseCode::ReplicaIdTaken);
             } else {
                 self.accept(undecided.link, undecided.is_kept);
             }
         }
     }
 
-    fn on_closed(&mut self, life: LifeId, why: LinkFailure, is_refused: bool) {
-        self.remove(life, why, is_refused);
-        if why == LinkFailure::LifeTaken {
-            self.inputs.push_back(Input::LifeTaken);
+    fn on_closed(&mut self, replica_id: ReplicaId, why: LinkFailure, is_refused: bool) {
+        self.remove(replica_id, why, is_refused);
+        if why == LinkFailure::ReplicaIdTaken {
+            self.inputs.push_back(Input::ReplicaIdTaken);
         }
-        if let Some(undecided) = self.undecided.remove(&life) {
+        if let Some(undecided) = self.undecided.remove(&replica_id) {
             self.accept(undecided.link, undecided.is_kept);
         }
     }
 
-    fn remove(&mut self, life: LifeId, why: LinkFailure, is_refused: bool) -> Option<Link> {
-        let link = self.links.remove(&life)?;
-        info!(peer = %link.peer.name, %life, address = %link.remote(), why = why.name(), "link down");
-        self.context.plan().on_link_down(life, is_refused, self.context.now());
+    fn remove(&mut self, replica_id: ReplicaId, why: LinkFailure, is_refused: bool) -> Option<Link> {
+        let link = self.links.remove(&replica_id)?;
+        info!(peer = %link.peer.name, %replica_id, address = %link.remote(), why = why.name(), "link down");
+        self.context.plan().on_link_down(replica_id, is_refused, self.context.now());
         self.context.plan_changed.notify_one();
-        self.inputs.push_back(Input::Link(LinkInput::Down(life)));
+        self.inputs.push_back(Input::Link(LinkInput::Down(replica_id)));
         Some(link)
     }
 
     /// Queues a frame. If the queue is full, the link is closed.
-    pub(super) fn send(&mut self, to: LifeId, class: Class, frame: Bytes) {
+    pub(super) fn send(&mut self, to: ReplicaId, class: Class, frame: Bytes) {
         let result = self.links.get(&to).map(|link| link.queues.of(class).push(frame));
         match result {
             Some(Queued::Ok) => {}
@@ -209,7 +209,7 @@ impl Links {
     }
 
     /// Closes the link with a peer that the node has refused, after the queued frames have been sent.
-    pub(super) fn close(&mut self, peer: LifeId) {
+    pub(super) fn close(&mut self, peer: ReplicaId) {
         if let Some(link) = self.remove(peer, LinkFailure::Closed, true) {
             self.context.spawn(link.close_after_flush(CloseCode::Refused));
         }
@@ -217,10 +217,10 @@ impl Links {
 
     /// Removes links after their task has ended without an event, and samples round trip times.
     pub(super) fn tick(&mut self, now: MonoTime) -> Vec<LinkSnapshot> {
-        let over: Vec<LifeId> =
-            self.links.iter().filter(|(_, link)| link.task.is_finished()).map(|(life, _)| *life).collect();
-        for life in over {
-            if let Some(link) = self.remove(life, LinkFailure::Closed, false) {
+        let over: Vec<ReplicaId> =
+            self.links.iter().filter(|(_, link)| link.task.is_finished()).map(|(replica_id, _)| *replica_id).collect();
+        for replica_id in over {
+            if let Some(link) = self.remove(replica_id, LinkFailure::Closed, false) {
                 link.close(CloseCode::Protocol);
             }
         }

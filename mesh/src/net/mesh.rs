@@ -7,7 +7,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use covey_crdt::id::LifeId;
+use covey_crdt::id::ReplicaId;
 use tokio::time::timeout;
 
 use super::metrics::NetSnapshot;
@@ -65,16 +65,16 @@ impl Mesh {
         true
     }
 
-    /// Returns life, phase and clock state of the node, as of the last turn of the mesh thread.
+    /// Returns replica ID, phase and clock state of the node, as of the last turn of the mesh thread.
     #[must_use]
     pub fn condition(&self) -> Condition {
         **self.shared().current.load().condition.load()
     }
 
-    /// Returns the life of the gateway. It can change while the gateway runs.
+    /// Returns the replica ID of the gateway. It can change while the gateway runs.
     #[must_use]
-    pub fn life(&self) -> LifeId {
-        self.condition().life
+    pub fn replica_id(&self) -> ReplicaId {
+        self.condition().replica_id
     }
 
     /// Returns the last status that was built. If it is older than 250 ms, this call requests a new one for later

@@ -52,8 +52,8 @@ pub enum LinkFailure {
     Protocol,
     /// A send queue was full.
     Overloaded,
-    /// Another running process uses the same life (P16).
-    LifeTaken,
+    /// Another running process uses the same replica ID (P16).
+    ReplicaIdTaken,
 }
 
 impl LinkFailure {
@@ -70,7 +70,7 @@ impl LinkFailure {
         Self::Closed,
         Self::Protocol,
         Self::Overloaded,
-        Self::LifeTaken,
+        Self::ReplicaIdTaken,
     ];
 
     /// Returns the name used in metrics and logs.
@@ -88,7 +88,7 @@ impl LinkFailure {
             Self::Closed => "closed",
             Self::Protocol => "protocol",
             Self::Overloaded => "overloaded",
-            Self::LifeTaken => "life_taken",
+            Self::ReplicaIdTaken => "replica_id_taken",
         }
     }
 }
@@ -111,8 +111,8 @@ pub struct Quantiles {
 pub struct LinkSnapshot {
     /// Name of the peer, from its certificate.
     pub name: String,
-    /// Life of the peer, 32 hex digits.
-    pub life: String,
+    /// Replica ID of the peer, 32 hex digits.
+    pub replica_id: String,
     /// UDP address of the peer.
     pub address: std::net::SocketAddr,
     /// Smoothed round trip time in microseconds.
@@ -127,7 +127,7 @@ pub struct LinkSnapshot {
     pub up_ms: u64,
 }
 
-/// Counters of the driver since [`start`](super::start), over all lives, and the current links.
+/// Counters of the driver since [`start`](super::start), over all replica IDs, and the current links.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct NetSnapshot {
     /// Frames sent.
@@ -152,15 +152,15 @@ pub struct NetSnapshot {
     pub handshakes_refused: Vec<(LinkFailure, u64)>,
     /// Incoming handshakes ignored because too many were in progress.
     pub handshakes_ignored: u64,
-    /// Lives that the node requested. Replica and host were kept.
-    pub new_lives: u64,
+    /// Replica IDs that the node requested. Replica and host were kept.
+    pub new_replica_ids: u64,
     /// Restarts of the mesh thread after a panic.
     pub restarts_panicked: u64,
     /// Restarts of the mesh thread after a stall.
     pub restarts_stalled: u64,
     /// Restarts of the network or the mesh thread after an error.
     pub restarts_failed: u64,
-    /// Restarts of the membership service within a life.
+    /// Restarts of the membership service within a replica ID.
     pub membership_restarts: u64,
     /// Membership messages sent.
     pub membership_messages_out: u64,
@@ -172,7 +172,7 @@ pub struct NetSnapshot {
     pub membership_refused: u64,
     /// Other gateways that the membership service reports as live.
     pub members_live: u64,
-    /// Milliseconds between the stamp of a peer's op and its application.
+    /// Milliseconds between the timestamp of a peer's op and its application.
     pub propagation_ms: Quantiles,
     /// Round trip times of the connections in microseconds, sampled four times per second.
     pub quic_rtt_us: Quantiles,

@@ -1,4 +1,4 @@
-//! The network of one life: endpoint, background tasks and certificate.
+//! The network of one replica ID: endpoint, background tasks and certificate.
 //!
 //! Not here: the loop (`driver`).
 
@@ -6,8 +6,8 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use covey_crdt::id::LifeId;
-use covey_crdt::stamp::WallMs;
+use covey_crdt::id::ReplicaId;
+use covey_crdt::timestamp::WallMs;
 use quinn::Endpoint;
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
@@ -31,7 +31,7 @@ use crate::node_config::NodeConfig;
 /// If the wall clock moves by this much against the monotonic clock, a new certificate is issued.
 const CLOCK_STEP_MS: u64 = 600_000;
 
-/// Resources shared by all lives of a process.
+/// Resources shared by all replica IDs of a process.
 pub(super) struct Base {
     pub(super) config: NetConfig,
     pub(super) port: Box<dyn Port>,
@@ -41,7 +41,7 @@ pub(super) struct Base {
     pub(super) make_membership: MakeMembership,
 }
 
-/// The network of one life.
+/// The network of one replica ID.
 pub(super) struct Network {
     pub(super) context: Arc<Context>,
     pub(super) events: mpsc::Receiver<Event>,
@@ -59,11 +59,11 @@ impl Network {
         base: &Arc<Base>,
         shared: &Arc<Shared>,
         node: &NodeConfig,
-        life: LifeId,
+        replica_id: ReplicaId,
     ) -> Result<Self, String> {
         let platform = &*shared.platform;
         let local = Arc::new(LocalPeer {
-            identity: Identity { name: node.name.clone(), life },
+            identity: Identity { name: node.name.clone(), replica_id },
             bound: base.bound,
             advertised: base.advertised,
             protocol: protocol(node.key_id),
@@ -80,7 +80,7 @@ impl Network {
             cluster: node.cluster.clone(),
             shared: Arc::clone(shared),
         });
-        let plan = Plan::new(life, &[base.bound, base.advertised], &base.config.seeds, random_seed(platform));
+        let plan = Plan::new(replica_id, &[base.bound, base.advertised], &base.config.seeds, random_seed(platform));
         let context = Arc::new(Context::new(
             local,
             Arc::clone(shared),

@@ -9,8 +9,8 @@ use std::net::SocketAddr;
 use std::pin::Pin;
 use std::sync::Arc;
 
-use covey_crdt::id::LifeId;
-use covey_crdt::stamp::WallMs;
+use covey_crdt::id::ReplicaId;
+use covey_crdt::timestamp::WallMs;
 use quinn::{Runtime, TokioRuntime};
 
 use super::clock::{self, Clock};
@@ -45,9 +45,9 @@ pub(super) fn random<const N: usize>(platform: &dyn Platform) -> [u8; N] {
     bytes
 }
 
-/// Creates a life id. Its start time is the wall clock, but later than `after_ms`.
-pub(super) fn new_life(platform: &dyn Platform, after_ms: u64) -> LifeId {
-    LifeId::new(platform.wall().0.max(after_ms.saturating_add(1)), u128::from_le_bytes(random(platform)))
+/// Creates a replica ID. Its start time is the wall clock, but later than `after_ms`.
+pub(super) fn new_replica_id(platform: &dyn Platform, after_ms: u64) -> ReplicaId {
+    ReplicaId::new(platform.wall().0.max(after_ms.saturating_add(1)), u128::from_le_bytes(random(platform)))
 }
 
 /// Returns a seed for jitter.

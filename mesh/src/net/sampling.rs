@@ -157,7 +157,7 @@ mod tests {
         assert!(!samples(&mut schedule, 60, true, &signal) && samples(&mut schedule, 61, true, &signal));
     }
 
-    /// Hazard: a caller that reports a change for each token keeps the mesh thread busy.
+    /// Hazard: a caller that reports a change for each boot ID keeps the mesh thread busy.
     #[test]
     fn reported_changes_cause_at_most_one_sample_per_10_ms() {
         let (signal, mut schedule) = (LoadSignal::default(), Schedule::new(MonoTime::default()));

@@ -9,7 +9,7 @@ use std::thread::Thread;
 use std::time::Duration;
 
 use arc_swap::ArcSwap;
-use covey_crdt::id::LifeId;
+use covey_crdt::id::ReplicaId;
 use crossbeam::queue::ArrayQueue;
 use tokio::sync::Notify;
 
@@ -20,7 +20,7 @@ use super::platform::Platform;
 use super::queries::Queries;
 use super::sampling::LoadSignal;
 use crate::input::{Local, MonoTime};
-use crate::observe::note::ClockState;
+use crate::observe::mesh_event::ClockState;
 use crate::observe::status::Status;
 use crate::observe::summary::MeshView;
 use crate::phase::Phase;
@@ -32,8 +32,8 @@ pub const COMMANDS_MAX: usize = 8_192;
 /// The part of a node's status that is always current.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Condition {
-    /// Life of the gateway.
-    pub life: LifeId,
+    /// Replica ID of the gateway.
+    pub replica_id: ReplicaId,
     /// Phase of the replica.
     pub phase: Phase,
     /// State of the local clock.
@@ -42,8 +42,8 @@ pub struct Condition {
 
 impl Condition {
     /// Returns the condition of a node that has just started.
-    pub(super) fn joining(life: LifeId) -> Self {
-        Self { life, phase: Phase::Joining, clock: ClockState::Good }
+    pub(super) fn joining(replica_id: ReplicaId) -> Self {
+        Self { replica_id, phase: Phase::Joining, clock: ClockState::Good }
     }
 }
 
@@ -71,10 +71,10 @@ pub(super) struct RunState {
 }
 
 impl RunState {
-    pub(super) fn new(life: LifeId, name: &str, now: MonoTime) -> Self {
-        let status = Status { name: name.to_owned(), life: life.to_string(), ..Status::default() };
+    pub(super) fn new(replica_id: ReplicaId, name: &str, now: MonoTime) -> Self {
+        let status = Status { name: name.to_owned(), replica_id: replica_id.to_string(), ..Status::default() };
         Self {
-            condition: ArcSwap::from_pointee(Condition::joining(life)),
+            condition: ArcSwap::from_pointee(Condition::joining(replica_id)),
             status: OnRequest::new(status),
             view: OnRequest::new(MeshView::default()),
             links: ArcSwap::default(),
@@ -83,8 +83,8 @@ impl RunState {
         }
     }
 
-    pub(super) fn life(&self) -> LifeId {
-        self.condition.load().life
+    pub(super) fn replica_id(&self) -> ReplicaId {
+        self.condition.load().replica_id
     }
 
     /// Records that the thread has finished a turn.

@@ -12,7 +12,7 @@ use super::identity::MeshCa;
 use super::membership::{MakeMembership, chitchat};
 use super::mesh::Mesh;
 use super::network::Base;
-use super::platform::{Platform, System, new_life};
+use super::platform::{Platform, System, new_replica_id};
 use super::secret::SECRET_BYTES_MIN;
 use super::shared::{RunState, Shared};
 use super::transport::canonical;
@@ -98,7 +98,7 @@ pub fn start(config: MeshConfig) -> Result<Mesh, StartError> {
     let platform: Arc<dyn Platform> = Arc::new(System::new());
     let open = |net| open_base(&*platform, net, Box::new(chitchat));
     let base = config.net.as_ref().map(open).transpose()?.map(Arc::new);
-    let first = RunState::new(new_life(&*platform, 0), config.node.name.as_str(), platform.mono());
+    let first = RunState::new(new_replica_id(&*platform, 0), config.node.name.as_str(), platform.mono());
     let shared = Arc::new(Shared::new(platform, Arc::new(first)));
     let (bound, advertised) = base.as_ref().map(|base| (base.bound, base.advertised)).unzip();
     let watchdog = Watchdog { config: Arc::new(config), base, shared: Arc::clone(&shared) };

@@ -6,7 +6,7 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU8, Ordering};
 
-use covey_crdt::id::LifeId;
+use covey_crdt::id::ReplicaId;
 use quinn::{Connection, ConnectionError, RecvStream, SendStream};
 use tokio::sync::oneshot;
 use tokio::task::JoinSet;
@@ -61,8 +61,8 @@ pub(super) async fn serve(
     if kept.await != Ok(true) {
         return;
     }
-    let life = greeted.peer.life;
-    let streams = Arc::new(Streams { context, id, connection, queues, life, received: AtomicU8::new(0) });
+    let replica_id = greeted.peer.replica_id;
+    let streams = Arc::new(Streams { context, id, connection, queues, replica_id, received: AtomicU8::new(0) });
     let mut tasks = JoinSet::new();
     tasks.spawn(Arc::clone(&streams).write(Class::Control, Some(greeted.control_out)));
     tasks.spawn(Arc::clone(&streams).write(Class::Push, None));
@@ -79,7 +79,7 @@ pub(super) async fn serve(
     let error = streams.run(&mut tasks).await;
     let is_refused = matches!(&error, ConnectionError::ApplicationClosed(close)
         if close.error_code == CloseCode::Refused.code() || close.error_code == CloseCode::Leaving.code());
-    let closed = Event::Closed { link: id, life: streams.life, why: failure(&error), is_refused };
+    let closed = Event::Closed { link: id, replica_id: streams.replica_id, why: failure(&error), is_refused };
     // This fails only if the loop has ended.
     let _ = streams.context.events.send(closed).await;
 }
@@ -90,7 +90,7 @@ struct Streams {
     id: LinkId,
     connection: Connection,
     queues: Arc<Queues>,
-    life: LifeId,
+    replica_id: ReplicaId,
     /// Classes with an incoming stream, one bit each.
     received: AtomicU8,
 }
@@ -142,7 +142,7 @@ impl Streams {
             let bytes = read_frame(&mut stream).await?;
             counters.frames_in.add(class, 1);
             counters.bytes_in.add(class, bytes.len() as u64);
-            let frame = Event::Frame { link: self.id, from: self.life, bytes };
+            let frame = Event::Frame { link: self.id, from: self.replica_id, bytes };
             self.context.events.send(frame).await.map_err(|_| FrameError::Ended)?;
         }
     }
@@ -164,7 +164,7 @@ impl Streams {
             let mut chunks: Vec<_> = batch.frames.into_iter().flat_map(|frame| [prefix(&frame), frame]).collect();
             stream.write_all_chunks(&mut chunks).await?;
             if batch.is_writable && class == Class::Push {
-                let writable = Event::Writable { link: self.id, to: self.life };
+                let writable = Event::Writable { link: self.id, to: self.replica_id };
                 self.context.events.send(writable).await.map_err(|_| FrameError::Ended)?;
             }
         }

@@ -63,12 +63,12 @@ pub(super) enum CloseCode {
     Protocol = 5,
     /// The node refused the peer. A frame contains the reason.
     Refused = 6,
-    /// The gateway continues with a new life.
+    /// The gateway continues with a new replica ID.
     Restarting = 7,
     /// A send queue was full.
     Overloaded = 8,
-    /// Another running process uses the peer's life (P16).
-    LifeTaken = 9,
+    /// Another running process uses the peer's replica ID (P16).
+    ReplicaIdTaken = 9,
 }
 
 impl CloseCode {
@@ -79,7 +79,7 @@ impl CloseCode {
 
 /// Creates an endpoint. Must be called on the mesh runtime.
 ///
-/// Connection ids and reset tokens are derived from the secret and the gateway's name. Packets for an earlier life are
+/// Connection ids and reset tokens are derived from the secret and the gateway's name. Packets for an earlier replica ID are
 /// therefore answered with a valid reset, and the peer detects the restart immediately instead of after [`IDLE`].
 pub(super) fn endpoint(
     socket: Arc<dyn AsyncUdpSocket>,
@@ -159,7 +159,7 @@ pub(super) fn failure(error: &ConnectionError) -> LinkFailure {
             4 => LinkFailure::Mismatch,
             5 => LinkFailure::Protocol,
             8 => LinkFailure::Overloaded,
-            9 => LinkFailure::LifeTaken,
+            9 => LinkFailure::ReplicaIdTaken,
             _ => LinkFailure::Closed,
         },
         ConnectionError::TimedOut => LinkFailure::TimedOut,

@@ -14,7 +14,7 @@ use tracing::info;
 /// Size of the send and receive buffers.
 const BUFFER_BYTES: usize = 4 << 20;
 
-/// A bound UDP port. Each life opens its own socket on it, so the port stays bound between lives.
+/// A bound UDP port. Each replica ID opens its own socket on it, so the port stays bound between replica IDs.
 pub(super) trait Port: fmt::Debug + Send + Sync {
     /// Returns the bound address.
     fn address(&self) -> io::Result<SocketAddr>;

@@ -1,5 +1,5 @@
 //! The watchdog thread. It starts the mesh thread and replaces it after a panic or a stall. The new thread starts with
-//! a new life, an empty replica and a new host.
+//! a new replica ID, an empty replica and a new host.
 //!
 //! Not here: the loop of the mesh thread (`driver`). Upholds I11: a stalled thread is never waited for. It detects that
 //! it was replaced and ends without publishing anything.
@@ -15,7 +15,7 @@ use tracing::{error, warn};
 use super::config::MeshConfig;
 use super::driver::{Setup, run};
 use super::network::Base;
-use super::platform::new_life;
+use super::platform::new_replica_id;
 use super::shared::{RunState, Shared, Stop};
 use crate::input::MonoTime;
 
@@ -108,8 +108,8 @@ impl Watchdog {
 
     fn start_next_thread(&self) -> Option<Running> {
         let platform = &*self.shared.platform;
-        let after_ms = self.shared.current.load().life().started_ms();
-        let state = RunState::new(new_life(platform, after_ms), self.config.node.name.as_str(), platform.mono());
+        let after_ms = self.shared.current.load().replica_id().started_ms();
+        let state = RunState::new(new_replica_id(platform, after_ms), self.config.node.name.as_str(), platform.mono());
         let state = Arc::new(state);
         self.shared.current.store(Arc::clone(&state));
         self.start_thread(state)
@@ -141,11 +141,11 @@ impl Watchdog {
     fn replace(&self, run: Running, stalled: &mut Vec<MeshThread>) {
         run.state.replace();
         let counters = &self.shared.counters;
-        let life = run.state.life();
+        let replica_id = run.state.replica_id();
         if !run.thread.is_finished() {
             counters.restarts_stalled.add(1);
             let stall_ms = self.config.stall_after.as_millis();
-            error!(%life, stall_ms, "the mesh thread stalled; starting another one");
+            error!(%replica_id, stall_ms, "the mesh thread stalled; starting another one");
             stalled.push(run.thread);
             return;
         }
@@ -153,11 +153,11 @@ impl Watchdog {
             Ok(Ok(())) => {}
             Ok(Err(error)) => {
                 counters.restarts_failed.add(1);
-                error!(%life, error, "the mesh thread failed; starting another one");
+                error!(%replica_id, error, "the mesh thread failed; starting another one");
             }
             Err(panic) => {
                 counters.restarts_panicked.add(1);
-                error!(%life, panic = panic_text(&*panic), "the mesh thread panicked; starting another one");
+                error!(%replica_id, panic = panic_text(&*panic), "the mesh thread panicked; starting another one");
             }
         }
     }

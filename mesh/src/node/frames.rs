@@ -3,20 +3,20 @@
 //! Not here: the content of frames (`wire`).
 
 use bytes::Bytes;
-use covey_crdt::id::LifeId;
+use covey_crdt::id::ReplicaId;
 
 use super::Node;
-use crate::observe::note::{Note, RepairReason};
+use crate::observe::mesh_event::{MeshEvent, RepairReason};
 use crate::wire::{Message, RefuseFrame};
 
 impl Node {
-    pub(super) fn on_received(&mut self, from: LifeId, frame: &Bytes) {
+    pub(super) fn on_received(&mut self, from: ReplicaId, frame: &Bytes) {
         if self.members.get(from).is_none() {
             return;
         }
         let message = match Message::decode(frame) {
             Ok(message) => message,
-            Err(RefuseFrame::NewerVersion { got }) => return self.ctx.note(Note::NewerVersion { peer: from, got }),
+            Err(RefuseFrame::NewerVersion { got }) => return self.ctx.record_event(MeshEvent::NewerVersion { peer: from, got }),
             Err(RefuseFrame::Malformed { offset }) => return self.ctx.malformed(from, offset),
         };
         if let Message::Exchange(exchange) = message {
@@ -32,7 +32,7 @@ impl Node {
         }
     }
 
-    fn on_message(&mut self, from: LifeId, message: Message) {
+    fn on_message(&mut self, from: ReplicaId, message: Message) {
         let (ctx, logs) = (&mut self.ctx, &mut self.logs);
         match message {
             Message::Exchange(_) | Message::OtherCluster(_) => {}
@@ -49,7 +49,7 @@ impl Node {
             }
             Message::Trimmed(trimmed) => match logs.on_trimmed(from, &trimmed) {
                 Some(gone) => {
-                    if !gone.lives.is_empty() {
+                    if !gone.replica_ids.is_empty() {
                         let donor = self.members.donor_or_other(ctx, from);
                         self.repair.start(ctx, logs, donor, RepairReason::Trimmed);
                     }

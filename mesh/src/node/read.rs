@@ -3,21 +3,21 @@
 //! Not here: the data for operators itself (`observe`).
 
 use covey_crdt::codec::decode_op;
-use covey_crdt::id::{LifeId, WorkerId};
+use covey_crdt::id::{ReplicaId, WorkerId};
 use covey_crdt::op::Op;
 use covey_crdt::replica::Replica;
 
 use super::Node;
 use crate::events::feed::Role;
-use crate::observe::note::ClockState;
+use crate::observe::mesh_event::ClockState;
 use crate::phase::Phase;
-use crate::vector::Vector;
+use crate::version_vector::VersionVector;
 
 impl Node {
-    /// Returns the life of the node.
+    /// Returns the replica ID of the node.
     #[must_use]
-    pub const fn life(&self) -> LifeId {
-        self.ctx.life
+    pub const fn replica_id(&self) -> ReplicaId {
+        self.ctx.replica_id
     }
 
     /// Returns the phase of the replica.
@@ -40,7 +40,7 @@ impl Node {
 
     /// Returns the vector.
     #[must_use]
-    pub const fn vector(&self) -> &Vector {
+    pub const fn vector(&self) -> &VersionVector {
         &self.logs.vector
     }
 
@@ -58,9 +58,9 @@ impl Node {
     /// Returns the retained ops of the node's own log from number `from` on, for the simulator's record of all ops.
     #[must_use]
     pub fn own_ops(&self, from: u64) -> Vec<(u64, Op)> {
-        let life = self.ctx.life;
-        let ops = self.logs.gateways.retained_from(&life, from);
-        ops.map(|op| (op.position, decode_op(&op.bytes, life).expect("an own op decodes"))).collect()
+        let replica_id = self.ctx.replica_id;
+        let ops = self.logs.gateways.retained_from(&replica_id, from);
+        ops.map(|op| (op.position, decode_op(&op.bytes, replica_id).expect("an own op decodes"))).collect()
     }
 
     /// Returns the bytes of retained ops, for the simulator.
@@ -81,7 +81,7 @@ impl Node {
         self.logs.gateways.held_bytes() + self.logs.feeds.held_bytes()
     }
 
-    /// Returns whether an op waits until the local clock reaches its stamp, for the simulator.
+    /// Returns whether an op waits until the local clock reaches its timestamp, for the simulator.
     #[must_use]
     pub fn waits_for_clock(&self) -> bool {
         self.logs.waits_for_clock(&self.ctx)

@@ -13,7 +13,7 @@ mod feeds;
 mod frames;
 mod fuzz;
 mod joining;
-mod lives;
+mod replica_ids;
 mod peers;
 mod repair;
 mod replication;
@@ -28,16 +28,16 @@ use std::sync::Arc;
 use bytes::Bytes;
 use covey_crdt::change::Change;
 use covey_crdt::hash::BlockHash;
-use covey_crdt::id::{GatewayName, Incarnation, LifeId, ModelName, Token, WorkerId};
+use covey_crdt::id::{GatewayName, Incarnation, ReplicaId, ModelName, BootId, WorkerId};
 use covey_crdt::keyspace::{HashKeyId, Keyspace, Unit};
-use covey_crdt::stamp::WallMs;
+use covey_crdt::timestamp::WallMs;
 
 use super::{Node, NodeConfig};
 use crate::class::Class;
 use crate::input::{Input, Link, Local, MonoTime};
 use crate::limits::Sizes;
-use crate::observe::note::Note;
-use crate::output::{FeedCommand, NewLife, Output};
+use crate::observe::mesh_event::MeshEvent;
+use crate::output::{FeedCommand, NewReplicaId, Output};
 use crate::phase::Phase;
 use crate::wire::Message;
 
@@ -54,13 +54,13 @@ pub(super) struct Net {
     frames_sent: u64,
     /// Additional delay of a traffic class from one node to another, in milliseconds.
     pub(super) slow_ms: BTreeMap<(usize, usize, Class), u64>,
-    pub(super) notes: Vec<Vec<Note>>,
+    pub(super) mesh_events: Vec<Vec<MeshEvent>>,
     pub(super) sent: Vec<(usize, usize, Message)>,
-    pub(super) new_lives: Vec<Vec<NewLife>>,
+    pub(super) new_replica_ids: Vec<Vec<NewReplicaId>>,
     pub(super) commands: Vec<Vec<FeedCommand>>,
     /// Changes for the read index of each node.
     pub(super) changes: Vec<Vec<Change>>,
-    closed: Vec<(usize, LifeId)>,
+    closed: Vec<(usize, ReplicaId)>,
     /// Most bytes that one turn of a node encoded, per traffic class. A frame for several peers counts once.
     pub(super) turn_bytes: BTreeMap<Class, usize>,
 }
@@ -71,7 +71,7 @@ pub(super) fn config(name: &str) -> NodeConfig {
         cluster: "test".to_owned(),
         key_id: HashKeyId(0),
         block_bytes: 256,
-        placement_idle_ms: 3_600_000,
+        placement_ttl_ms: 3_600_000,
         expect_peers: true,
     }
 }
@@ -80,8 +80,8 @@ pub(super) fn worker() -> WorkerId {
     WorkerId::new("w", 0).expect("a name")
 }
 
-pub(super) fn token(text: &str) -> Token {
-    Token::new(text).expect("a token")
+pub(super) fn boot_id(text: &str) -> BootId {
+    BootId::new(text).expect("a boot ID")
 }
 
 pub(super) fn keyspace() -> Arc<Keyspace> {
@@ -90,7 +90,7 @@ pub(super) fn keyspace() -> Arc<Keyspace> {
 }
 
 impl Net {
-    /// Creates nodes without links. Their lives grow in order.
+    /// Creates nodes without links. Their replica IDs grow in order.
     pub(super) fn new(names: &[&str]) -> Self {
         let mut net = Self {
             now_ms: 0,
@@ -100,9 +100,9 @@ impl Net {
             frames: BTreeMap::new(),
             frames_sent: 0,
             slow_ms: BTreeMap::new(),
-            notes: Vec::new(),
+            mesh_events: Vec::new(),
             sent: Vec::new(),
-            new_lives: Vec::new(),
+            new_replica_ids: Vec::new(),
             commands: Vec::new(),
             changes: Vec::new(),
             closed: Vec::new(),
@@ -142,7 +142,7 @@ impl Net {
     pub(super) fn add(&mut self, config: NodeConfig, sizes: Sizes) -> usize {
         let nth = self.nodes.len();
         let (now, wall) = (MonoTime::from_ms(self.now_ms), WallMs(EPOCH_MS + self.now_ms));
-        let mut node = Node::new(config, LifeId::new(wall.0 + nth as u64, 7), nth as u64, now, wall);
+        let mut node = Node::new(config, ReplicaId::new(wall.0 + nth as u64, 7), nth as u64, now, wall);
         node.set_sizes(sizes);
         self.push(node)
     }
@@ -156,16 +156,16 @@ impl Net {
         let nth = self.nodes.len();
         self.nodes.push(node);
         self.offsets_ms.push(0);
-        self.notes.push(Vec::new());
-        self.new_lives.push(Vec::new());
+        self.mesh_events.push(Vec::new());
+        self.new_replica_ids.push(Vec::new());
         self.commands.push(Vec::new());
         self.changes.push(Vec::new());
         self.collect(nth);
         nth
     }
 
-    pub(super) fn life(&self, nth: usize) -> LifeId {
-        self.nodes[nth].life()
+    pub(super) fn replica_id(&self, nth: usize) -> ReplicaId {
+        self.nodes[nth].replica_id()
     }
 
     fn wall(&self, nth: usize) -> WallMs {
@@ -190,8 +190,8 @@ impl Net {
                     last = bytes;
                 }
                 Output::Close { peer } => self.closed.push((nth, peer)),
-                Output::Note(note) => self.notes[nth].push(note),
-                Output::NewLife { why, after_ms } => self.begin_life(nth, why, after_ms),
+                Output::MeshEvent(event) => self.mesh_events[nth].push(event),
+                Output::NewReplicaId { why, after_ms } => self.adopt_replica_id(nth, why, after_ms),
                 Output::Feed(command) => self.commands[nth].push(command),
                 Output::Changed(change) => self.changes[nth].push(change),
                 Output::Load { .. } => {}
@@ -203,26 +203,26 @@ impl Net {
         }
     }
 
-    fn begin_life(&mut self, nth: usize, why: NewLife, after_ms: u64) {
-        self.new_lives[nth].push(why);
+    fn adopt_replica_id(&mut self, nth: usize, why: NewReplicaId, after_ms: u64) {
+        self.new_replica_ids[nth].push(why);
         let others: Vec<usize> = (0..self.nodes.len()).filter(|other| self.is_linked(nth, *other)).collect();
         others.iter().for_each(|other| self.cut(nth, *other));
         let (now, wall) = (MonoTime::from_ms(self.now_ms), self.wall(nth));
-        let life = LifeId::new(wall.0.max(after_ms + 1), 8);
-        self.nodes[nth].begin_life(life, now, wall);
+        let replica_id = ReplicaId::new(wall.0.max(after_ms + 1), 8);
+        self.nodes[nth].adopt_replica_id(replica_id, now, wall);
         self.collect(nth);
         others.iter().for_each(|other| self.link(nth, *other));
     }
 
-    fn nth(&self, life: LifeId) -> Option<usize> {
-        self.nodes.iter().position(|node| node.life() == life)
+    fn nth(&self, replica_id: ReplicaId) -> Option<usize> {
+        self.nodes.iter().position(|node| node.replica_id() == replica_id)
     }
 
     pub(super) fn is_linked(&self, one: usize, other: usize) -> bool {
         self.links.contains(&(one.min(other), one.max(other)))
     }
 
-    fn carry(&mut self, from: usize, to: LifeId, class: Class, bytes: &Bytes) {
+    fn carry(&mut self, from: usize, to: ReplicaId, class: Class, bytes: &Bytes) {
         let message = Message::decode(bytes).expect("nodes write what they can read");
         if let Some(to) = self.nth(to).filter(|to| self.is_linked(from, *to)) {
             let delay_ms = 1 + self.slow_ms.get(&(from, to, class)).copied().unwrap_or(0);
@@ -234,22 +234,22 @@ impl Net {
 
     /// Delivers a frame that the sender did not create itself.
     pub(super) fn deliver(&mut self, from: usize, to: usize, message: &Message) {
-        let from = self.life(from);
+        let from = self.replica_id(from);
         self.input(to, Input::Received { from, bytes: message.encode() });
     }
 
     pub(super) fn link(&mut self, one: usize, other: usize) {
         self.links.push((one.min(other), one.max(other)));
-        self.input(one, Input::Link(Link::Up(self.life(other))));
-        self.input(other, Input::Link(Link::Up(self.life(one))));
+        self.input(one, Input::Link(Link::Up(self.replica_id(other))));
+        self.input(other, Input::Link(Link::Up(self.replica_id(one))));
     }
 
     /// Breaks a link. Frames in transit are lost.
     pub(super) fn cut(&mut self, one: usize, other: usize) {
         self.links.retain(|link| *link != (one.min(other), one.max(other)));
         self.frames.retain(|_, (from, to, _)| (*from.min(to), *from.max(to)) != (one.min(other), one.max(other)));
-        self.input(one, Input::Link(Link::Down(self.life(other))));
-        self.input(other, Input::Link(Link::Down(self.life(one))));
+        self.input(one, Input::Link(Link::Down(self.replica_id(other))));
+        self.input(other, Input::Link(Link::Down(self.replica_id(one))));
     }
 
     /// Stops a node. Its peers detect this when the test cuts the links.
@@ -275,7 +275,7 @@ impl Net {
             let closed = std::mem::take(&mut self.closed);
             while let Some(entry) = self.frames.first_entry().filter(|entry| entry.key().0 <= self.now_ms) {
                 let (from, to, bytes) = entry.remove();
-                self.input(to, Input::Received { from: self.life(from), bytes });
+                self.input(to, Input::Received { from: self.replica_id(from), bytes });
             }
             for nth in 0..self.nodes.len() {
                 while self.nodes[nth].next_deadline().is_some_and(|due| due <= MonoTime::from_ms(self.now_ms)) {
@@ -293,7 +293,7 @@ impl Net {
     /// The test's worker answers a probe of a node.
     pub(super) fn probe(&mut self, nth: usize, text: &str) {
         let started_at = self.incarnation(nth);
-        let probed = Local::Probed { worker: worker(), started_at, token: token(text), capacity_tokens: None };
+        let probed = Local::Probed { worker: worker(), started_at, boot_id: boot_id(text), capacity_tokens: None };
         self.input(nth, Input::Local(probed));
     }
 
@@ -311,7 +311,7 @@ impl Net {
 
     /// Returns the ops that a node has applied from the log of another one.
     pub(super) fn seq(&self, nth: usize, of: usize) -> u64 {
-        self.nodes[nth].vector().seq(self.life(of))
+        self.nodes[nth].vector().seq(self.replica_id(of))
     }
 
     /// Returns whether two nodes are clean with equal vectors and states.
@@ -331,7 +331,7 @@ impl Net {
         self.nodes[nth].replica().counts().blocks
     }
 
-    pub(super) fn count(&self, nth: usize, is_counted: impl Fn(&Note) -> bool) -> usize {
-        self.notes[nth].iter().filter(|note| is_counted(note)).count()
+    pub(super) fn count(&self, nth: usize, is_counted: impl Fn(&MeshEvent) -> bool) -> usize {
+        self.mesh_events[nth].iter().filter(|event| is_counted(event)).count()
     }
 }

@@ -4,22 +4,22 @@
 
 use std::collections::BTreeMap;
 
-use covey_crdt::id::{GatewayName, LifeId};
+use covey_crdt::id::{GatewayName, ReplicaId};
 
 use crate::input::MonoTime;
 use crate::limits::{GONE_MAX, GONE_MS};
 use crate::observe::summary::PeerSeen;
 
-/// Reports with a smaller difference between their times describe the same sign of life, in milliseconds. Each report adds the delay of its link, and
+/// Reports with a smaller difference between their times describe the same sign of replica ID, in milliseconds. Each report adds the delay of its link, and
 /// reports circulate, so a gateway that is gone would otherwise never grow old.
 const SAME_MS: u64 = 500;
 
 /// A gateway.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Entry {
-    /// Its last life; `None` if only other gateways reported it.
-    pub(crate) life: Option<LifeId>,
-    /// Time of its last sign of life, received directly or by another gateway.
+    /// Its last replica ID; `None` if only other gateways reported it.
+    pub(crate) replica_id: Option<ReplicaId>,
+    /// Time of its last sign of replica ID, received directly or by another gateway.
     pub(crate) reported_at: MonoTime,
     /// Whether it shut down gracefully.
     pub(crate) left: bool,
@@ -33,25 +33,25 @@ pub(crate) struct Directory {
 
 impl Directory {
     /// Records an exchange.
-    pub(crate) fn on_exchange(&mut self, now: MonoTime, name: &GatewayName, life: LifeId, leaves: bool) {
-        let known = self.entries.get(name).is_some_and(|entry| entry.life > Some(life));
+    pub(crate) fn on_exchange(&mut self, now: MonoTime, name: &GatewayName, replica_id: ReplicaId, leaves: bool) {
+        let known = self.entries.get(name).is_some_and(|entry| entry.replica_id > Some(replica_id));
         if !known {
-            self.insert(name.clone(), Entry { life: Some(life), reported_at: now, left: leaves });
+            self.insert(name.clone(), Entry { replica_id: Some(replica_id), reported_at: now, left: leaves });
         }
     }
 
     /// Records what a peer reports about another gateway.
     pub(crate) fn on_report(&mut self, now: MonoTime, seen: &PeerSeen) {
-        let Some(heard_ms) = seen.heard_ms else { return };
-        let reported_at = MonoTime { us: now.us.saturating_sub(heard_ms.saturating_mul(1_000)) };
+        let Some(last_seen_ms) = seen.last_seen_ms else { return };
+        let reported_at = MonoTime { us: now.us.saturating_sub(last_seen_ms.saturating_mul(1_000)) };
         match self.entries.get_mut(seen.name.as_str()) {
             Some(entry) if reported_at > entry.reported_at.plus_ms(SAME_MS) => {
                 (entry.reported_at, entry.left) = (reported_at, seen.left)
             }
             Some(entry) => entry.left |= seen.left && reported_at.plus_ms(SAME_MS) > entry.reported_at,
-            None if heard_ms < GONE_MS => {
+            None if last_seen_ms < GONE_MS => {
                 let name = GatewayName::new(&seen.name).expect("a valid summary contains valid names");
-                self.insert(name, Entry { life: None, reported_at, left: seen.left });
+                self.insert(name, Entry { replica_id: None, reported_at, left: seen.left });
             }
             None => {}
         }
@@ -72,8 +72,8 @@ impl Directory {
         self.entries.iter()
     }
 
-    /// Returns the name and entry of a life.
-    pub(crate) fn of_life(&self, life: LifeId) -> Option<(&GatewayName, &Entry)> {
-        self.entries.iter().find(|(_, entry)| entry.life == Some(life))
+    /// Returns the name and entry of a replica ID.
+    pub(crate) fn of_replica_id(&self, replica_id: ReplicaId) -> Option<(&GatewayName, &Entry)> {
+        self.entries.iter().find(|(_, entry)| entry.replica_id == Some(replica_id))
     }
 }

@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use covey_crdt::id::{LifeId, WorkerId};
+use covey_crdt::id::{ReplicaId, WorkerId};
 use covey_crdt::limits::WORKERS_MAX;
 
 use crate::class::Class;
@@ -31,7 +31,7 @@ pub(crate) struct Received {
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Observer {
     pub(crate) directory: Directory,
-    pub(crate) received: BTreeMap<LifeId, Received>,
+    pub(crate) received: BTreeMap<ReplicaId, Received>,
     /// Last routing statistics of the host.
     pub(crate) routing: Option<RoutingStats>,
     /// Time of the next summary without news.
@@ -52,7 +52,7 @@ impl Observer {
     }
 
     /// Sends the summary, in several frames if there are many feeds.
-    pub(crate) fn send(&mut self, ctx: &mut Context, logs: &Logs, mut summary: Summary, to: &[LifeId]) {
+    pub(crate) fn send(&mut self, ctx: &mut Context, logs: &Logs, mut summary: Summary, to: &[ReplicaId]) {
         self.summary_at = ctx.jittered(SUMMARY_MS);
         (self.last_at, self.has_news) = (ctx.now, false);
         if to.is_empty() {
@@ -96,7 +96,7 @@ impl Observer {
     }
 
     /// Stores the summary of a peer. Returns `false` if it is invalid.
-    pub(crate) fn on_summary(&mut self, now: MonoTime, from: LifeId, mut summary: Summary) -> bool {
+    pub(crate) fn on_summary(&mut self, now: MonoTime, from: ReplicaId, mut summary: Summary) -> bool {
         if !summary.is_valid() {
             return false;
         }
@@ -122,16 +122,16 @@ impl Observer {
         true
     }
 
-    /// Discards gateways that are gone, and the summaries of earlier lives.
+    /// Discards gateways that are gone, and the summaries of earlier replica IDs.
     pub(crate) fn trim(&mut self, now: MonoTime) {
         self.directory.trim(now);
-        self.received.retain(|life, _| self.directory.of_life(*life).is_some());
+        self.received.retain(|replica_id, _| self.directory.of_replica_id(*replica_id).is_some());
     }
 
-    /// Returns the peers with a suitable ingester of a worker.
-    pub(crate) fn ingesters(&self, worker: &WorkerId, fits: impl Fn(&FeedSeen) -> bool) -> Vec<LifeId> {
+    /// Returns the peers with a suitable subscriber of a worker.
+    pub(crate) fn subscribers(&self, worker: &WorkerId, fits: impl Fn(&FeedSeen) -> bool) -> Vec<ReplicaId> {
         let reads = |received: &Received| received.feeds.get(worker).is_some_and(|(_, seen)| fits(seen));
-        self.received.iter().filter(|(_, received)| reads(received)).map(|(life, _)| *life).collect()
+        self.received.iter().filter(|(_, received)| reads(received)).map(|(replica_id, _)| *replica_id).collect()
     }
 }
 
@@ -157,8 +157,8 @@ pub(crate) fn worker_seen(logs: &Logs, worker: &WorkerId) -> Option<WorkerSeen> 
         stored: feed.map(|_| totals.stored),
         is_complete: feed.is_some_and(|state| state.is_complete),
         digest: (totals.digest.0 & u128::from(u64::MAX)) as u64,
-        floor_ms: totals.floor.map(|stamp| stamp.hlc.ms()),
-        newest_ms: totals.newest.map(|stamp| stamp.hlc.ms()),
+        watermark_ms: totals.watermark.map(|timestamp| timestamp.hlc.ms()),
+        newest_ms: totals.newest.map(|timestamp| timestamp.hlc.ms()),
     })
 }
 
@@ -175,11 +175,11 @@ mod tests {
             let seen = WorkerSeen { worker: format!("{name}-{}", second % 50), ..WorkerSeen::default() };
             let replica = ReplicaCounts { workers: 50, ..ReplicaCounts::default() };
             let summary = Summary { replica, workers: vec![seen], ..Summary::default() };
-            assert!(observer.on_summary(MonoTime::from_ms(second * 1_000), LifeId(1), summary));
-            observer.received[&LifeId(1)].workers.len()
+            assert!(observer.on_summary(MonoTime::from_ms(second * 1_000), ReplicaId(1), summary));
+            observer.received[&ReplicaId(1)].workers.len()
         };
         assert_eq!((0..4).map(|second| count(second, "old")).max(), Some(4));
         assert!((4..50).map(|second| count(second, "new")).all(|workers| workers <= 8));
-        assert_eq!(count(3_600, "new"), 8, "a silent peer has not forgotten its workers");
+        assert_eq!(count(3_600, "new"), 8, "an unreachable peer has not forgotten its workers");
     }
 }

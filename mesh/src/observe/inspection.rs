@@ -5,8 +5,8 @@
 //!
 //! Not here: creating pages (`observe::pages`), passing a query to the mesh thread (`net`). Upholds I9 (pages are bounded).
 
-use covey_crdt::id::{LifeId, WorkerId};
-use covey_crdt::stamp::{Hlc, Rank, Stamp};
+use covey_crdt::id::{ReplicaId, WorkerId};
+use covey_crdt::timestamp::{Hlc, Rank, Timestamp};
 use serde::{Deserialize, Serialize};
 
 use crate::phase::Phase;
@@ -28,7 +28,7 @@ pub enum Difference {
     Held,
     /// One replica is dirty or joining, so its vector does not describe its state.
     Dirty,
-    /// One replica has cut the coverage. Its floor explains the difference.
+    /// One replica has cut the coverage. Its watermark explains the difference.
     Cut,
     /// No explanation: both replicas are clean and have applied the same ops.
     Lost,
@@ -88,7 +88,7 @@ macro_rules! hex {
 }
 
 hex! {
-    /// A life, path or digest: 32 hex digits.
+    /// A replica ID, path or digest: 32 hex digits.
     Hex128(u128, 32)
 }
 hex! {
@@ -96,49 +96,49 @@ hex! {
     Hex64(u64, 16)
 }
 
-/// A stamp.
+/// A timestamp.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub struct StampRow {
+pub struct TimestampRow {
     /// Milliseconds since 1970.
     pub ms: u64,
-    /// Number of earlier stamps in the same millisecond.
+    /// Number of earlier timestamps in the same millisecond.
     pub counter: u16,
-    /// Life that issued the stamp.
-    pub life: Hex128,
+    /// Replica ID that issued the timestamp.
+    pub replica_id: Hex128,
 }
 
-impl From<Stamp> for StampRow {
-    fn from(stamp: Stamp) -> Self {
-        Self { ms: stamp.hlc.ms(), counter: stamp.hlc.counter(), life: Hex128(stamp.life.0) }
+impl From<Timestamp> for TimestampRow {
+    fn from(timestamp: Timestamp) -> Self {
+        Self { ms: timestamp.hlc.ms(), counter: timestamp.hlc.counter(), replica_id: Hex128(timestamp.replica_id.0) }
     }
 }
 
-impl From<StampRow> for Stamp {
-    fn from(row: StampRow) -> Self {
-        Self { hlc: Hlc::new(row.ms, row.counter), life: LifeId(row.life.0) }
+impl From<TimestampRow> for Timestamp {
+    fn from(row: TimestampRow) -> Self {
+        Self { hlc: Hlc::new(row.ms, row.counter), replica_id: ReplicaId(row.replica_id.0) }
     }
 }
 
-/// A floor. Blocks at or below it are removed.
+/// A watermark. Blocks at or below it are removed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct FloorRow {
-    /// Stamp of the floor.
-    pub stamp: StampRow,
-    /// Smallest removed depth among blocks with this stamp.
+pub struct WatermarkRow {
+    /// Timestamp of the watermark.
+    pub timestamp: TimestampRow,
+    /// Smallest removed depth among blocks with this timestamp.
     pub depth: u32,
 }
 
-impl From<FloorRow> for Rank {
-    fn from(row: FloorRow) -> Self {
-        Self { stamp: row.stamp.into(), depth: row.depth }
+impl From<WatermarkRow> for Rank {
+    fn from(row: WatermarkRow) -> Self {
+        Self { timestamp: row.timestamp.into(), depth: row.depth }
     }
 }
 
-/// State of one gateway life's log in a replica.
+/// State of one gateway replica ID's log in a replica.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LogRow {
-    /// The life.
-    pub life: Hex128,
+    /// The replica ID.
+    pub replica_id: Hex128,
     /// Name of the gateway; `None` if unknown.
     pub name: Option<String>,
     /// Whether the gateway shut down gracefully.
@@ -156,8 +156,8 @@ pub struct LogRow {
 pub struct Moment {
     /// Name of the gateway.
     pub name: String,
-    /// Life of the gateway.
-    pub life: Hex128,
+    /// Replica ID of the gateway.
+    pub replica_id: Hex128,
     /// Phase of the replica.
     pub phase: Phase,
     /// Digest of the replica, also if it is not clean.
@@ -173,8 +173,8 @@ pub struct Moment {
 pub struct IncarnationRow {
     /// Its counter.
     pub counter: u64,
-    /// The engine's token.
-    pub token: String,
+    /// The engine's boot ID.
+    pub boot_id: String,
 }
 
 /// Record and holders of a worker.
@@ -188,11 +188,11 @@ pub struct WorkerRow {
     pub incarnation: IncarnationRow,
     /// Capacity in tokens; `None` if unknown.
     pub capacity_tokens: Option<u64>,
-    /// Stamp of rules, lanes and labels, if they were set.
-    pub meta: Option<StampRow>,
+    /// Timestamp of rules, lanes and labels, if they were set.
+    pub meta: Option<TimestampRow>,
     /// Digest of the record.
     pub record: Hex128,
-    /// Holders with placed coverage or a floor.
+    /// Holders with placed coverage or a watermark.
     pub holders: Vec<HolderRow>,
 }
 
@@ -207,12 +207,12 @@ pub struct HolderRow {
     pub block_units: u32,
     /// Lane; 0 is the plain lane.
     pub lane: u8,
-    /// Digest of floor and blocks.
+    /// Digest of watermark and blocks.
     pub digest: Hex128,
     /// Number of blocks.
     pub blocks: u64,
-    /// Floor; `None` before the first cut.
-    pub floor: Option<FloorRow>,
+    /// Watermark; `None` before the first cut.
+    pub watermark: Option<WatermarkRow>,
 }
 
 /// A page of the workers of a replica.
@@ -234,8 +234,8 @@ pub struct FeedRow {
     pub incarnation: IncarnationRow,
     /// Counter of the generation.
     pub generation: u32,
-    /// Life that started the generation; zero for the first.
-    pub generation_life: Hex128,
+    /// Replica ID that started the generation; zero for the first.
+    pub generation_replica_id: Hex128,
     /// The engine's number of the next batch.
     pub position: u64,
     /// Whether the state is one that the engine's cache was in. It is not while ops of a batch are missing.

@@ -5,20 +5,20 @@
 use std::collections::BTreeMap;
 
 use covey_crdt::hash::BlockHash;
-use covey_crdt::id::{Incarnation, LifeId, WorkerId};
+use covey_crdt::id::{Incarnation, ReplicaId, WorkerId};
 use covey_crdt::replica::{HolderView, StoredPart};
-use covey_crdt::stamp::Floor;
+use covey_crdt::timestamp::Watermark;
 use covey_crdt::stored::FeedState;
 use covey_crdt::worker::WorkerRecord;
 
 use crate::node::Node;
 use crate::observe::inspection::{
-    AfterStored, FeedRow, FloorRow, Hex64, Hex128, HolderRow, IncarnationRow, LogRow, Moment, PAGE_HOLDERS,
-    PAGE_STORED, PAGE_WORKERS, Page, Query, SetRow, StampRow, StatePage, StoredPage, WorkerRow,
+    AfterStored, FeedRow, WatermarkRow, Hex64, Hex128, HolderRow, IncarnationRow, LogRow, Moment, PAGE_HOLDERS,
+    PAGE_STORED, PAGE_WORKERS, Page, Query, SetRow, TimestampRow, StatePage, StoredPage, WorkerRow,
 };
 
 impl Node {
-    /// Returns one page of the replica. The work is bounded by the size of the page and the number of lives.
+    /// Returns one page of the replica. The work is bounded by the size of the page and the number of replica IDs.
     #[must_use]
     pub fn inspect(&self, query: &Query) -> Page {
         match query {
@@ -30,7 +30,7 @@ impl Node {
     fn moment(&self) -> Moment {
         Moment {
             name: self.config.name.to_string(),
-            life: Hex128(self.ctx.life.0),
+            replica_id: Hex128(self.ctx.replica_id.0),
             phase: self.repair.phase(),
             digest: Hex128(self.logs.replica.digest().0),
             wall_ms: self.ctx.wall.0,
@@ -39,25 +39,25 @@ impl Node {
     }
 
     fn log_rows(&self) -> Vec<LogRow> {
-        let mut rows: BTreeMap<LifeId, LogRow> = BTreeMap::new();
-        let lives = self
+        let mut rows: BTreeMap<ReplicaId, LogRow> = BTreeMap::new();
+        let replica_ids = self
             .logs
             .vector
-            .lives()
-            .chain(self.observer.directory.iter().filter_map(|(_, entry)| Some((entry.life?, 0))));
-        for (life, seq) in lives {
-            let known = self.observer.directory.of_life(life);
-            let own = (life == self.ctx.life).then(|| self.config.name.to_string());
-            let (held, gap_ms) = self.logs.gateways.gap(self.ctx.now, &life);
+            .replica_ids()
+            .chain(self.observer.directory.iter().filter_map(|(_, entry)| Some((entry.replica_id?, 0))));
+        for (replica_id, seq) in replica_ids {
+            let known = self.observer.directory.of_replica_id(replica_id);
+            let own = (replica_id == self.ctx.replica_id).then(|| self.config.name.to_string());
+            let (held, gap_ms) = self.logs.gateways.gap(self.ctx.now, &replica_id);
             let row = LogRow {
-                life: Hex128(life.0),
+                replica_id: Hex128(replica_id.0),
                 name: own.or_else(|| known.map(|(name, _)| name.to_string())),
                 left: known.is_some_and(|(_, entry)| entry.left),
                 seq,
                 held,
                 gap_ms,
             };
-            rows.entry(life).or_insert(row);
+            rows.entry(replica_id).or_insert(row);
         }
         rows.into_values().collect()
     }
@@ -95,7 +95,7 @@ fn feed_row(feed: &FeedState) -> FeedRow {
     FeedRow {
         incarnation: incarnation_row(&feed.key.incarnation),
         generation: feed.key.generation.counter,
-        generation_life: Hex128(feed.key.generation.life),
+        generation_replica_id: Hex128(feed.key.generation.replica_id),
         position: feed.key.position,
         is_last: feed.is_last,
         is_complete: feed.is_complete,
@@ -123,14 +123,14 @@ fn worker_row(id: &WorkerId, record: &WorkerRecord, views: &[HolderView<'_>]) ->
         rank: id.rank(),
         incarnation: incarnation_row(&record.incarnation),
         capacity_tokens: record.capacity_tokens,
-        meta: record.meta.as_ref().map(|meta| StampRow::from(meta.stamp)),
+        meta: record.meta.as_ref().map(|meta| TimestampRow::from(meta.timestamp)),
         record: Hex128(record.digest(id).0),
         holders: views.iter().map(holder_row).collect(),
     }
 }
 
 fn incarnation_row(incarnation: &Incarnation) -> IncarnationRow {
-    IncarnationRow { counter: incarnation.counter, token: incarnation.token.as_str().to_owned() }
+    IncarnationRow { counter: incarnation.counter, boot_id: incarnation.boot_id.as_str().to_owned() }
 }
 
 fn holder_row(view: &HolderView<'_>) -> HolderRow {
@@ -141,10 +141,10 @@ fn holder_row(view: &HolderView<'_>) -> HolderRow {
         lane: view.lane.0,
         digest: Hex128(view.placed.digest().0),
         blocks: u64::from(view.placed.blocks()),
-        floor: floor_row(view.placed.floor()),
+        watermark: watermark_row(view.placed.watermark()),
     }
 }
 
-fn floor_row(floor: Floor) -> Option<FloorRow> {
-    (floor > Floor::LOWEST).then(|| FloorRow { stamp: floor.stamp.into(), depth: floor.depth })
+fn watermark_row(watermark: Watermark) -> Option<WatermarkRow> {
+    (watermark > Watermark::LOWEST).then(|| WatermarkRow { timestamp: watermark.timestamp.into(), depth: watermark.depth })
 }

@@ -4,7 +4,7 @@
 
 use std::sync::Arc;
 
-use covey_crdt::id::{GatewayName, LifeId, WorkerId};
+use covey_crdt::id::{GatewayName, ReplicaId, WorkerId};
 
 use crate::input::MonoTime;
 use crate::limits::SUMMARY_PEERS_MAX;
@@ -24,7 +24,7 @@ impl Node {
         let shares_name = self.members.live_names().any(|name| *name == self.config.name);
         Status {
             name: self.config.name.to_string(),
-            life: self.ctx.life.to_string(),
+            replica_id: self.ctx.replica_id.to_string(),
             phase,
             digest: (phase == Phase::Clean).then(|| self.logs.replica.digest().to_string()),
             vector: format!("{:016x}", self.logs.vector.hash()),
@@ -36,7 +36,7 @@ impl Node {
             ops_applied: self.logs.ops_applied,
             ops_held: self.ops_held(),
             log_bytes: self.log_bytes(),
-            lives: self.logs.vector.lives().len() as u64,
+            replica_ids: self.logs.vector.replica_ids().len() as u64,
             repairing: self.repair.is_running(),
             refused: self.members.refused.clone(),
             has_met_no_peer: self.config.expect_peers && !self.members.has_met,
@@ -57,7 +57,7 @@ impl Node {
         (self.logs.gateways.retained_bytes() + self.logs.feeds.retained_bytes()) as u64
     }
 
-    /// Returns one entry per name: the newest life.
+    /// Returns one entry per name: the newest replica ID.
     fn peers(&self, now: MonoTime) -> Vec<PeerStatus> {
         let others = self.observer.directory.iter().filter(|(name, _)| **name != self.config.name);
         others.map(|(name, entry)| self.peer(now, name, entry)).collect()
@@ -66,42 +66,42 @@ impl Node {
     fn peer(&self, now: MonoTime, name: &GatewayName, entry: &Entry) -> PeerStatus {
         let mut status = PeerStatus {
             name: name.to_string(),
-            life: entry.life.map_or_else(String::new, |life| life.to_string()),
+            replica_id: entry.replica_id.map_or_else(String::new, |replica_id| replica_id.to_string()),
             left: entry.left,
-            heard_ms: Some(now.since_ms(entry.reported_at)),
+            last_seen_ms: Some(now.since_ms(entry.reported_at)),
             ..PeerStatus::default()
         };
-        let linked = entry.life.and_then(|life| Some((life, self.members.get(life)?)));
-        if let Some((life, peer)) = linked.filter(|(_, peer)| peer.is_accepted()) {
-            self.add_link(now, life, peer, &mut status);
+        let linked = entry.replica_id.and_then(|replica_id| Some((replica_id, self.members.get(replica_id)?)));
+        if let Some((replica_id, peer)) = linked.filter(|(_, peer)| peer.is_accepted()) {
+            self.add_link(now, replica_id, peer, &mut status);
         }
         status
     }
 
-    fn add_link(&self, now: MonoTime, life: LifeId, peer: &Peer, status: &mut PeerStatus) {
+    fn add_link(&self, now: MonoTime, replica_id: ReplicaId, peer: &Peer, status: &mut PeerStatus) {
         (status.linked, status.member, status.rtt_us) = (true, peer.member, peer.rtt_us);
         let Some(last) = peer.last else { return };
-        status.heard_ms = Some(now.since_ms(last.at));
+        status.last_seen_ms = Some(now.since_ms(last.at));
         status.phase = Some(last.phase);
         status.digest = last.digest.map(|digest| digest.to_string());
         status.vector = Some(format!("{:016x}", last.vector));
-        let ops = self.logs.gateways.missing_from(now, life);
+        let ops = self.logs.gateways.missing_from(now, replica_id);
         let (lag_ops, lag_ms) = ops.fold((0, 0), |(ops, most_ms), (of, seq, ms)| {
             (ops + seq.saturating_sub(self.logs.vector.seq(*of)), ms.max(most_ms))
         });
         let (lag_feeds, feed_ms) = self
             .logs
             .feeds
-            .missing_from(now, life)
+            .missing_from(now, replica_id)
             .fold((0, 0), |(feeds, most_ms), (.., ms)| (feeds + 1, ms.max(most_ms)));
         (status.lag_ops, status.lag_feeds) = (Some(lag_ops), Some(lag_feeds));
         status.lag_ms = Some(lag_ms.max(feed_ms));
-        let theirs = self.observer.received.get(&life).and_then(|received| self.seen_by(received));
+        let theirs = self.observer.received.get(&replica_id).and_then(|received| self.seen_by(received));
         status.their_lag_ops = theirs.and_then(|seen| seen.lag_ops);
         status.their_lag_ms = theirs.and_then(|seen| seen.lag_ms);
         // The local clock was read with the last input.
         let wall_ms = i128::from(self.ctx.wall.0) + i128::from(now.since_ms(self.ctx.now));
-        status.offset_ms = self.clock.offset_ms(now, wall_ms, life);
+        status.offset_ms = self.clock.offset_ms(now, wall_ms, replica_id);
     }
 
     /// Returns what a peer reported about this gateway.
@@ -126,7 +126,7 @@ impl Node {
             replica: ReplicaCounts {
                 ops_applied: self.logs.ops_applied,
                 ops_held: self.ops_held(),
-                lives: self.logs.vector.lives().len() as u64,
+                replica_ids: self.logs.vector.replica_ids().len() as u64,
                 workers: counts.workers,
                 holders: counts.holders,
                 blocks: counts.blocks,
@@ -146,12 +146,12 @@ impl Node {
     pub fn view(&self, now: MonoTime) -> MeshView {
         let mut gateways = vec![self.own_report(now)];
         for (name, entry) in self.observer.directory.iter().filter(|(name, _)| **name != self.config.name) {
-            let Some((life, received)) = entry.life.and_then(|life| Some((life, self.observer.received.get(&life)?)))
+            let Some((replica_id, received)) = entry.replica_id.and_then(|replica_id| Some((replica_id, self.observer.received.get(&replica_id)?)))
             else {
                 continue;
             };
             gateways.push(GatewayReport {
-                life,
+                replica_id,
                 name: name.clone(),
                 summary: Arc::clone(&received.summary),
                 age_ms: now.since_ms(received.at),
@@ -172,7 +172,7 @@ impl Node {
             (worker, Aged { value: Arc::new(seen), age_ms: 0 })
         });
         GatewayReport {
-            life: self.ctx.life,
+            replica_id: self.ctx.replica_id,
             name: self.config.name.clone(),
             age_ms: 0,
             workers: workers.map(|(id, seen)| (id, Aged { value: Arc::new(seen), age_ms: 0 })).collect(),

@@ -11,8 +11,8 @@ pub use crate::phase::Phase;
 pub struct Status {
     /// Name of the gateway.
     pub name: String,
-    /// Life id, 32 hex digits.
-    pub life: String,
+    /// Replica ID, 32 hex digits.
+    pub replica_id: String,
     /// Phase of the replica.
     pub phase: Phase,
     /// Digest of the replica, 32 hex digits; `None` unless the phase is clean.
@@ -29,20 +29,20 @@ pub struct Status {
     pub holders: u64,
     /// Blocks of placed coverage, summed over holders.
     pub blocks: u64,
-    /// Ops applied in this life, over all logs.
+    /// Ops applied under this replica ID, over all logs.
     pub ops_applied: u64,
     /// Ops received but not applied: they follow a gap, miss chain content, or are ahead of the clock.
     pub ops_held: u64,
     /// Bytes of retained ops.
     pub log_bytes: u64,
-    /// Lives in the vector.
-    pub lives: u64,
+    /// Replica IDs in the vector.
+    pub replica_ids: u64,
     /// Whether a repair session is in progress.
     pub repairing: bool,
     /// Cluster name of a peer that refused this gateway, until a peer accepts it.
     #[serde(default)]
     pub refused: Option<String>,
-    /// Whether peers are expected and none has been linked in this life.
+    /// Whether peers are expected and none has been linked under this replica ID.
     #[serde(default)]
     pub has_met_no_peer: bool,
     /// Whether another live gateway has the same name (R9).
@@ -57,8 +57,8 @@ pub struct Status {
 pub struct PeerStatus {
     /// Name of the gateway.
     pub name: String,
-    /// Life id, 32 hex digits.
-    pub life: String,
+    /// Replica ID, 32 hex digits.
+    pub replica_id: String,
     /// Whether the link is up and the peer was accepted.
     pub linked: bool,
     /// Last report of the membership service; `None` if there was none.
@@ -66,7 +66,7 @@ pub struct PeerStatus {
     /// Whether the gateway shut down gracefully.
     pub left: bool,
     /// Milliseconds since its last exchange; `None` before the first.
-    pub heard_ms: Option<u64>,
+    pub last_seen_ms: Option<u64>,
     /// Its phase at the last exchange.
     pub phase: Option<Phase>,
     /// Its digest at the last exchange, if it was clean.
@@ -90,14 +90,14 @@ pub struct PeerStatus {
     pub offset_ms: Option<i64>,
 }
 
-/// Time after which a linked peer counts as silent, in milliseconds. Exchanges take place every 250 ms, and some of them are late on a
+/// Time after which a linked peer counts as unreachable, in milliseconds. Exchanges take place every 250 ms, and some of them are late on a
 /// busy machine.
-pub const HEARD_MS_MAX: u64 = 1_200;
+pub const LAST_SEEN_MS_MAX: u64 = 1_200;
 
 impl PeerStatus {
-    /// Returns whether the peer is connected and not silent.
+    /// Returns whether the peer is connected and not unreachable.
     #[must_use]
-    pub fn is_heard(&self) -> bool {
-        self.linked && self.member != Some(false) && self.heard_ms.is_some_and(|ms| ms <= HEARD_MS_MAX)
+    pub fn is_reachable(&self) -> bool {
+        self.linked && self.member != Some(false) && self.last_seen_ms.is_some_and(|ms| ms <= LAST_SEEN_MS_MAX)
     }
 }

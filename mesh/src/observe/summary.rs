@@ -6,13 +6,13 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use covey_crdt::id::{GatewayName, LifeId, WorkerId, is_name};
+use covey_crdt::id::{GatewayName, ReplicaId, WorkerId, is_name};
 use serde::{Deserialize, Serialize};
 
 use crate::events::feed::{FeedReport, Role};
 use crate::input::{Load, RoutingStats};
 use crate::limits::{SEQ_MAX, SUMMARY_FEEDS, SUMMARY_OUTCOMES_MAX, SUMMARY_PEERS_MAX, SUMMARY_WORKERS};
-use crate::observe::note::{ClockState, Note};
+use crate::observe::mesh_event::{ClockState, MeshEvent};
 use crate::observe::status::PeerStatus;
 use crate::phase::Phase;
 
@@ -37,7 +37,7 @@ pub struct Summary {
     pub clock_ahead_ms: Option<i64>,
     /// Size of its replica.
     pub replica: ReplicaCounts,
-    /// Counters since the life began.
+    /// Counters since the replica ID began.
     pub counters: Counters,
     /// Routing statistics; `None` if the host does not route.
     pub routing: Option<RoutingStats>,
@@ -59,19 +59,19 @@ pub struct FeedSeen {
     pub rank: u16,
     /// Role of the gateway.
     pub role: Role,
-    /// Progress of its ingester.
+    /// Progress of its subscriber.
     pub report: FeedReport,
 }
 
 /// Size of a replica.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ReplicaCounts {
-    /// Ops applied in this life.
+    /// Ops applied under this replica ID.
     pub ops_applied: u64,
     /// Ops received but not applied.
     pub ops_held: u64,
-    /// Lives in the vector.
-    pub lives: u64,
+    /// Replica IDs in the vector.
+    pub replica_ids: u64,
     /// Workers with a record, without removed ones.
     pub workers: u64,
     /// Holders with placed coverage.
@@ -84,7 +84,7 @@ pub struct ReplicaCounts {
     pub repairing: bool,
 }
 
-/// Counters of a node since its life began.
+/// Counters of a node since its replica ID began.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Counters {
     /// Applied ops of peers by age, one count per bucket of [`DELAY_BOUNDS_MS`] and one for the rest.
@@ -120,24 +120,24 @@ impl Counters {
         self.delays.iter().sum()
     }
 
-    #[expect(clippy::wildcard_enum_match_arm, reason = "the other notes are not counted")]
-    pub(crate) fn count(&mut self, note: &Note) {
-        match note {
-            Note::Applied { delay_ms } => {
+    #[expect(clippy::wildcard_enum_match_arm, reason = "the other mesh events are not counted")]
+    pub(crate) fn count(&mut self, event: &MeshEvent) {
+        match event {
+            MeshEvent::Applied { delay_ms } => {
                 self.delays[DELAY_BOUNDS_MS.partition_point(|bound| bound < delay_ms)] += 1;
             }
-            Note::Duplicate { ops } => self.duplicate_ops += u64::from(*ops),
-            Note::Pulled { logs } => self.pulled_logs += u64::from(*logs),
-            Note::RepairStarted { .. } => self.repairs_started += 1,
-            Note::RepairDone { cost, .. } => {
+            MeshEvent::Duplicate { ops } => self.duplicate_ops += u64::from(*ops),
+            MeshEvent::Pulled { logs } => self.pulled_logs += u64::from(*logs),
+            MeshEvent::RepairStarted { .. } => self.repairs_started += 1,
+            MeshEvent::RepairDone { cost, .. } => {
                 self.repairs_done += 1;
                 self.segments += cost.segments;
                 self.segments_new += cost.segments_new;
             }
-            Note::RepairAborted { .. } => self.repairs_aborted += 1,
-            Note::RepairDeferred { .. } => self.repairs_deferred += 1,
-            Note::DigestMismatch { .. } => self.mismatches += 1,
-            Note::Sent { class, bytes } => {
+            MeshEvent::RepairAborted { .. } => self.repairs_aborted += 1,
+            MeshEvent::RepairDeferred { .. } => self.repairs_deferred += 1,
+            MeshEvent::DigestMismatch { .. } => self.mismatches += 1,
+            MeshEvent::Sent { class, bytes } => {
                 self.frames[*class as usize] += 1;
                 self.bytes[*class as usize] += u64::from(*bytes);
             }
@@ -156,7 +156,7 @@ pub struct PeerSeen {
     /// Whether the peer shut down gracefully.
     pub left: bool,
     /// Milliseconds since its last exchange.
-    pub heard_ms: Option<u64>,
+    pub last_seen_ms: Option<u64>,
     /// Ops that the peer has reported and this gateway has not applied.
     pub lag_ops: Option<u64>,
     /// Milliseconds for which ops or states of the peer have been missing.
@@ -173,7 +173,7 @@ impl From<PeerStatus> for PeerSeen {
             name: peer.name,
             linked: peer.linked,
             left: peer.left,
-            heard_ms: peer.heard_ms,
+            last_seen_ms: peer.last_seen_ms,
             lag_ops: peer.lag_ops,
             lag_ms: peer.lag_ms,
             rtt_us: peer.rtt_us,
@@ -199,8 +199,8 @@ pub struct WorkerSeen {
     pub is_complete: bool,
     /// Low 64 bits of the digest over its record and holders.
     pub digest: u64,
-    /// Highest floor of its holders, milliseconds since 1970.
-    pub floor_ms: Option<u64>,
+    /// Highest watermark of its holders, milliseconds since 1970.
+    pub watermark_ms: Option<u64>,
     /// Latest touch, milliseconds since 1970.
     pub newest_ms: Option<u64>,
 }
@@ -226,11 +226,11 @@ impl Summary {
 
     /// Returns all numbers except hashes. Each is bounded, so that readers can add them up without overflow.
     fn numbers(&self) -> impl Iterator<Item = u64> + '_ {
-        let ReplicaCounts { ops_applied, ops_held, lives, workers, holders, blocks, log_bytes, repairing: _ } =
+        let ReplicaCounts { ops_applied, ops_held, replica_ids, workers, holders, blocks, log_bytes, repairing: _ } =
             self.replica;
         let counters = &self.counters;
         let counts = [
-            [self.wall_ms, ops_applied, ops_held, lives, workers, holders, blocks, log_bytes],
+            [self.wall_ms, ops_applied, ops_held, replica_ids, workers, holders, blocks, log_bytes],
             [
                 self.clock_ahead_ms.map_or(0, i64::unsigned_abs),
                 counters.duplicate_ops,
@@ -251,10 +251,10 @@ impl Summary {
         });
         let peers = self.peers.iter().flat_map(|peer| {
             let offset = peer.offset_ms.map(i64::unsigned_abs);
-            [peer.heard_ms, peer.lag_ops, peer.lag_ms, peer.rtt_us, offset].into_iter().flatten()
+            [peer.last_seen_ms, peer.lag_ops, peer.lag_ms, peer.rtt_us, offset].into_iter().flatten()
         });
         let workers = self.workers.iter().flat_map(|seen| {
-            [Some(seen.incarnation), Some(seen.blocks), seen.stored, seen.floor_ms, seen.newest_ms]
+            [Some(seen.incarnation), Some(seen.blocks), seen.stored, seen.watermark_ms, seen.newest_ms]
                 .into_iter()
                 .flatten()
         });
@@ -278,15 +278,15 @@ pub struct Aged<T> {
 /// The last summary of one gateway, and reports from earlier ones.
 #[derive(Clone, Debug, PartialEq)]
 pub struct GatewayReport {
-    /// Its life.
-    pub life: LifeId,
+    /// Its replica ID.
+    pub replica_id: ReplicaId,
     /// Its name.
     pub name: GatewayName,
     /// Its last summary, without workers and feeds.
     pub summary: Arc<Summary>,
     /// Milliseconds since the summary was received; 0 for the node itself.
     pub age_ms: u64,
-    /// All workers that it reported in this life.
+    /// All workers that it reported under this replica ID.
     pub workers: BTreeMap<WorkerId, Aged<Arc<WorkerSeen>>>,
     /// All feeds that it reads.
     pub feeds: BTreeMap<WorkerId, Aged<Arc<FeedSeen>>>,

@@ -7,8 +7,8 @@
 use std::collections::BTreeMap;
 
 use covey_crdt::codec::{decode_request, encode_reply};
-use covey_crdt::id::LifeId;
-use covey_crdt::plant::{Plant, planted};
+use covey_crdt::id::ReplicaId;
+use covey_crdt::mutant::{Mutant, is_active};
 use covey_crdt::repair::{ReplySizes, Request};
 use serde_bytes::ByteBuf;
 
@@ -16,10 +16,10 @@ use super::Repair;
 use crate::class::Class;
 use crate::context::Context;
 use crate::input::MonoTime;
-use crate::limits::{LIVES_MAX, PERMIT_IDLE_MS, PERMIT_RETRY_MS, REPLIES_PER_REQUEST};
+use crate::limits::{REPLICA_IDS_MAX, PERMIT_IDLE_MS, PERMIT_RETRY_MS, REPLIES_PER_REQUEST};
 use crate::log::Logs;
-use crate::members::{Members, SentVector};
-use crate::vector::encode_lives;
+use crate::members::{Members, SentVersionVector};
+use crate::version_vector::encode_replica_ids;
 use crate::wire::{Message, RepairDeferred, RepairEnd, RepairReply, RepairRequest};
 
 /// Permission of a receiver to send requests.
@@ -34,7 +34,7 @@ struct Permit {
 /// Permits and byte budget.
 #[derive(Clone, Debug)]
 pub(crate) struct Donor {
-    permits: BTreeMap<LifeId, Permit>,
+    permits: BTreeMap<ReplicaId, Permit>,
     pub(crate) budget: Budget,
 }
 
@@ -43,7 +43,7 @@ impl Donor {
         Self { permits: BTreeMap::new(), budget: Budget::new(now) }
     }
 
-    pub(super) fn forget_peer(&mut self, peer: LifeId) {
+    pub(super) fn forget_peer(&mut self, peer: ReplicaId) {
         self.permits.remove(&peer);
     }
 
@@ -51,7 +51,7 @@ impl Donor {
     fn permit(
         &mut self,
         now: MonoTime,
-        receiver: LifeId,
+        receiver: ReplicaId,
         session: u64,
         most: usize,
         idle_ms: u64,
@@ -71,7 +71,7 @@ impl Donor {
         Some(permit)
     }
 
-    fn end(&mut self, receiver: LifeId, session: u64) {
+    fn end(&mut self, receiver: ReplicaId, session: u64) {
         if self.permits.get(&receiver).is_some_and(|permit| permit.session == session) {
             self.permits.remove(&receiver);
         }
@@ -81,10 +81,10 @@ impl Donor {
 impl Repair {
     /// Handles the end of a receiver's session. Exchanges then repeat the positions of all feeds: the receiver ignored those of
     /// workers that it considered removed, and the session can have added such workers again.
-    pub(crate) fn on_end(&mut self, members: &mut Members, from: LifeId, end: &RepairEnd) {
+    pub(crate) fn on_end(&mut self, members: &mut Members, from: ReplicaId, end: &RepairEnd) {
         self.donor.end(from, end.session);
         if let Some(peer) = members.peers.get_mut(&from) {
-            peer.sent = SentVector { lives: peer.sent.lives, ..SentVector::default() };
+            peer.sent = SentVersionVector { replica_ids: peer.sent.replica_ids, ..SentVersionVector::default() };
         }
     }
 
@@ -94,7 +94,7 @@ impl Repair {
         ctx: &mut Context,
         logs: &mut Logs,
         members: &Members,
-        from: LifeId,
+        from: ReplicaId,
         message: &RepairRequest,
     ) {
         let Ok(request) = decode_request(&message.request) else { return ctx.malformed(from, 0) };
@@ -119,7 +119,7 @@ impl Repair {
         self.reply(ctx, logs, from, message.session, request);
     }
 
-    fn reply(&mut self, ctx: &mut Context, logs: &mut Logs, to: LifeId, session: u64, request: Request) {
+    fn reply(&mut self, ctx: &mut Context, logs: &mut Logs, to: ReplicaId, session: u64, request: Request) {
         let mut next = Some(request);
         for nth in 1..=REPLIES_PER_REQUEST {
             let Some(request) = next.take() else { return };
@@ -135,27 +135,27 @@ impl Repair {
             let content_bytes = logs.send_chunks(ctx, to, answer.chunks);
             let reply = ByteBuf::from(encode_reply(&answer.reply));
             self.donor.budget.spend(content_bytes + reply.len());
-            let vector = ByteBuf::from(encode_lives(self.vector_for(logs, to)));
-            let targets = ByteBuf::from(encode_lives(self.own_targets()));
+            let vector = ByteBuf::from(encode_replica_ids(self.vector_for(logs, to)));
+            let targets = ByteBuf::from(encode_replica_ids(self.own_targets()));
             let reply = RepairReply { session, reply, vector, targets, more: next.is_some() };
             ctx.send(to, Class::Repair, &Message::RepairReply(Box::new(reply)));
         }
     }
 
     /// Returns the own vector with the first reply, then its changes (R13).
-    fn vector_for(&mut self, logs: &Logs, receiver: LifeId) -> Vec<(LifeId, u64)> {
+    fn vector_for(&mut self, logs: &Logs, receiver: ReplicaId) -> Vec<(ReplicaId, u64)> {
         let Some(permit) = self.donor.permits.get_mut(&receiver) else { return Vec::new() };
-        let (changed, version) = logs.vector.lives_since(permit.vector_sent, LIVES_MAX);
+        let (changed, version) = logs.vector.replica_ids_since(permit.vector_sent, REPLICA_IDS_MAX);
         permit.vector_sent = version;
         changed
     }
 
     /// Returns the positions that this replica waits for itself (P5).
-    fn own_targets(&self) -> Vec<(LifeId, u64)> {
-        if planted(Plant::PieceWithoutTarget) {
+    fn own_targets(&self) -> Vec<(ReplicaId, u64)> {
+        if is_active(Mutant::PieceWithoutTarget) {
             return Vec::new();
         }
-        self.targets.iter().map(|(life, seq)| (*life, *seq)).take(LIVES_MAX).collect()
+        self.targets.iter().map(|(replica_id, seq)| (*replica_id, *seq)).take(REPLICA_IDS_MAX).collect()
     }
 }
 
@@ -224,7 +224,7 @@ mod tests {
     fn a_new_session_replaces_the_permit_of_the_old_one_and_others_wait() {
         let mut donor = Donor::new(MonoTime::default());
         let mut admit =
-            |ms, receiver, session| donor.permit(MonoTime::from_ms(ms), LifeId(receiver), session, 2, 100).is_some();
+            |ms, receiver, session| donor.permit(MonoTime::from_ms(ms), ReplicaId(receiver), session, 2, 100).is_some();
         assert!(admit(0, 1, 1) && admit(0, 2, 1) && !admit(0, 3, 1));
         assert!(admit(0, 1, 2) && !admit(0, 3, 1), "in place of its first");
         assert!(admit(150, 3, 1), "permits without requests expire");

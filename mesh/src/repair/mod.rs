@@ -15,8 +15,8 @@ mod session;
 use std::collections::BTreeMap;
 
 use covey_crdt::codec::{decode_reply, encode_request};
-use covey_crdt::id::LifeId;
-use covey_crdt::plant::{Plant, planted};
+use covey_crdt::id::ReplicaId;
+use covey_crdt::mutant::{Mutant, is_active};
 use covey_crdt::repair::MergeError;
 use serde_bytes::ByteBuf;
 
@@ -29,14 +29,14 @@ use crate::input::MonoTime;
 use crate::limits::{ALL_JOINING_MS, ALONE_MS, RETRY_AFTER_MS_MAX, SESSION_MS, STUCK_MS};
 use crate::log::Logs;
 use crate::members::{Members, Peer};
-use crate::observe::note::{AbortReason, Note, RepairReason};
+use crate::observe::mesh_event::{AbortReason, MeshEvent, RepairReason};
 use crate::phase::Phase;
-use crate::vector::decode_lives;
+use crate::version_vector::decode_replica_ids;
 use crate::wire::{Message, RepairDeferred, RepairEnd, RepairReply, RepairRequest};
 
 /// Time for which a donor that failed is avoided, in milliseconds.
 const AVOID_MS: u64 = 1_000;
-/// The same if its stamps are ahead of the local clock, in milliseconds.
+/// The same if its timestamps are ahead of the local clock, in milliseconds.
 const AVOID_FUTURE_MS: u64 = 5_000;
 
 /// Repair sessions of a node, as receiver and as donor.
@@ -47,7 +47,7 @@ pub(crate) struct Repair {
     all_joining_since: Option<MonoTime>,
     session: Option<Session>,
     /// Positions that the vector must reach before the replica is clean.
-    targets: BTreeMap<LifeId, u64>,
+    targets: BTreeMap<ReplicaId, u64>,
     progress_at: MonoTime,
     periodic_at: Option<MonoTime>,
     pub(crate) donor: Donor,
@@ -82,17 +82,17 @@ impl Repair {
     }
 
     /// Starts a session, unless one is in progress.
-    pub(crate) fn start(&mut self, ctx: &mut Context, logs: &Logs, donor: LifeId, why: RepairReason) {
+    pub(crate) fn start(&mut self, ctx: &mut Context, logs: &Logs, donor: ReplicaId, why: RepairReason) {
         if self.session.is_none() {
             self.session = Some(Session::new(ctx, donor));
-            ctx.note(Note::RepairStarted { donor, why });
+            ctx.record_event(MeshEvent::RepairStarted { donor, why });
             self.request(ctx, logs, false);
         }
     }
 
     /// Starts a session with a peer that has another digest. A state that was merged is not fetched again: the peer is the one that misses
     /// something, and it may be unable to fetch it for a while.
-    pub(crate) fn on_mismatch(&mut self, ctx: &mut Context, logs: &Logs, donor: LifeId, peer: &Peer) {
+    pub(crate) fn on_mismatch(&mut self, ctx: &mut Context, logs: &Logs, donor: ReplicaId, peer: &Peer) {
         let digest = peer.last.and_then(|last| last.digest);
         if self.session.is_none() && peer.is_available(ctx.now) && peer.merged != digest {
             self.start(ctx, logs, donor, RepairReason::Mismatch);
@@ -114,7 +114,7 @@ impl Repair {
         ctx: &mut Context,
         logs: &mut Logs,
         members: &mut Members,
-        from: LifeId,
+        from: ReplicaId,
         message: &RepairReply,
     ) {
         let Some(session) = &mut self.session else { return };
@@ -122,14 +122,14 @@ impl Repair {
             return;
         }
         let (Ok(mut reply), Some(vector), Some(targets)) =
-            (decode_reply(&message.reply), decode_lives(&message.vector), decode_lives(&message.targets))
+            (decode_reply(&message.reply), decode_replica_ids(&message.vector), decode_replica_ids(&message.targets))
         else {
             self.abort(ctx, Some(members), AbortReason::Malformed);
             return ctx.malformed(from, 0);
         };
-        // Rule c: stamps ahead of the local clock are not merged.
-        if reply.newest().is_some_and(|stamp| ctx.is_future(stamp)) && !planted(Plant::FutureSliceAccepted) {
-            return self.abort(ctx, Some(members), AbortReason::FutureStamp);
+        // Rule c: timestamps ahead of the local clock are not merged.
+        if reply.newest().is_some_and(|timestamp| ctx.is_future(timestamp)) && !is_active(Mutant::FutureSliceAccepted) {
+            return self.abort(ctx, Some(members), AbortReason::FutureTimestamp);
         }
         if logs.loses_placements {
             reply.drop_coverage();
@@ -142,7 +142,7 @@ impl Repair {
                 if let Some(peer) = members.peers.get_mut(&from).filter(|_| session.walk.is_done()) {
                     peer.merged = session.cause.or(peer.merged);
                 }
-                newest.into_iter().for_each(|stamp| logs.observe_stamp(stamp));
+                newest.into_iter().for_each(|timestamp| logs.observe_timestamp(timestamp));
                 logs.sync_feeds();
                 if has_state {
                     self.add_targets(ctx.now, logs, targets, message.more);
@@ -161,16 +161,16 @@ impl Repair {
     }
 
     /// The replica is dirty until its vector reaches the donor's vector and the donor's own targets (P4, P5).
-    fn add_targets(&mut self, now: MonoTime, logs: &Logs, targets: Vec<(LifeId, u64)>, more: bool) {
+    fn add_targets(&mut self, now: MonoTime, logs: &Logs, targets: Vec<(ReplicaId, u64)>, more: bool) {
         let Some(session) = &mut self.session else { return };
-        if planted(Plant::DirtyAtSessionEnd) && (more || !session.walk.is_done()) {
+        if is_active(Mutant::DirtyAtSessionEnd) && (more || !session.walk.is_done()) {
             return;
         }
         session.has_merged = true;
-        let vector = session.donor_vector.iter().map(|(life, seq)| (*life, *seq));
-        for (life, seq) in vector.chain(targets) {
-            if seq > logs.vector.seq(life) && life > logs.vector.floor() {
-                let target = self.targets.entry(life).or_default();
+        let vector = session.donor_vector.iter().map(|(replica_id, seq)| (*replica_id, *seq));
+        for (replica_id, seq) in vector.chain(targets) {
+            if seq > logs.vector.seq(replica_id) && replica_id > logs.vector.watermark() {
+                let target = self.targets.entry(replica_id).or_default();
                 if seq > *target {
                     // A session that only repeats earlier targets is no progress (P6).
                     (*target, self.progress_at) = (seq, now);
@@ -190,12 +190,12 @@ impl Repair {
 
     fn finish(&mut self, ctx: &mut Context, logs: &mut Logs) {
         let Some(session) = self.session.take() else { return };
-        let adopted = if planted(Plant::AdoptsVEnd) { &session.donor_vector } else { &session.start };
-        for (life, seq) in adopted {
-            logs.jump(ctx, *life, *seq);
+        let adopted = if is_active(Mutant::AdoptsVEnd) { &session.donor_vector } else { &session.start };
+        for (replica_id, seq) in adopted {
+            logs.jump(ctx, *replica_id, *seq);
         }
         ctx.send(session.donor, Class::Control, &Message::RepairEnd(RepairEnd { session: session.id }));
-        ctx.note(Note::RepairDone { donor: session.donor, cost: session.cost });
+        ctx.record_event(MeshEvent::RepairDone { donor: session.donor, cost: session.cost });
         logs.drain_all(ctx);
         self.meet_targets(ctx.now, logs);
         self.join(ctx);
@@ -204,7 +204,7 @@ impl Repair {
     fn join(&mut self, ctx: &mut Context) {
         if !self.has_joined {
             self.has_joined = true;
-            ctx.note(Note::Joined);
+            ctx.record_event(MeshEvent::Joined);
         }
     }
 
@@ -215,7 +215,7 @@ impl Repair {
             return;
         }
         let vector = &logs.vector;
-        self.targets.retain(|life, seq| *life > vector.floor() && vector.seq(*life) < *seq);
+        self.targets.retain(|replica_id, seq| *replica_id > vector.watermark() && vector.seq(*replica_id) < *seq);
         if self.targets.len() < before {
             self.progress_at = now;
         }
@@ -226,7 +226,7 @@ impl Repair {
         &mut self,
         ctx: &mut Context,
         members: &mut Members,
-        from: LifeId,
+        from: ReplicaId,
         message: &RepairDeferred,
     ) {
         let Some(session) = &mut self.session else { return };
@@ -246,11 +246,11 @@ impl Repair {
                 peer.avoid_until = Some(until);
             }
         }
-        ctx.note(Note::RepairDeferred { donor: from, retry_after_ms });
+        ctx.record_event(MeshEvent::RepairDeferred { donor: from, retry_after_ms });
     }
 
     /// Counts chain content that the donor sent.
-    pub(crate) fn on_content(&mut self, from: LifeId, bytes: usize) {
+    pub(crate) fn on_content(&mut self, from: ReplicaId, bytes: usize) {
         if let Some(session) = self.session.as_mut().filter(|session| session.donor == from) {
             session.cost.content_bytes += bytes as u64;
         }
@@ -258,11 +258,11 @@ impl Repair {
 
     fn abort(&mut self, ctx: &mut Context, members: Option<&mut Members>, why: AbortReason) {
         let Some(session) = self.session.take() else { return };
-        let avoid_ms = if why == AbortReason::FutureStamp { AVOID_FUTURE_MS } else { AVOID_MS };
+        let avoid_ms = if why == AbortReason::FutureTimestamp { AVOID_FUTURE_MS } else { AVOID_MS };
         if let Some(peer) = members.and_then(|members| members.peers.get_mut(&session.donor)) {
             peer.avoid_until = Some(ctx.now.plus_ms(avoid_ms));
         }
-        ctx.note(Note::RepairAborted { donor: session.donor, why });
+        ctx.record_event(MeshEvent::RepairAborted { donor: session.donor, why });
     }
 
     /// Runs maintenance: timeouts, joining, lost ops and the periodic session.
@@ -317,8 +317,8 @@ impl Repair {
     fn drop_lost_targets(&mut self, ctx: &mut Context) {
         let is_stuck =
             !self.targets.is_empty() && self.session.is_none() && ctx.now.since_ms(self.progress_at) >= STUCK_MS;
-        if is_stuck && !planted(Plant::TargetsKept) {
-            ctx.note(Note::TargetsDropped { lives: u32::try_from(self.targets.len()).unwrap_or(u32::MAX) });
+        if is_stuck && !is_active(Mutant::TargetsKept) {
+            ctx.record_event(MeshEvent::TargetsDropped { replica_ids: u32::try_from(self.targets.len()).unwrap_or(u32::MAX) });
             self.targets.clear();
         }
     }
@@ -326,7 +326,7 @@ impl Repair {
     /// P13: in a busy mesh, vectors are rarely equal, so lost ops are not detected by comparing digests.
     fn start_periodic(&mut self, ctx: &mut Context, logs: &Logs, members: &Members) {
         let due = *self.periodic_at.get_or_insert_with(|| ctx.jittered(ctx.sizes.periodic_repair_ms));
-        if due > ctx.now || !self.has_joined || planted(Plant::NoPeriodicRepair) {
+        if due > ctx.now || !self.has_joined || is_active(Mutant::NoPeriodicRepair) {
             return;
         }
         self.periodic_at = Some(ctx.jittered(ctx.sizes.periodic_repair_ms));
@@ -337,15 +337,15 @@ impl Repair {
     }
 
     /// Ends the session with a peer after its link went down.
-    pub(crate) fn on_link_down(&mut self, ctx: &mut Context, peer: LifeId) {
+    pub(crate) fn on_link_down(&mut self, ctx: &mut Context, peer: ReplicaId) {
         self.donor.forget_peer(peer);
         if self.session.as_ref().is_some_and(|session| session.donor == peer) {
             self.abort(ctx, None, AbortReason::LinkDown);
         }
     }
 
-    /// Starts a new life. A gateway that keeps its replica stays ready.
-    pub(crate) fn begin_life(&mut self, now: MonoTime, is_discarded: bool, expects_peers: bool) {
+    /// Starts a new replica ID. A gateway that keeps its replica stays ready.
+    pub(crate) fn adopt_replica_id(&mut self, now: MonoTime, is_discarded: bool, expects_peers: bool) {
         let keeps = self.has_joined && !is_discarded;
         let targets = if keeps { std::mem::take(&mut self.targets) } else { BTreeMap::new() };
         *self = Self { targets, ..Self::new(now, expects_peers && !keeps) };

@@ -5,27 +5,27 @@
 use std::collections::BTreeMap;
 
 use covey_crdt::digest::Digest;
-use covey_crdt::id::LifeId;
+use covey_crdt::id::ReplicaId;
 use covey_crdt::repair::{MergedReply, Walk, WalkSizes};
 
 use crate::context::Context;
 use crate::input::MonoTime;
 use crate::limits::{REPLIES_PER_REQUEST, REQUEST_BYTES_MIN};
-use crate::observe::note::RepairCost;
+use crate::observe::mesh_event::RepairCost;
 use crate::wire::RepairReply;
 
 /// A session in progress.
 #[derive(Clone, Debug)]
 pub(super) struct Session {
-    pub(super) donor: LifeId,
+    pub(super) donor: ReplicaId,
     pub(super) id: u64,
     pub(super) walk: Walk,
     /// The donor's digest that caused the session, if a mismatch did.
     pub(super) cause: Option<Digest>,
     /// The donor's vector with the first reply. It is adopted at the end.
-    pub(super) start: BTreeMap<LifeId, u64>,
+    pub(super) start: BTreeMap<ReplicaId, u64>,
     /// The donor's vector with the last reply.
-    pub(super) donor_vector: BTreeMap<LifeId, u64>,
+    pub(super) donor_vector: BTreeMap<ReplicaId, u64>,
     /// Whether state was merged. The replica is dirty from then on (P4).
     pub(super) has_merged: bool,
     pub(super) cost: RepairCost,
@@ -37,7 +37,7 @@ pub(super) struct Session {
 }
 
 impl Session {
-    pub(super) fn new(ctx: &mut Context, donor: LifeId) -> Self {
+    pub(super) fn new(ctx: &mut Context, donor: ReplicaId) -> Self {
         let id = ctx.random();
         let request_bytes = ctx.sizes.reply_bytes.max(REQUEST_BYTES_MIN);
         let reply_bytes = REPLIES_PER_REQUEST as usize * request_bytes;

@@ -8,7 +8,7 @@ use super::*;
 use crate::events::feed::{FeedHealth, FeedReport, Role};
 use crate::input::RoutingStats;
 use crate::limits::SUMMARY_WORKERS;
-use crate::observe::note::ClockState;
+use crate::observe::mesh_event::ClockState;
 use crate::observe::summary::{Counters, FeedSeen, PeerSeen, ReplicaCounts, WorkerSeen};
 use crate::phase::Phase;
 
@@ -24,15 +24,15 @@ fn messages() -> Vec<(&'static str, Message)> {
         worker: "http://10.0.0.1:8000".to_owned(),
         rank: 1,
         counter: 2,
-        token: "boot".to_owned(),
+        boot_id: "boot".to_owned(),
         generation: 3,
-        life: id,
+        replica_id: id,
         position: 4,
         part: 5,
         digest: 6,
     };
     let feeds = vec![feed];
-    let lives = buf(&[14; 24]);
+    let replica_ids = buf(&[14; 24]);
     let exchange = Exchange {
         name: "gw-a".to_owned(),
         cluster: "prod".to_owned(),
@@ -44,8 +44,8 @@ fn messages() -> Vec<(&'static str, Message)> {
         phase: 1,
         digest: buf(&[8; 16]),
         vector: 9,
-        floor: id,
-        lives: lives.clone(),
+        watermark: id,
+        replica_ids: replica_ids.clone(),
         feeds: feeds.clone(),
         content: [10, 11, 12],
         reads_events: true,
@@ -55,7 +55,7 @@ fn messages() -> Vec<(&'static str, Message)> {
     let content =
         Content { class: 1, serial: 2, chunks: buf(&[3; 3]), requested: buf(&[5; 40]), unknown: buf(&[4; 20]) };
     let ops = Ops {
-        life: id,
+        replica_id: id,
         first: 1,
         ops: vec![buf(&[2]), buf(&[3, 4])],
         feeds: vec![buf(&[5])],
@@ -64,7 +64,7 @@ fn messages() -> Vec<(&'static str, Message)> {
     };
     let request = RepairRequest { session: 1, request: buf(&[2, 3]), resend_content: true };
     let reply =
-        RepairReply { session: 1, reply: buf(&[2; 4]), vector: lives.clone(), targets: buf(&[4; 24]), more: true };
+        RepairReply { session: 1, reply: buf(&[2; 4]), vector: replica_ids.clone(), targets: buf(&[4; 24]), more: true };
     let transfer = TransferRequest { kind: 1, worker: "w".to_owned(), rank: 1, id: 2, offset: 3 };
     let chunk =
         TransferChunk { kind: 0, worker: "w".to_owned(), rank: 1, id: 2, total: 9, offset: 3, bytes: buf(&[4, 5]) };
@@ -72,8 +72,8 @@ fn messages() -> Vec<(&'static str, Message)> {
         ("exchange", Message::Exchange(Box::new(exchange))),
         ("other-cluster", Message::OtherCluster(OtherCluster { cluster: "prod".to_owned() })),
         ("ops", Message::Ops(Box::new(ops))),
-        ("pull", Message::Pull(Pull { lives: lives.clone(), feeds: feeds.clone() })),
-        ("trimmed", Message::Trimmed(Trimmed { lives, feeds })),
+        ("pull", Message::Pull(Pull { replica_ids: replica_ids.clone(), feeds: feeds.clone() })),
+        ("trimmed", Message::Trimmed(Trimmed { replica_ids, feeds })),
         ("content-request", Message::ContentRequest(ContentRequest { tips: buf(&[1; 20]), resend: true })),
         ("content", Message::Content(content)),
         ("repair-request", Message::RepairRequest(request)),
@@ -94,7 +94,7 @@ fn summary() -> Summary {
         name: "gw-b".to_owned(),
         linked: true,
         left: false,
-        heard_ms: Some(90),
+        last_seen_ms: Some(90),
         lag_ops: Some(0),
         lag_ms: None,
         rtt_us: Some(800),
@@ -108,7 +108,7 @@ fn summary() -> Summary {
         stored: Some(280),
         is_complete: true,
         digest: u64::MAX,
-        floor_ms: None,
+        watermark_ms: None,
         newest_ms: Some(1_764_000_000_000),
     };
     let report = FeedReport { health: FeedHealth::Exact, since_ms: 7, proven_ms: Some(8), lag_ms: None, position: 9 };

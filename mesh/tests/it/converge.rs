@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use covey_crdt::change::Change;
 use covey_crdt::hash::BlockHash;
-use covey_crdt::id::{Incarnation, ModelName, Token, WorkerId};
+use covey_crdt::id::{Incarnation, ModelName, BootId, WorkerId};
 use covey_crdt::keyspace::{HashKeyId, Keyspace, Unit};
 use covey_mesh::input::{Load, Local};
 use covey_mesh::net::derive_hash_key;
@@ -17,8 +17,8 @@ fn worker() -> WorkerId {
     WorkerId::new("w1", 0).expect("a name")
 }
 
-fn token() -> Token {
-    Token::new("boot-1").expect("a token")
+fn boot_id() -> BootId {
+    BootId::new("boot-1").expect("a boot ID")
 }
 
 fn key_id() -> HashKeyId {
@@ -29,7 +29,7 @@ fn add_worker(gateway: &Gateway) {
     let probed = Local::Probed {
         worker: worker(),
         started_at: Incarnation::unknown(),
-        token: token(),
+        boot_id: boot_id(),
         capacity_tokens: Some(1 << 20),
     };
     assert!(gateway.mesh.submit(probed));
@@ -41,7 +41,7 @@ fn place(gateway: &Gateway, first: u64, blocks: u64) {
     let local = Local::Place {
         worker: worker(),
         keyspace: Arc::new(keyspace),
-        incarnation: Incarnation::unknown().next(token()),
+        incarnation: Incarnation::unknown().next(boot_id()),
         chain: chain.into(),
     };
     assert!(gateway.mesh.submit(local));
@@ -103,10 +103,10 @@ fn load_registers_reach_the_peers_and_expire_with_their_gateway() {
     add_worker(&b);
     let load = Load { requests: 3, queued_tokens: 900 };
     b.seen.load.lock().expect("no panic inside").push((worker(), load));
-    let life = b.mesh.life();
+    let replica_id = b.mesh.replica_id();
     let last = |seen: &Gateway| {
         let loads = seen.seen.loads.lock().expect("no panic inside");
-        loads.iter().rev().find(|(from, _, _)| *from == life).map(|(_, _, load)| *load)
+        loads.iter().rev().find(|(from, _, _)| *from == replica_id).map(|(_, _, load)| *load)
     };
     wait_for("the load is there", SOON, || last(&a) == Some(Some(load)));
     b.mesh.shutdown();
@@ -143,10 +143,10 @@ fn after_a_panic_the_replica_is_complete_again() {
     add_worker(&a);
     place(&a, 0, 300);
     wait_for("covered", SOON, || reached(&b) == 300);
-    let life = b.mesh.life();
+    let replica_id = b.mesh.replica_id();
     b.seen.changes.lock().expect("no panic inside").clear();
     b.seen.panic.store(true, std::sync::atomic::Ordering::SeqCst);
-    wait_for("a new life", SOON, || b.mesh.life() != life);
+    wait_for("a new replica ID", SOON, || b.mesh.replica_id() != replica_id);
     let took =
         wait_for("clean again with everything", Duration::from_secs(3), || agree(&[&a, &b]) && reached(&b) == 300);
     eprintln!("clean again after {took:?}");
@@ -159,9 +159,9 @@ fn gateways_of_another_cluster_are_refused_and_do_not_merge() {
     config.node.cluster = "other".into();
     let b = Gateway { mesh: covey_mesh::net::start(config).expect("starts"), seen };
     let refused = |gateway: &Gateway| {
-        let notes = gateway.seen.notes.lock().expect("no panic inside");
-        notes.iter().any(|note| {
-            matches!(note, covey_mesh::note::Note::OtherCluster { .. } | covey_mesh::note::Note::RefusedBy { .. })
+        let mesh_events = gateway.seen.mesh_events.lock().expect("no panic inside");
+        mesh_events.iter().any(|event| {
+            matches!(event, covey_mesh::mesh_event::MeshEvent::OtherCluster { .. } | covey_mesh::mesh_event::MeshEvent::RefusedBy { .. })
         })
     };
     wait_for("refused on both sides", SOON, || refused(&a) && refused(&b));
@@ -187,5 +187,5 @@ fn two_meshes_that_were_started_separately_merge_when_they_are_linked() {
     let c = gateway_with("c", bridge);
     let all = [&a, &b, &c];
     wait_for("merged", SOON, || all.iter().all(|gateway| reached(gateway) == 200) && agree(&all));
-    assert_eq!(all.map(|gateway| gateway.mesh.metrics().new_lives), [0; 3]);
+    assert_eq!(all.map(|gateway| gateway.mesh.metrics().new_replica_ids), [0; 3]);
 }

@@ -41,13 +41,13 @@ fn spawn(listen: SocketAddr, seed: SocketAddr) -> Killed {
     Killed(child.expect("spawns"))
 }
 
-/// Returns the life of the child process, if it is linked and its replica is clean and equal.
-fn child_life(gateway: &Gateway) -> Option<String> {
+/// Returns the replica ID of the child process, if it is linked and its replica is clean and equal.
+fn child_replica_id(gateway: &Gateway) -> Option<String> {
     let status = gateway.mesh.status();
     let peer = status.peers.iter().find(|peer| peer.name == "child" && peer.linked)?;
     let equal = peer.phase == Some(Phase::Clean) && peer.digest.is_some() && peer.digest == status.digest;
-    let linked = gateway.mesh.metrics().links.iter().any(|link| link.life == peer.life);
-    (equal && linked && gateway.linked() == ["child"]).then(|| peer.life.clone())
+    let linked = gateway.mesh.metrics().links.iter().any(|link| link.replica_id == peer.replica_id);
+    (equal && linked && gateway.linked() == ["child"]).then(|| peer.replica_id.clone())
 }
 
 #[test]
@@ -57,13 +57,13 @@ fn a_killed_process_is_a_clean_member_three_seconds_after_its_restart() {
     let first = spawn(free, a.address());
     let mut before = None;
     wait_for("the child is a clean member", SOON, || {
-        before = child_life(&a);
+        before = child_replica_id(&a);
         before.is_some()
     });
     drop(first);
     let second = spawn(free, a.address());
     let took = wait_for("and again after it was killed", Duration::from_secs(3), || {
-        child_life(&a).is_some_and(|life| Some(life) != before)
+        child_replica_id(&a).is_some_and(|replica_id| Some(replica_id) != before)
     });
     eprintln!("a clean member again after {took:?}");
     drop(second);

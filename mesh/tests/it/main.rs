@@ -4,7 +4,7 @@
 
 mod converge;
 mod crash;
-mod lives;
+mod replica_ids;
 mod peers;
 mod queries;
 mod secrets;

@@ -155,7 +155,7 @@ fn a_gateway_that_leaves_is_unlinked_immediately_and_linked_soon_after_its_resta
     let a = gateway("a", &[]);
     let b = gateway("b", &[a.address()]);
     wait_for("linked", SOON, || a.linked() == ["b"] && b.linked() == ["a"]);
-    let (port, first_life) = (b.address(), b.mesh.life());
+    let (port, first_replica_id) = (b.address(), b.mesh.replica_id());
     assert!(b.mesh.leave(Duration::from_secs(2)));
     wait_for("unlinked", Duration::from_secs(1), || a.linked().is_empty());
     drop(b);
@@ -163,7 +163,7 @@ fn a_gateway_that_leaves_is_unlinked_immediately_and_linked_soon_after_its_resta
     again.listen = port;
     let b = gateway_with("b", again);
     let took = wait_for("linked again", Duration::from_secs(3), || a.linked() == ["b"] && b.linked() == ["a"]);
-    assert_ne!(b.mesh.life(), first_life);
+    assert_ne!(b.mesh.replica_id(), first_replica_id);
     wait_for("a member again", SOON, || a.mesh.metrics().members_live == 1);
     eprintln!("linked again after {took:?}");
 }

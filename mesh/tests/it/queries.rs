@@ -23,7 +23,7 @@ fn queries_do_not_stop_the_mesh_thread() {
     let (config, _seen) = config("a", &HashKey::ZERO, None);
     let mesh = start(config).expect("starts");
     wait_for("clean", SOON, || mesh.condition().phase == Phase::Clean);
-    let life = mesh.life();
+    let replica_id = mesh.replica_id();
     runtime().block_on(async {
         let until = Instant::now() + Duration::from_millis(500);
         let mut readers = tokio::task::JoinSet::new();
@@ -43,7 +43,7 @@ fn queries_do_not_stop_the_mesh_thread() {
         let pages: u64 = readers.join_all().await.into_iter().sum();
         assert!(pages > 100, "one per turn, and turns are short: {pages}");
     });
-    assert_eq!(mesh.life(), life);
+    assert_eq!(mesh.replica_id(), replica_id);
 }
 
 #[test]
@@ -82,13 +82,13 @@ fn a_fresh_status_is_current_and_a_stalled_thread_yields_the_last_one() {
     wait_for("clean", SOON, || mesh.condition().phase == Phase::Clean);
     runtime().block_on(async {
         let status = mesh.fresh_status().await;
-        assert_eq!((status.phase, status.life.clone()), (Phase::Clean, mesh.life().to_string()));
+        assert_eq!((status.phase, status.replica_id.clone()), (Phase::Clean, mesh.replica_id().to_string()));
         seen.stall_ms.store(4_000, Ordering::SeqCst);
         while mesh.silent_for() < Duration::from_millis(100) {
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
         let started = Instant::now();
-        assert_eq!(mesh.fresh_status().await.life, status.life);
+        assert_eq!(mesh.fresh_status().await.replica_id, status.replica_id);
         assert!(started.elapsed() < QUERY_TIMEOUT + Duration::from_millis(500));
     });
 }

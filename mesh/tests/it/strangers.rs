@@ -46,7 +46,7 @@ fn linked_pair() -> (Gateway, Gateway, Vec<Vec<u8>>) {
 /// Returns digest, vector and size of a replica.
 fn state(of: &Gateway) -> (Option<String>, String, u64, u64) {
     let status = of.mesh.status();
-    (status.digest.clone(), status.vector.clone(), status.workers, status.lives)
+    (status.digest.clone(), status.vector.clone(), status.workers, status.replica_ids)
 }
 
 fn relay_and_copy(relay: &UdpSocket, target: SocketAddr, copies: &mpsc::Sender<Vec<u8>>) {
@@ -68,7 +68,7 @@ fn relay_and_copy(relay: &UdpSocket, target: SocketAddr, copies: &mpsc::Sender<V
 #[test]
 fn a_megabyte_of_random_datagrams_changes_nothing() {
     let (a, b, _) = linked_pair();
-    let lives = (a.mesh.life(), b.mesh.life());
+    let replica_ids = (a.mesh.replica_id(), b.mesh.replica_id());
     let held = (state(&a), state(&b));
     let before_kib = resident_kib();
     let stranger = UdpSocket::bind("127.0.0.1:0").expect("a socket");
@@ -83,7 +83,7 @@ fn a_megabyte_of_random_datagrams_changes_nothing() {
         }
         sent += stranger.send_to(&datagram, a.address()).expect("sends");
     }
-    are_unaffected(&a, &b, lives);
+    are_unaffected(&a, &b, replica_ids);
     assert_eq!((state(&a), state(&b)), held, "the replicas are unchanged");
     let grown_kib = resident_kib().saturating_sub(before_kib);
     assert!(grown_kib < 64 * 1024, "grew by {grown_kib} KiB");
@@ -93,7 +93,7 @@ fn a_megabyte_of_random_datagrams_changes_nothing() {
 fn forged_truncated_and_replayed_datagrams_change_nothing() {
     let (a, b, copies) = linked_pair();
     assert!(copies.len() > 10, "the relay saw the handshake");
-    let lives = (a.mesh.life(), b.mesh.life());
+    let replica_ids = (a.mesh.replica_id(), b.mesh.replica_id());
     let held = (state(&a), state(&b));
     let stranger = UdpSocket::bind("127.0.0.1:0").expect("a socket");
     let mut noise = Noise(2);
@@ -108,18 +108,18 @@ fn forged_truncated_and_replayed_datagrams_change_nothing() {
             let _ = stranger.send_to(copy, b.address());
         }
     }
-    are_unaffected(&a, &b, lives);
+    are_unaffected(&a, &b, replica_ids);
     assert_eq!((state(&a), state(&b)), held, "the replicas are unchanged");
 }
 
-/// Checks that lives and link are unchanged, messages still arrive, and no protocol error was counted.
-fn are_unaffected(a: &Gateway, b: &Gateway, lives: (covey_crdt::id::LifeId, covey_crdt::id::LifeId)) {
+/// Checks that replica IDs and link are unchanged, messages still arrive, and no protocol error was counted.
+fn are_unaffected(a: &Gateway, b: &Gateway, replica_ids: (covey_crdt::id::ReplicaId, covey_crdt::id::ReplicaId)) {
     std::thread::sleep(Duration::from_millis(500));
     let before = a.mesh.metrics();
     wait_for("membership messages arrive", SOON, || {
         a.mesh.metrics().membership_messages_in > before.membership_messages_in + 2
     });
-    assert_eq!((a.mesh.life(), b.mesh.life()), lives);
+    assert_eq!((a.mesh.replica_id(), b.mesh.replica_id()), replica_ids);
     assert_eq!((a.linked(), b.linked()), (vec!["b".to_owned()], vec!["a".to_owned()]));
     for gateway in [a, b] {
         let metrics = gateway.mesh.metrics();

@@ -7,11 +7,11 @@ use std::time::{Duration, Instant};
 
 use covey_crdt::change::Change;
 use covey_crdt::hash::HashKey;
-use covey_crdt::id::{GatewayName, LifeId, WorkerId};
+use covey_crdt::id::{GatewayName, ReplicaId, WorkerId};
 use covey_mesh::input::Load;
 use covey_mesh::net::{Host, Mesh, MeshConfig, NetConfig, derive_hash_key, start};
 use covey_mesh::node::NodeConfig;
-use covey_mesh::note::Note;
+use covey_mesh::mesh_event::MeshEvent;
 use covey_mesh::output::FeedCommand;
 
 pub(crate) const SECRET: [u8; 32] = [42; 32];
@@ -19,22 +19,22 @@ pub(crate) const SECRET: [u8; 32] = [42; 32];
 /// Calls that a host has received, and faults that it must cause.
 #[derive(Default)]
 pub(crate) struct Seen {
-    pub(crate) lives: Mutex<Vec<LifeId>>,
+    pub(crate) replica_ids: Mutex<Vec<ReplicaId>>,
     pub(crate) changes: Mutex<Vec<Change>>,
-    pub(crate) loads: Mutex<Vec<(LifeId, WorkerId, Option<Load>)>>,
-    pub(crate) notes: Mutex<Vec<Note>>,
+    pub(crate) loads: Mutex<Vec<(ReplicaId, WorkerId, Option<Load>)>>,
+    pub(crate) mesh_events: Mutex<Vec<MeshEvent>>,
     pub(crate) publishes: AtomicU64,
     pub(crate) load: Mutex<Vec<(WorkerId, Load)>>,
     /// The next publication panics.
     pub(crate) panic: AtomicBool,
     /// The next publication takes this many milliseconds.
     pub(crate) stall_ms: AtomicU64,
-    /// The host that published last, by its first life.
-    pub(crate) publisher: Mutex<Option<LifeId>>,
+    /// The host that published last, by its first replica ID.
+    pub(crate) publisher: Mutex<Option<ReplicaId>>,
 }
 
 struct TestHost {
-    life: LifeId,
+    replica_id: ReplicaId,
     seen: Arc<Seen>,
 }
 
@@ -43,12 +43,12 @@ impl Host for TestHost {
         self.seen.changes.lock().expect("no panic inside").push(change);
     }
 
-    fn load(&mut self, life: LifeId, worker: &WorkerId, load: Option<Load>) {
-        self.seen.loads.lock().expect("no panic inside").push((life, worker.clone(), load));
+    fn load(&mut self, replica_id: ReplicaId, worker: &WorkerId, load: Option<Load>) {
+        self.seen.loads.lock().expect("no panic inside").push((replica_id, worker.clone(), load));
     }
 
-    fn note(&mut self, note: &Note) {
-        self.seen.notes.lock().expect("no panic inside").push(note.clone());
+    fn record_event(&mut self, event: &MeshEvent) {
+        self.seen.mesh_events.lock().expect("no panic inside").push(event.clone());
     }
 
     fn feed(&mut self, _: FeedCommand) {}
@@ -61,12 +61,12 @@ impl Host for TestHost {
             std::thread::sleep(Duration::from_millis(stall_ms));
         } else {
             self.seen.publishes.fetch_add(1, Ordering::SeqCst);
-            *self.seen.publisher.lock().expect("no panic inside") = Some(self.life);
+            *self.seen.publisher.lock().expect("no panic inside") = Some(self.replica_id);
         }
         None
     }
 
-    fn life_changed(&mut self, _: LifeId) {}
+    fn replica_id_changed(&mut self, _: ReplicaId) {}
 
     fn sample_load(&mut self, out: &mut Vec<(WorkerId, Load)>) {
         out.extend(self.seen.load.lock().expect("no panic inside").iter().cloned());
@@ -108,13 +108,13 @@ pub(crate) fn config(name: &str, key: &HashKey, net: Option<NetConfig>) -> (Mesh
         cluster: "test".into(),
         key_id: key.id(),
         block_bytes: 256,
-        placement_idle_ms: 3_600_000,
+        placement_ttl_ms: 3_600_000,
         expect_peers: net.as_ref().is_some_and(|net| !net.seeds.is_empty()),
     };
     let hosts = Arc::clone(&seen);
-    let make_host = move |life| {
-        hosts.lives.lock().expect("no panic inside").push(life);
-        Box::new(TestHost { life, seen: Arc::clone(&hosts) }) as Box<dyn Host>
+    let make_host = move |replica_id| {
+        hosts.replica_ids.lock().expect("no panic inside").push(replica_id);
+        Box::new(TestHost { replica_id, seen: Arc::clone(&hosts) }) as Box<dyn Host>
     };
     (MeshConfig::new(node, net, Arc::new(make_host)), seen)
 }

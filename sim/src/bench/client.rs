@@ -37,7 +37,7 @@ pub struct Chat<'a> {
 pub enum Form {
     /// A chat with a streamed response.
     Streamed,
-    /// A chat with a response in one piece.
+    /// A chat with a non-streaming response.
     Whole,
     /// The token ids of the chat, with a streamed response.
     TokenIds,
@@ -89,7 +89,7 @@ pub enum Failure {
     Refused {
         /// HTTP status.
         status: u16,
-        /// Beginning of the body.
+        /// Start of the body.
         body: String,
     },
     /// The response broke off.

@@ -65,7 +65,7 @@ pub fn runtime() -> Builder {
     Builder::new_current_thread()
 }
 
-/// Measures responses in one piece and then streamed ones, and prints the results.
+/// Measures non-streaming responses and then streamed ones, and prints the results.
 ///
 /// # Errors
 /// If a process cannot start.
@@ -76,7 +76,7 @@ pub async fn run(args: &CpuArgs) -> Result<ExitCode, String> {
     let mut load = Load { workload: Workload::new(&config), pace, form: Form::Whole, seed };
     let arms = installed(&args.arms, &args.options);
     let (mut text, mut all) = (String::new(), Vec::new());
-    for (form, title) in [(Form::Whole, "responses in one piece"), (Form::Streamed, "streamed responses")] {
+    for (form, title) in [(Form::Whole, "non-streaming responses"), (Form::Streamed, "streamed responses")] {
         load.form = form;
         let runs = tokio::select! {
             runs = interruptible(measure(&arms, &load, &args.options)) => runs?,

@@ -32,7 +32,7 @@ const RAMP: Duration = Duration::from_millis(50);
 )]
 pub struct EventsArgs {
     /// Faults. Each has a separate run, after a run without a fault
-    #[arg(long, value_delimiter = ',', value_enum, default_value = "kill-reader,restart-engine")]
+    #[arg(long, value_delimiter = ',', value_enum, default_value = "kill-subscriber,restart-engine")]
     faults: Vec<Fault>,
     /// Number of conversations
     #[arg(long, default_value_t = 300, value_parser = up_to(100_000))]

@@ -41,9 +41,9 @@ pub(super) enum Fault {
     /// Let the mesh thread of a gateway stall
     Stall,
     /// Kill the gateway that reads the KV events of an engine for the mesh
-    KillReader,
+    KillSubscriber,
     /// Kill this gateway and its standby
-    KillReaders,
+    KillSubscribers,
     /// Restart an engine, with its clock set back by an hour
     RestartEngine,
 }
@@ -68,8 +68,8 @@ impl Fault {
             Self::Cut => "network cut",
             Self::Panic => "mesh thread panicked",
             Self::Stall => "mesh thread stalled",
-            Self::KillReader => "reader killed",
-            Self::KillReaders => "readers killed",
+            Self::KillSubscriber => "subscriber killed",
+            Self::KillSubscribers => "subscribers killed",
             Self::RestartEngine => "engine restarted",
         }
     }
@@ -81,15 +81,15 @@ impl Fault {
 
     /// Returns whether engines must publish KV events.
     pub(super) const fn needs_events(self) -> bool {
-        matches!(self, Self::KillReader | Self::KillReaders | Self::RestartEngine)
+        matches!(self, Self::KillSubscriber | Self::KillSubscribers | Self::RestartEngine)
     }
 
     /// Returns the longest acceptable time to recover.
     const fn limit_ms(self) -> f64 {
         match self {
             Self::Kill | Self::Panic | Self::Stall => 10_000.0,
-            Self::Cut | Self::KillReader => 2_000.0,
-            Self::KillReaders => 3_000.0,
+            Self::Cut | Self::KillSubscriber => 2_000.0,
+            Self::KillSubscribers => 3_000.0,
             Self::RestartEngine => 1_000.0,
         }
     }
@@ -105,8 +105,8 @@ impl Fault {
             Self::Cut => cut(fleet).await,
             Self::Panic => break_mesh(fleet, "panic").await.map(|(recovered, _)| recovered),
             Self::Stall => stall(fleet).await,
-            Self::KillReader => kill_readers(fleet, &[Role::Publisher]).await,
-            Self::KillReaders => kill_readers(fleet, &[Role::Publisher, Role::Standby]).await,
+            Self::KillSubscriber => kill_subscribers(fleet, &[Role::Publisher]).await,
+            Self::KillSubscribers => kill_subscribers(fleet, &[Role::Publisher, Role::Standby]).await,
             Self::RestartEngine => restart_engine(fleet).await,
         };
         let recovered_ms = recovered?.as_secs_f64() * 1_000.0;
@@ -173,31 +173,31 @@ async fn cut(fleet: &Fleet) -> Result<Duration, String> {
     until("all gateways have the same state after the network cut", async || fleet.differing().await == 0).await
 }
 
-/// Breaks the mesh thread of a gateway. Returns the time until a new one works, and its life.
+/// Breaks the mesh thread of a gateway. Returns the time until a new one works, and its replica ID.
 async fn break_mesh(fleet: &Fleet, how: &str) -> Result<(Duration, String), String> {
-    let before = fleet.mesh(GATEWAY).await?.status.life;
-    let mut life = String::new();
+    let before = fleet.mesh(GATEWAY).await?.status.replica_id;
+    let mut replica_id = String::new();
     fleet.client.post(&format!("{}/test/mesh/{how}", fleet.admin(GATEWAY)), PAGE_MAX).await?;
     let recovered = until("a new mesh thread", async || {
         let Ok(page) = fleet.mesh(GATEWAY).await else { return false };
-        life = page.status.life;
-        life != before && page.status.phase == Phase::Clean
+        replica_id = page.status.replica_id;
+        replica_id != before && page.status.phase == Phase::Clean
     });
-    Ok((recovered.await?, life))
+    Ok((recovered.await?, replica_id))
 }
 
 async fn stall(fleet: &Fleet) -> Result<Duration, String> {
-    let (recovered, life) = break_mesh(fleet, "stall").await?;
+    let (recovered, replica_id) = break_mesh(fleet, "stall").await?;
     sleep(STALL.saturating_sub(recovered)).await;
     let status = fleet.mesh(GATEWAY).await?.status;
-    if status.life != life || status.phase != Phase::Clean {
+    if status.replica_id != replica_id || status.phase != Phase::Clean {
         return Err("the stalled mesh thread continued and disturbed the new one".to_owned());
     }
     Ok(recovered)
 }
 
 /// Kills the gateways with these roles for the engine's KV events, and waits until another one publishes new events.
-async fn kill_readers(fleet: &mut Fleet, roles: &[Role]) -> Result<Duration, String> {
+async fn kill_subscribers(fleet: &mut Fleet, roles: &[Role]) -> Result<Duration, String> {
     let mut readers = Vec::new();
     until("two gateways read the KV events of the engine", async || {
         let feeds = fleet.feeds(ENGINE).await.unwrap_or_default();

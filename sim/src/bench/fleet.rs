@@ -13,8 +13,8 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use clap::{Args as _, FromArgMatches as _};
-use covey::load::Leg;
-use covey_mesh::feed::Role;
+use covey::load::Role;
+use covey_mesh::feed::Role as FeedRole;
 use covey_mesh::status::Status;
 use futures_util::future::join_all;
 use serde::Deserialize;
@@ -90,7 +90,7 @@ pub(super) struct Measured {
 #[derive(Clone, Debug, Deserialize)]
 pub(super) struct Feed {
     pub(super) worker: String,
-    pub(super) role: Role,
+    pub(super) role: FeedRole,
     pub(super) incarnation: Option<u64>,
     pub(super) position: Option<u64>,
 }
@@ -271,7 +271,7 @@ async fn start_engine(setup: &Setup<'_>, name: String) -> Result<(worker::Worker
     let engine = engine.map_err(|why| format!("engine {name} cannot start: {why}"))?;
     let address = engine.address().map_err(|why| why.to_string())?;
     let (events, replay) = (engine.kv_events().map(str::to_owned), engine.replay().map(str::to_owned));
-    Ok((engine, Worker { name, url: format!("http://{address}"), events, replay, ranks: 1, leg: Leg::Single }))
+    Ok((engine, Worker { name, url: format!("http://{address}"), events, replay, ranks: 1, role: Role::Both }))
 }
 
 /// Returns the command lines of all gateways.
@@ -304,7 +304,7 @@ fn commands(
                 addresses: *own,
                 workers: engines.to_vec(),
                 mesh: (arm == Arm::Mesh).then(|| mesh.clone()),
-                policy: if arm == Arm::RoundRobin { "round-robin" } else { "mesh" },
+                policy: if arm == Arm::RoundRobin { "round-robin" } else { "cache-aware" },
                 has_test_hooks: setup.fault.is_some_and(Fault::needs_test_hooks),
                 picker_health_port: health_ports.get(index).map(SocketAddr::port),
                 settings: settings.clone(),

@@ -5,7 +5,7 @@
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
-use covey::load::Leg;
+use covey::load::Role;
 
 use super::{MODEL, process};
 
@@ -48,7 +48,7 @@ pub struct Worker {
     /// Number of data-parallel ranks.
     pub ranks: u16,
     /// The part of a request that it processes.
-    pub leg: Leg,
+    pub role: Role,
 }
 
 /// The mesh of a gateway.
@@ -113,13 +113,13 @@ impl Gateway {
         }
         for worker in &self.workers {
             text += &format!(
-                "[[workers]]\nid = '{}'\nurl = '{}'\ndata_parallel = {}\nleg = '{}'\n",
+                "[[workers]]\nid = '{}'\nurl = '{}'\ndata_parallel = {}\nrole = '{}'\n",
                 worker.name,
                 worker.url,
                 worker.ranks,
-                worker.leg.name()
+                worker.role.name()
             );
-            if worker.leg == Leg::Prefill {
+            if worker.role == Role::Prefill {
                 // The engine model offers KV blocks on its only port.
                 let port = worker.url.rsplit_once(':').map_or("", |(_, port)| port);
                 text += &format!("bootstrap_port = {port}\n");

@@ -12,7 +12,7 @@ use tokio::time::{Instant, sleep_until};
 use super::MODEL;
 use super::client::{Chat, Client, Form, Reply};
 use super::progress::Progress;
-use crate::workload::{Dice, Session, Workload};
+use crate::workload::{SeededRng, Session, Workload};
 
 /// How often a client repeats a request that a fault has broken.
 const RETRIES: usize = 5;
@@ -63,7 +63,7 @@ pub(super) struct Targets {
     pub(super) urls: Vec<String>,
     /// Gateways that a fault has stopped. Clients do not use them, like clients behind a load balancer that checks readiness.
     pub(super) stopped: Vec<AtomicBool>,
-    /// Counts the beginnings and ends of restarts of an engine. Clients repeat the requests that a restart breaks off.
+    /// Counts the starts and ends of restarts of an engine. Clients repeat the requests that a restart breaks off.
     pub(super) restart_steps: AtomicU32,
 }
 
@@ -137,8 +137,8 @@ impl Player<'_> {
         let messages = session.messages(turn);
         let chat = Chat { model: MODEL, messages: &messages, answer: &session.turns[turn].answer };
         let number = if self.is_sticky { 0 } else { turn as u64 };
-        let mut dice = Dice::new(self.load.seed, "gateway", ((session.index as u64) << 16) | number);
-        let mut gateway = dice.below(self.targets.urls.len());
+        let mut rng = SeededRng::new(self.load.seed, "gateway", ((session.index as u64) << 16) | number);
+        let mut gateway = rng.below(self.targets.urls.len());
         let mut retries = 0;
         loop {
             gateway = self.targets.running(gateway);
@@ -159,9 +159,9 @@ impl Player<'_> {
 
 /// Draws the starts of conversations from a Poisson process.
 pub(super) fn arrivals(seed: u64, per_s: f64, within: Duration) -> Vec<Duration> {
-    let (mut dice, mut at_s) = (Dice::new(seed, "arrivals", 0), 0.0);
+    let (mut rng, mut at_s) = (SeededRng::new(seed, "arrivals", 0), 0.0);
     let starts = std::iter::from_fn(|| {
-        at_s += dice.exponential(1.0 / per_s);
+        at_s += rng.exponential(1.0 / per_s);
         (at_s < within.as_secs_f64()).then(|| Duration::from_secs_f64(at_s))
     });
     starts.collect()

@@ -86,7 +86,7 @@ mod tests {
         assert!((0.9..0.97).contains(&alone), "{alone}");
         let with_others = [(0, 0), (1, 0), (2, 0), (0, 1)];
         assert_eq!(followups(&with_others, 1 << 30), alone);
-        // Only the beginning that all conversations share is left.
+        // Only the prefix that all conversations share is left.
         let replaced = followups(&with_others, 16_000);
         assert!(replaced < alone / 2.0, "{replaced}");
     }

@@ -1,6 +1,6 @@
 //! Reads the KV events of one engine as a gateway does, without a gateway.
 
-use covey::ingest::{Decoded, EngineCache, decode};
+use covey::kv_events::{Decoded, EngineCache, decode};
 use covey_crdt::hash::{BlockHash, HashKey};
 use covey_crdt::id::ModelName;
 use covey_crdt::lane::{LaneId, Tier};

@@ -171,7 +171,7 @@ async fn record_states(client: Client, url: String, gateway: usize, engine: Stri
             blocks.sort_unstable();
             let (generation, position, is_complete) = (feed.generation, feed.position, feed.is_complete);
             let state = State { gateway, generation, position, is_complete, blocks };
-            lock(&record).entry((engine.clone(), feed.incarnation.token)).or_default().push(state);
+            lock(&record).entry((engine.clone(), feed.incarnation.boot_id)).or_default().push(state);
         }
         sleep(LOAD_EVERY).await;
     }

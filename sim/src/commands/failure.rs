@@ -58,13 +58,13 @@ fn words(text: &str) -> BTreeSet<&str> {
     text.split(|c: char| !c.is_ascii_alphanumeric() && c != '-').collect()
 }
 
-/// Returns the gateways with a name or life that occurs in the text.
+/// Returns the gateways with a name or replica ID that occurs in the text.
 fn named_nodes(world: &World, text: &str) -> Vec<usize> {
     let words = words(text);
-    let life = |wanted: usize| world.running().find(|(nth, _, _)| *nth == wanted).map(|(_, node, _)| node.life());
+    let replica_id = |wanted: usize| world.running().find(|(nth, _, _)| *nth == wanted).map(|(_, node, _)| node.replica_id());
     let is_named = |node: &usize| {
-        let life = life(*node).map(|life| format!("{life:?}"));
-        words.contains(node_name(*node).as_str()) || life.is_some_and(|life| words.contains(life.as_str()))
+        let replica_id = replica_id(*node).map(|replica_id| format!("{replica_id:?}"));
+        words.contains(node_name(*node).as_str()) || replica_id.is_some_and(|replica_id| words.contains(replica_id.as_str()))
     };
     (0..world.plan().nodes).filter(is_named).collect()
 }
@@ -94,12 +94,12 @@ fn node_line(nth: usize, node: &Node, now: MonoTime) -> String {
     let status = node.status(now);
     let linked = status.peers.iter().filter(|peer| peer.linked).count();
     format!(
-        "{} {:?}, digest {:?}, vector {} with {} lives, clock {}, {} ops applied, {} held, {linked} peers linked",
+        "{} {:?}, digest {:?}, vector {} with {} replica IDs, clock {}, {} ops applied, {} held, {linked} peers linked",
         node_name(nth),
         status.phase,
         node.replica().digest(),
         status.vector,
-        status.lives,
+        status.replica_ids,
         status.clock,
         status.ops_applied,
         status.ops_held,
@@ -118,17 +118,17 @@ fn worker_lines(text: &mut String, nth: usize, node: &Node, worker: &WorkerId) {
         "  {} has {worker} with incarnation {} {:?}, capacity {capacity}",
         node_name(nth),
         incarnation.counter,
-        incarnation.token.as_str(),
+        incarnation.boot_id.as_str(),
     );
     for (_, keyspace, placed) in node.replica().holders().filter(|(id, _, _)| *id == worker) {
         let _ = writeln!(
             text,
-            "    {}: {} of {} blocks in {} segments, floor {:?}, digest {:?}",
+            "    {}: {} of {} blocks in {} segments, watermark {:?}, digest {:?}",
             keyspace.model.as_str(),
             placed.blocks(),
             placed.capacity(),
             placed.segments(None).count(),
-            placed.floor(),
+            placed.watermark(),
             placed.digest(),
         );
     }

@@ -1,9 +1,9 @@
-//! Commands of the simulator: run one plan, run many seeds, shrink a failing plan, run the legs.
+//! Commands of the simulator: run one plan, run many seeds, shrink a failing plan, run the scenarios.
 //!
-//! Exit codes: 0 no violation, 1 a violation or an unusable file. Not here: the execution (`world`, `swarm`, `shrink`, `legs`).
+//! Exit codes: 0 no violation, 1 a violation or an unusable file. Not here: the execution (`world`, `swarm`, `shrink`, `scenarios`).
 
 mod failure;
-mod legs;
+mod scenarios;
 mod plan_args;
 mod run;
 mod shrink;
@@ -13,10 +13,10 @@ mod units;
 use std::io::{self, Write as _};
 use std::path::Path;
 
-use covey_crdt::plant::{COMPILED_IN, Plant};
+use covey_crdt::mutant::{COMPILED_IN, Mutant};
 
-pub use legs::{LegsArgs, legs};
-pub use plan_args::{FilmArgs, PlanArgs, Regression};
+pub use scenarios::{ScenariosArgs, scenarios};
+pub use plan_args::{HistoryArgs, PlanArgs, Regression};
 pub use run::{RunArgs, run};
 pub use shrink::{ShrinkArgs, shrink};
 pub use swarm::{SwarmArgs, swarm};
@@ -31,29 +31,29 @@ fn write(file: &Path, text: &str) -> Result<(), String> {
     std::fs::write(file, text).map_err(|error| format!("{} cannot be written: {error}", file.display()))
 }
 
-/// Returns the planted bugs with this name; `all` stands for all.
-fn plants(name: &str) -> Result<&'static [Plant], String> {
+/// Returns the mutants with this name; `all` stands for all.
+fn mutants(name: &str) -> Result<&'static [Mutant], String> {
     if !COMPILED_IN {
-        return Err("--plant needs a build with planted bugs: run `make plants`, or \
-             `cargo build --release -p covey-sim --features plants --target-dir target/plants`"
+        return Err("--mutant needs a build with mutants: run `make mutants`, or \
+             `cargo build --release -p covey-sim --features mutants --target-dir target/mutants`"
             .to_owned());
     }
-    let nth = Plant::ALL.iter().position(|plant| plant.name() == name);
+    let nth = Mutant::ALL.iter().position(|mutant| mutant.name() == name);
     match nth {
-        Some(nth) => Ok(&Plant::ALL[nth..=nth]),
-        None if name == "all" => Ok(Plant::ALL),
+        Some(nth) => Ok(&Mutant::ALL[nth..=nth]),
+        None if name == "all" => Ok(Mutant::ALL),
         None => {
-            let names: Vec<_> = Plant::ALL.iter().map(|plant| plant.name()).collect();
-            Err(format!("--plant {name:?} is unknown: use one of {}", names.join(", ")))
+            let names: Vec<_> = Mutant::ALL.iter().map(|mutant| mutant.name()).collect();
+            Err(format!("--mutant {name:?} is unknown: use one of {}", names.join(", ")))
         }
     }
 }
 
-/// Runs a command with a planted bug, if one is named.
-fn with_plant<T>(name: Option<&str>, command: impl FnOnce() -> Result<T, String>) -> Result<T, String> {
-    match name.map(plants).transpose()? {
+/// Runs a command with a mutant, if one is named.
+fn with_mutant<T>(name: Option<&str>, command: impl FnOnce() -> Result<T, String>) -> Result<T, String> {
+    match name.map(mutants).transpose()? {
         None => command(),
-        Some([plant]) => plant.with(command),
-        Some(_) => Err("--plant all is an option of `covey-sim swarm`: name one planted bug".to_owned()),
+        Some([mutant]) => mutant.with(command),
+        Some(_) => Err("--mutant all is an option of `covey-sim swarm`: name one mutant".to_owned()),
     }
 }

@@ -1,4 +1,4 @@
-//! Arguments that select a plan (from a seed, a file or a leg) and the recording of its run.
+//! Arguments that select a plan (from a seed, a file or a scenario) and the recording of its run.
 //!
 //! Not here: the content of plans (`plan`).
 
@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use super::units::moment_us;
-use crate::legs;
+use crate::scenarios;
 use crate::plan::Plan;
 use crate::trace::node_name;
 
@@ -22,12 +22,12 @@ pub struct PlanArgs {
     /// Read the plan from a JSON file, as printed by `run` or written by `shrink --out`
     #[arg(long, value_name = "FILE")]
     pub plan: Option<PathBuf>,
-    /// Use the plan of a leg; `covey-sim legs` prints their names
+    /// Use the plan of a scenario; `covey-sim scenarios` prints their names
     #[arg(long, value_name = "NAME", conflicts_with_all = ["seed", "plan"])]
-    pub leg: Option<String>,
-    /// Run with a planted bug; needs a build with `--features plants`
+    pub scenario: Option<String>,
+    /// Run with a mutant; needs a build with `--features mutants`
     #[arg(long, value_name = "NAME")]
-    pub plant: Option<String>,
+    pub mutant: Option<String>,
 }
 
 /// A plan that had a violation, as it is committed.
@@ -46,9 +46,9 @@ impl PlanArgs {
     /// # Errors
     /// If the plan cannot be read or is invalid. The text names the file and the field.
     pub fn plan(&self) -> Result<Plan, String> {
-        match (&self.plan, &self.leg) {
+        match (&self.plan, &self.scenario) {
             (Some(file), _) => read_plan(file),
-            (None, Some(name)) => legs::find(name).map(|leg| (leg.plan)()),
+            (None, Some(name)) => scenarios::find(name).map(|scenario| (scenario.plan)()),
             (None, None) => Ok(Plan::from_seed(self.seed)),
         }
     }
@@ -61,23 +61,23 @@ impl PlanArgs {
 
     /// Returns the arguments that select the same plan.
     pub(super) fn as_text(&self) -> String {
-        let plant = self.plant.as_ref().map(|name| format!(" --plant {name}")).unwrap_or_default();
-        self.selection() + &plant
+        let mutant = self.mutant.as_ref().map(|name| format!(" --mutant {name}")).unwrap_or_default();
+        self.selection() + &mutant
     }
 
     fn selection(&self) -> String {
-        match (&self.plan, &self.leg) {
+        match (&self.plan, &self.scenario) {
             (Some(file), _) => format!("--plan {}", file.display()),
-            (None, Some(name)) => format!("--leg {name}"),
+            (None, Some(name)) => format!("--scenario {name}"),
             (None, None) => format!("--seed {}", self.seed),
         }
     }
 }
 
-/// Arguments for the recording of frames.
+/// Arguments for the recording of snapshots.
 #[derive(Args, Clone, Debug)]
-pub struct FilmArgs {
-    /// Virtual time between two frames, for example 100ms; at least 10ms
+pub struct HistoryArgs {
+    /// Virtual time between two snapshots, for example 100ms; at least 10ms
     #[arg(long, value_name = "TIME", default_value = "250ms", value_parser = moment_us)]
     every: u64,
     /// Record the view of this gateway, for example gw-2 [default: the reports of all gateways]
@@ -85,8 +85,8 @@ pub struct FilmArgs {
     viewer: Option<String>,
 }
 
-impl FilmArgs {
-    /// Returns the milliseconds between frames and the number of the viewer.
+impl HistoryArgs {
+    /// Returns the milliseconds between snapshots and the number of the viewer.
     ///
     /// # Errors
     /// If the plan does not have the gateway, or the interval is too short.

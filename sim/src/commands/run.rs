@@ -10,7 +10,7 @@ use clap::Args;
 
 use super::plan_args::PlanArgs;
 use super::units::moment_us;
-use super::{failure, print, with_plant, write};
+use super::{failure, print, with_mutant, write};
 use crate::plan::Plan;
 use crate::trace::plan_hash;
 use crate::world::Outcome;
@@ -33,10 +33,10 @@ pub struct RunArgs {
 /// # Errors
 /// If the plan cannot be read or is invalid, or the trace cannot be written.
 pub fn run(args: &RunArgs) -> Result<ExitCode, String> {
-    with_plant(args.plan.plant.as_deref(), || run_planted(args))
+    with_mutant(args.plan.mutant.as_deref(), || run_with_mutant(args))
 }
 
-fn run_planted(args: &RunArgs) -> Result<ExitCode, String> {
+fn run_with_mutant(args: &RunArgs) -> Result<ExitCode, String> {
     let plan = args.plan.plan()?;
     let (world, steps) = failure::run_traced(&plan, args.until);
     if let Some(file) = &args.trace {
@@ -56,8 +56,8 @@ fn summary(plan: &Plan, outcome: &Outcome) -> String {
         "{} events, {} core events, {} ops, {} frames with {} bytes",
         outcome.events, outcome.core_events, outcome.ops, outcome.frames, outcome.bytes
     );
-    for (mark, count) in &outcome.marks {
-        let _ = writeln!(text, "  {mark:<24} {count}");
+    for (counter, count) in &outcome.coverage_counters {
+        let _ = writeln!(text, "  {counter:<24} {count}");
     }
     match outcome.converged_ms {
         Some(ms) => text += &format!("all replicas are clean and equal {ms} virtual ms after the last fault\n"),

@@ -9,7 +9,7 @@ use clap::Args;
 use indicatif::{ProgressBar, ProgressStyle};
 
 use super::plan_args::{PlanArgs, Regression};
-use super::{failure, print, with_plant, write};
+use super::{failure, print, with_mutant, write};
 use crate::plan::Plan;
 use crate::shrink::{self as search, Progress};
 use crate::swarm::without_panic_messages;
@@ -32,10 +32,10 @@ pub struct ShrinkArgs {
 /// # Errors
 /// If the plan cannot be read or has no violation, or the result cannot be written.
 pub fn shrink(args: &ShrinkArgs) -> Result<ExitCode, String> {
-    with_plant(args.plan.plant.as_deref(), || shrink_planted(args))
+    with_mutant(args.plan.mutant.as_deref(), || shrink_with_mutant(args))
 }
 
-fn shrink_planted(args: &ShrinkArgs) -> Result<ExitCode, String> {
+fn shrink_with_mutant(args: &ShrinkArgs) -> Result<ExitCode, String> {
     let plan = args.plan.plan()?;
     let bar = ProgressBar::new(args.runs);
     bar.set_style(ProgressStyle::with_template("{bar:30} {pos}/{len} runs, {msg}").expect("a valid template"));
@@ -56,14 +56,14 @@ fn shrink_planted(args: &ShrinkArgs) -> Result<ExitCode, String> {
     print(&format!("{json}\n\n{} -> {} in {} runs{limit}\n", size(&plan), size(&shrunk.plan), shrunk.runs));
     let selection = match &args.out {
         Some(file) => {
-            let plant = args.plan.plant.as_ref();
-            let under = plant.map(|name| format!("with planted bug {name}, ")).unwrap_or_default();
+            let mutant = args.plan.mutant.as_ref();
+            let under = mutant.map(|name| format!("with mutant {name}, ")).unwrap_or_default();
             let why = format!("{under}{}: {}", shrunk.violation.invariant, shrunk.violation.what);
             let regression = Regression { why, plan: shrunk.plan.clone() };
             let json = serde_json::to_string_pretty(&regression).expect("plain fields can be encoded");
             write(file, &(json + "\n"))?;
-            let plant = plant.map(|name| format!(" --plant {name}")).unwrap_or_default();
-            format!("--plan {}{plant}", file.display())
+            let mutant = mutant.map(|name| format!(" --mutant {name}")).unwrap_or_default();
+            format!("--plan {}{mutant}", file.display())
         }
         None => same,
     };

@@ -14,18 +14,18 @@ use indicatif::{ProgressBar, ProgressStyle};
 use serde::Serialize;
 
 use super::units::{duration, seeds};
-use super::{plants, print, write};
-use crate::hunt::{HEADER, Hunt, hunt_all};
+use super::{mutants, print, write};
+use crate::mutant_search::{HEADER, MutantSearch, search_all};
 use crate::invariants::Violation;
 use crate::swarm::{Batch, Report, TWICE_EVERY, run_traced, swarm_by};
 
-/// Smallest batch that must contain every required mark.
-const MARKS_FROM_SEEDS: u64 = 300;
+/// Smallest batch that must contain every required coverage counter.
+const COVERAGE_FROM_SEEDS: u64 = 300;
 
 /// Arguments of `covey-sim swarm`.
 #[derive(Args, Debug)]
 pub struct SwarmArgs {
-    /// Seeds `FROM..TO` (TO not included) [default: 0..300; none with --plant]
+    /// Seeds `FROM..TO` (TO not included) [default: 0..300; none with --mutant]
     #[arg(long, value_parser = seeds)]
     seeds: Option<Range<u64>>,
     /// Threads, 1 to 256
@@ -37,10 +37,10 @@ pub struct SwarmArgs {
     /// Write the result as JSON
     #[arg(long, value_name = "FILE")]
     json: Option<PathBuf>,
-    /// Plant a bug (or `all`, one after the other) and count the seeds until it is found; needs a build with
-    /// `--features plants`
+    /// Mutant a bug (or `all`, one after the other) and count the seeds until it is found; needs a build with
+    /// `--features mutants`
     #[arg(long, value_name = "NAME")]
-    plant: Option<String>,
+    mutant: Option<String>,
 }
 
 #[derive(Serialize)]
@@ -49,8 +49,8 @@ struct Json<'a> {
     failures: Vec<FailureJson<'a>>,
     events_per_second_per_core: u64,
     ops_per_seed_median: u64,
-    marks_missing: Vec<&'a str>,
-    plants: &'a [Hunt],
+    counters_missing: Vec<&'a str>,
+    mutants: &'a [MutantSearch],
 }
 
 #[derive(Serialize)]
@@ -62,36 +62,36 @@ struct FailureJson<'a> {
 /// Runs many seeds and prints the result.
 ///
 /// # Errors
-/// If the JSON file cannot be written, or the build has no planted bugs.
+/// If the JSON file cannot be written, or the build has no mutants.
 pub fn swarm(args: &SwarmArgs) -> Result<ExitCode, String> {
     if let Some(file) = &args.json {
         // An unusable path is reported before the run.
         write(file, "")?;
     }
-    let plants = match &args.plant {
+    let mutants = match &args.mutant {
         Some(name) => {
-            let plants = plants(name)?;
+            let mutants = mutants(name)?;
             print(HEADER);
-            hunt_all(plants, usize::from(args.jobs), |hunt| print(&format!("{hunt}\n")))
+            search_all(mutants, usize::from(args.jobs), |search| print(&format!("{search}\n")))
         }
         None => Vec::new(),
     };
-    let seeds = args.seeds.clone().unwrap_or(if args.plant.is_some() { 0..0 } else { 0..300 });
+    let seeds = args.seeds.clone().unwrap_or(if args.mutant.is_some() { 0..0 } else { 0..300 });
     let requested = seeds.end - seeds.start;
     let report = run_with_bar(args, seeds);
-    let missing = if requested > 0 { report.marks_missing() } else { Vec::new() };
+    let missing = if requested > 0 { report.counters_missing() } else { Vec::new() };
     if requested > 0 {
         print(&text(&report, requested, &missing));
     }
     if let Some(file) = &args.json {
         let json =
-            serde_json::to_string_pretty(&json(&report, &missing, &plants)).expect("plain fields can be encoded");
+            serde_json::to_string_pretty(&json(&report, &missing, &mutants)).expect("plain fields can be encoded");
         write(file, &(json + "\n"))?;
     }
-    let needs_marks = report.seeds >= MARKS_FROM_SEEDS && report.seeds == requested;
+    let needs_coverage = report.seeds >= COVERAGE_FROM_SEEDS && report.seeds == requested;
     let is_sound = report.failures.is_empty()
-        && (missing.is_empty() || !needs_marks)
-        && plants.iter().all(|hunt| hunt.invariant.is_some());
+        && (missing.is_empty() || !needs_coverage)
+        && mutants.iter().all(|search| search.invariant.is_some());
     Ok(if is_sound { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
 
@@ -127,11 +127,11 @@ fn text(report: &Report, requested: u64, missing: &[&str]) -> String {
     let _ = writeln!(text, "{ops} ops, {} in the median seed", report.ops_per_seed_median());
     let slowest = report.slowest_ms.iter().map(|(ms, seed)| format!("{ms} (seed {seed})")).collect::<Vec<_>>();
     let _ = writeln!(text, "slowest convergence in virtual ms: {}", slowest.join(", "));
-    for (mark, count) in &report.marks {
-        let _ = writeln!(text, "  {mark:<24} {count}");
+    for (counter, count) in &report.coverage_counters {
+        let _ = writeln!(text, "  {counter:<24} {count}");
     }
     if !missing.is_empty() {
-        let _ = writeln!(text, "missing marks: {}", missing.join(", "));
+        let _ = writeln!(text, "missing coverage counters: {}", missing.join(", "));
     }
     for (seed, violations) in &report.failures {
         let first = violations.first().map(|first| format!("{}: {}", first.invariant, first.what));
@@ -141,7 +141,7 @@ fn text(report: &Report, requested: u64, missing: &[&str]) -> String {
     text
 }
 
-fn json<'a>(report: &'a Report, missing: &[&'a str], plants: &'a [Hunt]) -> Json<'a> {
+fn json<'a>(report: &'a Report, missing: &[&'a str], mutants: &'a [MutantSearch]) -> Json<'a> {
     let failure = |(seed, violations): (&u64, &'a Vec<Violation>)| FailureJson {
         seed: *seed,
         invariant: violations.first().map_or("", |first| first.invariant),
@@ -151,7 +151,7 @@ fn json<'a>(report: &'a Report, missing: &[&'a str], plants: &'a [Hunt]) -> Json
         failures: report.failures.iter().map(failure).collect(),
         events_per_second_per_core: report.events_per_cpu_s() as u64,
         ops_per_seed_median: report.ops_per_seed_median(),
-        marks_missing: missing.to_vec(),
-        plants,
+        counters_missing: missing.to_vec(),
+        mutants,
     }
 }

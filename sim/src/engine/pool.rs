@@ -1,6 +1,6 @@
 //! A prefix cache of blocks like vLLM's `BlockPool`: reference counts, eviction in the order of release, and copies of equal blocks.
 //!
-//! Released blocks keep their content until they are used again. The end of a chain is evicted before its beginning. Upholds: a referenced
+//! Released blocks keep their content until they are used again. The end of a chain is evicted before its start. Upholds: a referenced
 //! block is never evicted, every block is either free or referenced, and cancelled requests release blocks in the same order as completed
 //! ones. Not here: the allocation of blocks to requests (`batch`).
 

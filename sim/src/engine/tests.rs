@@ -20,7 +20,7 @@ fn job(blocks: &str, answer: usize) -> Job {
 }
 
 /// Returns a job that has no block in common with jobs of other numbers.
-fn apart(number: u64, prompt_tokens: u32, output_tokens: u32) -> Job {
+fn unrelated(number: u64, prompt_tokens: u32, output_tokens: u32) -> Job {
     let ids: Vec<_> = (0..prompt_tokens).map(|nth| number as u32 * 1_000_000 + nth).collect();
     Job::new("", &ids, &vec![7; output_tokens as usize])
 }
@@ -77,7 +77,7 @@ fn the_next_turn_reuses_the_response_except_its_last_token() {
 #[test]
 fn prefill_has_the_configured_rate_and_decoding_takes_one_step_per_token() {
     let mut engine = Engine::new(config(16_000));
-    engine.submit(at(0), RequestId(1), apart(1, 3_200, 5)).expect("it fits");
+    engine.submit(at(0), RequestId(1), unrelated(1, 3_200, 5)).expect("it fits");
     let mut first = None;
     while let Some(deadline) = engine.next_deadline() {
         engine.step(deadline);
@@ -95,7 +95,7 @@ fn prefill_has_the_configured_rate_and_decoding_takes_one_step_per_token() {
 fn queued_prefills_share_one_rate() {
     let mut engine = Engine::new(config(16_000));
     for id in 1..=4 {
-        engine.submit(at(0), RequestId(id), apart(id, 800, 1)).expect("it fits");
+        engine.submit(at(0), RequestId(id), unrelated(id, 800, 1)).expect("it fits");
     }
     let (_, last) = drain(&mut engine);
     assert_eq!(last, at(100));
@@ -105,7 +105,7 @@ fn queued_prefills_share_one_rate() {
 fn fractions_of_a_token_are_not_lost() {
     let slow = EngineConfig { prefill_tokens_per_s: 150, ..config(1_600) };
     let mut engine = Engine::new(slow);
-    engine.submit(at(0), RequestId(1), apart(1, 30, 1)).expect("it fits");
+    engine.submit(at(0), RequestId(1), unrelated(1, 30, 1)).expect("it fits");
     assert_eq!(drain(&mut engine).1, at(20), "1.5 tokens per step");
 }
 

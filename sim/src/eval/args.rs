@@ -51,7 +51,7 @@ pub struct EvalArgs {
     /// Length of the workload in seconds [default: the whole trace, or 60]
     #[arg(long, value_parser = clap::value_parser!(u32).range(1..))]
     pub seconds: Option<u32>,
-    /// Write the figures as JSON
+    /// Write the results as JSON
     #[arg(long, value_name = "FILE")]
     pub json: Option<PathBuf>,
 }

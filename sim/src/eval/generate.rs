@@ -5,7 +5,7 @@
 use std::sync::Arc;
 
 use super::trace::Request;
-use crate::workload::Dice;
+use crate::workload::SeededRng;
 
 /// Properties of sessions. Ranges include both ends. Sizes are in tokens.
 #[derive(Clone, Copy, Debug, PartialEq)]
@@ -67,20 +67,20 @@ impl Shape {
 /// Generates sessions that start at a rate of `per_s` for some seconds.
 #[must_use]
 pub fn sessions(shape: &Shape, per_s: f64, seconds: f64, block_tokens: u32, seed: u64) -> Vec<Request> {
-    let mut dice = Dice::new(seed, shape.name, 0);
+    let mut rng = SeededRng::new(seed, shape.name, 0);
     let (mut requests, mut at_s, mut session) = (Vec::new(), 0.0, 0_u64);
     loop {
-        at_s += dice.exponential(1.0 / per_s);
+        at_s += rng.exponential(1.0 / per_s);
         if at_s > seconds {
             return requests;
         }
         session += 1;
-        let group = dice.below(shape.groups) as u64;
+        let group = rng.below(shape.groups) as u64;
         let (mut tokens, mut after) = (shape.shared, None);
-        for turn in 0..dice.between(shape.turns.0, shape.turns.1) {
+        for turn in 0..rng.between(shape.turns.0, shape.turns.1) {
             let (min, max) = if turn == 0 { shape.first } else { shape.next };
-            tokens += dice.between(min, max);
-            let at_us = if turn == 0 { at_s } else { dice.exponential(shape.think_s) } * 1e6;
+            tokens += rng.between(min, max);
+            let at_us = if turn == 0 { at_s } else { rng.exponential(shape.think_s) } * 1e6;
             requests.push(Request {
                 at_us: at_us as u64,
                 after,

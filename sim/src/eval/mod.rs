@@ -3,14 +3,14 @@
 //! The workers are simple, so that results can be compared with published ones: a prefix cache, and a FIFO queue in front of a constant
 //! prefill rate. Decoding takes no time, and responses are not cached. Covey's arms consist of the real core, index and policy.
 //!
-//! Not here: processes (`demo`), network faults (`world`). Upholds: equal settings give equal figures.
+//! Not here: processes (`demo`), network faults (`world`). Upholds: equal settings give equal results.
 
 mod args;
 mod arms;
-mod figures;
+mod results;
 mod fleet;
 mod generate;
-mod leg;
+mod scenario;
 mod lru;
 mod play;
 mod report;
@@ -19,8 +19,8 @@ mod suite;
 mod trace;
 
 pub use args::EvalArgs;
-pub use arms::{Arm, Fault, FaultKind, MeshFigures, Setting};
-pub use figures::{DuringFault, Figures};
+pub use arms::{Arm, Fault, FaultKind, MeshResults, Setting};
+pub use results::{DuringFault, Results};
 pub use fleet::FleetConfig;
 pub use generate::{Shape, sessions};
 pub use lru::{Lru, Touched};

@@ -1,16 +1,16 @@
 //! Simulates a workload with one arm: requests arrive, are routed, wait at their worker and receive a response.
 //!
-//! Not here: the decisions (`arms`). Upholds: equal arguments give equal figures.
+//! Not here: the decisions (`arms`). Upholds: equal arguments give equal results.
 
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;
 
 use super::arms::{Arm, Arrival, Router, Setting, router};
-use super::figures::{DuringFault, Figures, Sample};
+use super::results::{DuringFault, Results, Sample};
 use super::fleet::{Fleet, FleetConfig, Sent};
 use super::lru::Lru;
 use super::trace::Request;
-use crate::workload::Dice;
+use crate::workload::SeededRng;
 
 /// Events in the order in which simultaneous ones are processed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -27,7 +27,7 @@ struct Play<'a> {
     /// One cache as large as all caches together. Its hits are the upper bound.
     pooled: Lru,
     gateways: usize,
-    dice: Dice,
+    rng: SeededRng,
     samples: Vec<Sample>,
     /// Worker of each request.
     workers: Vec<usize>,
@@ -40,7 +40,7 @@ struct Play<'a> {
 
 /// Simulates a workload with one arm. Each request arrives at a random gateway.
 #[must_use]
-pub fn play(arm: Arm, trace: &[Request], config: FleetConfig, setting: &Setting) -> Figures {
+pub fn play(arm: Arm, trace: &[Request], config: FleetConfig, setting: &Setting) -> Results {
     let fleet = Fleet::new(config);
     let mut play = Play {
         trace,
@@ -48,7 +48,7 @@ pub fn play(arm: Arm, trace: &[Request], config: FleetConfig, setting: &Setting)
         fleet,
         pooled: config.empty_cache(config.workers),
         gateways: setting.gateways,
-        dice: Dice::new(setting.seed, "eval spray", 0),
+        rng: SeededRng::new(setting.seed, "eval spray", 0),
         samples: vec![Sample::default(); trace.len()],
         workers: vec![0; trace.len()],
         sent: vec![None; trace.len()],
@@ -70,13 +70,13 @@ pub fn play(arm: Arm, trace: &[Request], config: FleetConfig, setting: &Setting)
     }
     let mesh = play.router.finish();
     let during_fault = setting.fault.map(|fault| DuringFault::new(&play.samples, &fault));
-    Figures { during_fault, ..Figures::new(&play.samples, play.fleet.max_over_mean_work(), mesh) }
+    Results { during_fault, ..Results::new(&play.samples, play.fleet.max_over_mean_work(), mesh) }
 }
 
 impl Play<'_> {
     fn arrive(&mut self, now_us: u64, nth: usize) {
         let request = &self.trace[nth];
-        let drawn = self.dice.below(self.gateways);
+        let drawn = self.rng.below(self.gateways);
         let mut from_drawn = (0..self.gateways).map(|step| (drawn + step) % self.gateways);
         let gateway = from_drawn.find(|gateway| self.router.is_ready(now_us, *gateway)).unwrap_or(drawn);
         let bound_tokens = request.tokens_in(self.pooled.depth(&request.blocks), self.fleet.config.block_tokens);

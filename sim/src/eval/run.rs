@@ -1,4 +1,4 @@
-//! `covey-sim eval`: runs the selected legs and prints their figures. The exit code is 1 if a figure of a suite is outside of its limits.
+//! `covey-sim eval`: runs the selected scenarios and prints their results. The exit code is 1 if a result of a suite is outside of its limits.
 
 use std::io::Write as _;
 use std::process::ExitCode;
@@ -10,8 +10,8 @@ use super::args::EvalArgs;
 use super::arms::Arm;
 use super::fleet::FleetConfig;
 use super::generate::Shape;
-use super::leg::{Leg, Workload, run_all};
-use super::report::{leg_json, table};
+use super::scenario::{Scenario, Workload, run_all};
+use super::report::{scenario_json, table};
 use super::suite::Suite;
 use super::trace::{copied, read};
 
@@ -19,30 +19,30 @@ use super::trace::{copied, read};
 const SESSIONS_PER_WORKER_S: f64 = 1.2;
 const SESSIONS_S: f64 = 60.0;
 
-/// Runs the legs and prints a table.
+/// Runs the scenarios and prints a table.
 ///
 /// # Errors
 /// If the trace cannot be read or the JSON file cannot be written.
 pub fn run(args: &EvalArgs) -> Result<ExitCode, String> {
-    let (text, missed, legs) = if args.suite.is_some() {
+    let (text, missed, scenarios) = if args.suite.is_some() {
         let suite = Suite::new(args.quick);
-        let mut legs = suite.legs();
-        run_all(&mut legs, args.seed..args.seed + 1);
-        let missed = suite.missed(&legs);
+        let mut scenarios = suite.scenarios();
+        run_all(&mut scenarios, args.seed..args.seed + 1);
+        let missed = suite.missed(&scenarios);
         (
-            table(&legs) + &suite.text(&legs, &missed),
+            table(&scenarios) + &suite.text(&scenarios, &missed),
             missed,
-            legs.iter().map(|leg| leg_json(&legs, leg)).collect::<Vec<_>>(),
+            scenarios.iter().map(|scenario| scenario_json(&scenarios, scenario)).collect::<Vec<_>>(),
         )
     } else {
         let (name, workload) = workload(args)?;
-        let mut legs = legs(args, &name, &workload);
-        run_all(&mut legs, args.seed..args.seed + args.seeds);
-        (table(&legs), Vec::new(), legs.iter().map(|leg| leg_json(&legs, leg)).collect())
+        let mut scenarios = scenarios(args, &name, &workload);
+        run_all(&mut scenarios, args.seed..args.seed + args.seeds);
+        (table(&scenarios), Vec::new(), scenarios.iter().map(|scenario| scenario_json(&scenarios, scenario)).collect())
     };
     std::io::stdout().write_all(text.as_bytes()).map_err(|error| format!("the report cannot be written: {error}"))?;
     if let Some(file) = &args.json {
-        let json = json!({ "suite": args.suite, "quick": args.quick, "legs": legs, "missed": missed });
+        let json = json!({ "suite": args.suite, "quick": args.quick, "scenarios": scenarios, "missed": missed });
         std::fs::write(file, format!("{json:#}\n"))
             .map_err(|error| format!("{} cannot be written: {error}", file.display()))?;
     }
@@ -68,8 +68,8 @@ fn workload(args: &EvalArgs) -> Result<(String, Workload), String> {
     Ok((name, Workload::Trace(copied(&trace, args.copies))))
 }
 
-/// Returns one leg for each arm.
-fn legs<'a>(args: &EvalArgs, name: &str, workload: &'a Workload) -> Vec<Leg<'a>> {
+/// Returns one scenario for each arm.
+fn scenarios<'a>(args: &EvalArgs, name: &str, workload: &'a Workload) -> Vec<Scenario<'a>> {
     let fleet = FleetConfig {
         workers: args.workers as usize,
         cache_tokens: args.cache_tokens,
@@ -77,7 +77,7 @@ fn legs<'a>(args: &EvalArgs, name: &str, workload: &'a Workload) -> Vec<Leg<'a>>
         block_tokens: if args.trace.is_some() { args.block_tokens } else { 64 },
     };
     let arms = if args.arms.is_empty() { Arm::value_variants() } else { &args.arms[..] };
-    let leg = |arm: &Arm| Leg {
+    let scenario = |arm: &Arm| Scenario {
         name: name.to_owned(),
         workload,
         arm: *arm,
@@ -86,5 +86,5 @@ fn legs<'a>(args: &EvalArgs, name: &str, workload: &'a Workload) -> Vec<Leg<'a>>
         fault: None,
         runs: Vec::new(),
     };
-    arms.iter().map(leg).collect()
+    arms.iter().map(scenario).collect()
 }

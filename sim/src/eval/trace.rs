@@ -10,7 +10,7 @@ use serde::Deserialize;
 use serde_json::Value;
 
 use crate::lines;
-use crate::workload::Dice;
+use crate::workload::SeededRng;
 
 /// One request.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -87,14 +87,14 @@ pub(super) fn copied(trace: &[Request], copies: u64) -> Vec<Request> {
 
 /// Distributes requests with equal times randomly until the next recorded time. Some traces have a resolution of seconds.
 pub(super) fn spread(trace: &mut [Request], seed: u64) {
-    let mut dice = Dice::new(seed, "eval ticks", 0);
+    let mut rng = SeededRng::new(seed, "eval ticks", 0);
     let mut times: Vec<_> = trace.iter().map(|request| request.at_us).collect();
     times.dedup();
     let mean_us = times.last().copied().unwrap_or(0) / times.len().max(1) as u64;
     for request in &mut *trace {
         let next = times.partition_point(|time| *time <= request.at_us);
         let gap_us = times.get(next).map_or(mean_us, |next_us| next_us - request.at_us);
-        request.at_us += dice.below(gap_us.max(1) as usize) as u64;
+        request.at_us += rng.below(gap_us.max(1) as usize) as u64;
     }
     trace.sort_by_key(|request| request.at_us);
 }

@@ -4,9 +4,9 @@ use std::sync::Arc;
 
 use covey_crdt::change::Change;
 use covey_crdt::hash::BlockHash;
-use covey_crdt::id::{GatewayName, Incarnation, LifeId, ModelName, Token, WorkerId};
+use covey_crdt::id::{GatewayName, Incarnation, ReplicaId, ModelName, BootId, WorkerId};
 use covey_crdt::keyspace::{HashKeyId, Keyspace, Unit};
-use covey_crdt::stamp::WallMs;
+use covey_crdt::timestamp::WallMs;
 use covey_mesh::input::{Input, Local, MonoTime};
 use covey_mesh::node::{Node, NodeConfig};
 use covey_mesh::output::Output;
@@ -47,11 +47,11 @@ pub(crate) fn empty() -> Fixture {
         cluster: "sim".to_owned(),
         key_id: HashKeyId(0),
         block_bytes: 256,
-        placement_idle_ms: 3_600_000,
+        placement_ttl_ms: 3_600_000,
         expect_peers: false,
     };
-    let node = Node::new(config, LifeId::new(START_MS, 1), 7, MonoTime::default(), WallMs(START_MS));
-    let index = ReadIndex::new(node.life());
+    let node = Node::new(config, ReplicaId::new(START_MS, 1), 7, MonoTime::default(), WallMs(START_MS));
+    let index = ReadIndex::new(node.replica_id());
     let mut fixture = Fixture { node, oracle: Oracle::default(), index, changes: Vec::new(), now_ms: 0 };
     fixture.input(Input::Elapsed);
     fixture
@@ -85,10 +85,10 @@ impl Fixture {
         self.node.replica().record(worker).map_or_else(Incarnation::unknown, |record| record.incarnation.clone())
     }
 
-    pub(crate) fn probe(&mut self, nth: usize, token: &str, tokens: u64) {
-        let (worker, token) = (worker(nth), Token::new(token).expect("a valid token"));
+    pub(crate) fn probe(&mut self, nth: usize, boot_id: &str, tokens: u64) {
+        let (worker, boot_id) = (worker(nth), BootId::new(boot_id).expect("a valid boot ID"));
         let started_at = self.incarnation(&worker);
-        self.input(Input::Local(Local::Probed { worker, started_at, token, capacity_tokens: Some(tokens) }));
+        self.input(Input::Local(Local::Probed { worker, started_at, boot_id, capacity_tokens: Some(tokens) }));
     }
 
     pub(crate) fn place(&mut self, nth: usize, which: u64, blocks: u64) {

@@ -56,7 +56,7 @@ pub struct StatusTruth {
     pub own: ReplicaMoment,
     /// Ops that were written and that the node has not applied.
     pub unapplied: u64,
-    /// Peers by life, 32 hex digits.
+    /// Peers by replica ID, 32 hex digits.
     pub peers: BTreeMap<String, PeerTruth>,
 }
 
@@ -80,7 +80,7 @@ pub fn check(status: &Status, truth: &StatusTruth) -> Vec<Violation> {
     }
     for peer in &status.peers {
         let unknown = PeerTruth::default();
-        let truth = truth.peers.get(&peer.life).unwrap_or(&unknown);
+        let truth = truth.peers.get(&peer.replica_id).unwrap_or(&unknown);
         if let Some(what) = wrong_peer(peer, truth) {
             wrong(format!("peer {}: {what}", peer.name));
         }
@@ -93,7 +93,7 @@ fn hash(vector: u64) -> String {
 }
 
 fn wrong_peer(peer: &PeerStatus, truth: &PeerTruth) -> Option<String> {
-    if peer.heard_ms.is_none() {
+    if peer.last_seen_ms.is_none() {
         let has_values =
             peer.phase.is_some() || peer.digest.is_some() || peer.vector.is_some() || peer.lag_ops.is_some();
         return has_values.then(|| "values are known before the first exchange".to_owned());
@@ -136,25 +136,25 @@ mod tests {
 
     /// Returns a true status with one peer that has sent an exchange and one that has not.
     fn sound() -> (Status, StatusTruth) {
-        let heard = PeerStatus {
+        let reachable = PeerStatus {
             name: "gw-1".to_owned(),
-            life: "1".to_owned(),
+            replica_id: "1".to_owned(),
             linked: true,
-            heard_ms: Some(90),
+            last_seen_ms: Some(90),
             phase: Some(Phase::Clean),
             digest: Some(Digest(8).to_string()),
             vector: Some(hash(80)),
             lag_ops: Some(3),
             ..PeerStatus::default()
         };
-        let silent = PeerStatus { name: "gw-2".to_owned(), life: "2".to_owned(), ..PeerStatus::default() };
+        let unreachable = PeerStatus { name: "gw-2".to_owned(), replica_id: "2".to_owned(), ..PeerStatus::default() };
         let status = Status {
             name: "gw-0".to_owned(),
             phase: Phase::Clean,
             digest: Some(Digest(7).to_string()),
             vector: hash(70),
             ops_held: 2,
-            peers: vec![heard, silent],
+            peers: vec![reachable, unreachable],
             ..Status::default()
         };
         let peer = PeerTruth {

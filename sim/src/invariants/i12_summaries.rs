@@ -6,10 +6,10 @@
 
 use std::collections::BTreeMap;
 
-use covey_crdt::id::{LifeId, WorkerId};
+use covey_crdt::id::{ReplicaId, WorkerId};
 use covey_crdt::replica::Expanded;
-use covey_crdt::stamp::Floor;
-use covey_gateway::frame::{HEARD_MS_MAX, Verdict};
+use covey_crdt::timestamp::Watermark;
+use covey_gateway::status::{LAST_SEEN_MS_MAX, Verdict};
 use covey_mesh::input::Load;
 use covey_mesh::status::Status;
 use covey_mesh::summary::{GatewayReport, MeshView, Summary};
@@ -24,8 +24,8 @@ const REMEMBERED_MS: u64 = 9_000;
 pub struct WorkerTruth {
     /// Number of covered blocks.
     pub blocks: u64,
-    /// Highest floor, milliseconds since 1970.
-    pub floor_ms: Option<u64>,
+    /// Highest watermark, milliseconds since 1970.
+    pub watermark_ms: Option<u64>,
     /// Latest touch, milliseconds since 1970.
     pub newest_ms: Option<u64>,
 }
@@ -35,12 +35,12 @@ pub struct WorkerTruth {
 pub struct MeshTruth {
     /// Workers of the node's replica.
     pub workers: BTreeMap<WorkerId, WorkerTruth>,
-    /// Frames and bytes that the present life sent, by class.
+    /// Frames and bytes that the present replica ID sent, by class.
     pub sent: [(u64, u64); 3],
     /// Load per worker that the host received, summed over live gateways.
     pub loads: BTreeMap<WorkerId, Load>,
     /// Values of each gateway when it sent the summary that the node received last, if there is one.
-    pub summaries: BTreeMap<LifeId, Vec<ReplicaMoment>>,
+    pub summaries: BTreeMap<ReplicaId, Vec<ReplicaMoment>>,
     /// Milliseconds since the last exchange of each running gateway arrived; `None` if none arrived recently.
     pub arrived_ms: BTreeMap<String, Option<u64>>,
 }
@@ -52,11 +52,11 @@ impl MeshTruth {
         let present = state.records.iter().filter(|(_, record)| !record.incarnation.is_removed());
         let mut workers: BTreeMap<WorkerId, WorkerTruth> =
             present.map(|(worker, _)| (worker.clone(), WorkerTruth::default())).collect();
-        for (holder, (floor, blocks)) in &state.coverage {
+        for (holder, (watermark, blocks)) in &state.coverage {
             let truth = workers.entry(holder.worker.clone()).or_default();
             truth.blocks += blocks.len() as u64;
-            truth.floor_ms = truth.floor_ms.max((*floor > Floor::LOWEST).then(|| floor.stamp.hlc.ms()));
-            truth.newest_ms = truth.newest_ms.max(blocks.values().map(|(stamp, _)| stamp.hlc.ms()).max());
+            truth.watermark_ms = truth.watermark_ms.max((*watermark > Watermark::LOWEST).then(|| watermark.timestamp.hlc.ms()));
+            truth.newest_ms = truth.newest_ms.max(blocks.values().map(|(timestamp, _)| timestamp.hlc.ms()).max());
         }
         workers
     }
@@ -76,7 +76,7 @@ pub fn check(status: &Status, view: &MeshView, verdict: Verdict, truth: &MeshTru
         wrong(format!("the loads are {:?}, not {:?}", truth.loads, view.loads));
     }
     for report in others {
-        if let Some(moments) = truth.summaries.get(&report.life)
+        if let Some(moments) = truth.summaries.get(&report.replica_id)
             && !moments.iter().any(|moment| is_of(&report.summary, moment))
         {
             let shown = (report.summary.phase, &report.summary.digest, report.summary.vector);
@@ -84,13 +84,13 @@ pub fn check(status: &Status, view: &MeshView, verdict: Verdict, truth: &MeshTru
         }
     }
     for peer in status.peers.iter().filter(|peer| !peer.left) {
-        let Some(arrived_ms) = truth.arrived_ms.get(&peer.life) else { continue };
+        let Some(arrived_ms) = truth.arrived_ms.get(&peer.replica_id) else { continue };
         // Both clocks round to milliseconds.
-        let is_early = |heard: u64| peer.linked && arrived_ms.is_none_or(|ms| heard + 2 < ms);
-        if let Some(heard) = peer.heard_ms.filter(|heard| *heard < REMEMBERED_MS && is_early(*heard)) {
-            wrong(format!("the last exchange of {} arrived {arrived_ms:?} ms ago, not {heard}", peer.name));
+        let is_early = |last_seen: u64| peer.linked && arrived_ms.is_none_or(|ms| last_seen + 2 < ms);
+        if let Some(last_seen) = peer.last_seen_ms.filter(|last_seen| *last_seen < REMEMBERED_MS && is_early(*last_seen)) {
+            wrong(format!("the last exchange of {} arrived {arrived_ms:?} ms ago, not {last_seen}", peer.name));
         }
-        let is_silent = arrived_ms.is_none_or(|ms| ms > HEARD_MS_MAX + 2);
+        let is_silent = arrived_ms.is_none_or(|ms| ms > LAST_SEEN_MS_MAX + 2);
         if verdict == Verdict::Converged && is_silent {
             wrong(format!("the verdict is converged, but {} has been silent for {arrived_ms:?} ms", peer.name));
         }
@@ -114,7 +114,7 @@ fn wrong_own_numbers(own: &GatewayReport, truth: &MeshTruth) -> Vec<String> {
     for (worker, actual) in &truth.workers {
         let shown = own.workers.get(worker).map(|seen| WorkerTruth {
             blocks: seen.value.blocks,
-            floor_ms: seen.value.floor_ms,
+            watermark_ms: seen.value.watermark_ms,
             newest_ms: seen.value.newest_ms,
         });
         if shown != Some(*actual) {
@@ -145,23 +145,23 @@ mod tests {
         let made = fixture::with_coverage();
         let now = MonoTime::from_ms(60_000);
         let (mut status, mut view) = (made.node.status(now), made.node.view(now));
-        let peer = LifeId(77);
+        let peer = ReplicaId(77);
         let summary =
             Summary { phase: Phase::Clean, digest: Some(Digest(5).to_string()), vector: 50, ..Summary::default() };
         view.gateways.push(GatewayReport {
-            life: peer,
+            replica_id: peer,
             name: GatewayName::new("gw-1").expect("a valid name"),
             summary: Arc::new(summary),
             age_ms: 400,
             workers: BTreeMap::new(),
             feeds: BTreeMap::new(),
         });
-        let life = peer.to_string();
+        let replica_id = peer.to_string();
         status.peers.push(PeerStatus {
             name: "gw-1".to_owned(),
-            life,
+            replica_id,
             linked: true,
-            heard_ms: Some(100),
+            last_seen_ms: Some(100),
             ..PeerStatus::default()
         });
         let moment = ReplicaMoment { phase: Phase::Clean, digest: Digest(5), vector: 50 };
@@ -190,7 +190,7 @@ mod tests {
         assert!(is_found(any, |_, _, truth| truth.sent[0] = (1, 9)));
         assert!(is_found(any, |_, view, _| {
             let rows = view.gateways[0].workers.values_mut();
-            rows.for_each(|seen| Arc::make_mut(&mut seen.value).floor_ms = Some(3));
+            rows.for_each(|seen| Arc::make_mut(&mut seen.value).watermark_ms = Some(3));
         }));
         assert!(is_found(any, |_, view, _| view.gateways[0].workers.clear()));
         assert!(is_found(any, |_, view, _| {
@@ -208,11 +208,11 @@ mod tests {
         assert!(is_found(any, |_, _, truth| arrived(truth, Some(2_000))));
         assert!(is_found(any, |_, _, truth| arrived(truth, None)));
         assert!(is_found(Verdict::Converged, |status, _, truth| {
-            status.peers[0].heard_ms = Some(2_000);
+            status.peers[0].last_seen_ms = Some(2_000);
             arrived(truth, Some(2_000));
         }));
         assert!(!is_found(Verdict::Unknown, |status, _, truth| {
-            status.peers[0].heard_ms = Some(2_000);
+            status.peers[0].last_seen_ms = Some(2_000);
             arrived(truth, Some(2_000));
         }));
     }

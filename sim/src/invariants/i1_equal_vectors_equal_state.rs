@@ -46,8 +46,8 @@ pub fn are_equal(one: &Expanded, other: &Expanded) -> bool {
     };
     one == other
         || (records(one) == records(other)
-            && (&one.coverage, &one.feeds, one.tombstone_floor)
-                == (&other.coverage, &other.feeds, other.tombstone_floor))
+            && (&one.coverage, &one.feeds, one.tombstone_watermark)
+                == (&other.coverage, &other.feeds, other.tombstone_watermark))
 }
 
 /// Returns whether both nodes have the same position in every feed.

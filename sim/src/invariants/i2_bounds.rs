@@ -22,23 +22,23 @@ mod tests {
     #[test]
     fn a_lost_block_is_found_although_the_log_was_copied() {
         let mut made = fixture::with_coverage();
-        let last = made.node.vector().seq(made.node.life());
+        let last = made.node.vector().seq(made.node.replica_id());
         let before = made.state("gw-0");
-        let _ = made.oracle.copy_process(made.node.life(), last - 1);
+        let _ = made.oracle.copy_process(made.node.replica_id(), last - 1);
         assert_eq!(check(&before, &made.oracle), [], "the last op may be another one");
         let mut without_last = before.clone();
         let newest = |node: &NodeState| {
             let blocks = node.state.coverage.values().flat_map(|(_, blocks)| blocks.values());
-            blocks.map(|(stamp, _)| *stamp).max().expect("blocks")
+            blocks.map(|(timestamp, _)| *timestamp).max().expect("blocks")
         };
-        let stamp = newest(&before);
-        let remove = |node: &mut NodeState, stamp| {
-            node.state.coverage.values_mut().for_each(|(_, blocks)| blocks.retain(|_, (at, _)| *at != stamp));
+        let timestamp = newest(&before);
+        let remove = |node: &mut NodeState, timestamp| {
+            node.state.coverage.values_mut().for_each(|(_, blocks)| blocks.retain(|_, (at, _)| *at != timestamp));
         };
-        remove(&mut without_last, stamp);
+        remove(&mut without_last, timestamp);
         assert_eq!(check(&without_last, &made.oracle), [], "its absence is allowed as well");
-        let stamp = newest(&without_last);
-        remove(&mut without_last, stamp);
+        let timestamp = newest(&without_last);
+        remove(&mut without_last, timestamp);
         assert_eq!(check(&without_last, &made.oracle).len(), 1, "the op before it is certain");
     }
 }

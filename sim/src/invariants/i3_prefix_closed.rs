@@ -1,4 +1,4 @@
-//! I3: placed coverage is prefix-closed at every step, and stamps never increase with depth.
+//! I3: placed coverage is prefix-closed at every step, and timestamps never increase with depth.
 
 use super::{NodeState, Violation};
 use crate::oracle::Oracle;
@@ -6,9 +6,9 @@ use crate::oracle::Oracle;
 pub(super) fn check(node: &NodeState, oracle: &Oracle) -> Vec<Violation> {
     let mut found = Vec::new();
     for (key, (_, blocks)) in &node.state.coverage {
-        for (path, (stamp, depth)) in blocks {
+        for (path, (timestamp, depth)) in blocks {
             let above = oracle.parent(*path).and_then(|parent| blocks.get(&parent));
-            let is_closed = *depth == 1 || above.is_some_and(|(parent, _)| parent >= stamp);
+            let is_closed = *depth == 1 || above.is_some_and(|(parent, _)| parent >= timestamp);
             if !is_closed {
                 let what = format!("{}: {} covers {path:?} at depth {depth} but not above it", node.name, key.worker);
                 found.push(Violation::new("I3", what));
@@ -24,14 +24,14 @@ mod tests {
     use crate::invariants::fixture;
 
     #[test]
-    fn a_gap_and_a_stamp_that_increases_with_depth_are_found() {
+    fn a_gap_and_a_timestamp_that_increases_with_depth_are_found() {
         let made = fixture::with_coverage();
         let sound = made.state("gw-0");
         assert_eq!(check(&sound, &made.oracle), []);
         let at = |node: &NodeState, depth: u32| {
             let blocks = &node.state.coverage.values().next().expect("a holder").1;
-            let newest = blocks.values().map(|(stamp, _)| *stamp).max().expect("blocks");
-            let found = blocks.iter().find(|(_, (stamp, other))| *other == depth && *stamp < newest);
+            let newest = blocks.values().map(|(timestamp, _)| *timestamp).max().expect("blocks");
+            let found = blocks.iter().find(|(_, (timestamp, other))| *other == depth && *timestamp < newest);
             (*found.expect("the older chain is deeper").0, newest)
         };
         let mut gap = sound.clone();

@@ -1,11 +1,11 @@
-//! I4: floor and capacity within an incarnation, the incarnation, and the applied vector never decrease.
+//! I4: watermark and capacity within an incarnation, the incarnation, and the applied vector never decrease.
 
 use std::collections::BTreeMap;
 
 use covey_crdt::change::HolderKey;
-use covey_crdt::id::{Incarnation, LifeId, WorkerId};
+use covey_crdt::id::{Incarnation, ReplicaId, WorkerId};
 use covey_crdt::lane::LaneId;
-use covey_crdt::stamp::Floor;
+use covey_crdt::timestamp::Watermark;
 use covey_mesh::node::Node;
 
 use super::Violation;
@@ -14,9 +14,9 @@ use crate::oracle::Oracle;
 /// The values of a replica at the last check.
 #[derive(Clone, Debug, Default)]
 pub struct HighWater {
-    vector: BTreeMap<LifeId, u64>,
+    vector: BTreeMap<ReplicaId, u64>,
     records: BTreeMap<WorkerId, (Incarnation, Option<u64>)>,
-    floors: BTreeMap<HolderKey, Floor>,
+    watermarks: BTreeMap<HolderKey, Watermark>,
 }
 
 impl HighWater {
@@ -25,13 +25,13 @@ impl HighWater {
         let mut found = Vec::new();
         let mut wrong = |what: String| found.push(Violation::new("I4", format!("{name}: {what}")));
         let vector = node.vector();
-        for (life, seq) in &self.vector {
-            let is_cut = *life <= vector.floor();
-            if vector.seq(*life) < *seq && !is_cut {
-                wrong(format!("the vector entry of {life:?} decreased from {seq} to {}", vector.seq(*life)));
+        for (replica_id, seq) in &self.vector {
+            let is_cut = *replica_id <= vector.watermark();
+            if vector.seq(*replica_id) < *seq && !is_cut {
+                wrong(format!("the vector entry of {replica_id:?} decreased from {seq} to {}", vector.seq(*replica_id)));
             }
         }
-        self.vector = vector.lives().collect();
+        self.vector = vector.replica_ids().collect();
         let mut records = BTreeMap::new();
         for (worker, (incarnation, capacity)) in &self.records {
             match node.replica().record(worker) {
@@ -47,7 +47,7 @@ impl HighWater {
         for (worker, record) in node.replica().records() {
             records.insert(worker.clone(), (record.incarnation.clone(), record.capacity_tokens));
         }
-        let mut floors = BTreeMap::new();
+        let mut watermarks = BTreeMap::new();
         for (worker, keyspace, placed) in node.replica().holders() {
             let keyspace = std::sync::Arc::clone(keyspace);
             let key = HolderKey { worker: worker.clone(), keyspace, lane: LaneId::PLAIN };
@@ -55,12 +55,12 @@ impl HighWater {
                 records.get(worker).map(|(incarnation, _)| incarnation.clone())
             };
             let same = incarnation(&self.records) == incarnation(&records) && !oracle.may_be_forgotten(worker);
-            if same && self.floors.get(&key).is_some_and(|floor| *floor > placed.floor()) {
-                wrong(format!("the floor of {worker} decreased"));
+            if same && self.watermarks.get(&key).is_some_and(|watermark| *watermark > placed.watermark()) {
+                wrong(format!("the watermark of {worker} decreased"));
             }
-            floors.insert(key, placed.floor());
+            watermarks.insert(key, placed.watermark());
         }
-        self.floors = floors;
+        self.watermarks = watermarks;
         self.records = records;
         found
     }
@@ -105,7 +105,7 @@ mod tests {
         made.probe(0, "boot", 256);
         let shrunk = made.node.clone();
         let text = between(&shrunk, &early);
-        for part in ["the vector entry of", "capacity of worker-0", "floor of worker-0"] {
+        for part in ["the vector entry of", "capacity of worker-0", "watermark of worker-0"] {
             assert!(text.contains(part), "{text}");
         }
         made.probe(0, "reboot", 256);

@@ -34,7 +34,7 @@ mod tests {
         let incarnation = sound.state.records[&worker(0)].incarnation.clone();
         other.accept(&worker(0), &incarnation, &chain(0, 6));
         assert_eq!(check(&sound, &other).len(), 1, "the second chain was not accepted");
-        other.accept(&worker(0), &incarnation.next(incarnation.token.clone()), &chain(1, 3));
+        other.accept(&worker(0), &incarnation.next(incarnation.boot_id.clone()), &chain(1, 3));
         assert_eq!(check(&sound, &other).len(), 1, "it was accepted in another incarnation");
         let mut unknown = sound;
         unknown.state.records.clear();

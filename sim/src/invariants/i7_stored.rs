@@ -1,5 +1,5 @@
 //! I7: an event-fed holder equals the worker's cache at the position of the holder. The check covers the feeds in every
-//! replica and every ingester that reports an exact state.
+//! replica and every subscriber that reports an exact state.
 //!
 //! Feeds without the complete cache can miss blocks but must not contain others. Not here: the progress of feeds
 //! (`world::feeds`).
@@ -14,7 +14,7 @@ use covey_crdt::stored::StoredKey;
 use super::{NodeState, Violation};
 use crate::caches::Cache;
 
-/// State of an ingester that reports it as exact.
+/// State of a subscriber that reports it as exact.
 #[derive(Clone, Debug)]
 pub struct ExactClaim {
     /// Name of the gateway.
@@ -41,8 +41,8 @@ impl<'a> EngineStates<'a> {
         self.0.get(worker).copied().unwrap_or_default()
     }
 
-    /// Returns the caches of all processes at a position. Two processes can have the same token, and after a restart the
-    /// incarnation can still have the token of the previous process.
+    /// Returns the caches of all processes at a position. Two processes can have the same boot ID, and after a restart the
+    /// incarnation can still have the boot ID of the previous process.
     fn at(&self, worker: &WorkerId, position: u64) -> impl Iterator<Item = &'a BTreeSet<BlockHash>> + use<'a> {
         self.processes(worker).iter().filter_map(move |cache| cache.at(position)).map(|held| &**held)
     }
@@ -82,7 +82,7 @@ fn is_true(worker: &WorkerId, feed: &ExpandedFeed, engines: &EngineStates<'_>) -
     engines.at(worker, feed.key.position).any(fits)
 }
 
-/// Checks the ingesters that report an exact state.
+/// Checks the subscribers that report an exact state.
 #[must_use]
 pub fn check_claims(claims: &[ExactClaim], engines: &EngineStates<'_>) -> Vec<Violation> {
     let is_true = |claim: &ExactClaim| engines.at(&claim.worker, claim.key.position).any(|held| *held == claim.blocks);
@@ -100,7 +100,7 @@ pub fn check_claims(claims: &[ExactClaim], engines: &EngineStates<'_>) -> Vec<Vi
 mod tests {
     use std::sync::Arc;
 
-    use covey_crdt::id::{Incarnation, Token};
+    use covey_crdt::id::{Incarnation, BootId};
     use covey_crdt::lane::LaneId;
     use covey_crdt::stored::Generation;
 
@@ -118,9 +118,9 @@ mod tests {
 
     fn node(position: u64, is_complete: bool, blocks: impl Iterator<Item = BlockHash>) -> NodeState {
         let mut node = fixture::with_coverage().state("gw-0");
-        let token = Token::new("boot").expect("a valid token");
+        let boot_id = BootId::new("boot").expect("a valid boot ID");
         let key = StoredKey {
-            incarnation: Incarnation { counter: 1, token },
+            incarnation: Incarnation { counter: 1, boot_id },
             generation: Generation::default(),
             position,
             part: 0,

@@ -10,7 +10,7 @@ use covey::index::{Index, Reading, Writer};
 use covey::load::Workers;
 use covey_crdt::change::{Change, HolderKey};
 use covey_crdt::hash::{BlockHash, PathId};
-use covey_crdt::id::{LifeId, WorkerId};
+use covey_crdt::id::{ReplicaId, WorkerId};
 use covey_crdt::keyspace::Keyspace;
 use covey_crdt::lane::LaneId;
 use covey_crdt::replica::Expanded;
@@ -21,13 +21,13 @@ use super::Violation;
 /// A chain to look up.
 pub type Query = (Arc<Keyspace>, Vec<BlockHash>);
 
-/// Loads by gateway life and worker.
-pub type Loads = BTreeMap<(LifeId, WorkerId), Load>;
+/// Loads by gateway replica ID and worker.
+pub type Loads = BTreeMap<(ReplicaId, WorkerId), Load>;
 
 /// The read index of a gateway.
 #[derive(Debug)]
 pub struct ReadIndex {
-    life: LifeId,
+    replica_id: ReplicaId,
     workers: Arc<Workers>,
     index: Arc<Index>,
     writer: Writer,
@@ -41,11 +41,11 @@ const BATCH: usize = 256;
 impl ReadIndex {
     /// Creates an empty index.
     #[must_use]
-    pub fn new(life: LifeId) -> Self {
+    pub fn new(replica_id: ReplicaId) -> Self {
         let workers: Arc<Workers> = Arc::default();
         let index = Arc::new(Index::new(Arc::clone(&workers)));
-        let writer = index.writer(life);
-        Self { life, workers, index, writer, unpublished: 0 }
+        let writer = index.writer(replica_id);
+        Self { replica_id, workers, index, writer, unpublished: 0 }
     }
 
     /// Applies a change of the replica.
@@ -55,8 +55,8 @@ impl ReadIndex {
     }
 
     /// Sets the load of a gateway on a worker.
-    pub fn load(&mut self, life: LifeId, worker: &WorkerId, load: Load) {
-        self.writer.load(life, worker, load);
+    pub fn load(&mut self, replica_id: ReplicaId, worker: &WorkerId, load: Load) {
+        self.writer.load(replica_id, worker, load);
         self.count_change();
     }
 
@@ -83,9 +83,9 @@ impl ReadIndex {
 
     fn wrong_loads(&self, name: &str, reading: &Reading, loads: &Loads) -> Vec<Violation> {
         let mut sums: BTreeMap<&WorkerId, Load> = BTreeMap::new();
-        for ((life, worker), load) in loads {
+        for ((replica_id, worker), load) in loads {
             let sum = sums.entry(worker).or_default();
-            if *life != self.life {
+            if *replica_id != self.replica_id {
                 sum.requests += load.requests;
                 sum.queued_tokens += load.queued_tokens;
             }
@@ -166,7 +166,7 @@ mod tests {
     fn a_missed_change_is_found() {
         let made = fixture::with_coverage();
         let state = made.node.replica().expand();
-        let mut stale = ReadIndex::new(made.node.life());
+        let mut stale = ReadIndex::new(made.node.replica_id());
         for change in made.changes.iter().filter(|change| !matches!(change, Change::Reach { .. })) {
             stale.changed(change.clone());
         }
@@ -188,8 +188,8 @@ mod tests {
         let mut made = fixture::with_coverage();
         let state = made.node.replica().expand();
         let load = Load { requests: 2, queued_tokens: 10 };
-        made.index.load(LifeId(9), &worker(0), load);
-        let registers = |load| Loads::from([((LifeId(9), worker(0)), load)]);
+        made.index.load(ReplicaId(9), &worker(0), load);
+        let registers = |load| Loads::from([((ReplicaId(9), worker(0)), load)]);
         assert_eq!(made.index.check("gw-0", &state, &registers(load), &[]), []);
         assert_eq!(made.index.check("gw-0", &state, &registers(Load::default()), &[]).len(), 1);
     }

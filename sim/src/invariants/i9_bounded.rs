@@ -21,7 +21,7 @@ const TURN_BYTES_MAX: usize = 128 << 10;
 pub struct Bounds {
     log_bytes: usize,
     held_bytes: usize,
-    lives: usize,
+    replica_ids: usize,
     tombstones: u64,
 }
 
@@ -34,7 +34,7 @@ impl Bounds {
             log_bytes: sizes.log_bytes + FEED_LOG_BYTES_MAX.min(sizes.log_bytes) + TURN_BYTES_MAX,
             // Gateway logs and feeds have a limit each, and a frame is processed as a whole.
             held_bytes: 2 * (sizes.held_bytes + FRAME_BYTES_MAX),
-            lives: sizes.lives,
+            replica_ids: sizes.replica_ids,
             tombstones: sizes.tombstones as u64,
         }
     }
@@ -59,7 +59,7 @@ pub fn check_node(name: &str, node: &Node, bounds: &Bounds, written: usize) -> V
     };
     check("bytes of retained ops", node.retained_bytes() as u64, (bounds.log_bytes + written) as u64);
     check("bytes of held ops", node.held_bytes() as u64, bounds.held_bytes as u64);
-    check("lives in the vector", node.vector().lives().count() as u64, bounds.lives as u64);
+    check("replica IDs in the vector", node.vector().replica_ids().count() as u64, bounds.replica_ids as u64);
     check("tombstones", node.replica().counts().removed, bounds.tombstones);
     found
 }
@@ -81,6 +81,6 @@ mod tests {
         let bounds = Bounds::new(&Sizes::default());
         assert_eq!(check_node("gw-0", &made.node, &bounds, 0), []);
         assert_eq!(check_node("gw-0", &made.node, &Bounds { log_bytes: 1, ..bounds }, 0).len(), 1);
-        assert_eq!(check_node("gw-0", &made.node, &Bounds { lives: 0, ..bounds }, 0).len(), 1);
+        assert_eq!(check_node("gw-0", &made.node, &Bounds { replica_ids: 0, ..bounds }, 0).len(), 1);
     }
 }

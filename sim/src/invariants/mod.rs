@@ -21,7 +21,7 @@ mod i9_bounded;
 use std::collections::BTreeMap;
 
 use covey_crdt::digest::Digest;
-use covey_crdt::id::LifeId;
+use covey_crdt::id::ReplicaId;
 use covey_crdt::replica::Expanded;
 use covey_mesh::node::Node;
 use covey_mesh::status::Phase;
@@ -58,8 +58,8 @@ pub struct NodeState {
     pub name: String,
     /// Whether its vector describes its state exactly.
     pub is_clean: bool,
-    /// Applied ops per life.
-    pub vector: BTreeMap<LifeId, u64>,
+    /// Applied ops per replica ID.
+    pub vector: BTreeMap<ReplicaId, u64>,
     /// Digest of the replica.
     pub digest: Digest,
     /// Content of the replica.
@@ -73,7 +73,7 @@ impl NodeState {
         Self {
             name,
             is_clean: node.phase() == Phase::Clean,
-            vector: node.vector().lives().collect(),
+            vector: node.vector().replica_ids().collect(),
             digest: node.replica().digest(),
             state: node.replica().expand(),
         }

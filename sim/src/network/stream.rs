@@ -5,13 +5,13 @@
 use std::collections::VecDeque;
 
 use bytes::Bytes;
-use covey_crdt::id::LifeId;
+use covey_crdt::id::ReplicaId;
 
 /// A frame in transit.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Frame {
-    /// Life of the sender.
-    pub sender: LifeId,
+    /// Replica ID of the sender.
+    pub sender: ReplicaId,
     /// The frame.
     pub bytes: Bytes,
     /// Time at which it was sent in virtual microseconds.

@@ -1,13 +1,13 @@
 //! Order and reliability of links, and the directions that partitions stop.
 
 use bytes::Bytes;
-use covey_crdt::id::LifeId;
+use covey_crdt::id::ReplicaId;
 
 use super::*;
 use crate::plan::SendQueuePlan;
 
 fn frame(number: u8) -> Frame {
-    Frame { sender: LifeId(1), bytes: Bytes::from(vec![number]), sent_us: 0, cause: 0, due_us: 0 }
+    Frame { sender: ReplicaId(1), bytes: Bytes::from(vec![number]), sent_us: 0, cause: 0, due_us: 0 }
 }
 
 fn route(class: Class) -> Route {

@@ -5,19 +5,19 @@
 use std::collections::BTreeMap;
 
 use covey_crdt::change::HolderKey;
-use covey_crdt::id::{LifeId, WorkerId};
+use covey_crdt::id::{ReplicaId, WorkerId};
 use covey_crdt::replica::Expanded;
-use covey_crdt::stamp::Floor;
+use covey_crdt::timestamp::Watermark;
 
 use super::{Coverage, Oracle};
 
 impl Oracle {
     /// Returns what is wrong with the uncertain workers of a clean replica with this vector.
     #[must_use]
-    pub fn out_of_bounds(&self, vector: &BTreeMap<LifeId, u64>, state: &Expanded) -> Vec<String> {
+    pub fn out_of_bounds(&self, vector: &BTreeMap<ReplicaId, u64>, state: &Expanded) -> Vec<String> {
         let mut vector = vector.clone();
-        for (life, certain) in &self.copied {
-            if let Some(seq) = vector.get_mut(life) {
+        for (replica_id, certain) in &self.copied {
+            if let Some(seq) = vector.get_mut(replica_id) {
                 *seq = (*seq).min(*certain);
             }
         }
@@ -27,7 +27,7 @@ impl Oracle {
     fn worker_out_of_bounds(
         &self,
         worker: &WorkerId,
-        vector: &BTreeMap<LifeId, u64>,
+        vector: &BTreeMap<ReplicaId, u64>,
         state: &Expanded,
     ) -> Option<String> {
         let history = self.history.get(worker)?;
@@ -39,17 +39,17 @@ impl Oracle {
             return Some(format!("{worker} has incarnation {held:?}, and the vector counts {counted:?}"));
         }
         let ops = history.incarnation(held?)?;
-        let nothing = (Floor::LOWEST, Coverage::new());
+        let nothing = (Watermark::LOWEST, Coverage::new());
         ops.keyspaces().find_map(|keyspace| {
             let key =
                 HolderKey { worker: worker.clone(), keyspace: keyspace.clone(), lane: covey_crdt::lane::LaneId::PLAIN };
-            let (floor, blocks) = state.coverage.get(&key).unwrap_or(&nothing);
+            let (watermark, blocks) = state.coverage.get(&key).unwrap_or(&nothing);
             let holder = ops.holder(keyspace)?;
             if let Some(what) = holder.invented(&self.paths, blocks) {
                 return Some(format!("{worker} covers {what}"));
             }
             let missing =
-                holder.missing(&self.paths, vector, *floor, blocks).filter(|_| !self.may_be_forgotten(worker));
+                holder.missing(&self.paths, vector, *watermark, blocks).filter(|_| !self.may_be_forgotten(worker));
             missing.map(|what| format!("{worker} lacks {what}"))
         })
     }

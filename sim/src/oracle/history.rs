@@ -1,7 +1,7 @@
 //! All ops about one worker, sorted so that the effect of the ops that a vector counts can be computed.
 //!
 //! Coverage is computed in the simplest way: touches from the newest to the oldest, each from the root to its tip, until
-//! the holder is full or the floor is reached.
+//! the holder is full or the watermark is reached.
 //!
 //! Not here: the choice between exact coverage and bounds (`oracle`).
 
@@ -9,23 +9,23 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use covey_crdt::change::HolderKey;
-use covey_crdt::id::{Incarnation, LifeId, WorkerId};
+use covey_crdt::id::{Incarnation, ReplicaId, WorkerId};
 use covey_crdt::keyspace::Keyspace;
 use covey_crdt::lane::LaneId;
 use covey_crdt::op::Op;
-use covey_crdt::stamp::{Floor, Rank, Stamp};
+use covey_crdt::timestamp::{Watermark, Rank, Timestamp};
 
 use super::Coverage;
 use super::paths::{PathNumber, Paths, ROOT};
 
-/// Life and number of an op.
-pub(super) type Source = (LifeId, u64);
+/// Replica ID and number of an op.
+pub(super) type Source = (ReplicaId, u64);
 
-/// Number of ops per life.
-pub(super) type Counts = BTreeMap<LifeId, u64>;
+/// Number of ops per replica ID.
+pub(super) type Counts = BTreeMap<ReplicaId, u64>;
 
-fn counts(vector: &Counts, (life, seq): Source) -> bool {
-    vector.get(&life).is_some_and(|applied| *applied >= seq)
+fn counts(vector: &Counts, (replica_id, seq): Source) -> bool {
+    vector.get(&replica_id).is_some_and(|applied| *applied >= seq)
 }
 
 /// Ops about one worker, by incarnation.
@@ -37,8 +37,8 @@ pub(super) struct History {
 /// Ops about one incarnation of a worker.
 #[derive(Clone, Debug, Default)]
 pub(super) struct IncarnationHistory {
-    /// The first op of each life with this incarnation.
-    first: BTreeMap<LifeId, u64>,
+    /// The first op of each replica ID with this incarnation.
+    first: BTreeMap<ReplicaId, u64>,
     capacities: Vec<(u64, Source)>,
     holders: BTreeMap<Arc<Keyspace>, HolderHistory>,
 }
@@ -46,8 +46,8 @@ pub(super) struct IncarnationHistory {
 /// Ops about one holder.
 #[derive(Clone, Debug, Default)]
 pub(super) struct HolderHistory {
-    floors: Vec<(Rank, Source)>,
-    touches: BTreeMap<Stamp, Vec<(PathNumber, Source)>>,
+    watermarks: Vec<(Rank, Source)>,
+    touches: BTreeMap<Timestamp, Vec<(PathNumber, Source)>>,
 }
 
 impl History {
@@ -55,7 +55,7 @@ impl History {
     pub(super) fn add(&mut self, paths: &Paths, source: Source, op: &Op) {
         let incarnation = match op {
             Op::Touch(touch) => &touch.incarnation,
-            Op::Floor(raise) => &raise.incarnation,
+            Op::Watermark(raise) => &raise.incarnation,
             Op::Worker(update) => &update.incarnation,
         };
         if !self.incarnations.contains_key(incarnation) {
@@ -66,7 +66,7 @@ impl History {
 
     /// Returns the newest incarnation that the vector counts.
     pub(super) fn newest(&self, vector: &Counts) -> Option<(&Incarnation, &IncarnationHistory)> {
-        let is_counted = |ops: &IncarnationHistory| ops.first.iter().any(|(life, seq)| counts(vector, (*life, *seq)));
+        let is_counted = |ops: &IncarnationHistory| ops.first.iter().any(|(replica_id, seq)| counts(vector, (*replica_id, *seq)));
         self.incarnations.iter().rev().find(|(_, ops)| is_counted(ops))
     }
 
@@ -84,11 +84,11 @@ impl IncarnationHistory {
                 // A path that no worker accepted violates I6 and covers nothing here.
                 if let Some(number) = paths.number(touch.tip.path) {
                     let holder = self.holders.entry(Arc::clone(&touch.keyspace)).or_default();
-                    holder.touches.entry(touch.stamp).or_default().push((number, source));
+                    holder.touches.entry(touch.timestamp).or_default().push((number, source));
                 }
             }
-            Op::Floor(raise) => {
-                self.holders.entry(Arc::clone(&raise.keyspace)).or_default().floors.push((raise.floor, source));
+            Op::Watermark(raise) => {
+                self.holders.entry(Arc::clone(&raise.keyspace)).or_default().watermarks.push((raise.watermark, source));
             }
             Op::Worker(update) => self.capacities.extend(update.capacity_tokens.map(|tokens| (tokens, source))),
         }
@@ -126,11 +126,11 @@ impl IncarnationHistory {
 
 impl HolderHistory {
     fn cover(&self, vector: &Counts, paths: &Paths, capacity: usize) -> Coverage {
-        let floors = self.floors.iter().filter(|(_, source)| counts(vector, *source));
-        let floor = floors.map(|(rank, _)| *rank).max().unwrap_or(Rank::LOWEST);
+        let watermarks = self.watermarks.iter().filter(|(_, source)| counts(vector, *source));
+        let watermark = watermarks.map(|(rank, _)| *rank).max().unwrap_or(Rank::LOWEST);
         let mut seen = BTreeSet::new();
         let mut blocks = Coverage::new();
-        for (stamp, touches) in self.touches.iter().rev() {
+        for (timestamp, touches) in self.touches.iter().rev() {
             for (tip, _) in touches.iter().filter(|(_, source)| counts(vector, *source)) {
                 let mut path = Vec::new();
                 let mut at = *tip;
@@ -141,39 +141,39 @@ impl HolderHistory {
                 }
                 for number in path.into_iter().rev() {
                     let path = paths.get(number);
-                    let rank = Rank { stamp: *stamp, depth: path.depth };
-                    if rank <= floor || blocks.len() == capacity {
+                    let rank = Rank { timestamp: *timestamp, depth: path.depth };
+                    if rank <= watermark || blocks.len() == capacity {
                         return blocks;
                     }
-                    blocks.insert(path.id, (*stamp, path.depth));
+                    blocks.insert(path.id, (*timestamp, path.depth));
                 }
             }
         }
         blocks
     }
 
-    /// Returns a block that no touch with its stamp covered.
+    /// Returns a block that no touch with its timestamp covered.
     pub(super) fn invented(&self, paths: &Paths, blocks: &Coverage) -> Option<String> {
-        let mut by_stamp: BTreeMap<Stamp, BTreeSet<PathNumber>> = BTreeMap::new();
-        for (path, (stamp, depth)) in blocks {
-            let covered = by_stamp.entry(*stamp).or_insert_with(|| {
-                let tips = self.touches.get(stamp).into_iter().flatten();
+        let mut by_timestamp: BTreeMap<Timestamp, BTreeSet<PathNumber>> = BTreeMap::new();
+        for (path, (timestamp, depth)) in blocks {
+            let covered = by_timestamp.entry(*timestamp).or_insert_with(|| {
+                let tips = self.touches.get(timestamp).into_iter().flatten();
                 tips.flat_map(|(tip, _)| paths.upwards(*tip)).map(|(number, _)| number).collect()
             });
             if !paths.number(*path).is_some_and(|number| covered.contains(&number)) {
-                return Some(format!("{path:?} at depth {depth} with {stamp:?}, but no such touch"));
+                return Some(format!("{path:?} at depth {depth} with {timestamp:?}, but no such touch"));
             }
         }
         None
     }
 
-    /// Returns a block above the floor that the vector counts and the coverage does not contain.
-    pub(super) fn missing(&self, paths: &Paths, vector: &Counts, floor: Floor, blocks: &Coverage) -> Option<String> {
-        for (stamp, touches) in self.touches.iter().rev().take_while(|(stamp, _)| **stamp >= floor.stamp) {
+    /// Returns a block above the watermark that the vector counts and the coverage does not contain.
+    pub(super) fn missing(&self, paths: &Paths, vector: &Counts, watermark: Watermark, blocks: &Coverage) -> Option<String> {
+        for (timestamp, touches) in self.touches.iter().rev().take_while(|(timestamp, _)| **timestamp >= watermark.timestamp) {
             for (tip, source) in touches.iter().filter(|(_, source)| counts(vector, *source)) {
                 for (_, path) in paths.upwards(*tip) {
-                    let is_above = Rank { stamp: *stamp, depth: path.depth } > floor;
-                    if is_above && blocks.get(&path.id).is_none_or(|(held, _)| held < stamp) {
+                    let is_above = Rank { timestamp: *timestamp, depth: path.depth } > watermark;
+                    if is_above && blocks.get(&path.id).is_none_or(|(held, _)| held < timestamp) {
                         return Some(format!(
                             "{:?} at depth {} of op {} of {:?}",
                             path.id, path.depth, source.1, source.0

@@ -4,8 +4,8 @@
 //! The model shares no code with the replicated types. It keeps all ops (`history`) and recomputes the state from those that
 //! a vector counts.
 //!
-//! In some cases, a vector does not determine the state: an op was lost with its writer (P6), a life was cut from the vector
-//! (P14), or two processes used one life (P16). The workers that such ops name are *uncertain*. For them, the oracle
+//! In some cases, a vector does not determine the state: an op was lost with its writer (P6), a replica ID was cut from the vector
+//! (P14), or two processes used one replica ID (P16). The workers that such ops name are *uncertain*. For them, the oracle
 //! computes bounds: the state contains at least the ops that its vector counts, and nothing that was never written.
 //!
 //! Not here: the comparison with replicas (`invariants`).
@@ -18,21 +18,21 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use covey_crdt::change::HolderKey;
 use covey_crdt::hash::{BlockHash, PathId};
-use covey_crdt::id::{Incarnation, LifeId, WorkerId};
+use covey_crdt::id::{Incarnation, ReplicaId, WorkerId};
 use covey_crdt::op::Op;
-use covey_crdt::stamp::Stamp;
+use covey_crdt::timestamp::Timestamp;
 use covey_mesh::node::Node;
 
 use history::History;
 use paths::Paths;
 
-/// Coverage of a holder: stamp and depth per path.
-pub type Coverage = BTreeMap<PathId, (Stamp, u32)>;
+/// Coverage of a holder: timestamp and depth per path.
+pub type Coverage = BTreeMap<PathId, (Timestamp, u32)>;
 
 /// Number of a branch with ops that no vector counts with certainty.
 const NOT_COUNTED: u64 = u64::MAX;
 
-/// Ops that one process wrote with one life.
+/// Ops that one process wrote with one replica ID.
 #[derive(Clone, Debug, Default)]
 struct Log {
     /// Number of ops that it shares with the process it was copied from.
@@ -43,10 +43,10 @@ struct Log {
 /// Everything that was written and accepted.
 #[derive(Clone, Debug, Default)]
 pub struct Oracle {
-    /// All ops by life and process. A life has several processes if a machine was copied.
-    logs: BTreeMap<(LifeId, u32), Log>,
-    /// Number of certain ops of lives with several processes.
-    copied: BTreeMap<LifeId, u64>,
+    /// All ops by replica ID and process. A replica ID has several processes if a machine was copied.
+    logs: BTreeMap<(ReplicaId, u32), Log>,
+    /// Number of certain ops of replica IDs with several processes.
+    copied: BTreeMap<ReplicaId, u64>,
     uncertain: BTreeSet<WorkerId>,
     /// Whether equal vectors no longer imply equal states.
     is_inexact: bool,
@@ -58,8 +58,8 @@ pub struct Oracle {
     feeds: BTreeMap<WorkerId, BTreeSet<Incarnation>>,
     paths: Paths,
     written: u64,
-    /// The last life that expired placements of each worker, and the number of changes.
-    expiries: (BTreeMap<WorkerId, LifeId>, u64),
+    /// The last replica ID that expired placements of each worker, and the number of changes.
+    expiries: (BTreeMap<WorkerId, ReplicaId>, u64),
 }
 
 impl Oracle {
@@ -92,22 +92,22 @@ impl Oracle {
         self.record_process(node, 0);
     }
 
-    /// Records the ops that a process has written. `process` distinguishes the processes of a life.
+    /// Records the ops that a process has written. `process` distinguishes the processes of a replica ID.
     ///
     /// # Panics
     /// If the node no longer retains an op that was not recorded.
     pub fn record_process(&mut self, node: &Node, process: u32) {
-        let life = node.life();
-        let seq = node.vector().seq(life);
+        let replica_id = node.replica_id();
+        let seq = node.vector().seq(replica_id);
         if seq == 0 {
             return;
         }
-        let log = self.logs.entry((life, process)).or_default();
+        let log = self.logs.entry((replica_id, process)).or_default();
         let first = log.shared + log.ops.len() as u64 + 1;
         if seq < first {
             return;
         }
-        let certain = self.copied.get(&life).copied().unwrap_or(u64::MAX);
+        let certain = self.copied.get(&replica_id).copied().unwrap_or(u64::MAX);
         let ops = node.own_ops(first);
         assert_eq!(ops.len() as u64, seq + 1 - first, "own ops are recorded when they are written");
         for (seq, op) in ops {
@@ -124,44 +124,44 @@ impl Oracle {
             if !self.history.contains_key(op.worker()) {
                 self.history.insert(op.worker().clone(), History::default());
             }
-            let source = (life, if process == 0 { seq } else { NOT_COUNTED });
+            let source = (replica_id, if process == 0 { seq } else { NOT_COUNTED });
             self.history.get_mut(op.worker()).expect("inserted above").add(&self.paths, source, &op);
-            count_expiry(&mut self.expiries, life, &op);
+            count_expiry(&mut self.expiries, replica_id, &op);
             log.ops.push(op);
         }
     }
 
-    /// Records that a second process uses a life from op number `shared + 1` on. Returns the number of the process.
-    pub fn copy_process(&mut self, life: LifeId, shared: u64) -> u32 {
+    /// Records that a second process uses a replica ID from op number `shared + 1` on. Returns the number of the process.
+    pub fn copy_process(&mut self, replica_id: ReplicaId, shared: u64) -> u32 {
         self.is_inexact = true;
-        let certain = self.copied.entry(life).or_insert(shared);
+        let certain = self.copied.entry(replica_id).or_insert(shared);
         *certain = shared.min(*certain);
-        for log in self.logs.range((life, 0)..=(life, u32::MAX)).map(|(_, log)| log) {
+        for log in self.logs.range((replica_id, 0)..=(replica_id, u32::MAX)).map(|(_, log)| log) {
             let after = certain.saturating_sub(log.shared) as usize;
             self.uncertain.extend(log.ops.iter().skip(after).map(|op| op.worker().clone()));
         }
         // The first process may not have written an op yet.
-        self.logs.entry((life, 0)).or_default();
-        let process = self.logs.range((life, 0)..=(life, u32::MAX)).count() as u32;
-        self.logs.insert((life, process), Log { shared, ops: Vec::new() });
+        self.logs.entry((replica_id, 0)).or_default();
+        let process = self.logs.range((replica_id, 0)..=(replica_id, u32::MAX)).count() as u32;
+        self.logs.insert((replica_id, process), Log { shared, ops: Vec::new() });
         process
     }
 
     /// Records that a replica stopped waiting for ops (P6): it may contain effects of ops that its vector does not count.
     pub fn dropped_targets(&mut self, node: &Node) {
         self.is_inexact = true;
-        let beyond = self.logs.iter().flat_map(|((life, _), log)| {
-            let applied = node.vector().seq(*life).saturating_sub(log.shared) as usize;
+        let beyond = self.logs.iter().flat_map(|((replica_id, _), log)| {
+            let applied = node.vector().seq(*replica_id).saturating_sub(log.shared) as usize;
             log.ops.iter().skip(applied)
         });
         self.uncertain.extend(beyond.map(|op| op.worker().clone()));
     }
 
-    /// Records that a replica cut lives from its vector (P14): it contains effects of ops that its vector does not count.
+    /// Records that a replica cut replica IDs from its vector (P14): it contains effects of ops that its vector does not count.
     pub fn cut_vector(&mut self, node: &Node) {
         self.is_inexact = true;
-        let floor = node.vector().floor();
-        let cut = self.logs.iter().filter(|((life, _), _)| *life <= floor).flat_map(|(_, log)| &log.ops);
+        let watermark = node.vector().watermark();
+        let cut = self.logs.iter().filter(|((replica_id, _), _)| *replica_id <= watermark).flat_map(|(_, log)| &log.ops);
         self.uncertain.extend(cut.map(|op| op.worker().clone()));
     }
 
@@ -183,26 +183,26 @@ impl Oracle {
         self.removed.contains(worker)
     }
 
-    /// Returns whether several processes have used a life.
+    /// Returns whether several processes have used a replica ID.
     #[must_use]
-    pub fn is_copied(&self, life: LifeId) -> bool {
-        self.copied.contains_key(&life)
+    pub fn is_copied(&self, replica_id: ReplicaId) -> bool {
+        self.copied.contains_key(&replica_id)
     }
 
-    /// Returns every life that wrote ops, and the number of its last op.
-    pub fn last_ops(&self) -> impl Iterator<Item = (LifeId, u64)> + '_ {
-        let mut last: BTreeMap<LifeId, u64> = BTreeMap::new();
-        for ((life, _), log) in &self.logs {
-            let seq = last.entry(*life).or_default();
+    /// Returns every replica ID that wrote ops, and the number of its last op.
+    pub fn last_ops(&self) -> impl Iterator<Item = (ReplicaId, u64)> + '_ {
+        let mut last: BTreeMap<ReplicaId, u64> = BTreeMap::new();
+        for ((replica_id, _), log) in &self.logs {
+            let seq = last.entry(*replica_id).or_default();
             *seq = (log.shared + log.ops.len() as u64).max(*seq);
         }
         last.into_iter()
     }
 
-    /// Returns the ops of a life in order, without those of copied processes.
+    /// Returns the ops of a replica ID in order, without those of copied processes.
     #[must_use]
-    pub fn log(&self, life: LifeId) -> &[Op] {
-        self.logs.get(&(life, 0)).map_or(&[], |log| &log.ops)
+    pub fn log(&self, replica_id: ReplicaId) -> &[Op] {
+        self.logs.get(&(replica_id, 0)).map_or(&[], |log| &log.ops)
     }
 
     /// Returns the number of ops that were written.
@@ -211,15 +211,15 @@ impl Oracle {
         self.written
     }
 
-    /// Returns how often the placements of a worker were expired by another life than before.
+    /// Returns how often the placements of a worker were expired by another replica ID than before.
     #[must_use]
     pub const fn expiry_changes(&self) -> u64 {
         self.expiries.1
     }
 
     /// Returns the ops that a vector counts.
-    pub fn counted<'a>(&'a self, vector: &'a BTreeMap<LifeId, u64>) -> impl Iterator<Item = &'a Op> {
-        let logs = vector.iter().filter_map(|(life, seq)| Some((self.logs.get(&(*life, 0))?, *seq)));
+    pub fn counted<'a>(&'a self, vector: &'a BTreeMap<ReplicaId, u64>) -> impl Iterator<Item = &'a Op> {
+        let logs = vector.iter().filter_map(|(replica_id, seq)| Some((self.logs.get(&(*replica_id, 0))?, *seq)));
         logs.flat_map(|(log, seq)| log.ops.iter().take(seq as usize))
     }
 
@@ -252,7 +252,7 @@ impl Oracle {
     #[must_use]
     pub fn expect(
         &self,
-        vector: &BTreeMap<LifeId, u64>,
+        vector: &BTreeMap<ReplicaId, u64>,
         feeds: &BTreeMap<WorkerId, Incarnation>,
     ) -> (BTreeMap<WorkerId, Incarnation>, BTreeMap<HolderKey, Coverage>) {
         let mut incarnations = BTreeMap::new();
@@ -270,12 +270,12 @@ impl Oracle {
     }
 }
 
-/// Counts changes of the life that expires a worker's placements.
-fn count_expiry((last, changes): &mut (BTreeMap<WorkerId, LifeId>, u64), life: LifeId, op: &Op) {
-    let Op::Floor(raise) = op else { return };
-    // The floor of a reset has the stamp of the op; that of an expiry is older.
-    let is_expiry = raise.floor.stamp != raise.stamp;
-    if is_expiry && last.insert(raise.worker.clone(), life).is_some_and(|before| before != life) {
+/// Counts changes of the replica ID that expires a worker's placements.
+fn count_expiry((last, changes): &mut (BTreeMap<WorkerId, ReplicaId>, u64), replica_id: ReplicaId, op: &Op) {
+    let Op::Watermark(raise) = op else { return };
+    // The watermark of a reset has the timestamp of the op; that of an expiry is older.
+    let is_expiry = raise.watermark.timestamp != raise.timestamp;
+    if is_expiry && last.insert(raise.worker.clone(), replica_id).is_some_and(|before| before != replica_id) {
         *changes += 1;
     }
 }

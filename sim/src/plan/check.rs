@@ -69,7 +69,7 @@ impl Plan {
             within("feeds.jitter_ms", feeds.jitter_ms, 0, 10_000)?;
         }
         within("hash_bits", u64::from(self.hash_bits), 1, 64)?;
-        within("sizes.lives", self.sizes.lives as u64, self.nodes as u64 + 1, u64::MAX)?;
+        within("sizes.replica_ids", self.sizes.replica_ids as u64, self.nodes as u64 + 1, u64::MAX)?;
         within("idle_ms", self.idle_ms, 1, 1 << 40)?;
         within("member_delay_ms", self.member_delay_ms, 0, FAULTS_MS_MAX)?;
         within("probe_delay_ms", self.probe_delay_ms, 0, FAULTS_MS_MAX)?;

@@ -144,9 +144,9 @@ impl Plan {
             sizes.held_bytes = bounds.magnitude(2_000, 200_000) as usize;
         }
         if bounds.chance(0.4) {
-            // All live gateways must fit, or they would take new lives without end.
+            // All live gateways must fit, or they would take new replica IDs without end.
             let live = self.nodes as u64 + 2;
-            sizes.lives = bounds.between(live, 2 * live) as usize;
+            sizes.replica_ids = bounds.between(live, 2 * live) as usize;
         }
         if bounds.chance(0.4) {
             sizes.tombstones = bounds.magnitude(1, 4) as usize;

@@ -95,7 +95,7 @@ pub enum Fault {
         /// The gateway.
         node: usize,
     },
-    /// A stopped gateway starts with an empty replica and a new life.
+    /// A stopped gateway starts with an empty replica and a new replica ID.
     Restart {
         /// The gateway.
         node: usize,
@@ -128,7 +128,7 @@ pub enum Fault {
         /// Time between the snapshot and its restoration in milliseconds.
         after_ms: u64,
     },
-    /// A gateway is replaced by a copy of another one, including its life: a machine is cloned.
+    /// A gateway is replaced by a copy of another one, including its replica ID: a machine is cloned.
     Clone {
         /// The gateway that is replaced.
         node: usize,
@@ -183,12 +183,12 @@ pub enum Fault {
         /// Total duration in milliseconds.
         for_ms: u64,
     },
-    /// The membership service reports a life that has ended as up.
+    /// The membership service reports a replica ID that has ended as up.
     StaleMember {
-        /// The gateway. Its last ended life is reported.
+        /// The gateway. Its last ended replica ID is reported.
         node: usize,
     },
-    /// An engine restarts and has a new token.
+    /// An engine restarts and has a new boot ID.
     WorkerRestart {
         /// The worker.
         worker: usize,
@@ -200,8 +200,8 @@ pub enum Fault {
         /// The worker.
         worker: usize,
     },
-    /// An engine restarts with the token of an earlier process.
-    WorkerOldToken {
+    /// An engine restarts with the boot ID of an earlier process.
+    WorkerOldBootId {
         /// The worker.
         worker: usize,
         /// Number of the earlier process, starting at 0.

@@ -57,7 +57,7 @@ impl Reply {
         self.request.stream
     }
 
-    /// Waits for the end and returns the body of a response in one piece.
+    /// Waits for the end and returns the body of a non-streaming response.
     ///
     /// # Errors
     /// If the engine restarted before.

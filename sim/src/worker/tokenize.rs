@@ -4,7 +4,7 @@
 
 use std::path::Path;
 
-use covey::tokens::{Api, Envelope, Tokenizer, TokenizerOptions};
+use covey::request::{Api, Envelope, Tokenizer, TokenizerOptions};
 use serde_json::json;
 
 use super::answer::Answer;

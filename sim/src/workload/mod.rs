@@ -7,12 +7,12 @@
 //! Not here: sending requests (`demo`, `race`). Upholds: equal seeds and sources give equal texts.
 
 mod corpus;
-mod dice;
+mod rng;
 mod recording;
 mod session;
 
 pub use corpus::{FILES, SYSTEM_PROMPT};
-pub use dice::Dice;
+pub use rng::SeededRng;
 pub use recording::{Recording, RecordingConfig};
 pub use session::{Message, Prompts, Session, Shape, Turn, Workload, WorkloadConfig};
 

@@ -9,7 +9,7 @@ use std::time::Duration;
 use serde::Serialize;
 
 use super::corpus::{FILES, SYSTEM_PROMPT};
-use super::dice::Dice;
+use super::rng::SeededRng;
 use crate::engine::TOKEN_BYTES;
 
 /// Longest pause divided by the mean.
@@ -136,15 +136,15 @@ impl Workload {
 
 impl Session {
     fn new(config: &WorkloadConfig, index: usize) -> Self {
-        let mut dice = Dice::new(config.seed, "session", index as u64);
+        let mut rng = SeededRng::new(config.seed, "session", index as u64);
         let shape = config.shape;
-        let more = dice.exponential(1.0) / (1.0 + 10.0 / f64::from(shape.turns_more_tenths)).ln();
+        let more = rng.exponential(1.0) / (1.0 + 10.0 / f64::from(shape.turns_more_tenths)).ln();
         let turns = (shape.turns_min + more as usize).min(shape.turns_max);
         let system = match shape.systems {
             None => Cow::Borrowed(SYSTEM_PROMPT),
-            Some((many, tokens)) => Cow::Owned(system(dice.below(many), tokens * TOKEN_BYTES)),
+            Some((many, tokens)) => Cow::Owned(system(rng.below(many), tokens * TOKEN_BYTES)),
         };
-        let mut writer = Writer { dice, shape, session: index, line: 0 };
+        let mut writer = Writer { rng, shape, session: index, line: 0 };
         let turns = (0..turns).map(|turn| writer.turn(turn, config.think_mean)).collect();
         Self { index, prompts: Prompts::Grown { system }, turns }
     }
@@ -167,7 +167,7 @@ impl Session {
     }
 }
 
-/// Returns the system prompt of a group of sessions. Only its beginning is different.
+/// Returns the system prompt of a group of sessions. Only its prefix is different.
 fn system(group: usize, bytes: usize) -> String {
     let mut text = format!("You are assistant {group}.\n{SYSTEM_PROMPT}");
     text.truncate(text.floor_char_boundary(bytes));
@@ -176,7 +176,7 @@ fn system(group: usize, bytes: usize) -> String {
 
 /// Generates the text of a session.
 struct Writer {
-    dice: Dice,
+    rng: SeededRng,
     shape: Shape,
     session: usize,
     /// Number of quoted lines. Each line has its number, so that repeated quotes are different.
@@ -185,26 +185,26 @@ struct Writer {
 
 impl Writer {
     fn turn(&mut self, turn: usize, think_mean: Duration) -> Turn {
-        let think_s = self.dice.exponential(think_mean.as_secs_f64()).min(THINK_MAX * think_mean.as_secs_f64());
+        let think_s = self.rng.exponential(think_mean.as_secs_f64()).min(THINK_MAX * think_mean.as_secs_f64());
         let messages = if turn == 0 { vec![self.task()] } else { self.tool_result(turn) };
-        let tokens = self.dice.between(self.shape.answer.0, self.shape.answer.1);
+        let tokens = self.rng.between(self.shape.answer.0, self.shape.answer.1);
         Turn { think: Duration::from_secs_f64(think_s), messages, answer: self.answer(turn, tokens * TOKEN_BYTES) }
     }
 
     fn task(&mut self) -> Message {
-        let ticket = self.dice.below(1 << 20);
+        let ticket = self.rng.below(1 << 20);
         let mut content = format!(
             "Task {}-{ticket}: find out how the parts below work together, then propose the smallest change.\n",
             self.session
         );
-        let bytes = self.dice.between(self.shape.first.0, self.shape.first.1) * TOKEN_BYTES;
+        let bytes = self.rng.between(self.shape.first.0, self.shape.first.1) * TOKEN_BYTES;
         self.quote(&mut content, bytes);
         Message { role: "user", content }
     }
 
     fn tool_result(&mut self, turn: usize) -> Vec<Message> {
         let mut result = format!("Result of call {turn} in session {}:\n", self.session);
-        let bytes = self.dice.between(self.shape.quoted.0, self.shape.quoted.1) * TOKEN_BYTES;
+        let bytes = self.rng.between(self.shape.quoted.0, self.shape.quoted.1) * TOKEN_BYTES;
         self.quote(&mut result, bytes);
         let (path, _) = self.pick_file();
         let question = format!("What does this mean for {path}, and what do you look at next?");
@@ -215,7 +215,7 @@ impl Writer {
         let mut text = format!("Finding {turn}.");
         while text.len() < bytes {
             let (path, lines) = self.pick_file();
-            let line = self.dice.below(lines.lines().count());
+            let line = self.rng.below(lines.lines().count());
             let words = lines.lines().nth(line).expect("a line of the file").trim();
             let _ = write!(text, " {path}:{line} says `{words}`.");
         }
@@ -229,7 +229,7 @@ impl Writer {
         while content.len() < end {
             let (path, text) = self.pick_file();
             let lines = text.lines().count();
-            let (first, many) = (self.dice.below(lines), self.dice.between(20, 80));
+            let (first, many) = (self.rng.below(lines), self.rng.between(20, 80));
             let _ = writeln!(content, "--- {path}, from line {first}");
             for line in text.lines().skip(first).take(many) {
                 self.line += 1;
@@ -242,6 +242,6 @@ impl Writer {
     }
 
     fn pick_file(&mut self) -> (&'static str, &'static str) {
-        FILES[self.dice.below(FILES.len())]
+        FILES[self.rng.below(FILES.len())]
     }
 }

@@ -31,7 +31,7 @@ impl World {
     pub fn finish(mut self) -> Outcome {
         self.outcome.ops = self.oracle.written();
         if self.oracle.expiry_changes() > 0 {
-            self.mark("expiry-moved");
+            self.increment_counter("expiry-moved");
         }
         self.outcome.ended_us = self.now_us;
         self.outcome

@@ -32,7 +32,7 @@ pub(super) fn of_plan(plan: &Plan) -> u64 {
     // A donor that stops is given up after the session timeout, and every stop can last longer than that.
     let slow = plan.broken.iter().filter_map(|broken| match broken.defect {
         Defect::Slow { for_ms, .. } => Some(for_ms + SESSION_MS),
-        // Alone, a gateway cannot know that its clock is ahead. The others hold its ops until their clocks reach the stamps.
+        // Alone, a gateway cannot know that its clock is ahead. The others hold its ops until their clocks reach the timestamps.
         Defect::Clock { ms } => u64::try_from(ms).ok(),
         Defect::Dead | Defect::Isolated | Defect::NoInbound | Defect::NoOutbound => None,
     });

@@ -5,7 +5,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use covey_gateway::frame::verdict;
+use covey_gateway::status::verdict;
 use covey_mesh::limits::EPS_MS;
 use covey_mesh::node::Node;
 use covey_mesh::status::Phase;
@@ -16,7 +16,7 @@ use super::outcome::Checks;
 use super::slot::Slot;
 use crate::invariants::{self, NodeState, Violation};
 
-/// Gateways ignore further tokens of an engine that had more than this within a minute.
+/// Gateways ignore further boot IDs of an engine that had more than this within a minute.
 pub(super) const INCARNATIONS_MAX: usize = 4;
 
 impl World {
@@ -24,7 +24,7 @@ impl World {
         let period = if is_full { 1_000_000 } else { 250_000 };
         self.after(period, Event::Check { is_full });
         if is_full {
-            self.check_tokens();
+            self.check_boot_ids();
             if self.watch.checks == Checks::Full {
                 self.check_one();
             }
@@ -80,7 +80,7 @@ impl World {
         });
         let different: Vec<usize> = different.map(|(nth, _, _)| nth).collect();
         for nth in 0..self.slots.len() {
-            self.check_future_stamps(nth);
+            self.check_future_timestamps(nth);
             self.check_consistency(nth);
         }
         if self.watch.checks > Checks::Digests {
@@ -103,7 +103,7 @@ impl World {
     /// Expands nodes and checks them block by block.
     fn check_nodes(&mut self, nodes: &[usize]) {
         for nth in nodes {
-            self.check_future_stamps(*nth);
+            self.check_future_timestamps(*nth);
             self.check_consistency(*nth);
         }
         let state = |nth: &usize| {
@@ -127,7 +127,7 @@ impl World {
             let block = self.oracle.block(*path);
             block.is_some_and(|block| blocks.insert(block, *path).is_some())
         });
-        let has_cut = node.state.tombstone_floor > covey_crdt::stamp::Stamp::ZERO;
+        let has_cut = node.state.tombstone_watermark > covey_crdt::timestamp::Timestamp::ZERO;
         let waits = self.nodes().any(|(_, _, node)| node.waits_for_clock());
         let is_inexact = !self.oracle.is_exact();
         let all = [
@@ -136,40 +136,40 @@ impl World {
             (waits, "held-for-clock"),
             (is_inexact, "inexact"),
         ];
-        all.into_iter().filter(|(is_set, _)| *is_set).for_each(|(_, mark)| self.mark(mark));
+        all.into_iter().filter(|(is_set, _)| *is_set).for_each(|(_, counter)| self.increment_counter(counter));
     }
 
-    /// Checks that a node contains no stamps beyond the tolerance of its clock (rules b and c).
-    fn check_future_stamps(&mut self, nth: usize) {
+    /// Checks that a node contains no timestamps beyond the tolerance of its clock (rules b and c).
+    fn check_future_timestamps(&mut self, nth: usize) {
         let slot = &self.slots[nth];
         // A suspended node has not read its clock.
         let Some(node) = slot.node.as_ref().filter(|_| !slot.is_paused()) else { return };
         let limit = self.wall(nth).0 + EPS_MS + 10;
         let newest = node.replica().holders().map(|(worker, _, placed)| {
-            let last = placed.segments(None).last().map_or(placed.floor().stamp, |segment| segment.stamp);
+            let last = placed.segments(None).last().map_or(placed.watermark().timestamp, |segment| segment.timestamp);
             (last.hlc.ms(), worker)
         });
         if let Some((ms, worker)) = newest.max().filter(|(ms, _)| *ms > limit) {
-            let what = format!("{} has a stamp of {ms} ms on {worker}; its clock allows {limit}", slot.name);
+            let what = format!("{} has a timestamp of {ms} ms on {worker}; its clock allows {limit}", slot.name);
             self.violation("rules b and c", what);
         }
     }
 
-    /// Checks I5 for incarnations: the counter does not exceed the number of tokens of the engine and of forced raises (P12),
-    /// and no other token is used.
-    fn check_tokens(&mut self) {
+    /// Checks I5 for incarnations: the counter does not exceed the number of boot IDs of the engine and of forced raises (P12),
+    /// and no other boot ID is used.
+    fn check_boot_ids(&mut self) {
         let mut found = Vec::new();
         for (worker, engine) in self.engines.iter().enumerate().filter(|(_, engine)| !engine.is_disturbed) {
             let id = self.traffic.worker(worker);
             if self.oracle.may_be_forgotten(&id) {
                 continue;
             }
-            let tokens: Vec<_> = engine.tokens.iter().map(|token| self.traffic.token(worker, *token)).collect();
+            let boot_ids: Vec<_> = engine.boot_ids.iter().map(|boot_id| self.traffic.boot_id(worker, *boot_id)).collect();
             for (_, slot, node) in self.nodes() {
                 let Some(record) = node.replica().record(&id) else { continue };
                 let incarnation = &record.incarnation;
-                if !tokens.contains(&incarnation.token) || incarnation.counter > engine.incarnations() as u64 {
-                    let what = format!("{}: {id} has {incarnation:?}, but its engine had {tokens:?}", slot.name);
+                if !boot_ids.contains(&incarnation.boot_id) || incarnation.counter > engine.incarnations() as u64 {
+                    let what = format!("{}: {id} has {incarnation:?}, but its engine had {boot_ids:?}", slot.name);
                     found.push(Violation::new("I5", what));
                 }
             }
@@ -194,8 +194,8 @@ impl World {
     /// Checks I12 for one node.
     fn check_reports(&mut self, nth: usize) {
         let slot = &self.slots[nth];
-        // A suspended node has not received the frames that wait for it. Reports about a copied life are ambiguous.
-        let has_copy = (0..self.lives.len()).any(|one| self.lives[one].is_some_and(|life| self.oracle.is_copied(life)));
+        // A suspended node has not received the frames that wait for it. Reports about a copied replica ID are ambiguous.
+        let has_copy = (0..self.replica_ids.len()).any(|one| self.replica_ids[one].is_some_and(|replica_id| self.oracle.is_copied(replica_id)));
         let Some(node) = slot.node.as_ref().filter(|_| !slot.is_paused() && !has_copy) else { return };
         let now = self.mono(nth);
         let (status, view) = (node.status(now), node.view(now));

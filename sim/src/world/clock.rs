@@ -2,7 +2,7 @@
 //!
 //! Not here: monotonic time, which starts at 0 with each process.
 
-use covey_crdt::stamp::WallMs;
+use covey_crdt::timestamp::WallMs;
 
 /// Virtual wall time at the start, milliseconds since the Unix epoch.
 pub(super) const EPOCH_MS: u64 = 1_764_000_000_000;

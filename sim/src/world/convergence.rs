@@ -4,10 +4,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use covey_crdt::id::{LifeId, WorkerId};
+use covey_crdt::id::{ReplicaId, WorkerId};
 use covey_mesh::input::Load;
 use covey_mesh::node::Node;
-use covey_mesh::note::ClockState;
+use covey_mesh::mesh_event::ClockState;
 use covey_mesh::status::Phase;
 
 use super::World;
@@ -41,7 +41,7 @@ impl World {
             if one.replica().digest() != other.replica().digest() {
                 return format!("the digests of {} and {} differ", pair[0].1.name, pair[1].1.name);
             }
-            // Ops with a future stamp are held by some gateways, while others received their effects in a repair session.
+            // Ops with a future timestamp are held by some gateways, while others received their effects in a repair session.
             let is_held = one.waits_for_clock() || other.waits_for_clock();
             if one.vector().hash() != other.vector().hash() && !is_held {
                 return format!("the vectors of {} and {} differ", pair[0].1.name, pair[1].1.name);
@@ -53,16 +53,16 @@ impl World {
         all.find(|what| !what.is_empty()).unwrap_or_default()
     }
 
-    /// Checks that the incarnation of every worker has the token of its engine.
+    /// Checks that the incarnation of every worker has the boot ID of its engine.
     fn wrong_worker(&self, slot: &Slot, node: &Node) -> String {
         for (worker, engine) in self.engines.iter().enumerate() {
             if engine.is_disturbed || engine.incarnations() > INCARNATIONS_MAX {
                 continue;
             }
             let id = self.traffic.worker(worker);
-            let token = node.replica().record(&id).map(|record| &record.incarnation.token);
-            if token != Some(&self.traffic.token(worker, engine.token())) {
-                return format!("{} has the token {token:?} for {id}", slot.name);
+            let boot_id = node.replica().record(&id).map(|record| &record.incarnation.boot_id);
+            if boot_id != Some(&self.traffic.boot_id(worker, engine.boot_id())) {
+                return format!("{} has the boot ID {boot_id:?} for {id}", slot.name);
             }
         }
         String::new()
@@ -80,35 +80,35 @@ impl World {
     /// Compares the load registers at a healthy gateway with those that were written. Loads of stopped and unreachable
     /// gateways must not count. Those of a slow gateway may be late.
     fn wrong_loads(&self, slot: &Slot, node: &Node) -> String {
-        let mut expected: BTreeMap<(LifeId, &WorkerId), Load> = BTreeMap::new();
-        let mut late: BTreeSet<LifeId> = BTreeSet::new();
-        for (writer, other, at) in self.nodes().filter(|(_, _, other)| other.life() != node.life()) {
+        let mut expected: BTreeMap<(ReplicaId, &WorkerId), Load> = BTreeMap::new();
+        let mut late: BTreeSet<ReplicaId> = BTreeSet::new();
+        for (writer, other, at) in self.nodes().filter(|(_, _, other)| other.replica_id() != node.replica_id()) {
             match self.plan.defect(writer) {
                 Some(Defect::Slow { .. }) => {
-                    late.insert(at.life());
-                    // A clone can have ended a life with which another gateway continues.
-                    late.extend(other.ended.filter(|life| !self.lives.contains(&Some(*life))));
+                    late.insert(at.replica_id());
+                    // A clone can have ended a replica ID with which another gateway continues.
+                    late.extend(other.ended.filter(|replica_id| !self.replica_ids.contains(&Some(*replica_id))));
                 }
                 Some(Defect::Dead | Defect::Isolated | Defect::NoInbound | Defect::NoOutbound) => {}
                 None | Some(Defect::Clock { .. }) => {
                     let loads = other.own_loads.iter().filter(|(_, load)| **load != Load::default());
-                    expected.extend(loads.map(|(worker, load)| ((at.life(), worker), *load)));
+                    expected.extend(loads.map(|(worker, load)| ((at.replica_id(), worker), *load)));
                 }
             }
         }
-        let seen = slot.peer_loads.iter().filter(|((life, _), load)| **load != Load::default() && !late.contains(life));
-        let seen: BTreeMap<_, _> = seen.map(|((life, worker), load)| ((*life, worker), *load)).collect();
+        let seen = slot.peer_loads.iter().filter(|((replica_id, _), load)| **load != Load::default() && !late.contains(replica_id));
+        let seen: BTreeMap<_, _> = seen.map(|((replica_id, worker), load)| ((*replica_id, worker), *load)).collect();
         if seen == expected {
             return String::new();
         }
-        let name = |life: &LifeId| {
-            let slot = self.lives.iter().position(|other| other.as_ref() == Some(life));
-            slot.map_or_else(|| "an ended life".to_owned(), |slot| self.slots[slot].name.to_string())
+        let name = |replica_id: &ReplicaId| {
+            let slot = self.replica_ids.iter().position(|other| other.as_ref() == Some(replica_id));
+            slot.map_or_else(|| "an ended replica ID".to_owned(), |slot| self.slots[slot].name.to_string())
         };
-        let differs = |of: &BTreeMap<(LifeId, &WorkerId), Load>, from: &BTreeMap<_, _>| {
+        let differs = |of: &BTreeMap<(ReplicaId, &WorkerId), Load>, from: &BTreeMap<_, _>| {
             let entries = of.iter().filter(|(key, load)| from.get(*key) != Some(*load));
             let describe =
-                |((life, worker), load): (&(LifeId, &WorkerId), &Load)| format!("{worker} of {}: {load:?}", name(life));
+                |((replica_id, worker), load): (&(ReplicaId, &WorkerId), &Load)| format!("{worker} of {}: {load:?}", name(replica_id));
             entries.map(describe).take(2).collect::<Vec<_>>()
         };
         let (has, wrote) = (differs(&seen, &expected), differs(&expected, &seen));

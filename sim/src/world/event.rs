@@ -2,11 +2,11 @@
 //!
 //! Not here: their effects (`world`).
 
-use covey_crdt::id::{Incarnation, LifeId, Token, WorkerId};
+use covey_crdt::id::{Incarnation, ReplicaId, BootId, WorkerId};
 use covey_mesh::input::Member;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
-use super::feeds::ReaderEvent;
+use super::feeds::SubscriberSignal;
 use crate::network::{Frame, Route};
 use crate::plan::Cut;
 
@@ -14,12 +14,12 @@ use crate::plan::Cut;
 #[derive(Clone, Debug)]
 pub(super) struct ProbeReply {
     pub(super) node: usize,
-    /// Life of the gateway that sent the probe.
-    pub(super) life: LifeId,
+    /// Replica ID of the gateway that sent the probe.
+    pub(super) replica_id: ReplicaId,
     pub(super) worker: WorkerId,
     /// Replicated incarnation when the probe was sent.
     pub(super) started_at: Incarnation,
-    pub(super) token: Token,
+    pub(super) boot_id: BootId,
     pub(super) capacity_tokens: u64,
 }
 
@@ -43,11 +43,11 @@ pub(super) enum Event {
         one: usize,
         other: usize,
     },
-    /// A handshake between two lives is complete.
+    /// A handshake between two replica IDs is complete.
     Connected {
         one: usize,
         other: usize,
-        lives: (LifeId, LifeId),
+        replica_ids: (ReplicaId, ReplicaId),
     },
     /// A link that has been silent since this time reaches its idle timeout.
     LinkTimeout {
@@ -61,10 +61,10 @@ pub(super) enum Event {
         other: usize,
         connection: u32,
     },
-    /// A gateway notices that its link with a life is down.
+    /// A gateway notices that its link with a replica ID is down.
     LinkDown {
         node: usize,
-        life: LifeId,
+        replica_id: ReplicaId,
         number: u64,
     },
     /// The membership service sends a report.
@@ -72,15 +72,15 @@ pub(super) enum Event {
         node: usize,
         member: Member,
     },
-    /// The membership service reports a life as down, if it has ended.
+    /// The membership service reports a replica ID as down, if it has ended.
     MemberDown {
         node: usize,
-        life: LifeId,
+        replica_id: ReplicaId,
     },
-    /// A gateway learns that another process uses its life, if this is still the case.
-    LifeTaken {
+    /// A gateway learns that another process uses its replica ID, if this is still the case.
+    ReplicaIdTaken {
         node: usize,
-        life: LifeId,
+        replica_id: ReplicaId,
     },
     /// A fault of the plan.
     Fault {
@@ -106,8 +106,8 @@ pub(super) enum Event {
     Engine {
         worker: usize,
     },
-    /// Something happens to a reader of engine events.
-    Reader(Box<ReaderEvent>),
+    /// Something happens to a subscriber of engine events.
+    Subscriber(Box<SubscriberSignal>),
     /// A gateway probes its workers.
     Probe {
         node: usize,
@@ -157,7 +157,7 @@ impl Event {
             Self::ProbeReply(reply) => mix(reply.node as u64 | 1 << 63),
             Self::Request => mix(1 << 62),
             Self::Engine { worker } => mix(*worker as u64 | 1 << 61),
-            Self::Reader(event) => {
+            Self::Subscriber(event) => {
                 let (kind, seq) = event.signal.trace();
                 mix((event.node as u64) << 40 | (event.worker as u64) << 28 | seq << 4 | kind | 1 << 60)
             }

@@ -16,13 +16,13 @@ impl World {
         match fault {
             Fault::Cut { cut, for_ms } => self.cut(cut, for_ms),
             Fault::Flap { cut, on_ms, off_ms, for_ms } => {
-                self.mark("flap");
+                self.increment_counter("flap");
                 self.flap(cut, on_ms, off_ms, self.now_us + for_ms * 1_000);
             }
             Fault::Stagger { nodes, step_ms } => self.stagger(nodes, step_ms),
             Fault::Heal => {
                 self.network.heal();
-                self.mark("heal");
+                self.increment_counter("heal");
                 self.paths_changed();
             }
             Fault::Crash { node } => self.stop(node),
@@ -39,25 +39,25 @@ impl World {
             }
             Fault::Step { node, ms } => self.step_clock(node, ms),
             Fault::Freeze { node, for_ms, catches_up } => {
-                self.mark("clock-frozen");
+                self.increment_counter("clock-frozen");
                 self.slots[node].clock.stop(self.now_us);
                 self.follow_up(for_ms * 1_000, FollowUp::ClockResumes { node, catches_up });
             }
             Fault::Suspect { node, of, for_ms } => self.suspect(node, of, for_ms),
             Fault::MemberFlap { node, every_ms, for_ms } => {
-                self.mark("membership-wrong");
+                self.increment_counter("membership-wrong");
                 let until_us = self.now_us + for_ms * 1_000;
                 self.continue_fault(FollowUp::MemberFlap { node, is_up: false, every_ms, until_us });
             }
             Fault::StaleMember { node } => {
-                if let Some(life) = self.slots[node].ended {
-                    self.mark("membership-wrong");
-                    self.report_to_others(node, Member::Up(life));
+                if let Some(replica_id) = self.slots[node].ended {
+                    self.increment_counter("membership-wrong");
+                    self.report_to_others(node, Member::Up(replica_id));
                 }
             }
             Fault::WorkerRestart { .. }
             | Fault::Unsubscribe { .. }
-            | Fault::WorkerOldToken { .. }
+            | Fault::WorkerOldBootId { .. }
             | Fault::WorkerFlap { .. }
             | Fault::Remove { .. }
             | Fault::Deploy { .. }
@@ -72,13 +72,13 @@ impl World {
     fn worker_fault(&mut self, fault: Fault) {
         match fault {
             Fault::WorkerRestart { worker } => {
-                let tokens = &mut self.engines[worker].tokens;
-                let new = tokens.iter().max().map_or(0, |most| most + 1);
-                tokens.push(new);
+                let boot_ids = &mut self.engines[worker].boot_ids;
+                let new = boot_ids.iter().max().map_or(0, |most| most + 1);
+                boot_ids.push(new);
                 self.restart_engine(worker);
             }
             Fault::Unsubscribe { node, worker } => self.unsubscribe(node, worker),
-            Fault::WorkerOldToken { worker, process } => self.repeat_token(worker, process),
+            Fault::WorkerOldBootId { worker, process } => self.repeat_boot_id(worker, process),
             Fault::WorkerFlap { worker, for_ms } => {
                 let engine = &mut self.engines[worker];
                 (engine.flaps, engine.is_disturbed) = (true, true);
@@ -88,7 +88,7 @@ impl World {
             Fault::Deploy { worker, count, is_reported } => self.deploy(worker, count, is_reported),
             Fault::Capacity { worker, tokens } => {
                 let capacity = std::mem::replace(&mut self.engines[worker].capacity_tokens, tokens);
-                self.mark(if tokens > capacity { "capacity-grew" } else { "capacity-shrank" });
+                self.increment_counter(if tokens > capacity { "capacity-grew" } else { "capacity-shrank" });
             }
             Fault::Raise { node, worker } => {
                 self.engines[worker].raised += 1;
@@ -120,17 +120,17 @@ impl World {
 
     fn step_clock(&mut self, node: usize, ms: i64) {
         if ms.abs() > FAR_MS {
-            self.mark("clock-far");
+            self.increment_counter("clock-far");
         }
         self.slots[node].clock.step(ms);
         self.handle(node, Input::Elapsed);
     }
 
     fn suspect(&mut self, node: usize, of: usize, for_ms: u64) {
-        if let Some(life) = self.lives[of] {
-            self.mark("membership-wrong");
-            self.handle(node, Input::Member(Member::Down(life)));
-            self.report_member(node, Member::Up(life), for_ms * 1_000, for_ms * 1_000);
+        if let Some(replica_id) = self.replica_ids[of] {
+            self.increment_counter("membership-wrong");
+            self.handle(node, Input::Member(Member::Down(replica_id)));
+            self.report_member(node, Member::Up(replica_id), for_ms * 1_000, for_ms * 1_000);
         }
     }
 
@@ -140,19 +140,19 @@ impl World {
         }
     }
 
-    fn repeat_token(&mut self, worker: usize, process: u64) {
-        let tokens = &mut self.engines[worker].tokens;
-        let Some(token) = tokens.get(process as usize).copied().filter(|token| tokens.last() != Some(token)) else {
+    fn repeat_boot_id(&mut self, worker: usize, process: u64) {
+        let boot_ids = &mut self.engines[worker].boot_ids;
+        let Some(boot_id) = boot_ids.get(process as usize).copied().filter(|boot_id| boot_ids.last() != Some(boot_id)) else {
             return;
         };
-        tokens.push(token);
-        self.mark("token-repeated");
+        boot_ids.push(boot_id);
+        self.increment_counter("boot-id-repeated");
         self.restart_engine(worker);
     }
 
     fn cut(&mut self, cut: Cut, for_ms: u64) {
         let number = self.network.cut(cut);
-        self.mark("cut");
+        self.increment_counter("cut");
         self.paths_changed();
         self.follow_up(for_ms * 1_000, FollowUp::CutEnds { number });
     }
@@ -165,7 +165,7 @@ impl World {
     }
 
     fn stagger(&mut self, nodes: u64, step_ms: u64) {
-        self.mark("stagger");
+        self.increment_counter("stagger");
         let mut down: Vec<usize> = (0..self.slots.len()).filter(|node| nodes >> node & 1 == 1).collect();
         let mut up = down.clone();
         self.random.faults.shuffle(&mut down);
@@ -179,7 +179,7 @@ impl World {
     }
 
     fn rolling_restart(&mut self, gap_ms: u64, down_ms: u64, leave: bool) {
-        self.mark("rolling-restart");
+        self.increment_counter("rolling-restart");
         for node in 0..self.slots.len() {
             let at_us = node as u64 * gap_ms * 1_000;
             self.follow_up(at_us, FollowUp::Stop { node, leave });
@@ -192,7 +192,7 @@ impl World {
             FollowUp::Cut { cut, for_ms } => self.cut(cut, for_ms),
             FollowUp::CutEnds { number } => {
                 if self.network.end_cut(number) {
-                    self.mark("heal");
+                    self.increment_counter("heal");
                     self.paths_changed();
                 }
             }
@@ -212,8 +212,8 @@ impl World {
             }
             FollowUp::OldVersion { node } => self.set_newer(node, false),
             FollowUp::MemberFlap { node, is_up, every_ms, until_us } => {
-                if let Some(life) = self.lives[node] {
-                    self.report_to_others(node, if is_up { Member::Up(life) } else { Member::Down(life) });
+                if let Some(replica_id) = self.replica_ids[node] {
+                    self.report_to_others(node, if is_up { Member::Up(replica_id) } else { Member::Down(replica_id) });
                 }
                 if self.now_us < until_us || !is_up {
                     let next = FollowUp::MemberFlap { node, is_up: !is_up, every_ms, until_us };
@@ -222,13 +222,13 @@ impl World {
             }
             FollowUp::OneEngine { worker } => self.engines[worker].flaps = false,
             FollowUp::Removed { node, worker } => {
-                self.mark("worker-removed");
+                self.increment_counter("worker-removed");
                 self.list(node, worker.clone(), false);
                 self.handle(node, Input::Local(Local::Removed { worker }));
             }
             FollowUp::Returned { worker } => {
                 self.engines[worker].is_removed = false;
-                self.mark("worker-returned");
+                self.increment_counter("worker-returned");
                 (0..self.slots.len()).for_each(|slot| self.list(slot, self.traffic.worker(worker), true));
             }
         }

@@ -16,7 +16,7 @@ mod event_queue;
 mod faults;
 mod feeds;
 mod links;
-mod lives;
+mod processes;
 mod outcome;
 mod quiet;
 mod recovery;
@@ -31,8 +31,8 @@ mod workers;
 
 use std::collections::BTreeMap;
 
-use covey_crdt::id::{GatewayName, LifeId};
-use covey_crdt::stamp::WallMs;
+use covey_crdt::id::{GatewayName, ReplicaId};
+use covey_crdt::timestamp::WallMs;
 use covey_mesh::input::{Input, Member, MonoTime};
 
 use crate::invariants::{Bounds, Violation};
@@ -51,7 +51,7 @@ use workers::Engine;
 
 pub use bound::CONVERGE_MS;
 pub use outcome::{Checks, Outcome, Watch};
-pub use snapshot::MeshSnapshot;
+pub use snapshot::WorldSnapshot;
 
 /// Gateways without a start time start within this time, in milliseconds.
 const START_MS: u64 = 300;
@@ -91,28 +91,28 @@ pub struct World {
     /// Scheduled events, each with the number of the event that scheduled it.
     queue: EventQueue<(u64, Event)>,
     slots: Vec<Slot>,
-    /// The life in each slot. Two slots have the same life after a machine was cloned.
-    lives: Vec<Option<LifeId>>,
+    /// The replica ID in each slot. Two slots have the same replica ID after a machine was cloned.
+    replica_ids: Vec<Option<ReplicaId>>,
     network: Network,
     oracle: Oracle,
     traffic: Traffic,
     random: Randoms,
-    /// Gateways that have not noticed yet that their link with a life is down, with the number of the pending report.
-    half_open: BTreeMap<(usize, LifeId), u64>,
+    /// Gateways that have not noticed yet that their link with a replica ID is down, with the number of the pending report.
+    half_open: BTreeMap<(usize, ReplicaId), u64>,
     engines: Vec<Engine>,
     feeds: Option<Feeds>,
     bounds: Bounds,
     /// Whether the fault phase has ended.
     is_recovering: bool,
     quiet: Option<Quiet>,
-    /// Number of commands for readers of engine events. Roles change for some time after convergence.
+    /// Number of commands for subscribers of engine events. Roles change for some time after convergence.
     feed_commands: u64,
     is_done: bool,
     outcome: Outcome,
     watch: Watch,
     truth: Truth,
-    /// Notes of the present event, for the tracer.
-    notes: Vec<(usize, String)>,
+    /// Mesh events of the present event, for the tracer.
+    mesh_events: Vec<(usize, String)>,
 }
 
 /// Runs a plan. A panic of the core is a violation.
@@ -133,7 +133,7 @@ impl World {
             now_us: 0,
             queue: EventQueue::new(Random::new(seed, "ties")),
             slots: Vec::new(),
-            lives: vec![None; plan.nodes],
+            replica_ids: vec![None; plan.nodes],
             network: Network::new(seed, plan.nodes, plan.network.clone()),
             oracle: Oracle::new(cuts_tombstones),
             traffic: Traffic::new(&plan),
@@ -149,11 +149,11 @@ impl World {
             outcome: Outcome { bound_ms: bound::of_plan(&plan), ..Outcome::default() },
             truth: Truth::new(&plan),
             watch,
-            notes: Vec::new(),
+            mesh_events: Vec::new(),
             plan,
         };
         if !world.plan.starts_ms.is_empty() {
-            world.mark("joint-start");
+            world.increment_counter("joint-start");
         }
         (0..world.plan.nodes).for_each(|nth| world.add_slot(nth));
         world.schedule_plan();
@@ -251,17 +251,17 @@ impl World {
             }
             Event::Start { node } => self.start(node),
             Event::Dial { one, other } => self.dial(one, other),
-            Event::Connected { one, other, lives } => self.connected(one, other, lives),
+            Event::Connected { one, other, replica_ids } => self.connected(one, other, replica_ids),
             Event::LinkTimeout { one, other, since_us } => self.link_timeout(one, other, since_us),
             Event::LinkClosed { one, other, connection } => self.link_closed(one, other, connection),
-            Event::LinkDown { node, life, number } => self.link_down(node, life, number),
+            Event::LinkDown { node, replica_id, number } => self.link_down(node, replica_id, number),
             Event::Member { node, member } => self.handle(node, Input::Member(member)),
-            Event::MemberDown { node, life } => {
-                if !self.lives.contains(&Some(life)) {
-                    self.handle(node, Input::Member(Member::Down(life)));
+            Event::MemberDown { node, replica_id } => {
+                if !self.replica_ids.contains(&Some(replica_id)) {
+                    self.handle(node, Input::Member(Member::Down(replica_id)));
                 }
             }
-            Event::LifeTaken { node, life } => self.life_taken(node, life),
+            Event::ReplicaIdTaken { node, replica_id } => self.replica_id_taken(node, replica_id),
             Event::Fault { nth } => {
                 if !self.is_recovering {
                     self.fault(self.plan.events[nth].fault);
@@ -277,7 +277,7 @@ impl World {
             Event::Resume { node } => self.resume(node),
             Event::Request => self.request(),
             Event::Engine { worker } => self.engine_step(worker),
-            Event::Reader(event) => self.reader_event(*event),
+            Event::Subscriber(event) => self.subscriber_event(*event),
             Event::Probe { node } => self.probe(node),
             Event::ProbeReply(reply) => self.probe_reply(*reply),
             Event::Load { node } => self.change_load(node),
@@ -294,8 +294,8 @@ impl World {
         self.slots[node].clock.wall(self.now_us)
     }
 
-    fn mark(&mut self, mark: &'static str) {
-        *self.outcome.marks.entry(mark).or_default() += 1;
+    fn increment_counter(&mut self, counter: &'static str) {
+        *self.outcome.coverage_counters.entry(counter).or_default() += 1;
     }
 
     fn violation(&mut self, invariant: &'static str, what: String) {

@@ -51,8 +51,8 @@ pub struct Outcome {
     pub converged_ms: Option<u64>,
     /// Largest allowed value of `converged_ms`.
     pub bound_ms: u64,
-    /// Count of each mark.
-    pub marks: BTreeMap<&'static str, u64>,
+    /// Count of each coverage counter.
+    pub coverage_counters: BTreeMap<&'static str, u64>,
     /// Virtual microseconds at the end of the run.
     pub ended_us: u64,
 }

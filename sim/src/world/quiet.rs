@@ -8,8 +8,8 @@ use super::World;
 
 /// Replicas may differ for this time while an op spreads, for example an expiry, in milliseconds.
 const SPREAD_MS: u64 = 1_500;
-/// The links of a gateway with a new life are replaced within this time, in milliseconds.
-const NEW_LIFE_MS: u64 = 5_000;
+/// The links of a gateway with a new replica ID are replaced within this time, in milliseconds.
+const NEW_REPLICA_ID_MS: u64 = 5_000;
 /// Held ops of a fast clock become valid within this time, in milliseconds.
 const SETTLED_MS: u64 = 180_000;
 /// Time between convergence and the measurement in milliseconds. Open requests are answered by then.
@@ -31,7 +31,7 @@ pub(super) struct Quiet {
     since_us: u64,
     /// Time at which the replicas were equal last.
     equal_us: u64,
-    /// Hash of the vectors and number of commands for readers of engine events at the start.
+    /// Hash of the vectors and number of commands for subscribers of engine events at the start.
     activity: (u64, u64),
     pub(super) is_measuring: bool,
     measurements: u32,
@@ -70,7 +70,7 @@ impl World {
         }
     }
 
-    /// Ends the measurement, or repeats it if an op was written or the reader of a feed changed.
+    /// Ends the measurement, or repeats it if an op was written or the subscriber of a feed changed.
     fn end_interval(&mut self, quiet: Quiet) {
         let has_changed = self.activity() != quiet.activity || self.has_held_ops();
         if has_changed && quiet.measurements < MEASUREMENTS_MAX {
@@ -79,7 +79,7 @@ impl World {
             self.restart_quiet(true, quiet.measurements);
         } else {
             if has_changed {
-                self.mark("never-quiet");
+                self.increment_counter("never-quiet");
             } else {
                 self.check_idle_traffic(quiet);
             }
@@ -91,9 +91,9 @@ impl World {
     /// Returns the time that an op needs to reach all gateways. A periodic session that transfers it first keeps the replica dirty
     /// until its end. Ops of a defective gateway may need repair sessions.
     fn spread_ms(&self) -> u64 {
-        // A gateway with a life that does not fit into the vectors takes a new one with its first op, and its links are replaced.
-        let new_life_ms = if self.plan.sizes.lives < Sizes::default().lives { NEW_LIFE_MS } else { 0 };
-        let usual_ms = SPREAD_MS + self.repair_ms() + new_life_ms;
+        // A gateway with a replica ID that does not fit into the vectors takes a new one with its first op, and its links are replaced.
+        let new_replica_id_ms = if self.plan.sizes.replica_ids < Sizes::default().replica_ids { NEW_REPLICA_ID_MS } else { 0 };
+        let usual_ms = SPREAD_MS + self.repair_ms() + new_replica_id_ms;
         if self.plan.broken.is_empty() { usual_ms } else { self.outcome.bound_ms.max(usual_ms) }
     }
 

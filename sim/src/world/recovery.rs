@@ -8,8 +8,8 @@ use super::event::Event;
 use super::{World, bound};
 use crate::plan::{Broken, Cut, Defect};
 
-/// If no peer notices that two gateways have one life, one of them learns it after this time, in microseconds.
-const LIFE_TAKEN_US: u64 = 5_000_000;
+/// If no peer notices that two gateways have one replica ID, one of them learns it after this time, in microseconds.
+const REPLICA_ID_TAKEN_US: u64 = 5_000_000;
 
 impl World {
     pub(super) fn start_recovery(&mut self) {
@@ -19,9 +19,9 @@ impl World {
             (engine.flaps, engine.is_removed) = (false, false);
         }
         for slot in 0..self.slots.len() {
-            for life in std::mem::take(&mut self.slots[slot].blocked) {
-                self.slots[slot].blocked.insert(life);
-                self.unblock(slot, life);
+            for replica_id in std::mem::take(&mut self.slots[slot].blocked) {
+                self.slots[slot].blocked.insert(replica_id);
+                self.unblock(slot, replica_id);
             }
             self.recover(slot);
         }
@@ -53,20 +53,20 @@ impl World {
         self.end_pause(slot);
         self.start(slot);
         self.handle(slot, Input::Elapsed);
-        let life = self.lives[slot].filter(|life| self.lives[..slot].contains(&Some(*life)));
-        if let Some(life) = life {
-            self.after(LIFE_TAKEN_US, Event::LifeTaken { node: slot, life });
+        let replica_id = self.replica_ids[slot].filter(|replica_id| self.replica_ids[..slot].contains(&Some(*replica_id)));
+        if let Some(replica_id) = replica_id {
+            self.after(REPLICA_ID_TAKEN_US, Event::ReplicaIdTaken { node: slot, replica_id });
         }
     }
 
     fn report_true_members(&mut self) {
         for node in 0..self.slots.len() {
             for other in (0..self.slots.len()).filter(|other| *other != node) {
-                if let Some(life) = self.lives[other] {
-                    self.report_member(node, Member::Up(life), 100_000, 600_000);
+                if let Some(replica_id) = self.replica_ids[other] {
+                    self.report_member(node, Member::Up(replica_id), 100_000, 600_000);
                 }
-                if let Some(life) = self.slots[other].ended {
-                    self.report_ended(node, life);
+                if let Some(replica_id) = self.slots[other].ended {
+                    self.report_ended(node, replica_id);
                 }
             }
         }
@@ -77,15 +77,15 @@ impl World {
             let Broken { node, defect } = self.plan.broken[nth];
             match defect {
                 Defect::Dead => {
-                    self.mark("left-dead");
+                    self.increment_counter("left-dead");
                     self.stop(node);
                 }
                 Defect::Isolated => self.cut_permanently(Cut::Isolate { node }),
                 Defect::NoInbound => self.cut_permanently(Cut::Inbound { node }),
                 Defect::NoOutbound => self.cut_permanently(Cut::Outbound { node }),
-                Defect::Clock { .. } => self.mark("left-clock"),
+                Defect::Clock { .. } => self.increment_counter("left-clock"),
                 Defect::Slow { .. } => {
-                    self.mark("left-slow");
+                    self.increment_counter("left-slow");
                     self.stall(nth);
                 }
             }
@@ -94,7 +94,7 @@ impl World {
 
     fn cut_permanently(&mut self, cut: Cut) {
         let _ = self.network.cut(cut);
-        self.mark("left-cut");
+        self.increment_counter("left-cut");
         self.paths_changed();
     }
 

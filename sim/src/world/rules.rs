@@ -1,10 +1,10 @@
-//! Rules that a snapshot does not show: the conditions for writing ops and for some notes, and the effect of a reset.
+//! Rules that a snapshot does not show: the conditions for writing ops and for some mesh events, and the effect of a reset.
 //!
 //! Not here: invariants of a state (`invariants`), convergence (`convergence`).
 
 use covey_crdt::id::WorkerId;
 use covey_mesh::node::Node;
-use covey_mesh::note::{ClockState, DropReason, Note};
+use covey_mesh::mesh_event::{ClockState, DropReason, MeshEvent};
 use covey_mesh::status::Phase;
 
 use super::World;
@@ -18,13 +18,13 @@ pub(super) struct Before {
 
 impl Before {
     pub(super) fn of(node: &Node) -> Self {
-        Self { clock: node.clock(), written: node.vector().seq(node.life()) }
+        Self { clock: node.clock(), written: node.vector().seq(node.replica_id()) }
     }
 
     /// Checks that a gateway writes no ops while its clock is ahead (rule a) or while it joins (rule e).
     pub(super) fn check(&self, name: &str, node: &Node) -> Option<Violation> {
-        // The number becomes 0 if the own life is cut from the vector (P14).
-        if node.vector().seq(node.life()) <= self.written {
+        // The number becomes 0 if the own replica ID is cut from the vector (P14).
+        if node.vector().seq(node.replica_id()) <= self.written {
             return None;
         }
         if self.clock == ClockState::Ahead && node.clock() == ClockState::Ahead {
@@ -36,19 +36,19 @@ impl Before {
 }
 
 impl World {
-    /// Checks that the notes of a node are consistent (P11).
-    pub(super) fn check_note(&mut self, slot: usize, note: &Note) {
-        if let Note::Clock { state, .. } = note {
+    /// Checks that the mesh events of a node are consistent (P11).
+    pub(super) fn check_event(&mut self, slot: usize, event: &MeshEvent) {
+        if let MeshEvent::Clock { state, .. } = event {
             self.slots[slot].reported_clock = *state;
         }
-        let is_silent = matches!(note, Note::Dropped { why: DropReason::Clock });
+        let is_silent = matches!(event, MeshEvent::Dropped { why: DropReason::Clock });
         if is_silent && self.slots[slot].reported_clock != ClockState::Ahead {
             let what = format!("{} drops ops because of its clock, which is not ahead", self.slots[slot].name);
             self.violation("P11", what);
         }
     }
 
-    /// Checks that a reset removed all placements of a worker, including those with stamps of other clocks (R4).
+    /// Checks that a reset removed all placements of a worker, including those with timestamps of other clocks (R4).
     pub(super) fn check_reset(&mut self, slot: usize, worker: &WorkerId) {
         let Some(node) = self.slots[slot].node.as_ref().filter(|_| !self.slots[slot].is_paused()) else { return };
         if node.clock() == ClockState::Ahead || node.phase() == Phase::Joining {

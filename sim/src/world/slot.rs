@@ -1,13 +1,13 @@
 //! One gateway: its node, clock, configuration and the data of its host.
 //!
-//! Not here: the events that change it (`lives`, `links`, `faults`).
+//! Not here: the events that change it (`processes`, `links`, `faults`).
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
-use covey_crdt::id::{GatewayName, LifeId, WorkerId};
+use covey_crdt::id::{GatewayName, ReplicaId, WorkerId};
 use covey_mesh::input::{Input, Load, Local, MonoTime};
 use covey_mesh::node::Node;
-use covey_mesh::note::ClockState;
+use covey_mesh::mesh_event::ClockState;
 
 use super::clock::Clock;
 use crate::invariants::{HighWater, ReadIndex, ReplicaMoment};
@@ -45,9 +45,9 @@ pub(super) struct MachineCopy {
     pub(super) node: Node,
     pub(super) mono: MonoTime,
     pub(super) own_loads: BTreeMap<WorkerId, Load>,
-    pub(super) peer_loads: BTreeMap<(LifeId, WorkerId), Load>,
-    /// Lives with which the node had a link.
-    pub(super) linked: Vec<LifeId>,
+    pub(super) peer_loads: BTreeMap<(ReplicaId, WorkerId), Load>,
+    /// Replica IDs with which the node had a link.
+    pub(super) linked: Vec<ReplicaId>,
 }
 
 /// A gateway.
@@ -58,11 +58,11 @@ pub(super) struct Slot {
     pub(super) name: GatewayName,
     /// Its node; `None` if it does not run.
     pub(super) node: Option<Node>,
-    /// Number of lives so far.
-    pub(super) lives: u64,
-    /// The last life that has ended.
-    pub(super) ended: Option<LifeId>,
-    /// Number of the process among those with the same life.
+    /// Number of replica IDs so far.
+    pub(super) replica_ids: u64,
+    /// The last replica ID that has ended.
+    pub(super) ended: Option<ReplicaId>,
+    /// Number of the process among those with the same replica ID.
     pub(super) process: u32,
     /// Virtual time at which its monotonic clock was 0.
     pub(super) mono_zero_us: u64,
@@ -76,13 +76,13 @@ pub(super) struct Slot {
     pub(super) postponed: VecDeque<Input>,
     pub(super) copy: Option<Box<MachineCopy>>,
     /// Peers to which the node must not push.
-    pub(super) blocked: BTreeSet<LifeId>,
+    pub(super) blocked: BTreeSet<ReplicaId>,
     /// Whether its frames have a newer wire version.
     pub(super) is_newer: bool,
     pub(super) high_water: HighWater,
     pub(super) own_loads: BTreeMap<WorkerId, Load>,
     /// Load registers of peers as the host received them.
-    pub(super) peer_loads: BTreeMap<(LifeId, WorkerId), Load>,
+    pub(super) peer_loads: BTreeMap<(ReplicaId, WorkerId), Load>,
     /// Its read index; `None` if the node continued from a copy.
     pub(super) index: Option<ReadIndex>,
     /// Frames and bytes sent to healthy peers in the quiet phase.
@@ -92,8 +92,8 @@ pub(super) struct Slot {
     /// Size of the ops that were retained recently.
     pub(super) written: Written,
     /// State after the last turn, and at the last complete check.
-    pub(super) moment: Option<(LifeId, ReplicaMoment)>,
-    pub(super) checked: Option<(LifeId, ReplicaMoment)>,
+    pub(super) moment: Option<(ReplicaId, ReplicaMoment)>,
+    pub(super) checked: Option<(ReplicaId, ReplicaMoment)>,
 }
 
 impl Slot {
@@ -102,7 +102,7 @@ impl Slot {
             first_name: name.clone(),
             name,
             node: None,
-            lives: 0,
+            replica_ids: 0,
             ended: None,
             process: 0,
             mono_zero_us: 0,
@@ -134,7 +134,7 @@ impl Slot {
     /// the network.
     pub(super) fn postpone(&mut self, input: Input) {
         let is_discovery = matches!(input, Input::Local(Local::Listed { .. } | Local::Removed { .. }));
-        if is_discovery || matches!(input, Input::Link(_) | Input::Member(_) | Input::LifeTaken) {
+        if is_discovery || matches!(input, Input::Link(_) | Input::Member(_) | Input::ReplicaIdTaken) {
             self.postponed.push_back(input);
         }
     }

@@ -1,10 +1,10 @@
 //! Data of the whole mesh for the dashboard: the reports of all gateways or the view of one of them, and the present faults.
 //!
-//! Not here: conversion to frames (`film`). Reading the data does not change the run.
+//! Not here: conversion to frames (`history`). Reading the data does not change the run.
 
 use std::sync::Arc;
 
-use covey_gateway::frame::FaultView;
+use covey_gateway::status::FaultView;
 use covey_mesh::status::Status;
 use covey_mesh::summary::{GatewayReport, MeshView};
 
@@ -18,14 +18,14 @@ const CLOCK_ERROR_MS: u64 = 250;
 
 /// Data of the mesh at one moment.
 #[derive(Clone, Debug, Default)]
-pub struct MeshSnapshot {
+pub struct WorldSnapshot {
     /// Virtual milliseconds since the start.
     pub t_ms: u64,
     /// View of one gateway, or the reports of all gateways about themselves.
     pub view: MeshView,
     /// Status of that gateway.
     pub status: Option<Status>,
-    /// Names and last lives of gateways that do not run.
+    /// Names and last replica IDs of gateways that do not run.
     pub stopped: Vec<(String, String)>,
     /// Names of suspended gateways. They send no reports.
     pub paused: Vec<String>,
@@ -36,8 +36,8 @@ pub struct MeshSnapshot {
 impl World {
     /// Returns the view of a gateway, or the reports of all gateways for `None`. Returns `None` if the gateway does not run.
     #[must_use]
-    pub fn snapshot(&self, viewer: Option<usize>) -> Option<MeshSnapshot> {
-        let mut snapshot = MeshSnapshot { t_ms: self.now_us / 1_000, faults: self.faults(), ..MeshSnapshot::default() };
+    pub fn snapshot(&self, viewer: Option<usize>) -> Option<WorldSnapshot> {
+        let mut snapshot = WorldSnapshot { t_ms: self.now_us / 1_000, faults: self.faults(), ..WorldSnapshot::default() };
         if let Some(slot) = viewer {
             let node = self.slots[slot].node.as_ref().filter(|_| !self.slots[slot].is_paused())?;
             snapshot.status = Some(node.status(self.mono(slot)));
@@ -45,7 +45,7 @@ impl World {
         } else {
             for (nth, slot) in self.slots.iter().enumerate() {
                 let Some(node) = &slot.node else {
-                    snapshot.stopped.extend(slot.ended.map(|life| (slot.name.to_string(), life.to_string())));
+                    snapshot.stopped.extend(slot.ended.map(|replica_id| (slot.name.to_string(), replica_id.to_string())));
                     continue;
                 };
                 let mut view = node.view(self.mono(nth));
@@ -80,7 +80,7 @@ impl World {
             let name = slot.name.to_string();
             let mut add = |kind: &str, text: String| faults.push(fault(kind, vec![name.clone()], text));
             let error_ms = self.wall(nth).0.abs_diff(EPOCH_MS + self.now_us / 1_000);
-            if slot.node.is_none() && slot.lives > 0 {
+            if slot.node.is_none() && slot.replica_ids > 0 {
                 add("down", format!("{name} does not run"));
             }
             if slot.is_paused() {
@@ -129,6 +129,6 @@ fn set_times_since_start(report: &mut GatewayReport) {
     let since_start = |ms: Option<u64>| ms.map(|ms| ms.saturating_sub(EPOCH_MS));
     for seen in report.workers.values_mut() {
         let worker = Arc::make_mut(&mut seen.value);
-        (worker.floor_ms, worker.newest_ms) = (since_start(worker.floor_ms), since_start(worker.newest_ms));
+        (worker.watermark_ms, worker.newest_ms) = (since_start(worker.watermark_ms), since_start(worker.newest_ms));
     }
 }

@@ -4,7 +4,7 @@
 
 use bytes::Bytes;
 use covey_mesh::class::Class;
-use covey_mesh::note::Note;
+use covey_mesh::mesh_event::MeshEvent;
 
 use super::{Event, World};
 use crate::trace::{Step, node_name};
@@ -26,7 +26,7 @@ impl World {
             }
             Event::Fault { nth } => (cause, format!("{:?}", self.plan.events[*nth].fault)),
             // A batch of engine events can contain thousands of blocks.
-            Event::Reader(_) => (cause, format!("{event:?}").chars().take(160).collect()),
+            Event::Subscriber(_) => (cause, format!("{event:?}").chars().take(160).collect()),
             // A check is caused by the one before it.
             Event::Check { .. } => (0, format!("{event:?}")),
             _ => (cause, format!("{event:?}")),
@@ -40,7 +40,7 @@ impl World {
             hash: self.outcome.trace,
             text,
             is_frame: matches!(event, Event::Deliver { .. }),
-            notes: Vec::new(),
+            mesh_events: Vec::new(),
         }
     }
 
@@ -56,7 +56,7 @@ impl World {
             | Event::LinkClosed { one: node, .. }
             | Event::LinkDown { node, .. }
             | Event::MemberDown { node, .. }
-            | Event::LifeTaken { node, .. }
+            | Event::ReplicaIdTaken { node, .. }
             | Event::Member { node, .. }
             | Event::CheckBlocked { node, .. }
             | Event::Resume { node }
@@ -64,7 +64,7 @@ impl World {
             | Event::Load { node } => Some(*node),
             Event::Stall { broken } => Some(self.plan.broken[*broken].node),
             Event::ProbeReply(reply) => Some(reply.node),
-            Event::Reader(event) => Some(event.node),
+            Event::Subscriber(event) => Some(event.node),
             Event::Fault { .. }
             | Event::FollowUp(_)
             | Event::Request
@@ -77,7 +77,7 @@ impl World {
     /// Sends the description of an event to the tracer after its execution.
     pub(super) fn finish_step(&mut self, step: Option<Step>) {
         let Some(mut step) = step else { return };
-        step.notes = std::mem::take(&mut self.notes);
+        step.mesh_events = std::mem::take(&mut self.mesh_events);
         let node = step.node.and_then(|nth| self.slots[nth].node.as_ref());
         step.digest = node.map(|node| node.replica().digest());
         if let Some(tracer) = &mut self.watch.tracer {
@@ -85,12 +85,12 @@ impl World {
         }
     }
 
-    pub(super) fn trace_note(&mut self, node: usize, note: &Note) {
+    pub(super) fn trace_event(&mut self, node: usize, event: &MeshEvent) {
         let Some(mut tracer) = self.watch.tracer.take() else { return };
-        if tracer.wants_steps() && !matches!(note, Note::Sent { .. } | Note::Applied { .. }) {
-            self.notes.push((node, format!("{note:?}")));
+        if tracer.wants_steps() && !matches!(event, MeshEvent::Sent { .. } | MeshEvent::Applied { .. }) {
+            self.mesh_events.push((node, format!("{event:?}")));
         }
-        tracer.note(self, node, note);
+        tracer.record_event(self, node, event);
         self.watch.tracer = Some(tracer);
     }
 

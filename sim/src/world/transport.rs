@@ -3,7 +3,7 @@
 //! Not here: delays and losses (`network`), connections (`links`).
 
 use bytes::Bytes;
-use covey_crdt::id::LifeId;
+use covey_crdt::id::ReplicaId;
 use covey_mesh::class::Class;
 use covey_mesh::input::{Input, Link};
 use covey_mesh::limits::WIRE_VERSION;
@@ -18,12 +18,12 @@ const NEWER_VERSION: u16 = WIRE_VERSION + 1;
 const RETRANSMIT_US: u64 = 200_000;
 
 impl World {
-    pub(super) fn send(&mut self, from: usize, life: LifeId, to: LifeId, class: Class, bytes: Bytes) {
+    pub(super) fn send(&mut self, from: usize, replica_id: ReplicaId, to: ReplicaId, class: Class, bytes: Bytes) {
         let Some(to) = self.linked_slot(from, to) else { return };
         self.count_quiet(from, to, &bytes);
         let bytes = if self.slots[from].is_newer { with_newer_version(&bytes) } else { bytes };
         let route = Route { from, to, class };
-        let frame = Frame { sender: life, bytes, sent_us: self.now_us, cause: self.outcome.events, due_us: 0 };
+        let frame = Frame { sender: replica_id, bytes, sent_us: self.now_us, cause: self.outcome.events, due_us: 0 };
         match self.network.send(route, self.now_us, frame) {
             Sent::Queued { deliver_us, is_blocked } => {
                 if is_blocked {
@@ -35,11 +35,11 @@ impl World {
                 }
             }
             Sent::Overflow => {
-                self.mark("queue-overflow");
+                self.increment_counter("queue-overflow");
                 self.break_link(from, to, 500_000);
             }
             Sent::Lost => {
-                self.mark("link-lost");
+                self.increment_counter("link-lost");
                 self.break_link(from, to, self.plan.links.idle_timeout_ms * 1_000);
             }
         }
@@ -49,7 +49,7 @@ impl World {
     pub(super) fn deliver(&mut self, route: Route) {
         let Route { from, to, .. } = route;
         if !self.network.passes(from, to) || self.slots[to].is_paused() {
-            self.mark("frame-delayed");
+            self.increment_counter("frame-delayed");
             return self.network.suspend(route);
         }
         let Some((frame, next_us)) = self.network.take(route, self.now_us) else { return };
@@ -100,24 +100,24 @@ impl World {
 
     /// Reports to a node that it must stop pushing to a peer, or that it can push again.
     pub(super) fn check_blocked(&mut self, node: usize, to: usize) {
-        let Some(life) = self.lives[to].filter(|_| self.network.is_up(node, to)) else { return };
+        let Some(replica_id) = self.replica_ids[to].filter(|_| self.network.is_up(node, to)) else { return };
         if !self.network.is_blocked(node, to) {
             return;
         }
-        if self.slots[node].blocked.insert(life) {
-            self.mark("blocked");
-            self.handle(node, Input::Link(Link::Blocked(life)));
+        if self.slots[node].blocked.insert(replica_id) {
+            self.increment_counter("blocked");
+            self.handle(node, Input::Link(Link::Blocked(replica_id)));
         }
         match self.network.unblock(node, to, self.now_us) {
-            Ok(()) => self.unblock(node, life),
+            Ok(()) => self.unblock(node, replica_id),
             Err(wait_us) => self.after(wait_us, Event::CheckBlocked { node, to }),
         }
     }
 
-    pub(super) fn unblock(&mut self, node: usize, life: LifeId) {
-        if self.slots[node].blocked.remove(&life) {
-            self.mark("writable");
-            self.handle(node, Input::Link(Link::Writable(life)));
+    pub(super) fn unblock(&mut self, node: usize, replica_id: ReplicaId) {
+        if self.slots[node].blocked.remove(&replica_id) {
+            self.increment_counter("writable");
+            self.handle(node, Input::Link(Link::Writable(replica_id)));
         }
     }
 }

@@ -5,7 +5,7 @@
 use std::collections::{BTreeMap, VecDeque};
 
 use covey_crdt::hash::BlockHash;
-use covey_crdt::id::LifeId;
+use covey_crdt::id::ReplicaId;
 use covey_mesh::input::Load;
 use covey_mesh::node::Node;
 use covey_mesh::status::Status;
@@ -22,12 +22,12 @@ const KEPT_US: u64 = 10_000_000;
 const QUERIES: usize = 4;
 
 /// Arrival and sending times of frames by receiver and sender.
-type Arrivals = BTreeMap<(usize, LifeId), VecDeque<(u64, u64)>>;
+type Arrivals = BTreeMap<(usize, ReplicaId), VecDeque<(u64, u64)>>;
 
 /// Recorded values.
 pub(super) struct Truth {
     /// Values of each replica with their start times, oldest first.
-    moments: BTreeMap<LifeId, VecDeque<(u64, ReplicaMoment)>>,
+    moments: BTreeMap<ReplicaId, VecDeque<(u64, ReplicaMoment)>>,
     exchanges: Arrivals,
     summaries: Arrivals,
     /// End of the last suspension of each gateway.
@@ -47,8 +47,8 @@ impl Truth {
     }
 
     /// Records the values that a replica has from now on.
-    pub(super) fn record_moment(&mut self, now_us: u64, life: LifeId, moment: ReplicaMoment) {
-        let moments = self.moments.entry(life).or_default();
+    pub(super) fn record_moment(&mut self, now_us: u64, replica_id: ReplicaId, moment: ReplicaMoment) {
+        let moments = self.moments.entry(replica_id).or_default();
         moments.push_back((now_us, moment));
         // The last values before the kept time were valid at its start.
         while moments.get(1).is_some_and(|(from_us, _)| from_us + KEPT_US < now_us) {
@@ -56,11 +56,11 @@ impl Truth {
         }
     }
 
-    pub(super) fn record_exchange(&mut self, now_us: u64, at: usize, from: LifeId, sent_us: u64) {
+    pub(super) fn record_exchange(&mut self, now_us: u64, at: usize, from: ReplicaId, sent_us: u64) {
         record(self.exchanges.entry((at, from)).or_default(), now_us, sent_us);
     }
 
-    pub(super) fn record_summary(&mut self, now_us: u64, at: usize, from: LifeId, sent_us: u64) {
+    pub(super) fn record_summary(&mut self, now_us: u64, at: usize, from: ReplicaId, sent_us: u64) {
         record(self.summaries.entry((at, from)).or_default(), now_us, sent_us);
     }
 
@@ -68,24 +68,24 @@ impl Truth {
         self.resumed.insert(at, now_us);
     }
 
-    /// Returns the milliseconds since the last exchange of a life arrived; `None` if none is recorded.
-    fn arrived_ms(&self, now_us: u64, at: usize, life: LifeId) -> Option<u64> {
-        let (arrived_us, _) = self.exchanges.get(&(at, life))?.back()?;
+    /// Returns the milliseconds since the last exchange of a replica ID arrived; `None` if none is recorded.
+    fn arrived_ms(&self, now_us: u64, at: usize, replica_id: ReplicaId) -> Option<u64> {
+        let (arrived_us, _) = self.exchanges.get(&(at, replica_id))?.back()?;
         let received_us = self.resumed.get(&at).map_or(*arrived_us, |resumed_us| *resumed_us.max(arrived_us));
         Some((now_us - received_us) / 1_000)
     }
 
     /// Returns the values of a replica before, during and after the event at this time.
-    fn around(&self, life: LifeId, at_us: u64) -> impl Iterator<Item = ReplicaMoment> + '_ {
-        let moments = self.moments.get(&life);
+    fn around(&self, replica_id: ReplicaId, at_us: u64) -> impl Iterator<Item = ReplicaMoment> + '_ {
+        let moments = self.moments.get(&replica_id);
         let end = move |nth: usize| moments.and_then(|all| all.get(nth + 1)).map_or(u64::MAX, |(from_us, _)| *from_us);
         let all = moments.into_iter().flatten().enumerate();
         all.filter(move |(nth, (from_us, _))| *from_us <= at_us && end(*nth) >= at_us).map(|(_, (_, moment))| *moment)
     }
 
-    /// Returns the values of a life when it sent the frame that arrived `age_ms` ago; empty if they are not recorded.
-    fn when_sent(&self, arrivals: &Arrivals, now_us: u64, at: usize, life: LifeId, age_ms: u64) -> Vec<ReplicaMoment> {
-        let Some(arrivals) = arrivals.get(&(at, life)) else { return Vec::new() };
+    /// Returns the values of a replica ID when it sent the frame that arrived `age_ms` ago; empty if they are not recorded.
+    fn when_sent(&self, arrivals: &Arrivals, now_us: u64, at: usize, replica_id: ReplicaId, age_ms: u64) -> Vec<ReplicaMoment> {
+        let Some(arrivals) = arrivals.get(&(at, replica_id)) else { return Vec::new() };
         // Ages are whole milliseconds of monotonic clocks that start within a millisecond.
         let around_us = now_us.saturating_sub(age_ms * 1_000);
         let then = arrivals.iter().filter(|(arrived_us, _)| arrived_us.abs_diff(around_us) <= 1_000);
@@ -93,7 +93,7 @@ impl Truth {
         if sent.iter().any(|sent_us| sent_us + KEPT_US <= now_us) {
             return Vec::new();
         }
-        sent.into_iter().flat_map(|sent_us| self.around(life, sent_us)).collect()
+        sent.into_iter().flat_map(|sent_us| self.around(replica_id, sent_us)).collect()
     }
 
     /// Returns chains to look up: those of requests, some of them with an additional unknown block.
@@ -122,27 +122,27 @@ fn record(arrivals: &mut VecDeque<(u64, u64)>, now_us: u64, sent_us: u64) {
 impl World {
     /// Returns the true values for the status of a node.
     pub(super) fn status_truth(&self, slot: usize, node: &Node, status: &Status) -> StatusTruth {
-        let missing = self.oracle.last_ops().map(|(life, last)| last.saturating_sub(node.vector().seq(life))).sum();
+        let missing = self.oracle.last_ops().map(|(replica_id, last)| last.saturating_sub(node.vector().seq(replica_id))).sum();
         // The oracle does not record the ops of feeds.
         let unapplied = if self.feeds.is_some() { u64::MAX } else { missing };
         let mut peers = BTreeMap::new();
         for (other, _, peer) in self.nodes().filter(|(other, _, _)| *other != slot) {
-            let life = peer.life();
-            let name = life.to_string();
-            let heard_ms = status.peers.iter().find(|peer| peer.life == name).and_then(|peer| peer.heard_ms);
-            let moments = heard_ms.map(|ms| self.truth.when_sent(&self.truth.exchanges, self.now_us, slot, life, ms));
-            let is_cut = node.vector().floor() != LifeId(0) || peer.vector().floor() != LifeId(0);
-            let lag = || peer.vector().lives().map(|(life, seq)| seq.saturating_sub(node.vector().seq(life))).sum();
+            let replica_id = peer.replica_id();
+            let name = replica_id.to_string();
+            let last_seen_ms = status.peers.iter().find(|peer| peer.replica_id == name).and_then(|peer| peer.last_seen_ms);
+            let moments = last_seen_ms.map(|ms| self.truth.when_sent(&self.truth.exchanges, self.now_us, slot, replica_id, ms));
+            let is_cut = node.vector().watermark() != ReplicaId(0) || peer.vector().watermark() != ReplicaId(0);
+            let lag = || peer.vector().replica_ids().map(|(replica_id, seq)| seq.saturating_sub(node.vector().seq(replica_id))).sum();
             let truth = PeerTruth {
                 moments: moments.unwrap_or_default(),
-                may_be_linked: self.network.is_up(slot, other) || self.half_open.contains_key(&(slot, life)),
+                may_be_linked: self.network.is_up(slot, other) || self.half_open.contains_key(&(slot, replica_id)),
                 lag_ops: (!is_cut).then(lag),
                 vector: Some(peer.vector().hash()),
             };
             peers.insert(name, truth);
         }
-        for (_, life) in self.half_open.keys().filter(|(node, _)| *node == slot) {
-            peers.entry(life.to_string()).or_insert(PeerTruth { may_be_linked: true, ..PeerTruth::default() });
+        for (_, replica_id) in self.half_open.keys().filter(|(node, _)| *node == slot) {
+            peers.entry(replica_id.to_string()).or_insert(PeerTruth { may_be_linked: true, ..PeerTruth::default() });
         }
         StatusTruth { own: ReplicaMoment::of(node), unapplied, peers }
     }
@@ -157,15 +157,15 @@ impl World {
             sum.requests += load.requests;
             sum.queued_tokens += load.queued_tokens;
         }
-        // A copied life has several replicas.
-        let unique = view.gateways.iter().skip(1).filter(|report| !self.oracle.is_copied(report.life));
+        // A copied replica ID has several replicas.
+        let unique = view.gateways.iter().skip(1).filter(|report| !self.oracle.is_copied(report.replica_id));
         let summaries = unique.filter_map(|report| {
             let arrivals = &self.truth.summaries;
-            let moments = self.truth.when_sent(arrivals, self.now_us, slot, report.life, report.age_ms);
-            (!moments.is_empty()).then_some((report.life, moments))
+            let moments = self.truth.when_sent(arrivals, self.now_us, slot, report.replica_id, report.age_ms);
+            (!moments.is_empty()).then_some((report.replica_id, moments))
         });
-        let others = self.nodes().filter(|(other, _, _)| *other != slot).map(|(_, _, peer)| peer.life());
-        let arrived = others.map(|life| (life.to_string(), self.truth.arrived_ms(self.now_us, slot, life)));
+        let others = self.nodes().filter(|(other, _, _)| *other != slot).map(|(_, _, peer)| peer.replica_id());
+        let arrived = others.map(|replica_id| (replica_id.to_string(), self.truth.arrived_ms(self.now_us, slot, replica_id)));
         MeshTruth {
             workers: MeshTruth::workers(&node.replica().expand()),
             sent: state.sent,

@@ -2,18 +2,18 @@
 //!
 //! Not here: the transport of frames (`transport`), the rules that are checked in each turn (`rules`).
 
-use covey_crdt::id::LifeId;
+use covey_crdt::id::ReplicaId;
 use covey_mesh::class::Class;
 use covey_mesh::input::Input;
 use covey_mesh::node::Node;
-use covey_mesh::note::Note;
-use covey_mesh::output::{NewLife, Output};
+use covey_mesh::mesh_event::MeshEvent;
+use covey_mesh::output::{NewReplicaId, Output};
 
 use super::event::Event;
 use super::rules::Before;
 use super::{Checks, World};
 use crate::invariants;
-use crate::marks;
+use crate::coverage_counters;
 
 impl World {
     pub(super) fn handle(&mut self, nth: usize, input: Input) {
@@ -38,9 +38,9 @@ impl World {
         self.oracle.record_process(node, slot.process);
         if self.watch.checks > Checks::Digests {
             let moment = invariants::ReplicaMoment::of(node);
-            if slot.moment != Some((node.life(), moment)) {
-                slot.moment = Some((node.life(), moment));
-                self.truth.record_moment(self.now_us, node.life(), moment);
+            if slot.moment != Some((node.replica_id(), moment)) {
+                slot.moment = Some((node.replica_id(), moment));
+                self.truth.record_moment(self.now_us, node.replica_id(), moment);
             }
         }
         self.take_outputs(nth);
@@ -58,8 +58,8 @@ impl World {
     }
 
     fn take_outputs(&mut self, nth: usize) {
-        let Some(life) = self.lives[nth] else { return };
-        let (mut outputs, mut frames, mut new_life, mut malformed) = (0, 0, None, None);
+        let Some(replica_id) = self.replica_ids[nth] else { return };
+        let (mut outputs, mut frames, mut new_replica_id, mut malformed) = (0, 0, None, None);
         while let Some(output) = self.slots[nth].node.as_mut().and_then(|node| node.poll_output()) {
             outputs += 1;
             match output {
@@ -67,24 +67,24 @@ impl World {
                     frames += 1;
                     self.count_sent(nth, class, bytes.len());
                     self.trace_frame(nth, class, &bytes);
-                    self.send(nth, life, to, class, bytes);
+                    self.send(nth, replica_id, to, class, bytes);
                 }
                 Output::Close { peer } => {
-                    malformed = malformed.filter(|life| *life != peer);
+                    malformed = malformed.filter(|replica_id| *replica_id != peer);
                     self.close(nth, peer);
                 }
-                Output::Load { life, worker, load } => {
+                Output::Load { replica_id, worker, load } => {
                     let load = load.unwrap_or_default();
                     if let Some(index) = &mut self.slots[nth].index {
-                        index.load(life, &worker, load);
+                        index.load(replica_id, &worker, load);
                     }
-                    self.slots[nth].peer_loads.insert((life, worker), load);
+                    self.slots[nth].peer_loads.insert((replica_id, worker), load);
                 }
-                Output::Note(note) => {
-                    if let Note::Malformed { peer, .. } = note {
+                Output::MeshEvent(event) => {
+                    if let MeshEvent::Malformed { peer, .. } = event {
                         malformed = Some(peer);
                     }
-                    self.note(nth, &note);
+                    self.record_event(nth, &event);
                 }
                 Output::Feed(command) => self.feed_command(nth, command),
                 Output::Changed(change) => {
@@ -93,7 +93,7 @@ impl World {
                         index.changed(change);
                     }
                 }
-                Output::NewLife { why, after_ms } => new_life = Some((why, after_ms)),
+                Output::NewReplicaId { why, after_ms } => new_replica_id = Some((why, after_ms)),
             }
         }
         if malformed.is_some() {
@@ -101,8 +101,8 @@ impl World {
         }
         self.outcome.core_events += outputs;
         self.outcome.violations.extend(invariants::check_turn(self.slots[nth].name.as_str(), frames));
-        if let Some((why, after_ms)) = new_life {
-            self.begin_life(nth, life, why, after_ms);
+        if let Some((why, after_ms)) = new_replica_id {
+            self.adopt_replica_id(nth, replica_id, why, after_ms);
         }
     }
 
@@ -114,33 +114,33 @@ impl World {
         *all += bytes as u64;
     }
 
-    fn begin_life(&mut self, nth: usize, old: LifeId, why: NewLife, after_ms: u64) {
-        self.mark(marks::of_new_life(why));
-        if self.lives[nth] == Some(old) {
-            self.change_life(nth, after_ms);
+    fn adopt_replica_id(&mut self, nth: usize, old: ReplicaId, why: NewReplicaId, after_ms: u64) {
+        self.increment_counter(coverage_counters::of_new_replica_id(why));
+        if self.replica_ids[nth] == Some(old) {
+            self.change_replica_id(nth, after_ms);
         }
     }
 
     /// Returns whether the state of a node differs from that of a peer.
-    fn differs(&self, node: &Node, peer: LifeId) -> bool {
-        let nth = self.lives.iter().position(|life| *life == Some(peer));
+    fn differs(&self, node: &Node, peer: ReplicaId) -> bool {
+        let nth = self.replica_ids.iter().position(|replica_id| *replica_id == Some(peer));
         let peer = nth.and_then(|nth| self.slots[nth].node.as_ref());
         peer.is_none_or(|peer| !invariants::are_equal(&node.replica().expand(), &peer.replica().expand()))
     }
 
-    #[expect(clippy::wildcard_enum_match_arm, reason = "most notes have no effect on the checks")]
-    fn note(&mut self, nth: usize, note: &Note) {
-        self.trace_note(nth, note);
-        self.check_note(nth, note);
-        self.mark(marks::of_note(note));
+    #[expect(clippy::wildcard_enum_match_arm, reason = "most mesh events have no effect on the checks")]
+    fn record_event(&mut self, nth: usize, event: &MeshEvent) {
+        self.trace_event(nth, event);
+        self.check_event(nth, event);
+        self.increment_counter(coverage_counters::of_event(event));
         let Some(node) = &self.slots[nth].node else { return };
-        match note {
-            Note::TargetsDropped { .. } => self.oracle.dropped_targets(node),
-            Note::VectorCut { .. } => self.oracle.cut_vector(node),
-            Note::DigestMismatch { peer } if self.oracle.is_exact() && self.differs(node, *peer) => {
+        match event {
+            MeshEvent::TargetsDropped { .. } => self.oracle.dropped_targets(node),
+            MeshEvent::VectorCut { .. } => self.oracle.cut_vector(node),
+            MeshEvent::DigestMismatch { peer } if self.oracle.is_exact() && self.differs(node, *peer) => {
                 self.violation("I1", "two clean replicas with equal vectors have different digests".to_owned());
             }
-            Note::Malformed { .. } => {
+            MeshEvent::Malformed { .. } => {
                 self.violation("codec", format!("{} could not parse a frame", self.slots[nth].name));
             }
             _ => {}

@@ -3,7 +3,7 @@
 //! Not here: the generation of requests (`traffic`), engine events (`feeds`).
 
 use covey_crdt::id::{Incarnation, WorkerId};
-use covey_crdt::plant::{Plant, planted};
+use covey_crdt::mutant::{Mutant, is_active};
 use covey_mesh::input::{Input, Local};
 
 use super::World;
@@ -21,8 +21,8 @@ const REMOVAL_US: u64 = 2_000_000;
 /// The engine at a worker's address.
 #[derive(Clone, Debug)]
 pub(super) struct Engine {
-    /// Numbers of the tokens of all processes. The last one is the present token.
-    pub(super) tokens: Vec<u64>,
+    /// Numbers of the boot IDs of all processes. The last one is the present boot ID.
+    pub(super) boot_ids: Vec<u64>,
     pub(super) capacity_tokens: u64,
     /// Whether two engines answer at present.
     pub(super) flaps: bool,
@@ -35,18 +35,18 @@ pub(super) struct Engine {
 }
 
 impl Engine {
-    pub(super) fn new(token: u64, capacity_tokens: u64) -> Self {
-        let tokens = vec![token];
-        Self { tokens, capacity_tokens, flaps: false, is_removed: false, is_disturbed: false, raised: 0 }
+    pub(super) fn new(boot_id: u64, capacity_tokens: u64) -> Self {
+        let boot_ids = vec![boot_id];
+        Self { boot_ids, capacity_tokens, flaps: false, is_removed: false, is_disturbed: false, raised: 0 }
     }
 
-    pub(super) fn token(&self) -> u64 {
-        *self.tokens.last().expect("an engine has a token")
+    pub(super) fn boot_id(&self) -> u64 {
+        *self.boot_ids.last().expect("an engine has a boot ID")
     }
 
     /// Returns the number of incarnations that gateways can have seen.
     pub(super) const fn incarnations(&self) -> usize {
-        self.tokens.len() + self.raised
+        self.boot_ids.len() + self.raised
     }
 }
 
@@ -74,7 +74,7 @@ impl World {
         // The cache of a worker that rejects the request does not contain its blocks (I6).
         if !self.random.refusals.chance(REFUSAL_CHANCE) {
             self.oracle.accept(&worker, &incarnation, &request.chain);
-        } else if !planted(Plant::PublishesAtSelection) {
+        } else if !is_active(Mutant::PublishesAtSelection) {
             return;
         }
         let place = Local::Place { worker, keyspace: request.keyspace, incarnation, chain: request.chain };
@@ -113,17 +113,17 @@ impl World {
     }
 
     pub(super) fn probe_one(&mut self, slot: usize, worker: usize) {
-        let Some(life) = self.lives[slot].filter(|_| !self.slots[slot].is_paused()) else { return };
+        let Some(replica_id) = self.replica_ids[slot].filter(|_| !self.slots[slot].is_paused()) else { return };
         let engine = &self.engines[worker];
         if engine.is_removed {
             return;
         }
-        let mut token = engine.token();
+        let mut boot_id = engine.boot_id();
         if engine.flaps && self.random.probes.chance(0.5) {
-            token = token.wrapping_add(1_000);
+            boot_id = boot_id.wrapping_add(1_000);
         }
         let capacity_tokens = engine.capacity_tokens;
-        let token = self.traffic.token(worker, token);
+        let boot_id = self.traffic.boot_id(worker, boot_id);
         let Some(node) = &self.slots[slot].node else { return };
         let record = node.replica().record(&self.traffic.worker(worker));
         let started_at = record.map_or_else(Incarnation::unknown, |record| record.incarnation.clone());
@@ -133,17 +133,17 @@ impl World {
         let additional_us = self.random.probes.below(delay_ms * 1_000 + 1).min(left_us);
         let us = self.random.probes.between(1_000, 400_000).max(additional_us);
         let worker = self.traffic.worker(worker);
-        let reply = ProbeReply { node: slot, life, worker, started_at, token, capacity_tokens };
+        let reply = ProbeReply { node: slot, replica_id, worker, started_at, boot_id, capacity_tokens };
         self.after(us, Event::ProbeReply(Box::new(reply)));
     }
 
     pub(super) fn probe_reply(&mut self, reply: ProbeReply) {
-        if self.lives[reply.node] != Some(reply.life) {
+        if self.replica_ids[reply.node] != Some(reply.replica_id) {
             return;
         }
-        let ProbeReply { node, worker, started_at, token, capacity_tokens, .. } = reply;
+        let ProbeReply { node, worker, started_at, boot_id, capacity_tokens, .. } = reply;
         let capacity_tokens = Some(capacity_tokens);
-        self.handle(node, Input::Local(Local::Probed { worker, started_at, token, capacity_tokens }));
+        self.handle(node, Input::Local(Local::Probed { worker, started_at, boot_id, capacity_tokens }));
     }
 
     pub(super) fn change_load(&mut self, slot: usize) {
@@ -152,7 +152,7 @@ impl World {
         }
         let again = self.random.loads.between(20_000, 1_500_000);
         self.after(again, Event::Load { node: slot });
-        if self.slots[slot].is_paused() || self.lives[slot].is_none() {
+        if self.slots[slot].is_paused() || self.replica_ids[slot].is_none() {
             return;
         }
         let (worker, load) = self.traffic.load();
@@ -178,13 +178,13 @@ impl World {
     /// Replaces workers by new ones with new addresses.
     pub(super) fn deploy(&mut self, first: usize, count: usize, is_reported: bool) {
         for worker in first..first + count {
-            self.mark("worker-replaced");
+            self.increment_counter("worker-replaced");
             if is_reported {
                 self.report_removal(worker);
             }
             let old = self.traffic.replace(worker);
-            let (token, capacity_tokens) = (self.engines[worker].token() + 1, self.plan.capacity_tokens);
-            self.engines[worker] = Engine::new(token, capacity_tokens);
+            let (boot_id, capacity_tokens) = (self.engines[worker].boot_id() + 1, self.plan.capacity_tokens);
+            self.engines[worker] = Engine::new(boot_id, capacity_tokens);
             self.replace_engine(worker, &old);
             for slot in 0..self.slots.len() {
                 self.list(slot, old.clone(), false);

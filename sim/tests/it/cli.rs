@@ -92,12 +92,12 @@ fn invalid_plans_are_rejected_with_the_invalid_field() {
         (vec!["run", "--plan", &good, "--trace", "/nonexistent/trace"], "/nonexistent/trace cannot be written"),
         (vec!["swarm", "--json", "/nonexistent/s.json"], "/nonexistent/s.json cannot be written"),
         (vec!["shrink", "--plan", &good], "no violation to shrink"),
-        (vec!["swarm", "--plant", "all"], "make plants"),
-        (vec!["run", "--plant", "adopts-v-end"], "--features plants"),
-        (vec!["run", "--leg", "earthquake"], "long-partition"),
+        (vec!["swarm", "--mutant", "all"], "make mutants"),
+        (vec!["run", "--mutant", "adopts-v-end"], "--features mutants"),
+        (vec!["run", "--scenario", "earthquake"], "long-partition"),
     ] {
-        // `make test` builds the planted bugs.
-        if cfg!(feature = "plants") && args.contains(&"--plant") {
+        // `make test` builds the mutants.
+        if cfg!(feature = "mutants") && args.contains(&"--mutant") {
             continue;
         }
         let text = fails(&args, 1);
@@ -109,10 +109,10 @@ fn invalid_plans_are_rejected_with_the_invalid_field() {
 fn the_json_of_a_batch_has_the_documented_fields() {
     let file = tempfile::NamedTempFile::new().unwrap();
     let args = ["swarm", "--seeds", "0..4", "--json", file.path().to_str().unwrap()];
-    assert!(covey_sim(&args).output().unwrap().status.success(), "marks are not required for four seeds");
+    assert!(covey_sim(&args).output().unwrap().status.success(), "coverage counters are not required for four seeds");
     let json: Value = serde_json::from_slice(&std::fs::read(file.path()).unwrap()).unwrap();
     let keys: Vec<_> = json.as_object().unwrap().keys().map(String::as_str).collect();
-    let wanted = ["seeds", "failures", "events_per_second_per_core", "ops_per_seed_median", "marks_missing", "plants"];
+    let wanted = ["seeds", "failures", "events_per_second_per_core", "ops_per_seed_median", "counters_missing", "mutants"];
     assert_eq!(keys, wanted);
     assert_eq!((json["seeds"].as_u64(), json["failures"].as_array().map(Vec::len)), (Some(4), Some(0)));
     assert!(

@@ -148,10 +148,10 @@ fn the_dashboard_stays_open_until_the_demo_is_interrupted() {
     let client = Client::new().unwrap();
     let page = |path: &str| runtime.block_on(client.page(&format!("{url}{path}"), Duration::from_secs(5)));
     until("load on the dashboard", || {
-        let frame: Value = serde_json::from_str(&page("api/frame").unwrap_or_default()).unwrap_or_default();
+        let snapshot: Value = serde_json::from_str(&page("api/snapshot").unwrap_or_default()).unwrap_or_default();
         let measured = |row: &Value| row["effect"]["measured"].as_u64().unwrap_or(0);
-        frame["verdict"]["word"] == "converged"
-            && frame["gateways"].as_array().is_some_and(|rows| rows.iter().map(measured).sum::<u64>() > 0)
+        snapshot["verdict"]["word"] == "converged"
+            && snapshot["gateways"].as_array().is_some_and(|rows| rows.iter().map(measured).sum::<u64>() > 0)
     });
     assert_eq!(running.try_wait().unwrap(), None);
     interrupt(running.id());

@@ -23,19 +23,19 @@ fn with_fault(fault: &str, args: &[&str]) -> Option<(Value, String)> {
 
 #[test]
 fn the_standby_of_a_killed_reader_continues_without_a_gap() {
-    let Some((run, text)) = with_fault("kill-reader", &["--workers", "1"]) else { return };
+    let Some((run, text)) = with_fault("kill-subscriber", &["--workers", "1"]) else { return };
     assert_eq!(run["states"]["generations"], 0, "{text}");
 }
 
 #[test]
 fn if_both_readers_are_killed_another_gateway_replays_all_events() {
-    let Some((run, text)) = with_fault("kill-readers", &["--workers", "1"]) else { return };
+    let Some((run, text)) = with_fault("kill-subscribers", &["--workers", "1"]) else { return };
     assert_eq!(run["states"]["generations"], 0, "{text}");
 }
 
 #[test]
 fn if_events_are_lost_gateways_show_a_part_of_the_cache_in_a_new_generation() {
-    let Some((run, text)) = with_fault("kill-readers", &["--workers", "1", "--replay-steps", "2"]) else { return };
+    let Some((run, text)) = with_fault("kill-subscribers", &["--workers", "1", "--replay-steps", "2"]) else { return };
     assert!(run["states"]["generations"].as_u64() > Some(0), "{text}");
 }
 

@@ -43,7 +43,7 @@ async fn gateways(covey: &Path, engines: &[Served]) -> Vec<Gateway> {
             addresses,
             workers,
             mesh,
-            policy: "mesh",
+            policy: "cache-aware",
             has_test_hooks: false,
             picker_health_port: None,
             settings: Vec::new(),

@@ -4,7 +4,7 @@ use std::path::Path;
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
-use covey::load::Leg;
+use covey::load::Role;
 use covey_sim::bench::client::Client;
 use covey_sim::bench::gateway::{Addresses, Gateway as Setup, Worker};
 use serde_json::{Value, json};
@@ -37,7 +37,7 @@ pub(crate) struct Answered {
 /// Returns the settings of a gateway for an engine, which has this name in the mesh.
 pub(crate) fn worker(name: &str, served: &Served) -> Worker {
     let (events, replay) = (served.kv_events.clone(), served.replay.clone());
-    Worker { name: name.to_owned(), url: served.base.clone(), events, replay, ranks: 1, leg: Leg::Single }
+    Worker { name: name.to_owned(), url: served.base.clone(), events, replay, ranks: 1, role: Role::Both }
 }
 
 impl Drop for Gateway {
@@ -57,7 +57,7 @@ impl Gateway {
             addresses,
             workers,
             mesh: None,
-            policy: "mesh",
+            policy: "cache-aware",
             has_test_hooks: false,
             picker_health_port: None,
             settings,

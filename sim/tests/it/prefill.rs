@@ -2,7 +2,7 @@
 
 use std::process::Stdio;
 
-use covey::load::Leg;
+use covey::load::Role;
 use covey_sim::bench::gateway::Worker;
 use covey_sim::worker::Mode;
 use serde_json::{Value, json};
@@ -31,7 +31,7 @@ async fn process(mode: Option<Mode>) -> (Child, Worker) {
     let mut line = String::new();
     BufReader::new(child.stdout.take().unwrap()).read_line(&mut line).await.unwrap();
     let url = line.trim().strip_prefix("worker listens on ").unwrap().to_owned();
-    let worker = Worker { name: "w0".to_owned(), url, events: None, replay: None, ranks: 1, leg: Leg::Prefill };
+    let worker = Worker { name: "w0".to_owned(), url, events: None, replay: None, ranks: 1, role: Role::Prefill };
     (child, worker)
 }
 
@@ -40,14 +40,14 @@ async fn run(mode: Option<Mode>) {
     let (mut killed, first) = process(mode).await;
     let (mut served, mut workers) = (Vec::new(), vec![first]);
     for nth in 1..4 {
-        let leg = if nth < 2 { Leg::Prefill } else { Leg::Decode };
+        let role = if nth < 2 { Role::Prefill } else { Role::Decode };
         let mode = mode.map(|_| if nth < 2 { Mode::Prefill } else { Mode::Decode });
         let engine = Served::start(|args| {
             args.disaggregation_mode = mode;
             args.id = format!("w{nth}");
         })
         .await;
-        workers.push(Worker { leg, ..worker(&format!("w{nth}"), &engine) });
+        workers.push(Worker { role, ..worker(&format!("w{nth}"), &engine) });
         served.push(engine);
     }
     let transfer = if mode.is_some() { "'sglang'" } else { "'vllm'" };

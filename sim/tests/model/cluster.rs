@@ -6,14 +6,14 @@
 use std::collections::VecDeque;
 
 use bytes::Bytes;
-use covey_crdt::id::{GatewayName, LifeId};
+use covey_crdt::id::{GatewayName, ReplicaId};
 use covey_crdt::keyspace::HashKeyId;
-use covey_crdt::stamp::WallMs;
+use covey_crdt::timestamp::WallMs;
 use covey_mesh::class::Class;
 use covey_mesh::input::{Input, Link, MonoTime};
 use covey_mesh::limits::Sizes;
 use covey_mesh::node::{Node, NodeConfig};
-use covey_mesh::note::Note;
+use covey_mesh::mesh_event::MeshEvent;
 use covey_mesh::output::Output;
 use covey_mesh::status::Phase;
 use covey_sim::invariants::{self, EngineStates, NodeState};
@@ -37,13 +37,13 @@ pub(crate) struct Frame {
     pub(crate) bytes: Bytes,
 }
 
-/// Returns the life of a gateway.
-pub(crate) const fn life(nth: usize) -> LifeId {
-    LifeId::new(EPOCH_MS, nth as u128 + 1)
+/// Returns the replica ID of a gateway.
+pub(crate) const fn replica_id(nth: usize) -> ReplicaId {
+    ReplicaId::new(EPOCH_MS, nth as u128 + 1)
 }
 
-fn number(life: LifeId) -> usize {
-    (0..NODES).find(|nth| self::life(*nth) == life).expect("a life of this module")
+fn number(replica_id: ReplicaId) -> usize {
+    (0..NODES).find(|nth| self::replica_id(*nth) == replica_id).expect("a replica ID of this module")
 }
 
 /// Creates a node.
@@ -53,10 +53,10 @@ pub(crate) fn start(nth: usize, sizes: Sizes, at_ms: u64) -> Node {
         cluster: "model".to_owned(),
         key_id: HashKeyId(0),
         block_bytes: 256,
-        placement_idle_ms: 3_600_000,
+        placement_ttl_ms: 3_600_000,
         expect_peers: true,
     };
-    let mut node = Node::new(config, life(nth), nth as u64, MonoTime::from_ms(at_ms), wall(at_ms));
+    let mut node = Node::new(config, replica_id(nth), nth as u64, MonoTime::from_ms(at_ms), wall(at_ms));
     node.set_sizes(sizes);
     node
 }
@@ -70,27 +70,27 @@ pub(crate) const fn wall(at_ms: u64) -> WallMs {
 #[derive(Debug, Default)]
 pub(crate) struct Outputs {
     pub(crate) frames: Vec<Frame>,
-    pub(crate) notes: Vec<Note>,
+    pub(crate) mesh_events: Vec<MeshEvent>,
     /// Index of the frame that starts a repair session.
     pub(crate) session: Option<usize>,
-    /// A closed link or a new life. The scenarios give no reason for either.
+    /// A closed link or a new replica ID. The scenarios give no reason for either.
     pub(crate) unexpected: Option<String>,
 }
 
 /// Lets a node handle one input.
 pub(crate) fn turn(node: &mut Node, at_ms: u64, input: Input, outputs: &mut Outputs) {
     node.handle(MonoTime::from_ms(at_ms), wall(at_ms), input);
-    let from = number(node.life());
+    let from = number(node.replica_id());
     while let Some(output) = node.poll_output() {
         match output {
             Output::Send { to, class, bytes } => outputs.frames.push(Frame { from, to: number(to), class, bytes }),
-            Output::Note(note) => {
-                if matches!(note, Note::RepairStarted { .. }) {
+            Output::MeshEvent(event) => {
+                if matches!(event, MeshEvent::RepairStarted { .. }) {
                     outputs.session = Some(outputs.frames.len());
                 }
-                outputs.notes.push(note);
+                outputs.mesh_events.push(event);
             }
-            Output::Close { .. } | Output::NewLife { .. } => {
+            Output::Close { .. } | Output::NewReplicaId { .. } => {
                 outputs.unexpected = Some(format!("node {from}: {output:?}"));
             }
             Output::Changed(_) | Output::Load { .. } | Output::Feed(_) => {}
@@ -131,21 +131,21 @@ impl Cluster {
 
     /// Connects two nodes.
     pub(crate) fn link(&mut self, one: usize, other: usize) {
-        self.input(one, Input::Link(Link::Up(life(other))));
-        self.input(other, Input::Link(Link::Up(life(one))));
+        self.input(one, Input::Link(Link::Up(replica_id(other))));
+        self.input(other, Input::Link(Link::Up(replica_id(one))));
         self.pump();
     }
 
     /// Breaks the link between two nodes.
     pub(crate) fn unlink(&mut self, one: usize, other: usize) {
-        self.input(one, Input::Link(Link::Down(life(other))));
-        self.input(other, Input::Link(Link::Down(life(one))));
+        self.input(one, Input::Link(Link::Down(replica_id(other))));
+        self.input(other, Input::Link(Link::Down(replica_id(one))));
     }
 
     /// Delivers all frames, including the replies.
     pub(crate) fn pump(&mut self) {
         while let Some(frame) = self.queue.pop_front() {
-            self.input(frame.to, Input::Received { from: life(frame.from), bytes: frame.bytes });
+            self.input(frame.to, Input::Received { from: replica_id(frame.from), bytes: frame.bytes });
         }
     }
 
@@ -179,7 +179,7 @@ impl Cluster {
             }
         }
         let describe = |node: &Node| {
-            let seqs: Vec<u64> = node.vector().lives().map(|(_, seq)| seq).collect();
+            let seqs: Vec<u64> = node.vector().replica_ids().map(|(_, seq)| seq).collect();
             format!("{:?} at {seqs:?} with digest {}", node.phase(), node.replica().digest())
         };
         let states: Vec<String> = self.nodes.iter().map(describe).collect();
@@ -191,7 +191,7 @@ impl Cluster {
             return Err(what.clone());
         }
         let [first, rest @ ..] = &*self.nodes else { return Ok(()) };
-        let state = NodeState::of(first.life().to_string(), first);
+        let state = NodeState::of(first.replica_id().to_string(), first);
         if rest.iter().any(|node| node.replica().expand() != state.state) {
             return Err("I1: equal clean vectors and digests, different states".to_owned());
         }

@@ -224,7 +224,7 @@ impl Model for Interleavings {
             Property::always("I4: no value decreases", |_, state: &State| state.holds("I4")),
             Property::always("I5: retired coverage does not return", |_, state: &State| state.holds("I5")),
             Property::always("I6: every block was accepted", |_, state: &State| state.holds("I6")),
-            Property::always("no life and no link ends", |_, state: &State| state.holds("link")),
+            Property::always("no replica ID and no link ends", |_, state: &State| state.holds("link")),
             Property::always("I10: the nodes converge", Self::converges),
             Property::sometimes("two nodes differ", |_, state: &State| state.differs()),
         ];
@@ -287,7 +287,7 @@ impl Hash for State {
 impl std::fmt::Debug for State {
     fn fmt(&self, out: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         for seat in &self.seats {
-            let vector = seat.state.node.vector().lives().map(|(_, seq)| seq).collect::<Vec<_>>();
+            let vector = seat.state.node.vector().replica_ids().map(|(_, seq)| seq).collect::<Vec<_>>();
             write!(out, "{:?} {vector:?} ", seat.state.node.phase())?;
         }
         write!(out, "in transit {:?}", self.routes)

@@ -1,13 +1,13 @@
-//! I5, checked against the ops: no replica covers a block that an applied floor has removed, or that was placed in an earlier
+//! I5, checked against the ops: no replica covers a block that an applied watermark has removed, or that was placed in an earlier
 //! incarnation of the worker.
 //!
-//! The simulator's check uses the floor of the replica. This check uses the floor ops, so it also finds a floor that the
+//! The simulator's check uses the watermark of the replica. This check uses the watermark ops, so it also finds a watermark that the
 //! replica has lost.
 
 use covey_crdt::change::HolderKey;
 use covey_crdt::id::Incarnation;
 use covey_crdt::op::Op;
-use covey_crdt::stamp::{Floor, Rank, Stamp};
+use covey_crdt::timestamp::{Watermark, Rank, Timestamp};
 use covey_sim::invariants::{NodeState, Violation};
 use covey_sim::oracle::Oracle;
 
@@ -18,12 +18,12 @@ pub(crate) fn check(node: &NodeState, oracle: &Oracle) -> Vec<Violation> {
     };
     for (key, (_, blocks)) in &node.state.coverage {
         let Some(record) = node.state.records.get(&key.worker) else { continue };
-        let floor = floor(node, oracle, key, &record.incarnation);
-        for (stamp, depth) in blocks.values() {
-            if (Rank { stamp: *stamp, depth: *depth }) <= floor {
-                wrong(key, "a block at or below an applied floor");
+        let watermark = watermark(node, oracle, key, &record.incarnation);
+        for (timestamp, depth) in blocks.values() {
+            if (Rank { timestamp: *timestamp, depth: *depth }) <= watermark {
+                wrong(key, "a block at or below an applied watermark");
             }
-            if !is_of(oracle, key, &record.incarnation, *stamp) {
+            if !is_of(oracle, key, &record.incarnation, *timestamp) {
                 wrong(key, "a block of an older incarnation");
             }
         }
@@ -31,18 +31,18 @@ pub(crate) fn check(node: &NodeState, oracle: &Oracle) -> Vec<Violation> {
     found
 }
 
-/// Returns the highest floor of the ops that the replica has counted.
-fn floor(node: &NodeState, oracle: &Oracle, key: &HolderKey, incarnation: &Incarnation) -> Floor {
+/// Returns the highest watermark of the ops that the replica has counted.
+fn watermark(node: &NodeState, oracle: &Oracle, key: &HolderKey, incarnation: &Incarnation) -> Watermark {
     let raises =
-        oracle.counted(&node.vector).filter_map(|op| if let Op::Floor(raise) = op { Some(raise) } else { None });
+        oracle.counted(&node.vector).filter_map(|op| if let Op::Watermark(raise) = op { Some(raise) } else { None });
     let own = raises.filter(|raise| {
         raise.worker == key.worker && raise.keyspace == key.keyspace && raise.incarnation == *incarnation
     });
-    own.map(|raise| raise.floor).max().unwrap_or(Floor::LOWEST)
+    own.map(|raise| raise.watermark).max().unwrap_or(Watermark::LOWEST)
 }
 
-/// Returns whether the touch with this stamp has this incarnation.
-fn is_of(oracle: &Oracle, key: &HolderKey, incarnation: &Incarnation, stamp: Stamp) -> bool {
+/// Returns whether the touch with this timestamp has this incarnation.
+fn is_of(oracle: &Oracle, key: &HolderKey, incarnation: &Incarnation, timestamp: Timestamp) -> bool {
     let mut touches = oracle.ops().filter_map(|op| if let Op::Touch(touch) = op { Some(touch) } else { None });
-    touches.any(|touch| touch.stamp == stamp && touch.worker == key.worker && touch.incarnation == *incarnation)
+    touches.any(|touch| touch.timestamp == timestamp && touch.worker == key.worker && touch.incarnation == *incarnation)
 }

@@ -5,7 +5,7 @@
 use std::sync::Arc;
 
 use covey_crdt::hash::BlockHash;
-use covey_crdt::id::{Incarnation, ModelName, Token, WorkerId};
+use covey_crdt::id::{Incarnation, ModelName, BootId, WorkerId};
 use covey_crdt::keyspace::{HashKeyId, Keyspace, Unit};
 use covey_mesh::input::{Input, Local};
 use covey_mesh::limits::{PUSH_DELAY_MS, SESSION_MS, Sizes};
@@ -22,7 +22,7 @@ const CAPACITY_BLOCKS: u64 = 4;
 pub(crate) enum Action {
     /// A worker accepts a chain of these blocks.
     Place(usize, &'static [u64]),
-    /// A probe finds a new token for a worker.
+    /// A probe finds a new boot ID for a worker.
     Restart(usize, &'static str),
     /// An operator resets the placements of a worker.
     Reset(usize),
@@ -181,10 +181,10 @@ pub(crate) fn inputs(node: &Node, action: Action, oracle: &mut Oracle) -> Vec<(u
             oracle.accept(&worker(nth), &incarnation, &chain);
             Local::Place { worker: worker(nth), keyspace: keyspace(), incarnation, chain }
         }
-        Action::Restart(nth, token) => Local::Probed {
+        Action::Restart(nth, boot_id) => Local::Probed {
             worker: worker(nth),
             started_at: incarnation(node, nth),
-            token: Token::new(token).expect("a valid token"),
+            boot_id: BootId::new(boot_id).expect("a valid boot ID"),
             capacity_tokens: Some(CAPACITY_BLOCKS * 64),
         },
         Action::Reset(nth) => Local::Reset { worker: worker(nth) },

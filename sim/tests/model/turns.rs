@@ -2,7 +2,7 @@
 //!
 //! Most interleavings differ in the combination of node states, not in the states of one node. Nodes are therefore stored by
 //! fingerprint, and turns by fingerprint, time and input. The fingerprint is a 128-bit hash of the node's `Debug` text, which
-//! contains every field. Lives, paths and digests are abbreviated there, but they are different in the printed part. The root
+//! contains every field. Replica IDs, paths and digests are abbreviated there, but they are different in the printed part. The root
 //! digest is included completely. The state of the random generator is not printed. It decides jitter, session numbers and the
 //! choice between several donors, so only one of these choices is explored.
 //!
@@ -15,13 +15,13 @@ use std::sync::Arc;
 use covey_crdt::digest::Digest;
 use covey_mesh::input::{Input, Link};
 use covey_mesh::node::Node;
-use covey_mesh::note::Note;
+use covey_mesh::mesh_event::MeshEvent;
 use covey_mesh::status::Phase;
 use covey_sim::invariants::{self, EngineStates, HighWater, NodeState, Violation};
 use covey_sim::oracle::Oracle;
 use xxhash_rust::xxh3::Xxh3Default;
 
-use crate::cluster::{Frame, Outputs, life, turn};
+use crate::cluster::{Frame, Outputs, replica_id, turn};
 use crate::returned;
 use crate::scenario::{Action, inputs};
 
@@ -114,10 +114,10 @@ impl Turns {
             Event::Action(_) => local.unwrap_or_default(),
             Event::Frame(number) => {
                 let frame = self.frame(number);
-                vec![(0, Input::Received { from: life(frame.from), bytes: frame.bytes.clone() })]
+                vec![(0, Input::Received { from: replica_id(frame.from), bytes: frame.bytes.clone() })]
             }
             Event::Reconnect(peer) => {
-                [Link::Down(life(peer)), Link::Up(life(peer))].map(|link| (0, Input::Link(link))).to_vec()
+                [Link::Down(replica_id(peer)), Link::Up(replica_id(peer))].map(|link| (0, Input::Link(link))).to_vec()
             }
         };
         let (mut node, mut at, mut outputs) = (before.node.clone(), at_ms, Outputs::default());
@@ -132,12 +132,12 @@ impl Turns {
         let unexpected = outputs.unexpected.map(|what| Violation { invariant: "link", what });
         let (state, mut violations) = self.store(node, oracle);
         violations.extend(decreased.into_iter().chain(unexpected));
-        let has = |is: fn(&Note) -> bool| outputs.notes.iter().any(is);
+        let has = |is: fn(&MeshEvent) -> bool| outputs.mesh_events.iter().any(is);
         let done = Arc::new(Turn {
             state,
             at_ms: at,
-            is_repaired: has(|note| matches!(note, Note::RepairDone { .. })),
-            is_aborted: has(|note| matches!(note, Note::RepairAborted { .. })),
+            is_repaired: has(|event| matches!(event, MeshEvent::RepairDone { .. })),
+            is_aborted: has(|event| matches!(event, MeshEvent::RepairAborted { .. })),
             violations: violations.into(),
             sent: outputs.frames.into_iter().map(|frame| self.number(frame)).collect(),
         });
@@ -151,7 +151,7 @@ impl Turns {
         if let Some(known) = self.states.get(&fingerprint) {
             return (Arc::clone(known), Vec::new());
         }
-        let content = NodeState::of(node.life().to_string(), &node);
+        let content = NodeState::of(node.replica_id().to_string(), &node);
         let mut violations = returned::check(&content, oracle);
         if !node.replica().is_consistent() {
             let what = format!("{}: an incremental digest or count differs from a recomputed one", content.name);
@@ -174,7 +174,7 @@ impl Turns {
 }
 
 fn record(oracle: &mut Arc<Oracle>, before: &Node, after: &Node) {
-    if after.vector().seq(after.life()) != before.vector().seq(before.life()) {
+    if after.vector().seq(after.replica_id()) != before.vector().seq(before.replica_id()) {
         Arc::make_mut(oracle).record(after);
     }
 }

@@ -18,7 +18,7 @@ fn plan(redial_ms: (u64, u64)) -> Plan {
 fn a_mesh_that_does_not_converge_in_time_violates_i10() {
     let sound = run(&plan((700, 1_300)));
     assert!(sound.violations.is_empty() && sound.converged_ms.is_some(), "{:?}", sound.violations);
-    let apart = run(&plan((60_000, 60_000)));
-    let first = apart.violations.first().expect("the groups do not connect again");
+    let partitioned = run(&plan((60_000, 60_000)));
+    let first = partitioned.violations.first().expect("the groups do not connect again");
     assert!(first.invariant == "I10" && first.what.contains("differ"), "{first:?}");
 }

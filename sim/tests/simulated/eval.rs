@@ -1,23 +1,23 @@
-//! Comparison of routing methods: Covey has nearly the figures of exact knowledge and better ones than the others.
+//! Comparison of routing methods: Covey has nearly the results of exact knowledge and better ones than the others.
 
-use covey_sim::eval::{Arm, Fault, FaultKind, Figures, FleetConfig, Request, Setting, Shape, play, sessions};
+use covey_sim::eval::{Arm, Fault, FaultKind, Results, FleetConfig, Request, Setting, Shape, play, sessions};
 
 const FLEET: FleetConfig =
     FleetConfig { workers: 12, cache_tokens: 120_000, prefill_tokens_per_s: 10_000, block_tokens: 64 };
 
-fn played(arm: Arm, trace: &[Request], gateways: usize) -> Figures {
+fn played(arm: Arm, trace: &[Request], gateways: usize) -> Results {
     play(arm, trace, FLEET, &Setting { seed: 7, gateways, ..Setting::default() })
 }
 
 #[test]
-fn eight_gateways_have_nearly_the_figures_of_exact_knowledge() {
+fn eight_gateways_have_nearly_the_results_of_exact_knowledge() {
     let trace = sessions(&Shape::AGENTIC, 20.0, 30.0, 64, 7);
     let exact = played(Arm::ExactP2c, &trace, 8);
     for arm in [Arm::Covey, Arm::CoveyEvents] {
         let covey = played(arm, &trace, 8);
         assert!(covey.hit >= 0.985 * exact.hit, "{arm:?}: {} and {}", covey.hit, exact.hit);
         assert!(covey.ttft_mean_s <= 1.15 * exact.ttft_mean_s, "{arm:?}: {covey:?}");
-        let mesh = covey.mesh.clone().expect("figures of a mesh");
+        let mesh = covey.mesh.clone().expect("results of a mesh");
         assert_eq!((covey.degraded, mesh.diverged_holders), (0, 0), "{arm:?}");
         assert!(mesh.propagation_p99_ms <= 10 && mesh.bytes_per_gateway_per_s > 0.0, "{mesh:?}");
         let alone = played(arm, &trace, 1);
@@ -28,7 +28,7 @@ fn eight_gateways_have_nearly_the_figures_of_exact_knowledge() {
     }
     let own = played(Arm::PerGateway, &trace, 8);
     assert!(own.followup_cached_share < exact.followup_cached_share - 0.1, "the mesh has an effect: {own:?}");
-    assert_eq!(played(Arm::Covey, &trace, 8), played(Arm::Covey, &trace, 8), "equal seeds give equal figures");
+    assert_eq!(played(Arm::Covey, &trace, 8), played(Arm::Covey, &trace, 8), "equal seeds give equal results");
 }
 
 /// The indexes of these pickers contain blocks that the workers have evicted.
@@ -37,8 +37,8 @@ fn pickers_that_send_placements_at_intervals_find_less_than_covey_in_full_caches
     let trace = sessions(&Shape::AGENTIC, 14.4, 30.0, 64, 7);
     let fleet = FleetConfig { cache_tokens: 15_000, ..FLEET };
     let [covey, syncer, own] = [Arm::Covey, Arm::PeerSyncer, Arm::PerGateway].map(|arm| {
-        let figures = play(arm, &trace, fleet, &Setting { seed: 7, gateways: 8, ..Setting::default() });
-        figures.followup_cached_share
+        let results = play(arm, &trace, fleet, &Setting { seed: 7, gateways: 8, ..Setting::default() });
+        results.followup_cached_share
     });
     assert!(syncer > own + 0.1, "the updates arrive: {syncer} and {own}");
     assert!(covey > syncer + 0.01, "{covey} and {syncer}");
@@ -67,33 +67,33 @@ fn replicas_are_equal_after_an_isolation() {
         fault: Some(Fault { kind: FaultKind::Isolated, from_us: 10_000_000, to_us: 25_000_000 }),
     };
     for arm in [Arm::Covey, Arm::CoveyEvents] {
-        let figures = play(arm, &trace, FLEET, &setting);
-        assert_eq!(figures.mesh.expect("figures of a mesh").diverged_holders, 0, "{arm:?}");
-        assert_eq!(figures.degraded, 0, "an isolated gateway uses its own replica");
+        let results = play(arm, &trace, FLEET, &setting);
+        assert_eq!(results.mesh.expect("results of a mesh").diverged_holders, 0, "{arm:?}");
+        assert_eq!(results.degraded, 0, "an isolated gateway uses its own replica");
     }
 }
 
 #[test]
-fn isolated_gateways_have_better_figures_than_gateways_without_a_mesh() {
+fn isolated_gateways_have_better_results_than_gateways_without_a_mesh() {
     let trace = sessions(&Shape::AGENTIC, 22.0, 60.0, 64, 5);
     let alone = played(Arm::PerGateway, &trace, 8);
-    let apart = played(Arm::CoveyIsolated, &trace, 8);
-    assert!(apart.followup_cached_share > alone.followup_cached_share + 0.05, "{apart:?} and {alone:?}");
-    assert!(apart.ttft_mean_s <= alone.ttft_mean_s, "{apart:?} and {alone:?}");
+    let partitioned = played(Arm::CoveyIsolated, &trace, 8);
+    assert!(partitioned.followup_cached_share > alone.followup_cached_share + 0.05, "{partitioned:?} and {alone:?}");
+    assert!(partitioned.ttft_mean_s <= alone.ttft_mean_s, "{partitioned:?} and {alone:?}");
 }
 
 #[test]
-fn a_replaced_gateway_has_the_figures_of_the_others_from_its_first_requests() {
+fn a_replaced_gateway_has_the_results_of_the_others_from_its_first_requests() {
     let trace = sessions(&Shape::AGENTIC, 20.0, 40.0, 64, 3);
     let fault = Fault { kind: FaultKind::Replaced, from_us: 15_000_000, to_us: 35_000_000 };
     let setting = Setting { seed: 3, gateways: 4, fault: Some(fault) };
     for arm in [Arm::Covey, Arm::CoveyEvents] {
-        let figures = play(arm, &trace, FLEET, &setting);
-        let shares = figures.during_fault.expect("a fault");
+        let results = play(arm, &trace, FLEET, &setting);
+        let shares = results.during_fault.expect("a fault");
         assert!(shares.affected > shares.others - 0.03, "{arm:?}: {shares:?}");
         assert!(shares.affected_at_start > shares.others - 0.1, "{arm:?}: {shares:?}");
-        assert_eq!((figures.degraded, figures.mesh.expect("figures of a mesh").diverged_holders), (0, 0), "{arm:?}");
-        assert_eq!(figures.requests, trace.len());
+        assert_eq!((results.degraded, results.mesh.expect("results of a mesh").diverged_holders), (0, 0), "{arm:?}");
+        assert_eq!(results.requests, trace.len());
     }
     let own = play(Arm::PerGateway, &trace, FLEET, &setting).during_fault.expect("a fault");
     assert!(own.affected_at_start < own.others - 0.1, "a gateway without a mesh starts with an empty index: {own:?}");
@@ -112,14 +112,14 @@ fn the_quick_suite_is_within_its_limits() {
     let text = String::from_utf8_lossy(&output.stdout);
     assert!(output.status.success() && !text.contains("missed:"), "{text}");
     let json: serde_json::Value = serde_json::from_slice(&std::fs::read(file).expect("the file exists")).expect("JSON");
-    let legs = json["legs"].as_array().expect("legs");
+    let scenarios = json["scenarios"].as_array().expect("scenarios");
     let share = |arm: &str, gateways: u64| {
-        let leg =
-            legs.iter().find(|leg| leg["arm"] == arm && leg["gateways"] == gateways && leg["trace"] == "agentic 611/s");
-        leg.and_then(|leg| leg["followup_cached_share"].as_f64()).unwrap_or_else(|| panic!("no {arm} at {gateways}"))
+        let scenario =
+            scenarios.iter().find(|scenario| scenario["arm"] == arm && scenario["gateways"] == gateways && scenario["trace"] == "agentic 611/s");
+        scenario.and_then(|scenario| scenario["followup_cached_share"].as_f64()).unwrap_or_else(|| panic!("no {arm} at {gateways}"))
     };
     assert!((share("covey", 8) - share("covey", 1)).abs() <= 0.005 && share("covey", 8) >= share("shared-tier", 8));
     assert!(share("per-gateway", 8) < share("covey", 8) - 0.2, "the suite would detect a mesh without effect");
     let names = ["agentic 611/s isolated", "agentic 611/s replaced"];
-    assert_eq!(names.map(|name| legs.iter().filter(|leg| leg["trace"] == name).count()), [2, 4], "{text}");
+    assert_eq!(names.map(|name| scenarios.iter().filter(|scenario| scenario["trace"] == name).count()), [2, 4], "{text}");
 }

@@ -5,7 +5,7 @@
 
 mod converge;
 mod eval;
-mod legs;
+mod scenarios;
 mod regressions;
 mod swarm;
 mod trace;

@@ -12,7 +12,7 @@ fn five_hundred_seeds_have_no_violation_and_take_every_rare_path() {
     let report = swarm(0..500, 2, |_, _| {});
     assert!(report.failures.is_empty(), "{} seeds failed: {:?}", report.failures.len(), report.failures);
     assert_eq!((report.seeds, report.twice), (500, 10), "2 % run twice");
-    assert!(report.marks_missing().is_empty(), "missing: {:?}; present: {:?}", report.marks_missing(), report.marks);
+    assert!(report.counters_missing().is_empty(), "missing: {:?}; present: {:?}", report.counters_missing(), report.coverage_counters);
     assert!(report.events_per_cpu_s() > 0.0 && report.ops_per_seed_median() > 0);
 }
 

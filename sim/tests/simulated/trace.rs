@@ -31,7 +31,7 @@ fn every_event_is_described_and_its_cause_is_an_earlier_event() {
     for word in ["frame", "Timer", "Start", "Dial", "Request", "ProbeReply(ProbeReply", "Load", "Check", "Recovery"] {
         assert!(words.contains(word), "{word} is missing: {words:?}");
     }
-    assert!(steps.0.iter().any(|step| step.to_string().contains("[gw-0: Clean]")), "notes are included");
+    assert!(steps.0.iter().any(|step| step.to_string().contains("[gw-0: Clean]")), "mesh events are included");
 }
 
 #[test]

@@ -1,35 +1,35 @@
-//! Cutting a holder's coverage to the capacity of its worker, least recent blocks first, and raising its floor.
+//! Cutting a holder's coverage to the capacity of its worker, least recent blocks first, and raising its watermark.
 //!
 //! The cut depends on the touches only, not on their order, so all replicas cut the same blocks.
 //!
-//! Not here: touches (`placed`). Upholds I2, I4 (floor), I5 (floor).
+//! Not here: touches (`placed`). Upholds I2, I4 (watermark), I5 (watermark).
 
 use super::{Mark, Placed, Segment, Segments, segment};
 use crate::lattice::Merged;
-use crate::plant::{Plant, planted};
-use crate::stamp::{Floor, Rank, Stamp};
+use crate::mutant::{Mutant, is_active};
+use crate::timestamp::{Watermark, Rank, Timestamp};
 use crate::state::address::{RunId, Tip};
 use crate::state::shared::Shared;
 
 impl Placed {
-    /// Raises the floor. Blocks at or below it are removed.
-    pub(crate) fn raise_floor(&mut self, shared: &mut Shared, floor: Floor) -> Merged {
-        if floor <= self.floor {
+    /// Raises the watermark. Blocks at or below it are removed.
+    pub(crate) fn raise_watermark(&mut self, shared: &mut Shared, watermark: Watermark) -> Merged {
+        if watermark <= self.watermark {
             return Merged::Unchanged;
         }
-        self.floor = floor;
-        while let Some(stamp) = self.oldest().filter(|stamp| *stamp < floor.stamp) {
-            let segments = self.take_oldest(stamp);
+        self.watermark = watermark;
+        while let Some(timestamp) = self.oldest().filter(|timestamp| *timestamp < watermark.timestamp) {
+            let segments = self.take_oldest(timestamp);
             self.trim(shared, segments, 0);
         }
-        let segments = self.take_oldest(floor.stamp);
-        self.trim(shared, segments, floor.depth.saturating_sub(1));
+        let segments = self.take_oldest(watermark.timestamp);
+        self.trim(shared, segments, watermark.depth.saturating_sub(1));
         Merged::Changed
     }
 
     /// Sets the capacity to `capacity` blocks if that is less than now.
     pub(crate) fn shrink(&mut self, shared: &mut Shared, capacity: u32) -> Merged {
-        if capacity >= self.capacity && !planted(Plant::CapacityGrows) {
+        if capacity >= self.capacity && !is_active(Mutant::CapacityGrows) {
             return Merged::Unchanged;
         }
         self.capacity = capacity;
@@ -37,21 +37,21 @@ impl Placed {
         Merged::Changed
     }
 
-    /// Raises the floor to the rank of the first block that does not fit.
+    /// Raises the watermark to the rank of the first block that does not fit.
     pub(super) fn cut_to_capacity(&mut self, shared: &mut Shared) {
         while self.blocks > self.capacity {
-            let stamp = self.oldest().expect("covered blocks belong to segments");
-            let segments = self.take_oldest(stamp);
+            let timestamp = self.oldest().expect("covered blocks belong to segments");
+            let segments = self.take_oldest(timestamp);
             let keep = depth_without(&segments, self.blocks - self.capacity);
-            self.floor = self.floor.max(Rank { stamp, depth: keep + 1 });
+            self.watermark = self.watermark.max(Rank { timestamp, depth: keep + 1 });
             self.trim(shared, segments, keep);
         }
     }
 
-    /// Removes and returns the segments of a stamp, in the order of their path ids. No stamp is older, so they need no search.
-    fn take_oldest(&mut self, stamp: Stamp) -> Segments {
+    /// Removes and returns the segments of a timestamp, in the order of their path ids. No timestamp is older, so they need no search.
+    fn take_oldest(&mut self, timestamp: Timestamp) -> Segments {
         let mut taken = Segments::new();
-        while let Some(entry) = self.segments.first_entry().filter(|entry| entry.key().0 == stamp) {
+        while let Some(entry) = self.segments.first_entry().filter(|entry| entry.key().0 == timestamp) {
             let (key, span) = entry.remove_entry();
             taken.push(segment((&key, &span)));
         }
@@ -59,13 +59,13 @@ impl Placed {
         taken
     }
 
-    /// Puts the segments of the least recent stamp back, without the blocks that are deeper than `keep`.
+    /// Puts the segments of the least recent timestamp back, without the blocks that are deeper than `keep`.
     fn trim(&mut self, shared: &mut Shared, mut segments: Segments, keep: u32) {
         // In the order of path ids, because the last path owns the shared blocks.
         for segment in segments.iter_mut().filter(|segment| segment.tip.depth > keep) {
             let keep = keep.max(segment.start - 1);
             for (run, depths) in shared.chains.descend(keep, segment.end) {
-                self.lower(shared, run, segment.stamp, depths.start);
+                self.lower(shared, run, segment.timestamp, depths.start);
             }
             segment.end = shared.chains.ancestor(segment.end, keep);
             // Most segments are removed completely and need no path id.
@@ -74,15 +74,15 @@ impl Placed {
         self.put_segments(&shared.chains, segments);
     }
 
-    /// Reduces the coverage of a run to the depth `end`. Its last mark carries `stamp`.
-    fn lower(&mut self, shared: &mut Shared, run: RunId, stamp: Stamp, end: u32) {
+    /// Reduces the coverage of a run to the depth `end`. Its last mark carries `timestamp`.
+    fn lower(&mut self, shared: &mut Shared, run: RunId, timestamp: Timestamp, end: u32) {
         let marks = self.marks.get_mut(&run).expect("a segment has a mark in each run of its path");
         let last = marks.pop().expect("a run without marks has no entry");
-        assert_eq!(last.stamp, stamp, "only the least recent blocks of a run are removed");
+        assert_eq!(last.timestamp, timestamp, "only the least recent blocks of a run are removed");
         let above = marks.last().map_or(shared.chains.start(run), |mark| mark.end);
         let end = end.max(above);
         if end > above {
-            marks.push(Mark { end, stamp });
+            marks.push(Mark { end, timestamp });
         }
         if marks.is_empty() {
             self.marks.remove(&run);
@@ -91,7 +91,7 @@ impl Placed {
     }
 }
 
-/// Returns the depth up to which the blocks of one stamp remain when the deepest `excess` of them are removed. Blocks of
+/// Returns the depth up to which the blocks of one timestamp remain when the deepest `excess` of them are removed. Blocks of
 /// equal depth have equal rank, so they are removed together.
 fn depth_without(segments: &[Segment], excess: u32) -> u32 {
     if let [one] = segments {

@@ -2,7 +2,7 @@
 import { font, fit, surface, type Surface } from '../canvas';
 import { TextTable, el, setText } from '../dom';
 import { duration, signed } from '../format';
-import type { MeshFrame } from '../frame';
+import type { MeshSnapshot } from '../snapshot';
 import { STALE_MS } from '../order';
 import { Panel, type Scene } from '../panel';
 import { theme } from '../theme';
@@ -34,16 +34,16 @@ export class Clocks extends Panel {
 
   protected paint(scene: Scene): string | null {
     this.scene = scene;
-    const { frame, order, entry } = scene;
+    const { snapshot, order, entry } = scene;
     const width = this.body.clientWidth;
     if (width === 0) return null;
-    if (entry.thin) return 'This frame is too old: its tables are not stored any more.';
-    const present = order.filter((at) => !frame.gateways[at]?.left);
-    const shown = worstClocks(frame, present);
+    if (entry.thin) return 'This snapshot is too old: its tables are not stored any more.';
+    const present = order.filter((at) => !snapshot.gateways[at]?.left);
+    const shown = worstClocks(snapshot, present);
     this.rest.hidden = shown.length === present.length;
     setText(this.rest, `${present.length - shown.length} gateways with smaller offsets are only in the table.`);
-    const all = shown.map((at) => estimates(frame, at));
-    const own = shown.map((at) => frame.gateways[at]?.clock_ahead_ms ?? null);
+    const all = shown.map((at) => estimates(snapshot, at));
+    const own = shown.map((at) => snapshot.gateways[at]?.clock_ahead_ms ?? null);
     if (all.every((list) => list.length === 0) && own.every((ms) => ms === null)) return 'There are no measurements yet.';
     const reach = niceReach(Math.max(...all.flat().map(({ ms, half_ms }) => Math.abs(ms) + half_ms), ...own.map((ms) => Math.abs(ms ?? 0)), 0.5));
     const row = shown.length <= 12 ? 24 : shown.length <= 24 ? 16 : 11;
@@ -51,8 +51,8 @@ export class Clocks extends Panel {
     const [left, right] = [width < 420 ? 66 : 96, width - (width < 420 ? 120 : 152)];
     const x = (ms: number): number => left + ((ms / reach + 1) / 2) * (right - left);
     this.grid(on, x, reach, shown.length * row, left, right);
-    shown.forEach((at, place) => this.row(on, frame, at, all[place] ?? [], x, place * row + row / 2, row, left, right));
-    this.canvas.setAttribute('aria-label', `Clock offsets. ${shown.map((at) => this.describe(frame, at)).join('; ')}`);
+    shown.forEach((at, place) => this.row(on, snapshot, at, all[place] ?? [], x, place * row + row / 2, row, left, right));
+    this.canvas.setAttribute('aria-label', `Clock offsets. ${shown.map((at) => this.describe(snapshot, at)).join('; ')}`);
     this.table.draw();
     return null;
   }
@@ -78,9 +78,9 @@ export class Clocks extends Panel {
     context.setLineDash([]);
   }
 
-  private row({ context }: Surface, frame: MeshFrame, at: number, list: Estimate[], x: (ms: number) => number, y: number, row: number, left: number, right: number): void {
+  private row({ context }: Surface, snapshot: MeshSnapshot, at: number, list: Estimate[], x: (ms: number) => number, y: number, row: number, left: number, right: number): void {
     const colours = theme();
-    const gateway = frame.gateways[at];
+    const gateway = snapshot.gateways[at];
     if (!gateway) return;
     const clock = gateway.clock;
     const colour = clock === 'ahead' ? colours.bad : clock === 'behind' ? colours.warn : colours.accent;
@@ -114,17 +114,17 @@ export class Clocks extends Panel {
     context.fillText(fit(context, `${value} ${clock === null ? 'unknown' : clock === 'good' ? '' : clock}${isOld ? ' (old)' : ''}`, context.canvas.clientWidth - right - 10), right + 10, y);
   }
 
-  private describe(frame: MeshFrame, at: number): string {
-    const gateway = frame.gateways[at];
+  private describe(snapshot: MeshSnapshot, at: number): string {
+    const gateway = snapshot.gateways[at];
     return gateway ? `${gateway.name} ${gateway.clock ?? 'unknown'} ${gateway.clock_ahead_ms === null ? '' : signed(gateway.clock_ahead_ms)}` : '';
   }
 
   private text(): { head: string[]; rows: string[][] } {
     if (!this.scene) return { head: [], rows: [] };
-    const { frame, order } = this.scene;
+    const { snapshot, order } = this.scene;
     const rows = order.map((at) => {
-      const gateway = frame.gateways[at];
-      const others = estimates(frame, at).map(({ from, ms, half_ms }) => `${from}: ${signed(ms)} ± ${duration(half_ms)}`).join(', ');
+      const gateway = snapshot.gateways[at];
+      const others = estimates(snapshot, at).map(({ from, ms, half_ms }) => `${from}: ${signed(ms)} ± ${duration(half_ms)}`).join(', ');
       return [gateway?.name ?? '', gateway?.clock ?? 'unknown', gateway?.clock_ahead_ms == null ? '–' : signed(gateway.clock_ahead_ms), others || '–'];
     });
     return { head: ['gateway', 'clock', 'offset from the median', 'measured by others'], rows };
@@ -132,8 +132,8 @@ export class Clocks extends Panel {
 }
 
 /** Returns the measurements of a gateway's clock by the others, converted to offsets from the median. */
-export function estimates(frame: MeshFrame, of: number): Estimate[] {
-  return frame.gateways.flatMap((from, at) => {
+export function estimates(snapshot: MeshSnapshot, of: number): Estimate[] {
+  return snapshot.gateways.flatMap((from, at) => {
     const cell = at === of ? null : (from.sees[of] ?? null);
     if (!cell || cell[5] === null || from.clock_ahead_ms === null) return [];
     return [{ from: from.name, ms: cell[5] + from.clock_ahead_ms, half_ms: (cell[4] ?? 0) / 2000 }];
@@ -146,10 +146,10 @@ function halfOf(list: Estimate[]): number | null {
 }
 
 /** Returns the gateways with the largest offsets. */
-function worstClocks(frame: MeshFrame, present: number[]): number[] {
+function worstClocks(snapshot: MeshSnapshot, present: number[]): number[] {
   if (present.length <= SHOWN_MAX) return present;
   const wrong = (at: number): number => {
-    const gateway = frame.gateways[at];
+    const gateway = snapshot.gateways[at];
     return (gateway?.clock === 'good' || gateway?.clock === null ? 0 : 1e12) + Math.abs(gateway?.clock_ahead_ms ?? 0);
   };
   const kept = new Set([...present].sort((a, b) => wrong(b) - wrong(a)).slice(0, SHOWN_MAX));

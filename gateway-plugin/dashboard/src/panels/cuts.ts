@@ -37,7 +37,7 @@ export class Cuts extends TimePanel {
     this.worst.hidden = mismatches.length === 0;
     if (mismatches.length > 0) setText(this.worst, `${mismatches.length} mismatch${mismatches.length > 1 ? 'es' : ''} in this window. This is a defect: ${mismatches[mismatches.length - 1]?.text}`);
     const known = entries.some(({ derived }) => derived.frontier_ms !== null);
-    if (!known && mismatches.length === 0) return entry.frame.workers.length === 0 ? 'There are no workers.' : 'There were no cuts: all caches have room, or their capacities are unknown.';
+    if (!known && mismatches.length === 0) return entry.snapshot.workers.length === 0 ? 'There are no workers.' : 'There were no cuts: all caches have room, or their capacities are unknown.';
     this.ticks(scene, width, entries);
     setText(this.total, cuts === 0 ? 'none in this window' : `${cuts} in this window`);
     const list = points(store, window.from_ms, window.to_ms);
@@ -47,7 +47,7 @@ export class Cuts extends TimePanel {
   }
 
   private ticks(scene: Scene, width: number, entries: Entry[]): void {
-    const gateways = scene.frame.gateways.filter(({ left }) => !left);
+    const gateways = scene.snapshot.gateways.filter(({ left }) => !left);
     const names = order(gateways).map((at) => gateways[at]?.name ?? '').sort((a, b) => a.localeCompare(b, 'en', { numeric: true }));
     const lane = names.length <= 8 ? 15 : names.length <= 16 ? 10 : Math.max(2, Math.floor(128 / names.length));
     const bottom = names.length * lane + 4;

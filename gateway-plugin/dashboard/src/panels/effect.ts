@@ -37,11 +37,11 @@ export class Effect extends TimePanel {
   }
 
   protected paint(scene: Scene): string | null {
-    const { store, window, frame, entry, cursor } = scene;
+    const { store, window, snapshot, entry, cursor } = scene;
     const width = this.plot.clientWidth;
     if (width === 0) return null;
     const list = points(store, window.from_ms, window.to_ms);
-    if (frame.gateways.every(({ effect }) => effect === null) && !list.some(({ entry: at }) => at?.derived.effect)) return 'There are no routing results.';
+    if (snapshot.gateways.every(({ effect }) => effect === null) && !list.some(({ entry: at }) => at?.derived.effect)) return 'There are no routing results.';
     const times = list.map(({ t_ms }) => t_ms);
     const prompt = ({ derived }: Entry): number => derived.effect?.prompt_tokens ?? 0;
     const cached = ({ derived }: Entry): number => derived.effect?.cached_tokens ?? 0;

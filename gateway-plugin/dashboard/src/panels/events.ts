@@ -1,7 +1,7 @@
 // The event log. A click on an event moves the time cursor.
 import { el, setText } from '../dom';
 import { moment } from '../format';
-import type { EventView } from '../frame';
+import type { EventView } from '../snapshot';
 import { Panel, type Scene } from '../panel';
 import type { Seek } from '../timepanel';
 

@@ -3,8 +3,8 @@
 import { font, fit, groupFill, hatch, surface, type Surface } from '../canvas';
 import { TextTable, el, setText, svg } from '../dom';
 import { count, duration, signed, tiny } from '../format';
-import type { Cell, MeshFrame } from '../frame';
-import { STALE_MS, isCurrent, isSilent, link } from '../order';
+import type { Cell, MeshSnapshot } from '../snapshot';
+import { STALE_MS, isCurrent, isUnreachable, link } from '../order';
 import { Panel, type Scene } from '../panel';
 import { groupColour, groupLetter, lackColour, theme } from '../theme';
 
@@ -36,7 +36,7 @@ export class Matrix extends Panel {
 
   constructor() {
     super('matrix', 'Divergence', 'The colour shows how many ops of the column the gateway of the row is missing.');
-    this.legend.append(el('span', {}, 'missing ops'), this.scaleBar, key('hatched', 'no data'), key('oneway', 'one way'), key('unlinked', 'not connected'), key('silent', 'silent'));
+    this.legend.append(el('span', {}, 'missing ops'), this.scaleBar, key('hatched', 'no data'), key('oneway', 'one way'), key('unlinked', 'not connected'), key('unreachable', 'unreachable'));
     this.body.append(this.stage, this.detail, this.table.root);
     this.canvas.addEventListener('pointermove', (event) => this.look(this.under(event)));
     this.canvas.addEventListener('pointerleave', () => { if (!this.pinned) this.look(null); });
@@ -74,9 +74,9 @@ export class Matrix extends Panel {
 
   protected paint(scene: Scene): string | null {
     this.scene = scene;
-    const { frame, entry } = scene;
-    if (frame.gateways.length === 0) return 'There are no gateways yet.';
-    if (entry.thin) return 'This frame is too old: its tables are not stored any more.';
+    const { snapshot, entry } = scene;
+    if (snapshot.gateways.length === 0) return 'There are no gateways yet.';
+    if (entry.thin) return 'This snapshot is too old: its tables are not stored any more.';
     const width = this.body.clientWidth;
     if (width === 0) return null;
     this.layout = this.measure(scene, width);
@@ -85,49 +85,49 @@ export class Matrix extends Panel {
     this.cells(on, scene);
     this.labels(on, scene);
     this.outline(on);
-    this.bar(worst(frame));
-    setText(this.detail, this.chosen ? this.describe(frame, scene.order, this.chosen) : summary(frame));
-    this.canvas.setAttribute('aria-label', `Divergence matrix of ${frame.gateways.length} gateways. ${summary(frame)}`);
+    this.bar(worst(snapshot));
+    setText(this.detail, this.chosen ? this.describe(snapshot, scene.order, this.chosen) : summary(snapshot));
+    this.canvas.setAttribute('aria-label', `Divergence matrix of ${snapshot.gateways.length} gateways. ${summary(snapshot)}`);
     this.table.draw();
     return null;
   }
 
   private measure(scene: Scene, width: number): Layout {
-    const { frame, order } = scene;
+    const { snapshot, order } = scene;
     const n = order.length;
     const context = this.canvas.getContext('2d');
     let longest = 30;
     if (context) {
       context.font = font(12);
-      for (const { name } of frame.gateways) longest = Math.max(longest, context.measureText(name).width);
+      for (const { name } of snapshot.gateways) longest = Math.max(longest, context.measureText(name).width);
     }
     const left = Math.min(longest + 14, width * 0.3, 130);
-    const breaks = order.filter((at, place) => place > 0 && frame.gateways[at]?.group !== frame.gateways[order[place - 1] ?? at]?.group).length;
+    const breaks = order.filter((at, place) => place > 0 && snapshot.gateways[at]?.group !== snapshot.gateways[order[place - 1] ?? at]?.group).length;
     const gap = n > 24 ? 3 : 6;
     const cell = Math.max(4, Math.min(width > 700 ? 88 : n > 4 ? Math.max(20, Math.min(54, 400 / n)) : 64, Math.floor((width - left - breaks * gap - 2) / n)));
     const at: number[] = [];
     let offset = 0;
     order.forEach((gateway, place) => {
-      if (place > 0 && frame.gateways[gateway]?.group !== frame.gateways[order[place - 1] ?? gateway]?.group) offset += gap;
+      if (place > 0 && snapshot.gateways[gateway]?.group !== snapshot.gateways[order[place - 1] ?? gateway]?.group) offset += gap;
       at.push(offset);
       offset += cell;
     });
     return { left, top: cell >= 46 ? 24 : Math.min(longest + 10, 90), cell, at, side: offset };
   }
 
-  private cells({ context }: Surface, { frame, order }: Scene): void {
+  private cells({ context }: Surface, { snapshot, order }: Scene): void {
     const { left, top, cell, at } = this.layout;
-    const most = worst(frame);
+    const most = worst(snapshot);
     const inset = cell >= 12 ? 1 : 0.5;
     order.forEach((row, y) => order.forEach((column, x) => {
       const [px, py, size] = [left + (at[x] ?? 0) + inset, top + (at[y] ?? 0) + inset, cell - 2 * inset];
-      if (row === column) this.own(context, frame, row, px, py, size);
-      else this.cell(context, frame, row, column, px, py, size, most);
+      if (row === column) this.own(context, snapshot, row, px, py, size);
+      else this.cell(context, snapshot, row, column, px, py, size, most);
     }));
   }
 
-  private own(context: CanvasRenderingContext2D, frame: MeshFrame, at: number, x: number, y: number, size: number): void {
-    const gateway = frame.gateways[at];
+  private own(context: CanvasRenderingContext2D, snapshot: MeshSnapshot, at: number, x: number, y: number, size: number): void {
+    const gateway = snapshot.gateways[at];
     const group = gateway?.left ? null : (gateway?.group ?? null);
     context.fillStyle = group === null ? hatch() : groupFill(group);
     context.beginPath();
@@ -138,10 +138,10 @@ export class Matrix extends Panel {
     plate(context, letter, x + size / 2, y + size / 2, Math.min(15, size * 0.55) * (letter === 'left' ? 0.75 : 1), group);
   }
 
-  private cell(context: CanvasRenderingContext2D, frame: MeshFrame, row: number, column: number, x: number, y: number, size: number, most: number): void {
-    const cell = frame.gateways[row]?.sees[column] ?? null;
+  private cell(context: CanvasRenderingContext2D, snapshot: MeshSnapshot, row: number, column: number, x: number, y: number, size: number, most: number): void {
+    const cell = snapshot.gateways[row]?.sees[column] ?? null;
     const lag = cell?.[2] ?? null;
-    const old = !isCurrent(frame.gateways[row], cell);
+    const old = !isCurrent(snapshot.gateways[row], cell);
     const colours = theme();
     let ink = colours.muted;
     if (lag === null) {
@@ -162,7 +162,7 @@ export class Matrix extends Panel {
       context.fillStyle = old ? colours.muted : ink;
       context.fillText(tiny(lag), x + size / 2, y + size / 2 + 0.5);
     }
-    this.linkMark(context, link(frame, row, column), cell, x, y, size, ink);
+    this.linkMark(context, link(snapshot, row, column), cell, x, y, size, ink);
   }
 
   private linkMark(context: CanvasRenderingContext2D, kind: string, cell: Cell | null, x: number, y: number, size: number, ink: string): void {
@@ -174,7 +174,7 @@ export class Matrix extends Panel {
       if (size < 16) return;
       // An arrow from the side that can send.
       arrow(context, x + size - 6, y + 7, kind === 'out' ? 1 : -1, colours.bad);
-    } else if (isSilent(cell) && size >= 8) {
+    } else if (isUnreachable(cell) && size >= 8) {
       context.strokeStyle = ink;
       context.lineWidth = 1.4;
       context.beginPath();
@@ -194,12 +194,12 @@ export class Matrix extends Panel {
     }
   }
 
-  private labels({ context }: Surface, { frame, order }: Scene): void {
+  private labels({ context }: Surface, { snapshot, order }: Scene): void {
     const { left, top, cell, at } = this.layout;
     const colours = theme();
     const every = Math.max(1, Math.ceil(11 / cell));
     order.forEach((gateway, place) => {
-      const view = frame.gateways[gateway];
+      const view = snapshot.gateways[gateway];
       const isLooked = this.chosen !== null && (this.chosen[0] === place || this.chosen[1] === place);
       if (!view || (place % every !== 0 && !isLooked)) return;
       const middle = (at[place] ?? 0) + cell / 2;
@@ -252,48 +252,48 @@ export class Matrix extends Panel {
     context.fillText(label, room + 16, height / 2 + 0.5);
   }
 
-  private describe(frame: MeshFrame, order: number[], [y, x]: [number, number]): string {
+  private describe(snapshot: MeshSnapshot, order: number[], [y, x]: [number, number]): string {
     const [row, column] = [order[y] ?? 0, order[x] ?? 0];
-    const [one, other] = [frame.gateways[row], frame.gateways[column]];
+    const [one, other] = [snapshot.gateways[row], snapshot.gateways[column]];
     if (!one || !other) return '';
     if (row === column) {
       const state = one.left ? 'left' : one.group === null ? 'state unknown' : `group ${groupLetter(one.group)}`;
       const digest = one.digest ? `digest ${one.digest.slice(0, 8)}` : 'no digest';
-      return `${one.name}: ${state}, ${one.phase ?? 'phase unknown'}, ${digest}, life ${one.life.slice(0, 8)}${one.me ? ', source of this frame' : one.age_ms === null ? ', no report' : `, report ${duration(one.age_ms)} old`}`;
+      return `${one.name}: ${state}, ${one.phase ?? 'phase unknown'}, ${digest}, replica ID ${one.replica_id.slice(0, 8)}${one.me ? ', source of this snapshot' : one.age_ms === null ? ', no report' : `, report ${duration(one.age_ms)} old`}`;
     }
     const cell = one.sees[column] ?? null;
     if (!cell) return `${one.name} → ${other.name}: no data`;
-    const [, heard, ops, lag, rtt, offset] = cell;
+    const [, last_seen, ops, lag, rtt, offset] = cell;
     const old = (one.age_ms ?? 0) > STALE_MS ? ` (reported ${duration(one.age_ms)} ago)` : '';
-    const isLinked = link(frame, row, column) === 'unknown' && cell[0] === false ? 'not connected' : (LINKS[link(frame, row, column)] ?? '');
+    const isLinked = link(snapshot, row, column) === 'unknown' && cell[0] === false ? 'not connected' : (LINKS[link(snapshot, row, column)] ?? '');
     const missing = ops === null ? 'lag unknown' : `missing ${ops === 0 ? 'no ops' : `${count(ops)} op${ops === 1 ? '' : 's'}`}${ops === 0 || lag === null ? '' : ` for ${duration(lag)}`}${isCurrent(one, cell) ? '' : ' at the last exchange'}`;
-    return `${one.name} → ${other.name}${old}: ${missing}, ${isLinked}, last exchange ${heard === null ? 'never' : `${duration(heard)} ago`}, round trip ${rtt === null ? 'unknown' : duration(rtt / 1000)}, clock ${offset === null ? 'unknown' : signed(offset)}`;
+    return `${one.name} → ${other.name}${old}: ${missing}, ${isLinked}, last exchange ${last_seen === null ? 'never' : `${duration(last_seen)} ago`}, round trip ${rtt === null ? 'unknown' : duration(rtt / 1000)}, clock ${offset === null ? 'unknown' : signed(offset)}`;
   }
 
   private text(): { head: string[]; rows: string[][] } {
     if (!this.scene) return { head: [], rows: [] };
-    const { frame, order } = this.scene;
-    const rows = order.map((row) => [frame.gateways[row]?.name ?? '', ...order.map((column) => {
-      const gateway = frame.gateways[row];
+    const { snapshot, order } = this.scene;
+    const rows = order.map((row) => [snapshot.gateways[row]?.name ?? '', ...order.map((column) => {
+      const gateway = snapshot.gateways[row];
       if (row === column) return gateway?.left ? 'left' : gateway?.group == null ? 'unknown' : `group ${groupLetter(gateway.group)}`;
       const ops = gateway?.sees[column]?.[2] ?? null;
-      const kind = link(frame, row, column);
-      const linked = kind === 'out' || kind === 'in' ? ', one-way' : gateway?.sees[column]?.[0] === false ? ', not connected' : isSilent(gateway?.sees[column]) ? ', silent' : '';
+      const kind = link(snapshot, row, column);
+      const linked = kind === 'out' || kind === 'in' ? ', one-way' : gateway?.sees[column]?.[0] === false ? ', not connected' : isUnreachable(gateway?.sees[column]) ? ', unreachable' : '';
       const old = ops !== null && (gateway?.age_ms ?? 0) > STALE_MS ? `, ${duration(gateway?.age_ms ?? 0)} old` : '';
       return `${ops === null ? 'no data' : `${isCurrent(gateway, gateway?.sees[column]) ? 'missing' : 'was missing'} ${count(ops)}`}${linked}${old}`;
     })]);
-    return { head: ['missing ops of', ...order.map((at) => frame.gateways[at]?.name ?? '')], rows };
+    return { head: ['missing ops of', ...order.map((at) => snapshot.gateways[at]?.name ?? '')], rows };
   }
 }
 
-function worst(frame: MeshFrame): number {
-  return Math.max(0, ...frame.gateways.flatMap((gateway) => gateway.sees.map((cell) => cell?.[2] ?? 0)));
+function worst(snapshot: MeshSnapshot): number {
+  return Math.max(0, ...snapshot.gateways.flatMap((gateway) => gateway.sees.map((cell) => cell?.[2] ?? 0)));
 }
 
-function summary(frame: MeshFrame): string {
+function summary(snapshot: MeshSnapshot): string {
   const groups = new Map<number, string[]>();
-  for (const gateway of frame.gateways) if (gateway.group !== null && !gateway.left) groups.set(gateway.group, [...(groups.get(gateway.group) ?? []), gateway.name]);
-  const unknown = frame.gateways.filter((gateway) => gateway.group === null && !gateway.left).map(({ name }) => name);
+  for (const gateway of snapshot.gateways) if (gateway.group !== null && !gateway.left) groups.set(gateway.group, [...(groups.get(gateway.group) ?? []), gateway.name]);
+  const unknown = snapshot.gateways.filter((gateway) => gateway.group === null && !gateway.left).map(({ name }) => name);
   const list = (of: string[]): string => (of.length > 4 ? `${of.length} gateways` : of.join(', '));
   const texts = [...groups].sort(([a], [b]) => a - b).map(([group, of]) => `${groupLetter(group)}: ${list(of)}`);
   if (unknown.length > 0) texts.push(`state unknown: ${list(unknown)}`);
@@ -339,7 +339,7 @@ function picture(kind: string): SVGElement[] {
     case 'hatched': return [box({ class: 'edge' }), svg('path', { class: 'stroke', d: 'M1 7l6-6M2 12L12 2M7 13l6-6' })];
     case 'oneway': return [box({ class: 'bad-edge' }), svg('path', { class: 'bad-fill', d: 'M10 7L5 4v6z' })];
     case 'unlinked': return [box({ class: 'edge' }), svg('path', { class: 'stroke', d: 'M4 4l6 6M10 4l-6 6' })];
-    case 'silent': return [box({ class: 'edge' }), svg('circle', { class: 'stroke', cx: 7, cy: 7, r: 3 })];
+    case 'unreachable': return [box({ class: 'edge' }), svg('circle', { class: 'stroke', cx: 7, cy: 7, r: 3 })];
     case 'diamond': return [svg('path', { class: 'bad-fill', d: 'M7 1l6 6-6 6-6-6z' })];
     case 'tick': return [svg('path', { class: 'tick', d: 'M4 1v12M10 1v12' })];
     case 'lag': return [svg('path', { class: 'lag', d: 'M1 13V9h3V5h3v5h3V7h3v6z' })];

@@ -35,12 +35,12 @@ export class Propagation extends TimePanel {
   }
 
   protected paint(scene: Scene): string | null {
-    const { store, window, frame, cursor } = scene;
+    const { store, window, snapshot, cursor } = scene;
     const width = this.plot.clientWidth;
     if (width === 0) return null;
     const [first, end] = store.range(window.from_ms, window.to_ms);
     const entries = store.entries.slice(first, end + 1);
-    const bounds = frame.propagation_bounds_ms;
+    const bounds = snapshot.propagation_bounds_ms;
     if (!entries.some(({ derived }) => (derived.propagation ?? []).some((ops) => ops > 0))) return 'No ops of other gateways were applied in this period.';
     const at = scale(scene, width);
     const { context } = surface(this.canvas, width, HEIGHT + AXIS);

@@ -107,7 +107,7 @@ export class Ribbon extends TimePanel {
     entries.forEach((entry, place) => {
       const lane = entry.derived.lanes.get(name);
       const lag = !lane || lane.left ? 0 : (lane.lag ?? 0);
-      // The first frame can be long before the visible window.
+      // The first snapshot can be long before the visible window.
       const x0 = Math.max(Math.floor(at.left), Math.floor(at.x(entry.t_ms)));
       const x1 = Math.min(Math.ceil(at.right), Math.ceil(at.x(entries[place + 1]?.t_ms ?? entry.t_ms + 1000)));
       if (lag === 0) return;
@@ -146,7 +146,7 @@ export class Ribbon extends TimePanel {
     const every = Math.max(1, Math.ceil(11 / lane));
     names.forEach((name, place) => {
       if (place % every !== 0) return;
-      const gateway = scene.frame.gateways.find((of) => of.name === name);
+      const gateway = scene.snapshot.gateways.find((of) => of.name === name);
       context.font = font(lane >= 14 ? 12 : 10, gateway?.me ? 700 : 400);
       text(context, fit(context, name, at.left - 10), at.left - 7, place * lane + (lane * every > lane && lane < 11 ? lane / 2 : lane / 2), 'right', gateway && !gateway.left ? colours.ink : colours.muted);
     });

@@ -2,7 +2,7 @@
 import { CLASSES, type Rate } from '../derive';
 import { el, fact, setText } from '../dom';
 import { bytes, count, percent } from '../format';
-import type { RepairView } from '../frame';
+import type { RepairView } from '../snapshot';
 import { LinePlot, type LineSpec } from '../lineplot';
 import type { Scene } from '../panel';
 import { pick, points, trailingRatio } from '../series';
@@ -35,7 +35,7 @@ export class Traffic extends TimePanel {
   }
 
   protected paint(scene: Scene): string | null {
-    const { store, window, entry, frame } = scene;
+    const { store, window, entry, snapshot } = scene;
     const width = this.plot.clientWidth;
     if (width === 0) return null;
     const list = points(store, window.from_ms, window.to_ms);
@@ -54,7 +54,7 @@ export class Traffic extends TimePanel {
     const here = list.findIndex(({ entry: at }) => at === entry);
     setText(this.now.useful.value, percent(useful[here] ?? null));
     setText(this.now.held.value, count(entry.derived.held));
-    this.total(frame.gateways.flatMap(({ repair }) => repair ?? []));
+    this.total(snapshot.gateways.flatMap(({ repair }) => repair ?? []));
     return null;
   }
 

@@ -2,7 +2,7 @@
 import { attr, el, fact, setText, svg } from '../dom';
 import { age, count, duration, moment } from '../format';
 import type { Connection } from '../connection';
-import type { VerdictView } from '../frame';
+import type { VerdictView } from '../snapshot';
 import type { Scene } from '../panel';
 import { wordClass } from '../theme';
 
@@ -24,11 +24,11 @@ export class Verdict {
   readonly root: HTMLElement;
   private readonly icon = svg('path', { d: SHAPES['unknown'], fill: 'none', stroke: 'currentColor', 'stroke-width': 2.6, 'stroke-linecap': 'round', 'stroke-linejoin': 'round' });
   private readonly word = el('span', { class: 'word' }, 'Unknown');
-  private readonly why = el('p', { class: 'why' }, 'Waiting for the first frame.');
+  private readonly why = el('p', { class: 'why' }, 'Waiting for the first snapshot.');
   private readonly past = el('span', { class: 'past', hidden: true });
   private readonly facts = {
     source: fact('Reported by'),
-    age: fact('Age', 'Age of the last frame'),
+    age: fact('Age', 'Age of the last snapshot'),
     lag: fact('Largest lag', 'Largest number of ops that a gateway is missing from another one, and the time'),
     seen: fact('Gateways', 'Gateways with and without a recent exchange. Gateways that have left are not counted'),
     since: fact('Last converged', 'Time of the last verdict converged'),
@@ -61,32 +61,32 @@ export class Verdict {
   }
 
   draw(scene: Scene): void {
-    const { frame, cursor, connection, simulated, quiet_ms } = scene;
-    const { verdict, source } = frame;
+    const { snapshot, cursor, connection, simulated, quiet_ms } = scene;
+    const { verdict, source } = snapshot;
     const isPast = !cursor.live && connection.kind !== 'playback';
     const word = wordClass(verdict.word);
     const shown = standing(verdict, connection, isPast, quiet_ms);
     this.show(shown.word, shown.text, shown.why);
     this.past.hidden = !isPast;
-    setText(this.past, isPast ? `at ${moment(frame.t_ms, simulated)}, in the past` : '');
+    setText(this.past, isPast ? `at ${moment(snapshot.t_ms, simulated)}, in the past` : '');
     attr(this.root, 'data-past', isPast ? 'true' : null);
     setText(this.facts.source.value, source.viewer ?? (simulated ? 'the simulator' : 'all gateways'));
     this.tick(scene);
     setText(this.facts.lag.value, lag(verdict.worst_lag_ops, verdict.worst_lag_ms));
     setText(this.facts.seen.value, verdict.missing > 0 ? `${verdict.seen} connected, ${verdict.missing} missing` : `${verdict.seen} connected`);
     attr(this.facts.seen.root, 'data-alarm', verdict.missing > 0 ? 'true' : null);
-    setText(this.facts.since.value, equal(frame.t_ms, word, verdict.since_ms, verdict.converged_ms));
+    setText(this.facts.since.value, equal(snapshot.t_ms, word, verdict.since_ms, verdict.converged_ms));
     setText(this.facts.eta.value, word !== 'converging' ? '–' : verdict.eta_ms === null ? 'the lag does not decrease' : `about ${duration(verdict.eta_ms)}`);
   }
 
-  /** Ages that grow without a frame. */
-  tick({ connection, quiet_ms, frame, cursor, simulated }: Scene): void {
+  /** Ages that grow without a snapshot. */
+  tick({ connection, quiet_ms, snapshot, cursor, simulated }: Scene): void {
     const isNow = connection.kind !== 'playback' && cursor.live;
-    const text = isNow ? age(quiet_ms) : moment(frame.t_ms, simulated);
+    const text = isNow ? age(quiet_ms) : moment(snapshot.t_ms, simulated);
     setText(this.facts.age.value, text);
     const name = this.facts.age.root.firstElementChild;
     if (name) setText(name, isNow ? 'Age' : 'Moment');
-    if (connection.kind === 'broken' && cursor.live) setText(this.why, standing(frame.verdict, connection, false, quiet_ms).why);
+    if (connection.kind === 'broken' && cursor.live) setText(this.why, standing(snapshot.verdict, connection, false, quiet_ms).why);
   }
 }
 
@@ -94,10 +94,10 @@ function failed(why: string): string {
   return `This page has failed (${why}), and its content may be wrong. Reload it.`;
 }
 
-/** Returns the verdict to show. It is unknown after the stream has ended, except for earlier frames, and after a failure of the page. */
+/** Returns the verdict to show. It is unknown after the stream has ended, except for earlier snapshots, and after a failure of the page. */
 export function standing(verdict: VerdictView, connection: Connection, isPast: boolean, quiet_ms: number): { word: string; text: string; why: string } {
   if (connection.kind === 'broken' && connection.reload) return { word: 'unknown', text: 'Unknown', why: failed(connection.why) };
-  if (connection.kind === 'broken' && !isPast) return { word: 'unknown', text: 'Unknown', why: `Disconnected, last frame ${Math.floor(quiet_ms / 1000)} s ago: ${verdict.word}. ${verdict.why}` };
+  if (connection.kind === 'broken' && !isPast) return { word: 'unknown', text: 'Unknown', why: `Disconnected, last snapshot ${Math.floor(quiet_ms / 1000)} s ago: ${verdict.word}. ${verdict.why}` };
   return { word: wordClass(verdict.word), text: NAMES[verdict.word] ?? verdict.word, why: verdict.why };
 }
 

@@ -3,7 +3,7 @@ import { hatch, surface } from '../canvas';
 import { attr, el, setText } from '../dom';
 import { feedWords } from '../feeds';
 import { count, duration } from '../format';
-import type { CoverageView, MeshFrame, WorkerView } from '../frame';
+import type { CoverageView, MeshSnapshot, WorkerView } from '../snapshot';
 import { Panel, type Scene } from '../panel';
 import type { Entry } from '../store';
 import { theme } from '../theme';
@@ -16,7 +16,7 @@ interface Row {
   cells: Record<(typeof CELLS)[number], HTMLElement>;
 }
 
-const CELLS = ['blocks', 'state', 'lag', 'feed', 'owner', 'standby', 'feedlag', 'incarnation', 'floor', 'cut', 'capacity', 'requests', 'queued'] as const;
+const CELLS = ['blocks', 'state', 'lag', 'feed', 'owner', 'standby', 'feedlag', 'incarnation', 'watermark', 'cut', 'capacity', 'requests', 'queued'] as const;
 const HEADS: Record<(typeof CELLS)[number], [string, string]> = {
   blocks: ['Blocks', 'Largest number of blocks in a replica'],
   state: ['Replicas', 'Number of equal replicas'],
@@ -26,8 +26,8 @@ const HEADS: Record<(typeof CELLS)[number], [string, string]> = {
   standby: ['Standby', 'Gateway that takes over if the owner fails'],
   feedlag: ['Feed lag', 'Delay between the creation of an event and its reading'],
   incarnation: ['Inc.', 'Incarnation of its cache'],
-  floor: ['Floor age', 'Blocks that have not been used for this time are cut'],
-  cut: ['Last cut', 'Time since the last cut in the stored frames'],
+  watermark: ['Watermark age', 'Blocks that have not been used for this time are cut'],
+  cut: ['Last cut', 'Time since the last cut in the stored snapshots'],
   capacity: ['Capacity', 'Tokens, with the source of the value'],
   requests: ['Requests', 'Requests in flight, over all live gateways'],
   queued: ['Queued', 'Queued prompt tokens, over all live gateways'],
@@ -51,22 +51,22 @@ export class Workers extends Panel {
   }
 
   protected paint(scene: Scene): string | null {
-    const { frame, entry, order } = scene;
-    if (entry.thin) return 'This frame is too old: its tables are not stored any more.';
-    if (frame.workers.length === 0) return 'There are no workers.';
+    const { snapshot, entry, order } = scene;
+    if (entry.thin) return 'This snapshot is too old: its tables are not stored any more.';
+    if (snapshot.workers.length === 0) return 'There are no workers.';
     if (this.body.clientWidth === 0) return null;
     this.recentCuts(scene);
-    const sorted = [...frame.workers].sort((a, b) => Number(b.differs) - Number(a.differs));
+    const sorted = [...snapshot.workers].sort((a, b) => Number(b.differs) - Number(a.differs));
     const rows = sorted.map((worker) => this.row(worker.id));
     for (const [id, row] of this.rows) {
-      if (frame.workers.some((worker) => worker.id === id)) continue;
+      if (snapshot.workers.some((worker) => worker.id === id)) continue;
       row.root.remove();
       this.rows.delete(id);
     }
     rows.forEach((row, at) => { if (this.rowGroup.children[at] !== row.root) this.rowGroup.insertBefore(row.root, this.rowGroup.children[at] ?? null); });
     sorted.forEach((worker, at) => { const row = rows[at]; if (row) this.fill(row, worker, entry, order); });
-    this.hidden.hidden = frame.workers_hidden === 0;
-    setText(this.hidden, `${count(frame.workers_hidden)} other workers are not shown.`);
+    this.hidden.hidden = snapshot.workers_hidden === 0;
+    setText(this.hidden, `${count(snapshot.workers_hidden)} other workers are not shown.`);
     return null;
   }
 
@@ -91,15 +91,15 @@ export class Workers extends Panel {
     return made;
   }
 
-  private fill(row: Row, worker: WorkerView, { frame, t_ms }: Entry, order: number[]): void {
-    const known = worker.by.filter((coverage, at): coverage is CoverageView => coverage !== null && !frame.gateways[at]?.left);
+  private fill(row: Row, worker: WorkerView, { snapshot, t_ms }: Entry, order: number[]): void {
+    const known = worker.by.filter((coverage, at): coverage is CoverageView => coverage !== null && !snapshot.gateways[at]?.left);
     const common = mostCommon(known.map(([, , digest]) => digest));
     attr(row.root, 'data-differs', worker.differs ? 'true' : null);
     setText(row.name, worker.up === false ? `${worker.id} (down)` : worker.id);
     attr(row.name, 'title', worker.url ?? 'not configured on this gateway');
     attr(row.root, 'data-down', worker.up === false ? 'true' : null);
     const blocks = Math.max(0, ...known.map(([, of]) => of));
-    const floors = known.flatMap(([, , , floor]) => floor ?? []);
+    const watermarks = known.flatMap(([, , , watermark]) => watermark ?? []);
     const newest = known.flatMap(([, , , , at]) => at ?? []);
     const incarnations = [...new Set(known.map(([incarnation]) => incarnation))].sort((a, b) => b - a);
     const { cells } = row;
@@ -115,16 +115,16 @@ export class Workers extends Panel {
     setText(cells.standby, feed.standby);
     setText(cells.feedlag, feed.lag);
     setText(cells.incarnation, incarnations.length === 0 ? '–' : incarnations.join(' / '));
-    setText(cells.floor, floors.length === 0 ? 'not cut' : duration(Math.max(0, frame.t_ms - Math.max(...floors))));
-    setText(cells.cut, cutAt === undefined || floors.length === 0 ? '–' : `${duration(Math.max(0, t_ms - cutAt))} ago`);
+    setText(cells.watermark, watermarks.length === 0 ? 'not cut' : duration(Math.max(0, snapshot.t_ms - Math.max(...watermarks))));
+    setText(cells.cut, cutAt === undefined || watermarks.length === 0 ? '–' : `${duration(Math.max(0, t_ms - cutAt))} ago`);
     setText(cells.capacity, worker.capacity_tokens === null ? 'unknown' : `${count(worker.capacity_tokens)} ${worker.capacity_source ?? ''}`.trim());
     setText(cells.requests, count(worker.requests));
     setText(cells.queued, count(worker.queued_tokens));
-    this.bars(row.bars, worker, frame, order, blocks, common);
+    this.bars(row.bars, worker, snapshot, order, blocks, common);
   }
 
-  private bars(canvas: HTMLCanvasElement, worker: WorkerView, frame: MeshFrame, order: number[], most: number, common: string | null): void {
-    const shown = order.filter((at) => !frame.gateways[at]?.left);
+  private bars(canvas: HTMLCanvasElement, worker: WorkerView, snapshot: MeshSnapshot, order: number[], most: number, common: string | null): void {
+    const shown = order.filter((at) => !snapshot.gateways[at]?.left);
     const room = Math.max(60, Math.min(220, canvas.parentElement?.clientWidth ?? 120));
     const wide = Math.max(1.5, Math.min(18, room / Math.max(1, shown.length)));
     const [width, height] = [Math.ceil(wide * shown.length), 24];
@@ -145,7 +145,7 @@ export class Workers extends Panel {
         for (let y = height - tall + 2; y < height; y += 4) context.fillRect(x, y, w, 1.2);
       }
     });
-    attr(canvas, 'aria-label', shown.map((at) => `${frame.gateways[at]?.name}: ${worker.by[at] ? `${worker.by[at]?.[1]} blocks` : 'unknown'}`).join(', '));
+    attr(canvas, 'aria-label', shown.map((at) => `${snapshot.gateways[at]?.name}: ${worker.by[at] ? `${worker.by[at]?.[1]} blocks` : 'unknown'}`).join(', '));
     attr(canvas, 'title', canvas.getAttribute('aria-label'));
   }
 }

@@ -15,7 +15,7 @@ use serde::{Deserialize, Serialize};
 use super::client::{AdminClient, ToolError};
 use super::printable::printable_report;
 use crate::cli::args::DoctorArgs;
-use crate::frame::warnings;
+use crate::status::warnings;
 use crate::server::Gateway;
 use covey::plugin::{Diagnosis, FeedState};
 use covey::workers::Worker;
@@ -84,7 +84,7 @@ impl DoctorReport {
             }
         };
         let untokenized = gateway.covey().tokenizers().unscorable().filter(|(_, count)| *count > 0);
-        let other_blocks = (gateway.plugin().notes().of("other_block_size", "") > 0).then(|| {
+        let other_blocks = (gateway.plugin().mesh_events().of("other_block_size", "") > 0).then(|| {
             "another gateway has a different setting block_bytes, so their coverage of text cannot be shared".to_owned()
         });
         Self {

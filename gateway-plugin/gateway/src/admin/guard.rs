@@ -1,6 +1,6 @@
 //! Protects requests that change something, against other users of the network and against web pages of other sites.
 //!
-//! Reading is not restricted: the port for operators belongs into a private network.
+//! Reading is not restricted: the admin port belongs into a private network.
 
 use std::net::IpAddr;
 use std::sync::Arc;

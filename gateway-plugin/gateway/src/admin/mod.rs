@@ -34,13 +34,13 @@ pub use doctor::{DoctorReport, ModelDoctor, WorkerDoctor};
 pub use report::{MeshReport, Quantiles, WorkerReport};
 pub use status::status;
 
-pub use crate::frame::{Verdict, verdict};
+pub use crate::status::{Verdict, verdict};
 
-use crate::dashboard::{self, Reel};
+use crate::dashboard::{self, History};
 use crate::server::{Gateway, MeshFault, Readiness, TestHooks};
 
 /// Returns the router of the admin port.
-pub(crate) fn router(gateway: Arc<Gateway>, reel: &Arc<Reel>, hooks: Option<TestHooks>) -> Router {
+pub(crate) fn router(gateway: Arc<Gateway>, history: &Arc<History>, hooks: Option<TestHooks>) -> Router {
     let tested = Arc::clone(&gateway);
     let guard = from_fn_with_state(Arc::clone(&gateway), guard::protect);
     let info = dashboard::Info {
@@ -49,8 +49,8 @@ pub(crate) fn router(gateway: Arc<Gateway>, reel: &Arc<Reel>, hooks: Option<Test
         package_version: env!("CARGO_PKG_VERSION").to_owned(),
     };
     let router = Router::new()
-        .route("/metrics", get(serve_metrics).with_state((Arc::clone(&gateway), Arc::clone(reel))))
-        .route("/mesh", get(serve_mesh).with_state((Arc::clone(&gateway), Arc::clone(reel))))
+        .route("/metrics", get(serve_metrics).with_state((Arc::clone(&gateway), Arc::clone(history))))
+        .route("/mesh", get(serve_mesh).with_state((Arc::clone(&gateway), Arc::clone(history))))
         .route("/doctor", get(doctor::serve))
         .route("/decisions", get(decisions::serve_last))
         .route("/decisions/{*id}", get(decisions::serve_one))
@@ -65,7 +65,7 @@ pub(crate) fn router(gateway: Arc<Gateway>, reel: &Arc<Reel>, hooks: Option<Test
         .route("/healthz", get(async || "ok\n"))
         .route("/readyz", get(readyz))
         .with_state(gateway)
-        .merge(dashboard::router(info, Arc::clone(reel), None));
+        .merge(dashboard::router(info, Arc::clone(history), None));
     let router = match hooks {
         Some(hooks) => router
             .route("/test/mesh/panic", inject(&hooks, MeshFault::Panic))
@@ -107,9 +107,9 @@ async fn lose_placements(State(gateway): State<Arc<Gateway>>) -> StatusCode {
 }
 
 /// Returns the metrics as OpenMetrics if the client accepts this format, as Prometheus does. Otherwise, returns the older text format.
-async fn serve_metrics(State((gateway, reel)): State<(Arc<Gateway>, Arc<Reel>)>, headers: HeaderMap) -> Response {
+async fn serve_metrics(State((gateway, history)): State<(Arc<Gateway>, Arc<History>)>, headers: HeaderMap) -> Response {
     let accepted = headers.get(ACCEPT).and_then(|value| value.to_str().ok()).unwrap_or_default();
-    let text = metrics::text(&gateway, gateway.status().await, reel.latest());
+    let text = metrics::text(&gateway, gateway.status().await, history.latest());
     if accepted.contains("application/openmetrics-text") {
         ([(CONTENT_TYPE, "application/openmetrics-text; version=1.0.0; charset=utf-8")], text).into_response()
     } else {
@@ -122,9 +122,9 @@ async fn serve_feeds(State(gateway): State<Arc<Gateway>>) -> Response {
     ([(CONTENT_TYPE, "application/json")], body).into_response()
 }
 
-async fn serve_mesh(State((gateway, reel)): State<(Arc<Gateway>, Arc<Reel>)>) -> Response {
+async fn serve_mesh(State((gateway, history)): State<(Arc<Gateway>, Arc<History>)>) -> Response {
     let status = gateway.status().await;
-    let report = MeshReport::of(&gateway, &status, reel.latest().as_deref());
+    let report = MeshReport::of(&gateway, &status, history.latest().as_deref());
     let body = serde_json::to_string(&report).expect("plain data serializes");
     ([(CONTENT_TYPE, "application/json")], body).into_response()
 }

@@ -56,8 +56,8 @@ pub(super) const PREDICTION_ERROR: Named =
 pub(super) const WORKER_MISMATCH: Named =
     ("covey_worker_prediction_mismatch", "1 for the probable cause of wrong predictions");
 pub(super) const WORKER_UP: Named = ("covey_worker_up", "1 if this gateway can reach the worker");
-pub(super) const WORKER_UNSEEN: Named =
-    ("covey_worker_unseen_requests", "Requests on the worker that no connected gateway has sent");
+pub(super) const WORKER_EXTERNAL_LOAD: Named =
+    ("covey_worker_external_requests", "Requests on the worker that no connected gateway has sent");
 pub(super) const PLACEMENTS: Named = ("covey_plugin_placements", "Placements sent to the mesh thread");
 pub(super) const OPS_DROPPED: Named =
     ("covey_plugin_ops_dropped", "Local ops dropped because the queue to the mesh thread was full");
@@ -70,27 +70,27 @@ pub(super) const LAG: Named = ("covey_mesh_lag_ops", "Ops that the peer has and 
 pub(super) const PEER_LAG: Named = ("covey_mesh_peer_lag_ops", "Ops that this gateway has and the peer is missing");
 pub(super) const EXCHANGE_RTT: Named =
     ("covey_mesh_exchange_rtt_seconds", "Round-trip time of the last exchange with a peer");
-pub(super) const EXCHANGE_AGE: Named = ("covey_mesh_heard_seconds", "Seconds since the last exchange with a peer");
+pub(super) const EXCHANGE_AGE: Named = ("covey_mesh_last_seen_seconds", "Seconds since the last exchange with a peer");
 pub(super) const CLOCK_AHEAD: Named =
     ("covey_mesh_clock_ahead_seconds", "Offset of this clock from the median of all gateways");
 pub(super) const WORKERS: Named = ("covey_mesh_workers", "Workers in the replica");
 pub(super) const HOLDERS: Named = ("covey_mesh_holders", "Holders with coverage");
 pub(super) const BLOCKS: Named = ("covey_mesh_blocks", "Covered blocks, over all holders");
-pub(super) const OPS_APPLIED: Named = ("covey_mesh_ops_applied", "Ops applied in this life");
+pub(super) const OPS_APPLIED: Named = ("covey_mesh_ops_applied", "Ops applied under this replica ID");
 pub(super) const OPS_HELD: Named = ("covey_mesh_ops_held", "Ops that wait for earlier ops, chain content or the clock");
 pub(super) const LOG_BYTES: Named = ("covey_mesh_log_bytes", "Size of the retained logs");
-pub(super) const LIVES: Named = ("covey_mesh_lives", "Lives in the vector");
+pub(super) const REPLICA_IDS: Named = ("covey_mesh_replica_ids", "Replica IDs in the vector");
 pub(super) const REPAIRING: Named = ("covey_mesh_repairing", "1 during a repair session of this gateway");
 pub(super) const PROPAGATION: Named =
     ("covey_mesh_propagation_seconds", "Time from the creation of an op on a peer to its application here");
 pub(super) const PROPAGATION_QUANTILES: Named =
     ("covey_mesh_propagation_quantile_seconds", "Quantiles of the same since the process started");
-pub(super) const NOTES: Named =
-    ("covey_mesh_notes", "Events of the mesh without a separate counter, by kind and reason");
+pub(super) const MESH_EVENTS: Named =
+    ("covey_mesh_events", "Events of the mesh without a separate counter, by kind and reason");
 pub(super) const QUIC_RTT: Named =
     ("covey_mesh_quic_rtt_seconds", "Quantiles of the round-trip times of all connections");
 pub(super) const RESTARTS: Named =
-    ("covey_mesh_restarts", "New lives; the reasons panicked and stalled are faults of the mesh thread");
+    ("covey_mesh_restarts", "New replica IDs; the reasons panicked and stalled are faults of the mesh thread");
 pub(super) const QUEUE_DROPS: Named =
     ("covey_mesh_queue_dropped", "Frames and commands dropped because a queue was full");
 pub(super) const FRAMES_OUT: Named = ("covey_mesh_frames_sent", "Frames sent, by class");
@@ -126,7 +126,7 @@ pub(super) const REPLICATED: Named =
     ("covey_mesh_replicated_timestamp_seconds", "Time up to which all ops of the peer are applied here");
 pub(super) const PEER_LAG_SECONDS: Named =
     ("covey_mesh_peer_lag_seconds", "Time for which the peer has been missing ops of this gateway");
-pub(super) const EXCHANGE_TIME: Named = ("covey_mesh_heard_timestamp_seconds", "Time of the last exchange with a peer");
+pub(super) const EXCHANGE_TIME: Named = ("covey_mesh_last_seen_timestamp_seconds", "Time of the last exchange with a peer");
 pub(super) const CLOCK_OFFSET: Named =
     ("covey_mesh_peer_clock_offset_seconds", "Offset of the clock of a peer from this one");
 pub(super) const LINK_RTT: Named =
@@ -180,8 +180,8 @@ pub(super) const WORKER_CAPACITY: Named = ("covey_worker_capacity_tokens", "Capa
 pub(super) const WORKER_INCARNATION: Named =
     ("covey_worker_incarnation", "Counter of the incarnation; it grows when the cache was lost");
 pub(super) const WORKER_BLOCKS: Named = ("covey_worker_blocks", "Blocks of the worker in this replica");
-pub(super) const WORKER_FLOOR: Named =
-    ("covey_worker_floor_timestamp_seconds", "Blocks last used before this time were cut");
+pub(super) const WORKER_WATERMARK: Named =
+    ("covey_worker_watermark_timestamp_seconds", "Blocks last used before this time were cut");
 pub(super) const WORKER_NEWEST: Named =
     ("covey_worker_newest_timestamp_seconds", "Time of the last placement on the worker");
 pub(super) const WORKER_REQUESTS: Named =

@@ -1,16 +1,16 @@
 //! `/mesh`: state and counters of a gateway as JSON, for `covey status` and scripts. Unknown values are `null`.
 //!
-//! Not here: the verdict (`frame`).
+//! Not here: the verdict (`snapshot`).
 
 use std::collections::BTreeMap;
 
 use covey_mesh::status::Status;
 use serde::{Deserialize, Serialize};
 
-use crate::frame::{FeedCounts, MeshFrame};
+use crate::status::{FeedCounts, MeshSnapshot};
 use crate::server::{Fault, Gateway, Latency, Readiness};
 use covey::plugin::Outcome;
-use covey::policy::Influence;
+use covey::policy::RoutingMode;
 
 /// Summary of a histogram.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -53,8 +53,8 @@ pub struct WorkerReport {
     /// Requests of all connected gateways that it has.
     #[serde(default)]
     pub requests: u32,
-    /// Token of its last probe.
-    pub token: Option<String>,
+    /// Boot ID of its last probe.
+    pub boot_id: Option<String>,
     /// Capacity of its cache, configured or by the last probe.
     pub capacity_tokens: Option<u64>,
     /// Counter of its incarnation in this replica.
@@ -63,7 +63,7 @@ pub struct WorkerReport {
 
 /// Verdict of the dashboard. It includes reports of other gateways, so it can be worse than the gateway's own status.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct FrameReport {
+pub struct SnapshotReport {
     /// The verdict.
     pub verdict: String,
     /// Its reason.
@@ -86,7 +86,7 @@ pub struct ConfigReport {
     pub policy: String,
     /// Models for which the mesh does not affect routing, with `off` or `shadow`.
     #[serde(default)]
-    pub influence: BTreeMap<String, String>,
+    pub routing_mode: BTreeMap<String, String>,
     /// Block size of text in bytes.
     pub block_bytes: u32,
     /// Id of the hash key, 16 hex digits.
@@ -108,9 +108,9 @@ pub struct MeshReport {
     pub ready_reason: String,
     /// Status of the replica and its peers.
     pub status: Status,
-    /// Verdict of the last frame of the dashboard.
+    /// Verdict of the last snapshot of the dashboard.
     #[serde(default)]
-    pub frame: Option<FrameReport>,
+    pub snapshot: Option<SnapshotReport>,
     /// Milliseconds since the mesh thread last responded.
     pub silent_ms: u64,
     /// Configuration.
@@ -147,15 +147,15 @@ pub struct MeshReport {
     pub propagation_ms: Quantiles,
     /// Round-trip times of the mesh connections in microseconds.
     pub quic_rtt_us: Quantiles,
-    /// Restarts of the mesh thread and new lives since the process started.
+    /// Restarts of the mesh thread and new replica IDs since the process started.
     pub restarts: u64,
     /// Counters of the mesh by `kind` or `kind.reason`, without zeros.
-    pub notes: BTreeMap<String, u64>,
+    pub mesh_events: BTreeMap<String, u64>,
 }
 
 impl MeshReport {
     /// Returns the current state.
-    pub(super) fn of(gateway: &Gateway, status: &Status, frame: Option<&MeshFrame>) -> Self {
+    pub(super) fn of(gateway: &Gateway, status: &Status, snapshot: Option<&MeshSnapshot>) -> Self {
         let (counters, stats, net) = (gateway.counters(), gateway.plugin().stats(), gateway.mesh().metrics());
         let (readiness, sums) = (gateway.readiness(), counters.token_sums());
         Self {
@@ -164,10 +164,10 @@ impl MeshReport {
             ready: readiness == Readiness::Ready,
             ready_reason: readiness.reason(),
             status: status.clone(),
-            frame: frame.map(|frame| FrameReport {
-                verdict: frame.verdict.word.clone(),
-                why: frame.verdict.why.clone(),
-                feeds: frame.feeds,
+            snapshot: snapshot.map(|snapshot| SnapshotReport {
+                verdict: snapshot.verdict.word.clone(),
+                why: snapshot.verdict.why.clone(),
+                feeds: snapshot.feeds,
             }),
             silent_ms: u64::try_from(gateway.mesh().silent_for().as_millis()).unwrap_or(u64::MAX),
             config: config(gateway),
@@ -187,14 +187,14 @@ impl MeshReport {
             first_byte_us: Quantiles::of(&counters.first_byte),
             propagation_ms: net.propagation_ms.into(),
             quic_rtt_us: net.quic_rtt_us.into(),
-            restarts: net.restarts_panicked + net.restarts_stalled + net.new_lives + net.restarts_failed,
-            notes: notes(gateway),
+            restarts: net.restarts_panicked + net.restarts_stalled + net.new_replica_ids + net.restarts_failed,
+            mesh_events: mesh_events(gateway),
         }
     }
 }
 
-fn notes(gateway: &Gateway) -> BTreeMap<String, u64> {
-    let counts = gateway.plugin().notes().counts.into_iter().filter(|(_, _, count)| *count > 0);
+fn mesh_events(gateway: &Gateway) -> BTreeMap<String, u64> {
+    let counts = gateway.plugin().mesh_events().counts.into_iter().filter(|(_, _, count)| *count > 0);
     counts
         .map(|(what, why, count)| (if why.is_empty() { what.to_owned() } else { format!("{what}.{why}") }, count))
         .collect()
@@ -207,11 +207,11 @@ fn config(gateway: &Gateway) -> ConfigReport {
         cluster: config.mesh.cluster.clone(),
         advertised: gateway.mesh().advertised_address().map(|address| address.to_string()),
         policy: config.policy.to_string(),
-        influence: config
-            .influence
+        routing_mode: config
+            .routing_mode
             .iter()
-            .filter(|(_, influence)| **influence != Influence::On)
-            .map(|(model, influence)| (model.to_string(), influence.to_string()))
+            .filter(|(_, routing_mode)| **routing_mode != RoutingMode::On)
+            .map(|(model, routing_mode)| (model.to_string(), routing_mode.to_string()))
             .collect(),
         block_bytes: config.block_bytes,
         key_id: format!("{:016x}", config.mesh.hash_key.id().0),
@@ -230,7 +230,7 @@ fn workers(gateway: &Gateway) -> Vec<WorkerReport> {
             drained: gateway.plugin().is_drained(&worker.id),
             requests: gateway.plugin().accounted_requests(&worker.id),
             capacity_tokens: configured.or(probed.as_ref().and_then(|probed| probed.capacity_tokens)),
-            token: probed.map(|probed| probed.token),
+            boot_id: probed.map(|probed| probed.boot_id),
             incarnation: gateway.plugin().incarnation(&worker.id).counter,
         }
     };

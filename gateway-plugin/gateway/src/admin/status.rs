@@ -1,6 +1,6 @@
 //! `covey status`: a table of the gateways, and the verdict with its reason.
 //!
-//! Not here: the verdict (`frame`).
+//! Not here: the verdict (`snapshot`).
 
 use std::fmt::Write as _;
 
@@ -11,7 +11,7 @@ use super::client::{AdminClient, ToolError};
 use super::printable::{json_line, printable_report};
 use super::report::MeshReport;
 use crate::cli::args::StatusArgs;
-use crate::frame::{FeedCounts, Verdict, phase_name, verdict, warnings};
+use crate::status::{FeedCounts, Verdict, phase_name, verdict, warnings};
 
 #[derive(Serialize)]
 struct StatusReport<'a> {
@@ -41,8 +41,8 @@ pub async fn status(args: &StatusArgs) -> Result<(Verdict, String), ToolError> {
 fn overall_verdict(report: &MeshReport) -> (Verdict, String) {
     let own = verdict(&report.status, report.silent_ms);
     let is_good = matches!(own.0, Verdict::Converged | Verdict::Converging);
-    let worse = report.frame.as_ref().filter(|frame| is_good && frame.verdict == Verdict::Degraded.name());
-    worse.map_or(own, |frame| (Verdict::Degraded, frame.why.clone()))
+    let worse = report.snapshot.as_ref().filter(|snapshot| is_good && snapshot.verdict == Verdict::Degraded.name());
+    worse.map_or(own, |snapshot| (Verdict::Degraded, snapshot.why.clone()))
 }
 
 /// One line for each gateway, this one first; then feeds, warnings and the verdict.
@@ -64,14 +64,14 @@ fn render(report: &MeshReport, word: Verdict, why: &str) -> String {
         let lag = or_dash(peer.lag_ops, |ops| format!("{ops} ops"));
         let rtt = or_dash(peer.rtt_us, |us| format!("{:.2} ms", us as f64 / 1e3));
         let seen =
-            or_dash(peer.heard_ms, |ms| if ms < 10_000 { format!("{ms} ms") } else { format!("{} s", ms / 1_000) });
+            or_dash(peer.last_seen_ms, |ms| if ms < 10_000 { format!("{ms} ms") } else { format!("{} s", ms / 1_000) });
         row([&peer.name, peer_state(peer), short(peer.digest.as_deref()), &lag, &rtt, &seen]);
     }
-    if let Some(line) = report.frame.as_ref().and_then(|frame| feeds(&frame.feeds)) {
+    if let Some(line) = report.snapshot.as_ref().and_then(|snapshot| feeds(&snapshot.feeds)) {
         let _ = writeln!(out, "{line}");
     }
-    for (model, influence) in &report.config.influence {
-        let _ = writeln!(out, "influence of the mesh on routing of {model}: {influence}");
+    for (model, routing_mode) in &report.config.routing_mode {
+        let _ = writeln!(out, "routing mode of {model}: {routing_mode}");
     }
     for warning in warnings(status) {
         let _ = writeln!(out, "warning: {warning}");
@@ -93,7 +93,7 @@ fn peer_state(peer: &PeerStatus) -> &'static str {
     match (peer.left, peer.linked, peer.phase) {
         (true, _, _) => "left",
         (false, true, Some(phase)) => phase_name(phase),
-        (false, false, _) if peer.heard_ms.is_some() => "unreachable",
+        (false, false, _) if peer.last_seen_ms.is_some() => "unreachable",
         (false, _, _) => "connecting",
     }
 }
@@ -111,19 +111,19 @@ mod tests {
     use covey_mesh::status::{Phase, Status};
 
     use super::*;
-    use crate::admin::report::FrameReport;
+    use crate::admin::report::SnapshotReport;
 
     #[test]
     fn the_dashboards_verdict_can_only_worsen_the_result() {
-        let frame = |word: &str| {
+        let snapshot = |word: &str| {
             let why = "b has lost c".to_owned();
-            Some(FrameReport { verdict: word.to_owned(), why, ..FrameReport::default() })
+            Some(SnapshotReport { verdict: word.to_owned(), why, ..SnapshotReport::default() })
         };
-        let status = Status { name: "a".to_owned(), life: "1".to_owned(), phase: Phase::Clean, ..Status::default() };
-        let report = MeshReport { status, frame: frame("degraded"), ..MeshReport::default() };
+        let status = Status { name: "a".to_owned(), replica_id: "1".to_owned(), phase: Phase::Clean, ..Status::default() };
+        let report = MeshReport { status, snapshot: snapshot("degraded"), ..MeshReport::default() };
         assert_eq!(overall_verdict(&report), (Verdict::Degraded, "b has lost c".to_owned()));
-        assert_eq!(overall_verdict(&MeshReport { frame: frame("converged"), ..report.clone() }).0, Verdict::Converged);
-        let lost = PeerStatus { heard_ms: Some(9_000), member: Some(true), ..PeerStatus::default() };
+        assert_eq!(overall_verdict(&MeshReport { snapshot: snapshot("converged"), ..report.clone() }).0, Verdict::Converged);
+        let lost = PeerStatus { last_seen_ms: Some(9_000), member: Some(true), ..PeerStatus::default() };
         let cut = Status { peers: vec![lost], ..report.status.clone() };
         assert_eq!(
             overall_verdict(&MeshReport { status: cut, ..report }).0,
@@ -135,8 +135,8 @@ mod tests {
     #[test]
     fn feeds_have_a_line_if_events_are_read() {
         let text = |feeds| {
-            let frame = Some(FrameReport { feeds, ..FrameReport::default() });
-            render(&MeshReport { frame, ..MeshReport::default() }, Verdict::Converged, "all are equal")
+            let snapshot = Some(SnapshotReport { feeds, ..SnapshotReport::default() });
+            render(&MeshReport { snapshot, ..MeshReport::default() }, Verdict::Converged, "all are equal")
         };
         let some = text(FeedCounts { exact: 3, stale: 1, unread: 2, ..FeedCounts::default() });
         let line = "\nfeeds: 3 exact, 0 gap, 0 bootstrapping, 1 stale, 2 without events\nconverged  ";
@@ -154,8 +154,8 @@ mod tests {
                 digest: Some("0123456789abcdef".to_owned()),
                 clock: "ahead".to_owned(),
                 peers: vec![
-                    PeerStatus { left: true, linked: false, heard_ms: Some(90_000), ..peer("gw-1") },
-                    PeerStatus { linked: false, heard_ms: Some(500), ..peer("gateway-2") },
+                    PeerStatus { left: true, linked: false, last_seen_ms: Some(90_000), ..peer("gw-1") },
+                    PeerStatus { linked: false, last_seen_ms: Some(500), ..peer("gateway-2") },
                     PeerStatus {
                         linked: true,
                         phase: Some(Phase::Clean),

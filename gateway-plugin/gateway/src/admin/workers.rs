@@ -22,7 +22,7 @@ use super::client::{AdminClient, ToolError};
 use super::printable::{json_line, printable_report};
 use super::report::{MeshReport, WorkerReport};
 use crate::cli::args::{WorkersArgs, WorkersCommand};
-use crate::config::Role;
+use crate::config::ClientProtocol;
 use crate::server::Gateway;
 use crate::server::picker::endpoint;
 
@@ -126,7 +126,7 @@ pub(super) async fn serve_add(State(gateway): State<Arc<Gateway>>, Json(Body { w
         Ok((mut workers, events)) => (workers.remove(0), events.into_iter().next().map(|(_, source)| source)),
         Err(error) => return invalid(error.to_string()),
     };
-    if matches!(config.role, Role::Picker { .. }) && endpoint(&spec.url).is_none() {
+    if matches!(config.protocol, ClientProtocol::Picker { .. }) && endpoint(&spec.url).is_none() {
         return invalid(format!("{} is not http://IP:PORT; Envoy needs the address of a worker", spec.url));
     }
     let covey = Arc::clone(gateway.covey());

@@ -25,7 +25,7 @@ pub struct PickerArgs {
     /// TCP port for health checks over gRPC, without TLS.
     #[arg(long, help_heading = "Extension", value_name = "PORT", default_value_t = 9003)]
     pub grpc_health_port: u16,
-    /// TCP port for operators. Default: that of --admin-listen.
+    /// TCP admin port. Default: that of --admin-listen.
     #[arg(long, help_heading = "Extension", value_name = "PORT")]
     pub metrics_port: Option<u16>,
     /// Use TLS on the port for Envoy: with the certificate in the setting `tls`, or with a new self-signed one.

@@ -77,8 +77,8 @@ impl WorkerList {
             let problem = "at least one is needed, for example --worker http://10.0.0.10:8000";
             return Err(ConfigError::new("workers", problem));
         }
-        if !settings.workers.iter().any(|worker| worker.leg.answers()) {
-            let problem = "no worker generates responses; add one with the leg `decode`, or remove `leg`";
+        if !settings.workers.iter().any(|worker| worker.role.answers()) {
+            let problem = "no worker generates responses; add one with the role `decode`, or remove `role`";
             return Err(ConfigError::new("workers", problem));
         }
         for worker in &found {
@@ -137,11 +137,11 @@ impl WorkerList {
         Ok((workers, events))
     }
 
-    /// Returns the number of earlier services that are other ports of the same pods, with the same leg.
+    /// Returns the number of earlier services that are other ports of the same pods, with the same role.
     fn earlier_ports(&self, nth: usize) -> u16 {
         let (service, worker) = &self.services[nth];
         let earlier = self.services[..nth].iter().filter(|(other, settings)| {
-            (&other.name, other.discovery, settings.leg) == (&service.name, service.discovery, worker.leg)
+            (&other.name, other.discovery, settings.role) == (&service.name, service.discovery, worker.role)
         });
         u16::try_from(earlier.count()).unwrap_or(u16::MAX)
     }
@@ -154,7 +154,7 @@ impl WorkerList {
     pub fn replacing(&self, current: &covey::Config, found: &Found) -> Result<Parsed, ConfigError> {
         let (workers, events) = self.with(found)?;
         let is_pending = self.services().any(|service| !found.contains_key(service));
-        if is_pending && !workers.iter().any(|worker| worker.leg.answers()) {
+        if is_pending && !workers.iter().any(|worker| worker.role.answers()) {
             return Ok((current.workers.clone(), current.events.clone()));
         }
         Ok((workers, events))

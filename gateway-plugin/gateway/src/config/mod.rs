@@ -24,7 +24,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use axum::http::{HeaderName, HeaderValue};
-use covey::policy::{Influence, Policy};
+use covey::policy::{RoutingMode, Policy};
 use covey_crdt::hash::HashKey;
 use covey_crdt::id::ModelName;
 use covey_crdt::limits::BLOCK_UNITS_MAX;
@@ -77,7 +77,7 @@ pub struct Config {
     pub cors_origins: Vec<HeaderValue>,
     /// Token for operators' requests that change something.
     pub admin_token: Option<Secret>,
-    /// Host names of the port for operators.
+    /// Host names of the admin port.
     pub admin_hosts: Vec<String>,
     /// Limits of resources and time.
     pub limits: LimitSettings,
@@ -86,14 +86,14 @@ pub struct Config {
     /// Receiver of traces.
     pub traces: Option<Traces>,
     /// Protocol of the port for clients.
-    pub role: Role,
+    pub protocol: ClientProtocol,
     /// Whether operators can break the mesh thread. For tests.
     pub test_hooks: bool,
 }
 
 /// Protocol of the port for clients.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum Role {
+pub enum ClientProtocol {
     /// Clients send requests.
     #[default]
     Gateway,
@@ -139,9 +139,9 @@ impl Config {
             events,
             worker_capacity_tokens: settings.engines.capacity_tokens,
             policy: settings.policy,
-            influence: influence(&settings.influence, &models)?,
+            routing_mode: routing_mode(&settings.routing_mode, &models)?,
             block_bytes: settings.block_bytes,
-            placement_idle: settings.placement_idle,
+            placement_ttl: settings.placement_ttl,
             // A decode worker of SGLang cannot compute a prompt.
             prefill_tokens_min: match settings.engines.transfer {
                 Transfer::Vllm => settings.engines.prefill_tokens_min,
@@ -172,7 +172,7 @@ impl Config {
             limits: settings.limits.clone(),
             log: settings.log.clone(),
             traces: Traces::parse(&settings.traces)?,
-            role: Role::Gateway,
+            protocol: ClientProtocol::Gateway,
             test_hooks: false,
         })
     }
@@ -200,7 +200,7 @@ impl Config {
             None => Some(secrets::grpc(secrets::self_signed()?.as_ref())),
             Some(tls) => Some(secrets::grpc(&tls)),
         };
-        self.role = Role::Picker { health_listen };
+        self.protocol = ClientProtocol::Picker { health_listen };
         Ok(self)
     }
 
@@ -221,7 +221,7 @@ impl Config {
         }
         self.tls = None;
         self.covey.mesh.hash_key = HashKey::OF_ENGINES;
-        self.role = Role::Indexer;
+        self.protocol = ClientProtocol::Indexer;
         Ok(self)
     }
 
@@ -239,7 +239,7 @@ impl Config {
             ("mesh", mesh(self) != mesh(new)),
             ("policy", self.covey.policy != new.covey.policy),
             ("block_bytes", self.covey.block_bytes != new.covey.block_bytes),
-            ("placement_idle", self.covey.placement_idle != new.covey.placement_idle),
+            ("placement_ttl", self.covey.placement_ttl != new.covey.placement_ttl),
             ("tokens.block_tokens", self.covey.tokens.block_tokens != new.covey.tokens.block_tokens),
             ("limits.connect_timeout", self.limits.connect_timeout != new.limits.connect_timeout),
             ("decisions", self.decisions != new.decisions),
@@ -286,11 +286,11 @@ fn aliases(
     given.iter().map(check).collect()
 }
 
-fn influence(
+fn routing_mode(
     given: &BTreeMap<String, String>,
     models: &[ModelName],
-) -> Result<BTreeMap<ModelName, Influence>, ConfigError> {
-    let error = |problem: String| ConfigError::new("influence", problem);
+) -> Result<BTreeMap<ModelName, RoutingMode>, ConfigError> {
+    let error = |problem: String| ConfigError::new("routing_mode", problem);
     if let Some(name) = given.keys().find(|name| *name != "*" && models.iter().all(|model| model.as_str() != *name)) {
         return Err(error(format!("{name:?} is not in `models`; name a model, or `*` for all")));
     }

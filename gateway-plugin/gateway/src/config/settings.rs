@@ -7,7 +7,7 @@ use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use covey::load::Leg;
+use covey::load::Role;
 use covey::policy::Policy;
 use serde::{Deserialize, Deserializer};
 
@@ -40,8 +40,8 @@ pub struct Settings {
     /// Selection of workers.
     #[serde(deserialize_with = "policy")]
     pub policy: Policy,
-    /// Influence of the mesh on routing by model: `on`, `off` or `shadow`. `*` stands for all models.
-    pub influence: BTreeMap<String, String>,
+    /// Routing mode by model: `on`, `off` or `shadow`. `*` stands for all models.
+    pub routing_mode: BTreeMap<String, String>,
     /// Header that names the session of a request.
     pub session_header: Option<String>,
     /// Additional paths that clients can use.
@@ -54,7 +54,7 @@ pub struct Settings {
     pub block_bytes: u32,
     /// Time after which an unused placement expires.
     #[serde(deserialize_with = "time")]
-    pub placement_idle: Duration,
+    pub placement_ttl: Duration,
     /// Token ids of prompts.
     pub tokens: TokenSettings,
     /// The mesh. Without a secret, the gateway is alone.
@@ -65,7 +65,7 @@ pub struct Settings {
     pub tls: Option<TlsSettings>,
     /// Origins of web pages that can use the gateway; `*` for all.
     pub cors_origins: Vec<String>,
-    /// The port for operators.
+    /// The admin port.
     pub admin: AdminSettings,
     /// Limits of resources and time.
     pub limits: LimitSettings,
@@ -88,13 +88,13 @@ impl Default for Settings {
             kubeconfig: None,
             engines: EngineSettings::default(),
             policy: Policy::default(),
-            influence: BTreeMap::new(),
+            routing_mode: BTreeMap::new(),
             session_header: None,
             allow_paths: Vec::new(),
             expose_decisions: false,
             decisions: 4_096,
             block_bytes: 256,
-            placement_idle: Duration::from_secs(3_600),
+            placement_ttl: Duration::from_secs(3_600),
             tokens: TokenSettings::default(),
             mesh: MeshSettings::default(),
             keys: Vec::new(),
@@ -121,7 +121,7 @@ pub struct WorkerSettings {
     /// Number of data-parallel ranks behind the address.
     pub data_parallel: Option<u16>,
     /// The part of a request that the worker processes.
-    pub leg: Leg,
+    pub role: Role,
     /// Port on which a prefill worker of SGLang offers KV blocks.
     pub bootstrap_port: Option<u16>,
     /// Endpoint of the engine's KV events.
@@ -265,7 +265,7 @@ pub struct TlsSettings {
     pub key_file: PathBuf,
 }
 
-/// The port for operators.
+/// The admin port.
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct AdminSettings {

@@ -1,12 +1,12 @@
 //! Tokenizers, the block size, and adapters in the configuration.
 //!
-//! Not here: the tokenizers themselves, and block sizes in events (`covey::tokens`).
+//! Not here: the tokenizers themselves, and block sizes in events (`covey::request`).
 
 use std::path::Path;
 use std::sync::Arc;
 
 use covey::TokenSettings as Tokens;
-use covey::tokens::{Tokenizer, TokenizerOptions};
+use covey::request::{Tokenizer, TokenizerOptions};
 use covey_crdt::id::ModelName;
 use covey_crdt::limits::BLOCK_UNITS_MAX;
 

@@ -1,14 +1,14 @@
 //! Workers in the configuration: their addresses, data-parallel ranks, and the endpoints of their KV events.
 //!
 //! A data-parallel engine is as many workers as it has ranks. Rank R publishes its events R ports above the first.
-//! Not here: reading events (`covey::ingest`).
+//! Not here: reading events (`covey::kv_events`).
 
 use std::collections::BTreeMap;
 
 use covey::WorkerSpec;
-use covey::ingest::runner::Source;
-use covey::ingest::zmtp::Endpoint;
-use covey::load::Leg;
+use covey::kv_events::runner::Source;
+use covey::kv_events::zmtp::Endpoint;
+use covey::load::Role;
 use covey_crdt::id::WorkerId;
 use url::Url;
 
@@ -70,7 +70,7 @@ fn spec(given: &WorkerSettings, has_remote_peers: bool) -> Result<WorkerSpec, Co
             "on each host of the mesh, this address is another engine; give the worker an id (--worker ID=URL)";
         return Err(error(&spec.id, problem));
     }
-    Ok(WorkerSpec { leg: given.leg, bootstrap_port: given.bootstrap_port.unwrap_or(spec.bootstrap_port), ..spec })
+    Ok(WorkerSpec { role: given.role, bootstrap_port: given.bootstrap_port.unwrap_or(spec.bootstrap_port), ..spec })
 }
 
 /// Returns the endpoints of a worker's events; `None` if they are not read.
@@ -79,7 +79,7 @@ fn source(
     engines: &EngineSettings,
     worker: &WorkerSpec,
 ) -> Result<Option<Source>, ConfigError> {
-    if !matches!(worker.leg, Leg::Single | Leg::Prefill) {
+    if !matches!(worker.role, Role::Both | Role::Prefill) {
         // Its cache does not affect the choice of a worker.
         return Ok(None);
     }

@@ -1,16 +1,16 @@
-//! `/plain`: the last frame as a page without scripts, which reloads every two seconds. For text browsers, and for binaries
+//! `/plain`: the last snapshot as a page without scripts, which reloads every two seconds. For text browsers, and for binaries
 //! without the dashboard's page.
 
 use std::fmt::Write as _;
 
 use super::assets;
-use crate::frame::{GatewayView, HEARD_MS_MAX, MeshFrame, phase_name};
+use crate::status::{GatewayView, LAST_SEEN_MS_MAX, MeshSnapshot, phase_name};
 
 pub(super) const STYLE: &str = include_str!("plain.css");
 
-/// Returns the page for a frame, or a placeholder.
-pub(super) fn render(label: &str, frame: Option<&MeshFrame>) -> String {
-    let word = frame.map_or("unknown", |frame| frame.verdict.word.as_str());
+/// Returns the page for a snapshot, or a placeholder.
+pub(super) fn render(label: &str, snapshot: Option<&MeshSnapshot>) -> String {
+    let word = snapshot.map_or("unknown", |snapshot| snapshot.verdict.word.as_str());
     let mut html = format!(
         "<!doctype html><html lang=\"en\"><head><meta charset=\"utf-8\">\
          <meta name=\"viewport\" content=\"width=device-width,initial-scale=1\"><meta http-equiv=\"refresh\" content=\"2\">\
@@ -18,9 +18,9 @@ pub(super) fn render(label: &str, frame: Option<&MeshFrame>) -> String {
         escape(word),
         escape(label)
     );
-    match frame {
-        None => html.push_str("<p>The first frame is created within a second.</p>"),
-        Some(frame) => body(&mut html, label, frame),
+    match snapshot {
+        None => html.push_str("<p>The first snapshot is created within a second.</p>"),
+        Some(snapshot) => body(&mut html, label, snapshot),
     }
     html.push_str(if assets::is_built() {
         "<p><a href=\"/\">Dashboard</a></p>"
@@ -31,14 +31,14 @@ pub(super) fn render(label: &str, frame: Option<&MeshFrame>) -> String {
     html + "</body></html>"
 }
 
-fn body(html: &mut String, label: &str, frame: &MeshFrame) {
-    let verdict = &frame.verdict;
-    let since = duration(frame.t_ms.saturating_sub(verdict.since_ms));
+fn body(html: &mut String, label: &str, snapshot: &MeshSnapshot) {
+    let verdict = &snapshot.verdict;
+    let since = duration(snapshot.t_ms.saturating_sub(verdict.since_ms));
     let _ = write!(html, "<p>{} <small>({}, for {since})</small></p>", escape(&verdict.why), escape(label));
-    let gateways = frame.gateways.iter().map(|row| gateway_cells(row, &frame.gateways));
+    let gateways = snapshot.gateways.iter().map(|row| gateway_cells(row, &snapshot.gateways));
     let head = ["gateway", "state", "group", "clock", "blocks", "missing ops", "not connected to", "report"];
     table(html, "Gateways", head, gateways);
-    let workers = frame.workers.iter().map(|worker| {
+    let workers = snapshot.workers.iter().map(|worker| {
         [
             worker.id.clone(),
             worker.up.map_or("unknown", |up| if up { "yes" } else { "no" }).to_owned(),
@@ -49,11 +49,11 @@ fn body(html: &mut String, label: &str, frame: &MeshFrame) {
         ]
     });
     table(html, "Workers", ["worker", "reachable", "requests", "queued tokens", "KV events", "replicas"], workers);
-    if frame.workers_hidden > 0 {
-        let _ = write!(html, "<p>{} more workers are not shown.</p>", frame.workers_hidden);
+    if snapshot.workers_hidden > 0 {
+        let _ = write!(html, "<p>{} more workers are not shown.</p>", snapshot.workers_hidden);
     }
     html.push_str("<h2>Events</h2><ul>");
-    for event in &frame.events {
+    for event in &snapshot.events {
         let _ = write!(html, "<li class=\"{}\">{}</li>", escape(&event.level), escape(&event.text));
     }
     html.push_str("</ul>");
@@ -63,7 +63,7 @@ fn gateway_cells(row: &GatewayView, all: &[GatewayView]) -> [String; 8] {
     let unknown = || "unknown".to_owned();
     let links = || row.sees.iter().zip(all).filter_map(|(cell, other)| Some((cell.as_ref()?, other)));
     let lost = links()
-        .filter(|(cell, other)| !other.left && (!cell.linked || cell.heard_ms.is_none_or(|ms| ms > HEARD_MS_MAX)));
+        .filter(|(cell, other)| !other.left && (!cell.linked || cell.last_seen_ms.is_none_or(|ms| ms > LAST_SEEN_MS_MAX)));
     [
         row.name.clone(),
         if row.left { "left".to_owned() } else { row.phase.map_or_else(unknown, |phase| phase_name(phase).to_owned()) },
@@ -104,12 +104,12 @@ mod tests {
     use covey_mesh::status::Phase;
 
     use super::*;
-    use crate::frame::{Cell, EventView, FeedView, VerdictView, WorkerView};
+    use crate::status::{Cell, EventView, FeedView, VerdictView, WorkerView};
 
     #[test]
-    fn the_page_contains_the_frame_and_no_markup_from_names() {
-        let cell = Cell { linked: true, heard_ms: Some(90), lag_ops: Some(17), ..Cell::default() };
-        let silent = Cell { heard_ms: Some(5_000), ..cell };
+    fn the_page_contains_the_snapshot_and_no_markup_from_names() {
+        let cell = Cell { linked: true, last_seen_ms: Some(90), lag_ops: Some(17), ..Cell::default() };
+        let unreachable = Cell { last_seen_ms: Some(5_000), ..cell };
         let row = |name: &str, sees| GatewayView {
             name: name.to_owned(),
             phase: Some(Phase::Clean),
@@ -118,22 +118,22 @@ mod tests {
             ..GatewayView::default()
         };
         let feed = FeedView { state: FeedHealth::Gap, ..FeedView::default() };
-        let frame = MeshFrame {
+        let snapshot = MeshSnapshot {
             verdict: VerdictView {
                 word: "degraded".to_owned(),
                 why: "<b>gw</b> & co".to_owned(),
                 ..VerdictView::default()
             },
-            gateways: vec![row("gw-0", vec![None, Some(cell)]), row("<script>", vec![Some(silent), None])],
+            gateways: vec![row("gw-0", vec![None, Some(cell)]), row("<script>", vec![Some(unreachable), None])],
             workers: vec![
                 WorkerView { id: "w\"0".to_owned(), ..WorkerView::default() },
                 WorkerView { id: "w1".to_owned(), feed: Some(feed), ..WorkerView::default() },
             ],
             workers_hidden: 3,
             events: vec![EventView { text: "it's".to_owned(), level: "bad".to_owned(), ..EventView::default() }],
-            ..MeshFrame::default()
+            ..MeshSnapshot::default()
         };
-        let html = render("gw-0", Some(&frame));
+        let html = render("gw-0", Some(&snapshot));
         for text in [
             "<h1 class=\"degraded\">degraded</h1>",
             "&lt;b&gt;gw&lt;/b&gt; &amp; co",
@@ -150,8 +150,8 @@ mod tests {
     }
 
     #[test]
-    fn without_a_frame_the_verdict_is_unknown() {
+    fn without_a_snapshot_the_verdict_is_unknown() {
         let html = render("gw-0", None);
-        assert!(html.contains("first frame") && html.contains("class=\"unknown\"") && !html.contains("converged"));
+        assert!(html.contains("first snapshot") && html.contains("class=\"unknown\"") && !html.contains("converged"));
     }
 }

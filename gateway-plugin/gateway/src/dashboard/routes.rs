@@ -16,47 +16,47 @@ use axum::routing::get;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use super::reel::{CLIENTS_MAX, Reel};
+use super::history::{CLIENTS_MAX, History};
 use super::{assets, plain};
 
 /// The pages can only load files from this port.
 const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self' data:; connect-src 'self'; \
-                      base-uri 'none'; frame-ancestors 'none'; form-action 'none'";
+                      base-uri 'none'; snapshot-ancestors 'none'; form-action 'none'";
 
 /// Response of `/api/info`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Info {
     /// `live` or `playback`.
     pub mode: String,
-    /// Source of the frames: the name of a gateway, a seed or a file.
+    /// Source of the snapshots: the name of a gateway, a seed or a file.
     pub label: String,
     /// Version of Covey.
     pub package_version: String,
 }
 
-/// A recording: frames as JSON lines.
+/// A recording: snapshots as JSON lines.
 pub type Recording = Bytes;
 
 #[derive(Clone)]
 struct Served {
     info: Info,
-    reel: Arc<Reel>,
+    history: Arc<History>,
     recording: Option<Recording>,
 }
 
-/// Returns the routes. The page shows the recording if there is one, and the frames of `reel` otherwise.
-pub fn router(info: Info, reel: Arc<Reel>, recording: Option<Recording>) -> Router {
+/// Returns the routes. The page shows the recording if there is one, and the snapshots of `history` otherwise.
+pub fn router(info: Info, history: Arc<History>, recording: Option<Recording>) -> Router {
     Router::new()
         .route("/", get(page))
         .route("/plain", get(plain_page))
         .route("/plain.css", get(plain_style))
         .route("/assets/{*name}", get(asset))
         .route("/api/info", get(api_info))
-        .route("/api/frame", get(api_frame))
-        .route("/api/frames", get(api_frames))
+        .route("/api/snapshot", get(api_snapshot))
+        .route("/api/snapshots", get(api_snapshots))
         .route("/api/recording", get(api_recording))
         .layer(axum::middleware::map_response(guard))
-        .with_state(Served { info, reel, recording })
+        .with_state(Served { info, history, recording })
 }
 
 async fn guard(mut response: Response) -> Response {
@@ -78,7 +78,7 @@ async fn asset(Path(name): Path<String>, headers: HeaderMap) -> Response {
 }
 
 async fn plain_page(State(served): State<Served>) -> Response {
-    let html = plain::render(&served.info.label, served.reel.latest().as_deref());
+    let html = plain::render(&served.info.label, served.history.latest().as_deref());
     ([(CONTENT_TYPE, "text/html; charset=utf-8")], html).into_response()
 }
 
@@ -90,11 +90,11 @@ async fn api_info(State(served): State<Served>) -> Response {
     axum::Json(served.info).into_response()
 }
 
-async fn api_frame(State(served): State<Served>) -> Response {
-    match served.reel.latest_json() {
+async fn api_snapshot(State(served): State<Served>) -> Response {
+    match served.history.latest_json() {
         Some(json) => ([(CONTENT_TYPE, "application/json")], json).into_response(),
         None => {
-            (StatusCode::SERVICE_UNAVAILABLE, "there is no frame yet: repeat the request in a second\n").into_response()
+            (StatusCode::SERVICE_UNAVAILABLE, "there is no snapshot yet: repeat the request in a second\n").into_response()
         }
     }
 }
@@ -104,19 +104,19 @@ struct After {
     after: Option<u64>,
 }
 
-async fn api_frames(State(served): State<Served>, Query(query): Query<After>, headers: HeaderMap) -> Response {
+async fn api_snapshots(State(served): State<Served>, Query(query): Query<After>, headers: HeaderMap) -> Response {
     // After a reconnection, the browser sends the last id, which is more recent than the query.
     let last = headers.get("last-event-id").and_then(|id| id.to_str().ok()?.trim().parse().ok());
-    match served.reel.events(last.or(query.after)) {
+    match served.history.events(last.or(query.after)) {
         Some(events) => ([(CONTENT_TYPE, "text/event-stream")], Body::from_stream(events)).into_response(),
         None => {
-            let full = format!("there are already {CLIENTS_MAX} readers: close some, or use /api/frame\n");
+            let full = format!("there are already {CLIENTS_MAX} readers: close some, or use /api/snapshot\n");
             (StatusCode::SERVICE_UNAVAILABLE, full).into_response()
         }
     }
 }
 
 async fn api_recording(State(served): State<Served>) -> Response {
-    let lines = served.recording.unwrap_or_else(|| served.reel.recording());
+    let lines = served.recording.unwrap_or_else(|| served.history.recording());
     ([(CONTENT_TYPE, "application/x-ndjson")], lines).into_response()
 }

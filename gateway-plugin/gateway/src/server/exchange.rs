@@ -25,7 +25,7 @@ use super::prefill::{Cause, Prefilled};
 use super::relay::{Relay, SilenceTimeout};
 use super::upload::Upload;
 
-/// Time after which a request counts as accepted by an engine that responds in one piece. Engines reject invalid requests
+/// Time after which a request counts as accepted by an engine that responds without streaming. Engines reject invalid requests
 /// sooner.
 const ACCEPTED: Duration = Duration::from_millis(20);
 
@@ -35,7 +35,7 @@ pub(super) struct Outgoing {
     pub(super) path: String,
     pub(super) headers: HeaderMap,
     pub(super) body: Upload,
-    /// Whether the response comes in one piece, so that its head does not show when the engine accepted the request.
+    /// Whether the response is non-streaming, so that its head does not show when the engine accepted the request.
     pub(super) is_whole: bool,
     /// Hash of the session that the client named.
     pub(super) session: Option<u64>,

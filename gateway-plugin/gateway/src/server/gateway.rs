@@ -25,7 +25,7 @@ use super::request_id::RequestIds;
 use super::upload::Budget;
 use super::upstream::Upstream;
 use crate::config::{Config, ConfigError, Found};
-use crate::frame::warnings;
+use crate::status::warnings;
 
 /// Limit of requests that are sent again after a busy response: a fifth of all requests in ten seconds, plus ten per second.
 const RETRIES_WINDOW: Duration = Duration::from_secs(10);

@@ -1,4 +1,4 @@
-//! The gRPC service `kv_indexer.v1.KVIndexer` for SGLang's router: returns the workers that have the beginning of a prompt.
+//! The gRPC service `kv_indexer.v1.KVIndexer` for SGLang's router: returns the workers that have a prefix of a prompt.
 //!
 //! The router computes the hashes of the prompt as SGLang's engines do, and selects the worker itself. Of the service's methods, it calls only
 //! `MatchExternalKvPrefix`. The coverage comes from the events of the engines and from the mesh, so no method changes it.
@@ -12,7 +12,7 @@ use std::future::{Ready, ready};
 use std::sync::Arc;
 
 use axum::http::{Request, Response};
-use covey::policy::Influence;
+use covey::policy::RoutingMode;
 use covey_crdt::hash::BlockHash;
 use covey_crdt::id::ModelName;
 use hyper::body::Incoming;
@@ -38,7 +38,7 @@ pub struct PrefixRequest {
     pub max_blocks: u32,
 }
 
-/// A worker that has the beginning of a prompt.
+/// A worker that has a prefix of a prompt.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
 pub struct PrefixMatch {
     /// URL of the worker. The router must have the same text.
@@ -52,7 +52,7 @@ pub struct PrefixMatch {
     pub worker_id: String,
 }
 
-/// The workers that have the beginning of a prompt.
+/// The workers that have a prefix of a prompt.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct PrefixResponse {
     /// The workers, the longest match first.
@@ -101,7 +101,7 @@ fn find(gateway: &Gateway, request: &PrefixRequest) -> Result<PrefixResponse, St
     };
     let config = covey.config();
     // Without matches, the router selects a worker by load.
-    let is_on = |model: &&ModelName| config.influence.get(*model).copied().unwrap_or_default() == Influence::On;
+    let is_on = |model: &&ModelName| config.routing_mode.get(*model).copied().unwrap_or_default() == RoutingMode::On;
     // Before the first event of an engine, no worker has a block.
     let Some(keyspace) = config.models.first().filter(is_on).and_then(|model| covey.block_sizes().keyspace(model))
     else {

@@ -6,7 +6,7 @@
 //! ```
 //! Requests and responses pass through byte for byte. Nothing waits for the mesh (I11).
 //!
-//! Not here: the port for operators (`admin`), settings (`config`). Responses are not compressed, because the gateway reads them.
+//! Not here: the admin port (`admin`), settings (`config`). Responses are not compressed, because the gateway reads them.
 
 mod admission;
 mod alias;

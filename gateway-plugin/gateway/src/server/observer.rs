@@ -9,7 +9,7 @@ use std::sync::Arc;
 
 use axum::http::StatusCode;
 use axum::http::header::{CONTENT_ENCODING, HeaderMap};
-use covey::load::Leg;
+use covey::load::Role;
 use covey::{Choice, End};
 use tracing::{Span, warn};
 
@@ -170,7 +170,7 @@ impl Observer {
 
     /// Records the usage that the worker reported.
     fn report(&self, choice: &Choice) {
-        if choice.worker().leg == Leg::Decode {
+        if choice.worker().role == Role::Decode {
             // It counts received blocks as cached. The prefill worker reports those that it had.
             return;
         }

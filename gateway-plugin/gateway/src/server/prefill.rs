@@ -17,10 +17,10 @@ use std::time::Duration;
 
 use axum::http::StatusCode;
 use bytes::Bytes;
-use covey::load::Leg;
-use covey::output::Output;
+use covey::load::Role;
+use covey::response::Output;
 use covey::plugin::Outcome;
-use covey::tokens::Api;
+use covey::request::Api;
 use covey::workers::Worker;
 use covey::{Choice, Hints, Prompt};
 use covey_crdt::id::WorkerId;
@@ -143,8 +143,8 @@ impl Prefilled {
                 |other: &&Arc<Worker>| other.is_up() != Some(false) && !gateway.plugin().is_drained(&other.id);
             workers.all().iter().filter(|other| other.id != self.worker && other.id != decode).filter(is_usable)
         };
-        let has_prefill = others().any(|other| other.leg == Leg::Prefill && !lost.contains(&other.id));
-        let has_decode = others().any(|other| other.leg.answers() && !tried.contains(&other.id));
+        let has_prefill = others().any(|other| other.role == Role::Prefill && !lost.contains(&other.id));
+        let has_decode = others().any(|other| other.role.answers() && !tried.contains(&other.id));
         if has_prefill {
             lost.push(self.worker);
         }
@@ -173,7 +173,7 @@ pub(super) async fn start(
     decode: &mut Choice,
     lost: &mut Vec<WorkerId>,
 ) -> Result<Option<Prefilled>, Fault> {
-    if decode.worker().leg != Leg::Decode {
+    if decode.worker().role != Role::Decode {
         return Ok(None);
     }
     let transfer = gateway.config().workers.transfer();
@@ -210,7 +210,7 @@ fn select(
     Some((choice, decision))
 }
 
-/// Returns the request for a prefill worker of vLLM: for one token, in one piece.
+/// Returns the request for a prefill worker of vLLM: for one token, without streaming.
 fn one_token(mut body: Map<String, Value>, api: Api) -> Map<String, Value> {
     let limit = if api == Api::Responses { "max_output_tokens" } else { "max_tokens" };
     body.insert(limit.to_owned(), json!(1));

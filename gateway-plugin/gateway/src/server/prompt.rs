@@ -7,7 +7,7 @@ use std::thread::available_parallelism;
 
 use bytes::Bytes;
 use covey::Prompt;
-use covey::tokens::Api;
+use covey::request::Api;
 use tokio::sync::Semaphore;
 
 use super::gateway::Gateway;

@@ -12,7 +12,7 @@ use std::time::Duration;
 use axum::http::header::CONNECTION;
 use axum::http::{HeaderValue, Method, Request, StatusCode, Uri};
 use bytes::Bytes;
-use covey::tokens::Api;
+use covey::request::Api;
 use covey::{Hints, Prompt};
 use covey_crdt::id::WorkerId;
 use hyper::body::Incoming;

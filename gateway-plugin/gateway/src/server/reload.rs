@@ -56,7 +56,7 @@ impl Gateway {
             decisions: old.decisions,
             log: old.log.clone(),
             traces: old.traces.clone(),
-            role: old.role,
+            protocol: old.protocol,
             test_hooks: old.test_hooks,
             ..new
         }));

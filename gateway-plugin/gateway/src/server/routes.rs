@@ -7,7 +7,7 @@
 
 use percent_encoding::percent_decode_str;
 
-use covey::tokens::Api;
+use covey::request::Api;
 
 /// Paths outside of `/v1/` that vLLM and SGLang serve to clients. `/server_info` and `/get_server_info` are omitted, because
 /// SGLang's response contains its API keys.

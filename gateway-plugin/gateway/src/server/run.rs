@@ -23,8 +23,8 @@ use super::gateway::{ConfigSource, Gateway};
 use super::test_hooks::TestHooks;
 use super::{admission, discovery, watch_mesh};
 use crate::admin;
-use crate::config::{Config, Role, flag_of};
-use crate::dashboard::Reel;
+use crate::config::{Config, ClientProtocol, flag_of};
+use crate::dashboard::History;
 
 /// Reason why a gateway could not be started. Nothing runs.
 #[derive(Debug)]
@@ -72,7 +72,7 @@ impl std::error::Error for RunError {}
 /// A gateway that is running.
 pub struct Running {
     gateway: Arc<Gateway>,
-    reel: Arc<Reel>,
+    history: Arc<History>,
     listen: SocketAddr,
     admin_listen: SocketAddr,
     health_listen: Option<SocketAddr>,
@@ -89,9 +89,9 @@ pub struct Running {
 /// [`RunError`] if an address is in use or the mesh cannot be started.
 pub async fn start(config: Config, source: ConfigSource) -> Result<Running, RunError> {
     let clients = bind("listen", config.listen).await?;
-    let health = match config.role {
-        Role::Picker { health_listen } => Some(bind("grpc_health_port", health_listen).await?),
-        Role::Gateway | Role::Indexer => None,
+    let health = match config.protocol {
+        ClientProtocol::Picker { health_listen } => Some(bind("grpc_health_port", health_listen).await?),
+        ClientProtocol::Gateway | ClientProtocol::Indexer => None,
     };
     let admin_listener = bind("admin_listen", config.admin_listen).await?;
     let hooks = config.test_hooks.then(TestHooks::default);
@@ -115,20 +115,20 @@ pub async fn start(config: Config, source: ConfigSource) -> Result<Running, RunE
     let mut watchers = JoinSet::new();
     watchers.spawn(admission::watch(Arc::clone(&gateway)));
     watchers.spawn(discovery::watch(Arc::clone(&gateway)));
-    let reel = Arc::new(Reel::default());
-    watchers.spawn(watch_mesh::record(Arc::clone(&gateway), Arc::clone(&reel)));
+    let history = Arc::new(History::default());
+    watchers.spawn(watch_mesh::record(Arc::clone(&gateway), Arc::clone(&history)));
     let (stop, stop_admin) = (watch::Sender::new(false), watch::Sender::new(false));
-    let port = match gateway.config().role {
-        Role::Gateway => Port::Clients,
-        Role::Picker { .. } => Port::Envoy,
-        Role::Indexer => Port::Router,
+    let port = match gateway.config().protocol {
+        ClientProtocol::Gateway => Port::Clients,
+        ClientProtocol::Picker { .. } => Port::Envoy,
+        ClientProtocol::Indexer => Port::Router,
     };
     let clients = tokio::spawn(serve_clients(clients, Arc::clone(&gateway), stop.subscribe(), port));
     if let Some(health) = health {
         watchers.spawn(serve_clients(health, Arc::clone(&gateway), stop_admin.subscribe(), Port::Health));
     }
-    let admin = serve(admin_listener, admin::router(Arc::clone(&gateway), &reel, hooks), &stop_admin);
-    Ok(Running { gateway, reel, listen, admin_listen, health_listen, stop, stop_admin, clients, admin, watchers })
+    let admin = serve(admin_listener, admin::router(Arc::clone(&gateway), &history, hooks), &stop_admin);
+    Ok(Running { gateway, history, listen, admin_listen, health_listen, stop, stop_admin, clients, admin, watchers })
 }
 
 async fn bind(setting: &'static str, address: SocketAddr) -> Result<TcpListener, RunError> {
@@ -188,10 +188,10 @@ impl Running {
         let models: Vec<_> = config.models.iter().map(|model| model.as_str()).collect();
         let own = self.gateway.config();
         let scheme = if own.tls.is_some() { "https" } else { "http" };
-        let (name, clients) = match own.role {
-            Role::Gateway => ("gateway", "clients"),
-            Role::Picker { .. } => ("picker", "Envoy"),
-            Role::Indexer => ("indexer", "routers"),
+        let (name, clients) = match own.protocol {
+            ClientProtocol::Gateway => ("gateway", "clients"),
+            ClientProtocol::Picker { .. } => ("picker", "Envoy"),
+            ClientProtocol::Indexer => ("indexer", "routers"),
         };
         format!(
             "covey {name}: {clients} {scheme}://{}, admin http://{}, {mesh}, policy {}, {} workers, models {}",
@@ -222,7 +222,7 @@ impl Running {
         if !spawn_blocking(move || covey.leave()).await.unwrap_or(false) {
             warn!("leaving the mesh took too long: the other gateways detect it by a timeout");
         }
-        self.reel.close();
+        self.history.close();
         self.stop_admin.send_replace(true);
         if timeout(Duration::from_secs(1), &mut self.admin).await.is_err() {
             self.admin.abort();

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use axum::http::HeaderMap;
-use covey::load::Leg;
+use covey::load::Role;
 use covey::plugin::Outcome;
 use covey::policy::Policy;
 use covey::{Choice, Hints, NoWorker, Prompt};
@@ -90,8 +90,8 @@ pub(super) fn record(
     let (routed, lookup_us) = (choice.routed(), choice.lookup_us());
     let is_unscorable = routed.outcome == Outcome::TooShort && !prompt.is_scorable;
     let outcome = if is_unscorable { Outcome::Unscorable } else { routed.outcome };
-    let leg = choice.worker().leg;
-    if leg != Leg::Decode {
+    let role = choice.worker().role;
+    if role != Role::Decode {
         // Coverage does not affect the choice of a decode worker.
         gateway.counters().routed(outcome);
     }
@@ -107,7 +107,7 @@ pub(super) fn record(
         reason: routed.reason,
         outcome,
         worker: routed.worker.clone(),
-        leg,
+        role,
         prompt_tokens: routed.prompt_tokens,
         predicted_tokens: routed.predicted_tokens,
         queued_tokens: routed.queued_tokens,

@@ -10,14 +10,14 @@ use std::sync::atomic::{AtomicU8, Ordering};
 use std::time::Duration;
 
 use covey_crdt::change::Change;
-use covey_crdt::id::{LifeId, WorkerId};
+use covey_crdt::id::{ReplicaId, WorkerId};
 use covey_mesh::input::Load;
 use covey_mesh::net::{Host, MakeHost};
-use covey_mesh::note::Note;
+use covey_mesh::mesh_event::MeshEvent;
 use covey_mesh::output::FeedCommand;
 use tracing::warn;
 
-/// Duration of a stall. It is longer than the watchdog waits, so that the stalled thread still exists when the new life runs.
+/// Duration of a stall. It is longer than the watchdog waits, so that the stalled thread still exists when the new replica ID runs.
 const STALL: Duration = Duration::from_secs(6);
 
 /// A fault of the mesh thread.
@@ -43,7 +43,7 @@ impl TestHooks {
     /// Wraps the hosts so that they execute injected faults.
     pub(super) fn wrap(&self, inner: MakeHost) -> MakeHost {
         let hooks = self.clone();
-        Arc::new(move |life| Box::new(FaultyHost { inner: inner(life), hooks: hooks.clone() }))
+        Arc::new(move |replica_id| Box::new(FaultyHost { inner: inner(replica_id), hooks: hooks.clone() }))
     }
 
     fn take(&self) -> Option<MeshFault> {
@@ -65,12 +65,12 @@ impl Host for FaultyHost {
         self.inner.changed(change);
     }
 
-    fn load(&mut self, life: LifeId, worker: &WorkerId, load: Option<Load>) {
-        self.inner.load(life, worker, load);
+    fn load(&mut self, replica_id: ReplicaId, worker: &WorkerId, load: Option<Load>) {
+        self.inner.load(replica_id, worker, load);
     }
 
-    fn note(&mut self, note: &Note) {
-        self.inner.note(note);
+    fn record_event(&mut self, event: &MeshEvent) {
+        self.inner.record_event(event);
     }
 
     fn feed(&mut self, command: FeedCommand) {
@@ -93,8 +93,8 @@ impl Host for FaultyHost {
         self.inner.sample_load(out);
     }
 
-    fn life_changed(&mut self, life: LifeId) {
-        self.inner.life_changed(life);
+    fn replica_id_changed(&mut self, replica_id: ReplicaId) {
+        self.inner.replica_id_changed(replica_id);
     }
 }
 

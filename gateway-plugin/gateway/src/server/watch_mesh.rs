@@ -1,7 +1,7 @@
-//! Records the frames of the dashboard: one each second, and one immediately after an important change. Also sends the results of
+//! Records the snapshots of the dashboard: one each second, and one immediately after an important change. Also sends the results of
 //! routing to the other gateways, for their dashboards.
 //!
-//! Not here: the content of a frame (`frame`), its routes (`dashboard`).
+//! Not here: the content of a snapshot (`snapshot`), its routes (`dashboard`).
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -14,37 +14,37 @@ use tokio::time::{MissedTickBehavior, interval};
 
 use super::Gateway;
 use super::gateway::unix_ms;
-use crate::dashboard::Reel;
-use crate::frame::{FrameMaker, HEARD_MS_MAX, Scene, Source, Viewer, WorkerFacts};
+use crate::dashboard::History;
+use crate::status::{SnapshotBuilder, LAST_SEEN_MS_MAX, Scene, Source, Viewer, WorkerFacts};
 use covey::plugin::Outcome;
 use covey::workers::Worker;
 
 /// Pause between two checks for changes.
 const CHECK_PAUSE: Duration = Duration::from_millis(250);
-/// Number of checks after which a frame is recorded even without a change.
-const CHECKS_PER_FRAME: u32 = 4;
+/// Number of checks after which a snapshot is recorded even without a change.
+const CHECKS_PER_SNAPSHOT: u32 = 4;
 
-/// Records frames until the task is aborted.
-pub(super) async fn record(gateway: Arc<Gateway>, reel: Arc<Reel>) {
-    let mut maker = FrameMaker::default();
+/// Records snapshots until the task is aborted.
+pub(super) async fn record(gateway: Arc<Gateway>, history: Arc<History>) {
+    let mut maker = SnapshotBuilder::default();
     let mut checks = interval(CHECK_PAUSE);
     checks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    let (mut recorded, mut since) = (Vec::new(), CHECKS_PER_FRAME);
+    let (mut recorded, mut since) = (Vec::new(), CHECKS_PER_SNAPSHOT);
     loop {
         checks.tick().await;
         let status = gateway.status().await;
         let silent_ms = u64::try_from(gateway.mesh().silent_for().as_millis()).unwrap_or(u64::MAX);
         let current = important_state(&status, silent_ms);
         since += 1;
-        if since < CHECKS_PER_FRAME && current == recorded {
+        if since < CHECKS_PER_SNAPSHOT && current == recorded {
             continue;
         }
-        if since >= CHECKS_PER_FRAME {
+        if since >= CHECKS_PER_SNAPSHOT {
             // If the queue is full, the numbers are not sent. The next ones include them.
             let _ = gateway.mesh().submit(Local::RoutingStats(Box::new(routing_stats(&gateway))));
         }
         (recorded, since) = (current, 0);
-        reel.push(maker.frame(Scene {
+        history.push(maker.snapshot(Scene {
             t_ms: unix_ms(),
             source: source(&gateway),
             viewer: Some(Viewer { status: &status, silent_ms }),
@@ -56,17 +56,17 @@ pub(super) async fn record(gateway: Arc<Gateway>, reel: Arc<Reel>) {
     }
 }
 
-/// Returns the state that causes a frame immediately when it changes: for each gateway its life, its phase, and whether it is connected,
+/// Returns the state that causes a snapshot immediately when it changes: for each gateway its replica ID, its phase, and whether it is connected,
 /// silent and equal.
 fn important_state(status: &Status, silent_ms: u64) -> Vec<(String, Option<Phase>, [bool; 4])> {
     let mut state =
-        vec![(status.life.clone(), Some(status.phase), [silent_ms > 1_000, status.repairing, false, false])];
+        vec![(status.replica_id.clone(), Some(status.phase), [silent_ms > 1_000, status.repairing, false, false])];
     state.extend(status.peers.iter().map(|peer| {
-        let heard = peer.heard_ms.is_some_and(|ms| ms <= HEARD_MS_MAX);
-        // Ops of the last second are in flight. They must not cause a frame each.
-        let recent = |ms: Option<u64>| ms.is_some_and(|ms| ms < crate::frame::LAG_MS_MAX);
+        let reachable = peer.last_seen_ms.is_some_and(|ms| ms <= LAST_SEEN_MS_MAX);
+        // Ops of the last second are in flight. They must not cause a snapshot each.
+        let recent = |ms: Option<u64>| ms.is_some_and(|ms| ms < crate::status::LAG_MS_MAX);
         let agrees = peer.digest == status.digest || (recent(peer.lag_ms) && recent(peer.their_lag_ms));
-        (peer.life.clone(), peer.phase, [peer.linked, heard, agrees, peer.left])
+        (peer.replica_id.clone(), peer.phase, [peer.linked, reachable, agrees, peer.left])
     }));
     state
 }
@@ -118,10 +118,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn silent_and_different_gateways_cause_a_frame_and_ops_in_flight_do_not() {
-        let peer = |heard_ms, digest: &str, lag_ms| PeerStatus {
+    fn silent_and_different_gateways_cause_a_snapshot_and_ops_in_flight_do_not() {
+        let peer = |last_seen_ms, digest: &str, lag_ms| PeerStatus {
             linked: true,
-            heard_ms: Some(heard_ms),
+            last_seen_ms: Some(last_seen_ms),
             digest: Some(digest.to_owned()),
             lag_ms: Some(lag_ms),
             their_lag_ms: Some(0),
@@ -130,7 +130,7 @@ mod tests {
         let status = |peer| Status { digest: Some("a".to_owned()), peers: vec![peer], ..Status::default() };
         let unchanged = important_state(&status(peer(100, "a", 0)), 0);
         assert_eq!(important_state(&status(peer(300, "b", 20)), 0), unchanged, "an op in flight");
-        assert_ne!(important_state(&status(peer(HEARD_MS_MAX + 1, "a", 0)), 0), unchanged);
+        assert_ne!(important_state(&status(peer(LAST_SEEN_MS_MAX + 1, "a", 0)), 0), unchanged);
         assert_ne!(important_state(&status(peer(100, "b", 2_000)), 0), unchanged);
         assert_ne!(important_state(&status(peer(100, "a", 0)), 2_000), unchanged, "the mesh thread is silent");
     }

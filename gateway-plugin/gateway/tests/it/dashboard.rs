@@ -1,9 +1,9 @@
-//! The routes of the dashboard on two real gateways: frames, the stream, the plain page, and the content security policy.
+//! The routes of the dashboard on two real gateways: snapshots, the stream, the plain page, and the content security policy.
 
 use std::time::Duration;
 
 use covey_gateway::dashboard;
-use covey_gateway::frame::{EventView, MeshFrame};
+use covey_gateway::status::{EventView, MeshSnapshot};
 use serde_json::Value;
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, timeout};
@@ -46,48 +46,48 @@ async fn pair() -> Pair {
     Pair { one, two, _worker: worker, _secret: secret }
 }
 
-async fn frame(gateway: &TestGateway) -> Option<MeshFrame> {
-    let response = gateway.client.get(gateway.admin_url("/api/frame")).send().await.expect("answered");
+async fn snapshot(gateway: &TestGateway) -> Option<MeshSnapshot> {
+    let response = gateway.client.get(gateway.admin_url("/api/snapshot")).send().await.expect("answered");
     match response.status().as_u16() {
-        200 => Some(serde_json::from_slice(&response.bytes().await.expect("a body")).expect("a frame")),
+        200 => Some(serde_json::from_slice(&response.bytes().await.expect("a body")).expect("a snapshot")),
         _ => None,
     }
 }
 
-/// Returns the first frame that fulfils a condition, within `limit`.
-async fn until(gateway: &TestGateway, limit: Duration, wanted: impl Fn(&MeshFrame) -> bool) -> MeshFrame {
+/// Returns the first snapshot that fulfils a condition, within `limit`.
+async fn until(gateway: &TestGateway, limit: Duration, wanted: impl Fn(&MeshSnapshot) -> bool) -> MeshSnapshot {
     let started = Instant::now();
     loop {
-        let frame = frame(gateway).await;
-        match frame {
-            Some(frame) if wanted(&frame) => return frame,
-            other => assert!(started.elapsed() < limit, "not within {limit:?}, the last frame was {other:?}"),
+        let snapshot = snapshot(gateway).await;
+        match snapshot {
+            Some(snapshot) if wanted(&snapshot) => return snapshot,
+            other => assert!(started.elapsed() < limit, "not within {limit:?}, the last snapshot was {other:?}"),
         }
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_frame_contains_the_reports_of_other_gateways() {
+async fn a_snapshot_contains_the_reports_of_other_gateways() {
     let Pair { one, two, _worker, _secret } = pair().await;
     for _ in 0..3 {
         assert_eq!(one.chat(&chat_body(&"x".repeat(3_000), false)).await.status(), 200);
     }
-    let is_complete = |frame: &MeshFrame| {
-        frame.verdict.word == "converged"
-            && frame.gateways.iter().all(|row| row.replica.as_ref().is_some_and(|replica| replica.blocks > 0))
-            && frame.workers.first().is_some_and(|worker| worker.by.iter().flatten().count() == 2)
-            && frame.gateways[0].effect.as_ref().is_some_and(|effect| effect.outcomes.values().sum::<u64>() == 3)
+    let is_complete = |snapshot: &MeshSnapshot| {
+        snapshot.verdict.word == "converged"
+            && snapshot.gateways.iter().all(|row| row.replica.as_ref().is_some_and(|replica| replica.blocks > 0))
+            && snapshot.workers.first().is_some_and(|worker| worker.by.iter().flatten().count() == 2)
+            && snapshot.gateways[0].effect.as_ref().is_some_and(|effect| effect.outcomes.values().sum::<u64>() == 3)
     };
-    let frame = until(&two, Duration::from_secs(10), is_complete).await;
-    let names: Vec<(&str, bool)> = frame.gateways.iter().map(|row| (row.name.as_str(), row.me)).collect();
+    let snapshot = until(&two, Duration::from_secs(10), is_complete).await;
+    let names: Vec<(&str, bool)> = snapshot.gateways.iter().map(|row| (row.name.as_str(), row.me)).collect();
     assert_eq!(names, [("one", false), ("two", true)]);
-    assert!(frame.gateways.iter().all(|row| row.group == Some(0) && row.digest == frame.gateways[0].digest));
-    let worker = &frame.workers[0];
+    assert!(snapshot.gateways.iter().all(|row| row.group == Some(0) && row.digest == snapshot.gateways[0].digest));
+    let worker = &snapshot.workers[0];
     assert_eq!(worker.by[0].as_ref().map(|by| &by.digest), worker.by[1].as_ref().map(|by| &by.digest));
     assert!(worker.url.is_some() && worker.up == Some(true) && !worker.differs);
-    assert!(frame.gateways[0].sees[1].is_some_and(|cell| cell.linked) && frame.gateways[0].sees[0].is_none());
-    let applied: u64 = frame.gateways[1].propagation.iter().flatten().sum();
+    assert!(snapshot.gateways[0].sees[1].is_some_and(|cell| cell.linked) && snapshot.gateways[0].sees[0].is_none());
+    let applied: u64 = snapshot.gateways[1].propagation.iter().flatten().sum();
     assert!(applied > 0, "two applied ops of one");
     assert!(one.running.stop(std::time::Duration::ZERO).await && two.running.stop(std::time::Duration::ZERO).await);
 }
@@ -95,29 +95,29 @@ async fn a_frame_contains_the_reports_of_other_gateways() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_shutdown_is_in_the_stream_at_once_and_the_stream_ends_with_its_gateway() {
     let Pair { one, two, _worker, _secret } = pair().await;
-    until(&one, Duration::from_secs(10), |frame| frame.verdict.word == "converged" && frame.verdict.seen == 2).await;
-    let mut stream = one.client.get(one.admin_url("/api/frames?after=0")).send().await.expect("answered");
+    until(&one, Duration::from_secs(10), |snapshot| snapshot.verdict.word == "converged" && snapshot.verdict.seen == 2).await;
+    let mut stream = one.client.get(one.admin_url("/api/snapshots?after=0")).send().await.expect("answered");
     assert_eq!(stream.headers()["content-type"], "text/event-stream");
     let mut text = String::new();
-    let mut frames: Vec<MeshFrame> = Vec::new();
+    let mut snapshots: Vec<MeshSnapshot> = Vec::new();
     let left = Instant::now();
     assert!(two.running.stop(std::time::Duration::ZERO).await);
     let is_shutdown = |event: &EventView| event.text == "two shut down";
-    while !frames.iter().any(|frame| frame.events.iter().any(is_shutdown)) {
-        let last: Vec<&EventView> = frames.iter().flat_map(|frame| &frame.events).collect();
+    while !snapshots.iter().any(|snapshot| snapshot.events.iter().any(is_shutdown)) {
+        let last: Vec<&EventView> = snapshots.iter().flat_map(|snapshot| &snapshot.events).collect();
         assert!(left.elapsed() < Duration::from_secs(10), "no event of the shutdown: {last:?}");
-        let chunk = timeout(Duration::from_secs(3), stream.chunk()).await.expect("a frame in time").expect("read");
+        let chunk = timeout(Duration::from_secs(3), stream.chunk()).await.expect("a snapshot in time").expect("read");
         text.push_str(std::str::from_utf8(&chunk.expect("more")).expect("text"));
         while let Some((event, rest)) = text.split_once("\n\n") {
             let data = event.lines().find_map(|line| line.strip_prefix("data: "));
-            frames.extend(data.map(|json| serde_json::from_str::<MeshFrame>(json).expect("a frame")));
+            snapshots.extend(data.map(|json| serde_json::from_str::<MeshSnapshot>(json).expect("a snapshot")));
             text = rest.to_owned();
         }
     }
     assert!(left.elapsed() < Duration::from_secs(3), "{:?}", left.elapsed());
-    assert!(frames.windows(2).all(|pair| pair[1].seq == pair[0].seq + 1), "all frames in order");
-    assert_eq!(frames[0].seq, 1);
-    let last = &frames.last().expect("one").verdict;
+    assert!(snapshots.windows(2).all(|pair| pair[1].seq == pair[0].seq + 1), "all snapshots in order");
+    assert_eq!(snapshots[0].seq, 1);
+    let last = &snapshots.last().expect("one").verdict;
     assert_eq!((last.word.as_str(), last.missing), ("converged", 0), "a gateway that shut down is not missing");
     assert!(one.running.stop(std::time::Duration::ZERO).await);
     let end = timeout(Duration::from_secs(3), async { while let Ok(Some(_)) = stream.chunk().await {} }).await;
@@ -128,8 +128,8 @@ async fn a_shutdown_is_in_the_stream_at_once_and_the_stream_ends_with_its_gatewa
 async fn a_page_can_only_load_files_from_this_port() {
     let worker = FakeWorker::start(|_| vec![chat_json("hi")]).await;
     let alone = gateway(&[&worker], &[]).await;
-    until(&alone, Duration::from_secs(5), |frame| frame.verdict.word == "converged").await;
-    for path in ["/", "/plain", "/api/info", "/api/frame", "/assets/none.js"] {
+    until(&alone, Duration::from_secs(5), |snapshot| snapshot.verdict.word == "converged").await;
+    for path in ["/", "/plain", "/api/info", "/api/snapshot", "/assets/none.js"] {
         let response = alone.client.get(alone.admin_url(path)).send().await.expect("answered");
         let policy = response.headers()["content-security-policy"].to_str().expect("text").to_owned();
         assert!(policy.starts_with("default-src 'none'; script-src 'self'; style-src 'self';"), "{path}: {policy}");
@@ -158,11 +158,11 @@ async fn cpu_seconds(process: &Process) -> f64 {
     line.expect("the metric").parse().expect("a number")
 }
 
-/// Returns the share of a core that the process uses during `window` while `pages` read its frames.
+/// Returns the share of a core that the process uses during `window` while `pages` read its snapshots.
 async fn share(process: &Process, pages: usize, window: Duration) -> f64 {
     let readers: Vec<JoinHandle<()>> = (0..pages)
         .map(|_| {
-            let url = format!("http://{}/api/frames", process.admin);
+            let url = format!("http://{}/api/snapshots", process.admin);
             tokio::spawn(async move {
                 let mut stream = client().get(url).send().await.expect("answered");
                 while let Ok(Some(_)) = stream.chunk().await {}
@@ -193,7 +193,7 @@ async fn an_idle_page_costs_less_than_a_hundredth_of_a_core_and_twenty_less_than
         .collect();
     tokio::time::sleep(Duration::from_secs(4)).await;
     let window = Duration::from_secs(5);
-    // Other processes influence the measurement, so there are three attempts.
+    // Other processes affect the measurement, so there are three attempts.
     for nth in 1.. {
         let (none, one) = (share(&first, 0, window).await, share(&first, 1, window).await);
         let twenty = share(&first, 20, window).await;

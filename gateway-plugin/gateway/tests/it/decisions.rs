@@ -63,7 +63,7 @@ async fn a_decision_is_stored_with_its_result() {
         (&one["chosen"]["worker"], &one["reason"], &one["outcome"]),
         (&json!(chosen), &json!("holder"), &json!("hit"))
     );
-    assert_eq!((&one["policy"], &one["attempt"], &one["looked_up_by"]), (&json!("mesh"), &json!(1), &json!("bytes")));
+    assert_eq!((&one["policy"], &one["attempt"], &one["looked_up_by"]), (&json!("cache-aware"), &json!(1), &json!("bytes")));
     let (prompt, predicted) = (one["prompt_tokens"].as_u64(), one["chosen"]["predicted_tokens"].as_u64());
     assert!(prompt > Some(2_000) && predicted > Some(1_900) && predicted < prompt, "{one}");
     let rival = &one["runners_up"][0];
@@ -150,7 +150,7 @@ async fn explain_queries_all_gateways_and_exits_with_3_if_none_has_the_request()
     assert_eq!(found.status.code(), Some(0), "{text}{}", words(&found.stderr));
     for line in [
         "request    r/1, decided by ",
-        "worker     w0, selected by policy mesh\n",
+        "worker     w0, selected by policy cache-aware\n",
         "response   completed, first part ",
         "compared   ",
     ] {

@@ -262,7 +262,7 @@ pub(crate) fn reply(status: &str, kind: &str, body: &str) -> Step {
     Step::Send(format!("{head}content-length: {}\r\n\r\n{body}", body.len()).into_bytes())
 }
 
-/// A chat response in one piece.
+/// A non-streaming chat response.
 pub(crate) fn chat_json(content: &str) -> Step {
     let message = serde_json::json!({"role": "assistant", "content": content});
     let choice = serde_json::json!({"index": 0, "message": message, "finish_reason": "stop"});

@@ -1,4 +1,4 @@
-//! Faults of the mesh thread do not affect requests, and a new life starts. Only a hidden flag enables the hooks that cause them.
+//! Faults of the mesh thread do not affect requests, and a new replica ID starts. Only a hidden flag enables the hooks that cause them.
 
 use std::time::{Duration, Instant};
 
@@ -12,12 +12,12 @@ async fn post(gateway: &TestGateway, what: &str) -> u16 {
     gateway.client.post(url).send().await.expect("the admin port answers").status().as_u16()
 }
 
-/// Sends requests until the mesh has a new life that is clean. Returns whether a request was routed by load alone.
-async fn chats_until_a_new_life(gateway: &TestGateway, before: covey_crdt::id::LifeId) -> bool {
+/// Sends requests until the mesh has a new replica ID that is clean. Returns whether a request was routed by load alone.
+async fn chats_until_a_new_replica_id(gateway: &TestGateway, before: covey_crdt::id::ReplicaId) -> bool {
     let (start, mut stale) = (Instant::now(), false);
     let mesh = gateway.running.gateway().mesh();
-    while mesh.life() == before || mesh.condition().phase != Phase::Clean {
-        assert!(start.elapsed() < Duration::from_secs(20), "no clean new life");
+    while mesh.replica_id() == before || mesh.condition().phase != Phase::Clean {
+        assert!(start.elapsed() < Duration::from_secs(20), "no clean new replica ID");
         let response = gateway.chat(&chat_body(&"a long prompt ".repeat(40), false)).await;
         assert_eq!(response.status(), 200, "no request fails");
         stale |= response.headers()["x-covey-outcome"] == "stale";
@@ -41,9 +41,9 @@ async fn no_request_fails_if_the_mesh_thread_panics_or_stalls() {
     let gateway = gateway(&[&worker], &["--test-hooks"]).await;
     gateway.ready().await;
     for what in ["panic", "stall"] {
-        let before = gateway.running.gateway().mesh().life();
+        let before = gateway.running.gateway().mesh().replica_id();
         assert_eq!(post(&gateway, what).await, 202);
-        let stale = chats_until_a_new_life(&gateway, before).await;
+        let stale = chats_until_a_new_replica_id(&gateway, before).await;
         assert!(stale || what == "panic", "the outcome `stale` marks requests with an old index");
     }
 }

@@ -25,16 +25,16 @@ fn hex(digit: char) -> String {
 }
 
 /// Returns a page of a replica with one worker, in which all numbers are `n`.
-fn page(life: char, worker: &str, n: u64) -> Value {
-    let stamp = json!({"ms": n, "counter": u16::MAX, "life": hex('e')});
+fn page(replica_id: char, worker: &str, n: u64) -> Value {
+    let timestamp = json!({"ms": n, "counter": u16::MAX, "replica_id": hex('e')});
     let holder = |id: u8| {
-        json!({"id": format!("{id:016x}"), "model": "m", "block_units": u32::MAX, "lane": u8::MAX, "digest": hex(life),
-            "blocks": n, "floor": {"stamp": {"ms": 0, "counter": 0, "life": hex('0')}, "depth": u32::MAX}})
+        json!({"id": format!("{id:016x}"), "model": "m", "block_units": u32::MAX, "lane": u8::MAX, "digest": hex(replica_id),
+            "blocks": n, "watermark": {"timestamp": {"ms": 0, "counter": 0, "replica_id": hex('0')}, "depth": u32::MAX}})
     };
-    let log = |of: char| json!({"life": hex(of), "name": "g", "left": false, "seq": n, "held": n, "gap_ms": n});
-    let row = json!({"name": worker, "rank": u16::MAX, "incarnation": {"counter": n, "token": "t"}, "capacity_tokens": n,
-        "meta": stamp, "record": hex('c'), "holders": [holder(1), holder(2)]});
-    json!({"name": "g", "life": hex(life), "phase": "clean", "digest": hex(life), "wall_ms": n,
+    let log = |of: char| json!({"replica_id": hex(of), "name": "g", "left": false, "seq": n, "held": n, "gap_ms": n});
+    let row = json!({"name": worker, "rank": u16::MAX, "incarnation": {"counter": n, "boot_id": "t"}, "capacity_tokens": n,
+        "meta": timestamp, "record": hex('c'), "holders": [holder(1), holder(2)]});
+    json!({"name": "g", "replica_id": hex(replica_id), "phase": "clean", "digest": hex(replica_id), "wall_ms": n,
         "logs": [log('8'), log('9')], "workers": [row], "more": false})
 }
 
@@ -78,7 +78,7 @@ async fn endless_pages_are_read_within_bounds() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn extreme_numbers_are_compared() {
-    let server = async |life: char, n: u64| FakeWorker::start(move |_| json_reply(&page(life, "w", n))).await;
+    let server = async |replica_id: char, n: u64| FakeWorker::start(move |_| json_reply(&page(replica_id, "w", n))).await;
     let (all, most, least) = (server('a', u64::MAX).await, server('b', u64::MAX).await, server('f', 0).await);
     for (one, other) in [(&all, &most), (&all, &least), (&least, &most)] {
         let (one, other) = (one.address.to_string(), other.address.to_string());
@@ -103,7 +103,7 @@ async fn escape_sequences_of_a_server_do_not_reach_the_terminal() {
         assert!(is_plain(&text) && is_plain(&log) && log.len() < 650 && log.matches('\n').count() == 1, "{log:?}");
     }
     let mut report = MeshReport::default();
-    (report.status.name, report.status.life, report.status.clock) = (evil.clone(), "1".into(), evil.clone());
+    (report.status.name, report.status.replica_id, report.status.clock) = (evil.clone(), "1".into(), evil.clone());
     let report = serde_json::to_value(report).expect("JSON");
     let mut state = page('a', &evil, 1);
     state["name"] = evil.clone().into();

@@ -105,7 +105,7 @@ impl Random {
         self.0 % bound
     }
 
-    /// A prompt: one of some beginnings, and one of some ends. Many prompts end within a page.
+    /// A prompt: one of some prefixes, and one of some ends. Many prompts end within a page.
     fn prompt(&mut self) -> Vec<u32> {
         let (start, end) = (self.below(40) as u32, self.below(2_000) as u32);
         let lengths = (8 + 4 * (start % 7), 1 + end % 60);
@@ -240,7 +240,7 @@ async fn the_kill_switch_hides_the_coverage_from_the_router() {
     let file = indexer.dir.path().join("covey.toml");
     let text = std::fs::read_to_string(&file).expect("it is there");
     for (mode, matches) in [("off", 0), ("shadow", 0), ("on", 1)] {
-        std::fs::write(&file, format!("influence.'*' = '{mode}'\n{text}")).expect("written");
+        std::fs::write(&file, format!("routing_mode.'*' = '{mode}'\n{text}")).expect("written");
         assert_eq!(indexer.client.post(indexer.admin_url("/reload")).send().await.expect("answered").status(), 200);
         assert_eq!(client.matches(&hashes, 0).await.expect("it answers").len(), matches, "{mode}");
     }

@@ -82,7 +82,7 @@ async fn status_distinguishes_gateways_that_shut_down_from_killed_ones() {
     let lines = text(&one);
     assert!(lines.lines().filter(|line| line.starts_with("two ")).all(|line| line.contains(" left ")), "{lines}");
     assert!(lines.lines().any(|line| line.starts_with("three ") && line.contains(" clean ")), "{lines}");
-    assert_eq!(reason(&one, "a").await, "load", "no gateway is silent");
+    assert_eq!(reason(&one, "a").await, "load", "no gateway is unreachable");
     three.signal("KILL");
     until("three is missing", || verdict(&one).0 == Some(2)).await;
     assert_eq!(reason(&one, "b").await, "load", "three is missing, and the worker reports no other requests");
@@ -90,12 +90,12 @@ async fn status_distinguishes_gateways_that_shut_down_from_killed_ones() {
     let mut selected_by = String::new();
     for letter in ["c", "d", "e", "f", "g", "h", "i", "j", "k", "l"] {
         selected_by = reason(&one, letter).await;
-        if selected_by == "home" {
+        if selected_by == "fallback" {
             break;
         }
         tokio::time::sleep(Duration::from_millis(500)).await;
     }
-    assert_eq!(selected_by, "home", "the worker reports requests that only three can have sent");
+    assert_eq!(selected_by, "fallback", "the worker reports requests that only three can have sent");
     let lines = text(&one);
     assert!(lines.contains("partitioned") && lines.contains("unreachable"), "{lines}");
 }
@@ -125,8 +125,8 @@ async fn readyz(process: &Process) -> (u16, String) {
     (response.status().as_u16(), response.text().await.expect("a reason"))
 }
 
-fn noted(process: &Process, kind: &str) -> u64 {
-    verdict(process).1["notes"][kind].as_u64().unwrap_or(0)
+fn event_count(process: &Process, kind: &str) -> u64 {
+    verdict(process).1["mesh_events"][kind].as_u64().unwrap_or(0)
 }
 
 /// One sample of `/metrics`.
@@ -179,9 +179,9 @@ async fn a_gateway_of_another_cluster_is_refused_and_works_alone_and_another_blo
     let seed = udp(&one);
     let other = start_with(&worker, path, "two", Some(&seed), &["mesh.cluster = 'elsewhere'"]);
     let blocks = start_with(&worker, path, "three", Some(&seed), &["block_bytes = 128"]);
-    until("the cluster is refused", || [&one, &other].iter().all(|of| noted(of, "other_cluster") > 0)).await;
+    until("the cluster is refused", || [&one, &other].iter().all(|of| event_count(of, "other_cluster") > 0)).await;
     until("the block size is reported", || {
-        noted(&one, "other_block_size") > 0 && noted(&blocks, "other_block_size") > 0
+        event_count(&one, "other_block_size") > 0 && event_count(&blocks, "other_block_size") > 0
     })
     .await;
     until("the gateway of the other cluster is alone and reports the reason", || {
@@ -256,7 +256,7 @@ async fn a_killed_gateway_is_admitted_again_under_its_name_and_ready_within_thre
     }
     eprintln!("ready again after {:?}", began.elapsed());
     assert_eq!(verdict(&two).1["status"]["blocks"], verdict(&one).1["status"]["blocks"], "it has all coverage again");
-    assert_eq!(noted(&one, "same_name") + noted(&two, "same_name"), 0, "no other gateway has its name");
+    assert_eq!(event_count(&one, "same_name") + event_count(&two, "same_name"), 0, "no other gateway has its name");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -280,8 +280,8 @@ async fn a_megabyte_of_garbage_on_every_port_has_no_effect() {
     }
     place(&one).await;
     let after = verdict(&one).1["status"].clone();
-    assert_eq!((readyz(&one).await.0, &after["life"]), (200, &before["life"]));
-    assert_eq!((&after["blocks"], &after["lives"]), (&before["blocks"], &before["lives"]), "the state has not changed");
+    assert_eq!((readyz(&one).await.0, &after["replica_id"]), (200, &before["replica_id"]));
+    assert_eq!((&after["blocks"], &after["replica_ids"]), (&before["blocks"], &before["replica_ids"]), "the state has not changed");
     one.signal("TERM");
     let (code, log) = one.finish();
     assert!(code == Some(0) && !log.contains("panicked"), "{log}");

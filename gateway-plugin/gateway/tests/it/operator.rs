@@ -190,7 +190,7 @@ async fn after_kills_the_verdict_is_unknown_then_degraded_then_partitioned() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_gateway_returns_its_latest_frames_as_a_recording() {
+async fn a_gateway_returns_its_latest_snapshots_as_a_recording() {
     let secret = secret();
     let path = secret.path.to_str().expect("a path");
     let worker = FakeWorker::start(|_| vec![chat_json("hi")]).await;
@@ -200,18 +200,18 @@ async fn a_gateway_returns_its_latest_frames_as_a_recording() {
     place(&one, "x").await;
     let url = format!("http://{}/api/recording", one.admin);
     let started = Instant::now();
-    let frames = loop {
+    let snapshots = loop {
         let lines = client().get(&url).send().await.expect("answered").text().await.expect("text");
-        let frames: Vec<covey_gateway::frame::MeshFrame> =
-            lines.lines().map(|line| serde_json::from_str(line).expect("one frame per line")).collect();
-        if frames.len() >= 3 && frames.last().is_some_and(|frame| frame.verdict.word == "converged") {
-            break frames;
+        let snapshots: Vec<covey_gateway::status::MeshSnapshot> =
+            lines.lines().map(|line| serde_json::from_str(line).expect("one snapshot per line")).collect();
+        if snapshots.len() >= 3 && snapshots.last().is_some_and(|snapshot| snapshot.verdict.word == "converged") {
+            break snapshots;
         }
-        assert!(started.elapsed() < Duration::from_secs(30), "the recording has {} frames", frames.len());
+        assert!(started.elapsed() < Duration::from_secs(30), "the recording has {} snapshots", snapshots.len());
         tokio::time::sleep(Duration::from_millis(100)).await;
     };
-    assert!(frames.windows(2).all(|pair| pair[0].seq < pair[1].seq));
-    let last = frames.last().expect("some");
+    assert!(snapshots.windows(2).all(|pair| pair[0].seq < pair[1].seq));
+    let last = snapshots.last().expect("some");
     assert_eq!((last.verdict.word.as_str(), last.gateways.len()), ("converged", 2));
 }
 

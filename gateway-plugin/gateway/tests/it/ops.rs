@@ -42,7 +42,7 @@ const LABELS: [&str; 19] = [
 /// Returns the metrics of a gateway that has a peer and has handled requests, when all series exist.
 async fn mesh_metrics() -> String {
     let (secret, worker) = (secret(), FakeWorker::start(|_| vec![chat_json("hi")]).await);
-    // The capacity is ten blocks, and a prompt has twelve. Therefore, the worker has a floor.
+    // The capacity is ten blocks, and a prompt has twelve. Therefore, the worker has a watermark.
     // Nothing listens at the address of its events. Therefore, its feed is stale.
     let base = [
         "w0.events = 'tcp://127.0.0.1:1'",
@@ -74,7 +74,7 @@ async fn mesh_metrics() -> String {
         "covey_mesh_peer_clock_offset_seconds{",
         "covey_mesh_last_converged_timestamp_seconds ",
         "covey_worker_incarnation{",
-        "covey_worker_floor_timestamp_seconds{",
+        "covey_worker_watermark_timestamp_seconds{",
     ];
     loop {
         let text = scrape(&two).await;

@@ -21,7 +21,7 @@ fn message(message: &serde_json::Value) -> String {
     json!({"choices": [{"index": 0, "message": message, "finish_reason": "stop"}]}).to_string()
 }
 
-/// Responses in one piece of llama.cpp, TGI, vLLM and proxies in front of them.
+/// Non-streaming responses of llama.cpp, TGI, vLLM and proxies in front of them.
 #[tokio::test]
 async fn a_valid_response_is_never_discarded() {
     let call = |arguments: serde_json::Value| json!([{"id": "c", "type": "function", "function": {"name": "f", "arguments": arguments}}]);

@@ -200,9 +200,9 @@ async fn a_response_that_cannot_be_read_is_passed_on_unchanged() {
 #[tokio::test]
 async fn the_prefill_worker_is_named_for_the_sidecar_and_has_the_coverage() {
     let workers = workers(4).await;
-    let legs = ["prefill", "prefill", "decode", "encode"];
-    let legs: Vec<String> = legs.iter().enumerate().map(|(nth, leg)| format!("w{nth}.leg = '{leg}'")).collect();
-    let picker = picker(&workers, &legs.iter().map(String::as_str).collect::<Vec<_>>()).await;
+    let roles = ["prefill", "prefill", "decode", "encode"];
+    let roles: Vec<String> = roles.iter().enumerate().map(|(nth, role)| format!("w{nth}.role = '{role}'")).collect();
+    let picker = picker(&workers, &roles.iter().map(String::as_str).collect::<Vec<_>>()).await;
     let address = |nth: usize| workers[nth].address.to_string();
     let mut first = None;
     for _ in 0..4 {
@@ -237,8 +237,8 @@ async fn the_prefill_worker_is_named_for_the_sidecar_and_has_the_coverage() {
 async fn errors_of_the_sidecar_eject_the_prefill_worker() {
     // Two workers count as failing, and no worker is ejected if more than half of them fail.
     let workers = workers(4).await;
-    let legs = ["w0.leg = 'prefill'", "w1.leg = 'prefill'", "w2.leg = 'prefill'", "w3.leg = 'decode'"];
-    let picker = picker(&workers, &legs).await;
+    let roles = ["w0.role = 'prefill'", "w1.role = 'prefill'", "w2.role = 'prefill'", "w3.role = 'decode'"];
+    let picker = picker(&workers, &roles).await;
     let mut named = Vec::new();
     for status in ["200", "500", "500", "500", "200"] {
         let mut envoy = Envoy::new(&picker).await;

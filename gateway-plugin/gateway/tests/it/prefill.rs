@@ -25,9 +25,9 @@ fn long(stream: bool) -> Value {
     chat_body(&"x".repeat(4_000), stream)
 }
 
-async fn start(workers: &[&FakeWorker], legs: &[&str], extra: &[&str]) -> TestGateway {
-    let legs: Vec<String> = legs.iter().enumerate().map(|(nth, leg)| format!("w{nth}.leg = '{leg}'")).collect();
-    let settings: Vec<&str> = legs.iter().map(String::as_str).chain(extra.iter().copied()).collect();
+async fn start(workers: &[&FakeWorker], roles: &[&str], extra: &[&str]) -> TestGateway {
+    let roles: Vec<String> = roles.iter().enumerate().map(|(nth, role)| format!("w{nth}.role = '{role}'")).collect();
+    let settings: Vec<&str> = roles.iter().map(String::as_str).chain(extra.iter().copied()).collect();
     let gateway = gateway(workers, &settings).await;
     gateway.ready().await;
     gateway
@@ -141,8 +141,8 @@ async fn a_decode_worker_of_sglang_that_fails_while_the_prefill_worker_waits_is_
     let prefill = FakeWorker::start(|_| vec![Step::Await]).await;
     let broken = FakeWorker::start(|_| vec![reply("500 Internal Server Error", "text/plain", "")]).await;
     let decode = FakeWorker::start(|_| vec![chat_json("a")]).await;
-    let legs = ["prefill", "decode", "decode"];
-    let gateway = start(&[&prefill, &broken, &decode], &legs, &["engines.transfer = 'sglang'"]).await;
+    let roles = ["prefill", "decode", "decode"];
+    let gateway = start(&[&prefill, &broken, &decode], &roles, &["engines.transfer = 'sglang'"]).await;
     while broken.requests().is_empty() {
         assert_eq!(gateway.chat(&chat_body("hello", false)).await.status(), 200);
     }

@@ -63,7 +63,7 @@ async fn responses_contain_the_decision_only_if_the_operator_enables_it() {
 async fn completions_of_text_of_ids_and_of_several_prompts_are_forwarded() {
     let choice = json!({"choices": [{"index": 0, "text": " there", "finish_reason": "stop"}]}).to_string();
     let worker = FakeWorker::start(move |_| vec![reply("200 OK", "application/json", &choice)]).await;
-    let gateway = gateway(&[&worker], &["policy = 'mesh'"]).await;
+    let gateway = gateway(&[&worker], &["policy = 'cache-aware'"]).await;
     for prompt in [json!("hello"), json!([1, 2, 3]), json!(["a", "b"])] {
         let body = json!({"model": MODEL, "prompt": prompt});
         let response = gateway.client.post(gateway.url("/v1/completions")).body(body.to_string()).send().await;

@@ -43,7 +43,7 @@ async fn an_engine_with_one_rank_gets_no_header_for_it() {
 }
 
 #[tokio::test]
-async fn all_ranks_of_a_dead_address_are_masked_and_no_request_fails() {
+async fn all_ranks_of_a_dead_address_are_unhealthy_and_no_request_fails() {
     let alive = FakeWorker::start(|_| vec![chat_json("hi")]).await;
     let urls = ["http://127.0.0.1:1".to_owned(), alive.url()];
     let flags = ["w0.data_parallel = 4", "policy = 'round-robin'", "limits.health_interval = '1h'"];
@@ -52,7 +52,7 @@ async fn all_ranks_of_a_dead_address_are_masked_and_no_request_fails() {
         let response = gateway.chat(&chat_body(&"x".repeat(2_000), false)).await;
         assert_eq!((response.status().as_u16(), header(&response, "x-covey-worker")), (200, "w1"));
     }
-    assert!(gateway.faults(Fault::Connect) <= 1, "masked after the first failure");
+    assert!(gateway.faults(Fault::Connect) <= 1, "unhealthy after the first failure");
     let workers = gateway.running.gateway().workers();
     let workers = workers.all();
     assert_eq!(

@@ -4,8 +4,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 
-use covey::load::Leg;
-use covey::tokens::Api;
+use covey::load::Role;
+use covey::request::Api;
 use covey::{Hints, WorkerSpec};
 use serde_json::{Value, json};
 
@@ -128,7 +128,7 @@ async fn sighup_reloads_the_file() {
     assert_eq!(process.finish().0, Some(0));
 }
 
-/// Hazard: a new worker can be selected before its leg and its readiness are set.
+/// Hazard: a new worker can be selected before its role and its readiness are set.
 #[tokio::test(flavor = "multi_thread")]
 async fn new_workers_that_are_not_ready_or_only_prefill_are_never_selected() {
     let worker = FakeWorker::start(|_| vec![chat_json("hi")]).await;
@@ -144,7 +144,7 @@ async fn new_workers_that_are_not_ready_or_only_prefill_are_never_selected() {
                 config.workers.truncate(1);
                 config.workers.extend((1..=100).map(|nth| WorkerSpec {
                     is_drained: nth % 2 == 0,
-                    leg: if nth % 2 == 0 { Leg::Single } else { Leg::Prefill },
+                    role: if nth % 2 == 0 { Role::Both } else { Role::Prefill },
                     ..WorkerSpec::parse(&format!("http://127.2.{round}.{nth}:1")).expect("a URL")
                 }));
                 covey.reconfigure(config).expect("a valid configuration");
@@ -163,14 +163,14 @@ async fn the_kill_switch_applies_to_one_model_at_run_time_and_is_shown_in_the_st
     let gateway = gateway(&[&worker], &["--model", MODEL, "--model", "other"]).await;
     gateway.ready().await;
     for mode in ["off", "shadow", "on"] {
-        assert_eq!(reload(&gateway, &[(0, &worker)], &format!("influence.other = '{mode}'")).await.status(), 200);
+        assert_eq!(reload(&gateway, &[(0, &worker)], &format!("routing_mode.other = '{mode}'")).await.status(), 200);
         for (model, is_off) in [(MODEL, false), ("other", mode != "on")] {
             let mut body = chat_body(&"x".repeat(2_000), false);
             body["model"] = json!(model);
             assert_eq!(header(&gateway.chat(&body).await, "x-covey-outcome") == "off", is_off, "{model}, {mode}");
         }
         let text = String::from_utf8(status(&gateway.running.admin_listen().to_string(), &[]).stdout).expect("text");
-        let shown = text.lines().find_map(|line| line.strip_prefix("influence of the mesh on routing of other: "));
+        let shown = text.lines().find_map(|line| line.strip_prefix("routing mode of other: "));
         assert_eq!(shown.unwrap_or("on"), mode, "{text}");
     }
 }

@@ -54,7 +54,7 @@ async fn the_next_turn_reaches_the_worker_that_has_the_first_one_and_its_respons
 async fn in_shadow_mode_the_choice_of_the_mesh_is_reported_and_not_used() {
     let workers =
         [FakeWorker::start(|_| vec![chat_json("a")]).await, FakeWorker::start(|_| vec![chat_json("b")]).await];
-    let gateway = gateway(&[&workers[0], &workers[1]], &["influence = { '*' = 'shadow' }"]).await;
+    let gateway = gateway(&[&workers[0], &workers[1]], &["routing_mode = { '*' = 'shadow' }"]).await;
     gateway.ready().await;
     until("both workers are recorded", || gateway.running.gateway().mesh().status().workers == 2).await;
     let (prompt, mut used) = (long_prompt(), std::collections::BTreeSet::new());
@@ -83,7 +83,7 @@ async fn in_shadow_mode_the_choice_of_the_mesh_is_reported_and_not_used() {
     assert!(metrics.contains("covey_gateway_shadow_requests_total{outcome=\"other\"}"), "{metrics}");
     let page = gateway.client.get(gateway.admin_url("/mesh")).send().await.expect("answered");
     let page: Value = serde_json::from_str(&page.text().await.expect("a body")).expect("JSON");
-    assert_eq!(page["config"]["influence"], json!({MODEL: "shadow"}));
+    assert_eq!(page["config"]["routing_mode"], json!({MODEL: "shadow"}));
 }
 
 #[tokio::test]

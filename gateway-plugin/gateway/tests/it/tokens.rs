@@ -5,7 +5,7 @@ use std::path::Path;
 use std::sync::{Arc, Mutex};
 
 use covey::plugin::FeedState;
-use covey::tokens::{Api, Envelope, Tokenizer, TokenizerOptions};
+use covey::request::{Api, Envelope, Tokenizer, TokenizerOptions};
 use covey_crdt::id::ModelName;
 use serde_json::{Value, json};
 
@@ -333,7 +333,7 @@ async fn messages_with_images_and_unknown_blocks_find_their_earlier_turns() {
 async fn chats_with_unknown_tools_messages_and_parts_find_their_earlier_turns() {
     let user = |part: Value| json!({"role": "user", "content": [part]});
     let turns = [
-        vec![user(json!({"type": "note", "body": long("a")}))],
+        vec![user(json!({"type": "event", "body": long("a")}))],
         vec![
             json!({"role": "assistant", "reasoning": {"steps": []}}),
             user(json!({"type": "text", "text": long("b")})),

@@ -8,7 +8,7 @@ use crate::fake::{CAPACITY, FakeWorker, chat_json, reply, until};
 use crate::gateway::{chat_body, gateway, gateway_at, header, secret};
 
 #[tokio::test]
-async fn a_dead_worker_fails_no_request_and_is_masked_immediately() {
+async fn a_dead_worker_fails_no_request_and_is_marked_unhealthy_immediately() {
     let alive = FakeWorker::start(|_| vec![chat_json("hi")]).await;
     let urls = ["http://127.0.0.1:1".to_owned(), alive.url()];
     let gateway = gateway_at(&urls, &["policy = 'round-robin'", "limits.health_interval = '1h'"]).await;
@@ -17,7 +17,7 @@ async fn a_dead_worker_fails_no_request_and_is_masked_immediately() {
         assert_eq!((response.status().as_u16(), header(&response, "x-covey-worker")), (200, "w1"));
     }
     let counters = gateway.running.gateway().counters();
-    assert!(counters.retry_count() <= 1, "masked after the first failure");
+    assert!(counters.retry_count() <= 1, "unhealthy after the first failure");
     assert_eq!(counters.retry_count(), gateway.faults(Fault::Connect));
     assert_eq!(gateway.running.gateway().workers().all()[0].is_up(), Some(false));
     assert_eq!(gateway.placements(), 6, "only accepted requests are placed");
@@ -69,7 +69,7 @@ async fn an_unhealthy_worker_gets_no_requests_until_it_recovers() {
     let state = || gateway.running.gateway().workers().all()[0].is_up();
     until("it is checked", || state() == Some(true)).await;
     sick.healthy.store(false, Ordering::SeqCst);
-    until("it is masked", || state() == Some(false)).await;
+    until("it is unhealthy", || state() == Some(false)).await;
     for _ in 0..4 {
         assert_eq!(header(&gateway.chat(&chat_body("x", false)).await, "x-covey-worker"), "w1");
     }
@@ -109,9 +109,9 @@ async fn a_probe_reads_start_time_and_capacity() {
     let probed = || gateway.running.gateway().workers().all()[0].last_probe();
     until("it is probed", || probed().is_some()).await;
     let found = probed().expect("probed");
-    assert_eq!((found.token.as_str(), found.capacity_tokens), ("1764400000.5", Some(120_000)), "{CAPACITY}");
+    assert_eq!((found.boot_id.as_str(), found.capacity_tokens), ("1764400000.5", Some(120_000)), "{CAPACITY}");
     "1764499999.25".clone_into(&mut worker.token.lock().expect("not poisoned"));
-    until("the restart is detected", || probed().is_some_and(|found| found.token == "1764499999.25")).await;
+    until("the restart is detected", || probed().is_some_and(|found| found.boot_id == "1764499999.25")).await;
 }
 
 /// Clients that bypass the gateways, and gateways without a connection, also send requests. Only the worker can report them.
@@ -128,14 +128,14 @@ async fn a_worker_that_is_busy_with_requests_of_others_gets_none() {
     let gateway = gateway(&[&busy, &other], &flags).await;
     let plugin = || gateway.running.gateway().plugin();
     let id = gateway.running.gateway().workers().all()[0].id.clone();
-    until("its report is read", || plugin().unseen_load(&id).requests == 40).await;
-    until("the gateway detects that it is alone", || plugin().silent_share() > 0.0 && !plugin().is_stale()).await;
+    until("its report is read", || plugin().external_load(&id).requests == 40).await;
+    until("the gateway detects that it is alone", || plugin().unreachable_share() > 0.0 && !plugin().is_stale()).await;
     for nth in 0..8 {
         let prompt = format!("{nth} {}", "x".repeat(2_000));
         assert_eq!(header(&gateway.chat(&chat_body(&prompt, false)).await, "x-covey-worker"), "w1");
     }
     busy.reported_requests.store(0, Ordering::SeqCst);
-    until("it is idle", || plugin().unseen_load(&id).requests == 0).await;
+    until("it is idle", || plugin().external_load(&id).requests == 0).await;
     let mut seen = false;
     for nth in 0..32 {
         let prompt = format!("later {nth} {}", "x".repeat(2_000));

@@ -52,7 +52,7 @@ fn mesh(worker: &FakeWorker, secret: &str, events: &str) -> Vec<Process> {
             "limits.health_interval = '200ms'",
             "limits.probe_interval = '500ms'",
         ]);
-        // The requests of this test exceed the capacity, so that there is a floor.
+        // The requests of this test exceed the capacity, so that there is a watermark.
         flags.extend(["engines.capacity_tokens = 8000", events]);
         flags.extend(seed.iter().flat_map(|seed| ["--mesh-seeds", seed.as_str()]));
         gateways.push(Process::start(worker, &flags));

@@ -3,7 +3,7 @@
 //! The requests are those of the fixture `tests/tokens/cases.json`, each with the chat template of its model, and some that the
 //! fixture cannot have, because only the engine converts them: `developer` messages and the responses and messages APIs.
 
-use covey::tokens::{Api, Envelope, Tokenizer, TokenizerOptions, Unscorable, chat_request};
+use covey::request::{Api, Envelope, Tokenizer, TokenizerOptions, Unscorable, chat_request};
 use serde_json::{Value, json};
 
 use crate::engine::{Engine, Model};

@@ -67,9 +67,9 @@ impl World {
 }
 
 /// Random numbers of one test.
-struct Dice(std::vec::IntoIter<u64>);
+struct TestRng(std::vec::IntoIter<u64>);
 
-impl Dice {
+impl TestRng {
     fn roll(&mut self, sides: u64) -> u64 {
         self.0.next().unwrap_or(0) % sides.max(1)
     }
@@ -82,13 +82,13 @@ impl Dice {
 }
 
 /// Makes a random change and returns the changes of the replica.
-fn step(world: &mut World, dice: &mut Dice, bits: u32) -> Vec<Change> {
-    match dice.roll(10) {
-        0..=2 => grow(world, dice, bits),
-        3 => free_run(world, dice),
+fn step(world: &mut World, rng: &mut TestRng, bits: u32) -> Vec<Change> {
+    match rng.roll(10) {
+        0..=2 => grow(world, rng, bits),
+        3 => free_run(world, rng),
         4 => {
             let slot = free_slot(world);
-            let key = (dice.roll(6), dice.roll(2), u8::from(dice.roll(8) == 0));
+            let key = (rng.roll(6), rng.roll(2), u8::from(rng.roll(8) == 0));
             if world.holders.values().any(|other| *other == key) {
                 return Vec::new();
             }
@@ -96,7 +96,7 @@ fn step(world: &mut World, dice: &mut Dice, bits: u32) -> Vec<Change> {
             vec![holder(slot, key.0, key.1, key.2)]
         }
         5 => {
-            let Some(slot) = dice.pick(world.holders.keys().copied()) else { return Vec::new() };
+            let Some(slot) = rng.pick(world.holders.keys().copied()) else { return Vec::new() };
             let mut changes: Vec<_> = world
                 .reaches
                 .iter()
@@ -109,8 +109,8 @@ fn step(world: &mut World, dice: &mut Dice, bits: u32) -> Vec<Change> {
             changes
         }
         6 => {
-            let no = dice.roll(6);
-            match dice.roll(4) {
+            let no = rng.roll(6);
+            match rng.roll(4) {
                 0 => {
                     world.records.insert(no, false);
                     vec![record(no, 3, "")]
@@ -126,12 +126,12 @@ fn step(world: &mut World, dice: &mut Dice, bits: u32) -> Vec<Change> {
             }
         }
         _ => {
-            let slot = dice.pick(world.holders.keys().copied());
-            let run = dice.pick(world.runs.keys().copied());
+            let slot = rng.pick(world.holders.keys().copied());
+            let run = rng.pick(world.runs.keys().copied());
             let (Some(slot), Some(run)) = (slot, run) else { return Vec::new() };
             let (path, base) = &world.runs[&run];
             let len = (path.len() - base) as u64;
-            let blocks = if dice.roll(2) == 0 { len } else { dice.roll(len + 1) } as u32;
+            let blocks = if rng.roll(2) == 0 { len } else { rng.roll(len + 1) } as u32;
             let before = world.reaches.remove(&(slot, run)).unwrap_or(0);
             if blocks > 0 {
                 world.reaches.insert((slot, run), blocks);
@@ -154,19 +154,19 @@ fn chained(contents: &[u64]) -> impl Iterator<Item = u64> {
 }
 
 /// Adds a run. Contents have few bits, so that equal ones occur at several positions.
-fn grow(world: &mut World, dice: &mut Dice, bits: u32) -> Vec<Change> {
+fn grow(world: &mut World, rng: &mut TestRng, bits: u32) -> Vec<Change> {
     let no = (1..).find(|no| !world.runs.contains_key(no)).expect("numbers are endless");
-    let parent = if dice.roll(4) == 0 { None } else { dice.pick(world.runs.keys().copied()) };
+    let parent = if rng.roll(4) == 0 { None } else { rng.pick(world.runs.keys().copied()) };
     let mut path = match parent {
         None => Vec::new(),
         Some(run) => {
             let (path, base) = &world.runs[&run];
-            let blocks = dice.roll((path.len() - base) as u64 + 1) as usize;
+            let blocks = rng.roll((path.len() - base) as u64 + 1) as usize;
             path[..base + blocks].to_vec()
         }
     };
     let base = path.len();
-    let own: Vec<u64> = (0..=dice.roll(20)).map(|_| dice.roll(1 << bits)).collect();
+    let own: Vec<u64> = (0..=rng.roll(20)).map(|_| rng.roll(1 << bits)).collect();
     path.extend(&own);
     // Two runs never continue a position with the same hash.
     if world.runs.values().any(|(other, _)| other.starts_with(&path[..=base])) {
@@ -178,9 +178,9 @@ fn grow(world: &mut World, dice: &mut Dice, bits: u32) -> Vec<Change> {
     vec![change]
 }
 
-fn free_run(world: &mut World, dice: &mut Dice) -> Vec<Change> {
+fn free_run(world: &mut World, rng: &mut TestRng) -> Vec<Change> {
     let leaves = world.runs.keys().copied().filter(|run| !world.parents.values().any(|parent| parent == run));
-    let Some(run) = dice.pick(leaves) else { return Vec::new() };
+    let Some(run) = rng.pick(leaves) else { return Vec::new() };
     let mut changes: Vec<_> = world
         .reaches
         .iter()
@@ -195,12 +195,12 @@ fn free_run(world: &mut World, dice: &mut Dice) -> Vec<Change> {
 }
 
 /// Returns a prompt of a path, of a part of it, or of new blocks.
-fn query(world: &World, dice: &mut Dice, bits: u32) -> Vec<u64> {
-    let mut path = dice.pick(world.runs.values().map(|(path, _)| path.clone())).unwrap_or_default();
-    match dice.roll(4) {
-        0 => path.truncate(dice.roll(path.len() as u64 + 1) as usize),
-        1 => path.extend((0..dice.roll(9)).map(|_| dice.roll(1 << bits))),
-        2 => path = (0..dice.roll(9)).map(|_| dice.roll(1 << bits)).collect(),
+fn query(world: &World, rng: &mut TestRng, bits: u32) -> Vec<u64> {
+    let mut path = rng.pick(world.runs.values().map(|(path, _)| path.clone())).unwrap_or_default();
+    match rng.roll(4) {
+        0 => path.truncate(rng.roll(path.len() as u64 + 1) as usize),
+        1 => path.extend((0..rng.roll(9)).map(|_| rng.roll(1 << bits))),
+        2 => path = (0..rng.roll(9)).map(|_| rng.roll(1 << bits)).collect(),
         _ => {}
     }
     path
@@ -215,17 +215,17 @@ proptest! {
         rolls in prop::collection::vec(any::<u64>(), 200..1200),
         bits in prop::sample::select(vec![2u32, 4, 8, 16, 48]),
     ) {
-        let mut dice = Dice(rolls.into_iter());
+        let mut rng = TestRng(rolls.into_iter());
         let (index, mut writer) = index();
         let (mut world, mut changes) = (World::default(), 0);
         let mut versions = BTreeMap::from([(0, World::default())]);
         let mut held = Vec::new();
-        while dice.0.len() > 0 {
-            for change in step(&mut world, &mut dice, bits) {
+        while rng.0.len() > 0 {
+            for change in step(&mut world, &mut rng, bits) {
                 changes += 1;
                 writer.changed(change);
             }
-            match dice.roll(4) {
+            match rng.roll(4) {
                 0 => {
                     versions.insert(changes, world.clone());
                     let retry = writer.publish();
@@ -238,8 +238,8 @@ proptest! {
             let reading = index.load();
             for reading in held.iter().chain([&reading]) {
                 let of = &versions[&reading.version().changes];
-                let keyspace_no = dice.roll(3);
-                let query = query(of, &mut dice, bits);
+                let keyspace_no = rng.roll(3);
+                let query = query(of, &mut rng, bits);
                 of.assert_answers(reading, keyspace_no, &query);
             }
         }

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use covey_crdt::chain::Hashes;
 use covey_crdt::change::{Change, Coverage, HolderKey, HolderSlot, RunId, WorkerView};
 use covey_crdt::hash::BlockHash;
-use covey_crdt::id::{Incarnation, LifeId, ModelName, Token, WorkerId};
+use covey_crdt::id::{Incarnation, ReplicaId, ModelName, BootId, WorkerId};
 use covey_crdt::keyspace::{HashKeyId, Keyspace, Unit};
 use covey_crdt::lane::LaneId;
 use covey_mesh::input::Load;
@@ -17,7 +17,7 @@ use covey_mesh::input::Load;
 use super::*;
 use crate::load::{WorkerNo, Workers};
 
-const LIFE: LifeId = LifeId(7);
+const REPLICA_ID: ReplicaId = ReplicaId(7);
 
 fn worker(no: u64) -> WorkerId {
     WorkerId::new(&format!("w{no}"), 0).expect("a name")
@@ -28,9 +28,9 @@ fn keyspace(no: u64) -> Arc<Keyspace> {
     Arc::new(Keyspace::new(model, Unit::Bytes, 256, HashKeyId(0)).expect("a block size"))
 }
 
-fn record(no: u64, counter: u64, token: &str) -> Change {
-    let token = if token.is_empty() { Token::removed() } else { Token::new(token).expect("a token") };
-    let incarnation = Incarnation { counter, token };
+fn record(no: u64, counter: u64, boot_id: &str) -> Change {
+    let boot_id = if boot_id.is_empty() { BootId::removed() } else { BootId::new(boot_id).expect("a boot ID") };
+    let incarnation = Incarnation { counter, boot_id };
     Change::Worker(Arc::new(WorkerView { worker: worker(no), incarnation, capacity_tokens: None, labels: Vec::new() }))
 }
 
@@ -55,7 +55,7 @@ fn hashes(values: impl IntoIterator<Item = u64>) -> Vec<BlockHash> {
 
 fn index() -> (Arc<Index>, Writer) {
     let index = Arc::new(Index::new(Arc::default()));
-    let writer = index.writer(LIFE);
+    let writer = index.writer(REPLICA_ID);
     (index, writer)
 }
 
@@ -98,12 +98,12 @@ fn workers_with_equal_coverage_are_in_one_step() {
 fn only_the_load_of_other_live_gateways_is_included() {
     let (index, mut writer) = index();
     let load = |requests| Load { requests, queued_tokens: 100 };
-    writer.load(LIFE, &worker(0), load(50));
-    writer.load(LifeId(1), &worker(0), load(2));
-    writer.load(LifeId(2), &worker(0), load(3));
+    writer.load(REPLICA_ID, &worker(0), load(50));
+    writer.load(ReplicaId(1), &worker(0), load(2));
+    writer.load(ReplicaId(2), &worker(0), load(3));
     assert_eq!(writer.publish(), None);
     assert_eq!(index.load().others(WorkerNo(0)), Load { requests: 5, queued_tokens: 200 });
-    writer.load(LifeId(1), &worker(0), Load::default());
+    writer.load(ReplicaId(1), &worker(0), Load::default());
     assert_eq!(writer.publish(), None);
     assert_eq!(index.load().others(WorkerNo(0)), load(3));
 }
@@ -112,7 +112,7 @@ fn only_the_load_of_other_live_gateways_is_included() {
 fn numbers_of_removed_workers_are_reused() {
     let workers: Arc<Workers> = Arc::default();
     let index = Arc::new(Index::new(Arc::clone(&workers)));
-    let mut writer = index.writer(LIFE);
+    let mut writer = index.writer(REPLICA_ID);
     for no in 0..500u64 {
         feed(&mut writer, [run(1, 0, [no]), record(no, 1, "boot"), holder(0, no, 0, 0), reach(0, 1, 0, 1)]);
         assert_eq!(writer.publish(), None);

@@ -1,4 +1,4 @@
-//! Concurrent readers and writers of several lives.
+//! Concurrent readers and writers of several replica IDs.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -66,7 +66,7 @@ fn the_queue_of_the_writer_is_bounded() {
     let load = |requests| Load { requests, queued_tokens: 1 };
     let mut longest = 0;
     for turn in 0..3 * LOG_OPS_MAX as u32 {
-        writer.load(LifeId(9), &worker(0), load(turn + 1));
+        writer.load(ReplicaId(9), &worker(0), load(turn + 1));
         let _later = writer.publish();
         longest = longest.max(writer.waiting());
     }
@@ -77,29 +77,29 @@ fn the_queue_of_the_writer_is_bounded() {
 }
 
 #[test]
-fn a_new_life_replaces_the_index_of_the_old_one() {
+fn a_new_replica_id_replaces_the_index_of_the_old_one() {
     let (index, mut old) = index();
     let coverage = || [run(1, 0, 0..4), record(0, 1, "boot"), holder(0, 0, 0, 0), reach(0, 1, 0, 4)];
     feed(&mut old, coverage());
     assert_eq!(old.publish(), None);
-    let mut new = index.writer(LifeId(8));
-    assert_eq!((index.load().version(), index.load().size()), (Version { life: 2, changes: 0 }, (0, 0)));
+    let mut new = index.writer(ReplicaId(8));
+    assert_eq!((index.load().version(), index.load().size()), (Version { replica_id: 2, changes: 0 }, (0, 0)));
     feed(&mut old, [reach(0, 1, 4, 2)]);
     assert_eq!(old.publish(), None);
-    assert!(!old.if_current(|| unreachable!("the old life is over")));
-    assert_eq!(index.load().size(), (0, 0), "a superseded life shows nothing");
+    assert!(!old.if_current(|| unreachable!("the old replica ID is over")));
+    assert_eq!(index.load().size(), (0, 0), "a superseded replica ID shows nothing");
     feed(&mut new, coverage());
     assert_eq!(new.publish(), None);
     assert_eq!(index.load().lookup(&keyspace(0), &hashes(0..4)).depth_of(WorkerNo(0)), 4);
 }
 
 #[test]
-fn a_replaced_writer_with_a_full_queue_does_not_copy_the_index_of_the_new_life() {
+fn a_replaced_writer_with_a_full_queue_does_not_copy_the_index_of_the_new_replica_id() {
     let (index, mut old) = index();
     let _held = index.load();
     feed(&mut old, [run(1, 0, 0..4), record(0, 1, "boot"), holder(0, 0, 0, 0)]);
     assert_eq!(old.publish(), None);
-    let _new = index.writer(LifeId(8));
+    let _new = index.writer(ReplicaId(8));
     feed(&mut old, (0..=LOG_OPS_MAX as u32).map(|turn| reach(0, 1, turn % 2, 1 - turn % 2)));
     assert_eq!((old.publish(), old.waiting(), index.load().size()), (None, 0, (0, 0)));
 }

@@ -7,7 +7,7 @@ use covey_crdt::chain::Tip;
 use covey_crdt::lattice::Merged;
 use covey_crdt::limits::WORKERS_MAX;
 use covey_crdt::replica::Replica;
-use covey_crdt::stamp::{Hlc, Stamp};
+use covey_crdt::timestamp::{Hlc, Timestamp};
 use covey_crdt::stored::{Added, Generation, Removed, StoredKey, StoredLane, StoredOp};
 use proptest::prelude::*;
 
@@ -78,7 +78,7 @@ struct Rig {
 
 impl Rig {
     fn incarnation() -> Incarnation {
-        Incarnation { counter: 1, token: Token::new("boot").expect("a token") }
+        Incarnation { counter: 1, boot_id: BootId::new("boot").expect("a boot ID") }
     }
 
     fn feed(&mut self, no: usize, added: &[u64], removed: Vec<u64>, begins: bool) {
@@ -120,14 +120,14 @@ impl Rig {
             }
             Step::Place(no, block) => {
                 self.now += 1;
-                let stamp = Stamp { hlc: Hlc::new(self.now, 0), life: LIFE };
+                let timestamp = Timestamp { hlc: Hlc::new(self.now, 0), replica_id: REPLICA_ID };
                 let (end, _) = self.replica.learn_chain(&hashes(path(block))).expect("a short chain");
-                let _ = self.replica.place(&worker(no as u64), &keyspace(0), &Self::incarnation(), end, stamp);
+                let _ = self.replica.place(&worker(no as u64), &keyspace(0), &Self::incarnation(), end, timestamp);
                 self.replica.release(end);
                 self.has[no].placed.push(block);
             }
             Step::Begin(no) => {
-                self.has[no].generation = self.has[no].generation.next(LIFE);
+                self.has[no].generation = self.has[no].generation.next(REPLICA_ID);
                 let all: Vec<u64> = self.has[no].blocks.iter().rev().copied().collect();
                 self.feed(no, &all, Vec::new(), true);
             }
@@ -177,7 +177,7 @@ proptest! {
     fn a_worker_has_the_prompt_up_to_the_first_block_that_it_lacks(steps in prop::collection::vec(step(), 1..60)) {
         let workers: Arc<Workers> = Arc::default();
         let index = Arc::new(Index::new(Arc::clone(&workers)));
-        let mut writer = index.writer(LIFE);
+        let mut writer = index.writer(REPLICA_ID);
         let mut rig = Rig { replica: Replica::default(), has: vec![Has::default(); WORKERS], now: 0 };
         for step in (0..WORKERS).map(Step::Begin).chain(steps) {
             rig.step(step);

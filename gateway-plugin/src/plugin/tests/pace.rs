@@ -55,16 +55,16 @@ fn a_slow_worker_gets_fewer_requests_until_it_is_fast_again() {
 fn queues_of_other_gateways_become_shorter_with_time() {
     let (plugin, now_us) = on_a_clock();
     ["a", "b"].iter().for_each(|name| plugin.worker_seen(&id(name)));
-    let mut feed = plugin.feed(LifeId(1));
+    let mut feed = plugin.feed(ReplicaId(1));
     let chosen = || {
         let routed = plugin.route(&long_prompt(1), &Hints::default()).expect("both are usable");
         (routed.worker.clone(), routed.queued_tokens)
     };
-    feed.load(LifeId(9), &id("a"), Some(Load { requests: 1, queued_tokens: 30_000 }));
+    feed.load(ReplicaId(9), &id("a"), Some(Load { requests: 1, queued_tokens: 30_000 }));
     assert_eq!(feed.publish(), None);
     assert_eq!(chosen(), (id("b"), 0));
     now_us.store(6_000_001, Ordering::Relaxed);
-    feed.load(LifeId(9), &id("b"), Some(Load { requests: 1, queued_tokens: 10_000 }));
+    feed.load(ReplicaId(9), &id("b"), Some(Load { requests: 1, queued_tokens: 10_000 }));
     assert_eq!(feed.publish(), None);
     assert_eq!(chosen(), (id("a"), 6_000), "at 4,000 tokens a second, while no pace is known");
 }
@@ -74,17 +74,17 @@ fn queues_of_other_gateways_become_shorter_with_time() {
 fn the_queue_of_a_stopped_gateway_does_not_affect_the_speed() {
     let (plugin, now_us) = on_a_clock();
     plugin.worker_seen(&id("a"));
-    let mut feed = plugin.feed(LifeId(1));
+    let mut feed = plugin.feed(ReplicaId(1));
     let mut queued_later = |after: Option<Load>| {
         let began = now_us.load(Ordering::Relaxed);
-        feed.load(LifeId(9), &id("a"), Some(Load { requests: 9, queued_tokens: 900_000 }));
+        feed.load(ReplicaId(9), &id("a"), Some(Load { requests: 9, queued_tokens: 900_000 }));
         now_us.store(began + 1_000_000, Ordering::Relaxed);
-        feed.load(LifeId(9), &id("a"), after);
-        feed.load(LifeId(8), &id("a"), Some(Load { requests: 1, queued_tokens: 100_000 }));
+        feed.load(ReplicaId(9), &id("a"), after);
+        feed.load(ReplicaId(8), &id("a"), Some(Load { requests: 1, queued_tokens: 100_000 }));
         now_us.store(began + 2_000_000, Ordering::Relaxed);
         assert_eq!(feed.publish(), None);
         let queued = plugin.route(&long_prompt(1), &Hints::default()).expect("it is usable").queued_tokens;
-        feed.load(LifeId(8), &id("a"), None);
+        feed.load(ReplicaId(8), &id("a"), None);
         queued
     };
     assert_eq!(queued_later(None), 96_000, "a careful guess of 4,000 tokens a second, as before");

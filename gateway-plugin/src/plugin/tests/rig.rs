@@ -26,23 +26,23 @@ impl Rig {
             queue.lock().expect("no test panicked").push(local);
             true
         });
-        let mut rig = Self::over(plugin, submitted, LifeId(1));
+        let mut rig = Self::over(plugin, submitted, ReplicaId(1));
         rig.pump();
         rig
     }
 
-    pub(super) fn over(plugin: Arc<Plugin>, submitted: Arc<Mutex<Vec<Local>>>, life: LifeId) -> Self {
+    pub(super) fn over(plugin: Arc<Plugin>, submitted: Arc<Mutex<Vec<Local>>>, replica_id: ReplicaId) -> Self {
         let config = NodeConfig {
             name: GatewayName::new("g").expect("a name"),
             cluster: "c".into(),
             key_id: HashKey::ZERO.id(),
             block_bytes: 16,
-            placement_idle_ms: 900_000,
+            placement_ttl_ms: 900_000,
             expect_peers: false,
         };
         let now = MonoTime::default();
-        let node = Node::new(config, life, 3, now, WallMs(1_000_000));
-        let feed = plugin.feed(life);
+        let node = Node::new(config, replica_id, 3, now, WallMs(1_000_000));
+        let feed = plugin.feed(replica_id);
         Self { plugin, node, feed, submitted, now }
     }
 
@@ -60,9 +60,9 @@ impl Rig {
         }
     }
 
-    pub(super) fn probe(&mut self, name: &str, token: &str) {
+    pub(super) fn probe(&mut self, name: &str, boot_id: &str) {
         let started_at = self.plugin.incarnation(&id(name));
-        self.plugin.worker_probed(&id(name), started_at, Token::new(token).expect("a token"), None);
+        self.plugin.worker_probed(&id(name), started_at, BootId::new(boot_id).expect("a boot ID"), None);
         self.pump();
     }
 
@@ -75,10 +75,10 @@ impl Rig {
             while let Some(output) = self.node.poll_output() {
                 match output {
                     Output::Changed(change) => self.feed.changed(change),
-                    Output::Load { life, worker, load } => self.feed.load(life, &worker, load),
-                    Output::Note(note) => self.feed.note(&note),
+                    Output::Load { replica_id, worker, load } => self.feed.load(replica_id, &worker, load),
+                    Output::MeshEvent(event) => self.feed.record_event(&event),
                     Output::Feed(command) => self.feed.command(command),
-                    Output::Send { .. } | Output::Close { .. } | Output::NewLife { .. } => {
+                    Output::Send { .. } | Output::Close { .. } | Output::NewReplicaId { .. } => {
                         unreachable!("a mesh of one")
                     }
                 }

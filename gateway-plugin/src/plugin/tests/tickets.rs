@@ -7,7 +7,7 @@ use super::*;
 /// Hazard: other gateways do not find a long prompt while it is computed.
 #[test]
 fn prompts_are_placed_on_acceptance_and_queued_until_the_response_starts() {
-    let rig = Rig::with_workers(Policy::Mesh, &["a"]);
+    let rig = Rig::with_workers(Policy::CacheAware, &["a"]);
     let key = key(&prompt(1));
     let load = || rig.plugin.own_load(&id("a"));
     let mut routed = rig.route(&key);
@@ -25,7 +25,7 @@ fn prompts_are_placed_on_acceptance_and_queued_until_the_response_starts() {
 #[test]
 fn a_request_that_ends_before_the_first_token_leaves_no_load() {
     for end in [None, Some(End::Aborted), Some(End::Failed), Some(End::Completed)] {
-        let rig = Rig::with_workers(Policy::Mesh, &["a"]);
+        let rig = Rig::with_workers(Policy::CacheAware, &["a"]);
         let key = key(&prompt(1));
         let mut routed = rig.route(&key);
         rig.plugin.accepted(&mut routed.ticket, &key);

@@ -82,7 +82,7 @@ impl Simulation {
         let overlap = Overlap::of(&steps);
         let prompt = prompt(u64::from(blocks));
         let query = Query { prompt, ..query(Some(&overlap)) };
-        let chosen = choose(Policy::Mesh, &query, &self.fleet, mix(self.turns ^ 0x5eed)).expect("all are up").chosen;
+        let chosen = choose(Policy::CacheAware, &query, &self.fleet, mix(self.turns ^ 0x5eed)).expect("all are up").chosen;
         let uncached = prompt.tokens() - prompt.reusable_tokens(chosen.depth);
         let at = chosen.worker.0 as usize;
         self.queues[at].push_back(Job { session, blocks, left_tokens: uncached });
@@ -136,7 +136,7 @@ fn gateways_with_the_same_stale_view_do_not_select_the_same_holder() {
     fleet.others[5] = Load::default();
     let mut arrived = [0u32; 32];
     for gateway in 0..64 {
-        let choice = choose(Policy::Mesh, &query(Some(&overlap)), &fleet, mix(gateway)).expect("all are up");
+        let choice = choose(Policy::CacheAware, &query(Some(&overlap)), &fleet, mix(gateway)).expect("all are up");
         arrived[choice.chosen.worker.0 as usize] += 1;
     }
     assert!((1..=20).contains(&arrived[5]), "{} of 64 requests were sent to the idle holder", arrived[5]);
@@ -155,7 +155,7 @@ fn one_block_more_of_a_common_prefix_does_not_attract_requests() {
         let overlap = Overlap::of(&[(deep + 1, &[3]), (deep, &others)]);
         let mut fleet = Numbers::idle(8);
         for word in 0..800 {
-            let choice = choose(Policy::Mesh, &query(Some(&overlap)), &fleet, mix(word)).expect("all are up");
+            let choice = choose(Policy::CacheAware, &query(Some(&overlap)), &fleet, mix(word)).expect("all are up");
             fleet.send(&choice, u64::from(100 - choice.chosen.depth) * 64);
         }
         let requests: Vec<u32> = fleet.own.iter().map(|load| load.requests).collect();
@@ -200,14 +200,14 @@ fn a_slow_worker_gets_fewer_tokens() {
     assert!(waiting < 60_000, "{waiting} tokens are queued at the end");
 }
 
-/// Moving a conversation computes its tokens twice, while another copy of a common beginning is useful.
+/// Moving a conversation computes its tokens twice, while another copy of a common prefix is useful.
 #[test]
 fn prompts_of_few_workers_move_later_than_common_ones() {
     let mut fleet = Numbers::idle(12);
     let many: Vec<u32> = (0..3).collect();
     let chosen = |fleet: &Numbers, holders: &[u32]| {
         let overlap = Overlap::of(&[(60, holders)]);
-        choose(Policy::Mesh, &query(Some(&overlap)), fleet, 5).expect("all are usable").chosen
+        choose(Policy::CacheAware, &query(Some(&overlap)), fleet, 5).expect("all are usable").chosen
     };
     let uncached = 40 * 64;
     assert_eq!((chosen(&fleet, &many).score, chosen(&fleet, &many[..2]).score), (uncached, uncached * 3 / 2));

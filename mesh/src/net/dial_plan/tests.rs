@@ -2,8 +2,8 @@
 
 use super::*;
 
-const ME: LifeId = LifeId(10);
-const PEER: LifeId = LifeId(20);
+const ME: ReplicaId = ReplicaId(10);
+const PEER: ReplicaId = ReplicaId(20);
 
 fn address(port: u16) -> SocketAddr {
     SocketAddr::from(([10, 0, 0, 1], port))
@@ -183,6 +183,6 @@ fn a_dial_is_completed_only_if_it_can_replace_a_new_link() {
     assert!(plan.keeps_link(PEER, at(CONCURRENT_DIAL_MS)), "the dial is not simultaneous");
     plan.on_link_up(PEER, ME, &[], at(0));
     assert!(plan.keeps_link(PEER, at(0)));
-    plan.on_link_up(LifeId(3), LifeId(3), &[], at(0));
-    assert!(plan.keeps_link(LifeId(3), at(0)));
+    plan.on_link_up(ReplicaId(3), ReplicaId(3), &[], at(0));
+    assert!(plan.keeps_link(ReplicaId(3), at(0)));
 }

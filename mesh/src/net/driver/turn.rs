@@ -1,7 +1,7 @@
 //! One turn of the mesh thread: it passes waiting events to the node, carries out the node's outputs and publishes the result.
 //! It makes no protocol decisions.
 //!
-//! Not here: waiting for events, the network and lives (`driver`).
+//! Not here: waiting for events, the network and replica IDs (`driver`).
 
 use std::sync::Arc;
 
@@ -11,7 +11,7 @@ use super::{Driver, End, Wake};
 use crate::input::{Input, Local};
 use crate::net::links::Links;
 use crate::net::shared::{Condition, Stop};
-use crate::observe::note::Note;
+use crate::observe::mesh_event::MeshEvent;
 use crate::output::Output;
 
 const TICK_MS: u64 = 250;
@@ -31,7 +31,7 @@ impl Driver<'_> {
             Wake::Other => {}
         }
         for _ in 0..COMMANDS_PER_TURN {
-            // Remaining commands are left to the next life or thread.
+            // Remaining commands are left to the next replica ID or thread.
             if self.end.is_some() || self.is_replaced() {
                 break;
             }
@@ -103,18 +103,18 @@ impl Driver<'_> {
                 }
             }
             Output::Changed(change) => self.host.changed(change),
-            Output::Load { life, worker, load } => self.host.load(life, &worker, load),
+            Output::Load { replica_id, worker, load } => self.host.load(replica_id, &worker, load),
             Output::Feed(command) => self.host.feed(command),
-            Output::Note(note) => {
-                if let Note::Applied { delay_ms } = note {
+            Output::MeshEvent(event) => {
+                if let MeshEvent::Applied { delay_ms } = event {
                     self.setup.shared.counters.propagation_ms.record(delay_ms);
                 }
-                self.host.note(&note);
+                self.host.record_event(&event);
             }
-            Output::NewLife { why, after_ms } => {
-                self.setup.shared.counters.new_lives.add(1);
-                info!(life = %self.node.life(), why = why.name(), "the gateway takes a new life");
-                self.end = Some(End::NewLife { after_ms });
+            Output::NewReplicaId { why, after_ms } => {
+                self.setup.shared.counters.new_replica_ids.add(1);
+                info!(replica_id = %self.node.replica_id(), why = why.name(), "the gateway takes a new replica ID");
+                self.end = Some(End::NewReplicaId { after_ms });
             }
         }
     }
@@ -141,8 +141,8 @@ impl Driver<'_> {
         self.setup.state.links.store(Arc::new(links.tick(now)));
         if let Err(error) = network.tick(now, self.setup.shared.platform.wall()) {
             self.setup.shared.counters.restarts_failed.add(1);
-            error!(error, "the network failed; continuing with a new life");
-            self.end = Some(End::NewLife { after_ms: self.node.life().started_ms() });
+            error!(error, "the network failed; continuing with a new replica ID");
+            self.end = Some(End::NewReplicaId { after_ms: self.node.replica_id().started_ms() });
         }
         self.handle_link_inputs();
     }
@@ -176,7 +176,7 @@ impl Driver<'_> {
     }
 
     pub(super) fn publish_condition(&self) {
-        let condition = Condition { life: self.node.life(), phase: self.node.phase(), clock: self.node.clock() };
+        let condition = Condition { replica_id: self.node.replica_id(), phase: self.node.phase(), clock: self.node.clock() };
         let published = &self.setup.state.condition;
         if **published.load() != condition {
             published.store(Arc::new(condition));

@@ -1,5 +1,5 @@
 //! The membership service based on chitchat. A gateway is identified by its address, because names need not be unique.
-//! The only key is the life, because each message contains all keys.
+//! The only key is the replica ID, because each message contains all keys.
 //!
 //! Not here: the transport of its messages (`tunnel`), several generations of one gateway (`members`). A message from a
 //! peer can make chitchat panic. It is then restarted with a higher generation.
@@ -12,7 +12,7 @@ use chitchat::{
     Chitchat, ChitchatConfig, ChitchatHandle, ChitchatId, FailureDetectorConfig, NodeState, ProtocolVersion,
     spawn_chitchat,
 };
-use covey_crdt::id::LifeId;
+use covey_crdt::id::ReplicaId;
 use quinn::Connection;
 use tokio::sync::mpsc;
 use tokio::time::{MissedTickBehavior, interval};
@@ -38,7 +38,7 @@ const INTRODUCTION_INTERVAL: Duration = Duration::from_millis(250);
 /// Time after a restart in which no member is reported as down.
 const SETTLE_MS: u64 = 3_000;
 const RESTART_DELAY: Duration = Duration::from_secs(1);
-const LIFE_KEY: &str = "life";
+const REPLICA_ID_KEY: &str = "life";
 
 /// Creates the membership service.
 pub(in crate::net) fn chitchat(config: MembershipConfig) -> Arc<dyn Membership> {
@@ -90,7 +90,7 @@ impl Service {
         loop {
             let generation = self.config.shared.platform.wall().0.max(last_generation + 1);
             last_generation = generation;
-            let keys = vec![(LIFE_KEY.to_owned(), self.config.local.identity.life.to_string())];
+            let keys = vec![(REPLICA_ID_KEY.to_owned(), self.config.local.identity.replica_id.to_string())];
             match spawn_chitchat(self.chitchat_config(generation), keys, &self.tunnel).await {
                 Ok(handle) => {
                     let ended = self.watch(&handle, &mut members, settled_at, changes).await;
@@ -101,7 +101,7 @@ impl Service {
                         Ended::HigherGeneration(higher) => {
                             info!(
                                 generation,
-                                higher, "an earlier life has a higher generation; raising the generation"
+                                higher, "an earlier replica ID has a higher generation; raising the generation"
                             );
                             last_generation = last_generation.max(higher);
                         }
@@ -173,13 +173,13 @@ impl Service {
 
     /// Converts a live entry of another gateway.
     fn entry(&self, id: &ChitchatId, state: &NodeState) -> Option<Entry> {
-        let life = state.get(LIFE_KEY).and_then(|hex| u128::from_str_radix(hex, 16).ok()).map(LifeId);
+        let replica_id = state.get(REPLICA_ID_KEY).and_then(|hex| u128::from_str_radix(hex, 16).ok()).map(ReplicaId);
         let address = canonical(id.gossip_advertise_addr);
-        (address != self.config.local.advertised).then_some(Entry { address, generation: id.generation_id, life })
+        (address != self.config.local.advertised).then_some(Entry { address, generation: id.generation_id, replica_id })
     }
 
     /// Gossips with linked peers that chitchat does not contain yet: it has no seeds. Returns the highest other
-    /// generation of this gateway that is not lower than the current one. It belongs to an earlier life with a clock that
+    /// generation of this gateway that is not lower than the current one. It belongs to an earlier replica ID with a clock that
     /// was ahead.
     async fn introduce_peers(&self, handle: &ChitchatHandle) -> Option<u64> {
         let peers = self.tunnel.peers();

@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 
-use covey_crdt::id::LifeId;
+use covey_crdt::id::ReplicaId;
 
 use super::service::MemberChange;
 
@@ -19,13 +19,13 @@ pub(super) struct Entry {
     pub(super) address: SocketAddr,
     pub(super) generation: u64,
     /// `None` until the keys of the entry have arrived.
-    pub(super) life: Option<LifeId>,
+    pub(super) replica_id: Option<ReplicaId>,
 }
 
 /// The members at the last update.
 #[derive(Debug, Default)]
 pub(super) struct Members {
-    live: BTreeMap<SocketAddr, (u64, LifeId)>,
+    live: BTreeMap<SocketAddr, (u64, ReplicaId)>,
     highest: BTreeMap<SocketAddr, u64>,
 }
 
@@ -42,18 +42,18 @@ impl Members {
         let present = self.select(entries);
         let mut changes = Vec::new();
         for (address, entry) in &present {
-            let Some(life) = entry.life else { continue };
-            match self.live.insert(*address, (entry.generation, life)) {
-                Some((_, old)) if old == life => {}
-                Some((_, old)) => changes.extend([MemberChange::Down(old), MemberChange::Up(life, *address)]),
-                None => changes.push(MemberChange::Up(life, *address)),
+            let Some(replica_id) = entry.replica_id else { continue };
+            match self.live.insert(*address, (entry.generation, replica_id)) {
+                Some((_, old)) if old == replica_id => {}
+                Some((_, old)) => changes.extend([MemberChange::Down(old), MemberChange::Up(replica_id, *address)]),
+                None => changes.push(MemberChange::Up(replica_id, *address)),
             }
         }
         if may_remove {
-            self.live.retain(|address, (_, life)| {
+            self.live.retain(|address, (_, replica_id)| {
                 let is_live = present.contains_key(address);
                 if !is_live {
-                    changes.push(MemberChange::Down(*life));
+                    changes.push(MemberChange::Down(*replica_id));
                 }
                 is_live
             });
@@ -75,7 +75,7 @@ impl Members {
                 continue;
             }
             let best = selected.entry(entry.address).or_insert(*entry);
-            if (entry.life.is_some(), entry.generation) > (best.life.is_some(), best.generation) {
+            if (entry.replica_id.is_some(), entry.generation) > (best.replica_id.is_some(), best.generation) {
                 *best = *entry;
             }
         }
@@ -96,16 +96,16 @@ mod tests {
         SocketAddr::from(([10, 0, 0, host], 1))
     }
 
-    fn entry(host: u8, generation: u64, life: u128) -> Entry {
-        Entry { address: address(host), generation, life: (life != 0).then_some(LifeId(life)) }
+    fn entry(host: u8, generation: u64, replica_id: u128) -> Entry {
+        Entry { address: address(host), generation, replica_id: (replica_id != 0).then_some(ReplicaId(replica_id)) }
     }
 
-    fn up(host: u8, life: u128) -> MemberChange {
-        MemberChange::Up(LifeId(life), address(host))
+    fn up(host: u8, replica_id: u128) -> MemberChange {
+        MemberChange::Up(ReplicaId(replica_id), address(host))
     }
 
-    fn down(life: u128) -> MemberChange {
-        MemberChange::Down(LifeId(life))
+    fn down(replica_id: u128) -> MemberChange {
+        MemberChange::Down(ReplicaId(replica_id))
     }
 
     #[test]
@@ -138,7 +138,7 @@ mod tests {
     }
 
     #[test]
-    fn a_life_that_takes_a_higher_generation_stays_up() {
+    fn a_replica_id_that_takes_a_higher_generation_stays_up() {
         let mut members = Members::default();
         assert_eq!(members.update(&[entry(1, 5, 1)], true), [up(1, 1)]);
         assert_eq!(members.update(&[entry(1, 6, 1)], true), []);

@@ -6,7 +6,7 @@ use std::fmt;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-use covey_crdt::id::LifeId;
+use covey_crdt::id::ReplicaId;
 use quinn::Connection;
 use tokio::sync::mpsc;
 
@@ -21,13 +21,13 @@ pub(in crate::net) const CHANGES_MAX: usize = 256;
 /// A change of the live members.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(in crate::net) enum MemberChange {
-    /// The life is live and accepts connections at the address.
-    Up(LifeId, SocketAddr),
-    /// The life is not live any longer.
-    Down(LifeId),
+    /// The replica ID is live and accepts connections at the address.
+    Up(ReplicaId, SocketAddr),
+    /// The replica ID is not live any longer.
+    Down(ReplicaId),
 }
 
-/// The membership service of one life.
+/// The membership service of one replica ID.
 pub(in crate::net) trait Membership: fmt::Debug + Send + Sync {
     /// Reports changes until the receiver is dropped.
     fn run(self: Arc<Self>, changes: mpsc::Sender<MemberChange>) -> Task<()>;
@@ -41,7 +41,7 @@ pub(in crate::net) trait Membership: fmt::Debug + Send + Sync {
     ) -> Task<Result<(), FrameError>>;
 }
 
-/// Configuration of the membership service of one life.
+/// Configuration of the membership service of one replica ID.
 #[derive(Debug)]
 pub(in crate::net) struct MembershipConfig {
     pub(in crate::net) local: Arc<LocalPeer>,
@@ -49,5 +49,5 @@ pub(in crate::net) struct MembershipConfig {
     pub(in crate::net) shared: Arc<Shared>,
 }
 
-/// Creates the membership service of a life. Tests use a simulated one.
+/// Creates the membership service of a replica ID. Tests use a simulated one.
 pub(in crate::net) type MakeMembership = Box<dyn Fn(MembershipConfig) -> Arc<dyn Membership> + Send + Sync>;

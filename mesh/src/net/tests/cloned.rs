@@ -1,4 +1,4 @@
-//! Cloned and restored machines: processes that start with a life that was already used (R3, P16).
+//! Cloned and restored machines: processes that start with a replica ID that was already used (R3, P16).
 
 use std::time::Duration;
 
@@ -11,22 +11,22 @@ use crate::net::metrics::LinkFailure;
 const SOON: Duration = Duration::from_secs(10);
 
 #[test]
-fn the_clone_of_a_linked_gateway_takes_a_new_life_and_the_original_keeps_its_own() {
+fn the_clone_of_a_linked_gateway_takes_a_new_replica_id_and_the_original_keeps_its_own() {
     run(async {
         let mut world = World::of(1, Paths::calm(), 3);
         world.until("linked and clean", SOON, World::agrees).await;
         world.pass(Duration::from_secs(6)).await;
         assert!(world.place(2, 40));
-        let original = world.process(2).mesh.life();
-        let clone = ProcessConfig { address: address(3), restarts: 1, life: Some(original), ..gateway(2, &[0, 1]) };
+        let original = world.process(2).mesh.replica_id();
+        let clone = ProcessConfig { address: address(3), restarts: 1, replica_id: Some(original), ..gateway(2, &[0, 1]) };
         let clone = world.start(clone);
-        assert_eq!(world.process(clone).mesh.life(), original);
-        world.until("the clone has another life", SOON, |world| world.process(clone).mesh.life() != original).await;
+        assert_eq!(world.process(clone).mesh.replica_id(), original);
+        world.until("the clone has another replica ID", SOON, |world| world.process(clone).mesh.replica_id() != original).await;
         world.until("all four are linked and complete", SOON, World::is_whole).await;
-        assert_eq!(world.process(2).mesh.life(), original);
-        assert_eq!(world.process(2).mesh.metrics().new_lives, 0);
+        assert_eq!(world.process(2).mesh.replica_id(), original);
+        assert_eq!(world.process(2).mesh.metrics().new_replica_ids, 0);
         let metrics = world.process(clone).mesh.metrics();
-        assert_eq!((metrics.new_lives, metrics.restarts_stalled), (1, 0), "replica and host are kept");
+        assert_eq!((metrics.new_replica_ids, metrics.restarts_stalled), (1, 0), "replica and host are kept");
         assert!(
             world.process(2).linked().iter().filter(|(_, up_ms)| *up_ms > 6_000).count() == 2,
             "{}",
@@ -36,18 +36,18 @@ fn the_clone_of_a_linked_gateway_takes_a_new_life_and_the_original_keeps_its_own
 }
 
 #[test]
-fn a_gateway_that_was_restored_from_a_snapshot_takes_a_new_life() {
+fn a_gateway_that_was_restored_from_a_snapshot_takes_a_new_replica_id() {
     run(async {
         let mut world = World::of(2, Paths::calm(), 3);
         world.until("linked and clean", SOON, World::agrees).await;
         assert!((0..3).all(|index| world.place(index, 40)));
         world.until("complete", SOON, World::is_whole).await;
-        let life = world.process(2).mesh.life();
+        let replica_id = world.process(2).mesh.replica_id();
         world.crash(2);
-        let restored = world.start(ProcessConfig { restarts: 1, life: Some(life), ..gateway(2, &[0, 1]) });
-        world.until("it has another life", SOON, |world| world.process(restored).mesh.life() != life).await;
+        let restored = world.start(ProcessConfig { restarts: 1, replica_id: Some(replica_id), ..gateway(2, &[0, 1]) });
+        world.until("it has another replica ID", SOON, |world| world.process(restored).mesh.replica_id() != replica_id).await;
         world.until("all are linked and complete", SOON, World::is_whole).await;
-        assert_eq!(world.process(restored).mesh.metrics().new_lives, 1);
+        assert_eq!(world.process(restored).mesh.metrics().new_replica_ids, 1);
     });
 }
 
@@ -65,8 +65,8 @@ fn a_gateway_that_has_lost_its_link_is_not_taken_for_a_clone() {
             world.until("linked again", SOON, World::agrees).await;
             for process in world.running() {
                 let metrics = process.mesh.metrics();
-                assert_eq!(metrics.new_lives, 0, "seed {seed}: {}", world.describe());
-                let taken = metrics.dials_failed.iter().find(|(why, _)| *why == LinkFailure::LifeTaken);
+                assert_eq!(metrics.new_replica_ids, 0, "seed {seed}: {}", world.describe());
+                let taken = metrics.dials_failed.iter().find(|(why, _)| *why == LinkFailure::ReplicaIdTaken);
                 assert_eq!(taken.map(|(_, count)| *count), Some(0));
             }
         });

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use covey_crdt::id::LifeId;
+use covey_crdt::id::ReplicaId;
 use tokio::time::timeout_at;
 
 use super::network::Paths;
@@ -32,10 +32,10 @@ struct Endpoint {
     network: Network,
     links: Links,
     /// Number of connections with each peer.
-    connections: BTreeMap<LifeId, u64>,
-    outgoing: BTreeMap<LifeId, Outgoing>,
+    connections: BTreeMap<ReplicaId, u64>,
+    outgoing: BTreeMap<ReplicaId, Outgoing>,
     /// Number of the connection and of the next frame.
-    incoming: BTreeMap<(LifeId, Class), (u64, u64)>,
+    incoming: BTreeMap<(ReplicaId, Class), (u64, u64)>,
     received: u64,
     pauses: u64,
 }
@@ -52,7 +52,7 @@ impl Endpoint {
         let (setup, _) = Process::setup(simulation, &gateway(index, others));
         let base = setup.base.expect("the mesh is on");
         let network =
-            Network::start(&base, &setup.shared, &setup.config.node, setup.state.life()).expect("the network starts");
+            Network::start(&base, &setup.shared, &setup.config.node, setup.state.replica_id()).expect("the network starts");
         let links = Links::new(Arc::clone(&network.context));
         Self {
             network,
@@ -83,32 +83,32 @@ impl Endpoint {
     fn handle_inputs(&mut self) {
         while let Some(input) = self.links.poll_input() {
             match input {
-                Input::Link(Link::Up(life)) => {
-                    *self.connections.entry(life).or_default() += 1;
-                    self.outgoing.insert(life, Outgoing::default());
+                Input::Link(Link::Up(replica_id)) => {
+                    *self.connections.entry(replica_id).or_default() += 1;
+                    self.outgoing.insert(replica_id, Outgoing::default());
                     for class in Class::ALL {
-                        self.incoming.remove(&(life, class));
+                        self.incoming.remove(&(replica_id, class));
                     }
                 }
-                Input::Link(Link::Down(life)) => {
-                    assert!(self.outgoing.remove(&life).is_some(), "down without up");
+                Input::Link(Link::Down(replica_id)) => {
+                    assert!(self.outgoing.remove(&replica_id).is_some(), "down without up");
                 }
-                Input::Link(Link::Blocked(life)) => {
+                Input::Link(Link::Blocked(replica_id)) => {
                     self.pauses += 1;
-                    self.outgoing.get_mut(&life).expect("the peer is linked").is_blocked = true;
+                    self.outgoing.get_mut(&replica_id).expect("the peer is linked").is_blocked = true;
                 }
-                Input::Link(Link::Writable(life)) => {
-                    self.outgoing.get_mut(&life).expect("the peer is linked").is_blocked = false;
+                Input::Link(Link::Writable(replica_id)) => {
+                    self.outgoing.get_mut(&replica_id).expect("the peer is linked").is_blocked = false;
                 }
                 Input::Received { from, bytes } => self.receive(from, &bytes),
-                Input::Local(_) | Input::Member(_) | Input::LifeTaken | Input::Elapsed => {
+                Input::Local(_) | Input::Member(_) | Input::ReplicaIdTaken | Input::Elapsed => {
                     unreachable!("unexpected input: {input:?}")
                 }
             }
         }
     }
 
-    fn receive(&mut self, from: LifeId, bytes: &[u8]) {
+    fn receive(&mut self, from: ReplicaId, bytes: &[u8]) {
         assert!(self.outgoing.contains_key(&from), "a frame on a link that is down");
         self.received += 1;
         let class = Class::ALL[usize::from(bytes[0])];
@@ -120,7 +120,7 @@ impl Endpoint {
         self.incoming.insert((from, class), (connection, frame + 1));
     }
 
-    fn send(&mut self, to: LifeId, class: Class, size: usize) {
+    fn send(&mut self, to: ReplicaId, class: Class, size: usize) {
         let connection = self.connections[&to];
         let Some(outgoing) = self.outgoing.get_mut(&to) else { return };
         if outgoing.is_blocked && class == Class::Push {
@@ -153,11 +153,11 @@ async fn exchange(seed: u64) -> [u64; 3] {
                 slow_until[index] = step + rng.between(10, 200);
             }
             let events_max = if step < slow_until[index] { 1 } else { usize::MAX };
-            for life in endpoint.outgoing.keys().copied().collect::<Vec<_>>() {
+            for replica_id in endpoint.outgoing.keys().copied().collect::<Vec<_>>() {
                 let class = rng.one_of(&Class::ALL);
                 let size = usize::try_from(rng.log_between(1, 60_000)).expect("small");
                 for _ in 0..rng.below(4) {
-                    endpoint.send(life, class, size);
+                    endpoint.send(replica_id, class, size);
                 }
             }
             endpoint.work(STEP / 3, events_max).await;

@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-use covey_crdt::id::LifeId;
+use covey_crdt::id::ReplicaId;
 
 use super::network::Paths;
 use super::process::ProcessConfig;
@@ -34,8 +34,8 @@ fn cut(world: &World, a: usize, b: usize) {
     world.simulation.network.cut(address(b), address(a));
 }
 
-fn life(world: &World, index: usize) -> LifeId {
-    world.process(index).mesh.life()
+fn replica_id(world: &World, index: usize) -> ReplicaId {
+    world.process(index).mesh.replica_id()
 }
 
 fn failed(list: &[(LinkFailure, u64)], why: LinkFailure) -> u64 {
@@ -63,7 +63,7 @@ fn a_cut_of_any_length_heals_within_two_seconds() {
 
 #[test]
 fn a_half_open_link_is_replaced_when_the_peer_dials_again() {
-    // The gateway with the dead link has dialled it and has the smaller life. The rule for simultaneous dials would
+    // The gateway with the dead link has dialled it and has the smaller replica ID. The rule for simultaneous dials would
     // keep the link.
     let mut tried = 0;
     for seed in 0..12 {
@@ -73,7 +73,7 @@ fn a_half_open_link_is_replaced_when_the_peer_dials_again() {
             world.start(gateway(1, &[]));
             world.until("linked and clean", SOON, World::agrees).await;
             world.pass(ms(6_000)).await;
-            if life(&world, 0) > life(&world, 1) {
+            if replica_id(&world, 0) > replica_id(&world, 1) {
                 return;
             }
             tried += 1;
@@ -118,7 +118,7 @@ fn simultaneous_dials_result_in_one_stable_link() {
 }
 
 #[test]
-fn a_restarted_gateway_is_linked_while_the_connection_of_its_previous_life_still_exists() {
+fn a_restarted_gateway_is_linked_while_the_connection_of_its_previous_replica_id_still_exists() {
     for gap_ms in [0, 20, 300, 2_000, 5_000] {
         run(async {
             let mut world = settled(gap_ms, 3).await;
@@ -165,18 +165,18 @@ fn a_gateway_with_another_secret_is_refused_and_does_not_affect_the_others() {
 }
 
 #[test]
-fn a_stall_below_the_watchdogs_limit_changes_no_life() {
+fn a_stall_below_the_watchdogs_limit_changes_no_replica_id() {
     for whole in [false, true] {
         run(async {
             let mut world = settled(4, 3).await;
-            let before = life(&world, 0);
+            let before = replica_id(&world, 0);
             let gates = world.process(0).stall(whole);
             world.pass(ms(1_700)).await;
             assert!((0..3).all(|index| world.place(index, 30)));
             gates.turns.open();
             gates.quic.open();
             world.until("whole", HEAL, World::is_whole).await;
-            assert_eq!(life(&world, 0), before);
+            assert_eq!(replica_id(&world, 0), before);
             assert!(world.running().all(|process| process.linked().iter().all(|(_, up_ms)| *up_ms > 7_000)));
         });
     }
@@ -186,16 +186,16 @@ fn a_stall_below_the_watchdogs_limit_changes_no_life() {
 fn a_replaced_driver_that_resumes_does_not_affect_its_successor() {
     run(async {
         let mut world = settled(5, 3).await;
-        let before = life(&world, 0);
+        let before = replica_id(&world, 0);
         let gates = world.process(0).stall(true);
-        world.until("replaced", SOON, |world| life(world, 0) != before).await;
-        world.until("the new life is whole", ms(4_000), World::is_whole).await;
+        world.until("replaced", SOON, |world| replica_id(world, 0) != before).await;
+        world.until("the new replica ID is whole", ms(4_000), World::is_whole).await;
         world.pass(ms(6_000)).await;
-        let after = life(&world, 0);
+        let after = replica_id(&world, 0);
         gates.turns.open();
         gates.quic.open();
         world.pass(ms(5_000)).await;
-        assert_eq!(life(&world, 0), after);
+        assert_eq!(replica_id(&world, 0), after);
         assert!(world.is_whole());
         assert!(
             world.running().all(|process| process.linked().iter().all(|(_, up_ms)| *up_ms > 9_000)),
@@ -209,7 +209,7 @@ fn a_replaced_driver_that_resumes_does_not_affect_its_successor() {
 fn commands_for_a_stalled_driver_are_left_to_its_successor() {
     run(async {
         let mut world = settled(10, 2).await;
-        let before = life(&world, 0);
+        let before = replica_id(&world, 0);
         let gates = world.process(0).stall(true);
         while !world.process(0).shared.current.load().is_replaced() {
             tokio::time::sleep(ms(5)).await;
@@ -220,7 +220,7 @@ fn commands_for_a_stalled_driver_are_left_to_its_successor() {
         }
         gates.turns.open();
         gates.quic.open();
-        world.until("another life", SOON, |world| life(world, 0) != before).await;
+        world.until("another replica ID", SOON, |world| replica_id(world, 0) != before).await;
         world.until("all workers are on all gateways", ms(5_000), World::is_whole).await;
     });
 }

@@ -9,9 +9,9 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use covey_crdt::change::Change;
-use covey_crdt::id::{GatewayName, LifeId, WorkerId};
+use covey_crdt::id::{GatewayName, ReplicaId, WorkerId};
 use covey_crdt::keyspace::HashKeyId;
-use covey_crdt::stamp::WallMs;
+use covey_crdt::timestamp::WallMs;
 use quinn::{Connection, ConnectionError, Endpoint, SendStream};
 use tokio::time::timeout;
 
@@ -27,12 +27,12 @@ use crate::net::transport::{CloseCode, client_config, endpoint, failure};
 use crate::net::udp_port::Port;
 use crate::net::{Host, Mesh, MeshConfig, NetConfig, start};
 use crate::node_config::NodeConfig;
-use crate::observe::note::Note;
+use crate::observe::mesh_event::MeshEvent;
 use crate::output::FeedCommand;
 
 const SECRET: [u8; 32] = [3; 32];
 const KEY: HashKeyId = HashKeyId(77);
-const LIFE: LifeId = LifeId(0xbad);
+const REPLICA_ID: ReplicaId = ReplicaId(0xbad);
 const BOUND: Duration = Duration::from_secs(10);
 
 #[derive(Default)]
@@ -42,15 +42,15 @@ struct NoHost {
 
 impl Host for NoHost {
     fn changed(&mut self, _: Change) {}
-    fn load(&mut self, _: LifeId, _: &WorkerId, _: Option<Load>) {}
-    fn note(&mut self, _: &Note) {}
+    fn load(&mut self, _: ReplicaId, _: &WorkerId, _: Option<Load>) {}
+    fn record_event(&mut self, _: &MeshEvent) {}
     fn feed(&mut self, _: FeedCommand) {}
     fn publish(&mut self) -> Option<Duration> {
         assert!(!self.panic.swap(false, Ordering::SeqCst), "the test makes the host panic");
         None
     }
     fn sample_load(&mut self, _: &mut Vec<(WorkerId, Load)>) {}
-    fn life_changed(&mut self, _: LifeId) {}
+    fn replica_id_changed(&mut self, _: ReplicaId) {}
 }
 
 fn victim() -> Mesh {
@@ -65,7 +65,7 @@ fn victim_that_panics(panic: &Arc<AtomicBool>) -> Mesh {
         cluster: "test".into(),
         key_id: KEY,
         block_bytes: 256,
-        placement_idle_ms: 3_600_000,
+        placement_ttl_ms: 3_600_000,
         expect_peers: false,
     };
     let listen = SocketAddr::from(([127, 0, 0, 1], 0));
@@ -82,7 +82,7 @@ fn run(test: impl Future<Output = ()>) {
 /// Dials the gateway with a certificate that was issued at `wall`.
 async fn dial(victim: &Mesh, wall: WallMs) -> (Endpoint, Result<Connection, ConnectionError>) {
     let ca = MeshCa::derive(&SECRET).expect("derives");
-    let me = Identity { name: GatewayName::new("bad").expect("a name"), life: LIFE };
+    let me = Identity { name: GatewayName::new("bad").expect("a name"), replica_id: REPLICA_ID };
     let leaf = ca.issue(&me, wall, [5; 32]).expect("issues");
     let platform: Arc<dyn Platform> = Arc::new(System::new());
     let tls = Tls::new(&ca, leaf, &protocol(KEY), &platform).expect("configures");
@@ -108,7 +108,7 @@ async fn linked(victim: &Mesh) -> Bad {
     let connection = connection.expect("connects");
     let advertised = endpoint.local_addr().expect("an address");
     let mut control = connection.open_uni().await.expect("opens");
-    let hello = Hello { life: LIFE, dial: 1, advertised }.encode();
+    let hello = Hello { replica_id: REPLICA_ID, dial: 1, advertised }.encode();
     control.write_all(&[Class::Control as u8]).await.expect("writes");
     control.write_all(&prefix(&hello)).await.expect("writes");
     control.write_all(&hello).await.expect("writes");
@@ -156,13 +156,13 @@ fn a_second_stream_of_a_class_or_one_without_class_closes_the_link() {
 }
 
 #[test]
-fn a_hello_with_another_life_is_refused() {
+fn a_hello_with_another_replica_id_is_refused() {
     run(async {
         let victim = victim();
         let (endpoint, connection) = dial(&victim, Clock::start().wall()).await;
         let connection = connection.expect("connects");
         let advertised = endpoint.local_addr().expect("an address");
-        let hello = Hello { life: LifeId(1), dial: 1, advertised }.encode();
+        let hello = Hello { replica_id: ReplicaId(1), dial: 1, advertised }.encode();
         let mut control = connection.open_uni().await.expect("opens");
         control.write_all(&[&[Class::Control as u8], &prefix(&hello)[..], &hello].concat()).await.expect("writes");
         closed_for_protocol(&victim, &connection).await;
@@ -212,7 +212,7 @@ fn the_newer_of_two_links_of_a_member_is_kept() {
         let (_endpoint, second) = dial(&victim, Clock::start().wall()).await;
         let second = second.expect("connects");
         let hello =
-            Hello { life: LIFE, dial: 2, advertised: first.endpoint.local_addr().expect("an address") }.encode();
+            Hello { replica_id: REPLICA_ID, dial: 2, advertised: first.endpoint.local_addr().expect("an address") }.encode();
         let mut control = second.open_uni().await.expect("opens");
         control.write_all(&[&[Class::Control as u8], &prefix(&hello)[..], &hello].concat()).await.expect("writes");
         let error = first.connection.closed().await;

@@ -11,8 +11,8 @@ use std::net::SocketAddr;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use covey_crdt::id::LifeId;
-use covey_crdt::stamp::WallMs;
+use covey_crdt::id::ReplicaId;
+use covey_crdt::timestamp::WallMs;
 use quinn::{Connection, Runtime};
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep};
@@ -46,9 +46,9 @@ impl Directory {
         self.0.lock().expect("no panic inside").remove(&address);
     }
 
-    fn lives(&self) -> Vec<(SocketAddr, LifeId)> {
+    fn replica_ids(&self) -> Vec<(SocketAddr, ReplicaId)> {
         let processes = self.0.lock().expect("no panic inside");
-        processes.iter().map(|(address, shared)| (*address, shared.current.load().life())).collect()
+        processes.iter().map(|(address, shared)| (*address, shared.current.load().replica_id())).collect()
     }
 }
 
@@ -77,19 +77,19 @@ pub(super) struct VirtualPlatform {
     pub(super) address: SocketAddr,
     pub(super) wall_offset_ms: i64,
     pub(super) report_quality: Mutex<ReportQuality>,
-    /// Gates of the latest life.
+    /// Gates of the latest replica ID.
     pub(super) gates: Mutex<Gates>,
     pub(super) start: Instant,
     pub(super) rng: Mutex<SeededRng>,
 }
 
 impl VirtualPlatform {
-    /// Returns the gates of the latest life.
+    /// Returns the gates of the latest replica ID.
     pub(super) fn gates(&self) -> Gates {
         self.gates.lock().expect("no panic inside").clone()
     }
 
-    /// Creates gates for a new life.
+    /// Creates gates for a new replica ID.
     pub(super) fn renew_gates(&self) -> Gates {
         *self.gates.lock().expect("no panic inside") = Gates::default();
         self.gates()
@@ -128,7 +128,7 @@ impl Platform for VirtualPlatform {
     }
 }
 
-/// The simulated membership service of one life.
+/// The simulated membership service of one replica ID.
 #[derive(Debug)]
 pub(super) struct VirtualMembership {
     pub(super) platform: Arc<VirtualPlatform>,
@@ -138,7 +138,7 @@ pub(super) struct VirtualMembership {
 impl Membership for VirtualMembership {
     fn run(self: Arc<Self>, changes: mpsc::Sender<MemberChange>) -> Task<()> {
         Box::pin(async move {
-            let mut rng = SeededRng::new(self.config.local.identity.life.0 as u64, "membership");
+            let mut rng = SeededRng::new(self.config.local.identity.replica_id.0 as u64, "membership");
             let mut members = BTreeMap::new();
             loop {
                 sleep(POLL).await;
@@ -175,27 +175,27 @@ struct Member {
 
 impl VirtualMembership {
     /// Compares the reports with the true state. Returns the changes that are due.
-    fn check(&self, members: &mut BTreeMap<LifeId, Member>, rng: &mut SeededRng) -> Vec<MemberChange> {
+    fn check(&self, members: &mut BTreeMap<ReplicaId, Member>, rng: &mut SeededRng) -> Vec<MemberChange> {
         let (now, own) = (now(), self.platform.address);
         let quality = *self.platform.report_quality.lock().expect("no panic inside");
-        let running = self.platform.directory.lives();
-        let reachable: BTreeMap<LifeId, SocketAddr> = running
+        let running = self.platform.directory.replica_ids();
+        let reachable: BTreeMap<ReplicaId, SocketAddr> = running
             .into_iter()
             .filter(|(address, _)| *address != own && self.platform.network.are_connected(own, *address))
-            .map(|(address, life)| (life, address))
+            .map(|(address, replica_id)| (replica_id, address))
             .collect();
-        for (life, address) in &reachable {
+        for (replica_id, address) in &reachable {
             let new = Member { address: *address, is_reported: false, due: None, wrong_until: None };
-            members.entry(*life).or_insert(new);
+            members.entry(*replica_id).or_insert(new);
         }
         let mut changes = Vec::new();
-        for (life, member) in members {
+        for (replica_id, member) in members {
             let is_wrong = member.wrong_until.is_some_and(|until| now < until);
             if member.is_reported && !is_wrong && rng.happens(quality.wrong_permille) {
                 member.wrong_until = Some(now + Duration::from_millis(rng.between(200, 3_000)));
                 member.due = Some(now);
             }
-            let is_live = reachable.contains_key(life) && member.wrong_until.is_none_or(|until| now >= until);
+            let is_live = reachable.contains_key(replica_id) && member.wrong_until.is_none_or(|until| now >= until);
             if is_live == member.is_reported {
                 member.due = None;
                 continue;
@@ -206,7 +206,7 @@ impl VirtualMembership {
             if now >= due {
                 (member.is_reported, member.due) = (is_live, None);
                 let address = member.address;
-                changes.push(if is_live { MemberChange::Up(*life, address) } else { MemberChange::Down(*life) });
+                changes.push(if is_live { MemberChange::Up(*replica_id, address) } else { MemberChange::Down(*replica_id) });
             }
         }
         changes

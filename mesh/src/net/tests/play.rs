@@ -32,7 +32,7 @@ pub(super) struct Played {
     pub(super) datagrams: u64,
     pub(super) trace: u64,
     pub(super) stalled: u64,
-    pub(super) new_lives: u64,
+    pub(super) new_replica_ids: u64,
     pub(super) overflowed: u64,
     pub(super) duplicate_links: u64,
     pub(super) dials_timed_out: u64,
@@ -189,7 +189,7 @@ impl Player {
         self.played.stalled += metrics.restarts_stalled;
         self.played.duplicate_links += of(LinkFailure::Duplicate, &metrics.dials_failed);
         self.played.dials_timed_out += of(LinkFailure::TimedOut, &metrics.dials_failed);
-        self.played.new_lives += metrics.new_lives;
+        self.played.new_replica_ids += metrics.new_replica_ids;
     }
 
     /// Ends all faults. The paths keep their properties, but lose at most 1 % of the datagrams.

@@ -8,7 +8,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use covey_crdt::change::Change;
-use covey_crdt::id::{GatewayName, LifeId, WorkerId};
+use covey_crdt::id::{GatewayName, ReplicaId, WorkerId};
 use tokio::task::{JoinHandle, spawn_local};
 use tokio::time::{Instant, sleep, timeout};
 use tracing::{Instrument, info_span};
@@ -20,12 +20,12 @@ use super::socket::Gates;
 use crate::input::Load;
 use crate::net::driver::{Driver, End, Setup};
 use crate::net::mesh::Mesh;
-use crate::net::platform::{Platform, new_life};
+use crate::net::platform::{Platform, new_replica_id};
 use crate::net::shared::{RunState, Shared, Stop};
 use crate::net::start::open_base;
 use crate::net::{Host, MeshConfig, NetConfig, derive_hash_key};
 use crate::node_config::NodeConfig;
-use crate::observe::note::{DropReason, Note};
+use crate::observe::mesh_event::{DropReason, MeshEvent};
 use crate::observe::status::Status;
 use crate::output::FeedCommand;
 
@@ -34,8 +34,8 @@ const POLL: Duration = Duration::from_millis(100);
 /// Delay before a stalled driver is replaced.
 const BACKOFF: Duration = Duration::from_millis(50);
 
-/// Lives in which the node dropped a local op, for example because its worker was unknown.
-pub(super) type LossyLives = Arc<Mutex<BTreeSet<LifeId>>>;
+/// Replica IDs in which the node dropped a local op, for example because its worker was unknown.
+pub(super) type LossyReplicaIds = Arc<Mutex<BTreeSet<ReplicaId>>>;
 
 /// Resources shared by all processes of a simulation.
 #[derive(Clone)]
@@ -44,7 +44,7 @@ pub(super) struct Simulation {
     pub(super) network: Network,
     pub(super) directory: Directory,
     pub(super) start: Instant,
-    pub(super) lossy: LossyLives,
+    pub(super) lossy: LossyReplicaIds,
 }
 
 /// Configuration of a process.
@@ -58,8 +58,8 @@ pub(super) struct ProcessConfig {
     pub(super) report_quality: ReportQuality,
     /// Number of earlier starts of this gateway. Each start has other random numbers.
     pub(super) restarts: u64,
-    /// The first life, if it is not random: that of a cloned process.
-    pub(super) life: Option<LifeId>,
+    /// The first replica ID, if it is not random: that of a cloned process.
+    pub(super) replica_id: Option<ReplicaId>,
 }
 
 /// A running process.
@@ -73,17 +73,17 @@ pub(super) struct Process {
 }
 
 struct TestHost {
-    life: LifeId,
-    lossy: LossyLives,
+    replica_id: ReplicaId,
+    lossy: LossyReplicaIds,
 }
 
 impl Host for TestHost {
     fn changed(&mut self, _: Change) {}
-    fn load(&mut self, _: LifeId, _: &WorkerId, _: Option<Load>) {}
-    fn note(&mut self, note: &Note) {
+    fn load(&mut self, _: ReplicaId, _: &WorkerId, _: Option<Load>) {}
+    fn record_event(&mut self, event: &MeshEvent) {
         // A repeated probe loses nothing.
-        if matches!(note, Note::Dropped { why } if *why != DropReason::Incarnation) {
-            self.lossy.lock().expect("no panic inside").insert(self.life);
+        if matches!(event, MeshEvent::Dropped { why } if *why != DropReason::Incarnation) {
+            self.lossy.lock().expect("no panic inside").insert(self.replica_id);
         }
     }
     fn feed(&mut self, _: FeedCommand) {}
@@ -91,8 +91,8 @@ impl Host for TestHost {
         None
     }
     fn sample_load(&mut self, _: &mut Vec<(WorkerId, Load)>) {}
-    fn life_changed(&mut self, life: LifeId) {
-        self.life = life;
+    fn replica_id_changed(&mut self, replica_id: ReplicaId) {
+        self.replica_id = replica_id;
     }
 }
 
@@ -127,8 +127,8 @@ impl Process {
             move |config| Arc::new(VirtualMembership { platform: Arc::clone(&membership), config }) as Arc<_>;
         let net = mesh_config.net.as_ref().expect("the mesh is on");
         let base = open_base(&*platform, net, Box::new(make_membership)).expect("the port is free");
-        let life = config.life.unwrap_or_else(|| new_life(&*platform, 0));
-        let state = Arc::new(RunState::new(life, &config.name, platform.mono()));
+        let replica_id = config.replica_id.unwrap_or_else(|| new_replica_id(&*platform, 0));
+        let state = Arc::new(RunState::new(replica_id, &config.name, platform.mono()));
         let shared = Arc::new(Shared::new(Arc::clone(&platform) as Arc<dyn Platform>, Arc::clone(&state)));
         (Setup { config: Arc::new(mesh_config), base: Some(Arc::new(base)), shared, state }, platform)
     }
@@ -181,15 +181,15 @@ impl Process {
     }
 }
 
-fn mesh_config(config: &ProcessConfig, lossy: &LossyLives) -> MeshConfig {
+fn mesh_config(config: &ProcessConfig, lossy: &LossyReplicaIds) -> MeshConfig {
     let lossy = Arc::clone(lossy);
-    let make_host = move |life| Box::new(TestHost { life, lossy: Arc::clone(&lossy) }) as Box<dyn Host>;
+    let make_host = move |replica_id| Box::new(TestHost { replica_id, lossy: Arc::clone(&lossy) }) as Box<dyn Host>;
     let node = NodeConfig {
         name: GatewayName::new(&config.name).expect("a name"),
         cluster: "simulated".into(),
         key_id: derive_hash_key(&config.secret).id(),
         block_bytes: 256,
-        placement_idle_ms: 3_600_000,
+        placement_ttl_ms: 3_600_000,
         expect_peers: !config.seeds.is_empty(),
     };
     let net = NetConfig {
@@ -201,12 +201,12 @@ fn mesh_config(config: &ProcessConfig, lossy: &LossyLives) -> MeshConfig {
     MeshConfig::new(node, Some(net), Arc::new(make_host))
 }
 
-/// Runs the driver like a mesh thread: the tasks of a life end with it.
+/// Runs the driver like a mesh thread: the tasks of a replica ID end with it.
 async fn run_driver(setup: Setup, gates: Gates) -> End {
     let mut driver = Driver::new(&setup);
     loop {
-        match driver.run_life().await {
-            End::NewLife { .. } => gates.quic.end(),
+        match driver.run_with_replica_id().await {
+            End::NewReplicaId { .. } => gates.quic.end(),
             end @ (End::Stopped | End::Replaced) => return end,
         }
     }
@@ -250,8 +250,8 @@ impl Supervisor {
             stalled.push(driver);
             stalled.retain(|driver| !driver.0.is_finished());
             sleep(BACKOFF).await;
-            let life = new_life(&*self.platform, 0);
-            let state = RunState::new(life, self.setup.config.node.name.as_str(), self.platform.mono());
+            let replica_id = new_replica_id(&*self.platform, 0);
+            let state = RunState::new(replica_id, self.setup.config.node.name.as_str(), self.platform.mono());
             self.setup.state = Arc::new(state);
             self.setup.shared.current.store(Arc::clone(&self.setup.state));
         }

@@ -5,7 +5,7 @@
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex};
 
-use covey_crdt::id::{GatewayName, LifeId};
+use covey_crdt::id::{GatewayName, ReplicaId};
 use quinn::{Connection, Endpoint, RecvStream, SendStream};
 
 use super::platform::{ReportQuality, VirtualPlatform};
@@ -20,7 +20,7 @@ use crate::net::platform::Platform;
 use crate::net::tls::{Tls, protocol};
 use crate::net::transport::{client_config, endpoint};
 
-pub(super) const LIFE: LifeId = LifeId(0xbad);
+pub(super) const REPLICA_ID: ReplicaId = ReplicaId(0xbad);
 
 /// A linked rogue peer: both hellos have been exchanged.
 pub(super) struct Rogue {
@@ -46,7 +46,7 @@ impl Rogue {
         });
         let platform: Arc<dyn Platform> = platform;
         let ca = MeshCa::derive(&SECRET).expect("derives");
-        let me = Identity { name: GatewayName::new("rogue").expect("a name"), life: LIFE };
+        let me = Identity { name: GatewayName::new("rogue").expect("a name"), replica_id: REPLICA_ID };
         let leaf = ca.issue(&me, platform.wall(), [5; 32]).expect("issues");
         let tls = Tls::new(&ca, leaf, &protocol(derive_hash_key(&SECRET).id()), &platform).expect("configures");
         let socket = platform.bind(own).and_then(|port| port.open()).expect("the port is free");
@@ -54,7 +54,7 @@ impl Rogue {
         let connecting = endpoint.connect_with(client_config(&tls), to, SERVER_NAME).expect("dials");
         let connection = connecting.await.expect("connects");
         let mut control_out = connection.open_uni().await.expect("opens");
-        let hello = Hello { life: LIFE, dial: 1, advertised: own }.encode();
+        let hello = Hello { replica_id: REPLICA_ID, dial: 1, advertised: own }.encode();
         let first = [&[Class::Control as u8], &prefix(&hello)[..], &hello].concat();
         control_out.write_all(&first).await.expect("writes");
         let mut control_in = connection.accept_uni().await.expect("the peer's control stream");

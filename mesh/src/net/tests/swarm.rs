@@ -34,7 +34,7 @@ fn shard(number: u64) {
         longest = longest.max(one.converged);
         all.datagrams += one.datagrams;
         all.stalled += one.stalled;
-        all.new_lives += one.new_lives;
+        all.new_replica_ids += one.new_replica_ids;
         all.duplicate_links += one.duplicate_links;
         all.dials_timed_out += one.dials_timed_out;
         all.placed_bytes += one.placed_bytes;
@@ -45,7 +45,7 @@ fn shard(number: u64) {
         }
     }
     eprintln!("longest {longest:?}, total {all:?}");
-    assert_eq!(all.new_lives, 0, "no process was cloned or restored, and no clock has stepped");
+    assert_eq!(all.new_replica_ids, 0, "no process was cloned or restored, and no clock has stepped");
     let covered = [all.stalled, all.duplicate_links, all.dials_timed_out];
     assert!(!covered.contains(&0), "a shard covers too few situations: {all:?}");
 }

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use covey_crdt::hash::BlockHash;
-use covey_crdt::id::{Incarnation, LifeId, ModelName, Token, WorkerId};
+use covey_crdt::id::{Incarnation, ReplicaId, ModelName, BootId, WorkerId};
 use covey_crdt::keyspace::{Keyspace, Unit};
 use tokio::task::JoinHandle;
 use tokio::time::sleep;
@@ -16,7 +16,7 @@ use tokio::time::sleep;
 use super::network::{Network, Paths};
 use super::now;
 use super::platform::{Directory, ReportQuality};
-use super::process::{LossyLives, Process, ProcessConfig, SECRET, Simulation};
+use super::process::{LossyReplicaIds, Process, ProcessConfig, SECRET, Simulation};
 use crate::class::Class;
 use crate::input::Local;
 use crate::limits::{FEED_LOG_BYTES_MAX, LOG_BYTES_MAX};
@@ -34,7 +34,7 @@ const CHAIN_STRIDE: u64 = 1_000;
 
 /// A chain that was submitted to a gateway.
 struct Placed {
-    life: LifeId,
+    replica_id: ReplicaId,
     blocks: u64,
 }
 
@@ -71,7 +71,7 @@ impl World {
         let network = Network::new(seed, paths, start);
         let carrier = tokio::spawn(network.clone().carry());
         let simulation =
-            Simulation { seed, network, directory: Directory::default(), start, lossy: LossyLives::default() };
+            Simulation { seed, network, directory: Directory::default(), start, lossy: LossyReplicaIds::default() };
         Self {
             simulation,
             processes: Vec::new(),
@@ -145,10 +145,10 @@ impl World {
     pub(super) fn place(&mut self, index: usize, blocks: u64) -> bool {
         let Some(process) = &self.processes[index] else { return false };
         let first = self.placed.len() as u64 * CHAIN_STRIDE;
-        let life = process.mesh.life();
+        let replica_id = process.mesh.replica_id();
         let taken = process.mesh.submit(place(worker("w"), first, blocks));
         if taken {
-            self.placed.push(Placed { life, blocks });
+            self.placed.push(Placed { replica_id, blocks });
         }
         taken
     }
@@ -213,13 +213,13 @@ impl World {
         }) && self.running().all(|process| process.linked().len() == others)
     }
 
-    /// Returns whether all replicas contain the chains that were placed through current lives without losses, all
+    /// Returns whether all replicas contain the chains that were placed through current replica IDs without losses, all
     /// workers, and no other blocks.
     pub(super) fn has_placed(&self) -> bool {
         let lossy = self.simulation.lossy.lock().expect("no panic inside");
-        let lives = self.running().map(|process| process.mesh.life()).filter(|life| !lossy.contains(life));
-        let lives: Vec<LifeId> = lives.collect();
-        let kept: u64 = self.placed.iter().filter(|placed| lives.contains(&placed.life)).map(|p| p.blocks).sum();
+        let replica_ids = self.running().map(|process| process.mesh.replica_id()).filter(|replica_id| !lossy.contains(replica_id));
+        let replica_ids: Vec<ReplicaId> = replica_ids.collect();
+        let kept: u64 = self.placed.iter().filter(|placed| replica_ids.contains(&placed.replica_id)).map(|p| p.blocks).sum();
         let all: u64 = self.placed.iter().map(|placed| placed.blocks).sum();
         self.running().map(|process| process.status()).all(|status| {
             (kept..=all).contains(&status.blocks) && (self.workers == 0 || status.workers == 1 + self.workers)
@@ -233,7 +233,7 @@ impl World {
             let (status, metrics) = (process.status(), process.mesh.metrics());
             text += &format!(
                 "{} {:?} digest {:?} vector {} blocks {} repairing {} links {:?} members {} dials {} failed {:?} \
-                 refused {:?} dropped {:?} new lives {} stalled {}\n",
+                 refused {:?} dropped {:?} new replica IDs {} stalled {}\n",
                 status.name,
                 status.phase,
                 status.digest,
@@ -246,7 +246,7 @@ impl World {
                 metrics.dials_failed,
                 metrics.handshakes_refused,
                 metrics.frames_dropped,
-                metrics.new_lives,
+                metrics.new_replica_ids,
                 metrics.restarts_stalled,
             );
         }
@@ -264,7 +264,7 @@ pub(super) fn gateway(index: usize, seeds: &[usize]) -> ProcessConfig {
         wall_offset_ms: 0,
         report_quality: ReportQuality::good(),
         restarts: 0,
-        life: None,
+        replica_id: None,
     }
 }
 
@@ -272,8 +272,8 @@ fn worker(name: &str) -> WorkerId {
     WorkerId::new(name, 0).expect("a name")
 }
 
-fn token() -> Token {
-    Token::new("boot-1").expect("a token")
+fn boot_id() -> BootId {
+    BootId::new("boot-1").expect("a boot ID")
 }
 
 /// Returns the probe of the worker of all placements.
@@ -282,7 +282,7 @@ pub(super) fn probe() -> Local {
 }
 
 fn probed(worker: WorkerId) -> Local {
-    Local::Probed { worker, started_at: Incarnation::unknown(), token: token(), capacity_tokens: Some(1 << 26) }
+    Local::Probed { worker, started_at: Incarnation::unknown(), boot_id: boot_id(), capacity_tokens: Some(1 << 26) }
 }
 
 fn place(worker: WorkerId, first: u64, blocks: u64) -> Local {
@@ -293,7 +293,7 @@ fn place(worker: WorkerId, first: u64, blocks: u64) -> Local {
     Local::Place {
         worker,
         keyspace: Arc::new(keyspace),
-        incarnation: Incarnation::unknown().next(token()),
+        incarnation: Incarnation::unknown().next(boot_id()),
         chain: chain.into(),
     }
 }

@@ -47,8 +47,8 @@ fn replies_to_pulls_stay_within_their_budget_per_turn_i9() {
         net.run(8_000);
         let most = most(&net, Class::Control);
         assert!(most > PULL_BYTES_MAX / 2 && most <= PULL_BYTES_MAX + FRAME_BYTES_MAX / 2, "{chains}: {most}");
-        assert!(net.is_equal(0, 1), "{chains}: {:?}", net.notes[1]);
-        assert_eq!(net.count(1, |note| matches!(note, Note::RepairStarted { .. })), 0);
+        assert!(net.is_equal(0, 1), "{chains}: {:?}", net.mesh_events[1]);
+        assert_eq!(net.count(1, |event| matches!(event, MeshEvent::RepairStarted { .. })), 0);
     }
 }
 
@@ -67,7 +67,7 @@ fn replies_of_a_repair_session_stay_within_their_budget_per_turn_i9() {
         let most = most(&net, Class::Repair);
         let budget = REPLIES_PER_REQUEST as usize * (REPLY_BYTES + 8 * 4_096);
         assert!(most > REPLY_BYTES / 2 && most <= budget, "{chains}: {most} bytes");
-        assert!(net.is_equal(0, b), "{:?}", net.notes[b]);
+        assert!(net.is_equal(0, b), "{:?}", net.mesh_events[b]);
     }
 }
 
@@ -78,17 +78,17 @@ fn held_ops_are_bounded_in_bytes_and_dropped_ones_are_pulled_i9() {
     let mut net = Net::mesh_of(&["a", "b"], Sizes { held_bytes, ..Sizes::default() });
     net.probe(0, "t");
     net.run(50);
-    net.input(0, Input::Link(Link::Blocked(net.life(1))));
+    net.input(0, Input::Link(Link::Blocked(net.replica_id(1))));
     let first = net.seq(0, 0) + 1;
     place_chains(&mut net, 0, 200, 2);
     // All ops but the first one arrive.
     for (seq, op) in net.nodes[0].own_ops(first + 1) {
         let ops = vec![ByteBuf::from(covey_crdt::codec::encode_op(&op))];
-        net.deliver(0, 1, &Message::Ops(Box::new(Ops { life: net.life(0).into(), first: seq, ops, ..Ops::default() })));
+        net.deliver(0, 1, &Message::Ops(Box::new(Ops { replica_id: net.replica_id(0).into(), first: seq, ops, ..Ops::default() })));
         assert!(net.nodes[1].held_bytes() <= held_bytes);
     }
     assert!(net.nodes[1].held_ops() > 5, "there is room for some");
-    assert!(net.count(1, |note| matches!(note, Note::HeldOpsDropped { .. })) > 0);
+    assert!(net.count(1, |event| matches!(event, MeshEvent::HeldOpsDropped { .. })) > 0);
     net.run(1_000);
     assert!(net.is_equal(0, 1));
     assert_eq!((net.nodes[1].held_ops(), net.nodes[1].held_bytes()), (0, 0));
@@ -99,18 +99,18 @@ fn held_ops_are_bounded_in_bytes_and_dropped_ones_are_pulled_i9() {
 fn logs_that_only_a_peer_names_are_bounded_and_forgotten_with_it_i9() {
     let mut net = Net::mesh(&["a", "b"]);
     for round in 0..10_u128 {
-        let lives = (0..1_000).map(|nth| (LifeId::new(EPOCH_MS, 1 + round * 1_000 + nth), 5));
-        let lives = ByteBuf::from(crate::vector::encode_lives(lives));
+        let replica_ids = (0..1_000).map(|nth| (ReplicaId::new(EPOCH_MS, 1 + round * 1_000 + nth), 5));
+        let replica_ids = ByteBuf::from(crate::version_vector::encode_replica_ids(replica_ids));
         let exchange = crate::wire::Exchange {
             name: "b".to_owned(),
             cluster: "test".to_owned(),
             phase: 1,
-            lives,
+            replica_ids,
             ..crate::wire::Exchange::default()
         };
         net.deliver(1, 0, &Message::Exchange(Box::new(exchange)));
     }
-    let named = |net: &Net| net.nodes[0].logs.gateways.missing_from(net.now(), net.life(1)).count();
+    let named = |net: &Net| net.nodes[0].logs.gateways.missing_from(net.now(), net.replica_id(1)).count();
     assert!((1_000..=LOGS_MAX).contains(&named(&net)), "{}", named(&net));
     net.cut(0, 1);
     assert_eq!(named(&net), 0);

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use covey_crdt::hash::BlockHash;
 
 use super::*;
-use crate::observe::note::{AbortReason, ClockState, DropReason};
+use crate::observe::mesh_event::{AbortReason, ClockState, DropReason};
 
 #[test]
 fn one_slow_gateway_of_three_silences_no_other_p11() {
@@ -25,7 +25,7 @@ fn a_fast_gateway_publishes_nothing_until_its_clock_is_corrected_rule_a() {
     net.place(2, [1]);
     assert_eq!(net.nodes[2].clock(), ClockState::Ahead, "a step is detected before the next exchange");
     assert_eq!(net.seq(2, 2), 0);
-    assert_eq!(net.count(2, |note| matches!(note, Note::Dropped { why: DropReason::Clock })), 1);
+    assert_eq!(net.count(2, |event| matches!(event, MeshEvent::Dropped { why: DropReason::Clock })), 1);
     net.offsets_ms[2] = 0;
     net.place(2, [1]);
     net.run(100);
@@ -33,17 +33,17 @@ fn a_fast_gateway_publishes_nothing_until_its_clock_is_corrected_rule_a() {
 }
 
 #[test]
-fn a_small_step_back_is_absorbed_and_a_large_one_ends_the_life_r8() {
-    for (step_ms, expected) in [(-200, &[][..]), (-300, &[NewLife::ClockStepped])] {
+fn a_small_step_back_is_absorbed_and_a_large_one_ends_the_replica_id_r8() {
+    for (step_ms, expected) in [(-200, &[][..]), (-300, &[NewReplicaId::ClockStepped])] {
         let mut net = Net::mesh(&["a", "b"]);
         net.probe(0, "t");
         net.run(10);
         net.offsets_ms[0] = step_ms;
         net.place(0, [1]);
-        assert_eq!(net.new_lives[0], expected);
+        assert_eq!(net.new_replica_ids[0], expected);
         net.run(2_000);
         assert!(net.is_equal(0, 1));
-        assert_eq!(net.blocks(1), 1, "in the next life, if this one is over");
+        assert_eq!(net.blocks(1), 1, "under the next replica ID, if this one is over");
     }
 }
 
@@ -78,7 +78,7 @@ fn a_clock_that_steps_back_empties_the_read_index_until_the_gateway_has_joined_a
     assert_eq!(indexed(&net, 0), (10, 1, 1));
     net.offsets_ms[0] = -400;
     net.input(0, Input::Elapsed);
-    assert_eq!(net.new_lives[0], [NewLife::ClockStepped]);
+    assert_eq!(net.new_replica_ids[0], [NewReplicaId::ClockStepped]);
     assert_eq!((indexed(&net, 0), net.nodes[0].phase()), ((0, 0, 0), Phase::Joining));
     assert_eq!(net.nodes[0].replica().chains().runs(), 0);
     net.run(2_000);
@@ -97,12 +97,12 @@ fn a_state_from_the_future_is_not_merged_before_its_time_rule_c() {
     net.link(0, 1);
     net.run(2_000);
     assert_eq!(net.nodes[1].phase(), Phase::Joining);
-    let refused = net.count(1, |note| matches!(note, Note::RepairAborted { why: AbortReason::FutureStamp, .. }));
+    let refused = net.count(1, |event| matches!(event, MeshEvent::RepairAborted { why: AbortReason::FutureTimestamp, .. }));
     assert_eq!(refused, 1, "the donor is not asked again at once");
     assert!(net.nodes[1].replica().record(&worker()).is_none() && net.seq(1, 0) == 0);
     assert!(!net.sent.iter().any(|(from, _, message)| *from == 1 && matches!(message, Message::Pull(_))));
     net.run(8_000);
-    assert!(net.is_equal(0, 1), "time has passed the stamps");
+    assert!(net.is_equal(0, 1), "time has passed the timestamps");
 }
 
 #[test]
@@ -129,7 +129,7 @@ fn an_op_from_the_future_waits_uncounted_and_is_not_pulled_again_rule_b() {
 }
 
 #[test]
-fn an_op_that_follows_another_has_a_later_stamp_although_its_clock_is_slower() {
+fn an_op_that_follows_another_has_a_later_timestamp_although_its_clock_is_slower() {
     let mut net = Net::mesh(&["a", "b"]);
     net.offsets_ms[0] = 200;
     net.probe(0, "t");
@@ -137,8 +137,8 @@ fn an_op_that_follows_another_has_a_later_stamp_although_its_clock_is_slower() {
     net.run(10);
     net.place(1, [2]);
     let placed = net.nodes[1].replica().holders().map(|(_, _, placed)| placed).next().expect("a holder");
-    let lives: Vec<_> = placed.segments(None).map(|segment| segment.stamp.life).collect();
-    assert_eq!(lives, [net.life(0), net.life(1)], "the second placement is the most recent one");
+    let replica_ids: Vec<_> = placed.segments(None).map(|segment| segment.timestamp.replica_id).collect();
+    assert_eq!(replica_ids, [net.replica_id(0), net.replica_id(1)], "the second placement is the most recent one");
     assert_eq!(
         BlockHash(2),
         net.nodes[1].replica().chains().since(0, placed.segments(None).last().expect("two").end)[0]

@@ -4,7 +4,7 @@ use covey_crdt::codec::decode_chunks;
 use serde_bytes::ByteBuf;
 
 use super::*;
-use crate::observe::note::RepairReason;
+use crate::observe::mesh_event::RepairReason;
 use crate::wire::{ContentRequest, Ops};
 
 /// Hashes that `a` sent to `b`.
@@ -19,7 +19,7 @@ fn hashes_sent(net: &Net) -> usize {
 }
 
 fn requests(net: &Net) -> usize {
-    net.nodes.iter().enumerate().map(|(nth, _)| net.count(nth, |note| *note == Note::ContentRequested)).sum()
+    net.nodes.iter().enumerate().map(|(nth, _)| net.count(nth, |event| *event == MeshEvent::ContentRequested)).sum()
 }
 
 #[test]
@@ -47,12 +47,12 @@ fn content_is_sent_once_per_link_and_again_on_a_new_one_r10() {
 
 /// Delivers the last op of `a` to `b` without its chain content.
 fn deliver_without_content(net: &mut Net, chain: &[u64]) {
-    net.input(0, Input::Link(Link::Blocked(net.life(1))));
+    net.input(0, Input::Link(Link::Blocked(net.replica_id(1))));
     net.place(0, chain.iter().copied());
     let seq = net.seq(0, 0);
     let op = net.nodes[0].own_ops(seq).pop().expect("the last op").1;
     let ops = vec![ByteBuf::from(covey_crdt::codec::encode_op(&op))];
-    net.deliver(0, 1, &Message::Ops(Box::new(Ops { life: net.life(0).into(), first: seq, ops, ..Ops::default() })));
+    net.deliver(0, 1, &Message::Ops(Box::new(Ops { replica_id: net.replica_id(0).into(), first: seq, ops, ..Ops::default() })));
 }
 
 #[test]
@@ -64,7 +64,7 @@ fn missing_content_is_requested_at_once_and_without_a_session_r10() {
     assert_eq!(requests(&net), 1);
     net.run(3);
     assert!(net.seq(1, 0) == net.seq(0, 0) && net.blocks(1) == 3);
-    assert_eq!(net.count(1, |note| matches!(note, Note::RepairStarted { why: RepairReason::Unresolved, .. })), 0);
+    assert_eq!(net.count(1, |event| matches!(event, MeshEvent::RepairStarted { why: RepairReason::Unresolved, .. })), 0);
 }
 
 /// Hazard: two logs wait for one long chain. Each reply leads to two requests, so their number grows exponentially.
@@ -74,7 +74,7 @@ fn logs_that_wait_for_the_same_chain_share_its_requests() {
     net.probe(0, "t");
     net.run(50);
     for nth in 0..2 {
-        net.input(nth, Input::Link(Link::Blocked(net.life(2))));
+        net.input(nth, Input::Link(Link::Blocked(net.replica_id(2))));
     }
     net.place(0, 0..1_000);
     net.run(100);
@@ -82,8 +82,8 @@ fn logs_that_wait_for_the_same_chain_share_its_requests() {
     for nth in 0..2 {
         let seq = net.seq(nth, nth);
         let op = net.nodes[nth].own_ops(seq).pop().expect("the last op").1;
-        let (life, ops) = (net.life(nth).into(), vec![ByteBuf::from(covey_crdt::codec::encode_op(&op))]);
-        net.deliver(0, 2, &Message::Ops(Box::new(Ops { life, first: seq, ops, ..Ops::default() })));
+        let (replica_id, ops) = (net.replica_id(nth).into(), vec![ByteBuf::from(covey_crdt::codec::encode_op(&op))]);
+        net.deliver(0, 2, &Message::Ops(Box::new(Ops { replica_id, first: seq, ops, ..Ops::default() })));
     }
     net.run(1_000);
     assert!(net.is_equal(0, 2) && net.blocks(2) == 1_000);
@@ -97,16 +97,16 @@ fn content_that_its_sender_no_longer_has_comes_from_another_peer() {
     let mut net = Net::mesh(&["a", "b", "c"]);
     net.probe(0, "t");
     net.run(50);
-    net.input(0, Input::Link(Link::Blocked(net.life(1))));
+    net.input(0, Input::Link(Link::Blocked(net.replica_id(1))));
     net.place(0, [1, 2, 3]);
     net.run(10);
     assert_eq!((net.blocks(1), net.blocks(2)), (0, 3));
     // The op arrives from a gateway that is gone when its content is requested.
     let seq = net.seq(0, 0);
     let op = net.nodes[0].own_ops(seq).pop().expect("the last op").1;
-    let (life, ops) = (net.life(0).into(), vec![ByteBuf::from(covey_crdt::codec::encode_op(&op))]);
+    let (replica_id, ops) = (net.replica_id(0).into(), vec![ByteBuf::from(covey_crdt::codec::encode_op(&op))]);
     net.freeze(0);
-    net.deliver(0, 1, &Message::Ops(Box::new(Ops { life, first: seq, ops, ..Ops::default() })));
+    net.deliver(0, 1, &Message::Ops(Box::new(Ops { replica_id, first: seq, ops, ..Ops::default() })));
     net.cut(0, 1);
     net.cut(0, 2);
     net.run(1_000);
@@ -180,7 +180,7 @@ fn an_evicted_chain_is_sent_again_although_a_blocked_peer_keeps_it_stored() {
     let mut net = Net::mesh_of(&["a", "b", "c"], Sizes { unused_blocks: 0, ..Sizes::default() });
     net.probe(0, "t");
     net.run(300);
-    net.input(0, Input::Link(Link::Blocked(net.life(2))));
+    net.input(0, Input::Link(Link::Blocked(net.replica_id(2))));
     net.place(0, 0..100);
     net.run(300);
     net.input(0, Input::Local(Local::Reset { worker: worker() }));
@@ -207,7 +207,7 @@ fn ops_with_evicted_chains_are_pulled_or_repaired() {
         assert!(net.nodes[0].replica().chains().blocks() < 20_000);
         net.link(0, 1);
         net.run(1_000);
-        let sessions = net.count(1, |note| matches!(note, Note::RepairStarted { why: RepairReason::Unresolved, .. }));
+        let sessions = net.count(1, |event| matches!(event, MeshEvent::RepairStarted { why: RepairReason::Unresolved, .. }));
         assert_eq!((net.is_equal(0, 1), sessions > 0), (true, needs_session));
     }
 }
@@ -241,7 +241,7 @@ fn content_from_a_push_or_a_repair_is_not_sent_back_r10() {
 fn a_merged_run_is_not_sent_again_r10() {
     let mut net = Net::mesh_of(&["a", "b"], Sizes { log_bytes: 1, unused_blocks: 0, ..Sizes::default() });
     let (started_at, capacity_tokens) = (net.incarnation(0), Some(300 * 64));
-    net.input(0, Input::Local(Local::Probed { worker: worker(), started_at, token: token("t"), capacity_tokens }));
+    net.input(0, Input::Local(Local::Probed { worker: worker(), started_at, boot_id: boot_id("t"), capacity_tokens }));
     net.place(0, (0..10).chain(900..905));
     net.place(0, 0..300);
     assert_eq!((hashes_sent_for(&mut net, 0..300), net.nodes[0].replica().chains().runs()), (0, 1));

@@ -2,11 +2,11 @@
 
 use std::collections::BTreeSet;
 
-use covey_crdt::stamp::{Hlc, Stamp};
+use covey_crdt::timestamp::{Hlc, Timestamp};
 
 use super::*;
 use crate::limits::{BUCKETS_MAX, PERMIT_IDLE_MS, PERMIT_RETRY_MS, PERMITS_MAX};
-use crate::observe::note::RepairCost;
+use crate::observe::mesh_event::RepairCost;
 
 const CHAINS: u64 = 12;
 
@@ -28,16 +28,16 @@ fn small() -> Sizes {
 }
 
 fn costs(net: &Net, nth: usize) -> Vec<RepairCost> {
-    let done = |note: &Note| if let Note::RepairDone { cost, .. } = note { Some(*cost) } else { None };
-    net.notes[nth].iter().filter_map(done).collect()
+    let done = |event: &MeshEvent| if let MeshEvent::RepairDone { cost, .. } = event { Some(*cost) } else { None };
+    net.mesh_events[nth].iter().filter_map(done).collect()
 }
 
 fn deferrals(net: &Net, nth: usize) -> usize {
-    net.count(nth, |note| matches!(note, Note::RepairDeferred { .. }))
+    net.count(nth, |event| matches!(event, MeshEvent::RepairDeferred { .. }))
 }
 
 fn aborts(net: &Net, nth: usize) -> usize {
-    net.count(nth, |note| matches!(note, Note::RepairAborted { .. }))
+    net.count(nth, |event| matches!(event, MeshEvent::RepairAborted { .. }))
 }
 
 #[test]
@@ -154,7 +154,7 @@ fn parted(sizes: Sizes) -> Net {
     }
     net.run(600);
     assert!(net.is_equal(0, 1));
-    net.notes.iter_mut().for_each(Vec::clear);
+    net.mesh_events.iter_mut().for_each(Vec::clear);
     net.cut(0, 1);
     for chain in 0..10 {
         net.place(0, [chain, 100]);
@@ -188,11 +188,11 @@ fn one_segment_of_50_000_takes_few_bytes() {
     net.run(100);
     let incarnation = net.incarnation(0);
     for nth in 0..50_001_u64 {
-        let stamp = Stamp { hlc: Hlc::new(EPOCH_MS - 100_000 + nth, 0), life: LifeId(9) };
+        let timestamp = Timestamp { hlc: Hlc::new(EPOCH_MS - 100_000 + nth, 0), replica_id: ReplicaId(9) };
         for node in &mut net.nodes[usize::from(nth == 30_000)..] {
             let replica = &mut node.logs.replica;
             let (end, _) = replica.learn_chain(&[BlockHash(nth)]).expect("one block");
-            let _ = replica.place(&worker(), &keyspace(), &incarnation, end, stamp);
+            let _ = replica.place(&worker(), &keyspace(), &incarnation, end, timestamp);
             replica.release(end);
         }
     }

@@ -22,7 +22,7 @@ pub(super) fn ops(ops: &[StoredOp]) -> Message {
 }
 
 fn malformed(net: &Net, nth: usize) -> usize {
-    net.count(nth, |note| matches!(note, Note::Malformed { .. }))
+    net.count(nth, |event| matches!(event, MeshEvent::Malformed { .. }))
 }
 
 #[test]
@@ -41,7 +41,7 @@ fn feed_ops_that_never_fit_are_held_within_limits_and_valid_ones_still_arrive_i9
         net.deliver(publisher, other, &ops(std::slice::from_ref(&far)));
         assert!(net.nodes[other].held_bytes() <= held_bytes);
     }
-    assert!(net.count(other, |note| matches!(note, Note::HeldOpsDropped { .. })) > 0);
+    assert!(net.count(other, |event| matches!(event, MeshEvent::HeldOpsDropped { .. })) > 0);
     let later = op(&net, 2);
     net.deliver(publisher, other, &ops(&[later]));
     (1..3).for_each(|position| read(&mut net, position));
@@ -59,7 +59,7 @@ fn feeds_that_only_a_peer_names_are_forgotten_with_it_i9() {
         far.worker = named(nth);
         net.deliver(1, 0, &ops(std::slice::from_ref(&far)));
     }
-    let named_by = |net: &Net| net.nodes[0].logs.feeds.missing_from(net.now(), net.life(1)).count();
+    let named_by = |net: &Net| net.nodes[0].logs.feeds.missing_from(net.now(), net.replica_id(1)).count();
     assert_eq!(named_by(&net), 500);
     net.cut(0, 1);
     net.run(HELD_AGE_MS + 300);
@@ -108,7 +108,7 @@ fn a_peer_that_claims_a_state_it_does_not_have_does_not_prevent_pulls_from_other
     net.slow_ms.insert((faulty, other, Class::Control), 60_000);
     net.slow_ms.insert((faulty, other, Class::Push), 60_000);
     let mut claim = op(&net, 9_000);
-    claim.key.generation = Generation { counter: u32::MAX, life: u128::MAX };
+    claim.key.generation = Generation { counter: u32::MAX, replica_id: u128::MAX };
     net.deliver(faulty, other, &ops(&[claim]));
     net.cut(publisher, other);
     read(&mut net, 1);
@@ -121,7 +121,7 @@ fn a_peer_that_claims_a_state_it_does_not_have_does_not_prevent_pulls_from_other
 #[test]
 fn counters_and_positions_at_their_limits_change_nothing_else() {
     let mut net = mesh(&["a", "b", "c"]);
-    let mut last = begun(&net, worker(), Generation { counter: u32::MAX, life: u128::MAX }, 0..3);
+    let mut last = begun(&net, worker(), Generation { counter: u32::MAX, replica_id: u128::MAX }, 0..3);
     last.key.position = u64::MAX;
     net.deliver(1, 0, &ops(std::slice::from_ref(&last)));
     let (mut after, mut part) = (last.clone(), last.clone());
@@ -161,7 +161,7 @@ fn a_conflict_is_resolved_in_every_incarnation() {
     for (text, counter, expected) in [("boot", 3, 1), ("boot-2", 0, 2)] {
         net.probe(0, text);
         net.run(500);
-        let good = begun(&net, worker(), Generation { counter, life: 1 }, 0..3);
+        let good = begun(&net, worker(), Generation { counter, replica_id: 1 }, 0..3);
         ingest(&mut net, publisher, good.clone());
         net.run(100);
         net.deliver(other, publisher, &ops(&[StoredOp { is_complete: false, ..good }]));
@@ -175,12 +175,12 @@ fn a_peer_with_wrong_states_does_not_cause_generations_without_end() {
     let publisher = with(&net, Role::Publisher)[0];
     let other = (publisher + 1) % 3;
     for nth in 0..400 {
-        let good = begun(&net, worker(), Generation { counter: nth, life: 1 }, 0..3);
+        let good = begun(&net, worker(), Generation { counter: nth, replica_id: 1 }, 0..3);
         ingest(&mut net, publisher, good.clone());
         net.run(100);
         net.deliver(other, publisher, &ops(&[StoredOp { is_complete: false, ..good }]));
     }
-    let conflicts = net.count(publisher, |note| matches!(note, Note::FeedConflict { .. }));
+    let conflicts = net.count(publisher, |event| matches!(event, MeshEvent::FeedConflict { .. }));
     assert!((3..=5).contains(&conflicts), "{conflicts}: at once, then after 5, 10 and 20 s");
 }
 
@@ -194,7 +194,7 @@ fn generations_that_both_sides_of_a_partition_opened_converge() {
     net.run(SETTLE_MS + 500);
     for (side, blocks) in [([0, 1], 10..14), ([2, 3], 20..23)] {
         let publisher = side.into_iter().find(|nth| net.nodes[*nth].feed_role(&worker()) == Role::Publisher);
-        let opened = begun(&net, worker(), Generation::default().next(net.life(side[0])), blocks);
+        let opened = begun(&net, worker(), Generation::default().next(net.replica_id(side[0])), blocks);
         ingest(&mut net, publisher.expect("each side has one"), opened);
     }
     net.run(200);
@@ -202,7 +202,7 @@ fn generations_that_both_sides_of_a_partition_opened_converge() {
     net.run(2_000);
     assert!((0..4).all(|nth| net.is_equal(0, nth)));
     let state = net.nodes[0].replica().feed(&worker()).expect("a state");
-    assert_eq!((state.key.generation.life, state.blocks()), (net.life(2).0, 3), "the one of the larger life");
+    assert_eq!((state.key.generation.replica_id, state.blocks()), (net.replica_id(2).0, 3), "the one of the larger replica ID");
 }
 
 #[test]
@@ -227,5 +227,5 @@ fn clocks_that_stand_still_or_jump_lose_no_ops_and_cause_no_conflict() {
     net.now_ms += 30 * 86_400_000;
     net.run(SETTLE_MS + 2_000);
     assert!((0..3).all(|nth| position(&net, nth) == Some(39) && net.is_equal(0, nth)));
-    assert_eq!(net.count(publisher, |note| matches!(note, Note::FeedConflict { .. })), 0);
+    assert_eq!(net.count(publisher, |event| matches!(event, MeshEvent::FeedConflict { .. })), 0);
 }

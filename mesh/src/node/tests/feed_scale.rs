@@ -36,8 +36,8 @@ fn a_joining_gateway_has_a_thousand_feeds_within_seconds_although_no_log_reaches
     net.run_until(10_000, |net| net.is_equal(0, joined));
 }
 
-fn reports(view: &MeshView, of: LifeId) -> &GatewayReport {
-    view.gateways.iter().find(|report| report.life == of).expect("a report")
+fn reports(view: &MeshView, of: ReplicaId) -> &GatewayReport {
+    view.gateways.iter().find(|report| report.replica_id == of).expect("a report")
 }
 
 #[test]
@@ -55,13 +55,13 @@ fn a_gateway_that_reads_hundreds_of_feeds_reports_each_every_second_i12() {
         }
     }
     let view = net.nodes[1].view(net.now());
-    let seen = &reports(&view, net.life(0)).feeds;
+    let seen = &reports(&view, net.replica_id(0)).feeds;
     assert_eq!(seen.len(), feeds);
     assert!(seen.values().all(|feed| feed.age_ms <= 1_500 && feed.value.report.health == FeedHealth::Exact));
     net.input(0, Input::Local(Local::CanReadEvents { worker: named(7), can: false }));
     net.run(5_000);
     let view = net.nodes[1].view(net.now());
-    assert_eq!(reports(&view, net.life(0)).feeds.len(), feeds - 1, "a feed that it no longer reads is removed");
+    assert_eq!(reports(&view, net.replica_id(0)).feeds.len(), feeds - 1, "a feed that it no longer reads is removed");
 }
 
 /// Hazard: after many deployments, feeds of replaced workers leave no space for those of new workers.
@@ -82,7 +82,7 @@ fn feeds_of_replaced_workers_leave_space_for_new_ones() {
 }
 
 #[test]
-fn a_gateway_that_takes_over_forty_feeds_receives_the_state_of_each_ingester() {
+fn a_gateway_that_takes_over_forty_feeds_receives_the_state_of_each_subscriber() {
     let mut net = Net::mesh(&["a", "b"]);
     let report = FeedReport { health: FeedHealth::Exact, ..FeedReport::default() };
     for nth in 0..40 {

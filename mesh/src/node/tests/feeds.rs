@@ -1,4 +1,4 @@
-//! Hazards of feeds: publishers that crash, lost links, ingesters that disagree, overtaken feeds (P15), silence.
+//! Hazards of feeds: publishers that crash, lost links, subscribers that disagree, overtaken feeds (P15), silence.
 
 use std::collections::BTreeSet;
 
@@ -85,7 +85,7 @@ pub(super) fn restarts(net: &Net, nth: usize) -> usize {
     net.commands[nth].iter().filter(|command| matches!(command, FeedCommand::OpenGeneration { .. })).count()
 }
 
-/// Sends all kinds of frames that concern feeds: ops, pulls, states, ingester states.
+/// Sends all kinds of frames that concern feeds: ops, pulls, states, subscriber states.
 pub(super) fn play(net: &mut Net) {
     let all: Vec<usize> = (0..net.nodes.len()).collect();
     read_events(net, &all);
@@ -102,7 +102,7 @@ pub(super) fn play(net: &mut Net) {
         net.input(*nth, Input::Local(Local::RequestHandOff { worker: worker() }));
         net.run(5);
         for giver in &all {
-            let (to, state) = (net.life(*nth), Some(Bytes::from_static(b"a state")));
+            let (to, state) = (net.replica_id(*nth), Some(Bytes::from_static(b"a state")));
             net.input(*giver, Input::Local(Local::HandOff { to, worker: worker(), state }));
         }
     }
@@ -118,7 +118,7 @@ fn two_gateways_read_the_events_of_a_worker_and_each_op_is_applied_once() {
         (0..5).for_each(|position| read(&mut net, position));
         net.run(600);
         assert!((0..names.len()).all(|nth| position(&net, nth) == Some(4) && net.is_equal(0, nth)));
-        assert_eq!(net.count(0, |note| matches!(note, Note::TakenOver { .. } | Note::FeedConflict { .. })), 0);
+        assert_eq!(net.count(0, |event| matches!(event, MeshEvent::TakenOver { .. } | MeshEvent::FeedConflict { .. })), 0);
         let blocks: BTreeSet<_> = (2..5).map(|position| BlockHash(1_000 + position)).collect();
         let state = net.nodes[0].replica().feed(&worker()).expect("a state");
         assert!(state.expand(net.nodes[0].replica().chains()).lanes.into_values().eq([blocks]));
@@ -136,7 +136,7 @@ fn a_standby_publishes_what_its_publisher_did_not_and_no_op_is_lost_or_doubled_p
     net.run(700);
     let third = 3 - publisher - standby;
     assert_eq!((position(&net, standby), position(&net, third)), (Some(5), Some(5)));
-    assert!(net.count(standby, |note| matches!(note, Note::TakenOver { .. })) > 0);
+    assert!(net.count(standby, |event| matches!(event, MeshEvent::TakenOver { .. })) > 0);
     assert!(net.is_equal(standby, third));
 }
 
@@ -158,7 +158,7 @@ fn ops_of_a_feed_that_were_lost_with_a_link_are_pulled_and_later_ones_wait() {
     assert_eq!((position(&net, other), net.nodes[other].held_ops()), (Some(0), 1), "op 2 waits for op 1");
     net.run(700);
     assert_eq!(position(&net, other), Some(2));
-    assert!(net.count(other, |note| matches!(note, Note::Pulled { .. })) > 0);
+    assert!(net.count(other, |event| matches!(event, MeshEvent::Pulled { .. })) > 0);
 }
 
 /// Hazard: an op is published after the first exchange of a link and before the first push, and is found seconds later.
@@ -195,11 +195,11 @@ fn two_states_for_one_position_are_reported_and_the_publisher_opens_a_generation
     assert_eq!((position(&net, publisher), position(&net, standby)), (Some(1), Some(1)));
     (0..3).filter(|nth| *nth != standby).for_each(|nth| net.link(standby, nth));
     net.run(1_000);
-    assert_eq!(net.count(publisher, |note| matches!(note, Note::FeedConflict { .. })), 1);
+    assert_eq!(net.count(publisher, |event| matches!(event, MeshEvent::FeedConflict { .. })), 1);
     assert_eq!(restarts(&net, publisher), 1);
 }
 
-/// Hazard: two gateways read two processes of an engine with one token. The ops of one process are appended to the state of the
+/// Hazard: two gateways read two processes of an engine with one boot ID. The ops of one process are appended to the state of the
 /// other one.
 #[test]
 fn a_standby_with_other_ops_does_not_continue_the_feed() {
@@ -219,7 +219,7 @@ fn a_standby_with_other_ops_does_not_continue_the_feed() {
     net.run(1_500);
     assert!((0..3).all(|nth| position(&net, nth) == Some(2)));
     assert_eq!((restarts(&net, publisher), restarts(&net, standby)), (0, 1));
-    let opened = begun(&net, worker(), Generation::default().next(net.life(standby)), 20..22);
+    let opened = begun(&net, worker(), Generation::default().next(net.replica_id(standby)), 20..22);
     ingest(&mut net, standby, opened);
     net.run(1_500);
     assert!((0..3).all(|nth| position(&net, nth) == Some(0) && net.is_equal(0, nth)), "it may open a generation");
@@ -239,7 +239,7 @@ fn an_op_whose_predecessors_were_lost_with_their_gateway_leads_to_a_new_generati
     net.run(300);
     assert_eq!(restarts(&net, publisher), 1);
     let mut first = op(&net, 6);
-    (first.begins, first.key.generation) = (true, Generation::default().next(net.life(publisher)));
+    (first.begins, first.key.generation) = (true, Generation::default().next(net.replica_id(publisher)));
     first.lanes[0].removed.clear();
     ingest(&mut net, publisher, first);
     net.run(50);
@@ -258,7 +258,7 @@ fn a_higher_generation_of_the_publisher_replaces_that_of_an_isolated_gateway_p15
     (0..3).filter(|nth| *nth != isolated).for_each(|nth| net.cut(isolated, nth));
     net.run(SETTLE_MS + 1_000);
     assert_eq!(net.nodes[isolated].feed_role(&worker()), Role::Publisher, "of its side");
-    let generation = Generation::default().next(net.life(isolated));
+    let generation = Generation::default().next(net.replica_id(isolated));
     let opened = begun(&net, worker(), generation, 10..14);
     ingest(&mut net, isolated, opened);
     (0..3).filter(|nth| *nth != isolated).for_each(|nth| net.link(isolated, nth));
@@ -269,8 +269,8 @@ fn a_higher_generation_of_the_publisher_replaces_that_of_an_isolated_gateway_p15
     assert_eq!(state(&net, publisher), Some((generation, 4)), "it is the highest");
     read(&mut net, 1);
     assert_eq!(state(&net, publisher), Some((generation, 4)), "ops of a lower generation have no effect");
-    assert_eq!(restarts(&net, publisher), 0, "the ingester knows the replicated generation");
-    let above = begun(&net, worker(), generation.next(net.life(publisher)), 20..22);
+    assert_eq!(restarts(&net, publisher), 0, "the subscriber knows the replicated generation");
+    let above = begun(&net, worker(), generation.next(net.replica_id(publisher)), 20..22);
     ingest(&mut net, publisher, above);
     net.run(600);
     assert!((0..3).all(|nth| state(&net, nth).is_some_and(|(_, blocks)| blocks == 2) && net.is_equal(0, nth)));
@@ -292,7 +292,7 @@ fn a_gateway_that_loses_a_feed_continues_for_a_while_and_a_new_one_waits() {
 }
 
 #[test]
-fn an_ingester_without_reports_is_stale_i12() {
+fn a_subscriber_without_reports_is_stale_i12() {
     let mut net = mesh(&["a", "b"]);
     let publisher = with(&net, Role::Publisher)[0];
     report(&mut net, publisher, FeedHealth::Exact);

@@ -7,7 +7,7 @@ use proptest::sample::Index;
 use serde_bytes::ByteBuf;
 
 use super::*;
-use crate::limits::{FEED_LOG_BYTES_MAX, LIVES_MAX, LOG_BYTES_MAX};
+use crate::limits::{FEED_LOG_BYTES_MAX, REPLICA_IDS_MAX, LOG_BYTES_MAX};
 use crate::wire::{ContentRequest, OtherCluster, RepairDeferred, frame_kind};
 
 const HELD_BYTES: usize = 50_000;
@@ -125,18 +125,18 @@ proptest! {
                 let bytes = mutate(&all[frame.index(all.len())], change, all);
                 // A link that was closed is opened again.
                 net.closed.clear();
-                if !net.nodes[0].members.is_accepted(net.life(*sender)) {
+                if !net.nodes[0].members.is_accepted(net.replica_id(*sender)) {
                     net.cut(0, *sender);
                     net.link(0, *sender);
                     net.run(3);
                 }
-                net.input(0, Input::Received { from: net.life(*sender), bytes });
+                net.input(0, Input::Received { from: net.replica_id(*sender), bytes });
                 net.run(*pause_ms);
             }
             let node = &net.nodes[0];
             assert!(node.held_bytes() <= 2 * HELD_BYTES);
             assert!(node.retained_bytes() <= LOG_BYTES_MAX + FEED_LOG_BYTES_MAX);
-            assert!(node.members.peers.len() <= 2 && node.vector().lives().len() <= LIVES_MAX);
+            assert!(node.members.peers.len() <= 2 && node.vector().replica_ids().len() <= REPLICA_IDS_MAX);
             assert!(node.replica().is_consistent());
         });
     }

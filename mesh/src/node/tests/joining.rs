@@ -9,7 +9,7 @@ use crate::limits::ALONE_MS;
 use crate::wire::RepairRequest;
 
 #[test]
-fn a_gateway_issues_no_stamp_before_it_has_joined_rule_e() {
+fn a_gateway_issues_no_timestamp_before_it_has_joined_rule_e() {
     let mut net = Net::new(&["a"]);
     net.run(100);
     net.probe(0, "t");
@@ -66,7 +66,7 @@ fn a_gateway_takes_its_state_from_the_only_peer_that_is_ready() {
     net.run(500);
     net.link(0, joined[0]);
     net.run(3_000);
-    assert!(joined.iter().all(|nth| net.is_equal(0, *nth)), "{:?}", net.notes);
+    assert!(joined.iter().all(|nth| net.is_equal(0, *nth)), "{:?}", net.mesh_events);
 }
 
 /// Hazard: the peer's side of the link is up later, so the peer drops the first exchange. It then ignores a repair request, and the
@@ -82,5 +82,5 @@ fn a_peer_that_has_not_accepted_the_gateway_is_no_donor() {
         net.run(1);
     }
     let ready_ms = net.run_until(5_000, |net| net.nodes[joined].phase() == Phase::Clean);
-    assert!(ready_ms < 1_000, "ready after {ready_ms} ms: {:?}", net.notes[joined]);
+    assert!(ready_ms < 1_000, "ready after {ready_ms} ms: {:?}", net.mesh_events[joined]);
 }

@@ -1,10 +1,10 @@
 //! Hazards of repair sessions that end early (P4, P5, P6, R14), and of lost ops in a busy mesh (P13).
 
-use covey_crdt::stamp::{Hlc, Stamp};
+use covey_crdt::timestamp::{Hlc, Timestamp};
 
 use super::*;
-use crate::observe::note::RepairReason;
-use crate::vector::decode_lives;
+use crate::observe::mesh_event::RepairReason;
+use crate::version_vector::decode_replica_ids;
 
 const SMALL_REPLIES: usize = 1;
 
@@ -37,7 +37,7 @@ fn a_replica_stays_dirty_after_an_aborted_session_until_it_has_caught_up_p4() {
     net.link(0, 1);
     net.run(1_500);
     assert!(net.is_equal(0, 1));
-    assert_eq!(net.count(1, |note| matches!(note, Note::TargetsDropped { .. })), 0);
+    assert_eq!(net.count(1, |event| matches!(event, MeshEvent::TargetsDropped { .. })), 0);
 }
 
 #[test]
@@ -61,8 +61,8 @@ fn a_dirty_donor_passes_its_targets_on_p5() {
     net.run(1_000);
     let named = net.sent.iter().any(|(from, to, message)| {
         let Message::RepairReply(reply) = message else { return false };
-        let targets = decode_lives(&reply.targets).expect("rows");
-        (*from, *to) == (1, c) && targets.contains(&(net.life(0), 9))
+        let targets = decode_replica_ids(&reply.targets).expect("rows");
+        (*from, *to) == (1, c) && targets.contains(&(net.replica_id(0), 9))
     });
     assert!(named);
     assert_eq!(net.nodes[c].phase(), Phase::Dirty, "it contains state that its vector does not count");
@@ -77,7 +77,7 @@ fn replicas_whose_missing_ops_were_lost_with_their_writer_become_clean_and_equal
     assert_eq!(net.nodes[1].phase(), Phase::Dirty, "the ops may still arrive");
     net.run(8_000);
     assert!(net.is_equal(1, c));
-    assert!(net.count(1, |note| *note == Note::TargetsDropped { lives: 1 }) == 1);
+    assert!(net.count(1, |event| *event == MeshEvent::TargetsDropped { replica_ids: 1 }) == 1);
     assert_eq!(net.nodes[1].replica().expand(), net.nodes[c].replica().expand());
     // The writer was only unreachable.
     net.link(0, 1);
@@ -117,15 +117,15 @@ fn a_lost_op_is_repaired_although_vectors_are_never_equal_p13() {
     let chain = [BlockHash(77), BlockHash(78)];
     let (incarnation, logs) = (net.incarnation(0), &mut net.nodes[0].logs);
     let (end, _) = logs.replica.learn_chain(&chain).expect("a short chain");
-    let stamp = Stamp { hlc: Hlc::new(EPOCH_MS, 0), life: LifeId(9) };
-    let _ = logs.replica.place(&worker(), &keyspace(), &incarnation, end, stamp);
+    let timestamp = Timestamp { hlc: Hlc::new(EPOCH_MS, 0), replica_id: ReplicaId(9) };
+    let _ = logs.replica.place(&worker(), &keyspace(), &incarnation, end, timestamp);
     logs.replica.release(end);
     let mut ms = 0;
     let has_lost_op = |net: &Net| {
         net.nodes[1]
             .replica()
             .holders()
-            .any(|(_, _, placed)| placed.segments(None).any(|segment| segment.stamp == stamp))
+            .any(|(_, _, placed)| placed.segments(None).any(|segment| segment.timestamp == timestamp))
     };
     while !has_lost_op(&net) {
         net.place(0, [ms % 5]);
@@ -134,7 +134,7 @@ fn a_lost_op_is_repaired_although_vectors_are_never_equal_p13() {
         ms += 1;
         assert!(ms < 5_000);
     }
-    let started = |why| move |note: &Note| matches!(note, Note::RepairStarted { why: started, .. } if *started == why);
+    let started = |why| move |event: &MeshEvent| matches!(event, MeshEvent::RepairStarted { why: started, .. } if *started == why);
     assert!(net.count(1, started(RepairReason::Periodic)) > 0);
     assert_eq!(net.count(1, started(RepairReason::Mismatch)), 0);
 }
@@ -147,7 +147,7 @@ fn an_unchanged_state_of_a_peer_is_fetched_once() {
     net.run(50);
     net.nodes[1].lose_placements();
     let sessions =
-        |net: &Net| net.count(0, |note| matches!(note, Note::RepairStarted { why: RepairReason::Mismatch, .. }));
+        |net: &Net| net.count(0, |event| matches!(event, MeshEvent::RepairStarted { why: RepairReason::Mismatch, .. }));
     net.place(0, [1, 2]);
     net.run(3_000);
     assert!(!net.is_equal(0, 1));

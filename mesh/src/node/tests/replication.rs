@@ -16,7 +16,7 @@ fn ops_arrive_at_every_peer_and_states_are_equal() {
     net.run(500);
     assert!(net.is_equal(0, 1) && net.is_equal(1, 2));
     assert_eq!(net.nodes[2].replica().counts().blocks, 30);
-    assert_eq!(net.count(0, |note| matches!(note, Note::RepairStarted { .. } | Note::Pulled { .. })), 0);
+    assert_eq!(net.count(0, |event| matches!(event, MeshEvent::RepairStarted { .. } | MeshEvent::Pulled { .. })), 0);
 }
 
 #[test]
@@ -57,7 +57,7 @@ fn a_blocked_peer_receives_the_missed_ops_when_it_is_writable_again() {
     let mut net = Net::mesh(&["a", "b"]);
     net.probe(0, "boot");
     net.run(20);
-    net.input(0, Input::Link(Link::Blocked(net.life(1))));
+    net.input(0, Input::Link(Link::Blocked(net.replica_id(1))));
     net.sent.clear();
     for nth in 1..50 {
         net.place(0, 0..nth);
@@ -67,7 +67,7 @@ fn a_blocked_peer_receives_the_missed_ops_when_it_is_writable_again() {
         net.sent.iter().filter(|(from, _, message)| *from == 0 && matches!(message, Message::Ops(_))).count()
     };
     assert_eq!(pushed(&net), 0);
-    net.input(0, Input::Link(Link::Writable(net.life(1))));
+    net.input(0, Input::Link(Link::Writable(net.replica_id(1))));
     net.run(300);
     assert!(net.is_equal(0, 1) && pushed(&net) <= 5);
 }
@@ -84,7 +84,7 @@ fn a_broken_link_leaves_a_gap_that_is_pulled() {
     }
     // The third gateway forwards what the first one cannot send directly.
     net.run(700);
-    assert!(net.is_equal(0, 1), "{:?}", net.notes[1]);
+    assert!(net.is_equal(0, 1), "{:?}", net.mesh_events[1]);
     net.link(0, 1);
     net.place(0, 0..30);
     net.run(700);
@@ -107,7 +107,7 @@ fn two_meshes_that_were_founded_separately_merge() {
         net.link(one, other);
     }
     net.run(2_000);
-    assert!((1..4).all(|nth| net.is_equal(0, nth)), "{:?}", net.notes);
+    assert!((1..4).all(|nth| net.is_equal(0, nth)), "{:?}", net.mesh_events);
     assert_eq!(net.nodes[3].replica().counts().blocks, 4, "two common blocks and one of each side");
 }
 
@@ -119,7 +119,7 @@ fn an_op_that_was_lost_with_its_writer_does_not_keep_a_replica_dirty() {
     net.run(20);
     // The first gateway publishes an op that no peer receives, serves a repair session, and is gone.
     for other in 1..3 {
-        net.input(0, Input::Link(Link::Blocked(net.life(other))));
+        net.input(0, Input::Link(Link::Blocked(net.replica_id(other))));
     }
     net.place(0, [1, 2, 3]);
     let joined = net.add(config("d"), Sizes::default());
@@ -145,7 +145,7 @@ fn load_registers_of_a_peer_that_is_not_live_are_withdrawn() {
     net.run(10);
     let seen = |net: &Net| net.nodes[1].view(MonoTime::from_ms(net.now_ms)).loads.get(&worker()).copied();
     assert_eq!(seen(&net), Some(load));
-    net.input(1, Input::Member(Member::Down(net.life(0))));
+    net.input(1, Input::Member(Member::Down(net.replica_id(0))));
     assert_eq!(seen(&net), None);
     assert_eq!(Class::ALL.len(), 3);
 }

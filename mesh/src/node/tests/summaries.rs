@@ -35,7 +35,7 @@ fn every_gateway_can_report_the_state_of_all_others() {
     assert_eq!(report(&seen, "c").summary.routing, Some(routing));
     let b = &report(&seen, "b").summary;
     let c = b.peers.iter().find(|peer| peer.name == "c").expect("a peer of b");
-    assert!(c.linked && c.lag_ops == Some(0) && c.heard_ms.is_some_and(|ms| ms < 300));
+    assert!(c.linked && c.lag_ops == Some(0) && c.last_seen_ms.is_some_and(|ms| ms < 300));
     assert!(b.counters.applied() > 0 && b.counters.frames[Class::Control as usize] > 3);
 }
 
@@ -88,7 +88,7 @@ fn a_graceful_shutdown_is_visible_to_gateways_without_a_direct_link() {
         net.run(30_000);
         for nth in 1..4 {
             let seen = a(&net, nth);
-            assert!(seen.left && seen.heard_ms > Some(25_000), "delay {delay_ms}, {nth}: {seen:?}");
+            assert!(seen.left && seen.last_seen_ms > Some(25_000), "delay {delay_ms}, {nth}: {seen:?}");
         }
     }
 }
@@ -100,7 +100,7 @@ fn more_workers_than_fit_a_summary_are_reported_in_turn() {
     for nth in 0..workers {
         let worker = WorkerId::new(&format!("w{nth}"), 0).expect("a name");
         let started_at = Incarnation::unknown();
-        let probed = Local::Probed { worker, started_at, token: token("t"), capacity_tokens: Some(4_096) };
+        let probed = Local::Probed { worker, started_at, boot_id: boot_id("t"), capacity_tokens: Some(4_096) };
         net.input(0, Input::Local(probed));
     }
     net.run(100);
@@ -117,7 +117,7 @@ fn a_summary_beyond_its_limits_closes_the_link_and_is_not_stored() {
     let mut net = Net::mesh(&["a", "b"]);
     net.run(1_300);
     let good = view(&net, 0);
-    let peer = |name: &str, heard_ms| PeerSeen { name: name.to_owned(), heard_ms, ..PeerSeen::default() };
+    let peer = |name: &str, last_seen_ms| PeerSeen { name: name.to_owned(), last_seen_ms, ..PeerSeen::default() };
     let row = WorkerSeen { worker: "w".to_owned(), ..WorkerSeen::default() };
     let outcomes = vec![("a b".to_owned(), 1)];
     let bad = [
@@ -131,13 +131,13 @@ fn a_summary_beyond_its_limits_closes_the_link_and_is_not_stored() {
     ];
     for (nth, summary) in bad.into_iter().enumerate() {
         net.deliver(1, 0, &Message::Summary(Box::new(summary)));
-        assert_eq!(net.count(0, |note| matches!(note, Note::Malformed { .. })), nth + 1);
+        assert_eq!(net.count(0, |event| matches!(event, MeshEvent::Malformed { .. })), nth + 1);
     }
     assert_eq!(report(&view(&net, 0), "b").summary, report(&good, "b").summary);
 }
 
 #[test]
-fn reports_of_earlier_lives_are_discarded_i9() {
+fn reports_of_earlier_replica_ids_are_discarded_i9() {
     let mut net = Net::mesh(&["a", "b"]);
     let mut last = 1;
     for _ in 0..3 {
@@ -148,6 +148,6 @@ fn reports_of_earlier_lives_are_discarded_i9() {
     }
     net.run(6_000);
     let seen = view(&net, 0);
-    assert_eq!((seen.gateways.len(), report(&seen, "b").life), (2, net.life(last)));
+    assert_eq!((seen.gateways.len(), report(&seen, "b").replica_id), (2, net.replica_id(last)));
     assert_eq!(net.nodes[0].observer.received.len(), 1);
 }

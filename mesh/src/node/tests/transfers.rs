@@ -35,7 +35,7 @@ fn a_joining_gateway_receives_the_whole_state_of_a_feed_from_a_peer() {
     net.run(4_000);
     assert!(net.is_equal(0, joined) && position(&net, joined) == Some(9));
     let is_large =
-        |note: &Note| matches!(note, Note::FeedFetched { bytes, .. } if *bytes as usize > 2 * TRANSFER_CHUNK_BYTES);
+        |event: &MeshEvent| matches!(event, MeshEvent::FeedFetched { bytes, .. } if *bytes as usize > 2 * TRANSFER_CHUNK_BYTES);
     assert_eq!(net.count(joined, is_large), 1);
 }
 
@@ -57,7 +57,7 @@ fn a_peer_that_crashes_during_a_transfer_is_replaced() {
 }
 
 #[test]
-fn a_new_ingester_receives_the_state_of_another_one_or_the_reply_that_there_is_none() {
+fn a_new_subscriber_receives_the_state_of_another_one_or_the_reply_that_there_is_none() {
     let mut net = mesh(&["a", "b", "c"]);
     let (publisher, other) = (with(&net, Role::Publisher)[0], with(&net, Role::Off)[0]);
     let request = |net: &mut Net| net.input(other, Input::Local(Local::RequestHandOff { worker: worker() }));
@@ -68,7 +68,7 @@ fn a_new_ingester_receives_the_state_of_another_one_or_the_reply_that_there_is_n
     net.run(1_500);
     request(&mut net);
     net.run(10);
-    let to = net.life(other);
+    let to = net.replica_id(other);
     assert!(net.commands[publisher].contains(&FeedCommand::Export { to, worker: worker() }));
     let state = Bytes::from(vec![7; 3 * TRANSFER_CHUNK_BYTES]);
     net.input(publisher, Input::Local(Local::HandOff { to, worker: worker(), state: Some(state.clone()) }));
@@ -83,7 +83,7 @@ fn a_standby_publishes_the_events_that_it_read_before_it_hands_over_its_state() 
     let (standby, other) = (with(&net, Role::Standby)[0], with(&net, Role::Off)[0]);
     let first = op(&net, 0);
     ingest(&mut net, standby, first);
-    let (to, state) = (net.life(other), Some(Bytes::from_static(b"a state")));
+    let (to, state) = (net.replica_id(other), Some(Bytes::from_static(b"a state")));
     net.input(standby, Input::Local(Local::HandOff { to, worker: worker(), state }));
     net.run(50);
     assert_eq!(position(&net, other), Some(0));
@@ -101,11 +101,11 @@ fn chunks_and_replies_that_were_not_requested_change_nothing() {
     }
     let feeds = [worker(), worker().of_rank(9)].map(|worker| FeedRow::new(&worker, None, 0)).to_vec();
     net.deliver(1, 0, &Message::Trimmed(Trimmed { feeds, ..Trimmed::default() }));
-    let (to, state) = (net.life(1), Some(Bytes::from_static(b"x")));
+    let (to, state) = (net.replica_id(1), Some(Bytes::from_static(b"x")));
     net.input(0, Input::Local(Local::HandOff { to, worker: worker(), state }));
     net.run(500);
     assert!((0..3).all(|nth| net.is_equal(0, nth)));
-    assert_eq!(net.count(0, |note| matches!(note, Note::Malformed { .. })), 0);
+    assert_eq!(net.count(0, |event| matches!(event, MeshEvent::Malformed { .. })), 0);
     assert!(net.commands[0].iter().all(|command| !matches!(command, FeedCommand::HandedOff { .. })));
 }
 

@@ -4,7 +4,7 @@ use covey_crdt::op::Op;
 
 use super::*;
 use crate::limits::{EXPIRY_MS, UNLISTED_MS};
-use crate::observe::note::DropReason;
+use crate::observe::mesh_event::DropReason;
 
 #[test]
 fn a_probe_that_started_before_the_engine_changed_has_no_effect_p12() {
@@ -15,28 +15,28 @@ fn a_probe_that_started_before_the_engine_changed_has_no_effect_p12() {
     net.probe(0, "new");
     net.place(0, [1, 2]);
     net.run(50);
-    let late = Local::Probed { worker: worker(), started_at: before, token: token("old"), capacity_tokens: None };
+    let late = Local::Probed { worker: worker(), started_at: before, boot_id: boot_id("old"), capacity_tokens: None };
     net.input(1, Input::Local(late));
     net.run(50);
-    assert_eq!(net.incarnation(0).token, token("new"));
-    assert_eq!(net.count(1, |note| *note == Note::Dropped { why: DropReason::Incarnation }), 1);
+    assert_eq!(net.incarnation(0).boot_id, boot_id("new"));
+    assert_eq!(net.count(1, |event| *event == MeshEvent::Dropped { why: DropReason::Incarnation }), 1);
     assert_eq!(net.blocks(0), 2);
 }
 
 #[test]
-fn a_forced_incarnation_keeps_the_token_and_the_capacity_r11() {
+fn a_forced_incarnation_keeps_the_boot_id_and_the_capacity_r11() {
     let mut net = Net::mesh(&["a", "b"]);
     net.input(0, Input::Local(Local::RaiseIncarnation { worker: worker() }));
-    assert_eq!(net.count(0, |note| *note == Note::Dropped { why: DropReason::UnknownWorker }), 1);
+    assert_eq!(net.count(0, |event| *event == MeshEvent::Dropped { why: DropReason::UnknownWorker }), 1);
     let started_at = net.incarnation(0);
-    let probed = Local::Probed { worker: worker(), started_at, token: token("boot"), capacity_tokens: Some(4_096) };
+    let probed = Local::Probed { worker: worker(), started_at, boot_id: boot_id("boot"), capacity_tokens: Some(4_096) };
     net.input(0, Input::Local(probed));
     net.place(0, [1, 2, 3]);
     net.run(300);
     net.input(1, Input::Local(Local::RaiseIncarnation { worker: worker() }));
     net.run(300);
     let record = net.nodes[0].replica().record(&worker()).expect("a record").clone();
-    assert_eq!((record.incarnation.counter, record.incarnation.token), (2, token("boot")));
+    assert_eq!((record.incarnation.counter, record.incarnation.boot_id), (2, boot_id("boot")));
     assert_eq!((record.capacity_tokens, net.blocks(0)), (Some(4_096), 0));
     assert!(net.is_equal(0, 1));
 }
@@ -47,7 +47,7 @@ fn labels_reach_all_gateways_and_end_with_the_engine() {
     let mut net = Net::mesh(&["a", "b"]);
     let label = |text: &str| Input::Local(Local::Labelled { worker: worker(), labels: vec![text.into()] });
     net.input(0, label("early"));
-    assert_eq!(net.count(0, |note| *note == Note::Dropped { why: DropReason::UnknownWorker }), 1);
+    assert_eq!(net.count(0, |event| *event == MeshEvent::Dropped { why: DropReason::UnknownWorker }), 1);
     net.probe(0, "boot");
     net.run(300);
     net.input(0, label("first"));
@@ -75,7 +75,7 @@ fn two_engines_behind_one_address_do_not_raise_incarnations_forever() {
         net.run(100);
     }
     assert!(net.incarnation(1).counter <= 5, "{:?}", net.incarnation(1));
-    assert!(net.count(0, |note| matches!(note, Note::TokenFlaps { .. })) > 0);
+    assert!(net.count(0, |event| matches!(event, MeshEvent::BootIdFlaps { .. })) > 0);
 }
 
 /// Hazard: after many deployments, the tombstone of a worker is cut. A gateway that was unreachable returns the worker,
@@ -86,7 +86,7 @@ fn a_worker_that_returns_after_its_tombstone_was_cut_is_removed_again_r5() {
     let kept = worker().of_rank(1);
     net.probe(0, "t");
     let started_at = Incarnation::unknown();
-    let probed = Local::Probed { worker: kept.clone(), started_at, token: token("t"), capacity_tokens: None };
+    let probed = Local::Probed { worker: kept.clone(), started_at, boot_id: boot_id("t"), capacity_tokens: None };
     net.input(1, Input::Local(probed));
     net.run(300);
     net.cut(0, 2);
@@ -100,7 +100,7 @@ fn a_worker_that_returns_after_its_tombstone_was_cut_is_removed_again_r5() {
     assert_eq!(net.nodes[1].replica().records().count(), 2, "no tombstone is left that could prevent it");
     net.run(UNLISTED_MS + 2 * EXPIRY_MS);
     assert!((0..3).all(|nth| net.nodes[nth].replica().records().map(|(id, _)| id).eq([&kept])));
-    let removed = (0..3).map(|nth| net.count(nth, |note| matches!(note, Note::RemovedAgain { .. })));
+    let removed = (0..3).map(|nth| net.count(nth, |event| matches!(event, MeshEvent::RemovedAgain { .. })));
     assert_eq!(removed.sum::<usize>(), 1, "by its owner only");
     assert!(net.is_equal(0, 1) && net.is_equal(1, 2));
 }
@@ -110,7 +110,7 @@ fn a_worker_that_returns_after_its_tombstone_was_cut_is_removed_again_r5() {
 fn an_idle_placement_is_expired_once_by_the_owner_of_its_worker() {
     let mut net = Net::new(&[]);
     for name in ["a", "b", "c"] {
-        net.add(NodeConfig { placement_idle_ms: 2_000, ..config(name) }, Sizes::default());
+        net.add(NodeConfig { placement_ttl_ms: 2_000, ..config(name) }, Sizes::default());
     }
     for (one, other) in [(0, 1), (0, 2), (1, 2)] {
         net.link(one, other);
@@ -123,8 +123,8 @@ fn an_idle_placement_is_expired_once_by_the_owner_of_its_worker() {
     assert!((0..3).all(|nth| net.blocks(nth) == 2), "not idle yet");
     net.run(EXPIRY_MS + 2_000);
     assert!((0..3).all(|nth| net.blocks(nth) == 0));
-    let floors = |nth: usize| net.nodes[nth].own_ops(1).iter().filter(|(_, op)| matches!(op, Op::Floor(_))).count();
-    assert_eq!((0..3).map(floors).sum::<usize>(), 1);
+    let watermarks = |nth: usize| net.nodes[nth].own_ops(1).iter().filter(|(_, op)| matches!(op, Op::Watermark(_))).count();
+    assert_eq!((0..3).map(watermarks).sum::<usize>(), 1);
     assert!(net.is_equal(0, 1) && net.is_equal(1, 2));
 }
 

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use super::{Arrival, Decision, FaultKind, Router, Setting};
 use crate::eval::fleet::{Fleet, Sent};
 use crate::eval::lru::Lru;
-use crate::workload::Dice;
+use crate::workload::SeededRng;
 
 /// A worker is a useful holder if it has at least this fraction (one in …) of the prompt.
 const USEFUL_SHARE: u64 = 10;
@@ -25,16 +25,16 @@ const TIER_UPDATE_US: u64 = 500;
 
 /// Compares the two useful holders that have the most blocks with two random workers by the expected time to the first byte. `depths` are
 /// the cached blocks of all workers.
-fn choose(now_us: u64, arrival: &Arrival<'_>, fleet: &Fleet, depths: &[usize], dice: &mut Dice) -> Decision {
+fn choose(now_us: u64, arrival: &Arrival<'_>, fleet: &Fleet, depths: &[usize], rng: &mut SeededRng) -> Decision {
     let (request, workers) = (arrival.request, depths.len());
     let hit_tokens = |worker: usize| request.tokens_in(depths[worker], fleet.config.block_tokens);
     let is_useful = |worker: &usize| depths[*worker] > 0 && hit_tokens(*worker) * USEFUL_SHARE >= request.input_tokens;
     // The random start selects any two of equal holders.
-    let start = dice.below(workers);
+    let start = rng.below(workers);
     let mut compared: Vec<usize> = (0..workers).map(|nth| (nth + start) % workers).filter(is_useful).collect();
     compared.sort_by_key(|worker| Reverse(depths[*worker]));
     compared.truncate(2);
-    compared.extend([dice.below(workers), dice.below(workers)]);
+    compared.extend([rng.below(workers), rng.below(workers)]);
     let ttft_us = |worker: &usize| fleet.delay_us(now_us, *worker, request.input_tokens - hit_tokens(*worker));
     Decision { worker: compared.into_iter().min_by_key(ttft_us).unwrap_or(0), ..Decision::default() }
 }
@@ -45,11 +45,11 @@ fn caches(fleet: &Fleet) -> Vec<Lru> {
 }
 
 /// Uses the exact caches.
-pub(super) struct Exact(Dice);
+pub(super) struct Exact(SeededRng);
 
 impl Exact {
     pub(super) fn new(seed: u64) -> Self {
-        Self(Dice::new(seed, "eval exact", 0))
+        Self(SeededRng::new(seed, "eval exact", 0))
     }
 }
 
@@ -63,7 +63,7 @@ impl Router for Exact {
 
 /// Each gateway has an index of its own requests.
 pub(super) struct PerGateway {
-    dice: Dice,
+    rng: SeededRng,
     indexes: Vec<Vec<Lru>>,
     /// Time at which the first gateway is replaced.
     replaced_at_us: Option<u64>,
@@ -73,7 +73,7 @@ impl PerGateway {
     pub(super) fn new(setting: &Setting, fleet: &Fleet) -> Self {
         let replaced = setting.fault.filter(|fault| fault.kind == FaultKind::Replaced);
         Self {
-            dice: Dice::new(setting.seed, "eval per-gateway", 0),
+            rng: SeededRng::new(setting.seed, "eval per-gateway", 0),
             indexes: vec![caches(fleet); setting.gateways],
             replaced_at_us: replaced.map(|fault| fault.from_us),
         }
@@ -87,7 +87,7 @@ impl Router for PerGateway {
         }
         let index = &self.indexes[arrival.gateway];
         let depths: Vec<_> = index.iter().map(|cache| cache.depth(&arrival.request.blocks)).collect();
-        choose(now_us, arrival, fleet, &depths, &mut self.dice)
+        choose(now_us, arrival, fleet, &depths, &mut self.rng)
     }
 
     fn sent(&mut self, _: u64, arrival: &Arrival<'_>, worker: usize) {
@@ -97,7 +97,7 @@ impl Router for PerGateway {
 
 /// One index for all gateways.
 pub(super) struct SharedTier {
-    dice: Dice,
+    rng: SeededRng,
     index: Vec<Lru>,
     /// Requests that the index does not include yet: time, worker, blocks.
     updates: VecDeque<(u64, usize, Arc<[u64]>)>,
@@ -105,13 +105,13 @@ pub(super) struct SharedTier {
 
 impl SharedTier {
     pub(super) fn new(seed: u64, fleet: &Fleet) -> Self {
-        Self { dice: Dice::new(seed, "eval tier", 0), index: caches(fleet), updates: VecDeque::new() }
+        Self { rng: SeededRng::new(seed, "eval tier", 0), index: caches(fleet), updates: VecDeque::new() }
     }
 
     fn response_us(&mut self) -> u64 {
         // The sum of twelve uniform numbers is approximately normal.
-        let normal = (0..12).map(|_| self.dice.unit()).sum::<f64>() - 6.0;
-        let factor = if self.dice.below(TIER_SLOW.0) == 0 { TIER_SLOW.1 } else { 1.0 };
+        let normal = (0..12).map(|_| self.rng.unit()).sum::<f64>() - 6.0;
+        let factor = if self.rng.below(TIER_SLOW.0) == 0 { TIER_SLOW.1 } else { 1.0 };
         (TIER_DELAY_US * (TIER_DEVIATION * normal).exp() * factor) as u64
     }
 }
@@ -125,7 +125,7 @@ impl Router for SharedTier {
         let is_degraded = response_us > TIER_TIMEOUT_US;
         let depth = |cache: &Lru| if is_degraded { 0 } else { cache.depth(&arrival.request.blocks) };
         let depths: Vec<_> = self.index.iter().map(depth).collect();
-        let decision = choose(now_us, arrival, fleet, &depths, &mut self.dice);
+        let decision = choose(now_us, arrival, fleet, &depths, &mut self.rng);
         Decision { took_us: response_us.min(TIER_TIMEOUT_US), is_degraded, ..decision }
     }
 

@@ -11,11 +11,11 @@ mod syncer;
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 
-use covey::ingest::Scope;
+use covey::kv_events::Scope;
 use covey::plugin::{REGISTERS_SETTLE, RequestKey};
 use covey_crdt::chain::Address;
 use covey_crdt::hash::HashKey;
-use covey_crdt::id::{Incarnation, LifeId, ModelName, Token, WorkerId};
+use covey_crdt::id::{Incarnation, ReplicaId, ModelName, BootId, WorkerId};
 use covey_crdt::keyspace::{Keyspace, Unit};
 use covey_crdt::lane::LaneId;
 use covey_crdt::stored::{Added, Generation, Removed, StoredKey, StoredLane, StoredOp};
@@ -29,8 +29,8 @@ use self::syncer::{CAPACITY_TOKENS, Update};
 use super::{Arm, Arrival, Decision, Router, Setting};
 use crate::eval::fleet::{Fleet, Sent};
 use crate::eval::lru::Touched;
-use crate::legs::diverged_holders;
-use crate::workload::Dice;
+use crate::scenarios::diverged_holders;
+use crate::workload::SeededRng;
 
 // Times are in microseconds.
 /// Time between the start of the mesh and the first request.
@@ -40,8 +40,8 @@ const PROBE_US: u64 = 4_000_000;
 const FEEDS_US: u64 = 8_000_000;
 /// Interval of the probes of each worker, ±10 %: the default of real gateways.
 const PROBE_EVERY_US: u64 = 3_000_000;
-/// The interval while another gateway is silent.
-const PROBE_EVERY_SILENT_US: u64 = 1_000_000;
+/// The interval while another gateway is unreachable.
+const PROBE_EVERY_UNREACHABLE_US: u64 = 1_000_000;
 /// Time between a step of an engine and the publication of its events by a gateway.
 const EVENT_DELAY_US: u64 = 5_000;
 /// Minimum delay of a frame, and the mean of the additional random delay.
@@ -53,7 +53,7 @@ const SETTLE_US: u64 = 3_000_000;
 
 /// Costs of the mesh and its state at the end.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub struct MeshFigures {
+pub struct MeshResults {
     /// Mean bytes per second that a gateway sends.
     pub bytes_per_gateway_per_s: f64,
     /// 99th percentile of the time between a placement and its application at another gateway, in milliseconds.
@@ -68,13 +68,13 @@ pub(in crate::eval) struct MeshRouter {
     keyspace: Arc<Keyspace>,
     gateways: Vec<Gateway>,
     workers: Vec<WorkerId>,
-    token: Token,
+    boot_id: BootId,
     cache_tokens: u64,
     setting: Setting,
     /// Future events by time, then by number.
     events: BTreeMap<(u64, u64), Event>,
     event_count: u64,
-    dice: Dice,
+    rng: SeededRng,
     /// Arrival of the last frame of each stream.
     streams: HashMap<(usize, usize, Class), u64>,
     /// For each block of the trace: the address of its parent, and its own.
@@ -102,12 +102,12 @@ impl MeshRouter {
             workers: (0..config.workers)
                 .map(|nth| WorkerId::new(&format!("w{nth}"), 0).expect("a valid name"))
                 .collect(),
-            token: Token::new("1").expect("a valid token"),
+            boot_id: BootId::new("1").expect("a valid boot ID"),
             cache_tokens: if arm == Arm::PeerSyncer { CAPACITY_TOKENS } else { config.cache_tokens },
             setting: *setting,
             events: BTreeMap::new(),
             event_count: 0,
-            dice: Dice::new(setting.seed, "eval network", 0),
+            rng: SeededRng::new(setting.seed, "eval network", 0),
             streams: HashMap::new(),
             addresses: HashMap::new(),
             positions: vec![0; config.workers],
@@ -136,7 +136,7 @@ impl MeshRouter {
         }
         for gateway in 0..self.gateways.len() {
             for worker in 0..self.workers.len() {
-                let first_us = PROBE_US + self.dice.below(PROBE_EVERY_US as usize) as u64;
+                let first_us = PROBE_US + self.rng.below(PROBE_EVERY_US as usize) as u64;
                 self.at(first_us, Event::Probe { gateway, worker });
             }
         }
@@ -160,7 +160,7 @@ impl MeshRouter {
         for worker in self.workers.clone() {
             let plugin = &self.gateways[nth].plugin;
             plugin.worker_seen(&worker);
-            plugin.worker_probed(&worker, Incarnation::unknown(), self.token.clone(), Some(self.cache_tokens));
+            plugin.worker_probed(&worker, Incarnation::unknown(), self.boot_id.clone(), Some(self.cache_tokens));
             if self.reads_events {
                 self.handle(nth, Input::Local(Local::CanReadEvents { worker, can: true }));
             }
@@ -216,7 +216,7 @@ impl MeshRouter {
             Event::Sync { gateway } => self.sync(gateway),
             Event::Synced { from, update } => self.synced(from, &update),
             Event::ReplaceFirst => self.replace_first(),
-            Event::Silent { gateway, share } => self.gateways[gateway].plugin.set_silent_share(share),
+            Event::Unreachable { gateway, share } => self.gateways[gateway].plugin.set_unreachable_share(share),
             Event::Batch { worker, op } => self.publish_events(worker, &op),
         }
     }
@@ -226,30 +226,30 @@ impl MeshRouter {
         self.gateways[gateway].publish();
         let plugin = &self.gateways[gateway].plugin;
         let (requests, accounted) = (self.in_flight[worker], plugin.accounted_requests(&self.workers[worker]));
-        let pause_us = if plugin.silent_share() == 0.0 { PROBE_EVERY_US } else { PROBE_EVERY_SILENT_US };
+        let pause_us = if plugin.unreachable_share() == 0.0 { PROBE_EVERY_US } else { PROBE_EVERY_UNREACHABLE_US };
         let settled_us = self.now_us + REGISTERS_SETTLE.as_micros() as u64;
         self.at(settled_us, Event::Report { gateway, worker, requests, accounted });
-        let next_us = self.now_us + (pause_us as f64 * (0.9 + 0.2 * self.dice.unit())) as u64;
+        let next_us = self.now_us + (pause_us as f64 * (0.9 + 0.2 * self.rng.unit())) as u64;
         self.at(next_us, Event::Probe { gateway, worker });
     }
 
-    fn gateway_of(&self, life: LifeId) -> Option<usize> {
-        self.gateways.iter().position(|gateway| gateway.life() == life)
+    fn gateway_of(&self, replica_id: ReplicaId) -> Option<usize> {
+        self.gateways.iter().position(|gateway| gateway.replica_id() == replica_id)
     }
 
     /// Passes an input to a gateway and sends the resulting frames.
     fn handle(&mut self, nth: usize, input: Input) {
-        for (life, class, bytes) in self.gateways[nth].handle(self.now_us, input) {
-            let Some(to) = self.gateway_of(life) else { continue };
+        for (replica_id, class, bytes) in self.gateways[nth].handle(self.now_us, input) {
+            let Some(to) = self.gateway_of(replica_id) else { continue };
             if self.is_isolated && (nth == 0 || to == 0) {
                 continue;
             }
-            let delay_us = FRAME_DELAY_US + self.dice.exponential(FRAME_DELAY_US as f64) as u64;
+            let delay_us = FRAME_DELAY_US + self.rng.exponential(FRAME_DELAY_US as f64) as u64;
             let last_us = self.streams.entry((nth, to, class)).or_default();
             *last_us = (self.now_us + delay_us).max(*last_us + 1);
             let at_us = *last_us;
-            let from = self.gateways[nth].life();
-            self.at(at_us, Event::Frame { to: life, from, bytes });
+            let from = self.gateways[nth].replica_id();
+            self.at(at_us, Event::Frame { to: replica_id, from, bytes });
         }
         self.schedule_deadline(nth);
     }
@@ -282,7 +282,7 @@ impl MeshRouter {
 
     /// Returns the next op of an engine's feed.
     fn op(&self, worker: usize, begins: bool, lanes: Vec<StoredLane>) -> StoredOp {
-        let incarnation = Incarnation { counter: 1, token: self.token.clone() };
+        let incarnation = Incarnation { counter: 1, boot_id: self.boot_id.clone() };
         let position = self.positions[worker];
         let key = StoredKey { incarnation, generation: Generation::default(), position, part: 0 };
         StoredOp { worker: self.workers[worker].clone(), key, begins, is_last: true, is_complete: true, lanes }
@@ -357,14 +357,14 @@ impl Router for MeshRouter {
         }
     }
 
-    fn finish(&mut self) -> Option<MeshFigures> {
+    fn finish(&mut self) -> Option<MeshResults> {
         let seconds = self.now_us.saturating_sub(LEAD_US).max(1) as f64 / 1e6;
         let bytes: u64 = self.gateways.iter().map(|gateway| gateway.sent_bytes).sum();
         self.run_until(self.now_us + SETTLE_US);
         let mut delays: Vec<u64> = self.gateways.iter().flat_map(|gateway| gateway.delays_ms.iter().copied()).collect();
         delays.sort_unstable();
         let p99 = (delays.len() * 99 / 100).min(delays.len().saturating_sub(1));
-        Some(MeshFigures {
+        Some(MeshResults {
             bytes_per_gateway_per_s: bytes as f64 / self.gateways.len() as f64 / seconds,
             propagation_p99_ms: delays.get(p99).copied().unwrap_or(0),
             diverged_holders: diverged_holders(self.gateways.iter().map(Gateway::node)),

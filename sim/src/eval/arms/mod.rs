@@ -7,7 +7,7 @@ mod mesh;
 
 use clap::ValueEnum;
 
-pub use self::mesh::MeshFigures;
+pub use self::mesh::MeshResults;
 use super::fleet::{Fleet, Sent};
 use super::trace::Request;
 
@@ -58,7 +58,7 @@ pub struct Fault {
     pub kind: FaultKind,
     /// Start in microseconds.
     pub from_us: u64,
-    /// End of the isolation, and of the time for which figures are separate, in microseconds.
+    /// End of the isolation, and of the time for which results are separate, in microseconds.
     pub to_us: u64,
 }
 
@@ -106,8 +106,8 @@ pub(super) trait Router {
     /// The first byte of the response has arrived. The worker's cache has changed.
     fn responded(&mut self, _now_us: u64, _arrival: &Arrival<'_>, _worker: usize, _sent: &Sent) {}
 
-    /// Returns the figures of the mesh after the last response.
-    fn finish(&mut self) -> Option<MeshFigures> {
+    /// Returns the results of the mesh after the last response.
+    fn finish(&mut self) -> Option<MeshResults> {
         None
     }
 }

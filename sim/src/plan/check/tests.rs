@@ -66,7 +66,7 @@ fn the_reported_field_of_every_fault_is_a_path_in_the_json() {
         Fault::MemberFlap { node: 7, every_ms: 1, for_ms: 1 },
         Fault::StaleMember { node: 7 },
         Fault::WorkerRestart { worker: 7 },
-        Fault::WorkerOldToken { worker: 7, process: 0 },
+        Fault::WorkerOldBootId { worker: 7, process: 0 },
         Fault::Unsubscribe { node: 0, worker: 7 },
         Fault::Raise { node: 0, worker: 7 },
         Fault::WorkerFlap { worker: 7, for_ms: 1 },
@@ -90,7 +90,7 @@ fn sizes_out_of_range_are_rejected_with_the_valid_range() {
     assert!(error(|plan| plan.workers = 5_000).contains("workers is 5000: set 1 to 4096"));
     assert!(error(|plan| plan.ops_per_min = 0).contains("ops_per_min is 0"));
     assert!(error(|plan| plan.hash_bits = 65).contains("hash_bits is 65: set 1 to 64"));
-    assert!(error(|plan| plan.sizes.lives = 5).contains("sizes.lives is 5: set 6 to"));
+    assert!(error(|plan| plan.sizes.replica_ids = 5).contains("sizes.replica_ids is 5: set 6 to"));
     assert!(error(|plan| plan.offsets_ms = vec![0; 4]).contains("offsets_ms has 4 entries, but there are 5 nodes"));
     assert!(error(|plan| plan.starts_ms = vec![9_000; 5]).contains("starts_ms[0] is 9000, after faults_ms = 8000"));
     assert!(error(|plan| plan.network.break_chance = f64::NAN).contains("network.break_chance is NaN: set 0 to 1"));

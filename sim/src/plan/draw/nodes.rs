@@ -3,7 +3,7 @@
 
 use crate::plan::{Broken, Defect, Fault, Plan, Random, Slow};
 
-/// Jumps of decades in milliseconds: to the year 2106, and by half of the range of a stamp.
+/// Jumps of decades in milliseconds: to the year 2106, and by half of the range of a timestamp.
 const FAR_MS: [i64; 2] = [4_294_967_296_000 - 1_764_000_000_000, 1 << 47];
 
 impl Plan {

@@ -16,7 +16,7 @@ impl Plan {
         }
         if let Some(mut random) = self.random_if("tokens", 0.5) {
             let (at_ms, worker, process) = (self.moment(&mut random), random.index(self.workers), random.below(3));
-            self.event(at_ms, Fault::WorkerOldToken { worker, process });
+            self.event(at_ms, Fault::WorkerOldBootId { worker, process });
         }
         if let Some(mut random) = self.random_if("token-flaps", 0.5) {
             let (at_ms, worker) = (self.moment(&mut random), random.index(self.workers));

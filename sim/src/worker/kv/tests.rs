@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use covey::ingest::{Decoded, Event, ExtraKey, Medium, decode};
+use covey::kv_events::{Decoded, Event, ExtraKey, Medium, decode};
 use covey_crdt::hash::BlockHash;
 use covey_crdt::lane::Tier;
 use covey_mesh::input::MonoTime;

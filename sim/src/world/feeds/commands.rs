@@ -1,18 +1,18 @@
-//! Outputs of nodes that concern ingesters: roles, transfers of state, changes of feeds and incarnations.
+//! Outputs of nodes that concern subscribers: roles, transfers of state, changes of feeds and incarnations.
 //!
-//! Not here: the ingesters' connections (`readers`).
+//! Not here: the subscribers' connections (`subscribers`).
 
 use bytes::Bytes;
-use covey::ingest::intake::{Input as In, Intake, IntakeConfig};
+use covey::kv_events::subscriber::{Input as In, Subscriber, SubscriberConfig};
 use covey_crdt::change::{Change, FeedView};
 use covey_crdt::hash::HashKey;
-use covey_crdt::id::{LifeId, ModelName, WorkerId};
+use covey_crdt::id::{ReplicaId, ModelName, WorkerId};
 use covey_mesh::feed::Role;
 use covey_mesh::input::{Input, Local};
 use covey_mesh::output::FeedCommand;
 
 use super::super::World;
-use super::{Reader, Signal, Task};
+use super::{SimSubscriber, Signal, Task};
 
 /// Time between a subscription request and the subscription in microseconds.
 const CONNECT_US: (u64, u64) = (2_000, 400_000);
@@ -30,8 +30,8 @@ impl World {
         self.handle(node, Input::Local(Local::CanReadEvents { worker, can: true }));
     }
 
-    /// Starts the ingesters of a copied node. It has their roles already.
-    pub(in crate::world) fn start_readers(&mut self, node: usize) {
+    /// Starts the subscribers of a copied node. It has their roles already.
+    pub(in crate::world) fn start_subscribers(&mut self, node: usize) {
         for number in 0..self.engines.len() {
             let worker = self.traffic.worker(number);
             let role = self.slots[node].node.as_ref().map_or(Role::Off, |node| node.feed_role(&worker));
@@ -41,12 +41,12 @@ impl World {
         }
     }
 
-    /// Reports the new life of a gateway to its ingesters.
-    pub(in crate::world) fn change_reader_life(&mut self, node: usize, life: LifeId) {
+    /// Reports the new replica ID of a gateway to its subscribers.
+    pub(in crate::world) fn change_subscriber_replica_id(&mut self, node: usize, replica_id: ReplicaId) {
         let mono = self.mono(node);
         let Some(feeds) = &mut self.feeds else { return };
-        let readers = feeds.readers.values_mut().filter_map(|readers| readers.get_mut(&node));
-        readers.for_each(|reader| reader.ingester.handle(mono, In::Life(life)));
+        let subscribers = feeds.subscribers.values_mut().filter_map(|subscribers| subscribers.get_mut(&node));
+        subscribers.for_each(|subscriber| subscriber.inner.handle(mono, In::ReplicaId(replica_id)));
     }
 
     pub(in crate::world) fn feed_change(&mut self, node: usize, change: &Change) {
@@ -89,56 +89,56 @@ impl World {
         };
         let mono = self.mono(node);
         let Some(number) = self.traffic.number(&worker) else { return };
-        if let Some(reader) = self.feeds.as_mut().and_then(|feeds| feeds.reader(node, number)) {
-            reader.ingester.handle(mono, input);
-            self.take_ingester_outputs(node, number);
+        if let Some(subscriber) = self.feeds.as_mut().and_then(|feeds| feeds.subscriber(node, number)) {
+            subscriber.inner.handle(mono, input);
+            self.take_subscriber_outputs(node, number);
         }
     }
 
-    fn export(&mut self, node: usize, to: LifeId, worker: WorkerId) {
+    fn export(&mut self, node: usize, to: ReplicaId, worker: WorkerId) {
         let Some(number) = self.traffic.number(&worker) else { return };
-        let reader = self.feeds.as_mut().and_then(|feeds| feeds.reader(node, number));
-        let state = reader.and_then(|reader| reader.ingester.export()).map(Bytes::from);
+        let subscriber = self.feeds.as_mut().and_then(|feeds| feeds.subscriber(node, number));
+        let state = subscriber.and_then(|subscriber| subscriber.inner.export()).map(Bytes::from);
         if state.is_some() {
-            self.mark("hand-off");
+            self.increment_counter("hand-off");
         }
         self.handle(node, Input::Local(Local::HandOff { to, worker, state }));
     }
 
     /// Starts or stops reading the events of a worker.
     fn set_role(&mut self, node: usize, worker: &WorkerId, role: Role) {
-        let (Some(number), Some(life)) = (self.traffic.number(worker), self.lives[node]) else { return };
+        let (Some(number), Some(replica_id)) = (self.traffic.number(worker), self.replica_ids[node]) else { return };
         let mono = self.mono(node);
         let Some(feeds) = &mut self.feeds else { return };
         if !role.ingests() {
-            feeds.readers.entry(number).or_default().remove(&node);
+            feeds.subscribers.entry(number).or_default().remove(&node);
             return;
         }
-        if let Some(reader) = feeds.reader(node, number) {
-            reader.ingester.handle(mono, In::Role(role));
-            return self.take_ingester_outputs(node, number);
+        if let Some(subscriber) = feeds.subscriber(node, number) {
+            subscriber.inner.handle(mono, In::Role(role));
+            return self.take_subscriber_outputs(node, number);
         }
-        let mut ingester = Intake::new(IntakeConfig {
+        let mut inner = Subscriber::new(SubscriberConfig {
             worker: worker.clone(),
             model: ModelName::new("large").expect("a valid name"),
             key: HashKey::ZERO,
-            life,
+            replica_id,
             rank: None,
             has_replay: true,
         });
-        ingester.handle(mono, In::Role(role));
+        inner.handle(mono, In::Role(role));
         let replica = self.slots[node].node.as_ref().map(covey_mesh::node::Node::replica);
         if let Some(record) = replica.and_then(|replica| replica.record(worker)) {
-            ingester.handle(mono, In::Incarnation(record.incarnation.clone()));
+            inner.handle(mono, In::Incarnation(record.incarnation.clone()));
         }
-        ingester.handle(mono, In::Feed(replica.and_then(|replica| replica.feed(worker)).map(FeedView::of)));
+        inner.handle(mono, In::Feed(replica.and_then(|replica| replica.feed(worker)).map(FeedView::of)));
         feeds.connections += 1;
-        let reader =
-            Reader { ingester, connection: feeds.connections, is_connected: false, timer_us: None, last_us: 0 };
-        feeds.readers.entry(number).or_default().insert(node, reader);
+        let subscriber =
+            SimSubscriber { inner, connection: feeds.connections, is_connected: false, timer_us: None, last_us: 0 };
+        feeds.subscribers.entry(number).or_default().insert(node, subscriber);
         let wait_us = feeds.delivery.between(CONNECT_US.0, CONNECT_US.1);
         self.signal(self.now_us + wait_us, node, number, Signal::Connected);
         self.start_reports(node, number);
-        self.take_ingester_outputs(node, number);
+        self.take_subscriber_outputs(node, number);
     }
 }

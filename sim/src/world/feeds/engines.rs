@@ -1,9 +1,9 @@
 //! Engines: batches, restarts, replacements, replies to replay requests.
 //!
-//! Not here: the reading gateways (`readers`).
+//! Not here: the reading gateways (`subscribers`).
 
-use covey::ingest::Event as KvEvent;
-use covey::ingest::intake::{Batch, ReplayEnd};
+use covey::kv_events::Event as KvEvent;
+use covey::kv_events::subscriber::{Batch, ReplayEnd};
 use covey_crdt::id::WorkerId;
 use covey_mesh::input::{Input, Local};
 
@@ -29,10 +29,10 @@ impl World {
         let process = processes.len() as u64;
         let (seq, events) = processes.last_mut().expect("a process").step(&mut feeds.engine_steps);
         feeds.batches_us.entry(id).or_default().push(self.now_us);
-        let readers = feeds.readers.get(&worker).into_iter().flatten();
-        let readers: Vec<usize> = readers.filter(|(_, reader)| reader.is_connected).map(|(node, _)| *node).collect();
+        let subscribers = feeds.subscribers.get(&worker).into_iter().flatten();
+        let subscribers: Vec<usize> = subscribers.filter(|(_, subscriber)| subscriber.is_connected).map(|(node, _)| *node).collect();
         let mut deliveries = Vec::new();
-        for node in readers {
+        for node in subscribers {
             if feeds.delivery.chance(feeds.plan.loss) {
                 continue;
             }
@@ -49,21 +49,21 @@ impl World {
     }
 
     /// Starts an engine process with an empty cache.
-    pub(in crate::world) fn start_engine(&mut self, worker: usize, token: u64) {
+    pub(in crate::world) fn start_engine(&mut self, worker: usize, boot_id: u64) {
         let id = self.traffic.worker(worker);
         let Some(feeds) = &mut self.feeds else { return };
         feeds.batches_us.remove(&id);
         let processes = feeds.processes.entry(id).or_default();
-        let seed = (worker as u64 + 1) << 32 | token << 16 | processes.len() as u64;
-        processes.push(Cache::new(token, seed, feeds.plan.copies as usize, feeds.plan.kept as usize));
+        let seed = (worker as u64 + 1) << 32 | boot_id << 16 | processes.len() as u64;
+        processes.push(Cache::new(boot_id, seed, feeds.plan.copies as usize, feeds.plan.kept as usize));
     }
 
     /// Restarts the engine of a worker. Its subscriptions break.
     pub(in crate::world) fn restart_engine(&mut self, worker: usize) {
-        self.start_engine(worker, self.engines[worker].token());
+        self.start_engine(worker, self.engines[worker].boot_id());
         let Some(feeds) = &self.feeds else { return };
-        let readers: Vec<usize> = feeds.readers.get(&worker).into_iter().flatten().map(|(node, _)| *node).collect();
-        for node in readers {
+        let subscribers: Vec<usize> = feeds.subscribers.get(&worker).into_iter().flatten().map(|(node, _)| *node).collect();
+        for node in subscribers {
             let us = self.random.faults.below(20_000);
             self.signal(self.now_us + us, node, worker, Signal::ConnectionLost);
         }
@@ -72,8 +72,8 @@ impl World {
     /// Starts the engine of a worker that has replaced `old`.
     pub(in crate::world) fn replace_engine(&mut self, worker: usize, old: &WorkerId) {
         let Some(feeds) = &mut self.feeds else { return };
-        feeds.readers.remove(&worker);
-        self.start_engine(worker, self.engines[worker].token());
+        feeds.subscribers.remove(&worker);
+        self.start_engine(worker, self.engines[worker].boot_id());
         for node in 0..self.slots.len() {
             self.handle(node, Input::Local(Local::CanReadEvents { worker: old.clone(), can: false }));
             self.register_feed(node, worker);

@@ -1,19 +1,19 @@
-//! Engine events and the gateways that read them: subscriptions and replays with their faults, and the ingesters of each
+//! Engine events and the gateways that read them: subscriptions and replays with their faults, and the subscribers of each
 //! gateway.
 //!
-//! The ingester is the gateway's own code. Its sockets are replaced by delays and probabilities. Outputs of a node that
-//! concern ingesters are processed after the present event, so that no node handles two inputs at the same time.
+//! The subscriber is the gateway's own code. Its sockets are replaced by delays and probabilities. Outputs of a node that
+//! concern subscribers are processed after the present event, so that no node handles two inputs at the same time.
 //!
 //! Not here: the contents of caches (`caches`), their comparison with feeds (`invariants::i7_stored`).
 
 mod commands;
 mod engines;
 mod progress;
-mod readers;
+mod subscribers;
 
 use std::collections::{BTreeMap, VecDeque};
 
-use covey::ingest::intake::{Batch, Intake, ReplayEnd};
+use covey::kv_events::subscriber::{Batch, Subscriber, ReplayEnd};
 use covey_crdt::change::FeedView;
 use covey_crdt::hash::BlockHash;
 use covey_crdt::id::{Incarnation, WorkerId};
@@ -22,9 +22,9 @@ use covey_mesh::output::FeedCommand;
 use crate::caches::{Cache, any_chain};
 use crate::plan::{FeedPlan, Random};
 
-/// The ingester of a gateway for one worker.
-pub(super) struct Reader {
-    ingester: Intake,
+/// The subscriber of a gateway for one worker.
+pub(super) struct SimSubscriber {
+    inner: Subscriber,
     /// Number of the present connection. Events of earlier connections have no effect.
     connection: u64,
     is_connected: bool,
@@ -33,7 +33,7 @@ pub(super) struct Reader {
     last_us: u64,
 }
 
-/// Something that happens to a reader.
+/// Something that happens to a subscriber.
 #[derive(Clone, Debug)]
 pub(super) enum Signal {
     Connected,
@@ -60,9 +60,9 @@ impl Signal {
     }
 }
 
-/// A signal for a reader.
+/// A signal for a subscriber.
 #[derive(Clone, Debug)]
-pub(super) struct ReaderEvent {
+pub(super) struct SubscriberSignal {
     pub(super) node: usize,
     /// Number of the gateway's process.
     pub(super) start: u64,
@@ -71,22 +71,22 @@ pub(super) struct ReaderEvent {
     pub(super) signal: Signal,
 }
 
-/// An output of a node that concerns its ingesters.
+/// An output of a node that concerns its subscribers.
 pub(super) enum Task {
     Command(FeedCommand),
     Feed(WorkerId, Option<FeedView>),
     Incarnation(WorkerId, Incarnation),
 }
 
-/// All engine events and readers.
+/// All engine events and subscribers.
 pub(super) struct Feeds {
     plan: FeedPlan,
     /// Caches of all processes of each engine, also of replaced workers. The last one is the present process.
     processes: BTreeMap<WorkerId, Vec<Cache>>,
     /// Times of the batches of the present process of each engine.
     batches_us: BTreeMap<WorkerId, Vec<u64>>,
-    /// Readers by worker and gateway.
-    readers: BTreeMap<usize, BTreeMap<usize, Reader>>,
+    /// Subscribers by worker and gateway.
+    subscribers: BTreeMap<usize, BTreeMap<usize, SimSubscriber>>,
     tasks: VecDeque<(usize, Task)>,
     connections: u64,
     engine_steps: Random,
@@ -100,7 +100,7 @@ impl Feeds {
             plan,
             processes: BTreeMap::new(),
             batches_us: BTreeMap::new(),
-            readers: BTreeMap::new(),
+            subscribers: BTreeMap::new(),
             tasks: VecDeque::new(),
             connections: 0,
             engine_steps: Random::new(seed, "engine steps"),
@@ -119,8 +119,8 @@ impl Feeds {
         any_chain(&mut self.lookups)
     }
 
-    fn reader(&mut self, node: usize, worker: usize) -> Option<&mut Reader> {
-        self.readers.get_mut(&worker)?.get_mut(&node)
+    fn subscriber(&mut self, node: usize, worker: usize) -> Option<&mut SimSubscriber> {
+        self.subscribers.get_mut(&worker)?.get_mut(&node)
     }
 
     /// Returns the cache of the present process of a worker.
@@ -133,11 +133,11 @@ impl Feeds {
         self.batches_us.get(worker)?.get(usize::try_from(position.checked_sub(1)?).ok()?).copied()
     }
 
-    /// Returns the arrival time of the next message for a reader.
+    /// Returns the arrival time of the next message for a subscriber.
     fn arrival_us(&mut self, now_us: u64, node: usize, worker: usize) -> u64 {
         let delay_us = self.plan.delay_ms * 1_000 + self.delivery.below(self.plan.jitter_ms * 1_000 + 1) + 100;
-        let Some(reader) = self.reader(node, worker) else { return now_us + delay_us };
-        reader.last_us = (now_us + delay_us).max(reader.last_us + 1);
-        reader.last_us
+        let Some(subscriber) = self.subscriber(node, worker) else { return now_us + delay_us };
+        subscriber.last_us = (now_us + delay_us).max(subscriber.last_us + 1);
+        subscriber.last_us
     }
 }

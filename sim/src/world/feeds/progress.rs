@@ -10,14 +10,14 @@ use super::super::checks::INCARNATIONS_MAX;
 use crate::invariants::{EngineStates, ExactClaim};
 
 impl World {
-    /// Returns the ingesters that report an exact state, and the caches of all engines.
+    /// Returns the subscribers that report an exact state, and the caches of all engines.
     pub(in crate::world) fn claims_and_engines(&self) -> (Vec<ExactClaim>, EngineStates<'_>) {
         let Some(feeds) = &self.feeds else { return (Vec::new(), EngineStates::default()) };
-        let readers = feeds.readers.iter().flat_map(|(worker, readers)| readers.iter().map(move |of| (*worker, of)));
-        let claims = readers.filter(|(_, (_, reader))| reader.ingester.state().health == FeedHealth::Exact);
-        let claims = claims.filter_map(|(worker, (node, reader))| {
-            let key = reader.ingester.key()?;
-            let blocks = reader.ingester.cache().contents().iter().flat_map(|net| net.added_blocks()).collect();
+        let subscribers = feeds.subscribers.iter().flat_map(|(worker, subscribers)| subscribers.iter().map(move |of| (*worker, of)));
+        let claims = subscribers.filter(|(_, (_, subscriber))| subscriber.inner.state().health == FeedHealth::Exact);
+        let claims = claims.filter_map(|(worker, (node, subscriber))| {
+            let key = subscriber.inner.key()?;
+            let blocks = subscriber.inner.cache().contents().iter().flat_map(|net| net.added_blocks()).collect();
             let name = self.slots[*node].name.to_string();
             Some(ExactClaim { name, worker: self.traffic.worker(worker), key, blocks })
         });
@@ -25,24 +25,24 @@ impl World {
         (claims.collect(), EngineStates::new(engines))
     }
 
-    /// Describes the readers of a worker.
-    fn describe_readers(&self, worker: usize) -> Vec<String> {
+    /// Describes the subscribers of a worker.
+    fn describe_subscribers(&self, worker: usize) -> Vec<String> {
         let id = self.traffic.worker(worker);
-        let readers = self.feeds.iter().filter_map(|feeds| feeds.readers.get(&worker)).flatten();
-        let describe = |(node, reader): (&usize, &super::Reader)| {
-            let (slot, ingester) = (&self.slots[*node], &reader.ingester);
+        let subscribers = self.feeds.iter().filter_map(|feeds| feeds.subscribers.get(&worker)).flatten();
+        let describe = |(node, subscriber): (&usize, &super::SimSubscriber)| {
+            let (slot, inner) = (&self.slots[*node], &subscriber.inner);
             let role = slot.node.as_ref().map_or(Role::Off, |node| node.feed_role(&id));
-            let (phase, key) = (ingester.state().health, ingester.key().map(|key| (key.generation, key.position)));
+            let (phase, key) = (inner.state().health, inner.key().map(|key| (key.generation, key.position)));
             format!("{} {role:?} {phase:?} {key:?}", slot.name)
         };
-        readers.map(describe).collect()
+        subscribers.map(describe).collect()
     }
 
     /// Returns a description of a feed that is not up to date after the faults, or an empty text.
     pub(in crate::world) fn outdated_feed(&self) -> String {
         let Some(feeds) = &self.feeds else { return String::new() };
         for (worker, engine) in self.engines.iter().enumerate() {
-            // Gateways ignore tokens that change too often.
+            // Gateways ignore boot IDs that change too often.
             if engine.is_disturbed || engine.incarnations() > INCARNATIONS_MAX {
                 continue;
             }
@@ -53,8 +53,8 @@ impl World {
                 let feed = node.replica().feed(&id);
                 if feed.is_none_or(|feed| feed.key.position != cache.position() || !feed.is_last) {
                     let at = feed.map(|feed| (feed.key.generation, feed.key.position, feed.is_last));
-                    let (name, position, readers) = (&slot.name, cache.position(), self.describe_readers(worker));
-                    return format!("{name} has the feed of {id} at {at:?}, not at {position}; readers: {readers:?}");
+                    let (name, position, subscribers) = (&slot.name, cache.position(), self.describe_subscribers(worker));
+                    return format!("{name} has the feed of {id} at {at:?}, not at {position}; subscribers: {subscribers:?}");
                 }
                 let sets = feed.into_iter().flat_map(|feed| feed.lanes());
                 if !sets.flat_map(|(_, set)| set.blocks(node.replica().chains())).all(|block| held.contains(&block)) {

@@ -38,12 +38,12 @@ pub(super) fn compare(before: &[Reading; 2], after: &[Reading; 2]) -> DiffReport
 /// Returns the logs of which `behind` has applied fewer ops than `ahead` had before.
 fn missing_ops(ahead: &Reading, behind: &Reading) -> impl Iterator<Item = LogDiff> {
     ahead.last.logs.iter().filter_map(|log| {
-        let row = behind.first.logs.iter().find(|row| row.life == log.life);
+        let row = behind.first.logs.iter().find(|row| row.replica_id == log.replica_id);
         let missing = log.seq.checked_sub(row.map_or(0, |row| row.seq)).filter(|missing| *missing > 0)?;
         let arrived = row.map_or(0, |row| row.held);
         Some(LogDiff {
             behind: behind.last.name.clone(),
-            writer: log.name.clone().or_else(|| row?.name.clone()).unwrap_or_else(|| log.life.to_string()),
+            writer: log.name.clone().or_else(|| row?.name.clone()).unwrap_or_else(|| log.replica_id.to_string()),
             missing,
             arrived,
             since_ms: row.and_then(|row| row.gap_ms),
@@ -54,13 +54,13 @@ fn missing_ops(ahead: &Reading, behind: &Reading) -> impl Iterator<Item = LogDif
 
 fn part_diff((worker, rank, holder): &PartName, after: &[Reading; 2], class: Difference) -> PartDiff {
     let parts = after.each_ref().map(|reading| reading.parts.get(&(worker.clone(), *rank, *holder)));
-    let floors = parts.map(|part| part.and_then(|part| part.floor));
+    let watermarks = parts.map(|part| part.and_then(|part| part.watermark));
     let is_explained_by_ops = matches!(class, Difference::Lag | Difference::Held);
     PartDiff {
         worker: if *rank == 0 { worker.clone() } else { format!("{worker}#{rank}") },
         model: parts.iter().flatten().find_map(|part| part.model.clone()),
         blocks: parts.map(|part| part.map_or(0, |part| part.blocks)),
-        class: if is_explained_by_ops && floors[0] != floors[1] { Difference::Cut } else { class },
+        class: if is_explained_by_ops && watermarks[0] != watermarks[1] { Difference::Cut } else { class },
     }
 }
 
@@ -69,7 +69,7 @@ fn gateway_row(reading: &Reading) -> GatewayRow {
     GatewayRow {
         admin: reading.admin.clone(),
         name: reading.last.name.clone(),
-        life: reading.last.life,
+        replica_id: reading.last.replica_id,
         phase: reading.last.phase,
         ops: reading.last.logs.iter().fold(0, |sum, log| log.seq.saturating_add(sum)),
         holders: holders().count(),

@@ -5,7 +5,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use covey_mesh::inspection::{FloorRow, Hex64, Hex128, Moment, StatePage};
+use covey_mesh::inspection::{WatermarkRow, Hex64, Hex128, Moment, StatePage};
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 
 use crate::admin::client::{AdminClient, ToolError};
@@ -22,7 +22,7 @@ pub(super) struct Part {
     pub(super) model: Option<String>,
     pub(super) digest: Hex128,
     pub(super) blocks: u64,
-    pub(super) floor: Option<FloorRow>,
+    pub(super) watermark: Option<WatermarkRow>,
 }
 
 /// State of a gateway.
@@ -51,8 +51,8 @@ impl Reading {
             self.parts.insert((worker.name.clone(), worker.rank, None), record);
             for holder in worker.holders {
                 let name = (worker.name.clone(), worker.rank, Some(holder.id));
-                let (model, floor) = (Some(holder.model), holder.floor);
-                self.parts.insert(name, Part { model, digest: holder.digest, blocks: holder.blocks, floor });
+                let (model, watermark) = (Some(holder.model), holder.watermark);
+                self.parts.insert(name, Part { model, digest: holder.digest, blocks: holder.blocks, watermark });
             }
         }
     }

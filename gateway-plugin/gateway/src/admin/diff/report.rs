@@ -7,7 +7,7 @@ use covey_mesh::status::Phase;
 use serde::{Deserialize, Serialize};
 
 use crate::admin::printable::printable_report;
-use crate::frame::phase_name;
+use crate::status::phase_name;
 
 /// Largest number of differences in the text. The JSON contains all of them.
 const LISTED_MAX: usize = 40;
@@ -19,8 +19,8 @@ pub struct GatewayRow {
     pub admin: String,
     /// Name of the gateway.
     pub name: String,
-    /// Its life.
-    pub life: Hex128,
+    /// Its replica ID.
+    pub replica_id: Hex128,
     /// Phase of its replica.
     pub phase: Phase,
     /// Ops applied, over all logs.
@@ -36,7 +36,7 @@ pub struct GatewayRow {
 pub struct LogDiff {
     /// Name of the gateway that is missing the ops.
     pub behind: String,
-    /// Name of the gateway that wrote the ops, or its life if the name is unknown.
+    /// Name of the gateway that wrote the ops, or its replica ID if the name is unknown.
     pub writer: String,
     /// Number of missing ops.
     pub missing: u64,
@@ -101,7 +101,7 @@ impl DiffReport {
             let phase = phase_name(*phase);
             let _ = writeln!(out, "{name} at {admin}: {phase}, {ops} ops, {holders} holders, {blocks} blocks");
         }
-        if report.gateways[0].life == report.gateways[1].life {
+        if report.gateways[0].replica_id == report.gateways[1].replica_id {
             let _ = writeln!(out, "both addresses belong to the same gateway");
         }
         for LogDiff { behind, writer, missing, arrived, since_ms, class } in &report.logs {

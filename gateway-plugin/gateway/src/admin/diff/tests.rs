@@ -5,9 +5,9 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use covey_crdt::hash::BlockHash;
-use covey_crdt::id::{GatewayName, Incarnation, LifeId, ModelName, Token, WorkerId};
+use covey_crdt::id::{GatewayName, Incarnation, ReplicaId, ModelName, BootId, WorkerId};
 use covey_crdt::keyspace::{HashKeyId, Keyspace, Unit};
-use covey_crdt::stamp::WallMs;
+use covey_crdt::timestamp::WallMs;
 use covey_mesh::input::{Input, Link, Local, MonoTime};
 use covey_mesh::inspection::{Difference, Page, Query, StatePage};
 use covey_mesh::node::{Node, NodeConfig};
@@ -20,7 +20,7 @@ const EPOCH_MS: u64 = 1_764_000_000_000;
 
 struct Two {
     nodes: [Node; 2],
-    frames: VecDeque<(usize, Bytes)>,
+    snapshots: VecDeque<(usize, Bytes)>,
     now_ms: u64,
     is_cut: bool,
 }
@@ -35,7 +35,7 @@ fn config(name: &str) -> NodeConfig {
         cluster: "test".to_owned(),
         key_id: HashKeyId(0),
         block_bytes: 256,
-        placement_idle_ms: 3_600_000,
+        placement_ttl_ms: 3_600_000,
         expect_peers: true,
     }
 }
@@ -43,9 +43,9 @@ fn config(name: &str) -> NodeConfig {
 impl Two {
     /// Returns two connected, clean nodes with a worker.
     fn new() -> Self {
-        let node = |nth: u128, name| Node::new(config(name), LifeId(nth), 7, MonoTime::default(), WallMs(EPOCH_MS));
+        let node = |nth: u128, name| Node::new(config(name), ReplicaId(nth), 7, MonoTime::default(), WallMs(EPOCH_MS));
         let nodes = [node(1, "one"), node(2, "other")];
-        let mut two = Self { nodes, frames: VecDeque::new(), now_ms: 0, is_cut: false };
+        let mut two = Self { nodes, snapshots: VecDeque::new(), now_ms: 0, is_cut: false };
         two.reconnect();
         two.run(3_000);
         assert!(two.nodes.iter().all(|node| node.phase() == Phase::Clean));
@@ -54,13 +54,13 @@ impl Two {
         two
     }
 
-    /// Replaces the link after frames were lost.
+    /// Replaces the link after snapshots were lost.
     fn reconnect(&mut self) {
-        self.frames.clear();
+        self.snapshots.clear();
         for link in [Link::Down, Link::Up] {
             self.is_cut = false;
-            self.feed(0, Input::Link(link(LifeId(2))));
-            self.feed(1, Input::Link(link(LifeId(1))));
+            self.feed(0, Input::Link(link(ReplicaId(2))));
+            self.feed(1, Input::Link(link(ReplicaId(1))));
         }
     }
 
@@ -70,7 +70,7 @@ impl Two {
             if let Output::Send { bytes, .. } = output
                 && !self.is_cut
             {
-                self.frames.push_back((1 - nth, bytes));
+                self.snapshots.push_back((1 - nth, bytes));
             }
         }
     }
@@ -78,8 +78,8 @@ impl Two {
     fn run(&mut self, ms: u64) {
         for _ in 0..ms {
             self.now_ms += 1;
-            for (to, bytes) in std::mem::take(&mut self.frames) {
-                self.feed(to, Input::Received { from: LifeId(2 - to as u128), bytes });
+            for (to, bytes) in std::mem::take(&mut self.snapshots) {
+                self.feed(to, Input::Received { from: ReplicaId(2 - to as u128), bytes });
             }
             self.feed(0, Input::Elapsed);
             self.feed(1, Input::Elapsed);
@@ -91,10 +91,10 @@ impl Two {
         record.map_or_else(Incarnation::unknown, |record| record.incarnation.clone())
     }
 
-    fn probe(&mut self, nth: usize, token: &str) {
-        let token = Token::new(token).expect("a token");
+    fn probe(&mut self, nth: usize, boot_id: &str) {
+        let boot_id = BootId::new(boot_id).expect("a boot ID");
         let started_at = self.incarnation(nth);
-        let probed = Local::Probed { worker: worker(), started_at, token, capacity_tokens: Some(1_000_000) };
+        let probed = Local::Probed { worker: worker(), started_at, boot_id, capacity_tokens: Some(1_000_000) };
         self.feed(nth, Input::Local(probed));
     }
 
@@ -205,7 +205,7 @@ fn a_lost_update_is_found_while_other_holders_change() {
 }
 
 #[test]
-fn a_floor_that_only_one_gateway_has_is_a_cut() {
+fn a_watermark_that_only_one_gateway_has_is_a_cut() {
     let mut two = Two::new();
     two.place("m", 1, 9);
     two.run(100);

@@ -16,7 +16,7 @@ fn decision(gateway: &str, decision: &DecisionShown) -> String {
     let attempt = if decision.attempt > 1 { format!(", attempt {}", decision.attempt) } else { String::new() };
     let mut rows = vec![
         ("request", format!("{}, decided by {gateway} {age} ago{attempt}", decision.request_id)),
-        ("worker", format!("{worker}, selected by policy {policy}{}", leg_text(&decision.leg))),
+        ("worker", format!("{worker}, selected by policy {policy}{}", role_text(&decision.role))),
         ("reason", format!("{} ({reason})", reason_text(decision))),
         ("coverage", format!("{} ({outcome})", coverage_text(outcome))),
     ];
@@ -66,8 +66,8 @@ fn candidates(decision: &DecisionShown) -> String {
     out
 }
 
-fn leg_text(leg: &str) -> &'static str {
-    match leg {
+fn role_text(role: &str) -> &'static str {
+    match role {
         "prefill" => ", to compute the prompt",
         "decode" => ", to generate the response",
         "encode" => ", to encode images, audio and video",
@@ -85,22 +85,22 @@ fn reason_text(decision: &DecisionShown) -> &'static str {
         "session" if decision.policy == "sticky" => "the session key selects it",
         "session" => "it is the worker of the session, and no other one was better",
         "prefix" => "the first blocks of the prompt select it",
-        "home" => "some gateways cannot be reached, and without coverage all gateways send this prompt there",
+        "fallback" => "some gateways cannot be reached, and without coverage all gateways send this prompt there",
         _ => "unknown to this version of the command",
     }
 }
 
 fn coverage_text(outcome: &str) -> &'static str {
     match outcome {
-        "hit" => "it has the beginning of the prompt cached",
-        "miss" => "only other workers have the beginning of the prompt cached",
-        "none" => "no worker has the beginning of the prompt cached",
+        "hit" => "it has a prefix of the prompt cached",
+        "miss" => "only other workers have a prefix of the prompt cached",
+        "none" => "no worker has a prefix of the prompt cached",
         "unscorable" => "not usable: only unavailable workers have the prompt cached, or it has no text",
         "too_short" => "not used: the prompt is shorter than a block",
         "stale" => "not used: the mesh thread did not respond, or the replica was incomplete (see covey status)",
         "clock" => "outdated: the clock of the gateway is wrong (see covey status)",
         "sticky" => "not used by this policy",
-        "off" => "not used because of the setting policy or influence",
+        "off" => "not used because of the setting policy or routing_mode",
         _ => "unknown to this version of the command",
     }
 }

@@ -1,4 +1,4 @@
-//! Metrics of the network driver: frames, connection attempts, queues, membership, new lives.
+//! Metrics of the network driver: frames, connection attempts, queues, membership, new replica IDs.
 //!
 //! Not here: connections with single peers (`peers`).
 
@@ -16,7 +16,7 @@ pub(super) fn write(page: &mut Page<'_>, net: &NetSnapshot) -> Result<(), Error>
     let restarts = [
         ("panicked", net.restarts_panicked),
         ("stalled", net.restarts_stalled),
-        ("new_life", net.new_lives),
+        ("new_replica_id", net.new_replica_ids),
         ("failed", net.restarts_failed),
     ];
     page.counters(names::RESTARTS, "reason", restarts)?;

@@ -94,8 +94,8 @@ fn workers(page: &mut Page<'_>, gateway: &Gateway) -> Result<(), Error> {
     coverage(page, gateway, &named().collect::<Vec<_>>())?;
     let loads: Vec<_> = named().map(|(id, worker)| (id, plugin.own_load(&worker.id))).collect();
     page.gauges(names::WORKER_REQUESTS, "worker", loads.iter().map(|(id, load)| (*id, f64::from(load.requests))))?;
-    let unseen = named().map(|(id, worker)| (id, f64::from(plugin.unseen_load(&worker.id).requests)));
-    page.gauges(names::WORKER_UNSEEN, "worker", unseen)?;
+    let external_load = named().map(|(id, worker)| (id, f64::from(plugin.external_load(&worker.id).requests)));
+    page.gauges(names::WORKER_EXTERNAL_LOAD, "worker", external_load)?;
     page.gauges(names::WORKER_QUEUED, "worker", loads.iter().map(|(id, load)| (*id, load.queued_tokens as f64)))
 }
 
@@ -109,7 +109,7 @@ fn coverage(page: &mut Page<'_>, gateway: &Gateway, named: &[(&str, &Arc<Worker>
     };
     page.gauges(names::WORKER_BLOCKS, "worker", each(|summary| Some(summary.blocks)))?;
     let seconds = |(id, ms)| (id, ms / 1e3);
-    page.gauges(names::WORKER_FLOOR, "worker", each(|summary| summary.floor_ms).map(seconds))?;
+    page.gauges(names::WORKER_WATERMARK, "worker", each(|summary| summary.watermark_ms).map(seconds))?;
     page.gauges(names::WORKER_NEWEST, "worker", each(|summary| summary.newest_ms).map(seconds))
 }
 

@@ -9,10 +9,10 @@ use covey_mesh::status::{Phase, Status};
 
 use super::page::{Page, flag};
 use crate::admin::names::{self, Named};
-use crate::frame::{MeshFrame, SILENT_MS_MAX, Verdict, phase_name, verdict};
-use covey::plugin::{DELAY_BOUNDS_MS, NotesSnapshot};
+use crate::status::{MeshSnapshot, SILENT_MS_MAX, Verdict, phase_name, verdict};
+use covey::plugin::{DELAY_BOUNDS_MS, MeshEventCounts};
 
-/// Kinds of notes that have a counter without labels.
+/// Kinds of mesh events that have a counter without labels.
 const COUNTED: [(Named, &str); 12] = [
     (names::PEERS_REFUSED, "other_cluster"),
     (names::MISMATCHES, "digest_mismatch"),
@@ -28,7 +28,7 @@ const COUNTED: [(Named, &str); 12] = [
     (names::FEED_FETCHED, "fetched_feed_bytes"),
 ];
 
-/// Kinds of notes that are values of labels below, or that the driver counts. All other kinds are values of one counter.
+/// Kinds of mesh events that are values of labels below, or that the driver counts. All other kinds are values of one counter.
 const LABELLED: [&str; 13] = [
     "applied",
     "duplicate_ops",
@@ -46,29 +46,29 @@ const LABELLED: [&str; 13] = [
 ];
 
 /// Writes verdict and replica. `silent` is the age of the status. The verdict is that of the dashboard, which includes reports of
-/// other gateways. Before the first frame, it is that of the status.
+/// other gateways. Before the first snapshot, it is that of the status.
 pub(super) fn write(
     page: &mut Page<'_>,
     status: &Status,
     silent: Duration,
-    frame: Option<&MeshFrame>,
+    snapshot: Option<&MeshSnapshot>,
 ) -> Result<(), Error> {
     let silent_ms = u64::try_from(silent.as_millis()).unwrap_or(u64::MAX);
     let now_ms = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_millis();
-    let is_old = |frame: &MeshFrame| now_ms.saturating_sub(u128::from(frame.t_ms)) > u128::from(SILENT_MS_MAX);
-    let verdict = match frame {
-        Some(frame) if silent_ms > SILENT_MS_MAX || is_old(frame) => Verdict::Unknown,
-        Some(frame) => Verdict::of_name(&frame.verdict.word),
+    let is_old = |snapshot: &MeshSnapshot| now_ms.saturating_sub(u128::from(snapshot.t_ms)) > u128::from(SILENT_MS_MAX);
+    let verdict = match snapshot {
+        Some(snapshot) if silent_ms > SILENT_MS_MAX || is_old(snapshot) => Verdict::Unknown,
+        Some(snapshot) => Verdict::of_name(&snapshot.verdict.word),
         None => verdict(status, silent_ms).0,
     };
     page.one_of(names::VERDICT, "word", Verdict::ALL.map(|each| (each.name(), each == verdict)))?;
     if verdict != Verdict::Unknown {
         page.gauge(names::CONVERGED, flag(verdict == Verdict::Converged))?;
     }
-    if let Some(ms) = frame.and_then(|frame| frame.verdict.converged_ms) {
+    if let Some(ms) = snapshot.and_then(|snapshot| snapshot.verdict.converged_ms) {
         page.gauge(names::LAST_CONVERGED, ms as f64 / 1e3)?;
     }
-    let groups = frame.and_then(|frame| frame.gateways.iter().filter_map(|gateway| gateway.group).max());
+    let groups = snapshot.and_then(|snapshot| snapshot.gateways.iter().filter_map(|gateway| gateway.group).max());
     if let Some(last) = groups.filter(|_| verdict != Verdict::Unknown) {
         page.gauge(names::STATE_GROUPS, f64::from(last) + 1.0)?;
     }
@@ -91,7 +91,7 @@ fn replica(page: &mut Page<'_>, status: &Status) -> Result<(), Error> {
         (names::BLOCKS, status.blocks),
         (names::OPS_HELD, status.ops_held),
         (names::LOG_BYTES, status.log_bytes),
-        (names::LIVES, status.lives),
+        (names::REPLICA_IDS, status.replica_ids),
         (names::NAME_SHARED, u64::from(status.shares_name)),
         (names::REPAIRING, u64::from(status.repairing)),
     ] {
@@ -101,10 +101,10 @@ fn replica(page: &mut Page<'_>, status: &Status) -> Result<(), Error> {
 }
 
 /// Writes the counters of events since the process started.
-pub(super) fn events(page: &mut Page<'_>, notes: &NotesSnapshot) -> Result<(), Error> {
-    let of = |kind: &str| notes.of(kind, "");
+pub(super) fn events(page: &mut Page<'_>, mesh_events: &MeshEventCounts) -> Result<(), Error> {
+    let of = |kind: &str| mesh_events.of(kind, "");
     let by_reason = |of: &'static str| {
-        notes.counts.iter().filter(move |(kind, ..)| *kind == of).map(|(_, reason, count)| (*reason, *count))
+        mesh_events.counts.iter().filter(move |(kind, ..)| *kind == of).map(|(_, reason, count)| (*reason, *count))
     };
     for (named, kind) in COUNTED {
         page.counter(named, of(kind))?;
@@ -120,23 +120,23 @@ pub(super) fn events(page: &mut Page<'_>, notes: &NotesSnapshot) -> Result<(), E
         [("request", "repair_request_bytes"), ("reply", "repair_reply_bytes"), ("content", "repair_content_bytes")];
     page.counters(names::REPAIR_BYTES, "part", parts.map(|(part, kind)| (part, of(kind))))?;
     let is_other = |of: &str| !LABELLED.contains(&of) && !COUNTED.iter().any(|(_, kind)| *kind == of);
-    let others = notes.counts.iter().filter(|(kind, ..)| is_other(kind)).copied();
-    page.counters_by_two(names::NOTES, ["what", "why"], others)?;
+    let others = mesh_events.counts.iter().filter(|(kind, ..)| is_other(kind)).copied();
+    page.counters_by_two(names::MESH_EVENTS, ["what", "why"], others)?;
     let bounds = DELAY_BOUNDS_MS.iter().map(|ms| *ms as f64 / 1e3).chain([f64::INFINITY]);
-    let buckets: Vec<(f64, u64)> = bounds.zip(notes.delays).collect();
-    page.histogram(names::PROPAGATION, notes.delay_ms_sum as f64 / 1e3, notes.delays.iter().sum(), &buckets)
+    let buckets: Vec<(f64, u64)> = bounds.zip(mesh_events.delays).collect();
+    page.histogram(names::PROPAGATION, mesh_events.delay_ms_sum as f64 / 1e3, mesh_events.delays.iter().sum(), &buckets)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use covey::plugin::Notes;
+    use covey::plugin::MeshEventCounters;
 
     #[test]
-    fn all_listed_kinds_of_notes_exist() {
-        let notes = Notes::default().snapshot();
+    fn all_listed_kinds_of_events_exist() {
+        let mesh_events = MeshEventCounters::default().snapshot();
         for kind in COUNTED.iter().map(|(_, kind)| kind).chain(&LABELLED) {
-            assert!(notes.counts.iter().any(|(known, ..)| known == kind), "there are no notes of the kind {kind}");
+            assert!(mesh_events.counts.iter().any(|(known, ..)| known == kind), "there are no mesh events of the kind {kind}");
         }
     }
 }

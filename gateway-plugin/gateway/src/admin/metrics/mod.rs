@@ -17,23 +17,23 @@ use std::sync::Arc;
 use covey_mesh::status::Status;
 
 use super::names;
-use crate::frame::MeshFrame;
+use crate::status::MeshSnapshot;
 use crate::server::Gateway;
 
 /// Returns all metrics as OpenMetrics text.
-pub(super) fn text(gateway: &Arc<Gateway>, status: Arc<Status>, frame: Option<Arc<MeshFrame>>) -> String {
+pub(super) fn text(gateway: &Arc<Gateway>, status: Arc<Status>, snapshot: Option<Arc<MeshSnapshot>>) -> String {
     let gateway = Arc::clone(gateway);
     page::written(move |page| {
         let (silent, net) = (gateway.mesh().silent_for(), gateway.mesh().metrics());
         gateway::write(page, &gateway)?;
         predictions::write(page, &gateway)?;
         page.gauge(names::ENABLED, page::flag(gateway.covey().config().mesh.net.is_some()))?;
-        mesh::write(page, &status, silent, frame.as_deref())?;
+        mesh::write(page, &status, silent, snapshot.as_deref())?;
         peers::write(page, &status, &net.links, silent)?;
         let view = gateway.mesh().view();
         let feeds = view.gateways.first().into_iter().flat_map(|own| own.feeds.values());
         feeds::write(page, &feeds.map(|feed| (feed.value.role, feed.value.report)).collect::<Vec<_>>())?;
-        mesh::events(page, &gateway.plugin().notes())?;
+        mesh::events(page, &gateway.plugin().mesh_events())?;
         driver::write(page, &net)
     })
 }
@@ -61,12 +61,12 @@ mod tests {
     use covey_mesh::status::{PeerStatus, Phase};
 
     use super::*;
-    use crate::frame::{GatewayView, VerdictView};
+    use crate::status::{GatewayView, VerdictView};
 
-    fn text(status: &Status, age: Duration, frame: Option<MeshFrame>) -> String {
+    fn text(status: &Status, age: Duration, snapshot: Option<MeshSnapshot>) -> String {
         let status = status.clone();
         page::written(move |page| {
-            mesh::write(page, &status, age, frame.as_ref())?;
+            mesh::write(page, &status, age, snapshot.as_ref())?;
             peers::write(page, &status, &[], age)
         })
     }
@@ -79,9 +79,9 @@ mod tests {
         let of = |text: &str| Some(text.to_owned());
         let peer = PeerStatus {
             name: "b".to_owned(),
-            life: "bb".to_owned(),
+            replica_id: "bb".to_owned(),
             linked: true,
-            heard_ms: Some(100),
+            last_seen_ms: Some(100),
             phase: Some(Phase::Clean),
             digest: of("d"),
             vector: of("v"),
@@ -91,7 +91,7 @@ mod tests {
         };
         let left = PeerStatus { name: "c".to_owned(), left: true, linked: false, ..peer.clone() };
         Status {
-            life: "aa".to_owned(),
+            replica_id: "aa".to_owned(),
             phase: Phase::Clean,
             digest: of("d"),
             vector: "v".to_owned(),
@@ -101,18 +101,18 @@ mod tests {
         }
     }
 
-    /// Returns a frame with this age and the verdict `degraded`.
-    fn frame(ago_ms: u64) -> MeshFrame {
+    /// Returns a snapshot with this age and the verdict `degraded`.
+    fn snapshot(ago_ms: u64) -> MeshSnapshot {
         let now = SystemTime::now().duration_since(UNIX_EPOCH).expect("after 1970").as_millis();
         let verdict = VerdictView { word: "degraded".to_owned(), converged_ms: Some(5_500), ..VerdictView::default() };
         let gateways = [Some(0), Some(1), None].map(|group| GatewayView { group, ..GatewayView::default() });
         let t_ms = u64::try_from(now).expect("in range") - ago_ms;
-        MeshFrame { t_ms, verdict, gateways: gateways.to_vec(), ..MeshFrame::default() }
+        MeshSnapshot { t_ms, verdict, gateways: gateways.to_vec(), ..MeshSnapshot::default() }
     }
 
     #[test]
     fn the_dashboards_verdict_is_used_unless_it_is_old() {
-        let fresh = text(&two_equal(), Duration::ZERO, Some(frame(500)));
+        let fresh = text(&two_equal(), Duration::ZERO, Some(snapshot(500)));
         for sample in [
             "covey_mesh_converged 0",
             "covey_mesh_verdict{word=\"degraded\"} 1",
@@ -121,10 +121,10 @@ mod tests {
         ] {
             assert!(has(&fresh, sample), "{sample} is not in {fresh}");
         }
-        let old = text(&two_equal(), Duration::ZERO, Some(frame(4_000)));
+        let old = text(&two_equal(), Duration::ZERO, Some(snapshot(4_000)));
         assert!(has(&old, "covey_mesh_verdict{word=\"unknown\"} 1") && !has(&old, "covey_mesh_converged"), "{old}");
         assert!(has(&old, "covey_mesh_last_converged_timestamp_seconds 5.5") && !has(&old, "covey_mesh_state_groups"));
-        let silent = text(&two_equal(), Duration::from_secs(10), Some(frame(0)));
+        let silent = text(&two_equal(), Duration::from_secs(10), Some(snapshot(0)));
         assert!(has(&silent, "covey_mesh_verdict{word=\"unknown\"} 1"), "{silent}");
     }
 

@@ -11,7 +11,7 @@ use covey_mesh::status::{PeerStatus, Status};
 
 use super::page::{Page, flag, seconds};
 use crate::admin::names::{self, Named};
-use crate::frame::SILENT_MS_MAX;
+use crate::status::SILENT_MS_MAX;
 
 struct Peers<'a> {
     /// Peers that have not left.
@@ -63,13 +63,13 @@ impl Peers<'_> {
     }
 
     fn times(&self, page: &mut Page<'_>) -> Result<(), Error> {
-        self.each(page, names::EXCHANGE_TIME, |peer| Some(self.at - ms(peer.heard_ms?)))?;
+        self.each(page, names::EXCHANGE_TIME, |peer| Some(self.at - ms(peer.last_seen_ms?)))?;
         self.each(page, names::REPLICATED, |peer| Some(self.at - ms(peer.lag_ms?)))
     }
 
     fn gauges(&self, page: &mut Page<'_>) -> Result<(), Error> {
         self.each(page, names::LINKED, |peer| Some(flag(peer.linked)))?;
-        self.each(page, names::EXCHANGE_AGE, |peer| peer.heard_ms.map(ms))?;
+        self.each(page, names::EXCHANGE_AGE, |peer| peer.last_seen_ms.map(ms))?;
         self.each(page, names::LAG, |peer| peer.lag_ops.map(|ops| ops as f64))?;
         self.each(page, names::LAG_SECONDS, |peer| peer.lag_ms.map(ms))?;
         self.each(page, names::PEER_LAG, |peer| peer.their_lag_ops.map(|ops| ops as f64))?;
@@ -87,8 +87,8 @@ impl Peers<'_> {
         page.counters(names::LINK_LOST, "peer", lost)
     }
 
-    /// Returns the connection of the present life. An older life with the same name can be connected for a moment.
+    /// Returns the connection of the present replica ID. An older replica ID with the same name can be connected for a moment.
     fn link(&self, peer: &PeerStatus) -> Option<&LinkSnapshot> {
-        self.links.iter().find(|link| link.life == peer.life)
+        self.links.iter().find(|link| link.replica_id == peer.replica_id)
     }
 }

@@ -12,7 +12,7 @@ use super::super::gateway::unix_ms;
 use super::super::request_id::RequestId;
 use super::shown::{AnswerShown, CandidateShown, DecisionShown, ShadowShown, ViewShown};
 use covey::index::Version;
-use covey::load::Leg;
+use covey::load::Role;
 use covey::plugin::{Outcome, RunnerUp, Shadow};
 use covey::policy::{Policy, Reason};
 
@@ -29,7 +29,7 @@ pub(in crate::server) struct Decided {
     pub(in crate::server) outcome: Outcome,
     pub(in crate::server) worker: WorkerId,
     /// The part of the request that the worker processes.
-    pub(in crate::server) leg: Leg,
+    pub(in crate::server) role: Role,
     pub(in crate::server) prompt_tokens: u64,
     pub(in crate::server) predicted_tokens: u64,
     pub(in crate::server) queued_tokens: u64,
@@ -132,7 +132,7 @@ impl Entry {
             busy_tokens: other.busy_tokens,
             score: other.score,
         };
-        let Version { life, changes } = decided.version;
+        let Version { replica_id, changes } = decided.version;
         DecisionShown {
             request_id: decided.request_id.to_string(),
             attempt: decided.attempt,
@@ -145,14 +145,14 @@ impl Entry {
             prompt_tokens: decided.prompt_tokens,
             waited_ms: millis(decided.waited),
             chosen,
-            leg: decided.leg.name().to_owned(),
+            role: decided.role.name().to_owned(),
             runners_up: decided.runners_up.iter().map(runner_up).collect(),
             shadow: decided.shadow.as_ref().map(|shadow| ShadowShown {
                 worker: shadow.worker.to_string(),
                 predicted_tokens: shadow.predicted_tokens,
                 selected_tokens: shadow.selected_tokens,
             }),
-            view: ViewShown { life, changes, age_ms: millis(decided.view_age) },
+            view: ViewShown { replica_id, changes, age_ms: millis(decided.view_age) },
             lookup_us: decided.lookup_us,
             answer: self.answer(),
         }

@@ -36,9 +36,9 @@ pub struct ShadowShown {
 /// Version of the index that was used for the decision.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ViewShown {
-    /// Number of the life of the gateway's mesh member, from 1.
-    pub life: u64,
-    /// Number of changes applied in this life.
+    /// Number of the replica ID of the gateway's mesh member, from 1.
+    pub replica_id: u64,
+    /// Number of changes applied under this replica ID.
     pub changes: u64,
     /// Time since the last turn of the mesh thread, in milliseconds.
     pub age_ms: u64,
@@ -88,9 +88,9 @@ pub struct DecisionShown {
     pub waited_ms: u64,
     /// The selected worker.
     pub chosen: CandidateShown,
-    /// The part of the request that this worker processes: `single` for all of it, `prefill` or `decode`.
+    /// The part of the request that this worker processes: `both` for all of it, `prefill` or `decode`.
     #[serde(default)]
-    pub leg: String,
+    pub role: String,
     /// The other workers that were compared.
     pub runners_up: Vec<CandidateShown>,
     /// The choice of the mesh, if it is only reported.

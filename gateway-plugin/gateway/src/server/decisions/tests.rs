@@ -10,7 +10,7 @@ use super::super::headers;
 use super::super::request_id::RequestIds;
 use super::*;
 use covey::index::Version;
-use covey::load::Leg;
+use covey::load::Role;
 use covey::plugin::{Outcome, RunnerUp};
 use covey::policy::{Policy, Reason};
 
@@ -27,11 +27,11 @@ fn decided(id: &str, to: &str) -> Decided {
         request_id: RequestIds::new(1).of(&client),
         attempt: 1,
         by_tokens: true,
-        policy: Policy::Mesh,
+        policy: Policy::CacheAware,
         reason: Reason::Holder,
         outcome: Outcome::Hit,
         worker: worker(to),
-        leg: Leg::Single,
+        role: Role::Both,
         prompt_tokens: 1_000,
         predicted_tokens: 900,
         queued_tokens: 50,
@@ -40,7 +40,7 @@ fn decided(id: &str, to: &str) -> Decided {
         score: 150,
         runners_up: vec![other],
         shadow: None,
-        version: Version { life: 1, changes: 7 },
+        version: Version { replica_id: 1, changes: 7 },
         view_age: Duration::from_millis(3),
         lookup_us: 21,
     }

@@ -8,7 +8,7 @@
 //!                  picker ──▶ Covey::route
 //! ```
 //! Envoy calls the picker over gRPC with every request (its filter `ext_proc`), and forwards the request to the endpoint in the reply.
-//! Configuration, mesh, port for operators and admission are those of a gateway.
+//! Configuration, mesh, admin port and admission are those of a gateway.
 //!
 //! Not here: connections (`clients`), settings (`config`).
 

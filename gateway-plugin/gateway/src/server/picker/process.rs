@@ -17,8 +17,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use axum::http::Method;
-use covey::load::Leg;
-use covey::tokens::Api;
+use covey::load::Role;
+use covey::request::Api;
 use covey::{Choice, End, Hints, Prompt};
 use futures_util::{Stream, StreamExt as _};
 use tokio::sync::mpsc::Sender;
@@ -228,7 +228,7 @@ impl Exchange {
         let api = Api::ALL.into_iter().find(|api| api.path() == routes::without_slash(&received.path));
         let body = received.body();
         let prompt = prompt::read(gateway, api, &body).await;
-        let has_encoders = gateway.workers().all().iter().any(|worker| worker.leg == Leg::Encode);
+        let has_encoders = gateway.workers().all().iter().any(|worker| worker.role == Role::Encode);
         let has_media = has_encoders && MEDIA.iter().any(|kind| contains(&body, kind.as_bytes()));
         drop(body);
         if self.request_mode != BodyMode::FullDuplexStreamed {
@@ -276,7 +276,7 @@ impl Exchange {
         // llm-d's sidecar at the decode worker sends the request to these workers first.
         let hints = Hints { session, exclude: &excluded, is_subset: true, ..Hints::default() };
         let prefill = gateway.covey().route_prefill(&prompt, &hints, &mut choice);
-        let encode = Hints { leg: Leg::Encode, ..hints };
+        let encode = Hints { role: Role::Encode, ..hints };
         let encode = if has_media { gateway.covey().route(&prompt, &encode).ok() } else { None };
         for choice in prefill.iter().chain(&encode) {
             record(gateway, &id, &prompt, choice, 1, waited);

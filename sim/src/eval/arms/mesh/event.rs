@@ -3,7 +3,7 @@
 //! Not here: their effects (`mesh`).
 
 use bytes::Bytes;
-use covey_crdt::id::LifeId;
+use covey_crdt::id::ReplicaId;
 use covey_crdt::stored::StoredOp;
 
 use super::syncer::Update;
@@ -11,8 +11,8 @@ use super::syncer::Update;
 /// An event in virtual time.
 pub(super) enum Event {
     Frame {
-        to: LifeId,
-        from: LifeId,
+        to: ReplicaId,
+        from: ReplicaId,
         bytes: Bytes,
     },
     /// A deadline of the gateway's node.
@@ -51,7 +51,7 @@ pub(super) enum Event {
         update: Box<Update>,
     },
     ReplaceFirst,
-    Silent {
+    Unreachable {
         gateway: usize,
         share: f64,
     },

@@ -9,13 +9,13 @@ use std::sync::{Arc, Mutex, PoisonError};
 use bytes::Bytes;
 use covey::plugin::{Clock, End, Feed, Hints, Outcome, Plugin, PluginConfig, RequestKey, Ticket};
 use covey_crdt::hash::HashKey;
-use covey_crdt::id::{GatewayName, LifeId, WorkerId};
-use covey_crdt::stamp::WallMs;
+use covey_crdt::id::{GatewayName, ReplicaId, WorkerId};
+use covey_crdt::timestamp::WallMs;
 use covey_mesh::class::Class;
 use covey_mesh::feed::Role;
 use covey_mesh::input::{Input, Load, Local, MonoTime};
 use covey_mesh::node::{Node, NodeConfig};
-use covey_mesh::note::Note;
+use covey_mesh::mesh_event::MeshEvent;
 use covey_mesh::output::{FeedCommand, Output};
 
 use crate::eval::arms::Setting;
@@ -25,7 +25,7 @@ const LOAD_EVERY_US: u64 = 10_000;
 /// Wall clock at the start of a run in milliseconds.
 const WALL_MS: u64 = 1_700_000_000_000;
 /// Lifetime of idle placements in milliseconds: the default of real gateways.
-const PLACEMENT_IDLE_MS: u64 = 900_000;
+const PLACEMENT_TTL_MS: u64 = 900_000;
 
 pub(super) struct Gateway {
     pub(super) plugin: Plugin,
@@ -48,13 +48,13 @@ pub(super) struct Gateway {
 impl Gateway {
     pub(super) fn new(nth: usize, setting: &Setting, now_us: u64) -> Self {
         let seed = setting.seed ^ ((nth as u64 + 1) << 32);
-        let life = LifeId::new(WALL_MS + now_us / 1_000, (u128::from(seed) << 16) | (nth as u128 + 1));
+        let replica_id = ReplicaId::new(WALL_MS + now_us / 1_000, (u128::from(seed) << 16) | (nth as u128 + 1));
         let config = NodeConfig {
             name: GatewayName::new(&format!("g{nth}")).expect("a valid name"),
             cluster: "eval".to_owned(),
             key_id: HashKey::ZERO.id(),
             block_bytes: 256,
-            placement_idle_ms: PLACEMENT_IDLE_MS,
+            placement_ttl_ms: PLACEMENT_TTL_MS,
             expect_peers: setting.gateways > 1,
         };
         let clock = Arc::new(AtomicU64::new(now_us));
@@ -67,8 +67,8 @@ impl Gateway {
             sink.lock().unwrap_or_else(PoisonError::into_inner).push(local);
             true
         });
-        let feed = plugin.feed(life);
-        let node = Node::new(config, life, seed, MonoTime { us: now_us }, WallMs(WALL_MS + now_us / 1_000));
+        let feed = plugin.feed(replica_id);
+        let node = Node::new(config, replica_id, seed, MonoTime { us: now_us }, WallMs(WALL_MS + now_us / 1_000));
         let mut gateway = Self {
             plugin,
             clock,
@@ -87,8 +87,8 @@ impl Gateway {
         gateway
     }
 
-    pub(super) const fn life(&self) -> LifeId {
-        self.node.life()
+    pub(super) const fn replica_id(&self) -> ReplicaId {
+        self.node.replica_id()
     }
 
     pub(super) const fn node(&self) -> &Node {
@@ -96,7 +96,7 @@ impl Gateway {
     }
 
     /// Passes an input to the node. Returns the frames to send.
-    pub(super) fn handle(&mut self, now_us: u64, input: Input) -> Vec<(LifeId, Class, Bytes)> {
+    pub(super) fn handle(&mut self, now_us: u64, input: Input) -> Vec<(ReplicaId, Class, Bytes)> {
         self.set_time(now_us);
         self.node.handle(MonoTime { us: now_us }, WallMs(WALL_MS + now_us / 1_000), input);
         self.outputs()
@@ -106,7 +106,7 @@ impl Gateway {
         self.clock.store(now_us, Ordering::Relaxed);
     }
 
-    fn outputs(&mut self) -> Vec<(LifeId, Class, Bytes)> {
+    fn outputs(&mut self) -> Vec<(ReplicaId, Class, Bytes)> {
         let mut frames = Vec::new();
         while let Some(output) = self.node.poll_output() {
             match output {
@@ -115,22 +115,22 @@ impl Gateway {
                     frames.push((to, class, bytes));
                 }
                 Output::Changed(change) => self.feed.changed(change),
-                Output::Load { life, worker, load } => self.feed.load(life, &worker, load),
-                Output::Note(note) => {
-                    if let Note::Applied { delay_ms } = note {
+                Output::Load { replica_id, worker, load } => self.feed.load(replica_id, &worker, load),
+                Output::MeshEvent(event) => {
+                    if let MeshEvent::Applied { delay_ms } = event {
                         self.delays_ms.push(delay_ms);
                     }
-                    self.feed.note(&note);
+                    self.feed.record_event(&event);
                 }
                 Output::Feed(FeedCommand::Role { worker, role }) => {
                     self.roles.insert(worker, role);
                 }
-                // The simulated network and feeds lose nothing, and no life ends.
+                // The simulated network and feeds lose nothing, and no replica ID ends.
                 Output::Feed(
                     FeedCommand::Export { .. } | FeedCommand::HandedOff { .. } | FeedCommand::OpenGeneration { .. },
                 )
                 | Output::Close { .. }
-                | Output::NewLife { .. } => {}
+                | Output::NewReplicaId { .. } => {}
             }
         }
         frames
@@ -179,8 +179,8 @@ impl Gateway {
     }
 
     /// Sets the load that another gateway has sent.
-    pub(super) fn set_load_of(&mut self, life: LifeId, worker: &WorkerId, load: Load) {
-        self.feed.load(life, worker, Some(load));
+    pub(super) fn set_load_of(&mut self, replica_id: ReplicaId, worker: &WorkerId, load: Load) {
+        self.feed.load(replica_id, worker, Some(load));
     }
 
     /// Makes the changes of the node visible to the plugin.

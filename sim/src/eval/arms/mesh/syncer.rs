@@ -47,13 +47,13 @@ impl MeshRouter {
 
     /// Adds an update to the other gateways.
     pub(super) fn synced(&mut self, from: usize, update: &Update) {
-        let life = self.gateways[from].life();
+        let replica_id = self.gateways[from].replica_id();
         for to in (0..self.gateways.len()).filter(|to| *to != from) {
             for placement in &update.placements {
                 self.handle(to, Input::Local(placement.clone()));
             }
             for (worker, load) in &update.loads {
-                self.gateways[to].set_load_of(life, worker, *load);
+                self.gateways[to].set_load_of(replica_id, worker, *load);
             }
         }
     }

@@ -9,12 +9,12 @@ fn candidate(worker: &str, predicted_tokens: u64, queued_tokens: u64, score: u64
 
 fn hit() -> DecisionShown {
     DecisionShown {
-        leg: "single".to_owned(),
+        role: "both".to_owned(),
         request_id: "r-17".to_owned(),
         attempt: 1,
         unix_ms: 1_764_500_000_000,
         age_ms: 4_210,
-        policy: "mesh".to_owned(),
+        policy: "cache-aware".to_owned(),
         reason: "holder".to_owned(),
         outcome: "hit".to_owned(),
         looked_up_by: "tokens".to_owned(),
@@ -23,7 +23,7 @@ fn hit() -> DecisionShown {
         chosen: candidate("w1", 11_264, 1_200, 2_104),
         runners_up: vec![candidate("w0", 4_096, 300, 8_372), candidate("w3", 0, 0, 12_040)],
         shadow: None,
-        view: ViewShown { life: 1, changes: 1_284, age_ms: 2 },
+        view: ViewShown { replica_id: 1, changes: 1_284, age_ms: 2 },
         lookup_us: 31,
         answer: AnswerShown {
             state: "completed".to_owned(),
@@ -46,9 +46,9 @@ fn shown(decision: DecisionShown) -> String {
 fn a_decision_has_worker_reason_comparison_prediction_and_result() {
     let expected = "\
 request    r-17, decided by gw-a 4.2 s ago
-worker     w1, selected by policy mesh
+worker     w1, selected by policy cache-aware
 reason     it has a useful part of the prompt cached, and the lowest score (holder)
-coverage   it has the beginning of the prompt cached (hit)
+coverage   it has a prefix of the prompt cached (hit)
 predicted  11,264 of 12,040 prompt tokens cached on w1
 response   completed, first part 412 ms after the decision
 reported   11,264 of 12,040 prompt tokens cached: as predicted

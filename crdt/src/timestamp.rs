@@ -1,0 +1,155 @@
+//! Timestamps of a hybrid logical clock, ranks and watermarks.
+//!
+//! A timestamp contains the replica ID that issued it. Timestamps are totally ordered by their canonical bytes: big-endian milliseconds,
+//! counter, replica ID (R4).
+//!
+//! Not here: reading a clock (`covey-mesh`).
+
+use crate::id::ReplicaId;
+
+/// Largest time of a timestamp in milliseconds: 48 bits.
+pub const TIMESTAMP_MS_MAX: u64 = (1 << 48) - 1;
+
+/// A reading of a wall clock in milliseconds since the Unix epoch.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct WallMs(pub u64);
+
+/// A reading of a hybrid logical clock: milliseconds and a counter in one ordered word.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct Hlc(u64);
+
+impl Hlc {
+    /// Creates a reading. Milliseconds beyond 48 bits saturate.
+    #[must_use]
+    pub const fn new(ms: u64, counter: u16) -> Self {
+        let ms = if ms > TIMESTAMP_MS_MAX { TIMESTAMP_MS_MAX } else { ms };
+        Self(ms << 16 | counter as u64)
+    }
+
+    /// Returns the milliseconds since the Unix epoch.
+    #[must_use]
+    pub const fn ms(self) -> u64 {
+        self.0 >> 16
+    }
+
+    /// Returns the number of earlier timestamps in the same millisecond.
+    #[must_use]
+    pub const fn counter(self) -> u16 {
+        (self.0 & 0xffff) as u16
+    }
+
+    /// Returns the next reading, not before `wall`. A counter overflow increments the milliseconds.
+    #[must_use]
+    pub fn tick(self, wall: WallMs) -> Self {
+        let fresh = Self::new(wall.0, 0);
+        if fresh > self { fresh } else { Self(self.0.saturating_add(1)) }
+    }
+
+    /// Returns the reading as one ordered word.
+    #[must_use]
+    pub const fn to_bits(self) -> u64 {
+        self.0
+    }
+
+    /// Creates a reading from its ordered word.
+    #[must_use]
+    pub const fn from_bits(bits: u64) -> Self {
+        Self(bits)
+    }
+}
+
+/// Time of an op: clock reading and replica ID. Timestamps are totally ordered, and unique unless a gateway was cloned (P16).
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct Timestamp {
+    /// Reading of the hybrid logical clock.
+    pub hlc: Hlc,
+    /// Replica ID that issued the timestamp.
+    pub replica_id: ReplicaId,
+}
+
+impl Timestamp {
+    /// Lower than every timestamp that a gateway issues.
+    pub const ZERO: Self = Self { hlc: Hlc::new(0, 0), replica_id: ReplicaId(0) };
+
+    /// Returns the canonical bytes, big-endian: 6 of milliseconds, 2 of counter, 16 of replica ID. They have the order of timestamps.
+    #[must_use]
+    pub fn to_bytes(self) -> [u8; 24] {
+        let mut bytes = [0; 24];
+        bytes[..8].copy_from_slice(&self.hlc.to_bits().to_be_bytes());
+        bytes[8..].copy_from_slice(&self.replica_id.0.to_be_bytes());
+        bytes
+    }
+}
+
+/// Recency of a placed block: a newer timestamp has a higher rank, and within one touch, a smaller depth. Blocks of the lowest
+/// rank are cut first.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Rank {
+    /// Timestamp of the touch.
+    pub timestamp: Timestamp,
+    /// Depth of the block; the first block has depth 1.
+    pub depth: u32,
+}
+
+impl Rank {
+    /// Lower than the rank of every block.
+    pub const LOWEST: Self = Self { timestamp: Timestamp::ZERO, depth: u32::MAX };
+
+    /// Returns the watermark that removes all blocks of `timestamp` and of older timestamps (expiry and reset, R4).
+    #[must_use]
+    pub const fn whole(timestamp: Timestamp) -> Self {
+        Self { timestamp, depth: 0 }
+    }
+}
+
+impl Ord for Rank {
+    fn cmp(&self, other: &Self) -> std::cmp::Ordering {
+        self.timestamp.cmp(&other.timestamp).then(other.depth.cmp(&self.depth))
+    }
+}
+
+impl PartialOrd for Rank {
+    fn partial_cmp(&self, other: &Self) -> Option<std::cmp::Ordering> {
+        Some(self.cmp(other))
+    }
+}
+
+/// A grow-only rank of a holder. All blocks at or below it are removed.
+pub type Watermark = Rank;
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn timestamps_order_by_their_canonical_bytes() {
+        let all = [
+            Timestamp::ZERO,
+            Timestamp { hlc: Hlc::new(5, 0), replica_id: ReplicaId(9) },
+            Timestamp { hlc: Hlc::new(5, 1), replica_id: ReplicaId(0) },
+            Timestamp { hlc: Hlc::new(5, 1), replica_id: ReplicaId(1 << 100) },
+            Timestamp { hlc: Hlc::new(6, 0), replica_id: ReplicaId(2) },
+            Timestamp { hlc: Hlc::new(u64::MAX, u16::MAX), replica_id: ReplicaId(0) },
+        ];
+        for pair in all.windows(2) {
+            assert!(pair[0] < pair[1]);
+            assert!(pair[0].to_bytes() < pair[1].to_bytes());
+        }
+    }
+
+    #[test]
+    fn timestamps_rise_after_a_clock_steps_back() {
+        let before = Hlc::new(1_000, 3);
+        assert_eq!(before.tick(WallMs(900)), Hlc::new(1_000, 4));
+        assert_eq!(before.tick(WallMs(1_001)), Hlc::new(1_001, 0));
+        assert_eq!(Hlc::new(1_000, u16::MAX).tick(WallMs(0)), Hlc::new(1_001, 0));
+    }
+
+    #[test]
+    fn the_deepest_block_of_a_touch_has_the_lowest_rank() {
+        let timestamp = Timestamp { hlc: Hlc::new(7, 0), replica_id: ReplicaId(1) };
+        assert!(Rank { timestamp, depth: 2 } < Rank { timestamp, depth: 1 });
+        assert!(Rank { timestamp, depth: 1 } < Rank::whole(timestamp));
+        assert!(Rank::LOWEST < Rank { timestamp: Timestamp::ZERO, depth: 9 });
+    }
+}

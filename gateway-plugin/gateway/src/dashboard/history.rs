@@ -1,0 +1,247 @@
+//! Stores the last snapshots of a source and sends them to readers. Each snapshot is converted to JSON once.
+//!
+//! Not here: building snapshots. Bytes, snapshots and readers are bounded.
+
+use std::collections::VecDeque;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures_util::Stream;
+use futures_util::stream::unfold;
+use tokio::sync::watch;
+use tokio::time::timeout;
+
+use crate::status::MeshSnapshot;
+
+/// Largest number of concurrent readers. Others are refused.
+pub const CLIENTS_MAX: usize = 64;
+/// Largest number of snapshots: one hour of a quiet mesh.
+const SNAPSHOTS_MAX: usize = 3_600;
+/// Largest size of the snapshots in bytes.
+const BYTES_MAX: usize = 16 * 1024 * 1024;
+/// Interval of comments on a stream without snapshots. They show that the connection works.
+const KEEP_ALIVE: Duration = Duration::from_secs(15);
+/// Snapshot number that ends all streams.
+const CLOSED: u64 = u64::MAX;
+
+/// An encoded snapshot.
+#[derive(Clone, Debug)]
+struct Encoded {
+    seq: u64,
+    /// The server-sent event, and the position of the JSON in it.
+    event: Bytes,
+    json: std::ops::Range<usize>,
+}
+
+#[derive(Debug, Default)]
+struct Snapshots {
+    last: VecDeque<Encoded>,
+    bytes: usize,
+    latest: Option<Arc<MeshSnapshot>>,
+}
+
+/// The last snapshots of a source.
+#[derive(Debug)]
+pub struct History {
+    snapshots: Mutex<Snapshots>,
+    newest: watch::Sender<u64>,
+    clients: AtomicUsize,
+}
+
+impl Default for History {
+    fn default() -> Self {
+        Self { snapshots: Mutex::default(), newest: watch::Sender::new(0), clients: AtomicUsize::new(0) }
+    }
+}
+
+impl History {
+    fn lock(&self) -> MutexGuard<'_, Snapshots> {
+        self.snapshots.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Adds a snapshot and wakes the readers.
+    pub fn push(&self, snapshot: MeshSnapshot) {
+        let seq = snapshot.seq;
+        let json = serde_json::to_string(&snapshot).expect("plain data serializes");
+        let head = format!("event: snapshot\nid: {seq}\ndata: ");
+        let json_at = head.len()..head.len() + json.len();
+        let encoded = Encoded { seq, event: Bytes::from(head + &json + "\n\n"), json: json_at };
+        let mut snapshots = self.lock();
+        snapshots.bytes += encoded.event.len();
+        snapshots.last.push_back(encoded);
+        while snapshots.last.len() > 1 && (snapshots.bytes > BYTES_MAX || snapshots.last.len() > SNAPSHOTS_MAX) {
+            let oldest = snapshots.last.pop_front().expect("there is more than one");
+            snapshots.bytes -= oldest.event.len();
+        }
+        snapshots.latest = Some(Arc::new(snapshot));
+        drop(snapshots);
+        self.newest.send_replace(seq);
+    }
+
+    /// Returns the last snapshot.
+    #[must_use]
+    pub fn latest(&self) -> Option<Arc<MeshSnapshot>> {
+        self.lock().latest.clone()
+    }
+
+    /// Returns the last snapshot as JSON.
+    #[must_use]
+    pub fn latest_json(&self) -> Option<Bytes> {
+        self.lock().last.back().map(|snapshot| snapshot.event.slice(snapshot.json.clone()))
+    }
+
+    /// Returns all stored snapshots as JSON lines.
+    #[must_use]
+    pub fn recording(&self) -> Bytes {
+        let snapshots = self.lock();
+        let mut lines = Vec::with_capacity(snapshots.bytes);
+        for snapshot in &snapshots.last {
+            lines.extend_from_slice(&snapshot.event[snapshot.json.clone()]);
+            lines.push(b'\n');
+        }
+        lines.into()
+    }
+
+    /// Returns the oldest stored snapshot after `seq`.
+    fn after(&self, seq: u64) -> Option<Encoded> {
+        let snapshots = self.lock();
+        let first = snapshots.last.partition_point(|snapshot| snapshot.seq <= seq);
+        snapshots.last.get(first).cloned()
+    }
+
+    /// Returns a stream of server-sent events: the stored snapshots after `seq`, then new ones. Without `seq`, it starts with the last
+    /// snapshot. A slow reader misses snapshots. Returns `None` if there are too many readers.
+    #[must_use]
+    pub fn events(
+        self: &Arc<Self>,
+        seq: Option<u64>,
+    ) -> Option<impl Stream<Item = Result<Bytes, std::convert::Infallible>> + Send + 'static> {
+        let client = Client::admit(self)?;
+        let newest = self.newest.subscribe();
+        let newest_seq = self.lock().last.back().map_or(0, |snapshot| snapshot.seq);
+        // A larger number is from before a restart of the source. The reader does not have any of the present snapshots.
+        let last = seq.map_or(newest_seq.saturating_sub(1), |seq| if seq > newest_seq { 0 } else { seq });
+        Some(unfold((client, newest, last), |(client, mut newest, last)| async move {
+            loop {
+                let is_closed = *newest.borrow_and_update() == CLOSED;
+                if let Some(snapshot) = client.0.after(last) {
+                    return Some((Ok(snapshot.event), (client, newest, snapshot.seq)));
+                }
+                if is_closed {
+                    return None;
+                }
+                match timeout(KEEP_ALIVE, newest.changed()).await {
+                    Ok(Ok(())) => {}
+                    Ok(Err(_)) => return None,
+                    Err(_) => return Some((Ok(Bytes::from_static(b": keep-alive\n\n")), (client, newest, last))),
+                }
+            }
+        }))
+    }
+
+    /// Ends all streams.
+    pub fn close(&self) {
+        self.newest.send_replace(CLOSED);
+    }
+
+    /// Returns the number of readers.
+    #[must_use]
+    pub fn clients(&self) -> usize {
+        self.clients.load(Ordering::Relaxed)
+    }
+}
+
+/// A reader. It is counted until its stream is dropped.
+struct Client(Arc<History>);
+
+impl Client {
+    fn admit(history: &Arc<History>) -> Option<Self> {
+        let admitted = history.clients.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |clients| {
+            (clients < CLIENTS_MAX).then_some(clients + 1)
+        });
+        admitted.ok().map(|_| Self(Arc::clone(history)))
+    }
+}
+
+impl Drop for Client {
+    fn drop(&mut self) {
+        self.0.clients.fetch_sub(1, Ordering::Relaxed);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures_util::StreamExt as _;
+
+    use super::*;
+
+    fn snapshot(seq: u64) -> MeshSnapshot {
+        MeshSnapshot { seq, ..MeshSnapshot::default() }
+    }
+
+    async fn next(stream: &mut (impl Stream<Item = Result<Bytes, std::convert::Infallible>> + Unpin)) -> Option<u64> {
+        let Ok(event) = stream.next().await?;
+        let text = std::str::from_utf8(&event).expect("text").to_owned();
+        let json = text.lines().find_map(|line| line.strip_prefix("data: ")).expect("data");
+        let snapshot: MeshSnapshot = serde_json::from_str(json).expect("a snapshot");
+        assert!(text.starts_with(&format!("event: snapshot\nid: {}\n", snapshot.seq)) && text.ends_with("\n\n"));
+        Some(snapshot.seq)
+    }
+
+    #[tokio::test]
+    async fn a_reader_gets_each_stored_and_new_snapshot_once() {
+        let history = Arc::new(History::default());
+        (1..=3).for_each(|seq| history.push(snapshot(seq)));
+        let mut all = Box::pin(history.events(Some(0)).expect("room"));
+        let mut latest = Box::pin(history.events(None).expect("room"));
+        let mut resumed = Box::pin(history.events(Some(3)).expect("room"));
+        assert_eq!([next(&mut all).await, next(&mut all).await, next(&mut all).await], [Some(1), Some(2), Some(3)]);
+        assert_eq!(next(&mut latest).await, Some(3));
+        let pushing = Arc::clone(&history);
+        let later = tokio::spawn(async move {
+            tokio::task::yield_now().await;
+            pushing.push(snapshot(4));
+        });
+        let got = tokio::join!(next(&mut all), next(&mut latest), next(&mut resumed));
+        assert_eq!(got, (Some(4), Some(4), Some(4)));
+        later.await.expect("pushed");
+        history.close();
+        assert_eq!(next(&mut all).await, None);
+    }
+
+    #[tokio::test]
+    async fn storage_is_bounded_and_a_slow_reader_continues_with_the_oldest_snapshot() {
+        let history = Arc::new(History::default());
+        let mut slow = Box::pin(history.events(Some(0)).expect("room"));
+        (1..=SNAPSHOTS_MAX as u64 + 10).for_each(|seq| history.push(snapshot(seq)));
+        assert_eq!(next(&mut slow).await, Some(11));
+        let text = "x".repeat(BYTES_MAX / 4);
+        for seq in 0..6 {
+            let source = crate::status::Source { cluster: text.clone(), ..Default::default() };
+            history.push(MeshSnapshot { seq: 10_000 + seq, source, ..MeshSnapshot::default() });
+        }
+        assert!(history.lock().bytes <= BYTES_MAX && history.lock().last.len() <= 4);
+    }
+
+    #[tokio::test]
+    async fn a_reader_from_before_a_restart_gets_all_snapshots() {
+        let history = Arc::new(History::default());
+        (1..=2).for_each(|seq| history.push(snapshot(seq)));
+        let mut from_before_a_restart = Box::pin(history.events(Some(500)).expect("room"));
+        assert_eq!(
+            [next(&mut from_before_a_restart).await, next(&mut from_before_a_restart).await],
+            [Some(1), Some(2)]
+        );
+    }
+
+    #[tokio::test]
+    async fn readers_above_the_limit_are_refused_until_others_leave() {
+        let history = Arc::new(History::default());
+        let readers: Vec<_> = (0..CLIENTS_MAX).map(|_| history.events(None).expect("room")).collect();
+        assert!(history.events(None).is_none());
+        drop(readers);
+        assert!(history.events(None).is_some() && history.clients() == 0);
+    }
+}

@@ -1,0 +1,113 @@
+//! State of the feeds of workers, from the reports of the gateways that read them.
+//!
+//! Not here: assigning feeds to gateways (`covey_mesh::feed`). Upholds I12: old reports are `stale`, and missing values are `None`.
+
+use covey_crdt::id::WorkerId;
+use covey_mesh::feed::{FeedHealth, Role};
+use covey_mesh::summary::{FeedSeen, GatewayReport};
+
+use super::rows::natural;
+use super::{FeedCounts, FeedView, GatewayView};
+
+/// Largest age of a usable report in milliseconds. Gateways send one each second.
+pub(super) const FEED_MS_MAX: u64 = 2_000;
+
+/// Report of a gateway that reads the feed.
+struct Subscriber<'a> {
+    gateway: &'a str,
+    feed: &'a FeedSeen,
+    age_ms: u64,
+}
+
+impl Subscriber<'_> {
+    fn is_recent(&self) -> bool {
+        self.age_ms <= FEED_MS_MAX
+    }
+}
+
+/// Returns the feed of a worker; `None` if there are no events of it. `reports` has the order of `gateways`. The reports are older
+/// by `silent_ms` than their ages.
+pub(super) fn feed(
+    id: &WorkerId,
+    gateways: &[GatewayView],
+    reports: &[Option<&GatewayReport>],
+    silent_ms: u64,
+) -> Option<FeedView> {
+    let present: Vec<(&GatewayView, &GatewayReport)> = gateways
+        .iter()
+        .zip(reports)
+        .filter_map(|(row, report)| Some((row, (*report)?)))
+        .filter(|(row, _)| !row.left)
+        .collect();
+    let stored = stored(id, &present);
+    let mut subscribers: Vec<Subscriber<'_>> =
+        present.iter().filter_map(|(gateway, report)| subscriber(id, gateway, report, silent_ms)).collect();
+    if subscribers.is_empty() && stored.is_none() {
+        return None;
+    }
+    // A silent gateway is only listed if no other one reads the feed.
+    if subscribers.iter().any(Subscriber::is_recent) {
+        subscribers.retain(Subscriber::is_recent);
+    }
+    // The most recent report of a publisher is used, or that of a standby.
+    subscribers.sort_by_key(|subscriber| (std::cmp::Reverse(subscriber.feed.role), subscriber.age_ms, natural(subscriber.gateway)));
+    let of = |role: Role| {
+        let mut names: Vec<String> =
+            subscribers.iter().filter(|subscriber| subscriber.feed.role == role).map(|subscriber| subscriber.gateway.to_owned()).collect();
+        names.sort_by_cached_key(|name| natural(name));
+        names
+    };
+    let best = subscribers.first();
+    let known = best.filter(|subscriber| subscriber.is_recent()).map(|subscriber| &subscriber.feed.report);
+    Some(FeedView {
+        publishers: of(Role::Publisher),
+        standbys: of(Role::Standby),
+        state: known.map_or(FeedHealth::Stale, |report| report.health),
+        for_ms: known.map(|report| report.since_ms),
+        lag_ms: known.and_then(|report| report.lag_ms),
+        position: known.map(|report| report.position),
+        stored_blocks: stored.map(|(blocks, _)| blocks),
+        is_complete: stored.map(|(_, is_complete)| is_complete),
+        age_ms: best.map(|subscriber| subscriber.age_ms),
+    })
+}
+
+fn subscriber<'a>(
+    id: &WorkerId,
+    gateway: &'a GatewayView,
+    report: &'a GatewayReport,
+    silent_ms: u64,
+) -> Option<Subscriber<'a>> {
+    let feed = report.feeds.get(id).filter(|feed| matches!(feed.value.role, Role::Publisher | Role::Standby))?;
+    let age_ms = feed.age_ms.max(report.age_ms).saturating_add(silent_ms);
+    Some(Subscriber { gateway: &gateway.name, feed: &feed.value, age_ms })
+}
+
+/// Returns the number of blocks by the worker's events, and whether these are all blocks. Prefers the replica of this gateway, then the
+/// most recent report.
+fn stored(id: &WorkerId, reports: &[(&GatewayView, &GatewayReport)]) -> Option<(u64, bool)> {
+    let known = reports.iter().filter_map(|(gateway, report)| {
+        let worker = report.workers.get(id)?;
+        Some(((!gateway.me, worker.age_ms), (worker.value.stored?, worker.value.is_complete)))
+    });
+    known.min_by_key(|(order, _)| *order).map(|(_, stored)| stored)
+}
+
+impl FeedCounts {
+    /// Counts the feed of a worker.
+    pub(super) const fn add(&mut self, feed: Option<&FeedView>) {
+        let count = match feed {
+            None => &mut self.unread,
+            Some(feed) => match feed.state {
+                FeedHealth::Exact => &mut self.exact,
+                FeedHealth::Gap => &mut self.gap,
+                FeedHealth::Bootstrapping => &mut self.bootstrapping,
+                FeedHealth::Stale => &mut self.stale,
+            },
+        };
+        *count += 1;
+    }
+}
+
+#[cfg(test)]
+mod tests;

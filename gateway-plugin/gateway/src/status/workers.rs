@@ -1,0 +1,149 @@
+//! Builds the rows of workers from the reports of all gateways, and adds workers to the verdict.
+//!
+//! Not here: the state of feeds (`feeds`).
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use covey_crdt::id::WorkerId;
+use covey_mesh::feed::FeedHealth;
+use covey_mesh::summary::{GatewayReport, MeshView};
+
+use super::rows::natural;
+use super::verdict::{Assessment, Verdict};
+use super::{CoverageView, FeedCounts, GatewayView, WORKERS_MAX, WorkerView, feeds};
+
+/// Milliseconds after which unread events are reported. Gateways need some seconds to start, and to take over a feed.
+const UNREAD_MS: u64 = 10_000;
+
+/// Local data of the viewer about a worker.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct WorkerFacts {
+    /// Its address.
+    pub url: Option<String>,
+    /// Whether it can be reached; `None` before the first check.
+    pub up: Option<bool>,
+    /// Whether other gateways use its name for another worker.
+    pub is_disputed: bool,
+    /// Whether the viewer is configured to read its events.
+    pub has_events: bool,
+    /// Its capacity in tokens.
+    pub capacity_tokens: Option<u64>,
+    /// `configured` or `probed`.
+    pub capacity_source: Option<&'static str>,
+}
+
+/// Rows of workers.
+#[derive(Debug)]
+pub(super) struct Rows {
+    /// Up to [`WORKERS_MAX`] workers.
+    pub(super) shown: Vec<WorkerView>,
+    /// Number of other workers.
+    pub(super) hidden: u64,
+    /// Feeds of all workers.
+    pub(super) feeds: FeedCounts,
+}
+
+/// Returns the rows. `silent_ms` is the age of the view.
+pub(super) fn rows(
+    view: &MeshView,
+    gateways: &[GatewayView],
+    facts: &BTreeMap<WorkerId, WorkerFacts>,
+    silent_ms: u64,
+) -> Rows {
+    let reported = view.gateways.iter().flat_map(|report| report.workers.keys().chain(report.feeds.keys()));
+    let ids: BTreeSet<&WorkerId> = reported.chain(facts.keys()).collect();
+    // Reports of an older replica ID do not describe the present one.
+    let of = |gateway: &GatewayView| {
+        let named = view.gateways.iter().find(|report| report.name.as_str() == gateway.name);
+        named.filter(|report| report.replica_id.to_string() == gateway.replica_id)
+    };
+    let reports: Vec<Option<&GatewayReport>> = gateways.iter().map(of).collect();
+    let row = |id| WorkerView {
+        feed: feeds::feed(id, gateways, &reports, silent_ms),
+        ..row(id, view, gateways, &reports, facts.get(id))
+    };
+    let mut shown: Vec<WorkerView> = ids.into_iter().map(row).collect();
+    let mut feeds = FeedCounts::default();
+    shown.iter().for_each(|row| feeds.add(row.feed.as_ref()));
+    shown.sort_by_cached_key(|row| (row.up != Some(false), !row.differs, natural(&row.id)));
+    let hidden = shown.len().saturating_sub(WORKERS_MAX) as u64;
+    shown.truncate(WORKERS_MAX);
+    Rows { shown, hidden, feeds }
+}
+
+/// Changes a good verdict if workers need attention. `unread_ms` returns for how long no gateway has read the events of a worker.
+pub(super) fn add_workers(
+    own: Assessment,
+    facts: &BTreeMap<WorkerId, WorkerFacts>,
+    shown: &[WorkerView],
+    mut unread_ms: impl FnMut(&str) -> u64,
+) -> Assessment {
+    if !matches!(own.0, Verdict::Converged | Verdict::Converging) {
+        return own;
+    }
+    let named = |wanted: fn(&WorkerFacts) -> bool| -> Vec<String> {
+        facts.iter().filter(|(_, facts)| wanted(facts)).map(|(id, _)| id.to_string()).collect()
+    };
+    let reads = named(|facts| facts.has_events && facts.up != Some(false));
+    let is_read = |row: &WorkerView| row.feed.as_ref().is_some_and(|feed| feed.state != FeedHealth::Stale);
+    let unread = shown.iter().filter(|row| reads.contains(&row.id) && !is_read(row) && unread_ms(&row.id) >= UNREAD_MS);
+    let problems = [
+        (named(|facts| facts.up == Some(false)), "cannot be reached"),
+        (named(|facts| facts.is_disputed), "is another worker for other gateways (--worker)"),
+        (
+            unread.map(|row| row.id.clone()).collect(),
+            "publishes KV events that no gateway reads (setting events of the worker)",
+        ),
+    ];
+    let first = problems.into_iter().find(|(workers, _)| !workers.is_empty());
+    first.map_or(own, |(workers, what)| {
+        let more = if workers.len() > 1 { format!(" (and {} more)", workers.len() - 1) } else { String::new() };
+        (Verdict::Degraded, format!("worker {}{more} {what}", workers[0]))
+    })
+}
+
+fn row(
+    id: &WorkerId,
+    view: &MeshView,
+    gateways: &[GatewayView],
+    reports: &[Option<&GatewayReport>],
+    facts: Option<&WorkerFacts>,
+) -> WorkerView {
+    let by: Vec<Option<CoverageView>> = reports.iter().map(|report| coverage(id, (*report)?)).collect();
+    let facts = facts.cloned().unwrap_or_default();
+    let load = view.loads.get(id).copied().unwrap_or_default();
+    let replicated = view.capacities.get(id).copied().flatten();
+    let source = facts.capacity_source.or(replicated.map(|_| "mesh"));
+    WorkerView {
+        id: id.to_string(),
+        url: facts.url,
+        up: facts.up,
+        capacity_tokens: facts.capacity_tokens.or(replicated),
+        capacity_source: source.map(str::to_owned),
+        requests: u64::from(load.requests),
+        queued_tokens: load.queued_tokens,
+        differs: differs(&by, gateways),
+        feed: None,
+        by,
+    }
+}
+
+fn coverage(id: &WorkerId, report: &GatewayReport) -> Option<CoverageView> {
+    let worker = report.workers.get(id)?;
+    Some(CoverageView {
+        incarnation: worker.value.incarnation,
+        blocks: worker.value.blocks,
+        digest: format!("{:016x}", worker.value.digest),
+        watermark_ms: worker.value.watermark_ms,
+        newest_ms: worker.value.newest_ms,
+        age_ms: worker.age_ms,
+    })
+}
+
+/// Returns whether replicas of different state groups differ. Within a group, differences result from ops in flight and from the
+/// times of the reports.
+fn differs(by: &[Option<CoverageView>], gateways: &[GatewayView]) -> bool {
+    let known: Vec<(&CoverageView, u32)> =
+        by.iter().zip(gateways).filter_map(|(row, gateway)| Some((row.as_ref()?, gateway.group?))).collect();
+    known.iter().any(|(one, a)| known.iter().any(|(other, b)| a != b && one.digest != other.digest))
+}

@@ -1,0 +1,249 @@
+//! [`EngineCache`]: the contents of an engine's cache, derived from its events.
+//!
+//! Engines report physical copies: two requests that compute the same block store it twice, and a removal leaves the other
+//! copy. Copies are therefore counted in each lane. The mesh names a block by a chained hash, which depends on the name of
+//! its parent. A block that is reported before its parent gets its name when the parent does. With the key
+//! [`HashKey::OF_ENGINES`], the name is the engine's own hash.
+//!
+//! The state depends on the events only, never on the order of a hash table, so that two gateways create the same ops (P3).
+//! Not here: decoding (`decode`), the order of batches (`subscriber`). All tables are bounded. If one is full, the state
+//! becomes incomplete.
+
+mod blocks;
+mod change;
+mod copies;
+mod export;
+mod names;
+mod orphans;
+mod reuse;
+mod split;
+mod tree;
+
+use std::sync::Arc;
+
+use covey_crdt::hash::{BlockHash, BlockHasher, HashKey};
+use covey_crdt::id::ModelName;
+use covey_crdt::keyspace::{Keyspace, Unit};
+use covey_crdt::lane::{LaneId, Tier};
+use covey_crdt::limits::STORED_BLOCKS_MAX;
+
+use self::blocks::{Block, Blocks};
+pub use self::change::LaneChange;
+use self::copies::StoreKind;
+use self::orphans::Orphans;
+pub(super) use self::split::split;
+use self::tree::NodeId;
+use super::event::{Event, Removed, Stored};
+use super::naming::{self, Scope};
+
+#[derive(Clone, Debug)]
+struct Space {
+    keyspace: Arc<Keyspace>,
+    root: BlockHasher,
+}
+
+/// The contents of an engine's cache.
+#[derive(Clone, Debug)]
+pub struct EngineCache {
+    model: ModelName,
+    key: HashKey,
+    /// `None` until the first store.
+    space: Option<Space>,
+    /// Device lane of the first group that stored blocks. Prompts are looked up there.
+    lookup_lane: Option<LaneId>,
+    /// Blocks by the engine's hashes. Some have no copies and are kept for their names.
+    blocks: Blocks,
+    orphans: Orphans,
+    /// Lane and last hash of a repeated store from the root, until the next store in the same lane and batch.
+    repeated: Option<(LaneId, u64)>,
+    /// Whether the engine reports reused blocks as stored.
+    reports_reuse: bool,
+    /// Number of times that the engine seemed to report reused blocks.
+    reuse_signs: u32,
+    /// Number of times that an uncertain copy was removed, and therefore existed.
+    copy_signs: u32,
+    is_complete: bool,
+}
+
+impl EngineCache {
+    /// Creates the empty cache of an engine that has just started. Without `block_tokens`, the first event determines the number of
+    /// tokens in a block.
+    #[must_use]
+    pub fn new(model: ModelName, key: HashKey, block_tokens: Option<u32>) -> Self {
+        let mut cache = Self {
+            model,
+            key,
+            space: None,
+            lookup_lane: None,
+            blocks: Blocks::default(),
+            orphans: Orphans::default(),
+            repeated: None,
+            reports_reuse: false,
+            reuse_signs: 0,
+            copy_signs: 0,
+            is_complete: true,
+        };
+        if let Some(tokens) = block_tokens {
+            cache.set_block_size(tokens);
+        }
+        cache
+    }
+
+    fn set_block_size(&mut self, block_tokens: u32) {
+        if let Some(keyspace) = Keyspace::new(self.model.clone(), Unit::Tokens, block_tokens, self.key.id()) {
+            let root = naming::chain_of(&keyspace, &self.key, None);
+            self.space = Some(Space { keyspace: Arc::new(keyspace), root });
+        }
+    }
+
+    /// Returns the keyspace of the blocks; `None` until the first store.
+    #[must_use]
+    pub fn keyspace(&self) -> Option<&Arc<Keyspace>> {
+        self.space.as_ref().map(|space| &space.keyspace)
+    }
+
+    /// Returns the number of tokens in a block; `None` until the first store.
+    #[must_use]
+    pub fn block_tokens(&self) -> Option<u32> {
+        self.keyspace().map(|keyspace| keyspace.block_units)
+    }
+
+    /// Returns whether all events since the start of the engine, or since it emptied its cache, were applied.
+    #[must_use]
+    pub const fn is_complete(&self) -> bool {
+        self.is_complete
+    }
+
+    /// Records that events are missing. The state is incomplete until the engine empties its cache.
+    pub(super) const fn set_incomplete(&mut self) {
+        self.is_complete = false;
+    }
+
+    /// Applies the events of a batch. Returns the net changes.
+    pub fn apply(&mut self, events: &[Event]) -> Vec<LaneChange> {
+        self.repeated = None;
+        for event in events {
+            match event {
+                Event::Stored(stored) => self.store(stored),
+                Event::Removed(removed) => self.remove(removed),
+                Event::Cleared => self.clear(),
+                Event::Unknown => {}
+            }
+        }
+        let changes = change::net_changes(&self.blocks);
+        self.blocks.end_batch();
+        changes
+    }
+
+    /// Returns the named blocks of all lanes, as added.
+    #[must_use]
+    pub fn contents(&self) -> Vec<LaneChange> {
+        change::contents(&self.blocks)
+    }
+
+    /// Returns the number of blocks from the start of a prompt that are in device memory.
+    #[must_use]
+    pub fn prefix(&self, chain: &[BlockHash]) -> u32 {
+        let Some(lane) = self.lookup_lane else { return 0 };
+        let mut node = NodeId::ROOT;
+        let held = chain.iter().map_while(|name| {
+            node = self.blocks.tree.child(node, *name)?;
+            self.blocks.is_held(lane, node).then_some(())
+        });
+        held.count() as u32
+    }
+
+    /// Returns the names of a prompt's blocks. The list is empty until the first store.
+    #[must_use]
+    pub fn chain(&self, tokens: &[u32], adapter: Option<&str>, salt: Option<&str>) -> Vec<BlockHash> {
+        let mut chain = Vec::new();
+        if let Some(space) = &self.space {
+            Scope { adapter, salt }.begin(&space.keyspace, &self.key).tokens(tokens, &mut chain);
+        }
+        chain
+    }
+
+    fn store(&mut self, stored: &Stored) {
+        let Some(lane) = self.lane(stored.group, stored.medium).filter(|_| stored.is_full) else { return };
+        if self.space.is_none() {
+            self.set_block_size(stored.block_tokens);
+        }
+        if self.block_tokens() != Some(stored.block_tokens) {
+            return;
+        }
+        self.lookup_lane = self.lookup_lane.or_else(|| LaneId::of(lane.group(), Tier::Device));
+        let kind = self.classify(stored, lane);
+        let size = stored.block_tokens as usize;
+        // If an event has tokens of more blocks than it stores, the positions of the stored ones are unknown. They get no
+        // names.
+        let is_dense = !stored.hashes.is_empty() && stored.hashes.len() >= stored.tokens.len() / size;
+        if let (true, Some(parent)) = (is_dense && stored.medium == Tier::Device, stored.parent) {
+            self.restore_parents(parent, lane);
+        }
+        self.blocks.touched.reserve(stored.hashes.len());
+        for (nth, &hash) in stored.hashes.iter().enumerate() {
+            let Some(mut block) = self.with_copy(hash, lane, kind) else { continue };
+            let was_unnamed = block.name.is_none();
+            if was_unnamed && is_dense {
+                self.name(&mut block, stored, nth);
+            }
+            let new_name = block.name.filter(|_| was_unnamed);
+            self.blocks.insert(hash, block);
+            if let Some(name) = new_name {
+                self.name_orphans(hash, name);
+            }
+        }
+    }
+
+    /// Returns the lane of a group in a tier; `None` if the number of the group is too large.
+    fn lane(&self, group: u32, tier: Tier) -> Option<LaneId> {
+        // SGLang's router does not distinguish the memory of the device from that of the host.
+        let is_joined = self.key == HashKey::OF_ENGINES && tier == Tier::Host;
+        LaneId::of(u8::try_from(group).ok()?, if is_joined { Tier::Device } else { tier })
+    }
+
+    /// Returns a block with another copy. `None`: there is no room.
+    fn with_copy(&mut self, hash: u64, lane: LaneId, kind: StoreKind) -> Option<Block> {
+        let known = self.blocks.get(hash);
+        let fits_lane = known.as_ref().is_some_and(|block| block.copies.contains(lane)) || self.blocks.has_room(lane);
+        if !(fits_lane && (known.is_some() || self.blocks.len() < STORED_BLOCKS_MAX || self.drop_unheld())) {
+            self.is_complete = false;
+            return None;
+        }
+        let mut block = known.unwrap_or_default();
+        block.copies.add(lane, kind);
+        Some(block)
+    }
+
+    fn remove(&mut self, removed: &Removed) {
+        let Some(lane) = self.lane(removed.group, removed.medium) else { return };
+        self.blocks.touched.reserve(removed.hashes.len());
+        for &hash in &removed.hashes {
+            let Some(mut block) = self.blocks.get(hash) else { continue };
+            self.copy_signs = self.copy_signs.saturating_add(block.copies.is_uncertain(lane).into());
+            block.copies.remove(lane);
+            self.keep_or_forget(hash, block);
+        }
+    }
+
+    /// Stores a block that has lost copies, or removes it if none is left. Its children keep their names.
+    fn keep_or_forget(&mut self, hash: u64, block: Block) {
+        if block.copies.is_empty() {
+            self.blocks.remove(hash);
+            self.orphans.remove(hash);
+        } else {
+            self.blocks.insert(hash, block);
+        }
+    }
+
+    fn clear(&mut self) {
+        for hash in self.blocks.hashes() {
+            self.blocks.remove(hash);
+        }
+        self.orphans = Orphans::default();
+        self.is_complete = true;
+    }
+}
+
+#[cfg(test)]
+mod tests;

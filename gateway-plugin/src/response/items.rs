@@ -1,0 +1,118 @@
+//! Events and bodies of the responses API and of the messages API.
+//!
+//! A stream of the responses API ends with an event that contains the whole response, so its other events are not read. The
+//! messages API has no final event of this kind.
+
+use serde_json::Value;
+
+use super::Part;
+use crate::request::{Answer, ToolCallDelta};
+
+fn text<'a>(value: &'a Value, field: &str) -> &'a str {
+    value.get(field).and_then(Value::as_str).unwrap_or_default()
+}
+
+fn number(value: &Value, field: &str) -> Option<u64> {
+    value.get(field)?.as_u64()
+}
+
+/// Returns the ID of the response in an event or a body of the responses API.
+pub(super) fn response_id(event: &Value) -> Option<String> {
+    event.get("response").unwrap_or(event).get("id")?.as_str().map(str::to_owned)
+}
+
+/// Reads an event or a body of the responses API.
+pub(super) fn response(event: &Value, answer: &mut Answer) -> Part {
+    let kind = text(event, "type");
+    let whole = match kind {
+        "response.completed" | "response.incomplete" => event.get("response"),
+        "" => Some(event).filter(|event| event.get("output").is_some()),
+        _ => None,
+    };
+    let has_error = matches!(kind, "response.failed" | "error");
+    let Some(whole) = whole else { return Part { has_begun: kind.ends_with(".delta"), has_error, ..Part::default() } };
+    let mut calls = 0;
+    for item in whole.get("output").and_then(Value::as_array).into_iter().flatten() {
+        let first = item.get("content").and_then(|content| content.get(0)).map_or("", |part| text(part, "text"));
+        match text(item, "type") {
+            "reasoning" => answer.reasoning(first),
+            "message" => answer.content(first),
+            "function_call" => {
+                let field = |field| Some(text(item, field).to_owned());
+                let (id, name, arguments) = (field("call_id"), field("name"), field("arguments"));
+                answer.tool_call(&ToolCallDelta { index: calls, id, name, arguments });
+                calls += 1;
+            }
+            _ => answer.close(),
+        }
+    }
+    if text(whole, "status") == "completed" {
+        answer.finish();
+    }
+    let usage = whole.get("usage");
+    let cached_tokens = usage.and_then(|usage| number(usage.get("input_tokens_details")?, "cached_tokens"));
+    let prompt_tokens = usage.and_then(|usage| number(usage, "input_tokens"));
+    Part { has_begun: true, has_error, prompt_tokens, cached_tokens }
+}
+
+/// Reads an event or a body of the messages API. `calls` counts the tool calls before it.
+pub(super) fn message(event: &Value, answer: &mut Answer, calls: &mut usize) -> Part {
+    let mut part = Part { has_begun: true, ..Part::default() };
+    let mut reported = event.get("usage");
+    match text(event, "type") {
+        "message_start" => {
+            part.has_begun = false;
+            reported = event.get("message").and_then(|message| message.get("usage"));
+        }
+        "content_block_start" => block(event.get("content_block").unwrap_or(&Value::Null), answer, calls, true),
+        "content_block_delta" => {
+            let delta = event.get("delta").unwrap_or(&Value::Null);
+            match text(delta, "type") {
+                "text_delta" => answer.content(text(delta, "text")),
+                "thinking_delta" => answer.reasoning(text(delta, "thinking")),
+                "input_json_delta" => {
+                    let arguments = Some(text(delta, "partial_json").to_owned());
+                    answer.tool_call(&ToolCallDelta {
+                        index: calls.saturating_sub(1),
+                        arguments,
+                        ..ToolCallDelta::default()
+                    });
+                }
+                "signature_delta" => {}
+                _ => answer.close(),
+            }
+        }
+        "message_delta" if event.get("delta").is_some_and(|delta| !text(delta, "stop_reason").is_empty()) => {
+            answer.finish()
+        }
+        "message" => {
+            let blocks = event.get("content").and_then(Value::as_array);
+            blocks.into_iter().flatten().for_each(|content| block(content, answer, calls, false));
+            answer.finish();
+        }
+        "error" => part.has_error = true,
+        _ => part.has_begun = false,
+    }
+    if let Some(usage) = reported {
+        part.cached_tokens = number(usage, "cache_read_input_tokens");
+        let created = number(usage, "cache_creation_input_tokens").unwrap_or(0);
+        part.prompt_tokens =
+            number(usage, "input_tokens").map(|input| input + part.cached_tokens.unwrap_or(0) + created);
+    }
+    part
+}
+
+/// Reads a content block. The arguments of a call that `is_open` follow in other events.
+fn block(block: &Value, answer: &mut Answer, calls: &mut usize, is_open: bool) {
+    match text(block, "type") {
+        "text" => answer.content(text(block, "text")),
+        "thinking" => answer.reasoning(text(block, "thinking")),
+        "tool_use" => {
+            let arguments = block.get("input").filter(|_| !is_open).map(Value::to_string);
+            let (id, name) = (Some(text(block, "id").to_owned()), Some(text(block, "name").to_owned()));
+            answer.tool_call(&ToolCallDelta { index: *calls, id, name, arguments });
+            *calls += 1;
+        }
+        _ => answer.close(),
+    }
+}

@@ -1,0 +1,140 @@
+//! A parser of server-sent events with bounded memory.
+//!
+//! Not here: the contents of the events (`response`). A line or event above [`EVENT_BYTES_MAX`] is an error, so that a stream
+//! without line ends cannot fill the memory (I9).
+
+/// Maximum size of a line, and of the data of an event, in bytes.
+const EVENT_BYTES_MAX: usize = 4 << 20;
+
+/// A line or event has more than 4 MiB. Fault: the sender. The parser cannot be used any further.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Overlong;
+
+/// Splits a stream into events. The stream may arrive in pieces of any size.
+#[derive(Debug, Default)]
+pub struct SseParser {
+    /// Received part of an incomplete line.
+    line: Vec<u8>,
+    data: Vec<u8>,
+    has_data: bool,
+    after_return: bool,
+}
+
+impl SseParser {
+    /// Parses the next piece and calls `on_event` with the data of each completed event.
+    pub fn feed(&mut self, mut bytes: &[u8], on_event: &mut dyn FnMut(&[u8])) -> Result<(), Overlong> {
+        if self.after_return && !bytes.is_empty() {
+            self.after_return = false;
+            bytes = bytes.strip_prefix(b"\n").unwrap_or(bytes);
+        }
+        while let Some(at) = bytes.iter().position(|byte| matches!(byte, b'\n' | b'\r')) {
+            if self.line.is_empty() {
+                self.end_line(&bytes[..at], on_event)?;
+            } else {
+                self.extend_line(&bytes[..at])?;
+                let mut line = std::mem::take(&mut self.line);
+                self.end_line(&line, on_event)?;
+                line.clear();
+                self.line = line;
+            }
+            let is_return = bytes[at] == b'\r';
+            bytes = &bytes[at + 1..];
+            self.after_return = is_return && bytes.is_empty();
+            if is_return {
+                bytes = bytes.strip_prefix(b"\n").unwrap_or(bytes);
+            }
+        }
+        self.extend_line(bytes)
+    }
+
+    /// Ends the stream. An event without its final empty line counts, because some engines omit that line.
+    pub fn finish(&mut self, on_event: &mut dyn FnMut(&[u8])) -> Result<(), Overlong> {
+        let line = std::mem::take(&mut self.line);
+        if !line.is_empty() {
+            self.end_line(&line, on_event)?;
+        }
+        self.end_event(on_event);
+        Ok(())
+    }
+
+    fn extend_line(&mut self, bytes: &[u8]) -> Result<(), Overlong> {
+        if self.line.len() + bytes.len() > EVENT_BYTES_MAX {
+            return Err(Overlong);
+        }
+        self.line.extend_from_slice(bytes);
+        Ok(())
+    }
+
+    fn end_line(&mut self, line: &[u8], on_event: &mut dyn FnMut(&[u8])) -> Result<(), Overlong> {
+        if line.is_empty() {
+            self.end_event(on_event);
+            return Ok(());
+        }
+        let value = match line.strip_prefix(b"data") {
+            Some([b':', b' ', value @ ..] | [b':', value @ ..]) => value,
+            Some([]) => &[],
+            Some(_) | None => return Ok(()),
+        };
+        if self.data.len() + value.len() > EVENT_BYTES_MAX {
+            return Err(Overlong);
+        }
+        if self.has_data {
+            self.data.push(b'\n');
+        }
+        self.data.extend_from_slice(value);
+        self.has_data = true;
+        Ok(())
+    }
+
+    fn end_event(&mut self, on_event: &mut dyn FnMut(&[u8])) {
+        if std::mem::take(&mut self.has_data) {
+            on_event(&self.data);
+            self.data.clear();
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const STREAM: &[u8] =
+        b": ping\r\n\r\ndata: {\"a\":1}\n\nevent: x\rdata: two\rdata:lines\r\rid: 7\n\ndata\n\ndata: [DONE]\n\n";
+
+    fn events(pieces: &[&[u8]]) -> Vec<Vec<u8>> {
+        let (mut parser, mut events) = (SseParser::default(), Vec::new());
+        let mut on_event = |event: &[u8]| events.push(event.to_vec());
+        for piece in pieces {
+            parser.feed(piece, &mut on_event).expect("short");
+        }
+        parser.finish(&mut on_event).expect("short");
+        events
+    }
+
+    #[test]
+    fn any_cut_of_the_stream_gives_the_same_events() {
+        let expected: Vec<Vec<u8>> =
+            [&b"{\"a\":1}"[..], b"two\nlines", b"", b"[DONE]"].iter().map(|data| data.to_vec()).collect();
+        for size in 1..=STREAM.len() {
+            let pieces: Vec<_> = STREAM.chunks(size).collect();
+            assert_eq!(events(&pieces), expected, "pieces of {size}");
+        }
+    }
+
+    #[test]
+    fn a_last_event_without_its_empty_line_counts_at_the_end() {
+        assert_eq!(events(&[b"data: [DONE]"]), [b"[DONE]".to_vec()]);
+    }
+
+    #[test]
+    fn an_endless_line_and_an_endless_event_are_errors() {
+        let piece = vec![b'x'; 64 << 10];
+        let mut parser = SseParser::default();
+        let fed = (0..1_000).find_map(|i| parser.feed(&piece, &mut |_| ()).err().map(|_| i));
+        assert_eq!(fed, Some(EVENT_BYTES_MAX / piece.len()));
+        let mut parser = SseParser::default();
+        let line = [b"data: ", &piece[..], b"\n"].concat();
+        assert!((0..1_000).any(|_| parser.feed(&line, &mut |_| ()).is_err()));
+        assert!(parser.data.len() <= EVENT_BYTES_MAX);
+    }
+}

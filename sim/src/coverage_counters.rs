@@ -1,0 +1,104 @@
+//! Coverage counters: names of rare paths, counted during a run, so that a batch of runs shows which paths it took. Mesh events of the core and
+//! faults of the simulator set coverage counters.
+//!
+//! Not here: the faults (`world`).
+
+use covey::kv_events::subscriber;
+use covey_mesh::mesh_event::{AbortReason, DropReason, MeshEvent, RepairReason};
+use covey_mesh::output::NewReplicaId;
+
+/// Returns the coverage counter of a mesh event.
+#[must_use]
+pub const fn of_event(event: &MeshEvent) -> &'static str {
+    match event {
+        MeshEvent::Applied { .. } => "applied",
+        MeshEvent::Duplicate { .. } => "duplicate",
+        MeshEvent::Dropped { why: DropReason::Clock } => "dropped-clock",
+        MeshEvent::Dropped { why: DropReason::Incarnation } => "dropped-incarnation",
+        MeshEvent::Dropped { why: DropReason::Limit } => "dropped-limit",
+        MeshEvent::Dropped { why: DropReason::UnknownWorker } => "dropped-unknown-worker",
+        MeshEvent::OtherCluster { .. } => "other-cluster",
+        MeshEvent::RefusedBy { .. } => "refused-by",
+        MeshEvent::SameName { .. } => "same-name",
+        MeshEvent::OtherBlockSize { .. } => "other-block-size",
+        MeshEvent::Malformed { .. } => "malformed",
+        MeshEvent::NewerVersion { .. } => "newer-version",
+        MeshEvent::Pulled { .. } => "pulled",
+        MeshEvent::ContentRequested => "content-requested",
+        MeshEvent::HeldOpsDropped { .. } => "held-ops-dropped",
+        MeshEvent::RepairStarted { why: RepairReason::Bootstrap, .. } => "repair-bootstrap",
+        MeshEvent::RepairStarted { why: RepairReason::Trimmed, .. } => "repair-trimmed",
+        MeshEvent::RepairStarted { why: RepairReason::Mismatch, .. } => "repair-mismatch",
+        MeshEvent::RepairStarted { why: RepairReason::Unresolved, .. } => "repair-unresolved",
+        MeshEvent::RepairStarted { why: RepairReason::Periodic, .. } => "repair-periodic",
+        MeshEvent::RepairDone { .. } => "repair-done",
+        MeshEvent::RepairAborted { why: AbortReason::Timeout, .. } => "repair-aborted-timeout",
+        MeshEvent::RepairAborted { why: AbortReason::LinkDown, .. } => "repair-aborted-link",
+        MeshEvent::RepairAborted { why: AbortReason::Refused, .. } => "repair-aborted-refused",
+        MeshEvent::RepairAborted { why: AbortReason::FutureTimestamp, .. } => "repair-aborted-future",
+        MeshEvent::RepairAborted { why: AbortReason::Malformed, .. } => "repair-aborted-malformed",
+        MeshEvent::RepairDeferred { .. } => "repair-deferred",
+        MeshEvent::DigestMismatch { .. } => "digest-mismatch",
+        MeshEvent::TargetsDropped { .. } => "targets-dropped",
+        MeshEvent::VectorCut { .. } => "vector-cut",
+        MeshEvent::Joined => "joined",
+        MeshEvent::Clean => "clean",
+        MeshEvent::Dirty => "dirty",
+        MeshEvent::Clock { .. } => "clock",
+        MeshEvent::BootIdFlaps { .. } => "boot-id-flaps",
+        MeshEvent::RemovedAgain { .. } => "removed-again",
+        MeshEvent::FeedApplied { .. } => "feed-applied",
+        MeshEvent::FeedOpDropped => "feed-op-dropped",
+        MeshEvent::Generation { .. } => "generation",
+        MeshEvent::FeedConflict { .. } => "feed-conflict",
+        MeshEvent::TakenOver { .. } => "taken-over",
+        MeshEvent::FeedFetched { .. } => "feed-fetched",
+        MeshEvent::Sent { .. } => "sent",
+    }
+}
+
+/// Returns the coverage counter of a new replica ID.
+#[must_use]
+pub const fn of_new_replica_id(why: NewReplicaId) -> &'static str {
+    match why {
+        NewReplicaId::ClockStepped => "new-replica-id-clock-stepped",
+        NewReplicaId::Restored => "new-replica-id-restored",
+        NewReplicaId::Cloned => "new-replica-id-cloned",
+        NewReplicaId::BelowWatermark => "new-replica-id-below-watermark",
+    }
+}
+
+/// Returns the coverage counter of a mesh event of a subscriber.
+#[must_use]
+pub const fn of_subscriber(event: &subscriber::SubscriberEvent) -> &'static str {
+    use subscriber::{SubscriberEvent, Why};
+    match event {
+        SubscriberEvent::Generation { why: Why::Late, .. } => "generation-late",
+        SubscriberEvent::Generation { why: Why::Gap, .. } => "generation-gap",
+        SubscriberEvent::Generation { why: Why::Restart, .. } => "generation-restart",
+        SubscriberEvent::Generation { why: Why::Recovered, .. } => "generation-recovered",
+        SubscriberEvent::Generation { why: Why::Outrun, .. } => "generation-outrun",
+        SubscriberEvent::Generation { why: Why::Stranded, .. } => "generation-stranded",
+        SubscriberEvent::Generation { why: Why::Raised, .. } => "generation-raised",
+        SubscriberEvent::Gap { .. } => "feed-gap",
+        SubscriberEvent::HandedOff { .. } => "handed-off",
+        SubscriberEvent::HandOffRefused => "hand-off-refused",
+    }
+}
+
+/// Coverage counters that every batch of at least 300 seeds must contain.
+const REQUIRED: &str = "
+    applied blocked capacity-grew capacity-shrank clean clock clock-far clock-frozen cloned cut dirty dropped-clock
+    dropped-incarnation dropped-unknown-worker expiry-moved flap frame-delayed generation-outrun generation-raised
+    hash-collision heal held-for-clock inexact joined joint-start left-clock left-cut left-dead left-slow link-lost
+    link-replaced link-timeout membership-wrong new-replica-id-below-watermark new-replica-id-clock-stepped new-replica-id-cloned
+    new-replica-id-restored newer-version paused pulled queue-overflow removed-again repair-aborted-future repair-aborted-link
+    repair-bootstrap repair-deferred repair-done repair-periodic repair-trimmed restored rolling-restart same-name stagger
+    targets-dropped boot-id-flaps boot-id-repeated tombstone-cut vector-cut worker-removed worker-replaced worker-returned
+    writable content-requested repair-unresolved
+";
+
+/// Returns the coverage counters that every batch of at least 300 seeds must contain.
+pub fn required() -> impl Iterator<Item = &'static str> {
+    REQUIRED.split_whitespace()
+}
