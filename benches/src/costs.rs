@@ -50,7 +50,11 @@ fn count_each<T>(mut call: impl FnMut(usize) -> T) {
 /// Runs the operations of a case. The timers of the node count, too.
 pub(crate) fn run(case: &str) -> Result<(), String> {
     let (workload, new) = (Workload::new(), prompts(3, CALLS, FIRST.end));
-    let coverage = if case.contains("_event") { Coverage::Stored } else { Coverage::Placed };
+    let coverage = if case.contains("_event") {
+        Coverage::Stored
+    } else {
+        Coverage::Placed
+    };
     let mut gateway = Gateway::with(&workload, coverage, EVENT);
     let reader = gateway.reader();
     match case {
@@ -62,12 +66,16 @@ pub(crate) fn run(case: &str) -> Result<(), String> {
         "lookup_1250" | "lookup_1250_events" => {
             count_each(|nth| reader.look_up(&workload.long[nth], &mut Pairs::new()))
         }
-        "store_64" | "store_64_event" => count_each(|nth| gateway.store(nth % WORKERS, &new[nth], FIRST)),
+        "store_64" | "store_64_event" => {
+            count_each(|nth| gateway.store(nth % WORKERS, &new[nth], FIRST))
+        }
         "remove_64" | "remove_64_event" => {
             let held = workload.held();
-            let mut remove = |nth: usize, from| gateway.remove(held[nth].0, held[nth].1, from..from + EVENT);
+            let mut remove =
+                |nth: usize, from| gateway.remove(held[nth].0, held[nth].1, from..from + EVENT);
             // The queue of unused blocks is filled first, so that freeing them counts.
-            (0..3 * CALLS).for_each(|nth| _ = remove(nth % CALLS, LONG - EVENT * (1 + nth / CALLS)));
+            (0..3 * CALLS)
+                .for_each(|nth| _ = remove(nth % CALLS, LONG - EVENT * (1 + nth / CALLS)));
             count_each(|nth| remove(nth, LONG - 4 * EVENT));
         }
         "remove_1_event" => {
@@ -79,8 +87,12 @@ pub(crate) fn run(case: &str) -> Result<(), String> {
             count_each(|nth| gateway.place(held[nth].0, &held[nth].1.blocks));
         }
         "ingest_store_64" => {
-            let (mut cache, events) =
-                (engine_cache(), new.iter().map(|prompt| [prompt.stored(FIRST)]).collect::<Vec<_>>());
+            let (mut cache, events) = (
+                engine_cache(),
+                new.iter()
+                    .map(|prompt| [prompt.stored(FIRST)])
+                    .collect::<Vec<_>>(),
+            );
             count_each(|nth| cache.apply(&events[nth]));
         }
         "push_and_apply_op" => {
@@ -88,8 +100,10 @@ pub(crate) fn run(case: &str) -> Result<(), String> {
             counted(&mut || _ = pair.next_turns(&all));
         }
         "request_20k" => {
-            let (requests, tokens) =
-                (Requests::new(&workload, Unit::Tokens, BLOCK_TOKENS), workload.long[0].tokens(0..LONG));
+            let (requests, tokens) = (
+                Requests::new(&workload, Unit::Tokens, BLOCK_TOKENS),
+                workload.long[0].tokens(0..LONG),
+            );
             count_each(|_| requests.serve(&tokens));
         }
         _ => return Err(format!("there is no case {case:?}")),
@@ -99,7 +113,8 @@ pub(crate) fn run(case: &str) -> Result<(), String> {
 
 /// Returns the instructions of one operation. The profile stays next to the program, for `callgrind_annotate`.
 fn count(case: &str) -> Result<u64, String> {
-    let program = std::env::current_exe().map_err(|error| format!("cannot find this program: {error}"))?;
+    let program =
+        std::env::current_exe().map_err(|error| format!("cannot find this program: {error}"))?;
     let profile = program.with_file_name(format!("{case}.callgrind"));
     let mut valgrind = Command::new("valgrind");
     // Otherwise the C library copies with an instruction that counts once per byte, from a size that depends on the processor.
@@ -107,39 +122,72 @@ fn count(case: &str) -> Result<u64, String> {
         "GLIBC_TUNABLES",
         "glibc.cpu.x86_rep_movsb_threshold=0x1000000:glibc.cpu.x86_rep_stosb_threshold=0x1000000",
     );
-    valgrind.args(["--quiet", "--tool=callgrind", "--toggle-collect=*costs::counted*"]);
-    valgrind.arg(format!("--callgrind-out-file={}", profile.display())).arg(program).args(["--count", case]);
-    let status = valgrind.status().map_err(|error| format!("cannot start valgrind: {error}"))?;
+    valgrind.args([
+        "--quiet",
+        "--tool=callgrind",
+        "--toggle-collect=*costs::counted*",
+    ]);
+    valgrind
+        .arg(format!("--callgrind-out-file={}", profile.display()))
+        .arg(program)
+        .args(["--count", case]);
+    let status = valgrind
+        .status()
+        .map_err(|error| format!("cannot start valgrind: {error}"))?;
     let text = std::fs::read_to_string(&profile).unwrap_or_default();
-    let total = text.lines().find_map(|line| line.strip_prefix("totals: ")?.parse::<u64>().ok());
+    let total = text
+        .lines()
+        .find_map(|line| line.strip_prefix("totals: ")?.parse::<u64>().ok());
     let total = total.filter(|total| status.success() && *total > 0);
-    total.map(|total| total / CALLS as u64).ok_or_else(|| format!("valgrind counted nothing for {case} ({status})"))
+    total
+        .map(|total| total / CALLS as u64)
+        .ok_or_else(|| format!("valgrind counted nothing for {case} ({status})"))
 }
 
 /// Returns what the counts depend on besides the code.
 fn platform() -> String {
-    let version = Command::new("rustc").arg("--version").output().map(|output| output.stdout).unwrap_or_default();
-    format!("{} on {}", String::from_utf8_lossy(&version).trim(), std::env::consts::ARCH)
+    let version = Command::new("rustc")
+        .arg("--version")
+        .output()
+        .map(|output| output.stdout)
+        .unwrap_or_default();
+    format!(
+        "{} on {}",
+        String::from_utf8_lossy(&version).trim(),
+        std::env::consts::ARCH
+    )
 }
 
 pub(crate) fn write() -> Result<(), String> {
-    let counts = CASES.into_iter().map(|case| Ok((case.to_owned(), count(case)?.into())));
+    let counts = CASES
+        .into_iter()
+        .map(|case| Ok((case.to_owned(), count(case)?.into())));
     let baseline = json!({"platform": platform(), "instructions": counts.collect::<Result<Map<_, _>, String>>()?});
     println!("{baseline:#}");
-    std::fs::write(BASELINE, format!("{baseline:#}\n")).map_err(|error| format!("cannot write {BASELINE}: {error}"))
+    std::fs::write(BASELINE, format!("{baseline:#}\n"))
+        .map_err(|error| format!("cannot write {BASELINE}: {error}"))
 }
 
 pub(crate) fn check() -> Result<(), String> {
-    let text = std::fs::read_to_string(BASELINE).map_err(|error| format!("cannot read {BASELINE}: {error}"))?;
-    let baseline: Value = serde_json::from_str(&text).map_err(|error| format!("cannot read {BASELINE}: {error}"))?;
+    let text = std::fs::read_to_string(BASELINE)
+        .map_err(|error| format!("cannot read {BASELINE}: {error}"))?;
+    let baseline: Value =
+        serde_json::from_str(&text).map_err(|error| format!("cannot read {BASELINE}: {error}"))?;
     if baseline["platform"] != platform() {
-        println!("SKIPPED: check-costs ({BASELINE} is for {}, this is {:?})", baseline["platform"], platform());
+        println!(
+            "SKIPPED: check-costs ({BASELINE} is for {}, this is {:?})",
+            baseline["platform"],
+            platform()
+        );
         return Ok(());
     }
     println!("{:<24} {:>9} {:>9}", "instructions", "now", "baseline");
     let mut changed = Vec::new();
     for case in CASES {
-        let (now, before) = (count(case)? as f64, baseline["instructions"][case].as_f64().unwrap_or_default());
+        let (now, before) = (
+            count(case)? as f64,
+            baseline["instructions"][case].as_f64().unwrap_or_default(),
+        );
         let percent = 100.0 * (now / before - 1.0);
         println!("{case:<24} {now:>9} {before:>9} {percent:>+7.1} %");
         changed.extend((percent.abs() > TOLERANCE_PERCENT).then_some(case));
@@ -148,5 +196,8 @@ pub(crate) fn check() -> Result<(), String> {
         return Ok(());
     }
     let advice = "if this is intended, run `make check-costs ARGS=--write`";
-    Err(format!("{} changed by more than {TOLERANCE_PERCENT} %: {advice}", changed.join(", ")))
+    Err(format!(
+        "{} changed by more than {TOLERANCE_PERCENT} %: {advice}",
+        changed.join(", ")
+    ))
 }

@@ -10,12 +10,12 @@ use covey::plugin::{Feed, Plugin, PluginConfig};
 use covey_crdt::chain::Tip;
 use covey_crdt::change::Coverage;
 use covey_crdt::hash::{BlockHash, HashKey};
-use covey_crdt::id::{GatewayName, Incarnation, ReplicaId, ModelName, BootId, WorkerId};
+use covey_crdt::id::{BootId, GatewayName, Incarnation, ModelName, ReplicaId, WorkerId};
 use covey_crdt::keyspace::{Keyspace, Unit};
 use covey_crdt::lane::LaneId;
 use covey_crdt::op::{Op, Touch};
-use covey_crdt::timestamp::{Hlc, Timestamp, WallMs};
 use covey_crdt::stored::{Added, Generation, Removed, StoredKey, StoredLane, StoredOp};
+use covey_crdt::timestamp::{Hlc, Timestamp, WallMs};
 use covey_mesh::input::{Input, Local, MonoTime};
 use covey_mesh::limits::MAINTENANCE_MS;
 use covey_mesh::node::{Node, NodeConfig};
@@ -32,7 +32,9 @@ const WALL_MS: u64 = 1_700_000_000_000;
 /// Returns a keyspace of the model.
 pub(crate) fn keyspace(unit: Unit, block_units: usize) -> Arc<Keyspace> {
     let model = ModelName::new("bench").expect("a name");
-    Arc::new(Keyspace::new(model, unit, block_units as u32, HashKey::ZERO.id()).expect("a block size"))
+    Arc::new(
+        Keyspace::new(model, unit, block_units as u32, HashKey::ZERO.id()).expect("a block size"),
+    )
 }
 
 /// A gateway that gets a change every millisecond.
@@ -56,17 +58,33 @@ impl Gateway {
     /// Creates a gateway that gets the coverage of its workers from placements or from events.
     #[must_use]
     pub fn new(coverage: Coverage, workers: usize) -> Self {
-        let mut gateway = Self { coverage, ..Self::start("first", 0, false) };
+        let mut gateway = Self {
+            coverage,
+            ..Self::start("first", 0, false)
+        };
         for no in 0..workers {
-            let worker = WorkerId::new(&format!("http://10.0.{}.{}:8000", no / 250, no % 250), 0).expect("a name");
+            let worker = WorkerId::new(&format!("http://10.0.{}.{}:8000", no / 250, no % 250), 0)
+                .expect("a name");
             gateway.plugin.worker_seen(&worker);
             gateway.workers.push((worker.clone(), 0));
-            let (started_at, boot_id) = (Incarnation::unknown(), gateway.incarnation.boot_id.clone());
-            gateway.change(Local::Probed { worker: worker.clone(), started_at, boot_id, capacity_tokens: None });
-            gateway.change(Local::CanReadEvents { worker, can: coverage == Coverage::Stored });
+            let (started_at, boot_id) =
+                (Incarnation::unknown(), gateway.incarnation.boot_id.clone());
+            gateway.change(Local::Probed {
+                worker: worker.clone(),
+                started_at,
+                boot_id,
+                capacity_tokens: None,
+            });
+            gateway.change(Local::CanReadEvents {
+                worker,
+                can: coverage == Coverage::Stored,
+            });
         }
         while coverage == Coverage::Stored
-            && !gateway.workers.iter().all(|(id, _)| gateway.node.feed_role(id).ingests())
+            && !gateway
+                .workers
+                .iter()
+                .all(|(id, _)| gateway.node.feed_role(id).ingests())
         {
             gateway.wait(MAINTENANCE_MS);
         }
@@ -91,9 +109,18 @@ impl Gateway {
             placement_ttl_ms: 900_000,
             expect_peers,
         };
-        let (replica_id, plugin) = (ReplicaId::new(WALL_MS + now_ms, 1), Arc::new(Plugin::new(&PluginConfig::default())));
+        let (replica_id, plugin) = (
+            ReplicaId::new(WALL_MS + now_ms, 1),
+            Arc::new(Plugin::new(&PluginConfig::default())),
+        );
         Self {
-            node: Node::new(config, replica_id, 1, MonoTime::from_ms(now_ms), WallMs(WALL_MS + now_ms)),
+            node: Node::new(
+                config,
+                replica_id,
+                1,
+                MonoTime::from_ms(now_ms),
+                WallMs(WALL_MS + now_ms),
+            ),
             feed: plugin.feed(replica_id),
             plugin,
             keyspace: keyspace(Unit::Tokens, BLOCK_TOKENS),
@@ -101,7 +128,8 @@ impl Gateway {
             sent: Vec::new(),
             is_published: true,
             coverage: Coverage::Placed,
-            incarnation: Incarnation::unknown().next(BootId::new("1764400000.5").expect("a boot ID")),
+            incarnation: Incarnation::unknown()
+                .next(BootId::new("1764400000.5").expect("a boot ID")),
             workers: Vec::new(),
         }
     }
@@ -109,13 +137,24 @@ impl Gateway {
     /// Passes an input to the node and publishes its changes. Returns the time in nanoseconds.
     pub(crate) fn handle(&mut self, input: Input) -> f64 {
         timed(|| {
-            self.node.handle(MonoTime::from_ms(self.now_ms), WallMs(WALL_MS + self.now_ms), input);
+            self.node.handle(
+                MonoTime::from_ms(self.now_ms),
+                WallMs(WALL_MS + self.now_ms),
+                input,
+            );
             while let Some(output) = self.node.poll_output() {
                 match output {
                     Output::Changed(change) => self.feed.changed(change),
-                    Output::Load { replica_id, worker, load } => self.feed.load(replica_id, &worker, load),
+                    Output::Load {
+                        replica_id,
+                        worker,
+                        load,
+                    } => self.feed.load(replica_id, &worker, load),
                     Output::MeshEvent(event) => self.feed.record_event(&event),
-                    Output::Send { bytes, .. } => self.sent.push(Input::Received { from: self.node.replica_id(), bytes }),
+                    Output::Send { bytes, .. } => self.sent.push(Input::Received {
+                        from: self.node.replica_id(),
+                        bytes,
+                    }),
                     Output::Close { .. } | Output::NewReplicaId { .. } | Output::Feed(_) => {}
                 }
             }
@@ -126,8 +165,15 @@ impl Gateway {
     /// Advances the clock and runs the timers. Returns their time in nanoseconds.
     pub(crate) fn wait(&mut self, ms: u64) -> f64 {
         self.now_ms += ms;
-        let is_due = self.node.next_deadline().is_some_and(|at| at <= MonoTime::from_ms(self.now_ms));
-        if is_due { self.handle(Input::Elapsed) } else { 0.0 }
+        let is_due = self
+            .node
+            .next_deadline()
+            .is_some_and(|at| at <= MonoTime::from_ms(self.now_ms));
+        if is_due {
+            self.handle(Input::Elapsed)
+        } else {
+            0.0
+        }
     }
 
     fn change(&mut self, local: Local) -> f64 {
@@ -137,31 +183,71 @@ impl Gateway {
 
     pub(crate) fn place(&mut self, worker: usize, chain: &[BlockHash]) -> f64 {
         let (worker, keyspace) = (self.workers[worker].0.clone(), Arc::clone(&self.keyspace));
-        self.change(Local::Place { worker, keyspace, incarnation: self.incarnation.clone(), chain: chain.into() })
+        self.change(Local::Place {
+            worker,
+            keyspace,
+            incarnation: self.incarnation.clone(),
+            chain: chain.into(),
+        })
     }
 
     /// Returns the op that would place a chain in `after_ms` milliseconds.
     pub(crate) fn touch(&self, worker: usize, chain: &[BlockHash], after_ms: u64) -> Op {
         let (worker, keyspace) = (self.workers[worker].0.clone(), Arc::clone(&self.keyspace));
-        let timestamp = Timestamp { hlc: Hlc::new(WALL_MS + self.now_ms + after_ms, 0), replica_id: self.node.replica_id() };
-        Op::Touch(Touch { worker, keyspace, incarnation: self.incarnation.clone(), tip: Tip::of(chain), timestamp })
+        let timestamp = Timestamp {
+            hlc: Hlc::new(WALL_MS + self.now_ms + after_ms, 0),
+            replica_id: self.node.replica_id(),
+        };
+        Op::Touch(Touch {
+            worker,
+            keyspace,
+            incarnation: self.incarnation.clone(),
+            tip: Tip::of(chain),
+            timestamp,
+        })
     }
 
     /// Sets the capacity of a worker to its number of placed blocks plus `more`.
     pub(crate) fn limit(&mut self, worker: usize, more: isize) -> f64 {
         let (worker, started_at) = (self.workers[worker].0.clone(), self.incarnation.clone());
-        let blocks = self.node.replica().totals(&worker).expect("a known worker").blocks;
+        let blocks = self
+            .node
+            .replica()
+            .totals(&worker)
+            .expect("a known worker")
+            .blocks;
         let capacity_tokens = Some(blocks.strict_add_signed(more as i64) * BLOCK_TOKENS as u64);
-        self.change(Local::Probed { worker, boot_id: started_at.boot_id.clone(), started_at, capacity_tokens })
+        self.change(Local::Probed {
+            worker,
+            boot_id: started_at.boot_id.clone(),
+            started_at,
+            capacity_tokens,
+        })
     }
 
     fn report(&mut self, worker: usize, added: Vec<Added>, removed: Vec<Removed>) -> f64 {
         let (id, position) = self.workers[worker].clone();
         self.workers[worker].1 += 1;
-        let key =
-            StoredKey { incarnation: self.incarnation.clone(), generation: Generation::default(), position, part: 0 };
-        let lanes = vec![StoredLane { keyspace: Arc::clone(&self.keyspace), lane: LaneId::PLAIN, added, removed }];
-        let op = StoredOp { worker: id, key, begins: position == 0, is_last: true, is_complete: true, lanes };
+        let key = StoredKey {
+            incarnation: self.incarnation.clone(),
+            generation: Generation::default(),
+            position,
+            part: 0,
+        };
+        let lanes = vec![StoredLane {
+            keyspace: Arc::clone(&self.keyspace),
+            lane: LaneId::PLAIN,
+            added,
+            removed,
+        }];
+        let op = StoredOp {
+            worker: id,
+            key,
+            begins: position == 0,
+            is_last: true,
+            is_complete: true,
+            lanes,
+        };
         self.change(Local::FeedOp(Box::new(op)))
     }
 
@@ -177,7 +263,9 @@ impl Subject for Gateway {
         let chain = &prompt.blocks[..blocks.end];
         match self.coverage {
             Coverage::Placed => self.place(worker, chain),
-            Coverage::Stored => self.report(worker, vec![Added::of(chain, blocks.start)], Vec::new()),
+            Coverage::Stored => {
+                self.report(worker, vec![Added::of(chain, blocks.start)], Vec::new())
+            }
         }
     }
 
@@ -185,14 +273,19 @@ impl Subject for Gateway {
     fn remove(&mut self, worker: usize, prompt: &Prompt, blocks: Range<usize>) -> f64 {
         match self.coverage {
             Coverage::Placed => self.limit(worker, -blocks.len().cast_signed()),
-            Coverage::Stored => {
-                self.report(worker, Vec::new(), vec![Removed::of(&prompt.blocks[..blocks.end], blocks.start)])
-            }
+            Coverage::Stored => self.report(
+                worker,
+                Vec::new(),
+                vec![Removed::of(&prompt.blocks[..blocks.end], blocks.start)],
+            ),
         }
     }
 
     fn reader(&self) -> Box<dyn Reader> {
-        Box::new(PluginReader { plugin: Arc::clone(&self.plugin), keyspace: Arc::clone(&self.keyspace) })
+        Box::new(PluginReader {
+            plugin: Arc::clone(&self.plugin),
+            keyspace: Arc::clone(&self.keyspace),
+        })
     }
 }
 
@@ -203,7 +296,10 @@ struct PluginReader {
 
 impl Reader for PluginReader {
     fn list(&self, prompt: &Prompt, pairs: &mut Pairs) {
-        self.plugin.reading().lookup(&self.keyspace, &prompt.blocks).list(pairs);
+        self.plugin
+            .reading()
+            .lookup(&self.keyspace, &prompt.blocks)
+            .list(pairs);
     }
 
     fn look_up(&self, prompt: &Prompt, _: &mut Pairs) {

@@ -50,16 +50,24 @@ pub fn main(rival: Option<Rival>) -> ExitCode {
         ["--resident", case] => memory::run(case, rival),
         ref groups => measure(groups, rival),
     };
-    result.inspect_err(|error| eprintln!("error: {error}")).map_or(ExitCode::FAILURE, |()| ExitCode::SUCCESS)
+    result
+        .inspect_err(|error| eprintln!("error: {error}"))
+        .map_or(ExitCode::FAILURE, |()| ExitCode::SUCCESS)
 }
 
 fn measure(groups: &[&str], rival: Option<Rival>) -> Result<(), String> {
     let names = GROUPS.map(|(name, _)| name);
     if let Some(unknown) = groups.iter().find(|group| !names.contains(group)) {
-        return Err(format!("there is no group {unknown:?}: choose from {}", names.join(", ")));
+        return Err(format!(
+            "there is no group {unknown:?}: choose from {}",
+            names.join(", ")
+        ));
     }
     let mut report = Report::new(rival.map(|rival| rival.name));
-    for (_, measure) in GROUPS.iter().filter(|(name, _)| groups.is_empty() || groups.contains(name)) {
+    for (_, measure) in GROUPS
+        .iter()
+        .filter(|(name, _)| groups.is_empty() || groups.contains(name))
+    {
         measure(&mut report, rival);
     }
     report.write()

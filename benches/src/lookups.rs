@@ -31,7 +31,9 @@ fn times(prompts: &[Prompt], call: impl Fn(&Prompt, &mut Pairs)) -> Vec<f64> {
 }
 
 pub(crate) fn warm(reader: &dyn Reader, prompts: &[Prompt]) -> f64 {
-    median(times(prompts, |prompt, pairs| reader.look_up(prompt, pairs)))
+    median(times(prompts, |prompt, pairs| {
+        reader.look_up(prompt, pairs)
+    }))
 }
 
 fn listed(reader: &dyn Reader, prompts: &[Prompt]) -> f64 {
@@ -41,7 +43,10 @@ fn listed(reader: &dyn Reader, prompts: &[Prompt]) -> f64 {
 fn cold(reader: &dyn Reader, prompts: &[Prompt]) -> f64 {
     let (mut other, mut pairs) = (vec![1_u8; DISPLACED_BYTES], Pairs::with_capacity(WORKERS));
     median(prompts.iter().take(60).map(|prompt| {
-        std::hint::black_box(&mut other).iter_mut().step_by(64).for_each(|byte| *byte += 1);
+        std::hint::black_box(&mut other)
+            .iter_mut()
+            .step_by(64)
+            .for_each(|byte| *byte += 1);
         pairs.clear();
         // A gateway has just hashed the prompt and read the clock.
         let prompt = prompt.clone();
@@ -65,12 +70,20 @@ fn with_writer(subject: &mut dyn Subject, read: &[Prompt], written: &[Prompt]) -
     let (reader, is_done) = (subject.reader(), AtomicBool::new(false));
     std::thread::scope(|scope| {
         scope.spawn(|| {
-            for (nth, prompt) in written.iter().enumerate().cycle().take_while(|_| !is_done.load(Ordering::Relaxed)) {
+            for (nth, prompt) in written
+                .iter()
+                .enumerate()
+                .cycle()
+                .take_while(|_| !is_done.load(Ordering::Relaxed))
+            {
                 subject.store(nth % WORKERS, prompt, SHARED..SHARED + EVENT);
                 subject.remove(nth % WORKERS, prompt, SHARED..SHARED + EVENT);
             }
         });
-        let p99 = quantile(99, (0..30).flat_map(|_| times(read, |prompt, pairs| reader.look_up(prompt, pairs))));
+        let p99 = quantile(
+            99,
+            (0..30).flat_map(|_| times(read, |prompt, pairs| reader.look_up(prompt, pairs))),
+        );
         is_done.store(true, Ordering::Relaxed);
         p99
     })
@@ -94,17 +107,28 @@ pub(crate) fn measure(report: &mut Report, rival: Option<Rival>) {
     let workload = Workload::new();
     let Workload { short, long, .. } = &workload;
     let mut whole = Gateway::with(&workload, Coverage::Placed, LONG);
-    let [grown, mut events] = [Coverage::Placed, Coverage::Stored].map(|kind| Gateway::with(&workload, kind, EVENT));
+    let [grown, mut events] =
+        [Coverage::Placed, Coverage::Stored].map(|kind| Gateway::with(&workload, kind, EVENT));
     let mut rival = rival.map(|rival| workload.in_rival(rival));
     let theirs = rival.as_ref().map(|rival| rival.reader());
     let mut row = |name: &str, gateway: &Gateway, prompts: &[Prompt], method: Method| {
         let ours = gateway.reader();
         let mut readers: Vec<&dyn Reader> = [&*ours].into_iter().chain(theirs.as_deref()).collect();
-        assert!(readers.iter().all(|reader| answers(*reader, prompts) == answers(&*ours, prompts)), "{name} differs");
+        assert!(
+            readers
+                .iter()
+                .all(|reader| answers(*reader, prompts) == answers(&*ours, prompts)),
+            "{name} differs"
+        );
         let ns = alternate(&mut readers, |reader| [method(*reader, prompts)]);
         report.add(name, "ns", ns[0][0], ns.get(1).map(|rival| rival[0]));
     };
-    let branches = |shared| (1..).zip(long).map(|(nth, prompt)| prompt.branch(shared, nth, LONG)).collect::<Vec<_>>();
+    let branches = |shared| {
+        (1..)
+            .zip(long)
+            .map(|(nth, prompt)| prompt.branch(shared, nth, LONG))
+            .collect::<Vec<_>>()
+    };
     row("lookup_128_steps", &whole, short, warm);
     row("lookup_128_pairs", &whole, short, listed);
     row("lookup_1250", &whole, long, warm);
@@ -113,9 +137,16 @@ pub(crate) fn measure(report: &mut Report, rival: Option<Rival>) {
     row("lookup_1250_partial", &whole, &branches(LONG / 2), warm);
     row("lookup_none", &whole, &branches(0), warm);
 
-    let (huge, before, next) = (prompts(3, 100, 5_000), prompts(4, 200, SHARED + 20 * TURN), prompts(4, 200, LONG));
+    let (huge, before, next) = (
+        prompts(3, 100, 5_000),
+        prompts(4, 200, SHARED + 20 * TURN),
+        prompts(4, 200, LONG),
+    );
     let mut edited = Vec::new();
-    for subject in [&mut whole as &mut dyn Subject, &mut events].into_iter().chain(rival.as_deref_mut()) {
+    for subject in [&mut whole as &mut dyn Subject, &mut events]
+        .into_iter()
+        .chain(rival.as_deref_mut())
+    {
         store(subject, huge.iter().enumerate(), EVENT);
         store(subject, before.iter().enumerate(), TURN);
         edited = store_edited(subject);
@@ -125,11 +156,24 @@ pub(crate) fn measure(report: &mut Report, rival: Option<Rival>) {
     row("lookup_turn21_cold", &whole, &next, cold);
     row("lookup_turn21_edited", &whole, &edited, warm);
     let mut both = Gateway::with(&workload, Coverage::Stored, EVENT);
-    workload.held().into_iter().for_each(|(worker, prompt)| _ = both.place(worker, &prompt.blocks));
+    workload
+        .held()
+        .into_iter()
+        .for_each(|(worker, prompt)| _ = both.place(worker, &prompt.blocks));
     row("lookup_1250_events_and_placements", &both, long, warm);
 
     let written = prompts(6, 2_000, SHARED + EVENT);
-    let mut subjects: Vec<_> = [&mut events as &mut dyn Subject].into_iter().chain(rival.as_deref_mut()).collect();
-    let ns = alternate(&mut subjects, |subject| [with_writer(*subject, long, &written)]);
-    report.add("lookup_1250_writer_p99", "ns", ns[0][0], ns.get(1).map(|rival| rival[0]));
+    let mut subjects: Vec<_> = [&mut events as &mut dyn Subject]
+        .into_iter()
+        .chain(rival.as_deref_mut())
+        .collect();
+    let ns = alternate(&mut subjects, |subject| {
+        [with_writer(*subject, long, &written)]
+    });
+    report.add(
+        "lookup_1250_writer_p99",
+        "ns",
+        ns[0][0],
+        ns.get(1).map(|rival| rival[0]),
+    );
 }

@@ -26,26 +26,41 @@ const FLEET_PROMPT_BLOCKS: usize = SHARED + (30_000 - SHARED) / FLEET_PROMPTS;
 
 /// The allocator keeps some MB of free memory by default, which is as much as the whole index of the workload. These settings apply to
 /// Covey and to the rival.
-const EXACT_ALLOCATOR: [(&str, &str); 2] = [("MIMALLOC_PURGE_DELAY", "0"), ("MIMALLOC_ALLOW_THP", "0")];
+const EXACT_ALLOCATOR: [(&str, &str); 2] =
+    [("MIMALLOC_PURGE_DELAY", "0"), ("MIMALLOC_ALLOW_THP", "0")];
 
 /// Returns the size of the resident set without files, in bytes.
 fn resident() -> f64 {
-    let status = std::fs::read_to_string("/proc/self/status").expect("memory is measured on Linux only");
-    let kib =
-        status.lines().find_map(|line| line.strip_prefix("RssAnon:")?.split_whitespace().next()?.parse::<f64>().ok());
+    let status =
+        std::fs::read_to_string("/proc/self/status").expect("memory is measured on Linux only");
+    let kib = status.lines().find_map(|line| {
+        line.strip_prefix("RssAnon:")?
+            .split_whitespace()
+            .next()?
+            .parse::<f64>()
+            .ok()
+    });
     kib.expect("the kernel reports RssAnon") * 1_024.0
 }
 
 /// Runs a case in a new process. Returns its results.
 fn spawn(case: &str, environment: &[(&str, &str)]) -> Vec<f64> {
     let mut command = Command::new(std::env::current_exe().expect("this program has a path"));
-    let output = command.args(["--resident", case]).envs(environment.iter().copied()).stderr(Stdio::inherit()).output();
-    serde_json::from_slice(&output.expect("this program can start itself").stdout).expect("the case prints its results")
+    let output = command
+        .args(["--resident", case])
+        .envs(environment.iter().copied())
+        .stderr(Stdio::inherit())
+        .output();
+    serde_json::from_slice(&output.expect("this program can start itself").stdout)
+        .expect("the case prints its results")
 }
 
 pub(crate) fn measure(report: &mut Report, rival: Option<Rival>) {
     let theirs = rival.map(|_| spawn("rival", &EXACT_ALLOCATOR));
-    for (case, names) in [("placed", ["fresh", "churned"]), ("stored", ["events", "events_churned"])] {
+    for (case, names) in [
+        ("placed", ["fresh", "churned"]),
+        ("stored", ["events", "events_churned"]),
+    ] {
         for (variant, suffix) in [("", ""), ("-logs", "_with_logs")] {
             let ours = spawn(&format!("{case}{variant}"), &EXACT_ALLOCATOR);
             for (nth, name) in names.iter().enumerate() {
@@ -58,12 +73,21 @@ pub(crate) fn measure(report: &mut Report, rival: Option<Rival>) {
             }
         }
     }
-    report.add("ingest_bytes_per_block", "bytes", spawn("ingest", &EXACT_ALLOCATOR)[0], None);
+    report.add(
+        "ingest_bytes_per_block",
+        "bytes",
+        spawn("ingest", &EXACT_ALLOCATOR)[0],
+        None,
+    );
 }
 
 pub(crate) fn measure_fleet(report: &mut Report) {
     for (case, suffix) in [("fleet-placed", ""), ("fleet-stored", "_events")] {
-        let rows = [("fleet_rss", "MB"), ("fleet_lookup_warm", "ns"), ("fleet_lookup_random", "ns")];
+        let rows = [
+            ("fleet_rss", "MB"),
+            ("fleet_lookup_warm", "ns"),
+            ("fleet_lookup_random", "ns"),
+        ];
         for ((name, unit), value) in rows.into_iter().zip(spawn(case, &[])) {
             report.add(&format!("{name}{suffix}"), unit, value, None);
         }
@@ -74,7 +98,9 @@ pub(crate) fn measure_fleet(report: &mut Report) {
 pub(crate) fn run(case: &str, rival: Option<Rival>) -> Result<(), String> {
     let results = match (case, rival) {
         ("placed" | "placed-logs", _) => of_placements(case.ends_with("logs")),
-        ("stored" | "stored-logs", _) => of_events(&mut gateway(Coverage::Stored, case.ends_with("logs"))),
+        ("stored" | "stored-logs", _) => {
+            of_events(&mut gateway(Coverage::Stored, case.ends_with("logs")))
+        }
         ("rival", Some(rival)) => of_events(&mut *(rival.new)()),
         ("ingest", _) => vec![of_ingest()],
         ("fleet-placed", _) => of_fleet(Coverage::Placed),
@@ -88,15 +114,28 @@ pub(crate) fn run(case: &str, rival: Option<Rival>) -> Result<(), String> {
 /// Returns a gateway that retains ops as usual, or none. The size of the logs depends on the rate of ops, not on the number of pairs.
 fn gateway(coverage: Coverage, has_logs: bool) -> Gateway {
     let mut gateway = Gateway::new(coverage, WORKERS);
-    gateway.node.set_sizes(Sizes { log_age_ms: if has_logs { LOG_AGE_MS } else { 0 }, ..Sizes::default() });
+    gateway.node.set_sizes(Sizes {
+        log_age_ms: if has_logs { LOG_AGE_MS } else { 0 },
+        ..Sizes::default()
+    });
     gateway
 }
 
 /// Returns the prompt of a round of the churn, and its events with their workers.
-fn churn(round: usize) -> (Prompt, impl DoubleEndedIterator<Item = (usize, Range<usize>)>) {
+fn churn(
+    round: usize,
+) -> (
+    Prompt,
+    impl DoubleEndedIterator<Item = (usize, Range<usize>)>,
+) {
     let events = [(round % WORKERS, FIRST), (round % WORKERS, SECOND)];
-    let second = round.is_multiple_of(4).then_some(((round + 1 + round / WORKERS) % WORKERS, FIRST));
-    (Prompt::new(3 << 24 | round, SECOND.end), events.into_iter().chain(second))
+    let second = round
+        .is_multiple_of(4)
+        .then_some(((round + 1 + round / WORKERS) % WORKERS, FIRST));
+    (
+        Prompt::new(3 << 24 | round, SECOND.end),
+        events.into_iter().chain(second),
+    )
 }
 
 /// Returns the bytes per pair, fresh and after churn.
@@ -108,7 +147,9 @@ fn of_events(subject: &mut dyn Subject) -> Vec<f64> {
         let (prompt, events) = churn(round);
         events.for_each(|(worker, blocks)| _ = subject.store(worker, &prompt, blocks));
         if let Some((prompt, events)) = round.checked_sub(LIVE).map(churn) {
-            events.rev().for_each(|(worker, blocks)| _ = subject.remove(worker, &prompt, blocks));
+            events
+                .rev()
+                .for_each(|(worker, blocks)| _ = subject.remove(worker, &prompt, blocks));
         }
     }
     vec![fresh, (resident() - before) / (PAIRS + LIVE_PAIRS) as f64]
@@ -116,7 +157,11 @@ fn of_events(subject: &mut dyn Subject) -> Vec<f64> {
 
 /// As [`of_events`]. Capacities remove the old prompts of the churn. Those of the workload are used again, so that they stay.
 fn of_placements(has_logs: bool) -> Vec<f64> {
-    let (mut gateway, workload, before) = (gateway(Coverage::Placed, has_logs), Workload::new(), resident());
+    let (mut gateway, workload, before) = (
+        gateway(Coverage::Placed, has_logs),
+        Workload::new(),
+        resident(),
+    );
     workload.store(&mut gateway, EVENT);
     let fresh = (resident() - before) / PAIRS as f64;
     (0..WORKERS).for_each(|worker| _ = gateway.limit(worker, (LIVE_PAIRS / WORKERS).cast_signed()));
@@ -124,7 +169,10 @@ fn of_placements(has_logs: bool) -> Vec<f64> {
         let (prompt, events) = churn(round);
         events.for_each(|(worker, blocks)| _ = gateway.store(worker, &prompt, blocks));
         if round.is_multiple_of(LIVE * 2 / 3) {
-            workload.held().into_iter().for_each(|(worker, prompt)| _ = gateway.place(worker, &prompt.blocks));
+            workload
+                .held()
+                .into_iter()
+                .for_each(|(worker, prompt)| _ = gateway.place(worker, &prompt.blocks));
         }
     }
     vec![fresh, (resident() - before) / gateway.pairs() as f64]
@@ -140,7 +188,11 @@ fn of_ingest() -> f64 {
     let engine = |prompts: usize| {
         let mut cache = engine_cache();
         for nth in 0..3 * prompts {
-            cache.apply(nth.checked_sub(prompts).map(|old| fleet_prompt(prompts, old).removed(own.clone())).as_slice());
+            cache.apply(
+                nth.checked_sub(prompts)
+                    .map(|old| fleet_prompt(prompts, old).removed(own.clone()))
+                    .as_slice(),
+            );
             cache.apply(&[fleet_prompt(prompts, nth).stored(own.clone())]);
         }
         cache
@@ -151,7 +203,10 @@ fn of_ingest() -> f64 {
 
 /// Returns the whole resident set in MB after all prompts were replaced once, and the times of lookups.
 fn of_fleet(coverage: Coverage) -> Vec<f64> {
-    let (mut gateway, own) = (Gateway::new(coverage, FLEET_WORKERS), SHARED..FLEET_PROMPT_BLOCKS);
+    let (mut gateway, own) = (
+        Gateway::new(coverage, FLEET_WORKERS),
+        SHARED..FLEET_PROMPT_BLOCKS,
+    );
     for worker in 0..FLEET_WORKERS {
         gateway.limit(worker, 30_000);
         gateway.store(worker, &Prompt::new(0, SHARED), 0..SHARED);
@@ -170,9 +225,16 @@ fn of_fleet(coverage: Coverage) -> Vec<f64> {
     assert_eq!(gateway.pairs(), 60_000_000);
     let (megabytes, reader, mut random) = (resident() / 1e6, gateway.reader(), Random(3));
     let mut cached = std::iter::repeat_with(|| {
-        fleet_prompt(random.below(FLEET_WORKERS), FLEET_PROMPTS + random.below(FLEET_PROMPTS))
+        fleet_prompt(
+            random.below(FLEET_WORKERS),
+            FLEET_PROMPTS + random.below(FLEET_PROMPTS),
+        )
     });
     let few: Vec<Prompt> = cached.by_ref().take(200).collect();
-    let any = median(cached.take(10_000).map(|prompt| timed(|| reader.look_up(&prompt, &mut Pairs::new()))));
+    let any = median(
+        cached
+            .take(10_000)
+            .map(|prompt| timed(|| reader.look_up(&prompt, &mut Pairs::new()))),
+    );
     vec![megabytes, warm(&*reader, &few), any]
 }

@@ -30,7 +30,12 @@ impl Pair {
         let mut second = Gateway::start("second", first.now_ms, true);
         link(&mut first, second.node.replica_id());
         link(&mut second, first.node.replica_id());
-        let mut pair = Self { first, second, bytes: 0, ns: 0.0 };
+        let mut pair = Self {
+            first,
+            second,
+            bytes: 0,
+            ns: 0.0,
+        };
         pair.converge();
         pair
     }
@@ -39,24 +44,37 @@ impl Pair {
     fn converge(&mut self) -> f64 {
         let mut last = 0.0;
         while self.first.node.replica().digest() != self.second.node.replica().digest() {
-            self.ns += self.first.wait(1) + self.second.wait(self.first.now_ms - self.second.now_ms);
+            self.ns +=
+                self.first.wait(1) + self.second.wait(self.first.now_ms - self.second.now_ms);
             for frame in std::mem::take(&mut self.first.sent) {
                 if let Input::Received { bytes, .. } = &frame {
                     self.bytes += bytes.len();
                 }
                 let before = self.second.node.replica().digest();
                 let ns = self.second.handle(frame);
-                last = if self.second.node.replica().digest() == before { last } else { ns };
+                last = if self.second.node.replica().digest() == before {
+                    last
+                } else {
+                    ns
+                };
                 self.ns += ns;
             }
-            self.ns += self.second.sent.drain(..).map(|frame| self.first.handle(frame)).sum::<f64>();
+            self.ns += self
+                .second
+                .sent
+                .drain(..)
+                .map(|frame| self.first.handle(frame))
+                .sum::<f64>();
         }
         last
     }
 
     /// Returns two gateways at which each worker has one conversation, and the conversations with their next turn.
     pub(crate) fn with_conversations(workers: usize) -> (Self, Vec<Prompt>) {
-        let (mut pair, all) = (Self::join(Gateway::new(Coverage::Placed, workers)), prompts(3, workers, BEFORE + TURN));
+        let (mut pair, all) = (
+            Self::join(Gateway::new(Coverage::Placed, workers)),
+            prompts(3, workers, BEFORE + TURN),
+        );
         for len in [SHARED, BEFORE] {
             for (worker, prompt) in all.iter().enumerate() {
                 pair.first.place(worker, &prompt.blocks[..len]);
@@ -68,10 +86,14 @@ impl Pair {
 
     /// Places each conversation, in a scattered order. Returns the median time of the second gateway for a frame with one op.
     pub(crate) fn next_turns(&mut self, all: &[Prompt]) -> f64 {
-        median((0..all.len()).map(|nth| nth * 31 % all.len()).map(|worker| {
-            self.first.place(worker, &all[worker].blocks);
-            self.converge()
-        }))
+        median(
+            (0..all.len())
+                .map(|nth| nth * 31 % all.len())
+                .map(|worker| {
+                    self.first.place(worker, &all[worker].blocks);
+                    self.converge()
+                }),
+        )
     }
 }
 
@@ -87,10 +109,18 @@ pub(crate) fn measure(report: &mut Report) {
         // Otherwise the new gateway would pull the ops instead of the state.
         first.wait(LOG_AGE_MS);
         let pair = Pair::join(first);
-        [pair.bytes as f64 / pair.second.node.replica().chains().blocks() as f64, pair.ns / 1e6]
+        [
+            pair.bytes as f64 / pair.second.node.replica().chains().blocks() as f64,
+            pair.ns / 1e6,
+        ]
     });
     for ([bytes, ms], suffix) in results.into_iter().zip(["", "_events"]) {
-        report.add(&format!("snapshot_bytes_per_block{suffix}"), "bytes", bytes, None);
+        report.add(
+            &format!("snapshot_bytes_per_block{suffix}"),
+            "bytes",
+            bytes,
+            None,
+        );
         report.add(&format!("bootstrap_cpu_ms{suffix}"), "ms", ms, None);
     }
     let ns = alternate(&mut [200, 2_000], |workers| {

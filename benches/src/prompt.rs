@@ -25,7 +25,9 @@ pub struct Prompt {
 impl Prompt {
     /// Returns a prompt of `len` blocks: the shared prefix, then blocks that depend on `number`.
     pub(crate) fn new(number: usize, len: usize) -> Self {
-        Self::default().branch(0, 0, SHARED).branch(SHARED, number, len)
+        Self::default()
+            .branch(0, 0, SHARED)
+            .branch(SHARED, number, len)
     }
 
     /// Returns a prompt of `len` blocks: the first `shared` ones of this prompt, then blocks that depend on `number`.
@@ -38,20 +40,27 @@ impl Prompt {
             last = mix(last ^ content);
             BlockHash(last)
         });
-        Self { blocks: blocks.collect(), contents }
+        Self {
+            blocks: blocks.collect(),
+            contents,
+        }
     }
 
     /// Returns token ids that are equal where the contents are.
     pub(crate) fn tokens(&self, blocks: Range<usize>) -> Vec<u32> {
-        let tokens =
-            |content: &u64| std::array::from_fn::<_, BLOCK_TOKENS, _>(|nth| (content >> (3 * nth)) as u32 % 150_000);
+        let tokens = |content: &u64| {
+            std::array::from_fn::<_, BLOCK_TOKENS, _>(|nth| (content >> (3 * nth)) as u32 % 150_000)
+        };
         self.contents[blocks].iter().flat_map(tokens).collect()
     }
 
     /// Returns the event of an engine that stores blocks.
     pub(crate) fn stored(&self, blocks: Range<usize>) -> Event {
         Event::Stored(Box::new(Stored {
-            hashes: self.blocks[blocks.clone()].iter().map(|block| block.0).collect(),
+            hashes: self.blocks[blocks.clone()]
+                .iter()
+                .map(|block| block.0)
+                .collect(),
             parent: self.blocks[..blocks.start].last().map(|block| block.0),
             tokens: self.tokens(blocks),
             block_tokens: BLOCK_TOKENS as u32,
@@ -63,7 +72,11 @@ impl Prompt {
     /// Returns the event of an engine that removes blocks, the deepest first.
     pub(crate) fn removed(&self, blocks: Range<usize>) -> Event {
         Event::Removed(Removed {
-            hashes: self.blocks[blocks].iter().rev().map(|block| block.0).collect(),
+            hashes: self.blocks[blocks]
+                .iter()
+                .rev()
+                .map(|block| block.0)
+                .collect(),
             ..Removed::default()
         })
     }

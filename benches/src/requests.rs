@@ -19,7 +19,9 @@ fn hash_as_dynamo(tokens: &[u32]) -> Vec<u64> {
     const SEED: u64 = 1337;
     // The size of a block is a setting there, too.
     let blocks = tokens.chunks_exact(std::hint::black_box(BLOCK_TOKENS));
-    let mut hashes: Vec<u64> = blocks.map(|block| xxh3_64_with_seed(block.as_bytes(), SEED)).collect();
+    let mut hashes: Vec<u64> = blocks
+        .map(|block| xxh3_64_with_seed(block.as_bytes(), SEED))
+        .collect();
     let mut last = hashes[0];
     for hash in &mut hashes[1..] {
         last = xxh3_64_with_seed([last, *hash].as_bytes(), SEED);
@@ -37,7 +39,10 @@ impl Requests {
         requests.0.keyspace = keyspace(unit, block_units);
         // The mesh thread applies placements. Its time is in the rows of stores.
         requests.0.plugin.connect(|_| true);
-        for (worker, prompt) in (0..WORKERS).map(|worker| (worker, &workload.shared)).chain(workload.held()) {
+        for (worker, prompt) in (0..WORKERS)
+            .map(|worker| (worker, &workload.shared))
+            .chain(workload.held())
+        {
             let key = requests.key(&prompt.tokens(0..prompt.blocks.len()));
             requests.0.place(worker, key.chain());
         }
@@ -46,15 +51,24 @@ impl Requests {
 
     fn key(&self, tokens: &[u32]) -> RequestKey {
         match self.0.keyspace.unit {
-            Unit::Tokens => RequestKey::of_tokens(&self.0.keyspace, &HashKey::ZERO, Scope::default(), tokens),
-            Unit::Bytes => RequestKey::of_bytes(&self.0.keyspace, &HashKey::ZERO, b"", tokens.as_bytes()),
+            Unit::Tokens => {
+                RequestKey::of_tokens(&self.0.keyspace, &HashKey::ZERO, Scope::default(), tokens)
+            }
+            Unit::Bytes => {
+                RequestKey::of_bytes(&self.0.keyspace, &HashKey::ZERO, b"", tokens.as_bytes())
+            }
         }
     }
 
     pub(crate) fn serve(&self, tokens: &[u32]) {
         let (plugin, key) = (&self.0.plugin, self.key(tokens));
-        let mut routed = plugin.route(&key, &Hints::default()).expect("all workers are usable");
-        assert!(routed.predicted_tokens > 0, "the request is routed by coverage");
+        let mut routed = plugin
+            .route(&key, &Hints::default())
+            .expect("all workers are usable");
+        assert!(
+            routed.predicted_tokens > 0,
+            "the request is routed by coverage"
+        );
         plugin.accepted(&mut routed.ticket, &key);
         plugin.answering(&mut routed.ticket);
         plugin.ended(routed.ticket, &key, &[], End::Completed);
@@ -69,16 +83,34 @@ pub(crate) fn measure(report: &mut Report) {
         root.clone().tokens(&tokens, &mut hashes);
         hashes
     };
-    let mut methods: [&dyn Fn() -> f64; 2] = [&|| timed(ours), &|| timed(|| hash_as_dynamo(&tokens))];
-    let ns = alternate(&mut methods, |method| [median((0..2_000).map(|_| method()))]);
-    report.add_against("hash_20k", "ns", ns[0][0], Some(("Dynamo's method", ns[1][0])));
+    let mut methods: [&dyn Fn() -> f64; 2] =
+        [&|| timed(ours), &|| timed(|| hash_as_dynamo(&tokens))];
+    let ns = alternate(&mut methods, |method| {
+        [median((0..2_000).map(|_| method()))]
+    });
+    report.add_against(
+        "hash_20k",
+        "ns",
+        ns[0][0],
+        Some(("Dynamo's method", ns[1][0])),
+    );
 
     let workload = Workload::new();
     let kinds = [(Unit::Tokens, BLOCK_TOKENS), (Unit::Bytes, 256)];
-    let ns = alternate(&mut kinds.map(|(unit, size)| Requests::new(&workload, unit, size)), |requests| {
-        let prompts = workload.long.iter().cycle().take(2_000).map(|prompt| prompt.tokens(0..LONG));
-        [median(prompts.map(|tokens| timed(|| requests.serve(&tokens))))]
-    });
+    let ns = alternate(
+        &mut kinds.map(|(unit, size)| Requests::new(&workload, unit, size)),
+        |requests| {
+            let prompts = workload
+                .long
+                .iter()
+                .cycle()
+                .take(2_000)
+                .map(|prompt| prompt.tokens(0..LONG));
+            [median(
+                prompts.map(|tokens| timed(|| requests.serve(&tokens))),
+            )]
+        },
+    );
     report.add("request_20k", "ns", ns[0][0], None);
     report.add("request_80kb", "ns", ns[1][0], None);
 }

@@ -28,7 +28,11 @@ pub(crate) fn alternate<S, const N: usize>(
     subjects: &mut [S],
     mut measure: impl FnMut(&mut S) -> [f64; N],
 ) -> Vec<[f64; N]> {
-    let rounds: Vec<Vec<[f64; N]>> = (0..ROUNDS).map(|_| subjects.iter_mut().map(&mut measure).collect()).collect();
-    let medians = |subject: usize| std::array::from_fn(|nth| median(rounds.iter().map(|round| round[subject][nth])));
+    let rounds: Vec<Vec<[f64; N]>> = (0..ROUNDS)
+        .map(|_| subjects.iter_mut().map(&mut measure).collect())
+        .collect();
+    let medians = |subject: usize| {
+        std::array::from_fn(|nth| median(rounds.iter().map(|round| round[subject][nth])))
+    };
     (0..subjects.len()).map(medians).collect()
 }

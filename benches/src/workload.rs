@@ -24,7 +24,9 @@ const _: () = assert!(PAIRS == 850_875);
 
 /// Returns `count` prompts of `len` blocks. Prompts of different series have only the shared prefix in common.
 pub(crate) fn prompts(series: usize, count: usize, len: usize) -> Vec<Prompt> {
-    (0..count).map(|nth| Prompt::new(series << 24 | nth, len)).collect()
+    (0..count)
+        .map(|nth| Prompt::new(series << 24 | nth, len))
+        .collect()
 }
 
 /// The prompts of the workload.
@@ -36,16 +38,26 @@ pub(crate) struct Workload {
 
 impl Workload {
     pub(crate) fn new() -> Self {
-        Self { shared: Prompt::new(0, SHARED), short: prompts(1, SHORTS, SHARED + 3), long: prompts(2, LONGS, LONG) }
+        Self {
+            shared: Prompt::new(0, SHARED),
+            short: prompts(1, SHORTS, SHARED + 3),
+            long: prompts(2, LONGS, LONG),
+        }
     }
 
     /// Returns the prompts with each of their holders.
     pub(crate) fn held(&self) -> Vec<(usize, &Prompt)> {
         let mut random = Random(1);
-        let mut held: Vec<_> =
-            self.long.iter().chain(&self.short).map(|prompt| (random.below(WORKERS), prompt)).collect();
+        let mut held: Vec<_> = self
+            .long
+            .iter()
+            .chain(&self.short)
+            .map(|prompt| (random.below(WORKERS), prompt))
+            .collect();
         held.extend_from_within(..DOUBLES);
-        held[..DOUBLES].iter_mut().for_each(|(worker, _)| *worker = (*worker + 1) % WORKERS);
+        held[..DOUBLES]
+            .iter_mut()
+            .for_each(|(worker, _)| *worker = (*worker + 1) % WORKERS);
         held
     }
 
@@ -68,9 +80,17 @@ impl Workload {
 }
 
 /// Stores prompts after the shared prefix in pieces of `size` blocks, in random order.
-pub(crate) fn store<'a>(subject: &mut dyn Subject, held: impl IntoIterator<Item = (usize, &'a Prompt)>, size: usize) {
-    let (mut random, mut due) =
-        (Random(2), held.into_iter().map(|(worker, prompt)| (worker, prompt, SHARED)).collect::<Vec<_>>());
+pub(crate) fn store<'a>(
+    subject: &mut dyn Subject,
+    held: impl IntoIterator<Item = (usize, &'a Prompt)>,
+    size: usize,
+) {
+    let (mut random, mut due) = (
+        Random(2),
+        held.into_iter()
+            .map(|(worker, prompt)| (worker, prompt, SHARED))
+            .collect::<Vec<_>>(),
+    );
     while !due.is_empty() {
         let (worker, prompt, from) = due.swap_remove(random.below(due.len()));
         subject.store(worker, prompt, from..prompt.blocks.len().min(from + size));

@@ -100,7 +100,11 @@ impl BlockHasher {
     /// If `keyspace` has another key: the coverage of two keys would be mixed.
     #[must_use]
     pub fn new(keyspace: &Keyspace, key: &HashKey, salt: &[u8]) -> Self {
-        assert_eq!(key.id(), keyspace.key_id, "a keyspace is hashed with its own key");
+        assert_eq!(
+            key.id(),
+            keyspace.key_id,
+            "a keyspace is hashed with its own key"
+        );
         let unit_bytes = match keyspace.unit {
             Unit::Tokens => 4,
             Unit::Bytes => 1,
@@ -143,7 +147,11 @@ impl BlockHasher {
         }
     }
 
-    fn blocks(&mut self, blocks: impl IntoIterator<Item = impl AsRef<[u8]>>, out: &mut Vec<BlockHash>) {
+    fn blocks(
+        &mut self,
+        blocks: impl IntoIterator<Item = impl AsRef<[u8]>>,
+        out: &mut Vec<BlockHash>,
+    ) {
         let mut previous = self.previous;
         out.extend(blocks.into_iter().map(|block| {
             previous = chained(block.as_ref(), previous);
@@ -166,7 +174,11 @@ impl BlockHasher {
     /// Returns a hasher of the same keyspace that continues after `block`.
     #[must_use]
     pub fn resume(&self, block: BlockHash) -> Self {
-        Self { block_bytes: self.block_bytes, previous: block.0, pending: Vec::new() }
+        Self {
+            block_bytes: self.block_bytes,
+            previous: block.0,
+            pending: Vec::new(),
+        }
     }
 
     /// Adds 64 bits that the next block depends on besides its tokens (a salt, multimodal input). All later blocks depend on
@@ -189,7 +201,13 @@ mod tests {
     use crate::id::ModelName;
 
     fn keyspace(unit: Unit, block_units: u32, key: &HashKey) -> Keyspace {
-        Keyspace::new(ModelName::new("golden").expect("a name"), unit, block_units, key.id()).expect("a block size")
+        Keyspace::new(
+            ModelName::new("golden").expect("a name"),
+            unit,
+            block_units,
+            key.id(),
+        )
+        .expect("a block size")
     }
 
     fn of_bytes(key: &HashKey, salt: &[u8], text: &[u8]) -> Vec<BlockHash> {
@@ -212,7 +230,12 @@ mod tests {
         let mut salted = hasher.clone();
         salted.fold(7);
         let salted = chain(salted, &[1, 2, 3, 4, 5, 6]);
-        assert!(salted.iter().zip(&whole).all(|(salted, plain)| salted != plain));
+        assert!(
+            salted
+                .iter()
+                .zip(&whole)
+                .all(|(salted, plain)| salted != plain)
+        );
         let mut other = hasher;
         other.fold(8);
         assert_ne!(chain(other, &[1, 2]), salted[..1]);
@@ -226,13 +249,25 @@ mod tests {
         assert_eq!(PathId::ROOT.extend(&hashes).0, GOLDEN_PATH);
         let mut tokens = Vec::new();
         let ids: Vec<u32> = (0..48).collect();
-        BlockHasher::new(&keyspace(Unit::Tokens, 16, &HashKey::ZERO), &HashKey::ZERO, b"lora-a")
-            .tokens(&ids, &mut tokens);
-        assert_eq!(tokens.iter().map(|h| h.0).collect::<Vec<_>>(), GOLDEN_TOKENS);
+        BlockHasher::new(
+            &keyspace(Unit::Tokens, 16, &HashKey::ZERO),
+            &HashKey::ZERO,
+            b"lora-a",
+        )
+        .tokens(&ids, &mut tokens);
+        assert_eq!(
+            tokens.iter().map(|h| h.0).collect::<Vec<_>>(),
+            GOLDEN_TOKENS
+        );
     }
 
     // Computed with another implementation of XXH3 (python-xxhash).
-    const GOLDEN_BYTES: [u64; 4] = [0x89c9cb1322d90bcd, 0xb082b7183a24ecb9, 0xbcfb10c04bbdd18e, 0xcf263d2b53cecf11];
+    const GOLDEN_BYTES: [u64; 4] = [
+        0x89c9cb1322d90bcd,
+        0xb082b7183a24ecb9,
+        0xbcfb10c04bbdd18e,
+        0xcf263d2b53cecf11,
+    ];
     const GOLDEN_PATH: u128 = 0x4e94a5e940965418ab91895df2e9cfd1;
     const GOLDEN_TOKENS: [u64; 3] = [0x1a7bbd906b9b8876, 0xa49bcddff717b788, 0x7893109ba1fcf73b];
 
@@ -242,7 +277,11 @@ mod tests {
         let whole = of_bytes(&HashKey::ZERO, b"s", &text);
         for cut in [1, 255, 256, 257, 1000, 1999] {
             let mut out = Vec::new();
-            let mut hasher = BlockHasher::new(&keyspace(Unit::Bytes, 256, &HashKey::ZERO), &HashKey::ZERO, b"s");
+            let mut hasher = BlockHasher::new(
+                &keyspace(Unit::Bytes, 256, &HashKey::ZERO),
+                &HashKey::ZERO,
+                b"s",
+            );
             hasher.bytes(&text[..cut], &mut out);
             hasher.bytes(&text[cut..], &mut out);
             assert_eq!(out, whole, "cut at {cut}");

@@ -35,9 +35,15 @@ impl fmt::Display for NameError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Empty => write!(f, "a name must not be empty"),
-            Self::TooLong { bytes } => write!(f, "a name has at most {NAME_BYTES_MAX} bytes, this one has {bytes}"),
+            Self::TooLong { bytes } => write!(
+                f,
+                "a name has at most {NAME_BYTES_MAX} bytes, this one has {bytes}"
+            ),
             Self::Unprintable { at } => {
-                write!(f, "a name has no white space or control characters, found one at byte {at}")
+                write!(
+                    f,
+                    "a name has no white space or control characters, found one at byte {at}"
+                )
             }
         }
     }
@@ -63,10 +69,16 @@ fn check(text: &str) -> Result<(), NameError> {
         return Err(NameError::TooLong { bytes: text.len() });
     }
     // Each received op has three names. Nearly all are ASCII, which needs no decoding.
-    if text.bytes().fold(true, |all, byte| all & byte.is_ascii_graphic()) {
+    if text
+        .bytes()
+        .fold(true, |all, byte| all & byte.is_ascii_graphic())
+    {
         return Ok(());
     }
-    if let Some((at, _)) = text.char_indices().find(|(_, c)| c.is_control() || c.is_whitespace()) {
+    if let Some((at, _)) = text
+        .char_indices()
+        .find(|(_, c)| c.is_control() || c.is_whitespace())
+    {
         return Err(NameError::Unprintable { at });
     }
     Ok(())
@@ -139,7 +151,11 @@ impl ReplicaId {
     /// replaced by the largest one.
     #[must_use]
     pub const fn new(started_ms: u64, random: u128) -> Self {
-        let ms = if started_ms > STARTED_MS_MAX { STARTED_MS_MAX } else { started_ms };
+        let ms = if started_ms > STARTED_MS_MAX {
+            STARTED_MS_MAX
+        } else {
+            started_ms
+        };
         Self((ms as u128) << RANDOM_BITS | random & ((1 << RANDOM_BITS) - 1))
     }
 
@@ -183,7 +199,11 @@ impl Hash for WorkerId {
 
 impl WorkerId {
     fn of(name: SmolStr, rank: u16) -> Self {
-        Self { hashed: xxh3_64_with_seed(name.as_bytes(), rank.into()), name, rank }
+        Self {
+            hashed: xxh3_64_with_seed(name.as_bytes(), rank.into()),
+            name,
+            rank,
+        }
     }
 
     /// Returns a hash of the id that is equal on all gateways.
@@ -224,7 +244,11 @@ impl WorkerId {
 
 impl fmt::Display for WorkerId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        if self.rank == 0 { f.write_str(&self.name) } else { write!(f, "{}#{}", self.name, self.rank) }
+        if self.rank == 0 {
+            f.write_str(&self.name)
+        } else {
+            write!(f, "{}#{}", self.name, self.rank)
+        }
     }
 }
 
@@ -256,7 +280,11 @@ impl BootId {
 
     /// As [`Self::new`], but accepts the boot ID of a removed worker.
     pub(crate) fn decoded(text: SmolStr) -> Result<Self, NameError> {
-        if text.is_empty() { Ok(Self::removed()) } else { checked(text).map(Self) }
+        if text.is_empty() {
+            Ok(Self::removed())
+        } else {
+            checked(text).map(Self)
+        }
     }
 
     /// Returns the text; empty for a removed worker.
@@ -268,7 +296,11 @@ impl BootId {
 
 impl fmt::Debug for BootId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(if self.0.is_empty() { "removed" } else { &self.0 })
+        f.write_str(if self.0.is_empty() {
+            "removed"
+        } else {
+            &self.0
+        })
     }
 }
 
@@ -285,13 +317,19 @@ impl Incarnation {
     /// Returns the incarnation of a worker that has not been probed: the lowest one.
     #[must_use]
     pub fn unknown() -> Self {
-        Self { counter: 0, boot_id: BootId::removed() }
+        Self {
+            counter: 0,
+            boot_id: BootId::removed(),
+        }
     }
 
     /// Returns the next incarnation, after the boot ID changed to `boot_id`.
     #[must_use]
     pub fn next(&self, boot_id: BootId) -> Self {
-        Self { counter: self.counter.saturating_add(1), boot_id }
+        Self {
+            counter: self.counter.saturating_add(1),
+            boot_id,
+        }
     }
 
     /// Returns whether the worker is removed: the counter was raised with the empty boot ID.
@@ -308,9 +346,18 @@ mod tests {
     #[test]
     fn names_are_bounded_and_printable() {
         assert_eq!(GatewayName::new(""), Err(NameError::Empty));
-        assert_eq!(GatewayName::new("a b"), Err(NameError::Unprintable { at: 1 }));
-        assert_eq!(GatewayName::new("a\n"), Err(NameError::Unprintable { at: 1 }));
-        assert_eq!(WorkerId::new(&"x".repeat(257), 0), Err(NameError::TooLong { bytes: 257 }));
+        assert_eq!(
+            GatewayName::new("a b"),
+            Err(NameError::Unprintable { at: 1 })
+        );
+        assert_eq!(
+            GatewayName::new("a\n"),
+            Err(NameError::Unprintable { at: 1 })
+        );
+        assert_eq!(
+            WorkerId::new(&"x".repeat(257), 0),
+            Err(NameError::TooLong { bytes: 257 })
+        );
         assert!(WorkerId::new("http://10.0.0.7:8000", 3).is_ok());
     }
 
@@ -325,9 +372,15 @@ mod tests {
 
     #[test]
     fn p14_replica_ids_are_ordered_by_their_start_time() {
-        let (old, new) = (ReplicaId::new(1_764_000_000_000, u128::MAX), ReplicaId::new(1_764_000_000_001, 0));
+        let (old, new) = (
+            ReplicaId::new(1_764_000_000_000, u128::MAX),
+            ReplicaId::new(1_764_000_000_001, 0),
+        );
         assert!(old < new);
-        assert_eq!((old.started_ms(), new.started_ms()), (1_764_000_000_000, 1_764_000_000_001));
+        assert_eq!(
+            (old.started_ms(), new.started_ms()),
+            (1_764_000_000_000, 1_764_000_000_001)
+        );
         assert_eq!(ReplicaId::new(u64::MAX, 0).started_ms(), STARTED_MS_MAX);
     }
 }

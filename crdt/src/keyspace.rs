@@ -69,25 +69,31 @@ impl Keyspace {
     /// Creates a keyspace with the present hash scheme. `None`: the block size is 0 or above [`BLOCK_UNITS_MAX`].
     #[must_use]
     pub fn new(model: ModelName, unit: Unit, block_units: u32, key_id: HashKeyId) -> Option<Self> {
-        (1..=BLOCK_UNITS_MAX).contains(&block_units).then_some(Self {
-            model,
-            unit,
-            block_units,
-            scheme: HashScheme::CHAINED_XXH3,
-            key_id,
-        })
+        (1..=BLOCK_UNITS_MAX)
+            .contains(&block_units)
+            .then_some(Self {
+                model,
+                unit,
+                block_units,
+                scheme: HashScheme::CHAINED_XXH3,
+                key_id,
+            })
     }
 
     /// Returns the capacity in blocks for a capacity in tokens, at least 1 (R6).
     #[must_use]
     pub fn capacity_blocks(&self, capacity_tokens: Option<u64>) -> u32 {
-        let Some(tokens) = capacity_tokens else { return CAPACITY_BLOCKS_UNKNOWN };
+        let Some(tokens) = capacity_tokens else {
+            return CAPACITY_BLOCKS_UNKNOWN;
+        };
         let units = match self.unit {
             Unit::Tokens => tokens,
             Unit::Bytes => tokens.saturating_mul(BYTES_PER_TOKEN),
         };
         let blocks = units / u64::from(self.block_units);
-        u32::try_from(blocks).unwrap_or(u32::MAX).clamp(1, CAPACITY_BLOCKS_UNKNOWN)
+        u32::try_from(blocks)
+            .unwrap_or(u32::MAX)
+            .clamp(1, CAPACITY_BLOCKS_UNKNOWN)
     }
 }
 
@@ -96,7 +102,12 @@ mod tests {
     use super::*;
 
     fn bytes(block_units: u32) -> Option<Keyspace> {
-        Keyspace::new(ModelName::new("m").expect("a name"), Unit::Bytes, block_units, HashKeyId(0))
+        Keyspace::new(
+            ModelName::new("m").expect("a name"),
+            Unit::Bytes,
+            block_units,
+            HashKeyId(0),
+        )
     }
 
     #[test]
@@ -105,7 +116,10 @@ mod tests {
         assert_eq!(keyspace.capacity_blocks(Some(120_000)), 1_875);
         assert_eq!(keyspace.capacity_blocks(Some(1)), 1);
         assert_eq!(keyspace.capacity_blocks(None), CAPACITY_BLOCKS_UNKNOWN);
-        assert_eq!(keyspace.capacity_blocks(Some(u64::MAX)), CAPACITY_BLOCKS_UNKNOWN);
+        assert_eq!(
+            keyspace.capacity_blocks(Some(u64::MAX)),
+            CAPACITY_BLOCKS_UNKNOWN
+        );
     }
 
     #[test]

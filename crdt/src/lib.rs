@@ -18,12 +18,12 @@ pub mod keyspace;
 pub mod lane;
 pub mod lattice;
 pub mod limits;
-pub mod op;
 pub mod mutant;
+pub mod op;
 pub mod repair;
-pub mod timestamp;
 mod state;
 pub mod table;
+pub mod timestamp;
 
 pub use state::{chain, placed, stored};
 

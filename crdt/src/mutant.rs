@@ -176,7 +176,10 @@ mod tests {
             std::thread::scope(|scope| scope.spawn(|| assert!(!is_active(mutant))).join())
                 .expect("the other thread has no mutant");
         });
-        assert!(std::panic::catch_unwind(|| mutant.with(|| panic!("a panic caused by the mutant"))).is_err());
+        assert!(
+            std::panic::catch_unwind(|| mutant.with(|| panic!("a panic caused by the mutant")))
+                .is_err()
+        );
         assert!(!is_active(mutant));
     }
 }

@@ -8,9 +8,9 @@ use std::sync::Arc;
 
 use crate::id::{Incarnation, ReplicaId, WorkerId};
 use crate::keyspace::Keyspace;
-use crate::timestamp::{Watermark, Timestamp};
 use crate::state::address::Tip;
 use crate::state::record::WorkerMeta;
+use crate::timestamp::{Timestamp, Watermark};
 
 /// One update of the replicated state.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -104,7 +104,10 @@ impl Op {
         let fits = match self {
             Self::Touch(_) => true,
             Self::Watermark(raise) => raise.watermark.timestamp <= raise.timestamp,
-            Self::Worker(update) => update.meta.as_ref().is_none_or(|meta| meta.timestamp == update.timestamp),
+            Self::Worker(update) => update
+                .meta
+                .as_ref()
+                .is_none_or(|meta| meta.timestamp == update.timestamp),
         };
         fits && self.timestamp().replica_id == replica_id
     }

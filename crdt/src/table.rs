@@ -32,7 +32,9 @@ impl Hasher for Mix {
     }
 
     fn write(&mut self, bytes: &[u8]) {
-        bytes.iter().for_each(|byte| self.write_u64(u64::from(*byte)));
+        bytes
+            .iter()
+            .for_each(|byte| self.write_u64(u64::from(*byte)));
     }
 
     #[inline]
@@ -61,7 +63,10 @@ pub struct SortedTable<K, V> {
 
 impl<K, V> Default for SortedTable<K, V> {
     fn default() -> Self {
-        Self { values: Table::default(), order: BTreeSet::new() }
+        Self {
+            values: Table::default(),
+            order: BTreeSet::new(),
+        }
     }
 }
 

@@ -22,7 +22,11 @@ impl Hlc {
     /// Creates a reading. Milliseconds beyond 48 bits saturate.
     #[must_use]
     pub const fn new(ms: u64, counter: u16) -> Self {
-        let ms = if ms > TIMESTAMP_MS_MAX { TIMESTAMP_MS_MAX } else { ms };
+        let ms = if ms > TIMESTAMP_MS_MAX {
+            TIMESTAMP_MS_MAX
+        } else {
+            ms
+        };
         Self(ms << 16 | counter as u64)
     }
 
@@ -42,7 +46,11 @@ impl Hlc {
     #[must_use]
     pub fn tick(self, wall: WallMs) -> Self {
         let fresh = Self::new(wall.0, 0);
-        if fresh > self { fresh } else { Self(self.0.saturating_add(1)) }
+        if fresh > self {
+            fresh
+        } else {
+            Self(self.0.saturating_add(1))
+        }
     }
 
     /// Returns the reading as one ordered word.
@@ -69,7 +77,10 @@ pub struct Timestamp {
 
 impl Timestamp {
     /// Lower than every timestamp that a gateway issues.
-    pub const ZERO: Self = Self { hlc: Hlc::new(0, 0), replica_id: ReplicaId(0) };
+    pub const ZERO: Self = Self {
+        hlc: Hlc::new(0, 0),
+        replica_id: ReplicaId(0),
+    };
 
     /// Returns the canonical bytes, big-endian: 6 of milliseconds, 2 of counter, 16 of replica ID. They have the order of timestamps.
     #[must_use]
@@ -93,18 +104,26 @@ pub struct Rank {
 
 impl Rank {
     /// Lower than the rank of every block.
-    pub const LOWEST: Self = Self { timestamp: Timestamp::ZERO, depth: u32::MAX };
+    pub const LOWEST: Self = Self {
+        timestamp: Timestamp::ZERO,
+        depth: u32::MAX,
+    };
 
     /// Returns the watermark that removes all blocks of `timestamp` and of older timestamps (expiry and reset, R4).
     #[must_use]
     pub const fn whole(timestamp: Timestamp) -> Self {
-        Self { timestamp, depth: 0 }
+        Self {
+            timestamp,
+            depth: 0,
+        }
     }
 }
 
 impl Ord for Rank {
     fn cmp(&self, other: &Self) -> std::cmp::Ordering {
-        self.timestamp.cmp(&other.timestamp).then(other.depth.cmp(&self.depth))
+        self.timestamp
+            .cmp(&other.timestamp)
+            .then(other.depth.cmp(&self.depth))
     }
 }
 
@@ -125,11 +144,26 @@ mod tests {
     fn timestamps_order_by_their_canonical_bytes() {
         let all = [
             Timestamp::ZERO,
-            Timestamp { hlc: Hlc::new(5, 0), replica_id: ReplicaId(9) },
-            Timestamp { hlc: Hlc::new(5, 1), replica_id: ReplicaId(0) },
-            Timestamp { hlc: Hlc::new(5, 1), replica_id: ReplicaId(1 << 100) },
-            Timestamp { hlc: Hlc::new(6, 0), replica_id: ReplicaId(2) },
-            Timestamp { hlc: Hlc::new(u64::MAX, u16::MAX), replica_id: ReplicaId(0) },
+            Timestamp {
+                hlc: Hlc::new(5, 0),
+                replica_id: ReplicaId(9),
+            },
+            Timestamp {
+                hlc: Hlc::new(5, 1),
+                replica_id: ReplicaId(0),
+            },
+            Timestamp {
+                hlc: Hlc::new(5, 1),
+                replica_id: ReplicaId(1 << 100),
+            },
+            Timestamp {
+                hlc: Hlc::new(6, 0),
+                replica_id: ReplicaId(2),
+            },
+            Timestamp {
+                hlc: Hlc::new(u64::MAX, u16::MAX),
+                replica_id: ReplicaId(0),
+            },
         ];
         for pair in all.windows(2) {
             assert!(pair[0] < pair[1]);
@@ -142,14 +176,39 @@ mod tests {
         let before = Hlc::new(1_000, 3);
         assert_eq!(before.tick(WallMs(900)), Hlc::new(1_000, 4));
         assert_eq!(before.tick(WallMs(1_001)), Hlc::new(1_001, 0));
-        assert_eq!(Hlc::new(1_000, u16::MAX).tick(WallMs(0)), Hlc::new(1_001, 0));
+        assert_eq!(
+            Hlc::new(1_000, u16::MAX).tick(WallMs(0)),
+            Hlc::new(1_001, 0)
+        );
     }
 
     #[test]
     fn the_deepest_block_of_a_touch_has_the_lowest_rank() {
-        let timestamp = Timestamp { hlc: Hlc::new(7, 0), replica_id: ReplicaId(1) };
-        assert!(Rank { timestamp, depth: 2 } < Rank { timestamp, depth: 1 });
-        assert!(Rank { timestamp, depth: 1 } < Rank::whole(timestamp));
-        assert!(Rank::LOWEST < Rank { timestamp: Timestamp::ZERO, depth: 9 });
+        let timestamp = Timestamp {
+            hlc: Hlc::new(7, 0),
+            replica_id: ReplicaId(1),
+        };
+        assert!(
+            Rank {
+                timestamp,
+                depth: 2
+            } < Rank {
+                timestamp,
+                depth: 1
+            }
+        );
+        assert!(
+            Rank {
+                timestamp,
+                depth: 1
+            } < Rank::whole(timestamp)
+        );
+        assert!(
+            Rank::LOWEST
+                < Rank {
+                    timestamp: Timestamp::ZERO,
+                    depth: 9
+                }
+        );
     }
 }

@@ -32,24 +32,46 @@ async fn main() -> Result<(), Box<dyn Error>> {
 
 pub(crate) async fn run(args: &[String]) -> Result<(), Box<dyn Error>> {
     let [listen, model, workers, mesh @ ..] = args else {
-        return Err("usage: proxy LISTEN MODEL WORKERS [NAME MESH_LISTEN SEEDS SECRET_FILE]".into());
+        return Err(
+            "usage: proxy LISTEN MODEL WORKERS [NAME MESH_LISTEN SEEDS SECRET_FILE]".into(),
+        );
     };
-    let workers = workers.split(',').map(WorkerSpec::parse).collect::<Result<_, _>>()?;
+    let workers = workers
+        .split(',')
+        .map(WorkerSpec::parse)
+        .collect::<Result<_, _>>()?;
     let mut config = Config::new(vec![ModelName::new(model)?], workers);
     if let [name, listen, seeds, secret] = mesh {
         let seeds = seeds.split(',').map(str::to_owned).collect();
         let secret = covey::load_secret(secret.as_ref())?;
-        config.mesh = MeshSettings::new(name, NetConfig { listen: listen.parse()?, advertise: None, seeds, secret })?;
+        config.mesh = MeshSettings::new(
+            name,
+            NetConfig {
+                listen: listen.parse()?,
+                advertise: None,
+                seeds,
+                secret,
+            },
+        )?;
     }
     let client = covey::workers::http_client(|builder| builder)?;
-    let proxy = Arc::new(Proxy { covey: Covey::start(config)?, client });
-    let router = Router::new().route("/v1/chat/completions", post(chat)).route("/readyz", get(ready));
+    let proxy = Arc::new(Proxy {
+        covey: Covey::start(config)?,
+        client,
+    });
+    let router = Router::new()
+        .route("/v1/chat/completions", post(chat))
+        .route("/readyz", get(ready));
     let listener = tokio::net::TcpListener::bind(listen).await?;
     Ok(axum::serve(listener, router.with_state(proxy)).await?)
 }
 
 async fn ready(State(proxy): State<Arc<Proxy>>) -> StatusCode {
-    if proxy.covey.is_ready() { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE }
+    if proxy.covey.is_ready() {
+        StatusCode::OK
+    } else {
+        StatusCode::SERVICE_UNAVAILABLE
+    }
 }
 
 async fn chat(State(proxy): State<Arc<Proxy>>, body: Bytes) -> Response {
@@ -59,7 +81,11 @@ async fn chat(State(proxy): State<Arc<Proxy>>, body: Bytes) -> Response {
         Err(none) => return (StatusCode::SERVICE_UNAVAILABLE, none.to_string()).into_response(),
     };
     let url = format!("{}/v1/chat/completions", choice.worker().url);
-    let request = proxy.client.post(url).header(header::CONTENT_TYPE, "application/json").body(body);
+    let request = proxy
+        .client
+        .post(url)
+        .header(header::CONTENT_TYPE, "application/json")
+        .body(body);
     let response = match request.send().await {
         Ok(response) => response,
         Err(error) if error.is_connect() => {
@@ -76,19 +102,27 @@ async fn chat(State(proxy): State<Arc<Proxy>>, body: Bytes) -> Response {
     let kind = response.headers().get(header::CONTENT_TYPE).cloned();
     let mut reply = Body::from_stream(forwarded(response, choice)).into_response();
     *reply.status_mut() = status;
-    reply.headers_mut().extend(kind.map(|kind| (header::CONTENT_TYPE, kind)));
+    reply
+        .headers_mut()
+        .extend(kind.map(|kind| (header::CONTENT_TYPE, kind)));
     reply
 }
 
 /// Passes the body on and lets the library read it.
-fn forwarded(response: reqwest::Response, choice: Choice) -> impl stream::Stream<Item = reqwest::Result<Bytes>> {
-    stream::unfold((response.bytes_stream(), Some(choice)), |(mut body, mut choice)| async move {
-        let part = body.next().await;
-        match &part {
-            Some(Ok(bytes)) => choice.as_mut()?.read(bytes, false),
-            Some(Err(_)) => choice.take()?.finished(End::Failed),
-            None => choice.take()?.finished(End::Completed),
-        }
-        Some((part?, (body, choice)))
-    })
+fn forwarded(
+    response: reqwest::Response,
+    choice: Choice,
+) -> impl stream::Stream<Item = reqwest::Result<Bytes>> {
+    stream::unfold(
+        (response.bytes_stream(), Some(choice)),
+        |(mut body, mut choice)| async move {
+            let part = body.next().await;
+            match &part {
+                Some(Ok(bytes)) => choice.as_mut()?.read(bytes, false),
+                Some(Err(_)) => choice.take()?.finished(End::Failed),
+                None => choice.take()?.finished(End::Completed),
+            }
+            Some((part?, (body, choice)))
+        },
+    )
 }

@@ -6,7 +6,8 @@ use std::path::{Path, PathBuf};
 use std::{env, fs, io};
 
 fn main() -> io::Result<()> {
-    let root = PathBuf::from(env::var("CARGO_MANIFEST_DIR").expect("cargo sets it")).join("../dashboard");
+    let root =
+        PathBuf::from(env::var("CARGO_MANIFEST_DIR").expect("cargo sets it")).join("../dashboard");
     let dist = root.join("dist");
     let mut files = Vec::new();
     if dist.join("index.html").is_file() {
@@ -19,7 +20,8 @@ fn main() -> io::Result<()> {
     files.sort();
     let mut code = String::from("&[\n");
     for (name, path) in files {
-        writeln!(code, "    ({name:?}, include_bytes!({path:?})),").expect("writing to a string cannot fail");
+        writeln!(code, "    ({name:?}, include_bytes!({path:?})),")
+            .expect("writing to a string cannot fail");
     }
     code.push_str("]\n");
     let out = PathBuf::from(env::var("OUT_DIR").expect("cargo sets it"));

@@ -24,7 +24,9 @@ impl Bits {
     /// Returns whether the set contains `bit`.
     #[must_use]
     pub fn contains(&self, bit: u32) -> bool {
-        self.words().get(bit as usize / 64).is_some_and(|word| word >> (bit % 64) & 1 == 1)
+        self.words()
+            .get(bit as usize / 64)
+            .is_some_and(|word| word >> (bit % 64) & 1 == 1)
     }
 
     /// Adds `bit`.
@@ -45,7 +47,13 @@ impl Bits {
     fn grow(&mut self, len: usize) {
         match &mut self.0 {
             Words::Few(few) => {
-                self.0 = Words::Many(few.iter().copied().chain(std::iter::repeat(0)).take(len).collect())
+                self.0 = Words::Many(
+                    few.iter()
+                        .copied()
+                        .chain(std::iter::repeat(0))
+                        .take(len)
+                        .collect(),
+                )
             }
             Words::Many(many) => many.resize(len, 0),
         }
@@ -84,7 +92,10 @@ impl Bits {
 
     /// Returns the elements in ascending order.
     pub fn iter(&self) -> impl Iterator<Item = u32> + '_ {
-        self.words().iter().enumerate().flat_map(|(at, word)| elements(at, *word))
+        self.words()
+            .iter()
+            .enumerate()
+            .flat_map(|(at, word)| elements(at, *word))
     }
 
     /// Removes all elements that are not in `other`.
@@ -106,7 +117,10 @@ impl Bits {
     #[must_use]
     pub fn is_within(&self, other: &Self) -> bool {
         let other = other.words();
-        self.words().iter().enumerate().all(|(at, word)| word & !other.get(at).copied().unwrap_or(0) == 0)
+        self.words()
+            .iter()
+            .enumerate()
+            .all(|(at, word)| word & !other.get(at).copied().unwrap_or(0) == 0)
     }
 
     pub(crate) fn words(&self) -> &[u64] {

@@ -10,9 +10,9 @@ use tracing::warn;
 
 use crate::covey::Covey;
 use crate::load::Role;
-use crate::response::Output;
 use crate::plugin::{End, Observation, RequestKey, Routed, Ticket};
 use crate::prompt::Prompt;
+use crate::response::Output;
 use crate::workers::{Worker, unreachable};
 
 /// A request and its selected worker. The gateway reports the progress of the request to it.
@@ -40,7 +40,15 @@ impl Choice {
         lookup_us: u64,
     ) -> Self {
         let output = prompt.api.map_or_else(Output::ignored, Output::of);
-        Self { covey, prompt, worker, routed: Some(routed), output, lookup_us, is_accepted: None }
+        Self {
+            covey,
+            prompt,
+            worker,
+            routed: Some(routed),
+            output,
+            lookup_us,
+            is_accepted: None,
+        }
     }
 
     /// Returns the worker to send the request to.
@@ -56,7 +64,11 @@ impl Choice {
     }
 
     const fn ticket(&mut self) -> &mut Ticket {
-        &mut self.routed.as_mut().expect("the request has not ended").ticket
+        &mut self
+            .routed
+            .as_mut()
+            .expect("the request has not ended")
+            .ticket
     }
 
     /// Returns the time for hashing, lookup and selection, in microseconds.
@@ -153,14 +165,24 @@ impl Choice {
         if self.is_accepted == Some(true) && !is_extended {
             self.sent();
         }
-        let Some(routed) = self.routed.take() else { return };
+        let Some(routed) = self.routed.take() else {
+            return;
+        };
         let (covey, prompt) = (Arc::clone(&self.covey), Arc::clone(&self.prompt));
         let answer = std::mem::take(&mut self.output).into_answer();
         let end = if is_rejected { End::Failed } else { end };
         let is_long = has_output && prompt.is_long();
         let extend = move || {
-            let extended = |_: &RequestKey| if has_output { prompt.extended(&answer) } else { Arc::default() };
-            covey.plugin().ended_with(routed.ticket, &prompt.key, end, extended);
+            let extended = |_: &RequestKey| {
+                if has_output {
+                    prompt.extended(&answer)
+                } else {
+                    Arc::default()
+                }
+            };
+            covey
+                .plugin()
+                .ended_with(routed.ticket, &prompt.key, end, extended);
         };
         match Handle::try_current() {
             Ok(runtime) if is_long => drop(runtime.spawn_blocking(extend)),
@@ -176,7 +198,11 @@ impl Choice {
     }
 
     fn record(&self, is_failure: bool) {
-        if let Some(duration) = self.covey.plugin().record(&self.routed().ticket, is_failure) {
+        if let Some(duration) = self
+            .covey
+            .plugin()
+            .record(&self.routed().ticket, is_failure)
+        {
             warn!(worker = %self.worker.id, ?duration, "a worker failed several requests in a row: it is ejected for some time");
         }
     }
@@ -184,7 +210,9 @@ impl Choice {
     /// Records which worker has the response, so that every gateway finds it by its ID.
     fn name_response(&mut self) {
         if let Some(id) = self.output.take_id() {
-            self.covey.plugin().stored_there(&self.routed().ticket, &self.covey.response_key(&id));
+            self.covey
+                .plugin()
+                .stored_there(&self.routed().ticket, &self.covey.response_key(&id));
         }
     }
 
@@ -194,7 +222,10 @@ impl Choice {
             // Received blocks count as cached.
             return;
         }
-        let (Some(usage), Some(prompt_tokens)) = (self.output.usage(), self.prompt.token_count()) else { return };
+        let (Some(usage), Some(prompt_tokens)) = (self.output.usage(), self.prompt.token_count())
+        else {
+            return;
+        };
         if usage.cached_tokens.is_none() && end != End::Completed {
             return;
         }

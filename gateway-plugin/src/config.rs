@@ -14,7 +14,7 @@ use covey_mesh::net::{NetConfig, derive_hash_key};
 use http::HeaderValue;
 
 use crate::kv_events::runner::Source;
-use crate::policy::{RoutingMode, Policy};
+use crate::policy::{Policy, RoutingMode};
 use crate::request::Tokenizer;
 use crate::workers::WorkerSpec;
 
@@ -79,14 +79,17 @@ impl Config {
 
     /// Returns the reason why the library cannot use the configuration.
     pub(crate) fn fault(&self) -> Option<&'static str> {
-        let has_id_twice =
-            |(at, worker): (usize, &WorkerSpec)| self.workers[..at].iter().any(|other| other.id == worker.id);
+        let has_id_twice = |(at, worker): (usize, &WorkerSpec)| {
+            self.workers[..at].iter().any(|other| other.id == worker.id)
+        };
         match self {
             _ if self.models.is_empty() => Some("it has no model"),
             _ if !(1..=BLOCK_UNITS_MAX).contains(&self.block_bytes) => {
                 Some("the block size is not between 1 and 65536")
             }
-            _ if self.workers.iter().enumerate().any(has_id_twice) => Some("two workers have the same id"),
+            _ if self.workers.iter().enumerate().any(has_id_twice) => {
+                Some("two workers have the same id")
+            }
             _ => None,
         }
     }
@@ -112,14 +115,24 @@ impl MeshSettings {
     /// [`NameError`] if `name` is not a valid name.
     pub fn new(name: &str, net: NetConfig) -> Result<Self, NameError> {
         let hash_key = derive_hash_key(&net.secret);
-        Ok(Self { name: GatewayName::new(name)?, hash_key, net: Some(net), ..Self::default() })
+        Ok(Self {
+            name: GatewayName::new(name)?,
+            hash_key,
+            net: Some(net),
+            ..Self::default()
+        })
     }
 }
 
 impl Default for MeshSettings {
     fn default() -> Self {
         let name = GatewayName::new("alone").expect("a valid name");
-        Self { name, cluster: "covey".to_owned(), hash_key: HashKey::ZERO, net: None }
+        Self {
+            name,
+            cluster: "covey".to_owned(),
+            hash_key: HashKey::ZERO,
+            net: None,
+        }
     }
 }
 

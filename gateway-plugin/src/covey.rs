@@ -22,7 +22,7 @@ use crate::config::Config;
 use crate::feeds::{self, FeedBoard, Orders};
 use crate::kv_events::runner::Source;
 use crate::load::Role;
-use crate::plugin::{Hints, Subscriptions, NoWorker, Plugin, PluginConfig, RequestKey};
+use crate::plugin::{Hints, NoWorker, Plugin, PluginConfig, RequestKey, Subscriptions};
 use crate::predictions::Predictions;
 use crate::prompt::{Prompt, Tokenizers, us_since};
 use crate::registry::{self, Added, AddedWorker};
@@ -74,18 +74,32 @@ impl Current {
     fn new(mut config: Config, added: &Added, previous: Option<&Workers>) -> Self {
         let given = (config.workers.clone(), config.events.clone());
         for AddedWorker { spec, events } in added.values().map(|entry| &entry.worker) {
-            if given.0.iter().all(|other| other.id != spec.id && other.url != spec.url) {
+            if given
+                .0
+                .iter()
+                .all(|other| other.id != spec.id && other.url != spec.url)
+            {
                 config.workers.push(spec.clone());
-                config.events.extend(events.clone().map(|source| (spec.id.clone(), source)));
+                config
+                    .events
+                    .extend(events.clone().map(|source| (spec.id.clone(), source)));
             }
         }
         let key_id = config.mesh.hash_key.id();
         let keyspace = |model: &ModelName| {
             let keyspace = Keyspace::new(model.clone(), Unit::Bytes, config.block_bytes, key_id);
-            (model.clone(), Arc::new(keyspace.expect("the block size was checked")))
+            (
+                model.clone(),
+                Arc::new(keyspace.expect("the block size was checked")),
+            )
         };
         Self {
-            keyspaces: config.models.iter().chain(&config.tokens.adapters).map(keyspace).collect(),
+            keyspaces: config
+                .models
+                .iter()
+                .chain(&config.tokens.adapters)
+                .map(keyspace)
+                .collect(),
             given,
             workers: Arc::new(Workers::new(&config.workers, previous)),
             config: Arc::new(config),
@@ -132,7 +146,10 @@ impl Covey {
     /// # Errors
     /// [`StartError`], as for [`Self::start`].
     #[doc(hidden)]
-    pub fn start_with(config: Config, wrap: impl FnOnce(MakeHost) -> MakeHost) -> Result<Arc<Self>, StartError> {
+    pub fn start_with(
+        config: Config,
+        wrap: impl FnOnce(MakeHost) -> MakeHost,
+    ) -> Result<Arc<Self>, StartError> {
         if let Some(fault) = config.fault() {
             return Err(StartError::Config(fault));
         }
@@ -143,19 +160,26 @@ impl Covey {
             .map_err(StartError::Config)?;
         let client = client::new(config.connect_timeout).map_err(StartError::Client)?;
         let seed = xxh3_64(format!("{}{}", config.mesh.name, std::process::id()).as_bytes());
-        let plugin = Arc::new(Plugin::new(&PluginConfig { policy: config.policy, seed, ..PluginConfig::default() }));
+        let plugin = Arc::new(Plugin::new(&PluginConfig {
+            policy: config.policy,
+            seed,
+            ..PluginConfig::default()
+        }));
         let (orders, ordered) = Orders::new(&config.events);
         plugin.subscribe_with(Arc::clone(&orders) as Arc<dyn Subscriptions>);
         let make_host = wrap(mesh_event_log::logging(plugin.make_host()));
         let net = config.mesh.net.clone();
-        let mesh = covey_mesh::net::start(MeshConfig::new(node(&config), net, make_host)).map_err(StartError::Mesh)?;
+        let mesh = covey_mesh::net::start(MeshConfig::new(node(&config), net, make_host))
+            .map_err(StartError::Mesh)?;
         plugin.connect(mesh.clone());
         for worker in &config.workers {
             plugin.worker_listed(&worker.id, worker.is_drained, worker.role);
         }
         let covey = Arc::new(Self::new(config, plugin, mesh, client, orders));
         let mut tasks = Tasks::default();
-        tasks._permanent.spawn(feeds::run(Arc::clone(&covey), ordered));
+        tasks
+            ._permanent
+            .spawn(feeds::run(Arc::clone(&covey), ordered));
         tasks._permanent.spawn(peers::watch(Arc::clone(&covey)));
         tasks._permanent.spawn(registry::watch(Arc::clone(&covey)));
         covey.check(&mut tasks);
@@ -163,14 +187,27 @@ impl Covey {
         Ok(covey)
     }
 
-    fn new(config: Config, plugin: Arc<Plugin>, mesh: Mesh, client: reqwest::Client, orders: Arc<Orders>) -> Self {
+    fn new(
+        config: Config,
+        plugin: Arc<Plugin>,
+        mesh: Mesh,
+        client: reqwest::Client,
+        orders: Arc<Orders>,
+    ) -> Self {
         let key_id = config.mesh.hash_key.id();
         let responses = ModelName::new(RESPONSES).expect("a valid name");
         Self {
             // An ID is one block.
-            responses: Arc::new(Keyspace::new(responses, Unit::Bytes, RESPONSE_BYTES, key_id).expect("a valid size")),
+            responses: Arc::new(
+                Keyspace::new(responses, Unit::Bytes, RESPONSE_BYTES, key_id)
+                    .expect("a valid size"),
+            ),
             tokenizers: Tokenizers::new(config.tokens.clone()),
-            block_sizes: Arc::new(BlockSizes::new(&config.models, config.tokens.block_tokens, key_id)),
+            block_sizes: Arc::new(BlockSizes::new(
+                &config.models,
+                config.tokens.block_tokens,
+                key_id,
+            )),
             predictions: Predictions::default(),
             feeds: FeedBoard::default(),
             has_joined: AtomicBool::new(false),
@@ -195,10 +232,15 @@ impl Covey {
     }
 
     /// Replaces the configuration by what `change` returns for the current one, which does not include the workers that operators added.
-    pub(crate) fn change(self: &Arc<Self>, change: impl FnOnce(Config) -> Config) -> Result<(), StartError> {
+    pub(crate) fn change(
+        self: &Arc<Self>,
+        change: impl FnOnce(Config) -> Config,
+    ) -> Result<(), StartError> {
         let mut guard = self.tasks.lock().unwrap_or_else(PoisonError::into_inner);
         // The gateway has left the mesh.
-        let Some(tasks) = guard.as_mut() else { return Ok(()) };
+        let Some(tasks) = guard.as_mut() else {
+            return Ok(());
+        };
         let new = change(self.given());
         let (old, old_workers) = (self.config(), self.workers());
         let config = Config {
@@ -215,15 +257,23 @@ impl Covey {
         let current = Current::new(config, &self.added(), Some(&old_workers));
         let (config, workers) = (Arc::clone(&current.config), Arc::clone(&current.workers));
         // Requests are routed only to workers that `workers` contains.
-        let removed = old_workers.all().iter().filter(|worker| workers.find(&worker.id).is_none());
+        let removed = old_workers
+            .all()
+            .iter()
+            .filter(|worker| workers.find(&worker.id).is_none());
         removed.for_each(|worker| self.plugin.worker_unlisted(&worker.id));
         self.tokenizers.replace(config.tokens.clone());
         self.block_sizes.serve(&config.models);
         self.current.store(Arc::new(current));
         for worker in &config.workers {
             match old_workers.find(&worker.id) {
-                None => self.plugin.worker_listed(&worker.id, worker.is_drained, worker.role),
-                Some(_) => self.plugin.worker_configured(&worker.id, worker.is_drained, worker.role),
+                None => self
+                    .plugin
+                    .worker_listed(&worker.id, worker.is_drained, worker.role),
+                Some(_) => {
+                    self.plugin
+                        .worker_configured(&worker.id, worker.is_drained, worker.role)
+                }
             }
         }
         self.check(tasks);
@@ -237,14 +287,20 @@ impl Covey {
         for workers in self.workers().addresses() {
             let is_same = |(checked, _): &(Vec<Arc<Worker>>, JoinSet<()>)| {
                 checked.len() == workers.len()
-                    && checked.iter().zip(workers).all(|(one, other)| Arc::ptr_eq(one, other))
+                    && checked
+                        .iter()
+                        .zip(workers)
+                        .all(|(one, other)| Arc::ptr_eq(one, other))
             };
-            let checks = old.remove(&workers[0].url).filter(is_same).unwrap_or_else(|| {
-                let mut checks = JoinSet::new();
-                checks.spawn(workers::watch_health(Arc::clone(self), workers.to_vec()));
-                checks.spawn(workers::watch_metrics(Arc::clone(self), workers.to_vec()));
-                (workers.to_vec(), checks)
-            });
+            let checks = old
+                .remove(&workers[0].url)
+                .filter(is_same)
+                .unwrap_or_else(|| {
+                    let mut checks = JoinSet::new();
+                    checks.spawn(workers::watch_health(Arc::clone(self), workers.to_vec()));
+                    checks.spawn(workers::watch_metrics(Arc::clone(self), workers.to_vec()));
+                    (workers.to_vec(), checks)
+                });
             tasks.checks.insert(workers[0].url.clone(), checks);
         }
     }
@@ -253,22 +309,49 @@ impl Covey {
     ///
     /// # Errors
     /// [`NoWorker`] if all workers are unusable or excluded.
-    pub fn route(self: &Arc<Self>, prompt: &Arc<Prompt>, hints: &Hints<'_>) -> Result<Choice, NoWorker> {
+    pub fn route(
+        self: &Arc<Self>,
+        prompt: &Arc<Prompt>,
+        hints: &Hints<'_>,
+    ) -> Result<Choice, NoWorker> {
         let start = Instant::now();
         loop {
             let current = self.current.load();
             let model = &prompt.key.keyspace().model;
             // An adapter belongs to the first model.
-            let model = if current.config.tokens.adapters.contains(model) { &current.config.models[0] } else { model };
-            let routing_mode = current.config.routing_mode.get(model).copied().unwrap_or_default();
-            let routed = self.plugin.route(&prompt.key, &Hints { routing_mode, ..*hints })?;
+            let model = if current.config.tokens.adapters.contains(model) {
+                &current.config.models[0]
+            } else {
+                model
+            };
+            let routing_mode = current
+                .config
+                .routing_mode
+                .get(model)
+                .copied()
+                .unwrap_or_default();
+            let routed = self.plugin.route(
+                &prompt.key,
+                &Hints {
+                    routing_mode,
+                    ..*hints
+                },
+            )?;
             // The worker was removed after its selection. The next selection does not include it.
-            let Some(worker) = self.current.load().workers.find(&routed.worker).cloned() else { continue };
+            let Some(worker) = self.current.load().workers.find(&routed.worker).cloned() else {
+                continue;
+            };
             if routed.needs_report {
                 worker.request_report();
             }
             let lookup_us = prompt.hashing_us + us_since(start);
-            return Ok(Choice::new(Arc::clone(self), Arc::clone(prompt), worker, routed, lookup_us));
+            return Ok(Choice::new(
+                Arc::clone(self),
+                Arc::clone(prompt),
+                worker,
+                routed,
+                lookup_us,
+            ));
         }
     }
 
@@ -285,7 +368,16 @@ impl Covey {
         if decode.worker().role != Role::Decode || prompt.api.is_none() || is_short {
             return None;
         }
-        let prefill = self.route(prompt, &Hints { role: Role::Prefill, only: None, ..*hints }).ok()?;
+        let prefill = self
+            .route(
+                prompt,
+                &Hints {
+                    role: Role::Prefill,
+                    only: None,
+                    ..*hints
+                },
+            )
+            .ok()?;
         if prefill.worker().is_up() == Some(false) && self.config().prefill_tokens_min > 0 {
             // No prefill worker is healthy.
             return None;
@@ -303,7 +395,12 @@ impl Covey {
 
     pub(crate) fn response_key(&self, id: &str) -> RequestKey {
         let name = format!("{:032x}", xxh3_128(id.as_bytes()));
-        RequestKey::of_bytes(&self.responses, &self.current.load().config.mesh.hash_key, b"", name.as_bytes())
+        RequestKey::of_bytes(
+            &self.responses,
+            &self.current.load().config.mesh.hash_key,
+            b"",
+            name.as_bytes(),
+        )
     }
 
     /// Returns whether requests wait in the engines of all workers. Keep further requests until a worker is free.
@@ -334,7 +431,12 @@ impl Covey {
 
     /// Leaves the mesh and stops all tasks. Blocks for at most two seconds. Returns whether the peers were notified.
     pub fn leave(&self) -> bool {
-        drop(self.tasks.lock().unwrap_or_else(PoisonError::into_inner).take());
+        drop(
+            self.tasks
+                .lock()
+                .unwrap_or_else(PoisonError::into_inner)
+                .take(),
+        );
         self.mesh.leave(LEAVE_TIMEOUT)
     }
 
@@ -342,12 +444,21 @@ impl Covey {
     fn given(&self) -> Config {
         let current = self.current.load();
         let (workers, events) = current.given.clone();
-        Config { workers, events, ..Config::clone(&current.config) }
+        Config {
+            workers,
+            events,
+            ..Config::clone(&current.config)
+        }
     }
 
     /// Returns whether the configuration contains the worker, and not only a command of an operator.
     pub(crate) fn is_given(&self, worker: &WorkerId) -> bool {
-        self.current.load().given.0.iter().any(|given| given.id == *worker)
+        self.current
+            .load()
+            .given
+            .0
+            .iter()
+            .any(|given| given.id == *worker)
     }
 
     /// Returns the current configuration. It includes the workers that operators added.
@@ -405,7 +516,10 @@ impl Covey {
         let current = self.current.load();
         let found = match model {
             None => current.keyspaces.first(),
-            Some(name) => current.keyspaces.iter().find(|(model, _)| model.as_str() == name),
+            Some(name) => current
+                .keyspaces
+                .iter()
+                .find(|(model, _)| model.as_str() == name),
         };
         found.map(|(_, keyspace)| Arc::clone(keyspace))
     }
@@ -418,6 +532,10 @@ fn node(config: &Config) -> NodeConfig {
         key_id: config.mesh.hash_key.id(),
         block_bytes: config.block_bytes,
         placement_ttl_ms: u64::try_from(config.placement_ttl.as_millis()).unwrap_or(u64::MAX),
-        expect_peers: config.mesh.net.as_ref().is_some_and(|net| !net.seeds.is_empty()),
+        expect_peers: config
+            .mesh
+            .net
+            .as_ref()
+            .is_some_and(|net| !net.seeds.is_empty()),
     }
 }

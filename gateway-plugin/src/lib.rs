@@ -64,8 +64,6 @@ mod feeds;
 #[cfg(feature = "net")]
 mod mesh_event_log;
 #[cfg(feature = "net")]
-pub mod response;
-#[cfg(feature = "net")]
 mod peers;
 #[cfg(feature = "net")]
 mod predictions;
@@ -73,6 +71,8 @@ mod predictions;
 mod prompt;
 #[cfg(feature = "net")]
 mod registry;
+#[cfg(feature = "net")]
+pub mod response;
 #[cfg(feature = "net")]
 pub mod workers;
 

@@ -10,8 +10,8 @@ use std::time::{Duration, Instant};
 use covey_crdt::change::Change;
 use covey_crdt::id::{GatewayName, ReplicaId, WorkerId};
 use covey_mesh::input::Load;
-use covey_mesh::net::{Host, MakeHost};
 use covey_mesh::mesh_event::{ClockState, DropReason, MeshEvent, RepairCost, RepairReason};
+use covey_mesh::net::{Host, MakeHost};
 use covey_mesh::output::FeedCommand;
 use tracing::{debug, error, info, warn};
 
@@ -22,7 +22,12 @@ const LINES_MAX: usize = 256;
 
 /// Wraps the plugin's hosts so that observations are also logged.
 pub(crate) fn logging(inner: MakeHost) -> MakeHost {
-    Arc::new(move |replica_id| Box::new(LoggingHost { inner: inner(replica_id), logged: BTreeMap::new() }))
+    Arc::new(move |replica_id| {
+        Box::new(LoggingHost {
+            inner: inner(replica_id),
+            logged: BTreeMap::new(),
+        })
+    })
 }
 
 struct LoggingHost {
@@ -73,7 +78,11 @@ impl Host for LoggingHost {
 impl LoggingHost {
     fn is_new(&mut self, line: &str) -> bool {
         let now = Instant::now();
-        if self.logged.get(line).is_some_and(|at| now.duration_since(*at) < QUIET) {
+        if self
+            .logged
+            .get(line)
+            .is_some_and(|at| now.duration_since(*at) < QUIET)
+        {
             return false;
         }
         if self.logged.len() >= LINES_MAX {
@@ -99,46 +108,112 @@ fn line(event: &MeshEvent) -> Option<(Level, String)> {
     Some(match event {
         MeshEvent::Applied { .. }
         | MeshEvent::Duplicate { .. }
-        | MeshEvent::Dropped { why: DropReason::UnknownWorker | DropReason::Incarnation }
+        | MeshEvent::Dropped {
+            why: DropReason::UnknownWorker | DropReason::Incarnation,
+        }
         | MeshEvent::Pulled { .. }
         | MeshEvent::ContentRequested
         | MeshEvent::FeedApplied { .. }
         | MeshEvent::FeedOpDropped
         | MeshEvent::Sent { .. } => return None,
-        MeshEvent::Dropped { why: DropReason::Clock } => (Warn, "nothing is published: the clock is ahead".to_owned()),
-        MeshEvent::Dropped { why: DropReason::Limit } => (Warn, "an op was not published: a limit is reached".to_owned()),
-        MeshEvent::OtherCluster { name, theirs, .. } => (Warn, format!("refused gateway {name}{}", of_cluster(theirs))),
-        MeshEvent::RefusedBy { peer, theirs } => (Warn, format!("refused by replica {peer}{}", of_cluster(theirs))),
-        MeshEvent::SameName { name, .. } => (Warn, format!("another live gateway is also called {name} (--mesh-name)")),
+        MeshEvent::Dropped {
+            why: DropReason::Clock,
+        } => (Warn, "nothing is published: the clock is ahead".to_owned()),
+        MeshEvent::Dropped {
+            why: DropReason::Limit,
+        } => (
+            Warn,
+            "an op was not published: a limit is reached".to_owned(),
+        ),
+        MeshEvent::OtherCluster { name, theirs, .. } => (
+            Warn,
+            format!("refused gateway {name}{}", of_cluster(theirs)),
+        ),
+        MeshEvent::RefusedBy { peer, theirs } => (
+            Warn,
+            format!("refused by replica {peer}{}", of_cluster(theirs)),
+        ),
+        MeshEvent::SameName { name, .. } => (
+            Warn,
+            format!("another live gateway is also called {name} (--mesh-name)"),
+        ),
         MeshEvent::OtherBlockSize { name, theirs, .. } => (Warn, other_block_size(name, *theirs)),
-        MeshEvent::Malformed { peer, .. } => (Warn, format!("replica {peer} sent an invalid frame")),
-        MeshEvent::NewerVersion { peer, got } => (Warn, format!("replica {peer} uses the newer wire version {got}")),
-        MeshEvent::HeldOpsDropped { .. } => {
-            (Warn, "the buffer of held ops is full: dropped ops are pulled again".to_owned())
+        MeshEvent::Malformed { peer, .. } => {
+            (Warn, format!("replica {peer} sent an invalid frame"))
         }
-        MeshEvent::RepairStarted { donor, why } => (repair_level(*why), format!("repair from replica {donor}: {}", why.name())),
+        MeshEvent::NewerVersion { peer, got } => (
+            Warn,
+            format!("replica {peer} uses the newer wire version {got}"),
+        ),
+        MeshEvent::HeldOpsDropped { .. } => (
+            Warn,
+            "the buffer of held ops is full: dropped ops are pulled again".to_owned(),
+        ),
+        MeshEvent::RepairStarted { donor, why } => (
+            repair_level(*why),
+            format!("repair from replica {donor}: {}", why.name()),
+        ),
         MeshEvent::RepairDone { donor, cost } => repair_done(*donor, cost),
-        MeshEvent::RepairDeferred { donor, .. } => (Debug, format!("replica {donor} is busy and deferred a repair")),
-        MeshEvent::RepairAborted { donor, why } => (Info, format!("repair from replica {donor} aborted: {}", why.name())),
-        MeshEvent::DigestMismatch { peer } => {
-            (Error, format!("replica {peer} has applied the same ops and has another digest: please report this"))
-        }
-        MeshEvent::TargetsDropped { .. } => (Warn, "ops were lost with the gateways that wrote them".to_owned()),
-        MeshEvent::VectorCut { .. } => (Info, "the oldest replica IDs were removed from the vector".to_owned()),
-        MeshEvent::Joined => (Info, "the gateway has merged the state of the mesh, or is alone".to_owned()),
+        MeshEvent::RepairDeferred { donor, .. } => (
+            Debug,
+            format!("replica {donor} is busy and deferred a repair"),
+        ),
+        MeshEvent::RepairAborted { donor, why } => (
+            Info,
+            format!("repair from replica {donor} aborted: {}", why.name()),
+        ),
+        MeshEvent::DigestMismatch { peer } => (
+            Error,
+            format!(
+                "replica {peer} has applied the same ops and has another digest: please report this"
+            ),
+        ),
+        MeshEvent::TargetsDropped { .. } => (
+            Warn,
+            "ops were lost with the gateways that wrote them".to_owned(),
+        ),
+        MeshEvent::VectorCut { .. } => (
+            Info,
+            "the oldest replica IDs were removed from the vector".to_owned(),
+        ),
+        MeshEvent::Joined => (
+            Info,
+            "the gateway has merged the state of the mesh, or is alone".to_owned(),
+        ),
         MeshEvent::Clean => (Info, "the replica is clean".to_owned()),
-        MeshEvent::Dirty => (Debug, "the replica is dirty until all ops of merged state have arrived".to_owned()),
+        MeshEvent::Dirty => (
+            Debug,
+            "the replica is dirty until all ops of merged state have arrived".to_owned(),
+        ),
         MeshEvent::Clock { state, .. } => clock(*state),
-        MeshEvent::BootIdFlaps { worker } => {
-            (Warn, format!("worker {worker} restarts too often and this is ignored: do two engines share its URL?"))
-        }
-        MeshEvent::RemovedAgain { worker } => (Info, format!("removed worker {worker} again: no gateway lists it")),
-        MeshEvent::Generation { worker } => (Info, format!("the events of worker {worker} start a new generation")),
-        MeshEvent::FeedConflict { worker, peer } => {
-            (Error, format!("replica {peer} has another state for the same event of worker {worker}: please report this"))
-        }
-        MeshEvent::TakenOver { worker } => (Info, format!("published events of worker {worker} that the publisher did not")),
-        MeshEvent::FeedFetched { worker, .. } => (Debug, format!("fetched all stored coverage of worker {worker}")),
+        MeshEvent::BootIdFlaps { worker } => (
+            Warn,
+            format!(
+                "worker {worker} restarts too often and this is ignored: do two engines share its URL?"
+            ),
+        ),
+        MeshEvent::RemovedAgain { worker } => (
+            Info,
+            format!("removed worker {worker} again: no gateway lists it"),
+        ),
+        MeshEvent::Generation { worker } => (
+            Info,
+            format!("the events of worker {worker} start a new generation"),
+        ),
+        MeshEvent::FeedConflict { worker, peer } => (
+            Error,
+            format!(
+                "replica {peer} has another state for the same event of worker {worker}: please report this"
+            ),
+        ),
+        MeshEvent::TakenOver { worker } => (
+            Info,
+            format!("published events of worker {worker} that the publisher did not"),
+        ),
+        MeshEvent::FeedFetched { worker, .. } => (
+            Debug,
+            format!("fetched all stored coverage of worker {worker}"),
+        ),
     })
 }
 
@@ -147,28 +222,43 @@ fn of_cluster(theirs: &str) -> String {
 }
 
 fn other_block_size(name: &GatewayName, theirs: u32) -> String {
-    format!("coverage of text does not match gateway {name}, whose blocks have {theirs} bytes (setting block_bytes)")
+    format!(
+        "coverage of text does not match gateway {name}, whose blocks have {theirs} bytes (setting block_bytes)"
+    )
 }
 
 /// Periodic sessions rarely find a difference.
 fn repair_level(why: RepairReason) -> Level {
-    if why == RepairReason::Periodic { Level::Debug } else { Level::Info }
+    if why == RepairReason::Periodic {
+        Level::Debug
+    } else {
+        Level::Info
+    }
 }
 
 fn repair_done(donor: ReplicaId, cost: &RepairCost) -> (Level, String) {
-    let level = if cost.segments_new == 0 { Level::Debug } else { Level::Info };
+    let level = if cost.segments_new == 0 {
+        Level::Debug
+    } else {
+        Level::Info
+    };
     let (new, all, replies) = (cost.segments_new, cost.segments, cost.replies);
     let bytes = cost.request_bytes + cost.reply_bytes + cost.content_bytes;
     (
         level,
-        format!("repair from replica {donor} is complete: {new} of {all} segments new, {bytes} bytes, {replies} replies"),
+        format!(
+            "repair from replica {donor} is complete: {new} of {all} segments new, {bytes} bytes, {replies} replies"
+        ),
     )
 }
 
 fn clock(state: ClockState) -> (Level, String) {
     match state {
         ClockState::Good => (Level::Info, "the clock agrees with the mesh".to_owned()),
-        ClockState::Ahead => (Level::Warn, "the clock is ahead of the mesh: this gateway publishes nothing".to_owned()),
+        ClockState::Ahead => (
+            Level::Warn,
+            "the clock is ahead of the mesh: this gateway publishes nothing".to_owned(),
+        ),
         ClockState::Behind => (Level::Warn, "the clock is behind the mesh".to_owned()),
     }
 }
@@ -193,7 +283,10 @@ mod tests {
 
     #[test]
     fn a_repeated_line_is_logged_once() {
-        let mut host = LoggingHost { inner: Box::new(Silent), logged: BTreeMap::new() };
+        let mut host = LoggingHost {
+            inner: Box::new(Silent),
+            logged: BTreeMap::new(),
+        };
         assert!(host.is_new("one") && !host.is_new("one") && host.is_new("two"));
         for i in 0..10_000 {
             host.is_new(&i.to_string());
@@ -205,10 +298,36 @@ mod tests {
     fn warnings_about_configuration_name_the_setting() {
         let (peer, name) = (ReplicaId(1), GatewayName::new("gw-b").expect("a name"));
         let text = |event| line(&event).expect("a line").1;
-        assert!(text(MeshEvent::OtherBlockSize { peer, name: name.clone(), theirs: 64 }).contains("block_bytes"));
-        assert!(text(MeshEvent::SameName { peer, name: name.clone() }).contains("--mesh-name"));
-        assert!(text(MeshEvent::OtherCluster { peer, name, theirs: "x".to_owned() }).contains("mesh.cluster"));
-        assert!(text(MeshEvent::RefusedBy { peer, theirs: "x".to_owned() }).contains("mesh.cluster"));
+        assert!(
+            text(MeshEvent::OtherBlockSize {
+                peer,
+                name: name.clone(),
+                theirs: 64
+            })
+            .contains("block_bytes")
+        );
+        assert!(
+            text(MeshEvent::SameName {
+                peer,
+                name: name.clone()
+            })
+            .contains("--mesh-name")
+        );
+        assert!(
+            text(MeshEvent::OtherCluster {
+                peer,
+                name,
+                theirs: "x".to_owned()
+            })
+            .contains("mesh.cluster")
+        );
+        assert!(
+            text(MeshEvent::RefusedBy {
+                peer,
+                theirs: "x".to_owned()
+            })
+            .contains("mesh.cluster")
+        );
         assert!(line(&MeshEvent::Applied { delay_ms: 1 }).is_none());
     }
 }

@@ -31,10 +31,18 @@ pub(crate) async fn watch(covey: Arc<Covey>) {
         let unreachable = unreachable_share(&status);
         if unreachable > 0.0 && plugin.unreachable_share() == 0.0 {
             // From now on, only the workers report the load of the unreachable gateways.
-            covey.workers().all().iter().for_each(|worker| worker.request_probe());
+            covey
+                .workers()
+                .all()
+                .iter()
+                .for_each(|worker| worker.request_probe());
         }
         plugin.set_unreachable_share(unreachable);
-        let peers = status.peers.iter().filter(|peer| peer.is_reachable() && !peer.left).count();
+        let peers = status
+            .peers
+            .iter()
+            .filter(|peer| peer.is_reachable() && !peer.left)
+            .count();
         plugin.set_gateways(u32::try_from(peers).unwrap_or(u32::MAX).saturating_add(1));
     }
 }
@@ -46,10 +54,17 @@ fn unreachable_share(status: &Status) -> f64 {
         return 1.0;
     }
     let mut others: BTreeMap<&str, bool> = BTreeMap::new();
-    for peer in status.peers.iter().filter(|peer| !peer.left && peer.name != status.name) {
+    for peer in status
+        .peers
+        .iter()
+        .filter(|peer| !peer.left && peer.name != status.name)
+    {
         *others.entry(&peer.name).or_default() |= peer.is_reachable();
     }
-    let unreachable = others.values().filter(|is_reachable| !**is_reachable).count();
+    let unreachable = others
+        .values()
+        .filter(|is_reachable| !**is_reachable)
+        .count();
     unreachable as f64 / others.len().max(1) as f64
 }
 
@@ -69,18 +84,53 @@ mod tests {
             last_seen_ms,
             ..PeerStatus::default()
         };
-        let share = |peers: Vec<PeerStatus>| unreachable_share(&Status { name: "me".into(), peers, ..Status::default() });
+        let share = |peers: Vec<PeerStatus>| {
+            unreachable_share(&Status {
+                name: "me".into(),
+                peers,
+                ..Status::default()
+            })
+        };
         assert_eq!(share(Vec::new()), 0.0, "no peer yet");
         assert_eq!(
             share(vec![peer("a", true, false), peer("me", false, false)]),
             0.0,
             "an earlier replica ID of this gateway"
         );
-        assert_eq!(share(vec![peer("a", false, false), peer("a", true, false), peer("b", false, true)]), 0.0);
-        assert_eq!(share(vec![peer("a", false, false), peer("b", true, false)]), 0.5);
-        assert_eq!(share(vec![PeerStatus { member: Some(false), ..peer("a", true, false) }]), 1.0);
-        let unreachable = PeerStatus { last_seen_ms: Some(LAST_SEEN_MS_MAX + 1), ..peer("a", true, false) };
-        assert_eq!(share(vec![unreachable, peer("b", true, false)]), 0.5, "connected and unreachable");
-        assert_eq!(unreachable_share(&Status { has_met_no_peer: true, ..Status::default() }), 1.0);
+        assert_eq!(
+            share(vec![
+                peer("a", false, false),
+                peer("a", true, false),
+                peer("b", false, true)
+            ]),
+            0.0
+        );
+        assert_eq!(
+            share(vec![peer("a", false, false), peer("b", true, false)]),
+            0.5
+        );
+        assert_eq!(
+            share(vec![PeerStatus {
+                member: Some(false),
+                ..peer("a", true, false)
+            }]),
+            1.0
+        );
+        let unreachable = PeerStatus {
+            last_seen_ms: Some(LAST_SEEN_MS_MAX + 1),
+            ..peer("a", true, false)
+        };
+        assert_eq!(
+            share(vec![unreachable, peer("b", true, false)]),
+            0.5,
+            "connected and unreachable"
+        );
+        assert_eq!(
+            unreachable_share(&Status {
+                has_met_no_peer: true,
+                ..Status::default()
+            }),
+            1.0
+        );
     }
 }

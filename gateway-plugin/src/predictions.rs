@@ -72,25 +72,38 @@ impl Covey {
     /// Records the state of the reader of a worker's events. `block_tokens` is the block size in the events.
     pub fn feed_changed(&self, worker: &WorkerId, state: FeedState, block_tokens: Option<u32>) {
         let workers = self.workers();
-        let Some(worker) = workers.find(worker) else { return };
+        let Some(worker) = workers.find(worker) else {
+            return;
+        };
         let changed = worker.detector().feed(state, block_tokens);
         log_change(worker, changed);
     }
 
     /// Learns the block size from the replicated feed of a worker, and logs a change.
     pub(crate) fn learn_block_size(&self, worker: &WorkerId, feed: Option<&FeedView>) {
-        let model = feed.and_then(|feed| feed.keyspace.as_ref()).map(|keyspace| keyspace.model.to_string());
+        let model = feed
+            .and_then(|feed| feed.keyspace.as_ref())
+            .map(|keyspace| keyspace.model.to_string());
         let model = model.unwrap_or_default();
         match self.block_sizes().fed(worker, feed) {
             Learned::Nothing => {}
-            Learned::Size { block_tokens, flag: None } => {
+            Learned::Size {
+                block_tokens,
+                flag: None,
+            } => {
                 info!(%model, %worker, block_tokens, "block size learned from events");
             }
-            Learned::Size { block_tokens, flag: Some(flag) } => warn!(
+            Learned::Size {
+                block_tokens,
+                flag: Some(flag),
+            } => warn!(
                 %model, %worker, block_tokens, flag, mismatch = Mismatch::BlockSize.name(),
                 "the KV events have another block size than the setting tokens.block_tokens: theirs is used"
             ),
-            Learned::Differs { block_tokens, others } => warn!(
+            Learned::Differs {
+                block_tokens,
+                others,
+            } => warn!(
                 %model, %worker, block_tokens, others, mismatch = Mismatch::BlockSize.name(),
                 "the worker has another block size than the other workers of the model: lookups do not find its blocks"
             ),
@@ -101,7 +114,9 @@ impl Covey {
 fn log_change(worker: &Arc<Worker>, changed: Option<Option<Mismatch>>) {
     match changed {
         None => {}
-        Some(None) => info!(worker = %worker.id, "predictions match the reports of the worker again"),
+        Some(None) => {
+            info!(worker = %worker.id, "predictions match the reports of the worker again")
+        }
         Some(Some(mismatch)) => {
             let evidence = worker.detector().diagnose().evidence;
             warn!(
@@ -123,7 +138,10 @@ mod tests {
             predictions.record(predicted, reported);
         }
         let outcomes = predictions.snapshot();
-        assert_eq!((outcomes.requests, outcomes.tokens), ([1, 2, 1], [128, 100_096, 16]));
+        assert_eq!(
+            (outcomes.requests, outcomes.tokens),
+            ([1, 2, 1], [128, 100_096, 16])
+        );
         assert_eq!(outcomes.errors, [1, 1, 0, 1, 0, 0, 0, 1]);
     }
 }

@@ -20,8 +20,8 @@ use crate::covey::Covey;
 use crate::kv_events::Scope;
 use crate::plugin::RequestKey;
 use crate::request::{
-    Answer, AnswerForm, Api, Continuation, Envelope, TokenPrompt, Tokenizer, Unscorable, chat_request,
-    previous_response,
+    Answer, AnswerForm, Api, Continuation, Envelope, TokenPrompt, Tokenizer, Unscorable,
+    chat_request, previous_response,
 };
 
 /// Maximum size of a body that is encoded without delaying other requests: 8 KiB of new text take about 2 ms.
@@ -81,13 +81,17 @@ impl Prompt {
     pub(crate) fn extended(&self, output: &Answer) -> Arc<[BlockHash]> {
         match &self.form {
             // Ids that the engine reports are more accurate than a second encoding of its text.
-            Form::Tokens(..) if !output.computed_ids().is_empty() => self.key.extended_by(output.computed_ids()),
+            Form::Tokens(..) if !output.computed_ids().is_empty() => {
+                self.key.extended_by(output.computed_ids())
+            }
             Form::Text(form) => self.key.extended(&output.render(*form)),
             Form::Tokens(prompt, Some(tokenizer)) => {
-                let whole = catch_unwind(AssertUnwindSafe(|| tokenizer.continued(prompt, output))).unwrap_or_default();
+                let whole = catch_unwind(AssertUnwindSafe(|| tokenizer.continued(prompt, output)))
+                    .unwrap_or_default();
                 // The engine sampled the last token and did not compute it.
                 let more = whole.get(prompt.ids.len()..).and_then(<[u32]>::split_last);
-                self.key.extended_by(more.map_or(&[][..], |(_, computed)| computed))
+                self.key
+                    .extended_by(more.map_or(&[][..], |(_, computed)| computed))
             }
             Form::Tokens(_, None) => Arc::clone(self.key.chain()),
         }
@@ -108,7 +112,10 @@ pub struct Tokenizers {
 
 impl Tokenizers {
     pub(crate) fn new(settings: TokenSettings) -> Self {
-        Self { settings: ArcSwap::from_pointee(settings), unscorable: Default::default() }
+        Self {
+            settings: ArcSwap::from_pointee(settings),
+            unscorable: Default::default(),
+        }
     }
 
     pub(crate) fn replace(&self, settings: TokenSettings) {
@@ -117,7 +124,8 @@ impl Tokenizers {
 
     /// Returns the number of requests without token ids, by reason.
     pub fn unscorable(&self) -> impl Iterator<Item = (&'static str, u64)> {
-        let count = |(why, count): (Unscorable, &AtomicU64)| (why.name(), count.load(Ordering::Relaxed));
+        let count =
+            |(why, count): (Unscorable, &AtomicU64)| (why.name(), count.load(Ordering::Relaxed));
         Unscorable::ALL.into_iter().zip(&self.unscorable).map(count)
     }
 
@@ -136,7 +144,11 @@ impl Tokenizers {
 
     fn of(&self, model: &ModelName) -> Option<Arc<Tokenizer>> {
         let settings = self.settings.load();
-        settings.tokenizers.iter().find(|(of, _)| of == model).map(|(_, tokenizer)| Arc::clone(tokenizer))
+        settings
+            .tokenizers
+            .iter()
+            .find(|(of, _)| of == model)
+            .map(|(_, tokenizer)| Arc::clone(tokenizer))
     }
 }
 
@@ -158,7 +170,11 @@ impl Covey {
     fn unread(&self, api: Option<Api>) -> Prompt {
         let keyspace = self.keyspace(None).expect("a configuration has a model");
         let key = RequestKey::of_bytes(&keyspace, &self.config().mesh.hash_key, b"", b"");
-        Prompt { api, is_scorable: false, ..Prompt::of(key, Form::Text(AnswerForm::Opaque)) }
+        Prompt {
+            api,
+            is_scorable: false,
+            ..Prompt::of(key, Form::Text(AnswerForm::Opaque))
+        }
     }
 
     fn read(&self, of: Api, body: &[u8]) -> Prompt {
@@ -170,7 +186,12 @@ impl Covey {
                     converted = body;
                     (Api::Chat, &converted[..])
                 }
-                None => return Prompt { previous_response: previous_response(body), ..self.unread(Some(of)) },
+                None => {
+                    return Prompt {
+                        previous_response: previous_response(body),
+                        ..self.unread(Some(of))
+                    };
+                }
             },
         };
         let normalized;
@@ -188,7 +209,9 @@ impl Covey {
                 return self.unread(Some(of));
             }
         };
-        let Some(keyspace) = self.keyspace(envelope.model.as_deref()) else { return self.unread(Some(of)) };
+        let Some(keyspace) = self.keyspace(envelope.model.as_deref()) else {
+            return self.unread(Some(of));
+        };
         let prompt = match self.as_tokens(&keyspace.model, &envelope, api) {
             Some(prompt) => prompt,
             None => self.as_text(&keyspace, &envelope, api),
@@ -196,7 +219,11 @@ impl Covey {
         Prompt {
             api: Some(of),
             is_stream: envelope.stream == Some(true),
-            user: envelope.user.as_deref().filter(|user| !user.is_empty()).map(|user| xxh3_64(user.as_bytes())),
+            user: envelope
+                .user
+                .as_deref()
+                .filter(|user| !user.is_empty())
+                .map(|user| xxh3_64(user.as_bytes())),
             priority: envelope.priority,
             ..prompt
         }
@@ -205,20 +232,32 @@ impl Covey {
     /// Reads the prompt as token ids. Returns `None` if the ids or the block size are unknown.
     fn as_tokens(&self, model: &ModelName, envelope: &Envelope<'_>, api: Api) -> Option<Prompt> {
         let config = self.config();
-        let adapter = config.tokens.adapters.iter().find(|adapter| *adapter == model);
-        let base = if adapter.is_some() { config.models.first()? } else { model };
+        let adapter = config
+            .tokens
+            .adapters
+            .iter()
+            .find(|adapter| *adapter == model);
+        let base = if adapter.is_some() {
+            config.models.first()?
+        } else {
+            model
+        };
         let keyspace = self.block_sizes().keyspace(base)?;
         let tokenizer = self.tokenizers().of(base);
         let start = Instant::now();
         let prompt = match (&tokenizer, api) {
             // If a template or a tokenizer file makes the library panic, the request is read as text.
             (Some(tokenizer), _) => {
-                catch_unwind(AssertUnwindSafe(|| tokenizer.prompt(envelope, api))).unwrap_or(Err(Unscorable::Tokenizer))
+                catch_unwind(AssertUnwindSafe(|| tokenizer.prompt(envelope, api)))
+                    .unwrap_or(Err(Unscorable::Tokenizer))
             }
             (None, Api::Completions) => envelope
                 .token_ids()
                 .and_then(|ids| ids.ok_or(Unscorable::NoTokenizer))
-                .map(|ids| TokenPrompt { ids, continuation: Continuation::Ids }),
+                .map(|ids| TokenPrompt {
+                    ids,
+                    continuation: Continuation::Ids,
+                }),
             (None, Api::Chat | Api::Responses | Api::Messages) => Err(Unscorable::NoTokenizer),
         };
         let tokenize_us = tokenizer.as_ref().map(|_| us_since(start));
@@ -230,13 +269,21 @@ impl Covey {
                 return None;
             }
         };
-        let scope = Scope { adapter: adapter.map(ModelName::as_str), salt: envelope.salt() };
+        let scope = Scope {
+            adapter: adapter.map(ModelName::as_str),
+            salt: envelope.salt(),
+        };
         let start = Instant::now();
         let key = RequestKey::of_tokens(&keyspace, &config.mesh.hash_key, scope, &prompt.ids);
         let hashing_us = us_since(start);
         let is_scoped = !scope.is_plain();
         let form = Form::Tokens(prompt, tokenizer);
-        Some(Prompt { is_scoped, tokenize_us, hashing_us, ..Prompt::of(key, form) })
+        Some(Prompt {
+            is_scoped,
+            tokenize_us,
+            hashing_us,
+            ..Prompt::of(key, form)
+        })
     }
 
     fn as_text(&self, keyspace: &Arc<Keyspace>, envelope: &Envelope<'_>, api: Api) -> Prompt {
@@ -245,14 +292,22 @@ impl Covey {
         let (bytes, salt, form) = match rendered {
             Ok(prompt) => (prompt.bytes, prompt.salt, prompt.form),
             Err(why) => {
-                debug!(why = why.name(), "the prompt cannot be compared: the request is routed by load");
+                debug!(
+                    why = why.name(),
+                    "the prompt cannot be compared: the request is routed by load"
+                );
                 (Vec::new(), Vec::new(), AnswerForm::Opaque)
             }
         };
         let start = Instant::now();
         let key = RequestKey::of_bytes(keyspace, &self.config().mesh.hash_key, &salt, &bytes);
         let hashing_us = us_since(start);
-        Prompt { is_scorable, is_scoped: !salt.is_empty(), hashing_us, ..Prompt::of(key, Form::Text(form)) }
+        Prompt {
+            is_scorable,
+            is_scoped: !salt.is_empty(),
+            hashing_us,
+            ..Prompt::of(key, Form::Text(form))
+        }
     }
 }
 

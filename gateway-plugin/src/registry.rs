@@ -51,8 +51,15 @@ pub(crate) struct Entry {
 impl Entry {
     /// Returns the entry of a record; `None` if no operator added the worker.
     fn of(record: &WorkerView) -> Option<Self> {
-        let counter = record.labels.iter().find_map(|label| label.strip_prefix("added=")?.parse().ok());
-        Some(Self { worker: AddedWorker::of(record)?, is_new: false, counter: counter.unwrap_or_default() })
+        let counter = record
+            .labels
+            .iter()
+            .find_map(|label| label.strip_prefix("added=")?.parse().ok());
+        Some(Self {
+            worker: AddedWorker::of(record)?,
+            is_new: false,
+            counter: counter.unwrap_or_default(),
+        })
     }
 
     /// Returns the key that orders additions with the same ID. The labels break ties between concurrent additions.
@@ -62,27 +69,54 @@ impl Entry {
 
     /// Returns the labels of the record, with this addition instead of any other.
     fn labels(&self, record: &WorkerView) -> Vec<Arc<str>> {
-        let others = record.labels.iter().filter(|label| !KEYS.iter().any(|key| label.starts_with(key))).cloned();
-        others.chain(self.worker.labels()).chain([format!("added={}", self.counter).into()]).collect()
+        let others = record
+            .labels
+            .iter()
+            .filter(|label| !KEYS.iter().any(|key| label.starts_with(key)))
+            .cloned();
+        others
+            .chain(self.worker.labels())
+            .chain([format!("added={}", self.counter).into()])
+            .collect()
     }
 }
 
 impl AddedWorker {
     fn labels(&self) -> impl Iterator<Item = Arc<str>> {
         let events = self.events.iter().flat_map(|source| {
-            let replay = source.replay.iter().map(|replay| format!("replay={replay}"));
-            replay.chain([format!("events={}", source.events), format!("topic={}", source.topic)])
+            let replay = source
+                .replay
+                .iter()
+                .map(|replay| format!("replay={replay}"));
+            replay.chain([
+                format!("events={}", source.events),
+                format!("topic={}", source.topic),
+            ])
         });
-        events.chain([format!("url={}", self.spec.url)]).map(Arc::from)
+        events
+            .chain([format!("url={}", self.spec.url)])
+            .map(Arc::from)
     }
 
     /// Returns the worker of a record; `None` if no operator added it.
     fn of(record: &WorkerView) -> Option<Self> {
-        let label = |key| record.labels.iter().find_map(|label| label.strip_prefix(key));
+        let label = |key| {
+            record
+                .labels
+                .iter()
+                .find_map(|label| label.strip_prefix(key))
+        };
         let endpoint = |key| label(key).and_then(|text| Endpoint::parse(text).ok());
-        let spec = WorkerSpec { id: record.worker.clone(), ..WorkerSpec::parse(label("url=")?).ok()? };
+        let spec = WorkerSpec {
+            id: record.worker.clone(),
+            ..WorkerSpec::parse(label("url=")?).ok()?
+        };
         let topic = label("topic=").unwrap_or_default().to_owned();
-        let events = endpoint("events=").map(|events| Source { events, replay: endpoint("replay="), topic });
+        let events = endpoint("events=").map(|events| Source {
+            events,
+            replay: endpoint("replay="),
+            topic,
+        });
         Some(Self { spec, events })
     }
 }
@@ -110,10 +144,24 @@ impl Covey {
     /// # Errors
     /// [`StartError::Config`] if it is in conflict with another worker.
     pub fn add_worker(self: &Arc<Self>, worker: AddedWorker) -> Result<(), StartError> {
-        if self.config().workers.iter().any(|other| other.id == worker.spec.id || other.url == worker.spec.url) {
-            return Err(StartError::Config("its ID or URL belongs to another worker"));
+        if self
+            .config()
+            .workers
+            .iter()
+            .any(|other| other.id == worker.spec.id || other.url == worker.spec.url)
+        {
+            return Err(StartError::Config(
+                "its ID or URL belongs to another worker",
+            ));
         }
-        self.added().insert(worker.spec.id.clone(), Entry { worker, is_new: true, counter: 0 });
+        self.added().insert(
+            worker.spec.id.clone(),
+            Entry {
+                worker,
+                is_new: true,
+                counter: 0,
+            },
+        );
         self.change(|given| given)
     }
 
@@ -121,10 +169,17 @@ impl Covey {
     /// the mesh thread is busy.
     #[must_use]
     pub fn drain_worker(&self, worker: &WorkerId, is_drained: bool) -> bool {
-        let record = self.plugin().records().into_iter().find(|record| record.worker == *worker);
+        let record = self
+            .plugin()
+            .records()
+            .into_iter()
+            .find(|record| record.worker == *worker);
         let labels = record.map(|record| record.labels).unwrap_or_default();
         let others = labels.into_iter().filter(|label| **label != *DRAINED);
-        self.plugin().worker_labelled(worker, others.chain(is_drained.then(|| DRAINED.into())).collect())
+        self.plugin().worker_labelled(
+            worker,
+            others.chain(is_drained.then(|| DRAINED.into())).collect(),
+        )
     }
 
     /// Removes a worker and its coverage from the mesh. Gateways that have it in their configuration continue to use it. Returns `false`
@@ -195,9 +250,14 @@ mod tests {
 
     #[test]
     fn the_labels_of_a_record_contain_the_worker() {
-        let endpoint = |port: u16| Endpoint::parse(&format!("tcp://10.0.0.9:{port}")).expect("an endpoint");
+        let endpoint =
+            |port: u16| Endpoint::parse(&format!("tcp://10.0.0.9:{port}")).expect("an endpoint");
         for replay in [None, Some(endpoint(5558))] {
-            let events = Some(Source { events: endpoint(5557), replay, topic: "kv".to_owned() });
+            let events = Some(Source {
+                events: endpoint(5557),
+                replay,
+                topic: "kv".to_owned(),
+            });
             let spec = WorkerSpec::parse("http://10.0.0.9:8000").expect("a URL");
             let worker = AddedWorker { spec, events };
             let record = WorkerView {
@@ -207,7 +267,13 @@ mod tests {
                 labels: worker.labels().chain([DRAINED.into()]).collect(),
             };
             assert_eq!(AddedWorker::of(&record), Some(worker));
-            assert_eq!(AddedWorker::of(&WorkerView { labels: vec![DRAINED.into()], ..record }), None);
+            assert_eq!(
+                AddedWorker::of(&WorkerView {
+                    labels: vec![DRAINED.into()],
+                    ..record
+                }),
+                None
+            );
         }
     }
 }

@@ -27,7 +27,10 @@ struct Reading {
 
 impl Reading {
     fn new(now: MonoTime, wall: WallMs, rtt_us: u64) -> Self {
-        Self { ahead_us: i128::from(wall.0) * 1_000 + i128::from(rtt_us / 2) - i128::from(now.us), at: now }
+        Self {
+            ahead_us: i128::from(wall.0) * 1_000 + i128::from(rtt_us / 2) - i128::from(now.us),
+            at: now,
+        }
     }
 
     /// Returns the peer's wall clock in milliseconds; `None` if the reading is too old.
@@ -68,12 +71,20 @@ impl Clock {
         let state = state_of(ahead_ms);
         if state != self.state {
             self.state = state;
-            ctx.record_event(MeshEvent::Clock { state, ahead_ms: ahead_ms.unwrap_or(0) });
+            ctx.record_event(MeshEvent::Clock {
+                state,
+                ahead_ms: ahead_ms.unwrap_or(0),
+            });
         }
     }
 
     /// Returns the milliseconds by which the local clock is ahead of the median; `None` without a live peer.
-    pub(crate) fn ahead_ms(&self, now: MonoTime, wall: WallMs, is_live: impl Fn(ReplicaId) -> bool) -> Option<i64> {
+    pub(crate) fn ahead_ms(
+        &self,
+        now: MonoTime,
+        wall: WallMs,
+        is_live: impl Fn(ReplicaId) -> bool,
+    ) -> Option<i64> {
         let live = self.readings.iter().filter(|(peer, _)| is_live(**peer));
         median_ahead_ms(now, wall, live.map(|(_, reading)| *reading))
     }
@@ -85,7 +96,11 @@ impl Clock {
     }
 }
 
-fn median_ahead_ms(now: MonoTime, wall: WallMs, others: impl Iterator<Item = Reading>) -> Option<i64> {
+fn median_ahead_ms(
+    now: MonoTime,
+    wall: WallMs,
+    others: impl Iterator<Item = Reading>,
+) -> Option<i64> {
     let mut walls: Vec<i128> = others.filter_map(|reading| reading.wall_ms(now)).collect();
     if walls.is_empty() {
         return None;
@@ -114,7 +129,13 @@ mod tests {
 
     fn ahead(own: u64, others: &[u64]) -> Option<i64> {
         let now = MonoTime::from_ms(10);
-        median_ahead_ms(now, WallMs(own), others.iter().map(|wall| Reading::new(now, WallMs(*wall), 0)))
+        median_ahead_ms(
+            now,
+            WallMs(own),
+            others
+                .iter()
+                .map(|wall| Reading::new(now, WallMs(*wall), 0)),
+        )
     }
 
     #[test]
@@ -133,8 +154,21 @@ mod tests {
     fn a_step_of_the_local_clock_is_detected_at_once_and_old_readings_are_ignored() {
         let reading = Reading::new(MonoTime::from_ms(0), WallMs(1_000), 100_000);
         let later = MonoTime::from_ms(2_000);
-        assert_eq!(median_ahead_ms(later, WallMs(3_050), [reading, reading].into_iter()), Some(0));
-        assert_eq!(median_ahead_ms(later, WallMs(9_050), [reading, reading].into_iter()), Some(6_000));
-        assert_eq!(median_ahead_ms(MonoTime::from_ms(READING_MS + 1), WallMs(0), [reading].into_iter()), None);
+        assert_eq!(
+            median_ahead_ms(later, WallMs(3_050), [reading, reading].into_iter()),
+            Some(0)
+        );
+        assert_eq!(
+            median_ahead_ms(later, WallMs(9_050), [reading, reading].into_iter()),
+            Some(6_000)
+        );
+        assert_eq!(
+            median_ahead_ms(
+                MonoTime::from_ms(READING_MS + 1),
+                WallMs(0),
+                [reading].into_iter()
+            ),
+            None
+        );
     }
 }

@@ -51,7 +51,12 @@ impl Context {
 
     /// Starts a new replica ID. Queued outputs stay, except frames: the links of the old replica ID are closed.
     pub(crate) fn adopt_replica_id(&mut self, replica_id: ReplicaId, now: MonoTime, wall: WallMs) {
-        self.outbox.retain(|output| !matches!(output, Output::Send { .. } | Output::MeshEvent(MeshEvent::Sent { .. })));
+        self.outbox.retain(|output| {
+            !matches!(
+                output,
+                Output::Send { .. } | Output::MeshEvent(MeshEvent::Sent { .. })
+            )
+        });
         (self.replica_id, self.now, self.wall) = (replica_id, self.now.max(now), wall);
         (self.is_halted, self.counters) = (false, Counters::default());
     }
@@ -77,7 +82,10 @@ impl Context {
 
     /// Queues an encoded frame. Several peers can share its bytes.
     pub(crate) fn send_frame(&mut self, to: ReplicaId, class: Class, bytes: Bytes) {
-        self.record_event(MeshEvent::Sent { class, bytes: u32::try_from(bytes.len()).expect("frames are bounded") });
+        self.record_event(MeshEvent::Sent {
+            class,
+            bytes: u32::try_from(bytes.len()).expect("frames are bounded"),
+        });
         self.outbox.push_back(Output::Send { to, class, bytes });
     }
 
@@ -92,7 +100,8 @@ impl Context {
         if !self.is_halted {
             self.is_halted = true;
             let after_ms = after_ms.max(self.replica_id.started_ms());
-            self.outbox.push_back(Output::NewReplicaId { why, after_ms });
+            self.outbox
+                .push_back(Output::NewReplicaId { why, after_ms });
         }
     }
 
@@ -104,7 +113,8 @@ impl Context {
     /// Returns the time in `ms` milliseconds, plus or minus an eighth.
     pub(crate) fn jittered(&mut self, ms: u64) -> MonoTime {
         let range = (ms / 4).max(1);
-        self.now.plus_ms(ms - range / 2 + u64::from(self.random.next_u32()) % range)
+        self.now
+            .plus_ms(ms - range / 2 + u64::from(self.random.next_u32()) % range)
     }
 
     pub(crate) fn random(&mut self) -> u64 {
@@ -131,7 +141,10 @@ mod tests {
         ctx.send_frame(ReplicaId(2), Class::Control, Bytes::from_static(b"request"));
         ctx.request_replica_id(NewReplicaId::Cloned, 0);
         ctx.adopt_replica_id(ReplicaId(3), MonoTime::default(), WallMs(0));
-        assert!(matches!(ctx.poll_output(), Some(Output::NewReplicaId { .. })));
+        assert!(matches!(
+            ctx.poll_output(),
+            Some(Output::NewReplicaId { .. })
+        ));
         assert!(ctx.poll_output().is_none());
     }
 }

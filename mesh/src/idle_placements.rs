@@ -19,13 +19,36 @@ use crate::members::Members;
 use crate::node_config::NodeConfig;
 
 /// Raises the watermarks of placements that were not touched for the configured time.
-pub(crate) fn expire_idle(ctx: &mut Context, logs: &mut Logs, members: &Members, config: &NodeConfig) {
-    let Some(limit) = ctx.wall.0.checked_sub(config.placement_ttl_ms) else { return };
-    let limit = Timestamp { hlc: Hlc::new(limit, 0), replica_id: ReplicaId(0) };
-    let has_idle = |placed: &Placed| placed.segments(None).next().is_some_and(|oldest| oldest.timestamp < limit);
-    let holders = logs.replica.holders().filter(|(_, _, placed)| has_idle(placed));
-    let idle: Vec<_> = holders.map(|(worker, keyspace, _)| (worker.clone(), Arc::clone(keyspace))).collect();
-    for (worker, keyspace) in idle.into_iter().filter(|(worker, _)| is_owner(config, members, worker)) {
+pub(crate) fn expire_idle(
+    ctx: &mut Context,
+    logs: &mut Logs,
+    members: &Members,
+    config: &NodeConfig,
+) {
+    let Some(limit) = ctx.wall.0.checked_sub(config.placement_ttl_ms) else {
+        return;
+    };
+    let limit = Timestamp {
+        hlc: Hlc::new(limit, 0),
+        replica_id: ReplicaId(0),
+    };
+    let has_idle = |placed: &Placed| {
+        placed
+            .segments(None)
+            .next()
+            .is_some_and(|oldest| oldest.timestamp < limit)
+    };
+    let holders = logs
+        .replica
+        .holders()
+        .filter(|(_, _, placed)| has_idle(placed));
+    let idle: Vec<_> = holders
+        .map(|(worker, keyspace, _)| (worker.clone(), Arc::clone(keyspace)))
+        .collect();
+    for (worker, keyspace) in idle
+        .into_iter()
+        .filter(|(worker, _)| is_owner(config, members, worker))
+    {
         raise_watermark(ctx, logs, &worker, keyspace, limit);
     }
 }

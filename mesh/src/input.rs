@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use covey_crdt::hash::BlockHash;
-use covey_crdt::id::{Incarnation, ReplicaId, BootId, WorkerId};
+use covey_crdt::id::{BootId, Incarnation, ReplicaId, WorkerId};
 use covey_crdt::keyspace::Keyspace;
 use covey_crdt::stored::StoredOp;
 use serde::{Deserialize, Serialize};
@@ -30,7 +30,9 @@ impl MonoTime {
     /// Returns the time `ms` milliseconds later.
     #[must_use]
     pub const fn plus_ms(self, ms: u64) -> Self {
-        Self { us: self.us.saturating_add(ms * 1_000) }
+        Self {
+            us: self.us.saturating_add(ms * 1_000),
+        }
     }
 
     /// Returns the whole milliseconds since `earlier`, or 0 if `earlier` is later.
@@ -208,7 +210,10 @@ impl Link {
     #[must_use]
     pub const fn replica_id(self) -> ReplicaId {
         match self {
-            Self::Up(replica_id) | Self::Down(replica_id) | Self::Blocked(replica_id) | Self::Writable(replica_id) => replica_id,
+            Self::Up(replica_id)
+            | Self::Down(replica_id)
+            | Self::Blocked(replica_id)
+            | Self::Writable(replica_id) => replica_id,
         }
     }
 }

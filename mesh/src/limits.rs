@@ -240,7 +240,9 @@ impl Sizes {
             window_workers: self.window_workers.clamp(1, most.window_workers),
             permits: self.permits.clamp(1, most.permits),
             repair_bytes_per_s: self.repair_bytes_per_s.clamp(1, most.repair_bytes_per_s),
-            periodic_repair_ms: self.periodic_repair_ms.clamp(1_000, most.periodic_repair_ms),
+            periodic_repair_ms: self
+                .periodic_repair_ms
+                .clamp(1_000, most.periodic_repair_ms),
         }
     }
 }
@@ -267,15 +269,22 @@ impl Default for Sizes {
 }
 
 // The largest op with one run of content fits a frame that is not full.
-const _: () = assert!(FRAME_BYTES_GOAL + 30 + 8 * (RUN_BLOCKS_MAX as usize) + OP_BYTES_MAX < FRAME_BYTES_MAX);
+const _: () =
+    assert!(FRAME_BYTES_GOAL + 30 + 8 * (RUN_BLOCKS_MAX as usize) + OP_BYTES_MAX < FRAME_BYTES_MAX);
 const _: () = assert!(8 * HASHES_PER_OP_MAX + 2_048 + FRAME_BYTES_GOAL < FRAME_BYTES_MAX);
 const _: () = assert!(LOGS_MAX >= 2 * REPLICA_IDS_MAX && LOGS_MAX >= 2 * WORKERS_MAX);
 // A full exchange fits a frame.
-const _: () = assert!(24 * REPLICA_IDS_PER_FRAME + FEEDS_PER_FRAME * (2 * NAME_BYTES_MAX + 96) < FRAME_BYTES_MAX / 2);
-const _: () =
-    assert!((SUMMARY_PEERS_MAX + SUMMARY_WORKERS + SUMMARY_FEEDS) * (NAME_BYTES_MAX + 96) + 8_192 < FRAME_BYTES_MAX);
+const _: () = assert!(
+    24 * REPLICA_IDS_PER_FRAME + FEEDS_PER_FRAME * (2 * NAME_BYTES_MAX + 96) < FRAME_BYTES_MAX / 2
+);
+const _: () = assert!(
+    (SUMMARY_PEERS_MAX + SUMMARY_WORKERS + SUMMARY_FEEDS) * (NAME_BYTES_MAX + 96) + 8_192
+        < FRAME_BYTES_MAX
+);
 // The state of a subscriber has 51 bytes per block.
-const _: () = assert!(51 * STORED_BLOCKS_MAX < TRANSFER_BYTES_MAX && TRANSFER_CHUNK_BYTES + 2_048 < FRAME_BYTES_MAX);
+const _: () = assert!(
+    51 * STORED_BLOCKS_MAX < TRANSFER_BYTES_MAX && TRANSFER_CHUNK_BYTES + 2_048 < FRAME_BYTES_MAX
+);
 const _: () = assert!(2 * REPLY_BYTES + 16 * WINDOW_WORKERS < FRAME_BYTES_MAX);
 const _: () = assert!(18 * BUCKETS_MAX + 28 < REPLY_BYTES);
 const _: () = assert!(PERMIT_IDLE_MS > 2 * RETRY_MS && PERMIT_IDLE_MS < SESSION_MS);

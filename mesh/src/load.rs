@@ -69,9 +69,14 @@ impl OwnLoads {
     /// Removes the register that has been unused for the longest time: that of a worker that was replaced. Returns `false` if all
     /// registers are used.
     fn remove_unused(&mut self) -> bool {
-        let is_unused =
-            |worker: &&WorkerId| self.registers.get(*worker).is_some_and(|(it, _)| *it == Register::default());
-        let Some(worker) = self.changed.values().find(is_unused).cloned() else { return false };
+        let is_unused = |worker: &&WorkerId| {
+            self.registers
+                .get(*worker)
+                .is_some_and(|(it, _)| *it == Register::default())
+        };
+        let Some(worker) = self.changed.values().find(is_unused).cloned() else {
+            return false;
+        };
         let removed = self.registers.remove(&worker);
         removed.is_some_and(|(_, version)| self.changed.remove(&version).is_some())
     }
@@ -81,11 +86,15 @@ impl OwnLoads {
     }
 
     fn load(&self, worker: &WorkerId) -> Load {
-        self.registers.get(worker).map_or_else(Load::default, |(register, _)| register.load)
+        self.registers
+            .get(worker)
+            .map_or_else(Load::default, |(register, _)| register.load)
     }
 
     fn is_listed(&self, worker: &WorkerId) -> bool {
-        self.registers.get(worker).is_some_and(|(register, _)| register.is_listed)
+        self.registers
+            .get(worker)
+            .is_some_and(|(register, _)| register.is_listed)
     }
 
     /// Returns registers that changed after version `since`, at most one frame of them, and the version that they reach.
@@ -95,9 +104,14 @@ impl OwnLoads {
         }
         let mut changed = self.changed.range((Excluded(since), Unbounded));
         let some: Vec<_> = changed.by_ref().take(LOADS_PER_FRAME).collect();
-        let last =
-            if changed.next().is_none() { self.version } else { some.last().map_or(since, |(version, _)| **version) };
-        let rows = some.into_iter().filter_map(|(_, worker)| Some(row(worker, self.registers.get(worker)?.0)));
+        let last = if changed.next().is_none() {
+            self.version
+        } else {
+            some.last().map_or(since, |(version, _)| **version)
+        };
+        let rows = some
+            .into_iter()
+            .filter_map(|(_, worker)| Some(row(worker, self.registers.get(worker)?.0)));
         (rows.collect(), last)
     }
 }
@@ -121,15 +135,29 @@ pub(crate) struct Loads {
 
 impl Loads {
     /// Stores registers received from a peer. The host receives those of live peers only.
-    pub(crate) fn on_rows(&mut self, ctx: &mut Context, from: ReplicaId, rows: &[LoadRow], is_live: bool) {
+    pub(crate) fn on_rows(
+        &mut self,
+        ctx: &mut Context,
+        from: ReplicaId,
+        rows: &[LoadRow],
+        is_live: bool,
+    ) {
         if rows.is_empty() {
             return;
         }
         let registers = self.peers.entry(from).or_default();
         for row in rows {
-            let Ok(worker) = WorkerId::new(&row.worker, row.rank) else { continue };
-            let load = Load { requests: row.requests, queued_tokens: row.queued_tokens };
-            let register = Register { load, is_listed: row.is_listed };
+            let Ok(worker) = WorkerId::new(&row.worker, row.rank) else {
+                continue;
+            };
+            let load = Load {
+                requests: row.requests,
+                queued_tokens: row.queued_tokens,
+            };
+            let register = Register {
+                load,
+                is_listed: row.is_listed,
+            };
             let before = registers.remove(&worker);
             if before.is_none() && registers.len() >= WORKERS_MAX {
                 continue;
@@ -138,7 +166,11 @@ impl Loads {
                 registers.insert(worker.clone(), register);
             }
             if is_live && before.unwrap_or_default().load != load {
-                ctx.output(Output::Load { replica_id: from, worker, load: Some(load) });
+                ctx.output(Output::Load {
+                    replica_id: from,
+                    worker,
+                    load: Some(load),
+                });
             }
         }
     }
@@ -146,14 +178,22 @@ impl Loads {
     /// Withdraws the registers of a peer that is no longer live. They are kept until the link is down.
     pub(crate) fn clear_peer_load(&self, ctx: &mut Context, peer: ReplicaId) {
         for (worker, _) in self.non_zero(peer) {
-            ctx.output(Output::Load { replica_id: peer, worker: worker.clone(), load: None });
+            ctx.output(Output::Load {
+                replica_id: peer,
+                worker: worker.clone(),
+                load: None,
+            });
         }
     }
 
     /// Restores the registers of a peer that is live again.
     pub(crate) fn restore_peer_load(&self, ctx: &mut Context, peer: ReplicaId) {
         for (worker, load) in self.non_zero(peer) {
-            ctx.output(Output::Load { replica_id: peer, worker: worker.clone(), load: Some(load) });
+            ctx.output(Output::Load {
+                replica_id: peer,
+                worker: worker.clone(),
+                load: Some(load),
+            });
         }
     }
 
@@ -164,25 +204,40 @@ impl Loads {
 
     /// Returns the load of a peer at the workers at which it has any.
     fn non_zero(&self, peer: ReplicaId) -> BTreeMap<&WorkerId, Load> {
-        let loads = self.peers.get(&peer).into_iter().flatten().map(|(worker, register)| (worker, register.load));
+        let loads = self
+            .peers
+            .get(&peer)
+            .into_iter()
+            .flatten()
+            .map(|(worker, register)| (worker, register.load));
         loads.filter(|(_, load)| *load != Load::default()).collect()
     }
 
     /// Returns whether this gateway or one of these peers lists a worker.
     pub(crate) fn is_listed(&self, worker: &WorkerId, live: &[ReplicaId]) -> bool {
-        let theirs = || live.iter().filter_map(|peer| self.peers.get(peer)?.get(worker));
+        let theirs = || {
+            live.iter()
+                .filter_map(|peer| self.peers.get(peer)?.get(worker))
+        };
         self.own.is_listed(worker) || theirs().any(|register| register.is_listed)
     }
 
     /// Returns whether prompts wait at a worker, by the registers of this gateway and these peers.
     pub(crate) fn has_queue(&self, worker: &WorkerId, live: &[ReplicaId]) -> bool {
-        let mut theirs = live.iter().filter_map(|peer| self.peers.get(peer)?.get(worker));
-        self.own.load(worker).queued_tokens > 0 || theirs.any(|register| register.load.queued_tokens > 0)
+        let mut theirs = live
+            .iter()
+            .filter_map(|peer| self.peers.get(peer)?.get(worker));
+        self.own.load(worker).queued_tokens > 0
+            || theirs.any(|register| register.load.queued_tokens > 0)
     }
 
     /// Returns the load per worker, summed over this gateway and these peers.
     pub(crate) fn total(&self, live: &[ReplicaId]) -> BTreeMap<WorkerId, Load> {
-        let own = self.own.registers.iter().map(|(worker, (register, _))| (worker, register.load));
+        let own = self
+            .own
+            .registers
+            .iter()
+            .map(|(worker, (register, _))| (worker, register.load));
         let own = own.filter(|(_, load)| *load != Load::default());
         let mut total: BTreeMap<WorkerId, Load> = BTreeMap::new();
         for (worker, load) in own.chain(live.iter().flat_map(|peer| self.non_zero(*peer))) {
@@ -205,13 +260,21 @@ mod tests {
     #[test]
     fn a_peer_that_was_blocked_receives_the_latest_value_of_each_register_once() {
         let mut own = OwnLoads::default();
-        let load = |requests| Load { requests, queued_tokens: 0 };
+        let load = |requests| Load {
+            requests,
+            queued_tokens: 0,
+        };
         for requests in 1..=5 {
-            assert!(own.set_load(worker(0), load(requests)) && own.set_load(worker(1), load(requests)));
+            assert!(
+                own.set_load(worker(0), load(requests)) && own.set_load(worker(1), load(requests))
+            );
         }
         assert!(!own.set_load(worker(1), load(5)));
         let (rows, version) = own.rows_since(0);
-        assert_eq!(rows.iter().map(|row| row.requests).collect::<Vec<_>>(), [5, 5]);
+        assert_eq!(
+            rows.iter().map(|row| row.requests).collect::<Vec<_>>(),
+            [5, 5]
+        );
         assert!(own.set_listed(worker(2), true));
         assert_eq!(own.rows_since(version).0.len(), 1);
     }
@@ -230,7 +293,10 @@ mod tests {
         }
         assert!(own.is_listed(&name(2 * WORKERS_MAX - 1)) && own.registers.len() <= WORKERS_MAX);
         (0..WORKERS_MAX - 1).for_each(|nth| assert!(own.set_listed(name(nth), true)));
-        assert!(!own.set_listed(name(WORKERS_MAX), true), "all registers are used");
+        assert!(
+            !own.set_listed(name(WORKERS_MAX), true),
+            "all registers are used"
+        );
     }
 
     #[test]
@@ -240,6 +306,9 @@ mod tests {
         (0..count).for_each(|rank| assert!(own.set_listed(worker(rank as u16), true)));
         let (first, version) = own.rows_since(0);
         let (rest, end) = own.rows_since(version);
-        assert_eq!((first.len(), rest.len(), end), (LOADS_PER_FRAME, 3, own.version()));
+        assert_eq!(
+            (first.len(), rest.len(), end),
+            (LOADS_PER_FRAME, 3, own.version())
+        );
     }
 }

@@ -134,31 +134,54 @@ impl Members {
     }
 
     fn select(&self, fits: impl Fn(&Peer) -> bool) -> Vec<ReplicaId> {
-        self.peers.iter().filter(|(_, peer)| fits(peer)).map(|(replica_id, _)| *replica_id).collect()
+        self.peers
+            .iter()
+            .filter(|(_, peer)| fits(peer))
+            .map(|(replica_id, _)| *replica_id)
+            .collect()
     }
 
     /// Returns the peers that can be donors: clean ones if there are any.
     pub(crate) fn donors(&self, now: MonoTime) -> Vec<ReplicaId> {
-        let ready = |phase| self.select(|peer: &Peer| peer.is_available(now) && peer.phase() == Some(phase));
+        let ready = |phase| {
+            self.select(|peer: &Peer| peer.is_available(now) && peer.phase() == Some(phase))
+        };
         let clean = ready(Phase::Clean);
-        if clean.is_empty() { ready(Phase::Dirty) } else { clean }
+        if clean.is_empty() {
+            ready(Phase::Dirty)
+        } else {
+            clean
+        }
     }
 
     /// Returns a peer if it can be a donor now, and otherwise a random other donor: many gateways may need the state of this peer.
     pub(crate) fn donor_or_other(&self, ctx: &mut Context, peer: ReplicaId) -> ReplicaId {
-        let is_available = self.get(peer).is_some_and(|peer| peer.is_available(ctx.now));
-        let others = if is_available { Vec::new() } else { self.donors(ctx.now) };
+        let is_available = self
+            .get(peer)
+            .is_some_and(|peer| peer.is_available(ctx.now));
+        let others = if is_available {
+            Vec::new()
+        } else {
+            self.donors(ctx.now)
+        };
         ctx.pick(&others).unwrap_or(peer)
     }
 
     /// Returns the names of the live gateways without this one.
     pub(crate) fn live_names(&self) -> impl Iterator<Item = &GatewayName> {
-        self.peers.values().filter(|peer| peer.is_live()).filter_map(|peer| peer.name.as_ref())
+        self.peers
+            .values()
+            .filter(|peer| peer.is_live())
+            .filter_map(|peer| peer.name.as_ref())
     }
 
     /// Returns the time after which an unanswered request is repeated, in milliseconds.
     pub(crate) fn retry_ms(&self) -> u64 {
-        self.peers.values().map(|peer| peer.timeout_ms(RETRY_MS, 2)).max().unwrap_or(RETRY_MS)
+        self.peers
+            .values()
+            .map(|peer| peer.timeout_ms(RETRY_MS, 2))
+            .max()
+            .unwrap_or(RETRY_MS)
     }
 
     /// Returns the time of the next exchange.
@@ -169,7 +192,11 @@ impl Members {
     /// Returns the peers with a due exchange, and schedules the next exchanges.
     pub(crate) fn due_exchanges(&mut self, ctx: &mut crate::context::Context) -> Vec<ReplicaId> {
         let (mut due, now) = (Vec::new(), ctx.now);
-        for (replica_id, peer) in self.peers.iter_mut().filter(|(_, peer)| peer.exchange_at <= now) {
+        for (replica_id, peer) in self
+            .peers
+            .iter_mut()
+            .filter(|(_, peer)| peer.exchange_at <= now)
+        {
             peer.exchange_at = ctx.jittered(EXCHANGE_MS);
             due.push(*replica_id);
         }

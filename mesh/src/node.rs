@@ -48,7 +48,13 @@ pub struct Node {
 impl Node {
     /// Creates a node. `seed` determines its jitter: equal seeds and inputs produce equal outputs.
     #[must_use]
-    pub fn new(config: NodeConfig, replica_id: ReplicaId, seed: u64, now: MonoTime, wall: WallMs) -> Self {
+    pub fn new(
+        config: NodeConfig,
+        replica_id: ReplicaId,
+        seed: u64,
+        now: MonoTime,
+        wall: WallMs,
+    ) -> Self {
         let mut node = Self {
             ctx: Context::new(replica_id, seed, now, wall),
             members: Members::default(),
@@ -72,8 +78,12 @@ impl Node {
     /// Reduces sizes for simulations. Called before the first input.
     pub fn set_sizes(&mut self, sizes: Sizes) {
         self.ctx.sizes = sizes.bounded();
-        self.logs.replica.set_tombstones_max(self.ctx.sizes.tombstones);
-        self.logs.replica.set_unused_max(self.ctx.sizes.unused_blocks);
+        self.logs
+            .replica
+            .set_tombstones_max(self.ctx.sizes.tombstones);
+        self.logs
+            .replica
+            .set_unused_max(self.ctx.sizes.unused_blocks);
     }
 
     /// Handles an input. The outputs are available from [`Self::poll_output`].
@@ -130,7 +140,14 @@ impl Node {
         if self.ctx.is_halted {
             return None;
         }
-        [self.logs.push_at(), self.members.next_exchange(), Some(self.maintenance_at)].into_iter().flatten().min()
+        [
+            self.logs.push_at(),
+            self.members.next_exchange(),
+            Some(self.maintenance_at),
+        ]
+        .into_iter()
+        .flatten()
+        .min()
     }
 
     /// Starts a new replica ID after [`Output::NewReplicaId`], when all links are closed. The node keeps its replica, except after
@@ -143,7 +160,8 @@ impl Node {
         self.ctx.adopt_replica_id(replica_id, now, wall);
         self.members.has_met = false;
         self.logs.adopt_replica_id(&mut self.ctx, is_discarded);
-        self.repair.adopt_replica_id(now, is_discarded, self.config.expect_peers);
+        self.repair
+            .adopt_replica_id(now, is_discarded, self.config.expect_peers);
         self.events.adopt_replica_id(now);
         self.finish_turn();
     }
@@ -156,7 +174,8 @@ impl Node {
         if wall.0.abs_diff(expected_ms) <= 2 {
             return;
         }
-        self.clock.compare(&mut self.ctx, |peer| self.members.is_live(peer));
+        self.clock
+            .compare(&mut self.ctx, |peer| self.members.is_live(peer));
         let has_stepped_back = wall.0 < expected_ms && !is_active(Mutant::StepBackIgnored);
         if has_stepped_back && self.logs.clock().ms() > wall.0 + EPS_MS / 2 {
             self.ctx.request_replica_id(NewReplicaId::ClockStepped, 0);
@@ -169,16 +188,24 @@ impl Node {
         match local {
             Local::Load { worker, load } => _ = own.set_load(worker, load),
             Local::Listed { worker, is_listed } => _ = own.set_listed(worker, is_listed),
-            Local::CanReadEvents { worker, can } => self.events.set_readable(ctx, logs, worker, can),
+            Local::CanReadEvents { worker, can } => {
+                self.events.set_readable(ctx, logs, worker, can)
+            }
             Local::FeedOp(op) => self.events.on_op(ctx, logs, *op),
             Local::FeedReport { worker, report } => self.events.on_report(ctx.now, &worker, report),
             Local::RequestHandOff { worker } => {
-                let givers = self.observer.subscribers(&worker, |seen| can_hand_off(seen.report.health));
-                let givers: Vec<_> = givers.into_iter().filter(|peer| self.members.is_live(*peer)).collect();
+                let givers = self
+                    .observer
+                    .subscribers(&worker, |seen| can_hand_off(seen.report.health));
+                let givers: Vec<_> = givers
+                    .into_iter()
+                    .filter(|peer| self.members.is_live(*peer))
+                    .collect();
                 self.events.request_hand_off(ctx, worker, &givers);
             }
             Local::HandOff { to, worker, state } => {
-                self.events.on_export(ctx, logs, &mut self.repair.donor.budget, to, worker, state);
+                self.events
+                    .on_export(ctx, logs, &mut self.repair.donor.budget, to, worker, state);
             }
             Local::RoutingStats(stats) => self.observer.routing = Some(*stats),
             Local::Leave => return self.leave(),
@@ -191,7 +218,13 @@ impl Node {
                 if let Local::Probed { worker, .. } | Local::Removed { worker } = &local {
                     own.set_listed(worker.clone(), matches!(local, Local::Probed { .. }));
                 }
-                self.workers.on_local(ctx, logs, local, self.repair.has_joined(), self.clock.allows_ops());
+                self.workers.on_local(
+                    ctx,
+                    logs,
+                    local,
+                    self.repair.has_joined(),
+                    self.clock.allows_ops(),
+                );
             }
         }
         if self.loads.own.version() != version {
@@ -202,7 +235,8 @@ impl Node {
     /// Announces a graceful shutdown.
     fn leave(&mut self) {
         if !self.workers.has_left {
-            self.logs.push(&mut self.ctx, &self.members.open(), &self.loads.own);
+            self.logs
+                .push(&mut self.ctx, &self.members.open(), &self.loads.own);
             self.workers.has_left = true;
             for peer in self.members.accepted() {
                 self.send_exchange(peer);
@@ -218,7 +252,13 @@ impl Node {
         match link {
             Link::Up(_) if self.members.peers.len() < PEERS_MAX => {
                 self.link_down(replica_id);
-                self.members.peers.insert(replica_id, Peer { exchange_at: self.ctx.now, ..Peer::default() });
+                self.members.peers.insert(
+                    replica_id,
+                    Peer {
+                        exchange_at: self.ctx.now,
+                        ..Peer::default()
+                    },
+                );
                 self.observer.has_news = true;
             }
             Link::Up(_) => self.ctx.output(Output::Close { peer: replica_id }),
@@ -243,7 +283,8 @@ impl Node {
         self.loads.forget_peer(replica_id);
         self.clock.forget_peer(replica_id);
         self.repair.on_link_down(&mut self.ctx, replica_id);
-        self.events.on_link_down(&mut self.ctx, &mut self.logs, replica_id);
+        self.events
+            .on_link_down(&mut self.ctx, &mut self.logs, replica_id);
         self.logs.forget_peer(replica_id);
         self.members.peers.remove(&replica_id);
     }
@@ -254,7 +295,9 @@ impl Node {
             Member::Down(replica_id) => (replica_id, false),
         };
         let was_live = self.members.is_live(replica_id);
-        let Some(peer) = self.members.peers.get_mut(&replica_id) else { return };
+        let Some(peer) = self.members.peers.get_mut(&replica_id) else {
+            return;
+        };
         peer.member = Some(is_up);
         match (was_live, self.members.is_live(replica_id)) {
             (true, false) => self.loads.clear_peer_load(&mut self.ctx, replica_id),
@@ -266,7 +309,8 @@ impl Node {
     /// Runs what is due. Returns whether this included maintenance.
     fn on_timers(&mut self) -> bool {
         if self.logs.push_at().is_some_and(|at| at <= self.ctx.now) {
-            self.logs.push(&mut self.ctx, &self.members.open(), &self.loads.own);
+            self.logs
+                .push(&mut self.ctx, &self.members.open(), &self.loads.own);
         }
         for peer in self.members.due_exchanges(&mut self.ctx) {
             self.send_exchange(peer);
@@ -285,19 +329,26 @@ impl Node {
         logs.drain_all(ctx);
         logs.repeat_content_requests(ctx, &members.accepted());
         if self.repair.has_joined() {
-            logs.pull(ctx, members.retry_ms(), |worker| self.events.is_fetching(worker));
+            logs.pull(ctx, members.retry_ms(), |worker| {
+                self.events.is_fetching(worker)
+            });
         }
         self.repair.maintain(ctx, logs, members);
         let is_ready = self.repair.has_joined() && !self.workers.has_left;
-        self.events.maintain(ctx, logs, members, &self.config, is_ready);
-        let may_expire = self.repair.phase() == Phase::Clean && self.clock.state() == ClockState::Good && is_ready;
+        self.events
+            .maintain(ctx, logs, members, &self.config, is_ready);
+        let may_expire = self.repair.phase() == Phase::Clean
+            && self.clock.state() == ClockState::Good
+            && is_ready;
         if may_expire {
-            self.events.expire_superseded(ctx, logs, &self.loads, &members.live());
+            self.events
+                .expire_superseded(ctx, logs, &self.loads, &members.live());
         }
         if may_expire && self.expiry_at <= ctx.now {
             self.expiry_at = ctx.now.plus_ms(EXPIRY_MS);
             expire_idle(ctx, logs, members, &self.config);
-            self.workers.remove_unlisted(ctx, logs, members, &self.loads, &self.config);
+            self.workers
+                .remove_unlisted(ctx, logs, members, &self.loads, &self.config);
             self.workers.trim(ctx.now);
             self.observer.trim(ctx.now);
         }
@@ -308,19 +359,23 @@ impl Node {
         self.observer.has_news |= std::mem::take(&mut self.events.has_news);
         if self.observer.is_due(self.ctx.now, self.members.groups()) {
             let summary = self.summary(self.ctx.now);
-            self.observer.send(&mut self.ctx, &self.logs, summary, &self.members.accepted());
+            self.observer
+                .send(&mut self.ctx, &self.logs, summary, &self.members.accepted());
         }
     }
 
     /// Ends a turn: passes changes to the host and reports changes of the phase.
     fn finish_turn(&mut self) {
-        let may_publish = self.repair.has_joined() && !self.workers.has_left && self.clock.allows_ops();
-        self.events.remove_cleared(&mut self.ctx, &mut self.logs, may_publish);
+        let may_publish =
+            self.repair.has_joined() && !self.workers.has_left && self.clock.allows_ops();
+        self.events
+            .remove_cleared(&mut self.ctx, &mut self.logs, may_publish);
         self.logs.emit_changes(&mut self.ctx);
         self.events.on_conflicts(&mut self.ctx, &mut self.logs);
         self.repair.meet_targets(self.ctx.now, &self.logs);
         if self.repair.has_joined() && self.workers.has_waiting() {
-            self.workers.handle_waiting(&mut self.ctx, &mut self.logs, self.clock.allows_ops());
+            self.workers
+                .handle_waiting(&mut self.ctx, &mut self.logs, self.clock.allows_ops());
             self.logs.emit_changes(&mut self.ctx);
         }
         let phase = self.repair.phase();

@@ -47,17 +47,23 @@ impl VersionVector {
     /// Returns the number of ops applied from the log of `replica_id`.
     #[must_use]
     pub fn seq(&self, replica_id: ReplicaId) -> u64 {
-        self.replica_ids.get(&replica_id).map_or(0, |entry| entry.position)
+        self.replica_ids
+            .get(&replica_id)
+            .map_or(0, |entry| entry.position)
     }
 
     /// Returns the entries of gateway replica IDs.
     pub fn replica_ids(&self) -> impl ExactSizeIterator<Item = (ReplicaId, u64)> + '_ {
-        self.replica_ids.iter().map(|(replica_id, entry)| (*replica_id, entry.position))
+        self.replica_ids
+            .iter()
+            .map(|(replica_id, entry)| (*replica_id, entry.position))
     }
 
     /// Returns the entries of feeds.
     pub fn feeds(&self) -> impl ExactSizeIterator<Item = (&WorkerId, &StoredKey)> {
-        self.feeds.iter().map(|(worker, entry)| (worker, &entry.position))
+        self.feeds
+            .iter()
+            .map(|(worker, entry)| (worker, &entry.position))
     }
 
     /// Returns the watermark: replica IDs at or below it are not counted.
@@ -82,7 +88,11 @@ impl VersionVector {
         if replica_id <= self.watermark {
             return;
         }
-        let entry = Entry { position: seq, version: self.version + 1, element: replica_id_element(replica_id, seq) };
+        let entry = Entry {
+            position: seq,
+            version: self.version + 1,
+            element: replica_id_element(replica_id, seq),
+        };
         match self.replica_ids.get_mut(&replica_id) {
             Some(known) if known.position >= seq && !is_active(Mutant::VectorJumpsBack) => return,
             Some(known) => {
@@ -105,7 +115,11 @@ impl VersionVector {
         self.hash.add(watermark_element(watermark));
         self.watermark = watermark;
         self.version += 1;
-        let removed: Vec<ReplicaId> = self.replica_ids.range(..=watermark).map(|(replica_id, _)| *replica_id).collect();
+        let removed: Vec<ReplicaId> = self
+            .replica_ids
+            .range(..=watermark)
+            .map(|(replica_id, _)| *replica_id)
+            .collect();
         for replica_id in &removed {
             self.remove(*replica_id);
         }
@@ -117,21 +131,38 @@ impl VersionVector {
         if self.replica_ids.len() < most.min(REPLICA_IDS_MAX) {
             return None;
         }
-        self.replica_ids.keys().next().copied().filter(|oldest| replica_id < *oldest)
+        self.replica_ids
+            .keys()
+            .next()
+            .copied()
+            .filter(|oldest| replica_id < *oldest)
     }
 
     /// Keeps the `most` newest replica IDs and returns the others. The watermark rises to the newest replica ID that does not fit.
     pub(crate) fn cut(&mut self, most: usize) -> Vec<ReplicaId> {
-        let excess = self.replica_ids.len().saturating_sub(most.min(REPLICA_IDS_MAX));
+        let excess = self
+            .replica_ids
+            .len()
+            .saturating_sub(most.min(REPLICA_IDS_MAX));
         if excess == 0 {
             return Vec::new();
         }
         if is_active(Mutant::VectorCutLocally) {
-            let least = self.changed_replica_ids.first().map(|(_, replica_id)| *replica_id);
-            least.into_iter().for_each(|replica_id| self.remove(replica_id));
+            let least = self
+                .changed_replica_ids
+                .first()
+                .map(|(_, replica_id)| *replica_id);
+            least
+                .into_iter()
+                .for_each(|replica_id| self.remove(replica_id));
             return least.into_iter().collect();
         }
-        let watermark = self.replica_ids.keys().nth(excess - 1).copied().expect("there are more replica IDs than fit");
+        let watermark = self
+            .replica_ids
+            .keys()
+            .nth(excess - 1)
+            .copied()
+            .expect("there are more replica IDs than fit");
         self.raise_watermark(watermark)
     }
 
@@ -144,14 +175,21 @@ impl VersionVector {
     /// Removes the entry of a replica ID from the hash and from the list of changes.
     fn unlist(&mut self, entry: &Entry<u64>) {
         self.hash.remove(entry.element);
-        let nth = self.changed_replica_ids.binary_search_by_key(&entry.version, |(version, _)| *version);
-        self.changed_replica_ids.remove(nth.expect("each replica ID is listed"));
+        let nth = self
+            .changed_replica_ids
+            .binary_search_by_key(&entry.version, |(version, _)| *version);
+        self.changed_replica_ids
+            .remove(nth.expect("each replica ID is listed"));
     }
 
     /// Sets the entry of a feed to the key of its replicated state. `None` removes it: the worker has a new incarnation.
     pub(crate) fn set_feed(&mut self, worker: &WorkerId, state: Option<&FeedState>) {
         let (version, is_full) = (self.version + 1, self.feeds.keys().len() >= WORKERS_MAX);
-        let entry = state.map(|state| Entry { position: state.key.clone(), version, element: state.key_digest() });
+        let entry = state.map(|state| Entry {
+            position: state.key.clone(),
+            version,
+            element: state.key_digest(),
+        });
         let (before, after) = match (self.feeds.get_mut(worker), entry) {
             (Some(known), Some(entry)) if known.element != entry.element => {
                 (std::mem::replace(known, entry).element, known.element)
@@ -184,25 +222,56 @@ impl VersionVector {
 
     /// Returns up to `most` entries of replica IDs that changed after version `since`, and the version up to which they are
     /// complete.
-    pub(crate) fn replica_ids_since(&self, since: u64, most: usize) -> (Vec<(ReplicaId, u64)>, u64) {
-        let changed = &self.changed_replica_ids[self.changed_replica_ids.partition_point(|(version, _)| *version <= since)..];
+    pub(crate) fn replica_ids_since(
+        &self,
+        since: u64,
+        most: usize,
+    ) -> (Vec<(ReplicaId, u64)>, u64) {
+        let changed = &self.changed_replica_ids[self
+            .changed_replica_ids
+            .partition_point(|(version, _)| *version <= since)..];
         let some = &changed[..most.min(changed.len())];
-        let last =
-            if changed.len() <= most { self.version } else { some.last().map_or(since, |(version, _)| *version) };
-        (some.iter().map(|(_, replica_id)| (*replica_id, self.seq(*replica_id))).collect(), last)
+        let last = if changed.len() <= most {
+            self.version
+        } else {
+            some.last().map_or(since, |(version, _)| *version)
+        };
+        (
+            some.iter()
+                .map(|(_, replica_id)| (*replica_id, self.seq(*replica_id)))
+                .collect(),
+            last,
+        )
     }
 
     /// Returns up to `most` entries of feeds that changed after version `since`, and the version up to which they are
     /// complete. With `own`, only feeds that this gateway reads.
-    pub(crate) fn feeds_since(&self, since: u64, most: usize, own: bool) -> (Vec<(&WorkerId, &StoredKey)>, u64) {
+    pub(crate) fn feeds_since(
+        &self,
+        since: u64,
+        most: usize,
+        own: bool,
+    ) -> (Vec<(&WorkerId, &StoredKey)>, u64) {
         // Ops are far more frequent than exchanges, so the entries are sorted here.
         let entry = |worker| self.feeds.get(worker).map(|entry| (worker, entry));
-        let mut changed: Vec<_> =
-            if own { self.own_feeds.iter().filter_map(entry).collect() } else { self.feeds.iter().collect() };
+        let mut changed: Vec<_> = if own {
+            self.own_feeds.iter().filter_map(entry).collect()
+        } else {
+            self.feeds.iter().collect()
+        };
         changed.retain(|(_, entry)| entry.version > since);
         changed.sort_unstable_by_key(|(_, entry)| entry.version);
-        let last = changed.get(most).map_or(self.version, |(_, next)| next.version - 1);
-        (changed.into_iter().take(most).map(|(worker, entry)| (worker, &entry.position)).collect(), last)
+        let last = changed
+            .get(most)
+            .map_or(self.version, |(_, next)| next.version - 1);
+        (
+            changed
+                .into_iter()
+                .take(most)
+                .map(|(worker, entry)| (worker, &entry.position))
+                .collect(),
+            last,
+        )
     }
 }
 
@@ -234,7 +303,11 @@ fn replica_id_element(replica_id: ReplicaId, seq: u64) -> Digest {
 }
 
 fn watermark_element(watermark: ReplicaId) -> Digest {
-    if watermark == ReplicaId(0) { Digest::default() } else { Digest::of(&watermark.0.to_be_bytes()) }
+    if watermark == ReplicaId(0) {
+        Digest::default()
+    } else {
+        Digest::of(&watermark.0.to_be_bytes())
+    }
 }
 
 #[cfg(test)]
@@ -263,7 +336,10 @@ mod tests {
         assert_eq!((first.len(), rest.len(), sent), (6, 4, vector.version()));
         vector.advance(ReplicaId(3), 2);
         assert_eq!(vector.replica_ids_since(sent, 6).0, [(ReplicaId(3), 2)]);
-        assert_eq!(decode_replica_ids(&encode_replica_ids([(ReplicaId(3), 2)])), Some(vec![(ReplicaId(3), 2)]));
+        assert_eq!(
+            decode_replica_ids(&encode_replica_ids([(ReplicaId(3), 2)])),
+            Some(vec![(ReplicaId(3), 2)])
+        );
         assert!(decode_replica_ids(&[0; 25]).is_none());
     }
 
@@ -273,7 +349,13 @@ mod tests {
         let (mut one, mut other) = (VersionVector::default(), VersionVector::default());
         (1..=6).for_each(|replica_id| one.advance(ReplicaId(replica_id), 1));
         (4..=9).for_each(|replica_id| other.advance(ReplicaId(replica_id), 1));
-        assert_eq!((one.cut(4), other.cut(4)), (vec![ReplicaId(1), ReplicaId(2)], vec![ReplicaId(4), ReplicaId(5)]));
+        assert_eq!(
+            (one.cut(4), other.cut(4)),
+            (
+                vec![ReplicaId(1), ReplicaId(2)],
+                vec![ReplicaId(4), ReplicaId(5)]
+            )
+        );
         for (replica_id, seq) in other.replica_ids().collect::<Vec<_>>() {
             one.advance(replica_id, seq);
         }
@@ -282,6 +364,10 @@ mod tests {
         let _ = other.raise_watermark(one.watermark());
         assert_eq!((one.hash(), one.watermark()), (other.hash(), ReplicaId(5)));
         one.advance(ReplicaId(2), 7);
-        assert_eq!(one.seq(ReplicaId(2)), 0, "an entry below the watermark does not return");
+        assert_eq!(
+            one.seq(ReplicaId(2)),
+            0,
+            "an entry below the watermark does not return"
+        );
     }
 }

@@ -4,7 +4,7 @@
 //! fix the layout of each version.
 
 use bytes::Bytes;
-use covey_crdt::id::{Incarnation, ReplicaId, BootId, WorkerId};
+use covey_crdt::id::{BootId, Incarnation, ReplicaId, WorkerId};
 use covey_crdt::stored::{Generation, StoredKey};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -107,7 +107,9 @@ impl FeedRow {
             worker: worker.name().to_owned(),
             rank: worker.rank(),
             counter: key.map_or(0, |key| key.incarnation.counter),
-            boot_id: key.map_or_else(String::new, |key| key.incarnation.boot_id.as_str().to_owned()),
+            boot_id: key.map_or_else(String::new, |key| {
+                key.incarnation.boot_id.as_str().to_owned()
+            }),
             generation: key.map_or(0, |key| key.generation.counter),
             replica_id: ReplicaId(key.map_or(0, |key| key.generation.replica_id)).into(),
             position: key.map_or(0, |key| key.position),
@@ -122,9 +124,23 @@ impl FeedRow {
         if self.boot_id.is_empty() {
             return Some((worker, None));
         }
-        let incarnation = Incarnation { counter: self.counter, boot_id: BootId::new(&self.boot_id).ok()? };
-        let generation = Generation { counter: self.generation, replica_id: ReplicaId::from(self.replica_id).0 };
-        Some((worker, Some(StoredKey { incarnation, generation, position: self.position, part: self.part })))
+        let incarnation = Incarnation {
+            counter: self.counter,
+            boot_id: BootId::new(&self.boot_id).ok()?,
+        };
+        let generation = Generation {
+            counter: self.generation,
+            replica_id: ReplicaId::from(self.replica_id).0,
+        };
+        Some((
+            worker,
+            Some(StoredKey {
+                incarnation,
+                generation,
+                position: self.position,
+                part: self.part,
+            }),
+        ))
     }
 }
 
@@ -276,17 +292,25 @@ impl Message {
     pub(crate) fn encode(&self) -> Bytes {
         let mut bytes = Vec::with_capacity(192);
         bytes.extend_from_slice(&WIRE_VERSION.to_le_bytes());
-        rmp_serde::encode::write(&mut bytes, self).expect("an envelope of plain fields always encodes");
-        assert!(bytes.len() <= FRAME_BYTES_MAX, "senders close their frames before the limit");
+        rmp_serde::encode::write(&mut bytes, self)
+            .expect("an envelope of plain fields always encodes");
+        assert!(
+            bytes.len() <= FRAME_BYTES_MAX,
+            "senders close their frames before the limit"
+        );
         Bytes::from(bytes)
     }
 
     /// Decodes a frame.
     pub(crate) fn decode(frame: &[u8]) -> Result<Self, RefuseFrame> {
         if frame.len() > FRAME_BYTES_MAX {
-            return Err(RefuseFrame::Malformed { offset: FRAME_BYTES_MAX });
+            return Err(RefuseFrame::Malformed {
+                offset: FRAME_BYTES_MAX,
+            });
         }
-        let (version, body) = frame.split_first_chunk::<2>().ok_or(RefuseFrame::Malformed { offset: 0 })?;
+        let (version, body) = frame
+            .split_first_chunk::<2>()
+            .ok_or(RefuseFrame::Malformed { offset: 0 })?;
         let version = u16::from_le_bytes(*version);
         if version > WIRE_VERSION {
             return Err(RefuseFrame::NewerVersion { got: version });
@@ -312,14 +336,27 @@ fn envelope<T: DeserializeOwned>(body: &[u8]) -> Result<T, RefuseFrame> {
     reader.set_max_depth(16);
     let value = T::deserialize(&mut reader).map_err(|_| RefuseFrame::Malformed { offset: 2 })?;
     // This reader copies no bytes twice, but does not report its position. Only at the end of the body, it finds no further marker.
-    let is_at_end = matches!(<()>::deserialize(&mut reader), Err(rmp_serde::decode::Error::InvalidMarkerRead(_)));
-    if is_at_end { Ok(value) } else { Err(RefuseFrame::Malformed { offset: 0 }) }
+    let is_at_end = matches!(
+        <()>::deserialize(&mut reader),
+        Err(rmp_serde::decode::Error::InvalidMarkerRead(_))
+    );
+    if is_at_end {
+        Ok(value)
+    } else {
+        Err(RefuseFrame::Malformed { offset: 0 })
+    }
 }
 
 /// Splits packed rows; `None` if the bytes are not whole rows or there are too many.
-pub(crate) fn rows<const N: usize>(bytes: &[u8], rows_max: usize) -> Option<impl Iterator<Item = &[u8; N]>> {
-    (bytes.len().is_multiple_of(N) && bytes.len() / N <= rows_max)
-        .then(|| bytes.chunks_exact(N).map(|row| row.try_into().expect("chunks have the row's length")))
+pub(crate) fn rows<const N: usize>(
+    bytes: &[u8],
+    rows_max: usize,
+) -> Option<impl Iterator<Item = &[u8; N]>> {
+    (bytes.len().is_multiple_of(N) && bytes.len() / N <= rows_max).then(|| {
+        bytes
+            .chunks_exact(N)
+            .map(|row| row.try_into().expect("chunks have the row's length"))
+    })
 }
 
 /// Reads little-endian integers from a row with a fixed layout.
@@ -327,7 +364,10 @@ pub(crate) struct Row<'a>(pub(crate) &'a [u8]);
 
 impl Row<'_> {
     fn array<const N: usize>(&mut self) -> [u8; N] {
-        let (head, rest) = self.0.split_first_chunk().expect("rows have a fixed layout");
+        let (head, rest) = self
+            .0
+            .split_first_chunk()
+            .expect("rows have a fixed layout");
         self.0 = rest;
         *head
     }

@@ -11,11 +11,11 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
 use covey_crdt::hash::BlockHash;
-use covey_crdt::id::{Incarnation, BootId, WorkerId};
+use covey_crdt::id::{BootId, Incarnation, WorkerId};
 use covey_crdt::keyspace::Keyspace;
 use covey_crdt::limits::{KEYSPACES_PER_WORKER_MAX, WORKERS_MAX};
-use covey_crdt::op::{Op, Touch, WorkerUpdate};
 use covey_crdt::mutant::{Mutant, is_active};
+use covey_crdt::op::{Op, Touch, WorkerUpdate};
 use covey_crdt::worker::{WorkerMeta, WorkerRecord};
 
 use crate::context::Context;
@@ -74,7 +74,10 @@ impl Workers {
         }
     }
 
-    #[expect(clippy::wildcard_enum_match_arm, reason = "the other events do not concern the records of workers")]
+    #[expect(
+        clippy::wildcard_enum_match_arm,
+        reason = "the other events do not concern the records of workers"
+    )]
     fn handle(&mut self, ctx: &mut Context, logs: &mut Logs, local: Local, allows_ops: bool) {
         if self.has_left {
             return;
@@ -83,17 +86,30 @@ impl Workers {
             return drop_op(ctx, DropReason::Clock);
         }
         match local {
-            Local::Place { worker, keyspace, incarnation, chain } => {
+            Local::Place {
+                worker,
+                keyspace,
+                incarnation,
+                chain,
+            } => {
                 place(ctx, logs, worker, &keyspace, incarnation, &chain);
             }
-            Local::Probed { worker, started_at, boot_id, capacity_tokens } => {
+            Local::Probed {
+                worker,
+                started_at,
+                boot_id,
+                capacity_tokens,
+            } => {
                 self.on_probe(ctx, logs, worker, &started_at, boot_id, capacity_tokens);
             }
             Local::Removed { worker } => self.remove(ctx, logs, worker),
             Local::Reset { worker } => reset(ctx, logs, &worker),
             Local::RaiseIncarnation { worker } => self.raise_with_same_boot_id(ctx, logs, worker),
             Local::Labelled { worker, labels } => {
-                let record = logs.replica.record(&worker).filter(|record| !record.incarnation.is_removed());
+                let record = logs
+                    .replica
+                    .record(&worker)
+                    .filter(|record| !record.incarnation.is_removed());
                 let Some(incarnation) = record.map(|record| record.incarnation.clone()) else {
                     return drop_op(ctx, DropReason::UnknownWorker);
                 };
@@ -141,8 +157,12 @@ impl Workers {
     ) {
         let live = members.live();
         let records = logs.replica.records().map(|(worker, _)| worker);
-        let unlisted: Vec<WorkerId> = records.filter(|worker| !loads.is_listed(worker, &live)).cloned().collect();
-        self.unlisted_since.retain(|worker, _| unlisted.binary_search(worker).is_ok());
+        let unlisted: Vec<WorkerId> = records
+            .filter(|worker| !loads.is_listed(worker, &live))
+            .cloned()
+            .collect();
+        self.unlisted_since
+            .retain(|worker, _| unlisted.binary_search(worker).is_ok());
         for worker in unlisted {
             let since = *self.unlisted_since.entry(worker.clone()).or_insert(ctx.now);
             if ctx.now.since_ms(since) >= UNLISTED_MS && is_owner(config, members, &worker) {
@@ -154,19 +174,39 @@ impl Workers {
 
     /// Removes a worker, unless another gateway has done so.
     fn remove(&mut self, ctx: &mut Context, logs: &mut Logs, worker: WorkerId) {
-        if logs.replica.record(&worker).is_some_and(|record| !record.incarnation.is_removed()) {
+        if logs
+            .replica
+            .record(&worker)
+            .is_some_and(|record| !record.incarnation.is_removed())
+        {
             self.raise_incarnation(ctx, logs, worker, BootId::removed(), None, None);
         }
     }
 
     /// Discards the coverage of a worker while its engine continues to run (R11).
     fn raise_with_same_boot_id(&mut self, ctx: &mut Context, logs: &mut Logs, worker: WorkerId) {
-        let record = logs.replica.record(&worker).filter(|record| !record.incarnation.is_removed());
-        let Some(WorkerRecord { incarnation, capacity_tokens, meta, .. }) = record.cloned() else {
+        let record = logs
+            .replica
+            .record(&worker)
+            .filter(|record| !record.incarnation.is_removed());
+        let Some(WorkerRecord {
+            incarnation,
+            capacity_tokens,
+            meta,
+            ..
+        }) = record.cloned()
+        else {
             return drop_op(ctx, DropReason::UnknownWorker);
         };
         let labels = meta.map(|meta| meta.labels);
-        self.raise_incarnation(ctx, logs, worker, incarnation.boot_id, capacity_tokens, labels);
+        self.raise_incarnation(
+            ctx,
+            logs,
+            worker,
+            incarnation.boot_id,
+            capacity_tokens,
+            labels,
+        );
     }
 
     fn raise_incarnation(
@@ -178,7 +218,10 @@ impl Workers {
         capacity_tokens: Option<u64>,
         labels: Option<Vec<Arc<str>>>,
     ) {
-        let current = logs.replica.record(&worker).map(|record| record.incarnation.clone());
+        let current = logs
+            .replica
+            .record(&worker)
+            .map(|record| record.incarnation.clone());
         // Replicas accept twice as many workers, so that none refuses an op because of the order of arrival.
         if current.is_none() && logs.replica.counts().workers >= WORKERS_MAX as u64 / 2 {
             return drop_op(ctx, DropReason::Limit);
@@ -203,7 +246,11 @@ impl Workers {
 
     /// Discards boot ID changes that are no longer relevant.
     pub(crate) fn trim(&mut self, now: MonoTime) {
-        self.boot_id_changes.retain(|_, changes| changes.back().is_some_and(|last| now.since_ms(*last) < FLAP_MS));
+        self.boot_id_changes.retain(|_, changes| {
+            changes
+                .back()
+                .is_some_and(|last| now.since_ms(*last) < FLAP_MS)
+        });
     }
 }
 
@@ -220,8 +267,22 @@ fn publish_update(
     labels: Option<Vec<Arc<str>>>,
 ) {
     let timestamp = logs.timestamp(ctx);
-    let meta = labels.map(|labels| WorkerMeta { timestamp, rules: 0, lanes: Vec::new(), labels });
-    logs.publish(ctx, &Op::Worker(WorkerUpdate { worker, incarnation, capacity_tokens, meta, timestamp }));
+    let meta = labels.map(|labels| WorkerMeta {
+        timestamp,
+        rules: 0,
+        lanes: Vec::new(),
+        labels,
+    });
+    logs.publish(
+        ctx,
+        &Op::Worker(WorkerUpdate {
+            worker,
+            incarnation,
+            capacity_tokens,
+            meta,
+            timestamp,
+        }),
+    );
 }
 
 fn place(
@@ -235,20 +296,38 @@ fn place(
     if chain.is_empty() {
         return;
     }
-    let Some(record) = logs.replica.record(&worker).filter(|record| !record.incarnation.is_removed()) else {
+    let Some(record) = logs
+        .replica
+        .record(&worker)
+        .filter(|record| !record.incarnation.is_removed())
+    else {
         return drop_op(ctx, DropReason::UnknownWorker);
     };
     if record.incarnation != incarnation {
         return drop_op(ctx, DropReason::Incarnation);
     }
     // Replicas accept twice as many keyspaces, so that none refuses an op because of the order of arrival.
-    let others = logs.replica.holders_in(&worker).filter(|(known, _)| *known != keyspace);
+    let others = logs
+        .replica
+        .holders_in(&worker)
+        .filter(|(known, _)| *known != keyspace);
     if others.count() >= KEYSPACES_PER_WORKER_MAX / 2 {
         return drop_op(ctx, DropReason::Limit);
     }
-    let Ok((end, tip)) = logs.replica.learn_chain(chain) else { return drop_op(ctx, DropReason::Limit) };
+    let Ok((end, tip)) = logs.replica.learn_chain(chain) else {
+        return drop_op(ctx, DropReason::Limit);
+    };
     let timestamp = logs.timestamp(ctx);
-    logs.publish(ctx, &Op::Touch(Touch { worker, keyspace: Arc::clone(keyspace), incarnation, tip, timestamp }));
+    logs.publish(
+        ctx,
+        &Op::Touch(Touch {
+            worker,
+            keyspace: Arc::clone(keyspace),
+            incarnation,
+            tip,
+            timestamp,
+        }),
+    );
     logs.replica.release(end);
 }
 
@@ -257,7 +336,11 @@ fn reset(ctx: &mut Context, logs: &mut Logs, worker: &WorkerId) {
     if logs.replica.record(worker).is_none() {
         return drop_op(ctx, DropReason::UnknownWorker);
     }
-    let keyspaces: Vec<_> = logs.replica.holders_in(worker).map(|(keyspace, _)| Arc::clone(keyspace)).collect();
+    let keyspaces: Vec<_> = logs
+        .replica
+        .holders_in(worker)
+        .map(|(keyspace, _)| Arc::clone(keyspace))
+        .collect();
     for keyspace in keyspaces {
         let through = logs.timestamp(ctx);
         raise_watermark(ctx, logs, worker, keyspace, through);

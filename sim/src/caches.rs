@@ -25,13 +25,19 @@ const DEPTH_MAX: u64 = 12;
 #[must_use]
 pub fn keyspace() -> Arc<Keyspace> {
     let model = ModelName::new("large").expect("a valid name");
-    Arc::new(Keyspace::new(model, Unit::Tokens, BLOCK_TOKENS, HashKeyId(0)).expect("a valid block size"))
+    Arc::new(
+        Keyspace::new(model, Unit::Tokens, BLOCK_TOKENS, HashKeyId(0)).expect("a valid block size"),
+    )
 }
 
 /// Returns the tokens of a block. Conversations share prefixes.
 fn block_tokens(session: u64, at: u64) -> [u32; BLOCK_TOKENS as usize] {
     let branch = session % 4 + 1;
-    let of = if session > 0 && at < branch { session / 2 } else { session };
+    let of = if session > 0 && at < branch {
+        session / 2
+    } else {
+        session
+    };
     if of != session {
         return block_tokens(of, at);
     }
@@ -78,7 +84,16 @@ impl Cache {
     pub fn new(token: u64, seed: u64, copies_max: usize, kept_max: usize) -> Self {
         let states = vec![Arc::default()];
         let (copies, names, kept) = (VecDeque::new(), BTreeMap::new(), VecDeque::new());
-        Self { token, seed, copies_max, copies, names, kept, kept_max, states }
+        Self {
+            token,
+            seed,
+            copies_max,
+            copies,
+            names,
+            kept,
+            kept_max,
+            states,
+        }
     }
 
     /// Returns the number of the next batch.
@@ -111,7 +126,11 @@ impl Cache {
         let removed = self.copies.len().saturating_sub(self.copies_max);
         let removed: Vec<u64> = self.copies.drain(..removed).collect();
         if !removed.is_empty() {
-            events.push(Event::Removed(Removed { hashes: removed, medium: Medium::Device, group: 0 }));
+            events.push(Event::Removed(Removed {
+                hashes: removed,
+                medium: Medium::Device,
+                group: 0,
+            }));
         }
         let held = self.copies.iter().map(|hash| self.names[hash]).collect();
         let seq = self.position();
@@ -128,9 +147,19 @@ impl Cache {
     fn store(&mut self, random: &mut Random, events: &mut Vec<Event>) {
         let (session, depth) = (random.below(SESSIONS), random.between(1, DEPTH_MAX));
         let names = chain(session, depth);
-        let hashes: Vec<u64> = names.iter().map(|name| xxh3_64_with_seed(&name.0.to_le_bytes(), self.seed)).collect();
-        let held = hashes.iter().take_while(|hash| self.copies.contains(hash)).count();
-        let from = if random.chance(0.1) { random.index(held + 1) } else { held };
+        let hashes: Vec<u64> = names
+            .iter()
+            .map(|name| xxh3_64_with_seed(&name.0.to_le_bytes(), self.seed))
+            .collect();
+        let held = hashes
+            .iter()
+            .take_while(|hash| self.copies.contains(hash))
+            .count();
+        let from = if random.chance(0.1) {
+            random.index(held + 1)
+        } else {
+            held
+        };
         for hash in &hashes[..from] {
             if let Some(at) = self.copies.iter().position(|copy| copy == hash) {
                 self.copies.remove(at);
@@ -140,7 +169,9 @@ impl Cache {
         if from == hashes.len() {
             return;
         }
-        let tokens = (from as u64..depth).flat_map(|at| block_tokens(session, at)).collect();
+        let tokens = (from as u64..depth)
+            .flat_map(|at| block_tokens(session, at))
+            .collect();
         self.names.extend(hashes.iter().copied().zip(names));
         self.copies.extend(&hashes[from..]);
         events.push(Event::Stored(Box::new(Stored {
@@ -172,11 +203,15 @@ mod tests {
         for _ in 0..300 {
             let (seq, _) = cache.step(&mut random);
             assert_eq!(cache.position(), seq + 1);
-            let held: BTreeSet<BlockHash> = cache.copies.iter().map(|hash| cache.names[hash]).collect();
+            let held: BTreeSet<BlockHash> =
+                cache.copies.iter().map(|hash| cache.names[hash]).collect();
             assert_eq!(Some(&held), cache.at(seq + 1).map(|held| &**held));
             copies += cache.copies.len() - held.len();
         }
         assert!(copies > 50, "copies are common");
-        assert_eq!(cache.replay(0).map(|(seq, _)| *seq).collect::<Vec<_>>(), [295, 296, 297, 298, 299]);
+        assert_eq!(
+            cache.replay(0).map(|(seq, _)| *seq).collect::<Vec<_>>(),
+            [295, 296, 297, 298, 299]
+        );
     }
 }

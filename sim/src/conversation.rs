@@ -50,7 +50,11 @@ impl Conversations {
 
     fn start(&mut self) -> Conversation {
         self.started += 1;
-        Conversation { number: self.started, depth: self.prefix(), worker: self.random.below(self.workers) as usize }
+        Conversation {
+            number: self.started,
+            depth: self.prefix(),
+            worker: self.random.below(self.workers) as usize,
+        }
     }
 
     /// Returns the number of shared blocks.
@@ -65,17 +69,29 @@ impl Conversations {
         if self.conversations[nth].depth + self.turn_blocks > self.depth_max {
             self.conversations[nth] = self.start();
         }
-        let moved = self.random.chance(MOVE_CHANCE).then(|| self.random.below(self.workers) as usize);
+        let moved = self
+            .random
+            .chance(MOVE_CHANCE)
+            .then(|| self.random.below(self.workers) as usize);
         let conversation = &mut self.conversations[nth];
         conversation.depth += self.turn_blocks;
         conversation.worker = moved.unwrap_or(conversation.worker);
         let conversation = &self.conversations[nth];
-        (conversation.worker, (0..conversation.depth).map(|at| self.block(conversation.number, at)).collect())
+        (
+            conversation.worker,
+            (0..conversation.depth)
+                .map(|at| self.block(conversation.number, at))
+                .collect(),
+        )
     }
 
     fn block(&self, number: u64, at: u64) -> BlockHash {
         let mut bytes = [0; 16];
-        let chain = if at < self.prefix() { number % PREFIXES } else { number + PREFIXES };
+        let chain = if at < self.prefix() {
+            number % PREFIXES
+        } else {
+            number + PREFIXES
+        };
         bytes[..8].copy_from_slice(&chain.to_le_bytes());
         bytes[8..].copy_from_slice(&at.to_le_bytes());
         BlockHash(xxh3_64_with_seed(&bytes, self.seed))
@@ -90,7 +106,13 @@ mod tests {
 
     #[test]
     fn chains_grow_by_one_turn_after_a_shared_prefix() {
-        let plan = Plan { sessions: 4, turn_blocks: 5, depth_max: 40, workers: 9, ..Plan::from_seed(1) };
+        let plan = Plan {
+            sessions: 4,
+            turn_blocks: 5,
+            depth_max: 40,
+            workers: 9,
+            ..Plan::from_seed(1)
+        };
         let mut conversations = Conversations::of(&plan).expect("chains grow");
         let turns: Vec<_> = (0..200).map(|_| conversations.turn().1).collect();
         assert!(turns.iter().all(|chain| (10..=40).contains(&chain.len())));
@@ -99,10 +121,22 @@ mod tests {
         for chain in turns {
             prefixes.insert(chain[4]);
             let known = longest.entry(chain[5]).or_default();
-            assert!(chain.starts_with(known) && chain.len() == known.len().max(5) + 5, "one turn longer");
+            assert!(
+                chain.starts_with(known) && chain.len() == known.len().max(5) + 5,
+                "one turn longer"
+            );
             *known = chain;
         }
-        assert!(prefixes.len() <= 8 && longest.len() > 8, "conversations share prefixes only");
-        assert!(Conversations::of(&Plan { turn_blocks: 0, ..plan }).is_none());
+        assert!(
+            prefixes.len() <= 8 && longest.len() > 8,
+            "conversations share prefixes only"
+        );
+        assert!(
+            Conversations::of(&Plan {
+                turn_blocks: 0,
+                ..plan
+            })
+            .is_none()
+        );
     }
 }

@@ -13,10 +13,18 @@ pub const fn of_event(event: &MeshEvent) -> &'static str {
     match event {
         MeshEvent::Applied { .. } => "applied",
         MeshEvent::Duplicate { .. } => "duplicate",
-        MeshEvent::Dropped { why: DropReason::Clock } => "dropped-clock",
-        MeshEvent::Dropped { why: DropReason::Incarnation } => "dropped-incarnation",
-        MeshEvent::Dropped { why: DropReason::Limit } => "dropped-limit",
-        MeshEvent::Dropped { why: DropReason::UnknownWorker } => "dropped-unknown-worker",
+        MeshEvent::Dropped {
+            why: DropReason::Clock,
+        } => "dropped-clock",
+        MeshEvent::Dropped {
+            why: DropReason::Incarnation,
+        } => "dropped-incarnation",
+        MeshEvent::Dropped {
+            why: DropReason::Limit,
+        } => "dropped-limit",
+        MeshEvent::Dropped {
+            why: DropReason::UnknownWorker,
+        } => "dropped-unknown-worker",
         MeshEvent::OtherCluster { .. } => "other-cluster",
         MeshEvent::RefusedBy { .. } => "refused-by",
         MeshEvent::SameName { .. } => "same-name",
@@ -26,17 +34,47 @@ pub const fn of_event(event: &MeshEvent) -> &'static str {
         MeshEvent::Pulled { .. } => "pulled",
         MeshEvent::ContentRequested => "content-requested",
         MeshEvent::HeldOpsDropped { .. } => "held-ops-dropped",
-        MeshEvent::RepairStarted { why: RepairReason::Bootstrap, .. } => "repair-bootstrap",
-        MeshEvent::RepairStarted { why: RepairReason::Trimmed, .. } => "repair-trimmed",
-        MeshEvent::RepairStarted { why: RepairReason::Mismatch, .. } => "repair-mismatch",
-        MeshEvent::RepairStarted { why: RepairReason::Unresolved, .. } => "repair-unresolved",
-        MeshEvent::RepairStarted { why: RepairReason::Periodic, .. } => "repair-periodic",
+        MeshEvent::RepairStarted {
+            why: RepairReason::Bootstrap,
+            ..
+        } => "repair-bootstrap",
+        MeshEvent::RepairStarted {
+            why: RepairReason::Trimmed,
+            ..
+        } => "repair-trimmed",
+        MeshEvent::RepairStarted {
+            why: RepairReason::Mismatch,
+            ..
+        } => "repair-mismatch",
+        MeshEvent::RepairStarted {
+            why: RepairReason::Unresolved,
+            ..
+        } => "repair-unresolved",
+        MeshEvent::RepairStarted {
+            why: RepairReason::Periodic,
+            ..
+        } => "repair-periodic",
         MeshEvent::RepairDone { .. } => "repair-done",
-        MeshEvent::RepairAborted { why: AbortReason::Timeout, .. } => "repair-aborted-timeout",
-        MeshEvent::RepairAborted { why: AbortReason::LinkDown, .. } => "repair-aborted-link",
-        MeshEvent::RepairAborted { why: AbortReason::Refused, .. } => "repair-aborted-refused",
-        MeshEvent::RepairAborted { why: AbortReason::FutureTimestamp, .. } => "repair-aborted-future",
-        MeshEvent::RepairAborted { why: AbortReason::Malformed, .. } => "repair-aborted-malformed",
+        MeshEvent::RepairAborted {
+            why: AbortReason::Timeout,
+            ..
+        } => "repair-aborted-timeout",
+        MeshEvent::RepairAborted {
+            why: AbortReason::LinkDown,
+            ..
+        } => "repair-aborted-link",
+        MeshEvent::RepairAborted {
+            why: AbortReason::Refused,
+            ..
+        } => "repair-aborted-refused",
+        MeshEvent::RepairAborted {
+            why: AbortReason::FutureTimestamp,
+            ..
+        } => "repair-aborted-future",
+        MeshEvent::RepairAborted {
+            why: AbortReason::Malformed,
+            ..
+        } => "repair-aborted-malformed",
         MeshEvent::RepairDeferred { .. } => "repair-deferred",
         MeshEvent::DigestMismatch { .. } => "digest-mismatch",
         MeshEvent::TargetsDropped { .. } => "targets-dropped",
@@ -75,11 +113,22 @@ pub const fn of_subscriber(event: &subscriber::SubscriberEvent) -> &'static str 
     match event {
         SubscriberEvent::Generation { why: Why::Late, .. } => "generation-late",
         SubscriberEvent::Generation { why: Why::Gap, .. } => "generation-gap",
-        SubscriberEvent::Generation { why: Why::Restart, .. } => "generation-restart",
-        SubscriberEvent::Generation { why: Why::Recovered, .. } => "generation-recovered",
-        SubscriberEvent::Generation { why: Why::Outrun, .. } => "generation-outrun",
-        SubscriberEvent::Generation { why: Why::Stranded, .. } => "generation-stranded",
-        SubscriberEvent::Generation { why: Why::Raised, .. } => "generation-raised",
+        SubscriberEvent::Generation {
+            why: Why::Restart, ..
+        } => "generation-restart",
+        SubscriberEvent::Generation {
+            why: Why::Recovered,
+            ..
+        } => "generation-recovered",
+        SubscriberEvent::Generation {
+            why: Why::Outrun, ..
+        } => "generation-outrun",
+        SubscriberEvent::Generation {
+            why: Why::Stranded, ..
+        } => "generation-stranded",
+        SubscriberEvent::Generation {
+            why: Why::Raised, ..
+        } => "generation-raised",
         SubscriberEvent::Gap { .. } => "feed-gap",
         SubscriberEvent::HandedOff { .. } => "handed-off",
         SubscriberEvent::HandOffRefused => "hand-off-refused",

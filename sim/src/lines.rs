@@ -19,7 +19,11 @@ const ZSTD_MAGIC: [u8; 4] = [0x28, 0xb5, 0x2f, 0xfd];
 pub(crate) fn read<T: DeserializeOwned>(path: &Path) -> Result<Vec<T>, String> {
     let text = text(path).map_err(|why| unreadable(path, &why))?;
     let lines = text.lines().zip(1..);
-    lines.map(|(line, nth)| value(line).map_err(|why| unreadable(path, &format!("line {nth}: {why}")))).collect()
+    lines
+        .map(|(line, nth)| {
+            value(line).map_err(|why| unreadable(path, &format!("line {nth}: {why}")))
+        })
+        .collect()
 }
 
 /// Returns the error text for a file that is not a trace.
@@ -42,7 +46,9 @@ fn text(path: &Path) -> io::Result<String> {
 fn value<T: DeserializeOwned>(line: &str) -> Result<T, String> {
     serde_json::from_str(line).map_err(|why| {
         let words = why.to_string();
-        let what = words.rsplit_once(" at line ").map_or(words.as_str(), |(what, _)| what);
+        let what = words
+            .rsplit_once(" at line ")
+            .map_or(words.as_str(), |(what, _)| what);
         format!("{what} (column {})", why.column())
     })
 }
@@ -71,8 +77,17 @@ pub(crate) mod tests {
     fn an_invalid_line_is_reported_with_its_number() {
         let file = written(b"[1]\n[2]\n[3,\n");
         let why = read::<Vec<u8>>(file.path()).expect_err("cut off");
-        assert!(why.contains(&format!("{} cannot be read as a trace: line 3: ", file.path().display())), "{why}");
-        assert!(why.contains("(column 3)") && !why.contains("line 1"), "{why}");
+        assert!(
+            why.contains(&format!(
+                "{} cannot be read as a trace: line 3: ",
+                file.path().display()
+            )),
+            "{why}"
+        );
+        assert!(
+            why.contains("(column 3)") && !why.contains("line 1"),
+            "{why}"
+        );
         let why = read::<Vec<u8>>(Path::new("/no/such/trace")).expect_err("no file");
         assert!(why.contains("/no/such/trace"), "{why}");
     }

@@ -10,7 +10,7 @@ use covey_sim::bench::demo::{self, DemoArgs};
 use covey_sim::bench::envoy::{self, EnvoyArgs};
 use covey_sim::bench::events::{self, EventsArgs};
 use covey_sim::bench::race::{self, RaceArgs};
-use covey_sim::commands::{self, ScenariosArgs, RunArgs, ShrinkArgs, SwarmArgs};
+use covey_sim::commands::{self, RunArgs, ScenariosArgs, ShrinkArgs, SwarmArgs};
 use covey_sim::eval::{self, EvalArgs};
 use covey_sim::serve::{self, ServeArgs};
 use covey_sim::worker::{self, WorkerArgs};
@@ -54,8 +54,15 @@ enum Command {
 fn main() -> ExitCode {
     let command = Cli::parse().command;
     let is_cpu = matches!(command, Command::Cpu(_));
-    let mut builder = if is_cpu { cpu::runtime() } else { tokio::runtime::Builder::new_multi_thread() };
-    let runtime = builder.enable_all().build().expect("threads can be started");
+    let mut builder = if is_cpu {
+        cpu::runtime()
+    } else {
+        tokio::runtime::Builder::new_multi_thread()
+    };
+    let runtime = builder
+        .enable_all()
+        .build()
+        .expect("threads can be started");
     let ended = runtime.block_on(async {
         match command {
             Command::Cpu(args) => cpu::run(&args).await,

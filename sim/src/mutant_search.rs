@@ -40,30 +40,56 @@ pub struct MutantSearch {
 impl fmt::Display for MutantSearch {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let by = self.invariant.unwrap_or("**not found**");
-        write!(f, "| `{}` | {} | {by} | {} |", self.name, self.description, self.seeds_needed)
+        write!(
+            f,
+            "| `{}` | {} | {by} | {} |",
+            self.name, self.description, self.seeds_needed
+        )
     }
 }
 
 /// Searches every mutant that seeds can show, within its limit, on `jobs` threads. `each` receives every result.
-pub fn search_all(mutants: &[Mutant], jobs: usize, each: impl Fn(&MutantSearch) + Sync) -> Vec<MutantSearch> {
-    let mutants: Vec<Mutant> = mutants.iter().copied().filter(|mutant| mutant.within() > 0).collect();
+pub fn search_all(
+    mutants: &[Mutant],
+    jobs: usize,
+    each: impl Fn(&MutantSearch) + Sync,
+) -> Vec<MutantSearch> {
+    let mutants: Vec<Mutant> = mutants
+        .iter()
+        .copied()
+        .filter(|mutant| mutant.within() > 0)
+        .collect();
     let (next, searches) = (AtomicUsize::new(0), Mutex::new(BTreeMap::new()));
     let work = || {
         loop {
             let nth = next.fetch_add(1, Ordering::Relaxed);
-            let Some(mutant) = mutants.get(nth) else { return };
+            let Some(mutant) = mutants.get(nth) else {
+                return;
+            };
             let search = search(*mutant);
             each(&search);
-            searches.lock().unwrap_or_else(PoisonError::into_inner).insert(nth, search);
+            searches
+                .lock()
+                .unwrap_or_else(PoisonError::into_inner)
+                .insert(nth, search);
         }
     };
     std::thread::scope(|scope| (0..jobs.max(1)).for_each(|_| _ = scope.spawn(work)));
-    searches.into_inner().unwrap_or_else(PoisonError::into_inner).into_values().collect()
+    searches
+        .into_inner()
+        .unwrap_or_else(PoisonError::into_inner)
+        .into_values()
+        .collect()
 }
 
 fn search(mutant: Mutant) -> MutantSearch {
-    let finds = |seed| mutant.with(|| violated(seed)).filter(|_| violated(seed).is_none());
-    let mut seeds = (0..mutant.within()).filter(|seed| has_conditions(mutant, &Plan::from_seed(*seed)));
+    let finds = |seed| {
+        mutant
+            .with(|| violated(seed))
+            .filter(|_| violated(seed).is_none())
+    };
+    let mut seeds =
+        (0..mutant.within()).filter(|seed| has_conditions(mutant, &Plan::from_seed(*seed)));
     let first = seeds.find_map(|seed| Some((seed, finds(seed)?)));
     MutantSearch {
         name: mutant.name(),
@@ -74,12 +100,19 @@ fn search(mutant: Mutant) -> MutantSearch {
 }
 
 /// Returns whether a plan has the conditions under which a rare bug has an effect. Other plans are skipped.
-#[expect(clippy::wildcard_enum_match_arm, reason = "most bugs have an effect in most plans")]
+#[expect(
+    clippy::wildcard_enum_match_arm,
+    reason = "most bugs have an effect in most plans"
+)]
 fn has_conditions(mutant: Mutant, plan: &Plan) -> bool {
     let (sizes, usual) = (&plan.sizes, Sizes::default());
     match mutant {
         Mutant::RaisedContinues => {
-            plan.feeds.is_some() && plan.events.iter().any(|event| matches!(event.fault, Fault::Raise { .. }))
+            plan.feeds.is_some()
+                && plan
+                    .events
+                    .iter()
+                    .any(|event| matches!(event.fault, Fault::Raise { .. }))
         }
         Mutant::OvertakenFeedContinues => plan.feeds.is_some() && plan.nodes > 2,
         Mutant::HeldOpsUnbounded => sizes.held_bytes < usual.held_bytes,
@@ -98,7 +131,11 @@ fn violated(seed: u64) -> Option<&'static str> {
                 return Some("I9");
             }
         }
-        world.outcome().violations.first().map(|first| first.invariant)
+        world
+            .outcome()
+            .violations
+            .first()
+            .map(|first| first.invariant)
     };
     without_panic_messages(|| catch_unwind(AssertUnwindSafe(run))).unwrap_or(Some("panic"))
 }

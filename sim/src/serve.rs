@@ -8,7 +8,7 @@ use std::process::ExitCode;
 use std::sync::Arc;
 
 use clap::Args;
-use covey_gateway::dashboard::{Info, History, is_built, router};
+use covey_gateway::dashboard::{History, Info, is_built, router};
 use covey_gateway::status::{MeshSnapshot, SCHEMA, VERSION};
 use indicatif::{ProgressBar, ProgressStyle};
 use tokio::net::TcpListener;
@@ -33,7 +33,12 @@ pub struct ServeArgs {
     #[arg(long, value_name = "FILE", conflicts_with_all = ["seed", "plan", "scenario", "mutant"])]
     recording: Option<PathBuf>,
     /// Address of the page; port 0 selects a free port
-    #[arg(long, value_name = "ADDR:PORT", default_value = "127.0.0.1:7090", env = "COVEY_SIM_SERVE_LISTEN")]
+    #[arg(
+        long,
+        value_name = "ADDR:PORT",
+        default_value = "127.0.0.1:7090",
+        env = "COVEY_SIM_SERVE_LISTEN"
+    )]
     listen: SocketAddr,
 }
 
@@ -50,15 +55,21 @@ struct Recording {
 /// # Errors
 /// If the plan or the recording cannot be read, or the address cannot be used.
 pub async fn run(args: &ServeArgs) -> Result<ExitCode, String> {
-    let listener = TcpListener::bind(args.listen)
-        .await
-        .map_err(|error| format!("--listen {}: {error}; use another port, or 0 for a free one", args.listen))?;
+    let listener = TcpListener::bind(args.listen).await.map_err(|error| {
+        format!(
+            "--listen {}: {error}; use another port, or 0 for a free one",
+            args.listen
+        )
+    })?;
     let recording = match &args.recording {
         Some(path) => read(path)?,
         None => simulate(args)?,
     };
     let address = listener.local_addr().map_err(|error| error.to_string())?;
-    print(&format!("{}, {} snapshots: http://{address}/  (Ctrl-C stops)\n", recording.label, recording.snapshots));
+    print(&format!(
+        "{}, {} snapshots: http://{address}/  (Ctrl-C stops)\n",
+        recording.label, recording.snapshots
+    ));
     if !is_built() {
         print(
             "This build contains only the plain page. For the full page, install npm, run `make dashboard` and build again.\n",
@@ -95,9 +106,17 @@ fn print(text: &str) {
 fn simulate(args: &ServeArgs) -> Result<Recording, String> {
     let plan = args.plan.plan()?;
     let (every_ms, viewer) = args.history.check(&plan)?;
-    let mut recording = Recording { label: args.plan.title(), lines: Vec::new(), last: None, snapshots: 0 };
-    let style = ProgressStyle::with_template("simulating {msg}: {pos} snapshots, {elapsed}").expect("a good template");
-    let bar = ProgressBar::new_spinner().with_style(style).with_message(recording.label.clone());
+    let mut recording = Recording {
+        label: args.plan.title(),
+        lines: Vec::new(),
+        last: None,
+        snapshots: 0,
+    };
+    let style = ProgressStyle::with_template("simulating {msg}: {pos} snapshots, {elapsed}")
+        .expect("a good template");
+    let bar = ProgressBar::new_spinner()
+        .with_style(style)
+        .with_message(recording.label.clone());
     let outcome = record_history(&plan, every_ms, viewer, |snapshot| {
         recording.add(snapshot);
         bar.inc(1);
@@ -114,7 +133,9 @@ fn describe(outcome: &Outcome, recording: &Recording) -> String {
         (Some(Violation { invariant, what }), _) => {
             format!("VIOLATION {invariant}: {what}; the recording ends there\n")
         }
-        (None, Some(ms)) => format!("all replicas are clean and equal {ms} virtual ms after the last fault\n"),
+        (None, Some(ms)) => {
+            format!("all replicas are clean and equal {ms} virtual ms after the last fault\n")
+        }
         (None, None) => "no violation until the end of the run\n".to_owned(),
     };
     if recording.snapshots >= SNAPSHOTS_MAX || recording.lines.len() as u64 > RECORDING_BYTES_MAX {
@@ -144,15 +165,25 @@ fn read(path: &Path) -> Result<Recording, String> {
         ));
     }
     let text = std::fs::read_to_string(path).map_err(unreadable)?;
-    let label = path.file_name().map_or_else(|| name.to_string(), |file| file.to_string_lossy().into_owned());
-    let mut recording = Recording { label, lines: Vec::new(), last: None, snapshots: 0 };
+    let label = path.file_name().map_or_else(
+        || name.to_string(),
+        |file| file.to_string_lossy().into_owned(),
+    );
+    let mut recording = Recording {
+        label,
+        lines: Vec::new(),
+        last: None,
+        snapshots: 0,
+    };
     let lines: Vec<&str> = text.lines().collect();
     for (nth, line) in lines.iter().enumerate() {
         if line.trim().is_empty() {
             continue;
         }
         match serde_json::from_str::<MeshSnapshot>(line) {
-            Ok(snapshot) if snapshot.schema == SCHEMA && snapshot.version <= VERSION => recording.add(snapshot),
+            Ok(snapshot) if snapshot.schema == SCHEMA && snapshot.version <= VERSION => {
+                recording.add(snapshot)
+            }
             Ok(snapshot) => {
                 let (schema, version) = (snapshot.schema, snapshot.version);
                 return Err(format!(
@@ -162,7 +193,12 @@ fn read(path: &Path) -> Result<Recording, String> {
             }
             // A recorder that was killed leaves an incomplete last line.
             Err(_) if nth + 1 == lines.len() && recording.snapshots > 0 => {}
-            Err(error) => return Err(format!("recording {name}, line {}: not a snapshot: {error}", nth + 1)),
+            Err(error) => {
+                return Err(format!(
+                    "recording {name}, line {}: not a snapshot: {error}",
+                    nth + 1
+                ));
+            }
         }
     }
     if recording.snapshots == 0 {

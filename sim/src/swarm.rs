@@ -14,8 +14,8 @@ use std::time::Instant;
 
 use rustix::time::{ClockId, clock_gettime};
 
-use crate::invariants::Violation;
 use crate::coverage_counters;
+use crate::invariants::Violation;
 use crate::plan::Plan;
 use crate::trace::{Collector, Tracer, first_difference};
 use crate::world::{Outcome, Watch, World};
@@ -63,7 +63,11 @@ impl Report {
     /// Returns the number of events per second of CPU time.
     #[must_use]
     pub fn events_per_cpu_s(&self) -> f64 {
-        if self.cpu_s > 0.0 { self.events as f64 / self.cpu_s } else { 0.0 }
+        if self.cpu_s > 0.0 {
+            self.events as f64 / self.cpu_s
+        } else {
+            0.0
+        }
     }
 
     /// Returns the median number of written ops per seed.
@@ -77,7 +81,9 @@ impl Report {
     /// Returns the required coverage counters that no seed set.
     #[must_use]
     pub fn counters_missing(&self) -> Vec<&'static str> {
-        coverage_counters::required().filter(|counter| !self.coverage_counters.contains_key(counter)).collect()
+        coverage_counters::required()
+            .filter(|counter| !self.coverage_counters.contains_key(counter))
+            .collect()
     }
 
     fn add(&mut self, seed: u64, outcome: Outcome) {
@@ -99,7 +105,12 @@ impl Report {
 
 /// Runs all seeds on `jobs` threads. `each` receives every seed after its run, and whether it failed.
 pub fn swarm(seeds: Range<u64>, jobs: usize, each: impl Fn(u64, bool) + Sync) -> Report {
-    let batch = Batch { seeds, jobs, until: None, twice_every: TWICE_EVERY };
+    let batch = Batch {
+        seeds,
+        jobs,
+        until: None,
+        twice_every: TWICE_EVERY,
+    };
     swarm_by(&batch, &run_traced, each)
 }
 
@@ -125,7 +136,9 @@ pub fn swarm_by(
             if twice {
                 let again = run_guarded(&plan, None, run);
                 events += again.core_events;
-                outcome.violations.extend(difference(&plan, &outcome, &again, run));
+                outcome
+                    .violations
+                    .extend(difference(&plan, &outcome, &again, run));
             }
             let failed = !outcome.violations.is_empty();
             let cpu_s = thread_cpu_s() - before_s;
@@ -149,7 +162,13 @@ pub fn swarm_by(
 /// Runs a plan with an optional tracer.
 #[must_use]
 pub fn run_traced(plan: &Plan, tracer: Option<Box<dyn Tracer>>) -> Outcome {
-    let mut world = World::new(plan.clone(), Watch { tracer, ..Watch::default() });
+    let mut world = World::new(
+        plan.clone(),
+        Watch {
+            tracer,
+            ..Watch::default()
+        },
+    );
     world.run_to_end();
     world.finish()
 }
@@ -160,7 +179,10 @@ fn run_guarded(
     run: &impl Fn(&Plan, Option<Box<dyn Tracer>>) -> Outcome,
 ) -> Outcome {
     catch_unwind(AssertUnwindSafe(|| run(plan, tracer))).unwrap_or_else(|panic| Outcome {
-        violations: vec![Violation::new("panic", panic_text(panic.as_ref()).to_owned())],
+        violations: vec![Violation::new(
+            "panic",
+            panic_text(panic.as_ref()).to_owned(),
+        )],
         ..Outcome::default()
     })
 }
@@ -169,7 +191,8 @@ fn run_guarded(
 #[must_use]
 pub fn panic_text(panic: &(dyn Any + Send)) -> &str {
     let text = panic.downcast_ref::<&str>().copied();
-    text.or_else(|| panic.downcast_ref::<String>().map(String::as_str)).unwrap_or("a panic without a message")
+    text.or_else(|| panic.downcast_ref::<String>().map(String::as_str))
+        .unwrap_or("a panic without a message")
 }
 
 thread_local! {
@@ -200,7 +223,14 @@ fn difference(
     other: &Outcome,
     run: &impl Fn(&Plan, Option<Box<dyn Tracer>>) -> Outcome,
 ) -> Option<Violation> {
-    let sum = |outcome: &Outcome| (outcome.trace, outcome.events, outcome.bytes, outcome.ended_us);
+    let sum = |outcome: &Outcome| {
+        (
+            outcome.trace,
+            outcome.events,
+            outcome.bytes,
+            outcome.ended_us,
+        )
+    };
     if sum(one) == sum(other) && one.violations == other.violations {
         return None;
     }
@@ -211,7 +241,10 @@ fn difference(
     });
     let first = first_difference(&runs[0], &runs[1])
         .unwrap_or_else(|| "the runs were equal when they were repeated with traces".to_owned());
-    let what = format!("two runs have the traces {:016x} and {:016x}; {first}", one.trace, other.trace);
+    let what = format!(
+        "two runs have the traces {:016x} and {:016x}; {first}",
+        one.trace, other.trace
+    );
     Some(Violation::new("determinism", what))
 }
 

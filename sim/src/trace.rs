@@ -46,11 +46,17 @@ impl fmt::Display for Step {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let node = self.node.map_or_else(|| "-".to_owned(), node_name);
         let (at_s, seq, cause) = (self.t_us as f64 / 1e6, self.seq, self.cause);
-        write!(f, "{at_s:>12.6} s  #{seq:<7} <- #{cause:<7} {node:<6} {}", self.text)?;
+        write!(
+            f,
+            "{at_s:>12.6} s  #{seq:<7} <- #{cause:<7} {node:<6} {}",
+            self.text
+        )?;
         if let Some(digest) = self.digest {
             write!(f, ", digest {:08x}", digest.0 >> 96)?;
         }
-        self.mesh_events.iter().try_for_each(|(node, event)| write!(f, " [{}: {event}]", node_name(*node)))
+        self.mesh_events
+            .iter()
+            .try_for_each(|(node, event)| write!(f, " [{}: {event}]", node_name(*node)))
     }
 }
 
@@ -125,10 +131,19 @@ impl Collected {
     pub fn causes(&self, nodes: &[usize], most: usize) -> Vec<&Step> {
         let mut due: BTreeSet<u64> = self.0.back().map(|last| last.seq).into_iter().collect();
         let is_relevant = |step: &&Step| {
-            let is_here = step.node.is_some_and(|node| nodes.is_empty() || nodes.contains(&node));
+            let is_here = step
+                .node
+                .is_some_and(|node| nodes.is_empty() || nodes.contains(&node));
             is_here && (step.is_frame || !step.mesh_events.is_empty())
         };
-        due.extend(self.0.iter().rev().filter(is_relevant).take(most / 2).map(|step| step.seq));
+        due.extend(
+            self.0
+                .iter()
+                .rev()
+                .filter(is_relevant)
+                .take(most / 2)
+                .map(|step| step.seq),
+        );
         let mut found = Vec::new();
         while let Some(seq) = due.pop_last().filter(|_| found.len() < most) {
             let Some(step) = self.get(seq) else { continue };
@@ -146,8 +161,12 @@ pub fn first_difference(one: &Collected, other: &Collected) -> Option<String> {
     if let Some((a, b)) = one.0.iter().zip(&other.0).find(|(a, b)| a != b) {
         return Some(format!("the first different events are\n  {a}\n  {b}"));
     }
-    let last = [one, other].into_iter().map(|run| run.0.back().map_or(0, |step| step.seq)).min();
-    (one.0.len() != other.0.len()).then(|| format!("one run ends after event {}", last.unwrap_or(0)))
+    let last = [one, other]
+        .into_iter()
+        .map(|run| run.0.back().map_or(0, |step| step.seq))
+        .min();
+    (one.0.len() != other.0.len())
+        .then(|| format!("one run ends after event {}", last.unwrap_or(0)))
 }
 
 #[cfg(test)]
@@ -171,8 +190,19 @@ mod tests {
 
     #[test]
     fn the_causes_of_an_event_form_a_chain() {
-        let run = run(&[(1, 0, 0, 1), (2, 0, 5, 2), (3, 1, 1, 3), (4, 2, 5, 4), (5, 3, 0, 5)]);
-        let seqs = |nodes: &[usize], most| run.causes(nodes, most).iter().map(|step| step.seq).collect::<Vec<_>>();
+        let run = run(&[
+            (1, 0, 0, 1),
+            (2, 0, 5, 2),
+            (3, 1, 1, 3),
+            (4, 2, 5, 4),
+            (5, 3, 0, 5),
+        ]);
+        let seqs = |nodes: &[usize], most| {
+            run.causes(nodes, most)
+                .iter()
+                .map(|step| step.seq)
+                .collect::<Vec<_>>()
+        };
         assert_eq!(seqs(&[0], 30), [1, 3, 5], "node 5 is not involved");
         assert_eq!(seqs(&[0], 2), [3, 5]);
         assert_eq!(seqs(&[], 30), [1, 2, 3, 4, 5]);
@@ -184,8 +214,14 @@ mod tests {
         let other = run(&[(1, 0, 0, 1), (2, 0, 0, 9), (3, 0, 0, 8)]);
         assert_eq!(first_difference(&one, &one.clone()), None);
         let text = first_difference(&one, &other).expect("the runs differ");
-        assert!(text.contains("frame 2") && text.contains("frame 9"), "{text}");
+        assert!(
+            text.contains("frame 2") && text.contains("frame 9"),
+            "{text}"
+        );
         let shorter = run(&[(1, 0, 0, 1)]);
-        assert_eq!(first_difference(&one, &shorter).expect("the lengths differ"), "one run ends after event 1");
+        assert_eq!(
+            first_difference(&one, &shorter).expect("the lengths differ"),
+            "one run ends after event 1"
+        );
     }
 }

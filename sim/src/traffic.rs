@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use covey_crdt::hash::BlockHash;
-use covey_crdt::id::{ModelName, BootId, WorkerId};
+use covey_crdt::id::{BootId, ModelName, WorkerId};
 use covey_crdt::keyspace::{HashKeyId, Keyspace, Unit};
 use covey_mesh::input::Load;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
@@ -54,9 +54,13 @@ impl Traffic {
     pub fn new(plan: &Plan) -> Self {
         let keyspace = |model: &str| {
             let model = ModelName::new(model).expect("a valid name");
-            Arc::new(Keyspace::new(model, Unit::Bytes, 256, HashKeyId(0)).expect("a valid block size"))
+            Arc::new(
+                Keyspace::new(model, Unit::Bytes, 256, HashKeyId(0)).expect("a valid block size"),
+            )
         };
-        let ids: Vec<WorkerId> = (0..plan.workers).map(|nth| worker_id(&format!("worker-{nth}"))).collect();
+        let ids: Vec<WorkerId> = (0..plan.workers)
+            .map(|nth| worker_id(&format!("worker-{nth}")))
+            .collect();
         Self {
             random: Random::new(plan.seed, "traffic"),
             nodes: plan.nodes as u64,
@@ -64,7 +68,11 @@ impl Traffic {
             sessions: plan.sessions,
             depth_max: plan.depth_max,
             gap_us: 6e7 / plan.ops_per_min as f64,
-            mask: if plan.hash_bits == 64 { u64::MAX } else { (1 << plan.hash_bits) - 1 },
+            mask: if plan.hash_bits == 64 {
+                u64::MAX
+            } else {
+                (1 << plan.hash_bits) - 1
+            },
             keyspaces: [keyspace("large"), keyspace("small")],
             seed: plan.seed,
             numbers: ids.iter().cloned().zip(0..).collect(),
@@ -79,7 +87,10 @@ impl Traffic {
     /// Creates the traffic for lookups. It does not change the sequence of requests.
     #[must_use]
     pub fn for_lookups(plan: &Plan) -> Self {
-        Self { random: Random::new(plan.seed, "lookups"), ..Self::new(plan) }
+        Self {
+            random: Random::new(plan.seed, "lookups"),
+            ..Self::new(plan)
+        }
     }
 
     /// Returns the time until the next request in microseconds, exponentially distributed.
@@ -92,7 +103,12 @@ impl Traffic {
         if let Some(conversations) = &mut self.conversations {
             let (worker, chain) = conversations.turn();
             let node = self.random.below(self.nodes) as usize;
-            return Request { node, worker, keyspace: Arc::clone(&self.keyspaces[0]), chain: chain.into() };
+            return Request {
+                node,
+                worker,
+                keyspace: Arc::clone(&self.keyspaces[0]),
+                chain: chain.into(),
+            };
         }
         let session = self.random.below(self.sessions);
         let depth = self.random.between(1, self.depth_max);
@@ -100,26 +116,46 @@ impl Traffic {
         let node = self.random.below(self.nodes) as usize;
         let worker = self.random.below(self.workers) as usize;
         let chain = Arc::from(&self.session(session)[..depth as usize]);
-        Request { node, worker, keyspace, chain }
+        Request {
+            node,
+            worker,
+            keyspace,
+            chain,
+        }
     }
 
     /// Returns the number of blocks of a chain before the first one that another chain has at the same depth. Only truncated hashes have such
     /// aliases. The read index can confuse them, the replica must not (P2).
     pub fn before_alias(&mut self, chain: &[BlockHash]) -> usize {
-        let sessions = if self.mask == u64::MAX { 0 } else { self.sessions };
+        let sessions = if self.mask == u64::MAX {
+            0
+        } else {
+            self.sessions
+        };
         let first_alias = |session| {
             let other = self.session(session);
-            let mut pairs = chain.iter().zip(other.iter()).enumerate().skip_while(|(_, (one, other))| one == other);
-            pairs.find(|(_, (one, other))| one == other).map(|(nth, _)| nth)
+            let mut pairs = chain
+                .iter()
+                .zip(other.iter())
+                .enumerate()
+                .skip_while(|(_, (one, other))| one == other);
+            pairs
+                .find(|(_, (one, other))| one == other)
+                .map(|(nth, _)| nth)
         };
-        (0..sessions).filter_map(first_alias).min().unwrap_or(chain.len())
+        (0..sessions)
+            .filter_map(first_alias)
+            .min()
+            .unwrap_or(chain.len())
     }
 
     fn session(&mut self, session: u64) -> Arc<[BlockHash]> {
         if let Some(chain) = self.chains.get(&session) {
             return Arc::clone(chain);
         }
-        let chain: Arc<[BlockHash]> = (0..self.depth_max).map(|at| self.block(session, at)).collect();
+        let chain: Arc<[BlockHash]> = (0..self.depth_max)
+            .map(|at| self.block(session, at))
+            .collect();
         self.chains.insert(session, Arc::clone(&chain));
         chain
     }
@@ -167,7 +203,10 @@ impl Traffic {
     /// Returns a random worker and load.
     pub fn load(&mut self) -> (WorkerId, Load) {
         let worker = self.loads.index(self.ids.len());
-        let load = Load { requests: self.loads.below(4) as u32, queued_tokens: self.loads.below(3) * 1_000 };
+        let load = Load {
+            requests: self.loads.below(4) as u32,
+            queued_tokens: self.loads.below(3) * 1_000,
+        };
         (self.worker(worker), load)
     }
 }

@@ -11,10 +11,10 @@ use covey_crdt::id::WorkerId;
 use covey_crdt::mutant::Mutant;
 use covey_mesh::node::Node;
 use covey_mesh::status::Phase;
-use covey_sim::eval::{Arm, Results, FleetConfig, Setting, Shape, play, sessions};
+use covey_sim::eval::{Arm, FleetConfig, Results, Setting, Shape, play, sessions};
 use covey_sim::mutant_search::search_all;
-use covey_sim::scenarios;
 use covey_sim::plan::{Cut, Event, Fault, Plan};
+use covey_sim::scenarios;
 use covey_sim::world::{Checks, Watch, World};
 
 #[test]
@@ -27,11 +27,20 @@ fn every_mutant_is_found_by_a_seed_that_is_sound_without_it() {
 }
 
 /// Runs a plan with 8 gateways under load until a moment, and measures the mesh.
-fn under_load<T>(mutant: Option<Mutant>, change: impl Fn(&mut Plan), until_s: u64, measure: impl Fn(&World) -> T) -> T {
+fn under_load<T>(
+    mutant: Option<Mutant>,
+    change: impl Fn(&mut Plan),
+    until_s: u64,
+    measure: impl Fn(&World) -> T,
+) -> T {
     let run = || {
         let mut plan = (scenarios::find("partition").expect("a scenario").plan)();
         change(&mut plan);
-        let watch = Watch { until_us: Some(until_s * 1_000_000), checks: Checks::Digests, ..Watch::default() };
+        let watch = Watch {
+            until_us: Some(until_s * 1_000_000),
+            checks: Checks::Digests,
+            ..Watch::default()
+        };
         let mut world = World::new(plan, watch);
         world.run_to_end();
         measure(&world)
@@ -43,23 +52,38 @@ fn under_load<T>(mutant: Option<Mutant>, change: impl Fn(&mut Plan), until_s: u6
 fn lost(world: &World) -> usize {
     let without = |one: &Node, other: &Node| -> BTreeSet<WorkerId> {
         let unapplied = one.vector().replica_ids().flat_map(|(replica_id, seq)| {
-            world.oracle().log(replica_id).iter().take(seq as usize).skip(other.vector().seq(replica_id) as usize)
+            world
+                .oracle()
+                .log(replica_id)
+                .iter()
+                .take(seq as usize)
+                .skip(other.vector().seq(replica_id) as usize)
         });
         unapplied.map(|op| op.worker().clone()).collect()
     };
     let differing = |one: &Node, other: &Node| {
         let behind = &without(one, other) | &without(other, one);
         let holders = |node: &Node| -> BTreeMap<_, Digest> {
-            let all = node.replica().holders().filter(|(worker, _, _)| !behind.contains(*worker));
-            let all = all.map(|(worker, keyspace, placed)| ((worker.clone(), Arc::clone(keyspace)), placed.digest()));
-            all.filter(|(_, digest)| *digest != Digest::default()).collect()
+            let all = node
+                .replica()
+                .holders()
+                .filter(|(worker, _, _)| !behind.contains(*worker));
+            let all = all.map(|(worker, keyspace, placed)| {
+                ((worker.clone(), Arc::clone(keyspace)), placed.digest())
+            });
+            all.filter(|(_, digest)| *digest != Digest::default())
+                .collect()
         };
         let (one, other) = (holders(one), holders(other));
         let keys: BTreeSet<_> = one.keys().chain(other.keys()).collect();
-        keys.into_iter().filter(|key| one.get(*key) != other.get(*key)).count()
+        keys.into_iter()
+            .filter(|key| one.get(*key) != other.get(*key))
+            .count()
     };
     let nodes: Vec<_> = world.running().map(|(_, node, _)| node).collect();
-    let clean = nodes.windows(2).filter(|pair| pair.iter().all(|node| node.phase() == Phase::Clean));
+    let clean = nodes
+        .windows(2)
+        .filter(|pair| pair.iter().all(|node| node.phase() == Phase::Clean));
     clean.map(|pair| differing(pair[0], pair[1])).sum()
 }
 
@@ -69,9 +93,18 @@ fn lost(world: &World) -> usize {
 fn lost_ops_remain_lost_in_a_busy_mesh_without_periodic_repair() {
     let clone = |plan: &mut Plan| {
         plan.sizes.periodic_repair_ms = 1_000;
-        let isolation = Fault::Cut { cut: Cut::Isolate { node: 1 }, for_ms: 3_000 };
-        let events = [(9_990, isolation), (10_000, Fault::Clone { node: 1, of: 0 })];
-        plan.events = events.into_iter().map(|(at_ms, fault)| Event { at_ms, fault }).collect();
+        let isolation = Fault::Cut {
+            cut: Cut::Isolate { node: 1 },
+            for_ms: 3_000,
+        };
+        let events = [
+            (9_990, isolation),
+            (10_000, Fault::Clone { node: 1, of: 0 }),
+        ];
+        plan.events = events
+            .into_iter()
+            .map(|(at_ms, fault)| Event { at_ms, fault })
+            .collect();
     };
     assert_eq!(under_load(None, clone, 20, lost), 0);
     assert!(under_load(Some(Mutant::NoPeriodicRepair), clone, 20, lost) > 5);
@@ -82,19 +115,50 @@ fn lost_ops_remain_lost_in_a_busy_mesh_without_periodic_repair() {
 fn cloned_gateways_keep_one_replica_id_if_they_ignore_each_other() {
     let clone = |plan: &mut Plan| {
         (plan.nodes, plan.ops_per_min) = (3, 600);
-        plan.events = vec![Event { at_ms: 10_000, fault: Fault::Clone { node: 1, of: 0 } }];
+        plan.events = vec![Event {
+            at_ms: 10_000,
+            fault: Fault::Clone { node: 1, of: 0 },
+        }];
     };
-    let replica_ids = |world: &World| world.running().map(|(_, node, _)| node.replica_id()).collect::<BTreeSet<_>>().len();
+    let replica_ids = |world: &World| {
+        world
+            .running()
+            .map(|(_, node, _)| node.replica_id())
+            .collect::<BTreeSet<_>>()
+            .len()
+    };
     assert_eq!(under_load(None, clone, 12, replica_ids), 3);
-    assert_eq!(under_load(Some(Mutant::ClonedReplicaIdContinues), clone, 12, replica_ids), 2);
+    assert_eq!(
+        under_load(
+            Some(Mutant::ClonedReplicaIdContinues),
+            clone,
+            12,
+            replica_ids
+        ),
+        2
+    );
 }
 
 /// Plays sessions with equal prefixes at a rate that keeps the workers busy, so that missing load information has an effect.
 fn hot(mutant: Option<Mutant>) -> Results {
-    let config = FleetConfig { workers: 12, cache_tokens: 120_000, prefill_tokens_per_s: 10_000, block_tokens: 64 };
+    let config = FleetConfig {
+        workers: 12,
+        cache_tokens: 120_000,
+        prefill_tokens_per_s: 10_000,
+        block_tokens: 64,
+    };
     let run = || {
         let trace = sessions(&Shape::HOT, 95.0, 20.0, 64, 1);
-        play(Arm::Covey, &trace, config, &Setting { seed: 1, gateways: 8, ..Setting::default() })
+        play(
+            Arm::Covey,
+            &trace,
+            config,
+            &Setting {
+                seed: 1,
+                gateways: 8,
+                ..Setting::default()
+            },
+        )
     };
     mutant.map_or_else(run, |mutant| mutant.with(run))
 }
@@ -104,5 +168,10 @@ fn hot(mutant: Option<Mutant>) -> Results {
 fn gateways_overload_workers_only_without_load_registers() {
     let (sound, is_active) = (hot(None), hot(Some(Mutant::LoadsDropped)));
     assert!(sound.max_over_mean_work < 1.4, "{sound:?}");
-    assert!(is_active.ttft_mean_s > 1.1 * sound.ttft_mean_s, "{} and {}", is_active.ttft_mean_s, sound.ttft_mean_s);
+    assert!(
+        is_active.ttft_mean_s > 1.1 * sound.ttft_mean_s,
+        "{} and {}",
+        is_active.ttft_mean_s,
+        sound.ttft_mean_s
+    );
 }

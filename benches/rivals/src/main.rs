@@ -19,13 +19,23 @@ use kv_index::{ChainBlockMap, ChainIndex, ContentHash, SequenceHash, StoredBlock
 /// Returns the blocks of a store event, and their parent.
 fn stored(prompt: &Prompt, blocks: Range<usize>) -> (Vec<StoredBlock>, Option<SequenceHash>) {
     let hash = |nth: usize| SequenceHash(prompt.blocks[nth].0);
-    let block = |nth| StoredBlock { seq_hash: hash(nth), content_hash: ContentHash(prompt.contents[nth]) };
-    (blocks.clone().map(block).collect(), blocks.start.checked_sub(1).map(hash))
+    let block = |nth| StoredBlock {
+        seq_hash: hash(nth),
+        content_hash: ContentHash(prompt.contents[nth]),
+    };
+    (
+        blocks.clone().map(block).collect(),
+        blocks.start.checked_sub(1).map(hash),
+    )
 }
 
 /// Returns the hashes of a remove event, the deepest first.
 fn removed(prompt: &Prompt, blocks: Range<usize>) -> Vec<SequenceHash> {
-    prompt.blocks[blocks].iter().rev().map(|block| SequenceHash(block.0)).collect()
+    prompt.blocks[blocks]
+        .iter()
+        .rev()
+        .map(|block| SequenceHash(block.0))
+        .collect()
 }
 
 struct Chain {
@@ -35,14 +45,28 @@ struct Chain {
 
 fn new_chain() -> Box<dyn Subject> {
     let index = Arc::new(ChainIndex::new());
-    let worker = |no| (index.intern_worker(&format!("http://10.0.0.{no}:8000")).expect("room"), ChainBlockMap::new());
-    Box::new(Chain { workers: (0..WORKERS).map(worker).collect(), index })
+    let worker = |no| {
+        (
+            index
+                .intern_worker(&format!("http://10.0.0.{no}:8000"))
+                .expect("room"),
+            ChainBlockMap::new(),
+        )
+    };
+    Box::new(Chain {
+        workers: (0..WORKERS).map(worker).collect(),
+        index,
+    })
 }
 
 impl Subject for Chain {
     fn store(&mut self, worker: usize, prompt: &Prompt, blocks: Range<usize>) -> f64 {
         let ((number, map), (blocks, parent)) = (&mut self.workers[worker], stored(prompt, blocks));
-        timed(|| self.index.apply_stored(*number, &blocks, parent, map).expect("the worker has the parent"))
+        timed(|| {
+            self.index
+                .apply_stored(*number, &blocks, parent, map)
+                .expect("the worker has the parent")
+        })
     }
 
     fn remove(&mut self, worker: usize, prompt: &Prompt, blocks: Range<usize>) -> f64 {
@@ -69,5 +93,8 @@ impl Reader for ChainReader {
 }
 
 fn main() -> ExitCode {
-    covey_benches::main(Some(Rival { name: "ChainIndex", new: new_chain }))
+    covey_benches::main(Some(Rival {
+        name: "ChainIndex",
+        new: new_chain,
+    }))
 }

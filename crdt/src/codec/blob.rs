@@ -23,7 +23,8 @@ struct Entries<T> {
 impl<T: Ord> Entries<T> {
     /// Returns the number of an entry. A new entry is appended by `write`.
     fn number(&mut self, entry: T, write: impl FnOnce(&mut Writer)) -> u16 {
-        let next = u16::try_from(self.numbers.len()).expect("messages have far fewer than 65,536 names");
+        let next =
+            u16::try_from(self.numbers.len()).expect("messages have far fewer than 65,536 names");
         *self.numbers.entry(entry).or_insert_with(|| {
             write(&mut self.encoded);
             next
@@ -46,7 +47,10 @@ pub(super) struct BlobWriter {
 
 impl BlobWriter {
     pub(super) fn with_capacity(bytes: usize) -> Self {
-        Self { rows: Writer::with_capacity(bytes), ..Self::default() }
+        Self {
+            rows: Writer::with_capacity(bytes),
+            ..Self::default()
+        }
     }
 
     /// Returns the tables, followed by the rows.
@@ -65,11 +69,15 @@ impl WriteNames for BlobWriter {
     }
 
     fn text(&mut self, text: &str) {
-        self.rows.u16(self.texts.number(text.into(), |table| table.text(text)));
+        self.rows
+            .u16(self.texts.number(text.into(), |table| table.text(text)));
     }
 
     fn replica_id(&mut self, replica_id: ReplicaId) {
-        self.rows.u16(self.replica_ids.number(replica_id, |table| table.replica_id(replica_id)));
+        self.rows.u16(
+            self.replica_ids
+                .number(replica_id, |table| table.replica_id(replica_id)),
+        );
     }
 }
 
@@ -88,8 +96,14 @@ impl<'a> BlobReader<'a> {
             return Err(at);
         }
         let texts = (0..texts).map(|_| rows.text()).collect::<Decoded<_>>()?;
-        let replica_ids = (0..rows.count(16)?).map(|_| rows.replica_id()).collect::<Decoded<_>>()?;
-        Ok(Self { rows, texts, replica_ids })
+        let replica_ids = (0..rows.count(16)?)
+            .map(|_| rows.replica_id())
+            .collect::<Decoded<_>>()?;
+        Ok(Self {
+            rows,
+            texts,
+            replica_ids,
+        })
     }
 }
 
@@ -100,11 +114,17 @@ impl<'a> ReadNames<'a> for BlobReader<'a> {
 
     fn text(&mut self) -> Decoded<SmolStr> {
         let at = self.rows.error();
-        self.texts.get(usize::from(self.rows.u16()?)).cloned().ok_or(at)
+        self.texts
+            .get(usize::from(self.rows.u16()?))
+            .cloned()
+            .ok_or(at)
     }
 
     fn replica_id(&mut self) -> Decoded<ReplicaId> {
         let at = self.rows.error();
-        self.replica_ids.get(usize::from(self.rows.u16()?)).copied().ok_or(at)
+        self.replica_ids
+            .get(usize::from(self.rows.u16()?))
+            .copied()
+            .ok_or(at)
     }
 }

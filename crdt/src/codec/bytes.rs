@@ -37,11 +37,17 @@ impl<'a> Reader<'a> {
 
     /// Returns an error at the present offset.
     pub(super) const fn error(&self) -> DecodeError {
-        DecodeError { offset: self.offset }
+        DecodeError {
+            offset: self.offset,
+        }
     }
 
     pub(super) fn take(&mut self, len: usize) -> Decoded<&'a [u8]> {
-        let end = self.offset.checked_add(len).filter(|end| *end <= self.bytes.len()).ok_or(self.error())?;
+        let end = self
+            .offset
+            .checked_add(len)
+            .filter(|end| *end <= self.bytes.len())
+            .ok_or(self.error())?;
         let taken = &self.bytes[self.offset..end];
         self.offset = end;
         Ok(taken)
@@ -88,21 +94,35 @@ impl<'a> Reader<'a> {
         let at = self.error();
         let count = self.u32()? as usize;
         let left = self.bytes.len() - self.offset;
-        if count.checked_mul(element_bytes).is_none_or(|bytes| bytes > left) { Err(at) } else { Ok(count) }
+        if count
+            .checked_mul(element_bytes)
+            .is_none_or(|bytes| bytes > left)
+        {
+            Err(at)
+        } else {
+            Ok(count)
+        }
     }
 
     pub(super) fn tip(&mut self) -> Decoded<Tip> {
         Ok(Tip {
             path: PathId(self.u128()?),
             depth: self.u32()?,
-            tags: Tags { block: self.u32()?, anchor: self.u32()? },
+            tags: Tags {
+                block: self.u32()?,
+                anchor: self.u32()?,
+            },
         })
     }
 
     /// Reads a tip that is not the root.
     pub(super) fn placed_tip(&mut self) -> Decoded<Tip> {
         let (at, tip) = (self.error(), self.tip()?);
-        if (1..=CHAIN_BLOCKS_MAX).contains(&tip.depth) { Ok(tip) } else { Err(at) }
+        if (1..=CHAIN_BLOCKS_MAX).contains(&tip.depth) {
+            Ok(tip)
+        } else {
+            Err(at)
+        }
     }
 
     /// Reads a text with its length.
@@ -116,7 +136,10 @@ impl<'a> Reader<'a> {
 
     pub(super) fn hashes(&mut self, count: usize) -> Decoded<Vec<BlockHash>> {
         let (words, _) = self.take(8 * count)?.as_chunks();
-        Ok(words.iter().map(|word| BlockHash(u64::from_le_bytes(*word))).collect())
+        Ok(words
+            .iter()
+            .map(|word| BlockHash(u64::from_le_bytes(*word)))
+            .collect())
     }
 
     pub(super) const fn is_at_end(&self) -> bool {
@@ -124,7 +147,11 @@ impl<'a> Reader<'a> {
     }
 
     pub(super) const fn end(&self) -> Decoded<()> {
-        if self.is_at_end() { Ok(()) } else { Err(self.error()) }
+        if self.is_at_end() {
+            Ok(())
+        } else {
+            Err(self.error())
+        }
     }
 }
 
@@ -136,7 +163,9 @@ pub(super) struct Writer {
 
 impl Writer {
     pub(super) fn with_capacity(bytes: usize) -> Self {
-        Self { bytes: Vec::with_capacity(bytes) }
+        Self {
+            bytes: Vec::with_capacity(bytes),
+        }
     }
 
     pub(super) fn u8(&mut self, value: u8) {
@@ -165,11 +194,14 @@ impl Writer {
 
     pub(super) fn tip(&mut self, tip: Tip) {
         self.u128(tip.path.0);
-        [tip.depth, tip.tags.block, tip.tags.anchor].into_iter().for_each(|word| self.u32(word));
+        [tip.depth, tip.tags.block, tip.tags.anchor]
+            .into_iter()
+            .for_each(|word| self.u32(word));
     }
 
     pub(super) fn hashes(&mut self, hashes: &[BlockHash]) {
-        self.bytes.extend(hashes.iter().flat_map(|hash| hash.0.to_le_bytes()));
+        self.bytes
+            .extend(hashes.iter().flat_map(|hash| hash.0.to_le_bytes()));
     }
 
     pub(super) fn count(&mut self, count: usize) {

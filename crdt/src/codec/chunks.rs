@@ -32,7 +32,10 @@ pub fn decode_chunks(bytes: &[u8]) -> Result<Vec<ChainChunk>, DecodeError> {
         if base.depth as usize + count > CHAIN_BLOCKS_MAX as usize {
             return Err(at);
         }
-        chunks.push(ChainChunk { base, hashes: rows.hashes(count)? });
+        chunks.push(ChainChunk {
+            base,
+            hashes: rows.hashes(count)?,
+        });
     }
     Ok(chunks)
 }

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use smol_str::SmolStr;
 
 use super::bytes::{Decoded, Reader, Writer};
-use crate::id::{Incarnation, ReplicaId, ModelName, BootId, WorkerId};
+use crate::id::{BootId, Incarnation, ModelName, ReplicaId, WorkerId};
 use crate::keyspace::{HashKeyId, HashScheme, Keyspace, Unit};
 use crate::limits::BLOCK_UNITS_MAX;
 use crate::timestamp::{Hlc, Rank, Timestamp};
@@ -76,18 +76,30 @@ pub(super) trait ReadNames<'a> {
 
     fn incarnation(&mut self) -> Decoded<Incarnation> {
         let (at, counter) = (self.rows().error(), self.rows().u64()?);
-        Ok(Incarnation { counter, boot_id: BootId::decoded(self.text()?).map_err(|_| at)? })
+        Ok(Incarnation {
+            counter,
+            boot_id: BootId::decoded(self.text()?).map_err(|_| at)?,
+        })
     }
 
     fn keyspace(&mut self) -> Decoded<Arc<Keyspace>> {
         let at = self.rows().error();
-        let (model, rows) = (ModelName::decoded(self.text()?).map_err(|_| at)?, self.rows());
+        let (model, rows) = (
+            ModelName::decoded(self.text()?).map_err(|_| at)?,
+            self.rows(),
+        );
         let (unit, block_units) = (Unit::from_byte(rows.u8()?).ok_or(at)?, rows.u32()?);
         if !(1..=BLOCK_UNITS_MAX).contains(&block_units) {
             return Err(at);
         }
         let (scheme, key_id) = (HashScheme(rows.u8()?), HashKeyId(rows.u64()?));
-        Ok(Arc::new(Keyspace { model, unit, block_units, scheme, key_id }))
+        Ok(Arc::new(Keyspace {
+            model,
+            unit,
+            block_units,
+            scheme,
+            key_id,
+        }))
     }
 
     fn holder(&mut self) -> Decoded<(WorkerId, Incarnation, Arc<Keyspace>)> {
@@ -95,15 +107,25 @@ pub(super) trait ReadNames<'a> {
     }
 
     fn timestamp(&mut self) -> Decoded<Timestamp> {
-        Ok(Timestamp { hlc: Hlc::from_bits(self.rows().u64()?), replica_id: self.replica_id()? })
+        Ok(Timestamp {
+            hlc: Hlc::from_bits(self.rows().u64()?),
+            replica_id: self.replica_id()?,
+        })
     }
 
     fn optional_timestamp(&mut self) -> Decoded<Option<Timestamp>> {
-        if self.rows().flag()? { self.timestamp().map(Some) } else { Ok(None) }
+        if self.rows().flag()? {
+            self.timestamp().map(Some)
+        } else {
+            Ok(None)
+        }
     }
 
     fn rank(&mut self) -> Decoded<Rank> {
-        Ok(Rank { timestamp: self.timestamp()?, depth: self.rows().u32()? })
+        Ok(Rank {
+            timestamp: self.timestamp()?,
+            depth: self.rows().u32()?,
+        })
     }
 }
 

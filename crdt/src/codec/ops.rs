@@ -7,7 +7,7 @@ use super::names::{ReadNames, WriteNames};
 use super::record::{read_details, write_details};
 use crate::id::ReplicaId;
 use crate::limits::OP_BYTES_MAX;
-use crate::op::{WatermarkRaise, Op, Touch, WorkerUpdate};
+use crate::op::{Op, Touch, WatermarkRaise, WorkerUpdate};
 
 const TOUCH: u8 = 1;
 const WATERMARK: u8 = 2;
@@ -45,9 +45,16 @@ pub fn encode_op(op: &Op) -> Vec<u8> {
 
 fn text_bytes(op: &Op) -> usize {
     let (incarnation, model) = match op {
-        Op::Touch(Touch { incarnation, keyspace, .. }) | Op::Watermark(WatermarkRaise { incarnation, keyspace, .. }) => {
-            (incarnation, keyspace.model.as_str())
-        }
+        Op::Touch(Touch {
+            incarnation,
+            keyspace,
+            ..
+        })
+        | Op::Watermark(WatermarkRaise {
+            incarnation,
+            keyspace,
+            ..
+        }) => (incarnation, keyspace.model.as_str()),
         Op::Worker(update) => (&update.incarnation, ""),
     };
     op.worker().name().len() + incarnation.boot_id.as_str().len() + model.len()
@@ -61,7 +68,11 @@ pub fn decode_op(bytes: &[u8], replica_id: ReplicaId) -> Result<Op, DecodeError>
     let mut rows = Reader::new(bytes);
     let op = read_op(&mut rows)?;
     rows.end()?;
-    if op.belongs_to(replica_id) && bytes.len() <= OP_BYTES_MAX { Ok(op) } else { Err(DecodeError { offset: 0 }) }
+    if op.belongs_to(replica_id) && bytes.len() <= OP_BYTES_MAX {
+        Ok(op)
+    } else {
+        Err(DecodeError { offset: 0 })
+    }
 }
 
 fn read_op(rows: &mut Reader<'_>) -> Decoded<Op> {
@@ -69,16 +80,34 @@ fn read_op(rows: &mut Reader<'_>) -> Decoded<Op> {
     Ok(match rows.u8()? {
         TOUCH => {
             let (worker, incarnation, keyspace) = rows.holder()?;
-            Op::Touch(Touch { worker, keyspace, incarnation, tip: rows.placed_tip()?, timestamp })
+            Op::Touch(Touch {
+                worker,
+                keyspace,
+                incarnation,
+                tip: rows.placed_tip()?,
+                timestamp,
+            })
         }
         WATERMARK => {
             let (worker, incarnation, keyspace) = rows.holder()?;
-            Op::Watermark(WatermarkRaise { worker, keyspace, incarnation, watermark: rows.rank()?, timestamp })
+            Op::Watermark(WatermarkRaise {
+                worker,
+                keyspace,
+                incarnation,
+                watermark: rows.rank()?,
+                timestamp,
+            })
         }
         WORKER => {
             let (worker, incarnation) = (rows.worker()?, rows.incarnation()?);
             let (capacity_tokens, meta) = read_details(rows)?;
-            Op::Worker(WorkerUpdate { worker, incarnation, capacity_tokens, meta, timestamp })
+            Op::Worker(WorkerUpdate {
+                worker,
+                incarnation,
+                capacity_tokens,
+                meta,
+                timestamp,
+            })
         }
         _ => return Err(at),
     })

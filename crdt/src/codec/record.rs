@@ -17,8 +17,16 @@ const HAS_META: u8 = 2;
 /// Capacity in tokens and metadata, if there are any.
 type Details = (Option<u64>, Option<WorkerMeta>);
 
-pub(super) fn write_details(rows: &mut Writer, capacity_tokens: Option<u64>, meta: Option<&WorkerMeta>) {
-    rows.u8(if capacity_tokens.is_some() { HAS_CAPACITY } else { 0 } | if meta.is_some() { HAS_META } else { 0 });
+pub(super) fn write_details(
+    rows: &mut Writer,
+    capacity_tokens: Option<u64>,
+    meta: Option<&WorkerMeta>,
+) {
+    rows.u8(if capacity_tokens.is_some() {
+        HAS_CAPACITY
+    } else {
+        0
+    } | if meta.is_some() { HAS_META } else { 0 });
     if let Some(tokens) = capacity_tokens {
         rows.u64(tokens);
     }
@@ -44,8 +52,16 @@ pub(super) fn read_details(rows: &mut Reader<'_>) -> Decoded<Details> {
     if flags & !(HAS_CAPACITY | HAS_META) != 0 {
         return Err(at);
     }
-    let capacity_tokens = if flags & HAS_CAPACITY == 0 { None } else { Some(rows.u64()?) };
-    let meta = if flags & HAS_META == 0 { None } else { Some(read_meta(rows)?) };
+    let capacity_tokens = if flags & HAS_CAPACITY == 0 {
+        None
+    } else {
+        Some(rows.u64()?)
+    };
+    let meta = if flags & HAS_META == 0 {
+        None
+    } else {
+        Some(read_meta(rows)?)
+    };
     Ok((capacity_tokens, meta))
 }
 
@@ -74,5 +90,10 @@ fn read_meta(rows: &mut Reader<'_>) -> Decoded<WorkerMeta> {
     for _ in 0..labels_len {
         labels.push(rows.str()?.into());
     }
-    Ok(WorkerMeta { timestamp, rules, lanes, labels })
+    Ok(WorkerMeta {
+        timestamp,
+        rules,
+        lanes,
+        labels,
+    })
 }

@@ -9,13 +9,17 @@ use super::record::{read_details, write_details};
 use super::request::{read_cursor, write_cursor};
 use crate::id::WorkerId;
 use crate::repair::reply::{HolderSlice, Outline, Reply};
-use crate::timestamp::Timestamp;
 use crate::state::record::WorkerRecord;
+use crate::timestamp::Timestamp;
 
 /// Encodes a repair reply.
 #[must_use]
 pub fn encode_reply(reply: &Reply) -> Vec<u8> {
-    let segments = reply.holders.iter().map(|holder| holder.segments.len()).sum::<usize>();
+    let segments = reply
+        .holders
+        .iter()
+        .map(|holder| holder.segments.len())
+        .sum::<usize>();
     let mut blob = BlobWriter::with_capacity(64 + 38 * segments);
     blob.timestamp(reply.tombstone_watermark);
     blob.rows.u32(reply.answered);
@@ -59,7 +63,10 @@ pub fn encode_reply(reply: &Reply) -> Vec<u8> {
 /// [`DecodeError`] if the bytes are not one reply.
 pub fn decode_reply(bytes: &[u8]) -> Result<Reply, DecodeError> {
     let mut blob = BlobReader::new(bytes)?;
-    let mut reply = Reply { tombstone_watermark: blob.timestamp()?, ..Reply::default() };
+    let mut reply = Reply {
+        tombstone_watermark: blob.timestamp()?,
+        ..Reply::default()
+    };
     (reply.answered, reply.answered_to) = (blob.rows.u32()?, blob.optional_timestamp()?);
     reply.next = read_cursor(&mut blob)?;
     for _ in 0..blob.rows.count(16)? {
@@ -78,7 +85,12 @@ pub fn decode_reply(bytes: &[u8]) -> Result<Reply, DecodeError> {
 fn read_worker(blob: &mut BlobReader<'_>) -> Decoded<(WorkerId, WorkerRecord)> {
     let (worker, incarnation) = (blob.worker()?, blob.incarnation()?);
     let (capacity_tokens, meta) = read_details(&mut blob.rows)?;
-    let record = WorkerRecord { incarnation, capacity_tokens, meta, removed_at: blob.optional_timestamp()? };
+    let record = WorkerRecord {
+        incarnation,
+        capacity_tokens,
+        meta,
+        removed_at: blob.optional_timestamp()?,
+    };
     Ok((worker, record))
 }
 
@@ -90,7 +102,13 @@ fn read_holder(blob: &mut BlobReader<'_>) -> Decoded<HolderSlice> {
     for _ in 0..count {
         segments.push((blob.timestamp()?, blob.rows.placed_tip()?));
     }
-    Ok(HolderSlice { worker, keyspace, incarnation, watermark, segments })
+    Ok(HolderSlice {
+        worker,
+        keyspace,
+        incarnation,
+        watermark,
+        segments,
+    })
 }
 
 fn read_outline(blob: &mut BlobReader<'_>) -> Decoded<Outline> {
@@ -106,5 +124,11 @@ fn read_outline(blob: &mut BlobReader<'_>) -> Decoded<Outline> {
         }
         buckets.push((end, blob.rows.u64()?));
     }
-    Ok(Outline { worker, holder, fingerprint, segments, buckets })
+    Ok(Outline {
+        worker,
+        holder,
+        fingerprint,
+        segments,
+        buckets,
+    })
 }

@@ -41,7 +41,11 @@ pub fn encode_request(request: &Request) -> Vec<u8> {
 pub fn decode_request(bytes: &[u8]) -> Result<Request, DecodeError> {
     let mut blob = BlobReader::new(bytes)?;
     let (salt, cursor) = (blob.rows.u64()?, read_cursor(&mut blob)?);
-    let until = if blob.rows.flag()? { Some(blob.worker()?) } else { None };
+    let until = if blob.rows.flag()? {
+        Some(blob.worker()?)
+    } else {
+        None
+    };
     let count = blob.rows.count(12)?;
     let mut workers = Vec::with_capacity(count);
     for _ in 0..count {
@@ -52,7 +56,12 @@ pub fn decode_request(bytes: &[u8]) -> Result<Request, DecodeError> {
         questions.push(read_question(&mut blob)?);
     }
     blob.rows.end()?;
-    Ok(Request { salt, questions, cursor, window: Window { workers, until } })
+    Ok(Request {
+        salt,
+        questions,
+        cursor,
+        window: Window { workers, until },
+    })
 }
 
 pub(super) fn write_cursor(blob: &mut BlobWriter, cursor: Option<&Cursor>) {
@@ -63,7 +72,12 @@ pub(super) fn write_cursor(blob: &mut BlobWriter, cursor: Option<&Cursor>) {
             blob.rows.u8(2);
             blob.worker(worker);
         }
-        Some(Cursor::Holder { worker, keyspace, lane, after }) => {
+        Some(Cursor::Holder {
+            worker,
+            keyspace,
+            lane,
+            after,
+        }) => {
             blob.rows.u8(3);
             blob.worker(worker);
             blob.keyspace(keyspace);
@@ -81,7 +95,12 @@ pub(super) fn read_cursor(blob: &mut BlobReader<'_>) -> Decoded<Option<Cursor>> 
         2 => Cursor::Worker(Some(blob.worker()?)),
         3 => {
             let (worker, keyspace) = (blob.worker()?, blob.keyspace()?);
-            Cursor::Holder { worker, keyspace, lane: LaneId(blob.rows.u8()?), after: blob.optional_timestamp()? }
+            Cursor::Holder {
+                worker,
+                keyspace,
+                lane: LaneId(blob.rows.u8()?),
+                after: blob.optional_timestamp()?,
+            }
         }
         _ => return Err(at),
     }))
@@ -95,7 +114,11 @@ fn write_question(blob: &mut BlobWriter, question: &Question) {
     blob.optional_timestamp(question.after);
     blob.rows.count(question.buckets.len());
     for (end, held) in &question.buckets {
-        let list = if matches!(held, Held::List(_)) { IS_LIST } else { 0 };
+        let list = if matches!(held, Held::List(_)) {
+            IS_LIST
+        } else {
+            0
+        };
         blob.rows.u8(list | if end.is_none() { IS_OPEN } else { 0 });
         if let Some(end) = end {
             blob.timestamp(*end);
@@ -104,7 +127,8 @@ fn write_question(blob: &mut BlobWriter, question: &Question) {
             Held::Sum(sum) => blob.rows.u64(*sum),
             Held::List(list) => {
                 blob.rows.count(list.len());
-                list.iter().for_each(|short| blob.rows.bytes.extend_from_slice(&short.to_le_bytes()[..5]));
+                list.iter()
+                    .for_each(|short| blob.rows.bytes.extend_from_slice(&short.to_le_bytes()[..5]));
             }
         }
     }
@@ -112,21 +136,36 @@ fn write_question(blob: &mut BlobWriter, question: &Question) {
 
 fn read_question(blob: &mut BlobReader<'_>) -> Decoded<Question> {
     let (worker, holder) = (blob.rows.u32()?, blob.rows.u64()?);
-    let (incarnation, watermark, after) = (blob.rows.u32()?, blob.rows.u64()?, blob.optional_timestamp()?);
+    let (incarnation, watermark, after) = (
+        blob.rows.u32()?,
+        blob.rows.u64()?,
+        blob.optional_timestamp()?,
+    );
     let mut buckets: Vec<(Option<Timestamp>, Held)> = Vec::new();
     let mut before = after;
     for left in (0..blob.rows.count(5)?).rev() {
         let at = blob.rows.error();
         let (end, held) = read_bucket(blob)?;
         // The ends of buckets rise. Only the last bucket can be open.
-        let is_valid = if end.is_none() { left == 0 } else { end > before };
+        let is_valid = if end.is_none() {
+            left == 0
+        } else {
+            end > before
+        };
         if !is_valid {
             return Err(at);
         }
         before = end;
         buckets.push((end, held));
     }
-    Ok(Question { worker, holder, incarnation, watermark, after, buckets })
+    Ok(Question {
+        worker,
+        holder,
+        incarnation,
+        watermark,
+        after,
+        buckets,
+    })
 }
 
 fn read_bucket(blob: &mut BlobReader<'_>) -> Decoded<(Option<Timestamp>, Held)> {
@@ -135,7 +174,11 @@ fn read_bucket(blob: &mut BlobReader<'_>) -> Decoded<(Option<Timestamp>, Held)> 
     if flags > IS_LIST | IS_OPEN {
         return Err(at);
     }
-    let end = if flags & IS_OPEN == 0 { Some(blob.timestamp()?) } else { None };
+    let end = if flags & IS_OPEN == 0 {
+        Some(blob.timestamp()?)
+    } else {
+        None
+    };
     if flags & IS_LIST == 0 {
         return Ok((end, Held::Sum(blob.rows.u64()?)));
     }
@@ -157,14 +200,33 @@ mod tests {
 
     #[test]
     fn buckets_out_of_order_are_rejected() {
-        let at = |ms| Some(Timestamp { hlc: Hlc::new(ms, 0), replica_id: ReplicaId(1) });
+        let at = |ms| {
+            Some(Timestamp {
+                hlc: Hlc::new(ms, 0),
+                replica_id: ReplicaId(1),
+            })
+        };
         let is_valid = |after, ends: &[Option<Timestamp>]| {
             let buckets = ends.iter().map(|end| (*end, Held::Sum(5))).collect();
-            let question = Question { worker: 1, holder: 2, incarnation: 3, watermark: 4, after, buckets };
-            decode_request(&encode_request(&Request { questions: vec![question], ..Request::default() })).is_ok()
+            let question = Question {
+                worker: 1,
+                holder: 2,
+                incarnation: 3,
+                watermark: 4,
+                after,
+                buckets,
+            };
+            decode_request(&encode_request(&Request {
+                questions: vec![question],
+                ..Request::default()
+            }))
+            .is_ok()
         };
         assert!(is_valid(at(1), &[at(2), at(3), None]));
-        assert!(!is_valid(at(1), &[None, at(2)]), "an open bucket before another one");
+        assert!(
+            !is_valid(at(1), &[None, at(2)]),
+            "an open bucket before another one"
+        );
         assert!(!is_valid(at(1), &[at(1), None]), "an empty bucket");
         assert!(!is_valid(None, &[at(3), at(2)]), "descending ends");
     }

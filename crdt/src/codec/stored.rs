@@ -8,7 +8,9 @@ use super::names::{ReadNames, WriteNames};
 use crate::hash::BlockHash;
 use crate::id::WorkerId;
 use crate::lane::LaneId;
-use crate::limits::{CHAIN_BLOCKS_MAX, HASHES_PER_OP_MAX, KEYSPACES_PER_WORKER_MAX, STORED_BLOCKS_MAX};
+use crate::limits::{
+    CHAIN_BLOCKS_MAX, HASHES_PER_OP_MAX, KEYSPACES_PER_WORKER_MAX, STORED_BLOCKS_MAX,
+};
 use crate::state::address::Address;
 use crate::state::stored::{Added, Generation, Removed, StoredKey, StoredLane, StoredOp};
 
@@ -28,7 +30,11 @@ const LANE_BYTES: usize = 25;
 pub fn encode_stored(op: &StoredOp) -> Vec<u8> {
     // Logs retain the allocation, so it must not grow by doubling.
     let head = HEAD_BYTES + op.worker.name().len() + op.key.incarnation.boot_id.as_str().len();
-    let lanes: usize = op.lanes.iter().map(|lane| LANE_BYTES + lane.keyspace.model.as_str().len()).sum();
+    let lanes: usize = op
+        .lanes
+        .iter()
+        .map(|lane| LANE_BYTES + lane.keyspace.model.as_str().len())
+        .sum();
     let mut rows = Writer::with_capacity(head + lanes + 8 * op.hashes());
     let flags = u8::from(op.begins) | u8::from(op.is_last) << 1 | u8::from(op.is_complete) << 2;
     write_head(&mut rows, &op.worker, &op.key, flags);
@@ -59,7 +65,11 @@ pub fn encode_stored(op: &StoredOp) -> Vec<u8> {
 pub fn decode_stored(bytes: &[u8]) -> Result<StoredOp, DecodeError> {
     let op = read(bytes)?;
     let is_valid = op.hashes() <= HASHES_PER_OP_MAX && (op.key.part == 0 || !op.begins);
-    if is_valid { Ok(op) } else { Err(DecodeError { offset: 0 }) }
+    if is_valid {
+        Ok(op)
+    } else {
+        Err(DecodeError { offset: 0 })
+    }
 }
 
 /// Decodes the whole state of a feed.
@@ -68,8 +78,14 @@ pub fn decode_stored(bytes: &[u8]) -> Result<StoredOp, DecodeError> {
 /// [`DecodeError`] if the bytes do not parse or exceed a bound.
 pub fn decode_feed(bytes: &[u8]) -> Result<StoredOp, DecodeError> {
     let op = read(bytes)?;
-    let is_valid = op.begins && op.lanes.len() <= KEYSPACES_PER_WORKER_MAX && op.blocks() <= 2 * STORED_BLOCKS_MAX;
-    if is_valid { Ok(op) } else { Err(DecodeError { offset: 0 }) }
+    let is_valid = op.begins
+        && op.lanes.len() <= KEYSPACES_PER_WORKER_MAX
+        && op.blocks() <= 2 * STORED_BLOCKS_MAX;
+    if is_valid {
+        Ok(op)
+    } else {
+        Err(DecodeError { offset: 0 })
+    }
 }
 
 fn write_head(rows: &mut Writer, worker: &WorkerId, key: &StoredKey, flags: u8) {
@@ -85,9 +101,17 @@ fn write_head(rows: &mut Writer, worker: &WorkerId, key: &StoredKey, flags: u8) 
 fn read(bytes: &[u8]) -> Decoded<StoredOp> {
     let rows = &mut Reader::new(bytes);
     let (worker, incarnation) = (rows.worker()?, rows.incarnation()?);
-    let generation = Generation { counter: rows.u32()?, replica_id: rows.u128()? };
+    let generation = Generation {
+        counter: rows.u32()?,
+        replica_id: rows.u128()?,
+    };
     let (position, part) = (rows.u64()?, rows.u32()?);
-    let key = StoredKey { incarnation, generation, position, part };
+    let key = StoredKey {
+        incarnation,
+        generation,
+        position,
+        part,
+    };
     let at = rows.error();
     let (flags, count) = (rows.u8()?, rows.count(LANE_BYTES)?);
     if flags & !(BEGINS | IS_LAST | IS_COMPLETE) != 0 || count > 2 * KEYSPACES_PER_WORKER_MAX {
@@ -96,12 +120,24 @@ fn read(bytes: &[u8]) -> Decoded<StoredOp> {
     let mut lanes: Vec<StoredLane> = Vec::with_capacity(count);
     for _ in 0..count {
         let (keyspace, lane) = (rows.keyspace()?, LaneId(rows.u8()?));
-        if lanes.iter().any(|other| other.lane == lane && other.keyspace == keyspace) {
+        if lanes
+            .iter()
+            .any(|other| other.lane == lane && other.keyspace == keyspace)
+        {
             return Err(rows.error());
         }
-        let added = (0..rows.count(ADDED_BYTES_MIN)?).map(|_| read_added(rows)).collect::<Decoded<_>>()?;
-        let removed = (0..rows.count(REMOVED_BYTES)?).map(|_| read_removed(rows)).collect::<Decoded<_>>()?;
-        lanes.push(StoredLane { keyspace, lane, added, removed });
+        let added = (0..rows.count(ADDED_BYTES_MIN)?)
+            .map(|_| read_added(rows))
+            .collect::<Decoded<_>>()?;
+        let removed = (0..rows.count(REMOVED_BYTES)?)
+            .map(|_| read_removed(rows))
+            .collect::<Decoded<_>>()?;
+        lanes.push(StoredLane {
+            keyspace,
+            lane,
+            added,
+            removed,
+        });
     }
     let at = rows.error();
     rows.end()?;
@@ -110,7 +146,14 @@ fn read(bytes: &[u8]) -> Decoded<StoredOp> {
         return Err(at);
     }
     let (is_last, is_complete) = (flags & IS_LAST != 0, flags & IS_COMPLETE != 0);
-    Ok(StoredOp { worker, key, begins, is_last, is_complete, lanes })
+    Ok(StoredOp {
+        worker,
+        key,
+        begins,
+        is_last,
+        is_complete,
+        lanes,
+    })
 }
 
 fn write_address(rows: &mut Writer, address: Address) {
@@ -120,17 +163,39 @@ fn write_address(rows: &mut Writer, address: Address) {
 }
 
 fn read_address(rows: &mut Reader<'_>) -> Decoded<Address> {
-    Ok(Address { depth: rows.u32()?, hash: BlockHash(rows.u64()?), anchor: rows.u32()? })
+    Ok(Address {
+        depth: rows.u32()?,
+        hash: BlockHash(rows.u64()?),
+        anchor: rows.u32()?,
+    })
 }
 
 fn read_added(rows: &mut Reader<'_>) -> Decoded<Added> {
-    let (at, after, skipped, count) = (rows.error(), read_address(rows)?, rows.u32()?, rows.count(8)?);
-    let is_valid = (skipped as usize) < count && after.depth as usize + count <= CHAIN_BLOCKS_MAX as usize;
-    if is_valid { Ok(Added { after, hashes: rows.hashes(count)?, skipped }) } else { Err(at) }
+    let (at, after, skipped, count) = (
+        rows.error(),
+        read_address(rows)?,
+        rows.u32()?,
+        rows.count(8)?,
+    );
+    let is_valid =
+        (skipped as usize) < count && after.depth as usize + count <= CHAIN_BLOCKS_MAX as usize;
+    if is_valid {
+        Ok(Added {
+            after,
+            hashes: rows.hashes(count)?,
+            skipped,
+        })
+    } else {
+        Err(at)
+    }
 }
 
 fn read_removed(rows: &mut Reader<'_>) -> Decoded<Removed> {
     let (at, last, blocks) = (rows.error(), read_address(rows)?, rows.u32()?);
     let is_valid = (1..=last.depth).contains(&blocks) && last.depth <= CHAIN_BLOCKS_MAX;
-    if is_valid { Ok(Removed { last, blocks }) } else { Err(at) }
+    if is_valid {
+        Ok(Removed { last, blocks })
+    } else {
+        Err(at)
+    }
 }

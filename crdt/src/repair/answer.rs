@@ -14,7 +14,6 @@ use super::outline::outline;
 use super::reply::{HolderSlice, Reply};
 use super::request::{Cursor, Request, Window};
 use crate::id::WorkerId;
-use crate::timestamp::{Watermark, Timestamp};
 use crate::state::address::{BlockRef, RunId};
 use crate::state::chain::ChainChunk;
 use crate::state::lanes::LaneKey;
@@ -24,6 +23,7 @@ use crate::state::record::WorkerRecord;
 use crate::state::replica::Replica;
 use crate::state::worker::Worker;
 use crate::table::Table;
+use crate::timestamp::{Timestamp, Watermark};
 
 /// Sizes of replies.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -63,11 +63,17 @@ struct ReceiverWorkers<'a> {
 
 impl<'a> ReceiverWorkers<'a> {
     fn new(window: &'a Window) -> Self {
-        Self { until: window.until.as_ref(), workers: window.workers.iter().copied().collect() }
+        Self {
+            until: window.until.as_ref(),
+            workers: window.workers.iter().copied().collect(),
+        }
     }
 
     fn has_record(&self, worker: u32) -> bool {
-        self.workers.range((worker, 0)..=(worker, u64::MAX)).next().is_some()
+        self.workers
+            .range((worker, 0)..=(worker, u64::MAX))
+            .next()
+            .is_some()
     }
 }
 
@@ -108,11 +114,21 @@ impl Draft<'_> {
     /// Walks over workers from the cursor until the budget is spent.
     fn walk(&mut self, cursor: &Cursor) -> ControlFlow<()> {
         self.pause(|| cursor.clone())?;
-        if let Cursor::Holder { worker, keyspace, lane, after } = cursor {
+        if let Cursor::Holder {
+            worker,
+            keyspace,
+            lane,
+            after,
+        } = cursor
+        {
             if let Some(stored) = self.replica.worker(worker) {
                 // If the incarnation has changed since the last reply, the segments sent before are obsolete.
                 self.record(worker, &stored.record);
-                self.holders(worker, stored, Some((&(Arc::clone(keyspace), *lane), *after)))?;
+                self.holders(
+                    worker,
+                    stored,
+                    Some((&(Arc::clone(keyspace), *lane), *after)),
+                )?;
             }
             self.pause(|| Cursor::Worker(Some(worker.clone())))?;
         }
@@ -127,7 +143,11 @@ impl Draft<'_> {
                 return ControlFlow::Break(());
             }
             let hash = worker_hash(id);
-            if self.theirs.workers.contains(&(hash, worker_fingerprint(worker, self.salt))) {
+            if self
+                .theirs
+                .workers
+                .contains(&(hash, worker_fingerprint(worker, self.salt)))
+            {
                 continue;
             }
             self.record(id, &worker.record);
@@ -144,8 +164,15 @@ impl Draft<'_> {
 
     /// Adds a worker record.
     pub(super) fn record(&mut self, id: &WorkerId, record: &WorkerRecord) {
-        let labels = record.meta.iter().flat_map(|meta| &meta.labels).map(|label| 4 + label.len()).sum::<usize>();
-        self.spend(WORKER_BYTES + id.name().len() + record.incarnation.boot_id.as_str().len() + labels);
+        let labels = record
+            .meta
+            .iter()
+            .flat_map(|meta| &meta.labels)
+            .map(|label| 4 + label.len())
+            .sum::<usize>();
+        self.spend(
+            WORKER_BYTES + id.name().len() + record.incarnation.boot_id.as_str().len() + labels,
+        );
         self.reply.workers.push((id.clone(), record.clone()));
     }
 
@@ -159,15 +186,30 @@ impl Draft<'_> {
                 }
                 continue;
             }
-            let buckets = if self.is_full() { 1 } else { self.sizes.buckets };
-            let outline = outline(id, &worker.record, holder, self.salt, (self.sizes.bucket_segments, buckets));
+            let buckets = if self.is_full() {
+                1
+            } else {
+                self.sizes.buckets
+            };
+            let outline = outline(
+                id,
+                &worker.record,
+                holder,
+                self.salt,
+                (self.sizes.bucket_segments, buckets),
+            );
             self.spend(OUTLINE_BYTES + BUCKET_BYTES * outline.buckets.len());
             self.reply.outlines.push(outline);
         }
     }
 
     /// Adds the holders of a worker, from a position inside one of them.
-    fn holders(&mut self, id: &WorkerId, worker: &Worker, from: Option<(&LaneKey, Option<Timestamp>)>) -> ControlFlow<()> {
+    fn holders(
+        &mut self,
+        id: &WorkerId,
+        worker: &Worker,
+        from: Option<(&LaneKey, Option<Timestamp>)>,
+    ) -> ControlFlow<()> {
         for (key, holder) in worker.holders.iter() {
             let after = match from {
                 Some((first, _)) if key < first => continue,
@@ -175,10 +217,22 @@ impl Draft<'_> {
                 Some(_) | None => None,
             };
             let nth = self.holder_slice(id, &worker.record, key, &holder.placed);
-            let sent = self.segments(nth, holder.placed.segments(after).map(|segment| segment.timestamp), &holder.placed);
+            let sent = self.segments(
+                nth,
+                holder
+                    .placed
+                    .segments(after)
+                    .map(|segment| segment.timestamp),
+                &holder.placed,
+            );
             if let ControlFlow::Break(last) = sent {
                 let (worker, keyspace) = (id.clone(), Arc::clone(&key.0));
-                self.reply.next = Some(Cursor::Holder { worker, keyspace, lane: key.1, after: last.or(after) });
+                self.reply.next = Some(Cursor::Holder {
+                    worker,
+                    keyspace,
+                    lane: key.1,
+                    after: last.or(after),
+                });
                 return ControlFlow::Break(());
             }
         }
@@ -218,11 +272,16 @@ impl Draft<'_> {
             if last == Some(timestamp) {
                 continue;
             }
-            if !placed.segments_of(timestamp).all(|segment| self.content(segment.end)) {
+            if !placed
+                .segments_of(timestamp)
+                .all(|segment| self.content(segment.end))
+            {
                 return ControlFlow::Break(last);
             }
             for segment in placed.segments_of(timestamp) {
-                self.reply.holders[nth].segments.push((timestamp, segment.tip));
+                self.reply.holders[nth]
+                    .segments
+                    .push((timestamp, segment.tip));
                 self.spend(SEGMENT_BYTES);
             }
             (last, self.has_progress) = (Some(timestamp), true);
@@ -236,9 +295,17 @@ impl Draft<'_> {
     /// Adds the missing content of a chain. Returns whether the receiver can resolve it then; if not, the budget is spent.
     fn content(&mut self, end: BlockRef) -> bool {
         let chains = self.replica.chains();
-        let known = |run| self.sent.get(&run).copied().unwrap_or_else(|| (self.known)(run));
+        let known = |run| {
+            self.sent
+                .get(&run)
+                .copied()
+                .unwrap_or_else(|| (self.known)(run))
+        };
         let missing = chains.missing(end, &known, self.left);
-        let exceeds = missing.chunks.first().is_some_and(|(_, chunk)| chunk.bytes() > self.left);
+        let exceeds = missing
+            .chunks
+            .first()
+            .is_some_and(|(_, chunk)| chunk.bytes() > self.left);
         if exceeds && self.has_progress {
             self.left = 0;
             return false;
@@ -262,15 +329,31 @@ impl Request {
     /// receiver describes further workers.
     fn rest(&self, reply: &Reply) -> Option<Self> {
         let until = self.window.until.as_ref();
-        let ends = |next: &Cursor| until.is_some_and(|until| *next == Cursor::Worker(Some(until.clone())));
-        let cursor = self.cursor.as_ref().and(reply.next.clone()).filter(|next| !ends(next));
-        let mut questions = self.questions.get(reply.answered as usize..).unwrap_or_default().to_vec();
+        let ends =
+            |next: &Cursor| until.is_some_and(|until| *next == Cursor::Worker(Some(until.clone())));
+        let cursor = self
+            .cursor
+            .as_ref()
+            .and(reply.next.clone())
+            .filter(|next| !ends(next));
+        let mut questions = self
+            .questions
+            .get(reply.answered as usize..)
+            .unwrap_or_default()
+            .to_vec();
         if let (Some(after), Some(first)) = (reply.answered_to, questions.first_mut()) {
             first.after = Some(after);
-            first.buckets.retain(|(end, _)| end.is_none_or(|end| end > after));
+            first
+                .buckets
+                .retain(|(end, _)| end.is_none_or(|end| end > after));
         }
         let is_complete = questions.is_empty() && cursor.is_none();
-        (!is_complete).then(|| Self { salt: self.salt, questions, cursor, window: self.window.clone() })
+        (!is_complete).then(|| Self {
+            salt: self.salt,
+            questions,
+            cursor,
+            window: self.window.clone(),
+        })
     }
 }
 
@@ -279,11 +362,19 @@ impl Replica {
     /// of this replica; it must include the chunks of earlier answers of the session. A reply exceeds the budget by one row
     /// and its names at most, or by one chunk if it contains nothing else.
     #[must_use]
-    pub fn reply(&self, request: &Request, sizes: ReplySizes, known: &dyn Fn(RunId) -> u32) -> Answer {
+    pub fn reply(
+        &self,
+        request: &Request,
+        sizes: ReplySizes,
+        known: &dyn Fn(RunId) -> u32,
+    ) -> Answer {
         let mut draft = Draft {
             replica: self,
             salt: request.salt,
-            reply: Reply { tombstone_watermark: self.tombstone_watermark(), ..Reply::default() },
+            reply: Reply {
+                tombstone_watermark: self.tombstone_watermark(),
+                ..Reply::default()
+            },
             sizes,
             known,
             theirs: ReceiverWorkers::new(&request.window),
@@ -298,6 +389,10 @@ impl Replica {
             let _ended = draft.walk(cursor);
         }
         let rest = request.rest(&draft.reply);
-        Answer { reply: draft.reply, chunks: draft.chunks, rest }
+        Answer {
+            reply: draft.reply,
+            chunks: draft.chunks,
+            rest,
+        }
     }
 }

@@ -6,14 +6,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::ControlFlow;
 
 use super::answer::Draft;
-use super::fingerprint::{watermark_hash, incarnation_hash, seed, segment_fingerprint, short};
+use super::fingerprint::{incarnation_hash, seed, segment_fingerprint, short, watermark_hash};
 use super::request::{Held, Question};
 use crate::id::WorkerId;
-use crate::timestamp::{Watermark, Timestamp};
 use crate::state::lanes::LaneKey;
 use crate::state::names::worker_hash;
 use crate::state::replica::Replica;
 use crate::state::worker::{Holder, Worker};
+use crate::timestamp::{Timestamp, Watermark};
 
 /// Encoded size of the answer to a question if nothing differs.
 const ANSWER_BYTES: usize = 4;
@@ -30,7 +30,17 @@ pub(super) struct HolderRef<'a> {
 /// Returns all holders by the hashes of their names.
 pub(super) fn holders_by_hash(replica: &Replica) -> BTreeMap<u64, HolderRef<'_>> {
     let holders = replica.entries(None).flat_map(|(id, worker)| {
-        worker.holders.iter().map(move |(key, holder)| (holder.hash, HolderRef { id, worker, key, holder }))
+        worker.holders.iter().map(move |(key, holder)| {
+            (
+                holder.hash,
+                HolderRef {
+                    id,
+                    worker,
+                    key,
+                    holder,
+                },
+            )
+        })
     });
     holders.collect()
 }
@@ -64,19 +74,28 @@ impl Draft<'_> {
     /// Sends the record of a worker if the holder no longer exists: the worker has another incarnation.
     fn records_of(&mut self, hash: u32) {
         let replica = self.replica;
-        for (id, worker) in replica.entries(None).filter(|(id, _)| worker_hash(id) == hash) {
+        for (id, worker) in replica
+            .entries(None)
+            .filter(|(id, _)| worker_hash(id) == hash)
+        {
             self.record(id, &worker.record);
         }
     }
 
     /// Sends the missing part of a holder. `Break`: the budget was spent after this timestamp.
-    fn compare(&mut self, own: &HolderRef<'_>, question: &Question) -> ControlFlow<Option<Timestamp>> {
+    fn compare(
+        &mut self,
+        own: &HolderRef<'_>,
+        question: &Question,
+    ) -> ControlFlow<Option<Timestamp>> {
         let (record, placed) = (&own.worker.record, &own.holder.placed);
         if incarnation_hash(&record.incarnation) != question.incarnation {
             self.record(own.id, record);
         }
         let mut slice = None;
-        if placed.watermark() > Watermark::LOWEST && watermark_hash(placed.watermark()) != question.watermark {
+        if placed.watermark() > Watermark::LOWEST
+            && watermark_hash(placed.watermark()) != question.watermark
+        {
             slice = Some(self.holder_slice(own.id, record, own.key, placed));
         }
         let seed = seed(&record.incarnation, self.salt);
@@ -84,12 +103,16 @@ impl Draft<'_> {
         let mut settled = None;
         for (end, held) in &question.buckets {
             let mut bucket: Vec<(Timestamp, u64)> = Vec::new();
-            while let Some(segment) = segments.next_if(|segment| end.is_none_or(|end| segment.timestamp <= end)) {
+            while let Some(segment) =
+                segments.next_if(|segment| end.is_none_or(|end| segment.timestamp <= end))
+            {
                 bucket.push((segment.timestamp, segment_fingerprint(seed, &segment)));
             }
             match held {
                 Held::Sum(theirs) => {
-                    let ours = bucket.iter().fold(0u64, |sum, (_, fingerprint)| sum.wrapping_add(*fingerprint));
+                    let ours = bucket
+                        .iter()
+                        .fold(0u64, |sum, (_, fingerprint)| sum.wrapping_add(*fingerprint));
                     if ours == *theirs {
                         bucket.clear();
                     }
@@ -100,7 +123,8 @@ impl Draft<'_> {
                 }
             }
             if !bucket.is_empty() {
-                let nth = *slice.get_or_insert_with(|| self.holder_slice(own.id, record, own.key, placed));
+                let nth = *slice
+                    .get_or_insert_with(|| self.holder_slice(own.id, record, own.key, placed));
                 let timestamps = bucket.into_iter().map(|(timestamp, _)| timestamp);
                 if let ControlFlow::Break(last) = self.segments(nth, timestamps, placed) {
                     return ControlFlow::Break(last.or(settled));

@@ -10,9 +10,9 @@
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
 use crate::id::Incarnation;
-use crate::timestamp::Watermark;
 use crate::state::placed::{Placed, Segment};
 use crate::state::worker::Worker;
+use crate::timestamp::Watermark;
 
 /// Bits of a segment's fingerprint by which a receiver lists its segments.
 const SHORT_BITS: u64 = (1 << 40) - 1;

@@ -4,16 +4,25 @@
 
 use super::reply::Reply;
 use crate::lattice::Merged;
-use crate::timestamp::Watermark;
 use crate::state::replica::{ApplyError, Replica};
+use crate::timestamp::Watermark;
 
 /// Joins the state in a reply. Returns the number of segments that changed the replica.
 ///
 /// # Errors
 /// [`ApplyError::Unresolved`]: a chain is not stored. Nothing was merged.
 pub(super) fn merge(replica: &mut Replica, reply: &Reply) -> Result<u32, ApplyError> {
-    let tips = reply.holders.iter().flat_map(|holder| &holder.segments).map(|(_, tip)| *tip);
-    let resolve = |tip| replica.chains().resolve(tip).ok_or(ApplyError::Unresolved(tip));
+    let tips = reply
+        .holders
+        .iter()
+        .flat_map(|holder| &holder.segments)
+        .map(|(_, tip)| *tip);
+    let resolve = |tip| {
+        replica
+            .chains()
+            .resolve(tip)
+            .ok_or(ApplyError::Unresolved(tip))
+    };
     let ends = tips.map(resolve).collect::<Result<Vec<_>, _>>()?;
     let _ = replica.raise_tombstone_watermark(reply.tombstone_watermark);
     for (worker, record) in &reply.workers {
@@ -21,7 +30,8 @@ pub(super) fn merge(replica: &mut Replica, reply: &Reply) -> Result<u32, ApplyEr
     }
     let (mut next, mut new) = (ends.iter(), 0);
     for holder in &reply.holders {
-        let (worker, keyspace, incarnation) = (&holder.worker, &holder.keyspace, &holder.incarnation);
+        let (worker, keyspace, incarnation) =
+            (&holder.worker, &holder.keyspace, &holder.incarnation);
         if holder.watermark > Watermark::LOWEST {
             let _ = replica.raise_watermark(worker, keyspace, incarnation, holder.watermark);
         }

@@ -4,14 +4,15 @@
 
 use super::compare::{HolderRef, holders_by_hash};
 use super::fingerprint::{
-    watermark_hash, holder_fingerprint, incarnation_hash, seed, segment_fingerprint, short, worker_fingerprint,
+    holder_fingerprint, incarnation_hash, seed, segment_fingerprint, short, watermark_hash,
+    worker_fingerprint,
 };
 use super::reply::Outline;
 use super::request::{Held, Question, Window};
 use crate::id::WorkerId;
-use crate::timestamp::Timestamp;
 use crate::state::names::worker_hash;
 use crate::state::replica::Replica;
+use crate::timestamp::Timestamp;
 
 /// A donor's holder that differs from the own one.
 #[derive(Clone, Debug)]
@@ -53,7 +54,12 @@ const SEGMENT_BYTES: usize = 38;
 const COMBINED_MAX: usize = 4;
 
 /// Returns the description of at most `workers_max` workers after `after`.
-pub(super) fn window(replica: &Replica, after: Option<&WorkerId>, workers_max: usize, salt: u64) -> Window {
+pub(super) fn window(
+    replica: &Replica,
+    after: Option<&WorkerId>,
+    workers_max: usize,
+    salt: u64,
+) -> Window {
     let mut window = Window::default();
     let mut last: Option<&WorkerId> = None;
     for (id, worker) in replica.entries(after) {
@@ -61,7 +67,9 @@ pub(super) fn window(replica: &Replica, after: Option<&WorkerId>, workers_max: u
             window.until = last.cloned();
             break;
         }
-        window.workers.push((worker_hash(id), worker_fingerprint(worker, salt)));
+        window
+            .workers
+            .push((worker_hash(id), worker_fingerprint(worker, salt)));
         last = Some(id);
     }
     window
@@ -79,7 +87,14 @@ pub(super) fn differing(replica: &Replica, outlines: Vec<Outline>, salt: u64) ->
             outline.fingerprint != holder_fingerprint(seed, &own.holder.placed)
         })
     };
-    outlines.into_iter().filter(differs).map(|outline| Comparison { outline, after: None }).collect()
+    outlines
+        .into_iter()
+        .filter(differs)
+        .map(|outline| Comparison {
+            outline,
+            after: None,
+        })
+        .collect()
 }
 
 /// Returns questions about the first of the holders, as many as the budget allows, at least one about one bucket or
@@ -93,7 +108,12 @@ pub(super) fn questions<'a>(
     let holders = holders_by_hash(replica);
     let mut questions = Vec::new();
     for comparison in comparisons {
-        questions.push(question(holders.get(&comparison.outline.holder), comparison, &mut budget, salt));
+        questions.push(question(
+            holders.get(&comparison.outline.holder),
+            comparison,
+            &mut budget,
+            salt,
+        ));
         if budget.is_spent() {
             break;
         }
@@ -101,7 +121,12 @@ pub(super) fn questions<'a>(
     questions
 }
 
-fn question(own: Option<&HolderRef<'_>>, comparison: &Comparison, budget: &mut Budget, salt: u64) -> Question {
+fn question(
+    own: Option<&HolderRef<'_>>,
+    comparison: &Comparison,
+    budget: &mut Budget,
+    salt: u64,
+) -> Question {
     let outline = &comparison.outline;
     let usual = SEGMENT_BYTES * (outline.segments as usize).div_ceil(outline.buckets.len().max(1));
     budget.spend(QUESTION_BYTES, HOLDER_BYTES);
@@ -120,18 +145,30 @@ fn question(own: Option<&HolderRef<'_>>, comparison: &Comparison, budget: &mut B
     };
     let seed = seed(&own.worker.record.incarnation, salt);
     let mut segments = own.holder.placed.segments(comparison.after).peekable();
-    let ends = outline.buckets.iter().filter(|(end, _)| comparison.after.is_none_or(|after| *end > after));
-    let ends = ends.map(|(end, sum)| (Some(*end), *sum)).chain(std::iter::once((None, 0)));
+    let ends = outline
+        .buckets
+        .iter()
+        .filter(|(end, _)| comparison.after.is_none_or(|after| *end > after));
+    let ends = ends
+        .map(|(end, sum)| (Some(*end), *sum))
+        .chain(std::iter::once((None, 0)));
     let mut combined = 0;
     for (end, theirs) in ends {
         if budget.is_spent() && !question.buckets.is_empty() {
             break;
         }
         let mut held: Vec<(Timestamp, u64)> = Vec::new();
-        while let Some(segment) = segments.next_if(|segment| end.is_none_or(|end| segment.timestamp <= end)) {
+        while let Some(segment) =
+            segments.next_if(|segment| end.is_none_or(|end| segment.timestamp <= end))
+        {
             held.push((segment.timestamp, segment_fingerprint(seed, &segment)));
         }
-        if end.is_some() && held.iter().fold(0u64, |sum, (_, fingerprint)| sum.wrapping_add(*fingerprint)) == theirs {
+        if end.is_some()
+            && held
+                .iter()
+                .fold(0u64, |sum, (_, fingerprint)| sum.wrapping_add(*fingerprint))
+                == theirs
+        {
             combined = push_equal(&mut question.buckets, combined, end, theirs);
             budget.spend(if combined > 1 { 0 } else { BUCKET_BYTES }, 0);
             continue;
@@ -147,7 +184,12 @@ fn question(own: Option<&HolderRef<'_>>, comparison: &Comparison, budget: &mut B
 
 /// Adds a bucket that is equal on both sides, to the previous one if that is equal, too. Returns the number of buckets
 /// that are combined now.
-fn push_equal(buckets: &mut Vec<(Option<Timestamp>, Held)>, combined: usize, end: Option<Timestamp>, theirs: u64) -> usize {
+fn push_equal(
+    buckets: &mut Vec<(Option<Timestamp>, Held)>,
+    combined: usize,
+    end: Option<Timestamp>,
+    theirs: u64,
+) -> usize {
     if (1..COMBINED_MAX).contains(&combined)
         && let Some((before, Held::Sum(sum))) = buckets.last_mut()
     {
@@ -177,7 +219,10 @@ fn push_list(
         fit += 1;
     }
     budget.spend(LISTED_BYTES * fit, 0);
-    let list = held[..fit].iter().map(|(_, fingerprint)| short(*fingerprint)).collect();
+    let list = held[..fit]
+        .iter()
+        .map(|(_, fingerprint)| short(*fingerprint))
+        .collect();
     if fit < held.len() {
         buckets.push((Some(held[fit - 1].0), Held::List(list)));
         budget.request_bytes = 0;

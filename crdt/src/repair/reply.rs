@@ -7,9 +7,9 @@ use std::sync::Arc;
 use super::request::Cursor;
 use crate::id::{Incarnation, WorkerId};
 use crate::keyspace::Keyspace;
-use crate::timestamp::{Watermark, Timestamp};
 use crate::state::address::Tip;
 use crate::state::record::WorkerRecord;
+use crate::timestamp::{Timestamp, Watermark};
 
 /// A part of the coverage of one holder.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -65,14 +65,26 @@ impl Reply {
     /// Returns the latest timestamp or watermark. A receiver must not merge a reply from beyond the tolerance of its clock.
     #[must_use]
     pub fn newest(&self) -> Option<Timestamp> {
-        let records = self
-            .workers
-            .iter()
-            .flat_map(|(_, record)| record.meta.as_ref().map(|meta| meta.timestamp).into_iter().chain(record.removed_at));
-        let holders = self.holders.iter().flat_map(|holder| {
-            holder.segments.iter().map(|(timestamp, _)| *timestamp).chain(std::iter::once(holder.watermark.timestamp))
+        let records = self.workers.iter().flat_map(|(_, record)| {
+            record
+                .meta
+                .as_ref()
+                .map(|meta| meta.timestamp)
+                .into_iter()
+                .chain(record.removed_at)
         });
-        records.chain(holders).chain([self.tombstone_watermark]).max().filter(|newest| *newest > Timestamp::ZERO)
+        let holders = self.holders.iter().flat_map(|holder| {
+            holder
+                .segments
+                .iter()
+                .map(|(timestamp, _)| *timestamp)
+                .chain(std::iter::once(holder.watermark.timestamp))
+        });
+        records
+            .chain(holders)
+            .chain([self.tombstone_watermark])
+            .max()
+            .filter(|newest| *newest > Timestamp::ZERO)
     }
 
     /// Returns whether the reply contains no state, only comparisons.
@@ -83,6 +95,8 @@ impl Reply {
 
     /// Removes the segments of all holders. For tests that need an incomplete donor.
     pub fn drop_coverage(&mut self) {
-        self.holders.iter_mut().for_each(|holder| holder.segments.clear());
+        self.holders
+            .iter_mut()
+            .for_each(|holder| holder.segments.clear());
     }
 }

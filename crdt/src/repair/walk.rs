@@ -11,9 +11,9 @@ use super::merge::merge;
 use super::question::{Budget, Comparison, differing, questions, window};
 use super::reply::Reply;
 use super::request::{Cursor, Request};
-use crate::timestamp::Timestamp;
 use crate::state::address::Tip;
 use crate::state::replica::{ApplyError, Replica};
+use crate::timestamp::Timestamp;
 
 /// Largest number of holders that wait for comparison. Donors describe far fewer before the next request.
 const PENDING_MAX: usize = 16_384;
@@ -88,23 +88,42 @@ impl Walk {
     /// Returns the next request. If the open request is not answered completely, returns its rest, built from the present
     /// state of the replica.
     pub fn request(&mut self, replica: &Replica) -> Request {
-        let mut request = Request { salt: self.salt, ..Request::default() };
+        let mut request = Request {
+            salt: self.salt,
+            ..Request::default()
+        };
         if !self.pending.is_empty() {
             let most = REPLIES_MAX * self.sizes.reply_bytes;
             let is_open = !self.open_ends.is_empty();
-            let reply_bytes = if is_open { self.reply_bytes / 2 } else { self.reply_bytes * 2 };
+            let reply_bytes = if is_open {
+                self.reply_bytes / 2
+            } else {
+                self.reply_bytes * 2
+            };
             self.reply_bytes = reply_bytes.clamp(1, most.max(1));
-            let budget = Budget { request_bytes: self.sizes.request_bytes, reply_bytes: self.reply_bytes };
+            let budget = Budget {
+                request_bytes: self.sizes.request_bytes,
+                reply_bytes: self.reply_bytes,
+            };
             request.questions = questions(replica, &self.pending, budget, self.salt);
         }
-        self.open_ends =
-            request.questions.iter().map(|question| question.buckets.last().and_then(|(end, _)| *end)).collect();
+        self.open_ends = request
+            .questions
+            .iter()
+            .map(|question| question.buckets.last().and_then(|(end, _)| *end))
+            .collect();
         // The walk over workers continues only if the request has room for all differences that were found.
-        let is_all = request.questions.len() == self.pending.len() && self.open_ends.iter().all(Option::is_none);
+        let is_all = request.questions.len() == self.pending.len()
+            && self.open_ends.iter().all(Option::is_none);
         request.cursor = self.cursor.clone().filter(|_| is_all);
         self.walks = request.cursor.is_some();
         if let Some(cursor) = &request.cursor {
-            request.window = window(replica, cursor.worker(), self.sizes.window_workers, self.salt);
+            request.window = window(
+                replica,
+                cursor.worker(),
+                self.sizes.window_workers,
+                self.salt,
+            );
         }
         request
     }
@@ -113,19 +132,32 @@ impl Walk {
     ///
     /// # Errors
     /// [`MergeError`]: nothing was merged.
-    pub fn merge(&mut self, replica: &mut Replica, reply: Reply) -> Result<MergedReply, MergeError> {
+    pub fn merge(
+        &mut self,
+        replica: &mut Replica,
+        reply: Reply,
+    ) -> Result<MergedReply, MergeError> {
         let answered = reply.answered as usize;
-        let is_beyond =
-            answered > self.open_ends.len() || (reply.answered_to.is_some() && answered == self.open_ends.len());
+        let is_beyond = answered > self.open_ends.len()
+            || (reply.answered_to.is_some() && answered == self.open_ends.len());
         if is_beyond || self.pending.len() + reply.outlines.len() > PENDING_MAX {
             return Err(MergeError::Mismatched);
         }
-        let new_segments = merge(replica, &reply).map_err(|ApplyError::Unresolved(tip)| MergeError::Unresolved(tip))?;
-        let segments = reply.holders.iter().map(|holder| holder.segments.len() as u32).sum();
+        let new_segments = merge(replica, &reply)
+            .map_err(|ApplyError::Unresolved(tip)| MergeError::Unresolved(tip))?;
+        let segments = reply
+            .holders
+            .iter()
+            .map(|holder| holder.segments.len() as u32)
+            .sum();
         // Only the last question can end before the end of its holder.
         let mut partial = None;
         for end in self.open_ends.drain(..answered) {
-            partial = self.pending.pop_front().filter(|_| end.is_some()).map(|rest| Comparison { after: end, ..rest });
+            partial = self
+                .pending
+                .pop_front()
+                .filter(|_| end.is_some())
+                .map(|rest| Comparison { after: end, ..rest });
         }
         if let Some(partial) = partial {
             self.pending.push_front(partial);
@@ -136,7 +168,11 @@ impl Walk {
         if self.walks {
             self.cursor = reply.next;
         }
-        self.pending.extend(differing(replica, reply.outlines, self.salt));
-        Ok(MergedReply { segments, new_segments })
+        self.pending
+            .extend(differing(replica, reply.outlines, self.salt));
+        Ok(MergedReply {
+            segments,
+            new_segments,
+        })
     }
 }

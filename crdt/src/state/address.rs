@@ -29,7 +29,10 @@ pub struct BlockRef {
 
 impl BlockRef {
     /// The position before the first block of every chain.
-    pub const ROOT: Self = Self { run: RunId::ROOT, depth: 0 };
+    pub const ROOT: Self = Self {
+        run: RunId::ROOT,
+        depth: 0,
+    };
 }
 
 /// Returns the depth of the last anchor that is not deeper than `depth`. The root is an anchor.
@@ -66,18 +69,31 @@ pub struct Address {
 
 impl Address {
     /// The position before the first block of every chain.
-    pub const ROOT: Self = Self { depth: 0, hash: BlockHash(0), anchor: 0 };
+    pub const ROOT: Self = Self {
+        depth: 0,
+        hash: BlockHash(0),
+        anchor: 0,
+    };
 
     /// Returns the address of the last of `hashes`, which follow this block.
     #[must_use]
     pub fn extend(self, hashes: &[BlockHash]) -> Self {
         let depth = self.depth + hashes.len() as u32;
-        let anchor = anchor_depth(depth).checked_sub(self.depth + 1).map(|nth| tag(hashes[nth as usize]));
-        Self { depth, hash: hashes.last().copied().unwrap_or(self.hash), anchor: anchor.unwrap_or(self.anchor) }
+        let anchor = anchor_depth(depth)
+            .checked_sub(self.depth + 1)
+            .map(|nth| tag(hashes[nth as usize]));
+        Self {
+            depth,
+            hash: hashes.last().copied().unwrap_or(self.hash),
+            anchor: anchor.unwrap_or(self.anchor),
+        }
     }
 
     pub(crate) const fn tags(self) -> Tags {
-        Tags { block: tag(self.hash), anchor: self.anchor }
+        Tags {
+            block: tag(self.hash),
+            anchor: self.anchor,
+        }
     }
 }
 
@@ -94,13 +110,21 @@ pub struct Tip {
 
 impl Tip {
     /// The empty chain.
-    pub const ROOT: Self = Self { path: PathId::ROOT, depth: 0, tags: Address::ROOT.tags() };
+    pub const ROOT: Self = Self {
+        path: PathId::ROOT,
+        depth: 0,
+        tags: Address::ROOT.tags(),
+    };
     /// Encoded size.
     pub const BYTES: usize = 28;
 
     /// Returns the tip of a chain.
     #[must_use]
     pub fn of(chain: &[BlockHash]) -> Self {
-        Self { path: PathId::ROOT.extend(chain), depth: chain.len() as u32, tags: Address::ROOT.extend(chain).tags() }
+        Self {
+            path: PathId::ROOT.extend(chain),
+            depth: chain.len() as u32,
+            tags: Address::ROOT.extend(chain).tags(),
+        }
     }
 }

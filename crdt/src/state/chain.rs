@@ -89,7 +89,10 @@ impl Chains {
             let done = if run.hash(at.depth + 1) == Some(next) {
                 run.hashes.common((at.depth - run.start()) as usize, rest)
             } else if let Some(child) = self.child(at, next) {
-                at = BlockRef { run: child, depth: self.start(child) };
+                at = BlockRef {
+                    run: child,
+                    depth: self.start(child),
+                };
                 0
             } else {
                 let mut room = if at.depth == run.end() { run.room() } else { 0 };
@@ -109,12 +112,20 @@ impl Chains {
     /// Returns the run that continues `at` with the hash `next`.
     fn child(&self, at: BlockRef, next: BlockHash) -> Option<RunId> {
         if is_active(Mutant::PathsByAlias) {
-            let alias = self.runs.iter().position(|run| run.hash(run.start() + 1) == Some(next));
+            let alias = self
+                .runs
+                .iter()
+                .position(|run| run.hash(run.start() + 1) == Some(next));
             return alias.map(|nth| RunId(nth as u32));
         }
         // The end of a conversation has no branches, which saves a cache miss in the directory.
-        self.run(at.run).children.deepest().filter(|(depth, _)| *depth >= at.depth)?;
-        self.directory.find(at.depth + 1, tag(next), |id| self.run(id).parent == at && self.run(id).hashes[0] == next)
+        self.run(at.run)
+            .children
+            .deepest()
+            .filter(|(depth, _)| *depth >= at.depth)?;
+        self.directory.find(at.depth + 1, tag(next), |id| {
+            self.run(id).parent == at && self.run(id).hashes[0] == next
+        })
     }
 
     fn add_run(&mut self, parent: BlockRef) -> RunId {
@@ -133,7 +144,11 @@ impl Chains {
         run.hashes.extend(hashes);
         self.directory.insert(id, run.listed(end));
         self.blocks += hashes.len() as u64;
-        changes.push(Change::Run { run: id, start: run.start(), hashes: run.hashes.clone() });
+        changes.push(Change::Run {
+            run: id,
+            start: run.start(),
+            hashes: run.hashes.clone(),
+        });
         self.examine_later(id);
     }
 
@@ -174,13 +189,20 @@ impl Chains {
 
     /// Returns the last block of a chain in each of its runs, from its tip to the root.
     pub fn ascend(&self, at: BlockRef) -> impl Iterator<Item = BlockRef> + '_ {
-        std::iter::successors(Some(at), |at| Some(self.parent(at.run))).take_while(|at| at.run != RunId::ROOT)
+        std::iter::successors(Some(at), |at| Some(self.parent(at.run)))
+            .take_while(|at| at.run != RunId::ROOT)
     }
 
     /// Returns the blocks of a chain that are deeper than `after`, run by run, shallowest first.
-    pub(crate) fn descend(&self, after: u32, end: BlockRef) -> impl Iterator<Item = (RunId, Depths)> + use<> {
+    pub(crate) fn descend(
+        &self,
+        after: u32,
+        end: BlockRef,
+    ) -> impl Iterator<Item = (RunId, Depths)> + use<> {
         let deeper = self.ascend(end).take_while(|at| at.depth > after);
-        let parts: SmallVec<[_; 4]> = deeper.map(|at| (at.run, after.max(self.start(at.run))..at.depth)).collect();
+        let parts: SmallVec<[_; 4]> = deeper
+            .map(|at| (at.run, after.max(self.start(at.run))..at.depth))
+            .collect();
         parts.into_iter().rev()
     }
 
@@ -188,17 +210,26 @@ impl Chains {
     #[must_use]
     pub fn ancestor(&self, at: BlockRef, depth: u32) -> BlockRef {
         let found = self.ascend(at).find(|at| self.start(at.run) < depth);
-        found.map_or(BlockRef::ROOT, |at| BlockRef { run: at.run, depth: at.depth.min(depth) })
+        found.map_or(BlockRef::ROOT, |at| BlockRef {
+            run: at.run,
+            depth: at.depth.min(depth),
+        })
     }
 
     /// Returns the depth of the last block that two chains share.
     pub(crate) fn fork(&self, one: BlockRef, other: BlockRef) -> u32 {
         let runs: BTreeMap<RunId, u32> = self.ascend(one).map(|at| (at.run, at.depth)).collect();
-        self.ascend(other).find_map(|at| Some(at.depth.min(*runs.get(&at.run)?))).unwrap_or(0)
+        self.ascend(other)
+            .find_map(|at| Some(at.depth.min(*runs.get(&at.run)?)))
+            .unwrap_or(0)
     }
 
     /// Returns hashes of a run.
-    pub(crate) fn hashes(&self, run: RunId, depths: Depths) -> impl Iterator<Item = BlockHash> + '_ {
+    pub(crate) fn hashes(
+        &self,
+        run: RunId,
+        depths: Depths,
+    ) -> impl Iterator<Item = BlockHash> + '_ {
         self.run(run).slices(depths).flatten().copied()
     }
 
@@ -207,7 +238,9 @@ impl Chains {
     pub fn since(&self, after: u32, end: BlockRef) -> Vec<BlockHash> {
         let mut hashes = Vec::with_capacity(end.depth.saturating_sub(after) as usize);
         for (run, depths) in self.descend(after, end) {
-            self.run(run).slices(depths).for_each(|slice| hashes.extend_from_slice(slice));
+            self.run(run)
+                .slices(depths)
+                .for_each(|slice| hashes.extend_from_slice(slice));
         }
         hashes
     }

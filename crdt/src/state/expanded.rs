@@ -14,7 +14,7 @@ use crate::change::HolderKey;
 use crate::hash::{BlockHash, PathId};
 use crate::id::WorkerId;
 use crate::lane::LaneId;
-use crate::timestamp::{Watermark, Timestamp};
+use crate::timestamp::{Timestamp, Watermark};
 
 /// Timestamp and depth of blocks, by path.
 pub type Blocks = BTreeMap<PathId, (Timestamp, u32)>;
@@ -49,8 +49,16 @@ impl FeedState {
     /// Returns the state, block by block. Costs O(blocks); for tests and the simulator.
     #[must_use]
     pub fn expand(&self, chains: &Chains) -> ExpandedFeed {
-        let lanes = self.lanes().map(|(key, set)| (key.clone(), set.blocks(chains).collect())).collect();
-        ExpandedFeed { key: self.key.clone(), is_last: self.is_last, is_complete: self.is_complete, lanes }
+        let lanes = self
+            .lanes()
+            .map(|(key, set)| (key.clone(), set.blocks(chains).collect()))
+            .collect();
+        ExpandedFeed {
+            key: self.key.clone(),
+            is_last: self.is_last,
+            is_complete: self.is_complete,
+            lanes,
+        }
     }
 }
 
@@ -75,20 +83,31 @@ impl Replica {
     /// Returns the whole content, block by block. Costs O(blocks).
     #[must_use]
     pub fn expand(&self) -> Expanded {
-        let is_used = |watermark: Watermark, blocks: u32| blocks > 0 || watermark > Watermark::LOWEST;
+        let is_used =
+            |watermark: Watermark, blocks: u32| blocks > 0 || watermark > Watermark::LOWEST;
         let coverage = self
             .holders()
             .filter(|(_, _, placed)| is_used(placed.watermark(), placed.blocks()))
             .map(|(worker, keyspace, placed)| {
-                let key = HolderKey { worker: worker.clone(), keyspace: Arc::clone(keyspace), lane: LaneId::PLAIN };
+                let key = HolderKey {
+                    worker: worker.clone(),
+                    keyspace: Arc::clone(keyspace),
+                    lane: LaneId::PLAIN,
+                };
                 (key, (placed.watermark(), placed.expand(self.chains())))
             })
             .collect();
         Expanded {
-            records: self.entries(None).map(|(id, worker)| (id.clone(), worker.record.clone())).collect(),
+            records: self
+                .entries(None)
+                .map(|(id, worker)| (id.clone(), worker.record.clone()))
+                .collect(),
             tombstone_watermark: self.tombstone_watermark(),
             coverage,
-            feeds: self.feeds().map(|(worker, state)| (worker.clone(), state.expand(self.chains()))).collect(),
+            feeds: self
+                .feeds()
+                .map(|(worker, state)| (worker.clone(), state.expand(self.chains())))
+                .collect(),
         }
     }
 }

@@ -44,7 +44,14 @@ impl FeedState {
     pub(super) fn begin(old: Option<Self>, shared: &mut Shared, op: &StoredOp) -> Self {
         old.into_iter().for_each(|old| old.free(shared));
         let (key, lanes, digests) = (op.key.clone(), Lanes::default(), Digests::default());
-        let mut state = Self { key, is_last: false, is_complete: false, lanes, blocks: 0, digests };
+        let mut state = Self {
+            key,
+            is_last: false,
+            is_complete: false,
+            lanes,
+            blocks: 0,
+            digests,
+        };
         state.apply(shared, op);
         state
     }
@@ -65,26 +72,44 @@ impl FeedState {
     /// Applies the op that follows.
     pub(super) fn apply(&mut self, shared: &mut Shared, op: &StoredOp) {
         shared.counts.stored_blocks -= self.blocks as u64;
-        op.lanes.iter().for_each(|lane| self.change(shared, &op.worker, lane));
+        op.lanes
+            .iter()
+            .for_each(|lane| self.change(shared, &op.worker, lane));
         shared.counts.stored_blocks += self.blocks as u64;
-        (self.key.position, self.key.part, self.key.generation) = (op.key.position, op.key.part, op.key.generation);
+        (self.key.position, self.key.part, self.key.generation) =
+            (op.key.position, op.key.part, op.key.generation);
         (self.is_last, self.is_complete) = (op.is_last, op.is_complete);
         let digests = self.computed_digests(&op.worker);
-        shared.replace(std::mem::replace(&mut self.digests, digests).whole, digests.whole);
-        shared.changes.push(Change::Feed { worker: op.worker.clone(), feed: Some(Arc::new(FeedView::of(self))) });
+        shared.replace(
+            std::mem::replace(&mut self.digests, digests).whole,
+            digests.whole,
+        );
+        shared.changes.push(Change::Feed {
+            worker: op.worker.clone(),
+            feed: Some(Arc::new(FeedView::of(self))),
+        });
         shared.feed_changed(&op.worker);
     }
 
     /// Changes one holder. The bounds depend only on earlier ops of the feed, so they have the same effect on all replicas.
     fn change(&mut self, shared: &mut Shared, worker: &WorkerId, change: &StoredLane) {
-        let (keyspace, lane, is_full) = (&change.keyspace, change.lane, self.lanes.len() >= KEYSPACES_PER_WORKER_MAX);
+        let (keyspace, lane, is_full) = (
+            &change.keyspace,
+            change.lane,
+            self.lanes.len() >= KEYSPACES_PER_WORKER_MAX,
+        );
         let set = match self.lanes.get_mut(keyspace, lane) {
             Some(known) => known,
             None if is_full || change.added.is_empty() => return,
             None => {
-                let holder = HolderKey { worker: worker.clone(), keyspace: Arc::clone(keyspace), lane };
+                let holder = HolderKey {
+                    worker: worker.clone(),
+                    keyspace: Arc::clone(keyspace),
+                    lane,
+                };
                 let key = (Arc::clone(keyspace), lane);
-                let set = StoredSet::new(shared.take_slot(holder, Coverage::Stored), lane_hash(&key));
+                let set =
+                    StoredSet::new(shared.take_slot(holder, Coverage::Stored), lane_hash(&key));
                 self.lanes.insert(key, set)
             }
         };
@@ -94,7 +119,10 @@ impl FeedState {
                 set.add(shared, added);
             }
         }
-        change.removed.iter().for_each(|removed| set.remove(shared, *removed));
+        change
+            .removed
+            .iter()
+            .for_each(|removed| set.remove(shared, *removed));
         self.blocks = others + set.count();
         if set.count() == 0
             && let Some(empty) = self.lanes.remove(keyspace, lane)
@@ -106,14 +134,20 @@ impl FeedState {
     /// Removes the feed, because the incarnation of the worker ended.
     pub(super) fn end(self, shared: &mut Shared, worker: &WorkerId) {
         self.free(shared);
-        shared.changes.push(Change::Feed { worker: worker.clone(), feed: None });
+        shared.changes.push(Change::Feed {
+            worker: worker.clone(),
+            feed: None,
+        });
         shared.feed_changed(worker);
     }
 
     fn free(mut self, shared: &mut Shared) {
         shared.counts.stored_blocks -= self.blocks as u64;
         shared.replace(self.digest(), Digest::default());
-        self.lanes.take().into_iter().for_each(|(_, set)| set.free(shared));
+        self.lanes
+            .take()
+            .into_iter()
+            .for_each(|(_, set)| set.free(shared));
     }
 
     /// Returns an op that begins the present state.
@@ -121,10 +155,26 @@ impl FeedState {
         let mut sent = Table::default();
         let lane = |((keyspace, lane), set): (&LaneKey, &StoredSet)| {
             let added = set.whole(chains, &mut sent);
-            StoredLane { keyspace: Arc::clone(keyspace), lane: *lane, added, removed: Vec::new() }
+            StoredLane {
+                keyspace: Arc::clone(keyspace),
+                lane: *lane,
+                added,
+                removed: Vec::new(),
+            }
         };
-        let (is_last, is_complete, lanes) = (self.is_last, self.is_complete, self.lanes().map(lane).collect());
-        StoredOp { worker: worker.clone(), key: self.key.clone(), begins: true, is_last, is_complete, lanes }
+        let (is_last, is_complete, lanes) = (
+            self.is_last,
+            self.is_complete,
+            self.lanes().map(lane).collect(),
+        );
+        StoredOp {
+            worker: worker.clone(),
+            key: self.key.clone(),
+            begins: true,
+            is_last,
+            is_complete,
+            lanes,
+        }
     }
 
     /// Returns the holders that have blocks, in canonical order.
@@ -160,11 +210,22 @@ impl FeedState {
     fn computed_digests(&self, worker: &WorkerId) -> Digests {
         let (key, mut contents) = (self.key.digest(worker), Digest::default());
         for set in self.lanes.values() {
-            contents.add(Digest::of(&joined::<24>(&[&set.lane_hash.to_be_bytes(), &set.digest().0.to_be_bytes()])));
+            contents.add(Digest::of(&joined::<24>(&[
+                &set.lane_hash.to_be_bytes(),
+                &set.digest().0.to_be_bytes(),
+            ])));
         }
         let flags = [u8::from(self.is_last), u8::from(self.is_complete)];
-        let whole = Digest::of(&joined::<34>(&[&key.0.to_be_bytes(), &contents.0.to_be_bytes(), &flags]));
-        Digests { key, contents, whole }
+        let whole = Digest::of(&joined::<34>(&[
+            &key.0.to_be_bytes(),
+            &contents.0.to_be_bytes(),
+            &flags,
+        ]));
+        Digests {
+            key,
+            contents,
+            whole,
+        }
     }
 
     /// Returns whether incremental counts and digests equal recomputed ones.
@@ -197,8 +258,18 @@ impl FeedView {
     #[must_use]
     pub fn of(state: &FeedState) -> Self {
         let (is_last, is_complete) = (state.is_last, state.is_complete);
-        let keyspace = state.lanes().next().map(|((keyspace, _), _)| Arc::clone(keyspace));
+        let keyspace = state
+            .lanes()
+            .next()
+            .map(|((keyspace, _), _)| Arc::clone(keyspace));
         let (blocks, contents) = (state.blocks(), state.contents());
-        Self { key: state.key.clone(), is_last, is_complete, blocks, keyspace, contents }
+        Self {
+            key: state.key.clone(),
+            is_last,
+            is_complete,
+            blocks,
+            keyspace,
+            contents,
+        }
     }
 }

@@ -16,14 +16,18 @@ impl Replica {
     /// [`FeedGap`] if the op before it is missing. Nothing changed.
     pub fn apply_feed(&mut self, op: &StoredOp) -> Result<Merged, FeedGap> {
         let worker = self.workers.get_mut(&op.worker);
-        let is_replaced = worker.as_ref().is_some_and(|worker| worker.has_replaced(&op.key.incarnation));
+        let is_replaced = worker
+            .as_ref()
+            .is_some_and(|worker| worker.has_replaced(&op.key.incarnation));
         if is_replaced || op.key.incarnation.is_removed() {
             return Ok(Merged::Unchanged);
         }
         let state = worker.and_then(|worker| worker.feed.as_mut());
         match state.filter(|state| state.key.incarnation == op.key.incarnation) {
             Some(state) if op.key <= state.key => Ok(Merged::Unchanged),
-            Some(state) if !op.begins && (state.precedes(&op.key) || is_active(Mutant::FeedGapApplied)) => {
+            Some(state)
+                if !op.begins && (state.precedes(&op.key) || is_active(Mutant::FeedGapApplied)) =>
+            {
                 state.apply(&mut self.shared, op);
                 Ok(Merged::Changed)
             }
@@ -40,11 +44,17 @@ impl Replica {
             return Merged::Unchanged;
         }
         let adopted = self.adopt(worker, &key.incarnation);
-        let is_present = self.record(worker).is_some_and(|record| record.incarnation == key.incarnation);
+        let is_present = self
+            .record(worker)
+            .is_some_and(|record| record.incarnation == key.incarnation);
         if !is_present || self.feed(worker).is_some_and(|present| present.key >= *key) {
             return adopted;
         }
-        let feed = &mut self.workers.get_mut(worker).expect("the worker is present").feed;
+        let feed = &mut self
+            .workers
+            .get_mut(worker)
+            .expect("the worker is present")
+            .feed;
         *feed = Some(FeedState::begin(feed.take(), &mut self.shared, op));
         Merged::Changed
     }
@@ -58,12 +68,16 @@ impl Replica {
     /// Returns an op that begins the present state of a worker's feed, for another replica.
     #[must_use]
     pub fn whole_feed(&self, worker: &WorkerId) -> Option<StoredOp> {
-        self.worker(worker)?.feed.as_ref().map(|feed| feed.whole(worker, self.chains()))
+        self.worker(worker)?
+            .feed
+            .as_ref()
+            .map(|feed| feed.whole(worker, self.chains()))
     }
 
     /// Returns all feeds, in canonical order.
     pub fn feeds(&self) -> impl Iterator<Item = (&WorkerId, &FeedState)> {
-        self.entries(None).filter_map(|(id, worker)| Some((id, worker.feed.as_ref()?)))
+        self.entries(None)
+            .filter_map(|(id, worker)| Some((id, worker.feed.as_ref()?)))
     }
 
     /// Returns a feed that changed since it was last returned, with its state; `None` as its state if it has ended.

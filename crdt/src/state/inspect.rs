@@ -48,12 +48,15 @@ pub struct StoredPart<'a> {
 }
 
 fn views(worker: &Worker) -> impl Iterator<Item = HolderView<'_>> {
-    worker.holders.iter().map(|((keyspace, lane), holder)| HolderView {
-        id: holder.hash,
-        keyspace,
-        lane: *lane,
-        placed: &holder.placed,
-    })
+    worker
+        .holders
+        .iter()
+        .map(|((keyspace, lane), holder)| HolderView {
+            id: holder.hash,
+            keyspace,
+            lane: *lane,
+            placed: &holder.placed,
+        })
 }
 
 impl Replica {
@@ -62,7 +65,9 @@ impl Replica {
         &self,
         after: Option<&WorkerId>,
     ) -> impl Iterator<Item = (&WorkerId, &WorkerRecord, Vec<HolderView<'_>>)> {
-        let present = self.entries(after).filter(|(_, worker)| !worker.record.incarnation.is_removed());
+        let present = self
+            .entries(after)
+            .filter(|(_, worker)| !worker.record.incarnation.is_removed());
         present.map(|(id, worker)| (id, &worker.record, views(worker).collect()))
     }
 
@@ -91,7 +96,13 @@ impl Replica {
             blocks.sort_unstable();
             (left, is_reached) = (left - blocks.len(), true);
             let (digest, count) = (set.digest(), set.count());
-            found.push(StoredPart { holder: (&key.0, key.1), id, digest, count, blocks });
+            found.push(StoredPart {
+                holder: (&key.0, key.1),
+                id,
+                digest,
+                count,
+                blocks,
+            });
         }
         found
     }

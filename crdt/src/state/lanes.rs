@@ -18,7 +18,9 @@ pub(crate) struct Lanes<T>(Vec<(LaneKey, T)>);
 
 impl<T> Lanes<T> {
     fn position(&self, keyspace: &Arc<Keyspace>, lane: LaneId) -> Option<usize> {
-        self.0.iter().position(|(key, _)| key.1 == lane && key.0 == *keyspace)
+        self.0
+            .iter()
+            .position(|(key, _)| key.1 == lane && key.0 == *keyspace)
     }
 
     pub(crate) fn get(&self, keyspace: &Arc<Keyspace>, lane: LaneId) -> Option<&T> {
@@ -37,7 +39,8 @@ impl<T> Lanes<T> {
     }
 
     pub(crate) fn remove(&mut self, keyspace: &Arc<Keyspace>, lane: LaneId) -> Option<T> {
-        self.position(keyspace, lane).map(|nth| self.0.remove(nth).1)
+        self.position(keyspace, lane)
+            .map(|nth| self.0.remove(nth).1)
     }
 
     /// Removes and returns all entries.

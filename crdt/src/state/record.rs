@@ -45,7 +45,12 @@ impl WorkerRecord {
     /// Returns a record that contains only the incarnation.
     #[must_use]
     pub const fn new(incarnation: Incarnation) -> Self {
-        Self { incarnation, capacity_tokens: None, meta: None, removed_at: None }
+        Self {
+            incarnation,
+            capacity_tokens: None,
+            meta: None,
+            removed_at: None,
+        }
     }
 
     /// Returns the digest of the canonical content.
@@ -54,7 +59,9 @@ impl WorkerRecord {
         let mut bytes = worker_bytes(worker);
         bytes.extend_from_slice(&self.incarnation.counter.to_be_bytes());
         push_text(&mut bytes, self.incarnation.boot_id.as_str());
-        bytes.push(u8::from(self.capacity_tokens.is_some()) | u8::from(self.removed_at.is_some()) << 1);
+        bytes.push(
+            u8::from(self.capacity_tokens.is_some()) | u8::from(self.removed_at.is_some()) << 1,
+        );
         bytes.extend_from_slice(&self.capacity_tokens.unwrap_or(0).to_be_bytes());
         if let Some(removed_at) = self.removed_at {
             bytes.extend_from_slice(&removed_at.to_bytes());
@@ -79,17 +86,24 @@ impl WorkerRecord {
         match other.incarnation.cmp(&self.incarnation) {
             Ordering::Less => Merged::Unchanged,
             Ordering::Greater => {
-                *self = Self { removed_at: self.removed_at, ..other.clone() };
+                *self = Self {
+                    removed_at: self.removed_at,
+                    ..other.clone()
+                };
                 Merged::Changed
             }
-            Ordering::Equal => self.merge_capacity(other).or(raise(&mut self.meta, &other.meta)),
+            Ordering::Equal => self
+                .merge_capacity(other)
+                .or(raise(&mut self.meta, &other.meta)),
         }
     }
 
     fn merge_capacity(&mut self, other: &Self) -> Merged {
         let replaces = match (self.capacity_tokens, other.capacity_tokens) {
             (None, Some(_)) => true,
-            (Some(mine), Some(theirs)) => theirs < mine || (theirs > mine && is_active(Mutant::CapacityGrows)),
+            (Some(mine), Some(theirs)) => {
+                theirs < mine || (theirs > mine && is_active(Mutant::CapacityGrows))
+            }
             (_, None) => false,
         };
         if !replaces {
@@ -102,7 +116,8 @@ impl WorkerRecord {
 
 impl Lattice for WorkerRecord {
     fn merge(&mut self, other: &Self) -> Merged {
-        self.merge_incarnation(other).or(raise(&mut self.removed_at, &other.removed_at))
+        self.merge_incarnation(other)
+            .or(raise(&mut self.removed_at, &other.removed_at))
     }
 }
 

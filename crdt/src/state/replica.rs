@@ -23,8 +23,8 @@ use crate::keyspace::Keyspace;
 use crate::lattice::Merged;
 use crate::limits::WORKERS_MAX;
 use crate::op::Op;
-use crate::timestamp::{Watermark, Timestamp};
 use crate::table::SortedTable;
+use crate::timestamp::{Timestamp, Watermark};
 
 /// Reason why an op cannot be applied now. The replica is unchanged.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -51,16 +51,31 @@ impl Replica {
     pub fn apply(&mut self, op: &Op) -> Result<Merged, ApplyError> {
         Ok(match op {
             Op::Touch(touch) => match self.shared.chains.resolve(touch.tip) {
-                Some(end) => self.place(&touch.worker, &touch.keyspace, &touch.incarnation, end, touch.timestamp),
+                Some(end) => self.place(
+                    &touch.worker,
+                    &touch.keyspace,
+                    &touch.incarnation,
+                    end,
+                    touch.timestamp,
+                ),
                 // An op of an older incarnation has no effect (R1), so its chain is not needed.
                 None if self.is_replaced(&touch.worker, &touch.incarnation) => Merged::Unchanged,
                 // The chain was evicted, so peers may not have it either.
-                None if self.workers.get(&touch.worker).is_some_and(|worker| worker.is_below_watermark(touch)) => {
+                None if self
+                    .workers
+                    .get(&touch.worker)
+                    .is_some_and(|worker| worker.is_below_watermark(touch)) =>
+                {
                     Merged::Unchanged
                 }
                 None => return Err(ApplyError::Unresolved(touch.tip)),
             },
-            Op::Watermark(raise) => self.raise_watermark(&raise.worker, &raise.keyspace, &raise.incarnation, raise.watermark),
+            Op::Watermark(raise) => self.raise_watermark(
+                &raise.worker,
+                &raise.keyspace,
+                &raise.incarnation,
+                raise.watermark,
+            ),
             Op::Worker(update) => {
                 let record = WorkerRecord {
                     incarnation: update.incarnation.clone(),
@@ -82,7 +97,9 @@ impl Replica {
         end: BlockRef,
         timestamp: Timestamp,
     ) -> Merged {
-        self.change_placed(worker, keyspace, incarnation, |placed, shared| placed.touch(shared, end, timestamp))
+        self.change_placed(worker, keyspace, incarnation, |placed, shared| {
+            placed.touch(shared, end, timestamp)
+        })
     }
 
     /// Raises the watermark of a holder.
@@ -93,7 +110,9 @@ impl Replica {
         incarnation: &Incarnation,
         watermark: Watermark,
     ) -> Merged {
-        self.change_placed(worker, keyspace, incarnation, |placed, shared| placed.raise_watermark(shared, watermark))
+        self.change_placed(worker, keyspace, incarnation, |placed, shared| {
+            placed.raise_watermark(shared, watermark)
+        })
     }
 
     fn change_placed(
@@ -105,12 +124,17 @@ impl Replica {
     ) -> Merged {
         let (worker, adopted) = match self.workers.get_mut(id) {
             _ if incarnation.is_removed() => return Merged::Unchanged,
-            Some(worker) if worker.record.incarnation == *incarnation => (worker, Merged::Unchanged),
+            Some(worker) if worker.record.incarnation == *incarnation => {
+                (worker, Merged::Unchanged)
+            }
             Some(worker) if worker.has_replaced(incarnation) => return Merged::Unchanged,
             _ => {
                 let adopted = self.adopt(id, incarnation);
                 // The replica can be full.
-                let worker = self.workers.get_mut(id).filter(|worker| worker.record.incarnation >= *incarnation);
+                let worker = self
+                    .workers
+                    .get_mut(id)
+                    .filter(|worker| worker.record.incarnation >= *incarnation);
                 let Some(worker) = worker else { return adopted };
                 (worker, adopted)
             }
@@ -124,12 +148,17 @@ impl Replica {
 
     /// Returns whether a newer incarnation of the worker replaced this one.
     pub(crate) fn is_replaced(&self, worker: &WorkerId, incarnation: &Incarnation) -> bool {
-        self.workers.get(worker).is_some_and(|worker| worker.has_replaced(incarnation))
+        self.workers
+            .get(worker)
+            .is_some_and(|worker| worker.has_replaced(incarnation))
     }
 
     /// Adopts a higher incarnation. All coverage of the lower one is removed (P1).
     pub(crate) fn adopt(&mut self, worker: &WorkerId, incarnation: &Incarnation) -> Merged {
-        if self.record(worker).is_some_and(|record| record.incarnation >= *incarnation) {
+        if self
+            .record(worker)
+            .is_some_and(|record| record.incarnation >= *incarnation)
+        {
             return Merged::Unchanged;
         }
         self.merge_record(worker, &WorkerRecord::new(incarnation.clone()))
@@ -137,10 +166,17 @@ impl Replica {
 
     /// Joins the record of a worker.
     pub fn merge_record(&mut self, id: &WorkerId, record: &WorkerRecord) -> Merged {
-        let removed_at = record.removed_at.filter(|at| *at > self.tombstones.watermark());
-        let record = WorkerRecord { removed_at, ..record.clone() };
+        let removed_at = record
+            .removed_at
+            .filter(|at| *at > self.tombstones.watermark());
+        let record = WorkerRecord {
+            removed_at,
+            ..record.clone()
+        };
         let is_removed = record.incarnation.is_removed();
-        let before = self.record(id).map(|record| (record.incarnation.is_removed(), record.removed_at));
+        let before = self
+            .record(id)
+            .map(|record| (record.incarnation.is_removed(), record.removed_at));
         let adds = !is_removed
             && before.is_none_or(|(was_removed, _)| was_removed)
             && !self.is_replaced(id, &record.incarnation);
@@ -156,7 +192,10 @@ impl Replica {
             if is_removed && removed_at.is_none() {
                 return Merged::Unchanged;
             }
-            self.workers.insert(id.clone(), Box::new(Worker::new(id, record, &mut self.shared)));
+            self.workers.insert(
+                id.clone(),
+                Box::new(Worker::new(id, record, &mut self.shared)),
+            );
         }
         self.count(id, before);
         let _ = self.raise_tombstone_watermark(self.tombstones.required_watermark());
@@ -166,17 +205,25 @@ impl Replica {
     /// Updates counters and tombstones after a record changed. `before`: whether it was a tombstone, and its removal.
     /// A tombstone below the watermark is dropped.
     fn count(&mut self, id: &WorkerId, before: Option<(bool, Option<Timestamp>)>) {
-        let mut after = self.record(id).map(|record| (record.incarnation.is_removed(), record.removed_at));
-        if after.take_if(|(is_removed, removed_at)| *is_removed && removed_at.is_none()).is_some() {
+        let mut after = self
+            .record(id)
+            .map(|record| (record.incarnation.is_removed(), record.removed_at));
+        if after
+            .take_if(|(is_removed, removed_at)| *is_removed && removed_at.is_none())
+            .is_some()
+        {
             self.drop_record(id);
         }
-        let number =
-            |of: Option<(bool, _)>, removed| u64::from(of.is_some_and(|(is_removed, _)| is_removed == removed));
+        let number = |of: Option<(bool, _)>, removed| {
+            u64::from(of.is_some_and(|(is_removed, _)| is_removed == removed))
+        };
         let counts = &mut self.shared.counts;
         counts.workers = counts.workers + number(after, false) - number(before, false);
         counts.removed = counts.removed + number(after, true) - number(before, true);
-        let timestamp = |of: Option<(bool, Option<Timestamp>)>| of.and_then(|(_, removed_at)| removed_at);
-        self.tombstones.replace(id, timestamp(before), timestamp(after));
+        let timestamp =
+            |of: Option<(bool, Option<Timestamp>)>| of.and_then(|(_, removed_at)| removed_at);
+        self.tombstones
+            .replace(id, timestamp(before), timestamp(after));
     }
 
     fn drop_record(&mut self, id: &WorkerId) {
@@ -200,7 +247,9 @@ impl Replica {
         let cut = self.tombstones.raise(watermark);
         self.shared.replace(before, self.tombstones.digest());
         for id in cut {
-            let Some(worker) = self.workers.get_mut(&id) else { continue };
+            let Some(worker) = self.workers.get_mut(&id) else {
+                continue;
+            };
             worker.forget_removal(&id, &mut self.shared);
             let is_removed = worker.record.incarnation.is_removed();
             self.count(&id, Some((is_removed, None)));
@@ -231,8 +280,13 @@ impl Replica {
     /// # Errors
     /// `Ok(None)`: the base of the chunk is not stored. [`TooDeep`]: the chain would exceed its bound.
     pub fn learn(&mut self, chunk: &ChainChunk) -> Result<Option<BlockRef>, TooDeep> {
-        let Some(base) = self.shared.chains.resolve(chunk.base) else { return Ok(None) };
-        let end = self.shared.chains.insert(base, &chunk.hashes, &mut self.shared.changes)?;
+        let Some(base) = self.shared.chains.resolve(chunk.base) else {
+            return Ok(None);
+        };
+        let end = self
+            .shared
+            .chains
+            .insert(base, &chunk.hashes, &mut self.shared.changes)?;
         self.shared.chains.prepare(end);
         self.shared.chains.pin(end);
         Ok(Some(end))
@@ -243,7 +297,10 @@ impl Replica {
     /// # Errors
     /// [`TooDeep`]: the chain would exceed its bound.
     pub fn learn_chain(&mut self, chain: &[BlockHash]) -> Result<(BlockRef, Tip), TooDeep> {
-        let end = self.shared.chains.insert(BlockRef::ROOT, chain, &mut self.shared.changes)?;
+        let end = self
+            .shared
+            .chains
+            .insert(BlockRef::ROOT, chain, &mut self.shared.changes)?;
         self.shared.chains.pin(end);
         Ok((end, self.shared.chains.prepare(end)))
     }
@@ -270,10 +327,21 @@ impl Replica {
         while let Some(merge) = self.shared.chains.compact(&mut self.shared.changes) {
             for slot in merge.holders {
                 let (key, coverage) = self.shared.holder(slot).clone();
-                let worker = self.workers.get_mut(&key.worker).expect("a holder belongs to a worker");
-                worker.move_run(&mut self.shared, &(key.keyspace, key.lane), coverage, merge.from, merge.into);
+                let worker = self
+                    .workers
+                    .get_mut(&key.worker)
+                    .expect("a holder belongs to a worker");
+                worker.move_run(
+                    &mut self.shared,
+                    &(key.keyspace, key.lane),
+                    coverage,
+                    merge.from,
+                    merge.into,
+                );
             }
-            self.shared.chains.free(merge.from, &mut self.shared.changes);
+            self.shared
+                .chains
+                .free(merge.from, &mut self.shared.changes);
         }
         self.shared.changes.drain(..)
     }
@@ -322,12 +390,19 @@ impl Replica {
 
     /// Returns the placed coverage of all holders, in canonical order.
     pub fn holders(&self) -> impl Iterator<Item = (&WorkerId, &Arc<Keyspace>, &Placed)> {
-        self.workers.keys().flat_map(|id| self.holders_in(id).map(move |(keyspace, placed)| (id, keyspace, placed)))
+        self.workers.keys().flat_map(|id| {
+            self.holders_in(id)
+                .map(move |(keyspace, placed)| (id, keyspace, placed))
+        })
     }
 
     /// Returns the placed coverage of a worker, in canonical order.
     pub fn holders_in(&self, worker: &WorkerId) -> impl Iterator<Item = (&Arc<Keyspace>, &Placed)> {
-        let holders = self.workers.get(worker).into_iter().flat_map(|worker| worker.holders.iter());
+        let holders = self
+            .workers
+            .get(worker)
+            .into_iter()
+            .flat_map(|worker| worker.holders.iter());
         holders.map(|((keyspace, _), holder)| (keyspace, &holder.placed))
     }
 
@@ -336,9 +411,14 @@ impl Replica {
     }
 
     /// Returns workers and tombstones after `after`, in canonical order.
-    pub(crate) fn entries(&self, after: Option<&WorkerId>) -> impl Iterator<Item = (&WorkerId, &Worker)> {
+    pub(crate) fn entries(
+        &self,
+        after: Option<&WorkerId>,
+    ) -> impl Iterator<Item = (&WorkerId, &Worker)> {
         let from = after.map_or(Bound::Unbounded, Bound::Excluded);
-        self.workers.range((from, Bound::Unbounded)).map(|(id, worker)| (id, &**worker))
+        self.workers
+            .range((from, Bound::Unbounded))
+            .map(|(id, worker)| (id, &**worker))
     }
 
     /// Returns whether all incremental digests and counts equal recomputed ones. For tests and the simulator.
@@ -356,8 +436,12 @@ impl Replica {
             counts.stored_blocks += totals.stored;
         }
         (root, counts) == (self.shared.root(), self.shared.counts)
-            && self.entries(None).all(|(id, worker)| worker.is_consistent(id))
-            && self.feeds().all(|(id, feed)| feed.is_consistent(id, self.chains()))
+            && self
+                .entries(None)
+                .all(|(id, worker)| worker.is_consistent(id))
+            && self
+                .feeds()
+                .all(|(id, feed)| feed.is_consistent(id, self.chains()))
             && self.chains().is_consistent()
     }
 }

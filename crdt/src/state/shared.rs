@@ -53,12 +53,19 @@ impl Shared {
 
     /// Returns the slot for a new holder.
     pub(crate) fn take_slot(&mut self, key: HolderKey, coverage: Coverage) -> HolderSlot {
-        let slot = self.slots_free.pop().unwrap_or(HolderSlot(self.slots.len() as u32));
+        let slot = self
+            .slots_free
+            .pop()
+            .unwrap_or(HolderSlot(self.slots.len() as u32));
         match self.slots.get_mut(slot.0 as usize) {
             Some(reused) => *reused = (key.clone(), coverage),
             None => self.slots.push((key.clone(), coverage)),
         }
-        self.changes.push(Change::Holder { slot, key, coverage });
+        self.changes.push(Change::Holder {
+            slot,
+            key,
+            coverage,
+        });
         slot
     }
 
@@ -70,7 +77,12 @@ impl Shared {
     pub(crate) fn set_reach(&mut self, run: RunId, slot: HolderSlot, before: u32, after: u32) {
         if before != after {
             let start = self.chains.start(run);
-            self.changes.push(Change::Reach { slot, run, before: before - start, after: after - start });
+            self.changes.push(Change::Reach {
+                slot,
+                run,
+                before: before - start,
+                after: after - start,
+            });
         }
     }
 

@@ -39,7 +39,10 @@ impl Generation {
     /// Returns the next generation, opened by `replica_id`.
     #[must_use]
     pub const fn next(self, replica_id: ReplicaId) -> Self {
-        Self { counter: self.counter.saturating_add(1), replica_id: replica_id.0 }
+        Self {
+            counter: self.counter.saturating_add(1),
+            replica_id: replica_id.0,
+        }
     }
 }
 
@@ -87,7 +90,11 @@ impl Added {
     /// Returns the addition of the blocks of a chain from position `from` on. The feed has the block before them.
     #[must_use]
     pub fn of(chain: &[BlockHash], from: usize) -> Self {
-        Self { after: Address::ROOT.extend(&chain[..from]), hashes: chain[from..].to_vec(), skipped: 0 }
+        Self {
+            after: Address::ROOT.extend(&chain[..from]),
+            hashes: chain[from..].to_vec(),
+            skipped: 0,
+        }
     }
 
     /// Returns the added blocks.
@@ -110,7 +117,10 @@ impl Removed {
     /// Returns the removal of the blocks of a chain from position `from` on.
     #[must_use]
     pub fn of(chain: &[BlockHash], from: usize) -> Self {
-        Self { last: Address::ROOT.extend(chain), blocks: (chain.len() - from) as u32 }
+        Self {
+            last: Address::ROOT.extend(chain),
+            blocks: (chain.len() - from) as u32,
+        }
     }
 }
 
@@ -148,21 +158,39 @@ impl StoredOp {
     /// Returns the number of blocks that the op adds or removes.
     #[must_use]
     pub fn blocks(&self) -> usize {
-        let added = self.lanes.iter().flat_map(|lane| &lane.added).map(|added| added.blocks().len());
+        let added = self
+            .lanes
+            .iter()
+            .flat_map(|lane| &lane.added)
+            .map(|added| added.blocks().len());
         added.sum::<usize>() + self.removed_blocks()
     }
 
     /// Returns the number of blocks that the op removes.
     #[must_use]
     pub fn removed_blocks(&self) -> usize {
-        self.lanes.iter().flat_map(|lane| &lane.removed).map(|removed| removed.blocks as usize).sum()
+        self.lanes
+            .iter()
+            .flat_map(|lane| &lane.removed)
+            .map(|removed| removed.blocks as usize)
+            .sum()
     }
 
     /// Returns the size of the op, counted in hashes.
     #[must_use]
     pub fn hashes(&self) -> usize {
-        let added = self.lanes.iter().flat_map(|lane| &lane.added).map(|added| ENTRY_HASHES + added.hashes.len());
-        added.chain(self.lanes.iter().map(|lane| ENTRY_HASHES * lane.removed.len())).sum()
+        let added = self
+            .lanes
+            .iter()
+            .flat_map(|lane| &lane.added)
+            .map(|added| ENTRY_HASHES + added.hashes.len());
+        added
+            .chain(
+                self.lanes
+                    .iter()
+                    .map(|lane| ENTRY_HASHES * lane.removed.len()),
+            )
+            .sum()
     }
 }
 

@@ -32,7 +32,13 @@ pub struct StoredSet {
 
 impl StoredSet {
     pub(super) fn new(slot: HolderSlot, lane_hash: u64) -> Self {
-        Self { slot, lane_hash, runs: Table::default(), count: 0, digest: Digest::default() }
+        Self {
+            slot,
+            lane_hash,
+            runs: Table::default(),
+            count: 0,
+            digest: Digest::default(),
+        }
     }
 
     /// Finds a block in the holder's own runs. A faulty engine of another worker can report the same hash after other blocks.
@@ -42,12 +48,18 @@ impl StoredSet {
 
     /// Adds blocks. Blocks after an unknown address are ignored: only a faulty publisher sends them.
     pub(super) fn add(&mut self, shared: &mut Shared, added: &Added) {
-        let Some(after) =
-            self.locate(&shared.chains, added.after).or_else(|| shared.chains.locate(added.after, |_| true))
+        let Some(after) = self
+            .locate(&shared.chains, added.after)
+            .or_else(|| shared.chains.locate(added.after, |_| true))
         else {
             return;
         };
-        let Ok(end) = shared.chains.insert(after, &added.hashes, &mut shared.changes) else { return };
+        let Ok(end) = shared
+            .chains
+            .insert(after, &added.hashes, &mut shared.changes)
+        else {
+            return;
+        };
         for (run, depths) in shared.chains.descend(after.depth + added.skipped, end) {
             self.set(shared, run, depths, true);
         }
@@ -55,8 +67,13 @@ impl StoredSet {
 
     /// Removes blocks.
     pub(super) fn remove(&mut self, shared: &mut Shared, removed: Removed) {
-        let Some(last) = self.locate(&shared.chains, removed.last) else { return };
-        for (run, depths) in shared.chains.descend(last.depth.saturating_sub(removed.blocks), last) {
+        let Some(last) = self.locate(&shared.chains, removed.last) else {
+            return;
+        };
+        for (run, depths) in shared
+            .chains
+            .descend(last.depth.saturating_sub(removed.blocks), last)
+        {
             self.set(shared, run, depths, false);
         }
     }
@@ -67,11 +84,13 @@ impl StoredSet {
         let before = extent(intervals, start);
         for old in take(intervals, &depths) {
             self.count -= old.len();
-            self.digest.remove(digest_of(shared.chains.hashes(run, old)));
+            self.digest
+                .remove(digest_of(shared.chains.hashes(run, old)));
         }
         if is_stored {
             self.count += depths.len();
-            self.digest.add(digest_of(shared.chains.hashes(run, depths.clone())));
+            self.digest
+                .add(digest_of(shared.chains.hashes(run, depths.clone())));
             put(intervals, depths);
         }
         let after = extent(intervals, start);
@@ -82,7 +101,9 @@ impl StoredSet {
     }
 
     fn report(&self, shared: &mut Shared, run: RunId, before: Extent, after: Extent) {
-        shared.chains.set_holder(run, self.slot, before.deepest, after.deepest);
+        shared
+            .chains
+            .set_holder(run, self.slot, before.deepest, after.deepest);
         shared.set_reach(run, self.slot, before.reach, after.reach);
     }
 
@@ -105,7 +126,11 @@ impl StoredSet {
 
     /// Returns the runs, each after its ancestors.
     fn sorted(&self, chains: &Chains) -> Vec<(RunId, &Intervals)> {
-        let mut runs: Vec<_> = self.runs.iter().map(|(run, intervals)| (*run, intervals)).collect();
+        let mut runs: Vec<_> = self
+            .runs
+            .iter()
+            .map(|(run, intervals)| (*run, intervals))
+            .collect();
         runs.sort_unstable_by_key(|(run, _)| (chains.start(*run), *run));
         runs
     }
@@ -115,15 +140,24 @@ impl StoredSet {
         let mut all = Vec::new();
         for (run, intervals) in self.sorted(chains) {
             for depths in intervals {
-                let end = BlockRef { run, depth: depths.end };
-                let shared = chains.ascend(end).find_map(|at| Some(at.depth.min(*sent.get(&at.run)?)));
+                let end = BlockRef {
+                    run,
+                    depth: depths.end,
+                };
+                let shared = chains
+                    .ascend(end)
+                    .find_map(|at| Some(at.depth.min(*sent.get(&at.run)?)));
                 let after = chains.ancestor(end, depths.start.min(shared.unwrap_or(0)));
                 for (run, depths) in chains.descend(after.depth, end) {
                     let known = sent.entry(run).or_default();
                     *known = depths.end.max(*known);
                 }
                 let hashes = chains.since(after.depth, end);
-                all.push(Added { after: chains.address(after), hashes, skipped: depths.start - after.depth });
+                all.push(Added {
+                    after: chains.address(after),
+                    hashes,
+                    skipped: depths.start - after.depth,
+                });
             }
         }
         all
@@ -131,7 +165,10 @@ impl StoredSet {
 
     /// Returns the blocks, in no particular order.
     pub fn blocks<'a>(&'a self, chains: &'a Chains) -> impl Iterator<Item = BlockHash> + 'a {
-        self.runs.iter().flat_map(|(run, all)| all.iter().flat_map(|depths| chains.hashes(*run, depths.clone())))
+        self.runs.iter().flat_map(|(run, all)| {
+            all.iter()
+                .flat_map(|depths| chains.hashes(*run, depths.clone()))
+        })
     }
 
     /// Returns the number of blocks.
@@ -147,7 +184,9 @@ impl StoredSet {
     }
 
     pub(super) fn is_consistent(&self, chains: &Chains) -> bool {
-        self.count > 0 && self.count == self.blocks(chains).count() && self.digest == digest_of(self.blocks(chains))
+        self.count > 0
+            && self.count == self.blocks(chains).count()
+            && self.digest == digest_of(self.blocks(chains))
     }
 }
 
@@ -167,8 +206,14 @@ struct Extent {
 }
 
 fn extent(intervals: &[Depths], start: u32) -> Extent {
-    let reach = intervals.first().filter(|first| first.start == start).map_or(start, |first| first.end);
-    Extent { reach, deepest: intervals.last().map_or(start, |last| last.end) }
+    let reach = intervals
+        .first()
+        .filter(|first| first.start == start)
+        .map_or(start, |first| first.end);
+    Extent {
+        reach,
+        deepest: intervals.last().map_or(start, |last| last.end),
+    }
 }
 
 /// Removes and returns the parts of the intervals that are within `depths`.
@@ -191,7 +236,10 @@ fn take(intervals: &mut Intervals, depths: &Depths) -> Intervals {
 /// Adds an interval that overlaps no other one, and joins it with its neighbours.
 fn put(intervals: &mut Intervals, mut depths: Depths) {
     let nth = intervals.partition_point(|old| old.end < depths.start);
-    while intervals.get(nth).is_some_and(|old| old.start <= depths.end) {
+    while intervals
+        .get(nth)
+        .is_some_and(|old| old.start <= depths.end)
+    {
         let old = intervals.remove(nth);
         depths = old.start.min(depths.start)..old.end.max(depths.end);
     }

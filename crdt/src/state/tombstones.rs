@@ -23,7 +23,11 @@ pub(crate) struct Tombstones {
 
 impl Default for Tombstones {
     fn default() -> Self {
-        Self { watermark: Timestamp::ZERO, max: TOMBSTONES_MAX, removals: BTreeSet::new() }
+        Self {
+            watermark: Timestamp::ZERO,
+            max: TOMBSTONES_MAX,
+            removals: BTreeSet::new(),
+        }
     }
 }
 
@@ -38,11 +42,19 @@ impl Tombstones {
 
     /// Removes all removals and the watermark.
     pub(crate) fn reset(&mut self) {
-        *self = Self { max: self.max, ..Self::default() };
+        *self = Self {
+            max: self.max,
+            ..Self::default()
+        };
     }
 
     /// Replaces the removal timestamp of a worker.
-    pub(crate) fn replace(&mut self, worker: &WorkerId, before: Option<Timestamp>, after: Option<Timestamp>) {
+    pub(crate) fn replace(
+        &mut self,
+        worker: &WorkerId,
+        before: Option<Timestamp>,
+        after: Option<Timestamp>,
+    ) {
         if before == after {
             return;
         }
@@ -60,14 +72,22 @@ impl Tombstones {
         if excess == 0 || is_active(Mutant::TombstonesUncut) {
             return self.watermark;
         }
-        self.removals.iter().nth(excess - 1).map_or(self.watermark, |(timestamp, _)| *timestamp)
+        self.removals
+            .iter()
+            .nth(excess - 1)
+            .map_or(self.watermark, |(timestamp, _)| *timestamp)
     }
 
     /// Raises the watermark and returns the workers with a removal at or below it.
     pub(crate) fn raise(&mut self, watermark: Timestamp) -> Vec<WorkerId> {
         self.watermark = watermark;
         let mut cut = Vec::new();
-        while let Some((_, worker)) = self.removals.first().filter(|(timestamp, _)| *timestamp <= watermark).cloned() {
+        while let Some((_, worker)) = self
+            .removals
+            .first()
+            .filter(|(timestamp, _)| *timestamp <= watermark)
+            .cloned()
+        {
             self.removals.pop_first();
             cut.push(worker);
         }

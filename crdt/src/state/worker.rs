@@ -21,9 +21,9 @@ use crate::keyspace::Keyspace;
 use crate::lane::LaneId;
 use crate::lattice::{Lattice, Merged};
 use crate::limits::KEYSPACES_PER_WORKER_MAX;
-use crate::op::Touch;
 use crate::mutant::{Mutant, is_active};
-use crate::timestamp::{Watermark, Timestamp};
+use crate::op::Touch;
+use crate::timestamp::{Timestamp, Watermark};
 
 /// A holder of a worker.
 #[derive(Clone, Debug)]
@@ -53,7 +53,11 @@ impl Holder {
     }
 
     /// Changes the coverage and updates root digest and counters.
-    fn change<T>(&mut self, shared: &mut Shared, act: impl FnOnce(&mut Placed, &mut Shared) -> T) -> T {
+    fn change<T>(
+        &mut self,
+        shared: &mut Shared,
+        act: impl FnOnce(&mut Placed, &mut Shared) -> T,
+    ) -> T {
         let blocks = u64::from(self.placed.blocks());
         let result = act(&mut self.placed, shared);
         let digest = self.computed_digest();
@@ -96,7 +100,12 @@ pub struct Totals {
 impl Worker {
     /// Creates a worker without coverage and adds it to the root digest.
     pub(crate) fn new(id: &WorkerId, record: WorkerRecord, shared: &mut Shared) -> Self {
-        let mut worker = Self { record, record_digest: Digest::default(), holders: Lanes::default(), feed: None };
+        let mut worker = Self {
+            record,
+            record_digest: Digest::default(),
+            holders: Lanes::default(),
+            feed: None,
+        };
         worker.update_digest(id, shared);
         shared.changes.push(Change::Worker(worker.view(id)));
         worker
@@ -106,7 +115,9 @@ impl Worker {
     pub(crate) fn free(mut self, id: &WorkerId, shared: &mut Shared) {
         self.clear(id, shared);
         shared.replace(self.record_digest, Digest::default());
-        shared.changes.push(Change::WorkerFreed { worker: id.clone() });
+        shared
+            .changes
+            .push(Change::WorkerFreed { worker: id.clone() });
     }
 
     /// Forgets the last removal, because the watermark of the tombstones has reached it.
@@ -122,11 +133,17 @@ impl Worker {
 
     /// Returns whether the incremental digests equal recomputed ones.
     pub(crate) fn is_consistent(&self, id: &WorkerId) -> bool {
-        self.record_digest == self.record.digest(id) && self.holders.values().all(Holder::is_consistent)
+        self.record_digest == self.record.digest(id)
+            && self.holders.values().all(Holder::is_consistent)
     }
 
     /// Joins a record. A higher incarnation removes all coverage first.
-    pub(crate) fn merge(&mut self, id: &WorkerId, record: &WorkerRecord, shared: &mut Shared) -> Merged {
+    pub(crate) fn merge(
+        &mut self,
+        id: &WorkerId,
+        record: &WorkerRecord,
+        shared: &mut Shared,
+    ) -> Merged {
         let incarnation = self.record.incarnation.clone();
         if self.record.merge(record) == Merged::Unchanged {
             return Merged::Unchanged;
@@ -173,12 +190,19 @@ impl Worker {
         if self.holders.len() >= KEYSPACES_PER_WORKER_MAX {
             return None;
         }
-        let name = HolderKey { worker: id.clone(), keyspace: Arc::clone(keyspace), lane: LaneId::PLAIN };
+        let name = HolderKey {
+            worker: id.clone(),
+            keyspace: Arc::clone(keyspace),
+            lane: LaneId::PLAIN,
+        };
         let slot = shared.take_slot(name, Coverage::Placed);
         let capacity = keyspace.capacity_blocks(self.record.capacity_tokens);
         let key = (Arc::clone(keyspace), LaneId::PLAIN);
-        let holder =
-            Holder { hash: holder_hash(id, &key), placed: Placed::new(slot, capacity), digest: Digest::default() };
+        let holder = Holder {
+            hash: holder_hash(id, &key),
+            placed: Placed::new(slot, capacity),
+            digest: Digest::default(),
+        };
         Some(self.holders.insert(key, holder).change(shared, act))
     }
 
@@ -212,19 +236,28 @@ impl Worker {
                     .move_run(shared, from, into);
             }
             Coverage::Stored => {
-                let set = self.feed.as_mut().and_then(|feed| feed.lanes.get_mut(keyspace, *lane));
-                set.expect("a used slot has a holder").move_run(shared, from, into);
+                let set = self
+                    .feed
+                    .as_mut()
+                    .and_then(|feed| feed.lanes.get_mut(keyspace, *lane));
+                set.expect("a used slot has a holder")
+                    .move_run(shared, from, into);
             }
         }
     }
 
     /// Returns the totals of the worker. Costs O(holders).
     pub(crate) fn totals(&self) -> Totals {
-        let mut totals = Totals { digest: self.digest(), ..Totals::default() };
+        let mut totals = Totals {
+            digest: self.digest(),
+            ..Totals::default()
+        };
         for placed in self.holders.values().map(|holder| &holder.placed) {
             totals.holders += u64::from(placed.blocks() > 0);
             totals.blocks += u64::from(placed.blocks());
-            totals.watermark = totals.watermark.max((placed.watermark() > Watermark::LOWEST).then(|| placed.watermark().timestamp));
+            totals.watermark = totals.watermark.max(
+                (placed.watermark() > Watermark::LOWEST).then(|| placed.watermark().timestamp),
+            );
             totals.newest = totals.newest.max(placed.newest());
         }
         totals.stored = self.feed.as_ref().map_or(0, |feed| feed.blocks() as u64);
@@ -234,20 +267,37 @@ impl Worker {
     /// Returns the digest of record, placed coverage and feed. Costs O(holders).
     pub(crate) fn digest(&self) -> Digest {
         let mut digest = self.placed_digest();
-        digest.add(self.feed.as_ref().map_or_else(Digest::default, |feed| feed.digest()));
+        digest.add(
+            self.feed
+                .as_ref()
+                .map_or_else(Digest::default, |feed| feed.digest()),
+        );
         digest
     }
 
     /// Returns the digest of record and placed coverage: the part that a repair walk transfers.
     pub(crate) fn placed_digest(&self) -> Digest {
         let mut digest = self.record_digest;
-        self.holders.values().for_each(|holder| digest.add(holder.digest));
+        self.holders
+            .values()
+            .for_each(|holder| digest.add(holder.digest));
         digest
     }
 
     fn view(&self, id: &WorkerId) -> Arc<WorkerView> {
-        let (incarnation, capacity_tokens) = (self.record.incarnation.clone(), self.record.capacity_tokens);
-        let labels = self.record.meta.as_ref().map(|meta| meta.labels.clone()).unwrap_or_default();
-        Arc::new(WorkerView { worker: id.clone(), incarnation, capacity_tokens, labels })
+        let (incarnation, capacity_tokens) =
+            (self.record.incarnation.clone(), self.record.capacity_tokens);
+        let labels = self
+            .record
+            .meta
+            .as_ref()
+            .map(|meta| meta.labels.clone())
+            .unwrap_or_default();
+        Arc::new(WorkerView {
+            worker: id.clone(),
+            incarnation,
+            capacity_tokens,
+            labels,
+        })
     }
 }

@@ -5,27 +5,37 @@ use std::sync::Arc;
 
 use covey_crdt::chain::{ChainChunk, Tags, Tip};
 use covey_crdt::codec::{
-    DecodeError, decode_chunks, decode_op, decode_reply, decode_request, encode_chunks, encode_op, encode_reply,
-    encode_request,
+    DecodeError, decode_chunks, decode_op, decode_reply, decode_request, encode_chunks, encode_op,
+    encode_reply, encode_request,
 };
 use covey_crdt::hash::{BlockHash, PathId};
 use covey_crdt::id::ReplicaId;
 use covey_crdt::limits::CHAIN_BLOCKS_MAX;
-use covey_crdt::op::{WatermarkRaise, Op, Touch, WorkerUpdate};
+use covey_crdt::op::{Op, Touch, WatermarkRaise, WorkerUpdate};
 use covey_crdt::repair::{ReplySizes, Request, Walk, WalkSizes};
 use covey_crdt::replica::Replica;
 use covey_crdt::timestamp::{Rank, Timestamp};
 use proptest::prelude::*;
 
-use crate::generate::{self, TIGHT, incarnation, keyspace, replica_id, meta, timestamp, worker};
+use crate::generate::{self, TIGHT, incarnation, keyspace, meta, replica_id, timestamp, worker};
 use crate::hazards::{apply, touch};
 
-const WALK: WalkSizes = WalkSizes { window_workers: 1_024, request_bytes: 4_096, reply_bytes: 4_096 };
-const REPLY: ReplySizes = ReplySizes { bucket_segments: 1, buckets: 4, bytes: 4_096 };
+const WALK: WalkSizes = WalkSizes {
+    window_workers: 1_024,
+    request_bytes: 4_096,
+    reply_bytes: 4_096,
+};
+const REPLY: ReplySizes = ReplySizes {
+    bucket_segments: 1,
+    buckets: 4,
+    bytes: 4_096,
+};
 
 fn replica_of<'a>(entries: impl IntoIterator<Item = &'a crate::reference::Entry>) -> Replica {
     let mut replica = Replica::default();
-    entries.into_iter().for_each(|entry| apply(&mut replica, entry));
+    entries
+        .into_iter()
+        .for_each(|entry| apply(&mut replica, entry));
     replica
 }
 
@@ -38,7 +48,8 @@ struct Damage {
 
 fn damage() -> impl Strategy<Value = Damage> {
     let flips = prop::collection::vec((any::<prop::sample::Index>(), any::<u8>()), 1..4);
-    (flips, prop::option::of(any::<prop::sample::Index>())).prop_map(|(flips, keep)| Damage { flips, keep })
+    (flips, prop::option::of(any::<prop::sample::Index>()))
+        .prop_map(|(flips, keep)| Damage { flips, keep })
 }
 
 impl Damage {
@@ -123,8 +134,14 @@ proptest! {
 fn truncated_bytes_are_rejected_or_contain_fewer_rows() {
     for bytes in golden_ops().iter().map(encode_op) {
         let is_valid = |bytes: &[u8]| decode_op(bytes, replica_id(0)).is_ok();
-        assert!(is_valid(&bytes) && !is_valid(&[&bytes[..], &[0]].concat()), "trailing bytes");
-        assert!((0..bytes.len()).all(|keep| !is_valid(&bytes[..keep])), "truncated");
+        assert!(
+            is_valid(&bytes) && !is_valid(&[&bytes[..], &[0]].concat()),
+            "trailing bytes"
+        );
+        assert!(
+            (0..bytes.len()).all(|keep| !is_valid(&bytes[..keep])),
+            "truncated"
+        );
     }
     let chunks = encode_chunks(&golden_chunks());
     for keep in 0..chunks.len() {
@@ -134,10 +151,20 @@ fn truncated_bytes_are_rejected_or_contain_fewer_rows() {
     }
     for (name, bytes) in golden_repair() {
         let is_valid = |bytes: &[u8]| {
-            if name.contains("request") { decode_request(bytes).is_ok() } else { decode_reply(bytes).is_ok() }
+            if name.contains("request") {
+                decode_request(bytes).is_ok()
+            } else {
+                decode_reply(bytes).is_ok()
+            }
         };
-        assert!(is_valid(&bytes) && !is_valid(&[&bytes[..], &[0]].concat()), "{name}: trailing bytes");
-        assert!((0..bytes.len()).all(|keep| !is_valid(&bytes[..keep])), "{name}: truncated");
+        assert!(
+            is_valid(&bytes) && !is_valid(&[&bytes[..], &[0]].concat()),
+            "{name}: trailing bytes"
+        );
+        assert!(
+            (0..bytes.len()).all(|keep| !is_valid(&bytes[..keep])),
+            "{name}: truncated"
+        );
     }
 }
 
@@ -146,7 +173,11 @@ const GROWTH_MAX: usize = 16;
 
 fn check_growth(rows: usize, row_bytes: usize, bytes: &[u8]) {
     let decoded = rows * row_bytes;
-    assert!(decoded <= GROWTH_MAX * bytes.len() + row_bytes, "{rows} rows take {decoded} bytes, from {}", bytes.len());
+    assert!(
+        decoded <= GROWTH_MAX * bytes.len() + row_bytes,
+        "{rows} rows take {decoded} bytes, from {}",
+        bytes.len()
+    );
 }
 
 fn try_op(bytes: &[u8], replica_id: ReplicaId) -> Result<Op, DecodeError> {
@@ -159,7 +190,11 @@ fn try_op(bytes: &[u8], replica_id: ReplicaId) -> Result<Op, DecodeError> {
 fn try_chunks(bytes: &[u8]) -> Result<Vec<ChainChunk>, DecodeError> {
     let chunks = decode_chunks(bytes)?;
     check_growth(chunks.len(), size_of::<ChainChunk>(), bytes);
-    assert!(chunks.iter().all(|chunk| chunk.base.depth as usize + chunk.hashes.len() <= CHAIN_BLOCKS_MAX as usize));
+    assert!(
+        chunks.iter().all(
+            |chunk| chunk.base.depth as usize + chunk.hashes.len() <= CHAIN_BLOCKS_MAX as usize
+        )
+    );
     Ok(chunks)
 }
 
@@ -170,14 +205,33 @@ fn i9_a_count_beyond_the_bytes_is_rejected_at_its_offset() {
     for (offset, table) in [(0, "texts"), (4, "replica_ids")] {
         let bytes = [&vec![0; offset][..], &huge].concat();
         assert_eq!(decode_reply(&bytes), Err(DecodeError { offset }), "{table}");
-        assert_eq!(decode_request(&bytes), Err(DecodeError { offset }), "{table}");
+        assert_eq!(
+            decode_request(&bytes),
+            Err(DecodeError { offset }),
+            "{table}"
+        );
     }
     // 8 bytes of empty tables, 8 of the salt, 1 each for no cursor and no further workers.
-    assert_eq!(decode_request(&[&[0; 18][..], &huge].concat()), Err(DecodeError { offset: 18 }), "window");
-    assert_eq!(decode_request(&[&[0; 22][..], &huge].concat()), Err(DecodeError { offset: 22 }), "questions");
-    assert_eq!(decode_chunks(&[&[0; 28][..], &huge].concat()), Err(DecodeError { offset: 30 }), "hashes");
+    assert_eq!(
+        decode_request(&[&[0; 18][..], &huge].concat()),
+        Err(DecodeError { offset: 18 }),
+        "window"
+    );
+    assert_eq!(
+        decode_request(&[&[0; 22][..], &huge].concat()),
+        Err(DecodeError { offset: 22 }),
+        "questions"
+    );
+    assert_eq!(
+        decode_chunks(&[&[0; 28][..], &huge].concat()),
+        Err(DecodeError { offset: 30 }),
+        "hashes"
+    );
     let deep = (CHAIN_BLOCKS_MAX + 1).to_le_bytes();
-    assert!(decode_chunks(&[&[0; 16][..], &deep, &[0; 10]].concat()).is_err(), "a base beyond the longest chain");
+    assert!(
+        decode_chunks(&[&[0; 16][..], &deep, &[0; 10]].concat()).is_err(),
+        "a base beyond the longest chain"
+    );
 }
 
 #[test]
@@ -185,12 +239,27 @@ fn ops_that_are_not_valid_in_the_log_are_rejected() {
     let at = timestamp(1_000, 0, 0);
     let raise = |watermark| {
         let (worker, keyspace, incarnation) = (worker(0), keyspace(0), incarnation(1));
-        encode_op(&Op::Watermark(WatermarkRaise { worker, keyspace, incarnation, watermark, timestamp: at }))
+        encode_op(&Op::Watermark(WatermarkRaise {
+            worker,
+            keyspace,
+            incarnation,
+            watermark,
+            timestamp: at,
+        }))
     };
     assert!(decode_op(&raise(Rank::whole(at)), replica_id(0)).is_ok());
-    assert!(decode_op(&raise(Rank::whole(at)), replica_id(1)).is_err(), "an op of another replica ID");
-    let later = Timestamp { replica_id: replica_id(1), ..at };
-    assert!(decode_op(&raise(Rank::whole(later)), replica_id(0)).is_err(), "a watermark later than its op");
+    assert!(
+        decode_op(&raise(Rank::whole(at)), replica_id(1)).is_err(),
+        "an op of another replica ID"
+    );
+    let later = Timestamp {
+        replica_id: replica_id(1),
+        ..at
+    };
+    assert!(
+        decode_op(&raise(Rank::whole(later)), replica_id(0)).is_err(),
+        "a watermark later than its op"
+    );
 }
 
 /// Logs count the length of an op, but retain its allocation.
@@ -198,15 +267,29 @@ fn ops_that_are_not_valid_in_the_log_are_rejected() {
 fn i9_an_encoded_op_has_no_unused_capacity() {
     let ops = golden_ops().into_iter().take(2).map(|op| encode_op(&op));
     for bytes in ops.chain(crate::feeds::golden().into_iter().map(|(_, bytes)| bytes)) {
-        assert!(bytes.capacity() - bytes.len() <= 4, "{} bytes in {}", bytes.len(), bytes.capacity());
+        assert!(
+            bytes.capacity() - bytes.len() <= 4,
+            "{} bytes in {}",
+            bytes.len(),
+            bytes.capacity()
+        );
     }
 }
 
-const TAGS: Tags = Tags { block: 0xb10c, anchor: 0xa2c4 };
+const TAGS: Tags = Tags {
+    block: 0xb10c,
+    anchor: 0xa2c4,
+};
 
 fn golden_ops() -> Vec<Op> {
-    let (at, tip) =
-        (timestamp(1_764_000_000_000, 3, 0), Tip { path: PathId(0x0102_0304_0506_0708 << 64 | 9), depth: 77, tags: TAGS });
+    let (at, tip) = (
+        timestamp(1_764_000_000_000, 3, 0),
+        Tip {
+            path: PathId(0x0102_0304_0506_0708 << 64 | 9),
+            depth: 77,
+            tags: TAGS,
+        },
+    );
     let (worker, keyspace, incarnation) = (worker(1), keyspace(1), incarnation(3));
     let touch = Touch {
         worker: worker.clone(),
@@ -219,11 +302,19 @@ fn golden_ops() -> Vec<Op> {
         worker: worker.clone(),
         keyspace,
         incarnation: incarnation.clone(),
-        watermark: Rank { timestamp: timestamp(1_763_000_000_000, 1, 2), depth: 5 },
+        watermark: Rank {
+            timestamp: timestamp(1_763_000_000_000, 1, 2),
+            depth: 5,
+        },
         timestamp: at,
     };
-    let update =
-        WorkerUpdate { worker, incarnation, capacity_tokens: Some(120_000), meta: Some(meta(at, 3)), timestamp: at };
+    let update = WorkerUpdate {
+        worker,
+        incarnation,
+        capacity_tokens: Some(120_000),
+        meta: Some(meta(at, 3)),
+        timestamp: at,
+    };
     let removal = WorkerUpdate {
         worker: generate::worker(0),
         incarnation: generate::incarnation(5),
@@ -231,22 +322,47 @@ fn golden_ops() -> Vec<Op> {
         meta: None,
         timestamp: at,
     };
-    vec![Op::Touch(touch), Op::Watermark(raise), Op::Worker(update), Op::Worker(removal)]
+    vec![
+        Op::Touch(touch),
+        Op::Watermark(raise),
+        Op::Worker(update),
+        Op::Worker(removal),
+    ]
 }
 
 fn golden_chunks() -> Vec<ChainChunk> {
     vec![
-        ChainChunk { base: Tip::ROOT, hashes: vec![BlockHash(0x0102_0304_0506_0708), BlockHash(2)] },
-        ChainChunk { base: Tip { path: PathId(0xcc << 64), depth: 32, tags: TAGS }, hashes: vec![BlockHash(u64::MAX)] },
+        ChainChunk {
+            base: Tip::ROOT,
+            hashes: vec![BlockHash(0x0102_0304_0506_0708), BlockHash(2)],
+        },
+        ChainChunk {
+            base: Tip {
+                path: PathId(0xcc << 64),
+                depth: 32,
+                tags: TAGS,
+            },
+            hashes: vec![BlockHash(u64::MAX)],
+        },
     ]
 }
 
 /// Returns the messages of a session in which all kinds of rows occur.
 fn golden_repair() -> Vec<(String, Vec<u8>)> {
-    let old = [touch(&[1, 2, 3], timestamp(10, 0, 0)), touch(&[1, 4], timestamp(20, 0, 1))];
-    let new = [touch(&[1, 2, 3, 5], timestamp(30, 0, 2)), touch(&[7], timestamp(40, 0, 0))];
+    let old = [
+        touch(&[1, 2, 3], timestamp(10, 0, 0)),
+        touch(&[1, 4], timestamp(20, 0, 1)),
+    ];
+    let new = [
+        touch(&[1, 2, 3, 5], timestamp(30, 0, 2)),
+        touch(&[7], timestamp(40, 0, 0)),
+    ];
     let mut donor = replica_of(old.iter().chain(&new));
-    for op in golden_ops().iter().filter(|op| matches!(op, Op::Worker(_))).take(1) {
+    for op in golden_ops()
+        .iter()
+        .filter(|op| matches!(op, Op::Worker(_)))
+        .take(1)
+    {
         let _ = donor.apply(op).expect("has no chain");
     }
     let mut receiver = replica_of(&old);
@@ -254,13 +370,29 @@ fn golden_repair() -> Vec<(String, Vec<u8>)> {
     let mut kept = Vec::new();
     while !walk.is_done() {
         let request = walk.request(&receiver);
-        messages.push((format!("request-{}", messages.len()), encode_request(&request)));
+        messages.push((
+            format!("request-{}", messages.len()),
+            encode_request(&request),
+        ));
         let answer = donor.reply(&request, REPLY, &|_| 0);
-        messages.push((format!("reply-{}", messages.len()), encode_reply(&answer.reply)));
-        kept.extend(answer.chunks.iter().filter_map(|(_, chunk)| receiver.learn(chunk).ok().flatten()));
-        let _ = walk.merge(&mut receiver, answer.reply).expect("it answers the request");
+        messages.push((
+            format!("reply-{}", messages.len()),
+            encode_reply(&answer.reply),
+        ));
+        kept.extend(
+            answer
+                .chunks
+                .iter()
+                .filter_map(|(_, chunk)| receiver.learn(chunk).ok().flatten()),
+        );
+        let _ = walk
+            .merge(&mut receiver, answer.reply)
+            .expect("it answers the request");
     }
-    messages.push(("request-empty".to_owned(), encode_request(&Request::default())));
+    messages.push((
+        "request-empty".to_owned(),
+        encode_request(&Request::default()),
+    ));
     messages
 }
 
@@ -272,17 +404,30 @@ fn hex(bytes: &[u8]) -> String {
 #[test]
 fn the_layout_equals_the_golden_bytes() {
     let file = include_str!("../golden/wire-1.txt");
-    let golden: BTreeMap<&str, &str> = file.lines().filter_map(|line| line.split_once(' ')).collect();
+    let golden: BTreeMap<&str, &str> = file
+        .lines()
+        .filter_map(|line| line.split_once(' '))
+        .collect();
     let mut built = Vec::new();
-    for (op, kind) in golden_ops().iter().zip(["touch", "watermark", "worker", "removal"]) {
+    for (op, kind) in golden_ops()
+        .iter()
+        .zip(["touch", "watermark", "worker", "removal"])
+    {
         built.push((format!("op-{kind}"), encode_op(op)));
     }
     built.push(("chunks".to_owned(), encode_chunks(&golden_chunks())));
     built.extend(golden_repair());
     built.extend(crate::feeds::golden());
     if std::env::var_os("COVEY_WRITE_GOLDEN").is_some() {
-        let lines: String = built.iter().map(|(name, bytes)| format!("{name} {}\n", hex(bytes))).collect();
-        std::fs::write(concat!(env!("CARGO_MANIFEST_DIR"), "/tests/golden/wire-1.txt"), lines).expect("written");
+        let lines: String = built
+            .iter()
+            .map(|(name, bytes)| format!("{name} {}\n", hex(bytes)))
+            .collect();
+        std::fs::write(
+            concat!(env!("CARGO_MANIFEST_DIR"), "/tests/golden/wire-1.txt"),
+            lines,
+        )
+        .expect("written");
         return;
     }
     assert_eq!(golden.len(), built.len());

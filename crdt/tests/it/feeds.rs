@@ -8,7 +8,7 @@ use covey_crdt::change::{Change, Coverage, FeedView, HolderKey, HolderSlot, RunI
 use covey_crdt::codec::{decode_feed, decode_stored, encode_stored};
 use covey_crdt::digest::Digest;
 use covey_crdt::hash::BlockHash;
-use covey_crdt::id::{Incarnation, BootId};
+use covey_crdt::id::{BootId, Incarnation};
 use covey_crdt::lane::LaneId;
 use covey_crdt::lattice::Merged;
 use covey_crdt::limits::HASHES_PER_OP_MAX;
@@ -20,7 +20,10 @@ use proptest::prelude::*;
 use crate::generate::{keyspace, replica_id, worker};
 
 fn incarnation(counter: u64) -> Incarnation {
-    Incarnation { counter, boot_id: BootId::new(&format!("boot-{counter}")).expect("a boot ID") }
+    Incarnation {
+        counter,
+        boot_id: BootId::new(&format!("boot-{counter}")).expect("a boot ID"),
+    }
 }
 
 /// One batch: for each of its ops, the lanes and blocks that it toggles.
@@ -38,18 +41,27 @@ fn history() -> impl Strategy<Value = FeedHistory> {
     let op = prop::collection::vec((0u8..2, 1u64..13), 0..5);
     let batch = prop::collection::vec(op, 1..3);
     let generation = prop::collection::vec(batch, 1..4);
-    prop::collection::vec(prop::collection::vec(generation, 1..3), 1..3).prop_map(|incarnations| build(&incarnations))
+    prop::collection::vec(prop::collection::vec(generation, 1..3), 1..3)
+        .prop_map(|incarnations| build(&incarnations))
 }
 
 fn build(incarnations: &[Vec<Vec<Batch>>]) -> FeedHistory {
-    let mut history = FeedHistory { ops: Vec::new(), states: Vec::new() };
+    let mut history = FeedHistory {
+        ops: Vec::new(),
+        states: Vec::new(),
+    };
     for (counter, generations) in (1..).zip(incarnations) {
         let (mut generation, mut sets) = (Generation::default(), BTreeMap::new());
         for batches in generations {
             generation = generation.next(replica_id(0));
             for (position, batch) in (7..).zip(batches) {
                 for (part, toggles) in (0..).zip(batch) {
-                    let key = StoredKey { incarnation: incarnation(counter), generation, position, part };
+                    let key = StoredKey {
+                        incarnation: incarnation(counter),
+                        generation,
+                        position,
+                        part,
+                    };
                     let begins = position == 7 && part == 0;
                     let is_last = part as usize + 1 == batch.len();
                     history.push(op(key, begins, is_last, &mut sets, toggles), &sets);
@@ -68,12 +80,20 @@ fn parent(block: BlockHash) -> Option<BlockHash> {
 }
 
 fn path(block: BlockHash) -> Vec<BlockHash> {
-    (0..=block.0.ilog2()).rev().map(|shift| BlockHash(block.0 >> shift)).collect()
+    (0..=block.0.ilog2())
+        .rev()
+        .map(|shift| BlockHash(block.0 >> shift))
+        .collect()
 }
 
 /// Returns the additions of blocks, each with its path from the root.
 fn follow<'a>(blocks: impl Iterator<Item = &'a BlockHash>) -> Vec<Added> {
-    blocks.map(|block| Added { skipped: block.0.ilog2(), ..Added::of(&path(*block), 0) }).collect()
+    blocks
+        .map(|block| Added {
+            skipped: block.0.ilog2(),
+            ..Added::of(&path(*block), 0)
+        })
+        .collect()
 }
 
 /// Returns the op that begins a state.
@@ -94,7 +114,13 @@ fn whole(state: &ExpandedFeed) -> StoredOp {
     }
 }
 
-fn op(key: StoredKey, begins: bool, is_last: bool, sets: &mut Sets, toggles: &[(u8, u64)]) -> StoredOp {
+fn op(
+    key: StoredKey,
+    begins: bool,
+    is_last: bool,
+    sets: &mut Sets,
+    toggles: &[(u8, u64)],
+) -> StoredOp {
     let before = if begins { Sets::new() } else { sets.clone() };
     for (lane, block) in toggles {
         let set = sets.entry(*lane).or_default();
@@ -103,22 +129,49 @@ fn op(key: StoredKey, begins: bool, is_last: bool, sets: &mut Sets, toggles: &[(
         }
     }
     let lanes = (0..2).filter_map(|lane| {
-        let (was, is) = (before.get(&lane).cloned().unwrap_or_default(), sets.get(&lane).cloned().unwrap_or_default());
+        let (was, is) = (
+            before.get(&lane).cloned().unwrap_or_default(),
+            sets.get(&lane).cloned().unwrap_or_default(),
+        );
         let added = follow(is.difference(&was));
-        let removed: Vec<_> =
-            was.difference(&is).map(|block| Removed { blocks: 1, ..Removed::of(&path(*block), 0) }).collect();
+        let removed: Vec<_> = was
+            .difference(&is)
+            .map(|block| Removed {
+                blocks: 1,
+                ..Removed::of(&path(*block), 0)
+            })
+            .collect();
         let touched = !added.is_empty() || !removed.is_empty();
-        touched.then(|| StoredLane { keyspace: keyspace(0), lane: LaneId(lane), added, removed })
+        touched.then(|| StoredLane {
+            keyspace: keyspace(0),
+            lane: LaneId(lane),
+            added,
+            removed,
+        })
     });
     let is_complete = key.generation.counter % 2 == 1;
-    StoredOp { worker: worker(0), begins, is_last, is_complete, lanes: lanes.collect(), key }
+    StoredOp {
+        worker: worker(0),
+        begins,
+        is_last,
+        is_complete,
+        lanes: lanes.collect(),
+        key,
+    }
 }
 
 impl FeedHistory {
     fn push(&mut self, op: StoredOp, sets: &Sets) {
         let used = sets.iter().filter(|(_, set)| !set.is_empty());
-        let lanes = used.map(|(lane, set)| ((keyspace(0), LaneId(*lane)), set.clone())).collect();
-        let state = ExpandedFeed { key: op.key.clone(), is_last: op.is_last, is_complete: op.is_complete, lanes };
+        let lanes = used
+            .map(|(lane, set)| ((keyspace(0), LaneId(*lane)), set.clone()))
+            .collect();
+        let state = ExpandedFeed {
+            key: op.key.clone(),
+            is_last: op.is_last,
+            is_complete: op.is_complete,
+            lanes,
+        };
         self.ops.push(op);
         self.states.push(state);
     }
@@ -135,9 +188,16 @@ struct Mirror {
 impl Mirror {
     fn apply(&mut self, change: Change) {
         match change {
-            Change::Holder { slot, key, coverage } => {
+            Change::Holder {
+                slot,
+                key,
+                coverage,
+            } => {
                 assert_eq!(coverage, Coverage::Stored);
-                assert!(self.holders.insert(slot, (key, BTreeMap::new())).is_none(), "a used slot is reused");
+                assert!(
+                    self.holders.insert(slot, (key, BTreeMap::new())).is_none(),
+                    "a used slot is reused"
+                );
             }
             Change::HolderFreed { slot } => {
                 let (_, runs) = self.holders.remove(&slot).expect("freed once");
@@ -146,20 +206,49 @@ impl Mirror {
             Change::Run { run, hashes, .. } => {
                 let hashes: Vec<_> = (0..hashes.len()).map(|nth| hashes[nth]).collect();
                 let before = self.runs.insert(run, hashes.clone()).unwrap_or_default();
-                assert!(hashes.starts_with(&before) || before.starts_with(&hashes), "a run keeps its blocks");
+                assert!(
+                    hashes.starts_with(&before) || before.starts_with(&hashes),
+                    "a run keeps its blocks"
+                );
                 assert_ne!(hashes.len(), before.len(), "a change without effect");
-                assert!(hashes.windows(2).all(|pair| parent(pair[1]) == Some(pair[0])), "blocks follow each other");
+                assert!(
+                    hashes
+                        .windows(2)
+                        .all(|pair| parent(pair[1]) == Some(pair[0])),
+                    "blocks follow each other"
+                );
             }
             Change::RunFreed { run } => {
                 assert!(self.runs.remove(&run).is_some(), "freed once");
-                assert!(self.holders.values().all(|(_, runs)| !runs.contains_key(&run)), "it has a holder");
+                assert!(
+                    self.holders
+                        .values()
+                        .all(|(_, runs)| !runs.contains_key(&run)),
+                    "it has a holder"
+                );
             }
-            Change::Reach { slot, run, after: blocks, .. } => {
+            Change::Reach {
+                slot,
+                run,
+                after: blocks,
+                ..
+            } => {
                 let runs = &mut self.holders.get_mut(&slot).expect("a live holder").1;
-                let before = if blocks > 0 { runs.insert(run, blocks) } else { runs.remove(&run) };
-                assert_ne!(before.unwrap_or_default(), blocks, "a change without effect");
+                let before = if blocks > 0 {
+                    runs.insert(run, blocks)
+                } else {
+                    runs.remove(&run)
+                };
+                assert_ne!(
+                    before.unwrap_or_default(),
+                    blocks,
+                    "a change without effect"
+                );
             }
-            Change::Feed { worker: whose, feed } => {
+            Change::Feed {
+                worker: whose,
+                feed,
+            } => {
                 assert_eq!(whose, worker(0));
                 self.feed = feed;
             }
@@ -172,17 +261,30 @@ impl Mirror {
 
     /// Returns whether each block of the state has one place, and the runs of each holder start with the blocks that it has.
     fn is(&self, state: Option<&ExpandedFeed>) -> bool {
-        let mut placed: Vec<BlockHash> = self.runs.values().flat_map(|run| run.iter().copied()).collect();
+        let mut placed: Vec<BlockHash> = self
+            .runs
+            .values()
+            .flat_map(|run| run.iter().copied())
+            .collect();
         placed.sort_unstable();
         let is_unique = placed.windows(2).all(|pair| pair[0] < pair[1]);
         let sets = || state.iter().flat_map(|state| &state.lanes);
-        let has_all = sets().flat_map(|(_, set)| set).all(|block| placed.binary_search(block).is_ok());
+        let has_all = sets()
+            .flat_map(|(_, set)| set)
+            .all(|block| placed.binary_search(block).is_ok());
         let fits = |(key, runs): &(HolderKey, BTreeMap<RunId, u32>)| {
-            let set = sets().find(|((_, lane), _)| *lane == key.lane).map(|(_, set)| set);
-            let leading =
-                |run: &[BlockHash]| run.iter().take_while(|block| set.is_some_and(|set| set.contains(block))).count();
+            let set = sets()
+                .find(|((_, lane), _)| *lane == key.lane)
+                .map(|(_, set)| set);
+            let leading = |run: &[BlockHash]| {
+                run.iter()
+                    .take_while(|block| set.is_some_and(|set| set.contains(block)))
+                    .count()
+            };
             set.is_some()
-                && self.runs.iter().all(|(id, run)| leading(run) == runs.get(id).map_or(0, |blocks| *blocks as usize))
+                && self.runs.iter().all(|(id, run)| {
+                    leading(run) == runs.get(id).map_or(0, |blocks| *blocks as usize)
+                })
         };
         let is_fitting = self.holders.len() == sets().count() && self.holders.values().all(fits);
         is_unique && has_all && is_fitting
@@ -219,43 +321,82 @@ fn deliver(replica: &mut Replica, history: &FeedHistory, way: Way) -> Result<Mer
 }
 
 fn state_of(replica: &Replica) -> Option<ExpandedFeed> {
-    replica.feed(&worker(0)).map(|state| state.expand(replica.chains()))
+    replica
+        .feed(&worker(0))
+        .map(|state| state.expand(replica.chains()))
 }
 
 fn joined<'a>(states: impl IntoIterator<Item = &'a StoredOp>) -> Replica {
     let mut replica = Replica::default();
-    states.into_iter().for_each(|state| _ = replica.install_feed(state));
+    states
+        .into_iter()
+        .for_each(|state| _ = replica.install_feed(state));
     replica
 }
 
 fn end_of(history: &FeedHistory, ways: &[Way]) -> Replica {
     let (mut replica, mut mirror) = (Replica::default(), Mirror::default());
-    for way in ways.iter().copied().chain((0..history.ops.len()).map(Way::Op)) {
+    for way in ways
+        .iter()
+        .copied()
+        .chain((0..history.ops.len()).map(Way::Op))
+    {
         let before = (state_of(&replica), replica.digest());
-        let known = replica.record(&worker(0)).map(|record| record.incarnation.clone());
+        let known = replica
+            .record(&worker(0))
+            .map(|record| record.incarnation.clone());
         let result = deliver(&mut replica, history, way);
-        replica.take_changes().for_each(|change| mirror.apply(change));
+        replica
+            .take_changes()
+            .for_each(|change| mirror.apply(change));
         assert!(replica.is_consistent(), "digests and counts");
         let after = (state_of(&replica), replica.digest());
-        assert!(mirror.is(after.0.as_ref()), "the changes describe the state");
-        assert_eq!(mirror.feed.as_deref(), replica.feed(&worker(0)).map(FeedView::of).as_ref());
+        assert!(
+            mirror.is(after.0.as_ref()),
+            "the changes describe the state"
+        );
+        assert_eq!(
+            mirror.feed.as_deref(),
+            replica.feed(&worker(0)).map(FeedView::of).as_ref()
+        );
         if let Some(whole) = replica.whole_feed(&worker(0)) {
             let copy = joined([&decode_feed(&encode_stored(&whole)).expect("valid bytes")]);
-            assert_eq!((state_of(&copy), copy.digest()), after, "an empty replica gets the same state");
+            assert_eq!(
+                (state_of(&copy), copy.digest()),
+                after,
+                "an empty replica gets the same state"
+            );
         }
-        let incarnation = replica.record(&worker(0)).map(|record| record.incarnation.clone());
+        let incarnation = replica
+            .record(&worker(0))
+            .map(|record| record.incarnation.clone());
         match result {
-            Err(FeedGap) | Ok(Merged::Unchanged) => assert_eq!((&before, &known), (&after, &incarnation)),
+            Err(FeedGap) | Ok(Merged::Unchanged) => {
+                assert_eq!((&before, &known), (&after, &incarnation))
+            }
             Ok(Merged::Changed) => {
                 assert_ne!((&before, &known), (&after, &incarnation));
-                let key = |state: &Option<ExpandedFeed>| state.as_ref().map(|state| state.key.clone());
-                assert!(incarnation > known || key(&after.0) > key(&before.0), "I4: neither regresses");
+                let key =
+                    |state: &Option<ExpandedFeed>| state.as_ref().map(|state| state.key.clone());
+                assert!(
+                    incarnation > known || key(&after.0) > key(&before.0),
+                    "I4: neither regresses"
+                );
             }
         }
-        let is_known = after.0.as_ref().map(|state| history.states.iter().any(|known| known == state));
+        let is_known = after
+            .0
+            .as_ref()
+            .map(|state| history.states.iter().any(|known| known == state));
         assert_ne!(is_known, Some(false), "an unknown state: {after:?}");
-        let past = replica.feed(&worker(0)).map(|state| Some(&state.key.incarnation) == incarnation.as_ref());
-        assert_ne!(past, Some(false), "P1: a feed belongs to the present incarnation");
+        let past = replica
+            .feed(&worker(0))
+            .map(|state| Some(&state.key.incarnation) == incarnation.as_ref());
+        assert_ne!(
+            past,
+            Some(false),
+            "P1: a feed belongs to the present incarnation"
+        );
     }
     replica
 }
@@ -306,14 +447,20 @@ proptest! {
 
 #[test]
 fn a_gap_is_never_guessed_and_an_older_generation_has_no_effect() {
-    let history =
-        build(&[vec![vec![vec![vec![(0, 1)]], vec![vec![(0, 2)]], vec![vec![(0, 3)]]], vec![vec![vec![(1, 4)]]]]]);
+    let history = build(&[vec![
+        vec![vec![vec![(0, 1)]], vec![vec![(0, 2)]], vec![vec![(0, 3)]]],
+        vec![vec![vec![(1, 4)]]],
+    ]]);
     let mut replica = Replica::default();
     assert_eq!(replica.apply_feed(&history.ops[1]), Err(FeedGap));
     assert!(replica.feed(&worker(0)).is_none());
     assert_eq!(replica.apply_feed(&history.ops[0]), Ok(Merged::Changed));
     assert_eq!(replica.apply_feed(&history.ops[2]), Err(FeedGap));
-    assert_eq!(replica.apply_feed(&history.ops[3]), Ok(Merged::Changed), "a new generation needs no earlier op");
+    assert_eq!(
+        replica.apply_feed(&history.ops[3]),
+        Ok(Merged::Changed),
+        "a new generation needs no earlier op"
+    );
     for old in &history.ops[..3] {
         assert_eq!(replica.apply_feed(old), Ok(Merged::Unchanged));
     }
@@ -324,11 +471,17 @@ fn a_gap_is_never_guessed_and_an_older_generation_has_no_effect() {
 fn an_op_with_too_many_hashes_is_rejected() {
     let mut op = golden_op();
     op.lanes[0].added = vec![Added::of(&[BlockHash(1); HASHES_PER_OP_MAX], 0)];
-    assert!(decode_stored(&encode_stored(&op)).is_err(), "its address counts, too");
+    assert!(
+        decode_stored(&encode_stored(&op)).is_err(),
+        "its address counts, too"
+    );
     let mut bytes = encode_stored(&golden_op());
     let len = bytes.len();
     bytes[len - 16..len - 12].copy_from_slice(&u32::MAX.to_le_bytes());
-    assert!(decode_feed(&bytes).is_err(), "a count that exceeds the bytes is rejected before any allocation");
+    assert!(
+        decode_feed(&bytes).is_err(),
+        "a count that exceeds the bytes is rejected before any allocation"
+    );
 }
 
 #[test]
@@ -336,11 +489,36 @@ fn a_feed_is_not_affected_by_another_one_with_the_same_hash_after_other_blocks()
     let chain = |nth: u64| [nth, 7].map(BlockHash);
     let op = |worker, position, added, removed| {
         let StoredOp { key, lanes, .. } = golden_op();
-        let lanes = vec![StoredLane { added, removed, ..lanes[0].clone() }];
-        StoredOp { worker, key: StoredKey { position, ..key }, begins: position == 0, lanes, ..golden_op() }
+        let lanes = vec![StoredLane {
+            added,
+            removed,
+            ..lanes[0].clone()
+        }];
+        StoredOp {
+            worker,
+            key: StoredKey { position, ..key },
+            begins: position == 0,
+            lanes,
+            ..golden_op()
+        }
     };
-    let mut replica = joined(&[0, 1].map(|nth| op(worker(nth), 0, vec![Added::of(&chain(nth as u64), 0)], Vec::new())));
-    assert_eq!(replica.apply_feed(&op(worker(1), 1, Vec::new(), vec![Removed::of(&chain(1), 0)])), Ok(Merged::Changed));
+    let mut replica = joined(&[0, 1].map(|nth| {
+        op(
+            worker(nth),
+            0,
+            vec![Added::of(&chain(nth as u64), 0)],
+            Vec::new(),
+        )
+    }));
+    assert_eq!(
+        replica.apply_feed(&op(
+            worker(1),
+            1,
+            Vec::new(),
+            vec![Removed::of(&chain(1), 0)]
+        )),
+        Ok(Merged::Changed)
+    );
     assert_eq!(replica.counts().stored_blocks, 2);
 }
 
@@ -356,11 +534,24 @@ fn an_op_with_blocks_outside_of_its_chain_is_rejected() {
     let damages: [fn(&mut StoredLane); 4] = [
         |lane| lane.added[0].skipped = 2,
         |lane| lane.added[0].after.depth = u32::MAX,
-        |lane| lane.removed.push(Removed { last: lane.added[0].after, blocks: 0 }),
-        |lane| lane.removed.push(Removed { last: lane.added[0].after, blocks: 2 }),
+        |lane| {
+            lane.removed.push(Removed {
+                last: lane.added[0].after,
+                blocks: 0,
+            })
+        },
+        |lane| {
+            lane.removed.push(Removed {
+                last: lane.added[0].after,
+                blocks: 2,
+            })
+        },
     ];
     for damage in damages {
-        let mut op = StoredOp { begins: false, ..golden_op() };
+        let mut op = StoredOp {
+            begins: false,
+            ..golden_op()
+        };
         damage(&mut op.lanes[0]);
         assert!(decode_stored(&encode_stored(&op)).is_err(), "{op:?}");
     }
@@ -376,7 +567,14 @@ fn golden_op() -> StoredOp {
     let lane = |lane, added: &[u64]| StoredLane {
         keyspace: keyspace(1),
         lane: LaneId(lane),
-        added: vec![Added::of(&[6].iter().chain(added).copied().map(BlockHash).collect::<Vec<_>>(), 1)],
+        added: vec![Added::of(
+            &[6].iter()
+                .chain(added)
+                .copied()
+                .map(BlockHash)
+                .collect::<Vec<_>>(),
+            1,
+        )],
         removed: Vec::new(),
     };
     StoredOp {
@@ -391,7 +589,12 @@ fn golden_op() -> StoredOp {
 
 /// Returns the golden values of feeds.
 pub(crate) fn golden() -> Vec<(String, Vec<u8>)> {
-    let mut op = StoredOp { begins: false, ..golden_op() };
-    op.lanes[0].removed.push(Removed::of(&path(BlockHash(1 << 20)), 2));
+    let mut op = StoredOp {
+        begins: false,
+        ..golden_op()
+    };
+    op.lanes[0]
+        .removed
+        .push(Removed::of(&path(BlockHash(1 << 20)), 2));
     vec![("stored".to_owned(), encode_stored(&op))]
 }

@@ -8,11 +8,11 @@ use std::sync::Arc;
 
 use covey_crdt::chain::Tip;
 use covey_crdt::hash::{BlockHash, BlockHasher, HashKey};
-use covey_crdt::id::{Incarnation, ReplicaId, ModelName, BootId, WorkerId};
+use covey_crdt::id::{BootId, Incarnation, ModelName, ReplicaId, WorkerId};
 use covey_crdt::keyspace::{HashKeyId, Keyspace, Unit};
 use covey_crdt::lane::{LaneId, LaneKind, LaneMeta};
-use covey_crdt::op::{WatermarkRaise, Op, Touch, WorkerUpdate};
-use covey_crdt::timestamp::{Watermark, Hlc, Rank, Timestamp, WallMs};
+use covey_crdt::op::{Op, Touch, WatermarkRaise, WorkerUpdate};
+use covey_crdt::timestamp::{Hlc, Rank, Timestamp, WallMs, Watermark};
 use covey_crdt::worker::WorkerMeta;
 use proptest::prelude::*;
 
@@ -43,8 +43,13 @@ pub(crate) enum Naming {
 }
 
 /// Small caches and short chains: most ops cause a cut.
-pub(crate) const TIGHT: Shape =
-    Shape { actions_max: 40, chain_blocks_max: 9, capacity_tokens_max: 130, naming: Naming::Letters, is_cloned: false };
+pub(crate) const TIGHT: Shape = Shape {
+    actions_max: 40,
+    chain_blocks_max: 9,
+    capacity_tokens_max: 130,
+    naming: Naming::Letters,
+    is_cloned: false,
+};
 /// Long chains with several runs and anchors, caches of a few dozen blocks.
 pub(crate) const LONG: Shape = Shape {
     actions_max: 30,
@@ -71,9 +76,15 @@ pub(crate) const CUT_3: Shape = Shape {
 };
 
 /// As [`TIGHT`], with reused timestamps.
-pub(crate) const TIGHT_CLONED: Shape = Shape { is_cloned: true, ..TIGHT };
+pub(crate) const TIGHT_CLONED: Shape = Shape {
+    is_cloned: true,
+    ..TIGHT
+};
 /// As [`LONG`], with reused timestamps.
-pub(crate) const LONG_CLONED: Shape = Shape { is_cloned: true, ..LONG };
+pub(crate) const LONG_CLONED: Shape = Shape {
+    is_cloned: true,
+    ..LONG
+};
 
 /// The kind of an op. Indices refer to earlier touches.
 #[derive(Clone, Debug)]
@@ -81,13 +92,23 @@ enum Deed {
     /// A fresh chain.
     Touch(Vec<u8>),
     /// The chain of an earlier touch, kept up to a depth and extended.
-    Again { earlier: prop::sample::Index, keep: u32, more: Vec<u8> },
+    Again {
+        earlier: prop::sample::Index,
+        keep: u32,
+        more: Vec<u8>,
+    },
     /// A watermark at the timestamp of an earlier touch: whole, or at a depth inside it.
-    Watermark { earlier: prop::sample::Index, depth: u32 },
+    Watermark {
+        earlier: prop::sample::Index,
+        depth: u32,
+    },
     /// A watermark at the op's own timestamp, as a reset is.
     Reset,
     /// A worker update.
-    Update { capacity_tokens: Option<u64>, rules: Option<u16> },
+    Update {
+        capacity_tokens: Option<u64>,
+        rules: Option<u16>,
+    },
 }
 
 #[derive(Clone, Debug)]
@@ -110,17 +131,37 @@ pub(crate) struct History {
 
 fn letters(max: usize) -> impl Strategy<Value = Vec<u8>> {
     // Mostly one letter, so that chains share long prefixes.
-    prop::collection::vec(prop_oneof![6 => Just(0u8), 2 => Just(1), 1 => Just(2)], 1..=max)
+    prop::collection::vec(
+        prop_oneof![6 => Just(0u8), 2 => Just(1), 1 => Just(2)],
+        1..=max,
+    )
 }
 
 fn deed(shape: Shape) -> impl Strategy<Value = Deed> {
-    let again = (any::<prop::sample::Index>(), 0..=shape.chain_blocks_max as u32, letters(4), any::<bool>()).prop_map(
-        |(earlier, keep, more, extend)| Deed::Again { earlier, keep, more: if extend { more } else { vec![] } },
-    );
-    let watermark = (any::<prop::sample::Index>(), prop_oneof![Just(0), 1..=shape.chain_blocks_max as u32])
+    let again = (
+        any::<prop::sample::Index>(),
+        0..=shape.chain_blocks_max as u32,
+        letters(4),
+        any::<bool>(),
+    )
+        .prop_map(|(earlier, keep, more, extend)| Deed::Again {
+            earlier,
+            keep,
+            more: if extend { more } else { vec![] },
+        });
+    let watermark = (
+        any::<prop::sample::Index>(),
+        prop_oneof![Just(0), 1..=shape.chain_blocks_max as u32],
+    )
         .prop_map(|(earlier, depth)| Deed::Watermark { earlier, depth });
-    let update = (prop::option::weighted(0.7, 1..=shape.capacity_tokens_max), prop::option::of(0u16..4))
-        .prop_map(|(capacity_tokens, rules)| Deed::Update { capacity_tokens, rules });
+    let update = (
+        prop::option::weighted(0.7, 1..=shape.capacity_tokens_max),
+        prop::option::of(0u16..4),
+    )
+        .prop_map(|(capacity_tokens, rules)| Deed::Update {
+            capacity_tokens,
+            rules,
+        });
     prop_oneof![
         8 => letters(shape.chain_blocks_max).prop_map(Deed::Touch),
         8 => again,
@@ -137,23 +178,41 @@ fn action(shape: Shape) -> impl Strategy<Value = Action> {
     let incarnation = prop_oneof![40 => Just(2usize), 2 => 0usize..2, 1 => 3usize..7];
     let reuse = prop::option::weighted(0.3, any::<prop::sample::Index>());
     let reuse = reuse.prop_map(move |earlier| earlier.filter(|_| shape.is_cloned));
-    (0..REPLICA_IDS, worker, keyspace, incarnation, 0u64..3, reuse, deed(shape)).prop_map(
-        |(replica_id, worker, keyspace, incarnation, wait_ms, reuse, deed)| Action {
-            replica_id,
-            worker,
-            keyspace,
-            incarnation,
-            wait_ms,
-            reuse,
-            deed,
-        },
+    (
+        0..REPLICA_IDS,
+        worker,
+        keyspace,
+        incarnation,
+        0u64..3,
+        reuse,
+        deed(shape),
     )
+        .prop_map(
+            |(replica_id, worker, keyspace, incarnation, wait_ms, reuse, deed)| Action {
+                replica_id,
+                worker,
+                keyspace,
+                incarnation,
+                wait_ms,
+                reuse,
+                deed,
+            },
+        )
 }
 
 /// Returns histories of a shape.
 pub(crate) fn history(shape: Shape) -> impl Strategy<Value = History> {
-    let clocks = prop::collection::vec((0u64..12, prop_oneof![3 => Just(0u16), 1 => Just(u16::MAX - 1)]), REPLICA_IDS);
-    (clocks, prop::collection::vec(action(shape), 1..=shape.actions_max))
+    let clocks = prop::collection::vec(
+        (
+            0u64..12,
+            prop_oneof![3 => Just(0u16), 1 => Just(u16::MAX - 1)],
+        ),
+        REPLICA_IDS,
+    );
+    (
+        clocks,
+        prop::collection::vec(action(shape), 1..=shape.actions_max),
+    )
         .prop_map(move |(clocks, actions)| History::build(shape.naming, &clocks, &actions))
 }
 
@@ -169,7 +228,11 @@ pub(crate) fn worker(nth: usize) -> WorkerId {
 
 /// Returns a boot ID keyspace with 16 tokens per block, or a byte keyspace with 32 bytes per block.
 pub(crate) fn keyspace(nth: usize) -> Arc<Keyspace> {
-    let (unit, block_units) = if nth == 0 { (Unit::Tokens, 16) } else { (Unit::Bytes, 32) };
+    let (unit, block_units) = if nth == 0 {
+        (Unit::Tokens, 16)
+    } else {
+        (Unit::Bytes, 32)
+    };
     let model = ModelName::new("model").expect("a printable name");
     Arc::new(Keyspace::new(model, unit, block_units, HashKeyId(0)).expect("a block size"))
 }
@@ -191,17 +254,31 @@ pub(crate) fn incarnation(nth: usize) -> Incarnation {
 
 /// Returns a timestamp of replica ID `nth`.
 pub(crate) fn timestamp(ms: u64, counter: u16, nth: usize) -> Timestamp {
-    Timestamp { hlc: Hlc::new(ms, counter), replica_id: replica_id(nth) }
+    Timestamp {
+        hlc: Hlc::new(ms, counter),
+        replica_id: replica_id(nth),
+    }
 }
 
 fn name_blocks(naming: Naming, letters: &[u8]) -> Vec<BlockHash> {
     match naming {
-        Naming::Letters => letters.iter().map(|letter| BlockHash(u64::from(*letter))).collect(),
+        Naming::Letters => letters
+            .iter()
+            .map(|letter| BlockHash(u64::from(*letter)))
+            .collect(),
         Naming::CutHash(bits) => {
             let mut out = Vec::new();
             let mut hasher = BlockHasher::new(&keyspace(0), &HashKey::ZERO, b"");
-            hasher.tokens(&letters.iter().flat_map(|letter| [u32::from(*letter); 16]).collect::<Vec<_>>(), &mut out);
-            out.into_iter().map(|hash| BlockHash(hash.0 & ((1 << bits) - 1))).collect()
+            hasher.tokens(
+                &letters
+                    .iter()
+                    .flat_map(|letter| [u32::from(*letter); 16])
+                    .collect::<Vec<_>>(),
+                &mut out,
+            );
+            out.into_iter()
+                .map(|hash| BlockHash(hash.0 & ((1 << bits) - 1)))
+                .collect()
         }
     }
 }
@@ -223,7 +300,10 @@ impl History {
     fn build(naming: Naming, clocks: &[(u64, u16)], actions: &[Action]) -> Self {
         let mut building = Building {
             naming,
-            clocks: clocks.iter().map(|(skew, counter)| Hlc::new(1_000 + skew, *counter)).collect(),
+            clocks: clocks
+                .iter()
+                .map(|(skew, counter)| Hlc::new(1_000 + skew, *counter))
+                .collect(),
             walls: clocks.iter().map(|(skew, _)| 1_000 + skew).collect(),
             touched: Vec::new(),
             entries: Vec::new(),
@@ -231,36 +311,69 @@ impl History {
         for action in actions {
             building.act(action);
         }
-        Self { entries: building.entries }
+        Self {
+            entries: building.entries,
+        }
     }
 }
 
 impl Building {
     fn push(&mut self, op: Op, chain: &[BlockHash]) {
-        assert!(op.belongs_to(op.timestamp().replica_id), "generated ops are valid in their log");
-        self.entries.push(Entry { op, chain: Arc::from(chain) });
+        assert!(
+            op.belongs_to(op.timestamp().replica_id),
+            "generated ops are valid in their log"
+        );
+        self.entries.push(Entry {
+            op,
+            chain: Arc::from(chain),
+        });
     }
 
     fn act(&mut self, action: &Action) {
         let nth = action.replica_id;
         self.walls[nth] += action.wait_ms;
         self.clocks[nth] = self.clocks[nth].tick(WallMs(self.walls[nth]));
-        let fresh = Timestamp { hlc: self.clocks[nth], replica_id: replica_id(nth) };
-        let timestamp = action.reuse.and_then(|earlier| self.earlier(earlier)).map_or(fresh, |(timestamp, _)| *timestamp);
+        let fresh = Timestamp {
+            hlc: self.clocks[nth],
+            replica_id: replica_id(nth),
+        };
+        let timestamp = action
+            .reuse
+            .and_then(|earlier| self.earlier(earlier))
+            .map_or(fresh, |(timestamp, _)| *timestamp);
         match &action.deed {
             Deed::Touch(letters) => self.touch(action, timestamp, letters.clone()),
-            Deed::Again { earlier, keep, more } => {
-                let mut letters = self.earlier(*earlier).map_or_else(|| vec![0], |(_, letters)| letters.clone());
+            Deed::Again {
+                earlier,
+                keep,
+                more,
+            } => {
+                let mut letters = self
+                    .earlier(*earlier)
+                    .map_or_else(|| vec![0], |(_, letters)| letters.clone());
                 letters.truncate((*keep as usize).max(1));
                 letters.extend_from_slice(more);
                 self.touch(action, timestamp, letters);
             }
             Deed::Watermark { earlier, depth } => {
-                let at = self.earlier(*earlier).map_or(timestamp, |(at, _)| *at).min(timestamp);
-                self.watermark(action, timestamp, Rank { timestamp: at, depth: *depth });
+                let at = self
+                    .earlier(*earlier)
+                    .map_or(timestamp, |(at, _)| *at)
+                    .min(timestamp);
+                self.watermark(
+                    action,
+                    timestamp,
+                    Rank {
+                        timestamp: at,
+                        depth: *depth,
+                    },
+                );
             }
             Deed::Reset => self.watermark(action, timestamp, Watermark::whole(timestamp)),
-            Deed::Update { capacity_tokens, rules } => {
+            Deed::Update {
+                capacity_tokens,
+                rules,
+            } => {
                 let op = Op::Worker(WorkerUpdate {
                     worker: worker(action.worker),
                     incarnation: incarnation(action.incarnation),
@@ -314,6 +427,8 @@ pub(crate) fn meta(timestamp: Timestamp, rules: u16) -> WorkerMeta {
         timestamp,
         rules,
         lanes: (0..rules as u8).map(lane).collect(),
-        labels: (0..rules).map(|nth| Arc::from(format!("zone={nth}"))).collect(),
+        labels: (0..rules)
+            .map(|nth| Arc::from(format!("zone={nth}")))
+            .collect(),
     }
 }

@@ -3,9 +3,9 @@
 use std::sync::Arc;
 
 use covey_crdt::hash::BlockHash;
-use covey_crdt::op::{WatermarkRaise, Op, Touch, WorkerUpdate};
+use covey_crdt::op::{Op, Touch, WatermarkRaise, WorkerUpdate};
 use covey_crdt::replica::Replica;
-use covey_crdt::timestamp::{Watermark, Rank, Timestamp};
+use covey_crdt::timestamp::{Rank, Timestamp, Watermark};
 
 use crate::changes::Mirror;
 use crate::generate::{incarnation, keyspace, replica_id, timestamp, tip, worker};
@@ -29,8 +29,17 @@ pub(crate) fn touch(blocks: &[u64], at: Timestamp) -> Entry {
 
 fn watermark_of(incarnation_nth: usize, watermark: Watermark, at: Timestamp) -> Entry {
     let (worker, keyspace, incarnation) = (worker(0), keyspace(0), incarnation(incarnation_nth));
-    let op = Op::Watermark(WatermarkRaise { worker, keyspace, incarnation, watermark, timestamp: at });
-    Entry { op, chain: Arc::from([]) }
+    let op = Op::Watermark(WatermarkRaise {
+        worker,
+        keyspace,
+        incarnation,
+        watermark,
+        timestamp: at,
+    });
+    Entry {
+        op,
+        chain: Arc::from([]),
+    }
 }
 
 pub(crate) fn capacity_of(incarnation_nth: usize, blocks: u64, at: Timestamp) -> Entry {
@@ -41,7 +50,10 @@ pub(crate) fn capacity_of(incarnation_nth: usize, blocks: u64, at: Timestamp) ->
         meta: None,
         timestamp: at,
     });
-    Entry { op, chain: Arc::from([]) }
+    Entry {
+        op,
+        chain: Arc::from([]),
+    }
 }
 
 pub(crate) fn apply(replica: &mut Replica, entry: &Entry) {
@@ -58,7 +70,11 @@ fn permutations(entries: &[Entry]) -> Vec<Vec<Entry>> {
     for nth in 0..entries.len() {
         let mut rest = entries.to_vec();
         let first = rest.remove(nth);
-        all.extend(permutations(&rest).into_iter().map(|tail| [vec![first.clone()], tail].concat()));
+        all.extend(
+            permutations(&rest)
+                .into_iter()
+                .map(|tail| [vec![first.clone()], tail].concat()),
+        );
     }
     all
 }
@@ -74,10 +90,17 @@ fn agree(entries: &[Entry]) -> Vec<u32> {
             (replica.expand(), replica.digest())
         })
         .collect();
-    assert!(all.iter().all(|one| *one == all[0]), "the state depends on the order");
+    assert!(
+        all.iter().all(|one| *one == all[0]),
+        "the state depends on the order"
+    );
     assert_eq!(all[0].0, expected(entries));
-    let mut depths: Vec<_> =
-        all[0].0.coverage.values().flat_map(|(_, blocks)| blocks.values().map(|(_, depth)| *depth)).collect();
+    let mut depths: Vec<_> = all[0]
+        .0
+        .coverage
+        .values()
+        .flat_map(|(_, blocks)| blocks.values().map(|(_, depth)| *depth))
+        .collect();
     depths.sort_unstable();
     depths
 }
@@ -113,10 +136,15 @@ fn p1_of_two_tokens_with_one_counter_all_replicas_select_the_same() {
 /// The old incarnation has the last reference to the chain. Adopting the new one removes it while the touch needs it.
 #[test]
 fn p1_a_touch_of_a_new_incarnation_survives_the_end_of_the_old_one() {
-    let (old, new) = (touch_of(1, &[1, 2], timestamp(10, 0, 0)), touch_of(3, &[1, 2], timestamp(20, 0, 0)));
+    let (old, new) = (
+        touch_of(1, &[1, 2], timestamp(10, 0, 0)),
+        touch_of(3, &[1, 2], timestamp(20, 0, 0)),
+    );
     let mut replica = Replica::default();
     apply(&mut replica, &old);
-    let _ = replica.apply(&new.op).expect("the old incarnation refers to the chain");
+    let _ = replica
+        .apply(&new.op)
+        .expect("the old incarnation refers to the chain");
     assert_eq!(replica.expand(), expected(&[old, new]));
 }
 
@@ -126,14 +154,29 @@ fn p2_two_chains_that_share_a_64_bit_hash_are_two_blocks() {
         touch(&[1, 7], timestamp(10, 0, 0)),
         touch(&[2, 7], timestamp(20, 0, 1)),
         touch(&[2, 7, 7], timestamp(15, 0, 0)),
-        watermark_of(1, Rank { timestamp: timestamp(10, 0, 0), depth: 2 }, timestamp(30, 0, 0)),
+        watermark_of(
+            1,
+            Rank {
+                timestamp: timestamp(10, 0, 0),
+                depth: 2,
+            },
+            timestamp(30, 0, 0),
+        ),
     ];
-    assert_eq!(agree(&all), [1, 1, 2, 3], "[1, 7] is removed, [2, 7] is not");
+    assert_eq!(
+        agree(&all),
+        [1, 1, 2, 3],
+        "[1, 7] is removed, [2, 7] is not"
+    );
 }
 
 #[test]
 fn p2_a_cut_takes_one_of_two_aliases() {
-    let all = [touch(&[1, 7], timestamp(10, 0, 0)), touch(&[2, 7], timestamp(20, 0, 1)), capacity_of(1, 3, timestamp(30, 0, 0))];
+    let all = [
+        touch(&[1, 7], timestamp(10, 0, 0)),
+        touch(&[2, 7], timestamp(20, 0, 1)),
+        capacity_of(1, 3, timestamp(30, 0, 0)),
+    ];
     assert_eq!(agree(&all), [1, 1, 2]);
 }
 
@@ -154,7 +197,14 @@ fn i5_a_late_touch_does_not_restore_blocks_below_the_watermark() {
     let all = [
         touch(&[1, 2, 3, 4], timestamp(10, 0, 0)),
         touch(&[1, 2, 8], timestamp(20, 0, 1)),
-        watermark_of(1, Rank { timestamp: timestamp(10, 0, 0), depth: 4 }, timestamp(21, 0, 0)),
+        watermark_of(
+            1,
+            Rank {
+                timestamp: timestamp(10, 0, 0),
+                depth: 4,
+            },
+            timestamp(21, 0, 0),
+        ),
         touch(&[1, 2, 3, 4], timestamp(10, 0, 0)),
         touch(&[1, 9], timestamp(9, 0, 1)),
     ];
@@ -163,13 +213,21 @@ fn i5_a_late_touch_does_not_restore_blocks_below_the_watermark() {
 
 #[test]
 fn equal_clock_readings_are_ordered_by_replica_id() {
-    let tied = [touch(&[1], timestamp(5, 3, 0)), touch(&[2], timestamp(5, 3, 1)), touch(&[3], timestamp(5, 3, 2))];
+    let tied = [
+        touch(&[1], timestamp(5, 3, 0)),
+        touch(&[2], timestamp(5, 3, 1)),
+        touch(&[3], timestamp(5, 3, 2)),
+    ];
     let mut all = tied.to_vec();
     all.push(capacity_of(1, 2, timestamp(6, 0, 0)));
     agree(&all);
     let state = expected(&all);
     let (watermark, _) = state.coverage.values().next().expect("one holder");
-    assert_eq!(watermark.timestamp.replica_id, replica_id(0), "the smallest replica ID is the least recent");
+    assert_eq!(
+        watermark.timestamp.replica_id,
+        replica_id(0),
+        "the smallest replica ID is the least recent"
+    );
 }
 
 /// Returns touches of chains that have several runs and branch inside one, and a capacity that cuts the longest chain.
@@ -195,18 +253,41 @@ fn chains_longer_than_a_run_are_cut_extended_and_touched_again() {
 #[test]
 fn p16_two_paths_with_one_timestamp_both_survive() {
     let at = timestamp(10, 0, 0);
-    let all = [touch(&[1, 2, 3], at), touch(&[1, 4], at), touch(&[1, 2], at)];
+    let all = [
+        touch(&[1, 2, 3], at),
+        touch(&[1, 4], at),
+        touch(&[1, 2], at),
+    ];
     assert_eq!(agree(&all), [1, 2, 2, 3]);
     let newer = touch(&[1, 2], timestamp(20, 0, 1));
-    assert_eq!(agree(&[&all[..], &[newer]].concat()), [1, 2, 2, 3], "the rest of both paths keeps its timestamp");
+    assert_eq!(
+        agree(&[&all[..], &[newer]].concat()),
+        [1, 2, 2, 3],
+        "the rest of both paths keeps its timestamp"
+    );
 }
 
 #[test]
 fn p16_blocks_with_one_timestamp_and_depth_are_cut_together() {
     let at = timestamp(10, 0, 0);
-    let all = [touch(&[1, 2, 3], at), touch(&[1, 4, 5], at), capacity_of(1, 4, timestamp(20, 0, 0))];
-    assert_eq!(agree(&all), [1, 2, 2], "both blocks at depth 3 have the rank of the watermark");
-    let watermark = watermark_of(1, Rank { timestamp: at, depth: 2 }, timestamp(21, 0, 0));
+    let all = [
+        touch(&[1, 2, 3], at),
+        touch(&[1, 4, 5], at),
+        capacity_of(1, 4, timestamp(20, 0, 0)),
+    ];
+    assert_eq!(
+        agree(&all),
+        [1, 2, 2],
+        "both blocks at depth 3 have the rank of the watermark"
+    );
+    let watermark = watermark_of(
+        1,
+        Rank {
+            timestamp: at,
+            depth: 2,
+        },
+        timestamp(21, 0, 0),
+    );
     assert_eq!(agree(&[&all[..], &[watermark]].concat()), [1]);
 }
 
@@ -234,7 +315,8 @@ impl Xorshift {
 #[test]
 fn hazard_16_memory_stays_flat_over_a_long_soak() {
     const ROUNDS: u64 = 40_000;
-    let (mut replica, mut mirror, mut random) = (Replica::default(), Mirror::default(), Xorshift(0x9e37_79b9));
+    let (mut replica, mut mirror, mut random) =
+        (Replica::default(), Mirror::default(), Xorshift(0x9e37_79b9));
     let mut sessions: Vec<Vec<u64>> = vec![vec![]; 24];
     apply(&mut replica, &capacity_of(1, 600, timestamp(1, 0, 0)));
     let (mut early, mut late) = (0, 0);
@@ -242,25 +324,44 @@ fn hazard_16_memory_stays_flat_over_a_long_soak() {
         let session = random.below(24) as usize;
         if sessions[session].len() > 150 || sessions[session].is_empty() {
             // One of three system prompts, then new text.
-            sessions[session] = (0..40).map(|block| block + 1_000 * random.below(3)).collect();
+            sessions[session] = (0..40)
+                .map(|block| block + 1_000 * random.below(3))
+                .collect();
             sessions[session].truncate(5 + random.below(36) as usize);
         }
         let fresh = 1 + random.below(8);
         sessions[session].extend((0..fresh).map(|block| 1_000_000 + round * 10 + block));
-        apply(&mut replica, &touch(&sessions[session], timestamp(10 + round, 0, (round % 3) as usize)));
+        apply(
+            &mut replica,
+            &touch(
+                &sessions[session],
+                timestamp(10 + round, 0, (round % 3) as usize),
+            ),
+        );
         for change in replica.take_changes() {
             mirror.apply(change);
         }
         if round % 1_000 == 999 {
             // The debug output has every entry of every table, so its length is a measure of the memory.
             let printed = format!("{replica:?}").len();
-            let half = if round < ROUNDS / 2 { &mut early } else { &mut late };
+            let half = if round < ROUNDS / 2 {
+                &mut early
+            } else {
+                &mut late
+            };
             *half = printed.max(*half);
             mirror.verify(&replica);
         }
     }
-    assert!(late * 10 <= early * 11, "grew from {early} to {late} printed bytes");
-    assert!(u64::from(mirror.runs_numbered) <= 1_200, "run numbers are reused: {}", mirror.runs_numbered);
+    assert!(
+        late * 10 <= early * 11,
+        "grew from {early} to {late} printed bytes"
+    );
+    assert!(
+        u64::from(mirror.runs_numbered) <= 1_200,
+        "run numbers are reused: {}",
+        mirror.runs_numbered
+    );
     assert_eq!(mirror.slots_numbered, 1);
     apply(&mut replica, &touch_of(3, &[1], timestamp(1, 0, 0)));
     replica.take_changes();

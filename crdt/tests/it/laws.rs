@@ -22,12 +22,27 @@ fn observe(history: &History, schedule: &Schedule) -> Replica {
         let merged = subject.deliver(entry, way);
         seen.push(entry.clone());
         let after = subject.replica.expand();
-        assert!(subject.replica.is_consistent(), "incremental digests and counts");
+        assert!(
+            subject.replica.is_consistent(),
+            "incremental digests and counts"
+        );
         check_state(&after, &parents);
         check_growth(&before, &after);
-        assert_eq!(merged == Merged::Changed, after != before, "Changed iff something changed: {entry:?}");
-        assert_eq!(subject.replica.digest() != digest, after != before, "digests differ iff states differ: {entry:?}");
-        assert_eq!(after, expected(&seen), "I2: the state is a function of the set of ops");
+        assert_eq!(
+            merged == Merged::Changed,
+            after != before,
+            "Changed iff something changed: {entry:?}"
+        );
+        assert_eq!(
+            subject.replica.digest() != digest,
+            after != before,
+            "digests differ iff states differ: {entry:?}"
+        );
+        assert_eq!(
+            after,
+            expected(&seen),
+            "I2: the state is a function of the set of ops"
+        );
         subject.reflect();
         before = after;
     }
@@ -101,7 +116,11 @@ pub(crate) fn lattice_laws<L: Lattice + Debug>(a: &L, b: &L, c: &L) {
     let join = |one: &L, other: &L| {
         let mut joined = one.clone();
         let merged = joined.merge(other);
-        assert_eq!(merged == Merged::Unchanged, joined == *one, "Unchanged iff unchanged: {one:?} ⊔ {other:?}");
+        assert_eq!(
+            merged == Merged::Unchanged,
+            joined == *one,
+            "Unchanged iff unchanged: {one:?} ⊔ {other:?}"
+        );
         joined
     };
     assert_eq!(join(a, a), *a, "idempotent");
@@ -113,19 +132,29 @@ pub(crate) fn lattice_laws<L: Lattice + Debug>(a: &L, b: &L, c: &L) {
 fn record() -> impl Strategy<Value = WorkerRecord> {
     let capacity = prop::option::of(prop_oneof![0u64..4, Just(u64::MAX)]);
     let removed_at = prop::option::of(
-        (0u64..3, 0u16..2, 0usize..2).prop_map(|(ms, counter, replica_id)| generate::timestamp(ms, counter, replica_id)),
+        (0u64..3, 0u16..2, 0usize..2)
+            .prop_map(|(ms, counter, replica_id)| generate::timestamp(ms, counter, replica_id)),
     );
-    (0usize..7, capacity, prop::option::of((0u64..3, 0u16..2, 0usize..2)), removed_at).prop_map(
-        |(incarnation, capacity_tokens, meta, removed_at)| WorkerRecord {
-            removed_at,
-            incarnation: generate::incarnation(incarnation),
-            capacity_tokens,
-            // A timestamp belongs to one update, so the metadata is a function of it.
-            meta: meta.map(|(ms, counter, replica_id)| {
-                generate::meta(generate::timestamp(ms, counter, replica_id), (ms as u16 + counter) % 4)
-            }),
-        },
+    (
+        0usize..7,
+        capacity,
+        prop::option::of((0u64..3, 0u16..2, 0usize..2)),
+        removed_at,
     )
+        .prop_map(
+            |(incarnation, capacity_tokens, meta, removed_at)| WorkerRecord {
+                removed_at,
+                incarnation: generate::incarnation(incarnation),
+                capacity_tokens,
+                // A timestamp belongs to one update, so the metadata is a function of it.
+                meta: meta.map(|(ms, counter, replica_id)| {
+                    generate::meta(
+                        generate::timestamp(ms, counter, replica_id),
+                        (ms as u16 + counter) % 4,
+                    )
+                }),
+            },
+        )
 }
 
 proptest! {

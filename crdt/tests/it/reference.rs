@@ -12,9 +12,9 @@ use covey_crdt::hash::{BlockHash, PathId};
 use covey_crdt::id::{Incarnation, WorkerId};
 use covey_crdt::keyspace::{Keyspace, Unit};
 use covey_crdt::lane::LaneId;
-use covey_crdt::op::{WatermarkRaise, Op, Touch, WorkerUpdate};
+use covey_crdt::op::{Op, Touch, WatermarkRaise, WorkerUpdate};
 use covey_crdt::replica::Expanded;
-use covey_crdt::timestamp::{Watermark, Timestamp};
+use covey_crdt::timestamp::{Timestamp, Watermark};
 use covey_crdt::worker::WorkerRecord;
 
 /// An op of a history, and the content of its chain if it has one.
@@ -35,17 +35,33 @@ pub(crate) fn expected(ops: &[Entry]) -> Expanded {
         .filter_map(|(worker, keyspace)| {
             let held = holder(ops, &worker, &keyspace, &records[&worker]);
             let nothing = held.0 == Watermark::LOWEST && held.1.is_empty();
-            (!nothing).then_some((HolderKey { worker, keyspace, lane: LaneId::PLAIN }, held))
+            (!nothing).then_some((
+                HolderKey {
+                    worker,
+                    keyspace,
+                    lane: LaneId::PLAIN,
+                },
+                held,
+            ))
         })
         .collect();
-    Expanded { records, tombstone_watermark: Timestamp::ZERO, coverage, feeds: BTreeMap::new() }
+    Expanded {
+        records,
+        tombstone_watermark: Timestamp::ZERO,
+        coverage,
+        feeds: BTreeMap::new(),
+    }
 }
 
 /// Returns the worker and incarnation of an op. Only a worker update can remove a worker.
 fn target(op: &Op) -> Option<(&WorkerId, &Incarnation)> {
     match op {
-        Op::Touch(touch) => Some((&touch.worker, &touch.incarnation)).filter(|(_, of)| !of.is_removed()),
-        Op::Watermark(raise) => Some((&raise.worker, &raise.incarnation)).filter(|(_, of)| !of.is_removed()),
+        Op::Touch(touch) => {
+            Some((&touch.worker, &touch.incarnation)).filter(|(_, of)| !of.is_removed())
+        }
+        Op::Watermark(raise) => {
+            Some((&raise.worker, &raise.incarnation)).filter(|(_, of)| !of.is_removed())
+        }
         Op::Worker(update) => Some((&update.worker, &update.incarnation)),
     }
 }
@@ -54,30 +70,59 @@ fn target(op: &Op) -> Option<(&WorkerId, &Incarnation)> {
 fn records(ops: &[Entry]) -> BTreeMap<WorkerId, WorkerRecord> {
     let mut latest: BTreeMap<WorkerId, Incarnation> = BTreeMap::new();
     for (worker, incarnation) in ops.iter().filter_map(|entry| target(&entry.op)) {
-        let known = latest.entry(worker.clone()).or_insert_with(|| incarnation.clone());
+        let known = latest
+            .entry(worker.clone())
+            .or_insert_with(|| incarnation.clone());
         *known = known.clone().max(incarnation.clone());
     }
     let record = |worker: &WorkerId, incarnation: Incarnation| {
         let all: Vec<_> = ops.iter().filter_map(|entry| update(&entry.op)).collect();
-        let updates = || all.iter().filter(|update| update.worker == *worker && update.incarnation == incarnation);
+        let updates = || {
+            all.iter()
+                .filter(|update| update.worker == *worker && update.incarnation == incarnation)
+        };
         let capacity_tokens = updates().filter_map(|update| update.capacity_tokens).min();
         let meta = updates().filter_map(|update| update.meta.clone()).max();
-        let removals = all.iter().filter(|update| update.worker == *worker && update.incarnation.is_removed());
-        WorkerRecord { incarnation, capacity_tokens, meta, removed_at: removals.map(|update| update.timestamp).max() }
+        let removals = all
+            .iter()
+            .filter(|update| update.worker == *worker && update.incarnation.is_removed());
+        WorkerRecord {
+            incarnation,
+            capacity_tokens,
+            meta,
+            removed_at: removals.map(|update| update.timestamp).max(),
+        }
     };
-    latest.into_iter().map(|(worker, incarnation)| (worker.clone(), record(&worker, incarnation))).collect()
+    latest
+        .into_iter()
+        .map(|(worker, incarnation)| (worker.clone(), record(&worker, incarnation)))
+        .collect()
 }
 
 const fn update(op: &Op) -> Option<&WorkerUpdate> {
-    if let Op::Worker(update) = op { Some(update) } else { None }
+    if let Op::Worker(update) = op {
+        Some(update)
+    } else {
+        None
+    }
 }
 
 /// Returns the holders of all touches and watermarks, except those of removed workers.
-fn holders(ops: &[Entry], records: &BTreeMap<WorkerId, WorkerRecord>) -> BTreeSet<(WorkerId, Arc<Keyspace>)> {
+fn holders(
+    ops: &[Entry],
+    records: &BTreeMap<WorkerId, WorkerRecord>,
+) -> BTreeSet<(WorkerId, Arc<Keyspace>)> {
     let mut all = BTreeSet::new();
     for entry in ops {
-        if let Op::Touch(Touch { worker, keyspace, .. }) | Op::Watermark(WatermarkRaise { worker, keyspace, .. }) = &entry.op
-            && records.get(worker).is_some_and(|record| !record.incarnation.is_removed())
+        if let Op::Touch(Touch {
+            worker, keyspace, ..
+        })
+        | Op::Watermark(WatermarkRaise {
+            worker, keyspace, ..
+        }) = &entry.op
+            && records
+                .get(worker)
+                .is_some_and(|record| !record.incarnation.is_removed())
         {
             all.insert((worker.clone(), Arc::clone(keyspace)));
         }
@@ -118,8 +163,10 @@ fn holder(
             watermark = watermark.max((raise.watermark.timestamp, Reverse(raise.watermark.depth)));
         }
     }
-    let mut blocks: Vec<(Recency, PathId)> =
-        touched.into_iter().map(|(path, (timestamp, depth))| ((timestamp, Reverse(depth)), path)).collect();
+    let mut blocks: Vec<(Recency, PathId)> = touched
+        .into_iter()
+        .map(|(path, (timestamp, depth))| ((timestamp, Reverse(depth)), path))
+        .collect();
     blocks.retain(|(recency, _)| *recency > watermark);
     blocks.sort_by_key(|(recency, _)| Reverse(*recency));
     let room = capacity_blocks(keyspace, record.capacity_tokens);
@@ -128,8 +175,17 @@ fn holder(
         // Blocks of equal rank are removed together.
         blocks.retain(|(recency, _)| *recency > watermark);
     }
-    let kept = blocks.into_iter().map(|((timestamp, Reverse(depth)), path)| (path, (timestamp, depth))).collect();
-    (Watermark { timestamp: watermark.0, depth: watermark.1.0 }, kept)
+    let kept = blocks
+        .into_iter()
+        .map(|((timestamp, Reverse(depth)), path)| (path, (timestamp, depth)))
+        .collect();
+    (
+        Watermark {
+            timestamp: watermark.0,
+            depth: watermark.1.0,
+        },
+        kept,
+    )
 }
 
 /// A second implementation of R6.
@@ -138,5 +194,7 @@ fn capacity_blocks(keyspace: &Keyspace, tokens: Option<u64>) -> usize {
         Unit::Tokens => 1,
         Unit::Bytes => 4,
     };
-    tokens.map_or(1 << 24, |tokens| (tokens * unit_per_token / u64::from(keyspace.block_units)).max(1) as usize)
+    tokens.map_or(1 << 24, |tokens| {
+        (tokens * unit_per_token / u64::from(keyspace.block_units)).max(1) as usize
+    })
 }

@@ -55,7 +55,11 @@ pub(crate) fn schedule() -> impl Strategy<Value = Schedule> {
         prop::collection::vec(way, KEYS),
         prop::collection::vec(any::<(prop::sample::Index, prop::sample::Index)>(), 0..12),
     )
-        .prop_map(|(keys, ways, repeats)| Schedule { keys, ways, repeats })
+        .prop_map(|(keys, ways, repeats)| Schedule {
+            keys,
+            ways,
+            repeats,
+        })
 }
 
 impl Schedule {
@@ -66,7 +70,11 @@ impl Schedule {
         for (which, at) in &self.repeats {
             order.insert(at.index(order.len() + 1), which.index(entries.len()));
         }
-        order.into_iter().enumerate().map(|(nth, which)| (&entries[which], self.ways[nth % KEYS])).collect()
+        order
+            .into_iter()
+            .enumerate()
+            .map(|(nth, which)| (&entries[which], self.ways[nth % KEYS]))
+            .collect()
     }
 }
 
@@ -110,18 +118,36 @@ impl Subject {
                 Ok(merged) => return merged,
                 Err(ApplyError::Unresolved(tip)) => assert_eq!(tip, touch.tip),
             }
-            assert_eq!(self.replica.digest(), before, "an op that cannot be applied changes nothing");
+            assert_eq!(
+                self.replica.digest(),
+                before,
+                "an op that cannot be applied changes nothing"
+            );
         }
         if matches!(way, Way::Missing) {
             self.learn_missing(touch.tip);
-            return self.replica.apply(&entry.op).expect("its content is stored");
+            return self
+                .replica
+                .apply(&entry.op)
+                .expect("its content is stored");
         }
-        let (end, tip) = self.replica.learn_chain(&entry.chain).expect("short enough");
+        let (end, tip) = self
+            .replica
+            .learn_chain(&entry.chain)
+            .expect("short enough");
         assert_eq!(tip, touch.tip);
         let merged = if matches!(way, Way::Direct) {
-            self.replica.place(&touch.worker, &touch.keyspace, &touch.incarnation, end, touch.timestamp)
+            self.replica.place(
+                &touch.worker,
+                &touch.keyspace,
+                &touch.incarnation,
+                end,
+                touch.timestamp,
+            )
         } else {
-            self.replica.apply(&entry.op).expect("its content is stored")
+            self.replica
+                .apply(&entry.op)
+                .expect("its content is stored")
         };
         if matches!(way, Way::Kept) {
             self.kept.push(end)
@@ -139,7 +165,12 @@ impl Subject {
                 200,
             );
             for (end, chunk) in missing.chunks {
-                self.kept.push(self.replica.learn(&chunk).expect("short enough").expect("its base was sent before"));
+                self.kept.push(
+                    self.replica
+                        .learn(&chunk)
+                        .expect("short enough")
+                        .expect("its base was sent before"),
+                );
                 self.sent.insert(end.run, end.depth);
             }
             if missing.is_complete {
@@ -168,10 +199,13 @@ impl Subject {
 pub(crate) fn parents(entries: &[Entry]) -> BTreeMap<PathId, PathId> {
     let mut all = BTreeMap::new();
     for entry in entries {
-        entry.chain.iter().fold(PathId::ROOT, |path: PathId, hash: &BlockHash| {
-            all.insert(path.child(*hash), path);
-            path.child(*hash)
-        });
+        entry
+            .chain
+            .iter()
+            .fold(PathId::ROOT, |path: PathId, hash: &BlockHash| {
+                all.insert(path.child(*hash), path);
+                path.child(*hash)
+            });
     }
     all
 }
@@ -180,17 +214,33 @@ pub(crate) fn parents(entries: &[Entry]) -> BTreeMap<PathId, PathId> {
 pub(crate) fn check_state(state: &Expanded, parents: &BTreeMap<PathId, PathId>) {
     for (key, (watermark, blocks)) in &state.coverage {
         for (path, (timestamp, depth)) in blocks {
-            assert!(Rank { timestamp: *timestamp, depth: *depth } > *watermark, "{key:?}: {path:?} is below the watermark");
+            assert!(
+                Rank {
+                    timestamp: *timestamp,
+                    depth: *depth
+                } > *watermark,
+                "{key:?}: {path:?} is below the watermark"
+            );
             let parent = parents[path];
             if parent == PathId::ROOT {
                 assert_eq!(*depth, 1);
                 continue;
             }
-            let above = blocks.get(&parent).expect("I3: the parent of a covered block is covered");
-            assert!(above.0 >= *timestamp && above.1 + 1 == *depth, "timestamps never increase with depth");
+            let above = blocks
+                .get(&parent)
+                .expect("I3: the parent of a covered block is covered");
+            assert!(
+                above.0 >= *timestamp && above.1 + 1 == *depth,
+                "timestamps never increase with depth"
+            );
         }
-        let capacity = key.keyspace.capacity_blocks(state.records[&key.worker].capacity_tokens);
-        assert!(blocks.len() <= capacity as usize, "{key:?} exceeds its capacity");
+        let capacity = key
+            .keyspace
+            .capacity_blocks(state.records[&key.worker].capacity_tokens);
+        assert!(
+            blocks.len() <= capacity as usize,
+            "{key:?} exceeds its capacity"
+        );
     }
 }
 
@@ -198,15 +248,29 @@ pub(crate) fn check_state(state: &Expanded, parents: &BTreeMap<PathId, PathId>) 
 pub(crate) fn check_growth(before: &Expanded, after: &Expanded) {
     for (worker, old) in &before.records {
         let new = &after.records[worker];
-        assert!(new.incarnation >= old.incarnation, "I4: {worker} has an older incarnation");
+        assert!(
+            new.incarnation >= old.incarnation,
+            "I4: {worker} has an older incarnation"
+        );
         if new.incarnation != old.incarnation {
             continue;
         }
         let room = |tokens: Option<u64>| tokens.unwrap_or(u64::MAX);
-        assert!(room(new.capacity_tokens) <= room(old.capacity_tokens), "I4: {worker}'s capacity grew");
+        assert!(
+            room(new.capacity_tokens) <= room(old.capacity_tokens),
+            "I4: {worker}'s capacity grew"
+        );
         assert!(new.meta >= old.meta, "the metadata of {worker} regressed");
-        for (key, (watermark, _)) in before.coverage.range(..).filter(|(key, _)| key.worker == *worker) {
-            let (now, _) = after.coverage.get(key).cloned().unwrap_or((Rank::LOWEST, BTreeMap::new()));
+        for (key, (watermark, _)) in before
+            .coverage
+            .range(..)
+            .filter(|(key, _)| key.worker == *worker)
+        {
+            let (now, _) = after
+                .coverage
+                .get(key)
+                .cloned()
+                .unwrap_or((Rank::LOWEST, BTreeMap::new()));
             assert!(now >= *watermark, "I4: the watermark of {key:?} regressed");
         }
     }

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use covey_crdt::change::Change;
-use covey_crdt::id::{Incarnation, BootId, WorkerId};
+use covey_crdt::id::{BootId, Incarnation, WorkerId};
 use covey_crdt::lattice::Merged;
 use covey_crdt::limits::WORKERS_MAX;
 use covey_crdt::op::{Op, WorkerUpdate};
@@ -20,7 +20,13 @@ fn worker(nth: usize) -> WorkerId {
 
 fn update(nth: usize, counter: u64, boot_id: BootId, at: Timestamp) -> Op {
     let incarnation = Incarnation { counter, boot_id };
-    Op::Worker(WorkerUpdate { worker: worker(nth), incarnation, capacity_tokens: None, meta: None, timestamp: at })
+    Op::Worker(WorkerUpdate {
+        worker: worker(nth),
+        incarnation,
+        capacity_tokens: None,
+        meta: None,
+        timestamp: at,
+    })
 }
 
 fn removal(nth: usize, counter: u64, at: Timestamp) -> Op {
@@ -117,11 +123,17 @@ fn removed_workers_do_not_use_up_the_registry() {
         let _ = apply(&mut replica, &removal(nth, 2, timestamp(ms, 1, 0)));
     }
     let counts = replica.counts();
-    assert_eq!((counts.workers, counts.removed as usize), (0, covey_crdt::limits::TOMBSTONES_MAX));
+    assert_eq!(
+        (counts.workers, counts.removed as usize),
+        (0, covey_crdt::limits::TOMBSTONES_MAX)
+    );
     for nth in 0..=WORKERS_MAX {
         let _ = apply(&mut replica, &start(nth, 3, timestamp(100_000, 0, 0)));
     }
-    assert_eq!((replica.counts().workers as usize, replica.over_bound()), (WORKERS_MAX, 1));
+    assert_eq!(
+        (replica.counts().workers as usize, replica.over_bound()),
+        (WORKERS_MAX, 1)
+    );
     assert!(replica.is_consistent());
 }
 
@@ -130,17 +142,37 @@ fn removed_workers_do_not_use_up_the_registry() {
 fn an_op_about_a_worker_whose_tombstone_was_cut_creates_it_again() {
     let mut replica = Replica::default();
     replica.set_tombstones_max(1);
-    let (late, removed) = (start(0, 1, timestamp(5, 0, 0)), removal(0, 2, timestamp(10, 0, 0)));
+    let (late, removed) = (
+        start(0, 1, timestamp(5, 0, 0)),
+        removal(0, 2, timestamp(10, 0, 0)),
+    );
     let _ = apply(&mut replica, &removed);
-    assert_eq!(apply(&mut replica, &late), Merged::Unchanged, "the tombstone rejects older incarnations");
+    assert_eq!(
+        apply(&mut replica, &late),
+        Merged::Unchanged,
+        "the tombstone rejects older incarnations"
+    );
     let _ = apply(&mut replica, &removal(1, 2, timestamp(20, 0, 0)));
-    assert_eq!((replica.record(&worker(0)), replica.tombstone_watermark()), (None, timestamp(10, 0, 0)));
+    assert_eq!(
+        (replica.record(&worker(0)), replica.tombstone_watermark()),
+        (None, timestamp(10, 0, 0))
+    );
     let freed: BTreeSet<_> = replica
         .take_changes()
-        .filter_map(|change| if let Change::WorkerFreed { worker } = change { Some(worker) } else { None })
+        .filter_map(|change| {
+            if let Change::WorkerFreed { worker } = change {
+                Some(worker)
+            } else {
+                None
+            }
+        })
         .collect();
     assert_eq!(freed, [worker(0)].into());
     assert_eq!(apply(&mut replica, &late), Merged::Changed);
-    assert_eq!(apply(&mut replica, &removed), Merged::Changed, "a removal below the watermark removes the worker at once");
+    assert_eq!(
+        apply(&mut replica, &removed),
+        Merged::Changed,
+        "a removal below the watermark removes the worker at once"
+    );
     assert_eq!(replica.record(&worker(0)), None);
 }

@@ -10,13 +10,26 @@ use crate::repair::{Cost, REPLY_BYTES, USUAL, join};
 
 /// Returns a replica with `holders` holders and `segments` conversations of two blocks in each. `changed` selects the
 /// conversations that have a later third block.
-fn replica_with(holders: usize, segments: usize, changed: impl Fn(usize, usize) -> bool) -> Replica {
+fn replica_with(
+    holders: usize,
+    segments: usize,
+    changed: impl Fn(usize, usize) -> bool,
+) -> Replica {
     let mut replica = Replica::default();
     let place = |replica: &mut Replica, holder: usize, chain: &[u64], ms: u64| {
         let chain: Vec<BlockHash> = chain.iter().map(|hash| BlockHash(*hash)).collect();
         let (end, _) = replica.learn_chain(&chain).expect("short enough");
-        let worker = covey_crdt::id::WorkerId::new(&format!("http://10.0.{}.{}:8000", holder / 200, holder % 200), 0);
-        let _ = replica.place(&worker.expect("a name"), &keyspace(0), &incarnation(1), end, timestamp(ms, 0, holder % 3));
+        let worker = covey_crdt::id::WorkerId::new(
+            &format!("http://10.0.{}.{}:8000", holder / 200, holder % 200),
+            0,
+        );
+        let _ = replica.place(
+            &worker.expect("a name"),
+            &keyspace(0),
+            &incarnation(1),
+            end,
+            timestamp(ms, 0, holder % 3),
+        );
         replica.release(end);
     };
     for holder in 0..holders {
@@ -28,7 +41,12 @@ fn replica_with(holders: usize, segments: usize, changed: impl Fn(usize, usize) 
     for holder in 0..holders {
         for nth in (0..segments).filter(|nth| changed(holder, *nth)) {
             let base = (holder * segments + nth) as u64 * 4;
-            place(&mut replica, holder, &[base + 1, base + 2, base + 3], 100_000_000 + base);
+            place(
+                &mut replica,
+                holder,
+                &[base + 1, base + 2, base + 3],
+                100_000_000 + base,
+            );
         }
     }
     let _ = replica.take_changes();
@@ -38,7 +56,10 @@ fn replica_with(holders: usize, segments: usize, changed: impl Fn(usize, usize) 
 #[expect(clippy::print_stdout, reason = "the numbers are for developers")]
 fn measure(name: &str, receiver: &Replica, donor: &Replica, differing: usize) -> Cost {
     let cost = join(&mut receiver.clone(), donor, USUAL);
-    println!("{name}: {differing} differ, {cost:?}, {} bytes without chains", cost.bytes());
+    println!(
+        "{name}: {differing} differ, {cost:?}, {} bytes without chains",
+        cost.bytes()
+    );
     cost
 }
 
@@ -71,10 +92,25 @@ const CASES: [Case; 6] = [
 fn traffic_depends_on_the_difference_not_on_the_state() {
     let receiver = replica_with(240, 400, |_, _| false);
     for case in CASES {
-        let cost = measure(case.name, &receiver, &replica_with(240, 400, case.changed), case.differing);
+        let cost = measure(
+            case.name,
+            &receiver,
+            &replica_with(240, 400, case.changed),
+            case.differing,
+        );
         let most = case.bytes_max * case.differing + CONSTANT;
-        assert!(cost.bytes() <= most, "{}: {} bytes, at most {most}", case.name, cost.bytes());
-        assert!(cost.round_trips <= case.round_trips_max, "{}: {} round trips", case.name, cost.round_trips);
+        assert!(
+            cost.bytes() <= most,
+            "{}: {} bytes, at most {most}",
+            case.name,
+            cost.bytes()
+        );
+        assert!(
+            cost.round_trips <= case.round_trips_max,
+            "{}: {} round trips",
+            case.name,
+            cost.round_trips
+        );
     }
 }
 
@@ -83,7 +119,10 @@ fn one_segment_of_a_large_holder_takes_few_bytes() {
     let receiver = replica_with(1, 50_000, |_, _| false);
     let one = replica_with(1, 50_000, |_, nth| nth == 30_000);
     let cost = measure("one of 50,000", &receiver, &one, 1);
-    assert!(cost.bytes() < 12_000 && cost.round_trips == 2 && cost.segments == 1, "{cost:?}");
+    assert!(
+        cost.bytes() < 12_000 && cost.round_trips == 2 && cost.segments == 1,
+        "{cost:?}"
+    );
 }
 
 #[test]
@@ -93,7 +132,10 @@ fn a_new_replica_receives_the_state_without_overhead() {
     let cost = join(&mut new, &donor, USUAL);
     assert_eq!(new.digest(), donor.digest());
     let replies = (cost.reply_bytes + cost.chunk_bytes).div_ceil(REPLY_BYTES);
-    assert!(cost.round_trips <= replies.div_ceil(USUAL.replies) + 2, "{cost:?}");
+    assert!(
+        cost.round_trips <= replies.div_ceil(USUAL.replies) + 2,
+        "{cost:?}"
+    );
     assert!(cost.reply_bytes <= 39 * 240 * 400 + 200 * 240, "{cost:?}");
     assert!(cost.request_bytes <= 200 * cost.round_trips, "{cost:?}");
 }
@@ -104,6 +146,9 @@ fn if_all_holders_differ_a_session_takes_few_more_round_trips() {
     let receiver = replica_with(240, 400, |_, _| false);
     let new = join(&mut Replica::default(), &donor, USUAL);
     let cost = measure("all", &receiver, &donor, 240 * 400);
-    assert!(cost.round_trips <= 29 && new.round_trips <= 23, "{cost:?} against {new:?}");
+    assert!(
+        cost.round_trips <= 29 && new.round_trips <= 23,
+        "{cost:?} against {new:?}"
+    );
     assert!(cost.bytes() <= 44 * 240 * 400, "{cost:?}");
 }

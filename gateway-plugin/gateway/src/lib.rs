@@ -11,8 +11,8 @@ pub mod cli;
 pub mod config;
 #[cfg(feature = "dashboard")]
 pub mod dashboard;
-pub mod status;
 #[cfg(feature = "otel")]
 pub mod otel;
 #[cfg(feature = "server")]
 pub mod server;
+pub mod status;

@@ -38,25 +38,52 @@ fn main() -> ExitCode {
         Ok(cli) => cli,
         Err(error) => return print_usage(&error),
     };
-    let json_error =
-        |is_json: bool, error: &str| if is_json { format!("{}\n", json!({"error": error})) } else { String::new() };
+    let json_error = |is_json: bool, error: &str| {
+        if is_json {
+            format!("{}\n", json!({"error": error}))
+        } else {
+            String::new()
+        }
+    };
     match cli.command {
-        Command::Gateway(args) => serve("gateway", args.check.clone(), Box::new(move || args.load())),
-        Command::Picker(args) => serve("picker", args.gateway.check.clone(), Box::new(move || args.load())),
-        Command::Indexer(args) => serve("indexer", args.gateway.check.clone(), Box::new(move || args.load())),
+        Command::Gateway(args) => {
+            serve("gateway", args.check.clone(), Box::new(move || args.load()))
+        }
+        Command::Picker(args) => serve(
+            "picker",
+            args.gateway.check.clone(),
+            Box::new(move || args.load()),
+        ),
+        Command::Indexer(args) => serve(
+            "indexer",
+            args.gateway.check.clone(),
+            Box::new(move || args.load()),
+        ),
         Command::Status(args) => {
-            let status = async { admin::status(&args).await.map(|(verdict, text)| (verdict.exit_code(), text)) };
+            let status = async {
+                admin::status(&args)
+                    .await
+                    .map(|(verdict, text)| (verdict.exit_code(), text))
+            };
             query("status", status, |error| match args.json {
                 true => format!("{}\n", json!({"verdict": "unknown", "error": error})),
                 false => "unknown\n".to_owned(),
             })
         }
         Command::Diff(args) => {
-            let diff = async { admin::diff::diff(&args).await.map(|(report, text)| (report.exit_code(), text)) };
+            let diff = async {
+                admin::diff::diff(&args)
+                    .await
+                    .map(|(report, text)| (report.exit_code(), text))
+            };
             query("diff", diff, |error| json_error(args.json, error))
         }
         Command::Doctor(args) => {
-            let doctor = async { admin::doctor::doctor(&args).await.map(|(is_ok, text)| (u8::from(!is_ok), text)) };
+            let doctor = async {
+                admin::doctor::doctor(&args)
+                    .await
+                    .map(|(is_ok, text)| (u8::from(!is_ok), text))
+            };
             query("doctor", doctor, |_| String::new())
         }
         Command::Explain(args) => {
@@ -75,7 +102,9 @@ fn main() -> ExitCode {
 fn print_usage(error: &clap::Error) -> ExitCode {
     // Fails if the reader has closed the pipe.
     let _ = error.print();
-    let has_verdict = std::env::args().nth(1).is_some_and(|command| command == "status" || command == "diff");
+    let has_verdict = std::env::args()
+        .nth(1)
+        .is_some_and(|command| command == "status" || command == "diff");
     match (error.use_stderr(), has_verdict) {
         (false, _) => ExitCode::SUCCESS,
         (true, true) => ExitCode::from(Verdict::Unknown.exit_code()),
@@ -90,7 +119,10 @@ fn query<E: Display>(
     command: impl Future<Output = Result<(u8, String), E>>,
     on_error: impl FnOnce(&str) -> String,
 ) -> ExitCode {
-    let result = match tokio::runtime::Builder::new_current_thread().enable_all().build() {
+    let result = match tokio::runtime::Builder::new_current_thread()
+        .enable_all()
+        .build()
+    {
         Ok(runtime) => runtime.block_on(command).map_err(|error| error.to_string()),
         Err(error) => Err(format!("cannot create a runtime: {error}")),
     };
@@ -119,7 +151,10 @@ fn serve(name: &str, checked: Option<PathBuf>, load: server::ConfigSource) -> Ex
     };
     if let Some(path) = checked {
         let (workers, models) = (config.covey.workers.len(), config.covey.models.len());
-        print(&format!("{} is valid: {workers} workers, {models} models\n", path.display()));
+        print(&format!(
+            "{} is valid: {workers} workers, {models} models\n",
+            path.display()
+        ));
         return ExitCode::SUCCESS;
     }
     let _guards = match start_logging(&config) {
@@ -128,7 +163,11 @@ fn serve(name: &str, checked: Option<PathBuf>, load: server::ConfigSource) -> Ex
     };
     let result = tokio::runtime::Runtime::new()
         .map_err(server::RunError::System)
-        .and_then(|runtime| runtime.block_on(server::run(config, load, |banner| print(&format!("{banner}\n")))));
+        .and_then(|runtime| {
+            runtime.block_on(server::run(config, load, |banner| {
+                print(&format!("{banner}\n"))
+            }))
+        });
     match result {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => fail(&error, 1),
@@ -141,12 +180,16 @@ type LogLayer = Box<dyn Layer<Registry> + Send + Sync>;
 /// Returns the layer that writes log lines to standard error. A separate thread writes them: if standard error is blocked, lines are
 /// dropped, and requests do not wait. A span is a line when it ends.
 fn log_lines(config: &Config, writer: NonBlocking) -> LogLayer {
-    let filter = EnvFilter::try_new(&config.log.filter).expect("the filter of a configuration is valid");
-    let lines = tracing_subscriber::fmt::layer().with_writer(writer).with_span_events(FmtSpan::CLOSE);
+    let filter =
+        EnvFilter::try_new(&config.log.filter).expect("the filter of a configuration is valid");
+    let lines = tracing_subscriber::fmt::layer()
+        .with_writer(writer)
+        .with_span_events(FmtSpan::CLOSE);
     match config.log.format {
-        LogFormat::Text => {
-            lines.with_ansi(std::io::IsTerminal::is_terminal(&std::io::stderr())).with_filter(filter).boxed()
-        }
+        LogFormat::Text => lines
+            .with_ansi(std::io::IsTerminal::is_terminal(&std::io::stderr()))
+            .with_filter(filter)
+            .boxed(),
         LogFormat::Json => lines.json().with_filter(filter).boxed(),
     }
 }
@@ -163,7 +206,10 @@ struct LogGuards {
 fn start_logging(config: &Config) -> Result<LogGuards, otel::StartError> {
     let (writer, guard) = tracing_appender::non_blocking(std::io::stderr());
     let mut layers: Vec<LogLayer> = vec![log_lines(config, writer)];
-    let mut guards = LogGuards { _lines: guard, _traces: None };
+    let mut guards = LogGuards {
+        _lines: guard,
+        _traces: None,
+    };
     if let Some(traces) = &config.traces {
         let (layer, exporting) = otel::start(config, traces)?;
         layers.push(layer.boxed());
@@ -176,7 +222,9 @@ fn start_logging(config: &Config) -> Result<LogGuards, otel::StartError> {
 #[cfg(not(feature = "otel"))]
 fn start_logging(config: &Config) -> Result<LogGuards, std::convert::Infallible> {
     let (writer, guard) = tracing_appender::non_blocking(std::io::stderr());
-    tracing_subscriber::registry().with(log_lines(config, writer)).init();
+    tracing_subscriber::registry()
+        .with(log_lines(config, writer))
+        .init();
     Ok(LogGuards { _lines: guard })
 }
 

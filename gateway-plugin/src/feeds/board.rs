@@ -75,13 +75,20 @@ impl Covey {
     /// Returns the feeds of this gateway's workers: the state of the subscribers, and the replicated state.
     #[must_use]
     pub fn feeds_shown(&self) -> Vec<FeedShown> {
-        self.config().events.iter().map(|(worker, _)| self.feed_shown(worker)).collect()
+        self.config()
+            .events
+            .iter()
+            .map(|(worker, _)| self.feed_shown(worker))
+            .collect()
     }
 
     fn feed_shown(&self, worker: &WorkerId) -> FeedShown {
         let (role, report) = self.feeds().of(worker);
         let view = self.plugin().stored(worker);
-        let counters = report.as_ref().map(|report| report.counters.clone()).unwrap_or_default();
+        let counters = report
+            .as_ref()
+            .map(|report| report.counters.clone())
+            .unwrap_or_default();
         FeedShown {
             worker: worker.to_string(),
             role,
@@ -90,7 +97,9 @@ impl Covey {
             position: view.as_ref().map(|view| view.key.position),
             is_last: view.as_ref().is_some_and(|view| view.is_last),
             generation: view.as_ref().map(|view| view.key.generation.counter),
-            generation_replica_id: view.as_ref().map(|view| Hex128(view.key.generation.replica_id)),
+            generation_replica_id: view
+                .as_ref()
+                .map(|view| Hex128(view.key.generation.replica_id)),
             blocks: view.as_ref().map(|view| view.blocks),
             contents: view.as_ref().map(|view| Hex128(view.contents.0)),
             is_complete: view.is_some_and(|view| view.is_complete),

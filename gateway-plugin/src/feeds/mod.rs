@@ -28,8 +28,8 @@ use self::orders::Order;
 pub(crate) use self::orders::{Ordered, Orders};
 use self::outbox::{Outbox, submit_all};
 use crate::covey::Covey;
-use crate::kv_events::subscriber::SubscriberConfig;
 use crate::kv_events::runner::{RunnerHandle, Sink};
+use crate::kv_events::subscriber::SubscriberConfig;
 use crate::plugin::FeedState;
 
 /// Time limit for exporting the state of a subscriber to another gateway.
@@ -49,9 +49,19 @@ struct Feeds {
 pub(crate) async fn run(covey: Arc<Covey>, mut ordered: Ordered) {
     let (inputs, submitted) = unbounded_channel();
     let submitting = submit_all(covey.mesh().clone(), submitted);
-    let outbox = Arc::new(Outbox { covey: Arc::clone(&covey), inputs });
+    let outbox = Arc::new(Outbox {
+        covey: Arc::clone(&covey),
+        inputs,
+    });
     let (subscribers, incarnations, views) = (BTreeMap::new(), BTreeMap::new(), BTreeMap::new());
-    let mut feeds = Feeds { covey, outbox, replica_id: ReplicaId(0), subscribers, incarnations, views };
+    let mut feeds = Feeds {
+        covey,
+        outbox,
+        replica_id: ReplicaId(0),
+        subscribers,
+        incarnations,
+        views,
+    };
     let executing = async {
         while let Some(order) = ordered.0.recv().await {
             feeds.handle(order).await;
@@ -96,13 +106,25 @@ impl Feeds {
     fn source_changed(&mut self, worker: WorkerId) {
         self.subscribers.remove(&worker);
         self.covey.feeds().set_role(&worker, Role::Off);
-        self.outbox.submit(Local::CanReadEvents { worker: worker.clone(), can: false });
-        if self.covey.config().events.iter().any(|(with, _)| *with == worker) {
+        self.outbox.submit(Local::CanReadEvents {
+            worker: worker.clone(),
+            can: false,
+        });
+        if self
+            .covey
+            .config()
+            .events
+            .iter()
+            .any(|(with, _)| *with == worker)
+        {
             // Changes are received only for workers with an endpoint.
             let plugin = self.covey.plugin();
-            self.incarnations.insert(worker.clone(), plugin.incarnation(&worker));
-            self.views.extend(plugin.stored(&worker).map(|feed| (worker.clone(), feed)));
-            self.outbox.submit(Local::CanReadEvents { worker, can: true });
+            self.incarnations
+                .insert(worker.clone(), plugin.incarnation(&worker));
+            self.views
+                .extend(plugin.stored(&worker).map(|feed| (worker.clone(), feed)));
+            self.outbox
+                .submit(Local::CanReadEvents { worker, can: true });
         }
     }
 
@@ -114,7 +136,10 @@ impl Feeds {
         self.views.clear();
         for (worker, _) in &self.covey.config().events {
             self.covey.feeds().set_role(worker, Role::Off);
-            self.outbox.submit(Local::CanReadEvents { worker: worker.clone(), can: true });
+            self.outbox.submit(Local::CanReadEvents {
+                worker: worker.clone(),
+                can: true,
+            });
         }
     }
 
@@ -152,18 +177,33 @@ impl Feeds {
             return subscriber.role(role).await;
         }
         let config = self.covey.config();
-        let source = config.events.iter().find(|(with, _)| *with == worker).map(|(_, source)| source.clone());
-        let (Some(source), Some(model)) = (source, config.models.first()) else { return };
+        let source = config
+            .events
+            .iter()
+            .find(|(with, _)| *with == worker)
+            .map(|(_, source)| source.clone());
+        let (Some(source), Some(model)) = (source, config.models.first()) else {
+            return;
+        };
         info!(%worker, events = %source.events, role = role.name(), "reading this worker's events");
         let subscriber = SubscriberConfig {
             worker: worker.clone(),
             model: model.clone(),
             key: config.mesh.hash_key,
             replica_id: self.replica_id,
-            rank: self.covey.workers().find(&worker).and_then(|worker| worker.rank).map(u32::from),
+            rank: self
+                .covey
+                .workers()
+                .find(&worker)
+                .and_then(|worker| worker.rank)
+                .map(u32::from),
             has_replay: source.replay.is_some(),
         };
-        let subscriber = RunnerHandle::start(subscriber, source, Arc::clone(&self.outbox) as Arc<dyn Sink>);
+        let subscriber = RunnerHandle::start(
+            subscriber,
+            source,
+            Arc::clone(&self.outbox) as Arc<dyn Sink>,
+        );
         if let Some(incarnation) = self.incarnations.get(&worker) {
             subscriber.incarnation(incarnation.clone()).await;
         }

@@ -50,7 +50,10 @@ impl Orders {
         for (worker, _) in old.iter().filter(|source| !new.contains(source)) {
             self.send(Order::Source(worker.clone()));
         }
-        for (worker, _) in new.iter().filter(|(worker, _)| old.iter().all(|(other, _)| other != worker)) {
+        for (worker, _) in new
+            .iter()
+            .filter(|(worker, _)| old.iter().all(|(other, _)| other != worker))
+        {
             self.send(Order::Source(worker.clone()));
         }
     }
@@ -86,7 +89,10 @@ impl Subscriptions for Orders {
 
     fn record(&self, view: &WorkerView) {
         if self.is_source(&view.worker) {
-            self.send(Order::Incarnation(view.worker.clone(), view.incarnation.clone()));
+            self.send(Order::Incarnation(
+                view.worker.clone(),
+                view.incarnation.clone(),
+            ));
         }
     }
 }

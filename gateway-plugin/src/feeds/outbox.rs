@@ -13,8 +13,8 @@ use tokio::time::sleep;
 use tracing::{info, warn};
 
 use crate::covey::Covey;
-use crate::kv_events::subscriber::{SubscriberEvent, Why};
 use crate::kv_events::runner::{FeedReport, Sink};
+use crate::kv_events::subscriber::{SubscriberEvent, Why};
 use crate::plugin::FeedState;
 
 /// Pause before an input is submitted again, if the queue of the node was full.
@@ -48,7 +48,9 @@ impl Sink for Outbox {
 
     fn reset(&self, worker: &WorkerId) {
         info!(%worker, "the engine restarted: its placements are removed");
-        self.submit(Local::Reset { worker: worker.clone() });
+        self.submit(Local::Reset {
+            worker: worker.clone(),
+        });
     }
 
     fn probe(&self, worker: &WorkerId) {
@@ -58,37 +60,62 @@ impl Sink for Outbox {
     }
 
     fn ask_hand_off(&self, worker: &WorkerId) {
-        self.submit(Local::RequestHandOff { worker: worker.clone() });
+        self.submit(Local::RequestHandOff {
+            worker: worker.clone(),
+        });
     }
 
     fn record_event(&self, worker: &WorkerId, event: SubscriberEvent) {
         match event {
-            SubscriberEvent::Generation { why: Why::Restart, position } => {
+            SubscriberEvent::Generation {
+                why: Why::Restart,
+                position,
+            } => {
                 info!(%worker, position, "the engine restarted: a new generation of its events starts");
             }
-            SubscriberEvent::Generation { why: Why::Raised, position } => {
+            SubscriberEvent::Generation {
+                why: Why::Raised,
+                position,
+            } => {
                 info!(%worker, position, "an operator removed the worker's coverage: a new generation of its events starts");
             }
-            SubscriberEvent::Generation { why: Why::Recovered, position } => {
+            SubscriberEvent::Generation {
+                why: Why::Recovered,
+                position,
+            } => {
                 info!(%worker, position, "all events of the engine are available again: a new generation starts");
             }
-            SubscriberEvent::Generation { why: why @ (Why::Outrun | Why::Stranded), position } => {
+            SubscriberEvent::Generation {
+                why: why @ (Why::Outrun | Why::Stranded),
+                position,
+            } => {
                 warn!(%worker, position, why = why.name(), "another generation of the events was replicated: starting a higher one");
             }
-            SubscriberEvent::Generation { why: why @ (Why::Late | Why::Gap), position } => {
+            SubscriberEvent::Generation {
+                why: why @ (Why::Late | Why::Gap),
+                position,
+            } => {
                 info!(%worker, position, why = why.name(), "events are not available, after a restart or a gap: a new generation starts");
             }
-            SubscriberEvent::Gap { from, to } => info!(%worker, from, to, "events are missing: requesting them again"),
+            SubscriberEvent::Gap { from, to } => {
+                info!(%worker, from, to, "events are missing: requesting them again")
+            }
             SubscriberEvent::HandedOff { position } => {
                 info!(%worker, position, "received the state of the events from another gateway")
             }
-            SubscriberEvent::HandOffRefused => warn!(%worker, "the state that another gateway sent cannot be used"),
+            SubscriberEvent::HandOffRefused => {
+                warn!(%worker, "the state that another gateway sent cannot be used")
+            }
         }
     }
 
     fn report(&self, worker: &WorkerId, report: FeedReport) {
         let health = report.state.health;
-        let state = if health == FeedHealth::Exact { FeedState::Complete } else { FeedState::Partial };
+        let state = if health == FeedHealth::Exact {
+            FeedState::Complete
+        } else {
+            FeedState::Partial
+        };
         self.covey.feed_changed(worker, state, report.block_tokens);
         let reported = Reported {
             health,
@@ -97,7 +124,10 @@ impl Sink for Outbox {
             lag_ms: report.lag_ms,
             position: report.key.as_ref().map_or(0, |key| key.position),
         };
-        self.submit(Local::FeedReport { worker: worker.clone(), report: reported });
+        self.submit(Local::FeedReport {
+            worker: worker.clone(),
+            report: reported,
+        });
         self.covey.feeds().set_report(worker, report);
     }
 }

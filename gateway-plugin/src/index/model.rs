@@ -74,7 +74,13 @@ pub(super) struct Model {
 impl Model {
     /// Creates an empty version for a new replica ID.
     pub(super) fn new(replica_id: u64) -> Self {
-        Self { version: Version { replica_id, changes: 0 }, ..Self::default() }
+        Self {
+            version: Version {
+                replica_id,
+                changes: 0,
+            },
+            ..Self::default()
+        }
     }
 
     pub(super) const fn version(&self) -> Version {
@@ -85,15 +91,25 @@ impl Model {
     pub(super) fn lookup(&self, keyspace: &Arc<Keyspace>, chain: &[BlockHash]) -> Overlap {
         match self.runs.find(chain, 0) {
             Some(first) => self.follow(first, keyspace, chain),
-            None => Overlap { version: self.version, ..Overlap::default() },
+            None => Overlap {
+                version: self.version,
+                ..Overlap::default()
+            },
         }
     }
 
     /// Returns the steps of placed and stored coverage. If it were inlined, a prompt without coverage would pay for its stack frame.
     #[inline(never)]
     fn follow(&self, first: &Run, keyspace: &Arc<Keyspace>, chain: &[BlockHash]) -> Overlap {
-        let mut overlap = Overlap { version: self.version, ..Overlap::default() };
-        let Overlap { steps, is_partly_hidden, .. } = &mut overlap;
+        let mut overlap = Overlap {
+            version: self.version,
+            ..Overlap::default()
+        };
+        let Overlap {
+            steps,
+            is_partly_hidden,
+            ..
+        } = &mut overlap;
         for (no, space) in self.spaces(keyspace).filter(|(_, space)| space.is_read()) {
             let is_first = steps.is_empty();
             walk(&self.runs, first, no, &space.workers, chain, steps);
@@ -105,7 +121,10 @@ impl Model {
             if !space.workers.is_within(&self.recorded) {
                 let mut hidden = space.workers.clone();
                 hidden.subtract(&self.recorded);
-                *is_partly_hidden |= steps.iter().flat_map(Step::iter).any(|worker| hidden.contains(worker.0));
+                *is_partly_hidden |= steps
+                    .iter()
+                    .flat_map(Step::iter)
+                    .any(|worker| hidden.contains(worker.0));
                 steps.retain_mut(|step| step.subtract(&hidden));
             }
         }
@@ -124,7 +143,10 @@ impl Model {
 
     /// Returns all records, also tombstones.
     pub(super) fn views(&self) -> impl Iterator<Item = &WorkerView> {
-        self.workers.iter().flatten().filter_map(|known| known.view.as_deref())
+        self.workers
+            .iter()
+            .flatten()
+            .filter_map(|known| known.view.as_deref())
     }
 
     /// Returns the record of a worker, also a tombstone.
@@ -134,7 +156,8 @@ impl Model {
 
     /// Returns the load of all other live gateways at a worker.
     pub(super) fn others(&self, worker: WorkerNo) -> Load {
-        self.known(worker).map_or_else(Load::default, |known| known.others)
+        self.known(worker)
+            .map_or_else(Load::default, |known| known.others)
     }
 
     /// Returns the numbers of runs and holders.
@@ -147,7 +170,13 @@ impl Model {
         match op {
             Op::Run { run, start, hashes } => self.runs.set(run, start, hashes),
             Op::RunFreed { run } => self.runs.free(run),
-            Op::Holder { slot, cell, keyspace, lane, coverage } => {
+            Op::Holder {
+                slot,
+                cell,
+                keyspace,
+                lane,
+                coverage,
+            } => {
                 self.holder(slot.0 as usize, &cell, (&keyspace, lane), coverage);
             }
             Op::Feed { cell, feed } => {
@@ -155,9 +184,21 @@ impl Model {
                 self.forget_unused(cell.no());
             }
             Op::HolderFreed { slot } => self.holder_freed(slot.0 as usize),
-            Op::Reach { slot, run, before, after } => {
-                let holder = self.holders.get(slot.0 as usize).copied().flatten().expect("a reach names a live holder");
-                self.runs.get_mut(run).set_reach(holder.space, holder.worker, before, after);
+            Op::Reach {
+                slot,
+                run,
+                before,
+                after,
+            } => {
+                let holder = self
+                    .holders
+                    .get(slot.0 as usize)
+                    .copied()
+                    .flatten()
+                    .expect("a reach names a live holder");
+                self.runs
+                    .get_mut(run)
+                    .set_reach(holder.space, holder.worker, before, after);
             }
             Op::Worker { cell, view } => {
                 if view.incarnation.is_removed() {
@@ -172,7 +213,11 @@ impl Model {
                 self.recorded.remove(cell.no().0);
                 self.forget_unused(cell.no());
             }
-            Op::Load { replica_id, cell, load } => self.load(replica_id, &cell, load),
+            Op::Load {
+                replica_id,
+                cell,
+                load,
+            } => self.load(replica_id, &cell, load),
         }
     }
 
@@ -183,29 +228,46 @@ impl Model {
         (keyspace, lane): (&Arc<Keyspace>, LaneId),
         coverage: Coverage,
     ) {
-        let known =
-            self.spaces(keyspace).find(|(_, space)| (space.lane, space.coverage) == (lane, coverage)).map(|(no, _)| no);
+        let known = self
+            .spaces(keyspace)
+            .find(|(_, space)| (space.lane, space.coverage) == (lane, coverage))
+            .map(|(no, _)| no);
         let space = known.unwrap_or_else(|| self.new_space(keyspace, lane, coverage));
-        let entry = self.spaces[space.0 as usize].as_mut().expect("the space was just found or made");
+        let entry = self.spaces[space.0 as usize]
+            .as_mut()
+            .expect("the space was just found or made");
         entry.workers.insert(cell.no().0);
         self.known_mut(cell).holders += 1;
         if slot >= self.holders.len() {
             self.holders.resize(slot + 1, None);
         }
-        let before = self.holders[slot].replace(Holder { worker: cell.no(), space });
-        assert!(before.is_none(), "a holder slot is reused only after it was freed");
+        let before = self.holders[slot].replace(Holder {
+            worker: cell.no(),
+            space,
+        });
+        assert!(
+            before.is_none(),
+            "a holder slot is reused only after it was freed"
+        );
     }
 
     fn holder_freed(&mut self, slot: usize) {
-        let holder =
-            self.holders.get_mut(slot).and_then(Option::take).expect("a holder is freed once, after it was made");
+        let holder = self
+            .holders
+            .get_mut(slot)
+            .and_then(Option::take)
+            .expect("a holder is freed once, after it was made");
         let space = &mut self.spaces[holder.space.0 as usize];
-        let entry = space.as_mut().expect("a holder's space exists as long as the holder");
+        let entry = space
+            .as_mut()
+            .expect("a holder's space exists as long as the holder");
         entry.workers.remove(holder.worker.0);
         if entry.workers.is_empty() {
             *space = None;
         }
-        let known = self.workers[holder.worker.0 as usize].as_mut().expect("a holder's worker is known");
+        let known = self.workers[holder.worker.0 as usize]
+            .as_mut()
+            .expect("a holder's worker is known");
         known.holders -= 1;
         self.forget_unused(holder.worker);
     }
@@ -217,25 +279,41 @@ impl Model {
         } else {
             known.registers.insert(replica_id, load);
         }
-        known.others = known.registers.values().fold(Load::default(), |sum, register| Load {
-            requests: sum.requests.saturating_add(register.requests),
-            queued_tokens: sum.queued_tokens.saturating_add(register.queued_tokens),
-        });
+        known.others = known
+            .registers
+            .values()
+            .fold(Load::default(), |sum, register| Load {
+                requests: sum.requests.saturating_add(register.requests),
+                queued_tokens: sum.queued_tokens.saturating_add(register.queued_tokens),
+            });
         self.forget_unused(cell.no());
     }
 
     /// Returns the spaces of a keyspace. There are few keyspaces, and most are equal by their address.
     fn spaces(&self, keyspace: &Arc<Keyspace>) -> impl Iterator<Item = (SpaceNo, &Space)> {
-        let all = self.spaces.iter().zip(0..).filter_map(|(space, no)| Some((SpaceNo(no), space.as_ref()?)));
+        let all = self
+            .spaces
+            .iter()
+            .zip(0..)
+            .filter_map(|(space, no)| Some((SpaceNo(no), space.as_ref()?)));
         all.filter(move |(_, space)| space.keyspace == *keyspace)
     }
 
     fn new_space(&mut self, keyspace: &Arc<Keyspace>, lane: LaneId, coverage: Coverage) -> SpaceNo {
-        let at = self.spaces.iter().position(Option::is_none).unwrap_or(self.spaces.len());
+        let at = self
+            .spaces
+            .iter()
+            .position(Option::is_none)
+            .unwrap_or(self.spaces.len());
         if at == self.spaces.len() {
             self.spaces.push(None);
         }
-        self.spaces[at] = Some(Space { keyspace: Arc::clone(keyspace), lane, coverage, workers: Bits::default() });
+        self.spaces[at] = Some(Space {
+            keyspace: Arc::clone(keyspace),
+            lane,
+            coverage,
+            workers: Bits::default(),
+        });
         SpaceNo(u32::try_from(at).expect("keyspaces are bounded"))
     }
 
@@ -260,10 +338,9 @@ impl Model {
 
     fn forget_unused(&mut self, worker: WorkerNo) {
         let slot = &mut self.workers[worker.0 as usize];
-        if slot
-            .as_ref()
-            .is_some_and(|k| k.holders == 0 && k.view.is_none() && k.feed.is_none() && k.registers.is_empty())
-        {
+        if slot.as_ref().is_some_and(|k| {
+            k.holders == 0 && k.view.is_none() && k.feed.is_none() && k.registers.is_empty()
+        }) {
             *slot = None;
         }
     }

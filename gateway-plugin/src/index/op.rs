@@ -17,15 +17,46 @@ use crate::load::{WorkerCell, Workers};
 /// A change of the index.
 #[derive(Clone, Debug)]
 pub(super) enum Op {
-    Run { run: RunId, start: u32, hashes: Hashes },
-    RunFreed { run: RunId },
-    Holder { slot: HolderSlot, cell: Arc<WorkerCell>, keyspace: Arc<Keyspace>, lane: LaneId, coverage: Coverage },
-    HolderFreed { slot: HolderSlot },
-    Reach { slot: HolderSlot, run: RunId, before: u32, after: u32 },
-    Feed { cell: Arc<WorkerCell>, feed: Option<Arc<FeedView>> },
-    Worker { cell: Arc<WorkerCell>, view: Arc<WorkerView> },
-    WorkerFreed { cell: Arc<WorkerCell> },
-    Load { replica_id: ReplicaId, cell: Arc<WorkerCell>, load: Load },
+    Run {
+        run: RunId,
+        start: u32,
+        hashes: Hashes,
+    },
+    RunFreed {
+        run: RunId,
+    },
+    Holder {
+        slot: HolderSlot,
+        cell: Arc<WorkerCell>,
+        keyspace: Arc<Keyspace>,
+        lane: LaneId,
+        coverage: Coverage,
+    },
+    HolderFreed {
+        slot: HolderSlot,
+    },
+    Reach {
+        slot: HolderSlot,
+        run: RunId,
+        before: u32,
+        after: u32,
+    },
+    Feed {
+        cell: Arc<WorkerCell>,
+        feed: Option<Arc<FeedView>>,
+    },
+    Worker {
+        cell: Arc<WorkerCell>,
+        view: Arc<WorkerView>,
+    },
+    WorkerFreed {
+        cell: Arc<WorkerCell>,
+    },
+    Load {
+        replica_id: ReplicaId,
+        cell: Arc<WorkerCell>,
+        load: Load,
+    },
 }
 
 impl Op {
@@ -35,15 +66,43 @@ impl Op {
             Change::Unused { .. } | Change::RunMerged { .. } => return None,
             Change::Run { run, start, hashes } => Self::Run { run, start, hashes },
             Change::RunFreed { run } => Self::RunFreed { run },
-            Change::Holder { slot, key, coverage } => {
+            Change::Holder {
+                slot,
+                key,
+                coverage,
+            } => {
                 let cell = workers.intern(&key.worker);
-                Self::Holder { slot, cell, keyspace: key.keyspace, lane: key.lane, coverage }
+                Self::Holder {
+                    slot,
+                    cell,
+                    keyspace: key.keyspace,
+                    lane: key.lane,
+                    coverage,
+                }
             }
             Change::HolderFreed { slot } => Self::HolderFreed { slot },
-            Change::Reach { slot, run, before, after } => Self::Reach { slot, run, before, after },
-            Change::Worker(view) => Self::Worker { cell: workers.intern(&view.worker), view },
-            Change::WorkerFreed { worker } => Self::WorkerFreed { cell: workers.intern(&worker) },
-            Change::Feed { worker, feed } => Self::Feed { cell: workers.intern(&worker), feed },
+            Change::Reach {
+                slot,
+                run,
+                before,
+                after,
+            } => Self::Reach {
+                slot,
+                run,
+                before,
+                after,
+            },
+            Change::Worker(view) => Self::Worker {
+                cell: workers.intern(&view.worker),
+                view,
+            },
+            Change::WorkerFreed { worker } => Self::WorkerFreed {
+                cell: workers.intern(&worker),
+            },
+            Change::Feed { worker, feed } => Self::Feed {
+                cell: workers.intern(&worker),
+                feed,
+            },
         })
     }
 }

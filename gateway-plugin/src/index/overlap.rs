@@ -37,13 +37,19 @@ pub struct Step {
 
 impl Step {
     pub(super) const fn of(depth: u32, workers: Bits) -> Self {
-        Self { depth, workers: StepWorkers::Many(workers) }
+        Self {
+            depth,
+            workers: StepWorkers::Many(workers),
+        }
     }
 
     /// Returns a step of the workers in one word of a bitset. A single one needs no bitset, which saves an allocation in large fleets.
     pub(super) fn of_word(depth: u32, word: usize, bits: u64) -> Self {
         if bits.is_power_of_two() {
-            return Self { depth, workers: StepWorkers::One(WorkerNo(word as u32 * 64 + bits.trailing_zeros())) };
+            return Self {
+                depth,
+                workers: StepWorkers::One(WorkerNo(word as u32 * 64 + bits.trailing_zeros())),
+            };
         }
         let mut workers = Bits::default();
         workers.insert_word(word, bits);
@@ -108,7 +114,9 @@ impl Step {
 
     /// Returns the workers in ascending order.
     pub fn iter(&self) -> impl Iterator<Item = WorkerNo> + '_ {
-        self.words().flat_map(|(word, bits)| elements(word, bits)).map(WorkerNo)
+        self.words()
+            .flat_map(|(word, bits)| elements(word, bits))
+            .map(WorkerNo)
     }
 }
 
@@ -131,7 +139,10 @@ impl Overlap {
             depth: *depth,
             workers: StepWorkers::Many(workers.iter().copied().collect()),
         };
-        Self { steps: steps.iter().map(step).collect(), ..Self::default() }
+        Self {
+            steps: steps.iter().map(step).collect(),
+            ..Self::default()
+        }
     }
 
     /// Returns the version of the index.
@@ -170,6 +181,9 @@ impl Overlap {
     /// Returns the number of blocks that the worker has.
     #[must_use]
     pub fn depth_of(&self, worker: WorkerNo) -> u32 {
-        self.steps.iter().find(|step| step.contains(worker)).map_or(0, |step| step.depth)
+        self.steps
+            .iter()
+            .find(|step| step.contains(worker))
+            .map_or(0, |step| step.depth)
     }
 }

@@ -40,7 +40,11 @@ impl Index {
     /// Creates an empty index.
     #[must_use]
     pub fn new(workers: Arc<Workers>) -> Self {
-        Self { published: ArcSwap::default(), workers, replica_id: Mutex::new(0) }
+        Self {
+            published: ArcSwap::default(),
+            workers,
+            replica_id: Mutex::new(0),
+        }
     }
 
     /// Returns the current version. Keep it only for one decision, because it delays the version after the next.
@@ -53,13 +57,23 @@ impl Index {
     #[must_use]
     pub fn writer(self: &Arc<Self>, replica_id: ReplicaId) -> Writer {
         let number = {
-            let mut current = self.replica_id.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut current = self
+                .replica_id
+                .lock()
+                .unwrap_or_else(PoisonError::into_inner);
             *current += 1;
             self.published.store(Arc::new(Model::new(*current)));
             *current
         };
         let spare = Some(Arc::new(Model::new(number)));
-        Writer { index: Arc::clone(self), replica_id, number, spare, published: Vec::new(), waiting: Vec::new() }
+        Writer {
+            index: Arc::clone(self),
+            replica_id,
+            number,
+            spare,
+            published: Vec::new(),
+            waiting: Vec::new(),
+        }
     }
 }
 
@@ -140,7 +154,11 @@ impl Writer {
     /// Sets the load of a gateway. That of this gateway is ignored, because it is counted in `load`.
     pub fn load(&mut self, replica_id: ReplicaId, worker: &WorkerId, load: Load) {
         if replica_id != self.replica_id {
-            self.waiting.push(Op::Load { replica_id, cell: self.index.workers.intern(worker), load });
+            self.waiting.push(Op::Load {
+                replica_id,
+                cell: self.index.workers.intern(worker),
+                load,
+            });
         }
     }
 
@@ -154,16 +172,24 @@ impl Writer {
         if self.waiting.is_empty() {
             return None;
         }
-        if self.waiting() > LOG_OPS_MAX && self.spare.as_ref().is_some_and(|spare| Arc::strong_count(spare) > 1) {
+        if self.waiting() > LOG_OPS_MAX
+            && self
+                .spare
+                .as_ref()
+                .is_some_and(|spare| Arc::strong_count(spare) > 1)
+        {
             let current = self.index.published.load();
-            self.spare = (current.version().replica_id == self.number).then(|| Arc::new(Model::clone(&current)));
+            self.spare = (current.version().replica_id == self.number)
+                .then(|| Arc::new(Model::clone(&current)));
             self.published.clear();
         }
         let Some(spare) = &mut self.spare else {
             (self.published, self.waiting) = (Vec::new(), Vec::new());
             return None;
         };
-        let Some(model) = Arc::get_mut(spare) else { return Some(PUBLISH_RETRY) };
+        let Some(model) = Arc::get_mut(spare) else {
+            return Some(PUBLISH_RETRY);
+        };
         self.published.drain(..).for_each(|op| model.apply(op));
         self.waiting.iter().for_each(|op| model.apply(op.clone()));
         std::mem::swap(&mut self.published, &mut self.waiting);
@@ -175,7 +201,11 @@ impl Writer {
 
     /// Runs `then` if no later replica ID has started, and prevents one from starting during this. `then` must not block.
     pub fn if_current(&self, then: impl FnOnce()) -> bool {
-        let current = self.index.replica_id.lock().unwrap_or_else(PoisonError::into_inner);
+        let current = self
+            .index
+            .replica_id
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner);
         let is_current = *current == self.number;
         if is_current {
             then();

@@ -67,9 +67,14 @@ impl Run {
         if is_active(Mutant::IndexKeepsCut) && (1..before).contains(&after) {
             return;
         }
-        let (word, bit) = (u16::try_from(worker.0 / 64).expect("workers are bounded"), 1 << (worker.0 % 64));
+        let (word, bit) = (
+            u16::try_from(worker.0 / 64).expect("workers are bounded"),
+            1 << (worker.0 % 64),
+        );
         let find = |reaches: &[Reach], blocks: u32| {
-            reaches.binary_search_by_key(&(space, blocks as u16, word), |reach| (reach.space, reach.blocks, reach.word))
+            reaches.binary_search_by_key(&(space, blocks as u16, word), |reach| {
+                (reach.space, reach.blocks, reach.word)
+            })
         };
         if let Ok(nth) = find(&self.reaches, before) {
             self.reaches[nth].bits &= !bit;
@@ -80,7 +85,15 @@ impl Run {
         if after > 0 {
             match find(&self.reaches, after) {
                 Ok(nth) => self.reaches[nth].bits |= bit,
-                Err(nth) => self.reaches.insert(nth, Reach { space, blocks: after as u16, word, bits: bit }),
+                Err(nth) => self.reaches.insert(
+                    nth,
+                    Reach {
+                        space,
+                        blocks: after as u16,
+                        word,
+                        bits: bit,
+                    },
+                ),
             }
         }
     }
@@ -106,12 +119,16 @@ impl Runs {
     #[inline]
     pub(super) fn find(&self, chain: &[BlockHash], start: u32) -> Option<&Run> {
         let hash = *chain.get(start as usize)?;
-        let head = self.heads.find(mix(hash.0), |head| head.hash == hash && head.start == start)?;
+        let head = self
+            .heads
+            .find(mix(hash.0), |head| head.hash == hash && head.start == start)?;
         self.runs[head.run.0 as usize].as_ref()
     }
 
     pub(super) fn get_mut(&mut self, id: RunId) -> &mut Run {
-        self.runs[id.0 as usize].as_mut().expect("only a stored run changes")
+        self.runs[id.0 as usize]
+            .as_mut()
+            .expect("only a stored run changes")
     }
 
     /// Adds a run, or changes its length.
@@ -123,15 +140,29 @@ impl Runs {
         if let Some(run) = &mut self.runs[nth] {
             (run.hashes, run.last) = (hashes, last);
         } else {
-            let head = Head { hash: hashes[0], start, run: id };
-            self.heads.insert_unique(mix(head.hash.0), head, |head| mix(head.hash.0));
-            self.runs[nth] = Some(Run { hashes, last, reaches: SmallVec::new() });
+            let head = Head {
+                hash: hashes[0],
+                start,
+                run: id,
+            };
+            self.heads
+                .insert_unique(mix(head.hash.0), head, |head| mix(head.hash.0));
+            self.runs[nth] = Some(Run {
+                hashes,
+                last,
+                reaches: SmallVec::new(),
+            });
         }
     }
 
     pub(super) fn free(&mut self, id: RunId) {
-        let run = self.runs[id.0 as usize].take().expect("a run is freed once");
-        self.heads.find_entry(mix(run.hashes[0].0), |head| head.run == id).expect("each run has a head").remove();
+        let run = self.runs[id.0 as usize]
+            .take()
+            .expect("a run is freed once");
+        self.heads
+            .find_entry(mix(run.hashes[0].0), |head| head.run == id)
+            .expect("each run has a head")
+            .remove();
     }
 
     /// Returns the number of runs.

@@ -9,7 +9,14 @@ use super::runs::{Run, Runs, SpaceNo};
 use crate::bits::Bits;
 
 /// Appends the depths of those of `workers` that have a prefix of `chain` in a space, shallowest first. `first` is the run at which it starts.
-pub(super) fn walk(runs: &Runs, first: &Run, space: SpaceNo, workers: &Bits, chain: &[BlockHash], steps: &mut Steps) {
+pub(super) fn walk(
+    runs: &Runs,
+    first: &Run,
+    space: SpaceNo,
+    workers: &Bits,
+    chain: &[BlockHash],
+    steps: &mut Steps,
+) {
     // `alive`: the workers that have all blocks up to `depth`.
     let (mut alive, mut depth, mut next) = (workers.clone(), 0, Some(first));
     while let Some(run) = next {
@@ -48,14 +55,16 @@ pub(super) fn keep_deepest(steps: &mut Steps) {
     steps.dedup_by(|step, kept| {
         let is_equal = step.depth == kept.depth;
         if is_equal {
-            step.words().for_each(|(word, bits)| kept.insert_word(word, bits));
+            step.words()
+                .for_each(|(word, bits)| kept.insert_word(word, bits));
         }
         is_equal
     });
     let mut done = Bits::default();
     steps.retain_mut(|step| {
         let has_any = step.subtract(&done);
-        step.words().for_each(|(word, bits)| done.insert_word(word, bits));
+        step.words()
+            .for_each(|(word, bits)| done.insert_word(word, bits));
         has_any
     });
 }

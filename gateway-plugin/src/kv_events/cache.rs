@@ -90,9 +90,17 @@ impl EngineCache {
     }
 
     fn set_block_size(&mut self, block_tokens: u32) {
-        if let Some(keyspace) = Keyspace::new(self.model.clone(), Unit::Tokens, block_tokens, self.key.id()) {
+        if let Some(keyspace) = Keyspace::new(
+            self.model.clone(),
+            Unit::Tokens,
+            block_tokens,
+            self.key.id(),
+        ) {
             let root = naming::chain_of(&keyspace, &self.key, None);
-            self.space = Some(Space { keyspace: Arc::new(keyspace), root });
+            self.space = Some(Space {
+                keyspace: Arc::new(keyspace),
+                root,
+            });
         }
     }
 
@@ -144,7 +152,9 @@ impl EngineCache {
     /// Returns the number of blocks from the start of a prompt that are in device memory.
     #[must_use]
     pub fn prefix(&self, chain: &[BlockHash]) -> u32 {
-        let Some(lane) = self.lookup_lane else { return 0 };
+        let Some(lane) = self.lookup_lane else {
+            return 0;
+        };
         let mut node = NodeId::ROOT;
         let held = chain.iter().map_while(|name| {
             node = self.blocks.tree.child(node, *name)?;
@@ -155,34 +165,51 @@ impl EngineCache {
 
     /// Returns the names of a prompt's blocks. The list is empty until the first store.
     #[must_use]
-    pub fn chain(&self, tokens: &[u32], adapter: Option<&str>, salt: Option<&str>) -> Vec<BlockHash> {
+    pub fn chain(
+        &self,
+        tokens: &[u32],
+        adapter: Option<&str>,
+        salt: Option<&str>,
+    ) -> Vec<BlockHash> {
         let mut chain = Vec::new();
         if let Some(space) = &self.space {
-            Scope { adapter, salt }.begin(&space.keyspace, &self.key).tokens(tokens, &mut chain);
+            Scope { adapter, salt }
+                .begin(&space.keyspace, &self.key)
+                .tokens(tokens, &mut chain);
         }
         chain
     }
 
     fn store(&mut self, stored: &Stored) {
-        let Some(lane) = self.lane(stored.group, stored.medium).filter(|_| stored.is_full) else { return };
+        let Some(lane) = self
+            .lane(stored.group, stored.medium)
+            .filter(|_| stored.is_full)
+        else {
+            return;
+        };
         if self.space.is_none() {
             self.set_block_size(stored.block_tokens);
         }
         if self.block_tokens() != Some(stored.block_tokens) {
             return;
         }
-        self.lookup_lane = self.lookup_lane.or_else(|| LaneId::of(lane.group(), Tier::Device));
+        self.lookup_lane = self
+            .lookup_lane
+            .or_else(|| LaneId::of(lane.group(), Tier::Device));
         let kind = self.classify(stored, lane);
         let size = stored.block_tokens as usize;
         // If an event has tokens of more blocks than it stores, the positions of the stored ones are unknown. They get no
         // names.
-        let is_dense = !stored.hashes.is_empty() && stored.hashes.len() >= stored.tokens.len() / size;
+        let is_dense =
+            !stored.hashes.is_empty() && stored.hashes.len() >= stored.tokens.len() / size;
         if let (true, Some(parent)) = (is_dense && stored.medium == Tier::Device, stored.parent) {
             self.restore_parents(parent, lane);
         }
         self.blocks.touched.reserve(stored.hashes.len());
         for (nth, &hash) in stored.hashes.iter().enumerate() {
-            let Some(mut block) = self.with_copy(hash, lane, kind) else { continue };
+            let Some(mut block) = self.with_copy(hash, lane, kind) else {
+                continue;
+            };
             let was_unnamed = block.name.is_none();
             if was_unnamed && is_dense {
                 self.name(&mut block, stored, nth);
@@ -199,14 +226,22 @@ impl EngineCache {
     fn lane(&self, group: u32, tier: Tier) -> Option<LaneId> {
         // SGLang's router does not distinguish the memory of the device from that of the host.
         let is_joined = self.key == HashKey::OF_ENGINES && tier == Tier::Host;
-        LaneId::of(u8::try_from(group).ok()?, if is_joined { Tier::Device } else { tier })
+        LaneId::of(
+            u8::try_from(group).ok()?,
+            if is_joined { Tier::Device } else { tier },
+        )
     }
 
     /// Returns a block with another copy. `None`: there is no room.
     fn with_copy(&mut self, hash: u64, lane: LaneId, kind: StoreKind) -> Option<Block> {
         let known = self.blocks.get(hash);
-        let fits_lane = known.as_ref().is_some_and(|block| block.copies.contains(lane)) || self.blocks.has_room(lane);
-        if !(fits_lane && (known.is_some() || self.blocks.len() < STORED_BLOCKS_MAX || self.drop_unheld())) {
+        let fits_lane = known
+            .as_ref()
+            .is_some_and(|block| block.copies.contains(lane))
+            || self.blocks.has_room(lane);
+        if !(fits_lane
+            && (known.is_some() || self.blocks.len() < STORED_BLOCKS_MAX || self.drop_unheld()))
+        {
             self.is_complete = false;
             return None;
         }
@@ -216,11 +251,17 @@ impl EngineCache {
     }
 
     fn remove(&mut self, removed: &Removed) {
-        let Some(lane) = self.lane(removed.group, removed.medium) else { return };
+        let Some(lane) = self.lane(removed.group, removed.medium) else {
+            return;
+        };
         self.blocks.touched.reserve(removed.hashes.len());
         for &hash in &removed.hashes {
-            let Some(mut block) = self.blocks.get(hash) else { continue };
-            self.copy_signs = self.copy_signs.saturating_add(block.copies.is_uncertain(lane).into());
+            let Some(mut block) = self.blocks.get(hash) else {
+                continue;
+            };
+            self.copy_signs = self
+                .copy_signs
+                .saturating_add(block.copies.is_uncertain(lane).into());
             block.copies.remove(lane);
             self.keep_or_forget(hash, block);
         }

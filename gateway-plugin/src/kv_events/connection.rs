@@ -14,8 +14,8 @@ use tokio::time::sleep;
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::decode::decode;
-use super::subscriber::{Batch, Input, ReplayEnd};
 use super::runner::Source;
+use super::subscriber::{Batch, Input, ReplayEnd};
 use super::zmtp::{Endpoint, ZmtpSocket};
 
 /// Maximum number of queued messages.
@@ -45,15 +45,21 @@ impl Connection {
     /// Subscribes to the events of an engine, and reconnects when the connection is lost.
     pub(super) fn subscribe(source: Source) -> Self {
         let (sender, signals) = mpsc::channel(MESSAGES_MAX);
-        Self { signals, task: tokio::spawn(subscribe(source, sender)) }
+        Self {
+            signals,
+            task: tokio::spawn(subscribe(source, sender)),
+        }
     }
 
     /// Requests a replay that starts with batch `from`.
     pub(super) fn replay(endpoint: Endpoint, ask: u64, from: u64) -> Self {
         let (sender, signals) = mpsc::channel(MESSAGES_MAX);
         let task = tokio::spawn(async move {
-            let how =
-                if replay(&endpoint, ask, from, &sender).await.is_ok() { ReplayEnd::Marked } else { ReplayEnd::Cut };
+            let how = if replay(&endpoint, ask, from, &sender).await.is_ok() {
+                ReplayEnd::Marked
+            } else {
+                ReplayEnd::Cut
+            };
             send(&sender, Input::ReplayEnded { ask, how }).await;
         });
         Self { signals, task }
@@ -106,8 +112,14 @@ async fn subscribe(source: Source, signals: mpsc::Sender<Signal>) {
             }
         };
         let is_closed = error.kind() == io::ErrorKind::UnexpectedEof;
-        let why = if is_closed { "the engine closed the connection".to_owned() } else { error.to_string() };
-        let _ = signals.send(Signal::Trouble(Some(format!("{}: {why}", source.events)))).await;
+        let why = if is_closed {
+            "the engine closed the connection".to_owned()
+        } else {
+            error.to_string()
+        };
+        let _ = signals
+            .send(Signal::Trouble(Some(format!("{}: {why}", source.events))))
+            .await;
         let delay_ms = (RECONNECT_MS_MIN << failures).min(RECONNECT_MS_MAX);
         let jitter_ms = RandomState::new().hash_one(failures) % (2 * delay_ms / 5 + 1);
         sleep(Duration::from_millis(delay_ms - delay_ms / 5 + jitter_ms)).await;
@@ -116,7 +128,12 @@ async fn subscribe(source: Source, signals: mpsc::Sender<Signal>) {
 }
 
 /// Reads a replay up to its end, which is a message with an empty payload.
-async fn replay(endpoint: &Endpoint, ask: u64, from: u64, signals: &mpsc::Sender<Signal>) -> io::Result<()> {
+async fn replay(
+    endpoint: &Endpoint,
+    ask: u64,
+    from: u64,
+    signals: &mpsc::Sender<Signal>,
+) -> io::Result<()> {
     let mut socket = ZmtpSocket::request(endpoint, &[b"", &from.to_be_bytes()]).await?;
     loop {
         let frames = socket.receive().await?;
@@ -131,7 +148,9 @@ async fn replay(endpoint: &Endpoint, ask: u64, from: u64, signals: &mpsc::Sender
 
 /// Decodes a message. Number and payload are its last frames. A topic, an empty frame or both can precede them.
 fn read(frames: &[Bytes]) -> Option<Box<Batch>> {
-    let [.., seq, payload] = frames else { return None };
+    let [.., seq, payload] = frames else {
+        return None;
+    };
     let seq = u64::from_be_bytes(seq[..].try_into().ok()?);
     let decoded = decode(payload);
     Some(Box::new(Batch {
@@ -152,11 +171,23 @@ mod tests {
 
     #[test]
     fn number_and_payload_are_the_last_frames() {
-        let (seq, payload) = (Bytes::copy_from_slice(&7_u64.to_be_bytes()), Bytes::from_static(b"\x92\x00\x90"));
+        let (seq, payload) = (
+            Bytes::copy_from_slice(&7_u64.to_be_bytes()),
+            Bytes::from_static(b"\x92\x00\x90"),
+        );
         let number = |frames: &[Bytes]| read(frames).map(|batch| (batch.seq, batch.is_damaged));
         for topic in [vec![], vec![Bytes::new()], vec![Bytes::new(), "kv".into()]] {
-            assert_eq!(number(&[topic, vec![seq.clone(), payload.clone()]].concat()), Some((7, false)));
+            assert_eq!(
+                number(&[topic, vec![seq.clone(), payload.clone()]].concat()),
+                Some((7, false))
+            );
         }
-        assert_eq!((number(std::slice::from_ref(&seq)), number(&["kv".into(), seq])), (None, None));
+        assert_eq!(
+            (
+                number(std::slice::from_ref(&seq)),
+                number(&["kv".into(), seq])
+            ),
+            (None, None)
+        );
     }
 }

@@ -64,11 +64,21 @@ pub fn decode(payload: &[u8]) -> Decoded {
 
 fn read(payload: &[u8], decoded: &mut Decoded) -> Result<(), Malformed> {
     let mut cursor = Cursor::new(payload);
-    let Value::Array(items @ 2..) = cursor.next()? else { return Err(Malformed) };
+    let Value::Array(items @ 2..) = cursor.next()? else {
+        return Err(Malformed);
+    };
     let ts = cursor.value()?.next()?;
-    decoded.ts = if let Value::Float(ts) = ts { ts } else { integer(ts).unwrap_or_default().into() };
-    let Value::Array(count) = cursor.next()? else { return Err(Malformed) };
-    decoded.events.reserve_exact(count.min(cursor.remaining() / EVENT_BYTES_MIN));
+    decoded.ts = if let Value::Float(ts) = ts {
+        ts
+    } else {
+        integer(ts).unwrap_or_default().into()
+    };
+    let Value::Array(count) = cursor.next()? else {
+        return Err(Malformed);
+    };
+    decoded
+        .events
+        .reserve_exact(count.min(cursor.remaining() / EVENT_BYTES_MIN));
     for _ in 0..count {
         match event(cursor.value()?) {
             Ok(Event::Unknown) => decoded.unknown += 1,
@@ -92,7 +102,11 @@ fn event(mut cursor: Cursor<'_>) -> Result<Event, Malformed> {
                 break;
             }
             let field = cursor.value()?;
-            let at = if kind == Some("BlockRemoved") { REMOVED.get(nth).copied() } else { Some(nth) };
+            let at = if kind == Some("BlockRemoved") {
+                REMOVED.get(nth).copied()
+            } else {
+                Some(nth)
+            };
             if let Some(slot) = at.and_then(|at| fields.get_mut(at)) {
                 *slot = field;
             }
@@ -113,7 +127,11 @@ fn event(mut cursor: Cursor<'_>) -> Result<Event, Malformed> {
         "BlockRemoved" => {
             let [hashes, _, _, _, _, medium, _, _, group, _] = fields;
             let (hashes, medium) = (list(hashes, hash)?, tier(optional(medium, text)?));
-            Ok(Event::Removed(Removed { hashes, medium, group: optional(group, integer)?.unwrap_or_default() }))
+            Ok(Event::Removed(Removed {
+                hashes,
+                medium,
+                group: optional(group, integer)?.unwrap_or_default(),
+            }))
         }
         "AllBlocksCleared" => Ok(Event::Cleared),
         _ => Ok(Event::Unknown),
@@ -121,9 +139,21 @@ fn event(mut cursor: Cursor<'_>) -> Result<Event, Malformed> {
 }
 
 fn stored(fields: Fields<'_>) -> Result<Stored, Malformed> {
-    let [hashes, parent, tokens, block_size, _, medium, lora, extra, group, kind] = fields;
+    let [
+        hashes,
+        parent,
+        tokens,
+        block_size,
+        _,
+        medium,
+        lora,
+        extra,
+        group,
+        kind,
+    ] = fields;
     let parent = optional(parent, hash)?;
-    let block_tokens = optional(block_size, integer)?.filter(|tokens| (1..=BLOCK_TOKENS_MAX).contains(tokens));
+    let block_tokens =
+        optional(block_size, integer)?.filter(|tokens| (1..=BLOCK_TOKENS_MAX).contains(tokens));
     let (lora, salt) = lora_or_salt(lora)?;
     let mut extra = extra_keys(extra)?;
     if parent.is_none() && salt.is_some() {
@@ -147,11 +177,19 @@ fn stored(fields: Fields<'_>) -> Result<Stored, Malformed> {
 }
 
 fn text(value: Value<'_>) -> Option<&str> {
-    if let Value::Text(text) = value { Some(text) } else { None }
+    if let Value::Text(text) = value {
+        Some(text)
+    } else {
+        None
+    }
 }
 
 fn integer(value: Value<'_>) -> Option<u32> {
-    if let Value::Int(number) = value { u32::try_from(number).ok() } else { None }
+    if let Value::Int(number) = value {
+        u32::try_from(number).ok()
+    } else {
+        None
+    }
 }
 
 /// Returns the hash of a block as 64 bits: an integer, or the last eight bytes, as engines shorten it.
@@ -159,7 +197,9 @@ fn hash(value: Value<'_>) -> Option<u64> {
     if let Value::Int(hash) = value {
         return Some(hash);
     }
-    let Value::Bin(bytes) = value else { return None };
+    let Value::Bin(bytes) = value else {
+        return None;
+    };
     bytes.last_chunk().map(|last| u64::from_be_bytes(*last))
 }
 
@@ -171,13 +211,25 @@ fn tier(medium: Option<&str>) -> Tier {
     }
 }
 
-fn optional<'a, T>(mut cursor: Cursor<'a>, read: impl Fn(Value<'a>) -> Option<T>) -> Result<Option<T>, Malformed> {
+fn optional<'a, T>(
+    mut cursor: Cursor<'a>,
+    read: impl Fn(Value<'a>) -> Option<T>,
+) -> Result<Option<T>, Malformed> {
     let value = cursor.next()?;
-    if value == Value::Nil { Ok(None) } else { read(value).map(Some).ok_or(Malformed) }
+    if value == Value::Nil {
+        Ok(None)
+    } else {
+        read(value).map(Some).ok_or(Malformed)
+    }
 }
 
-fn list<'a, T>(mut cursor: Cursor<'a>, read: impl Fn(Value<'a>) -> Option<T>) -> Result<Vec<T>, Malformed> {
-    let Value::Array(count) = cursor.next()? else { return Err(Malformed) };
+fn list<'a, T>(
+    mut cursor: Cursor<'a>,
+    read: impl Fn(Value<'a>) -> Option<T>,
+) -> Result<Vec<T>, Malformed> {
+    let Value::Array(count) = cursor.next()? else {
+        return Err(Malformed);
+    };
     let mut list = Vec::with_capacity(count);
     for _ in 0..count {
         list.push(read(cursor.next()?).ok_or(Malformed)?);
@@ -187,12 +239,18 @@ fn list<'a, T>(mut cursor: Cursor<'a>, read: impl Fn(Value<'a>) -> Option<T>) ->
 
 /// Reads token ids. With speculative decoding by EAGLE, SGLang reports each token with its successor.
 fn token_ids(mut cursor: Cursor<'_>) -> Result<Vec<u32>, Malformed> {
-    let Value::Array(count) = cursor.next()? else { return Err(Malformed) };
+    let Value::Array(count) = cursor.next()? else {
+        return Err(Malformed);
+    };
     let mut tokens = Vec::with_capacity(count);
     for _ in 0..count {
         let mut token = cursor.value()?;
         let value = token.next()?;
-        let value = if value == Value::Array(2) { token.next()? } else { value };
+        let value = if value == Value::Array(2) {
+            token.next()?
+        } else {
+            value
+        };
         tokens.push(integer(value).ok_or(Malformed)?);
     }
     Ok(tokens)
@@ -219,13 +277,21 @@ fn lora_or_salt(field: Cursor<'_>) -> Result<(Option<String>, Option<ExtraKey>),
 fn extra_keys(mut cursor: Cursor<'_>) -> Result<Vec<Option<ExtraKey>>, Malformed> {
     let value = cursor.next()?;
     let Value::Array(count) = value else {
-        return if value == Value::Nil { Ok(Vec::new()) } else { Err(Malformed) };
+        return if value == Value::Nil {
+            Ok(Vec::new())
+        } else {
+            Err(Malformed)
+        };
     };
     let mut keys = Vec::with_capacity(count);
     for _ in 0..count {
         keys.push(ExtraKey::read(cursor.value()?)?);
     }
-    Ok(if keys.iter().all(Option::is_none) { Vec::new() } else { keys })
+    Ok(if keys.iter().all(Option::is_none) {
+        Vec::new()
+    } else {
+        keys
+    })
 }
 
 impl ExtraKey {
@@ -243,7 +309,9 @@ impl ExtraKey {
         if list == Value::Nil || list == Value::Array(0) {
             return Ok(None);
         }
-        let Value::Array(_) = list else { return Err(Malformed) };
+        let Value::Array(_) = list else {
+            return Err(Malformed);
+        };
         let mut state = Xxh3::new();
         while cursor.remaining() > 0 {
             match cursor.next()? {

@@ -32,9 +32,17 @@ pub(super) fn take_bool(from: &mut &[u8]) -> Result<bool, Malformed> {
 }
 
 /// Reads the length of a list of at most `max` items, each of which has at least `item_bytes` bytes.
-pub(super) fn take_count(from: &mut &[u8], max: usize, item_bytes: usize) -> Result<usize, Malformed> {
+pub(super) fn take_count(
+    from: &mut &[u8],
+    max: usize,
+    item_bytes: usize,
+) -> Result<usize, Malformed> {
     let count = from.try_get_u32_le()? as usize;
-    if count > max || count * item_bytes > from.len() { Err(Malformed) } else { Ok(count) }
+    if count > max || count * item_bytes > from.len() {
+        Err(Malformed)
+    } else {
+        Ok(count)
+    }
 }
 
 pub(super) fn take_text<'a>(from: &mut &'a [u8], bytes_max: usize) -> Result<&'a str, Malformed> {
@@ -45,5 +53,9 @@ pub(super) fn take_text<'a>(from: &mut &'a [u8], bytes_max: usize) -> Result<&'a
 }
 
 pub(super) fn take_option(from: &mut &[u8]) -> Result<Option<u64>, Malformed> {
-    if take_bool(from)? { Ok(Some(from.try_get_u64_le()?)) } else { Ok(None) }
+    if take_bool(from)? {
+        Ok(Some(from.try_get_u64_le()?))
+    } else {
+        Ok(None)
+    }
 }

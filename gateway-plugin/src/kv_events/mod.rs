@@ -13,11 +13,11 @@ mod connection;
 mod decode;
 mod event;
 mod fields;
-pub mod subscriber;
 mod msgpack;
 mod naming;
 #[cfg(feature = "net")]
 pub mod runner;
+pub mod subscriber;
 #[cfg(test)]
 mod tests;
 #[cfg(feature = "net")]

@@ -68,7 +68,11 @@ impl<'a> Cursor<'a> {
 
     /// Reads the next value. An array or a map has at most as many items as there are remaining bytes.
     pub(super) fn next(&mut self) -> Result<Value<'a>, Malformed> {
-        let text = |bytes| std::str::from_utf8(bytes).map(Value::Text).map_err(|_| Malformed);
+        let text = |bytes| {
+            std::str::from_utf8(bytes)
+                .map(Value::Text)
+                .map_err(|_| Malformed)
+        };
         let value = match Marker::from_u8(self.0.try_get_u8()?) {
             Marker::Null => Value::Nil,
             Marker::True => Value::Bool(true),
@@ -104,12 +108,25 @@ impl<'a> Cursor<'a> {
             Marker::FixExt4 => self.take(5).map(|_| Value::Ext)?,
             Marker::FixExt8 => self.take(9).map(|_| Value::Ext)?,
             Marker::FixExt16 => self.take(17).map(|_| Value::Ext)?,
-            Marker::Ext8 => self.sized(1).and_then(|_| self.take(1)).map(|_| Value::Ext)?,
-            Marker::Ext16 => self.sized(2).and_then(|_| self.take(1)).map(|_| Value::Ext)?,
-            Marker::Ext32 => self.sized(4).and_then(|_| self.take(1)).map(|_| Value::Ext)?,
+            Marker::Ext8 => self
+                .sized(1)
+                .and_then(|_| self.take(1))
+                .map(|_| Value::Ext)?,
+            Marker::Ext16 => self
+                .sized(2)
+                .and_then(|_| self.take(1))
+                .map(|_| Value::Ext)?,
+            Marker::Ext32 => self
+                .sized(4)
+                .and_then(|_| self.take(1))
+                .map(|_| Value::Ext)?,
             Marker::Reserved => return Err(Malformed),
         };
-        if value.items() > self.remaining() { Err(Malformed) } else { Ok(value) }
+        if value.items() > self.remaining() {
+            Err(Malformed)
+        } else {
+            Ok(value)
+        }
     }
 
     /// Reads the next value with all its items, and returns a cursor over it.
@@ -139,8 +156,14 @@ mod tests {
         assert_eq!(read(&[0xff]), Ok(Value::Int(u64::MAX)));
         assert_eq!(read(&[0xd0, 0x80]), Ok(Value::Int((-128_i64) as u64)));
         assert_eq!(read(&[0xcd, 1, 2]), Ok(Value::Int(258)));
-        assert_eq!(read(&[0xcf, 255, 255, 255, 255, 255, 255, 255, 254]), Ok(Value::Int(u64::MAX - 1)));
-        assert_eq!(read(&[0xd3, 255, 255, 255, 255, 255, 255, 255, 254]), Ok(Value::Int(u64::MAX - 1)));
+        assert_eq!(
+            read(&[0xcf, 255, 255, 255, 255, 255, 255, 255, 254]),
+            Ok(Value::Int(u64::MAX - 1))
+        );
+        assert_eq!(
+            read(&[0xd3, 255, 255, 255, 255, 255, 255, 255, 254]),
+            Ok(Value::Int(u64::MAX - 1))
+        );
     }
 
     #[test]
@@ -164,7 +187,10 @@ mod tests {
         let mut bytes = vec![0x91; 1_000_000];
         bytes.push(0xc0);
         let mut cursor = Cursor::new(&bytes);
-        assert_eq!(cursor.value().map(|value| value.remaining()), Ok(bytes.len()));
+        assert_eq!(
+            cursor.value().map(|value| value.remaining()),
+            Ok(bytes.len())
+        );
         assert_eq!(cursor.remaining(), 0);
     }
 }

@@ -16,7 +16,10 @@ use tokio::task::JoinHandle;
 use tokio::time::sleep_until;
 
 use super::connection::{Connection, Signal};
-use super::subscriber::{Counters, FeedView, Input, Subscriber, SubscriberConfig, SubscriberState, SubscriberEvent, Output};
+use super::subscriber::{
+    Counters, FeedView, Input, Output, Subscriber, SubscriberConfig, SubscriberEvent,
+    SubscriberState,
+};
 use super::zmtp::Endpoint;
 
 /// Maximum number of queued commands. The host waits if there are more.
@@ -84,7 +87,10 @@ impl RunnerHandle {
     #[must_use]
     pub fn start(config: SubscriberConfig, source: Source, sink: Arc<dyn Sink>) -> Self {
         let (commands, inbox) = mpsc::channel(COMMANDS_MAX);
-        Self { commands, task: tokio::spawn(Runner::new(config, source, sink).run(inbox)) }
+        Self {
+            commands,
+            task: tokio::spawn(Runner::new(config, source, sink).run(inbox)),
+        }
     }
 
     async fn send(&self, input: Input) {
@@ -166,7 +172,10 @@ impl Runner {
 
     async fn run(mut self, mut commands: mpsc::Receiver<Signal>) {
         loop {
-            let deadline = self.subscriber.next_deadline().map(|at| self.started + Duration::from_micros(at.us));
+            let deadline = self
+                .subscriber
+                .next_deadline()
+                .map(|at| self.started + Duration::from_micros(at.us));
             let until = deadline.map_or(self.report_at, |at| at.min(self.report_at));
             let (subscription, replay) = (&mut self.subscription, &mut self.replay);
             let replayed = async {
@@ -201,7 +210,9 @@ impl Runner {
     }
 
     fn now(&self) -> MonoTime {
-        MonoTime { us: u64::try_from(self.started.elapsed().as_micros()).unwrap_or(u64::MAX) }
+        MonoTime {
+            us: u64::try_from(self.started.elapsed().as_micros()).unwrap_or(u64::MAX),
+        }
     }
 
     fn handle(&mut self, input: Input) {
@@ -209,7 +220,11 @@ impl Runner {
         while let Some(output) = self.subscriber.poll_output() {
             match output {
                 Output::Ask { ask, from } => {
-                    self.replay = self.source.replay.clone().map(|endpoint| Connection::replay(endpoint, ask, from));
+                    self.replay = self
+                        .source
+                        .replay
+                        .clone()
+                        .map(|endpoint| Connection::replay(endpoint, ask, from));
                 }
                 Output::AskHandOff => self.sink.ask_hand_off(&self.worker),
                 Output::Reconnect => {
@@ -227,7 +242,9 @@ impl Runner {
 
     fn report(&self) {
         let (now, state) = (self.now(), self.subscriber.state());
-        let wall_ms = SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_millis() as u64);
+        let wall_ms = SystemTime::now()
+            .duration_since(UNIX_EPOCH)
+            .map_or(0, |since| since.as_millis() as u64);
         let report = FeedReport {
             state,
             state_ms: now.since_ms(state.since),

@@ -52,7 +52,11 @@ pub struct EndpointError(String);
 
 impl fmt::Display for EndpointError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{:?} is not an endpoint: use tcp://HOST:PORT, for example tcp://10.0.0.7:5557", self.0)
+        write!(
+            f,
+            "{:?} is not an endpoint: use tcp://HOST:PORT, for example tcp://10.0.0.7:5557",
+            self.0
+        )
     }
 }
 
@@ -65,14 +69,20 @@ impl Endpoint {
     /// [`EndpointError`] for other schemes, invalid ports, and wildcards, which only engines can use.
     pub fn parse(text: &str) -> Result<Self, EndpointError> {
         let is_valid = |authority: &&str| {
-            let Some((host, port)) = authority.rsplit_once(':') else { return false };
-            let is_host = !host.is_empty() && host != "*" && host.chars().all(|c| c.is_ascii_graphic() && c != '/');
+            let Some((host, port)) = authority.rsplit_once(':') else {
+                return false;
+            };
+            let is_host = !host.is_empty()
+                && host != "*"
+                && host.chars().all(|c| c.is_ascii_graphic() && c != '/');
             let is_bare_v6 = host.contains(':') && !(host.starts_with('[') && host.ends_with(']'));
             port.parse::<u16>().is_ok_and(|port| port > 0) && is_host && !is_bare_v6
         };
         let authority = text.strip_prefix("tcp://").filter(is_valid);
         let authority = authority.ok_or_else(|| EndpointError(text.chars().take(256).collect()))?;
-        Ok(Self { authority: authority.to_owned() })
+        Ok(Self {
+            authority: authority.to_owned(),
+        })
     }
 
     /// Returns the endpoint of a data-parallel rank: the same host with a port that is higher by `rank`. `None` if there is
@@ -81,7 +91,9 @@ impl Endpoint {
     pub fn of_rank(&self, rank: u16) -> Option<Self> {
         let (host, port) = self.authority.rsplit_once(':')?;
         let port = port.parse::<u16>().ok()?.checked_add(rank)?;
-        Some(Self { authority: format!("{host}:{port}") })
+        Some(Self {
+            authority: format!("{host}:{port}"),
+        })
     }
 }
 
@@ -105,12 +117,19 @@ impl ZmtpSocket {
         Self::connect(endpoint, ("DEALER", "ROUTER"), frames).await
     }
 
-    async fn connect(endpoint: &Endpoint, types: (&str, &str), frames: &[&[u8]]) -> io::Result<Self> {
+    async fn connect(
+        endpoint: &Endpoint,
+        types: (&str, &str),
+        frames: &[&[u8]],
+    ) -> io::Result<Self> {
         let connecting = async {
             let stream = TcpStream::connect(&endpoint.authority).await?;
             stream.set_nodelay(true)?;
             let (idle, interval, retries) = KEEP_ALIVE;
-            let keep_alive = TcpKeepalive::new().with_time(idle).with_interval(interval).with_retries(retries);
+            let keep_alive = TcpKeepalive::new()
+                .with_time(idle)
+                .with_interval(interval)
+                .with_retries(retries);
             SockRef::from(&stream).set_tcp_keepalive(&keep_alive)?;
             let mut stream = BufReader::with_capacity(BUFFER_BYTES, stream);
             shake_hands(&mut stream, types).await?;
@@ -134,29 +153,49 @@ fn invalid(why: impl Into<String>) -> io::Error {
 }
 
 fn frame(flags: u8, body: &[u8]) -> Vec<u8> {
-    [&[flags | LONG][..], &(body.len() as u64).to_be_bytes(), body].concat()
+    [
+        &[flags | LONG][..],
+        &(body.len() as u64).to_be_bytes(),
+        body,
+    ]
+    .concat()
 }
 
 /// Exchanges greetings and socket types. `types` are those of this socket and of the expected peer.
-async fn shake_hands(stream: &mut (impl AsyncRead + AsyncWrite + Unpin), (own, peer): (&str, &str)) -> io::Result<()> {
-    let ready =
-        [&b"\x05READY\x0bSocket-Type\0\0\0"[..], &[own.len() as u8][..], own.as_bytes(), b"\x08Identity\0\0\0\0"];
-    stream.write_all(&[&GREETING[..], &frame(COMMAND, &ready.concat())].concat()).await?;
+async fn shake_hands(
+    stream: &mut (impl AsyncRead + AsyncWrite + Unpin),
+    (own, peer): (&str, &str),
+) -> io::Result<()> {
+    let ready = [
+        &b"\x05READY\x0bSocket-Type\0\0\0"[..],
+        &[own.len() as u8][..],
+        own.as_bytes(),
+        b"\x08Identity\0\0\0\0",
+    ];
+    stream
+        .write_all(&[&GREETING[..], &frame(COMMAND, &ready.concat())].concat())
+        .await?;
     let (mut signature, mut rest) = ([0; 10], [0; 54]);
     stream.read_exact(&mut signature).await?;
     if (signature[0], signature[9]) != (0xff, 0x7f) {
-        return Err(invalid("the port does not use ZeroMQ: is it the port for KV events?"));
+        return Err(invalid(
+            "the port does not use ZeroMQ: is it the port for KV events?",
+        ));
     }
     stream.read_exact(&mut rest).await?;
     if rest[0] < 3 || rest[2..22] != GREETING[12..32] {
-        return Err(invalid("the engine requires another version or security mechanism of ZeroMQ"));
+        return Err(invalid(
+            "the engine requires another version or security mechanism of ZeroMQ",
+        ));
     }
     let (flags, bytes) = read_header(stream).await?;
     let body = read_body(stream, bytes).await?;
     let is_peer = body.windows(peer.len()).any(|part| part == peer.as_bytes());
     if flags & COMMAND == 0 || !body.starts_with(b"\x05READY") || !is_peer {
         let reply = body[..body.len().min(100)].escape_ascii();
-        return Err(invalid(format!("the port does not belong to a {peer} socket: {reply}")));
+        return Err(invalid(format!(
+            "the port does not belong to a {peer} socket: {reply}"
+        )));
     }
     Ok(())
 }
@@ -166,7 +205,9 @@ async fn receive(stream: &mut (impl AsyncRead + Unpin)) -> io::Result<Vec<Bytes>
     loop {
         let (flags, bytes) = read_header(stream).await?;
         if bytes > room || frames.len() == FRAMES_MAX {
-            return Err(invalid(format!("a message has more than {MESSAGE_BYTES_MAX} bytes or {FRAMES_MAX} frames")));
+            return Err(invalid(format!(
+                "a message has more than {MESSAGE_BYTES_MAX} bytes or {FRAMES_MAX} frames"
+            )));
         }
         let body = read_body(stream, bytes).await?;
         if flags & COMMAND != 0 {
@@ -184,17 +225,30 @@ async fn receive(stream: &mut (impl AsyncRead + Unpin)) -> io::Result<Vec<Bytes>
 async fn read_header(stream: &mut (impl AsyncRead + Unpin)) -> io::Result<(u8, u64)> {
     let flags = stream.read_u8().await?;
     if flags > MORE | LONG | COMMAND {
-        return Err(invalid(format!("a frame has the unknown flags {flags:#04x}")));
+        return Err(invalid(format!(
+            "a frame has the unknown flags {flags:#04x}"
+        )));
     }
-    let bytes = if flags & LONG == 0 { stream.read_u8().await?.into() } else { stream.read_u64().await? };
+    let bytes = if flags & LONG == 0 {
+        stream.read_u8().await?.into()
+    } else {
+        stream.read_u64().await?
+    };
     Ok((flags, bytes))
 }
 
 /// Reads a body. Its buffer grows with the received bytes.
 async fn read_body(stream: &mut (impl AsyncRead + Unpin), bytes: u64) -> io::Result<Vec<u8>> {
     let mut body = Vec::with_capacity(bytes.min(BUFFER_BYTES as u64) as usize);
-    stream.take(bytes.min(MESSAGE_BYTES_MAX)).read_to_end(&mut body).await?;
-    if body.len() as u64 == bytes { Ok(body) } else { Err(io::ErrorKind::UnexpectedEof.into()) }
+    stream
+        .take(bytes.min(MESSAGE_BYTES_MAX))
+        .read_to_end(&mut body)
+        .await?;
+    if body.len() as u64 == bytes {
+        Ok(body)
+    } else {
+        Err(io::ErrorKind::UnexpectedEof.into())
+    }
 }
 
 #[cfg(test)]

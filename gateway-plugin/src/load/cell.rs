@@ -10,10 +10,10 @@ use covey_mesh::input::Load;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use super::ejection::Ejection;
-use super::role::Role;
-use super::progress::{Pace, Progress};
-use super::slots::Slots;
 use super::external_load::ExternalLoad;
+use super::progress::{Pace, Progress};
+use super::role::Role;
+use super::slots::Slots;
 
 /// Local number of a worker, an index into tables and bitsets. It stays valid as long as the worker can be selected, has a
 /// record in the replica, or has requests.
@@ -161,12 +161,20 @@ impl WorkerCell {
     /// Returns the load that the worker reports beyond that of all connected gateways. `accounted` are their queued tokens.
     #[must_use]
     pub fn external_load(&self, accounted: u64, now_us: u64) -> Load {
-        self.external_load.remaining(accounted, now_us, |us| self.progress.in_us(us))
+        self.external_load
+            .remaining(accounted, now_us, |us| self.progress.in_us(us))
     }
 
     /// Records a number of requests that the worker reports. `external_load` of them do not belong to connected gateways.
-    pub(super) fn report_external_load(&self, reported: u32, external_load: u32, tokens_each: f64, now_us: u64) {
-        self.external_load.report(reported, external_load, tokens_each, now_us);
+    pub(super) fn report_external_load(
+        &self,
+        reported: u32,
+        external_load: u32,
+        tokens_each: f64,
+        now_us: u64,
+    ) {
+        self.external_load
+            .report(reported, external_load, tokens_each, now_us);
     }
 
     /// Returns the reported requests, and those that do not belong to connected gateways.
@@ -193,12 +201,14 @@ impl WorkerCell {
     /// Adds a request with its uncached tokens.
     pub(crate) fn sent(&self, uncached_tokens: u64) {
         self.requests.fetch_add(1, Ordering::Relaxed);
-        self.queued_tokens.fetch_add(uncached_tokens, Ordering::Relaxed);
+        self.queued_tokens
+            .fetch_add(uncached_tokens, Ordering::Relaxed);
     }
 
     /// Removes queued tokens, because the prompt was computed or the request ended.
     pub(crate) fn computed(&self, uncached_tokens: u64) {
-        self.queued_tokens.fetch_sub(uncached_tokens, Ordering::Relaxed);
+        self.queued_tokens
+            .fetch_sub(uncached_tokens, Ordering::Relaxed);
     }
 
     /// Removes a request.

@@ -40,7 +40,10 @@ impl Ejection {
 
     /// Records a failure. Returns whether the worker should be ejected.
     pub(super) fn failed(&self, now_us: u64) -> bool {
-        let failures = self.failures.fetch_add(1, Ordering::Relaxed).saturating_add(1);
+        let failures = self
+            .failures
+            .fetch_add(1, Ordering::Relaxed)
+            .saturating_add(1);
         let until_us = self.until_us.load(Ordering::Relaxed);
         let is_on_trial = until_us > 0 && (until_us..until_us + RAMP_US).contains(&now_us);
         (failures >= FAILURES || is_on_trial) && now_us >= until_us
@@ -48,14 +51,19 @@ impl Ejection {
 
     /// Ejects the worker. Returns the duration in microseconds.
     pub(super) fn eject(&self, now_us: u64) -> u64 {
-        let times = self.times.fetch_add(1, Ordering::Relaxed).min(DOUBLINGS_MAX);
-        self.until_us.store(now_us + (FIRST_US << times), Ordering::Relaxed);
+        let times = self
+            .times
+            .fetch_add(1, Ordering::Relaxed)
+            .min(DOUBLINGS_MAX);
+        self.until_us
+            .store(now_us + (FIRST_US << times), Ordering::Relaxed);
         FIRST_US << times
     }
 
     /// Returns whether the worker is ejected or about to be.
     pub(super) fn is_failing(&self, now_us: u64) -> bool {
-        self.failures.load(Ordering::Relaxed) >= FAILURES || now_us < self.until_us.load(Ordering::Relaxed)
+        self.failures.load(Ordering::Relaxed) >= FAILURES
+            || now_us < self.until_us.load(Ordering::Relaxed)
     }
 
     /// Readmits the worker at once.
@@ -76,7 +84,10 @@ mod tests {
     use super::*;
 
     fn share(ejection: &Ejection, now_us: u64) -> f64 {
-        (0..1_000).filter(|word| ejection.admits(now_us, *word)).count() as f64 / 1e3
+        (0..1_000)
+            .filter(|word| ejection.admits(now_us, *word))
+            .count() as f64
+            / 1e3
     }
 
     #[test]
@@ -87,13 +98,23 @@ mod tests {
         assert!(!ejection.failed(4) && !ejection.failed(5) && ejection.failed(6));
         assert_eq!(ejection.eject(6), FIRST_US);
         assert_eq!(share(&ejection, 7), 0.0);
-        assert!(!ejection.failed(8), "requests that were in flight do not prolong the ejection");
+        assert!(
+            !ejection.failed(8),
+            "requests that were in flight do not prolong the ejection"
+        );
         let until_us = 6 + FIRST_US;
         assert!((0.45..0.55).contains(&share(&ejection, until_us + RAMP_US / 2)));
         assert!((0.999..=1.0).contains(&share(&ejection, until_us + RAMP_US)));
-        assert!(ejection.failed(until_us + 5), "one failure is enough on trial");
+        assert!(
+            ejection.failed(until_us + 5),
+            "one failure is enough on trial"
+        );
         assert_eq!(ejection.eject(until_us + 5), 2 * FIRST_US);
         ejection.succeeded(until_us + 5 + 2 * FIRST_US + RAMP_US);
-        assert_eq!((ejection.eject(0), share(&ejection, 0)), (FIRST_US, 0.0), "a success after the ramp forgives");
+        assert_eq!(
+            (ejection.eject(0), share(&ejection, 0)),
+            (FIRST_US, 0.0),
+            "a success after the ramp forgives"
+        );
     }
 }

@@ -45,7 +45,10 @@ impl ExternalLoad {
             self.same_since_us.store(now_us, Ordering::Relaxed);
         }
         self.requests.store(external_load, Ordering::Relaxed);
-        self.queued_tokens.store((f64::from(external_load) * tokens_each) as u64, Ordering::Relaxed);
+        self.queued_tokens.store(
+            (f64::from(external_load) * tokens_each) as u64,
+            Ordering::Relaxed,
+        );
         self.at_us.store(now_us.max(1), Ordering::Relaxed);
     }
 
@@ -57,7 +60,12 @@ impl ExternalLoad {
 
     /// Returns the remaining load. `accounted` are the queued tokens of connected gateways, and `computed` returns the
     /// tokens that the worker computes in a time.
-    pub(super) fn remaining(&self, accounted: u64, now_us: u64, computed: impl Fn(u64) -> u64) -> Load {
+    pub(super) fn remaining(
+        &self,
+        accounted: u64,
+        now_us: u64,
+        computed: impl Fn(u64) -> u64,
+    ) -> Load {
         let requests = self.requests.load(Ordering::Relaxed);
         if requests == 0 || !self.is_valid(now_us) {
             return Load::default();
@@ -67,7 +75,10 @@ impl ExternalLoad {
         // The worker computes both parts at the same speed.
         let share = queued as f64 / queued.saturating_add(accounted).max(1) as f64;
         let done = (computed(since_us) as f64 * share) as u64;
-        Load { requests, queued_tokens: queued.saturating_sub(done) }
+        Load {
+            requests,
+            queued_tokens: queued.saturating_sub(done),
+        }
     }
 
     /// Returns the reported requests, and those that do not belong to connected gateways. Both are 0 if the report is not
@@ -76,7 +87,10 @@ impl ExternalLoad {
         if !self.is_valid(now_us) {
             return (0, 0);
         }
-        (self.reported.load(Ordering::Relaxed), self.requests.load(Ordering::Relaxed))
+        (
+            self.reported.load(Ordering::Relaxed),
+            self.requests.load(Ordering::Relaxed),
+        )
     }
 }
 
@@ -106,7 +120,11 @@ impl Averages {
     pub(super) fn sample(&self, own: Load, reported: u32, external_load: u32) {
         let moved = |old: &AtomicU64, now: f64, is_first: bool| {
             let before = f64::from_bits(old.load(Ordering::Relaxed));
-            let new = if is_first { now } else { before + SHARE_NEW * (now - before) };
+            let new = if is_first {
+                now
+            } else {
+                before + SHARE_NEW * (now - before)
+            };
             old.store(new.to_bits(), Ordering::Relaxed);
         };
         if own.requests > 0 {
@@ -114,7 +132,11 @@ impl Averages {
             moved(&self.tokens, now, self.tokens.load(Ordering::Relaxed) == 0);
         }
         if reported > 0 {
-            moved(&self.external_load, f64::from(external_load) / f64::from(reported), false);
+            moved(
+                &self.external_load,
+                f64::from(external_load) / f64::from(reported),
+                false,
+            );
         }
     }
 
@@ -148,11 +170,27 @@ mod tests {
             assert_eq!(remaining.requests, 3);
             remaining.queued_tokens
         };
-        assert_eq!([1_000_000, 3_000_000, 9_000_000].map(|now_us| queued(now_us, 0)), [3_000, 1_000, 0]);
-        assert_eq!(queued(3_000_000, 3_000), 2_000, "half of the computed tokens belonged to other requests");
+        assert_eq!(
+            [1_000_000, 3_000_000, 9_000_000].map(|now_us| queued(now_us, 0)),
+            [3_000, 1_000, 0]
+        );
+        assert_eq!(
+            queued(3_000_000, 3_000),
+            2_000,
+            "half of the computed tokens belonged to other requests"
+        );
         assert_eq!(queued(500_000, 0), 3_000, "the clock went back");
-        assert_eq!(external_load.remaining(0, 11_000_001, PACE), Load::default());
-        assert_eq!((external_load.counts(1_000_000), external_load.counts(11_000_001)), ((5, 3), (0, 0)));
+        assert_eq!(
+            external_load.remaining(0, 11_000_001, PACE),
+            Load::default()
+        );
+        assert_eq!(
+            (
+                external_load.counts(1_000_000),
+                external_load.counts(11_000_001)
+            ),
+            ((5, 3), (0, 0))
+        );
         external_load.report(0, 0, 1_000.0, 4_000_000);
         assert_eq!(external_load.remaining(0, 4_000_000, PACE), Load::default());
     }
@@ -163,7 +201,13 @@ mod tests {
         (1..=16).for_each(|second| external_load.report(106, 106, 1_000.0, second * 1_000_000));
         assert_eq!(external_load.counts(16_000_000), (106, 106));
         external_load.report(106, 106, 1_000.0, 17_000_000);
-        assert_eq!((external_load.counts(17_000_000), external_load.remaining(0, 17_000_000, PACE)), ((0, 0), Load::default()));
+        assert_eq!(
+            (
+                external_load.counts(17_000_000),
+                external_load.remaining(0, 17_000_000, PACE)
+            ),
+            ((0, 0), Load::default())
+        );
         external_load.report(105, 105, 1_000.0, 18_000_000);
         assert_eq!(external_load.counts(18_000_000), (105, 105));
     }
@@ -172,12 +216,33 @@ mod tests {
     fn averages_follow_the_samples() {
         let averages = Averages::default();
         assert!((averages.tokens() - PRIOR_TOKENS).abs() < 1e-9 && averages.external_load() == 0.0);
-        averages.sample(Load { requests: 4, queued_tokens: 8_000 }, 0, 0);
+        averages.sample(
+            Load {
+                requests: 4,
+                queued_tokens: 8_000,
+            },
+            0,
+            0,
+        );
         assert!((averages.tokens() - 2_000.0).abs() < 1e-9);
         averages.sample(Load::default(), 0, 0);
         assert!((averages.tokens() - 2_000.0).abs() < 1e-9);
-        (0..100).for_each(|_| averages.sample(Load { requests: 1, queued_tokens: 500 }, 8, 6));
-        assert!((averages.tokens() - 500.0).abs() < 1.0 && (averages.external_load() - 0.75).abs() < 0.01);
-        assert!(averages.is_due(5) && !averages.is_due(SAMPLE_US) && averages.is_due(SAMPLE_US + 5));
+        (0..100).for_each(|_| {
+            averages.sample(
+                Load {
+                    requests: 1,
+                    queued_tokens: 500,
+                },
+                8,
+                6,
+            )
+        });
+        assert!(
+            (averages.tokens() - 500.0).abs() < 1.0
+                && (averages.external_load() - 0.75).abs() < 0.01
+        );
+        assert!(
+            averages.is_due(5) && !averages.is_due(SAMPLE_US) && averages.is_due(SAMPLE_US + 5)
+        );
     }
 }

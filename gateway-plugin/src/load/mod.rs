@@ -4,10 +4,10 @@
 
 mod cell;
 mod ejection;
-mod role;
-mod progress;
-mod slots;
 mod external_load;
+mod progress;
+mod role;
+mod slots;
 mod workers;
 
 pub use cell::{WorkerCell, WorkerNo};

@@ -65,7 +65,11 @@ pub(super) struct Progress {
 
 impl Progress {
     pub(super) fn new(fleet: Arc<Pace>) -> Self {
-        Self { moved_us: AtomicU64::new(0), own: Pace::default(), fleet }
+        Self {
+            moved_us: AtomicU64::new(0),
+            own: Pace::default(),
+            fleet,
+        }
     }
 
     /// Records that the worker starts to compute after it was idle.
@@ -91,14 +95,20 @@ impl Progress {
 
     /// Returns the number of tokens that the worker computes in this time.
     pub(super) fn in_us(&self, us: u64) -> u64 {
-        let pace = self.own.tokens_per_s().or_else(|| self.fleet.tokens_per_s()).unwrap_or(PRIOR_TOKENS_PER_S);
+        let pace = self
+            .own
+            .tokens_per_s()
+            .or_else(|| self.fleet.tokens_per_s())
+            .unwrap_or(PRIOR_TOKENS_PER_S);
         (pace * us as f64 / 1e6) as u64
     }
 
     /// Returns the time for a token relative to the average of all workers; 1 if it is similar or unknown.
     pub(super) fn slowness(&self) -> f64 {
         let own = self.own.tokens_per_s().filter(|_| self.own.has_evidence());
-        let (Some(own), Some(fleet)) = (own, self.fleet.tokens_per_s()) else { return 1.0 };
+        let (Some(own), Some(fleet)) = (own, self.fleet.tokens_per_s()) else {
+            return 1.0;
+        };
         let slowness = fleet / own;
         if (EQUAL.recip()..=EQUAL).contains(&slowness) {
             return 1.0;
@@ -132,7 +142,11 @@ mod tests {
             progress.done(16, 2_010_000 + nth * 50_000);
         }
         progress.began(10_000_000);
-        assert!((9_500..10_500).contains(&progress.of(u64::MAX, 11_000_000)), "{}", progress.of(u64::MAX, 11_000_000));
+        assert!(
+            (9_500..10_500).contains(&progress.of(u64::MAX, 11_000_000)),
+            "{}",
+            progress.of(u64::MAX, 11_000_000)
+        );
     }
 
     #[test]
@@ -144,7 +158,11 @@ mod tests {
         new.began(0);
         assert_eq!(new.of(u64::MAX, 1_000_000), 30_000);
         new.done(5_000, 1_000_000);
-        assert_eq!(new.of(u64::MAX, 2_000_000), 5_000, "its own speed is used after its first response");
+        assert_eq!(
+            new.of(u64::MAX, 2_000_000),
+            5_000,
+            "its own speed is used after its first response"
+        );
     }
 
     #[test]
@@ -157,7 +175,9 @@ mod tests {
         };
         work(&workers[3], 1, 2_000);
         for _ in 0..10 {
-            workers[..2].iter().for_each(|worker| work(worker, 1, 10_000));
+            workers[..2]
+                .iter()
+                .for_each(|worker| work(worker, 1, 10_000));
             work(&workers[2], 1, 5_000);
         }
         assert_eq!(workers[3].slowness(), 1.0, "it has computed too few tokens");
@@ -166,7 +186,11 @@ mod tests {
             (1.0, 1.0),
             "the average is 8,300 tokens per second"
         );
-        assert!((1.5..1.8).contains(&workers[2].slowness()), "{}", workers[2].slowness());
+        assert!(
+            (1.5..1.8).contains(&workers[2].slowness()),
+            "{}",
+            workers[2].slowness()
+        );
         work(&workers[3], 100, 1_100);
         (0..10).for_each(|_| work(&workers[0], 10, 40_000));
         assert_eq!(workers[3].slowness(), SLOWNESS_MAX);

@@ -44,11 +44,17 @@ impl Slots {
         let shows_more = running > count || (running == count && waiting == 0);
         if equal >= REPORTS {
             // A report between the end of some requests and the start of the next ones is too low.
-            let least = if self.is_proven.load(Ordering::Relaxed) { count / 4 * 3 } else { 0 };
-            self.count.store(running.max(least).max(1), Ordering::Relaxed);
+            let least = if self.is_proven.load(Ordering::Relaxed) {
+                count / 4 * 3
+            } else {
+                0
+            };
+            self.count
+                .store(running.max(least).max(1), Ordering::Relaxed);
             self.is_proven.store(true, Ordering::Relaxed);
         } else if count == 0 || (!has_queue && shows_more) {
-            self.count.store(running.saturating_mul(2).max(FIRST), Ordering::Relaxed);
+            self.count
+                .store(running.saturating_mul(2).max(FIRST), Ordering::Relaxed);
         }
     }
 
@@ -73,7 +79,9 @@ impl Slots {
     pub(super) fn is_full(&self, requests: u32, own: u32, gateways: u32) -> bool {
         let count = self.count.load(Ordering::Relaxed);
         let limit = count.saturating_add((count / 2).max(2));
-        self.is_proven.load(Ordering::Relaxed) && requests >= limit && own >= limit.div_ceil(gateways.max(1))
+        self.is_proven.load(Ordering::Relaxed)
+            && requests >= limit
+            && own >= limit.div_ceil(gateways.max(1))
     }
 }
 
@@ -84,32 +92,67 @@ mod tests {
     #[test]
     fn the_number_grows_until_requests_wait_and_is_then_exact() {
         let slots = Slots::default();
-        assert!(slots.excess(1_000) == 0.0 && !slots.is_full(1_000, 1_000, 1), "nothing was reported");
+        assert!(
+            slots.excess(1_000) == 0.0 && !slots.is_full(1_000, 1_000, 1),
+            "nothing was reported"
+        );
         slots.reported(0, 0);
-        assert!(slots.excess(8) == 0.0 && slots.excess(12) == 0.5 && slots.is_unsure(8) && !slots.is_unsure(7));
-        assert!(!slots.is_full(1_000, 1_000, 1), "no request was seen to wait");
+        assert!(
+            slots.excess(8) == 0.0
+                && slots.excess(12) == 0.5
+                && slots.is_unsure(8)
+                && !slots.is_unsure(7)
+        );
+        assert!(
+            !slots.is_full(1_000, 1_000, 1),
+            "no request was seen to wait"
+        );
         slots.reported(100, 0);
         assert!(slots.excess(200) == 0.0 && slots.excess(300) == 0.5);
-        let queue = |slots: &Slots, running, waiting| (0..REPORTS).for_each(|_| slots.reported(running, waiting));
+        let queue = |slots: &Slots, running, waiting| {
+            (0..REPORTS).for_each(|_| slots.reported(running, waiting))
+        };
         slots.reported(128, 64);
         assert!(!slots.is_full(1_000, 1_000, 1), "one report shows nothing");
         queue(&slots, 128, 64);
-        assert!(slots.excess(128) == 0.0 && !slots.is_full(191, 191, 1) && slots.is_full(192, 192, 1));
+        assert!(
+            slots.excess(128) == 0.0 && !slots.is_full(191, 191, 1) && slots.is_full(192, 192, 1)
+        );
         slots.reported(40, 0);
-        assert!(slots.is_full(192, 192, 1), "an engine with little to do shows nothing");
+        assert!(
+            slots.is_full(192, 192, 1),
+            "an engine with little to do shows nothing"
+        );
         slots.reported(128, 0);
-        assert!(!slots.is_full(192, 192, 1), "it had as many as it can run, and none waited");
+        assert!(
+            !slots.is_full(192, 192, 1),
+            "it had as many as it can run, and none waited"
+        );
     }
 
     /// Agents that sent their next request at once lost their cache, because their worker seemed to be full.
     #[test]
     fn requests_that_wait_for_the_next_step_or_for_long_prompts_do_not_make_an_engine_full() {
         let slots = Slots::default();
-        for (running, waiting) in [(3, 1), (0, 2), (4, 0), (1, 5), (2, 4), (3, 3), (5, 1), (60, 12), (60, 12), (60, 12)]
-        {
+        for (running, waiting) in [
+            (3, 1),
+            (0, 2),
+            (4, 0),
+            (1, 5),
+            (2, 4),
+            (3, 3),
+            (5, 1),
+            (60, 12),
+            (60, 12),
+            (60, 12),
+        ] {
             slots.reported(running, waiting);
             let requests = (running + waiting).max(8);
-            assert_eq!(slots.excess(requests), 0.0, "{running} running, {waiting} waiting");
+            assert_eq!(
+                slots.excess(requests),
+                0.0,
+                "{running} running, {waiting} waiting"
+            );
         }
         assert!(!slots.is_full(1_000, 1_000, 1));
     }

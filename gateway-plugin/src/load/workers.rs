@@ -12,8 +12,8 @@ use covey_crdt::id::WorkerId;
 use covey_mesh::input::Load;
 
 use super::cell::{WorkerCell, WorkerNo};
-use super::progress::Pace;
 use super::external_load::Averages;
+use super::progress::Pace;
 use crate::bits::Bits;
 
 /// Time for which a request occupies a slot of an engine, before one has ended.
@@ -100,9 +100,13 @@ impl Workers {
     /// Removes a worker from those that this gateway can select. Returns `false` if it was not one of them.
     pub fn remove_routable(&self, id: &WorkerId) -> bool {
         let cells = self.lock();
-        let Some(no) = cells.get(id).map(|cell| cell.no()) else { return false };
+        let Some(no) = cells.get(id).map(|cell| cell.no()) else {
+            return false;
+        };
         let mut table = Table::clone(&self.table.load());
-        let Ok(at) = table.routable.binary_search(&no) else { return false };
+        let Ok(at) = table.routable.binary_search(&no) else {
+            return false;
+        };
         table.routable.remove(at);
         table.routable_bits.remove(no.0);
         self.table.store(Arc::new(table));
@@ -119,7 +123,10 @@ impl Workers {
     pub(crate) fn served(&self, us: u64, excess: f64) {
         let new = us as f64 / (1.0 + excess);
         let old = self.service_us() as f64;
-        self.service_us.store((old + (new - old) * SERVICE_SHARE_NEW) as u64, Ordering::Relaxed);
+        self.service_us.store(
+            (old + (new - old) * SERVICE_SHARE_NEW) as u64,
+            Ordering::Relaxed,
+        );
     }
 
     /// Returns the mean time for which a request occupies a slot, in microseconds.
@@ -132,7 +139,12 @@ impl Workers {
 
     /// Records the result of a request. A worker that fails request after request is ejected for some seconds, unless most
     /// workers fail. Returns the duration of a new ejection.
-    pub(crate) fn record(&self, cell: &WorkerCell, is_failure: bool, now_us: u64) -> Option<Duration> {
+    pub(crate) fn record(
+        &self,
+        cell: &WorkerCell,
+        is_failure: bool,
+        now_us: u64,
+    ) -> Option<Duration> {
         if !is_failure {
             cell.ejection().succeeded(now_us);
             return None;
@@ -142,7 +154,9 @@ impl Workers {
         }
         let table = self.table.load();
         let cells = || table.routable().iter().filter_map(|no| table.cell(*no));
-        let failing = cells().filter(|cell| cell.ejection().is_failing(now_us)).count();
+        let failing = cells()
+            .filter(|cell| cell.ejection().is_failing(now_us))
+            .count();
         if 2 * failing > table.routable().len() {
             // The requests are at fault, or there is no better worker.
             cells().for_each(|cell| cell.ejection().clear());
@@ -152,7 +166,13 @@ impl Workers {
     }
 
     /// Records a number of requests that a worker reports. `external_load` of them do not belong to connected gateways.
-    pub(crate) fn report_external_load(&self, cell: &WorkerCell, reported: u32, external_load: u32, now_us: u64) {
+    pub(crate) fn report_external_load(
+        &self,
+        cell: &WorkerCell,
+        reported: u32,
+        external_load: u32,
+        now_us: u64,
+    ) {
         cell.report_external_load(reported, external_load, self.averages.tokens(), now_us);
         if !self.averages.is_due(now_us) {
             return;
@@ -161,10 +181,16 @@ impl Workers {
         let (mut own, mut all) = (Load::default(), (0_u32, 0_u32));
         for cell in table.by_no.iter().flatten() {
             let (load, (reported, external_load)) = (cell.load(), cell.external_counts(now_us));
-            let queued = load.queued_tokens - cell.computed_of(load.queued_tokens, now_us).min(load.queued_tokens);
+            let queued = load.queued_tokens
+                - cell
+                    .computed_of(load.queued_tokens, now_us)
+                    .min(load.queued_tokens);
             own.requests = own.requests.saturating_add(load.requests);
             own.queued_tokens = own.queued_tokens.saturating_add(queued);
-            all = (all.0.saturating_add(reported), all.1.saturating_add(external_load));
+            all = (
+                all.0.saturating_add(reported),
+                all.1.saturating_add(external_load),
+            );
         }
         self.averages.sample(own, all.0, all.1);
     }
@@ -177,7 +203,13 @@ impl Workers {
     /// Appends the load of this gateway at all workers, also if it is zero.
     pub fn sample(&self, out: &mut Vec<(WorkerId, Load)>) {
         let table = self.table.load();
-        out.extend(table.by_no.iter().flatten().map(|cell| (cell.id().clone(), cell.load())));
+        out.extend(
+            table
+                .by_no
+                .iter()
+                .flatten()
+                .map(|cell| (cell.id().clone(), cell.load())),
+        );
     }
 
     fn lock(&self) -> MutexGuard<'_, Cells> {
@@ -190,7 +222,11 @@ impl Workers {
         }
         let mut table = Table::clone(&self.table.load());
         Self::free_unused(&mut table, cells);
-        let free = table.by_no.iter().position(Option::is_none).unwrap_or(table.by_no.len());
+        let free = table
+            .by_no
+            .iter()
+            .position(Option::is_none)
+            .unwrap_or(table.by_no.len());
         let no = WorkerNo(u32::try_from(free).expect("fewer than 2^32 workers fit into memory"));
         let cell = Arc::new(WorkerCell::new(id.clone(), no, Arc::clone(&self.pace)));
         if free == table.by_no.len() {
@@ -206,9 +242,9 @@ impl Workers {
     fn free_unused(table: &mut Table, cells: &mut Cells) {
         const OWNERS: usize = 3;
         for slot in &mut table.by_no {
-            let unused = slot
-                .as_ref()
-                .filter(|cell| Arc::strong_count(cell) == OWNERS && !table.routable_bits.contains(cell.no().0));
+            let unused = slot.as_ref().filter(|cell| {
+                Arc::strong_count(cell) == OWNERS && !table.routable_bits.contains(cell.no().0)
+            });
             if let Some(cell) = unused {
                 cells.remove(cell.id());
                 *slot = None;
@@ -231,8 +267,16 @@ mod tests {
         let a = workers.add_routable(&id("a"));
         let b = workers.intern(&id("b"));
         assert_eq!((a.no(), b.no()), (WorkerNo(0), WorkerNo(1)));
-        assert_eq!(workers.intern(&id("c")).no(), WorkerNo(2), "b is in use, c is new");
-        assert_eq!(workers.intern(&id("d")).no(), WorkerNo(2), "c is not in use");
+        assert_eq!(
+            workers.intern(&id("c")).no(),
+            WorkerNo(2),
+            "b is in use, c is new"
+        );
+        assert_eq!(
+            workers.intern(&id("d")).no(),
+            WorkerNo(2),
+            "c is not in use"
+        );
         drop(b);
         assert!(workers.remove_routable(&id("a")));
         drop(a);

@@ -36,7 +36,13 @@ pub enum Mismatch {
 
 impl Mismatch {
     /// All causes.
-    pub const ALL: [Self; 5] = [Self::Tokenization, Self::BlockSize, Self::SaltOrAdapter, Self::Events, Self::Unknown];
+    pub const ALL: [Self; 5] = [
+        Self::Tokenization,
+        Self::BlockSize,
+        Self::SaltOrAdapter,
+        Self::Events,
+        Self::Unknown,
+    ];
 
     /// Returns the name used in logs and metrics.
     #[must_use]
@@ -71,7 +77,9 @@ impl Mismatch {
                 "the worker reuses fewer blocks than its events contain: check whether prefix caching is enabled, whether \
                  its model has hybrid attention, and whether another engine uses its endpoint"
             }
-            Self::Unknown => "compare a single request: `covey explain` shows the prediction and the report",
+            Self::Unknown => {
+                "compare a single request: `covey explain` shows the prediction and the report"
+            }
         }
     }
 }
@@ -126,7 +134,8 @@ impl Observation {
 
     /// Returns whether the difference exceeds a block. Placements can miss the last block of a response.
     fn is_off(&self) -> bool {
-        self.error().is_some_and(|error| error.unsigned_abs() > u64::from(self.block_tokens))
+        self.error()
+            .is_some_and(|error| error.unsigned_abs() > u64::from(self.block_tokens))
     }
 }
 
@@ -178,7 +187,11 @@ impl Detector {
     }
 
     /// Sets the knowledge from the worker's events, and their block size. Returns a changed cause.
-    pub fn feed(&mut self, state: FeedState, block_tokens: Option<u32>) -> Option<Option<Mismatch>> {
+    pub fn feed(
+        &mut self,
+        state: FeedState,
+        block_tokens: Option<u32>,
+    ) -> Option<Option<Mismatch>> {
         self.feed = state;
         self.learned_block_tokens = block_tokens.or(self.learned_block_tokens);
         self.changed()
@@ -213,7 +226,11 @@ impl Detector {
     /// Returns the result for the last requests.
     #[must_use]
     pub fn diagnose(&self) -> Diagnosis {
-        let reporting = || self.window.iter().filter(|seen| seen.reported_tokens.is_some());
+        let reporting = || {
+            self.window
+                .iter()
+                .filter(|seen| seen.reported_tokens.is_some())
+        };
         let reported = |seen: &Observation| seen.reported_tokens.unwrap_or_default();
         let mut diagnosis = Diagnosis {
             requests: self.window.len() as u64,
@@ -221,7 +238,11 @@ impl Detector {
             exact: reporting().filter(|seen| seen.error() == Some(0)).count() as u64,
             predicted_tokens: reporting().map(|seen| seen.predicted_tokens).sum(),
             reported_tokens: reporting().map(reported).sum(),
-            prompt_counts_differ: self.window.iter().filter(|seen| seen.counts_differ()).count() as u64,
+            prompt_counts_differ: self
+                .window
+                .iter()
+                .filter(|seen| seen.counts_differ())
+                .count() as u64,
             ..Diagnosis::default()
         };
         let found = self
@@ -238,7 +259,11 @@ impl Detector {
     }
 
     fn tokenization(&self) -> Option<(Mismatch, String)> {
-        let counted = self.window.iter().filter(|seen| seen.reported_prompt_tokens > 0).count();
+        let counted = self
+            .window
+            .iter()
+            .filter(|seen| seen.reported_prompt_tokens > 0)
+            .count();
         let mut differ = self.window.iter().rev().filter(|seen| seen.counts_differ());
         let latest = differ.next()?;
         let count = 1 + differ.count();
@@ -255,12 +280,19 @@ impl Detector {
     fn block_size(&self) -> Option<(Mismatch, String)> {
         let used = self.window.back()?.block_tokens;
         if let Some(learned) = self.learned_block_tokens.filter(|learned| *learned != used) {
-            let of = format!("blocks have {learned} tokens in its events and {used} in predictions");
+            let of =
+                format!("blocks have {learned} tokens in its events and {used} in predictions");
             return Some((Mismatch::BlockSize, of));
         }
         let same = || self.window.iter().filter(|seen| seen.block_tokens == used);
-        let reports: Vec<u64> = same().filter_map(|seen| seen.reported_tokens).filter(|tokens| *tokens > 0).collect();
-        let odd = reports.iter().filter(|tokens| !tokens.is_multiple_of(u64::from(used))).count();
+        let reports: Vec<u64> = same()
+            .filter_map(|seen| seen.reported_tokens)
+            .filter(|tokens| *tokens > 0)
+            .collect();
+        let odd = reports
+            .iter()
+            .filter(|tokens| !tokens.is_multiple_of(u64::from(used)))
+            .count();
         let divisor = reports.iter().copied().fold(0, gcd);
         if odd >= EVIDENCE_MIN && odd * 4 >= reports.len() {
             let of = format!(
@@ -270,10 +302,15 @@ impl Detector {
             return Some((Mismatch::BlockSize, of));
         }
         let distinct = reports.iter().collect::<BTreeSet<_>>().len();
-        let wrong = same().filter(|seen| seen.error().is_some_and(|error| error != 0)).count();
+        let wrong = same()
+            .filter(|seen| seen.error().is_some_and(|error| error != 0))
+            .count();
         let larger = divisor > u64::from(used) && distinct >= DISTINCT_MIN && wrong >= EVIDENCE_MIN;
         larger.then(|| {
-            (Mismatch::BlockSize, format!("all reports are multiples of {divisor} tokens, and predictions of {used}"))
+            (
+                Mismatch::BlockSize,
+                format!("all reports are multiples of {divisor} tokens, and predictions of {used}"),
+            )
         })
     }
 
@@ -291,22 +328,38 @@ impl Detector {
 
     fn events(&self) -> Option<(Mismatch, String)> {
         let errors = self.window.iter().filter_map(Observation::error);
-        let (count, over) = errors.fold((0, 0), |(count, over), error| (count + 1, over + usize::from(error > 0)));
+        let (count, over) = errors.fold((0, 0), |(count, over), error| {
+            (count + 1, over + usize::from(error > 0))
+        });
         (self.feed == FeedState::Complete && over >= EVIDENCE_MIN && over * 4 >= count).then(|| {
-            (Mismatch::Events, format!("{over} of {count} requests had fewer cached tokens than its events contain"))
+            (
+                Mismatch::Events,
+                format!(
+                    "{over} of {count} requests had fewer cached tokens than its events contain"
+                ),
+            )
         })
     }
 
     fn unknown(&self) -> Option<(Mismatch, String)> {
         let (count, off) = self.count(|_| true);
-        (count >= 2 * EVIDENCE_MIN && off * 2 >= count)
-            .then(|| (Mismatch::Unknown, format!("{off} of {count} predictions differ by more than a block")))
+        (count >= 2 * EVIDENCE_MIN && off * 2 >= count).then(|| {
+            (
+                Mismatch::Unknown,
+                format!("{off} of {count} predictions differ by more than a block"),
+            )
+        })
     }
 
     /// Returns the number of requests of a kind with a report, and of those that differ by more than a block.
     fn count(&self, is_of: impl Fn(&Observation) -> bool) -> (usize, usize) {
-        let of = self.window.iter().filter(|seen| seen.reported_tokens.is_some() && is_of(seen));
-        of.fold((0, 0), |(count, off), seen| (count + 1, off + usize::from(seen.is_off())))
+        let of = self
+            .window
+            .iter()
+            .filter(|seen| seen.reported_tokens.is_some() && is_of(seen));
+        of.fold((0, 0), |(count, off), seen| {
+            (count + 1, off + usize::from(seen.is_off()))
+        })
     }
 }
 

@@ -15,8 +15,8 @@ use covey_mesh::mesh_event::MeshEvent;
 use covey_mesh::output::FeedCommand;
 
 use super::clock::Clock;
-use super::subscriptions::Subscriptions;
 use super::mesh_events::MeshEventCounters;
+use super::subscriptions::Subscriptions;
 use super::view::View;
 use crate::index::{Index, Writer};
 use crate::load::Workers;
@@ -36,7 +36,14 @@ impl Parts {
     pub(super) fn new(clock: Clock) -> Self {
         let workers: Arc<Workers> = Arc::default();
         let index = Arc::new(Index::new(Arc::clone(&workers)));
-        Self { workers, index, view: Arc::default(), mesh_events: Arc::default(), subscriptions: Arc::default(), clock }
+        Self {
+            workers,
+            index,
+            view: Arc::default(),
+            mesh_events: Arc::default(),
+            subscriptions: Arc::default(),
+            clock,
+        }
     }
 }
 
@@ -57,7 +64,12 @@ impl Feed {
         if let Some(subscriptions) = parts.subscriptions.get() {
             subscriptions.started(replica_id);
         }
-        Self { writer, parts: parts.clone(), is_clean_unshown: false, queued: Table::default() }
+        Self {
+            writer,
+            parts: parts.clone(),
+            is_clean_unshown: false,
+            queued: Table::default(),
+        }
     }
 
     /// Applies a change of the replica.
@@ -82,7 +94,8 @@ impl Feed {
     /// Sets the load of a gateway at a worker; `None` if the gateway is not live.
     pub fn load(&mut self, replica_id: ReplicaId, worker: &WorkerId, load: Option<Load>) {
         self.event_queue(replica_id, worker, load);
-        self.writer.load(replica_id, worker, load.unwrap_or_default());
+        self.writer
+            .load(replica_id, worker, load.unwrap_or_default());
     }
 
     /// Records the progress of a worker when the queue of another gateway becomes shorter. If the gateway is not live, its
@@ -91,14 +104,18 @@ impl Feed {
         let (is_live, load) = (load.is_some(), load.unwrap_or_default());
         let replica_ids = self.queued.entry(worker.clone()).or_default();
         let was_empty = replica_ids.is_empty();
-        let before = replica_ids.insert(replica_id, load.queued_tokens).unwrap_or(0);
+        let before = replica_ids
+            .insert(replica_id, load.queued_tokens)
+            .unwrap_or(0);
         if load.queued_tokens == 0 {
             replica_ids.remove(&replica_id);
         }
         if replica_ids.is_empty() {
             self.queued.remove(worker);
         }
-        let Some(cell) = self.parts.workers.find(worker) else { return };
+        let Some(cell) = self.parts.workers.find(worker) else {
+            return;
+        };
         let now_us = self.parts.clock.now_us();
         if is_live && load.queued_tokens < before {
             cell.done(before - load.queued_tokens, now_us);

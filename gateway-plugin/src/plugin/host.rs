@@ -8,8 +8,8 @@ use std::time::Duration;
 use covey_crdt::change::Change;
 use covey_crdt::id::{ReplicaId, WorkerId};
 use covey_mesh::input::Load;
-use covey_mesh::net::{Host, MakeHost};
 use covey_mesh::mesh_event::MeshEvent;
+use covey_mesh::net::{Host, MakeHost};
 use covey_mesh::output::FeedCommand;
 
 use super::Plugin;
@@ -60,7 +60,7 @@ mod tests {
     use std::time::Instant;
 
     use covey_crdt::hash::HashKey;
-    use covey_crdt::id::{GatewayName, ModelName, BootId};
+    use covey_crdt::id::{BootId, GatewayName, ModelName};
     use covey_crdt::keyspace::{Keyspace, Unit};
     use covey_mesh::net::{MeshConfig, start};
     use covey_mesh::node::NodeConfig;
@@ -92,18 +92,34 @@ mod tests {
         let worker = WorkerId::new("w", 0).expect("a name");
         plugin.worker_seen(&worker);
         within_ten_seconds("a clean view", || !plugin.is_stale());
-        plugin.worker_probed(&worker, plugin.incarnation(&worker), BootId::new("boot").expect("a boot ID"), Some(1_000));
+        plugin.worker_probed(
+            &worker,
+            plugin.incarnation(&worker),
+            BootId::new("boot").expect("a boot ID"),
+            Some(1_000),
+        );
         within_ten_seconds("a record", || plugin.incarnation(&worker).counter == 1);
         let model = ModelName::new("m").expect("a name");
-        let keyspace = Arc::new(Keyspace::new(model, Unit::Bytes, 16, HashKey::ZERO.id()).expect("a block size"));
+        let keyspace = Arc::new(
+            Keyspace::new(model, Unit::Bytes, 16, HashKey::ZERO.id()).expect("a block size"),
+        );
         let key = RequestKey::of_bytes(&keyspace, &HashKey::ZERO, b"", &[7; 200]);
-        let mut routed = plugin.route(&key, &Hints::default()).expect("the worker is up");
+        let mut routed = plugin
+            .route(&key, &Hints::default())
+            .expect("the worker is up");
         plugin.accepted(&mut routed.ticket, &key);
         plugin.ended(routed.ticket, &key, b"", End::Completed);
-        let outcome = || plugin.route(&key, &Hints::default()).expect("the worker is up").outcome;
+        let outcome = || {
+            plugin
+                .route(&key, &Hints::default())
+                .expect("the worker is up")
+                .outcome
+        };
         within_ten_seconds("a hit", || outcome() == Outcome::Hit);
         let index = Arc::downgrade(&plugin.parts.index);
         drop(plugin);
-        within_ten_seconds("the mesh thread lets go of the index", || index.strong_count() == 0);
+        within_ten_seconds("the mesh thread lets go of the index", || {
+            index.strong_count() == 0
+        });
     }
 }

@@ -81,7 +81,11 @@ pub struct MeshEventCounters {
 impl Default for MeshEventCounters {
     fn default() -> Self {
         let zero = |_| AtomicU64::new(0);
-        Self { counts: std::array::from_fn(zero), delays: std::array::from_fn(zero), delay_ms_sum: AtomicU64::new(0) }
+        Self {
+            counts: std::array::from_fn(zero),
+            delays: std::array::from_fn(zero),
+            delay_ms_sum: AtomicU64::new(0),
+        }
     }
 }
 
@@ -100,7 +104,10 @@ impl MeshEventCounts {
     /// Returns the count of a kind, or 0 if there is no such kind.
     #[must_use]
     pub fn of(&self, what: &str, why: &str) -> u64 {
-        self.counts.iter().find(|(a, b, _)| (*a, *b) == (what, why)).map_or(0, |(_, _, count)| *count)
+        self.counts
+            .iter()
+            .find(|(a, b, _)| (*a, *b) == (what, why))
+            .map_or(0, |(_, _, count)| *count)
     }
 }
 
@@ -127,8 +134,12 @@ impl MeshEventCounters {
             MeshEvent::Duplicate { ops } => self.add("duplicate_ops", "", u64::from(*ops)),
             MeshEvent::Pulled { logs } => self.add("pulled_logs", "", u64::from(*logs)),
             MeshEvent::HeldOpsDropped { ops } => self.add("held_ops_dropped", "", u64::from(*ops)),
-            MeshEvent::TargetsDropped { replica_ids } => self.add("targets_dropped", "", u64::from(*replica_ids)),
-            MeshEvent::VectorCut { replica_ids } => self.add("vector_cut", "", u64::from(*replica_ids)),
+            MeshEvent::TargetsDropped { replica_ids } => {
+                self.add("targets_dropped", "", u64::from(*replica_ids))
+            }
+            MeshEvent::VectorCut { replica_ids } => {
+                self.add("vector_cut", "", u64::from(*replica_ids))
+            }
             MeshEvent::Dropped { why } => self.add("dropped", drop_reason(*why), 1),
             MeshEvent::RepairStarted { why, .. } => self.add("repair_started", why.name(), 1),
             MeshEvent::RepairAborted { why, .. } => self.add("repair_aborted", why.name(), 1),
@@ -170,14 +181,21 @@ impl MeshEventCounters {
     pub fn snapshot(&self) -> MeshEventCounts {
         let load = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
         MeshEventCounts {
-            counts: KINDS.iter().zip(&self.counts).map(|((what, why), n)| (*what, *why, load(n))).collect(),
+            counts: KINDS
+                .iter()
+                .zip(&self.counts)
+                .map(|((what, why), n)| (*what, *why, load(n)))
+                .collect(),
             delays: self.delays.each_ref().map(load),
             delay_ms_sum: load(&self.delay_ms_sum),
         }
     }
 
     fn add(&self, what: &str, why: &str, amount: u64) {
-        let kind = KINDS.iter().position(|kind| *kind == (what, why)).expect("all kinds of mesh events are listed");
+        let kind = KINDS
+            .iter()
+            .position(|kind| *kind == (what, why))
+            .expect("all kinds of mesh events are listed");
         self.counts[kind].fetch_add(amount, Ordering::Relaxed);
     }
 }
@@ -218,7 +236,12 @@ mod tests {
             RepairReason::Unresolved,
             RepairReason::Periodic,
         ];
-        let drops = [DropReason::Clock, DropReason::Incarnation, DropReason::Limit, DropReason::UnknownWorker];
+        let drops = [
+            DropReason::Clock,
+            DropReason::Incarnation,
+            DropReason::Limit,
+            DropReason::UnknownWorker,
+        ];
         let cost = RepairCost {
             requests: 2,
             replies: 3,
@@ -231,37 +254,66 @@ mod tests {
         let mut all = vec![
             MeshEvent::Applied { delay_ms: 3 },
             MeshEvent::Duplicate { ops: 2 },
-            MeshEvent::OtherCluster { peer, name: name.clone(), theirs: "x".into() },
-            MeshEvent::RefusedBy { peer, theirs: "x".into() },
-            MeshEvent::SameName { peer, name: name.clone() },
-            MeshEvent::OtherBlockSize { peer, name, theirs: 64 },
+            MeshEvent::OtherCluster {
+                peer,
+                name: name.clone(),
+                theirs: "x".into(),
+            },
+            MeshEvent::RefusedBy {
+                peer,
+                theirs: "x".into(),
+            },
+            MeshEvent::SameName {
+                peer,
+                name: name.clone(),
+            },
+            MeshEvent::OtherBlockSize {
+                peer,
+                name,
+                theirs: 64,
+            },
             MeshEvent::Malformed { peer, offset: 0 },
             MeshEvent::NewerVersion { peer, got: 2 },
             MeshEvent::Pulled { logs: 2 },
             MeshEvent::ContentRequested,
             MeshEvent::HeldOpsDropped { ops: 1 },
             MeshEvent::RepairDone { donor, cost },
-            MeshEvent::RepairDeferred { donor, retry_after_ms: 300 },
+            MeshEvent::RepairDeferred {
+                donor,
+                retry_after_ms: 300,
+            },
             MeshEvent::DigestMismatch { peer },
             MeshEvent::TargetsDropped { replica_ids: 1 },
             MeshEvent::VectorCut { replica_ids: 2 },
             MeshEvent::Joined,
             MeshEvent::Clean,
             MeshEvent::Dirty,
-            MeshEvent::BootIdFlaps { worker: worker.clone() },
-            MeshEvent::RemovedAgain { worker: worker.clone() },
+            MeshEvent::BootIdFlaps {
+                worker: worker.clone(),
+            },
+            MeshEvent::RemovedAgain {
+                worker: worker.clone(),
+            },
             MeshEvent::FeedApplied { hashes: 3 },
             MeshEvent::FeedOpDropped,
-            MeshEvent::Generation { worker: worker.clone() },
-            MeshEvent::FeedConflict { worker: worker.clone(), peer },
-            MeshEvent::TakenOver { worker: worker.clone() },
+            MeshEvent::Generation {
+                worker: worker.clone(),
+            },
+            MeshEvent::FeedConflict {
+                worker: worker.clone(),
+                peer,
+            },
+            MeshEvent::TakenOver {
+                worker: worker.clone(),
+            },
             MeshEvent::FeedFetched { worker, bytes: 9 },
         ];
         all.extend(aborts.map(|why| MeshEvent::RepairAborted { donor, why }));
         all.extend(repairs.map(|why| MeshEvent::RepairStarted { donor, why }));
         all.extend(drops.map(|why| MeshEvent::Dropped { why }));
         all.extend(
-            [ClockState::Good, ClockState::Ahead, ClockState::Behind].map(|state| MeshEvent::Clock { state, ahead_ms: 0 }),
+            [ClockState::Good, ClockState::Ahead, ClockState::Behind]
+                .map(|state| MeshEvent::Clock { state, ahead_ms: 0 }),
         );
         all.extend(Class::ALL.map(|class| MeshEvent::Sent { class, bytes: 10 }));
         all
@@ -270,12 +322,33 @@ mod tests {
     #[test]
     fn every_event_is_counted_under_a_listed_kind() {
         let mesh_events = MeshEventCounters::default();
-        every_event().iter().for_each(|event| mesh_events.count(event));
+        every_event()
+            .iter()
+            .for_each(|event| mesh_events.count(event));
         let snapshot = mesh_events.snapshot();
-        let untouched: Vec<_> = snapshot.counts.iter().filter(|(_, _, count)| *count == 0).collect();
-        assert!(untouched.is_empty(), "no mesh event counts as {untouched:?}");
-        assert_eq!((snapshot.of("repair_reply_bytes", ""), snapshot.of("sent_bytes", "push")), (40, 10));
-        assert_eq!((snapshot.of("duplicate_ops", ""), snapshot.of("clock", "ahead")), (2, 1));
+        let untouched: Vec<_> = snapshot
+            .counts
+            .iter()
+            .filter(|(_, _, count)| *count == 0)
+            .collect();
+        assert!(
+            untouched.is_empty(),
+            "no mesh event counts as {untouched:?}"
+        );
+        assert_eq!(
+            (
+                snapshot.of("repair_reply_bytes", ""),
+                snapshot.of("sent_bytes", "push")
+            ),
+            (40, 10)
+        );
+        assert_eq!(
+            (
+                snapshot.of("duplicate_ops", ""),
+                snapshot.of("clock", "ahead")
+            ),
+            (2, 1)
+        );
     }
 
     #[test]
@@ -285,8 +358,12 @@ mod tests {
             mesh_events.count(&MeshEvent::Applied { delay_ms });
         }
         let snapshot = mesh_events.snapshot();
-        let bucket = |bound_ms| snapshot.delays[DELAY_BOUNDS_MS.partition_point(|bound| *bound < bound_ms)];
-        assert_eq!((bucket(3), bucket(4), bucket(200), snapshot.delays.last()), (2, 0, 1, Some(&1)));
+        let bucket =
+            |bound_ms| snapshot.delays[DELAY_BOUNDS_MS.partition_point(|bound| *bound < bound_ms)];
+        assert_eq!(
+            (bucket(3), bucket(4), bucket(200), snapshot.delays.last()),
+            (2, 0, 1, Some(&1))
+        );
         assert_eq!(snapshot.delay_ms_sum, 2 * 3 + 180 + 9_999);
     }
 }

@@ -18,7 +18,6 @@ mod detector;
 mod feed;
 #[cfg(feature = "net")]
 mod host;
-mod subscriptions;
 mod mesh_events;
 mod outcome;
 mod popular;
@@ -28,6 +27,7 @@ mod routed;
 mod sink;
 mod spans;
 mod stats;
+mod subscriptions;
 #[cfg(test)]
 mod tests;
 mod ticket;
@@ -46,13 +46,13 @@ pub use self::clock::Clock;
 pub use self::detector::{Detector, Diagnosis, FeedState, Mismatch, Observation};
 pub use self::feed::Feed;
 use self::feed::Parts;
-pub use self::subscriptions::Subscriptions;
 pub use self::mesh_events::{DELAY_BOUNDS_MS, MeshEventCounters, MeshEventCounts};
 pub use self::outcome::{End, Outcome, Skipped};
 pub use self::request_key::RequestKey;
 pub use self::routed::{Hints, NoWorker, Routed, RunnerUp, Shadow};
 pub use self::sink::Sink;
 pub use self::stats::PluginStats;
+pub use self::subscriptions::Subscriptions;
 pub use self::ticket::Ticket;
 pub use self::view::{VIEW_AGE_MAX, View};
 pub use self::workers::DRAINED;
@@ -151,7 +151,9 @@ impl Plugin {
 
     /// Returns the time since the last turn of the mesh thread; zero without a sink.
     fn view_age(&self) -> Duration {
-        self.sink.get().map_or(Duration::ZERO, |sink| sink.silent_for())
+        self.sink
+            .get()
+            .map_or(Duration::ZERO, |sink| sink.silent_for())
     }
 
     /// Records that the worker has the request, and publishes the placement. Only the first call of a ticket has an effect.
@@ -173,7 +175,9 @@ impl Plugin {
     /// several requests in a row is ejected for some seconds. Returns the duration of a new ejection.
     #[must_use]
     pub fn record(&self, ticket: &Ticket, is_failure: bool) -> Option<Duration> {
-        self.parts.workers.record(ticket.cell(), is_failure, self.parts.clock.now_us())
+        self.parts
+            .workers
+            .record(ticket.cell(), is_failure, self.parts.clock.now_us())
     }
 
     /// Records that another worker computes the prompt, so that it does not count as load of this one.

@@ -24,7 +24,9 @@ pub(super) struct Popular {
 
 impl Default for Popular {
     fn default() -> Self {
-        Self { counts: (0..SIZE).map(|_| AtomicU64::new(0)).collect() }
+        Self {
+            counts: (0..SIZE).map(|_| AtomicU64::new(0)).collect(),
+        }
     }
 }
 
@@ -43,7 +45,11 @@ impl Popular {
             return count as u32;
         }
         // The slot belongs to another prefix until that one is less popular.
-        let new = if count > 1 { before >> 32 << 32 | era << 16 | (count - 1) } else { tag << 32 | era << 16 | 1 };
+        let new = if count > 1 {
+            before >> 32 << 32 | era << 16 | (count - 1)
+        } else {
+            tag << 32 | era << 16 | 1
+        };
         slot.store(new, Ordering::Relaxed);
         1
     }
@@ -60,9 +66,17 @@ mod tests {
         assert_eq!((1..=20).map(|_| popular.count(shared, 0)).max(), Some(20));
         assert_eq!((1..=5).map(|_| popular.count(other, 0)).max(), Some(1));
         assert_eq!(popular.count(shared, 0), 16);
-        assert_eq!(popular.count(shared, HALF_US), 9, "half as many after ten seconds");
+        assert_eq!(
+            popular.count(shared, HALF_US),
+            9,
+            "half as many after ten seconds"
+        );
         assert_eq!(popular.count(shared, 100 * HALF_US), 1);
         assert_eq!(popular.count(other, 200 * HALF_US), 1);
-        assert_eq!(popular.count(other, 200 * HALF_US), 2, "the slot is free again");
+        assert_eq!(
+            popular.count(other, 200 * HALF_US),
+            2,
+            "the slot is free again"
+        );
     }
 }

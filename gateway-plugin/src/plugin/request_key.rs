@@ -28,7 +28,11 @@ impl RequestKey {
     /// If `keyspace` counts tokens or belongs to another key than `key`.
     #[must_use]
     pub fn of_bytes(keyspace: &Arc<Keyspace>, key: &HashKey, salt: &[u8], rendered: &[u8]) -> Self {
-        assert_eq!(keyspace.unit, Unit::Bytes, "text belongs to a byte keyspace");
+        assert_eq!(
+            keyspace.unit,
+            Unit::Bytes,
+            "text belongs to a byte keyspace"
+        );
         let mut behind = BlockHasher::new(keyspace, key, salt);
         let mut chain = Vec::with_capacity(rendered.len() / keyspace.block_units as usize + 1);
         behind.bytes(rendered, &mut chain);
@@ -40,8 +44,17 @@ impl RequestKey {
     /// # Panics
     /// If `keyspace` counts bytes or belongs to another key than `key`.
     #[must_use]
-    pub fn of_tokens(keyspace: &Arc<Keyspace>, key: &HashKey, scope: Scope<'_>, tokens: &[u32]) -> Self {
-        assert_eq!(keyspace.unit, Unit::Tokens, "token ids belong to a token keyspace");
+    pub fn of_tokens(
+        keyspace: &Arc<Keyspace>,
+        key: &HashKey,
+        scope: Scope<'_>,
+        tokens: &[u32],
+    ) -> Self {
+        assert_eq!(
+            keyspace.unit,
+            Unit::Tokens,
+            "token ids belong to a token keyspace"
+        );
         let mut behind = scope.begin(keyspace, key);
         let mut chain = Vec::with_capacity(tokens.len() / keyspace.block_units as usize + 1);
         behind.tokens(tokens, &mut chain);
@@ -50,8 +63,17 @@ impl RequestKey {
 
     fn new(keyspace: &Arc<Keyspace>, chain: &[BlockHash], units: u64, behind: BlockHasher) -> Self {
         // A loop copies the hashes. On some processors, `memcpy` takes microseconds for the alignment that an `Arc` has.
-        let chain = chain.iter().take(CHAIN_BLOCKS_MAX as usize).copied().collect();
-        Self { keyspace: Arc::clone(keyspace), chain, prompt: Prompt::new(keyspace, units), behind }
+        let chain = chain
+            .iter()
+            .take(CHAIN_BLOCKS_MAX as usize)
+            .copied()
+            .collect();
+        Self {
+            keyspace: Arc::clone(keyspace),
+            chain,
+            prompt: Prompt::new(keyspace, units),
+            behind,
+        }
     }
 
     /// Returns the keyspace of the hashes.
@@ -107,12 +129,18 @@ impl RequestKey {
     #[must_use]
     pub fn extended_by(&self, tokens: &[u32]) -> Arc<[BlockHash]> {
         match self.keyspace.unit {
-            Unit::Tokens => self.with_more(tokens.len(), |behind, more| behind.tokens(tokens, more)),
+            Unit::Tokens => {
+                self.with_more(tokens.len(), |behind, more| behind.tokens(tokens, more))
+            }
             Unit::Bytes => Arc::clone(&self.chain),
         }
     }
 
-    fn with_more(&self, units: usize, take: impl FnOnce(&mut BlockHasher, &mut Vec<BlockHash>)) -> Arc<[BlockHash]> {
+    fn with_more(
+        &self,
+        units: usize,
+        take: impl FnOnce(&mut BlockHasher, &mut Vec<BlockHash>),
+    ) -> Arc<[BlockHash]> {
         let room = (CHAIN_BLOCKS_MAX as usize).saturating_sub(self.chain.len());
         let mut more = Vec::with_capacity(units / self.keyspace.block_units as usize + 1);
         take(&mut self.behind.clone(), &mut more);
@@ -143,8 +171,21 @@ mod tests {
         let of = |blocks: usize| RequestKey::of_bytes(&keyspace, &key, b"", &text[..16 * blocks]);
         let named = |blocks: usize| of(blocks).affinity_key();
         assert_eq!([0, 1].map(named), [None, None]);
-        for (blocks, affinity_key) in [(2, 2), (7, 2), (8, 8), (31, 8), (32, 32), (127, 32), (128, 128), (200, 128)] {
-            assert_eq!(named(blocks), of(200).chain().get(affinity_key - 1).map(|block| block.0), "{blocks} blocks");
+        for (blocks, affinity_key) in [
+            (2, 2),
+            (7, 2),
+            (8, 8),
+            (31, 8),
+            (32, 32),
+            (127, 32),
+            (128, 128),
+            (200, 128),
+        ] {
+            assert_eq!(
+                named(blocks),
+                of(200).chain().get(affinity_key - 1).map(|block| block.0),
+                "{blocks} blocks"
+            );
         }
     }
 
@@ -155,22 +196,44 @@ mod tests {
         let whole = RequestKey::of_bytes(&keyspace, &HashKey::ZERO, b"", &text);
         for cut in [1, 15, 16, 17, 100, 199] {
             let prompt = RequestKey::of_bytes(&keyspace, &HashKey::ZERO, b"", &text[..cut]);
-            assert_eq!(prompt.extended(&text[cut..]), *whole.chain(), "cut at {cut}");
+            assert_eq!(
+                prompt.extended(&text[cut..]),
+                *whole.chain(),
+                "cut at {cut}"
+            );
             assert_eq!(prompt.extended(b""), *prompt.chain());
         }
     }
 
     #[test]
     fn the_last_token_is_never_reusable() {
-        let bytes = RequestKey::of_bytes(&keyspace(Unit::Bytes, 256), &HashKey::ZERO, b"", &[7; 512]);
+        let bytes =
+            RequestKey::of_bytes(&keyspace(Unit::Bytes, 256), &HashKey::ZERO, b"", &[7; 512]);
         assert_eq!((bytes.prompt_tokens(), bytes.chain().len()), (128, 2));
         assert_eq!(bytes.reusable_tokens(1), 64);
         assert_eq!(bytes.reusable_tokens(2), 127);
         assert_eq!(bytes.reusable_tokens(900), 127);
-        let tokens = RequestKey::of_tokens(&keyspace(Unit::Tokens, 16), &HashKey::ZERO, Scope::default(), &[1; 40]);
-        assert_eq!((tokens.reusable_tokens(0), tokens.reusable_tokens(2)), (0, 32));
-        let even = RequestKey::of_tokens(&keyspace(Unit::Tokens, 16), &HashKey::ZERO, Scope::default(), &[1; 48]);
-        assert_eq!((even.reusable_tokens(3), even.reusable_tokens(1)), (32, 16), "engines reuse whole blocks alone");
+        let tokens = RequestKey::of_tokens(
+            &keyspace(Unit::Tokens, 16),
+            &HashKey::ZERO,
+            Scope::default(),
+            &[1; 40],
+        );
+        assert_eq!(
+            (tokens.reusable_tokens(0), tokens.reusable_tokens(2)),
+            (0, 32)
+        );
+        let even = RequestKey::of_tokens(
+            &keyspace(Unit::Tokens, 16),
+            &HashKey::ZERO,
+            Scope::default(),
+            &[1; 48],
+        );
+        assert_eq!(
+            (even.reusable_tokens(3), even.reusable_tokens(1)),
+            (32, 16),
+            "engines reuse whole blocks alone"
+        );
         let empty = RequestKey::of_bytes(&keyspace(Unit::Bytes, 256), &HashKey::ZERO, b"", b"");
         assert_eq!((empty.prompt_tokens(), empty.reusable_tokens(3)), (1, 0));
     }
@@ -182,8 +245,18 @@ mod tests {
         let tokens: Vec<u32> = (0..23).collect();
         let cache = EngineCache::new(keyspace.model.clone(), HashKey::ZERO, Some(4));
         let mut chains = Vec::new();
-        for (adapter, salt) in [(None, None), (Some("lora"), None), (None, Some("s")), (Some("lora"), Some("s"))] {
-            let key = RequestKey::of_tokens(&keyspace, &HashKey::ZERO, Scope { adapter, salt }, &tokens[..10]);
+        for (adapter, salt) in [
+            (None, None),
+            (Some("lora"), None),
+            (None, Some("s")),
+            (Some("lora"), Some("s")),
+        ] {
+            let key = RequestKey::of_tokens(
+                &keyspace,
+                &HashKey::ZERO,
+                Scope { adapter, salt },
+                &tokens[..10],
+            );
             let whole = cache.chain(&tokens, adapter, salt);
             assert_eq!(key.chain()[..], whole[..2]);
             assert_eq!(key.extended_by(&tokens[10..])[..], whole[..]);

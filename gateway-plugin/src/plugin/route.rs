@@ -19,7 +19,7 @@ use super::workers::has_drained;
 use super::{Plugin, RequestKey, spans};
 use crate::index::{Overlap, Reading, Step};
 use crate::load::{Role, Table, WorkerCell, WorkerNo};
-use crate::policy::{Choice, Fleet, Fallback, RoutingMode, Policy, Query, Scored, choose};
+use crate::policy::{Choice, Fallback, Fleet, Policy, Query, RoutingMode, Scored, choose};
 
 /// The workers of a decision.
 #[derive(Clone, Copy)]
@@ -47,9 +47,19 @@ impl Candidates<'_> {
     /// Returns whether the worker has the role, is healthy, and is neither drained nor removed. A request that only one worker can answer is
     /// also sent to a drained one.
     fn is_up(&self, worker: WorkerNo) -> bool {
-        let Some(cell) = self.table.cell(worker).filter(|_| self.table.is_routable(worker)) else { return false };
+        let Some(cell) = self
+            .table
+            .cell(worker)
+            .filter(|_| self.table.is_routable(worker))
+        else {
+            return false;
+        };
         let record = self.reading.worker(worker);
-        let has_role = if self.role == Role::Both { cell.role().answers() } else { cell.role() == self.role };
+        let has_role = if self.role == Role::Both {
+            cell.role().answers()
+        } else {
+            cell.role() == self.role
+        };
         has_role
             && (self.ignores_health || self.is_healthy(cell))
             && !record.is_some_and(|view| view.incarnation.is_removed())
@@ -61,13 +71,20 @@ impl Candidates<'_> {
     }
 
     fn id(&self, worker: WorkerNo) -> &WorkerId {
-        self.table.cell(worker).expect("only workers of the table are compared").id()
+        self.table
+            .cell(worker)
+            .expect("only workers of the table are compared")
+            .id()
     }
 
     fn no_worker_error(&self) -> NoWorker {
         let known = self.table.routable();
         let up = known.iter().filter(|worker| self.is_up(**worker)).count();
-        NoWorker { known: known.len(), unusable: known.len() - up, excluded: up }
+        NoWorker {
+            known: known.len(),
+            unusable: known.len() - up,
+            excluded: up,
+        }
     }
 }
 
@@ -83,26 +100,38 @@ impl Fleet for Candidates<'_> {
     }
 
     fn own_load(&self, worker: WorkerNo) -> Load {
-        self.table.cell(worker).map_or_else(Load::default, |cell| cell.load())
+        self.table
+            .cell(worker)
+            .map_or_else(Load::default, |cell| cell.load())
     }
 
     fn others_load(&self, worker: WorkerNo) -> Load {
-        if self.is_alone { Load::default() } else { self.reading.others(worker) }
+        if self.is_alone {
+            Load::default()
+        } else {
+            self.reading.others(worker)
+        }
     }
 
     fn external_load(&self, worker: WorkerNo, accounted: u64) -> Load {
         // If all gateways are connected, additional requests result from different times of the reports.
         let cell = self.table.cell(worker).filter(|_| self.is_partitioned);
-        cell.map_or_else(Load::default, |cell| cell.external_load(accounted, self.now_us))
+        cell.map_or_else(Load::default, |cell| {
+            cell.external_load(accounted, self.now_us)
+        })
     }
 
     fn computed_of(&self, worker: WorkerNo, queued_tokens: u64) -> u64 {
-        self.table.cell(worker).map_or(0, |cell| cell.computed_of(queued_tokens, self.now_us))
+        self.table
+            .cell(worker)
+            .map_or(0, |cell| cell.computed_of(queued_tokens, self.now_us))
     }
 
     fn waiting_tokens(&self, worker: WorkerNo, requests: u32) -> u64 {
         let cell = self.table.cell(worker);
-        cell.map_or(0, |cell| cell.tokens_in((cell.excess(requests) * self.service_us as f64) as u64))
+        cell.map_or(0, |cell| {
+            cell.tokens_in((cell.excess(requests) * self.service_us as f64) as u64)
+        })
     }
 
     fn slowness(&self, worker: WorkerNo) -> f64 {
@@ -127,14 +156,23 @@ impl Plugin {
     #[must_use]
     pub fn holder(&self, key: &RequestKey) -> Option<WorkerId> {
         let reading = self.parts.index.load();
-        let holder = reading.lookup(key.keyspace(), key.chain()).steps().first()?.iter().next()?;
+        let holder = reading
+            .lookup(key.keyspace(), key.chain())
+            .steps()
+            .first()?
+            .iter()
+            .next()?;
         Some(self.parts.workers.table().cell(holder)?.id().clone())
     }
 
     /// Returns the workers that have a prefix of a chain, with their numbers of blocks, deepest first; `None` if the view is
     /// stale.
     #[must_use]
-    pub fn holders(&self, keyspace: &Arc<Keyspace>, chain: &[BlockHash]) -> Option<Vec<(WorkerId, u32)>> {
+    pub fn holders(
+        &self,
+        keyspace: &Arc<Keyspace>,
+        chain: &[BlockHash],
+    ) -> Option<Vec<(WorkerId, u32)>> {
         if self.is_stale() {
             return None;
         }
@@ -142,7 +180,9 @@ impl Plugin {
         let overlap = reading.lookup(keyspace, chain);
         let of_step = |step: &Step| {
             let depth = step.depth;
-            let ids = step.iter().filter_map(|worker| Some((reading.id(worker)?.clone(), depth)));
+            let ids = step
+                .iter()
+                .filter_map(|worker| Some((reading.id(worker)?.clone(), depth)));
             ids.collect::<Vec<_>>()
         };
         Some(overlap.steps().iter().flat_map(of_step).collect())
@@ -174,22 +214,49 @@ impl Plugin {
             ignores_health: false,
         };
         let is_allowed = |no: WorkerNo| !hints.is_subset || !exclude.contains(fleet.id(no));
-        fleet.ignores_health = !table.routable().iter().any(|no| fleet.is_up(*no) && is_allowed(*no));
+        fleet.ignores_health = !table
+            .routable()
+            .iter()
+            .any(|no| fleet.is_up(*no) && is_allowed(*no));
         let looked = self.look_up(key, &reading);
         let query = Query {
-            uses: looked.as_ref().map_or(1, |overlap| self.uses(key, overlap, now_us)),
+            uses: looked
+                .as_ref()
+                .map_or(1, |overlap| self.uses(key, overlap, now_us)),
             overlap: looked.as_ref().ok(),
             prompt: key.prompt(),
             session: hints.session,
-            fallback: if is_partitioned { self.fallback(key) } else { None },
+            fallback: if is_partitioned {
+                self.fallback(key)
+            } else {
+                None
+            },
             turn,
         };
-        let routing_mode = if self.policy == Policy::CacheAware { hints.routing_mode } else { RoutingMode::On };
+        let routing_mode = if self.policy == Policy::CacheAware {
+            hints.routing_mode
+        } else {
+            RoutingMode::On
+        };
         let by_mesh = || choose(self.policy, &query, &fleet, word);
         let by_load = || {
             // Requests of other gateways count only if the workers report them.
-            let alone = Candidates { is_partitioned: true, is_alone: true, ..fleet };
-            choose(self.policy, &Query { overlap: None, uses: 1, fallback: None, ..query }, &alone, word)
+            let alone = Candidates {
+                is_partitioned: true,
+                is_alone: true,
+                ..fleet
+            };
+            choose(
+                self.policy,
+                &Query {
+                    overlap: None,
+                    uses: 1,
+                    fallback: None,
+                    ..query
+                },
+                &alone,
+                word,
+            )
         };
         let (choice, shadow) = spans::policy(|| match routing_mode {
             RoutingMode::On => (by_mesh(), None),
@@ -208,10 +275,16 @@ impl Plugin {
         let shadow = shadow.map(|Choice { chosen, .. }| Shadow {
             worker: fleet.id(chosen.worker).clone(),
             predicted_tokens: key.reusable_tokens(chosen.depth),
-            selected_tokens: key
-                .reusable_tokens(looked.as_ref().map_or(0, |overlap| overlap.depth_of(choice.chosen.worker))),
+            selected_tokens: key.reusable_tokens(
+                looked
+                    .as_ref()
+                    .map_or(0, |overlap| overlap.depth_of(choice.chosen.worker)),
+            ),
         });
-        let routed = Routed { shadow, ..routed(key, choice, outcome, &fleet, self.view_age()) };
+        let routed = Routed {
+            shadow,
+            ..routed(key, choice, outcome, &fleet, self.view_age())
+        };
         self.load_changed();
         Ok(routed)
     }
@@ -219,11 +292,17 @@ impl Plugin {
     /// Returns the number of recent requests with the same cached prefix.
     fn uses(&self, key: &RequestKey, overlap: &Overlap, now_us: u64) -> u32 {
         let depth = overlap.steps().first().map_or(0, |step| step.depth) as usize;
-        depth.checked_sub(1).and_then(|at| key.chain().get(at)).map_or(1, |block| self.popular.count(*block, now_us))
+        depth
+            .checked_sub(1)
+            .and_then(|at| key.chain().get(at))
+            .map_or(1, |block| self.popular.count(*block, now_us))
     }
 
     fn fallback(&self, key: &RequestKey) -> Option<Fallback> {
-        Some(Fallback { key: key.affinity_key()?, external_load: self.parts.workers.external_share() })
+        Some(Fallback {
+            key: key.affinity_key()?,
+            external_load: self.parts.workers.external_share(),
+        })
     }
 
     fn look_up(&self, key: &RequestKey, reading: &Reading) -> Result<Overlap, Skipped> {
@@ -236,7 +315,9 @@ impl Plugin {
         if self.is_stale() {
             return Err(Skipped::Stale);
         }
-        Ok(spans::lookup(|| reading.lookup(key.keyspace(), key.chain())))
+        Ok(spans::lookup(|| {
+            reading.lookup(key.keyspace(), key.chain())
+        }))
     }
 
     /// Returns the result of the decision, after all exclusions (hazard 4).
@@ -248,12 +329,20 @@ impl Plugin {
         hints: &Hints<'_>,
     ) -> Outcome {
         let overlap = match looked {
-            Err(Skipped::Off) if self.policy == Policy::Sticky && hints.session.is_some() => return Outcome::Sticky,
+            Err(Skipped::Off) if self.policy == Policy::Sticky && hints.session.is_some() => {
+                return Outcome::Sticky;
+            }
             Err(skipped) => return (*skipped).into(),
             Ok(_) if self.parts.view.is_clock_off() => return Outcome::Clock,
             Ok(overlap) => overlap,
         };
-        let held_by_usable = || overlap.steps().iter().flat_map(|step| step.iter()).any(|no| fleet.is_usable(no));
+        let held_by_usable = || {
+            overlap
+                .steps()
+                .iter()
+                .flat_map(|step| step.iter())
+                .any(|no| fleet.is_usable(no))
+        };
         if chosen.depth > 0 {
             Outcome::Hit
         } else if held_by_usable() {
@@ -267,14 +356,31 @@ impl Plugin {
 }
 
 /// Creates the result, and counts the request as load of the worker.
-fn routed(key: &RequestKey, choice: Choice, outcome: Outcome, fleet: &Candidates<'_>, view_age: Duration) -> Routed {
-    let Choice { chosen, reason, runners_up } = choice;
-    let cell = fleet.table.cell(chosen.worker).expect("only workers of the table are chosen");
+fn routed(
+    key: &RequestKey,
+    choice: Choice,
+    outcome: Outcome,
+    fleet: &Candidates<'_>,
+    view_age: Duration,
+) -> Routed {
+    let Choice {
+        chosen,
+        reason,
+        runners_up,
+    } = choice;
+    let cell = fleet
+        .table
+        .cell(chosen.worker)
+        .expect("only workers of the table are chosen");
     let record = fleet.reading.worker(chosen.worker);
     let incarnation = record.map_or_else(Incarnation::unknown, |view| view.incarnation.clone());
     let predicted_tokens = key.reusable_tokens(chosen.depth);
     let uncached_tokens = key.prompt_tokens() - predicted_tokens;
-    let requests = cell.load().requests.saturating_add(fleet.reading.others(chosen.worker).requests).saturating_add(1);
+    let requests = cell
+        .load()
+        .requests
+        .saturating_add(fleet.reading.others(chosen.worker).requests)
+        .saturating_add(1);
     let runners_up = runners_up.into_iter().map(|scored| RunnerUp {
         worker: fleet.id(scored.worker).clone(),
         predicted_tokens: key.reusable_tokens(scored.depth),

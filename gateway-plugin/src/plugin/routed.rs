@@ -11,7 +11,7 @@ use super::outcome::Outcome;
 use super::ticket::Ticket;
 use crate::index::Version;
 use crate::load::Role;
-use crate::policy::{RoutingMode, Reason};
+use crate::policy::{Reason, RoutingMode};
 
 /// Properties of a request besides its prompt.
 #[derive(Clone, Copy, Debug, Default)]
@@ -104,11 +104,18 @@ pub struct NoWorker {
 
 impl fmt::Display for NoWorker {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { known, unusable, excluded } = self;
+        let Self {
+            known,
+            unusable,
+            excluded,
+        } = self;
         if *known == 0 {
             return f.write_str("no worker can take the request: none is configured");
         }
-        write!(f, "no worker can take the request: of {known} workers, {unusable} are unreachable or removed ")?;
+        write!(
+            f,
+            "no worker can take the request: of {known} workers, {unusable} are unreachable or removed "
+        )?;
         write!(f, "and {excluded} have already failed it")
     }
 }

@@ -55,7 +55,10 @@ impl Counters {
 
     pub(super) fn snapshot(&self) -> PluginStats {
         PluginStats {
-            outcomes: self.outcomes.each_ref().map(|counter| counter.load(Ordering::Relaxed)),
+            outcomes: self
+                .outcomes
+                .each_ref()
+                .map(|counter| counter.load(Ordering::Relaxed)),
             no_worker: self.no_worker.load(Ordering::Relaxed),
             placements: self.placements.load(Ordering::Relaxed),
             dropped: self.dropped.load(Ordering::Relaxed),

@@ -36,7 +36,15 @@ impl Ticket {
         }
         cell.sent(uncached_tokens);
         let excess = cell.excess(requests);
-        Self { cell, incarnation, uncached_tokens, sent_us: now_us, excess, accepted: false, answering: false }
+        Self {
+            cell,
+            incarnation,
+            uncached_tokens,
+            sent_us: now_us,
+            excess,
+            accepted: false,
+            answering: false,
+        }
     }
 
     /// Returns the worker.
@@ -79,7 +87,8 @@ impl Ticket {
 
     /// Records that another worker computes the prompt.
     pub(super) fn relieve(&mut self) {
-        self.cell.computed(std::mem::take(&mut self.uncached_tokens));
+        self.cell
+            .computed(std::mem::take(&mut self.uncached_tokens));
     }
 
     /// Records the first token. Returns whether this is new.

@@ -35,12 +35,14 @@ impl View {
 
     /// Sets the state of the gateway's clock.
     pub fn set_clock(&self, state: ClockState) {
-        self.is_clock_off.store(state != ClockState::Good, Ordering::Release);
+        self.is_clock_off
+            .store(state != ClockState::Good, Ordering::Release);
     }
 
     /// Sets the number of gateways, this one included.
     pub fn set_gateways(&self, count: u32) {
-        self.others.store(count.saturating_sub(1), Ordering::Relaxed);
+        self.others
+            .store(count.saturating_sub(1), Ordering::Relaxed);
     }
 
     /// Returns the number of gateways, this one included.
@@ -51,7 +53,8 @@ impl View {
 
     /// Sets the share of other gateways that are unreachable.
     pub fn set_unreachable_share(&self, share: f64) {
-        self.unreachable_share.store(share.clamp(0.0, 1.0).to_bits(), Ordering::Relaxed);
+        self.unreachable_share
+            .store(share.clamp(0.0, 1.0).to_bits(), Ordering::Relaxed);
     }
 
     /// Returns the share of other gateways that are unreachable.

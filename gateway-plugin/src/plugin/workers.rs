@@ -5,7 +5,7 @@
 use std::sync::Arc;
 
 use covey_crdt::change::{FeedView, WorkerView};
-use covey_crdt::id::{Incarnation, BootId, WorkerId};
+use covey_crdt::id::{BootId, Incarnation, WorkerId};
 use covey_mesh::input::{Load, Local};
 
 use super::Plugin;
@@ -51,7 +51,10 @@ impl Plugin {
     }
 
     fn submit_listed(&self, worker: &WorkerId, is_listed: bool) {
-        self.submit(Local::Listed { worker: worker.clone(), is_listed });
+        self.submit(Local::Listed {
+            worker: worker.clone(),
+            is_listed,
+        });
     }
 
     /// Records the response to a probe. `started_at` is the value of [`Self::incarnation`] *before* the probe was sent
@@ -63,7 +66,12 @@ impl Plugin {
         boot_id: BootId,
         capacity_tokens: Option<u64>,
     ) {
-        self.submit(Local::Probed { worker: worker.clone(), started_at, boot_id, capacity_tokens });
+        self.submit(Local::Probed {
+            worker: worker.clone(),
+            started_at,
+            boot_id,
+            capacity_tokens,
+        });
     }
 
     /// Sets the share of other gateways that are unreachable. Their requests and placements are missing here. While the share is
@@ -97,20 +105,39 @@ impl Plugin {
     pub fn is_full(&self) -> bool {
         let reading = self.parts.index.load();
         let table = self.parts.workers.table();
-        let (now_us, gateways, is_partitioned) = (self.parts.clock.now_us(), self.gateways(), self.unreachable_share() > 0.0);
+        let (now_us, gateways, is_partitioned) = (
+            self.parts.clock.now_us(),
+            self.gateways(),
+            self.unreachable_share() > 0.0,
+        );
         let is_used = |cell: &WorkerCell| {
             !cell.is_unhealthy()
                 && !cell.is_drained()
                 && cell.role().answers()
                 && cell.admits(now_us, now_us)
-                && !reading.worker(cell.no()).is_some_and(|view| view.incarnation.is_removed() || has_drained(view))
+                && !reading
+                    .worker(cell.no())
+                    .is_some_and(|view| view.incarnation.is_removed() || has_drained(view))
         };
-        let mut used = table.routable().iter().filter_map(|no| table.cell(*no)).filter(|cell| is_used(cell)).peekable();
+        let mut used = table
+            .routable()
+            .iter()
+            .filter_map(|no| table.cell(*no))
+            .filter(|cell| is_used(cell))
+            .peekable();
         let is_full = |cell: &Arc<WorkerCell>| {
             let (own, others) = (cell.load(), reading.others(cell.no()));
-            let external_load =
-                if is_partitioned { cell.external_load(own.queued_tokens + others.queued_tokens, now_us).requests } else { 0 };
-            cell.is_full(own.requests + others.requests + external_load, own.requests, gateways)
+            let external_load = if is_partitioned {
+                cell.external_load(own.queued_tokens + others.queued_tokens, now_us)
+                    .requests
+            } else {
+                0
+            };
+            cell.is_full(
+                own.requests + others.requests + external_load,
+                own.requests,
+                gateways,
+            )
         };
         used.peek().is_some() && used.all(is_full)
     }
@@ -124,7 +151,10 @@ impl Plugin {
     /// Returns the number of requests that all connected gateways have at the worker.
     #[must_use]
     pub fn accounted_requests(&self, worker: &WorkerId) -> u32 {
-        self.parts.workers.find(worker).map_or(0, |cell| self.accounted(&cell).requests)
+        self.parts
+            .workers
+            .find(worker)
+            .map_or(0, |cell| self.accounted(&cell).requests)
     }
 
     /// Returns the load that all connected gateways have at the worker.
@@ -144,7 +174,12 @@ impl Plugin {
         let accounted = accounted_before.max(self.accounted_requests(worker));
         if let Some(cell) = self.parts.workers.find(worker) {
             let external_load = requests.saturating_sub(accounted);
-            self.parts.workers.report_external_load(&cell, requests, external_load, self.parts.clock.now_us());
+            self.parts.workers.report_external_load(
+                &cell,
+                requests,
+                external_load,
+                self.parts.clock.now_us(),
+            );
         }
     }
 
@@ -153,7 +188,9 @@ impl Plugin {
     pub fn external_load(&self, worker: &WorkerId) -> Load {
         let now_us = self.parts.clock.now_us();
         let cell = self.parts.workers.find(worker);
-        cell.map_or_else(Load::default, |cell| cell.external_load(self.accounted(&cell).queued_tokens, now_us))
+        cell.map_or_else(Load::default, |cell| {
+            cell.external_load(self.accounted(&cell).queued_tokens, now_us)
+        })
     }
 
     /// Sets whether this gateway fails to reach the worker. Other gateways are not affected.
@@ -176,14 +213,19 @@ impl Plugin {
     pub fn is_drained(&self, worker: &WorkerId) -> bool {
         let reading = self.parts.index.load();
         let cell = self.parts.workers.find(worker);
-        cell.is_some_and(|cell| cell.is_drained() || reading.worker(cell.no()).is_some_and(has_drained))
+        cell.is_some_and(|cell| {
+            cell.is_drained() || reading.worker(cell.no()).is_some_and(has_drained)
+        })
     }
 
     /// Sets the labels of a worker on all gateways, on behalf of the operator. They apply until its engine restarts. Returns
     /// `false` if the queue of the mesh thread is full; nothing has changed then.
     #[must_use]
     pub fn worker_labelled(&self, worker: &WorkerId, labels: Vec<Arc<str>>) -> bool {
-        self.submit(Local::Labelled { worker: worker.clone(), labels })
+        self.submit(Local::Labelled {
+            worker: worker.clone(),
+            labels,
+        })
     }
 
     /// Returns the records of all workers, including removed ones.
@@ -196,21 +238,29 @@ impl Plugin {
     /// thread is full.
     pub fn worker_removed(&self, worker: &WorkerId) -> bool {
         self.parts.workers.remove_routable(worker);
-        self.submit(Local::Removed { worker: worker.clone() })
+        self.submit(Local::Removed {
+            worker: worker.clone(),
+        })
     }
 
     /// Removes all coverage of the worker from the mesh, on behalf of the operator. Returns `false` if the queue of the
     /// mesh thread is full; nothing has changed then.
     #[must_use]
     pub fn worker_forgotten(&self, worker: &WorkerId) -> bool {
-        self.submit(Local::RaiseIncarnation { worker: worker.clone() })
+        self.submit(Local::RaiseIncarnation {
+            worker: worker.clone(),
+        })
     }
 
     /// Returns the worker's incarnation in the replica, or [`Incarnation::unknown`] without a record.
     #[must_use]
     pub fn incarnation(&self, worker: &WorkerId) -> Incarnation {
         let reading = self.parts.index.load();
-        let record = self.parts.workers.find(worker).and_then(|cell| reading.worker(cell.no()).cloned());
+        let record = self
+            .parts
+            .workers
+            .find(worker)
+            .and_then(|cell| reading.worker(cell.no()).cloned());
         record.map_or_else(Incarnation::unknown, |view| view.incarnation)
     }
 
@@ -218,12 +268,18 @@ impl Plugin {
     #[must_use]
     pub fn stored(&self, worker: &WorkerId) -> Option<FeedView> {
         let reading = self.parts.index.load();
-        self.parts.workers.find(worker).and_then(|cell| reading.feed(cell.no()).cloned())
+        self.parts
+            .workers
+            .find(worker)
+            .and_then(|cell| reading.feed(cell.no()).cloned())
     }
 
     /// Returns the load of this gateway at the worker; zero for an unknown worker.
     #[must_use]
     pub fn own_load(&self, worker: &WorkerId) -> Load {
-        self.parts.workers.find(worker).map_or_else(Load::default, |cell| cell.load())
+        self.parts
+            .workers
+            .find(worker)
+            .map_or_else(Load::default, |cell| cell.load())
     }
 }

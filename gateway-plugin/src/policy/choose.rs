@@ -110,13 +110,23 @@ pub struct Choice {
 
 /// Selects a worker. Returns `None` if none can be used. `word` is the only source of randomness.
 pub fn choose(policy: Policy, query: &Query<'_>, fleet: &impl Fleet, word: u64) -> Option<Choice> {
-    let mut field = Field { query, fleet, fallback: None, uncached_weight: uncached_weight(query) };
-    field.fallback = query.fallback.filter(|_| policy == Policy::CacheAware).and_then(|fallback| field.expected_at(fallback));
+    let mut field = Field {
+        query,
+        fleet,
+        fallback: None,
+        uncached_weight: uncached_weight(query),
+    };
+    field.fallback = query
+        .fallback
+        .filter(|_| policy == Policy::CacheAware)
+        .and_then(|fallback| field.expected_at(fallback));
     let mut chance = Chance(word);
     match (policy, query.session) {
         (Policy::CacheAware, _) | (Policy::Sticky, None) => field.deepest_or_lighter(&mut chance),
         (Policy::LeastLoad, _) => field.least_loaded(&mut chance),
-        (Policy::RoundRobin, _) => field.alone(field.usable_where(query.turn, |_| true)?, Reason::Turn),
+        (Policy::RoundRobin, _) => {
+            field.alone(field.usable_where(query.turn, |_| true)?, Reason::Turn)
+        }
         (Policy::Sticky, Some(session)) => field.alone(field.highest(session)?, Reason::Session),
     }
 }
@@ -125,14 +135,18 @@ pub fn choose(policy: Policy, query: &Query<'_>, fleet: &impl Fleet, word: u64) 
 /// while another copy of a shared prefix is useful.
 fn uncached_weight(query: &Query<'_>) -> f64 {
     let deepest = query.overlap.and_then(|overlap| overlap.steps().first());
-    let is_rare = deepest.is_some_and(|step| is_useful(query, step.depth) && step.len() as usize <= HOLDERS_FEW);
+    let is_rare = deepest
+        .is_some_and(|step| is_useful(query, step.depth) && step.len() as usize <= HOLDERS_FEW);
     let is_rare = is_rare && !is_short_shared_prefix(query);
     if is_rare { UNCACHED_WEIGHT } else { 1.0 }
 }
 
 /// Returns whether workers have only a short prefix of the prompt, which many requests share.
 fn is_short_shared_prefix(query: &Query<'_>) -> bool {
-    let deepest = query.overlap.and_then(|overlap| overlap.steps().first()).map_or(0, |step| step.depth);
+    let deepest = query
+        .overlap
+        .and_then(|overlap| overlap.steps().first())
+        .map_or(0, |step| step.depth);
     query.uses > SHARING && query.prompt.reusable_tokens(deepest) <= SHORT_TOKENS
 }
 
@@ -159,7 +173,9 @@ impl<F: Fleet> Field<'_, F> {
             }
             // All holders of a prefix are equal, so any two of them are compared by load.
             while compared.len() < HOLDERS {
-                let Some(worker) = self.usable_of(step, chance.next(), &compared) else { break };
+                let Some(worker) = self.usable_of(step, chance.next(), &compared) else {
+                    break;
+                };
                 compared.push(self.scored(worker));
             }
         }
@@ -167,11 +183,18 @@ impl<F: Fleet> Field<'_, F> {
         for _ in 0..SAMPLES {
             let start = chance.next();
             let new = |worker: &WorkerNo| compared.iter().all(|other| other.worker != *worker);
-            let Some(worker) = self.usable_where(start, new) else { break };
+            let Some(worker) = self.usable_where(start, new) else {
+                break;
+            };
             compared.push(self.scored(worker));
         }
         let of_session = self.query.session.and_then(|key| self.highest(key));
-        for worker in self.fallback.map(|(worker, _)| worker).into_iter().chain(of_session) {
+        for worker in self
+            .fallback
+            .map(|(worker, _)| worker)
+            .into_iter()
+            .chain(of_session)
+        {
             if compared.iter().all(|other| other.worker != worker) {
                 compared.push(self.scored(worker));
             }
@@ -188,11 +211,21 @@ impl<F: Fleet> Field<'_, F> {
         chance: &mut Chance,
     ) -> Option<Choice> {
         let lowest = compared.iter().map(|scored| scored.score).min()?;
-        let equals = compared.iter().filter(|scored| scored.score == lowest).count();
+        let equals = compared
+            .iter()
+            .filter(|scored| scored.score == lowest)
+            .count();
         // Workers that have a shared prefix must not get every request because of it.
-        let nth = if equals > 1 && is_short_shared_prefix(self.query) { chance.below(equals) } else { 0 };
-        let any = (0..compared.len()).filter(|at| compared[*at].score == lowest).nth(nth)?;
-        let is_fallback = |scored: &Scored| scored.score == lowest && Some(scored.worker) == fallback;
+        let nth = if equals > 1 && is_short_shared_prefix(self.query) {
+            chance.below(equals)
+        } else {
+            0
+        };
+        let any = (0..compared.len())
+            .filter(|at| compared[*at].score == lowest)
+            .nth(nth)?;
+        let is_fallback =
+            |scored: &Scored| scored.score == lowest && Some(scored.worker) == fallback;
         let tied_fallback = compared.iter().position(is_fallback).filter(|_| equals > 1);
         let at = tied_fallback.unwrap_or(any);
         let reason = match holders {
@@ -202,7 +235,11 @@ impl<F: Fleet> Field<'_, F> {
             _ if at < holders => Reason::Holder,
             _ => Reason::Lighter,
         };
-        Some(Choice { chosen: compared.swap_remove(at), reason, runners_up: compared })
+        Some(Choice {
+            chosen: compared.swap_remove(at),
+            reason,
+            runners_up: compared,
+        })
     }
 
     fn least_loaded(&self, chance: &mut Chance) -> Option<Choice> {
@@ -210,19 +247,35 @@ impl<F: Fleet> Field<'_, F> {
         let start = chance.below(workers.len());
         let from_start = workers[start..].iter().chain(&workers[..start]);
         let usable = from_start.filter(|worker| self.fleet.is_usable(**worker));
-        let chosen = usable.map(|worker| self.scored(*worker)).min_by_key(|scored| scored.score)?;
-        Some(Choice { chosen, reason: Reason::Load, runners_up: Vec::new() })
+        let chosen = usable
+            .map(|worker| self.scored(*worker))
+            .min_by_key(|scored| scored.score)?;
+        Some(Choice {
+            chosen,
+            reason: Reason::Load,
+            runners_up: Vec::new(),
+        })
     }
 
     /// Returns the usable worker whose ID has the highest hash together with `key` (rendezvous hashing). The result changes only if this
     /// worker cannot be used.
     fn highest(&self, key: u64) -> Option<WorkerNo> {
-        let usable = self.fleet.workers().iter().filter(|worker| self.fleet.is_usable(**worker));
-        usable.max_by_key(|worker| mix(key ^ self.fleet.id_hash(**worker))).copied()
+        let usable = self
+            .fleet
+            .workers()
+            .iter()
+            .filter(|worker| self.fleet.is_usable(**worker));
+        usable
+            .max_by_key(|worker| mix(key ^ self.fleet.id_hash(**worker)))
+            .copied()
     }
 
     fn alone(&self, worker: WorkerNo, reason: Reason) -> Option<Choice> {
-        Some(Choice { chosen: self.scored(worker), reason, runners_up: Vec::new() })
+        Some(Choice {
+            chosen: self.scored(worker),
+            reason,
+            runners_up: Vec::new(),
+        })
     }
 
     /// Returns the fallback worker and the number of tokens that it is expected to have; `None` if the number is too low to matter.
@@ -232,49 +285,83 @@ impl<F: Fleet> Field<'_, F> {
             return None;
         }
         let all = self.query.prompt.reusable_tokens(u32::MAX);
-        self.highest(fallback.key).map(|worker| (worker, (all as f64 * share) as u64))
+        self.highest(fallback.key)
+            .map(|worker| (worker, (all as f64 * share) as u64))
     }
 
     /// Returns whether the worker was selected because it is the fallback worker, and not because of its coverage.
     fn is_chosen_as_fallback(&self, chosen: &Scored) -> bool {
         let cached = self.query.prompt.reusable_tokens(chosen.depth);
-        self.fallback.is_some_and(|(worker, expected)| worker == chosen.worker && expected > cached)
+        self.fallback
+            .is_some_and(|(worker, expected)| worker == chosen.worker && expected > cached)
     }
 
     fn scored(&self, worker: WorkerNo) -> Scored {
-        let depth = self.query.overlap.map_or(0, |overlap| overlap.depth_of(worker));
+        let depth = self
+            .query
+            .overlap
+            .map_or(0, |overlap| overlap.depth_of(worker));
         let own = self.fleet.own_load(worker);
         let others = self.fleet.others_load(worker);
-        let expected = self.fallback.filter(|(fallback, _)| *fallback == worker).map_or(0, |(_, tokens)| tokens);
+        let expected = self
+            .fallback
+            .filter(|(fallback, _)| *fallback == worker)
+            .map_or(0, |(_, tokens)| tokens);
         let uncached = self.uncached_tokens(depth, expected);
         let queued = own.queued_tokens.saturating_add(others.queued_tokens);
         let external_load = self.fleet.external_load(worker, queued);
-        let requests = u64::from(own.requests) + u64::from(others.requests) + u64::from(external_load.requests);
+        let requests = u64::from(own.requests)
+            + u64::from(others.requests)
+            + u64::from(external_load.requests);
         let queued = queued - self.fleet.computed_of(worker, queued).min(queued);
         let queued = queued.saturating_add(external_load.queued_tokens);
-        let waiting = self.fleet.waiting_tokens(worker, u32::try_from(requests + 1).unwrap_or(u32::MAX));
+        let waiting = self
+            .fleet
+            .waiting_tokens(worker, u32::try_from(requests + 1).unwrap_or(u32::MAX));
         // The worker computes the queue while requests wait for a slot.
-        let busy = waiting.saturating_sub(queued).saturating_add(requests * REQUEST_TOKENS);
+        let busy = waiting
+            .saturating_sub(queued)
+            .saturating_add(requests * REQUEST_TOKENS);
         let work = uncached.saturating_add(queued) as f64 * self.fleet.slowness(worker);
         let work = (work + (self.uncached_weight - 1.0) * uncached as f64).max(0.0) as u64;
-        Scored { worker, depth, queued, busy, score: work.saturating_add(busy) }
+        Scored {
+            worker,
+            depth,
+            queued,
+            busy,
+            score: work.saturating_add(busy),
+        }
     }
 
     /// Returns the tokens of the prompt that a worker with `depth` blocks has to compute, without a short shared prefix.
     fn uncached_tokens(&self, depth: u32, expected: u64) -> u64 {
         let prompt = self.query.prompt;
-        let deepest = self.query.overlap.and_then(|overlap| overlap.steps().first()).map_or(0, |step| step.depth);
+        let deepest = self
+            .query
+            .overlap
+            .and_then(|overlap| overlap.steps().first())
+            .map_or(0, |step| step.depth);
         let own = prompt.reusable_tokens(depth).max(expected);
         let missing = prompt.reusable_tokens(deepest).saturating_sub(own);
-        prompt.tokens() - own - if is_short_shared_prefix(self.query) { missing } else { 0 }
+        prompt.tokens()
+            - own
+            - if is_short_shared_prefix(self.query) {
+                missing
+            } else {
+                0
+            }
     }
 
     /// Returns a random usable worker of the step that was not compared yet.
     fn usable_of(&self, step: &Step, start: u64, taken: &[Scored]) -> Option<WorkerNo> {
-        let free =
-            |worker: &WorkerNo| self.fleet.is_usable(*worker) && taken.iter().all(|other| other.worker != *worker);
+        let free = |worker: &WorkerNo| {
+            self.fleet.is_usable(*worker) && taken.iter().all(|other| other.worker != *worker)
+        };
         let start = (start % u64::from(step.len().max(1))) as usize;
-        step.iter().skip(start).find(free).or_else(|| step.iter().take(start).find(free))
+        step.iter()
+            .skip(start)
+            .find(free)
+            .or_else(|| step.iter().take(start).find(free))
     }
 
     /// Returns the first usable worker for which `also` holds, from a position on, with wraparound.
@@ -282,7 +369,9 @@ impl<F: Fleet> Field<'_, F> {
         let workers = self.fleet.workers();
         let start = (start % (workers.len().max(1) as u64)) as usize;
         let mut from_start = workers[start..].iter().chain(&workers[..start]);
-        from_start.find(|worker| self.fleet.is_usable(**worker) && also(worker)).copied()
+        from_start
+            .find(|worker| self.fleet.is_usable(**worker) && also(worker))
+            .copied()
     }
 }
 

@@ -3,8 +3,8 @@
 //! Not here: the lookup of coverage (`index`), counting of requests (`load`), the labels of results (`plugin::Outcome`).
 
 mod choose;
-mod routing_mode;
 mod prompt;
+mod routing_mode;
 #[cfg(test)]
 mod tests;
 
@@ -12,9 +12,9 @@ use std::fmt;
 use std::str::FromStr;
 
 pub(crate) use self::choose::mix;
-pub use self::choose::{Choice, Fleet, Fallback, Query, Scored, choose};
-pub use self::routing_mode::{RoutingMode, UnknownRoutingMode};
+pub use self::choose::{Choice, Fallback, Fleet, Query, Scored, choose};
 pub use self::prompt::Prompt;
+pub use self::routing_mode::{RoutingMode, UnknownRoutingMode};
 
 /// Methods of selecting a worker.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -33,7 +33,12 @@ pub enum Policy {
 
 impl Policy {
     /// All policies.
-    pub const ALL: [Self; 4] = [Self::CacheAware, Self::LeastLoad, Self::RoundRobin, Self::Sticky];
+    pub const ALL: [Self; 4] = [
+        Self::CacheAware,
+        Self::LeastLoad,
+        Self::RoundRobin,
+        Self::Sticky,
+    ];
 
     /// Returns the name on the command line.
     #[must_use]
@@ -74,7 +79,11 @@ pub struct UnknownPolicy {
 impl fmt::Display for UnknownPolicy {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let names = Policy::ALL.map(Policy::name).join(", ");
-        write!(f, "the policy {:?} does not exist; use one of: {names}", self.given)
+        write!(
+            f,
+            "the policy {:?} does not exist; use one of: {names}",
+            self.given
+        )
     }
 }
 
@@ -85,7 +94,9 @@ impl FromStr for Policy {
 
     fn from_str(text: &str) -> Result<Self, UnknownPolicy> {
         let found = Self::ALL.into_iter().find(|policy| policy.name() == text);
-        found.ok_or_else(|| UnknownPolicy { given: text.to_owned() })
+        found.ok_or_else(|| UnknownPolicy {
+            given: text.to_owned(),
+        })
     }
 }
 

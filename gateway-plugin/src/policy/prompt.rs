@@ -21,7 +21,11 @@ impl Prompt {
             Unit::Tokens => 1,
             Unit::Bytes => BYTES_PER_TOKEN,
         };
-        Self { units, block_units: keyspace.block_units, units_per_token }
+        Self {
+            units,
+            block_units: keyspace.block_units,
+            units_per_token,
+        }
     }
 
     /// Returns the length in the unit of the keyspace, including the incomplete last block.

@@ -8,8 +8,8 @@ use super::*;
 use crate::index::Overlap;
 use crate::load::WorkerNo;
 
-mod partitioned;
 mod guards;
+mod partitioned;
 
 /// A fleet with given loads.
 #[derive(Clone)]
@@ -66,7 +66,10 @@ impl Fleet for Numbers {
     }
 
     fn external_load(&self, worker: WorkerNo, _: u64) -> Load {
-        self.external_load.get(worker.0 as usize).copied().unwrap_or_default()
+        self.external_load
+            .get(worker.0 as usize)
+            .copied()
+            .unwrap_or_default()
     }
 
     fn computed_of(&self, worker: WorkerNo, _: u64) -> u64 {
@@ -94,11 +97,21 @@ fn prompt(blocks: u64) -> Prompt {
 }
 
 fn query(overlap: Option<&Overlap>) -> Query<'_> {
-    Query { overlap, prompt: prompt(100), uses: 1, session: None, fallback: None, turn: 0 }
+    Query {
+        overlap,
+        prompt: prompt(100),
+        uses: 1,
+        session: None,
+        fallback: None,
+        turn: 0,
+    }
 }
 
 fn queued(queued_tokens: u64) -> Load {
-    Load { requests: 1, queued_tokens }
+    Load {
+        requests: 1,
+        queued_tokens,
+    }
 }
 
 #[test]
@@ -106,29 +119,55 @@ fn the_deepest_holder_is_selected_unless_its_queue_exceeds_the_saved_tokens() {
     let overlap = Overlap::of(&[(90, &[3]), (40, &[5])]);
     let mut fleet = Numbers::idle(16);
     for word in 0..200 {
-        let choice = choose(Policy::CacheAware, &query(Some(&overlap)), &fleet, word).expect("all are usable");
-        assert_eq!((choice.chosen.worker, choice.reason), (WorkerNo(3), Reason::Holder));
-        assert_eq!((choice.chosen.score, choice.runners_up.len()), (10 * 64 * 3 / 2, 3));
+        let choice = choose(Policy::CacheAware, &query(Some(&overlap)), &fleet, word)
+            .expect("all are usable");
+        assert_eq!(
+            (choice.chosen.worker, choice.reason),
+            (WorkerNo(3), Reason::Holder)
+        );
+        assert_eq!(
+            (choice.chosen.score, choice.runners_up.len()),
+            (10 * 64 * 3 / 2, 3)
+        );
     }
     fleet.others[3] = queued(90 * 64);
     for word in 0..200 {
-        let choice = choose(Policy::CacheAware, &query(Some(&overlap)), &fleet, word).expect("all are usable");
-        assert_eq!(choice.chosen.worker, WorkerNo(5), "the second deepest is next");
-        assert!(choice.runners_up.iter().any(|other| other.worker == WorkerNo(3)));
+        let choice = choose(Policy::CacheAware, &query(Some(&overlap)), &fleet, word)
+            .expect("all are usable");
+        assert_eq!(
+            choice.chosen.worker,
+            WorkerNo(5),
+            "the second deepest is next"
+        );
+        assert!(
+            choice
+                .runners_up
+                .iter()
+                .any(|other| other.worker == WorkerNo(3))
+        );
     }
     (fleet.others[3], fleet.others[5]) = (queued(180 * 64), queued(180 * 64));
-    let choice = choose(Policy::CacheAware, &query(Some(&overlap)), &fleet, 1).expect("all are usable");
+    let choice =
+        choose(Policy::CacheAware, &query(Some(&overlap)), &fleet, 1).expect("all are usable");
     assert_eq!((choice.chosen.depth, choice.reason), (0, Reason::Lighter));
 }
 
 #[test]
 fn requests_spill_over_from_a_worker_without_free_slots() {
     let overlap = Overlap::of(&[(90, &[3])]);
-    let mut fleet = Numbers { slots: 4, ..Numbers::idle(2) };
+    let mut fleet = Numbers {
+        slots: 4,
+        ..Numbers::idle(2)
+    };
     fleet.workers = vec![WorkerNo(0), WorkerNo(3)];
-    (fleet.own, fleet.others, fleet.slowness) = (vec![Load::default(); 4], vec![Load::default(); 4], vec![1.0; 4]);
+    (fleet.own, fleet.others, fleet.slowness) = (
+        vec![Load::default(); 4],
+        vec![Load::default(); 4],
+        vec![1.0; 4],
+    );
     for _ in 0..16 {
-        let choice = choose(Policy::CacheAware, &query(Some(&overlap)), &fleet, 1).expect("both are up");
+        let choice =
+            choose(Policy::CacheAware, &query(Some(&overlap)), &fleet, 1).expect("both are up");
         fleet.own[choice.chosen.worker.0 as usize].requests += 1;
     }
     let requests = [fleet.own[0].requests, fleet.own[3].requests];
@@ -139,13 +178,27 @@ fn requests_spill_over_from_a_worker_without_free_slots() {
 fn a_restarted_worker_gets_requests_with_a_common_prefix() {
     let overlap = Overlap::of(&[(8, &[3])]);
     let mut fleet = Numbers::idle(4);
-    fleet.others[3] = Load { requests: 2, queued_tokens: 0 };
+    fleet.others[3] = Load {
+        requests: 2,
+        queued_tokens: 0,
+    };
     let worker = |uses| {
-        let query = Query { uses, prompt: prompt(10), ..query(Some(&overlap)) };
-        choose(Policy::CacheAware, &query, &fleet, 1).expect("all are up").chosen.worker
+        let query = Query {
+            uses,
+            prompt: prompt(10),
+            ..query(Some(&overlap))
+        };
+        choose(Policy::CacheAware, &query, &fleet, 1)
+            .expect("all are up")
+            .chosen
+            .worker
     };
     assert_eq!(worker(3), WorkerNo(3), "a conversation stays");
-    assert_ne!(worker(100), WorkerNo(3), "each worker computes a system prompt once");
+    assert_ne!(
+        worker(100),
+        WorkerNo(3),
+        "each worker computes a system prompt once"
+    );
 }
 
 #[test]
@@ -153,12 +206,28 @@ fn computed_tokens_are_subtracted_from_the_queue() {
     let overlap = Overlap::of(&[(50, &[3])]);
     let mut fleet = Numbers::idle(8);
     fleet.others[3] = queued(40_000);
-    let chosen = |fleet: &Numbers| choose(Policy::CacheAware, &query(Some(&overlap)), fleet, 1).expect("all are up").chosen;
-    assert_ne!(chosen(&fleet).worker, WorkerNo(3), "its queue exceeds the saved tokens");
+    let chosen = |fleet: &Numbers| {
+        choose(Policy::CacheAware, &query(Some(&overlap)), fleet, 1)
+            .expect("all are up")
+            .chosen
+    };
+    assert_ne!(
+        chosen(&fleet).worker,
+        WorkerNo(3),
+        "its queue exceeds the saved tokens"
+    );
     fleet.computed = vec![0, 0, 0, 39_000];
-    assert_eq!((chosen(&fleet).worker, chosen(&fleet).queued), (WorkerNo(3), 1_000), "most of the queue is computed");
+    assert_eq!(
+        (chosen(&fleet).worker, chosen(&fleet).queued),
+        (WorkerNo(3), 1_000),
+        "most of the queue is computed"
+    );
     fleet.computed[3] = u64::MAX;
-    assert_eq!((chosen(&fleet).worker, chosen(&fleet).queued), (WorkerNo(3), 0), "the queue is never negative");
+    assert_eq!(
+        (chosen(&fleet).worker, chosen(&fleet).queued),
+        (WorkerNo(3), 0),
+        "the queue is never negative"
+    );
 }
 
 #[test]
@@ -167,18 +236,49 @@ fn no_policy_selects_an_unusable_worker() {
     let mut fleet = Numbers::idle(6);
     fleet.down = vec![0, 3, 5];
     for policy in Policy::ALL {
-        let fallback = Some(Fallback { key: 2, external_load: 1.0 });
-        let query = Query { session: Some(4), fallback, ..query(Some(&overlap)) };
+        let fallback = Some(Fallback {
+            key: 2,
+            external_load: 1.0,
+        });
+        let query = Query {
+            session: Some(4),
+            fallback,
+            ..query(Some(&overlap))
+        };
         for word in 0..100 {
-            let choice = choose(policy, &Query { turn: word, ..query }, &fleet, word).expect("three are up");
-            assert!(fleet.is_usable(choice.chosen.worker), "{policy} chose {choice:?}");
-            assert!(choice.runners_up.iter().all(|other| fleet.is_usable(other.worker)));
+            let choice = choose(
+                policy,
+                &Query {
+                    turn: word,
+                    ..query
+                },
+                &fleet,
+                word,
+            )
+            .expect("three are up");
+            assert!(
+                fleet.is_usable(choice.chosen.worker),
+                "{policy} chose {choice:?}"
+            );
+            assert!(
+                choice
+                    .runners_up
+                    .iter()
+                    .all(|other| fleet.is_usable(other.worker))
+            );
         }
         fleet.down = (0..6).collect();
-        assert_eq!(choose(policy, &query, &fleet, 1), None, "{policy} without a usable worker");
+        assert_eq!(
+            choose(policy, &query, &fleet, 1),
+            None,
+            "{policy} without a usable worker"
+        );
         fleet.down = vec![0, 3, 5];
     }
-    assert_eq!(choose(Policy::CacheAware, &query(None), &Numbers::idle(0), 1), None);
+    assert_eq!(
+        choose(Policy::CacheAware, &query(None), &Numbers::idle(0), 1),
+        None
+    );
 }
 
 /// Eight gateways have the same outdated view, in which one worker is idle. A greedy choice would send all requests to it.
@@ -190,7 +290,13 @@ fn gateways_with_the_same_stale_view_do_not_select_the_same_worker() {
         fleet.others = vec![queued(50_000); 32];
         fleet.others[7] = Load::default();
         for request in 0..10 {
-            let choice = choose(Policy::CacheAware, &query(None), &fleet, mix(gateway * 100 + request)).expect("all are up");
+            let choice = choose(
+                Policy::CacheAware,
+                &query(None),
+                &fleet,
+                mix(gateway * 100 + request),
+            )
+            .expect("all are up");
             fleet.send(&choice, 6_400);
             arrived[choice.chosen.worker.0 as usize] += 1;
         }
@@ -210,12 +316,21 @@ fn load_decides_for_a_prefix_that_all_workers_have() {
     let mut fleet = Numbers::idle(8);
     fleet.others[0] = queued(1_000_000);
     for word in 0..700 {
-        let choice = choose(Policy::CacheAware, &query(Some(&overlap)), &fleet, mix(word)).expect("all are up");
+        let choice = choose(
+            Policy::CacheAware,
+            &query(Some(&overlap)),
+            &fleet,
+            mix(word),
+        )
+        .expect("all are up");
         fleet.send(&choice, 70 * 64);
     }
     let requests: Vec<u32> = fleet.own.iter().map(|load| load.requests).collect();
     assert_eq!(requests[0], 0, "the busy holder gets nothing: {requests:?}");
-    assert!(requests[1..].iter().all(|count| (80..=120).contains(count)), "the others have equal shares: {requests:?}");
+    assert!(
+        requests[1..].iter().all(|count| (80..=120).contains(count)),
+        "the others have equal shares: {requests:?}"
+    );
 }
 
 #[test]
@@ -223,12 +338,25 @@ fn a_small_part_of_the_prompt_does_not_attract_requests() {
     let overlap = Overlap::of(&[(9, &[4])]);
     let mut fleet = Numbers::idle(8);
     for word in 0..800 {
-        let choice = choose(Policy::CacheAware, &query(Some(&overlap)), &fleet, mix(word)).expect("all are up");
-        assert_ne!(choice.reason, Reason::Holder, "9 % of a prompt is not useful");
+        let choice = choose(
+            Policy::CacheAware,
+            &query(Some(&overlap)),
+            &fleet,
+            mix(word),
+        )
+        .expect("all are up");
+        assert_ne!(
+            choice.reason,
+            Reason::Holder,
+            "9 % of a prompt is not useful"
+        );
         fleet.send(&choice, 100 * 64);
     }
     let requests: Vec<u32> = fleet.own.iter().map(|load| load.requests).collect();
-    assert!(requests.iter().all(|count| (80..=125).contains(count)), "{requests:?}");
+    assert!(
+        requests.iter().all(|count| (80..=125).contains(count)),
+        "{requests:?}"
+    );
 }
 
 #[test]
@@ -238,11 +366,19 @@ fn two_random_ones_of_many_equal_holders_are_compared() {
     let fleet = Numbers::idle(256);
     let mut seen = [0u32; 256];
     for word in 0..4_000 {
-        let choice = choose(Policy::CacheAware, &query(Some(&overlap)), &fleet, mix(word)).expect("all are up");
+        let choice = choose(
+            Policy::CacheAware,
+            &query(Some(&overlap)),
+            &fleet,
+            mix(word),
+        )
+        .expect("all are up");
         seen[choice.chosen.worker.0 as usize] += 1;
     }
     assert!(
-        holders.iter().all(|worker| (850..=1_150).contains(&seen[*worker as usize])),
+        holders
+            .iter()
+            .all(|worker| (850..=1_150).contains(&seen[*worker as usize])),
         "all holders have equal shares"
     );
 }
@@ -251,16 +387,28 @@ fn two_random_ones_of_many_equal_holders_are_compared() {
 fn a_session_keeps_its_worker_if_other_workers_fail() {
     let mut fleet = Numbers::idle(10);
     let of = |fleet: &Numbers, session| {
-        let query = Query { session: Some(session), ..query(None) };
-        choose(Policy::Sticky, &query, fleet, session).expect("some are up").chosen.worker
+        let query = Query {
+            session: Some(session),
+            ..query(None)
+        };
+        choose(Policy::Sticky, &query, fleet, session)
+            .expect("some are up")
+            .chosen
+            .worker
     };
     let before: Vec<_> = (0..200).map(|session| of(&fleet, session)).collect();
     fleet.down = vec![4];
     for (session, worker) in (0..200).zip(&before) {
         let now = of(&fleet, session);
-        assert!(now == *worker || *worker == WorkerNo(4), "session {session} moved from {worker:?} to {now:?}");
+        assert!(
+            now == *worker || *worker == WorkerNo(4),
+            "session {session} moved from {worker:?} to {now:?}"
+        );
     }
-    assert!((0..10).all(|worker| before.contains(&WorkerNo(worker))), "sessions are spread");
+    assert!(
+        (0..10).all(|worker| before.contains(&WorkerNo(worker))),
+        "sessions are spread"
+    );
     let without_a_key = choose(Policy::Sticky, &query(None), &fleet, 3).expect("some are up");
     assert_eq!(without_a_key.reason, Reason::Load);
 }
@@ -270,7 +418,10 @@ fn a_session_keeps_its_worker_if_other_workers_fail() {
 fn the_session_breaks_ties_and_nothing_else() {
     let mut fleet = Numbers::idle(16);
     let chosen = |fleet: &Numbers, overlap: Option<&Overlap>, session, word| {
-        let query = Query { session: Some(session), ..query(overlap) };
+        let query = Query {
+            session: Some(session),
+            ..query(overlap)
+        };
         let choice = choose(Policy::CacheAware, &query, fleet, word).expect("all are up");
         (choice.chosen.worker, choice.reason)
     };
@@ -280,21 +431,60 @@ fn the_session_breaks_ties_and_nothing_else() {
         (0..100).all(|word| chosen(&fleet, None, 5, word) == (fallback, Reason::Session)),
         "independent of the random number"
     );
-    assert!((0..40).any(|session| chosen(&fleet, None, session, 1).0 != fallback), "other sessions have other workers");
+    assert!(
+        (0..40).any(|session| chosen(&fleet, None, session, 1).0 != fallback),
+        "other sessions have other workers"
+    );
     let other = (fallback.0 + 1) % 16;
     let overlap = Overlap::of(&[(90, &[other])]);
-    assert_eq!(chosen(&fleet, Some(&overlap), 5, 1), (WorkerNo(other), Reason::Holder), "coverage comes first");
+    assert_eq!(
+        chosen(&fleet, Some(&overlap), 5, 1),
+        (WorkerNo(other), Reason::Holder),
+        "coverage comes first"
+    );
     fleet.others[fallback.0 as usize] = queued(1);
-    assert!((0..100).all(|word| chosen(&fleet, None, 5, word).0 != fallback), "load comes first");
-    let of_load = choose(Policy::LeastLoad, &Query { session: Some(5), ..query(None) }, &fleet, 1).expect("all are up");
-    assert_eq!(of_load.reason, Reason::Load, "other policies ignore sessions");
+    assert!(
+        (0..100).all(|word| chosen(&fleet, None, 5, word).0 != fallback),
+        "load comes first"
+    );
+    let of_load = choose(
+        Policy::LeastLoad,
+        &Query {
+            session: Some(5),
+            ..query(None)
+        },
+        &fleet,
+        1,
+    )
+    .expect("all are up");
+    assert_eq!(
+        of_load.reason,
+        Reason::Load,
+        "other policies ignore sessions"
+    );
 }
 
 #[test]
 fn round_robin_selects_each_worker_in_turn() {
     let fleet = Numbers::idle(5);
-    let turns = |turn| choose(Policy::RoundRobin, &Query { turn, ..query(None) }, &fleet, 0).expect("all are up");
-    assert_eq!((0..7).map(|turn| turns(turn).chosen.worker.0).collect::<Vec<_>>(), [0, 1, 2, 3, 4, 0, 1]);
+    let turns = |turn| {
+        choose(
+            Policy::RoundRobin,
+            &Query {
+                turn,
+                ..query(None)
+            },
+            &fleet,
+            0,
+        )
+        .expect("all are up")
+    };
+    assert_eq!(
+        (0..7)
+            .map(|turn| turns(turn).chosen.worker.0)
+            .collect::<Vec<_>>(),
+        [0, 1, 2, 3, 4, 0, 1]
+    );
 }
 
 #[test]

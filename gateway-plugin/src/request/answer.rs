@@ -75,7 +75,9 @@ impl Answer {
     /// does not report them.
     #[must_use]
     pub fn computed_ids(&self) -> &[u32] {
-        self.token_ids.split_last().map_or(&[], |(_, computed)| computed)
+        self.token_ids
+            .split_last()
+            .map_or(&[], |(_, computed)| computed)
     }
 
     /// Appends reasoning.
@@ -91,7 +93,13 @@ impl Answer {
         if delta.index >= CALLS_MAX {
             self.full = true;
         }
-        if !self.take(texts.iter().filter_map(|text| text.as_ref()).map(String::len).sum()) {
+        if !self.take(
+            texts
+                .iter()
+                .filter_map(|text| text.as_ref())
+                .map(String::len)
+                .sum(),
+        ) {
             return;
         }
         if self.calls.len() <= delta.index {
@@ -101,8 +109,10 @@ impl Answer {
         if let Some(id) = delta.id.as_ref().filter(|id| !id.is_empty()) {
             call.id.clone_from(id);
         }
-        call.name.push_str(delta.name.as_deref().unwrap_or_default());
-        call.arguments.push_str(delta.arguments.as_deref().unwrap_or_default());
+        call.name
+            .push_str(delta.name.as_deref().unwrap_or_default());
+        call.arguments
+            .push_str(delta.arguments.as_deref().unwrap_or_default());
     }
 
     /// Ignores the rest of the response, because a part of it could not be read.

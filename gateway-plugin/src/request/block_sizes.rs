@@ -66,7 +66,11 @@ impl BlockSizes {
     /// Creates the table with the configured size for all models.
     #[must_use]
     pub fn new(models: &[ModelName], flag: Option<u32>, key_id: HashKeyId) -> Self {
-        let sizes = Self { flag, key_id, models: ArcSwap::default() };
+        let sizes = Self {
+            flag,
+            key_id,
+            models: ArcSwap::default(),
+        };
         sizes.serve(models);
         sizes
     }
@@ -74,10 +78,18 @@ impl BlockSizes {
     /// Replaces the list of models. Models that are in both lists keep their sizes.
     pub fn serve(&self, models: &[ModelName]) {
         let new = |name: &ModelName| {
-            let keyspace = ArcSwapOption::new(self.flag.and_then(|size| keyspace(name, size, self.key_id)));
-            Arc::new(Model { name: name.clone(), workers: Mutex::default(), keyspace })
+            let keyspace =
+                ArcSwapOption::new(self.flag.and_then(|size| keyspace(name, size, self.key_id)));
+            Arc::new(Model {
+                name: name.clone(),
+                workers: Mutex::default(),
+                keyspace,
+            })
         };
-        let models = models.iter().map(|name| self.model(name).unwrap_or_else(|| new(name))).collect();
+        let models = models
+            .iter()
+            .map(|name| self.model(name).unwrap_or_else(|| new(name)))
+            .collect();
         self.models.store(Arc::new(models));
     }
 
@@ -87,7 +99,8 @@ impl BlockSizes {
         if let Some(of) = self.model(model)
             && of.keyspace.load().is_none()
         {
-            of.keyspace.store(keyspace(model, block_tokens, self.key_id));
+            of.keyspace
+                .store(keyspace(model, block_tokens, self.key_id));
         }
     }
 
@@ -97,14 +110,23 @@ impl BlockSizes {
             self.forget(worker);
             return Learned::Nothing;
         };
-        let keyspace = feed.keyspace.as_ref().filter(|keyspace| keyspace.unit == Unit::Tokens);
-        keyspace.map_or(Learned::Nothing, |keyspace| self.learned(&keyspace.model, worker, keyspace.block_units))
+        let keyspace = feed
+            .keyspace
+            .as_ref()
+            .filter(|keyspace| keyspace.unit == Unit::Tokens);
+        keyspace.map_or(Learned::Nothing, |keyspace| {
+            self.learned(&keyspace.model, worker, keyspace.block_units)
+        })
     }
 
     /// Records the block size in the events of a worker.
     pub fn learned(&self, model: &ModelName, worker: &WorkerId, block_tokens: u32) -> Learned {
-        let Some(of) = self.model(model) else { return Learned::Nothing };
-        let Some(its) = keyspace(model, block_tokens, self.key_id) else { return Learned::Nothing };
+        let Some(of) = self.model(model) else {
+            return Learned::Nothing;
+        };
+        let Some(its) = keyspace(model, block_tokens, self.key_id) else {
+            return Learned::Nothing;
+        };
         let mut workers = of.workers.lock().unwrap_or_else(PoisonError::into_inner);
         if workers.len() >= WORKERS_MAX && !workers.contains_key(worker) {
             return Learned::Nothing;
@@ -113,18 +135,32 @@ impl BlockSizes {
             return Learned::Nothing;
         }
         let most = most_common(&workers);
-        let used = of.keyspace.load().as_ref().map(|keyspace| keyspace.block_units);
+        let used = of
+            .keyspace
+            .load()
+            .as_ref()
+            .map(|keyspace| keyspace.block_units);
         let is_first = workers.len() == 1;
         if used != Some(most) {
-            of.keyspace.store(if most == block_tokens { Some(its) } else { keyspace(model, most, self.key_id) });
+            of.keyspace.store(if most == block_tokens {
+                Some(its)
+            } else {
+                keyspace(model, most, self.key_id)
+            });
         }
         if most != block_tokens {
-            return Learned::Differs { block_tokens, others: most };
+            return Learned::Differs {
+                block_tokens,
+                others: most,
+            };
         }
         if used == Some(most) && !is_first {
             return Learned::Nothing;
         }
-        Learned::Size { block_tokens, flag: self.flag.filter(|flag| *flag != block_tokens) }
+        Learned::Size {
+            block_tokens,
+            flag: self.flag.filter(|flag| *flag != block_tokens),
+        }
     }
 
     /// Removes the size of a worker that has no feed.
@@ -132,7 +168,8 @@ impl BlockSizes {
         for of in self.models.load().iter() {
             let mut workers = of.workers.lock().unwrap_or_else(PoisonError::into_inner);
             if workers.remove(worker).is_some() && !workers.is_empty() {
-                of.keyspace.store(keyspace(&of.name, most_common(&workers), self.key_id));
+                of.keyspace
+                    .store(keyspace(&of.name, most_common(&workers), self.key_id));
             }
         }
     }
@@ -146,16 +183,30 @@ impl BlockSizes {
     /// Returns the block size of a model and its sources.
     #[must_use]
     pub fn of(&self, model: &ModelName) -> BlockSize {
-        let Some(of) = self.model(model) else { return BlockSize::default() };
+        let Some(of) = self.model(model) else {
+            return BlockSize::default();
+        };
         BlockSize {
             flag: self.flag,
-            used: of.keyspace.load().as_ref().map(|keyspace| keyspace.block_units),
-            workers: of.workers.lock().unwrap_or_else(PoisonError::into_inner).clone(),
+            used: of
+                .keyspace
+                .load()
+                .as_ref()
+                .map(|keyspace| keyspace.block_units),
+            workers: of
+                .workers
+                .lock()
+                .unwrap_or_else(PoisonError::into_inner)
+                .clone(),
         }
     }
 
     fn model(&self, name: &ModelName) -> Option<Arc<Model>> {
-        self.models.load().iter().find(|model| model.name == *name).cloned()
+        self.models
+            .load()
+            .iter()
+            .find(|model| model.name == *name)
+            .cloned()
     }
 }
 
@@ -176,7 +227,7 @@ fn most_common(workers: &BTreeMap<WorkerId, u32>) -> u32 {
 #[cfg(test)]
 mod tests {
     use covey_crdt::digest::Digest;
-    use covey_crdt::id::{Incarnation, BootId};
+    use covey_crdt::id::{BootId, Incarnation};
     use covey_crdt::stored::{Generation, StoredKey};
 
     use super::*;
@@ -184,7 +235,9 @@ mod tests {
     fn sizes(flag: Option<u32>) -> (BlockSizes, ModelName, impl Fn(u32) -> WorkerId) {
         let model = ModelName::new("m").expect("a name");
         let sizes = BlockSizes::new(std::slice::from_ref(&model), flag, HashKeyId(0));
-        (sizes, model, |no| WorkerId::new(&format!("w{no}"), 0).expect("a name"))
+        (sizes, model, |no| {
+            WorkerId::new(&format!("w{no}"), 0).expect("a name")
+        })
     }
 
     fn used(sizes: &BlockSizes, model: &ModelName) -> Option<u32> {
@@ -196,13 +249,25 @@ mod tests {
         let (sizes, model, worker) = sizes(Some(16));
         assert_eq!(used(&sizes, &model), Some(16));
         let learned = sizes.learned(&model, &worker(0), 32);
-        assert_eq!(learned, Learned::Size { block_tokens: 32, flag: Some(16) });
+        assert_eq!(
+            learned,
+            Learned::Size {
+                block_tokens: 32,
+                flag: Some(16)
+            }
+        );
         assert_eq!(used(&sizes, &model), Some(32));
         assert_eq!(sizes.learned(&model, &worker(0), 32), Learned::Nothing);
         assert_eq!(sizes.learned(&model, &worker(1), 32), Learned::Nothing);
         assert_eq!(sizes.learned(&model, &worker(2), 0), Learned::Nothing);
         let other = ModelName::new("other").expect("a name");
-        assert_eq!((sizes.learned(&other, &worker(0), 32), sizes.keyspace(&other)), (Learned::Nothing, None));
+        assert_eq!(
+            (
+                sizes.learned(&other, &worker(0), 32),
+                sizes.keyspace(&other)
+            ),
+            (Learned::Nothing, None)
+        );
     }
 
     #[test]
@@ -219,12 +284,39 @@ mod tests {
     fn the_most_common_size_is_used() {
         let (sizes, model, worker) = sizes(None);
         assert_eq!(used(&sizes, &model), None);
-        assert_eq!(sizes.learned(&model, &worker(0), 32), Learned::Size { block_tokens: 32, flag: None });
+        assert_eq!(
+            sizes.learned(&model, &worker(0), 32),
+            Learned::Size {
+                block_tokens: 32,
+                flag: None
+            }
+        );
         assert_eq!(sizes.learned(&model, &worker(1), 32), Learned::Nothing);
-        assert_eq!(sizes.learned(&model, &worker(2), 64), Learned::Differs { block_tokens: 64, others: 32 });
-        assert_eq!(sizes.learned(&model, &worker(3), 64), Learned::Differs { block_tokens: 64, others: 32 });
-        assert_eq!(sizes.learned(&model, &worker(4), 64), Learned::Size { block_tokens: 64, flag: None });
-        assert_eq!((used(&sizes, &model), sizes.of(&model).workers.len()), (Some(64), 5));
+        assert_eq!(
+            sizes.learned(&model, &worker(2), 64),
+            Learned::Differs {
+                block_tokens: 64,
+                others: 32
+            }
+        );
+        assert_eq!(
+            sizes.learned(&model, &worker(3), 64),
+            Learned::Differs {
+                block_tokens: 64,
+                others: 32
+            }
+        );
+        assert_eq!(
+            sizes.learned(&model, &worker(4), 64),
+            Learned::Size {
+                block_tokens: 64,
+                flag: None
+            }
+        );
+        assert_eq!(
+            (used(&sizes, &model), sizes.of(&model).workers.len()),
+            (Some(64), 5)
+        );
         sizes.forget(&worker(4));
         assert_eq!(used(&sizes, &model), Some(32));
     }
@@ -234,7 +326,10 @@ mod tests {
         let (sizes, model, worker) = sizes(None);
         let feed = |block_tokens| FeedView {
             key: StoredKey {
-                incarnation: Incarnation { counter: 1, boot_id: BootId::new("boot").expect("a boot ID") },
+                incarnation: Incarnation {
+                    counter: 1,
+                    boot_id: BootId::new("boot").expect("a boot ID"),
+                },
                 generation: Generation::default(),
                 position: 3,
                 part: 0,
@@ -245,13 +340,36 @@ mod tests {
             contents: Digest::default(),
             keyspace: keyspace(&model, block_tokens, HashKeyId(0)),
         };
-        assert!(matches!(sizes.fed(&worker(1), Some(&feed(16))), Learned::Size { block_tokens: 16, .. }));
+        assert!(matches!(
+            sizes.fed(&worker(1), Some(&feed(16))),
+            Learned::Size {
+                block_tokens: 16,
+                ..
+            }
+        ));
         assert_eq!(sizes.fed(&worker(1), Some(&feed(16))), Learned::Nothing);
-        assert!(matches!(sizes.fed(&worker(2), Some(&feed(32))), Learned::Differs { block_tokens: 32, others: 16 }));
-        let empty = FeedView { keyspace: None, blocks: 0, ..feed(16) };
-        assert_eq!(sizes.fed(&worker(1), Some(&empty)), Learned::Nothing, "an empty cache is no other engine");
+        assert!(matches!(
+            sizes.fed(&worker(2), Some(&feed(32))),
+            Learned::Differs {
+                block_tokens: 32,
+                others: 16
+            }
+        ));
+        let empty = FeedView {
+            keyspace: None,
+            blocks: 0,
+            ..feed(16)
+        };
+        assert_eq!(
+            sizes.fed(&worker(1), Some(&empty)),
+            Learned::Nothing,
+            "an empty cache is no other engine"
+        );
         assert_eq!(used(&sizes, &model), Some(16));
         assert_eq!(sizes.fed(&worker(1), None), Learned::Nothing);
-        assert_eq!((used(&sizes, &model), sizes.of(&model).workers.len()), (Some(32), 1));
+        assert_eq!(
+            (used(&sizes, &model), sizes.of(&model).workers.len()),
+            (Some(32), 1)
+        );
     }
 }

@@ -57,7 +57,14 @@ pub(super) fn open_raw_message(raw: &str, out: &mut Vec<u8>) -> Result<(), serde
 fn open_message(message: &Message, out: &mut Vec<u8>) {
     field(out, frame::MESSAGE, &message.role);
     out.push(frame::BODY);
-    reasoning(message.reasoning_content.as_ref().or(message.reasoning.as_ref()).map_or("", String::as_str), out);
+    reasoning(
+        message
+            .reasoning_content
+            .as_ref()
+            .or(message.reasoning.as_ref())
+            .map_or("", String::as_str),
+        out,
+    );
     message.content.render(out);
     for call in message.tool_calls.iter().flatten() {
         let function = call.function.clone().unwrap_or_default();

@@ -46,7 +46,9 @@ impl From<Value> for Content {
         match content {
             Value::Null => Self::default(),
             Value::Array(parts) => Self(parts.into_iter().map(part).collect()),
-            Value::String(_) | Value::Bool(_) | Value::Number(_) | Value::Object(_) => Self(vec![part(content)]),
+            Value::String(_) | Value::Bool(_) | Value::Number(_) | Value::Object(_) => {
+                Self(vec![part(content)])
+            }
         }
     }
 }
@@ -57,18 +59,31 @@ fn part(part: Value) -> Part {
         return Part::Text(text);
     }
     let field = |name: &str| part.get(name).and_then(Value::as_str);
-    let is_text = matches!(field("type").unwrap_or("text"), "text" | "input_text" | "output_text" | "refusal");
-    let text = field("text").or_else(|| field("refusal")).filter(|_| is_text).map(str::to_owned);
+    let is_text = matches!(
+        field("type").unwrap_or("text"),
+        "text" | "input_text" | "output_text" | "refusal"
+    );
+    let text = field("text")
+        .or_else(|| field("refusal"))
+        .filter(|_| is_text)
+        .map(str::to_owned);
     text.map_or_else(|| Part::Opaque(opaque(part)), Part::Text)
 }
 
 /// Renders a value that is not text: media as a hash, everything else as JSON. The result is equal in all turns of a conversation.
 pub(super) fn opaque(mut value: Value) -> String {
-    let kind = value.get("type").and_then(Value::as_str).unwrap_or_default();
+    let kind = value
+        .get("type")
+        .and_then(Value::as_str)
+        .unwrap_or_default();
     let is_media = MEDIA.iter().any(|word| kind.contains(word));
     normalize(&mut value);
     value.sort_all_objects();
-    if is_media { hash(&value.to_string()) } else { value.to_string() }
+    if is_media {
+        hash(&value.to_string())
+    } else {
+        value.to_string()
+    }
 }
 
 /// Removes [`CACHE_CONTROL`] and replaces encoded data by its hash. The JSON parser bounds the depth.

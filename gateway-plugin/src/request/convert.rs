@@ -14,14 +14,23 @@ const BILLING_HEADER: &str = "x-anthropic-billing-header";
 /// Returns the body of the equivalent chat request. `None` if there is none, or if the API is a chat API already.
 #[must_use]
 pub fn chat_request(api: Api, body: &[u8]) -> Option<Vec<u8>> {
-    let Value::Object(mut request) = serde_json::from_slice(body).ok()? else { return None };
+    let Value::Object(mut request) = serde_json::from_slice(body).ok()? else {
+        return None;
+    };
     let mut chat = Map::new();
     match api {
         Api::Responses => responses(&mut request, &mut chat)?,
         Api::Messages => messages(&mut request, &mut chat)?,
         Api::Chat | Api::Completions => return None,
     }
-    for field in ["model", "stream", "user", "priority", "cache_salt", "chat_template_kwargs"] {
+    for field in [
+        "model",
+        "stream",
+        "user",
+        "priority",
+        "cache_salt",
+        "chat_template_kwargs",
+    ] {
         if let Some(value) = request.remove(field) {
             chat.entry(field).or_insert(value);
         }
@@ -36,7 +45,9 @@ pub fn previous_response(body: &[u8]) -> Option<String> {
     struct Request {
         previous_response_id: Option<String>,
     }
-    serde_json::from_slice::<Request>(body).ok()?.previous_response_id
+    serde_json::from_slice::<Request>(body)
+        .ok()?
+        .previous_response_id
 }
 
 fn text<'a>(value: &'a Value, field: &str) -> Option<&'a str> {
@@ -54,12 +65,17 @@ fn unknown_message(item: &Value) -> Value {
 }
 
 fn responses(request: &mut Map<String, Value>, chat: &mut Map<String, Value>) -> Option<()> {
-    if request.get("previous_response_id").is_some_and(|id| !id.is_null()) {
+    if request
+        .get("previous_response_id")
+        .is_some_and(|id| !id.is_null())
+    {
         // Only the engine that sent the previous response has its messages.
         return None;
     }
     let mut messages = Vec::new();
-    if let Some(Value::String(instructions)) = request.remove("instructions").filter(|text| text != "") {
+    if let Some(Value::String(instructions)) =
+        request.remove("instructions").filter(|text| text != "")
+    {
         messages.push(json!({"role": "system", "content": instructions}));
     }
     match request.remove("input")? {
@@ -87,12 +103,16 @@ fn responses(request: &mut Map<String, Value>, chat: &mut Map<String, Value>) ->
             if text(&tool, "type") != Some("function") {
                 return tool;
             }
-            tool.as_object_mut().and_then(|function| function.remove("type"));
+            tool.as_object_mut()
+                .and_then(|function| function.remove("type"));
             json!({"type": "function", "function": tool})
         };
         chat.insert("tools".to_owned(), tools.into_iter().map(tool).collect());
     }
-    if let Some(effort) = request.get("reasoning").and_then(|reasoning| text(reasoning, "effort")) {
+    if let Some(effort) = request
+        .get("reasoning")
+        .and_then(|reasoning| text(reasoning, "effort"))
+    {
         chat.insert("reasoning_effort".to_owned(), effort.into());
     }
     Some(())
@@ -103,18 +123,25 @@ fn response_item(item: &Value, messages: &mut Vec<Value>, first: usize) -> Optio
     let kind = text(item, "type").unwrap_or("message").to_owned();
     let (field, value) = match kind.as_str() {
         "function_call" => {
-            let function =
-                json!({"name": text(item, "name")?, "arguments": text(item, "arguments").unwrap_or_default()});
-            let call = json!({"id": text(item, "call_id"), "type": "function", "function": function});
+            let function = json!({"name": text(item, "name")?, "arguments": text(item, "arguments").unwrap_or_default()});
+            let call =
+                json!({"id": text(item, "call_id"), "type": "function", "function": function});
             return tool_call(call, messages, first);
         }
         "function_call_output" => {
             let output = item.get("output").cloned();
-            messages.push(json!({"role": "tool", "content": output, "tool_call_id": text(item, "call_id")}));
+            messages.push(
+                json!({"role": "tool", "content": output, "tool_call_id": text(item, "call_id")}),
+            );
             return Some(());
         }
-        "reasoning" => ("reasoning", first_text(item.get("content")).or_else(|| first_text(item.get("summary")))),
-        "message" if text(item, "role") == Some("assistant") => ("content", first_text(item.get("content"))),
+        "reasoning" => (
+            "reasoning",
+            first_text(item.get("content")).or_else(|| first_text(item.get("summary"))),
+        ),
+        "message" if text(item, "role") == Some("assistant") => {
+            ("content", first_text(item.get("content")))
+        }
         "message" => {
             messages.push(json!({"role": text(item, "role")?, "content": item.get("content")}));
             return Some(());
@@ -122,8 +149,14 @@ fn response_item(item: &Value, messages: &mut Vec<Value>, first: usize) -> Optio
         _ => return None,
     };
     let value = value.unwrap_or_default();
-    let previous = messages.get_mut(first..)?.last_mut().filter(|message| text(message, "role") == Some("assistant"));
-    match previous.and_then(Value::as_object_mut).filter(|message| !message.contains_key(field)) {
+    let previous = messages
+        .get_mut(first..)?
+        .last_mut()
+        .filter(|message| text(message, "role") == Some("assistant"));
+    match previous
+        .and_then(Value::as_object_mut)
+        .filter(|message| !message.contains_key(field))
+    {
         Some(message) => drop(message.insert(field.to_owned(), value.into())),
         None => messages.push(json!({"role": "assistant", field: value})),
     }
@@ -131,10 +164,16 @@ fn response_item(item: &Value, messages: &mut Vec<Value>, first: usize) -> Optio
 }
 
 fn tool_call(call: Value, messages: &mut Vec<Value>, first: usize) -> Option<()> {
-    let previous = messages.get_mut(first..)?.last_mut().filter(|message| text(message, "role") == Some("assistant"));
+    let previous = messages
+        .get_mut(first..)?
+        .last_mut()
+        .filter(|message| text(message, "role") == Some("assistant"));
     match previous {
         Some(message) => {
-            let calls = message.as_object_mut()?.entry("tool_calls").or_insert_with(|| json!([]));
+            let calls = message
+                .as_object_mut()?
+                .entry("tool_calls")
+                .or_insert_with(|| json!([]));
             calls.as_array_mut()?.push(call);
         }
         None => messages.push(json!({"role": "assistant", "tool_calls": [call]})),
@@ -146,7 +185,10 @@ fn tool_call(call: Value, messages: &mut Vec<Value>, first: usize) -> Option<()>
 fn first_text(content: Option<&Value>) -> Option<String> {
     match content? {
         Value::String(text) => Some(text.clone()),
-        Value::Array(parts) => parts.first().and_then(|part| text(part, "text")).map(str::to_owned),
+        Value::Array(parts) => parts
+            .first()
+            .and_then(|part| text(part, "text"))
+            .map(str::to_owned),
         Value::Null | Value::Bool(_) | Value::Number(_) | Value::Object(_) => None,
     }
 }
@@ -156,13 +198,19 @@ fn messages(request: &mut Map<String, Value>, chat: &mut Map<String, Value>) -> 
     if let Some(system) = request.get("system").and_then(system_text) {
         messages.push(json!({"role": "system", "content": system}));
     }
-    let Value::Array(given) = request.remove("messages")? else { return None };
+    let Value::Array(given) = request.remove("messages")? else {
+        return None;
+    };
     for message in given {
         match (text(&message, "role"), message.get("content")) {
             (Some("system"), Some(content)) => {
-                messages.extend(system_text(content).map(|text| json!({"role": "system", "content": text})));
+                messages.extend(
+                    system_text(content).map(|text| json!({"role": "system", "content": text})),
+                );
             }
-            (Some(role), Some(content @ Value::String(_))) => messages.push(json!({"role": role, "content": content})),
+            (Some(role), Some(content @ Value::String(_))) => {
+                messages.push(json!({"role": role, "content": content}))
+            }
             (Some(role), Some(Value::Array(blocks))) => blocks_message(role, blocks, &mut messages),
             _ => messages.push(unknown_message(&message)),
         }
@@ -170,7 +218,9 @@ fn messages(request: &mut Map<String, Value>, chat: &mut Map<String, Value>) -> 
     chat.insert("messages".to_owned(), messages.into());
     if let Some(Value::Array(tools)) = request.remove("tools") {
         let tool = |tool: Value| {
-            let Some(name) = text(&tool, "name") else { return tool };
+            let Some(name) = text(&tool, "name") else {
+                return tool;
+            };
             let mut function = json!({"name": name, "description": tool.get("description"),
                 "parameters": tool.get("input_schema")});
             for field in ["strict", "defer_loading"] {
@@ -182,12 +232,20 @@ fn messages(request: &mut Map<String, Value>, chat: &mut Map<String, Value>) -> 
         };
         chat.insert("tools".to_owned(), tools.into_iter().map(tool).collect());
     }
-    let effort = request.get("output_config").and_then(|config| text(config, "effort"));
-    let is_disabled = request.get("thinking").and_then(|thinking| text(thinking, "type")) == Some("disabled");
+    let effort = request
+        .get("output_config")
+        .and_then(|config| text(config, "effort"));
+    let is_disabled = request
+        .get("thinking")
+        .and_then(|thinking| text(thinking, "type"))
+        == Some("disabled");
     if let Some(effort) = if is_disabled { Some("none") } else { effort } {
         chat.insert("reasoning_effort".to_owned(), effort.into());
     }
-    if let Some(user) = request.get("metadata").and_then(|metadata| text(metadata, "user_id")) {
+    if let Some(user) = request
+        .get("metadata")
+        .and_then(|metadata| text(metadata, "user_id"))
+    {
         chat.insert("user".to_owned(), user.into());
     }
     Some(())
@@ -198,7 +256,11 @@ fn system_text(content: &Value) -> Option<String> {
     let is_kept = |text: &&str| !text.starts_with(BILLING_HEADER);
     let joined = match content {
         Value::String(text) => text.clone(),
-        Value::Array(blocks) => blocks.iter().filter_map(|block| text(block, "text")).filter(is_kept).collect(),
+        Value::Array(blocks) => blocks
+            .iter()
+            .filter_map(|block| text(block, "text"))
+            .filter(is_kept)
+            .collect(),
         Value::Null | Value::Bool(_) | Value::Number(_) | Value::Object(_) => return None,
     };
     Some(joined).filter(|text| !text.is_empty())
@@ -210,12 +272,16 @@ fn blocks_message(role: &str, blocks: &[Value], messages: &mut Vec<Value>) {
     for block in blocks {
         match text(block, "type").unwrap_or_default() {
             "text" => parts.extend(
-                text(block, "text").filter(|text| !text.is_empty()).map(|text| json!({"type": "text", "text": text})),
+                text(block, "text")
+                    .filter(|text| !text.is_empty())
+                    .map(|text| json!({"type": "text", "text": text})),
             ),
             "thinking" => reasoning.push_str(text(block, "thinking").unwrap_or_default()),
             "redacted_thinking" => {}
             "tool_use" => {
-                let arguments = block.get("input").map_or_else(|| "{}".to_owned(), Value::to_string);
+                let arguments = block
+                    .get("input")
+                    .map_or_else(|| "{}".to_owned(), Value::to_string);
                 let function = json!({"name": text(block, "name").unwrap_or_default(), "arguments": arguments});
                 calls.push(
                     json!({"id": text(block, "id").unwrap_or_default(), "type": "function", "function": function}),
@@ -239,7 +305,9 @@ fn blocks_message(role: &str, blocks: &[Value], messages: &mut Vec<Value>) {
     match (&mut parts[..], role) {
         ([], "user") => return,
         ([], _) => {}
-        ([only], _) if text(only, "type") == Some("text") => message["content"] = only["text"].take(),
+        ([only], _) if text(only, "type") == Some("text") => {
+            message["content"] = only["text"].take()
+        }
         _ => message["content"] = parts.into(),
     }
     messages.push(message);
@@ -255,7 +323,10 @@ fn tool_result(content: Option<&Value>) -> Value {
         Some(Value::String(result)) => result.as_str().into(),
         Some(Value::Array(items)) => match items.iter().map(plain).collect::<Option<Vec<_>>>() {
             Some(texts) => texts.join("\n").into(),
-            None => items.iter().map(|item| plain(item).map_or_else(|| other_part(item), Value::from)).collect(),
+            None => items
+                .iter()
+                .map(|item| plain(item).map_or_else(|| other_part(item), Value::from))
+                .collect(),
         },
         Some(other) => json!([unknown_part(other)]),
     }
@@ -274,7 +345,8 @@ mod tests {
     use super::*;
 
     fn chat(api: Api, request: &Value) -> Option<Value> {
-        chat_request(api, request.to_string().as_bytes()).map(|body| serde_json::from_slice(&body).expect("JSON"))
+        chat_request(api, request.to_string().as_bytes())
+            .map(|body| serde_json::from_slice(&body).expect("JSON"))
     }
 
     #[test]
@@ -312,16 +384,35 @@ mod tests {
         for (api, request) in [(Api::Responses, responses), (Api::Messages, messages)] {
             let chat = chat(api, &request).expect("a conversation");
             assert_eq!(chat["messages"], expected, "{api:?}");
-            assert_eq!(chat["add_special_tokens"] == true, api == Api::Responses, "{api:?}");
-            assert_eq!((&chat["tools"][0], &chat["model"], &chat["stream"]), (&tool, &json!("m"), &json!(true)));
+            assert_eq!(
+                chat["add_special_tokens"] == true,
+                api == Api::Responses,
+                "{api:?}"
+            );
+            assert_eq!(
+                (&chat["tools"][0], &chat["model"], &chat["stream"]),
+                (&tool, &json!("m"), &json!(true))
+            );
         }
     }
 
     #[test]
     fn unsupported_requests_have_no_conversion() {
-        assert!(chat(Api::Responses, &json!({"input": "x", "previous_response_id": "resp_1"})).is_none());
+        assert!(
+            chat(
+                Api::Responses,
+                &json!({"input": "x", "previous_response_id": "resp_1"})
+            )
+            .is_none()
+        );
         assert!(chat(Api::Messages, &json!([])).is_none());
         assert!(chat(Api::Chat, &json!({"messages": []})).is_none());
-        assert!(chat(Api::Responses, &json!({"input": "x", "previous_response_id": null})).is_some());
+        assert!(
+            chat(
+                Api::Responses,
+                &json!({"input": "x", "previous_response_id": null})
+            )
+            .is_some()
+        );
     }
 }

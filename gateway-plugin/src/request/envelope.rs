@@ -30,7 +30,12 @@ pub enum Api {
 
 impl Api {
     /// Every API.
-    pub const ALL: [Self; 4] = [Self::Chat, Self::Completions, Self::Responses, Self::Messages];
+    pub const ALL: [Self; 4] = [
+        Self::Chat,
+        Self::Completions,
+        Self::Responses,
+        Self::Messages,
+    ];
 
     /// Returns the path of the route.
     #[must_use]
@@ -50,7 +55,11 @@ pub struct ParseBody(String);
 
 impl fmt::Display for ParseBody {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "the request body is not a valid JSON request: {}", self.0)
+        write!(
+            f,
+            "the request body is not a valid JSON request: {}",
+            self.0
+        )
     }
 }
 
@@ -72,7 +81,9 @@ fn flag<'de, D: serde::Deserializer<'de>>(deserializer: D) -> Result<Option<bool
 
 /// Reads a number. Other values count as missing.
 fn number<'de, D: serde::Deserializer<'de>>(deserializer: D) -> Result<Option<i32>, D::Error> {
-    Ok(Value::deserialize(deserializer)?.as_i64().and_then(|number| i32::try_from(number).ok()))
+    Ok(Value::deserialize(deserializer)?
+        .as_i64()
+        .and_then(|number| i32::try_from(number).ok()))
 }
 
 /// The fields of a request body.
@@ -111,15 +122,24 @@ pub struct Envelope<'a> {
     #[serde(default, deserialize_with = "flag")]
     pub(super) echo: Option<bool>,
     #[serde(default, deserialize_with = "flag")]
-    #[cfg_attr(not(feature = "tokens"), expect(dead_code, reason = "only a chat template asks for it"))]
+    #[cfg_attr(
+        not(feature = "tokens"),
+        expect(dead_code, reason = "only a chat template asks for it")
+    )]
     pub(super) add_special_tokens: Option<bool>,
     #[serde(default, borrow)]
-    #[cfg_attr(not(feature = "tokens"), expect(dead_code, reason = "only a chat template asks for it"))]
+    #[cfg_attr(
+        not(feature = "tokens"),
+        expect(dead_code, reason = "only a chat template asks for it")
+    )]
     pub(super) reasoning_effort: Option<&'a RawValue>,
     /// Number of tokens at the end of the prompt that the engine keeps. A negative number stands for the maximum of the
     /// model.
     #[serde(default)]
-    #[cfg_attr(not(feature = "tokens"), expect(dead_code, reason = "only a chat template asks for it"))]
+    #[cfg_attr(
+        not(feature = "tokens"),
+        expect(dead_code, reason = "only a chat template asks for it")
+    )]
     pub(super) truncate_prompt_tokens: Option<i64>,
 }
 
@@ -136,7 +156,9 @@ impl<'a> Envelope<'a> {
     /// not JSON.
     #[must_use]
     pub fn normalize(body: &[u8]) -> Vec<u8> {
-        serde_json::from_slice::<Value>(body).map(|value| value.to_string().into_bytes()).unwrap_or_default()
+        serde_json::from_slice::<Value>(body)
+            .map(|value| value.to_string().into_bytes())
+            .unwrap_or_default()
     }
 
     /// Returns the cache salt. An empty one counts as none.
@@ -156,7 +178,16 @@ impl<'a> Envelope<'a> {
             // These requests are converted first (`convert`).
             Api::Responses | Api::Messages => return Err(Unscorable::Shape),
         };
-        Ok(Prompt { bytes, form, salt: self.cache_salt.as_deref().unwrap_or_default().as_bytes().to_vec() })
+        Ok(Prompt {
+            bytes,
+            form,
+            salt: self
+                .cache_salt
+                .as_deref()
+                .unwrap_or_default()
+                .as_bytes()
+                .to_vec(),
+        })
     }
 
     fn chat(&self) -> Result<(Vec<u8>, AnswerForm), Unscorable> {
@@ -181,7 +212,11 @@ impl<'a> Envelope<'a> {
 
     /// Renders the options of the template and the tools, which precede the messages.
     fn options(&self, out: &mut Vec<u8>) -> Result<(), Unscorable> {
-        let named = [self.chat_template, self.chat_template_kwargs, self.documents];
+        let named = [
+            self.chat_template,
+            self.chat_template_kwargs,
+            self.documents,
+        ];
         if named.iter().any(Option::is_some) {
             let values = named.map(|raw| raw.map(compact).transpose());
             for value in values {
@@ -189,8 +224,14 @@ impl<'a> Envelope<'a> {
             }
         }
         if let Some(raw) = self.tools {
-            let mut tools: Value = serde_json::from_str(raw.get()).map_err(|_| Unscorable::Shape)?;
-            for tool in tools.as_array_mut().into_iter().flatten().filter_map(Value::as_object_mut) {
+            let mut tools: Value =
+                serde_json::from_str(raw.get()).map_err(|_| Unscorable::Shape)?;
+            for tool in tools
+                .as_array_mut()
+                .into_iter()
+                .flatten()
+                .filter_map(Value::as_object_mut)
+            {
                 tool.retain(|name, _| name != CACHE_CONTROL);
             }
             let tools = tools.to_string();
@@ -205,7 +246,8 @@ impl<'a> Envelope<'a> {
         if self.token_ids()?.is_some() {
             return Err(Unscorable::TokenIds);
         }
-        self.text_prompt().map(|(text, form)| (text.into_bytes(), form))
+        self.text_prompt()
+            .map(|(text, form)| (text.into_bytes(), form))
     }
 
     /// Returns the prompt of a completion if it is a list of token ids; `None` if it is text.
@@ -218,7 +260,11 @@ impl<'a> Envelope<'a> {
             return Ok(None);
         }
         if let Ok(ids) = serde_json::from_str::<Vec<u32>>(raw) {
-            return if ids.is_empty() { Err(Unscorable::Shape) } else { Ok(Some(ids)) };
+            return if ids.is_empty() {
+                Err(Unscorable::Shape)
+            } else {
+                Ok(Some(ids))
+            };
         }
         match serde_json::from_str::<Vec<Vec<u32>>>(raw) {
             Ok(mut lists) if lists.len() == 1 => Ok(lists.pop().filter(|ids| !ids.is_empty())),
@@ -240,9 +286,18 @@ impl<'a> Envelope<'a> {
                 (2.., Some(Value::String(_) | Value::Array(_))) => return Err(Unscorable::Batch),
                 (_, _) => return Err(Unscorable::Shape),
             },
-            Value::Null | Value::Bool(_) | Value::Number(_) | Value::Object(_) => return Err(Unscorable::Shape),
+            Value::Null | Value::Bool(_) | Value::Number(_) | Value::Object(_) => {
+                return Err(Unscorable::Shape);
+            }
         };
-        Ok((text, if self.echo == Some(true) { AnswerForm::Opaque } else { AnswerForm::Text }))
+        Ok((
+            text,
+            if self.echo == Some(true) {
+                AnswerForm::Opaque
+            } else {
+                AnswerForm::Text
+            },
+        ))
     }
 }
 

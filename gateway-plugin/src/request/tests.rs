@@ -57,7 +57,11 @@ fn said() -> impl Strategy<Value = Value> {
 }
 
 fn turn() -> impl Strategy<Value = Turn> {
-    let call = (text(), text(), text()).prop_map(|(id, name, arguments)| Call { id, name, arguments });
+    let call = (text(), text(), text()).prop_map(|(id, name, arguments)| Call {
+        id,
+        name,
+        arguments,
+    });
     (
         prop::collection::vec(said(), 1..4),
         prop_oneof![Just(String::new()), text()],
@@ -67,33 +71,52 @@ fn turn() -> impl Strategy<Value = Turn> {
         any::<bool>(),
         any::<bool>(),
     )
-        .prop_map(|(said, reasoning, content, calls, pieces, null_content, as_part)| Turn {
-            said,
-            reasoning,
-            content,
-            calls,
-            pieces,
-            null_content,
-            as_part,
-        })
+        .prop_map(
+            |(said, reasoning, content, calls, pieces, null_content, as_part)| Turn {
+                said,
+                reasoning,
+                content,
+                calls,
+                pieces,
+                null_content,
+                as_part,
+            },
+        )
 }
 
 fn pieces(text: &str, count: usize) -> Vec<String> {
     let chars: Vec<char> = text.chars().collect();
-    chars.chunks(chars.len().div_ceil(count).max(1)).map(|chunk| chunk.iter().collect()).collect()
+    chars
+        .chunks(chars.len().div_ceil(count).max(1))
+        .map(|chunk| chunk.iter().collect())
+        .collect()
 }
 
 impl Turn {
     /// Returns the response of a stream.
     fn streamed(&self) -> Answer {
         let mut answer = Answer::default();
-        pieces(&self.reasoning, self.pieces).iter().for_each(|piece| answer.reasoning(piece));
-        pieces(&self.content, self.pieces).iter().for_each(|piece| answer.content(piece));
+        pieces(&self.reasoning, self.pieces)
+            .iter()
+            .for_each(|piece| answer.reasoning(piece));
+        pieces(&self.content, self.pieces)
+            .iter()
+            .for_each(|piece| answer.content(piece));
         for (index, call) in self.calls.iter().enumerate() {
             let (id, name) = (Some(call.id.clone()), Some(call.name.clone()));
-            answer.tool_call(&ToolCallDelta { index, id, name, arguments: None });
+            answer.tool_call(&ToolCallDelta {
+                index,
+                id,
+                name,
+                arguments: None,
+            });
             for piece in pieces(&call.arguments, self.pieces) {
-                answer.tool_call(&ToolCallDelta { index, id: None, name: None, arguments: Some(piece) });
+                answer.tool_call(&ToolCallDelta {
+                    index,
+                    id: None,
+                    name: None,
+                    arguments: Some(piece),
+                });
             }
         }
         answer.finish();
@@ -112,12 +135,17 @@ impl Turn {
             (false, true) => json!([{"type": "text", "text": self.content}]),
             (false, false) => json!(self.content),
         };
-        let mut message = json!({"role": "assistant", "content": content, "refusal": null, "annotations": []});
+        let mut message =
+            json!({"role": "assistant", "content": content, "refusal": null, "annotations": []});
         if !self.reasoning.is_empty() {
             message["reasoning_content"] = json!(self.reasoning);
         }
         if !calls.is_empty() || self.null_content {
-            message["tool_calls"] = if calls.is_empty() { Value::Null } else { json!(calls) };
+            message["tool_calls"] = if calls.is_empty() {
+                Value::Null
+            } else {
+                json!(calls)
+            };
         }
         message
     }
@@ -130,7 +158,11 @@ fn parse_back(bytes: &[u8]) -> Vec<(u8, Vec<u8>)> {
         if matches!(byte, 0xC0 | 0xC1 | 0xF5..=0xFF) {
             fields.push((*byte, Vec::new()));
         } else {
-            fields.last_mut().expect("a rendering opens with a frame").1.push(*byte);
+            fields
+                .last_mut()
+                .expect("a rendering opens with a frame")
+                .1
+                .push(*byte);
         }
     }
     fields
@@ -147,7 +179,11 @@ fn fields_of(message: &Value) -> Vec<(u8, Vec<u8>)> {
                     fields.push((0xFC, Vec::new()));
                 }
                 match part["text"].as_str() {
-                    Some(_) => fields.last_mut().expect("a body").1.extend(text(&part["text"])),
+                    Some(_) => fields
+                        .last_mut()
+                        .expect("a body")
+                        .1
+                        .extend(text(&part["text"])),
                     None => fields.push((0xFB, Vec::new())),
                 }
             }
@@ -227,14 +263,27 @@ proptest! {
 #[test]
 fn text_is_unchanged() {
     let bytes = chat(&[json!({"role": "user", "content": "h\u{e9}llo \u{1F600}"})]).bytes;
-    assert_eq!(bytes, [b"\xFFuser\xFEh\xC3\xA9llo \xF0\x9F\x98\x80\xFD".as_slice(), b"\xFFassistant\xFE"].concat());
+    assert_eq!(
+        bytes,
+        [
+            b"\xFFuser\xFEh\xC3\xA9llo \xF0\x9F\x98\x80\xFD".as_slice(),
+            b"\xFFassistant\xFE"
+        ]
+        .concat()
+    );
 }
 
 #[test]
 fn tools_and_template_options_precede_the_messages() {
     let spaced = br#"{"messages":[{"role":"user","content":"x"}],"tools":[ {"b": 1,  "a": 2} ]}"#;
     let tight = br#"{"messages":[{"role":"user","content":"x"}],"tools":[{"b":1,"a":2}]}"#;
-    let render = |body: &[u8]| Envelope::parse(body).expect("parses").prompt(Api::Chat).expect("scorable").bytes;
+    let render = |body: &[u8]| {
+        Envelope::parse(body)
+            .expect("parses")
+            .prompt(Api::Chat)
+            .expect("scorable")
+            .bytes
+    };
     assert_eq!(render(spaced), render(tight));
     assert!(render(tight).starts_with(b"\xC1[{\"b\":1,\"a\":2}]\xFFuser\xFE"));
     let without = br#"{"messages":[{"role":"user","content":"x"}],"tools":[]}"#;
@@ -247,7 +296,13 @@ fn tools_and_template_options_precede_the_messages() {
 fn reasoning_does_not_continue_an_open_message() {
     let body = json!({"messages": [{"role": "assistant", "content": "Once"}], "continue_final_message": true});
     let open = prompt(&body, Api::Chat).expect("scorable");
-    assert_eq!((open.bytes.as_slice(), open.form), (b"\xFFassistant\xFEOnce".as_slice(), AnswerForm::Continuation));
+    assert_eq!(
+        (open.bytes.as_slice(), open.form),
+        (
+            b"\xFFassistant\xFEOnce".as_slice(),
+            AnswerForm::Continuation
+        )
+    );
     let mut answer = Answer::default();
     answer.content(" upon");
     answer.finish();
@@ -267,7 +322,10 @@ fn prompts_without_a_rendering_have_a_reason() {
     assert_eq!(of(json!({"prompt": []})), Err(Unscorable::Shape));
     assert_eq!(of(json!({})), Err(Unscorable::Shape));
     assert_eq!(of(json!({"prompt": ["only"]})), Ok(()));
-    assert_eq!(prompt(&json!({"messages": "hi"}), Api::Chat), Err(Unscorable::Shape));
+    assert_eq!(
+        prompt(&json!({"messages": "hi"}), Api::Chat),
+        Err(Unscorable::Shape)
+    );
     assert!(Envelope::parse(b"[1]").is_err());
     assert!(Envelope::parse(b"{\"model\": 3}").is_err());
 }
@@ -278,7 +336,10 @@ fn only_the_start_of_a_long_response_is_used() {
     answer.content("short");
     answer.content(&"x".repeat(ANSWER_BYTES_MAX));
     answer.content("late");
-    answer.tool_call(&ToolCallDelta { index: usize::MAX, ..ToolCallDelta::default() });
+    answer.tool_call(&ToolCallDelta {
+        index: usize::MAX,
+        ..ToolCallDelta::default()
+    });
     answer.finish();
     assert_eq!(answer.render(AnswerForm::Message), b"short");
 }

@@ -66,7 +66,10 @@ pub(super) struct UsageOnly {
 
 impl UsageOnly {
     pub(super) fn read(self) -> Part {
-        Part { has_begun: true, ..usage(self.usage) }
+        Part {
+            has_begun: true,
+            ..usage(self.usage)
+        }
     }
 }
 
@@ -79,26 +82,47 @@ impl Chunk {
                 choice.read(answer);
             }
         }
-        Part { has_begun: true, has_error: self.error.is_some(), ..usage(self.usage) }
+        Part {
+            has_begun: true,
+            has_error: self.error.is_some(),
+            ..usage(self.usage)
+        }
     }
 }
 
 fn usage(usage: Option<Usage>) -> Part {
     let cached = |usage: &Usage| usage.prompt_tokens_details.as_ref()?.cached_tokens;
-    let (prompt_tokens, cached_tokens) =
-        usage.map_or((None, None), |usage| (Some(usage.prompt_tokens.unwrap_or(0)), cached(&usage)));
-    Part { prompt_tokens, cached_tokens, ..Part::default() }
+    let (prompt_tokens, cached_tokens) = usage.map_or((None, None), |usage| {
+        (Some(usage.prompt_tokens.unwrap_or(0)), cached(&usage))
+    });
+    Part {
+        prompt_tokens,
+        cached_tokens,
+        ..Part::default()
+    }
 }
 
 impl Choice {
     fn read(self, answer: &mut Answer) {
         if let Some(delta) = self.delta.or(self.message) {
-            answer.reasoning(delta.reasoning_content.or(delta.reasoning).as_deref().unwrap_or_default());
+            answer.reasoning(
+                delta
+                    .reasoning_content
+                    .or(delta.reasoning)
+                    .as_deref()
+                    .unwrap_or_default(),
+            );
             answer.content(delta.content.as_deref().unwrap_or_default());
             for (at, call) in delta.tool_calls.into_iter().flatten().enumerate() {
-                let (name, arguments) =
-                    call.function.map_or((None, None), |function| (function.name, function.arguments));
-                answer.tool_call(&ToolCallDelta { index: call.index.unwrap_or(at), id: call.id, name, arguments });
+                let (name, arguments) = call
+                    .function
+                    .map_or((None, None), |function| (function.name, function.arguments));
+                answer.tool_call(&ToolCallDelta {
+                    index: call.index.unwrap_or(at),
+                    id: call.id,
+                    name,
+                    arguments,
+                });
             }
         }
         answer.content(self.text.as_deref().unwrap_or_default());

@@ -18,7 +18,12 @@ fn number(value: &Value, field: &str) -> Option<u64> {
 
 /// Returns the ID of the response in an event or a body of the responses API.
 pub(super) fn response_id(event: &Value) -> Option<String> {
-    event.get("response").unwrap_or(event).get("id")?.as_str().map(str::to_owned)
+    event
+        .get("response")
+        .unwrap_or(event)
+        .get("id")?
+        .as_str()
+        .map(str::to_owned)
 }
 
 /// Reads an event or a body of the responses API.
@@ -30,17 +35,36 @@ pub(super) fn response(event: &Value, answer: &mut Answer) -> Part {
         _ => None,
     };
     let has_error = matches!(kind, "response.failed" | "error");
-    let Some(whole) = whole else { return Part { has_begun: kind.ends_with(".delta"), has_error, ..Part::default() } };
+    let Some(whole) = whole else {
+        return Part {
+            has_begun: kind.ends_with(".delta"),
+            has_error,
+            ..Part::default()
+        };
+    };
     let mut calls = 0;
-    for item in whole.get("output").and_then(Value::as_array).into_iter().flatten() {
-        let first = item.get("content").and_then(|content| content.get(0)).map_or("", |part| text(part, "text"));
+    for item in whole
+        .get("output")
+        .and_then(Value::as_array)
+        .into_iter()
+        .flatten()
+    {
+        let first = item
+            .get("content")
+            .and_then(|content| content.get(0))
+            .map_or("", |part| text(part, "text"));
         match text(item, "type") {
             "reasoning" => answer.reasoning(first),
             "message" => answer.content(first),
             "function_call" => {
                 let field = |field| Some(text(item, field).to_owned());
                 let (id, name, arguments) = (field("call_id"), field("name"), field("arguments"));
-                answer.tool_call(&ToolCallDelta { index: calls, id, name, arguments });
+                answer.tool_call(&ToolCallDelta {
+                    index: calls,
+                    id,
+                    name,
+                    arguments,
+                });
                 calls += 1;
             }
             _ => answer.close(),
@@ -50,21 +74,37 @@ pub(super) fn response(event: &Value, answer: &mut Answer) -> Part {
         answer.finish();
     }
     let usage = whole.get("usage");
-    let cached_tokens = usage.and_then(|usage| number(usage.get("input_tokens_details")?, "cached_tokens"));
+    let cached_tokens =
+        usage.and_then(|usage| number(usage.get("input_tokens_details")?, "cached_tokens"));
     let prompt_tokens = usage.and_then(|usage| number(usage, "input_tokens"));
-    Part { has_begun: true, has_error, prompt_tokens, cached_tokens }
+    Part {
+        has_begun: true,
+        has_error,
+        prompt_tokens,
+        cached_tokens,
+    }
 }
 
 /// Reads an event or a body of the messages API. `calls` counts the tool calls before it.
 pub(super) fn message(event: &Value, answer: &mut Answer, calls: &mut usize) -> Part {
-    let mut part = Part { has_begun: true, ..Part::default() };
+    let mut part = Part {
+        has_begun: true,
+        ..Part::default()
+    };
     let mut reported = event.get("usage");
     match text(event, "type") {
         "message_start" => {
             part.has_begun = false;
-            reported = event.get("message").and_then(|message| message.get("usage"));
+            reported = event
+                .get("message")
+                .and_then(|message| message.get("usage"));
         }
-        "content_block_start" => block(event.get("content_block").unwrap_or(&Value::Null), answer, calls, true),
+        "content_block_start" => block(
+            event.get("content_block").unwrap_or(&Value::Null),
+            answer,
+            calls,
+            true,
+        ),
         "content_block_delta" => {
             let delta = event.get("delta").unwrap_or(&Value::Null);
             match text(delta, "type") {
@@ -82,12 +122,19 @@ pub(super) fn message(event: &Value, answer: &mut Answer, calls: &mut usize) -> 
                 _ => answer.close(),
             }
         }
-        "message_delta" if event.get("delta").is_some_and(|delta| !text(delta, "stop_reason").is_empty()) => {
+        "message_delta"
+            if event
+                .get("delta")
+                .is_some_and(|delta| !text(delta, "stop_reason").is_empty()) =>
+        {
             answer.finish()
         }
         "message" => {
             let blocks = event.get("content").and_then(Value::as_array);
-            blocks.into_iter().flatten().for_each(|content| block(content, answer, calls, false));
+            blocks
+                .into_iter()
+                .flatten()
+                .for_each(|content| block(content, answer, calls, false));
             answer.finish();
         }
         "error" => part.has_error = true,
@@ -96,8 +143,8 @@ pub(super) fn message(event: &Value, answer: &mut Answer, calls: &mut usize) -> 
     if let Some(usage) = reported {
         part.cached_tokens = number(usage, "cache_read_input_tokens");
         let created = number(usage, "cache_creation_input_tokens").unwrap_or(0);
-        part.prompt_tokens =
-            number(usage, "input_tokens").map(|input| input + part.cached_tokens.unwrap_or(0) + created);
+        part.prompt_tokens = number(usage, "input_tokens")
+            .map(|input| input + part.cached_tokens.unwrap_or(0) + created);
     }
     part
 }
@@ -108,9 +155,20 @@ fn block(block: &Value, answer: &mut Answer, calls: &mut usize, is_open: bool) {
         "text" => answer.content(text(block, "text")),
         "thinking" => answer.reasoning(text(block, "thinking")),
         "tool_use" => {
-            let arguments = block.get("input").filter(|_| !is_open).map(Value::to_string);
-            let (id, name) = (Some(text(block, "id").to_owned()), Some(text(block, "name").to_owned()));
-            answer.tool_call(&ToolCallDelta { index: *calls, id, name, arguments });
+            let arguments = block
+                .get("input")
+                .filter(|_| !is_open)
+                .map(Value::to_string);
+            let (id, name) = (
+                Some(text(block, "id").to_owned()),
+                Some(text(block, "name").to_owned()),
+            );
+            answer.tool_call(&ToolCallDelta {
+                index: *calls,
+                id,
+                name,
+                arguments,
+            });
             *calls += 1;
         }
         _ => answer.close(),

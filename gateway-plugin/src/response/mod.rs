@@ -71,13 +71,19 @@ impl Output {
     /// Creates a reader for a response of this API.
     #[must_use]
     pub fn of(api: Api) -> Self {
-        Self { api: Some(api), ..Self::default() }
+        Self {
+            api: Some(api),
+            ..Self::default()
+        }
     }
 
     /// Creates a reader that ignores the body, for compressed bodies and other APIs.
     #[must_use]
     pub fn ignored() -> Self {
-        Self { format: Format::Ignored, ..Self::default() }
+        Self {
+            format: Format::Ignored,
+            ..Self::default()
+        }
     }
 
     /// Reads a part of the body. `is_last` states that the body ends with it.
@@ -92,7 +98,9 @@ impl Output {
         }
         match &mut self.format {
             Format::Unknown | Format::Ignored => self.has_begun = true,
-            Format::Events(_) => self.events(|parser, on_event| parser.feed(data, on_event).is_ok()),
+            Format::Events(_) => {
+                self.events(|parser, on_event| parser.feed(data, on_event).is_ok())
+            }
             Format::Piece(before) if is_last && before.is_empty() => {
                 self.event(data);
                 self.format = Format::Ignored;
@@ -119,7 +127,9 @@ impl Output {
     }
 
     fn events(&mut self, parse: impl FnOnce(&mut SseParser, &mut dyn FnMut(&[u8])) -> bool) {
-        let Format::Events(mut parser) = std::mem::take(&mut self.format) else { return };
+        let Format::Events(mut parser) = std::mem::take(&mut self.format) else {
+            return;
+        };
         let is_sound = parse(&mut parser, &mut |event| self.event(event));
         self.format = Format::Events(parser);
         if !is_sound {
@@ -138,7 +148,10 @@ impl Output {
                 if let Some(prompt_tokens) = part.prompt_tokens {
                     // Some engines report usage with every event, and the cached tokens only once.
                     let before = self.usage.and_then(|usage| usage.cached_tokens);
-                    self.usage = Some(Usage { prompt_tokens, cached_tokens: part.cached_tokens.or(before) });
+                    self.usage = Some(Usage {
+                        prompt_tokens,
+                        cached_tokens: part.cached_tokens.or(before),
+                    });
                 }
             }
         }
@@ -162,7 +175,8 @@ impl Output {
         part.unwrap_or_else(|_| {
             self.answer.close();
             self.is_partial = true;
-            serde_json::from_slice::<UsageOnly>(data).map_or_else(|_| Part::default(), UsageOnly::read)
+            serde_json::from_slice::<UsageOnly>(data)
+                .map_or_else(|_| Part::default(), UsageOnly::read)
         })
     }
 
@@ -229,7 +243,9 @@ mod tests {
 
     fn read(events: &[&str]) -> Output {
         let mut output = Output::default();
-        events.iter().for_each(|event| output.read(format!("data: {event}\n\n").as_bytes(), false));
+        events
+            .iter()
+            .for_each(|event| output.read(format!("data: {event}\n\n").as_bytes(), false));
         output.end();
         output
     }
@@ -255,7 +271,13 @@ mod tests {
             "[DONE]",
         ]);
         assert!(streamed.is_done() && !streamed.is_partial());
-        assert_eq!(streamed.usage(), Some(Usage { prompt_tokens: 9, cached_tokens: Some(4) }));
+        assert_eq!(
+            streamed.usage(),
+            Some(Usage {
+                prompt_tokens: 9,
+                cached_tokens: Some(4)
+            })
+        );
         for size in [1, 100, WHOLE.len()] {
             let mut whole = Output::default();
             for (at, piece) in WHOLE.as_bytes().chunks(size).enumerate() {
@@ -291,38 +313,69 @@ mod tests {
         ];
         for event in unusual {
             let hello = r#"{"choices":[{"index":0,"delta":{"content":"Hello"}}]}"#;
-            let output = read(&[hello, event, hello, r#"{"choices":[],"usage":{"prompt_tokens":9}}"#]);
+            let output = read(&[
+                hello,
+                event,
+                hello,
+                r#"{"choices":[],"usage":{"prompt_tokens":9}}"#,
+            ]);
             assert!(output.is_partial() && !output.has_error(), "{event}");
-            assert_eq!(output.usage().map(|usage| usage.prompt_tokens), Some(9), "{event}");
+            assert_eq!(
+                output.usage().map(|usage| usage.prompt_tokens),
+                Some(9),
+                "{event}"
+            );
             assert_eq!(render(output), b"Hello", "{event}");
         }
         let both = r#"{"choices":[{"delta":{"content":"a"},"message":{"content":"a"}}]}"#;
-        assert_eq!(render(read(&["", both])), b"a", "delta next to message, after an empty event");
+        assert_eq!(
+            render(read(&["", both])),
+            b"a",
+            "delta next to message, after an empty event"
+        );
     }
 
     #[test]
     fn other_apis_report_the_same_response() {
         let texts = |api: Api, events: &[Value]| {
             let mut output = Output::of(api);
-            events.iter().for_each(|event| output.read(format!("data: {event}\n\n").as_bytes(), false));
+            events
+                .iter()
+                .for_each(|event| output.read(format!("data: {event}\n\n").as_bytes(), false));
             output.end();
             let usage = output.usage();
-            (render(output), usage.map(|usage| (usage.prompt_tokens, usage.cached_tokens)))
+            (
+                render(output),
+                usage.map(|usage| (usage.prompt_tokens, usage.cached_tokens)),
+            )
         };
-        let expected = (b"Hello\xF9f\xF8{\"a\":1}\xF7c1\xFD".to_vec(), Some((9, Some(4))));
+        let expected = (
+            b"Hello\xF9f\xF8{\"a\":1}\xF7c1\xFD".to_vec(),
+            Some((9, Some(4))),
+        );
         let output = json!([
             {"type": "message", "role": "assistant", "content": [{"type": "output_text", "text": "Hello"}]},
             {"type": "function_call", "call_id": "c1", "name": "f", "arguments": "{\"a\":1}"},
         ]);
         let usage = json!({"input_tokens": 9, "input_tokens_details": {"cached_tokens": 4}});
-        let whole = json!({"object": "response", "status": "completed", "output": output, "usage": usage});
+        let whole =
+            json!({"object": "response", "status": "completed", "output": output, "usage": usage});
         let delta = json!({"type": "response.output_text.delta", "delta": "Hello"});
-        let streamed =
-            [json!({"type": "response.created"}), delta, json!({"type": "response.completed", "response": whole})];
+        let streamed = [
+            json!({"type": "response.created"}),
+            delta,
+            json!({"type": "response.completed", "response": whole}),
+        ];
         assert_eq!(texts(Api::Responses, &streamed), expected);
         let mut named = Output::of(Api::Responses);
-        named.read(b"data: {\"type\":\"response.created\",\"response\":{\"id\":\"resp_1\"}}\n\n", false);
-        assert_eq!((named.take_id().as_deref(), named.take_id()), (Some("resp_1"), None));
+        named.read(
+            b"data: {\"type\":\"response.created\",\"response\":{\"id\":\"resp_1\"}}\n\n",
+            false,
+        );
+        assert_eq!(
+            (named.take_id().as_deref(), named.take_id()),
+            (Some("resp_1"), None)
+        );
         let mut body = Output::of(Api::Responses);
         body.read(whole.to_string().as_bytes(), true);
         assert_eq!(render(body), expected.0);

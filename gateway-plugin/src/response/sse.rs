@@ -22,7 +22,11 @@ pub struct SseParser {
 
 impl SseParser {
     /// Parses the next piece and calls `on_event` with the data of each completed event.
-    pub fn feed(&mut self, mut bytes: &[u8], on_event: &mut dyn FnMut(&[u8])) -> Result<(), Overlong> {
+    pub fn feed(
+        &mut self,
+        mut bytes: &[u8],
+        on_event: &mut dyn FnMut(&[u8]),
+    ) -> Result<(), Overlong> {
         if self.after_return && !bytes.is_empty() {
             self.after_return = false;
             bytes = bytes.strip_prefix(b"\n").unwrap_or(bytes);
@@ -113,8 +117,10 @@ mod tests {
 
     #[test]
     fn any_cut_of_the_stream_gives_the_same_events() {
-        let expected: Vec<Vec<u8>> =
-            [&b"{\"a\":1}"[..], b"two\nlines", b"", b"[DONE]"].iter().map(|data| data.to_vec()).collect();
+        let expected: Vec<Vec<u8>> = [&b"{\"a\":1}"[..], b"two\nlines", b"", b"[DONE]"]
+            .iter()
+            .map(|data| data.to_vec())
+            .collect();
         for size in 1..=STREAM.len() {
             let pieces: Vec<_> = STREAM.chunks(size).collect();
             assert_eq!(events(&pieces), expected, "pieces of {size}");

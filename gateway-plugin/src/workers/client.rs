@@ -18,8 +18,13 @@ const NO_CA_BUNDLE: &str = "https needs CA certificates, and this host has none;
 /// Creates the client.
 pub(crate) fn new(connect_timeout: Duration) -> Result<reqwest::Client, reqwest::Error> {
     http_client(|builder| {
-        let builder = builder.no_proxy().redirect(reqwest::redirect::Policy::none());
-        builder.tcp_nodelay(true).pool_idle_timeout(POOL_IDLE).connect_timeout(connect_timeout)
+        let builder = builder
+            .no_proxy()
+            .redirect(reqwest::redirect::Policy::none());
+        builder
+            .tcp_nodelay(true)
+            .pool_idle_timeout(POOL_IDLE)
+            .connect_timeout(connect_timeout)
     })
 }
 
@@ -30,7 +35,9 @@ pub(crate) fn new(connect_timeout: Duration) -> Result<reqwest::Client, reqwest:
 pub fn http_client(
     configure: impl Fn(reqwest::ClientBuilder) -> reqwest::ClientBuilder,
 ) -> Result<reqwest::Client, reqwest::Error> {
-    configure(builder()).build().or_else(|_| configure(builder()).tls_certs_only([]).build())
+    configure(builder())
+        .build()
+        .or_else(|_| configure(builder()).tls_certs_only([]).build())
 }
 
 /// Checks that this host can verify the server at a URL. The bundle is read once, because clients do not read it again either.
@@ -40,7 +47,11 @@ pub fn http_client(
 pub fn check_ca_bundle(url: &str) -> Result<(), &'static str> {
     static HAS_BUNDLE: LazyLock<bool> = LazyLock::new(|| builder().no_proxy().build().is_ok());
     let is_https = url::Url::parse(url).is_ok_and(|url| url.scheme() == "https");
-    if is_https && !*HAS_BUNDLE { Err(NO_CA_BUNDLE) } else { Ok(()) }
+    if is_https && !*HAS_BUNDLE {
+        Err(NO_CA_BUNDLE)
+    } else {
+        Ok(())
+    }
 }
 
 fn builder() -> reqwest::ClientBuilder {
@@ -52,10 +63,22 @@ fn builder() -> reqwest::ClientBuilder {
 /// Returns whether an error occurred because this host has no free file descriptors, ports or memory. The worker is not at fault.
 #[must_use]
 pub fn is_local(error: &(dyn Error + 'static)) -> bool {
-    const EXHAUSTED: [Errno; 5] = [Errno::MFILE, Errno::NFILE, Errno::NOMEM, Errno::NOBUFS, Errno::ADDRNOTAVAIL];
-    let code = |error: &(dyn Error + 'static)| error.downcast_ref::<io::Error>().and_then(io::Error::raw_os_error);
+    const EXHAUSTED: [Errno; 5] = [
+        Errno::MFILE,
+        Errno::NFILE,
+        Errno::NOMEM,
+        Errno::NOBUFS,
+        Errno::ADDRNOTAVAIL,
+    ];
+    let code = |error: &(dyn Error + 'static)| {
+        error
+            .downcast_ref::<io::Error>()
+            .and_then(io::Error::raw_os_error)
+    };
     let causes = std::iter::successors(Some(error), |error| <dyn Error>::source(*error));
-    causes.filter_map(code).any(|code| EXHAUSTED.iter().any(|errno| errno.raw_os_error() == code))
+    causes
+        .filter_map(code)
+        .any(|code| EXHAUSTED.iter().any(|errno| errno.raw_os_error() == code))
 }
 
 #[cfg(test)]

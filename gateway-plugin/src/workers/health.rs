@@ -6,7 +6,7 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use covey_crdt::id::{Incarnation, BootId};
+use covey_crdt::id::{BootId, Incarnation};
 use tokio::time::{sleep, timeout};
 use tracing::{info, warn};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
@@ -86,16 +86,28 @@ pub(crate) async fn watch_metrics(covey: Arc<Covey>, workers: Vec<Arc<Worker>>) 
         if first.is_up() == Some(true) {
             let url = &first.url;
             // Read before the request is sent: a response from an earlier incarnation must not replace a later one (P12).
-            let started_at: Vec<_> = workers.iter().map(|worker| covey.plugin().incarnation(&worker.id)).collect();
-            let accounted: Vec<_> =
-                workers.iter().map(|worker| covey.plugin().accounted_requests(&worker.id)).collect();
+            let started_at: Vec<_> = workers
+                .iter()
+                .map(|worker| covey.plugin().incarnation(&worker.id))
+                .collect();
+            let accounted: Vec<_> = workers
+                .iter()
+                .map(|worker| covey.plugin().accounted_requests(&worker.id))
+                .collect();
             let start = Instant::now();
-            let found = probe::probe(covey.client(), covey.config().worker_authorization.as_ref(), url).await;
+            let found = probe::probe(
+                covey.client(),
+                covey.config().worker_authorization.as_ref(),
+                url,
+            )
+            .await;
             let is_current = start.elapsed() <= CURRENT_MAX;
             let mut warns = false;
             if let Some(found) = &found {
                 first.record_activity();
-                if let (Some(model), Some(size)) = (covey.config().models.first(), found.block_tokens) {
+                if let (Some(model), Some(size)) =
+                    (covey.config().models.first(), found.block_tokens)
+                {
                     covey.block_sizes().assume(model, size);
                 }
             }
@@ -105,20 +117,28 @@ pub(crate) async fn watch_metrics(covey: Arc<Covey>, workers: Vec<Arc<Worker>>) 
             warned |= warns;
             for (worker, found) in workers.iter().zip(found.iter().cycle()) {
                 if let Some(requests) = found.of(worker.rank).requests {
-                    covey.plugin().worker_reported(&worker.id, requests.running, requests.waiting);
+                    covey
+                        .plugin()
+                        .worker_reported(&worker.id, requests.running, requests.waiting);
                 }
             }
             if let Some(found) = found.filter(|_| is_current) {
                 sleep(REGISTERS_SETTLE).await;
                 for (worker, accounted) in workers.iter().zip(accounted) {
                     if let Some(requests) = found.of(worker.rank).requests {
-                        covey.plugin().worker_total_reported(&worker.id, requests.all(), accounted);
+                        covey
+                            .plugin()
+                            .worker_total_reported(&worker.id, requests.all(), accounted);
                     }
                 }
             }
         }
         let pause = jittered(pause(&covey), first, round);
-        let _ = timeout(pause, first.probe_requested(REPORT_PAUSE * covey.plugin().gateways())).await;
+        let _ = timeout(
+            pause,
+            first.probe_requested(REPORT_PAUSE * covey.plugin().gateways()),
+        )
+        .await;
     }
 }
 
@@ -126,8 +146,13 @@ pub(crate) async fn watch_metrics(covey: Arc<Covey>, workers: Vec<Arc<Worker>>) 
 fn pause(covey: &Covey) -> Duration {
     let pause = covey.config().probe_interval;
     let plugin = covey.plugin();
-    let is_short = plugin.unreachable_share() >= UNREACHABLE_SHARE_MIN && plugin.policy().uses_others_load();
-    if is_short { pause.min(UNREACHABLE_PAUSE_MAX) } else { pause }
+    let is_short =
+        plugin.unreachable_share() >= UNREACHABLE_SHARE_MIN && plugin.policy().uses_others_load();
+    if is_short {
+        pause.min(UNREACHABLE_PAUSE_MAX)
+    } else {
+        pause
+    }
 }
 
 /// Applies metrics to one of the ranks. Returns whether a warning was logged.
@@ -143,14 +168,20 @@ fn apply_metrics(
         worker.compared(&started_at, found);
     }
     worker.probed(of_rank.clone());
-    let (Some(metrics), Some(found)) = (found, of_rank) else { return false };
+    let (Some(metrics), Some(found)) = (found, of_rank) else {
+        return false;
+    };
     if started_at.is_removed() && !covey.may_return(&worker.id) {
         return false;
     }
-    let Ok(boot_id) = BootId::new(&found.boot_id) else { return false };
+    let Ok(boot_id) = BootId::new(&found.boot_id) else {
+        return false;
+    };
     let configured = covey.config().worker_capacity_tokens;
     let capacity = configured.or(found.capacity_tokens);
-    covey.plugin().worker_probed(&worker.id, started_at, boot_id, capacity);
+    covey
+        .plugin()
+        .worker_probed(&worker.id, started_at, boot_id, capacity);
     let untracked = found.boot_id == UNTRACKED;
     if !warned && (untracked || capacity.is_none()) {
         warn!(worker = %worker.id, untracked, capacity_known = capacity.is_some(),
@@ -169,7 +200,10 @@ fn apply_metrics(
 
 /// Changes a pause by up to 10 %, so that gateways do not send their requests at the same time.
 fn jittered(pause: Duration, worker: &Worker, round: u64) -> Duration {
-    let word = xxh3_64_with_seed(worker.id.name().as_bytes(), round.wrapping_add(u64::from(std::process::id()) << 32));
+    let word = xxh3_64_with_seed(
+        worker.id.name().as_bytes(),
+        round.wrapping_add(u64::from(std::process::id()) << 32),
+    );
     pause.mul_f64(0.9 + 0.2 * (word >> 11) as f64 / (1u64 << 53) as f64)
 }
 
@@ -181,9 +215,16 @@ mod tests {
     #[test]
     fn pauses_vary_by_ten_percent() {
         let workers = Workers::new(&[WorkerSpec::parse("w=http://h:1").expect("a spec")], None);
-        let pauses: Vec<_> =
-            (0..50).map(|round| jittered(Duration::from_secs(1), &workers.all()[0], round).as_millis()).collect();
-        assert!(pauses.iter().all(|ms| (900..=1100).contains(ms)), "{pauses:?}");
-        assert!(pauses.iter().any(|ms| *ms < 980) && pauses.iter().any(|ms| *ms > 1020), "{pauses:?}");
+        let pauses: Vec<_> = (0..50)
+            .map(|round| jittered(Duration::from_secs(1), &workers.all()[0], round).as_millis())
+            .collect();
+        assert!(
+            pauses.iter().all(|ms| (900..=1100).contains(ms)),
+            "{pauses:?}"
+        );
+        assert!(
+            pauses.iter().any(|ms| *ms < 980) && pauses.iter().any(|ms| *ms > 1020),
+            "{pauses:?}"
+        );
     }
 }

@@ -214,11 +214,17 @@ impl Worker {
     /// Compares the engine that was found with the one that the mesh had under this name before the probe. If the engine here stays
     /// the same and the mesh has another one, other gateways use the name for another worker.
     pub(crate) fn compared(&self, mesh: &Incarnation, found: &Probed) {
-        let is_same = self.last_probe().is_some_and(|before| before.boot_id == found.boot_id);
+        let is_same = self
+            .last_probe()
+            .is_some_and(|before| before.boot_id == found.boot_id);
         let is_known = mesh.counter > 0 && !mesh.is_removed();
         let differs = is_same && is_known && mesh.boot_id.as_str() != found.boot_id;
         let mut state = self.state();
-        state.disputes = if differs { state.disputes + 1 } else { state.disputes.saturating_sub(1) };
+        state.disputes = if differs {
+            state.disputes + 1
+        } else {
+            state.disputes.saturating_sub(1)
+        };
         if state.disputes >= DISPUTES {
             state.disputes = DISPUTES;
             state.disputed_until = Some(Instant::now() + DISPUTED);
@@ -228,7 +234,9 @@ impl Worker {
     /// Returns whether other gateways use this worker's name for another worker.
     #[must_use]
     pub fn is_disputed(&self) -> bool {
-        self.state().disputed_until.is_some_and(|until| Instant::now() < until)
+        self.state()
+            .disputed_until
+            .is_some_and(|until| Instant::now() < until)
     }
 
     /// Returns whether it is healthy; `None` before the first check.
@@ -262,22 +270,30 @@ impl Workers {
     /// the same way before keep their state.
     #[must_use]
     pub fn new(specs: &[WorkerSpec], previous: Option<&Self>) -> Self {
-        let addresses = specs.chunk_by(|one, next| one.url == next.url).flat_map(|ranks| {
-            let known = previous.and_then(|previous| previous.behind(&ranks[0].url).next());
-            let address =
-                known.map_or_else(|| Arc::new(Address::new(&ranks[0].url)), |known| Arc::clone(&known.address));
-            ranks.iter().map(move |spec| {
-                let known = previous.and_then(|previous| previous.find(&spec.id));
-                let same = known.filter(|known| {
-                    known.url == spec.url
-                        && known.rank == spec.sent_rank()
-                        && (known.role, known.bootstrap_port) == (spec.role, spec.bootstrap_port)
-                });
-                same.map_or_else(|| Arc::new(Worker::new(spec, &address)), Arc::clone)
-            })
-        });
+        let addresses = specs
+            .chunk_by(|one, next| one.url == next.url)
+            .flat_map(|ranks| {
+                let known = previous.and_then(|previous| previous.behind(&ranks[0].url).next());
+                let address = known.map_or_else(
+                    || Arc::new(Address::new(&ranks[0].url)),
+                    |known| Arc::clone(&known.address),
+                );
+                ranks.iter().map(move |spec| {
+                    let known = previous.and_then(|previous| previous.find(&spec.id));
+                    let same = known.filter(|known| {
+                        known.url == spec.url
+                            && known.rank == spec.sent_rank()
+                            && (known.role, known.bootstrap_port)
+                                == (spec.role, spec.bootstrap_port)
+                    });
+                    same.map_or_else(|| Arc::new(Worker::new(spec, &address)), Arc::clone)
+                })
+            });
         let list: Vec<_> = addresses.collect();
-        let by_id = list.iter().map(|worker| (worker.id.clone(), Arc::clone(worker))).collect();
+        let by_id = list
+            .iter()
+            .map(|worker| (worker.id.clone(), Arc::clone(worker)))
+            .collect();
         Self { list, by_id }
     }
 
@@ -305,7 +321,10 @@ impl Workers {
 
     /// Returns the number of workers that are down.
     pub fn down(&self) -> usize {
-        self.list.iter().filter(|worker| worker.is_up() == Some(false)).count()
+        self.list
+            .iter()
+            .filter(|worker| worker.is_up() == Some(false))
+            .count()
     }
 
     /// Returns the number of workers that were not checked yet.
@@ -319,7 +338,10 @@ mod tests {
     use super::*;
 
     fn worker() -> Worker {
-        Worker::new(&WorkerSpec::parse("w=http://h:1").expect("a spec"), &Arc::new(Address::new("http://h:1")))
+        Worker::new(
+            &WorkerSpec::parse("w=http://h:1").expect("a spec"),
+            &Arc::new(Address::new("http://h:1")),
+        )
     }
 
     #[test]
@@ -356,11 +378,20 @@ mod tests {
     #[test]
     fn workers_that_stay_in_the_configuration_keep_their_state() {
         let specs = |texts: &[&str]| -> Vec<WorkerSpec> {
-            texts.iter().map(|text| WorkerSpec::parse(text).expect("a spec")).collect()
+            texts
+                .iter()
+                .map(|text| WorkerSpec::parse(text).expect("a spec"))
+                .collect()
         };
         let old = Workers::new(&specs(&["a=http://h:1", "b=http://h:2"]), None);
-        let new = Workers::new(&specs(&["b=http://h:3", "a=http://h:1", "c=http://h:4"]), Some(&old));
+        let new = Workers::new(
+            &specs(&["b=http://h:3", "a=http://h:1", "c=http://h:4"]),
+            Some(&old),
+        );
         assert!(Arc::ptr_eq(&new.all()[1], &old.all()[0]));
-        assert!(!Arc::ptr_eq(&new.all()[0], &old.all()[1]), "another engine has the name now");
+        assert!(
+            !Arc::ptr_eq(&new.all()[0], &old.all()[1]),
+            "another engine has the name now"
+        );
     }
 }

@@ -54,19 +54,24 @@ impl WorkerSpec {
     /// # Errors
     /// [`InvalidWorker`] with the reason.
     pub fn parse(given: &str) -> Result<Self, InvalidWorker> {
-        let fault = |why: String| InvalidWorker { given: given.to_owned(), why };
+        let fault = |why: String| InvalidWorker {
+            given: given.to_owned(),
+            why,
+        };
         let (id, text) = match given.split_once('=') {
             Some((id, text)) if !id.contains("://") => (Some(id.trim()), text.trim()),
             Some(_) | None => (None, given.trim()),
         };
-        let url = Url::parse(text).map_err(|error| fault(format!("{error}; write http://HOST:PORT")))?;
+        let url =
+            Url::parse(text).map_err(|error| fault(format!("{error}; write http://HOST:PORT")))?;
         check(&url).map_err(|why| fault(why.to_owned()))?;
         let canonical = url.as_str().trim_end_matches('/').to_owned();
         if canonical.parse::<http::Uri>().is_err() {
             return Err(fault("the host name is invalid".to_owned()));
         }
         let named = id.is_some();
-        let id = WorkerId::new(id.unwrap_or(&canonical), 0).map_err(|error| fault(format!("id: {error}")))?;
+        let id = WorkerId::new(id.unwrap_or(&canonical), 0)
+            .map_err(|error| fault(format!("id: {error}")))?;
         Ok(Self {
             id,
             named,
@@ -94,7 +99,9 @@ fn check(url: &Url) -> Result<(), &'static str> {
         return Err("the host is missing");
     }
     if !url.username().is_empty() || url.password().is_some() {
-        return Err("it must not contain a user name or password; clients' Authorization headers are passed through");
+        return Err(
+            "it must not contain a user name or password; clients' Authorization headers are passed through",
+        );
     }
     if url.query().is_some() || url.fragment().is_some() {
         return Err("it must not contain a query or fragment");

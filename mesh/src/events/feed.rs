@@ -5,7 +5,9 @@
 use serde::{Deserialize, Serialize};
 
 /// Role of a gateway for a worker's feed.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[derive(
+    Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
+)]
 #[serde(rename_all = "lowercase")]
 pub enum Role {
     /// Does not read the feed.
@@ -39,7 +41,9 @@ impl Role {
 }
 
 /// Accuracy of a subscriber. It is never `Exact` if the cache may differ (I12).
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[derive(
+    Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
+)]
 #[serde(rename_all = "lowercase")]
 pub enum FeedHealth {
     /// No events and no replies arrive from the worker.

@@ -29,7 +29,10 @@ pub(crate) use self::transfer::can_hand_off;
 use self::transfer::{Exports, Fetches};
 use crate::context::Context;
 use crate::input::MonoTime;
-use crate::limits::{CONFLICT_DOUBLINGS, CONFLICT_MS, FEED_STUCK_MS, REPORT_MS, SEQ_MAX, TAKEOVER_MS, UNPUBLISHED_MAX};
+use crate::limits::{
+    CONFLICT_DOUBLINGS, CONFLICT_MS, FEED_STUCK_MS, REPORT_MS, SEQ_MAX, TAKEOVER_MS,
+    UNPUBLISHED_MAX,
+};
 use crate::log::Logs;
 use crate::observe::mesh_event::MeshEvent;
 use crate::observe::summary::FeedSeen;
@@ -82,7 +85,10 @@ impl Feed {
         if !self.differs && logs.contradicts(op, &encode_stored(op)) {
             self.differs = true;
             self.unpublished.clear();
-            ctx.record_event(MeshEvent::FeedConflict { worker: op.worker.clone(), peer: ctx.replica_id });
+            ctx.record_event(MeshEvent::FeedConflict {
+                worker: op.worker.clone(),
+                peer: ctx.replica_id,
+            });
         }
     }
 }
@@ -119,7 +125,9 @@ impl Events {
 
     /// Records the progress of the local subscriber.
     pub(crate) fn on_report(&mut self, now: MonoTime, worker: &WorkerId, report: FeedReport) {
-        let Some(feed) = self.feeds.get_mut(worker) else { return };
+        let Some(feed) = self.feeds.get_mut(worker) else {
+            return;
+        };
         if feed.report.health != report.health {
             self.version += 1;
             feed.version = self.version;
@@ -131,11 +139,19 @@ impl Events {
     /// Handles an op of the local subscriber.
     pub(crate) fn on_op(&mut self, ctx: &mut Context, logs: &mut Logs, op: StoredOp) {
         let worker = op.worker.clone();
-        let Some(feed) = self.feeds.get_mut(&worker).filter(|feed| feed.role.ingests()) else {
+        let Some(feed) = self
+            .feeds
+            .get_mut(&worker)
+            .filter(|feed| feed.role.ingests())
+        else {
             return ctx.record_event(MeshEvent::FeedOpDropped);
         };
         feed.differs &= !op.begins;
-        if logs.replica.feed(&worker).is_some_and(|state| op.key <= state.key) {
+        if logs
+            .replica
+            .feed(&worker)
+            .is_some_and(|state| op.key <= state.key)
+        {
             return feed.compare(ctx, logs, &op);
         }
         if feed.differs {
@@ -149,7 +165,8 @@ impl Events {
             ctx.output(Output::Feed(FeedCommand::OpenGeneration { worker }));
             return ctx.record_event(MeshEvent::FeedOpDropped);
         }
-        feed.unpublished.push_back((mutant_impurity(op, ctx.replica_id), ctx.now));
+        feed.unpublished
+            .push_back((mutant_impurity(op, ctx.replica_id), ctx.now));
         if feed.role == Role::Publisher {
             self.publish(ctx, logs, &worker);
         }
@@ -157,7 +174,9 @@ impl Events {
 
     /// Publishes the local subscriber's ops that follow the replicated state. Returns whether there were any.
     fn publish(&mut self, ctx: &mut Context, logs: &mut Logs, worker: &WorkerId) -> bool {
-        let Some(feed) = self.feeds.get_mut(worker) else { return false };
+        let Some(feed) = self.feeds.get_mut(worker) else {
+            return false;
+        };
         let (mut has_published, mut is_cleared) = (false, false);
         while let Some((op, at)) = feed.unpublished.pop_front() {
             let blocks_before = logs.replica.feed(worker).map_or(0, FeedState::blocks);
@@ -180,7 +199,10 @@ impl Events {
     /// starts a new generation.
     fn take_over(&mut self, ctx: &mut Context, logs: &mut Logs) {
         let (mut late, mut differing) = (Vec::new(), Vec::new());
-        let waiting = self.feeds.iter_mut().filter(|(_, feed)| !feed.unpublished.is_empty() || feed.differs);
+        let waiting = self
+            .feeds
+            .iter_mut()
+            .filter(|(_, feed)| !feed.unpublished.is_empty() || feed.differs);
         for (worker, feed) in waiting.collect::<BTreeMap<_, _>>() {
             let replicated = logs.replica.feed(worker).map(|state| &state.key);
             while let Some((op, at)) = feed.unpublished.pop_front() {
@@ -190,8 +212,15 @@ impl Events {
                 }
                 feed.compare(ctx, logs, &op);
             }
-            differing.extend(replicated.filter(|_| feed.differs).map(|key| (worker.clone(), key.clone())));
-            let since = feed.unpublished.front().map(|(_, at)| ctx.now.since_ms(*at));
+            differing.extend(
+                replicated
+                    .filter(|_| feed.differs)
+                    .map(|key| (worker.clone(), key.clone())),
+            );
+            let since = feed
+                .unpublished
+                .front()
+                .map(|(_, at)| ctx.now.since_ms(*at));
             if feed.role.ingests() && since.is_some_and(|ms| ms >= TAKEOVER_MS) {
                 late.push((worker.clone(), since >= Some(FEED_STUCK_MS)));
             }
@@ -221,13 +250,16 @@ impl Events {
     /// Requests a new generation from the local subscriber if this gateway publishes the feed or the subscriber differs. A generation
     /// can contain a million blocks, so the delay between two requests doubles. Returns whether this is a new conflict.
     fn open_generation(&mut self, ctx: &mut Context, worker: &WorkerId, key: StoredKey) -> bool {
-        let Some(feed) = self.feeds.get_mut(worker) else { return false };
+        let Some(feed) = self.feeds.get_mut(worker) else {
+            return false;
+        };
         let mut times = 0;
         if let Some((known, at, before)) = &feed.conflict
             && known.incarnation >= key.incarnation
         {
             let wait_ms = CONFLICT_MS << (*before).min(CONFLICT_DOUBLINGS);
-            let is_known = known.incarnation > key.incarnation || known.generation >= key.generation;
+            let is_known =
+                known.incarnation > key.incarnation || known.generation >= key.generation;
             if (is_known && !feed.differs) || ctx.now.since_ms(*at) < wait_ms {
                 return false;
             }
@@ -235,14 +267,20 @@ impl Events {
         }
         feed.conflict = Some((key, ctx.now, times));
         if feed.role == Role::Publisher || feed.differs {
-            ctx.output(Output::Feed(FeedCommand::OpenGeneration { worker: worker.clone() }));
+            ctx.output(Output::Feed(FeedCommand::OpenGeneration {
+                worker: worker.clone(),
+            }));
         }
         true
     }
 
     /// Returns the feeds that this gateway reads, most recent change first.
     pub(crate) fn seen(&self, now: MonoTime) -> Vec<FeedSeen> {
-        let mut read: Vec<_> = self.feeds.iter().filter(|(_, feed)| feed.role.ingests()).collect();
+        let mut read: Vec<_> = self
+            .feeds
+            .iter()
+            .filter(|(_, feed)| feed.role.ingests())
+            .collect();
         read.sort_by_key(|(worker, feed)| (std::cmp::Reverse(feed.version), *worker));
         let seen = |(worker, feed): (&WorkerId, &Feed)| FeedSeen {
             worker: worker.name().to_owned(),

@@ -29,7 +29,13 @@ const ASSIGN_MS: u64 = 1_000;
 
 impl Events {
     /// Records whether this gateway can read a worker's events.
-    pub(crate) fn set_readable(&mut self, ctx: &mut Context, logs: &mut Logs, worker: WorkerId, can: bool) {
+    pub(crate) fn set_readable(
+        &mut self,
+        ctx: &mut Context,
+        logs: &mut Logs,
+        worker: WorkerId,
+        can: bool,
+    ) {
         if can && self.readable.len() < WORKERS_MAX {
             self.readable.insert(worker);
             self.assign_at = ctx.now;
@@ -59,7 +65,9 @@ impl Events {
 
     fn update_fitness(&mut self, now: MonoTime, members: &mut Members, is_ready: bool) {
         for peer in members.peers.values_mut() {
-            let reads = peer.last.is_some_and(|last| last.reads_events && !last.leaves && last.phase != Phase::Joining);
+            let reads = peer.last.is_some_and(|last| {
+                last.reads_events && !last.leaves && last.phase != Phase::Joining
+            });
             peer.fit_since = (peer.is_live() && reads).then(|| peer.fit_since.unwrap_or(now));
         }
         let is_fit = is_ready && !self.readable.is_empty();
@@ -67,16 +75,37 @@ impl Events {
     }
 
     /// Returns the gateways that can own feeds.
-    fn fit_gateways(&self, ctx: &Context, members: &Members, config: &NodeConfig) -> Vec<(GatewayName, ReplicaId)> {
+    fn fit_gateways(
+        &self,
+        ctx: &Context,
+        members: &Members,
+        config: &NodeConfig,
+    ) -> Vec<(GatewayName, ReplicaId)> {
         // This gateway waits a little longer than its peers do, so that it does not own every feed for a moment.
-        let own = self.fit_since.map(|since| (&config.name, ctx.replica_id, since.plus_ms(2 * EXCHANGE_MS)));
-        let peers = members.peers.iter().filter_map(|(replica_id, peer)| Some((peer.name.as_ref()?, *replica_id, peer.fit_since?)));
-        let is_settled = |since: MonoTime| ctx.now.since_ms(since) >= SETTLE_MS || !config.expect_peers;
-        let settled = own.into_iter().chain(peers).filter(|(_, _, since)| is_settled(*since));
-        settled.map(|(name, replica_id, _)| (name.clone(), replica_id)).collect()
+        let own = self
+            .fit_since
+            .map(|since| (&config.name, ctx.replica_id, since.plus_ms(2 * EXCHANGE_MS)));
+        let peers = members.peers.iter().filter_map(|(replica_id, peer)| {
+            Some((peer.name.as_ref()?, *replica_id, peer.fit_since?))
+        });
+        let is_settled =
+            |since: MonoTime| ctx.now.since_ms(since) >= SETTLE_MS || !config.expect_peers;
+        let settled = own
+            .into_iter()
+            .chain(peers)
+            .filter(|(_, _, since)| is_settled(*since));
+        settled
+            .map(|(name, replica_id, _)| (name.clone(), replica_id))
+            .collect()
     }
 
-    fn assign(&mut self, ctx: &mut Context, logs: &mut Logs, members: &Members, config: &NodeConfig) {
+    fn assign(
+        &mut self,
+        ctx: &mut Context,
+        logs: &mut Logs,
+        members: &Members,
+        config: &NodeConfig,
+    ) {
         if self.readable.is_empty() {
             return;
         }
@@ -108,7 +137,13 @@ impl Events {
         }
     }
 
-    fn next_role(&self, ctx: &Context, logs: &Logs, worker: &WorkerId, fit: &[(GatewayName, ReplicaId)]) -> Role {
+    fn next_role(
+        &self,
+        ctx: &Context,
+        logs: &Logs,
+        worker: &WorkerId,
+        fit: &[(GatewayName, ReplicaId)],
+    ) -> Role {
         let (first, second) = first_two(worker, fit);
         let wanted = if first == Some(ctx.replica_id) {
             Role::Publisher
@@ -117,8 +152,14 @@ impl Events {
         } else {
             Role::Off
         };
-        let (role, since) = self.feeds.get(worker).map_or((Role::Off, ctx.now), |feed| (feed.role, feed.role_since));
-        let is_removed = logs.replica.record(worker).is_some_and(|record| record.incarnation.is_removed());
+        let (role, since) = self
+            .feeds
+            .get(worker)
+            .map_or((Role::Off, ctx.now), |feed| (feed.role, feed.role_since));
+        let is_removed = logs
+            .replica
+            .record(worker)
+            .is_some_and(|record| record.incarnation.is_removed());
         match (role, wanted) {
             _ if is_removed || self.fit_since.is_none() => Role::Off,
             (Role::Standby | Role::Publisher, Role::Off) => Role::Leaving,
@@ -128,7 +169,9 @@ impl Events {
     }
 
     fn set_role(&mut self, ctx: &mut Context, logs: &mut Logs, worker: &WorkerId, role: Role) {
-        if !self.feeds.contains_key(worker) && (role == Role::Off || self.feeds.len() >= WORKERS_MAX) {
+        if !self.feeds.contains_key(worker)
+            && (role == Role::Off || self.feeds.len() >= WORKERS_MAX)
+        {
             return;
         }
         let feed = self.feeds.entry(worker.clone()).or_default();
@@ -143,7 +186,10 @@ impl Events {
         }
         self.has_news = true;
         logs.vector.set_own_feed(worker, role.ingests());
-        ctx.output(Output::Feed(FeedCommand::Role { worker: worker.clone(), role }));
+        ctx.output(Output::Feed(FeedCommand::Role {
+            worker: worker.clone(),
+            role,
+        }));
         if role == Role::Publisher {
             let _has_ops = self.publish(ctx, logs, worker);
         }
@@ -165,7 +211,10 @@ fn rank(worker: &WorkerId, name: &GatewayName) -> u64 {
 }
 
 /// Returns the first owner of a worker.
-fn owner<'a>(worker: &WorkerId, names: impl Iterator<Item = &'a GatewayName>) -> Option<&'a GatewayName> {
+fn owner<'a>(
+    worker: &WorkerId,
+    names: impl Iterator<Item = &'a GatewayName>,
+) -> Option<&'a GatewayName> {
     names.max_by_key(|name| (rank(worker, name), (*name).clone()))
 }
 
@@ -175,11 +224,16 @@ pub(crate) fn is_owner(config: &NodeConfig, members: &Members, worker: &WorkerId
 }
 
 /// Returns the first and the second owner of a worker's feed. Of two replica IDs with one name, the newer one counts.
-fn first_two(worker: &WorkerId, fit: &[(GatewayName, ReplicaId)]) -> (Option<ReplicaId>, Option<ReplicaId>) {
+fn first_two(
+    worker: &WorkerId,
+    fit: &[(GatewayName, ReplicaId)],
+) -> (Option<ReplicaId>, Option<ReplicaId>) {
     let (mut first, mut second) = (None, None);
     for (name, replica_id) in fit {
         let next = Some((rank(worker, name), name, *replica_id));
-        let has_name = |owner: Option<(u64, &GatewayName, ReplicaId)>| owner.is_some_and(|(_, known, _)| known == name);
+        let has_name = |owner: Option<(u64, &GatewayName, ReplicaId)>| {
+            owner.is_some_and(|(_, known, _)| known == name)
+        };
         if has_name(first) {
             first = first.max(next);
         } else if next > first {
@@ -188,7 +242,10 @@ fn first_two(worker: &WorkerId, fit: &[(GatewayName, ReplicaId)]) -> (Option<Rep
             second = next;
         }
     }
-    (first.map(|(_, _, replica_id)| replica_id), second.map(|(_, _, replica_id)| replica_id))
+    (
+        first.map(|(_, _, replica_id)| replica_id),
+        second.map(|(_, _, replica_id)| replica_id),
+    )
 }
 
 #[cfg(test)]
@@ -197,13 +254,20 @@ mod tests {
 
     #[test]
     fn losing_a_gateway_moves_only_its_own_workers() {
-        let names: Vec<_> = ["a", "b", "c"].iter().map(|name| GatewayName::new(name).expect("a name")).collect();
+        let names: Vec<_> = ["a", "b", "c"]
+            .iter()
+            .map(|name| GatewayName::new(name).expect("a name"))
+            .collect();
         let mut owned = [0; 3];
         for nth in 0..300 {
             let worker = WorkerId::new(&format!("w{nth}"), 0).expect("a name");
             let first = owner(&worker, names.iter()).expect("an owner");
-            owned[names.iter().position(|name| name == first).expect("one of them")] += 1;
-            let without = owner(&worker, names.iter().filter(|name| *name != &names[0])).expect("an owner");
+            owned[names
+                .iter()
+                .position(|name| name == first)
+                .expect("one of them")] += 1;
+            let without =
+                owner(&worker, names.iter().filter(|name| *name != &names[0])).expect("an owner");
             assert!(first == &names[0] || without == first);
         }
         assert!(owned.iter().all(|count| *count > 60), "{owned:?}");

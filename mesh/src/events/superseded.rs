@@ -12,7 +12,7 @@ use std::sync::Arc;
 use covey_crdt::id::{ReplicaId, WorkerId};
 use covey_crdt::keyspace::Keyspace;
 use covey_crdt::limits::KEYSPACES_PER_WORKER_MAX;
-use covey_crdt::op::{WatermarkRaise, Op};
+use covey_crdt::op::{Op, WatermarkRaise};
 use covey_crdt::timestamp::{Hlc, Rank, Timestamp};
 
 use super::Events;
@@ -35,24 +35,45 @@ impl Events {
     }
 
     /// Removes placements that the events of published feeds have superseded.
-    pub(crate) fn expire_superseded(&mut self, ctx: &mut Context, logs: &mut Logs, loads: &Loads, live: &[ReplicaId]) {
+    pub(crate) fn expire_superseded(
+        &mut self,
+        ctx: &mut Context,
+        logs: &mut Logs,
+        loads: &Loads,
+        live: &[ReplicaId],
+    ) {
         if ctx.now < self.superseded_at {
             return;
         }
         self.superseded_at = ctx.now.plus_ms(SUPERSEDED_MS / 4);
         for (worker, feed) in self.feeds.iter_mut().collect::<BTreeMap<_, _>>() {
             let is_exact = feed.role == Role::Publisher && feed.report.health == FeedHealth::Exact;
-            let Some(state) = logs.replica.feed(worker).filter(|state| is_exact && state.is_complete) else { continue };
+            let Some(state) = logs
+                .replica
+                .feed(worker)
+                .filter(|state| is_exact && state.is_complete)
+            else {
+                continue;
+            };
             if feed.keyspaces.len() + state.lanes().len() > KEYSPACES_PER_WORKER_MAX {
                 feed.keyspaces.clear();
             }
-            state.lanes().for_each(|((keyspace, _), _)| feed.add_keyspace(keyspace));
+            state
+                .lanes()
+                .for_each(|((keyspace, _), _)| feed.add_keyspace(keyspace));
             // The engine reports blocks only once it computes them, so placements of waiting prompts stay longer.
-            feed.queued_since = loads.has_queue(worker, live).then(|| feed.queued_since.unwrap_or(ctx.now));
+            feed.queued_since = loads
+                .has_queue(worker, live)
+                .then(|| feed.queued_since.unwrap_or(ctx.now));
             let queued_ms = feed.queued_since.map_or(0, |since| ctx.now.since_ms(since));
             let age_ms = SUPERSEDED_MS + queued_ms.min(SUPERSEDED_QUEUED_MS);
-            let Some(through) = ctx.wall.0.checked_sub(age_ms) else { continue };
-            let through = Timestamp { hlc: Hlc::new(through, 0), replica_id: ReplicaId(0) };
+            let Some(through) = ctx.wall.0.checked_sub(age_ms) else {
+                continue;
+            };
+            let through = Timestamp {
+                hlc: Hlc::new(through, 0),
+                replica_id: ReplicaId(0),
+            };
             remove_placements(ctx, logs, worker, &feed.keyspaces, through);
         }
     }
@@ -66,9 +87,16 @@ fn remove_placements(
     keyspaces: &[Arc<Keyspace>],
     through: Timestamp,
 ) {
-    let holders = logs.replica.holders_in(worker).filter(|(keyspace, placed)| {
-        keyspaces.contains(*keyspace) && placed.segments(None).next().is_some_and(|oldest| oldest.timestamp < through)
-    });
+    let holders = logs
+        .replica
+        .holders_in(worker)
+        .filter(|(keyspace, placed)| {
+            keyspaces.contains(*keyspace)
+                && placed
+                    .segments(None)
+                    .next()
+                    .is_some_and(|oldest| oldest.timestamp < through)
+        });
     let keyspaces: Vec<_> = holders.map(|(keyspace, _)| Arc::clone(keyspace)).collect();
     for keyspace in keyspaces {
         raise_watermark(ctx, logs, worker, keyspace, through);
@@ -83,8 +111,23 @@ pub(crate) fn raise_watermark(
     keyspace: Arc<Keyspace>,
     through: Timestamp,
 ) {
-    let Some(incarnation) = logs.replica.record(worker).map(|record| record.incarnation.clone()) else { return };
+    let Some(incarnation) = logs
+        .replica
+        .record(worker)
+        .map(|record| record.incarnation.clone())
+    else {
+        return;
+    };
     let timestamp = logs.timestamp(ctx);
     let watermark = Rank::whole(through.min(timestamp));
-    logs.publish(ctx, &Op::Watermark(WatermarkRaise { worker: worker.clone(), keyspace, incarnation, watermark, timestamp }));
+    logs.publish(
+        ctx,
+        &Op::Watermark(WatermarkRaise {
+            worker: worker.clone(),
+            keyspace,
+            incarnation,
+            watermark,
+            timestamp,
+        }),
+    );
 }

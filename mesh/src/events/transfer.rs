@@ -79,7 +79,10 @@ pub(super) struct Fetches {
 impl Fetches {
     /// Returns the number of subscriber states that are being fetched or wait.
     pub(super) fn subscriber_states(&self) -> usize {
-        let keys = self.open.keys().chain(self.waiting.iter().map(|(key, _)| key));
+        let keys = self
+            .open
+            .keys()
+            .chain(self.waiting.iter().map(|(key, _)| key));
         keys.filter(|(kind, _)| *kind == Kind::Subscriber).count()
     }
 
@@ -104,12 +107,20 @@ impl Events {
     }
 
     /// Fetches the state of another gateway's subscriber for the local one.
-    pub(crate) fn request_hand_off(&mut self, ctx: &mut Context, worker: WorkerId, givers: &[ReplicaId]) {
+    pub(crate) fn request_hand_off(
+        &mut self,
+        ctx: &mut Context,
+        worker: WorkerId,
+        givers: &[ReplicaId],
+    ) {
         let key = (Kind::Subscriber, worker.clone());
         self.fetches.open.remove(&key);
         match ctx.pick(givers) {
             Some(giver) => self.fetch(ctx, key, giver),
-            None => ctx.output(Output::Feed(FeedCommand::HandedOff { worker, state: None })),
+            None => ctx.output(Output::Feed(FeedCommand::HandedOff {
+                worker,
+                state: None,
+            })),
         }
     }
 
@@ -121,11 +132,26 @@ impl Events {
     }
 
     fn start_fetches(&mut self, ctx: &mut Context) {
-        while let Some(nth) = self.fetches.waiting.iter().position(|((kind, _), _)| self.fetches.has_room(*kind)) {
-            let Some((key, from)) = self.fetches.waiting.remove(nth) else { return };
+        while let Some(nth) = self
+            .fetches
+            .waiting
+            .iter()
+            .position(|((kind, _), _)| self.fetches.has_room(*kind))
+        {
+            let Some((key, from)) = self.fetches.waiting.remove(nth) else {
+                return;
+            };
             let id = ctx.random();
             request(ctx, &key, from, id, 0);
-            self.fetches.open.insert(key, Fetch { from, id, bytes: Vec::new(), progress_at: ctx.now });
+            self.fetches.open.insert(
+                key,
+                Fetch {
+                    from,
+                    id,
+                    bytes: Vec::new(),
+                    progress_at: ctx.now,
+                },
+            );
         }
     }
 
@@ -138,15 +164,24 @@ impl Events {
         from: ReplicaId,
         message: &TransferRequest,
     ) {
-        let (Some(kind), Ok(worker)) = (Kind::from_byte(message.kind), WorkerId::new(&message.worker, message.rank))
-        else {
+        let (Some(kind), Ok(worker)) = (
+            Kind::from_byte(message.kind),
+            WorkerId::new(&message.worker, message.rank),
+        ) else {
             return ctx.malformed(from, 0);
         };
         let key = (from, (kind, worker.clone()));
         let exports = &mut self.exports.0;
-        if exports.get(&key).is_none_or(|export| export.id != message.id) {
+        if exports
+            .get(&key)
+            .is_none_or(|export| export.id != message.id)
+        {
             exports.remove(&key);
-            let is_readable = kind == Kind::Feed || self.feeds.get(&worker).is_some_and(|feed| feed.role.ingests());
+            let is_readable = kind == Kind::Feed
+                || self
+                    .feeds
+                    .get(&worker)
+                    .is_some_and(|feed| feed.role.ingests());
             if message.offset > 0 || exports.len() >= TRANSFERS_MAX || !is_readable {
                 return send_chunk(ctx, from, message, &Bytes::new(), budget);
             }
@@ -160,9 +195,18 @@ impl Events {
                     None
                 }
             };
-            exports.insert(key.clone(), Export { id: message.id, bytes, used_at: ctx.now });
+            exports.insert(
+                key.clone(),
+                Export {
+                    id: message.id,
+                    bytes,
+                    used_at: ctx.now,
+                },
+            );
         }
-        let Some(export) = exports.get_mut(&key) else { return };
+        let Some(export) = exports.get_mut(&key) else {
+            return;
+        };
         export.used_at = ctx.now;
         if let Some(bytes) = export.bytes.clone() {
             send_chunk(ctx, from, message, &bytes, budget);
@@ -185,11 +229,26 @@ impl Events {
     ) {
         let _has_ops = self.publish(ctx, logs, &worker);
         let key = (to, (Kind::Subscriber, worker));
-        let Some(export) = self.exports.0.get_mut(&key).filter(|export| export.bytes.is_none()) else { return };
-        let bytes = state.filter(|state| state.len() <= TRANSFER_BYTES_MAX).unwrap_or_default();
+        let Some(export) = self
+            .exports
+            .0
+            .get_mut(&key)
+            .filter(|export| export.bytes.is_none())
+        else {
+            return;
+        };
+        let bytes = state
+            .filter(|state| state.len() <= TRANSFER_BYTES_MAX)
+            .unwrap_or_default();
         let (_, (_, worker)) = &key;
         let (name, rank) = (worker.name().to_owned(), worker.rank());
-        let request = TransferRequest { kind: Kind::Subscriber as u8, worker: name, rank, id: export.id, offset: 0 };
+        let request = TransferRequest {
+            kind: Kind::Subscriber as u8,
+            worker: name,
+            rank,
+            id: export.id,
+            offset: 0,
+        };
         send_chunk(ctx, to, &request, &bytes, budget);
         if bytes.len() <= TRANSFER_CHUNK_BYTES {
             self.exports.0.remove(&key);
@@ -199,19 +258,30 @@ impl Events {
     }
 
     /// Handles a chunk: requests the next one, or completes the transfer.
-    pub(crate) fn on_chunk(&mut self, ctx: &mut Context, logs: &mut Logs, from: ReplicaId, message: &TransferChunk) {
-        let (Some(kind), Ok(worker)) = (Kind::from_byte(message.kind), WorkerId::new(&message.worker, message.rank))
-        else {
+    pub(crate) fn on_chunk(
+        &mut self,
+        ctx: &mut Context,
+        logs: &mut Logs,
+        from: ReplicaId,
+        message: &TransferChunk,
+    ) {
+        let (Some(kind), Ok(worker)) = (
+            Kind::from_byte(message.kind),
+            WorkerId::new(&message.worker, message.rank),
+        ) else {
             return ctx.malformed(from, 0);
         };
         let key = (kind, worker);
-        let Some(fetch) = self.fetches.open.get_mut(&key) else { return };
+        let Some(fetch) = self.fetches.open.get_mut(&key) else {
+            return;
+        };
         if fetch.from != from || fetch.id != message.id {
             return;
         }
         let total = usize::try_from(message.total).unwrap_or(usize::MAX);
         let is_next = message.offset == fetch.bytes.len() as u64 && !message.bytes.is_empty();
-        if !is_next || total > TRANSFER_BYTES_MAX || fetch.bytes.len() + message.bytes.len() > total {
+        if !is_next || total > TRANSFER_BYTES_MAX || fetch.bytes.len() + message.bytes.len() > total
+        {
             return self.end_fetch(ctx, logs, key, None);
         }
         fetch.bytes.extend_from_slice(&message.bytes);
@@ -232,31 +302,53 @@ impl Events {
                 if let Some(feed) = self.feeds.get_mut(&worker).filter(|_| state.is_some()) {
                     feed.differs = false;
                 }
-                ctx.output(Output::Feed(FeedCommand::HandedOff { worker, state: state.map(Bytes::from) }));
+                ctx.output(Output::Feed(FeedCommand::HandedOff {
+                    worker,
+                    state: state.map(Bytes::from),
+                }));
             }
             (Kind::Feed, Some(bytes)) => match decode_feed(&bytes) {
                 Ok(state) if state.worker == worker => {
                     if logs.install_feed(ctx, &state) == Merged::Changed {
-                        ctx.record_event(MeshEvent::FeedFetched { worker, bytes: bytes.len() as u64 });
+                        ctx.record_event(MeshEvent::FeedFetched {
+                            worker,
+                            bytes: bytes.len() as u64,
+                        });
                     }
                 }
                 _ => from.into_iter().for_each(|from| ctx.malformed(from, 0)),
             },
             // The peer has no state: its claim was wrong or is obsolete.
-            (Kind::Feed, None) => from.into_iter().for_each(|from| logs.feeds.forget_claim(from, &worker)),
+            (Kind::Feed, None) => from
+                .into_iter()
+                .for_each(|from| logs.feeds.forget_claim(from, &worker)),
         }
         self.start_fetches(ctx);
     }
 
     /// Aborts transfers without progress.
-    pub(super) fn maintain_transfers(&mut self, ctx: &mut Context, logs: &mut Logs, members: &Members) {
-        self.exports.0.retain(|_, export| ctx.now.since_ms(export.used_at) < 2 * TRANSFER_MS);
+    pub(super) fn maintain_transfers(
+        &mut self,
+        ctx: &mut Context,
+        logs: &mut Logs,
+        members: &Members,
+    ) {
+        self.exports
+            .0
+            .retain(|_, export| ctx.now.since_ms(export.used_at) < 2 * TRANSFER_MS);
         let has_failed = |fetch: &Fetch| {
-            let timeout_ms = members.get(fetch.from).map_or(0, |peer| peer.timeout_ms(TRANSFER_MS, 8));
+            let timeout_ms = members
+                .get(fetch.from)
+                .map_or(0, |peer| peer.timeout_ms(TRANSFER_MS, 8));
             ctx.now.since_ms(fetch.progress_at) >= timeout_ms
         };
-        let over: Vec<Key> =
-            self.fetches.open.iter().filter(|(_, fetch)| has_failed(fetch)).map(|(key, _)| key.clone()).collect();
+        let over: Vec<Key> = self
+            .fetches
+            .open
+            .iter()
+            .filter(|(_, fetch)| has_failed(fetch))
+            .map(|(key, _)| key.clone())
+            .collect();
         for key in over {
             self.end_fetch(ctx, logs, key, None);
         }
@@ -266,10 +358,19 @@ impl Events {
     pub(crate) fn on_link_down(&mut self, ctx: &mut Context, logs: &mut Logs, peer: ReplicaId) {
         self.exports.0.retain(|(to, _), _| *to != peer);
         let waiting = std::mem::take(&mut self.fetches.waiting);
-        let (lost, kept): (VecDeque<_>, VecDeque<_>) = waiting.into_iter().partition(|(_, from)| *from == peer);
+        let (lost, kept): (VecDeque<_>, VecDeque<_>) =
+            waiting.into_iter().partition(|(_, from)| *from == peer);
         self.fetches.waiting = kept;
-        let open = self.fetches.open.iter().filter(|(_, fetch)| fetch.from == peer).map(|(key, _)| key.clone());
-        for key in open.chain(lost.into_iter().map(|(key, _)| key)).collect::<Vec<_>>() {
+        let open = self
+            .fetches
+            .open
+            .iter()
+            .filter(|(_, fetch)| fetch.from == peer)
+            .map(|(key, _)| key.clone());
+        for key in open
+            .chain(lost.into_iter().map(|(key, _)| key))
+            .collect::<Vec<_>>()
+        {
             self.end_fetch(ctx, logs, key, None);
         }
     }
@@ -282,12 +383,26 @@ pub(crate) fn can_hand_off(health: FeedHealth) -> bool {
 
 fn request(ctx: &mut Context, (kind, worker): &Key, from: ReplicaId, id: u64, offset: usize) {
     let (name, rank) = (worker.name().to_owned(), worker.rank());
-    let message = TransferRequest { kind: *kind as u8, worker: name, rank, id, offset: offset as u64 };
+    let message = TransferRequest {
+        kind: *kind as u8,
+        worker: name,
+        rank,
+        id,
+        offset: offset as u64,
+    };
     ctx.send(from, Class::Control, &Message::TransferRequest(message));
 }
 
-fn send_chunk(ctx: &mut Context, to: ReplicaId, request: &TransferRequest, state: &Bytes, budget: &mut Budget) {
-    let offset = usize::try_from(request.offset).unwrap_or(usize::MAX).min(state.len());
+fn send_chunk(
+    ctx: &mut Context,
+    to: ReplicaId,
+    request: &TransferRequest,
+    state: &Bytes,
+    budget: &mut Budget,
+) {
+    let offset = usize::try_from(request.offset)
+        .unwrap_or(usize::MAX)
+        .min(state.len());
     let end = (offset + TRANSFER_CHUNK_BYTES).min(state.len());
     budget.spend(end - offset);
     let chunk = TransferChunk {

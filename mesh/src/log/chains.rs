@@ -34,20 +34,30 @@ pub(super) struct MissingContent {
 
 impl Logs {
     /// Stores the content of a frame until its ops arrive. Returns whether it continues content that is missing here.
-    pub(super) fn learn(&mut self, ctx: &mut Context, from: ReplicaId, content: &Content) -> Result<bool, DecodeError> {
+    pub(super) fn learn(
+        &mut self,
+        ctx: &mut Context,
+        from: ReplicaId,
+        content: &Content,
+    ) -> Result<bool, DecodeError> {
         if content.chunks.is_empty() {
             return Ok(false);
         }
         let mut has_gap = false;
         let chunks = decode_chunks(&content.chunks)?;
         self.emit_changes(ctx);
-        self.content.received_frame(from, content.class, content.serial);
+        self.content
+            .received_frame(from, content.class, content.serial);
         let peer = self.content.set_of(&[from]);
         for chunk in &chunks {
             let learned = self.replica.learn(chunk);
             has_gap |= learned == Ok(None);
             let Ok(Some(end)) = learned else { continue };
-            let runs = self.replica.chains().ascend(end).take_while(|at| at.depth > chunk.base.depth);
+            let runs = self
+                .replica
+                .chains()
+                .ascend(end)
+                .take_while(|at| at.depth > chunk.base.depth);
             runs.for_each(|at| self.content.received(at, peer));
             self.staged.push_back((ctx.now, end));
             if self.staged.len() > STAGED_MAX
@@ -64,7 +74,11 @@ impl Logs {
         if !self.unresolved.is_empty() {
             return;
         }
-        while self.staged.front().is_some_and(|(at, _)| now.since_ms(*at) >= STAGED_MS) {
+        while self
+            .staged
+            .front()
+            .is_some_and(|(at, _)| now.since_ms(*at) >= STAGED_MS)
+        {
             if let Some((_, end)) = self.staged.pop_front() {
                 self.replica.release(end);
             }
@@ -83,27 +97,54 @@ impl Logs {
         let (requested, unknown) = (tips(&content.requested)?, tips(&content.unknown)?);
         // The rest of a chain is requested at once. Without progress, maintenance sends the request to another peer.
         if !content.chunks.is_empty() {
-            let answered = self.unresolved.values_mut().filter(|missing| requested.contains(&missing.tip));
+            let answered = self
+                .unresolved
+                .values_mut()
+                .filter(|missing| requested.contains(&missing.tip));
             answered.for_each(|missing| (missing.is_requested, missing.has_gap) = (false, has_gap));
         }
         for replica_id in self.unresolved.keys().copied().collect::<Vec<_>>() {
             self.drain(ctx, replica_id, Some(from));
         }
-        Ok(self.unresolved.values().any(|missing| unknown.contains(&missing.tip)))
+        Ok(self
+            .unresolved
+            .values()
+            .any(|missing| unknown.contains(&missing.tip)))
     }
 
     /// Requests the chain of the next op of `replica_id` from the peer that sent the op.
-    pub(super) fn request_content(&mut self, ctx: &mut Context, replica_id: ReplicaId, tip: Tip, from: Option<ReplicaId>) {
-        let open = self.unresolved.get(&replica_id).filter(|missing| missing.tip == tip);
+    pub(super) fn request_content(
+        &mut self,
+        ctx: &mut Context,
+        replica_id: ReplicaId,
+        tip: Tip,
+        from: Option<ReplicaId>,
+    ) {
+        let open = self
+            .unresolved
+            .get(&replica_id)
+            .filter(|missing| missing.tip == tip);
         if open.is_some_and(|missing| missing.is_requested) {
             return;
         }
         let has_gap = open.is_some_and(|missing| missing.has_gap);
         // Logs that wait for the same chain share a request. Otherwise each reply would lead to several requests.
-        let is_open = self.unresolved.values().any(|missing| missing.tip == tip && missing.is_requested);
+        let is_open = self
+            .unresolved
+            .values()
+            .any(|missing| missing.tip == tip && missing.is_requested);
         // Without a sender, maintenance selects a peer.
-        let requested_at = if from.is_some() { ctx.now } else { MonoTime::default() };
-        let missing = MissingContent { tip, is_requested: from.is_some(), requested_at, has_gap };
+        let requested_at = if from.is_some() {
+            ctx.now
+        } else {
+            MonoTime::default()
+        };
+        let missing = MissingContent {
+            tip,
+            is_requested: from.is_some(),
+            requested_at,
+            has_gap,
+        };
         self.unresolved.insert(replica_id, missing);
         if let Some(from) = from.filter(|_| !is_open) {
             send_request(ctx, from, tip, has_gap);
@@ -123,8 +164,15 @@ impl Logs {
     }
 
     /// Replies to a request for chain content.
-    pub(crate) fn on_content_request(&mut self, ctx: &mut Context, from: ReplicaId, request: &ContentRequest) -> bool {
-        let Some(tips) = read_tips(&request.tips) else { return false };
+    pub(crate) fn on_content_request(
+        &mut self,
+        ctx: &mut Context,
+        from: ReplicaId,
+        request: &ContentRequest,
+    ) -> bool {
+        let Some(tips) = read_tips(&request.tips) else {
+            return false;
+        };
         self.emit_changes(ctx);
         let peer = self.content.set_of(&[from]);
         let (mut ends, mut unknown) = (Vec::new(), Vec::new());
@@ -132,8 +180,13 @@ impl Logs {
             match self.replica.chains().resolve(tip) {
                 Some(end) => {
                     // The record is wrong about this chain if the peer has all of it by the record, or reports a gap.
-                    if request.resend || self.content.depth(end.run, Class::Control, peer) >= end.depth {
-                        self.replica.chains().ascend(end).for_each(|at| self.content.retract(from, at.run));
+                    if request.resend
+                        || self.content.depth(end.run, Class::Control, peer) >= end.depth
+                    {
+                        self.replica
+                            .chains()
+                            .ascend(end)
+                            .for_each(|at| self.content.retract(from, at.run));
                     }
                     ends.push(end);
                 }
@@ -150,9 +203,15 @@ impl Logs {
     fn partition(&self, peers: PeerSet, class: Class, ends: &[BlockRef]) -> Vec<PeerSet> {
         let mut groups = vec![peers];
         let mut split = |set: PeerSet| {
-            if groups.iter().any(|group| group & set != 0 && group & !set != 0) {
-                groups =
-                    groups.iter().flat_map(|group| [group & set, group & !set]).filter(|group| *group != 0).collect();
+            if groups
+                .iter()
+                .any(|group| group & set != 0 && group & !set != 0)
+            {
+                groups = groups
+                    .iter()
+                    .flat_map(|group| [group & set, group & !set])
+                    .filter(|group| *group != 0)
+                    .collect();
             }
         };
         for end in ends {
@@ -190,7 +249,10 @@ impl Logs {
                 is_complete = false;
                 break;
             }
-            let missing = self.replica.chains().missing(*end, &known, bytes_max.saturating_sub(bytes));
+            let missing =
+                self.replica
+                    .chains()
+                    .missing(*end, &known, bytes_max.saturating_sub(bytes));
             for (at, chunk) in missing.chunks {
                 let serial = *serial.get_or_insert_with(|| self.content.next_serial());
                 self.content.sent(at, class, serial, peers);
@@ -202,9 +264,19 @@ impl Logs {
                 break;
             }
         }
-        let Some(serial) = serial else { return (Content::default(), is_complete) };
+        let Some(serial) = serial else {
+            return (Content::default(), is_complete);
+        };
         let chunks = ByteBuf::from(encode_chunks(&chunks));
-        (Content { class: class as u8, serial, chunks, ..Content::default() }, is_complete)
+        (
+            Content {
+                class: class as u8,
+                serial,
+                chunks,
+                ..Content::default()
+            },
+            is_complete,
+        )
     }
 
     /// Sends ops with the chain content that each peer needs. If the content does not fit, only content is sent. Returns the peers
@@ -222,7 +294,10 @@ impl Logs {
             let (content, is_complete) = self.gather(part, class, ends, ctx.sizes.frame_bytes);
             let message = if is_complete {
                 reached |= part;
-                Message::Ops(Box::new(Ops { content, ..frame.clone() }))
+                Message::Ops(Box::new(Ops {
+                    content,
+                    ..frame.clone()
+                }))
             } else {
                 Message::Content(content)
             };
@@ -236,7 +311,12 @@ impl Logs {
     }
 
     /// Sends chain content that a repair reply needs. Returns its size.
-    pub(crate) fn send_chunks(&mut self, ctx: &mut Context, to: ReplicaId, chunks: Vec<(BlockRef, ChainChunk)>) -> usize {
+    pub(crate) fn send_chunks(
+        &mut self,
+        ctx: &mut Context,
+        to: ReplicaId,
+        chunks: Vec<(BlockRef, ChainChunk)>,
+    ) -> usize {
         let peer = self.content.set_of(&[to]);
         let (mut all, mut rest) = (0, chunks.into_iter().peekable());
         while rest.peek().is_some() {
@@ -251,7 +331,12 @@ impl Logs {
             }
             all += bytes;
             let chunks = ByteBuf::from(encode_chunks(&frame));
-            let content = Content { class: Class::Repair as u8, serial, chunks, ..Content::default() };
+            let content = Content {
+                class: Class::Repair as u8,
+                serial,
+                chunks,
+                ..Content::default()
+            };
             ctx.send(to, Class::Repair, &Message::Content(content));
         }
         all
@@ -262,18 +347,36 @@ fn send_request(ctx: &mut Context, to: ReplicaId, tip: Tip, resend: bool) {
     let mut tips = Vec::new();
     write_tip(&mut tips, tip);
     ctx.record_event(MeshEvent::ContentRequested);
-    ctx.send(to, Class::Control, &Message::ContentRequest(ContentRequest { tips: ByteBuf::from(tips), resend }));
+    ctx.send(
+        to,
+        Class::Control,
+        &Message::ContentRequest(ContentRequest {
+            tips: ByteBuf::from(tips),
+            resend,
+        }),
+    );
 }
 
 fn write_tip(bytes: &mut Vec<u8>, tip: Tip) {
     bytes.extend_from_slice(&tip.path.0.to_le_bytes());
-    bytes.extend([tip.depth, tip.tags.block, tip.tags.anchor].into_iter().flat_map(u32::to_le_bytes));
+    bytes.extend(
+        [tip.depth, tip.tags.block, tip.tags.anchor]
+            .into_iter()
+            .flat_map(u32::to_le_bytes),
+    );
 }
 
 fn read_tips(bytes: &[u8]) -> Option<Vec<Tip>> {
     let tips = rows::<{ Tip::BYTES }>(bytes, CONTENT_REQUEST_MAX)?.map(|row| {
         let mut row = Row(row);
-        Tip { path: PathId(row.u128()), depth: row.u32(), tags: Tags { block: row.u32(), anchor: row.u32() } }
+        Tip {
+            path: PathId(row.u128()),
+            depth: row.u32(),
+            tags: Tags {
+                block: row.u32(),
+                anchor: row.u32(),
+            },
+        }
     });
     Some(tips.collect())
 }

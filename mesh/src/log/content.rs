@@ -81,7 +81,11 @@ pub(crate) struct ContentRecord {
 impl ContentRecord {
     /// Starts the record of a new link. Returns `false` if there are too many links.
     pub(crate) fn open(&mut self, replica_id: ReplicaId) -> bool {
-        let link = Some(LinkState { replica_id, confirmed: [0; 3], received: [0; 3] });
+        let link = Some(LinkState {
+            replica_id,
+            confirmed: [0; 3],
+            received: [0; 3],
+        });
         match self.links.iter().position(Option::is_none) {
             Some(free) => self.links[free] = link,
             None if self.links.len() < CONTENT_PEERS_MAX => self.links.push(link),
@@ -93,7 +97,10 @@ impl ContentRecord {
     /// Discards the record of a link.
     pub(crate) fn close(&mut self, replica_id: ReplicaId) {
         self.retract_all(replica_id);
-        self.links.iter_mut().filter(|link| link.is_some_and(|link| link.replica_id == replica_id)).for_each(|link| *link = None);
+        self.links
+            .iter_mut()
+            .filter(|link| link.is_some_and(|link| link.replica_id == replica_id))
+            .for_each(|link| *link = None);
     }
 
     /// Records that a peer has no content: some that was sent is missing there.
@@ -107,21 +114,42 @@ impl ContentRecord {
 
     /// Returns the set of these peers. Peers without a record are left out.
     pub(crate) fn set_of(&self, replica_ids: &[ReplicaId]) -> PeerSet {
-        let open = self.links.iter().enumerate().filter_map(|(bit, link)| Some((bit, link.as_ref()?.replica_id)));
-        open.filter(|(_, replica_id)| replica_ids.contains(replica_id)).fold(0, |set, (bit, _)| set | 1 << bit)
+        let open = self
+            .links
+            .iter()
+            .enumerate()
+            .filter_map(|(bit, link)| Some((bit, link.as_ref()?.replica_id)));
+        open.filter(|(_, replica_id)| replica_ids.contains(replica_id))
+            .fold(0, |set, (bit, _)| set | 1 << bit)
     }
 
     /// Returns the peers in a set.
     pub(crate) fn peers(&self, set: PeerSet) -> impl Iterator<Item = ReplicaId> + '_ {
-        let open = self.links.iter().enumerate().filter_map(|(bit, link)| Some((bit, link.as_ref()?.replica_id)));
-        open.filter(move |(bit, _)| set >> bit & 1 == 1).map(|(_, replica_id)| replica_id)
+        let open = self
+            .links
+            .iter()
+            .enumerate()
+            .filter_map(|(bit, link)| Some((bit, link.as_ref()?.replica_id)));
+        open.filter(move |(bit, _)| set >> bit & 1 == 1)
+            .map(|(_, replica_id)| replica_id)
     }
 
     /// Returns depths of a run in descending order, each with peers that have the run up to it before the next frame of `class` arrives.
-    pub(crate) fn parts(&self, run: RunId, class: Class) -> impl Iterator<Item = (u32, PeerSet)> + '_ {
+    pub(crate) fn parts(
+        &self,
+        run: RunId,
+        class: Class,
+    ) -> impl Iterator<Item = (u32, PeerSet)> + '_ {
         self.runs.get(&run).into_iter().flatten().map(move |part| {
             let is_ahead = part.frame.is_some_and(|(of, _)| of == class);
-            (part.depth, if is_ahead { part.peers } else { self.confirmed(part) })
+            (
+                part.depth,
+                if is_ahead {
+                    part.peers
+                } else {
+                    self.confirmed(part)
+                },
+            )
         })
     }
 
@@ -137,11 +165,16 @@ impl ContentRecord {
     }
 
     fn confirmed(&self, part: &Part) -> PeerSet {
-        let Some((class, serial)) = part.frame else { return part.peers };
-        let arrived = |bit: &usize| {
-            part.peers >> bit & 1 == 1 && self.links[*bit].is_some_and(|link| link.confirmed[class as usize] >= serial)
+        let Some((class, serial)) = part.frame else {
+            return part.peers;
         };
-        (0..self.links.len()).filter(arrived).fold(0, |set, bit| set | 1 << bit)
+        let arrived = |bit: &usize| {
+            part.peers >> bit & 1 == 1
+                && self.links[*bit].is_some_and(|link| link.confirmed[class as usize] >= serial)
+        };
+        (0..self.links.len())
+            .filter(arrived)
+            .fold(0, |set, bit| set | 1 << bit)
     }
 
     /// Returns the serial number for a new content frame.
@@ -152,18 +185,36 @@ impl ContentRecord {
 
     /// Records that the content frame `serial` contains a chunk that ends at `end`.
     pub(crate) fn sent(&mut self, end: BlockRef, class: Class, serial: u64, peers: PeerSet) {
-        insert(self.runs.entry(end.run).or_default(), Part { depth: end.depth, peers, frame: Some((class, serial)) });
+        insert(
+            self.runs.entry(end.run).or_default(),
+            Part {
+                depth: end.depth,
+                peers,
+                frame: Some((class, serial)),
+            },
+        );
         self.recent.push_back((serial, end.run));
     }
 
     /// Records that peers have a run up to `end`, because they sent it.
     pub(crate) fn received(&mut self, end: BlockRef, peers: PeerSet) {
-        insert(self.runs.entry(end.run).or_default(), Part { depth: end.depth, peers, frame: None });
+        insert(
+            self.runs.entry(end.run).or_default(),
+            Part {
+                depth: end.depth,
+                peers,
+                frame: None,
+            },
+        );
     }
 
     /// Records the arrival of a content frame, to be confirmed with the next exchange.
     pub(crate) fn received_frame(&mut self, from: ReplicaId, class: u8, serial: u64) {
-        if let Some(link) = self.links.iter_mut().flatten().find(|link| link.replica_id == from)
+        if let Some(link) = self
+            .links
+            .iter_mut()
+            .flatten()
+            .find(|link| link.replica_id == from)
             && let Some(last) = link.received.get_mut(usize::from(class))
         {
             *last = serial.max(*last);
@@ -172,12 +223,21 @@ impl ContentRecord {
 
     /// Returns the serial numbers to confirm to a peer.
     pub(crate) fn to_confirm(&self, peer: ReplicaId) -> [u64; 3] {
-        self.links.iter().flatten().find(|link| link.replica_id == peer).map_or([0; 3], |link| link.received)
+        self.links
+            .iter()
+            .flatten()
+            .find(|link| link.replica_id == peer)
+            .map_or([0; 3], |link| link.received)
     }
 
     /// Takes a peer's confirmation.
     pub(crate) fn confirm(&mut self, peer: ReplicaId, serials: [u64; 3]) {
-        if let Some(link) = self.links.iter_mut().flatten().find(|link| link.replica_id == peer) {
+        if let Some(link) = self
+            .links
+            .iter_mut()
+            .flatten()
+            .find(|link| link.replica_id == peer)
+        {
             link.confirmed = serials;
         }
         // Entries are merged in the order in which they were sent, so that each is visited once.
@@ -191,14 +251,25 @@ impl ContentRecord {
 
     /// Merges the transit `serial` of a run if all its peers have confirmed it.
     fn merge_transit(&mut self, serial: u64, run: RunId) -> bool {
-        let Some(parts) = self.runs.get(&run) else { return true };
-        let Some(nth) = parts.iter().position(|part| part.frame.is_some_and(|(_, of)| of == serial)) else {
+        let Some(parts) = self.runs.get(&run) else {
+            return true;
+        };
+        let Some(nth) = parts
+            .iter()
+            .position(|part| part.frame.is_some_and(|(_, of)| of == serial))
+        else {
             return true;
         };
         let is_complete = self.confirmed(&parts[nth]) == parts[nth].peers;
         if is_complete && let Some(parts) = self.runs.get_mut(&run) {
             let part = parts.remove(nth);
-            insert(parts, Part { frame: None, ..part });
+            insert(
+                parts,
+                Part {
+                    frame: None,
+                    ..part
+                },
+            );
         }
         is_complete
     }
@@ -215,12 +286,23 @@ impl ContentRecord {
     pub(crate) fn follow(&mut self, change: &Change) {
         match change {
             Change::Unused { run, after } => {
-                self.runs.get_mut(run).into_iter().flatten().for_each(|part| part.depth = part.depth.min(*after));
+                self.runs
+                    .get_mut(run)
+                    .into_iter()
+                    .flatten()
+                    .for_each(|part| part.depth = part.depth.min(*after));
             }
             Change::RunMerged { run, after } => {
-                for part in self.runs.remove(run).into_iter().flatten().filter(|part| part.depth > after.depth) {
+                for part in self
+                    .runs
+                    .remove(run)
+                    .into_iter()
+                    .flatten()
+                    .filter(|part| part.depth > after.depth)
+                {
                     insert(self.runs.entry(after.run).or_default(), part);
-                    self.recent.extend(part.frame.map(|(_, serial)| (serial, after.run)));
+                    self.recent
+                        .extend(part.frame.map(|(_, serial)| (serial, after.run)));
                 }
             }
             Change::RunFreed { run } => _ = self.runs.remove(run),
@@ -240,11 +322,15 @@ mod tests {
     use super::*;
 
     const RUN: RunId = RunId(7);
-    const END: BlockRef = BlockRef { run: RUN, depth: 10 };
+    const END: BlockRef = BlockRef {
+        run: RUN,
+        depth: 10,
+    };
 
     impl ContentRecord {
         fn holders(&self, run: RunId, class: Class) -> PeerSet {
-            self.parts(run, class).fold(0, |all, (_, peers)| all | peers)
+            self.parts(run, class)
+                .fold(0, |all, (_, peers)| all | peers)
         }
     }
 
@@ -252,9 +338,18 @@ mod tests {
     fn a_growing_run_has_one_part_per_peer_and_unused_blocks_are_forgotten() {
         let mut record = ContentRecord::default();
         (1..=100).for_each(|depth| record.received(BlockRef { run: RUN, depth }, 1 << (depth % 2)));
-        assert_eq!(record.parts(RUN, Class::Push).collect::<Vec<_>>(), [(100, 1), (99, 2)]);
-        assert_eq!([1, 3, 7].map(|peers| record.depth(RUN, Class::Push, peers)), [100, 99, 0]);
-        record.follow(&Change::Unused { run: RUN, after: 40 });
+        assert_eq!(
+            record.parts(RUN, Class::Push).collect::<Vec<_>>(),
+            [(100, 1), (99, 2)]
+        );
+        assert_eq!(
+            [1, 3, 7].map(|peers| record.depth(RUN, Class::Push, peers)),
+            [100, 99, 0]
+        );
+        record.follow(&Change::Unused {
+            run: RUN,
+            after: 40,
+        });
         assert_eq!(record.depth(RUN, Class::Push, 1), 40);
     }
 
@@ -266,9 +361,18 @@ mod tests {
         let both = record.set_of(&[ReplicaId(1), ReplicaId(2)]);
         let serial = record.next_serial();
         record.sent(END, Class::Repair, serial, both);
-        assert_eq!((record.holders(RUN, Class::Repair), record.holders(RUN, Class::Push)), (both, 0));
+        assert_eq!(
+            (
+                record.holders(RUN, Class::Repair),
+                record.holders(RUN, Class::Push)
+            ),
+            (both, 0)
+        );
         record.confirm(ReplicaId(1), [0, 0, serial]);
-        assert_eq!(record.holders(RUN, Class::Push), record.set_of(&[ReplicaId(1)]));
+        assert_eq!(
+            record.holders(RUN, Class::Push),
+            record.set_of(&[ReplicaId(1)])
+        );
         record.confirm(ReplicaId(2), [0, 0, serial]);
         assert_eq!(record.holders(RUN, Class::Push), both);
         assert!(record.recent.is_empty());
@@ -279,9 +383,21 @@ mod tests {
         let mut record = ContentRecord::default();
         assert!(record.open(ReplicaId(1)));
         record.received(END, 1);
-        record.received(BlockRef { run: RunId(8), ..END }, 1);
+        record.received(
+            BlockRef {
+                run: RunId(8),
+                ..END
+            },
+            1,
+        );
         record.retract(ReplicaId(1), RUN);
-        assert_eq!((record.holders(RUN, Class::Push), record.holders(RunId(8), Class::Push)), (0, 1));
+        assert_eq!(
+            (
+                record.holders(RUN, Class::Push),
+                record.holders(RunId(8), Class::Push)
+            ),
+            (0, 1)
+        );
         record.close(ReplicaId(1));
         assert!(record.open(ReplicaId(3)));
         assert_eq!(record.holders(RunId(8), Class::Push), 0);

@@ -54,8 +54,11 @@ impl<P: Ord, T> Log<P, T> {
         if self.ahead.is_empty() {
             return false;
         }
-        self.ahead.retain(|_, claim| head.is_none_or(|head| *claim > *head));
-        self.missing_since.take_if(|_| self.ahead.is_empty()).is_some()
+        self.ahead
+            .retain(|_, claim| head.is_none_or(|head| *claim > *head));
+        self.missing_since
+            .take_if(|_| self.ahead.is_empty())
+            .is_some()
     }
 }
 
@@ -119,7 +122,11 @@ impl<Id: Clone + Hash + Ord, P: Ord + Clone, T> LogSet<Id, P, T> {
 
     /// Removes claims that the log has reached.
     pub(crate) fn advanced(&mut self, id: &Id, head: Option<&P>, now: MonoTime) {
-        if self.logs.get_mut(id).is_some_and(|log| log.advance(head, now)) {
+        if self
+            .logs
+            .get_mut(id)
+            .is_some_and(|log| log.advance(head, now))
+        {
             self.behind.remove(id);
         }
     }
@@ -133,9 +140,15 @@ impl<Id: Clone + Hash + Ord, P: Ord + Clone, T> LogSet<Id, P, T> {
     ) -> Option<impl Iterator<Item = &Retained<P>> + use<'_, Id, P, T>> {
         let log = self.logs.get(id)?;
         let ops = &log.retained;
-        let known =
-            after.and_then(|after| ops.binary_search_by(|(_, op)| op.position.cmp(after)).ok().map(|nth| nth + 1));
-        let start = || ops.iter().rposition(|(_, op)| op.starts && after.is_none_or(|after| op.position > *after));
+        let known = after.and_then(|after| {
+            ops.binary_search_by(|(_, op)| op.position.cmp(after))
+                .ok()
+                .map(|nth| nth + 1)
+        });
+        let start = || {
+            ops.iter()
+                .rposition(|(_, op)| op.starts && after.is_none_or(|after| op.position > *after))
+        };
         let first = || (!ops.is_empty() && log.base.as_ref() == after).then_some(0);
         let from = known.or_else(first).or_else(start)?;
         Some(ops.iter().skip(from).map(|(_, op)| op))
@@ -148,8 +161,12 @@ impl<Id: Clone + Hash + Ord, P: Ord + Clone, T> LogSet<Id, P, T> {
 
     /// Returns the logs for which `is_selected` holds, in ascending order.
     fn select(&self, is_selected: impl Fn(&Id, &Log<P, T>) -> bool) -> Vec<Id> {
-        let mut ids: Vec<Id> =
-            self.logs.iter().filter(|(id, log)| is_selected(id, log)).map(|(id, _)| id.clone()).collect();
+        let mut ids: Vec<Id> = self
+            .logs
+            .iter()
+            .filter(|(id, log)| is_selected(id, log))
+            .map(|(id, _)| id.clone())
+            .collect();
         ids.sort_unstable();
         ids
     }
@@ -160,9 +177,15 @@ impl<Id: Clone + Hash + Ord, P: Ord + Clone, T> LogSet<Id, P, T> {
     }
 
     /// Returns the retained ops of a log from `position` on.
-    pub(crate) fn retained_from(&self, id: &Id, position: P) -> impl Iterator<Item = &Retained<P>> + use<'_, Id, P, T> {
+    pub(crate) fn retained_from(
+        &self,
+        id: &Id,
+        position: P,
+    ) -> impl Iterator<Item = &Retained<P>> + use<'_, Id, P, T> {
         self.logs.get(id).into_iter().flat_map(move |log| {
-            let from = log.retained.partition_point(|(_, op)| op.position < position);
+            let from = log
+                .retained
+                .partition_point(|(_, op)| op.position < position);
             log.retained.range(from..).map(|(_, op)| op)
         })
     }
@@ -170,12 +193,16 @@ impl<Id: Clone + Hash + Ord, P: Ord + Clone, T> LogSet<Id, P, T> {
     /// Returns the retained op at `position`.
     pub(crate) fn at(&self, id: &Id, position: &P) -> Option<&Retained<P>> {
         let ops = &self.logs.get(id)?.retained;
-        ops.binary_search_by(|(_, op)| op.position.cmp(position)).ok().map(|nth| &ops[nth].1)
+        ops.binary_search_by(|(_, op)| op.position.cmp(position))
+            .ok()
+            .map(|nth| &ops[nth].1)
     }
 
     /// Discards the retained ops: the log has jumped and they no longer lead to its position.
     pub(crate) fn jump(&mut self, id: &Id) {
-        let Some(log) = self.logs.get_mut(id) else { return };
+        let Some(log) = self.logs.get_mut(id) else {
+            return;
+        };
         let ops = std::mem::take(&mut log.retained);
         log.base = None;
         self.retained_bytes -= ops.iter().map(|(_, op)| op.bytes.len()).sum::<usize>();
@@ -191,7 +218,15 @@ impl<Id: Clone + Hash + Ord, P: Ord + Clone, T> LogSet<Id, P, T> {
 
     /// Holds a received op until the ops before it are applied. If there is no room, the ops with the highest positions are
     /// dropped. Returns the number of dropped ops.
-    pub(crate) fn hold(&mut self, now: MonoTime, id: &Id, position: P, op: T, bytes: usize, bytes_max: usize) -> u32 {
+    pub(crate) fn hold(
+        &mut self,
+        now: MonoTime,
+        id: &Id,
+        position: P,
+        op: T,
+        bytes: usize,
+        bytes_max: usize,
+    ) -> u32 {
         if self.is_full_for(id) {
             return 1;
         }
@@ -199,13 +234,19 @@ impl<Id: Clone + Hash + Ord, P: Ord + Clone, T> LogSet<Id, P, T> {
         if log.held.is_empty() {
             log.progress_at = now;
         }
-        let before = log.held.insert(position, (op, bytes)).map(|(_, bytes)| bytes);
+        let before = log
+            .held
+            .insert(position, (op, bytes))
+            .map(|(_, bytes)| bytes);
         self.held_ops += u64::from(before.is_none());
         self.held_bytes = self.held_bytes + bytes - before.unwrap_or(0);
         let mut dropped = 0;
         while self.held_bytes > bytes_max && !is_active(Mutant::HeldOpsUnbounded) {
             // The next op of a log is applied at once, so the log that grows is the one with a gap.
-            let Some((_, (_, bytes))) = self.logs.get_mut(id).and_then(|log| log.held.pop_last()) else { break };
+            let Some((_, (_, bytes))) = self.logs.get_mut(id).and_then(|log| log.held.pop_last())
+            else {
+                break;
+            };
             self.held_bytes -= bytes;
             self.held_ops -= 1;
             dropped += 1;
@@ -240,15 +281,25 @@ impl<Id: Clone + Hash + Ord, P: Ord + Clone, T> LogSet<Id, P, T> {
 
     /// Removes a held op.
     pub(crate) fn release(&mut self, id: &Id, position: &P) {
-        if let Some((_, bytes)) = self.logs.get_mut(id).and_then(|log| log.held.remove(position)) {
+        if let Some((_, bytes)) = self
+            .logs
+            .get_mut(id)
+            .and_then(|log| log.held.remove(position))
+        {
             self.held_bytes -= bytes;
             self.held_ops -= 1;
         }
     }
 
     fn release_held(&mut self, id: &Id, is_released: impl Fn(&P) -> bool) {
-        let Some(log) = self.logs.get_mut(id) else { return };
-        while let Some(entry) = log.held.first_entry().filter(|entry| is_released(entry.key())) {
+        let Some(log) = self.logs.get_mut(id) else {
+            return;
+        };
+        while let Some(entry) = log
+            .held
+            .first_entry()
+            .filter(|entry| is_released(entry.key()))
+        {
             self.held_bytes -= entry.remove().1;
             self.held_ops -= 1;
         }
@@ -284,7 +335,9 @@ impl<Id: Clone + Hash + Ord, P: Ord + Clone, T> LogSet<Id, P, T> {
         if !self.behind.contains(id) {
             return;
         }
-        let Some(log) = self.logs.get_mut(id) else { return };
+        let Some(log) = self.logs.get_mut(id) else {
+            return;
+        };
         log.ahead.remove(&peer);
         if log.ahead.is_empty() {
             log.missing_since = None;
@@ -296,8 +349,12 @@ impl<Id: Clone + Hash + Ord, P: Ord + Clone, T> LogSet<Id, P, T> {
     pub(crate) fn due(&mut self, now: MonoTime, retry_ms: u64) -> Vec<(Id, Vec<ReplicaId>)> {
         let mut due = Vec::new();
         for id in &self.behind {
-            let Some(log) = self.logs.get_mut(id) else { continue };
-            let is_new = log.missing_since.is_some_and(|since| now.since_ms(since) < PULL_GRACE_MS);
+            let Some(log) = self.logs.get_mut(id) else {
+                continue;
+            };
+            let is_new = log
+                .missing_since
+                .is_some_and(|since| now.since_ms(since) < PULL_GRACE_MS);
             if is_new || log.pulled_at.is_some_and(|at| now.since_ms(at) < retry_ms) {
                 continue;
             }
@@ -337,11 +394,14 @@ impl<Id: Clone + Hash + Ord, P: Ord + Clone, T> LogSet<Id, P, T> {
         if self.held_bytes > 0 {
             self.drop_stale_held(now);
         }
-        self.logs.retain(|_, log| !(log.retained.is_empty() && log.held.is_empty() && log.ahead.is_empty()));
+        self.logs.retain(|_, log| {
+            !(log.retained.is_empty() && log.held.is_empty() && log.ahead.is_empty())
+        });
     }
 
     fn drop_stale_held(&mut self, now: MonoTime) {
-        let stale = |log: &Log<P, T>| !log.held.is_empty() && now.since_ms(log.progress_at) >= HELD_AGE_MS;
+        let stale =
+            |log: &Log<P, T>| !log.held.is_empty() && now.since_ms(log.progress_at) >= HELD_AGE_MS;
         for id in self.select(|_, log| stale(log)) {
             self.release_held(&id, |_| true);
         }
@@ -358,15 +418,25 @@ impl<Id: Clone + Hash + Ord, P: Ord + Clone, T> LogSet<Id, P, T> {
     /// Returns the number of held ops of one log, and the milliseconds for which ops have been missing.
     pub(crate) fn gap(&self, now: MonoTime, id: &Id) -> (u64, Option<u64>) {
         let log = self.logs.get(id);
-        let missing_ms = log.and_then(|log| log.missing_since).map(|since| now.since_ms(since));
+        let missing_ms = log
+            .and_then(|log| log.missing_since)
+            .map(|since| now.since_ms(since));
         (log.map_or(0, |log| log.held.len() as u64), missing_ms)
     }
 
     /// Returns the logs of which a peer has more, with its position and the milliseconds since its first report.
-    pub(crate) fn missing_from(&self, now: MonoTime, peer: ReplicaId) -> impl Iterator<Item = (&Id, &P, u64)> {
+    pub(crate) fn missing_from(
+        &self,
+        now: MonoTime,
+        peer: ReplicaId,
+    ) -> impl Iterator<Item = (&Id, &P, u64)> {
         self.behind.iter().filter_map(move |id| {
             let log = self.logs.get(id)?;
-            Some((id, log.ahead.get(&peer)?, log.missing_since.map_or(0, |since| now.since_ms(since))))
+            Some((
+                id,
+                log.ahead.get(&peer)?,
+                log.missing_since.map_or(0, |since| now.since_ms(since)),
+            ))
         })
     }
 

@@ -27,7 +27,11 @@ impl Logs {
     }
 
     /// Applies an op that the local subscriber created, and schedules its push.
-    pub(crate) fn publish_feed_op(&mut self, ctx: &mut Context, op: &StoredOp) -> Result<Merged, FeedGap> {
+    pub(crate) fn publish_feed_op(
+        &mut self,
+        ctx: &mut Context,
+        op: &StoredOp,
+    ) -> Result<Merged, FeedGap> {
         let bytes = Bytes::from(encode_stored(op));
         let merged = self.apply_feed_op(ctx, op, bytes.clone())?;
         if merged == Merged::Changed {
@@ -36,7 +40,12 @@ impl Logs {
         Ok(merged)
     }
 
-    fn apply_feed_op(&mut self, ctx: &mut Context, op: &StoredOp, bytes: Bytes) -> Result<Merged, FeedGap> {
+    fn apply_feed_op(
+        &mut self,
+        ctx: &mut Context,
+        op: &StoredOp,
+        bytes: Bytes,
+    ) -> Result<Merged, FeedGap> {
         let before = self.replica.feed(&op.worker).map(|state| state.key.clone());
         let merged = self.replica.apply_feed(op)?;
         self.sync_feeds();
@@ -44,22 +53,39 @@ impl Logs {
             if op.begins {
                 self.feeds.jump(&op.worker);
                 if op.key.generation != Generation::default() {
-                    ctx.record_event(MeshEvent::Generation { worker: op.worker.clone() });
+                    ctx.record_event(MeshEvent::Generation {
+                        worker: op.worker.clone(),
+                    });
                 }
             }
             self.ops_applied += 1;
-            let op_at = Retained { position: op.key.clone(), bytes, starts: op.begins, at: ctx.now };
+            let op_at = Retained {
+                position: op.key.clone(),
+                bytes,
+                starts: op.begins,
+                at: ctx.now,
+            };
             self.feeds.retain(&op.worker, before, op_at);
         }
         Ok(merged)
     }
 
     /// Handles a feed op from a peer.
-    pub(super) fn on_feed_op(&mut self, ctx: &mut Context, from: ReplicaId, bytes: Bytes) -> Result<(), DecodeError> {
+    pub(super) fn on_feed_op(
+        &mut self,
+        ctx: &mut Context,
+        from: ReplicaId,
+        bytes: Bytes,
+    ) -> Result<(), DecodeError> {
         let op = decode_stored(&bytes)?;
-        if self.replica.feed(&op.worker).is_some_and(|state| op.key <= state.key) {
+        if self
+            .replica
+            .feed(&op.worker)
+            .is_some_and(|state| op.key <= state.key)
+        {
             if self.contradicts(&op, &bytes) {
-                self.conflicts.push_back((op.worker.clone(), op.key.clone(), from));
+                self.conflicts
+                    .push_back((op.worker.clone(), op.key.clone(), from));
             }
             ctx.record_event(MeshEvent::Duplicate { ops: 1 });
             return Ok(());
@@ -68,7 +94,9 @@ impl Logs {
             self.feeds.claim(ctx.now, from, &op.worker, op.key.clone());
             let (worker, key) = (op.worker.clone(), op.key.clone());
             let (held, size) = (Arc::new((op, bytes.clone())), bytes.len());
-            let dropped = self.feeds.hold(ctx.now, &worker, key, held, size, ctx.sizes.held_bytes);
+            let dropped = self
+                .feeds
+                .hold(ctx.now, &worker, key, held, size, ctx.sizes.held_bytes);
             if dropped > 0 {
                 ctx.record_event(MeshEvent::HeldOpsDropped { ops: dropped });
             }
@@ -76,9 +104,16 @@ impl Logs {
         Ok(())
     }
 
-    fn receive_feed_op(&mut self, ctx: &mut Context, op: &StoredOp, bytes: Bytes) -> Result<(), FeedGap> {
+    fn receive_feed_op(
+        &mut self,
+        ctx: &mut Context,
+        op: &StoredOp,
+        bytes: Bytes,
+    ) -> Result<(), FeedGap> {
         if self.apply_feed_op(ctx, op, bytes)? == Merged::Changed {
-            ctx.record_event(MeshEvent::FeedApplied { hashes: u32::try_from(op.blocks()).unwrap_or(u32::MAX) });
+            ctx.record_event(MeshEvent::FeedApplied {
+                hashes: u32::try_from(op.blocks()).unwrap_or(u32::MAX),
+            });
             self.drain_feed(ctx, &op.worker);
         }
         Ok(())
@@ -88,18 +123,26 @@ impl Logs {
     fn drain_feed(&mut self, ctx: &mut Context, worker: &WorkerId) {
         loop {
             let head = self.replica.feed(worker).map(|state| state.key.clone());
-            let Some((key, op)) = self.feeds.next_held(worker, head.as_ref()) else { return };
-            let Ok(merged) = self.apply_feed_op(ctx, &op.0, op.1.clone()) else { return };
+            let Some((key, op)) = self.feeds.next_held(worker, head.as_ref()) else {
+                return;
+            };
+            let Ok(merged) = self.apply_feed_op(ctx, &op.0, op.1.clone()) else {
+                return;
+            };
             self.feeds.release(worker, &key);
             if merged == Merged::Changed {
-                ctx.record_event(MeshEvent::FeedApplied { hashes: u32::try_from(op.0.blocks()).unwrap_or(u32::MAX) });
+                ctx.record_event(MeshEvent::FeedApplied {
+                    hashes: u32::try_from(op.0.blocks()).unwrap_or(u32::MAX),
+                });
             }
         }
     }
 
     /// Returns whether the replicated op at the position of `op` is another one. Then two subscribers disagree.
     pub(crate) fn contradicts(&self, op: &StoredOp, bytes: &[u8]) -> bool {
-        self.feeds.at(&op.worker, &op.key).is_some_and(|known| known.bytes != bytes)
+        self.feeds
+            .at(&op.worker, &op.key)
+            .is_some_and(|known| known.bytes != bytes)
     }
 
     /// Handles the position that a peer reports for a feed, with the low 64 bits of its digest.
@@ -115,20 +158,34 @@ impl Logs {
             return self.feeds.claim(ctx.now, from, worker, key);
         }
         self.feeds.forget_claim(from, worker);
-        if self.feed_digest(worker) != digest && self.replica.feed(worker).is_some_and(|state| state.key == key) {
+        if self.feed_digest(worker) != digest
+            && self
+                .replica
+                .feed(worker)
+                .is_some_and(|state| state.key == key)
+        {
             self.conflicts.push_back((worker.clone(), key, from));
         }
     }
 
     /// Returns the low 64 bits of the digest of a feed, and 0 if there is none.
     pub(crate) fn feed_digest(&self, worker: &WorkerId) -> u64 {
-        self.replica.feed(worker).map_or(0, |state| state.digest().0 as u64)
+        self.replica
+            .feed(worker)
+            .map_or(0, |state| state.digest().0 as u64)
     }
 
     /// Returns whether a state is newer than the replicated one.
     pub(crate) fn is_newer_feed(&self, worker: &WorkerId, key: &StoredKey) -> bool {
-        let is_newer = self.replica.feed(worker).is_none_or(|state| state.key < *key);
-        is_newer && self.replica.record(worker).is_none_or(|record| record.incarnation <= key.incarnation)
+        let is_newer = self
+            .replica
+            .feed(worker)
+            .is_none_or(|state| state.key < *key);
+        is_newer
+            && self
+                .replica
+                .record(worker)
+                .is_none_or(|record| record.incarnation <= key.incarnation)
     }
 
     /// Adopts the complete state of a feed, which `op` begins.

@@ -22,11 +22,11 @@ use covey_crdt::change::BlockRef;
 use covey_crdt::codec::{DecodeError, decode_op, encode_op};
 use covey_crdt::id::{ReplicaId, WorkerId};
 use covey_crdt::lattice::Merged;
-use covey_crdt::op::Op;
 use covey_crdt::mutant::{Mutant, is_active};
+use covey_crdt::op::Op;
 use covey_crdt::replica::{ApplyError, Replica};
-use covey_crdt::timestamp::{Hlc, Timestamp};
 use covey_crdt::stored::{StoredKey, StoredOp};
+use covey_crdt::timestamp::{Hlc, Timestamp};
 
 use self::chains::MissingContent;
 use self::content::ContentRecord;
@@ -70,7 +70,10 @@ impl Logs {
     /// Issues a timestamp: later than every timestamp that was applied or issued before.
     pub(crate) fn timestamp(&mut self, ctx: &Context) -> Timestamp {
         self.clock = self.clock.tick(ctx.wall);
-        Timestamp { hlc: self.clock, replica_id: ctx.replica_id }
+        Timestamp {
+            hlc: self.clock,
+            replica_id: ctx.replica_id,
+        }
     }
 
     /// Returns the reading of the logical clock.
@@ -86,7 +89,10 @@ impl Logs {
     /// Returns whether the node can publish ops now. If all replica IDs in a full vector are newer, the node requests a new replica ID: the
     /// vector would not count the ops of this one (P14).
     pub(crate) fn can_publish(&self, ctx: &mut Context) -> bool {
-        if let Some(oldest) = self.vector.exceeded_by(ctx.replica_id, ctx.sizes.replica_ids) {
+        if let Some(oldest) = self
+            .vector
+            .exceeded_by(ctx.replica_id, ctx.sizes.replica_ids)
+        {
             ctx.request_replica_id(NewReplicaId::BelowWatermark, oldest.started_ms());
         }
         !ctx.is_halted
@@ -107,7 +113,11 @@ impl Logs {
 
     fn apply(&mut self, op: &Op) -> Result<Merged, ApplyError> {
         let is_lost = self.loses_placements && matches!(op, Op::Touch(_));
-        let merged = if is_lost { Ok(Merged::Unchanged) } else { self.replica.apply(op) };
+        let merged = if is_lost {
+            Ok(Merged::Unchanged)
+        } else {
+            self.replica.apply(op)
+        };
         self.sync_feeds();
         merged
     }
@@ -116,7 +126,12 @@ impl Logs {
     fn record(&mut self, ctx: &mut Context, replica_id: ReplicaId, seq: u64, bytes: Bytes) {
         self.vector.advance(replica_id, seq);
         self.ops_applied += 1;
-        let op = Retained { position: seq, bytes, starts: false, at: ctx.now };
+        let op = Retained {
+            position: seq,
+            bytes,
+            starts: false,
+            at: ctx.now,
+        };
         self.gateways.retain(&replica_id, Some(seq - 1), op);
         if seq == 1 {
             let cut = self.vector.cut(ctx.sizes.replica_ids);
@@ -140,7 +155,9 @@ impl Logs {
             self.unresolved.remove(&replica_id);
         }
         if !cut.is_empty() {
-            ctx.record_event(MeshEvent::VectorCut { replica_ids: u32::try_from(cut.len()).unwrap_or(u32::MAX) });
+            ctx.record_event(MeshEvent::VectorCut {
+                replica_ids: u32::try_from(cut.len()).unwrap_or(u32::MAX),
+            });
         }
         if ctx.replica_id <= watermark {
             ctx.request_replica_id(NewReplicaId::BelowWatermark, watermark.started_ms());
@@ -152,10 +169,17 @@ impl Logs {
     }
 
     /// Applies the ops of a frame, or holds them if ops before them are missing.
-    pub(crate) fn on_ops(&mut self, ctx: &mut Context, from: ReplicaId, frame: Ops) -> Result<(), DecodeError> {
+    pub(crate) fn on_ops(
+        &mut self,
+        ctx: &mut Context,
+        from: ReplicaId,
+        frame: Ops,
+    ) -> Result<(), DecodeError> {
         self.learn(ctx, from, &frame.content)?;
         let (replica_id, first) = (ReplicaId::from(frame.replica_id), frame.first);
-        let last = first.saturating_add(frame.ops.len() as u64).saturating_sub(1);
+        let last = first
+            .saturating_add(frame.ops.len() as u64)
+            .saturating_sub(1);
         if !frame.ops.is_empty() && (first == 0 || last > SEQ_MAX) {
             return Err(DecodeError { offset: 0 });
         }
@@ -165,12 +189,20 @@ impl Logs {
         }
         let mut duplicates = 0;
         for (seq, bytes) in (first..).zip(frame.ops) {
-            if seq <= self.vector.seq(replica_id) || replica_id <= self.vector.watermark() || self.gateways.holds(&replica_id, &seq) {
+            if seq <= self.vector.seq(replica_id)
+                || replica_id <= self.vector.watermark()
+                || self.gateways.holds(&replica_id, &seq)
+            {
                 duplicates += 1;
                 continue;
             }
-            let (op, bytes) = (decode_op(&bytes, replica_id)?, Bytes::from(bytes.into_vec()));
-            if seq == self.vector.seq(replica_id) + 1 && self.apply_next(ctx, replica_id, &op, Some(from)) {
+            let (op, bytes) = (
+                decode_op(&bytes, replica_id)?,
+                Bytes::from(bytes.into_vec()),
+            );
+            if seq == self.vector.seq(replica_id) + 1
+                && self.apply_next(ctx, replica_id, &op, Some(from))
+            {
                 self.record(ctx, replica_id, seq, bytes);
             } else {
                 self.hold(ctx, replica_id, seq, Arc::new((op, bytes)));
@@ -191,17 +223,26 @@ impl Logs {
 
     fn hold(&mut self, ctx: &mut Context, replica_id: ReplicaId, seq: u64, op: Held<Op>) {
         let bytes = op.1.len();
-        let dropped = self.gateways.hold(ctx.now, &replica_id, seq, op, bytes, ctx.sizes.held_bytes);
+        let dropped =
+            self.gateways
+                .hold(ctx.now, &replica_id, seq, op, bytes, ctx.sizes.held_bytes);
         if dropped > 0 {
             ctx.record_event(MeshEvent::HeldOpsDropped { ops: dropped });
         }
     }
 
     /// Applies held ops that follow the applied ones.
-    pub(crate) fn drain(&mut self, ctx: &mut Context, replica_id: ReplicaId, sender: Option<ReplicaId>) {
+    pub(crate) fn drain(
+        &mut self,
+        ctx: &mut Context,
+        replica_id: ReplicaId,
+        sender: Option<ReplicaId>,
+    ) {
         loop {
             let head = self.vector.seq(replica_id);
-            let Some((seq, op)) = self.gateways.next_held(&replica_id, Some(&head)) else { return };
+            let Some((seq, op)) = self.gateways.next_held(&replica_id, Some(&head)) else {
+                return;
+            };
             if seq != head + 1 || !self.apply_next(ctx, replica_id, &op.0, sender) {
                 return;
             }
@@ -211,7 +252,13 @@ impl Logs {
     }
 
     /// Applies the next op of a log, which the caller then records. Returns `false` if it has to wait for the clock or for chain content.
-    fn apply_next(&mut self, ctx: &mut Context, replica_id: ReplicaId, op: &Op, sender: Option<ReplicaId>) -> bool {
+    fn apply_next(
+        &mut self,
+        ctx: &mut Context,
+        replica_id: ReplicaId,
+        op: &Op,
+        sender: Option<ReplicaId>,
+    ) -> bool {
         if ctx.is_future(op.timestamp()) && !is_active(Mutant::HeldCounted) {
             return false;
         }
@@ -221,14 +268,24 @@ impl Logs {
         }
         self.unresolved.remove(&replica_id);
         self.observe_timestamp(op.timestamp());
-        ctx.record_event(MeshEvent::Applied { delay_ms: ctx.wall.0.saturating_sub(op.timestamp().hlc.ms()) });
+        ctx.record_event(MeshEvent::Applied {
+            delay_ms: ctx.wall.0.saturating_sub(op.timestamp().hlc.ms()),
+        });
         true
     }
 
     /// Returns whether the next op of some log waits for the local clock.
     pub(crate) fn waits_for_clock(&self, ctx: &Context) -> bool {
-        let mut next = self.gateways.with_held().into_iter().map(|replica_id| (replica_id, self.vector.seq(replica_id) + 1));
-        next.any(|(replica_id, seq)| self.gateways.held(&replica_id, &seq).is_some_and(|op| ctx.is_future(op.0.timestamp())))
+        let mut next = self
+            .gateways
+            .with_held()
+            .into_iter()
+            .map(|replica_id| (replica_id, self.vector.seq(replica_id) + 1));
+        next.any(|(replica_id, seq)| {
+            self.gateways
+                .held(&replica_id, &seq)
+                .is_some_and(|op| ctx.is_future(op.0.timestamp()))
+        })
     }
 
     /// Applies held ops that the clock or new chain content has released.
@@ -256,7 +313,11 @@ impl Logs {
     pub(crate) fn trim(&mut self, ctx: &Context) {
         let (bytes, age_ms) = (ctx.sizes.log_bytes, ctx.sizes.log_age_ms);
         self.gateways.trim(ctx.now, bytes, age_ms);
-        self.feeds.trim(ctx.now, bytes.min(crate::limits::FEED_LOG_BYTES_MAX), age_ms);
+        self.feeds.trim(
+            ctx.now,
+            bytes.min(crate::limits::FEED_LOG_BYTES_MAX),
+            age_ms,
+        );
         self.trim_staged(ctx.now);
     }
 
@@ -284,11 +345,17 @@ impl Logs {
         self.content = ContentRecord::default();
         if is_discarded {
             // References to chains that are not released would keep them in the store and in the read index.
-            self.staged.drain(..).for_each(|(_, end)| self.replica.release(end));
+            self.staged
+                .drain(..)
+                .for_each(|(_, end)| self.replica.release(end));
             self.replica.clear();
             self.emit_changes(ctx);
             let replica = std::mem::take(&mut self.replica);
-            *self = Self { replica, loses_placements: self.loses_placements, ..Self::default() };
+            *self = Self {
+                replica,
+                loses_placements: self.loses_placements,
+                ..Self::default()
+            };
         }
     }
 }

@@ -34,7 +34,12 @@ type Requested = (Vec<(ReplicaId, u64)>, Vec<FeedRow>);
 
 impl Logs {
     /// Requests missing ops. `is_fetched` returns whether the complete state of a feed is being fetched.
-    pub(crate) fn pull(&mut self, ctx: &mut Context, retry_ms: u64, is_fetched: impl Fn(&WorkerId) -> bool) {
+    pub(crate) fn pull(
+        &mut self,
+        ctx: &mut Context,
+        retry_ms: u64,
+        is_fetched: impl Fn(&WorkerId) -> bool,
+    ) {
         let mut pulls: BTreeMap<ReplicaId, Requested> = BTreeMap::new();
         for (replica_id, having) in self.gateways.due(ctx.now, retry_ms) {
             let head = self.vector.seq(replica_id);
@@ -42,7 +47,11 @@ impl Logs {
             if self.gateways.holds(&replica_id, &(head + 1)) {
                 continue;
             }
-            let peer = if having.contains(&replica_id) { Some(replica_id) } else { ctx.pick(&having) };
+            let peer = if having.contains(&replica_id) {
+                Some(replica_id)
+            } else {
+                ctx.pick(&having)
+            };
             let rows = peer.map(|peer| &mut pulls.entry(peer).or_default().0);
             if let Some(rows) = rows.filter(|rows| rows.len() < PULL_LOGS_MAX) {
                 rows.push((replica_id, head));
@@ -51,8 +60,12 @@ impl Logs {
         }
         for (worker, having) in self.feeds.due(ctx.now, retry_ms) {
             let having = self.valid_claims(&worker, having);
-            let rows = ctx.pick(&having).map(|peer| &mut pulls.entry(peer).or_default().1);
-            if let Some(rows) = rows.filter(|rows| rows.len() < PULL_LOGS_MAX && !is_fetched(&worker)) {
+            let rows = ctx
+                .pick(&having)
+                .map(|peer| &mut pulls.entry(peer).or_default().1);
+            if let Some(rows) =
+                rows.filter(|rows| rows.len() < PULL_LOGS_MAX && !is_fetched(&worker))
+            {
                 let key = self.replica.feed(&worker).map(|state| &state.key);
                 rows.push(FeedRow::new(&worker, key, 0));
                 self.feeds.pulled(ctx.now, &worker);
@@ -60,26 +73,41 @@ impl Logs {
         }
         for (peer, (replica_ids, feeds)) in pulls {
             if !replica_ids.is_empty() || !feeds.is_empty() {
-                ctx.record_event(MeshEvent::Pulled { logs: u32::try_from(replica_ids.len() + feeds.len()).unwrap_or(u32::MAX) });
+                ctx.record_event(MeshEvent::Pulled {
+                    logs: u32::try_from(replica_ids.len() + feeds.len()).unwrap_or(u32::MAX),
+                });
                 let replica_ids = ByteBuf::from(encode_replica_ids(replica_ids));
-                ctx.send(peer, Class::Control, &Message::Pull(Pull { replica_ids, feeds }));
+                ctx.send(
+                    peer,
+                    Class::Control,
+                    &Message::Pull(Pull { replica_ids, feeds }),
+                );
             }
         }
     }
 
     /// Discards claims that are obsolete because the worker has a new incarnation. Returns the peers of the others.
     fn valid_claims(&mut self, worker: &WorkerId, having: Vec<ReplicaId>) -> Vec<ReplicaId> {
-        let is_valid =
-            |peer: &ReplicaId| self.feeds.claimed(*peer, worker).is_some_and(|key| self.is_newer_feed(worker, key));
-        let (valid, obsolete): (Vec<ReplicaId>, Vec<ReplicaId>) = having.into_iter().partition(is_valid);
-        obsolete.into_iter().for_each(|peer| self.feeds.forget_claim(peer, worker));
+        let is_valid = |peer: &ReplicaId| {
+            self.feeds
+                .claimed(*peer, worker)
+                .is_some_and(|key| self.is_newer_feed(worker, key))
+        };
+        let (valid, obsolete): (Vec<ReplicaId>, Vec<ReplicaId>) =
+            having.into_iter().partition(is_valid);
+        obsolete
+            .into_iter()
+            .for_each(|peer| self.feeds.forget_claim(peer, worker));
         valid
     }
 
     /// Replies to a pull with the ops that follow, up to a limit. Returns `false` if the request is invalid.
     pub(crate) fn on_pull(&mut self, ctx: &mut Context, from: ReplicaId, pull: &Pull) -> bool {
         let feeds: Option<Vec<_>> = pull.feeds.iter().map(FeedRow::read).collect();
-        let (Some(replica_ids), Some(feeds)) = (decode_replica_ids(&pull.replica_ids), feeds) else { return false };
+        let (Some(replica_ids), Some(feeds)) = (decode_replica_ids(&pull.replica_ids), feeds)
+        else {
+            return false;
+        };
         let mut trimmed = Trimmed::default();
         let (mut left, mut gone) = (PULL_BYTES_MAX, Vec::new());
         for (replica_id, head) in replica_ids {
@@ -87,18 +115,37 @@ impl Logs {
             if seq <= head {
                 continue;
             }
-            match self.gateways.after(&replica_id, Some(&head)).map(|ops| batch(ops, left)) {
-                Some(ops) => left = left.saturating_sub(self.send_pulled(ctx, from, replica_id, head + 1, ops, left)),
+            match self
+                .gateways
+                .after(&replica_id, Some(&head))
+                .map(|ops| batch(ops, left))
+            {
+                Some(ops) => {
+                    left = left.saturating_sub(self.send_pulled(
+                        ctx,
+                        from,
+                        replica_id,
+                        head + 1,
+                        ops,
+                        left,
+                    ))
+                }
                 None if is_active(Mutant::TrimmedUnsaid) => {}
                 None => gone.push((replica_id, seq)),
             }
         }
         for (worker, after) in feeds {
-            let Some(key) = self.replica.feed(&worker).map(|state| state.key.clone()) else { continue };
+            let Some(key) = self.replica.feed(&worker).map(|state| state.key.clone()) else {
+                continue;
+            };
             if after.as_ref().is_some_and(|after| *after >= key) {
                 continue;
             }
-            match self.feeds.after(&worker, after.as_ref()).map(|ops| batch(ops, left)) {
+            match self
+                .feeds
+                .after(&worker, after.as_ref())
+                .map(|ops| batch(ops, left))
+            {
                 Some(ops) => left = left.saturating_sub(self.send_pulled_feed(ctx, from, ops)),
                 None => trimmed.feeds.push(FeedRow::new(&worker, Some(&key), 0)),
             }
@@ -125,8 +172,15 @@ impl Logs {
         let (mut next, mut spent) = (first, 0);
         let mut rest = ops.into_iter().peekable();
         while spent < bytes_max && rest.peek().is_some() {
-            let (mut frame, mut ends, mut bytes) =
-                (Ops { replica_id: replica_id.into(), first: next, ..Ops::default() }, Vec::new(), 0);
+            let (mut frame, mut ends, mut bytes) = (
+                Ops {
+                    replica_id: replica_id.into(),
+                    first: next,
+                    ..Ops::default()
+                },
+                Vec::new(),
+                0,
+            );
             while bytes < ctx.sizes.frame_bytes
                 && let Some(op) = rest.next()
             {
@@ -134,7 +188,9 @@ impl Logs {
                 if let Some(end) = self.chain_of(replica_id, &op) {
                     // Content counts, too. Otherwise a frame could need more of it than a pull delivers, and no op would ever follow.
                     let known = |run| self.content.depth(run, Class::Control, peer);
-                    bytes += 8 * (end.depth - self.replica.chains().last_known(end, &known).depth) as usize;
+                    bytes += 8
+                        * (end.depth - self.replica.chains().last_known(end, &known).depth)
+                            as usize;
                     ends.push(end);
                 }
                 frame.ops.push(op);
@@ -157,14 +213,22 @@ impl Logs {
 
     /// Returns the chain of a retained op. If it was evicted, the op is sent without it. A peer that needs the chain then starts a repair session.
     fn chain_of(&self, replica_id: ReplicaId, op: &[u8]) -> Option<BlockRef> {
-        self.replica.chains().resolve(decode_op(op, replica_id).ok()?.tip()?)
+        self.replica
+            .chains()
+            .resolve(decode_op(op, replica_id).ok()?.tip()?)
     }
 
     fn send_pulled_feed(&mut self, ctx: &mut Context, to: ReplicaId, ops: Vec<ByteBuf>) -> usize {
         let mut spent = 0;
         let mut rest = ops.into_iter().peekable();
         while rest.peek().is_some() {
-            let (mut frame, mut bytes) = (Ops { replica_id: ctx.replica_id.into(), ..Ops::default() }, 0);
+            let (mut frame, mut bytes) = (
+                Ops {
+                    replica_id: ctx.replica_id.into(),
+                    ..Ops::default()
+                },
+                0,
+            );
             while bytes < ctx.sizes.frame_bytes
                 && let Some(op) = rest.next()
             {
@@ -181,11 +245,22 @@ impl Logs {
     /// message is invalid.
     pub(crate) fn on_trimmed(&mut self, from: ReplicaId, trimmed: &Trimmed) -> Option<NotRetained> {
         let replica_ids = decode_replica_ids(&trimmed.replica_ids)?;
-        let feeds: Vec<(WorkerId, Option<StoredKey>)> =
-            trimmed.feeds.iter().map(FeedRow::read).collect::<Option<_>>()?;
-        let replica_ids = replica_ids.into_iter().filter(|(replica_id, seq)| *seq > self.vector.seq(*replica_id)).map(|(replica_id, _)| replica_id);
-        let feeds = feeds.into_iter().filter(|(worker, _)| self.feeds.claimed(from, worker).is_some());
-        Some(NotRetained { replica_ids: replica_ids.collect(), feeds: feeds.map(|(worker, _)| worker).collect() })
+        let feeds: Vec<(WorkerId, Option<StoredKey>)> = trimmed
+            .feeds
+            .iter()
+            .map(FeedRow::read)
+            .collect::<Option<_>>()?;
+        let replica_ids = replica_ids
+            .into_iter()
+            .filter(|(replica_id, seq)| *seq > self.vector.seq(*replica_id))
+            .map(|(replica_id, _)| replica_id);
+        let feeds = feeds
+            .into_iter()
+            .filter(|(worker, _)| self.feeds.claimed(from, worker).is_some());
+        Some(NotRetained {
+            replica_ids: replica_ids.collect(),
+            feeds: feeds.map(|(worker, _)| worker).collect(),
+        })
     }
 }
 
@@ -196,5 +271,7 @@ fn batch<'a, P: 'a>(ops: impl Iterator<Item = &'a Retained<P>>, bytes_max: usize
         spent += op.bytes.len();
         spent - op.bytes.len() < bytes_max
     };
-    ops.take_while(fits).map(|op| ByteBuf::from(op.bytes.to_vec())).collect()
+    ops.take_while(fits)
+        .map(|op| ByteBuf::from(op.bytes.to_vec()))
+        .collect()
 }

@@ -50,8 +50,18 @@ pub(super) struct PushQueue {
 
 impl PushQueue {
     /// Adds an op and schedules its push.
-    pub(super) fn add(&mut self, now: MonoTime, seq: Option<u64>, bytes: Bytes, content: Option<BlockRef>) {
-        self.queue.push_back(Published { seq, bytes, content });
+    pub(super) fn add(
+        &mut self,
+        now: MonoTime,
+        seq: Option<u64>,
+        bytes: Bytes,
+        content: Option<BlockRef>,
+    ) {
+        self.queue.push_back(Published {
+            seq,
+            bytes,
+            content,
+        });
         self.schedule(now.plus_ms(PUSH_DELAY_MS));
     }
 
@@ -66,34 +76,68 @@ impl PushQueue {
     /// Removes ops that every peer has received, and the oldest ones if there are too many. Returns the chains that they kept.
     fn trim(&mut self) -> Vec<BlockRef> {
         let end = self.end();
-        let needed = self.cursors.values().map(|cursor| cursor.next).min().unwrap_or(end);
-        let keep = end.saturating_sub(needed.max(self.first)).min(PUSH_QUEUE_MAX as u64);
-        let excess = self.queue.len() - usize::try_from(keep).unwrap_or(usize::MAX).min(self.queue.len());
+        let needed = self
+            .cursors
+            .values()
+            .map(|cursor| cursor.next)
+            .min()
+            .unwrap_or(end);
+        let keep = end
+            .saturating_sub(needed.max(self.first))
+            .min(PUSH_QUEUE_MAX as u64);
+        let excess = self.queue.len()
+            - usize::try_from(keep)
+                .unwrap_or(usize::MAX)
+                .min(self.queue.len());
         self.first += excess as u64;
-        self.queue.drain(..excess).filter_map(|op| op.content).collect()
+        self.queue
+            .drain(..excess)
+            .filter_map(|op| op.content)
+            .collect()
     }
 
     /// Removes everything. Returns the chains that the queue kept.
     pub(super) fn clear(&mut self) -> Vec<BlockRef> {
-        std::mem::take(self).queue.into_iter().filter_map(|op| op.content).collect()
+        std::mem::take(self)
+            .queue
+            .into_iter()
+            .filter_map(|op| op.content)
+            .collect()
     }
 
     /// Peers that have not received everything, by cursor.
     fn behind(&self, open: &[ReplicaId], loads: u64) -> BTreeMap<Cursor, Vec<ReplicaId>> {
         let mut groups: BTreeMap<Cursor, Vec<ReplicaId>> = BTreeMap::new();
         for peer in open {
-            let Some(cursor) = self.cursors.get(peer) else { continue };
+            let Some(cursor) = self.cursors.get(peer) else {
+                continue;
+            };
             if cursor.next < self.end() || cursor.loads < loads {
                 let next = cursor.next.max(self.first);
-                groups.entry(Cursor { next, ..*cursor }).or_default().push(*peer);
+                groups
+                    .entry(Cursor { next, ..*cursor })
+                    .or_default()
+                    .push(*peer);
             }
         }
         groups
     }
 
     /// Returns a frame with the ops from number `next` on, the ends of their chains, and the number after them.
-    fn frame(&self, replica_id: ReplicaId, next: u64, bytes_max: usize) -> (Ops, Vec<BlockRef>, u64) {
-        let (mut frame, mut ends, mut bytes) = (Ops { replica_id: replica_id.into(), ..Ops::default() }, Vec::new(), 0);
+    fn frame(
+        &self,
+        replica_id: ReplicaId,
+        next: u64,
+        bytes_max: usize,
+    ) -> (Ops, Vec<BlockRef>, u64) {
+        let (mut frame, mut ends, mut bytes) = (
+            Ops {
+                replica_id: replica_id.into(),
+                ..Ops::default()
+            },
+            Vec::new(),
+            0,
+        );
         let skip = usize::try_from(next - self.first).unwrap_or(usize::MAX);
         let mut last = next;
         for op in self.queue.iter().skip(skip) {
@@ -165,13 +209,28 @@ impl Logs {
     }
 
     /// Sends the next frame to peers with the same cursor. Returns the bytes that were encoded.
-    fn push_frame(&mut self, ctx: &mut Context, cursor: Cursor, peers: &[ReplicaId], loads: &OwnLoads) -> usize {
-        let (mut frame, ends, next) = self.push.frame(ctx.replica_id, cursor.next, ctx.sizes.frame_bytes);
+    fn push_frame(
+        &mut self,
+        ctx: &mut Context,
+        cursor: Cursor,
+        peers: &[ReplicaId],
+        loads: &OwnLoads,
+    ) -> usize {
+        let (mut frame, ends, next) =
+            self.push
+                .frame(ctx.replica_id, cursor.next, ctx.sizes.frame_bytes);
         let (rows, version) = loads.rows_since(cursor.loads);
         frame.loads = rows;
-        let (reached, encoded) = self.send_ops(ctx, self.content.set_of(peers), Class::Push, &frame, &ends);
+        let (reached, encoded) =
+            self.send_ops(ctx, self.content.set_of(peers), Class::Push, &frame, &ends);
         for peer in self.content.peers(reached) {
-            self.push.cursors.insert(peer, Cursor { next, loads: version });
+            self.push.cursors.insert(
+                peer,
+                Cursor {
+                    next,
+                    loads: version,
+                },
+            );
         }
         encoded
     }

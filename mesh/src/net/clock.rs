@@ -2,7 +2,10 @@
 //!
 //! Not here: decisions that depend on them.
 
-#![expect(clippy::disallowed_methods, reason = "the only file of the mesh that reads clocks and draws randomness")]
+#![expect(
+    clippy::disallowed_methods,
+    reason = "the only file of the mesh that reads clocks and draws randomness"
+)]
 
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
@@ -20,17 +23,23 @@ pub(super) struct Clock {
 impl Clock {
     /// Creates a clock that starts now.
     pub(super) fn start() -> Self {
-        Self { start: Instant::now() }
+        Self {
+            start: Instant::now(),
+        }
     }
 
     /// Returns the time since the start.
     pub(super) fn mono(self) -> MonoTime {
-        MonoTime { us: u64::try_from(self.start.elapsed().as_micros()).unwrap_or(u64::MAX) }
+        MonoTime {
+            us: u64::try_from(self.start.elapsed().as_micros()).unwrap_or(u64::MAX),
+        }
     }
 
     /// Returns the wall clock of the host; 0 before 1970.
     pub(super) fn wall(self) -> WallMs {
-        let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or(Duration::ZERO);
+        let since = SystemTime::now()
+            .duration_since(UNIX_EPOCH)
+            .unwrap_or(Duration::ZERO);
         WallMs(u64::try_from(since.as_millis()).unwrap_or(u64::MAX))
     }
 
@@ -42,5 +51,7 @@ impl Clock {
 
 /// Fills `bytes` with random numbers of the operating system.
 pub(super) fn fill_random(bytes: &mut [u8]) {
-    SystemRandom::new().fill(bytes).expect("the operating system provides randomness");
+    SystemRandom::new()
+        .fill(bytes)
+        .expect("the operating system provides randomness");
 }

@@ -54,6 +54,11 @@ impl MeshConfig {
     /// Creates a configuration with the default stall limit.
     #[must_use]
     pub fn new(node: NodeConfig, net: Option<NetConfig>, make_host: MakeHost) -> Self {
-        Self { node, net, make_host, stall_after: Self::STALL_AFTER }
+        Self {
+            node,
+            net,
+            make_host,
+            stall_after: Self::STALL_AFTER,
+        }
     }
 }

@@ -131,7 +131,10 @@ impl Context {
 
     /// Ends all tasks.
     pub(super) fn end_tasks(&self) {
-        self.tasks.lock().unwrap_or_else(PoisonError::into_inner).abort_all();
+        self.tasks
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .abort_all();
     }
 
     /// Returns a number for a dial or link, larger than all previous ones.

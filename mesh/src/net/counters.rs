@@ -39,7 +39,11 @@ impl ClassCounter {
 
     fn read(&self) -> ByClass {
         let [push, control, repair] = [0, 1, 2].map(|i| self.0[i].read());
-        ByClass { push, control, repair }
+        ByClass {
+            push,
+            control,
+            repair,
+        }
     }
 }
 
@@ -53,7 +57,10 @@ impl FailureCounter {
     }
 
     fn read(&self) -> Vec<(LinkFailure, u64)> {
-        LinkFailure::ALL.iter().map(|why| (*why, self.0[*why as usize].read())).collect()
+        LinkFailure::ALL
+            .iter()
+            .map(|why| (*why, self.0[*why as usize].read()))
+            .collect()
     }
 }
 
@@ -63,7 +70,9 @@ pub(super) struct Recorder(Mutex<Histogram<u64>>);
 
 impl Default for Recorder {
     fn default() -> Self {
-        Self(Mutex::new(Histogram::new(3).expect("three significant digits are allowed")))
+        Self(Mutex::new(
+            Histogram::new(3).expect("three significant digits are allowed"),
+        ))
     }
 }
 
@@ -164,7 +173,14 @@ mod tests {
             counters.dials_failed.add(why);
         }
         let snapshot = counters.snapshot(Vec::new());
-        assert_eq!(snapshot.frames_in, ByClass { push: 1, control: 2, repair: 3 });
+        assert_eq!(
+            snapshot.frames_in,
+            ByClass {
+                push: 1,
+                control: 2,
+                repair: 3
+            }
+        );
         assert_eq!(snapshot.frames_in.get(Class::Repair), 3);
         assert!(snapshot.dials_failed.iter().all(|(_, n)| *n == 1));
     }
@@ -176,6 +192,14 @@ mod tests {
         for value in 1..=100 {
             recorder.record(value);
         }
-        assert_eq!(recorder.read(), Quantiles { count: 100, p50: 50, p99: 99, max: 100 });
+        assert_eq!(
+            recorder.read(),
+            Quantiles {
+                count: 100,
+                p50: 50,
+                p99: 99,
+                max: 100
+            }
+        );
     }
 }

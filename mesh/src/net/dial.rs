@@ -16,7 +16,9 @@ use super::context::Context;
 use super::handshake::{Failed, establish};
 use super::identity::SERVER_NAME;
 use super::metrics::LinkFailure;
-use super::transport::{HANDSHAKE_TIMEOUT, HANDSHAKES_MAX, HANDSHAKES_UNPROVEN_MAX, canonical, failure, reachable};
+use super::transport::{
+    HANDSHAKE_TIMEOUT, HANDSHAKES_MAX, HANDSHAKES_UNPROVEN_MAX, canonical, failure, reachable,
+};
 
 /// Shortest and longest time between two looks at a plan that does not change.
 const PLAN_MS_MIN: u64 = 50;
@@ -32,18 +34,37 @@ pub(super) async fn dial_all(context: Arc<Context>, endpoint: Endpoint) {
             context.spawn(resolve(Arc::clone(&context), index, seed));
         }
         for (address, first_reply) in due.dials {
-            context.spawn(dial(Arc::clone(&context), endpoint.clone(), address, first_reply));
+            context.spawn(dial(
+                Arc::clone(&context),
+                endpoint.clone(),
+                address,
+                first_reply,
+            ));
         }
-        let next_ms = context.plan().next_due().map_or(PLAN_MS_MAX, |at| at.since_ms(context.now()) + 1);
+        let next_ms = context
+            .plan()
+            .next_due()
+            .map_or(PLAN_MS_MAX, |at| at.since_ms(context.now()) + 1);
         let pause = Duration::from_millis(next_ms.clamp(PLAN_MS_MIN, PLAN_MS_MAX));
         let _ = timeout(pause, context.plan_changed.notified()).await;
     }
 }
 
 async fn resolve(context: Arc<Context>, index: usize, seed: String) {
-    let resolved = timeout(HANDSHAKE_TIMEOUT, context.shared.platform.resolve(seed.clone())).await;
+    let resolved = timeout(
+        HANDSHAKE_TIMEOUT,
+        context.shared.platform.resolve(seed.clone()),
+    )
+    .await;
     let (addresses, error) = match resolved {
-        Ok(Ok(addresses)) => (addresses.into_iter().map(canonical).take(ADDRESSES_MAX).collect(), None),
+        Ok(Ok(addresses)) => (
+            addresses
+                .into_iter()
+                .map(canonical)
+                .take(ADDRESSES_MAX)
+                .collect(),
+            None,
+        ),
         Ok(Err(error)) => (Vec::new(), Some(error.to_string())),
         Err(_) => (Vec::new(), Some("timeout".to_owned())),
     };
@@ -52,14 +73,23 @@ async fn resolve(context: Arc<Context>, index: usize, seed: String) {
         // A name has no address. The index of the seed replaces it as the key for limiting log lines.
         let key = SocketAddr::from(([0, 0, 0, 0], u16::try_from(index).unwrap_or(u16::MAX)));
         if context.may_log(key, LinkFailure::Resolve) {
-            warn!(seed, error = error.as_deref().unwrap_or("no addresses"), "cannot resolve a seed; retrying");
+            warn!(
+                seed,
+                error = error.as_deref().unwrap_or("no addresses"),
+                "cannot resolve a seed; retrying"
+            );
         }
     }
     context.plan().on_resolved(index, &addresses, context.now());
     context.plan_changed.notify_one();
 }
 
-async fn dial(context: Arc<Context>, endpoint: Endpoint, address: SocketAddr, first_reply: Duration) {
+async fn dial(
+    context: Arc<Context>,
+    endpoint: Endpoint,
+    address: SocketAddr,
+    first_reply: Duration,
+) {
     context.counters().dials.add(1);
     let (replica_id, result) = match try_dial(&context, &endpoint, address, first_reply).await {
         Ok(replica_id) => (Some(replica_id), Ok(())),
@@ -69,7 +99,10 @@ async fn dial(context: Arc<Context>, endpoint: Endpoint, address: SocketAddr, fi
         context.counters().dials_failed.add(why);
         log_failure(&context, address, why, true);
     }
-    if context.plan().on_dialled(address, replica_id, result, context.now()) {
+    if context
+        .plan()
+        .on_dialled(address, replica_id, result, context.now())
+    {
         info!(%address, "a seed is this gateway's own address; ignoring it");
     }
     context.plan_changed.notify_one();
@@ -81,15 +114,22 @@ async fn try_dial(
     address: SocketAddr,
     first_reply: Duration,
 ) -> Result<ReplicaId, Failed> {
-    let unidentified = |why| Failed { why, replica_id: None };
+    let unidentified = |why| Failed {
+        why,
+        replica_id: None,
+    };
     let config = quinn::ClientConfig::clone(&context.client.load());
-    let mut connecting =
-        endpoint.connect_with(config, reachable(address, context.local.bound), SERVER_NAME).map_err(|error| {
+    let mut connecting = endpoint
+        .connect_with(config, reachable(address, context.local.bound), SERVER_NAME)
+        .map_err(|error| {
             debug!(%address, %error, "cannot dial");
             unidentified(LinkFailure::Unreachable)
         })?;
     // Waits for the first reply. An error is reported by the handshake as well.
-    if timeout(first_reply, connecting.handshake_data()).await.is_err() {
+    if timeout(first_reply, connecting.handshake_data())
+        .await
+        .is_err()
+    {
         return Err(unidentified(LinkFailure::TimedOut));
     }
     let connection = finish_tls(connecting).await.map_err(unidentified)?;
@@ -131,9 +171,15 @@ async fn accept(context: &Arc<Context>, incoming: Incoming) {
     let accepted = match incoming.accept() {
         Ok(connecting) => match finish_tls(connecting).await {
             Ok(connection) => establish(context, connection, None).await,
-            Err(why) => Err(Failed { why, replica_id: None }),
+            Err(why) => Err(Failed {
+                why,
+                replica_id: None,
+            }),
         },
-        Err(error) => Err(Failed { why: failure(&error), replica_id: None }),
+        Err(error) => Err(Failed {
+            why: failure(&error),
+            replica_id: None,
+        }),
     };
     if let Err(failed) = accepted {
         context.counters().handshakes_refused.add(failed.why);
@@ -143,7 +189,9 @@ async fn accept(context: &Arc<Context>, incoming: Incoming) {
 
 /// Logs a failed connection attempt, at most once per minute, address and reason. Expected failures are not warnings.
 fn log_failure(context: &Context, address: SocketAddr, why: LinkFailure, dialled: bool) {
-    if matches!(why, LinkFailure::OwnAddress | LinkFailure::Mismatch) || !context.may_log(address, why) {
+    if matches!(why, LinkFailure::OwnAddress | LinkFailure::Mismatch)
+        || !context.may_log(address, why)
+    {
         return;
     }
     match why {
@@ -159,7 +207,9 @@ fn log_failure(context: &Context, address: SocketAddr, why: LinkFailure, dialled
         LinkFailure::Protocol => {
             warn!(%address, dialled, "{address} is not a covey gateway, or an incompatible version");
         }
-        LinkFailure::Unreachable => warn!(%address, dialled, "the listening address cannot send to {address}"),
+        LinkFailure::Unreachable => {
+            warn!(%address, dialled, "the listening address cannot send to {address}")
+        }
         LinkFailure::TimedOut if dialled => info!(%address, "no reply from {address}; retrying"),
         LinkFailure::TimedOut
         | LinkFailure::Duplicate
@@ -168,6 +218,8 @@ fn log_failure(context: &Context, address: SocketAddr, why: LinkFailure, dialled
         | LinkFailure::OwnAddress
         | LinkFailure::Mismatch
         | LinkFailure::Overloaded
-        | LinkFailure::ReplicaIdTaken => debug!(%address, dialled, why = why.name(), "connection attempt failed"),
+        | LinkFailure::ReplicaIdTaken => {
+            debug!(%address, dialled, why = why.name(), "connection attempt failed")
+        }
     }
 }

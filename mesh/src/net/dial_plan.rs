@@ -70,7 +70,8 @@ struct Target {
 
 impl Target {
     fn is_urgent(&self, now: MonoTime) -> bool {
-        self.lost_at.is_some_and(|at| now.since_ms(at) < QUICK_REDIAL_FOR_MS)
+        self.lost_at
+            .is_some_and(|at| now.since_ms(at) < QUICK_REDIAL_FOR_MS)
     }
 }
 
@@ -99,7 +100,12 @@ pub(super) struct Plan {
 }
 
 impl Plan {
-    pub(super) fn new(own_replica_id: ReplicaId, own_addresses: &[SocketAddr], seeds: &[String], jitter: u64) -> Self {
+    pub(super) fn new(
+        own_replica_id: ReplicaId,
+        own_addresses: &[SocketAddr],
+        seeds: &[String],
+        jitter: u64,
+    ) -> Self {
         let seed = |text: &String| Seed {
             text: text.clone(),
             next_at: MonoTime::default(),
@@ -127,33 +133,62 @@ impl Plan {
             }
         }
         self.remove_unused(now);
-        let in_progress = self.targets.values().filter(|target| target.is_dialling).count();
+        let in_progress = self
+            .targets
+            .values()
+            .filter(|target| target.is_dialling)
+            .count();
         let linked = &self.linked;
         let ready = self.targets.iter_mut().filter(|(_, target)| {
-            let is_linked = target.replica_id.is_some_and(|replica_id| linked.contains_key(&replica_id));
+            let is_linked = target
+                .replica_id
+                .is_some_and(|replica_id| linked.contains_key(&replica_id));
             !target.is_dialling && !is_linked && target.next_at <= now
         });
         for (address, target) in ready.take(DIALS_MAX - in_progress.min(DIALS_MAX)) {
             target.is_dialling = true;
-            due.dials.push((*address, if target.is_urgent(now) { QUICK_REPLY } else { HANDSHAKE_TIMEOUT }));
+            due.dials.push((
+                *address,
+                if target.is_urgent(now) {
+                    QUICK_REPLY
+                } else {
+                    HANDSHAKE_TIMEOUT
+                },
+            ));
         }
         due
     }
 
     /// Returns the time of the next action if the plan does not change before. It is in the past if too many dials are in progress.
     pub(super) fn next_due(&self) -> Option<MonoTime> {
-        let seeds = self.seeds.iter().filter(|seed| !seed.is_resolving).map(|seed| seed.next_at);
-        let is_linked = |target: &Target| target.replica_id.is_some_and(|replica_id| self.linked.contains_key(&replica_id));
-        let targets = self.targets.values().filter(|target| !target.is_dialling && !is_linked(target));
+        let seeds = self
+            .seeds
+            .iter()
+            .filter(|seed| !seed.is_resolving)
+            .map(|seed| seed.next_at);
+        let is_linked = |target: &Target| {
+            target
+                .replica_id
+                .is_some_and(|replica_id| self.linked.contains_key(&replica_id))
+        };
+        let targets = self
+            .targets
+            .values()
+            .filter(|target| !target.is_dialling && !is_linked(target));
         seeds.chain(targets.map(|target| target.next_at)).min()
     }
 
     /// Removes members that have been down for long, and targets without seed and member.
     fn remove_unused(&mut self, now: MonoTime) {
-        self.members.retain(|_, reported| reported.down_at.is_none_or(|at| now.since_ms(at) < GONE_MS));
+        self.members
+            .retain(|_, reported| reported.down_at.is_none_or(|at| now.since_ms(at) < GONE_MS));
         let members = &self.members;
         self.targets.retain(|address, target| {
-            let is_member = || members.values().any(|reported| reported.address == *address);
+            let is_member = || {
+                members
+                    .values()
+                    .any(|reported| reported.address == *address)
+            };
             target.is_dialling || !target.seeds.is_empty() || is_member()
         });
     }
@@ -181,9 +216,20 @@ impl Plan {
     }
 
     /// Records that the membership service reports a replica ID as live at an address.
-    pub(super) fn on_member_up(&mut self, replica_id: ReplicaId, address: SocketAddr, now: MonoTime) {
+    pub(super) fn on_member_up(
+        &mut self,
+        replica_id: ReplicaId,
+        address: SocketAddr,
+        now: MonoTime,
+    ) {
         if replica_id != self.own_replica_id && self.target(address, now).is_some() {
-            self.members.insert(replica_id, Reported { address, down_at: None });
+            self.members.insert(
+                replica_id,
+                Reported {
+                    address,
+                    down_at: None,
+                },
+            );
         }
     }
 
@@ -196,7 +242,10 @@ impl Plan {
 
     /// Returns the target at an address, or `None` if the address cannot be dialled or there are too many targets.
     fn target(&mut self, address: SocketAddr, now: MonoTime) -> Option<&mut Target> {
-        if self.own_addresses.contains(&address) || address.ip().is_unspecified() || address.port() == 0 {
+        if self.own_addresses.contains(&address)
+            || address.ip().is_unspecified()
+            || address.port() == 0
+        {
             return None;
         }
         if !self.targets.contains_key(&address) {
@@ -228,15 +277,25 @@ impl Plan {
         result: Result<(), LinkFailure>,
         now: MonoTime,
     ) -> bool {
-        let Some(target) = self.targets.get(&address) else { return false };
+        let Some(target) = self.targets.get(&address) else {
+            return false;
+        };
         // A peer that replied and refused would refuse the next dial too, so only unreachable ones are redialled
         // quickly.
-        let is_unreachable =
-            matches!(result, Err(LinkFailure::TimedOut | LinkFailure::Unreachable | LinkFailure::Closed));
+        let is_unreachable = matches!(
+            result,
+            Err(LinkFailure::TimedOut | LinkFailure::Unreachable | LinkFailure::Closed)
+        );
         let is_quick = is_unreachable && target.is_urgent(now);
-        let wait_ms = self.jittered(if is_quick { QUICK_REDIAL_MS } else { target.backoff_ms });
+        let wait_ms = self.jittered(if is_quick {
+            QUICK_REDIAL_MS
+        } else {
+            target.backoff_ms
+        });
         let is_own = result == Err(LinkFailure::OwnAddress);
-        let Some(target) = self.targets.get_mut(&address) else { return false };
+        let Some(target) = self.targets.get_mut(&address) else {
+            return false;
+        };
         target.is_dialling = false;
         target.replica_id = replica_id.or(target.replica_id);
         target.next_at = now.plus_ms(if is_own { OWN_ADDRESS_MS } else { wait_ms });
@@ -247,8 +306,15 @@ impl Plan {
     }
 
     /// Records a new link. `addresses` are the peer's.
-    pub(super) fn on_link_up(&mut self, replica_id: ReplicaId, dialer: ReplicaId, addresses: &[SocketAddr], now: MonoTime) {
-        self.linked.insert(replica_id, Linked { dialer, since: now });
+    pub(super) fn on_link_up(
+        &mut self,
+        replica_id: ReplicaId,
+        dialer: ReplicaId,
+        addresses: &[SocketAddr],
+        now: MonoTime,
+    ) {
+        self.linked
+            .insert(replica_id, Linked { dialer, since: now });
         for address in addresses {
             if let Some(target) = self.targets.get_mut(address) {
                 target.replica_id = Some(replica_id);
@@ -259,11 +325,17 @@ impl Plan {
     /// Records the loss of a link. The peer is dialled soon if the link was stable, and late if the peer has refused
     /// this gateway.
     pub(super) fn on_link_down(&mut self, replica_id: ReplicaId, is_refused: bool, now: MonoTime) {
-        let Some(link) = self.linked.remove(&replica_id) else { return };
+        let Some(link) = self.linked.remove(&replica_id) else {
+            return;
+        };
         let was_stable = !is_refused && now.since_ms(link.since) >= STABLE_LINK_MS;
         let soon_ms = self.jittered(100);
         let late_ms = self.jittered(BACKOFF_MS_MAX);
-        for target in self.targets.values_mut().filter(|target| target.replica_id == Some(replica_id)) {
+        for target in self
+            .targets
+            .values_mut()
+            .filter(|target| target.replica_id == Some(replica_id))
+        {
             if was_stable {
                 target.backoff_ms = BACKOFF_MS_MIN;
                 target.next_at = now.plus_ms(soon_ms);
@@ -283,14 +355,17 @@ impl Plan {
     /// Returns whether the existing link with `replica_id` is kept if this gateway dials the same replica ID again. The peer relies
     /// on it: it treats a later dial as evidence that this gateway has lost the link.
     pub(super) fn keeps_link(&self, replica_id: ReplicaId, now: MonoTime) -> bool {
-        self.linked
-            .get(&replica_id)
-            .is_some_and(|link| link.dialer <= self.own_replica_id || now.since_ms(link.since) >= CONCURRENT_DIAL_MS)
+        self.linked.get(&replica_id).is_some_and(|link| {
+            link.dialer <= self.own_replica_id || now.since_ms(link.since) >= CONCURRENT_DIAL_MS
+        })
     }
 
     /// Returns a random number between three and five quarters of `ms`.
     fn jittered(&mut self, ms: u64) -> u64 {
-        self.jitter = self.jitter.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
+        self.jitter = self
+            .jitter
+            .wrapping_mul(6_364_136_223_846_793_005)
+            .wrapping_add(1_442_695_040_888_963_407);
         ms * 3 / 4 + (self.jitter >> 33) % (ms / 2 + 1)
     }
 }

@@ -58,7 +58,9 @@ pub(super) struct Setup {
 pub(super) fn run(setup: &Setup) -> Result<(), String> {
     let mut driver = Driver::new(setup);
     loop {
-        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
+        let runtime = tokio::runtime::Builder::new_current_thread()
+            .enable_all()
+            .build();
         let runtime = runtime.map_err(|error| error.to_string())?;
         let end = runtime.block_on(driver.run_with_replica_id());
         // A name resolution that hangs must not block the thread.
@@ -100,7 +102,13 @@ impl<'a> Driver<'a> {
         let (platform, replica_id) = (&*setup.shared.platform, setup.state.replica_id());
         let now = platform.mono();
         let host = (setup.config.make_host)(replica_id);
-        let node = Node::new(setup.config.node.clone(), replica_id, random_seed(platform), now, platform.wall());
+        let node = Node::new(
+            setup.config.node.clone(),
+            replica_id,
+            random_seed(platform),
+            now,
+            platform.wall(),
+        );
         Self {
             setup,
             node,
@@ -150,11 +158,21 @@ impl<'a> Driver<'a> {
 
     fn open_network(&mut self) {
         let now = self.now();
-        let Some(base) = self.setup.base.as_ref().filter(|_| self.network.is_none() && now >= self.open_at) else {
+        let Some(base) = self
+            .setup
+            .base
+            .as_ref()
+            .filter(|_| self.network.is_none() && now >= self.open_at)
+        else {
             return;
         };
         self.open_at = now.plus_ms(REOPEN_MS);
-        match Network::start(base, &self.setup.shared, &self.setup.config.node, self.node.replica_id()) {
+        match Network::start(
+            base,
+            &self.setup.shared,
+            &self.setup.config.node,
+            self.node.replica_id(),
+        ) {
             Ok(network) => {
                 let links = Links::new(Arc::clone(&network.context));
                 self.network = Some((network, links));
@@ -196,14 +214,27 @@ impl<'a> Driver<'a> {
             return self.commands_at;
         }
         let sample_at = self.sampler.next(&shared.load_signal);
-        let decide_at = self.network.as_ref().and_then(|(_, links)| links.next_decision());
-        let timers = [self.node.next_deadline(), self.publish_at, decide_at, Some(sample_at)];
-        timers.into_iter().flatten().fold(self.tick_at, MonoTime::min)
+        let decide_at = self
+            .network
+            .as_ref()
+            .and_then(|(_, links)| links.next_decision());
+        let timers = [
+            self.node.next_deadline(),
+            self.publish_at,
+            decide_at,
+            Some(sample_at),
+        ];
+        timers
+            .into_iter()
+            .flatten()
+            .fold(self.tick_at, MonoTime::min)
     }
 
     /// Closes the network. At a graceful shutdown, queued frames are sent first.
     async fn close_network(&mut self, end: End) {
-        let Some((network, links)) = self.network.take() else { return };
+        let Some((network, links)) = self.network.take() else {
+            return;
+        };
         let is_graceful = || self.setup.shared.stop() == Stop::Graceful;
         if end == End::Stopped {
             links.close_queues();
@@ -216,7 +247,11 @@ impl<'a> Driver<'a> {
                 warn!("some peers have not received all frames before the shutdown");
             }
         }
-        let code = if end == End::Stopped { CloseCode::Leaving } else { CloseCode::Restarting };
+        let code = if end == End::Stopped {
+            CloseCode::Leaving
+        } else {
+            CloseCode::Restarting
+        };
         network.close(code, CLOSE_WAIT).await;
         self.setup.state.links.store(Arc::default());
     }
@@ -225,10 +260,15 @@ impl<'a> Driver<'a> {
     fn adopt_replica_id(&mut self, after_ms: u64) {
         let platform = &*self.setup.shared.platform;
         let replica_id = new_replica_id(platform, after_ms);
-        self.node.adopt_replica_id(replica_id, platform.mono(), platform.wall());
+        self.node
+            .adopt_replica_id(replica_id, platform.mono(), platform.wall());
         self.host.replica_id_changed(replica_id);
         self.carry_out_outputs();
-        let registers: Vec<_> = self.sampler.registers().map(|(worker, load)| (worker.clone(), load)).collect();
+        let registers: Vec<_> = self
+            .sampler
+            .registers()
+            .map(|(worker, load)| (worker.clone(), load))
+            .collect();
         for (worker, load) in registers {
             self.handle(Input::Local(Local::Load { worker, load }));
         }
@@ -239,7 +279,10 @@ impl<'a> Driver<'a> {
 /// Returns the next item of a source, or waits forever if there is no source.
 async fn next<T>(source: Option<&mut mpsc::Receiver<T>>) -> T {
     match source {
-        Some(source) => source.recv().await.expect("the replica ID ends before its channels"),
+        Some(source) => source
+            .recv()
+            .await
+            .expect("the replica ID ends before its channels"),
         None => pending().await,
     }
 }

@@ -58,7 +58,9 @@ impl From<WriteError> for FrameError {
     fn from(error: WriteError) -> Self {
         match error {
             WriteError::ConnectionLost(_) => Self::Ended,
-            WriteError::Stopped(_) | WriteError::ClosedStream | WriteError::ZeroRttRejected => Self::Cut,
+            WriteError::Stopped(_) | WriteError::ClosedStream | WriteError::ZeroRttRejected => {
+                Self::Cut
+            }
         }
     }
 }
@@ -82,7 +84,10 @@ pub(super) async fn read_frame(stream: &mut RecvStream) -> Result<Bytes, FrameEr
 }
 
 /// Reads a frame of at most `bytes_max` bytes.
-pub(super) async fn read_bounded(stream: &mut RecvStream, bytes_max: u32) -> Result<Bytes, FrameError> {
+pub(super) async fn read_bounded(
+    stream: &mut RecvStream,
+    bytes_max: u32,
+) -> Result<Bytes, FrameError> {
     let mut length = [0; 4];
     match stream.read_exact(&mut length).await {
         Ok(()) => {}
@@ -148,7 +153,11 @@ mod tests {
     #[test]
     fn a_hello_round_trips_and_a_truncated_one_does_not_parse() {
         for advertised in ["10.1.2.3:7946", "[2001:db8::1]:65535"] {
-            let hello = Hello { replica_id: ReplicaId(5), dial: 9, advertised: advertised.parse().expect("an address") };
+            let hello = Hello {
+                replica_id: ReplicaId(5),
+                dial: 9,
+                advertised: advertised.parse().expect("an address"),
+            };
             let bytes = hello.encode();
             assert!(bytes.len() <= HELLO_BYTES_MAX as usize);
             assert_eq!(Hello::decode(&bytes), Some(hello));

@@ -42,7 +42,10 @@ pub(super) async fn establish(
 ) -> Result<ReplicaId, Failed> {
     let peer = identify(context, &connection).await?;
     let replica_id = peer.replica_id;
-    let failed = |why| Failed { why, replica_id: Some(replica_id) };
+    let failed = |why| Failed {
+        why,
+        replica_id: Some(replica_id),
+    };
     if dial.is_some() && context.plan().keeps_link(replica_id, context.now()) {
         connection.close(CloseCode::Duplicate.code(), b"");
         return Err(failed(LinkFailure::Duplicate));
@@ -59,16 +62,34 @@ pub(super) async fn establish(
     let link = Link {
         id,
         peer: greeted.peer.clone(),
-        dialer: if dial.is_some() { context.local.identity.replica_id } else { replica_id },
+        dialer: if dial.is_some() {
+            context.local.identity.replica_id
+        } else {
+            replica_id
+        },
         dial: dial.unwrap_or(greeted.hello.dial),
         advertised: canonical(greeted.hello.advertised),
         connection: connection.clone(),
         queues: Arc::clone(&queues),
         since: context.now(),
-        task: context.spawn(serve(Arc::clone(context), id, connection, greeted, queues, kept)),
+        task: context.spawn(serve(
+            Arc::clone(context),
+            id,
+            connection,
+            greeted,
+            queues,
+            kept,
+        )),
     };
-    let event = Event::Established { link: Box::new(link), is_kept };
-    context.events.send(event).await.map_err(|_| failed(LinkFailure::Closed))?;
+    let event = Event::Established {
+        link: Box::new(link),
+        is_kept,
+    };
+    context
+        .events
+        .send(event)
+        .await
+        .map_err(|_| failed(LinkFailure::Closed))?;
     Ok(replica_id)
 }
 
@@ -76,12 +97,21 @@ pub(super) async fn establish(
 async fn identify(context: &Context, connection: &Connection) -> Result<Identity, Failed> {
     let address = canonical(connection.remote_address());
     let Some(peer) = peer_identity(connection) else {
-        connection.close(CloseCode::Protocol.code(), b"the certificate identifies no gateway");
-        return Err(Failed { why: LinkFailure::Protocol, replica_id: None });
+        connection.close(
+            CloseCode::Protocol.code(),
+            b"the certificate identifies no gateway",
+        );
+        return Err(Failed {
+            why: LinkFailure::Protocol,
+            replica_id: None,
+        });
     };
     if peer.replica_id == context.local.identity.replica_id {
         connection.close(CloseCode::OwnAddress.code(), b"");
-        return Err(Failed { why: LinkFailure::OwnAddress, replica_id: Some(peer.replica_id) });
+        return Err(Failed {
+            why: LinkFailure::OwnAddress,
+            replica_id: Some(peer.replica_id),
+        });
     }
     let protocol = &context.local.protocol;
     if uses_protocol(connection, protocol) {
@@ -89,7 +119,10 @@ async fn identify(context: &Context, connection: &Connection) -> Result<Identity
     }
     // The dialler waits for the peer's close reason, so that at least one log contains both names.
     let theirs = if connection.side().is_client() {
-        timeout(MISMATCH_TIMEOUT, connection.closed()).await.ok().and_then(|error| mismatched_protocol(&error))
+        timeout(MISMATCH_TIMEOUT, connection.closed())
+            .await
+            .ok()
+            .and_then(|error| mismatched_protocol(&error))
     } else {
         None
     };
@@ -101,7 +134,10 @@ async fn identify(context: &Context, connection: &Connection) -> Result<Identity
              use the same hash key file on every gateway, or complete the upgrade"
         );
     }
-    Err(Failed { why: LinkFailure::Mismatch, replica_id: Some(peer.replica_id) })
+    Err(Failed {
+        why: LinkFailure::Mismatch,
+        replica_id: Some(peer.replica_id),
+    })
 }
 
 /// Returns the peer's protocol name from its close reason.
@@ -110,7 +146,11 @@ fn mismatched_protocol(error: &ConnectionError) -> Option<String> {
         && close.error_code == CloseCode::Mismatch.code()
         && close.reason.len() <= 64
     {
-        return Some(String::from_utf8_lossy(&close.reason).escape_debug().to_string());
+        return Some(
+            String::from_utf8_lossy(&close.reason)
+                .escape_debug()
+                .to_string(),
+        );
     }
     None
 }
@@ -123,29 +163,53 @@ async fn greet(
     dial: Option<u64>,
 ) -> Result<Greeted, LinkFailure> {
     let local = &context.local;
-    let hello = Hello { replica_id: local.identity.replica_id, dial: dial.unwrap_or(0), advertised: local.advertised }.encode();
-    let ended = |_| connection.close_reason().map_or(LinkFailure::Closed, |error| failure(&error));
-    let mut control_out = connection.open_uni().await.map_err(|error| failure(&error))?;
+    let hello = Hello {
+        replica_id: local.identity.replica_id,
+        dial: dial.unwrap_or(0),
+        advertised: local.advertised,
+    }
+    .encode();
+    let ended = |_| {
+        connection
+            .close_reason()
+            .map_or(LinkFailure::Closed, |error| failure(&error))
+    };
+    let mut control_out = connection
+        .open_uni()
+        .await
+        .map_err(|error| failure(&error))?;
     let _ = control_out.set_priority(priority(Class::Control));
     let mut first = vec![Class::Control as u8];
     first.extend_from_slice(&prefix(&hello));
     first.extend_from_slice(&hello);
-    control_out.write_all(&first).await.map_err(|_| ended(FrameError::Ended))?;
+    control_out
+        .write_all(&first)
+        .await
+        .map_err(|_| ended(FrameError::Ended))?;
     // Streams arrive in the order in which they were opened, so the first one is the control stream.
-    let mut control_in = connection.accept_uni().await.map_err(|error| failure(&error))?;
+    let mut control_in = connection
+        .accept_uni()
+        .await
+        .map_err(|error| failure(&error))?;
     let class = read_class(&mut control_in).await.map_err(ended)?;
     let hello = match class {
         Some(Class::Control) => Hello::read(&mut control_in).await,
         Some(Class::Push | Class::Repair) | None => Ok(None),
     };
     match hello {
-        Ok(Some(hello)) if hello.replica_id == peer.replica_id => {
-            Ok(Greeted { peer, hello, is_dialler: dial.is_some(), control_out, control_in })
-        }
+        Ok(Some(hello)) if hello.replica_id == peer.replica_id => Ok(Greeted {
+            peer,
+            hello,
+            is_dialler: dial.is_some(),
+            control_out,
+            control_in,
+        }),
         Ok(_) | Err(FrameError::TooLong { .. }) => {
             close_for_breach(context, connection, "invalid hello");
             Err(LinkFailure::Protocol)
         }
-        Err(error @ (FrameError::Ended | FrameError::Cut | FrameError::Finished)) => Err(ended(error)),
+        Err(error @ (FrameError::Ended | FrameError::Cut | FrameError::Finished)) => {
+            Err(ended(error))
+        }
     }
 }

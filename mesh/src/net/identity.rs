@@ -10,8 +10,8 @@ use std::time::Duration;
 use covey_crdt::id::{GatewayName, ReplicaId};
 use covey_crdt::timestamp::WallMs;
 use rcgen::{
-    BasicConstraints, CertificateParams, DistinguishedName, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair,
-    KeyUsagePurpose, PKCS_ED25519, SanType, SerialNumber, date_time_ymd,
+    BasicConstraints, CertificateParams, DistinguishedName, DnType, ExtendedKeyUsagePurpose, IsCa,
+    Issuer, KeyPair, KeyUsagePurpose, PKCS_ED25519, SanType, SerialNumber, date_time_ymd,
 };
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, PrivatePkcs8KeyDer};
 use x509_parser::prelude::{FromDer, GeneralName, ParsedExtension, X509Certificate};
@@ -29,8 +29,9 @@ pub(super) const REISSUE_AFTER: Duration = Duration::from_secs(8 * 3_600);
 
 const URI_PREFIX: &str = "spiffe://covey/gateway/";
 /// Prefix of an Ed25519 seed of 32 bytes in PKCS#8 version 1.
-const PKCS8_ED25519: [u8; 16] =
-    [0x30, 0x2e, 0x02, 0x01, 0x00, 0x30, 0x05, 0x06, 0x03, 0x2b, 0x65, 0x70, 0x04, 0x22, 0x04, 0x20];
+const PKCS8_ED25519: [u8; 16] = [
+    0x30, 0x2e, 0x02, 0x01, 0x00, 0x30, 0x05, 0x06, 0x03, 0x2b, 0x65, 0x70, 0x04, 0x22, 0x04, 0x20,
+];
 
 /// Name and replica ID of a gateway, as stated in its certificate.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -67,11 +68,18 @@ impl Identity {
 
     fn from_uri(uri: &str) -> Option<Self> {
         let (name, replica_id) = uri.strip_prefix(URI_PREFIX)?.split_once('/')?;
-        if replica_id.len() != 32 || !replica_id.bytes().all(|b| b.is_ascii_digit() || (b'a'..=b'f').contains(&b)) {
+        if replica_id.len() != 32
+            || !replica_id
+                .bytes()
+                .all(|b| b.is_ascii_digit() || (b'a'..=b'f').contains(&b))
+        {
             return None;
         }
         let name = String::from_utf8(unescape(name)?).ok()?;
-        Some(Self { name: GatewayName::new(&name).ok()?, replica_id: ReplicaId(u128::from_str_radix(replica_id, 16).ok()?) })
+        Some(Self {
+            name: GatewayName::new(&name).ok()?,
+            replica_id: ReplicaId(u128::from_str_radix(replica_id, 16).ok()?),
+        })
     }
 
     /// Reads the identity from a certificate that TLS has verified. Returns `None` if it contains no covey URI.
@@ -84,7 +92,13 @@ impl Identity {
                 None
             }
         })?;
-        names.iter().find_map(|name| if let GeneralName::URI(uri) = name { Self::from_uri(uri) } else { None })
+        names.iter().find_map(|name| {
+            if let GeneralName::URI(uri) = name {
+                Self::from_uri(uri)
+            } else {
+                None
+            }
+        })
     }
 }
 
@@ -127,14 +141,19 @@ impl MeshCa {
         let key = key_pair(&derive(secret, b"covey/ca/v1", &[]))?;
         let mut params = CertificateParams::default();
         params.distinguished_name = DistinguishedName::new();
-        params.distinguished_name.push(DnType::CommonName, "covey mesh");
+        params
+            .distinguished_name
+            .push(DnType::CommonName, "covey mesh");
         params.serial_number = Some(SerialNumber::from_slice(&[1]));
         params.not_before = date_time_ymd(2020, 1, 1);
         params.not_after = date_time_ymd(2120, 1, 1);
         params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
         params.key_usages = vec![KeyUsagePurpose::KeyCertSign];
         let certificate = params.self_signed(&key)?.der().clone();
-        Ok(Self { issuer: Issuer::new(params, key), certificate })
+        Ok(Self {
+            issuer: Issuer::new(params, key),
+            certificate,
+        })
     }
 
     pub(super) fn certificate(&self) -> CertificateDer<'static> {
@@ -142,21 +161,36 @@ impl MeshCa {
     }
 
     /// Issues a certificate for `identity`, valid from one hour before `now` until one day after.
-    pub(super) fn issue(&self, identity: &Identity, now: WallMs, key_seed: [u8; 32]) -> Result<Leaf, rcgen::Error> {
+    pub(super) fn issue(
+        &self,
+        identity: &Identity,
+        now: WallMs,
+        key_seed: [u8; 32],
+    ) -> Result<Leaf, rcgen::Error> {
         let key = key_pair(&key_seed)?;
         let mut params = CertificateParams::new([SERVER_NAME.to_owned()])?;
-        params.subject_alt_names.push(SanType::URI(identity.uri().as_str().try_into()?));
+        params
+            .subject_alt_names
+            .push(SanType::URI(identity.uri().as_str().try_into()?));
         params.distinguished_name = DistinguishedName::new();
-        params.distinguished_name.push(DnType::CommonName, "covey gateway");
+        params
+            .distinguished_name
+            .push(DnType::CommonName, "covey gateway");
         let now = date_time_ymd(1970, 1, 1) + Duration::from_millis(now.0.min(FAR_FUTURE_MS));
         params.not_before = now - BACK_DATED;
         params.not_after = now + VALID_FOR;
         params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
-        params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
+        params.extended_key_usages = vec![
+            ExtendedKeyUsagePurpose::ServerAuth,
+            ExtendedKeyUsagePurpose::ClientAuth,
+        ];
         params.use_authority_key_identifier_extension = true;
         let certificate = params.signed_by(&key, &self.issuer)?.der().clone();
         let key = PrivateKeyDer::Pkcs8(PrivatePkcs8KeyDer::from(key.serialize_der()));
-        Ok(Leaf { chain: vec![certificate], key })
+        Ok(Leaf {
+            chain: vec![certificate],
+            key,
+        })
     }
 }
 
@@ -173,7 +207,10 @@ mod tests {
     use super::*;
 
     fn identity(name: &str) -> Identity {
-        Identity { name: GatewayName::new(name).expect("a name"), replica_id: ReplicaId(0xabc << 96 | 7) }
+        Identity {
+            name: GatewayName::new(name).expect("a name"),
+            replica_id: ReplicaId(0xabc << 96 | 7),
+        }
     }
 
     #[test]
@@ -187,8 +224,13 @@ mod tests {
     fn a_certificate_identifies_a_peer_by_name_and_replica_id() {
         let ca = MeshCa::derive(&[1; 32]).expect("derives");
         for name in ["g1", "eu-west/gw_1", "Zürich%20", "a.b~c"] {
-            let leaf = ca.issue(&identity(name), WallMs(1_700_000_000_000), [9; 32]).expect("issues");
-            assert_eq!(Identity::from_certificate(&leaf.chain[0]), Some(identity(name)));
+            let leaf = ca
+                .issue(&identity(name), WallMs(1_700_000_000_000), [9; 32])
+                .expect("issues");
+            assert_eq!(
+                Identity::from_certificate(&leaf.chain[0]),
+                Some(identity(name))
+            );
         }
     }
 
@@ -217,6 +259,9 @@ mod tests {
         }
         let ca = MeshCa::derive(&[1; 32]).expect("derives");
         assert_eq!(Identity::from_certificate(&ca.certificate()), None);
-        assert_eq!(Identity::from_certificate(&CertificateDer::from(vec![0x30, 0x03, 1, 2, 3])), None);
+        assert_eq!(
+            Identity::from_certificate(&CertificateDer::from(vec![0x30, 0x03, 1, 2, 3])),
+            None
+        );
     }
 }

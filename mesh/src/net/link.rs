@@ -91,7 +91,11 @@ impl Link {
     }
 
     const fn origin(&self) -> Origin {
-        Origin { dialer: self.dialer, dial: self.dial, since: self.since }
+        Origin {
+            dialer: self.dialer,
+            dial: self.dial,
+            since: self.since,
+        }
     }
 
     /// Closes the connection. The serving task ends without a further event.
@@ -137,7 +141,10 @@ impl Link {
             rtt_us: u64::try_from(path.rtt.as_micros()).unwrap_or(u64::MAX),
             packets_lost: path.lost_packets,
             congestion_window_bytes: path.cwnd,
-            queued_bytes: Class::ALL.iter().map(|class| self.queues.of(*class).bytes() as u64).sum(),
+            queued_bytes: Class::ALL
+                .iter()
+                .map(|class| self.queues.of(*class).bytes() as u64)
+                .sum(),
             up_ms: now.since_ms(self.since),
         }
     }
@@ -157,8 +164,16 @@ fn compare(peer: ReplicaId, new: Origin, existing: Origin) -> Preferred {
     if new.dialer == peer && new.since.since_ms(existing.since) >= SETTLED_MS {
         return Preferred::Undecided;
     }
-    let is_new = if new.dialer == existing.dialer { new.dial > existing.dial } else { new.dialer < existing.dialer };
-    if is_new { Preferred::New } else { Preferred::Existing }
+    let is_new = if new.dialer == existing.dialer {
+        new.dial > existing.dial
+    } else {
+        new.dialer < existing.dialer
+    };
+    if is_new {
+        Preferred::New
+    } else {
+        Preferred::Existing
+    }
 }
 
 #[cfg(test)]
@@ -169,23 +184,45 @@ mod tests {
     const LARGE: ReplicaId = ReplicaId(2);
 
     const fn origin(dialer: ReplicaId, dial: u64, since_ms: u64) -> Origin {
-        Origin { dialer, dial, since: MonoTime::from_ms(since_ms) }
+        Origin {
+            dialer,
+            dial,
+            since: MonoTime::from_ms(since_ms),
+        }
     }
 
     #[test]
     fn after_simultaneous_dials_both_sides_keep_the_same_connection() {
         for peer in [SMALL, LARGE] {
-            assert_eq!(compare(peer, origin(SMALL, 1, 3_000), origin(LARGE, 1, 0)), Preferred::New);
-            assert_eq!(compare(peer, origin(LARGE, 1, 3_000), origin(SMALL, 1, 0)), Preferred::Existing);
-            assert_eq!(compare(peer, origin(LARGE, 2, 3_000), origin(LARGE, 1, 0)), Preferred::New);
-            assert_eq!(compare(peer, origin(LARGE, 1, 3_000), origin(LARGE, 2, 0)), Preferred::Existing);
+            assert_eq!(
+                compare(peer, origin(SMALL, 1, 3_000), origin(LARGE, 1, 0)),
+                Preferred::New
+            );
+            assert_eq!(
+                compare(peer, origin(LARGE, 1, 3_000), origin(SMALL, 1, 0)),
+                Preferred::Existing
+            );
+            assert_eq!(
+                compare(peer, origin(LARGE, 2, 3_000), origin(LARGE, 1, 0)),
+                Preferred::New
+            );
+            assert_eq!(
+                compare(peer, origin(LARGE, 1, 3_000), origin(LARGE, 2, 0)),
+                Preferred::Existing
+            );
         }
     }
 
     #[test]
     fn a_connection_that_the_peer_dials_after_the_link_has_settled_is_undecided() {
-        assert_eq!(compare(LARGE, origin(LARGE, 1, SETTLED_MS), origin(SMALL, 1, 0)), Preferred::Undecided);
+        assert_eq!(
+            compare(LARGE, origin(LARGE, 1, SETTLED_MS), origin(SMALL, 1, 0)),
+            Preferred::Undecided
+        );
         // A dial by this gateway is no evidence that the peer has lost the link.
-        assert_eq!(compare(SMALL, origin(LARGE, 1, SETTLED_MS), origin(SMALL, 1, 0)), Preferred::Existing);
+        assert_eq!(
+            compare(SMALL, origin(LARGE, 1, SETTLED_MS), origin(SMALL, 1, 0)),
+            Preferred::Existing
+        );
     }
 }

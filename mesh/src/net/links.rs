@@ -77,7 +77,12 @@ impl Links {
                     self.inputs.push_back(Input::Link(LinkInput::Writable(to)));
                 }
             }
-            Event::Closed { link, replica_id, why, is_refused } => {
+            Event::Closed {
+                link,
+                replica_id,
+                why,
+                is_refused,
+            } => {
                 if self.is_current(replica_id, link) {
                     self.on_closed(replica_id, why, is_refused);
                 }
@@ -105,20 +110,32 @@ impl Links {
     }
 
     fn is_current(&self, replica_id: ReplicaId, id: LinkId) -> bool {
-        self.links.get(&replica_id).is_some_and(|link| link.id == id)
+        self.links
+            .get(&replica_id)
+            .is_some_and(|link| link.id == id)
     }
 
     fn on_established(&mut self, link: Link, is_kept: oneshot::Sender<bool>) {
         let replica_id = link.peer.replica_id;
-        match self.links.get(&replica_id).filter(|existing| !existing.has_ended()) {
+        match self
+            .links
+            .get(&replica_id)
+            .filter(|existing| !existing.has_ended())
+        {
             None if self.links.len() >= LINKS_MAX => link.close(CloseCode::Refused),
             None => self.accept(link, is_kept),
             Some(existing) => match link.compare(existing) {
                 Preferred::New => self.accept(link, is_kept),
                 Preferred::Existing => link.close(CloseCode::Duplicate),
                 Preferred::Undecided => {
-                    let (received, until) = (existing.received(), self.context.now().plus_ms(DECISION_MS));
-                    let undecided = Undecided { link, is_kept, received, until };
+                    let (received, until) =
+                        (existing.received(), self.context.now().plus_ms(DECISION_MS));
+                    let undecided = Undecided {
+                        link,
+                        is_kept,
+                        received,
+                        until,
+                    };
                     if let Some(earlier) = self.undecided.insert(replica_id, undecided) {
                         earlier.link.close(CloseCode::Duplicate);
                     }
@@ -133,12 +150,15 @@ impl Links {
             existing.close(CloseCode::Duplicate);
         }
         let (now, addresses) = (self.context.now(), [link.remote(), link.advertised]);
-        self.context.plan().on_link_up(replica_id, link.dialer, &addresses, now);
+        self.context
+            .plan()
+            .on_link_up(replica_id, link.dialer, &addresses, now);
         info!(peer = %link.peer.name, %replica_id, address = %link.remote(), "link up");
         // If the task has ended, the next tick removes the link.
         let _ = is_kept.send(true);
         self.links.insert(replica_id, link);
-        self.inputs.push_back(Input::Link(LinkInput::Up(replica_id)));
+        self.inputs
+            .push_back(Input::Link(LinkInput::Up(replica_id)));
         if self.members.contains(&replica_id) {
             self.inputs.push_back(Input::Member(Member::Up(replica_id)));
         }
@@ -146,15 +166,24 @@ impl Links {
 
     /// Returns the time of the next [`Self::decide`].
     pub(super) fn next_decision(&self) -> Option<MonoTime> {
-        self.undecided.values().map(|undecided| undecided.until).min()
+        self.undecided
+            .values()
+            .map(|undecided| undecided.until)
+            .min()
     }
 
     /// Accepts or closes the undecided connections that are due.
     pub(super) fn decide(&mut self, now: MonoTime) {
-        let due: Vec<ReplicaId> =
-            self.undecided.iter().filter(|(_, undecided)| undecided.until <= now).map(|(replica_id, _)| *replica_id).collect();
+        let due: Vec<ReplicaId> = self
+            .undecided
+            .iter()
+            .filter(|(_, undecided)| undecided.until <= now)
+            .map(|(replica_id, _)| *replica_id)
+            .collect();
         for replica_id in due {
-            let Some(undecided) = self.undecided.remove(&replica_id) else { continue };
+            let Some(undecided) = self.undecided.remove(&replica_id) else {
+                continue;
+            };
             let is_alive = |link: &Link| !link.has_ended() && link.received() > undecided.received;
             if self.links.get(&replica_id).is_some_and(is_alive) {
                 let peer = &undecided.link.peer;
@@ -179,18 +208,29 @@ impl Links {
         }
     }
 
-    fn remove(&mut self, replica_id: ReplicaId, why: LinkFailure, is_refused: bool) -> Option<Link> {
+    fn remove(
+        &mut self,
+        replica_id: ReplicaId,
+        why: LinkFailure,
+        is_refused: bool,
+    ) -> Option<Link> {
         let link = self.links.remove(&replica_id)?;
         info!(peer = %link.peer.name, %replica_id, address = %link.remote(), why = why.name(), "link down");
-        self.context.plan().on_link_down(replica_id, is_refused, self.context.now());
+        self.context
+            .plan()
+            .on_link_down(replica_id, is_refused, self.context.now());
         self.context.plan_changed.notify_one();
-        self.inputs.push_back(Input::Link(LinkInput::Down(replica_id)));
+        self.inputs
+            .push_back(Input::Link(LinkInput::Down(replica_id)));
         Some(link)
     }
 
     /// Queues a frame. If the queue is full, the link is closed.
     pub(super) fn send(&mut self, to: ReplicaId, class: Class, frame: Bytes) {
-        let result = self.links.get(&to).map(|link| link.queues.of(class).push(frame));
+        let result = self
+            .links
+            .get(&to)
+            .map(|link| link.queues.of(class).push(frame));
         match result {
             Some(Queued::Ok) => {}
             Some(Queued::Blocked) => {
@@ -211,20 +251,26 @@ impl Links {
     /// Closes the link with a peer that the node has refused, after the queued frames have been sent.
     pub(super) fn close(&mut self, peer: ReplicaId) {
         if let Some(link) = self.remove(peer, LinkFailure::Closed, true) {
-            self.context.spawn(link.close_after_flush(CloseCode::Refused));
+            self.context
+                .spawn(link.close_after_flush(CloseCode::Refused));
         }
     }
 
     /// Removes links after their task has ended without an event, and samples round trip times.
     pub(super) fn tick(&mut self, now: MonoTime) -> Vec<LinkSnapshot> {
-        let over: Vec<ReplicaId> =
-            self.links.iter().filter(|(_, link)| link.task.is_finished()).map(|(replica_id, _)| *replica_id).collect();
+        let over: Vec<ReplicaId> = self
+            .links
+            .iter()
+            .filter(|(_, link)| link.task.is_finished())
+            .map(|(replica_id, _)| *replica_id)
+            .collect();
         for replica_id in over {
             if let Some(link) = self.remove(replica_id, LinkFailure::Closed, false) {
                 link.close(CloseCode::Protocol);
             }
         }
-        let snapshots: Vec<LinkSnapshot> = self.links.values().map(|link| link.snapshot(now)).collect();
+        let snapshots: Vec<LinkSnapshot> =
+            self.links.values().map(|link| link.snapshot(now)).collect();
         for snapshot in &snapshots {
             self.context.counters().quic_rtt_us.record(snapshot.rtt_us);
         }
@@ -240,6 +286,8 @@ impl Links {
 
     /// Returns whether all peers have received all frames, or their links have ended.
     pub(super) fn are_drained(&self) -> bool {
-        self.links.values().all(|link| link.has_ended() || link.queues.are_drained())
+        self.links
+            .values()
+            .all(|link| link.has_ended() || link.queues.are_drained())
     }
 }

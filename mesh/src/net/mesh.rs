@@ -44,8 +44,18 @@ pub struct Mesh {
 }
 
 impl Mesh {
-    pub(super) fn new(shared: Arc<Shared>, bound: Option<SocketAddr>, advertised: Option<SocketAddr>) -> Self {
-        Self { owner: Arc::new(Owner { shared, bound, advertised }) }
+    pub(super) fn new(
+        shared: Arc<Shared>,
+        bound: Option<SocketAddr>,
+        advertised: Option<SocketAddr>,
+    ) -> Self {
+        Self {
+            owner: Arc::new(Owner {
+                shared,
+                bound,
+                advertised,
+            }),
+        }
     }
 
     pub(super) fn shared(&self) -> &Shared {
@@ -96,7 +106,9 @@ impl Mesh {
     pub async fn fresh_status(&self) -> Arc<Status> {
         let shared = self.shared();
         let run = shared.current.load_full();
-        let built = run.status.newer_than(shared.platform.mono(), || shared.wake.notify_one());
+        let built = run
+            .status
+            .newer_than(shared.platform.mono(), || shared.wake.notify_one());
         let _ = timeout(QUERY_TIMEOUT, built).await;
         // Another thread may have replaced this one in the meantime.
         shared.current.load().status.last()
@@ -106,7 +118,9 @@ impl Mesh {
         let shared = self.shared();
         let run = shared.current.load();
         let value = field(&run);
-        let oldest = MonoTime { us: shared.platform.mono().us.saturating_sub(age_ms_max * 1_000) };
+        let oldest = MonoTime {
+            us: shared.platform.mono().us.saturating_sub(age_ms_max * 1_000),
+        };
         if value.is_older_than(oldest) && value.request() {
             shared.wake.notify_one();
         }
@@ -120,7 +134,11 @@ impl Mesh {
     pub async fn inspect(&self, query: Query) -> Result<Page, QueryError> {
         let page = self.shared().queries.submit(query)?;
         self.shared().wake.notify_one();
-        timeout(QUERY_TIMEOUT, page).await.ok().and_then(Result::ok).ok_or(QueryError::TimedOut)
+        timeout(QUERY_TIMEOUT, page)
+            .await
+            .ok()
+            .and_then(Result::ok)
+            .ok_or(QueryError::TimedOut)
     }
 
     /// Makes the node lose all placements from now on. This is a test hook for real processes.
@@ -152,7 +170,9 @@ impl Mesh {
     #[must_use]
     pub fn metrics(&self) -> NetSnapshot {
         let shared = self.shared();
-        shared.counters.snapshot(shared.current.load().links.load().to_vec())
+        shared
+            .counters
+            .snapshot(shared.current.load().links.load().to_vec())
     }
 
     /// Returns the bound UDP address, or `None` if the mesh is off.

@@ -63,7 +63,10 @@ impl Network {
     ) -> Result<Self, String> {
         let platform = &*shared.platform;
         let local = Arc::new(LocalPeer {
-            identity: Identity { name: node.name.clone(), replica_id },
+            identity: Identity {
+                name: node.name.clone(),
+                replica_id,
+            },
             bound: base.bound,
             advertised: base.advertised,
             protocol: protocol(node.key_id),
@@ -71,8 +74,14 @@ impl Network {
         let issued_at = (platform.mono(), platform.wall());
         let tls = issue_tls(base, &shared.platform, &local, issued_at.1)?;
         let socket = base.port.open().map_err(|error| error.to_string())?;
-        let endpoint = endpoint(socket, platform, &base.config.secret, &local.identity.name, &tls)
-            .map_err(|error| error.to_string())?;
+        let endpoint = endpoint(
+            socket,
+            platform,
+            &base.config.secret,
+            &local.identity.name,
+            &tls,
+        )
+        .map_err(|error| error.to_string())?;
         let (event_sender, events) = mpsc::channel(EVENTS_MAX);
         let (change_sender, members) = mpsc::channel(CHANGES_MAX);
         let membership = (base.make_membership)(MembershipConfig {
@@ -80,7 +89,12 @@ impl Network {
             cluster: node.cluster.clone(),
             shared: Arc::clone(shared),
         });
-        let plan = Plan::new(replica_id, &[base.bound, base.advertised], &base.config.seeds, random_seed(platform));
+        let plan = Plan::new(
+            replica_id,
+            &[base.bound, base.advertised],
+            &base.config.seeds,
+            random_seed(platform),
+        );
         let context = Arc::new(Context::new(
             local,
             Arc::clone(shared),
@@ -104,7 +118,15 @@ impl Network {
             membership.run(change_sender).await;
             "membership"
         });
-        Ok(Self { context, events, members, base: Arc::clone(base), endpoint, tasks, issued_at })
+        Ok(Self {
+            context,
+            events,
+            members,
+            base: Arc::clone(base),
+            endpoint,
+            tasks,
+            issued_at,
+        })
     }
 
     /// Replaces the certificate if necessary. Returns an error if a background task has ended.
@@ -120,7 +142,12 @@ impl Network {
         let stepped_ms = wall.0.abs_diff(issued_wall.0.saturating_add(elapsed_ms));
         if Duration::from_millis(elapsed_ms) >= REISSUE_AFTER || stepped_ms > CLOCK_STEP_MS {
             self.issued_at = (now, wall);
-            match issue_tls(&self.base, &self.context.shared.platform, &self.context.local, wall) {
+            match issue_tls(
+                &self.base,
+                &self.context.shared.platform,
+                &self.context.local,
+                wall,
+            ) {
                 Ok(tls) => {
                     info!("issued a new certificate for new connections");
                     self.endpoint.set_server_config(Some(server_config(&tls)));
@@ -146,7 +173,15 @@ impl Drop for Network {
     }
 }
 
-fn issue_tls(base: &Base, platform: &Arc<dyn Platform>, local: &LocalPeer, wall: WallMs) -> Result<Tls, String> {
-    let leaf = base.ca.issue(&local.identity, wall, random(&**platform)).map_err(|error| error.to_string())?;
+fn issue_tls(
+    base: &Base,
+    platform: &Arc<dyn Platform>,
+    local: &LocalPeer,
+    wall: WallMs,
+) -> Result<Tls, String> {
+    let leaf = base
+        .ca
+        .issue(&local.identity, wall, random(&**platform))
+        .map_err(|error| error.to_string())?;
     Tls::new(&base.ca, leaf, &local.protocol, platform)
 }

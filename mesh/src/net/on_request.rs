@@ -27,8 +27,15 @@ struct Built<T> {
 
 impl<T> OnRequest<T> {
     pub(super) fn new(initial: T) -> Self {
-        let initial = Built { value: Arc::new(initial), at: None };
-        Self { last: ArcSwap::from_pointee(initial), is_requested: AtomicBool::new(false), built: Notify::new() }
+        let initial = Built {
+            value: Arc::new(initial),
+            at: None,
+        };
+        Self {
+            last: ArcSwap::from_pointee(initial),
+            is_requested: AtomicBool::new(false),
+            built: Notify::new(),
+        }
     }
 
     /// Returns the last value.
@@ -64,8 +71,13 @@ impl<T> OnRequest<T> {
 
     /// Builds and stores a new value if one is requested. Called by the mesh thread only.
     pub(super) fn serve(&self, now: MonoTime, build: impl FnOnce() -> T) {
-        if self.is_requested.load(Ordering::Relaxed) && self.is_requested.swap(false, Ordering::AcqRel) {
-            self.last.store(Arc::new(Built { value: Arc::new(build()), at: Some(now) }));
+        if self.is_requested.load(Ordering::Relaxed)
+            && self.is_requested.swap(false, Ordering::AcqRel)
+        {
+            self.last.store(Arc::new(Built {
+                value: Arc::new(build()),
+                at: Some(now),
+            }));
             self.built.notify_waiters();
         }
     }
@@ -79,11 +91,19 @@ mod tests {
     fn a_value_is_built_once_per_request_and_never_without_one() {
         let value = OnRequest::new(0);
         value.serve(MonoTime::from_ms(1), || unreachable!("not requested"));
-        assert!(value.is_older_than(MonoTime::default()), "the initial value is always outdated");
-        assert!(value.request() && !value.request(), "only the first of several readers wakes the thread");
+        assert!(
+            value.is_older_than(MonoTime::default()),
+            "the initial value is always outdated"
+        );
+        assert!(
+            value.request() && !value.request(),
+            "only the first of several readers wakes the thread"
+        );
         value.serve(MonoTime::from_ms(2), || 1);
         value.serve(MonoTime::from_ms(3), || unreachable!("already served"));
         assert_eq!(*value.last(), 1);
-        assert!(value.is_older_than(MonoTime::from_ms(3)) && !value.is_older_than(MonoTime::from_ms(2)));
+        assert!(
+            value.is_older_than(MonoTime::from_ms(3)) && !value.is_older_than(MonoTime::from_ms(2))
+        );
     }
 }

@@ -47,7 +47,10 @@ pub(super) fn random<const N: usize>(platform: &dyn Platform) -> [u8; N] {
 
 /// Creates a replica ID. Its start time is the wall clock, but later than `after_ms`.
 pub(super) fn new_replica_id(platform: &dyn Platform, after_ms: u64) -> ReplicaId {
-    ReplicaId::new(platform.wall().0.max(after_ms.saturating_add(1)), u128::from_le_bytes(random(platform)))
+    ReplicaId::new(
+        platform.wall().0.max(after_ms.saturating_add(1)),
+        u128::from_le_bytes(random(platform)),
+    )
 }
 
 /// Returns a seed for jitter.
@@ -63,7 +66,9 @@ pub(super) struct System {
 
 impl System {
     pub(super) fn new() -> Self {
-        Self { clock: Clock::start() }
+        Self {
+            clock: Clock::start(),
+        }
     }
 }
 

@@ -30,7 +30,10 @@ pub enum QueryError {
 impl fmt::Display for QueryError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Busy => write!(f, "{WAITING_MAX} queries are already waiting; retry after a moment"),
+            Self::Busy => write!(
+                f,
+                "{WAITING_MAX} queries are already waiting; retry after a moment"
+            ),
             Self::TimedOut => write!(
                 f,
                 "the mesh thread did not reply within {} s: it has stalled or is restarting; see `covey status`",
@@ -66,13 +69,17 @@ impl Queries {
     /// Queues a query. The receiver yields the reply.
     pub(super) fn submit(&self, query: Query) -> Result<oneshot::Receiver<Page>, QueryError> {
         let (reply, page) = oneshot::channel();
-        self.0.push(Entry::Query(query, reply)).map_err(|_| QueryError::Busy)?;
+        self.0
+            .push(Entry::Query(query, reply))
+            .map_err(|_| QueryError::Busy)?;
         Ok(page)
     }
 
     /// Makes the node lose all placements (a test hook).
     pub(super) fn lose_placements(&self) -> Result<(), QueryError> {
-        self.0.push(Entry::LosePlacements).map_err(|_| QueryError::Busy)
+        self.0
+            .push(Entry::LosePlacements)
+            .map_err(|_| QueryError::Busy)
     }
 
     /// Answers the next query that still has a waiting reader.

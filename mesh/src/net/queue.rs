@@ -70,7 +70,11 @@ impl SendQueue {
     }
 
     pub(super) fn new(class: Class) -> Self {
-        Self { state: Mutex::default(), ready: Notify::new(), bytes_max: Self::bytes_max(class) }
+        Self {
+            state: Mutex::default(),
+            ready: Notify::new(),
+            bytes_max: Self::bytes_max(class),
+        }
     }
 
     fn lock(&self) -> MutexGuard<'_, State> {
@@ -120,7 +124,10 @@ impl SendQueue {
         state.bytes -= taken;
         let is_writable = state.is_blocked && state.bytes <= self.bytes_max / 4;
         state.is_blocked &= !is_writable;
-        (!frames.is_empty() || state.is_closed).then_some(Batch { frames, is_writable })
+        (!frames.is_empty() || state.is_closed).then_some(Batch {
+            frames,
+            is_writable,
+        })
     }
 
     /// Rejects further frames. The stream ends after the queued ones.
@@ -158,7 +165,13 @@ mod tests {
         while results.last() != Some(&Queued::Overflow) {
             results.push(queue.push(frame(64 << 10)));
         }
-        assert_eq!(results.iter().filter(|result| **result == Queued::Blocked).count(), 1);
+        assert_eq!(
+            results
+                .iter()
+                .filter(|result| **result == Queued::Blocked)
+                .count(),
+            1
+        );
         assert!(queue.bytes() <= SendQueue::bytes_max(Class::Push));
         let mut releases = 0;
         while queue.bytes() > 0 {
@@ -180,7 +193,9 @@ mod tests {
     #[test]
     fn the_number_of_small_frames_is_bounded() {
         let queue = SendQueue::new(Class::Control);
-        let queued = (0..1_000_000).take_while(|_| queue.push(frame(0)) != Queued::Overflow).count();
+        let queued = (0..1_000_000)
+            .take_while(|_| queue.push(frame(0)) != Queued::Overflow)
+            .count();
         assert!(queued <= SendQueue::bytes_max(Class::Control) / FRAME_OVERHEAD_BYTES);
     }
 

@@ -54,12 +54,19 @@ struct Schedule {
 
 impl Schedule {
     const fn new(now: MonoTime) -> Self {
-        Self { last: None, next: now, was_quiet: false }
+        Self {
+            last: None,
+            next: now,
+            was_quiet: false,
+        }
     }
 
     fn next(&self, signal: &LoadSignal) -> MonoTime {
         let was_signalled = self.was_quiet && !signal.is_quiet();
-        let earliest = self.last.filter(|_| was_signalled).map(|last| last.plus_ms(ACTIVE_MS));
+        let earliest = self
+            .last
+            .filter(|_| was_signalled)
+            .map(|last| last.plus_ms(ACTIVE_MS));
         earliest.map_or(self.next, |earliest| earliest.min(self.next))
     }
 
@@ -94,7 +101,11 @@ pub(super) struct LoadSampler {
 
 impl LoadSampler {
     pub(super) const fn new(now: MonoTime) -> Self {
-        Self { schedule: Schedule::new(now), registers: BTreeMap::new(), buffer: Vec::new() }
+        Self {
+            schedule: Schedule::new(now),
+            registers: BTreeMap::new(),
+            buffer: Vec::new(),
+        }
     }
 
     /// Returns the time of the next sample.
@@ -108,7 +119,12 @@ impl LoadSampler {
     }
 
     /// Takes a sample if one is due. Returns the registers that have changed since the last one.
-    pub(super) fn sample(&mut self, now: MonoTime, signal: &LoadSignal, host: &mut dyn Host) -> Vec<(WorkerId, Load)> {
+    pub(super) fn sample(
+        &mut self,
+        now: MonoTime,
+        signal: &LoadSignal,
+        host: &mut dyn Host,
+    ) -> Vec<(WorkerId, Load)> {
         if !self.schedule.begin(now, signal) {
             return Vec::new();
         }
@@ -146,15 +162,23 @@ mod tests {
     #[test]
     fn a_change_after_a_quiet_period_is_sampled_immediately_and_wakes_the_thread_once() {
         let (signal, mut schedule) = (LoadSignal::default(), Schedule::new(MonoTime::default()));
-        assert!(!signal.raise(), "there was no sample yet, so no wake-up is needed");
+        assert!(
+            !signal.raise(),
+            "there was no sample yet, so no wake-up is needed"
+        );
         assert!(samples(&mut schedule, 0, false, &signal));
         assert!(!samples(&mut schedule, 50, false, &signal), "quiet");
         assert!(signal.raise());
         assert!(!signal.raise(), "the thread is already awake");
         assert_eq!(schedule.next(&signal), MonoTime::from_ms(10));
         assert!(samples(&mut schedule, 51, true, &signal));
-        assert!(!signal.raise(), "while the load changes, it is sampled anyway");
-        assert!(!samples(&mut schedule, 60, true, &signal) && samples(&mut schedule, 61, true, &signal));
+        assert!(
+            !signal.raise(),
+            "while the load changes, it is sampled anyway"
+        );
+        assert!(
+            !samples(&mut schedule, 60, true, &signal) && samples(&mut schedule, 61, true, &signal)
+        );
     }
 
     /// Hazard: a caller that reports a change for each boot ID keeps the mesh thread busy.
@@ -174,7 +198,9 @@ mod tests {
     #[test]
     fn load_is_sampled_without_reported_changes() {
         let (signal, mut schedule) = (LoadSignal::default(), Schedule::new(MonoTime::default()));
-        let times: Vec<u64> = (0..350).filter(|ms| samples(&mut schedule, *ms, false, &signal)).collect();
+        let times: Vec<u64> = (0..350)
+            .filter(|ms| samples(&mut schedule, *ms, false, &signal))
+            .collect();
         assert_eq!(times, [0, 100, 200, 300]);
     }
 

@@ -58,10 +58,18 @@ impl fmt::Display for SecretError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Unreadable { path, error } if error.kind() == io::ErrorKind::NotFound => {
-                write!(f, "secret file {} does not exist; {MAKE_ONE}, and copy it to every gateway", path.display())
+                write!(
+                    f,
+                    "secret file {} does not exist; {MAKE_ONE}, and copy it to every gateway",
+                    path.display()
+                )
             }
-            Self::Unreadable { path, error } => write!(f, "cannot read secret file {}: {error}", path.display()),
-            Self::Empty { path } => write!(f, "secret file {} is empty; {MAKE_ONE}", path.display()),
+            Self::Unreadable { path, error } => {
+                write!(f, "cannot read secret file {}: {error}", path.display())
+            }
+            Self::Empty { path } => {
+                write!(f, "secret file {} is empty; {MAKE_ONE}", path.display())
+            }
             Self::TooShort { path, bytes } => write!(
                 f,
                 "the secret in {} has {bytes} bytes; at least {SECRET_BYTES_MIN} random bytes are required; {MAKE_ONE}",
@@ -85,7 +93,10 @@ impl std::error::Error for SecretError {
     fn source(&self) -> Option<&(dyn std::error::Error + 'static)> {
         match self {
             Self::Unreadable { error, .. } => Some(error),
-            Self::Empty { .. } | Self::TooShort { .. } | Self::TooLong { .. } | Self::Exposed { .. } => None,
+            Self::Empty { .. }
+            | Self::TooShort { .. }
+            | Self::TooLong { .. }
+            | Self::Exposed { .. } => None,
         }
     }
 }
@@ -96,18 +107,31 @@ impl std::error::Error for SecretError {
 /// # Errors
 /// [`SecretError`]. Its text contains the solution.
 pub fn load_secret(path: &Path) -> Result<Arc<[u8]>, SecretError> {
-    let unreadable = |error| SecretError::Unreadable { path: path.to_owned(), error };
+    let unreadable = |error| SecretError::Unreadable {
+        path: path.to_owned(),
+        error,
+    };
     let file = File::open(path).map_err(unreadable)?;
     check_exposed(path, &file)?;
     let mut bytes = Vec::new();
-    file.take(SECRET_BYTES_MAX as u64 + 1).read_to_end(&mut bytes).map_err(unreadable)?;
+    file.take(SECRET_BYTES_MAX as u64 + 1)
+        .read_to_end(&mut bytes)
+        .map_err(unreadable)?;
     if bytes.len() > SECRET_BYTES_MAX {
-        return Err(SecretError::TooLong { path: path.to_owned() });
+        return Err(SecretError::TooLong {
+            path: path.to_owned(),
+        });
     }
-    let secret = std::str::from_utf8(&bytes).map_or(&bytes[..], |text| text.trim_ascii().as_bytes());
+    let secret =
+        std::str::from_utf8(&bytes).map_or(&bytes[..], |text| text.trim_ascii().as_bytes());
     match secret.len() {
-        0 => Err(SecretError::Empty { path: path.to_owned() }),
-        n if n < SECRET_BYTES_MIN => Err(SecretError::TooShort { path: path.to_owned(), bytes: n }),
+        0 => Err(SecretError::Empty {
+            path: path.to_owned(),
+        }),
+        n if n < SECRET_BYTES_MIN => Err(SecretError::TooShort {
+            path: path.to_owned(),
+            bytes: n,
+        }),
         _ => Ok(Arc::from(secret)),
     }
 }
@@ -115,10 +139,20 @@ pub fn load_secret(path: &Path) -> Result<Arc<[u8]>, SecretError> {
 #[cfg(unix)]
 fn check_exposed(path: &Path, file: &File) -> Result<(), SecretError> {
     use std::os::unix::fs::PermissionsExt;
-    let meta = file.metadata().map_err(|error| SecretError::Unreadable { path: path.to_owned(), error })?;
+    let meta = file.metadata().map_err(|error| SecretError::Unreadable {
+        path: path.to_owned(),
+        error,
+    })?;
     let mode = meta.permissions().mode() & 0o777;
     // Read access of the group is allowed: orchestrators mount secrets that belong to the group of a service (0440).
-    if mode & 0o027 == 0 { Ok(()) } else { Err(SecretError::Exposed { path: path.to_owned(), mode }) }
+    if mode & 0o027 == 0 {
+        Ok(())
+    } else {
+        Err(SecretError::Exposed {
+            path: path.to_owned(),
+            mode,
+        })
+    }
 }
 
 #[cfg(not(unix))]
@@ -154,7 +188,10 @@ mod tests {
         assert_eq!(derive_hash_key(&secret), derive_hash_key(&secret));
         assert_ne!(derive_hash_key(&secret), derive_hash_key(&[8; 32]));
         assert_ne!(derive(&secret, b"a", &[]), derive(&secret, b"b", &[]));
-        assert_ne!(derive(&secret, b"a", &[b"x"]), derive(&secret, b"a", &[b"y"]));
+        assert_ne!(
+            derive(&secret, b"a", &[b"x"]),
+            derive(&secret, b"a", &[b"y"])
+        );
     }
 
     // Computed with another implementation (Python's hmac). A change of the derivation would split a mesh during a
@@ -165,7 +202,8 @@ mod tests {
     }
 
     const PINNED: [u8; 32] = [
-        0xd7, 0x81, 0xd1, 0x26, 0x0b, 0x6c, 0x0c, 0xe9, 0x7b, 0xb5, 0x06, 0x2f, 0x54, 0xf0, 0x4f, 0xc3, 0xdb, 0x51,
-        0x39, 0xb8, 0x4e, 0x6a, 0x82, 0xe3, 0xbc, 0x9e, 0x39, 0x61, 0x05, 0x3e, 0x2b, 0x37,
+        0xd7, 0x81, 0xd1, 0x26, 0x0b, 0x6c, 0x0c, 0xe9, 0x7b, 0xb5, 0x06, 0x2f, 0x54, 0xf0, 0x4f,
+        0xc3, 0xdb, 0x51, 0x39, 0xb8, 0x4e, 0x6a, 0x82, 0xe3, 0xbc, 0x9e, 0x39, 0x61, 0x05, 0x3e,
+        0x2b, 0x37,
     ];
 }

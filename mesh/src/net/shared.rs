@@ -43,7 +43,11 @@ pub struct Condition {
 impl Condition {
     /// Returns the condition of a node that has just started.
     pub(super) fn joining(replica_id: ReplicaId) -> Self {
-        Self { replica_id, phase: Phase::Joining, clock: ClockState::Good }
+        Self {
+            replica_id,
+            phase: Phase::Joining,
+            clock: ClockState::Good,
+        }
     }
 }
 
@@ -72,7 +76,11 @@ pub(super) struct RunState {
 
 impl RunState {
     pub(super) fn new(replica_id: ReplicaId, name: &str, now: MonoTime) -> Self {
-        let status = Status { name: name.to_owned(), replica_id: replica_id.to_string(), ..Status::default() };
+        let status = Status {
+            name: name.to_owned(),
+            replica_id: replica_id.to_string(),
+            ..Status::default()
+        };
         Self {
             condition: ArcSwap::from_pointee(Condition::joining(replica_id)),
             status: OnRequest::new(status),
@@ -94,7 +102,10 @@ impl RunState {
 
     /// Returns the time since the last finished turn.
     pub(super) fn silent_for(&self, now: MonoTime) -> Duration {
-        Duration::from_micros(now.us.saturating_sub(self.heartbeat_us.load(Ordering::Acquire)))
+        Duration::from_micros(
+            now.us
+                .saturating_sub(self.heartbeat_us.load(Ordering::Acquire)),
+        )
     }
 
     /// Marks the thread as replaced. It must not change shared state from now on.
@@ -161,13 +172,19 @@ impl Shared {
 
     /// Records that all threads that can stop have stopped.
     pub(super) fn set_stopped(&self) {
-        *self.has_stopped.lock().unwrap_or_else(PoisonError::into_inner) = true;
+        *self
+            .has_stopped
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner) = true;
         self.stopped.notify_all();
     }
 
     /// Waits for [`Self::set_stopped`]. Returns `false` if it was not called within `timeout`.
     pub(super) fn wait_stopped(&self, timeout: Duration) -> bool {
-        let has_stopped = self.has_stopped.lock().unwrap_or_else(PoisonError::into_inner);
+        let has_stopped = self
+            .has_stopped
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner);
         let (has_stopped, _) = self
             .stopped
             .wait_timeout_while(has_stopped, timeout, |has_stopped| !*has_stopped)

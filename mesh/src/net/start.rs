@@ -65,24 +65,40 @@ impl fmt::Display for StartError {
                 "the mesh secret has {bytes} bytes; at least {SECRET_BYTES_MIN} random bytes are required; \
                  create one with: (umask 077; head -c 32 /dev/urandom | base64 > FILE)"
             ),
-            Self::AdvertiseWildcard { address, is_configured: true } => write!(
+            Self::AdvertiseWildcard {
+                address,
+                is_configured: true,
+            } => write!(
                 f,
                 "cannot advertise {address}, because peers cannot dial a wildcard; \
                  advertise an address of this host that peers can reach"
             ),
-            Self::AdvertiseWildcard { address, is_configured: false } => write!(
+            Self::AdvertiseWildcard {
+                address,
+                is_configured: false,
+            } => write!(
                 f,
                 "peers cannot dial {address}, which is a wildcard; \
                  listen on one address of this host, or configure the address to advertise"
             ),
             Self::Seed { seed } => {
-                write!(f, "seed {seed:?} is not HOST:PORT (IPv6 addresses need brackets)")
+                write!(
+                    f,
+                    "seed {seed:?} is not HOST:PORT (IPv6 addresses need brackets)"
+                )
             }
             Self::Listen { address, error } if error.kind() == io::ErrorKind::AddrInUse => {
-                write!(f, "UDP address {address} is in use; check for another gateway on this host")
+                write!(
+                    f,
+                    "UDP address {address} is in use; check for another gateway on this host"
+                )
             }
-            Self::Listen { address, error } => write!(f, "cannot listen on UDP address {address}: {error}"),
-            Self::Identity { error } => write!(f, "cannot create the certificate authority: {error}"),
+            Self::Listen { address, error } => {
+                write!(f, "cannot listen on UDP address {address}: {error}")
+            }
+            Self::Identity { error } => {
+                write!(f, "cannot create the certificate authority: {error}")
+            }
             Self::Thread { error } => write!(f, "cannot start a thread: {error}"),
         }
     }
@@ -98,11 +114,24 @@ pub fn start(config: MeshConfig) -> Result<Mesh, StartError> {
     let platform: Arc<dyn Platform> = Arc::new(System::new());
     let open = |net| open_base(&*platform, net, Box::new(chitchat));
     let base = config.net.as_ref().map(open).transpose()?.map(Arc::new);
-    let first = RunState::new(new_replica_id(&*platform, 0), config.node.name.as_str(), platform.mono());
+    let first = RunState::new(
+        new_replica_id(&*platform, 0),
+        config.node.name.as_str(),
+        platform.mono(),
+    );
     let shared = Arc::new(Shared::new(platform, Arc::new(first)));
-    let (bound, advertised) = base.as_ref().map(|base| (base.bound, base.advertised)).unzip();
-    let watchdog = Watchdog { config: Arc::new(config), base, shared: Arc::clone(&shared) };
-    watchdog.start().map_err(|error| StartError::Thread { error })?;
+    let (bound, advertised) = base
+        .as_ref()
+        .map(|base| (base.bound, base.advertised))
+        .unzip();
+    let watchdog = Watchdog {
+        config: Arc::new(config),
+        base,
+        shared: Arc::clone(&shared),
+    };
+    watchdog
+        .start()
+        .map_err(|error| StartError::Thread { error })?;
     Ok(Mesh::new(shared, bound, advertised))
 }
 
@@ -113,8 +142,13 @@ pub(super) fn open_base(
     make_membership: MakeMembership,
 ) -> Result<Base, StartError> {
     check(net)?;
-    let ca = MeshCa::derive(&net.secret).map_err(|error| StartError::Identity { error: error.to_string() })?;
-    let failed = |error| StartError::Listen { address: net.listen, error };
+    let ca = MeshCa::derive(&net.secret).map_err(|error| StartError::Identity {
+        error: error.to_string(),
+    })?;
+    let failed = |error| StartError::Listen {
+        address: net.listen,
+        error,
+    };
     let port = platform.bind(net.listen).map_err(failed)?;
     let bound = port.address().map_err(failed)?;
     let mut advertised = net.advertise.unwrap_or(bound);
@@ -122,16 +156,30 @@ pub(super) fn open_base(
         advertised.set_port(bound.port());
     }
     let (bound, advertised) = (canonical(bound), canonical(advertised));
-    Ok(Base { config: net.clone(), port, ca, bound, advertised, make_membership })
+    Ok(Base {
+        config: net.clone(),
+        port,
+        ca,
+        bound,
+        advertised,
+        make_membership,
+    })
 }
 
 fn check(net: &NetConfig) -> Result<(), StartError> {
     if net.secret.len() < SECRET_BYTES_MIN {
-        return Err(StartError::SecretTooShort { bytes: net.secret.len() });
+        return Err(StartError::SecretTooShort {
+            bytes: net.secret.len(),
+        });
     }
-    let (address, is_configured) = net.advertise.map_or((net.listen, false), |address| (address, true));
+    let (address, is_configured) = net
+        .advertise
+        .map_or((net.listen, false), |address| (address, true));
     if address.ip().is_unspecified() {
-        return Err(StartError::AdvertiseWildcard { address, is_configured });
+        return Err(StartError::AdvertiseWildcard {
+            address,
+            is_configured,
+        });
     }
     match net.seeds.iter().find(|seed| !is_host_port(seed)) {
         Some(seed) => Err(StartError::Seed { seed: seed.clone() }),
@@ -141,11 +189,16 @@ fn check(net: &NetConfig) -> Result<(), StartError> {
 
 /// Returns whether `seed` is an address or a name with a port.
 fn is_host_port(seed: &str) -> bool {
-    if seed.parse::<SocketAddr>().is_ok_and(|address| address.port() != 0) {
+    if seed
+        .parse::<SocketAddr>()
+        .is_ok_and(|address| address.port() != 0)
+    {
         return true;
     }
     seed.rsplit_once(':').is_some_and(|(host, port)| {
-        !host.is_empty() && !host.contains([':', '/', '[', ']', ' ']) && port.parse::<u16>().is_ok_and(|port| port != 0)
+        !host.is_empty()
+            && !host.contains([':', '/', '[', ']', ' '])
+            && port.parse::<u16>().is_ok_and(|port| port != 0)
     })
 }
 
@@ -155,10 +208,26 @@ mod tests {
 
     #[test]
     fn seeds_are_names_or_addresses_with_a_port() {
-        for good in ["10.0.0.1:7946", "[::1]:7946", "covey.ns.svc:7946", "localhost:1"] {
+        for good in [
+            "10.0.0.1:7946",
+            "[::1]:7946",
+            "covey.ns.svc:7946",
+            "localhost:1",
+        ] {
             assert!(is_host_port(good), "{good}");
         }
-        for bad in ["", "host", "host:", ":1", "host:0", "::1", "http://h:1", "h:70000", "10.0.0.1", "[::1]"] {
+        for bad in [
+            "",
+            "host",
+            "host:",
+            ":1",
+            "host:0",
+            "::1",
+            "http://h:1",
+            "h:70000",
+            "10.0.0.1",
+            "[::1]",
+        ] {
             assert!(!is_host_port(bad), "{bad}");
         }
     }

@@ -62,7 +62,14 @@ pub(super) async fn serve(
         return;
     }
     let replica_id = greeted.peer.replica_id;
-    let streams = Arc::new(Streams { context, id, connection, queues, replica_id, received: AtomicU8::new(0) });
+    let streams = Arc::new(Streams {
+        context,
+        id,
+        connection,
+        queues,
+        replica_id,
+        received: AtomicU8::new(0),
+    });
     let mut tasks = JoinSet::new();
     tasks.spawn(Arc::clone(&streams).write(Class::Control, Some(greeted.control_out)));
     tasks.spawn(Arc::clone(&streams).write(Class::Push, None));
@@ -74,12 +81,23 @@ pub(super) async fn serve(
     let served = membership.serve(streams.connection.clone(), greeted.is_dialler, peer);
     // The membership stream must not end before the connection.
     tasks.spawn(async move {
-        served.await.map_err(|error| if error == FrameError::Finished { FrameError::Cut } else { error })
+        served.await.map_err(|error| {
+            if error == FrameError::Finished {
+                FrameError::Cut
+            } else {
+                error
+            }
+        })
     });
     let error = streams.run(&mut tasks).await;
     let is_refused = matches!(&error, ConnectionError::ApplicationClosed(close)
         if close.error_code == CloseCode::Refused.code() || close.error_code == CloseCode::Leaving.code());
-    let closed = Event::Closed { link: id, replica_id: streams.replica_id, why: failure(&error), is_refused };
+    let closed = Event::Closed {
+        link: id,
+        replica_id: streams.replica_id,
+        why: failure(&error),
+        is_refused,
+    };
     // This fails only if the loop has ended.
     let _ = streams.context.events.send(closed).await;
 }
@@ -130,7 +148,11 @@ impl Streams {
         match read_class(&mut stream).await? {
             Some(class) if self.is_first(class) => self.read(class, stream).await,
             Some(_) | None => {
-                close_for_breach(&self.context, &self.connection, "a stream without class, or a second one of a class");
+                close_for_breach(
+                    &self.context,
+                    &self.connection,
+                    "a stream without class, or a second one of a class",
+                );
                 Err(FrameError::Ended)
             }
         }
@@ -142,12 +164,24 @@ impl Streams {
             let bytes = read_frame(&mut stream).await?;
             counters.frames_in.add(class, 1);
             counters.bytes_in.add(class, bytes.len() as u64);
-            let frame = Event::Frame { link: self.id, from: self.replica_id, bytes };
-            self.context.events.send(frame).await.map_err(|_| FrameError::Ended)?;
+            let frame = Event::Frame {
+                link: self.id,
+                from: self.replica_id,
+                bytes,
+            };
+            self.context
+                .events
+                .send(frame)
+                .await
+                .map_err(|_| FrameError::Ended)?;
         }
     }
 
-    async fn write(self: Arc<Self>, class: Class, stream: Option<SendStream>) -> Result<(), FrameError> {
+    async fn write(
+        self: Arc<Self>,
+        class: Class,
+        stream: Option<SendStream>,
+    ) -> Result<(), FrameError> {
         let mut stream = stream;
         let (counters, queue) = (self.context.counters(), self.queues.of(class));
         loop {
@@ -160,12 +194,26 @@ impl Streams {
                 None => stream.insert(self.open(class).await?),
             };
             counters.frames_out.add(class, batch.frames.len() as u64);
-            counters.bytes_out.add(class, batch.frames.iter().map(|frame| frame.len() as u64).sum());
-            let mut chunks: Vec<_> = batch.frames.into_iter().flat_map(|frame| [prefix(&frame), frame]).collect();
+            counters.bytes_out.add(
+                class,
+                batch.frames.iter().map(|frame| frame.len() as u64).sum(),
+            );
+            let mut chunks: Vec<_> = batch
+                .frames
+                .into_iter()
+                .flat_map(|frame| [prefix(&frame), frame])
+                .collect();
             stream.write_all_chunks(&mut chunks).await?;
             if batch.is_writable && class == Class::Push {
-                let writable = Event::Writable { link: self.id, to: self.replica_id };
-                self.context.events.send(writable).await.map_err(|_| FrameError::Ended)?;
+                let writable = Event::Writable {
+                    link: self.id,
+                    to: self.replica_id,
+                };
+                self.context
+                    .events
+                    .send(writable)
+                    .await
+                    .map_err(|_| FrameError::Ended)?;
             }
         }
         if let Some(mut stream) = stream {

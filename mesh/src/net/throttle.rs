@@ -21,7 +21,10 @@ impl Throttle {
     /// Returns whether to write a log line now, and records it.
     pub(super) fn allows(&self, address: SocketAddr, why: LinkFailure, now: MonoTime) -> bool {
         let mut logged = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        if logged.get(&(address, why)).is_some_and(|last| now.since_ms(*last) < INTERVAL_MS) {
+        if logged
+            .get(&(address, why))
+            .is_some_and(|last| now.since_ms(*last) < INTERVAL_MS)
+        {
             return false;
         }
         if logged.len() >= RECORDS_MAX {

@@ -35,7 +35,9 @@ struct Wall(Arc<dyn Platform>);
 
 impl TimeProvider for Wall {
     fn current_time(&self) -> Option<UnixTime> {
-        Some(UnixTime::since_unix_epoch(Duration::from_millis(self.0.wall().0)))
+        Some(UnixTime::since_unix_epoch(Duration::from_millis(
+            self.0.wall().0,
+        )))
     }
 }
 
@@ -47,23 +49,31 @@ pub(super) struct Tls {
 
 impl Tls {
     /// Creates the settings. An error indicates a bug or a limit of the TLS library; its text is for the log.
-    pub(super) fn new(ca: &MeshCa, leaf: Leaf, protocol: &str, platform: &Arc<dyn Platform>) -> Result<Self, String> {
+    pub(super) fn new(
+        ca: &MeshCa,
+        leaf: Leaf,
+        protocol: &str,
+        platform: &Arc<dyn Platform>,
+    ) -> Result<Self, String> {
         let wall = Arc::new(Wall(Arc::clone(platform)));
         let provider = Arc::new(rustls::crypto::ring::default_provider());
         let mut roots = RootCertStore::empty();
         roots.add(ca.certificate()).map_err(|e| e.to_string())?;
         let roots = Arc::new(roots);
-        let verifier = WebPkiClientVerifier::builder_with_provider(Arc::clone(&roots), Arc::clone(&provider))
-            .build()
-            .map_err(|e| e.to_string())?;
-        let versions = &[&rustls::version::TLS13];
-        let mut server =
-            ServerConfig::builder_with_details(Arc::clone(&provider), Arc::clone(&wall) as Arc<dyn TimeProvider>)
-                .with_protocol_versions(versions)
-                .map_err(|e| e.to_string())?
-                .with_client_cert_verifier(verifier)
-                .with_single_cert(leaf.chain.clone(), leaf.key.clone_key())
+        let verifier =
+            WebPkiClientVerifier::builder_with_provider(Arc::clone(&roots), Arc::clone(&provider))
+                .build()
                 .map_err(|e| e.to_string())?;
+        let versions = &[&rustls::version::TLS13];
+        let mut server = ServerConfig::builder_with_details(
+            Arc::clone(&provider),
+            Arc::clone(&wall) as Arc<dyn TimeProvider>,
+        )
+        .with_protocol_versions(versions)
+        .map_err(|e| e.to_string())?
+        .with_client_cert_verifier(verifier)
+        .with_single_cert(leaf.chain.clone(), leaf.key.clone_key())
+        .map_err(|e| e.to_string())?;
         let mut client = ClientConfig::builder_with_details(provider, wall)
             .with_protocol_versions(versions)
             .map_err(|e| e.to_string())?
@@ -91,6 +101,9 @@ pub(super) fn peer_identity(connection: &quinn::Connection) -> Option<Identity> 
 
 /// Returns whether the connection uses `protocol`. Otherwise, the two sides differ in wire version or hash key.
 pub(super) fn uses_protocol(connection: &quinn::Connection, protocol: &str) -> bool {
-    let data = connection.handshake_data().and_then(|data| data.downcast::<HandshakeData>().ok());
-    data.and_then(|data| data.protocol).is_some_and(|name| name == protocol.as_bytes())
+    let data = connection
+        .handshake_data()
+        .and_then(|data| data.downcast::<HandshakeData>().ok());
+    data.and_then(|data| data.protocol)
+        .is_some_and(|name| name == protocol.as_bytes())
 }

@@ -10,7 +10,10 @@ use std::time::Duration;
 
 use covey_crdt::id::GatewayName;
 use quinn::congestion::CubicConfig;
-use quinn::{AsyncUdpSocket, ConnectionError, Endpoint, EndpointConfig, ServerConfig, TransportConfig, VarInt};
+use quinn::{
+    AsyncUdpSocket, ConnectionError, Endpoint, EndpointConfig, ServerConfig, TransportConfig,
+    VarInt,
+};
 use quinn_proto::HashedConnectionIdGenerator;
 
 use super::metrics::LinkFailure;
@@ -89,8 +92,15 @@ pub(super) fn endpoint(
     tls: &Tls,
 ) -> io::Result<Endpoint> {
     let key = derive(secret, b"covey/reset/v1", &[name.as_str().as_bytes()]);
-    let mut config = EndpointConfig::new(Arc::new(ring::hmac::Key::new(ring::hmac::HMAC_SHA256, &key)));
-    let ids = derive(secret, b"covey/connection-id/v1", &[name.as_str().as_bytes()]);
+    let mut config = EndpointConfig::new(Arc::new(ring::hmac::Key::new(
+        ring::hmac::HMAC_SHA256,
+        &key,
+    )));
+    let ids = derive(
+        secret,
+        b"covey/connection-id/v1",
+        &[name.as_str().as_bytes()],
+    );
     let ids = u64::from_le_bytes(ids[..8].try_into().expect("8 of 32 bytes"));
     config.cid_generator(move || Box::new(HashedConnectionIdGenerator::from_key(ids)));
     config.rng_seed(Some(random(platform)));
@@ -100,7 +110,8 @@ pub(super) fn endpoint(
 
 /// Returns the settings of incoming connections.
 pub(super) fn server_config(tls: &Tls) -> ServerConfig {
-    let mut server = ServerConfig::with_crypto(Arc::clone(&tls.server) as Arc<dyn quinn::crypto::ServerConfig>);
+    let mut server =
+        ServerConfig::with_crypto(Arc::clone(&tls.server) as Arc<dyn quinn::crypto::ServerConfig>);
     server
         .transport_config(Arc::new(transport_config()))
         .migration(false)
@@ -112,7 +123,8 @@ pub(super) fn server_config(tls: &Tls) -> ServerConfig {
 
 /// Returns the settings of outgoing connections.
 pub(super) fn client_config(tls: &Tls) -> quinn::ClientConfig {
-    let mut client = quinn::ClientConfig::new(Arc::clone(&tls.client) as Arc<dyn quinn::crypto::ClientConfig>);
+    let mut client =
+        quinn::ClientConfig::new(Arc::clone(&tls.client) as Arc<dyn quinn::crypto::ClientConfig>);
     client.transport_config(Arc::new(transport_config()));
     client
 }
@@ -138,7 +150,9 @@ fn transport_config() -> TransportConfig {
 /// Converts an address for the socket: an IPv6 socket sends to IPv4 hosts through mapped addresses.
 pub(super) fn reachable(address: SocketAddr, from: SocketAddr) -> SocketAddr {
     match (address.ip(), from.ip()) {
-        (IpAddr::V4(v4), IpAddr::V6(_)) => SocketAddr::new(v4.to_ipv6_mapped().into(), address.port()),
+        (IpAddr::V4(v4), IpAddr::V6(_)) => {
+            SocketAddr::new(v4.to_ipv6_mapped().into(), address.port())
+        }
         _ => address,
     }
 }
@@ -164,7 +178,9 @@ pub(super) fn failure(error: &ConnectionError) -> LinkFailure {
         },
         ConnectionError::TimedOut => LinkFailure::TimedOut,
         ConnectionError::VersionMismatch => LinkFailure::Mismatch,
-        ConnectionError::Reset | ConnectionError::LocallyClosed | ConnectionError::CidsExhausted => LinkFailure::Closed,
+        ConnectionError::Reset
+        | ConnectionError::LocallyClosed
+        | ConnectionError::CidsExhausted => LinkFailure::Closed,
     }
 }
 

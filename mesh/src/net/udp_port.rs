@@ -34,7 +34,11 @@ impl Port for UdpSocket {
 
 /// Binds a UDP port of the operating system.
 pub(super) fn bind(listen: SocketAddr) -> io::Result<UdpSocket> {
-    let socket = Socket::new(Domain::for_address(listen), Type::DGRAM, Some(Protocol::UDP))?;
+    let socket = Socket::new(
+        Domain::for_address(listen),
+        Type::DGRAM,
+        Some(Protocol::UDP),
+    )?;
     if listen.is_ipv6() {
         socket.set_only_v6(!listen.ip().is_unspecified())?;
     }
@@ -44,7 +48,11 @@ pub(super) fn bind(listen: SocketAddr) -> io::Result<UdpSocket> {
     socket.bind(&listen.into())?;
     let actual = socket.recv_buffer_size()?;
     if actual < BUFFER_BYTES {
-        info!(bytes = actual, wanted = BUFFER_BYTES, "the UDP receive buffer is small; raise net.core.rmem_max");
+        info!(
+            bytes = actual,
+            wanted = BUFFER_BYTES,
+            "the UDP receive buffer is small; raise net.core.rmem_max"
+        );
     }
     Ok(socket.into())
 }

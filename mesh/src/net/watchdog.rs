@@ -57,13 +57,16 @@ impl Watchdog {
     /// Starts the watchdog thread.
     pub(super) fn start(self) -> io::Result<()> {
         let shared = Arc::clone(&self.shared);
-        let thread = thread::Builder::new().name("covey-watchdog".into()).spawn(move || self.watch())?;
+        let thread = thread::Builder::new()
+            .name("covey-watchdog".into())
+            .spawn(move || self.watch())?;
         shared.watchdog.get_or_init(|| thread.thread().clone());
         Ok(())
     }
 
     fn watch(self) {
-        let poll = (self.config.stall_after / 8).clamp(Duration::from_millis(5), Duration::from_millis(100));
+        let poll = (self.config.stall_after / 8)
+            .clamp(Duration::from_millis(5), Duration::from_millis(100));
         let mut running = self.start_thread(self.shared.current.load_full());
         let mut stalled: Vec<MeshThread> = Vec::new();
         let mut backoff_ms = BACKOFF_MS_MIN;
@@ -73,7 +76,9 @@ impl Watchdog {
             thread::park_timeout(poll);
             let now = self.shared.platform.mono();
             stalled.retain(|thread| !thread.is_finished());
-            if let Some(ended) = running.take_if(|run| run.thread.is_finished() || self.has_stalled(run, now)) {
+            if let Some(ended) =
+                running.take_if(|run| run.thread.is_finished() || self.has_stalled(run, now))
+            {
                 if now.since_ms(ended.since) >= STABLE_MS {
                     backoff_ms = BACKOFF_MS_MIN;
                 }
@@ -109,7 +114,11 @@ impl Watchdog {
     fn start_next_thread(&self) -> Option<Running> {
         let platform = &*self.shared.platform;
         let after_ms = self.shared.current.load().replica_id().started_ms();
-        let state = RunState::new(new_replica_id(platform, after_ms), self.config.node.name.as_str(), platform.mono());
+        let state = RunState::new(
+            new_replica_id(platform, after_ms),
+            self.config.node.name.as_str(),
+            platform.mono(),
+        );
         let state = Arc::new(state);
         self.shared.current.store(Arc::clone(&state));
         self.start_thread(state)
@@ -123,12 +132,18 @@ impl Watchdog {
             state: Arc::clone(&state),
         };
         let wake = WakeOnDrop(thread::current());
-        let thread = thread::Builder::new().name("covey-mesh".into()).spawn(move || {
-            let _wake = wake;
-            run(&setup)
-        });
+        let thread = thread::Builder::new()
+            .name("covey-mesh".into())
+            .spawn(move || {
+                let _wake = wake;
+                run(&setup)
+            });
         match thread {
-            Ok(thread) => Some(Running { state, thread, since: self.shared.platform.mono() }),
+            Ok(thread) => Some(Running {
+                state,
+                thread,
+                since: self.shared.platform.mono(),
+            }),
             Err(error) => {
                 self.shared.counters.restarts_failed.add(1);
                 error!(%error, "cannot start the mesh thread; retrying");
@@ -165,5 +180,6 @@ impl Watchdog {
 
 fn panic_text(panic: &(dyn Any + Send)) -> &str {
     let text = panic.downcast_ref::<String>().map(String::as_str);
-    text.or_else(|| panic.downcast_ref::<&str>().copied()).unwrap_or("no text")
+    text.or_else(|| panic.downcast_ref::<&str>().copied())
+        .unwrap_or("no text")
 }

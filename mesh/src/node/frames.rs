@@ -16,13 +16,19 @@ impl Node {
         }
         let message = match Message::decode(frame) {
             Ok(message) => message,
-            Err(RefuseFrame::NewerVersion { got }) => return self.ctx.record_event(MeshEvent::NewerVersion { peer: from, got }),
+            Err(RefuseFrame::NewerVersion { got }) => {
+                return self
+                    .ctx
+                    .record_event(MeshEvent::NewerVersion { peer: from, got });
+            }
             Err(RefuseFrame::Malformed { offset }) => return self.ctx.malformed(from, offset),
         };
         if let Message::Exchange(exchange) = message {
             self.on_exchange(from, &exchange);
             if let Some(name) = self.members.get(from).and_then(|peer| peer.name.as_ref()) {
-                self.observer.directory.on_exchange(self.ctx.now, name, from, exchange.leaves);
+                self.observer
+                    .directory
+                    .on_exchange(self.ctx.now, name, from, exchange.leaves);
             }
         } else if let Message::OtherCluster(message) = message {
             self.on_refusal(from, &message);
@@ -37,7 +43,8 @@ impl Node {
         match message {
             Message::Exchange(_) | Message::OtherCluster(_) => {}
             Message::Ops(ops) => {
-                self.loads.on_rows(ctx, from, &ops.loads, self.members.is_live(from));
+                self.loads
+                    .on_rows(ctx, from, &ops.loads, self.members.is_live(from));
                 if let Err(error) = logs.on_ops(ctx, from, *ops) {
                     ctx.malformed(from, error.offset);
                 }
@@ -53,7 +60,9 @@ impl Node {
                         let donor = self.members.donor_or_other(ctx, from);
                         self.repair.start(ctx, logs, donor, RepairReason::Trimmed);
                     }
-                    gone.feeds.into_iter().for_each(|worker| self.events.fetch_feed(ctx, worker, from));
+                    gone.feeds
+                        .into_iter()
+                        .for_each(|worker| self.events.fetch_feed(ctx, worker, from));
                 }
                 None => ctx.malformed(from, 0),
             },
@@ -70,12 +79,22 @@ impl Node {
                     Err(error) => ctx.malformed(from, error.offset),
                 }
             }
-            Message::RepairRequest(request) => self.repair.on_request(ctx, logs, &self.members, from, &request),
-            Message::RepairReply(reply) => self.repair.on_reply(ctx, logs, &mut self.members, from, &reply),
-            Message::RepairDeferred(message) => self.repair.on_deferred(ctx, &mut self.members, from, &message),
+            Message::RepairRequest(request) => {
+                self.repair
+                    .on_request(ctx, logs, &self.members, from, &request)
+            }
+            Message::RepairReply(reply) => {
+                self.repair
+                    .on_reply(ctx, logs, &mut self.members, from, &reply)
+            }
+            Message::RepairDeferred(message) => {
+                self.repair
+                    .on_deferred(ctx, &mut self.members, from, &message)
+            }
             Message::RepairEnd(end) => self.repair.on_end(&mut self.members, from, &end),
             Message::TransferRequest(request) => {
-                self.events.on_request(ctx, logs, &mut self.repair.donor.budget, from, &request);
+                self.events
+                    .on_request(ctx, logs, &mut self.repair.donor.budget, from, &request);
             }
             Message::TransferChunk(chunk) => self.events.on_chunk(ctx, logs, from, &chunk),
             Message::Summary(summary) => {

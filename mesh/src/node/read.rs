@@ -60,7 +60,13 @@ impl Node {
     pub fn own_ops(&self, from: u64) -> Vec<(u64, Op)> {
         let replica_id = self.ctx.replica_id;
         let ops = self.logs.gateways.retained_from(&replica_id, from);
-        ops.map(|op| (op.position, decode_op(&op.bytes, replica_id).expect("an own op decodes"))).collect()
+        ops.map(|op| {
+            (
+                op.position,
+                decode_op(&op.bytes, replica_id).expect("an own op decodes"),
+            )
+        })
+        .collect()
     }
 
     /// Returns the bytes of retained ops, for the simulator.

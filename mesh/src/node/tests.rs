@@ -13,9 +13,9 @@ mod feeds;
 mod frames;
 mod fuzz;
 mod joining;
-mod replica_ids;
 mod peers;
 mod repair;
+mod replica_ids;
 mod replication;
 mod summaries;
 mod transfers;
@@ -28,7 +28,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use covey_crdt::change::Change;
 use covey_crdt::hash::BlockHash;
-use covey_crdt::id::{GatewayName, Incarnation, ReplicaId, ModelName, BootId, WorkerId};
+use covey_crdt::id::{BootId, GatewayName, Incarnation, ModelName, ReplicaId, WorkerId};
 use covey_crdt::keyspace::{HashKeyId, Keyspace, Unit};
 use covey_crdt::timestamp::WallMs;
 
@@ -130,7 +130,10 @@ impl Net {
             }
         }
         net.run(3_000);
-        assert!(net.nodes.iter().all(|node| node.phase() == Phase::Clean), "the mesh is up");
+        assert!(
+            net.nodes.iter().all(|node| node.phase() == Phase::Clean),
+            "the mesh is up"
+        );
         net
     }
 
@@ -141,8 +144,17 @@ impl Net {
 
     pub(super) fn add(&mut self, config: NodeConfig, sizes: Sizes) -> usize {
         let nth = self.nodes.len();
-        let (now, wall) = (MonoTime::from_ms(self.now_ms), WallMs(EPOCH_MS + self.now_ms));
-        let mut node = Node::new(config, ReplicaId::new(wall.0 + nth as u64, 7), nth as u64, now, wall);
+        let (now, wall) = (
+            MonoTime::from_ms(self.now_ms),
+            WallMs(EPOCH_MS + self.now_ms),
+        );
+        let mut node = Node::new(
+            config,
+            ReplicaId::new(wall.0 + nth as u64, 7),
+            nth as u64,
+            now,
+            wall,
+        );
         node.set_sizes(sizes);
         self.push(node)
     }
@@ -205,7 +217,9 @@ impl Net {
 
     fn adopt_replica_id(&mut self, nth: usize, why: NewReplicaId, after_ms: u64) {
         self.new_replica_ids[nth].push(why);
-        let others: Vec<usize> = (0..self.nodes.len()).filter(|other| self.is_linked(nth, *other)).collect();
+        let others: Vec<usize> = (0..self.nodes.len())
+            .filter(|other| self.is_linked(nth, *other))
+            .collect();
         others.iter().for_each(|other| self.cut(nth, *other));
         let (now, wall) = (MonoTime::from_ms(self.now_ms), self.wall(nth));
         let replica_id = ReplicaId::new(wall.0.max(after_ms + 1), 8);
@@ -215,7 +229,9 @@ impl Net {
     }
 
     fn nth(&self, replica_id: ReplicaId) -> Option<usize> {
-        self.nodes.iter().position(|node| node.replica_id() == replica_id)
+        self.nodes
+            .iter()
+            .position(|node| node.replica_id() == replica_id)
     }
 
     pub(super) fn is_linked(&self, one: usize, other: usize) -> bool {
@@ -227,7 +243,10 @@ impl Net {
         if let Some(to) = self.nth(to).filter(|to| self.is_linked(from, *to)) {
             let delay_ms = 1 + self.slow_ms.get(&(from, to, class)).copied().unwrap_or(0);
             self.frames_sent += 1;
-            self.frames.insert((self.now_ms + delay_ms, self.frames_sent), (from, to, bytes.clone()));
+            self.frames.insert(
+                (self.now_ms + delay_ms, self.frames_sent),
+                (from, to, bytes.clone()),
+            );
             self.sent.push((from, to, message));
         }
     }
@@ -235,7 +254,13 @@ impl Net {
     /// Delivers a frame that the sender did not create itself.
     pub(super) fn deliver(&mut self, from: usize, to: usize, message: &Message) {
         let from = self.replica_id(from);
-        self.input(to, Input::Received { from, bytes: message.encode() });
+        self.input(
+            to,
+            Input::Received {
+                from,
+                bytes: message.encode(),
+            },
+        );
     }
 
     pub(super) fn link(&mut self, one: usize, other: usize) {
@@ -246,23 +271,31 @@ impl Net {
 
     /// Breaks a link. Frames in transit are lost.
     pub(super) fn cut(&mut self, one: usize, other: usize) {
-        self.links.retain(|link| *link != (one.min(other), one.max(other)));
-        self.frames.retain(|_, (from, to, _)| (*from.min(to), *from.max(to)) != (one.min(other), one.max(other)));
+        self.links
+            .retain(|link| *link != (one.min(other), one.max(other)));
+        self.frames.retain(|_, (from, to, _)| {
+            (*from.min(to), *from.max(to)) != (one.min(other), one.max(other))
+        });
         self.input(one, Input::Link(Link::Down(self.replica_id(other))));
         self.input(other, Input::Link(Link::Down(self.replica_id(one))));
     }
 
     /// Stops a node. Its peers detect this when the test cuts the links.
     pub(super) fn freeze(&mut self, nth: usize) {
-        self.links.retain(|(one, other)| *one != nth && *other != nth);
-        self.frames.retain(|_, (from, to, _)| *from != nth && *to != nth);
+        self.links
+            .retain(|(one, other)| *one != nth && *other != nth);
+        self.frames
+            .retain(|_, (from, to, _)| *from != nth && *to != nth);
     }
 
     /// Runs until a condition holds.
     pub(super) fn run_until(&mut self, most_ms: u64, is_reached: impl Fn(&Self) -> bool) -> u64 {
         let start_ms = self.now_ms;
         while !is_reached(self) {
-            assert!(self.now_ms < start_ms + most_ms, "not reached within {most_ms} ms");
+            assert!(
+                self.now_ms < start_ms + most_ms,
+                "not reached within {most_ms} ms"
+            );
             self.run(1);
         }
         self.now_ms - start_ms
@@ -273,12 +306,25 @@ impl Net {
             self.now_ms += 1;
             // A closing side still sends the frames that it queued before.
             let closed = std::mem::take(&mut self.closed);
-            while let Some(entry) = self.frames.first_entry().filter(|entry| entry.key().0 <= self.now_ms) {
+            while let Some(entry) = self
+                .frames
+                .first_entry()
+                .filter(|entry| entry.key().0 <= self.now_ms)
+            {
                 let (from, to, bytes) = entry.remove();
-                self.input(to, Input::Received { from: self.replica_id(from), bytes });
+                self.input(
+                    to,
+                    Input::Received {
+                        from: self.replica_id(from),
+                        bytes,
+                    },
+                );
             }
             for nth in 0..self.nodes.len() {
-                while self.nodes[nth].next_deadline().is_some_and(|due| due <= MonoTime::from_ms(self.now_ms)) {
+                while self.nodes[nth]
+                    .next_deadline()
+                    .is_some_and(|due| due <= MonoTime::from_ms(self.now_ms))
+                {
                     self.input(nth, Input::Elapsed);
                 }
             }
@@ -293,7 +339,12 @@ impl Net {
     /// The test's worker answers a probe of a node.
     pub(super) fn probe(&mut self, nth: usize, text: &str) {
         let started_at = self.incarnation(nth);
-        let probed = Local::Probed { worker: worker(), started_at, boot_id: boot_id(text), capacity_tokens: None };
+        let probed = Local::Probed {
+            worker: worker(),
+            started_at,
+            boot_id: boot_id(text),
+            capacity_tokens: None,
+        };
         self.input(nth, Input::Local(probed));
     }
 
@@ -305,7 +356,12 @@ impl Net {
     pub(super) fn place(&mut self, nth: usize, chain: impl IntoIterator<Item = u64>) {
         let incarnation = self.incarnation(nth);
         let chain: Vec<BlockHash> = chain.into_iter().map(BlockHash).collect();
-        let place = Local::Place { worker: worker(), keyspace: keyspace(), incarnation, chain: chain.into() };
+        let place = Local::Place {
+            worker: worker(),
+            keyspace: keyspace(),
+            incarnation,
+            chain: chain.into(),
+        };
         self.input(nth, Input::Local(place));
     }
 
@@ -332,6 +388,9 @@ impl Net {
     }
 
     pub(super) fn count(&self, nth: usize, is_counted: impl Fn(&MeshEvent) -> bool) -> usize {
-        self.mesh_events[nth].iter().filter(|event| is_counted(event)).count()
+        self.mesh_events[nth]
+            .iter()
+            .filter(|event| is_counted(event))
+            .count()
     }
 }

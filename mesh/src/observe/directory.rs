@@ -33,25 +33,55 @@ pub(crate) struct Directory {
 
 impl Directory {
     /// Records an exchange.
-    pub(crate) fn on_exchange(&mut self, now: MonoTime, name: &GatewayName, replica_id: ReplicaId, leaves: bool) {
-        let known = self.entries.get(name).is_some_and(|entry| entry.replica_id > Some(replica_id));
+    pub(crate) fn on_exchange(
+        &mut self,
+        now: MonoTime,
+        name: &GatewayName,
+        replica_id: ReplicaId,
+        leaves: bool,
+    ) {
+        let known = self
+            .entries
+            .get(name)
+            .is_some_and(|entry| entry.replica_id > Some(replica_id));
         if !known {
-            self.insert(name.clone(), Entry { replica_id: Some(replica_id), reported_at: now, left: leaves });
+            self.insert(
+                name.clone(),
+                Entry {
+                    replica_id: Some(replica_id),
+                    reported_at: now,
+                    left: leaves,
+                },
+            );
         }
     }
 
     /// Records what a peer reports about another gateway.
     pub(crate) fn on_report(&mut self, now: MonoTime, seen: &PeerSeen) {
-        let Some(last_seen_ms) = seen.last_seen_ms else { return };
-        let reported_at = MonoTime { us: now.us.saturating_sub(last_seen_ms.saturating_mul(1_000)) };
+        let Some(last_seen_ms) = seen.last_seen_ms else {
+            return;
+        };
+        let reported_at = MonoTime {
+            us: now.us.saturating_sub(last_seen_ms.saturating_mul(1_000)),
+        };
         match self.entries.get_mut(seen.name.as_str()) {
             Some(entry) if reported_at > entry.reported_at.plus_ms(SAME_MS) => {
                 (entry.reported_at, entry.left) = (reported_at, seen.left)
             }
-            Some(entry) => entry.left |= seen.left && reported_at.plus_ms(SAME_MS) > entry.reported_at,
+            Some(entry) => {
+                entry.left |= seen.left && reported_at.plus_ms(SAME_MS) > entry.reported_at
+            }
             None if last_seen_ms < GONE_MS => {
-                let name = GatewayName::new(&seen.name).expect("a valid summary contains valid names");
-                self.insert(name, Entry { replica_id: None, reported_at, left: seen.left });
+                let name =
+                    GatewayName::new(&seen.name).expect("a valid summary contains valid names");
+                self.insert(
+                    name,
+                    Entry {
+                        replica_id: None,
+                        reported_at,
+                        left: seen.left,
+                    },
+                );
             }
             None => {}
         }
@@ -65,7 +95,8 @@ impl Directory {
 
     /// Removes gateways after some time without reports.
     pub(crate) fn trim(&mut self, now: MonoTime) {
-        self.entries.retain(|_, entry| now.since_ms(entry.reported_at) < GONE_MS);
+        self.entries
+            .retain(|_, entry| now.since_ms(entry.reported_at) < GONE_MS);
     }
 
     pub(crate) fn iter(&self) -> impl Iterator<Item = (&GatewayName, &Entry)> {
@@ -74,6 +105,8 @@ impl Directory {
 
     /// Returns the name and entry of a replica ID.
     pub(crate) fn of_replica_id(&self, replica_id: ReplicaId) -> Option<(&GatewayName, &Entry)> {
-        self.entries.iter().find(|(_, entry)| entry.replica_id == Some(replica_id))
+        self.entries
+            .iter()
+            .find(|(_, entry)| entry.replica_id == Some(replica_id))
     }
 }

@@ -48,11 +48,18 @@ pub(crate) struct Observer {
 impl Observer {
     /// Returns whether a summary is due. In large meshes, more changes are sent together.
     pub(crate) fn is_due(&self, now: MonoTime, groups: u64) -> bool {
-        self.summary_at <= now || (self.has_news && now >= self.last_at.plus_ms(MAINTENANCE_MS * groups))
+        self.summary_at <= now
+            || (self.has_news && now >= self.last_at.plus_ms(MAINTENANCE_MS * groups))
     }
 
     /// Sends the summary, in several frames if there are many feeds.
-    pub(crate) fn send(&mut self, ctx: &mut Context, logs: &Logs, mut summary: Summary, to: &[ReplicaId]) {
+    pub(crate) fn send(
+        &mut self,
+        ctx: &mut Context,
+        logs: &Logs,
+        mut summary: Summary,
+        to: &[ReplicaId],
+    ) {
         self.summary_at = ctx.jittered(SUMMARY_MS);
         (self.last_at, self.has_news) = (ctx.now, false);
         if to.is_empty() {
@@ -62,7 +69,8 @@ impl Observer {
         for feeds in self.pages(ctx.now, std::mem::take(&mut summary.feeds)) {
             summary.feeds = feeds;
             let bytes = Message::Summary(Box::new(summary.clone())).encode();
-            to.iter().for_each(|peer| ctx.send_frame(*peer, Class::Control, bytes.clone()));
+            to.iter()
+                .for_each(|peer| ctx.send_frame(*peer, Class::Control, bytes.clone()));
             summary.workers.clear();
         }
     }
@@ -74,11 +82,23 @@ impl Observer {
             return vec![feeds];
         }
         let sends_all = now.since_ms(self.all_feeds_at) >= SUMMARY_MS / 2;
-        let pages = if sends_all { feeds.len().div_ceil(SUMMARY_FEEDS) } else { 1 };
+        let pages = if sends_all {
+            feeds.len().div_ceil(SUMMARY_FEEDS)
+        } else {
+            1
+        };
         if sends_all {
             self.all_feeds_at = now;
         }
-        let page = |nth: usize| feeds.iter().cycle().skip(nth * SUMMARY_FEEDS).take(SUMMARY_FEEDS).cloned().collect();
+        let page = |nth: usize| {
+            feeds
+                .iter()
+                .cycle()
+                .skip(nth * SUMMARY_FEEDS)
+                .take(SUMMARY_FEEDS)
+                .cloned()
+                .collect()
+        };
         (0..pages).map(page).collect()
     }
 
@@ -89,21 +109,38 @@ impl Observer {
         let mut next: Vec<WorkerId> = ids(after.as_ref()).take(SUMMARY_WORKERS).cloned().collect();
         if let Some(after) = &after {
             let missing = SUMMARY_WORKERS - next.len();
-            next.extend(ids(None).take_while(|id| *id <= after).take(missing).cloned());
+            next.extend(
+                ids(None)
+                    .take_while(|id| *id <= after)
+                    .take(missing)
+                    .cloned(),
+            );
         }
         self.last_worker = next.last().cloned();
-        next.iter().filter_map(|worker| worker_seen(logs, worker)).collect()
+        next.iter()
+            .filter_map(|worker| worker_seen(logs, worker))
+            .collect()
     }
 
     /// Stores the summary of a peer. Returns `false` if it is invalid.
-    pub(crate) fn on_summary(&mut self, now: MonoTime, from: ReplicaId, mut summary: Summary) -> bool {
+    pub(crate) fn on_summary(
+        &mut self,
+        now: MonoTime,
+        from: ReplicaId,
+        mut summary: Summary,
+    ) -> bool {
         if !summary.is_valid() {
             return false;
         }
-        summary.peers.iter().for_each(|seen| self.directory.on_report(now, seen));
+        summary
+            .peers
+            .iter()
+            .for_each(|seen| self.directory.on_report(now, seen));
         let before = self.received.remove(&from);
         let last_at = before.as_ref().map_or(now, |before| before.at);
-        let (mut workers, mut feeds) = before.map(|before| (before.workers, before.feeds)).unwrap_or_default();
+        let (mut workers, mut feeds) = before
+            .map(|before| (before.workers, before.feeds))
+            .unwrap_or_default();
         // Summaries cover all workers in turn. The peer no longer has a worker that two rounds do not mention.
         let round_ms = SUMMARY_MS * (summary.replica.workers / SUMMARY_WORKERS as u64 + 2);
         workers.retain(|_, (at, _)| last_at.since_ms(*at) <= 2 * round_ms);
@@ -118,20 +155,42 @@ impl Observer {
         for row in std::mem::take(&mut summary.workers) {
             insert(&mut workers, worker_id(&row.worker, row.rank), now, row);
         }
-        self.received.insert(from, Received { at: now, summary: Arc::new(summary), workers, feeds });
+        self.received.insert(
+            from,
+            Received {
+                at: now,
+                summary: Arc::new(summary),
+                workers,
+                feeds,
+            },
+        );
         true
     }
 
     /// Discards gateways that are gone, and the summaries of earlier replica IDs.
     pub(crate) fn trim(&mut self, now: MonoTime) {
         self.directory.trim(now);
-        self.received.retain(|replica_id, _| self.directory.of_replica_id(*replica_id).is_some());
+        self.received
+            .retain(|replica_id, _| self.directory.of_replica_id(*replica_id).is_some());
     }
 
     /// Returns the peers with a suitable subscriber of a worker.
-    pub(crate) fn subscribers(&self, worker: &WorkerId, fits: impl Fn(&FeedSeen) -> bool) -> Vec<ReplicaId> {
-        let reads = |received: &Received| received.feeds.get(worker).is_some_and(|(_, seen)| fits(seen));
-        self.received.iter().filter(|(_, received)| reads(received)).map(|(replica_id, _)| *replica_id).collect()
+    pub(crate) fn subscribers(
+        &self,
+        worker: &WorkerId,
+        fits: impl Fn(&FeedSeen) -> bool,
+    ) -> Vec<ReplicaId> {
+        let reads = |received: &Received| {
+            received
+                .feeds
+                .get(worker)
+                .is_some_and(|(_, seen)| fits(seen))
+        };
+        self.received
+            .iter()
+            .filter(|(_, received)| reads(received))
+            .map(|(replica_id, _)| *replica_id)
+            .collect()
     }
 }
 
@@ -139,7 +198,12 @@ fn worker_id(name: &str, rank: u16) -> WorkerId {
     WorkerId::new(name, rank).expect("a valid summary contains valid names")
 }
 
-fn insert<T>(rows: &mut BTreeMap<WorkerId, (MonoTime, Arc<T>)>, worker: WorkerId, now: MonoTime, row: T) {
+fn insert<T>(
+    rows: &mut BTreeMap<WorkerId, (MonoTime, Arc<T>)>,
+    worker: WorkerId,
+    now: MonoTime,
+    row: T,
+) {
     if rows.len() < WORKERS_MAX || rows.contains_key(&worker) {
         rows.insert(worker, (now, Arc::new(row)));
     }
@@ -172,14 +236,32 @@ mod tests {
     fn workers_that_a_peer_no_longer_has_are_forgotten() {
         let mut observer = Observer::default();
         let mut count = |second: u64, name: &str| {
-            let seen = WorkerSeen { worker: format!("{name}-{}", second % 50), ..WorkerSeen::default() };
-            let replica = ReplicaCounts { workers: 50, ..ReplicaCounts::default() };
-            let summary = Summary { replica, workers: vec![seen], ..Summary::default() };
+            let seen = WorkerSeen {
+                worker: format!("{name}-{}", second % 50),
+                ..WorkerSeen::default()
+            };
+            let replica = ReplicaCounts {
+                workers: 50,
+                ..ReplicaCounts::default()
+            };
+            let summary = Summary {
+                replica,
+                workers: vec![seen],
+                ..Summary::default()
+            };
             assert!(observer.on_summary(MonoTime::from_ms(second * 1_000), ReplicaId(1), summary));
             observer.received[&ReplicaId(1)].workers.len()
         };
         assert_eq!((0..4).map(|second| count(second, "old")).max(), Some(4));
-        assert!((4..50).map(|second| count(second, "new")).all(|workers| workers <= 8));
-        assert_eq!(count(3_600, "new"), 8, "an unreachable peer has not forgotten its workers");
+        assert!(
+            (4..50)
+                .map(|second| count(second, "new"))
+                .all(|workers| workers <= 8)
+        );
+        assert_eq!(
+            count(3_600, "new"),
+            8,
+            "an unreachable peer has not forgotten its workers"
+        );
     }
 }

@@ -109,13 +109,20 @@ pub struct TimestampRow {
 
 impl From<Timestamp> for TimestampRow {
     fn from(timestamp: Timestamp) -> Self {
-        Self { ms: timestamp.hlc.ms(), counter: timestamp.hlc.counter(), replica_id: Hex128(timestamp.replica_id.0) }
+        Self {
+            ms: timestamp.hlc.ms(),
+            counter: timestamp.hlc.counter(),
+            replica_id: Hex128(timestamp.replica_id.0),
+        }
     }
 }
 
 impl From<TimestampRow> for Timestamp {
     fn from(row: TimestampRow) -> Self {
-        Self { hlc: Hlc::new(row.ms, row.counter), replica_id: ReplicaId(row.replica_id.0) }
+        Self {
+            hlc: Hlc::new(row.ms, row.counter),
+            replica_id: ReplicaId(row.replica_id.0),
+        }
     }
 }
 
@@ -130,7 +137,10 @@ pub struct WatermarkRow {
 
 impl From<WatermarkRow> for Rank {
     fn from(row: WatermarkRow) -> Self {
-        Self { timestamp: row.timestamp.into(), depth: row.depth }
+        Self {
+            timestamp: row.timestamp.into(),
+            depth: row.depth,
+        }
     }
 }
 
@@ -325,7 +335,13 @@ mod tests {
         let id = Hex128(0xab);
         assert_eq!(id.to_string().parse(), Ok(id));
         assert_eq!(Hex64(7).to_string(), "0000000000000007");
-        for bad in ["", "7", "000000000000000g", "+000000000000007", "00000000000000007"] {
+        for bad in [
+            "",
+            "7",
+            "000000000000000g",
+            "+000000000000007",
+            "00000000000000007",
+        ] {
             assert!(bad.parse::<Hex64>().is_err(), "{bad}");
         }
     }

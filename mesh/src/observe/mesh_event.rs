@@ -280,7 +280,9 @@ impl AbortReason {
 }
 
 /// State of the local clock compared with the median of the live gateways (P11).
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[derive(
+    Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
+)]
 #[serde(rename_all = "lowercase")]
 pub enum ClockState {
     /// Within tolerance, or there is no other clock.

@@ -7,14 +7,15 @@ use std::collections::BTreeMap;
 use covey_crdt::hash::BlockHash;
 use covey_crdt::id::{Incarnation, ReplicaId, WorkerId};
 use covey_crdt::replica::{HolderView, StoredPart};
-use covey_crdt::timestamp::Watermark;
 use covey_crdt::stored::FeedState;
+use covey_crdt::timestamp::Watermark;
 use covey_crdt::worker::WorkerRecord;
 
 use crate::node::Node;
 use crate::observe::inspection::{
-    AfterStored, FeedRow, WatermarkRow, Hex64, Hex128, HolderRow, IncarnationRow, LogRow, Moment, PAGE_HOLDERS,
-    PAGE_STORED, PAGE_WORKERS, Page, Query, SetRow, TimestampRow, StatePage, StoredPage, WorkerRow,
+    AfterStored, FeedRow, Hex64, Hex128, HolderRow, IncarnationRow, LogRow, Moment, PAGE_HOLDERS,
+    PAGE_STORED, PAGE_WORKERS, Page, Query, SetRow, StatePage, StoredPage, TimestampRow,
+    WatermarkRow, WorkerRow,
 };
 
 impl Node {
@@ -40,11 +41,12 @@ impl Node {
 
     fn log_rows(&self) -> Vec<LogRow> {
         let mut rows: BTreeMap<ReplicaId, LogRow> = BTreeMap::new();
-        let replica_ids = self
-            .logs
-            .vector
-            .replica_ids()
-            .chain(self.observer.directory.iter().filter_map(|(_, entry)| Some((entry.replica_id?, 0))));
+        let replica_ids = self.logs.vector.replica_ids().chain(
+            self.observer
+                .directory
+                .iter()
+                .filter_map(|(_, entry)| Some((entry.replica_id?, 0))),
+        );
         for (replica_id, seq) in replica_ids {
             let known = self.observer.directory.of_replica_id(replica_id);
             let own = (replica_id == self.ctx.replica_id).then(|| self.config.name.to_string());
@@ -63,7 +65,11 @@ impl Node {
     }
 
     fn state_page(&self, after: Option<&WorkerId>) -> StatePage {
-        let mut page = StatePage { at: self.moment(), workers: Vec::new(), more: false };
+        let mut page = StatePage {
+            at: self.moment(),
+            workers: Vec::new(),
+            more: false,
+        };
         let mut holders = 0;
         for (id, record, views) in self.logs.replica.workers_after(after) {
             if page.workers.len() >= PAGE_WORKERS || holders >= PAGE_HOLDERS {
@@ -77,15 +83,31 @@ impl Node {
     }
 
     fn stored_page(&self, worker: &WorkerId, after: Option<AfterStored>) -> StoredPage {
-        let mut page = StoredPage { at: self.moment(), feed: None, sets: Vec::new(), next: None };
-        let Some(feed) = self.logs.replica.feed(worker) else { return page };
+        let mut page = StoredPage {
+            at: self.moment(),
+            feed: None,
+            sets: Vec::new(),
+            next: None,
+        };
+        let Some(feed) = self.logs.replica.feed(worker) else {
+            return page;
+        };
         page.feed = Some(feed_row(feed));
         let after = after.map(|last| (last.id.0, BlockHash(last.block.0)));
-        let sets = self.logs.replica.stored_parts(worker, feed, after, PAGE_STORED);
+        let sets = self
+            .logs
+            .replica
+            .stored_parts(worker, feed, after, PAGE_STORED);
         let count: usize = sets.iter().map(|set| set.blocks.len()).sum();
-        let last = sets.iter().rev().find_map(|set| set.blocks.last().map(|block| (set.id, *block)));
+        let last = sets
+            .iter()
+            .rev()
+            .find_map(|set| set.blocks.last().map(|block| (set.id, *block)));
         let next = last.filter(|_| count >= PAGE_STORED);
-        page.next = next.map(|(id, block)| AfterStored { id: Hex64(id), block: Hex64(block.0) });
+        page.next = next.map(|(id, block)| AfterStored {
+            id: Hex64(id),
+            block: Hex64(block.0),
+        });
         page.sets = sets.into_iter().map(set_row).collect();
         page
     }
@@ -123,14 +145,20 @@ fn worker_row(id: &WorkerId, record: &WorkerRecord, views: &[HolderView<'_>]) ->
         rank: id.rank(),
         incarnation: incarnation_row(&record.incarnation),
         capacity_tokens: record.capacity_tokens,
-        meta: record.meta.as_ref().map(|meta| TimestampRow::from(meta.timestamp)),
+        meta: record
+            .meta
+            .as_ref()
+            .map(|meta| TimestampRow::from(meta.timestamp)),
         record: Hex128(record.digest(id).0),
         holders: views.iter().map(holder_row).collect(),
     }
 }
 
 fn incarnation_row(incarnation: &Incarnation) -> IncarnationRow {
-    IncarnationRow { counter: incarnation.counter, boot_id: incarnation.boot_id.as_str().to_owned() }
+    IncarnationRow {
+        counter: incarnation.counter,
+        boot_id: incarnation.boot_id.as_str().to_owned(),
+    }
 }
 
 fn holder_row(view: &HolderView<'_>) -> HolderRow {
@@ -146,5 +174,8 @@ fn holder_row(view: &HolderView<'_>) -> HolderRow {
 }
 
 fn watermark_row(watermark: Watermark) -> Option<WatermarkRow> {
-    (watermark > Watermark::LOWEST).then(|| WatermarkRow { timestamp: watermark.timestamp.into(), depth: watermark.depth })
+    (watermark > Watermark::LOWEST).then(|| WatermarkRow {
+        timestamp: watermark.timestamp.into(),
+        depth: watermark.depth,
+    })
 }

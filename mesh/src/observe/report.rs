@@ -21,7 +21,10 @@ impl Node {
     #[must_use]
     pub fn status(&self, now: MonoTime) -> Status {
         let (phase, counts) = (self.repair.phase(), self.logs.replica.counts());
-        let shares_name = self.members.live_names().any(|name| *name == self.config.name);
+        let shares_name = self
+            .members
+            .live_names()
+            .any(|name| *name == self.config.name);
         Status {
             name: self.config.name.to_string(),
             replica_id: self.ctx.replica_id.to_string(),
@@ -46,7 +49,9 @@ impl Node {
     }
 
     fn clock_ahead_ms(&self) -> Option<i64> {
-        self.clock.ahead_ms(self.ctx.now, self.ctx.wall, |peer| self.members.is_live(peer))
+        self.clock.ahead_ms(self.ctx.now, self.ctx.wall, |peer| {
+            self.members.is_live(peer)
+        })
     }
 
     fn ops_held(&self) -> u64 {
@@ -59,19 +64,29 @@ impl Node {
 
     /// Returns one entry per name: the newest replica ID.
     fn peers(&self, now: MonoTime) -> Vec<PeerStatus> {
-        let others = self.observer.directory.iter().filter(|(name, _)| **name != self.config.name);
-        others.map(|(name, entry)| self.peer(now, name, entry)).collect()
+        let others = self
+            .observer
+            .directory
+            .iter()
+            .filter(|(name, _)| **name != self.config.name);
+        others
+            .map(|(name, entry)| self.peer(now, name, entry))
+            .collect()
     }
 
     fn peer(&self, now: MonoTime, name: &GatewayName, entry: &Entry) -> PeerStatus {
         let mut status = PeerStatus {
             name: name.to_string(),
-            replica_id: entry.replica_id.map_or_else(String::new, |replica_id| replica_id.to_string()),
+            replica_id: entry
+                .replica_id
+                .map_or_else(String::new, |replica_id| replica_id.to_string()),
             left: entry.left,
             last_seen_ms: Some(now.since_ms(entry.reported_at)),
             ..PeerStatus::default()
         };
-        let linked = entry.replica_id.and_then(|replica_id| Some((replica_id, self.members.get(replica_id)?)));
+        let linked = entry
+            .replica_id
+            .and_then(|replica_id| Some((replica_id, self.members.get(replica_id)?)));
         if let Some((replica_id, peer)) = linked.filter(|(_, peer)| peer.is_accepted()) {
             self.add_link(now, replica_id, peer, &mut status);
         }
@@ -87,16 +102,25 @@ impl Node {
         status.vector = Some(format!("{:016x}", last.vector));
         let ops = self.logs.gateways.missing_from(now, replica_id);
         let (lag_ops, lag_ms) = ops.fold((0, 0), |(ops, most_ms), (of, seq, ms)| {
-            (ops + seq.saturating_sub(self.logs.vector.seq(*of)), ms.max(most_ms))
+            (
+                ops + seq.saturating_sub(self.logs.vector.seq(*of)),
+                ms.max(most_ms),
+            )
         });
         let (lag_feeds, feed_ms) = self
             .logs
             .feeds
             .missing_from(now, replica_id)
-            .fold((0, 0), |(feeds, most_ms), (.., ms)| (feeds + 1, ms.max(most_ms)));
+            .fold((0, 0), |(feeds, most_ms), (.., ms)| {
+                (feeds + 1, ms.max(most_ms))
+            });
         (status.lag_ops, status.lag_feeds) = (Some(lag_ops), Some(lag_feeds));
         status.lag_ms = Some(lag_ms.max(feed_ms));
-        let theirs = self.observer.received.get(&replica_id).and_then(|received| self.seen_by(received));
+        let theirs = self
+            .observer
+            .received
+            .get(&replica_id)
+            .and_then(|received| self.seen_by(received));
         status.their_lag_ops = theirs.and_then(|seen| seen.lag_ops);
         status.their_lag_ms = theirs.and_then(|seen| seen.lag_ms);
         // The local clock was read with the last input.
@@ -106,7 +130,11 @@ impl Node {
 
     /// Returns what a peer reported about this gateway.
     fn seen_by<'r>(&self, received: &'r Received) -> Option<&'r PeerSeen> {
-        received.summary.peers.iter().find(|seen| seen.name == self.config.name.as_str())
+        received
+            .summary
+            .peers
+            .iter()
+            .find(|seen| seen.name == self.config.name.as_str())
     }
 
     /// Returns the summary that the node sends to its peers, without workers.
@@ -145,9 +173,15 @@ impl Node {
     #[must_use]
     pub fn view(&self, now: MonoTime) -> MeshView {
         let mut gateways = vec![self.own_report(now)];
-        for (name, entry) in self.observer.directory.iter().filter(|(name, _)| **name != self.config.name) {
-            let Some((replica_id, received)) = entry.replica_id.and_then(|replica_id| Some((replica_id, self.observer.received.get(&replica_id)?)))
-            else {
+        for (name, entry) in self
+            .observer
+            .directory
+            .iter()
+            .filter(|(name, _)| **name != self.config.name)
+        {
+            let Some((replica_id, received)) = entry.replica_id.and_then(|replica_id| {
+                Some((replica_id, self.observer.received.get(&replica_id)?))
+            }) else {
                 continue;
             };
             gateways.push(GatewayReport {
@@ -155,27 +189,63 @@ impl Node {
                 name: name.clone(),
                 summary: Arc::clone(&received.summary),
                 age_ms: now.since_ms(received.at),
-                workers: received.workers.iter().map(|(worker, row)| (worker.clone(), aged(now, row))).collect(),
-                feeds: received.feeds.iter().map(|(worker, row)| (worker.clone(), aged(now, row))).collect(),
+                workers: received
+                    .workers
+                    .iter()
+                    .map(|(worker, row)| (worker.clone(), aged(now, row)))
+                    .collect(),
+                feeds: received
+                    .feeds
+                    .iter()
+                    .map(|(worker, row)| (worker.clone(), aged(now, row)))
+                    .collect(),
             });
         }
-        let capacities = self.logs.replica.records().map(|(worker, record)| (worker.clone(), record.capacity_tokens));
-        MeshView { gateways, loads: self.loads.total(&self.members.live()), capacities: capacities.collect() }
+        let capacities = self
+            .logs
+            .replica
+            .records()
+            .map(|(worker, record)| (worker.clone(), record.capacity_tokens));
+        MeshView {
+            gateways,
+            loads: self.loads.total(&self.members.live()),
+            capacities: capacities.collect(),
+        }
     }
 
     fn own_report(&self, now: MonoTime) -> GatewayReport {
         let mut summary = self.summary(now);
-        let workers =
-            self.logs.replica.records().filter_map(|(id, _)| Some((id.clone(), worker_seen(&self.logs, id)?)));
+        let workers = self
+            .logs
+            .replica
+            .records()
+            .filter_map(|(id, _)| Some((id.clone(), worker_seen(&self.logs, id)?)));
         let feeds = std::mem::take(&mut summary.feeds).into_iter().map(|seen| {
-            let worker = WorkerId::new(&seen.worker, seen.rank).expect("the name of a worker is valid");
-            (worker, Aged { value: Arc::new(seen), age_ms: 0 })
+            let worker =
+                WorkerId::new(&seen.worker, seen.rank).expect("the name of a worker is valid");
+            (
+                worker,
+                Aged {
+                    value: Arc::new(seen),
+                    age_ms: 0,
+                },
+            )
         });
         GatewayReport {
             replica_id: self.ctx.replica_id,
             name: self.config.name.clone(),
             age_ms: 0,
-            workers: workers.map(|(id, seen)| (id, Aged { value: Arc::new(seen), age_ms: 0 })).collect(),
+            workers: workers
+                .map(|(id, seen)| {
+                    (
+                        id,
+                        Aged {
+                            value: Arc::new(seen),
+                            age_ms: 0,
+                        },
+                    )
+                })
+                .collect(),
             feeds: feeds.collect(),
             summary: Arc::new(summary),
         }
@@ -183,5 +253,8 @@ impl Node {
 }
 
 fn aged<T>(now: MonoTime, (at, value): &(MonoTime, Arc<T>)) -> Aged<Arc<T>> {
-    Aged { value: Arc::clone(value), age_ms: now.since_ms(*at) }
+    Aged {
+        value: Arc::clone(value),
+        age_ms: now.since_ms(*at),
+    }
 }

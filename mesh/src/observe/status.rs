@@ -98,6 +98,8 @@ impl PeerStatus {
     /// Returns whether the peer is connected and not unreachable.
     #[must_use]
     pub fn is_reachable(&self) -> bool {
-        self.linked && self.member != Some(false) && self.last_seen_ms.is_some_and(|ms| ms <= LAST_SEEN_MS_MAX)
+        self.linked
+            && self.member != Some(false)
+            && self.last_seen_ms.is_some_and(|ms| ms <= LAST_SEEN_MS_MAX)
     }
 }

@@ -11,14 +11,17 @@ use serde::{Deserialize, Serialize};
 
 use crate::events::feed::{FeedReport, Role};
 use crate::input::{Load, RoutingStats};
-use crate::limits::{SEQ_MAX, SUMMARY_FEEDS, SUMMARY_OUTCOMES_MAX, SUMMARY_PEERS_MAX, SUMMARY_WORKERS};
+use crate::limits::{
+    SEQ_MAX, SUMMARY_FEEDS, SUMMARY_OUTCOMES_MAX, SUMMARY_PEERS_MAX, SUMMARY_WORKERS,
+};
 use crate::observe::mesh_event::{ClockState, MeshEvent};
 use crate::observe::status::PeerStatus;
 use crate::phase::Phase;
 
 /// Upper bounds of the histogram buckets for the age of applied ops, in milliseconds. One more bucket counts the rest.
-pub const DELAY_BOUNDS_MS: [u64; 20] =
-    [0, 1, 2, 3, 4, 5, 6, 8, 10, 15, 20, 30, 50, 75, 100, 200, 500, 1_000, 2_000, 5_000];
+pub const DELAY_BOUNDS_MS: [u64; 20] = [
+    0, 1, 2, 3, 4, 5, 6, 8, 10, 15, 20, 30, 50, 75, 100, 200, 500, 1_000, 2_000, 5_000,
+];
 
 /// Summary of a gateway, created by that gateway.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
@@ -120,7 +123,10 @@ impl Counters {
         self.delays.iter().sum()
     }
 
-    #[expect(clippy::wildcard_enum_match_arm, reason = "the other mesh events are not counted")]
+    #[expect(
+        clippy::wildcard_enum_match_arm,
+        reason = "the other mesh events are not counted"
+    )]
     pub(crate) fn count(&mut self, event: &MeshEvent) {
         match event {
             MeshEvent::Applied { delay_ms } => {
@@ -208,8 +214,11 @@ pub struct WorkerSeen {
 impl Summary {
     /// Returns whether a summary received from a peer is valid: within limits, with valid names.
     pub(crate) fn is_valid(&self) -> bool {
-        let hex = |text: &String| text.len() == 32 && text.bytes().all(|byte| byte.is_ascii_hexdigit());
-        let outcome = |(name, _): &(String, u64)| name.len() <= 32 && name.bytes().all(|byte| byte.is_ascii_graphic());
+        let hex =
+            |text: &String| text.len() == 32 && text.bytes().all(|byte| byte.is_ascii_hexdigit());
+        let outcome = |(name, _): &(String, u64)| {
+            name.len() <= 32 && name.bytes().all(|byte| byte.is_ascii_graphic())
+        };
         self.numbers().all(|number| number <= SEQ_MAX)
             && self.digest.iter().all(hex)
             && self.peers.len() <= SUMMARY_PEERS_MAX
@@ -218,19 +227,36 @@ impl Summary {
             && self.workers.iter().all(|seen| is_name(&seen.worker))
             && self.feeds.len() <= SUMMARY_FEEDS
             && self.feeds.iter().all(|seen| is_name(&seen.worker))
-            && self
-                .routing
-                .iter()
-                .all(|routing| routing.outcomes.len() <= SUMMARY_OUTCOMES_MAX && routing.outcomes.iter().all(outcome))
+            && self.routing.iter().all(|routing| {
+                routing.outcomes.len() <= SUMMARY_OUTCOMES_MAX
+                    && routing.outcomes.iter().all(outcome)
+            })
     }
 
     /// Returns all numbers except hashes. Each is bounded, so that readers can add them up without overflow.
     fn numbers(&self) -> impl Iterator<Item = u64> + '_ {
-        let ReplicaCounts { ops_applied, ops_held, replica_ids, workers, holders, blocks, log_bytes, repairing: _ } =
-            self.replica;
+        let ReplicaCounts {
+            ops_applied,
+            ops_held,
+            replica_ids,
+            workers,
+            holders,
+            blocks,
+            log_bytes,
+            repairing: _,
+        } = self.replica;
         let counters = &self.counters;
         let counts = [
-            [self.wall_ms, ops_applied, ops_held, replica_ids, workers, holders, blocks, log_bytes],
+            [
+                self.wall_ms,
+                ops_applied,
+                ops_held,
+                replica_ids,
+                workers,
+                holders,
+                blocks,
+                log_bytes,
+            ],
             [
                 self.clock_ahead_ms.map_or(0, i64::unsigned_abs),
                 counters.duplicate_ops,
@@ -243,26 +269,67 @@ impl Summary {
             ],
         ];
         let segments = [counters.segments, counters.segments_new];
-        let sums = counters.delays.iter().chain(&counters.frames).chain(&counters.bytes).copied();
+        let sums = counters
+            .delays
+            .iter()
+            .chain(&counters.frames)
+            .chain(&counters.bytes)
+            .copied();
         let routing = self.routing.iter().flat_map(|routing| {
-            let tokens = [routing.prompt_tokens, routing.predicted_tokens, routing.cached_tokens];
+            let tokens = [
+                routing.prompt_tokens,
+                routing.predicted_tokens,
+                routing.cached_tokens,
+            ];
             let outcomes = routing.outcomes.iter().map(|(_, count)| *count);
-            tokens.into_iter().chain([routing.measured, routing.in_flight]).chain(outcomes)
+            tokens
+                .into_iter()
+                .chain([routing.measured, routing.in_flight])
+                .chain(outcomes)
         });
         let peers = self.peers.iter().flat_map(|peer| {
             let offset = peer.offset_ms.map(i64::unsigned_abs);
-            [peer.last_seen_ms, peer.lag_ops, peer.lag_ms, peer.rtt_us, offset].into_iter().flatten()
+            [
+                peer.last_seen_ms,
+                peer.lag_ops,
+                peer.lag_ms,
+                peer.rtt_us,
+                offset,
+            ]
+            .into_iter()
+            .flatten()
         });
         let workers = self.workers.iter().flat_map(|seen| {
-            [Some(seen.incarnation), Some(seen.blocks), seen.stored, seen.watermark_ms, seen.newest_ms]
-                .into_iter()
-                .flatten()
+            [
+                Some(seen.incarnation),
+                Some(seen.blocks),
+                seen.stored,
+                seen.watermark_ms,
+                seen.newest_ms,
+            ]
+            .into_iter()
+            .flatten()
         });
         let feeds = self.feeds.iter().flat_map(|seen| {
             let report = &seen.report;
-            [Some(report.since_ms), report.proven_ms, report.lag_ms, Some(report.position)].into_iter().flatten()
+            [
+                Some(report.since_ms),
+                report.proven_ms,
+                report.lag_ms,
+                Some(report.position),
+            ]
+            .into_iter()
+            .flatten()
         });
-        counts.into_iter().flatten().chain(segments).chain(sums).chain(routing).chain(peers).chain(workers).chain(feeds)
+        counts
+            .into_iter()
+            .flatten()
+            .chain(segments)
+            .chain(sums)
+            .chain(routing)
+            .chain(peers)
+            .chain(workers)
+            .chain(feeds)
     }
 }
 

@@ -16,7 +16,7 @@ use super::Repair;
 use crate::class::Class;
 use crate::context::Context;
 use crate::input::MonoTime;
-use crate::limits::{REPLICA_IDS_MAX, PERMIT_IDLE_MS, PERMIT_RETRY_MS, REPLIES_PER_REQUEST};
+use crate::limits::{PERMIT_IDLE_MS, PERMIT_RETRY_MS, REPLICA_IDS_MAX, REPLIES_PER_REQUEST};
 use crate::log::Logs;
 use crate::members::{Members, SentVersionVector};
 use crate::version_vector::encode_replica_ids;
@@ -40,7 +40,10 @@ pub(crate) struct Donor {
 
 impl Donor {
     pub(super) const fn new(now: MonoTime) -> Self {
-        Self { permits: BTreeMap::new(), budget: Budget::new(now) }
+        Self {
+            permits: BTreeMap::new(),
+            budget: Budget::new(now),
+        }
     }
 
     pub(super) fn forget_peer(&mut self, peer: ReplicaId) {
@@ -58,13 +61,23 @@ impl Donor {
     ) -> Option<&mut Permit> {
         self.permits.retain(|_, permit| permit.until > now);
         let until = now.plus_ms(idle_ms);
-        let is_known = self.permits.get(&receiver).is_some_and(|permit| permit.session == session);
+        let is_known = self
+            .permits
+            .get(&receiver)
+            .is_some_and(|permit| permit.session == session);
         if !is_known {
             // A receiver has one session at a time: a new one replaces its old permit.
             if !self.permits.contains_key(&receiver) && self.permits.len() >= most {
                 return None;
             }
-            self.permits.insert(receiver, Permit { session, until, vector_sent: 0 });
+            self.permits.insert(
+                receiver,
+                Permit {
+                    session,
+                    until,
+                    vector_sent: 0,
+                },
+            );
         }
         let permit = self.permits.get_mut(&receiver)?;
         permit.until = until;
@@ -72,7 +85,11 @@ impl Donor {
     }
 
     fn end(&mut self, receiver: ReplicaId, session: u64) {
-        if self.permits.get(&receiver).is_some_and(|permit| permit.session == session) {
+        if self
+            .permits
+            .get(&receiver)
+            .is_some_and(|permit| permit.session == session)
+        {
             self.permits.remove(&receiver);
         }
     }
@@ -84,7 +101,10 @@ impl Repair {
     pub(crate) fn on_end(&mut self, members: &mut Members, from: ReplicaId, end: &RepairEnd) {
         self.donor.end(from, end.session);
         if let Some(peer) = members.peers.get_mut(&from) {
-            peer.sent = SentVersionVector { replica_ids: peer.sent.replica_ids, ..SentVersionVector::default() };
+            peer.sent = SentVersionVector {
+                replica_ids: peer.sent.replica_ids,
+                ..SentVersionVector::default()
+            };
         }
     }
 
@@ -97,19 +117,34 @@ impl Repair {
         from: ReplicaId,
         message: &RepairRequest,
     ) {
-        let Ok(request) = decode_request(&message.request) else { return ctx.malformed(from, 0) };
+        let Ok(request) = decode_request(&message.request) else {
+            return ctx.malformed(from, 0);
+        };
         let defer = |ctx: &mut Context, retry_after_ms, has_permit| {
-            let deferred = RepairDeferred { session: message.session, retry_after_ms, has_permit };
+            let deferred = RepairDeferred {
+                session: message.session,
+                retry_after_ms,
+                has_permit,
+            };
             ctx.send(from, Class::Control, &Message::RepairDeferred(deferred));
         };
         if !self.has_joined {
             return defer(ctx, 0, false);
         }
-        let idle_ms = members.get(from).map_or(PERMIT_IDLE_MS, |peer| peer.timeout_ms(PERMIT_IDLE_MS, 8));
-        if self.donor.permit(ctx.now, from, message.session, ctx.sizes.permits, idle_ms).is_none() {
+        let idle_ms = members
+            .get(from)
+            .map_or(PERMIT_IDLE_MS, |peer| peer.timeout_ms(PERMIT_IDLE_MS, 8));
+        if self
+            .donor
+            .permit(ctx.now, from, message.session, ctx.sizes.permits, idle_ms)
+            .is_none()
+        {
             return defer(ctx, PERMIT_RETRY_MS, false);
         }
-        let wait_ms = self.donor.budget.wait_ms(ctx.now, ctx.sizes.repair_bytes_per_s);
+        let wait_ms = self
+            .donor
+            .budget
+            .wait_ms(ctx.now, ctx.sizes.repair_bytes_per_s);
         if wait_ms > 0 {
             return defer(ctx, wait_ms, true);
         }
@@ -119,7 +154,14 @@ impl Repair {
         self.reply(ctx, logs, from, message.session, request);
     }
 
-    fn reply(&mut self, ctx: &mut Context, logs: &mut Logs, to: ReplicaId, session: u64, request: Request) {
+    fn reply(
+        &mut self,
+        ctx: &mut Context,
+        logs: &mut Logs,
+        to: ReplicaId,
+        session: u64,
+        request: Request,
+    ) {
         let mut next = Some(request);
         for nth in 1..=REPLIES_PER_REQUEST {
             let Some(request) = next.take() else { return };
@@ -130,22 +172,34 @@ impl Repair {
                 bytes: ctx.sizes.reply_bytes,
             };
             let peer = logs.content.set_of(&[to]);
-            let answer = logs.replica.reply(&request, sizes, &|run| logs.content.depth(run, Class::Repair, peer));
+            let answer = logs.replica.reply(&request, sizes, &|run| {
+                logs.content.depth(run, Class::Repair, peer)
+            });
             next = answer.rest.filter(|_| nth < REPLIES_PER_REQUEST);
             let content_bytes = logs.send_chunks(ctx, to, answer.chunks);
             let reply = ByteBuf::from(encode_reply(&answer.reply));
             self.donor.budget.spend(content_bytes + reply.len());
             let vector = ByteBuf::from(encode_replica_ids(self.vector_for(logs, to)));
             let targets = ByteBuf::from(encode_replica_ids(self.own_targets()));
-            let reply = RepairReply { session, reply, vector, targets, more: next.is_some() };
+            let reply = RepairReply {
+                session,
+                reply,
+                vector,
+                targets,
+                more: next.is_some(),
+            };
             ctx.send(to, Class::Repair, &Message::RepairReply(Box::new(reply)));
         }
     }
 
     /// Returns the own vector with the first reply, then its changes (R13).
     fn vector_for(&mut self, logs: &Logs, receiver: ReplicaId) -> Vec<(ReplicaId, u64)> {
-        let Some(permit) = self.donor.permits.get_mut(&receiver) else { return Vec::new() };
-        let (changed, version) = logs.vector.replica_ids_since(permit.vector_sent, REPLICA_IDS_MAX);
+        let Some(permit) = self.donor.permits.get_mut(&receiver) else {
+            return Vec::new();
+        };
+        let (changed, version) = logs
+            .vector
+            .replica_ids_since(permit.vector_sent, REPLICA_IDS_MAX);
         permit.vector_sent = version;
         changed
     }
@@ -155,7 +209,11 @@ impl Repair {
         if is_active(Mutant::PieceWithoutTarget) {
             return Vec::new();
         }
-        self.targets.iter().map(|(replica_id, seq)| (*replica_id, *seq)).take(REPLICA_IDS_MAX).collect()
+        self.targets
+            .iter()
+            .map(|(replica_id, seq)| (*replica_id, *seq))
+            .take(REPLICA_IDS_MAX)
+            .collect()
     }
 }
 
@@ -169,7 +227,10 @@ pub(crate) struct Budget {
 
 impl Budget {
     const fn new(now: MonoTime) -> Self {
-        Self { left: i64::MAX, at: now }
+        Self {
+            left: i64::MAX,
+            at: now,
+        }
     }
 
     /// Returns the milliseconds until bytes are available; 0 if some are.
@@ -183,12 +244,17 @@ impl Budget {
         if self.left > 0 {
             0
         } else {
-            (1 - self.left).unsigned_abs().saturating_mul(1_000).div_ceil(rate.unsigned_abs())
+            (1 - self.left)
+                .unsigned_abs()
+                .saturating_mul(1_000)
+                .div_ceil(rate.unsigned_abs())
         }
     }
 
     pub(crate) fn spend(&mut self, bytes: usize) {
-        self.left = self.left.saturating_sub(i64::try_from(bytes).unwrap_or(i64::MAX));
+        self.left = self
+            .left
+            .saturating_sub(i64::try_from(bytes).unwrap_or(i64::MAX));
     }
 }
 
@@ -206,7 +272,11 @@ mod tests {
         assert_eq!(budget.wait_ms(MonoTime::from_ms(2_000), 1_000), 1);
         assert_eq!(budget.wait_ms(MonoTime::from_ms(wait), 1_000), 0);
         budget.spend(1);
-        assert_eq!(budget.wait_ms(MonoTime::from_ms(60_000), 1_000), 0, "at most one second is saved up");
+        assert_eq!(
+            budget.wait_ms(MonoTime::from_ms(60_000), 1_000),
+            0,
+            "at most one second is saved up"
+        );
         budget.spend(1_000);
         assert_eq!(budget.wait_ms(MonoTime::from_ms(60_000), 1_000), 1);
     }
@@ -223,8 +293,11 @@ mod tests {
     #[test]
     fn a_new_session_replaces_the_permit_of_the_old_one_and_others_wait() {
         let mut donor = Donor::new(MonoTime::default());
-        let mut admit =
-            |ms, receiver, session| donor.permit(MonoTime::from_ms(ms), ReplicaId(receiver), session, 2, 100).is_some();
+        let mut admit = |ms, receiver, session| {
+            donor
+                .permit(MonoTime::from_ms(ms), ReplicaId(receiver), session, 2, 100)
+                .is_some()
+        };
         assert!(admit(0, 1, 1) && admit(0, 2, 1) && !admit(0, 3, 1));
         assert!(admit(0, 1, 2) && !admit(0, 3, 1), "in place of its first");
         assert!(admit(150, 3, 1), "permits without requests expire");

@@ -69,7 +69,10 @@ impl Repair {
     }
 
     pub(crate) fn phase(&self) -> Phase {
-        let has_merged = self.session.as_ref().is_some_and(|session| session.has_merged);
+        let has_merged = self
+            .session
+            .as_ref()
+            .is_some_and(|session| session.has_merged);
         Phase::new(self.has_joined, has_merged, !self.targets.is_empty())
     }
 
@@ -82,7 +85,13 @@ impl Repair {
     }
 
     /// Starts a session, unless one is in progress.
-    pub(crate) fn start(&mut self, ctx: &mut Context, logs: &Logs, donor: ReplicaId, why: RepairReason) {
+    pub(crate) fn start(
+        &mut self,
+        ctx: &mut Context,
+        logs: &Logs,
+        donor: ReplicaId,
+        why: RepairReason,
+    ) {
         if self.session.is_none() {
             self.session = Some(Session::new(ctx, donor));
             ctx.record_event(MeshEvent::RepairStarted { donor, why });
@@ -92,19 +101,33 @@ impl Repair {
 
     /// Starts a session with a peer that has another digest. A state that was merged is not fetched again: the peer is the one that misses
     /// something, and it may be unable to fetch it for a while.
-    pub(crate) fn on_mismatch(&mut self, ctx: &mut Context, logs: &Logs, donor: ReplicaId, peer: &Peer) {
+    pub(crate) fn on_mismatch(
+        &mut self,
+        ctx: &mut Context,
+        logs: &Logs,
+        donor: ReplicaId,
+        peer: &Peer,
+    ) {
         let digest = peer.last.and_then(|last| last.digest);
         if self.session.is_none() && peer.is_available(ctx.now) && peer.merged != digest {
             self.start(ctx, logs, donor, RepairReason::Mismatch);
-            self.session.iter_mut().for_each(|session| session.cause = digest);
+            self.session
+                .iter_mut()
+                .for_each(|session| session.cause = digest);
         }
     }
 
     fn request(&mut self, ctx: &mut Context, logs: &Logs, resend_content: bool) {
-        let Some(session) = &mut self.session else { return };
+        let Some(session) = &mut self.session else {
+            return;
+        };
         let request = ByteBuf::from(encode_request(&session.walk.request(&logs.replica)));
         session.requested(ctx.now, request.len());
-        let message = Message::RepairRequest(RepairRequest { session: session.id, request, resend_content });
+        let message = Message::RepairRequest(RepairRequest {
+            session: session.id,
+            request,
+            resend_content,
+        });
         ctx.send(session.donor, Class::Control, &message);
     }
 
@@ -117,18 +140,29 @@ impl Repair {
         from: ReplicaId,
         message: &RepairReply,
     ) {
-        let Some(session) = &mut self.session else { return };
-        if session.donor != from || session.id != message.session || session.skips_reply(message.more) {
+        let Some(session) = &mut self.session else {
+            return;
+        };
+        if session.donor != from
+            || session.id != message.session
+            || session.skips_reply(message.more)
+        {
             return;
         }
-        let (Ok(mut reply), Some(vector), Some(targets)) =
-            (decode_reply(&message.reply), decode_replica_ids(&message.vector), decode_replica_ids(&message.targets))
-        else {
+        let (Ok(mut reply), Some(vector), Some(targets)) = (
+            decode_reply(&message.reply),
+            decode_replica_ids(&message.vector),
+            decode_replica_ids(&message.targets),
+        ) else {
             self.abort(ctx, Some(members), AbortReason::Malformed);
             return ctx.malformed(from, 0);
         };
         // Rule c: timestamps ahead of the local clock are not merged.
-        if reply.newest().is_some_and(|timestamp| ctx.is_future(timestamp)) && !is_active(Mutant::FutureSliceAccepted) {
+        if reply
+            .newest()
+            .is_some_and(|timestamp| ctx.is_future(timestamp))
+            && !is_active(Mutant::FutureSliceAccepted)
+        {
             return self.abort(ctx, Some(members), AbortReason::FutureTimestamp);
         }
         if logs.loses_placements {
@@ -139,10 +173,16 @@ impl Repair {
         match session.walk.merge(&mut logs.replica, reply) {
             Ok(merged) => {
                 session.merged(ctx.now, message, merged);
-                if let Some(peer) = members.peers.get_mut(&from).filter(|_| session.walk.is_done()) {
+                if let Some(peer) = members
+                    .peers
+                    .get_mut(&from)
+                    .filter(|_| session.walk.is_done())
+                {
                     peer.merged = session.cause.or(peer.merged);
                 }
-                newest.into_iter().for_each(|timestamp| logs.observe_timestamp(timestamp));
+                newest
+                    .into_iter()
+                    .for_each(|timestamp| logs.observe_timestamp(timestamp));
                 logs.sync_feeds();
                 if has_state {
                     self.add_targets(ctx.now, logs, targets, message.more);
@@ -161,13 +201,24 @@ impl Repair {
     }
 
     /// The replica is dirty until its vector reaches the donor's vector and the donor's own targets (P4, P5).
-    fn add_targets(&mut self, now: MonoTime, logs: &Logs, targets: Vec<(ReplicaId, u64)>, more: bool) {
-        let Some(session) = &mut self.session else { return };
+    fn add_targets(
+        &mut self,
+        now: MonoTime,
+        logs: &Logs,
+        targets: Vec<(ReplicaId, u64)>,
+        more: bool,
+    ) {
+        let Some(session) = &mut self.session else {
+            return;
+        };
         if is_active(Mutant::DirtyAtSessionEnd) && (more || !session.walk.is_done()) {
             return;
         }
         session.has_merged = true;
-        let vector = session.donor_vector.iter().map(|(replica_id, seq)| (*replica_id, *seq));
+        let vector = session
+            .donor_vector
+            .iter()
+            .map(|(replica_id, seq)| (*replica_id, *seq));
         for (replica_id, seq) in vector.chain(targets) {
             if seq > logs.vector.seq(replica_id) && replica_id > logs.vector.watermark() {
                 let target = self.targets.entry(replica_id).or_default();
@@ -189,13 +240,28 @@ impl Repair {
     }
 
     fn finish(&mut self, ctx: &mut Context, logs: &mut Logs) {
-        let Some(session) = self.session.take() else { return };
-        let adopted = if is_active(Mutant::AdoptsVEnd) { &session.donor_vector } else { &session.start };
+        let Some(session) = self.session.take() else {
+            return;
+        };
+        let adopted = if is_active(Mutant::AdoptsVEnd) {
+            &session.donor_vector
+        } else {
+            &session.start
+        };
         for (replica_id, seq) in adopted {
             logs.jump(ctx, *replica_id, *seq);
         }
-        ctx.send(session.donor, Class::Control, &Message::RepairEnd(RepairEnd { session: session.id }));
-        ctx.record_event(MeshEvent::RepairDone { donor: session.donor, cost: session.cost });
+        ctx.send(
+            session.donor,
+            Class::Control,
+            &Message::RepairEnd(RepairEnd {
+                session: session.id,
+            }),
+        );
+        ctx.record_event(MeshEvent::RepairDone {
+            donor: session.donor,
+            cost: session.cost,
+        });
         logs.drain_all(ctx);
         self.meet_targets(ctx.now, logs);
         self.join(ctx);
@@ -215,7 +281,9 @@ impl Repair {
             return;
         }
         let vector = &logs.vector;
-        self.targets.retain(|replica_id, seq| *replica_id > vector.watermark() && vector.seq(*replica_id) < *seq);
+        self.targets.retain(|replica_id, seq| {
+            *replica_id > vector.watermark() && vector.seq(*replica_id) < *seq
+        });
         if self.targets.len() < before {
             self.progress_at = now;
         }
@@ -229,7 +297,9 @@ impl Repair {
         from: ReplicaId,
         message: &RepairDeferred,
     ) {
-        let Some(session) = &mut self.session else { return };
+        let Some(session) = &mut self.session else {
+            return;
+        };
         if session.donor != from || session.id != message.session {
             return;
         }
@@ -246,23 +316,39 @@ impl Repair {
                 peer.avoid_until = Some(until);
             }
         }
-        ctx.record_event(MeshEvent::RepairDeferred { donor: from, retry_after_ms });
+        ctx.record_event(MeshEvent::RepairDeferred {
+            donor: from,
+            retry_after_ms,
+        });
     }
 
     /// Counts chain content that the donor sent.
     pub(crate) fn on_content(&mut self, from: ReplicaId, bytes: usize) {
-        if let Some(session) = self.session.as_mut().filter(|session| session.donor == from) {
+        if let Some(session) = self
+            .session
+            .as_mut()
+            .filter(|session| session.donor == from)
+        {
             session.cost.content_bytes += bytes as u64;
         }
     }
 
     fn abort(&mut self, ctx: &mut Context, members: Option<&mut Members>, why: AbortReason) {
-        let Some(session) = self.session.take() else { return };
-        let avoid_ms = if why == AbortReason::FutureTimestamp { AVOID_FUTURE_MS } else { AVOID_MS };
+        let Some(session) = self.session.take() else {
+            return;
+        };
+        let avoid_ms = if why == AbortReason::FutureTimestamp {
+            AVOID_FUTURE_MS
+        } else {
+            AVOID_MS
+        };
         if let Some(peer) = members.and_then(|members| members.peers.get_mut(&session.donor)) {
             peer.avoid_until = Some(ctx.now.plus_ms(avoid_ms));
         }
-        ctx.record_event(MeshEvent::RepairAborted { donor: session.donor, why });
+        ctx.record_event(MeshEvent::RepairAborted {
+            donor: session.donor,
+            why,
+        });
     }
 
     /// Runs maintenance: timeouts, joining, lost ops and the periodic session.
@@ -297,7 +383,11 @@ impl Repair {
         if let Some(donor) = ctx.pick(&donors) {
             return self.start(ctx, logs, donor, RepairReason::Bootstrap);
         }
-        let mut phases = members.peers.values().filter_map(|peer| peer.phase()).peekable();
+        let mut phases = members
+            .peers
+            .values()
+            .filter_map(|peer| peer.phase())
+            .peekable();
         if phases.peek().is_none() {
             self.all_joining_since = None;
             if ctx.now.since_ms(self.started_at) >= ALONE_MS {
@@ -315,17 +405,22 @@ impl Repair {
 
     /// P6: ops that were lost with their writers never arrive. Their effects stay in the replica.
     fn drop_lost_targets(&mut self, ctx: &mut Context) {
-        let is_stuck =
-            !self.targets.is_empty() && self.session.is_none() && ctx.now.since_ms(self.progress_at) >= STUCK_MS;
+        let is_stuck = !self.targets.is_empty()
+            && self.session.is_none()
+            && ctx.now.since_ms(self.progress_at) >= STUCK_MS;
         if is_stuck && !is_active(Mutant::TargetsKept) {
-            ctx.record_event(MeshEvent::TargetsDropped { replica_ids: u32::try_from(self.targets.len()).unwrap_or(u32::MAX) });
+            ctx.record_event(MeshEvent::TargetsDropped {
+                replica_ids: u32::try_from(self.targets.len()).unwrap_or(u32::MAX),
+            });
             self.targets.clear();
         }
     }
 
     /// P13: in a busy mesh, vectors are rarely equal, so lost ops are not detected by comparing digests.
     fn start_periodic(&mut self, ctx: &mut Context, logs: &Logs, members: &Members) {
-        let due = *self.periodic_at.get_or_insert_with(|| ctx.jittered(ctx.sizes.periodic_repair_ms));
+        let due = *self
+            .periodic_at
+            .get_or_insert_with(|| ctx.jittered(ctx.sizes.periodic_repair_ms));
         if due > ctx.now || !self.has_joined || is_active(Mutant::NoPeriodicRepair) {
             return;
         }
@@ -339,15 +434,31 @@ impl Repair {
     /// Ends the session with a peer after its link went down.
     pub(crate) fn on_link_down(&mut self, ctx: &mut Context, peer: ReplicaId) {
         self.donor.forget_peer(peer);
-        if self.session.as_ref().is_some_and(|session| session.donor == peer) {
+        if self
+            .session
+            .as_ref()
+            .is_some_and(|session| session.donor == peer)
+        {
             self.abort(ctx, None, AbortReason::LinkDown);
         }
     }
 
     /// Starts a new replica ID. A gateway that keeps its replica stays ready.
-    pub(crate) fn adopt_replica_id(&mut self, now: MonoTime, is_discarded: bool, expects_peers: bool) {
+    pub(crate) fn adopt_replica_id(
+        &mut self,
+        now: MonoTime,
+        is_discarded: bool,
+        expects_peers: bool,
+    ) {
         let keeps = self.has_joined && !is_discarded;
-        let targets = if keeps { std::mem::take(&mut self.targets) } else { BTreeMap::new() };
-        *self = Self { targets, ..Self::new(now, expects_peers && !keeps) };
+        let targets = if keeps {
+            std::mem::take(&mut self.targets)
+        } else {
+            BTreeMap::new()
+        };
+        *self = Self {
+            targets,
+            ..Self::new(now, expects_peers && !keeps)
+        };
     }
 }

@@ -41,7 +41,11 @@ impl Session {
         let id = ctx.random();
         let request_bytes = ctx.sizes.reply_bytes.max(REQUEST_BYTES_MIN);
         let reply_bytes = REPLIES_PER_REQUEST as usize * request_bytes;
-        let sizes = WalkSizes { window_workers: ctx.sizes.window_workers, request_bytes, reply_bytes };
+        let sizes = WalkSizes {
+            window_workers: ctx.sizes.window_workers,
+            request_bytes,
+            reply_bytes,
+        };
         Self {
             donor,
             id,
@@ -70,7 +74,8 @@ impl Session {
             self.start.clone_from(&self.donor_vector);
         }
         self.cost.replies += 1;
-        self.cost.reply_bytes += (message.reply.len() + message.vector.len() + message.targets.len()) as u64;
+        self.cost.reply_bytes +=
+            (message.reply.len() + message.vector.len() + message.targets.len()) as u64;
         self.cost.segments += u64::from(merged.segments);
         self.cost.segments_new += u64::from(merged.new_segments);
         self.progress_at = now;

@@ -51,9 +51,20 @@ fn messages() -> Vec<(&'static str, Message)> {
         reads_events: true,
         leaves: false,
     };
-    let load = LoadRow { worker: "w".to_owned(), rank: 0, requests: 3, queued_tokens: 4_000, is_listed: true };
-    let content =
-        Content { class: 1, serial: 2, chunks: buf(&[3; 3]), requested: buf(&[5; 40]), unknown: buf(&[4; 20]) };
+    let load = LoadRow {
+        worker: "w".to_owned(),
+        rank: 0,
+        requests: 3,
+        queued_tokens: 4_000,
+        is_listed: true,
+    };
+    let content = Content {
+        class: 1,
+        serial: 2,
+        chunks: buf(&[3; 3]),
+        requested: buf(&[5; 40]),
+        unknown: buf(&[4; 20]),
+    };
     let ops = Ops {
         replica_id: id,
         first: 1,
@@ -62,25 +73,68 @@ fn messages() -> Vec<(&'static str, Message)> {
         loads: vec![load],
         content: content.clone(),
     };
-    let request = RepairRequest { session: 1, request: buf(&[2, 3]), resend_content: true };
-    let reply =
-        RepairReply { session: 1, reply: buf(&[2; 4]), vector: replica_ids.clone(), targets: buf(&[4; 24]), more: true };
-    let transfer = TransferRequest { kind: 1, worker: "w".to_owned(), rank: 1, id: 2, offset: 3 };
-    let chunk =
-        TransferChunk { kind: 0, worker: "w".to_owned(), rank: 1, id: 2, total: 9, offset: 3, bytes: buf(&[4, 5]) };
+    let request = RepairRequest {
+        session: 1,
+        request: buf(&[2, 3]),
+        resend_content: true,
+    };
+    let reply = RepairReply {
+        session: 1,
+        reply: buf(&[2; 4]),
+        vector: replica_ids.clone(),
+        targets: buf(&[4; 24]),
+        more: true,
+    };
+    let transfer = TransferRequest {
+        kind: 1,
+        worker: "w".to_owned(),
+        rank: 1,
+        id: 2,
+        offset: 3,
+    };
+    let chunk = TransferChunk {
+        kind: 0,
+        worker: "w".to_owned(),
+        rank: 1,
+        id: 2,
+        total: 9,
+        offset: 3,
+        bytes: buf(&[4, 5]),
+    };
     vec![
         ("exchange", Message::Exchange(Box::new(exchange))),
-        ("other-cluster", Message::OtherCluster(OtherCluster { cluster: "prod".to_owned() })),
+        (
+            "other-cluster",
+            Message::OtherCluster(OtherCluster {
+                cluster: "prod".to_owned(),
+            }),
+        ),
         ("ops", Message::Ops(Box::new(ops))),
-        ("pull", Message::Pull(Pull { replica_ids: replica_ids.clone(), feeds: feeds.clone() })),
+        (
+            "pull",
+            Message::Pull(Pull {
+                replica_ids: replica_ids.clone(),
+                feeds: feeds.clone(),
+            }),
+        ),
         ("trimmed", Message::Trimmed(Trimmed { replica_ids, feeds })),
-        ("content-request", Message::ContentRequest(ContentRequest { tips: buf(&[1; 20]), resend: true })),
+        (
+            "content-request",
+            Message::ContentRequest(ContentRequest {
+                tips: buf(&[1; 20]),
+                resend: true,
+            }),
+        ),
         ("content", Message::Content(content)),
         ("repair-request", Message::RepairRequest(request)),
         ("repair-reply", Message::RepairReply(Box::new(reply))),
         (
             "repair-deferred",
-            Message::RepairDeferred(RepairDeferred { session: 1, retry_after_ms: 300, has_permit: true }),
+            Message::RepairDeferred(RepairDeferred {
+                session: 1,
+                retry_after_ms: 300,
+                has_permit: true,
+            }),
         ),
         ("repair-end", Message::RepairEnd(RepairEnd { session: 1 })),
         ("transfer-request", Message::TransferRequest(transfer)),
@@ -111,8 +165,19 @@ fn summary() -> Summary {
         watermark_ms: None,
         newest_ms: Some(1_764_000_000_000),
     };
-    let report = FeedReport { health: FeedHealth::Exact, since_ms: 7, proven_ms: Some(8), lag_ms: None, position: 9 };
-    let feed = FeedSeen { worker: "w0".to_owned(), rank: 1, role: Role::Standby, report };
+    let report = FeedReport {
+        health: FeedHealth::Exact,
+        since_ms: 7,
+        proven_ms: Some(8),
+        lag_ms: None,
+        position: 9,
+    };
+    let feed = FeedSeen {
+        worker: "w0".to_owned(),
+        rank: 1,
+        role: Role::Standby,
+        report,
+    };
     let outcomes = vec![("hit".to_owned(), 1)];
     Summary {
         wall_ms: 1_764_000_000_000,
@@ -121,9 +186,20 @@ fn summary() -> Summary {
         vector: 7,
         clock: ClockState::Behind,
         clock_ahead_ms: Some(-300),
-        replica: ReplicaCounts { ops_applied: 400, ..ReplicaCounts::default() },
-        counters: Counters { duplicate_ops: 5, ..Counters::default() },
-        routing: Some(RoutingStats { measured: 1, prompt_tokens: 900, outcomes, ..RoutingStats::default() }),
+        replica: ReplicaCounts {
+            ops_applied: 400,
+            ..ReplicaCounts::default()
+        },
+        counters: Counters {
+            duplicate_ops: 5,
+            ..Counters::default()
+        },
+        routing: Some(RoutingStats {
+            measured: 1,
+            prompt_tokens: 900,
+            outcomes,
+            ..RoutingStats::default()
+        }),
         peers: vec![peer],
         workers: vec![worker],
         feeds: vec![feed],
@@ -135,24 +211,40 @@ fn hex(bytes: &[u8]) -> String {
 }
 
 fn unhex(text: &str) -> Vec<u8> {
-    (0..text.len()).step_by(2).map(|at| u8::from_str_radix(&text[at..at + 2], 16).expect("hex digits")).collect()
+    (0..text.len())
+        .step_by(2)
+        .map(|at| u8::from_str_radix(&text[at..at + 2], 16).expect("hex digits"))
+        .collect()
 }
 
 #[test]
 fn the_layout_of_wire_version_4_does_not_change() {
     assert_eq!(WIRE_VERSION, 4, "a new version gets a new file");
-    let golden: BTreeMap<&str, &str> = GOLDEN.lines().filter_map(|line| line.split_once(' ')).collect();
+    let golden: BTreeMap<&str, &str> = GOLDEN
+        .lines()
+        .filter_map(|line| line.split_once(' '))
+        .collect();
     let messages = messages();
     // The layout can still change until version 4 is released: COVEY_WRITE_GOLDEN=1 writes the file.
     if std::env::var_os("COVEY_WRITE_GOLDEN").is_some() {
-        let lines: String =
-            messages.iter().map(|(kind, message)| format!("{kind} {}\n", hex(&message.encode()))).collect();
-        std::fs::write(concat!(env!("CARGO_MANIFEST_DIR"), "/tests/golden/frames-4.txt"), lines).expect("written");
+        let lines: String = messages
+            .iter()
+            .map(|(kind, message)| format!("{kind} {}\n", hex(&message.encode())))
+            .collect();
+        std::fs::write(
+            concat!(env!("CARGO_MANIFEST_DIR"), "/tests/golden/frames-4.txt"),
+            lines,
+        )
+        .expect("written");
         return;
     }
     assert_eq!(golden.len(), messages.len());
     for (kind, message) in messages {
-        assert_eq!(golden.get(kind).copied(), Some(hex(&message.encode()).as_str()), "{kind}");
+        assert_eq!(
+            golden.get(kind).copied(),
+            Some(hex(&message.encode()).as_str()),
+            "{kind}"
+        );
         assert_eq!(Message::decode(&unhex(golden[kind])), Ok(message), "{kind}");
     }
 }
@@ -186,7 +278,10 @@ fn a_summary_of_64_gateways_stays_small() {
     summary.peers = vec![summary.peers[0].clone(); 63];
     summary.workers = vec![summary.workers[0].clone(); SUMMARY_WORKERS];
     let bytes = Message::Summary(Box::new(summary)).encode().len();
-    assert!((1_500..2_500).contains(&bytes), "{bytes} bytes per second and peer: ARCHITECTURE states about 2 kB");
+    assert!(
+        (1_500..2_500).contains(&bytes),
+        "{bytes} bytes per second and peer: ARCHITECTURE states about 2 kB"
+    );
 }
 
 #[test]
@@ -195,11 +290,18 @@ fn a_frame_that_is_cut_or_extended_anywhere_is_malformed() {
         let frame = message.encode();
         for len in 0..frame.len() {
             let cut = Message::decode(&frame[..len]);
-            assert!(matches!(cut, Err(RefuseFrame::Malformed { .. })), "{kind} cut to {len}: {cut:?}");
+            assert!(
+                matches!(cut, Err(RefuseFrame::Malformed { .. })),
+                "{kind} cut to {len}: {cut:?}"
+            );
         }
         for byte in 0..=u8::MAX {
             let longer = Message::decode(&[&frame[..], &[byte]].concat());
-            assert_eq!(longer, Err(RefuseFrame::Malformed { offset: 0 }), "{kind} followed by {byte}");
+            assert_eq!(
+                longer,
+                Err(RefuseFrame::Malformed { offset: 0 }),
+                "{kind} followed by {byte}"
+            );
         }
     }
 }
@@ -208,8 +310,16 @@ fn a_frame_that_is_cut_or_extended_anywhere_is_malformed() {
 fn frames_of_other_versions_are_distinguished() {
     let frame = Message::RepairEnd(RepairEnd { session: 1 }).encode();
     let of = |version: u16| [&version.to_le_bytes()[..], &frame[2..]].concat();
-    assert_eq!(Message::decode(&of(WIRE_VERSION + 1)), Err(RefuseFrame::NewerVersion { got: WIRE_VERSION + 1 }));
-    assert_eq!(Message::decode(&of(WIRE_VERSION - 1)), Err(RefuseFrame::Malformed { offset: 0 }));
+    assert_eq!(
+        Message::decode(&of(WIRE_VERSION + 1)),
+        Err(RefuseFrame::NewerVersion {
+            got: WIRE_VERSION + 1
+        })
+    );
+    assert_eq!(
+        Message::decode(&of(WIRE_VERSION - 1)),
+        Err(RefuseFrame::Malformed { offset: 0 })
+    );
 }
 
 #[test]

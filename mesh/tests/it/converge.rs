@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use covey_crdt::change::Change;
 use covey_crdt::hash::BlockHash;
-use covey_crdt::id::{Incarnation, ModelName, BootId, WorkerId};
+use covey_crdt::id::{BootId, Incarnation, ModelName, WorkerId};
 use covey_crdt::keyspace::{HashKeyId, Keyspace, Unit};
 use covey_mesh::input::{Load, Local};
 use covey_mesh::net::derive_hash_key;
@@ -36,7 +36,13 @@ fn add_worker(gateway: &Gateway) {
 }
 
 fn place(gateway: &Gateway, first: u64, blocks: u64) {
-    let keyspace = Keyspace::new(ModelName::new("m").expect("a name"), Unit::Bytes, 256, key_id()).expect("a keyspace");
+    let keyspace = Keyspace::new(
+        ModelName::new("m").expect("a name"),
+        Unit::Bytes,
+        256,
+        key_id(),
+    )
+    .expect("a keyspace");
     let chain: Vec<BlockHash> = (first..first + blocks).map(BlockHash).collect();
     let local = Local::Place {
         worker: worker(),
@@ -52,7 +58,13 @@ fn reached(gateway: &Gateway) -> u64 {
     let changes = gateway.seen.changes.lock().expect("no panic inside");
     let mut reach = std::collections::BTreeMap::new();
     for change in changes.iter() {
-        if let Change::Reach { slot, run, after: blocks, .. } = change {
+        if let Change::Reach {
+            slot,
+            run,
+            after: blocks,
+            ..
+        } = change
+        {
             reach.insert((*slot, *run), u64::from(*blocks));
         }
     }
@@ -64,7 +76,9 @@ fn agree(all: &[&Gateway]) -> bool {
     first.digest.is_some()
         && all.iter().all(|gateway| {
             let status = gateway.mesh.status();
-            status.phase == Phase::Clean && status.digest == first.digest && status.vector == first.vector
+            status.phase == Phase::Clean
+                && status.digest == first.digest
+                && status.vector == first.vector
         })
 }
 
@@ -75,38 +89,68 @@ fn placements_reach_all_gateways_and_their_digests_are_equal() {
     // b and c are linked because the membership service reports them to each other.
     let c = gateway("c", &[a.address()]);
     let all = [&a, &b, &c];
-    wait_for("all linked and clean", SOON, || all.iter().all(|g| g.linked().len() == 2) && agree(&all));
+    wait_for("all linked and clean", SOON, || {
+        all.iter().all(|g| g.linked().len() == 2) && agree(&all)
+    });
     add_worker(&a);
-    wait_for("the worker is on all gateways", SOON, || all.iter().all(|g| g.mesh.status().workers == 1));
+    wait_for("the worker is on all gateways", SOON, || {
+        all.iter().all(|g| g.mesh.status().workers == 1)
+    });
     for first in 0..50 {
         place(&a, first * 1_000, 40);
         place(&b, first * 1_000 + 500, 40);
     }
-    wait_for("all covered everywhere", SOON, || all.iter().all(|g| reached(g) == 4_000));
+    wait_for("all covered everywhere", SOON, || {
+        all.iter().all(|g| reached(g) == 4_000)
+    });
     wait_for("digests agree", SOON, || agree(&all));
     let propagation = c.mesh.metrics().propagation_ms;
-    assert!(propagation.count >= 100 && propagation.p50 < 100, "{propagation:?}");
+    assert!(
+        propagation.count >= 100 && propagation.p50 < 100,
+        "{propagation:?}"
+    );
     let metrics = c.mesh.metrics();
-    assert!(metrics.frames_in.push > 0 && metrics.frames_in.control > 0 && metrics.bytes_in.push > 4_000 * 8);
+    assert!(
+        metrics.frames_in.push > 0
+            && metrics.frames_in.control > 0
+            && metrics.bytes_in.push > 4_000 * 8
+    );
     let is_complete = |gateway: &Gateway| {
         let peers = &gateway.mesh.status().peers;
-        peers.iter().all(|peer| peer.linked && peer.rtt_us.is_some() && peer.member == Some(true))
+        peers
+            .iter()
+            .all(|peer| peer.linked && peer.rtt_us.is_some() && peer.member == Some(true))
     };
-    wait_for("all peers are linked, measured and live", SOON, || all.iter().all(|g| is_complete(g)));
+    wait_for("all peers are linked, measured and live", SOON, || {
+        all.iter().all(|g| is_complete(g))
+    });
 }
 
 #[test]
 fn load_registers_reach_the_peers_and_expire_with_their_gateway() {
     let a = gateway("a", &[]);
     let b = gateway("b", &[a.address()]);
-    wait_for("linked and clean", SOON, || a.linked() == ["b"] && agree(&[&a, &b]));
+    wait_for("linked and clean", SOON, || {
+        a.linked() == ["b"] && agree(&[&a, &b])
+    });
     add_worker(&b);
-    let load = Load { requests: 3, queued_tokens: 900 };
-    b.seen.load.lock().expect("no panic inside").push((worker(), load));
+    let load = Load {
+        requests: 3,
+        queued_tokens: 900,
+    };
+    b.seen
+        .load
+        .lock()
+        .expect("no panic inside")
+        .push((worker(), load));
     let replica_id = b.mesh.replica_id();
     let last = |seen: &Gateway| {
         let loads = seen.seen.loads.lock().expect("no panic inside");
-        loads.iter().rev().find(|(from, _, _)| *from == replica_id).map(|(_, _, load)| *load)
+        loads
+            .iter()
+            .rev()
+            .find(|(from, _, _)| *from == replica_id)
+            .map(|(_, _, load)| *load)
     };
     wait_for("the load is there", SOON, || last(&a) == Some(Some(load)));
     b.mesh.shutdown();
@@ -120,18 +164,28 @@ fn a_restarted_gateway_is_clean_within_three_seconds() {
     let mut c_net = net(&[a.address()]);
     let c = gateway_with("c", c_net.clone());
     c_net.listen = c.address();
-    wait_for("clean", SOON, || c.linked().len() == 2 && agree(&[&a, &b, &c]));
+    wait_for("clean", SOON, || {
+        c.linked().len() == 2 && agree(&[&a, &b, &c])
+    });
     add_worker(&a);
     place(&a, 0, 500);
-    wait_for("covered", SOON, || [&a, &b, &c].iter().all(|g| reached(g) == 500) && agree(&[&a, &b, &c]));
+    wait_for("covered", SOON, || {
+        [&a, &b, &c].iter().all(|g| reached(g) == 500) && agree(&[&a, &b, &c])
+    });
     assert!(c.mesh.leave(Duration::from_secs(2)));
     drop(c);
     wait_for("it has left", SOON, || {
-        a.mesh.status().peers.iter().all(|peer| peer.name != "c" || peer.left || !peer.linked)
+        a.mesh
+            .status()
+            .peers
+            .iter()
+            .all(|peer| peer.name != "c" || peer.left || !peer.linked)
     });
     place(&b, 10_000, 100);
     let c = gateway_with("c", c_net);
-    let took = wait_for("clean again", Duration::from_secs(3), || agree(&[&a, &b, &c]) && reached(&c) == 600);
+    let took = wait_for("clean again", Duration::from_secs(3), || {
+        agree(&[&a, &b, &c]) && reached(&c) == 600
+    });
     eprintln!("clean again after {took:?}");
 }
 
@@ -145,23 +199,38 @@ fn after_a_panic_the_replica_is_complete_again() {
     wait_for("covered", SOON, || reached(&b) == 300);
     let replica_id = b.mesh.replica_id();
     b.seen.changes.lock().expect("no panic inside").clear();
-    b.seen.panic.store(true, std::sync::atomic::Ordering::SeqCst);
-    wait_for("a new replica ID", SOON, || b.mesh.replica_id() != replica_id);
-    let took =
-        wait_for("clean again with everything", Duration::from_secs(3), || agree(&[&a, &b]) && reached(&b) == 300);
+    b.seen
+        .panic
+        .store(true, std::sync::atomic::Ordering::SeqCst);
+    wait_for("a new replica ID", SOON, || {
+        b.mesh.replica_id() != replica_id
+    });
+    let took = wait_for(
+        "clean again with everything",
+        Duration::from_secs(3),
+        || agree(&[&a, &b]) && reached(&b) == 300,
+    );
     eprintln!("clean again after {took:?}");
 }
 
 #[test]
 fn gateways_of_another_cluster_are_refused_and_do_not_merge() {
     let a = gateway("a", &[]);
-    let (mut config, seen) = crate::support::config("b", &derive_hash_key(&SECRET), Some(net(&[a.address()])));
+    let (mut config, seen) =
+        crate::support::config("b", &derive_hash_key(&SECRET), Some(net(&[a.address()])));
     config.node.cluster = "other".into();
-    let b = Gateway { mesh: covey_mesh::net::start(config).expect("starts"), seen };
+    let b = Gateway {
+        mesh: covey_mesh::net::start(config).expect("starts"),
+        seen,
+    };
     let refused = |gateway: &Gateway| {
         let mesh_events = gateway.seen.mesh_events.lock().expect("no panic inside");
         mesh_events.iter().any(|event| {
-            matches!(event, covey_mesh::mesh_event::MeshEvent::OtherCluster { .. } | covey_mesh::mesh_event::MeshEvent::RefusedBy { .. })
+            matches!(
+                event,
+                covey_mesh::mesh_event::MeshEvent::OtherCluster { .. }
+                    | covey_mesh::mesh_event::MeshEvent::RefusedBy { .. }
+            )
         })
     };
     wait_for("refused on both sides", SOON, || refused(&a) && refused(&b));
@@ -173,11 +242,15 @@ fn gateways_of_another_cluster_are_refused_and_do_not_merge() {
 
 #[test]
 fn two_meshes_that_were_started_separately_merge_when_they_are_linked() {
-    let port = std::net::UdpSocket::bind("127.0.0.1:0").and_then(|socket| socket.local_addr()).expect("a free port");
+    let port = std::net::UdpSocket::bind("127.0.0.1:0")
+        .and_then(|socket| socket.local_addr())
+        .expect("a free port");
     let a = gateway("a", &[port]);
     let b = gateway("b", &[]);
     for (gateway, first) in [(&a, 0), (&b, 10_000)] {
-        wait_for("clean without peers", SOON, || gateway.mesh.condition().phase == Phase::Clean);
+        wait_for("clean without peers", SOON, || {
+            gateway.mesh.condition().phase == Phase::Clean
+        });
         add_worker(gateway);
         place(gateway, first, 100);
         wait_for("placed", SOON, || reached(gateway) == 100);
@@ -186,6 +259,11 @@ fn two_meshes_that_were_started_separately_merge_when_they_are_linked() {
     bridge.listen = port;
     let c = gateway_with("c", bridge);
     let all = [&a, &b, &c];
-    wait_for("merged", SOON, || all.iter().all(|gateway| reached(gateway) == 200) && agree(&all));
-    assert_eq!(all.map(|gateway| gateway.mesh.metrics().new_replica_ids), [0; 3]);
+    wait_for("merged", SOON, || {
+        all.iter().all(|gateway| reached(gateway) == 200) && agree(&all)
+    });
+    assert_eq!(
+        all.map(|gateway| gateway.mesh.metrics().new_replica_ids),
+        [0; 3]
+    );
 }

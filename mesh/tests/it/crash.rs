@@ -14,7 +14,9 @@ const SEED: &str = "COVEY_TEST_CHILD_SEED";
 /// The other process of the test below. Without the environment variables, it does nothing.
 #[test]
 fn child_process() {
-    let (Ok(listen), Ok(seed)) = (std::env::var(LISTEN), std::env::var(SEED)) else { return };
+    let (Ok(listen), Ok(seed)) = (std::env::var(LISTEN), std::env::var(SEED)) else {
+        return;
+    };
     let mut net = net(&[seed.parse().expect("an address")]);
     net.listen = listen.parse().expect("an address");
     let _child = gateway_with("child", net);
@@ -44,15 +46,26 @@ fn spawn(listen: SocketAddr, seed: SocketAddr) -> Killed {
 /// Returns the replica ID of the child process, if it is linked and its replica is clean and equal.
 fn child_replica_id(gateway: &Gateway) -> Option<String> {
     let status = gateway.mesh.status();
-    let peer = status.peers.iter().find(|peer| peer.name == "child" && peer.linked)?;
-    let equal = peer.phase == Some(Phase::Clean) && peer.digest.is_some() && peer.digest == status.digest;
-    let linked = gateway.mesh.metrics().links.iter().any(|link| link.replica_id == peer.replica_id);
+    let peer = status
+        .peers
+        .iter()
+        .find(|peer| peer.name == "child" && peer.linked)?;
+    let equal =
+        peer.phase == Some(Phase::Clean) && peer.digest.is_some() && peer.digest == status.digest;
+    let linked = gateway
+        .mesh
+        .metrics()
+        .links
+        .iter()
+        .any(|link| link.replica_id == peer.replica_id);
     (equal && linked && gateway.linked() == ["child"]).then(|| peer.replica_id.clone())
 }
 
 #[test]
 fn a_killed_process_is_a_clean_member_three_seconds_after_its_restart() {
-    let free = std::net::UdpSocket::bind("127.0.0.1:0").and_then(|socket| socket.local_addr()).expect("a free port");
+    let free = std::net::UdpSocket::bind("127.0.0.1:0")
+        .and_then(|socket| socket.local_addr())
+        .expect("a free port");
     let a = gateway("a", &[]);
     let first = spawn(free, a.address());
     let mut before = None;
@@ -62,11 +75,21 @@ fn a_killed_process_is_a_clean_member_three_seconds_after_its_restart() {
     });
     drop(first);
     let second = spawn(free, a.address());
-    let took = wait_for("and again after it was killed", Duration::from_secs(3), || {
-        child_replica_id(&a).is_some_and(|replica_id| Some(replica_id) != before)
-    });
+    let took = wait_for(
+        "and again after it was killed",
+        Duration::from_secs(3),
+        || child_replica_id(&a).is_some_and(|replica_id| Some(replica_id) != before),
+    );
     eprintln!("a clean member again after {took:?}");
     drop(second);
-    wait_for("the membership service detects the end of the process", SOON, || a.mesh.metrics().members_live == 0);
-    assert_eq!(a.linked(), ["child"], "the connection has not timed out yet");
+    wait_for(
+        "the membership service detects the end of the process",
+        SOON,
+        || a.mesh.metrics().members_live == 0,
+    );
+    assert_eq!(
+        a.linked(),
+        ["child"],
+        "the connection has not timed out yet"
+    );
 }

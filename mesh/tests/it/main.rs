@@ -1,12 +1,15 @@
 //! Tests of the driver with real sockets and clocks. All waits are bounded.
 #![cfg(feature = "net")]
-#![expect(clippy::disallowed_methods, reason = "sockets on loopback run on the real clock")]
+#![expect(
+    clippy::disallowed_methods,
+    reason = "sockets on loopback run on the real clock"
+)]
 
 mod converge;
 mod crash;
-mod replica_ids;
 mod peers;
 mod queries;
+mod replica_ids;
 mod secrets;
 mod strangers;
 mod support;

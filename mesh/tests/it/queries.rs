@@ -11,7 +11,11 @@ use covey_mesh::status::Phase;
 use crate::support::{SOON, config, wait_for};
 
 fn runtime() -> tokio::runtime::Runtime {
-    tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build().expect("a runtime")
+    tokio::runtime::Builder::new_multi_thread()
+        .worker_threads(2)
+        .enable_all()
+        .build()
+        .expect("a runtime")
 }
 
 async fn state(mesh: &Mesh) -> Result<Page, QueryError> {
@@ -32,9 +36,17 @@ fn queries_do_not_stop_the_mesh_thread() {
             readers.spawn(async move {
                 let mut pages = 0_u64;
                 while Instant::now() < until {
-                    let Ok(Page::State(page)) = state(&mesh).await else { panic!("no page") };
-                    assert_eq!((page.at.name.as_str(), page.at.phase, page.more), ("a", Phase::Clean, false));
-                    assert!(mesh.silent_for() < Duration::from_millis(250), "the thread finishes its turns");
+                    let Ok(Page::State(page)) = state(&mesh).await else {
+                        panic!("no page")
+                    };
+                    assert_eq!(
+                        (page.at.name.as_str(), page.at.phase, page.more),
+                        ("a", Phase::Clean, false)
+                    );
+                    assert!(
+                        mesh.silent_for() < Duration::from_millis(250),
+                        "the thread finishes its turns"
+                    );
                     pages += 1;
                 }
                 pages
@@ -51,9 +63,13 @@ fn queries_to_a_stalled_thread_fail_in_time() {
     let (mut config, seen) = config("a", &HashKey::ZERO, None);
     config.stall_after = Duration::from_secs(30);
     let mesh = start(config).expect("starts");
-    wait_for("running", SOON, || seen.publishes.load(Ordering::SeqCst) > 0);
+    wait_for("running", SOON, || {
+        seen.publishes.load(Ordering::SeqCst) > 0
+    });
     seen.stall_ms.store(3_000, Ordering::SeqCst);
-    wait_for("stalled", SOON, || mesh.silent_for() > Duration::from_millis(100));
+    wait_for("stalled", SOON, || {
+        mesh.silent_for() > Duration::from_millis(100)
+    });
     runtime().block_on(async {
         let started = Instant::now();
         let mut readers = tokio::task::JoinSet::new();
@@ -63,8 +79,17 @@ fn queries_to_a_stalled_thread_fail_in_time() {
         }
         let results = readers.join_all().await;
         assert!(started.elapsed() < QUERY_TIMEOUT + Duration::from_millis(500));
-        let count = |error| results.iter().filter(|result| **result == Err(error)).count();
-        assert_eq!((count(QueryError::TimedOut), count(QueryError::Busy)), (8, 12), "the queue is bounded");
+        let count = |error| {
+            results
+                .iter()
+                .filter(|result| **result == Err(error))
+                .count()
+        };
+        assert_eq!(
+            (count(QueryError::TimedOut), count(QueryError::Busy)),
+            (8, 12),
+            "the queue is bounded"
+        );
         let started = Instant::now();
         while state(&mesh).await.is_err() {
             assert!(started.elapsed() < SOON, "outdated queries block the queue");
@@ -82,7 +107,10 @@ fn a_fresh_status_is_current_and_a_stalled_thread_yields_the_last_one() {
     wait_for("clean", SOON, || mesh.condition().phase == Phase::Clean);
     runtime().block_on(async {
         let status = mesh.fresh_status().await;
-        assert_eq!((status.phase, status.replica_id.clone()), (Phase::Clean, mesh.replica_id().to_string()));
+        assert_eq!(
+            (status.phase, status.replica_id.clone()),
+            (Phase::Clean, mesh.replica_id().to_string())
+        );
         seen.stall_ms.store(4_000, Ordering::SeqCst);
         while mesh.silent_for() < Duration::from_millis(100) {
             tokio::time::sleep(Duration::from_millis(5)).await;

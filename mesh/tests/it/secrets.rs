@@ -43,21 +43,41 @@ fn line_ends_do_not_change_the_secret() {
     // Binary secrets are not changed.
     let mut binary = [0xff; 32];
     binary[31] = b'\n';
-    assert_eq!(*load_secret(&dir.file(&binary, 0o400)).expect("loads"), binary);
+    assert_eq!(
+        *load_secret(&dir.file(&binary, 0o400)).expect("loads"),
+        binary
+    );
 }
 
 #[test]
 fn errors_for_invalid_secret_files_contain_the_solution() {
     let dir = Dir::new();
-    for (content, words) in [(&b""[..], "is empty"), (b" \n", "is empty"), (b"hunter2\n", "has 7 bytes")] {
-        let error = load_secret(&dir.file(content, 0o600)).expect_err("must not load").to_string();
-        assert!(error.contains(words) && error.contains("head -c 32 /dev/urandom | base64"), "{error}");
+    for (content, words) in [
+        (&b""[..], "is empty"),
+        (b" \n", "is empty"),
+        (b"hunter2\n", "has 7 bytes"),
+    ] {
+        let error = load_secret(&dir.file(content, 0o600))
+            .expect_err("must not load")
+            .to_string();
+        assert!(
+            error.contains(words) && error.contains("head -c 32 /dev/urandom | base64"),
+            "{error}"
+        );
     }
-    let error = load_secret(&dir.0.path().join("nowhere")).expect_err("must not load").to_string();
-    assert!(error.contains("does not exist") && error.contains("head -c 32"), "{error}");
+    let error = load_secret(&dir.0.path().join("nowhere"))
+        .expect_err("must not load")
+        .to_string();
+    assert!(
+        error.contains("does not exist") && error.contains("head -c 32"),
+        "{error}"
+    );
     let error = load_secret(&dir.file(&[b'x'; 5_000], 0o600)).expect_err("must not load");
     assert!(matches!(error, SecretError::TooLong { .. }));
-    assert!(matches!(load_secret(dir.0.path()), Err(SecretError::Unreadable { .. } | SecretError::Exposed { .. })));
+    assert!(matches!(
+        load_secret(dir.0.path()),
+        Err(SecretError::Unreadable { .. } | SecretError::Exposed { .. })
+    ));
 }
 
 #[cfg(unix)]
@@ -65,7 +85,9 @@ fn errors_for_invalid_secret_files_contain_the_solution() {
 fn a_secret_file_that_other_users_can_access_is_rejected() {
     let dir = Dir::new();
     for mode in [0o644, 0o664, 0o604, 0o620, 0o666] {
-        let error = load_secret(&dir.file(&[b'a'; 44], mode)).expect_err("must not load").to_string();
+        let error = load_secret(&dir.file(&[b'a'; 44], mode))
+            .expect_err("must not load")
+            .to_string();
         assert!(error.contains("chmod 600"), "{mode:o}: {error}");
     }
 }
@@ -75,5 +97,8 @@ fn a_short_secret_prevents_the_start() {
     let mut short = net(&[]);
     short.secret = std::sync::Arc::from(*b"too short");
     let (config, _seen) = config("a", &HashKey::ZERO, Some(short));
-    assert!(matches!(start(config), Err(StartError::SecretTooShort { bytes: 9 })));
+    assert!(matches!(
+        start(config),
+        Err(StartError::SecretTooShort { bytes: 9 })
+    ));
 }

@@ -13,7 +13,10 @@ struct Noise(u64);
 
 impl Noise {
     fn next(&mut self) -> u64 {
-        self.0 = self.0.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
+        self.0 = self
+            .0
+            .wrapping_mul(6_364_136_223_846_793_005)
+            .wrapping_add(1_442_695_040_888_963_407);
         self.0 >> 24
     }
 
@@ -25,7 +28,8 @@ impl Noise {
 fn resident_kib() -> u64 {
     let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
     let line = status.lines().find(|line| line.starts_with("VmRSS:"));
-    line.and_then(|line| line.split_whitespace().nth(1)?.parse().ok()).unwrap_or(0)
+    line.and_then(|line| line.split_whitespace().nth(1)?.parse().ok())
+        .unwrap_or(0)
 }
 
 /// Links two gateways through a relay that copies their datagrams.
@@ -37,8 +41,12 @@ fn linked_pair() -> (Gateway, Gateway, Vec<Vec<u8>>) {
     let (copies, taken) = mpsc::channel();
     std::thread::spawn(move || relay_and_copy(&relay, target, &copies));
     let b = gateway("b", &[through]);
-    wait_for("linked", SOON, || a.linked() == ["b"] && b.linked() == ["a"]);
-    wait_for("both are clean and equal", SOON, || a.mesh.status().digest.is_some() && state(&a) == state(&b));
+    wait_for("linked", SOON, || {
+        a.linked() == ["b"] && b.linked() == ["a"]
+    });
+    wait_for("both are clean and equal", SOON, || {
+        a.mesh.status().digest.is_some() && state(&a) == state(&b)
+    });
     std::thread::sleep(Duration::from_millis(500));
     (a, b, taken.try_iter().collect())
 }
@@ -46,13 +54,20 @@ fn linked_pair() -> (Gateway, Gateway, Vec<Vec<u8>>) {
 /// Returns digest, vector and size of a replica.
 fn state(of: &Gateway) -> (Option<String>, String, u64, u64) {
     let status = of.mesh.status();
-    (status.digest.clone(), status.vector.clone(), status.workers, status.replica_ids)
+    (
+        status.digest.clone(),
+        status.vector.clone(),
+        status.workers,
+        status.replica_ids,
+    )
 }
 
 fn relay_and_copy(relay: &UdpSocket, target: SocketAddr, copies: &mpsc::Sender<Vec<u8>>) {
     let mut other = None;
     let mut buffer = [0; 65_536];
-    relay.set_read_timeout(Some(Duration::from_secs(20))).expect("a timeout");
+    relay
+        .set_read_timeout(Some(Duration::from_secs(20)))
+        .expect("a timeout");
     while let Ok((bytes, from)) = relay.recv_from(&mut buffer) {
         let _ = copies.send(buffer[..bytes].to_vec());
         if from != target {
@@ -113,17 +128,31 @@ fn forged_truncated_and_replayed_datagrams_change_nothing() {
 }
 
 /// Checks that replica IDs and link are unchanged, messages still arrive, and no protocol error was counted.
-fn are_unaffected(a: &Gateway, b: &Gateway, replica_ids: (covey_crdt::id::ReplicaId, covey_crdt::id::ReplicaId)) {
+fn are_unaffected(
+    a: &Gateway,
+    b: &Gateway,
+    replica_ids: (covey_crdt::id::ReplicaId, covey_crdt::id::ReplicaId),
+) {
     std::thread::sleep(Duration::from_millis(500));
     let before = a.mesh.metrics();
     wait_for("membership messages arrive", SOON, || {
         a.mesh.metrics().membership_messages_in > before.membership_messages_in + 2
     });
     assert_eq!((a.mesh.replica_id(), b.mesh.replica_id()), replica_ids);
-    assert_eq!((a.linked(), b.linked()), (vec!["b".to_owned()], vec!["a".to_owned()]));
+    assert_eq!(
+        (a.linked(), b.linked()),
+        (vec!["b".to_owned()], vec!["a".to_owned()])
+    );
     for gateway in [a, b] {
         let metrics = gateway.mesh.metrics();
-        assert_eq!((metrics.frames_malformed, metrics.membership_refused, metrics.restarts_panicked), (0, 0, 0));
+        assert_eq!(
+            (
+                metrics.frames_malformed,
+                metrics.membership_refused,
+                metrics.restarts_panicked
+            ),
+            (0, 0, 0)
+        );
         assert!(gateway.mesh.silent_for() < Duration::from_secs(1));
     }
 }
@@ -141,6 +170,11 @@ fn many_half_open_handshakes_do_not_prevent_a_member_from_joining() {
         let _ = stranger.send_to(&datagram, a.address());
     }
     let (config, seen) = config("b", &derive_hash_key(&SECRET), Some(net(&[a.address()])));
-    let b = Gateway { mesh: covey_mesh::net::start(config).expect("starts"), seen };
-    wait_for("the member is linked", SOON, || a.linked() == ["b"] && b.linked() == ["a"]);
+    let b = Gateway {
+        mesh: covey_mesh::net::start(config).expect("starts"),
+        seen,
+    };
+    wait_for("the member is linked", SOON, || {
+        a.linked() == ["b"] && b.linked() == ["a"]
+    });
 }

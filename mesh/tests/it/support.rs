@@ -9,9 +9,9 @@ use covey_crdt::change::Change;
 use covey_crdt::hash::HashKey;
 use covey_crdt::id::{GatewayName, ReplicaId, WorkerId};
 use covey_mesh::input::Load;
+use covey_mesh::mesh_event::MeshEvent;
 use covey_mesh::net::{Host, Mesh, MeshConfig, NetConfig, derive_hash_key, start};
 use covey_mesh::node::NodeConfig;
-use covey_mesh::mesh_event::MeshEvent;
 use covey_mesh::output::FeedCommand;
 
 pub(crate) const SECRET: [u8; 32] = [42; 32];
@@ -40,15 +40,27 @@ struct TestHost {
 
 impl Host for TestHost {
     fn changed(&mut self, change: Change) {
-        self.seen.changes.lock().expect("no panic inside").push(change);
+        self.seen
+            .changes
+            .lock()
+            .expect("no panic inside")
+            .push(change);
     }
 
     fn load(&mut self, replica_id: ReplicaId, worker: &WorkerId, load: Option<Load>) {
-        self.seen.loads.lock().expect("no panic inside").push((replica_id, worker.clone(), load));
+        self.seen
+            .loads
+            .lock()
+            .expect("no panic inside")
+            .push((replica_id, worker.clone(), load));
     }
 
     fn record_event(&mut self, event: &MeshEvent) {
-        self.seen.mesh_events.lock().expect("no panic inside").push(event.clone());
+        self.seen
+            .mesh_events
+            .lock()
+            .expect("no panic inside")
+            .push(event.clone());
     }
 
     fn feed(&mut self, _: FeedCommand) {}
@@ -69,7 +81,14 @@ impl Host for TestHost {
     fn replica_id_changed(&mut self, _: ReplicaId) {}
 
     fn sample_load(&mut self, out: &mut Vec<(WorkerId, Load)>) {
-        out.extend(self.seen.load.lock().expect("no panic inside").iter().cloned());
+        out.extend(
+            self.seen
+                .load
+                .lock()
+                .expect("no panic inside")
+                .iter()
+                .cloned(),
+        );
     }
 }
 
@@ -86,7 +105,13 @@ impl Gateway {
 
     /// Returns the names of the linked peers, sorted.
     pub(crate) fn linked(&self) -> Vec<String> {
-        let mut names: Vec<String> = self.mesh.metrics().links.into_iter().map(|link| link.name).collect();
+        let mut names: Vec<String> = self
+            .mesh
+            .metrics()
+            .links
+            .into_iter()
+            .map(|link| link.name)
+            .collect();
         names.sort();
         names
     }
@@ -113,8 +138,15 @@ pub(crate) fn config(name: &str, key: &HashKey, net: Option<NetConfig>) -> (Mesh
     };
     let hosts = Arc::clone(&seen);
     let make_host = move |replica_id| {
-        hosts.replica_ids.lock().expect("no panic inside").push(replica_id);
-        Box::new(TestHost { replica_id, seen: Arc::clone(&hosts) }) as Box<dyn Host>
+        hosts
+            .replica_ids
+            .lock()
+            .expect("no panic inside")
+            .push(replica_id);
+        Box::new(TestHost {
+            replica_id,
+            seen: Arc::clone(&hosts),
+        }) as Box<dyn Host>
     };
     (MeshConfig::new(node, net, Arc::new(make_host)), seen)
 }
@@ -122,7 +154,10 @@ pub(crate) fn config(name: &str, key: &HashKey, net: Option<NetConfig>) -> (Mesh
 pub(crate) fn gateway_with(name: &str, net: NetConfig) -> Gateway {
     let key = derive_hash_key(&net.secret);
     let (config, seen) = config(name, &key, Some(net));
-    Gateway { mesh: start(config).expect("starts"), seen }
+    Gateway {
+        mesh: start(config).expect("starts"),
+        seen,
+    }
 }
 
 pub(crate) fn gateway(name: &str, seeds: &[SocketAddr]) -> Gateway {

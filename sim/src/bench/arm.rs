@@ -61,24 +61,38 @@ impl Arm {
     /// If it is not installed.
     pub(super) fn program(self, options: &Options) -> Result<PathBuf, String> {
         let installed = |path: &PathBuf| path.is_file();
-        let router = |name: &str| options.routers.as_ref().map(|folder| folder.join(name)).filter(installed);
+        let router = |name: &str| {
+            options
+                .routers
+                .as_ref()
+                .map(|folder| folder.join(name))
+                .filter(installed)
+        };
         match self {
-            Self::VllmRouter => router("vllm-router").ok_or("vllm-router is not installed; `make race` installs it"),
-            Self::SglangRouter => {
-                router("sglang-router").ok_or("sglang-router is not installed; `make race` installs it")
+            Self::VllmRouter => {
+                router("vllm-router").ok_or("vllm-router is not installed; `make race` installs it")
             }
+            Self::SglangRouter => router("sglang-router")
+                .ok_or("sglang-router is not installed; `make race` installs it"),
             Self::Nginx => NGINX
                 .iter()
                 .map(PathBuf::from)
                 .find(installed)
                 .ok_or("nginx is not installed (Debian: apt-get install nginx-light)"),
-            Self::Mesh | Self::Off | Self::One | Self::Sticky | Self::RoundRobin => return covey(options),
+            Self::Mesh | Self::Off | Self::One | Self::Sticky | Self::RoundRobin => {
+                return covey(options);
+            }
         }
         .map_err(str::to_owned)
     }
 
     /// Returns the arguments of another router or nginx. Writes its configuration to `files`.
-    pub(super) fn arguments(self, own: &Addresses, workers: &[Worker], files: &Path) -> Result<Vec<String>, String> {
+    pub(super) fn arguments(
+        self,
+        own: &Addresses,
+        workers: &[Worker],
+        files: &Path,
+    ) -> Result<Vec<String>, String> {
         if self == Self::Nginx {
             let file = files.join("nginx.conf");
             let written = std::fs::write(&file, nginx(own, workers, files));
@@ -97,10 +111,19 @@ impl Arm {
             ("prometheus-port", own.admin.port().to_string()),
             ("policy", "cache_aware".to_owned()),
             ("worker-startup-check-interval", "1".to_owned()),
-            ("log-level", if self == Self::VllmRouter { "warning" } else { "warn" }.to_owned()),
+            (
+                "log-level",
+                if self == Self::VllmRouter {
+                    "warning"
+                } else {
+                    "warn"
+                }
+                .to_owned(),
+            ),
         ];
         let flags = flags.map(|(flag, value)| format!("--{flag}={value}"));
-        let urls = std::iter::once("--worker-urls".to_owned()).chain(workers.iter().map(|worker| worker.url.clone()));
+        let urls = std::iter::once("--worker-urls".to_owned())
+            .chain(workers.iter().map(|worker| worker.url.clone()));
         Ok(launch.into_iter().chain(flags).chain(urls).collect())
     }
 }
@@ -120,16 +143,25 @@ pub(super) fn installed(arms: &[Arm], options: &Options) -> Vec<Arm> {
 }
 
 fn covey(options: &Options) -> Result<PathBuf, String> {
-    let own = std::env::current_exe().map_err(|why| format!("the path of this program is unknown: {why}"))?;
-    let covey = options.covey.clone().unwrap_or_else(|| own.with_file_name("covey"));
+    let own = std::env::current_exe()
+        .map_err(|why| format!("the path of this program is unknown: {why}"))?;
+    let covey = options
+        .covey
+        .clone()
+        .unwrap_or_else(|| own.with_file_name("covey"));
     if covey.is_file() {
         return Ok(covey);
     }
-    Err(format!("{} is missing. Build it with `cargo build -p covey-gateway` or set --covey", covey.display()))
+    Err(format!(
+        "{} is missing. Build it with `cargo build -p covey-gateway` or set --covey",
+        covey.display()
+    ))
 }
 
 fn nginx(own: &Addresses, workers: &[Worker], files: &Path) -> String {
-    let servers = workers.iter().map(|worker| format!("server {};", worker.url.trim_start_matches("http://")));
+    let servers = workers
+        .iter()
+        .map(|worker| format!("server {};", worker.url.trim_start_matches("http://")));
     let (servers, listen, files) = (servers.collect::<String>(), own.clients, files.display());
     format!(
         "daemon off; master_process off; pid {files}/nginx.pid; error_log stderr;

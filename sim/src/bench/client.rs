@@ -50,7 +50,8 @@ impl Chat<'_> {
     /// If the engine model rejects the chat.
     pub fn body(&self, form: Form) -> Result<Value, String> {
         let metadata = json!({"covey_script": self.answer});
-        let mut body = json!({"model": self.model, "messages": self.messages, "metadata": metadata});
+        let mut body =
+            json!({"model": self.model, "messages": self.messages, "metadata": metadata});
         if form == Form::TokenIds {
             let job = chat_job(body.to_string().as_bytes())?;
             body = json!({"model": self.model, "prompt": job.prompt(), "metadata": metadata});
@@ -128,9 +129,17 @@ impl Client {
             // An error means that another provider is installed, which is sufficient.
             let _ = rustls::crypto::ring::default_provider().install_default();
         });
-        let client = reqwest::Client::builder().no_proxy().tls_certs_only([]).tcp_nodelay(true);
-        let client = client.connect_timeout(CONNECT_MAX).read_timeout(SILENCE_MAX).build();
-        Ok(Self { http: client.map_err(|why| format!("no HTTP client: {why}"))? })
+        let client = reqwest::Client::builder()
+            .no_proxy()
+            .tls_certs_only([])
+            .tcp_nodelay(true);
+        let client = client
+            .connect_timeout(CONNECT_MAX)
+            .read_timeout(SILENCE_MAX)
+            .build();
+        Ok(Self {
+            http: client.map_err(|why| format!("no HTTP client: {why}"))?,
+        })
     }
 
     /// Sends a chat to `base` (`http://host:port`) and reads the streamed response.
@@ -146,12 +155,23 @@ impl Client {
     /// # Errors
     /// If there is no complete response that equals the script.
     pub async fn send(&self, base: &str, chat: Chat<'_>, form: Form) -> Result<Reply, Failure> {
-        let path = if form == Form::TokenIds { "completions" } else { "chat/completions" };
-        let request = self.http.post(format!("{base}/v1/{path}")).json(&chat.body(form).map_err(Failure::Wrong)?);
+        let path = if form == Form::TokenIds {
+            "completions"
+        } else {
+            "chat/completions"
+        };
+        let request = self
+            .http
+            .post(format!("{base}/v1/{path}"))
+            .json(&chat.body(form).map_err(Failure::Wrong)?);
         let sent = Instant::now();
         let mut response = open(request).await?;
         let mut reading = Reading::default();
-        while let Some(bytes) = response.chunk().await.map_err(|why| Failure::Cut(cause(&why)))? {
+        while let Some(bytes) = response
+            .chunk()
+            .await
+            .map_err(|why| Failure::Cut(cause(&why)))?
+        {
             reading.push(&bytes, sent.elapsed())?;
         }
         reading.finish(chat.answer, response.headers())
@@ -163,7 +183,8 @@ impl Client {
     /// If the engine does not accept it.
     pub async fn fault(&self, base: &str, fault: &Value) -> Result<(), String> {
         let done = open(self.http.post(format!("{base}/covey/fault")).json(fault)).await;
-        done.map(drop).map_err(|why| format!("{base}, fault {fault}: {why}"))
+        done.map(drop)
+            .map_err(|why| format!("{base}, fault {fault}: {why}"))
     }
 
     /// Sends an empty POST.
@@ -184,13 +205,25 @@ impl Client {
 }
 
 async fn open(request: RequestBuilder) -> Result<Response, Failure> {
-    let response = request.send().await.map_err(|why| Failure::Unreachable(cause(&why)))?;
+    let response = request
+        .send()
+        .await
+        .map_err(|why| Failure::Unreachable(cause(&why)))?;
     let status = response.status();
     if status.is_success() {
         return Ok(response);
     }
-    let body = response.text().await.unwrap_or_default().chars().take(QUOTE_CHARS_MAX).collect();
-    Err(Failure::Refused { status: status.as_u16(), body })
+    let body = response
+        .text()
+        .await
+        .unwrap_or_default()
+        .chars()
+        .take(QUOTE_CHARS_MAX)
+        .collect();
+    Err(Failure::Refused {
+        status: status.as_u16(),
+        body,
+    })
 }
 
 async fn text(request: RequestBuilder) -> Result<String, String> {
@@ -225,15 +258,28 @@ impl Reading {
     }
 
     fn read(&mut self, json: &[u8]) -> Result<(), Failure> {
-        let quote = || String::from_utf8_lossy(json).chars().take(QUOTE_CHARS_MAX).collect::<String>();
-        let mut part: Value =
-            serde_json::from_slice(json).map_err(|why| Failure::Wrong(format!("{why} in {:?}", quote())))?;
+        let quote = || {
+            String::from_utf8_lossy(json)
+                .chars()
+                .take(QUOTE_CHARS_MAX)
+                .collect::<String>()
+        };
+        let mut part: Value = serde_json::from_slice(json)
+            .map_err(|why| Failure::Wrong(format!("{why} in {:?}", quote())))?;
         if part.get("error").is_some() {
             return Err(Failure::Cut(quote()));
         }
         let choice = &part["choices"][0];
-        let texts = [&choice["delta"]["content"], &choice["message"]["content"], &choice["text"]];
-        if let Some(text) = texts.into_iter().find_map(Value::as_str).filter(|text| !text.is_empty()) {
+        let texts = [
+            &choice["delta"]["content"],
+            &choice["message"]["content"],
+            &choice["text"],
+        ];
+        if let Some(text) = texts
+            .into_iter()
+            .find_map(Value::as_str)
+            .filter(|text| !text.is_empty())
+        {
             self.first.get_or_insert(self.last);
             self.text.push_str(text);
         }
@@ -246,20 +292,32 @@ impl Reading {
     fn finish(mut self, answer: &str, headers: &HeaderMap) -> Result<Reply, Failure> {
         let rest = std::mem::take(&mut self.rest);
         if !self.is_done {
-            self.read(&rest).map_err(|_| Failure::Cut(format!("after {} bytes of text", self.text.len())))?;
+            self.read(&rest)
+                .map_err(|_| Failure::Cut(format!("after {} bytes of text", self.text.len())))?;
         }
         if self.text != answer {
-            let why = format!("{} bytes of text differ from the script's {}", self.text.len(), answer.len());
+            let why = format!(
+                "{} bytes of text differ from the script's {}",
+                self.text.len(),
+                answer.len()
+            );
             return Err(Failure::Wrong(why));
         }
-        let count = |value: &Value| value.as_u64().ok_or_else(|| Failure::Wrong(format!("usage: {}", self.usage)));
+        let count = |value: &Value| {
+            value
+                .as_u64()
+                .ok_or_else(|| Failure::Wrong(format!("usage: {}", self.usage)))
+        };
         let header = |name: &str| headers.get(name).and_then(|value| value.to_str().ok());
         Ok(Reply {
-            ttft: self.first.ok_or_else(|| Failure::Wrong("no text".to_owned()))?,
+            ttft: self
+                .first
+                .ok_or_else(|| Failure::Wrong("no text".to_owned()))?,
             prompt_tokens: count(&self.usage["prompt_tokens"])?,
             cached_tokens: count(&self.usage["prompt_tokens_details"]["cached_tokens"])?,
             worker: header("x-covey-worker").map(str::to_owned),
-            predicted_tokens: header("x-covey-predicted-tokens").and_then(|tokens| tokens.parse().ok()),
+            predicted_tokens: header("x-covey-predicted-tokens")
+                .and_then(|tokens| tokens.parse().ok()),
             lookup_us: header("x-covey-lookup-us").and_then(|us| us.parse().ok()),
         })
     }
@@ -268,14 +326,18 @@ impl Reading {
 /// Returns an error with its causes.
 fn cause(error: &dyn std::error::Error) -> String {
     let causes = std::iter::successors(Some(error), |error| error.source());
-    causes.map(ToString::to_string).collect::<Vec<_>>().join(": ")
+    causes
+        .map(ToString::to_string)
+        .collect::<Vec<_>>()
+        .join(": ")
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    const USAGE: &str = r#""usage":{"prompt_tokens":9,"prompt_tokens_details":{"cached_tokens":4}}"#;
+    const USAGE: &str =
+        r#""usage":{"prompt_tokens":9,"prompt_tokens_details":{"cached_tokens":4}}"#;
 
     fn read(text: &str, piece: usize) -> Result<Reply, Failure> {
         let mut reading = Reading::default();
@@ -295,13 +357,24 @@ mod tests {
             let reply = read(&text, piece).expect("a complete response");
             assert_eq!((reply.prompt_tokens, reply.cached_tokens), (9, 4));
         }
-        assert!(matches!(read(&text.replace("[DONE]", "{}"), 7), Err(Failure::Cut(_))), "no end");
-        assert!(matches!(read(&text.replace("gr", "GR"), 7), Err(Failure::Wrong(_))), "another text");
+        assert!(
+            matches!(read(&text.replace("[DONE]", "{}"), 7), Err(Failure::Cut(_))),
+            "no end"
+        );
+        assert!(
+            matches!(read(&text.replace("gr", "GR"), 7), Err(Failure::Wrong(_))),
+            "another text"
+        );
     }
 
     #[test]
     fn a_response_in_one_piece_is_read() {
         let text = format!("{{\"choices\":[{{\"message\":{{\"content\":\"grün\"}}}}],{USAGE}}}");
-        assert_eq!(read(&text, 1_000).expect("a complete response").cached_tokens, 4);
+        assert_eq!(
+            read(&text, 1_000)
+                .expect("a complete response")
+                .cached_tokens,
+            4
+        );
     }
 }

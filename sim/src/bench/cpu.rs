@@ -41,7 +41,12 @@ const SHAPE: Shape = Shape {
 )]
 pub struct CpuArgs {
     /// Gateways to measure. Those that are not installed are skipped
-    #[arg(long, value_delimiter = ',', value_enum, default_value = "nginx,mesh,vllm-router,sglang-router")]
+    #[arg(
+        long,
+        value_delimiter = ',',
+        value_enum,
+        default_value = "nginx,mesh,vllm-router,sglang-router"
+    )]
     arms: Vec<Arm>,
     /// Requests of each measurement
     #[arg(long, default_value_t = 10_000, value_parser = up_to(1_000_000))]
@@ -71,19 +76,41 @@ pub fn runtime() -> Builder {
 /// If a process cannot start.
 pub async fn run(args: &CpuArgs) -> Result<ExitCode, String> {
     let seed = args.options.seed;
-    let config = WorkloadConfig { seed, sessions: args.requests, think_mean: Duration::ZERO, shape: SHAPE };
-    let pace = Pace::Closed { live: args.clients, ramp: Duration::ZERO };
-    let mut load = Load { workload: Workload::new(&config), pace, form: Form::Whole, seed };
+    let config = WorkloadConfig {
+        seed,
+        sessions: args.requests,
+        think_mean: Duration::ZERO,
+        shape: SHAPE,
+    };
+    let pace = Pace::Closed {
+        live: args.clients,
+        ramp: Duration::ZERO,
+    };
+    let mut load = Load {
+        workload: Workload::new(&config),
+        pace,
+        form: Form::Whole,
+        seed,
+    };
     let arms = installed(&args.arms, &args.options);
     let (mut text, mut all) = (String::new(), Vec::new());
-    for (form, title) in [(Form::Whole, "non-streaming responses"), (Form::Streamed, "streamed responses")] {
+    for (form, title) in [
+        (Form::Whole, "non-streaming responses"),
+        (Form::Streamed, "streamed responses"),
+    ] {
         load.form = form;
         let runs = tokio::select! {
             runs = interruptible(measure(&arms, &load, &args.options)) => runs?,
             () = never_sleep() => unreachable!("it has no end"),
         };
-        text.push_str(&format!("\nRequests of 5 kB with {title}\n{}", table(&runs)));
-        all.extend(runs.into_iter().map(|run| Run { name: format!("{}, {title}", run.name), ..run }));
+        text.push_str(&format!(
+            "\nRequests of 5 kB with {title}\n{}",
+            table(&runs)
+        ));
+        all.extend(runs.into_iter().map(|run| Run {
+            name: format!("{}, {title}", run.name),
+            ..run
+        }));
     }
     finish(&text, &all, args.options.json.as_deref())
 }
@@ -91,7 +118,15 @@ pub async fn run(args: &CpuArgs) -> Result<ExitCode, String> {
 async fn measure(arms: &[Arm], load: &Load, options: &Options) -> Result<Vec<Run>, String> {
     let mut runs = Vec::new();
     for &arm in arms {
-        runs.push(Setup { has_cpu_time: true, is_pinned: true, ..Setup::new(options, arm) }.measure(load).await?);
+        runs.push(
+            Setup {
+                has_cpu_time: true,
+                is_pinned: true,
+                ..Setup::new(options, arm)
+            }
+            .measure(load)
+            .await?,
+        );
     }
     Ok(runs)
 }

@@ -23,7 +23,10 @@ use super::{Options, interruptible, optimum, up_to};
 use crate::workload::{Recording, RecordingConfig, Shape, Workload, WorkloadConfig};
 
 /// How recorded conversations are played: longer pauses and responses are shortened.
-const RECORDING: RecordingConfig = RecordingConfig { gap_max: Duration::from_millis(500), answer_tokens_max: 512 };
+const RECORDING: RecordingConfig = RecordingConfig {
+    gap_max: Duration::from_millis(500),
+    answer_tokens_max: 512,
+};
 /// Time between the starts of the first conversations.
 const RAMP: Duration = Duration::from_millis(100);
 /// Conversations at the same time while the dashboard stays open.
@@ -66,7 +69,9 @@ pub struct DemoArgs {
 pub async fn run(args: &DemoArgs) -> Result<ExitCode, String> {
     let started = Instant::now();
     if args.fault.is_some_and(Fault::needs_events) {
-        return Err("this fault needs engines with KV events: use `covey-sim events --faults`".to_owned());
+        return Err(
+            "this fault needs engines with KV events: use `covey-sim events --faults`".to_owned(),
+        );
     }
     if args.fault.is_some() && args.options.gateways < 2 {
         return Err("--fault needs at least two gateways".to_owned());
@@ -75,11 +80,21 @@ pub async fn run(args: &DemoArgs) -> Result<ExitCode, String> {
         Some(file) => recorded(file)?,
         None => generated(args),
     };
-    let pace = Pace::Closed { live: args.live, ramp: RAMP };
-    let mut load = Load { workload, pace, form: Form::Streamed, seed: args.options.seed };
+    let pace = Pace::Closed {
+        live: args.live,
+        ramp: RAMP,
+    };
+    let mut load = Load {
+        workload,
+        pace,
+        form: Form::Streamed,
+        seed: args.options.seed,
+    };
     eprintln!("Comparing gateways with and without the mesh. This takes about a minute.");
     let runs = interruptible(measure(args, &load)).await?;
-    let Options { gateways, workers, .. } = args.options;
+    let Options {
+        gateways, workers, ..
+    } = args.options;
     let text = format!(
         "\n{gateways} gateways in front of {workers} simulated LLM engines. {} conversations; each request goes to a random \
          gateway.\n\n{}\n{}\n{}\n{NEXT}\n",
@@ -96,14 +111,20 @@ pub async fn run(args: &DemoArgs) -> Result<ExitCode, String> {
     Ok(code)
 }
 
-const NEXT: &str =
-    "Next: README.md shows how to enable the mesh on your gateways. `make demo ARGS='--fault kill'` kills a gateway.";
+const NEXT: &str = "Next: README.md shows how to enable the mesh on your gateways. `make demo ARGS='--fault kill'` kills a gateway.";
 
 async fn measure(args: &DemoArgs, load: &Load) -> Result<Vec<Run>, String> {
     let mut runs = Vec::new();
     for arm in installed(&args.arms, &args.options) {
         let fault = args.fault.filter(|_| arm == Arm::Mesh);
-        runs.push(Setup { fault, ..Setup::new(&args.options, arm) }.measure(load).await?);
+        runs.push(
+            Setup {
+                fault,
+                ..Setup::new(&args.options, arm)
+            }
+            .measure(load)
+            .await?,
+        );
     }
     optimum::add(&mut runs, load, &args.options)?;
     Ok(runs)
@@ -117,13 +138,24 @@ fn generated(args: &DemoArgs) -> Workload {
         shape: Shape::AGENTIC,
     });
     // The longest conversations start first. Otherwise, the last one would run alone for a long time.
-    workload.sessions.sort_by_key(|session| Reverse(session.turns.len()));
-    workload.sessions.iter_mut().enumerate().for_each(|(index, session)| session.index = index);
+    workload
+        .sessions
+        .sort_by_key(|session| Reverse(session.turns.len()));
+    workload
+        .sessions
+        .iter_mut()
+        .enumerate()
+        .for_each(|(index, session)| session.index = index);
     workload
 }
 
 fn recorded(file: &Path) -> Result<Workload, String> {
-    let Recording { name, workload, skipped, answers_cut } = Recording::read(file, &RECORDING)?;
+    let Recording {
+        name,
+        workload,
+        skipped,
+        answers_cut,
+    } = Recording::read(file, &RECORDING)?;
     let (requests, sessions) = (workload.requests(), workload.sessions.len());
     eprintln!(
         "{name}: {requests} requests of {sessions} conversations; {skipped} with an empty prompt skipped, {answers_cut} responses cut"
@@ -137,7 +169,9 @@ fn summary(runs: &[Run]) -> String {
         let run = runs.iter().find(|run| run.name == name)?;
         Some((run.followup_cached_share?, run.ttft_ms?.p50))
     };
-    let Some(((mesh, mesh_ms), (off, off_ms))) = of("mesh").zip(of("off")) else { return String::new() };
+    let Some(((mesh, mesh_ms), (off, off_ms))) = of("mesh").zip(of("off")) else {
+        return String::new();
+    };
     format!(
         "With the mesh, engines had {} of the follow-up prompts in their caches, without it {}.\nThe first token came after \
          {mesh_ms:.0} ms instead of {off_ms:.0} ms (median).",
@@ -148,13 +182,20 @@ fn summary(runs: &[Run]) -> String {
 
 /// Returns the time since the start of `make demo`, or of this command.
 fn duration(elapsed: Duration) -> String {
-    let started = std::env::var(STARTED_VARIABLE).ok().and_then(|seconds| seconds.trim().parse().ok());
-    let since = started.and_then(|started| SystemTime::UNIX_EPOCH.checked_add(Duration::from_secs(started)));
+    let started = std::env::var(STARTED_VARIABLE)
+        .ok()
+        .and_then(|seconds| seconds.trim().parse().ok());
+    let since = started
+        .and_then(|started| SystemTime::UNIX_EPOCH.checked_add(Duration::from_secs(started)));
     let (elapsed, command) = match since.and_then(|since| since.elapsed().ok()) {
         Some(elapsed) => (elapsed, "make demo"),
         None => (elapsed, "the demo"),
     };
-    format!("{} min {} s since {command} was started.", elapsed.as_secs() / 60, elapsed.as_secs() % 60)
+    format!(
+        "{} min {} s since {command} was started.",
+        elapsed.as_secs() / 60,
+        elapsed.as_secs() % 60
+    )
 }
 
 /// Starts gateways with the mesh, prints the address of the dashboard, and sends conversations until the future is dropped.
@@ -165,10 +206,21 @@ async fn stay(args: &DemoArgs, load: &mut Load) -> Result<(), String> {
         "\nThe gateways continue with light load. Dashboard: {}/ (Ctrl-C ends the demo)\n",
         fleet.admin(0)
     ))?;
-    load.pace = Pace::Closed { live: STAY_LIVE, ramp: RAMP };
+    load.pace = Pace::Closed {
+        live: STAY_LIVE,
+        ramp: RAMP,
+    };
     let progress = Progress::hidden();
     loop {
-        Player { load, client: &client, targets: &fleet.targets, is_sticky: false, progress: &progress }.play().await;
+        Player {
+            load,
+            client: &client,
+            targets: &fleet.targets,
+            is_sticky: false,
+            progress: &progress,
+        }
+        .play()
+        .await;
         load.seed = load.seed.wrapping_add(1);
     }
 }

@@ -72,16 +72,29 @@ impl Envoys<'_> {
         pickers: &[SocketAddr],
         files: &Path,
     ) -> Result<Vec<String>, String> {
-        let workers: Result<Vec<SocketAddr>, _> =
-            workers.iter().map(|worker| worker.url.trim_start_matches("http://").parse()).collect();
+        let workers: Result<Vec<SocketAddr>, _> = workers
+            .iter()
+            .map(|worker| worker.url.trim_start_matches("http://").parse())
+            .collect();
         let workers = workers.map_err(|why| format!("an engine has no address: {why}"))?;
         let text = with_addresses(CONFIGURATION, "# clients", &[clients]);
         let text = with_addresses(&text, "# a worker", &workers);
         let text = with_addresses(&text, "# a picker", pickers);
         let file = files.join(format!("{name}.yaml"));
-        std::fs::write(&file, text).map_err(|why| format!("{} cannot be written: {why}", file.display()))?;
-        let words = ["-c", &file.display().to_string(), "--disable-hot-restart", "-l", "warn"].map(str::to_owned);
-        Ok([self.program.display().to_string()].into_iter().chain(words).collect())
+        std::fs::write(&file, text)
+            .map_err(|why| format!("{} cannot be written: {why}", file.display()))?;
+        let words = [
+            "-c",
+            &file.display().to_string(),
+            "--disable-hot-restart",
+            "-l",
+            "warn",
+        ]
+        .map(str::to_owned);
+        Ok([self.program.display().to_string()]
+            .into_iter()
+            .chain(words)
+            .collect())
     }
 }
 
@@ -99,7 +112,9 @@ fn with_addresses(text: &str, mark: &str, addresses: &[SocketAddr]) -> String {
             Some((start, end)) => {
                 for address in addresses {
                     let (ip, port) = (address.ip(), address.port());
-                    result += &format!("{start}socket_address: {{ address: {ip}, port_value: {port} }}{end}\n");
+                    result += &format!(
+                        "{start}socket_address: {{ address: {ip}, port_value: {port} }}{end}\n"
+                    );
                 }
                 is_done = true;
             }
@@ -118,13 +133,26 @@ pub async fn run(args: &EnvoyArgs) -> Result<ExitCode, String> {
         return Err("--gateways must be at least 2, because one is killed".to_owned());
     }
     let load = |sessions, shape, think_mean, live| {
-        let config = WorkloadConfig { seed: options.seed, sessions, think_mean, shape };
+        let config = WorkloadConfig {
+            seed: options.seed,
+            sessions,
+            think_mean,
+            shape,
+        };
         let pace = Pace::Closed { live, ramp: RAMP };
-        Load { workload: Workload::new(&config), pace, form: Form::Streamed, seed: options.seed }
+        Load {
+            workload: Workload::new(&config),
+            pace,
+            form: Form::Streamed,
+            seed: options.seed,
+        }
     };
     let agents = load(32, Shape::AGENTIC, Duration::from_millis(300), 24);
     let short = load(args.requests, SHORT, Duration::ZERO, 64);
-    let envoys = Some(Envoys { program: &args.envoy, count: args.envoys });
+    let envoys = Some(Envoys {
+        program: &args.envoy,
+        count: args.envoys,
+    });
     let direct = Setup::new(options, Arm::Mesh);
     let picked = Setup { envoys, ..direct };
     let runs = interruptible(async {
@@ -132,16 +160,25 @@ pub async fn run(args: &EnvoyArgs) -> Result<ExitCode, String> {
             direct.measure(&agents).await?,
             picked.measure(&agents).await?,
             picked.measure(&short).await?,
-            Setup { fault: Some(Fault::Kill), ..picked }.measure(&short).await?,
+            Setup {
+                fault: Some(Fault::Kill),
+                ..picked
+            }
+            .measure(&short)
+            .await?,
         ])
     });
     let mut runs = runs.await?;
     let titles = ["gateways", "Envoy", "short requests", "picker killed"];
-    runs.iter_mut().zip(titles).for_each(|(run, title)| title.clone_into(&mut run.title));
+    runs.iter_mut()
+        .zip(titles)
+        .for_each(|(run, title)| title.clone_into(&mut run.title));
     let share = |nth: usize| runs[nth].followup_cached_share.unwrap_or_default();
     let (gateways, pickers) = (share(0), share(1));
     if pickers < SHARE_MIN * gateways {
-        runs[1].problems.push(format!("follow-ups find {pickers:.3} of their tokens, with gateways {gateways:.3}"));
+        runs[1].problems.push(format!(
+            "follow-ups find {pickers:.3} of their tokens, with gateways {gateways:.3}"
+        ));
     }
     let text = format!(
         "\n{} Envoys, {} pickers, {} engines\n{}",
@@ -162,7 +199,12 @@ mod tests {
         let address = |port| SocketAddr::from(([127, 0, 0, 1], port));
         let text = with_addresses(CONFIGURATION, "# a picker", &[address(1), address(2)]);
         assert_eq!(text.matches("# a picker").count(), 2);
-        assert!(text.contains("- endpoint: { address: { socket_address: { address: 127.0.0.1, port_value: 2 } } }"));
-        assert!(text.contains("10.0.0.2") && !text.contains("10.0.0.6"), "workers stay");
+        assert!(text.contains(
+            "- endpoint: { address: { socket_address: { address: 127.0.0.1, port_value: 2 } } }"
+        ));
+        assert!(
+            text.contains("10.0.0.2") && !text.contains("10.0.0.6"),
+            "workers stay"
+        );
     }
 }

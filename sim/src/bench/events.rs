@@ -32,7 +32,12 @@ const RAMP: Duration = Duration::from_millis(50);
 )]
 pub struct EventsArgs {
     /// Faults. Each has a separate run, after a run without a fault
-    #[arg(long, value_delimiter = ',', value_enum, default_value = "kill-subscriber,restart-engine")]
+    #[arg(
+        long,
+        value_delimiter = ',',
+        value_enum,
+        default_value = "kill-subscriber,restart-engine"
+    )]
     faults: Vec<Fault>,
     /// Number of conversations
     #[arg(long, default_value_t = 300, value_parser = up_to(100_000))]
@@ -56,20 +61,46 @@ pub struct EventsArgs {
 /// If a process cannot start or the gateways do not recover from a fault.
 pub async fn run(args: &EventsArgs) -> Result<ExitCode, String> {
     let seed = args.options.seed;
-    let config =
-        WorkloadConfig { seed, sessions: args.sessions, think_mean: Duration::from_secs(1), shape: Shape::CHAT };
-    let (workload, pace) = (Workload::new(&config), Pace::Closed { live: args.live, ramp: RAMP });
-    let load = Load { workload, pace, form: Form::TokenIds, seed };
-    let faults = (!args.faults_only).then_some(None).into_iter().chain(args.faults.iter().copied().map(Some));
+    let config = WorkloadConfig {
+        seed,
+        sessions: args.sessions,
+        think_mean: Duration::from_secs(1),
+        shape: Shape::CHAT,
+    };
+    let (workload, pace) = (
+        Workload::new(&config),
+        Pace::Closed {
+            live: args.live,
+            ramp: RAMP,
+        },
+    );
+    let load = Load {
+        workload,
+        pace,
+        form: Form::TokenIds,
+        seed,
+    };
+    let faults = (!args.faults_only)
+        .then_some(None)
+        .into_iter()
+        .chain(args.faults.iter().copied().map(Some));
     let runs = interruptible(async {
         let mut runs = Vec::new();
         for fault in faults {
             let replay_steps = Some(args.replay_steps);
-            let setup = Setup { fault, replay_steps, ..Setup::new(&args.options, Arm::Mesh) };
+            let setup = Setup {
+                fault,
+                replay_steps,
+                ..Setup::new(&args.options, Arm::Mesh)
+            };
             runs.push(setup.measure(&load).await?);
         }
         Ok(runs)
     });
     let runs = runs.await?;
-    finish(&format!("\n{}", table(&runs)), &runs, args.options.json.as_deref())
+    finish(
+        &format!("\n{}", table(&runs)),
+        &runs,
+        args.options.json.as_deref(),
+    )
 }

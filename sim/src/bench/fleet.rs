@@ -108,7 +108,11 @@ impl Fleet {
         }
         let mut addresses = Addresses::free(setup.gateways())?;
         let switch = if setup.fault == Some(Fault::Cut) {
-            Some(Switch::start(&mut addresses).await.map_err(|why| format!("no switch: {why}"))?)
+            Some(
+                Switch::start(&mut addresses)
+                    .await
+                    .map_err(|why| format!("no switch: {why}"))?,
+            )
         } else {
             None
         };
@@ -121,24 +125,47 @@ impl Fleet {
         let mut gateways = Vec::new();
         for (index, (command, own)) in commands.into_iter().zip(&addresses).enumerate() {
             let process = Process::start(&format!("g{index}"), &command, files.path())?;
-            gateways.push(Member { process, command, admin: format!("http://{}", own.admin), is_stopped: false });
+            gateways.push(Member {
+                process,
+                command,
+                admin: format!("http://{}", own.admin),
+                is_stopped: false,
+            });
         }
-        let urls = clients.iter().map(|address| format!("http://{address}")).collect();
+        let urls = clients
+            .iter()
+            .map(|address| format!("http://{address}"))
+            .collect();
         let (targets, client) = (Arc::new(Targets::new(urls)), client.clone());
         let envoys = Vec::new();
-        let mut fleet =
-            Self { engines, histories, targets, switch, client, arm: setup.arm, gateways, envoys, serving, files };
+        let mut fleet = Self {
+            engines,
+            histories,
+            targets,
+            switch,
+            client,
+            arm: setup.arm,
+            gateways,
+            envoys,
+            serving,
+            files,
+        };
         for gateway in 0..fleet.gateways.len() {
             fleet.ready(gateway).await?;
         }
         for (index, address) in clients.into_iter().enumerate() {
             let Some(envoys) = &setup.envoys else { break };
             let name = format!("e{index}");
-            let command = envoys.command(&name, address, &fleet.engines, &pickers, fleet.files.path())?;
-            fleet.envoys.push(Process::start(&name, &command, fleet.files.path())?);
+            let command =
+                envoys.command(&name, address, &fleet.engines, &pickers, fleet.files.path())?;
+            fleet
+                .envoys
+                .push(Process::start(&name, &command, fleet.files.path())?);
             let url = format!("http://{address}/health");
-            let ready =
-                until("Envoy forwards requests", async || fleet.client.page(&url, PAGE_MAX).await.is_ok()).await;
+            let ready = until("Envoy forwards requests", async || {
+                fleet.client.page(&url, PAGE_MAX).await.is_ok()
+            })
+            .await;
             ready.map_err(|why| format!("{why}. {}", fleet.envoys[index].tail()))?;
         }
         Ok(fleet)
@@ -150,7 +177,11 @@ impl Fleet {
             let process = &mut self.gateways[gateway].process;
             process.check()?;
             if started.elapsed() > PATIENCE {
-                return Err(format!("{} is not ready after {PATIENCE:?} ({why}). {}", process.name, process.tail()));
+                return Err(format!(
+                    "{} is not ready after {PATIENCE:?} ({why}). {}",
+                    process.name,
+                    process.tail()
+                ));
             }
             sleep(POLL).await;
         }
@@ -159,14 +190,27 @@ impl Fleet {
 
     async fn is_ready(&self, gateway: usize) -> Result<(), String> {
         if self.arm.is_covey() {
-            return self.client.page(&format!("{}/readyz", self.admin(gateway)), PAGE_MAX).await.map(drop);
+            return self
+                .client
+                .page(&format!("{}/readyz", self.admin(gateway)), PAGE_MAX)
+                .await
+                .map(drop);
         }
         let url = &self.targets.urls[gateway];
-        self.client.page(&format!("{url}/readiness"), PAGE_MAX).await?;
+        self.client
+            .page(&format!("{url}/readiness"), PAGE_MAX)
+            .await?;
         // sglang-router serves before it has found its workers.
         if self.arm == Arm::SglangRouter {
-            let known = self.client.page(&format!("{url}/workers"), PAGE_MAX).await?;
-            if let Some(engine) = self.engines.iter().find(|engine| !known.contains(&engine.url)) {
+            let known = self
+                .client
+                .page(&format!("{url}/workers"), PAGE_MAX)
+                .await?;
+            if let Some(engine) = self
+                .engines
+                .iter()
+                .find(|engine| !known.contains(&engine.url))
+            {
                 return Err(format!("it has not found {}", engine.url));
             }
         }
@@ -212,12 +256,16 @@ impl Fleet {
         }
         self.envoys.iter_mut().try_for_each(Process::check)?;
         let running: Vec<_> = self.running().collect();
-        running.into_iter().try_for_each(|gateway| self.gateways[gateway].process.check())
+        running
+            .into_iter()
+            .try_for_each(|gateway| self.gateways[gateway].process.check())
     }
 
     /// Returns the CPU time of all gateways, in seconds.
     pub(super) fn cpu_s(&self) -> Result<f64, String> {
-        self.running().map(|gateway| self.gateways[gateway].process.cpu_s()).sum()
+        self.running()
+            .map(|gateway| self.gateways[gateway].process.cpu_s())
+            .sum()
     }
 
     /// Returns a gateway's view of the mesh.
@@ -230,8 +278,14 @@ impl Fleet {
     /// Returns the number of gateways with a replica that is not complete or differs from that of the first one.
     pub(super) async fn differing(&self) -> usize {
         let pages = join_all(self.running().map(|gateway| self.mesh(gateway))).await;
-        let digests: Vec<_> = pages.into_iter().map(|page| page.ok()?.status.digest).collect();
-        digests.iter().filter(|digest| digest.is_none() || **digest != digests[0]).count()
+        let digests: Vec<_> = pages
+            .into_iter()
+            .map(|page| page.ok()?.status.digest)
+            .collect();
+        digests
+            .iter()
+            .filter(|digest| digest.is_none() || **digest != digests[0])
+            .count()
     }
 
     /// Returns each running gateway's knowledge of an engine's KV events, if all gateways respond.
@@ -240,9 +294,15 @@ impl Fleet {
         for gateway in self.running() {
             let url = format!("{}/feeds", self.admin(gateway));
             let page = self.client.page(&url, PAGE_MAX).await?;
-            let rows: Vec<Feed> = serde_json::from_str(&page).map_err(|why| format!("{url}: {why}"))?;
-            let row = rows.into_iter().find(|feed| feed.worker == self.engines[engine].name);
-            feeds.push((gateway, row.ok_or_else(|| format!("{url} does not contain the engine"))?));
+            let rows: Vec<Feed> =
+                serde_json::from_str(&page).map_err(|why| format!("{url}: {why}"))?;
+            let row = rows
+                .into_iter()
+                .find(|feed| feed.worker == self.engines[engine].name);
+            feeds.push((
+                gateway,
+                row.ok_or_else(|| format!("{url} does not contain the engine"))?,
+            ));
         }
         Ok(feeds)
     }
@@ -266,12 +326,27 @@ async fn start_engine(setup: &Setup<'_>, name: String) -> Result<(worker::Worker
         words.push(format!("--kv-delay-ms={EVENT_DELAY_MS}"));
     }
     let command = WorkerArgs::augment_args(clap::Command::new("worker"));
-    let args = command.try_get_matches_from(words).and_then(|matches| WorkerArgs::from_arg_matches(&matches));
+    let args = command
+        .try_get_matches_from(words)
+        .and_then(|matches| WorkerArgs::from_arg_matches(&matches));
     let engine = worker::Worker::bind(&args.map_err(|why| why.to_string())?).await;
     let engine = engine.map_err(|why| format!("engine {name} cannot start: {why}"))?;
     let address = engine.address().map_err(|why| why.to_string())?;
-    let (events, replay) = (engine.kv_events().map(str::to_owned), engine.replay().map(str::to_owned));
-    Ok((engine, Worker { name, url: format!("http://{address}"), events, replay, ranks: 1, role: Role::Both }))
+    let (events, replay) = (
+        engine.kv_events().map(str::to_owned),
+        engine.replay().map(str::to_owned),
+    );
+    Ok((
+        engine,
+        Worker {
+            name,
+            url: format!("http://{address}"),
+            events,
+            replay,
+            ranks: 1,
+            role: Role::Both,
+        },
+    ))
 }
 
 /// Returns the command lines of all gateways.
@@ -282,21 +357,36 @@ fn commands(
     files: &Path,
 ) -> Result<Vec<Vec<String>>, String> {
     let arm = setup.arm;
-    let pinned = setup.is_pinned.then(|| ["taskset", "-c", "0"].map(str::to_owned)).into_iter().flatten();
+    let pinned = setup
+        .is_pinned
+        .then(|| ["taskset", "-c", "0"].map(str::to_owned))
+        .into_iter()
+        .flatten();
     let program = pinned.chain([arm.program(setup.options)?.display().to_string()]);
     let program: Vec<_> = program.collect();
     let random = |part: u8| format!("{:016x}", RandomState::new().hash_one(part));
     let secret_file = private_file(files, "secret", &(0..4).map(random).collect::<String>())?;
     let mut settings = Vec::new();
     if setup.replay_steps.is_some() {
-        let key = private_file(files, "hash-key", &HASH_KEY.map(|byte| format!("{byte:02x}")).concat())?;
+        let key = private_file(
+            files,
+            "hash-key",
+            &HASH_KEY.map(|byte| format!("{byte:02x}")).concat(),
+        )?;
         settings.extend([
             ("mesh.hash_key_file", format!("'{}'", key.display())),
             ("tokens.block_tokens", BLOCK_TOKENS.to_string()),
         ]);
     }
-    let mesh = Mesh { seeds: addresses.iter().map(|own| own.advertised).collect(), secret_file };
-    let health_ports = free_addresses(if setup.envoys.is_some() { addresses.len() } else { 0 })?;
+    let mesh = Mesh {
+        seeds: addresses.iter().map(|own| own.advertised).collect(),
+        secret_file,
+    };
+    let health_ports = free_addresses(if setup.envoys.is_some() {
+        addresses.len()
+    } else {
+        0
+    })?;
     let command = |(index, own): (usize, &Addresses)| {
         let arguments = if arm.is_covey() {
             let gateway = Gateway {
@@ -304,7 +394,11 @@ fn commands(
                 addresses: *own,
                 workers: engines.to_vec(),
                 mesh: (arm == Arm::Mesh).then(|| mesh.clone()),
-                policy: if arm == Arm::RoundRobin { "round-robin" } else { "cache-aware" },
+                policy: if arm == Arm::RoundRobin {
+                    "round-robin"
+                } else {
+                    "cache-aware"
+                },
                 has_test_hooks: setup.fault.is_some_and(Fault::needs_test_hooks),
                 picker_health_port: health_ports.get(index).map(SocketAddr::port),
                 settings: settings.clone(),
@@ -321,7 +415,11 @@ fn commands(
 /// Writes a file that only its owner can read.
 fn private_file(folder: &Path, name: &str, text: &str) -> Result<PathBuf, String> {
     let path = folder.join(name);
-    let file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(&path);
+    let file = OpenOptions::new()
+        .write(true)
+        .create_new(true)
+        .mode(0o600)
+        .open(&path);
     let written = file.and_then(|mut file| file.write_all(text.as_bytes()));
     written.map_err(|why| format!("{} cannot be written: {why}", path.display()))?;
     Ok(path)

@@ -28,9 +28,16 @@ impl Addresses {
     /// # Errors
     /// If there are not enough free ports.
     pub fn free(count: usize) -> Result<Vec<Self>, String> {
-        let of =
-            |ports: &[SocketAddr]| Self { clients: ports[0], admin: ports[1], mesh: ports[2], advertised: ports[2] };
-        Ok(process::free_addresses(3 * count)?.chunks_exact(3).map(of).collect())
+        let of = |ports: &[SocketAddr]| Self {
+            clients: ports[0],
+            admin: ports[1],
+            mesh: ports[2],
+            advertised: ports[2],
+        };
+        Ok(process::free_addresses(3 * count)?
+            .chunks_exact(3)
+            .map(of)
+            .collect())
     }
 }
 
@@ -91,14 +98,25 @@ impl Gateway {
         std::fs::write(&file, self.configuration())
             .map_err(|why| format!("{} cannot be written: {why}", file.display()))?;
         let hooks = self.has_test_hooks.then(|| "--test-hooks".to_owned());
-        let command = if self.picker_health_port.is_some() { "picker" } else { "gateway" };
-        let health = self.picker_health_port.map(|port| format!("--grpc-health-port={port}"));
+        let command = if self.picker_health_port.is_some() {
+            "picker"
+        } else {
+            "gateway"
+        };
+        let health = self
+            .picker_health_port
+            .map(|port| format!("--grpc-health-port={port}"));
         let first = [command.to_owned(), format!("--config={}", file.display())];
         Ok(first.into_iter().chain(hooks).chain(health).collect())
     }
 
     fn configuration(&self) -> String {
-        let Addresses { clients, admin, mesh: own, advertised } = self.addresses;
+        let Addresses {
+            clients,
+            admin,
+            mesh: own,
+            advertised,
+        } = self.addresses;
         let mut text = format!(
             "listen = '{clients}'\nadmin_listen = '{admin}'\nmodels = ['{MODEL}']\npolicy = '{}'\nexpose_decisions = true\n",
             self.policy
@@ -107,9 +125,19 @@ impl Gateway {
             text += &format!("{key} = {value}\n");
         }
         if let Some(Mesh { seeds, secret_file }) = &self.mesh {
-            let seeds: Vec<_> = seeds.iter().filter(|seed| **seed != advertised).map(ToString::to_string).collect();
-            text += &format!("mesh.name = '{}'\nmesh.listen = '{own}'\nmesh.advertise = '{advertised}'\n", self.name);
-            text += &format!("mesh.seeds = {seeds:?}\nmesh.secret_file = '{}'\n", secret_file.display());
+            let seeds: Vec<_> = seeds
+                .iter()
+                .filter(|seed| **seed != advertised)
+                .map(ToString::to_string)
+                .collect();
+            text += &format!(
+                "mesh.name = '{}'\nmesh.listen = '{own}'\nmesh.advertise = '{advertised}'\n",
+                self.name
+            );
+            text += &format!(
+                "mesh.seeds = {seeds:?}\nmesh.secret_file = '{}'\n",
+                secret_file.display()
+            );
         }
         for worker in &self.workers {
             text += &format!(
@@ -125,7 +153,11 @@ impl Gateway {
                 text += &format!("bootstrap_port = {port}\n");
             }
             for (key, endpoint) in [("events", &worker.events), ("replay", &worker.replay)] {
-                text.extend(endpoint.iter().map(|endpoint| format!("{key} = '{endpoint}'\n")));
+                text.extend(
+                    endpoint
+                        .iter()
+                        .map(|endpoint| format!("{key} = '{endpoint}'\n")),
+                );
             }
         }
         text

@@ -70,7 +70,11 @@ pub(super) struct Targets {
 impl Targets {
     pub(super) fn new(urls: Vec<String>) -> Self {
         let stopped = urls.iter().map(|_| AtomicBool::new(false)).collect();
-        Self { urls, stopped, restart_steps: AtomicU32::new(0) }
+        Self {
+            urls,
+            stopped,
+            restart_steps: AtomicU32::new(0),
+        }
     }
 
     pub(super) fn is_stopped(&self, gateway: usize) -> bool {
@@ -80,7 +84,10 @@ impl Targets {
     /// Returns the gateway, or the next one that runs.
     fn running(&self, gateway: usize) -> usize {
         let all = self.urls.len();
-        (gateway..gateway + all).map(|next| next % all).find(|next| !self.is_stopped(*next)).unwrap_or(gateway)
+        (gateway..gateway + all)
+            .map(|next| next % all)
+            .find(|next| !self.is_stopped(*next))
+            .unwrap_or(gateway)
     }
 }
 
@@ -135,22 +142,48 @@ impl Player<'_> {
 
     async fn request(&self, session: &Session, turn: usize) -> Result<Sample, String> {
         let messages = session.messages(turn);
-        let chat = Chat { model: MODEL, messages: &messages, answer: &session.turns[turn].answer };
+        let chat = Chat {
+            model: MODEL,
+            messages: &messages,
+            answer: &session.turns[turn].answer,
+        };
         let number = if self.is_sticky { 0 } else { turn as u64 };
-        let mut rng = SeededRng::new(self.load.seed, "gateway", ((session.index as u64) << 16) | number);
+        let mut rng = SeededRng::new(
+            self.load.seed,
+            "gateway",
+            ((session.index as u64) << 16) | number,
+        );
         let mut gateway = rng.below(self.targets.urls.len());
         let mut retries = 0;
         loop {
             gateway = self.targets.running(gateway);
-            let (sent, steps) = (Instant::now(), self.targets.restart_steps.load(Ordering::SeqCst));
-            let reply = self.client.send(&self.targets.urls[gateway], chat, self.load.form).await;
-            let overlaps_restart = steps % 2 == 1 || steps != self.targets.restart_steps.load(Ordering::SeqCst);
+            let (sent, steps) = (
+                Instant::now(),
+                self.targets.restart_steps.load(Ordering::SeqCst),
+            );
+            let reply = self
+                .client
+                .send(&self.targets.urls[gateway], chat, self.load.form)
+                .await;
+            let overlaps_restart =
+                steps % 2 == 1 || steps != self.targets.restart_steps.load(Ordering::SeqCst);
             let is_broken = self.targets.is_stopped(gateway) || overlaps_restart;
             match reply {
-                Ok(reply) => return Ok(Sample { session: session.index, turn, gateway, sent, reply }),
+                Ok(reply) => {
+                    return Ok(Sample {
+                        session: session.index,
+                        turn,
+                        gateway,
+                        sent,
+                        reply,
+                    });
+                }
                 Err(_) if is_broken && retries < RETRIES => retries += 1,
                 Err(why) => {
-                    return Err(format!("conversation {}, request {turn}, gateway g{gateway}: {why}", session.index));
+                    return Err(format!(
+                        "conversation {}, request {turn}, gateway g{gateway}: {why}",
+                        session.index
+                    ));
                 }
             }
         }
@@ -174,11 +207,22 @@ mod tests {
     #[test]
     fn conversations_arrive_at_the_rate_and_at_random() {
         let starts = arrivals(1, 4.0, Duration::from_secs(200));
-        assert!((700..900).contains(&starts.len()), "{} conversations", starts.len());
-        let gaps: Vec<_> = starts.windows(2).map(|two| (two[1] - two[0]).as_secs_f64()).collect();
+        assert!(
+            (700..900).contains(&starts.len()),
+            "{} conversations",
+            starts.len()
+        );
+        let gaps: Vec<_> = starts
+            .windows(2)
+            .map(|two| (two[1] - two[0]).as_secs_f64())
+            .collect();
         let mean = gaps.iter().sum::<f64>() / gaps.len() as f64;
-        let deviation = (gaps.iter().map(|gap| (gap - mean).powi(2)).sum::<f64>() / gaps.len() as f64).sqrt();
-        assert!((0.85..1.15).contains(&(deviation / mean)), "the gaps of a Poisson process");
+        let deviation =
+            (gaps.iter().map(|gap| (gap - mean).powi(2)).sum::<f64>() / gaps.len() as f64).sqrt();
+        assert!(
+            (0.85..1.15).contains(&(deviation / mean)),
+            "the gaps of a Poisson process"
+        );
     }
 
     #[test]

@@ -18,15 +18,24 @@ const REACHED_MIN: f64 = 0.9;
 /// # Errors
 /// If the engine model rejects a request.
 pub(super) fn add(runs: &mut Vec<Run>, load: &Load, options: &Options) -> Result<(), String> {
-    let Some(first) = runs.first() else { return Ok(()) };
+    let Some(first) = runs.first() else {
+        return Ok(());
+    };
     let tokens = options.cache_tokens * options.workers as u64;
     let optimum = compute(load, &first.order, tokens)?;
     let followups = optimum.followup_cached_share;
-    for run in runs.iter_mut().filter(|run| run.name == "mesh" && run.recovery.is_none()) {
+    for run in runs
+        .iter_mut()
+        .filter(|run| run.name == "mesh" && run.recovery.is_none())
+    {
         if let Some((share, best)) = run.followup_cached_share.zip(followups)
             && share < REACHED_MIN * best
         {
-            run.problems.push(format!("found only {} in caches; {} are possible", percent(share), percent(best)));
+            run.problems.push(format!(
+                "found only {} in caches; {} are possible",
+                percent(share),
+                percent(best)
+            ));
         }
     }
     runs.push(optimum);
@@ -41,11 +50,20 @@ fn compute(load: &Load, order: &[(usize, usize)], cache_tokens: u64) -> Result<R
     for &(session, turn) in order {
         let session = &load.workload.sessions[session];
         let (messages, answer) = (session.messages(turn), &session.turns[turn].answer);
-        let body = Chat { model: MODEL, messages: &messages, answer }.body(Form::Streamed)?;
+        let body = Chat {
+            model: MODEL,
+            messages: &messages,
+            answer,
+        }
+        .body(Form::Streamed)?;
         let job = chat_job(body.to_string().as_bytes())?;
         let prompt = u64::from(job.prompt_tokens());
         // Half of the 128 bits are sufficient for the blocks of one run.
-        let mut chain: Vec<u64> = job.chain(BLOCK_TOKENS).iter().map(|block| block.key.0 as u64).collect();
+        let mut chain: Vec<u64> = job
+            .chain(BLOCK_TOKENS)
+            .iter()
+            .map(|block| block.key.0 as u64)
+            .collect();
         // Engines always compute the last token of a prompt, and never that of a response.
         let reusable = ((prompt - 1) / block) as usize;
         let kind = usize::from(turn > 0);
@@ -73,11 +91,26 @@ mod tests {
     use crate::workload::{Shape, Workload, WorkloadConfig};
 
     fn followups(order: &[(usize, usize)], cache_tokens: u64) -> f64 {
-        let config = WorkloadConfig { seed: 1, sessions: 3, think_mean: Duration::ZERO, shape: Shape::AGENTIC };
+        let config = WorkloadConfig {
+            seed: 1,
+            sessions: 3,
+            think_mean: Duration::ZERO,
+            shape: Shape::AGENTIC,
+        };
         let workload = Workload::new(&config);
-        let load =
-            Load { workload, pace: Pace::Closed { live: 1, ramp: Duration::ZERO }, form: Form::Streamed, seed: 1 };
-        compute(&load, order, cache_tokens).expect("valid requests").followup_cached_share.expect("a follow-up")
+        let load = Load {
+            workload,
+            pace: Pace::Closed {
+                live: 1,
+                ramp: Duration::ZERO,
+            },
+            form: Form::Streamed,
+            seed: 1,
+        };
+        compute(&load, order, cache_tokens)
+            .expect("valid requests")
+            .followup_cached_share
+            .expect("a follow-up")
     }
 
     #[test]

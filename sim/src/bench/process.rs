@@ -31,30 +31,54 @@ impl Process {
     /// Starts a program. Appends its output to `<logs>/<name>.log`.
     pub(super) fn start(name: &str, command: &[String], logs: &Path) -> Result<Self, String> {
         let log = logs.join(format!("{name}.log"));
-        let cannot = |why: std::io::Error| format!("{name} ({}) cannot be started: {why}", command[0]);
-        let out = File::options().create(true).append(true).open(&log).map_err(cannot)?;
+        let cannot =
+            |why: std::io::Error| format!("{name} ({}) cannot be started: {why}", command[0]);
+        let out = File::options()
+            .create(true)
+            .append(true)
+            .open(&log)
+            .map_err(cannot)?;
         let err = out.try_clone().map_err(cannot)?;
         let mut child = Command::new(&command[0]);
         // Settings of the user's own gateways.
-        for (key, _) in std::env::vars_os().filter(|(key, _)| key.to_string_lossy().starts_with("COVEY_")) {
+        for (key, _) in
+            std::env::vars_os().filter(|(key, _)| key.to_string_lossy().starts_with("COVEY_"))
+        {
             child.env_remove(key);
         }
-        child.args(&command[1..]).stdin(Stdio::null()).stdout(out).stderr(err).kill_on_drop(true).process_group(0);
-        Ok(Self { name: name.to_owned(), child: child.spawn().map_err(cannot)?, log })
+        child
+            .args(&command[1..])
+            .stdin(Stdio::null())
+            .stdout(out)
+            .stderr(err)
+            .kill_on_drop(true)
+            .process_group(0);
+        Ok(Self {
+            name: name.to_owned(),
+            child: child.spawn().map_err(cannot)?,
+            log,
+        })
     }
 
     /// Returns an error with the last output if the process has ended.
     pub(super) fn check(&mut self) -> Result<(), String> {
         match self.child.try_wait() {
             Ok(None) => Ok(()),
-            Ok(Some(status)) => Err(format!("{} has ended ({status}). {}", self.name, self.tail())),
+            Ok(Some(status)) => Err(format!(
+                "{} has ended ({status}). {}",
+                self.name,
+                self.tail()
+            )),
             Err(why) => Err(format!("{}: {why}", self.name)),
         }
     }
 
     /// Kills the process (SIGKILL) and waits until it has ended.
     pub(super) async fn kill(&mut self) -> Result<(), String> {
-        self.child.kill().await.map_err(|why| format!("{} cannot be killed: {why}", self.name))
+        self.child
+            .kill()
+            .await
+            .map_err(|why| format!("{} cannot be killed: {why}", self.name))
     }
 
     /// Returns the last lines of output.
@@ -62,14 +86,23 @@ impl Process {
         let output = fs::read(&self.log).unwrap_or_default();
         let output = String::from_utf8_lossy(&output);
         let lines: Vec<_> = output.lines().collect();
-        format!("Its last output:\n  {}", lines[lines.len().saturating_sub(TAIL_LINES)..].join("\n  "))
+        format!(
+            "Its last output:\n  {}",
+            lines[lines.len().saturating_sub(TAIL_LINES)..].join("\n  ")
+        )
     }
 
     /// Returns the CPU time of the process and of those that it has started, in seconds.
     pub(super) fn cpu_s(&self) -> Result<f64, String> {
-        let group = self.child.id().ok_or_else(|| format!("{} has ended", self.name))?;
-        let processes = fs::read_dir("/proc").map_err(|why| format!("/proc cannot be read: {why}"))?;
-        let stats = processes.flatten().filter_map(|process| fs::read_to_string(process.path().join("stat")).ok());
+        let group = self
+            .child
+            .id()
+            .ok_or_else(|| format!("{} has ended", self.name))?;
+        let processes =
+            fs::read_dir("/proc").map_err(|why| format!("/proc cannot be read: {why}"))?;
+        let stats = processes
+            .flatten()
+            .filter_map(|process| fs::read_to_string(process.path().join("stat")).ok());
         let ticks: u64 = stats.filter_map(|stat| ticks(&stat, group)).sum();
         Ok(ticks as f64 / rustix::param::clock_ticks_per_second() as f64)
     }
@@ -88,12 +121,16 @@ fn ticks(stat: &str, group: u32) -> Option<u64> {
 pub(super) fn free_addresses(wanted: usize) -> Result<Vec<SocketAddr>, String> {
     static NEXT: AtomicU32 = AtomicU32::new(0);
     let first = std::process::id().wrapping_mul(PORT_STRIDE) % PORTS;
-    let ports = (0..PORTS).map(|_| PORT_FIRST + (first + NEXT.fetch_add(1, Ordering::Relaxed)) % PORTS);
+    let ports =
+        (0..PORTS).map(|_| PORT_FIRST + (first + NEXT.fetch_add(1, Ordering::Relaxed)) % PORTS);
     let addresses = ports.map(|port| SocketAddr::from((Ipv4Addr::LOCALHOST, port as u16)));
     let is_free = |at: &SocketAddr| TcpListener::bind(at).is_ok() && UdpSocket::bind(at).is_ok();
     let free: Vec<_> = addresses.filter(is_free).take(wanted).collect();
     if free.len() < wanted {
-        return Err(format!("only {} of {wanted} loopback ports are free", free.len()));
+        return Err(format!(
+            "only {} of {wanted} loopback ports are free",
+            free.len()
+        ));
     }
     Ok(free)
 }
@@ -108,7 +145,10 @@ mod tests {
         let used = UdpSocket::bind(first).expect("it is free");
         let more = free_addresses(20).expect("free ports");
         assert!(!more.contains(&used.local_addr().expect("bound")));
-        assert_eq!(more.iter().collect::<std::collections::BTreeSet<_>>().len(), 20);
+        assert_eq!(
+            more.iter().collect::<std::collections::BTreeSet<_>>().len(),
+            20
+        );
     }
 
     #[test]

@@ -20,11 +20,16 @@ impl Progress {
     /// Starts with a message.
     pub(super) fn new(title: &str, requests: usize) -> Self {
         let bar = ProgressBar::new(requests as u64).with_message(title.to_owned());
-        let style = ProgressStyle::with_template("{elapsed:>4} [{bar:30}] {pos}/{len} requests, {msg}");
+        let style =
+            ProgressStyle::with_template("{elapsed:>4} [{bar:30}] {pos}/{len} requests, {msg}");
         bar.set_style(style.expect("a valid template"));
         bar.enable_steady_tick(Duration::from_millis(200));
         let line = bar.is_hidden().then(|| Mutex::new(Instant::now()));
-        let progress = Self { bar, title: title.to_owned(), line };
+        let progress = Self {
+            bar,
+            title: title.to_owned(),
+            line,
+        };
         if progress.line.is_some() {
             progress.print(&format!("{title}: {requests} requests"));
         }
@@ -33,7 +38,11 @@ impl Progress {
 
     /// Counts without printing.
     pub(super) fn hidden() -> Self {
-        Self { bar: ProgressBar::hidden(), title: String::new(), line: None }
+        Self {
+            bar: ProgressBar::hidden(),
+            title: String::new(),
+            line: None,
+        }
     }
 
     /// Prints a line.

@@ -29,7 +29,12 @@ enum Kind {
 #[command(mut_arg("gateways", |arg| arg.default_value("3")), mut_arg("cache_tokens", |arg| arg.default_value("240000")))]
 pub struct RaceArgs {
     /// Gateways to compare, in this order. Those that are not installed are skipped
-    #[arg(long, value_delimiter = ',', value_enum, default_value = "mesh,vllm-router,sglang-router,round-robin")]
+    #[arg(
+        long,
+        value_delimiter = ',',
+        value_enum,
+        default_value = "mesh,vllm-router,sglang-router,round-robin"
+    )]
     arms: Vec<Arm>,
     /// Kind of the conversations
     #[arg(long, value_enum, default_value = "agentic")]
@@ -53,7 +58,10 @@ pub struct RaceArgs {
 /// If a process cannot start.
 pub async fn run(args: &RaceArgs) -> Result<ExitCode, String> {
     if !(0.01..=1_000.0).contains(&args.rate) {
-        return Err(format!("--rate is {}; it must be between 0.01 and 1000", args.rate));
+        return Err(format!(
+            "--rate is {}; it must be between 0.01 and 1000",
+            args.rate
+        ));
     }
     let seed = args.options.seed;
     let starts = arrivals(seed, args.rate, Duration::from_secs(args.seconds));
@@ -61,27 +69,58 @@ pub async fn run(args: &RaceArgs) -> Result<ExitCode, String> {
         Kind::Agentic => Shape::AGENTIC,
         Kind::Chat => Shape::CHAT,
     };
-    let config = WorkloadConfig { seed, sessions: starts.len(), think_mean: Duration::from_millis(1_500), shape };
-    let pace = Pace::Open { starts, turn_min: Duration::from_millis(args.turn_ms) };
-    let load = Load { workload: Workload::new(&config), pace, form: Form::Streamed, seed };
+    let config = WorkloadConfig {
+        seed,
+        sessions: starts.len(),
+        think_mean: Duration::from_millis(1_500),
+        shape,
+    };
+    let pace = Pace::Open {
+        starts,
+        turn_min: Duration::from_millis(args.turn_ms),
+    };
+    let load = Load {
+        workload: Workload::new(&config),
+        pace,
+        form: Form::Streamed,
+        seed,
+    };
     let runs = interruptible(async {
         let mut runs = Vec::new();
         for arm in installed(&args.arms, &args.options) {
-            runs.push(Setup { has_cpu_time: true, ..Setup::new(&args.options, arm) }.measure(&load).await?);
+            runs.push(
+                Setup {
+                    has_cpu_time: true,
+                    ..Setup::new(&args.options, arm)
+                }
+                .measure(&load)
+                .await?,
+            );
         }
         optimum::add(&mut runs, &load, &args.options)?;
         Ok(runs)
     });
     let runs = runs.await?;
-    let Options { gateways, workers, .. } = args.options;
-    let text = format!("\n{gateways} gateways, {workers} engines\n{}\n{}", table(&runs), summary(&runs));
+    let Options {
+        gateways, workers, ..
+    } = args.options;
+    let text = format!(
+        "\n{gateways} gateways, {workers} engines\n{}\n{}",
+        table(&runs),
+        summary(&runs)
+    );
     finish(&text, &runs, args.options.json.as_deref())
 }
 
 /// Compares Covey with the best of the others.
 fn summary(runs: &[Run]) -> String {
-    let covey = runs.iter().find(|run| run.name == "mesh").and_then(|run| run.followup_cached_share);
-    let others = runs.iter().filter(|run| !["mesh", "optimum"].contains(&run.name.as_str()));
+    let covey = runs
+        .iter()
+        .find(|run| run.name == "mesh")
+        .and_then(|run| run.followup_cached_share);
+    let others = runs
+        .iter()
+        .filter(|run| !["mesh", "optimum"].contains(&run.name.as_str()));
     let others = others.filter_map(|run| Some((run.followup_cached_share?, &run.title)));
     let best = others.max_by(|one, other| one.0.total_cmp(&other.0));
     covey.zip(best).map_or_else(String::new, |(covey, (share, title))| {

@@ -29,8 +29,15 @@ impl Reader {
     pub fn with_key(block_tokens: u32, key: HashKey) -> Self {
         let model = ModelName::new(MODEL).expect("a valid name");
         let cache = EngineCache::new(model, key, Some(block_tokens));
-        assert_eq!(cache.block_tokens(), Some(block_tokens), "an invalid block size");
-        Self { cache, block_tokens }
+        assert_eq!(
+            cache.block_tokens(),
+            Some(block_tokens),
+            "an invalid block size"
+        );
+        Self {
+            cache,
+            block_tokens,
+        }
     }
 
     /// Applies the payload of the next batch, and returns its content.
@@ -45,8 +52,11 @@ impl Reader {
     pub fn blocks(&self, tier: Tier) -> Vec<BlockHash> {
         let lane = LaneId::of(0, tier).expect("a valid lane");
         let contents = self.cache.contents();
-        let mut blocks: Vec<_> =
-            contents.iter().filter(|net| net.lane == lane).flat_map(|net| net.added_blocks()).collect();
+        let mut blocks: Vec<_> = contents
+            .iter()
+            .filter(|net| net.lane == lane)
+            .flat_map(|net| net.added_blocks())
+            .collect();
         blocks.sort_unstable();
         blocks
     }

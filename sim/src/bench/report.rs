@@ -58,33 +58,76 @@ type Line = (&'static str, fn(&Run) -> Option<String>);
 
 const LINES: [Line; 18] = [
     ("", |run| Some(run.title.clone())),
-    ("requests", |run| run.requests.map(|count| count.to_string())),
-    ("failed requests", |run| run.errors.map(|count| count.to_string())),
-    ("duration", |run| run.seconds.map(|seconds| format!("{seconds:.0} s"))),
-    ("prompt tokens found in the engine's cache", |run| run.cached_share.map(percent)),
-    ("  without the first request of a conversation", |run| run.followup_cached_share.map(percent)),
-    ("time to the first token, median", |run| run.ttft_ms.map(|of| format!("{:.0} ms", of.p50))),
-    ("  99th percentile", |run| run.ttft_ms.map(|of| format!("{:.0} ms", of.p99))),
-    ("time to select an engine, median", |run| run.lookup_us.map(|of| format!("{:.0} µs", of.p50))),
-    ("  99th percentile", |run| run.lookup_us.map(|of| format!("{:.0} µs", of.p99))),
-    ("CPU time of the gateways per request", |run| run.cpu_us.map(|us| format!("{us:.0} µs"))),
-    ("time until a request is known to another gateway, median", |run| {
-        run.propagation_ms.map(|of| format!("{:.0} ms", of.p50))
+    ("requests", |run| {
+        run.requests.map(|count| count.to_string())
     }),
-    ("  99th percentile", |run| run.propagation_ms.map(|of| format!("{:.0} ms", of.p99))),
-    ("gateways with a different state at the end", |run| run.differing_gateways.map(|count| count.to_string())),
-    ("cached tokens predicted exactly", |run| run.exact_share.map(percent)),
-    ("time to recover from the fault", |run| run.recovery.as_ref().map(|of| format!("{:.0} ms", of.recovered_ms))),
-    ("engine states compared with the engine", |run| run.states.as_ref().map(|of| of.states.to_string())),
-    ("  wrong", |run| run.states.as_ref().map(|of| of.wrong.len().to_string())),
+    ("failed requests", |run| {
+        run.errors.map(|count| count.to_string())
+    }),
+    ("duration", |run| {
+        run.seconds.map(|seconds| format!("{seconds:.0} s"))
+    }),
+    ("prompt tokens found in the engine's cache", |run| {
+        run.cached_share.map(percent)
+    }),
+    ("  without the first request of a conversation", |run| {
+        run.followup_cached_share.map(percent)
+    }),
+    ("time to the first token, median", |run| {
+        run.ttft_ms.map(|of| format!("{:.0} ms", of.p50))
+    }),
+    ("  99th percentile", |run| {
+        run.ttft_ms.map(|of| format!("{:.0} ms", of.p99))
+    }),
+    ("time to select an engine, median", |run| {
+        run.lookup_us.map(|of| format!("{:.0} µs", of.p50))
+    }),
+    ("  99th percentile", |run| {
+        run.lookup_us.map(|of| format!("{:.0} µs", of.p99))
+    }),
+    ("CPU time of the gateways per request", |run| {
+        run.cpu_us.map(|us| format!("{us:.0} µs"))
+    }),
+    (
+        "time until a request is known to another gateway, median",
+        |run| run.propagation_ms.map(|of| format!("{:.0} ms", of.p50)),
+    ),
+    ("  99th percentile", |run| {
+        run.propagation_ms.map(|of| format!("{:.0} ms", of.p99))
+    }),
+    ("gateways with a different state at the end", |run| {
+        run.differing_gateways.map(|count| count.to_string())
+    }),
+    ("cached tokens predicted exactly", |run| {
+        run.exact_share.map(percent)
+    }),
+    ("time to recover from the fault", |run| {
+        run.recovery
+            .as_ref()
+            .map(|of| format!("{:.0} ms", of.recovered_ms))
+    }),
+    ("engine states compared with the engine", |run| {
+        run.states.as_ref().map(|of| of.states.to_string())
+    }),
+    ("  wrong", |run| {
+        run.states.as_ref().map(|of| of.wrong.len().to_string())
+    }),
 ];
 
 /// Returns the table: a column for each run, and the lines for which a run has a value.
 pub(super) fn table(runs: &[Run]) -> String {
-    let cells = LINES.iter().map(|(label, cell)| (*label, runs.iter().map(cell).collect::<Vec<_>>()));
-    let lines: Vec<_> = cells.filter(|(_, cells)| cells.iter().any(Option::is_some)).collect();
+    let cells = LINES
+        .iter()
+        .map(|(label, cell)| (*label, runs.iter().map(cell).collect::<Vec<_>>()));
+    let lines: Vec<_> = cells
+        .filter(|(_, cells)| cells.iter().any(Option::is_some))
+        .collect();
     let width = |text: &str| text.chars().count();
-    let label_width = lines.iter().map(|(label, _)| width(label)).max().unwrap_or_default();
+    let label_width = lines
+        .iter()
+        .map(|(label, _)| width(label))
+        .max()
+        .unwrap_or_default();
     let widths: Vec<_> = runs.iter().map(|run| width(&run.title).max(9)).collect();
     let mut text = String::new();
     for (label, cells) in &lines {
@@ -102,14 +145,23 @@ pub(super) fn table(runs: &[Run]) -> String {
 /// # Errors
 /// If a result cannot be written.
 pub(super) fn finish(text: &str, runs: &[Run], file: Option<&Path>) -> Result<ExitCode, String> {
-    let problems = runs.iter().flat_map(|run| run.problems.iter().map(|why| format!("FAILED: {}: {why}\n", run.title)));
+    let problems = runs.iter().flat_map(|run| {
+        run.problems
+            .iter()
+            .map(|why| format!("FAILED: {}: {why}\n", run.title))
+    });
     let problems: String = problems.collect();
     print(&format!("{text}{problems}"))?;
     if let Some(file) = file {
         let json = format!("{:#}\n", json!({ "runs": runs }));
-        std::fs::write(file, json).map_err(|why| format!("{} cannot be written: {why}", file.display()))?;
+        std::fs::write(file, json)
+            .map_err(|why| format!("{} cannot be written: {why}", file.display()))?;
     }
-    Ok(if problems.is_empty() { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+    Ok(if problems.is_empty() {
+        ExitCode::SUCCESS
+    } else {
+        ExitCode::FAILURE
+    })
 }
 
 /// Prints to standard output.
@@ -128,8 +180,15 @@ pub(super) fn percent(share: f64) -> String {
 pub(super) fn quantiles(values: impl Iterator<Item = f64>) -> Option<Quantiles> {
     let mut values: Vec<_> = values.collect();
     values.sort_by(f64::total_cmp);
-    let rank = |percent: usize| values.get((values.len() * percent).div_ceil(100).max(1) - 1).copied();
-    Some(Quantiles { p50: rank(50)?, p99: rank(99)? })
+    let rank = |percent: usize| {
+        values
+            .get((values.len() * percent).div_ceil(100).max(1) - 1)
+            .copied()
+    };
+    Some(Quantiles {
+        p50: rank(50)?,
+        p99: rank(99)?,
+    })
 }
 
 /// Returns the cached share of all prompt tokens; `None` without requests.
@@ -146,25 +205,56 @@ mod tests {
     #[test]
     fn quantiles_are_measured_values() {
         assert_eq!(quantiles([].into_iter()), None);
-        assert_eq!(quantiles((1..=100).rev().map(f64::from)), Some(Quantiles { p50: 50.0, p99: 99.0 }));
-        assert_eq!(quantiles([1.0, 2.0].into_iter()), Some(Quantiles { p50: 1.0, p99: 2.0 }));
+        assert_eq!(
+            quantiles((1..=100).rev().map(f64::from)),
+            Some(Quantiles {
+                p50: 50.0,
+                p99: 99.0
+            })
+        );
+        assert_eq!(
+            quantiles([1.0, 2.0].into_iter()),
+            Some(Quantiles { p50: 1.0, p99: 2.0 })
+        );
     }
 
     #[test]
     fn the_table_is_aligned_and_omits_lines_without_values() {
-        let ttft_ms = Some(Quantiles { p50: 54.4, p99: 958.0 });
-        let mesh = Run { title: "Covey mesh".to_owned(), requests: Some(313), ttft_ms, ..Run::default() };
-        let best = Run { title: "optimum".to_owned(), cached_share: Some(0.8642), ..Run::default() };
+        let ttft_ms = Some(Quantiles {
+            p50: 54.4,
+            p99: 958.0,
+        });
+        let mesh = Run {
+            title: "Covey mesh".to_owned(),
+            requests: Some(313),
+            ttft_ms,
+            ..Run::default()
+        };
+        let best = Run {
+            title: "optimum".to_owned(),
+            cached_share: Some(0.8642),
+            ..Run::default()
+        };
         let table = table(&[mesh, best]);
         let lines: Vec<_> = table.lines().collect();
         assert_eq!(lines.len(), 5, "{table}");
-        assert!(lines.iter().all(|line| line.chars().count() == lines[0].chars().count()), "{table}");
-        assert!(lines[1].ends_with("313          -") && lines[2].ends_with("-     86.4 %"), "{table}");
+        assert!(
+            lines
+                .iter()
+                .all(|line| line.chars().count() == lines[0].chars().count()),
+            "{table}"
+        );
+        assert!(
+            lines[1].ends_with("313          -") && lines[2].ends_with("-     86.4 %"),
+            "{table}"
+        );
     }
 
     #[test]
     fn json_has_null_for_unknown_values() {
         let json = json!(Run::default());
-        assert!(json["ttft_ms"].is_null() && json["errors"].is_null() && json.get("order").is_none());
+        assert!(
+            json["ttft_ms"].is_null() && json["errors"].is_null() && json.get("order").is_none()
+        );
     }
 }

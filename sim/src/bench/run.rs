@@ -38,12 +38,24 @@ pub(super) struct Setup<'a> {
 
 impl<'a> Setup<'a> {
     pub(super) const fn new(options: &'a Options, arm: Arm) -> Self {
-        Self { options, arm, fault: None, replay_steps: None, envoys: None, has_cpu_time: false, is_pinned: false }
+        Self {
+            options,
+            arm,
+            fault: None,
+            replay_steps: None,
+            envoys: None,
+            has_cpu_time: false,
+            is_pinned: false,
+        }
     }
 
     /// Returns the number of gateways.
     pub(super) fn gateways(&self) -> usize {
-        if self.arm == Arm::One { 1 } else { self.options.gateways }
+        if self.arm == Arm::One {
+            1
+        } else {
+            self.options.gateways
+        }
     }
 
     /// Starts the fleet, plays the load and returns the results.
@@ -61,14 +73,26 @@ impl<'a> Setup<'a> {
         let recorder = self.replay_steps.map(|_| Recorder::start(&fleet));
         let (cpu_s, started, targets) = (fleet.cpu_s()?, Instant::now(), fleet.targets.clone());
         let is_sticky = self.arm == Arm::Sticky;
-        let player = Player { load, client: &client, targets: &targets, is_sticky, progress: &progress };
+        let player = Player {
+            load,
+            client: &client,
+            targets: &targets,
+            is_sticky,
+            progress: &progress,
+        };
         let playing = async { Ok((player.play().await, started.elapsed().as_secs_f64())) };
         let breaking = async {
-            let Some(fault) = self.fault else { return Ok(None) };
+            let Some(fault) = self.fault else {
+                return Ok(None);
+            };
             while progress.completed() < load.workload.requests() / 4 {
                 sleep(POLL).await;
             }
-            progress.print(&format!("Fault after {:.0} s: {}", started.elapsed().as_secs_f64(), fault.title()));
+            progress.print(&format!(
+                "Fault after {:.0} s: {}",
+                started.elapsed().as_secs_f64(),
+                fault.title()
+            ));
             fault.inject(&mut fleet).await.map(Some)
         };
         let (((samples, errors), seconds), recovery) = tokio::try_join!(playing, breaking)?;
@@ -76,23 +100,34 @@ impl<'a> Setup<'a> {
         let requests = samples.len() + errors.len();
         let mut run = Run {
             title: title.to_owned(),
-            name: self.arm.to_possible_value().map_or_else(String::new, |value| value.get_name().to_owned()),
+            name: self
+                .arm
+                .to_possible_value()
+                .map_or_else(String::new, |value| value.get_name().to_owned()),
             requests: Some(requests),
             errors: Some(errors.len()),
             seconds: Some(seconds),
             cached_share: cached_share(samples.iter()),
             followup_cached_share: cached_share(samples.iter().filter(|sample| sample.turn > 0)),
-            ttft_ms: quantiles(samples.iter().map(|sample| sample.reply.ttft.as_secs_f64() * 1_000.0)),
+            ttft_ms: quantiles(
+                samples
+                    .iter()
+                    .map(|sample| sample.reply.ttft.as_secs_f64() * 1_000.0),
+            ),
             lookup_us: quantiles(samples.iter().filter_map(|sample| sample.reply.lookup_us)),
             recovery,
-            order: samples.iter().map(|sample| (sample.session, sample.turn)).collect(),
+            order: samples
+                .iter()
+                .map(|sample| (sample.session, sample.turn))
+                .collect(),
             ..Run::default()
         };
         if self.has_cpu_time {
             run.cpu_us = Some((fleet.cpu_s()? - cpu_s) * 1e6 / requests.max(1) as f64);
         }
         if self.arm.is_covey() {
-            run.problems.extend(errors.iter().take(ERRORS_QUOTED).cloned());
+            run.problems
+                .extend(errors.iter().take(ERRORS_QUOTED).cloned());
         }
         if self.arm == Arm::Mesh {
             run.add_mesh(&fleet).await?;
@@ -104,7 +139,8 @@ impl<'a> Setup<'a> {
             run.states = Some(states);
         }
         if let Some(recovery) = &mut run.recovery {
-            run.problems.extend(recovery.judge(&samples, &fleet.engines[0].name));
+            run.problems
+                .extend(recovery.judge(&samples, &fleet.engines[0].name));
         }
         Ok(run)
     }
@@ -113,7 +149,10 @@ impl<'a> Setup<'a> {
 impl Run {
     /// Waits until all gateways have the same state, and adds the measurements of the mesh.
     async fn add_mesh(&mut self, fleet: &Fleet) -> Result<(), String> {
-        let equal = until("equal state on all gateways", async || fleet.differing().await == 0).await;
+        let equal = until("equal state on all gateways", async || {
+            fleet.differing().await == 0
+        })
+        .await;
         self.differing_gateways = Some(fleet.differing().await);
         self.problems.extend(equal.err());
         let mut propagation = Vec::new();
@@ -127,8 +166,10 @@ impl Run {
 
 /// Returns the share of requests with an exact prediction of the cached tokens.
 fn exact_share(samples: &[Sample]) -> Option<f64> {
-    let exact =
-        samples.iter().filter(|sample| sample.reply.predicted_tokens == Some(sample.reply.cached_tokens)).count();
+    let exact = samples
+        .iter()
+        .filter(|sample| sample.reply.predicted_tokens == Some(sample.reply.cached_tokens))
+        .count();
     (!samples.is_empty()).then(|| exact as f64 / samples.len() as f64)
 }
 
@@ -136,7 +177,10 @@ fn exact_share(samples: &[Sample]) -> Option<f64> {
 fn over_all(measured: &[Measured]) -> Option<Quantiles> {
     let known = || measured.iter().filter(|of| of.count > 0);
     let p99 = known().map(|of| of.p99).max()? as f64;
-    Some(Quantiles { p99, ..quantiles(known().map(|of| of.p50 as f64))? })
+    Some(Quantiles {
+        p99,
+        ..quantiles(known().map(|of| of.p50 as f64))?
+    })
 }
 
 #[cfg(test)]
@@ -145,9 +189,20 @@ mod tests {
 
     #[test]
     fn gateways_without_measurements_do_not_count_as_fast() {
-        let none = Measured { count: 0, p50: 0, p99: 0 };
-        let some = Measured { count: 5, p50: 2, p99: 9 };
-        assert_eq!(over_all(&[none, some]), Some(Quantiles { p50: 2.0, p99: 9.0 }));
+        let none = Measured {
+            count: 0,
+            p50: 0,
+            p99: 0,
+        };
+        let some = Measured {
+            count: 5,
+            p50: 2,
+            p99: 9,
+        };
+        assert_eq!(
+            over_all(&[none, some]),
+            Some(Quantiles { p50: 2.0, p99: 9.0 })
+        );
         assert_eq!(over_all(&[none]), None);
     }
 }

@@ -47,9 +47,18 @@ impl Switch {
             gateways.push(own.mesh);
             sockets.push(socket);
         }
-        let ports = Arc::new(Ports { gateways, sockets, cut: AtomicUsize::new(NONE) });
-        let forwarding = (0..ports.gateways.len()).map(|to| Arc::clone(&ports).forward(to)).collect();
-        Ok(Self { ports, _forwarding: forwarding })
+        let ports = Arc::new(Ports {
+            gateways,
+            sockets,
+            cut: AtomicUsize::new(NONE),
+        });
+        let forwarding = (0..ports.gateways.len())
+            .map(|to| Arc::clone(&ports).forward(to))
+            .collect();
+        Ok(Self {
+            ports,
+            _forwarding: forwarding,
+        })
     }
 
     /// Drops all datagrams from and to a gateway.
@@ -72,11 +81,15 @@ impl Ports {
                 sleep(AFTER_ERROR).await;
                 continue;
             };
-            let Some(from) = self.gateways.iter().position(|gateway| *gateway == sender) else { continue };
+            let Some(from) = self.gateways.iter().position(|gateway| *gateway == sender) else {
+                continue;
+            };
             let cut = self.cut.load(Ordering::SeqCst);
             if cut != from && cut != to {
                 // An error is a lost datagram, as in any network.
-                let _ = self.sockets[from].send_to(&buffer[..bytes], self.gateways[to]).await;
+                let _ = self.sockets[from]
+                    .send_to(&buffer[..bytes], self.gateways[to])
+                    .await;
             }
         }
     }
@@ -111,14 +124,22 @@ mod tests {
         switch.cut(1);
         gateways[0].send_to(b"lost", ports[1]).await.expect("sent");
         gateways[1].send_to(b"lost", ports[2]).await.expect("sent");
-        gateways[0].send_to(b"others", ports[2]).await.expect("sent");
+        gateways[0]
+            .send_to(b"others", ports[2])
+            .await
+            .expect("sent");
         assert_eq!(received(&gateways[2]).await, (b"others".to_vec(), ports[0]));
         // The socket has received both lost datagrams before this one.
-        let stranger = UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).await.expect("a free port");
+        let stranger = UdpSocket::bind((Ipv4Addr::LOCALHOST, 0))
+            .await
+            .expect("a free port");
         stranger.send_to(b"unknown", ports[1]).await.expect("sent");
         sleep(Duration::from_millis(50)).await;
         switch.heal();
-        gateways[2].send_to(b"healed", ports[1]).await.expect("sent");
+        gateways[2]
+            .send_to(b"healed", ports[1])
+            .await
+            .expect("sent");
         assert_eq!(received(&gateways[1]).await, (b"healed".to_vec(), ports[2]));
     }
 }

@@ -22,7 +22,11 @@ const VIOLATIONS: usize = 5;
 /// Runs a plan. Returns its end and its last events.
 pub(super) fn run_traced(plan: &Plan, until_us: Option<u64>) -> (World, Collected) {
     let collector = Collector::default();
-    let watch = Watch { tracer: Some(Box::new(collector.clone())), until_us, ..Watch::default() };
+    let watch = Watch {
+        tracer: Some(Box::new(collector.clone())),
+        until_us,
+        ..Watch::default()
+    };
     let mut world = World::new(plan.clone(), watch);
     world.run_to_end();
     (world, collector.take())
@@ -33,17 +37,33 @@ pub(super) fn text(world: &World, steps: &Collected, args: &str) -> String {
     let violations = &world.outcome().violations;
     let mut text = String::new();
     for violation in violations.iter().take(VIOLATIONS) {
-        let _ = writeln!(text, "VIOLATION {}: {}", violation.invariant, violation.what);
+        let _ = writeln!(
+            text,
+            "VIOLATION {}: {}",
+            violation.invariant, violation.what
+        );
     }
     if violations.len() > VIOLATIONS {
-        let _ = writeln!(text, "  and {} more at the same time", violations.len() - VIOLATIONS);
+        let _ = writeln!(
+            text,
+            "  and {} more at the same time",
+            violations.len() - VIOLATIONS
+        );
     }
     let at_s = world.now_us() as f64 / 1e6;
     let _ = writeln!(text, "at {at_s:.6} s, event {}", world.outcome().events);
     let hash = plan_hash(world.plan());
-    let _ = writeln!(text, "repeat: covey-sim run {args}  (plan {hash}, covey-sim {})", env!("CARGO_PKG_VERSION"));
+    let _ = writeln!(
+        text,
+        "repeat: covey-sim run {args}  (plan {hash}, covey-sim {})",
+        env!("CARGO_PKG_VERSION")
+    );
     let _ = writeln!(text, "shrink: covey-sim shrink {args}");
-    let what: String = violations.iter().take(VIOLATIONS).map(|violation| format!("{} ", violation.what)).collect();
+    let what: String = violations
+        .iter()
+        .take(VIOLATIONS)
+        .map(|violation| format!("{} ", violation.what))
+        .collect();
     let nodes = named_nodes(world, &what);
     describe_involved(&mut text, world, &nodes, &named_workers(world, &what));
     let _ = writeln!(text, "\ncauses:");
@@ -55,16 +75,23 @@ pub(super) fn text(world: &World, steps: &Collected, args: &str) -> String {
 
 /// Returns the words of a text that can be names.
 fn words(text: &str) -> BTreeSet<&str> {
-    text.split(|c: char| !c.is_ascii_alphanumeric() && c != '-').collect()
+    text.split(|c: char| !c.is_ascii_alphanumeric() && c != '-')
+        .collect()
 }
 
 /// Returns the gateways with a name or replica ID that occurs in the text.
 fn named_nodes(world: &World, text: &str) -> Vec<usize> {
     let words = words(text);
-    let replica_id = |wanted: usize| world.running().find(|(nth, _, _)| *nth == wanted).map(|(_, node, _)| node.replica_id());
+    let replica_id = |wanted: usize| {
+        world
+            .running()
+            .find(|(nth, _, _)| *nth == wanted)
+            .map(|(_, node, _)| node.replica_id())
+    };
     let is_named = |node: &usize| {
         let replica_id = replica_id(*node).map(|replica_id| format!("{replica_id:?}"));
-        words.contains(node_name(*node).as_str()) || replica_id.is_some_and(|replica_id| words.contains(replica_id.as_str()))
+        words.contains(node_name(*node).as_str())
+            || replica_id.is_some_and(|replica_id| words.contains(replica_id.as_str()))
     };
     (0..world.plan().nodes).filter(is_named).collect()
 }
@@ -73,7 +100,12 @@ fn named_workers(world: &World, text: &str) -> Vec<WorkerId> {
     let words = words(text);
     let mut found: BTreeSet<&WorkerId> = BTreeSet::new();
     for (_, node, _) in world.running() {
-        found.extend(node.replica().records().map(|(id, _)| id).filter(|id| words.contains(id.name())));
+        found.extend(
+            node.replica()
+                .records()
+                .map(|(id, _)| id)
+                .filter(|id| words.contains(id.name())),
+        );
     }
     found.into_iter().cloned().collect()
 }
@@ -112,7 +144,9 @@ fn worker_lines(text: &mut String, nth: usize, node: &Node, worker: &WorkerId) {
         return;
     };
     let incarnation = &record.incarnation;
-    let capacity = record.capacity_tokens.map_or_else(|| "unknown".to_owned(), |tokens| format!("{tokens} tokens"));
+    let capacity = record
+        .capacity_tokens
+        .map_or_else(|| "unknown".to_owned(), |tokens| format!("{tokens} tokens"));
     let _ = writeln!(
         text,
         "  {} has {worker} with incarnation {} {:?}, capacity {capacity}",

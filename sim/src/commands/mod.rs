@@ -3,9 +3,9 @@
 //! Exit codes: 0 no violation, 1 a violation or an unusable file. Not here: the execution (`world`, `swarm`, `shrink`, `scenarios`).
 
 mod failure;
-mod scenarios;
 mod plan_args;
 mod run;
+mod scenarios;
 mod shrink;
 mod swarm;
 mod units;
@@ -15,9 +15,9 @@ use std::path::Path;
 
 use covey_crdt::mutant::{COMPILED_IN, Mutant};
 
-pub use scenarios::{ScenariosArgs, scenarios};
 pub use plan_args::{HistoryArgs, PlanArgs, Regression};
 pub use run::{RunArgs, run};
+pub use scenarios::{ScenariosArgs, scenarios};
 pub use shrink::{ShrinkArgs, shrink};
 pub use swarm::{SwarmArgs, swarm};
 
@@ -28,15 +28,18 @@ fn print(text: &str) {
 
 /// Writes a text file. The error names the file.
 fn write(file: &Path, text: &str) -> Result<(), String> {
-    std::fs::write(file, text).map_err(|error| format!("{} cannot be written: {error}", file.display()))
+    std::fs::write(file, text)
+        .map_err(|error| format!("{} cannot be written: {error}", file.display()))
 }
 
 /// Returns the mutants with this name; `all` stands for all.
 fn mutants(name: &str) -> Result<&'static [Mutant], String> {
     if !COMPILED_IN {
-        return Err("--mutant needs a build with mutants: run `make mutants`, or \
+        return Err(
+            "--mutant needs a build with mutants: run `make mutants`, or \
              `cargo build --release -p covey-sim --features mutants --target-dir target/mutants`"
-            .to_owned());
+                .to_owned(),
+        );
     }
     let nth = Mutant::ALL.iter().position(|mutant| mutant.name() == name);
     match nth {
@@ -44,16 +47,24 @@ fn mutants(name: &str) -> Result<&'static [Mutant], String> {
         None if name == "all" => Ok(Mutant::ALL),
         None => {
             let names: Vec<_> = Mutant::ALL.iter().map(|mutant| mutant.name()).collect();
-            Err(format!("--mutant {name:?} is unknown: use one of {}", names.join(", ")))
+            Err(format!(
+                "--mutant {name:?} is unknown: use one of {}",
+                names.join(", ")
+            ))
         }
     }
 }
 
 /// Runs a command with a mutant, if one is named.
-fn with_mutant<T>(name: Option<&str>, command: impl FnOnce() -> Result<T, String>) -> Result<T, String> {
+fn with_mutant<T>(
+    name: Option<&str>,
+    command: impl FnOnce() -> Result<T, String>,
+) -> Result<T, String> {
     match name.map(mutants).transpose()? {
         None => command(),
         Some([mutant]) => mutant.with(command),
-        Some(_) => Err("--mutant all is an option of `covey-sim swarm`: name one mutant".to_owned()),
+        Some(_) => {
+            Err("--mutant all is an option of `covey-sim swarm`: name one mutant".to_owned())
+        }
     }
 }

@@ -9,8 +9,8 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use super::units::moment_us;
-use crate::scenarios;
 use crate::plan::Plan;
+use crate::scenarios;
 use crate::trace::node_name;
 
 /// Arguments that select a plan.
@@ -61,7 +61,11 @@ impl PlanArgs {
 
     /// Returns the arguments that select the same plan.
     pub(super) fn as_text(&self) -> String {
-        let mutant = self.mutant.as_ref().map(|name| format!(" --mutant {name}")).unwrap_or_default();
+        let mutant = self
+            .mutant
+            .as_ref()
+            .map(|name| format!(" --mutant {name}"))
+            .unwrap_or_default();
         self.selection() + &mutant
     }
 
@@ -95,19 +99,24 @@ impl HistoryArgs {
         if every_ms < 10 {
             return Err("--every must be at least 10ms".to_owned());
         }
-        let Some(name) = &self.viewer else { return Ok((every_ms, None)) };
+        let Some(name) = &self.viewer else {
+            return Ok((every_ms, None));
+        };
         let found = (0..plan.nodes).find(|node| node_name(*node) == *name);
         let last = node_name(plan.nodes - 1);
-        found.map(|node| (every_ms, Some(node))).ok_or(format!("--as {name}: the plan has gw-0 to {last}"))
+        found
+            .map(|node| (every_ms, Some(node)))
+            .ok_or(format!("--as {name}: the plan has gw-0 to {last}"))
     }
 }
 
 /// Reads and checks a plan.
 fn read_plan(file: &Path) -> Result<Plan, String> {
     let name = file.display();
-    let text = std::fs::read_to_string(file).map_err(|error| format!("plan {name} cannot be read: {error}"))?;
-    let is_regression =
-        serde_json::from_str::<Value>(&text).is_ok_and(|value| value.get("plan").is_some_and(Value::is_object));
+    let text = std::fs::read_to_string(file)
+        .map_err(|error| format!("plan {name} cannot be read: {error}"))?;
+    let is_regression = serde_json::from_str::<Value>(&text)
+        .is_ok_and(|value| value.get("plan").is_some_and(Value::is_object));
     // The text is parsed directly, so that an error contains line and column.
     let parsed = if is_regression {
         serde_json::from_str::<Regression>(&text).map(|regression| regression.plan)
@@ -117,6 +126,7 @@ fn read_plan(file: &Path) -> Result<Plan, String> {
     let plan = parsed.map_err(|error| {
         format!("plan {name} does not parse: {error}; `covey-sim run --seed 0` prints a plan with every field")
     })?;
-    plan.check().map_err(|error| format!("plan {name}: {error}"))?;
+    plan.check()
+        .map_err(|error| format!("plan {name}: {error}"))?;
     Ok(plan)
 }

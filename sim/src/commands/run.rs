@@ -40,17 +40,33 @@ fn run_with_mutant(args: &RunArgs) -> Result<ExitCode, String> {
     let plan = args.plan.plan()?;
     let (world, steps) = failure::run_traced(&plan, args.until);
     if let Some(file) = &args.trace {
-        write(file, &steps.0.iter().map(|step| format!("{step}\n")).collect::<String>())?;
+        write(
+            file,
+            &steps
+                .0
+                .iter()
+                .map(|step| format!("{step}\n"))
+                .collect::<String>(),
+        )?;
     }
-    let failure = (!world.outcome().violations.is_empty()).then(|| failure::text(&world, &steps, &args.plan.as_text()));
+    let failure = (!world.outcome().violations.is_empty())
+        .then(|| failure::text(&world, &steps, &args.plan.as_text()));
     print(&summary(&plan, &world.finish()));
     print(failure.as_deref().unwrap_or_default());
-    Ok(if failure.is_none() { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+    Ok(if failure.is_none() {
+        ExitCode::SUCCESS
+    } else {
+        ExitCode::FAILURE
+    })
 }
 
 fn summary(plan: &Plan, outcome: &Outcome) -> String {
     let json = serde_json::to_string_pretty(plan).expect("plain fields can be encoded");
-    let mut text = format!("{json}\n\nplan {}, trace {:016x}: ", plan_hash(plan), outcome.trace);
+    let mut text = format!(
+        "{json}\n\nplan {}, trace {:016x}: ",
+        plan_hash(plan),
+        outcome.trace
+    );
     let _ = writeln!(
         text,
         "{} events, {} core events, {} ops, {} frames with {} bytes",
@@ -60,9 +76,15 @@ fn summary(plan: &Plan, outcome: &Outcome) -> String {
         let _ = writeln!(text, "  {counter:<24} {count}");
     }
     match outcome.converged_ms {
-        Some(ms) => text += &format!("all replicas are clean and equal {ms} virtual ms after the last fault\n"),
+        Some(ms) => {
+            text +=
+                &format!("all replicas are clean and equal {ms} virtual ms after the last fault\n")
+        }
         None if outcome.violations.is_empty() => {
-            text += &format!("no violation until {:.6} s, where the run was stopped\n", outcome.ended_us as f64 / 1e6);
+            text += &format!(
+                "no violation until {:.6} s, where the run was stopped\n",
+                outcome.ended_us as f64 / 1e6
+            );
         }
         None => {}
     }

@@ -38,31 +38,60 @@ pub fn shrink(args: &ShrinkArgs) -> Result<ExitCode, String> {
 fn shrink_with_mutant(args: &ShrinkArgs) -> Result<ExitCode, String> {
     let plan = args.plan.plan()?;
     let bar = ProgressBar::new(args.runs);
-    bar.set_style(ProgressStyle::with_template("{bar:30} {pos}/{len} runs, {msg}").expect("a valid template"));
+    bar.set_style(
+        ProgressStyle::with_template("{bar:30} {pos}/{len} runs, {msg}").expect("a valid template"),
+    );
     let mut each = |progress: &Progress<'_>| {
         bar.set_position(progress.runs);
         bar.set_message(size(progress.plan));
-        bar.println(format!("run {:>5}: smaller {} ({})", progress.runs, progress.pass, size(progress.plan)));
+        bar.println(format!(
+            "run {:>5}: smaller {} ({})",
+            progress.runs,
+            progress.pass,
+            size(progress.plan)
+        ));
     };
     // A panic that is the violation would be printed in every run.
     let shrunk = without_panic_messages(|| search::shrink(&plan, args.runs, &mut each));
     bar.finish_and_clear();
     let same = args.plan.as_text();
     let Some(shrunk) = shrunk else {
-        return Err(format!("the plan has no violation to shrink: see covey-sim run {same}"));
+        return Err(format!(
+            "the plan has no violation to shrink: see covey-sim run {same}"
+        ));
     };
     let json = serde_json::to_string_pretty(&shrunk.plan).expect("plain fields can be encoded");
-    let limit = if shrunk.is_limited { "; more --runs may find a smaller plan" } else { "" };
-    print(&format!("{json}\n\n{} -> {} in {} runs{limit}\n", size(&plan), size(&shrunk.plan), shrunk.runs));
+    let limit = if shrunk.is_limited {
+        "; more --runs may find a smaller plan"
+    } else {
+        ""
+    };
+    print(&format!(
+        "{json}\n\n{} -> {} in {} runs{limit}\n",
+        size(&plan),
+        size(&shrunk.plan),
+        shrunk.runs
+    ));
     let selection = match &args.out {
         Some(file) => {
             let mutant = args.plan.mutant.as_ref();
-            let under = mutant.map(|name| format!("with mutant {name}, ")).unwrap_or_default();
-            let why = format!("{under}{}: {}", shrunk.violation.invariant, shrunk.violation.what);
-            let regression = Regression { why, plan: shrunk.plan.clone() };
-            let json = serde_json::to_string_pretty(&regression).expect("plain fields can be encoded");
+            let under = mutant
+                .map(|name| format!("with mutant {name}, "))
+                .unwrap_or_default();
+            let why = format!(
+                "{under}{}: {}",
+                shrunk.violation.invariant, shrunk.violation.what
+            );
+            let regression = Regression {
+                why,
+                plan: shrunk.plan.clone(),
+            };
+            let json =
+                serde_json::to_string_pretty(&regression).expect("plain fields can be encoded");
             write(file, &(json + "\n"))?;
-            let mutant = mutant.map(|name| format!(" --mutant {name}")).unwrap_or_default();
+            let mutant = mutant
+                .map(|name| format!(" --mutant {name}"))
+                .unwrap_or_default();
             format!("--plan {}{mutant}", file.display())
         }
         None => same,
@@ -74,6 +103,16 @@ fn shrink_with_mutant(args: &ShrinkArgs) -> Result<ExitCode, String> {
 
 /// Describes the size of a plan.
 fn size(plan: &Plan) -> String {
-    let Plan { nodes, workers, events, ops_per_min, faults_ms, .. } = plan;
-    format!("{nodes} nodes, {workers} workers, {} events, {ops_per_min} ops/min for {faults_ms} ms", events.len())
+    let Plan {
+        nodes,
+        workers,
+        events,
+        ops_per_min,
+        faults_ms,
+        ..
+    } = plan;
+    format!(
+        "{nodes} nodes, {workers} workers, {} events, {ops_per_min} ops/min for {faults_ms} ms",
+        events.len()
+    )
 }

@@ -15,8 +15,8 @@ use serde::Serialize;
 
 use super::units::{duration, seeds};
 use super::{mutants, print, write};
-use crate::mutant_search::{HEADER, MutantSearch, search_all};
 use crate::invariants::Violation;
+use crate::mutant_search::{HEADER, MutantSearch, search_all};
 use crate::swarm::{Batch, Report, TWICE_EVERY, run_traced, swarm_by};
 
 /// Smallest batch that must contain every required coverage counter.
@@ -72,32 +72,46 @@ pub fn swarm(args: &SwarmArgs) -> Result<ExitCode, String> {
         Some(name) => {
             let mutants = mutants(name)?;
             print(HEADER);
-            search_all(mutants, usize::from(args.jobs), |search| print(&format!("{search}\n")))
+            search_all(mutants, usize::from(args.jobs), |search| {
+                print(&format!("{search}\n"))
+            })
         }
         None => Vec::new(),
     };
-    let seeds = args.seeds.clone().unwrap_or(if args.mutant.is_some() { 0..0 } else { 0..300 });
+    let seeds = args
+        .seeds
+        .clone()
+        .unwrap_or(if args.mutant.is_some() { 0..0 } else { 0..300 });
     let requested = seeds.end - seeds.start;
     let report = run_with_bar(args, seeds);
-    let missing = if requested > 0 { report.counters_missing() } else { Vec::new() };
+    let missing = if requested > 0 {
+        report.counters_missing()
+    } else {
+        Vec::new()
+    };
     if requested > 0 {
         print(&text(&report, requested, &missing));
     }
     if let Some(file) = &args.json {
-        let json =
-            serde_json::to_string_pretty(&json(&report, &missing, &mutants)).expect("plain fields can be encoded");
+        let json = serde_json::to_string_pretty(&json(&report, &missing, &mutants))
+            .expect("plain fields can be encoded");
         write(file, &(json + "\n"))?;
     }
     let needs_coverage = report.seeds >= COVERAGE_FROM_SEEDS && report.seeds == requested;
     let is_sound = report.failures.is_empty()
         && (missing.is_empty() || !needs_coverage)
         && mutants.iter().all(|search| search.invariant.is_some());
-    Ok(if is_sound { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+    Ok(if is_sound {
+        ExitCode::SUCCESS
+    } else {
+        ExitCode::FAILURE
+    })
 }
 
 fn run_with_bar(args: &SwarmArgs, seeds: Range<u64>) -> Report {
     let bar = ProgressBar::new(seeds.end - seeds.start);
-    let style = ProgressStyle::with_template("{bar:30} {pos}/{len} seeds, {per_sec}, {eta} left {msg}");
+    let style =
+        ProgressStyle::with_template("{bar:30} {pos}/{len} seeds, {per_sec}, {eta} left {msg}");
     bar.set_style(style.expect("a valid template"));
     let failed = AtomicU64::new(0);
     let batch = Batch {
@@ -108,7 +122,10 @@ fn run_with_bar(args: &SwarmArgs, seeds: Range<u64>) -> Report {
     };
     let report = swarm_by(&batch, &run_traced, |_, has_failed| {
         if has_failed {
-            bar.set_message(format!("{} failed", failed.fetch_add(1, Ordering::Relaxed) + 1));
+            bar.set_message(format!(
+                "{} failed",
+                failed.fetch_add(1, Ordering::Relaxed) + 1
+            ));
         }
         bar.inc(1);
     });
@@ -118,15 +135,42 @@ fn run_with_bar(args: &SwarmArgs, seeds: Range<u64>) -> Report {
 
 fn text(report: &Report, requested: u64, missing: &[&str]) -> String {
     let mut text = String::new();
-    let _ = writeln!(text, "{} seeds, {} failed; {} ran twice", report.seeds, report.failures.len(), report.twice);
+    let _ = writeln!(
+        text,
+        "{} seeds, {} failed; {} ran twice",
+        report.seeds,
+        report.failures.len(),
+        report.twice
+    );
     if report.seeds < requested {
-        let _ = writeln!(text, "stopped by --time: {} of {requested} seeds ran", report.seeds);
+        let _ = writeln!(
+            text,
+            "stopped by --time: {} of {requested} seeds ran",
+            report.seeds
+        );
     }
     let ops: u64 = report.ops.values().sum();
-    let _ = writeln!(text, "{} core events, {:.0} per second of CPU time", report.events, report.events_per_cpu_s());
-    let _ = writeln!(text, "{ops} ops, {} in the median seed", report.ops_per_seed_median());
-    let slowest = report.slowest_ms.iter().map(|(ms, seed)| format!("{ms} (seed {seed})")).collect::<Vec<_>>();
-    let _ = writeln!(text, "slowest convergence in virtual ms: {}", slowest.join(", "));
+    let _ = writeln!(
+        text,
+        "{} core events, {:.0} per second of CPU time",
+        report.events,
+        report.events_per_cpu_s()
+    );
+    let _ = writeln!(
+        text,
+        "{ops} ops, {} in the median seed",
+        report.ops_per_seed_median()
+    );
+    let slowest = report
+        .slowest_ms
+        .iter()
+        .map(|(ms, seed)| format!("{ms} (seed {seed})"))
+        .collect::<Vec<_>>();
+    let _ = writeln!(
+        text,
+        "slowest convergence in virtual ms: {}",
+        slowest.join(", ")
+    );
     for (counter, count) in &report.coverage_counters {
         let _ = writeln!(text, "  {counter:<24} {count}");
     }
@@ -134,7 +178,9 @@ fn text(report: &Report, requested: u64, missing: &[&str]) -> String {
         let _ = writeln!(text, "missing coverage counters: {}", missing.join(", "));
     }
     for (seed, violations) in &report.failures {
-        let first = violations.first().map(|first| format!("{}: {}", first.invariant, first.what));
+        let first = violations
+            .first()
+            .map(|first| format!("{}: {}", first.invariant, first.what));
         let _ = writeln!(text, "VIOLATION {}", first.unwrap_or_default());
         let _ = writeln!(text, "  repeat: covey-sim run --seed {seed}");
     }

@@ -53,7 +53,9 @@ impl EngineConfig {
     /// Returns the number of blocks.
     #[must_use]
     pub fn blocks(&self) -> u32 {
-        u32::try_from(self.cache_tokens / u64::from(self.block_tokens.max(1))).unwrap_or(u32::MAX - 1).max(1)
+        u32::try_from(self.cache_tokens / u64::from(self.block_tokens.max(1)))
+            .unwrap_or(u32::MAX - 1)
+            .max(1)
     }
 }
 
@@ -119,7 +121,10 @@ impl Engine {
     /// Creates an idle engine with an empty cache.
     #[must_use]
     pub fn new(config: EngineConfig) -> Self {
-        let config = EngineConfig { block_tokens: config.block_tokens.max(1), ..config };
+        let config = EngineConfig {
+            block_tokens: config.block_tokens.max(1),
+            ..config
+        };
         Self {
             config,
             pool: BlockPool::new(config.blocks()),
@@ -148,7 +153,13 @@ impl Engine {
     pub fn stats(&self) -> Stats {
         let (blocks, free) = (self.pool.size(), self.pool.free_blocks());
         let (running, waiting) = (self.running.len(), self.waiting.len());
-        Stats { running, waiting, blocks, blocks_used: blocks - free, ..self.stats }
+        Stats {
+            running,
+            waiting,
+            blocks,
+            blocks_used: blocks - free,
+            ..self.stats
+        }
     }
 
     /// Returns the end of the current step; `None` if the engine is idle.
@@ -197,10 +208,15 @@ impl Engine {
         let block_tokens = self.config.block_tokens;
         if job.blocks(block_tokens) > self.pool.size() {
             let tokens = u64::from(job.prompt_tokens()) + u64::from(job.output_tokens());
-            return Err(Reject::TooLong { tokens, tokens_max: u64::from(self.pool.size()) * u64::from(block_tokens) });
+            return Err(Reject::TooLong {
+                tokens,
+                tokens_max: u64::from(self.pool.size()) * u64::from(block_tokens),
+            });
         }
         if self.waiting.len() >= self.config.waiting_max {
-            return Err(Reject::Busy { waiting: self.waiting.len() });
+            return Err(Reject::Busy {
+                waiting: self.waiting.len(),
+            });
         }
         let before = self.requests.insert(id, Request::new(job, block_tokens));
         assert!(before.is_none(), "request {} exists", id.0);
@@ -214,7 +230,9 @@ impl Engine {
     /// Cancels a request and releases its blocks. Returns whether the request existed.
     pub fn cancel(&mut self, now: MonoTime, id: RequestId) -> bool {
         self.step(now);
-        let Some(mut request) = self.requests.remove(&id) else { return false };
+        let Some(mut request) = self.requests.remove(&id) else {
+            return false;
+        };
         request.release(&mut self.pool);
         self.running.retain(|&running| running != id);
         self.waiting.retain(|&waiting| waiting != id);
@@ -231,8 +249,11 @@ impl Engine {
     /// Completes all steps that end at or before `now`.
     pub fn step(&mut self, now: MonoTime) {
         while let Some(step) = self.step.take_if(|step| step.ends <= now) {
-            step.work.iter().for_each(|&(id, tokens)| self.complete(id, tokens));
-            self.batches.extend(self.kv.batch(step.ends, &mut self.pool));
+            step.work
+                .iter()
+                .for_each(|&(id, tokens)| self.complete(id, tokens));
+            self.batches
+                .extend(self.kv.batch(step.ends, &mut self.pool));
             if self.truth_wanted {
                 self.want_truth();
             }
@@ -243,7 +264,10 @@ impl Engine {
     }
 
     fn complete(&mut self, id: RequestId, tokens: u32) {
-        let request = self.requests.get_mut(&id).expect("cancelled requests are removed from the step");
+        let request = self
+            .requests
+            .get_mut(&id)
+            .expect("cancelled requests are removed from the step");
         self.stats.prefilled_tokens += u64::from(if request.decodes() { 0 } else { tokens });
         request.computed += tokens;
         if request.missing() > 0 {
@@ -254,7 +278,10 @@ impl Engine {
         }
         request.emitted += 1;
         self.stats.generated_tokens += 1;
-        self.events.push_back(Event::Token { id, emitted: request.emitted });
+        self.events.push_back(Event::Token {
+            id,
+            emitted: request.emitted,
+        });
         if request.emitted == request.job.output_tokens() {
             request.release(&mut self.pool);
             self.requests.remove(&id);
@@ -274,7 +301,12 @@ impl Engine {
         if !preempted {
             self.admit_waiting(&mut budget, &mut work);
         }
-        self.step = Some(Step { ends: MonoTime { us: start.us.saturating_add(step_us) }, work });
+        self.step = Some(Step {
+            ends: MonoTime {
+                us: start.us.saturating_add(step_us),
+            },
+            work,
+        });
     }
 
     /// Schedules the running requests. Returns whether one of them was preempted. Then no waiting request is admitted.
@@ -284,7 +316,11 @@ impl Engine {
         while let Some(&id) = self.running.get(index) {
             let request = &self.requests[&id];
             let decodes = request.decodes();
-            let tokens = if decodes { 1 } else { request.missing().min(*budget) };
+            let tokens = if decodes {
+                1
+            } else {
+                request.missing().min(*budget)
+            };
             if tokens > 0 && self.grow(id, tokens) {
                 *budget -= if decodes { 0 } else { tokens };
                 self.plan(id, tokens, work);
@@ -300,11 +336,18 @@ impl Engine {
         let short = self.requests[&id].blocks_short(tokens);
         loop {
             if let Some(fresh) = self.pool.acquire(&[], short) {
-                self.requests.get_mut(&id).expect("a running request").blocks.extend(fresh);
+                self.requests
+                    .get_mut(&id)
+                    .expect("a running request")
+                    .blocks
+                    .extend(fresh);
                 return true;
             }
             let latest = self.running.pop().expect("the request itself is running");
-            self.requests.get_mut(&latest).expect("a running request").release(&mut self.pool);
+            self.requests
+                .get_mut(&latest)
+                .expect("a running request")
+                .release(&mut self.pool);
             self.waiting.push_front(latest);
             self.stats.preempted += 1;
             self.events.push_back(Event::Preempted { id: latest });
@@ -316,7 +359,9 @@ impl Engine {
 
     fn admit_waiting(&mut self, budget: &mut u32, work: &mut Vec<(RequestId, u32)>) {
         while *budget > 0 && self.running.len() < self.config.running_max.max(1) {
-            let Some(&id) = self.waiting.front() else { break };
+            let Some(&id) = self.waiting.front() else {
+                break;
+            };
             let request = self.requests.get_mut(&id).expect("a waiting request");
             if !request.admit(&mut self.pool) {
                 break;
@@ -325,7 +370,10 @@ impl Engine {
                 request.admitted = true;
                 self.stats.queried_tokens += u64::from(request.job.prompt_tokens());
                 self.stats.hit_tokens += u64::from(request.computed);
-                self.events.push_back(Event::Admitted { id, cached_tokens: request.computed });
+                self.events.push_back(Event::Admitted {
+                    id,
+                    cached_tokens: request.computed,
+                });
             }
             let tokens = request.missing().min(*budget);
             *budget -= tokens;
@@ -336,13 +384,19 @@ impl Engine {
     }
 
     fn plan(&mut self, id: RequestId, tokens: u32, work: &mut Vec<(RequestId, u32)>) {
-        self.requests.get_mut(&id).expect("a running request").fill(&mut self.pool, tokens);
+        self.requests
+            .get_mut(&id)
+            .expect("a running request")
+            .fill(&mut self.pool, tokens);
         work.push((id, tokens));
     }
 
     /// Returns the blocks of all requests.
     #[cfg(test)]
     pub(super) fn held_blocks(&self) -> Vec<Vec<super::BlockId>> {
-        self.requests.values().map(|request| request.blocks.clone()).collect()
+        self.requests
+            .values()
+            .map(|request| request.blocks.clone())
+            .collect()
     }
 }

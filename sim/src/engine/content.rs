@@ -43,7 +43,12 @@ pub fn tokens_in(bytes: usize) -> u32 {
 /// Returns the token IDs of a text. An ID consists of the four bytes in little-endian order, padded with zeros.
 #[must_use]
 pub fn text_tokens(text: &[u8]) -> Vec<u32> {
-    let token = |bytes: &[u8]| bytes.iter().rev().fold(0, |id, byte| id << 8 | u32::from(*byte));
+    let token = |bytes: &[u8]| {
+        bytes
+            .iter()
+            .rev()
+            .fold(0, |id, byte| id << 8 | u32::from(*byte))
+    };
     text.chunks(TOKEN_BYTES).map(token).collect()
 }
 
@@ -62,7 +67,12 @@ pub fn chain(salt: &str, tokens: &[u32], block_tokens: u32) -> Vec<Arc<BlockCont
             before = state.digest128();
             let key = BlockKey(before);
             let parent = parent.replace(key);
-            Arc::new(BlockContent { key, parent, tokens: block.into(), salt: salt.clone() })
+            Arc::new(BlockContent {
+                key,
+                parent,
+                tokens: block.into(),
+                salt: salt.clone(),
+            })
         })
         .collect()
 }
@@ -85,12 +95,23 @@ impl Job {
     /// If there are more than `u32::MAX` tokens.
     #[must_use]
     pub fn new(salt: &str, prompt: &[u32], answer: &[u32]) -> Self {
-        let or_one = |tokens: &[u32]| if tokens.is_empty() { vec![0] } else { tokens.to_vec() };
+        let or_one = |tokens: &[u32]| {
+            if tokens.is_empty() {
+                vec![0]
+            } else {
+                tokens.to_vec()
+            }
+        };
         let (mut tokens, answer) = (or_one(prompt), or_one(answer));
         let prompt_tokens = u32::try_from(tokens.len()).expect("fewer than 4 billion tokens");
         tokens.extend(answer);
         u32::try_from(tokens.len()).expect("fewer than 4 billion tokens");
-        Self { tokens: tokens.into(), prompt_tokens, is_received: false, salt: salt.into() }
+        Self {
+            tokens: tokens.into(),
+            prompt_tokens,
+            is_received: false,
+            salt: salt.into(),
+        }
     }
 
     /// Creates a job from texts with four bytes per token. The response has at least one token.
@@ -104,13 +125,20 @@ impl Job {
     /// Returns the job of an engine that receives the KV blocks of the prompt from another engine.
     #[must_use]
     pub fn received(self) -> Self {
-        Self { is_received: true, ..self }
+        Self {
+            is_received: true,
+            ..self
+        }
     }
 
     /// Returns the number of received prompt tokens. The last one is always computed, because its output is needed.
     #[must_use]
     pub const fn received_tokens(&self) -> u32 {
-        if self.is_received { self.prompt_tokens - 1 } else { 0 }
+        if self.is_received {
+            self.prompt_tokens - 1
+        } else {
+            0
+        }
     }
 
     /// Returns the number of prompt tokens, at least 1.
@@ -155,15 +183,24 @@ mod tests {
     use super::*;
 
     fn keys(salt: &str, text: &str) -> Vec<BlockKey> {
-        chain(salt, &text_tokens(text.as_bytes()), 16).iter().map(|block| block.key).collect()
+        chain(salt, &text_tokens(text.as_bytes()), 16)
+            .iter()
+            .map(|block| block.key)
+            .collect()
     }
 
     #[test]
     fn ids_consist_of_bytes_and_blocks_have_parents() {
         assert_eq!(text_tokens(b"abcde"), [0x6463_6261, 0x65]);
         let chain = chain("s", &[1, 2, 3, 4, 5], 2);
-        assert_eq!(chain.iter().map(|block| &*block.tokens).collect::<Vec<_>>(), [[1, 2], [3, 4]]);
-        assert_eq!((chain[0].parent, chain[1].parent), (None, Some(chain[0].key)));
+        assert_eq!(
+            chain.iter().map(|block| &*block.tokens).collect::<Vec<_>>(),
+            [[1, 2], [3, 4]]
+        );
+        assert_eq!(
+            (chain[0].parent, chain[1].parent),
+            (None, Some(chain[0].key))
+        );
         assert_eq!(chain[1].salt.as_deref(), Some("s"));
     }
 
@@ -177,7 +214,10 @@ mod tests {
         let (one, other) = ("a".repeat(200), format!("b{}", "a".repeat(199)));
         let (one, other) = (keys("", &one), keys("", &other));
         assert_eq!(one.len(), 3);
-        assert_ne!(one[2], other[2], "the third blocks are equal, their prefixes are not");
+        assert_ne!(
+            one[2], other[2],
+            "the third blocks are equal, their prefixes are not"
+        );
         assert_ne!(one[0], one[1], "a repeated block has another prefix");
     }
 

@@ -57,7 +57,10 @@ impl fmt::Display for Reject {
         match self {
             Self::TooLong { tokens, tokens_max } => {
                 let advice = "shorten the prompt or reduce max_tokens";
-                write!(f, "prompt and response have {tokens} tokens, but the cache holds {tokens_max}: {advice}")
+                write!(
+                    f,
+                    "prompt and response have {tokens} tokens, but the cache holds {tokens_max}: {advice}"
+                )
             }
             Self::Busy { waiting } => write!(f, "{waiting} requests are waiting: try again later"),
         }

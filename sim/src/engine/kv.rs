@@ -81,7 +81,11 @@ pub(super) struct KvLog {
 
 impl KvLog {
     pub(super) const fn new(seed: u64) -> Self {
-        Self { seed, next_seq: 0, before_reset: None }
+        Self {
+            seed,
+            next_seq: 0,
+            before_reset: None,
+        }
     }
 
     fn hash(&self, key: BlockKey) -> u64 {
@@ -90,7 +94,11 @@ impl KvLog {
 
     /// Returns the changes since the last batch; `None` if there are none.
     pub(super) fn batch(&mut self, at: MonoTime, pool: &mut BlockPool) -> Option<KvBatch> {
-        let events: Vec<_> = pool.take_changes().iter().map(|change| self.event(change)).collect();
+        let events: Vec<_> = pool
+            .take_changes()
+            .iter()
+            .map(|change| self.event(change))
+            .collect();
         if events.is_empty() {
             return None;
         }
@@ -103,9 +111,15 @@ impl KvLog {
     fn event(&self, change: &Change) -> KvEvent {
         match change {
             Change::Stored(contents) => KvEvent::Stored(KvStored {
-                hashes: contents.iter().map(|content| self.hash(content.key)).collect(),
+                hashes: contents
+                    .iter()
+                    .map(|content| self.hash(content.key))
+                    .collect(),
                 parent: contents[0].parent.map(|key| self.hash(key)),
-                tokens: contents.iter().flat_map(|content| content.tokens.iter().copied()).collect(),
+                tokens: contents
+                    .iter()
+                    .flat_map(|content| content.tokens.iter().copied())
+                    .collect(),
                 salt: contents[0].salt.clone(),
             }),
             Change::Evicted(content) => KvEvent::Removed(self.hash(content.key)),
@@ -130,10 +144,21 @@ impl KvLog {
         }
         let mut blocks = BTreeMap::new();
         for content in pool.contents() {
-            let (hash, parent) = (self.hash(content.key), content.parent.map(|key| self.hash(key)));
-            let block = || KvBlock { hash, parent, content: Arc::clone(content), copies: 0 };
+            let (hash, parent) = (
+                self.hash(content.key),
+                content.parent.map(|key| self.hash(key)),
+            );
+            let block = || KvBlock {
+                hash,
+                parent,
+                content: Arc::clone(content),
+                copies: 0,
+            };
             blocks.entry(hash).or_insert_with(block).copies += 1;
         }
-        Some(KvTruth { position: self.next_seq, blocks: blocks.into_values().collect() })
+        Some(KvTruth {
+            position: self.next_seq,
+            blocks: blocks.into_values().collect(),
+        })
     }
 }

@@ -8,13 +8,20 @@ const STEP_US: u64 = 10_000;
 
 /// Returns an engine that computes two blocks per step.
 fn engine(cache_tokens: u64) -> Engine {
-    let config =
-        EngineConfig { cache_tokens, prefill_tokens_per_s: 3_200, decode_step_us: STEP_US, ..EngineConfig::default() };
+    let config = EngineConfig {
+        cache_tokens,
+        prefill_tokens_per_s: 3_200,
+        decode_step_us: STEP_US,
+        ..EngineConfig::default()
+    };
     Engine::new(config)
 }
 
 fn job(blocks: &str, answer: usize) -> Job {
-    let prompt: String = blocks.chars().flat_map(|letter| std::iter::repeat_n(letter, 64)).collect();
+    let prompt: String = blocks
+        .chars()
+        .flat_map(|letter| std::iter::repeat_n(letter, 64))
+        .collect();
     Job::text("", &prompt, &"x".repeat(64 * answer))
 }
 
@@ -51,7 +58,9 @@ fn stored(batch: &KvBatch) -> Vec<&KvStored> {
 #[test]
 fn a_step_publishes_one_batch_at_its_end() {
     let mut engine = engine(1_600);
-    engine.submit(at(0), RequestId(1), job("abcd", 1)).expect("it fits");
+    engine
+        .submit(at(0), RequestId(1), job("abcd", 1))
+        .expect("it fits");
     assert_eq!(batches(&mut engine), [], "the step has not ended");
     engine.step(at(1));
     let first = batches(&mut engine);
@@ -61,16 +70,32 @@ fn a_step_publishes_one_batch_at_its_end() {
     assert_eq!((second.len(), second[0].seq, second[0].at), (1, 1, at(2)));
     let (first, second) = (stored(&first[0])[0], stored(&second[0])[0]);
     assert_eq!((first.hashes.len(), first.parent), (2, None));
-    assert_eq!((second.hashes.len(), second.parent), (2, Some(first.hashes[1])));
-    assert_eq!(first.tokens, [[u32::from_le_bytes(*b"aaaa"); 16], [u32::from_le_bytes(*b"bbbb"); 16]].concat());
+    assert_eq!(
+        (second.hashes.len(), second.parent),
+        (2, Some(first.hashes[1]))
+    );
+    assert_eq!(
+        first.tokens,
+        [
+            [u32::from_le_bytes(*b"aaaa"); 16],
+            [u32::from_le_bytes(*b"bbbb"); 16]
+        ]
+        .concat()
+    );
 }
 
 #[test]
 fn blocks_of_the_response_are_reported_when_they_are_full() {
     let mut engine = engine(1_600);
-    engine.submit(at(0), RequestId(1), job("a", 2)).expect("it fits");
+    engine
+        .submit(at(0), RequestId(1), job("a", 2))
+        .expect("it fits");
     let batches = drain(&mut engine);
-    assert_eq!(batches.len(), 2, "one block of the prompt and one of the response; the other one is not full");
+    assert_eq!(
+        batches.len(),
+        2,
+        "one block of the prompt and one of the response; the other one is not full"
+    );
     let answer = stored(&batches[1])[0];
     assert_eq!(answer.tokens, [u32::from_le_bytes(*b"xxxx"); 16]);
     assert_eq!(answer.parent, Some(stored(&batches[0])[0].hashes[0]));
@@ -80,7 +105,9 @@ fn blocks_of_the_response_are_reported_when_they_are_full() {
 #[test]
 fn prompts_shorter_than_a_block_are_not_reported() {
     let mut engine = engine(1_600);
-    engine.submit(at(0), RequestId(1), Job::text("", "short", "too")).expect("it fits");
+    engine
+        .submit(at(0), RequestId(1), Job::text("", "short", "too"))
+        .expect("it fits");
     assert_eq!(drain(&mut engine), []);
 }
 
@@ -88,17 +115,34 @@ fn prompts_shorter_than_a_block_are_not_reported() {
 fn each_copy_is_reported_when_it_is_stored_and_evicted() {
     let mut engine = engine(6 * 16);
     for id in [1, 2] {
-        engine.submit(at(0), RequestId(id), job("ab", 1)).expect("it fits");
+        engine
+            .submit(at(0), RequestId(id), job("ab", 1))
+            .expect("it fits");
     }
     let batches_seen = drain(&mut engine);
-    let names: Vec<_> = batches_seen.iter().flat_map(stored).flat_map(|stored| stored.hashes.clone()).collect();
-    assert_eq!(names.len(), 3, "the second request computes its last block again: {names:?}");
+    let names: Vec<_> = batches_seen
+        .iter()
+        .flat_map(stored)
+        .flat_map(|stored| stored.hashes.clone())
+        .collect();
+    assert_eq!(
+        names.len(),
+        3,
+        "the second request computes its last block again: {names:?}"
+    );
     assert_eq!(names[1], names[2], "with the same hash");
-    let mut copies: Vec<_> = truth(&mut engine).expect("idle").blocks.iter().map(|block| block.copies).collect();
+    let mut copies: Vec<_> = truth(&mut engine)
+        .expect("idle")
+        .blocks
+        .iter()
+        .map(|block| block.copies)
+        .collect();
     copies.sort_unstable();
     assert_eq!(copies, [1, 2]);
 
-    engine.submit(at(100), RequestId(3), job("cdefgh", 0)).expect("it takes every block");
+    engine
+        .submit(at(100), RequestId(3), job("cdefgh", 0))
+        .expect("it takes every block");
     let batches_seen = drain(&mut engine);
     let mut gone = removed(&batches_seen);
     gone.sort_unstable();
@@ -112,33 +156,51 @@ fn removed(batches: &[KvBatch]) -> Vec<u64> {
         KvEvent::Removed(hash) => Some(*hash),
         KvEvent::Stored(_) | KvEvent::Cleared => None,
     };
-    batches.iter().flat_map(|batch| &batch.events).filter_map(removed).collect()
+    batches
+        .iter()
+        .flat_map(|batch| &batch.events)
+        .filter_map(removed)
+        .collect()
 }
 
 #[test]
 fn a_reset_is_reported_with_the_next_step_and_fails_while_blocks_are_in_use() {
     let mut engine = engine(1_600);
-    engine.submit(at(0), RequestId(1), job("ab", 1)).expect("it fits");
+    engine
+        .submit(at(0), RequestId(1), job("ab", 1))
+        .expect("it fits");
     engine.step(at(1));
     assert!(!engine.reset_cache(at(1)), "blocks are in use");
     assert_eq!(drain(&mut engine).len(), 1);
     let before = truth(&mut engine).expect("idle");
     assert!(engine.reset_cache(at(100)));
     assert_eq!(drain(&mut engine), [], "an idle engine publishes nothing");
-    assert_eq!(truth(&mut engine), Some(before.clone()), "the content matches the published batches");
+    assert_eq!(
+        truth(&mut engine),
+        Some(before.clone()),
+        "the content matches the published batches"
+    );
 
-    engine.submit(at(200), RequestId(2), job("ab", 1)).expect("it fits");
+    engine
+        .submit(at(200), RequestId(2), job("ab", 1))
+        .expect("it fits");
     assert_eq!(truth(&mut engine), Some(before), "until the step ends");
     let batches_seen = drain(&mut engine);
     assert_eq!(batches_seen[0].events[0], KvEvent::Cleared);
-    assert_eq!(stored(&batches_seen[0])[0].hashes.len(), 2, "no block was reused");
+    assert_eq!(
+        stored(&batches_seen[0])[0].hashes.len(),
+        2,
+        "no block was reused"
+    );
     assert_eq!(truth(&mut engine).expect("idle").position, 2);
 }
 
 #[test]
 fn a_step_without_requests_reports_its_stored_blocks() {
     let mut engine = engine(1_600);
-    engine.submit(at(0), RequestId(1), job("ab", 1)).expect("it fits");
+    engine
+        .submit(at(0), RequestId(1), job("ab", 1))
+        .expect("it fits");
     assert!(engine.cancel(at(0), RequestId(1)));
     assert_eq!(truth(&mut engine), None, "the step has not ended");
     engine.want_truth();
@@ -151,9 +213,18 @@ fn a_step_without_requests_reports_its_stored_blocks() {
 #[test]
 fn engines_have_different_hashes_for_equal_blocks() {
     let names = |seed| {
-        let mut engine = Engine::new(EngineConfig { hash_seed: seed, ..EngineConfig::default() });
-        engine.submit(at(0), RequestId(1), job("ab", 1)).expect("it fits");
-        drain(&mut engine).iter().flat_map(stored).flat_map(|stored| stored.hashes.clone()).collect::<Vec<_>>()
+        let mut engine = Engine::new(EngineConfig {
+            hash_seed: seed,
+            ..EngineConfig::default()
+        });
+        engine
+            .submit(at(0), RequestId(1), job("ab", 1))
+            .expect("it fits");
+        drain(&mut engine)
+            .iter()
+            .flat_map(stored)
+            .flat_map(|stored| stored.hashes.clone())
+            .collect::<Vec<_>>()
     };
     assert_eq!(names(1), names(1));
     assert!(names(1).iter().all(|name| !names(2).contains(name)));

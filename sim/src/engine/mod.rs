@@ -15,7 +15,9 @@ mod recency;
 mod request;
 
 pub use batch::{Engine, EngineConfig, Stats};
-pub use content::{BLOCK_TOKENS, BlockContent, BlockKey, Job, TOKEN_BYTES, chain, text_tokens, tokens_in};
+pub use content::{
+    BLOCK_TOKENS, BlockContent, BlockKey, Job, TOKEN_BYTES, chain, text_tokens, tokens_in,
+};
 pub use event::{Event, Reject};
 pub use kv::{KvBatch, KvBlock, KvEvent, KvStored, KvTruth};
 pub use pool::{BlockId, BlockPool, Change};

@@ -51,7 +51,13 @@ impl BlockPool {
         let mut free = Recency::default();
         (0..blocks).for_each(|block| _ = free.touch(BlockId(block)));
         let blocks = vec![Block::default(); blocks as usize];
-        Self { blocks, free, cached: HashMap::new(), evicted: 0, changes: Vec::new() }
+        Self {
+            blocks,
+            free,
+            cached: HashMap::new(),
+            evicted: 0,
+            changes: Vec::new(),
+        }
     }
 
     /// Returns the number of blocks.
@@ -79,7 +85,9 @@ impl BlockPool {
 
     /// Returns the content of all blocks, including copies.
     pub fn contents(&self) -> impl Iterator<Item = &Arc<BlockContent>> {
-        self.blocks.iter().filter_map(|block| block.content.as_ref())
+        self.blocks
+            .iter()
+            .filter_map(|block| block.content.as_ref())
     }
 
     /// Returns whether `take_changes` would return a change.
@@ -132,7 +140,9 @@ impl BlockPool {
         hits.iter().for_each(|hit| _ = self.free.remove(hit));
         let evicted = (0..fresh).map(|_| self.evict_oldest());
         let taken: Vec<_> = hits.iter().copied().chain(evicted).collect();
-        taken.iter().for_each(|block| self.blocks[block.0 as usize].refs += 1);
+        taken
+            .iter()
+            .for_each(|block| self.blocks[block.0 as usize].refs += 1);
         Some(taken)
     }
 
@@ -141,7 +151,10 @@ impl BlockPool {
         assert_eq!(blocks.len(), contents.len(), "each block has one content");
         for (block, content) in blocks.iter().zip(contents) {
             let slot = &mut self.blocks[block.0 as usize];
-            assert!(slot.refs > 0 && slot.content.is_none(), "only a new block of a request can be filled");
+            assert!(
+                slot.refs > 0 && slot.content.is_none(),
+                "only a new block of a request can be filled"
+            );
             slot.content = Some(Arc::clone(content));
             self.cached.entry(content.key).or_default().push(*block);
         }
@@ -164,10 +177,16 @@ impl BlockPool {
 
     /// Removes the oldest free block from the queue and clears it. Other copies of its content remain.
     fn evict_oldest(&mut self) -> BlockId {
-        let block = self.free.pop_oldest().expect("the caller has checked the number of free blocks");
+        let block = self
+            .free
+            .pop_oldest()
+            .expect("the caller has checked the number of free blocks");
         if let Some(content) = self.blocks[block.0 as usize].content.take() {
             self.evicted += 1;
-            let copies = self.cached.get_mut(&content.key).expect("cached contents have a copy");
+            let copies = self
+                .cached
+                .get_mut(&content.key)
+                .expect("cached contents have a copy");
             copies.retain(|copy| *copy != block);
             if copies.is_empty() {
                 self.cached.remove(&content.key);

@@ -15,7 +15,11 @@ pub(crate) struct Recency<T> {
 
 impl<T> Default for Recency<T> {
     fn default() -> Self {
-        Self { last: HashMap::new(), uses: VecDeque::new(), count: 0 }
+        Self {
+            last: HashMap::new(),
+            uses: VecDeque::new(),
+            count: 0,
+        }
     }
 }
 
@@ -34,7 +38,8 @@ impl<T: Copy + Eq + Hash> Recency<T> {
         let is_new = self.last.insert(item, self.count).is_none();
         self.uses.push_back((self.count, item));
         if self.uses.len() > 2 * self.last.len() + 64 {
-            self.uses.retain(|(use_number, item)| self.last.get(item) == Some(use_number));
+            self.uses
+                .retain(|(use_number, item)| self.last.get(item) == Some(use_number));
         }
         is_new
     }
@@ -56,7 +61,10 @@ impl<T: Copy + Eq + Hash> Recency<T> {
 
     /// Returns the items, the least recent first.
     pub(crate) fn iter(&self) -> impl Iterator<Item = T> + '_ {
-        self.uses.iter().filter(|(use_number, item)| self.last.get(item) == Some(use_number)).map(|(_, item)| *item)
+        self.uses
+            .iter()
+            .filter(|(use_number, item)| self.last.get(item) == Some(use_number))
+            .map(|(_, item)| *item)
     }
 }
 
@@ -71,9 +79,15 @@ mod tests {
         assert!(set.remove(&2) && !set.remove(&2));
         assert_eq!(set.pop_oldest(), Some(0));
         assert!(!set.touch(1) && set.touch(2));
-        assert_eq!((set.iter().collect::<Vec<_>>(), set.len()), (vec![3, 4, 1, 2], 4));
+        assert_eq!(
+            (set.iter().collect::<Vec<_>>(), set.len()),
+            (vec![3, 4, 1, 2], 4)
+        );
         (0..1_000).for_each(|_| assert!(!set.touch(3)));
         assert!(set.uses.len() <= 72, "outdated entries are removed");
-        assert_eq!(std::iter::from_fn(|| set.pop_oldest()).collect::<Vec<_>>(), [4, 1, 2, 3]);
+        assert_eq!(
+            std::iter::from_fn(|| set.pop_oldest()).collect::<Vec<_>>(),
+            [4, 1, 2, 3]
+        );
     }
 }

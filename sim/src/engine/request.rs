@@ -31,7 +31,16 @@ impl Request {
     pub(super) fn new(job: Job, block_tokens: u32) -> Self {
         let chain = job.chain(block_tokens);
         let blocks = Vec::new();
-        Self { job, chain, block_tokens, blocks, cached_blocks: 0, computed: 0, emitted: 0, admitted: false }
+        Self {
+            job,
+            chain,
+            block_tokens,
+            blocks,
+            cached_blocks: 0,
+            computed: 0,
+            emitted: 0,
+            admitted: false,
+        }
     }
 
     /// Returns the number of prompt tokens and generated tokens.
@@ -51,7 +60,9 @@ impl Request {
 
     /// Returns the number of additional blocks that the next `tokens` tokens need.
     pub(super) fn blocks_short(&self, tokens: u32) -> u32 {
-        (self.computed + tokens).div_ceil(self.block_tokens).saturating_sub(self.blocks.len() as u32)
+        (self.computed + tokens)
+            .div_ceil(self.block_tokens)
+            .saturating_sub(self.blocks.len() as u32)
     }
 
     /// Allocates blocks for all tokens, including the cached prefix. The last token is always computed, because its output is needed. If not
@@ -59,11 +70,18 @@ impl Request {
     pub(super) fn admit(&mut self, pool: &mut BlockPool) -> bool {
         let hits = pool.lookup(&self.chain, (self.tokens() - 1) / self.block_tokens);
         let hit_blocks = hits.len() as u32;
-        let Some(blocks) = pool.acquire(&hits, self.tokens().div_ceil(self.block_tokens) - hit_blocks) else {
+        let Some(blocks) = pool.acquire(
+            &hits,
+            self.tokens().div_ceil(self.block_tokens) - hit_blocks,
+        ) else {
             return false;
         };
         // After a preemption, the received blocks are lost.
-        let received = if self.admitted { 0 } else { self.job.received_tokens() };
+        let received = if self.admitted {
+            0
+        } else {
+            self.job.received_tokens()
+        };
         (self.blocks, self.cached_blocks) = (blocks, hit_blocks);
         self.computed = (hit_blocks * self.block_tokens).max(received);
         true

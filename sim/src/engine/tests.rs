@@ -10,18 +10,28 @@ use super::*;
 const STEP_US: u64 = 10_000;
 
 fn config(cache_tokens: u64) -> EngineConfig {
-    EngineConfig { cache_tokens, prefill_tokens_per_s: 3_200, decode_step_us: STEP_US, ..EngineConfig::default() }
+    EngineConfig {
+        cache_tokens,
+        prefill_tokens_per_s: 3_200,
+        decode_step_us: STEP_US,
+        ..EngineConfig::default()
+    }
 }
 
 /// Returns a job. Each letter is one block of the prompt, and the response has `answer` blocks of `x`.
 fn job(blocks: &str, answer: usize) -> Job {
-    let prompt: String = blocks.chars().flat_map(|letter| std::iter::repeat_n(letter, 64)).collect();
+    let prompt: String = blocks
+        .chars()
+        .flat_map(|letter| std::iter::repeat_n(letter, 64))
+        .collect();
     Job::text("", &prompt, &"x".repeat(64 * answer))
 }
 
 /// Returns a job that has no block in common with jobs of other numbers.
 fn unrelated(number: u64, prompt_tokens: u32, output_tokens: u32) -> Job {
-    let ids: Vec<_> = (0..prompt_tokens).map(|nth| number as u32 * 1_000_000 + nth).collect();
+    let ids: Vec<_> = (0..prompt_tokens)
+        .map(|nth| number as u32 * 1_000_000 + nth)
+        .collect();
     Job::new("", &ids, &vec![7; output_tokens as usize])
 }
 
@@ -46,7 +56,10 @@ fn drain(engine: &mut Engine) -> (Vec<Event>, MonoTime) {
 fn cached_tokens(events: &[Event], wanted: u64) -> Option<u32> {
     events.iter().find_map(|event| match *event {
         Event::Admitted { id, cached_tokens } if id.0 == wanted => Some(cached_tokens),
-        Event::Admitted { .. } | Event::Token { .. } | Event::Preempted { .. } | Event::Finished { .. } => None,
+        Event::Admitted { .. }
+        | Event::Token { .. }
+        | Event::Preempted { .. }
+        | Event::Finished { .. } => None,
     })
 }
 
@@ -54,18 +67,28 @@ fn cached_tokens(events: &[Event], wanted: u64) -> Option<u32> {
 fn the_last_prompt_token_is_always_computed() {
     let mut engine = Engine::new(config(1_600));
     for (id, cached) in [(1, 0), (2, 16 * 3)] {
-        engine.submit(at(100 * id), RequestId(id), job("abcd", 1)).expect("it fits");
+        engine
+            .submit(at(100 * id), RequestId(id), job("abcd", 1))
+            .expect("it fits");
         let (events, _) = drain(&mut engine);
-        assert_eq!(cached_tokens(&events, id), Some(cached), "all blocks except the last one are reused");
+        assert_eq!(
+            cached_tokens(&events, id),
+            Some(cached),
+            "all blocks except the last one are reused"
+        );
     }
 }
 
 #[test]
 fn the_next_turn_reuses_the_response_except_its_last_token() {
     let mut engine = Engine::new(config(1_600));
-    engine.submit(at(0), RequestId(1), job("ab", 2)).expect("it fits");
+    engine
+        .submit(at(0), RequestId(1), job("ab", 2))
+        .expect("it fits");
     drain(&mut engine);
-    engine.submit(at(500), RequestId(2), job("abxxc", 1)).expect("it fits");
+    engine
+        .submit(at(500), RequestId(2), job("abxxc", 1))
+        .expect("it fits");
     let (events, _) = drain(&mut engine);
     assert_eq!(
         cached_tokens(&events, 2),
@@ -77,11 +100,16 @@ fn the_next_turn_reuses_the_response_except_its_last_token() {
 #[test]
 fn prefill_has_the_configured_rate_and_decoding_takes_one_step_per_token() {
     let mut engine = Engine::new(config(16_000));
-    engine.submit(at(0), RequestId(1), unrelated(1, 3_200, 5)).expect("it fits");
+    engine
+        .submit(at(0), RequestId(1), unrelated(1, 3_200, 5))
+        .expect("it fits");
     let mut first = None;
     while let Some(deadline) = engine.next_deadline() {
         engine.step(deadline);
-        if events(&mut engine).contains(&Event::Token { id: RequestId(1), emitted: 1 }) {
+        if events(&mut engine).contains(&Event::Token {
+            id: RequestId(1),
+            emitted: 1,
+        }) {
             first = Some(deadline);
         }
         if engine.next_deadline().is_none() {
@@ -95,7 +123,9 @@ fn prefill_has_the_configured_rate_and_decoding_takes_one_step_per_token() {
 fn queued_prefills_share_one_rate() {
     let mut engine = Engine::new(config(16_000));
     for id in 1..=4 {
-        engine.submit(at(0), RequestId(id), unrelated(id, 800, 1)).expect("it fits");
+        engine
+            .submit(at(0), RequestId(id), unrelated(id, 800, 1))
+            .expect("it fits");
     }
     let (_, last) = drain(&mut engine);
     assert_eq!(last, at(100));
@@ -103,21 +133,41 @@ fn queued_prefills_share_one_rate() {
 
 #[test]
 fn fractions_of_a_token_are_not_lost() {
-    let slow = EngineConfig { prefill_tokens_per_s: 150, ..config(1_600) };
+    let slow = EngineConfig {
+        prefill_tokens_per_s: 150,
+        ..config(1_600)
+    };
     let mut engine = Engine::new(slow);
-    engine.submit(at(0), RequestId(1), unrelated(1, 30, 1)).expect("it fits");
+    engine
+        .submit(at(0), RequestId(1), unrelated(1, 30, 1))
+        .expect("it fits");
     assert_eq!(drain(&mut engine).1, at(20), "1.5 tokens per step");
 }
 
 #[test]
 fn blocks_that_two_requests_compute_have_two_copies() {
     let mut engine = Engine::new(config(1_600));
-    engine.submit(at(0), RequestId(1), job("abcd", 1)).expect("it fits");
-    engine.submit(at(0), RequestId(2), job("abcd", 1)).expect("it fits");
+    engine
+        .submit(at(0), RequestId(1), job("abcd", 1))
+        .expect("it fits");
+    engine
+        .submit(at(0), RequestId(2), job("abcd", 1))
+        .expect("it fits");
     let (events, _) = drain(&mut engine);
-    assert_eq!(cached_tokens(&events, 2), Some(48), "only the last block is computed again");
+    assert_eq!(
+        cached_tokens(&events, 2),
+        Some(48),
+        "only the last block is computed again"
+    );
     let fourth = job("abcd", 1).chain(16)[3].key;
-    assert_eq!(engine.pool().contents().filter(|content| content.key == fourth).count(), 2);
+    assert_eq!(
+        engine
+            .pool()
+            .contents()
+            .filter(|content| content.key == fourth)
+            .count(),
+        2
+    );
 }
 
 #[test]
@@ -131,14 +181,19 @@ fn a_copy_remains_when_another_one_is_evicted() {
     pool.release(&first);
     pool.release(&second);
     assert_eq!(pool.lookup(&key, 9), first, "the oldest copy is returned");
-    let _ = pool.acquire(&[], 2).expect("the empty block and the first copy");
+    let _ = pool
+        .acquire(&[], 2)
+        .expect("the empty block and the first copy");
     assert_eq!(pool.lookup(&key, 9), second);
 }
 
 #[test]
 fn the_end_of_a_chain_is_evicted_first_and_chains_in_the_order_of_their_release() {
     let mut pool = BlockPool::new(6);
-    let (one, two) = (pool.acquire(&[], 3).expect("free"), pool.acquire(&[], 3).expect("free"));
+    let (one, two) = (
+        pool.acquire(&[], 3).expect("free"),
+        pool.acquire(&[], 3).expect("free"),
+    );
     pool.release(&two);
     pool.release(&one);
     let order: Vec<_> = pool.eviction_order().map(|block| block.0).collect();
@@ -149,7 +204,9 @@ fn the_end_of_a_chain_is_evicted_first_and_chains_in_the_order_of_their_release(
 fn cancelled_requests_release_blocks_in_the_same_order() {
     let order = |abort: bool| {
         let mut engine = Engine::new(config(160));
-        engine.submit(at(0), RequestId(1), job("ab", 1)).expect("it fits");
+        engine
+            .submit(at(0), RequestId(1), job("ab", 1))
+            .expect("it fits");
         if abort {
             engine.step(at(2));
             assert!(engine.cancel(at(2), RequestId(1)));
@@ -157,24 +214,50 @@ fn cancelled_requests_release_blocks_in_the_same_order() {
         } else {
             drain(&mut engine);
         }
-        let order: Vec<_> = engine.pool().eviction_order().map(|block| block.0).collect();
+        let order: Vec<_> = engine
+            .pool()
+            .eviction_order()
+            .map(|block| block.0)
+            .collect();
         order
     };
     let (ended, aborted) = (order(false), order(true));
-    assert_eq!(&ended[7..], [2, 1, 0], "the last block first, after blocks that were never used");
-    assert_eq!(&aborted[7..], [2, 1, 0], "including the block of its second token");
+    assert_eq!(
+        &ended[7..],
+        [2, 1, 0],
+        "the last block first, after blocks that were never used"
+    );
+    assert_eq!(
+        &aborted[7..],
+        [2, 1, 0],
+        "including the block of its second token"
+    );
 }
 
 #[test]
 fn a_request_waits_until_another_one_releases_its_blocks() {
     let mut engine = Engine::new(config(96));
-    engine.submit(at(0), RequestId(1), job("abcd", 1)).expect("it fits");
-    engine.submit(at(0), RequestId(2), job("efgh", 1)).expect("it fits, later");
+    engine
+        .submit(at(0), RequestId(1), job("abcd", 1))
+        .expect("it fits");
+    engine
+        .submit(at(0), RequestId(2), job("efgh", 1))
+        .expect("it fits, later");
     engine.step(at(3));
     assert_eq!((engine.stats().running, engine.stats().waiting), (1, 1));
     let (events, _) = drain(&mut engine);
-    let ended = events.iter().position(|event| *event == Event::Finished { id: RequestId(1) });
-    let began = events.iter().position(|event| matches!(event, Event::Admitted { id: RequestId(2), .. }));
+    let ended = events
+        .iter()
+        .position(|event| *event == Event::Finished { id: RequestId(1) });
+    let began = events.iter().position(|event| {
+        matches!(
+            event,
+            Event::Admitted {
+                id: RequestId(2),
+                ..
+            }
+        )
+    });
     assert!(ended < began && began.is_some());
     assert_eq!(engine.stats().finished, 2);
 }
@@ -182,26 +265,54 @@ fn a_request_waits_until_another_one_releases_its_blocks() {
 #[test]
 fn the_latest_request_is_preempted_if_no_block_is_free_and_completes_later() {
     let mut engine = Engine::new(config(96));
-    engine.submit(at(0), RequestId(1), job("a", 3)).expect("it fits");
-    engine.submit(at(0), RequestId(2), job("b", 3)).expect("it fits");
+    engine
+        .submit(at(0), RequestId(1), job("a", 3))
+        .expect("it fits");
+    engine
+        .submit(at(0), RequestId(2), job("b", 3))
+        .expect("it fits");
     let (events, _) = drain(&mut engine);
     assert!(events.contains(&Event::Preempted { id: RequestId(2) }));
     for id in [1, 2] {
-        let tokens = events.iter().filter(|event| matches!(event, Event::Token { id: of, .. } if of.0 == id)).count();
+        let tokens = events
+            .iter()
+            .filter(|event| matches!(event, Event::Token { id: of, .. } if of.0 == id))
+            .count();
         assert_eq!(tokens, 48, "each token is generated once");
     }
-    assert_eq!(engine.stats().queried_tokens, 32, "the second admission does not count");
+    assert_eq!(
+        engine.stats().queried_tokens,
+        32,
+        "the second admission does not count"
+    );
 }
 
 #[test]
 fn requests_that_do_not_fit_are_rejected() {
-    let mut engine = Engine::new(EngineConfig { waiting_max: 1, running_max: 1, ..config(96) });
-    let refused = engine.submit(at(0), RequestId(1), job("abcdef", 1)).expect_err("seven blocks of six");
-    assert_eq!(refused, Reject::TooLong { tokens: 112, tokens_max: 96 });
+    let mut engine = Engine::new(EngineConfig {
+        waiting_max: 1,
+        running_max: 1,
+        ..config(96)
+    });
+    let refused = engine
+        .submit(at(0), RequestId(1), job("abcdef", 1))
+        .expect_err("seven blocks of six");
+    assert_eq!(
+        refused,
+        Reject::TooLong {
+            tokens: 112,
+            tokens_max: 96
+        }
+    );
     for id in 1..=2 {
-        engine.submit(at(0), RequestId(id), job("a", 1)).expect("one runs, one waits");
+        engine
+            .submit(at(0), RequestId(id), job("a", 1))
+            .expect("one runs, one waits");
     }
-    assert_eq!(engine.submit(at(0), RequestId(3), job("a", 1)), Err(Reject::Busy { waiting: 1 }));
+    assert_eq!(
+        engine.submit(at(0), RequestId(3), job("a", 1)),
+        Err(Reject::Busy { waiting: 1 })
+    );
 }
 
 /// A simple reference for the pool.
@@ -216,13 +327,19 @@ struct ReferencePool {
 
 impl ReferencePool {
     fn new(blocks: u32) -> Self {
-        Self { free: (0..blocks).map(BlockId).collect(), cached: Vec::new(), refs: vec![0; blocks as usize] }
+        Self {
+            free: (0..blocks).map(BlockId).collect(),
+            cached: Vec::new(),
+            refs: vec![0; blocks as usize],
+        }
     }
 
     fn lookup(&self, chain: &[Arc<BlockContent>], blocks_max: u32) -> Vec<BlockId> {
         let mut hits = Vec::new();
         for wanted in chain.iter().take(blocks_max as usize) {
-            let Some((_, block)) = self.cached.iter().find(|(key, _)| *key == wanted.key) else { break };
+            let Some((_, block)) = self.cached.iter().find(|(key, _)| *key == wanted.key) else {
+                break;
+            };
             hits.push(*block);
         }
         hits
@@ -238,7 +355,8 @@ impl ReferencePool {
         self.cached.retain(|(_, block)| !taken.contains(block));
         self.free = free;
         let all: Vec<_> = hits.iter().copied().chain(taken).collect();
-        all.iter().for_each(|block| self.refs[block.0 as usize] += 1);
+        all.iter()
+            .for_each(|block| self.refs[block.0 as usize] += 1);
         Some(all)
     }
 
@@ -264,13 +382,21 @@ enum Op {
 }
 
 fn op() -> impl Strategy<Value = Op> {
-    let begin = (prop::collection::vec(0_u8..3, 1..8), 0_usize..8).prop_map(|(chain, fill)| Op::Begin { chain, fill });
+    let begin = (prop::collection::vec(0_u8..3, 1..8), 0_usize..8)
+        .prop_map(|(chain, fill)| Op::Begin { chain, fill });
     prop_oneof![3 => begin, 2 => (0_usize..8).prop_map(|which| Op::End { which })]
 }
 
 /// Returns a chain with one block for each number.
 fn keys(chain: &[u8]) -> Vec<Arc<BlockContent>> {
-    super::chain("", &chain.iter().flat_map(|&letter| [u32::from(letter); 16]).collect::<Vec<_>>(), 16)
+    super::chain(
+        "",
+        &chain
+            .iter()
+            .flat_map(|&letter| [u32::from(letter); 16])
+            .collect::<Vec<_>>(),
+        16,
+    )
 }
 
 proptest! {
@@ -357,8 +483,20 @@ fn check_conservation(pool: &BlockPool, held: &[Vec<BlockId>]) {
     let free: std::collections::BTreeSet<_> = pool.eviction_order().collect();
     assert_eq!(free.len(), pool.free_blocks() as usize);
     for block in (0..pool.size()).map(BlockId) {
-        let holders = held.iter().flatten().filter(|&&other| other == block).count();
-        assert_eq!(pool.refs(block) as usize, holders, "references of {block:?}");
-        assert_eq!(free.contains(&block), holders == 0, "a block is either free or referenced: {block:?}");
+        let holders = held
+            .iter()
+            .flatten()
+            .filter(|&&other| other == block)
+            .count();
+        assert_eq!(
+            pool.refs(block) as usize,
+            holders,
+            "references of {block:?}"
+        );
+        assert_eq!(
+            free.contains(&block),
+            holders == 0,
+            "a block is either free or referenced: {block:?}"
+        );
     }
 }

@@ -28,8 +28,15 @@ pub struct Shape {
 
 impl Shape {
     /// Chats: a short common prefix and short turns.
-    pub const CHAT: Self =
-        Self { name: "chat", groups: 8, shared: 256, first: (200, 900), next: (150, 450), turns: (2, 6), think_s: 4.0 };
+    pub const CHAT: Self = Self {
+        name: "chat",
+        groups: 8,
+        shared: 256,
+        first: (200, 900),
+        next: (150, 450),
+        turns: (2, 6),
+        think_s: 4.0,
+    };
     /// Agents: a long common prefix with tools and short pauses.
     pub const AGENTIC: Self = Self {
         name: "agentic",
@@ -66,7 +73,13 @@ impl Shape {
 
 /// Generates sessions that start at a rate of `per_s` for some seconds.
 #[must_use]
-pub fn sessions(shape: &Shape, per_s: f64, seconds: f64, block_tokens: u32, seed: u64) -> Vec<Request> {
+pub fn sessions(
+    shape: &Shape,
+    per_s: f64,
+    seconds: f64,
+    block_tokens: u32,
+    seed: u64,
+) -> Vec<Request> {
     let mut rng = SeededRng::new(seed, shape.name, 0);
     let (mut requests, mut at_s, mut session) = (Vec::new(), 0.0, 0_u64);
     loop {
@@ -80,7 +93,11 @@ pub fn sessions(shape: &Shape, per_s: f64, seconds: f64, block_tokens: u32, seed
         for turn in 0..rng.between(shape.turns.0, shape.turns.1) {
             let (min, max) = if turn == 0 { shape.first } else { shape.next };
             tokens += rng.between(min, max);
-            let at_us = if turn == 0 { at_s } else { rng.exponential(shape.think_s) } * 1e6;
+            let at_us = if turn == 0 {
+                at_s
+            } else {
+                rng.exponential(shape.think_s)
+            } * 1e6;
             requests.push(Request {
                 at_us: at_us as u64,
                 after,
@@ -94,9 +111,19 @@ pub fn sessions(shape: &Shape, per_s: f64, seconds: f64, block_tokens: u32, seed
 }
 
 /// Returns the IDs of a prompt's whole blocks. Those of the common prefix depend on the group, the others on the session.
-fn block_ids(group: u64, session: u64, shared: usize, tokens: usize, block_tokens: usize) -> Arc<[u64]> {
+fn block_ids(
+    group: u64,
+    session: u64,
+    shared: usize,
+    tokens: usize,
+    block_tokens: usize,
+) -> Arc<[u64]> {
     let id = |nth: usize| {
-        let owner = if nth < shared / block_tokens { group << 1 } else { (session << 1) | 1 };
+        let owner = if nth < shared / block_tokens {
+            group << 1
+        } else {
+            (session << 1) | 1
+        };
         (owner << 20) | nth as u64
     };
     (0..tokens / block_tokens).map(id).collect()
@@ -112,13 +139,26 @@ mod tests {
         assert_eq!(trace, sessions(&Shape::CHAT, 5.0, 20.0, 16, 3));
         assert!((60..160).contains(&trace.iter().filter(|request| !request.is_followup).count()));
         for request in &trace {
-            let Some(before) = request.after.map(|before| &trace[before]) else { continue };
-            assert!(request.blocks.starts_with(&before.blocks) && request.input_tokens > before.input_tokens);
+            let Some(before) = request.after.map(|before| &trace[before]) else {
+                continue;
+            };
+            assert!(
+                request.blocks.starts_with(&before.blocks)
+                    && request.input_tokens > before.input_tokens
+            );
         }
-        let firsts: Vec<_> = trace.iter().filter(|request| request.after.is_none()).collect();
+        let firsts: Vec<_> = trace
+            .iter()
+            .filter(|request| request.after.is_none())
+            .collect();
         for (nth, one) in firsts.iter().enumerate() {
             for other in &firsts[nth + 1..] {
-                let common = one.blocks.iter().zip(other.blocks.iter()).take_while(|(one, other)| one == other).count();
+                let common = one
+                    .blocks
+                    .iter()
+                    .zip(other.blocks.iter())
+                    .take_while(|(one, other)| one == other)
+                    .count();
                 assert!(common == 0 || common == 16, "{common} blocks");
             }
         }

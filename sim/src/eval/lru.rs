@@ -25,7 +25,10 @@ impl Lru {
     /// Creates an empty cache for `capacity` blocks, at least one.
     #[must_use]
     pub fn new(capacity: usize) -> Self {
-        Self { capacity: capacity.max(1), blocks: Recency::default() }
+        Self {
+            capacity: capacity.max(1),
+            blocks: Recency::default(),
+        }
     }
 
     /// Returns the number of cached blocks from the root of the chain on.
@@ -36,14 +39,24 @@ impl Lru {
 
     /// Uses all blocks of a chain and stores the missing ones.
     pub fn touch(&mut self, chain: &[u64]) -> Touched {
-        let added = chain.iter().rev().copied().filter(|block| self.blocks.touch(*block)).collect();
-        let mut touched = Touched { added, removed: Vec::new() };
+        let added = chain
+            .iter()
+            .rev()
+            .copied()
+            .filter(|block| self.blocks.touch(*block))
+            .collect();
+        let mut touched = Touched {
+            added,
+            removed: Vec::new(),
+        };
         while self.blocks.len() > self.capacity {
             touched.removed.extend(self.blocks.pop_oldest());
         }
         if chain.len() > self.capacity {
             // The end of the chain was added and evicted: neither is reported.
-            touched.removed.retain(|block| !touched.added.contains(block));
+            touched
+                .removed
+                .retain(|block| !touched.added.contains(block));
             touched.added.retain(|block| self.blocks.contains(block));
         }
         touched
@@ -58,9 +71,18 @@ mod tests {
     fn the_oldest_chain_is_evicted_from_its_end() {
         let mut lru = Lru::new(5);
         assert_eq!(lru.touch(&[1, 2, 3]).added.len(), 3);
-        assert_eq!(lru.touch(&[1, 9]), Touched { added: vec![9], removed: vec![] });
+        assert_eq!(
+            lru.touch(&[1, 9]),
+            Touched {
+                added: vec![9],
+                removed: vec![]
+            }
+        );
         assert_eq!(lru.touch(&[1, 8, 7]).removed, [3]);
-        assert_eq!((lru.depth(&[1, 2, 3]), lru.depth(&[1, 9]), lru.depth(&[4])), (2, 2, 0));
+        assert_eq!(
+            (lru.depth(&[1, 2, 3]), lru.depth(&[1, 9]), lru.depth(&[4])),
+            (2, 2, 0)
+        );
         assert_eq!(lru.touch(&[1, 6]).removed, [2]);
         assert_eq!(lru.blocks.len(), 5);
     }
@@ -71,7 +93,13 @@ mod tests {
         let touched = lru.touch(&[1, 2, 3, 4]);
         assert_eq!(lru.depth(&[1, 2, 3, 4]), 2);
         assert_eq!((touched.added.len(), touched.removed), (2, vec![]));
-        assert_eq!(lru.touch(&[5]), Touched { added: vec![5], removed: vec![2] });
+        assert_eq!(
+            lru.touch(&[5]),
+            Touched {
+                added: vec![5],
+                removed: vec![2]
+            }
+        );
     }
 
     /// The reference: a list of blocks, the most recent one last.

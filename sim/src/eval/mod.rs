@@ -7,23 +7,23 @@
 
 mod args;
 mod arms;
-mod results;
 mod fleet;
 mod generate;
-mod scenario;
 mod lru;
 mod play;
 mod report;
+mod results;
 mod run;
+mod scenario;
 mod suite;
 mod trace;
 
 pub use args::EvalArgs;
 pub use arms::{Arm, Fault, FaultKind, MeshResults, Setting};
-pub use results::{DuringFault, Results};
 pub use fleet::FleetConfig;
 pub use generate::{Shape, sessions};
 pub use lru::{Lru, Touched};
 pub use play::play;
+pub use results::{DuringFault, Results};
 pub use run::run;
 pub use trace::Request;

@@ -6,9 +6,9 @@ use std::cmp::Reverse;
 use std::collections::BinaryHeap;
 
 use super::arms::{Arm, Arrival, Router, Setting, router};
-use super::results::{DuringFault, Results, Sample};
 use super::fleet::{Fleet, FleetConfig, Sent};
 use super::lru::Lru;
+use super::results::{DuringFault, Results, Sample};
 use super::trace::Request;
 use crate::workload::SeededRng;
 
@@ -58,7 +58,9 @@ pub fn play(arm: Arm, trace: &[Request], config: FleetConfig, setting: &Setting)
     for (nth, request) in trace.iter().enumerate() {
         match request.after {
             Some(before) => play.followers[before].push(nth),
-            None => play.events.push(Reverse((request.at_us, Event::Arrived, nth))),
+            None => play
+                .events
+                .push(Reverse((request.at_us, Event::Arrived, nth))),
         }
     }
     while let Some(Reverse((now_us, event, nth))) = play.events.pop() {
@@ -69,8 +71,13 @@ pub fn play(arm: Arm, trace: &[Request], config: FleetConfig, setting: &Setting)
         }
     }
     let mesh = play.router.finish();
-    let during_fault = setting.fault.map(|fault| DuringFault::new(&play.samples, &fault));
-    Results { during_fault, ..Results::new(&play.samples, play.fleet.max_over_mean_work(), mesh) }
+    let during_fault = setting
+        .fault
+        .map(|fault| DuringFault::new(&play.samples, &fault));
+    Results {
+        during_fault,
+        ..Results::new(&play.samples, play.fleet.max_over_mean_work(), mesh)
+    }
 }
 
 impl Play<'_> {
@@ -78,10 +85,23 @@ impl Play<'_> {
         let request = &self.trace[nth];
         let drawn = self.rng.below(self.gateways);
         let mut from_drawn = (0..self.gateways).map(|step| (drawn + step) % self.gateways);
-        let gateway = from_drawn.find(|gateway| self.router.is_ready(now_us, *gateway)).unwrap_or(drawn);
-        let bound_tokens = request.tokens_in(self.pooled.depth(&request.blocks), self.fleet.config.block_tokens);
+        let gateway = from_drawn
+            .find(|gateway| self.router.is_ready(now_us, *gateway))
+            .unwrap_or(drawn);
+        let bound_tokens = request.tokens_in(
+            self.pooled.depth(&request.blocks),
+            self.fleet.config.block_tokens,
+        );
         self.pooled.touch(&request.blocks);
-        let decision = self.router.route(now_us, &Arrival { nth, gateway, request }, &self.fleet);
+        let decision = self.router.route(
+            now_us,
+            &Arrival {
+                nth,
+                gateway,
+                request,
+            },
+            &self.fleet,
+        );
         self.workers[nth] = decision.worker;
         self.samples[nth] = Sample {
             gateway,
@@ -95,25 +115,46 @@ impl Play<'_> {
         if decision.took_us == 0 {
             return self.send(now_us, nth);
         }
-        self.events.push(Reverse((now_us + decision.took_us, Event::Sent, nth)));
+        self.events
+            .push(Reverse((now_us + decision.took_us, Event::Sent, nth)));
     }
 
     fn send(&mut self, now_us: u64, nth: usize) {
         let (request, worker) = (&self.trace[nth], self.workers[nth]);
         let sent = self.fleet.send(now_us, worker, request);
-        self.router.sent(now_us, &Arrival { nth, gateway: self.samples[nth].gateway, request }, worker);
-        self.events.push(Reverse((sent.first_byte_us, Event::Responded, nth)));
+        self.router.sent(
+            now_us,
+            &Arrival {
+                nth,
+                gateway: self.samples[nth].gateway,
+                request,
+            },
+            worker,
+        );
+        self.events
+            .push(Reverse((sent.first_byte_us, Event::Responded, nth)));
         self.sent[nth] = Some(sent);
     }
 
     fn respond(&mut self, now_us: u64, nth: usize) {
-        let Some(sent) = self.sent[nth].take() else { return };
+        let Some(sent) = self.sent[nth].take() else {
+            return;
+        };
         let sample = &mut self.samples[nth];
         (sample.ttft_us, sample.hit_tokens) = (now_us - sample.arrived_us, sent.hit_tokens);
-        let arrival = Arrival { nth, gateway: sample.gateway, request: &self.trace[nth] };
-        self.router.responded(now_us, &arrival, self.workers[nth], &sent);
+        let arrival = Arrival {
+            nth,
+            gateway: sample.gateway,
+            request: &self.trace[nth],
+        };
+        self.router
+            .responded(now_us, &arrival, self.workers[nth], &sent);
         for &follower in &self.followers[nth] {
-            self.events.push(Reverse((now_us + self.trace[follower].at_us, Event::Arrived, follower)));
+            self.events.push(Reverse((
+                now_us + self.trace[follower].at_us,
+                Event::Arrived,
+                follower,
+            )));
         }
     }
 }

@@ -3,7 +3,7 @@
 use serde_json::{Value, json};
 
 use super::arms::{Arm, MeshResults};
-use super::results::{Results, Interval};
+use super::results::{Interval, Results};
 use super::scenario::Scenario;
 
 const HEAD: &str = "workload                gateways arm            hit             hit/H*  follow-up  ttft mean s     p99 s  /exact-p2c   \
@@ -11,26 +11,41 @@ const HEAD: &str = "workload                gateways arm            hit         
 
 /// Returns the table.
 pub(super) fn table(scenarios: &[Scenario<'_>]) -> String {
-    std::iter::once(HEAD.to_owned()).chain(scenarios.iter().map(|scenario| line(scenarios, scenario))).collect()
+    std::iter::once(HEAD.to_owned())
+        .chain(scenarios.iter().map(|scenario| line(scenarios, scenario)))
+        .collect()
 }
 
 /// Returns the mean time to the first byte, divided by that of exact knowledge on the same workload.
 fn over_exact(scenarios: &[Scenario<'_>], scenario: &Scenario<'_>) -> Option<Interval> {
-    let is_exact =
-        |other: &&Scenario<'_>| (other.arm, other.gateways, &other.name) == (Arm::ExactP2c, scenario.gateways, &scenario.name);
+    let is_exact = |other: &&Scenario<'_>| {
+        (other.arm, other.gateways, &other.name)
+            == (Arm::ExactP2c, scenario.gateways, &scenario.name)
+    };
     let exact = scenarios.iter().find(is_exact)?;
-    let ratios = scenario.runs.iter().zip(&exact.runs).map(|(run, exact)| run.ttft_mean_s / exact.ttft_mean_s);
-    Some(Interval::of(&ratios.filter(|ratio| ratio.is_finite()).collect::<Vec<_>>()))
+    let ratios = scenario
+        .runs
+        .iter()
+        .zip(&exact.runs)
+        .map(|(run, exact)| run.ttft_mean_s / exact.ttft_mean_s);
+    Some(Interval::of(
+        &ratios.filter(|ratio| ratio.is_finite()).collect::<Vec<_>>(),
+    ))
 }
 
 /// Returns the mean of a result of the mesh; `None` for other arms.
 fn mesh_mean(scenario: &Scenario<'_>, metric: fn(&MeshResults) -> f64) -> Option<f64> {
-    let values: Option<Vec<_>> = scenario.runs.iter().map(|run| run.mesh.as_ref().map(metric)).collect();
+    let values: Option<Vec<_>> = scenario
+        .runs
+        .iter()
+        .map(|run| run.mesh.as_ref().map(metric))
+        .collect();
     values.map(|values| Interval::of(&values).mean)
 }
 
 fn line(scenarios: &[Scenario<'_>], scenario: &Scenario<'_>) -> String {
-    let interval = |value: Interval, digits: usize| format!("{:.digits$}±{:.digits$}", value.mean, value.half);
+    let interval =
+        |value: Interval, digits: usize| format!("{:.digits$}±{:.digits$}", value.mean, value.half);
     let mean = |metric: fn(&Results) -> f64| scenario.mean(metric).mean;
     let mesh = |metric: fn(&MeshResults) -> f64| {
         mesh_mean(scenario, metric).map_or_else(|| "-".to_owned(), |value| format!("{value:.0}"))
@@ -58,7 +73,11 @@ fn line(scenarios: &[Scenario<'_>], scenario: &Scenario<'_>) -> String {
 pub(super) fn scenario_json(scenarios: &[Scenario<'_>], scenario: &Scenario<'_>) -> Value {
     let bounds = |value: Interval| [value.mean - value.half, value.mean + value.half];
     let mean = |metric: fn(&Results) -> f64| scenario.mean(metric).mean;
-    let (hit, ttft, over) = (scenario.mean(|run| run.hit), scenario.mean(|run| run.ttft_mean_s), over_exact(scenarios, scenario));
+    let (hit, ttft, over) = (
+        scenario.mean(|run| run.hit),
+        scenario.mean(|run| run.ttft_mean_s),
+        over_exact(scenarios, scenario),
+    );
     let during_fault = scenario.runs.first().and_then(|run| run.during_fault);
     json!({
         "trace": scenario.name,

@@ -3,7 +3,9 @@
 use super::arms::{Fault, MeshResults};
 
 /// 97.5 % quantiles of Student's t distribution for 1, 2, … degrees of freedom. For more, the normal distribution is used.
-const T_95: [f64; 10] = [12.706, 4.303, 3.182, 2.776, 2.571, 2.447, 2.365, 2.306, 2.262, 2.228];
+const T_95: [f64; 10] = [
+    12.706, 4.303, 3.182, 2.776, 2.571, 2.447, 2.365, 2.306, 2.262, 2.228,
+];
 /// Length of the time after the start of a fault that has a separate result, in microseconds.
 const START_US: u64 = 2_000_000;
 
@@ -65,8 +67,13 @@ impl DuringFault {
     pub(super) fn new(samples: &[Sample], fault: &Fault) -> Self {
         let share = |to_us: u64, is_affected: bool| {
             let times = fault.from_us..to_us;
-            let followups = samples.iter().filter(|sample| sample.is_followup && times.contains(&sample.arrived_us));
-            share_of(followups.filter(|sample| (sample.gateway == 0) == is_affected), |sample| sample.hit_tokens)
+            let followups = samples
+                .iter()
+                .filter(|sample| sample.is_followup && times.contains(&sample.arrived_us));
+            share_of(
+                followups.filter(|sample| (sample.gateway == 0) == is_affected),
+                |sample| sample.hit_tokens,
+            )
         };
         Self {
             affected: share(fault.to_us, true),
@@ -78,7 +85,11 @@ impl DuringFault {
 
 impl Results {
     /// Calculates the results of a run.
-    pub(super) fn new(samples: &[Sample], max_over_mean_work: f64, mesh: Option<MeshResults>) -> Self {
+    pub(super) fn new(
+        samples: &[Sample],
+        max_over_mean_work: f64,
+        mesh: Option<MeshResults>,
+    ) -> Self {
         let mut ttfts: Vec<_> = samples.iter().map(|sample| sample.ttft_us).collect();
         ttfts.sort_unstable();
         let p99 = ttfts.get((ttfts.len() * 99).div_ceil(100).max(1) - 1);
@@ -100,9 +111,15 @@ impl Results {
 
 /// Returns the share of the prompt tokens that `tokens` returns; 0 without requests.
 fn share_of<'a>(samples: impl Iterator<Item = &'a Sample>, tokens: fn(&Sample) -> u64) -> f64 {
-    let add = |(part, whole): (u64, u64), sample: &Sample| (part + tokens(sample), whole + sample.input_tokens);
+    let add = |(part, whole): (u64, u64), sample: &Sample| {
+        (part + tokens(sample), whole + sample.input_tokens)
+    };
     let (part, whole) = samples.fold((0, 0), add);
-    if whole == 0 { 0.0 } else { part as f64 / whole as f64 }
+    if whole == 0 {
+        0.0
+    } else {
+        part as f64 / whole as f64
+    }
 }
 
 /// Mean of several runs with its 95 % confidence interval.
@@ -120,9 +137,16 @@ impl Interval {
         if values.len() < 2 {
             return Self { mean, half: 0.0 };
         }
-        let variance = values.iter().map(|value| (value - mean).powi(2)).sum::<f64>() / (count - 1.0);
+        let variance = values
+            .iter()
+            .map(|value| (value - mean).powi(2))
+            .sum::<f64>()
+            / (count - 1.0);
         let t = T_95.get(values.len() - 2).copied().unwrap_or(1.96);
-        Self { mean, half: t * (variance / count).sqrt() }
+        Self {
+            mean,
+            half: t * (variance / count).sqrt(),
+        }
     }
 }
 
@@ -142,14 +166,26 @@ mod tests {
         };
         let samples = [sample(1_000_000, 0, false), sample(3_000_000, 50, true)];
         let results = Results::new(&samples, 1.0, None);
-        assert_eq!((results.hit, results.bound, results.followup_cached_share), (0.25, 0.8, 0.5));
+        assert_eq!(
+            (results.hit, results.bound, results.followup_cached_share),
+            (0.25, 0.8, 0.5)
+        );
         assert_eq!((results.ttft_mean_s, results.ttft_p99_s), (2.0, 3.0));
     }
 
     #[test]
     fn an_interval_of_five_runs_uses_four_degrees_of_freedom() {
         let interval = Interval::of(&[1.0, 2.0, 3.0, 4.0, 5.0]);
-        assert!((interval.mean - 3.0).abs() < 1e-9 && (interval.half - 2.776 * 0.5_f64.sqrt()).abs() < 1e-9);
-        assert_eq!(Interval::of(&[2.0]), Interval { mean: 2.0, half: 0.0 });
+        assert!(
+            (interval.mean - 3.0).abs() < 1e-9
+                && (interval.half - 2.776 * 0.5_f64.sqrt()).abs() < 1e-9
+        );
+        assert_eq!(
+            Interval::of(&[2.0]),
+            Interval {
+                mean: 2.0,
+                half: 0.0
+            }
+        );
     }
 }

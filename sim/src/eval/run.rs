@@ -10,8 +10,8 @@ use super::args::EvalArgs;
 use super::arms::Arm;
 use super::fleet::FleetConfig;
 use super::generate::Shape;
-use super::scenario::{Scenario, Workload, run_all};
 use super::report::{scenario_json, table};
+use super::scenario::{Scenario, Workload, run_all};
 use super::suite::Suite;
 use super::trace::{copied, read};
 
@@ -32,21 +32,37 @@ pub fn run(args: &EvalArgs) -> Result<ExitCode, String> {
         (
             table(&scenarios) + &suite.text(&scenarios, &missed),
             missed,
-            scenarios.iter().map(|scenario| scenario_json(&scenarios, scenario)).collect::<Vec<_>>(),
+            scenarios
+                .iter()
+                .map(|scenario| scenario_json(&scenarios, scenario))
+                .collect::<Vec<_>>(),
         )
     } else {
         let (name, workload) = workload(args)?;
         let mut scenarios = scenarios(args, &name, &workload);
         run_all(&mut scenarios, args.seed..args.seed + args.seeds);
-        (table(&scenarios), Vec::new(), scenarios.iter().map(|scenario| scenario_json(&scenarios, scenario)).collect())
+        (
+            table(&scenarios),
+            Vec::new(),
+            scenarios
+                .iter()
+                .map(|scenario| scenario_json(&scenarios, scenario))
+                .collect(),
+        )
     };
-    std::io::stdout().write_all(text.as_bytes()).map_err(|error| format!("the report cannot be written: {error}"))?;
+    std::io::stdout()
+        .write_all(text.as_bytes())
+        .map_err(|error| format!("the report cannot be written: {error}"))?;
     if let Some(file) = &args.json {
         let json = json!({ "suite": args.suite, "quick": args.quick, "scenarios": scenarios, "missed": missed });
         std::fs::write(file, format!("{json:#}\n"))
             .map_err(|error| format!("{} cannot be written: {error}", file.display()))?;
     }
-    Ok(if missed.is_empty() { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+    Ok(if missed.is_empty() {
+        ExitCode::SUCCESS
+    } else {
+        ExitCode::FAILURE
+    })
 }
 
 /// Returns the workload and its name.
@@ -54,7 +70,14 @@ fn workload(args: &EvalArgs) -> Result<(String, Workload), String> {
     let Some(path) = &args.trace else {
         let per_s = SESSIONS_PER_WORKER_S * f64::from(args.workers);
         let seconds = args.seconds.map_or(SESSIONS_S, f64::from);
-        return Ok(("generated agents".to_owned(), Workload::Sessions { shape: Shape::AGENTIC, per_s, seconds }));
+        return Ok((
+            "generated agents".to_owned(),
+            Workload::Sessions {
+                shape: Shape::AGENTIC,
+                per_s,
+                seconds,
+            },
+        ));
     };
     let (mut trace, skipped) = read(path)?;
     if skipped > 0 {
@@ -63,7 +86,9 @@ fn workload(args: &EvalArgs) -> Result<(String, Workload), String> {
     if let Some(seconds) = args.seconds {
         trace.retain(|request| request.at_us < u64::from(seconds) * 1_000_000);
     }
-    let name = path.file_name().map_or_else(String::new, |name| name.to_string_lossy().into_owned());
+    let name = path
+        .file_name()
+        .map_or_else(String::new, |name| name.to_string_lossy().into_owned());
     let name = name.split('.').next().unwrap_or_default().to_owned();
     Ok((name, Workload::Trace(copied(&trace, args.copies))))
 }
@@ -74,9 +99,17 @@ fn scenarios<'a>(args: &EvalArgs, name: &str, workload: &'a Workload) -> Vec<Sce
         workers: args.workers as usize,
         cache_tokens: args.cache_tokens,
         prefill_tokens_per_s: args.prefill_tokens_per_s,
-        block_tokens: if args.trace.is_some() { args.block_tokens } else { 64 },
+        block_tokens: if args.trace.is_some() {
+            args.block_tokens
+        } else {
+            64
+        },
     };
-    let arms = if args.arms.is_empty() { Arm::value_variants() } else { &args.arms[..] };
+    let arms = if args.arms.is_empty() {
+        Arm::value_variants()
+    } else {
+        &args.arms[..]
+    };
     let scenario = |arm: &Arm| Scenario {
         name: name.to_owned(),
         workload,

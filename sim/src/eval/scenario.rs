@@ -9,17 +9,21 @@ use std::sync::{Mutex, PoisonError};
 use indicatif::ProgressBar;
 
 use super::arms::{Arm, Fault, Setting};
-use super::results::{Results, Interval};
 use super::fleet::FleetConfig;
 use super::generate::{Shape, sessions};
 use super::play::play;
+use super::results::{Interval, Results};
 use super::trace::{Request, spread};
 
 /// Source of the requests of a scenario.
 #[derive(Clone, Debug)]
 pub(super) enum Workload {
     Trace(Vec<Request>),
-    Sessions { shape: Shape, per_s: f64, seconds: f64 },
+    Sessions {
+        shape: Shape,
+        per_s: f64,
+        seconds: f64,
+    },
 }
 
 /// One arm on one workload.
@@ -44,11 +48,22 @@ impl Scenario<'_> {
                 spread(&mut trace, seed);
                 trace
             }
-            Workload::Sessions { shape, per_s, seconds } => {
-                sessions(shape, *per_s, *seconds, self.fleet.block_tokens, seed)
-            }
+            Workload::Sessions {
+                shape,
+                per_s,
+                seconds,
+            } => sessions(shape, *per_s, *seconds, self.fleet.block_tokens, seed),
         };
-        play(self.arm, &trace, self.fleet, &Setting { seed, gateways: self.gateways, fault: self.fault })
+        play(
+            self.arm,
+            &trace,
+            self.fleet,
+            &Setting {
+                seed,
+                gateways: self.gateways,
+                fault: self.fault,
+            },
+        )
     }
 
     /// Returns the mean of a result.
@@ -63,7 +78,10 @@ pub(super) fn run_all(scenarios: &mut [Scenario<'_>], seeds: Range<u64>) {
     let jobs = scenarios.len() * seeds.len();
     let bar = ProgressBar::new(jobs as u64).with_prefix("runs");
     bar.tick();
-    let (next, results) = (AtomicUsize::new(0), Mutex::new(vec![Results::default(); jobs]));
+    let (next, results) = (
+        AtomicUsize::new(0),
+        Mutex::new(vec![Results::default(); jobs]),
+    );
     let take = || Some(next.fetch_add(1, Ordering::Relaxed)).filter(|job| *job < jobs);
     let work = || {
         while let Some(job) = take() {
@@ -79,5 +97,8 @@ pub(super) fn run_all(scenarios: &mut [Scenario<'_>], seeds: Range<u64>) {
     });
     bar.finish_and_clear();
     let results = results.into_inner().unwrap_or_else(PoisonError::into_inner);
-    scenarios.iter_mut().zip(results.chunks(seeds.len())).for_each(|(scenario, runs)| scenario.runs = runs.to_vec());
+    scenarios
+        .iter_mut()
+        .zip(results.chunks(seeds.len()))
+        .for_each(|(scenario, runs)| scenario.runs = runs.to_vec());
 }

@@ -61,7 +61,9 @@ pub(super) fn read(path: &Path) -> Result<(Vec<Request>, usize), String> {
     let requests = lines.into_iter().map(|line| Request {
         at_us: at_us(&line) - start_us,
         after: None,
-        is_followup: line.session.is_some_and(|session| !sessions.insert(session.to_string())),
+        is_followup: line
+            .session
+            .is_some_and(|session| !sessions.insert(session.to_string())),
         blocks: line.hash_ids.into(),
         input_tokens: line.input_length,
     });
@@ -73,13 +75,23 @@ const COPY_IDS: u64 = 1 << 48;
 
 /// Returns simultaneous copies of a trace. They share only the first block, which all requests have.
 pub(super) fn copied(trace: &[Request], copies: u64) -> Vec<Request> {
-    let shared = trace.first().and_then(|request| request.blocks.first()).copied();
+    let shared = trace
+        .first()
+        .and_then(|request| request.blocks.first())
+        .copied();
     let mut requests = Vec::with_capacity(trace.len() * copies as usize);
     for copy in 0..copies {
-        let id = |block: &u64| if shared == Some(*block) { *block } else { block + copy * COPY_IDS };
-        requests.extend(
-            trace.iter().map(|request| Request { blocks: request.blocks.iter().map(id).collect(), ..request.clone() }),
-        );
+        let id = |block: &u64| {
+            if shared == Some(*block) {
+                *block
+            } else {
+                block + copy * COPY_IDS
+            }
+        };
+        requests.extend(trace.iter().map(|request| Request {
+            blocks: request.blocks.iter().map(id).collect(),
+            ..request.clone()
+        }));
     }
     requests.sort_by_key(|request| request.at_us);
     requests
@@ -93,7 +105,9 @@ pub(super) fn spread(trace: &mut [Request], seed: u64) {
     let mean_us = times.last().copied().unwrap_or(0) / times.len().max(1) as u64;
     for request in &mut *trace {
         let next = times.partition_point(|time| *time <= request.at_us);
-        let gap_us = times.get(next).map_or(mean_us, |next_us| next_us - request.at_us);
+        let gap_us = times
+            .get(next)
+            .map_or(mean_us, |next_us| next_us - request.at_us);
         request.at_us += rng.below(gap_us.max(1) as usize) as u64;
     }
     trace.sort_by_key(|request| request.at_us);
@@ -110,15 +124,21 @@ mod tests {
 "#;
 
     fn request(at_us: u64, blocks: &[u64]) -> Request {
-        Request { at_us, blocks: blocks.into(), ..Request::default() }
+        Request {
+            at_us,
+            blocks: blocks.into(),
+            ..Request::default()
+        }
     }
 
     #[test]
     fn requests_are_read_in_order_of_time() {
         let (trace, skipped) = read(written(TEXT.as_bytes()).path()).expect("a trace");
         assert_eq!((trace.len(), skipped), (2, 1));
-        let times: Vec<_> =
-            trace.iter().map(|request| (request.at_us, request.input_tokens, request.is_followup)).collect();
+        let times: Vec<_> = trace
+            .iter()
+            .map(|request| (request.at_us, request.input_tokens, request.is_followup))
+            .collect();
         assert_eq!(times, [(0, 600, false), (1_000_000, 700, true)]);
     }
 
@@ -132,13 +152,18 @@ mod tests {
     fn copies_share_only_the_first_block() {
         let two = copied(&[request(0, &[0, 1]), request(5, &[0, 2])], 2);
         assert_eq!(two.len(), 4);
-        let second: Vec<_> = two.iter().filter(|request| request.blocks[1] > COPY_IDS).collect();
+        let second: Vec<_> = two
+            .iter()
+            .filter(|request| request.blocks[1] > COPY_IDS)
+            .collect();
         assert!(second.len() == 2 && second.iter().all(|request| request.blocks[0] == 0));
     }
 
     #[test]
     fn equal_times_are_spread_until_the_next_recorded_time() {
-        let trace: Vec<_> = (0..100).map(|nth| request(nth / 10 * 3_000_000, &[nth])).collect();
+        let trace: Vec<_> = (0..100)
+            .map(|nth| request(nth / 10 * 3_000_000, &[nth]))
+            .collect();
         let spread_by = |seed| {
             let mut spread_trace = trace.clone();
             spread(&mut spread_trace, seed);
@@ -147,7 +172,10 @@ mod tests {
         assert_eq!(spread_by(1), spread_by(1));
         assert_ne!(spread_by(1), spread_by(2));
         let once = spread_by(1);
-        assert!(once.iter().all(|request| request.at_us / 3_000_000 == request.blocks[0] / 10));
+        assert!(
+            once.iter()
+                .all(|request| request.at_us / 3_000_000 == request.blocks[0] / 10)
+        );
         assert!(once.windows(2).all(|pair| pair[0].at_us < pair[1].at_us));
     }
 }

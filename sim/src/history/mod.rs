@@ -5,12 +5,12 @@
 
 use std::collections::BTreeMap;
 
-use covey_gateway::status::{FaultView, SnapshotBuilder, MeshSnapshot, Scene, Source, Viewer};
+use covey_gateway::status::{FaultView, MeshSnapshot, Scene, SnapshotBuilder, Source, Viewer};
 use covey_mesh::summary::GatewayReport;
 
 use crate::plan::Plan;
 use crate::trace::node_name;
-use crate::world::{WorldSnapshot, Outcome, Watch, World};
+use crate::world::{Outcome, Watch, World, WorldSnapshot};
 
 /// Largest number of snapshots. The rest of a longer run is not recorded.
 pub const SNAPSHOTS_MAX: usize = 20_000;
@@ -30,17 +30,32 @@ impl SnapshotRecorder {
     /// Creates a recorder for the view of `viewer`, or for the reports of all gateways.
     #[must_use]
     pub fn new(seed: u64, viewer: Option<usize>) -> Self {
-        Self { seed, viewer, maker: SnapshotBuilder::default(), faults: Vec::new(), reports: BTreeMap::new() }
+        Self {
+            seed,
+            viewer,
+            maker: SnapshotBuilder::default(),
+            faults: Vec::new(),
+            reports: BTreeMap::new(),
+        }
     }
 
     /// Returns the next snapshot.
     pub fn snapshot(&mut self, mut state: WorldSnapshot) -> MeshSnapshot {
         self.use_last_reports(&mut state);
         let with_start = |fault: FaultView| {
-            let known = self.faults.iter().find(|known| (&known.kind, &known.text) == (&fault.kind, &fault.text));
-            FaultView { since_ms: known.map_or(state.t_ms, |known| known.since_ms), ..fault }
+            let known = self
+                .faults
+                .iter()
+                .find(|known| (&known.kind, &known.text) == (&fault.kind, &fault.text));
+            FaultView {
+                since_ms: known.map_or(state.t_ms, |known| known.since_ms),
+                ..fault
+            }
         };
-        let faults: Vec<FaultView> = std::mem::take(&mut state.faults).into_iter().map(with_start).collect();
+        let faults: Vec<FaultView> = std::mem::take(&mut state.faults)
+            .into_iter()
+            .map(with_start)
+            .collect();
         self.faults.clone_from(&faults);
         let source = Source {
             kind: "simulated".to_owned(),
@@ -52,7 +67,10 @@ impl SnapshotRecorder {
         self.maker.snapshot(Scene {
             t_ms: state.t_ms,
             source,
-            viewer: state.status.as_ref().map(|status| Viewer { status, silent_ms: 0 }),
+            viewer: state.status.as_ref().map(|status| Viewer {
+                status,
+                silent_ms: 0,
+            }),
             view: &state.view,
             gone: &state.stopped,
             workers: &BTreeMap::new(),
@@ -66,8 +84,15 @@ impl SnapshotRecorder {
             let name = report.name.to_string();
             if !state.paused.contains(&name) {
                 self.reports.insert(name, (state.t_ms, report.clone()));
-            } else if let Some((at, last)) = self.reports.get(&name).filter(|(_, last)| last.replica_id == report.replica_id) {
-                *report = GatewayReport { age_ms: state.t_ms - at, ..last.clone() };
+            } else if let Some((at, last)) = self
+                .reports
+                .get(&name)
+                .filter(|(_, last)| last.replica_id == report.replica_id)
+            {
+                *report = GatewayReport {
+                    age_ms: state.t_ms - at,
+                    ..last.clone()
+                };
             }
         }
     }
@@ -78,7 +103,12 @@ impl SnapshotRecorder {
 ///
 /// # Panics
 /// If the core panics.
-pub fn record_history(plan: &Plan, every_ms: u64, viewer: Option<usize>, mut take: impl FnMut(MeshSnapshot) -> bool) -> Outcome {
+pub fn record_history(
+    plan: &Plan,
+    every_ms: u64,
+    viewer: Option<usize>,
+    mut take: impl FnMut(MeshSnapshot) -> bool,
+) -> Outcome {
     let mut world = World::new(plan.clone(), Watch::default());
     let mut recorder = SnapshotRecorder::new(plan.seed, viewer);
     let (mut due_us, mut snapshots) = (0, 0);

@@ -9,7 +9,13 @@ use crate::plan::{Cut, Event, Fault, LinkPlan, NetworkPlan};
 
 /// Returns a plan with three gateways, one of which is cut off for six seconds.
 fn cut_off() -> Plan {
-    let cut = Event { at_ms: 4_000, fault: Fault::Cut { cut: Cut::Isolate { node: 2 }, for_ms: 6_000 } };
+    let cut = Event {
+        at_ms: 4_000,
+        fault: Fault::Cut {
+            cut: Cut::Isolate { node: 2 },
+            for_ms: 6_000,
+        },
+    };
     let plan = Plan {
         nodes: 3,
         workers: 2,
@@ -47,20 +53,48 @@ fn a_partition_and_its_end_are_visible_within_two_seconds_for_every_viewer() {
     for viewer in [None, Some(0), Some(2)] {
         let snapshots = record(&cut_off(), viewer);
         let at = |ms: u64| {
-            let snapshot = snapshots.iter().find(|snapshot| snapshot.t_ms >= ms).expect("recorded to the end");
+            let snapshot = snapshots
+                .iter()
+                .find(|snapshot| snapshot.t_ms >= ms)
+                .expect("recorded to the end");
             (snapshot.verdict.word.as_str(), snapshot)
         };
         assert_eq!(at(3_900).0, "converged", "{viewer:?}");
         let (during, snapshot) = at(6_000);
-        assert!(matches!(during, "partitioned" | "unknown" | "degraded"), "{viewer:?}: {during}");
-        assert!(snapshot.faults.iter().any(|fault| fault.kind == "partition" && fault.since_ms.abs_diff(4_000) <= 250));
+        assert!(
+            matches!(during, "partitioned" | "unknown" | "degraded"),
+            "{viewer:?}: {during}"
+        );
+        assert!(
+            snapshot
+                .faults
+                .iter()
+                .any(|fault| fault.kind == "partition" && fault.since_ms.abs_diff(4_000) <= 250)
+        );
         let (after, snapshot) = at(12_500);
-        assert!(matches!(after, "converged" | "converging"), "{viewer:?}: {after}");
-        assert!(snapshot.faults.iter().all(|fault| fault.kind != "partition"));
-        assert_eq!(snapshots.last().expect("snapshots").verdict.word, "converged", "{viewer:?}");
+        assert!(
+            matches!(after, "converged" | "converging"),
+            "{viewer:?}: {after}"
+        );
+        assert!(
+            snapshot
+                .faults
+                .iter()
+                .all(|fault| fault.kind != "partition")
+        );
+        assert_eq!(
+            snapshots.last().expect("snapshots").verdict.word,
+            "converged",
+            "{viewer:?}"
+        );
         let events = snapshots.iter().flat_map(|snapshot| &snapshot.events);
         let kinds: BTreeSet<&str> = events.map(|event| event.kind.as_str()).collect();
-        assert!(["fault", "link", "verdict"].iter().all(|kind| kinds.contains(kind)), "{viewer:?}: {kinds:?}");
+        assert!(
+            ["fault", "link", "verdict"]
+                .iter()
+                .all(|kind| kinds.contains(kind)),
+            "{viewer:?}: {kinds:?}"
+        );
     }
 }
 
@@ -87,15 +121,33 @@ fn recording_does_not_change_a_run_and_equal_seeds_have_equal_snapshots() {
 fn a_suspended_gateway_has_an_old_report_and_a_stopped_one_has_none() {
     let mut plan = cut_off();
     plan.events = vec![
-        Event { at_ms: 4_000, fault: Fault::Pause { node: 1, for_ms: 2_000 } },
-        Event { at_ms: 7_000, fault: Fault::Crash { node: 2 } },
+        Event {
+            at_ms: 4_000,
+            fault: Fault::Pause {
+                node: 1,
+                for_ms: 2_000,
+            },
+        },
+        Event {
+            at_ms: 7_000,
+            fault: Fault::Crash { node: 2 },
+        },
     ];
     let snapshots = record(&plan, None);
-    let at = |ms: u64| snapshots.iter().find(|snapshot| snapshot.t_ms >= ms).expect("recorded");
+    let at = |ms: u64| {
+        snapshots
+            .iter()
+            .find(|snapshot| snapshot.t_ms >= ms)
+            .expect("recorded")
+    };
     let paused = &at(5_500).gateways[1];
     assert!(paused.age_ms.is_some_and(|ms| ms > 1_000), "{paused:?}");
     assert_eq!(at(3_000).gateways[1].age_ms, Some(0));
     let crashed = at(7_600);
-    assert!(crashed.gateways[2].age_ms.is_none() && crashed.verdict.word == "degraded", "{:?}", crashed.verdict);
+    assert!(
+        crashed.gateways[2].age_ms.is_none() && crashed.verdict.word == "degraded",
+        "{:?}",
+        crashed.verdict
+    );
     assert!(crashed.faults.iter().any(|fault| fault.kind == "down"));
 }

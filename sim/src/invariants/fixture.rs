@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use covey_crdt::change::Change;
 use covey_crdt::hash::BlockHash;
-use covey_crdt::id::{GatewayName, Incarnation, ReplicaId, ModelName, BootId, WorkerId};
+use covey_crdt::id::{BootId, GatewayName, Incarnation, ModelName, ReplicaId, WorkerId};
 use covey_crdt::keyspace::{HashKeyId, Keyspace, Unit};
 use covey_crdt::timestamp::WallMs;
 use covey_mesh::input::{Input, Local, MonoTime};
@@ -37,7 +37,9 @@ pub(crate) fn keyspace() -> Arc<Keyspace> {
 
 /// Returns a chain that shares no block with the others.
 pub(crate) fn chain(nth: u64, blocks: u64) -> Vec<BlockHash> {
-    (0..blocks).map(|block| BlockHash(1_000 * (nth + 1) + block)).collect()
+    (0..blocks)
+        .map(|block| BlockHash(1_000 * (nth + 1) + block))
+        .collect()
 }
 
 /// Creates a node that has joined.
@@ -50,9 +52,21 @@ pub(crate) fn empty() -> Fixture {
         placement_ttl_ms: 3_600_000,
         expect_peers: false,
     };
-    let node = Node::new(config, ReplicaId::new(START_MS, 1), 7, MonoTime::default(), WallMs(START_MS));
+    let node = Node::new(
+        config,
+        ReplicaId::new(START_MS, 1),
+        7,
+        MonoTime::default(),
+        WallMs(START_MS),
+    );
     let index = ReadIndex::new(node.replica_id());
-    let mut fixture = Fixture { node, oracle: Oracle::default(), index, changes: Vec::new(), now_ms: 0 };
+    let mut fixture = Fixture {
+        node,
+        oracle: Oracle::default(),
+        index,
+        changes: Vec::new(),
+        now_ms: 0,
+    };
     fixture.input(Input::Elapsed);
     fixture
 }
@@ -71,7 +85,11 @@ pub(crate) fn with_coverage() -> Fixture {
 impl Fixture {
     pub(crate) fn input(&mut self, input: Input) {
         self.now_ms += 10;
-        self.node.handle(MonoTime::from_ms(self.now_ms), WallMs(START_MS + self.now_ms), input);
+        self.node.handle(
+            MonoTime::from_ms(self.now_ms),
+            WallMs(START_MS + self.now_ms),
+            input,
+        );
         self.oracle.record(&self.node);
         while let Some(output) = self.node.poll_output() {
             if let Output::Changed(change) = output {
@@ -82,20 +100,33 @@ impl Fixture {
     }
 
     fn incarnation(&self, worker: &WorkerId) -> Incarnation {
-        self.node.replica().record(worker).map_or_else(Incarnation::unknown, |record| record.incarnation.clone())
+        self.node
+            .replica()
+            .record(worker)
+            .map_or_else(Incarnation::unknown, |record| record.incarnation.clone())
     }
 
     pub(crate) fn probe(&mut self, nth: usize, boot_id: &str, tokens: u64) {
         let (worker, boot_id) = (worker(nth), BootId::new(boot_id).expect("a valid boot ID"));
         let started_at = self.incarnation(&worker);
-        self.input(Input::Local(Local::Probed { worker, started_at, boot_id, capacity_tokens: Some(tokens) }));
+        self.input(Input::Local(Local::Probed {
+            worker,
+            started_at,
+            boot_id,
+            capacity_tokens: Some(tokens),
+        }));
     }
 
     pub(crate) fn place(&mut self, nth: usize, which: u64, blocks: u64) {
         let (worker, chain) = (worker(nth), chain(which, blocks));
         let incarnation = self.incarnation(&worker);
         self.oracle.accept(&worker, &incarnation, &chain);
-        let place = Local::Place { worker, keyspace: keyspace(), incarnation, chain: chain.into() };
+        let place = Local::Place {
+            worker,
+            keyspace: keyspace(),
+            incarnation,
+            chain: chain.into(),
+        };
         self.input(Input::Local(place));
     }
 

@@ -26,7 +26,11 @@ impl ReplicaMoment {
     /// Returns the present values of a node.
     #[must_use]
     pub fn of(node: &Node) -> Self {
-        Self { phase: node.phase(), digest: node.replica().digest(), vector: node.vector().hash() }
+        Self {
+            phase: node.phase(),
+            digest: node.replica().digest(),
+            vector: node.vector().hash(),
+        }
     }
 
     /// Returns the digest that the node may report.
@@ -64,19 +68,34 @@ pub struct StatusTruth {
 #[must_use]
 pub fn check(status: &Status, truth: &StatusTruth) -> Vec<Violation> {
     let mut found = Vec::new();
-    let mut wrong = |what: String| found.push(Violation::new("I12", format!("status of {}: {what}", status.name)));
+    let mut wrong = |what: String| {
+        found.push(Violation::new(
+            "I12",
+            format!("status of {}: {what}", status.name),
+        ))
+    };
     if status.phase != truth.own.phase {
-        wrong(format!("the phase is {:?}, not {:?}", truth.own.phase, status.phase));
+        wrong(format!(
+            "the phase is {:?}, not {:?}",
+            truth.own.phase, status.phase
+        ));
     }
     let digest = truth.own.reported_digest();
     if status.digest != digest {
         wrong(format!("the digest is {digest:?}, not {:?}", status.digest));
     }
     if status.vector != hash(truth.own.vector) {
-        wrong(format!("the vector is {}, not {}", hash(truth.own.vector), status.vector));
+        wrong(format!(
+            "the vector is {}, not {}",
+            hash(truth.own.vector),
+            status.vector
+        ));
     }
     if status.ops_held > truth.unapplied {
-        wrong(format!("{} ops are held, but only {} are not applied", status.ops_held, truth.unapplied));
+        wrong(format!(
+            "{} ops are held, but only {} are not applied",
+            status.ops_held, truth.unapplied
+        ));
     }
     for peer in &status.peers {
         let unknown = PeerTruth::default();
@@ -94,8 +113,10 @@ fn hash(vector: u64) -> String {
 
 fn wrong_peer(peer: &PeerStatus, truth: &PeerTruth) -> Option<String> {
     if peer.last_seen_ms.is_none() {
-        let has_values =
-            peer.phase.is_some() || peer.digest.is_some() || peer.vector.is_some() || peer.lag_ops.is_some();
+        let has_values = peer.phase.is_some()
+            || peer.digest.is_some()
+            || peer.vector.is_some()
+            || peer.lag_ops.is_some();
         return has_values.then(|| "values are known before the first exchange".to_owned());
     }
     if peer.linked && !truth.may_be_linked {
@@ -108,7 +129,10 @@ fn wrong_peer(peer: &PeerStatus, truth: &PeerTruth) -> Option<String> {
     };
     // The values of a peer without a link are unknown, and other gateways may report when they received its last exchange.
     if !peer.linked {
-        return peer.phase.is_some().then(|| "values are known without a link".to_owned());
+        return peer
+            .phase
+            .is_some()
+            .then(|| "values are known without a link".to_owned());
     }
     if !truth.moments.is_empty() && !truth.moments.iter().any(matches) {
         return Some(format!(
@@ -132,7 +156,11 @@ fn wrong_lag(peer: &PeerStatus, truth: &PeerTruth) -> Option<String> {
 mod tests {
     use super::*;
 
-    const CLEAN: ReplicaMoment = ReplicaMoment { phase: Phase::Clean, digest: Digest(7), vector: 70 };
+    const CLEAN: ReplicaMoment = ReplicaMoment {
+        phase: Phase::Clean,
+        digest: Digest(7),
+        vector: 70,
+    };
 
     /// Returns a true status with one peer that has sent an exchange and one that has not.
     fn sound() -> (Status, StatusTruth) {
@@ -147,7 +175,11 @@ mod tests {
             lag_ops: Some(3),
             ..PeerStatus::default()
         };
-        let unreachable = PeerStatus { name: "gw-2".to_owned(), replica_id: "2".to_owned(), ..PeerStatus::default() };
+        let unreachable = PeerStatus {
+            name: "gw-2".to_owned(),
+            replica_id: "2".to_owned(),
+            ..PeerStatus::default()
+        };
         let status = Status {
             name: "gw-0".to_owned(),
             phase: Phase::Clean,
@@ -158,12 +190,23 @@ mod tests {
             ..Status::default()
         };
         let peer = PeerTruth {
-            moments: vec![ReplicaMoment { phase: Phase::Clean, digest: Digest(8), vector: 80 }],
+            moments: vec![ReplicaMoment {
+                phase: Phase::Clean,
+                digest: Digest(8),
+                vector: 80,
+            }],
             may_be_linked: true,
             lag_ops: Some(4),
             vector: Some(81),
         };
-        (status, StatusTruth { own: CLEAN, unapplied: 2, peers: BTreeMap::from([("1".to_owned(), peer)]) })
+        (
+            status,
+            StatusTruth {
+                own: CLEAN,
+                unapplied: 2,
+                peers: BTreeMap::from([("1".to_owned(), peer)]),
+            },
+        )
     }
 
     fn is_found(change: impl Fn(&mut Status, &mut StatusTruth)) -> bool {
@@ -178,20 +221,37 @@ mod tests {
     #[test]
     fn wrong_values_about_the_node_are_found() {
         assert!(is_found(|status, _| status.phase = Phase::Dirty));
-        assert!(is_found(|status, _| status.digest = None), "a clean replica has a digest");
-        assert!(is_found(|_, truth| truth.own.phase = Phase::Dirty), "a dirty replica has none");
+        assert!(
+            is_found(|status, _| status.digest = None),
+            "a clean replica has a digest"
+        );
+        assert!(
+            is_found(|_, truth| truth.own.phase = Phase::Dirty),
+            "a dirty replica has none"
+        );
         assert!(is_found(|status, _| status.vector = hash(71)));
         assert!(is_found(|status, _| status.ops_held = 3));
     }
 
     #[test]
     fn wrong_values_about_a_peer_are_found() {
-        assert!(is_found(|status, _| status.peers[0].phase = Some(Phase::Dirty)));
-        assert!(is_found(|status, _| status.peers[0].digest = Some(Digest(9).to_string())));
+        assert!(is_found(
+            |status, _| status.peers[0].phase = Some(Phase::Dirty)
+        ));
+        assert!(is_found(
+            |status, _| status.peers[0].digest = Some(Digest(9).to_string())
+        ));
         assert!(is_found(|status, _| status.peers[0].digest = None));
         assert!(is_found(|status, _| status.peers[0].vector = Some(hash(99))));
-        assert!(is_found(|_, truth| truth.peers.get_mut("1").expect("a peer").may_be_linked = false));
-        assert!(is_found(|status, _| status.peers[0].lag_ops = Some(5)), "more than are missing");
+        assert!(is_found(|_, truth| truth
+            .peers
+            .get_mut("1")
+            .expect("a peer")
+            .may_be_linked = false));
+        assert!(
+            is_found(|status, _| status.peers[0].lag_ops = Some(5)),
+            "more than are missing"
+        );
         assert!(
             is_found(|_, truth| truth.peers.get_mut("1").expect("a peer").vector = Some(80)),
             "the vector is current, and the lag differs"
@@ -201,6 +261,8 @@ mod tests {
     #[test]
     fn values_before_the_first_exchange_are_found() {
         assert!(is_found(|status, _| status.peers[1].lag_ops = Some(0)));
-        assert!(is_found(|status, _| status.peers[1].phase = Some(Phase::Joining)));
+        assert!(is_found(
+            |status, _| status.peers[1].phase = Some(Phase::Joining)
+        ));
     }
 }

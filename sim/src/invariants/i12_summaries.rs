@@ -49,14 +49,25 @@ impl MeshTruth {
     /// Counts the workers of a replica block by block.
     #[must_use]
     pub fn workers(state: &Expanded) -> BTreeMap<WorkerId, WorkerTruth> {
-        let present = state.records.iter().filter(|(_, record)| !record.incarnation.is_removed());
-        let mut workers: BTreeMap<WorkerId, WorkerTruth> =
-            present.map(|(worker, _)| (worker.clone(), WorkerTruth::default())).collect();
+        let present = state
+            .records
+            .iter()
+            .filter(|(_, record)| !record.incarnation.is_removed());
+        let mut workers: BTreeMap<WorkerId, WorkerTruth> = present
+            .map(|(worker, _)| (worker.clone(), WorkerTruth::default()))
+            .collect();
         for (holder, (watermark, blocks)) in &state.coverage {
             let truth = workers.entry(holder.worker.clone()).or_default();
             truth.blocks += blocks.len() as u64;
-            truth.watermark_ms = truth.watermark_ms.max((*watermark > Watermark::LOWEST).then(|| watermark.timestamp.hlc.ms()));
-            truth.newest_ms = truth.newest_ms.max(blocks.values().map(|(timestamp, _)| timestamp.hlc.ms()).max());
+            truth.watermark_ms = truth
+                .watermark_ms
+                .max((*watermark > Watermark::LOWEST).then(|| watermark.timestamp.hlc.ms()));
+            truth.newest_ms = truth.newest_ms.max(
+                blocks
+                    .values()
+                    .map(|(timestamp, _)| timestamp.hlc.ms())
+                    .max(),
+            );
         }
         workers
     }
@@ -64,35 +75,69 @@ impl MeshTruth {
 
 /// Compares the data for the dashboard with the true values.
 #[must_use]
-pub fn check(status: &Status, view: &MeshView, verdict: Verdict, truth: &MeshTruth) -> Vec<Violation> {
+pub fn check(
+    status: &Status,
+    view: &MeshView,
+    verdict: Verdict,
+    truth: &MeshTruth,
+) -> Vec<Violation> {
     let mut found = Vec::new();
-    let mut wrong = |what: String| found.push(Violation::new("I12", format!("view of {}: {what}", status.name)));
+    let mut wrong = |what: String| {
+        found.push(Violation::new(
+            "I12",
+            format!("view of {}: {what}", status.name),
+        ))
+    };
     let Some((own, others)) = view.gateways.split_first() else {
         wrong("it contains no gateway".to_owned());
         return found;
     };
-    wrong_own_numbers(own, truth).into_iter().for_each(&mut wrong);
+    wrong_own_numbers(own, truth)
+        .into_iter()
+        .for_each(&mut wrong);
     if view.loads != truth.loads {
-        wrong(format!("the loads are {:?}, not {:?}", truth.loads, view.loads));
+        wrong(format!(
+            "the loads are {:?}, not {:?}",
+            truth.loads, view.loads
+        ));
     }
     for report in others {
         if let Some(moments) = truth.summaries.get(&report.replica_id)
             && !moments.iter().any(|moment| is_of(&report.summary, moment))
         {
-            let shown = (report.summary.phase, &report.summary.digest, report.summary.vector);
-            wrong(format!("{} is shown as {shown:?}; when it sent this, it had {moments:?}", report.name));
+            let shown = (
+                report.summary.phase,
+                &report.summary.digest,
+                report.summary.vector,
+            );
+            wrong(format!(
+                "{} is shown as {shown:?}; when it sent this, it had {moments:?}",
+                report.name
+            ));
         }
     }
     for peer in status.peers.iter().filter(|peer| !peer.left) {
-        let Some(arrived_ms) = truth.arrived_ms.get(&peer.replica_id) else { continue };
+        let Some(arrived_ms) = truth.arrived_ms.get(&peer.replica_id) else {
+            continue;
+        };
         // Both clocks round to milliseconds.
-        let is_early = |last_seen: u64| peer.linked && arrived_ms.is_none_or(|ms| last_seen + 2 < ms);
-        if let Some(last_seen) = peer.last_seen_ms.filter(|last_seen| *last_seen < REMEMBERED_MS && is_early(*last_seen)) {
-            wrong(format!("the last exchange of {} arrived {arrived_ms:?} ms ago, not {last_seen}", peer.name));
+        let is_early =
+            |last_seen: u64| peer.linked && arrived_ms.is_none_or(|ms| last_seen + 2 < ms);
+        if let Some(last_seen) = peer
+            .last_seen_ms
+            .filter(|last_seen| *last_seen < REMEMBERED_MS && is_early(*last_seen))
+        {
+            wrong(format!(
+                "the last exchange of {} arrived {arrived_ms:?} ms ago, not {last_seen}",
+                peer.name
+            ));
         }
         let is_silent = arrived_ms.is_none_or(|ms| ms > LAST_SEEN_MS_MAX + 2);
         if verdict == Verdict::Converged && is_silent {
-            wrong(format!("the verdict is converged, but {} has been silent for {arrived_ms:?} ms", peer.name));
+            wrong(format!(
+                "the verdict is converged, but {} has been silent for {arrived_ms:?} ms",
+                peer.name
+            ));
         }
     }
     found
@@ -105,11 +150,16 @@ fn wrong_own_numbers(own: &GatewayReport, truth: &MeshTruth) -> Vec<String> {
     let workers = truth.workers.len() as u64;
     if (counts.blocks, counts.workers) != (blocks, workers) {
         let (shown, of) = (counts.blocks, counts.workers);
-        found.push(format!("it has {blocks} blocks on {workers} workers, not {shown} on {of}"));
+        found.push(format!(
+            "it has {blocks} blocks on {workers} workers, not {shown} on {of}"
+        ));
     }
     let sent = [0, 1, 2].map(|class| (counters.frames[class], counters.bytes[class]));
     if sent != truth.sent {
-        found.push(format!("it sent {:?} frames and bytes by class, not {sent:?}", truth.sent));
+        found.push(format!(
+            "it sent {:?} frames and bytes by class, not {sent:?}",
+            truth.sent
+        ));
     }
     for (worker, actual) in &truth.workers {
         let shown = own.workers.get(worker).map(|seen| WorkerTruth {
@@ -125,7 +175,9 @@ fn wrong_own_numbers(own: &GatewayReport, truth: &MeshTruth) -> Vec<String> {
 }
 
 fn is_of(summary: &Summary, moment: &ReplicaMoment) -> bool {
-    summary.phase == moment.phase && summary.vector == moment.vector && summary.digest == moment.reported_digest()
+    summary.phase == moment.phase
+        && summary.vector == moment.vector
+        && summary.digest == moment.reported_digest()
 }
 
 #[cfg(test)]
@@ -146,8 +198,12 @@ mod tests {
         let now = MonoTime::from_ms(60_000);
         let (mut status, mut view) = (made.node.status(now), made.node.view(now));
         let peer = ReplicaId(77);
-        let summary =
-            Summary { phase: Phase::Clean, digest: Some(Digest(5).to_string()), vector: 50, ..Summary::default() };
+        let summary = Summary {
+            phase: Phase::Clean,
+            digest: Some(Digest(5).to_string()),
+            vector: 50,
+            ..Summary::default()
+        };
         view.gateways.push(GatewayReport {
             replica_id: peer,
             name: GatewayName::new("gw-1").expect("a valid name"),
@@ -164,7 +220,11 @@ mod tests {
             last_seen_ms: Some(100),
             ..PeerStatus::default()
         });
-        let moment = ReplicaMoment { phase: Phase::Clean, digest: Digest(5), vector: 50 };
+        let moment = ReplicaMoment {
+            phase: Phase::Clean,
+            digest: Digest(5),
+            vector: 50,
+        };
         let truth = MeshTruth {
             workers: MeshTruth::workers(&made.node.replica().expand()),
             sent: [(0, 0); 3],
@@ -175,7 +235,10 @@ mod tests {
         (status, view, truth)
     }
 
-    fn is_found(verdict: Verdict, change: impl Fn(&mut Status, &mut MeshView, &mut MeshTruth)) -> bool {
+    fn is_found(
+        verdict: Verdict,
+        change: impl Fn(&mut Status, &mut MeshView, &mut MeshTruth),
+    ) -> bool {
         let (mut status, mut view, mut truth) = sound();
         assert_eq!(check(&status, &view, Verdict::Converged, &truth), []);
         change(&mut status, &mut view, &mut truth);
@@ -185,8 +248,16 @@ mod tests {
     #[test]
     fn wrong_numbers_about_the_node_are_found() {
         let any = Verdict::Unknown;
-        assert!(is_found(any, |_, view, _| Arc::make_mut(&mut view.gateways[0].summary).replica.blocks += 1));
-        assert!(is_found(any, |_, view, _| Arc::make_mut(&mut view.gateways[0].summary).counters.bytes[1] += 1));
+        assert!(is_found(any, |_, view, _| Arc::make_mut(
+            &mut view.gateways[0].summary
+        )
+        .replica
+        .blocks += 1));
+        assert!(is_found(any, |_, view, _| Arc::make_mut(
+            &mut view.gateways[0].summary
+        )
+        .counters
+        .bytes[1] += 1));
         assert!(is_found(any, |_, _, truth| truth.sent[0] = (1, 9)));
         assert!(is_found(any, |_, view, _| {
             let rows = view.gateways[0].workers.values_mut();
@@ -194,7 +265,13 @@ mod tests {
         }));
         assert!(is_found(any, |_, view, _| view.gateways[0].workers.clear()));
         assert!(is_found(any, |_, view, _| {
-            view.loads.insert(fixture::worker(0), Load { requests: 1, queued_tokens: 0 });
+            view.loads.insert(
+                fixture::worker(0),
+                Load {
+                    requests: 1,
+                    queued_tokens: 0,
+                },
+            );
         }));
         assert!(is_found(any, |_, view, _| view.gateways.clear()));
     }
@@ -202,9 +279,16 @@ mod tests {
     #[test]
     fn a_summary_that_was_never_true_and_an_ignored_silence_are_found() {
         let any = Verdict::Unknown;
-        assert!(is_found(any, |_, view, _| Arc::make_mut(&mut view.gateways[1].summary).vector = 51));
-        assert!(is_found(any, |_, view, _| Arc::make_mut(&mut view.gateways[1].summary).digest = None));
-        let arrived = |truth: &mut MeshTruth, ms| truth.arrived_ms.values_mut().for_each(|at| *at = ms);
+        assert!(is_found(any, |_, view, _| Arc::make_mut(
+            &mut view.gateways[1].summary
+        )
+        .vector = 51));
+        assert!(is_found(any, |_, view, _| Arc::make_mut(
+            &mut view.gateways[1].summary
+        )
+        .digest = None));
+        let arrived =
+            |truth: &mut MeshTruth, ms| truth.arrived_ms.values_mut().for_each(|at| *at = ms);
         assert!(is_found(any, |_, _, truth| arrived(truth, Some(2_000))));
         assert!(is_found(any, |_, _, truth| arrived(truth, None)));
         assert!(is_found(Verdict::Converged, |status, _, truth| {

@@ -17,13 +17,20 @@ pub(super) fn check(nodes: &[NodeState], oracle: &Oracle) -> Vec<Violation> {
     for (nth, one) in clean.iter().enumerate() {
         for other in &clean[nth + 1..] {
             if one.digest == other.digest && one.state != other.state {
-                let what = format!("{} and {} have equal digests and different states", one.name, other.name);
+                let what = format!(
+                    "{} and {} have equal digests and different states",
+                    one.name, other.name
+                );
                 found.push(Violation::new("I1", what));
             }
-            let is_comparable = oracle.is_exact() && one.vector == other.vector && same_feeds(one, other);
+            let is_comparable =
+                oracle.is_exact() && one.vector == other.vector && same_feeds(one, other);
             let has_other_digest = one.digest != other.digest && one.state == other.state;
             if is_comparable && (has_other_digest || !are_equal(&one.state, &other.state)) {
-                let what = format!("{} and {} have equal clean vectors and different states", one.name, other.name);
+                let what = format!(
+                    "{} and {} have equal clean vectors and different states",
+                    one.name, other.name
+                );
                 found.push(Violation::new("I1", what));
             }
         }
@@ -42,7 +49,8 @@ pub fn are_equal(one: &Expanded, other: &Expanded) -> bool {
                 || state.coverage.keys().any(|key| key.worker == **worker)
         };
         let used = state.records.iter().filter(is_used);
-        used.map(|(worker, record)| (worker.clone(), record.clone())).collect::<Vec<_>>()
+        used.map(|(worker, record)| (worker.clone(), record.clone()))
+            .collect::<Vec<_>>()
     };
     one == other
         || (records(one) == records(other)
@@ -53,7 +61,11 @@ pub fn are_equal(one: &Expanded, other: &Expanded) -> bool {
 /// Returns whether both nodes have the same position in every feed.
 fn same_feeds(one: &NodeState, other: &NodeState) -> bool {
     let keys = |node: &NodeState| -> BTreeMap<_, _> {
-        node.state.feeds.iter().map(|(worker, feed)| (worker.clone(), feed.key.clone())).collect()
+        node.state
+            .feeds
+            .iter()
+            .map(|(worker, feed)| (worker.clone(), feed.key.clone()))
+            .collect()
     };
     keys(one) == keys(other)
 }
@@ -70,28 +82,61 @@ mod tests {
     fn a_record_without_content_is_no_difference_until_its_worker_has_coverage() {
         let state = fixture::with_coverage().state("gw-0").state;
         let mut other = state.clone();
-        let (new, incarnation) = (WorkerId::new("new", 0).expect("a name"), Incarnation::unknown());
+        let (new, incarnation) = (
+            WorkerId::new("new", 0).expect("a name"),
+            Incarnation::unknown(),
+        );
         other.records.insert(new, WorkerRecord::new(incarnation));
         assert!(are_equal(&state, &other));
-        other.records.retain(|worker, _| state.coverage.keys().all(|key| key.worker != *worker));
-        assert!(!are_equal(&state, &other), "a worker with coverage has no record");
+        other
+            .records
+            .retain(|worker, _| state.coverage.keys().all(|key| key.worker != *worker));
+        assert!(
+            !are_equal(&state, &other),
+            "a worker with coverage has no record"
+        );
     }
 
     #[test]
     fn clean_replicas_with_equal_vectors_and_different_states_are_found() {
-        let (one, other) = (fixture::with_coverage().state("gw-0"), fixture::with_coverage().state("gw-1"));
+        let (one, other) = (
+            fixture::with_coverage().state("gw-0"),
+            fixture::with_coverage().state("gw-1"),
+        );
         let check = |nodes: &[NodeState]| check(nodes, &Oracle::default());
         assert_eq!(check(&[one.clone(), other.clone()]), []);
-        let digest = NodeState { digest: Digest(1), ..other.clone() };
+        let digest = NodeState {
+            digest: Digest(1),
+            ..other.clone()
+        };
         assert_eq!(check(&[one.clone(), digest]).len(), 1);
         let mut state = other;
         state.state.coverage.clear();
-        assert_eq!(check(&[one.clone(), state.clone()]).len(), 2, "by the vectors, and by the equal digests");
-        let dirty = NodeState { is_clean: false, ..state.clone() };
-        assert_eq!(check(&[one.clone(), dirty]), [], "the vector of a dirty replica does not describe its state");
+        assert_eq!(
+            check(&[one.clone(), state.clone()]).len(),
+            2,
+            "by the vectors, and by the equal digests"
+        );
+        let dirty = NodeState {
+            is_clean: false,
+            ..state.clone()
+        };
+        assert_eq!(
+            check(&[one.clone(), dirty]),
+            [],
+            "the vector of a dirty replica does not describe its state"
+        );
         state.vector.values_mut().for_each(|seq| *seq += 1);
-        assert_eq!(check(&[one.clone(), state.clone()]).len(), 1, "equal digests imply equal states");
+        assert_eq!(
+            check(&[one.clone(), state.clone()]).len(),
+            1,
+            "equal digests imply equal states"
+        );
         state.digest = Digest(1);
-        assert_eq!(check(&[one, state]), [], "different vectors allow different states");
+        assert_eq!(
+            check(&[one, state]),
+            [],
+            "different vectors allow different states"
+        );
     }
 }

@@ -13,29 +13,59 @@ pub(super) fn check(node: &NodeState, oracle: &Oracle) -> Vec<Violation> {
         return Vec::new();
     }
     // A repair session can transfer the incarnation of a feed before the feed.
-    let records = node.state.records.iter().map(|(worker, record)| (worker.clone(), record.incarnation.clone()));
-    let feeds = records.filter(|(worker, incarnation)| oracle.has_feed(worker, incarnation)).collect();
+    let records = node
+        .state
+        .records
+        .iter()
+        .map(|(worker, record)| (worker.clone(), record.incarnation.clone()));
+    let feeds = records
+        .filter(|(worker, incarnation)| oracle.has_feed(worker, incarnation))
+        .collect();
     let (incarnations, coverage) = oracle.expect(&node.vector, &feeds);
     let mut found = Vec::new();
     for (worker, incarnation) in &incarnations {
-        let held = node.state.records.get(worker).map(|record| &record.incarnation);
+        let held = node
+            .state
+            .records
+            .get(worker)
+            .map(|record| &record.incarnation);
         if held != Some(incarnation) {
-            let what = format!("{}: {worker} has incarnation {held:?}, expected {incarnation:?}", node.name);
+            let what = format!(
+                "{}: {worker} has incarnation {held:?}, expected {incarnation:?}",
+                node.name
+            );
             found.push(Violation::new("I2", what));
         }
     }
     let is_certain = |worker: &WorkerId| oracle.is_certain(worker);
-    let held = node.state.coverage.iter().filter(|(key, (_, blocks))| !blocks.is_empty() && is_certain(&key.worker));
+    let held = node
+        .state
+        .coverage
+        .iter()
+        .filter(|(key, (_, blocks))| !blocks.is_empty() && is_certain(&key.worker));
     for (key, (_, blocks)) in held {
         if coverage.get(key) != Some(blocks) {
             let expected = coverage.get(key).map_or(0, std::collections::BTreeMap::len);
-            let what = format!("{}: {} covers {} blocks, expected {expected}", node.name, key.worker, blocks.len());
+            let what = format!(
+                "{}: {} covers {} blocks, expected {expected}",
+                node.name,
+                key.worker,
+                blocks.len()
+            );
             found.push(Violation::new("I2", what));
         }
     }
     for key in coverage.keys() {
-        if node.state.coverage.get(key).is_none_or(|(_, blocks)| blocks.is_empty()) {
-            found.push(Violation::new("I2", format!("{}: {} lost all its coverage", node.name, key.worker)));
+        if node
+            .state
+            .coverage
+            .get(key)
+            .is_none_or(|(_, blocks)| blocks.is_empty())
+        {
+            found.push(Violation::new(
+                "I2",
+                format!("{}: {} lost all its coverage", node.name, key.worker),
+            ));
         }
     }
     found
@@ -59,13 +89,33 @@ mod tests {
             check(&node, &made.oracle).len()
         };
         let blocks = |node: &mut NodeState, act: &dyn Fn(&mut Blocks)| {
-            node.state.coverage.values_mut().for_each(|(_, blocks)| act(blocks));
+            node.state
+                .coverage
+                .values_mut()
+                .for_each(|(_, blocks)| act(blocks));
         };
-        assert_eq!(with(&|node| blocks(node, &|blocks| _ = blocks.pop_first())), 1, "a block that fits is missing");
-        assert_eq!(with(&|node| blocks(node, &Blocks::clear)), 1, "a holder is missing");
-        assert_eq!(with(&|node| drop(node.state.records.remove(&worker(1)))), 1, "a record is missing");
-        let without_last = |node: &mut NodeState| node.vector.values_mut().for_each(|seq| *seq -= 1);
-        assert_eq!(with(&without_last), 1, "the state contains an op that the vector does not count");
+        assert_eq!(
+            with(&|node| blocks(node, &|blocks| _ = blocks.pop_first())),
+            1,
+            "a block that fits is missing"
+        );
+        assert_eq!(
+            with(&|node| blocks(node, &Blocks::clear)),
+            1,
+            "a holder is missing"
+        );
+        assert_eq!(
+            with(&|node| drop(node.state.records.remove(&worker(1)))),
+            1,
+            "a record is missing"
+        );
+        let without_last =
+            |node: &mut NodeState| node.vector.values_mut().for_each(|seq| *seq -= 1);
+        assert_eq!(
+            with(&without_last),
+            1,
+            "the state contains an op that the vector does not count"
+        );
         let dirty = |node: &mut NodeState| {
             without_last(node);
             node.is_clean = false;
@@ -81,8 +131,19 @@ mod tests {
         made.probe(0, "boot", 256);
         let after = made.state("gw-0");
         assert_eq!(check(&after, &made.oracle), []);
-        assert_eq!(after.state.coverage.values().map(|(_, blocks)| blocks.len()).sum::<usize>(), 4);
-        let uncut = NodeState { state: before.state, ..after };
+        assert_eq!(
+            after
+                .state
+                .coverage
+                .values()
+                .map(|(_, blocks)| blocks.len())
+                .sum::<usize>(),
+            4
+        );
+        let uncut = NodeState {
+            state: before.state,
+            ..after
+        };
         assert!(!check(&uncut, &made.oracle).is_empty());
     }
 }

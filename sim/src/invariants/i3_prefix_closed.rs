@@ -10,7 +10,10 @@ pub(super) fn check(node: &NodeState, oracle: &Oracle) -> Vec<Violation> {
             let above = oracle.parent(*path).and_then(|parent| blocks.get(&parent));
             let is_closed = *depth == 1 || above.is_some_and(|(parent, _)| parent >= timestamp);
             if !is_closed {
-                let what = format!("{}: {} covers {path:?} at depth {depth} but not above it", node.name, key.worker);
+                let what = format!(
+                    "{}: {} covers {path:?} at depth {depth} but not above it",
+                    node.name, key.worker
+                );
                 found.push(Violation::new("I3", what));
             }
         }
@@ -30,18 +33,33 @@ mod tests {
         assert_eq!(check(&sound, &made.oracle), []);
         let at = |node: &NodeState, depth: u32| {
             let blocks = &node.state.coverage.values().next().expect("a holder").1;
-            let newest = blocks.values().map(|(timestamp, _)| *timestamp).max().expect("blocks");
-            let found = blocks.iter().find(|(_, (timestamp, other))| *other == depth && *timestamp < newest);
+            let newest = blocks
+                .values()
+                .map(|(timestamp, _)| *timestamp)
+                .max()
+                .expect("blocks");
+            let found = blocks
+                .iter()
+                .find(|(_, (timestamp, other))| *other == depth && *timestamp < newest);
             (*found.expect("the older chain is deeper").0, newest)
         };
         let mut gap = sound.clone();
         let (second, newest) = at(&gap, 2);
-        gap.state.coverage.values_mut().for_each(|(_, blocks)| _ = blocks.remove(&second));
+        gap.state
+            .coverage
+            .values_mut()
+            .for_each(|(_, blocks)| _ = blocks.remove(&second));
         assert_eq!(check(&gap, &made.oracle).len(), 1);
         let mut increasing = sound;
         let (third, _) = at(&increasing, 3);
-        let change = |blocks: &mut covey_crdt::replica::Blocks| blocks.get_mut(&third).expect("covered").0 = newest;
-        increasing.state.coverage.values_mut().for_each(|(_, blocks)| change(blocks));
+        let change = |blocks: &mut covey_crdt::replica::Blocks| {
+            blocks.get_mut(&third).expect("covered").0 = newest
+        };
+        increasing
+            .state
+            .coverage
+            .values_mut()
+            .for_each(|(_, blocks)| change(blocks));
         assert_eq!(check(&increasing, &made.oracle).len(), 1);
     }
 }

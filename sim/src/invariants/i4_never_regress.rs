@@ -28,7 +28,10 @@ impl HighWater {
         for (replica_id, seq) in &self.vector {
             let is_cut = *replica_id <= vector.watermark();
             if vector.seq(*replica_id) < *seq && !is_cut {
-                wrong(format!("the vector entry of {replica_id:?} decreased from {seq} to {}", vector.seq(*replica_id)));
+                wrong(format!(
+                    "the vector entry of {replica_id:?} decreased from {seq} to {}",
+                    vector.seq(*replica_id)
+                ));
             }
         }
         self.vector = vector.replica_ids().collect();
@@ -36,26 +39,47 @@ impl HighWater {
         for (worker, (incarnation, capacity)) in &self.records {
             match node.replica().record(worker) {
                 _ if oracle.may_be_forgotten(worker) => {}
-                Some(now) if now.incarnation < *incarnation => wrong(format!("the incarnation of {worker} decreased")),
-                Some(now) if now.incarnation == *incarnation && grows(*capacity, now.capacity_tokens) => {
-                    wrong(format!("the capacity of {worker} grew within an incarnation"));
+                Some(now) if now.incarnation < *incarnation => {
+                    wrong(format!("the incarnation of {worker} decreased"))
+                }
+                Some(now)
+                    if now.incarnation == *incarnation && grows(*capacity, now.capacity_tokens) =>
+                {
+                    wrong(format!(
+                        "the capacity of {worker} grew within an incarnation"
+                    ));
                 }
                 Some(_) => {}
                 None => wrong(format!("the record of {worker} is missing")),
             }
         }
         for (worker, record) in node.replica().records() {
-            records.insert(worker.clone(), (record.incarnation.clone(), record.capacity_tokens));
+            records.insert(
+                worker.clone(),
+                (record.incarnation.clone(), record.capacity_tokens),
+            );
         }
         let mut watermarks = BTreeMap::new();
         for (worker, keyspace, placed) in node.replica().holders() {
             let keyspace = std::sync::Arc::clone(keyspace);
-            let key = HolderKey { worker: worker.clone(), keyspace, lane: LaneId::PLAIN };
-            let incarnation = |records: &BTreeMap<WorkerId, (Incarnation, Option<u64>)>| {
-                records.get(worker).map(|(incarnation, _)| incarnation.clone())
+            let key = HolderKey {
+                worker: worker.clone(),
+                keyspace,
+                lane: LaneId::PLAIN,
             };
-            let same = incarnation(&self.records) == incarnation(&records) && !oracle.may_be_forgotten(worker);
-            if same && self.watermarks.get(&key).is_some_and(|watermark| *watermark > placed.watermark()) {
+            let incarnation = |records: &BTreeMap<WorkerId, (Incarnation, Option<u64>)>| {
+                records
+                    .get(worker)
+                    .map(|(incarnation, _)| incarnation.clone())
+            };
+            let same = incarnation(&self.records) == incarnation(&records)
+                && !oracle.may_be_forgotten(worker);
+            if same
+                && self
+                    .watermarks
+                    .get(&key)
+                    .is_some_and(|watermark| *watermark > placed.watermark())
+            {
                 wrong(format!("the watermark of {worker} decreased"));
             }
             watermarks.insert(key, placed.watermark());
@@ -85,7 +109,10 @@ mod tests {
         assert_eq!(marks.advance("gw-0", before, &oracle), []);
         let found = marks.advance("gw-0", after, &oracle);
         assert!(found.iter().all(|violation| violation.invariant == "I4"));
-        found.into_iter().map(|violation| violation.what + "; ").collect()
+        found
+            .into_iter()
+            .map(|violation| violation.what + "; ")
+            .collect()
     }
 
     #[test]
@@ -105,7 +132,11 @@ mod tests {
         made.probe(0, "boot", 256);
         let shrunk = made.node.clone();
         let text = between(&shrunk, &early);
-        for part in ["the vector entry of", "capacity of worker-0", "watermark of worker-0"] {
+        for part in [
+            "the vector entry of",
+            "capacity of worker-0",
+            "watermark of worker-0",
+        ] {
             assert!(text.contains(part), "{text}");
         }
         made.probe(0, "reboot", 256);

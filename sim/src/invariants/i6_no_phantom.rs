@@ -7,12 +7,20 @@ pub(super) fn check(node: &NodeState, oracle: &Oracle) -> Vec<Violation> {
     let mut found = Vec::new();
     for (key, (_, blocks)) in &node.state.coverage {
         let Some(record) = node.state.records.get(&key.worker) else {
-            found.push(Violation::new("I6", format!("{}: coverage of unknown {}", node.name, key.worker)));
+            found.push(Violation::new(
+                "I6",
+                format!("{}: coverage of unknown {}", node.name, key.worker),
+            ));
             continue;
         };
-        let phantom = blocks.keys().find(|path| !oracle.was_accepted(&key.worker, &record.incarnation, **path));
+        let phantom = blocks
+            .keys()
+            .find(|path| !oracle.was_accepted(&key.worker, &record.incarnation, **path));
         if let Some(path) = phantom {
-            let what = format!("{}: {} never accepted {path:?} in {:?}", node.name, key.worker, record.incarnation);
+            let what = format!(
+                "{}: {} never accepted {path:?} in {:?}",
+                node.name, key.worker, record.incarnation
+            );
             found.push(Violation::new("I6", what));
         }
     }
@@ -29,13 +37,29 @@ mod tests {
         let made = fixture::with_coverage();
         let sound = made.state("gw-0");
         assert_eq!(check(&sound, &made.oracle), []);
-        assert_eq!(check(&sound, &Oracle::default()).len(), 1, "no request was accepted");
+        assert_eq!(
+            check(&sound, &Oracle::default()).len(),
+            1,
+            "no request was accepted"
+        );
         let mut other = Oracle::default();
         let incarnation = sound.state.records[&worker(0)].incarnation.clone();
         other.accept(&worker(0), &incarnation, &chain(0, 6));
-        assert_eq!(check(&sound, &other).len(), 1, "the second chain was not accepted");
-        other.accept(&worker(0), &incarnation.next(incarnation.boot_id.clone()), &chain(1, 3));
-        assert_eq!(check(&sound, &other).len(), 1, "it was accepted in another incarnation");
+        assert_eq!(
+            check(&sound, &other).len(),
+            1,
+            "the second chain was not accepted"
+        );
+        other.accept(
+            &worker(0),
+            &incarnation.next(incarnation.boot_id.clone()),
+            &chain(1, 3),
+        );
+        assert_eq!(
+            check(&sound, &other).len(),
+            1,
+            "it was accepted in another incarnation"
+        );
         let mut unknown = sound;
         unknown.state.records.clear();
         assert_eq!(check(&unknown, &made.oracle).len(), 1);

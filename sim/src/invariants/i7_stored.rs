@@ -43,12 +43,24 @@ impl<'a> EngineStates<'a> {
 
     /// Returns the caches of all processes at a position. Two processes can have the same boot ID, and after a restart the
     /// incarnation can still have the boot ID of the previous process.
-    fn at(&self, worker: &WorkerId, position: u64) -> impl Iterator<Item = &'a BTreeSet<BlockHash>> + use<'a> {
-        self.processes(worker).iter().filter_map(move |cache| cache.at(position)).map(|held| &**held)
+    fn at(
+        &self,
+        worker: &WorkerId,
+        position: u64,
+    ) -> impl Iterator<Item = &'a BTreeSet<BlockHash>> + use<'a> {
+        self.processes(worker)
+            .iter()
+            .filter_map(move |cache| cache.at(position))
+            .map(|held| &**held)
     }
 
     /// Describes the difference between blocks and the caches of all processes.
-    fn differences(&self, worker: &WorkerId, position: u64, blocks: &BTreeSet<BlockHash>) -> String {
+    fn differences(
+        &self,
+        worker: &WorkerId,
+        position: u64,
+        blocks: &BTreeSet<BlockHash>,
+    ) -> String {
         let each = self.processes(worker).iter().enumerate().map(|(nth, cache)| match cache.at(position) {
             None => format!("process {nth} is at {}", cache.position()),
             Some(held) => {
@@ -62,14 +74,23 @@ impl<'a> EngineStates<'a> {
 
 /// Checks the feeds of a replica.
 pub(super) fn check(node: &NodeState, engines: &EngineStates<'_>) -> Vec<Violation> {
-    let is_wrong = |(worker, feed): &(&WorkerId, &ExpandedFeed)| feed.is_last && !is_true(worker, feed, engines);
+    let is_wrong = |(worker, feed): &(&WorkerId, &ExpandedFeed)| {
+        feed.is_last && !is_true(worker, feed, engines)
+    };
     let describe = |(worker, feed): (&WorkerId, &ExpandedFeed)| {
         let differs = engines.differences(worker, feed.key.position, &blocks(feed));
         let (name, key, is_complete) = (&node.name, &feed.key, feed.is_complete);
-        let what = format!("{name}: the feed of {worker} at {key:?} (complete: {is_complete}) is wrong: {differs}");
+        let what = format!(
+            "{name}: the feed of {worker} at {key:?} (complete: {is_complete}) is wrong: {differs}"
+        );
         Violation::new("I7", what)
     };
-    node.state.feeds.iter().filter(is_wrong).map(describe).collect()
+    node.state
+        .feeds
+        .iter()
+        .filter(is_wrong)
+        .map(describe)
+        .collect()
 }
 
 fn blocks(feed: &ExpandedFeed) -> BTreeSet<BlockHash> {
@@ -78,20 +99,33 @@ fn blocks(feed: &ExpandedFeed) -> BTreeSet<BlockHash> {
 
 fn is_true(worker: &WorkerId, feed: &ExpandedFeed, engines: &EngineStates<'_>) -> bool {
     let held = blocks(feed);
-    let fits = |cache: &BTreeSet<BlockHash>| if feed.is_complete { held == *cache } else { held.is_subset(cache) };
+    let fits = |cache: &BTreeSet<BlockHash>| {
+        if feed.is_complete {
+            held == *cache
+        } else {
+            held.is_subset(cache)
+        }
+    };
     engines.at(worker, feed.key.position).any(fits)
 }
 
 /// Checks the subscribers that report an exact state.
 #[must_use]
 pub fn check_claims(claims: &[ExactClaim], engines: &EngineStates<'_>) -> Vec<Violation> {
-    let is_true = |claim: &ExactClaim| engines.at(&claim.worker, claim.key.position).any(|held| *held == claim.blocks);
+    let is_true = |claim: &ExactClaim| {
+        engines
+            .at(&claim.worker, claim.key.position)
+            .any(|held| *held == claim.blocks)
+    };
     let wrong = claims.iter().filter(|claim| !is_true(claim));
     wrong
         .map(|claim| {
             let (name, worker, key) = (&claim.name, &claim.worker, &claim.key);
             let differs = engines.differences(worker, key.position, &claim.blocks);
-            Violation::new("I7", format!("{name} reports {worker} as exact at {key:?}: {differs}"))
+            Violation::new(
+                "I7",
+                format!("{name} reports {worker} as exact at {key:?}: {differs}"),
+            )
         })
         .collect()
 }
@@ -100,7 +134,7 @@ pub fn check_claims(claims: &[ExactClaim], engines: &EngineStates<'_>) -> Vec<Vi
 mod tests {
     use std::sync::Arc;
 
-    use covey_crdt::id::{Incarnation, BootId};
+    use covey_crdt::id::{BootId, Incarnation};
     use covey_crdt::lane::LaneId;
     use covey_crdt::stored::Generation;
 
@@ -116,17 +150,32 @@ mod tests {
         cache
     }
 
-    fn node(position: u64, is_complete: bool, blocks: impl Iterator<Item = BlockHash>) -> NodeState {
+    fn node(
+        position: u64,
+        is_complete: bool,
+        blocks: impl Iterator<Item = BlockHash>,
+    ) -> NodeState {
         let mut node = fixture::with_coverage().state("gw-0");
         let boot_id = BootId::new("boot").expect("a valid boot ID");
         let key = StoredKey {
-            incarnation: Incarnation { counter: 1, boot_id },
+            incarnation: Incarnation {
+                counter: 1,
+                boot_id,
+            },
             generation: Generation::default(),
             position,
             part: 0,
         };
         let lanes = BTreeMap::from([((keyspace(), LaneId::PLAIN), blocks.collect())]);
-        node.state.feeds.insert(fixture::worker(0), ExpandedFeed { key, is_last: true, is_complete, lanes });
+        node.state.feeds.insert(
+            fixture::worker(0),
+            ExpandedFeed {
+                key,
+                is_last: true,
+                is_complete,
+                lanes,
+            },
+        );
         node
     }
 
@@ -138,13 +187,35 @@ mod tests {
         let held = Arc::clone(cache.at(8).expect("the last state"));
         let find = |node: NodeState| check(&node, &engines).len();
         assert_eq!(find(node(8, true, held.iter().copied())), 0);
-        assert_eq!(find(node(8, false, held.iter().copied().skip(2))), 0, "it is not reported as complete");
-        assert_eq!(find(node(8, true, held.iter().copied().skip(1))), 1, "a block is missing");
-        assert_eq!(find(node(8, false, held.iter().copied().chain([BlockHash(1)]))), 1, "an additional block");
-        assert_eq!(find(node(9, true, held.iter().copied())), 1, "the engine has not reached the position");
-        let key = node(8, true, held.iter().copied()).state.feeds[&fixture::worker(0)].key.clone();
-        let claim =
-            |blocks| ExactClaim { name: "gw-0".to_owned(), worker: fixture::worker(0), key: key.clone(), blocks };
+        assert_eq!(
+            find(node(8, false, held.iter().copied().skip(2))),
+            0,
+            "it is not reported as complete"
+        );
+        assert_eq!(
+            find(node(8, true, held.iter().copied().skip(1))),
+            1,
+            "a block is missing"
+        );
+        assert_eq!(
+            find(node(8, false, held.iter().copied().chain([BlockHash(1)]))),
+            1,
+            "an additional block"
+        );
+        assert_eq!(
+            find(node(9, true, held.iter().copied())),
+            1,
+            "the engine has not reached the position"
+        );
+        let key = node(8, true, held.iter().copied()).state.feeds[&fixture::worker(0)]
+            .key
+            .clone();
+        let claim = |blocks| ExactClaim {
+            name: "gw-0".to_owned(),
+            worker: fixture::worker(0),
+            key: key.clone(),
+            blocks,
+        };
         assert_eq!(check_claims(&[claim((*held).clone())], &engines), []);
         assert_eq!(check_claims(&[claim(BTreeSet::new())], &engines).len(), 1);
     }

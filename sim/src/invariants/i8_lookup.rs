@@ -45,7 +45,13 @@ impl ReadIndex {
         let workers: Arc<Workers> = Arc::default();
         let index = Arc::new(Index::new(Arc::clone(&workers)));
         let writer = index.writer(replica_id);
-        Self { replica_id, workers, index, writer, unpublished: 0 }
+        Self {
+            replica_id,
+            workers,
+            index,
+            writer,
+            unpublished: 0,
+        }
     }
 
     /// Applies a change of the replica.
@@ -69,14 +75,26 @@ impl ReadIndex {
     }
 
     /// Publishes the index and compares its results with the state of the replica and the load registers.
-    pub fn check(&mut self, name: &str, state: &Expanded, loads: &Loads, queries: &[Query]) -> Vec<Violation> {
+    pub fn check(
+        &mut self,
+        name: &str,
+        state: &Expanded,
+        loads: &Loads,
+        queries: &[Query],
+    ) -> Vec<Violation> {
         let mut found = Vec::new();
         if self.writer.publish().is_some() {
-            found
-                .push(Violation::new("I8", format!("{name}: the index cannot be published although it has no reader")));
+            found.push(Violation::new(
+                "I8",
+                format!("{name}: the index cannot be published although it has no reader"),
+            ));
         }
         let reading = self.index.load();
-        found.extend(queries.iter().filter_map(|query| wrong_lookup(name, &reading, state, query)));
+        found.extend(
+            queries
+                .iter()
+                .filter_map(|query| wrong_lookup(name, &reading, state, query)),
+        );
         found.extend(self.wrong_loads(name, &reading, loads));
         found
     }
@@ -91,14 +109,24 @@ impl ReadIndex {
             }
         }
         let wrong = sums.into_iter().filter_map(|(worker, sum)| {
-            let seen = self.workers.find(worker).map_or_else(Load::default, |cell| reading.others(cell.no()));
-            (seen != sum).then(|| format!("{name}: the index has {seen:?} on {worker}, the registers have {sum:?}"))
+            let seen = self
+                .workers
+                .find(worker)
+                .map_or_else(Load::default, |cell| reading.others(cell.no()));
+            (seen != sum).then(|| {
+                format!("{name}: the index has {seen:?} on {worker}, the registers have {sum:?}")
+            })
         });
         wrong.map(|what| Violation::new("I8", what)).collect()
     }
 }
 
-fn wrong_lookup(name: &str, reading: &Reading, state: &Expanded, (keyspace, chain): &Query) -> Option<Violation> {
+fn wrong_lookup(
+    name: &str,
+    reading: &Reading,
+    state: &Expanded,
+    (keyspace, chain): &Query,
+) -> Option<Violation> {
     let overlap = reading.lookup(keyspace, chain);
     let mut found = BTreeMap::new();
     for step in overlap.steps() {
@@ -106,26 +134,40 @@ fn wrong_lookup(name: &str, reading: &Reading, state: &Expanded, (keyspace, chai
             let worker = reading.id(number).cloned();
             let is_duplicate = found.insert(worker.clone(), step.depth).is_some();
             if worker.is_none() || is_duplicate {
-                let what = format!("{name}: a lookup contains {worker:?}, which is unknown or a duplicate");
+                let what = format!(
+                    "{name}: a lookup contains {worker:?}, which is unknown or a duplicate"
+                );
                 return Some(Violation::new("I8", what));
             }
         }
     }
     let expected = brute_force(state, keyspace, chain);
-    let found: BTreeMap<WorkerId, u32> =
-        found.into_iter().filter_map(|(worker, depth)| Some((worker?, depth))).collect();
+    let found: BTreeMap<WorkerId, u32> = found
+        .into_iter()
+        .filter_map(|(worker, depth)| Some((worker?, depth)))
+        .collect();
     (found != expected).then(|| {
         let (model, blocks) = (keyspace.model.as_str(), chain.len());
-        let what = format!("{name}: for {blocks} blocks in {model} the index has {found:?}, the state {expected:?}");
+        let what = format!(
+            "{name}: for {blocks} blocks in {model} the index has {found:?}, the state {expected:?}"
+        );
         Violation::new("I8", what)
     })
 }
 
 /// Returns the number of blocks that each worker covers, by checking every prefix.
-fn brute_force(state: &Expanded, keyspace: &Arc<Keyspace>, chain: &[BlockHash]) -> BTreeMap<WorkerId, u32> {
+fn brute_force(
+    state: &Expanded,
+    keyspace: &Arc<Keyspace>,
+    chain: &[BlockHash],
+) -> BTreeMap<WorkerId, u32> {
     let mut found = BTreeMap::new();
     for (worker, record) in &state.records {
-        let key = HolderKey { worker: worker.clone(), keyspace: Arc::clone(keyspace), lane: LaneId::PLAIN };
+        let key = HolderKey {
+            worker: worker.clone(),
+            keyspace: Arc::clone(keyspace),
+            lane: LaneId::PLAIN,
+        };
         if record.incarnation.is_removed() {
             continue;
         }
@@ -135,8 +177,13 @@ fn brute_force(state: &Expanded, keyspace: &Arc<Keyspace>, chain: &[BlockHash]) 
             path = path.child(**block);
             placed.is_some_and(|blocks| blocks.contains_key(&path))
         });
-        let set = state.feeds.get(worker).and_then(|feed| feed.lanes.get(&(Arc::clone(keyspace), LaneId::PLAIN)));
-        let stored = chain.iter().take_while(|block| set.is_some_and(|set| set.contains(block)));
+        let set = state
+            .feeds
+            .get(worker)
+            .and_then(|feed| feed.lanes.get(&(Arc::clone(keyspace), LaneId::PLAIN)));
+        let stored = chain
+            .iter()
+            .take_while(|block| set.is_some_and(|set| set.contains(block)));
         let depth = covered.count().max(stored.count()) as u32;
         if depth > 0 {
             found.insert(worker.clone(), depth);
@@ -151,15 +198,25 @@ mod tests {
     use crate::invariants::fixture::{self, chain, keyspace, worker};
 
     fn queries() -> Vec<Query> {
-        vec![(keyspace(), chain(0, 9)), (keyspace(), chain(1, 4)), (keyspace(), chain(7, 3))]
+        vec![
+            (keyspace(), chain(0, 9)),
+            (keyspace(), chain(1, 4)),
+            (keyspace(), chain(7, 3)),
+        ]
     }
 
     #[test]
     fn an_index_with_all_changes_has_no_violation() {
         let mut made = fixture::with_coverage();
         let state = made.node.replica().expand();
-        assert_eq!(made.index.check("gw-0", &state, &Loads::new(), &queries()), []);
-        assert!(brute_force(&state, &keyspace(), &chain(0, 9)).contains_key(&worker(0)), "there is coverage");
+        assert_eq!(
+            made.index.check("gw-0", &state, &Loads::new(), &queries()),
+            []
+        );
+        assert!(
+            brute_force(&state, &keyspace(), &chain(0, 9)).contains_key(&worker(0)),
+            "there is coverage"
+        );
     }
 
     #[test]
@@ -167,11 +224,18 @@ mod tests {
         let made = fixture::with_coverage();
         let state = made.node.replica().expand();
         let mut stale = ReadIndex::new(made.node.replica_id());
-        for change in made.changes.iter().filter(|change| !matches!(change, Change::Reach { .. })) {
+        for change in made
+            .changes
+            .iter()
+            .filter(|change| !matches!(change, Change::Reach { .. }))
+        {
             stale.changed(change.clone());
         }
         let found = stale.check("gw-0", &state, &Loads::new(), &queries());
-        assert!(found.iter().all(|violation| violation.invariant == "I8") && !found.is_empty(), "{found:?}");
+        assert!(
+            found.iter().all(|violation| violation.invariant == "I8") && !found.is_empty(),
+            "{found:?}"
+        );
     }
 
     #[test]
@@ -187,10 +251,18 @@ mod tests {
     fn loads_of_stopped_gateways_are_found() {
         let mut made = fixture::with_coverage();
         let state = made.node.replica().expand();
-        let load = Load { requests: 2, queued_tokens: 10 };
+        let load = Load {
+            requests: 2,
+            queued_tokens: 10,
+        };
         made.index.load(ReplicaId(9), &worker(0), load);
         let registers = |load| Loads::from([((ReplicaId(9), worker(0)), load)]);
         assert_eq!(made.index.check("gw-0", &state, &registers(load), &[]), []);
-        assert_eq!(made.index.check("gw-0", &state, &registers(Load::default()), &[]).len(), 1);
+        assert_eq!(
+            made.index
+                .check("gw-0", &state, &registers(Load::default()), &[])
+                .len(),
+            1
+        );
     }
 }

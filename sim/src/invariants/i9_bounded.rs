@@ -43,7 +43,8 @@ impl Bounds {
 /// Checks the number of frames of one turn.
 #[must_use]
 pub fn check_turn(name: &str, frames: usize) -> Option<Violation> {
-    let what = || format!("{name}: one turn sent {frames} frames, at most {TURN_FRAMES_MAX} are allowed");
+    let what =
+        || format!("{name}: one turn sent {frames} frames, at most {TURN_FRAMES_MAX} are allowed");
     (frames > TURN_FRAMES_MAX).then(|| Violation::new("I9", what()))
 }
 
@@ -54,13 +55,32 @@ pub fn check_node(name: &str, node: &Node, bounds: &Bounds, written: usize) -> V
     let mut found = Vec::new();
     let mut check = |what: &str, value: u64, most: u64| {
         if value > most {
-            found.push(Violation::new("I9", format!("{name}: {what}: {value}, at most {most} are allowed")));
+            found.push(Violation::new(
+                "I9",
+                format!("{name}: {what}: {value}, at most {most} are allowed"),
+            ));
         }
     };
-    check("bytes of retained ops", node.retained_bytes() as u64, (bounds.log_bytes + written) as u64);
-    check("bytes of held ops", node.held_bytes() as u64, bounds.held_bytes as u64);
-    check("replica IDs in the vector", node.vector().replica_ids().count() as u64, bounds.replica_ids as u64);
-    check("tombstones", node.replica().counts().removed, bounds.tombstones);
+    check(
+        "bytes of retained ops",
+        node.retained_bytes() as u64,
+        (bounds.log_bytes + written) as u64,
+    );
+    check(
+        "bytes of held ops",
+        node.held_bytes() as u64,
+        bounds.held_bytes as u64,
+    );
+    check(
+        "replica IDs in the vector",
+        node.vector().replica_ids().count() as u64,
+        bounds.replica_ids as u64,
+    );
+    check(
+        "tombstones",
+        node.replica().counts().removed,
+        bounds.tombstones,
+    );
     found
 }
 
@@ -80,7 +100,31 @@ mod tests {
         let made = fixture::with_coverage();
         let bounds = Bounds::new(&Sizes::default());
         assert_eq!(check_node("gw-0", &made.node, &bounds, 0), []);
-        assert_eq!(check_node("gw-0", &made.node, &Bounds { log_bytes: 1, ..bounds }, 0).len(), 1);
-        assert_eq!(check_node("gw-0", &made.node, &Bounds { replica_ids: 0, ..bounds }, 0).len(), 1);
+        assert_eq!(
+            check_node(
+                "gw-0",
+                &made.node,
+                &Bounds {
+                    log_bytes: 1,
+                    ..bounds
+                },
+                0
+            )
+            .len(),
+            1
+        );
+        assert_eq!(
+            check_node(
+                "gw-0",
+                &made.node,
+                &Bounds {
+                    replica_ids: 0,
+                    ..bounds
+                },
+                0
+            )
+            .len(),
+            1
+        );
     }
 }

@@ -133,7 +133,8 @@ impl Network {
     fn apply_cuts(&mut self) {
         for from in 0..self.nodes {
             for to in 0..self.nodes {
-                self.stopped[from * self.nodes + to] = self.cuts.values().any(|cut| cut.stops(from, to));
+                self.stopped[from * self.nodes + to] =
+                    self.cuts.values().any(|cut| cut.stops(from, to));
             }
         }
     }
@@ -142,7 +143,10 @@ impl Network {
     pub fn recover(&mut self) {
         self.heal();
         let delay_ms = self.plan.delay_ms.min(RECOVERED_DELAY_MS);
-        self.plan = NetworkPlan { delay_ms, ..NetworkPlan::default() };
+        self.plan = NetworkPlan {
+            delay_ms,
+            ..NetworkPlan::default()
+        };
         self.queues.clear();
         self.has_small_queues.fill(false);
     }
@@ -160,7 +164,11 @@ impl Network {
     }
 
     const fn link(&self, one: usize, other: usize) -> usize {
-        if one < other { one * self.nodes + other } else { other * self.nodes + one }
+        if one < other {
+            one * self.nodes + other
+        } else {
+            other * self.nodes + one
+        }
     }
 
     const fn stream(&self, route: Route) -> usize {
@@ -192,7 +200,12 @@ impl Network {
         if link.is_up {
             return false;
         }
-        *link = Link { is_up: true, connection: link.connection + 1, connected_us: now_us, ..Link::default() };
+        *link = Link {
+            is_up: true,
+            connection: link.connection + 1,
+            connected_us: now_us,
+            ..Link::default()
+        };
         true
     }
 
@@ -222,7 +235,10 @@ impl Network {
             let stream = self.stream(route(other, by, class));
             self.streams[stream].clear();
         }
-        Class::ALL.into_iter().filter_map(|class| self.streams[self.stream(route(by, other, class))].last_us()).max()
+        Class::ALL
+            .into_iter()
+            .filter_map(|class| self.streams[self.stream(route(by, other, class))].last_us())
+            .max()
     }
 
     /// Records whether a link is silent. Returns `true` if the silence has just started.
@@ -242,8 +258,14 @@ impl Network {
 
     /// Sends a frame on a link that is up.
     pub fn send(&mut self, route: Route, now_us: u64, mut frame: Frame) -> Sent {
-        if self.links[self.link(route.from, route.to)].closed_by.is_some() {
-            return Sent::Queued { deliver_us: None, is_blocked: false };
+        if self.links[self.link(route.from, route.to)]
+            .closed_by
+            .is_some()
+        {
+            return Sent::Queued {
+                deliver_us: None,
+                is_blocked: false,
+            };
         }
         if self.plan.break_chance > 0.0 && self.breaks.chance(self.plan.break_chance) {
             return Sent::Lost;
@@ -251,7 +273,8 @@ impl Network {
         let (mut leaves_us, mut is_blocked) = (now_us, false);
         if let Some(size) = self.queue_size(route.from) {
             let queues = self.queues.entry((route.from, route.to)).or_default();
-            let Some(queued) = queues.push(size, now_us, route.class, frame.bytes.len() as u64) else {
+            let Some(queued) = queues.push(size, now_us, route.class, frame.bytes.len() as u64)
+            else {
                 return Sent::Overflow;
             };
             leaves_us += queued.drain_us;
@@ -259,12 +282,22 @@ impl Network {
         }
         frame.due_us = leaves_us + self.delay_us();
         let stream = self.stream(route);
-        Sent::Queued { deliver_us: self.streams[stream].push(frame), is_blocked }
+        Sent::Queued {
+            deliver_us: self.streams[stream].push(frame),
+            is_blocked,
+        }
     }
 
     fn queue_size(&self, from: usize) -> Option<QueueSize> {
-        let queues = self.plan.queues.as_ref().filter(|_| self.has_small_queues[from])?;
-        Some(QueueSize { bytes: queues.bytes, bytes_per_s: queues.bytes_per_s })
+        let queues = self
+            .plan
+            .queues
+            .as_ref()
+            .filter(|_| self.has_small_queues[from])?;
+        Some(QueueSize {
+            bytes: queues.bytes,
+            bytes_per_s: queues.bytes_per_s,
+        })
     }
 
     fn delay_us(&mut self) -> u64 {
@@ -298,7 +331,9 @@ impl Network {
     /// Returns whether a sender must not push to a peer.
     #[must_use]
     pub fn is_blocked(&self, from: usize, to: usize) -> bool {
-        self.queues.get(&(from, to)).is_some_and(SendQueues::is_blocked)
+        self.queues
+            .get(&(from, to))
+            .is_some_and(SendQueues::is_blocked)
     }
 
     /// Checks whether a blocked sender can continue.

@@ -40,7 +40,9 @@ impl Queue {
     fn drain(&mut self, size: QueueSize, now_us: u64) {
         let sent = u128::from(now_us - self.at_us) * u128::from(size.bytes_per_s) / 1_000_000;
         if sent > 0 {
-            self.bytes = self.bytes.saturating_sub(u64::try_from(sent).unwrap_or(u64::MAX));
+            self.bytes = self
+                .bytes
+                .saturating_sub(u64::try_from(sent).unwrap_or(u64::MAX));
             self.at_us = now_us;
         }
     }
@@ -55,7 +57,13 @@ pub(super) struct SendQueues {
 
 impl SendQueues {
     /// Adds a frame. Returns `None` if it does not fit.
-    pub(super) fn push(&mut self, size: QueueSize, now_us: u64, class: Class, bytes: u64) -> Option<Queued> {
+    pub(super) fn push(
+        &mut self,
+        size: QueueSize,
+        now_us: u64,
+        class: Class,
+        bytes: u64,
+    ) -> Option<Queued> {
         let queue = &mut self.queues[class as usize];
         queue.drain(size, now_us);
         if queue.bytes > 0 && queue.bytes + bytes > size.bytes {
@@ -64,7 +72,10 @@ impl SendQueues {
         queue.bytes += bytes;
         let blocks = class == Class::Push && queue.bytes > size.bytes / 4 * 3 && !self.is_blocked;
         self.is_blocked |= blocks;
-        Some(Queued { drain_us: size.drain_us(queue.bytes), is_blocked: blocks })
+        Some(Queued {
+            drain_us: size.drain_us(queue.bytes),
+            is_blocked: blocks,
+        })
     }
 
     /// Checks whether the node can push again; otherwise returns the microseconds until the next check.
@@ -88,16 +99,28 @@ impl SendQueues {
 mod tests {
     use super::*;
 
-    const SIZE: QueueSize = QueueSize { bytes: 1_000, bytes_per_s: 1_000_000 };
+    const SIZE: QueueSize = QueueSize {
+        bytes: 1_000,
+        bytes_per_s: 1_000_000,
+    };
 
     #[test]
     fn a_full_push_queue_blocks_before_it_overflows_and_drains_with_time() {
         let mut queues = SendQueues::default();
-        let queued = |drain_us, is_blocked| Some(Queued { drain_us, is_blocked });
+        let queued = |drain_us, is_blocked| {
+            Some(Queued {
+                drain_us,
+                is_blocked,
+            })
+        };
         assert_eq!(queues.push(SIZE, 0, Class::Push, 700), queued(700, false));
         assert_eq!(queues.push(SIZE, 0, Class::Push, 200), queued(900, true));
         assert_eq!(queues.push(SIZE, 0, Class::Push, 200), None);
-        assert_eq!(queues.push(SIZE, 0, Class::Control, 900), queued(900, false), "each class has its own queue");
+        assert_eq!(
+            queues.push(SIZE, 0, Class::Control, 900),
+            queued(900, false),
+            "each class has its own queue"
+        );
         assert_eq!(queues.push(SIZE, 0, Class::Control, 900), None);
         assert_eq!(queues.unblock(SIZE, 0), Err(651));
         assert_eq!(queues.unblock(SIZE, 651), Ok(()));

@@ -57,7 +57,10 @@ impl FrameStream {
     /// Removes the first frame, and returns it with the time of the next delivery.
     pub(super) fn take(&mut self, now_us: u64) -> Option<(Frame, Option<u64>)> {
         let frame = self.frames.pop_front()?;
-        Some((frame, self.frames.front().map(|next| next.due_us.max(now_us))))
+        Some((
+            frame,
+            self.frames.front().map(|next| next.due_us.max(now_us)),
+        ))
     }
 
     pub(super) const fn suspend(&mut self) {

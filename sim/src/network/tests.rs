@@ -7,11 +7,21 @@ use super::*;
 use crate::plan::SendQueuePlan;
 
 fn frame(number: u8) -> Frame {
-    Frame { sender: ReplicaId(1), bytes: Bytes::from(vec![number]), sent_us: 0, cause: 0, due_us: 0 }
+    Frame {
+        sender: ReplicaId(1),
+        bytes: Bytes::from(vec![number]),
+        sent_us: 0,
+        cause: 0,
+        due_us: 0,
+    }
 }
 
 fn route(class: Class) -> Route {
-    Route { from: 0, to: 1, class }
+    Route {
+        from: 0,
+        to: 1,
+        class,
+    }
 }
 
 #[test]
@@ -37,14 +47,20 @@ fn inbound_and_outbound_cuts_stop_one_direction() {
 
 #[test]
 fn frames_of_a_class_stay_in_order_and_classes_overtake_each_other() {
-    let plan = NetworkPlan { delay_ms: 1, jitter_ms: 50, ..NetworkPlan::default() };
+    let plan = NetworkPlan {
+        delay_ms: 1,
+        jitter_ms: 50,
+        ..NetworkPlan::default()
+    };
     let mut network = Network::new(3, 2, plan);
     assert!(network.connect(0, 1, 0));
     let mut overtaken = false;
     for number in 0..100 {
         for class in [Class::Push, Class::Control] {
             let sent = network.send(route(class), u64::from(number), frame(number));
-            assert!(matches!(sent, Sent::Queued { deliver_us, .. } if deliver_us.is_some() == (number == 0)));
+            assert!(
+                matches!(sent, Sent::Queued { deliver_us, .. } if deliver_us.is_some() == (number == 0))
+            );
         }
         let due = |class| network.streams[network.stream(route(class))].last_us();
         overtaken |= due(Class::Control) < due(Class::Push);
@@ -57,7 +73,10 @@ fn frames_of_a_class_stay_in_order_and_classes_overtake_each_other() {
             assert!(taken.bytes[0] == number && taken.due_us > before_us);
             before_us = taken.due_us;
         }
-        assert!(network.take(route(class), 0).is_none(), "no frame is duplicated");
+        assert!(
+            network.take(route(class), 0).is_none(),
+            "no frame is duplicated"
+        );
     }
 }
 
@@ -74,22 +93,58 @@ fn a_broken_link_loses_the_frames_in_transit() {
 
 #[test]
 fn a_lost_frame_and_an_overflow_are_reported() {
-    let always = NetworkPlan { break_chance: 1.0, ..NetworkPlan::default() };
-    assert_eq!(Network::new(3, 2, always).send(route(Class::Push), 0, frame(1)), Sent::Lost);
-    let queues = Some(SendQueuePlan { nodes: vec![0], bytes: 1, bytes_per_s: 1 });
-    let mut network = Network::new(3, 2, NetworkPlan { queues, ..NetworkPlan::default() });
-    assert!(matches!(network.send(route(Class::Push), 0, frame(1)), Sent::Queued { .. }));
-    assert_eq!(network.send(route(Class::Push), 0, frame(1)), Sent::Overflow);
+    let always = NetworkPlan {
+        break_chance: 1.0,
+        ..NetworkPlan::default()
+    };
+    assert_eq!(
+        Network::new(3, 2, always).send(route(Class::Push), 0, frame(1)),
+        Sent::Lost
+    );
+    let queues = Some(SendQueuePlan {
+        nodes: vec![0],
+        bytes: 1,
+        bytes_per_s: 1,
+    });
+    let mut network = Network::new(
+        3,
+        2,
+        NetworkPlan {
+            queues,
+            ..NetworkPlan::default()
+        },
+    );
+    assert!(matches!(
+        network.send(route(Class::Push), 0, frame(1)),
+        Sent::Queued { .. }
+    ));
+    assert_eq!(
+        network.send(route(Class::Push), 0, frame(1)),
+        Sent::Overflow
+    );
     network.recover();
-    assert!(matches!(network.send(route(Class::Push), 0, frame(1)), Sent::Queued { .. }), "recovered");
+    assert!(
+        matches!(
+            network.send(route(Class::Push), 0, frame(1)),
+            Sent::Queued { .. }
+        ),
+        "recovered"
+    );
 }
 
 #[test]
 fn a_closed_link_delivers_the_last_frames_of_the_gateway_that_closed_it() {
     let mut network = Network::new(3, 2, NetworkPlan::default());
     assert!(network.connect(0, 1, 0));
-    let back = Route { from: 1, to: 0, class: Class::Push };
-    let _ = (network.send(route(Class::Push), 0, frame(1)), network.send(back, 0, frame(2)));
+    let back = Route {
+        from: 1,
+        to: 0,
+        class: Class::Push,
+    };
+    let _ = (
+        network.send(route(Class::Push), 0, frame(1)),
+        network.send(back, 0, frame(2)),
+    );
     assert!(network.close(0, 1).is_some());
     let _ = network.send(back, 0, frame(3));
     assert!(network.next(route(Class::Push)).is_some() && network.next(back).is_none());

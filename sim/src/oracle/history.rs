@@ -13,7 +13,7 @@ use covey_crdt::id::{Incarnation, ReplicaId, WorkerId};
 use covey_crdt::keyspace::Keyspace;
 use covey_crdt::lane::LaneId;
 use covey_crdt::op::Op;
-use covey_crdt::timestamp::{Watermark, Rank, Timestamp};
+use covey_crdt::timestamp::{Rank, Timestamp, Watermark};
 
 use super::Coverage;
 use super::paths::{PathNumber, Paths, ROOT};
@@ -25,7 +25,9 @@ pub(super) type Source = (ReplicaId, u64);
 pub(super) type Counts = BTreeMap<ReplicaId, u64>;
 
 fn counts(vector: &Counts, (replica_id, seq): Source) -> bool {
-    vector.get(&replica_id).is_some_and(|applied| *applied >= seq)
+    vector
+        .get(&replica_id)
+        .is_some_and(|applied| *applied >= seq)
 }
 
 /// Ops about one worker, by incarnation.
@@ -59,15 +61,26 @@ impl History {
             Op::Worker(update) => &update.incarnation,
         };
         if !self.incarnations.contains_key(incarnation) {
-            self.incarnations.insert(incarnation.clone(), IncarnationHistory::default());
+            self.incarnations
+                .insert(incarnation.clone(), IncarnationHistory::default());
         }
-        self.incarnations.get_mut(incarnation).expect("inserted above").add(paths, source, op);
+        self.incarnations
+            .get_mut(incarnation)
+            .expect("inserted above")
+            .add(paths, source, op);
     }
 
     /// Returns the newest incarnation that the vector counts.
     pub(super) fn newest(&self, vector: &Counts) -> Option<(&Incarnation, &IncarnationHistory)> {
-        let is_counted = |ops: &IncarnationHistory| ops.first.iter().any(|(replica_id, seq)| counts(vector, (*replica_id, *seq)));
-        self.incarnations.iter().rev().find(|(_, ops)| is_counted(ops))
+        let is_counted = |ops: &IncarnationHistory| {
+            ops.first
+                .iter()
+                .any(|(replica_id, seq)| counts(vector, (*replica_id, *seq)))
+        };
+        self.incarnations
+            .iter()
+            .rev()
+            .find(|(_, ops)| is_counted(ops))
     }
 
     /// Returns the ops about an incarnation.
@@ -84,13 +97,23 @@ impl IncarnationHistory {
                 // A path that no worker accepted violates I6 and covers nothing here.
                 if let Some(number) = paths.number(touch.tip.path) {
                     let holder = self.holders.entry(Arc::clone(&touch.keyspace)).or_default();
-                    holder.touches.entry(touch.timestamp).or_default().push((number, source));
+                    holder
+                        .touches
+                        .entry(touch.timestamp)
+                        .or_default()
+                        .push((number, source));
                 }
             }
             Op::Watermark(raise) => {
-                self.holders.entry(Arc::clone(&raise.keyspace)).or_default().watermarks.push((raise.watermark, source));
+                self.holders
+                    .entry(Arc::clone(&raise.keyspace))
+                    .or_default()
+                    .watermarks
+                    .push((raise.watermark, source));
             }
-            Op::Worker(update) => self.capacities.extend(update.capacity_tokens.map(|tokens| (tokens, source))),
+            Op::Worker(update) => self
+                .capacities
+                .extend(update.capacity_tokens.map(|tokens| (tokens, source))),
         }
     }
 
@@ -102,13 +125,23 @@ impl IncarnationHistory {
         paths: &Paths,
         coverage: &mut BTreeMap<HolderKey, Coverage>,
     ) {
-        let counted = self.capacities.iter().filter(|(_, source)| counts(vector, *source));
+        let counted = self
+            .capacities
+            .iter()
+            .filter(|(_, source)| counts(vector, *source));
         let capacity = counted.map(|(tokens, _)| *tokens).min();
         for (keyspace, holder) in &self.holders {
             let blocks = holder.cover(vector, paths, keyspace.capacity_blocks(capacity) as usize);
             if !blocks.is_empty() {
                 let (worker, keyspace) = (worker.clone(), Arc::clone(keyspace));
-                coverage.insert(HolderKey { worker, keyspace, lane: LaneId::PLAIN }, blocks);
+                coverage.insert(
+                    HolderKey {
+                        worker,
+                        keyspace,
+                        lane: LaneId::PLAIN,
+                    },
+                    blocks,
+                );
             }
         }
     }
@@ -126,8 +159,14 @@ impl IncarnationHistory {
 
 impl HolderHistory {
     fn cover(&self, vector: &Counts, paths: &Paths, capacity: usize) -> Coverage {
-        let watermarks = self.watermarks.iter().filter(|(_, source)| counts(vector, *source));
-        let watermark = watermarks.map(|(rank, _)| *rank).max().unwrap_or(Rank::LOWEST);
+        let watermarks = self
+            .watermarks
+            .iter()
+            .filter(|(_, source)| counts(vector, *source));
+        let watermark = watermarks
+            .map(|(rank, _)| *rank)
+            .max()
+            .unwrap_or(Rank::LOWEST);
         let mut seen = BTreeSet::new();
         let mut blocks = Coverage::new();
         for (timestamp, touches) in self.touches.iter().rev() {
@@ -141,7 +180,10 @@ impl HolderHistory {
                 }
                 for number in path.into_iter().rev() {
                     let path = paths.get(number);
-                    let rank = Rank { timestamp: *timestamp, depth: path.depth };
+                    let rank = Rank {
+                        timestamp: *timestamp,
+                        depth: path.depth,
+                    };
                     if rank <= watermark || blocks.len() == capacity {
                         return blocks;
                     }
@@ -158,22 +200,47 @@ impl HolderHistory {
         for (path, (timestamp, depth)) in blocks {
             let covered = by_timestamp.entry(*timestamp).or_insert_with(|| {
                 let tips = self.touches.get(timestamp).into_iter().flatten();
-                tips.flat_map(|(tip, _)| paths.upwards(*tip)).map(|(number, _)| number).collect()
+                tips.flat_map(|(tip, _)| paths.upwards(*tip))
+                    .map(|(number, _)| number)
+                    .collect()
             });
-            if !paths.number(*path).is_some_and(|number| covered.contains(&number)) {
-                return Some(format!("{path:?} at depth {depth} with {timestamp:?}, but no such touch"));
+            if !paths
+                .number(*path)
+                .is_some_and(|number| covered.contains(&number))
+            {
+                return Some(format!(
+                    "{path:?} at depth {depth} with {timestamp:?}, but no such touch"
+                ));
             }
         }
         None
     }
 
     /// Returns a block above the watermark that the vector counts and the coverage does not contain.
-    pub(super) fn missing(&self, paths: &Paths, vector: &Counts, watermark: Watermark, blocks: &Coverage) -> Option<String> {
-        for (timestamp, touches) in self.touches.iter().rev().take_while(|(timestamp, _)| **timestamp >= watermark.timestamp) {
+    pub(super) fn missing(
+        &self,
+        paths: &Paths,
+        vector: &Counts,
+        watermark: Watermark,
+        blocks: &Coverage,
+    ) -> Option<String> {
+        for (timestamp, touches) in self
+            .touches
+            .iter()
+            .rev()
+            .take_while(|(timestamp, _)| **timestamp >= watermark.timestamp)
+        {
             for (tip, source) in touches.iter().filter(|(_, source)| counts(vector, *source)) {
                 for (_, path) in paths.upwards(*tip) {
-                    let is_above = Rank { timestamp: *timestamp, depth: path.depth } > watermark;
-                    if is_above && blocks.get(&path.id).is_none_or(|(held, _)| held < timestamp) {
+                    let is_above = Rank {
+                        timestamp: *timestamp,
+                        depth: path.depth,
+                    } > watermark;
+                    if is_above
+                        && blocks
+                            .get(&path.id)
+                            .is_none_or(|(held, _)| held < timestamp)
+                    {
                         return Some(format!(
                             "{:?} at depth {} of op {} of {:?}",
                             path.id, path.depth, source.1, source.0

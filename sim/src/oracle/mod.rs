@@ -66,7 +66,10 @@ impl Oracle {
     /// Creates an oracle. With `cuts_tombstones`, removed workers are uncertain.
     #[must_use]
     pub fn new(cuts_tombstones: bool) -> Self {
-        Self { cuts_tombstones, ..Self::default() }
+        Self {
+            cuts_tombstones,
+            ..Self::default()
+        }
     }
 
     /// Records that a worker accepted a chain.
@@ -77,14 +80,19 @@ impl Oracle {
     /// Records that a replica has a feed of this incarnation.
     pub fn record_feed(&mut self, worker: &WorkerId, incarnation: &Incarnation) {
         if !self.has_feed(worker, incarnation) {
-            self.feeds.entry(worker.clone()).or_default().insert(incarnation.clone());
+            self.feeds
+                .entry(worker.clone())
+                .or_default()
+                .insert(incarnation.clone());
         }
     }
 
     /// Returns whether a feed of this incarnation was published.
     #[must_use]
     pub fn has_feed(&self, worker: &WorkerId, incarnation: &Incarnation) -> bool {
-        self.feeds.get(worker).is_some_and(|feeds| feeds.contains(incarnation))
+        self.feeds
+            .get(worker)
+            .is_some_and(|feeds| feeds.contains(incarnation))
     }
 
     /// Records the ops that a node has written since the last call.
@@ -109,7 +117,11 @@ impl Oracle {
         }
         let certain = self.copied.get(&replica_id).copied().unwrap_or(u64::MAX);
         let ops = node.own_ops(first);
-        assert_eq!(ops.len() as u64, seq + 1 - first, "own ops are recorded when they are written");
+        assert_eq!(
+            ops.len() as u64,
+            seq + 1 - first,
+            "own ops are recorded when they are written"
+        );
         for (seq, op) in ops {
             self.written += 1;
             let removes = matches!(&op, Op::Worker(update) if update.incarnation.is_removed());
@@ -125,7 +137,10 @@ impl Oracle {
                 self.history.insert(op.worker().clone(), History::default());
             }
             let source = (replica_id, if process == 0 { seq } else { NOT_COUNTED });
-            self.history.get_mut(op.worker()).expect("inserted above").add(&self.paths, source, &op);
+            self.history
+                .get_mut(op.worker())
+                .expect("inserted above")
+                .add(&self.paths, source, &op);
             count_expiry(&mut self.expiries, replica_id, &op);
             log.ops.push(op);
         }
@@ -136,14 +151,28 @@ impl Oracle {
         self.is_inexact = true;
         let certain = self.copied.entry(replica_id).or_insert(shared);
         *certain = shared.min(*certain);
-        for log in self.logs.range((replica_id, 0)..=(replica_id, u32::MAX)).map(|(_, log)| log) {
+        for log in self
+            .logs
+            .range((replica_id, 0)..=(replica_id, u32::MAX))
+            .map(|(_, log)| log)
+        {
             let after = certain.saturating_sub(log.shared) as usize;
-            self.uncertain.extend(log.ops.iter().skip(after).map(|op| op.worker().clone()));
+            self.uncertain
+                .extend(log.ops.iter().skip(after).map(|op| op.worker().clone()));
         }
         // The first process may not have written an op yet.
         self.logs.entry((replica_id, 0)).or_default();
-        let process = self.logs.range((replica_id, 0)..=(replica_id, u32::MAX)).count() as u32;
-        self.logs.insert((replica_id, process), Log { shared, ops: Vec::new() });
+        let process = self
+            .logs
+            .range((replica_id, 0)..=(replica_id, u32::MAX))
+            .count() as u32;
+        self.logs.insert(
+            (replica_id, process),
+            Log {
+                shared,
+                ops: Vec::new(),
+            },
+        );
         process
     }
 
@@ -161,7 +190,11 @@ impl Oracle {
     pub fn cut_vector(&mut self, node: &Node) {
         self.is_inexact = true;
         let watermark = node.vector().watermark();
-        let cut = self.logs.iter().filter(|((replica_id, _), _)| *replica_id <= watermark).flat_map(|(_, log)| &log.ops);
+        let cut = self
+            .logs
+            .iter()
+            .filter(|((replica_id, _), _)| *replica_id <= watermark)
+            .flat_map(|(_, log)| &log.ops);
         self.uncertain.extend(cut.map(|op| op.worker().clone()));
     }
 
@@ -218,8 +251,13 @@ impl Oracle {
     }
 
     /// Returns the ops that a vector counts.
-    pub fn counted<'a>(&'a self, vector: &'a BTreeMap<ReplicaId, u64>) -> impl Iterator<Item = &'a Op> {
-        let logs = vector.iter().filter_map(|(replica_id, seq)| Some((self.logs.get(&(*replica_id, 0))?, *seq)));
+    pub fn counted<'a>(
+        &'a self,
+        vector: &'a BTreeMap<ReplicaId, u64>,
+    ) -> impl Iterator<Item = &'a Op> {
+        let logs = vector
+            .iter()
+            .filter_map(|(replica_id, seq)| Some((self.logs.get(&(*replica_id, 0))?, *seq)));
         logs.flat_map(|(log, seq)| log.ops.iter().take(seq as usize))
     }
 
@@ -254,14 +292,25 @@ impl Oracle {
         &self,
         vector: &BTreeMap<ReplicaId, u64>,
         feeds: &BTreeMap<WorkerId, Incarnation>,
-    ) -> (BTreeMap<WorkerId, Incarnation>, BTreeMap<HolderKey, Coverage>) {
+    ) -> (
+        BTreeMap<WorkerId, Incarnation>,
+        BTreeMap<HolderKey, Coverage>,
+    ) {
         let mut incarnations = BTreeMap::new();
         let mut coverage = BTreeMap::new();
-        for (worker, history) in self.history.iter().filter(|(worker, _)| self.is_certain(worker)) {
-            let Some((incarnation, ops)) = history.newest(vector) else { continue };
+        for (worker, history) in self
+            .history
+            .iter()
+            .filter(|(worker, _)| self.is_certain(worker))
+        {
+            let Some((incarnation, ops)) = history.newest(vector) else {
+                continue;
+            };
             let fed = feeds.get(worker).filter(|fed| *fed > incarnation);
             incarnations.insert(worker.clone(), fed.unwrap_or(incarnation).clone());
-            let Some(ops) = fed.map_or(Some(ops), |fed| history.incarnation(fed)) else { continue };
+            let Some(ops) = fed.map_or(Some(ops), |fed| history.incarnation(fed)) else {
+                continue;
+            };
             if !incarnation.is_removed() {
                 ops.cover(worker, vector, &self.paths, &mut coverage);
             }
@@ -271,11 +320,19 @@ impl Oracle {
 }
 
 /// Counts changes of the replica ID that expires a worker's placements.
-fn count_expiry((last, changes): &mut (BTreeMap<WorkerId, ReplicaId>, u64), replica_id: ReplicaId, op: &Op) {
+fn count_expiry(
+    (last, changes): &mut (BTreeMap<WorkerId, ReplicaId>, u64),
+    replica_id: ReplicaId,
+    op: &Op,
+) {
     let Op::Watermark(raise) = op else { return };
     // The watermark of a reset has the timestamp of the op; that of an expiry is older.
     let is_expiry = raise.watermark.timestamp != raise.timestamp;
-    if is_expiry && last.insert(raise.worker.clone(), replica_id).is_some_and(|before| before != replica_id) {
+    if is_expiry
+        && last
+            .insert(raise.worker.clone(), replica_id)
+            .is_some_and(|before| before != replica_id)
+    {
         *changes += 1;
     }
 }

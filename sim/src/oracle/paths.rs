@@ -31,7 +31,12 @@ pub(super) struct Paths {
 }
 
 impl Paths {
-    pub(super) fn accept(&mut self, worker: &WorkerId, incarnation: &Incarnation, chain: &[BlockHash]) {
+    pub(super) fn accept(
+        &mut self,
+        worker: &WorkerId,
+        incarnation: &Incarnation,
+        chain: &[BlockHash],
+    ) {
         if !self.accepted.contains_key(worker) {
             self.accepted.insert(worker.clone(), BTreeMap::new());
         }
@@ -46,7 +51,12 @@ impl Paths {
             let new = self.paths.len() as PathNumber;
             let number = *self.numbers.entry(id).or_insert(new);
             if number == new {
-                self.paths.push(Path { id, parent, depth, block: *block });
+                self.paths.push(Path {
+                    id,
+                    parent,
+                    depth,
+                    block: *block,
+                });
             }
             let word = number as usize / 64;
             if bits.len() <= word {
@@ -74,16 +84,31 @@ impl Paths {
 
     pub(super) fn parent(&self, path: PathId) -> Option<PathId> {
         let parent = self.get(self.number(path)?).parent;
-        Some(if parent == ROOT { PathId::ROOT } else { self.get(parent).id })
+        Some(if parent == ROOT {
+            PathId::ROOT
+        } else {
+            self.get(parent).id
+        })
     }
 
     pub(super) fn block(&self, path: PathId) -> Option<BlockHash> {
         Some(self.get(self.number(path)?).block)
     }
 
-    pub(super) fn was_accepted(&self, worker: &WorkerId, incarnation: &Incarnation, path: PathId) -> bool {
-        let bits = self.accepted.get(worker).and_then(|incarnations| incarnations.get(incarnation));
-        let (Some(bits), Some(number)) = (bits, self.number(path)) else { return false };
-        bits.get(number as usize / 64).is_some_and(|word| word >> (number % 64) & 1 == 1)
+    pub(super) fn was_accepted(
+        &self,
+        worker: &WorkerId,
+        incarnation: &Incarnation,
+        path: PathId,
+    ) -> bool {
+        let bits = self
+            .accepted
+            .get(worker)
+            .and_then(|incarnations| incarnations.get(incarnation));
+        let (Some(bits), Some(number)) = (bits, self.number(path)) else {
+            return false;
+        };
+        bits.get(number as usize / 64)
+            .is_some_and(|word| word >> (number % 64) & 1 == 1)
     }
 }

@@ -69,7 +69,12 @@ impl Plan {
             within("feeds.jitter_ms", feeds.jitter_ms, 0, 10_000)?;
         }
         within("hash_bits", u64::from(self.hash_bits), 1, 64)?;
-        within("sizes.replica_ids", self.sizes.replica_ids as u64, self.nodes as u64 + 1, u64::MAX)?;
+        within(
+            "sizes.replica_ids",
+            self.sizes.replica_ids as u64,
+            self.nodes as u64 + 1,
+            u64::MAX,
+        )?;
         within("idle_ms", self.idle_ms, 1, 1 << 40)?;
         within("member_delay_ms", self.member_delay_ms, 0, FAULTS_MS_MAX)?;
         within("probe_delay_ms", self.probe_delay_ms, 0, FAULTS_MS_MAX)?;
@@ -97,11 +102,19 @@ impl Plan {
             ));
         }
         if let Some(nth) = self.drifts_ppm.iter().position(|ppm| ppm.abs() > 100_000) {
-            return invalid(format!("drifts_ppm[{nth}] is {}: set at most 100000 ppm", self.drifts_ppm[nth]));
+            return invalid(format!(
+                "drifts_ppm[{nth}] is {}: set at most 100000 ppm",
+                self.drifts_ppm[nth]
+            ));
         }
         for (nth, slow) in self.slow.iter().enumerate() {
             self.node(&format!("slow[{nth}].node"), slow.node)?;
-            within(&format!("slow[{nth}].every_ms"), slow.every_ms, slow.for_ms + 1, FAULTS_MS_MAX)?;
+            within(
+                &format!("slow[{nth}].every_ms"),
+                slow.every_ms,
+                slow.for_ms + 1,
+                FAULTS_MS_MAX,
+            )?;
         }
         Ok(())
     }
@@ -111,7 +124,10 @@ impl Plan {
         within("network.delay_ms", network.delay_ms, 0, 60_000)?;
         within("network.jitter_ms", network.jitter_ms, 0, 60_000)?;
         if !(0.0..=1.0).contains(&network.break_chance) {
-            return invalid(format!("network.break_chance is {}: set 0 to 1", network.break_chance));
+            return invalid(format!(
+                "network.break_chance is {}: set 0 to 1",
+                network.break_chance
+            ));
         }
         if let Some(queues) = &network.queues {
             for (nth, node) in queues.nodes.iter().enumerate() {
@@ -123,27 +139,51 @@ impl Plan {
         within("links.handshake_delays", links.handshake_delays, 0, 100)?;
         within("links.idle_timeout_ms", links.idle_timeout_ms, 1, 600_000)?;
         within("links.redial_ms[0]", links.redial_ms.0, 1, 60_000)?;
-        within("links.redial_ms[1]", links.redial_ms.1, links.redial_ms.0, 600_000)
+        within(
+            "links.redial_ms[1]",
+            links.redial_ms.1,
+            links.redial_ms.0,
+            600_000,
+        )
     }
 
     fn check_broken(&self) -> Checked {
         let (broken, nodes) = (self.broken.len(), self.nodes);
         if broken * 2 >= nodes {
-            return invalid(format!("broken has {broken} of {nodes} nodes: at most a minority can stay broken"));
+            return invalid(format!(
+                "broken has {broken} of {nodes} nodes: at most a minority can stay broken"
+            ));
         }
         for (nth, broken) in self.broken.iter().enumerate() {
             self.node(&format!("broken[{nth}].node"), broken.node)?;
-            if self.broken[..nth].iter().any(|other| other.node == broken.node) {
-                return invalid(format!("broken[{nth}].node is {}, which is already in the list", broken.node));
+            if self.broken[..nth]
+                .iter()
+                .any(|other| other.node == broken.node)
+            {
+                return invalid(format!(
+                    "broken[{nth}].node is {}, which is already in the list",
+                    broken.node
+                ));
             }
             match broken.defect {
                 Defect::Clock { ms } if ms.unsigned_abs() < 600 => {
-                    return invalid(format!("broken[{nth}].defect.clock.ms is {ms}: set at least 600 or at most -600"));
+                    return invalid(format!(
+                        "broken[{nth}].defect.clock.ms is {ms}: set at least 600 or at most -600"
+                    ));
                 }
                 Defect::Slow { every_ms, for_ms } => {
-                    within(&format!("broken[{nth}].defect.slow.every_ms"), every_ms, for_ms + 1, FAULTS_MS_MAX)?;
+                    within(
+                        &format!("broken[{nth}].defect.slow.every_ms"),
+                        every_ms,
+                        for_ms + 1,
+                        FAULTS_MS_MAX,
+                    )?;
                 }
-                Defect::Dead | Defect::Isolated | Defect::NoInbound | Defect::NoOutbound | Defect::Clock { .. } => {}
+                Defect::Dead
+                | Defect::Isolated
+                | Defect::NoInbound
+                | Defect::NoOutbound
+                | Defect::Clock { .. } => {}
             }
         }
         Ok(())
@@ -155,18 +195,25 @@ impl Plan {
             let field = format!("{place}.{name}");
             match (name.as_str(), value.as_u64()) {
                 (_, None) => self.check_fault(&field, value)?,
-                ("node" | "of" | "from" | "to" | "one" | "other", Some(node)) => self.node(&field, node as usize)?,
+                ("node" | "of" | "from" | "to" | "one" | "other", Some(node)) => {
+                    self.node(&field, node as usize)?
+                }
                 ("worker", Some(worker)) => self.worker(&field, worker)?,
                 ("on_ms" | "off_ms" | "every_ms" | "count", Some(0)) => {
                     return invalid(format!("{field} is 0: set at least 1"));
                 }
                 ("count", Some(count)) => {
                     let first = fields["worker"].as_u64().unwrap_or(0);
-                    self.worker(&format!("{place}.worker + count - 1"), first.saturating_add(count - 1))?;
+                    self.worker(
+                        &format!("{place}.worker + count - 1"),
+                        first.saturating_add(count - 1),
+                    )?;
                 }
                 ("side" | "nodes", Some(mask)) if self.nodes < 64 && mask >> self.nodes != 0 => {
                     let nodes = self.nodes;
-                    return invalid(format!("{field} has bits above those of the {nodes} nodes: clear them"));
+                    return invalid(format!(
+                        "{field} has bits above those of the {nodes} nodes: clear them"
+                    ));
                 }
                 _ => {}
             }
@@ -178,14 +225,22 @@ impl Plan {
         if worker < self.workers as u64 {
             return Ok(());
         }
-        invalid(format!("{place} is {worker}, but there are {} workers (0 to {})", self.workers, self.workers - 1))
+        invalid(format!(
+            "{place} is {worker}, but there are {} workers (0 to {})",
+            self.workers,
+            self.workers - 1
+        ))
     }
 
     fn node(&self, place: &str, node: usize) -> Checked {
         if node < self.nodes {
             return Ok(());
         }
-        invalid(format!("{place} is {node}, but there are {} nodes (0 to {})", self.nodes, self.nodes - 1))
+        invalid(format!(
+            "{place} is {node}, but there are {} nodes (0 to {})",
+            self.nodes,
+            self.nodes - 1
+        ))
     }
 }
 

@@ -47,7 +47,11 @@ impl Plan {
     fn sized(seed: u64) -> Self {
         let mut size = Random::new(seed, "size");
         let nodes = NODES[size.index(NODES.len())];
-        let workers = if size.chance(0.15) { size.between(13, 64) } else { size.magnitude(1, 12) } as usize;
+        let workers = if size.chance(0.15) {
+            size.between(13, 64)
+        } else {
+            size.magnitude(1, 12)
+        } as usize;
         let mut faults_ms = size.between(4_000, 12_000);
         let mut ops_per_min = 60 * size.magnitude(200, 2_500);
         if nodes <= 3 && size.chance(0.1) {
@@ -68,11 +72,18 @@ impl Plan {
             quiet_ms: 2_000,
             hash_bits: if size.chance(0.2) { 6 } else { 64 },
             sizes: Sizes::default(),
-            idle_ms: if size.chance(0.3) { size.between(1_500, 6_000) } else { 3_600_000 },
+            idle_ms: if size.chance(0.3) {
+                size.between(1_500, 6_000)
+            } else {
+                3_600_000
+            },
             starts_ms: Vec::new(),
             offsets_ms: Vec::new(),
             drifts_ppm: Vec::new(),
-            network: NetworkPlan { delay_ms: 1, ..NetworkPlan::default() },
+            network: NetworkPlan {
+                delay_ms: 1,
+                ..NetworkPlan::default()
+            },
             slow: Vec::new(),
             member_delay_ms: 0,
             probe_delay_ms: 0,

@@ -51,8 +51,13 @@ impl Cut {
         match self {
             Self::Split { side } => side >> from & 1 != side >> to & 1,
             Self::Isolate { node } => from == node || to == node,
-            Self::OneWay { from: one, to: other } => one == from && other == to,
-            Self::Pair { one, other } => (one == from && other == to) || (one == to && other == from),
+            Self::OneWay {
+                from: one,
+                to: other,
+            } => one == from && other == to,
+            Self::Pair { one, other } => {
+                (one == from && other == to) || (one == to && other == from)
+            }
             Self::Inbound { node } => to == node,
             Self::Outbound { node } => from == node,
         }

@@ -44,6 +44,10 @@ pub struct LinkPlan {
 
 impl Default for LinkPlan {
     fn default() -> Self {
-        Self { redial_ms: (700, 1_300), idle_timeout_ms: 3_000, handshake_delays: 3 }
+        Self {
+            redial_ms: (700, 1_300),
+            idle_timeout_ms: 3_000,
+            handshake_delays: 3,
+        }
     }
 }

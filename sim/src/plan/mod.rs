@@ -172,6 +172,9 @@ impl Plan {
     /// Returns the defect that a gateway keeps after the faults, if any.
     #[must_use]
     pub fn defect(&self, node: usize) -> Option<Defect> {
-        self.broken.iter().find(|broken| broken.node == node).map(|broken| broken.defect)
+        self.broken
+            .iter()
+            .find(|broken| broken.node == node)
+            .map(|broken| broken.defect)
     }
 }

@@ -14,7 +14,10 @@ impl Random {
     /// Returns the sequence of `concern` for `seed`.
     #[must_use]
     pub fn new(seed: u64, concern: &str) -> Self {
-        Self(ChaCha8Rng::seed_from_u64(xxh3_64_with_seed(concern.as_bytes(), seed)))
+        Self(ChaCha8Rng::seed_from_u64(xxh3_64_with_seed(
+            concern.as_bytes(),
+            seed,
+        )))
     }
 
     /// Returns any number.
@@ -64,7 +67,11 @@ impl Random {
 
     /// Returns `value` or its negative.
     pub fn sign(&mut self, value: u64) -> i64 {
-        if self.chance(0.5) { value as i64 } else { -(value as i64) }
+        if self.chance(0.5) {
+            value as i64
+        } else {
+            -(value as i64)
+        }
     }
 
     /// Shuffles a list.

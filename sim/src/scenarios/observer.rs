@@ -70,16 +70,24 @@ impl Tracer for Observer {
         false
     }
 
-    #[expect(clippy::wildcard_enum_match_arm, reason = "most mesh events are not measured")]
+    #[expect(
+        clippy::wildcard_enum_match_arm,
+        reason = "most mesh events are not measured"
+    )]
     fn record_event(&mut self, world: &World, node: usize, event: &MeshEvent) {
         let mut measured = self.lock();
         match event {
             MeshEvent::Applied { delay_ms } => measured.add_delay(*delay_ms),
             MeshEvent::Joined => {
-                let ready = world.running().find(|(nth, _, _)| *nth == node).map(|(_, _, mono)| mono.us / 1_000);
+                let ready = world
+                    .running()
+                    .find(|(nth, _, _)| *nth == node)
+                    .map(|(_, _, mono)| mono.us / 1_000);
                 measured.ready_ms = measured.ready_ms.max(ready.unwrap_or(0));
             }
-            MeshEvent::Dropped { why: DropReason::Limit } => measured.rejected += 1,
+            MeshEvent::Dropped {
+                why: DropReason::Limit,
+            } => measured.rejected += 1,
             MeshEvent::RepairDone { cost, .. } => {
                 measured.repair.sessions += 1;
                 measured.repair.bytes += cost.request_bytes + cost.reply_bytes;

@@ -18,7 +18,11 @@ pub struct Limits {
 
 impl Limits {
     /// Limits of scenarios with faults.
-    pub const DEFAULT: Self = Self { heal_ms: 2_000, ready_ms: 3_000, delay_p99_ms: None };
+    pub const DEFAULT: Self = Self {
+        heal_ms: 2_000,
+        ready_ms: 3_000,
+        delay_p99_ms: None,
+    };
 }
 
 /// Traffic of repair sessions.
@@ -94,10 +98,22 @@ impl Results {
         check("diverged holders", self.diverged_holders, 0);
         check("missing ops", self.missing_ops, 0);
         check("rejected ops", self.rejected, 0);
-        check("virtual ms until the replicas are equal", self.heal_ms.unwrap_or(u64::MAX), limits.heal_ms);
-        check("virtual ms until a gateway is ready", self.ready_ms, limits.ready_ms);
+        check(
+            "virtual ms until the replicas are equal",
+            self.heal_ms.unwrap_or(u64::MAX),
+            limits.heal_ms,
+        );
+        check(
+            "virtual ms until a gateway is ready",
+            self.ready_ms,
+            limits.ready_ms,
+        );
         let delay_max = limits.delay_p99_ms.unwrap_or(u64::MAX);
-        check("p99 of the delay above the link delay in ms", self.delay_p99_ms, delay_max);
+        check(
+            "p99 of the delay above the link delay in ms",
+            self.delay_p99_ms,
+            delay_max,
+        );
         missed
     }
 }

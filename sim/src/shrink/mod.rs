@@ -66,7 +66,15 @@ pub fn shrink_by(
 ) -> Option<Shrunk> {
     let outcome = run(plan);
     let invariant = outcome.violations.first()?.invariant;
-    let mut shrinker = Shrinker { invariant, best: plan.clone(), outcome, runs: 1, runs_max, run, each };
+    let mut shrinker = Shrinker {
+        invariant,
+        best: plan.clone(),
+        outcome,
+        runs: 1,
+        runs_max,
+        run,
+        each,
+    };
     shrinker.best.end_us = None;
     while shrinker.pass() && !shrinker.is_limited() {}
     Some(shrinker.end())
@@ -97,11 +105,19 @@ impl Shrinker<'_> {
         }
         self.runs += 1;
         let outcome = (self.run)(&plan);
-        let is_violated = outcome.violations.first().is_some_and(|first| first.invariant == self.invariant);
+        let is_violated = outcome
+            .violations
+            .first()
+            .is_some_and(|first| first.invariant == self.invariant);
         if is_violated {
             self.best = plan;
             self.outcome = outcome;
-            (self.each)(&Progress { runs: self.runs, runs_max: self.runs_max, pass, plan: &self.best });
+            (self.each)(&Progress {
+                runs: self.runs,
+                runs_max: self.runs_max,
+                pass,
+                plan: &self.best,
+            });
         }
         is_violated
     }
@@ -110,15 +126,32 @@ impl Shrinker<'_> {
     fn end(mut self) -> Shrunk {
         let is_limited = self.is_limited();
         if self.outcome.ended_us > 0 {
-            let ended = Plan { end_us: Some(self.outcome.ended_us), ..self.best.clone() };
+            let ended = Plan {
+                end_us: Some(self.outcome.ended_us),
+                ..self.best.clone()
+            };
             let outcome = (self.run)(&ended);
             self.runs += 1;
-            if outcome.violations.first().is_some_and(|first| first.invariant == self.invariant) {
+            if outcome
+                .violations
+                .first()
+                .is_some_and(|first| first.invariant == self.invariant)
+            {
                 (self.best, self.outcome) = (ended, outcome);
             }
         }
-        let violation = self.outcome.violations.into_iter().next().expect("every kept plan has a violation");
-        Shrunk { plan: self.best, violation, runs: self.runs, is_limited }
+        let violation = self
+            .outcome
+            .violations
+            .into_iter()
+            .next()
+            .expect("every kept plan has a violation");
+        Shrunk {
+            plan: self.best,
+            violation,
+            runs: self.runs,
+            is_limited,
+        }
     }
 }
 

@@ -10,8 +10,17 @@ use super::Shrinker;
 use crate::plan::Plan;
 
 /// Fields with smaller values that are not simpler.
-const EXCLUDED: &[&str] =
-    &["seed", "nodes", "workers", "hash_bits", "end_us", "faults_ms", "idle_ms", "links", "sizes"];
+const EXCLUDED: &[&str] = &[
+    "seed",
+    "nodes",
+    "workers",
+    "hash_bits",
+    "end_us",
+    "faults_ms",
+    "idle_ms",
+    "links",
+    "sizes",
+];
 /// Largest number of bisection steps for one number.
 const HALVINGS: u32 = 12;
 /// Smallest relevant difference between probabilities.
@@ -34,15 +43,24 @@ pub(super) fn restore_defaults(shrinker: &mut Shrinker<'_>) {
         ("/links", to_json(&crate::plan::LinkPlan::default())),
     ];
     let sizes = to_json(&covey_mesh::limits::Sizes::default());
-    let names: Vec<String> =
-        sizes.as_object().into_iter().flatten().map(|(name, _)| format!("/sizes/{name}")).collect();
+    let names: Vec<String> = sizes
+        .as_object()
+        .into_iter()
+        .flatten()
+        .map(|(name, _)| format!("/sizes/{name}"))
+        .collect();
     for name in &names {
-        let value = sizes.pointer(name.trim_start_matches("/sizes")).cloned().unwrap_or_default();
+        let value = sizes
+            .pointer(name.trim_start_matches("/sizes"))
+            .cloned()
+            .unwrap_or_default();
         proposals.push((name, value));
     }
     for (path, value) in proposals {
         let mut json = to_json(&shrinker.best);
-        let Some(place) = json.pointer_mut(path) else { continue };
+        let Some(place) = json.pointer_mut(path) else {
+            continue;
+        };
         *place = value;
         if let Some(plan) = from_json(json) {
             shrinker.try_plan(path, plan);
@@ -96,7 +114,9 @@ fn lower_one(shrinker: &mut Shrinker<'_>, path: &str) {
     let mut propose = |value: Value| {
         let mut json = to_json(&shrinker.best);
         // The field may have been removed with its event.
-        let Some(place) = json.pointer_mut(path) else { return false };
+        let Some(place) = json.pointer_mut(path) else {
+            return false;
+        };
         *place = value;
         from_json(json).is_some_and(|plan| shrinker.try_plan(path, plan))
     };
@@ -130,7 +150,11 @@ fn lower_whole(mut value: i64, mut propose: impl FnMut(Value) -> bool) {
         if middle == too_low {
             return;
         }
-        if propose(middle.into()) { value = middle } else { too_low = middle }
+        if propose(middle.into()) {
+            value = middle
+        } else {
+            too_low = middle
+        }
     }
 }
 
@@ -141,6 +165,10 @@ fn lower_chance(mut value: f64, mut propose: impl FnMut(Value) -> bool) {
     let mut too_low = 0.0;
     while value - too_low > CHANCE_STEP {
         let middle = f64::midpoint(too_low, value);
-        if propose(middle.into()) { value = middle } else { too_low = middle }
+        if propose(middle.into()) {
+            value = middle
+        } else {
+            too_low = middle
+        }
     }
 }

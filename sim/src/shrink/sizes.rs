@@ -10,18 +10,34 @@ use crate::plan::{Event, Plan};
 
 /// Removes the last gateways, and everything that refers to them.
 pub(super) fn nodes(shrinker: &mut Shrinker<'_>) {
-    bisect(shrinker, "nodes", 2, |plan| plan.nodes as u64, |plan, nodes| with_nodes(plan, nodes as usize));
+    bisect(
+        shrinker,
+        "nodes",
+        2,
+        |plan| plan.nodes as u64,
+        |plan, nodes| with_nodes(plan, nodes as usize),
+    );
 }
 
 /// Removes the last workers.
 pub(super) fn workers(shrinker: &mut Shrinker<'_>) {
-    let with = |plan: &Plan, workers: u64| fitting(Plan { workers: workers as usize, ..plan.clone() });
+    let with = |plan: &Plan, workers: u64| {
+        fitting(Plan {
+            workers: workers as usize,
+            ..plan.clone()
+        })
+    };
     bisect(shrinker, "workers", 1, |plan| plan.workers as u64, with);
 }
 
 /// Ends faults and load at the violation, then earlier.
 pub(super) fn duration(shrinker: &mut Shrinker<'_>) {
-    let cut = |plan: &Plan, ms: u64| fitting(Plan { faults_ms: ms, ..plan.clone() });
+    let cut = |plan: &Plan, ms: u64| {
+        fitting(Plan {
+            faults_ms: ms,
+            ..plan.clone()
+        })
+    };
     let violated_ms = shrinker.outcome.ended_us / 1_000 + 1;
     if violated_ms < shrinker.best.faults_ms {
         let plan = cut(&shrinker.best, violated_ms);
@@ -41,7 +57,11 @@ fn bisect(
     let mut too_small = least.saturating_sub(1);
     while too_small + 1 < of(&shrinker.best) && !shrinker.is_limited() {
         let present = of(&shrinker.best);
-        let value = if too_small < least { least } else { too_small + (present - too_small) / 2 };
+        let value = if too_small < least {
+            least
+        } else {
+            too_small + (present - too_small) / 2
+        };
         let plan = with(&shrinker.best, value);
         if !shrinker.try_plan(pass, plan) {
             too_small = value;
@@ -51,7 +71,10 @@ fn bisect(
 
 /// Returns the plan with its first `nodes` gateways.
 fn with_nodes(plan: &Plan, nodes: usize) -> Plan {
-    let mut plan = Plan { nodes, ..plan.clone() };
+    let mut plan = Plan {
+        nodes,
+        ..plan.clone()
+    };
     plan.starts_ms.truncate(nodes);
     plan.offsets_ms.truncate(nodes);
     plan.drifts_ppm.truncate(nodes);
@@ -67,9 +90,18 @@ fn with_nodes(plan: &Plan, nodes: usize) -> Plan {
 
 /// Returns the plan without invalid events.
 fn fitting(mut plan: Plan) -> Plan {
-    plan.starts_ms.iter_mut().for_each(|ms| *ms = plan.faults_ms.min(*ms));
+    plan.starts_ms
+        .iter_mut()
+        .for_each(|ms| *ms = plan.faults_ms.min(*ms));
     let events = std::mem::take(&mut plan.events);
-    let fits = |event: &Event| Plan { events: vec![*event], ..plan.clone() }.check().is_ok();
+    let fits = |event: &Event| {
+        Plan {
+            events: vec![*event],
+            ..plan.clone()
+        }
+        .check()
+        .is_ok()
+    };
     let events = events.into_iter().filter(fits).collect();
     Plan { events, ..plan }
 }
@@ -77,14 +109,21 @@ fn fitting(mut plan: Plan) -> Plan {
 /// Returns the name of a kind of fault.
 fn class(event: &Event) -> String {
     let fault = to_json(&event.fault);
-    let name = fault.as_object().and_then(|fault| fault.keys().next()).map(String::as_str).or(fault.as_str());
+    let name = fault
+        .as_object()
+        .and_then(|fault| fault.keys().next())
+        .map(String::as_str)
+        .or(fault.as_str());
     name.unwrap_or_default().to_owned()
 }
 
 /// Removes all faults of a kind.
 pub(super) fn classes(shrinker: &mut Shrinker<'_>) {
     if !shrinker.best.events.is_empty() {
-        let none = Plan { events: Vec::new(), ..shrinker.best.clone() };
+        let none = Plan {
+            events: Vec::new(),
+            ..shrinker.best.clone()
+        };
         if shrinker.try_plan("all faults", none) {
             return;
         }

@@ -15,23 +15,39 @@ pub(super) struct Answer {
 impl Answer {
     /// Returns the given text, at most `tokens_max` tokens of it.
     pub(super) fn scripted(script: &str, tokens_max: Option<u32>) -> Self {
-        let bytes_max = tokens_max.map_or(usize::MAX, |tokens| (tokens as usize).saturating_mul(TOKEN_BYTES));
+        let bytes_max = tokens_max.map_or(usize::MAX, |tokens| {
+            (tokens as usize).saturating_mul(TOKEN_BYTES)
+        });
         let cut = script.floor_char_boundary(bytes_max.min(script.len()));
         let finish_reason = if cut < script.len() { "length" } else { "stop" };
-        Self { text: script[..cut].to_owned(), finish_reason }
+        Self {
+            text: script[..cut].to_owned(),
+            finish_reason,
+        }
     }
 
     /// Generates `tokens` tokens that depend only on the prompt.
     pub(super) fn generated(prompt: &[u8], tokens: u32) -> Self {
-        let text = (0..tokens).flat_map(|token| word(xxh3_64_with_seed(prompt, u64::from(token)))).collect();
-        Self { text, finish_reason: "length" }
+        let text = (0..tokens)
+            .flat_map(|token| word(xxh3_64_with_seed(prompt, u64::from(token))))
+            .collect();
+        Self {
+            text,
+            finish_reason: "length",
+        }
     }
 }
 
 /// Returns a syllable and a space, which are one token.
 fn word(hash: u64) -> [char; TOKEN_BYTES] {
-    let pick = |letters: &[u8], shift: u32| char::from(letters[(hash >> shift) as usize % letters.len()]);
-    [pick(b"bdfgklmnprstvz", 0), pick(b"aeiou", 16), pick(b"lmnrst", 32), ' ']
+    let pick =
+        |letters: &[u8], shift: u32| char::from(letters[(hash >> shift) as usize % letters.len()]);
+    [
+        pick(b"bdfgklmnprstvz", 0),
+        pick(b"aeiou", 16),
+        pick(b"lmnrst", 32),
+        ' ',
+    ]
 }
 
 #[cfg(test)]
@@ -49,7 +65,19 @@ mod tests {
 
     #[test]
     fn a_script_is_cut_between_characters() {
-        assert_eq!(Answer::scripted("grün", None), Answer { text: "grün".into(), finish_reason: "stop" });
-        assert_eq!(Answer::scripted("abcü", Some(1)), Answer { text: "abc".into(), finish_reason: "length" });
+        assert_eq!(
+            Answer::scripted("grün", None),
+            Answer {
+                text: "grün".into(),
+                finish_reason: "stop"
+            }
+        );
+        assert_eq!(
+            Answer::scripted("abcü", Some(1)),
+            Answer {
+                text: "abc".into(),
+                finish_reason: "length"
+            }
+        );
     }
 }

@@ -104,16 +104,25 @@ impl Completion {
             Route::Chat => {
                 let chat: ChatBody = parse(body)?;
                 if chat.messages.is_empty() {
-                    return Err(ApiError::bad("messages", "messages is empty: send at least one"));
+                    return Err(ApiError::bad(
+                        "messages",
+                        "messages is empty: send at least one",
+                    ));
                 }
                 let prompt = render(&chat.messages, chat.tools.as_ref());
                 let prompt = prompt.map_err(|error| ApiError::bad("messages", &error))?;
-                (Prompt::Text(prompt), chat.max_completion_tokens.or(chat.common.max_tokens), chat.common)
+                (
+                    Prompt::Text(prompt),
+                    chat.max_completion_tokens.or(chat.common.max_tokens),
+                    chat.common,
+                )
             }
             Route::Text => {
                 let text: TextBody = parse(body)?;
-                let forms = "prompt must be one string or one list of token ids: batches are not supported";
-                let prompt = Prompt::parse(&text.prompt).ok_or_else(|| ApiError::bad("prompt", forms))?;
+                let forms =
+                    "prompt must be one string or one list of token ids: batches are not supported";
+                let prompt =
+                    Prompt::parse(&text.prompt).ok_or_else(|| ApiError::bad("prompt", forms))?;
                 (prompt, text.common.max_tokens, text.common)
             }
         };
@@ -122,7 +131,10 @@ impl Completion {
             return Err(ApiError::bad("max_tokens", &message));
         }
         if common.n.is_some_and(|n| n != 1) {
-            return Err(ApiError::bad("n", "n must be 1: several choices are not supported"));
+            return Err(ApiError::bad(
+                "n",
+                "n must be 1: several choices are not supported",
+            ));
         }
         let script = common.covey_script.map(|script| script.answer);
         let answer = match script.or(common.metadata.and_then(|metadata| metadata.covey_script)) {
@@ -140,9 +152,20 @@ impl Completion {
         };
         let returns_ids = common.return_token_ids || matches!(prompt, Prompt::Ids(_));
         let (prompt, response) = match prompt {
-            Prompt::Text(prompt) => tokenizer
-                .ids(route, body, &prompt, &answer.text)
-                .map_err(|error| ApiError::bad(if route == Route::Chat { "messages" } else { "prompt" }, &error))?,
+            Prompt::Text(prompt) => {
+                tokenizer
+                    .ids(route, body, &prompt, &answer.text)
+                    .map_err(|error| {
+                        ApiError::bad(
+                            if route == Route::Chat {
+                                "messages"
+                            } else {
+                                "prompt"
+                            },
+                            &error,
+                        )
+                    })?
+            }
             Prompt::Ids(prompt) => (prompt, tokenizer.response_ids(&answer.text)),
         };
         Ok(Self {
@@ -150,7 +173,9 @@ impl Completion {
             model: common.model,
             answer,
             stream: common.stream,
-            include_usage: common.stream_options.is_some_and(|options| options.include_usage),
+            include_usage: common
+                .stream_options
+                .is_some_and(|options| options.include_usage),
             returns_ids,
             transfer: Transfer::of(common.transfer)?,
             job: Job::new(&common.cache_salt.unwrap_or_default(), &prompt, &response),
@@ -161,13 +186,19 @@ impl Completion {
 impl Prompt {
     /// Parses a string, a list of IDs, or a list with one of these.
     fn parse(value: &Value) -> Option<Self> {
-        let only = value.as_array().filter(|items| items.len() == 1).map(|items| &items[0]);
+        let only = value
+            .as_array()
+            .filter(|items| items.len() == 1)
+            .map(|items| &items[0]);
         let value = only.filter(|only| !only.is_number()).unwrap_or(value);
         if let Some(text) = value.as_str() {
             return Some(Self::Text(text.to_owned()));
         }
         let ids = value.as_array().filter(|ids| !ids.is_empty())?;
-        let ids: Option<_> = ids.iter().map(|id| id.as_u64().and_then(|id| u32::try_from(id).ok())).collect();
+        let ids: Option<_> = ids
+            .iter()
+            .map(|id| id.as_u64().and_then(|id| u32::try_from(id).ok()))
+            .collect();
         ids.map(Self::Ids)
     }
 
@@ -180,5 +211,6 @@ impl Prompt {
 }
 
 fn parse<T: DeserializeOwned>(body: &[u8]) -> Result<T, ApiError> {
-    serde_json::from_slice(body).map_err(|error| ApiError::bad("body", &format!("the body is not a request: {error}")))
+    serde_json::from_slice(body)
+        .map_err(|error| ApiError::bad("body", &format!("the body is not a request: {error}")))
 }

@@ -23,7 +23,11 @@ pub(super) struct ApiError {
 
 impl ApiError {
     pub(super) fn new(status: StatusCode, param: Option<&'static str>, message: &str) -> Self {
-        Self { status, param, message: message.to_owned() }
+        Self {
+            status,
+            param,
+            message: message.to_owned(),
+        }
     }
 
     /// Returns status 400. Fault: the client.
@@ -62,7 +66,9 @@ impl From<Reject> for ApiError {
     fn from(reject: Reject) -> Self {
         match reject {
             Reject::TooLong { .. } => Self::bad("max_tokens", &reject.to_string()),
-            Reject::Busy { .. } => Self::new(StatusCode::SERVICE_UNAVAILABLE, None, &reject.to_string()),
+            Reject::Busy { .. } => {
+                Self::new(StatusCode::SERVICE_UNAVAILABLE, None, &reject.to_string())
+            }
         }
     }
 }

@@ -70,7 +70,15 @@ impl Host {
             truths: Vec::new(),
             tickets: HashMap::new(),
         };
-        (Arc::new(Self { config, started: Instant::now(), state: Mutex::new(state), submitted: Notify::new() }), orders)
+        (
+            Arc::new(Self {
+                config,
+                started: Instant::now(),
+                state: Mutex::new(state),
+                submitted: Notify::new(),
+            }),
+            orders,
+        )
     }
 
     pub(super) const fn config(&self) -> &EngineConfig {
@@ -135,7 +143,11 @@ impl Host {
         state.deliver();
         drop(state);
         self.submitted.notify_one();
-        Ok(Ticket { id, events, host: Arc::clone(self) })
+        Ok(Ticket {
+            id,
+            events,
+            host: Arc::clone(self),
+        })
     }
 
     /// Runs the engine until the future is dropped.
@@ -165,7 +177,9 @@ impl Host {
     }
 
     fn now(&self) -> MonoTime {
-        MonoTime { us: u64::try_from(self.started.elapsed().as_micros()).unwrap_or(u64::MAX) }
+        MonoTime {
+            us: u64::try_from(self.started.elapsed().as_micros()).unwrap_or(u64::MAX),
+        }
     }
 
     fn lock(&self) -> MutexGuard<'_, HostState> {
@@ -187,9 +201,15 @@ impl HostState {
     fn deliver(&mut self) {
         while let Some(batch) = self.engine.poll_kv() {
             if let Some(history) = &self.history {
-                history.lock().unwrap_or_else(PoisonError::into_inner).push((self.started_unix_s, batch.clone()));
+                history
+                    .lock()
+                    .unwrap_or_else(PoisonError::into_inner)
+                    .push((self.started_unix_s, batch.clone()));
             }
-            let _ = self.orders.send(Order::Batch { unix_s: unix_s() - self.clock_back_s, batch });
+            let _ = self.orders.send(Order::Batch {
+                unix_s: unix_s() - self.clock_back_s,
+                batch,
+            });
         }
         if let Some(truth) = self.engine.poll_truth() {
             for sender in self.truths.drain(..) {
@@ -213,11 +233,17 @@ impl HostState {
 
 /// Creates an engine with a random seed for its hashes.
 fn new_engine(config: EngineConfig) -> Engine {
-    Engine::new(EngineConfig { hash_seed: RandomState::new().hash_one(0), ..config })
+    Engine::new(EngineConfig {
+        hash_seed: RandomState::new().hash_one(0),
+        ..config
+    })
 }
 
 fn unix_s() -> f64 {
-    SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or(Duration::ZERO).as_secs_f64()
+    SystemTime::now()
+        .duration_since(UNIX_EPOCH)
+        .unwrap_or(Duration::ZERO)
+        .as_secs_f64()
 }
 
 /// Receives the events of a request. Dropping it cancels the request.

@@ -9,41 +9,90 @@ use crate::engine::Stats;
 type Metric = (&'static str, &'static str, &'static str, fn(&Stats) -> f64);
 
 const METRICS: [Metric; 11] = [
-    ("vllm:num_requests_running", "gauge", "Number of running requests.", |stats| stats.running as f64),
-    ("vllm:num_requests_waiting", "gauge", "Number of waiting requests.", |stats| stats.waiting as f64),
-    ("vllm:kv_cache_usage_perc", "gauge", "Share of KV blocks in use, 0 to 1.", |stats| {
-        f64::from(stats.blocks_used) / f64::from(stats.blocks)
-    }),
-    ("vllm:num_preemptions_total", "counter", "Number of preemptions.", |stats| stats.preempted as f64),
-    ("vllm:prompt_tokens_total", "counter", "Computed prompt tokens.", |stats| stats.prompt_tokens as f64),
-    ("vllm:generation_tokens_total", "counter", "Generated tokens.", |stats| stats.generated_tokens as f64),
-    ("vllm:prefix_cache_queries_total", "counter", "Prompt tokens that were looked up in the prefix cache.", |stats| {
-        stats.queried_tokens as f64
-    }),
-    ("vllm:prefix_cache_hits_total", "counter", "Prompt tokens that were in the prefix cache.", |stats| {
-        stats.hit_tokens as f64
-    }),
-    ("vllm:request_success_total", "counter", "Completed requests.", |stats| stats.finished as f64),
+    (
+        "vllm:num_requests_running",
+        "gauge",
+        "Number of running requests.",
+        |stats| stats.running as f64,
+    ),
+    (
+        "vllm:num_requests_waiting",
+        "gauge",
+        "Number of waiting requests.",
+        |stats| stats.waiting as f64,
+    ),
+    (
+        "vllm:kv_cache_usage_perc",
+        "gauge",
+        "Share of KV blocks in use, 0 to 1.",
+        |stats| f64::from(stats.blocks_used) / f64::from(stats.blocks),
+    ),
+    (
+        "vllm:num_preemptions_total",
+        "counter",
+        "Number of preemptions.",
+        |stats| stats.preempted as f64,
+    ),
+    (
+        "vllm:prompt_tokens_total",
+        "counter",
+        "Computed prompt tokens.",
+        |stats| stats.prompt_tokens as f64,
+    ),
+    (
+        "vllm:generation_tokens_total",
+        "counter",
+        "Generated tokens.",
+        |stats| stats.generated_tokens as f64,
+    ),
+    (
+        "vllm:prefix_cache_queries_total",
+        "counter",
+        "Prompt tokens that were looked up in the prefix cache.",
+        |stats| stats.queried_tokens as f64,
+    ),
+    (
+        "vllm:prefix_cache_hits_total",
+        "counter",
+        "Prompt tokens that were in the prefix cache.",
+        |stats| stats.hit_tokens as f64,
+    ),
+    (
+        "vllm:request_success_total",
+        "counter",
+        "Completed requests.",
+        |stats| stats.finished as f64,
+    ),
     (
         "covey_sim_prefilled_tokens_total",
         "counter",
         "Prefilled tokens, including those of preempted requests.",
         |stats| stats.prefilled_tokens as f64,
     ),
-    ("covey_sim_requests_cancelled_total", "counter", "Requests with a disconnected client.", |stats| {
-        stats.cancelled as f64
-    }),
+    (
+        "covey_sim_requests_cancelled_total",
+        "counter",
+        "Requests with a disconnected client.",
+        |stats| stats.cancelled as f64,
+    ),
 ];
 
 /// Returns the page.
 pub(super) fn render(ranks: &Ranks, model: &str) -> String {
-    let model = model.replace('\\', r"\\").replace('"', r#"\""#).replace('\n', r"\n");
+    let model = model
+        .replace('\\', r"\\")
+        .replace('"', r#"\""#)
+        .replace('\n', r"\n");
     let stats: Vec<Stats> = ranks.all().iter().map(|host| host.stats()).collect();
     let mut text = String::new();
     for (name, kind, help, value) in METRICS {
         let _ = writeln!(text, "# HELP {name} {help}\n# TYPE {name} {kind}");
         for (rank, stats) in stats.iter().enumerate() {
-            let _ = writeln!(text, "{name}{{engine=\"{rank}\",model_name=\"{model}\"}} {:?}", value(stats));
+            let _ = writeln!(
+                text,
+                "{name}{{engine=\"{rank}\",model_name=\"{model}\"}} {:?}",
+                value(stats)
+            );
         }
     }
     text.push_str("# HELP vllm:cache_config_info Size of the KV cache.\n# TYPE vllm:cache_config_info gauge\n");

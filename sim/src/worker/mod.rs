@@ -145,8 +145,12 @@ impl Worker {
             running_max: args.running_max as usize,
             ..EngineConfig::default()
         };
-        let mut bound =
-            args.kv.bind(args.block_tokens, args.data_parallel_size).await.map_err(io::Error::other)?.into_iter();
+        let mut bound = args
+            .kv
+            .bind(args.block_tokens, args.data_parallel_size)
+            .await
+            .map_err(io::Error::other)?
+            .into_iter();
         let (mut hosts, mut publishers) = (Vec::new(), Vec::new());
         for _ in 0..args.data_parallel_size {
             let (host, orders) = Host::new(engine);
@@ -155,20 +159,34 @@ impl Worker {
         }
         let (model, id) = (args.model.clone(), args.id.clone());
         let transfers = Transfers::new(args.disaggregation_mode, listener.local_addr()?);
-        let server = Server { model, id, ranks: Ranks::new(hosts), tokenizer, transfers };
-        Ok(Self { listener, server: Arc::new(server), publishers })
+        let server = Server {
+            model,
+            id,
+            ranks: Ranks::new(hosts),
+            tokenizer,
+            transfers,
+        };
+        Ok(Self {
+            listener,
+            server: Arc::new(server),
+            publishers,
+        })
     }
 
     /// Returns the address of rank 0's KV events, for example `tcp://127.0.0.1:5557`.
     #[must_use]
     pub fn kv_events(&self) -> Option<&str> {
-        self.publishers.first().map(|(publisher, _)| publisher.events.as_str())
+        self.publishers
+            .first()
+            .map(|(publisher, _)| publisher.events.as_str())
     }
 
     /// Returns the address of rank 0's replays.
     #[must_use]
     pub fn replay(&self) -> Option<&str> {
-        self.publishers.first().and_then(|(publisher, _)| publisher.replay.as_deref())
+        self.publishers
+            .first()
+            .and_then(|(publisher, _)| publisher.replay.as_deref())
     }
 
     /// Keeps all KV events of rank 0 from now on. Unlike a subscription, this cannot lose any.
@@ -191,7 +209,11 @@ impl Worker {
     pub async fn serve(self) -> io::Result<()> {
         let server = Arc::clone(&self.server);
         let engines = join_all(server.ranks.all().iter().map(|host| host.run()));
-        let publishers = try_join_all(self.publishers.into_iter().map(|(publisher, orders)| publisher.run(orders)));
+        let publishers = try_join_all(
+            self.publishers
+                .into_iter()
+                .map(|(publisher, orders)| publisher.run(orders)),
+        );
         let listener = self.listener.tap_io(|stream| {
             // Without this option, each token of a stream can wait for the acknowledgement of the previous one.
             let _ = stream.set_nodelay(true);
@@ -212,7 +234,10 @@ pub async fn run(args: &WorkerArgs) -> Result<(), String> {
     let failed = |error: io::Error| format!("the worker cannot serve on {}: {error}", args.listen);
     let worker = Worker::bind(args).await.map_err(failed)?;
     let mut text = format!("{READY}{}\n", worker.address().map_err(failed)?);
-    for (label, address) in [(KV_EVENTS_ON, worker.kv_events()), (REPLAY_ON, worker.replay())] {
+    for (label, address) in [
+        (KV_EVENTS_ON, worker.kv_events()),
+        (REPLAY_ON, worker.replay()),
+    ] {
         text.extend(address.map(|address| format!("{label}{address}\n")));
     }
     io::stdout().write_all(text.as_bytes()).map_err(failed)?;
@@ -252,8 +277,14 @@ fn router(server: Arc<Server>) -> Router {
     Router::new()
         .route("/v1/chat/completions", post(chat))
         .route("/v1/completions", post(text))
-        .route("/v1/chat/completions/render", post(|server, body| render(Route::Chat, server, body)))
-        .route("/v1/completions/render", post(|server, body| render(Route::Text, server, body)))
+        .route(
+            "/v1/chat/completions/render",
+            post(|server, body| render(Route::Chat, server, body)),
+        )
+        .route(
+            "/v1/completions/render",
+            post(|server, body| render(Route::Text, server, body)),
+        )
         .route("/v1/models", get(models))
         .route("/health", get(|| async {}))
         .route("/metrics", get(scrape))
@@ -261,7 +292,9 @@ fn router(server: Arc<Server>) -> Router {
         .route("/covey/fault", post(fault))
         .route("/covey/transfer/{id}", get(offered))
         .fallback(|| async { ApiError::new(StatusCode::NOT_FOUND, None, "no such route") })
-        .method_not_allowed_fallback(|| async { ApiError::new(StatusCode::METHOD_NOT_ALLOWED, None, "wrong method") })
+        .method_not_allowed_fallback(|| async {
+            ApiError::new(StatusCode::METHOD_NOT_ALLOWED, None, "wrong method")
+        })
         .layer(DefaultBodyLimit::max(BODY_BYTES_MAX))
         .with_state(server)
 }
@@ -285,15 +318,30 @@ async fn complete(
     body: Body,
 ) -> Result<Response, ApiError> {
     let mut request = Completion::parse(route, &body?, &server.tokenizer)?;
-    if let Some(model) = request.model.as_ref().filter(|model| **model != server.model) {
-        let message = format!("the model `{model}` does not exist: this worker serves `{}`", server.model);
-        return Err(ApiError::new(StatusCode::NOT_FOUND, Some("model"), &message));
+    if let Some(model) = request
+        .model
+        .as_ref()
+        .filter(|model| **model != server.model)
+    {
+        let message = format!(
+            "the model `{model}` does not exist: this worker serves `{}`",
+            server.model
+        );
+        return Err(ApiError::new(
+            StatusCode::NOT_FOUND,
+            Some("model"),
+            &message,
+        ));
     }
     let (rank, host) = server.ranks.select(&headers)?;
     if server.transfers.receives(request.transfer.as_ref())? {
         if let Err(error) = server.transfers.receive(request.transfer.as_ref()).await {
             // As in vLLM, the head of a stream is sent before.
-            return if request.stream { Ok(error.stream()) } else { Err(error) };
+            return if request.stream {
+                Ok(error.stream())
+            } else {
+                Err(error)
+            };
         }
         request.job = request.job.received();
     }
@@ -306,21 +354,36 @@ async fn complete(
         }
     };
     let ticket = host.submit(request.job.clone())?;
-    let fingerprint = if rank == 0 { server.id.clone() } else { format!("{}#{rank}", server.id) };
+    let fingerprint = if rank == 0 {
+        server.id.clone()
+    } else {
+        format!("{}#{rank}", server.id)
+    };
     let reply = reply::Reply::new(request, ticket, &server.model, &fingerprint);
     if let Some(offer) = offer {
         return Ok(Json(offer.complete(reply.body().await?).await).into_response());
     }
-    if reply.streams() { Ok(reply.stream()) } else { Ok(Json(reply.body().await?).into_response()) }
+    if reply.streams() {
+        Ok(reply.stream())
+    } else {
+        Ok(Json(reply.body().await?).into_response())
+    }
 }
 
 /// Returns a success if the KV blocks of a request are here. Each can be received once.
-async fn offered(State(server): State<Arc<Server>>, Path(id): Path<String>) -> Result<Response, ApiError> {
+async fn offered(
+    State(server): State<Arc<Server>>,
+    Path(id): Path<String>,
+) -> Result<Response, ApiError> {
     server.transfers.take(&id).await?;
     Ok(Json(json!({"ok": true})).into_response())
 }
 
-async fn render(route: Route, State(server): State<Arc<Server>>, body: Body) -> Result<Response, ApiError> {
+async fn render(
+    route: Route,
+    State(server): State<Arc<Server>>,
+    body: Body,
+) -> Result<Response, ApiError> {
     let request = Completion::parse(route, &body?, &server.tokenizer)?;
     Ok(Json(reply::rendered(&request, &server.model)).into_response())
 }
@@ -335,10 +398,17 @@ async fn models(State(server): State<Arc<Server>>) -> Response {
 
 async fn scrape(State(server): State<Arc<Server>>) -> Response {
     let text = metrics::render(&server.ranks, &server.model);
-    ([(CONTENT_TYPE, "text/plain; version=0.0.4; charset=utf-8")], text).into_response()
+    (
+        [(CONTENT_TYPE, "text/plain; version=0.0.4; charset=utf-8")],
+        text,
+    )
+        .into_response()
 }
 
-async fn truth(State(server): State<Arc<Server>>, headers: HeaderMap) -> Result<Response, ApiError> {
+async fn truth(
+    State(server): State<Arc<Server>>,
+    headers: HeaderMap,
+) -> Result<Response, ApiError> {
     let host = &server.ranks.all()[server.ranks.named(&headers)?.unwrap_or_default()];
     let (truth, started_unix_s) = host.truth().await;
     let block = |block: &KvBlock| json!({"hash": block.hash, "parent": block.parent, "tokens": block.content.tokens, "copies": block.copies});
@@ -356,7 +426,12 @@ async fn truth(State(server): State<Arc<Server>>, headers: HeaderMap) -> Result<
 async fn fault(State(server): State<Arc<Server>>, body: Body) -> Result<Response, ApiError> {
     let fault: Fault = serde_json::from_slice(&body?)
         .map_err(|error| ApiError::bad("body", &format!("the body is not a fault: {error}")))?;
-    let failed = server.ranks.all().iter().filter(|host| !host.apply(fault)).count();
+    let failed = server
+        .ranks
+        .all()
+        .iter()
+        .filter(|host| !host.apply(fault))
+        .count();
     if failed > 0 {
         let message = "the cache was not cleared, because the engine is busy: try again later";
         return Err(ApiError::new(StatusCode::CONFLICT, Some("kind"), message));

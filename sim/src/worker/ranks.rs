@@ -36,10 +36,22 @@ impl Ranks {
     /// # Errors
     /// If the rank does not exist.
     pub(super) fn named(&self, headers: &HeaderMap) -> Result<Option<usize>, ApiError> {
-        let Some(given) = headers.get(RANK_HEADER) else { return Ok(None) };
-        let rank = given.to_str().ok().and_then(|text| text.trim().parse().ok()).filter(|rank| *rank < self.0.len());
-        let message = || format!("{RANK_HEADER} is {given:?}: this worker has the ranks 0 to {}", self.0.len() - 1);
-        rank.map(Some).ok_or_else(|| ApiError::bad(RANK_HEADER, &message()))
+        let Some(given) = headers.get(RANK_HEADER) else {
+            return Ok(None);
+        };
+        let rank = given
+            .to_str()
+            .ok()
+            .and_then(|text| text.trim().parse().ok())
+            .filter(|rank| *rank < self.0.len());
+        let message = || {
+            format!(
+                "{RANK_HEADER} is {given:?}: this worker has the ranks 0 to {}",
+                self.0.len() - 1
+            )
+        };
+        rank.map(Some)
+            .ok_or_else(|| ApiError::bad(RANK_HEADER, &message()))
     }
 
     /// Returns the rank for a request: the one in the header or the least busy one.

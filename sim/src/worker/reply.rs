@@ -41,7 +41,9 @@ impl Reply {
         };
         Self {
             id: format!("{kind}-{fingerprint}-{}", ticket.unique_id()),
-            created: SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_secs()),
+            created: SystemTime::now()
+                .duration_since(UNIX_EPOCH)
+                .map_or(0, |since| since.as_secs()),
             model: model.to_owned(),
             fingerprint: fingerprint.to_owned(),
             cached_tokens: 0,
@@ -69,7 +71,11 @@ impl Reply {
                 Some(Event::Token { .. } | Event::Preempted { .. }) => {}
                 None => {
                     let message = "the engine restarted before the response was complete: send the request again";
-                    return Err(ApiError::new(StatusCode::INTERNAL_SERVER_ERROR, None, message));
+                    return Err(ApiError::new(
+                        StatusCode::INTERNAL_SERVER_ERROR,
+                        None,
+                        message,
+                    ));
                 }
             }
         }
@@ -82,7 +88,10 @@ impl Reply {
             Route::Text => ("text_completion", json!({"index": 0, "text": text})),
         };
         let choice = self.with_ids(choice, self.request.job.output_tokens());
-        let mut body = self.envelope(object, &[finished(choice, Some(self.request.answer.finish_reason))]);
+        let mut body = self.envelope(
+            object,
+            &[finished(choice, Some(self.request.answer.finish_reason))],
+        );
         body["usage"] = self.usage();
         Ok(body)
     }
@@ -93,7 +102,11 @@ impl Reply {
             let bytes = reply.next_events().await?;
             Some((bytes, reply))
         });
-        ([(CONTENT_TYPE, "text/event-stream; charset=utf-8")], Body::from_stream(events)).into_response()
+        (
+            [(CONTENT_TYPE, "text/event-stream; charset=utf-8")],
+            Body::from_stream(events),
+        )
+            .into_response()
     }
 
     /// Returns the next server-sent events; `None` after the last one, and an error if the engine restarted before.
@@ -125,13 +138,17 @@ impl Reply {
     /// Returns the events for a generated token. A chat starts with an event that contains only the role.
     fn token(&mut self, emitted: u32) -> String {
         let answer = &self.request.answer.text;
-        let end = answer.len() as u64 * u64::from(emitted) / u64::from(self.request.job.output_tokens());
+        let end =
+            answer.len() as u64 * u64::from(emitted) / u64::from(self.request.job.output_tokens());
         let end = answer.floor_char_boundary(end as usize);
         let piece = answer[self.sent_bytes..end].to_owned();
         self.sent_bytes = end;
         let mut text = String::new();
         if emitted == 1 && self.request.route == Route::Chat {
-            text = self.chunk(json!({"index": 0, "delta": {"role": "assistant", "content": ""}}), None);
+            text = self.chunk(
+                json!({"index": 0, "delta": {"role": "assistant", "content": ""}}),
+                None,
+            );
         }
         if !piece.is_empty() || self.request.returns_ids {
             let choice = match self.request.route {
@@ -168,7 +185,10 @@ impl Reply {
     }
 
     fn chunk(&self, choice: Value, finish_reason: Option<&str>) -> String {
-        format!("data: {}\n\n", self.envelope(self.chunk_object(), &[finished(choice, finish_reason)]))
+        format!(
+            "data: {}\n\n",
+            self.envelope(self.chunk_object(), &[finished(choice, finish_reason)])
+        )
     }
 
     /// Adds the token IDs up to `until` that were not sent before, if the client needs them.
@@ -192,7 +212,10 @@ impl Reply {
     }
 
     fn usage(&self) -> Value {
-        let (prompt, output) = (self.request.job.prompt_tokens(), self.request.job.output_tokens());
+        let (prompt, output) = (
+            self.request.job.prompt_tokens(),
+            self.request.job.output_tokens(),
+        );
         json!({
             "prompt_tokens": prompt,
             "total_tokens": prompt + output,

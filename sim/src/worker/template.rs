@@ -29,7 +29,9 @@ pub(super) fn render(messages: &[Message], tools: Option<&Value>) -> Result<Stri
         let _ = write!(text, "<|im_start|>tools\n{tools}<|im_end|>\n");
     }
     for (index, message) in messages.iter().enumerate() {
-        message.render(&mut text).map_err(|why| format!("messages[{index}].content {why}"))?;
+        message
+            .render(&mut text)
+            .map_err(|why| format!("messages[{index}].content {why}"))?;
     }
     text.push_str("<|im_start|>assistant\n");
     Ok(text)
@@ -82,7 +84,10 @@ mod tests {
 
     #[test]
     fn a_prompt_and_its_response_are_a_prefix_of_the_next_prompt() {
-        let one = render(&messages(r#"[{"role":"system","content":"s"},{"role":"user","content":"q"}]"#), None);
+        let one = render(
+            &messages(r#"[{"role":"system","content":"s"},{"role":"user","content":"q"}]"#),
+            None,
+        );
         let two = messages(
             r#"[{"role":"system","content":"s"},{"role":"user","content":"q"},
                 {"role":"assistant","content":"the answer"},{"role":"tool","tool_call_id":"c1","content":"r"}]"#,
@@ -95,18 +100,41 @@ mod tests {
     fn tools_and_names_are_rendered() {
         let plain = render(&messages(r#"[{"role":"user","content":"q"}]"#), None).expect("text");
         let tools = serde_json::json!([{"type": "function"}]);
-        assert_ne!(plain, render(&messages(r#"[{"role":"user","content":"q"}]"#), Some(&tools)).expect("text"));
-        assert_ne!(plain, render(&messages(r#"[{"role":"user","name":"n","content":"q"}]"#), None).expect("text"));
+        assert_ne!(
+            plain,
+            render(
+                &messages(r#"[{"role":"user","content":"q"}]"#),
+                Some(&tools)
+            )
+            .expect("text")
+        );
+        assert_ne!(
+            plain,
+            render(
+                &messages(r#"[{"role":"user","name":"n","content":"q"}]"#),
+                None
+            )
+            .expect("text")
+        );
         assert_eq!(
             plain,
-            render(&messages(r#"[{"role":"user","content":[{"type":"text","text":"q"}]}]"#), None).expect("text")
+            render(
+                &messages(r#"[{"role":"user","content":[{"type":"text","text":"q"}]}]"#),
+                None
+            )
+            .expect("text")
         );
     }
 
     #[test]
     fn messages_without_text_are_rejected() {
-        let image = messages(r#"[{"role":"user","content":"a"},{"role":"user","content":[{"type":"image_url"}]}]"#);
+        let image = messages(
+            r#"[{"role":"user","content":"a"},{"role":"user","content":[{"type":"image_url"}]}]"#,
+        );
         let why = render(&image, None).expect_err("no text");
-        assert!(why.starts_with("messages[1].content has a part that is not text"), "{why}");
+        assert!(
+            why.starts_with("messages[1].content has a part that is not text"),
+            "{why}"
+        );
     }
 }

@@ -26,9 +26,13 @@ impl Tokenize {
     /// # Errors
     /// If a file is missing or invalid.
     pub(super) fn load(path: Option<&Path>) -> Result<Self, String> {
-        let Some(path) = path else { return Ok(Self::FourBytes) };
+        let Some(path) = path else {
+            return Ok(Self::FourBytes);
+        };
         let loaded = Tokenizer::load(path, TokenizerOptions::default());
-        loaded.map(|tokenizer| Self::Model(Box::new(tokenizer))).map_err(|error| format!("--tokenizer: {error}"))
+        loaded
+            .map(|tokenizer| Self::Model(Box::new(tokenizer)))
+            .map_err(|error| format!("--tokenizer: {error}"))
     }
 
     /// Returns the IDs of the prompt and the response. `prompt` is the prompt of `body` as rendered by `template`.
@@ -50,8 +54,15 @@ impl Tokenize {
                 Ok((ids, response))
             }
             Self::Model(tokenizer) => {
-                let api = if route == Route::Chat { Api::Chat } else { Api::Completions };
-                Ok((model_ids(tokenizer, body, api)?, self.response_ids(response)))
+                let api = if route == Route::Chat {
+                    Api::Chat
+                } else {
+                    Api::Completions
+                };
+                Ok((
+                    model_ids(tokenizer, body, api)?,
+                    self.response_ids(response),
+                ))
             }
         }
     }
@@ -79,7 +90,9 @@ impl Tokenize {
                 return answer;
             }
             let bytes_max = (answer.text.len() * tokens_max / tokens).min(answer.text.len() - 1);
-            answer.text.truncate(answer.text.floor_char_boundary(bytes_max));
+            answer
+                .text
+                .truncate(answer.text.floor_char_boundary(bytes_max));
             answer.finish_reason = "length";
         }
     }
@@ -88,5 +101,7 @@ impl Tokenize {
 fn model_ids(tokenizer: &Tokenizer, body: &[u8], api: Api) -> Result<Vec<u32>, String> {
     let envelope = Envelope::parse(body).map_err(|error| error.to_string())?;
     let prompt = tokenizer.prompt(&envelope, api);
-    prompt.map(|prompt| prompt.ids).map_err(|error| format!("the prompt has no token ids: {}", error.name()))
+    prompt
+        .map(|prompt| prompt.ids)
+        .map_err(|error| format!("the prompt has no token ids: {}", error.name()))
 }

@@ -57,19 +57,37 @@ impl Transfer {
     pub(super) fn of(fields: TransferFields) -> Result<Option<Self>, ApiError> {
         if let Some(room) = fields.bootstrap_room {
             let (Some(host), Some(port)) = (fields.bootstrap_host, fields.bootstrap_port) else {
-                return Err(ApiError::bad("bootstrap_room", "bootstrap_host and bootstrap_port are missing"));
+                return Err(ApiError::bad(
+                    "bootstrap_room",
+                    "bootstrap_host and bootstrap_port are missing",
+                ));
             };
-            return Ok(Some(Self::Room { address: format!("{host}:{port}"), room }));
+            return Ok(Some(Self::Room {
+                address: format!("{host}:{port}"),
+                room,
+            }));
         }
-        let Some(params) = fields.kv_transfer_params.filter(|params| !params.is_null()) else { return Ok(None) };
+        let Some(params) = fields.kv_transfer_params.filter(|params| !params.is_null()) else {
+            return Ok(None);
+        };
         if params["do_remote_decode"] == true {
             return Ok(Some(Self::Offer));
         }
-        match (params["remote_host"].as_str(), params["remote_port"].as_u64(), params["remote_request_id"].as_str()) {
+        match (
+            params["remote_host"].as_str(),
+            params["remote_port"].as_u64(),
+            params["remote_request_id"].as_str(),
+        ) {
             (Some(host), Some(port), Some(id)) if params["do_remote_prefill"] == true => {
-                Ok(Some(Self::Receive { address: format!("{host}:{port}"), id: id.to_owned() }))
+                Ok(Some(Self::Receive {
+                    address: format!("{host}:{port}"),
+                    id: id.to_owned(),
+                }))
             }
-            _ => Err(ApiError::bad("kv_transfer_params", "it describes no KV blocks")),
+            _ => Err(ApiError::bad(
+                "kv_transfer_params",
+                "it describes no KV blocks",
+            )),
         }
     }
 }
@@ -127,15 +145,28 @@ impl Transfers {
     pub(super) fn new(mode: Option<Mode>, own: SocketAddr) -> Self {
         // Fails if a provider is installed already.
         let _ = rustls::crypto::ring::default_provider().install_default();
-        let client = reqwest::Client::builder().no_proxy().tls_certs_only([]).build().expect("a client without TLS");
-        Self { mode, own, offered: Offered::default(), rooms: Mutex::default(), client }
+        let client = reqwest::Client::builder()
+            .no_proxy()
+            .tls_certs_only([])
+            .build()
+            .expect("a client without TLS");
+        Self {
+            mode,
+            own,
+            offered: Offered::default(),
+            rooms: Mutex::default(),
+            client,
+        }
     }
 
     /// Returns whether the worker has to receive the blocks of the prompt.
     pub(super) fn receives(&self, transfer: Option<&Transfer>) -> Result<bool, ApiError> {
         match (self.mode, transfer) {
             (Some(_), Some(Transfer::Room { .. })) => Ok(self.mode == Some(Mode::Decode)),
-            (Some(_), _) => Err(ApiError::bad("bootstrap_room", "this worker processes only a part of each request")),
+            (Some(_), _) => Err(ApiError::bad(
+                "bootstrap_room",
+                "this worker processes only a part of each request",
+            )),
             (None, transfer) => Ok(matches!(transfer, Some(Transfer::Receive { .. }))),
         }
     }
@@ -151,7 +182,11 @@ impl Transfers {
         let received = timeout(RECEIVE_MAX, self.client.get(url).send()).await;
         match received {
             Ok(Ok(response)) if response.status().is_success() => Ok(()),
-            _ => Err(ApiError::new(StatusCode::INTERNAL_SERVER_ERROR, None, "the KV blocks cannot be received")),
+            _ => Err(ApiError::new(
+                StatusCode::INTERNAL_SERVER_ERROR,
+                None,
+                "the KV blocks cannot be received",
+            )),
         }
     }
 
@@ -165,7 +200,11 @@ impl Transfers {
             Some(Transfer::Room { room, .. }) if self.mode == Some(Mode::Prefill) => {
                 if !lock(&self.rooms).insert(*room) {
                     let message = "the room was used before";
-                    return Err(ApiError::new(StatusCode::INTERNAL_SERVER_ERROR, Some("bootstrap_room"), message));
+                    return Err(ApiError::new(
+                        StatusCode::INTERNAL_SERVER_ERROR,
+                        Some("bootstrap_room"),
+                        message,
+                    ));
                 }
                 room.to_string()
             }
@@ -173,7 +212,13 @@ impl Transfers {
         };
         lock(&self.offered).insert(id.clone(), None);
         let is_room = self.mode.is_some();
-        Ok(Some(Offer { id, own: self.own, offered: Arc::clone(&self.offered), is_room, is_complete: false }))
+        Ok(Some(Offer {
+            id,
+            own: self.own,
+            offered: Arc::clone(&self.offered),
+            is_room,
+            is_complete: false,
+        }))
     }
 
     /// Waits until the blocks are computed, and removes them.

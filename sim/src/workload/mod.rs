@@ -7,13 +7,13 @@
 //! Not here: sending requests (`demo`, `race`). Upholds: equal seeds and sources give equal texts.
 
 mod corpus;
-mod rng;
 mod recording;
+mod rng;
 mod session;
 
 pub use corpus::{FILES, SYSTEM_PROMPT};
-pub use rng::SeededRng;
 pub use recording::{Recording, RecordingConfig};
+pub use rng::SeededRng;
 pub use session::{Message, Prompts, Session, Shape, Turn, Workload, WorkloadConfig};
 
 #[cfg(test)]

@@ -57,24 +57,36 @@ impl Recording {
         let all = lines.len();
         let mut by_session: BTreeMap<String, Vec<Line>> = BTreeMap::new();
         for line in lines.into_iter().filter(|line| !line.input.is_empty()) {
-            by_session.entry(line.session_id.clone()).or_default().push(line);
+            by_session
+                .entry(line.session_id.clone())
+                .or_default()
+                .push(line);
         }
         let mut sessions: Vec<_> = by_session.into_values().collect();
         if sessions.is_empty() {
             return Err(lines::unreadable(path, &"all prompts are empty"));
         }
         // The sort is stable: requests with equal times keep the order of the file.
-        sessions
-            .iter_mut()
-            .for_each(|requests| requests.sort_by(|one, other| one.timestamp.total_cmp(&other.timestamp)));
+        sessions.iter_mut().for_each(|requests| {
+            requests.sort_by(|one, other| one.timestamp.total_cmp(&other.timestamp))
+        });
         sessions.sort_by(|one, other| one[0].timestamp.total_cmp(&other[0].timestamp));
         let kept: usize = sessions.iter().map(Vec::len).sum();
         let bytes_max = config.answer_tokens_max.saturating_mul(TOKEN_BYTES);
-        let answers_cut = sessions.iter().flatten().filter(|request| request.output.len() > bytes_max).count();
-        let sessions =
-            sessions.into_iter().enumerate().map(|(index, requests)| session(index, requests, config)).collect();
+        let answers_cut = sessions
+            .iter()
+            .flatten()
+            .filter(|request| request.output.len() > bytes_max)
+            .count();
+        let sessions = sessions
+            .into_iter()
+            .enumerate()
+            .map(|(index, requests)| session(index, requests, config))
+            .collect();
         Ok(Self {
-            name: path.file_name().map_or_else(String::new, |name| name.to_string_lossy().into_owned()),
+            name: path
+                .file_name()
+                .map_or_else(String::new, |name| name.to_string_lossy().into_owned()),
             workload: Workload { sessions },
             skipped: all - kept,
             answers_cut,
@@ -89,18 +101,29 @@ fn session(index: usize, requests: Vec<Line>, config: &RecordingConfig) -> Sessi
         before = Some(request.timestamp);
         turn(gap_us, request, config)
     });
-    Session { index, turns: turns.collect(), prompts: Prompts::Whole }
+    Session {
+        index,
+        turns: turns.collect(),
+        prompts: Prompts::Whole,
+    }
 }
 
 /// Returns a turn with the whole prompt as one user message, because recordings do not contain the roles of its parts. The prompt usually starts
 /// with the previous one, also within a message.
 fn turn(gap_us: f64, request: Line, config: &RecordingConfig) -> Turn {
-    let mut answer = if request.output.is_empty() { NO_TEXT.to_owned() } else { request.output };
+    let mut answer = if request.output.is_empty() {
+        NO_TEXT.to_owned()
+    } else {
+        request.output
+    };
     let bytes_max = config.answer_tokens_max.saturating_mul(TOKEN_BYTES);
     answer.truncate(answer.floor_char_boundary(bytes_max));
     Turn {
         think: Duration::from_micros(gap_us as u64).min(config.gap_max),
-        messages: vec![Message { role: "user", content: request.input }],
+        messages: vec![Message {
+            role: "user",
+            content: request.input,
+        }],
         answer,
     }
 }
@@ -110,7 +133,10 @@ mod tests {
     use super::*;
     use crate::lines::tests::written;
 
-    const CONFIG: RecordingConfig = RecordingConfig { gap_max: Duration::from_millis(500), answer_tokens_max: 3 };
+    const CONFIG: RecordingConfig = RecordingConfig {
+        gap_max: Duration::from_millis(500),
+        answer_tokens_max: 3,
+    };
 
     /// Session b starts first. The requests of a are not in order, and one of them has no prompt.
     const TEXT: &str = r#"{"timestamp": 9000000, "input": "one two three", "output": "a long answer", "session_id": "a"}
@@ -130,12 +156,31 @@ mod tests {
         let sessions = &recording.workload.sessions;
         let prompts = |index: usize| {
             let session: &Session = &sessions[index];
-            let prompt = |turn| session.messages(turn).iter().map(|of| of.content.clone()).collect::<Vec<_>>().concat();
+            let prompt = |turn| {
+                session
+                    .messages(turn)
+                    .iter()
+                    .map(|of| of.content.clone())
+                    .collect::<Vec<_>>()
+                    .concat()
+            };
             (0..session.turns.len()).map(prompt).collect::<Vec<_>>()
         };
-        assert_eq!((sessions.len(), prompts(0)), (2, vec!["other".to_owned()]), "the session that starts first");
-        assert_eq!(prompts(1), ["one", "one two", "one two three"], "only the recorded prompts");
-        let gaps: Vec<_> = sessions[1].turns.iter().map(|turn| turn.think.as_millis()).collect();
+        assert_eq!(
+            (sessions.len(), prompts(0)),
+            (2, vec!["other".to_owned()]),
+            "the session that starts first"
+        );
+        assert_eq!(
+            prompts(1),
+            ["one", "one two", "one two three"],
+            "only the recorded prompts"
+        );
+        let gaps: Vec<_> = sessions[1]
+            .turns
+            .iter()
+            .map(|turn| turn.think.as_millis())
+            .collect();
         assert_eq!(gaps, [0, 200, 500]);
         assert_eq!((sessions[0].index, sessions[1].index), (0, 1));
     }
@@ -143,26 +188,51 @@ mod tests {
     #[test]
     fn skipped_requests_and_cut_responses_are_counted() {
         let recording = read(TEXT).expect("a recording");
-        assert_eq!((recording.skipped, recording.answers_cut, recording.workload.requests()), (1, 1, 4));
-        let answers: Vec<_> = recording.workload.sessions[1].turns.iter().map(|turn| &turn.answer[..]).collect();
-        assert_eq!(answers, ["grün", NO_TEXT, "a long answe"], "one to three tokens");
+        assert_eq!(
+            (
+                recording.skipped,
+                recording.answers_cut,
+                recording.workload.requests()
+            ),
+            (1, 1, 4)
+        );
+        let answers: Vec<_> = recording.workload.sessions[1]
+            .turns
+            .iter()
+            .map(|turn| &turn.answer[..])
+            .collect();
+        assert_eq!(
+            answers,
+            ["grün", NO_TEXT, "a long answe"],
+            "one to three tokens"
+        );
     }
 
     #[test]
     fn extreme_times_result_in_valid_pauses() {
-        let line =
-            |at: &str| format!("{{\"timestamp\": {at}, \"input\": \"x\", \"output\": \"y\", \"session_id\": \"a\"}}\n");
+        let line = |at: &str| {
+            format!(
+                "{{\"timestamp\": {at}, \"input\": \"x\", \"output\": \"y\", \"session_id\": \"a\"}}\n"
+            )
+        };
         let recording = read(&[line("-1e300"), line("1e300")].concat()).expect("a recording");
-        let gaps: Vec<_> = recording.workload.sessions[0].turns.iter().map(|turn| turn.think).collect();
+        let gaps: Vec<_> = recording.workload.sessions[0]
+            .turns
+            .iter()
+            .map(|turn| turn.think)
+            .collect();
         assert_eq!(gaps, [Duration::ZERO, CONFIG.gap_max]);
     }
 
     #[test]
     fn an_invalid_line_is_reported_with_the_missing_field() {
-        let error = read(&format!("{TEXT}{{\"timestamp\": 1, \"output\": \"y\", \"session_id\": \"a\"}}\n"));
+        let error = read(&format!(
+            "{TEXT}{{\"timestamp\": 1, \"output\": \"y\", \"session_id\": \"a\"}}\n"
+        ));
         let error = error.expect_err("no prompt");
         assert!(error.contains("line 6: missing field `input`"), "{error}");
-        let empty = "{\"timestamp\": 1, \"input\": \"\", \"output\": \"y\", \"session_id\": \"a\"}\n";
+        let empty =
+            "{\"timestamp\": 1, \"input\": \"\", \"output\": \"y\", \"session_id\": \"a\"}\n";
         let error = read(empty).expect_err("nothing to play");
         assert!(error.contains("all prompts are empty"), "{error}");
     }

@@ -124,13 +124,20 @@ impl Workload {
     /// Generates the sessions.
     #[must_use]
     pub fn new(config: &WorkloadConfig) -> Self {
-        Self { sessions: (0..config.sessions).map(|index| Session::new(config, index)).collect() }
+        Self {
+            sessions: (0..config.sessions)
+                .map(|index| Session::new(config, index))
+                .collect(),
+        }
     }
 
     /// Returns the number of requests of all sessions.
     #[must_use]
     pub fn requests(&self) -> usize {
-        self.sessions.iter().map(|session| session.turns.len()).sum()
+        self.sessions
+            .iter()
+            .map(|session| session.turns.len())
+            .sum()
     }
 }
 
@@ -144,9 +151,20 @@ impl Session {
             None => Cow::Borrowed(SYSTEM_PROMPT),
             Some((many, tokens)) => Cow::Owned(system(rng.below(many), tokens * TOKEN_BYTES)),
         };
-        let mut writer = Writer { rng, shape, session: index, line: 0 };
-        let turns = (0..turns).map(|turn| writer.turn(turn, config.think_mean)).collect();
-        Self { index, prompts: Prompts::Grown { system }, turns }
+        let mut writer = Writer {
+            rng,
+            shape,
+            session: index,
+            line: 0,
+        };
+        let turns = (0..turns)
+            .map(|turn| writer.turn(turn, config.think_mean))
+            .collect();
+        Self {
+            index,
+            prompts: Prompts::Grown { system },
+            turns,
+        }
     }
 
     /// Returns the messages of a request, including the previous turns.
@@ -156,11 +174,17 @@ impl Session {
             Prompts::Grown { system } => system.clone().into_owned(),
             Prompts::Whole => return self.turns[turn].messages.clone(),
         };
-        let mut messages = vec![Message { role: "system", content: system }];
+        let mut messages = vec![Message {
+            role: "system",
+            content: system,
+        }];
         for (index, past) in self.turns[..=turn].iter().enumerate() {
             messages.extend(past.messages.iter().cloned());
             if index < turn {
-                messages.push(Message { role: "assistant", content: past.answer.clone() });
+                messages.push(Message {
+                    role: "assistant",
+                    content: past.answer.clone(),
+                });
             }
         }
         messages
@@ -185,10 +209,21 @@ struct Writer {
 
 impl Writer {
     fn turn(&mut self, turn: usize, think_mean: Duration) -> Turn {
-        let think_s = self.rng.exponential(think_mean.as_secs_f64()).min(THINK_MAX * think_mean.as_secs_f64());
-        let messages = if turn == 0 { vec![self.task()] } else { self.tool_result(turn) };
+        let think_s = self
+            .rng
+            .exponential(think_mean.as_secs_f64())
+            .min(THINK_MAX * think_mean.as_secs_f64());
+        let messages = if turn == 0 {
+            vec![self.task()]
+        } else {
+            self.tool_result(turn)
+        };
         let tokens = self.rng.between(self.shape.answer.0, self.shape.answer.1);
-        Turn { think: Duration::from_secs_f64(think_s), messages, answer: self.answer(turn, tokens * TOKEN_BYTES) }
+        Turn {
+            think: Duration::from_secs_f64(think_s),
+            messages,
+            answer: self.answer(turn, tokens * TOKEN_BYTES),
+        }
     }
 
     fn task(&mut self) -> Message {
@@ -199,7 +234,10 @@ impl Writer {
         );
         let bytes = self.rng.between(self.shape.first.0, self.shape.first.1) * TOKEN_BYTES;
         self.quote(&mut content, bytes);
-        Message { role: "user", content }
+        Message {
+            role: "user",
+            content,
+        }
     }
 
     fn tool_result(&mut self, turn: usize) -> Vec<Message> {
@@ -208,7 +246,16 @@ impl Writer {
         self.quote(&mut result, bytes);
         let (path, _) = self.pick_file();
         let question = format!("What does this mean for {path}, and what do you look at next?");
-        vec![Message { role: "user", content: result }, Message { role: "user", content: question }]
+        vec![
+            Message {
+                role: "user",
+                content: result,
+            },
+            Message {
+                role: "user",
+                content: question,
+            },
+        ]
     }
 
     fn answer(&mut self, turn: usize, bytes: usize) -> String {

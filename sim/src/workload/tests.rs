@@ -6,12 +6,23 @@ use super::*;
 use crate::engine::tokens_in;
 
 fn workload(seed: u64, sessions: usize) -> Workload {
-    Workload::new(&WorkloadConfig { seed, sessions, think_mean: Duration::from_millis(800), shape: Shape::AGENTIC })
+    Workload::new(&WorkloadConfig {
+        seed,
+        sessions,
+        think_mean: Duration::from_millis(800),
+        shape: Shape::AGENTIC,
+    })
 }
 
 /// Returns the number of tokens of a prompt without the chat template.
 fn prompt_tokens(session: &Session, turn: usize) -> f64 {
-    f64::from(session.messages(turn).iter().map(|message| tokens_in(message.content.len())).sum::<u32>())
+    f64::from(
+        session
+            .messages(turn)
+            .iter()
+            .map(|message| tokens_in(message.content.len()))
+            .sum::<u32>(),
+    )
 }
 
 fn mean(values: impl Iterator<Item = f64>) -> f64 {
@@ -33,13 +44,34 @@ fn additional_sessions_do_not_change_the_first_ones() {
 #[test]
 fn agent_sessions_have_the_documented_sizes() {
     let workload = workload(1, 400);
-    let turns = mean(workload.sessions.iter().map(|session| session.turns.len() as f64));
+    let turns = mean(
+        workload
+            .sessions
+            .iter()
+            .map(|session| session.turns.len() as f64),
+    );
     assert!((7.5..8.5).contains(&turns), "mean turns {turns}");
-    let first = mean(workload.sessions.iter().map(|session| prompt_tokens(session, 0)));
+    let first = mean(
+        workload
+            .sessions
+            .iter()
+            .map(|session| prompt_tokens(session, 0)),
+    );
     assert!((7_700.0..8_300.0).contains(&first), "first prompt {first}");
-    let growth = mean(workload.sessions.iter().map(|session| prompt_tokens(session, 1) - prompt_tokens(session, 0)));
+    let growth = mean(
+        workload
+            .sessions
+            .iter()
+            .map(|session| prompt_tokens(session, 1) - prompt_tokens(session, 0)),
+    );
     assert!((600.0..800.0).contains(&growth), "growth a turn {growth}");
-    let think = mean(workload.sessions.iter().flat_map(|session| &session.turns).map(|turn| turn.think.as_secs_f64()));
+    let think = mean(
+        workload
+            .sessions
+            .iter()
+            .flat_map(|session| &session.turns)
+            .map(|turn| turn.think.as_secs_f64()),
+    );
     assert!((0.7..0.85).contains(&think), "think time {think}");
     let system = tokens_in(SYSTEM_PROMPT.len());
     assert!((450..=560).contains(&system), "system prompt {system}");
@@ -50,22 +82,49 @@ fn sessions_share_only_the_system_prompt() {
     let workload = workload(3, 2);
     let [one, other] = [0, 1].map(|index| workload.sessions[index].messages(0));
     assert_eq!(one[0], other[0]);
-    let shared = one[1].content.bytes().zip(other[1].content.bytes()).take_while(|(a, b)| a == b).count();
-    assert!(shared < 64, "the first {shared} bytes of the messages are equal");
+    let shared = one[1]
+        .content
+        .bytes()
+        .zip(other[1].content.bytes())
+        .take_while(|(a, b)| a == b)
+        .count();
+    assert!(
+        shared < 64,
+        "the first {shared} bytes of the messages are equal"
+    );
 }
 
 #[test]
 fn chats_are_short_and_have_one_of_eight_system_prompts() {
     let shape = Shape::CHAT;
-    let chats = Workload::new(&WorkloadConfig { seed: 1, sessions: 400, think_mean: Duration::from_secs(1), shape });
-    let turns = mean(chats.sessions.iter().map(|session| session.turns.len() as f64));
+    let chats = Workload::new(&WorkloadConfig {
+        seed: 1,
+        sessions: 400,
+        think_mean: Duration::from_secs(1),
+        shape,
+    });
+    let turns = mean(
+        chats
+            .sessions
+            .iter()
+            .map(|session| session.turns.len() as f64),
+    );
     assert!((3.0..4.5).contains(&turns), "mean turns {turns}");
-    let first = mean(chats.sessions.iter().map(|session| prompt_tokens(session, 0)));
+    let first = mean(
+        chats
+            .sessions
+            .iter()
+            .map(|session| prompt_tokens(session, 0)),
+    );
     assert!((750.0..900.0).contains(&first), "first prompt {first}");
     let system = |session: &Session| session.messages(0)[0].content.clone();
     let prompts: std::collections::BTreeSet<_> = chats.sessions.iter().map(system).collect();
     assert_eq!(prompts.len(), 8);
-    assert!(prompts.iter().all(|system| (250..=256).contains(&tokens_in(system.len()))));
+    assert!(
+        prompts
+            .iter()
+            .all(|system| (250..=256).contains(&tokens_in(system.len())))
+    );
 }
 
 #[test]
@@ -79,6 +138,10 @@ fn a_prompt_starts_with_the_previous_one_and_its_response() {
 #[test]
 fn the_quoted_text_is_varied() {
     assert!(FILES.len() >= 12);
-    let shown: usize = workload(1, 50).sessions.iter().map(|session| session.messages(0)[1].content.len()).sum();
+    let shown: usize = workload(1, 50)
+        .sessions
+        .iter()
+        .map(|session| session.messages(0)[1].content.len())
+        .sum();
     assert!(shown > 200_000, "{shown} bytes of first messages");
 }

@@ -69,6 +69,7 @@ impl World {
 
     /// Returns the running gateways: number, node, and monotonic time.
     pub fn running(&self) -> impl Iterator<Item = (usize, &Node, MonoTime)> {
-        self.nodes().map(|(nth, _, node)| (nth, node, self.mono(nth)))
+        self.nodes()
+            .map(|(nth, _, node)| (nth, node, self.mono(nth)))
     }
 }

@@ -3,7 +3,8 @@
 //! Not here: the check (`recovery`).
 
 use covey_mesh::limits::{
-    ALL_JOINING_MS, ALONE_MS, EXCHANGE_MS, PERMIT_RETRY_MS, SESSION_MS, SETTLE_MS, STUCK_MS, Sizes, TAKEOVER_MS,
+    ALL_JOINING_MS, ALONE_MS, EXCHANGE_MS, PERMIT_RETRY_MS, SESSION_MS, SETTLE_MS, STUCK_MS, Sizes,
+    TAKEOVER_MS,
 };
 
 use crate::plan::{Defect, Plan};

@@ -19,17 +19,24 @@ pub(super) struct Clock {
 
 impl Clock {
     pub(super) const fn new(offset_ms: i64, drift_ppm: i64) -> Self {
-        Self { offset_us: offset_ms.saturating_mul(1_000), drift_ppm, stopped_at_us: None }
+        Self {
+            offset_us: offset_ms.saturating_mul(1_000),
+            drift_ppm,
+            stopped_at_us: None,
+        }
     }
 
     fn running_us(&self, now_us: u64) -> i64 {
         let now = now_us as i64;
-        (EPOCH_MS as i64 * 1_000 + now + now / 1_000 * self.drift_ppm / 1_000).saturating_add(self.offset_us)
+        (EPOCH_MS as i64 * 1_000 + now + now / 1_000 * self.drift_ppm / 1_000)
+            .saturating_add(self.offset_us)
     }
 
     /// Returns its time.
     pub(super) fn wall(&self, now_us: u64) -> WallMs {
-        let us = self.stopped_at_us.unwrap_or_else(|| self.running_us(now_us));
+        let us = self
+            .stopped_at_us
+            .unwrap_or_else(|| self.running_us(now_us));
         WallMs(u64::try_from(us).unwrap_or(0) / 1_000)
     }
 
@@ -41,7 +48,10 @@ impl Clock {
     }
 
     pub(super) fn stop(&mut self, now_us: u64) {
-        self.stopped_at_us = Some(self.stopped_at_us.unwrap_or_else(|| self.running_us(now_us)));
+        self.stopped_at_us = Some(
+            self.stopped_at_us
+                .unwrap_or_else(|| self.running_us(now_us)),
+        );
     }
 
     /// Continues at the time at which it stopped, or at the time that it would have without the stop.
@@ -58,7 +68,10 @@ impl Clock {
         self.resume(now_us, false);
         let right = Self::default().running_us(now_us);
         let error_now_ms = (self.running_us(now_us) - right) / 1_000;
-        *self = Self::new(error_ms.unwrap_or_else(|| error_now_ms.clamp(-CORRECTED_MS, CORRECTED_MS)), 0);
+        *self = Self::new(
+            error_ms.unwrap_or_else(|| error_now_ms.clamp(-CORRECTED_MS, CORRECTED_MS)),
+            0,
+        );
     }
 }
 

@@ -6,8 +6,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use covey_crdt::id::{ReplicaId, WorkerId};
 use covey_mesh::input::Load;
-use covey_mesh::node::Node;
 use covey_mesh::mesh_event::ClockState;
+use covey_mesh::node::Node;
 use covey_mesh::status::Phase;
 
 use super::World;
@@ -27,10 +27,18 @@ impl World {
             if let Some(clock) = self.expected_clock(nth)
                 && clock != node.clock()
             {
-                return format!("{} reports its clock as {}, not {}", slot.name, node.clock().name(), clock.name());
+                return format!(
+                    "{} reports its clock as {}, not {}",
+                    slot.name,
+                    node.clock().name(),
+                    clock.name()
+                );
             }
         }
-        let healthy: Vec<(usize, &Slot, &Node)> = self.nodes().filter(|(nth, _, _)| self.is_healthy(*nth)).collect();
+        let healthy: Vec<(usize, &Slot, &Node)> = self
+            .nodes()
+            .filter(|(nth, _, _)| self.is_healthy(*nth))
+            .collect();
         for (_, slot, node) in &healthy {
             if node.phase() != Phase::Clean {
                 return format!("{} is {:?}", slot.name, node.phase());
@@ -39,17 +47,29 @@ impl World {
         for pair in healthy.windows(2) {
             let (one, other) = (pair[0].2, pair[1].2);
             if one.replica().digest() != other.replica().digest() {
-                return format!("the digests of {} and {} differ", pair[0].1.name, pair[1].1.name);
+                return format!(
+                    "the digests of {} and {} differ",
+                    pair[0].1.name, pair[1].1.name
+                );
             }
             // Ops with a future timestamp are held by some gateways, while others received their effects in a repair session.
             let is_held = one.waits_for_clock() || other.waits_for_clock();
             if one.vector().hash() != other.vector().hash() && !is_held {
-                return format!("the vectors of {} and {} differ", pair[0].1.name, pair[1].1.name);
+                return format!(
+                    "the vectors of {} and {} differ",
+                    pair[0].1.name, pair[1].1.name
+                );
             }
         }
-        let loads = healthy.iter().map(|(_, slot, node)| self.wrong_loads(slot, node));
-        let worker = healthy.first().map(|(_, slot, node)| self.wrong_worker(slot, node));
-        let mut all = loads.chain(worker).chain(std::iter::once_with(|| self.outdated_feed()));
+        let loads = healthy
+            .iter()
+            .map(|(_, slot, node)| self.wrong_loads(slot, node));
+        let worker = healthy
+            .first()
+            .map(|(_, slot, node)| self.wrong_worker(slot, node));
+        let mut all = loads
+            .chain(worker)
+            .chain(std::iter::once_with(|| self.outdated_feed()));
         all.find(|what| !what.is_empty()).unwrap_or_default()
     }
 
@@ -60,7 +80,10 @@ impl World {
                 continue;
             }
             let id = self.traffic.worker(worker);
-            let boot_id = node.replica().record(&id).map(|record| &record.incarnation.boot_id);
+            let boot_id = node
+                .replica()
+                .record(&id)
+                .map(|record| &record.incarnation.boot_id);
             if boot_id != Some(&self.traffic.boot_id(worker, engine.boot_id())) {
                 return format!("{} has the boot ID {boot_id:?} for {id}", slot.name);
             }
@@ -72,7 +95,11 @@ impl World {
     fn expected_clock(&self, nth: usize) -> Option<ClockState> {
         match self.plan.defect(nth) {
             None => Some(ClockState::Good),
-            Some(Defect::Clock { ms }) => Some(if ms > 0 { ClockState::Ahead } else { ClockState::Behind }),
+            Some(Defect::Clock { ms }) => Some(if ms > 0 {
+                ClockState::Ahead
+            } else {
+                ClockState::Behind
+            }),
             Some(_) => None,
         }
     }
@@ -82,36 +109,62 @@ impl World {
     fn wrong_loads(&self, slot: &Slot, node: &Node) -> String {
         let mut expected: BTreeMap<(ReplicaId, &WorkerId), Load> = BTreeMap::new();
         let mut late: BTreeSet<ReplicaId> = BTreeSet::new();
-        for (writer, other, at) in self.nodes().filter(|(_, _, other)| other.replica_id() != node.replica_id()) {
+        for (writer, other, at) in self
+            .nodes()
+            .filter(|(_, _, other)| other.replica_id() != node.replica_id())
+        {
             match self.plan.defect(writer) {
                 Some(Defect::Slow { .. }) => {
                     late.insert(at.replica_id());
                     // A clone can have ended a replica ID with which another gateway continues.
-                    late.extend(other.ended.filter(|replica_id| !self.replica_ids.contains(&Some(*replica_id))));
+                    late.extend(
+                        other
+                            .ended
+                            .filter(|replica_id| !self.replica_ids.contains(&Some(*replica_id))),
+                    );
                 }
                 Some(Defect::Dead | Defect::Isolated | Defect::NoInbound | Defect::NoOutbound) => {}
                 None | Some(Defect::Clock { .. }) => {
-                    let loads = other.own_loads.iter().filter(|(_, load)| **load != Load::default());
+                    let loads = other
+                        .own_loads
+                        .iter()
+                        .filter(|(_, load)| **load != Load::default());
                     expected.extend(loads.map(|(worker, load)| ((at.replica_id(), worker), *load)));
                 }
             }
         }
-        let seen = slot.peer_loads.iter().filter(|((replica_id, _), load)| **load != Load::default() && !late.contains(replica_id));
-        let seen: BTreeMap<_, _> = seen.map(|((replica_id, worker), load)| ((*replica_id, worker), *load)).collect();
+        let seen = slot.peer_loads.iter().filter(|((replica_id, _), load)| {
+            **load != Load::default() && !late.contains(replica_id)
+        });
+        let seen: BTreeMap<_, _> = seen
+            .map(|((replica_id, worker), load)| ((*replica_id, worker), *load))
+            .collect();
         if seen == expected {
             return String::new();
         }
         let name = |replica_id: &ReplicaId| {
-            let slot = self.replica_ids.iter().position(|other| other.as_ref() == Some(replica_id));
-            slot.map_or_else(|| "an ended replica ID".to_owned(), |slot| self.slots[slot].name.to_string())
+            let slot = self
+                .replica_ids
+                .iter()
+                .position(|other| other.as_ref() == Some(replica_id));
+            slot.map_or_else(
+                || "an ended replica ID".to_owned(),
+                |slot| self.slots[slot].name.to_string(),
+            )
         };
         let differs = |of: &BTreeMap<(ReplicaId, &WorkerId), Load>, from: &BTreeMap<_, _>| {
-            let entries = of.iter().filter(|(key, load)| from.get(*key) != Some(*load));
-            let describe =
-                |((replica_id, worker), load): (&(ReplicaId, &WorkerId), &Load)| format!("{worker} of {}: {load:?}", name(replica_id));
+            let entries = of
+                .iter()
+                .filter(|(key, load)| from.get(*key) != Some(*load));
+            let describe = |((replica_id, worker), load): (&(ReplicaId, &WorkerId), &Load)| {
+                format!("{worker} of {}: {load:?}", name(replica_id))
+            };
             entries.map(describe).take(2).collect::<Vec<_>>()
         };
         let (has, wrote) = (differs(&seen, &expected), differs(&expected, &seen));
-        format!("{} has the loads {has:?}, but {wrote:?} were written", slot.name)
+        format!(
+            "{} has the loads {has:?}, but {wrote:?} were written",
+            slot.name
+        )
     }
 }

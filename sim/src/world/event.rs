@@ -2,7 +2,7 @@
 //!
 //! Not here: their effects (`world`).
 
-use covey_crdt::id::{Incarnation, ReplicaId, BootId, WorkerId};
+use covey_crdt::id::{BootId, Incarnation, ReplicaId, WorkerId};
 use covey_mesh::input::Member;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
@@ -128,26 +128,67 @@ pub(super) enum Event {
 /// The continuation of a fault.
 #[derive(Clone, Debug)]
 pub(super) enum FollowUp {
-    Cut { cut: Cut, for_ms: u64 },
-    CutEnds { number: u64 },
-    Flap { cut: Cut, on_ms: u64, off_ms: u64, until_us: u64 },
-    Stop { node: usize, leave: bool },
-    Start { node: usize },
-    Stall { nth: usize },
-    Restore { node: usize },
-    ClockResumes { node: usize, catches_up: bool },
-    OldVersion { node: usize },
-    MemberFlap { node: usize, is_up: bool, every_ms: u64, until_us: u64 },
-    OneEngine { worker: usize },
-    Removed { node: usize, worker: WorkerId },
-    Returned { worker: usize },
+    Cut {
+        cut: Cut,
+        for_ms: u64,
+    },
+    CutEnds {
+        number: u64,
+    },
+    Flap {
+        cut: Cut,
+        on_ms: u64,
+        off_ms: u64,
+        until_us: u64,
+    },
+    Stop {
+        node: usize,
+        leave: bool,
+    },
+    Start {
+        node: usize,
+    },
+    Stall {
+        nth: usize,
+    },
+    Restore {
+        node: usize,
+    },
+    ClockResumes {
+        node: usize,
+        catches_up: bool,
+    },
+    OldVersion {
+        node: usize,
+    },
+    MemberFlap {
+        node: usize,
+        is_up: bool,
+        every_ms: u64,
+        until_us: u64,
+    },
+    OneEngine {
+        worker: usize,
+    },
+    Removed {
+        node: usize,
+        worker: WorkerId,
+    },
+    Returned {
+        worker: usize,
+    },
 }
 
 impl Event {
     /// Returns the hash of all events up to this one. `next_frame` is the frame that a delivery is about.
     #[expect(clippy::wildcard_enum_match_arm, reason = "other events are rare")]
     pub(super) fn trace(&self, next_frame: Option<&Frame>, now_us: u64, before: u64) -> u64 {
-        let mix = |word: u64| (before ^ now_us).wrapping_mul(0x9e37_79b9_7f4a_7c15).rotate_left(31) ^ word;
+        let mix = |word: u64| {
+            (before ^ now_us)
+                .wrapping_mul(0x9e37_79b9_7f4a_7c15)
+                .rotate_left(31)
+                ^ word
+        };
         match self {
             Self::Deliver { route, .. } => {
                 let route = (route.from as u64) << 32 | (route.to as u64) << 8 | route.class as u64;
@@ -159,7 +200,11 @@ impl Event {
             Self::Engine { worker } => mix(*worker as u64 | 1 << 61),
             Self::Subscriber(event) => {
                 let (kind, seq) = event.signal.trace();
-                mix((event.node as u64) << 40 | (event.worker as u64) << 28 | seq << 4 | kind | 1 << 60)
+                mix((event.node as u64) << 40
+                    | (event.worker as u64) << 28
+                    | seq << 4
+                    | kind
+                    | 1 << 60)
             }
             _ => xxh3_64_with_seed(format!("{self:?}").as_bytes(), mix(0)),
         }

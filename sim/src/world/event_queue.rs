@@ -19,7 +19,12 @@ pub(super) struct EventQueue<T> {
 
 impl<T> EventQueue<T> {
     pub(super) fn new(ties: Random) -> Self {
-        Self { heap: BinaryHeap::new(), items: Vec::new(), free: Vec::new(), ties }
+        Self {
+            heap: BinaryHeap::new(),
+            items: Vec::new(),
+            free: Vec::new(),
+            ties,
+        }
     }
 
     pub(super) fn push(&mut self, at_us: u64, item: T) {
@@ -34,7 +39,9 @@ impl<T> EventQueue<T> {
     pub(super) fn pop(&mut self) -> Option<(u64, T)> {
         let Reverse((at_us, _, index)) = self.heap.pop()?;
         self.free.push(index);
-        let item = self.items[index].take().expect("each queued index has an item");
+        let item = self.items[index]
+            .take()
+            .expect("each queued index has an item");
         Some((at_us, item))
     }
 }

@@ -15,7 +15,12 @@ impl World {
     pub(super) fn fault(&mut self, fault: Fault) {
         match fault {
             Fault::Cut { cut, for_ms } => self.cut(cut, for_ms),
-            Fault::Flap { cut, on_ms, off_ms, for_ms } => {
+            Fault::Flap {
+                cut,
+                on_ms,
+                off_ms,
+                for_ms,
+            } => {
                 self.increment_counter("flap");
                 self.flap(cut, on_ms, off_ms, self.now_us + for_ms * 1_000);
             }
@@ -29,7 +34,11 @@ impl World {
             Fault::Restart { node } => self.start(node),
             Fault::Leave { node } => self.leave(node),
             Fault::Pause { node, for_ms } => self.pause(node, for_ms),
-            Fault::RollingRestart { gap_ms, down_ms, leave } => self.rolling_restart(gap_ms, down_ms, leave),
+            Fault::RollingRestart {
+                gap_ms,
+                down_ms,
+                leave,
+            } => self.rolling_restart(gap_ms, down_ms, leave),
             Fault::Restore { node, after_ms } => self.save(node, after_ms),
             Fault::Clone { node, of } => self.clone_machine(node, of),
             Fault::SameName { node, of } => self.restart_with_name(node, of),
@@ -38,16 +47,29 @@ impl World {
                 self.follow_up(for_ms * 1_000, FollowUp::OldVersion { node });
             }
             Fault::Step { node, ms } => self.step_clock(node, ms),
-            Fault::Freeze { node, for_ms, catches_up } => {
+            Fault::Freeze {
+                node,
+                for_ms,
+                catches_up,
+            } => {
                 self.increment_counter("clock-frozen");
                 self.slots[node].clock.stop(self.now_us);
                 self.follow_up(for_ms * 1_000, FollowUp::ClockResumes { node, catches_up });
             }
             Fault::Suspect { node, of, for_ms } => self.suspect(node, of, for_ms),
-            Fault::MemberFlap { node, every_ms, for_ms } => {
+            Fault::MemberFlap {
+                node,
+                every_ms,
+                for_ms,
+            } => {
                 self.increment_counter("membership-wrong");
                 let until_us = self.now_us + for_ms * 1_000;
-                self.continue_fault(FollowUp::MemberFlap { node, is_up: false, every_ms, until_us });
+                self.continue_fault(FollowUp::MemberFlap {
+                    node,
+                    is_up: false,
+                    every_ms,
+                    until_us,
+                });
             }
             Fault::StaleMember { node } => {
                 if let Some(replica_id) = self.slots[node].ended {
@@ -68,7 +90,10 @@ impl World {
         }
     }
 
-    #[expect(clippy::wildcard_enum_match_arm, reason = "`fault` handles the other faults")]
+    #[expect(
+        clippy::wildcard_enum_match_arm,
+        reason = "`fault` handles the other faults"
+    )]
     fn worker_fault(&mut self, fault: Fault) {
         match fault {
             Fault::WorkerRestart { worker } => {
@@ -85,24 +110,45 @@ impl World {
                 self.follow_up(for_ms * 1_000, FollowUp::OneEngine { worker });
             }
             Fault::Remove { worker, for_ms } => self.remove_worker(worker, for_ms),
-            Fault::Deploy { worker, count, is_reported } => self.deploy(worker, count, is_reported),
+            Fault::Deploy {
+                worker,
+                count,
+                is_reported,
+            } => self.deploy(worker, count, is_reported),
             Fault::Capacity { worker, tokens } => {
                 let capacity = std::mem::replace(&mut self.engines[worker].capacity_tokens, tokens);
-                self.increment_counter(if tokens > capacity { "capacity-grew" } else { "capacity-shrank" });
+                self.increment_counter(if tokens > capacity {
+                    "capacity-grew"
+                } else {
+                    "capacity-shrank"
+                });
             }
             Fault::Raise { node, worker } => {
                 self.engines[worker].raised += 1;
                 let worker = self.traffic.worker(worker);
                 self.handle(node, Input::Local(Local::RaiseIncarnation { worker }));
             }
-            Fault::Label { node, worker, is_set } => {
-                let labels = if is_set { vec!["drained".into()] } else { Vec::new() };
+            Fault::Label {
+                node,
+                worker,
+                is_set,
+            } => {
+                let labels = if is_set {
+                    vec!["drained".into()]
+                } else {
+                    Vec::new()
+                };
                 let worker = self.traffic.worker(worker);
                 self.handle(node, Input::Local(Local::Labelled { worker, labels }));
             }
             Fault::Reset { node, worker } => {
                 let worker = self.traffic.worker(worker);
-                self.handle(node, Input::Local(Local::Reset { worker: worker.clone() }));
+                self.handle(
+                    node,
+                    Input::Local(Local::Reset {
+                        worker: worker.clone(),
+                    }),
+                );
                 self.check_reset(node, &worker);
             }
             _ => {}
@@ -142,7 +188,11 @@ impl World {
 
     fn repeat_boot_id(&mut self, worker: usize, process: u64) {
         let boot_ids = &mut self.engines[worker].boot_ids;
-        let Some(boot_id) = boot_ids.get(process as usize).copied().filter(|boot_id| boot_ids.last() != Some(boot_id)) else {
+        let Some(boot_id) = boot_ids
+            .get(process as usize)
+            .copied()
+            .filter(|boot_id| boot_ids.last() != Some(boot_id))
+        else {
             return;
         };
         boot_ids.push(boot_id);
@@ -160,13 +210,23 @@ impl World {
     fn flap(&mut self, cut: Cut, on_ms: u64, off_ms: u64, until_us: u64) {
         if self.now_us < until_us {
             self.cut(cut, on_ms);
-            self.follow_up((on_ms + off_ms) * 1_000, FollowUp::Flap { cut, on_ms, off_ms, until_us });
+            self.follow_up(
+                (on_ms + off_ms) * 1_000,
+                FollowUp::Flap {
+                    cut,
+                    on_ms,
+                    off_ms,
+                    until_us,
+                },
+            );
         }
     }
 
     fn stagger(&mut self, nodes: u64, step_ms: u64) {
         self.increment_counter("stagger");
-        let mut down: Vec<usize> = (0..self.slots.len()).filter(|node| nodes >> node & 1 == 1).collect();
+        let mut down: Vec<usize> = (0..self.slots.len())
+            .filter(|node| nodes >> node & 1 == 1)
+            .collect();
         let mut up = down.clone();
         self.random.faults.shuffle(&mut down);
         self.random.faults.shuffle(&mut up);
@@ -174,7 +234,13 @@ impl World {
         for (nth, node) in (0..).zip(down) {
             let back = up.iter().position(|other| *other == node).unwrap_or(0) as u64;
             let for_ms = (steps + back - nth) * step_ms;
-            self.follow_up(nth * step_ms * 1_000, FollowUp::Cut { cut: Cut::Isolate { node }, for_ms });
+            self.follow_up(
+                nth * step_ms * 1_000,
+                FollowUp::Cut {
+                    cut: Cut::Isolate { node },
+                    for_ms,
+                },
+            );
         }
     }
 
@@ -196,7 +262,12 @@ impl World {
                     self.paths_changed();
                 }
             }
-            FollowUp::Flap { cut, on_ms, off_ms, until_us } => self.flap(cut, on_ms, off_ms, until_us),
+            FollowUp::Flap {
+                cut,
+                on_ms,
+                off_ms,
+                until_us,
+            } => self.flap(cut, on_ms, off_ms, until_us),
             FollowUp::Stop { node, leave: true } => self.leave(node),
             FollowUp::Stop { node, leave: false } => self.stop(node),
             FollowUp::Start { node } => self.start(node),
@@ -211,12 +282,29 @@ impl World {
                 self.handle(node, Input::Elapsed);
             }
             FollowUp::OldVersion { node } => self.set_newer(node, false),
-            FollowUp::MemberFlap { node, is_up, every_ms, until_us } => {
+            FollowUp::MemberFlap {
+                node,
+                is_up,
+                every_ms,
+                until_us,
+            } => {
                 if let Some(replica_id) = self.replica_ids[node] {
-                    self.report_to_others(node, if is_up { Member::Up(replica_id) } else { Member::Down(replica_id) });
+                    self.report_to_others(
+                        node,
+                        if is_up {
+                            Member::Up(replica_id)
+                        } else {
+                            Member::Down(replica_id)
+                        },
+                    );
                 }
                 if self.now_us < until_us || !is_up {
-                    let next = FollowUp::MemberFlap { node, is_up: !is_up, every_ms, until_us };
+                    let next = FollowUp::MemberFlap {
+                        node,
+                        is_up: !is_up,
+                        every_ms,
+                        until_us,
+                    };
                     self.follow_up(every_ms * 1_000, next);
                 }
             }
@@ -229,7 +317,8 @@ impl World {
             FollowUp::Returned { worker } => {
                 self.engines[worker].is_removed = false;
                 self.increment_counter("worker-returned");
-                (0..self.slots.len()).for_each(|slot| self.list(slot, self.traffic.worker(worker), true));
+                (0..self.slots.len())
+                    .for_each(|slot| self.list(slot, self.traffic.worker(worker), true));
             }
         }
     }

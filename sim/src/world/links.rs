@@ -15,7 +15,9 @@ const SETTLED_US: u64 = 4_000_000;
 impl World {
     /// Returns the gateway with this replica ID that is connected with `from`.
     pub(super) fn linked_slot(&self, from: usize, replica_id: ReplicaId) -> Option<usize> {
-        (0..self.replica_ids.len()).find(|slot| self.replica_ids[*slot] == Some(replica_id) && self.network.is_up(from, *slot))
+        (0..self.replica_ids.len()).find(|slot| {
+            self.replica_ids[*slot] == Some(replica_id) && self.network.is_up(from, *slot)
+        })
     }
 
     fn can_connect(&self, one: usize, other: usize) -> Option<(ReplicaId, ReplicaId)> {
@@ -31,12 +33,24 @@ impl World {
         self.after(again, Event::Dial { one, other });
         if let Some(replica_ids) = self.can_connect(one, other) {
             let took_us = self.plan.links.handshake_delays * self.network.delay_ms() * 1_000;
-            self.after(took_us, Event::Connected { one, other, replica_ids });
+            self.after(
+                took_us,
+                Event::Connected {
+                    one,
+                    other,
+                    replica_ids,
+                },
+            );
         }
     }
 
     /// Completes a handshake if both processes still run and reach each other.
-    pub(super) fn connected(&mut self, one: usize, other: usize, replica_ids: (ReplicaId, ReplicaId)) {
+    pub(super) fn connected(
+        &mut self,
+        one: usize,
+        other: usize,
+        replica_ids: (ReplicaId, ReplicaId),
+    ) {
         if self.can_connect(one, other) != Some(replica_ids) {
             return;
         }
@@ -47,7 +61,9 @@ impl World {
         }
         self.replace_half_open(one, replica_ids.1);
         self.replace_half_open(other, replica_ids.0);
-        if self.can_connect(one, other) != Some(replica_ids) || !self.network.connect(one, other, self.now_us) {
+        if self.can_connect(one, other) != Some(replica_ids)
+            || !self.network.connect(one, other, self.now_us)
+        {
             return;
         }
         self.handle(one, Input::Link(Link::Up(replica_ids.1)));
@@ -59,7 +75,12 @@ impl World {
     /// Returns whether `node` accepts a connection of `peer`. If another process with the same replica ID is connected and
     /// delivers frames, `peer` learns that its replica ID is taken (P16). Otherwise the old connection is replaced.
     fn accepts(&mut self, node: usize, replica_id: ReplicaId, peer: usize) -> bool {
-        let Some(rival) = self.linked_slot(node, replica_id).filter(|slot| *slot != peer) else { return true };
+        let Some(rival) = self
+            .linked_slot(node, replica_id)
+            .filter(|slot| *slot != peer)
+        else {
+            return true;
+        };
         let age_us = self.now_us - self.network.connected_us(node, rival);
         if age_us >= SETTLED_US && self.network.silent_since_us(node, rival).is_none() {
             self.handle(peer, Input::ReplicaIdTaken);
@@ -85,7 +106,13 @@ impl World {
     }
 
     /// Sends a report of the membership service after a random time.
-    pub(super) fn report_member(&mut self, node: usize, member: Member, least_us: u64, most_us: u64) {
+    pub(super) fn report_member(
+        &mut self,
+        node: usize,
+        member: Member,
+        least_us: u64,
+        most_us: u64,
+    ) {
         let us = self.random.members.between(least_us, most_us) + self.member_delay_us();
         self.after(us, Event::Member { node, member });
     }
@@ -97,7 +124,11 @@ impl World {
     }
 
     const fn member_delay_us(&self) -> u64 {
-        if self.is_recovering { 0 } else { self.plan.member_delay_ms * 1_000 }
+        if self.is_recovering {
+            0
+        } else {
+            self.plan.member_delay_ms * 1_000
+        }
     }
 
     /// Breaks a link. Both gateways notice it within `most_us`, at different times.
@@ -117,7 +148,14 @@ impl World {
         let number = self.outcome.events;
         self.half_open.insert((node, replica_id), number);
         let us = self.random.links.below(most_us + 1);
-        self.after(us, Event::LinkDown { node, replica_id, number });
+        self.after(
+            us,
+            Event::LinkDown {
+                node,
+                replica_id,
+                number,
+            },
+        );
     }
 
     pub(super) fn link_down(&mut self, node: usize, replica_id: ReplicaId, number: u64) {
@@ -128,10 +166,24 @@ impl World {
 
     /// Closes a link at the request of a node. Frames that the node has sent still arrive.
     pub(super) fn close(&mut self, node: usize, peer: ReplicaId) {
-        let Some(other) = self.linked_slot(node, peer) else { return };
-        let at_us = self.network.close(node, other).unwrap_or(0).max(self.now_us) + 1;
+        let Some(other) = self.linked_slot(node, peer) else {
+            return;
+        };
+        let at_us = self
+            .network
+            .close(node, other)
+            .unwrap_or(0)
+            .max(self.now_us)
+            + 1;
         let connection = self.network.connection(node, other);
-        self.at(at_us, Event::LinkClosed { one: node, other, connection });
+        self.at(
+            at_us,
+            Event::LinkClosed {
+                one: node,
+                other,
+                connection,
+            },
+        );
     }
 
     pub(super) fn link_closed(&mut self, one: usize, other: usize, connection: u32) {
@@ -141,7 +193,9 @@ impl World {
     }
 
     pub(super) fn link_timeout(&mut self, one: usize, other: usize, since_us: u64) {
-        if self.network.is_up(one, other) && self.network.silent_since_us(one, other) == Some(since_us) {
+        if self.network.is_up(one, other)
+            && self.network.silent_since_us(one, other) == Some(since_us)
+        {
             self.increment_counter("link-timeout");
             self.break_link(one, other, self.plan.links.idle_timeout_ms * 1_000);
         }
@@ -149,7 +203,13 @@ impl World {
 
     /// Reports to a gateway that another process uses its replica ID, if no peer has noticed it.
     pub(super) fn replica_id_taken(&mut self, node: usize, replica_id: ReplicaId) {
-        if self.replica_ids.iter().filter(|other| **other == Some(replica_id)).count() > 1 {
+        if self
+            .replica_ids
+            .iter()
+            .filter(|other| **other == Some(replica_id))
+            .count()
+            > 1
+        {
             self.handle(node, Input::ReplicaIdTaken);
         }
     }

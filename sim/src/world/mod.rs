@@ -16,8 +16,8 @@ mod event_queue;
 mod faults;
 mod feeds;
 mod links;
-mod processes;
 mod outcome;
+mod processes;
 mod quiet;
 mod recovery;
 mod rules;
@@ -146,7 +146,10 @@ impl World {
             quiet: None,
             feed_commands: 0,
             is_done: false,
-            outcome: Outcome { bound_ms: bound::of_plan(&plan), ..Outcome::default() },
+            outcome: Outcome {
+                bound_ms: bound::of_plan(&plan),
+                ..Outcome::default()
+            },
             truth: Truth::new(&plan),
             watch,
             mesh_events: Vec::new(),
@@ -165,12 +168,18 @@ impl World {
             self.at(self.plan.events[nth].at_ms * 1_000, Event::Fault { nth });
         }
         for nth in 0..self.plan.slow.len() {
-            self.follow_up(self.plan.slow[nth].every_ms * 1_000, FollowUp::Stall { nth });
+            self.follow_up(
+                self.plan.slow[nth].every_ms * 1_000,
+                FollowUp::Stall { nth },
+            );
         }
         if self.feeds.is_some() {
             for worker in 0..self.plan.workers {
                 self.start_engine(worker, 0);
-                self.at(60_000 + 7_000 * (worker as u64 % 100), Event::Engine { worker });
+                self.at(
+                    60_000 + 7_000 * (worker as u64 % 100),
+                    Event::Engine { worker },
+                );
             }
         }
         self.at(50_000, Event::Request);
@@ -183,15 +192,25 @@ impl World {
         let name = GatewayName::new(&format!("gw-{nth}")).expect("a valid name");
         let offset_ms = self.plan.offsets_ms.get(nth).copied().unwrap_or(0);
         let drift_ppm = self.plan.drifts_ppm.get(nth).copied().unwrap_or(0);
-        self.slots.push(Slot::new(name, Clock::new(offset_ms, drift_ppm)));
+        self.slots
+            .push(Slot::new(name, Clock::new(offset_ms, drift_ppm)));
         let early = self.random.starts.below(START_MS * 1_000);
         let at = self.plan.starts_ms.get(nth).map_or(early, |ms| ms * 1_000);
         self.at(at, Event::Start { node: nth });
         for other in 0..nth {
             let at = self.random.links.between(20_000, 200_000);
-            self.at(at, Event::Dial { one: other, other: nth });
+            self.at(
+                at,
+                Event::Dial {
+                    one: other,
+                    other: nth,
+                },
+            );
         }
-        let (probe, load) = (self.random.probes.between(1_000, 400_000), self.random.loads.between(1_000, 900_000));
+        let (probe, load) = (
+            self.random.probes.between(1_000, 400_000),
+            self.random.loads.between(1_000, 900_000),
+        );
         self.at(probe, Event::Probe { node: nth });
         self.at(load, Event::Load { node: nth });
     }
@@ -210,7 +229,9 @@ impl World {
 
     /// Executes the next event. Returns `false` if the run has ended.
     pub fn step(&mut self) -> bool {
-        let Some((at_us, (cause, event))) = self.queue.pop() else { return false };
+        let Some((at_us, (cause, event))) = self.queue.pop() else {
+            return false;
+        };
         if self.ends_before(at_us) {
             return false;
         }
@@ -218,7 +239,11 @@ impl World {
         if self.is_outdated(&event) {
             return true;
         }
-        let next_frame = if let Event::Deliver { route, .. } = &event { self.network.next(*route) } else { None };
+        let next_frame = if let Event::Deliver { route, .. } = &event {
+            self.network.next(*route)
+        } else {
+            None
+        };
         self.outcome.trace = event.trace(next_frame, at_us, self.outcome.trace);
         self.outcome.events += 1;
         let step = self.is_traced().then(|| self.describe(cause, &event));
@@ -229,14 +254,20 @@ impl World {
     }
 
     /// Returns whether an event was replaced or its link has broken since it was scheduled.
-    #[expect(clippy::wildcard_enum_match_arm, reason = "other events are never replaced")]
+    #[expect(
+        clippy::wildcard_enum_match_arm,
+        reason = "other events are never replaced"
+    )]
     fn is_outdated(&self, event: &Event) -> bool {
         match event {
             Event::Timer { node } => self.slots[*node].timer_us != Some(self.now_us),
             Event::Deliver { route, connection } => {
                 !self.network.is_up(route.from, route.to)
                     || self.network.connection(route.from, route.to) != *connection
-                    || self.network.next(*route).is_none_or(|frame| frame.due_us > self.now_us)
+                    || self
+                        .network
+                        .next(*route)
+                        .is_none_or(|frame| frame.due_us > self.now_us)
             }
             _ => false,
         }
@@ -251,10 +282,26 @@ impl World {
             }
             Event::Start { node } => self.start(node),
             Event::Dial { one, other } => self.dial(one, other),
-            Event::Connected { one, other, replica_ids } => self.connected(one, other, replica_ids),
-            Event::LinkTimeout { one, other, since_us } => self.link_timeout(one, other, since_us),
-            Event::LinkClosed { one, other, connection } => self.link_closed(one, other, connection),
-            Event::LinkDown { node, replica_id, number } => self.link_down(node, replica_id, number),
+            Event::Connected {
+                one,
+                other,
+                replica_ids,
+            } => self.connected(one, other, replica_ids),
+            Event::LinkTimeout {
+                one,
+                other,
+                since_us,
+            } => self.link_timeout(one, other, since_us),
+            Event::LinkClosed {
+                one,
+                other,
+                connection,
+            } => self.link_closed(one, other, connection),
+            Event::LinkDown {
+                node,
+                replica_id,
+                number,
+            } => self.link_down(node, replica_id, number),
             Event::Member { node, member } => self.handle(node, Input::Member(member)),
             Event::MemberDown { node, replica_id } => {
                 if !self.replica_ids.contains(&Some(replica_id)) {
@@ -287,7 +334,9 @@ impl World {
     }
 
     fn mono(&self, node: usize) -> MonoTime {
-        MonoTime { us: self.now_us - self.slots[node].mono_zero_us }
+        MonoTime {
+            us: self.now_us - self.slots[node].mono_zero_us,
+        }
     }
 
     fn wall(&self, node: usize) -> WallMs {
@@ -299,6 +348,8 @@ impl World {
     }
 
     fn violation(&mut self, invariant: &'static str, what: String) {
-        self.outcome.violations.push(Violation::new(invariant, what));
+        self.outcome
+            .violations
+            .push(Violation::new(invariant, what));
     }
 }

@@ -5,8 +5,8 @@
 use covey_crdt::id::ReplicaId;
 use covey_crdt::keyspace::HashKeyId;
 use covey_mesh::input::{Input, Link, Local, MonoTime};
-use covey_mesh::node::{Node, NodeConfig};
 use covey_mesh::mesh_event::ClockState;
+use covey_mesh::node::{Node, NodeConfig};
 
 use super::World;
 use super::event::{Event, FollowUp};
@@ -32,7 +32,9 @@ impl World {
     }
 
     pub(super) fn stop(&mut self, slot: usize) {
-        let Some(replica_id) = self.replica_ids[slot].take() else { return };
+        let Some(replica_id) = self.replica_ids[slot].take() else {
+            return;
+        };
         self.drop_subscribers(slot);
         self.break_links(slot, replica_id, self.plan.links.idle_timeout_ms * 1_000);
         let state = &mut self.slots[slot];
@@ -46,7 +48,10 @@ impl World {
     /// Returns the next replica ID of a slot, and random numbers for its node. They depend only on the slot and the number of
     /// its replica IDs.
     fn next_replica_id(&mut self, slot: usize, after_ms: u64) -> (ReplicaId, Random) {
-        let mut random = Random::new(self.plan.seed, &format!("life {slot} {}", self.slots[slot].replica_ids));
+        let mut random = Random::new(
+            self.plan.seed,
+            &format!("life {slot} {}", self.slots[slot].replica_ids),
+        );
         self.slots[slot].replica_ids += 1;
         let started_ms = self.wall(slot).0.max(after_ms + 1);
         let id = u128::from(random.word()) << 64 | u128::from(random.word());
@@ -90,7 +95,9 @@ impl World {
 
     /// Gives a running node a new replica ID. The process and its replica continue.
     pub(super) fn change_replica_id(&mut self, slot: usize, after_ms: u64) {
-        let Some(old) = self.replica_ids[slot] else { return };
+        let Some(old) = self.replica_ids[slot] else {
+            return;
+        };
         self.break_links(slot, old, CLOSE_US);
         let (replica_id, _) = self.next_replica_id(slot, after_ms);
         let (mono, wall) = (self.mono(slot), self.wall(slot));
@@ -125,17 +132,28 @@ impl World {
         let state = &self.slots[slot];
         let node = state.node.clone()?;
         let linked = (0..self.slots.len()).filter(|other| self.network.is_up(slot, *other));
-        let half_open = self.half_open.keys().filter(|(node, _)| *node == slot).map(|(_, replica_id)| *replica_id);
+        let half_open = self
+            .half_open
+            .keys()
+            .filter(|(node, _)| *node == slot)
+            .map(|(_, replica_id)| *replica_id);
         // A suspended node has not processed the end of these links.
-        let postponed = state
-            .postponed
-            .iter()
-            .filter_map(|input| if let Input::Link(Link::Down(replica_id)) = input { Some(*replica_id) } else { None });
+        let postponed = state.postponed.iter().filter_map(|input| {
+            if let Input::Link(Link::Down(replica_id)) = input {
+                Some(*replica_id)
+            } else {
+                None
+            }
+        });
         Some(Box::new(MachineCopy {
             mono: self.mono(slot),
             own_loads: state.own_loads.clone(),
             peer_loads: state.peer_loads.clone(),
-            linked: linked.filter_map(|other| self.replica_ids[other]).chain(half_open).chain(postponed).collect(),
+            linked: linked
+                .filter_map(|other| self.replica_ids[other])
+                .chain(half_open)
+                .chain(postponed)
+                .collect(),
             node,
         }))
     }
@@ -170,9 +188,13 @@ impl World {
     fn continue_copy(&mut self, slot: usize, copy: MachineCopy) {
         self.stop(slot);
         let replica_id = copy.node.replica_id();
-        let process = self.oracle.copy_process(replica_id, copy.node.vector().seq(replica_id));
+        let process = self
+            .oracle
+            .copy_process(replica_id, copy.node.vector().seq(replica_id));
         // Both processes execute events that waited for the gateway to join.
-        self.engines.iter_mut().for_each(|engine| engine.raised *= 2);
+        self.engines
+            .iter_mut()
+            .for_each(|engine| engine.raised *= 2);
         let state = &mut self.slots[slot];
         state.process = process;
         state.mono_zero_us = self.now_us.saturating_sub(copy.mono.us);
@@ -203,7 +225,10 @@ impl World {
     }
 
     pub(super) fn resume(&mut self, slot: usize) {
-        if self.slots[slot].paused_until_us.is_some_and(|until_us| until_us <= self.now_us) {
+        if self.slots[slot]
+            .paused_until_us
+            .is_some_and(|until_us| until_us <= self.now_us)
+        {
             self.end_pause(slot);
         }
     }

@@ -48,14 +48,23 @@ impl World {
             slot.quiet_sent = (0, 0);
         }
         let (now_us, activity) = (self.now_us, self.activity());
-        self.quiet = Some(Quiet { since_us: now_us, equal_us: now_us, activity, is_measuring, measurements });
+        self.quiet = Some(Quiet {
+            since_us: now_us,
+            equal_us: now_us,
+            activity,
+            is_measuring,
+            measurements,
+        });
     }
 
     pub(super) fn check_quiet(&mut self, difference: &str) {
         let Some(mut quiet) = self.quiet else { return };
         let converged_ms = self.plan.faults_ms + self.outcome.converged_ms.unwrap_or(0);
         if self.now_us / 1_000 > converged_ms + SETTLED_MS {
-            return self.violation("I10", format!("not settled after convergence: {difference}"));
+            return self.violation(
+                "I10",
+                format!("not settled after convergence: {difference}"),
+            );
         }
         if difference.is_empty() || self.has_held_ops() {
             quiet.equal_us = self.now_us;
@@ -64,7 +73,11 @@ impl World {
             return self.violation("I10", format!("no longer converged: {difference}"));
         }
         let quiet_us = self.now_us - quiet.since_us;
-        let needed_ms = if quiet.is_measuring { self.plan.quiet_ms } else { SETTLE_MS };
+        let needed_ms = if quiet.is_measuring {
+            self.plan.quiet_ms
+        } else {
+            SETTLE_MS
+        };
         if difference.is_empty() && quiet_us >= needed_ms * 1_000 {
             self.end_interval(quiet);
         }
@@ -92,9 +105,17 @@ impl World {
     /// until its end. Ops of a defective gateway may need repair sessions.
     fn spread_ms(&self) -> u64 {
         // A gateway with a replica ID that does not fit into the vectors takes a new one with its first op, and its links are replaced.
-        let new_replica_id_ms = if self.plan.sizes.replica_ids < Sizes::default().replica_ids { NEW_REPLICA_ID_MS } else { 0 };
+        let new_replica_id_ms = if self.plan.sizes.replica_ids < Sizes::default().replica_ids {
+            NEW_REPLICA_ID_MS
+        } else {
+            0
+        };
         let usual_ms = SPREAD_MS + self.repair_ms() + new_replica_id_ms;
-        if self.plan.broken.is_empty() { usual_ms } else { self.outcome.bound_ms.max(usual_ms) }
+        if self.plan.broken.is_empty() {
+            usual_ms
+        } else {
+            self.outcome.bound_ms.max(usual_ms)
+        }
     }
 
     /// Returns whether a healthy gateway holds ops. Replicas can differ for a moment when such ops become valid.
@@ -105,14 +126,21 @@ impl World {
 
     fn activity(&self) -> (u64, u64) {
         let mut healthy = self.nodes().filter(|(nth, _, _)| self.is_healthy(*nth));
-        (healthy.next().map_or(0, |(_, _, node)| node.vector().hash()), self.feed_commands)
+        (
+            healthy
+                .next()
+                .map_or(0, |(_, _, node)| node.vector().hash()),
+            self.feed_commands,
+        )
     }
 
     /// Counts a frame to a healthy gateway. Periodic repair sessions (P13) are not counted.
     pub(super) fn count_quiet(&mut self, from: usize, to: usize, bytes: &[u8]) {
-        let is_measuring = self.quiet.is_some_and(|quiet| quiet.is_measuring) && self.is_healthy(to);
+        let is_measuring =
+            self.quiet.is_some_and(|quiet| quiet.is_measuring) && self.is_healthy(to);
         let is_repair = || {
-            covey_mesh::frame_kind(bytes).is_some_and(|kind| kind.starts_with("Repair") || kind.starts_with("Content"))
+            covey_mesh::frame_kind(bytes)
+                .is_some_and(|kind| kind.starts_with("Repair") || kind.starts_with("Content"))
         };
         if is_measuring && !is_repair() {
             let (frames, all) = &mut self.slots[from].quiet_sent;
@@ -123,17 +151,30 @@ impl World {
 
     fn check_idle_traffic(&mut self, quiet: Quiet) {
         let ms = (self.now_us - quiet.since_us) / 1_000;
-        let peers = (0..self.slots.len()).filter(|node| self.is_healthy(*node)).count() as u64 - 1;
+        let peers = (0..self.slots.len())
+            .filter(|node| self.is_healthy(*node))
+            .count() as u64
+            - 1;
         let exchanges = peers * (ms * EXCHANGES_PERCENT / 100 / EXCHANGE_MS + 2);
-        let feeds = if self.feeds.is_some() { self.engines.len() as u64 } else { 0 };
+        let feeds = if self.feeds.is_some() {
+            self.engines.len() as u64
+        } else {
+            0
+        };
         let summaries = peers * (ms * SUMMARIES_PERCENT / 100 / SUMMARY_MS + 1);
         let [fixed, per_gateway, per_worker] = SUMMARY_BYTES;
         let rows = self.engines.len().min(SUMMARY_WORKERS) as u64 + feeds;
         let summary_bytes = fixed + per_gateway * self.slots.len() as u64 + per_worker * rows;
         // A periodic repair session ends with an exchange.
         let exchanges = exchanges + 1;
-        let (frames_max, bytes_max) = (exchanges + summaries, exchanges * EXCHANGE_BYTES + summaries * summary_bytes);
-        for nth in (0..self.slots.len()).filter(|nth| self.is_healthy(*nth)).collect::<Vec<_>>() {
+        let (frames_max, bytes_max) = (
+            exchanges + summaries,
+            exchanges * EXCHANGE_BYTES + summaries * summary_bytes,
+        );
+        for nth in (0..self.slots.len())
+            .filter(|nth| self.is_healthy(*nth))
+            .collect::<Vec<_>>()
+        {
             let (frames, bytes) = self.slots[nth].quiet_sent;
             if frames > frames_max || bytes > bytes_max {
                 let name = &self.slots[nth].name;

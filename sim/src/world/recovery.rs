@@ -53,9 +53,16 @@ impl World {
         self.end_pause(slot);
         self.start(slot);
         self.handle(slot, Input::Elapsed);
-        let replica_id = self.replica_ids[slot].filter(|replica_id| self.replica_ids[..slot].contains(&Some(*replica_id)));
+        let replica_id = self.replica_ids[slot]
+            .filter(|replica_id| self.replica_ids[..slot].contains(&Some(*replica_id)));
         if let Some(replica_id) = replica_id {
-            self.after(REPLICA_ID_TAKEN_US, Event::ReplicaIdTaken { node: slot, replica_id });
+            self.after(
+                REPLICA_ID_TAKEN_US,
+                Event::ReplicaIdTaken {
+                    node: slot,
+                    replica_id,
+                },
+            );
         }
     }
 
@@ -100,7 +107,13 @@ impl World {
 
     /// Suspends a gateway that stays slow, and schedules its next suspension.
     pub(super) fn stall(&mut self, broken: usize) {
-        let Broken { node, defect: Defect::Slow { every_ms, for_ms } } = self.plan.broken[broken] else { return };
+        let Broken {
+            node,
+            defect: Defect::Slow { every_ms, for_ms },
+        } = self.plan.broken[broken]
+        else {
+            return;
+        };
         self.pause(node, for_ms);
         self.after(every_ms * 1_000, Event::Stall { broken });
     }
@@ -109,12 +122,23 @@ impl World {
     pub(super) fn repair_ms(&self) -> u64 {
         let sizes = self.nodes().map(|(_, _, node)| {
             let replica = node.replica();
-            let segments: usize = replica.holders().map(|(_, _, placed)| placed.segments(None).count()).sum();
+            let segments: usize = replica
+                .holders()
+                .map(|(_, _, placed)| placed.segments(None).count())
+                .sum();
             let records = replica.counts().workers + replica.counts().removed;
-            (segments as u64 * 48 + records * 64 + 8 * replica.chains().blocks(), records)
+            (
+                segments as u64 * 48 + records * 64 + 8 * replica.chains().blocks(),
+                records,
+            )
         });
         let (bytes, records) = sizes.max().unwrap_or_default();
-        bound::of_repair(bytes, records, &self.plan.sizes, self.network.recovered_round_trip_ms())
+        bound::of_repair(
+            bytes,
+            records,
+            &self.plan.sizes,
+            self.network.recovered_round_trip_ms(),
+        )
     }
 
     /// Checks whether the mesh has converged in time, and whether it stays converged.
@@ -129,7 +153,10 @@ impl World {
             self.start_quiet();
             self.is_done = self.plan.quiet_ms == 0;
         } else if self.now_us > (self.plan.faults_ms + self.outcome.bound_ms) * 1_000 {
-            let what = format!("not converged {} ms after the faults: {difference}", self.outcome.bound_ms);
+            let what = format!(
+                "not converged {} ms after the faults: {difference}",
+                self.outcome.bound_ms
+            );
             self.violation("I10", what);
         }
     }

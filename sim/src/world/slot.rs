@@ -6,8 +6,8 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use covey_crdt::id::{GatewayName, ReplicaId, WorkerId};
 use covey_mesh::input::{Input, Load, Local, MonoTime};
-use covey_mesh::node::Node;
 use covey_mesh::mesh_event::ClockState;
+use covey_mesh::node::Node;
 
 use super::clock::Clock;
 use crate::invariants::{HighWater, ReadIndex, ReplicaMoment};
@@ -28,7 +28,11 @@ impl Written {
     pub(super) const fn add(&mut self, now: MonoTime, bytes: usize) {
         let period = now.us / MAINTAINED_US;
         if period != self.period {
-            self.before = if period == self.period + 1 { self.now } else { 0 };
+            self.before = if period == self.period + 1 {
+                self.now
+            } else {
+                0
+            };
             (self.period, self.now) = (period, 0);
         }
         self.now += bytes;
@@ -133,8 +137,16 @@ impl Slot {
     /// Stores an input for a suspended gateway. A suspended process routes no requests and has no timers. Its frames wait in
     /// the network.
     pub(super) fn postpone(&mut self, input: Input) {
-        let is_discovery = matches!(input, Input::Local(Local::Listed { .. } | Local::Removed { .. }));
-        if is_discovery || matches!(input, Input::Link(_) | Input::Member(_) | Input::ReplicaIdTaken) {
+        let is_discovery = matches!(
+            input,
+            Input::Local(Local::Listed { .. } | Local::Removed { .. })
+        );
+        if is_discovery
+            || matches!(
+                input,
+                Input::Link(_) | Input::Member(_) | Input::ReplicaIdTaken
+            )
+        {
             self.postponed.push_back(input);
         }
     }

@@ -37,15 +37,25 @@ impl World {
     /// Returns the view of a gateway, or the reports of all gateways for `None`. Returns `None` if the gateway does not run.
     #[must_use]
     pub fn snapshot(&self, viewer: Option<usize>) -> Option<WorldSnapshot> {
-        let mut snapshot = WorldSnapshot { t_ms: self.now_us / 1_000, faults: self.faults(), ..WorldSnapshot::default() };
+        let mut snapshot = WorldSnapshot {
+            t_ms: self.now_us / 1_000,
+            faults: self.faults(),
+            ..WorldSnapshot::default()
+        };
         if let Some(slot) = viewer {
-            let node = self.slots[slot].node.as_ref().filter(|_| !self.slots[slot].is_paused())?;
+            let node = self.slots[slot]
+                .node
+                .as_ref()
+                .filter(|_| !self.slots[slot].is_paused())?;
             snapshot.status = Some(node.status(self.mono(slot)));
             snapshot.view = node.view(self.mono(slot));
         } else {
             for (nth, slot) in self.slots.iter().enumerate() {
                 let Some(node) = &slot.node else {
-                    snapshot.stopped.extend(slot.ended.map(|replica_id| (slot.name.to_string(), replica_id.to_string())));
+                    snapshot.stopped.extend(
+                        slot.ended
+                            .map(|replica_id| (slot.name.to_string(), replica_id.to_string())),
+                    );
                     continue;
                 };
                 let mut view = node.view(self.mono(nth));
@@ -60,7 +70,11 @@ impl World {
                 }
             }
         }
-        snapshot.view.gateways.iter_mut().for_each(set_times_since_start);
+        snapshot
+            .view
+            .gateways
+            .iter_mut()
+            .for_each(set_times_since_start);
         Some(snapshot)
     }
 
@@ -78,7 +92,8 @@ impl World {
         let mut faults: Vec<FaultView> = cuts.collect();
         for (nth, slot) in self.slots.iter().enumerate() {
             let name = slot.name.to_string();
-            let mut add = |kind: &str, text: String| faults.push(fault(kind, vec![name.clone()], text));
+            let mut add =
+                |kind: &str, text: String| faults.push(fault(kind, vec![name.clone()], text));
             let error_ms = self.wall(nth).0.abs_diff(EPOCH_MS + self.now_us / 1_000);
             if slot.node.is_none() && slot.replica_ids > 0 {
                 add("down", format!("{name} does not run"));
@@ -87,9 +102,15 @@ impl World {
                 add("pause", format!("{name} is suspended"));
             }
             if error_ms >= 60_000 {
-                add("clock", format!("the clock of {name} is wrong by {} min", error_ms / 60_000));
+                add(
+                    "clock",
+                    format!("the clock of {name} is wrong by {} min", error_ms / 60_000),
+                );
             } else if error_ms > CLOCK_ERROR_MS {
-                add("clock", format!("the clock of {name} is wrong by less than a minute"));
+                add(
+                    "clock",
+                    format!("the clock of {name} is wrong by less than a minute"),
+                );
             }
             if slot.is_newer {
                 add("version", format!("{name} uses a newer wire version"));
@@ -99,7 +120,8 @@ impl World {
     }
 
     fn describe_cut(&self, cut: Cut) -> (Vec<String>, String) {
-        let single = |node: usize, text: &str| (vec![node_name(node)], text.replace("{}", &node_name(node)));
+        let single =
+            |node: usize, text: &str| (vec![node_name(node)], text.replace("{}", &node_name(node)));
         match cut {
             Cut::Split { side } => {
                 let (one, other): (Vec<usize>, Vec<usize>) =
@@ -117,7 +139,11 @@ impl World {
                 (vec![node_name(from), node_name(to)], text)
             }
             Cut::Pair { one, other } => {
-                let text = format!("{} and {} cut off from each other", node_name(one), node_name(other));
+                let text = format!(
+                    "{} and {} cut off from each other",
+                    node_name(one),
+                    node_name(other)
+                );
                 (vec![node_name(one), node_name(other)], text)
             }
         }
@@ -129,6 +155,9 @@ fn set_times_since_start(report: &mut GatewayReport) {
     let since_start = |ms: Option<u64>| ms.map(|ms| ms.saturating_sub(EPOCH_MS));
     for seen in report.workers.values_mut() {
         let worker = Arc::make_mut(&mut seen.value);
-        (worker.watermark_ms, worker.newest_ms) = (since_start(worker.watermark_ms), since_start(worker.newest_ms));
+        (worker.watermark_ms, worker.newest_ms) = (
+            since_start(worker.watermark_ms),
+            since_start(worker.newest_ms),
+        );
     }
 }

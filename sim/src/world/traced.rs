@@ -11,17 +11,30 @@ use crate::trace::{Step, node_name};
 
 impl World {
     pub(super) fn is_traced(&self) -> bool {
-        self.watch.tracer.as_ref().is_some_and(|tracer| tracer.wants_steps())
+        self.watch
+            .tracer
+            .as_ref()
+            .is_some_and(|tracer| tracer.wants_steps())
     }
 
     /// Describes an event before its execution.
-    #[expect(clippy::wildcard_enum_match_arm, reason = "most events have a short `Debug` text")]
+    #[expect(
+        clippy::wildcard_enum_match_arm,
+        reason = "most events have a short `Debug` text"
+    )]
     pub(super) fn describe(&self, cause: u64, event: &Event) -> Step {
         let (cause, text) = match event {
             Event::Deliver { route, .. } => {
-                let frame = self.network.next(*route).expect("an event without a frame is outdated");
+                let frame = self
+                    .network
+                    .next(*route)
+                    .expect("an event without a frame is outdated");
                 let kind = covey_mesh::frame_kind(&frame.bytes).unwrap_or("unreadable");
-                let text = format!("frame {kind} from {}, {} bytes", node_name(route.from), frame.bytes.len());
+                let text = format!(
+                    "frame {kind} from {}, {} bytes",
+                    node_name(route.from),
+                    frame.bytes.len()
+                );
                 (frame.cause, text)
             }
             Event::Fault { nth } => (cause, format!("{:?}", self.plan.events[*nth].fault)),
@@ -86,8 +99,12 @@ impl World {
     }
 
     pub(super) fn trace_event(&mut self, node: usize, event: &MeshEvent) {
-        let Some(mut tracer) = self.watch.tracer.take() else { return };
-        if tracer.wants_steps() && !matches!(event, MeshEvent::Sent { .. } | MeshEvent::Applied { .. }) {
+        let Some(mut tracer) = self.watch.tracer.take() else {
+            return;
+        };
+        if tracer.wants_steps()
+            && !matches!(event, MeshEvent::Sent { .. } | MeshEvent::Applied { .. })
+        {
             self.mesh_events.push((node, format!("{event:?}")));
         }
         tracer.record_event(self, node, event);

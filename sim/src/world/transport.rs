@@ -18,14 +18,36 @@ const NEWER_VERSION: u16 = WIRE_VERSION + 1;
 const RETRANSMIT_US: u64 = 200_000;
 
 impl World {
-    pub(super) fn send(&mut self, from: usize, replica_id: ReplicaId, to: ReplicaId, class: Class, bytes: Bytes) {
-        let Some(to) = self.linked_slot(from, to) else { return };
+    pub(super) fn send(
+        &mut self,
+        from: usize,
+        replica_id: ReplicaId,
+        to: ReplicaId,
+        class: Class,
+        bytes: Bytes,
+    ) {
+        let Some(to) = self.linked_slot(from, to) else {
+            return;
+        };
         self.count_quiet(from, to, &bytes);
-        let bytes = if self.slots[from].is_newer { with_newer_version(&bytes) } else { bytes };
+        let bytes = if self.slots[from].is_newer {
+            with_newer_version(&bytes)
+        } else {
+            bytes
+        };
         let route = Route { from, to, class };
-        let frame = Frame { sender: replica_id, bytes, sent_us: self.now_us, cause: self.outcome.events, due_us: 0 };
+        let frame = Frame {
+            sender: replica_id,
+            bytes,
+            sent_us: self.now_us,
+            cause: self.outcome.events,
+            due_us: 0,
+        };
         match self.network.send(route, self.now_us, frame) {
-            Sent::Queued { deliver_us, is_blocked } => {
+            Sent::Queued {
+                deliver_us,
+                is_blocked,
+            } => {
                 if is_blocked {
                     self.after(0, Event::CheckBlocked { node: from, to });
                 }
@@ -52,17 +74,31 @@ impl World {
             self.increment_counter("frame-delayed");
             return self.network.suspend(route);
         }
-        let Some((frame, next_us)) = self.network.take(route, self.now_us) else { return };
+        let Some((frame, next_us)) = self.network.take(route, self.now_us) else {
+            return;
+        };
         if let Some(at_us) = next_us {
             let connection = self.network.connection(from, to);
             self.at(at_us, Event::Deliver { route, connection });
         }
         match covey_mesh::frame_kind(&frame.bytes) {
-            Some("Exchange") => self.truth.record_exchange(self.now_us, to, frame.sender, frame.sent_us),
-            Some("Summary") => self.truth.record_summary(self.now_us, to, frame.sender, frame.sent_us),
+            Some("Exchange") => {
+                self.truth
+                    .record_exchange(self.now_us, to, frame.sender, frame.sent_us)
+            }
+            Some("Summary") => {
+                self.truth
+                    .record_summary(self.now_us, to, frame.sender, frame.sent_us)
+            }
             _ => {}
         }
-        self.handle(to, Input::Received { from: frame.sender, bytes: frame.bytes });
+        self.handle(
+            to,
+            Input::Received {
+                from: frame.sender,
+                bytes: frame.bytes,
+            },
+        );
     }
 
     /// Continues the routes on which frames arrive again, and starts the idle timeout of links that are silent. Must be called
@@ -77,7 +113,14 @@ impl World {
                 let is_silent = is_paused || !self.network.passes_both(one, other);
                 if self.network.set_silent(one, other, is_silent, self.now_us) {
                     let (since_us, timeout_ms) = (self.now_us, self.plan.links.idle_timeout_ms);
-                    self.after(timeout_ms * 1_000, Event::LinkTimeout { one, other, since_us });
+                    self.after(
+                        timeout_ms * 1_000,
+                        Event::LinkTimeout {
+                            one,
+                            other,
+                            since_us,
+                        },
+                    );
                 }
                 self.resume_routes(one, other);
                 self.resume_routes(other, one);
@@ -92,7 +135,10 @@ impl World {
         for class in Class::ALL {
             let route = Route { from, to, class };
             if self.network.resume(route) {
-                let (us, connection) = (self.random.links.below(RETRANSMIT_US), self.network.connection(from, to));
+                let (us, connection) = (
+                    self.random.links.below(RETRANSMIT_US),
+                    self.network.connection(from, to),
+                );
                 self.after(us, Event::Deliver { route, connection });
             }
         }
@@ -100,7 +146,9 @@ impl World {
 
     /// Reports to a node that it must stop pushing to a peer, or that it can push again.
     pub(super) fn check_blocked(&mut self, node: usize, to: usize) {
-        let Some(replica_id) = self.replica_ids[to].filter(|_| self.network.is_up(node, to)) else { return };
+        let Some(replica_id) = self.replica_ids[to].filter(|_| self.network.is_up(node, to)) else {
+            return;
+        };
         if !self.network.is_blocked(node, to) {
             return;
         }

@@ -5,15 +5,15 @@
 use covey_crdt::id::ReplicaId;
 use covey_mesh::class::Class;
 use covey_mesh::input::Input;
-use covey_mesh::node::Node;
 use covey_mesh::mesh_event::MeshEvent;
+use covey_mesh::node::Node;
 use covey_mesh::output::{NewReplicaId, Output};
 
 use super::event::Event;
 use super::rules::Before;
 use super::{Checks, World};
-use crate::invariants;
 use crate::coverage_counters;
+use crate::invariants;
 
 impl World {
     pub(super) fn handle(&mut self, nth: usize, input: Input) {
@@ -26,8 +26,11 @@ impl World {
         let (before, retained) = (Before::of(node), node.retained_bytes());
         node.handle(mono, wall, input);
         self.outcome.core_events += 1;
-        self.outcome.violations.extend(before.check(slot.name.as_str(), node));
-        slot.written.add(mono, node.retained_bytes().saturating_sub(retained));
+        self.outcome
+            .violations
+            .extend(before.check(slot.name.as_str(), node));
+        slot.written
+            .add(mono, node.retained_bytes().saturating_sub(retained));
         self.finish_turn(nth);
     }
 
@@ -40,7 +43,8 @@ impl World {
             let moment = invariants::ReplicaMoment::of(node);
             if slot.moment != Some((node.replica_id(), moment)) {
                 slot.moment = Some((node.replica_id(), moment));
-                self.truth.record_moment(self.now_us, node.replica_id(), moment);
+                self.truth
+                    .record_moment(self.now_us, node.replica_id(), moment);
             }
         }
         self.take_outputs(nth);
@@ -49,7 +53,9 @@ impl World {
 
     fn set_timer(&mut self, nth: usize) {
         let slot = &mut self.slots[nth];
-        let Some(deadline) = slot.node.as_ref().and_then(|node| node.next_deadline()) else { return };
+        let Some(deadline) = slot.node.as_ref().and_then(|node| node.next_deadline()) else {
+            return;
+        };
         let at = (slot.mono_zero_us + deadline.us).max(self.now_us + 1);
         if slot.timer_us.is_none_or(|timer| timer > at) {
             slot.timer_us = Some(at);
@@ -58,9 +64,15 @@ impl World {
     }
 
     fn take_outputs(&mut self, nth: usize) {
-        let Some(replica_id) = self.replica_ids[nth] else { return };
+        let Some(replica_id) = self.replica_ids[nth] else {
+            return;
+        };
         let (mut outputs, mut frames, mut new_replica_id, mut malformed) = (0, 0, None, None);
-        while let Some(output) = self.slots[nth].node.as_mut().and_then(|node| node.poll_output()) {
+        while let Some(output) = self.slots[nth]
+            .node
+            .as_mut()
+            .and_then(|node| node.poll_output())
+        {
             outputs += 1;
             match output {
                 Output::Send { to, class, bytes } => {
@@ -73,12 +85,18 @@ impl World {
                     malformed = malformed.filter(|replica_id| *replica_id != peer);
                     self.close(nth, peer);
                 }
-                Output::Load { replica_id, worker, load } => {
+                Output::Load {
+                    replica_id,
+                    worker,
+                    load,
+                } => {
                     let load = load.unwrap_or_default();
                     if let Some(index) = &mut self.slots[nth].index {
                         index.load(replica_id, &worker, load);
                     }
-                    self.slots[nth].peer_loads.insert((replica_id, worker), load);
+                    self.slots[nth]
+                        .peer_loads
+                        .insert((replica_id, worker), load);
                 }
                 Output::MeshEvent(event) => {
                     if let MeshEvent::Malformed { peer, .. } = event {
@@ -97,10 +115,19 @@ impl World {
             }
         }
         if malformed.is_some() {
-            self.violation("codec", format!("{} kept a link whose frame did not parse", self.slots[nth].name));
+            self.violation(
+                "codec",
+                format!(
+                    "{} kept a link whose frame did not parse",
+                    self.slots[nth].name
+                ),
+            );
         }
         self.outcome.core_events += outputs;
-        self.outcome.violations.extend(invariants::check_turn(self.slots[nth].name.as_str(), frames));
+        self.outcome.violations.extend(invariants::check_turn(
+            self.slots[nth].name.as_str(),
+            frames,
+        ));
         if let Some((why, after_ms)) = new_replica_id {
             self.adopt_replica_id(nth, replica_id, why, after_ms);
         }
@@ -123,25 +150,43 @@ impl World {
 
     /// Returns whether the state of a node differs from that of a peer.
     fn differs(&self, node: &Node, peer: ReplicaId) -> bool {
-        let nth = self.replica_ids.iter().position(|replica_id| *replica_id == Some(peer));
+        let nth = self
+            .replica_ids
+            .iter()
+            .position(|replica_id| *replica_id == Some(peer));
         let peer = nth.and_then(|nth| self.slots[nth].node.as_ref());
-        peer.is_none_or(|peer| !invariants::are_equal(&node.replica().expand(), &peer.replica().expand()))
+        peer.is_none_or(|peer| {
+            !invariants::are_equal(&node.replica().expand(), &peer.replica().expand())
+        })
     }
 
-    #[expect(clippy::wildcard_enum_match_arm, reason = "most mesh events have no effect on the checks")]
+    #[expect(
+        clippy::wildcard_enum_match_arm,
+        reason = "most mesh events have no effect on the checks"
+    )]
     fn record_event(&mut self, nth: usize, event: &MeshEvent) {
         self.trace_event(nth, event);
         self.check_event(nth, event);
         self.increment_counter(coverage_counters::of_event(event));
-        let Some(node) = &self.slots[nth].node else { return };
+        let Some(node) = &self.slots[nth].node else {
+            return;
+        };
         match event {
             MeshEvent::TargetsDropped { .. } => self.oracle.dropped_targets(node),
             MeshEvent::VectorCut { .. } => self.oracle.cut_vector(node),
-            MeshEvent::DigestMismatch { peer } if self.oracle.is_exact() && self.differs(node, *peer) => {
-                self.violation("I1", "two clean replicas with equal vectors have different digests".to_owned());
+            MeshEvent::DigestMismatch { peer }
+                if self.oracle.is_exact() && self.differs(node, *peer) =>
+            {
+                self.violation(
+                    "I1",
+                    "two clean replicas with equal vectors have different digests".to_owned(),
+                );
             }
             MeshEvent::Malformed { .. } => {
-                self.violation("codec", format!("{} could not parse a frame", self.slots[nth].name));
+                self.violation(
+                    "codec",
+                    format!("{} could not parse a frame", self.slots[nth].name),
+                );
             }
             _ => {}
         }

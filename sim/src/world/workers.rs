@@ -37,7 +37,14 @@ pub(super) struct Engine {
 impl Engine {
     pub(super) fn new(boot_id: u64, capacity_tokens: u64) -> Self {
         let boot_ids = vec![boot_id];
-        Self { boot_ids, capacity_tokens, flaps: false, is_removed: false, is_disturbed: false, raised: 0 }
+        Self {
+            boot_ids,
+            capacity_tokens,
+            flaps: false,
+            is_removed: false,
+            is_disturbed: false,
+            raised: 0,
+        }
     }
 
     pub(super) fn boot_id(&self) -> u64 {
@@ -58,16 +65,27 @@ impl World {
         let gap = self.traffic.gap_us();
         self.after(gap, Event::Request);
         let mut request = self.traffic.request();
-        if let Some(feeds) = self.feeds.as_mut().filter(|_| request.chain.len().is_multiple_of(3)) {
-            (request.keyspace, request.chain) = (crate::caches::keyspace(), feeds.any_chain().into());
+        if let Some(feeds) = self
+            .feeds
+            .as_mut()
+            .filter(|_| request.chain.len().is_multiple_of(3))
+        {
+            (request.keyspace, request.chain) =
+                (crate::caches::keyspace(), feeds.any_chain().into());
         }
         let slot = request.node;
         if self.slots[slot].is_paused() {
             return;
         }
-        let Some(node) = &self.slots[slot].node else { return };
+        let Some(node) = &self.slots[slot].node else {
+            return;
+        };
         let worker = self.traffic.worker(request.worker);
-        let Some(record) = node.replica().record(&worker).filter(|record| !record.incarnation.is_removed()) else {
+        let Some(record) = node
+            .replica()
+            .record(&worker)
+            .filter(|record| !record.incarnation.is_removed())
+        else {
             return;
         };
         let incarnation = record.incarnation.clone();
@@ -77,7 +95,12 @@ impl World {
         } else if !is_active(Mutant::PublishesAtSelection) {
             return;
         }
-        let place = Local::Place { worker, keyspace: request.keyspace, incarnation, chain: request.chain };
+        let place = Local::Place {
+            worker,
+            keyspace: request.keyspace,
+            incarnation,
+            chain: request.chain,
+        };
         self.handle(slot, Input::Local(place));
     }
 
@@ -86,7 +109,11 @@ impl World {
         self.after(again, Event::Probe { node: slot });
         let workers = self.engines.len();
         let count = PROBES.max(workers.div_ceil(PROBE_ROUNDS)).min(workers);
-        let first = if workers > PROBES { self.random.probes.index(workers) } else { 0 };
+        let first = if workers > PROBES {
+            self.random.probes.index(workers)
+        } else {
+            0
+        };
         for nth in 0..count {
             self.probe_one(slot, (first + nth) % workers);
         }
@@ -113,7 +140,10 @@ impl World {
     }
 
     pub(super) fn probe_one(&mut self, slot: usize, worker: usize) {
-        let Some(replica_id) = self.replica_ids[slot].filter(|_| !self.slots[slot].is_paused()) else { return };
+        let Some(replica_id) = self.replica_ids[slot].filter(|_| !self.slots[slot].is_paused())
+        else {
+            return;
+        };
         let engine = &self.engines[worker];
         if engine.is_removed {
             return;
@@ -124,16 +154,34 @@ impl World {
         }
         let capacity_tokens = engine.capacity_tokens;
         let boot_id = self.traffic.boot_id(worker, boot_id);
-        let Some(node) = &self.slots[slot].node else { return };
+        let Some(node) = &self.slots[slot].node else {
+            return;
+        };
         let record = node.replica().record(&self.traffic.worker(worker));
-        let started_at = record.map_or_else(Incarnation::unknown, |record| record.incarnation.clone());
-        let delay_ms = if self.is_recovering { 0 } else { self.plan.probe_delay_ms };
+        let started_at =
+            record.map_or_else(Incarnation::unknown, |record| record.incarnation.clone());
+        let delay_ms = if self.is_recovering {
+            0
+        } else {
+            self.plan.probe_delay_ms
+        };
         // Replies to probes of the fault phase arrive before its end.
         let left_us = (self.plan.faults_ms * 1_000).saturating_sub(self.now_us);
         let additional_us = self.random.probes.below(delay_ms * 1_000 + 1).min(left_us);
-        let us = self.random.probes.between(1_000, 400_000).max(additional_us);
+        let us = self
+            .random
+            .probes
+            .between(1_000, 400_000)
+            .max(additional_us);
         let worker = self.traffic.worker(worker);
-        let reply = ProbeReply { node: slot, replica_id, worker, started_at, boot_id, capacity_tokens };
+        let reply = ProbeReply {
+            node: slot,
+            replica_id,
+            worker,
+            started_at,
+            boot_id,
+            capacity_tokens,
+        };
         self.after(us, Event::ProbeReply(Box::new(reply)));
     }
 
@@ -141,9 +189,24 @@ impl World {
         if self.replica_ids[reply.node] != Some(reply.replica_id) {
             return;
         }
-        let ProbeReply { node, worker, started_at, boot_id, capacity_tokens, .. } = reply;
+        let ProbeReply {
+            node,
+            worker,
+            started_at,
+            boot_id,
+            capacity_tokens,
+            ..
+        } = reply;
         let capacity_tokens = Some(capacity_tokens);
-        self.handle(node, Input::Local(Local::Probed { worker, started_at, boot_id, capacity_tokens }));
+        self.handle(
+            node,
+            Input::Local(Local::Probed {
+                worker,
+                started_at,
+                boot_id,
+                capacity_tokens,
+            }),
+        );
     }
 
     pub(super) fn change_load(&mut self, slot: usize) {
@@ -183,7 +246,10 @@ impl World {
                 self.report_removal(worker);
             }
             let old = self.traffic.replace(worker);
-            let (boot_id, capacity_tokens) = (self.engines[worker].boot_id() + 1, self.plan.capacity_tokens);
+            let (boot_id, capacity_tokens) = (
+                self.engines[worker].boot_id() + 1,
+                self.plan.capacity_tokens,
+            );
             self.engines[worker] = Engine::new(boot_id, capacity_tokens);
             self.replace_engine(worker, &old);
             for slot in 0..self.slots.len() {

@@ -27,8 +27,12 @@ const SECONDS_MAX: &str = "180";
 /// Returns the paths of all pages.
 fn pages() -> Vec<PathBuf> {
     let repository = Path::new(env!("CARGO_MANIFEST_DIR")).parent().unwrap();
-    let docs = fs::read_dir(repository.join("gateway-plugin/docs")).unwrap().map(|entry| entry.unwrap().path());
-    let mut pages: Vec<_> = docs.filter(|path| path.extension().is_some_and(|kind| kind == "md")).collect();
+    let docs = fs::read_dir(repository.join("gateway-plugin/docs"))
+        .unwrap()
+        .map(|entry| entry.unwrap().path());
+    let mut pages: Vec<_> = docs
+        .filter(|path| path.extension().is_some_and(|kind| kind == "md"))
+        .collect();
     pages.sort();
     pages.insert(0, repository.join("README.md"));
     pages
@@ -38,15 +42,25 @@ fn pages() -> Vec<PathBuf> {
 fn script(page: &str) -> String {
     let mut script = START.to_owned();
     let blocks = page.split("\n```").skip(1).step_by(2);
-    for (number, (language, text)) in blocks.filter_map(|block| block.split_once('\n')).enumerate() {
+    for (number, (language, text)) in blocks
+        .filter_map(|block| block.split_once('\n'))
+        .enumerate()
+    {
         let comment = text.lines().next().and_then(|line| line.strip_prefix("# "));
         let name = comment.filter(|name| name.contains('.') && !name.contains(' '));
         let result = match (language, name) {
             ("sh", _) => writeln!(script, "{text}"),
             ("toml", None) => {
-                let workers = if text.contains("[[workers]]") { "" } else { BASE_WORKERS };
+                let workers = if text.contains("[[workers]]") {
+                    ""
+                } else {
+                    BASE_WORKERS
+                };
                 let file = format!("block-{number}.toml");
-                writeln!(script, "cat > {file} <<'EOF'\n{BASE}{workers}{text}\nEOF\ncovey gateway --check {file}")
+                writeln!(
+                    script,
+                    "cat > {file} <<'EOF'\n{BASE}{workers}{text}\nEOF\ncovey gateway --check {file}"
+                )
             }
             (_, Some(name)) => writeln!(script, "cat > {name} <<'EOF'\n{text}\nEOF"),
             (_, None) => Ok(()),
@@ -62,16 +76,27 @@ fn script(page: &str) -> String {
 /// Replaces the ports by free ones. All of them change by the same number, so that consecutive ports stay consecutive.
 fn with_free_ports(script: &str) -> String {
     let is_separator = |c: char| !c.is_ascii_alphanumeric();
-    let port = |word: &str| word.parse::<u16>().ok().filter(|port| (5_000..10_000).contains(port));
+    let port = |word: &str| {
+        word.parse::<u16>()
+            .ok()
+            .filter(|port| (5_000..10_000).contains(port))
+    };
     let ports: Vec<u16> = script.split(is_separator).filter_map(port).collect();
-    let is_free =
-        |port: u16| TcpListener::bind(("0.0.0.0", port)).is_ok() && UdpSocket::bind(("0.0.0.0", port)).is_ok();
+    let is_free = |port: u16| {
+        TcpListener::bind(("0.0.0.0", port)).is_ok() && UdpSocket::bind(("0.0.0.0", port)).is_ok()
+    };
     // Below the ports that the system selects for port 0.
-    let mut shifts = (0..130).map(|step| 10_000 + (step + std::process::id() as u16 % 130) % 130 * 100);
-    let shift = shifts.find(|shift| ports.iter().all(|port| is_free(port + shift))).expect("free ports");
+    let mut shifts =
+        (0..130).map(|step| 10_000 + (step + std::process::id() as u16 % 130) % 130 * 100);
+    let shift = shifts
+        .find(|shift| ports.iter().all(|port| is_free(port + shift)))
+        .expect("free ports");
     let shifted = |part: &str| {
         let word = part.trim_end_matches(is_separator);
-        port(word).map_or_else(|| part.to_owned(), |port| part.replacen(word, &(port + shift).to_string(), 1))
+        port(word).map_or_else(
+            || part.to_owned(),
+            |port| part.replacen(word, &(port + shift).to_string(), 1),
+        )
     };
     script.split_inclusive(is_separator).map(shifted).collect()
 }
@@ -79,20 +104,48 @@ fn with_free_ports(script: &str) -> String {
 /// Runs a page. Returns its output if a command failed.
 fn run(page: &str, covey: &Path) -> Result<(), String> {
     let folder = tempfile::tempdir().unwrap();
-    let [file, output, work] = ["page.sh", "output.txt", "work"].map(|name| folder.path().join(name));
+    let [file, output, work] =
+        ["page.sh", "output.txt", "work"].map(|name| folder.path().join(name));
     fs::create_dir(&work).unwrap();
-    fs::write(&file, with_free_ports(&script(page)).replace("10.0.0.", "127.0.0.")).unwrap();
+    fs::write(
+        &file,
+        with_free_ports(&script(page)).replace("10.0.0.", "127.0.0."),
+    )
+    .unwrap();
     let log = File::create(&output).unwrap();
-    let path = format!("{}:{}", covey.parent().unwrap().display(), std::env::var("PATH").unwrap_or_default());
+    let path = format!(
+        "{}:{}",
+        covey.parent().unwrap().display(),
+        std::env::var("PATH").unwrap_or_default()
+    );
     let mut shell = Command::new("timeout");
-    shell.args([SECONDS_MAX, "bash", "-euo", "pipefail"]).arg(&file).current_dir(&work).process_group(0);
-    shell.env("PATH", path).env("REPOSITORY", Path::new(env!("CARGO_MANIFEST_DIR")).parent().unwrap());
-    let mut shell = shell.stdin(Stdio::null()).stdout(log.try_clone().unwrap()).stderr(log).spawn().unwrap();
+    shell
+        .args([SECONDS_MAX, "bash", "-euo", "pipefail"])
+        .arg(&file)
+        .current_dir(&work)
+        .process_group(0);
+    shell.env("PATH", path).env(
+        "REPOSITORY",
+        Path::new(env!("CARGO_MANIFEST_DIR")).parent().unwrap(),
+    );
+    let mut shell = shell
+        .stdin(Stdio::null())
+        .stdout(log.try_clone().unwrap())
+        .stderr(log)
+        .spawn()
+        .unwrap();
     let status = shell.wait().unwrap();
     // Processes in the background belong to the same group.
-    let _ = Command::new("kill").args(["-KILL", "--", &format!("-{}", shell.id())]).stderr(Stdio::null()).status();
+    let _ = Command::new("kill")
+        .args(["-KILL", "--", &format!("-{}", shell.id())])
+        .stderr(Stdio::null())
+        .status();
     let output = String::from_utf8_lossy(&fs::read(output).unwrap()).into_owned();
-    if status.success() { Ok(()) } else { Err(format!("{status}\n{output}")) }
+    if status.success() {
+        Ok(())
+    } else {
+        Err(format!("{status}\n{output}"))
+    }
 }
 
 #[test]
@@ -112,9 +165,16 @@ fn every_command_and_configuration_in_the_documentation_works() {
 fn every_link_in_the_documentation_has_a_target() {
     for path in pages() {
         let page = fs::read_to_string(&path).unwrap();
-        let targets = page.split("](").skip(1).filter_map(|rest| rest.split([')', '#']).next());
+        let targets = page
+            .split("](")
+            .skip(1)
+            .filter_map(|rest| rest.split([')', '#']).next());
         for target in targets.filter(|target| !target.is_empty() && !target.contains("://")) {
-            assert!(path.with_file_name(target).exists(), "{} links to {target}", path.display());
+            assert!(
+                path.with_file_name(target).exists(),
+                "{} links to {target}",
+                path.display()
+            );
         }
     }
 }

@@ -32,9 +32,16 @@ async fn workers(running_max: u32, decode_step_ms: u64) -> Vec<Served> {
 async fn gateways(covey: &Path, engines: &[Served]) -> Vec<Gateway> {
     let secret = tempfile::NamedTempFile::new().unwrap();
     std::fs::write(secret.path(), [b's'; 32]).unwrap();
-    let workers: Vec<_> = engines.iter().enumerate().map(|(at, engine)| worker(&format!("w{at}"), engine)).collect();
+    let workers: Vec<_> = engines
+        .iter()
+        .enumerate()
+        .map(|(at, engine)| worker(&format!("w{at}"), engine))
+        .collect();
     let all = Addresses::free(GATEWAYS).unwrap();
-    let mesh = Mesh { seeds: vec![all[0].advertised], secret_file: secret.path().to_owned() };
+    let mesh = Mesh {
+        seeds: vec![all[0].advertised],
+        secret_file: secret.path().to_owned(),
+    };
     let mut gateways = Vec::new();
     for (at, addresses) in all.into_iter().enumerate() {
         let (name, workers, mesh) = (format!("g{at}"), workers.clone(), Some(mesh.clone()));
@@ -58,7 +65,9 @@ async fn gateways(covey: &Path, engines: &[Served]) -> Vec<Gateway> {
 async fn agent(number: usize, turns: usize, gateways: &[Gateway]) -> (usize, usize) {
     // Agents start one after the other, because queues would affect the selection of workers otherwise.
     tokio::time::sleep(Duration::from_millis(100) * number as u32).await;
-    let mut messages = vec![json!({"role": "system", "content": format!("You are agent {number}. ").repeat(1_000)})];
+    let mut messages = vec![
+        json!({"role": "system", "content": format!("You are agent {number}. ").repeat(1_000)}),
+    ];
     let (mut last, mut same) = (String::new(), 0);
     for turn in 0..turns {
         messages
@@ -80,9 +89,14 @@ async fn agents_that_do_not_stream_find_their_cache_through_every_gateway() {
     let workers = workers(256, 5).await;
     let gateways = gateways(&covey, &workers).await;
     let agents = join_all((0..24).map(|number| agent(number, 20, &gateways))).await;
-    let (all, same) = agents.iter().fold((0, 0), |(all, same), agent| (all + agent.0, same + agent.1));
+    let (all, same) = agents
+        .iter()
+        .fold((0, 0), |(all, same), agent| (all + agent.0, same + agent.1));
     let share = same as f64 / all as f64;
-    eprintln!("{:.1} % of {all} follow-ups reached the worker that has their prompt", 100.0 * share);
+    eprintln!(
+        "{:.1} % of {all} follow-ups reached the worker that has their prompt",
+        100.0 * share
+    );
     // A busy machine delays a few records. Without records, one of six would reach it.
     assert!(share >= 0.9, "{same} of {all}");
 }
@@ -93,9 +107,23 @@ async fn burst(client: &Client, count: usize, at: impl Fn(usize) -> String) -> D
     let requests = (0..count).map(|number| {
         let (base, text) = (at(number), format!("Request {number}"));
         async move {
-            let messages = [Message { role: "user", content: text }];
-            let answer = "Here is an answer that has eighty letters and takes as many bytes as it should be";
-            client.chat(&base, Chat { model: "demo", messages: &messages, answer }).await.unwrap();
+            let messages = [Message {
+                role: "user",
+                content: text,
+            }];
+            let answer =
+                "Here is an answer that has eighty letters and takes as many bytes as it should be";
+            client
+                .chat(
+                    &base,
+                    Chat {
+                        model: "demo",
+                        messages: &messages,
+                        answer,
+                    },
+                )
+                .await
+                .unwrap();
         }
     });
     join_all(requests).await;
@@ -116,5 +144,8 @@ async fn requests_wait_for_full_engines_without_idle_slots() {
     burst(&client, 100, through).await;
     let took = burst(&client, 600, through).await;
     eprintln!("{took:?} through eight gateways, {in_turn:?} in turn without a gateway");
-    assert!(took <= in_turn.mul_f64(1.15), "{took:?}, in turn {in_turn:?}");
+    assert!(
+        took <= in_turn.mul_f64(1.15),
+        "{took:?}, in turn {in_turn:?}"
+    );
 }

@@ -37,7 +37,14 @@ pub(crate) struct Answered {
 /// Returns the settings of a gateway for an engine, which has this name in the mesh.
 pub(crate) fn worker(name: &str, served: &Served) -> Worker {
     let (events, replay) = (served.kv_events.clone(), served.replay.clone());
-    Worker { name: name.to_owned(), url: served.base.clone(), events, replay, ranks: 1, role: Role::Both }
+    Worker {
+        name: name.to_owned(),
+        url: served.base.clone(),
+        events,
+        replay,
+        ranks: 1,
+        role: Role::Both,
+    }
 }
 
 impl Drop for Gateway {
@@ -49,7 +56,11 @@ impl Drop for Gateway {
 
 impl Gateway {
     /// Starts a gateway without a mesh, and waits until it is ready.
-    pub(crate) async fn start(covey: &Path, workers: Vec<Worker>, settings: &[(&'static str, String)]) -> Self {
+    pub(crate) async fn start(
+        covey: &Path,
+        workers: Vec<Worker>,
+        settings: &[(&'static str, String)],
+    ) -> Self {
         let addresses = Addresses::free(1).unwrap()[0];
         let settings = settings.to_vec();
         let setup = Setup {
@@ -67,21 +78,38 @@ impl Gateway {
 
     /// Starts a gateway and waits until it is ready.
     pub(crate) async fn launch(covey: &Path, mut setup: Setup) -> Self {
-        setup
-            .settings
-            .extend([("limits.probe_interval", "'100ms'".to_owned()), ("limits.health_interval", "'50ms'".to_owned())]);
+        setup.settings.extend([
+            ("limits.probe_interval", "'100ms'".to_owned()),
+            ("limits.health_interval", "'50ms'".to_owned()),
+        ]);
         let mut command = Command::new(covey);
         let files = tempfile::tempdir().unwrap();
-        command.args(setup.arguments(files.path()).unwrap()).env_clear().stdout(Stdio::null()).stderr(Stdio::null());
+        command
+            .args(setup.arguments(files.path()).unwrap())
+            .env_clear()
+            .stdout(Stdio::null())
+            .stderr(Stdio::null());
         let child = command.spawn().unwrap();
         // The simulator's client installs the TLS provider that all clients need.
         drop(Client::new().unwrap());
-        let [listen, admin] =
-            [setup.addresses.clients, setup.addresses.admin].map(|address| format!("http://{address}"));
-        let gateway =
-            Self { child, listen, admin, http: reqwest::Client::builder().no_proxy().build().unwrap(), _files: files };
+        let [listen, admin] = [setup.addresses.clients, setup.addresses.admin]
+            .map(|address| format!("http://{address}"));
+        let gateway = Self {
+            child,
+            listen,
+            admin,
+            http: reqwest::Client::builder().no_proxy().build().unwrap(),
+            _files: files,
+        };
         let url = format!("{}/readyz", gateway.admin);
-        let is_ready = async || gateway.http.get(&url).send().await.is_ok_and(|answer| answer.status().is_success());
+        let is_ready = async || {
+            gateway
+                .http
+                .get(&url)
+                .send()
+                .await
+                .is_ok_and(|answer| answer.status().is_success())
+        };
         let started = Instant::now();
         while !is_ready().await {
             assert!(started.elapsed() < TIMEOUT, "not ready");
@@ -100,19 +128,42 @@ impl Gateway {
         let post = self.http.post(format!("{}{path}", self.listen));
         let response = post.body(body.to_string()).send().await.unwrap();
         let status = response.status();
-        let header = |name: &str| response.headers().get(name).map(|value| value.to_str().unwrap().to_owned());
+        let header = |name: &str| {
+            response
+                .headers()
+                .get(name)
+                .map(|value| value.to_str().unwrap().to_owned())
+        };
         let worker = header("x-covey-worker").unwrap_or_default();
-        let predicted = header("x-covey-predicted-tokens").unwrap_or_default().parse().unwrap_or(u64::MAX);
+        let predicted = header("x-covey-predicted-tokens")
+            .unwrap_or_default()
+            .parse()
+            .unwrap_or(u64::MAX);
         let text = response.text().await.unwrap();
         assert_eq!(status, 200, "{text}");
         let body: Value = serde_json::from_str(&text).unwrap();
-        let reported = body["usage"]["prompt_tokens_details"]["cached_tokens"].as_u64().unwrap();
-        Answered { worker, engine: body["system_fingerprint"].as_str().unwrap().to_owned(), predicted, reported, body }
+        let reported = body["usage"]["prompt_tokens_details"]["cached_tokens"]
+            .as_u64()
+            .unwrap();
+        Answered {
+            worker,
+            engine: body["system_fingerprint"].as_str().unwrap().to_owned(),
+            predicted,
+            reported,
+            body,
+        }
     }
 
     /// Returns a page of the admin port.
     pub(crate) async fn page(&self, path: &str) -> String {
-        self.http.get(format!("{}{path}", self.admin)).send().await.unwrap().text().await.unwrap()
+        self.http
+            .get(format!("{}{path}", self.admin))
+            .send()
+            .await
+            .unwrap()
+            .text()
+            .await
+            .unwrap()
     }
 
     /// Returns the feeds in the order of the engines.
@@ -121,7 +172,11 @@ impl Gateway {
     }
 
     /// Waits until a condition holds for the feeds.
-    pub(crate) async fn until(&self, what: &str, mut wanted: impl FnMut(&[Value]) -> bool) -> Vec<Value> {
+    pub(crate) async fn until(
+        &self,
+        what: &str,
+        mut wanted: impl FnMut(&[Value]) -> bool,
+    ) -> Vec<Value> {
         let started = Instant::now();
         loop {
             let feeds = self.feeds().await;
@@ -137,10 +192,18 @@ impl Gateway {
     /// it cannot look up prompts of token ids.
     pub(crate) async fn warm(&self, served: &Served, ranks: usize) {
         let is_read = |feed: &Value| feed["role"] == "publisher" && feed["trouble"].is_null();
-        self.until("a reader of each rank", |feeds| feeds.iter().all(is_read)).await;
-        self.post("/v1/completions", &json!({"model": "demo", "prompt": "Once upon a time. ".repeat(40)})).await;
+        self.until("a reader of each rank", |feeds| feeds.iter().all(is_read))
+            .await;
+        self.post(
+            "/v1/completions",
+            &json!({"model": "demo", "prompt": "Once upon a time. ".repeat(40)}),
+        )
+        .await;
         let has_report = |feed: &Value| feed["counted"]["batches"].as_u64() >= Some(1);
-        self.until("a report of the first batch", |feeds| feeds.iter().any(has_report)).await;
+        self.until("a report of the first batch", |feeds| {
+            feeds.iter().any(has_report)
+        })
+        .await;
         self.in_step(served, ranks).await;
     }
 
@@ -152,7 +215,8 @@ impl Gateway {
         }
         let is_there = |(feed, truth): (&Value, &Value)| {
             let position = feed["position"].as_u64().unwrap_or_default();
-            Some(position) == truth["position"].as_u64() && (position == 0 || feed["is_complete"] == true)
+            Some(position) == truth["position"].as_u64()
+                && (position == 0 || feed["is_complete"] == true)
         };
         let all = |feeds: &[Value]| feeds.len() == ranks && feeds.iter().zip(&truths).all(is_there);
         (self.until("all that engines published", all).await, truths)

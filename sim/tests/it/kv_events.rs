@@ -17,7 +17,11 @@ const TIMEOUT: Duration = Duration::from_secs(10);
 async fn start() -> Served {
     Served::start(|args| {
         let address = || Some("tcp://127.0.0.1:0".to_owned());
-        args.kv = KvArgs { kv_events: address(), replay: address(), ..KvArgs::default() };
+        args.kv = KvArgs {
+            kv_events: address(),
+            replay: address(),
+            ..KvArgs::default()
+        };
     })
     .await
 }
@@ -34,13 +38,24 @@ impl Subscriber {
     /// Subscribes. The next batch can still be lost, as with all PUB sockets.
     async fn connect(served: &Served) -> Self {
         let mut sub = SubSocket::new();
-        timeout(TIMEOUT, sub.connect(served.kv_events.as_ref().unwrap())).await.unwrap().unwrap();
+        timeout(TIMEOUT, sub.connect(served.kv_events.as_ref().unwrap()))
+            .await
+            .unwrap()
+            .unwrap();
         sub.subscribe("").await.unwrap();
-        Self { sub, reader: Reader::new(16), seqs: Vec::new() }
+        Self {
+            sub,
+            reader: Reader::new(16),
+            seqs: Vec::new(),
+        }
     }
 
     async fn next(&mut self) -> u64 {
-        let frames = timeout(TIMEOUT, self.sub.recv()).await.expect("a batch").unwrap().into_vec();
+        let frames = timeout(TIMEOUT, self.sub.recv())
+            .await
+            .expect("a batch")
+            .unwrap()
+            .into_vec();
         assert_eq!((frames.len(), &frames[0][..]), (3, &b""[..]));
         let seq = u64::from_be_bytes(frames[1][..].try_into().unwrap());
         self.apply(&frames[2]);
@@ -59,21 +74,33 @@ impl Subscriber {
 
     /// Returns whether no batch arrives for 150 ms.
     async fn is_quiet(&mut self) -> bool {
-        timeout(Duration::from_millis(150), self.sub.recv()).await.is_err()
+        timeout(Duration::from_millis(150), self.sub.recv())
+            .await
+            .is_err()
     }
 
     fn check(&self, truth: &Value) {
         let blocks = truth["blocks"].as_array().unwrap();
-        assert_eq!(self.reader.blocks(Tier::Device).len(), blocks.len(), "{truth}");
+        assert_eq!(
+            self.reader.blocks(Tier::Device).len(),
+            blocks.len(),
+            "{truth}"
+        );
     }
 }
 
 /// Requests a replay. Returns the frames of all batches, and whether the end was received.
 async fn replay(served: &Served, start: u64) -> (Vec<Vec<Bytes>>, bool) {
     let mut dealer = DealerSocket::new();
-    timeout(TIMEOUT, dealer.connect(served.replay.as_ref().unwrap())).await.unwrap().unwrap();
+    timeout(TIMEOUT, dealer.connect(served.replay.as_ref().unwrap()))
+        .await
+        .unwrap()
+        .unwrap();
     let request = vec![Bytes::new(), Bytes::copy_from_slice(&start.to_be_bytes())];
-    dealer.send(ZmqMessage::try_from(request).unwrap()).await.unwrap();
+    dealer
+        .send(ZmqMessage::try_from(request).unwrap())
+        .await
+        .unwrap();
     let mut messages = Vec::new();
     while let Ok(message) = timeout(Duration::from_millis(400), dealer.recv()).await {
         let frames = message.unwrap().into_vec();
@@ -86,7 +113,10 @@ async fn replay(served: &Served, start: u64) -> (Vec<Vec<Bytes>>, bool) {
 }
 
 fn numbers(messages: &[Vec<Bytes>]) -> Vec<u64> {
-    messages.iter().map(|frames| u64::from_be_bytes(frames[frames.len() - 2][..].try_into().unwrap())).collect()
+    messages
+        .iter()
+        .map(|frames| u64::from_be_bytes(frames[frames.len() - 2][..].try_into().unwrap()))
+        .collect()
 }
 
 /// Returns a prompt that has no block in common with prompts of other numbers.
@@ -95,7 +125,12 @@ fn ids(number: u32, blocks: u32) -> Vec<u32> {
 }
 
 async fn complete(served: &Served, prompt: &[u32]) -> Value {
-    served.post_json("/v1/completions", &json!({"prompt": prompt, "max_tokens": 1})).await
+    served
+        .post_json(
+            "/v1/completions",
+            &json!({"prompt": prompt, "max_tokens": 1}),
+        )
+        .await
 }
 
 async fn fault(served: &Served, body: Value) {
@@ -116,7 +151,9 @@ async fn warmed(served: &Served, reader: &mut Subscriber) -> u64 {
             let seq = u64::from_be_bytes(frames[1][..].try_into().unwrap());
             let (missed, ended) = replay(served, 0).await;
             assert!(ended && numbers(&missed) == (0..=seq).collect::<Vec<_>>());
-            missed.iter().for_each(|frames| reader.apply(&frames[frames.len() - 1]));
+            missed
+                .iter()
+                .for_each(|frames| reader.apply(&frames[frames.len() - 1]));
             return seq + 1;
         }
     }
@@ -132,12 +169,20 @@ async fn the_view_of_a_subscriber_equals_the_cache() {
     assert_eq!(turn["usage"]["prompt_tokens_details"]["cached_tokens"], 0);
     complete(&served, &ids(2, 2)).await;
     let again = complete(&served, &ids(1, 3)).await;
-    assert_eq!(again["usage"]["prompt_tokens_details"]["cached_tokens"], 32, "the last token is always computed");
+    assert_eq!(
+        again["usage"]["prompt_tokens_details"]["cached_tokens"], 32,
+        "the last token is always computed"
+    );
     let truth = truth(&served).await;
     reader.until(truth["position"].as_u64().unwrap() - 1).await;
     reader.check(&truth);
     assert_eq!(reader.reader.predict(&ids(1, 4)), 48);
-    let copied = truth["blocks"].as_array().unwrap().iter().filter(|block| block["copies"] == 2).count();
+    let copied = truth["blocks"]
+        .as_array()
+        .unwrap()
+        .iter()
+        .filter(|block| block["copies"] == 2)
+        .count();
     assert_eq!(copied, 1, "the block of the last token: {truth}");
     let (messages, ended) = replay(&served, next).await;
     assert_eq!((numbers(&messages), ended), (reader.seqs.clone(), true));
@@ -147,23 +192,46 @@ async fn the_view_of_a_subscriber_equals_the_cache() {
 async fn responses_contain_token_ids_that_the_next_turn_reuses() {
     let served = start().await;
     let body = |prompt: &[u32], stream: bool| json!({"prompt": [prompt], "max_tokens": 33, "stream": stream});
-    let first = served.post_json("/v1/completions", &body(&ids(1, 2), false)).await;
-    let answer: Vec<u32> = serde_json::from_value(first["choices"][0]["token_ids"].clone()).unwrap();
+    let first = served
+        .post_json("/v1/completions", &body(&ids(1, 2), false))
+        .await;
+    let answer: Vec<u32> =
+        serde_json::from_value(first["choices"][0]["token_ids"].clone()).unwrap();
     assert_eq!(answer.len(), 33);
-    let (status, text) = served.post("/v1/completions", &body(&ids(1, 2), true).to_string()).await;
+    let (status, text) = served
+        .post("/v1/completions", &body(&ids(1, 2), true).to_string())
+        .await;
     let streamed = text.lines().filter_map(|line| line.strip_prefix("data: {"));
     let streamed = streamed.flat_map(|rest| {
         let chunk: Value = serde_json::from_str(&format!("{{{rest}")).unwrap();
         serde_json::from_value::<Vec<u32>>(chunk["choices"][0]["token_ids"].clone()).unwrap()
     });
-    assert_eq!((status, streamed.collect::<Vec<_>>()), (200, answer.clone()));
+    assert_eq!(
+        (status, streamed.collect::<Vec<_>>()),
+        (200, answer.clone())
+    );
     let turn = [ids(1, 2), answer].concat();
-    let next = served.post_json("/v1/completions", &json!({"prompt": turn})).await;
-    assert_eq!(next["usage"]["prompt_tokens_details"]["cached_tokens"], 64, "both prompt blocks and two of the answer");
-    let text = served.post_json("/v1/completions", &json!({"prompt": "text", "return_token_ids": true})).await;
+    let next = served
+        .post_json("/v1/completions", &json!({"prompt": turn}))
+        .await;
+    assert_eq!(
+        next["usage"]["prompt_tokens_details"]["cached_tokens"], 64,
+        "both prompt blocks and two of the answer"
+    );
+    let text = served
+        .post_json(
+            "/v1/completions",
+            &json!({"prompt": "text", "return_token_ids": true}),
+        )
+        .await;
     assert!(text["choices"][0]["token_ids"].is_array());
-    let text = served.post_json("/v1/completions", &json!({"prompt": "text"})).await;
-    assert!(text["choices"][0].get("token_ids").is_none(), "only requests with or for token IDs");
+    let text = served
+        .post_json("/v1/completions", &json!({"prompt": "text"}))
+        .await;
+    assert!(
+        text["choices"][0].get("token_ids").is_none(),
+        "only requests with or for token IDs"
+    );
 }
 
 #[tokio::test]
@@ -188,8 +256,14 @@ async fn a_restarted_engine_has_the_same_addresses_and_an_empty_cache() {
     let mut reader = Subscriber::connect(&served).await;
     warmed(&served, &mut reader).await;
     complete(&served, &ids(1, 2)).await;
-    let (old_start, old) = (served.metric("process_start_time_seconds").await, truth(&served).await);
-    let running = served.post("/v1/completions", r#"{"prompt": [1, 2], "max_tokens": 4000}"#);
+    let (old_start, old) = (
+        served.metric("process_start_time_seconds").await,
+        truth(&served).await,
+    );
+    let running = served.post(
+        "/v1/completions",
+        r#"{"prompt": [1, 2], "max_tokens": 4000}"#,
+    );
     let restart = async {
         until(async || served.metric("vllm:num_requests_running").await > 0.0).await;
         fault(&served, json!({"kind": "restart", "clock_back_s": 3_600})).await;
@@ -197,21 +271,38 @@ async fn a_restarted_engine_has_the_same_addresses_and_an_empty_cache() {
     let ((status, body), ()) = tokio::join!(running, restart);
     assert_eq!(status, 500, "{body}");
     let start = served.metric("process_start_time_seconds").await;
-    assert!((3_590.0..3_600.5).contains(&(old_start - start)), "{old_start} {start}");
+    assert!(
+        (3_590.0..3_600.5).contains(&(old_start - start)),
+        "{old_start} {start}"
+    );
     let new = truth(&served).await;
-    assert_eq!((&new["position"], new["blocks"].as_array().unwrap().len()), (&json!(0), 0));
+    assert_eq!(
+        (&new["position"], new["blocks"].as_array().unwrap().len()),
+        (&json!(0), 0)
+    );
     assert_ne!(new["token"], old["token"]);
     let again = complete(&served, &ids(1, 2)).await;
     assert_eq!(again["usage"]["prompt_tokens_details"]["cached_tokens"], 0);
-    let names =
-        |truth: &Value| truth["blocks"].as_array().unwrap().iter().map(|b| b["hash"].clone()).collect::<Vec<_>>();
+    let names = |truth: &Value| {
+        truth["blocks"]
+            .as_array()
+            .unwrap()
+            .iter()
+            .map(|b| b["hash"].clone())
+            .collect::<Vec<_>>()
+    };
     assert!(
-        names(&truth(&served).await).iter().all(|name| !names(&old).contains(name)),
+        names(&truth(&served).await)
+            .iter()
+            .all(|name| !names(&old).contains(name)),
         "equal blocks have new hashes"
     );
     assert_eq!(numbers(&replay(&served, 0).await.0), [0]);
     let mut reader = Subscriber::connect(&served).await;
-    assert_eq!(warmed(&served, &mut reader).await, reader_position(&served).await);
+    assert_eq!(
+        warmed(&served, &mut reader).await,
+        reader_position(&served).await
+    );
 }
 
 async fn reader_position(served: &Served) -> u64 {
@@ -221,14 +312,32 @@ async fn reader_position(served: &Served) -> u64 {
 #[tokio::test]
 async fn invalid_faults_and_replay_requests_are_rejected() {
     let served = start().await;
-    for body in [r#"{"kind": "explode"}"#, r#"{"kind": "restart", "seconds": 1}"#, "{"] {
+    for body in [
+        r#"{"kind": "explode"}"#,
+        r#"{"kind": "restart", "seconds": 1}"#,
+        "{",
+    ] {
         assert_eq!(served.post("/covey/fault", body).await.0, 400, "{body}");
     }
     let mut dealer = DealerSocket::new();
-    dealer.connect(served.replay.as_ref().unwrap()).await.unwrap();
-    for request in [vec![Bytes::from_static(&[0; 8])], vec![Bytes::new(), Bytes::from_static(&[0; 7])]] {
-        dealer.send(ZmqMessage::try_from(request).unwrap()).await.unwrap();
+    dealer
+        .connect(served.replay.as_ref().unwrap())
+        .await
+        .unwrap();
+    for request in [
+        vec![Bytes::from_static(&[0; 8])],
+        vec![Bytes::new(), Bytes::from_static(&[0; 7])],
+    ] {
+        dealer
+            .send(ZmqMessage::try_from(request).unwrap())
+            .await
+            .unwrap();
     }
-    assert!(timeout(Duration::from_millis(150), dealer.recv()).await.is_err(), "invalid requests have no response");
+    assert!(
+        timeout(Duration::from_millis(150), dealer.recv())
+            .await
+            .is_err(),
+        "invalid requests have no response"
+    );
     assert!(replay(&served, 0).await.1, "valid requests have one");
 }

@@ -12,8 +12,8 @@ use covey_crdt::timestamp::WallMs;
 use covey_mesh::class::Class;
 use covey_mesh::input::{Input, Link, MonoTime};
 use covey_mesh::limits::Sizes;
-use covey_mesh::node::{Node, NodeConfig};
 use covey_mesh::mesh_event::MeshEvent;
+use covey_mesh::node::{Node, NodeConfig};
 use covey_mesh::output::Output;
 use covey_mesh::status::Phase;
 use covey_sim::invariants::{self, EngineStates, NodeState};
@@ -43,7 +43,9 @@ pub(crate) const fn replica_id(nth: usize) -> ReplicaId {
 }
 
 fn number(replica_id: ReplicaId) -> usize {
-    (0..NODES).find(|nth| self::replica_id(*nth) == replica_id).expect("a replica ID of this module")
+    (0..NODES)
+        .find(|nth| self::replica_id(*nth) == replica_id)
+        .expect("a replica ID of this module")
 }
 
 /// Creates a node.
@@ -56,7 +58,13 @@ pub(crate) fn start(nth: usize, sizes: Sizes, at_ms: u64) -> Node {
         placement_ttl_ms: 3_600_000,
         expect_peers: true,
     };
-    let mut node = Node::new(config, replica_id(nth), nth as u64, MonoTime::from_ms(at_ms), wall(at_ms));
+    let mut node = Node::new(
+        config,
+        replica_id(nth),
+        nth as u64,
+        MonoTime::from_ms(at_ms),
+        wall(at_ms),
+    );
     node.set_sizes(sizes);
     node
 }
@@ -83,7 +91,12 @@ pub(crate) fn turn(node: &mut Node, at_ms: u64, input: Input, outputs: &mut Outp
     let from = number(node.replica_id());
     while let Some(output) = node.poll_output() {
         match output {
-            Output::Send { to, class, bytes } => outputs.frames.push(Frame { from, to: number(to), class, bytes }),
+            Output::Send { to, class, bytes } => outputs.frames.push(Frame {
+                from,
+                to: number(to),
+                class,
+                bytes,
+            }),
             Output::MeshEvent(event) => {
                 if matches!(event, MeshEvent::RepairStarted { .. }) {
                     outputs.session = Some(outputs.frames.len());
@@ -114,7 +127,15 @@ pub(crate) struct Cluster {
 impl Cluster {
     pub(crate) fn new(nodes: Vec<Node>, at_ms: u64, oracle: Oracle) -> Self {
         let (queue, sessions) = (VecDeque::new(), Vec::new());
-        Self { nodes, at_ms, oracle, queue, sessions, holds_sessions: false, unexpected: None }
+        Self {
+            nodes,
+            at_ms,
+            oracle,
+            queue,
+            sessions,
+            holds_sessions: false,
+            unexpected: None,
+        }
     }
 
     /// Lets a node handle one input and queues its frames.
@@ -145,7 +166,13 @@ impl Cluster {
     /// Delivers all frames, including the replies.
     pub(crate) fn pump(&mut self) {
         while let Some(frame) = self.queue.pop_front() {
-            self.input(frame.to, Input::Received { from: replica_id(frame.from), bytes: frame.bytes });
+            self.input(
+                frame.to,
+                Input::Received {
+                    from: replica_id(frame.from),
+                    bytes: frame.bytes,
+                },
+            );
         }
     }
 
@@ -180,19 +207,31 @@ impl Cluster {
         }
         let describe = |node: &Node| {
             let seqs: Vec<u64> = node.vector().replica_ids().map(|(_, seq)| seq).collect();
-            format!("{:?} at {seqs:?} with digest {}", node.phase(), node.replica().digest())
+            format!(
+                "{:?} at {seqs:?} with digest {}",
+                node.phase(),
+                node.replica().digest()
+            )
         };
         let states: Vec<String> = self.nodes.iter().map(describe).collect();
-        Err(format!("not converged after {ROUNDS_MAX} rounds: {}", states.join("; ")))
+        Err(format!(
+            "not converged after {ROUNDS_MAX} rounds: {}",
+            states.join("; ")
+        ))
     }
 
     fn check(&self) -> Result<(), String> {
         if let Some(what) = &self.unexpected {
             return Err(what.clone());
         }
-        let [first, rest @ ..] = &*self.nodes else { return Ok(()) };
+        let [first, rest @ ..] = &*self.nodes else {
+            return Ok(());
+        };
         let state = NodeState::of(first.replica_id().to_string(), first);
-        if rest.iter().any(|node| node.replica().expand() != state.state) {
+        if rest
+            .iter()
+            .any(|node| node.replica().expand() != state.state)
+        {
             return Err("I1: equal clean vectors and digests, different states".to_owned());
         }
         match invariants::check(&[state], &self.oracle, &EngineStates::default()).first() {

@@ -19,12 +19,18 @@ use stateright::{Checker, Expectation, HasDiscoveries, Model};
 use model::Interleavings;
 use scenario::{ABORTED, LOG, PUSHES, RELAY, SESSION, Scenario};
 
-#[expect(clippy::print_stdout, reason = "the number of states shows the extent of the test")]
+#[expect(
+    clippy::print_stdout,
+    reason = "the number of states shows the extent of the test"
+)]
 fn explore(scenario: Scenario) {
     let (name, states_min) = (scenario.name, scenario.states_min);
     let started = Instant::now();
     let checker = Interleavings::new(scenario).checker();
-    let checker = checker.finish_when(HasDiscoveries::AnyFailures).spawn_bfs().join();
+    let checker = checker
+        .finish_when(HasDiscoveries::AnyFailures)
+        .spawn_bfs()
+        .join();
     let (states, depth) = (checker.unique_state_count(), checker.max_depth());
     let (nodes, turns) = checker.model().turns().size();
     let (converged, took_s) = (checker.model().converged(), started.elapsed().as_secs_f64());
@@ -38,19 +44,35 @@ fn explore(scenario: Scenario) {
         match (property.expectation, found) {
             (Expectation::Always, Some(path)) => {
                 let model = checker.model();
-                let violations: Vec<String> = path.last_state().violations.iter().map(|v| v.what.clone()).collect();
-                let why =
-                    if violations.is_empty() { model.diverged().unwrap_or_default() } else { violations.join("; ") };
+                let violations: Vec<String> = path
+                    .last_state()
+                    .violations
+                    .iter()
+                    .map(|v| v.what.clone())
+                    .collect();
+                let why = if violations.is_empty() {
+                    model.diverged().unwrap_or_default()
+                } else {
+                    violations.join("; ")
+                };
                 let history = model.describe(&path.into_actions());
                 failed.push(format!("{}\n  {why}, after{history}", property.name));
             }
             (Expectation::Sometimes, None) => missing.push(property.name),
-            (Expectation::Always, None) | (Expectation::Sometimes, Some(_)) | (Expectation::Eventually, _) => {}
+            (Expectation::Always, None)
+            | (Expectation::Sometimes, Some(_))
+            | (Expectation::Eventually, _) => {}
         }
     }
     assert!(failed.is_empty(), "{name}: {}", failed.join("\n"));
-    assert!(missing.is_empty(), "{name}: these events never occur: {missing:?}");
-    assert!(states >= states_min, "{name}: {states} states, at least {states_min} are expected");
+    assert!(
+        missing.is_empty(),
+        "{name}: these events never occur: {missing:?}"
+    );
+    assert!(
+        states >= states_min,
+        "{name}: {states} states, at least {states_min} are expected"
+    );
 }
 
 #[test]

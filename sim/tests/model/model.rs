@@ -76,7 +76,12 @@ pub(crate) struct Interleavings {
 
 impl Interleavings {
     pub(crate) fn new(scenario: Scenario) -> Self {
-        Self { scenario, turns: Mutex::default(), converged: Mutex::default(), diverged: Mutex::default() }
+        Self {
+            scenario,
+            turns: Mutex::default(),
+            converged: Mutex::default(),
+            diverged: Mutex::default(),
+        }
     }
 
     pub(crate) fn turns(&self) -> MutexGuard<'_, Turns> {
@@ -101,24 +106,42 @@ impl Interleavings {
             text += &match step {
                 Step::Act(nth) => {
                     executed[*nth] += 1;
-                    format!("\n  gateway {nth}: {:?}", self.scenario.actions[*nth][executed[*nth] - 1])
+                    format!(
+                        "\n  gateway {nth}: {:?}",
+                        self.scenario.actions[*nth][executed[*nth] - 1]
+                    )
                 }
-                Step::Deliver((from, to, class)) => format!("\n  the next {class:?} frame from {from} arrives at {to}"),
-                Step::Break(one, other) => format!("\n  the link between {one} and {other} breaks and is replaced"),
+                Step::Deliver((from, to, class)) => {
+                    format!("\n  the next {class:?} frame from {from} arrives at {to}")
+                }
+                Step::Break(one, other) => {
+                    format!("\n  the link between {one} and {other} breaks and is replaced")
+                }
             };
         }
         text
     }
 
     fn execute(&self, state: &mut State, nth: usize, event: Event) {
-        let action = if let Event::Action(nr) = event { Some(self.scenario.actions[nth][nr]) } else { None };
+        let action = if let Event::Action(nr) = event {
+            Some(self.scenario.actions[nth][nr])
+        } else {
+            None
+        };
         let seat = &mut state.seats[nth];
         let mut turns = self.turns();
         let turn = turns.execute(&seat.state, seat.at_ms, event, action, &mut state.oracle);
-        *seat = Seat { state: Arc::clone(&turn.state), at_ms: turn.at_ms };
+        *seat = Seat {
+            state: Arc::clone(&turn.state),
+            at_ms: turn.at_ms,
+        };
         for number in &turn.sent {
             let frame = turns.frame(*number);
-            state.routes.entry((frame.from, frame.to, frame.class)).or_default().push(*number);
+            state
+                .routes
+                .entry((frame.from, frame.to, frame.class))
+                .or_default()
+                .push(*number);
         }
         state.violations.clone_from(&turn.violations);
         state.last = (turn.is_repaired, turn.is_aborted);
@@ -127,10 +150,20 @@ impl Interleavings {
     /// Returns whether the nodes converge if all links are replaced now.
     fn converges(&self, state: &State) -> bool {
         let nodes = state.nodes();
-        if !state.violations.is_empty() || self.converged.lock().expect("no turn panicked").contains(&nodes) {
+        if !state.violations.is_empty()
+            || self
+                .converged
+                .lock()
+                .expect("no turn panicked")
+                .contains(&nodes)
+        {
             return true;
         }
-        let all = state.seats.iter().map(|seat| seat.state.node.clone()).collect();
+        let all = state
+            .seats
+            .iter()
+            .map(|seat| seat.state.node.clone())
+            .collect();
         let at_ms = state.seats.iter().map(|seat| seat.at_ms).max().unwrap_or(0);
         let mut cluster = Cluster::new(all, at_ms, Oracle::clone(&state.oracle));
         for one in 0..NODES {
@@ -140,9 +173,16 @@ impl Interleavings {
             }
         }
         match cluster.settle() {
-            Ok(()) => self.converged.lock().expect("no turn panicked").insert(nodes),
+            Ok(()) => self
+                .converged
+                .lock()
+                .expect("no turn panicked")
+                .insert(nodes),
             Err(why) => {
-                self.diverged.lock().expect("no turn panicked").get_or_insert(why);
+                self.diverged
+                    .lock()
+                    .expect("no turn panicked")
+                    .get_or_insert(why);
                 false
             }
         }
@@ -159,11 +199,17 @@ impl Model for Interleavings {
         let mut nodes = cluster.nodes.into_iter();
         let seats = std::array::from_fn(|_| {
             let node = nodes.next().expect("every scenario has all nodes");
-            Seat { state: turns.first(node, &cluster.oracle), at_ms: cluster.at_ms }
+            Seat {
+                state: turns.first(node, &cluster.oracle),
+                at_ms: cluster.at_ms,
+            }
         });
         let mut routes: BTreeMap<Route, Vec<u32>> = BTreeMap::new();
         for frame in in_transit {
-            routes.entry((frame.from, frame.to, frame.class)).or_default().push(turns.number(frame));
+            routes
+                .entry((frame.from, frame.to, frame.class))
+                .or_default()
+                .push(turns.number(frame));
         }
         vec![State {
             seats,
@@ -182,7 +228,10 @@ impl Model for Interleavings {
         }
         steps.extend(state.routes.keys().map(|route| Step::Deliver(*route)));
         let left = state.executed.iter().zip(self.scenario.actions).enumerate();
-        steps.extend(left.filter(|(_, (executed, all))| **executed < all.len()).map(|(nth, _)| Step::Act(nth)));
+        steps.extend(
+            left.filter(|(_, (executed, all))| **executed < all.len())
+                .map(|(nth, _)| Step::Act(nth)),
+        );
         if state.breaks > 0 {
             steps.extend([(0, 1), (0, 2), (1, 2)].map(|(one, other)| Step::Break(one, other)));
         }
@@ -205,7 +254,9 @@ impl Model for Interleavings {
             }
             Step::Break(one, other) => {
                 state.breaks -= 1;
-                let is_on_link = |(from, to, _): &Route| (*from, *to) == (one, other) || (*from, *to) == (other, one);
+                let is_on_link = |(from, to, _): &Route| {
+                    (*from, *to) == (one, other) || (*from, *to) == (other, one)
+                };
                 state.routes.retain(|route, _| !is_on_link(route));
                 self.execute(&mut state, one, Event::Reconnect(other));
                 if state.violations.is_empty() {
@@ -218,13 +269,30 @@ impl Model for Interleavings {
 
     fn properties(&self) -> Vec<Property<Self>> {
         let mut all: Vec<Property<Self>> = vec![
-            Property::always("I1: equal clean vectors imply equal states", |_, state: &State| state.holds("I1")),
-            Property::always("I2: a clean replica equals the ops of its vector", |_, state: &State| state.holds("I2")),
-            Property::always("I3: coverage is prefix-closed", |_, state: &State| state.holds("I3")),
-            Property::always("I4: no value decreases", |_, state: &State| state.holds("I4")),
-            Property::always("I5: retired coverage does not return", |_, state: &State| state.holds("I5")),
-            Property::always("I6: every block was accepted", |_, state: &State| state.holds("I6")),
-            Property::always("no replica ID and no link ends", |_, state: &State| state.holds("link")),
+            Property::always(
+                "I1: equal clean vectors imply equal states",
+                |_, state: &State| state.holds("I1"),
+            ),
+            Property::always(
+                "I2: a clean replica equals the ops of its vector",
+                |_, state: &State| state.holds("I2"),
+            ),
+            Property::always("I3: coverage is prefix-closed", |_, state: &State| {
+                state.holds("I3")
+            }),
+            Property::always("I4: no value decreases", |_, state: &State| {
+                state.holds("I4")
+            }),
+            Property::always(
+                "I5: retired coverage does not return",
+                |_, state: &State| state.holds("I5"),
+            ),
+            Property::always("I6: every block was accepted", |_, state: &State| {
+                state.holds("I6")
+            }),
+            Property::always("no replica ID and no link ends", |_, state: &State| {
+                state.holds("link")
+            }),
             Property::always("I10: the nodes converge", Self::converges),
             Property::sometimes("two nodes differ", |_, state: &State| state.differs()),
         ];
@@ -234,13 +302,20 @@ impl Model for Interleavings {
             }));
         }
         if self.scenario.has_sessions {
-            all.push(Property::sometimes("a session is completed", |_, state: &State| state.last.0));
-            all.push(Property::sometimes("a node is dirty", |_, state: &State| {
-                state.seats.iter().any(|seat| !seat.state.is_clean)
-            }));
+            all.push(Property::sometimes(
+                "a session is completed",
+                |_, state: &State| state.last.0,
+            ));
+            all.push(Property::sometimes(
+                "a node is dirty",
+                |_, state: &State| state.seats.iter().any(|seat| !seat.state.is_clean),
+            ));
         }
         if self.scenario.aborts_sessions() {
-            all.push(Property::sometimes("a session is aborted", |_, state: &State| state.last.1));
+            all.push(Property::sometimes(
+                "a session is aborted",
+                |_, state: &State| state.last.1,
+            ));
         }
         all
     }
@@ -257,8 +332,12 @@ impl State {
             invariant != "I1" || !is_comparable || one.digest == other.digest
         };
         let pairs = [(0, 1), (0, 2), (1, 2)];
-        self.violations.iter().all(|violation| violation.invariant != invariant)
-            && pairs.iter().all(|(one, other)| is_equal(&self.seats[*one].state, &self.seats[*other].state))
+        self.violations
+            .iter()
+            .all(|violation| violation.invariant != invariant)
+            && pairs
+                .iter()
+                .all(|(one, other)| is_equal(&self.seats[*one].state, &self.seats[*other].state))
     }
 
     fn differs(&self) -> bool {
@@ -268,7 +347,13 @@ impl State {
     }
 
     fn identity(&self) -> (Nodes, &BTreeMap<Route, Vec<u32>>, [usize; NODES], u8, bool) {
-        (self.nodes(), &self.routes, self.executed, self.breaks, self.violations.is_empty())
+        (
+            self.nodes(),
+            &self.routes,
+            self.executed,
+            self.breaks,
+            self.violations.is_empty(),
+        )
     }
 }
 
@@ -287,7 +372,13 @@ impl Hash for State {
 impl std::fmt::Debug for State {
     fn fmt(&self, out: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         for seat in &self.seats {
-            let vector = seat.state.node.vector().replica_ids().map(|(_, seq)| seq).collect::<Vec<_>>();
+            let vector = seat
+                .state
+                .node
+                .vector()
+                .replica_ids()
+                .map(|(_, seq)| seq)
+                .collect::<Vec<_>>();
             write!(out, "{:?} {vector:?} ", seat.state.node.phase())?;
         }
         write!(out, "in transit {:?}", self.routes)

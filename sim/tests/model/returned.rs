@@ -7,20 +7,29 @@
 use covey_crdt::change::HolderKey;
 use covey_crdt::id::Incarnation;
 use covey_crdt::op::Op;
-use covey_crdt::timestamp::{Watermark, Rank, Timestamp};
+use covey_crdt::timestamp::{Rank, Timestamp, Watermark};
 use covey_sim::invariants::{NodeState, Violation};
 use covey_sim::oracle::Oracle;
 
 pub(crate) fn check(node: &NodeState, oracle: &Oracle) -> Vec<Violation> {
     let mut found = Vec::new();
     let mut wrong = |key: &HolderKey, what: &str| {
-        found.push(Violation { invariant: "I5", what: format!("{}: {} covers {what}", node.name, key.worker) });
+        found.push(Violation {
+            invariant: "I5",
+            what: format!("{}: {} covers {what}", node.name, key.worker),
+        });
     };
     for (key, (_, blocks)) in &node.state.coverage {
-        let Some(record) = node.state.records.get(&key.worker) else { continue };
+        let Some(record) = node.state.records.get(&key.worker) else {
+            continue;
+        };
         let watermark = watermark(node, oracle, key, &record.incarnation);
         for (timestamp, depth) in blocks.values() {
-            if (Rank { timestamp: *timestamp, depth: *depth }) <= watermark {
+            if (Rank {
+                timestamp: *timestamp,
+                depth: *depth,
+            }) <= watermark
+            {
                 wrong(key, "a block at or below an applied watermark");
             }
             if !is_of(oracle, key, &record.incarnation, *timestamp) {
@@ -32,17 +41,46 @@ pub(crate) fn check(node: &NodeState, oracle: &Oracle) -> Vec<Violation> {
 }
 
 /// Returns the highest watermark of the ops that the replica has counted.
-fn watermark(node: &NodeState, oracle: &Oracle, key: &HolderKey, incarnation: &Incarnation) -> Watermark {
-    let raises =
-        oracle.counted(&node.vector).filter_map(|op| if let Op::Watermark(raise) = op { Some(raise) } else { None });
-    let own = raises.filter(|raise| {
-        raise.worker == key.worker && raise.keyspace == key.keyspace && raise.incarnation == *incarnation
+fn watermark(
+    node: &NodeState,
+    oracle: &Oracle,
+    key: &HolderKey,
+    incarnation: &Incarnation,
+) -> Watermark {
+    let raises = oracle.counted(&node.vector).filter_map(|op| {
+        if let Op::Watermark(raise) = op {
+            Some(raise)
+        } else {
+            None
+        }
     });
-    own.map(|raise| raise.watermark).max().unwrap_or(Watermark::LOWEST)
+    let own = raises.filter(|raise| {
+        raise.worker == key.worker
+            && raise.keyspace == key.keyspace
+            && raise.incarnation == *incarnation
+    });
+    own.map(|raise| raise.watermark)
+        .max()
+        .unwrap_or(Watermark::LOWEST)
 }
 
 /// Returns whether the touch with this timestamp has this incarnation.
-fn is_of(oracle: &Oracle, key: &HolderKey, incarnation: &Incarnation, timestamp: Timestamp) -> bool {
-    let mut touches = oracle.ops().filter_map(|op| if let Op::Touch(touch) = op { Some(touch) } else { None });
-    touches.any(|touch| touch.timestamp == timestamp && touch.worker == key.worker && touch.incarnation == *incarnation)
+fn is_of(
+    oracle: &Oracle,
+    key: &HolderKey,
+    incarnation: &Incarnation,
+    timestamp: Timestamp,
+) -> bool {
+    let mut touches = oracle.ops().filter_map(|op| {
+        if let Op::Touch(touch) = op {
+            Some(touch)
+        } else {
+            None
+        }
+    });
+    touches.any(|touch| {
+        touch.timestamp == timestamp
+            && touch.worker == key.worker
+            && touch.incarnation == *incarnation
+    })
 }

@@ -5,7 +5,7 @@
 use std::sync::Arc;
 
 use covey_crdt::hash::BlockHash;
-use covey_crdt::id::{Incarnation, ModelName, BootId, WorkerId};
+use covey_crdt::id::{BootId, Incarnation, ModelName, WorkerId};
 use covey_crdt::keyspace::{HashKeyId, Keyspace, Unit};
 use covey_mesh::input::{Input, Local};
 use covey_mesh::limits::{PUSH_DELAY_MS, SESSION_MS, Sizes};
@@ -62,7 +62,15 @@ pub(crate) const PUSHES: Scenario = Scenario {
 pub(crate) const LOG: Scenario = Scenario {
     name: "log",
     start: || (equal(Sizes::default(), NODES), Vec::new()),
-    actions: [&[Action::Place(0, &[1, 2]), Action::Restart(0, "new"), Action::Place(0, &[1, 6, 7])], &[], &[]],
+    actions: [
+        &[
+            Action::Place(0, &[1, 2]),
+            Action::Restart(0, "new"),
+            Action::Place(0, &[1, 6, 7]),
+        ],
+        &[],
+        &[],
+    ],
     breaks: 1,
     has_sessions: false,
     states_min: 3_000,
@@ -82,7 +90,11 @@ pub(crate) const SESSION: Scenario = Scenario {
 pub(crate) const ABORTED: Scenario = Scenario {
     name: "aborted",
     start: behind,
-    actions: [&[Action::Place(0, &[1, 8])], &[], &[Action::Wait(SESSION_MS)]],
+    actions: [
+        &[Action::Place(0, &[1, 8])],
+        &[],
+        &[Action::Wait(SESSION_MS)],
+    ],
     breaks: 0,
     has_sessions: true,
     states_min: 300,
@@ -100,7 +112,11 @@ pub(crate) const RELAY: Scenario = Scenario {
 
 /// Returns sizes with which a session needs several replies and ops are retained for a short time.
 fn small() -> Sizes {
-    Sizes { reply_bytes: 560, log_age_ms: 50, ..Sizes::default() }
+    Sizes {
+        reply_bytes: 560,
+        log_age_ms: 50,
+        ..Sizes::default()
+    }
 }
 
 /// Returns connected gateways with equal replicas that contain two workers.
@@ -179,7 +195,12 @@ pub(crate) fn inputs(node: &Node, action: Action, oracle: &mut Oracle) -> Vec<(u
             let chain: Arc<[BlockHash]> = blocks.iter().map(|block| BlockHash(*block)).collect();
             let incarnation = incarnation(node, nth);
             oracle.accept(&worker(nth), &incarnation, &chain);
-            Local::Place { worker: worker(nth), keyspace: keyspace(), incarnation, chain }
+            Local::Place {
+                worker: worker(nth),
+                keyspace: keyspace(),
+                incarnation,
+                chain,
+            }
         }
         Action::Restart(nth, boot_id) => Local::Probed {
             worker: worker(nth),
@@ -187,7 +208,9 @@ pub(crate) fn inputs(node: &Node, action: Action, oracle: &mut Oracle) -> Vec<(u
             boot_id: BootId::new(boot_id).expect("a valid boot ID"),
             capacity_tokens: Some(CAPACITY_BLOCKS * 64),
         },
-        Action::Reset(nth) => Local::Reset { worker: worker(nth) },
+        Action::Reset(nth) => Local::Reset {
+            worker: worker(nth),
+        },
     };
     vec![(0, Input::Local(local)), (PUSH_DELAY_MS, Input::Elapsed)]
 }

@@ -14,8 +14,8 @@ use std::sync::Arc;
 
 use covey_crdt::digest::Digest;
 use covey_mesh::input::{Input, Link};
-use covey_mesh::node::Node;
 use covey_mesh::mesh_event::MeshEvent;
+use covey_mesh::node::Node;
 use covey_mesh::status::Phase;
 use covey_sim::invariants::{self, EngineStates, HighWater, NodeState, Violation};
 use covey_sim::oracle::Oracle;
@@ -114,11 +114,17 @@ impl Turns {
             Event::Action(_) => local.unwrap_or_default(),
             Event::Frame(number) => {
                 let frame = self.frame(number);
-                vec![(0, Input::Received { from: replica_id(frame.from), bytes: frame.bytes.clone() })]
+                vec![(
+                    0,
+                    Input::Received {
+                        from: replica_id(frame.from),
+                        bytes: frame.bytes.clone(),
+                    },
+                )]
             }
-            Event::Reconnect(peer) => {
-                [Link::Down(replica_id(peer)), Link::Up(replica_id(peer))].map(|link| (0, Input::Link(link))).to_vec()
-            }
+            Event::Reconnect(peer) => [Link::Down(replica_id(peer)), Link::Up(replica_id(peer))]
+                .map(|link| (0, Input::Link(link)))
+                .to_vec(),
         };
         let (mut node, mut at, mut outputs) = (before.node.clone(), at_ms, Outputs::default());
         for (ms, input) in all {
@@ -129,7 +135,10 @@ impl Turns {
         let mut high_water = HighWater::default();
         let _ = high_water.advance("", &before.node, oracle);
         let decreased = high_water.advance("a node", &node, oracle);
-        let unexpected = outputs.unexpected.map(|what| Violation { invariant: "link", what });
+        let unexpected = outputs.unexpected.map(|what| Violation {
+            invariant: "link",
+            what,
+        });
         let (state, mut violations) = self.store(node, oracle);
         violations.extend(decreased.into_iter().chain(unexpected));
         let has = |is: fn(&MeshEvent) -> bool| outputs.mesh_events.iter().any(is);
@@ -139,9 +148,14 @@ impl Turns {
             is_repaired: has(|event| matches!(event, MeshEvent::RepairDone { .. })),
             is_aborted: has(|event| matches!(event, MeshEvent::RepairAborted { .. })),
             violations: violations.into(),
-            sent: outputs.frames.into_iter().map(|frame| self.number(frame)).collect(),
+            sent: outputs
+                .frames
+                .into_iter()
+                .map(|frame| self.number(frame))
+                .collect(),
         });
-        self.turns.insert((before.fingerprint, at_ms, event), Arc::clone(&done));
+        self.turns
+            .insert((before.fingerprint, at_ms, event), Arc::clone(&done));
         done
     }
 
@@ -154,10 +168,20 @@ impl Turns {
         let content = NodeState::of(node.replica_id().to_string(), &node);
         let mut violations = returned::check(&content, oracle);
         if !node.replica().is_consistent() {
-            let what = format!("{}: an incremental digest or count differs from a recomputed one", content.name);
-            violations.push(Violation { invariant: "I1", what });
+            let what = format!(
+                "{}: an incremental digest or count differs from a recomputed one",
+                content.name
+            );
+            violations.push(Violation {
+                invariant: "I1",
+                what,
+            });
         }
-        violations.extend(invariants::check(&[content], oracle, &EngineStates::default()));
+        violations.extend(invariants::check(
+            &[content],
+            oracle,
+            &EngineStates::default(),
+        ));
         let state = Arc::new(Snapshot {
             fingerprint,
             is_clean: node.phase() == Phase::Clean,

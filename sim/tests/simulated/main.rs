@@ -5,7 +5,7 @@
 
 mod converge;
 mod eval;
-mod scenarios;
 mod regressions;
+mod scenarios;
 mod swarm;
 mod trace;

@@ -9,12 +9,20 @@ use covey_sim::scenarios::{Results, SMALL, run};
 fn small_scenarios_are_within_their_limits_and_have_the_committed_results() {
     let all: Vec<Results> = std::thread::scope(|scope| {
         let (one, other) = SMALL.split_at(SMALL.len() / 2);
-        let half = scope.spawn(|| one.iter().map(|scenario| run(scenario, |_| {})).collect::<Vec<_>>());
+        let half = scope.spawn(|| {
+            one.iter()
+                .map(|scenario| run(scenario, |_| {}))
+                .collect::<Vec<_>>()
+        });
         let other: Vec<_> = other.iter().map(|scenario| run(scenario, |_| {})).collect();
         half.join().unwrap().into_iter().chain(other).collect()
     });
     for (scenario, results) in SMALL.iter().zip(&all) {
-        assert_eq!(results.missed(&scenario.limits), Vec::<String>::new(), "{results:#?}");
+        assert_eq!(
+            results.missed(&scenario.limits),
+            Vec::<String>::new(),
+            "{results:#?}"
+        );
     }
     let file = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/golden/scenarios.json");
     let now = serde_json::to_string_pretty(&all).unwrap() + "\n";
@@ -22,5 +30,9 @@ fn small_scenarios_are_within_their_limits_and_have_the_committed_results() {
         std::fs::write(&file, &now).unwrap();
     }
     let committed = std::fs::read_to_string(&file).unwrap();
-    assert!(committed == now, "the results differ from those committed in {}; now they are\n{now}", file.display());
+    assert!(
+        committed == now,
+        "the results differ from those committed in {}; now they are\n{now}",
+        file.display()
+    );
 }

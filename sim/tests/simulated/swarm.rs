@@ -10,9 +10,19 @@ use covey_sim::world::run;
 #[test]
 fn five_hundred_seeds_have_no_violation_and_take_every_rare_path() {
     let report = swarm(0..500, 2, |_, _| {});
-    assert!(report.failures.is_empty(), "{} seeds failed: {:?}", report.failures.len(), report.failures);
+    assert!(
+        report.failures.is_empty(),
+        "{} seeds failed: {:?}",
+        report.failures.len(),
+        report.failures
+    );
     assert_eq!((report.seeds, report.twice), (500, 10), "2 % run twice");
-    assert!(report.counters_missing().is_empty(), "missing: {:?}; present: {:?}", report.counters_missing(), report.coverage_counters);
+    assert!(
+        report.counters_missing().is_empty(),
+        "missing: {:?}; present: {:?}",
+        report.counters_missing(),
+        report.coverage_counters
+    );
     assert!(report.events_per_cpu_s() > 0.0 && report.ops_per_seed_median() > 0);
 }
 
@@ -21,14 +31,20 @@ fn equal_seeds_have_equal_runs() {
     for seed in [3, 17, 40] {
         let plan = Plan::from_seed(seed);
         let (one, other) = (run(&plan), run(&plan));
-        assert_eq!((one.trace, one.events, one.bytes), (other.trace, other.events, other.bytes), "seed {seed}");
+        assert_eq!(
+            (one.trace, one.events, one.bytes),
+            (other.trace, other.events, other.bytes),
+            "seed {seed}"
+        );
     }
 }
 
 /// Shrinking depends on this.
 #[test]
 fn a_plan_without_one_class_of_faults_is_otherwise_the_same() {
-    let seed = (0..).find(|seed| Plan::from_seed(*seed).network.queues.is_some()).unwrap();
+    let seed = (0..)
+        .find(|seed| Plan::from_seed(*seed).network.queues.is_some())
+        .unwrap();
     let mut plan = Plan::from_seed(seed);
     plan.network.queues = None;
     let text = serde_json::to_string(&plan).unwrap();
@@ -39,7 +55,12 @@ fn a_plan_without_one_class_of_faults_is_otherwise_the_same() {
 }
 
 fn batch(seeds: std::ops::Range<u64>) -> Batch {
-    Batch { seeds, jobs: 2, until: None, twice_every: 2 }
+    Batch {
+        seeds,
+        jobs: 2,
+        until: None,
+        twice_every: 2,
+    }
 }
 
 #[test]
@@ -53,7 +74,11 @@ fn a_seed_that_panics_is_a_failure_and_the_others_continue() {
         |_, _| {},
     );
     assert_eq!(report.seeds, 6);
-    let failed: Vec<_> = report.failures.iter().map(|(seed, what)| (*seed, what[0].invariant)).collect();
+    let failed: Vec<_> = report
+        .failures
+        .iter()
+        .map(|(seed, what)| (*seed, what[0].invariant))
+        .collect();
     assert_eq!(failed, [(3, "panic")]);
     assert!(report.failures[&3][0].what.contains("seed 3 panicked"));
 }
@@ -73,16 +98,26 @@ fn a_run_that_does_not_repeat_is_reported_with_the_first_different_event() {
         },
         |_, _| {},
     );
-    let failed: Vec<_> = report.failures.iter().map(|(seed, what)| (*seed, what[0].invariant)).collect();
+    let failed: Vec<_> = report
+        .failures
+        .iter()
+        .map(|(seed, what)| (*seed, what[0].invariant))
+        .collect();
     assert_eq!(failed, [(2, "determinism")]);
     let what = &report.failures[&2][0].what;
-    assert!(what.contains("the first different events are") && what.contains("gw-"), "{what}");
+    assert!(
+        what.contains("the first different events are") && what.contains("gw-"),
+        "{what}"
+    );
 }
 
 #[test]
 fn a_batch_with_a_time_limit_reports_the_seeds_that_ran() {
     let started = Instant::now();
-    let batch = Batch { until: Some(started + Duration::from_millis(300)), ..batch(0..100_000) };
+    let batch = Batch {
+        until: Some(started + Duration::from_millis(300)),
+        ..batch(0..100_000)
+    };
     let report = swarm_by(&batch, &run_traced, |_, _| {});
     assert!((1..100_000).contains(&report.seeds), "{}", report.seeds);
     assert_eq!(report.ops.len() as u64, report.seeds);

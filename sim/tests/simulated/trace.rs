@@ -11,7 +11,10 @@ use covey_sim::world::{Outcome, Watch, World, run};
 /// Runs a small plan with several kinds of faults. Returns its events, too.
 fn traced() -> (Outcome, Collected) {
     let collector = Collector::default();
-    let watch = Watch { tracer: Some(Box::new(collector.clone())), ..Watch::default() };
+    let watch = Watch {
+        tracer: Some(Box::new(collector.clone())),
+        ..Watch::default()
+    };
     let mut world = World::new(Plan::from_seed(3), watch);
     world.run_to_end();
     (world.finish(), collector.take())
@@ -23,15 +26,37 @@ fn every_event_is_described_and_its_cause_is_an_earlier_event() {
     assert_eq!(steps.0.len() as u64, outcome.events);
     let (mut before_us, mut words) = (0, BTreeSet::new());
     for (step, seq) in steps.0.iter().zip(1..) {
-        assert!(step.seq == seq && step.cause < seq && step.t_us >= before_us, "{step}");
-        assert!(step.cause > 0 || !step.is_frame, "a frame was sent in some event: {step}");
+        assert!(
+            step.seq == seq && step.cause < seq && step.t_us >= before_us,
+            "{step}"
+        );
+        assert!(
+            step.cause > 0 || !step.is_frame,
+            "a frame was sent in some event: {step}"
+        );
         before_us = step.t_us;
         words.insert(step.text.split(' ').next().unwrap().to_owned());
     }
-    for word in ["frame", "Timer", "Start", "Dial", "Request", "ProbeReply(ProbeReply", "Load", "Check", "Recovery"] {
+    for word in [
+        "frame",
+        "Timer",
+        "Start",
+        "Dial",
+        "Request",
+        "ProbeReply(ProbeReply",
+        "Load",
+        "Check",
+        "Recovery",
+    ] {
         assert!(words.contains(word), "{word} is missing: {words:?}");
     }
-    assert!(steps.0.iter().any(|step| step.to_string().contains("[gw-0: Clean]")), "mesh events are included");
+    assert!(
+        steps
+            .0
+            .iter()
+            .any(|step| step.to_string().contains("[gw-0: Clean]")),
+        "mesh events are included"
+    );
 }
 
 #[test]
@@ -48,7 +73,10 @@ fn a_tracer_does_not_change_a_run() {
 #[test]
 fn a_seed_has_the_same_trace_in_every_process() {
     let trace = |seed: &str| {
-        let out = Command::new(env!("CARGO_BIN_EXE_covey-sim")).args(["run", "--seed", seed]).output().unwrap();
+        let out = Command::new(env!("CARGO_BIN_EXE_covey-sim"))
+            .args(["run", "--seed", seed])
+            .output()
+            .unwrap();
         assert!(out.status.success());
         let text = String::from_utf8(out.stdout).unwrap();
         let at = text.find("trace ").unwrap() + 6;
@@ -56,7 +84,11 @@ fn a_seed_has_the_same_trace_in_every_process() {
     };
     for seed in [3, 5] {
         let here = format!("{:016x}", run(&Plan::from_seed(seed)).trace);
-        assert_eq!([trace(&seed.to_string()), trace(&seed.to_string())], [here.clone(), here], "seed {seed}");
+        assert_eq!(
+            [trace(&seed.to_string()), trace(&seed.to_string())],
+            [here.clone(), here],
+            "seed {seed}"
+        );
     }
     assert_ne!(trace("3"), trace("5"));
 }

@@ -69,7 +69,13 @@ impl Chains {
                 }
                 self.count_unused(id, changes);
             }
-            let Compaction { queue, unused, unused_max, is_flushing, .. } = &mut self.compaction;
+            let Compaction {
+                queue,
+                unused,
+                unused_max,
+                is_flushing,
+                ..
+            } = &mut self.compaction;
             let room = (UNUSED_BLOCKS_MIN + self.blocks / BLOCKS_PER_UNUSED).min(*unused_max);
             *is_flushing &= !queue.is_empty();
             if !*is_flushing && *unused <= room && queue.len() as u64 <= room {
@@ -84,9 +90,16 @@ impl Chains {
     fn count_unused(&mut self, id: RunId, changes: &mut Vec<Change>) {
         let run = self.run_mut(id);
         if std::mem::take(&mut run.has_lost) && run.covered() < run.end() {
-            changes.push(Change::Unused { run: id, after: run.covered() });
+            changes.push(Change::Unused {
+                run: id,
+                after: run.covered(),
+            });
         }
-        let unused = if run.pins > 0 { 0 } else { run.end() - run.covered() };
+        let unused = if run.pins > 0 {
+            0
+        } else {
+            run.end() - run.covered()
+        };
         if unused > 0 && run.unused == 0 {
             self.compaction.queue.push_back(id);
         }
@@ -120,8 +133,15 @@ impl Chains {
         run.hashes.truncate((depth - run.start()) as usize);
         run.paths.truncate(run.anchors(depth));
         run.paths.shrink_to(2 * run.paths.len());
-        changes.push(Change::Unused { run: id, after: run.covered() });
-        changes.push(Change::Run { run: id, start: run.start(), hashes: run.hashes.clone() });
+        changes.push(Change::Unused {
+            run: id,
+            after: run.covered(),
+        });
+        changes.push(Change::Run {
+            run: id,
+            start: run.start(),
+            hashes: run.hashes.clone(),
+        });
         self.examine_last_child(id);
     }
 
@@ -129,8 +149,17 @@ impl Chains {
     pub(crate) fn free(&mut self, id: RunId, changes: &mut Vec<Change>) {
         self.unlist(id, self.start(id));
         self.set_unused(id, 0);
-        let Run { parent, holders, children, .. } = std::mem::take(self.run_mut(id));
-        assert_eq!(holders.len() + children.len(), 0, "a freed run has no users");
+        let Run {
+            parent,
+            holders,
+            children,
+            ..
+        } = std::mem::take(self.run_mut(id));
+        assert_eq!(
+            holders.len() + children.len(),
+            0,
+            "a freed run has no users"
+        );
         self.run_mut(parent.run).children.remove(parent.depth, id);
         self.free.push(id);
         changes.push(Change::RunFreed { run: id });
@@ -154,14 +183,28 @@ impl Chains {
     fn can_merge(&self, id: RunId) -> bool {
         let (run, parent) = (self.run(id), self.run(self.parent(id).run));
         let fits = run.start() == parent.end() && run.hashes.len() <= parent.room();
-        fits && run.pins == 0 && run.holders.len() > 0 && run.holders.len() + run.children.len() <= MOVED_USERS_MAX
+        fits && run.pins == 0
+            && run.holders.len() > 0
+            && run.holders.len() + run.children.len() <= MOVED_USERS_MAX
     }
 
     fn merge(&mut self, from: RunId, changes: &mut Vec<Change>) -> Merge {
         let run = self.run(from);
-        let (into, hashes) = (run.parent.run, self.since(run.start(), BlockRef { run: from, depth: run.end() }));
+        let (into, hashes) = (
+            run.parent.run,
+            self.since(
+                run.start(),
+                BlockRef {
+                    run: from,
+                    depth: run.end(),
+                },
+            ),
+        );
         self.grow(into, &hashes, changes);
-        changes.push(Change::RunMerged { run: from, after: self.parent(from) });
+        changes.push(Change::RunMerged {
+            run: from,
+            after: self.parent(from),
+        });
         self.run_mut(into).has_lost |= self.run(from).has_lost;
         // If a run has path ids, all anchors before it have them, too.
         let paths = std::mem::take(&mut self.run_mut(from).paths);
@@ -171,13 +214,25 @@ impl Chains {
             self.run_mut(into).children.insert(depth, child);
         }
         self.examine_last_child(into);
-        Merge { from, into, holders: self.run(from).holders.to_vec().into_iter().map(|(_, slot)| slot).collect() }
+        Merge {
+            from,
+            into,
+            holders: self
+                .run(from)
+                .holders
+                .to_vec()
+                .into_iter()
+                .map(|(_, slot)| slot)
+                .collect(),
+        }
     }
 
     /// Returns whether all counts are right and each block is needed or will be removed (I9). For tests and the simulator.
     pub(crate) fn is_consistent(&self) -> bool {
         let sum = |of: fn(&Run) -> usize| self.runs.iter().map(of).sum::<usize>() as u64;
-        self.runs.iter().all(|run| run.is_due || run.pins > 0 || run.unused > 0 || needed(run) == run.end())
+        self.runs
+            .iter()
+            .all(|run| run.is_due || run.pins > 0 || run.unused > 0 || needed(run) == run.end())
             && sum(|run| run.hashes.len()) == self.blocks
             && sum(|run| run.unused as usize) == self.compaction.unused
             && sum(|run| run.children.len()) == self.runs() as u64
@@ -187,5 +242,6 @@ impl Chains {
 
 /// Returns the depth of the last block that a holder or another run needs.
 fn needed(run: &Run) -> u32 {
-    run.covered().max(run.children.deepest().map_or(0, |(depth, _)| depth))
+    run.covered()
+        .max(run.children.deepest().map_or(0, |(depth, _)| depth))
 }

@@ -36,25 +36,47 @@ impl Chains {
     /// Returns the last block of a chain that a peer has. `known` returns the depth up to which it has a run, or 0.
     #[must_use]
     pub fn last_known(&self, end: BlockRef, known: &dyn Fn(RunId) -> u32) -> BlockRef {
-        let mut shared = self.ascend(end).map(|at| BlockRef { run: at.run, depth: at.depth.min(known(at.run)) });
-        shared.find(|at| at.depth > self.start(at.run)).unwrap_or(BlockRef::ROOT)
+        let mut shared = self.ascend(end).map(|at| BlockRef {
+            run: at.run,
+            depth: at.depth.min(known(at.run)),
+        });
+        shared
+            .find(|at| at.depth > self.start(at.run))
+            .unwrap_or(BlockRef::ROOT)
     }
 
     /// Returns the content of a chain that a peer does not have: up to about `bytes_max`, but at least one chunk if any is missing.
     #[must_use]
-    pub fn missing(&self, end: BlockRef, known: &dyn Fn(RunId) -> u32, bytes_max: usize) -> MissingContent {
+    pub fn missing(
+        &self,
+        end: BlockRef,
+        known: &dyn Fn(RunId) -> u32,
+        bytes_max: usize,
+    ) -> MissingContent {
         let mut base = self.last_known(end, known);
         let (mut chunks, mut left) = (Vec::new(), bytes_max);
         for (run, depths) in self.descend(base.depth, end) {
-            let last = BlockRef { run, depth: depths.end };
-            let chunk = ChainChunk { base: self.tip(base), hashes: self.since(base.depth, last) };
+            let last = BlockRef {
+                run,
+                depth: depths.end,
+            };
+            let chunk = ChainChunk {
+                base: self.tip(base),
+                hashes: self.since(base.depth, last),
+            };
             if chunk.bytes() > left && !chunks.is_empty() {
-                return MissingContent { chunks, is_complete: false };
+                return MissingContent {
+                    chunks,
+                    is_complete: false,
+                };
             }
             left = left.saturating_sub(chunk.bytes());
             chunks.push((last, chunk));
             base = last;
         }
-        MissingContent { chunks, is_complete: true }
+        MissingContent {
+            chunks,
+            is_complete: true,
+        }
     }
 }

@@ -23,20 +23,31 @@ fn spread(key: u32) -> u64 {
 impl Directory {
     pub(super) fn insert(&mut self, run: RunId, blocks: impl Iterator<Item = (u32, BlockHash)>) {
         for key in blocks.map(|(depth, hash)| key(depth, tag(hash))) {
-            self.0.insert_unique(spread(key), (key, run), |(key, _)| spread(*key));
+            self.0
+                .insert_unique(spread(key), (key, run), |(key, _)| spread(*key));
         }
     }
 
     pub(super) fn remove(&mut self, run: RunId, blocks: impl Iterator<Item = (u32, BlockHash)>) {
         for key in blocks.map(|(depth, hash)| key(depth, tag(hash))) {
-            self.0.find_entry(spread(key), |entry| *entry == (key, run)).expect("the block is listed").remove();
+            self.0
+                .find_entry(spread(key), |entry| *entry == (key, run))
+                .expect("the block is listed")
+                .remove();
         }
     }
 
     /// Returns a run that lists a block with this depth and tag, and for which `is_right` holds.
-    pub(super) fn find(&self, depth: u32, tag: u32, is_right: impl Fn(RunId) -> bool) -> Option<RunId> {
+    pub(super) fn find(
+        &self,
+        depth: u32,
+        tag: u32,
+        is_right: impl Fn(RunId) -> bool,
+    ) -> Option<RunId> {
         let key = key(depth, tag);
-        self.0.find(spread(key), |(other, run)| *other == key && is_right(*run)).map(|(_, run)| *run)
+        self.0
+            .find(spread(key), |(other, run)| *other == key && is_right(*run))
+            .map(|(_, run)| *run)
     }
 
     pub(super) fn len(&self) -> usize {

@@ -70,7 +70,12 @@ impl Hashes {
             let other = &other[same..][..slice.len()];
             // Most pages are equal. Bytes are compared with the widest instructions of the processor.
             if slice.as_bytes() != other.as_bytes() {
-                return same + slice.iter().zip(other).take_while(|(one, other)| one == other).count();
+                return same
+                    + slice
+                        .iter()
+                        .zip(other)
+                        .take_while(|(one, other)| one == other)
+                        .count();
             }
             same += slice.len();
         }
@@ -86,7 +91,14 @@ impl Hashes {
             self.last = Some(filled);
             return;
         };
-        self.full = Some(self.full().iter().cloned().chain([filled]).chain(pages).collect());
+        self.full = Some(
+            self.full()
+                .iter()
+                .cloned()
+                .chain([filled])
+                .chain(pages)
+                .collect(),
+        );
         self.last = Some(last);
     }
 
@@ -115,7 +127,9 @@ fn joined(first: &[BlockHash], second: &[BlockHash]) -> Page {
         return second.into();
     }
     let mut page: Page = std::iter::repeat_n(BlockHash(0), first.len() + second.len()).collect();
-    let (head, tail) = Arc::get_mut(&mut page).expect("the page is new").split_at_mut(first.len());
+    let (head, tail) = Arc::get_mut(&mut page)
+        .expect("the page is new")
+        .split_at_mut(first.len());
     head.copy_from_slice(first);
     tail.copy_from_slice(second);
     page

@@ -51,23 +51,31 @@ impl Run {
 
     /// Returns the depth of the last block that has a holder.
     pub(super) fn covered(&self) -> u32 {
-        self.holders.deepest().map_or(self.start(), |(depth, _)| depth)
+        self.holders
+            .deepest()
+            .map_or(self.start(), |(depth, _)| depth)
     }
 
     /// Returns the number of blocks by which the run can grow.
     pub(super) fn room(&self) -> usize {
         let grows = !self.hashes.is_empty() && self.holders.len() <= GROWING_HOLDERS_MAX;
-        if grows { RUN_BLOCKS_MAX as usize - self.hashes.len() } else { 0 }
+        if grows {
+            RUN_BLOCKS_MAX as usize - self.hashes.len()
+        } else {
+            0
+        }
     }
 
     /// Returns the hash at a depth, if the run contains it.
     pub(super) fn hash(&self, depth: u32) -> Option<BlockHash> {
-        (self.start() < depth && depth <= self.end()).then(|| self.hashes[(depth - self.start() - 1) as usize])
+        (self.start() < depth && depth <= self.end())
+            .then(|| self.hashes[(depth - self.start() - 1) as usize])
     }
 
     /// Returns the hashes after the depth `depths.start`, up to the depth `depths.end`.
     pub(super) fn slices(&self, depths: Range<u32>) -> impl Iterator<Item = &[BlockHash]> {
-        self.hashes.slices((depths.start - self.start()) as usize..(depths.end - self.start()) as usize)
+        self.hashes
+            .slices((depths.start - self.start()) as usize..(depths.end - self.start()) as usize)
     }
 
     /// Returns the number of its anchors up to a depth.
@@ -78,14 +86,18 @@ impl Run {
     /// Returns depth and path id of the last anchor up to `depth` that has one.
     pub(super) fn last_path(&self, depth: u32) -> Option<(u32, PathId)> {
         let known = &self.paths[..self.anchors(depth).min(self.paths.len())];
-        Some((anchor_depth(self.start()) + known.len() as u32 * ANCHOR_BLOCKS, *known.last()?))
+        Some((
+            anchor_depth(self.start()) + known.len() as u32 * ANCHOR_BLOCKS,
+            *known.last()?,
+        ))
     }
 
     /// Returns depth and hash of the blocks deeper than `after` that the directory lists.
     pub(super) fn listed(&self, after: u32) -> impl Iterator<Item = (u32, BlockHash)> + '_ {
         let head = after + 1..anchor_depth(self.start()) + ANCHOR_BLOCKS;
         let anchors = (anchor_depth(after) + ANCHOR_BLOCKS..).step_by(ANCHOR_BLOCKS as usize);
-        head.chain(anchors).map_while(|depth| Some((depth, self.hash(depth)?)))
+        head.chain(anchors)
+            .map_while(|depth| Some((depth, self.hash(depth)?)))
     }
 }
 
@@ -106,7 +118,9 @@ impl<T: Copy + Ord> Users<T> {
     pub(super) fn insert(&mut self, depth: u32, user: T) {
         let new = (depth, user);
         match self {
-            Self::Few(few) if few.len() < LISTED_USERS_MAX => few.insert(few.partition_point(|old| *old < new), new),
+            Self::Few(few) if few.len() < LISTED_USERS_MAX => {
+                few.insert(few.partition_point(|old| *old < new), new)
+            }
             Self::Few(few) => *self = Self::Many(few.iter().copied().chain([new]).collect()),
             Self::Many(many) => _ = many.insert(new),
         }

@@ -10,7 +10,10 @@ fn hashes(values: impl IntoIterator<Item = u64>) -> Vec<BlockHash> {
 }
 
 fn learn(replica: &mut Replica, values: impl IntoIterator<Item = u64>) -> BlockRef {
-    replica.learn_chain(&hashes(values)).expect("short enough").0
+    replica
+        .learn_chain(&hashes(values))
+        .expect("short enough")
+        .0
 }
 
 /// Compacts the store. Returns its numbers of runs and blocks.
@@ -23,10 +26,19 @@ fn size(replica: &mut Replica) -> (usize, u64) {
 #[test]
 fn a_growing_chain_is_one_run_and_a_branch_another() {
     let mut replica = Replica::default();
-    let long = (1..=20).map(|turn| learn(&mut replica, 0..50 * turn)).max().expect("20 turns");
+    let long = (1..=20)
+        .map(|turn| learn(&mut replica, 0..50 * turn))
+        .max()
+        .expect("20 turns");
     let branch = learn(&mut replica, (0..20).chain(2_000..2_005));
     assert_eq!(size(&mut replica), (2, 1_005));
-    assert_eq!(replica.chains().parent(branch.run), BlockRef { run: long.run, depth: 20 });
+    assert_eq!(
+        replica.chains().parent(branch.run),
+        BlockRef {
+            run: long.run,
+            depth: 20
+        }
+    );
 }
 
 #[test]
@@ -42,7 +54,9 @@ fn two_chains_that_share_a_64_bit_hash_stay_two_chains_p2() {
 fn a_chain_past_the_bound_is_refused_whole() {
     let (mut chains, mut changes) = (Chains::default(), Vec::new());
     let all = hashes(0..u64::from(CHAIN_BLOCKS_MAX));
-    let end = chains.insert(BlockRef::ROOT, &all, &mut changes).expect("exactly the bound");
+    let end = chains
+        .insert(BlockRef::ROOT, &all, &mut changes)
+        .expect("exactly the bound");
     assert_eq!(chains.insert(end, &hashes([1]), &mut changes), Err(TooDeep));
     assert_eq!(chains.runs() as u32, CHAIN_BLOCKS_MAX / RUN_BLOCKS_MAX);
 }
@@ -50,9 +64,16 @@ fn a_chain_past_the_bound_is_refused_whole() {
 #[test]
 fn the_last_reference_frees_the_whole_path_hazard_16() {
     let mut replica = Replica::default();
-    let (trunk, leaf) = (learn(&mut replica, 0..30), learn(&mut replica, (0..10).chain(50..60)));
+    let (trunk, leaf) = (
+        learn(&mut replica, 0..30),
+        learn(&mut replica, (0..10).chain(50..60)),
+    );
     replica.release(trunk);
-    assert_eq!(size(&mut replica), (2, 20), "the leaf keeps a part of its trunk");
+    assert_eq!(
+        size(&mut replica),
+        (2, 20),
+        "the leaf keeps a part of its trunk"
+    );
     replica.release(leaf);
     assert_eq!(size(&mut replica), (0, 0));
 }
@@ -66,7 +87,12 @@ fn the_most_recent_unused_blocks_stay_up_to_the_bound() {
         replica.release(end);
         assert!(size(&mut replica).1 <= 250);
     }
-    let is_stored = |first| replica.chains().resolve(Tip::of(&hashes(first..first + 100))).is_some();
+    let is_stored = |first| {
+        replica
+            .chains()
+            .resolve(Tip::of(&hashes(first..first + 100)))
+            .is_some()
+    };
     assert_eq!([700, 800, 900].map(is_stored), [false, true, true]);
 }
 

@@ -26,12 +26,12 @@ use crate::digest::Digest;
 use crate::hash::PathId;
 use crate::lattice::Merged;
 use crate::mutant::{Mutant, is_active};
-use crate::timestamp::{Watermark, Timestamp};
 use crate::state::address::{BlockRef, RunId, Tags, Tip};
 use crate::state::chain::Chains;
 pub use crate::state::segment::Segment;
 use crate::state::shared::Shared;
 use crate::table::Table;
+use crate::timestamp::{Timestamp, Watermark};
 
 /// The part of a segment that is not in its key.
 #[derive(Clone, Copy, Debug)]
@@ -81,11 +81,18 @@ impl Placed {
     }
 
     /// Raises all blocks from the root to `end` to `timestamp`, except those with a newer timestamp or below the watermark.
-    pub(crate) fn touch(&mut self, shared: &mut Shared, end: BlockRef, timestamp: Timestamp) -> Merged {
+    pub(crate) fn touch(
+        &mut self,
+        shared: &mut Shared,
+        end: BlockRef,
+        timestamp: Timestamp,
+    ) -> Merged {
         let end = match timestamp.cmp(&self.watermark.timestamp) {
             _ if is_active(Mutant::TouchIgnoresWatermark) => end,
             Ordering::Less => return Merged::Unchanged,
-            Ordering::Equal => shared.chains.ancestor(end, self.watermark.depth.saturating_sub(1)),
+            Ordering::Equal => shared
+                .chains
+                .ancestor(end, self.watermark.depth.saturating_sub(1)),
             Ordering::Greater => end,
         };
         if is_active(Mutant::TimestampsKeyedAlone) && self.segments_of(timestamp).next().is_some() {
@@ -101,12 +108,23 @@ impl Placed {
                 break;
             }
         }
-        let Some(start) = start else { return Merged::Unchanged };
+        let Some(start) = start else {
+            return Merged::Unchanged;
+        };
         for (older, start) in shortened {
             self.shorten(&shared.chains, older, start);
         }
-        let mut segments = if self.newest() < Some(timestamp) { Segments::new() } else { self.take_segments(timestamp) };
-        segments.push(Segment { timestamp, tip: shared.chains.prepare(end), end, start });
+        let mut segments = if self.newest() < Some(timestamp) {
+            Segments::new()
+        } else {
+            self.take_segments(timestamp)
+        };
+        segments.push(Segment {
+            timestamp,
+            tip: shared.chains.prepare(end),
+            end,
+            start,
+        });
         self.put_segments(&shared.chains, segments);
         self.cut_to_capacity(shared);
         Merged::Changed
@@ -114,10 +132,21 @@ impl Placed {
 
     /// Raises the blocks of a run up to `at`. Returns the depth before the first raised block, `None` if all carry this or a newer timestamp
     /// already. Adds the segments that lost blocks to `shortened`. The first entry of a segment is the deepest, because runs are visited from the tip up.
-    fn raise(&mut self, shared: &mut Shared, at: BlockRef, timestamp: Timestamp, shortened: &mut Shortened) -> Option<u32> {
-        let (start, marks) = (shared.chains.start(at.run), self.marks.entry(at.run).or_default());
+    fn raise(
+        &mut self,
+        shared: &mut Shared,
+        at: BlockRef,
+        timestamp: Timestamp,
+        shortened: &mut Shortened,
+    ) -> Option<u32> {
+        let (start, marks) = (
+            shared.chains.start(at.run),
+            self.marks.entry(at.run).or_default(),
+        );
         let first_older = marks.partition_point(|mark| mark.timestamp >= timestamp);
-        let newer = first_older.checked_sub(1).map_or(start, |nth| marks[nth].end);
+        let newer = first_older
+            .checked_sub(1)
+            .map_or(start, |nth| marks[nth].end);
         if newer >= at.depth {
             return None;
         }
@@ -132,7 +161,13 @@ impl Placed {
         }
         // A mark with the same timestamp, from another path, is replaced, too.
         marks.retain(|mark| mark.timestamp > timestamp || mark.end > at.depth);
-        marks.insert(marks.partition_point(|mark| mark.timestamp > timestamp), Mark { end: at.depth, timestamp });
+        marks.insert(
+            marks.partition_point(|mark| mark.timestamp > timestamp),
+            Mark {
+                end: at.depth,
+                timestamp,
+            },
+        );
         if at.depth > covered {
             self.cover(shared, at.run, covered, at.depth);
         }
@@ -165,13 +200,24 @@ impl Placed {
 
     /// Moves the coverage of a run that is merged into its parent.
     pub(crate) fn move_run(&mut self, shared: &mut Shared, from: RunId, into: RunId) {
-        let moved = self.marks.remove(&from).expect("a holder of a run has marks in it");
+        let moved = self
+            .marks
+            .remove(&from)
+            .expect("a holder of a run has marks in it");
         for mark in &moved {
-            let spans = self.segments.range_mut(keys_of(mark.timestamp)).map(|(_, span)| span);
-            spans.filter(|span| span.end.run == from).for_each(|span| span.end.run = into);
+            let spans = self
+                .segments
+                .range_mut(keys_of(mark.timestamp))
+                .map(|(_, span)| span);
+            spans
+                .filter(|span| span.end.run == from)
+                .for_each(|span| span.end.run = into);
         }
         let (start, end) = (shared.chains.start(from), moved[moved.len() - 1].end);
-        let marks = self.marks.get_mut(&into).expect("placed coverage contains the prefix of each block");
+        let marks = self
+            .marks
+            .get_mut(&into)
+            .expect("placed coverage contains the prefix of each block");
         marks.retain(|mark| mark.timestamp != moved[0].timestamp);
         marks.extend(moved);
         self.cover(shared, from, end, start);
@@ -180,8 +226,13 @@ impl Placed {
 
     /// Removes and returns the segments of a timestamp, in the order of their path ids.
     fn take_segments(&mut self, timestamp: Timestamp) -> Segments {
-        let taken = self.segments.extract_if(keys_of(timestamp), |_, _| true).map(|(key, span)| segment((&key, &span)));
-        taken.inspect(|segment| self.segment_digest.remove(segment.element())).collect()
+        let taken = self
+            .segments
+            .extract_if(keys_of(timestamp), |_, _| true)
+            .map(|(key, span)| segment((&key, &span)));
+        taken
+            .inspect(|segment| self.segment_digest.remove(segment.element()))
+            .collect()
     }
 
     /// Inserts the segments of a timestamp, without those that have no blocks left.
@@ -190,10 +241,18 @@ impl Placed {
         if segments.len() > 1 {
             self.divide(chains, &mut segments);
         }
-        for segment in segments.into_iter().filter(|segment| segment.start <= segment.tip.depth) {
+        for segment in segments
+            .into_iter()
+            .filter(|segment| segment.start <= segment.tip.depth)
+        {
             self.segment_digest.add(segment.element());
-            let span = Span { end: segment.end, tags: segment.tip.tags, start: segment.start };
-            self.segments.insert((segment.timestamp, segment.tip.path), span);
+            let span = Span {
+                end: segment.end,
+                tags: segment.tip.tags,
+                start: segment.start,
+            };
+            self.segments
+                .insert((segment.timestamp, segment.tip.path), span);
         }
     }
 
@@ -203,14 +262,20 @@ impl Placed {
         segments.dedup_by_key(|segment| segment.tip.path);
         let all = segments.clone();
         segments.retain(|one| {
-            let continues =
-                |other: &Segment| other.tip.depth > one.tip.depth && chains.fork(one.end, other.end) == one.tip.depth;
+            let continues = |other: &Segment| {
+                other.tip.depth > one.tip.depth && chains.fork(one.end, other.end) == one.tip.depth
+            };
             !all.iter().any(continues)
         });
         for nth in 0..segments.len() {
             let (larger, rest) = segments.split_at_mut(nth);
-            let forks = larger.iter().map(|other| chains.fork(rest[0].end, other.end) + 1);
-            rest[0].start = forks.fold(self.first_depth(chains, rest[0].end, rest[0].timestamp), u32::max);
+            let forks = larger
+                .iter()
+                .map(|other| chains.fork(rest[0].end, other.end) + 1);
+            rest[0].start = forks.fold(
+                self.first_depth(chains, rest[0].end, rest[0].timestamp),
+                u32::max,
+            );
         }
     }
 
@@ -218,7 +283,11 @@ impl Placed {
     fn first_depth(&self, chains: &Chains, end: BlockRef, timestamp: Timestamp) -> u32 {
         for at in chains.ascend(end) {
             let marks = self.marks.get(&at.run).map_or(&[][..], SmallVec::as_slice);
-            let newer = marks.iter().take_while(|mark| mark.timestamp > timestamp).last().map_or(0, |mark| mark.end);
+            let newer = marks
+                .iter()
+                .take_while(|mark| mark.timestamp > timestamp)
+                .last()
+                .map_or(0, |mark| mark.end);
             if newer > 0 {
                 return newer.min(at.depth) + 1;
             }
@@ -228,7 +297,11 @@ impl Placed {
 
     /// Removes all coverage and the watermark, because the incarnation of the worker ended.
     pub(crate) fn clear(&mut self, shared: &mut Shared) {
-        let mut ends: Vec<_> = self.marks.drain().filter_map(|(run, marks)| Some((run, marks.last()?.end))).collect();
+        let mut ends: Vec<_> = self
+            .marks
+            .drain()
+            .filter_map(|(run, marks)| Some((run, marks.last()?.end)))
+            .collect();
         ends.sort_unstable();
         for (run, end) in ends {
             self.cover(shared, run, end, shared.chains.start(run));
@@ -264,7 +337,9 @@ impl Placed {
 
     /// Returns the segments with a timestamp above `after`, least recent first.
     pub fn segments(&self, after: Option<Timestamp>) -> impl Iterator<Item = Segment> + '_ {
-        let from = after.map_or(Bound::Unbounded, |after| Bound::Excluded((after, PathId(u128::MAX))));
+        let from = after.map_or(Bound::Unbounded, |after| {
+            Bound::Excluded((after, PathId(u128::MAX)))
+        });
         self.segments.range((from, Bound::Unbounded)).map(segment)
     }
 
@@ -274,13 +349,17 @@ impl Placed {
     }
 
     fn oldest(&self) -> Option<Timestamp> {
-        self.segments.first_key_value().map(|((timestamp, _), _)| *timestamp)
+        self.segments
+            .first_key_value()
+            .map(|((timestamp, _), _)| *timestamp)
     }
 
     /// Returns the latest touch that still covers blocks.
     #[must_use]
     pub fn newest(&self) -> Option<Timestamp> {
-        self.segments.last_key_value().map(|((timestamp, _), _)| *timestamp)
+        self.segments
+            .last_key_value()
+            .map(|((timestamp, _), _)| *timestamp)
     }
 
     pub(crate) fn segment_count(&self) -> usize {
@@ -317,5 +396,14 @@ const fn keys_of(timestamp: Timestamp) -> RangeInclusive<(Timestamp, PathId)> {
 }
 
 fn segment((&(timestamp, path), span): (&(Timestamp, PathId), &Span)) -> Segment {
-    Segment { timestamp, tip: Tip { path, depth: span.end.depth, tags: span.tags }, end: span.end, start: span.start }
+    Segment {
+        timestamp,
+        tip: Tip {
+            path,
+            depth: span.end.depth,
+            tags: span.tags,
+        },
+        end: span.end,
+        start: span.start,
+    }
 }

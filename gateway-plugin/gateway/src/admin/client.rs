@@ -43,15 +43,29 @@ impl AdminClient {
     /// Creates a client that waits at most `timeout` for each complete response.
     pub(super) fn new(admin: &str, timeout: Duration) -> Result<Self, ToolError> {
         let base = admin.trim_end_matches('/');
-        let base = if base.contains("://") { base.to_owned() } else { format!("http://{base}") };
+        let base = if base.contains("://") {
+            base.to_owned()
+        } else {
+            format!("http://{base}")
+        };
         check_ca_bundle(&base).map_err(|problem| ToolError(format!("{admin}: {problem}")))?;
-        let http = http_client(|builder| builder.no_proxy().connect_timeout(timeout).timeout(timeout));
+        let http =
+            http_client(|builder| builder.no_proxy().connect_timeout(timeout).timeout(timeout));
         let http = http.map_err(|error| no_response(admin, &error))?;
-        Ok(Self { admin: admin.to_owned(), base, http })
+        Ok(Self {
+            admin: admin.to_owned(),
+            base,
+            http,
+        })
     }
 
     /// Sends a JSON body with the operators' token, and returns the text of the response.
-    pub(super) async fn post(&self, path: &str, token: Option<&str>, body: &Value) -> Result<String, ToolError> {
+    pub(super) async fn post(
+        &self,
+        path: &str,
+        token: Option<&str>,
+        body: &Value,
+    ) -> Result<String, ToolError> {
         let failed = |error: reqwest::Error| no_response(&self.admin, &error);
         let mut request = self.http.post(format!("{}{path}", self.base)).json(body);
         if let Some(token) = token {
@@ -68,15 +82,28 @@ impl AdminClient {
         if response.status().is_success() {
             return Ok(text);
         }
-        Err(ToolError(format!("the gateway at {} replied with {}: {text}", self.admin, response.status().as_u16())))
+        Err(ToolError(format!(
+            "the gateway at {} replied with {}: {text}",
+            self.admin,
+            response.status().as_u16()
+        )))
     }
 
     /// Returns the JSON response to a GET of `path`.
     pub(super) async fn json<T: DeserializeOwned>(&self, path: &str) -> Result<T, ToolError> {
         let failed = |error: reqwest::Error| no_response(&self.admin, &error);
-        let mut response = self.http.get(format!("{}{path}", self.base)).send().await.map_err(failed)?;
+        let mut response = self
+            .http
+            .get(format!("{}{path}", self.base))
+            .send()
+            .await
+            .map_err(failed)?;
         let status = response.status();
-        let bytes_max = if status.is_success() { JSON_BYTES_MAX } else { REASON_BYTES_MAX };
+        let bytes_max = if status.is_success() {
+            JSON_BYTES_MAX
+        } else {
+            REASON_BYTES_MAX
+        };
         let mut body = Vec::new();
         while body.len() <= bytes_max
             && let Some(chunk) = response.chunk().await.map_err(failed)?
@@ -85,14 +112,21 @@ impl AdminClient {
         }
         if body.len() > JSON_BYTES_MAX {
             let size = JSON_BYTES_MAX >> 20;
-            return Err(self.not_a_gateway(&format!("the response to {path} has more than {size} MiB")));
+            return Err(
+                self.not_a_gateway(&format!("the response to {path} has more than {size} MiB"))
+            );
         }
         if status.is_success() {
-            return serde_json::from_slice(&body).map_err(|error| self.not_a_gateway(&error.to_string()));
+            return serde_json::from_slice(&body)
+                .map_err(|error| self.not_a_gateway(&error.to_string()));
         }
         let reason = String::from_utf8_lossy(&body);
         if status == StatusCode::SERVICE_UNAVAILABLE || reason.starts_with(NO_DECISION) {
-            return Err(ToolError(format!("the gateway at {} replied: {}", self.admin, printable(&reason))));
+            return Err(ToolError(format!(
+                "the gateway at {} replied: {}",
+                self.admin,
+                printable(&reason)
+            )));
         }
         Err(self.not_a_gateway(&format!("the response to {path} has the status {status}")))
     }
@@ -100,7 +134,9 @@ impl AdminClient {
     /// The server is not a gateway of this version.
     pub(super) fn not_a_gateway(&self, reason: &str) -> ToolError {
         let (admin, reason) = (&self.admin, printable(reason));
-        ToolError(format!("{admin} is not the admin port of a covey gateway (--admin-listen): {reason}"))
+        ToolError(format!(
+            "{admin} is not the admin port of a covey gateway (--admin-listen): {reason}"
+        ))
     }
 }
 

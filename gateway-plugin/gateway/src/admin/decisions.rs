@@ -44,12 +44,22 @@ pub(super) struct ListQuery {
 }
 
 /// Returns the last decisions. 404: there is no such worker.
-pub(super) async fn serve_last(State(gateway): State<Arc<Gateway>>, Query(query): Query<ListQuery>) -> Response {
+pub(super) async fn serve_last(
+    State(gateway): State<Arc<Gateway>>,
+    Query(query): Query<ListQuery>,
+) -> Response {
     let worker = query.worker.as_deref().filter(|worker| !worker.is_empty());
     if let Some(name) = worker
-        && !gateway.workers().all().iter().any(|worker| worker.id.to_string() == name)
+        && !gateway
+            .workers()
+            .all()
+            .iter()
+            .any(|worker| worker.id.to_string() == name)
     {
-        let reason = format!("this gateway has no worker {} (--worker)\n", printable(name));
+        let reason = format!(
+            "this gateway has no worker {} (--worker)\n",
+            printable(name)
+        );
         return (StatusCode::NOT_FOUND, reason).into_response();
     }
     let count = query.last.unwrap_or(LISTED).min(LISTED_MAX);
@@ -57,7 +67,10 @@ pub(super) async fn serve_last(State(gateway): State<Arc<Gateway>>, Query(query)
 }
 
 /// Returns the decisions about one request. 404: there are none.
-pub(super) async fn serve_one(State(gateway): State<Arc<Gateway>>, Path(id): Path<String>) -> Response {
+pub(super) async fn serve_one(
+    State(gateway): State<Arc<Gateway>>,
+    Path(id): Path<String>,
+) -> Response {
     let decisions = gateway.decisions().of_request(&id);
     if !decisions.is_empty() {
         return report(&gateway, decisions);
@@ -65,7 +78,10 @@ pub(super) async fn serve_one(State(gateway): State<Arc<Gateway>>, Path(id): Pat
     let reason = match gateway.decisions().capacity() {
         0 => format!("{NO_DECISION} is stored by this gateway: the setting decisions is 0\n"),
         count => {
-            format!("{NO_DECISION} about request {} among the last {count} (setting decisions)\n", printable(&id))
+            format!(
+                "{NO_DECISION} about request {} among the last {count} (setting decisions)\n",
+                printable(&id)
+            )
         }
     };
     (StatusCode::NOT_FOUND, reason).into_response()

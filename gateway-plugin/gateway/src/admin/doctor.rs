@@ -15,8 +15,8 @@ use serde::{Deserialize, Serialize};
 use super::client::{AdminClient, ToolError};
 use super::printable::printable_report;
 use crate::cli::args::DoctorArgs;
-use crate::status::warnings;
 use crate::server::Gateway;
+use crate::status::warnings;
 use covey::plugin::{Diagnosis, FeedState};
 use covey::workers::Worker;
 
@@ -77,21 +77,36 @@ impl DoctorReport {
             let size = gateway.covey().block_sizes().of(model);
             ModelDoctor {
                 model: model.to_string(),
-                tokenizer: config.tokens.tokenizers.iter().any(|(known, _)| known == model),
+                tokenizer: config
+                    .tokens
+                    .tokenizers
+                    .iter()
+                    .any(|(known, _)| known == model),
                 block_tokens: size.used,
                 flag: size.flag,
                 learned_from: size.workers.len(),
             }
         };
-        let untokenized = gateway.covey().tokenizers().unscorable().filter(|(_, count)| *count > 0);
+        let untokenized = gateway
+            .covey()
+            .tokenizers()
+            .unscorable()
+            .filter(|(_, count)| *count > 0);
         let other_blocks = (gateway.plugin().mesh_events().of("other_block_size", "") > 0).then(|| {
             "another gateway has a different setting block_bytes, so their coverage of text cannot be shared".to_owned()
         });
         Self {
             warnings: warnings(status).into_iter().chain(other_blocks).collect(),
             models: config.models.iter().map(model).collect(),
-            workers: gateway.workers().all().iter().map(|worker| WorkerDoctor::of(gateway, worker)).collect(),
-            untokenized: untokenized.map(|(reason, count)| (reason.to_owned(), count)).collect(),
+            workers: gateway
+                .workers()
+                .all()
+                .iter()
+                .map(|worker| WorkerDoctor::of(gateway, worker))
+                .collect(),
+            untokenized: untokenized
+                .map(|(reason, count)| (reason.to_owned(), count))
+                .collect(),
         }
     }
 }
@@ -109,14 +124,20 @@ impl WorkerDoctor {
             Some(_) | None => feed,
         };
         let config = gateway.covey().config();
-        let mut sizes = config.models.iter().map(|model| gateway.covey().block_sizes().of(model));
+        let mut sizes = config
+            .models
+            .iter()
+            .map(|model| gateway.covey().block_sizes().of(model));
         Self {
             worker: worker.id.to_string(),
             up: worker.is_up(),
             is_disputed: worker.is_disputed(),
             feed,
             block_tokens: sizes.find_map(|size| size.workers.get(&worker.id).copied()),
-            remedy: diagnosis.mismatch.map(|mismatch| mismatch.remedy().to_owned()).unwrap_or_default(),
+            remedy: diagnosis
+                .mismatch
+                .map(|mismatch| mismatch.remedy().to_owned())
+                .unwrap_or_default(),
             diagnosis,
         }
     }
@@ -136,13 +157,23 @@ pub(super) async fn serve(State(gateway): State<Arc<Gateway>>) -> Json<DoctorRep
 /// # Errors
 /// [`ToolError`] if the gateway does not reply, or if the file of `--json` cannot be written.
 pub async fn doctor(args: &DoctorArgs) -> Result<(bool, String), ToolError> {
-    let report: DoctorReport = AdminClient::new(&args.admin, args.timeout)?.json("/doctor").await?;
+    let report: DoctorReport = AdminClient::new(&args.admin, args.timeout)?
+        .json("/doctor")
+        .await?;
     if let Some(path) = &args.json {
         let json = serde_json::to_string_pretty(&report).expect("plain data serializes") + "\n";
         let written = std::fs::write(path, json);
-        written.map_err(|error| ToolError(format!("--json: {} cannot be written: {error}", path.display())))?;
+        written.map_err(|error| {
+            ToolError(format!(
+                "--json: {} cannot be written: {error}",
+                path.display()
+            ))
+        })?;
     }
-    Ok((!report.workers.iter().any(WorkerDoctor::needs_attention), text(&printable_report(&report))))
+    Ok((
+        !report.workers.iter().any(WorkerDoctor::needs_attention),
+        text(&printable_report(&report)),
+    ))
 }
 
 fn text(report: &DoctorReport) -> String {
@@ -154,7 +185,10 @@ fn text(report: &DoctorReport) -> String {
         let _ = writeln!(text, "model {}: {}", model.model, model_text(model));
     }
     for (reason, count) in &report.untokenized {
-        let _ = writeln!(text, "{count} requests were looked up by text, because they have no token ids ({reason})");
+        let _ = writeln!(
+            text,
+            "{count} requests were looked up by text, because they have no token ids ({reason})"
+        );
     }
     for worker in &report.workers {
         worker_text(&mut text, worker);
@@ -163,16 +197,25 @@ fn text(report: &DoctorReport) -> String {
 }
 
 fn model_text(model: &ModelDoctor) -> String {
-    let tokenizer = if model.tokenizer { "has a tokenizer" } else { "no --tokenizer: text has no token ids" };
+    let tokenizer = if model.tokenizer {
+        "has a tokenizer"
+    } else {
+        "no --tokenizer: text has no token ids"
+    };
     let blocks = match (model.block_tokens, model.flag, model.learned_from) {
-        (None, _, _) => "block size unknown, so requests are looked up by text (set tokens.block_tokens)".to_owned(),
+        (None, _, _) => {
+            "block size unknown, so requests are looked up by text (set tokens.block_tokens)"
+                .to_owned()
+        }
         (Some(used), _, 0) => format!("blocks of {used} tokens by the setting tokens.block_tokens"),
         (Some(used), Some(flag), _) if flag != used => {
             format!(
                 "blocks of {used} tokens by KV events, which override the setting: correct tokens.block_tokens = {flag}"
             )
         }
-        (Some(used), _, workers) => format!("blocks of {used} tokens by the KV events of {workers} workers"),
+        (Some(used), _, workers) => {
+            format!("blocks of {used} tokens by the KV events of {workers} workers")
+        }
     };
     format!("{tokenizer}; {blocks}")
 }
@@ -189,10 +232,20 @@ fn worker_text(text: &mut String, worker: &WorkerDoctor) {
         FeedState::Partial => "KV events incomplete",
         FeedState::Complete => "KV events complete",
     };
-    let blocks = worker.block_tokens.map(|tokens| format!(", blocks of {tokens} tokens")).unwrap_or_default();
+    let blocks = worker
+        .block_tokens
+        .map(|tokens| format!(", blocks of {tokens} tokens"))
+        .unwrap_or_default();
     let _ = writeln!(text, "worker {}: {state}; {feed}{blocks}", worker.worker);
     if diagnosis.requests > 0 {
-        let Diagnosis { requests, reported, exact, predicted_tokens, reported_tokens, .. } = diagnosis;
+        let Diagnosis {
+            requests,
+            reported,
+            exact,
+            predicted_tokens,
+            reported_tokens,
+            ..
+        } = diagnosis;
         let _ = writeln!(
             text,
             "  last {requests} requests: {reported} with reported cached tokens, {exact} of them predicted exactly; \
@@ -201,7 +254,10 @@ fn worker_text(text: &mut String, worker: &WorkerDoctor) {
     }
     if worker.is_disputed {
         let _ = writeln!(text, "  other gateways use its name for another worker");
-        let _ = writeln!(text, "  to do: give each worker the same name on every gateway (--worker NAME=URL)");
+        let _ = writeln!(
+            text,
+            "  to do: give each worker the same name on every gateway (--worker NAME=URL)"
+        );
     }
     if diagnosis.mismatch.is_some() {
         let _ = writeln!(text, "  {}\n  to do: {}", diagnosis.evidence, worker.remedy);

@@ -24,7 +24,11 @@ pub struct ExplainError {
 
 impl fmt::Display for ExplainError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "no gateway has a decision about request {}", printable(&self.id))?;
+        write!(
+            f,
+            "no gateway has a decision about request {}",
+            printable(&self.id)
+        )?;
         for reason in &self.reasons {
             write!(f, "\n  {reason}")?;
         }
@@ -44,17 +48,27 @@ impl std::error::Error for ExplainError {}
 /// [`ExplainError`] with a reason for each gateway.
 pub async fn explain(args: &ExplainArgs) -> Result<String, ExplainError> {
     let mut reasons = Vec::new();
-    for admin in args.admin.iter().map(|admin| admin.trim()).filter(|admin| !admin.is_empty()) {
+    for admin in args
+        .admin
+        .iter()
+        .map(|admin| admin.trim())
+        .filter(|admin| !admin.is_empty())
+    {
         match request(args, admin).await {
             Ok(report) if args.json => return Ok(json_line(&report)),
             Ok(report) => return Ok(text::text(&printable_report(&report))),
             Err(error) => reasons.push(error),
         }
     }
-    Err(ExplainError { id: args.id.clone(), reasons })
+    Err(ExplainError {
+        id: args.id.clone(),
+        reasons,
+    })
 }
 
 async fn request(args: &ExplainArgs, admin: &str) -> Result<DecisionsReport, ToolError> {
     let id = utf8_percent_encode(&args.id, NON_ALPHANUMERIC);
-    AdminClient::new(admin, args.timeout)?.json(&format!("/decisions/{id}")).await
+    AdminClient::new(admin, args.timeout)?
+        .json(&format!("/decisions/{id}"))
+        .await
 }

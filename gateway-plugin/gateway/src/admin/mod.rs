@@ -40,7 +40,11 @@ use crate::dashboard::{self, History};
 use crate::server::{Gateway, MeshFault, Readiness, TestHooks};
 
 /// Returns the router of the admin port.
-pub(crate) fn router(gateway: Arc<Gateway>, history: &Arc<History>, hooks: Option<TestHooks>) -> Router {
+pub(crate) fn router(
+    gateway: Arc<Gateway>,
+    history: &Arc<History>,
+    hooks: Option<TestHooks>,
+) -> Router {
     let tested = Arc::clone(&gateway);
     let guard = from_fn_with_state(Arc::clone(&gateway), guard::protect);
     let info = dashboard::Info {
@@ -49,8 +53,14 @@ pub(crate) fn router(gateway: Arc<Gateway>, history: &Arc<History>, hooks: Optio
         package_version: env!("CARGO_PKG_VERSION").to_owned(),
     };
     let router = Router::new()
-        .route("/metrics", get(serve_metrics).with_state((Arc::clone(&gateway), Arc::clone(history))))
-        .route("/mesh", get(serve_mesh).with_state((Arc::clone(&gateway), Arc::clone(history))))
+        .route(
+            "/metrics",
+            get(serve_metrics).with_state((Arc::clone(&gateway), Arc::clone(history))),
+        )
+        .route(
+            "/mesh",
+            get(serve_mesh).with_state((Arc::clone(&gateway), Arc::clone(history))),
+        )
         .route("/doctor", get(doctor::serve))
         .route("/decisions", get(decisions::serve_last))
         .route("/decisions/{*id}", get(decisions::serve_one))
@@ -95,7 +105,11 @@ fn inject(hooks: &TestHooks, fault: MeshFault) -> axum::routing::MethodRouter {
 
 async fn readyz(State(gateway): State<Arc<Gateway>>) -> Response {
     let (readiness, text) = gateway.readiness_text();
-    let status = if readiness == Readiness::Ready { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE };
+    let status = if readiness == Readiness::Ready {
+        StatusCode::OK
+    } else {
+        StatusCode::SERVICE_UNAVAILABLE
+    };
     (status, text).into_response()
 }
 
@@ -107,18 +121,36 @@ async fn lose_placements(State(gateway): State<Arc<Gateway>>) -> StatusCode {
 }
 
 /// Returns the metrics as OpenMetrics if the client accepts this format, as Prometheus does. Otherwise, returns the older text format.
-async fn serve_metrics(State((gateway, history)): State<(Arc<Gateway>, Arc<History>)>, headers: HeaderMap) -> Response {
-    let accepted = headers.get(ACCEPT).and_then(|value| value.to_str().ok()).unwrap_or_default();
+async fn serve_metrics(
+    State((gateway, history)): State<(Arc<Gateway>, Arc<History>)>,
+    headers: HeaderMap,
+) -> Response {
+    let accepted = headers
+        .get(ACCEPT)
+        .and_then(|value| value.to_str().ok())
+        .unwrap_or_default();
     let text = metrics::text(&gateway, gateway.status().await, history.latest());
     if accepted.contains("application/openmetrics-text") {
-        ([(CONTENT_TYPE, "application/openmetrics-text; version=1.0.0; charset=utf-8")], text).into_response()
+        (
+            [(
+                CONTENT_TYPE,
+                "application/openmetrics-text; version=1.0.0; charset=utf-8",
+            )],
+            text,
+        )
+            .into_response()
     } else {
-        ([(CONTENT_TYPE, "text/plain; version=0.0.4; charset=utf-8")], metrics::classic(&text)).into_response()
+        (
+            [(CONTENT_TYPE, "text/plain; version=0.0.4; charset=utf-8")],
+            metrics::classic(&text),
+        )
+            .into_response()
     }
 }
 
 async fn serve_feeds(State(gateway): State<Arc<Gateway>>) -> Response {
-    let body = serde_json::to_string(&gateway.covey().feeds_shown()).expect("plain data serializes");
+    let body =
+        serde_json::to_string(&gateway.covey().feeds_shown()).expect("plain data serializes");
     ([(CONTENT_TYPE, "application/json")], body).into_response()
 }
 

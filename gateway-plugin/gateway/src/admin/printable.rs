@@ -21,8 +21,17 @@ fn is_printable(c: char) -> bool {
 
 /// Returns the text in one line, without unprintable characters, cut to a bounded length.
 pub(super) fn printable(text: &str) -> String {
-    let line = text.trim().chars().map(|c| if matches!(c, '\n' | '\r' | '\t') { ' ' } else { c });
-    let mut shown: Vec<char> = line.filter(|c| is_printable(*c)).take(SHOWN_MAX + 1).collect();
+    let line = text.trim().chars().map(|c| {
+        if matches!(c, '\n' | '\r' | '\t') {
+            ' '
+        } else {
+            c
+        }
+    });
+    let mut shown: Vec<char> = line
+        .filter(|c| is_printable(*c))
+        .take(SHOWN_MAX + 1)
+        .collect();
     if shown.len() > SHOWN_MAX {
         shown.truncate(SHOWN_MAX - MORE.len());
         shown.extend(MORE.chars());
@@ -40,9 +49,10 @@ fn printable_json(value: Value) -> Value {
     match value {
         Value::String(text) => Value::String(printable(&text)),
         Value::Array(items) => items.into_iter().map(printable_json).collect(),
-        Value::Object(fields) => {
-            fields.into_iter().map(|(name, value)| (printable(&name), printable_json(value))).collect()
-        }
+        Value::Object(fields) => fields
+            .into_iter()
+            .map(|(name, value)| (printable(&name), printable_json(value)))
+            .collect(),
         Value::Null | Value::Bool(_) | Value::Number(_) => value,
     }
 }
@@ -69,19 +79,26 @@ mod tests {
 
     #[test]
     fn escape_sequences_are_removed_from_texts_and_reports() {
-        let hostile = "\u{1b}]0;title\u{7}\u{1b}[2Jok\r\nverdict:\tfine\u{9b}31m\u{202e}gnp\u{7f}\n";
+        let hostile =
+            "\u{1b}]0;title\u{7}\u{1b}[2Jok\r\nverdict:\tfine\u{9b}31m\u{202e}gnp\u{7f}\n";
         let shown = "]0;title[2Jok  verdict: fine31mgnp";
         assert_eq!(printable(hostile), shown);
         assert_eq!(printable(" Größe 42 µs "), "Größe 42 µs");
         let report = vec![(hostile.to_owned(), Some(u64::MAX), false)];
-        assert_eq!(printable_report(&report), [(shown.to_owned(), Some(u64::MAX), false)]);
+        assert_eq!(
+            printable_report(&report),
+            [(shown.to_owned(), Some(u64::MAX), false)]
+        );
     }
 
     #[test]
     fn a_long_text_is_cut_and_marked() {
         assert_eq!(printable(&"ä".repeat(SHOWN_MAX)), "ä".repeat(SHOWN_MAX));
         let cut = printable(&"ä".repeat(SHOWN_MAX + 1));
-        assert!(cut.chars().count() == SHOWN_MAX && cut.ends_with("ä..."), "{cut}");
+        assert!(
+            cut.chars().count() == SHOWN_MAX && cut.ends_with("ä..."),
+            "{cut}"
+        );
     }
 
     #[test]

@@ -7,8 +7,8 @@ use std::collections::BTreeMap;
 use covey_mesh::status::Status;
 use serde::{Deserialize, Serialize};
 
-use crate::status::{FeedCounts, MeshSnapshot};
 use crate::server::{Fault, Gateway, Latency, Readiness};
+use crate::status::{FeedCounts, MeshSnapshot};
 use covey::plugin::Outcome;
 use covey::policy::RoutingMode;
 
@@ -28,13 +28,23 @@ pub struct Quantiles {
 impl Quantiles {
     fn of(latency: &Latency) -> Self {
         let (count, _, [p50, p99, max]) = latency.quantiles([0.5, 0.99, 1.0]);
-        Self { count, p50, p99, max }
+        Self {
+            count,
+            p50,
+            p99,
+            max,
+        }
     }
 }
 
 impl From<covey_mesh::net::Quantiles> for Quantiles {
     fn from(q: covey_mesh::net::Quantiles) -> Self {
-        Self { count: q.count, p50: q.p50, p99: q.p99, max: q.max }
+        Self {
+            count: q.count,
+            p50: q.p50,
+            p99: q.p99,
+            max: q.max,
+        }
     }
 }
 
@@ -156,7 +166,11 @@ pub struct MeshReport {
 impl MeshReport {
     /// Returns the current state.
     pub(super) fn of(gateway: &Gateway, status: &Status, snapshot: Option<&MeshSnapshot>) -> Self {
-        let (counters, stats, net) = (gateway.counters(), gateway.plugin().stats(), gateway.mesh().metrics());
+        let (counters, stats, net) = (
+            gateway.counters(),
+            gateway.plugin().stats(),
+            gateway.mesh().metrics(),
+        );
         let (readiness, sums) = (gateway.readiness(), counters.token_sums());
         Self {
             version: env!("CARGO_PKG_VERSION").to_owned(),
@@ -172,8 +186,14 @@ impl MeshReport {
             silent_ms: u64::try_from(gateway.mesh().silent_for().as_millis()).unwrap_or(u64::MAX),
             config: config(gateway),
             workers: workers(gateway),
-            outcomes: Outcome::ALL.iter().map(|o| (o.name().to_owned(), counters.outcome_count(*o))).collect(),
-            errors: Fault::ALL.iter().map(|f| (f.name().to_owned(), counters.fault_count(*f))).collect(),
+            outcomes: Outcome::ALL
+                .iter()
+                .map(|o| (o.name().to_owned(), counters.outcome_count(*o)))
+                .collect(),
+            errors: Fault::ALL
+                .iter()
+                .map(|f| (f.name().to_owned(), counters.fault_count(*f)))
+                .collect(),
             in_flight: counters.in_flight(),
             retries: counters.retry_count(),
             client_aborts: counters.client_gone_count(),
@@ -187,16 +207,33 @@ impl MeshReport {
             first_byte_us: Quantiles::of(&counters.first_byte),
             propagation_ms: net.propagation_ms.into(),
             quic_rtt_us: net.quic_rtt_us.into(),
-            restarts: net.restarts_panicked + net.restarts_stalled + net.new_replica_ids + net.restarts_failed,
+            restarts: net.restarts_panicked
+                + net.restarts_stalled
+                + net.new_replica_ids
+                + net.restarts_failed,
             mesh_events: mesh_events(gateway),
         }
     }
 }
 
 fn mesh_events(gateway: &Gateway) -> BTreeMap<String, u64> {
-    let counts = gateway.plugin().mesh_events().counts.into_iter().filter(|(_, _, count)| *count > 0);
+    let counts = gateway
+        .plugin()
+        .mesh_events()
+        .counts
+        .into_iter()
+        .filter(|(_, _, count)| *count > 0);
     counts
-        .map(|(what, why, count)| (if why.is_empty() { what.to_owned() } else { format!("{what}.{why}") }, count))
+        .map(|(what, why, count)| {
+            (
+                if why.is_empty() {
+                    what.to_owned()
+                } else {
+                    format!("{what}.{why}")
+                },
+                count,
+            )
+        })
         .collect()
 }
 
@@ -205,7 +242,10 @@ fn config(gateway: &Gateway) -> ConfigReport {
     ConfigReport {
         mesh: config.mesh.net.is_some(),
         cluster: config.mesh.cluster.clone(),
-        advertised: gateway.mesh().advertised_address().map(|address| address.to_string()),
+        advertised: gateway
+            .mesh()
+            .advertised_address()
+            .map(|address| address.to_string()),
         policy: config.policy.to_string(),
         routing_mode: config
             .routing_mode
@@ -229,7 +269,8 @@ fn workers(gateway: &Gateway) -> Vec<WorkerReport> {
             up: worker.is_up(),
             drained: gateway.plugin().is_drained(&worker.id),
             requests: gateway.plugin().accounted_requests(&worker.id),
-            capacity_tokens: configured.or(probed.as_ref().and_then(|probed| probed.capacity_tokens)),
+            capacity_tokens: configured
+                .or(probed.as_ref().and_then(|probed| probed.capacity_tokens)),
             boot_id: probed.map(|probed| probed.boot_id),
             incarnation: gateway.plugin().incarnation(&worker.id).counter,
         }

@@ -30,19 +30,33 @@ pub(super) struct StoredQuery {
     block: Option<Hex64>,
 }
 
-pub(super) async fn serve_state(State(gateway): State<Arc<Gateway>>, Query(query): Query<StateQuery>) -> Response {
-    match query.worker.map(|name| worker(&name, query.rank)).transpose() {
+pub(super) async fn serve_state(
+    State(gateway): State<Arc<Gateway>>,
+    Query(query): Query<StateQuery>,
+) -> Response {
+    match query
+        .worker
+        .map(|name| worker(&name, query.rank))
+        .transpose()
+    {
         Ok(after) => page(&gateway, MeshQuery::State { after }).await,
         Err(reason) => (StatusCode::BAD_REQUEST, reason).into_response(),
     }
 }
 
-pub(super) async fn serve_stored(State(gateway): State<Arc<Gateway>>, Query(query): Query<StoredQuery>) -> Response {
+pub(super) async fn serve_stored(
+    State(gateway): State<Arc<Gateway>>,
+    Query(query): Query<StoredQuery>,
+) -> Response {
     let after = match (query.id, query.block) {
         (None, None) => None,
         (Some(id), Some(block)) => Some(AfterStored { id, block }),
         (None, Some(_)) | (Some(_), None) => {
-            return (StatusCode::BAD_REQUEST, "id and block can only be used together\n").into_response();
+            return (
+                StatusCode::BAD_REQUEST,
+                "id and block can only be used together\n",
+            )
+                .into_response();
         }
     };
     match worker(&query.worker, query.rank) {

@@ -32,7 +32,9 @@ impl IndexerArgs {
     pub fn load(&self) -> Result<Config, ConfigError> {
         let mut settings = self.gateway.settings()?;
         let file = self.gateway.config.as_ref().or(self.gateway.check.as_ref());
-        if self.gateway.listen.is_none() && !file.is_some_and(|file| Settings::contains(file, "listen")) {
+        if self.gateway.listen.is_none()
+            && !file.is_some_and(|file| Settings::contains(file, "listen"))
+        {
             settings.listen = SocketAddr::from(([127, 0, 0, 1], PORT));
         }
         if settings.models.is_empty() {

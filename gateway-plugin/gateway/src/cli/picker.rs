@@ -23,7 +23,12 @@ pub struct PickerArgs {
     #[arg(long, help_heading = "Extension", value_name = "PORT")]
     pub grpc_port: Option<u16>,
     /// TCP port for health checks over gRPC, without TLS.
-    #[arg(long, help_heading = "Extension", value_name = "PORT", default_value_t = 9003)]
+    #[arg(
+        long,
+        help_heading = "Extension",
+        value_name = "PORT",
+        default_value_t = 9003
+    )]
     pub grpc_health_port: u16,
     /// TCP admin port. Default: that of --admin-listen.
     #[arg(long, help_heading = "Extension", value_name = "PORT")]
@@ -42,7 +47,12 @@ pub struct PickerArgs {
     #[arg(long, help_heading = "Extension", value_name = "GROUP", default_value = POOL_GROUP, value_parser = [POOL_GROUP])]
     pub pool_group: String,
     /// TCP ports of the workers, comma-separated. Default: the target ports of the pool.
-    #[arg(long, help_heading = "Extension", value_delimiter = ',', value_name = "PORT")]
+    #[arg(
+        long,
+        help_heading = "Extension",
+        value_delimiter = ',',
+        value_name = "PORT"
+    )]
     pub endpoint_target_ports: Vec<u16>,
     /// Accepted for compatibility: health checks are always on.
     #[arg(long, hide = true, action = ArgAction::Set, num_args = 0..=1, default_missing_value = "true", value_name = "BOOL")]
@@ -62,36 +72,58 @@ impl PickerArgs {
     pub fn load(&self) -> Result<Config, ConfigError> {
         let mut settings = self.gateway.settings()?;
         let file = self.gateway.config.as_ref().or(self.gateway.check.as_ref());
-        let with = |key: &str, flag: Option<SocketAddr>, setting: SocketAddr, own: u16, port: Option<u16>| {
+        let with = |key: &str,
+                    flag: Option<SocketAddr>,
+                    setting: SocketAddr,
+                    own: u16,
+                    port: Option<u16>| {
             let is_set = flag.is_some() || file.is_some_and(|file| Settings::contains(file, key));
-            let address = if is_set { setting } else { SocketAddr::from(([0, 0, 0, 0], own)) };
+            let address = if is_set {
+                setting
+            } else {
+                SocketAddr::from(([0, 0, 0, 0], own))
+            };
             SocketAddr::new(address.ip(), port.unwrap_or(address.port()))
         };
         let (listen, admin) = (self.gateway.listen, self.gateway.admin_listen);
         settings.listen = with("listen", listen, settings.listen, 9002, self.grpc_port);
-        settings.admin_listen = with("admin_listen", admin, settings.admin_listen, 9090, self.metrics_port);
+        settings.admin_listen = with(
+            "admin_listen",
+            admin,
+            settings.admin_listen,
+            9090,
+            self.metrics_port,
+        );
         match self.zap_encoder.as_deref() {
             Some("json") => settings.log.format = LogFormat::Json,
             Some(_) => settings.log.format = LogFormat::Text,
             None => {}
         }
         if let Some(pool) = &self.pool_name {
-            let namespace = self.pool_namespace.as_ref().map(|name| format!(".{name}")).unwrap_or_default();
+            let namespace = self
+                .pool_namespace
+                .as_ref()
+                .map(|name| format!(".{name}"))
+                .unwrap_or_default();
             let ports: Vec<_> = match &self.endpoint_target_ports[..] {
                 [] => vec![String::new()],
                 ports => ports.iter().map(|port| format!(":{port}")).collect(),
             };
-            settings.workers.extend(ports.iter().map(|port| WorkerSettings {
-                url: format!("http://{pool}{namespace}{port}"),
-                discover: Some(Discovery::Pool),
-                ..WorkerSettings::default()
-            }));
+            settings
+                .workers
+                .extend(ports.iter().map(|port| WorkerSettings {
+                    url: format!("http://{pool}{namespace}{port}"),
+                    discover: Some(Discovery::Pool),
+                    ..WorkerSettings::default()
+                }));
             if settings.models.is_empty() {
                 // Without the name of the model, requests are distributed by load.
                 settings.models.push(pool.clone());
             }
         }
         let health = SocketAddr::new(settings.listen.ip(), self.grpc_health_port);
-        self.gateway.config(&settings)?.into_picker(health, !self.secure_serving)
+        self.gateway
+            .config(&settings)?
+            .into_picker(health, !self.secure_serving)
     }
 }

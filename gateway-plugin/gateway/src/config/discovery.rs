@@ -71,22 +71,34 @@ pub struct WorkerList {
 
 impl WorkerList {
     pub(super) fn new(settings: &Settings, has_remote_peers: bool) -> Result<Self, ConfigError> {
-        let (found, listed): (Vec<_>, Vec<_>) =
-            settings.workers.iter().cloned().partition(|worker| worker.discover.is_some());
+        let (found, listed): (Vec<_>, Vec<_>) = settings
+            .workers
+            .iter()
+            .cloned()
+            .partition(|worker| worker.discover.is_some());
         if settings.workers.is_empty() {
             let problem = "at least one is needed, for example --worker http://10.0.0.10:8000";
             return Err(ConfigError::new("workers", problem));
         }
         if !settings.workers.iter().any(|worker| worker.role.answers()) {
-            let problem = "no worker generates responses; add one with the role `decode`, or remove `role`";
+            let problem =
+                "no worker generates responses; add one with the role `decode`, or remove `role`";
             return Err(ConfigError::new("workers", problem));
         }
         for worker in &found {
             let error = |problem| ConfigError::new("workers", format!("{}: {problem}", worker.url));
             covey::workers::check_ca_bundle(&worker.url).map_err(error)?;
         }
-        let services = found.into_iter().map(|worker| Ok((service(&worker)?, worker))).collect::<Result<_, _>>()?;
-        Ok(Self { listed, services, engines: settings.engines.clone(), has_remote_peers })
+        let services = found
+            .into_iter()
+            .map(|worker| Ok((service(&worker)?, worker)))
+            .collect::<Result<_, _>>()?;
+        Ok(Self {
+            listed,
+            services,
+            engines: settings.engines.clone(),
+            has_remote_peers,
+        })
     }
 
     /// Returns the services that stand for workers.
@@ -105,7 +117,8 @@ impl WorkerList {
     /// # Errors
     /// [`ConfigError`] if two workers are in conflict.
     pub fn with(&self, found: &Found) -> Result<Parsed, ConfigError> {
-        let canonical = |url: &str| WorkerSpec::parse(url).map_or_else(|_| url.to_owned(), |spec| spec.url);
+        let canonical =
+            |url: &str| WorkerSpec::parse(url).map_or_else(|_| url.to_owned(), |spec| spec.url);
         let mut all = self.listed.clone();
         let mut urls: BTreeSet<String> = all.iter().map(|worker| canonical(&worker.url)).collect();
         let mut drained = BTreeSet::new();
@@ -114,7 +127,9 @@ impl WorkerList {
             let mut last: Option<(IpAddr, u16)> = None;
             for (address, state) in found.get(service).into_iter().flatten() {
                 // The ports of a pod are its data-parallel ranks. Each rank has the next ports for its events.
-                let rank = last.filter(|(ip, _)| *ip == address.ip()).map_or(first, |(_, rank)| rank + 1);
+                let rank = last
+                    .filter(|(ip, _)| *ip == address.ip())
+                    .map_or(first, |(_, rank)| rank + 1);
                 let rank = state.rank.unwrap_or(rank);
                 last = Some((address.ip(), rank));
                 let url = canonical(&format!("http://{address}"));
@@ -128,12 +143,23 @@ impl WorkerList {
                     let port = port?.checked_add(rank).filter(|_| rank > 0)?;
                     Some(format!("tcp://{}", SocketAddr::new(address.ip(), port)))
                 };
-                let (events, replay) = (events_of(self.engines.events_port), events_of(self.engines.replay_port));
-                all.push(WorkerSettings { url, discover: None, events, replay, ..worker.clone() });
+                let (events, replay) = (
+                    events_of(self.engines.events_port),
+                    events_of(self.engines.replay_port),
+                );
+                all.push(WorkerSettings {
+                    url,
+                    discover: None,
+                    events,
+                    replay,
+                    ..worker.clone()
+                });
             }
         }
         let (mut workers, events) = workers::parse(&all, &self.engines, self.has_remote_peers)?;
-        workers.iter_mut().for_each(|worker| worker.is_drained = drained.contains(&worker.url));
+        workers
+            .iter_mut()
+            .for_each(|worker| worker.is_drained = drained.contains(&worker.url));
         Ok((workers, events))
     }
 
@@ -141,7 +167,8 @@ impl WorkerList {
     fn earlier_ports(&self, nth: usize) -> u16 {
         let (service, worker) = &self.services[nth];
         let earlier = self.services[..nth].iter().filter(|(other, settings)| {
-            (&other.name, other.discovery, settings.role) == (&service.name, service.discovery, worker.role)
+            (&other.name, other.discovery, settings.role)
+                == (&service.name, service.discovery, worker.role)
         });
         u16::try_from(earlier.count()).unwrap_or(u16::MAX)
     }
@@ -165,7 +192,11 @@ impl WorkerList {
     /// # Errors
     /// [`ConfigError`] if `text` is not `[ID=]URL`, or the address cannot be used.
     pub fn added(&self, text: &str) -> Result<Parsed, ConfigError> {
-        let parsed = workers::parse(&[WorkerSettings::parse(text)], &self.engines, self.has_remote_peers)?;
+        let parsed = workers::parse(
+            &[WorkerSettings::parse(text)],
+            &self.engines,
+            self.has_remote_peers,
+        )?;
         if self.has_remote_peers && parsed.0.iter().any(|worker| worker.loopback) {
             return Err(ConfigError::new(
                 "workers",
@@ -179,18 +210,27 @@ impl WorkerList {
 fn service(worker: &WorkerSettings) -> Result<Service, ConfigError> {
     let error = |problem: &str| ConfigError::new("workers", format!("{}: {problem}", worker.url));
     let url = Url::parse(&worker.url).map_err(|cause| error(&cause.to_string()))?;
-    let Some(Host::Domain(name)) = url.host() else { return Err(error("`discover` needs a name")) };
+    let Some(Host::Domain(name)) = url.host() else {
+        return Err(error("`discover` needs a name"));
+    };
     if url.scheme() != "http" || url.path() != "/" {
         return Err(error("with `discover`, the URL must be http://NAME:PORT"));
     }
     if worker.id.is_some() || worker.events.is_some() || worker.replay.is_some() {
-        let problem =
-            "`discover` finds several workers, which cannot have the same id or endpoint; use engines.events_port";
+        let problem = "`discover` finds several workers, which cannot have the same id or endpoint; use engines.events_port";
         return Err(error(problem));
     }
     let discovery = worker.discover.unwrap_or(Discovery::Dns);
-    if cfg!(not(feature = "kubernetes")) && matches!(discovery, Discovery::Endpoints | Discovery::Pool) {
-        return Err(error("this program was built without Kubernetes; build it with --features kubernetes"));
+    if cfg!(not(feature = "kubernetes"))
+        && matches!(discovery, Discovery::Endpoints | Discovery::Pool)
+    {
+        return Err(error(
+            "this program was built without Kubernetes; build it with --features kubernetes",
+        ));
     }
-    Ok(Service { name: name.to_owned(), port: url.port(), discovery })
+    Ok(Service {
+        name: name.to_owned(),
+        port: url.port(),
+        discovery,
+    })
 }

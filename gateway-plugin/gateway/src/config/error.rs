@@ -35,19 +35,29 @@ impl ConfigError {
             Some(_) => format!("{setting} (--{})", flag_of(setting)),
             None => setting.to_owned(),
         };
-        Self { place, problem: problem.to_string() }
+        Self {
+            place,
+            problem: problem.to_string(),
+        }
     }
 
     /// Creates the error of a text that is not valid TOML, or has an unknown key or a value of the wrong type.
     pub(super) fn syntax(text: &str, error: &toml::de::Error) -> Self {
-        let before = error.span().and_then(|span| text.get(..span.start)).unwrap_or_default();
+        let before = error
+            .span()
+            .and_then(|span| text.get(..span.start))
+            .unwrap_or_default();
         let place = format!("line {}", before.matches('\n').count() + 1);
-        let problem = unknown_key(error.message()).unwrap_or_else(|| error.message().trim_end().replace('\n', ", "));
+        let problem = unknown_key(error.message())
+            .unwrap_or_else(|| error.message().trim_end().replace('\n', ", "));
         Self { place, problem }
     }
 
     pub(super) fn in_file(self, path: &Path) -> Self {
-        Self { place: format!("{}, {}", path.display(), self.place), ..self }
+        Self {
+            place: format!("{}, {}", path.display(), self.place),
+            ..self
+        }
     }
 }
 
@@ -75,9 +85,17 @@ fn unknown_key(message: &str) -> Option<String> {
     let unknown = words.next()?;
     let known: Vec<&str> = words.skip(1).step_by(2).collect();
     let similarity = |key: &str| strsim::jaro_winkler(unknown, key);
-    let nearest = known.iter().copied().max_by(|one, other| similarity(one).total_cmp(&similarity(other)));
-    Some(match nearest.filter(|nearest| similarity(nearest) >= SIMILAR) {
-        Some(nearest) => format!("unknown key `{unknown}`; did you mean `{nearest}`?"),
-        None => format!("unknown key `{unknown}`; the keys here are: {}", known.join(", ")),
-    })
+    let nearest = known
+        .iter()
+        .copied()
+        .max_by(|one, other| similarity(one).total_cmp(&similarity(other)));
+    Some(
+        match nearest.filter(|nearest| similarity(nearest) >= SIMILAR) {
+            Some(nearest) => format!("unknown key `{unknown}`; did you mean `{nearest}`?"),
+            None => format!(
+                "unknown key `{unknown}`; the keys here are: {}",
+                known.join(", ")
+            ),
+        },
+    )
 }

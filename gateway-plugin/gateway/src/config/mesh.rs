@@ -23,33 +23,68 @@ pub(super) fn parse(settings: &MeshSettings) -> Result<(Mesh, bool), ConfigError
     let cluster = settings.cluster.clone();
     let Some(path) = settings.secret_file.as_deref() else {
         if !settings.seeds.is_empty() {
-            let problem =
-                "a mesh needs a secret that all gateways share: head -c 32 /dev/urandom | base64 > mesh.secret";
+            let problem = "a mesh needs a secret that all gateways share: head -c 32 /dev/urandom | base64 > mesh.secret";
             return Err(ConfigError::new("mesh.secret_file", problem));
         }
-        return Ok((Mesh { name: name(settings)?, cluster, hash_key: HashKey::ZERO, net: None }, false));
+        return Ok((
+            Mesh {
+                name: name(settings)?,
+                cluster,
+                hash_key: HashKey::ZERO,
+                net: None,
+            },
+            false,
+        ));
     };
     GatewayName::new(&cluster).map_err(|error| ConfigError::new("mesh.cluster", error))?;
-    let secret: Arc<[u8]> = load_secret(path).map_err(|error| ConfigError::new("mesh.secret_file", error))?;
+    let secret: Arc<[u8]> =
+        load_secret(path).map_err(|error| ConfigError::new("mesh.secret_file", error))?;
     let hash_key = match &settings.hash_key_file {
         Some(path) => read_hash_key(path)?,
         None => derive_hash_key(&secret),
     };
-    if let Some(seed) = settings.seeds.iter().find(|seed| split_seed(seed).is_none()) {
-        return Err(ConfigError::new("mesh.seeds", format!("{seed:?} is not an address; write HOST:PORT")));
+    if let Some(seed) = settings
+        .seeds
+        .iter()
+        .find(|seed| split_seed(seed).is_none())
+    {
+        return Err(ConfigError::new(
+            "mesh.seeds",
+            format!("{seed:?} is not an address; write HOST:PORT"),
+        ));
     }
     let advertised = advertised(settings)?;
-    let has_remote_peers = !advertised.ip().is_loopback() || settings.seeds.iter().any(|seed| is_remote(seed));
+    let has_remote_peers =
+        !advertised.ip().is_loopback() || settings.seeds.iter().any(|seed| is_remote(seed));
     let seeds = settings.seeds.clone();
-    let net = NetConfig { listen: settings.listen, advertise: settings.advertise, seeds, secret };
-    Ok((Mesh { name: name(settings)?, cluster, hash_key, net: Some(net) }, has_remote_peers))
+    let net = NetConfig {
+        listen: settings.listen,
+        advertise: settings.advertise,
+        seeds,
+        secret,
+    };
+    Ok((
+        Mesh {
+            name: name(settings)?,
+            cluster,
+            hash_key,
+            net: Some(net),
+        },
+        has_remote_peers,
+    ))
 }
 
 /// Returns the name of the gateway. A name that follows from the host has no white space and is short.
 fn name(settings: &MeshSettings) -> Result<GatewayName, ConfigError> {
-    let host = || rustix::system::uname().nodename().to_string_lossy().into_owned();
+    let host = || {
+        rustix::system::uname()
+            .nodename()
+            .to_string_lossy()
+            .into_owned()
+    };
     let name = settings.name.clone().unwrap_or_else(host);
-    GatewayName::new(&name).map_err(|error| ConfigError::new("mesh.name", format!("{name:?}: {error}")))
+    GatewayName::new(&name)
+        .map_err(|error| ConfigError::new("mesh.name", format!("{name:?}: {error}")))
 }
 
 fn advertised(settings: &MeshSettings) -> Result<SocketAddr, ConfigError> {
@@ -57,8 +92,9 @@ fn advertised(settings: &MeshSettings) -> Result<SocketAddr, ConfigError> {
     if address.ip().is_unspecified()
         || (settings.advertise.is_some() && address.port() == 0 && settings.listen.port() != 0)
     {
-        let problem =
-            format!("other gateways cannot connect to {address}; set the address under which they reach this host");
+        let problem = format!(
+            "other gateways cannot connect to {address}; set the address under which they reach this host"
+        );
         return Err(ConfigError::new("mesh.advertise", problem));
     }
     Ok(address)
@@ -68,7 +104,9 @@ fn advertised(settings: &MeshSettings) -> Result<SocketAddr, ConfigError> {
 fn split_seed(seed: &str) -> Option<(&str, u16)> {
     let (host, port) = seed.rsplit_once(':')?;
     let port = port.parse().ok().filter(|port| *port != 0)?;
-    let bare = host.strip_prefix('[').and_then(|host| host.strip_suffix(']'));
+    let bare = host
+        .strip_prefix('[')
+        .and_then(|host| host.strip_suffix(']'));
     let is_valid = match bare {
         Some(address) => address.parse::<std::net::Ipv6Addr>().is_ok(),
         None => !host.is_empty() && !host.contains([':', '/', '[', ']', '@', ' ']),
@@ -85,10 +123,17 @@ fn is_remote(seed: &str) -> bool {
 
 fn read_hash_key(path: &Path) -> Result<HashKey, ConfigError> {
     let error = |problem: String| ConfigError::new("mesh.hash_key_file", problem);
-    let bytes = std::fs::read(path).map_err(|cause| error(format!("cannot read {path:?}: {cause}")))?;
-    let key = <[u8; 32]>::try_from(bytes.as_slice()).ok().or_else(|| from_hex(bytes.trim_ascii()));
+    let bytes =
+        std::fs::read(path).map_err(|cause| error(format!("cannot read {path:?}: {cause}")))?;
+    let key = <[u8; 32]>::try_from(bytes.as_slice())
+        .ok()
+        .or_else(|| from_hex(bytes.trim_ascii()));
     let key = key.map(HashKey::new).filter(|key| *key != HashKey::ZERO);
-    key.ok_or_else(|| error(format!("{path:?} must contain 64 hexadecimal digits or 32 bytes, not all zero")))
+    key.ok_or_else(|| {
+        error(format!(
+            "{path:?} must contain 64 hexadecimal digits or 32 bytes, not all zero"
+        ))
+    })
 }
 
 fn from_hex(digits: &[u8]) -> Option<[u8; 32]> {

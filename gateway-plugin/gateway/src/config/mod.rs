@@ -24,7 +24,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use axum::http::{HeaderName, HeaderValue};
-use covey::policy::{RoutingMode, Policy};
+use covey::policy::{Policy, RoutingMode};
 use covey_crdt::hash::HashKey;
 use covey_crdt::id::ModelName;
 use covey_crdt::limits::BLOCK_UNITS_MAX;
@@ -35,7 +35,9 @@ pub use self::discovery::{AddressState, Addresses, Discovery, Found, Service, Wo
 pub use self::error::ConfigError;
 pub(crate) use self::error::flag_of;
 pub use self::secrets::{ApiKey, Secret};
-pub use self::settings::{LimitSettings, LogFormat, LogSettings, Settings, Transfer, WorkerSettings};
+pub use self::settings::{
+    LimitSettings, LogFormat, LogSettings, Settings, Transfer, WorkerSettings,
+};
 pub use self::traces::Traces;
 use crate::server::picker::endpoint;
 
@@ -113,20 +115,31 @@ impl Config {
     /// [`ConfigError`] with the setting, the problem and the solution.
     pub fn new(settings: &Settings) -> Result<Self, ConfigError> {
         if !(1..=BLOCK_UNITS_MAX).contains(&settings.block_bytes) {
-            return Err(ConfigError::new("block_bytes", "must be 1 to 65536; the default is 256"));
+            return Err(ConfigError::new(
+                "block_bytes",
+                "must be 1 to 65536; the default is 256",
+            ));
         }
         if settings.listen == settings.admin_listen && settings.listen.port() != 0 {
-            let problem = format!("{} is also `listen`; choose different ports", settings.listen);
+            let problem = format!(
+                "{} is also `listen`; choose different ports",
+                settings.listen
+            );
             return Err(ConfigError::new("admin_listen", problem));
         }
         if settings.engines.capacity_tokens == Some(0) {
-            let problem = "must be at least 1; without this setting, the workers report their capacity";
+            let problem =
+                "must be at least 1; without this setting, the workers report their capacity";
             return Err(ConfigError::new("engines.capacity_tokens", problem));
         }
         if settings.decisions > DECISIONS_MAX {
-            return Err(ConfigError::new("decisions", "must be at most 100000; 0 keeps none"));
+            return Err(ConfigError::new(
+                "decisions",
+                "must be at most 100000; 0 keeps none",
+            ));
         }
-        EnvFilter::try_new(&settings.log.filter).map_err(|error| ConfigError::new("log.filter", error))?;
+        EnvFilter::try_new(&settings.log.filter)
+            .map_err(|error| ConfigError::new("log.filter", error))?;
         let (mesh, has_remote_peers) = mesh::parse(&settings.mesh)?;
         let list = WorkerList::new(settings, has_remote_peers)?;
         let (workers, events) = list.with(&Found::new())?;
@@ -163,11 +176,28 @@ impl Config {
             session_header: session_header(settings)?,
             exposes_decisions: settings.expose_decisions,
             decisions: settings.decisions,
-            allowed_paths: settings.allow_paths.iter().map(|path| allowed_path(path)).collect::<Result<_, _>>()?,
+            allowed_paths: settings
+                .allow_paths
+                .iter()
+                .map(|path| allowed_path(path))
+                .collect::<Result<_, _>>()?,
             keys: secrets::api_keys(&settings.keys)?,
-            tls: settings.tls.as_ref().map(secrets::certificate).transpose()?,
-            cors_origins: settings.cors_origins.iter().map(|origin| cors_origin(origin)).collect::<Result<_, _>>()?,
-            admin_token: settings.admin.token_file.as_deref().map(secrets::admin_token).transpose()?,
+            tls: settings
+                .tls
+                .as_ref()
+                .map(secrets::certificate)
+                .transpose()?,
+            cors_origins: settings
+                .cors_origins
+                .iter()
+                .map(|origin| cors_origin(origin))
+                .collect::<Result<_, _>>()?,
+            admin_token: settings
+                .admin
+                .token_file
+                .as_deref()
+                .map(secrets::admin_token)
+                .transpose()?,
             admin_hosts: settings.admin.hosts.clone(),
             limits: settings.limits.clone(),
             log: settings.log.clone(),
@@ -182,17 +212,32 @@ impl Config {
     ///
     /// # Errors
     /// [`ConfigError`] if Envoy has to do what a setting requests, or a worker has no address that Envoy can use.
-    pub fn into_picker(mut self, health_listen: SocketAddr, is_plain: bool) -> Result<Self, ConfigError> {
+    pub fn into_picker(
+        mut self,
+        health_listen: SocketAddr,
+        is_plain: bool,
+    ) -> Result<Self, ConfigError> {
         let of_envoy = [
             ("aliases", !self.aliases.is_empty()),
             ("keys", !self.keys.is_empty()),
             ("cors_origins", !self.cors_origins.is_empty()),
         ];
         if let Some((setting, _)) = of_envoy.into_iter().find(|(_, is_set)| *is_set) {
-            return Err(ConfigError::new(setting, "a picker does not support it; configure it in Envoy"));
+            return Err(ConfigError::new(
+                setting,
+                "a picker does not support it; configure it in Envoy",
+            ));
         }
-        if let Some(worker) = self.covey.workers.iter().find(|worker| endpoint(&worker.url).is_none()) {
-            let problem = format!("{} is not http://IP:PORT; Envoy needs the address of a worker", worker.url);
+        if let Some(worker) = self
+            .covey
+            .workers
+            .iter()
+            .find(|worker| endpoint(&worker.url).is_none())
+        {
+            let problem = format!(
+                "{} is not http://IP:PORT; Envoy needs the address of a worker",
+                worker.url
+            );
             return Err(ConfigError::new("workers", problem));
         }
         self.tls = match self.tls {
@@ -210,13 +255,11 @@ impl Config {
     /// [`ConfigError`] if other hosts can reach the port, or no events are read.
     pub fn into_indexer(mut self) -> Result<Self, ConfigError> {
         if !self.listen.ip().is_loopback() {
-            let problem =
-                "must be a loopback address: SGLang's router does not authenticate; run an indexer next to each router";
+            let problem = "must be a loopback address: SGLang's router does not authenticate; run an indexer next to each router";
             return Err(ConfigError::new("listen", problem));
         }
         if self.covey.events.is_empty() && self.workers.services().next().is_none() {
-            let problem =
-                "an indexer needs the KV events of the workers; set the port that their --kv-events-config contains";
+            let problem = "an indexer needs the KV events of the workers; set the port that their --kv-events-config contains";
             return Err(ConfigError::new("engines.events_port", problem));
         }
         self.tls = None;
@@ -230,23 +273,51 @@ impl Config {
     pub fn fixed_differences(&self, new: &Self) -> Vec<&'static str> {
         let mesh = |config: &Self| {
             let mesh = &config.covey.mesh;
-            let net = mesh.net.as_ref().map(|net| (net.listen, net.advertise, net.seeds.clone(), net.secret.clone()));
-            (mesh.name.clone(), mesh.cluster.clone(), mesh.hash_key.id(), net)
+            let net = mesh.net.as_ref().map(|net| {
+                (
+                    net.listen,
+                    net.advertise,
+                    net.seeds.clone(),
+                    net.secret.clone(),
+                )
+            });
+            (
+                mesh.name.clone(),
+                mesh.cluster.clone(),
+                mesh.hash_key.id(),
+                net,
+            )
         };
         let differences = [
             ("listen", self.listen != new.listen),
             ("admin_listen", self.admin_listen != new.admin_listen),
             ("mesh", mesh(self) != mesh(new)),
             ("policy", self.covey.policy != new.covey.policy),
-            ("block_bytes", self.covey.block_bytes != new.covey.block_bytes),
-            ("placement_ttl", self.covey.placement_ttl != new.covey.placement_ttl),
-            ("tokens.block_tokens", self.covey.tokens.block_tokens != new.covey.tokens.block_tokens),
-            ("limits.connect_timeout", self.limits.connect_timeout != new.limits.connect_timeout),
+            (
+                "block_bytes",
+                self.covey.block_bytes != new.covey.block_bytes,
+            ),
+            (
+                "placement_ttl",
+                self.covey.placement_ttl != new.covey.placement_ttl,
+            ),
+            (
+                "tokens.block_tokens",
+                self.covey.tokens.block_tokens != new.covey.tokens.block_tokens,
+            ),
+            (
+                "limits.connect_timeout",
+                self.limits.connect_timeout != new.limits.connect_timeout,
+            ),
             ("decisions", self.decisions != new.decisions),
             ("log", self.log != new.log),
             ("traces", self.traces != new.traces),
         ];
-        differences.into_iter().filter(|(_, differs)| *differs).map(|(name, _)| name).collect()
+        differences
+            .into_iter()
+            .filter(|(_, differs)| *differs)
+            .map(|(name, _)| name)
+            .collect()
     }
 }
 
@@ -275,13 +346,23 @@ fn aliases(
     given: &BTreeMap<String, String>,
     covey: &covey::Config,
 ) -> Result<BTreeMap<String, ModelName>, ConfigError> {
-    let served = |name: &str| covey.models.iter().chain(&covey.tokens.adapters).find(|model| model.as_str() == name);
+    let served = |name: &str| {
+        covey
+            .models
+            .iter()
+            .chain(&covey.tokens.adapters)
+            .find(|model| model.as_str() == name)
+    };
     let check = |(alias, name): (&String, &String)| match served(name) {
-        _ if served(alias).is_some() => {
-            Err(ConfigError::new("aliases", format!("{alias:?} is the name of a model that the workers serve")))
-        }
+        _ if served(alias).is_some() => Err(ConfigError::new(
+            "aliases",
+            format!("{alias:?} is the name of a model that the workers serve"),
+        )),
         Some(model) => Ok((alias.clone(), model.clone())),
-        None => Err(ConfigError::new("aliases", format!("{alias:?} stands for {name:?}, which is not in `models`"))),
+        None => Err(ConfigError::new(
+            "aliases",
+            format!("{alias:?} stands for {name:?}, which is not in `models`"),
+        )),
     };
     given.iter().map(check).collect()
 }
@@ -291,13 +372,22 @@ fn routing_mode(
     models: &[ModelName],
 ) -> Result<BTreeMap<ModelName, RoutingMode>, ConfigError> {
     let error = |problem: String| ConfigError::new("routing_mode", problem);
-    if let Some(name) = given.keys().find(|name| *name != "*" && models.iter().all(|model| model.as_str() != *name)) {
-        return Err(error(format!("{name:?} is not in `models`; name a model, or `*` for all")));
+    if let Some(name) = given
+        .keys()
+        .find(|name| *name != "*" && models.iter().all(|model| model.as_str() != *name))
+    {
+        return Err(error(format!(
+            "{name:?} is not in `models`; name a model, or `*` for all"
+        )));
     }
     let mut influences = BTreeMap::new();
     for model in models {
         if let Some(text) = given.get(model.as_str()).or_else(|| given.get("*")) {
-            influences.insert(model.clone(), text.parse().map_err(|cause| error(format!("{model}: {cause}")))?);
+            influences.insert(
+                model.clone(),
+                text.parse()
+                    .map_err(|cause| error(format!("{model}: {cause}")))?,
+            );
         }
     }
     Ok(influences)
@@ -319,16 +409,24 @@ fn allowed_path(path: &str) -> Result<String, ConfigError> {
     if path.starts_with('/') && path.len() > 1 && !path.contains(['?', '#', '%']) {
         return Ok(path.trim_end_matches('/').to_owned());
     }
-    Err(ConfigError::new("allow_paths", format!("{path:?} is not a path; write for example /flush_cache")))
+    Err(ConfigError::new(
+        "allow_paths",
+        format!("{path:?} is not a path; write for example /flush_cache"),
+    ))
 }
 
 fn cors_origin(origin: &str) -> Result<HeaderValue, ConfigError> {
-    let is_origin = url::Url::parse(origin).is_ok_and(|url| url.origin().ascii_serialization() == origin);
-    let value = HeaderValue::from_str(origin).ok().filter(|_| origin == "*" || is_origin);
+    let is_origin =
+        url::Url::parse(origin).is_ok_and(|url| url.origin().ascii_serialization() == origin);
+    let value = HeaderValue::from_str(origin)
+        .ok()
+        .filter(|_| origin == "*" || is_origin);
     value.ok_or_else(|| {
         ConfigError::new(
             "cors_origins",
-            format!("{origin:?} is not an origin; write for example https://chat.example.com, or *"),
+            format!(
+                "{origin:?} is not an origin; write for example https://chat.example.com, or *"
+            ),
         )
     })
 }

@@ -6,7 +6,11 @@ use serde::de::Error;
 use serde::{Deserialize, Deserializer};
 
 const TIMES: [(&str, f64); 4] = [("ms", 0.001), ("s", 1.0), ("m", 60.0), ("h", 3600.0)];
-const SIZES: [(&str, f64); 3] = [("KiB", 1024.0), ("MiB", 1_048_576.0), ("GiB", 1_073_741_824.0)];
+const SIZES: [(&str, f64); 3] = [
+    ("KiB", 1024.0),
+    ("MiB", 1_048_576.0),
+    ("GiB", 1_073_741_824.0),
+];
 
 #[derive(Deserialize)]
 #[serde(untagged)]
@@ -21,7 +25,10 @@ impl Quantity {
         match self {
             Self::Number(number) => Some(*number),
             Self::Text(text) => {
-                let split = |(unit, scale): &(&str, f64)| text.strip_suffix(unit).map(|number| (number.trim(), *scale));
+                let split = |(unit, scale): &(&str, f64)| {
+                    text.strip_suffix(unit)
+                        .map(|number| (number.trim(), *scale))
+                };
                 let (number, scale) = units.iter().find_map(split)?;
                 number.parse::<f64>().ok().map(|number| number * scale)
             }
@@ -31,9 +38,15 @@ impl Quantity {
 
 /// Reads a positive duration: seconds, or a text such as `500ms`.
 pub(crate) fn parse_duration(text: &str) -> Result<Duration, String> {
-    let quantity = text.parse().map_or_else(|_| Quantity::Text(text.to_owned()), Quantity::Number);
-    let seconds = quantity.value(&TIMES).filter(|seconds| (0.001..=1e9).contains(seconds));
-    let seconds = seconds.ok_or_else(|| format!("{text:?} is not a time; write for example 500ms, 30s, 10m or 1h"))?;
+    let quantity = text
+        .parse()
+        .map_or_else(|_| Quantity::Text(text.to_owned()), Quantity::Number);
+    let seconds = quantity
+        .value(&TIMES)
+        .filter(|seconds| (0.001..=1e9).contains(seconds));
+    let seconds = seconds.ok_or_else(|| {
+        format!("{text:?} is not a time; write for example 500ms, 30s, 10m or 1h")
+    })?;
     Ok(Duration::from_secs_f64(seconds))
 }
 

@@ -55,7 +55,8 @@ pub struct ApiKey {
 
 fn read(setting: &str, path: &Path) -> Result<String, ConfigError> {
     let text = std::fs::read_to_string(path);
-    let text = text.map_err(|error| ConfigError::new(setting, format!("cannot read {path:?}: {error}")))?;
+    let text =
+        text.map_err(|error| ConfigError::new(setting, format!("cannot read {path:?}: {error}")))?;
     let text = text.trim().to_owned();
     let is_valid = text.len() >= BYTES_MIN && text.bytes().all(|byte| byte.is_ascii_graphic());
     if !is_valid {
@@ -78,10 +79,15 @@ pub(super) fn api_keys(given: &[KeySettings]) -> Result<Vec<ApiKey>, ConfigError
             return Err(error("two keys have this name"));
         }
         if key.max_requests == Some(0) || key.requests_per_minute == Some(0) {
-            return Err(error("a limit must be at least 1; without it, there is none"));
+            return Err(error(
+                "a limit must be at least 1; without it, there is none",
+            ));
         }
         let text = read("keys", &key.file)?;
-        if let Some(other) = keys.iter().find(|other| other.secret.matches(text.as_bytes())) {
+        if let Some(other) = keys
+            .iter()
+            .find(|other| other.secret.matches(text.as_bytes()))
+        {
             return Err(error(&format!("it is the same key as {:?}", other.name)));
         }
         keys.push(ApiKey {
@@ -101,16 +107,21 @@ pub(super) fn admin_token(path: &Path) -> Result<Secret, ConfigError> {
 /// Returns the `Authorization` header for workers.
 pub(super) fn authorization(path: &Path) -> Result<HeaderValue, ConfigError> {
     let key = read("engines.api_key_file", path)?;
-    let mut value = HeaderValue::try_from(format!("Bearer {key}")).expect("the key consists of graphic characters");
+    let mut value = HeaderValue::try_from(format!("Bearer {key}"))
+        .expect("the key consists of graphic characters");
     value.set_sensitive(true);
     Ok(value)
 }
 
 /// Returns the TLS configuration of the port for clients.
 pub(super) fn certificate(settings: &TlsSettings) -> Result<Arc<ServerConfig>, ConfigError> {
-    let chain = CertificateDer::pem_file_iter(&settings.cert_file).and_then(Iterator::collect::<Result<Vec<_>, _>>);
+    let chain = CertificateDer::pem_file_iter(&settings.cert_file)
+        .and_then(Iterator::collect::<Result<Vec<_>, _>>);
     let error = |setting: &str, path: &Path, cause: &dyn fmt::Display| {
-        ConfigError::new(setting, format!("{path:?} is not a PEM file with the needed content: {cause}"))
+        ConfigError::new(
+            setting,
+            format!("{path:?} is not a PEM file with the needed content: {cause}"),
+        )
     };
     let chain = chain.map_err(|cause| error("tls.cert_file", &settings.cert_file, &cause))?;
     let key = PrivateKeyDer::from_pem_file(&settings.key_file);
@@ -122,11 +133,15 @@ fn server_config(
     chain: Vec<CertificateDer<'static>>,
     key: PrivateKeyDer<'static>,
 ) -> Result<Arc<ServerConfig>, ConfigError> {
-    let builder = ServerConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()));
-    let builder = builder.with_safe_default_protocol_versions().expect("the provider supports these versions");
+    let builder =
+        ServerConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()));
+    let builder = builder
+        .with_safe_default_protocol_versions()
+        .expect("the provider supports these versions");
     let config = builder.with_no_client_auth().with_single_cert(chain, key);
-    let mut config =
-        config.map_err(|cause| ConfigError::new("tls", format!("the certificate cannot be used: {cause}")))?;
+    let mut config = config.map_err(|cause| {
+        ConfigError::new("tls", format!("the certificate cannot be used: {cause}"))
+    })?;
     config.alpn_protocols = vec![b"http/1.1".to_vec()];
     Ok(Arc::new(config))
 }
@@ -134,9 +149,12 @@ fn server_config(
 /// Returns a TLS configuration with a new self-signed certificate.
 pub(super) fn self_signed() -> Result<Arc<ServerConfig>, ConfigError> {
     let new = rcgen::generate_simple_self_signed(["covey-picker".to_owned()]);
-    let new = new.map_err(|cause| ConfigError::new("tls", format!("cannot create a certificate: {cause}")))?;
+    let new = new.map_err(|cause| {
+        ConfigError::new("tls", format!("cannot create a certificate: {cause}"))
+    })?;
     let key = PrivateKeyDer::try_from(new.signing_key.serialize_der());
-    let key = key.map_err(|cause| ConfigError::new("tls", format!("cannot create a key: {cause}")))?;
+    let key =
+        key.map_err(|cause| ConfigError::new("tls", format!("cannot create a key: {cause}")))?;
     server_config(vec![new.cert.der().clone()], key)
 }
 

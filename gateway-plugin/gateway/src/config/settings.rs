@@ -135,8 +135,15 @@ impl WorkerSettings {
     #[must_use]
     pub fn parse(text: &str) -> Self {
         match text.split_once('=').filter(|(id, _)| !id.contains("://")) {
-            Some((id, url)) => Self { id: Some(id.trim().to_owned()), url: url.trim().to_owned(), ..Self::default() },
-            None => Self { url: text.to_owned(), ..Self::default() },
+            Some((id, url)) => Self {
+                id: Some(id.trim().to_owned()),
+                url: url.trim().to_owned(),
+                ..Self::default()
+            },
+            None => Self {
+                url: text.to_owned(),
+                ..Self::default()
+            },
         }
     }
 }
@@ -203,7 +210,12 @@ pub struct TokenSettings {
 
 impl Default for TokenSettings {
     fn default() -> Self {
-        Self { tokenizers: BTreeMap::new(), block_tokens: None, cache: 64 << 20, trust_request_chat_template: false }
+        Self {
+            tokenizers: BTreeMap::new(),
+            block_tokens: None,
+            cache: 64 << 20,
+            trust_request_chat_template: false,
+        }
     }
 }
 
@@ -341,7 +353,10 @@ pub struct LogSettings {
 
 impl Default for LogSettings {
     fn default() -> Self {
-        Self { filter: "info".to_owned(), format: LogFormat::Text }
+        Self {
+            filter: "info".to_owned(),
+            format: LogFormat::Text,
+        }
     }
 }
 
@@ -357,7 +372,10 @@ pub struct TraceSettings {
 
 impl Default for TraceSettings {
     fn default() -> Self {
-        Self { endpoint: None, sample: 1.0 }
+        Self {
+            endpoint: None,
+            sample: 1.0,
+        }
     }
 }
 
@@ -368,7 +386,9 @@ impl Settings {
     /// [`ConfigError`] with the line and the key.
     pub fn read(path: &Path) -> Result<Self, ConfigError> {
         let text = std::fs::read_to_string(path);
-        let text = text.map_err(|error| ConfigError::new("--config", format!("cannot read {path:?}: {error}")))?;
+        let text = text.map_err(|error| {
+            ConfigError::new("--config", format!("cannot read {path:?}: {error}"))
+        })?;
         Self::parse(&text).map_err(|error| error.in_file(path))
     }
 
@@ -389,5 +409,7 @@ impl Settings {
 }
 
 fn policy<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Policy, D::Error> {
-    String::deserialize(deserializer)?.parse().map_err(serde::de::Error::custom)
+    String::deserialize(deserializer)?
+        .parse()
+        .map_err(serde::de::Error::custom)
 }

@@ -16,7 +16,9 @@ fn parse(extra: &str) -> Result<Config, String> {
 }
 
 fn parse_only(text: &str) -> Result<Config, String> {
-    Settings::parse(text).and_then(|settings| Config::new(&settings)).map_err(|error| error.to_string())
+    Settings::parse(text)
+        .and_then(|settings| Config::new(&settings))
+        .map_err(|error| error.to_string())
 }
 
 fn rejected(extra: &str, words: &[&str]) {
@@ -30,8 +32,11 @@ fn contains(error: &str, words: &[&str]) {
 }
 
 fn flags(flags: &[&str]) -> Result<Config, String> {
-    let cli = Cli::try_parse_from([&["covey", "gateway"], flags].concat()).map_err(|error| error.to_string())?;
-    let Command::Gateway(args) = cli.command else { panic!("not a gateway command") };
+    let cli = Cli::try_parse_from([&["covey", "gateway"], flags].concat())
+        .map_err(|error| error.to_string())?;
+    let Command::Gateway(args) = cli.command else {
+        panic!("not a gateway command")
+    };
     args.load().map_err(|error| error.to_string())
 }
 
@@ -62,35 +67,79 @@ impl File {
 #[test]
 fn the_example_file_contains_every_key_with_its_default() {
     let example = include_str!("../../../docs/covey.toml");
-    let is_setting =
-        |text: &str| text.starts_with('[') || text.split_once(" = ").is_some_and(|(key, _)| !key.contains(' '));
-    let lines = example.lines().map(|line| line.strip_prefix("# ").filter(|text| is_setting(text)).unwrap_or(line));
+    let is_setting = |text: &str| {
+        text.starts_with('[')
+            || text
+                .split_once(" = ")
+                .is_some_and(|(key, _)| !key.contains(' '))
+    };
+    let lines = example.lines().map(|line| {
+        line.strip_prefix("# ")
+            .filter(|text| is_setting(text))
+            .unwrap_or(line)
+    });
     let with_all = lines.collect::<Vec<_>>().join("\n");
     let defaults = Settings::parse(example).expect("the example is valid");
     assert_eq!(
-        format!("{:?}", Settings { models: vec![], workers: vec![], ..defaults }),
+        format!(
+            "{:?}",
+            Settings {
+                models: vec![],
+                workers: vec![],
+                ..defaults
+            }
+        ),
         format!("{:?}", Settings::default())
     );
-    let all = format!("{:?}", Settings::parse(&with_all).expect("every optional key is valid, too"));
-    assert!(!all.contains("None"), "the example does not contain every optional key: {all}");
-    for key in all.split([' ', '{', '(']).filter_map(|word| word.strip_suffix(':')) {
-        let contains = |line: &str| line.starts_with(&format!("{key} = ")) || line.contains(&format!("{key}]"));
-        assert!(with_all.lines().any(contains), "the example does not contain {key}");
+    let all = format!(
+        "{:?}",
+        Settings::parse(&with_all).expect("every optional key is valid, too")
+    );
+    assert!(
+        !all.contains("None"),
+        "the example does not contain every optional key: {all}"
+    );
+    for key in all
+        .split([' ', '{', '('])
+        .filter_map(|word| word.strip_suffix(':'))
+    {
+        let contains = |line: &str| {
+            line.starts_with(&format!("{key} = ")) || line.contains(&format!("{key}]"))
+        };
+        assert!(
+            with_all.lines().any(contains),
+            "the example does not contain {key}"
+        );
     }
 }
 
 #[test]
 fn without_a_secret_the_gateway_is_alone() {
     let config = parse("").expect("valid");
-    assert!(config.covey.mesh.net.is_none() && config.covey.mesh.hash_key == covey_crdt::hash::HashKey::ZERO);
-    rejected("mesh.seeds = ['a:1']", &["mesh.secret_file (--mesh-secret-file)", "urandom"]);
+    assert!(
+        config.covey.mesh.net.is_none()
+            && config.covey.mesh.hash_key == covey_crdt::hash::HashKey::ZERO
+    );
+    rejected(
+        "mesh.seeds = ['a:1']",
+        &["mesh.secret_file (--mesh-secret-file)", "urandom"],
+    );
 }
 
 #[test]
 fn an_unknown_key_is_rejected_with_its_line_and_the_nearest_key() {
-    rejected("lisen = '127.0.0.1:1'", &["line 3", "`lisen`", "did you mean `listen`?"]);
-    rejected("[mesh]\nname = 'a'\nseed = ['h:1']", &["line 5", "`seed`", "`seeds`"]);
-    rejected("[limits]\nqwxyz = 1", &["line 4", "the keys here are:", "drain_delay"]);
+    rejected(
+        "lisen = '127.0.0.1:1'",
+        &["line 3", "`lisen`", "did you mean `listen`?"],
+    );
+    rejected(
+        "[mesh]\nname = 'a'\nseed = ['h:1']",
+        &["line 5", "`seed`", "`seeds`"],
+    );
+    rejected(
+        "[limits]\nqwxyz = 1",
+        &["line 4", "the keys here are:", "drain_delay"],
+    );
     contains(
         &parse_only("workers = [{ url = 'http://h:1', events_port = 1 }]").expect_err("rejected"),
         &["line 1", "`events_port`", "`events`"],
@@ -99,8 +148,14 @@ fn an_unknown_key_is_rejected_with_its_line_and_the_nearest_key() {
     rejected("limits.drain_delay = '1d'", &["line 3", "500ms"]);
     rejected("listen = ", &["line 3"]);
     let file = File::new(b"listne = 1\n", 0o644);
-    contains(&flags(&["--check", file.path()]).expect_err("rejected"), &[file.path(), "line 1", "`listen`"]);
-    contains(&flags(&["--config", "/no/file"]).expect_err("rejected"), &["--config", "/no/file"]);
+    contains(
+        &flags(&["--check", file.path()]).expect_err("rejected"),
+        &[file.path(), "line 1", "`listen`"],
+    );
+    contains(
+        &flags(&["--config", "/no/file"]).expect_err("rejected"),
+        &["--config", "/no/file"],
+    );
 }
 
 #[test]
@@ -123,43 +178,96 @@ fn flags_have_precedence_and_the_same_effect() {
     ]);
     let config = config.expect("valid");
     assert_eq!(
-        (config.listen.port(), config.admin_listen.port(), config.covey.mesh.name.to_string()),
+        (
+            config.listen.port(),
+            config.admin_listen.port(),
+            config.covey.mesh.name.to_string()
+        ),
         (3, 2, "b".into())
     );
-    let workers: Vec<_> = config.covey.workers.iter().map(|worker| worker.id.to_string()).collect();
+    let workers: Vec<_> = config
+        .covey
+        .workers
+        .iter()
+        .map(|worker| worker.id.to_string())
+        .collect();
     assert_eq!(workers, ["http://h:1", "x"]);
-    contains(&flags(&["--model", "m"]).expect_err("rejected"), &["workers (--worker)", "--worker http://"]);
-    contains(&flags(&["--worker", "http://h:1"]).expect_err("rejected"), &["models (--model)"]);
+    contains(
+        &flags(&["--model", "m"]).expect_err("rejected"),
+        &["workers (--worker)", "--worker http://"],
+    );
+    contains(
+        &flags(&["--worker", "http://h:1"]).expect_err("rejected"),
+        &["models (--model)"],
+    );
 }
 
 #[test]
 fn every_flag_has_a_variable_and_a_default() {
     let mut command = Cli::command();
-    let gateway = command.find_subcommand_mut("gateway").expect("there is one");
-    let shown =
-        gateway.get_arguments().filter(|arg| !["help", "check"].contains(&arg.get_id().as_str()) && !arg.is_hide_set());
+    let gateway = command
+        .find_subcommand_mut("gateway")
+        .expect("there is one");
+    let shown = gateway
+        .get_arguments()
+        .filter(|arg| !["help", "check"].contains(&arg.get_id().as_str()) && !arg.is_hide_set());
     for arg in shown {
         let flag = arg.get_long().expect("every argument is a flag");
         let expected = format!("COVEY_{}", flag.to_uppercase().replace('-', "_"));
-        assert_eq!(arg.get_env().and_then(|env| env.to_str()), Some(expected.as_str()), "--{flag}");
+        assert_eq!(
+            arg.get_env().and_then(|env| env.to_str()),
+            Some(expected.as_str()),
+            "--{flag}"
+        );
         let help = arg.get_help().map(ToString::to_string).unwrap_or_default();
-        assert!(help.contains("Default") || help.contains("Needed"), "the help of --{flag} has no default");
+        assert!(
+            help.contains("Default") || help.contains("Needed"),
+            "the help of --{flag} has no default"
+        );
     }
 }
 
 #[test]
 fn workers_are_checked_one_by_one_and_together() {
-    let workers =
-        |text: &str| parse_only(&format!("models = ['m']\nworkers = [{text}]")).map(|_| ()).expect_err("rejected");
+    let workers = |text: &str| {
+        parse_only(&format!("models = ['m']\nworkers = [{text}]"))
+            .map(|_| ())
+            .expect_err("rejected")
+    };
     let one = "{ id = 'a', url = 'http://h:1' }";
-    contains(&workers(&format!("{one}, {{ id = 'a', url = 'http://h:2' }}")), &["worker a", "two workers"]);
-    contains(&workers(&format!("{one}, {{ id = 'b', url = 'http://h:1/' }}")), &["worker b", "listed twice"]);
-    for url in ["ftp://h:1", "10.0.0.9:8000", "http://", "http://u:p@h:1", "http://h:1/?a=b", "http://0.0.0.0:1"] {
-        contains(&workers(&format!("{{ url = '{url}' }}")), &["workers (--worker)", url]);
+    contains(
+        &workers(&format!("{one}, {{ id = 'a', url = 'http://h:2' }}")),
+        &["worker a", "two workers"],
+    );
+    contains(
+        &workers(&format!("{one}, {{ id = 'b', url = 'http://h:1/' }}")),
+        &["worker b", "listed twice"],
+    );
+    for url in [
+        "ftp://h:1",
+        "10.0.0.9:8000",
+        "http://",
+        "http://u:p@h:1",
+        "http://h:1/?a=b",
+        "http://0.0.0.0:1",
+    ] {
+        contains(
+            &workers(&format!("{{ url = '{url}' }}")),
+            &["workers (--worker)", url],
+        );
     }
-    contains(&workers("{ id = 'a', url = 'http://h:1', data_parallel = 65 }"), &["worker a", "1 to 64"]);
-    contains(&workers("{ id = 'a', url = 'http://h:1', replay = 'tcp://h:2' }"), &["worker a", "`events`"]);
-    contains(&workers("{ id = 'a', url = 'http://h:1', events = 'udp://h:2' }"), &["worker a", "udp://h:2"]);
+    contains(
+        &workers("{ id = 'a', url = 'http://h:1', data_parallel = 65 }"),
+        &["worker a", "1 to 64"],
+    );
+    contains(
+        &workers("{ id = 'a', url = 'http://h:1', replay = 'tcp://h:2' }"),
+        &["worker a", "`events`"],
+    );
+    contains(
+        &workers("{ id = 'a', url = 'http://h:1', events = 'udp://h:2' }"),
+        &["worker a", "udp://h:2"],
+    );
 }
 
 #[test]
@@ -174,36 +282,70 @@ fn each_rank_is_a_worker_and_publishes_at_the_next_port() {
         .collect();
     assert_eq!(
         shown,
-        ["a tcp://h:5557 tcp://h:7000", "a#1 tcp://h:5558 tcp://h:7001", "http://g:1 tcp://g:6000 tcp://g:7000"]
+        [
+            "a tcp://h:5557 tcp://h:7000",
+            "a#1 tcp://h:5558 tcp://h:7001",
+            "http://g:1 tcp://g:6000 tcp://g:7000"
+        ]
     );
-    assert_eq!(config.workers.iter().map(|worker| worker.sent_rank()).collect::<Vec<_>>(), [Some(0), Some(1), None]);
+    assert_eq!(
+        config
+            .workers
+            .iter()
+            .map(|worker| worker.sent_rank())
+            .collect::<Vec<_>>(),
+        [Some(0), Some(1), None]
+    );
     for (ports, words) in [
         ("events = 'tcp://h:65535'", "above port 65535"),
-        ("events = 'tcp://h:5557'\nreplay = 'tcp://h:5558'", "the replays of a and the events of a#1"),
+        (
+            "events = 'tcp://h:5557'\nreplay = 'tcp://h:5558'",
+            "the replays of a and the events of a#1",
+        ),
     ] {
-        let text = format!("models = ['m']\n[[workers]]\nid = 'a'\nurl = 'http://h:1'\ndata_parallel = 2\n{ports}");
+        let text = format!(
+            "models = ['m']\n[[workers]]\nid = 'a'\nurl = 'http://h:1'\ndata_parallel = 2\n{ports}"
+        );
         contains(&parse_only(&text).expect_err("rejected"), &[words]);
     }
 }
 
 #[test]
 fn a_secret_that_is_missing_short_or_readable_by_others_is_rejected() {
-    let with = |secret: &File, words: &[&str]| rejected(&format!("mesh.secret_file = '{}'", secret.path()), words);
+    let with = |secret: &File, words: &[&str]| {
+        rejected(&format!("mesh.secret_file = '{}'", secret.path()), words)
+    };
     with(&File::new(b"\n", 0o600), &["--mesh-secret-file", "empty"]);
-    with(&File::new(b"short", 0o600), &["--mesh-secret-file", "5 bytes", "32"]);
-    with(&File::new(&[b'k'; 40], 0o644), &["--mesh-secret-file", "chmod 600"]);
-    rejected("mesh.secret_file = '/no/file'", &["--mesh-secret-file", "/no/file"]);
+    with(
+        &File::new(b"short", 0o600),
+        &["--mesh-secret-file", "5 bytes", "32"],
+    );
+    with(
+        &File::new(&[b'k'; 40], 0o644),
+        &["--mesh-secret-file", "chmod 600"],
+    );
+    rejected(
+        "mesh.secret_file = '/no/file'",
+        &["--mesh-secret-file", "/no/file"],
+    );
 }
 
 #[test]
 fn the_hash_key_comes_from_the_secret_or_a_file() {
     let secret = File::secret();
     let base = format!("[mesh]\nname = 'a'\nsecret_file = '{}'\n", secret.path());
-    let key = |extra: &str| parse(&format!("{base}{extra}")).map(|config| config.covey.mesh.hash_key);
+    let key =
+        |extra: &str| parse(&format!("{base}{extra}")).map(|config| config.covey.mesh.hash_key);
     assert_eq!(key(""), Ok(covey_mesh::net::derive_hash_key(&[b'k'; 40])));
-    let file = File::new(b"000102030405060708090a0b0c0d0e0f101112131415161718191a1b1c1d1e1f\n", 0o600);
+    let file = File::new(
+        b"000102030405060708090a0b0c0d0e0f101112131415161718191a1b1c1d1e1f\n",
+        0o600,
+    );
     let expected = covey_crdt::hash::HashKey::new(std::array::from_fn(|i| i as u8));
-    assert_eq!(key(&format!("hash_key_file = '{}'", file.path())), Ok(expected));
+    assert_eq!(
+        key(&format!("hash_key_file = '{}'", file.path())),
+        Ok(expected)
+    );
     for bad in [&b"xyz"[..], &[0; 32], b"", &[b'g'; 64]] {
         let file = File::new(bad, 0o600);
         contains(
@@ -216,12 +358,27 @@ fn the_hash_key_comes_from_the_secret_or_a_file() {
 #[test]
 fn an_address_that_other_gateways_cannot_reach_is_rejected() {
     let secret = File::secret();
-    let with = |extra: &str| parse(&format!("[mesh]\nname = 'a'\nsecret_file = '{}'\n{extra}", secret.path()));
-    for extra in ["advertise = '0.0.0.0:7080'", "listen = '0.0.0.0:7080'", "listen = '[::]:7080'"] {
-        contains(&with(extra).expect_err("rejected"), &["mesh.advertise (--mesh-advertise)", "reach this host"]);
+    let with = |extra: &str| {
+        parse(&format!(
+            "[mesh]\nname = 'a'\nsecret_file = '{}'\n{extra}",
+            secret.path()
+        ))
+    };
+    for extra in [
+        "advertise = '0.0.0.0:7080'",
+        "listen = '0.0.0.0:7080'",
+        "listen = '[::]:7080'",
+    ] {
+        contains(
+            &with(extra).expect_err("rejected"),
+            &["mesh.advertise (--mesh-advertise)", "reach this host"],
+        );
     }
     for seed in ["host", "host:0", "http://h:1", "::1", "[h]:1", "h:99999"] {
-        contains(&with(&format!("seeds = ['{seed}']")).expect_err("rejected"), &["mesh.seeds (--mesh-seeds)", seed]);
+        contains(
+            &with(&format!("seeds = ['{seed}']")).expect_err("rejected"),
+            &["mesh.seeds (--mesh-seeds)", seed],
+        );
     }
     assert!(with("seeds = ['127.0.0.1:7080', 'localhost:1', '[::1]:7']").is_ok());
 }
@@ -236,46 +393,104 @@ fn a_loopback_worker_needs_an_id_if_other_gateways_are_on_other_hosts() {
         ))
         .map(|_| ())
     };
-    let error = with("url = 'http://localhost:8000'", "seeds = ['10.0.0.2:7080']").expect_err("rejected");
+    let error =
+        with("url = 'http://localhost:8000'", "seeds = ['10.0.0.2:7080']").expect_err("rejected");
     contains(&error, &["http://localhost:8000", "--worker ID=URL"]);
     assert!(with("url = 'http://127.0.0.1:8000'", "listen = '10.0.0.1:7080'").is_err());
-    assert_eq!(with("id = 'w', url = 'http://127.0.0.1:8000'", "seeds = ['10.0.0.2:7080']"), Ok(()));
-    assert_eq!(with("url = 'http://127.0.0.1:8000'", "seeds = ['127.0.0.2:7080']"), Ok(()));
+    assert_eq!(
+        with(
+            "id = 'w', url = 'http://127.0.0.1:8000'",
+            "seeds = ['10.0.0.2:7080']"
+        ),
+        Ok(())
+    );
+    assert_eq!(
+        with(
+            "url = 'http://127.0.0.1:8000'",
+            "seeds = ['127.0.0.2:7080']"
+        ),
+        Ok(())
+    );
 }
 
 #[test]
 fn other_mistakes_are_named() {
-    rejected("listen = '127.0.0.1:9080'", &["admin_listen (--admin-listen)", "different ports"]);
+    rejected(
+        "listen = '127.0.0.1:9080'",
+        &["admin_listen (--admin-listen)", "different ports"],
+    );
     rejected("policy = 'fastest'", &["line 3", "least-load"]);
-    rejected("engines.capacity_tokens = 0", &["engines.capacity_tokens", "at least 1"]);
-    rejected("allow_paths = ['flush_cache']", &["allow_paths", "/flush_cache"]);
+    rejected(
+        "engines.capacity_tokens = 0",
+        &["engines.capacity_tokens", "at least 1"],
+    );
+    rejected(
+        "allow_paths = ['flush_cache']",
+        &["allow_paths", "/flush_cache"],
+    );
     rejected("log.filter = 'a=b=c'", &["log.filter"]);
     rejected("block_bytes = 0", &["block_bytes", "256"]);
     rejected("decisions = 100001", &["decisions", "100000"]);
-    rejected("session_header = 'two words'", &["session_header", "x-session-id"]);
-    rejected("cors_origins = ['chat.example.com']", &["cors_origins", "https://"]);
+    rejected(
+        "session_header = 'two words'",
+        &["session_header", "x-session-id"],
+    );
+    rejected(
+        "cors_origins = ['chat.example.com']",
+        &["cors_origins", "https://"],
+    );
     rejected("[aliases]\ngpt = 'other'", &["aliases", "gpt", "other"]);
     rejected("[aliases]\nm = 'm'", &["aliases", "\"m\""]);
     rejected("traces.sample = 1.5", &["traces.sample", "0 to 1"]);
-    rejected("traces.endpoint = 'collector:4318'", &["traces.endpoint", "http://"]);
+    rejected(
+        "traces.endpoint = 'collector:4318'",
+        &["traces.endpoint", "http://"],
+    );
     contains(
         &parse_only("models = ['a b']\nworkers = [{ url = 'http://h:1' }]").expect_err("rejected"),
         &["models (--model)", "white space"],
     );
-    let flags = flags(&["--test-hooks", "--admin-listen", "10.0.0.1:9080", "--model", "m", "--worker", "http://h:1"]);
+    let flags = flags(&[
+        "--test-hooks",
+        "--admin-listen",
+        "10.0.0.1:9080",
+        "--model",
+        "m",
+        "--worker",
+        "http://h:1",
+    ]);
     contains(&flags.expect_err("rejected"), &["--test-hooks", "loopback"]);
 }
 
 #[test]
 fn keys_have_different_names_and_contents() {
-    let (one, two, short) = (File::new(&[b'a'; 32], 0o600), File::new(&[b'b'; 32], 0o600), File::new(b"abc", 0o600));
-    let key =
-        |name: &str, file: &File, more: &str| format!("[[keys]]\nname = '{name}'\nfile = '{}'\n{more}\n", file.path());
+    let (one, two, short) = (
+        File::new(&[b'a'; 32], 0o600),
+        File::new(&[b'b'; 32], 0o600),
+        File::new(b"abc", 0o600),
+    );
+    let key = |name: &str, file: &File, more: &str| {
+        format!(
+            "[[keys]]\nname = '{name}'\nfile = '{}'\n{more}\n",
+            file.path()
+        )
+    };
     let config = parse(&(key("a", &one, "max_requests = 3") + &key("b", &two, ""))).expect("valid");
-    assert!(config.keys[0].secret.matches(&[b'a'; 32]) && !config.keys[0].secret.matches(&[b'b'; 32]));
-    assert_eq!((config.keys[0].requests_max, config.keys[1].requests_max), (3, u64::MAX));
-    rejected(&(key("a", &one, "") + &key("a", &two, "")), &["keys", "\"a\"", "name"]);
-    rejected(&(key("a", &one, "") + &key("b", &one, "")), &["keys", "the same key as \"a\""]);
+    assert!(
+        config.keys[0].secret.matches(&[b'a'; 32]) && !config.keys[0].secret.matches(&[b'b'; 32])
+    );
+    assert_eq!(
+        (config.keys[0].requests_max, config.keys[1].requests_max),
+        (3, u64::MAX)
+    );
+    rejected(
+        &(key("a", &one, "") + &key("a", &two, "")),
+        &["keys", "\"a\"", "name"],
+    );
+    rejected(
+        &(key("a", &one, "") + &key("b", &one, "")),
+        &["keys", "the same key as \"a\""],
+    );
     rejected(&key("a", &short, ""), &["keys", "at least 16", "openssl"]);
     rejected(&key("a", &one, "max_requests = 0"), &["keys", "at least 1"]);
 }
@@ -284,6 +499,7 @@ fn keys_have_different_names_and_contents() {
 fn settings_that_cannot_change_while_the_gateway_runs_are_named() {
     let one = parse("").expect("valid");
     assert!(one.fixed_differences(&one).is_empty());
-    let other = parse("policy = 'round-robin'\nexpose_decisions = true\n[mesh]\nname = 'other'").expect("valid");
+    let other = parse("policy = 'round-robin'\nexpose_decisions = true\n[mesh]\nname = 'other'")
+        .expect("valid");
     assert_eq!(one.fixed_differences(&other), ["mesh", "policy"]);
 }

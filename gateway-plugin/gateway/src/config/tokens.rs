@@ -17,7 +17,10 @@ use super::settings::Settings;
 /// Loads the tokenizers.
 pub(super) fn parse(settings: &Settings, models: &[ModelName]) -> Result<Tokens, ConfigError> {
     let given = &settings.tokens;
-    if given.block_tokens.is_some_and(|size| !(1..=BLOCK_UNITS_MAX).contains(&size)) {
+    if given
+        .block_tokens
+        .is_some_and(|size| !(1..=BLOCK_UNITS_MAX).contains(&size))
+    {
         let problem = "must be 1 to 65536, the block size of the workers; without this setting, the workers report it";
         return Err(ConfigError::new("tokens.block_tokens", problem));
     }
@@ -37,7 +40,8 @@ pub(super) fn parse(settings: &Settings, models: &[ModelName]) -> Result<Tokens,
         trust_request_template: given.trust_request_chat_template,
     };
     let load = |path: &Path| {
-        let tokenizer = Tokenizer::load(path, options).map_err(|error| ConfigError::new("tokens.tokenizers", error))?;
+        let tokenizer = Tokenizer::load(path, options)
+            .map_err(|error| ConfigError::new("tokens.tokenizers", error))?;
         Ok(Arc::new(tokenizer))
     };
     let mut tokenizers: Vec<(ModelName, Arc<Tokenizer>)> = Vec::new();
@@ -56,5 +60,9 @@ pub(super) fn parse(settings: &Settings, models: &[ModelName]) -> Result<Tokens,
             }
         }
     }
-    Ok(Tokens { tokenizers, block_tokens: given.block_tokens, adapters })
+    Ok(Tokens {
+        tokenizers,
+        block_tokens: given.block_tokens,
+        adapters,
+    })
 }

@@ -17,9 +17,14 @@ pub struct Traces {
 impl Traces {
     pub(super) fn parse(settings: &TraceSettings) -> Result<Option<Self>, ConfigError> {
         if !(0.0..=1.0).contains(&settings.sample) {
-            return Err(ConfigError::new("traces.sample", "must be 0 to 1, the share of requests that are traced"));
+            return Err(ConfigError::new(
+                "traces.sample",
+                "must be 0 to 1, the share of requests that are traced",
+            ));
         }
-        let Some(given) = &settings.endpoint else { return Ok(None) };
+        let Some(given) = &settings.endpoint else {
+            return Ok(None);
+        };
         let wrong = || {
             ConfigError::new(
                 "traces.endpoint",
@@ -30,12 +35,16 @@ impl Traces {
         if !["http", "https"].contains(&endpoint.scheme()) || endpoint.host().is_none() {
             return Err(wrong());
         }
-        covey::workers::check_ca_bundle(given).map_err(|problem| ConfigError::new("traces.endpoint", problem))?;
+        covey::workers::check_ca_bundle(given)
+            .map_err(|problem| ConfigError::new("traces.endpoint", problem))?;
         if endpoint.path() == "/" {
             endpoint.set_path("/v1/traces");
         }
         if cfg!(feature = "otel") {
-            Ok(Some(Self { endpoint, sample: settings.sample }))
+            Ok(Some(Self {
+                endpoint,
+                sample: settings.sample,
+            }))
         } else {
             Err(ConfigError::new(
                 "traces.endpoint",

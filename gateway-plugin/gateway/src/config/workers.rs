@@ -39,7 +39,10 @@ pub(super) fn parse(
     for given in given {
         let spec = spec(given, has_remote_peers)?;
         if workers.iter().any(|other| other.url == spec.url) {
-            return Err(error(&spec.id, &format!("{} is listed twice; one engine is one worker", spec.url)));
+            return Err(error(
+                &spec.id,
+                &format!("{} is listed twice; one engine is one worker", spec.url),
+            ));
         }
         let ranks = given.data_parallel.unwrap_or(1);
         if !(1..=RANKS_MAX).contains(&ranks) {
@@ -49,11 +52,19 @@ pub(super) fn parse(
             ));
         }
         for rank in 0..ranks {
-            let worker = WorkerSpec { id: spec.id.of_rank(rank), ranks, ..spec.clone() };
-            if workers.iter().any(|other| other.id.to_string() == worker.id.to_string()) {
+            let worker = WorkerSpec {
+                id: spec.id.of_rank(rank),
+                ranks,
+                ..spec.clone()
+            };
+            if workers
+                .iter()
+                .any(|other| other.id.to_string() == worker.id.to_string())
+            {
                 return Err(error(&worker.id, "two workers have this id"));
             }
-            sources.extend(source(given, engines, &worker)?.map(|source| (worker.id.clone(), source)));
+            sources
+                .extend(source(given, engines, &worker)?.map(|source| (worker.id.clone(), source)));
             workers.push(worker);
         }
     }
@@ -62,15 +73,21 @@ pub(super) fn parse(
 }
 
 fn spec(given: &WorkerSettings, has_remote_peers: bool) -> Result<WorkerSpec, ConfigError> {
-    let text = given.id.as_ref().map_or_else(|| given.url.clone(), |id| format!("{id}={}", given.url));
+    let text = given
+        .id
+        .as_ref()
+        .map_or_else(|| given.url.clone(), |id| format!("{id}={}", given.url));
     let spec = WorkerSpec::parse(&text).map_err(|error| ConfigError::new("workers", error))?;
     covey::workers::check_ca_bundle(&spec.url).map_err(|problem| error(&spec.id, problem))?;
     if has_remote_peers && spec.loopback && !spec.named {
-        let problem =
-            "on each host of the mesh, this address is another engine; give the worker an id (--worker ID=URL)";
+        let problem = "on each host of the mesh, this address is another engine; give the worker an id (--worker ID=URL)";
         return Err(error(&spec.id, problem));
     }
-    Ok(WorkerSpec { role: given.role, bootstrap_port: given.bootstrap_port.unwrap_or(spec.bootstrap_port), ..spec })
+    Ok(WorkerSpec {
+        role: given.role,
+        bootstrap_port: given.bootstrap_port.unwrap_or(spec.bootstrap_port),
+        ..spec
+    })
 }
 
 /// Returns the endpoints of a worker's events; `None` if they are not read.
@@ -90,15 +107,27 @@ fn source(
             (None, None) => None,
         };
         let Some(first) = first else { return Ok(None) };
-        let first = Endpoint::parse(&first).map_err(|cause| error(&worker.id, &cause.to_string()))?;
-        let past = || error(&worker.id, &format!("its events would be above port 65535: rank 0 is at {first}"));
+        let first =
+            Endpoint::parse(&first).map_err(|cause| error(&worker.id, &cause.to_string()))?;
+        let past = || {
+            error(
+                &worker.id,
+                &format!("its events would be above port 65535: rank 0 is at {first}"),
+            )
+        };
         first.of_rank(worker.id.rank()).map(Some).ok_or_else(past)
     };
     let events = endpoint(given.events.as_ref(), engines.events_port)?;
     let replay = endpoint(given.replay.as_ref(), engines.replay_port)?;
     match events {
-        Some(events) => Ok(Some(Source { events, replay, topic: engines.events_topic.clone() })),
-        None if given.replay.is_some() => Err(error(&worker.id, "it has `replay`, but not `events`")),
+        Some(events) => Ok(Some(Source {
+            events,
+            replay,
+            topic: engines.events_topic.clone(),
+        })),
+        None if given.replay.is_some() => {
+            Err(error(&worker.id, "it has `replay`, but not `events`"))
+        }
         None => Ok(None),
     }
 }
@@ -108,12 +137,23 @@ fn host(worker: &WorkerSpec) -> Option<String> {
 }
 
 /// Checks that no socket of a data-parallel engine is also another one's. vLLM's usual ports, 5557 and 5558, are such a case.
-fn check_overlap(sources: &[(WorkerId, Source)], workers: &[WorkerSpec]) -> Result<(), ConfigError> {
+fn check_overlap(
+    sources: &[(WorkerId, Source)],
+    workers: &[WorkerSpec],
+) -> Result<(), ConfigError> {
     let mut taken: BTreeMap<String, (String, bool)> = BTreeMap::new();
     for (id, source) in sources {
-        let has_ranks = workers.iter().any(|worker| worker.id == *id && worker.ranks > 1);
-        let sockets = [("the events of", Some(&source.events)), ("the replays of", source.replay.as_ref())];
-        for (what, endpoint) in sockets.into_iter().filter_map(|(what, endpoint)| Some((what, endpoint?.to_string()))) {
+        let has_ranks = workers
+            .iter()
+            .any(|worker| worker.id == *id && worker.ranks > 1);
+        let sockets = [
+            ("the events of", Some(&source.events)),
+            ("the replays of", source.replay.as_ref()),
+        ];
+        for (what, endpoint) in sockets
+            .into_iter()
+            .filter_map(|(what, endpoint)| Some((what, endpoint?.to_string())))
+        {
             let second = format!("{what} {id}");
             match taken.get(&endpoint) {
                 Some((first, other)) if has_ranks || *other => {

@@ -16,7 +16,10 @@ pub fn is_built() -> bool {
 }
 
 fn find(name: &str) -> Option<&'static [u8]> {
-    ASSETS.iter().find(|(known, _)| *known == name).map(|(_, bytes)| *bytes)
+    ASSETS
+        .iter()
+        .find(|(known, _)| *known == name)
+        .map(|(_, bytes)| *bytes)
 }
 
 /// Returns the file, compressed if the client accepts it. 404: there is no such file.
@@ -24,7 +27,10 @@ pub(super) fn serve(name: &str, headers: &HeaderMap) -> Response {
     let Some(whole) = find(name).filter(|_| !name.ends_with(".gz")) else {
         return (StatusCode::NOT_FOUND, format!("no such file: {name}\n")).into_response();
     };
-    let accepts = headers.get(ACCEPT_ENCODING).and_then(|value| value.to_str().ok()).is_some_and(accepts_gzip);
+    let accepts = headers
+        .get(ACCEPT_ENCODING)
+        .and_then(|value| value.to_str().ok())
+        .is_some_and(accepts_gzip);
     let packed = find(&format!("{name}.gz")).filter(|_| accepts);
     let mut response = packed.unwrap_or(whole).into_response();
     let headers = response.headers_mut();
@@ -34,14 +40,21 @@ pub(super) fn serve(name: &str, headers: &HeaderMap) -> Response {
         headers.insert(CONTENT_ENCODING, HeaderValue::from_static("gzip"));
     }
     // Names below `assets/` contain a hash of the content.
-    let cache = if name.starts_with("assets/") { "public, max-age=31536000, immutable" } else { "no-store" };
+    let cache = if name.starts_with("assets/") {
+        "public, max-age=31536000, immutable"
+    } else {
+        "no-store"
+    };
     headers.insert(CACHE_CONTROL, HeaderValue::from_static(cache));
     response
 }
 
 fn accepts_gzip(accepted: &str) -> bool {
     let refused = |coding: &str| coding.replace(' ', "").ends_with(";q=0");
-    accepted.split(',').map(str::trim).any(|coding| coding.starts_with("gzip") && !refused(coding))
+    accepted
+        .split(',')
+        .map(str::trim)
+        .any(|coding| coding.starts_with("gzip") && !refused(coding))
 }
 
 fn kind(name: &str) -> &'static str {
@@ -68,6 +81,9 @@ mod tests {
 
     #[test]
     fn a_missing_file_is_not_found() {
-        assert_eq!(serve("../Cargo.toml", &HeaderMap::new()).status(), StatusCode::NOT_FOUND);
+        assert_eq!(
+            serve("../Cargo.toml", &HeaderMap::new()).status(),
+            StatusCode::NOT_FOUND
+        );
     }
 }

@@ -52,13 +52,19 @@ pub struct History {
 
 impl Default for History {
     fn default() -> Self {
-        Self { snapshots: Mutex::default(), newest: watch::Sender::new(0), clients: AtomicUsize::new(0) }
+        Self {
+            snapshots: Mutex::default(),
+            newest: watch::Sender::new(0),
+            clients: AtomicUsize::new(0),
+        }
     }
 }
 
 impl History {
     fn lock(&self) -> MutexGuard<'_, Snapshots> {
-        self.snapshots.lock().unwrap_or_else(PoisonError::into_inner)
+        self.snapshots
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Adds a snapshot and wakes the readers.
@@ -67,11 +73,17 @@ impl History {
         let json = serde_json::to_string(&snapshot).expect("plain data serializes");
         let head = format!("event: snapshot\nid: {seq}\ndata: ");
         let json_at = head.len()..head.len() + json.len();
-        let encoded = Encoded { seq, event: Bytes::from(head + &json + "\n\n"), json: json_at };
+        let encoded = Encoded {
+            seq,
+            event: Bytes::from(head + &json + "\n\n"),
+            json: json_at,
+        };
         let mut snapshots = self.lock();
         snapshots.bytes += encoded.event.len();
         snapshots.last.push_back(encoded);
-        while snapshots.last.len() > 1 && (snapshots.bytes > BYTES_MAX || snapshots.last.len() > SNAPSHOTS_MAX) {
+        while snapshots.last.len() > 1
+            && (snapshots.bytes > BYTES_MAX || snapshots.last.len() > SNAPSHOTS_MAX)
+        {
             let oldest = snapshots.last.pop_front().expect("there is more than one");
             snapshots.bytes -= oldest.event.len();
         }
@@ -89,7 +101,10 @@ impl History {
     /// Returns the last snapshot as JSON.
     #[must_use]
     pub fn latest_json(&self) -> Option<Bytes> {
-        self.lock().last.back().map(|snapshot| snapshot.event.slice(snapshot.json.clone()))
+        self.lock()
+            .last
+            .back()
+            .map(|snapshot| snapshot.event.slice(snapshot.json.clone()))
     }
 
     /// Returns all stored snapshots as JSON lines.
@@ -107,7 +122,9 @@ impl History {
     /// Returns the oldest stored snapshot after `seq`.
     fn after(&self, seq: u64) -> Option<Encoded> {
         let snapshots = self.lock();
-        let first = snapshots.last.partition_point(|snapshot| snapshot.seq <= seq);
+        let first = snapshots
+            .last
+            .partition_point(|snapshot| snapshot.seq <= seq);
         snapshots.last.get(first).cloned()
     }
 
@@ -122,23 +139,33 @@ impl History {
         let newest = self.newest.subscribe();
         let newest_seq = self.lock().last.back().map_or(0, |snapshot| snapshot.seq);
         // A larger number is from before a restart of the source. The reader does not have any of the present snapshots.
-        let last = seq.map_or(newest_seq.saturating_sub(1), |seq| if seq > newest_seq { 0 } else { seq });
-        Some(unfold((client, newest, last), |(client, mut newest, last)| async move {
-            loop {
-                let is_closed = *newest.borrow_and_update() == CLOSED;
-                if let Some(snapshot) = client.0.after(last) {
-                    return Some((Ok(snapshot.event), (client, newest, snapshot.seq)));
+        let last = seq.map_or(newest_seq.saturating_sub(1), |seq| {
+            if seq > newest_seq { 0 } else { seq }
+        });
+        Some(unfold(
+            (client, newest, last),
+            |(client, mut newest, last)| async move {
+                loop {
+                    let is_closed = *newest.borrow_and_update() == CLOSED;
+                    if let Some(snapshot) = client.0.after(last) {
+                        return Some((Ok(snapshot.event), (client, newest, snapshot.seq)));
+                    }
+                    if is_closed {
+                        return None;
+                    }
+                    match timeout(KEEP_ALIVE, newest.changed()).await {
+                        Ok(Ok(())) => {}
+                        Ok(Err(_)) => return None,
+                        Err(_) => {
+                            return Some((
+                                Ok(Bytes::from_static(b": keep-alive\n\n")),
+                                (client, newest, last),
+                            ));
+                        }
+                    }
                 }
-                if is_closed {
-                    return None;
-                }
-                match timeout(KEEP_ALIVE, newest.changed()).await {
-                    Ok(Ok(())) => {}
-                    Ok(Err(_)) => return None,
-                    Err(_) => return Some((Ok(Bytes::from_static(b": keep-alive\n\n")), (client, newest, last))),
-                }
-            }
-        }))
+            },
+        ))
     }
 
     /// Ends all streams.
@@ -158,9 +185,12 @@ struct Client(Arc<History>);
 
 impl Client {
     fn admit(history: &Arc<History>) -> Option<Self> {
-        let admitted = history.clients.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |clients| {
-            (clients < CLIENTS_MAX).then_some(clients + 1)
-        });
+        let admitted =
+            history
+                .clients
+                .fetch_update(Ordering::Relaxed, Ordering::Relaxed, |clients| {
+                    (clients < CLIENTS_MAX).then_some(clients + 1)
+                });
         admitted.ok().map(|_| Self(Arc::clone(history)))
     }
 }
@@ -178,15 +208,26 @@ mod tests {
     use super::*;
 
     fn snapshot(seq: u64) -> MeshSnapshot {
-        MeshSnapshot { seq, ..MeshSnapshot::default() }
+        MeshSnapshot {
+            seq,
+            ..MeshSnapshot::default()
+        }
     }
 
-    async fn next(stream: &mut (impl Stream<Item = Result<Bytes, std::convert::Infallible>> + Unpin)) -> Option<u64> {
+    async fn next(
+        stream: &mut (impl Stream<Item = Result<Bytes, std::convert::Infallible>> + Unpin),
+    ) -> Option<u64> {
         let Ok(event) = stream.next().await?;
         let text = std::str::from_utf8(&event).expect("text").to_owned();
-        let json = text.lines().find_map(|line| line.strip_prefix("data: ")).expect("data");
+        let json = text
+            .lines()
+            .find_map(|line| line.strip_prefix("data: "))
+            .expect("data");
         let snapshot: MeshSnapshot = serde_json::from_str(json).expect("a snapshot");
-        assert!(text.starts_with(&format!("event: snapshot\nid: {}\n", snapshot.seq)) && text.ends_with("\n\n"));
+        assert!(
+            text.starts_with(&format!("event: snapshot\nid: {}\n", snapshot.seq))
+                && text.ends_with("\n\n")
+        );
         Some(snapshot.seq)
     }
 
@@ -197,7 +238,14 @@ mod tests {
         let mut all = Box::pin(history.events(Some(0)).expect("room"));
         let mut latest = Box::pin(history.events(None).expect("room"));
         let mut resumed = Box::pin(history.events(Some(3)).expect("room"));
-        assert_eq!([next(&mut all).await, next(&mut all).await, next(&mut all).await], [Some(1), Some(2), Some(3)]);
+        assert_eq!(
+            [
+                next(&mut all).await,
+                next(&mut all).await,
+                next(&mut all).await
+            ],
+            [Some(1), Some(2), Some(3)]
+        );
         assert_eq!(next(&mut latest).await, Some(3));
         let pushing = Arc::clone(&history);
         let later = tokio::spawn(async move {
@@ -219,8 +267,15 @@ mod tests {
         assert_eq!(next(&mut slow).await, Some(11));
         let text = "x".repeat(BYTES_MAX / 4);
         for seq in 0..6 {
-            let source = crate::status::Source { cluster: text.clone(), ..Default::default() };
-            history.push(MeshSnapshot { seq: 10_000 + seq, source, ..MeshSnapshot::default() });
+            let source = crate::status::Source {
+                cluster: text.clone(),
+                ..Default::default()
+            };
+            history.push(MeshSnapshot {
+                seq: 10_000 + seq,
+                source,
+                ..MeshSnapshot::default()
+            });
         }
         assert!(history.lock().bytes <= BYTES_MAX && history.lock().last.len() <= 4);
     }
@@ -231,7 +286,10 @@ mod tests {
         (1..=2).for_each(|seq| history.push(snapshot(seq)));
         let mut from_before_a_restart = Box::pin(history.events(Some(500)).expect("room"));
         assert_eq!(
-            [next(&mut from_before_a_restart).await, next(&mut from_before_a_restart).await],
+            [
+                next(&mut from_before_a_restart).await,
+                next(&mut from_before_a_restart).await
+            ],
             [Some(1), Some(2)]
         );
     }
@@ -239,7 +297,9 @@ mod tests {
     #[tokio::test]
     async fn readers_above_the_limit_are_refused_until_others_leave() {
         let history = Arc::new(History::default());
-        let readers: Vec<_> = (0..CLIENTS_MAX).map(|_| history.events(None).expect("room")).collect();
+        let readers: Vec<_> = (0..CLIENTS_MAX)
+            .map(|_| history.events(None).expect("room"))
+            .collect();
         assert!(history.events(None).is_none());
         drop(readers);
         assert!(history.events(None).is_some() && history.clients() == 0);

@@ -4,8 +4,8 @@
 //! Not here: the content of snapshots (`snapshot`), the source of the page (`gateway-plugin/dashboard`, embedded by `build.rs`).
 
 mod assets;
-mod plain;
 mod history;
+mod plain;
 mod routes;
 
 pub use assets::is_built;

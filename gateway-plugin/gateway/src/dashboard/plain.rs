@@ -34,52 +34,129 @@ pub(super) fn render(label: &str, snapshot: Option<&MeshSnapshot>) -> String {
 fn body(html: &mut String, label: &str, snapshot: &MeshSnapshot) {
     let verdict = &snapshot.verdict;
     let since = duration(snapshot.t_ms.saturating_sub(verdict.since_ms));
-    let _ = write!(html, "<p>{} <small>({}, for {since})</small></p>", escape(&verdict.why), escape(label));
-    let gateways = snapshot.gateways.iter().map(|row| gateway_cells(row, &snapshot.gateways));
-    let head = ["gateway", "state", "group", "clock", "blocks", "missing ops", "not connected to", "report"];
+    let _ = write!(
+        html,
+        "<p>{} <small>({}, for {since})</small></p>",
+        escape(&verdict.why),
+        escape(label)
+    );
+    let gateways = snapshot
+        .gateways
+        .iter()
+        .map(|row| gateway_cells(row, &snapshot.gateways));
+    let head = [
+        "gateway",
+        "state",
+        "group",
+        "clock",
+        "blocks",
+        "missing ops",
+        "not connected to",
+        "report",
+    ];
     table(html, "Gateways", head, gateways);
     let workers = snapshot.workers.iter().map(|worker| {
         [
             worker.id.clone(),
-            worker.up.map_or("unknown", |up| if up { "yes" } else { "no" }).to_owned(),
+            worker
+                .up
+                .map_or("unknown", |up| if up { "yes" } else { "no" })
+                .to_owned(),
             worker.requests.to_string(),
             worker.queued_tokens.to_string(),
-            worker.feed.as_ref().map_or("none", |feed| feed.state.name()).to_owned(),
+            worker
+                .feed
+                .as_ref()
+                .map_or("none", |feed| feed.state.name())
+                .to_owned(),
             if worker.differs { "different" } else { "equal" }.to_owned(),
         ]
     });
-    table(html, "Workers", ["worker", "reachable", "requests", "queued tokens", "KV events", "replicas"], workers);
+    table(
+        html,
+        "Workers",
+        [
+            "worker",
+            "reachable",
+            "requests",
+            "queued tokens",
+            "KV events",
+            "replicas",
+        ],
+        workers,
+    );
     if snapshot.workers_hidden > 0 {
-        let _ = write!(html, "<p>{} more workers are not shown.</p>", snapshot.workers_hidden);
+        let _ = write!(
+            html,
+            "<p>{} more workers are not shown.</p>",
+            snapshot.workers_hidden
+        );
     }
     html.push_str("<h2>Events</h2><ul>");
     for event in &snapshot.events {
-        let _ = write!(html, "<li class=\"{}\">{}</li>", escape(&event.level), escape(&event.text));
+        let _ = write!(
+            html,
+            "<li class=\"{}\">{}</li>",
+            escape(&event.level),
+            escape(&event.text)
+        );
     }
     html.push_str("</ul>");
 }
 
 fn gateway_cells(row: &GatewayView, all: &[GatewayView]) -> [String; 8] {
     let unknown = || "unknown".to_owned();
-    let links = || row.sees.iter().zip(all).filter_map(|(cell, other)| Some((cell.as_ref()?, other)));
-    let lost = links()
-        .filter(|(cell, other)| !other.left && (!cell.linked || cell.last_seen_ms.is_none_or(|ms| ms > LAST_SEEN_MS_MAX)));
+    let links = || {
+        row.sees
+            .iter()
+            .zip(all)
+            .filter_map(|(cell, other)| Some((cell.as_ref()?, other)))
+    };
+    let lost = links().filter(|(cell, other)| {
+        !other.left && (!cell.linked || cell.last_seen_ms.is_none_or(|ms| ms > LAST_SEEN_MS_MAX))
+    });
     [
         row.name.clone(),
-        if row.left { "left".to_owned() } else { row.phase.map_or_else(unknown, |phase| phase_name(phase).to_owned()) },
+        if row.left {
+            "left".to_owned()
+        } else {
+            row.phase
+                .map_or_else(unknown, |phase| phase_name(phase).to_owned())
+        },
         row.group.map_or_else(unknown, |group| group.to_string()),
         row.clock.clone().unwrap_or_else(unknown),
-        row.replica.as_ref().map_or_else(unknown, |replica| replica.blocks.to_string()),
-        links().filter_map(|(cell, _)| cell.lag_ops).max().map_or_else(unknown, |ops| ops.to_string()),
-        lost.map(|(_, other)| other.name.as_str()).collect::<Vec<_>>().join(", "),
-        row.age_ms.map_or_else(|| "none".to_owned(), |ms| format!("{} old", duration(ms))),
+        row.replica
+            .as_ref()
+            .map_or_else(unknown, |replica| replica.blocks.to_string()),
+        links()
+            .filter_map(|(cell, _)| cell.lag_ops)
+            .max()
+            .map_or_else(unknown, |ops| ops.to_string()),
+        lost.map(|(_, other)| other.name.as_str())
+            .collect::<Vec<_>>()
+            .join(", "),
+        row.age_ms
+            .map_or_else(|| "none".to_owned(), |ms| format!("{} old", duration(ms))),
     ]
 }
 
-fn table<const N: usize>(html: &mut String, title: &str, head: [&str; N], rows: impl Iterator<Item = [String; N]>) {
-    let _ = write!(html, "<h2>{title}</h2><table><tr><th>{}</tr>", head.join("<th>"));
+fn table<const N: usize>(
+    html: &mut String,
+    title: &str,
+    head: [&str; N],
+    rows: impl Iterator<Item = [String; N]>,
+) {
+    let _ = write!(
+        html,
+        "<h2>{title}</h2><table><tr><th>{}</tr>",
+        head.join("<th>")
+    );
     for row in rows {
-        let _ = write!(html, "<tr><td>{}</tr>", row.map(|cell| escape(&cell)).join("<td>"));
+        let _ = write!(
+            html,
+            "<tr><td>{}</tr>",
+            row.map(|cell| escape(&cell)).join("<td>")
+        );
     }
     html.push_str("</table>");
 }
@@ -94,7 +171,10 @@ fn duration(ms: u64) -> String {
 }
 
 fn escape(text: &str) -> String {
-    let text = text.replace('&', "&amp;").replace('<', "&lt;").replace('>', "&gt;");
+    let text = text
+        .replace('&', "&amp;")
+        .replace('<', "&lt;")
+        .replace('>', "&gt;");
     text.replace('"', "&quot;").replace('\'', "&#39;")
 }
 
@@ -108,8 +188,16 @@ mod tests {
 
     #[test]
     fn the_page_contains_the_snapshot_and_no_markup_from_names() {
-        let cell = Cell { linked: true, last_seen_ms: Some(90), lag_ops: Some(17), ..Cell::default() };
-        let unreachable = Cell { last_seen_ms: Some(5_000), ..cell };
+        let cell = Cell {
+            linked: true,
+            last_seen_ms: Some(90),
+            lag_ops: Some(17),
+            ..Cell::default()
+        };
+        let unreachable = Cell {
+            last_seen_ms: Some(5_000),
+            ..cell
+        };
         let row = |name: &str, sees| GatewayView {
             name: name.to_owned(),
             phase: Some(Phase::Clean),
@@ -117,20 +205,37 @@ mod tests {
             sees,
             ..GatewayView::default()
         };
-        let feed = FeedView { state: FeedHealth::Gap, ..FeedView::default() };
+        let feed = FeedView {
+            state: FeedHealth::Gap,
+            ..FeedView::default()
+        };
         let snapshot = MeshSnapshot {
             verdict: VerdictView {
                 word: "degraded".to_owned(),
                 why: "<b>gw</b> & co".to_owned(),
                 ..VerdictView::default()
             },
-            gateways: vec![row("gw-0", vec![None, Some(cell)]), row("<script>", vec![Some(unreachable), None])],
+            gateways: vec![
+                row("gw-0", vec![None, Some(cell)]),
+                row("<script>", vec![Some(unreachable), None]),
+            ],
             workers: vec![
-                WorkerView { id: "w\"0".to_owned(), ..WorkerView::default() },
-                WorkerView { id: "w1".to_owned(), feed: Some(feed), ..WorkerView::default() },
+                WorkerView {
+                    id: "w\"0".to_owned(),
+                    ..WorkerView::default()
+                },
+                WorkerView {
+                    id: "w1".to_owned(),
+                    feed: Some(feed),
+                    ..WorkerView::default()
+                },
             ],
             workers_hidden: 3,
-            events: vec![EventView { text: "it's".to_owned(), level: "bad".to_owned(), ..EventView::default() }],
+            events: vec![EventView {
+                text: "it's".to_owned(),
+                level: "bad".to_owned(),
+                ..EventView::default()
+            }],
             ..MeshSnapshot::default()
         };
         let html = render("gw-0", Some(&snapshot));
@@ -146,12 +251,19 @@ mod tests {
         ] {
             assert!(html.contains(text), "{text} is missing in {html}");
         }
-        assert!(!html.contains("<script") && !html.contains("style="), "no script, no inline style");
+        assert!(
+            !html.contains("<script") && !html.contains("style="),
+            "no script, no inline style"
+        );
     }
 
     #[test]
     fn without_a_snapshot_the_verdict_is_unknown() {
         let html = render("gw-0", None);
-        assert!(html.contains("first snapshot") && html.contains("class=\"unknown\"") && !html.contains("converged"));
+        assert!(
+            html.contains("first snapshot")
+                && html.contains("class=\"unknown\"")
+                && !html.contains("converged")
+        );
     }
 }

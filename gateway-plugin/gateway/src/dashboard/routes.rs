@@ -56,7 +56,11 @@ pub fn router(info: Info, history: Arc<History>, recording: Option<Recording>) -
         .route("/api/snapshots", get(api_snapshots))
         .route("/api/recording", get(api_recording))
         .layer(axum::middleware::map_response(guard))
-        .with_state(Served { info, history, recording })
+        .with_state(Served {
+            info,
+            history,
+            recording,
+        })
 }
 
 async fn guard(mut response: Response) -> Response {
@@ -64,13 +68,19 @@ async fn guard(mut response: Response) -> Response {
     headers.insert(CONTENT_SECURITY_POLICY, HeaderValue::from_static(POLICY));
     headers.insert(X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff"));
     headers.insert(REFERRER_POLICY, HeaderValue::from_static("no-referrer"));
-    headers.entry(CACHE_CONTROL).or_insert(HeaderValue::from_static("no-store"));
+    headers
+        .entry(CACHE_CONTROL)
+        .or_insert(HeaderValue::from_static("no-store"));
     response
 }
 
 async fn page(headers: HeaderMap) -> Response {
     // The plain page describes how to build the dashboard.
-    if assets::is_built() { assets::serve("index.html", &headers) } else { Redirect::to("/plain").into_response() }
+    if assets::is_built() {
+        assets::serve("index.html", &headers)
+    } else {
+        Redirect::to("/plain").into_response()
+    }
 }
 
 async fn asset(Path(name): Path<String>, headers: HeaderMap) -> Response {
@@ -93,9 +103,11 @@ async fn api_info(State(served): State<Served>) -> Response {
 async fn api_snapshot(State(served): State<Served>) -> Response {
     match served.history.latest_json() {
         Some(json) => ([(CONTENT_TYPE, "application/json")], json).into_response(),
-        None => {
-            (StatusCode::SERVICE_UNAVAILABLE, "there is no snapshot yet: repeat the request in a second\n").into_response()
-        }
+        None => (
+            StatusCode::SERVICE_UNAVAILABLE,
+            "there is no snapshot yet: repeat the request in a second\n",
+        )
+            .into_response(),
     }
 }
 
@@ -104,19 +116,33 @@ struct After {
     after: Option<u64>,
 }
 
-async fn api_snapshots(State(served): State<Served>, Query(query): Query<After>, headers: HeaderMap) -> Response {
+async fn api_snapshots(
+    State(served): State<Served>,
+    Query(query): Query<After>,
+    headers: HeaderMap,
+) -> Response {
     // After a reconnection, the browser sends the last id, which is more recent than the query.
-    let last = headers.get("last-event-id").and_then(|id| id.to_str().ok()?.trim().parse().ok());
+    let last = headers
+        .get("last-event-id")
+        .and_then(|id| id.to_str().ok()?.trim().parse().ok());
     match served.history.events(last.or(query.after)) {
-        Some(events) => ([(CONTENT_TYPE, "text/event-stream")], Body::from_stream(events)).into_response(),
+        Some(events) => (
+            [(CONTENT_TYPE, "text/event-stream")],
+            Body::from_stream(events),
+        )
+            .into_response(),
         None => {
-            let full = format!("there are already {CLIENTS_MAX} readers: close some, or use /api/snapshot\n");
+            let full = format!(
+                "there are already {CLIENTS_MAX} readers: close some, or use /api/snapshot\n"
+            );
             (StatusCode::SERVICE_UNAVAILABLE, full).into_response()
         }
     }
 }
 
 async fn api_recording(State(served): State<Served>) -> Response {
-    let lines = served.recording.unwrap_or_else(|| served.history.recording());
+    let lines = served
+        .recording
+        .unwrap_or_else(|| served.history.recording());
     ([(CONTENT_TYPE, "application/x-ndjson")], lines).into_response()
 }

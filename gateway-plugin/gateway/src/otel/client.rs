@@ -20,7 +20,10 @@ pub(super) struct Client(reqwest::Client);
 impl Client {
     pub(super) fn new() -> Result<Self, reqwest::Error> {
         let redirect = reqwest::redirect::Policy::none;
-        covey::workers::http_client(|builder| builder.no_proxy().redirect(redirect()).timeout(TIMEOUT)).map(Self)
+        covey::workers::http_client(|builder| {
+            builder.no_proxy().redirect(redirect()).timeout(TIMEOUT)
+        })
+        .map(Self)
     }
 }
 

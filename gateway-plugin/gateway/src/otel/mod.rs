@@ -68,7 +68,10 @@ impl Drop for Exporting {
 ///
 /// # Errors
 /// [`StartError`] if the endpoint is invalid. A collector that cannot be reached is not an error.
-pub fn start<S>(config: &Config, traces: &Traces) -> Result<(impl Layer<S> + Send + Sync, Exporting), StartError>
+pub fn start<S>(
+    config: &Config,
+    traces: &Traces,
+) -> Result<(impl Layer<S> + Send + Sync, Exporting), StartError>
 where
     S: Subscriber + for<'span> LookupSpan<'span> + Send + Sync,
 {
@@ -79,14 +82,18 @@ where
         .with_protocol(Protocol::HttpBinary)
         .with_endpoint(traces.endpoint.as_str())
         .with_timeout(client::TIMEOUT);
-    let mut exporter = exporter.build().map_err(|error| StartError(error.to_string()))?;
+    let mut exporter = exporter
+        .build()
+        .map_err(|error| StartError(error.to_string()))?;
     let resource = resource(config);
     exporter.set_resource(&resource);
     let queue = Queue::start(exporter).map_err(|error| StartError(error.to_string()))?;
     let provider = SdkTracerProvider::builder()
         .with_resource(resource)
         // If the client sends a trace context, its sampling decision is used.
-        .with_sampler(Sampler::ParentBased(Box::new(Sampler::TraceIdRatioBased(traces.sample))))
+        .with_sampler(Sampler::ParentBased(Box::new(Sampler::TraceIdRatioBased(
+            traces.sample,
+        ))))
         .with_span_processor(queue)
         .build();
     let layer = tracing_opentelemetry::layer()
@@ -107,12 +114,16 @@ fn resource(config: &Config) -> Resource {
         KeyValue::new("service.namespace", config.covey.mesh.cluster.clone()),
         KeyValue::new("service.instance.id", config.covey.mesh.name.to_string()),
     ];
-    Resource::builder_empty().with_service_name("covey-gateway").with_attributes(attributes).build()
+    Resource::builder_empty()
+        .with_service_name("covey-gateway")
+        .with_attributes(attributes)
+        .build()
 }
 
 /// Makes a span the child of the client's `traceparent`. Invalid headers are ignored.
 pub(crate) fn set_parent(span: &Span, headers: &HeaderMap) {
-    let parent = TraceContextPropagator::new().extract_with_context(&Context::new(), &HeaderExtractor(headers));
+    let parent = TraceContextPropagator::new()
+        .extract_with_context(&Context::new(), &HeaderExtractor(headers));
     if parent.span().span_context().is_valid() {
         // Fails if the layer of this module is not installed.
         let _ = span.set_parent(parent);

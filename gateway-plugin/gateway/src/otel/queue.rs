@@ -32,8 +32,13 @@ static DROPPED: AtomicU64 = AtomicU64::new(0);
 static FAILED: AtomicU64 = AtomicU64::new(0);
 
 pub(crate) fn span_counts() -> SpanCounts {
-    let [exported, dropped, failed] = [&EXPORTED, &DROPPED, &FAILED].map(|count| count.load(Ordering::Relaxed));
-    SpanCounts { exported, dropped, failed }
+    let [exported, dropped, failed] =
+        [&EXPORTED, &DROPPED, &FAILED].map(|count| count.load(Ordering::Relaxed));
+    SpanCounts {
+        exported,
+        dropped,
+        failed,
+    }
 }
 
 /// Sending end of the queue.
@@ -48,10 +53,24 @@ impl Queue {
     pub(super) fn start(exporter: SpanExporter) -> io::Result<Self> {
         let (spans, queued) = sync_channel(QUEUE_MAX);
         let stopping = Arc::new(AtomicBool::new(false));
-        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-        let sender = Sender { exporter, queued, runtime, stopping: Arc::clone(&stopping), is_failing: false };
-        let thread = std::thread::Builder::new().name("covey-otlp".to_owned()).spawn(move || sender.run())?;
-        Ok(Self { spans, stopping, thread: Mutex::new(Some(thread)) })
+        let runtime = tokio::runtime::Builder::new_current_thread()
+            .enable_all()
+            .build()?;
+        let sender = Sender {
+            exporter,
+            queued,
+            runtime,
+            stopping: Arc::clone(&stopping),
+            is_failing: false,
+        };
+        let thread = std::thread::Builder::new()
+            .name("covey-otlp".to_owned())
+            .spawn(move || sender.run())?;
+        Ok(Self {
+            spans,
+            stopping,
+            thread: Mutex::new(Some(thread)),
+        })
     }
 }
 
@@ -70,8 +89,14 @@ impl SpanProcessor for Queue {
 
     fn shutdown_with_timeout(&self, timeout: Duration) -> OTelSdkResult {
         self.stopping.store(true, Ordering::Release);
-        let thread = self.thread.lock().unwrap_or_else(PoisonError::into_inner).take();
-        let Some(thread) = thread else { return Err(OTelSdkError::AlreadyShutdown) };
+        let thread = self
+            .thread
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .take();
+        let Some(thread) = thread else {
+            return Err(OTelSdkError::AlreadyShutdown);
+        };
         let (start, limit) = (Instant::now(), timeout.min(SHUTDOWN_MAX));
         while !thread.is_finished() {
             if start.elapsed() > limit {
@@ -109,7 +134,10 @@ impl Sender {
     fn gather(&self) -> Vec<SpanData> {
         let (mut batch, until) = (Vec::new(), Instant::now() + GATHER);
         while batch.len() < BATCH_MAX {
-            match self.queued.recv_timeout(until.saturating_duration_since(Instant::now())) {
+            match self
+                .queued
+                .recv_timeout(until.saturating_duration_since(Instant::now()))
+            {
                 Ok(span) => batch.push(span),
                 Err(RecvTimeoutError::Timeout | RecvTimeoutError::Disconnected) => break,
             }
@@ -129,7 +157,9 @@ impl Sender {
             Err(error) => {
                 FAILED.fetch_add(spans, Ordering::Relaxed);
                 if !std::mem::replace(&mut self.is_failing, true) {
-                    warn!("traces do not reach the collector (setting traces.endpoint) and are dropped: {error}");
+                    warn!(
+                        "traces do not reach the collector (setting traces.endpoint) and are dropped: {error}"
+                    );
                 }
             }
         }

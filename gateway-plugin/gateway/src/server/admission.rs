@@ -32,9 +32,16 @@ struct Queue {
 impl Queue {
     /// Adds a request. The requests of one client have consecutive turns, so that those of other clients go between them.
     fn join(&mut self, priority: i32, client: u64, admit: oneshot::Sender<()>) -> Position {
-        let first = self.waiting.range((priority, 0, 0)..).next().filter(|((of, _, _), _)| *of == priority);
+        let first = self
+            .waiting
+            .range((priority, 0, 0)..)
+            .next()
+            .filter(|((of, _, _), _)| *of == priority);
         let current = first.map_or(0, |((_, turn, _), _)| *turn);
-        let turn = self.turns.get(&(priority, client)).map_or(current, |last| current.max(last + 1));
+        let turn = self
+            .turns
+            .get(&(priority, client))
+            .map_or(current, |last| current.max(last + 1));
         self.turns.insert((priority, client), turn);
         self.arrivals += 1;
         let position = (priority, turn, self.arrivals);
@@ -63,7 +70,8 @@ struct Waiting<'a> {
 
 impl Drop for Waiting<'_> {
     fn drop(&mut self) {
-        self.admission.change(|queue| queue.waiting.remove(&self.position));
+        self.admission
+            .change(|queue| queue.waiting.remove(&self.position));
     }
 }
 
@@ -79,7 +87,8 @@ impl Admission {
         if queue.waiting.is_empty() {
             queue.turns.clear();
         }
-        self.length.store(queue.waiting.len() as u64, Ordering::Relaxed);
+        self.length
+            .store(queue.waiting.len() as u64, Ordering::Relaxed);
         result
     }
 
@@ -91,7 +100,10 @@ impl Admission {
         let start = Instant::now();
         let (admit, admitted) = oneshot::channel();
         let position = self.change(|queue| queue.join(priority, client, admit));
-        let _waiting = Waiting { admission: self, position };
+        let _waiting = Waiting {
+            admission: self,
+            position,
+        };
         self.joined.notify_one();
         // The sender is dropped only after it was used.
         let _ = admitted.await;
@@ -103,7 +115,10 @@ impl Admission {
     pub(super) fn admit(&self, gateway: &Gateway) {
         while self.len() > 0 && !gateway.plugin().is_full() {
             // A client that disconnected does not need its turn.
-            if self.change(Queue::next).is_none_or(|admit| admit.send(()).is_ok()) {
+            if self
+                .change(Queue::next)
+                .is_none_or(|admit| admit.send(()).is_ok())
+            {
                 return;
             }
         }
@@ -115,7 +130,11 @@ pub(super) async fn watch(gateway: Arc<Gateway>) {
     loop {
         gateway.admission().joined.notified().await;
         while gateway.admission().len() > 0 {
-            gateway.workers().all().iter().for_each(|worker| worker.request_report());
+            gateway
+                .workers()
+                .all()
+                .iter()
+                .for_each(|worker| worker.request_report());
             sleep(CHECK_PAUSE).await;
             gateway.admission().admit(&gateway);
         }
@@ -130,8 +149,8 @@ mod tests {
     fn clients_take_turns_and_urgent_requests_go_first() {
         let mut queue = Queue::default();
         let mut join = |priority, client| queue.join(priority, client, oneshot::channel().0).2;
-        let order =
-            [(0, 1), (0, 1), (0, 1), (0, 2), (0, 2), (-1, 1), (0, 3)].map(|(priority, client)| join(priority, client));
+        let order = [(0, 1), (0, 1), (0, 1), (0, 2), (0, 2), (-1, 1), (0, 3)]
+            .map(|(priority, client)| join(priority, client));
         let mut left = Vec::new();
         while let Some(((_, _, arrival), _)) = queue.waiting.pop_first() {
             left.push(arrival);

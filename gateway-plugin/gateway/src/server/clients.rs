@@ -78,16 +78,24 @@ pub(super) async fn serve(
         let (gateway, watcher) = (Arc::clone(&gateway), graceful.watcher());
         tokio::spawn(async move {
             let _permit = permit;
-            if port != Port::Clients && timeout(HANDSHAKE_TIMEOUT, stream.readable()).await.is_err() {
+            if port != Port::Clients && timeout(HANDSHAKE_TIMEOUT, stream.readable()).await.is_err()
+            {
                 return;
             }
-            match gateway.config().tls.clone().filter(|_| port != Port::Health) {
+            match gateway
+                .config()
+                .tls
+                .clone()
+                .filter(|_| port != Port::Health)
+            {
                 None => connected(gateway, stream, watcher, port).await,
-                Some(tls) => match timeout(HANDSHAKE_TIMEOUT, TlsAcceptor::from(tls).accept(stream)).await {
-                    Ok(Ok(stream)) => connected(gateway, stream, watcher, port).await,
-                    Ok(Err(error)) => debug!("a TLS handshake failed: {error}"),
-                    Err(_) => debug!("a TLS handshake took too long"),
-                },
+                Some(tls) => {
+                    match timeout(HANDSHAKE_TIMEOUT, TlsAcceptor::from(tls).accept(stream)).await {
+                        Ok(Ok(stream)) => connected(gateway, stream, watcher, port).await,
+                        Ok(Err(error)) => debug!("a TLS handshake failed: {error}"),
+                        Err(_) => debug!("a TLS handshake took too long"),
+                    }
+                }
             }
         });
     }
@@ -108,7 +116,9 @@ async fn connected(
             async move {
                 match port {
                     Port::Router => indexer::call(gateway, request).await,
-                    Port::Clients | Port::Envoy | Port::Health => picker::call(gateway, request, port).await,
+                    Port::Clients | Port::Envoy | Port::Health => {
+                        picker::call(gateway, request, port).await
+                    }
                 }
             }
         });

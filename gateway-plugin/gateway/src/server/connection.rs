@@ -45,7 +45,10 @@ pub(super) struct Connection {
 impl Connection {
     pub(super) async fn new(stream: Stream) -> hyper::Result<Self> {
         let (sender, driver) = http1::handshake(stream).await?;
-        Ok(Self { sender, driver: Some(Box::new(driver)) })
+        Ok(Self {
+            sender,
+            driver: Some(Box::new(driver)),
+        })
     }
 
     /// Sends a request and returns the response. Sets `is_written` when the connection has the request.
@@ -74,7 +77,10 @@ impl Connection {
 
 /// Reads and writes as much as is possible now. Errors also reach the receiver of the response.
 fn drive(driver: &mut Option<Box<http1::Connection<Stream, WorkerBody>>>, cx: &mut Context<'_>) {
-    if driver.as_mut().is_some_and(|driver| Pin::new(driver).poll(cx).is_ready()) {
+    if driver
+        .as_mut()
+        .is_some_and(|driver| Pin::new(driver).poll(cx).is_ready())
+    {
         *driver = None;
     }
 }
@@ -95,7 +101,10 @@ impl Idle {
     }
 
     fn keep(&self, address: WorkerAddress, connection: Connection) {
-        self.lock().entry(address).or_default().push((connection, Instant::now()));
+        self.lock()
+            .entry(address)
+            .or_default()
+            .push((connection, Instant::now()));
     }
 
     /// Closes expired connections until all other references to `idle` are dropped.
@@ -104,7 +113,11 @@ impl Idle {
             sleep(EXPIRE_PAUSE).await;
             let Some(idle) = idle.upgrade() else { return };
             let is_old = |(_, since): &mut (Connection, Instant)| since.elapsed() >= POOL_IDLE;
-            let old: Vec<_> = idle.lock().values_mut().flat_map(|all| all.extract_if(.., is_old)).collect();
+            let old: Vec<_> = idle
+                .lock()
+                .values_mut()
+                .flat_map(|all| all.extract_if(.., is_old))
+                .collect();
             drop(old);
         }
     }
@@ -120,8 +133,17 @@ pub(super) struct Received {
 }
 
 impl Received {
-    pub(super) fn new(incoming: Incoming, address: WorkerAddress, connection: Connection, idle: &Arc<Idle>) -> Self {
-        let mut received = Self { incoming, origin: Some((address, connection)), idle: Arc::clone(idle) };
+    pub(super) fn new(
+        incoming: Incoming,
+        address: WorkerAddress,
+        connection: Connection,
+        idle: &Arc<Idle>,
+    ) -> Self {
+        let mut received = Self {
+            incoming,
+            origin: Some((address, connection)),
+            idle: Arc::clone(idle),
+        };
         if received.is_end_stream() {
             received.release();
         }
@@ -129,7 +151,11 @@ impl Received {
     }
 
     fn release(&mut self) {
-        if let Some((address, connection)) = self.origin.take().filter(|(_, connection)| connection.is_idle()) {
+        if let Some((address, connection)) = self
+            .origin
+            .take()
+            .filter(|(_, connection)| connection.is_idle())
+        {
             self.idle.keep(address, connection);
         }
     }
@@ -139,7 +165,10 @@ impl Body for Received {
     type Data = Bytes;
     type Error = hyper::Error;
 
-    fn poll_frame(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, hyper::Error>>> {
+    fn poll_frame(
+        self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, hyper::Error>>> {
         let this = self.get_mut();
         let mut frame = Pin::new(&mut this.incoming).poll_frame(cx);
         if let (Poll::Pending, Some((_, connection))) = (&frame, &mut this.origin) {

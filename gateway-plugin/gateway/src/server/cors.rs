@@ -15,7 +15,10 @@ use super::fault::Response;
 /// Returns the origin of a request if it is allowed.
 pub(super) fn origin(headers: &HeaderMap, allowed: &[HeaderValue]) -> Option<HeaderValue> {
     let origin = headers.get(ORIGIN)?;
-    allowed.iter().any(|allowed| allowed == origin || allowed == "*").then(|| origin.clone())
+    allowed
+        .iter()
+        .any(|allowed| allowed == origin || allowed == "*")
+        .then(|| origin.clone())
 }
 
 /// Returns the response to a preflight request, which browsers send before the actual request and without its API key.
@@ -27,7 +30,10 @@ pub(super) fn preflight<B>(request: &Request<B>) -> Option<Response> {
     let mut response = Response::new(ClientBody::whole(""));
     *response.status_mut() = StatusCode::NO_CONTENT;
     let allowed = response.headers_mut();
-    allowed.insert(ACCESS_CONTROL_ALLOW_METHODS, HeaderValue::from_static("GET, POST, DELETE"));
+    allowed.insert(
+        ACCESS_CONTROL_ALLOW_METHODS,
+        HeaderValue::from_static("GET, POST, DELETE"),
+    );
     allowed.insert(ACCESS_CONTROL_MAX_AGE, HeaderValue::from_static("600"));
     if let Some(requested) = headers.get(ACCESS_CONTROL_REQUEST_HEADERS) {
         allowed.insert(ACCESS_CONTROL_ALLOW_HEADERS, requested.clone());

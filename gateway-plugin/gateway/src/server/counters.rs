@@ -35,15 +35,21 @@ const LATENCY_US_MAX: u64 = 60_000_000;
 
 impl Default for Latency {
     fn default() -> Self {
-        let histogram = Histogram::new_with_max(LATENCY_US_MAX, 3).expect("three digits up to a minute are allowed");
-        Self { histogram: Mutex::new((histogram, 0)) }
+        let histogram = Histogram::new_with_max(LATENCY_US_MAX, 3)
+            .expect("three digits up to a minute are allowed");
+        Self {
+            histogram: Mutex::new((histogram, 0)),
+        }
     }
 }
 
 impl Latency {
     /// Adds one duration.
     pub fn record_us(&self, us: u64) {
-        let mut guard = self.histogram.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut guard = self
+            .histogram
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner);
         let (histogram, sum) = &mut *guard;
         histogram.saturating_record(us);
         *sum = sum.saturating_add(us);
@@ -52,12 +58,21 @@ impl Latency {
     /// Returns the count, the sum in microseconds, and the values at these quantiles.
     #[must_use]
     pub fn quantiles<const N: usize>(&self, quantiles: [f64; N]) -> (u64, u64, [u64; N]) {
-        let guard = self.histogram.lock().unwrap_or_else(PoisonError::into_inner);
+        let guard = self
+            .histogram
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner);
         let (histogram, sum) = &*guard;
         (
             histogram.len(),
             *sum,
-            quantiles.map(|q| if histogram.is_empty() { 0 } else { histogram.value_at_quantile(q) }),
+            quantiles.map(|q| {
+                if histogram.is_empty() {
+                    0
+                } else {
+                    histogram.value_at_quantile(q)
+                }
+            }),
         )
     }
 
@@ -65,7 +80,10 @@ impl Latency {
     /// included.
     #[must_use]
     pub fn buckets<const N: usize>(&self, upper_us: [u64; N]) -> [u64; N] {
-        let guard = self.histogram.lock().unwrap_or_else(PoisonError::into_inner);
+        let guard = self
+            .histogram
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner);
         let mut below = 0;
         upper_us.map(|upper| {
             let count = guard.0.count_between(below, upper);
@@ -118,7 +136,10 @@ impl Counters {
 
     /// Counts a worker's response by its status code.
     pub fn upstream_status(&self, status: u16) {
-        if let Some(counter) = usize::from(status / 100).checked_sub(1).and_then(|class| self.statuses.get(class)) {
+        if let Some(counter) = usize::from(status / 100)
+            .checked_sub(1)
+            .and_then(|class| self.statuses.get(class))
+        {
             add(counter, 1);
         }
     }
@@ -148,16 +169,25 @@ impl Counters {
     /// Counts a choice of the mesh that was only reported.
     pub fn shadow(&self, is_same: bool, shadow: &Shadow) {
         let requests = [u64::from(is_same), u64::from(!is_same)];
-        for (counter, n) in
-            self.shadows.iter().zip(requests.into_iter().chain([shadow.selected_tokens, shadow.predicted_tokens]))
-        {
+        for (counter, n) in self.shadows.iter().zip(
+            requests
+                .into_iter()
+                .chain([shadow.selected_tokens, shadow.predicted_tokens]),
+        ) {
             add(counter, n);
         }
     }
 
     /// Counts a request as in flight until the guard is dropped. Returns `None` if there are `max` already.
-    pub(super) fn enter(self: &std::sync::Arc<Self>, key: Option<KeyGuard>, max: u64) -> Option<InFlight> {
-        let guard = InFlight { counters: std::sync::Arc::clone(self), key };
+    pub(super) fn enter(
+        self: &std::sync::Arc<Self>,
+        key: Option<KeyGuard>,
+        max: u64,
+    ) -> Option<InFlight> {
+        let guard = InFlight {
+            counters: std::sync::Arc::clone(self),
+            key,
+        };
         (self.in_flight.fetch_add(1, Ordering::Relaxed) < max).then_some(guard)
     }
 
@@ -214,7 +244,12 @@ impl Counters {
     #[must_use]
     pub fn token_sums(&self) -> TokenSums {
         let [requests, prompt, predicted, cached] = self.sums.each_ref().map(read);
-        TokenSums { requests, prompt, predicted, cached }
+        TokenSums {
+            requests,
+            prompt,
+            predicted,
+            cached,
+        }
     }
 }
 

@@ -29,7 +29,10 @@ pub struct Decisions {
 impl Decisions {
     /// Creates a buffer for `capacity` decisions. With 0, no decision is stored.
     pub(super) fn new(capacity: usize) -> Self {
-        Self { slots: (0..capacity).map(|_| ArcSwapOption::empty()).collect(), count: AtomicU64::new(0) }
+        Self {
+            slots: (0..capacity).map(|_| ArcSwapOption::empty()).collect(),
+            count: AtomicU64::new(0),
+        }
     }
 
     /// Returns the maximum number of stored decisions.
@@ -52,21 +55,29 @@ impl Decisions {
     /// Returns the decisions about a request, oldest first. There is one for each worker that was tried.
     #[must_use]
     pub fn of_request(&self, id: &str) -> Vec<DecisionShown> {
-        self.latest(PER_REQUEST_MAX, |entry| entry.decided().request_id.as_str() == id)
+        self.latest(PER_REQUEST_MAX, |entry| {
+            entry.decided().request_id.as_str() == id
+        })
     }
 
     /// Returns the last decisions, oldest first. If a worker is given, only decisions for it are returned.
     #[must_use]
     pub fn last(&self, worker: Option<&str>, count: usize) -> Vec<DecisionShown> {
-        self.latest(count, |entry| worker.is_none_or(|worker| entry.decided().worker.to_string() == worker))
+        self.latest(count, |entry| {
+            worker.is_none_or(|worker| entry.decided().worker.to_string() == worker)
+        })
     }
 
     fn latest(&self, count: usize, is_included: impl Fn(&Entry) -> bool) -> Vec<DecisionShown> {
         let (end, capacity) = (self.count.load(Ordering::Relaxed), self.slots.len() as u64);
         let newest_first = (end.saturating_sub(capacity)..end).rev();
-        let entries = newest_first.filter_map(|nth| self.slots[(nth % capacity) as usize].load_full());
-        let mut shown: Vec<_> =
-            entries.filter(|entry| is_included(entry)).take(count).map(|entry| entry.shown()).collect();
+        let entries =
+            newest_first.filter_map(|nth| self.slots[(nth % capacity) as usize].load_full());
+        let mut shown: Vec<_> = entries
+            .filter(|entry| is_included(entry))
+            .take(count)
+            .map(|entry| entry.shown())
+            .collect();
         shown.reverse();
         shown
     }

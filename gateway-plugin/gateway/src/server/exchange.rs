@@ -60,7 +60,10 @@ impl Outgoing {
             method: self.method.clone(),
             path: self.path.clone(),
             headers: self.headers.clone(),
-            body: Upload::Whole { bytes: Bytes::new(), _memory: None },
+            body: Upload::Whole {
+                bytes: Bytes::new(),
+                _memory: None,
+            },
             response: self.response.clone(),
             ..*self
         }
@@ -73,7 +76,9 @@ impl Outgoing {
 
     fn request(&self, worker: &Worker, prefilled: Option<&Prefilled>) -> Request<WorkerBody> {
         let body = match (&self.body, prefilled) {
-            (Upload::Whole { bytes, .. }, Some(prefilled)) => WorkerBody::Whole(Some(prefilled.body(bytes))),
+            (Upload::Whole { bytes, .. }, Some(prefilled)) => {
+                WorkerBody::Whole(Some(prefilled.body(bytes)))
+            }
             (Upload::Whole { bytes, .. }, None) => {
                 WorkerBody::Whole(Some(bytes.clone()).filter(|bytes| !bytes.is_empty()))
             }
@@ -88,7 +93,9 @@ impl Outgoing {
         *request.uri_mut() = worker.uri(&self.path);
         request.headers_mut().clone_from(&self.headers);
         if let Some(rank) = worker.rank {
-            request.headers_mut().insert(headers::DATA_PARALLEL_RANK, rank.into());
+            request
+                .headers_mut()
+                .insert(headers::DATA_PARALLEL_RANK, rank.into());
         }
         request
     }
@@ -109,7 +116,14 @@ pub(super) async fn exchange(
     let accepted = async {
         // This is polled after each progress of the request.
         let is_sent = || outgoing.is_whole && is_written.load(Ordering::Relaxed);
-        poll_fn(|_| if is_sent() { Poll::Ready(()) } else { Poll::Pending }).await;
+        poll_fn(|_| {
+            if is_sent() {
+                Poll::Ready(())
+            } else {
+                Poll::Pending
+            }
+        })
+        .await;
         sleep(ACCEPTED).await;
     };
     let early = tokio::select! {
@@ -148,9 +162,13 @@ pub(super) async fn exchange(
             () = prefilled.lost() => return Err(not_received(observer, Fault::Transfer)),
             () = silence.expired() => return Err(silent(observer)),
         };
-        let data = frame.as_ref().map(|frame| frame.as_ref().and_then(|frame| frame.data_ref()));
+        let data = frame
+            .as_ref()
+            .map(|frame| frame.as_ref().and_then(|frame| frame.data_ref()));
         let is_error = parts.status.is_server_error()
-            || data.map_or(true, |data| data.is_some_and(|data| prefilled.is_error(data)));
+            || data.map_or(true, |data| {
+                data.is_some_and(|data| prefilled.is_error(data))
+            });
         if is_error {
             match prefilled.cause().await {
                 Cause::Transfer => return Err(not_received(observer, Fault::Transfer)),
@@ -168,7 +186,9 @@ pub(super) async fn exchange(
     }
     gateway.counters().upstream_status(parts.status.as_u16());
     observer.head(parts.status, &parts.headers);
-    let mut response = Response::new(ClientBody::Relay(Box::new(Relay::new(first, body, observer, silence))));
+    let mut response = Response::new(ClientBody::Relay(Box::new(Relay::new(
+        first, body, observer, silence,
+    ))));
     *response.status_mut() = parts.status;
     *response.headers_mut() = headers::downstream(&parts.headers);
     Ok(response)
@@ -184,7 +204,10 @@ async fn lost(prefilled: Option<&mut Prefilled>) {
 
 /// Ends an attempt whose transfer failed. With [`Fault::Broken`], the decode worker can be the cause.
 fn not_received(mut observer: Observer, cause: Fault) -> Fault {
-    observer.failed(cause, &"it did not receive the KV blocks of the prefill worker");
+    observer.failed(
+        cause,
+        &"it did not receive the KV blocks of the prefill worker",
+    );
     Fault::Transfer
 }
 

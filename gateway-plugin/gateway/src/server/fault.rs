@@ -95,7 +95,9 @@ impl Fault {
         match self {
             Self::BodyIncomplete | Self::InvalidKey => "invalid_request_error",
             Self::KeyLimit | Self::Overloaded => "rate_limit_error",
-            Self::NoWorker | Self::Resources | Self::Connect | Self::Busy | Self::Transfer => "service_unavailable",
+            Self::NoWorker | Self::Resources | Self::Connect | Self::Busy | Self::Transfer => {
+                "service_unavailable"
+            }
             Self::Broken | Self::Silent => "upstream_error",
         }
     }
@@ -106,9 +108,13 @@ impl Fault {
             Self::InvalidKey => "The API key is missing or invalid.",
             Self::KeyLimit => "The API key has reached its limit of requests. Retry later.",
             Self::Overloaded => "The gateway has too many requests in flight. Retry later.",
-            Self::NoWorker | Self::Connect | Self::Busy | Self::Transfer => "No worker can be reached. Retry later.",
+            Self::NoWorker | Self::Connect | Self::Busy | Self::Transfer => {
+                "No worker can be reached. Retry later."
+            }
             Self::Resources => "The gateway is out of resources. Retry later.",
-            Self::Broken => "The connection to the worker broke before it answered. It may have processed the request.",
+            Self::Broken => {
+                "The connection to the worker broke before it answered. It may have processed the request."
+            }
             Self::Silent => "The worker does not respond. It may have processed the request.",
         }
     }
@@ -120,14 +126,19 @@ impl Fault {
 
     /// Returns whether the client can send the request again.
     pub(super) const fn is_temporary(self) -> bool {
-        matches!(self.status(), StatusCode::TOO_MANY_REQUESTS | StatusCode::SERVICE_UNAVAILABLE)
+        matches!(
+            self.status(),
+            StatusCode::TOO_MANY_REQUESTS | StatusCode::SERVICE_UNAVAILABLE
+        )
     }
 
     /// Returns the response to a client that has not received anything.
     pub(super) fn response(self) -> Response {
         let mut response = error(self.status(), self.message(), self.kind(), self.name());
         if self.is_temporary() {
-            response.headers_mut().insert(RETRY_AFTER, HeaderValue::from_static("1"));
+            response
+                .headers_mut()
+                .insert(RETRY_AFTER, HeaderValue::from_static("1"));
         }
         response
     }
@@ -140,7 +151,9 @@ fn body(message: &str, kind: &str, code: &str) -> String {
 /// Returns an error in the form of OpenAI's API.
 pub(super) fn error(status: StatusCode, message: &str, kind: &str, code: &str) -> Response {
     let mut response = text(status, body(message, kind, code));
-    response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("application/json"));
+    response
+        .headers_mut()
+        .insert(CONTENT_TYPE, HeaderValue::from_static("application/json"));
     response
 }
 
@@ -148,7 +161,10 @@ pub(super) fn error(status: StatusCode, message: &str, kind: &str, code: &str) -
 pub(super) fn text(status: StatusCode, text: String) -> Response {
     let mut response = Response::new(ClientBody::whole(text));
     *response.status_mut() = status;
-    response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("text/plain; charset=utf-8"));
+    response.headers_mut().insert(
+        CONTENT_TYPE,
+        HeaderValue::from_static("text/plain; charset=utf-8"),
+    );
     response
 }
 
@@ -160,7 +176,11 @@ mod tests {
     fn every_fault_is_at_its_index_and_has_its_own_name() {
         for (at, fault) in Fault::ALL.into_iter().enumerate() {
             assert_eq!(fault as usize, at);
-            assert!(Fault::ALL[..at].iter().all(|other| other.name() != fault.name()));
+            assert!(
+                Fault::ALL[..at]
+                    .iter()
+                    .all(|other| other.name() != fault.name())
+            );
         }
     }
 }

@@ -62,7 +62,9 @@ impl Readiness {
                     Phase::Clean => "clean",
                     Phase::Dirty => "dirty",
                 };
-                format!("the replica is {phase}: waiting until it has all coverage of the mesh, or is alone")
+                format!(
+                    "the replica is {phase}: waiting until it has all coverage of the mesh, or is alone"
+                )
             }
             Self::Checking(workers) => format!("{workers} workers have not been checked yet"),
             Self::NoWorker => "no worker can be used".to_owned(),
@@ -73,7 +75,9 @@ impl Readiness {
 
 /// Returns the time in milliseconds since 1970.
 pub(super) fn unix_ms() -> u64 {
-    let unix = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH).unwrap_or_default();
+    let unix = std::time::SystemTime::now()
+        .duration_since(std::time::UNIX_EPOCH)
+        .unwrap_or_default();
     u64::try_from(unix.as_millis()).unwrap_or(u64::MAX)
 }
 
@@ -110,7 +114,12 @@ pub struct Gateway {
 
 impl Gateway {
     pub(super) fn new(config: Config, source: ConfigSource, covey: Arc<Covey>) -> Self {
-        let start = format!("{} {} {}", covey.config().mesh.name, std::process::id(), unix_ms());
+        let start = format!(
+            "{} {} {}",
+            covey.config().mesh.name,
+            std::process::id(),
+            unix_ms()
+        );
         let seed = xxhash_rust::xxh3::xxh3_64(start.as_bytes());
         Self {
             counters: Arc::default(),
@@ -169,7 +178,9 @@ impl Gateway {
 
     /// Returns the current status of the mesh member, or the last one if the mesh thread is slow.
     pub(crate) async fn status(&self) -> Arc<Status> {
-        timeout(STATUS_TIMEOUT, self.mesh().fresh_status()).await.unwrap_or_else(|_| self.mesh().status())
+        timeout(STATUS_TIMEOUT, self.mesh().fresh_status())
+            .await
+            .unwrap_or_else(|_| self.mesh().status())
     }
 
     /// Returns the workers.
@@ -248,8 +259,12 @@ impl Gateway {
         let down = (down > 0).then(|| format!("{down} of {all} workers are down"));
         let workers = self.workers();
         let disputed = workers.all().iter().filter(|worker| worker.is_disputed());
-        let disputed = disputed.map(|worker| format!("other gateways use the ID {} for another worker", worker.id));
-        let warnings = down.into_iter().chain(disputed).chain(warnings(&self.mesh().status()));
+        let disputed = disputed
+            .map(|worker| format!("other gateways use the ID {} for another worker", worker.id));
+        let warnings = down
+            .into_iter()
+            .chain(disputed)
+            .chain(warnings(&self.mesh().status()));
         let lines: String = warnings.map(|text| format!("warning: {text}\n")).collect();
         (readiness, format!("{}\n{lines}", readiness.reason()))
     }
@@ -265,10 +280,14 @@ impl Gateway {
             return Readiness::Joining(self.mesh().condition().phase);
         }
         let workers = self.workers();
-        let is_usable = |worker: &Arc<Worker>| worker.is_up() != Some(false) && !self.plugin().is_drained(&worker.id);
+        let is_usable = |worker: &Arc<Worker>| {
+            worker.is_up() != Some(false) && !self.plugin().is_drained(&worker.id)
+        };
         match workers.unknown() {
             // Workers that are found later are checked while the others are used.
-            unknown if unknown > 0 && !self.was_ready.load(Ordering::Relaxed) => Readiness::Checking(unknown),
+            unknown if unknown > 0 && !self.was_ready.load(Ordering::Relaxed) => {
+                Readiness::Checking(unknown)
+            }
             _ if !workers.all().iter().any(is_usable) => Readiness::NoWorker,
             _ => {
                 self.was_ready.store(true, Ordering::Relaxed);

@@ -4,8 +4,9 @@
 //! `x-covey-*` do not. `Authorization` passes unless the gateway itself checks keys or has a key for the workers.
 
 use axum::http::header::{
-    ACCEPT_ENCODING, AUTHORIZATION, CONNECTION, CONTENT_LENGTH, EXPECT, HOST, HeaderMap, HeaderName, HeaderValue,
-    PROXY_AUTHENTICATE, PROXY_AUTHORIZATION, TE, TRAILER, TRANSFER_ENCODING, UPGRADE,
+    ACCEPT_ENCODING, AUTHORIZATION, CONNECTION, CONTENT_LENGTH, EXPECT, HOST, HeaderMap,
+    HeaderName, HeaderValue, PROXY_AUTHENTICATE, PROXY_AUTHORIZATION, TE, TRAILER,
+    TRANSFER_ENCODING, UPGRADE,
 };
 
 /// API key of a client, as in Anthropic's API.
@@ -42,8 +43,14 @@ const HOP_BY_HOP: [HeaderName; 9] = [
 
 /// Returns the names that `Connection` contains. These headers apply only to the connection, and are not forwarded.
 fn named_by_connection(headers: &HeaderMap) -> Vec<String> {
-    let values = headers.get_all(CONNECTION).iter().filter_map(|value| value.to_str().ok());
-    values.flat_map(|value| value.split(',')).map(|name| name.trim().to_ascii_lowercase()).collect()
+    let values = headers
+        .get_all(CONNECTION)
+        .iter()
+        .filter_map(|value| value.to_str().ok());
+    values
+        .flat_map(|value| value.split(','))
+        .map(|name| name.trim().to_ascii_lowercase())
+        .collect()
 }
 
 /// Returns the headers to forward. `excluded` are removed in addition to those that are never forwarded.
@@ -51,8 +58,9 @@ fn forwarded(headers: &HeaderMap, excluded: &[HeaderName]) -> HeaderMap {
     let named = named_by_connection(headers);
     let mut out = HeaderMap::with_capacity(headers.len());
     for (name, value) in headers {
-        let is_removed =
-            HOP_BY_HOP.contains(name) || excluded.contains(name) || named.iter().any(|n| n == name.as_str());
+        let is_removed = HOP_BY_HOP.contains(name)
+            || excluded.contains(name)
+            || named.iter().any(|n| n == name.as_str());
         if !is_removed && !name.as_str().starts_with("x-covey-") {
             out.append(name.clone(), value.clone());
         }
@@ -70,11 +78,18 @@ pub(super) enum Authorization<'a> {
 }
 
 /// Returns the headers for the worker. If the gateway reads the response (`is_read`), it must not be compressed.
-pub(super) fn upstream(client: &HeaderMap, authorization: Authorization<'_>, is_read: bool) -> HeaderMap {
+pub(super) fn upstream(
+    client: &HeaderMap,
+    authorization: Authorization<'_>,
+    is_read: bool,
+) -> HeaderMap {
     let mut out = match authorization {
         Authorization::Client => forwarded(client, &[HOST, CONTENT_LENGTH, EXPECT]),
         Authorization::Gateway(own) => {
-            let mut out = forwarded(client, &[HOST, CONTENT_LENGTH, EXPECT, AUTHORIZATION, API_KEY]);
+            let mut out = forwarded(
+                client,
+                &[HOST, CONTENT_LENGTH, EXPECT, AUTHORIZATION, API_KEY],
+            );
             out.extend(own.map(|own| (AUTHORIZATION, own.clone())));
             out
         }
@@ -97,7 +112,10 @@ pub(super) fn downstream(worker: &HeaderMap) -> HeaderMap {
 
 /// Returns a text as a header value, without characters that are not allowed there.
 pub(super) fn value(text: &str) -> HeaderValue {
-    let plain: String = text.chars().filter(|c| c.is_ascii() && !c.is_ascii_control()).collect();
+    let plain: String = text
+        .chars()
+        .filter(|c| c.is_ascii() && !c.is_ascii_control())
+        .collect();
     HeaderValue::from_str(&plain).unwrap_or_else(|_| HeaderValue::from_static(""))
 }
 
@@ -121,18 +139,32 @@ mod tests {
             ("x-request-id", "r1"),
             ("x-request-id", "r2"),
         ] {
-            client.append(HeaderName::from_static(name), HeaderValue::from_static(text));
+            client.append(
+                HeaderName::from_static(name),
+                HeaderValue::from_static(text),
+            );
         }
         let hidden = upstream(&client, Authorization::Gateway(None), false);
         assert!(!hidden.contains_key(AUTHORIZATION) && hidden.contains_key(REQUEST_ID));
         let own = HeaderValue::from_static("Bearer own");
-        assert_eq!(upstream(&client, Authorization::Gateway(Some(&own)), false)[AUTHORIZATION], own);
+        assert_eq!(
+            upstream(&client, Authorization::Gateway(Some(&own)), false)[AUTHORIZATION],
+            own
+        );
         let upstream = upstream(&client, Authorization::Client, true);
-        let mut names: Vec<_> = upstream.iter().map(|(n, v)| format!("{n}: {}", v.to_str().expect("text"))).collect();
+        let mut names: Vec<_> = upstream
+            .iter()
+            .map(|(n, v)| format!("{n}: {}", v.to_str().expect("text")))
+            .collect();
         names.sort();
         assert_eq!(
             names,
-            ["accept-encoding: identity", "authorization: Bearer k", "x-request-id: r1", "x-request-id: r2"]
+            [
+                "accept-encoding: identity",
+                "authorization: Bearer k",
+                "x-request-id: r1",
+                "x-request-id: r2"
+            ]
         );
     }
 

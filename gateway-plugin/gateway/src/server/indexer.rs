@@ -67,19 +67,29 @@ pub struct PrefixResponse {
 }
 
 /// Handles a call.
-pub(super) async fn call(gateway: Arc<Gateway>, request: Request<Incoming>) -> Result<Response<Body>, Infallible> {
+pub(super) async fn call(
+    gateway: Arc<Gateway>,
+    request: Request<Incoming>,
+) -> Result<Response<Body>, Infallible> {
     let path = request.uri().path();
-    Ok(match path.strip_prefix('/').and_then(|path| path.split_once('/')) {
-        Some((SERVICE, "MatchExternalKvPrefix")) => {
-            let grpc = Grpc::new(ProstCodec::<PrefixResponse, PrefixRequest>::default());
-            { grpc }.max_decoding_message_size(MESSAGE_BYTES_MAX).unary(Match(gateway), request).await
-        }
-        Some((SERVICE, method)) => {
-            let reason = "the coverage comes from the KV events of the engines, so only MatchExternalKvPrefix exists";
-            Status::unimplemented(format!("{method} is not supported: {reason}")).into_http()
-        }
-        Some(_) | None => Status::unimplemented(format!("the indexer has no method {path}")).into_http(),
-    })
+    Ok(
+        match path.strip_prefix('/').and_then(|path| path.split_once('/')) {
+            Some((SERVICE, "MatchExternalKvPrefix")) => {
+                let grpc = Grpc::new(ProstCodec::<PrefixResponse, PrefixRequest>::default());
+                { grpc }
+                    .max_decoding_message_size(MESSAGE_BYTES_MAX)
+                    .unary(Match(gateway), request)
+                    .await
+            }
+            Some((SERVICE, method)) => {
+                let reason = "the coverage comes from the KV events of the engines, so only MatchExternalKvPrefix exists";
+                Status::unimplemented(format!("{method} is not supported: {reason}")).into_http()
+            }
+            Some(_) | None => {
+                Status::unimplemented(format!("the indexer has no method {path}")).into_http()
+            }
+        },
+    )
 }
 
 struct Match(Arc<Gateway>);
@@ -101,19 +111,33 @@ fn find(gateway: &Gateway, request: &PrefixRequest) -> Result<PrefixResponse, St
     };
     let config = covey.config();
     // Without matches, the router selects a worker by load.
-    let is_on = |model: &&ModelName| config.routing_mode.get(*model).copied().unwrap_or_default() == RoutingMode::On;
+    let is_on = |model: &&ModelName| {
+        config.routing_mode.get(*model).copied().unwrap_or_default() == RoutingMode::On
+    };
     // Before the first event of an engine, no worker has a block.
-    let Some(keyspace) = config.models.first().filter(is_on).and_then(|model| covey.block_sizes().keyspace(model))
+    let Some(keyspace) = config
+        .models
+        .first()
+        .filter(is_on)
+        .and_then(|model| covey.block_sizes().keyspace(model))
     else {
         return Ok(PrefixResponse::default());
     };
-    let chain: Vec<_> = hashes.iter().map(|hash| BlockHash(hash.cast_unsigned())).collect();
-    let holders = covey.plugin().holders(&keyspace, &chain).filter(|_| covey.has_joined());
+    let chain: Vec<_> = hashes
+        .iter()
+        .map(|hash| BlockHash(hash.cast_unsigned()))
+        .collect();
+    let holders = covey
+        .plugin()
+        .holders(&keyspace, &chain)
+        .filter(|_| covey.has_joined());
     let holders = holders.ok_or_else(|| Status::unavailable("the replica is not complete"))?;
     let workers = gateway.workers();
     let (mut matches, mut addresses) = (Vec::new(), HashSet::new());
     for (id, blocks) in holders {
-        let Some(worker) = workers.find(&id) else { continue };
+        let Some(worker) = workers.find(&id) else {
+            continue;
+        };
         // All data-parallel ranks have the same address, and the deepest one is first.
         if addresses.insert(&worker.url) {
             matches.push(PrefixMatch {
@@ -123,7 +147,15 @@ fn find(gateway: &Gateway, request: &PrefixRequest) -> Result<PrefixResponse, St
             });
         }
     }
-    let best = matches.first().map_or(0, |best: &PrefixMatch| best.matched_prefix_blocks);
-    let read = u32::try_from(chain.len()).unwrap_or(u32::MAX).min(best.saturating_add(1));
-    Ok(PrefixResponse { matches, best_prefix_blocks: best, blocks_read: read })
+    let best = matches
+        .first()
+        .map_or(0, |best: &PrefixMatch| best.matched_prefix_blocks);
+    let read = u32::try_from(chain.len())
+        .unwrap_or(u32::MAX)
+        .min(best.saturating_add(1));
+    Ok(PrefixResponse {
+        matches,
+        best_prefix_blocks: best,
+        blocks_read: read,
+    })
 }

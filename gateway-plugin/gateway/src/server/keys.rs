@@ -34,7 +34,10 @@ impl KeyUsage {
     }
 
     fn takes_turn(&self, per_minute: u32) -> bool {
-        let mut allowance = self.allowance.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut allowance = self
+            .allowance
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner);
         let per_minute = f64::from(per_minute);
         let (left, since) = *allowance;
         let left = (left + since.elapsed().as_secs_f64() * per_minute / 60.0).min(per_minute);
@@ -93,7 +96,9 @@ impl Keys {
         usage.in_flight.fetch_add(1, Ordering::Relaxed);
         let guard = KeyGuard(Arc::clone(usage));
         let is_allowed = usage.in_flight.load(Ordering::Relaxed) <= key.requests_max
-            && key.requests_per_minute.is_none_or(|per_minute| usage.takes_turn(per_minute));
+            && key
+                .requests_per_minute
+                .is_none_or(|per_minute| usage.takes_turn(per_minute));
         if !is_allowed {
             usage.rejected.fetch_add(1, Ordering::Relaxed);
             return Err(Fault::KeyLimit);
@@ -109,7 +114,10 @@ fn new_usage(key: &ApiKey) -> KeyUsage {
         requests: AtomicU64::new(0),
         rejected: AtomicU64::new(0),
         in_flight: AtomicU64::new(0),
-        allowance: Mutex::new((f64::from(key.requests_per_minute.unwrap_or_default()), Instant::now())),
+        allowance: Mutex::new((
+            f64::from(key.requests_per_minute.unwrap_or_default()),
+            Instant::now(),
+        )),
     }
 }
 
@@ -117,7 +125,9 @@ fn new_usage(key: &ApiKey) -> KeyUsage {
 fn presented(headers: &HeaderMap) -> Option<&[u8]> {
     let bearer = headers.get(AUTHORIZATION).and_then(|value| {
         let (scheme, key) = value.as_bytes().split_at_checked(7)?;
-        scheme.eq_ignore_ascii_case(b"bearer ").then(|| key.trim_ascii())
+        scheme
+            .eq_ignore_ascii_case(b"bearer ")
+            .then(|| key.trim_ascii())
     });
     bearer.or_else(|| headers.get(API_KEY).map(|value| value.as_bytes()))
 }

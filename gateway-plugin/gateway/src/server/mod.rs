@@ -41,7 +41,9 @@ mod upstream;
 mod watch_mesh;
 
 pub use counters::{Counters, Latency, TokenSums};
-pub use decisions::{AnswerShown, CandidateShown, DecisionShown, Decisions, ShadowShown, ViewShown};
+pub use decisions::{
+    AnswerShown, CandidateShown, DecisionShown, Decisions, ShadowShown, ViewShown,
+};
 pub use fault::Fault;
 pub use gateway::{ConfigSource, Gateway, Readiness};
 pub use keys::KeyUsage;

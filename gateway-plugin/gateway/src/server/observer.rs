@@ -71,14 +71,18 @@ impl Observer {
 
     /// Observes the head of the response.
     pub(super) fn head(&mut self, status: StatusCode, headers: &HeaderMap) {
-        let Some(choice) = &mut self.choice else { return };
+        let Some(choice) = &mut self.choice else {
+            return;
+        };
         choice.responded(status.as_u16());
         if !status.is_success() {
             self.record_end(Ending::Refused(status.as_u16()));
             self.end_as(End::Failed);
             return;
         }
-        let encoding = headers.get(CONTENT_ENCODING).map(|encoding| encoding.as_bytes());
+        let encoding = headers
+            .get(CONTENT_ENCODING)
+            .map(|encoding| encoding.as_bytes());
         if encoding.is_some_and(|encoding| !encoding.eq_ignore_ascii_case(b"identity")) {
             if !choice.output().is_ignored() {
                 self.gateway.counters().unmeasured();
@@ -89,7 +93,9 @@ impl Observer {
 
     /// Observes a part of the response body. `is_last` states that the body ends with it.
     pub(super) fn data(&mut self, data: &[u8], is_last: bool) {
-        let Some(choice) = &mut self.choice else { return };
+        let Some(choice) = &mut self.choice else {
+            return;
+        };
         let had_first_token = choice.has_first_token();
         choice.read(data, is_last);
         let (has_error, is_done) = (choice.output().has_error(), choice.output().is_done());
@@ -97,7 +103,10 @@ impl Observer {
             self.response_started();
         }
         if has_error {
-            self.failed(Fault::Broken, &"the worker reported an error in its response");
+            self.failed(
+                Fault::Broken,
+                &"the worker reported an error in its response",
+            );
         } else if is_last || is_done {
             // Before the client has the end of the response, because its next request may follow at once.
             self.end();
@@ -150,7 +159,9 @@ impl Observer {
     }
 
     fn end_as(&mut self, end: End) {
-        let Some(mut choice) = self.choice.take() else { return };
+        let Some(mut choice) = self.choice.take() else {
+            return;
+        };
         self.stage = Span::none();
         if end == End::Completed {
             choice.read(b"", true);
@@ -177,12 +188,18 @@ impl Observer {
         if choice.output().is_partial() {
             self.gateway.counters().unmeasured();
         }
-        let Some(usage) = choice.output().usage() else { return };
+        let Some(usage) = choice.output().usage() else {
+            return;
+        };
         if let Some(entry) = &self.entry {
             entry.record_usage(usage.prompt_tokens, usage.cached_tokens);
         }
         if let Some(cached) = usage.cached_tokens {
-            self.gateway.counters().usage(usage.prompt_tokens, choice.routed().predicted_tokens, cached);
+            self.gateway.counters().usage(
+                usage.prompt_tokens,
+                choice.routed().predicted_tokens,
+                cached,
+            );
             if let Some(trace) = &self.trace {
                 trace.record_cached_tokens(cached);
             }

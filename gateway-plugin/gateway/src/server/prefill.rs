@@ -18,9 +18,9 @@ use std::time::Duration;
 use axum::http::StatusCode;
 use bytes::Bytes;
 use covey::load::Role;
-use covey::response::Output;
 use covey::plugin::Outcome;
 use covey::request::Api;
+use covey::response::Output;
 use covey::workers::Worker;
 use covey::{Choice, Hints, Prompt};
 use covey_crdt::id::WorkerId;
@@ -139,11 +139,17 @@ impl Prefilled {
         }
         let workers = gateway.workers();
         let others = || {
-            let is_usable =
-                |other: &&Arc<Worker>| other.is_up() != Some(false) && !gateway.plugin().is_drained(&other.id);
-            workers.all().iter().filter(|other| other.id != self.worker && other.id != decode).filter(is_usable)
+            let is_usable = |other: &&Arc<Worker>| {
+                other.is_up() != Some(false) && !gateway.plugin().is_drained(&other.id)
+            };
+            workers
+                .all()
+                .iter()
+                .filter(|other| other.id != self.worker && other.id != decode)
+                .filter(is_usable)
         };
-        let has_prefill = others().any(|other| other.role == Role::Prefill && !lost.contains(&other.id));
+        let has_prefill =
+            others().any(|other| other.role == Role::Prefill && !lost.contains(&other.id));
         let has_decode = others().any(|other| other.role.answers() && !tried.contains(&other.id));
         if has_prefill {
             lost.push(self.worker);
@@ -177,23 +183,33 @@ pub(super) async fn start(
         return Ok(None);
     }
     let transfer = gateway.config().workers.transfer();
-    let (Upload::Whole { bytes, .. }, Some(api)) = (&request.outgoing.body, request.prompt.api) else {
+    let (Upload::Whole { bytes, .. }, Some(api)) = (&request.outgoing.body, request.prompt.api)
+    else {
         // A prompt that is not in memory cannot be sent to two workers.
         let fails = request.prompt.api.is_some() && transfer == Transfer::Sglang;
-        return if fails { Err(Fault::NoWorker) } else { Ok(None) };
+        return if fails {
+            Err(Fault::NoWorker)
+        } else {
+            Ok(None)
+        };
     };
     match transfer {
         Transfer::Vllm => {
             // The decode worker computes the prompt, or reports the invalid body.
-            let Ok(body) = serde_json::from_slice(bytes) else { return Ok(None) };
+            let Ok(body) = serde_json::from_slice(bytes) else {
+                return Ok(None);
+            };
             let body = Bytes::from(Value::Object(one_token(body, api)).to_string());
             Ok(ask_vllm(gateway, request, api, &body, decode, lost).await)
         }
         // The decode worker reports the invalid body. Other bodies are not parsed, because engines accept more than strict JSON.
         Transfer::Sglang if !bytes.trim_ascii_end().ends_with(b"}") => Ok(None),
         Transfer::Sglang => {
-            let (choice, decision) = select(gateway, request, decode, lost).ok_or(Fault::NoWorker)?;
-            Ok(Some(ask_sglang(gateway, request, api, bytes, choice, decision)))
+            let (choice, decision) =
+                select(gateway, request, decode, lost).ok_or(Fault::NoWorker)?;
+            Ok(Some(ask_sglang(
+                gateway, request, api, bytes, choice, decision,
+            )))
         }
     }
 }
@@ -204,18 +220,37 @@ fn select(
     decode: &mut Choice,
     lost: &[WorkerId],
 ) -> Option<(Choice, Decision)> {
-    let hints = Hints { session: request.outgoing.session, exclude: lost, ..Hints::default() };
-    let choice = gateway.covey().route_prefill(request.prompt, &hints, decode)?;
-    let decision = record(gateway, request.id, request.prompt, &choice, request.attempt, Duration::ZERO);
+    let hints = Hints {
+        session: request.outgoing.session,
+        exclude: lost,
+        ..Hints::default()
+    };
+    let choice = gateway
+        .covey()
+        .route_prefill(request.prompt, &hints, decode)?;
+    let decision = record(
+        gateway,
+        request.id,
+        request.prompt,
+        &choice,
+        request.attempt,
+        Duration::ZERO,
+    );
     Some((choice, decision))
 }
 
 /// Returns the request for a prefill worker of vLLM: for one token, without streaming.
 fn one_token(mut body: Map<String, Value>, api: Api) -> Map<String, Value> {
-    let limit = if api == Api::Responses { "max_output_tokens" } else { "max_tokens" };
+    let limit = if api == Api::Responses {
+        "max_output_tokens"
+    } else {
+        "max_tokens"
+    };
     body.insert(limit.to_owned(), json!(1));
     for field in ["max_completion_tokens", "min_tokens", "n"] {
-        body.entry(field).and_modify(|value| *value = json!(1)).or_insert(Value::Null);
+        body.entry(field)
+            .and_modify(|value| *value = json!(1))
+            .or_insert(Value::Null);
         if body[field].is_null() {
             body.remove(field);
         }
@@ -233,8 +268,16 @@ fn one_token(mut body: Map<String, Value>, api: Api) -> Map<String, Value> {
 /// replace those of the client.
 fn with_fields(body: &Bytes, fields: &str) -> Option<Bytes> {
     let object = body.trim_ascii_end().strip_suffix(b"}")?;
-    let comma = if object.trim_ascii_end().ends_with(b"{") { "" } else { "," };
-    Some([object, comma.as_bytes(), fields.as_bytes(), b"}"].concat().into())
+    let comma = if object.trim_ascii_end().ends_with(b"{") {
+        ""
+    } else {
+        ","
+    };
+    Some(
+        [object, comma.as_bytes(), fields.as_bytes(), b"}"]
+            .concat()
+            .into(),
+    )
 }
 
 /// The description of KV blocks in the response of a prefill worker.
@@ -255,10 +298,27 @@ async fn ask_vllm(
     for _ in 0..ATTEMPTS_MAX {
         let (choice, decision) = select(gateway, request, decode, lost)?;
         let worker = Arc::clone(choice.worker());
-        let observer = Observer::new(gateway, choice, decision.entry, request.in_flight, request.trace);
-        match send(gateway, request.outgoing, &worker, body.clone(), observer, || true).await {
+        let observer = Observer::new(
+            gateway,
+            choice,
+            decision.entry,
+            request.in_flight,
+            request.trace,
+        );
+        match send(
+            gateway,
+            request.outgoing,
+            &worker,
+            body.clone(),
+            observer,
+            || true,
+        )
+        .await
+        {
             Ok(response) => {
-                let description = serde_json::from_slice::<Description<'_>>(&response).ok()?.kv_transfer_params;
+                let description = serde_json::from_slice::<Description<'_>>(&response)
+                    .ok()?
+                    .kv_transfer_params;
                 let Some(params) = description.filter(|params| params.get() != "null") else {
                     warn!(worker = %worker.id, "the prefill worker offers no KV blocks: start it with --kv-transfer-config");
                     return None;
@@ -273,7 +333,11 @@ async fn ask_vllm(
                 });
             }
             // The decode worker rejects the request with the same reason.
-            Err(Some(status)) if status.is_client_error() && status != StatusCode::TOO_MANY_REQUESTS => return None,
+            Err(Some(status))
+                if status.is_client_error() && status != StatusCode::TOO_MANY_REQUESTS =>
+            {
+                return None;
+            }
             Err(_) => lost.push(decision.worker),
         }
     }
@@ -293,12 +357,19 @@ async fn send(
     let mut silence = SilenceTimeout::new(worker);
     let is_written = AtomicBool::new(false);
     let exchange = async {
-        let response = gateway.upstream().send(outgoing.request_with(worker, body), &is_written).await;
+        let response = gateway
+            .upstream()
+            .send(outgoing.request_with(worker, body), &is_written)
+            .await;
         let response = response.map_err(|failure| (failure.fault, failure.detail))?;
         worker.record_activity();
         let (head, body) = response.into_parts();
         let body = Limited::new(body, RESPONSE_BYTES_MAX).collect().await;
-        Ok((head, body.map_err(|error| (Fault::Broken, error.to_string()))?.to_bytes()))
+        Ok((
+            head,
+            body.map_err(|error| (Fault::Broken, error.to_string()))?
+                .to_bytes(),
+        ))
     };
     let result = tokio::select! {
         result = exchange => result,
@@ -311,7 +382,11 @@ async fn send(
             gateway.counters().upstream_status(head.status.as_u16());
             observer.head(head.status, &head.headers);
             observer.data(&body, true);
-            if head.status.is_success() { Ok(body) } else { Err(Some(head.status)) }
+            if head.status.is_success() {
+                Ok(body)
+            } else {
+                Err(Some(head.status))
+            }
         }
         Err((fault, detail)) => {
             observer.failed(fault, &detail);
@@ -330,7 +405,12 @@ fn ask_sglang(
     decision: Decision,
 ) -> Prefilled {
     let worker = Arc::clone(choice.worker());
-    let host = worker.uri("/").host().unwrap_or_default().trim_matches(['[', ']']).to_owned();
+    let host = worker
+        .uri("/")
+        .host()
+        .unwrap_or_default()
+        .trim_matches(['[', ']'])
+        .to_owned();
     // The room determines the rank of the prefill worker.
     let ranks = gateway.workers().behind(&worker.url).count().max(1) as u64;
     let room = room() / ranks * ranks + u64::from(worker.rank.unwrap_or_default());
@@ -338,17 +418,31 @@ fn ask_sglang(
         json!({"bootstrap_host": host, "bootstrap_port": worker.bootstrap_port, "bootstrap_room": room}).to_string();
     let fields = fields.trim_matches(['{', '}']).to_owned();
     // The worker can need minutes to detect that the client has disconnected. The API key does not wait for that.
-    let in_flight = gateway.counters().enter(None, u64::MAX).expect("there is no limit");
-    let observer = Observer::new(gateway, choice, decision.entry, &Arc::new(in_flight), request.trace);
+    let in_flight = gateway
+        .counters()
+        .enter(None, u64::MAX)
+        .expect("there is no limit");
+    let observer = Observer::new(
+        gateway,
+        choice,
+        decision.entry,
+        &Arc::new(in_flight),
+        request.trace,
+    );
     let (sender, failed) = oneshot::channel();
     let body = with_fields(body, &fields).expect("the body is an object");
     let memory = gateway.body_memory.load().take(body.len());
     let (gateway, outgoing) = (Arc::clone(gateway), request.outgoing.without_body());
     tokio::spawn(async move {
         let _memory = memory;
-        let result = send(&gateway, &outgoing, &worker, body, observer, || !sender.is_closed()).await;
+        let result = send(&gateway, &outgoing, &worker, body, observer, || {
+            !sender.is_closed()
+        })
+        .await;
         // The decode worker rejects an invalid request, too.
-        let is_rejected = |status: StatusCode| status.is_client_error() && status != StatusCode::TOO_MANY_REQUESTS;
+        let is_rejected = |status: StatusCode| {
+            status.is_client_error() && status != StatusCode::TOO_MANY_REQUESTS
+        };
         if let Err(status) = result
             && !status.is_some_and(is_rejected)
         {
@@ -369,7 +463,9 @@ fn ask_sglang(
 /// Returns a random number of 62 bits. If two requests have the same number, engines fail.
 fn room() -> u64 {
     let mut bytes = [0; 8];
-    SystemRandom::new().fill(&mut bytes).expect("the operating system has random numbers");
+    SystemRandom::new()
+        .fill(&mut bytes)
+        .expect("the operating system has random numbers");
     u64::from_be_bytes(bytes) >> 2
 }
 
@@ -379,15 +475,27 @@ mod tests {
 
     #[test]
     fn the_bodies_of_both_workers_differ_from_the_clients_in_the_needed_fields_only() {
-        let body =
-            Bytes::from_static(b" { \"n\": 2, \"stream\": true, \"stream_options\": {}, \"prompt\": \"1.50\" } \n");
+        let body = Bytes::from_static(
+            b" { \"n\": 2, \"stream\": true, \"stream_options\": {}, \"prompt\": \"1.50\" } \n",
+        );
         let with = with_fields(&body, "\"a\":1").expect("an object");
         assert_eq!(with, &b" { \"n\": 2, \"stream\": true, \"stream_options\": {}, \"prompt\": \"1.50\" ,\"a\":1}"[..]);
-        assert_eq!(with_fields(&Bytes::from_static(b"{ }"), "\"a\":1").expect("an object"), &b"{ \"a\":1}"[..]);
+        assert_eq!(
+            with_fields(&Bytes::from_static(b"{ }"), "\"a\":1").expect("an object"),
+            &b"{ \"a\":1}"[..]
+        );
         assert_eq!(with_fields(&Bytes::from_static(b"[]"), "\"a\":1"), None);
         let fields = serde_json::from_slice(&body).expect("an object");
         let mut prefill = one_token(fields, Api::Completions);
-        assert_eq!(prefill.remove("kv_transfer_params").expect("a request for a transfer")["do_remote_decode"], true);
-        assert_eq!(Value::Object(prefill), json!({"n": 1, "stream": false, "prompt": "1.50", "max_tokens": 1}));
+        assert_eq!(
+            prefill
+                .remove("kv_transfer_params")
+                .expect("a request for a transfer")["do_remote_decode"],
+            true
+        );
+        assert_eq!(
+            Value::Object(prefill),
+            json!({"n": 1, "stream": false, "prompt": "1.50", "max_tokens": 1})
+        );
     }
 }

@@ -18,7 +18,9 @@ pub(super) struct Encoding(Semaphore);
 
 impl Default for Encoding {
     fn default() -> Self {
-        Self(Semaphore::new(available_parallelism().map_or(2, usize::from)))
+        Self(Semaphore::new(
+            available_parallelism().map_or(2, usize::from),
+        ))
     }
 }
 

@@ -60,14 +60,20 @@ pub(super) async fn handle(gateway: Arc<Gateway>, request: Request<Incoming>) ->
     }
     if gateway.is_draining() {
         // The client opens its next connection to another gateway.
-        response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
+        response
+            .headers_mut()
+            .insert(CONNECTION, HeaderValue::from_static("close"));
     }
     response
 }
 
 fn readyz(gateway: &Gateway) -> Response {
     let (readiness, lines) = gateway.readiness_text();
-    let status = if readiness == Readiness::Ready { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE };
+    let status = if readiness == Readiness::Ready {
+        StatusCode::OK
+    } else {
+        StatusCode::SERVICE_UNAVAILABLE
+    };
     text(status, lines)
 }
 
@@ -76,19 +82,31 @@ fn rejected(method: &Method, uri: &Uri) -> Response {
         "The gateway does not forward {method} {}. Operators can allow it with the setting `allow_paths`.",
         uri.path()
     );
-    error(StatusCode::NOT_FOUND, &message, "invalid_request_error", "unknown_url")
+    error(
+        StatusCode::NOT_FOUND,
+        &message,
+        "invalid_request_error",
+        "unknown_url",
+    )
 }
 
 async fn forward(gateway: &Arc<Gateway>, api: Option<Api>, request: Request<Incoming>) -> Response {
     let trace = Trace::new(api.map_or("other", Api::path), request.headers());
     let id = gateway.request_ids().of(request.headers());
     let key = gateway.keys.load().enter(request.headers());
-    let enter = |key| gateway.counters().enter(key, gateway.config().limits.requests).ok_or(Fault::Overloaded);
+    let enter = |key| {
+        gateway
+            .counters()
+            .enter(key, gateway.config().limits.requests)
+            .ok_or(Fault::Overloaded)
+    };
     let mut response = match key.and_then(enter) {
         Ok(in_flight) => traced(gateway, api, request, &id, &trace, &Arc::new(in_flight)).await,
         Err(fault) => refuse(gateway, &trace, fault),
     };
-    response.headers_mut().insert(headers::REQUEST_ID, headers::value(id.as_str()));
+    response
+        .headers_mut()
+        .insert(headers::REQUEST_ID, headers::value(id.as_str()));
     trace.record_status(response.status().as_u16());
     response
 }
@@ -113,16 +131,27 @@ async fn traced(
     {
         *bytes = resolved;
     }
-    let whole = if let Upload::Whole { bytes, .. } = &body { Some(bytes) } else { None };
+    let whole = if let Upload::Whole { bytes, .. } = &body {
+        Some(bytes)
+    } else {
+        None
+    };
     trace::end_receive(receiving, whole.map_or(0, Bytes::len));
     let rendering = trace.render_span();
     let prompt = prompt::read(gateway, api, whole.unwrap_or(&Bytes::new())).await;
     drop(rendering);
-    debug!(hashing_us = prompt.hashing_us, tokens = prompt.tokens(), "request received");
+    debug!(
+        hashing_us = prompt.hashing_us,
+        tokens = prompt.tokens(),
+        "request received"
+    );
     let path = routes::without_slash(parts.uri.path());
     let outgoing = Outgoing {
         response: routes::response_id(path).or_else(|| prompt.previous_response.clone()),
-        path: parts.uri.query().map_or_else(|| path.to_owned(), |query| format!("{path}?{query}")),
+        path: parts
+            .uri
+            .query()
+            .map_or_else(|| path.to_owned(), |query| format!("{path}?{query}")),
         is_whole: prompt.api.is_some() && !prompt.is_stream,
         session: session(&config, &parts.headers, &prompt),
         priority: headers::priority(&parts.headers).or(prompt.priority),
@@ -160,12 +189,22 @@ async fn send(
     let mut tried: Vec<WorkerId> = Vec::new();
     // Requests for information do not load engines.
     let waited = if outgoing.method == Method::POST {
-        gateway.admission().enter(gateway, outgoing.priority.unwrap_or_default(), in_flight.client()).await
+        gateway
+            .admission()
+            .enter(
+                gateway,
+                outgoing.priority.unwrap_or_default(),
+                in_flight.client(),
+            )
+            .await
     } else {
         Duration::ZERO
     };
     if !waited.is_zero() {
-        gateway.counters().waited.record_us(waited.as_micros() as u64);
+        gateway
+            .counters()
+            .waited
+            .record_us(waited.as_micros() as u64);
     }
     let mut last: Option<(Response, Decision)> = None;
     let (started, mut busy) = (Instant::now(), 0);
@@ -177,16 +216,22 @@ async fn send(
     let (mut lost, mut is_unsplit) = (Vec::new(), false);
     gateway.retries().deposit();
     for attempt in 1..=ATTEMPTS_MAX {
-        let hints = Hints { session: outgoing.session, only: only.as_ref(), exclude: &tried, ..Hints::default() };
-        let (mut choice, mut decision) = match select(gateway, id, prompt, &hints, attempt, waited, trace) {
-            Ok(chosen) => chosen,
-            Err(none) => {
-                if last.is_none() {
-                    warn!(request_id = id.as_str(), "a request failed: {none}");
-                }
-                break;
-            }
+        let hints = Hints {
+            session: outgoing.session,
+            only: only.as_ref(),
+            exclude: &tried,
+            ..Hints::default()
         };
+        let (mut choice, mut decision) =
+            match select(gateway, id, prompt, &hints, attempt, waited, trace) {
+                Ok(chosen) => chosen,
+                Err(none) => {
+                    if last.is_none() {
+                        warn!(request_id = id.as_str(), "a request failed: {none}");
+                    }
+                    break;
+                }
+            };
         if attempt > 1 {
             gateway.counters().retried();
         }
@@ -194,23 +239,39 @@ async fn send(
         let worker = Arc::clone(choice.worker());
         let mut prefilled = None;
         if !is_unsplit {
-            let request = prefill::Request { id, prompt, outgoing, attempt, trace, in_flight };
+            let request = prefill::Request {
+                id,
+                prompt,
+                outgoing,
+                attempt,
+                trace,
+                in_flight,
+            };
             prefilled = match prefill::start(gateway, &request, &mut choice, &mut lost).await {
                 Ok(prefilled) => prefilled,
                 Err(_) => break,
             };
         }
         if let Some(prefilled) = &prefilled {
-            (decision.outcome, decision.predicted_tokens) = (prefilled.outcome, prefilled.predicted_tokens);
+            (decision.outcome, decision.predicted_tokens) =
+                (prefilled.outcome, prefilled.predicted_tokens);
         }
         let observer = Observer::new(gateway, choice, decision.entry.clone(), in_flight, trace);
         match exchange(gateway, &worker, outgoing, prefilled.as_mut(), observer).await {
             Ok(response) => {
-                let is_busy =
-                    matches!(response.status(), StatusCode::TOO_MANY_REQUESTS | StatusCode::SERVICE_UNAVAILABLE);
-                let is_last = !is_busy || busy == BUSY_MAX || !outgoing.can_repeat() || !gateway.retries().withdraw();
+                let is_busy = matches!(
+                    response.status(),
+                    StatusCode::TOO_MANY_REQUESTS | StatusCode::SERVICE_UNAVAILABLE
+                );
+                let is_last = !is_busy
+                    || busy == BUSY_MAX
+                    || !outgoing.can_repeat()
+                    || !gateway.retries().withdraw();
                 if is_last {
-                    gateway.counters().first_byte.record_us(started.elapsed().as_micros() as u64);
+                    gateway
+                        .counters()
+                        .first_byte
+                        .record_us(started.elapsed().as_micros() as u64);
                     return (response, Some(decision));
                 }
                 busy += 1;
@@ -219,7 +280,12 @@ async fn send(
                 last = Some((response, decision));
             }
             Err(Fault::Connect) if outgoing.can_repeat() => {
-                tried.extend(gateway.workers().behind(&worker.url).map(|worker| worker.id.clone()));
+                tried.extend(
+                    gateway
+                        .workers()
+                        .behind(&worker.url)
+                        .map(|worker| worker.id.clone()),
+                );
             }
             Err(Fault::Transfer) => {
                 is_unsplit = gateway.config().workers.transfer() == Transfer::Vllm;
@@ -244,7 +310,10 @@ fn refuse(gateway: &Gateway, trace: &Trace, fault: Fault) -> Response {
 
 fn label(response: &mut Response, decision: &Decision) {
     let headers = response.headers_mut();
-    headers.insert(headers::WORKER, headers::value(&decision.worker.to_string()));
+    headers.insert(
+        headers::WORKER,
+        headers::value(&decision.worker.to_string()),
+    );
     headers.insert(headers::OUTCOME, headers::value(decision.outcome.name()));
     headers.insert(headers::PREDICTED, decision.predicted_tokens.into());
     headers.insert(headers::LOOKUP_US, decision.lookup_us.into());

@@ -32,7 +32,11 @@ pub(super) struct SilenceTimeout {
 
 impl SilenceTimeout {
     pub(super) fn new(worker: &Arc<Worker>) -> Self {
-        Self { worker: Arc::clone(worker), since: Instant::now(), next_check: Box::pin(sleep(CHECK_PAUSE)) }
+        Self {
+            worker: Arc::clone(worker),
+            since: Instant::now(),
+            next_check: Box::pin(sleep(CHECK_PAUSE)),
+        }
     }
 
     fn poll_expired(&mut self, cx: &mut Context<'_>) -> Poll<()> {
@@ -73,17 +77,30 @@ impl Relay {
         if first.is_none() && incoming.is_end_stream() {
             observer.end();
         }
-        Self { first, incoming, observer, silence, fault: None, has_ended: false }
+        Self {
+            first,
+            incoming,
+            observer,
+            silence,
+            fault: None,
+            has_ended: false,
+        }
     }
 
-    pub(super) fn poll_frame(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, io::Error>>> {
+    pub(super) fn poll_frame(
+        &mut self,
+        cx: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, io::Error>>> {
         if self.has_ended {
             return Poll::Ready(None);
         }
         if let Some(fault) = self.fault {
             self.has_ended = true;
             // The client must detect that the response is incomplete.
-            return Poll::Ready(Some(Err(io::Error::new(io::ErrorKind::ConnectionAborted, fault.name()))));
+            return Poll::Ready(Some(Err(io::Error::new(
+                io::ErrorKind::ConnectionAborted,
+                fault.name(),
+            ))));
         }
         if let Some(first) = self.first.take() {
             self.observer.data(&first, self.incoming.is_end_stream());
@@ -104,7 +121,10 @@ impl Relay {
             Poll::Ready(Some(Err(error))) => (Fault::Broken, error.to_string()),
             Poll::Pending => {
                 ready!(self.silence.poll_expired(cx));
-                (Fault::Silent, "it sent nothing and answered no probe".to_owned())
+                (
+                    Fault::Silent,
+                    "it sent nothing and answered no probe".to_owned(),
+                )
             }
         };
         self.observer.failed(fault, &detail);
@@ -120,8 +140,12 @@ impl Relay {
     }
 
     pub(super) fn size_hint(&self) -> SizeHint {
-        let (hint, first) = (self.incoming.size_hint(), self.first.as_ref().map_or(0, Bytes::len) as u64);
-        hint.exact().map_or_else(SizeHint::default, |rest| SizeHint::with_exact(rest + first))
+        let (hint, first) = (
+            self.incoming.size_hint(),
+            self.first.as_ref().map_or(0, Bytes::len) as u64,
+        );
+        hint.exact()
+            .map_or_else(SizeHint::default, |rest| SizeHint::with_exact(rest + first))
     }
 }
 
@@ -139,12 +163,20 @@ mod tests {
         let worker = &workers.all()[0];
         let mut silence = SilenceTimeout::new(worker);
         for _ in 0..3_600 {
-            assert!(timeout(Duration::from_secs(1), silence.expired()).await.is_err());
+            assert!(
+                timeout(Duration::from_secs(1), silence.expired())
+                    .await
+                    .is_err()
+            );
             worker.record_activity();
         }
         let last = Instant::now();
         silence.expired().await;
-        assert!((30..=35).contains(&last.elapsed().as_secs()), "{:?}", last.elapsed());
+        assert!(
+            (30..=35).contains(&last.elapsed().as_secs()),
+            "{:?}",
+            last.elapsed()
+        );
     }
 
     /// The last health check may be older than the request.

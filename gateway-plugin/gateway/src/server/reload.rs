@@ -18,11 +18,17 @@ impl Gateway {
     /// # Errors
     /// [`ConfigError`] if the configuration is invalid. Nothing has changed then.
     pub fn reload(&self) -> Result<Vec<&'static str>, ConfigError> {
-        let _lock = self.reloading.lock().unwrap_or_else(PoisonError::into_inner);
+        let _lock = self
+            .reloading
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner);
         let result = (self.source)().and_then(|new| self.apply(new));
         match &result {
             Ok(fixed) if fixed.is_empty() => info!("configuration reloaded"),
-            Ok(fixed) => warn!(settings = fixed.join(", "), "configuration reloaded; these settings need a restart"),
+            Ok(fixed) => warn!(
+                settings = fixed.join(", "),
+                "configuration reloaded; these settings need a restart"
+            ),
             Err(error) => warn!("the configuration is invalid, nothing has changed: {error}"),
         }
         result
@@ -31,18 +37,29 @@ impl Gateway {
     fn apply(&self, new: Config) -> Result<Vec<&'static str>, ConfigError> {
         let old = self.config();
         let fixed = old.fixed_differences(&new);
-        let found = self.found.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        let found = self
+            .found
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .clone();
         let (workers, events) = new.workers.replacing(&old.covey, &found)?;
-        let covey = covey::Config { workers, events, ..new.covey.clone() };
+        let covey = covey::Config {
+            workers,
+            events,
+            ..new.covey.clone()
+        };
         let reconfigured = self.covey().reconfigure(covey.clone());
         reconfigured.map_err(|error| ConfigError::new("configuration", error))?;
-        self.keys.store(Arc::new(Keys::new(&new.keys, &self.keys.load())));
+        self.keys
+            .store(Arc::new(Keys::new(&new.keys, &self.keys.load())));
         // Connections and bodies that exist keep their share of the old limit.
         if old.limits.connections != new.limits.connections {
-            self.connections.store(Arc::new(Semaphore::new(new.limits.connections)));
+            self.connections
+                .store(Arc::new(Semaphore::new(new.limits.connections)));
         }
         if old.limits.body_memory != new.limits.body_memory {
-            self.body_memory.store(Arc::new(Budget::new(new.limits.body_memory)));
+            self.body_memory
+                .store(Arc::new(Budget::new(new.limits.body_memory)));
         }
         self.config.store(Arc::new(Config {
             listen: old.listen,

@@ -41,19 +41,27 @@ pub(super) struct RequestIds {
 impl RequestIds {
     /// Creates a generator. `seed` must differ between gateways and between their starts.
     pub(super) const fn new(seed: u64) -> Self {
-        Self { seed, count: AtomicU64::new(0) }
+        Self {
+            seed,
+            count: AtomicU64::new(0),
+        }
     }
 
     /// Returns the client's ID if it is valid, or a new one.
     pub(super) fn of(&self, client: &HeaderMap) -> RequestId {
-        let given = client.get(headers::REQUEST_ID).and_then(|value| value.to_str().ok());
+        let given = client
+            .get(headers::REQUEST_ID)
+            .and_then(|value| value.to_str().ok());
         let given = given.filter(|text| is_valid(text));
         RequestId(given.map_or_else(|| self.generate(), Arc::from))
     }
 
     fn generate(&self) -> Arc<str> {
         let nth = self.count.fetch_add(1, Ordering::Relaxed);
-        Arc::from(format!("{:032x}", xxh3_128_with_seed(&nth.to_le_bytes(), self.seed)))
+        Arc::from(format!(
+            "{:032x}",
+            xxh3_128_with_seed(&nth.to_le_bytes(), self.seed)
+        ))
     }
 }
 
@@ -70,26 +78,45 @@ mod tests {
 
     fn of(ids: &RequestIds, given: &[u8]) -> String {
         let mut client = HeaderMap::new();
-        client.insert(headers::REQUEST_ID, HeaderValue::from_bytes(given).expect("a header can carry it"));
+        client.insert(
+            headers::REQUEST_ID,
+            HeaderValue::from_bytes(given).expect("a header can carry it"),
+        );
         ids.of(&client).to_string()
     }
 
     #[test]
     fn valid_ids_of_clients_are_used_and_others_are_replaced_by_unique_ones() {
         let ids = RequestIds::new(7);
-        for valid in
-            ["r-17", "Root=1-67891233-abcdef012345678912345678", "a/b+c=", "5e1f0c84-5a1c-4a67-9a1b-0e6f3a7f5d10"]
-        {
+        for valid in [
+            "r-17",
+            "Root=1-67891233-abcdef012345678912345678",
+            "a/b+c=",
+            "5e1f0c84-5a1c-4a67-9a1b-0e6f3a7f5d10",
+        ] {
             assert_eq!(of(&ids, valid.as_bytes()), valid);
         }
         let mut generated = std::collections::BTreeSet::new();
         let long = [b'x'; CHARS_MAX + 1];
-        for invalid in [&b""[..], b"two words", b"<script>", b"\xff\xfe", b"a\"b", &long] {
+        for invalid in [
+            &b""[..],
+            b"two words",
+            b"<script>",
+            b"\xff\xfe",
+            b"a\"b",
+            &long,
+        ] {
             assert!(generated.insert(of(&ids, invalid)), "{invalid:?}");
         }
         generated.insert(ids.of(&HeaderMap::new()).to_string());
         assert_eq!(generated.len(), 7);
-        assert!(generated.iter().all(|id| id.len() == 32 && is_valid(id)), "{generated:?}");
-        assert!(!generated.contains(&of(&RequestIds::new(8), b"")), "another start generates other IDs");
+        assert!(
+            generated.iter().all(|id| id.len() == 32 && is_valid(id)),
+            "{generated:?}"
+        );
+        assert!(
+            !generated.contains(&of(&RequestIds::new(8), b"")),
+            "another start generates other IDs"
+        );
     }
 }

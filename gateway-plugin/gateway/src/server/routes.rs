@@ -63,8 +63,11 @@ pub(super) fn of(path: &str, allowed: &[String]) -> Route {
         return Route::Forward(Some(api));
     }
     let lowercase = path.to_ascii_lowercase();
-    let is_administrative = ADMINISTRATIVE.iter().any(|prefix| lowercase.starts_with(prefix));
-    let is_inference = path.starts_with("/v1/") && !is_administrative || FORWARDED.binary_search(&path).is_ok();
+    let is_administrative = ADMINISTRATIVE
+        .iter()
+        .any(|prefix| lowercase.starts_with(prefix));
+    let is_inference =
+        path.starts_with("/v1/") && !is_administrative || FORWARDED.binary_search(&path).is_ok();
     if is_plain(path) && (is_inference || allowed.iter().any(|allowed| allowed == path)) {
         Route::Forward(None)
     } else {
@@ -75,15 +78,22 @@ pub(super) fn of(path: &str, allowed: &[String]) -> Route {
 /// Returns whether engines, and proxies in front of them, cannot read a decoded path as another one.
 fn is_plain(path: &str) -> bool {
     // In Python's patterns, `$` also matches before a final newline. Proxies can decode again, or treat the others as separators.
-    let is_ambiguous =
-        |c: char| c.is_control() || matches!(c, '%' | '\\' | '?' | '#' | ';' | char::REPLACEMENT_CHARACTER);
+    let is_ambiguous = |c: char| {
+        c.is_control()
+            || matches!(
+                c,
+                '%' | '\\' | '?' | '#' | ';' | char::REPLACEMENT_CHARACTER
+            )
+    };
     let is_name = |part: &str| !matches!(part, "" | "." | "..") && part.trim() == part;
     !path.contains(is_ambiguous) && path.split('/').skip(1).all(is_name)
 }
 
 /// Returns the ID in a path of a stored response, such as `/v1/responses/ID/cancel`.
 pub(super) fn response_id(path: &str) -> Option<String> {
-    let rest = path.strip_prefix(Api::Responses.path())?.strip_prefix('/')?;
+    let rest = path
+        .strip_prefix(Api::Responses.path())?
+        .strip_prefix('/')?;
     let id = rest.split('/').next().filter(|id| !id.is_empty())?;
     Some(percent_decode_str(id).decode_utf8_lossy().into_owned())
 }
@@ -135,12 +145,25 @@ mod tests {
         for path in rejected {
             assert_eq!(of(path, &[]), Route::Rejected, "{path}");
         }
-        assert_eq!(of("/flush_cache", &["/flush_cache".to_owned()]), Route::Forward(None));
-        assert_eq!(response_id("/v1/responses/resp_1/cancel").as_deref(), Some("resp_1"));
         assert_eq!(
-            (response_id("/v1/responses"), response_id("/v1/responses/"), response_id("/v1/models/a")),
+            of("/flush_cache", &["/flush_cache".to_owned()]),
+            Route::Forward(None)
+        );
+        assert_eq!(
+            response_id("/v1/responses/resp_1/cancel").as_deref(),
+            Some("resp_1")
+        );
+        assert_eq!(
+            (
+                response_id("/v1/responses"),
+                response_id("/v1/responses/"),
+                response_id("/v1/models/a")
+            ),
             (None, None, None)
         );
-        assert_eq!(of("/v1/chat/completions/", &[]), Route::Forward(Some(Api::Chat)));
+        assert_eq!(
+            of("/v1/chat/completions/", &[]),
+            Route::Forward(Some(Api::Chat))
+        );
     }
 }

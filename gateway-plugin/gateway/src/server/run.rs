@@ -23,7 +23,7 @@ use super::gateway::{ConfigSource, Gateway};
 use super::test_hooks::TestHooks;
 use super::{admission, discovery, watch_mesh};
 use crate::admin;
-use crate::config::{Config, ClientProtocol, flag_of};
+use crate::config::{ClientProtocol, Config, flag_of};
 use crate::dashboard::History;
 
 /// Reason why a gateway could not be started. Nothing runs.
@@ -47,13 +47,21 @@ pub enum RunError {
 impl fmt::Display for RunError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Listen { setting, address, error } => {
+            Self::Listen {
+                setting,
+                address,
+                error,
+            } => {
                 let advice = if error.kind() == io::ErrorKind::AddrInUse {
                     "; stop that process, or choose another port"
                 } else {
                     ""
                 };
-                write!(f, "{setting} (--{}): cannot listen on {address}: {error}{advice}", flag_of(setting))
+                write!(
+                    f,
+                    "{setting} (--{}): cannot listen on {address}: {error}{advice}",
+                    flag_of(setting)
+                )
             }
             Self::Covey(StartError::Mesh(error @ MeshError::Listen { .. })) => {
                 write!(f, "mesh.listen (--mesh-listen): {error}")
@@ -90,7 +98,9 @@ pub struct Running {
 pub async fn start(config: Config, source: ConfigSource) -> Result<Running, RunError> {
     let clients = bind("listen", config.listen).await?;
     let health = match config.protocol {
-        ClientProtocol::Picker { health_listen } => Some(bind("grpc_health_port", health_listen).await?),
+        ClientProtocol::Picker { health_listen } => {
+            Some(bind("grpc_health_port", health_listen).await?)
+        }
         ClientProtocol::Gateway | ClientProtocol::Indexer => None,
     };
     let admin_listener = bind("admin_listen", config.admin_listen).await?;
@@ -105,7 +115,11 @@ pub async fn start(config: Config, source: ConfigSource) -> Result<Running, RunE
     let covey = covey.map_err(RunError::Covey)?;
     let listen = clients.local_addr().map_err(RunError::System)?;
     let admin_listen = admin_listener.local_addr().map_err(RunError::System)?;
-    let health_listen = health.as_ref().map(TcpListener::local_addr).transpose().map_err(RunError::System)?;
+    let health_listen = health
+        .as_ref()
+        .map(TcpListener::local_addr)
+        .transpose()
+        .map_err(RunError::System)?;
     for (model, tokenizer) in &config.covey.tokens.tokenizers {
         for warning in tokenizer.warnings() {
             warn!(%model, "tokenizer: {warning}");
@@ -116,26 +130,64 @@ pub async fn start(config: Config, source: ConfigSource) -> Result<Running, RunE
     watchers.spawn(admission::watch(Arc::clone(&gateway)));
     watchers.spawn(discovery::watch(Arc::clone(&gateway)));
     let history = Arc::new(History::default());
-    watchers.spawn(watch_mesh::record(Arc::clone(&gateway), Arc::clone(&history)));
+    watchers.spawn(watch_mesh::record(
+        Arc::clone(&gateway),
+        Arc::clone(&history),
+    ));
     let (stop, stop_admin) = (watch::Sender::new(false), watch::Sender::new(false));
     let port = match gateway.config().protocol {
         ClientProtocol::Gateway => Port::Clients,
         ClientProtocol::Picker { .. } => Port::Envoy,
         ClientProtocol::Indexer => Port::Router,
     };
-    let clients = tokio::spawn(serve_clients(clients, Arc::clone(&gateway), stop.subscribe(), port));
+    let clients = tokio::spawn(serve_clients(
+        clients,
+        Arc::clone(&gateway),
+        stop.subscribe(),
+        port,
+    ));
     if let Some(health) = health {
-        watchers.spawn(serve_clients(health, Arc::clone(&gateway), stop_admin.subscribe(), Port::Health));
+        watchers.spawn(serve_clients(
+            health,
+            Arc::clone(&gateway),
+            stop_admin.subscribe(),
+            Port::Health,
+        ));
     }
-    let admin = serve(admin_listener, admin::router(Arc::clone(&gateway), &history, hooks), &stop_admin);
-    Ok(Running { gateway, history, listen, admin_listen, health_listen, stop, stop_admin, clients, admin, watchers })
+    let admin = serve(
+        admin_listener,
+        admin::router(Arc::clone(&gateway), &history, hooks),
+        &stop_admin,
+    );
+    Ok(Running {
+        gateway,
+        history,
+        listen,
+        admin_listen,
+        health_listen,
+        stop,
+        stop_admin,
+        clients,
+        admin,
+        watchers,
+    })
 }
 
 async fn bind(setting: &'static str, address: SocketAddr) -> Result<TcpListener, RunError> {
-    TcpListener::bind(address).await.map_err(|error| RunError::Listen { setting, address, error })
+    TcpListener::bind(address)
+        .await
+        .map_err(|error| RunError::Listen {
+            setting,
+            address,
+            error,
+        })
 }
 
-fn serve(listener: TcpListener, router: Router, stop: &watch::Sender<bool>) -> JoinHandle<io::Result<()>> {
+fn serve(
+    listener: TcpListener,
+    router: Router,
+    stop: &watch::Sender<bool>,
+) -> JoinHandle<io::Result<()>> {
     let mut stopped = stop.subscribe();
     let listener = listener.tap_io(|stream| {
         // Without it, the pieces of a stream wait for acknowledgements. A failure only costs latency.
@@ -145,7 +197,9 @@ fn serve(listener: TcpListener, router: Router, stop: &watch::Sender<bool>) -> J
         let until = async move {
             let _ = stopped.wait_for(|stopped| *stopped).await;
         };
-        axum::serve(listener, router).with_graceful_shutdown(until).await
+        axum::serve(listener, router)
+            .with_graceful_shutdown(until)
+            .await
     })
 }
 
@@ -182,7 +236,10 @@ impl Running {
             None => "mesh off".to_owned(),
             Some(bound) => {
                 let advertised = self.gateway.mesh().advertised_address().unwrap_or(bound);
-                format!("mesh {} as {} on udp {bound} (peers dial {advertised})", config.mesh.cluster, config.mesh.name)
+                format!(
+                    "mesh {} as {} on udp {bound} (peers dial {advertised})",
+                    config.mesh.cluster, config.mesh.name
+                )
             }
         };
         let models: Vec<_> = config.models.iter().map(|model| model.as_str()).collect();
@@ -210,10 +267,18 @@ impl Running {
         self.gateway.drain();
         sleep(delay).await;
         self.stop.send_replace(true);
-        let drained = timeout(self.gateway.config().limits.drain_timeout, &mut self.clients).await.is_ok();
+        let drained = timeout(
+            self.gateway.config().limits.drain_timeout,
+            &mut self.clients,
+        )
+        .await
+        .is_ok();
         if !drained {
             let left = self.gateway.counters().in_flight();
-            warn!(requests = left, "the drain timeout has passed: closing the remaining connections");
+            warn!(
+                requests = left,
+                "the drain timeout has passed: closing the remaining connections"
+            );
             self.clients.abort();
             let _ = (&mut self.clients).await;
         }
@@ -224,7 +289,10 @@ impl Running {
         }
         self.history.close();
         self.stop_admin.send_replace(true);
-        if timeout(Duration::from_secs(1), &mut self.admin).await.is_err() {
+        if timeout(Duration::from_secs(1), &mut self.admin)
+            .await
+            .is_err()
+        {
             self.admin.abort();
         }
         drained
@@ -235,7 +303,11 @@ impl Running {
 ///
 /// # Errors
 /// [`RunError`] if it could not be started.
-pub async fn run(config: Config, source: ConfigSource, started: impl FnOnce(&str)) -> Result<(), RunError> {
+pub async fn run(
+    config: Config,
+    source: ConfigSource,
+    started: impl FnOnce(&str),
+) -> Result<(), RunError> {
     use tokio::signal::unix::{SignalKind, signal};
     let mut terminate = signal(SignalKind::terminate()).map_err(RunError::System)?;
     let mut interrupt = signal(SignalKind::interrupt()).map_err(RunError::System)?;
@@ -255,7 +327,12 @@ pub async fn run(config: Config, source: ConfigSource, started: impl FnOnce(&str
         }
     };
     let requests = running.gateway().counters().in_flight();
-    info!(signal = name, requests, ?delay, "stopping: requests in flight are completed");
+    info!(
+        signal = name,
+        requests,
+        ?delay,
+        "stopping: requests in flight are completed"
+    );
     tokio::select! {
         drained = running.stop(delay) => info!(drained, "stopped"),
         _ = terminate.recv() => warn!("stopping at once: a second signal"),

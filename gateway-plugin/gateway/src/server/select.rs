@@ -37,9 +37,15 @@ pub(super) struct Decision {
 
 /// Returns the session of a request: a header, or the field `user` if the session decides.
 pub(super) fn session(config: &Config, headers: &HeaderMap, prompt: &Prompt) -> Option<u64> {
-    let named = config.session_header.as_ref().and_then(|name| headers.get(name)).filter(|value| !value.is_empty());
+    let named = config
+        .session_header
+        .as_ref()
+        .and_then(|name| headers.get(name))
+        .filter(|value| !value.is_empty());
     let is_sticky = config.covey.policy == Policy::Sticky;
-    named.map(|value| xxh3_64(value.as_bytes())).or(prompt.user.filter(|_| is_sticky))
+    named
+        .map(|value| xxh3_64(value.as_bytes()))
+        .or(prompt.user.filter(|_| is_sticky))
 }
 
 /// Returns the worker that has a stored response. Another gateway may have received the response a moment ago.
@@ -70,7 +76,15 @@ pub(super) fn select(
         if hints.only.is_none() {
             choice
         } else {
-            choice.or_else(|_| gateway.covey().route(prompt, &Hints { only: None, ..*hints }))
+            choice.or_else(|_| {
+                gateway.covey().route(
+                    prompt,
+                    &Hints {
+                        only: None,
+                        ..*hints
+                    },
+                )
+            })
         }
     })?;
     let decision = record(gateway, id, prompt, &choice, attempt, waited);
@@ -89,14 +103,20 @@ pub(super) fn record(
 ) -> Decision {
     let (routed, lookup_us) = (choice.routed(), choice.lookup_us());
     let is_unscorable = routed.outcome == Outcome::TooShort && !prompt.is_scorable;
-    let outcome = if is_unscorable { Outcome::Unscorable } else { routed.outcome };
+    let outcome = if is_unscorable {
+        Outcome::Unscorable
+    } else {
+        routed.outcome
+    };
     let role = choice.worker().role;
     if role != Role::Decode {
         // Coverage does not affect the choice of a decode worker.
         gateway.counters().routed(outcome);
     }
     if let Some(shadow) = &routed.shadow {
-        gateway.counters().shadow(shadow.worker == routed.worker, shadow);
+        gateway
+            .counters()
+            .shadow(shadow.worker == routed.worker, shadow);
     }
     gateway.counters().lookup.record_us(lookup_us);
     let entry = gateway.decisions().store(|| Decided {

@@ -12,8 +12,8 @@ use std::time::Duration;
 use covey_crdt::change::Change;
 use covey_crdt::id::{ReplicaId, WorkerId};
 use covey_mesh::input::Load;
-use covey_mesh::net::{Host, MakeHost};
 use covey_mesh::mesh_event::MeshEvent;
+use covey_mesh::net::{Host, MakeHost};
 use covey_mesh::output::FeedCommand;
 use tracing::warn;
 
@@ -43,7 +43,12 @@ impl TestHooks {
     /// Wraps the hosts so that they execute injected faults.
     pub(super) fn wrap(&self, inner: MakeHost) -> MakeHost {
         let hooks = self.clone();
-        Arc::new(move |replica_id| Box::new(FaultyHost { inner: inner(replica_id), hooks: hooks.clone() }))
+        Arc::new(move |replica_id| {
+            Box::new(FaultyHost {
+                inner: inner(replica_id),
+                hooks: hooks.clone(),
+            })
+        })
     }
 
     fn take(&self) -> Option<MeshFault> {

@@ -77,12 +77,14 @@ impl Trace {
 
     /// Records the number of cached prompt tokens that the worker reported.
     pub(super) fn record_cached_tokens(&self, cached_tokens: u64) {
-        self.request.record("covey.reported_tokens", signed(cached_tokens));
+        self.request
+            .record("covey.reported_tokens", signed(cached_tokens));
     }
 
     /// Records the status code that the client receives.
     pub(super) fn record_status(&self, status: u16) {
-        self.request.record("http.response.status_code", i64::from(status));
+        self.request
+            .record("http.response.status_code", i64::from(status));
         if status >= 500 {
             self.request.record("otel.status_code", "ERROR");
         }
@@ -144,7 +146,10 @@ fn set_parent(request: &Span, headers: &HeaderMap) {
 /// Records the client's trace as a field, because there is no exporter that could connect the traces.
 #[cfg(not(feature = "otel"))]
 fn set_parent(request: &Span, headers: &HeaderMap) {
-    if let Some(text) = headers.get("traceparent").and_then(|value| value.to_str().ok()) {
+    if let Some(text) = headers
+        .get("traceparent")
+        .and_then(|value| value.to_str().ok())
+    {
         request.record("traceparent", text);
     }
 }

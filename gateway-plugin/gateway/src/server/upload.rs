@@ -29,7 +29,10 @@ const UNIT: usize = 1_024;
 /// A request body.
 pub(super) enum Upload {
     /// The whole body, and its share of the budget.
-    Whole { bytes: Bytes, _memory: Option<OwnedSemaphorePermit> },
+    Whole {
+        bytes: Bytes,
+        _memory: Option<OwnedSemaphorePermit>,
+    },
     /// A body that is still arriving.
     Streamed(Streamed),
 }
@@ -42,7 +45,9 @@ impl Budget {
     /// Creates a budget of this many bytes.
     pub(super) fn new(bytes: u64) -> Self {
         let units = usize::try_from(bytes).unwrap_or(usize::MAX) / UNIT;
-        Self(Arc::new(Semaphore::new(units.clamp(1, Semaphore::MAX_PERMITS))))
+        Self(Arc::new(Semaphore::new(
+            units.clamp(1, Semaphore::MAX_PERMITS),
+        )))
     }
 
     pub(super) fn take(&self, bytes: usize) -> Option<OwnedSemaphorePermit> {
@@ -59,9 +64,13 @@ pub(super) async fn receive(budget: &Budget, mut incoming: Incoming) -> Result<U
     let mut pieces: VecDeque<Bytes> = VecDeque::new();
     let mut memory: Option<OwnedSemaphorePermit> = None;
     while !incoming.is_end_stream() {
-        let frame = timeout(STALLED, incoming.frame()).await.map_err(|_| Fault::BodyIncomplete)?;
+        let frame = timeout(STALLED, incoming.frame())
+            .await
+            .map_err(|_| Fault::BodyIncomplete)?;
         let Some(frame) = frame else { break };
-        let Ok(piece) = frame.map_err(|_| Fault::BodyIncomplete)?.into_data() else { continue };
+        let Ok(piece) = frame.map_err(|_| Fault::BodyIncomplete)?.into_data() else {
+            continue;
+        };
         let more = budget.take(piece.len());
         pieces.push_back(piece);
         match (&mut memory, more) {
@@ -74,11 +83,16 @@ pub(super) async fn receive(budget: &Budget, mut incoming: Incoming) -> Result<U
         0 | 1 => pieces.pop_front().unwrap_or_default(),
         _ => {
             let mut whole = BytesMut::with_capacity(pieces.iter().map(Bytes::len).sum());
-            pieces.iter().for_each(|piece| whole.extend_from_slice(piece));
+            pieces
+                .iter()
+                .for_each(|piece| whole.extend_from_slice(piece));
             whole.freeze()
         }
     };
-    Ok(Upload::Whole { bytes: whole, _memory: memory })
+    Ok(Upload::Whole {
+        bytes: whole,
+        _memory: memory,
+    })
 }
 
 /// A request body that is sent to a worker while it arrives. Clones share the body: as long as no byte was taken, the request
@@ -95,15 +109,26 @@ struct Rest {
 
 impl Streamed {
     fn new(pieces: VecDeque<Bytes>, incoming: Incoming) -> Self {
-        Self(Arc::new(Mutex::new(Rest { pieces, incoming, stalled: Box::pin(sleep(STALLED)), is_taken: false })))
+        Self(Arc::new(Mutex::new(Rest {
+            pieces,
+            incoming,
+            stalled: Box::pin(sleep(STALLED)),
+            is_taken: false,
+        })))
     }
 
     /// Returns whether a part of the body was given to a connection.
     pub(super) fn is_taken(&self) -> bool {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).is_taken
+        self.0
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .is_taken
     }
 
-    pub(super) fn poll_frame(&self, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, io::Error>>> {
+    pub(super) fn poll_frame(
+        &self,
+        cx: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, io::Error>>> {
         let mut rest = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let rest = &mut *rest;
         rest.is_taken = true;
@@ -115,13 +140,18 @@ impl Streamed {
             return Poll::Ready(frame.map(|frame| frame.map_err(io::Error::other)));
         }
         ready!(rest.stalled.as_mut().poll(cx));
-        Poll::Ready(Some(Err(io::Error::new(io::ErrorKind::TimedOut, "the client stopped sending the body"))))
+        Poll::Ready(Some(Err(io::Error::new(
+            io::ErrorKind::TimedOut,
+            "the client stopped sending the body",
+        ))))
     }
 
     pub(super) fn size_hint(&self) -> SizeHint {
         let rest = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let kept: usize = rest.pieces.iter().map(Bytes::len).sum();
         let hint = rest.incoming.size_hint();
-        hint.exact().map_or_else(SizeHint::default, |more| SizeHint::with_exact(more + kept as u64))
+        hint.exact().map_or_else(SizeHint::default, |more| {
+            SizeHint::with_exact(more + kept as u64)
+        })
     }
 }

@@ -39,11 +39,18 @@ impl Upstream {
     /// Must be called on a runtime.
     pub(super) fn new(connect_timeout: Duration) -> Self {
         // Without a CA bundle, plain HTTP must still work. No https server is trusted then.
-        let connector = HttpsConnectorBuilder::new().try_with_platform_verifier().unwrap_or_else(|_| {
-            let tls = ClientConfig::builder().with_root_certificates(RootCertStore::empty()).with_no_client_auth();
-            HttpsConnectorBuilder::new().with_tls_config(tls)
-        });
-        let connector = connector.https_or_http().enable_http1().wrap_connector(http(connect_timeout));
+        let connector = HttpsConnectorBuilder::new()
+            .try_with_platform_verifier()
+            .unwrap_or_else(|_| {
+                let tls = ClientConfig::builder()
+                    .with_root_certificates(RootCertStore::empty())
+                    .with_no_client_auth();
+                HttpsConnectorBuilder::new().with_tls_config(tls)
+            });
+        let connector = connector
+            .https_or_http()
+            .enable_http1()
+            .wrap_connector(http(connect_timeout));
         let idle = Arc::default();
         tokio::spawn(Idle::expire(Arc::downgrade(&idle)));
         Self { connector, idle }
@@ -60,7 +67,11 @@ impl Upstream {
     ) -> Result<Response<Received>, Failure> {
         let uri = std::mem::take(request.uri_mut());
         request.headers_mut().insert(HOST, host(&uri));
-        *request.uri_mut() = uri.path_and_query().cloned().map(Uri::from).unwrap_or_default();
+        *request.uri_mut() = uri
+            .path_and_query()
+            .cloned()
+            .map(Uri::from)
+            .unwrap_or_default();
         let address = (uri.scheme().cloned(), uri.authority().cloned());
         loop {
             let kept = self.idle.take(&address);
@@ -71,7 +82,8 @@ impl Upstream {
             };
             let mut error = match connection.send(request, is_written).await {
                 Ok(response) => {
-                    return Ok(response.map(|incoming| Received::new(incoming, address, connection, &self.idle)));
+                    return Ok(response
+                        .map(|incoming| Received::new(incoming, address, connection, &self.idle)));
                 }
                 Err(error) => error,
             };
@@ -79,8 +91,15 @@ impl Upstream {
                 // The worker has closed the connection since the last request.
                 Some(unsent) if is_kept => request = unsent,
                 unsent => {
-                    let fault = if unsent.is_some() { Fault::Connect } else { Fault::Broken };
-                    return Err(Failure { fault, detail: causes(&error.into_error()) });
+                    let fault = if unsent.is_some() {
+                        Fault::Connect
+                    } else {
+                        Fault::Broken
+                    };
+                    return Err(Failure {
+                        fault,
+                        detail: causes(&error.into_error()),
+                    });
                 }
             }
         }
@@ -88,20 +107,38 @@ impl Upstream {
 
     async fn connect(&self, uri: Uri) -> Result<Connection, Failure> {
         let failure = |error: &(dyn Error + 'static)| {
-            let fault = if is_local(error) { Fault::Resources } else { Fault::Connect };
-            Failure { fault, detail: causes(error) }
+            let fault = if is_local(error) {
+                Fault::Resources
+            } else {
+                Fault::Connect
+            };
+            Failure {
+                fault,
+                detail: causes(error),
+            }
         };
         let mut connector = self.connector.clone();
-        poll_fn(|cx| connector.poll_ready(cx)).await.map_err(|error| failure(&*error))?;
-        let stream = connector.call(uri).await.map_err(|error| failure(&*error))?;
-        Connection::new(stream).await.map_err(|error| failure(&error))
+        poll_fn(|cx| connector.poll_ready(cx))
+            .await
+            .map_err(|error| failure(&*error))?;
+        let stream = connector
+            .call(uri)
+            .await
+            .map_err(|error| failure(&*error))?;
+        Connection::new(stream)
+            .await
+            .map_err(|error| failure(&error))
     }
 }
 
 /// Returns the value of the `Host` header for a URI.
 fn host(uri: &Uri) -> HeaderValue {
     let host = uri.host().unwrap_or_default();
-    let usual = if uri.scheme() == Some(&Scheme::HTTPS) { 443 } else { 80 };
+    let usual = if uri.scheme() == Some(&Scheme::HTTPS) {
+        443
+    } else {
+        80
+    };
     let value = match uri.port_u16().filter(|port| *port != usual) {
         Some(port) => HeaderValue::try_from(format!("{host}:{port}")),
         None => HeaderValue::from_str(host),
@@ -123,5 +160,8 @@ fn chain<'a>(error: &'a (dyn Error + 'static)) -> impl Iterator<Item = &'a (dyn 
 
 /// Returns an error with its causes. The libraries' own texts contain only the first.
 pub(super) fn causes(error: &(dyn Error + 'static)) -> String {
-    chain(error).map(ToString::to_string).collect::<Vec<_>>().join(": ")
+    chain(error)
+        .map(ToString::to_string)
+        .collect::<Vec<_>>()
+        .join(": ")
 }

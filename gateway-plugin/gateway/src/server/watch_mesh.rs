@@ -15,7 +15,7 @@ use tokio::time::{MissedTickBehavior, interval};
 use super::Gateway;
 use super::gateway::unix_ms;
 use crate::dashboard::History;
-use crate::status::{SnapshotBuilder, LAST_SEEN_MS_MAX, Scene, Source, Viewer, WorkerFacts};
+use crate::status::{LAST_SEEN_MS_MAX, Scene, SnapshotBuilder, Source, Viewer, WorkerFacts};
 use covey::plugin::Outcome;
 use covey::workers::Worker;
 
@@ -41,13 +41,18 @@ pub(super) async fn record(gateway: Arc<Gateway>, history: Arc<History>) {
         }
         if since >= CHECKS_PER_SNAPSHOT {
             // If the queue is full, the numbers are not sent. The next ones include them.
-            let _ = gateway.mesh().submit(Local::RoutingStats(Box::new(routing_stats(&gateway))));
+            let _ = gateway
+                .mesh()
+                .submit(Local::RoutingStats(Box::new(routing_stats(&gateway))));
         }
         (recorded, since) = (current, 0);
         history.push(maker.snapshot(Scene {
             t_ms: unix_ms(),
             source: source(&gateway),
-            viewer: Some(Viewer { status: &status, silent_ms }),
+            viewer: Some(Viewer {
+                status: &status,
+                silent_ms,
+            }),
             view: &gateway.mesh().view(),
             gone: &[],
             workers: &facts(&gateway),
@@ -59,14 +64,22 @@ pub(super) async fn record(gateway: Arc<Gateway>, history: Arc<History>) {
 /// Returns the state that causes a snapshot immediately when it changes: for each gateway its replica ID, its phase, and whether it is connected,
 /// silent and equal.
 fn important_state(status: &Status, silent_ms: u64) -> Vec<(String, Option<Phase>, [bool; 4])> {
-    let mut state =
-        vec![(status.replica_id.clone(), Some(status.phase), [silent_ms > 1_000, status.repairing, false, false])];
+    let mut state = vec![(
+        status.replica_id.clone(),
+        Some(status.phase),
+        [silent_ms > 1_000, status.repairing, false, false],
+    )];
     state.extend(status.peers.iter().map(|peer| {
         let reachable = peer.last_seen_ms.is_some_and(|ms| ms <= LAST_SEEN_MS_MAX);
         // Ops of the last second are in flight. They must not cause a snapshot each.
         let recent = |ms: Option<u64>| ms.is_some_and(|ms| ms < crate::status::LAG_MS_MAX);
-        let agrees = peer.digest == status.digest || (recent(peer.lag_ms) && recent(peer.their_lag_ms));
-        (peer.replica_id.clone(), peer.phase, [peer.linked, reachable, agrees, peer.left])
+        let agrees =
+            peer.digest == status.digest || (recent(peer.lag_ms) && recent(peer.their_lag_ms));
+        (
+            peer.replica_id.clone(),
+            peer.phase,
+            [peer.linked, reachable, agrees, peer.left],
+        )
     }));
     state
 }
@@ -89,20 +102,32 @@ fn routing_stats(gateway: &Gateway) -> RoutingStats {
         predicted_tokens: sums.predicted,
         cached_tokens: sums.cached,
         in_flight: counters.in_flight(),
-        outcomes: Outcome::ALL.iter().map(|of| (of.name().to_owned(), counters.outcome_count(*of))).collect(),
+        outcomes: Outcome::ALL
+            .iter()
+            .map(|of| (of.name().to_owned(), counters.outcome_count(*of)))
+            .collect(),
     }
 }
 
 fn facts(gateway: &Gateway) -> BTreeMap<WorkerId, WorkerFacts> {
     let configured = gateway.covey().config().worker_capacity_tokens;
     let of = |worker: &Arc<Worker>| {
-        let probed = worker.last_probe().and_then(|probed| probed.capacity_tokens);
-        let source = configured.map(|_| "configured").or(probed.map(|_| "probed"));
+        let probed = worker
+            .last_probe()
+            .and_then(|probed| probed.capacity_tokens);
+        let source = configured
+            .map(|_| "configured")
+            .or(probed.map(|_| "probed"));
         let facts = WorkerFacts {
             url: Some(worker.url.clone()),
             up: worker.is_up(),
             is_disputed: worker.is_disputed(),
-            has_events: gateway.covey().config().events.iter().any(|(id, _)| *id == worker.id),
+            has_events: gateway
+                .covey()
+                .config()
+                .events
+                .iter()
+                .any(|(id, _)| *id == worker.id),
             capacity_tokens: configured.or(probed),
             capacity_source: source,
         };
@@ -127,11 +152,29 @@ mod tests {
             their_lag_ms: Some(0),
             ..PeerStatus::default()
         };
-        let status = |peer| Status { digest: Some("a".to_owned()), peers: vec![peer], ..Status::default() };
+        let status = |peer| Status {
+            digest: Some("a".to_owned()),
+            peers: vec![peer],
+            ..Status::default()
+        };
         let unchanged = important_state(&status(peer(100, "a", 0)), 0);
-        assert_eq!(important_state(&status(peer(300, "b", 20)), 0), unchanged, "an op in flight");
-        assert_ne!(important_state(&status(peer(LAST_SEEN_MS_MAX + 1, "a", 0)), 0), unchanged);
-        assert_ne!(important_state(&status(peer(100, "b", 2_000)), 0), unchanged);
-        assert_ne!(important_state(&status(peer(100, "a", 0)), 2_000), unchanged, "the mesh thread is silent");
+        assert_eq!(
+            important_state(&status(peer(300, "b", 20)), 0),
+            unchanged,
+            "an op in flight"
+        );
+        assert_ne!(
+            important_state(&status(peer(LAST_SEEN_MS_MAX + 1, "a", 0)), 0),
+            unchanged
+        );
+        assert_ne!(
+            important_state(&status(peer(100, "b", 2_000)), 0),
+            unchanged
+        );
+        assert_ne!(
+            important_state(&status(peer(100, "a", 0)), 2_000),
+            unchanged,
+            "the mesh thread is silent"
+        );
     }
 }

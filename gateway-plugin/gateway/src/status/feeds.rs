@@ -40,8 +40,10 @@ pub(super) fn feed(
         .filter(|(row, _)| !row.left)
         .collect();
     let stored = stored(id, &present);
-    let mut subscribers: Vec<Subscriber<'_>> =
-        present.iter().filter_map(|(gateway, report)| subscriber(id, gateway, report, silent_ms)).collect();
+    let mut subscribers: Vec<Subscriber<'_>> = present
+        .iter()
+        .filter_map(|(gateway, report)| subscriber(id, gateway, report, silent_ms))
+        .collect();
     if subscribers.is_empty() && stored.is_none() {
         return None;
     }
@@ -50,15 +52,26 @@ pub(super) fn feed(
         subscribers.retain(Subscriber::is_recent);
     }
     // The most recent report of a publisher is used, or that of a standby.
-    subscribers.sort_by_key(|subscriber| (std::cmp::Reverse(subscriber.feed.role), subscriber.age_ms, natural(subscriber.gateway)));
+    subscribers.sort_by_key(|subscriber| {
+        (
+            std::cmp::Reverse(subscriber.feed.role),
+            subscriber.age_ms,
+            natural(subscriber.gateway),
+        )
+    });
     let of = |role: Role| {
-        let mut names: Vec<String> =
-            subscribers.iter().filter(|subscriber| subscriber.feed.role == role).map(|subscriber| subscriber.gateway.to_owned()).collect();
+        let mut names: Vec<String> = subscribers
+            .iter()
+            .filter(|subscriber| subscriber.feed.role == role)
+            .map(|subscriber| subscriber.gateway.to_owned())
+            .collect();
         names.sort_by_cached_key(|name| natural(name));
         names
     };
     let best = subscribers.first();
-    let known = best.filter(|subscriber| subscriber.is_recent()).map(|subscriber| &subscriber.feed.report);
+    let known = best
+        .filter(|subscriber| subscriber.is_recent())
+        .map(|subscriber| &subscriber.feed.report);
     Some(FeedView {
         publishers: of(Role::Publisher),
         standbys: of(Role::Standby),
@@ -78,9 +91,16 @@ fn subscriber<'a>(
     report: &'a GatewayReport,
     silent_ms: u64,
 ) -> Option<Subscriber<'a>> {
-    let feed = report.feeds.get(id).filter(|feed| matches!(feed.value.role, Role::Publisher | Role::Standby))?;
+    let feed = report
+        .feeds
+        .get(id)
+        .filter(|feed| matches!(feed.value.role, Role::Publisher | Role::Standby))?;
     let age_ms = feed.age_ms.max(report.age_ms).saturating_add(silent_ms);
-    Some(Subscriber { gateway: &gateway.name, feed: &feed.value, age_ms })
+    Some(Subscriber {
+        gateway: &gateway.name,
+        feed: &feed.value,
+        age_ms,
+    })
 }
 
 /// Returns the number of blocks by the worker's events, and whether these are all blocks. Prefers the replica of this gateway, then the
@@ -88,9 +108,14 @@ fn subscriber<'a>(
 fn stored(id: &WorkerId, reports: &[(&GatewayView, &GatewayReport)]) -> Option<(u64, bool)> {
     let known = reports.iter().filter_map(|(gateway, report)| {
         let worker = report.workers.get(id)?;
-        Some(((!gateway.me, worker.age_ms), (worker.value.stored?, worker.value.is_complete)))
+        Some((
+            (!gateway.me, worker.age_ms),
+            (worker.value.stored?, worker.value.is_complete),
+        ))
     });
-    known.min_by_key(|(order, _)| *order).map(|(_, stored)| stored)
+    known
+        .min_by_key(|(order, _)| *order)
+        .map(|(_, stored)| stored)
 }
 
 impl FeedCounts {

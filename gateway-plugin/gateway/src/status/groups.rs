@@ -20,21 +20,35 @@ pub(super) enum Pair {
 
 /// Compares two gateways. `cells` are their links to each other.
 pub(super) fn compare(one: &GatewayView, other: &GatewayView, cells: [Option<&Cell>; 2]) -> Pair {
-    let both_clean = [one, other].iter().all(|gateway| gateway.phase == Some(Phase::Clean));
+    let both_clean = [one, other]
+        .iter()
+        .all(|gateway| gateway.phase == Some(Phase::Clean));
     if !both_clean {
         return Pair::Other;
     }
     if one.digest.is_some() && one.digest == other.digest {
         return Pair::Same;
     }
-    if one.vector.is_some() && one.vector == other.vector && one.digest.is_some() && other.digest.is_some() {
+    if one.vector.is_some()
+        && one.vector == other.vector
+        && one.digest.is_some()
+        && other.digest.is_some()
+    {
         return Pair::Diverged;
     }
     // During a partition, the last reported lag is outdated.
-    let is_linked = |cell: &&Cell| cell.linked && cell.last_seen_ms.is_some_and(|ms| ms <= LAST_SEEN_MS_MAX);
-    let recent =
-        |cell: Option<&Cell>| cell.filter(is_linked).and_then(|cell| cell.lag_ms).is_some_and(|ms| ms < LAG_MS_MAX);
-    if cells.into_iter().all(recent) { Pair::Same } else { Pair::Other }
+    let is_linked =
+        |cell: &&Cell| cell.linked && cell.last_seen_ms.is_some_and(|ms| ms <= LAST_SEEN_MS_MAX);
+    let recent = |cell: Option<&Cell>| {
+        cell.filter(is_linked)
+            .and_then(|cell| cell.lag_ms)
+            .is_some_and(|ms| ms < LAG_MS_MAX)
+    };
+    if cells.into_iter().all(recent) {
+        Pair::Same
+    } else {
+        Pair::Other
+    }
 }
 
 /// Sets the groups of all gateways that are `recent`, numbered by size. Returns the first pair that diverged.
@@ -43,9 +57,17 @@ pub(super) fn set_groups(
     recent: &[bool],
     compare: impl Fn(usize, usize) -> Pair,
 ) -> Option<(usize, usize)> {
-    let known: Vec<usize> = (0..gateways.len()).filter(|nth| recent[*nth] && gateways[*nth].phase.is_some()).collect();
-    let pairs =
-        || known.iter().flat_map(|one| known.iter().filter(move |other| *other > one).map(move |other| (*one, *other)));
+    let known: Vec<usize> = (0..gateways.len())
+        .filter(|nth| recent[*nth] && gateways[*nth].phase.is_some())
+        .collect();
+    let pairs = || {
+        known.iter().flat_map(|one| {
+            known
+                .iter()
+                .filter(move |other| *other > one)
+                .map(move |other| (*one, *other))
+        })
+    };
     let diverged = pairs().find(|(one, other)| compare(*one, *other) == Pair::Diverged);
     let digest = |nth: usize| gateways[nth].digest.as_deref();
     let mut leader: Vec<usize> = (0..gateways.len()).collect();
@@ -58,7 +80,10 @@ pub(super) fn set_groups(
         if same {
             let (one, other) = (leader[one], leader[other]);
             let first = one.min(other);
-            leader.iter_mut().filter(|leader| **leader == one || **leader == other).for_each(|leader| *leader = first);
+            leader
+                .iter_mut()
+                .filter(|leader| **leader == one || **leader == other)
+                .for_each(|leader| *leader = first);
         }
     }
     let mut groups: Vec<(usize, usize)> = Vec::new();
@@ -91,19 +116,38 @@ mod tests {
         }
     }
 
-    fn groups(gateways: &mut [GatewayView], lag_ms: Option<u64>) -> (Vec<Option<u32>>, Option<(usize, usize)>) {
-        let cell = Cell { linked: true, last_seen_ms: Some(100), lag_ms, ..Cell::default() };
+    fn groups(
+        gateways: &mut [GatewayView],
+        lag_ms: Option<u64>,
+    ) -> (Vec<Option<u32>>, Option<(usize, usize)>) {
+        let cell = Cell {
+            linked: true,
+            last_seen_ms: Some(100),
+            lag_ms,
+            ..Cell::default()
+        };
         let known = gateways.to_vec();
         let recent = vec![true; known.len()];
-        let diverged =
-            set_groups(gateways, &recent, |one, other| compare(&known[one], &known[other], [Some(&cell), Some(&cell)]));
-        (gateways.iter().map(|gateway| gateway.group).collect(), diverged)
+        let diverged = set_groups(gateways, &recent, |one, other| {
+            compare(&known[one], &known[other], [Some(&cell), Some(&cell)])
+        });
+        (
+            gateways.iter().map(|gateway| gateway.group).collect(),
+            diverged,
+        )
     }
 
     #[test]
     fn groups_are_ordered_by_size_and_then_by_their_first_gateway() {
-        let mut all = [gateway("a", "1", "1"), gateway("b", "2", "2"), gateway("c", "2", "2")];
-        assert_eq!(groups(&mut all, None), (vec![Some(1), Some(0), Some(0)], None));
+        let mut all = [
+            gateway("a", "1", "1"),
+            gateway("b", "2", "2"),
+            gateway("c", "2", "2"),
+        ];
+        assert_eq!(
+            groups(&mut all, None),
+            (vec![Some(1), Some(0), Some(0)], None)
+        );
         let mut two = [gateway("a", "1", "1"), gateway("b", "2", "2")];
         assert_eq!(groups(&mut two, None).0, [Some(0), Some(1)]);
     }
@@ -118,16 +162,35 @@ mod tests {
     #[test]
     fn a_partition_separates_gateways_that_had_the_same_state_before() {
         let (one, other) = (gateway("a", "1", "1"), gateway("b", "2", "2"));
-        let cell = |last_seen_ms| Cell { linked: true, last_seen_ms: Some(last_seen_ms), lag_ms: Some(0), ..Cell::default() };
+        let cell = |last_seen_ms| Cell {
+            linked: true,
+            last_seen_ms: Some(last_seen_ms),
+            lag_ms: Some(0),
+            ..Cell::default()
+        };
         let (near, far) = (cell(100), cell(LAST_SEEN_MS_MAX + 1));
-        assert_eq!(compare(&one, &other, [Some(&near), Some(&near)]), Pair::Same);
-        assert_eq!(compare(&one, &other, [Some(&near), Some(&far)]), Pair::Other);
-        assert_eq!(compare(&one, &one, [Some(&far), Some(&far)]), Pair::Same, "equal digests");
+        assert_eq!(
+            compare(&one, &other, [Some(&near), Some(&near)]),
+            Pair::Same
+        );
+        assert_eq!(
+            compare(&one, &other, [Some(&near), Some(&far)]),
+            Pair::Other
+        );
+        assert_eq!(
+            compare(&one, &one, [Some(&far), Some(&far)]),
+            Pair::Same,
+            "equal digests"
+        );
     }
 
     #[test]
     fn diverged_replicas_are_not_joined_by_a_third_one() {
-        let mut all = [gateway("a", "1", "v"), gateway("b", "2", "v"), gateway("c", "3", "w")];
+        let mut all = [
+            gateway("a", "1", "v"),
+            gateway("b", "2", "v"),
+            gateway("c", "3", "w"),
+        ];
         let (groups, diverged) = groups(&mut all, Some(0));
         assert_eq!(diverged, Some((0, 1)));
         assert!(groups[0] != groups[1] && groups[1] != groups[2]);
@@ -135,8 +198,15 @@ mod tests {
 
     #[test]
     fn dirty_and_unknown_replicas_are_in_no_common_group() {
-        let dirty = GatewayView { phase: Some(Phase::Dirty), digest: None, ..gateway("b", "1", "1") };
-        let unknown = GatewayView { phase: None, ..gateway("c", "1", "1") };
+        let dirty = GatewayView {
+            phase: Some(Phase::Dirty),
+            digest: None,
+            ..gateway("b", "1", "1")
+        };
+        let unknown = GatewayView {
+            phase: None,
+            ..gateway("c", "1", "1")
+        };
         let mut all = [gateway("a", "1", "1"), dirty, unknown];
         assert_eq!(groups(&mut all, Some(0)).0, [Some(0), Some(1), None]);
     }

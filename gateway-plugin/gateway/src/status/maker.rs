@@ -13,7 +13,10 @@ use super::groups::{self, Pair};
 use super::overall::{self, REPORT_MS_MAX};
 use super::verdict::{Assessment, Verdict, verdict};
 use super::workers::WorkerFacts;
-use super::{Cell, FaultView, GatewayView, MeshSnapshot, SCHEMA, Source, VERSION, VerdictView, news, rows, workers};
+use super::{
+    Cell, FaultView, GatewayView, MeshSnapshot, SCHEMA, Source, VERSION, VerdictView, news, rows,
+    workers,
+};
 
 /// Period in milliseconds over which the decrease of the lag is measured.
 const TREND_MS: u64 = 2_000;
@@ -66,7 +69,10 @@ impl SnapshotBuilder {
         let status = scene.viewer.map(|viewer| viewer.status);
         let mut gateways = rows::rows(scene.view, status, scene.gone);
         rows::set_links(&mut gateways, scene.view, status);
-        let recent: Vec<bool> = gateways.iter().map(|row| is_recent(row, scene.viewer.as_ref())).collect();
+        let recent: Vec<bool> = gateways
+            .iter()
+            .map(|row| is_recent(row, scene.viewer.as_ref()))
+            .collect();
         let known = gateways.clone();
         let compare = |one: usize, other: usize| compare(&known, one, other, status);
         let diverged = groups::set_groups(&mut gateways, &recent, compare);
@@ -122,14 +128,21 @@ impl SnapshotBuilder {
         recent: &[bool],
     ) -> VerdictView {
         let now = scene.t_ms;
-        if self.last.as_ref().is_none_or(|last| last.verdict.word != word.name()) {
+        if self
+            .last
+            .as_ref()
+            .is_none_or(|last| last.verdict.word != word.name())
+        {
             self.since_ms = now;
         }
         if word == Verdict::Converged {
             self.converged_ms = Some(now);
         }
-        let (worst_lag_ops, worst_lag_ms) = largest_lag(gateways, recent, scene.viewer.map(|viewer| viewer.status));
-        let eta_ms = self.eta(now, worst_lag_ops).filter(|_| word == Verdict::Converging);
+        let (worst_lag_ops, worst_lag_ms) =
+            largest_lag(gateways, recent, scene.viewer.map(|viewer| viewer.status));
+        let eta_ms = self
+            .eta(now, worst_lag_ops)
+            .filter(|_| word == Verdict::Converging);
         let present = gateways.iter().zip(recent).filter(|(row, _)| !row.left);
         let seen = present.clone().filter(|(_, recent)| **recent).count() as u64;
         VerdictView {
@@ -149,7 +162,11 @@ impl SnapshotBuilder {
     fn eta(&mut self, now: u64, lag: Option<u64>) -> Option<u64> {
         let lag = lag?;
         self.trend.push_back((now, lag));
-        while self.trend.get(1).is_some_and(|(at, _)| at + TREND_MS <= now) {
+        while self
+            .trend
+            .get(1)
+            .is_some_and(|(at, _)| at + TREND_MS <= now)
+        {
             self.trend.pop_front();
         }
         let (at, before) = *self.trend.front()?;
@@ -160,34 +177,70 @@ impl SnapshotBuilder {
 
 /// Returns whether the state of a gateway is up to date.
 fn is_recent(row: &GatewayView, viewer: Option<&Viewer<'_>>) -> bool {
-    let Some(viewer) = viewer else { return row.age_ms.is_some() };
+    let Some(viewer) = viewer else {
+        return row.age_ms.is_some();
+    };
     if row.me {
         return viewer.silent_ms <= REPORT_MS_MAX;
     }
-    let peer = viewer.status.peers.iter().find(|peer| peer.name == row.name);
-    peer.is_some_and(|peer| peer.linked && !peer.left && peer.last_seen_ms.is_some_and(|ms| ms <= LAST_SEEN_MS_MAX))
+    let peer = viewer
+        .status
+        .peers
+        .iter()
+        .find(|peer| peer.name == row.name);
+    peer.is_some_and(|peer| {
+        peer.linked && !peer.left && peer.last_seen_ms.is_some_and(|ms| ms <= LAST_SEEN_MS_MAX)
+    })
 }
 
 fn compare(rows: &[GatewayView], one: usize, other: usize, status: Option<&Status>) -> Pair {
     // For links of the viewer, its status is more recent than the report of the peer.
     let of_viewer = |from: usize, to: usize| -> Option<Cell> {
-        let (own, peer) = if rows[from].me { (true, to) } else { (false, from) };
+        let (own, peer) = if rows[from].me {
+            (true, to)
+        } else {
+            (false, from)
+        };
         let me = rows[from].me || rows[to].me;
-        let peer = status.filter(|_| me)?.peers.iter().find(|known| known.name == rows[peer].name)?;
+        let peer = status
+            .filter(|_| me)?
+            .peers
+            .iter()
+            .find(|known| known.name == rows[peer].name)?;
         let lag_ms = if own { peer.lag_ms } else { peer.their_lag_ms };
-        Some(Cell { lag_ms, ..rows::cell(&peer.clone().into()) })
+        Some(Cell {
+            lag_ms,
+            ..rows::cell(&peer.clone().into())
+        })
     };
-    let cell = |from: usize, to: usize| of_viewer(from, to).or(rows[from].sees.get(to).copied().flatten());
+    let cell =
+        |from: usize, to: usize| of_viewer(from, to).or(rows[from].sees.get(to).copied().flatten());
     let (there, back) = (cell(one, other), cell(other, one));
     groups::compare(&rows[one], &rows[other], [there.as_ref(), back.as_ref()])
 }
 
 /// Returns the largest number of ops that a gateway is missing from another one, and the longest time.
-fn largest_lag(rows: &[GatewayView], recent: &[bool], status: Option<&Status>) -> (Option<u64>, Option<u64>) {
-    let cells = rows.iter().zip(recent).filter(|(_, recent)| **recent).flat_map(|(row, _)| row.sees.iter().flatten());
-    let theirs = status.into_iter().flat_map(|status| &status.peers).filter(|peer| peer.linked && !peer.left);
-    let ops = cells.clone().map(|cell| cell.lag_ops).chain(theirs.clone().map(|peer| peer.their_lag_ops));
-    let ms = cells.map(|cell| cell.lag_ms).chain(theirs.map(|peer| peer.their_lag_ms));
+fn largest_lag(
+    rows: &[GatewayView],
+    recent: &[bool],
+    status: Option<&Status>,
+) -> (Option<u64>, Option<u64>) {
+    let cells = rows
+        .iter()
+        .zip(recent)
+        .filter(|(_, recent)| **recent)
+        .flat_map(|(row, _)| row.sees.iter().flatten());
+    let theirs = status
+        .into_iter()
+        .flat_map(|status| &status.peers)
+        .filter(|peer| peer.linked && !peer.left);
+    let ops = cells
+        .clone()
+        .map(|cell| cell.lag_ops)
+        .chain(theirs.clone().map(|peer| peer.their_lag_ops));
+    let ms = cells
+        .map(|cell| cell.lag_ms)
+        .chain(theirs.map(|peer| peer.their_lag_ms));
     let alone = (rows.len() == 1).then_some(0);
     (ops.flatten().max().or(alone), ms.flatten().max().or(alone))
 }

@@ -17,7 +17,7 @@ mod verdict;
 mod workers;
 
 pub use covey_mesh::status::LAST_SEEN_MS_MAX;
-pub use maker::{SnapshotBuilder, Scene, Viewer};
+pub use maker::{Scene, SnapshotBuilder, Viewer};
 pub(crate) use verdict::phase_name;
 pub use verdict::{Assessment, LAG_MS_MAX, SILENT_MS_MAX, Verdict, verdict, warnings};
 pub use workers::WorkerFacts;
@@ -166,17 +166,38 @@ pub struct Cell {
     pub offset_ms: Option<i64>,
 }
 
-type CellRow = (bool, Option<u64>, Option<u64>, Option<u64>, Option<u64>, Option<i64>);
+type CellRow = (
+    bool,
+    Option<u64>,
+    Option<u64>,
+    Option<u64>,
+    Option<u64>,
+    Option<i64>,
+);
 
 impl From<CellRow> for Cell {
     fn from((linked, last_seen_ms, lag_ops, lag_ms, rtt_us, offset_ms): CellRow) -> Self {
-        Self { linked, last_seen_ms, lag_ops, lag_ms, rtt_us, offset_ms }
+        Self {
+            linked,
+            last_seen_ms,
+            lag_ops,
+            lag_ms,
+            rtt_us,
+            offset_ms,
+        }
     }
 }
 
 impl From<Cell> for CellRow {
     fn from(cell: Cell) -> Self {
-        (cell.linked, cell.last_seen_ms, cell.lag_ops, cell.lag_ms, cell.rtt_us, cell.offset_ms)
+        (
+            cell.linked,
+            cell.last_seen_ms,
+            cell.lag_ops,
+            cell.lag_ms,
+            cell.rtt_us,
+            cell.offset_ms,
+        )
     }
 }
 
@@ -327,13 +348,27 @@ type CoverageRow = (u64, u64, String, Option<u64>, Option<u64>, u64);
 
 impl From<CoverageRow> for CoverageView {
     fn from((incarnation, blocks, digest, watermark_ms, newest_ms, age_ms): CoverageRow) -> Self {
-        Self { incarnation, blocks, digest, watermark_ms, newest_ms, age_ms }
+        Self {
+            incarnation,
+            blocks,
+            digest,
+            watermark_ms,
+            newest_ms,
+            age_ms,
+        }
     }
 }
 
 impl From<CoverageView> for CoverageRow {
     fn from(of: CoverageView) -> Self {
-        (of.incarnation, of.blocks, of.digest, of.watermark_ms, of.newest_ms, of.age_ms)
+        (
+            of.incarnation,
+            of.blocks,
+            of.digest,
+            of.watermark_ms,
+            of.newest_ms,
+            of.age_ms,
+        )
     }
 }
 

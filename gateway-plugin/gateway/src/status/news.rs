@@ -20,26 +20,51 @@ struct News {
 impl News {
     fn add(&mut self, gateway: Option<&str>, kind: &str, level: &str, text: String) {
         let gateway = gateway.map(str::to_owned);
-        self.events.push(EventView { t_ms: self.t_ms, gateway, kind: kind.to_owned(), level: level.to_owned(), text });
+        self.events.push(EventView {
+            t_ms: self.t_ms,
+            gateway,
+            kind: kind.to_owned(),
+            level: level.to_owned(),
+            text,
+        });
     }
 }
 
 /// Returns the events between two snapshots.
 pub(super) fn between(before: &MeshSnapshot, now: &MeshSnapshot) -> Vec<EventView> {
-    let mut news = News { t_ms: now.t_ms, events: Vec::new() };
+    let mut news = News {
+        t_ms: now.t_ms,
+        events: Vec::new(),
+    };
     for row in &now.gateways {
         match before.gateways.iter().find(|old| old.name == row.name) {
-            None => news.add(Some(&row.name), "replica_id", "info", format!("{} joined", row.name)),
+            None => news.add(
+                Some(&row.name),
+                "replica_id",
+                "info",
+                format!("{} joined", row.name),
+            ),
             Some(old) => gateway(&mut news, old, row),
         }
         links(&mut news, before, now, row);
     }
     // After a new replica ID of the viewer, its list of gateways is empty. They have not left.
-    let me = |snapshot: &MeshSnapshot| snapshot.gateways.iter().find(|row| row.me).map(|row| row.replica_id.clone());
+    let me = |snapshot: &MeshSnapshot| {
+        snapshot
+            .gateways
+            .iter()
+            .find(|row| row.me)
+            .map(|row| row.replica_id.clone())
+    };
     let is_same = me(before) == me(now);
     let gone = |old: &&GatewayView| is_same && now.gateways.iter().all(|row| row.name != old.name);
     for old in before.gateways.iter().filter(gone) {
-        news.add(Some(&old.name), "replica_id", "info", format!("{} is no longer listed", old.name));
+        news.add(
+            Some(&old.name),
+            "replica_id",
+            "info",
+            format!("{} is no longer listed", old.name),
+        );
     }
     if is_same {
         workers(&mut news, before, now);
@@ -52,7 +77,12 @@ pub(super) fn between(before: &MeshSnapshot, now: &MeshSnapshot) -> Vec<EventVie
             "diverged" | "partitioned" => "bad",
             _ => "warn",
         };
-        news.add(None, "verdict", level, format!("{}: {}", now.verdict.word, now.verdict.why));
+        news.add(
+            None,
+            "verdict",
+            level,
+            format!("{}: {}", now.verdict.word, now.verdict.why),
+        );
     }
     news.events
 }
@@ -64,11 +94,19 @@ fn gateway(news: &mut News, old: &GatewayView, row: &GatewayView) {
             Some(name),
             "replica_id",
             "warn",
-            format!("{name} took a new replica ID, {}", row.replica_id.get(..8).unwrap_or_default()),
+            format!(
+                "{name} took a new replica ID, {}",
+                row.replica_id.get(..8).unwrap_or_default()
+            ),
         );
     }
     if row.left && !old.left {
-        news.add(Some(name), "replica_id", "info", format!("{name} shut down"));
+        news.add(
+            Some(name),
+            "replica_id",
+            "info",
+            format!("{name} shut down"),
+        );
     }
     if old.age_ms.is_some() && row.age_ms.is_none() {
         news.add(Some(name), "replica_id", "warn", format!("{name} stopped"));
@@ -76,22 +114,41 @@ fn gateway(news: &mut News, old: &GatewayView, row: &GatewayView) {
     if old.phase != row.phase
         && let Some(phase) = row.phase
     {
-        let level = if phase == Phase::Dirty { "warn" } else { "info" };
-        news.add(Some(name), "phase", level, format!("{name} is {}", phase_name(phase)));
+        let level = if phase == Phase::Dirty {
+            "warn"
+        } else {
+            "info"
+        };
+        news.add(
+            Some(name),
+            "phase",
+            level,
+            format!("{name} is {}", phase_name(phase)),
+        );
     }
     if let (Some(was), Some(clock)) = (&old.clock, &row.clock)
         && was != clock
         && !was.is_empty()
     {
         let level = if clock == "good" { "info" } else { "bad" };
-        let by = row.clock_ahead_ms.map(|ms| format!(" ({ms:+} ms)")).unwrap_or_default();
-        news.add(Some(name), "clock", level, format!("the clock of {name} is {clock}{by}"));
+        let by = row
+            .clock_ahead_ms
+            .map(|ms| format!(" ({ms:+} ms)"))
+            .unwrap_or_default();
+        news.add(
+            Some(name),
+            "clock",
+            level,
+            format!("the clock of {name} is {clock}{by}"),
+        );
     }
     repair(news, old, row);
 }
 
 fn repair(news: &mut News, old: &GatewayView, row: &GatewayView) {
-    let (Some(was), Some(is)) = (&old.repair, &row.repair) else { return };
+    let (Some(was), Some(is)) = (&old.repair, &row.repair) else {
+        return;
+    };
     let name = row.name.as_str();
     let rose = |was: u64, is: u64| is.checked_sub(was).filter(|more| *more > 0);
     if rose(was.mismatches, is.mismatches).is_some() {
@@ -99,30 +156,67 @@ fn repair(news: &mut News, old: &GatewayView, row: &GatewayView) {
         news.add(Some(name), "mismatch", "bad", text);
     }
     if rose(was.started, is.started).is_some() {
-        news.add(Some(name), "repair", "info", format!("{name} started a repair session"));
+        news.add(
+            Some(name),
+            "repair",
+            "info",
+            format!("{name} started a repair session"),
+        );
     }
     if rose(was.done, is.done).is_some() {
         let segments = is.segments.saturating_sub(was.segments);
-        news.add(Some(name), "repair", "info", format!("{name} completed a repair session with {segments} segments"));
+        news.add(
+            Some(name),
+            "repair",
+            "info",
+            format!("{name} completed a repair session with {segments} segments"),
+        );
     }
     if rose(was.aborted, is.aborted).is_some() {
-        news.add(Some(name), "repair", "warn", format!("{name} aborted a repair session"));
+        news.add(
+            Some(name),
+            "repair",
+            "warn",
+            format!("{name} aborted a repair session"),
+        );
     }
 }
 
 /// Adds lost and restored links between gateways that are in both snapshots.
 fn links(news: &mut News, before: &MeshSnapshot, now: &MeshSnapshot, row: &GatewayView) {
-    let Some(old) = before.gateways.iter().find(|old| old.name == row.name && old.replica_id == row.replica_id) else { return };
+    let Some(old) = before
+        .gateways
+        .iter()
+        .find(|old| old.name == row.name && old.replica_id == row.replica_id)
+    else {
+        return;
+    };
     for (nth, other) in now.gateways.iter().enumerate() {
-        let was = before.gateways.iter().position(|known| known.name == other.name && known.replica_id == other.replica_id);
+        let was = before
+            .gateways
+            .iter()
+            .position(|known| known.name == other.name && known.replica_id == other.replica_id);
         let was = was.and_then(|nth| old.sees.get(nth).copied().flatten());
         let is = row.sees.get(nth).copied().flatten();
-        let (Some(was), Some(is)) = (was, is) else { continue };
-        let well = |cell: Cell| cell.linked && cell.last_seen_ms.is_some_and(|ms| ms <= LAST_SEEN_MS_MAX);
+        let (Some(was), Some(is)) = (was, is) else {
+            continue;
+        };
+        let well =
+            |cell: Cell| cell.linked && cell.last_seen_ms.is_some_and(|ms| ms <= LAST_SEEN_MS_MAX);
         if well(was) && !well(is) && !other.left {
-            news.add(Some(&row.name), "link", "warn", format!("{} lost the connection to {}", row.name, other.name));
+            news.add(
+                Some(&row.name),
+                "link",
+                "warn",
+                format!("{} lost the connection to {}", row.name, other.name),
+            );
         } else if !well(was) && well(is) {
-            news.add(Some(&row.name), "link", "info", format!("{} is connected to {}", row.name, other.name));
+            news.add(
+                Some(&row.name),
+                "link",
+                "info",
+                format!("{} is connected to {}", row.name, other.name),
+            );
         }
     }
 }
@@ -130,14 +224,26 @@ fn links(news: &mut News, before: &MeshSnapshot, now: &MeshSnapshot, row: &Gatew
 /// Adds workers that became unreachable or reachable.
 fn workers(news: &mut News, before: &MeshSnapshot, now: &MeshSnapshot) {
     for row in &now.workers {
-        let was = before.workers.iter().find(|old| old.id == row.id).and_then(|old| old.up);
+        let was = before
+            .workers
+            .iter()
+            .find(|old| old.id == row.id)
+            .and_then(|old| old.up);
         match (was, row.up) {
             (Some(true), Some(false)) => {
-                news.add(None, "worker", "warn", format!("worker {} cannot be reached", row.id));
+                news.add(
+                    None,
+                    "worker",
+                    "warn",
+                    format!("worker {} cannot be reached", row.id),
+                );
             }
-            (Some(false), Some(true)) => {
-                news.add(None, "worker", "info", format!("worker {} can be reached again", row.id))
-            }
+            (Some(false), Some(true)) => news.add(
+                None,
+                "worker",
+                "info",
+                format!("worker {} can be reached again", row.id),
+            ),
             _ => {}
         }
     }
@@ -149,13 +255,21 @@ fn feeds(news: &mut News, before: &MeshSnapshot, now: &MeshSnapshot) {
         let old = before.workers.iter().find(|old| old.id == row.id)?;
         Some((row.id.as_str(), old.feed.as_ref(), row.feed.as_ref()))
     });
-    let changes: Vec<_> = both.flat_map(|(id, was, is)| [state(id, was, is), owner(id, was, is)]).flatten().collect();
+    let changes: Vec<_> = both
+        .flat_map(|(id, was, is)| [state(id, was, is), owner(id, was, is)])
+        .flatten()
+        .collect();
     let hidden = changes.len().saturating_sub(FEED_EVENTS_MAX);
     for (gateway, level, text) in changes.into_iter().take(FEED_EVENTS_MAX) {
         news.add(gateway, "feed", level, text);
     }
     if hidden > 0 {
-        news.add(None, "feed", "warn", format!("{hidden} other changes of feeds"));
+        news.add(
+            None,
+            "feed",
+            "warn",
+            format!("{hidden} other changes of feeds"),
+        );
     }
 }
 
@@ -175,10 +289,18 @@ fn state<'a>(id: &str, was: Option<&FeedView>, is: Option<&'a FeedView>) -> Opti
         [was, is] if was == is => return None,
         [_, None] => ("warn", format!("no gateway reads events of {id} now")),
         [_, Some(FeedHealth::Exact)] => ("info", format!("the feed of {id} is exact")),
-        [None, Some(state)] => ("info", format!("the feed of {id} started: {}", state.name())),
-        [Some(was), Some(state)] => {
-            ("warn", format!("the feed of {id} changed from {} to {}", was.name(), state.name()))
-        }
+        [None, Some(state)] => (
+            "info",
+            format!("the feed of {id} started: {}", state.name()),
+        ),
+        [Some(was), Some(state)] => (
+            "warn",
+            format!(
+                "the feed of {id} changed from {} to {}",
+                was.name(),
+                state.name()
+            ),
+        ),
     };
     Some((publisher(is), level, text))
 }
@@ -189,21 +311,50 @@ fn owner<'a>(id: &str, was: Option<&FeedView>, is: Option<&'a FeedView>) -> Opti
         return None;
     }
     Some(match now.publishers.as_slice() {
-        [] => (None, "warn", format!("no gateway publishes the feed of {id}")),
-        [one] => (Some(one.as_str()), "info", format!("{one} publishes the feed of {id}")),
-        all => (None, "warn", format!("{} publish the feed of {id} at the same time", all.join(", "))),
+        [] => (
+            None,
+            "warn",
+            format!("no gateway publishes the feed of {id}"),
+        ),
+        [one] => (
+            Some(one.as_str()),
+            "info",
+            format!("{one} publishes the feed of {id}"),
+        ),
+        all => (
+            None,
+            "warn",
+            format!(
+                "{} publish the feed of {id} at the same time",
+                all.join(", ")
+            ),
+        ),
     })
 }
 
 fn faults(news: &mut News, before: &MeshSnapshot, now: &MeshSnapshot) {
-    let begins = now.faults.iter().filter(|fault| !before.faults.contains(fault));
-    let ends = before.faults.iter().filter(|fault| !now.faults.contains(fault));
-    for (fault, word) in begins.map(|fault| (fault, "started")).chain(ends.map(|fault| (fault, "ended"))) {
+    let begins = now
+        .faults
+        .iter()
+        .filter(|fault| !before.faults.contains(fault));
+    let ends = before
+        .faults
+        .iter()
+        .filter(|fault| !now.faults.contains(fault));
+    for (fault, word) in begins
+        .map(|fault| (fault, "started"))
+        .chain(ends.map(|fault| (fault, "ended")))
+    {
         let gateway = match fault.gateways.as_slice() {
             [one] => Some(one.as_str()),
             _ => None,
         };
-        news.add(gateway, "fault", "warn", format!("{} {word}: {}", fault.kind, fault.text));
+        news.add(
+            gateway,
+            "fault",
+            "warn",
+            format!("{} {word}: {}", fault.kind, fault.text),
+        );
     }
 }
 

@@ -11,13 +11,22 @@ use super::{Cell, EffectView, GatewayView, RepairView, ReplicaView, Sent, Traffi
 
 /// Returns a sort key that orders `gw-2` before `gw-10`.
 pub(super) fn natural(name: &str) -> (String, u64, String) {
-    let digits = name.bytes().rev().take_while(u8::is_ascii_digit).count().min(15);
+    let digits = name
+        .bytes()
+        .rev()
+        .take_while(u8::is_ascii_digit)
+        .count()
+        .min(15);
     let (head, tail) = name.split_at(name.len() - digits);
     (head.to_owned(), tail.parse().unwrap_or(0), name.to_owned())
 }
 
 /// Returns a row for each gateway in the order of their names. `stopped` contains names and replica IDs of gateways that do not run.
-pub(super) fn rows(view: &MeshView, viewer: Option<&Status>, stopped: &[(String, String)]) -> Vec<GatewayView> {
+pub(super) fn rows(
+    view: &MeshView,
+    viewer: Option<&Status>,
+    stopped: &[(String, String)],
+) -> Vec<GatewayView> {
     let mut rows = Rows::new();
     for (name, replica_id) in stopped {
         row(&mut rows, name).replica_id.clone_from(replica_id);
@@ -25,7 +34,9 @@ pub(super) fn rows(view: &MeshView, viewer: Option<&Status>, stopped: &[(String,
     // Old reports do not restore gateways that the viewer has removed from its list.
     let is_listed = |report: &&GatewayReport| {
         let name = report.name.as_str();
-        viewer.is_none_or(|status| status.name == name || status.peers.iter().any(|peer| peer.name == name))
+        viewer.is_none_or(|status| {
+            status.name == name || status.peers.iter().any(|peer| peer.name == name)
+        })
     };
     for report in view.gateways.iter().filter(is_listed) {
         apply_report(row(&mut rows, report.name.as_str()), report);
@@ -42,7 +53,10 @@ pub(super) fn rows(view: &MeshView, viewer: Option<&Status>, stopped: &[(String,
 type Rows = BTreeMap<(String, u64, String), GatewayView>;
 
 fn row<'a>(rows: &'a mut Rows, name: &str) -> &'a mut GatewayView {
-    rows.entry(natural(name)).or_insert_with(|| GatewayView { name: name.to_owned(), ..GatewayView::default() })
+    rows.entry(natural(name)).or_insert_with(|| GatewayView {
+        name: name.to_owned(),
+        ..GatewayView::default()
+    })
 }
 
 fn apply_report(row: &mut GatewayView, report: &GatewayReport) {
@@ -71,7 +85,11 @@ fn apply_report(row: &mut GatewayView, report: &GatewayReport) {
 /// Removes the data of another replica ID.
 fn set_replica_id(row: &mut GatewayView, replica_id: &str) {
     if row.replica_id != replica_id {
-        *row = GatewayView { name: std::mem::take(&mut row.name), replica_id: replica_id.to_owned(), ..GatewayView::default() };
+        *row = GatewayView {
+            name: std::mem::take(&mut row.name),
+            replica_id: replica_id.to_owned(),
+            ..GatewayView::default()
+        };
     }
 }
 
@@ -111,14 +129,26 @@ fn apply_status(row: &mut GatewayView, status: &Status) {
 pub(super) fn set_links(rows: &mut [GatewayView], view: &MeshView, viewer: Option<&Status>) {
     let names: Vec<String> = rows.iter().map(|row| row.name.clone()).collect();
     for row in rows {
-        let report = view.gateways.iter().find(|report| report.name.as_str() == row.name);
+        let report = view
+            .gateways
+            .iter()
+            .find(|report| report.name.as_str() == row.name);
         // Reports of an older replica ID do not describe this one.
         let report = report.filter(|report| report.replica_id.to_string() == row.replica_id);
         let links = |peers: &[PeerSeen]| -> Vec<Option<Cell>> {
-            names.iter().map(|name| peers.iter().find(|peer| peer.name == *name).map(cell)).collect()
+            names
+                .iter()
+                .map(|name| peers.iter().find(|peer| peer.name == *name).map(cell))
+                .collect()
         };
         row.sees = match viewer.filter(|status| status.name == row.name) {
-            Some(status) => links(&status.peers.iter().map(|peer| peer.clone().into()).collect::<Vec<_>>()),
+            Some(status) => links(
+                &status
+                    .peers
+                    .iter()
+                    .map(|peer| peer.clone().into())
+                    .collect::<Vec<_>>(),
+            ),
             None => links(report.map_or(&[], |report| &report.summary.peers)),
         };
     }
@@ -136,9 +166,15 @@ pub(super) fn cell(peer: &PeerSeen) -> Cell {
 }
 
 fn traffic(counters: &Counters) -> TrafficView {
-    let [push, control, repair] =
-        [0, 1, 2].map(|class| Sent { frames: counters.frames[class], bytes: counters.bytes[class] });
-    TrafficView { push, control, repair }
+    let [push, control, repair] = [0, 1, 2].map(|class| Sent {
+        frames: counters.frames[class],
+        bytes: counters.bytes[class],
+    });
+    TrafficView {
+        push,
+        control,
+        repair,
+    }
 }
 
 fn repair(counters: &Counters) -> RepairView {

@@ -50,11 +50,17 @@ pub(super) fn rows(
     facts: &BTreeMap<WorkerId, WorkerFacts>,
     silent_ms: u64,
 ) -> Rows {
-    let reported = view.gateways.iter().flat_map(|report| report.workers.keys().chain(report.feeds.keys()));
+    let reported = view
+        .gateways
+        .iter()
+        .flat_map(|report| report.workers.keys().chain(report.feeds.keys()));
     let ids: BTreeSet<&WorkerId> = reported.chain(facts.keys()).collect();
     // Reports of an older replica ID do not describe the present one.
     let of = |gateway: &GatewayView| {
-        let named = view.gateways.iter().find(|report| report.name.as_str() == gateway.name);
+        let named = view
+            .gateways
+            .iter()
+            .find(|report| report.name.as_str() == gateway.name);
         named.filter(|report| report.replica_id.to_string() == gateway.replica_id)
     };
     let reports: Vec<Option<&GatewayReport>> = gateways.iter().map(of).collect();
@@ -68,7 +74,11 @@ pub(super) fn rows(
     shown.sort_by_cached_key(|row| (row.up != Some(false), !row.differs, natural(&row.id)));
     let hidden = shown.len().saturating_sub(WORKERS_MAX) as u64;
     shown.truncate(WORKERS_MAX);
-    Rows { shown, hidden, feeds }
+    Rows {
+        shown,
+        hidden,
+        feeds,
+    }
 }
 
 /// Changes a good verdict if workers need attention. `unread_ms` returns for how long no gateway has read the events of a worker.
@@ -82,23 +92,45 @@ pub(super) fn add_workers(
         return own;
     }
     let named = |wanted: fn(&WorkerFacts) -> bool| -> Vec<String> {
-        facts.iter().filter(|(_, facts)| wanted(facts)).map(|(id, _)| id.to_string()).collect()
+        facts
+            .iter()
+            .filter(|(_, facts)| wanted(facts))
+            .map(|(id, _)| id.to_string())
+            .collect()
     };
     let reads = named(|facts| facts.has_events && facts.up != Some(false));
-    let is_read = |row: &WorkerView| row.feed.as_ref().is_some_and(|feed| feed.state != FeedHealth::Stale);
-    let unread = shown.iter().filter(|row| reads.contains(&row.id) && !is_read(row) && unread_ms(&row.id) >= UNREAD_MS);
+    let is_read = |row: &WorkerView| {
+        row.feed
+            .as_ref()
+            .is_some_and(|feed| feed.state != FeedHealth::Stale)
+    };
+    let unread = shown
+        .iter()
+        .filter(|row| reads.contains(&row.id) && !is_read(row) && unread_ms(&row.id) >= UNREAD_MS);
     let problems = [
         (named(|facts| facts.up == Some(false)), "cannot be reached"),
-        (named(|facts| facts.is_disputed), "is another worker for other gateways (--worker)"),
+        (
+            named(|facts| facts.is_disputed),
+            "is another worker for other gateways (--worker)",
+        ),
         (
             unread.map(|row| row.id.clone()).collect(),
             "publishes KV events that no gateway reads (setting events of the worker)",
         ),
     ];
-    let first = problems.into_iter().find(|(workers, _)| !workers.is_empty());
+    let first = problems
+        .into_iter()
+        .find(|(workers, _)| !workers.is_empty());
     first.map_or(own, |(workers, what)| {
-        let more = if workers.len() > 1 { format!(" (and {} more)", workers.len() - 1) } else { String::new() };
-        (Verdict::Degraded, format!("worker {}{more} {what}", workers[0]))
+        let more = if workers.len() > 1 {
+            format!(" (and {} more)", workers.len() - 1)
+        } else {
+            String::new()
+        };
+        (
+            Verdict::Degraded,
+            format!("worker {}{more} {what}", workers[0]),
+        )
     })
 }
 
@@ -109,7 +141,10 @@ fn row(
     reports: &[Option<&GatewayReport>],
     facts: Option<&WorkerFacts>,
 ) -> WorkerView {
-    let by: Vec<Option<CoverageView>> = reports.iter().map(|report| coverage(id, (*report)?)).collect();
+    let by: Vec<Option<CoverageView>> = reports
+        .iter()
+        .map(|report| coverage(id, (*report)?))
+        .collect();
     let facts = facts.cloned().unwrap_or_default();
     let load = view.loads.get(id).copied().unwrap_or_default();
     let replicated = view.capacities.get(id).copied().flatten();
@@ -143,7 +178,14 @@ fn coverage(id: &WorkerId, report: &GatewayReport) -> Option<CoverageView> {
 /// Returns whether replicas of different state groups differ. Within a group, differences result from ops in flight and from the
 /// times of the reports.
 fn differs(by: &[Option<CoverageView>], gateways: &[GatewayView]) -> bool {
-    let known: Vec<(&CoverageView, u32)> =
-        by.iter().zip(gateways).filter_map(|(row, gateway)| Some((row.as_ref()?, gateway.group?))).collect();
-    known.iter().any(|(one, a)| known.iter().any(|(other, b)| a != b && one.digest != other.digest))
+    let known: Vec<(&CoverageView, u32)> = by
+        .iter()
+        .zip(gateways)
+        .filter_map(|(row, gateway)| Some((row.as_ref()?, gateway.group?)))
+        .collect();
+    known.iter().any(|(one, a)| {
+        known
+            .iter()
+            .any(|(other, b)| a != b && one.digest != other.digest)
+    })
 }

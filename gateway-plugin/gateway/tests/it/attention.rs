@@ -10,59 +10,112 @@ use crate::process::{Process, covey, status};
 fn member(workers: &[&FakeWorker], secret: &str, name: &str, seed: Option<&Process>) -> Process {
     let seed = seed.map(|seed| {
         let rest = seed.banner.split(" udp ").nth(1).expect("a mesh address");
-        format!("--mesh-seeds={}", rest.split(' ').next().expect("an address"))
+        format!(
+            "--mesh-seeds={}",
+            rest.split(' ').next().expect("an address")
+        )
     });
-    let mut flags = vec!["--mesh-name", name, "--mesh-secret-file", secret, "--mesh-listen", "127.0.0.1:0"];
-    flags.extend(["limits.health_interval = '50ms'", "limits.probe_interval = '100ms'"]);
+    let mut flags = vec![
+        "--mesh-name",
+        name,
+        "--mesh-secret-file",
+        secret,
+        "--mesh-listen",
+        "127.0.0.1:0",
+    ];
+    flags.extend([
+        "limits.health_interval = '50ms'",
+        "limits.probe_interval = '100ms'",
+    ]);
     flags.extend(seed.as_deref());
     Process::for_workers(workers, &flags)
 }
 
 fn verdict(gateway: &Process) -> (Option<i32>, String) {
     let output = status(&gateway.admin, &[]);
-    (output.status.code(), String::from_utf8_lossy(&output.stdout).into_owned())
+    (
+        output.status.code(),
+        String::from_utf8_lossy(&output.stdout).into_owned(),
+    )
 }
 
 async fn doctor(gateway: &Process) -> (Option<i32>, String) {
-    let output = covey(&["doctor", &gateway.admin]).output().expect("it runs");
-    (output.status.code(), String::from_utf8_lossy(&output.stdout).into_owned())
+    let output = covey(&["doctor", &gateway.admin])
+        .output()
+        .expect("it runs");
+    (
+        output.status.code(),
+        String::from_utf8_lossy(&output.stdout).into_owned(),
+    )
 }
 
 async fn converged(gateways: &[&Process]) {
     for gateway in gateways {
-        until("the gateways have converged", || verdict(gateway).0 == Some(0)).await;
+        until("the gateways have converged", || {
+            verdict(gateway).0 == Some(0)
+        })
+        .await;
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_dead_worker_shows_in_status_doctor_and_readiness() {
-    let (one, two) =
-        (FakeWorker::start(|_| vec![chat_json("a")]).await, FakeWorker::start(|_| vec![chat_json("b")]).await);
+    let (one, two) = (
+        FakeWorker::start(|_| vec![chat_json("a")]).await,
+        FakeWorker::start(|_| vec![chat_json("b")]).await,
+    );
     let gateway = Process::for_workers(&[&one, &two], &["limits.health_interval = '50ms'"]);
     converged(&[&gateway]).await;
     drop(two);
     until("status reports it", || verdict(&gateway).0 == Some(1)).await;
     let (_, text) = verdict(&gateway);
-    assert!(text.contains("degraded  worker w1 cannot be reached"), "{text}");
+    assert!(
+        text.contains("degraded  worker w1 cannot be reached"),
+        "{text}"
+    );
     let (code, text) = doctor(&gateway).await;
-    assert!(code == Some(1) && text.contains("worker w1: cannot be reached"), "{code:?} {text}");
-    let ready = client().get(format!("http://{}/readyz", gateway.admin)).send().await.expect("answered");
+    assert!(
+        code == Some(1) && text.contains("worker w1: cannot be reached"),
+        "{code:?} {text}"
+    );
+    let ready = client()
+        .get(format!("http://{}/readyz", gateway.admin))
+        .send()
+        .await
+        .expect("answered");
     assert_eq!(ready.status(), 200);
-    assert!(ready.text().await.expect("text").contains("warning: 1 of 2 workers are down"));
+    assert!(
+        ready
+            .text()
+            .await
+            .expect("text")
+            .contains("warning: 1 of 2 workers are down")
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn swapped_worker_names_are_reported() {
     let secret = secret();
     let path = secret.path.to_str().expect("a path");
-    let (a, b) = (FakeWorker::start(|_| vec![chat_json("a")]).await, FakeWorker::start(|_| vec![chat_json("b")]).await);
+    let (a, b) = (
+        FakeWorker::start(|_| vec![chat_json("a")]).await,
+        FakeWorker::start(|_| vec![chat_json("b")]).await,
+    );
     "1764400001.5".clone_into(&mut *a.token.lock().expect("no panic"));
     let one = member(&[&a, &b], path, "one", None);
     let two = member(&[&b, &a], path, "two", Some(&one));
     for gateway in [&one, &two] {
-        until("status reports it", || verdict(gateway).1.contains("is another worker for other gateways")).await;
+        until("status reports it", || {
+            verdict(gateway)
+                .1
+                .contains("is another worker for other gateways")
+        })
+        .await;
         let (code, text) = doctor(gateway).await;
-        assert!(code == Some(1) && text.contains("give each worker the same name on every gateway"), "{text}");
+        assert!(
+            code == Some(1) && text.contains("give each worker the same name on every gateway"),
+            "{text}"
+        );
     }
 }
 
@@ -83,8 +136,13 @@ async fn every_gateway_finds_the_worker_that_has_a_response() {
     converged(&[&one, &two]).await;
     let client = client();
     let engine_of = async |request: reqwest::RequestBuilder, number: usize| {
-        let response = request.header("x-number", number.to_string()).send().await.expect("answered");
-        let body: Value = serde_json::from_str(&response.text().await.expect("a body")).expect("JSON");
+        let response = request
+            .header("x-number", number.to_string())
+            .send()
+            .await
+            .expect("answered");
+        let body: Value =
+            serde_json::from_str(&response.text().await.expect("a body")).expect("JSON");
         body["engine"].as_str().expect("a name").to_owned()
     };
     let mut seen = std::collections::BTreeSet::new();
@@ -95,9 +153,15 @@ async fn every_gateway_finds_the_worker_that_has_a_response() {
         for gateway in [&one, &two] {
             let base = format!("http://{}/v1/responses", gateway.listen);
             let next = json!({"model": MODEL, "input": "and?", "previous_response_id": format!("resp_{number}")});
-            let continued = engine_of(client.post(&base).body(next.to_string()), 1_000 + number).await;
-            let fetched = engine_of(client.get(format!("{base}/resp_{number}")), 2_000 + number).await;
-            let cancelled = engine_of(client.post(format!("{base}/resp_{number}/cancel")), 3_000 + number).await;
+            let continued =
+                engine_of(client.post(&base).body(next.to_string()), 1_000 + number).await;
+            let fetched =
+                engine_of(client.get(format!("{base}/resp_{number}")), 2_000 + number).await;
+            let cancelled = engine_of(
+                client.post(format!("{base}/resp_{number}/cancel")),
+                3_000 + number,
+            )
+            .await;
             assert_eq!([&continued, &fetched, &cancelled], [&first; 3]);
         }
         seen.insert(first);

@@ -24,13 +24,28 @@ async fn pair() -> Pair {
     let path = secret.path.to_str().expect("a path").to_owned();
     let worker = FakeWorker::start(|_| vec![chat_json("hi")]).await;
     let flags = |name: &'static str, seed: Option<String>| {
-        let mut flags =
-            ["--mesh-name", name, "--mesh-listen", "127.0.0.1:0", "--mesh-secret-file"].map(str::to_owned).to_vec();
+        let mut flags = [
+            "--mesh-name",
+            name,
+            "--mesh-listen",
+            "127.0.0.1:0",
+            "--mesh-secret-file",
+        ]
+        .map(str::to_owned)
+        .to_vec();
         flags.push(path.clone());
-        flags.extend(seed.into_iter().flat_map(|seed| ["--mesh-seeds".to_owned(), seed]));
+        flags.extend(
+            seed.into_iter()
+                .flat_map(|seed| ["--mesh-seeds".to_owned(), seed]),
+        );
         flags
     };
-    let texts = |flags: &[String]| flags.iter().map(|flag| flag.as_str().to_owned()).collect::<Vec<_>>();
+    let texts = |flags: &[String]| {
+        flags
+            .iter()
+            .map(|flag| flag.as_str().to_owned())
+            .collect::<Vec<_>>()
+    };
     let start = |flags: Vec<String>| {
         let worker = &worker;
         async move {
@@ -39,29 +54,54 @@ async fn pair() -> Pair {
         }
     };
     let one = start(texts(&flags("one", None))).await;
-    let seed = one.running.gateway().mesh().bound_address().expect("the mesh is on").to_string();
+    let seed = one
+        .running
+        .gateway()
+        .mesh()
+        .bound_address()
+        .expect("the mesh is on")
+        .to_string();
     let two = start(texts(&flags("two", Some(seed)))).await;
     one.ready().await;
     two.ready().await;
-    Pair { one, two, _worker: worker, _secret: secret }
+    Pair {
+        one,
+        two,
+        _worker: worker,
+        _secret: secret,
+    }
 }
 
 async fn snapshot(gateway: &TestGateway) -> Option<MeshSnapshot> {
-    let response = gateway.client.get(gateway.admin_url("/api/snapshot")).send().await.expect("answered");
+    let response = gateway
+        .client
+        .get(gateway.admin_url("/api/snapshot"))
+        .send()
+        .await
+        .expect("answered");
     match response.status().as_u16() {
-        200 => Some(serde_json::from_slice(&response.bytes().await.expect("a body")).expect("a snapshot")),
+        200 => Some(
+            serde_json::from_slice(&response.bytes().await.expect("a body")).expect("a snapshot"),
+        ),
         _ => None,
     }
 }
 
 /// Returns the first snapshot that fulfils a condition, within `limit`.
-async fn until(gateway: &TestGateway, limit: Duration, wanted: impl Fn(&MeshSnapshot) -> bool) -> MeshSnapshot {
+async fn until(
+    gateway: &TestGateway,
+    limit: Duration,
+    wanted: impl Fn(&MeshSnapshot) -> bool,
+) -> MeshSnapshot {
     let started = Instant::now();
     loop {
         let snapshot = snapshot(gateway).await;
         match snapshot {
             Some(snapshot) if wanted(&snapshot) => return snapshot,
-            other => assert!(started.elapsed() < limit, "not within {limit:?}, the last snapshot was {other:?}"),
+            other => assert!(
+                started.elapsed() < limit,
+                "not within {limit:?}, the last snapshot was {other:?}"
+            ),
         }
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
@@ -69,58 +109,139 @@ async fn until(gateway: &TestGateway, limit: Duration, wanted: impl Fn(&MeshSnap
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_snapshot_contains_the_reports_of_other_gateways() {
-    let Pair { one, two, _worker, _secret } = pair().await;
+    let Pair {
+        one,
+        two,
+        _worker,
+        _secret,
+    } = pair().await;
     for _ in 0..3 {
-        assert_eq!(one.chat(&chat_body(&"x".repeat(3_000), false)).await.status(), 200);
+        assert_eq!(
+            one.chat(&chat_body(&"x".repeat(3_000), false))
+                .await
+                .status(),
+            200
+        );
     }
     let is_complete = |snapshot: &MeshSnapshot| {
         snapshot.verdict.word == "converged"
-            && snapshot.gateways.iter().all(|row| row.replica.as_ref().is_some_and(|replica| replica.blocks > 0))
-            && snapshot.workers.first().is_some_and(|worker| worker.by.iter().flatten().count() == 2)
-            && snapshot.gateways[0].effect.as_ref().is_some_and(|effect| effect.outcomes.values().sum::<u64>() == 3)
+            && snapshot.gateways.iter().all(|row| {
+                row.replica
+                    .as_ref()
+                    .is_some_and(|replica| replica.blocks > 0)
+            })
+            && snapshot
+                .workers
+                .first()
+                .is_some_and(|worker| worker.by.iter().flatten().count() == 2)
+            && snapshot.gateways[0]
+                .effect
+                .as_ref()
+                .is_some_and(|effect| effect.outcomes.values().sum::<u64>() == 3)
     };
     let snapshot = until(&two, Duration::from_secs(10), is_complete).await;
-    let names: Vec<(&str, bool)> = snapshot.gateways.iter().map(|row| (row.name.as_str(), row.me)).collect();
+    let names: Vec<(&str, bool)> = snapshot
+        .gateways
+        .iter()
+        .map(|row| (row.name.as_str(), row.me))
+        .collect();
     assert_eq!(names, [("one", false), ("two", true)]);
-    assert!(snapshot.gateways.iter().all(|row| row.group == Some(0) && row.digest == snapshot.gateways[0].digest));
+    assert!(
+        snapshot
+            .gateways
+            .iter()
+            .all(|row| row.group == Some(0) && row.digest == snapshot.gateways[0].digest)
+    );
     let worker = &snapshot.workers[0];
-    assert_eq!(worker.by[0].as_ref().map(|by| &by.digest), worker.by[1].as_ref().map(|by| &by.digest));
+    assert_eq!(
+        worker.by[0].as_ref().map(|by| &by.digest),
+        worker.by[1].as_ref().map(|by| &by.digest)
+    );
     assert!(worker.url.is_some() && worker.up == Some(true) && !worker.differs);
-    assert!(snapshot.gateways[0].sees[1].is_some_and(|cell| cell.linked) && snapshot.gateways[0].sees[0].is_none());
+    assert!(
+        snapshot.gateways[0].sees[1].is_some_and(|cell| cell.linked)
+            && snapshot.gateways[0].sees[0].is_none()
+    );
     let applied: u64 = snapshot.gateways[1].propagation.iter().flatten().sum();
     assert!(applied > 0, "two applied ops of one");
-    assert!(one.running.stop(std::time::Duration::ZERO).await && two.running.stop(std::time::Duration::ZERO).await);
+    assert!(
+        one.running.stop(std::time::Duration::ZERO).await
+            && two.running.stop(std::time::Duration::ZERO).await
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_shutdown_is_in_the_stream_at_once_and_the_stream_ends_with_its_gateway() {
-    let Pair { one, two, _worker, _secret } = pair().await;
-    until(&one, Duration::from_secs(10), |snapshot| snapshot.verdict.word == "converged" && snapshot.verdict.seen == 2).await;
-    let mut stream = one.client.get(one.admin_url("/api/snapshots?after=0")).send().await.expect("answered");
+    let Pair {
+        one,
+        two,
+        _worker,
+        _secret,
+    } = pair().await;
+    until(&one, Duration::from_secs(10), |snapshot| {
+        snapshot.verdict.word == "converged" && snapshot.verdict.seen == 2
+    })
+    .await;
+    let mut stream = one
+        .client
+        .get(one.admin_url("/api/snapshots?after=0"))
+        .send()
+        .await
+        .expect("answered");
     assert_eq!(stream.headers()["content-type"], "text/event-stream");
     let mut text = String::new();
     let mut snapshots: Vec<MeshSnapshot> = Vec::new();
     let left = Instant::now();
     assert!(two.running.stop(std::time::Duration::ZERO).await);
     let is_shutdown = |event: &EventView| event.text == "two shut down";
-    while !snapshots.iter().any(|snapshot| snapshot.events.iter().any(is_shutdown)) {
-        let last: Vec<&EventView> = snapshots.iter().flat_map(|snapshot| &snapshot.events).collect();
-        assert!(left.elapsed() < Duration::from_secs(10), "no event of the shutdown: {last:?}");
-        let chunk = timeout(Duration::from_secs(3), stream.chunk()).await.expect("a snapshot in time").expect("read");
+    while !snapshots
+        .iter()
+        .any(|snapshot| snapshot.events.iter().any(is_shutdown))
+    {
+        let last: Vec<&EventView> = snapshots
+            .iter()
+            .flat_map(|snapshot| &snapshot.events)
+            .collect();
+        assert!(
+            left.elapsed() < Duration::from_secs(10),
+            "no event of the shutdown: {last:?}"
+        );
+        let chunk = timeout(Duration::from_secs(3), stream.chunk())
+            .await
+            .expect("a snapshot in time")
+            .expect("read");
         text.push_str(std::str::from_utf8(&chunk.expect("more")).expect("text"));
         while let Some((event, rest)) = text.split_once("\n\n") {
             let data = event.lines().find_map(|line| line.strip_prefix("data: "));
-            snapshots.extend(data.map(|json| serde_json::from_str::<MeshSnapshot>(json).expect("a snapshot")));
+            snapshots.extend(
+                data.map(|json| serde_json::from_str::<MeshSnapshot>(json).expect("a snapshot")),
+            );
             text = rest.to_owned();
         }
     }
-    assert!(left.elapsed() < Duration::from_secs(3), "{:?}", left.elapsed());
-    assert!(snapshots.windows(2).all(|pair| pair[1].seq == pair[0].seq + 1), "all snapshots in order");
+    assert!(
+        left.elapsed() < Duration::from_secs(3),
+        "{:?}",
+        left.elapsed()
+    );
+    assert!(
+        snapshots
+            .windows(2)
+            .all(|pair| pair[1].seq == pair[0].seq + 1),
+        "all snapshots in order"
+    );
     assert_eq!(snapshots[0].seq, 1);
     let last = &snapshots.last().expect("one").verdict;
-    assert_eq!((last.word.as_str(), last.missing), ("converged", 0), "a gateway that shut down is not missing");
+    assert_eq!(
+        (last.word.as_str(), last.missing),
+        ("converged", 0),
+        "a gateway that shut down is not missing"
+    );
     assert!(one.running.stop(std::time::Duration::ZERO).await);
-    let end = timeout(Duration::from_secs(3), async { while let Ok(Some(_)) = stream.chunk().await {} }).await;
+    let end = timeout(Duration::from_secs(3), async {
+        while let Ok(Some(_)) = stream.chunk().await {}
+    })
+    .await;
     assert!(end.is_ok(), "the stream ends with its gateway");
 }
 
@@ -128,23 +249,70 @@ async fn a_shutdown_is_in_the_stream_at_once_and_the_stream_ends_with_its_gatewa
 async fn a_page_can_only_load_files_from_this_port() {
     let worker = FakeWorker::start(|_| vec![chat_json("hi")]).await;
     let alone = gateway(&[&worker], &[]).await;
-    until(&alone, Duration::from_secs(5), |snapshot| snapshot.verdict.word == "converged").await;
-    for path in ["/", "/plain", "/api/info", "/api/snapshot", "/assets/none.js"] {
-        let response = alone.client.get(alone.admin_url(path)).send().await.expect("answered");
-        let policy = response.headers()["content-security-policy"].to_str().expect("text").to_owned();
-        assert!(policy.starts_with("default-src 'none'; script-src 'self'; style-src 'self';"), "{path}: {policy}");
+    until(&alone, Duration::from_secs(5), |snapshot| {
+        snapshot.verdict.word == "converged"
+    })
+    .await;
+    for path in [
+        "/",
+        "/plain",
+        "/api/info",
+        "/api/snapshot",
+        "/assets/none.js",
+    ] {
+        let response = alone
+            .client
+            .get(alone.admin_url(path))
+            .send()
+            .await
+            .expect("answered");
+        let policy = response.headers()["content-security-policy"]
+            .to_str()
+            .expect("text")
+            .to_owned();
+        assert!(
+            policy.starts_with("default-src 'none'; script-src 'self'; style-src 'self';"),
+            "{path}: {policy}"
+        );
         assert!(!policy.contains("unsafe"), "{path}: {policy}");
     }
-    let page = alone.client.get(alone.admin_url("/")).send().await.expect("answered");
+    let page = alone
+        .client
+        .get(alone.admin_url("/"))
+        .send()
+        .await
+        .expect("answered");
     let html = page.text().await.expect("text");
-    assert!(html.contains("<!doctype html>") || html.contains("<!DOCTYPE html>"), "{html}");
+    assert!(
+        html.contains("<!doctype html>") || html.contains("<!DOCTYPE html>"),
+        "{html}"
+    );
     // The namespace of SVG is not requested.
     let html = html.replace("http://www.w3.org/2000/svg", "");
-    assert!(!html.contains("http://") && !html.contains("https://"), "{html}");
+    assert!(
+        !html.contains("http://") && !html.contains("https://"),
+        "{html}"
+    );
     assert_eq!(html.contains("make dashboard"), !dashboard::is_built());
-    let plain = alone.client.get(alone.admin_url("/plain")).send().await.expect("answered").text().await.expect("text");
-    assert!(plain.contains("this gateway is alone") && !plain.contains("<script"), "{plain}");
-    let info = alone.client.get(alone.admin_url("/api/info")).send().await.expect("answered");
+    let plain = alone
+        .client
+        .get(alone.admin_url("/plain"))
+        .send()
+        .await
+        .expect("answered")
+        .text()
+        .await
+        .expect("text");
+    assert!(
+        plain.contains("this gateway is alone") && !plain.contains("<script"),
+        "{plain}"
+    );
+    let info = alone
+        .client
+        .get(alone.admin_url("/api/info"))
+        .send()
+        .await
+        .expect("answered");
     let info: Value = serde_json::from_slice(&info.bytes().await.expect("a body")).expect("JSON");
     assert_eq!(info["mode"], "live");
     assert!(alone.running.stop(std::time::Duration::ZERO).await);
@@ -152,9 +320,15 @@ async fn a_page_can_only_load_files_from_this_port() {
 
 /// Returns the CPU time of the process in seconds.
 async fn cpu_seconds(process: &Process) -> f64 {
-    let response = client().get(format!("http://{}/metrics", process.admin)).send().await.expect("answered");
+    let response = client()
+        .get(format!("http://{}/metrics", process.admin))
+        .send()
+        .await
+        .expect("answered");
     let text = response.text().await.expect("text");
-    let line = text.lines().find_map(|line| line.strip_prefix("process_cpu_seconds_total "));
+    let line = text
+        .lines()
+        .find_map(|line| line.strip_prefix("process_cpu_seconds_total "));
     line.expect("the metric").parse().expect("a number")
 }
 
@@ -185,19 +359,34 @@ async fn an_idle_page_costs_less_than_a_hundredth_of_a_core_and_twenty_less_than
     let worker = FakeWorker::start(|_| vec![chat_json("hi")]).await;
     let flags = ["--mesh-listen", "127.0.0.1:0", "--mesh-secret-file", path];
     let first = Process::start(&worker, &[&flags[..], &["--mesh-name", "gw-0"]].concat());
-    let seed =
-        first.banner.split(" udp ").nth(1).and_then(|rest| rest.split(' ').next()).expect("an address").to_owned();
+    let seed = first
+        .banner
+        .split(" udp ")
+        .nth(1)
+        .and_then(|rest| rest.split(' ').next())
+        .expect("an address")
+        .to_owned();
     let others: Vec<Process> = ["gw-1", "gw-2"]
         .into_iter()
-        .map(|name| Process::start(&worker, &[&flags[..], &["--mesh-name", name, "--mesh-seeds", &seed]].concat()))
+        .map(|name| {
+            Process::start(
+                &worker,
+                &[&flags[..], &["--mesh-name", name, "--mesh-seeds", &seed]].concat(),
+            )
+        })
         .collect();
     tokio::time::sleep(Duration::from_secs(4)).await;
     let window = Duration::from_secs(5);
     // Other processes affect the measurement, so there are three attempts.
     for nth in 1.. {
-        let (none, one) = (share(&first, 0, window).await, share(&first, 1, window).await);
+        let (none, one) = (
+            share(&first, 0, window).await,
+            share(&first, 1, window).await,
+        );
         let twenty = share(&first, 20, window).await;
-        let shares = format!("of a core: {none:.4} without a page, {one:.4} with one, {twenty:.4} with twenty");
+        let shares = format!(
+            "of a core: {none:.4} without a page, {one:.4} with one, {twenty:.4} with twenty"
+        );
         eprintln!("{shares}");
         if one - none < 0.01 && twenty - none < 0.05 {
             break;

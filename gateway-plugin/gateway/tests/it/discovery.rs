@@ -24,7 +24,10 @@ struct Dns {
 impl Dns {
     async fn start(workers: &[&FakeWorker]) -> Self {
         let socket = UdpSocket::bind("127.0.0.1:0").await.expect("a free port");
-        let dns = Self { address: socket.local_addr().expect("an address"), workers: Arc::default() };
+        let dns = Self {
+            address: socket.local_addr().expect("an address"),
+            workers: Arc::default(),
+        };
         dns.set(Some(workers));
         let workers = Arc::clone(&dns.workers);
         tokio::spawn(async move {
@@ -32,7 +35,9 @@ impl Dns {
             while let Ok((length, from)) = socket.recv_from(&mut buffer).await {
                 let workers = workers.lock().expect("not poisoned").clone();
                 if let Some(workers) = workers {
-                    let _ = socket.send_to(&response(&buffer[..length], &workers), from).await;
+                    let _ = socket
+                        .send_to(&response(&buffer[..length], &workers), from)
+                        .await;
                 }
             }
         });
@@ -40,37 +45,73 @@ impl Dns {
     }
 
     fn set(&self, workers: Option<&[&FakeWorker]>) {
-        let addresses = workers.map(|workers| workers.iter().map(|worker| worker.address).collect());
+        let addresses =
+            workers.map(|workers| workers.iter().map(|worker| worker.address).collect());
         *self.workers.lock().expect("not poisoned") = addresses;
     }
 }
 
 /// Returns the response to a query. One SRV target has no address. All other names have the address 127.0.0.1.
 fn response(query: &[u8], workers: &[SocketAddr]) -> Vec<u8> {
-    let name = query[12..].iter().position(|byte| *byte == 0).expect("the end of the name") + 1;
+    let name = query[12..]
+        .iter()
+        .position(|byte| *byte == 0)
+        .expect("the end of the name")
+        + 1;
     let question = &query[12..12 + name + 4];
     let kind = u16::from_be_bytes([question[name], question[name + 1]]);
     let records: Vec<Vec<u8>> = match kind {
         A if !question.starts_with(STALE) => vec![vec![127, 0, 0, 1]],
         SRV => {
             let target = b"\x06engine\x04test\x00";
-            let record = |worker: &SocketAddr| [&[0, 0, 0, 0][..], &worker.port().to_be_bytes(), target].concat();
-            workers.iter().map(record).chain([[&[0, 0, 0, 0, 0, 80], STALE].concat()]).collect()
+            let record = |worker: &SocketAddr| {
+                [&[0, 0, 0, 0][..], &worker.port().to_be_bytes(), target].concat()
+            };
+            workers
+                .iter()
+                .map(record)
+                .chain([[&[0, 0, 0, 0, 0, 80], STALE].concat()])
+                .collect()
         }
         _ => Vec::new(),
     };
     // ID, flags of a response without error, one question, the number of answers.
-    let mut out = [&query[..2], &[0x81, 0x80, 0, 1, 0, records.len() as u8, 0, 0, 0, 0], question].concat();
+    let mut out = [
+        &query[..2],
+        &[0x81, 0x80, 0, 1, 0, records.len() as u8, 0, 0, 0, 0],
+        question,
+    ]
+    .concat();
     for record in records {
         // The name of the question, kind, class, one second, length.
-        out.extend([0xc0, 12, 0, kind as u8, 0, 1, 0, 0, 0, 1, 0, record.len() as u8]);
+        out.extend([
+            0xc0,
+            12,
+            0,
+            kind as u8,
+            0,
+            1,
+            0,
+            0,
+            0,
+            1,
+            0,
+            record.len() as u8,
+        ]);
         out.extend(record);
     }
     out
 }
 
 fn urls(gateway: &TestGateway) -> BTreeSet<String> {
-    gateway.running.gateway().workers().all().iter().map(|worker| worker.url.clone()).collect()
+    gateway
+        .running
+        .gateway()
+        .workers()
+        .all()
+        .iter()
+        .map(|worker| worker.url.clone())
+        .collect()
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -79,7 +120,9 @@ async fn workers_follow_dns_and_stay_while_it_does_not_respond() {
     for _ in 0..4 {
         workers.push(FakeWorker::start(|_| vec![chat_json("hi")]).await);
     }
-    let [a, b, c, listed] = &workers[..] else { panic!("four workers") };
+    let [a, b, c, listed] = &workers[..] else {
+        panic!("four workers")
+    };
     let dns = Dns::start(&[a, b]).await;
     let server = format!("dns_server = '{}'", dns.address);
     let service = "{ url = 'http://_http._tcp.engines.test', discover = 'srv' }";
@@ -87,7 +130,11 @@ async fn workers_follow_dns_and_stay_while_it_does_not_respond() {
     let gateway = Arc::new(gateway_at(&[], &[&server, &service]).await);
     gateway.ready().await;
     let of = |workers: &[&FakeWorker]| -> BTreeSet<String> {
-        workers.iter().chain([&listed]).map(|worker| worker.url()).collect()
+        workers
+            .iter()
+            .chain([&listed])
+            .map(|worker| worker.url())
+            .collect()
     };
     until("the workers are found", || urls(&gateway) == of(&[a, b])).await;
     // Requests are sent all the time.
@@ -103,12 +150,19 @@ async fn workers_follow_dns_and_stay_while_it_does_not_respond() {
     dns.set(Some(&[b, c]));
     until("the new workers are used", || urls(&gateway) == of(&[b, c])).await;
     until("the new worker gets requests", || !c.requests().is_empty()).await;
-    until("the replica still has the old worker", || gateway.running.gateway().mesh().status().workers == 4).await;
+    until("the replica still has the old worker", || {
+        gateway.running.gateway().mesh().status().workers == 4
+    })
+    .await;
     dns.set(Some(&[]));
     tokio::time::sleep(std::time::Duration::from_millis(1_500)).await;
     dns.set(None);
     tokio::time::sleep(std::time::Duration::from_millis(1_500)).await;
-    assert_eq!(urls(&gateway), of(&[b, c]), "DNS knows less than the gateway");
+    assert_eq!(
+        urls(&gateway),
+        of(&[b, c]),
+        "DNS knows less than the gateway"
+    );
     dns.set(Some(&[a]));
     until("DNS responds again", || urls(&gateway) == of(&[a])).await;
     assert!(!sending.is_finished(), "a request failed");
@@ -122,16 +176,34 @@ async fn workers_stay_after_a_reload_until_the_new_service_is_found() {
     let new = FakeWorker::start(|_| vec![chat_json("hi")]).await;
     let dns = Dns::start(&[&old]).await;
     let server = format!("dns_server = '{}'", dns.address);
-    let gateway =
-        gateway_at(&[], &[&server, "workers = [{ url = 'http://_http._tcp.old.test', discover = 'srv' }]"]).await;
+    let gateway = gateway_at(
+        &[],
+        &[
+            &server,
+            "workers = [{ url = 'http://_http._tcp.old.test', discover = 'srv' }]",
+        ],
+    )
+    .await;
     gateway.ready().await;
     dns.set(Some(&[]));
     let file = gateway.dir.path().join("covey.toml");
     let text = std::fs::read_to_string(&file).expect("it is there");
     std::fs::write(&file, text.replace("old.test", "new.test")).expect("written");
-    assert_eq!(gateway.client.post(gateway.admin_url("/reload")).send().await.expect("answered").status(), 200);
+    assert_eq!(
+        gateway
+            .client
+            .post(gateway.admin_url("/reload"))
+            .send()
+            .await
+            .expect("answered")
+            .status(),
+        200
+    );
     tokio::time::sleep(std::time::Duration::from_millis(500)).await;
     assert_eq!(urls(&gateway), [old.url()].into());
     dns.set(Some(&[&new]));
-    until("the new service is used", || urls(&gateway) == [new.url()].into()).await;
+    until("the new service is used", || {
+        urls(&gateway) == [new.url()].into()
+    })
+    .await;
 }

@@ -66,10 +66,13 @@ impl Drop for FakeWorker {
     }
 }
 
-pub(crate) const CAPACITY: &str = "vllm:cache_config_info{block_size=\"16\",num_gpu_blocks=\"7500\"} 1.0\n";
+pub(crate) const CAPACITY: &str =
+    "vllm:cache_config_info{block_size=\"16\",num_gpu_blocks=\"7500\"} 1.0\n";
 
 impl FakeWorker {
-    pub(crate) async fn start(script: impl Fn(&Recorded) -> Vec<Step> + Send + Sync + 'static) -> Self {
+    pub(crate) async fn start(
+        script: impl Fn(&Recorded) -> Vec<Step> + Send + Sync + 'static,
+    ) -> Self {
         Self::start_at(SocketAddr::from(([127, 0, 0, 1], 0)), script).await
     }
 
@@ -158,8 +161,15 @@ async fn serve(worker: Served, mut stream: TcpStream) {
     if worker.is_stopped.load(Ordering::SeqCst) {
         std::future::pending::<()>().await;
     }
-    let Some(request) = read(&mut stream).await else { return };
-    let path = request.head.split_whitespace().nth(1).unwrap_or_default().to_owned();
+    let Some(request) = read(&mut stream).await else {
+        return;
+    };
+    let path = request
+        .head
+        .split_whitespace()
+        .nth(1)
+        .unwrap_or_default()
+        .to_owned();
     if path == "/health" {
         worker.checks.fetch_add(1, Ordering::SeqCst);
     }
@@ -167,16 +177,24 @@ async fn serve(worker: Served, mut stream: TcpStream) {
         "/health" if worker.has_no_health_route.load(Ordering::SeqCst) => {
             vec![reply("404 Not Found", "text/plain", "")]
         }
-        "/health" if worker.healthy.load(Ordering::SeqCst) => vec![reply("200 OK", "text/plain", "")],
+        "/health" if worker.healthy.load(Ordering::SeqCst) => {
+            vec![reply("200 OK", "text/plain", "")]
+        }
         "/health" => vec![reply("503 Unavailable", "text/plain", "")],
         "/metrics" => {
             let token = worker.token.lock().expect("not poisoned").clone();
             let waiting = worker.reported_requests.load(Ordering::SeqCst);
-            let page = format!("process_start_time_seconds {token}\n{CAPACITY}vllm:num_requests_waiting {waiting}\n");
+            let page = format!(
+                "process_start_time_seconds {token}\n{CAPACITY}vllm:num_requests_waiting {waiting}\n"
+            );
             vec![reply("200 OK", "text/plain", &page)]
         }
         _ => {
-            worker.requests.lock().expect("not poisoned").push(request.clone());
+            worker
+                .requests
+                .lock()
+                .expect("not poisoned")
+                .push(request.clone());
             let script = Arc::clone(&worker.script.lock().expect("not poisoned"));
             script(&request)
         }
@@ -223,7 +241,10 @@ async fn read(stream: &mut TcpStream) -> Option<Recorded> {
         }
     };
     let head = String::from_utf8(bytes[..end].to_vec()).ok()?;
-    let mut request = Recorded { head, body: bytes[end + 4..].to_vec() };
+    let mut request = Recorded {
+        head,
+        body: bytes[end + 4..].to_vec(),
+    };
     if request.header("transfer-encoding").is_some() {
         while !request.body.ends_with(b"\r\n0\r\n\r\n") {
             if stream.read_buf(&mut request.body).await.ok()? == 0 {
@@ -233,7 +254,10 @@ async fn read(stream: &mut TcpStream) -> Option<Recorded> {
         request.body = joined(&request.body)?;
         return Some(request);
     }
-    let length = request.header("content-length").and_then(|text| text.parse().ok()).unwrap_or(0);
+    let length = request
+        .header("content-length")
+        .and_then(|text| text.parse().ok())
+        .unwrap_or(0);
     while request.body.len() < length {
         if stream.read_buf(&mut request.body).await.ok()? == 0 {
             return None;
@@ -258,7 +282,9 @@ fn joined(mut chunked: &[u8]) -> Option<Vec<u8>> {
 
 /// A complete response with its length.
 pub(crate) fn reply(status: &str, kind: &str, body: &str) -> Step {
-    let head = format!("HTTP/1.1 {status}\r\ncontent-type: {kind}\r\nx-engine: fake\r\nconnection: close\r\n");
+    let head = format!(
+        "HTTP/1.1 {status}\r\ncontent-type: {kind}\r\nx-engine: fake\r\nconnection: close\r\n"
+    );
     Step::Send(format!("{head}content-length: {}\r\n\r\n{body}", body.len()).into_bytes())
 }
 
@@ -267,17 +293,26 @@ pub(crate) fn chat_json(content: &str) -> Step {
     let message = serde_json::json!({"role": "assistant", "content": content});
     let choice = serde_json::json!({"index": 0, "message": message, "finish_reason": "stop"});
     let usage = serde_json::json!({"prompt_tokens": 100, "completion_tokens": 5, "prompt_tokens_details": {"cached_tokens": 64}});
-    reply("200 OK", "application/json", &serde_json::json!({"choices": [choice], "usage": usage}).to_string())
+    reply(
+        "200 OK",
+        "application/json",
+        &serde_json::json!({"choices": [choice], "usage": usage}).to_string(),
+    )
 }
 
 /// The head of an event stream that ends with the connection.
 pub(crate) fn sse_head() -> Step {
-    Step::Send(b"HTTP/1.1 200 OK\r\ncontent-type: text/event-stream\r\nconnection: close\r\n\r\n".to_vec())
+    Step::Send(
+        b"HTTP/1.1 200 OK\r\ncontent-type: text/event-stream\r\nconnection: close\r\n\r\n".to_vec(),
+    )
 }
 
 /// The head of a chunked event stream. Clients can detect whether it is complete.
 pub(crate) fn sse_head_chunked() -> Step {
-    Step::Send(b"HTTP/1.1 200 OK\r\ncontent-type: text/event-stream\r\ntransfer-encoding: chunked\r\n\r\n".to_vec())
+    Step::Send(
+        b"HTTP/1.1 200 OK\r\ncontent-type: text/event-stream\r\ntransfer-encoding: chunked\r\n\r\n"
+            .to_vec(),
+    )
 }
 
 /// One event as one chunk.
@@ -287,7 +322,8 @@ pub(crate) fn chunk(event: &str) -> Step {
 
 /// A content delta as an event.
 pub(crate) fn delta(content: &str) -> String {
-    let choice = serde_json::json!({"index": 0, "delta": {"content": content}, "finish_reason": null});
+    let choice =
+        serde_json::json!({"index": 0, "delta": {"content": content}, "finish_reason": null});
     format!("data: {}\n\n", serde_json::json!({"choices": [choice]}))
 }
 
@@ -302,7 +338,11 @@ pub(crate) const DONE: &str = "data: [DONE]\n\n";
 /// A streamed chat response.
 pub(crate) fn chat_stream(pieces: &[&str]) -> Vec<Step> {
     let mut steps = vec![sse_head()];
-    steps.extend(pieces.iter().map(|piece| Step::Send(delta(piece).into_bytes())));
+    steps.extend(
+        pieces
+            .iter()
+            .map(|piece| Step::Send(delta(piece).into_bytes())),
+    );
     steps.push(Step::Send((finish("stop") + DONE).into_bytes()));
     steps
 }
@@ -311,7 +351,10 @@ pub(crate) fn chat_stream(pieces: &[&str]) -> Vec<Step> {
 pub(crate) async fn until(what: &str, mut holds: impl FnMut() -> bool) {
     let start = std::time::Instant::now();
     while !holds() {
-        assert!(start.elapsed() < Duration::from_secs(30), "timed out: {what}");
+        assert!(
+            start.elapsed() < Duration::from_secs(30),
+            "timed out: {what}"
+        );
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
 }

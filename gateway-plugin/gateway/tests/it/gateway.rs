@@ -29,19 +29,33 @@ impl Arguments {
     /// setting; one of a worker begins with its name, such as `w0.data_parallel = 2`. All other entries are flags. `defaults` are
     /// settings that `extra` can replace.
     pub(crate) fn new(urls: &[String], extra: &[&str], defaults: &[&str]) -> Self {
-        let (settings, flags): (Vec<&str>, Vec<&str>) = extra.iter().partition(|entry| entry.contains(" = "));
+        let (settings, flags): (Vec<&str>, Vec<&str>) =
+            extra.iter().partition(|entry| entry.contains(" = "));
         let key = |setting: &str| setting.split(' ').next().map(str::to_owned);
-        let defaults = ["listen = '127.0.0.1:0'", "admin_listen = '127.0.0.1:0'"].iter().chain(defaults);
-        let defaults = defaults.copied().filter(|default| settings.iter().all(|one| key(one) != key(default)));
-        let of_worker =
-            |setting: &str| setting.starts_with('w') && setting[1..].starts_with(|c: char| c.is_ascii_digit());
+        let defaults = ["listen = '127.0.0.1:0'", "admin_listen = '127.0.0.1:0'"]
+            .iter()
+            .chain(defaults);
+        let defaults = defaults
+            .copied()
+            .filter(|default| settings.iter().all(|one| key(one) != key(default)));
+        let of_worker = |setting: &str| {
+            setting.starts_with('w') && setting[1..].starts_with(|c: char| c.is_ascii_digit())
+        };
         let mut text = format!("models = ['{MODEL}']\n");
-        for setting in defaults.chain(settings.iter().copied().filter(|setting| !of_worker(setting))) {
+        for setting in defaults.chain(
+            settings
+                .iter()
+                .copied()
+                .filter(|setting| !of_worker(setting)),
+        ) {
             text += &format!("{setting}\n");
         }
         for (nth, url) in urls.iter().enumerate() {
             text += &format!("[[workers]]\nid = 'w{nth}'\nurl = '{url}'\n");
-            for setting in settings.iter().filter_map(|setting| setting.strip_prefix(&format!("w{nth}."))) {
+            for setting in settings
+                .iter()
+                .filter_map(|setting| setting.strip_prefix(&format!("w{nth}.")))
+            {
                 text += &format!("{setting}\n");
             }
         }
@@ -49,7 +63,11 @@ impl Arguments {
         let file = dir.path().join("covey.toml");
         std::fs::write(&file, text).expect("written");
         let file = file.to_str().expect("a path").to_owned();
-        let flags = ["gateway", "--config", &file].into_iter().chain(flags).map(str::to_owned).collect();
+        let flags = ["gateway", "--config", &file]
+            .into_iter()
+            .chain(flags)
+            .map(str::to_owned)
+            .collect();
         Self { dir, flags }
     }
 }
@@ -61,13 +79,20 @@ pub(crate) async fn gateway(workers: &[&FakeWorker], extra: &[&str]) -> TestGate
 }
 
 pub(crate) async fn gateway_at(urls: &[String], extra: &[&str]) -> TestGateway {
-    let defaults = ["expose_decisions = true", "limits.health_interval = '50ms'", "limits.probe_interval = '100ms'"];
+    let defaults = [
+        "expose_decisions = true",
+        "limits.health_interval = '50ms'",
+        "limits.probe_interval = '100ms'",
+    ];
     start_with(Arguments::new(urls, extra, &defaults)).await
 }
 
 /// Starts an endpoint picker on free ports.
 pub(crate) async fn picker_at(urls: &[String], extra: &[&str]) -> TestGateway {
-    let defaults = ["limits.health_interval = '50ms'", "limits.probe_interval = '100ms'"];
+    let defaults = [
+        "limits.health_interval = '50ms'",
+        "limits.probe_interval = '100ms'",
+    ];
     let mut arguments = Arguments::new(urls, extra, &defaults);
     "picker".clone_into(&mut arguments.flags[0]);
     arguments.flags.push("--grpc-health-port=0".to_owned());
@@ -76,32 +101,47 @@ pub(crate) async fn picker_at(urls: &[String], extra: &[&str]) -> TestGateway {
 
 /// Starts a prefix index for SGLang's router on free ports.
 pub(crate) async fn indexer_at(urls: &[String], extra: &[&str]) -> TestGateway {
-    let defaults = ["limits.health_interval = '50ms'", "limits.probe_interval = '100ms'"];
+    let defaults = [
+        "limits.health_interval = '50ms'",
+        "limits.probe_interval = '100ms'",
+    ];
     let mut arguments = Arguments::new(urls, extra, &defaults);
     "indexer".clone_into(&mut arguments.flags[0]);
     start_with(arguments).await
 }
 
 async fn start_with(Arguments { dir, flags }: Arguments) -> TestGateway {
-    let cli = Cli::try_parse_from(std::iter::once("covey".to_owned()).chain(flags)).expect("the flags are valid");
+    let cli = Cli::try_parse_from(std::iter::once("covey".to_owned()).chain(flags))
+        .expect("the flags are valid");
     let source: ConfigSource = match cli.command {
         Command::Gateway(args) => Box::new(move || args.load()),
         Command::Picker(args) => Box::new(move || args.load()),
         Command::Indexer(args) => Box::new(move || args.load()),
-        Command::Status(_) | Command::Diff(_) | Command::Doctor(_) | Command::Explain(_) | Command::Workers(_) => {
+        Command::Status(_)
+        | Command::Diff(_)
+        | Command::Doctor(_)
+        | Command::Explain(_)
+        | Command::Workers(_) => {
             panic!("not a gateway")
         }
     };
     let config = source().expect("a valid configuration");
     let running = start(config, source).await.expect("the gateway starts");
-    TestGateway { running, client: client(), dir }
+    TestGateway {
+        running,
+        client: client(),
+        dir,
+    }
 }
 
 /// Creates a client with separate connections.
 pub(crate) fn client() -> reqwest::Client {
     // Fails if a provider is already installed. That one is used then.
     let _ = rustls::crypto::ring::default_provider().install_default();
-    reqwest::Client::builder().no_proxy().build().expect("a client")
+    reqwest::Client::builder()
+        .no_proxy()
+        .build()
+        .expect("a client")
 }
 
 impl TestGateway {
@@ -115,7 +155,11 @@ impl TestGateway {
 
     pub(crate) async fn chat(&self, body: &Value) -> reqwest::Response {
         let request = self.client.post(self.url("/v1/chat/completions"));
-        request.body(body.to_string()).send().await.expect("the gateway answers")
+        request
+            .body(body.to_string())
+            .send()
+            .await
+            .expect("the gateway answers")
     }
 
     pub(crate) fn faults(&self, fault: Fault) -> u64 {
@@ -130,12 +174,20 @@ impl TestGateway {
     pub(crate) async fn ready(&self) {
         let start = std::time::Instant::now();
         loop {
-            let response = self.client.get(self.admin_url("/readyz")).send().await.expect("the gateway answers");
+            let response = self
+                .client
+                .get(self.admin_url("/readyz"))
+                .send()
+                .await
+                .expect("the gateway answers");
             if response.status() == 200 {
                 return;
             }
             let reason = response.text().await.expect("a reason");
-            assert!(start.elapsed() < std::time::Duration::from_secs(20), "not ready: {reason}");
+            assert!(
+                start.elapsed() < std::time::Duration::from_secs(20),
+                "not ready: {reason}"
+            );
             tokio::time::sleep(std::time::Duration::from_millis(10)).await;
         }
     }
@@ -147,14 +199,21 @@ pub(crate) fn chat_body(content: &str, stream: bool) -> Value {
 }
 
 pub(crate) fn header<'a>(response: &'a reqwest::Response, name: &str) -> &'a str {
-    response.headers().get(name).and_then(|value| value.to_str().ok()).unwrap_or_default()
+    response
+        .headers()
+        .get(name)
+        .and_then(|value| value.to_str().ok())
+        .unwrap_or_default()
 }
 
 pub(crate) async fn error_of(response: reqwest::Response) -> (u16, Value) {
     let status = response.status().as_u16();
     let text = response.text().await.expect("a body");
     let json: Value = serde_json::from_str(&text).unwrap_or_else(|_| panic!("not JSON: {text}"));
-    assert!(json["error"]["message"].is_string() && json["error"]["type"].is_string(), "not an OpenAI error: {json}");
+    assert!(
+        json["error"]["message"].is_string() && json["error"]["type"].is_string(),
+        "not an OpenAI error: {json}"
+    );
     (status, json["error"].clone())
 }
 

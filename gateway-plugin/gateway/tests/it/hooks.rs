@@ -9,16 +9,31 @@ use crate::gateway::{TestGateway, chat_body, gateway};
 
 async fn post(gateway: &TestGateway, what: &str) -> u16 {
     let url = gateway.admin_url(&format!("/test/mesh/{what}"));
-    gateway.client.post(url).send().await.expect("the admin port answers").status().as_u16()
+    gateway
+        .client
+        .post(url)
+        .send()
+        .await
+        .expect("the admin port answers")
+        .status()
+        .as_u16()
 }
 
 /// Sends requests until the mesh has a new replica ID that is clean. Returns whether a request was routed by load alone.
-async fn chats_until_a_new_replica_id(gateway: &TestGateway, before: covey_crdt::id::ReplicaId) -> bool {
+async fn chats_until_a_new_replica_id(
+    gateway: &TestGateway,
+    before: covey_crdt::id::ReplicaId,
+) -> bool {
     let (start, mut stale) = (Instant::now(), false);
     let mesh = gateway.running.gateway().mesh();
     while mesh.replica_id() == before || mesh.condition().phase != Phase::Clean {
-        assert!(start.elapsed() < Duration::from_secs(20), "no clean new replica ID");
-        let response = gateway.chat(&chat_body(&"a long prompt ".repeat(40), false)).await;
+        assert!(
+            start.elapsed() < Duration::from_secs(20),
+            "no clean new replica ID"
+        );
+        let response = gateway
+            .chat(&chat_body(&"a long prompt ".repeat(40), false))
+            .await;
         assert_eq!(response.status(), 200, "no request fails");
         stale |= response.headers()["x-covey-outcome"] == "stale";
         tokio::time::sleep(Duration::from_millis(20)).await;
@@ -44,6 +59,9 @@ async fn no_request_fails_if_the_mesh_thread_panics_or_stalls() {
         let before = gateway.running.gateway().mesh().replica_id();
         assert_eq!(post(&gateway, what).await, 202);
         let stale = chats_until_a_new_replica_id(&gateway, before).await;
-        assert!(stale || what == "panic", "the outcome `stale` marks requests with an old index");
+        assert!(
+            stale || what == "panic",
+            "the outcome `stale` marks requests with an old index"
+        );
     }
 }

@@ -13,7 +13,11 @@ use crate::process::covey;
 fn run(args: &[&str]) -> (Option<i32>, String, String) {
     let output = covey(args).output().expect("it runs");
     let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
-    (output.status.code(), text(&output.stdout), text(&output.stderr))
+    (
+        output.status.code(),
+        text(&output.stdout),
+        text(&output.stderr),
+    )
 }
 
 fn json_reply(json: &Value) -> Vec<Step> {
@@ -41,7 +45,10 @@ fn page(replica_id: char, worker: &str, n: u64) -> Value {
 #[tokio::test(flavor = "multi_thread")]
 async fn endless_bodies_are_read_within_bounds() {
     let head = "HTTP/1.1 200 OK\r\ncontent-type: application/json\r\nconnection: close\r\n\r\n[";
-    let server = FakeWorker::start(move |_| vec![Step::Send(head.into()), Step::Forever(vec![b' '; 1 << 18])]).await;
+    let server = FakeWorker::start(move |_| {
+        vec![Step::Send(head.into()), Step::Forever(vec![b' '; 1 << 18])]
+    })
+    .await;
     let admin = server.address.to_string();
     let commands: [(&[&str], &str); 2] = [
         (&["status", "--admin", &admin, "--timeout", "20s"], "/mesh"),
@@ -50,12 +57,18 @@ async fn endless_bodies_are_read_within_bounds() {
     for (command, path) in commands {
         let (code, _, log) = run(command);
         assert!(code == Some(3) && log.contains(&admin), "{log}");
-        assert!(log.contains(&format!("the response to {path} has more than 64 MiB")), "{log}");
+        assert!(
+            log.contains(&format!("the response to {path} has more than 64 MiB")),
+            "{log}"
+        );
     }
     let head = "HTTP/1.1 503 Unavailable\r\nconnection: close\r\n\r\n";
     server.answer(move |_| vec![Step::Send(head.into()), Step::Forever(b"not yet ".to_vec())]);
     let (code, _, log) = run(&["status", "--admin", &admin, "--timeout", "20s"]);
-    assert!(code == Some(3) && log.contains("replied: not yet not yet") && log.len() < 650, "{log}");
+    assert!(
+        code == Some(3) && log.contains("replied: not yet not yet") && log.len() < 650,
+        "{log}"
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -71,20 +84,31 @@ async fn endless_pages_are_read_within_bounds() {
     .await;
     let admin = server.address.to_string();
     let (code, _, log) = run(&["diff", &admin, &admin, "--timeout", "2s"]);
-    let is_named = log.contains("more than 1024 pages") || log.contains("did not send its state within 2 s");
+    let is_named =
+        log.contains("more than 1024 pages") || log.contains("did not send its state within 2 s");
     assert!(code == Some(3) && is_named && log.contains(&admin), "{log}");
     assert!(started.elapsed() < Duration::from_secs(30));
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn extreme_numbers_are_compared() {
-    let server = async |replica_id: char, n: u64| FakeWorker::start(move |_| json_reply(&page(replica_id, "w", n))).await;
-    let (all, most, least) = (server('a', u64::MAX).await, server('b', u64::MAX).await, server('f', 0).await);
+    let server = async |replica_id: char, n: u64| {
+        FakeWorker::start(move |_| json_reply(&page(replica_id, "w", n))).await
+    };
+    let (all, most, least) = (
+        server('a', u64::MAX).await,
+        server('b', u64::MAX).await,
+        server('f', 0).await,
+    );
     for (one, other) in [(&all, &most), (&all, &least), (&least, &most)] {
         let (one, other) = (one.address.to_string(), other.address.to_string());
         for extra in [&[][..], &["--json"]] {
-            let (code, text, log) = run(&[&["diff", &one, &other, "--settle", "1ms"], extra].concat());
-            assert!(matches!(code, Some(1 | 2)) && log.is_empty(), "{code:?} {text}{log}");
+            let (code, text, log) =
+                run(&[&["diff", &one, &other, "--settle", "1ms"], extra].concat());
+            assert!(
+                matches!(code, Some(1 | 2)) && log.is_empty(),
+                "{code:?} {text}{log}"
+            );
             assert!(text.contains("18446744073709551615"), "{text}");
         }
     }
@@ -92,18 +116,36 @@ async fn extreme_numbers_are_compared() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn escape_sequences_of_a_server_do_not_reach_the_terminal() {
-    let evil = "\u{1b}]0;owned\u{7}\u{1b}[2Jbusy \u{9b}31m\r\n\u{202e}for now".to_owned() + &"x".repeat(70_000);
-    let is_plain = |text: &str| text.chars().all(|c| c == '\n' || !c.is_control() && c != '\u{202e}');
+    let evil = "\u{1b}]0;owned\u{7}\u{1b}[2Jbusy \u{9b}31m\r\n\u{202e}for now".to_owned()
+        + &"x".repeat(70_000);
+    let is_plain = |text: &str| {
+        text.chars()
+            .all(|c| c == '\n' || !c.is_control() && c != '\u{202e}')
+    };
     let body = evil.clone();
-    let server = FakeWorker::start(move |_| vec![reply("503 Unavailable", "text/plain", &body)]).await;
+    let server =
+        FakeWorker::start(move |_| vec![reply("503 Unavailable", "text/plain", &body)]).await;
     let admin = server.address.to_string();
-    for command in [&["status", "--admin", &admin][..], &["diff", &admin, &admin]] {
+    for command in [
+        &["status", "--admin", &admin][..],
+        &["diff", &admin, &admin],
+    ] {
         let (code, text, log) = run(command);
-        assert!(code == Some(3) && log.contains("replied: ]0;owned[2Jbusy 31m  for now"), "{log:?}");
-        assert!(is_plain(&text) && is_plain(&log) && log.len() < 650 && log.matches('\n').count() == 1, "{log:?}");
+        assert!(
+            code == Some(3) && log.contains("replied: ]0;owned[2Jbusy 31m  for now"),
+            "{log:?}"
+        );
+        assert!(
+            is_plain(&text) && is_plain(&log) && log.len() < 650 && log.matches('\n').count() == 1,
+            "{log:?}"
+        );
     }
     let mut report = MeshReport::default();
-    (report.status.name, report.status.replica_id, report.status.clock) = (evil.clone(), "1".into(), evil.clone());
+    (
+        report.status.name,
+        report.status.replica_id,
+        report.status.clock,
+    ) = (evil.clone(), "1".into(), evil.clone());
     let report = serde_json::to_value(report).expect("JSON");
     let mut state = page('a', &evil, 1);
     state["name"] = evil.clone().into();
@@ -114,13 +156,31 @@ async fn escape_sequences_of_a_server_do_not_reach_the_terminal() {
         false => json_reply(&report),
     });
     let (code, text, _) = run(&["status", "--admin", &admin]);
-    assert!(code == Some(1) && text.contains("]0;owned[2Jbusy 31m  for now"), "{text:?}");
-    assert!(is_plain(&text) && text.lines().count() == 3 && text.len() < 3_000, "{text:?}");
+    assert!(
+        code == Some(1) && text.contains("]0;owned[2Jbusy 31m  for now"),
+        "{text:?}"
+    );
+    assert!(
+        is_plain(&text) && text.lines().count() == 3 && text.len() < 3_000,
+        "{text:?}"
+    );
     let (_, json, _) = run(&["status", "--admin", &admin, "--json"]);
     let read: Value = serde_json::from_str(&json).expect("JSON");
-    assert!(is_plain(&json) && read["status"]["name"] == evil.as_str(), "escaped and complete");
+    assert!(
+        is_plain(&json) && read["status"]["name"] == evil.as_str(),
+        "escaped and complete"
+    );
     let other = FakeWorker::start(|_| json_reply(&page('b', "w", 0))).await;
-    let (code, text, log) = run(&["diff", &admin, &other.address.to_string(), "--settle", "1ms"]);
-    assert!(matches!(code, Some(1 | 2)) && text.contains("]0;owned[2Jbusy 31m  for now"), "{code:?} {text:?}{log}");
+    let (code, text, log) = run(&[
+        "diff",
+        &admin,
+        &other.address.to_string(),
+        "--settle",
+        "1ms",
+    ]);
+    assert!(
+        matches!(code, Some(1 | 2)) && text.contains("]0;owned[2Jbusy 31m  for now"),
+        "{code:?} {text:?}{log}"
+    );
     assert!(is_plain(&text) && text.len() < 10_000, "{text:?}");
 }

@@ -14,7 +14,13 @@ async fn sent_with(mesh: &[&str]) -> Vec<Recorded> {
             .header("x-session-id", "s-1")
             .header("user-agent", "client/1")
             .body(chat_body(&"turn ".repeat(200 + turn), true).to_string());
-        request.send().await.expect("answered").bytes().await.expect("a stream");
+        request
+            .send()
+            .await
+            .expect("answered")
+            .bytes()
+            .await
+            .expect("a stream");
     }
     let port = worker.address.port().to_string();
     let mask = |mut recorded: Recorded| {
@@ -29,7 +35,15 @@ async fn mesh_off_and_mesh_on_send_byte_identical_requests() {
     let secret = secret();
     let path = secret.path.to_str().expect("a path");
     let off = sent_with(&[]).await;
-    let on = sent_with(&["--mesh-name", "gw-a", "--mesh-secret-file", path, "--mesh-listen", "127.0.0.1:0"]).await;
+    let on = sent_with(&[
+        "--mesh-name",
+        "gw-a",
+        "--mesh-secret-file",
+        path,
+        "--mesh-listen",
+        "127.0.0.1:0",
+    ])
+    .await;
     assert_eq!(off.len(), 3);
     assert_eq!(off, on);
 }

@@ -36,10 +36,16 @@ fn keys(tokens: &[u32], page: usize, is_eagle: bool, salt: Option<&str>) -> Vec<
     let mut keys = Vec::new();
     for page in units.chunks(page) {
         let mut context = Context::new(&SHA256);
-        previous.iter().for_each(|digest| context.update(digest.as_ref()));
-        page.iter().flatten().for_each(|token| context.update(&token.to_le_bytes()));
+        previous
+            .iter()
+            .for_each(|digest| context.update(digest.as_ref()));
+        page.iter()
+            .flatten()
+            .for_each(|token| context.update(&token.to_le_bytes()));
         let digest = context.finish();
-        keys.push(i64::from_be_bytes(digest.as_ref()[..8].try_into().expect("eight bytes")));
+        keys.push(i64::from_be_bytes(
+            digest.as_ref()[..8].try_into().expect("eight bytes"),
+        ));
         previous = Some(digest);
     }
     keys
@@ -57,13 +63,22 @@ struct Engine {
 impl Engine {
     async fn start() -> Self {
         let (socket, endpoint) = Publisher::bind().await;
-        Self { socket, endpoint, seq: 0, held: BTreeSet::new() }
+        Self {
+            socket,
+            endpoint,
+            seq: 0,
+            held: BTreeSet::new(),
+        }
     }
 
     async fn publish(&mut self, events: Vec<serde_json::Value>) {
         let mut message = ZmqMessage::from("kv");
         message.push_back(self.seq.to_be_bytes().to_vec().into());
-        message.push_back(rmp_serde::to_vec(&json!([1.5, events, 0])).expect("it encodes").into());
+        message.push_back(
+            rmp_serde::to_vec(&json!([1.5, events, 0]))
+                .expect("it encodes")
+                .into(),
+        );
         self.seq += 1;
         self.socket.send(message).await.expect("it sends");
     }
@@ -83,13 +98,20 @@ impl Engine {
 
     async fn remove(&mut self, hash: i64, medium: &'static str) {
         if self.held.remove(&(hash, medium)) {
-            self.publish(vec![json!({"type": "BlockRemoved", "block_hashes": [hash], "medium": medium})]).await;
+            self.publish(vec![
+                json!({"type": "BlockRemoved", "block_hashes": [hash], "medium": medium}),
+            ])
+            .await;
         }
     }
 
     /// Returns the number of pages that the engine has from the start, by comparing each.
     fn prefix(&self, hashes: &[i64]) -> u32 {
-        let has = |hash: &i64| ["GPU", "CPU_PINNED"].iter().any(|medium| self.held.contains(&(*hash, medium)));
+        let has = |hash: &i64| {
+            ["GPU", "CPU_PINNED"]
+                .iter()
+                .any(|medium| self.held.contains(&(*hash, medium)))
+        };
         hashes.iter().take_while(|hash| has(hash)).count() as u32
     }
 }
@@ -126,12 +148,22 @@ async fn a_router_finds_what_a_brute_force_search_finds_in_10_000_prompts() {
         engines.push(Engine::start().await);
     }
     let urls: Vec<String> = workers.iter().map(FakeWorker::url).collect();
-    let events: Vec<String> =
-        engines.iter().enumerate().map(|(nth, engine)| format!("w{nth}.events = '{}'", engine.endpoint)).collect();
+    let events: Vec<String> = engines
+        .iter()
+        .enumerate()
+        .map(|(nth, engine)| format!("w{nth}.events = '{}'", engine.endpoint))
+        .collect();
     let mut flags: Vec<&str> = vec![&path, "--mesh-listen=127.0.0.1:0", "--mesh-name=one"];
     flags.extend(events.iter().map(String::as_str));
     let one = indexer_at(&urls, &flags).await;
-    let seed = format!("--mesh-seeds={}", one.running.gateway().mesh().bound_address().expect("a port"));
+    let seed = format!(
+        "--mesh-seeds={}",
+        one.running
+            .gateway()
+            .mesh()
+            .bound_address()
+            .expect("a port")
+    );
     (flags[2], flags[1]) = ("--mesh-name=two", "--mesh-listen=127.0.0.1:0");
     flags.push(&seed);
     let two = indexer_at(&urls, &flags).await;
@@ -144,14 +176,30 @@ async fn a_router_finds_what_a_brute_force_search_finds_in_10_000_prompts() {
     let mut random = Random(7);
     for _ in 0..3_000 {
         let (tokens, nth) = (random.prompt(), random.below(4) as usize);
-        engines[nth].store(&tokens, if random.below(4) == 0 { "CPU_PINNED" } else { "GPU" }).await;
+        engines[nth]
+            .store(
+                &tokens,
+                if random.below(4) == 0 {
+                    "CPU_PINNED"
+                } else {
+                    "GPU"
+                },
+            )
+            .await;
         if random.below(3) == 0 {
             let hashes = keys(&tokens, PAGE, false, None);
             let hash = hashes[random.below(hashes.len() as u64) as usize];
             engines[nth].remove(hash, "GPU").await;
         }
     }
-    let blocks = |engine: &Engine| engine.held.iter().map(|(hash, _)| *hash).collect::<BTreeSet<_>>().len();
+    let blocks = |engine: &Engine| {
+        engine
+            .held
+            .iter()
+            .map(|(hash, _)| *hash)
+            .collect::<BTreeSet<_>>()
+            .len()
+    };
     let stored: usize = engines.iter().map(blocks).sum();
     for gateway in [&one, &two] {
         until("all events are applied", || {
@@ -163,33 +211,72 @@ async fn a_router_finds_what_a_brute_force_search_finds_in_10_000_prompts() {
     let (mut times, mut found) = (Vec::new(), 0);
     for nth in 0..10_000 {
         let hashes = keys(&random.prompt(), PAGE, false, None);
-        let max = if nth % 10 == 0 { 1 + random.below(5) as u32 } else { 0 };
-        let seen = &hashes[..hashes.len().min(if max == 0 { usize::MAX } else { max as usize })];
-        let expected = urls.iter().zip(&engines).map(|(url, engine)| (url.clone(), engine.prefix(seen)));
+        let max = if nth % 10 == 0 {
+            1 + random.below(5) as u32
+        } else {
+            0
+        };
+        let seen = &hashes[..hashes
+            .len()
+            .min(if max == 0 { usize::MAX } else { max as usize })];
+        let expected = urls
+            .iter()
+            .zip(&engines)
+            .map(|(url, engine)| (url.clone(), engine.prefix(seen)));
         let expected: BTreeMap<String, u32> = expected.filter(|(_, blocks)| *blocks > 0).collect();
         let start = Instant::now();
-        let matches = clients[nth % 2].matches(&hashes, max).await.expect("it answers");
+        let matches = clients[nth % 2]
+            .matches(&hashes, max)
+            .await
+            .expect("it answers");
         times.push(start.elapsed());
-        assert!(matches.is_sorted_by(|one, next| one.1 >= next.1), "the longest is first: {matches:?}");
+        assert!(
+            matches.is_sorted_by(|one, next| one.1 >= next.1),
+            "the longest is first: {matches:?}"
+        );
         found += usize::from(!matches.is_empty());
-        assert_eq!(matches.into_iter().collect::<BTreeMap<_, _>>(), expected, "prompt {nth}");
+        assert_eq!(
+            matches.into_iter().collect::<BTreeMap<_, _>>(),
+            expected,
+            "prompt {nth}"
+        );
     }
     times.sort_unstable();
-    eprintln!("{found} of 10000 prompts were found; median {:?}, p99 {:?}", times[5_000], times[9_900]);
+    eprintln!(
+        "{found} of 10000 prompts were found; median {:?}, p99 {:?}",
+        times[5_000], times[9_900]
+    );
     assert!(found > 2_000);
-    let refused = clients[0].call("GetExternalKvHitCounts", Vec::new()).await.expect_err("not supported");
+    let refused = clients[0]
+        .call("GetExternalKvHitCounts", Vec::new())
+        .await
+        .expect_err("not supported");
     assert!(
-        refused.code() == Code::Unimplemented && refused.message().starts_with("GetExternalKvHitCounts"),
+        refused.code() == Code::Unimplemented
+            && refused.message().starts_with("GetExternalKvHitCounts"),
         "{refused}"
     );
     // The longest request that a router sends: 8 MiB.
-    assert_eq!(clients[0].matches(&vec![1; 1 << 20], 0).await.expect("it answers"), []);
+    assert_eq!(
+        clients[0]
+            .matches(&vec![1; 1 << 20], 0)
+            .await
+            .expect("it answers"),
+        []
+    );
 }
 
 /// Starts an indexer that reads the events of one engine.
 async fn with_one_engine() -> (TestGateway, Engine, FakeWorker) {
-    let (worker, engine) = (FakeWorker::start(|_| vec![chat_json("unused")]).await, Engine::start().await);
-    let indexer = indexer_at(&[worker.url()], &[&format!("w0.events = '{}'", engine.endpoint)]).await;
+    let (worker, engine) = (
+        FakeWorker::start(|_| vec![chat_json("unused")]).await,
+        Engine::start().await,
+    );
+    let indexer = indexer_at(
+        &[worker.url()],
+        &[&format!("w0.events = '{}'", engine.endpoint)],
+    )
+    .await;
     indexer.ready().await;
     engine.socket.subscribed(1).await;
     (indexer, engine, worker)
@@ -198,9 +285,16 @@ async fn with_one_engine() -> (TestGateway, Engine, FakeWorker) {
 /// Waits until the indexer finds all hashes.
 async fn until_found(client: &Client, hashes: &[i64]) {
     let start = Instant::now();
-    let is_whole = |found: Vec<(String, u32)>| found.iter().any(|(_, blocks)| *blocks as usize == hashes.len());
+    let is_whole = |found: Vec<(String, u32)>| {
+        found
+            .iter()
+            .any(|(_, blocks)| *blocks as usize == hashes.len())
+    };
     while !client.matches(hashes, 0).await.is_ok_and(is_whole) {
-        assert!(start.elapsed() < Duration::from_secs(30), "not found: {hashes:?}");
+        assert!(
+            start.elapsed() < Duration::from_secs(30),
+            "not found: {hashes:?}"
+        );
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
 }
@@ -209,24 +303,73 @@ async fn until_found(client: &Client, hashes: &[i64]) {
 /// hashes of SGLang, and the queries contain hashes that are computed from the tokens.
 #[tokio::test(flavor = "multi_thread")]
 async fn golden_hashes_in_events_are_found() {
-    let tens = [978178666101069530, -895308556211281782, -8033692805846017938, 835415944263129316];
+    let tens = [
+        978178666101069530,
+        -895308556211281782,
+        -8033692805846017938,
+        835415944263129316,
+    ];
     for (tokens, page, is_eagle, salt, golden) in [
-        (&[1, 2, 3, 4][..], 4, false, None, &[-3488128144981237669_i64][..]),
-        (&[1, 2, 3, 4, 5], 4, false, None, &[-3488128144981237669, -3787494577174227566]),
+        (
+            &[1, 2, 3, 4][..],
+            4,
+            false,
+            None,
+            &[-3488128144981237669_i64][..],
+        ),
+        (
+            &[1, 2, 3, 4, 5],
+            4,
+            false,
+            None,
+            &[-3488128144981237669, -3787494577174227566],
+        ),
         (&[10, 20, 30, 40, 50, 60, 70, 80], 2, false, None, &tens),
         (&[10, 20, 30, 40], 4, true, None, &[-2735951481331064195]),
-        (&[10, 20, 30, 40, 50], 2, true, None, &[-8847804484166691499, 4989791362144317498]),
-        (&[1, 2, 3, 4, 5, 6], 4, true, None, &[-638950109823820341, 3604587133525381017]),
-        (&[5, 6, 7, 8, 9, 10, 11, 12, 13], 4, true, None, &[-2900568514773989563, -322435596280658912]),
+        (
+            &[10, 20, 30, 40, 50],
+            2,
+            true,
+            None,
+            &[-8847804484166691499, 4989791362144317498],
+        ),
+        (
+            &[1, 2, 3, 4, 5, 6],
+            4,
+            true,
+            None,
+            &[-638950109823820341, 3604587133525381017],
+        ),
+        (
+            &[5, 6, 7, 8, 9, 10, 11, 12, 13],
+            4,
+            true,
+            None,
+            &[-2900568514773989563, -322435596280658912],
+        ),
         (&[10, 20], 4, true, None, &tens[..1]),
-        (&[1, 2, 3, 4], 4, false, Some("tenant-a"), &[3718046898735569995]),
+        (
+            &[1, 2, 3, 4],
+            4,
+            false,
+            Some("tenant-a"),
+            &[3718046898735569995],
+        ),
     ] {
         let (indexer, mut engine, _worker) = with_one_engine().await;
-        let units = if is_eagle { json!(tokens.windows(2).collect::<Vec<_>>()) } else { json!(tokens) };
+        let units = if is_eagle {
+            json!(tokens.windows(2).collect::<Vec<_>>())
+        } else {
+            json!(tokens)
+        };
         let event = json!({"type": "BlockStored", "block_hashes": golden, "parent_block_hash": null, "token_ids": units,
             "block_size": page, "medium": "GPU", "cache_salt": salt});
         engine.publish(vec![event]).await;
-        until_found(&Client::new(&indexer).await, &keys(tokens, page, is_eagle, salt)).await;
+        until_found(
+            &Client::new(&indexer).await,
+            &keys(tokens, page, is_eagle, salt),
+        )
+        .await;
     }
 }
 
@@ -241,8 +384,21 @@ async fn the_kill_switch_hides_the_coverage_from_the_router() {
     let text = std::fs::read_to_string(&file).expect("it is there");
     for (mode, matches) in [("off", 0), ("shadow", 0), ("on", 1)] {
         std::fs::write(&file, format!("routing_mode.'*' = '{mode}'\n{text}")).expect("written");
-        assert_eq!(indexer.client.post(indexer.admin_url("/reload")).send().await.expect("answered").status(), 200);
-        assert_eq!(client.matches(&hashes, 0).await.expect("it answers").len(), matches, "{mode}");
+        assert_eq!(
+            indexer
+                .client
+                .post(indexer.admin_url("/reload"))
+                .send()
+                .await
+                .expect("answered")
+                .status(),
+            200
+        );
+        assert_eq!(
+            client.matches(&hashes, 0).await.expect("it answers").len(),
+            matches,
+            "{mode}"
+        );
     }
 }
 
@@ -262,7 +418,11 @@ async fn concurrent_queries_are_correct_while_events_arrive() {
             engine.store(&random.prompt(), "GPU").await;
         }
     });
-    let request = PrefixRequest { hashes, max_blocks: 0 }.encode_to_vec();
+    let request = PrefixRequest {
+        hashes,
+        max_blocks: 0,
+    }
+    .encode_to_vec();
     let mut querying = JoinSet::new();
     for _ in 0..4 {
         let (client, request) = (Client::new(&indexer).await, request.clone());
@@ -271,9 +431,17 @@ async fn concurrent_queries_are_correct_while_events_arrive() {
             for _ in 0..2_500 {
                 ticks.tick().await;
                 let start = Instant::now();
-                let reply = client.call("MatchExternalKvPrefix", request.clone()).await.expect("it answers");
+                let reply = client
+                    .call("MatchExternalKvPrefix", request.clone())
+                    .await
+                    .expect("it answers");
                 times.push(start.elapsed());
-                assert_eq!(PrefixResponse::decode(&reply[..]).expect("a response").best_prefix_blocks, 512);
+                assert_eq!(
+                    PrefixResponse::decode(&reply[..])
+                        .expect("a response")
+                        .best_prefix_blocks,
+                    512
+                );
             }
             times
         });
@@ -281,7 +449,12 @@ async fn concurrent_queries_are_correct_while_events_arrive() {
     let mut times = querying.join_all().await.concat();
     assert!(!storing.is_finished());
     times.sort_unstable();
-    eprintln!("{} queries under load: median {:?}, p99 {:?}", times.len(), times[5_000], times[9_900]);
+    eprintln!(
+        "{} queries under load: median {:?}, p99 {:?}",
+        times.len(),
+        times[5_000],
+        times[9_900]
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -289,11 +462,16 @@ async fn other_hosts_cannot_use_an_indexer() {
     use clap::Parser as _;
     use covey_gateway::cli::args::{Cli, Command};
     let load = |flags: &[&str]| {
-        let flags = ["covey", "indexer", "--worker=http://10.0.0.1:30000"].iter().chain(flags);
-        let Command::Indexer(args) = Cli::try_parse_from(flags).expect("valid flags").command else {
+        let flags = ["covey", "indexer", "--worker=http://10.0.0.1:30000"]
+            .iter()
+            .chain(flags);
+        let Command::Indexer(args) = Cli::try_parse_from(flags).expect("valid flags").command
+        else {
             panic!("indexer")
         };
-        args.load().expect_err("not a valid configuration").to_string()
+        args.load()
+            .expect_err("not a valid configuration")
+            .to_string()
     };
     assert!(load(&["--listen=0.0.0.0:50051"]).contains("must be a loopback address"));
     assert!(load(&[]).contains("engines.events_port"));

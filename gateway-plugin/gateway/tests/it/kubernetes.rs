@@ -26,14 +26,20 @@ const POOL: &str = "workers = [{ url = 'http://llama.llm', discover = 'pool' }]"
 fn workers(gateway: &TestGateway) -> BTreeMap<String, bool> {
     let gateway = gateway.running.gateway();
     let all = gateway.workers();
-    all.all().iter().map(|worker| (worker.url.clone(), !gateway.plugin().is_drained(&worker.id))).collect()
+    all.all()
+        .iter()
+        .map(|worker| (worker.url.clone(), !gateway.plugin().is_drained(&worker.id)))
+        .collect()
 }
 
 /// Hazard: workers that appear, flap and disappear cost requests or warm coverage.
 #[tokio::test(flavor = "multi_thread")]
 async fn no_request_fails_while_200_workers_flap_and_the_api_server_is_unreachable() {
     const PODS: u8 = 200;
-    let outage = std::env::var("COVEY_API_OUTAGE_S").ok().and_then(|text| text.parse().ok()).unwrap_or(2);
+    let outage = std::env::var("COVEY_API_OUTAGE_S")
+        .ok()
+        .and_then(|text| text.parse().ok())
+        .unwrap_or(2);
     let cluster = Cluster::start().await;
     let port = free_port(PODS).await;
     let mut engines = Vec::new();
@@ -43,7 +49,10 @@ async fn no_request_fails_while_200_workers_flap_and_the_api_server_is_unreachab
     }
     cluster.pool(&[port]);
     (1..=20).for_each(|nth| cluster.pod(nth, true));
-    let slow = ["limits.health_interval = '2s'", "limits.probe_interval = '5s'"];
+    let slow = [
+        "limits.health_interval = '2s'",
+        "limits.probe_interval = '5s'",
+    ];
     let gateway = Arc::new(gateway_at(&[], &[POOL, &cluster.setting(), slow[0], slow[1]]).await);
     gateway.ready().await;
     let mut clients = Clients::start(&gateway);
@@ -53,12 +62,20 @@ async fn no_request_fails_while_200_workers_flap_and_the_api_server_is_unreachab
         sleep(Duration::from_millis(2)).await;
     }
     (1..=PODS).for_each(|nth| cluster.pod(nth, true));
-    let ready = |count| workers(&gateway).values().filter(|is_ready| **is_ready).count() == count;
+    let ready = |count| {
+        workers(&gateway)
+            .values()
+            .filter(|is_ready| **is_ready)
+            .count()
+            == count
+    };
     until("all workers are used", || ready(PODS.into())).await;
     let warm = warm_up(&gateway).await;
     // They flap, while watches are lost and expire.
     for round in 0..20_u8 {
-        (1..=PODS).filter(|nth| nth % 5 != round % 5).for_each(|nth| cluster.pod(nth, (nth / 5 + round) % 2 == 0));
+        (1..=PODS)
+            .filter(|nth| nth % 5 != round % 5)
+            .for_each(|nth| cluster.pod(nth, (nth / 5 + round) % 2 == 0));
         match round % 4 {
             1 => cluster.disconnect(),
             2 => {
@@ -74,12 +91,22 @@ async fn no_request_fails_while_200_workers_flap_and_the_api_server_is_unreachab
     cluster.stop().await;
     (1..=PODS).for_each(|nth| cluster.pod(nth, true));
     let reloaded = Arc::clone(gateway.running.gateway());
-    tokio::task::spawn_blocking(move || reloaded.reload()).await.expect("no panic").expect("a valid configuration");
+    tokio::task::spawn_blocking(move || reloaded.reload())
+        .await
+        .expect("no panic")
+        .expect("a valid configuration");
     sleep(Duration::from_secs(outage)).await;
-    assert_eq!(workers(&gateway).len(), usize::from(PODS), "the last workers stay");
+    assert_eq!(
+        workers(&gateway).len(),
+        usize::from(PODS),
+        "the last workers stay"
+    );
     clients.advance(20).await;
     cluster.restart().await;
-    until("the changes in the meantime are known", || ready(PODS.into())).await;
+    until("the changes in the meantime are known", || {
+        ready(PODS.into())
+    })
+    .await;
     // Half of them disappear: one quarter is not ready before, and one quarter is deleted while it is ready.
     let (quarter, half) = (usize::from(PODS / 4), usize::from(PODS / 2));
     (1..=PODS / 4).for_each(|nth| cluster.pod(nth, false));
@@ -89,10 +116,17 @@ async fn no_request_fails_while_200_workers_flap_and_the_api_server_is_unreachab
     until("they are not listed", || workers(&gateway).len() == half).await;
     clients.avoid(&engines[..half]).await;
     for (key, worker) in &warm {
-        assert_eq!(gateway.running.gateway().plugin().holder(key).as_ref(), Some(worker), "coverage is lost");
+        assert_eq!(
+            gateway.running.gateway().plugin().holder(key).as_ref(),
+            Some(worker),
+            "coverage is lost"
+        );
     }
     let requests: usize = engines.iter().map(|engine| engine.requests().len()).sum();
-    eprintln!("{requests} requests, outage of {outage} s, {} workers kept their coverage", warm.len());
+    eprintln!(
+        "{requests} requests, outage of {outage} s, {} workers kept their coverage",
+        warm.len()
+    );
 }
 
 /// Clients that send requests all the time. Each must succeed within ten seconds.
@@ -106,14 +140,24 @@ impl Clients {
     const PROMPTS: usize = 100;
 
     fn start(gateway: &Arc<TestGateway>) -> Self {
-        let mut clients = Self { sending: JoinSet::new(), answered: Arc::default() };
+        let mut clients = Self {
+            sending: JoinSet::new(),
+            answered: Arc::default(),
+        };
         for client in 0..clients.answered.len() {
             let (gateway, answered) = (Arc::clone(gateway), Arc::clone(&clients.answered));
             clients.sending.spawn(async move {
                 for nth in 0.. {
-                    let body = chat_body(&format!("{client} {} {}", nth % Self::PROMPTS, "x".repeat(600)), false);
-                    let request = async { gateway.chat(&body).await.error_for_status()?.bytes().await };
-                    timeout(Duration::from_secs(10), request).await.expect("a response in time").expect("success");
+                    let body = chat_body(
+                        &format!("{client} {} {}", nth % Self::PROMPTS, "x".repeat(600)),
+                        false,
+                    );
+                    let request =
+                        async { gateway.chat(&body).await.error_for_status()?.bytes().await };
+                    timeout(Duration::from_secs(10), request)
+                        .await
+                        .expect("a response in time")
+                        .expect("success");
                     answered[client].fetch_add(1, Ordering::SeqCst);
                     sleep(Duration::from_millis(5)).await;
                 }
@@ -124,10 +168,16 @@ impl Clients {
 
     /// Waits until each client has received `count` more responses. Panics if a request has failed.
     async fn advance(&mut self, count: usize) {
-        let before = self.answered.each_ref().map(|answered| answered.load(Ordering::SeqCst));
+        let before = self
+            .answered
+            .each_ref()
+            .map(|answered| answered.load(Ordering::SeqCst));
         until("the clients continue", || {
             assert!(self.sending.try_join_next().is_none(), "a request failed");
-            self.answered.iter().zip(before).all(|(answered, before)| answered.load(Ordering::SeqCst) >= before + count)
+            self.answered
+                .iter()
+                .zip(before)
+                .all(|(answered, before)| answered.load(Ordering::SeqCst) >= before + count)
         })
         .await;
     }
@@ -137,7 +187,13 @@ impl Clients {
         // The requests in flight end first.
         self.advance(2).await;
         for engine in engines {
-            engine.answer(|_| vec![reply("500 Internal Server Error", "text/plain", "the pod has stopped")]);
+            engine.answer(|_| {
+                vec![reply(
+                    "500 Internal Server Error",
+                    "text/plain",
+                    "the pod has stopped",
+                )]
+            });
         }
         self.advance(Self::PROMPTS + 1).await;
     }
@@ -147,27 +203,49 @@ impl Clients {
 async fn warm_up(gateway: &TestGateway) -> Vec<(RequestKey, WorkerId)> {
     let covey = gateway.running.gateway().covey();
     let (plugin, hash_key) = (covey.plugin(), &covey.config().mesh.hash_key);
-    let keyspace = Keyspace::new(covey.config().models[0].clone(), Unit::Bytes, 256, hash_key.id());
+    let keyspace = Keyspace::new(
+        covey.config().models[0].clone(),
+        Unit::Bytes,
+        256,
+        hash_key.id(),
+    );
     let keyspace = Arc::new(keyspace.expect("a valid size"));
     let mut warm = Vec::new();
     for worker in covey.workers().all() {
-        until("the worker is recorded", || plugin.incarnation(&worker.id).counter > 0).await;
+        until("the worker is recorded", || {
+            plugin.incarnation(&worker.id).counter > 0
+        })
+        .await;
         let key = RequestKey::of_bytes(&keyspace, hash_key, b"", worker.url.repeat(50).as_bytes());
-        let mut routed = plugin.route(&key, &Hints { only: Some(&worker.id), ..Hints::default() }).expect("usable");
+        let mut routed = plugin
+            .route(
+                &key,
+                &Hints {
+                    only: Some(&worker.id),
+                    ..Hints::default()
+                },
+            )
+            .expect("usable");
         plugin.accepted(&mut routed.ticket, &key);
         warm.push((key, worker.id.clone()));
     }
-    until("the prompts are placed", || warm.iter().all(|(key, _)| plugin.holder(key).is_some())).await;
+    until("the prompts are placed", || {
+        warm.iter().all(|(key, _)| plugin.holder(key).is_some())
+    })
+    .await;
     warm
 }
 
 /// Returns a port that is free at all addresses of the pods.
 async fn free_port(pods: u8) -> u16 {
     loop {
-        let listener = tokio::net::TcpListener::bind("127.0.1.1:0").await.expect("a free port");
+        let listener = tokio::net::TcpListener::bind("127.0.1.1:0")
+            .await
+            .expect("a free port");
         let port = listener.local_addr().expect("an address").port();
         drop(listener);
-        if (1..=pods).all(|nth| std::net::TcpListener::bind(format!("{}:{port}", ip(nth))).is_ok()) {
+        if (1..=pods).all(|nth| std::net::TcpListener::bind(format!("{}:{port}", ip(nth))).is_ok())
+        {
             return port;
         }
     }
@@ -183,23 +261,42 @@ async fn a_lost_watch_continues_from_the_last_bookmark() {
             "endpoints": endpoints, "ports": []})
     };
     let terminating = json!({"ready": false, "serving": true, "terminating": true});
-    let first = [endpoint("127.0.1.1", json!({})), endpoint("127.0.1.2", terminating)];
+    let first = [
+        endpoint("127.0.1.1", json!({})),
+        endpoint("127.0.1.2", terminating),
+    ];
     cluster.event("ADDED", "endpointslices", "a", slice(&first));
     // An endpoint can be in two slices while it moves.
-    cluster.event("ADDED", "endpointslices", "b", slice(&[endpoint("127.0.1.1", json!({"ready": false}))]));
+    cluster.event(
+        "ADDED",
+        "endpointslices",
+        "b",
+        slice(&[endpoint("127.0.1.1", json!({"ready": false}))]),
+    );
     let service = "workers = [{ url = 'http://vllm:8000', discover = 'endpoints' }]";
     let gateway = gateway_at(&[], &[service, &cluster.setting()]).await;
     let expected = |all: &[(&str, bool)]| -> BTreeMap<String, bool> {
-        all.iter().map(|(ip, is_ready)| (format!("http://{ip}:8000"), *is_ready)).collect()
+        all.iter()
+            .map(|(ip, is_ready)| (format!("http://{ip}:8000"), *is_ready))
+            .collect()
     };
-    until("both are known", || workers(&gateway) == expected(&[("127.0.1.1", true), ("127.0.1.2", false)])).await;
+    until("both are known", || {
+        workers(&gateway) == expected(&[("127.0.1.1", true), ("127.0.1.2", false)])
+    })
+    .await;
     cluster.event("BOOKMARK", "endpointslices", "", slice(&[]));
     let bookmark = cluster.content().version;
     sleep(Duration::from_millis(200)).await;
     cluster.disconnect();
-    until("the watch continues", || cluster.content().watched_from.contains(&bookmark)).await;
+    until("the watch continues", || {
+        cluster.content().watched_from.contains(&bookmark)
+    })
+    .await;
     cluster.event("DELETED", "endpointslices", "a", slice(&first));
-    until("the change is known", || workers(&gateway) == expected(&[("127.0.1.1", false)])).await;
+    until("the change is known", || {
+        workers(&gateway) == expected(&[("127.0.1.1", false)])
+    })
+    .await;
     assert_eq!(cluster.content().lists.len(), 1);
 }
 
@@ -220,7 +317,11 @@ async fn an_expired_watch_is_followed_by_a_list() {
             (content.oldest, content.rejects_expired) = (content.version, rejects_expired);
         }
         cluster.disconnect();
-        until(&format!("the pod is removed (HTTP status: {rejects_expired})"), || workers(&gateway).is_empty()).await;
+        until(
+            &format!("the pod is removed (HTTP status: {rejects_expired})"),
+            || workers(&gateway).is_empty(),
+        )
+        .await;
     }
 }
 
@@ -230,9 +331,16 @@ async fn failed_lists_are_repeated_with_backoff() {
     let cluster = Cluster::start().await;
     cluster.is_down.store(true, Ordering::SeqCst);
     let _gateway = gateway_at(&[], &[POOL, &cluster.setting()]).await;
-    until("four lists have failed", || cluster.content().lists.len() >= 4).await;
+    until("four lists have failed", || {
+        cluster.content().lists.len() >= 4
+    })
+    .await;
     let lists = cluster.content().lists.clone();
-    assert!(lists[3] - lists[2] >= Duration::from_secs(2), "{:?}", lists[3] - lists[2]);
+    assert!(
+        lists[3] - lists[2] >= Duration::from_secs(2),
+        "{:?}",
+        lists[3] - lists[2]
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -242,17 +350,38 @@ async fn each_active_port_of_a_pod_is_a_worker_and_a_changed_pool_has_other_port
     cluster.pod(1, true);
     let status = json!({"podIP": ip(2), "conditions": [{"type": "Ready", "status": "True"}]});
     let mut partial = pod(json!({"app": "vllm"}), &status);
-    partial["metadata"]["annotations"] = json!({"inference.networking.k8s.io/active-ports": "3002, 3004"});
+    partial["metadata"]["annotations"] =
+        json!({"inference.networking.k8s.io/active-ports": "3002, 3004"});
     cluster.event("ADDED", "pods", "partial", partial);
-    let flags =
-        ["--pool-name=llama", "--pool-namespace=llm", "--pool-group=inference.networking.k8s.io", "--zap-encoder=json"];
-    let picker = picker_at(&[], &[&[&cluster.setting()[..], "--secure-serving=false"], &flags[..]].concat()).await;
+    let flags = [
+        "--pool-name=llama",
+        "--pool-namespace=llm",
+        "--pool-group=inference.networking.k8s.io",
+        "--zap-encoder=json",
+    ];
+    let picker = picker_at(
+        &[],
+        &[
+            &[&cluster.setting()[..], "--secure-serving=false"],
+            &flags[..],
+        ]
+        .concat(),
+    )
+    .await;
     let urls = |all: &[&str]| -> BTreeMap<String, bool> {
-        all.iter().map(|address| (format!("http://127.0.1.{address}"), true)).collect()
+        all.iter()
+            .map(|address| (format!("http://127.0.1.{address}"), true))
+            .collect()
     };
-    until("all ports are known", || workers(&picker) == urls(&["1:3000", "1:3002", "2:3002"])).await;
+    until("all ports are known", || {
+        workers(&picker) == urls(&["1:3000", "1:3002", "2:3002"])
+    })
+    .await;
     cluster.pool(&[3004]);
-    until("the new port is known", || workers(&picker) == urls(&["1:3004", "2:3004"])).await;
+    until("the new port is known", || {
+        workers(&picker) == urls(&["1:3004", "2:3004"])
+    })
+    .await;
 }
 
 /// Hazard: a port reads the KV events of another rank, because a lower port is not active or is a separate service.
@@ -267,17 +396,28 @@ async fn each_port_reads_the_events_of_its_own_rank() {
         cluster.pool(ports);
         cluster.pod(1, true);
         let mut partial = pod(json!({"app": "vllm"}), &json!({"podIP": ip(2)}));
-        partial["metadata"]["annotations"] = json!({"inference.networking.k8s.io/active-ports": "3002"});
+        partial["metadata"]["annotations"] =
+            json!({"inference.networking.k8s.io/active-ports": "3002"});
         cluster.event("ADDED", "pods", "partial", partial);
         let setting = cluster.setting();
-        let extra = [&setting, "engines.events_port = 5557", "--secure-serving=false", "--pool-name=llama"];
+        let extra = [
+            &setting,
+            "engines.events_port = 5557",
+            "--secure-serving=false",
+            "--pool-name=llama",
+        ];
         let picker = picker_at(&[], &extra.into_iter().chain(flag).collect::<Vec<_>>()).await;
         until("all ports are known", || workers(&picker).len() == 3).await;
         let config = picker.running.gateway().covey().config();
-        let mut events: Vec<_> = config.events.iter().map(|(id, source)| format!("{id} {}", source.events)).collect();
+        let mut events: Vec<_> = config
+            .events
+            .iter()
+            .map(|(id, source)| format!("{id} {}", source.events))
+            .collect();
         events.sort_unstable();
         let expected = [(1, 3000, 5557), (1, 3002, 5558), (2, 3002, 5558)];
-        let expected = expected.map(|(nth, port, events)| format!("http://{0}:{port} tcp://{0}:{events}", ip(nth)));
+        let expected = expected
+            .map(|(nth, port, events)| format!("http://{0}:{port} tcp://{0}:{events}", ip(nth)));
         assert_eq!(events, expected, "{ports:?} {flag:?}");
     }
 }
@@ -286,9 +426,15 @@ async fn each_port_reads_the_events_of_its_own_rank() {
 fn the_flags_in_the_example_are_valid() {
     use clap::Parser as _;
     let example = include_str!("../../../docs/inferencepool.yaml");
-    let flags = example.lines().filter_map(|line| line.trim().strip_prefix("- --"));
-    let flags: Vec<String> = flags.map(|flag| format!("--{}", flag.replace("$(IP)", "10.0.0.1"))).collect();
+    let flags = example
+        .lines()
+        .filter_map(|line| line.trim().strip_prefix("- --"));
+    let flags: Vec<String> = flags
+        .map(|flag| format!("--{}", flag.replace("$(IP)", "10.0.0.1")))
+        .collect();
     assert!(flags.len() > 4);
-    let all = ["covey", "picker"].into_iter().chain(flags.iter().map(String::as_str));
+    let all = ["covey", "picker"]
+        .into_iter()
+        .chain(flags.iter().map(String::as_str));
     covey_gateway::cli::args::Cli::try_parse_from(all).expect("valid flags");
 }

@@ -13,7 +13,13 @@ fn start(worker: &FakeWorker, secret: &str, name: &str, seed: Option<&str>) -> P
     start_with(worker, secret, name, seed, &[])
 }
 
-fn start_with(worker: &FakeWorker, secret: &str, name: &str, seed: Option<&str>, extra: &[&str]) -> Process {
+fn start_with(
+    worker: &FakeWorker,
+    secret: &str,
+    name: &str,
+    seed: Option<&str>,
+    extra: &[&str],
+) -> Process {
     let mut flags = vec!["--mesh-name", name, "--mesh-secret-file", secret];
     if !extra.contains(&"--mesh-listen") {
         flags.extend(["--mesh-listen", "127.0.0.1:0"]);
@@ -26,29 +32,55 @@ fn start_with(worker: &FakeWorker, secret: &str, name: &str, seed: Option<&str>,
 /// Sends a request with a prompt that is long enough for a placement.
 async fn place(process: &Process) {
     let url = format!("http://{}/v1/chat/completions", process.listen);
-    let sent = client().post(url).body(chat_body(&"x".repeat(3_000), false).to_string()).send().await;
+    let sent = client()
+        .post(url)
+        .body(chat_body(&"x".repeat(3_000), false).to_string())
+        .send()
+        .await;
     assert_eq!(sent.expect("answered").status(), 200);
 }
 
 /// Sends a new prompt. Returns the reason for the selection of its worker.
 async fn reason(process: &Process, letter: &str) -> String {
     let url = format!("http://{}/v1/chat/completions", process.listen);
-    let sent = client().post(url).body(chat_body(&letter.repeat(3_000), false).to_string()).send().await;
+    let sent = client()
+        .post(url)
+        .body(chat_body(&letter.repeat(3_000), false).to_string())
+        .send()
+        .await;
     assert_eq!(sent.expect("answered").status(), 200);
     let url = format!("http://{}/decisions?last=1", process.admin);
-    let text = client().get(url).send().await.expect("it answers").text().await.expect("a body");
+    let text = client()
+        .get(url)
+        .send()
+        .await
+        .expect("it answers")
+        .text()
+        .await
+        .expect("a body");
     let decisions: Value = serde_json::from_str(&text).expect("JSON");
-    decisions.pointer("/decisions/0/reason").and_then(Value::as_str).unwrap_or_else(|| panic!("{text}")).to_owned()
+    decisions
+        .pointer("/decisions/0/reason")
+        .and_then(Value::as_str)
+        .unwrap_or_else(|| panic!("{text}"))
+        .to_owned()
 }
 
 fn udp(process: &Process) -> String {
-    let rest = process.banner.split(" udp ").nth(1).unwrap_or_else(|| panic!("no udp address in {}", process.banner));
+    let rest = process
+        .banner
+        .split(" udp ")
+        .nth(1)
+        .unwrap_or_else(|| panic!("no udp address in {}", process.banner));
     rest.split(' ').next().expect("an address").to_owned()
 }
 
 fn verdict(process: &Process) -> (Option<i32>, Value) {
     let output = status(&process.admin, &["--json"]);
-    (output.status.code(), serde_json::from_slice(&output.stdout).expect("JSON"))
+    (
+        output.status.code(),
+        serde_json::from_slice(&output.stdout).expect("JSON"),
+    )
 }
 
 fn text(process: &Process) -> String {
@@ -67,7 +99,10 @@ async fn status_distinguishes_gateways_that_shut_down_from_killed_ones() {
     for process in [&one, &two, &three] {
         until("the three are converged", || {
             let (code, report) = verdict(process);
-            code == Some(0) && report["status"]["peers"].as_array().is_some_and(|peers| peers.len() == 2)
+            code == Some(0)
+                && report["status"]["peers"]
+                    .as_array()
+                    .is_some_and(|peers| peers.len() == 2)
         })
         .await;
     }
@@ -80,12 +115,27 @@ async fn status_distinguishes_gateways_that_shut_down_from_killed_ones() {
     })
     .await;
     let lines = text(&one);
-    assert!(lines.lines().filter(|line| line.starts_with("two ")).all(|line| line.contains(" left ")), "{lines}");
-    assert!(lines.lines().any(|line| line.starts_with("three ") && line.contains(" clean ")), "{lines}");
+    assert!(
+        lines
+            .lines()
+            .filter(|line| line.starts_with("two "))
+            .all(|line| line.contains(" left ")),
+        "{lines}"
+    );
+    assert!(
+        lines
+            .lines()
+            .any(|line| line.starts_with("three ") && line.contains(" clean ")),
+        "{lines}"
+    );
     assert_eq!(reason(&one, "a").await, "load", "no gateway is unreachable");
     three.signal("KILL");
     until("three is missing", || verdict(&one).0 == Some(2)).await;
-    assert_eq!(reason(&one, "b").await, "load", "three is missing, and the worker reports no other requests");
+    assert_eq!(
+        reason(&one, "b").await,
+        "load",
+        "three is missing, and the worker reports no other requests"
+    );
     worker.reported_requests.store(9, Ordering::SeqCst);
     let mut selected_by = String::new();
     for letter in ["c", "d", "e", "f", "g", "h", "i", "j", "k", "l"] {
@@ -95,9 +145,15 @@ async fn status_distinguishes_gateways_that_shut_down_from_killed_ones() {
         }
         tokio::time::sleep(Duration::from_millis(500)).await;
     }
-    assert_eq!(selected_by, "fallback", "the worker reports requests that only three can have sent");
+    assert_eq!(
+        selected_by, "fallback",
+        "the worker reports requests that only three can have sent"
+    );
     let lines = text(&one);
-    assert!(lines.contains("partitioned") && lines.contains("unreachable"), "{lines}");
+    assert!(
+        lines.contains("partitioned") && lines.contains("unreachable"),
+        "{lines}"
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -106,34 +162,73 @@ async fn a_used_mesh_port_and_a_wildcard_address_are_reported_with_their_flags()
     let address = taken.local_addr().expect("an address").to_string();
     let secret = secret();
     let path = secret.path.to_str().expect("a path");
-    let base = ["gateway", "--listen", "127.0.0.1:0", "--admin-listen", "127.0.0.1:0", "--model", "m"];
-    let mesh = ["--worker", "w=http://127.0.0.1:1", "--mesh-name", "a", "--mesh-secret-file", path];
+    let base = [
+        "gateway",
+        "--listen",
+        "127.0.0.1:0",
+        "--admin-listen",
+        "127.0.0.1:0",
+        "--model",
+        "m",
+    ];
+    let mesh = [
+        "--worker",
+        "w=http://127.0.0.1:1",
+        "--mesh-name",
+        "a",
+        "--mesh-secret-file",
+        path,
+    ];
     let run = |extra: &[&str]| {
-        let output = crate::process::covey(&[&base[..], &mesh, extra].concat()).output().expect("it runs");
-        (output.status.code(), String::from_utf8_lossy(&output.stderr).into_owned())
+        let output = crate::process::covey(&[&base[..], &mesh, extra].concat())
+            .output()
+            .expect("it runs");
+        (
+            output.status.code(),
+            String::from_utf8_lossy(&output.stderr).into_owned(),
+        )
     };
     let (code, text) = run(&["--mesh-listen", &address]);
     assert_eq!(code, Some(1), "{text}");
-    assert!(text.contains("--mesh-listen") && text.contains(&address) && text.contains("in use"), "{text}");
+    assert!(
+        text.contains("--mesh-listen") && text.contains(&address) && text.contains("in use"),
+        "{text}"
+    );
     let (code, text) = run(&["--mesh-advertise", "0.0.0.0:7080"]);
     assert_eq!(code, Some(2), "{text}");
     assert!(text.contains("--mesh-advertise"), "{text}");
 }
 
 async fn readyz(process: &Process) -> (u16, String) {
-    let response = client().get(format!("http://{}/readyz", process.admin)).send().await.expect("it answers");
-    (response.status().as_u16(), response.text().await.expect("a reason"))
+    let response = client()
+        .get(format!("http://{}/readyz", process.admin))
+        .send()
+        .await
+        .expect("it answers");
+    (
+        response.status().as_u16(),
+        response.text().await.expect("a reason"),
+    )
 }
 
 fn event_count(process: &Process, kind: &str) -> u64 {
-    verdict(process).1["mesh_events"][kind].as_u64().unwrap_or(0)
+    verdict(process).1["mesh_events"][kind]
+        .as_u64()
+        .unwrap_or(0)
 }
 
 /// One sample of `/metrics`.
 async fn counted(process: &Process, sample: &str) -> u64 {
-    let text = client().get(format!("http://{}/metrics", process.admin)).send().await.expect("it answers");
+    let text = client()
+        .get(format!("http://{}/metrics", process.admin))
+        .send()
+        .await
+        .expect("it answers");
     let text = text.text().await.expect("text");
-    let value = text.lines().find_map(|line| line.strip_prefix(sample)).expect("the sample is there");
+    let value = text
+        .lines()
+        .find_map(|line| line.strip_prefix(sample))
+        .expect("the sample is there");
     value.trim().parse().expect("a number")
 }
 
@@ -142,7 +237,10 @@ fn lines_about(process: Process, text: &str) -> Vec<String> {
     process.signal("TERM");
     let (code, log) = process.finish();
     assert!(code == Some(0) && !log.contains("panicked"), "{log}");
-    log.lines().filter(|line| line.contains(text)).map(str::to_owned).collect()
+    log.lines()
+        .filter(|line| line.contains(text))
+        .map(str::to_owned)
+        .collect()
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -154,46 +252,93 @@ async fn two_gateways_with_one_name_both_work_and_both_warn() {
     until("the first is ready", || verdict(&one).0 == Some(0)).await;
     let two = start(&worker, path, "twin", Some(&udp(&one)));
     let shares = |process: &Process| verdict(process).1["status"]["shares_name"] == true;
-    until("both report the shared name", || shares(&one) && shares(&two)).await;
+    until("both report the shared name", || {
+        shares(&one) && shares(&two)
+    })
+    .await;
     place(&one).await;
-    until("the second has the coverage of the first", || verdict(&two).1["status"]["blocks"].as_u64() > Some(0)).await;
+    until("the second has the coverage of the first", || {
+        verdict(&two).1["status"]["blocks"].as_u64() > Some(0)
+    })
+    .await;
     for process in [&one, &two] {
         until("its status is good", || verdict(process).0 == Some(0)).await;
         let (status, reason) = readyz(process).await;
-        assert!(status == 200 && reason.starts_with("ready\nwarning: ") && reason.contains("--mesh-name"), "{reason}");
+        assert!(
+            status == 200
+                && reason.starts_with("ready\nwarning: ")
+                && reason.contains("--mesh-name"),
+            "{reason}"
+        );
         let warning = "warning: another live gateway is also called twin";
-        until("its table has the warning", || text(process).contains(warning)).await;
+        until("its table has the warning", || {
+            text(process).contains(warning)
+        })
+        .await;
     }
     for process in [two, one] {
-        assert_eq!(lines_about(process, "--mesh-name").len(), 1, "one line that names the flag");
+        assert_eq!(
+            lines_about(process, "--mesh-name").len(),
+            1,
+            "one line that names the flag"
+        );
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_gateway_of_another_cluster_is_refused_and_works_alone_and_another_block_size_is_a_warning() {
+async fn a_gateway_of_another_cluster_is_refused_and_works_alone_and_another_block_size_is_a_warning()
+ {
     let secret = secret();
     let path = secret.path.to_str().expect("a path");
     let worker = FakeWorker::start(|_| vec![chat_json("hi")]).await;
     let one = start(&worker, path, "one", None);
     until("the first is ready", || verdict(&one).0 == Some(0)).await;
     let seed = udp(&one);
-    let other = start_with(&worker, path, "two", Some(&seed), &["mesh.cluster = 'elsewhere'"]);
+    let other = start_with(
+        &worker,
+        path,
+        "two",
+        Some(&seed),
+        &["mesh.cluster = 'elsewhere'"],
+    );
     let blocks = start_with(&worker, path, "three", Some(&seed), &["block_bytes = 128"]);
-    until("the cluster is refused", || [&one, &other].iter().all(|of| event_count(of, "other_cluster") > 0)).await;
+    until("the cluster is refused", || {
+        [&one, &other]
+            .iter()
+            .all(|of| event_count(of, "other_cluster") > 0)
+    })
+    .await;
     until("the block size is reported", || {
         event_count(&one, "other_block_size") > 0 && event_count(&blocks, "other_block_size") > 0
     })
     .await;
-    until("the gateway of the other cluster is alone and reports the reason", || {
-        let (code, report) = verdict(&other);
-        let has_reason = report["why"].as_str().is_some_and(|why| why.contains("mesh.cluster"));
-        code == Some(1) && has_reason && report["ready"] == true
+    until(
+        "the gateway of the other cluster is alone and reports the reason",
+        || {
+            let (code, report) = verdict(&other);
+            let has_reason = report["why"]
+                .as_str()
+                .is_some_and(|why| why.contains("mesh.cluster"));
+            code == Some(1) && has_reason && report["ready"] == true
+        },
+    )
+    .await;
+    assert_eq!(
+        (readyz(&other).await.0, readyz(&one).await.0),
+        (200, 200),
+        "all are ready"
+    );
+    until("the other two are converged", || {
+        [&one, &blocks]
+            .iter()
+            .all(|process| verdict(process).0 == Some(0))
     })
     .await;
-    assert_eq!((readyz(&other).await.0, readyz(&one).await.0), (200, 200), "all are ready");
-    until("the other two are converged", || [&one, &blocks].iter().all(|process| verdict(process).0 == Some(0))).await;
     let lines = lines_about(other, "mesh.cluster");
-    assert!(!lines.is_empty() && lines[0].contains("\"covey\""), "{lines:?}");
+    assert!(
+        !lines.is_empty() && lines[0].contains("\"covey\""),
+        "{lines:?}"
+    );
     let lines = lines_about(blocks, "block_bytes");
     assert!(lines.len() == 1 && lines[0].contains("256"), "{lines:?}");
 }
@@ -205,24 +350,51 @@ async fn a_gateway_with_the_wrong_secret_is_rejected_and_both_logs_contain_the_r
     let one = start(&worker, secret.path.to_str().expect("a path"), "one", None);
     until("the first is ready", || verdict(&one).0 == Some(0)).await;
     place(&one).await;
-    until("it has coverage", || verdict(&one).1["status"]["blocks"].as_u64() > Some(0)).await;
+    until("it has coverage", || {
+        verdict(&one).1["status"]["blocks"].as_u64() > Some(0)
+    })
+    .await;
     let before = verdict(&one).1["status"].clone();
-    let two = start(&worker, wrong.path.to_str().expect("a path"), "two", Some(&udp(&one)));
+    let two = start(
+        &worker,
+        wrong.path.to_str().expect("a path"),
+        "two",
+        Some(&udp(&one)),
+    );
     let start = Instant::now();
-    while counted(&one, "covey_mesh_handshakes_refused_total{reason=\"secret\"}").await < 2
+    while counted(
+        &one,
+        "covey_mesh_handshakes_refused_total{reason=\"secret\"}",
+    )
+    .await
+        < 2
         || counted(&two, "covey_mesh_dials_failed_total{reason=\"secret\"}").await < 2
     {
-        assert!(start.elapsed() < Duration::from_secs(10), "the attempts are not counted");
+        assert!(
+            start.elapsed() < Duration::from_secs(10),
+            "the attempts are not counted"
+        );
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
     let after = verdict(&one).1["status"].clone();
-    assert_eq!((&after["digest"], &after["peers"]), (&before["digest"], &before["peers"]), "the state has not changed");
-    assert_eq!(verdict(&two).1["status"]["blocks"], 0, "the other gateway receives no coverage");
+    assert_eq!(
+        (&after["digest"], &after["peers"]),
+        (&before["digest"], &before["peers"]),
+        "the state has not changed"
+    );
+    assert_eq!(
+        verdict(&two).1["status"]["blocks"],
+        0,
+        "the other gateway receives no coverage"
+    );
     for process in [two, one] {
         process.signal("TERM");
         let (code, log) = process.finish();
         assert_eq!(code, Some(0), "{log}");
-        let lines = log.lines().filter(|line| line.contains("has another mesh secret")).count();
+        let lines = log
+            .lines()
+            .filter(|line| line.contains("has another mesh secret"))
+            .count();
         assert_eq!(lines, 1, "one line for many attempts: {log}");
     }
 }
@@ -238,25 +410,49 @@ async fn a_killed_gateway_is_admitted_again_under_its_name_and_ready_within_thre
     until("the two are converged", || {
         [&one, &two].iter().all(|process| {
             let (code, report) = verdict(process);
-            code == Some(0) && report["status"]["peers"].as_array().is_some_and(|peers| peers.len() == 1)
+            code == Some(0)
+                && report["status"]["peers"]
+                    .as_array()
+                    .is_some_and(|peers| peers.len() == 1)
         })
     })
     .await;
     place(&one).await;
-    until("it has coverage", || verdict(&one).1["status"]["blocks"].as_u64() > Some(0)).await;
+    until("it has coverage", || {
+        verdict(&one).1["status"]["blocks"].as_u64() > Some(0)
+    })
+    .await;
     let address = udp(&two);
     two.signal("KILL");
     let (code, _) = two.finish();
     assert_eq!(code, None, "killed");
     let began = Instant::now();
-    let two = start_with(&worker, path, "two", Some(&seed), &["--mesh-listen", &address]);
+    let two = start_with(
+        &worker,
+        path,
+        "two",
+        Some(&seed),
+        &["--mesh-listen", &address],
+    );
     while readyz(&two).await.0 != 200 {
-        assert!(began.elapsed() < Duration::from_secs(3), "not ready: {:?}", readyz(&two).await);
+        assert!(
+            began.elapsed() < Duration::from_secs(3),
+            "not ready: {:?}",
+            readyz(&two).await
+        );
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
     eprintln!("ready again after {:?}", began.elapsed());
-    assert_eq!(verdict(&two).1["status"]["blocks"], verdict(&one).1["status"]["blocks"], "it has all coverage again");
-    assert_eq!(event_count(&one, "same_name") + event_count(&two, "same_name"), 0, "no other gateway has its name");
+    assert_eq!(
+        verdict(&two).1["status"]["blocks"],
+        verdict(&one).1["status"]["blocks"],
+        "it has all coverage again"
+    );
+    assert_eq!(
+        event_count(&one, "same_name") + event_count(&two, "same_name"),
+        0,
+        "no other gateway has its name"
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -266,9 +462,14 @@ async fn a_megabyte_of_garbage_on_every_port_has_no_effect() {
     let one = start(&worker, secret.path.to_str().expect("a path"), "one", None);
     until("it is ready", || verdict(&one).0 == Some(0)).await;
     place(&one).await;
-    until("it has coverage", || verdict(&one).1["status"]["blocks"].as_u64() > Some(0)).await;
+    until("it has coverage", || {
+        verdict(&one).1["status"]["blocks"].as_u64() > Some(0)
+    })
+    .await;
     let before = verdict(&one).1["status"].clone();
-    let garbage: Vec<u8> = (0..1_u32 << 20).map(|i| (i.wrapping_mul(2_654_435_761) >> 13) as u8).collect();
+    let garbage: Vec<u8> = (0..1_u32 << 20)
+        .map(|i| (i.wrapping_mul(2_654_435_761) >> 13) as u8)
+        .collect();
     let stranger = std::net::UdpSocket::bind("127.0.0.1:0").expect("a socket");
     for datagram in garbage.chunks(1_200) {
         stranger.send_to(datagram, udp(&one)).expect("sent");
@@ -280,8 +481,15 @@ async fn a_megabyte_of_garbage_on_every_port_has_no_effect() {
     }
     place(&one).await;
     let after = verdict(&one).1["status"].clone();
-    assert_eq!((readyz(&one).await.0, &after["replica_id"]), (200, &before["replica_id"]));
-    assert_eq!((&after["blocks"], &after["replica_ids"]), (&before["blocks"], &before["replica_ids"]), "the state has not changed");
+    assert_eq!(
+        (readyz(&one).await.0, &after["replica_id"]),
+        (200, &before["replica_id"])
+    );
+    assert_eq!(
+        (&after["blocks"], &after["replica_ids"]),
+        (&before["blocks"], &before["replica_ids"]),
+        "the state has not changed"
+    );
     one.signal("TERM");
     let (code, log) = one.finish();
     assert!(code == Some(0) && !log.contains("panicked"), "{log}");

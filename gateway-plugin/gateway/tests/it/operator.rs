@@ -10,7 +10,14 @@ use crate::gateway::{chat_body, client, secret};
 use crate::process::{Process, covey, status};
 
 fn start(worker: &FakeWorker, secret: &str, name: &str, extra: &[&str]) -> Process {
-    let flags = ["--mesh-name", name, "--mesh-secret-file", secret, "--mesh-listen", "127.0.0.1:0"];
+    let flags = [
+        "--mesh-name",
+        name,
+        "--mesh-secret-file",
+        secret,
+        "--mesh-listen",
+        "127.0.0.1:0",
+    ];
     Process::start(worker, &[&flags[..], extra].concat())
 }
 
@@ -20,18 +27,26 @@ fn udp(process: &Process) -> String {
 }
 
 fn diff(one: &Process, other: &Process, extra: &[&str]) -> Output {
-    covey(&[&["diff", &one.admin, &other.admin], extra].concat()).output().expect("it runs")
+    covey(&[&["diff", &one.admin, &other.admin], extra].concat())
+        .output()
+        .expect("it runs")
 }
 
 fn result(output: &Output) -> (Option<i32>, String) {
-    (output.status.code(), String::from_utf8_lossy(&output.stdout).into_owned())
+    (
+        output.status.code(),
+        String::from_utf8_lossy(&output.stdout).into_owned(),
+    )
 }
 
 /// Returns exit code and verdict of `covey status`.
 fn verdict(process: &Process) -> (Option<i32>, String) {
     let (code, text) = result(&status(&process.admin, &["--json"]));
     let report: Value = serde_json::from_str(&text).expect("JSON");
-    (code, report["verdict"].as_str().expect("a verdict").to_owned())
+    (
+        code,
+        report["verdict"].as_str().expect("a verdict").to_owned(),
+    )
 }
 
 fn is(process: &Process, code: i32, expected: &str) -> bool {
@@ -46,13 +61,19 @@ fn peers(process: &Process) -> usize {
 
 async fn place(process: &Process, prompt: &str) {
     let url = format!("http://{}/v1/chat/completions", process.listen);
-    let sent = client().post(url).body(chat_body(&prompt.repeat(3_000), false).to_string()).send().await;
+    let sent = client()
+        .post(url)
+        .body(chat_body(&prompt.repeat(3_000), false).to_string())
+        .send()
+        .await;
     assert_eq!(sent.expect("answered").status(), 200);
 }
 
 async fn converged(processes: &[&Process]) {
     until("they are converged", || {
-        processes.iter().all(|one| is(one, 0, "converged") && peers(one) == processes.len() - 1)
+        processes
+            .iter()
+            .all(|one| is(one, 0, "converged") && peers(one) == processes.len() - 1)
     })
     .await;
 }
@@ -63,7 +84,12 @@ async fn a_replica_that_lost_an_update_is_diverged_and_the_diff_names_the_holder
     let path = secret.path.to_str().expect("a path");
     let worker = FakeWorker::start(|_| vec![chat_json("hi")]).await;
     let one = start(&worker, path, "one", &[]);
-    let two = start(&worker, path, "two", &["--mesh-seeds", &udp(&one), "--test-hooks"]);
+    let two = start(
+        &worker,
+        path,
+        "two",
+        &["--mesh-seeds", &udp(&one), "--test-hooks"],
+    );
     converged(&[&one, &two]).await;
     place(&one, "x").await;
     until("both have it, and it is equal", || {
@@ -73,11 +99,24 @@ async fn a_replica_that_lost_an_update_is_diverged_and_the_diff_names_the_holder
     .await;
 
     let hook = format!("http://{}/test/mesh/lose", two.admin);
-    assert_eq!(client().post(&hook).send().await.expect("it answers").status(), 202);
+    assert_eq!(
+        client()
+            .post(&hook)
+            .send()
+            .await
+            .expect("it answers")
+            .status(),
+        202
+    );
     place(&one, "y").await;
-    until("both report it", || is(&one, 2, "diverged") && is(&two, 2, "diverged")).await;
+    until("both report it", || {
+        is(&one, 2, "diverged") && is(&two, 2, "diverged")
+    })
+    .await;
     until("the reason is in the text", || {
-        result(&status(&one.admin, &[])).1.contains("diverged  two and one have applied the same ops")
+        result(&status(&one.admin, &[]))
+            .1
+            .contains("diverged  two and one have applied the same ops")
     })
     .await;
     // The gateways repair their replicas repeatedly. In between, they are clean, and the difference is certain.
@@ -105,31 +144,73 @@ async fn a_diff_without_a_response_names_the_address_and_exits_with_3() {
     let one = Process::start(&worker, &["--test-hooks"]);
     until("it is ready", || is(&one, 0, "converged")).await;
     let (code, text) = result(&diff(&one, &one, &[]));
-    assert!(code == Some(0) && text.contains("the same gateway"), "{text}");
-    for (other, words) in
-        [("127.0.0.1:1", "cannot reach"), (one.listen.as_str(), "is not the admin port of a covey gateway")]
-    {
-        let output = covey(&["diff", &one.admin, other, "--json"]).output().expect("it runs");
+    assert!(
+        code == Some(0) && text.contains("the same gateway"),
+        "{text}"
+    );
+    for (other, words) in [
+        ("127.0.0.1:1", "cannot reach"),
+        (
+            one.listen.as_str(),
+            "is not the admin port of a covey gateway",
+        ),
+    ] {
+        let output = covey(&["diff", &one.admin, other, "--json"])
+            .output()
+            .expect("it runs");
         let error = String::from_utf8_lossy(&output.stderr).into_owned();
         assert_eq!(output.status.code(), Some(3), "{error}");
-        assert!(error.contains(words) && error.contains(other) && error.contains("--admin-listen"), "{error}");
+        assert!(
+            error.contains(words) && error.contains(other) && error.contains("--admin-listen"),
+            "{error}"
+        );
         let json: Value = serde_json::from_slice(&output.stdout).expect("JSON");
-        assert!(json["error"].as_str().is_some_and(|error| error.contains(other)));
+        assert!(
+            json["error"]
+                .as_str()
+                .is_some_and(|error| error.contains(other))
+        );
     }
-    for misused in [&["diff", "127.0.0.1:1"][..], &["diff", "--settle", "x", "a:1", "b:1"], &["status", "--nonsense"]] {
+    for misused in [
+        &["diff", "127.0.0.1:1"][..],
+        &["diff", "--settle", "x", "a:1", "b:1"],
+        &["status", "--nonsense"],
+    ] {
         let code = covey(misused).output().expect("it runs").status.code();
         assert_eq!(code, Some(3), "2 means lost or diverged: {misused:?}");
     }
-    assert_eq!(covey(&["diff", "--help"]).output().expect("it runs").status.code(), Some(0));
+    assert_eq!(
+        covey(&["diff", "--help"])
+            .output()
+            .expect("it runs")
+            .status
+            .code(),
+        Some(0)
+    );
     // If the mesh thread stalls, the request fails within seconds.
     let hook = format!("http://{}/test/mesh/stall", one.admin);
-    assert_eq!(client().post(&hook).send().await.expect("it answers").status(), 202);
+    assert_eq!(
+        client()
+            .post(&hook)
+            .send()
+            .await
+            .expect("it answers")
+            .status(),
+        202
+    );
     tokio::time::sleep(Duration::from_millis(300)).await;
     let began = Instant::now();
-    let response = client().get(format!("http://{}/mesh/state", one.admin)).send().await.expect("it answers");
+    let response = client()
+        .get(format!("http://{}/mesh/state", one.admin))
+        .send()
+        .await
+        .expect("it answers");
     let status = response.status().as_u16();
     let text = response.text().await.expect("a reason");
-    assert!(status == 200 || (status == 503 && text.contains("did not answer")), "{status} {text}");
+    assert!(
+        status == 200 || (status == 503 && text.contains("did not answer")),
+        "{status} {text}"
+    );
     assert!(began.elapsed() < Duration::from_secs(4));
 }
 
@@ -139,8 +220,15 @@ async fn invalid_queries_of_pages_are_rejected() {
     let one = Process::start(&worker, &[]);
     until("it is ready", || is(&one, 0, "converged")).await;
     let get = async |path: &str| {
-        let response = client().get(format!("http://{}{path}", one.admin)).send().await.expect("it answers");
-        (response.status().as_u16(), response.text().await.expect("text"))
+        let response = client()
+            .get(format!("http://{}{path}", one.admin))
+            .send()
+            .await
+            .expect("it answers");
+        (
+            response.status().as_u16(),
+            response.text().await.expect("text"),
+        )
     };
     for bad in [
         "/mesh/state/stored",
@@ -178,13 +266,31 @@ async fn after_kills_the_verdict_is_unknown_then_degraded_then_partitioned() {
         is(&one, 1, "degraded") && is(&two, 1, "degraded")
     })
     .await;
-    let words: Vec<_> = seen.iter().map(|(code, word)| (code.unwrap_or(-1), word.as_str())).collect();
-    assert!(words.contains(&(3, "unknown")), "between converged and degraded the state is unknown: {words:?}");
-    assert!(words.iter().all(|word| [(0, "converged"), (3, "unknown"), (1, "degraded")].contains(word)), "{words:?}");
+    let words: Vec<_> = seen
+        .iter()
+        .map(|(code, word)| (code.unwrap_or(-1), word.as_str()))
+        .collect();
+    assert!(
+        words.contains(&(3, "unknown")),
+        "between converged and degraded the state is unknown: {words:?}"
+    );
+    assert!(
+        words
+            .iter()
+            .all(|word| [(0, "converged"), (3, "unknown"), (1, "degraded")].contains(word)),
+        "{words:?}"
+    );
     let text = result(&status(&one.admin, &[])).1;
-    assert!(text.lines().any(|line| line.starts_with("three ") && line.contains(" unreachable ")), "{text}");
+    assert!(
+        text.lines()
+            .any(|line| line.starts_with("three ") && line.contains(" unreachable ")),
+        "{text}"
+    );
     let (code, text) = result(&diff(&one, &two, &[]));
-    assert!(code == Some(0) && text.contains("\nequal\n"), "the others are equal: {text}");
+    assert!(
+        code == Some(0) && text.contains("\nequal\n"),
+        "the others are equal: {text}"
+    );
     two.signal("KILL");
     until("one is alone", || is(&one, 2, "partitioned")).await;
 }
@@ -201,18 +307,38 @@ async fn a_gateway_returns_its_latest_snapshots_as_a_recording() {
     let url = format!("http://{}/api/recording", one.admin);
     let started = Instant::now();
     let snapshots = loop {
-        let lines = client().get(&url).send().await.expect("answered").text().await.expect("text");
-        let snapshots: Vec<covey_gateway::status::MeshSnapshot> =
-            lines.lines().map(|line| serde_json::from_str(line).expect("one snapshot per line")).collect();
-        if snapshots.len() >= 3 && snapshots.last().is_some_and(|snapshot| snapshot.verdict.word == "converged") {
+        let lines = client()
+            .get(&url)
+            .send()
+            .await
+            .expect("answered")
+            .text()
+            .await
+            .expect("text");
+        let snapshots: Vec<covey_gateway::status::MeshSnapshot> = lines
+            .lines()
+            .map(|line| serde_json::from_str(line).expect("one snapshot per line"))
+            .collect();
+        if snapshots.len() >= 3
+            && snapshots
+                .last()
+                .is_some_and(|snapshot| snapshot.verdict.word == "converged")
+        {
             break snapshots;
         }
-        assert!(started.elapsed() < Duration::from_secs(30), "the recording has {} snapshots", snapshots.len());
+        assert!(
+            started.elapsed() < Duration::from_secs(30),
+            "the recording has {} snapshots",
+            snapshots.len()
+        );
         tokio::time::sleep(Duration::from_millis(100)).await;
     };
     assert!(snapshots.windows(2).all(|pair| pair[0].seq < pair[1].seq));
     let last = snapshots.last().expect("some");
-    assert_eq!((last.verdict.word.as_str(), last.gateways.len()), ("converged", 2));
+    assert_eq!(
+        (last.verdict.word.as_str(), last.gateways.len()),
+        ("converged", 2)
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -222,21 +348,49 @@ async fn a_refused_or_lonely_gateway_is_converging_and_then_degraded() {
     let worker = FakeWorker::start(|_| vec![chat_json("hi")]).await;
     let one = start(&worker, path, "one", &[]);
     until("the first is ready", || is(&one, 0, "converged")).await;
-    let refused = start(&worker, path, "two", &["--mesh-seeds", &udp(&one), "mesh.cluster = 'elsewhere'"]);
+    let refused = start(
+        &worker,
+        path,
+        "two",
+        &["--mesh-seeds", &udp(&one), "mesh.cluster = 'elsewhere'"],
+    );
     // Nothing listens at this address. The gateway is joining until it starts alone.
     let lonely = start(&worker, path, "three", &["--mesh-seeds", "127.0.0.1:1"]);
     assert_eq!(verdict(&lonely), (Some(1), "converging".to_owned()));
     let began = Instant::now();
     while began.elapsed() < Duration::from_secs(5) {
         let (code, word) = verdict(&refused);
-        assert!(code == Some(1) && (word == "converging" || word == "degraded"), "{word}");
-        assert_eq!(verdict(&one), (Some(0), "converged".to_owned()), "the mesh is not affected");
+        assert!(
+            code == Some(1) && (word == "converging" || word == "degraded"),
+            "{word}"
+        );
+        assert_eq!(
+            verdict(&one),
+            (Some(0), "converged".to_owned()),
+            "the mesh is not affected"
+        );
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
     assert_eq!(verdict(&refused), (Some(1), "degraded".to_owned()));
-    assert!(result(&status(&refused.admin, &[])).1.contains("mesh.cluster"), "the reason is in the text");
-    assert_eq!(verdict(&lonely), (Some(1), "degraded".to_owned()), "it is alone, but has seeds");
-    assert!(result(&status(&lonely.admin, &[])).1.contains("no seed has replied"));
+    assert!(
+        result(&status(&refused.admin, &[]))
+            .1
+            .contains("mesh.cluster"),
+        "the reason is in the text"
+    );
+    assert_eq!(
+        verdict(&lonely),
+        (Some(1), "degraded".to_owned()),
+        "it is alone, but has seeds"
+    );
+    assert!(
+        result(&status(&lonely.admin, &[]))
+            .1
+            .contains("no seed has replied")
+    );
     let (code, text) = result(&diff(&one, &lonely, &["--settle", "50ms"]));
-    assert!(code == Some(1) && text.contains("ops of one") && text.contains("ops of three"), "{text}");
+    assert!(
+        code == Some(1) && text.contains("ops of one") && text.contains("ops of three"),
+        "{text}"
+    );
 }

@@ -54,8 +54,18 @@ async fn mesh_metrics() -> String {
     ];
     let flags = [&base[..], &[secret.path.to_str().expect("a path")]].concat();
     let one = gateway(&[&worker], &[&flags[..], &["--mesh-name", "one"]].concat()).await;
-    let seed = one.running.gateway().mesh().bound_address().expect("mesh on").to_string();
-    let two = gateway(&[&worker], &[&flags[..], &["--mesh-name", "two", "--mesh-seeds", &seed]].concat()).await;
+    let seed = one
+        .running
+        .gateway()
+        .mesh()
+        .bound_address()
+        .expect("mesh on")
+        .to_string();
+    let two = gateway(
+        &[&worker],
+        &[&flags[..], &["--mesh-name", "two", "--mesh-seeds", &seed]].concat(),
+    )
+    .await;
     one.ready().await;
     two.ready().await;
     for gateway in [&one, &two] {
@@ -63,7 +73,11 @@ async fn mesh_metrics() -> String {
         assert_eq!(answer.status(), 200);
         answer.bytes().await.expect("a body");
         // A request with token ids has a prediction.
-        let ids = gateway.client.post(gateway.url("/v1/completions")).body("{\"prompt\": [1, 2, 3]}").send();
+        let ids = gateway
+            .client
+            .post(gateway.url("/v1/completions"))
+            .body("{\"prompt\": [1, 2, 3]}")
+            .send();
         ids.await.expect("answered").bytes().await.expect("a body");
     }
     let start = std::time::Instant::now();
@@ -78,25 +92,37 @@ async fn mesh_metrics() -> String {
     ];
     loop {
         let text = scrape(&two).await;
-        let is_stale = |line: &str| line.starts_with("covey_feed_state{") && line.contains("state=\"stale\"} 1");
+        let is_stale = |line: &str| {
+            line.starts_with("covey_feed_state{") && line.contains("state=\"stale\"} 1")
+        };
         let is_there = |sample: &&str| text.lines().any(|line| line.starts_with(*sample));
         if awaited.iter().all(is_there) && text.lines().any(is_stale) {
             return text;
         }
-        assert!(start.elapsed() < std::time::Duration::from_secs(10), "series are missing: {text}");
+        assert!(
+            start.elapsed() < std::time::Duration::from_secs(10),
+            "series are missing: {text}"
+        );
         tokio::time::sleep(std::time::Duration::from_millis(50)).await;
     }
 }
 
 async fn scrape(gateway: &TestGateway) -> String {
-    let response = gateway.client.get(gateway.admin_url("/metrics")).send().await.expect("answered");
+    let response = gateway
+        .client
+        .get(gateway.admin_url("/metrics"))
+        .send()
+        .await
+        .expect("answered");
     response.text().await.expect("text")
 }
 
 /// Returns the names of the samples.
 fn served(metrics: &str) -> BTreeSet<&str> {
     let samples = metrics.lines().filter(|line| !line.starts_with('#'));
-    samples.filter_map(|line| line.split(['{', ' ']).next()).collect()
+    samples
+        .filter_map(|line| line.split(['{', ' ']).next())
+        .collect()
 }
 
 /// Metrics without a sample in this test.
@@ -105,12 +131,18 @@ const WITHOUT_SAMPLE: [&str; 1] = ["covey_feed_lag_seconds"];
 /// Returns the metrics that occur in queries or descriptions.
 fn named(text: &str) -> BTreeSet<&str> {
     let is_part = |c: char| c.is_ascii_alphanumeric() || c == '_' || c == ':';
-    let words = text.split(|c: char| !is_part(c)).map(|word| word.trim_end_matches(':'));
-    words.filter(|word| word.starts_with("covey_") || word.starts_with("process_")).collect()
+    let words = text
+        .split(|c: char| !is_part(c))
+        .map(|word| word.trim_end_matches(':'));
+    words
+        .filter(|word| word.starts_with("covey_") || word.starts_with("process_"))
+        .collect()
 }
 
 fn alerts(text: &str) -> BTreeSet<&str> {
-    text.lines().filter_map(|line| line.trim().strip_prefix("- alert: ")).collect()
+    text.lines()
+        .filter_map(|line| line.trim().strip_prefix("- alert: "))
+        .collect()
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -118,13 +150,23 @@ async fn all_metrics_in_rules_and_dashboard_exist() {
     let metrics = mesh_metrics().await;
     let mut served = served(&metrics);
     for name in WITHOUT_SAMPLE {
-        assert!(metrics.contains(&format!("# TYPE {name} ")) && served.insert(name), "{name}");
+        assert!(
+            metrics.contains(&format!("# TYPE {name} ")) && served.insert(name),
+            "{name}"
+        );
     }
-    for (file, text, least) in [("rules", RULES, 25), ("rule tests", RULE_TESTS, 25), ("dashboard", DASHBOARD, 60)] {
+    for (file, text, least) in [
+        ("rules", RULES, 25),
+        ("rule tests", RULE_TESTS, 25),
+        ("dashboard", DASHBOARD, 60),
+    ] {
         let named = named(text);
         assert!(named.len() >= least, "{file} names only {named:?}");
         let unknown: Vec<_> = named.difference(&served).collect();
-        assert!(unknown.is_empty(), "{file} contain unknown metrics: {unknown:?}");
+        assert!(
+            unknown.is_empty(),
+            "{file} contain unknown metrics: {unknown:?}"
+        );
     }
 }
 
@@ -136,7 +178,9 @@ async fn series_are_unique_and_have_bounded_labels() {
         let (series, value) = line.rsplit_once(' ').expect("a value");
         assert!(value.parse::<f64>().is_ok(), "{line}");
         assert!(seen.insert(series), "twice: {series}");
-        let Some((_, labels)) = series.split_once('{') else { continue };
+        let Some((_, labels)) = series.split_once('{') else {
+            continue;
+        };
         for label in labels.trim_end_matches('}').split("\",") {
             let (name, value) = label.split_once("=\"").expect("a label");
             assert!(LABELS.contains(&name), "an open label: {line}");
@@ -144,7 +188,11 @@ async fn series_are_unique_and_have_bounded_labels() {
             assert!(!is_hash && value.len() < 40, "a hash as label: {line}");
         }
     }
-    assert!(seen.len() > 250 && seen.len() < 500, "{} series with one peer and one worker", seen.len());
+    assert!(
+        seen.len() > 250 && seen.len() < 500,
+        "{} series with one peer and one worker",
+        seen.len()
+    );
 }
 
 #[test]
@@ -155,19 +203,33 @@ fn panels_do_not_overlap_and_all_have_queries() {
     let mut ids = BTreeSet::new();
     for panel in panels {
         let title = panel["title"].as_str().expect("a title");
-        assert!(ids.insert(panel["id"].as_u64()), "an id is used twice: {title}");
+        assert!(
+            ids.insert(panel["id"].as_u64()),
+            "an id is used twice: {title}"
+        );
         let place = |side: &str| panel["gridPos"][side].as_u64().expect("a number");
         let (x, y, w, h) = (place("x"), place("y"), place("w"), place("h"));
         assert!(x + w <= 24, "{title} is too far right");
         for cell in (x..x + w).flat_map(|x| (y..y + h).map(move |y| (x, y))) {
-            assert_eq!(taken.insert(cell, title), None, "{title} overlaps another panel");
+            assert_eq!(
+                taken.insert(cell, title),
+                None,
+                "{title} overlaps another panel"
+            );
         }
         if panel["type"] == "row" {
             continue;
         }
         let targets = panel["targets"].as_array().expect("queries");
-        let has_job = |target: &Value| target["expr"].as_str().is_some_and(|expr| expr.contains("$job"));
-        assert!(!targets.is_empty() && targets.iter().all(has_job), "{title} has no query, or one without a job");
+        let has_job = |target: &Value| {
+            target["expr"]
+                .as_str()
+                .is_some_and(|expr| expr.contains("$job"))
+        };
+        assert!(
+            !targets.is_empty() && targets.iter().all(has_job),
+            "{title} has no query, or one without a job"
+        );
     }
     assert!(panels.len() > 50);
 }
@@ -177,15 +239,30 @@ fn each_alert_has_a_test_and_an_action() {
     let alerts = alerts(RULES);
     assert!(alerts.len() >= 24, "{alerts:?}");
     for alert in &alerts {
-        assert!(RULE_TESTS.contains(&format!("alertname=\"{alert}\"")), "{alert} has no test");
-        let rule = RULES.split("- alert: ").find(|rule| rule.starts_with(&format!("{alert}\n"))).expect("it is there");
-        for part in ["expr:", "labels: {severity: ", "summary: \"", "description: \"", "action: \""] {
+        assert!(
+            RULE_TESTS.contains(&format!("alertname=\"{alert}\"")),
+            "{alert} has no test"
+        );
+        let rule = RULES
+            .split("- alert: ")
+            .find(|rule| rule.starts_with(&format!("{alert}\n")))
+            .expect("it is there");
+        for part in [
+            "expr:",
+            "labels: {severity: ",
+            "summary: \"",
+            "description: \"",
+            "action: \"",
+        ] {
             assert!(rule.contains(part), "{alert} has no {part}");
         }
     }
     // Without promtool, tests of deleted alerts are only found here.
-    let tested: BTreeSet<&str> =
-        RULE_TESTS.split("alertname=\"").skip(1).filter_map(|rest| rest.split('"').next()).collect();
+    let tested: BTreeSet<&str> = RULE_TESTS
+        .split("alertname=\"")
+        .skip(1)
+        .filter_map(|rest| rest.split('"').next())
+        .collect();
     assert_eq!(tested, alerts);
 }
 
@@ -196,7 +273,9 @@ fn promtool() -> Option<String> {
     }
     let found = Command::new("promtool").arg("--version").output().is_ok();
     if !found {
-        eprintln!("SKIPPED: promtool is not installed (Debian package `prometheus`); `make lint-metrics` installs it");
+        eprintln!(
+            "SKIPPED: promtool is not installed (Debian package `prometheus`); `make lint-metrics` installs it"
+        );
     }
     found.then(|| "promtool".to_owned())
 }
@@ -209,9 +288,16 @@ fn passes(promtool: &str, args: &[&str], input: &str) {
         .stderr(Stdio::piped())
         .spawn()
         .expect("promtool runs");
-    child.stdin.take().expect("piped").write_all(input.as_bytes()).expect("it reads");
+    child
+        .stdin
+        .take()
+        .expect("piped")
+        .write_all(input.as_bytes())
+        .expect("it reads");
     let output = child.wait_with_output().expect("it ends");
-    let log = [output.stdout, output.stderr].map(|text| String::from_utf8_lossy(&text).into_owned()).concat();
+    let log = [output.stdout, output.stderr]
+        .map(|text| String::from_utf8_lossy(&text).into_owned())
+        .concat();
     assert!(output.status.success(), "promtool {args:?}: {log}");
 }
 
@@ -220,6 +306,14 @@ async fn promtool_accepts_metrics_and_rules() {
     let Some(promtool) = promtool() else { return };
     let folder = concat!(env!("CARGO_MANIFEST_DIR"), "/../ops/");
     passes(&promtool, &["check", "metrics"], &mesh_metrics().await);
-    passes(&promtool, &["check", "rules", &format!("{folder}covey.rules.yml")], "");
-    passes(&promtool, &["test", "rules", &format!("{folder}covey.rules.test.yml")], "");
+    passes(
+        &promtool,
+        &["check", "rules", &format!("{folder}covey.rules.yml")],
+        "",
+    );
+    passes(
+        &promtool,
+        &["test", "rules", &format!("{folder}covey.rules.test.yml")],
+        "",
+    );
 }

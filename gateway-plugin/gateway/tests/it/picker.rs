@@ -20,14 +20,20 @@ async fn workers(count: usize) -> Vec<FakeWorker> {
 
 async fn picker(workers: &[FakeWorker], extra: &[&str]) -> TestGateway {
     let urls: Vec<String> = workers.iter().map(FakeWorker::url).collect();
-    let extra: Vec<&str> = ["--secure-serving=false"].iter().chain(extra).copied().collect();
+    let extra: Vec<&str> = ["--secure-serving=false"]
+        .iter()
+        .chain(extra)
+        .copied()
+        .collect();
     let picker = picker_at(&urls, &extra).await;
     picker.ready().await;
     picker
 }
 
 fn long_chat(word: &str) -> Vec<u8> {
-    chat_body(&format!("{word} ").repeat(1_000), true).to_string().into_bytes()
+    chat_body(&format!("{word} ").repeat(1_000), true)
+        .to_string()
+        .into_bytes()
 }
 
 #[tokio::test]
@@ -36,11 +42,24 @@ async fn a_subset_limits_the_endpoints_and_an_empty_one_is_an_error() {
     let picker = picker(&workers, &[]).await;
     let [_, _, third] = [0, 1, 2].map(|nth: usize| workers[nth].address.to_string());
     let body = long_chat("subset");
-    let all = Envoy::new(&picker).await.request(&body, None).await.expect("workers");
+    let all = Envoy::new(&picker)
+        .await
+        .request(&body, None)
+        .await
+        .expect("workers");
     assert!(all.len() > 1, "no fallbacks: {all:?}");
     // Cases 11 and 12.
-    assert_eq!(Envoy::new(&picker).await.request(&body, Some(&third)).await, Ok(vec![third]));
-    assert_eq!(Envoy::new(&picker).await.request(&body, Some("192.168.1.99:8000")).await, Err(503));
+    assert_eq!(
+        Envoy::new(&picker).await.request(&body, Some(&third)).await,
+        Ok(vec![third])
+    );
+    assert_eq!(
+        Envoy::new(&picker)
+            .await
+            .request(&body, Some("192.168.1.99:8000"))
+            .await,
+        Err(503)
+    );
     // Case 15: a request without a body.
     assert!(Envoy::new(&picker).await.request(b"", None).await.is_ok());
 }
@@ -50,12 +69,26 @@ async fn a_subset_limits_the_endpoints_and_an_empty_one_is_an_error() {
 async fn health_is_ignored_if_the_subset_has_no_healthy_worker() {
     let workers = workers(3).await;
     let picker = picker(&workers, &[]).await;
-    workers[0].healthy.store(false, std::sync::atomic::Ordering::SeqCst);
-    crate::fake::until("the worker is down", || picker.running.gateway().workers().down() == 1).await;
+    workers[0]
+        .healthy
+        .store(false, std::sync::atomic::Ordering::SeqCst);
+    crate::fake::until("the worker is down", || {
+        picker.running.gateway().workers().down() == 1
+    })
+    .await;
     let [down, up] = [0, 1].map(|nth: usize| workers[nth].address.to_string());
     let body = long_chat("down");
-    assert_eq!(Envoy::new(&picker).await.request(&body, Some(&format!("{down},{up}"))).await, Ok(vec![up]));
-    assert_eq!(Envoy::new(&picker).await.request(&body, Some(&down)).await, Ok(vec![down]));
+    assert_eq!(
+        Envoy::new(&picker)
+            .await
+            .request(&body, Some(&format!("{down},{up}")))
+            .await,
+        Ok(vec![up])
+    );
+    assert_eq!(
+        Envoy::new(&picker).await.request(&body, Some(&down)).await,
+        Ok(vec![down])
+    );
 }
 
 #[tokio::test]
@@ -65,12 +98,19 @@ async fn follow_ups_go_to_the_endpoint_that_served_the_conversation() {
     let body = long_chat("served");
     let mut envoy = Envoy::new(&picker).await;
     let endpoints = envoy.request(&body, None).await.expect("workers");
-    assert_eq!(picker.placements(), 0, "a placement before a worker has the request");
+    assert_eq!(
+        picker.placements(),
+        0,
+        "a placement before a worker has the request"
+    );
     // Envoy could not reach the first endpoint.
     envoy.respond("200", Some(&endpoints[1])).await;
     for _ in 0..5 {
         let mut envoy = Envoy::new(&picker).await;
-        assert_eq!(envoy.request(&body, None).await.expect("workers")[0], endpoints[1]);
+        assert_eq!(
+            envoy.request(&body, None).await.expect("workers")[0],
+            endpoints[1]
+        );
         envoy.respond("200", None).await;
     }
 }
@@ -80,13 +120,21 @@ async fn a_failed_request_leaves_no_placement() {
     let workers = workers(2).await;
     let picker = picker(&workers, &[]).await;
     let mut envoy = Envoy::new(&picker).await;
-    envoy.request(&long_chat("failed"), None).await.expect("workers");
+    envoy
+        .request(&long_chat("failed"), None)
+        .await
+        .expect("workers");
     envoy.respond("500", None).await;
     // The client disconnects before the response.
     let mut gone = Envoy::new(&picker).await;
-    gone.request(&long_chat("gone"), None).await.expect("workers");
+    gone.request(&long_chat("gone"), None)
+        .await
+        .expect("workers");
     drop(gone);
-    crate::fake::until("the requests end", || picker.running.gateway().counters().in_flight() == 0).await;
+    crate::fake::until("the requests end", || {
+        picker.running.gateway().counters().in_flight() == 0
+    })
+    .await;
     assert_eq!(picker.placements(), 0);
 }
 
@@ -95,17 +143,32 @@ async fn a_failed_request_leaves_no_placement() {
 async fn a_prompt_of_20_mb_passes_in_both_modes() {
     let workers = workers(2).await;
     let picker = picker(&workers, &[]).await;
-    let body = chat_body(&"long ".repeat(4_000_000), true).to_string().into_bytes();
+    let body = chat_body(&"long ".repeat(4_000_000), true)
+        .to_string()
+        .into_bytes();
     assert!(Envoy::new(&picker).await.request(&body, None).await.is_ok());
     let mut envoy = Envoy::new(&picker).await;
-    envoy.send_with(head(false), None, Some(BodyMode::Buffered)).await;
-    let Some(Reply::RequestHeaders(reply)) = envoy.reply().await.reply else { panic!("not a head") };
-    assert_eq!(reply.response, None, "Envoy sends the body after this reply");
+    envoy
+        .send_with(head(false), None, Some(BodyMode::Buffered))
+        .await;
+    let Some(Reply::RequestHeaders(reply)) = envoy.reply().await.reply else {
+        panic!("not a head")
+    };
+    assert_eq!(
+        reply.response, None,
+        "Envoy sends the body after this reply"
+    );
     envoy.send(Part::RequestBody(piece(&body, true))).await;
     let reply = envoy.reply().await;
     assert!(selected(&reply).is_ok());
-    let Some(Reply::RequestBody(reply)) = reply.reply else { panic!("not a body") };
-    assert_eq!(reply.response.expect("changes").body_mutation, None, "the body stays in Envoy");
+    let Some(Reply::RequestBody(reply)) = reply.reply else {
+        panic!("not a body")
+    };
+    assert_eq!(
+        reply.response.expect("changes").body_mutation,
+        None,
+        "the body stays in Envoy"
+    );
 }
 
 #[tokio::test]
@@ -116,9 +179,16 @@ async fn a_body_that_ends_with_trailers_is_complete() {
     envoy.send(head(false)).await;
     envoy.send(Part::RequestBody(piece(b"{}", false))).await;
     envoy.send(Part::RequestTrailers(HttpTrailers {})).await;
-    assert_eq!(selected(&envoy.reply().await), Ok(vec![workers[0].address.to_string()]));
-    let Some(Reply::RequestBody(_)) = envoy.reply().await.reply else { panic!("not a body") };
-    let Some(Reply::RequestTrailers(_)) = envoy.reply().await.reply else { panic!("not trailers") };
+    assert_eq!(
+        selected(&envoy.reply().await),
+        Ok(vec![workers[0].address.to_string()])
+    );
+    let Some(Reply::RequestBody(_)) = envoy.reply().await.reply else {
+        panic!("not a body")
+    };
+    let Some(Reply::RequestTrailers(_)) = envoy.reply().await.reply else {
+        panic!("not trailers")
+    };
 }
 
 #[tokio::test]
@@ -127,16 +197,43 @@ async fn a_full_picker_answers_429_and_one_without_workers_503() {
     let picker = picker(&workers, &["limits.requests = 1"]).await;
     let mut first = Envoy::new(&picker).await;
     assert!(first.request(&long_chat("first"), None).await.is_ok());
-    assert_eq!(Envoy::new(&picker).await.request(&long_chat("second"), None).await, Err(429));
+    assert_eq!(
+        Envoy::new(&picker)
+            .await
+            .request(&long_chat("second"), None)
+            .await,
+        Err(429)
+    );
     drop(first);
-    crate::fake::until("the first request ends", || picker.running.gateway().counters().in_flight() == 0).await;
-    assert!(Envoy::new(&picker).await.request(&long_chat("third"), None).await.is_ok());
+    crate::fake::until("the first request ends", || {
+        picker.running.gateway().counters().in_flight() == 0
+    })
+    .await;
+    assert!(
+        Envoy::new(&picker)
+            .await
+            .request(&long_chat("third"), None)
+            .await
+            .is_ok()
+    );
     let gateway = picker.running.gateway();
-    crate::fake::until("the third request ends", || gateway.counters().in_flight() == 0).await;
+    crate::fake::until("the third request ends", || {
+        gateway.counters().in_flight() == 0
+    })
+    .await;
     let mut config = covey::Config::clone(&gateway.covey().config());
     config.workers[0].is_drained = true;
-    gateway.covey().reconfigure(config).expect("a valid configuration");
-    assert_eq!(Envoy::new(&picker).await.request(&long_chat("not ready"), None).await, Err(503));
+    gateway
+        .covey()
+        .reconfigure(config)
+        .expect("a valid configuration");
+    assert_eq!(
+        Envoy::new(&picker)
+            .await
+            .request(&long_chat("not ready"), None)
+            .await,
+        Err(503)
+    );
 }
 
 /// Hazard: a worker that was added on a gateway has a host name. Envoy uses another worker than the one that gets the placement.
@@ -145,13 +242,22 @@ async fn a_worker_without_an_address_is_never_selected() {
     let workers = workers(2).await;
     let picker = picker(&workers[..1], &[]).await;
     let covey = picker.running.gateway().covey();
-    let spec = WorkerSpec::parse(&format!("named=http://localhost:{}", workers[1].address.port())).expect("a worker");
+    let spec = WorkerSpec::parse(&format!(
+        "named=http://localhost:{}",
+        workers[1].address.port()
+    ))
+    .expect("a worker");
     let named = spec.id.clone();
-    covey.add_worker(AddedWorker { spec, events: None }).expect("no conflict");
+    covey
+        .add_worker(AddedWorker { spec, events: None })
+        .expect("no conflict");
     let mut in_flight = Vec::new();
     for nth in 0..8 {
         let mut envoy = Envoy::new(&picker).await;
-        assert_eq!(envoy.request(&long_chat(&nth.to_string()), None).await, Ok(vec![workers[0].address.to_string()]));
+        assert_eq!(
+            envoy.request(&long_chat(&nth.to_string()), None).await,
+            Ok(vec![workers[0].address.to_string()])
+        );
         in_flight.push(envoy);
     }
     assert_eq!(covey.plugin().own_load(&named).requests, 0);
@@ -163,7 +269,10 @@ async fn a_request_for_an_unknown_model_is_passed_on_unchanged() {
     let workers = workers(1).await;
     let picker = picker(&workers, &[]).await;
     let body = br#"{"max_tokens":100,"model":"unknown","prompt":"text","temperature":0}"#;
-    assert_eq!(Envoy::new(&picker).await.request(body, None).await, Ok(vec![workers[0].address.to_string()]));
+    assert_eq!(
+        Envoy::new(&picker).await.request(body, None).await,
+        Ok(vec![workers[0].address.to_string()])
+    );
 }
 
 /// Hazard: a client uses the test header to reach a worker that Envoy does not allow.
@@ -172,11 +281,25 @@ async fn the_test_header_limits_the_endpoints_unless_envoy_sends_a_subset() {
     let workers = workers(3).await;
     let picker = picker(&workers, &[]).await;
     let [named, allowed] = [0, 1].map(|nth: usize| workers[nth].address.to_string());
-    for (key, expected) in [(None, &named), (Some("other-key"), &named), (Some(SUBSET), &allowed)] {
+    for (key, expected) in [
+        (None, &named),
+        (Some("other-key"), &named),
+        (Some(SUBSET), &allowed),
+    ] {
         let mut envoy = Envoy::new(&picker).await;
         let head = Part::RequestHeaders(headers(&[("test-epp-endpoint-selection", &named)], true));
-        envoy.send_with(head, key.map(|key| ("envoy.lb.subset_hint", key, allowed.as_str())), None).await;
-        assert_eq!(selected(&envoy.reply().await), Ok(vec![expected.clone()]), "{key:?}");
+        envoy
+            .send_with(
+                head,
+                key.map(|key| ("envoy.lb.subset_hint", key, allowed.as_str())),
+                None,
+            )
+            .await;
+        assert_eq!(
+            selected(&envoy.reply().await),
+            Ok(vec![expected.clone()]),
+            "{key:?}"
+        );
     }
 }
 
@@ -186,13 +309,28 @@ async fn a_response_that_cannot_be_read_is_passed_on_unchanged() {
     let workers = workers(1).await;
     let picker = picker(&workers, &[]).await;
     let mut envoy = Envoy::new(&picker).await;
-    envoy.request(&long_chat("unreadable"), None).await.expect("workers");
-    let head = headers(&[(":status", "200"), ("content-type", "application/json")], false);
+    envoy
+        .request(&long_chat("unreadable"), None)
+        .await
+        .expect("workers");
+    let head = headers(
+        &[(":status", "200"), ("content-type", "application/json")],
+        false,
+    );
     envoy.send(Part::ResponseHeaders(head)).await;
-    let Some(Reply::ResponseHeaders(_)) = envoy.reply().await.reply else { panic!("not a head") };
-    envoy.send(Part::ResponseBody(piece(b"no JSON {", true))).await;
-    let Some(Reply::ResponseBody(reply)) = envoy.reply().await.reply else { panic!("not a body") };
-    let mutation = reply.response.and_then(|response| response.body_mutation).expect("a piece");
+    let Some(Reply::ResponseHeaders(_)) = envoy.reply().await.reply else {
+        panic!("not a head")
+    };
+    envoy
+        .send(Part::ResponseBody(piece(b"no JSON {", true)))
+        .await;
+    let Some(Reply::ResponseBody(reply)) = envoy.reply().await.reply else {
+        panic!("not a body")
+    };
+    let mutation = reply
+        .response
+        .and_then(|response| response.body_mutation)
+        .expect("a piece");
     assert_eq!(mutation.streamed_response, Some(piece(b"no JSON {", true)));
 }
 
@@ -201,35 +339,66 @@ async fn a_response_that_cannot_be_read_is_passed_on_unchanged() {
 async fn the_prefill_worker_is_named_for_the_sidecar_and_has_the_coverage() {
     let workers = workers(4).await;
     let roles = ["prefill", "prefill", "decode", "encode"];
-    let roles: Vec<String> = roles.iter().enumerate().map(|(nth, role)| format!("w{nth}.role = '{role}'")).collect();
-    let picker = picker(&workers, &roles.iter().map(String::as_str).collect::<Vec<_>>()).await;
+    let roles: Vec<String> = roles
+        .iter()
+        .enumerate()
+        .map(|(nth, role)| format!("w{nth}.role = '{role}'"))
+        .collect();
+    let picker = picker(
+        &workers,
+        &roles.iter().map(String::as_str).collect::<Vec<_>>(),
+    )
+    .await;
     let address = |nth: usize| workers[nth].address.to_string();
     let mut first = None;
     for _ in 0..4 {
         let mut envoy = Envoy::new(&picker).await;
         envoy.send(head(false)).await;
-        envoy.send(Part::RequestBody(piece(&long_chat("split"), true))).await;
+        envoy
+            .send(Part::RequestBody(piece(&long_chat("split"), true)))
+            .await;
         let reply = envoy.reply().await;
         assert_eq!(selected(&reply), Ok(vec![address(2)]));
         let (set, removed) = changed_headers(reply);
         let prefiller = set["x-prefiller-host-port"].clone();
         assert!([address(0), address(1)].contains(&prefiller));
-        assert_eq!(first.get_or_insert(prefiller.clone()), &prefiller, "the next turn finds the same worker");
+        assert_eq!(
+            first.get_or_insert(prefiller.clone()),
+            &prefiller,
+            "the next turn finds the same worker"
+        );
         // A client could name any host.
-        let others = ["x-encoder-hosts-ports", "x-kv-cache-source-host-port", "x-data-parallel-host-port"];
+        let others = [
+            "x-encoder-hosts-ports",
+            "x-kv-cache-source-host-port",
+            "x-data-parallel-host-port",
+        ];
         assert_eq!(removed, others);
         envoy.request_body().await;
         envoy.respond("200", Some(&address(2))).await;
-        crate::fake::until("the prompt is placed", || picker.running.gateway().mesh().status().blocks > 0).await;
+        crate::fake::until("the prompt is placed", || {
+            picker.running.gateway().mesh().status().blocks > 0
+        })
+        .await;
     }
-    let prefiller = (0..2).find(|nth| first == Some(address(*nth))).expect("a prefill worker");
-    assert_eq!(crate::prefill::holders(&picker).await, [format!("w{prefiller}")], "the decode worker has no coverage");
-    let image =
-        r#"{"messages": [{"role": "user", "content": [{"type": "image_url", "image_url": {"url": "http://i"}}]}]}"#;
+    let prefiller = (0..2)
+        .find(|nth| first == Some(address(*nth)))
+        .expect("a prefill worker");
+    assert_eq!(
+        crate::prefill::holders(&picker).await,
+        [format!("w{prefiller}")],
+        "the decode worker has no coverage"
+    );
+    let image = r#"{"messages": [{"role": "user", "content": [{"type": "image_url", "image_url": {"url": "http://i"}}]}]}"#;
     let mut envoy = Envoy::new(&picker).await;
     envoy.send(head(false)).await;
-    envoy.send(Part::RequestBody(piece(image.as_bytes(), true))).await;
-    assert_eq!(changed_headers(envoy.reply().await).0["x-encoder-hosts-ports"], address(3));
+    envoy
+        .send(Part::RequestBody(piece(image.as_bytes(), true)))
+        .await;
+    assert_eq!(
+        changed_headers(envoy.reply().await).0["x-encoder-hosts-ports"],
+        address(3)
+    );
 }
 
 /// Hazard: a prefill worker that fails each request is never ejected, because the errors come from the sidecar of the decode worker.
@@ -237,33 +406,70 @@ async fn the_prefill_worker_is_named_for_the_sidecar_and_has_the_coverage() {
 async fn errors_of_the_sidecar_eject_the_prefill_worker() {
     // Two workers count as failing, and no worker is ejected if more than half of them fail.
     let workers = workers(4).await;
-    let roles = ["w0.role = 'prefill'", "w1.role = 'prefill'", "w2.role = 'prefill'", "w3.role = 'decode'"];
+    let roles = [
+        "w0.role = 'prefill'",
+        "w1.role = 'prefill'",
+        "w2.role = 'prefill'",
+        "w3.role = 'decode'",
+    ];
     let picker = picker(&workers, &roles).await;
     let mut named = Vec::new();
     for status in ["200", "500", "500", "500", "200"] {
         let mut envoy = Envoy::new(&picker).await;
         envoy.send(head(false)).await;
-        envoy.send(Part::RequestBody(piece(&long_chat("sidecar"), true))).await;
+        envoy
+            .send(Part::RequestBody(piece(&long_chat("sidecar"), true)))
+            .await;
         named.push(changed_headers(envoy.reply().await).0["x-prefiller-host-port"].clone());
         envoy.request_body().await;
         envoy.respond(status, None).await;
-        crate::fake::until("the prompt is placed", || picker.running.gateway().mesh().status().blocks > 0).await;
+        crate::fake::until("the prompt is placed", || {
+            picker.running.gateway().mesh().status().blocks > 0
+        })
+        .await;
     }
-    assert!(named[..4].iter().all(|one| *one == named[0]) && named[4] != named[0], "{named:?}");
+    assert!(
+        named[..4].iter().all(|one| *one == named[0]) && named[4] != named[0],
+        "{named:?}"
+    );
 }
 
 #[tokio::test]
 async fn health_is_reported_under_the_names_of_the_extension() {
     let workers = workers(1).await;
     let picker = picker(&workers, &[]).await;
-    for service in ["", "inference-extension", "envoy.service.ext_proc.v3.ExternalProcessor", "liveness", "readiness"] {
-        assert_eq!(health(picker.running.listen(), service).await, Ok(ServingStatus::Serving), "{service}");
+    for service in [
+        "",
+        "inference-extension",
+        "envoy.service.ext_proc.v3.ExternalProcessor",
+        "liveness",
+        "readiness",
+    ] {
+        assert_eq!(
+            health(picker.running.listen(), service).await,
+            Ok(ServingStatus::Serving),
+            "{service}"
+        );
     }
-    assert_eq!(health(picker.running.listen(), "other").await, Err(Code::NotFound));
-    workers[0].healthy.store(false, std::sync::atomic::Ordering::SeqCst);
-    crate::fake::until("the worker is down", || picker.running.gateway().workers().down() == 1).await;
-    assert_eq!(health(picker.running.listen(), "readiness").await, Ok(ServingStatus::NotServing));
-    assert_eq!(health(picker.running.listen(), "liveness").await, Ok(ServingStatus::Serving));
+    assert_eq!(
+        health(picker.running.listen(), "other").await,
+        Err(Code::NotFound)
+    );
+    workers[0]
+        .healthy
+        .store(false, std::sync::atomic::Ordering::SeqCst);
+    crate::fake::until("the worker is down", || {
+        picker.running.gateway().workers().down() == 1
+    })
+    .await;
+    assert_eq!(
+        health(picker.running.listen(), "readiness").await,
+        Ok(ServingStatus::NotServing)
+    );
+    assert_eq!(
+        health(picker.running.listen(), "liveness").await,
+        Ok(ServingStatus::Serving)
+    );
 }
 
 /// Hazard: the port without TLS accepts the calls of Envoy.
@@ -272,6 +478,9 @@ async fn the_health_port_serves_only_health_checks() {
     let workers = workers(1).await;
     let picker = picker_at(&[workers[0].url()], &[]).await;
     let address = picker.running.health_listen().expect("a picker");
-    assert_eq!(health(address, "liveness").await, Ok(ServingStatus::Serving));
+    assert_eq!(
+        health(address, "liveness").await,
+        Ok(ServingStatus::Serving)
+    );
     assert_eq!(Envoy::at(address).await.err(), Some(Code::Unimplemented));
 }

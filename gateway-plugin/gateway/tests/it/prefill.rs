@@ -4,11 +4,14 @@ use std::time::Duration;
 
 use serde_json::{Value, json};
 
-use crate::fake::{DONE, FakeWorker, Recorded, Step, chat_json, chat_stream, delta, reply, sse_head, until};
+use crate::fake::{
+    DONE, FakeWorker, Recorded, Step, chat_json, chat_stream, delta, reply, sse_head, until,
+};
 use crate::gateway::{TestGateway, chat_body, gateway, header};
 
 /// The description of KV blocks, as vLLM's connector returns it. Its fields differ by version.
-const PARAMS: &str = r#"{"do_remote_prefill":true,"remote_block_ids":[[1, 2]],"remote_port":5600,"new_field":1.50}"#;
+const PARAMS: &str =
+    r#"{"do_remote_prefill":true,"remote_block_ids":[[1, 2]],"remote_port":5600,"new_field":1.50}"#;
 
 /// A prefill worker of vLLM.
 async fn prefiller() -> FakeWorker {
@@ -26,8 +29,16 @@ fn long(stream: bool) -> Value {
 }
 
 async fn start(workers: &[&FakeWorker], roles: &[&str], extra: &[&str]) -> TestGateway {
-    let roles: Vec<String> = roles.iter().enumerate().map(|(nth, role)| format!("w{nth}.role = '{role}'")).collect();
-    let settings: Vec<&str> = roles.iter().map(String::as_str).chain(extra.iter().copied()).collect();
+    let roles: Vec<String> = roles
+        .iter()
+        .enumerate()
+        .map(|(nth, role)| format!("w{nth}.role = '{role}'"))
+        .collect();
+    let settings: Vec<&str> = roles
+        .iter()
+        .map(String::as_str)
+        .chain(extra.iter().copied())
+        .collect();
     let gateway = gateway(workers, &settings).await;
     gateway.ready().await;
     gateway
@@ -35,50 +46,102 @@ async fn start(workers: &[&FakeWorker], roles: &[&str], extra: &[&str]) -> TestG
 
 /// Returns the workers with coverage.
 pub(crate) async fn holders(gateway: &TestGateway) -> Vec<String> {
-    let text = gateway.client.get(gateway.admin_url("/mesh/state")).send().await.expect("it answers");
+    let text = gateway
+        .client
+        .get(gateway.admin_url("/mesh/state"))
+        .send()
+        .await
+        .expect("it answers");
     let state: Value = serde_json::from_str(&text.text().await.expect("a body")).expect("JSON");
     let rows = state["workers"].as_array().expect("workers");
-    let held = rows.iter().filter(|row| row["holders"].as_array().is_some_and(|holders| !holders.is_empty()));
-    held.map(|row| row["name"].as_str().expect("a name").to_owned()).collect()
+    let held = rows.iter().filter(|row| {
+        row["holders"]
+            .as_array()
+            .is_some_and(|holders| !holders.is_empty())
+    });
+    held.map(|row| row["name"].as_str().expect("a name").to_owned())
+        .collect()
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_decode_worker_gets_the_description_of_the_blocks_unchanged() {
-    let (prefill, decode) = (prefiller().await, FakeWorker::start(|_| vec![chat_json("hi")]).await);
+    let (prefill, decode) = (
+        prefiller().await,
+        FakeWorker::start(|_| vec![chat_json("hi")]).await,
+    );
     let gateway = start(&[&prefill, &decode], &["prefill", "decode"], &[]).await;
     let request = long(true).to_string();
-    let post = gateway.client.post(gateway.url("/v1/chat/completions")).body(request.clone());
+    let post = gateway
+        .client
+        .post(gateway.url("/v1/chat/completions"))
+        .body(request.clone());
     let response = post.send().await.expect("it answers");
-    assert_eq!((response.status().as_u16(), header(&response, "x-covey-worker")), (200, "w1"));
+    assert_eq!(
+        (
+            response.status().as_u16(),
+            header(&response, "x-covey-worker")
+        ),
+        (200, "w1")
+    );
     let first = body(&prefill.requests()[0]);
-    assert_eq!((&first["max_tokens"], &first["stream"]), (&json!(1), &json!(false)));
+    assert_eq!(
+        (&first["max_tokens"], &first["stream"]),
+        (&json!(1), &json!(false))
+    );
     assert_eq!(first["kv_transfer_params"]["do_remote_decode"], true);
-    let expected = format!("{},\"kv_transfer_params\":{PARAMS}}}", request.strip_suffix('}').expect("an object"));
-    assert_eq!(String::from_utf8(decode.requests()[0].body.clone()).expect("text"), expected);
+    let expected = format!(
+        "{},\"kv_transfer_params\":{PARAMS}}}",
+        request.strip_suffix('}').expect("an object")
+    );
+    assert_eq!(
+        String::from_utf8(decode.requests()[0].body.clone()).expect("text"),
+        expected
+    );
     drop(response.text().await);
-    until("the prompt is placed", || gateway.running.gateway().mesh().status().blocks > 0).await;
+    until("the prompt is placed", || {
+        gateway.running.gateway().mesh().status().blocks > 0
+    })
+    .await;
     // The next turn finds the prefill worker, and never the decode worker.
     let next = gateway.chat(&long(false)).await;
-    assert!(header(&next, "x-covey-predicted-tokens").parse::<u64>().expect("a number") > 800);
+    assert!(
+        header(&next, "x-covey-predicted-tokens")
+            .parse::<u64>()
+            .expect("a number")
+            > 800
+    );
     assert_eq!(holders(&gateway).await, ["w0"]);
     // A short prompt is not worth a transfer.
     assert_eq!(gateway.chat(&chat_body("hello", false)).await.status(), 200);
     assert_eq!((prefill.requests().len(), decode.requests().len()), (2, 3));
-    assert_eq!(gateway.running.gateway().counters().token_sums().cached, 2 * 640, "as the prefill worker reports");
+    assert_eq!(
+        gateway.running.gateway().counters().token_sums().cached,
+        2 * 640,
+        "as the prefill worker reports"
+    );
 }
 
 /// Hazard: a prefill worker is lost while the decode worker receives the blocks. vLLM reports this as an error of the request, or in the
 /// first event of a stream.
 #[tokio::test(flavor = "multi_thread")]
 async fn the_decode_worker_computes_the_prompt_if_the_transfer_fails() {
-    let error =
-        r#"{"error": {"message": "KV load failure", "type": "InternalServerError", "param": null, "code": 500}}"#;
+    let error = r#"{"error": {"message": "KV load failure", "type": "InternalServerError", "param": null, "code": 500}}"#;
     let prefill = prefiller().await;
     let decode = FakeWorker::start(move |request| {
         let request = body(request);
-        match (request.get("kv_transfer_params").is_some(), request["stream"] == true) {
-            (true, true) => vec![sse_head(), Step::Send(format!("data: {error}\n\n{DONE}").into_bytes())],
-            (true, false) => vec![reply("500 Internal Server Error", "application/json", error)],
+        match (
+            request.get("kv_transfer_params").is_some(),
+            request["stream"] == true,
+        ) {
+            (true, true) => vec![
+                sse_head(),
+                Step::Send(format!("data: {error}\n\n{DONE}").into_bytes()),
+            ],
+            (true, false) => vec![reply(
+                "500 Internal Server Error",
+                "application/json",
+                error,
+            )],
             (false, true) => chat_stream(&["a", "b"]),
             (false, false) => vec![chat_json("ab")],
         }
@@ -90,7 +153,10 @@ async fn the_decode_worker_computes_the_prompt_if_the_transfer_fails() {
         assert_eq!(response.status(), 200);
         let text = response.text().await.expect("a body");
         let expected = if stream { delta("b") } else { "ab".to_owned() };
-        assert!(!text.contains("error") && text.contains(&expected), "{text}");
+        assert!(
+            !text.contains("error") && text.contains(&expected),
+            "{text}"
+        );
     }
     // Other responses of the worker are passed on, and it is not ejected because of the transfers.
     for _ in 0..10 {
@@ -119,9 +185,17 @@ async fn both_workers_of_sglang_get_the_same_room_and_a_lost_prefill_worker_is_r
     })
     .await;
     let ports = [&broken, &prefill].map(|worker| worker.address.port());
-    let ports = [format!("w0.bootstrap_port = {}", ports[0]), format!("w1.bootstrap_port = {}", ports[1])];
+    let ports = [
+        format!("w0.bootstrap_port = {}", ports[0]),
+        format!("w1.bootstrap_port = {}", ports[1]),
+    ];
     let extra = ["engines.transfer = 'sglang'", &ports[0], &ports[1]];
-    let gateway = start(&[&broken, &prefill, &decode], &["prefill", "prefill", "decode"], &extra).await;
+    let gateway = start(
+        &[&broken, &prefill, &decode],
+        &["prefill", "prefill", "decode"],
+        &extra,
+    )
+    .await;
     while broken.requests().is_empty() {
         // A short prompt needs a prefill worker, too.
         let response = gateway.chat(&chat_body("hello", true)).await;
@@ -130,19 +204,38 @@ async fn both_workers_of_sglang_get_the_same_room_and_a_lost_prefill_worker_is_r
     }
     let last = |worker: &FakeWorker| worker.requests().pop().map(|request| body(&request));
     until("both get the same body", || last(&prefill) == last(&decode)).await;
-    assert_eq!(last(&prefill).expect("a request")["bootstrap_host"], "127.0.0.1");
-    let rooms: Vec<_> = decode.requests().iter().map(|request| body(request)["bootstrap_room"].clone()).collect();
-    assert!(rooms.iter().enumerate().all(|(at, room)| room.is_u64() && !rooms[..at].contains(room)), "{rooms:?}");
+    assert_eq!(
+        last(&prefill).expect("a request")["bootstrap_host"],
+        "127.0.0.1"
+    );
+    let rooms: Vec<_> = decode
+        .requests()
+        .iter()
+        .map(|request| body(request)["bootstrap_room"].clone())
+        .collect();
+    assert!(
+        rooms
+            .iter()
+            .enumerate()
+            .all(|(at, room)| room.is_u64() && !rooms[..at].contains(room)),
+        "{rooms:?}"
+    );
 }
 
 /// Hazard: the error of a decode worker is charged to the only prefill worker, and no pair is left.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_decode_worker_of_sglang_that_fails_while_the_prefill_worker_waits_is_replaced() {
     let prefill = FakeWorker::start(|_| vec![Step::Await]).await;
-    let broken = FakeWorker::start(|_| vec![reply("500 Internal Server Error", "text/plain", "")]).await;
+    let broken =
+        FakeWorker::start(|_| vec![reply("500 Internal Server Error", "text/plain", "")]).await;
     let decode = FakeWorker::start(|_| vec![chat_json("a")]).await;
     let roles = ["prefill", "decode", "decode"];
-    let gateway = start(&[&prefill, &broken, &decode], &roles, &["engines.transfer = 'sglang'"]).await;
+    let gateway = start(
+        &[&prefill, &broken, &decode],
+        &roles,
+        &["engines.transfer = 'sglang'"],
+    )
+    .await;
     while broken.requests().is_empty() {
         assert_eq!(gateway.chat(&chat_body("hello", false)).await.status(), 200);
     }
@@ -159,7 +252,12 @@ async fn a_prefill_worker_of_sglang_that_does_not_respond_is_replaced() {
     })
     .await;
     let extra = ["engines.transfer = 'sglang'", "w0.bootstrap_port = 1"];
-    let gateway = start(&[&stalled, &prefill, &decode], &["prefill", "prefill", "decode"], &extra).await;
+    let gateway = start(
+        &[&stalled, &prefill, &decode],
+        &["prefill", "prefill", "decode"],
+        &extra,
+    )
+    .await;
     while stalled.requests().is_empty() {
         assert_eq!(gateway.chat(&chat_body("hello", false)).await.status(), 200);
     }
@@ -170,26 +268,53 @@ async fn a_prefill_worker_of_sglang_that_does_not_respond_is_replaced() {
 async fn no_body_of_a_client_prevents_the_bootstrap_of_sglang() {
     let prefill = FakeWorker::start(|_| vec![chat_json("a")]).await;
     let decode = FakeWorker::start(|_| vec![chat_json("a")]).await;
-    let gateway = start(&[&prefill, &decode], &["prefill", "decode"], &["engines.transfer = 'sglang'"]).await;
-    for fields in [r#""bootstrap_room":null"#, r#""user":"\ud83d""#, r#""bootstrap_host":"other","bootstrap_room":7"#] {
+    let gateway = start(
+        &[&prefill, &decode],
+        &["prefill", "decode"],
+        &["engines.transfer = 'sglang'"],
+    )
+    .await;
+    for fields in [
+        r#""bootstrap_room":null"#,
+        r#""user":"\ud83d""#,
+        r#""bootstrap_host":"other","bootstrap_room":7"#,
+    ] {
         let open = format!(r#"{{"prompt":"hello",{fields}"#);
-        let post = gateway.client.post(gateway.url("/v1/completions")).body(format!("{open}}}"));
+        let post = gateway
+            .client
+            .post(gateway.url("/v1/completions"))
+            .body(format!("{open}}}"));
         assert_eq!(post.send().await.expect("it answers").status(), 200);
         let sent = decode.requests().pop().expect("a request").body;
         let text = String::from_utf8_lossy(&sent);
-        assert!(text.starts_with(&format!(r#"{open},"bootstrap_host":"127.0.0.1","#)), "{text}");
-        until("both get the same body", || prefill.requests().iter().any(|request| request.body == sent)).await;
+        assert!(
+            text.starts_with(&format!(r#"{open},"bootstrap_host":"127.0.0.1","#)),
+            "{text}"
+        );
+        until("both get the same body", || {
+            prefill
+                .requests()
+                .iter()
+                .any(|request| request.body == sent)
+        })
+        .await;
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn transfer_parameters_of_a_client_do_not_replace_those_of_the_gateway() {
-    let (prefill, decode) = (prefiller().await, FakeWorker::start(|_| vec![chat_json("hi")]).await);
+    let (prefill, decode) = (
+        prefiller().await,
+        FakeWorker::start(|_| vec![chat_json("hi")]).await,
+    );
     let gateway = start(&[&prefill, &decode], &["prefill", "decode"], &[]).await;
     let mut request = long(false);
     request["kv_transfer_params"] = json!({"remote_host": "other"});
     assert_eq!(gateway.chat(&request).await.status(), 200);
     let params = |worker: &FakeWorker| body(&worker.requests()[0])["kv_transfer_params"].clone();
-    assert_eq!(params(&decode), serde_json::from_str::<Value>(PARAMS).expect("JSON"));
+    assert_eq!(
+        params(&decode),
+        serde_json::from_str::<Value>(PARAMS).expect("JSON")
+    );
     assert_eq!(params(&prefill)["remote_host"], Value::Null);
 }

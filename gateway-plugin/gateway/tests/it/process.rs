@@ -43,13 +43,22 @@ impl Process {
 
     /// Does the same without headers about decisions.
     pub(crate) fn plain(workers: &[&FakeWorker], extra: &[&str]) -> Self {
-        Self::at(&workers.iter().map(|worker| worker.url()).collect::<Vec<_>>(), extra)
+        Self::at(
+            &workers
+                .iter()
+                .map(|worker| worker.url())
+                .collect::<Vec<_>>(),
+            extra,
+        )
     }
 
     /// Starts a gateway in front of the workers at these URLs.
     pub(crate) fn at(urls: &[String], extra: &[&str]) -> Self {
         let Arguments { dir, flags } = Self::arguments(urls, extra);
-        Self::spawn(covey(&flags.iter().map(String::as_str).collect::<Vec<_>>()), dir)
+        Self::spawn(
+            covey(&flags.iter().map(String::as_str).collect::<Vec<_>>()),
+            dir,
+        )
     }
 
     /// Does the same for a process that may open this many files.
@@ -58,7 +67,10 @@ impl Process {
         let script = format!("ulimit -n {files}; exec \"$0\" \"$@\"");
         let urls: Vec<String> = workers.iter().map(|worker| worker.url()).collect();
         let Arguments { dir, flags } = Self::arguments(&urls, extra);
-        command.args(["-c", &script, env!("CARGO_BIN_EXE_covey")]).args(flags).env_clear();
+        command
+            .args(["-c", &script, env!("CARGO_BIN_EXE_covey")])
+            .args(flags)
+            .env_clear();
         Self::spawn(command, dir)
     }
 
@@ -76,13 +88,23 @@ impl Process {
     }
 
     fn spawn(mut command: Command, dir: tempfile::TempDir) -> Self {
-        let mut child = command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().expect("it starts");
+        let mut child = command
+            .stdout(Stdio::piped())
+            .stderr(Stdio::piped())
+            .spawn()
+            .expect("it starts");
         let mut stdout = BufReader::new(child.stdout.take().expect("piped"));
         let mut banner = String::new();
         stdout.read_line(&mut banner).expect("a line");
         let after = |mark: &str| {
-            let rest = banner.split(mark).nth(1).unwrap_or_else(|| panic!("no {mark} in {banner:?}"));
-            rest.split([',', ' ', '\n']).next().expect("an address").to_owned()
+            let rest = banner
+                .split(mark)
+                .nth(1)
+                .unwrap_or_else(|| panic!("no {mark} in {banner:?}"));
+            rest.split([',', ' ', '\n'])
+                .next()
+                .expect("an address")
+                .to_owned()
         };
         Self {
             listen: after("clients http://"),
@@ -96,23 +118,39 @@ impl Process {
 
     pub(crate) fn signal(&self, name: &str) {
         let pid = self.child.id().to_string();
-        assert!(Command::new("kill").args(["-s", name, &pid]).status().expect("kill runs").success());
+        assert!(
+            Command::new("kill")
+                .args(["-s", name, &pid])
+                .status()
+                .expect("kill runs")
+                .success()
+        );
     }
 
     /// Waits until the process ends. Returns its exit code and its output.
     pub(crate) fn finish(mut self) -> (Option<i32>, String) {
         let start = Instant::now();
         while self.child.try_wait().expect("a child").is_none() {
-            assert!(start.elapsed() < Duration::from_secs(20), "it does not stop");
+            assert!(
+                start.elapsed() < Duration::from_secs(20),
+                "it does not stop"
+            );
             std::thread::sleep(Duration::from_millis(10));
         }
         let mut log = String::new();
-        self.child.stderr.take().expect("piped").read_to_string(&mut log).expect("text");
+        self.child
+            .stderr
+            .take()
+            .expect("piped")
+            .read_to_string(&mut log)
+            .expect("text");
         self.stdout.read_to_string(&mut log).expect("text");
         (self.child.wait().expect("a child").code(), log)
     }
 }
 
 pub(crate) fn status(admin: &str, extra: &[&str]) -> Output {
-    covey(&[&["status", "--admin", admin], extra].concat()).output().expect("it runs")
+    covey(&[&["status", "--admin", admin], extra].concat())
+        .output()
+        .expect("it runs")
 }

@@ -17,9 +17,16 @@ impl Publisher {
     /// Binds a free port. Returns the publisher and its endpoint.
     pub(crate) async fn bind() -> (Self, String) {
         let mut socket = XPubSocket::new();
-        let endpoint = socket.bind("tcp://127.0.0.1:0").await.expect("it binds").to_string();
+        let endpoint = socket
+            .bind("tcp://127.0.0.1:0")
+            .await
+            .expect("it binds")
+            .to_string();
         let (messages, mut queue) = mpsc::unbounded_channel();
-        let publisher = Self { messages, subscriptions: Arc::default() };
+        let publisher = Self {
+            messages,
+            subscriptions: Arc::default(),
+        };
         let subscriptions = Arc::clone(&publisher.subscriptions);
         tokio::spawn(async move {
             loop {
@@ -41,7 +48,10 @@ impl Publisher {
 
     /// Waits until this many subscriptions have arrived.
     pub(crate) async fn subscribed(&self, count: usize) {
-        until("the gateways have subscribed", || self.subscriptions.load(Ordering::SeqCst) >= count).await;
+        until("the gateways have subscribed", || {
+            self.subscriptions.load(Ordering::SeqCst) >= count
+        })
+        .await;
     }
 
     pub(crate) async fn send(&self, message: ZmqMessage) -> Result<(), oneshot::error::RecvError> {

@@ -10,25 +10,43 @@ use crate::gateway::{chat_body, client, gateway, secret};
 use crate::process::{Process, covey};
 
 fn start(worker: &FakeWorker, secret: &str, name: &str, seed: Option<&Process>) -> Process {
-    let mut flags = vec!["--mesh-name", name, "--mesh-secret-file", secret, "--mesh-listen", "127.0.0.1:0"];
+    let mut flags = vec![
+        "--mesh-name",
+        name,
+        "--mesh-secret-file",
+        secret,
+        "--mesh-listen",
+        "127.0.0.1:0",
+    ];
     let seed = seed.and_then(|one| one.banner.split(" udp ").nth(1)?.split(' ').next());
     flags.extend(seed.iter().flat_map(|seed| ["--mesh-seeds", *seed]));
-    flags.extend(["limits.health_interval = '50ms'", "limits.probe_interval = '100ms'"]);
+    flags.extend([
+        "limits.health_interval = '50ms'",
+        "limits.probe_interval = '100ms'",
+    ]);
     Process::start(worker, &flags)
 }
 
 /// Runs `covey workers`. Returns the exit code and the output.
 fn workers(process: &Process, args: &[&str]) -> (Option<i32>, String) {
-    let output = covey(&[&["workers", "--admin", &process.admin], args].concat()).output().expect("it runs");
+    let output = covey(&[&["workers", "--admin", &process.admin], args].concat())
+        .output()
+        .expect("it runs");
     let text = [output.stdout, output.stderr].concat();
-    (output.status.code(), String::from_utf8_lossy(&text).into_owned())
+    (
+        output.status.code(),
+        String::from_utf8_lossy(&text).into_owned(),
+    )
 }
 
 /// Returns the state of a worker, as a gateway lists it.
 fn state(process: &Process, id: &str) -> Option<String> {
     let (code, text) = workers(process, &["list"]);
     assert_eq!(code, Some(0), "{text}");
-    let row = text.lines().skip(1).find_map(|line| line.strip_prefix(id)?.split_whitespace().next());
+    let row = text
+        .lines()
+        .skip(1)
+        .find_map(|line| line.strip_prefix(id)?.split_whitespace().next());
     row.map(str::to_owned)
 }
 
@@ -38,7 +56,16 @@ async fn share(process: &Process, worker: &FakeWorker, letter: &str) -> usize {
     for nth in 0..10 {
         let body = chat_body(&format!("{nth}{}", letter.repeat(900)), false).to_string();
         let url = format!("http://{}/v1/chat/completions", process.listen);
-        assert_eq!(client().post(url).body(body).send().await.expect("answered").status(), 200);
+        assert_eq!(
+            client()
+                .post(url)
+                .body(body)
+                .send()
+                .await
+                .expect("answered")
+                .status(),
+            200
+        );
     }
     worker.requests().len() - before
 }
@@ -52,30 +79,61 @@ async fn a_worker_is_added_drained_and_removed_on_all_gateways() {
     let added = FakeWorker::start(|_| vec![chat_json("hi")]).await;
     let one = start(&listed, path, "one", None);
     let two = start(&listed, path, "two", Some(&one));
-    until("both use the listed worker", || [&one, &two].iter().all(|one| state(one, "w0").as_deref() == Some("up")))
-        .await;
+    until("both use the listed worker", || {
+        [&one, &two]
+            .iter()
+            .all(|one| state(one, "w0").as_deref() == Some("up"))
+    })
+    .await;
     let all = |processes: &[&Process], expected: Option<&str>| {
-        processes.iter().all(|process| state(process, "new").as_deref() == expected)
+        processes
+            .iter()
+            .all(|process| state(process, "new").as_deref() == expected)
     };
-    assert_eq!(workers(&one, &["add", &format!("new={}", added.url())]).0, Some(0));
-    until("the other gateway uses the new worker", || all(&[&one, &two], Some("up"))).await;
+    assert_eq!(
+        workers(&one, &["add", &format!("new={}", added.url())]).0,
+        Some(0)
+    );
+    until("the other gateway uses the new worker", || {
+        all(&[&one, &two], Some("up"))
+    })
+    .await;
     assert!(share(&two, &added, "a").await > 0);
     let (code, text) = workers(&two, &["drain", "new"]);
-    assert_eq!((code, text.as_str()), (Some(0), "new gets no new requests; 0 are in flight\n"));
-    until("it is drained everywhere", || all(&[&one, &two], Some("drained"))).await;
+    assert_eq!(
+        (code, text.as_str()),
+        (Some(0), "new gets no new requests; 0 are in flight\n")
+    );
+    until("it is drained everywhere", || {
+        all(&[&one, &two], Some("drained"))
+    })
+    .await;
     assert_eq!(share(&one, &added, "b").await, 0);
     // A gateway that starts later.
     let three = start(&listed, path, "three", Some(&one));
     until("a new gateway knows it", || all(&[&three], Some("drained"))).await;
     assert_eq!(workers(&three, &["add", "new"]).0, Some(0));
-    until("it gets requests again", || all(&[&one, &two, &three], Some("up"))).await;
+    until("it gets requests again", || {
+        all(&[&one, &two, &three], Some("up"))
+    })
+    .await;
     assert!(share(&one, &added, "c").await > 0);
     // A restart ends the drained state, and the worker is still known.
     assert_eq!(workers(&one, &["drain", "new"]).0, Some(0));
     "1764400099.5".clone_into(&mut added.token.lock().expect("not poisoned"));
-    until("the new engine gets requests", || all(&[&one, &two, &three], Some("up"))).await;
-    assert_eq!(workers(&one, &["add", &format!("new={}", added.url())]).0, Some(0), "a repeated command has no effect");
-    assert_eq!(workers(&two, &["remove", "new"]), (Some(0), "new and its coverage are removed\n".to_owned()));
+    until("the new engine gets requests", || {
+        all(&[&one, &two, &three], Some("up"))
+    })
+    .await;
+    assert_eq!(
+        workers(&one, &["add", &format!("new={}", added.url())]).0,
+        Some(0),
+        "a repeated command has no effect"
+    );
+    assert_eq!(
+        workers(&two, &["remove", "new"]),
+        (Some(0), "new and its coverage are removed\n".to_owned())
+    );
     until("no gateway has it", || all(&[&one, &two, &three], None)).await;
     tokio::time::sleep(Duration::from_millis(600)).await;
     assert!(all(&[&one, &two, &three], None), "it returned");
@@ -85,12 +143,18 @@ async fn a_worker_is_added_drained_and_removed_on_all_gateways() {
     };
     refused(&["remove", "w0"], "is in the configuration of this gateway");
     refused(&["drain", "new"], "there is no worker \"new\"");
-    refused(&["add", "ftp://10.0.0.1"], "the scheme must be http or https");
+    refused(
+        &["add", "ftp://10.0.0.1"],
+        "the scheme must be http or https",
+    );
     refused(&["add", "http://{ip}:8000"], "the host name is invalid");
     refused(&["add", &listed.url()], "belongs to another worker");
     let (_, json) = workers(&one, &["list", "--json"]);
     let json: Value = serde_json::from_str(&json).expect("JSON");
-    assert_eq!((&json[0]["id"], &json[0]["drained"]), (&Value::from("w0"), &Value::from(false)));
+    assert_eq!(
+        (&json[0]["id"], &json[0]["drained"]),
+        (&Value::from("w0"), &Value::from(false))
+    );
 }
 
 /// Hazard: a worker is removed and added with another URL, and a gateway receives only the last record. The test writes the labels as
@@ -104,20 +168,38 @@ async fn a_gateway_that_misses_a_removal_uses_the_new_url_and_the_old_one_does_n
     let covey = gateway.running.gateway().covey();
     let spec = WorkerSpec::parse(&format!("moved={}", old.url())).expect("a worker");
     let id = spec.id.clone();
-    covey.add_worker(AddedWorker { spec, events: None }).expect("no conflict");
+    covey
+        .add_worker(AddedWorker { spec, events: None })
+        .expect("no conflict");
     let labels = || {
-        let record = covey.plugin().records().into_iter().find(|record| record.worker == id);
+        let record = covey
+            .plugin()
+            .records()
+            .into_iter()
+            .find(|record| record.worker == id);
         record.map(|record| record.labels).unwrap_or_default()
     };
-    let is_published = |worker: &FakeWorker| labels().contains(&format!("url={}", worker.url()).into());
-    let is_used = |worker: &FakeWorker| covey.workers().find(&id).is_some_and(|used| used.url == worker.url());
+    let is_published =
+        |worker: &FakeWorker| labels().contains(&format!("url={}", worker.url()).into());
+    let is_used = |worker: &FakeWorker| {
+        covey
+            .workers()
+            .find(&id)
+            .is_some_and(|used| used.url == worker.url())
+    };
     until("the old URL is published", || is_published(&old)).await;
     let mut stale = labels();
-    assert!(covey.plugin().worker_labelled(&id, vec!["added=3".into(), format!("url={}", new.url()).into()]));
+    assert!(covey.plugin().worker_labelled(
+        &id,
+        vec!["added=3".into(), format!("url={}", new.url()).into()]
+    ));
     until("the new URL is used", || is_used(&new)).await;
     // Another gateway has missed the removal, too. The last label shows that its change has arrived.
     stale.push("other".into());
     assert!(covey.plugin().worker_labelled(&id, stale));
-    until("the new URL is published again", || labels().contains(&"other".into()) && is_published(&new)).await;
+    until("the new URL is published again", || {
+        labels().contains(&"other".into()) && is_published(&new)
+    })
+    .await;
     assert!(is_used(&new) && !is_published(&old));
 }

@@ -17,16 +17,26 @@ const REQUESTS: usize = 1_000;
 const RELOADS: usize = 20;
 
 /// Writes the configuration file with these workers, which keep their numbers, and reloads it.
-async fn reload(gateway: &TestGateway, workers: &[(usize, &FakeWorker)], more: &str) -> reqwest::Response {
-    let entry =
-        |(nth, worker): &(usize, &FakeWorker)| format!("[[workers]]\nid = 'w{nth}'\nurl = '{}'\n", worker.url());
+async fn reload(
+    gateway: &TestGateway,
+    workers: &[(usize, &FakeWorker)],
+    more: &str,
+) -> reqwest::Response {
+    let entry = |(nth, worker): &(usize, &FakeWorker)| {
+        format!("[[workers]]\nid = 'w{nth}'\nurl = '{}'\n", worker.url())
+    };
     let workers: String = workers.iter().map(entry).collect();
     let text = format!(
         "listen = '127.0.0.1:0'\nadmin_listen = '127.0.0.1:0'\nmodels = ['{MODEL}']\nexpose_decisions = true\n\
          limits.health_interval = '50ms'\nlimits.probe_interval = '100ms'\n{more}\n{workers}"
     );
     std::fs::write(gateway.dir.path().join("covey.toml"), text).expect("written");
-    gateway.client.post(gateway.admin_url("/reload")).send().await.expect("answered")
+    gateway
+        .client
+        .post(gateway.admin_url("/reload"))
+        .send()
+        .await
+        .expect("answered")
 }
 
 /// The requests go to a changing pair of three workers. Five streams are in flight all the time.
@@ -34,29 +44,55 @@ async fn reload(gateway: &TestGateway, workers: &[(usize, &FakeWorker)], more: &
 async fn no_request_fails_while_workers_are_added_and_removed() {
     let slow = |request: &[u8]| String::from_utf8_lossy(request).contains("slow");
     let script = move |request: &crate::fake::Recorded| match slow(&request.body) {
-        true => vec![sse_head(), Step::Send(delta("one").into_bytes()), Step::Await, Step::Send(DONE.into())],
+        true => vec![
+            sse_head(),
+            Step::Send(delta("one").into_bytes()),
+            Step::Await,
+            Step::Send(DONE.into()),
+        ],
         false => vec![chat_json("hi")],
     };
-    let workers = [FakeWorker::start(script).await, FakeWorker::start(script).await, FakeWorker::start(script).await];
+    let workers = [
+        FakeWorker::start(script).await,
+        FakeWorker::start(script).await,
+        FakeWorker::start(script).await,
+    ];
     let gateway = Arc::new(gateway(&[&workers[0], &workers[1]], &[]).await);
     gateway.ready().await;
     let streams: Vec<_> = (0..5)
         .map(|nth| {
             let gateway = Arc::clone(&gateway);
             tokio::spawn(async move {
-                gateway.chat(&chat_body(&format!("slow {nth}"), true)).await.text().await.expect("a whole body")
+                gateway
+                    .chat(&chat_body(&format!("slow {nth}"), true))
+                    .await
+                    .text()
+                    .await
+                    .expect("a whole body")
             })
         })
         .collect();
-    until("the streams are in flight", || gateway.running.gateway().counters().in_flight() == 5).await;
-    let (sent, is_over) = (Arc::new(AtomicUsize::new(0)), Arc::new(AtomicBool::new(false)));
+    until("the streams are in flight", || {
+        gateway.running.gateway().counters().in_flight() == 5
+    })
+    .await;
+    let (sent, is_over) = (
+        Arc::new(AtomicUsize::new(0)),
+        Arc::new(AtomicBool::new(false)),
+    );
     let clients: Vec<_> = (0..8)
         .map(|client| {
-            let (gateway, sent, is_over) = (Arc::clone(&gateway), Arc::clone(&sent), Arc::clone(&is_over));
+            let (gateway, sent, is_over) = (
+                Arc::clone(&gateway),
+                Arc::clone(&sent),
+                Arc::clone(&is_over),
+            );
             tokio::spawn(async move {
                 while !is_over.load(Ordering::Relaxed) {
                     let nth = sent.fetch_add(1, Ordering::Relaxed);
-                    let response = gateway.chat(&chat_body(&format!("{client} {nth}"), false)).await;
+                    let response = gateway
+                        .chat(&chat_body(&format!("{client} {nth}"), false))
+                        .await;
                     assert_eq!(response.status(), 200, "{:?}", response.text().await);
                     tokio::time::sleep(Duration::from_millis(2)).await;
                 }
@@ -64,17 +100,37 @@ async fn no_request_fails_while_workers_are_added_and_removed() {
         })
         .collect();
     for round in 0..RELOADS {
-        until("the clients continue", || sent.load(Ordering::Relaxed) > (round + 1) * REQUESTS / RELOADS).await;
+        until("the clients continue", || {
+            sent.load(Ordering::Relaxed) > (round + 1) * REQUESTS / RELOADS
+        })
+        .await;
         let left_out = round % 3;
-        let pair: Vec<_> = (0..3).filter(|nth| *nth != left_out).map(|nth| (nth, &workers[nth])).collect();
+        let pair: Vec<_> = (0..3)
+            .filter(|nth| *nth != left_out)
+            .map(|nth| (nth, &workers[nth]))
+            .collect();
         let response = reload(&gateway, &pair, "").await;
         assert_eq!(
-            (response.status().as_u16(), response.text().await.expect("a body")),
+            (
+                response.status().as_u16(),
+                response.text().await.expect("a body")
+            ),
             (200, r#"{"needs_restart":[]}"#.to_owned())
         );
-        let ids: Vec<_> =
-            gateway.running.gateway().workers().all().iter().map(|worker| worker.id.to_string()).collect();
-        assert_eq!(ids, pair.iter().map(|(nth, _)| format!("w{nth}")).collect::<Vec<_>>());
+        let ids: Vec<_> = gateway
+            .running
+            .gateway()
+            .workers()
+            .all()
+            .iter()
+            .map(|worker| worker.id.to_string())
+            .collect();
+        assert_eq!(
+            ids,
+            pair.iter()
+                .map(|(nth, _)| format!("w{nth}"))
+                .collect::<Vec<_>>()
+        );
     }
     is_over.store(true, Ordering::Relaxed);
     for client in clients {
@@ -82,9 +138,15 @@ async fn no_request_fails_while_workers_are_added_and_removed() {
     }
     workers.iter().for_each(|worker| worker.release(5));
     for stream in streams {
-        assert!(stream.await.expect("no stream failed").ends_with(DONE), "streams continue during reloads");
+        assert!(
+            stream.await.expect("no stream failed").ends_with(DONE),
+            "streams continue during reloads"
+        );
     }
-    assert!(workers.iter().all(|worker| worker.requests().len() > 100) && sent.load(Ordering::Relaxed) > REQUESTS);
+    assert!(
+        workers.iter().all(|worker| worker.requests().len() > 100)
+            && sent.load(Ordering::Relaxed) > REQUESTS
+    );
     assert_eq!(workers.iter().map(FakeWorker::hangups).sum::<usize>(), 0);
 }
 
@@ -94,34 +156,73 @@ async fn an_invalid_file_changes_nothing_and_fixed_settings_are_named() {
     let gateway = gateway(&[&worker], &[]).await;
     let response = reload(&gateway, &[(0, &worker)], "expose_decision = true").await;
     assert_eq!(response.status(), 422);
-    assert!(response.text().await.expect("a body").contains("`expose_decisions`"));
-    assert_eq!(header(&gateway.chat(&chat_body("x", false)).await, "x-covey-worker"), "w0");
-    let response = reload(&gateway, &[(0, &worker)], "policy = 'round-robin'\naliases.gpt = 'test-model'").await;
-    let report: Value = serde_json::from_str(&response.text().await.expect("a body")).expect("JSON");
+    assert!(
+        response
+            .text()
+            .await
+            .expect("a body")
+            .contains("`expose_decisions`")
+    );
+    assert_eq!(
+        header(
+            &gateway.chat(&chat_body("x", false)).await,
+            "x-covey-worker"
+        ),
+        "w0"
+    );
+    let response = reload(
+        &gateway,
+        &[(0, &worker)],
+        "policy = 'round-robin'\naliases.gpt = 'test-model'",
+    )
+    .await;
+    let report: Value =
+        serde_json::from_str(&response.text().await.expect("a body")).expect("JSON");
     assert_eq!(report["needs_restart"], json!(["policy"]));
     let request = json!({"model": "gpt", "messages": [], "x": 1.50});
     assert_eq!(gateway.chat(&request).await.status(), 200);
     let body = String::from_utf8(worker.requests().pop().expect("a request").body).expect("text");
-    assert_eq!(body, request.to_string().replace("\"gpt\"", "\"test-model\""));
+    assert_eq!(
+        body,
+        request.to_string().replace("\"gpt\"", "\"test-model\"")
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn sighup_reloads_the_file() {
-    let (one, two) =
-        (FakeWorker::start(|_| vec![chat_json("1")]).await, FakeWorker::start(|_| vec![chat_json("2")]).await);
+    let (one, two) = (
+        FakeWorker::start(|_| vec![chat_json("1")]).await,
+        FakeWorker::start(|_| vec![chat_json("2")]).await,
+    );
     let process = Process::start(&one, &[]);
     let file = process.dir.path().join("covey.toml");
     let text = std::fs::read_to_string(&file).expect("it is there");
     std::fs::write(&file, text.replace(&one.url(), &two.url())).expect("written");
     process.signal("HUP");
-    let (http, url) = (crate::gateway::client(), format!("http://{}/v1/chat/completions", process.listen));
+    let (http, url) = (
+        crate::gateway::client(),
+        format!("http://{}/v1/chat/completions", process.listen),
+    );
     let start = std::time::Instant::now();
     loop {
-        let response = http.post(&url).body(chat_body("x", false).to_string()).send().await.expect("answered");
-        if response.text().await.expect("a body").contains("\"content\":\"2\"") {
+        let response = http
+            .post(&url)
+            .body(chat_body("x", false).to_string())
+            .send()
+            .await
+            .expect("answered");
+        if response
+            .text()
+            .await
+            .expect("a body")
+            .contains("\"content\":\"2\"")
+        {
             break;
         }
-        assert!(start.elapsed() < Duration::from_secs(20), "requests still go to the old worker");
+        assert!(
+            start.elapsed() < Duration::from_secs(20),
+            "requests still go to the old worker"
+        );
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
     process.signal("TERM");
@@ -144,7 +245,11 @@ async fn new_workers_that_are_not_ready_or_only_prefill_are_never_selected() {
                 config.workers.truncate(1);
                 config.workers.extend((1..=100).map(|nth| WorkerSpec {
                     is_drained: nth % 2 == 0,
-                    role: if nth % 2 == 0 { Role::Both } else { Role::Prefill },
+                    role: if nth % 2 == 0 {
+                        Role::Both
+                    } else {
+                        Role::Prefill
+                    },
                     ..WorkerSpec::parse(&format!("http://127.2.{round}.{nth}:1")).expect("a URL")
                 }));
                 covey.reconfigure(config).expect("a valid configuration");
@@ -152,7 +257,14 @@ async fn new_workers_that_are_not_ready_or_only_prefill_are_never_selected() {
         }
     });
     while !changing.is_finished() {
-        assert_eq!(covey.route(&prompt, &Hints::default()).expect("a worker").worker().url, worker.url());
+        assert_eq!(
+            covey
+                .route(&prompt, &Hints::default())
+                .expect("a worker")
+                .worker()
+                .url,
+            worker.url()
+        );
     }
     changing.await.expect("no panic");
 }
@@ -163,14 +275,31 @@ async fn the_kill_switch_applies_to_one_model_at_run_time_and_is_shown_in_the_st
     let gateway = gateway(&[&worker], &["--model", MODEL, "--model", "other"]).await;
     gateway.ready().await;
     for mode in ["off", "shadow", "on"] {
-        assert_eq!(reload(&gateway, &[(0, &worker)], &format!("routing_mode.other = '{mode}'")).await.status(), 200);
+        assert_eq!(
+            reload(
+                &gateway,
+                &[(0, &worker)],
+                &format!("routing_mode.other = '{mode}'")
+            )
+            .await
+            .status(),
+            200
+        );
         for (model, is_off) in [(MODEL, false), ("other", mode != "on")] {
             let mut body = chat_body(&"x".repeat(2_000), false);
             body["model"] = json!(model);
-            assert_eq!(header(&gateway.chat(&body).await, "x-covey-outcome") == "off", is_off, "{model}, {mode}");
+            assert_eq!(
+                header(&gateway.chat(&body).await, "x-covey-outcome") == "off",
+                is_off,
+                "{model}, {mode}"
+            );
         }
-        let text = String::from_utf8(status(&gateway.running.admin_listen().to_string(), &[]).stdout).expect("text");
-        let shown = text.lines().find_map(|line| line.strip_prefix("routing mode of other: "));
+        let text =
+            String::from_utf8(status(&gateway.running.admin_listen().to_string(), &[]).stdout)
+                .expect("text");
+        let shown = text
+            .lines()
+            .find_map(|line| line.strip_prefix("routing mode of other: "));
         assert_eq!(shown.unwrap_or("on"), mode, "{text}");
     }
 }

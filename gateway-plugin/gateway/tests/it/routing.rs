@@ -2,7 +2,9 @@
 
 use serde_json::{Value, json};
 
-use crate::fake::{DONE, FakeWorker, Step, chat_json, chat_stream, delta, finish, reply, sse_head, until};
+use crate::fake::{
+    DONE, FakeWorker, Step, chat_json, chat_stream, delta, finish, reply, sse_head, until,
+};
 use crate::gateway::{MODEL, TestGateway, chat_body, gateway, gateway_at, header, secret};
 
 /// A prompt of about 1,500 tokens.
@@ -11,17 +13,24 @@ fn long_prompt() -> String {
 }
 
 fn predicted(response: &reqwest::Response) -> u64 {
-    header(response, "x-covey-predicted-tokens").parse().expect("a number")
+    header(response, "x-covey-predicted-tokens")
+        .parse()
+        .expect("a number")
 }
 
 /// Waits until the replica covers `blocks` blocks or more.
 async fn covered(gateway: &TestGateway, blocks: u64) {
-    until("the replica covers the chain", || gateway.running.gateway().mesh().status().blocks >= blocks).await;
+    until("the replica covers the chain", || {
+        gateway.running.gateway().mesh().status().blocks >= blocks
+    })
+    .await;
 }
 
 async fn next_turn(gateway: &TestGateway, first: &str, answer: Value) -> (String, u64, String) {
     let messages = json!([{"role": "user", "content": first}, answer, {"role": "user", "content": "and then?"}]);
-    let response = gateway.chat(&json!({"model": MODEL, "messages": messages})).await;
+    let response = gateway
+        .chat(&json!({"model": MODEL, "messages": messages}))
+        .await;
     let worker = header(&response, "x-covey-worker").to_owned();
     let outcome = header(&response, "x-covey-outcome").to_owned();
     (worker, predicted(&response), outcome)
@@ -37,26 +46,49 @@ async fn the_next_turn_reaches_the_worker_that_has_the_first_one_and_its_respons
     ];
     let gateway = gateway(&[&workers[0], &workers[1]], &[]).await;
     gateway.ready().await;
-    until("both workers are recorded", || gateway.running.gateway().mesh().status().workers == 2).await;
+    until("both workers are recorded", || {
+        gateway.running.gateway().mesh().status().workers == 2
+    })
+    .await;
     let prompt = long_prompt();
     let response = gateway.chat(&chat_body(&prompt, false)).await;
-    assert_eq!((predicted(&response), header(&response, "x-covey-outcome")), (0, "none"));
+    assert_eq!(
+        (predicted(&response), header(&response, "x-covey-outcome")),
+        (0, "none")
+    );
     let worker = header(&response, "x-covey-worker").to_owned();
     response.bytes().await.expect("a body");
     let bytes = (prompt.len() + answer.len()) as u64;
     covered(&gateway, bytes / 256).await;
-    let (next, tokens, outcome) = next_turn(&gateway, &prompt, json!({"role": "assistant", "content": answer})).await;
+    let (next, tokens, outcome) = next_turn(
+        &gateway,
+        &prompt,
+        json!({"role": "assistant", "content": answer}),
+    )
+    .await;
     assert_eq!((next, outcome.as_str()), (worker, "hit"));
-    assert!(tokens * 4 > bytes - 300 && tokens * 4 <= bytes + 300, "{tokens} tokens predicted of {bytes} bytes");
+    assert!(
+        tokens * 4 > bytes - 300 && tokens * 4 <= bytes + 300,
+        "{tokens} tokens predicted of {bytes} bytes"
+    );
 }
 
 #[tokio::test]
 async fn in_shadow_mode_the_choice_of_the_mesh_is_reported_and_not_used() {
-    let workers =
-        [FakeWorker::start(|_| vec![chat_json("a")]).await, FakeWorker::start(|_| vec![chat_json("b")]).await];
-    let gateway = gateway(&[&workers[0], &workers[1]], &["routing_mode = { '*' = 'shadow' }"]).await;
+    let workers = [
+        FakeWorker::start(|_| vec![chat_json("a")]).await,
+        FakeWorker::start(|_| vec![chat_json("b")]).await,
+    ];
+    let gateway = gateway(
+        &[&workers[0], &workers[1]],
+        &["routing_mode = { '*' = 'shadow' }"],
+    )
+    .await;
     gateway.ready().await;
-    until("both workers are recorded", || gateway.running.gateway().mesh().status().workers == 2).await;
+    until("both workers are recorded", || {
+        gateway.running.gateway().mesh().status().workers == 2
+    })
+    .await;
     let (prompt, mut used) = (long_prompt(), std::collections::BTreeSet::new());
     let first = gateway.chat(&chat_body(&prompt, false)).await;
     let holder = header(&first, "x-covey-worker").to_owned();
@@ -64,52 +96,96 @@ async fn in_shadow_mode_the_choice_of_the_mesh_is_reported_and_not_used() {
     covered(&gateway, prompt.len() as u64 / 256).await;
     for nth in 0..30 {
         let id = format!("r{nth}");
-        let request = gateway.client.post(gateway.url("/v1/chat/completions")).header("x-request-id", &id);
-        let response = request.body(chat_body(&prompt, false).to_string()).send().await.expect("answered");
+        let request = gateway
+            .client
+            .post(gateway.url("/v1/chat/completions"))
+            .header("x-request-id", &id);
+        let response = request
+            .body(chat_body(&prompt, false).to_string())
+            .send()
+            .await
+            .expect("answered");
         assert_eq!(header(&response, "x-covey-outcome"), "off");
         used.insert(header(&response, "x-covey-worker").to_owned());
-        let decision =
-            gateway.client.get(gateway.admin_url(&format!("/decisions/{id}"))).send().await.expect("answered");
-        let decision: Value = serde_json::from_str(&decision.text().await.expect("a body")).expect("JSON");
+        let decision = gateway
+            .client
+            .get(gateway.admin_url(&format!("/decisions/{id}")))
+            .send()
+            .await
+            .expect("answered");
+        let decision: Value =
+            serde_json::from_str(&decision.text().await.expect("a body")).expect("JSON");
         let shadow = &decision["decisions"][0]["shadow"];
-        assert!(shadow["predicted_tokens"].as_u64() > Some(1_000), "{decision}");
+        assert!(
+            shadow["predicted_tokens"].as_u64() > Some(1_000),
+            "{decision}"
+        );
         if nth == 0 {
             assert_eq!(shadow["worker"], *holder);
         }
     }
     assert_eq!(used.len(), 2, "load alone decides");
-    let metrics = gateway.client.get(gateway.admin_url("/metrics")).send().await.expect("answered");
+    let metrics = gateway
+        .client
+        .get(gateway.admin_url("/metrics"))
+        .send()
+        .await
+        .expect("answered");
     let metrics = metrics.text().await.expect("a body");
-    assert!(metrics.contains("covey_gateway_shadow_requests_total{outcome=\"other\"}"), "{metrics}");
-    let page = gateway.client.get(gateway.admin_url("/mesh")).send().await.expect("answered");
+    assert!(
+        metrics.contains("covey_gateway_shadow_requests_total{outcome=\"other\"}"),
+        "{metrics}"
+    );
+    let page = gateway
+        .client
+        .get(gateway.admin_url("/mesh"))
+        .send()
+        .await
+        .expect("answered");
     let page: Value = serde_json::from_str(&page.text().await.expect("a body")).expect("JSON");
     assert_eq!(page["config"]["routing_mode"], json!({MODEL: "shadow"}));
 }
 
 #[tokio::test]
 async fn a_streamed_tool_call_is_part_of_the_next_turns_prefix() {
-    let call =
-        |delta: Value| format!("data: {}\n\n", json!({"choices": [{"index": 0, "delta": {"tool_calls": [delta]}}]}));
+    let call = |delta: Value| {
+        format!(
+            "data: {}\n\n",
+            json!({"choices": [{"index": 0, "delta": {"tool_calls": [delta]}}]})
+        )
+    };
     let arguments = format!("{{\"path\":\"{}\"}}", "a/".repeat(600));
     let (head, tail) = arguments.split_at(500);
     let events = [
         delta("Let me look."),
-        call(json!({"index": 0, "id": "call_1", "type": "function", "function": {"name": "read", "arguments": ""}})),
+        call(
+            json!({"index": 0, "id": "call_1", "type": "function", "function": {"name": "read", "arguments": ""}}),
+        ),
         call(json!({"index": 0, "function": {"arguments": head}})),
         call(json!({"index": 0, "function": {"arguments": tail}})),
         finish("tool_calls"),
         DONE.to_owned(),
     ];
     let worker = FakeWorker::start(move |_| {
-        let events = events.iter().map(|event| Step::Send(event.clone().into_bytes()));
+        let events = events
+            .iter()
+            .map(|event| Step::Send(event.clone().into_bytes()));
         std::iter::once(sse_head()).chain(events).collect()
     })
     .await;
     let gateway = gateway(&[&worker], &[]).await;
     gateway.ready().await;
-    until("the worker is recorded", || gateway.running.gateway().mesh().status().workers == 1).await;
+    until("the worker is recorded", || {
+        gateway.running.gateway().mesh().status().workers == 1
+    })
+    .await;
     let prompt = long_prompt();
-    gateway.chat(&chat_body(&prompt, true)).await.bytes().await.expect("a stream");
+    gateway
+        .chat(&chat_body(&prompt, true))
+        .await
+        .bytes()
+        .await
+        .expect("a stream");
     covered(&gateway, (prompt.len() + arguments.len()) as u64 / 256).await;
     let function = json!({"name": "read", "arguments": arguments});
     let answer = json!({"role": "assistant", "content": "Let me look.",
@@ -117,26 +193,42 @@ async fn a_streamed_tool_call_is_part_of_the_next_turns_prefix() {
     let (_, tokens, outcome) = next_turn(&gateway, &prompt, answer).await;
     let bytes = (prompt.len() + arguments.len()) as u64;
     assert_eq!(outcome, "hit");
-    assert!(tokens * 4 > bytes - 256, "{tokens} tokens predicted of {bytes} bytes");
+    assert!(
+        tokens * 4 > bytes - 256,
+        "{tokens} tokens predicted of {bytes} bytes"
+    );
 }
 
 #[tokio::test]
 async fn a_completion_continues_its_text() {
     let text = " more".repeat(300);
-    let body = json!({"choices": [{"index": 0, "text": text, "finish_reason": "stop"}]}).to_string();
+    let body =
+        json!({"choices": [{"index": 0, "text": text, "finish_reason": "stop"}]}).to_string();
     let worker = FakeWorker::start(move |_| vec![reply("200 OK", "application/json", &body)]).await;
     let gateway = gateway(&[&worker], &[]).await;
     gateway.ready().await;
-    until("the worker is recorded", || gateway.running.gateway().mesh().status().workers == 1).await;
+    until("the worker is recorded", || {
+        gateway.running.gateway().mesh().status().workers == 1
+    })
+    .await;
     let prompt = long_prompt();
     let send = |prompt: String| {
         let request = gateway.client.post(gateway.url("/v1/completions"));
-        request.body(json!({"model": MODEL, "prompt": prompt}).to_string()).send()
+        request
+            .body(json!({"model": MODEL, "prompt": prompt}).to_string())
+            .send()
     };
-    send(prompt.clone()).await.expect("answered").bytes().await.expect("a body");
+    send(prompt.clone())
+        .await
+        .expect("answered")
+        .bytes()
+        .await
+        .expect("a body");
     let bytes = (prompt.len() + text.len()) as u64;
     covered(&gateway, bytes / 256).await;
-    let response = send(format!("{prompt}{text} and on")).await.expect("answered");
+    let response = send(format!("{prompt}{text} and on"))
+        .await
+        .expect("answered");
     assert!(predicted(&response) * 4 > bytes - 256);
 }
 
@@ -145,10 +237,18 @@ async fn coverage_is_separated_by_salt_and_model() {
     let worker = FakeWorker::start(|_| vec![chat_json("hi")]).await;
     let gateway = gateway(&[&worker], &["--model", "test-model,adapter"]).await;
     gateway.ready().await;
-    until("the worker is recorded", || gateway.running.gateway().mesh().status().workers == 1).await;
+    until("the worker is recorded", || {
+        gateway.running.gateway().mesh().status().workers == 1
+    })
+    .await;
     let prompt = long_prompt();
     let body = |model: &str, salt: &str| json!({"model": model, "cache_salt": salt, "messages": [{"role": "user", "content": prompt}]});
-    gateway.chat(&body(MODEL, "a")).await.bytes().await.expect("a body");
+    gateway
+        .chat(&body(MODEL, "a"))
+        .await
+        .bytes()
+        .await
+        .expect("a body");
     covered(&gateway, prompt.len() as u64 / 256).await;
     assert!(predicted(&gateway.chat(&body(MODEL, "a")).await) > 0);
     assert_eq!(predicted(&gateway.chat(&body(MODEL, "b")).await), 0);
@@ -162,7 +262,13 @@ async fn a_request_with_several_prompts_is_labelled_unscorable() {
     let gateway = gateway(&[&worker], &[]).await;
     gateway.ready().await;
     let body = json!({"model": MODEL, "prompt": ["one", "two"]}).to_string();
-    let response = gateway.client.post(gateway.url("/v1/completions")).body(body).send().await.expect("answered");
+    let response = gateway
+        .client
+        .post(gateway.url("/v1/completions"))
+        .body(body)
+        .send()
+        .await
+        .expect("answered");
     assert_eq!(header(&response, "x-covey-outcome"), "unscorable");
     assert_eq!(gateway.placements(), 0);
 }
@@ -172,14 +278,28 @@ async fn a_restarted_worker_has_no_coverage() {
     let worker = FakeWorker::start(|_| chat_stream(&["hi"])).await;
     let gateway = gateway(&[&worker], &[]).await;
     gateway.ready().await;
-    until("the worker is recorded", || gateway.running.gateway().mesh().status().workers == 1).await;
+    until("the worker is recorded", || {
+        gateway.running.gateway().mesh().status().workers == 1
+    })
+    .await;
     let prompt = long_prompt();
-    gateway.chat(&chat_body(&prompt, true)).await.bytes().await.expect("a stream");
+    gateway
+        .chat(&chat_body(&prompt, true))
+        .await
+        .bytes()
+        .await
+        .expect("a stream");
     covered(&gateway, prompt.len() as u64 / 256).await;
     "1764500000".clone_into(&mut worker.token.lock().expect("not poisoned"));
-    until("its coverage is gone", || gateway.running.gateway().mesh().status().blocks == 0).await;
+    until("its coverage is gone", || {
+        gateway.running.gateway().mesh().status().blocks == 0
+    })
+    .await;
     let response = gateway.chat(&chat_body(&prompt, true)).await;
-    assert_eq!((predicted(&response), header(&response, "x-covey-outcome")), (0, "none"));
+    assert_eq!(
+        (predicted(&response), header(&response, "x-covey-outcome")),
+        (0, "none")
+    );
 }
 
 #[tokio::test]
@@ -191,12 +311,24 @@ async fn a_second_gateway_finds_the_placements_of_the_first_one() {
     let urls = [worker.url(), other.url()];
     let mesh = ["--mesh-secret-file", path, "--mesh-listen", "127.0.0.1:0"];
     let one = gateway_at(&urls, &[&mesh[..], &["--mesh-name", "one"]].concat()).await;
-    let seed = one.running.gateway().mesh().bound_address().expect("the mesh is on").to_string();
-    let two = gateway_at(&urls, &[&mesh[..], &["--mesh-name", "two", "--mesh-seeds", &seed]].concat()).await;
+    let seed = one
+        .running
+        .gateway()
+        .mesh()
+        .bound_address()
+        .expect("the mesh is on")
+        .to_string();
+    let two = gateway_at(
+        &urls,
+        &[&mesh[..], &["--mesh-name", "two", "--mesh-seeds", &seed]].concat(),
+    )
+    .await;
     one.ready().await;
     two.ready().await;
     until("both have records of both workers", || {
-        [&one, &two].iter().all(|gateway| gateway.running.gateway().mesh().status().workers == 2)
+        [&one, &two]
+            .iter()
+            .all(|gateway| gateway.running.gateway().mesh().status().workers == 2)
     })
     .await;
     let prompt = long_prompt();
@@ -211,22 +343,28 @@ async fn a_second_gateway_finds_the_placements_of_the_first_one() {
 
 #[tokio::test]
 async fn a_session_stays_with_its_worker_by_header_or_user() {
-    let workers =
-        [FakeWorker::start(|_| vec![chat_json("hi")]).await, FakeWorker::start(|_| vec![chat_json("hi")]).await];
+    let workers = [
+        FakeWorker::start(|_| vec![chat_json("hi")]).await,
+        FakeWorker::start(|_| vec![chat_json("hi")]).await,
+    ];
     let gateway = gateway(&[&workers[0], &workers[1]], &["policy = 'sticky'"]).await;
     let send = |header_key: Option<String>, user: Option<String>| {
         let mut request = gateway.client.post(gateway.url("/v1/chat/completions"));
         if let Some(key) = header_key {
             request = request.header("x-session-id", key);
         }
-        request.body(json!({"model": MODEL, "messages": [], "user": user}).to_string()).send()
+        request
+            .body(json!({"model": MODEL, "messages": [], "user": user}).to_string())
+            .send()
     };
     let mut used = std::collections::BTreeSet::new();
     for session in (0..16).map(|i| format!("session-{i}")) {
         let mut homes = std::collections::BTreeSet::new();
-        for (key, user) in
-            [(Some(session.clone()), None), (None, Some(session.clone())), (Some(session), Some("x".into()))]
-        {
+        for (key, user) in [
+            (Some(session.clone()), None),
+            (None, Some(session.clone())),
+            (Some(session), Some("x".into())),
+        ] {
             let response = send(key, user).await.expect("answered");
             assert_eq!(header(&response, "x-covey-outcome"), "sticky");
             homes.insert(header(&response, "x-covey-worker").to_owned());

@@ -37,28 +37,41 @@ async fn pieces_are_forwarded_immediately_and_unchanged() {
     while !String::from_utf8_lossy(&seen).contains("one") {
         seen.extend(stream.next().await.expect("more").expect("bytes"));
     }
-    assert!(!String::from_utf8_lossy(&seen).contains("two"), "the second piece has not been sent yet");
+    assert!(
+        !String::from_utf8_lossy(&seen).contains("two"),
+        "the second piece has not been sent yet"
+    );
     assert_eq!(gateway.placements(), 1, "placed, and not extended yet");
     worker.release(2);
     while let Some(piece) = stream.next().await {
         seen.extend(piece.expect("bytes"));
     }
-    assert_eq!(String::from_utf8_lossy(&seen), [": ping\n\n", &delta("one"), &delta("two"), DONE].concat());
+    assert_eq!(
+        String::from_utf8_lossy(&seen),
+        [": ping\n\n", &delta("one"), &delta("two"), DONE].concat()
+    );
     until("the response is published", || gateway.placements() == 2).await;
     assert_eq!(gateway.running.gateway().counters().client_gone_count(), 0);
 }
 
 #[tokio::test]
 async fn a_disconnect_during_a_stream_cancels_the_request_and_is_counted() {
-    let worker = FakeWorker::start(|_| vec![sse_head(), send(&delta("one")), Step::Await, send(DONE)]).await;
+    let worker =
+        FakeWorker::start(|_| vec![sse_head(), send(&delta("one")), Step::Await, send(DONE)]).await;
     let gateway = gateway(&[&worker], &[]).await;
     let response = gateway.chat(&chat_body(&"x".repeat(2_000), true)).await;
     let mut stream = response.bytes_stream();
     stream.next().await.expect("a piece").expect("bytes");
     drop(stream);
-    until("the worker detects the disconnect", || worker.hangups() == 1).await;
+    until("the worker detects the disconnect", || {
+        worker.hangups() == 1
+    })
+    .await;
     let counters = gateway.running.gateway().counters();
-    until("the request has ended", || counters.in_flight() == 0 && counters.client_gone_count() == 1).await;
+    until("the request has ended", || {
+        counters.in_flight() == 0 && counters.client_gone_count() == 1
+    })
+    .await;
     // The engine has cached the output so far, so the chain is published with it.
     assert_eq!(gateway.placements(), 2);
 }
@@ -73,17 +86,33 @@ async fn a_disconnect_before_the_first_byte_cancels_the_request() {
             .post(gateway.url("/v1/chat/completions"))
             .body(chat_body(&"x".repeat(2_000), stream).to_string());
         let sent = tokio::spawn(request.send());
-        until("the worker has the request", || worker.requests().len() == 1).await;
+        until("the worker has the request", || {
+            worker.requests().len() == 1
+        })
+        .await;
         sent.abort();
-        until("the worker detects the disconnect", || worker.hangups() == 1).await;
+        until("the worker detects the disconnect", || {
+            worker.hangups() == 1
+        })
+        .await;
         let counters = gateway.running.gateway().counters();
-        until("the request has ended", || counters.in_flight() == 0 && counters.client_gone_count() == 1).await;
-        assert!(gateway.placements() <= u64::from(!stream), "a stream is placed at its head");
+        until("the request has ended", || {
+            counters.in_flight() == 0 && counters.client_gone_count() == 1
+        })
+        .await;
+        assert!(
+            gateway.placements() <= u64::from(!stream),
+            "a stream is placed at its head"
+        );
     }
 }
 
 fn load(gateway: &TestGateway) -> Load {
-    gateway.running.gateway().plugin().own_load(&WorkerId::new("w0", 0).expect("a name"))
+    gateway
+        .running
+        .gateway()
+        .plugin()
+        .own_load(&WorkerId::new("w0", 0).expect("a name"))
 }
 
 /// Agents that do not stream send their next request within a millisecond after the response, and through another gateway.
@@ -97,27 +126,48 @@ async fn a_response_in_one_piece_is_placed_before_it_arrives() {
         worker.release(1);
     };
     let (response, ()) = tokio::join!(gateway.chat(&body), test);
-    assert_eq!((response.status().as_u16(), gateway.placements()), (200, 2), "the response extends the placement");
+    assert_eq!(
+        (response.status().as_u16(), gateway.placements()),
+        (200, 2),
+        "the response extends the placement"
+    );
 }
 
 /// Engines send the head of a stream before they compute the prompt. The other gateways therefore receive the placement of a long prompt
 /// while it is computed, and its tokens count as queued until the first part of the response.
 #[tokio::test]
 async fn a_stream_is_placed_at_its_head_and_counts_as_queued_until_its_first_part() {
-    let worker =
-        FakeWorker::start(|_| vec![sse_head(), Step::Await, send(&delta("one")), Step::Await, send(DONE)]).await;
+    let worker = FakeWorker::start(|_| {
+        vec![
+            sse_head(),
+            Step::Await,
+            send(&delta("one")),
+            Step::Await,
+            send(DONE),
+        ]
+    })
+    .await;
     let gateway = gateway(&[&worker], &[]).await;
     let body = chat_body(&"x".repeat(2_000), true);
     let test = async {
         until("the prompt is placed", || gateway.placements() == 1).await;
         let queued = load(&gateway);
-        assert!(queued.requests == 1 && queued.queued_tokens >= 500, "{queued:?}");
+        assert!(
+            queued.requests == 1 && queued.queued_tokens >= 500,
+            "{queued:?}"
+        );
         worker.release(1);
-        until("the prompt is computed", || load(&gateway).queued_tokens == 0).await;
+        until("the prompt is computed", || {
+            load(&gateway).queued_tokens == 0
+        })
+        .await;
         assert_eq!((load(&gateway).requests, gateway.placements()), (1, 1));
         worker.release(1);
     };
-    let (answer, ()) = tokio::join!(async { gateway.chat(&body).await.text().await.expect("a stream") }, test);
+    let (answer, ()) = tokio::join!(
+        async { gateway.chat(&body).await.text().await.expect("a stream") },
+        test
+    );
     assert!(answer.ends_with(DONE));
     until("the response is published", || gateway.placements() == 2).await;
     assert_eq!(load(&gateway), Load::default());
@@ -128,20 +178,36 @@ async fn a_disconnect_between_head_and_first_part_adds_no_coverage() {
     let worker = FakeWorker::start(|_| vec![sse_head(), Step::Await]).await;
     let gateway = gateway(&[&worker], &[]).await;
     let request = gateway.client.post(gateway.url("/v1/chat/completions"));
-    let sent = tokio::spawn(request.body(chat_body(&"x".repeat(2_000), true).to_string()).send());
+    let sent = tokio::spawn(
+        request
+            .body(chat_body(&"x".repeat(2_000), true).to_string())
+            .send(),
+    );
     until("the prompt is placed", || gateway.placements() == 1).await;
     sent.abort();
     drop(sent);
-    until("the worker detects the disconnect", || worker.hangups() == 1).await;
-    until("the request has ended", || gateway.running.gateway().counters().in_flight() == 0).await;
+    until("the worker detects the disconnect", || {
+        worker.hangups() == 1
+    })
+    .await;
+    until("the request has ended", || {
+        gateway.running.gateway().counters().in_flight() == 0
+    })
+    .await;
     assert_eq!((gateway.placements(), load(&gateway)), (1, Load::default()));
 }
 
 #[tokio::test]
 async fn a_stream_without_done_is_complete_when_it_has_a_finish_reason() {
-    let worker = FakeWorker::start(|_| vec![sse_head(), send(&delta("one")), send(&finish("stop"))]).await;
+    let worker =
+        FakeWorker::start(|_| vec![sse_head(), send(&delta("one")), send(&finish("stop"))]).await;
     let gateway = gateway(&[&worker], &[]).await;
-    gateway.chat(&chat_body(&"x".repeat(2_000), true)).await.bytes().await.expect("a whole stream");
+    gateway
+        .chat(&chat_body(&"x".repeat(2_000), true))
+        .await
+        .bytes()
+        .await
+        .expect("a whole stream");
     until("the response is published", || gateway.placements() == 2).await;
     assert_eq!(gateway.faults(Fault::Broken), 0);
 }
@@ -151,9 +217,21 @@ async fn two_hundred_streams_at_once_end_cleanly() {
     let worker = FakeWorker::start(|_| chat_stream(&["a", "b", "c"])).await;
     let gateway = gateway(&[&worker], &[]).await;
     let body = chat_body(&"y".repeat(3_000), true);
-    let requests = (0..200).map(|_| async { gateway.chat(&body).await.text().await.expect("a stream") });
-    let all = tokio::time::timeout(Duration::from_secs(30), futures_util::future::join_all(requests)).await;
-    assert!(all.expect("in time").iter().all(|text| text.ends_with(DONE)));
-    until("all requests have ended", || gateway.running.gateway().counters().in_flight() == 0).await;
+    let requests =
+        (0..200).map(|_| async { gateway.chat(&body).await.text().await.expect("a stream") });
+    let all = tokio::time::timeout(
+        Duration::from_secs(30),
+        futures_util::future::join_all(requests),
+    )
+    .await;
+    assert!(
+        all.expect("in time")
+            .iter()
+            .all(|text| text.ends_with(DONE))
+    );
+    until("all requests have ended", || {
+        gateway.running.gateway().counters().in_flight() == 0
+    })
+    .await;
     assert_eq!(gateway.placements(), 400);
 }

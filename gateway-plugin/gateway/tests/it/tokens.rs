@@ -13,18 +13,28 @@ use crate::fake::{FakeWorker, Recorded, Step, chat_json, reply, until};
 use crate::gateway::{MODEL, TestGateway, chat_body, gateway, header};
 use crate::process::covey;
 
-const ANSWER: &str = "It is 21 degrees and sunny in Paris; tomorrow it will rain, and the day after it will not.";
+const ANSWER: &str =
+    "It is 21 degrees and sunny in Paris; tomorrow it will rain, and the day after it will not.";
 
 /// Creates the directory of a model from the fixture `tests/tokens/cases.json`.
 fn model_dir(name: &str) -> tempfile::TempDir {
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../tests/tokens/cases.json");
-    let cases: Value = serde_json::from_slice(&std::fs::read(path).expect("a fixture")).expect("JSON");
-    let model = cases["models"].as_array().expect("models").iter().find(|model| model["name"] == name);
+    let cases: Value =
+        serde_json::from_slice(&std::fs::read(path).expect("a fixture")).expect("JSON");
+    let model = cases["models"]
+        .as_array()
+        .expect("models")
+        .iter()
+        .find(|model| model["name"] == name);
     let model = model.expect("a model of that name");
     let dir = tempfile::tempdir().expect("a directory");
     let tokenizer = &cases["tokenizers"][model["tokenizer"].as_str().expect("a name")];
     std::fs::write(dir.path().join("tokenizer.json"), tokenizer.to_string()).expect("written");
-    std::fs::write(dir.path().join("tokenizer_config.json"), model["config"].to_string()).expect("written");
+    std::fs::write(
+        dir.path().join("tokenizer_config.json"),
+        model["config"].to_string(),
+    )
+    .expect("written");
     dir
 }
 
@@ -42,14 +52,27 @@ struct Engine {
 impl Engine {
     fn new(dir: &Path, block: usize, extra_tokens: u64) -> Arc<Self> {
         let tokenizer = Tokenizer::load(dir, TokenizerOptions::default()).expect("loads");
-        Arc::new(Self { tokenizer, block, extra_tokens, cached: Mutex::default(), reports: Mutex::default() })
+        Arc::new(Self {
+            tokenizer,
+            block,
+            extra_tokens,
+            cached: Mutex::default(),
+            reports: Mutex::default(),
+        })
     }
 
     fn ids(&self, request: &Value) -> Vec<u32> {
         let body = request.to_string();
-        let api = if request.get("messages").is_some() { Api::Chat } else { Api::Completions };
+        let api = if request.get("messages").is_some() {
+            Api::Chat
+        } else {
+            Api::Completions
+        };
         let envelope = Envelope::parse(body.as_bytes()).expect("a request");
-        self.tokenizer.prompt(&envelope, api).map(|prompt| prompt.ids).unwrap_or_default()
+        self.tokenizer
+            .prompt(&envelope, api)
+            .map(|prompt| prompt.ids)
+            .unwrap_or_default()
     }
 
     fn answer(&self, request: &Recorded) -> Vec<Step> {
@@ -57,13 +80,21 @@ impl Engine {
         let ids = self.ids(&request);
         let sampled = self.ids(&json!({"prompt": ANSWER, "add_special_tokens": false}));
         let mut blocks = self.cached.lock().expect("not poisoned");
-        let scope = [request["cache_salt"].to_string(), request["model"].to_string()].concat();
+        let scope = [
+            request["cache_salt"].to_string(),
+            request["model"].to_string(),
+        ]
+        .concat();
         let name = |count: usize, ids: &[u32]| {
             let scope = scope.bytes().map(u32::from);
-            scope.chain(ids[..count * self.block].iter().copied()).collect::<Vec<u32>>()
+            scope
+                .chain(ids[..count * self.block].iter().copied())
+                .collect::<Vec<u32>>()
         };
         let most = ids.len().saturating_sub(1) / self.block;
-        let cached = (1..=most).take_while(|count| blocks.contains(&name(*count, &ids))).count();
+        let cached = (1..=most)
+            .take_while(|count| blocks.contains(&name(*count, &ids)))
+            .count();
         let whole = [ids.as_slice(), &sampled].concat();
         blocks.extend((1..=whole.len() / self.block).map(|count| name(count, &whole)));
         let cached = (cached * self.block) as u64;
@@ -74,42 +105,72 @@ impl Engine {
         } else {
             json!({"index": 0, "text": ANSWER, "finish_reason": "stop"})
         };
-        vec![reply("200 OK", "application/json", &json!({"choices": [choice], "usage": usage}).to_string())]
+        vec![reply(
+            "200 OK",
+            "application/json",
+            &json!({"choices": [choice], "usage": usage}).to_string(),
+        )]
     }
 
     fn last_report(&self) -> u64 {
-        self.reports.lock().expect("not poisoned").last().copied().unwrap_or_default()
+        self.reports
+            .lock()
+            .expect("not poisoned")
+            .last()
+            .copied()
+            .unwrap_or_default()
     }
 }
 
-async fn engine(model: &tempfile::TempDir, block: usize, extra_tokens: u64) -> (Arc<Engine>, FakeWorker) {
+async fn engine(
+    model: &tempfile::TempDir,
+    block: usize,
+    extra_tokens: u64,
+) -> (Arc<Engine>, FakeWorker) {
     let engine = Engine::new(model.path(), block, extra_tokens);
     let serving = Arc::clone(&engine);
-    (engine, FakeWorker::start(move |request| serving.answer(request)).await)
+    (
+        engine,
+        FakeWorker::start(move |request| serving.answer(request)).await,
+    )
 }
 
 fn predicted(response: &reqwest::Response) -> u64 {
-    header(response, "x-covey-predicted-tokens").parse().expect("a number")
+    header(response, "x-covey-predicted-tokens")
+        .parse()
+        .expect("a number")
 }
 
 /// Sends a request and waits until lookups find its placement. Returns the predicted tokens.
 async fn send(gateway: &TestGateway, request: &Value) -> u64 {
-    let path = if request.get("messages").is_some() { "/v1/chat/completions" } else { "/v1/completions" };
+    let path = if request.get("messages").is_some() {
+        "/v1/chat/completions"
+    } else {
+        "/v1/completions"
+    };
     send_to(gateway, path, request).await
 }
 
 async fn send_to(gateway: &TestGateway, path: &str, request: &Value) -> u64 {
     let before = gateway.placements();
-    let post = gateway.client.post(gateway.url(path)).body(request.to_string());
+    let post = gateway
+        .client
+        .post(gateway.url(path))
+        .body(request.to_string());
     let response = post.send().await.expect("the gateway answers");
     assert_eq!(response.status(), 200);
     let predicted = predicted(&response);
     response.bytes().await.expect("a body");
-    until("the placement is submitted", || gateway.placements() > before).await;
+    until("the placement is submitted", || {
+        gateway.placements() > before
+    })
+    .await;
     let plugin = gateway.running.gateway().plugin();
     let version = plugin.reading().version();
     let start = std::time::Instant::now();
-    while plugin.reading().version() == version && start.elapsed() < std::time::Duration::from_millis(300) {
+    while plugin.reading().version() == version
+        && start.elapsed() < std::time::Duration::from_millis(300)
+    {
         tokio::time::sleep(std::time::Duration::from_millis(5)).await;
     }
     predicted
@@ -117,11 +178,17 @@ async fn send_to(gateway: &TestGateway, path: &str, request: &Value) -> u64 {
 
 async fn ready(gateway: &TestGateway) {
     gateway.ready().await;
-    until("the worker is recorded", || gateway.running.gateway().mesh().status().workers == 1).await;
+    until("the worker is recorded", || {
+        gateway.running.gateway().mesh().status().workers == 1
+    })
+    .await;
 }
 
 fn question(turn: usize) -> String {
-    format!("Turn {turn}. What is the weather in Paris? {}", "The quick brown fox jumps over the lazy dog. ".repeat(40))
+    format!(
+        "Turn {turn}. What is the weather in Paris? {}",
+        "The quick brown fox jumps over the lazy dog. ".repeat(40)
+    )
 }
 
 #[tokio::test]
@@ -129,7 +196,11 @@ async fn predictions_are_exact_in_every_turn_of_a_conversation() {
     let model = model_dir("chatml");
     let (engine, worker) = engine(&model, 16, 0).await;
     let path = model.path().to_str().expect("a path");
-    let gateway = gateway(&[&worker], &["--tokenizer", path, "tokens.block_tokens = 16"]).await;
+    let gateway = gateway(
+        &[&worker],
+        &["--tokenizer", path, "tokens.block_tokens = 16"],
+    )
+    .await;
     ready(&gateway).await;
     let mut messages = Vec::new();
     for turn in 0..8 {
@@ -141,14 +212,21 @@ async fn predictions_are_exact_in_every_turn_of_a_conversation() {
     }
     let outcomes = gateway.running.gateway().covey().predictions().snapshot();
     assert_eq!(outcomes.requests, [8, 0, 0]);
-    assert!(outcomes.tokens[0] > 5_000 && gateway.running.gateway().counters().token_sums().requests == 8);
+    assert!(
+        outcomes.tokens[0] > 5_000
+            && gateway.running.gateway().counters().token_sums().requests == 8
+    );
 }
 
 #[tokio::test]
 async fn prompts_of_ids_need_no_tokenizer_and_are_separated_by_salt_and_adapter() {
     let model = model_dir("chatml");
     let (engine, worker) = engine(&model, 16, 0).await;
-    let gateway = gateway(&[&worker], &["tokens.block_tokens = 16", "adapters = ['tuned']"]).await;
+    let gateway = gateway(
+        &[&worker],
+        &["tokens.block_tokens = 16", "adapters = ['tuned']"],
+    )
+    .await;
     ready(&gateway).await;
     let ids: Vec<u32> = (0..200).collect();
     let request = |model: &str, salt: Option<&str>| {
@@ -158,19 +236,47 @@ async fn prompts_of_ids_need_no_tokenizer_and_are_separated_by_salt_and_adapter(
         }
         request
     };
-    for (model, salt) in [(MODEL, None), (MODEL, Some("a")), ("tuned", None), ("tuned", Some("a"))] {
-        assert_eq!(send(&gateway, &request(model, salt)).await, 0, "{model} {salt:?}");
-        assert_eq!(send(&gateway, &request(model, salt)).await, 192, "{model} {salt:?}");
+    for (model, salt) in [
+        (MODEL, None),
+        (MODEL, Some("a")),
+        ("tuned", None),
+        ("tuned", Some("a")),
+    ] {
+        assert_eq!(
+            send(&gateway, &request(model, salt)).await,
+            0,
+            "{model} {salt:?}"
+        );
+        assert_eq!(
+            send(&gateway, &request(model, salt)).await,
+            192,
+            "{model} {salt:?}"
+        );
         assert_eq!(engine.last_report(), 192);
     }
-    assert_eq!(send(&gateway, &json!({"model": MODEL, "prompt": [ids]})).await, 192, "one list in a list");
+    assert_eq!(
+        send(&gateway, &json!({"model": MODEL, "prompt": [ids]})).await,
+        192,
+        "one list in a list"
+    );
     let batch = json!({"model": MODEL, "prompt": [[1, 2], [3]]}).to_string();
-    let response = gateway.client.post(gateway.url("/v1/completions")).body(batch).send().await.expect("answered");
+    let response = gateway
+        .client
+        .post(gateway.url("/v1/completions"))
+        .body(batch)
+        .send()
+        .await
+        .expect("answered");
     assert_eq!(header(&response, "x-covey-outcome"), "unscorable");
 }
 
 async fn doctor(gateway: &TestGateway) -> Value {
-    let response = gateway.client.get(gateway.admin_url("/doctor")).send().await.expect("answered");
+    let response = gateway
+        .client
+        .get(gateway.admin_url("/doctor"))
+        .send()
+        .await
+        .expect("answered");
     response.json().await.expect("JSON")
 }
 
@@ -179,10 +285,19 @@ async fn a_worker_with_another_template_is_reported_in_metrics_and_by_the_doctor
     let model = model_dir("headed");
     let (_engine, worker) = engine(&model, 16, 3).await;
     let path = model.path().to_str().expect("a path");
-    let gateway = gateway(&[&worker], &["--tokenizer", path, "tokens.block_tokens = 16"]).await;
+    let gateway = gateway(
+        &[&worker],
+        &["--tokenizer", path, "tokens.block_tokens = 16"],
+    )
+    .await;
     ready(&gateway).await;
     let address = gateway.running.admin_listen().to_string();
-    let run = |json: &Path| covey(&["doctor", &address, "--json"]).arg(json).output().expect("it runs");
+    let run = |json: &Path| {
+        covey(&["doctor", &address, "--json"])
+            .arg(json)
+            .output()
+            .expect("it runs")
+    };
     let json = tempfile::NamedTempFile::new().expect("a file");
     let fine = run(json.path());
     let text = String::from_utf8_lossy(&fine.stdout).into_owned();
@@ -197,21 +312,37 @@ async fn a_worker_with_another_template_is_reported_in_metrics_and_by_the_doctor
     }
     let report = doctor(&gateway).await;
     let worker = &report["workers"][0];
-    assert_eq!((&worker["mismatch"], &worker["prompt_counts_differ"]), (&json!("tokenization"), &json!(4)), "{report}");
-    let metrics = gateway.client.get(gateway.admin_url("/metrics")).send().await.expect("answered");
+    assert_eq!(
+        (&worker["mismatch"], &worker["prompt_counts_differ"]),
+        (&json!("tokenization"), &json!(4)),
+        "{report}"
+    );
+    let metrics = gateway
+        .client
+        .get(gateway.admin_url("/metrics"))
+        .send()
+        .await
+        .expect("answered");
     let metrics = metrics.text().await.expect("text");
     for sample in [
         "covey_worker_prediction_mismatch{worker=\"w0\",why=\"tokenization\"} 1",
         "covey_worker_prediction_mismatch{worker=\"w0\",why=\"events\"} 0",
         "covey_gateway_prediction_requests_total{outcome=\"exact\"} 4",
     ] {
-        assert!(metrics.lines().any(|line| line.starts_with(sample)), "{sample} is not in {metrics}");
+        assert!(
+            metrics.lines().any(|line| line.starts_with(sample)),
+            "{sample} is not in {metrics}"
+        );
     }
     let named = run(json.path());
     let text = String::from_utf8_lossy(&named.stdout).into_owned();
     assert_eq!(named.status.code(), Some(1), "{text}");
-    assert!(text.contains("worker w0: tokenization") && text.contains("to do: give --tokenizer"), "{text}");
-    let written: Value = serde_json::from_slice(&std::fs::read(json.path()).expect("written")).expect("JSON");
+    assert!(
+        text.contains("worker w0: tokenization") && text.contains("to do: give --tokenizer"),
+        "{text}"
+    );
+    let written: Value =
+        serde_json::from_slice(&std::fs::read(json.path()).expect("written")).expect("JSON");
     assert_eq!(written["workers"][0]["mismatch"], "tokenization");
     let missing = covey(&["doctor", "127.0.0.1:1"]).output().expect("it runs");
     assert_eq!(missing.status.code(), Some(3));
@@ -222,24 +353,53 @@ async fn the_block_size_in_events_has_precedence_over_the_setting() {
     let model = model_dir("chatml");
     let (engine, worker) = engine(&model, 32, 0).await;
     let path = model.path().to_str().expect("a path");
-    let gateway = gateway(&[&worker], &["--tokenizer", path, "tokens.block_tokens = 16"]).await;
+    let gateway = gateway(
+        &[&worker],
+        &["--tokenizer", path, "tokens.block_tokens = 16"],
+    )
+    .await;
     ready(&gateway).await;
-    let (of, id) = (ModelName::new(MODEL).expect("a name"), gateway.running.gateway().workers().all()[0].id.clone());
-    gateway.running.gateway().covey().feed_changed(&id, FeedState::Complete, Some(32));
+    let (of, id) = (
+        ModelName::new(MODEL).expect("a name"),
+        gateway.running.gateway().workers().all()[0].id.clone(),
+    );
+    gateway
+        .running
+        .gateway()
+        .covey()
+        .feed_changed(&id, FeedState::Complete, Some(32));
     send(&gateway, &chat_body(&question(0), false)).await;
     let report = doctor(&gateway).await;
     assert_eq!(report["workers"][0]["mismatch"], "block_size", "{report}");
-    let _named = gateway.running.gateway().covey().block_sizes().learned(&of, &id, 32);
-    assert_eq!(send(&gateway, &chat_body(&question(0), false)).await, 0, "another keyspace");
+    let _named = gateway
+        .running
+        .gateway()
+        .covey()
+        .block_sizes()
+        .learned(&of, &id, 32);
+    assert_eq!(
+        send(&gateway, &chat_body(&question(0), false)).await,
+        0,
+        "another keyspace"
+    );
     let again = send(&gateway, &chat_body(&question(0), false)).await;
     assert_eq!((again % 32, again), (0, engine.last_report()));
     let report = doctor(&gateway).await;
     assert_eq!(
-        (&report["models"][0]["block_tokens"], &report["models"][0]["flag"]),
+        (
+            &report["models"][0]["block_tokens"],
+            &report["models"][0]["flag"]
+        ),
         (&json!(32), &json!(16)),
         "{report}"
     );
-    assert_eq!((&report["workers"][0]["mismatch"], &report["workers"][0]["feed"]), (&Value::Null, &json!("complete")));
+    assert_eq!(
+        (
+            &report["workers"][0]["mismatch"],
+            &report["workers"][0]["feed"]
+        ),
+        (&Value::Null, &json!("complete"))
+    );
 }
 
 #[tokio::test]
@@ -247,13 +407,24 @@ async fn prompts_without_ids_are_looked_up_by_text_and_counted() {
     let model = model_dir("chatml");
     let (_engine, worker) = engine(&model, 16, 0).await;
     let path = model.path().to_str().expect("a path");
-    let gateway = gateway(&[&worker], &["--tokenizer", &format!("{MODEL}={path}"), "tokens.block_tokens = 16"]).await;
+    let gateway = gateway(
+        &[&worker],
+        &[
+            "--tokenizer",
+            &format!("{MODEL}={path}"),
+            "tokens.block_tokens = 16",
+        ],
+    )
+    .await;
     ready(&gateway).await;
     let image = json!([{"type": "text", "text": question(0)}, {"type": "image_url", "image_url": {"url": "data:x"}}]);
     let request = json!({"model": MODEL, "messages": [{"role": "user", "content": image}]});
     send(&gateway, &request).await;
     assert!(send(&gateway, &request).await > 300, "its text is found");
-    assert_eq!(doctor(&gateway).await["untokenized"], json!({"multimodal": 2}));
+    assert_eq!(
+        doctor(&gateway).await["untokenized"],
+        json!({"multimodal": 2})
+    );
 }
 
 /// Returns a text of about 450 tokens that occurs once.
@@ -265,7 +436,11 @@ fn long(name: &str) -> String {
 /// text, which the next turn must find.
 async fn assert_turns_hit(path: &str, turns: &[Vec<Value>], request: impl Fn(Vec<Value>) -> Value) {
     let model = model_dir("chatml");
-    let tokenizer = ["--tokenizer", model.path().to_str().expect("a path"), "tokens.block_tokens = 16"];
+    let tokenizer = [
+        "--tokenizer",
+        model.path().to_str().expect("a path"),
+        "tokens.block_tokens = 16",
+    ];
     for flags in [&[][..], &tokenizer] {
         let worker = FakeWorker::start(|_| vec![chat_json("hi")]).await;
         let gateway = gateway(&[&worker], flags).await;
@@ -274,7 +449,10 @@ async fn assert_turns_hit(path: &str, turns: &[Vec<Value>], request: impl Fn(Vec
         for turn in 0..turns.len() {
             let predicted = send_to(&gateway, path, &request(turns[..=turn].concat())).await;
             let is_hit = turn == 0 || (before + 350..before + 700).contains(&predicted);
-            assert!(is_hit, "turn {turn} with {flags:?}: {predicted} tokens after {before}");
+            assert!(
+                is_hit,
+                "turn {turn} with {flags:?}: {predicted} tokens after {before}"
+            );
             before = predicted;
         }
     }
@@ -283,28 +461,40 @@ async fn assert_turns_hit(path: &str, turns: &[Vec<Value>], request: impl Fn(Vec
 #[tokio::test]
 async fn responses_with_unknown_tools_and_items_find_their_earlier_turns() {
     let tools = json!([{"type": "namespace", "name": "n", "tools": [{"type": "function", "name": "f"}]}, {"type": "web_search"}]);
-    let reasoning = json!({"type": "reasoning", "summary": [{"type": "summary_text", "text": "hm"}]});
+    let reasoning =
+        json!({"type": "reasoning", "summary": [{"type": "summary_text", "text": "hm"}]});
     let turns = [
         vec![json!({"role": "user", "content": long("a")})],
         vec![
             json!({"type": "custom_tool_call", "call_id": "c1", "name": "patch", "input": "x"}),
             json!({"type": "custom_tool_call_output", "call_id": "c1", "output": long("b")}),
         ],
-        vec![reasoning, json!({"type": "local_shell_call", "action": {"command": ["echo", long("c")]}})],
+        vec![
+            reasoning,
+            json!({"type": "local_shell_call", "action": {"command": ["echo", long("c")]}}),
+        ],
         vec![
             json!({"type": "compaction", "encrypted_content": "QUJD".repeat(5_000)}),
             json!({"type": "function_call_output", "call_id": "c2", "output": {"result": long("d")}}),
         ],
         vec![json!({"role": "user", "content": "And?"})],
     ];
-    assert_turns_hit("/v1/responses", &turns, |input| json!({"model": MODEL, "tools": tools, "input": input})).await;
+    assert_turns_hit(
+        "/v1/responses",
+        &turns,
+        |input| json!({"model": MODEL, "tools": tools, "input": input}),
+    )
+    .await;
 }
 
 /// Marks the last part for caching, and replaces the other lists of one text by strings, as Claude Code does.
 fn with_cache_control(mut messages: Vec<Value>) -> Vec<Value> {
     let (last, earlier) = messages.split_last_mut().expect("a message");
     last["content"][0]["cache_control"] = json!({"type": "ephemeral"});
-    for message in earlier.iter_mut().filter(|message| message["content"][0]["type"] == "text") {
+    for message in earlier
+        .iter_mut()
+        .filter(|message| message["content"][0]["type"] == "text")
+    {
         message["content"] = message["content"][0]["text"].take();
     }
     messages
@@ -314,15 +504,20 @@ fn with_cache_control(mut messages: Vec<Value>) -> Vec<Value> {
 async fn messages_with_images_and_unknown_blocks_find_their_earlier_turns() {
     let user = |block: Value| json!({"role": "user", "content": [block]});
     let text = |name: &str| json!({"type": "text", "text": long(name)});
-    let image = json!({"type": "image", "source": {"type": "base64", "data": "QUJD".repeat(5_000)}});
+    let image =
+        json!({"type": "image", "source": {"type": "base64", "data": "QUJD".repeat(5_000)}});
     let turns = [
-        vec![user(json!({"type": "tool_result", "tool_use_id": "t1", "content": [image, text("a")]}))],
+        vec![user(
+            json!({"type": "tool_result", "tool_use_id": "t1", "content": [image, text("a")]}),
+        )],
         vec![
             user(json!({"type": "document", "source": {"type": "text", "data": long("b")}})),
             user(json!({"type": "x"})),
         ],
         vec![user(text("c"))],
-        vec![user(json!({"type": "search_result", "content": [text("d")]}))],
+        vec![user(
+            json!({"type": "search_result", "content": [text("d")]}),
+        )],
         vec![user(text("e"))],
     ];
     let request = |messages| json!({"model": MODEL, "messages": with_cache_control(messages)});
@@ -352,12 +547,27 @@ async fn chats_with_unknown_tools_messages_and_parts_find_their_earlier_turns() 
 
 #[test]
 fn an_unusable_tokenizer_is_reported_with_its_path() {
-    let base = ["gateway", "--model", "m", "--worker", "http://127.0.0.1:1", "--tokenizer"];
+    let base = [
+        "gateway",
+        "--model",
+        "m",
+        "--worker",
+        "http://127.0.0.1:1",
+        "--tokenizer",
+    ];
     for (flags, part) in [
-        (vec!["/nonexistent"], "tokens.tokenizers (--tokenizer): cannot read /nonexistent"),
-        (vec!["m=/nonexistent/t.json"], "cannot read /nonexistent/t.json"),
+        (
+            vec!["/nonexistent"],
+            "tokens.tokenizers (--tokenizer): cannot read /nonexistent",
+        ),
+        (
+            vec!["m=/nonexistent/t.json"],
+            "cannot read /nonexistent/t.json",
+        ),
     ] {
-        let output = covey(&[&base[..], &flags].concat()).output().expect("it runs");
+        let output = covey(&[&base[..], &flags].concat())
+            .output()
+            .expect("it runs");
         let log = String::from_utf8_lossy(&output.stderr).into_owned();
         assert_eq!(output.status.code(), Some(2), "{log}");
         assert!(log.contains(part), "{part} is not in {log}");

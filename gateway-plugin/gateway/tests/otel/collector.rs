@@ -78,9 +78,18 @@ async fn collect(State(spans): State<Spans>, headers: HeaderMap, body: Bytes) ->
     assert_eq!(headers["content-type"], "application/x-protobuf");
     let request = ExportTraceServiceRequest::decode(body).expect("a request of the protocol");
     for resource_spans in request.resource_spans {
-        let resource = resource_spans.resource.map(|resource| resource.attributes).unwrap_or_default();
-        let all = resource_spans.scope_spans.into_iter().flat_map(|scope| scope.spans);
-        let seen = all.map(|span| Seen { span, resource: resource.clone() });
+        let resource = resource_spans
+            .resource
+            .map(|resource| resource.attributes)
+            .unwrap_or_default();
+        let all = resource_spans
+            .scope_spans
+            .into_iter()
+            .flat_map(|scope| scope.spans);
+        let seen = all.map(|span| Seen {
+            span,
+            resource: resource.clone(),
+        });
         spans.lock().expect("not poisoned").extend(seen);
     }
     StatusCode::OK
@@ -88,12 +97,21 @@ async fn collect(State(spans): State<Spans>, headers: HeaderMap, body: Bytes) ->
 
 impl Collector {
     pub(crate) async fn start() -> Self {
-        let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.expect("a free port");
+        let listener = tokio::net::TcpListener::bind("127.0.0.1:0")
+            .await
+            .expect("a free port");
         let address = listener.local_addr().expect("an address");
         let spans = Spans::default();
-        let router = Router::new().route("/v1/traces", post(collect)).with_state(Arc::clone(&spans));
-        let task = tokio::spawn(async move { axum::serve(listener, router).await.expect("it serves") });
-        Self { address, spans, task }
+        let router = Router::new()
+            .route("/v1/traces", post(collect))
+            .with_state(Arc::clone(&spans));
+        let task =
+            tokio::spawn(async move { axum::serve(listener, router).await.expect("it serves") });
+        Self {
+            address,
+            spans,
+            task,
+        }
     }
 
     pub(crate) fn url(&self) -> String {
@@ -105,6 +123,9 @@ impl Collector {
     }
 
     pub(crate) fn children(&self, parent: &[u8]) -> Vec<Seen> {
-        self.spans().into_iter().filter(|seen| seen.span.parent_span_id == parent).collect()
+        self.spans()
+            .into_iter()
+            .filter(|seen| seen.span.parent_span_id == parent)
+            .collect()
     }
 }

@@ -45,18 +45,32 @@ impl Prometheus {
         std::fs::write(folder.path().join("prometheus.yml"), config).expect("written");
         std::fs::write(folder.path().join("covey.rules.yml"), rules).expect("written");
         // If another process takes the port first, the server does not become ready.
-        let free = TcpListener::bind("127.0.0.1:0").and_then(|taken| taken.local_addr()).expect("a free port");
+        let free = TcpListener::bind("127.0.0.1:0")
+            .and_then(|taken| taken.local_addr())
+            .expect("a free port");
         let child = Command::new("prometheus")
-            .args(["--config.file=prometheus.yml", "--storage.tsdb.path=data", "--log.level=warn"])
+            .args([
+                "--config.file=prometheus.yml",
+                "--storage.tsdb.path=data",
+                "--log.level=warn",
+            ])
             .arg(format!("--web.listen-address={free}"))
             .current_dir(folder.path())
             .stdin(Stdio::null())
             .spawn()
             .expect("prometheus runs; it is in Debian's package `prometheus`");
-        let server = Self { child, url: format!("http://{free}"), http: client(), _folder: folder };
+        let server = Self {
+            child,
+            url: format!("http://{free}"),
+            http: client(),
+            _folder: folder,
+        };
         let start = Instant::now();
         while !server.is_ready().await {
-            assert!(start.elapsed() < TIMEOUT, "Prometheus does not become ready");
+            assert!(
+                start.elapsed() < TIMEOUT,
+                "Prometheus does not become ready"
+            );
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
         server
@@ -82,10 +96,20 @@ impl Prometheus {
         let data = self.api("query", &[("query", query)]).await;
         assert_eq!(data["resultType"], "vector", "{query}");
         let sample = |series: &Value| {
-            let value = series["value"][1].as_str().and_then(|text| text.parse().ok());
-            Sample { labels: series["metric"].clone(), value: value.expect("a number") }
+            let value = series["value"][1]
+                .as_str()
+                .and_then(|text| text.parse().ok());
+            Sample {
+                labels: series["metric"].clone(),
+                value: value.expect("a number"),
+            }
         };
-        data["result"].as_array().expect("series").iter().map(sample).collect()
+        data["result"]
+            .as_array()
+            .expect("series")
+            .iter()
+            .map(sample)
+            .collect()
     }
 
     /// Waits until a query returns this number of series. Returns the waiting time.
@@ -98,14 +122,22 @@ impl Prometheus {
         self.until_it(what, query, |found| found > 0).await;
     }
 
-    async fn until_it(&self, what: &str, query: &str, is_enough: impl Fn(usize) -> bool) -> Duration {
+    async fn until_it(
+        &self,
+        what: &str,
+        query: &str,
+        is_enough: impl Fn(usize) -> bool,
+    ) -> Duration {
         let start = Instant::now();
         loop {
             let found = self.query(query).await;
             if is_enough(found.len()) {
                 return start.elapsed();
             }
-            assert!(start.elapsed() < TIMEOUT, "not within {TIMEOUT:?}: {what}: {query} returns {found:?}");
+            assert!(
+                start.elapsed() < TIMEOUT,
+                "not within {TIMEOUT:?}: {what}: {query} returns {found:?}"
+            );
             tokio::time::sleep(Duration::from_millis(100)).await;
         }
     }

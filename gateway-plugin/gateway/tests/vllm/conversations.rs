@@ -32,9 +32,19 @@ pub(crate) struct Turn {
 impl Turn {
     /// Describes a wrong prediction.
     pub(crate) fn mismatch(&self) -> Option<String> {
-        let Self { request_id, worker, outcome, predicted_tokens, cached_tokens, .. } = self;
-        let text =
-            || format!("{request_id} at {worker} ({outcome}): predicted {predicted_tokens}, reported {cached_tokens}");
+        let Self {
+            request_id,
+            worker,
+            outcome,
+            predicted_tokens,
+            cached_tokens,
+            ..
+        } = self;
+        let text = || {
+            format!(
+                "{request_id} at {worker} ({outcome}): predicted {predicted_tokens}, reported {cached_tokens}"
+            )
+        };
         (predicted_tokens != cached_tokens).then(text)
     }
 }
@@ -81,7 +91,11 @@ pub(crate) async fn run(gateways: &[String], plan: Plan) -> Vec<Result<Turn, Fai
         }
     };
     let lanes = (0..plan.parallel).map(|_| lane());
-    futures_util::future::join_all(lanes).await.into_iter().flatten().collect()
+    futures_util::future::join_all(lanes)
+        .await
+        .into_iter()
+        .flatten()
+        .collect()
 }
 
 async fn converse(
@@ -94,8 +108,9 @@ async fn converse(
     let mut turns: Vec<Result<Turn, Failure>> = Vec::new();
     for turn in 0..plan.turns {
         let id = format!("{}-{conversation}-{turn}", plan.name);
-        let words: Vec<String> =
-            (0..plan.words).map(|nth| format!("word {}", nth * (turn + 2) + conversation)).collect();
+        let words: Vec<String> = (0..plan.words)
+            .map(|nth| format!("word {}", nth * (turn + 2) + conversation))
+            .collect();
         messages.push(json!({"role": "user", "content": format!("{id}: {}", words.join(", "))}));
         let gateway = &gateways[(conversation + turn) % gateways.len()];
         let mut result = chat(http, gateway, &id, &messages, turn % 2 == 1).await;
@@ -123,43 +138,83 @@ async fn chat(
     messages: &[Value],
     is_stream: bool,
 ) -> Result<Turn, Failure> {
-    let failure = |error: String| Failure { request_id: id.to_owned(), error };
-    let mut body =
-        json!({"model": MODEL, "messages": messages, "temperature": 0, "max_tokens": 24, "ignore_eos": true});
+    let failure = |error: String| Failure {
+        request_id: id.to_owned(),
+        error,
+    };
+    let mut body = json!({"model": MODEL, "messages": messages, "temperature": 0, "max_tokens": 24, "ignore_eos": true});
     if is_stream {
         body["stream"] = json!(true);
         body["stream_options"] = json!({"include_usage": true});
     }
-    let request = http.post(format!("{gateway}/v1/chat/completions")).header("x-request-id", id).json(&body);
-    let response = request.send().await.map_err(|error| failure(error.to_string()))?;
+    let request = http
+        .post(format!("{gateway}/v1/chat/completions"))
+        .header("x-request-id", id)
+        .json(&body);
+    let response = request
+        .send()
+        .await
+        .map_err(|error| failure(error.to_string()))?;
     let worker = header(&response, "x-covey-worker").to_owned();
     let outcome = header(&response, "x-covey-outcome").to_owned();
-    let predicted_tokens = header(&response, "x-covey-predicted-tokens").parse().unwrap_or(0);
+    let predicted_tokens = header(&response, "x-covey-predicted-tokens")
+        .parse()
+        .unwrap_or(0);
     let status = response.status();
-    let body = response.text().await.map_err(|error| failure(format!("from {worker}: {error}")))?;
+    let body = response
+        .text()
+        .await
+        .map_err(|error| failure(format!("from {worker}: {error}")))?;
     if status != 200 {
         return Err(failure(format!("{status} from {worker}: {body}")));
     }
-    let (text, usage) = if is_stream { read_stream(&body) } else { read_response(&body) };
-    let cached_tokens = usage["prompt_tokens_details"]["cached_tokens"].as_u64().unwrap_or(0);
+    let (text, usage) = if is_stream {
+        read_stream(&body)
+    } else {
+        read_response(&body)
+    };
+    let cached_tokens = usage["prompt_tokens_details"]["cached_tokens"]
+        .as_u64()
+        .unwrap_or(0);
     let Some(prompt_tokens) = usage["prompt_tokens"].as_u64() else {
-        return Err(failure(format!("{worker} sent an incomplete response: {body}")));
+        return Err(failure(format!(
+            "{worker} sent an incomplete response: {body}"
+        )));
     };
     let request_id = id.to_owned();
-    Ok(Turn { request_id, worker, outcome, predicted_tokens, cached_tokens, prompt_tokens, is_evicted: false, text })
+    Ok(Turn {
+        request_id,
+        worker,
+        outcome,
+        predicted_tokens,
+        cached_tokens,
+        prompt_tokens,
+        is_evicted: false,
+        text,
+    })
 }
 
 /// Returns the text and the `usage` of a response.
 fn read_response(body: &str) -> (String, Value) {
     let mut body: Value = serde_json::from_str(body).unwrap_or_default();
-    (body["choices"][0]["message"]["content"].as_str().unwrap_or_default().to_owned(), body["usage"].take())
+    (
+        body["choices"][0]["message"]["content"]
+            .as_str()
+            .unwrap_or_default()
+            .to_owned(),
+        body["usage"].take(),
+    )
 }
 
 fn read_stream(body: &str) -> (String, Value) {
-    let events = body.lines().filter_map(|line| serde_json::from_str::<Value>(line.strip_prefix("data: ")?).ok());
+    let events = body
+        .lines()
+        .filter_map(|line| serde_json::from_str::<Value>(line.strip_prefix("data: ")?).ok());
     let (mut text, mut usage) = (String::new(), Value::Null);
     for mut event in events {
-        text += event["choices"][0]["delta"]["content"].as_str().unwrap_or_default();
+        text += event["choices"][0]["delta"]["content"]
+            .as_str()
+            .unwrap_or_default();
         if event["usage"].is_object() {
             usage = event["usage"].take();
         }

@@ -33,13 +33,24 @@ impl Model {
 
     pub(crate) fn write() -> Self {
         let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../tests/tokens/cases.json");
-        let fixture: Value = serde_json::from_slice(&std::fs::read(path).expect("a fixture")).expect("JSON");
+        let fixture: Value =
+            serde_json::from_slice(&std::fs::read(path).expect("a fixture")).expect("JSON");
         let models = fixture["models"].as_array().expect("models");
-        let model = models.iter().find(|model| model["name"] == Self::TEMPLATE).expect("a model of that name");
+        let model = models
+            .iter()
+            .find(|model| model["name"] == Self::TEMPLATE)
+            .expect("a model of that name");
         let tokenizer = &fixture["tokenizers"][model["tokenizer"].as_str().expect("a name")];
-        let added =
-            tokenizer["added_tokens"].as_array().expect("tokens").iter().filter_map(|token| token["id"].as_u64());
-        let ids = tokenizer["model"]["vocab"].as_object().expect("tokens").values().filter_map(Value::as_u64);
+        let added = tokenizer["added_tokens"]
+            .as_array()
+            .expect("tokens")
+            .iter()
+            .filter_map(|token| token["id"].as_u64());
+        let ids = tokenizer["model"]["vocab"]
+            .as_object()
+            .expect("tokens")
+            .values()
+            .filter_map(Value::as_u64);
         let config = json!({
             "architectures": ["LlamaForCausalLM"], "model_type": "llama", "torch_dtype": "float32",
             "vocab_size": ids.chain(added).max().expect("tokens") + 1, "max_position_embeddings": 8192,
@@ -48,9 +59,11 @@ impl Model {
             "bos_token_id": 0, "eos_token_id": 6,
         });
         let dir = tempfile::tempdir().expect("a directory");
-        for (name, content) in
-            [("tokenizer.json", tokenizer), ("tokenizer_config.json", &model["config"]), ("config.json", &config)]
-        {
+        for (name, content) in [
+            ("tokenizer.json", tokenizer),
+            ("tokenizer_config.json", &model["config"]),
+            ("config.json", &config),
+        ] {
             std::fs::write(dir.path().join(name), content.to_string()).expect("written");
         }
         Self { dir, fixture }
@@ -85,7 +98,14 @@ impl Engine {
         let log = logs.join(format!("{name}.log"));
         let child = spawn(python, model.path(), &log, port, events_port);
         let (python, model) = (python.to_owned(), model.path().to_owned());
-        Self { child, python, model, log, port, events_port }
+        Self {
+            child,
+            python,
+            model,
+            log,
+            port,
+            events_port,
+        }
     }
 
     pub(crate) fn url(&self) -> String {
@@ -95,13 +115,21 @@ impl Engine {
     /// Returns the settings with which a gateway reads the events of worker `id`.
     pub(crate) fn event_settings(&self, id: &str) -> [String; 2] {
         let setting = |key: &str, port: u16| format!("{id}.{key} = 'tcp://127.0.0.1:{port}'");
-        [setting("events", self.events_port), setting("replay", self.events_port + 1)]
+        [
+            setting("events", self.events_port),
+            setting("replay", self.events_port + 1),
+        ]
     }
 
     /// Waits until the engine answers health checks.
     pub(crate) async fn ready(&mut self) {
         let (http, start) = (client(), Instant::now());
-        let is_healthy = async |url: String| http.get(url).send().await.is_ok_and(|response| response.status() == 200);
+        let is_healthy = async |url: String| {
+            http.get(url)
+                .send()
+                .await
+                .is_ok_and(|response| response.status() == 200)
+        };
         while !is_healthy(format!("{}/health", self.url())).await {
             let exit = self.child.try_wait().expect("a child");
             assert!(
@@ -116,19 +144,32 @@ impl Engine {
     /// Sends SIGKILL to the engine's whole process group.
     pub(crate) fn kill(&mut self) {
         let group = format!("-{}", self.child.id());
-        let _ = Command::new("kill").args(["-s", "KILL", "--", &group]).stderr(Stdio::null()).status();
+        let _ = Command::new("kill")
+            .args(["-s", "KILL", "--", &group])
+            .stderr(Stdio::null())
+            .status();
         let _ = self.child.wait();
     }
 
     /// Starts the engine again at the same address.
     pub(crate) fn restart(&mut self) {
         self.kill();
-        self.child = spawn(&self.python, &self.model, &self.log, self.port, self.events_port);
+        self.child = spawn(
+            &self.python,
+            &self.model,
+            &self.log,
+            self.port,
+            self.events_port,
+        );
     }
 
     /// Clears the prefix cache.
     pub(crate) async fn reset(&self) {
-        let response = client().post(format!("{}/reset_prefix_cache", self.url())).send().await.expect("answered");
+        let response = client()
+            .post(format!("{}/reset_prefix_cache", self.url()))
+            .send()
+            .await
+            .expect("answered");
         assert_eq!(response.status(), 200);
     }
 }
@@ -139,18 +180,50 @@ fn spawn(python: &Path, model: &Path, log: &Path, port: u16, events_port: u16) -
         // vLLM binds only `*` and `ipc://`. It connects to any other address.
         "endpoint": format!("tcp://*:{events_port}"), "replay_endpoint": format!("tcp://*:{}", events_port + 1),
     });
-    let log = File::options().create(true).append(true).open(log).expect("a log file");
+    let log = File::options()
+        .create(true)
+        .append(true)
+        .open(log)
+        .expect("a log file");
     let mut command = Command::new(python.with_file_name("vllm"));
     command.arg("serve").arg(model);
-    command.args(["--served-model-name", MODEL, "--host", "127.0.0.1", "--port", &port.to_string()]);
-    command.args(["--load-format", "dummy", "--enforce-eager", "--dtype", "float32", "--max-model-len", "8192"]);
-    command.args(["--block-size", &BLOCK_TOKENS.to_string(), "--num-gpu-blocks-override", &CACHE_BLOCKS.to_string()]);
-    command.args(["--enable-prompt-tokens-details", "--trust-request-chat-template", "--max-num-seqs", "16"]);
+    command.args([
+        "--served-model-name",
+        MODEL,
+        "--host",
+        "127.0.0.1",
+        "--port",
+        &port.to_string(),
+    ]);
+    command.args([
+        "--load-format",
+        "dummy",
+        "--enforce-eager",
+        "--dtype",
+        "float32",
+        "--max-model-len",
+        "8192",
+    ]);
+    command.args([
+        "--block-size",
+        &BLOCK_TOKENS.to_string(),
+        "--num-gpu-blocks-override",
+        &CACHE_BLOCKS.to_string(),
+    ]);
+    command.args([
+        "--enable-prompt-tokens-details",
+        "--trust-request-chat-template",
+        "--max-num-seqs",
+        "16",
+    ]);
     // Provides `/render`.
     command.arg("--enable-scale-out");
     command.args(["--enable-auto-tool-choice", "--tool-call-parser", "hermes"]);
     // A model of random weights would write blanks between JSON tokens until the response is cut off.
-    command.args(["--structured-outputs-config", r#"{"backend": "xgrammar", "disable_any_whitespace": true}"#]);
+    command.args([
+        "--structured-outputs-config",
+        r#"{"backend": "xgrammar", "disable_any_whitespace": true}"#,
+    ]);
     command.args(["--kv-events-config", &events.to_string()]);
     for (name, value) in [
         ("VLLM_CPU_KVCACHE_SPACE", "1"),
@@ -170,7 +243,13 @@ fn spawn(python: &Path, model: &Path, log: &Path, port: u16, events_port: u16) -
     // Without bytecode files, each start compiles the engine's modules again.
     command.env_remove("PYTHONDONTWRITEBYTECODE");
     let errors = log.try_clone().expect("a log file");
-    command.stdin(Stdio::null()).stdout(log).stderr(errors).process_group(0).spawn().expect("the engine starts")
+    command
+        .stdin(Stdio::null())
+        .stdout(log)
+        .stderr(errors)
+        .process_group(0)
+        .spawn()
+        .expect("the engine starts")
 }
 
 /// Returns the first of `count` successive free ports. They are below the range that the kernel uses for outgoing connections,

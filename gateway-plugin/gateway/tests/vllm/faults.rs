@@ -13,37 +13,68 @@ use crate::report::Report;
 
 /// Resets both caches. The next request of each conversation must be predicted to find nothing.
 pub(crate) async fn reset(report: &mut Report, engines: &[Engine], fleet: &Fleet) {
-    let plan = Plan { name: "reset", first: 0, conversations: 6, turns: 2, words: 40, parallel: 2 };
+    let plan = Plan {
+        name: "reset",
+        first: 0,
+        conversations: 6,
+        turns: 2,
+        words: 40,
+        parallel: 2,
+    };
     assert!(run(&fleet.urls(), plan).await.iter().all(Result::is_ok));
     for engine in engines {
         engine.reset().await;
         // vLLM publishes the event with its next batch, so the engine needs a request that does not come from a gateway.
         let body = json!({"model": MODEL, "prompt": [1, 2, 3], "max_tokens": 1});
-        let response = client().post(format!("{}/v1/completions", engine.url())).json(&body).send().await;
+        let response = client()
+            .post(format!("{}/v1/completions", engine.url()))
+            .json(&body)
+            .send()
+            .await;
         assert_eq!(response.expect("the engine answers").status(), 200);
     }
-    fleet.until("the reset is reported", |feeds| feeds.iter().all(|feed| feed["blocks"] == 0)).await;
+    fleet
+        .until("the reset is reported", |feeds| {
+            feeds.iter().all(|feed| feed["blocks"] == 0)
+        })
+        .await;
     let turns = run(&fleet.urls(), Plan { turns: 1, ..plan }).await;
     let wrong = |turn: &Result<Turn, Failure>| match turn {
         Ok(turn) if (turn.predicted_tokens, turn.cached_tokens) == (0, 0) => None,
-        Ok(turn) => {
-            Some(format!("{}: predicted {}, reported {}", turn.request_id, turn.predicted_tokens, turn.cached_tokens))
-        }
+        Ok(turn) => Some(format!(
+            "{}: predicted {}, reported {}",
+            turn.request_id, turn.predicted_tokens, turn.cached_tokens
+        )),
         Err(failure) => Some(failure.to_string()),
     };
     let wrong: Vec<String> = turns.iter().filter_map(wrong).collect();
-    report.add("first predictions after a cache reset that are 0", 1.0, turns.len(), &wrong);
+    report.add(
+        "first predictions after a cache reset that are 0",
+        1.0,
+        turns.len(),
+        &wrong,
+    );
 }
 
 /// Kills the second engine under load and starts it again. Only requests that were in flight at this engine may fail.
 pub(crate) async fn restart(report: &mut Report, engines: &mut [Engine], fleet: &Fleet) {
     let urls = fleet.urls();
     let killed = "w1";
-    let load = Plan { name: "load", first: 0, conversations: 24, turns: 4, words: 20, parallel: 4 };
+    let load = Plan {
+        name: "load",
+        first: 0,
+        conversations: 24,
+        turns: 4,
+        words: 20,
+        parallel: 4,
+    };
     let kill = async {
         tokio::time::sleep(Duration::from_secs(2)).await;
         engines[1].restart();
-        SystemTime::now().duration_since(UNIX_EPOCH).expect("after 1970").as_millis() as u64
+        SystemTime::now()
+            .duration_since(UNIX_EPOCH)
+            .expect("after 1970")
+            .as_millis() as u64
     };
     let (mut turns, killed_ms) = tokio::join!(run(&urls, load), kill);
     report.progress("killed an engine under load and started it again");
@@ -53,14 +84,30 @@ pub(crate) async fn restart(report: &mut Report, engines: &mut [Engine], fleet: 
         engines[1].ready().await;
         is_ready.store(true, Ordering::Relaxed);
     };
-    let light = Plan { name: "light", first: 0, conversations: 2, turns: 4, words: 20, parallel: 2 };
+    let light = Plan {
+        name: "light",
+        first: 0,
+        conversations: 2,
+        turns: 4,
+        words: 20,
+        parallel: 2,
+    };
     let more = async {
         let mut turns = Vec::new();
         for round in 0.. {
             if is_ready.load(Ordering::Relaxed) {
                 break;
             }
-            turns.extend(run(&urls, Plan { first: round * light.conversations, ..light }).await);
+            turns.extend(
+                run(
+                    &urls,
+                    Plan {
+                        first: round * light.conversations,
+                        ..light
+                    },
+                )
+                .await,
+            );
             tokio::time::sleep(Duration::from_millis(500)).await;
         }
         turns
@@ -75,17 +122,45 @@ pub(crate) async fn restart(report: &mut Report, engines: &mut [Engine], fleet: 
             lost.push(failure.to_string());
         }
     }
-    report.progress(&format!("{in_flight} requests were in flight at the killed engine and failed"));
-    report.add("other requests that succeeded while an engine was killed", 1.0, turns.len() - in_flight, &lost);
+    report.progress(&format!(
+        "{in_flight} requests were in flight at the killed engine and failed"
+    ));
+    report.add(
+        "other requests that succeeded while an engine was killed",
+        1.0,
+        turns.len() - in_flight,
+        &lost,
+    );
 
-    fleet.until("the new events are read", |feeds| feeds.iter().all(|feed| feed["is_complete"] == true)).await;
+    fleet
+        .until("the new events are read", |feeds| {
+            feeds.iter().all(|feed| feed["is_complete"] == true)
+        })
+        .await;
     // These conversations started before the restart. The old content of the cache must not be predicted.
     let turns = run(&urls, load).await;
-    let used = turns.iter().flatten().filter(|turn| turn.worker == killed).count();
+    let used = turns
+        .iter()
+        .flatten()
+        .filter(|turn| turn.worker == killed)
+        .count();
     let unused = (used == 0).then(|| "it got no request".to_owned());
-    report.progress(&format!("the restarted engine got {used} of {} requests", turns.len()));
-    report.add("restarted engines that get requests again", 1.0, 1, unused.as_slice());
-    report.add("exact predictions after the restart", 0.99, turns.len(), &mismatches(&turns));
+    report.progress(&format!(
+        "the restarted engine got {used} of {} requests",
+        turns.len()
+    ));
+    report.add(
+        "restarted engines that get requests again",
+        1.0,
+        1,
+        unused.as_slice(),
+    );
+    report.add(
+        "exact predictions after the restart",
+        0.99,
+        turns.len(),
+        &mismatches(&turns),
+    );
 }
 
 /// Describes wrong predictions and failed requests.
@@ -104,8 +179,12 @@ async fn was_in_flight(fleet: &Fleet, failure: &Failure, killed: &str, killed_ms
         let response = client().get(url).send().await.expect("the gateway answers");
         if response.status() == 200 {
             let report: Value = response.json().await.expect("JSON");
-            let last = report["decisions"].as_array().and_then(|all| all.last()).expect("a decision");
-            return last["chosen"]["worker"] == killed && last["unix_ms"].as_u64().expect("a time") <= killed_ms;
+            let last = report["decisions"]
+                .as_array()
+                .and_then(|all| all.last())
+                .expect("a decision");
+            return last["chosen"]["worker"] == killed
+                && last["unix_ms"].as_u64().expect("a time") <= killed_ms;
         }
     }
     false

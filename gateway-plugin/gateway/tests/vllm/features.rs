@@ -32,27 +32,67 @@ struct Received {
 /// Runs every feature. The requests go to the URLs in turn.
 pub(crate) async fn run(python: &Path, urls: &[String]) -> Vec<Feature> {
     let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/vllm/features.py");
-    let output = Command::new(python).arg(script).args(urls).output().await.expect("Python runs");
-    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
-    let lines = output.stdout.split(|&byte| byte == b'\n').filter(|line| !line.is_empty());
-    lines.map(|line| serde_json::from_slice(line).expect("a feature")).collect()
+    let output = Command::new(python)
+        .arg(script)
+        .args(urls)
+        .output()
+        .await
+        .expect("Python runs");
+    assert!(
+        output.status.success(),
+        "{}",
+        String::from_utf8_lossy(&output.stderr)
+    );
+    let lines = output
+        .stdout
+        .split(|&byte| byte == b'\n')
+        .filter(|line| !line.is_empty());
+    lines
+        .map(|line| serde_json::from_slice(line).expect("a feature"))
+        .collect()
 }
 
 /// Compares the results of direct requests with those of requests through the gateways. The relays have recorded the latter at the engines.
-pub(crate) fn compare(report: &mut Report, direct: &[Feature], proxied: &[Feature], relays: &[Relay]) {
+pub(crate) fn compare(
+    report: &mut Report,
+    direct: &[Feature],
+    proxied: &[Feature],
+    relays: &[Relay],
+) {
     let pairs = || direct.iter().zip(proxied);
     let differing = |differ: &dyn Fn(&Feature, &Feature) -> Option<String>| -> Vec<String> {
-        pairs().filter_map(|(a, b)| Some(format!("{}: {}", a.feature, differ(a, b)?))).collect()
+        pairs()
+            .filter_map(|(a, b)| Some(format!("{}: {}", a.feature, differ(a, b)?)))
+            .collect()
     };
-    report.add("client features with the engine's status codes", 1.0, direct.len(), &differing(&statuses));
-    report.add("client features with the engine's fields", 1.0, direct.len(), &differing(&fields));
+    report.add(
+        "client features with the engine's status codes",
+        1.0,
+        direct.len(),
+        &differing(&statuses),
+    );
+    report.add(
+        "client features with the engine's fields",
+        1.0,
+        direct.len(),
+        &differing(&fields),
+    );
 
     let engines: HashMap<String, Exchange> = relays.iter().flat_map(Relay::exchanges).collect();
-    let received: Vec<&Received> = proxied.iter().flat_map(|feature| &feature.exchanges).collect();
+    let received: Vec<&Received> = proxied
+        .iter()
+        .flat_map(|feature| &feature.exchanges)
+        .collect();
     // Requests that the gateway answered itself are compared above.
-    let relayed: Vec<_> = received.iter().filter_map(|one| Some((one, engines.get(&one.id)?))).collect();
+    let relayed: Vec<_> = received
+        .iter()
+        .filter_map(|one| Some((one, engines.get(&one.id)?)))
+        .collect();
     let changed = |(one, engine): &(&&Received, &Exchange)| {
-        let part = match (bytes(&one.sent) == engine.request, bytes(&one.received) == engine.response) {
+        let part = match (
+            bytes(&one.sent) == engine.request,
+            bytes(&one.received) == engine.response,
+        ) {
             (true, true) => return None,
             (false, _) => "the engine received another request body",
             (true, false) => "the client received another response body",
@@ -60,21 +100,37 @@ pub(crate) fn compare(report: &mut Report, direct: &[Feature], proxied: &[Featur
         Some(format!("{}: {part}", one.id))
     };
     let changed: Vec<String> = relayed.iter().filter_map(changed).collect();
-    report.add("bodies with exactly the bytes of client and engine", 1.0, relayed.len(), &changed);
+    report.add(
+        "bodies with exactly the bytes of client and engine",
+        1.0,
+        relayed.len(),
+        &changed,
+    );
     let own = received.len() - relayed.len();
-    report.progress(&format!("{own} of {} requests were answered by the gateways themselves", received.len()));
+    report.progress(&format!(
+        "{own} of {} requests were answered by the gateways themselves",
+        received.len()
+    ));
 }
 
 /// Returns the bytes of a body, which the script writes as one character for each byte.
 fn bytes(body: &str) -> Vec<u8> {
-    body.chars().map(|byte| u8::try_from(byte).expect("a byte")).collect()
+    body.chars()
+        .map(|byte| u8::try_from(byte).expect("a byte"))
+        .collect()
 }
 
 fn statuses(direct: &Feature, proxied: &Feature) -> Option<String> {
     let summary = |feature: &Feature| {
-        let exchanges =
-            feature.exchanges.iter().map(|one| format!("{} {}", one.status, one.r#type.as_deref().unwrap_or("-")));
-        format!("{} ({})", feature.outcome, exchanges.collect::<Vec<_>>().join(", "))
+        let exchanges = feature
+            .exchanges
+            .iter()
+            .map(|one| format!("{} {}", one.status, one.r#type.as_deref().unwrap_or("-")));
+        format!(
+            "{} ({})",
+            feature.outcome,
+            exchanges.collect::<Vec<_>>().join(", ")
+        )
     };
     let (direct, proxied) = (summary(direct), summary(proxied));
     (direct != proxied).then(|| format!("{direct} became {proxied}"))
@@ -91,10 +147,20 @@ fn fields(direct: &Feature, proxied: &Feature) -> Option<String> {
         fields
     };
     let (direct, proxied) = (summary(direct), summary(proxied));
-    let only =
-        |a: &BTreeSet<String>, b: &BTreeSet<String>| a.difference(b).take(3).cloned().collect::<Vec<_>>().join(", ");
-    (direct != proxied)
-        .then(|| format!("only direct: [{}], only proxied: [{}]", only(&direct, &proxied), only(&proxied, &direct)))
+    let only = |a: &BTreeSet<String>, b: &BTreeSet<String>| {
+        a.difference(b)
+            .take(3)
+            .cloned()
+            .collect::<Vec<_>>()
+            .join(", ")
+    };
+    (direct != proxied).then(|| {
+        format!(
+            "only direct: [{}], only proxied: [{}]",
+            only(&direct, &proxied),
+            only(&proxied, &direct)
+        )
+    })
 }
 
 /// Returns the JSON values of a body: one, or one for each line of a stream.
@@ -103,20 +169,29 @@ fn values(body: &[u8]) -> Vec<Value> {
         return vec![value];
     }
     let text = String::from_utf8_lossy(body).into_owned();
-    let value =
-        |line: &str| serde_json::from_str(line.strip_prefix("data: ").unwrap_or(line)).unwrap_or_else(|_| line.into());
-    text.lines().filter(|line| !line.is_empty()).map(value).collect()
+    let value = |line: &str| {
+        serde_json::from_str(line.strip_prefix("data: ").unwrap_or(line))
+            .unwrap_or_else(|_| line.into())
+    };
+    text.lines()
+        .filter(|line| !line.is_empty())
+        .map(value)
+        .collect()
 }
 
 /// Adds the path of each field with its type.
 fn describe(value: &Value, path: &str, fields: &mut BTreeSet<String>) {
     let kind = match value {
         Value::Object(object) => {
-            object.iter().for_each(|(name, field)| describe(field, &format!("{path}.{name}"), fields));
+            object
+                .iter()
+                .for_each(|(name, field)| describe(field, &format!("{path}.{name}"), fields));
             "object"
         }
         Value::Array(items) => {
-            items.iter().for_each(|item| describe(item, &format!("{path}[]"), fields));
+            items
+                .iter()
+                .for_each(|item| describe(item, &format!("{path}[]"), fields));
             "array"
         }
         Value::String(_) => "string",

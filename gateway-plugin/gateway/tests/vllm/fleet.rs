@@ -20,8 +20,10 @@ impl Fleet {
         let secret = secret();
         let mut gateways: Vec<Process> = Vec::new();
         for name in ["gw-a", "gw-b", "gw-c"] {
-            let mut flags =
-                vec!["expose_decisions = true".to_owned(), "tokens.trust_request_chat_template = true".to_owned()];
+            let mut flags = vec![
+                "expose_decisions = true".to_owned(),
+                "tokens.trust_request_chat_template = true".to_owned(),
+            ];
             for (flag, value) in [
                 ("mesh-name", name),
                 ("mesh-listen", "127.0.0.1:0"),
@@ -35,19 +37,39 @@ impl Fleet {
                 flags.extend(engine.event_settings(&format!("w{at}")));
             }
             if let Some(first) = gateways.first() {
-                let address = first.banner.split(" udp ").nth(1).and_then(|rest| rest.split(' ').next());
-                flags.push(format!("--mesh-seeds={}", address.expect("a UDP address in the banner")));
+                let address = first
+                    .banner
+                    .split(" udp ")
+                    .nth(1)
+                    .and_then(|rest| rest.split(' ').next());
+                flags.push(format!(
+                    "--mesh-seeds={}",
+                    address.expect("a UDP address in the banner")
+                ));
             }
-            gateways.push(Process::at(urls, &flags.iter().map(String::as_str).collect::<Vec<_>>()));
+            gateways.push(Process::at(
+                urls,
+                &flags.iter().map(String::as_str).collect::<Vec<_>>(),
+            ));
         }
-        let fleet = Self { gateways, _secret: secret };
-        fleet.until("the mesh reads all events", |feeds| feeds.iter().all(|feed| feed["is_complete"] == true)).await;
+        let fleet = Self {
+            gateways,
+            _secret: secret,
+        };
+        fleet
+            .until("the mesh reads all events", |feeds| {
+                feeds.iter().all(|feed| feed["is_complete"] == true)
+            })
+            .await;
         fleet
     }
 
     /// URLs for clients.
     pub(crate) fn urls(&self) -> Vec<String> {
-        self.gateways.iter().map(|gateway| format!("http://{}", gateway.listen)).collect()
+        self.gateways
+            .iter()
+            .map(|gateway| format!("http://{}", gateway.listen))
+            .collect()
     }
 
     /// Waits until every gateway is ready and its list of feeds meets the condition.
@@ -55,14 +77,25 @@ impl Fleet {
         let (http, start) = (client(), Instant::now());
         for gateway in &self.gateways {
             loop {
-                let ready =
-                    http.get(format!("http://{}/readyz", gateway.listen)).send().await.expect("answered").status();
-                let feeds = http.get(format!("http://{}/feeds", gateway.admin)).send().await.expect("answered");
+                let ready = http
+                    .get(format!("http://{}/readyz", gateway.listen))
+                    .send()
+                    .await
+                    .expect("answered")
+                    .status();
+                let feeds = http
+                    .get(format!("http://{}/feeds", gateway.admin))
+                    .send()
+                    .await
+                    .expect("answered");
                 let feeds: Vec<Value> = feeds.json().await.expect("JSON");
                 if ready == 200 && is_met(&feeds) {
                     break;
                 }
-                assert!(start.elapsed() < Duration::from_secs(60), "timed out: {what}: {ready}, {feeds:#?}");
+                assert!(
+                    start.elapsed() < Duration::from_secs(60),
+                    "timed out: {what}: {ready}, {feeds:#?}"
+                );
                 tokio::time::sleep(Duration::from_millis(50)).await;
             }
         }

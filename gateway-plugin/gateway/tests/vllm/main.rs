@@ -38,10 +38,14 @@ use crate::report::Report;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn gateways_and_real_engines_agree() {
-    let python = PathBuf::from(std::env::var_os("COVEY_VLLM_PYTHON").expect("set by `make check-vllm`"));
+    let python =
+        PathBuf::from(std::env::var_os("COVEY_VLLM_PYTHON").expect("set by `make check-vllm`"));
     let logs = python.ancestors().nth(2).expect("a virtual environment");
     let (mut report, model) = (Report::new(), Model::write());
-    report.progress(&format!("starting two engines, which log to {}", logs.join("w0.log").display()));
+    report.progress(&format!(
+        "starting two engines, which log to {}",
+        logs.join("w0.log").display()
+    ));
     let mut engines = ["w0", "w1"].map(|name| Engine::start(&python, &model, logs, name));
     for engine in &mut engines {
         engine.ready().await;
@@ -51,21 +55,55 @@ async fn gateways_and_real_engines_agree() {
 
     let direct = features::run(&python, &[engines[0].url()]).await;
     engines[0].reset().await;
-    let relays = [Relay::start(&engines[0].url()).await, Relay::start(&engines[1].url()).await];
+    let relays = [
+        Relay::start(&engines[0].url()).await,
+        Relay::start(&engines[1].url()).await,
+    ];
     let relayed = Fleet::start(&engines, &relays.each_ref().map(Relay::url), &model).await;
     let proxied = features::run(&python, &relayed.urls()).await;
     features::compare(&mut report, &direct, &proxied, &relays);
     drop(relayed);
 
     let fleet = Fleet::start(&engines, &engines.each_ref().map(Engine::url), &model).await;
-    let room = Plan { name: "room", first: 0, conversations: 30, turns: 6, words: 20, parallel: 4 };
+    let room = Plan {
+        name: "room",
+        first: 0,
+        conversations: 30,
+        turns: 6,
+        words: 20,
+        parallel: 4,
+    };
     let turns = run(&fleet.urls(), room).await;
-    report.add("exact predictions with room in the cache", 0.99, turns.len(), &mismatches(&turns));
-    let eviction = Plan { name: "eviction", first: 0, conversations: 60, turns: 4, words: 150, parallel: 14 };
+    report.add(
+        "exact predictions with room in the cache",
+        0.99,
+        turns.len(),
+        &mismatches(&turns),
+    );
+    let eviction = Plan {
+        name: "eviction",
+        first: 0,
+        conversations: 60,
+        turns: 4,
+        words: 150,
+        parallel: 14,
+    };
     let turns = run(&fleet.urls(), eviction).await;
-    let evicted = turns.iter().flatten().filter(|turn| turn.is_evicted).count();
-    report.progress(&format!("{evicted} of {} requests had lost a part of their cached prompt", turns.len()));
-    report.add("exact predictions under heavy eviction", 0.95, turns.len(), &mismatches(&turns));
+    let evicted = turns
+        .iter()
+        .flatten()
+        .filter(|turn| turn.is_evicted)
+        .count();
+    report.progress(&format!(
+        "{evicted} of {} requests had lost a part of their cached prompt",
+        turns.len()
+    ));
+    report.add(
+        "exact predictions under heavy eviction",
+        0.95,
+        turns.len(),
+        &mismatches(&turns),
+    );
 
     faults::reset(&mut report, &engines, &fleet).await;
     faults::restart(&mut report, &mut engines, &fleet).await;

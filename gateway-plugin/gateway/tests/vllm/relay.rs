@@ -38,7 +38,10 @@ impl Relay {
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("it binds");
         let address = listener.local_addr().expect("an address");
         let connections: Arc<Mutex<Vec<(Log, Log)>>> = Arc::default();
-        let (engine, kept) = (engine.trim_start_matches("http://").to_owned(), Arc::clone(&connections));
+        let (engine, kept) = (
+            engine.trim_start_matches("http://").to_owned(),
+            Arc::clone(&connections),
+        );
         let task = tokio::spawn(async move {
             while let Ok((client, _)) = listener.accept().await {
                 let logs = (Log::default(), Log::default());
@@ -46,7 +49,11 @@ impl Relay {
                 tokio::spawn(forward(client, engine.clone(), logs));
             }
         });
-        Self { address, connections, task }
+        Self {
+            address,
+            connections,
+            task,
+        }
     }
 
     pub(crate) fn url(&self) -> String {
@@ -61,7 +68,10 @@ impl Relay {
             let responses = messages(&from_engine.lock().expect("not poisoned"));
             for (request, response) in requests.into_iter().zip(responses) {
                 if let Some(id) = header(&request.head, "x-request-id") {
-                    let exchange = Exchange { request: request.body, response: response.body };
+                    let exchange = Exchange {
+                        request: request.body,
+                        response: response.body,
+                    };
                     exchanges.insert(id.to_owned(), exchange);
                 }
             }
@@ -71,16 +81,23 @@ impl Relay {
 }
 
 async fn forward(client: TcpStream, engine: String, (to_engine, from_engine): (Log, Log)) {
-    let Ok(engine) = TcpStream::connect(engine).await else { return };
+    let Ok(engine) = TcpStream::connect(engine).await else {
+        return;
+    };
     let (client_reads, client_writes) = client.into_split();
     let (engine_reads, engine_writes) = engine.into_split();
-    tokio::join!(copy(client_reads, engine_writes, to_engine), copy(engine_reads, client_writes, from_engine));
+    tokio::join!(
+        copy(client_reads, engine_writes, to_engine),
+        copy(engine_reads, client_writes, from_engine)
+    );
 }
 
 async fn copy(mut from: impl AsyncRead + Unpin, mut to: impl AsyncWrite + Unpin, log: Log) {
     let mut buffer = vec![0; 64 << 10];
     while let Ok(length @ 1..) = from.read(&mut buffer).await {
-        log.lock().expect("not poisoned").extend_from_slice(&buffer[..length]);
+        log.lock()
+            .expect("not poisoned")
+            .extend_from_slice(&buffer[..length]);
         if to.write_all(&buffer[..length]).await.is_err() {
             return;
         }
@@ -110,10 +127,13 @@ fn messages(mut bytes: &[u8]) -> Vec<Message> {
 
 fn message(bytes: &mut &[u8]) -> Option<Message> {
     let head = String::from_utf8_lossy(until(bytes, b"\r\n\r\n")?).into_owned();
-    let body = if header(&head, "transfer-encoding").is_some_and(|value| value.eq_ignore_ascii_case("chunked")) {
+    let body = if header(&head, "transfer-encoding")
+        .is_some_and(|value| value.eq_ignore_ascii_case("chunked"))
+    {
         chunks(bytes)?
     } else {
-        let length = header(&head, "content-length").map_or(0, |length| length.parse().expect("a length"));
+        let length =
+            header(&head, "content-length").map_or(0, |length| length.parse().expect("a length"));
         bytes.split_off(..length)?.to_vec()
     };
     Some(Message { head, body })

@@ -23,7 +23,10 @@ pub(crate) struct Report {
 
 impl Report {
     pub(crate) fn new() -> Self {
-        Self { start: Instant::now(), rows: Vec::new() }
+        Self {
+            start: Instant::now(),
+            rows: Vec::new(),
+        }
     }
 
     /// Prints a line with the time since the start.
@@ -32,8 +35,19 @@ impl Report {
     }
 
     /// Adds a result. `failures` are printed at once, up to 20 of them.
-    pub(crate) fn add(&mut self, what: &'static str, required: f64, total: usize, failures: &[String]) {
-        let row = Row { what, successes: total - failures.len(), total, required };
+    pub(crate) fn add(
+        &mut self,
+        what: &'static str,
+        required: f64,
+        total: usize,
+        failures: &[String],
+    ) {
+        let row = Row {
+            what,
+            successes: total - failures.len(),
+            total,
+            required,
+        };
         self.progress(&format!("{what}: {} of {total}", row.successes));
         for failure in failures.iter().take(20) {
             eprintln!("        {failure}");
@@ -46,11 +60,17 @@ impl Report {
 
     /// Prints the table. Returns whether every result has the required share.
     pub(crate) fn finish(&self) -> bool {
-        eprintln!("\n{:<66}{:>7}{:>7}{:>9}{:>10}", "", "passed", "of", "share", "required");
+        eprintln!(
+            "\n{:<66}{:>7}{:>7}{:>9}{:>10}",
+            "", "passed", "of", "share", "required"
+        );
         for row in &self.rows {
             let share = row.successes as f64 / row.total.max(1) as f64;
             let mark = if row.is_met() { "" } else { "  MISSED" };
-            eprintln!("{:<66}{:>7}{:>7}{share:>9.4}{:>10.2}{mark}", row.what, row.successes, row.total, row.required);
+            eprintln!(
+                "{:<66}{:>7}{:>7}{share:>9.4}{:>10.2}{mark}",
+                row.what, row.successes, row.total, row.required
+            );
         }
         eprintln!("{:.0} s in total\n", self.start.elapsed().as_secs_f64());
         self.rows.iter().all(Row::is_met)

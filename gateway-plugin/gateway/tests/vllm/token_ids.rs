@@ -11,7 +11,10 @@ use crate::gateway::{MODEL, client};
 use crate::report::Report;
 
 pub(crate) async fn compare(report: &mut Report, engine: &Engine, model: &Model) {
-    let options = TokenizerOptions { trust_request_template: true, ..TokenizerOptions::default() };
+    let options = TokenizerOptions {
+        trust_request_template: true,
+        ..TokenizerOptions::default()
+    };
     let tokenizer = Tokenizer::load(model.path(), options).expect("it loads");
     let (mut total, mut differ, mut refused) = (0, Vec::new(), 0);
     for (api, request) in fixture(&model.fixture).into_iter().chain(converted()) {
@@ -23,19 +26,34 @@ pub(crate) async fn compare(report: &mut Report, engine: &Engine, model: &Model)
         let ids = ids(&tokenizer, api, &request);
         if ids.as_ref() != Ok(&expected) {
             let shown = request.to_string().chars().take(300).collect::<String>();
-            differ.push(format!("{} {shown}: {ids:?} instead of {expected:?}", api.path()));
+            differ.push(format!(
+                "{} {shown}: {ids:?} instead of {expected:?}",
+                api.path()
+            ));
         }
     }
-    report.progress(&format!("{refused} requests were refused by the engine and are not compared"));
-    report.add("prompts with the token ids of the engine's /render", 1.0, total, &differ);
+    report.progress(&format!(
+        "{refused} requests were refused by the engine and are not compared"
+    ));
+    report.add(
+        "prompts with the token ids of the engine's /render",
+        1.0,
+        total,
+        &differ,
+    );
 }
 
 /// Returns the requests of the fixture that use the engine's tokenizer.
 fn fixture(fixture: &Value) -> Vec<(Api, Value)> {
     let list = |name: &str| fixture[name].as_array().expect("a list").iter();
-    let model = |name: &Value| list("models").find(|model| model["name"] == *name).expect("a model of that name");
+    let model = |name: &Value| {
+        list("models")
+            .find(|model| model["name"] == *name)
+            .expect("a model of that name")
+    };
     let own = model(&json!(Model::TEMPLATE));
-    let usable = list("cases").filter(|case| model(&case["model"])["tokenizer"] == own["tokenizer"]);
+    let usable =
+        list("cases").filter(|case| model(&case["model"])["tokenizer"] == own["tokenizer"]);
     let request = |case: &Value| {
         let mut request = case["request"].clone();
         request["model"] = json!(MODEL);
@@ -74,7 +92,8 @@ fn converted() -> Vec<(Api, Value)> {
             {"type": "function_call_output", "call_id": "c1", "output": "noon"}]}),
     ];
     requests.extend(messages.map(|request| (Api::Responses, request)));
-    let input = json!({"name": "now", "description": "The time", "input_schema": tool["parameters"]});
+    let input =
+        json!({"name": "now", "description": "The time", "input_schema": tool["parameters"]});
     let messages = [
         json!({"messages": [user("Hi")]}),
         json!({"messages": [user("Hi")], "system": "Be brief."}),
@@ -98,7 +117,10 @@ fn ids(tokenizer: &Tokenizer, api: Api, request: &Value) -> Result<Vec<u32>, Uns
     let body = request.to_string().into_bytes();
     let (api, body) = match api {
         Api::Chat | Api::Completions => (api, body),
-        Api::Responses | Api::Messages => (Api::Chat, chat_request(api, &body).ok_or(Unscorable::Shape)?),
+        Api::Responses | Api::Messages => (
+            Api::Chat,
+            chat_request(api, &body).ok_or(Unscorable::Shape)?,
+        ),
     };
     let envelope = Envelope::parse(&body).map_err(|_| Unscorable::Shape)?;
     tokenizer.prompt(&envelope, api).map(|prompt| prompt.ids)
@@ -107,7 +129,12 @@ fn ids(tokenizer: &Tokenizer, api: Api, request: &Value) -> Result<Vec<u32>, Uns
 /// Returns the engine's token ids. `None` if the engine rejects the request.
 async fn rendered(engine: &Engine, api: Api, request: &Value) -> Option<Vec<u32>> {
     let url = format!("{}{}/render", engine.url(), api.path());
-    let response = client().post(url).json(request).send().await.expect("the engine answers");
+    let response = client()
+        .post(url)
+        .json(request)
+        .send()
+        .await
+        .expect("the engine answers");
     if response.status() != 200 {
         return None;
     }

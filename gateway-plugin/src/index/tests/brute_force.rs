@@ -38,7 +38,9 @@ impl World {
                     (1..=*blocks as usize).map(move |block| &path[..base + block])
                 })
                 .collect();
-            let depth = (1..=query.len()).take_while(|depth| covered.contains(&query[..*depth])).count();
+            let depth = (1..=query.len())
+                .take_while(|depth| covered.contains(&query[..*depth]))
+                .count();
             if depth > 0 {
                 found.insert(*worker, depth as u32);
             }
@@ -49,20 +51,45 @@ impl World {
     fn assert_answers(&self, reading: &Reading, keyspace_no: u64, query: &[u64]) {
         let overlap = reading.lookup(&keyspace(keyspace_no), &hashes(chained(query)));
         let all = self.brute_force(keyspace_no, query);
-        let (visible, hidden): (BTreeMap<_, _>, BTreeMap<_, _>) =
-            all.into_iter().partition(|(worker, _)| self.records.get(worker) == Some(&true));
+        let (visible, hidden): (BTreeMap<_, _>, BTreeMap<_, _>) = all
+            .into_iter()
+            .partition(|(worker, _)| self.records.get(worker) == Some(&true));
         let mut answered = BTreeMap::new();
-        for (no, depth) in overlap.steps().iter().flat_map(|step| step.iter().map(|no| (no, step.depth))) {
-            let name = reading.id(no).expect("an answer names known workers").name()[1..].parse().expect("a number");
-            assert_eq!(answered.insert(name, depth), None, "a worker is in one step only");
+        for (no, depth) in overlap
+            .steps()
+            .iter()
+            .flat_map(|step| step.iter().map(|no| (no, step.depth)))
+        {
+            let name = reading
+                .id(no)
+                .expect("an answer names known workers")
+                .name()[1..]
+                .parse()
+                .expect("a number");
+            assert_eq!(
+                answered.insert(name, depth),
+                None,
+                "a worker is in one step only"
+            );
             assert_eq!(overlap.depth_of(no), depth);
         }
         let mut pairs = Vec::new();
         overlap.list(&mut pairs);
-        assert!(pairs.len() == answered.len() && pairs.iter().all(|(no, depth)| overlap.depth_of(*no) == *depth));
+        assert!(
+            pairs.len() == answered.len()
+                && pairs
+                    .iter()
+                    .all(|(no, depth)| overlap.depth_of(*no) == *depth)
+        );
         assert_eq!(answered, visible, "of {query:?} in {keyspace_no}");
         assert_eq!(overlap.is_partly_hidden(), !hidden.is_empty());
-        assert!(overlap.steps().windows(2).all(|pair| pair[0].depth > pair[1].depth), "deepest first");
+        assert!(
+            overlap
+                .steps()
+                .windows(2)
+                .all(|pair| pair[0].depth > pair[1].depth),
+            "deepest first"
+        );
     }
 }
 
@@ -96,7 +123,9 @@ fn step(world: &mut World, rng: &mut TestRng, bits: u32) -> Vec<Change> {
             vec![holder(slot, key.0, key.1, key.2)]
         }
         5 => {
-            let Some(slot) = rng.pick(world.holders.keys().copied()) else { return Vec::new() };
+            let Some(slot) = rng.pick(world.holders.keys().copied()) else {
+                return Vec::new();
+            };
             let mut changes: Vec<_> = world
                 .reaches
                 .iter()
@@ -105,7 +134,9 @@ fn step(world: &mut World, rng: &mut TestRng, bits: u32) -> Vec<Change> {
                 .collect();
             world.reaches.retain(|(s, _), _| *s != slot);
             world.holders.remove(&slot);
-            changes.push(Change::HolderFreed { slot: HolderSlot(slot) });
+            changes.push(Change::HolderFreed {
+                slot: HolderSlot(slot),
+            });
             changes
         }
         6 => {
@@ -128,10 +159,16 @@ fn step(world: &mut World, rng: &mut TestRng, bits: u32) -> Vec<Change> {
         _ => {
             let slot = rng.pick(world.holders.keys().copied());
             let run = rng.pick(world.runs.keys().copied());
-            let (Some(slot), Some(run)) = (slot, run) else { return Vec::new() };
+            let (Some(slot), Some(run)) = (slot, run) else {
+                return Vec::new();
+            };
             let (path, base) = &world.runs[&run];
             let len = (path.len() - base) as u64;
-            let blocks = if rng.roll(2) == 0 { len } else { rng.roll(len + 1) } as u32;
+            let blocks = if rng.roll(2) == 0 {
+                len
+            } else {
+                rng.roll(len + 1)
+            } as u32;
             let before = world.reaches.remove(&(slot, run)).unwrap_or(0);
             if blocks > 0 {
                 world.reaches.insert((slot, run), blocks);
@@ -142,7 +179,9 @@ fn step(world: &mut World, rng: &mut TestRng, bits: u32) -> Vec<Change> {
 }
 
 fn free_slot(world: &World) -> u32 {
-    (0..).find(|slot| !world.holders.contains_key(slot)).expect("slots are endless")
+    (0..)
+        .find(|slot| !world.holders.contains_key(slot))
+        .expect("slots are endless")
 }
 
 /// Returns the hashes of blocks with these contents.
@@ -155,8 +194,14 @@ fn chained(contents: &[u64]) -> impl Iterator<Item = u64> {
 
 /// Adds a run. Contents have few bits, so that equal ones occur at several positions.
 fn grow(world: &mut World, rng: &mut TestRng, bits: u32) -> Vec<Change> {
-    let no = (1..).find(|no| !world.runs.contains_key(no)).expect("numbers are endless");
-    let parent = if rng.roll(4) == 0 { None } else { rng.pick(world.runs.keys().copied()) };
+    let no = (1..)
+        .find(|no| !world.runs.contains_key(no))
+        .expect("numbers are endless");
+    let parent = if rng.roll(4) == 0 {
+        None
+    } else {
+        rng.pick(world.runs.keys().copied())
+    };
     let mut path = match parent {
         None => Vec::new(),
         Some(run) => {
@@ -169,7 +214,11 @@ fn grow(world: &mut World, rng: &mut TestRng, bits: u32) -> Vec<Change> {
     let own: Vec<u64> = (0..=rng.roll(20)).map(|_| rng.roll(1 << bits)).collect();
     path.extend(&own);
     // Two runs never continue a position with the same hash.
-    if world.runs.values().any(|(other, _)| other.starts_with(&path[..=base])) {
+    if world
+        .runs
+        .values()
+        .any(|(other, _)| other.starts_with(&path[..=base]))
+    {
         return Vec::new();
     }
     world.parents.insert(no, parent.unwrap_or(0));
@@ -179,8 +228,14 @@ fn grow(world: &mut World, rng: &mut TestRng, bits: u32) -> Vec<Change> {
 }
 
 fn free_run(world: &mut World, rng: &mut TestRng) -> Vec<Change> {
-    let leaves = world.runs.keys().copied().filter(|run| !world.parents.values().any(|parent| parent == run));
-    let Some(run) = rng.pick(leaves) else { return Vec::new() };
+    let leaves = world
+        .runs
+        .keys()
+        .copied()
+        .filter(|run| !world.parents.values().any(|parent| parent == run));
+    let Some(run) = rng.pick(leaves) else {
+        return Vec::new();
+    };
     let mut changes: Vec<_> = world
         .reaches
         .iter()
@@ -196,7 +251,9 @@ fn free_run(world: &mut World, rng: &mut TestRng) -> Vec<Change> {
 
 /// Returns a prompt of a path, of a part of it, or of new blocks.
 fn query(world: &World, rng: &mut TestRng, bits: u32) -> Vec<u64> {
-    let mut path = rng.pick(world.runs.values().map(|(path, _)| path.clone())).unwrap_or_default();
+    let mut path = rng
+        .pick(world.runs.values().map(|(path, _)| path.clone()))
+        .unwrap_or_default();
     match rng.roll(4) {
         0 => path.truncate(rng.roll(path.len() as u64 + 1) as usize),
         1 => path.extend((0..rng.roll(9)).map(|_| rng.roll(1 << bits))),

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use covey_crdt::chain::Hashes;
 use covey_crdt::change::{Change, Coverage, HolderKey, HolderSlot, RunId, WorkerView};
 use covey_crdt::hash::BlockHash;
-use covey_crdt::id::{Incarnation, ReplicaId, ModelName, BootId, WorkerId};
+use covey_crdt::id::{BootId, Incarnation, ModelName, ReplicaId, WorkerId};
 use covey_crdt::keyspace::{HashKeyId, Keyspace, Unit};
 use covey_crdt::lane::LaneId;
 use covey_mesh::input::Load;
@@ -29,24 +29,50 @@ fn keyspace(no: u64) -> Arc<Keyspace> {
 }
 
 fn record(no: u64, counter: u64, boot_id: &str) -> Change {
-    let boot_id = if boot_id.is_empty() { BootId::removed() } else { BootId::new(boot_id).expect("a boot ID") };
+    let boot_id = if boot_id.is_empty() {
+        BootId::removed()
+    } else {
+        BootId::new(boot_id).expect("a boot ID")
+    };
     let incarnation = Incarnation { counter, boot_id };
-    Change::Worker(Arc::new(WorkerView { worker: worker(no), incarnation, capacity_tokens: None, labels: Vec::new() }))
+    Change::Worker(Arc::new(WorkerView {
+        worker: worker(no),
+        incarnation,
+        capacity_tokens: None,
+        labels: Vec::new(),
+    }))
 }
 
 fn holder(slot: u32, worker_no: u64, keyspace_no: u64, lane: u8) -> Change {
-    let key = HolderKey { worker: worker(worker_no), keyspace: keyspace(keyspace_no), lane: LaneId(lane) };
-    Change::Holder { slot: HolderSlot(slot), key, coverage: Coverage::Placed }
+    let key = HolderKey {
+        worker: worker(worker_no),
+        keyspace: keyspace(keyspace_no),
+        lane: LaneId(lane),
+    };
+    Change::Holder {
+        slot: HolderSlot(slot),
+        key,
+        coverage: Coverage::Placed,
+    }
 }
 
 fn reach(slot: u32, run: u32, before: u32, after: u32) -> Change {
-    Change::Reach { slot: HolderSlot(slot), run: RunId(run), before, after }
+    Change::Reach {
+        slot: HolderSlot(slot),
+        run: RunId(run),
+        before,
+        after,
+    }
 }
 
 fn run(no: u32, start: u32, values: impl IntoIterator<Item = u64>) -> Change {
     let mut all = Hashes::default();
     all.extend(&hashes(values));
-    Change::Run { run: RunId(no), start, hashes: all }
+    Change::Run {
+        run: RunId(no),
+        start,
+        hashes: all,
+    }
 }
 
 fn hashes(values: impl IntoIterator<Item = u64>) -> Vec<BlockHash> {
@@ -60,7 +86,9 @@ fn index() -> (Arc<Index>, Writer) {
 }
 
 fn feed(writer: &mut Writer, changes: impl IntoIterator<Item = Change>) {
-    changes.into_iter().for_each(|change| writer.changed(change));
+    changes
+        .into_iter()
+        .for_each(|change| writer.changed(change));
 }
 
 #[test]
@@ -68,13 +96,32 @@ fn thousands_of_workers_are_distinguished() {
     let (index, mut writer) = index();
     feed(&mut writer, [run(1, 0, 0..8), run(2, 8, 8..12)]);
     for no in 0..2_000u32 {
-        feed(&mut writer, [record(u64::from(no), 1, "boot"), holder(no, u64::from(no), 0, 0)]);
-        feed(&mut writer, [reach(no, 1, 0, 8), reach(no, 2, 0, if no % 7 == 0 { 4 } else { no % 4 })]);
+        feed(
+            &mut writer,
+            [
+                record(u64::from(no), 1, "boot"),
+                holder(no, u64::from(no), 0, 0),
+            ],
+        );
+        feed(
+            &mut writer,
+            [
+                reach(no, 1, 0, 8),
+                reach(no, 2, 0, if no % 7 == 0 { 4 } else { no % 4 }),
+            ],
+        );
     }
     assert_eq!(writer.publish(), None);
     let reading = index.load();
     let overlap = reading.lookup(&keyspace(0), &hashes(0..12));
-    assert_eq!(overlap.steps().iter().map(|step| step.depth).collect::<Vec<_>>(), [12, 11, 10, 9, 8]);
+    assert_eq!(
+        overlap
+            .steps()
+            .iter()
+            .map(|step| step.depth)
+            .collect::<Vec<_>>(),
+        [12, 11, 10, 9, 8]
+    );
     for no in 0..2_000 {
         let expected = 8 + if no % 7 == 0 { 4 } else { no % 4 };
         assert_eq!(overlap.depth_of(WorkerNo(no)), expected, "worker {no}");
@@ -87,22 +134,45 @@ fn workers_with_equal_coverage_are_in_one_step() {
     let (index, mut writer) = index();
     feed(&mut writer, [run(1, 0, 0..125)]);
     for no in 0..240u32 {
-        feed(&mut writer, [record(u64::from(no), 1, "boot"), holder(no, u64::from(no), 0, 0), reach(no, 1, 0, 125)]);
+        feed(
+            &mut writer,
+            [
+                record(u64::from(no), 1, "boot"),
+                holder(no, u64::from(no), 0, 0),
+                reach(no, 1, 0, 125),
+            ],
+        );
     }
     assert_eq!(writer.publish(), None);
     let overlap = index.load().lookup(&keyspace(0), &hashes(0..128));
-    assert_eq!(overlap.steps().iter().map(|step| (step.depth, step.len())).collect::<Vec<_>>(), [(125, 240)]);
+    assert_eq!(
+        overlap
+            .steps()
+            .iter()
+            .map(|step| (step.depth, step.len()))
+            .collect::<Vec<_>>(),
+        [(125, 240)]
+    );
 }
 
 #[test]
 fn only_the_load_of_other_live_gateways_is_included() {
     let (index, mut writer) = index();
-    let load = |requests| Load { requests, queued_tokens: 100 };
+    let load = |requests| Load {
+        requests,
+        queued_tokens: 100,
+    };
     writer.load(REPLICA_ID, &worker(0), load(50));
     writer.load(ReplicaId(1), &worker(0), load(2));
     writer.load(ReplicaId(2), &worker(0), load(3));
     assert_eq!(writer.publish(), None);
-    assert_eq!(index.load().others(WorkerNo(0)), Load { requests: 5, queued_tokens: 200 });
+    assert_eq!(
+        index.load().others(WorkerNo(0)),
+        Load {
+            requests: 5,
+            queued_tokens: 200
+        }
+    );
     writer.load(ReplicaId(1), &worker(0), Load::default());
     assert_eq!(writer.publish(), None);
     assert_eq!(index.load().others(WorkerNo(0)), load(3));
@@ -114,10 +184,32 @@ fn numbers_of_removed_workers_are_reused() {
     let index = Arc::new(Index::new(Arc::clone(&workers)));
     let mut writer = index.writer(REPLICA_ID);
     for no in 0..500u64 {
-        feed(&mut writer, [run(1, 0, [no]), record(no, 1, "boot"), holder(0, no, 0, 0), reach(0, 1, 0, 1)]);
+        feed(
+            &mut writer,
+            [
+                run(1, 0, [no]),
+                record(no, 1, "boot"),
+                holder(0, no, 0, 0),
+                reach(0, 1, 0, 1),
+            ],
+        );
         assert_eq!(writer.publish(), None);
-        feed(&mut writer, [reach(0, 1, 1, 0), Change::HolderFreed { slot: HolderSlot(0) }]);
-        feed(&mut writer, [Change::RunFreed { run: RunId(1) }, Change::WorkerFreed { worker: worker(no) }]);
+        feed(
+            &mut writer,
+            [
+                reach(0, 1, 1, 0),
+                Change::HolderFreed {
+                    slot: HolderSlot(0),
+                },
+            ],
+        );
+        feed(
+            &mut writer,
+            [
+                Change::RunFreed { run: RunId(1) },
+                Change::WorkerFreed { worker: worker(no) },
+            ],
+        );
         assert_eq!(writer.publish(), None);
         let highest = workers.find(&worker(no)).expect("just interned").no();
         assert!(highest.0 < 8, "worker {no} got number {highest:?}");

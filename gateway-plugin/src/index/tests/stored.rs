@@ -7,8 +7,8 @@ use covey_crdt::chain::Tip;
 use covey_crdt::lattice::Merged;
 use covey_crdt::limits::WORKERS_MAX;
 use covey_crdt::replica::Replica;
-use covey_crdt::timestamp::{Hlc, Timestamp};
 use covey_crdt::stored::{Added, Generation, Removed, StoredKey, StoredLane, StoredOp};
+use covey_crdt::timestamp::{Hlc, Timestamp};
 use proptest::prelude::*;
 
 use super::*;
@@ -18,7 +18,11 @@ const BLOCKS: u64 = 80;
 
 /// Returns the block before a block. Most blocks continue a chain, and every seventh starts a branch.
 fn parent(block: u64) -> Option<u64> {
-    let parent = if block.is_multiple_of(7) { block - 1 - block % 5 * block / 9 } else { block - 1 };
+    let parent = if block.is_multiple_of(7) {
+        block - 1 - block % 5 * block / 9
+    } else {
+        block - 1
+    };
     Some(parent).filter(|parent| *parent > 0)
 }
 
@@ -64,8 +68,17 @@ struct Has {
 
 impl Has {
     fn depth(&self, query: &[u64]) -> u32 {
-        let stored = query.iter().take_while(|block| self.blocks.contains(block)).count();
-        let common = |placed: &u64| path(*placed).iter().zip(query).take_while(|(a, b)| a == b).count();
+        let stored = query
+            .iter()
+            .take_while(|block| self.blocks.contains(block))
+            .count();
+        let common = |placed: &u64| {
+            path(*placed)
+                .iter()
+                .zip(query)
+                .take_while(|(a, b)| a == b)
+                .count()
+        };
         stored.max(self.placed.iter().map(common).max().unwrap_or(0)) as u32
     }
 }
@@ -78,39 +91,63 @@ struct Rig {
 
 impl Rig {
     fn incarnation() -> Incarnation {
-        Incarnation { counter: 1, boot_id: BootId::new("boot").expect("a boot ID") }
+        Incarnation {
+            counter: 1,
+            boot_id: BootId::new("boot").expect("a boot ID"),
+        }
     }
 
     fn feed(&mut self, no: usize, added: &[u64], removed: Vec<u64>, begins: bool) {
         let has = &mut self.has[no];
         has.position += 1;
-        let stored =
-            |block: &u64| Added { skipped: path(*block).len() as u32 - 1, ..Added::of(&hashes(path(*block)), 0) };
-        let key =
-            StoredKey { incarnation: Self::incarnation(), generation: has.generation, position: has.position, part: 0 };
+        let stored = |block: &u64| Added {
+            skipped: path(*block).len() as u32 - 1,
+            ..Added::of(&hashes(path(*block)), 0)
+        };
+        let key = StoredKey {
+            incarnation: Self::incarnation(),
+            generation: has.generation,
+            position: has.position,
+            part: 0,
+        };
         let lane = StoredLane {
             keyspace: keyspace(0),
             lane: LaneId::PLAIN,
             added: added.iter().map(stored).collect(),
             removed: removed
                 .into_iter()
-                .map(|block| Removed { blocks: 1, ..Removed::of(&hashes(path(block)), 0) })
+                .map(|block| Removed {
+                    blocks: 1,
+                    ..Removed::of(&hashes(path(block)), 0)
+                })
                 .collect(),
         };
         let worker = worker(no as u64);
-        let op = StoredOp { worker, key, begins, is_last: true, is_complete: true, lanes: vec![lane] };
+        let op = StoredOp {
+            worker,
+            key,
+            begins,
+            is_last: true,
+            is_complete: true,
+            lanes: vec![lane],
+        };
         assert_eq!(self.replica.apply_feed(&op), Ok(Merged::Changed));
     }
 
     fn step(&mut self, step: Step) {
         match step {
             Step::Store(no, block) => {
-                let added: Vec<u64> =
-                    path(block).into_iter().filter(|block| self.has[no].blocks.insert(*block)).collect();
+                let added: Vec<u64> = path(block)
+                    .into_iter()
+                    .filter(|block| self.has[no].blocks.insert(*block))
+                    .collect();
                 self.feed(no, &added, Vec::new(), false);
             }
             Step::Evict(no, block) => {
-                let (gone, kept) = self.has[no].blocks.iter().partition(|other| path(**other).contains(&block));
+                let (gone, kept) = self.has[no]
+                    .blocks
+                    .iter()
+                    .partition(|other| path(**other).contains(&block));
                 self.has[no].blocks = kept;
                 self.feed(no, &[], Vec::from_iter::<BTreeSet<u64>>(gone), false);
             }
@@ -120,9 +157,21 @@ impl Rig {
             }
             Step::Place(no, block) => {
                 self.now += 1;
-                let timestamp = Timestamp { hlc: Hlc::new(self.now, 0), replica_id: REPLICA_ID };
-                let (end, _) = self.replica.learn_chain(&hashes(path(block))).expect("a short chain");
-                let _ = self.replica.place(&worker(no as u64), &keyspace(0), &Self::incarnation(), end, timestamp);
+                let timestamp = Timestamp {
+                    hlc: Hlc::new(self.now, 0),
+                    replica_id: REPLICA_ID,
+                };
+                let (end, _) = self
+                    .replica
+                    .learn_chain(&hashes(path(block)))
+                    .expect("a short chain");
+                let _ = self.replica.place(
+                    &worker(no as u64),
+                    &keyspace(0),
+                    &Self::incarnation(),
+                    end,
+                    timestamp,
+                );
                 self.replica.release(end);
                 self.has[no].placed.push(block);
             }
@@ -137,37 +186,67 @@ impl Rig {
 
 #[test]
 fn runs_are_merged_when_the_branches_between_them_are_evicted() {
-    let mut rig = Rig { replica: Replica::default(), has: vec![Has::default()], now: 0 };
+    let mut rig = Rig {
+        replica: Replica::default(),
+        has: vec![Has::default()],
+        now: 0,
+    };
     rig.step(Step::Begin(0));
     (1..=BLOCKS).for_each(|block| rig.step(Step::Store(0, block)));
     rig.step(Step::Place(0, BLOCKS));
     let (index, mut writer) = index();
     let (chain, chains) = (hashes(path(BLOCKS)), rig.replica.chains());
-    assert!(chains.ascend(chains.resolve(Tip::of(&chain)).expect("placed")).count() > 3);
+    assert!(
+        chains
+            .ascend(chains.resolve(Tip::of(&chain)).expect("placed"))
+            .count()
+            > 3
+    );
     for block in (1..=BLOCKS).filter(|block| !path(BLOCKS).contains(block)) {
         rig.step(Step::EvictOne(0, block));
         feed(&mut writer, rig.replica.take_changes());
     }
     assert_eq!((writer.publish(), index.load().size()), (None, (1, 2)));
-    assert_eq!(index.load().lookup(&keyspace(0), &chain).depth_of(WorkerNo(0)) as usize, chain.len());
+    assert_eq!(
+        index
+            .load()
+            .lookup(&keyspace(0), &chain)
+            .depth_of(WorkerNo(0)) as usize,
+        chain.len()
+    );
 }
 
 #[test]
 fn one_run_has_16384_holders() {
-    let mut rig = Rig { replica: Replica::default(), has: vec![Has::default(); WORKERS_MAX], now: 0 };
+    let mut rig = Rig {
+        replica: Replica::default(),
+        has: vec![Has::default(); WORKERS_MAX],
+        now: 0,
+    };
     for no in 0..WORKERS_MAX {
         let blocks = [no % 6, no % 5].map(|nth| 6 - nth as u64);
-        [Step::Begin(no), Step::Store(no, blocks[0]), Step::Place(no, blocks[1])]
-            .into_iter()
-            .for_each(|step| rig.step(step));
+        [
+            Step::Begin(no),
+            Step::Store(no, blocks[0]),
+            Step::Place(no, blocks[1]),
+        ]
+        .into_iter()
+        .for_each(|step| rig.step(step));
     }
     let (index, mut writer) = index();
     feed(&mut writer, rig.replica.take_changes());
     assert_eq!((writer.publish(), index.load().size()), (None, (1, 16_384)));
     let mut pairs = Vec::new();
-    index.load().lookup(&keyspace(0), &hashes(path(6))).list(&mut pairs);
+    index
+        .load()
+        .lookup(&keyspace(0), &hashes(path(6)))
+        .list(&mut pairs);
     pairs.sort_unstable();
-    assert!(pairs.into_iter().eq((0..).map(WorkerNo).zip(rig.has.iter().map(|has| has.depth(&path(6))))));
+    assert!(
+        pairs.into_iter().eq((0..)
+            .map(WorkerNo)
+            .zip(rig.has.iter().map(|has| has.depth(&path(6)))))
+    );
 }
 
 proptest! {

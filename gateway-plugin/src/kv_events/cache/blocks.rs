@@ -50,21 +50,36 @@ impl Blocks {
 
     /// Returns the engine's hashes of all blocks, in no particular order.
     pub(super) fn hashes(&self) -> Vec<u64> {
-        self.in_nodes.iter().map(|node| self.tree[*node].hash).chain(self.others.keys().copied()).collect()
+        self.in_nodes
+            .iter()
+            .map(|node| self.tree[*node].hash)
+            .chain(self.others.keys().copied())
+            .collect()
     }
 
     fn node_of(&self, hash: u64) -> Option<NodeId> {
-        self.in_nodes.find(mix(hash), |node| self.tree[*node].hash == hash).copied()
+        self.in_nodes
+            .find(mix(hash), |node| self.tree[*node].hash == hash)
+            .copied()
     }
 
     /// Returns the parent of the block that a node stores.
     fn parent_of(&self, node: NodeId) -> Option<u64> {
-        self.tree.ascend(node).nth(1).map(|parent| self.tree[parent].hash)
+        self.tree
+            .ascend(node)
+            .nth(1)
+            .map(|parent| self.tree[parent].hash)
     }
 
     pub(super) fn get(&self, hash: u64) -> Option<Block> {
-        let Some(node) = self.node_of(hash) else { return self.others.get(&hash).cloned() };
-        Some(Block { name: Some(node), parent: self.parent_of(node), copies: self.tree[node].copies.unpack() })
+        let Some(node) = self.node_of(hash) else {
+            return self.others.get(&hash).cloned();
+        };
+        Some(Block {
+            name: Some(node),
+            parent: self.parent_of(node),
+            copies: self.tree[node].copies.unpack(),
+        })
     }
 
     /// Returns the name of a block.
@@ -79,10 +94,13 @@ impl Blocks {
             self.touch(lane, block.name);
             *self.lanes.entry(lane).or_default() += 1;
         }
-        let own = block.name.filter(|node| self.tree[*node].hash == hash && self.parent_of(*node) == block.parent);
+        let own = block
+            .name
+            .filter(|node| self.tree[*node].hash == hash && self.parent_of(*node) == block.parent);
         if let (Some(node), Some(packed)) = (own, block.copies.pack()) {
             self.tree[node].copies = packed;
-            self.in_nodes.insert_unique(mix(hash), node, |node| mix(self.tree[*node].hash));
+            self.in_nodes
+                .insert_unique(mix(hash), node, |node| mix(self.tree[*node].hash));
         } else {
             name_keys(&block).for_each(|key| *self.others_by_name.entry(key).or_default() += 1);
             self.others.insert(hash, block);
@@ -94,16 +112,27 @@ impl Blocks {
         let Some(block) = self.get(hash) else { return };
         for lane in block.copies.lanes() {
             self.touch(lane, block.name);
-            if *self.lanes.entry(lane).and_modify(|count| *count -= 1).or_default() == 0 {
+            if *self
+                .lanes
+                .entry(lane)
+                .and_modify(|count| *count -= 1)
+                .or_default()
+                == 0
+            {
                 self.lanes.remove(&lane);
             }
         }
-        if let Ok(entry) = self.in_nodes.find_entry(mix(hash), |node| self.tree[*node].hash == hash) {
+        if let Ok(entry) = self
+            .in_nodes
+            .find_entry(mix(hash), |node| self.tree[*node].hash == hash)
+        {
             self.tree[entry.remove().0].copies = Packed::ABSENT;
         } else {
             self.others.remove(&hash);
             for key in name_keys(&block) {
-                self.others_by_name.entry(key).and_replace_entry_with(|_, count| (count > 1).then(|| count - 1));
+                self.others_by_name
+                    .entry(key)
+                    .and_replace_entry_with(|_, count| (count > 1).then(|| count - 1));
             }
         }
         self.removed.extend(block.name);
@@ -118,13 +147,16 @@ impl Blocks {
 
     /// Returns whether a block with this name has a copy in the lane.
     pub(super) fn is_held(&self, lane: LaneId, name: NodeId) -> bool {
-        self.tree[name].copies.contains(lane) || self.others_by_name.contains_key(&(name, Some(lane)))
+        self.tree[name].copies.contains(lane)
+            || self.others_by_name.contains_key(&(name, Some(lane)))
     }
 
     /// Returns whether a block has this name, or one after it.
     pub(super) fn is_used(&self, name: NodeId) -> bool {
         let node = &self.tree[name];
-        !node.is_leaf() || node.copies != Packed::ABSENT || self.others_by_name.contains_key(&(name, None))
+        !node.is_leaf()
+            || node.copies != Packed::ABSENT
+            || self.others_by_name.contains_key(&(name, None))
     }
 
     /// Returns the lanes that have copies, in ascending order.
@@ -134,7 +166,8 @@ impl Blocks {
 
     /// Returns whether a feed has room for another block in a lane.
     pub(super) fn has_room(&self, lane: LaneId) -> bool {
-        let has_lane = self.lanes.len() < KEYSPACES_PER_WORKER_MAX || self.lanes.contains_key(&lane);
+        let has_lane =
+            self.lanes.len() < KEYSPACES_PER_WORKER_MAX || self.lanes.contains_key(&lane);
         has_lane && self.lanes.values().sum::<usize>() < STORED_BLOCKS_MAX
     }
 
@@ -151,5 +184,10 @@ impl Blocks {
 
 /// Returns the keys under which a block counts in `others_by_name`.
 fn name_keys(block: &Block) -> impl Iterator<Item = (NodeId, Option<LaneId>)> + '_ {
-    block.copies.lanes().map(Some).chain([None]).filter_map(|lane| Some((block.name?, lane)))
+    block
+        .copies
+        .lanes()
+        .map(Some)
+        .chain([None])
+        .filter_map(|lane| Some((block.name?, lane)))
 }

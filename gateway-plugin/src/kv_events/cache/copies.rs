@@ -93,8 +93,12 @@ impl Copies {
 
     /// Returns the copies in two bytes, if they fit.
     pub(super) fn pack(&self) -> Option<Packed> {
-        let mut lanes = self.iter().flat_map(|of| std::iter::repeat_n(of.lane.0, of.certain as usize));
-        let packed = Packed(std::array::from_fn(|_| lanes.next().unwrap_or(Packed::NO_COPY)));
+        let mut lanes = self
+            .iter()
+            .flat_map(|of| std::iter::repeat_n(of.lane.0, of.certain as usize));
+        let packed = Packed(std::array::from_fn(|_| {
+            lanes.next().unwrap_or(Packed::NO_COPY)
+        }));
         (lanes.next().is_none() && self.iter().all(|of| of.uncertain == 0)).then_some(packed)
     }
 
@@ -105,7 +109,13 @@ impl Copies {
             StoreKind::Uncertain => (0, 1),
             StoreKind::Reuse => return,
         };
-        let Some(of) = self.get_mut(lane) else { return self.0.push(InLane { lane, certain, uncertain }) };
+        let Some(of) = self.get_mut(lane) else {
+            return self.0.push(InLane {
+                lane,
+                certain,
+                uncertain,
+            });
+        };
         of.certain = of.certain.saturating_add(certain);
         of.uncertain = of.uncertain.saturating_add(uncertain);
     }
@@ -123,7 +133,9 @@ impl Copies {
 
     /// Makes one copy in the lane certain. Returns `false` if there is none.
     pub(super) fn confirm(&mut self, lane: LaneId) -> bool {
-        let Some(of) = self.get_mut(lane) else { return false };
+        let Some(of) = self.get_mut(lane) else {
+            return false;
+        };
         if of.certain == 0 {
             (of.certain, of.uncertain) = (1, of.uncertain - 1);
         }

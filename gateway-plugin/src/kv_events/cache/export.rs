@@ -12,7 +12,9 @@ use covey_crdt::table::Table;
 
 use super::super::Malformed;
 use super::super::event::ExtraKey;
-use super::super::fields::{put_count, put_option, put_text, take_bool, take_count, take_option, take_text};
+use super::super::fields::{
+    put_count, put_option, put_text, take_bool, take_count, take_option, take_text,
+};
 use super::copies::{Copies, InLane};
 use super::orphans::{ORPHANS_MAX, Orphan};
 use super::tree::{NODES_MAX, NodeId};
@@ -40,7 +42,10 @@ impl EngineCache {
         let (numbers, mut hashes) = (self.export_tree(out), self.blocks.hashes());
         hashes.sort_unstable();
         put_count(out, hashes.len());
-        for (hash, block) in hashes.into_iter().filter_map(|hash| Some((hash, self.blocks.get(hash)?))) {
+        for (hash, block) in hashes
+            .into_iter()
+            .filter_map(|hash| Some((hash, self.blocks.get(hash)?)))
+        {
             out.put_u64_le(hash);
             put_option(out, block.parent);
             out.put_u32_le(numbers[&block.name.unwrap_or(NodeId::ROOT)]);
@@ -60,14 +65,19 @@ impl EngineCache {
             out.put_u64_le(orphan.parent);
             put_option(out, orphan.extra.map(|extra| extra.0.get()));
             put_count(out, orphan.tokens.len());
-            orphan.tokens.iter().for_each(|token| out.put_u32_le(*token));
+            orphan
+                .tokens
+                .iter()
+                .for_each(|token| out.put_u32_le(*token));
         }
     }
 
     /// Reads a state of the same model and key.
     pub(in crate::kv_events) fn import(&self, from: &mut &[u8]) -> Result<Self, Malformed> {
         let mut cache = Self::new(self.model.clone(), self.key, None);
-        if take_text(from, NAME_BYTES_MAX)? != self.model.as_str() || from.try_get_u64_le()? != self.key.id().0 {
+        if take_text(from, NAME_BYTES_MAX)? != self.model.as_str()
+            || from.try_get_u64_le()? != self.key.id().0
+        {
             return Err(Malformed);
         }
         cache.is_complete = take_bool(from)?;
@@ -83,7 +93,14 @@ impl EngineCache {
             }
         }
         cache.import_blocks(from)?;
-        cache.import_orphans(from, if self.key == HashKey::OF_ENGINES { 0 } else { block_tokens as usize })?;
+        cache.import_orphans(
+            from,
+            if self.key == HashKey::OF_ENGINES {
+                0
+            } else {
+                block_tokens as usize
+            },
+        )?;
         cache.blocks.end_batch();
         Ok(cache)
     }
@@ -105,11 +122,22 @@ impl EngineCache {
     fn import_tree(&mut self, from: &mut &[u8]) -> Result<Vec<NodeId>, Malformed> {
         let mut nodes = vec![NodeId::ROOT];
         for _ in 0..take_count(from, NODES_MAX, NODE_BYTES)? {
-            let parent = *nodes.get(from.try_get_u32_le()? as usize).ok_or(Malformed)?;
+            let parent = *nodes
+                .get(from.try_get_u32_le()? as usize)
+                .ok_or(Malformed)?;
             let (name, hash) = (BlockHash(from.try_get_u64_le()?), from.try_get_u64_le()?);
-            nodes.push(self.blocks.tree.insert(parent, name, hash).ok_or(Malformed)?);
+            nodes.push(
+                self.blocks
+                    .tree
+                    .insert(parent, name, hash)
+                    .ok_or(Malformed)?,
+            );
         }
-        if nodes == self.blocks.tree.nodes() { Ok(nodes) } else { Err(Malformed) }
+        if nodes == self.blocks.tree.nodes() {
+            Ok(nodes)
+        } else {
+            Err(Malformed)
+        }
     }
 
     fn import_blocks(&mut self, from: &mut &[u8]) -> Result<(), Malformed> {
@@ -121,19 +149,38 @@ impl EngineCache {
                 return Err(Malformed);
             }
             let parent = take_option(from)?;
-            let name = Some(*nodes.get(from.try_get_u32_le()? as usize).ok_or(Malformed)?)
-                .filter(|name| *name != NodeId::ROOT);
+            let name = Some(
+                *nodes
+                    .get(from.try_get_u32_le()? as usize)
+                    .ok_or(Malformed)?,
+            )
+            .filter(|name| *name != NodeId::ROOT);
             let mut copies = Copies::default();
             for _ in 0..from.try_get_u8()? {
                 let lane = take_lane(from)?;
-                let of = InLane { lane, certain: from.try_get_u32_le()?, uncertain: from.try_get_u32_le()? };
+                let of = InLane {
+                    lane,
+                    certain: from.try_get_u32_le()?,
+                    uncertain: from.try_get_u32_le()?,
+                };
                 if !self.blocks.has_room(lane) || !copies.insert(of) {
                     return Err(Malformed);
                 }
             }
-            self.blocks.insert(hash, Block { name, parent, copies });
+            self.blocks.insert(
+                hash,
+                Block {
+                    name,
+                    parent,
+                    copies,
+                },
+            );
         }
-        if nodes.iter().all(|node| self.blocks.is_used(*node)) { Ok(()) } else { Err(Malformed) }
+        if nodes.iter().all(|node| self.blocks.is_used(*node)) {
+            Ok(())
+        } else {
+            Err(Malformed)
+        }
     }
 
     fn import_orphans(&mut self, from: &mut &[u8], block_tokens: usize) -> Result<(), Malformed> {
@@ -142,9 +189,24 @@ impl EngineCache {
             let extra = take_option(from)?.map(|extra| NonZeroU64::new(extra).ok_or(Malformed));
             let extra = extra.transpose()?.map(ExtraKey);
             let count = take_count(from, block_tokens, 4)?;
-            let tokens = (0..count).map(|_| Ok(from.try_get_u32_le()?)).collect::<Result<Box<[u32]>, Malformed>>()?;
-            let is_unnamed = self.blocks.get(hash).is_some_and(|block| block.name.is_none());
-            if !is_unnamed || count != block_tokens || !self.orphans.insert(hash, Orphan { parent, tokens, extra }) {
+            let tokens = (0..count)
+                .map(|_| Ok(from.try_get_u32_le()?))
+                .collect::<Result<Box<[u32]>, Malformed>>()?;
+            let is_unnamed = self
+                .blocks
+                .get(hash)
+                .is_some_and(|block| block.name.is_none());
+            if !is_unnamed
+                || count != block_tokens
+                || !self.orphans.insert(
+                    hash,
+                    Orphan {
+                        parent,
+                        tokens,
+                        extra,
+                    },
+                )
+            {
                 return Err(Malformed);
             }
         }
@@ -154,5 +216,7 @@ impl EngineCache {
 
 fn take_lane(from: &mut &[u8]) -> Result<LaneId, Malformed> {
     let lane = LaneId(from.try_get_u8()?);
-    LaneId::of(lane.group(), lane.tier()).filter(|valid| *valid == lane).ok_or(Malformed)
+    LaneId::of(lane.group(), lane.tier())
+        .filter(|valid| *valid == lane)
+        .ok_or(Malformed)
 }

@@ -16,13 +16,29 @@ use super::tree::NodeId;
 impl EngineCache {
     /// Gives the `nth` block of an event its name, or stores it as an orphan if its parent has none.
     pub(super) fn name(&mut self, block: &mut Block, stored: &Stored, nth: usize) {
-        let Some(tokens) = self.tokens(stored, nth) else { return };
+        let Some(tokens) = self.tokens(stored, nth) else {
+            return;
+        };
         let (hash, extra) = (stored.hashes[nth], stored.extra.get(nth).copied().flatten());
-        block.parent = nth.checked_sub(1).map(|before| stored.hashes[before]).or(stored.parent);
-        match block.parent.map_or(Ok(NodeId::ROOT), |parent| self.blocks.name(parent).ok_or(parent)) {
-            Ok(parent) => block.name = self.add_name(parent, hash, tokens, extra, stored.lora.as_deref()),
+        block.parent = nth
+            .checked_sub(1)
+            .map(|before| stored.hashes[before])
+            .or(stored.parent);
+        match block.parent.map_or(Ok(NodeId::ROOT), |parent| {
+            self.blocks.name(parent).ok_or(parent)
+        }) {
+            Ok(parent) => {
+                block.name = self.add_name(parent, hash, tokens, extra, stored.lora.as_deref())
+            }
             Err(parent) => {
-                self.is_complete &= self.orphans.insert(hash, Orphan { parent, tokens: tokens.into(), extra })
+                self.is_complete &= self.orphans.insert(
+                    hash,
+                    Orphan {
+                        parent,
+                        tokens: tokens.into(),
+                        extra,
+                    },
+                )
             }
         }
     }
@@ -31,10 +47,15 @@ impl EngineCache {
     fn tokens<'a>(&self, stored: &'a Stored, nth: usize) -> Option<&'a [u32]> {
         if self.key == HashKey::OF_ENGINES {
             // A copy to another tier can be reported by its hash alone. It need not start a prompt.
-            let has_position = stored.medium == Tier::Device || stored.parent.is_some() || !stored.tokens.is_empty();
+            let has_position = stored.medium == Tier::Device
+                || stored.parent.is_some()
+                || !stored.tokens.is_empty();
             return has_position.then_some(&[]);
         }
-        stored.tokens.chunks_exact(stored.block_tokens as usize).nth(nth)
+        stored
+            .tokens
+            .chunks_exact(stored.block_tokens as usize)
+            .nth(nth)
     }
 
     /// Adds the name of the block after `parent` to the tree.
@@ -46,14 +67,23 @@ impl EngineCache {
         extra: Option<ExtraKey>,
         lora: Option<&str>,
     ) -> Option<NodeId> {
-        let name =
-            if self.key == HashKey::OF_ENGINES { BlockHash(hash) } else { self.hash(parent, tokens, extra, lora)? };
+        let name = if self.key == HashKey::OF_ENGINES {
+            BlockHash(hash)
+        } else {
+            self.hash(parent, tokens, extra, lora)?
+        };
         let node = self.blocks.tree.insert(parent, name, hash);
         self.is_complete &= node.is_some();
         node
     }
 
-    fn hash(&self, parent: NodeId, tokens: &[u32], extra: Option<ExtraKey>, lora: Option<&str>) -> Option<BlockHash> {
+    fn hash(
+        &self,
+        parent: NodeId,
+        tokens: &[u32],
+        extra: Option<ExtraKey>,
+        lora: Option<&str>,
+    ) -> Option<BlockHash> {
         let space = self.space.as_ref()?;
         let mut hasher = match (parent, lora) {
             (NodeId::ROOT, None) => space.root.clone(),
@@ -77,7 +107,9 @@ impl EngineCache {
         let (mut next, mut due) = (Some((hash, name)), Vec::new());
         while let Some((hash, parent)) = next {
             for (child, orphan) in self.orphans.take_children(hash) {
-                let Some(block) = self.blocks.get(child) else { continue };
+                let Some(block) = self.blocks.get(child) else {
+                    continue;
+                };
                 let name = self.add_name(parent, child, &orphan.tokens, orphan.extra, None);
                 self.blocks.insert(child, Block { name, ..block });
                 due.extend(name.map(|name| (child, name)));
@@ -90,8 +122,16 @@ impl EngineCache {
     /// later store proves which blocks still exist ([`Self::restore_parents`]).
     pub(in crate::kv_events) fn remove_copies(&mut self) {
         for hash in self.blocks.hashes() {
-            let Some(block) = self.blocks.get(hash) else { continue };
-            self.blocks.insert(hash, Block { copies: Copies::default(), ..block });
+            let Some(block) = self.blocks.get(hash) else {
+                continue;
+            };
+            self.blocks.insert(
+                hash,
+                Block {
+                    copies: Copies::default(),
+                    ..block
+                },
+            );
         }
         self.blocks.end_batch();
         self.orphans = Orphans::default();
@@ -118,7 +158,11 @@ impl EngineCache {
     pub(super) fn drop_unheld(&mut self) -> bool {
         let before = self.blocks.len();
         for hash in self.blocks.hashes() {
-            if self.blocks.get(hash).is_some_and(|block| block.copies.is_empty()) {
+            if self
+                .blocks
+                .get(hash)
+                .is_some_and(|block| block.copies.is_empty())
+            {
                 self.blocks.remove(hash);
             }
         }

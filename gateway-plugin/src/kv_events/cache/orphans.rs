@@ -42,11 +42,16 @@ impl Orphans {
     /// Stores an orphan. Returns `false` if there is no room.
     pub(super) fn insert(&mut self, hash: u64, orphan: Orphan) -> bool {
         self.remove(hash);
-        if self.by_hash.len() >= ORPHANS_MAX || self.tokens + orphan.tokens.len() > ORPHAN_TOKENS_MAX {
+        if self.by_hash.len() >= ORPHANS_MAX
+            || self.tokens + orphan.tokens.len() > ORPHAN_TOKENS_MAX
+        {
             return false;
         }
         self.tokens += orphan.tokens.len();
-        self.by_parent.entry(orphan.parent).or_default().insert(hash);
+        self.by_parent
+            .entry(orphan.parent)
+            .or_default()
+            .insert(hash);
         self.by_hash.insert(hash, orphan);
         true
     }
@@ -66,12 +71,19 @@ impl Orphans {
     /// Removes and returns the orphans with this parent, in the order of their hashes.
     pub(super) fn take_children(&mut self, parent: u64) -> Vec<(u64, Orphan)> {
         let children = self.by_parent.get(&parent).cloned().unwrap_or_default();
-        children.into_iter().filter_map(|child| Some((child, self.remove(child)?))).collect()
+        children
+            .into_iter()
+            .filter_map(|child| Some((child, self.remove(child)?)))
+            .collect()
     }
 
     /// Returns all orphans in the order of their hashes.
     pub(super) fn sorted(&self) -> Vec<(u64, &Orphan)> {
-        let mut all: Vec<_> = self.by_hash.iter().map(|(hash, orphan)| (*hash, orphan)).collect();
+        let mut all: Vec<_> = self
+            .by_hash
+            .iter()
+            .map(|(hash, orphan)| (*hash, orphan))
+            .collect();
         all.sort_unstable_by_key(|(hash, _)| *hash);
         all
     }

@@ -30,15 +30,25 @@ impl EngineCache {
                 self.remove_uncertain();
             }
         }
-        let is_held = |hash: &u64| self.blocks.get(*hash).is_some_and(|block| block.copies.contains(lane));
-        let (None, Some(last)) = (stored.parent, stored.hashes.last()) else { return StoreKind::Copy };
+        let is_held = |hash: &u64| {
+            self.blocks
+                .get(*hash)
+                .is_some_and(|block| block.copies.contains(lane))
+        };
+        let (None, Some(last)) = (stored.parent, stored.hashes.last()) else {
+            return StoreKind::Copy;
+        };
         if !stored.hashes.iter().all(is_held) {
             return StoreKind::Copy;
         }
         if stored.hashes.len() > 1 {
             self.repeated = Some((lane, *last));
         }
-        if self.reports_reuse { StoreKind::Reuse } else { StoreKind::Uncertain }
+        if self.reports_reuse {
+            StoreKind::Reuse
+        } else {
+            StoreKind::Uncertain
+        }
     }
 
     /// Makes one copy of a reused block and of each block before it certain.
@@ -46,7 +56,11 @@ impl EngineCache {
         let mut next = Some(last);
         // A faulty engine can report blocks that precede each other.
         for _ in 0..self.blocks.len() {
-            let Some((hash, mut block)) = next.and_then(|hash| Some((hash, self.blocks.get(hash)?))) else { return };
+            let Some((hash, mut block)) =
+                next.and_then(|hash| Some((hash, self.blocks.get(hash)?)))
+            else {
+                return;
+            };
             if !block.copies.confirm(lane) {
                 return;
             }
@@ -57,7 +71,9 @@ impl EngineCache {
 
     fn remove_uncertain(&mut self) {
         for hash in self.blocks.hashes() {
-            let Some(mut block) = self.blocks.get(hash) else { continue };
+            let Some(mut block) = self.blocks.get(hash) else {
+                continue;
+            };
             if block.copies.iter().any(|of| of.uncertain > 0) {
                 block.copies.remove_uncertain();
                 self.keep_or_forget(hash, block);

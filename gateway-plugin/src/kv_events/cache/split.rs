@@ -12,12 +12,31 @@ use covey_crdt::stored::{Added, ENTRY_HASHES, Removed, StoredLane};
 use super::LaneChange;
 
 /// Divides changes into the contents of one or more ops. Removals come last, because an added block can follow a removed one.
-pub(in crate::kv_events) fn split(changes: &[LaneChange], keyspace: Option<&Arc<Keyspace>>) -> Vec<Vec<StoredLane>> {
-    let Some(keyspace) = keyspace else { return vec![Vec::new()] };
-    let mut ops = Ops { keyspace, parts: vec![Vec::new()], room: HASHES_PER_OP_MAX };
+pub(in crate::kv_events) fn split(
+    changes: &[LaneChange],
+    keyspace: Option<&Arc<Keyspace>>,
+) -> Vec<Vec<StoredLane>> {
+    let Some(keyspace) = keyspace else {
+        return vec![Vec::new()];
+    };
+    let mut ops = Ops {
+        keyspace,
+        parts: vec![Vec::new()],
+        room: HASHES_PER_OP_MAX,
+    };
     let mut removals = Vec::new();
-    for LaneChange { lane, added, removed } in changes {
-        for Added { after, hashes, skipped } in added {
+    for LaneChange {
+        lane,
+        added,
+        removed,
+    } in changes
+    {
+        for Added {
+            after,
+            hashes,
+            skipped,
+        } in added
+        {
             let (mut after, mut skipped) = (*after, *skipped);
             for hashes in hashes.chunks(HASHES_PER_OP_MAX - ENTRY_HASHES) {
                 let (count, last) = (hashes.len() as u32, after.extend(hashes));
@@ -25,8 +44,14 @@ pub(in crate::kv_events) fn split(changes: &[LaneChange], keyspace: Option<&Arc<
                 if skipped >= count {
                     removals.push((*lane, Removed { last, blocks: 1 }));
                 }
-                let piece = Added { after, hashes: hashes.to_vec(), skipped: skipped.min(count - 1) };
-                ops.lane(*lane, ENTRY_HASHES + hashes.len()).added.push(piece);
+                let piece = Added {
+                    after,
+                    hashes: hashes.to_vec(),
+                    skipped: skipped.min(count - 1),
+                };
+                ops.lane(*lane, ENTRY_HASHES + hashes.len())
+                    .added
+                    .push(piece);
                 (after, skipped) = (last, skipped.saturating_sub(count));
             }
         }
@@ -54,11 +79,19 @@ impl Ops<'_> {
         }
         self.room -= hashes;
         let part = self.parts.last_mut().expect("there is at least one op");
-        let nth = part.iter().position(|of| of.lane == lane).unwrap_or_else(|| {
-            let (added, removed) = (Vec::new(), Vec::new());
-            part.push(StoredLane { keyspace: Arc::clone(self.keyspace), lane, added, removed });
-            part.len() - 1
-        });
+        let nth = part
+            .iter()
+            .position(|of| of.lane == lane)
+            .unwrap_or_else(|| {
+                let (added, removed) = (Vec::new(), Vec::new());
+                part.push(StoredLane {
+                    keyspace: Arc::clone(self.keyspace),
+                    lane,
+                    added,
+                    removed,
+                });
+                part.len() - 1
+            });
         &mut part[nth]
     }
 }

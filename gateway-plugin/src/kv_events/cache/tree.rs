@@ -21,7 +21,8 @@ const PAGE: usize = 151;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct U24([u8; 3]);
 
-const _: () = assert!(NODES_MAX < 1 << 24 && CHAIN_BLOCKS_MAX < 1 << 24 && PAGE == 4_096 / size_of::<Node>());
+const _: () =
+    assert!(NODES_MAX < 1 << 24 && CHAIN_BLOCKS_MAX < 1 << 24 && PAGE == 4_096 / size_of::<Node>());
 
 impl U24 {
     const fn new(number: u32) -> Self {
@@ -98,7 +99,12 @@ pub(super) struct Tree {
 
 impl Default for Tree {
     fn default() -> Self {
-        Self { pages: vec![[Node::FREE; PAGE].into()], used: 1, free: Vec::new(), branches: BTreeMap::new() }
+        Self {
+            pages: vec![[Node::FREE; PAGE].into()],
+            used: 1,
+            free: Vec::new(),
+            branches: BTreeMap::new(),
+        }
     }
 }
 
@@ -106,7 +112,11 @@ impl Tree {
     /// Returns the child with a name.
     pub(super) fn child(&self, parent: NodeId, name: BlockHash) -> Option<NodeId> {
         let first = Some(self[parent].child).filter(|child| *child != NodeId::ROOT)?;
-        if { self[first].name } == name { Some(first) } else { self.branches.get(&(parent.0.get(), name)).copied() }
+        if { self[first].name } == name {
+            Some(first)
+        } else {
+            self.branches.get(&(parent.0.get(), name)).copied()
+        }
     }
 
     /// Returns the child with a name, which is added if there is none. `None`: the tree is full, or the chain too long.
@@ -119,10 +129,17 @@ impl Tree {
         }
         let id = self.free.pop().unwrap_or_else(|| {
             self.used += 1;
-            self.pages.resize_with(self.used.div_ceil(PAGE), || [Node::FREE; PAGE].into());
+            self.pages
+                .resize_with(self.used.div_ceil(PAGE), || [Node::FREE; PAGE].into());
             NodeId(U24::new(self.used as u32 - 1))
         });
-        self[id] = Node { name, hash, parent, depth: U24::new(self[parent].depth() + 1), ..Node::FREE };
+        self[id] = Node {
+            name,
+            hash,
+            parent,
+            depth: U24::new(self[parent].depth() + 1),
+            ..Node::FREE
+        };
         if self[parent].child == NodeId::ROOT {
             self[parent].child = id;
         } else {
@@ -135,7 +152,10 @@ impl Tree {
     pub(super) fn remove(&mut self, leaf: NodeId) -> NodeId {
         let Node { parent, name, .. } = std::mem::replace(&mut self[leaf], Node::FREE);
         if self[parent].child == leaf {
-            let sibling = self.branches.extract_if(children_of(parent), |_, _| true).next();
+            let sibling = self
+                .branches
+                .extract_if(children_of(parent), |_, _| true)
+                .next();
             self[parent].child = sibling.map_or(NodeId::ROOT, |(_, sibling)| sibling);
         } else {
             self.branches.remove(&(parent.0.get(), name));
@@ -146,14 +166,22 @@ impl Tree {
 
     /// Returns a node and the nodes before it, without the root.
     pub(super) fn ascend(&self, node: NodeId) -> impl Iterator<Item = NodeId> + '_ {
-        std::iter::successors(Some(node), |node| Some(self[*node].parent)).take_while(|node| *node != NodeId::ROOT)
+        std::iter::successors(Some(node), |node| Some(self[*node].parent))
+            .take_while(|node| *node != NodeId::ROOT)
     }
 
     /// Returns the address by which ops name a node.
     pub(super) fn address(&self, node: NodeId) -> Address {
         let depth = self[node].depth();
-        let anchor = self.ascend(node).nth((depth - anchor_depth(depth)) as usize).unwrap_or(NodeId::ROOT);
-        Address { depth, hash: self[node].name, anchor: tag(self[anchor].name) }
+        let anchor = self
+            .ascend(node)
+            .nth((depth - anchor_depth(depth)) as usize)
+            .unwrap_or(NodeId::ROOT);
+        Address {
+            depth,
+            hash: self[node].name,
+            anchor: tag(self[anchor].name),
+        }
     }
 
     /// Returns the root and all nodes, each after its parent. The order depends on the names only.
@@ -163,7 +191,11 @@ impl Tree {
             all.push(node);
             let from = due.len();
             due.extend(Some(self[node].child).filter(|child| *child != NodeId::ROOT));
-            due.extend(self.branches.range(children_of(node)).map(|(_, child)| *child));
+            due.extend(
+                self.branches
+                    .range(children_of(node))
+                    .map(|(_, child)| *child),
+            );
             due[from..].sort_unstable_by_key(|child| self[*child].name);
         }
         all

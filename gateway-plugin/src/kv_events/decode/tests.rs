@@ -23,18 +23,37 @@ fn only(events: Json) -> Event {
 
 #[test]
 fn arrays_and_maps_are_equivalent() {
-    let array =
-        only(json!(["BlockStored", [1, 2], 9, [5, 6, 7, 8], 2, null, "GPU", "ad", [null, ["s"]], 0, "full_attention"]));
+    let array = only(json!([
+        "BlockStored",
+        [1, 2],
+        9,
+        [5, 6, 7, 8],
+        2,
+        null,
+        "GPU",
+        "ad",
+        [null, ["s"]],
+        0,
+        "full_attention"
+    ]));
     let map = only(json!({
         "later_field": {"deep": [1, [2]]}, "kv_cache_spec_kind": "full_attention", "extra_keys": [null, ["s"]],
         "lora_name": "ad", "medium": "GPU", "block_size": 2, "token_ids": [5, 6, 7, 8], "type": "BlockStored",
         "parent_block_hash": 9, "block_hashes": [1, 2], "lora_id": null, "group_idx": 0
     }));
     assert_eq!(array, map);
-    let Event::Stored(stored) = array else { panic!("{array:?}") };
-    assert_eq!((stored.hashes.as_slice(), stored.parent, stored.block_tokens), (&[1, 2][..], Some(9), 2));
+    let Event::Stored(stored) = array else {
+        panic!("{array:?}")
+    };
+    assert_eq!(
+        (stored.hashes.as_slice(), stored.parent, stored.block_tokens),
+        (&[1, 2][..], Some(9), 2)
+    );
     assert_eq!(stored.extra, [None, Some(ExtraKey::salt("s"))]);
-    assert_eq!((stored.lora.as_deref(), stored.medium, stored.is_full), (Some("ad"), Tier::Device, true));
+    assert_eq!(
+        (stored.lora.as_deref(), stored.medium, stored.is_full),
+        (Some("ad"), Tier::Device, true)
+    );
 }
 
 #[test]
@@ -63,7 +82,11 @@ fn missing_and_additional_fields_are_accepted() {
     assert_eq!(only(json!({"type": "AllBlocksCleared"})), Event::Cleared);
     assert_eq!(
         only(json!(["BlockRemoved", [7], "CPU_TIER1"])),
-        Event::Removed(Removed { hashes: vec![7], medium: Tier::Host, group: 0 })
+        Event::Removed(Removed {
+            hashes: vec![7],
+            medium: Tier::Host,
+            group: 0
+        })
     );
 }
 
@@ -79,14 +102,26 @@ fn an_invalid_event_does_not_affect_the_others() {
         ["BlockTeleported", 1, 2],
         ["BlockRemoved", [3]],
     ])));
-    assert_eq!(decoded.events, [Event::Removed(Removed { hashes: vec![3], medium: Tier::Device, group: 0 })]);
-    assert_eq!((decoded.unknown, decoded.is_broken, decoded.rank), (1, false, Some(3)));
+    assert_eq!(
+        decoded.events,
+        [Event::Removed(Removed {
+            hashes: vec![3],
+            medium: Tier::Device,
+            group: 0
+        })]
+    );
+    assert_eq!(
+        (decoded.unknown, decoded.is_broken, decoded.rank),
+        (1, false, Some(3))
+    );
     assert_eq!(decoded.refused, 6);
 }
 
 #[test]
 fn the_pairs_of_speculative_decoding_are_tokens_with_their_successors() {
-    let Event::Stored(stored) = only(json!(["BlockStored", [1], null, [[5, 6], [6, 7]], 2])) else { panic!("a store") };
+    let Event::Stored(stored) = only(json!(["BlockStored", [1], null, [[5, 6], [6, 7]], 2])) else {
+        panic!("a store")
+    };
     assert_eq!(stored.tokens, [5, 6]);
 }
 
@@ -98,21 +133,31 @@ fn hashes_can_be_integers_or_bytes() {
     };
     assert_eq!(hashes(json!([u64::MAX, -1, 5])), [u64::MAX, u64::MAX, 5]);
     let digest: Vec<u8> = (0..32).collect();
-    let bytes = to_vec(&(0.0, [("BlockRemoved", [serde_bytes::Bytes::new(&digest)])])).expect("plain data");
+    let bytes =
+        to_vec(&(0.0, [("BlockRemoved", [serde_bytes::Bytes::new(&digest)])])).expect("plain data");
     let decoded = decode(&bytes);
     let expected = u64::from_be_bytes([24, 25, 26, 27, 28, 29, 30, 31]);
-    let Some(Event::Removed(removed)) = decoded.events.first() else { panic!("{decoded:?}") };
-    assert_eq!(removed.hashes, [expected], "the last eight bytes, as engines shorten them");
+    let Some(Event::Removed(removed)) = decoded.events.first() else {
+        panic!("{decoded:?}")
+    };
+    assert_eq!(
+        removed.hashes,
+        [expected],
+        "the last eight bytes, as engines shorten them"
+    );
 }
 
 #[test]
 fn the_salt_of_sglang_is_in_the_field_of_the_adapter() {
-    let Event::Stored(stored) =
-        only(json!(["BlockStored", [1], null, [5, 6], 2, null, "GPU", {"cache_salt": "t", "session_id": "x"}]))
-    else {
+    let Event::Stored(stored) = only(
+        json!(["BlockStored", [1], null, [5, 6], 2, null, "GPU", {"cache_salt": "t", "session_id": "x"}]),
+    ) else {
         panic!("a store")
     };
-    assert_eq!((stored.extra.as_slice(), stored.lora), (&[Some(ExtraKey::salt("t"))][..], None));
+    assert_eq!(
+        (stored.extra.as_slice(), stored.lora),
+        (&[Some(ExtraKey::salt("t"))][..], None)
+    );
 }
 
 #[test]
@@ -125,13 +170,18 @@ fn events_before_the_end_of_a_cut_message_are_read() {
     }
     assert_eq!(decode(&whole).events.len(), 2);
     let events = |cut: usize| decode(&whole[..cut]).events.len();
-    assert!((0..whole.len()).any(|cut| events(cut) == 1), "the first event survives the loss of the second");
+    assert!(
+        (0..whole.len()).any(|cut| events(cut) == 1),
+        "the first event survives the loss of the second"
+    );
 }
 
 #[test]
 fn a_message_of_vllm_0_33_is_read() {
     // An event of vLLM is a map with a 16-bit length, also if it is short.
-    let mut bytes = vec![0x93, 0xcb, 0x3f, 0xf8, 0, 0, 0, 0, 0, 0, 0x91, 0xde, 0, 1, 0xa4];
+    let mut bytes = vec![
+        0x93, 0xcb, 0x3f, 0xf8, 0, 0, 0, 0, 0, 0, 0x91, 0xde, 0, 1, 0xa4,
+    ];
     bytes.extend_from_slice(b"type");
     bytes.push(0xb0);
     bytes.extend_from_slice(b"AllBlocksCleared");
@@ -165,16 +215,35 @@ fn dense_messages_take_a_bounded_amount_of_memory() {
         json!(["BlockRemoved", []]),
         json!(["BlockStored", [1], null, [], 1]),
         json!(["BlockStored", [], null, [], 1]),
-        json!(["BlockStored", [], null, [], 1, null, null, null, [null, [1]]]),
+        json!([
+            "BlockStored",
+            [],
+            null,
+            [],
+            1,
+            null,
+            null,
+            null,
+            [null, [1]]
+        ]),
         json!(["AllBlocksCleared"]),
     ] {
         let bytes = batch(Json::Array(vec![event.clone(); 70_000]));
         let decoded = decode(&bytes);
         assert_eq!(decoded.events.len(), 70_000, "{event}");
-        assert!(allocated(&decoded) <= 12 * bytes.len(), "{} for {} of {event}", allocated(&decoded), bytes.len());
+        assert!(
+            allocated(&decoded) <= 12 * bytes.len(),
+            "{} for {} of {event}",
+            allocated(&decoded),
+            bytes.len()
+        );
     }
     // Lengths that are larger than the message.
-    let claims = [&b"\x92\x00\xdd\x00\x00\x75\x30\x92\xacBlockRemoved\xdd\x00\x00\xea\x60"[..], &[1; 59_999]].concat();
+    let claims = [
+        &b"\x92\x00\xdd\x00\x00\x75\x30\x92\xacBlockRemoved\xdd\x00\x00\xea\x60"[..],
+        &[1; 59_999],
+    ]
+    .concat();
     let decoded = decode(&claims);
     assert!(decoded.is_broken && allocated(&decoded) <= 12 * claims.len());
 }

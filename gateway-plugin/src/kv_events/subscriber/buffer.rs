@@ -36,7 +36,11 @@ impl Buffer {
     /// Returns the last missing number between two batches.
     pub(super) fn last_gap(&self) -> Option<u64> {
         let numbers = self.batches.keys().rev();
-        numbers.clone().zip(numbers.skip(1)).find(|(later, earlier)| *later - *earlier > 1).map(|(later, _)| later - 1)
+        numbers
+            .clone()
+            .zip(numbers.skip(1))
+            .find(|(later, earlier)| *later - *earlier > 1)
+            .map(|(later, _)| later - 1)
     }
 
     /// Inserts a batch, and drops the latest ones if there is no room. Returns the batch if there is a different one with
@@ -47,8 +51,11 @@ impl Buffer {
         }
         self.bytes += batch.bytes;
         self.batches.insert(batch.seq, batch);
-        while self.batches.len() > BATCHES_MAX || (self.bytes > BYTES_MAX && self.batches.len() > 1) {
-            let Some((_, last)) = self.batches.pop_last() else { break };
+        while self.batches.len() > BATCHES_MAX || (self.bytes > BYTES_MAX && self.batches.len() > 1)
+        {
+            let Some((_, last)) = self.batches.pop_last() else {
+                break;
+            };
             self.bytes -= last.bytes;
             self.has_overflowed = true;
         }

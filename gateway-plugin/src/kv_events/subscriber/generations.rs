@@ -14,7 +14,7 @@ use xxhash_rust::xxh3::Xxh3;
 
 use super::super::cache::{EngineCache, LaneChange};
 use super::buffer::Prints;
-use super::{Batch, Subscriber, SubscriberEvent, Output, Why};
+use super::{Batch, Output, Subscriber, SubscriberEvent, Why};
 
 /// Minimum time between two generations that a publisher starts because a higher one was replicated, in milliseconds.
 const OVERTAKE_MS_MIN: u64 = 5_000;
@@ -32,7 +32,8 @@ impl Subscriber {
 
     /// Returns the highest generation of the current incarnation.
     fn highest(&self) -> Generation {
-        self.current_feed().map_or(self.generation, |key| key.generation.max(self.generation))
+        self.current_feed()
+            .map_or(self.generation, |key| key.generation.max(self.generation))
     }
 
     /// Starts with an empty state before a batch. It is complete if `is_first`: this is the first batch of the engine.
@@ -56,7 +57,11 @@ impl Subscriber {
         let contents = self.cache.contents();
         self.generation = self.highest().next(self.generation_id(&contents));
         self.counters.generations += 1;
-        self.outputs.push_back(Output::SubscriberEvent(SubscriberEvent::Generation { why, position: self.position }));
+        self.outputs
+            .push_back(Output::SubscriberEvent(SubscriberEvent::Generation {
+                why,
+                position: self.position,
+            }));
         self.publish(&contents, true);
     }
 
@@ -68,7 +73,10 @@ impl Subscriber {
         for added in contents.iter().flat_map(|lane| &lane.added) {
             hash.update(&added.after.hash.0.to_le_bytes());
             hash.update(&added.skipped.to_le_bytes());
-            added.hashes.iter().for_each(|block| hash.update(&block.0.to_le_bytes()));
+            added
+                .hashes
+                .iter()
+                .for_each(|block| hash.update(&block.0.to_le_bytes()));
         }
         ReplicaId(self.config.replica_id.0 >> 64 << 64 | u128::from(hash.digest()))
     }
@@ -95,13 +103,20 @@ impl Subscriber {
     /// Compares the generation with the replicated one. If another gateway started a higher generation, a publisher with a
     /// complete state starts a still higher one (P15). Otherwise, this gateway adopts the state of the other one.
     pub(super) fn check_generation(&mut self, now: MonoTime) {
-        if !self.has_state || self.highest() <= self.generation || is_active(Mutant::OvertakenFeedContinues) {
+        if !self.has_state
+            || self.highest() <= self.generation
+            || is_active(Mutant::OvertakenFeedContinues)
+        {
             return;
         }
-        let is_behind = self.feed_position().is_some_and(|feed| feed > self.position);
+        let is_behind = self
+            .feed_position()
+            .is_some_and(|feed| feed > self.position);
         let is_complete = self.cache.is_complete() && !self.has_gap() && !is_behind;
         // Two gateways can both be the publisher for a moment. The second time, one of them gives way.
-        let is_first = self.overtaken_at.is_none_or(|at| now.since_ms(at) >= OVERTAKE_MS_MIN);
+        let is_first = self
+            .overtaken_at
+            .is_none_or(|at| now.since_ms(at) >= OVERTAKE_MS_MIN);
         if self.role == Role::Publisher && is_complete && is_first {
             self.overtaken_at = Some(now);
             self.start_generation(Why::Outrun);

@@ -4,7 +4,7 @@
 //! newer.
 
 use bytes::{Buf as _, BufMut as _};
-use covey_crdt::id::{Incarnation, BootId};
+use covey_crdt::id::{BootId, Incarnation};
 use covey_crdt::limits::NAME_BYTES_MAX;
 use covey_crdt::stored::Generation;
 use covey_mesh::feed::Role;
@@ -12,10 +12,12 @@ use covey_mesh::input::MonoTime;
 
 use super::super::Malformed;
 use super::super::cache::EngineCache;
-use super::super::fields::{put_count, put_option, put_text, take_bool, take_count, take_option, take_text};
+use super::super::fields::{
+    put_count, put_option, put_text, take_bool, take_count, take_option, take_text,
+};
 use super::buffer::{PRINTS_MAX, Prints};
 use super::replay::RETRY_MS;
-use super::{Subscriber, SubscriberEvent, Output, Why};
+use super::{Output, Subscriber, SubscriberEvent, Why};
 
 /// Version of exported states.
 const VERSION: u8 = 2;
@@ -39,7 +41,8 @@ pub(super) struct HandOff {
 impl HandOff {
     /// Returns the time of the next action.
     pub(super) fn next(&self) -> MonoTime {
-        self.retry_at.map_or(self.deadline, |at| at.min(self.deadline))
+        self.retry_at
+            .map_or(self.deadline, |at| at.min(self.deadline))
     }
 }
 
@@ -59,8 +62,13 @@ impl Subscriber {
     /// engine: the receiver continues it without asking the engine.
     #[must_use]
     pub fn export(&self) -> Option<Vec<u8>> {
-        let is_overtaken = self.hand_off.is_some_and(|hand_off| hand_off.why == Some(Why::Outrun));
-        let incarnation = self.incarnation.as_ref().filter(|_| self.has_state && self.is_verified && !is_overtaken)?;
+        let is_overtaken = self
+            .hand_off
+            .is_some_and(|hand_off| hand_off.why == Some(Why::Outrun));
+        let incarnation = self
+            .incarnation
+            .as_ref()
+            .filter(|_| self.has_state && self.is_verified && !is_overtaken)?;
         let mut out = vec![VERSION];
         put_text(&mut out, self.config.worker.name());
         out.put_u32_le(self.config.worker.rank().into());
@@ -83,15 +91,34 @@ impl Subscriber {
 
     fn import(&self, mut from: &[u8]) -> Result<Imported, Malformed> {
         let from = &mut from;
-        let (version, name, rank) = (from.try_get_u8()?, take_text(from, NAME_BYTES_MAX)?, from.try_get_u32_le()?);
-        if (version, name, rank) != (VERSION, self.config.worker.name(), self.config.worker.rank().into()) {
+        let (version, name, rank) = (
+            from.try_get_u8()?,
+            take_text(from, NAME_BYTES_MAX)?,
+            from.try_get_u32_le()?,
+        );
+        if (version, name, rank)
+            != (
+                VERSION,
+                self.config.worker.name(),
+                self.config.worker.rank().into(),
+            )
+        {
             return Err(Malformed);
         }
         let (counter, boot_id) = (from.try_get_u64_le()?, take_text(from, NAME_BYTES_MAX)?);
-        let boot_id = if boot_id.is_empty() { BootId::removed() } else { BootId::new(boot_id).map_err(|_| Malformed)? };
-        let generation = Generation { counter: from.try_get_u32_le()?, replica_id: from.try_get_u128_le()? };
+        let boot_id = if boot_id.is_empty() {
+            BootId::removed()
+        } else {
+            BootId::new(boot_id).map_err(|_| Malformed)?
+        };
+        let generation = Generation {
+            counter: from.try_get_u32_le()?,
+            replica_id: from.try_get_u128_le()?,
+        };
         let position = from.try_get_u64_le()?;
-        let rank = take_option(from)?.map(|rank| u32::try_from(rank).map_err(|_| Malformed)).transpose()?;
+        let rank = take_option(from)?
+            .map(|rank| u32::try_from(rank).map_err(|_| Malformed))
+            .transpose()?;
         let needs_history = take_bool(from)?;
         let mut prints = Prints::default();
         let count = take_count(from, PRINTS_MAX, PRINT_BYTES)? as u64;
@@ -103,21 +130,39 @@ impl Subscriber {
         }
         let cache = self.cache.import(from)?;
         let incarnation = Incarnation { counter, boot_id };
-        let imported = Imported { incarnation, generation, position, rank, needs_history, prints, cache };
-        if from.is_empty() { Ok(imported) } else { Err(Malformed) }
+        let imported = Imported {
+            incarnation,
+            generation,
+            position,
+            rank,
+            needs_history,
+            prints,
+            cache,
+        };
+        if from.is_empty() {
+            Ok(imported)
+        } else {
+            Err(Malformed)
+        }
     }
 
     /// Requests the state of another gateway unless there is a request. `why` is the reason for a new generation if there
     /// is no state.
     pub(super) fn request_state(&mut self, now: MonoTime, why: Option<Why>) {
         if self.hand_off.is_none() {
-            self.hand_off = Some(HandOff { why, deadline: now.plus_ms(HAND_OFF_MS_MAX), retry_at: None });
+            self.hand_off = Some(HandOff {
+                why,
+                deadline: now.plus_ms(HAND_OFF_MS_MAX),
+                retry_at: None,
+            });
             self.outputs.push_back(Output::AskHandOff);
         }
     }
 
     pub(super) fn on_handed_off(&mut self, now: MonoTime, state: Option<&[u8]>) {
-        let Some(mut hand_off) = self.hand_off.take() else { return };
+        let Some(mut hand_off) = self.hand_off.take() else {
+            return;
+        };
         let Some(state) = state else {
             hand_off.retry_at = Some(now.plus_ms(RETRY_MS));
             return self.continue_without_state(now, hand_off);
@@ -125,7 +170,8 @@ impl Subscriber {
         match self.import(state) {
             Ok(state) if self.is_newer(&state) => self.adopt(now, state),
             Ok(_) | Err(Malformed) => {
-                self.outputs.push_back(Output::SubscriberEvent(SubscriberEvent::HandOffRefused));
+                self.outputs
+                    .push_back(Output::SubscriberEvent(SubscriberEvent::HandOffRefused));
                 self.continue_without_state(now, hand_off);
             }
         }
@@ -136,7 +182,11 @@ impl Subscriber {
         if let Some(hand_off) = self.hand_off.take_if(|hand_off| hand_off.deadline <= now) {
             self.continue_without_state(now, hand_off);
         }
-        if self.hand_off.as_mut().is_some_and(|hand_off| hand_off.retry_at.take_if(|at| *at <= now).is_some()) {
+        if self
+            .hand_off
+            .as_mut()
+            .is_some_and(|hand_off| hand_off.retry_at.take_if(|at| *at <= now).is_some())
+        {
             self.outputs.push_back(Output::AskHandOff);
         }
     }
@@ -147,19 +197,24 @@ impl Subscriber {
         let feed = self.current_feed().map(|key| key.generation);
         self.incarnation.as_ref() == Some(&state.incarnation)
             && feed.is_none_or(|generation| generation <= state.generation)
-            && (!self.has_state || (self.generation, self.position) < (state.generation, state.position))
+            && (!self.has_state
+                || (self.generation, self.position) < (state.generation, state.position))
     }
 
     fn adopt(&mut self, now: MonoTime, state: Imported) {
         self.counters.hand_offs += 1;
-        (self.generation, self.position, self.cache) = (state.generation, state.position, state.cache);
+        (self.generation, self.position, self.cache) =
+            (state.generation, state.position, state.cache);
         (self.prints, self.needs_history) = (state.prints, state.needs_history);
         self.rank = self.config.rank.or(state.rank);
         // Buffered batches arrived over the current connection, so they show whether the state belongs to this process of
         // the engine. If there are none, the next check shows it.
         (self.has_state, self.is_verified) = (true, self.is_connected);
         self.replay = None;
-        self.outputs.push_back(Output::SubscriberEvent(SubscriberEvent::HandedOff { position: self.position }));
+        self.outputs
+            .push_back(Output::SubscriberEvent(SubscriberEvent::HandedOff {
+                position: self.position,
+            }));
         self.delay_check(now);
         self.apply_buffered(now);
     }
@@ -173,7 +228,11 @@ impl Subscriber {
         if hand_off.why == Some(Why::Outrun) && is_early {
             // If several gateways answered a higher generation at once, they would overtake each other without end.
             self.hand_off = Some(hand_off);
-        } else if hand_off.why == Some(Why::Outrun) && is_publisher && self.can_replay() && feed > Some(position) {
+        } else if hand_off.why == Some(Why::Outrun)
+            && is_publisher
+            && self.can_replay()
+            && feed > Some(position)
+        {
             // The engine may have the missing batches. The generations are compared again after the replay.
             self.continue_state(now);
         } else if is_publisher || feed.is_none_or(|feed| position > feed) {
@@ -211,7 +270,9 @@ impl Subscriber {
     /// Skips the buffered batches before the last gap, unless a replay may still fill it. Otherwise each gap would take a replay, a request
     /// for a state and a generation. Only the names of their blocks are kept.
     fn skip_gaps(&mut self) {
-        let Some(gap) = self.buffer.last_gap().filter(|_| self.replay.is_none()) else { return };
+        let Some(gap) = self.buffer.last_gap().filter(|_| self.replay.is_none()) else {
+            return;
+        };
         while let Some(batch) = self.buffer.take_until(gap) {
             if batch.rank.is_none() || batch.rank == self.rank {
                 self.cache.apply(&batch.events);
@@ -221,6 +282,10 @@ impl Subscriber {
 
     /// Applies the buffered batches if they belong to the process of the state. Otherwise, a replay shows whether they do.
     fn continue_state(&mut self, now: MonoTime) {
-        if self.is_verified { self.apply_buffered(now) } else { self.request_replay(now, 0) }
+        if self.is_verified {
+            self.apply_buffered(now)
+        } else {
+            self.request_replay(now, 0)
+        }
     }
 }

@@ -5,7 +5,7 @@
 use bytes::Bytes;
 pub use covey_crdt::change::FeedView;
 use covey_crdt::hash::HashKey;
-use covey_crdt::id::{Incarnation, ReplicaId, ModelName, WorkerId};
+use covey_crdt::id::{Incarnation, ModelName, ReplicaId, WorkerId};
 use covey_crdt::stored::StoredOp;
 pub use covey_mesh::feed::FeedHealth;
 use covey_mesh::feed::Role;

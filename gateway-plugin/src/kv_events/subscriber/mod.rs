@@ -29,7 +29,8 @@ use covey_mesh::input::MonoTime;
 use self::buffer::{Buffer, Prints};
 use self::hand_off::HandOff;
 pub use self::interface::{
-    Batch, Counters, FeedHealth, FeedView, Input, SubscriberConfig, SubscriberState, SubscriberEvent, Output, ReplayEnd, Why,
+    Batch, Counters, FeedHealth, FeedView, Input, Output, ReplayEnd, SubscriberConfig,
+    SubscriberEvent, SubscriberState, Why,
 };
 use self::replay::Replay;
 use super::cache::{EngineCache, LaneChange, split};
@@ -117,7 +118,10 @@ impl Subscriber {
             check_at: MonoTime::default(),
             is_check_urgent: false,
             batch_ts: None,
-            state: SubscriberState { health: FeedHealth::Stale, since: MonoTime::default() },
+            state: SubscriberState {
+                health: FeedHealth::Stale,
+                since: MonoTime::default(),
+            },
             counters: Counters::default(),
             outputs: VecDeque::new(),
         }
@@ -180,7 +184,12 @@ impl Subscriber {
 
     fn key_of(&self, part: u32) -> Option<StoredKey> {
         let incarnation = self.incarnation.clone()?;
-        Some(StoredKey { incarnation, generation: self.generation, position: self.position, part })
+        Some(StoredKey {
+            incarnation,
+            generation: self.generation,
+            position: self.position,
+            part,
+        })
     }
 
     fn on_connected(&mut self, now: MonoTime) {
@@ -255,7 +264,11 @@ impl Subscriber {
         while let Some(batch) = self.buffer.take_until(self.position) {
             if batch.seq == self.position {
                 self.apply(batch);
-            } else if self.prints.of(batch.seq).is_some_and(|print| print != batch.print) {
+            } else if self
+                .prints
+                .of(batch.seq)
+                .is_some_and(|print| print != batch.print)
+            {
                 return self.restart(now, Some(batch));
             }
         }
@@ -287,7 +300,9 @@ impl Subscriber {
         let parts = split(changes, self.cache.keyspace());
         let last = parts.len() - 1;
         for (nth, lanes) in parts.into_iter().enumerate() {
-            let Some(key) = self.key_of(nth as u32) else { return };
+            let Some(key) = self.key_of(nth as u32) else {
+                return;
+            };
             self.outputs.push_back(Output::Publish(StoredOp {
                 worker: self.config.worker.clone(),
                 key,
@@ -325,7 +340,12 @@ impl Subscriber {
     fn discard_state(&mut self) {
         self.cache = EngineCache::new(self.config.model.clone(), self.config.key, None);
         self.rank = self.config.rank;
-        (self.has_state, self.is_verified, self.has_given_up, self.position) = (false, false, false, 0);
+        (
+            self.has_state,
+            self.is_verified,
+            self.has_given_up,
+            self.position,
+        ) = (false, false, false, 0);
         (self.prints, self.buffer) = (Prints::default(), Buffer::default());
         (self.replay, self.hand_off) = (None, None);
     }

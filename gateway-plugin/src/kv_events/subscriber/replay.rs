@@ -8,7 +8,7 @@
 use covey_mesh::feed::Role;
 use covey_mesh::input::MonoTime;
 
-use super::{Batch, Subscriber, SubscriberEvent, Output, ReplayEnd, Why};
+use super::{Batch, Output, ReplayEnd, Subscriber, SubscriberEvent, Why};
 
 /// Maximum time between two batches of a replay, in milliseconds. An idle engine answers within 100 ms.
 const SILENT_MS_MAX: u64 = 2_000;
@@ -47,7 +47,11 @@ impl Subscriber {
 
     /// Returns whether an engine with an incarnation is connected.
     pub(super) fn has_engine(&self) -> bool {
-        self.is_connected && self.incarnation.as_ref().is_some_and(|incarnation| !incarnation.is_removed())
+        self.is_connected
+            && self
+                .incarnation
+                .as_ref()
+                .is_some_and(|incarnation| !incarnation.is_removed())
     }
 
     /// Requests a first state if an engine is connected.
@@ -55,7 +59,11 @@ impl Subscriber {
         if self.has_state || self.hand_off.is_some() || !self.has_engine() {
             return;
         }
-        if self.asks_gateways { self.request_state(now, None) } else { self.request_replay(now, 0) }
+        if self.asks_gateways {
+            self.request_state(now, None)
+        } else {
+            self.request_replay(now, 0)
+        }
     }
 
     /// Starts with the first buffered batch if the engine cannot replay earlier ones.
@@ -81,7 +89,14 @@ impl Subscriber {
             return self.give_up(now);
         }
         self.counters.replays += 1;
-        let (ask, from) = (self.counters.replays, if self.has_state { self.position.saturating_sub(1) } else { 0 });
+        let (ask, from) = (
+            self.counters.replays,
+            if self.has_state {
+                self.position.saturating_sub(1)
+            } else {
+                0
+            },
+        );
         self.replay = Some(Replay {
             ask,
             from,
@@ -98,12 +113,17 @@ impl Subscriber {
 
     /// Requests the batches before the buffered ones.
     pub(super) fn fill_gap(&mut self, now: MonoTime) {
-        if !self.has_state || !self.is_verified || self.hand_off.is_some() || self.replay.is_some() {
+        if !self.has_state || !self.is_verified || self.hand_off.is_some() || self.replay.is_some()
+        {
             return;
         }
         if let Some(to) = self.buffer.first() {
             self.counters.gaps += 1;
-            self.outputs.push_back(Output::SubscriberEvent(SubscriberEvent::Gap { from: self.position, to }));
+            self.outputs
+                .push_back(Output::SubscriberEvent(SubscriberEvent::Gap {
+                    from: self.position,
+                    to,
+                }));
             self.request_replay(now, 0);
         } else if std::mem::take(&mut self.buffer.has_overflowed) {
             self.request_replay(now, 0);
@@ -111,10 +131,15 @@ impl Subscriber {
     }
 
     pub(super) fn on_replayed(&mut self, now: MonoTime, ask: u64, batch: Batch) {
-        let Some(replay) = self.replay.as_mut().filter(|replay| replay.ask == ask) else { return };
+        let Some(replay) = self.replay.as_mut().filter(|replay| replay.ask == ask) else {
+            return;
+        };
         (self.proven_at, self.has_replayed) = (now, true);
         replay.deadline = now.plus_ms(SILENT_MS_MAX);
-        let (from, is_first) = (replay.from, !std::mem::replace(&mut replay.has_batches, true));
+        let (from, is_first) = (
+            replay.from,
+            !std::mem::replace(&mut replay.has_batches, true),
+        );
         if !self.has_state {
             // A replay from 0 shows all batches that the engine has. One from a later position does not.
             self.needs_history = from > 0;
@@ -128,7 +153,11 @@ impl Subscriber {
                 }
                 return;
             }
-            if self.prints.of(from).is_some_and(|print| print != batch.print) {
+            if self
+                .prints
+                .of(from)
+                .is_some_and(|print| print != batch.print)
+            {
                 return self.restart(now, Some(batch));
             }
             self.is_verified = true;
@@ -145,7 +174,12 @@ impl Subscriber {
     }
 
     pub(super) fn on_replay_ended(&mut self, now: MonoTime, ask: u64, how: ReplayEnd) {
-        let Some(replay) = self.replay.take_if(|replay| replay.ask == ask && !replay.has_failed) else { return };
+        let Some(replay) = self
+            .replay
+            .take_if(|replay| replay.ask == ask && !replay.has_failed)
+        else {
+            return;
+        };
         if how == ReplayEnd::Marked {
             self.proven_at = now;
             self.on_replay_complete(now, &replay);
@@ -155,13 +189,20 @@ impl Subscriber {
             self.give_up(now);
         } else {
             let deadline = now.plus_ms(RETRY_MS);
-            self.replay = Some(Replay { has_failed: true, tries: replay.tries + 1, deadline, ..replay });
+            self.replay = Some(Replay {
+                has_failed: true,
+                tries: replay.tries + 1,
+                deadline,
+                ..replay
+            });
         }
     }
 
     /// Handles the deadline of a replay: the engine was silent, or a failed replay is repeated.
     pub(super) fn on_replay_deadline(&mut self, now: MonoTime) {
-        let Some(replay) = self.replay.as_ref().filter(|replay| replay.deadline <= now) else { return };
+        let Some(replay) = self.replay.as_ref().filter(|replay| replay.deadline <= now) else {
+            return;
+        };
         let (ask, tries) = (replay.ask, replay.tries);
         if replay.has_failed {
             self.replay = None;
@@ -195,11 +236,17 @@ impl Subscriber {
             return self.apply_buffered(now);
         }
         if self.buffer.first().is_some() {
-            if replay.is_useful { self.request_replay(now, 0) } else { self.request_state(now, Some(Why::Gap)) }
+            if replay.is_useful {
+                self.request_replay(now, 0)
+            } else {
+                self.request_state(now, Some(Why::Gap))
+            }
         } else if self.needs_history && !self.cache.is_complete() {
             self.discard_state();
             self.request_replay(now, 0);
-        } else if self.role == Role::Publisher && replay.feed.is_some_and(|feed| feed > self.position) {
+        } else if self.role == Role::Publisher
+            && replay.feed.is_some_and(|feed| feed > self.position)
+        {
             // The replicated feed was ahead of the engine, so it belongs to another process with the same boot ID.
             self.start_generation(Why::Stranded);
         } else {

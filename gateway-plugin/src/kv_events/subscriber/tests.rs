@@ -5,7 +5,7 @@ mod harness;
 
 use bytes::Bytes;
 use covey_crdt::digest::Digest;
-use covey_crdt::id::{Incarnation, BootId};
+use covey_crdt::id::{BootId, Incarnation};
 use covey_crdt::stored::{Generation, StoredKey};
 use proptest::prelude::*;
 
@@ -52,25 +52,53 @@ proptest! {
 fn the_first_subscriber_reads_a_replay_and_the_second_one_its_state() {
     let mut world = World::new(10_000);
     for _ in 0..5 {
-        world.run(Action::Step { prompt: 0, blocks: 4, keeps: true });
+        world.run(Action::Step {
+            prompt: 0,
+            blocks: 4,
+            keeps: true,
+        });
     }
     world.run(Action::HandOff { to: 0, has: false });
-    world.run(Action::Replay { to: 0, count: 100, ends: Ends::Marked });
-    assert_eq!((world.phase(0), world.position(0)), (FeedHealth::Exact, Some(5)));
+    world.run(Action::Replay {
+        to: 0,
+        count: 100,
+        ends: Ends::Marked,
+    });
+    assert_eq!(
+        (world.phase(0), world.position(0)),
+        (FeedHealth::Exact, Some(5))
+    );
     world.run(Action::HandOff { to: 1, has: true });
-    assert_eq!((world.phase(1), world.position(1), world.counters(1).replays), (FeedHealth::Exact, Some(5), 0));
-    assert_eq!(world.counters(0).generations + world.counters(1).generations, 0);
+    assert_eq!(
+        (world.phase(1), world.position(1), world.counters(1).replays),
+        (FeedHealth::Exact, Some(5), 0)
+    );
+    assert_eq!(
+        world.counters(0).generations + world.counters(1).generations,
+        0
+    );
 }
 
 #[test]
 fn the_state_is_incomplete_without_the_first_batches_until_the_cache_is_emptied() {
     let mut world = World::new(3);
     for _ in 0..6 {
-        world.run(Action::Step { prompt: 0, blocks: 4, keeps: true });
+        world.run(Action::Step {
+            prompt: 0,
+            blocks: 4,
+            keeps: true,
+        });
     }
     world.run(Action::HandOff { to: 0, has: false });
-    world.run(Action::Replay { to: 0, count: 100, ends: Ends::Marked });
-    assert_eq!((world.phase(0), world.position(0)), (FeedHealth::Bootstrapping, Some(6)));
+    world.run(Action::Replay {
+        to: 0,
+        count: 100,
+        ends: Ends::Marked,
+    });
+    assert_eq!(
+        (world.phase(0), world.position(0)),
+        (FeedHealth::Bootstrapping, Some(6))
+    );
     assert!(!world.feed().expect("published").is_complete);
     world.run(Action::Clear);
     world.run(Action::Deliver { to: 0, count: 9 });
@@ -81,42 +109,113 @@ fn the_state_is_incomplete_without_the_first_batches_until_the_cache_is_emptied(
 #[test]
 fn gaps_are_filled_by_replays_and_lost_last_batches_by_checks() {
     let mut world = World::started();
-    world.run(Action::Step { prompt: 0, blocks: 2, keeps: true });
+    world.run(Action::Step {
+        prompt: 0,
+        blocks: 2,
+        keeps: true,
+    });
     world.run(Action::Lose { to: 0 });
     assert_eq!(world.phase(0), FeedHealth::Exact, "the loss is not visible");
     world.run(Action::Tick { ms: 6_000 });
-    world.run(Action::Replay { to: 0, count: 100, ends: Ends::Marked });
-    assert_eq!((world.phase(0), world.position(0)), (FeedHealth::Exact, Some(1)), "the check has found the batch");
-    world.run(Action::Step { prompt: 0, blocks: 3, keeps: true });
+    world.run(Action::Replay {
+        to: 0,
+        count: 100,
+        ends: Ends::Marked,
+    });
+    assert_eq!(
+        (world.phase(0), world.position(0)),
+        (FeedHealth::Exact, Some(1)),
+        "the check has found the batch"
+    );
+    world.run(Action::Step {
+        prompt: 0,
+        blocks: 3,
+        keeps: true,
+    });
     world.run(Action::Lose { to: 0 });
-    world.run(Action::Step { prompt: 1, blocks: 3, keeps: true });
+    world.run(Action::Step {
+        prompt: 1,
+        blocks: 3,
+        keeps: true,
+    });
     world.run(Action::Deliver { to: 0, count: 1 });
-    assert_eq!((world.phase(0), world.position(0), world.counters(0).gaps), (FeedHealth::Gap, Some(1), 1));
-    world.run(Action::Replay { to: 0, count: 1, ends: Ends::Cut });
-    assert_eq!(world.phase(0), FeedHealth::Gap, "an interrupted replay is repeated");
+    assert_eq!(
+        (world.phase(0), world.position(0), world.counters(0).gaps),
+        (FeedHealth::Gap, Some(1), 1)
+    );
+    world.run(Action::Replay {
+        to: 0,
+        count: 1,
+        ends: Ends::Cut,
+    });
+    assert_eq!(
+        world.phase(0),
+        FeedHealth::Gap,
+        "an interrupted replay is repeated"
+    );
     world.run(Action::Tick { ms: 400 });
-    world.run(Action::Replay { to: 0, count: 100, ends: Ends::Marked });
-    assert_eq!((world.phase(0), world.position(0)), (FeedHealth::Exact, Some(3)));
+    world.run(Action::Replay {
+        to: 0,
+        count: 100,
+        ends: Ends::Marked,
+    });
+    assert_eq!(
+        (world.phase(0), world.position(0)),
+        (FeedHealth::Exact, Some(3))
+    );
 }
 
 #[test]
 fn a_gap_that_cannot_be_filled_starts_a_generation_without_old_blocks() {
     let mut world = World::new(1);
     world.run(Action::HandOff { to: 0, has: false });
-    world.run(Action::Replay { to: 0, count: 100, ends: Ends::Marked });
-    world.run(Action::Step { prompt: 0, blocks: 4, keeps: true });
+    world.run(Action::Replay {
+        to: 0,
+        count: 100,
+        ends: Ends::Marked,
+    });
+    world.run(Action::Step {
+        prompt: 0,
+        blocks: 4,
+        keeps: true,
+    });
     world.run(Action::Deliver { to: 0, count: 1 });
     assert_eq!(world.held(0), 4);
-    world.run(Action::Step { prompt: 1, blocks: 4, keeps: true });
+    world.run(Action::Step {
+        prompt: 1,
+        blocks: 4,
+        keeps: true,
+    });
     world.run(Action::Lose { to: 0 });
-    world.run(Action::Step { prompt: 2, blocks: 2, keeps: true });
+    world.run(Action::Step {
+        prompt: 2,
+        blocks: 2,
+        keeps: true,
+    });
     world.run(Action::Deliver { to: 0, count: 1 });
-    world.run(Action::Replay { to: 0, count: 100, ends: Ends::Marked });
-    assert_eq!((world.phase(0), world.requests_state(0)), (FeedHealth::Gap, true));
+    world.run(Action::Replay {
+        to: 0,
+        count: 100,
+        ends: Ends::Marked,
+    });
+    assert_eq!(
+        (world.phase(0), world.requests_state(0)),
+        (FeedHealth::Gap, true)
+    );
     world.run(Action::HandOff { to: 0, has: false });
-    assert_eq!((world.phase(0), world.position(0), world.held(0)), (FeedHealth::Bootstrapping, Some(3), 2));
+    assert_eq!(
+        (world.phase(0), world.position(0), world.held(0)),
+        (FeedHealth::Bootstrapping, Some(3), 2)
+    );
     assert_eq!(world.counters(0).generations, 1);
-    assert!(world.subscriber_events(0).contains(&SubscriberEvent::Generation { why: Why::Gap, position: 2 }));
+    assert!(
+        world
+            .subscriber_events(0)
+            .contains(&SubscriberEvent::Generation {
+                why: Why::Gap,
+                position: 2
+            })
+    );
 }
 
 /// Hazard: each gap starts a generation at an old position. For seconds, they replace the newer state of another gateway.
@@ -124,47 +223,107 @@ fn a_gap_that_cannot_be_filled_starts_a_generation_without_old_blocks() {
 fn many_gaps_that_cannot_be_filled_start_one_generation() {
     let mut world = World::new(1);
     world.run(Action::HandOff { to: 0, has: false });
-    world.run(Action::Replay { to: 0, count: 100, ends: Ends::Marked });
+    world.run(Action::Replay {
+        to: 0,
+        count: 100,
+        ends: Ends::Marked,
+    });
     for nth in 0..11 {
-        world.run(Action::Step { prompt: nth % 3, blocks: 1 + nth / 3, keeps: true });
-        world.run(if nth % 2 == 0 { Action::Deliver { to: 0, count: 1 } } else { Action::Lose { to: 0 } });
+        world.run(Action::Step {
+            prompt: nth % 3,
+            blocks: 1 + nth / 3,
+            keeps: true,
+        });
+        world.run(if nth % 2 == 0 {
+            Action::Deliver { to: 0, count: 1 }
+        } else {
+            Action::Lose { to: 0 }
+        });
     }
-    world.run(Action::Replay { to: 0, count: 100, ends: Ends::Marked });
+    world.run(Action::Replay {
+        to: 0,
+        count: 100,
+        ends: Ends::Marked,
+    });
     world.run(Action::HandOff { to: 0, has: false });
-    assert_eq!((world.position(0), world.counters(0).generations), (Some(11), 1));
+    assert_eq!(
+        (world.position(0), world.counters(0).generations),
+        (Some(11), 1)
+    );
 }
 
 #[test]
 fn a_restart_with_the_same_boot_id_is_detected_by_the_numbers_of_batches() {
     let mut world = World::started();
     for _ in 0..3 {
-        world.run(Action::Step { prompt: 0, blocks: 4, keeps: true });
+        world.run(Action::Step {
+            prompt: 0,
+            blocks: 4,
+            keeps: true,
+        });
         world.run(Action::Deliver { to: 0, count: 9 });
     }
     world.run(Action::Restart);
-    assert_eq!(world.phase(0), FeedHealth::Gap, "the engine may have restarted");
-    world.run(Action::Replay { to: 0, count: 100, ends: Ends::Marked });
-    assert_eq!((world.counters(0).restarts, world.held(0), world.position(0)), (1, 0, Some(0)));
+    assert_eq!(
+        world.phase(0),
+        FeedHealth::Gap,
+        "the engine may have restarted"
+    );
+    world.run(Action::Replay {
+        to: 0,
+        count: 100,
+        ends: Ends::Marked,
+    });
+    assert_eq!(
+        (world.counters(0).restarts, world.held(0), world.position(0)),
+        (1, 0, Some(0))
+    );
     assert_eq!(world.resets(0), 1);
-    world.run(Action::Replay { to: 0, count: 100, ends: Ends::Marked });
+    world.run(Action::Replay {
+        to: 0,
+        count: 100,
+        ends: Ends::Marked,
+    });
     assert_eq!(world.phase(0), FeedHealth::Exact);
     // The probe returns the new boot ID, so the feed starts again in a new incarnation.
     world.run(Action::Probe);
-    world.run(Action::Step { prompt: 1, blocks: 2, keeps: true });
-    world.run(Action::Replay { to: 0, count: 100, ends: Ends::Marked });
+    world.run(Action::Step {
+        prompt: 1,
+        blocks: 2,
+        keeps: true,
+    });
+    world.run(Action::Replay {
+        to: 0,
+        count: 100,
+        ends: Ends::Marked,
+    });
     let key = world.feed().expect("published").key;
-    assert_eq!((key.incarnation.counter, key.generation, key.position), (2, Default::default(), 1));
+    assert_eq!(
+        (key.incarnation.counter, key.generation, key.position),
+        (2, Default::default(), 1)
+    );
     assert_eq!(world.phase(0), FeedHealth::Exact);
 }
 
 #[test]
 fn a_raised_incarnation_of_the_same_process_keeps_the_blocks() {
     let mut world = World::started();
-    world.run(Action::Step { prompt: 0, blocks: 4, keeps: true });
+    world.run(Action::Step {
+        prompt: 0,
+        blocks: 4,
+        keeps: true,
+    });
     world.run(Action::Deliver { to: 0, count: 1 });
     world.run(Action::Raise);
     let feed = world.feed().expect("published");
-    assert_eq!((feed.key.incarnation.counter, feed.key.generation.counter, feed.is_complete), (2, 1, true));
+    assert_eq!(
+        (
+            feed.key.incarnation.counter,
+            feed.key.generation.counter,
+            feed.is_complete
+        ),
+        (2, 1, true)
+    );
     assert_eq!((world.held(0), world.phase(0)), (4, FeedHealth::Exact));
 }
 
@@ -174,13 +333,25 @@ fn a_generation_that_cannot_be_published_is_replaced() {
     subscriber.handle(MonoTime::from_ms(2), batch(0));
     let _before = outputs(&mut subscriber);
     subscriber.handle(MonoTime::from_ms(3), Input::Restart);
-    let event = Output::SubscriberEvent(SubscriberEvent::Generation { why: Why::Stranded, position: 1 });
+    let event = Output::SubscriberEvent(SubscriberEvent::Generation {
+        why: Why::Stranded,
+        position: 1,
+    });
     assert!(outputs(&mut subscriber).contains(&event));
-    assert_eq!((subscriber.state().health, subscriber.key().expect("open").generation.counter), (FeedHealth::Exact, 1));
+    assert_eq!(
+        (
+            subscriber.state().health,
+            subscriber.key().expect("open").generation.counter
+        ),
+        (FeedHealth::Exact, 1)
+    );
 }
 
 fn config(has_replay: bool) -> SubscriberConfig {
-    SubscriberConfig { has_replay, ..harness::config(1) }
+    SubscriberConfig {
+        has_replay,
+        ..harness::config(1)
+    }
 }
 
 fn outputs(subscriber: &mut Subscriber) -> Vec<Output> {
@@ -190,14 +361,24 @@ fn outputs(subscriber: &mut Subscriber) -> Vec<Output> {
 fn begun(has_replay: bool) -> Subscriber {
     let mut subscriber = Subscriber::new(config(has_replay));
     let boot_id = BootId::new("boot-1").expect("a boot ID");
-    subscriber.handle(MonoTime::from_ms(0), Input::Incarnation(Incarnation { counter: 1, boot_id }));
+    subscriber.handle(
+        MonoTime::from_ms(0),
+        Input::Incarnation(Incarnation {
+            counter: 1,
+            boot_id,
+        }),
+    );
     subscriber.handle(MonoTime::from_ms(0), Input::Connected);
     subscriber.handle(MonoTime::from_ms(1), Input::HandedOff(None));
     subscriber
 }
 
 fn batch(seq: u64) -> Input {
-    Input::Message(Box::new(Batch { seq, print: seq + 100, ..Batch::default() }))
+    Input::Message(Box::new(Batch {
+        seq,
+        print: seq + 100,
+        ..Batch::default()
+    }))
 }
 
 #[test]
@@ -208,7 +389,10 @@ fn without_replays_the_first_batch_starts_the_state() {
     assert_eq!(subscriber.state().health, FeedHealth::Exact);
     let mut late = begun(false);
     late.handle(MonoTime::from_ms(2), batch(7));
-    assert_eq!((late.state().health, late.key().expect("open").position), (FeedHealth::Bootstrapping, 8));
+    assert_eq!(
+        (late.state().health, late.key().expect("open").position),
+        (FeedHealth::Bootstrapping, 8)
+    );
 }
 
 #[test]
@@ -218,21 +402,36 @@ fn without_replays_a_lost_connection_removes_all_blocks() {
     subscriber.handle(MonoTime::from_ms(3), batch(1));
     subscriber.handle(MonoTime::from_ms(4), Input::Lost);
     subscriber.handle(MonoTime::from_ms(5), Input::Connected);
-    assert_eq!(subscriber.state().health, FeedHealth::Gap, "the state of another gateway is requested");
+    assert_eq!(
+        subscriber.state().health,
+        FeedHealth::Gap,
+        "the state of another gateway is requested"
+    );
     assert!(outputs(&mut subscriber).contains(&Output::Probe));
     subscriber.handle(MonoTime::from_ms(6), Input::HandedOff(None));
-    let is_empty =
-        |output: Output| matches!(output, Output::Publish(op) if op.begins && !op.is_complete && op.lanes.is_empty());
+    let is_empty = |output: Output| matches!(output, Output::Publish(op) if op.begins && !op.is_complete && op.lanes.is_empty());
     assert!(outputs(&mut subscriber).into_iter().any(is_empty));
     // The first batch of a new process starts a complete state.
     subscriber.handle(MonoTime::from_ms(7), batch(0));
-    assert_eq!((subscriber.state().health, subscriber.key().expect("open").position), (FeedHealth::Exact, 1));
+    assert_eq!(
+        (
+            subscriber.state().health,
+            subscriber.key().expect("open").position
+        ),
+        (FeedHealth::Exact, 1)
+    );
 }
 
 #[test]
 fn a_silent_or_disconnected_engine_is_stale() {
     let mut subscriber = begun(true);
-    subscriber.handle(MonoTime::from_ms(10), Input::ReplayEnded { ask: 1, how: ReplayEnd::Marked });
+    subscriber.handle(
+        MonoTime::from_ms(10),
+        Input::ReplayEnded {
+            ask: 1,
+            how: ReplayEnd::Marked,
+        },
+    );
     assert_eq!(subscriber.state().health, FeedHealth::Exact);
     let mut stale_at = None;
     while stale_at.is_none() {
@@ -240,7 +439,11 @@ fn a_silent_or_disconnected_engine_is_stale() {
         subscriber.handle(now, Input::Elapsed);
         stale_at = (subscriber.state().health == FeedHealth::Stale).then_some(now);
     }
-    assert_eq!(stale_at, Some(MonoTime::from_ms(10_010)), "replays are not answered");
+    assert_eq!(
+        stale_at,
+        Some(MonoTime::from_ms(10_010)),
+        "replays are not answered"
+    );
     let mut gone = begun(false);
     gone.handle(MonoTime::from_ms(5), batch(0));
     gone.handle(MonoTime::from_ms(20), Input::Lost);
@@ -254,15 +457,31 @@ fn batches_of_other_ranks_and_damaged_ones_make_the_state_incomplete() {
     let of_rank = |seq, rank, is_damaged| {
         let events = vec![crate::kv_events::Event::Cleared];
         let events = if is_damaged { vec![] } else { events };
-        Input::Message(Box::new(Batch { seq, rank: Some(rank), events, is_damaged, ..Batch::default() }))
+        Input::Message(Box::new(Batch {
+            seq,
+            rank: Some(rank),
+            events,
+            is_damaged,
+            ..Batch::default()
+        }))
     };
     let mut subscriber = begun(false);
     subscriber.handle(MonoTime::from_ms(2), of_rank(0, 3, false));
     assert_eq!(subscriber.state().health, FeedHealth::Exact);
     subscriber.handle(MonoTime::from_ms(3), of_rank(1, 4, false));
-    assert_eq!((subscriber.state().health, subscriber.counters().refused_ranks), (FeedHealth::Bootstrapping, 1));
+    assert_eq!(
+        (
+            subscriber.state().health,
+            subscriber.counters().refused_ranks
+        ),
+        (FeedHealth::Bootstrapping, 1)
+    );
     subscriber.handle(MonoTime::from_ms(4), of_rank(2, 3, false));
-    assert_eq!(subscriber.state().health, FeedHealth::Exact, "the contents of an empty cache are known");
+    assert_eq!(
+        subscriber.state().health,
+        FeedHealth::Exact,
+        "the contents of an empty cache are known"
+    );
     subscriber.handle(MonoTime::from_ms(5), of_rank(3, 3, true));
     assert_eq!(subscriber.state().health, FeedHealth::Bootstrapping);
 }
@@ -278,21 +497,44 @@ fn a_generation_of_an_isolated_gateway_does_not_replace_a_complete_feed() {
         subscriber
     };
     let view = |subscriber: &Subscriber, counter| {
-        let generation = Generation { counter, replica_id: 9 };
-        let key = StoredKey { generation, position: 1, ..subscriber.key().expect("open") };
+        let generation = Generation {
+            counter,
+            replica_id: 9,
+        };
+        let key = StoredKey {
+            generation,
+            position: 1,
+            ..subscriber.key().expect("open")
+        };
         let (is_last, is_complete, blocks, keyspace) = (true, false, 0, None);
-        Input::Feed(Some(FeedView { key, is_last, is_complete, blocks, keyspace, contents: Digest::default() }))
+        Input::Feed(Some(FeedView {
+            key,
+            is_last,
+            is_complete,
+            blocks,
+            keyspace,
+            contents: Digest::default(),
+        }))
     };
     let mut publisher = overtaken(Role::Publisher);
     publisher.handle(MonoTime::from_ms(5), view(&publisher, 3));
     let higher = |output: &Output| matches!(output, Output::Publish(op) if op.begins && op.is_complete && op.key.generation.counter == 4);
-    assert!(outputs(&mut publisher).iter().any(higher), "the publisher has the complete state");
+    assert!(
+        outputs(&mut publisher).iter().any(higher),
+        "the publisher has the complete state"
+    );
     assert_eq!(publisher.state().health, FeedHealth::Exact);
     publisher.handle(MonoTime::from_ms(6), view(&publisher, 5));
-    assert!(outputs(&mut publisher).contains(&Output::AskHandOff), "two publishers do not overtake each other forever");
+    assert!(
+        outputs(&mut publisher).contains(&Output::AskHandOff),
+        "two publishers do not overtake each other forever"
+    );
     let mut standby = overtaken(Role::Standby);
     standby.handle(MonoTime::from_ms(5), view(&standby, 3));
-    assert!(outputs(&mut standby).contains(&Output::AskHandOff), "a standby adopts the state of the other gateway");
+    assert!(
+        outputs(&mut standby).contains(&Output::AskHandOff),
+        "a standby adopts the state of the other gateway"
+    );
 }
 
 /// Hazard: a standby that is behind opens a generation because no gateway transfers its state to it. The replicated feed
@@ -302,35 +544,75 @@ fn a_standby_that_is_behind_waits_for_the_state_of_the_publisher() {
     let opens = |output: &Output| matches!(output, Output::Publish(op) if op.begins);
     for has_replay in [false, true] {
         let mut standby = begun(has_replay);
-        standby.handle(MonoTime::from_ms(1), Input::ReplayEnded { ask: 1, how: ReplayEnd::Marked });
+        standby.handle(
+            MonoTime::from_ms(1),
+            Input::ReplayEnded {
+                ask: 1,
+                how: ReplayEnd::Marked,
+            },
+        );
         standby.handle(MonoTime::from_ms(2), batch(0));
         standby.handle(MonoTime::from_ms(3), Input::Role(Role::Standby));
         let _before = outputs(&mut standby);
-        let generation = Generation { counter: 3, replica_id: 9 };
-        let key = StoredKey { generation, position: 8, ..standby.key().expect("open") };
+        let generation = Generation {
+            counter: 3,
+            replica_id: 9,
+        };
+        let key = StoredKey {
+            generation,
+            position: 8,
+            ..standby.key().expect("open")
+        };
         let (is_last, is_complete, blocks, keyspace) = (true, true, 0, None);
-        let view = FeedView { key, is_last, is_complete, blocks, keyspace, contents: Digest::default() };
+        let view = FeedView {
+            key,
+            is_last,
+            is_complete,
+            blocks,
+            keyspace,
+            contents: Digest::default(),
+        };
         standby.handle(MonoTime::from_ms(4), Input::Feed(Some(view)));
         let mut requests = 0;
         for second in 1..=10 {
             standby.handle(MonoTime::from_ms(1_000 * second), Input::HandedOff(None));
             standby.handle(MonoTime::from_ms(1_000 * second + 500), Input::Elapsed);
             let outputs = outputs(&mut standby);
-            requests += outputs.iter().filter(|output| **output == Output::AskHandOff).count();
+            requests += outputs
+                .iter()
+                .filter(|output| **output == Output::AskHandOff)
+                .count();
             assert!(!outputs.iter().any(opens), "after {second} s");
         }
         assert!((5..=40).contains(&requests), "it repeats its request");
         standby.handle(MonoTime::from_ms(11_000), Input::Role(Role::Publisher));
         standby.handle(MonoTime::from_ms(14_000), Input::Elapsed);
         let now = outputs(&mut standby);
-        assert_eq!(now.iter().any(opens), !has_replay, "the engine may have the missing batches");
+        assert_eq!(
+            now.iter().any(opens),
+            !has_replay,
+            "the engine may have the missing batches"
+        );
         if has_replay {
-            let ask =
-                now.iter().find_map(|output| if let Output::Ask { ask, .. } = output { Some(*ask) } else { None });
+            let ask = now.iter().find_map(|output| {
+                if let Output::Ask { ask, .. } = output {
+                    Some(*ask)
+                } else {
+                    None
+                }
+            });
             let ask = ask.expect("a request for a replay");
-            let Input::Message(batch) = batch(0) else { unreachable!("a batch") };
+            let Input::Message(batch) = batch(0) else {
+                unreachable!("a batch")
+            };
             standby.handle(MonoTime::from_ms(14_001), Input::Replayed { ask, batch });
-            standby.handle(MonoTime::from_ms(14_002), Input::ReplayEnded { ask, how: ReplayEnd::Marked });
+            standby.handle(
+                MonoTime::from_ms(14_002),
+                Input::ReplayEnded {
+                    ask,
+                    how: ReplayEnd::Marked,
+                },
+            );
             assert!(
                 outputs(&mut standby).iter().any(opens),
                 "the engine has one batch, so the feed belongs to another process"
@@ -347,9 +629,16 @@ fn overtaken_gateways_do_not_overtake_each_other_without_end() {
     publisher.handle(MonoTime::from_ms(3), Input::Role(Role::Publisher));
     let key = publisher.key().expect("open");
     for at_ms in (10..10_000).step_by(10) {
-        let generation = Generation { counter: at_ms as u32, replica_id: 9 };
+        let generation = Generation {
+            counter: at_ms as u32,
+            replica_id: 9,
+        };
         let view = FeedView {
-            key: StoredKey { generation, position: at_ms % 3, ..key.clone() },
+            key: StoredKey {
+                generation,
+                position: at_ms % 3,
+                ..key.clone()
+            },
             is_last: true,
             is_complete: true,
             blocks: 0,
@@ -371,12 +660,22 @@ fn incomplete_states_of_gateways_are_rejected() {
     for cut in 0..good.len() {
         let mut taker = Subscriber::new(config(true));
         let boot_id = BootId::new("boot-1").expect("a boot ID");
-        taker.handle(MonoTime::from_ms(0), Input::Incarnation(Incarnation { counter: 1, boot_id }));
+        taker.handle(
+            MonoTime::from_ms(0),
+            Input::Incarnation(Incarnation {
+                counter: 1,
+                boot_id,
+            }),
+        );
         taker.handle(MonoTime::from_ms(0), Input::Connected);
-        taker.handle(MonoTime::from_ms(1), Input::HandedOff(Some(Bytes::copy_from_slice(&good[..cut]))));
+        taker.handle(
+            MonoTime::from_ms(1),
+            Input::HandedOff(Some(Bytes::copy_from_slice(&good[..cut]))),
+        );
         let outputs = outputs(&mut taker);
         assert!(
-            outputs.contains(&Output::SubscriberEvent(SubscriberEvent::HandOffRefused)) && outputs.contains(&Output::Ask { ask: 1, from: 0 })
+            outputs.contains(&Output::SubscriberEvent(SubscriberEvent::HandOffRefused))
+                && outputs.contains(&Output::Ask { ask: 1, from: 0 })
         );
     }
 }

@@ -6,7 +6,7 @@
 use covey_mesh::input::MonoTime;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
-use super::{FeedHealth, Subscriber, SubscriberState, Output};
+use super::{FeedHealth, Output, Subscriber, SubscriberState};
 
 /// Time without batches before a check, in milliseconds. A random part of up to one half is added, so that gateways do not
 /// send their requests at the same time.
@@ -66,7 +66,8 @@ impl Subscriber {
 
     fn stale_at(&self) -> MonoTime {
         if !self.is_connected {
-            self.lost_at.map_or(MonoTime::default(), |at| at.plus_ms(LOST_MS_MAX))
+            self.lost_at
+                .map_or(MonoTime::default(), |at| at.plus_ms(LOST_MS_MAX))
         } else if self.has_replay() {
             self.proven_at.plus_ms(SILENT_MS_MAX)
         } else {
@@ -76,7 +77,10 @@ impl Subscriber {
 
     /// Returns whether batches are missing, or the state may belong to an earlier process of the engine.
     pub(super) fn has_gap(&self) -> bool {
-        !self.is_verified || self.hand_off.is_some() || self.buffer.first().is_some() || self.buffer.has_overflowed
+        !self.is_verified
+            || self.hand_off.is_some()
+            || self.buffer.first().is_some()
+            || self.buffer.has_overflowed
     }
 
     pub(super) fn update_health(&mut self, now: MonoTime) {
@@ -100,8 +104,12 @@ impl Subscriber {
     pub fn next_deadline(&self) -> Option<MonoTime> {
         let replay = self.replay.as_ref().map(|replay| replay.deadline);
         let hand_off = self.hand_off.map(|hand_off| hand_off.next());
-        let stale_at = Some(self.stale_at()).filter(|at| self.state.health != FeedHealth::Stale && at.us < u64::MAX);
-        [replay, hand_off, self.next_check(), stale_at].into_iter().flatten().min()
+        let stale_at = Some(self.stale_at())
+            .filter(|at| self.state.health != FeedHealth::Stale && at.us < u64::MAX);
+        [replay, hand_off, self.next_check(), stale_at]
+            .into_iter()
+            .flatten()
+            .min()
     }
 
     /// Returns the time since the last message of the engine in milliseconds.

@@ -26,19 +26,37 @@ fn named(feed: FeedState, all: impl IntoIterator<Item = Observation>) -> Option<
 
 #[test]
 fn correct_predictions_have_no_cause() {
-    assert_eq!(named(FeedState::Complete, (0..200).map(|i| seen(i * 16, i * 16))), None);
+    assert_eq!(
+        named(FeedState::Complete, (0..200).map(|i| seen(i * 16, i * 16))),
+        None
+    );
     // Evictions that are not reported yet cause single differences.
-    let rarely = (0..200).map(|i| if i % 20 == 7 { seen(160, 0) } else { seen(160, 160) });
+    let rarely = (0..200).map(|i| {
+        if i % 20 == 7 {
+            seen(160, 0)
+        } else {
+            seen(160, 160)
+        }
+    });
     assert_eq!(named(FeedState::Complete, rarely), None);
     // Without events, the last block of a response is unknown.
-    assert_eq!(named(FeedState::None, (0..200).map(|i| seen(i * 16, i * 16 + 16))), None);
+    assert_eq!(
+        named(FeedState::None, (0..200).map(|i| seen(i * 16, i * 16 + 16))),
+        None
+    );
     assert_eq!(Detector::default().diagnose(), Diagnosis::default());
 }
 
 #[test]
 fn different_prompt_lengths_show_another_tokenization() {
-    let other = |i: u64| Observation { reported_prompt_tokens: 1_001, ..seen(0, i * 16) };
-    assert_eq!(named(FeedState::Complete, (0..3).map(other)), Some(Mismatch::Tokenization));
+    let other = |i: u64| Observation {
+        reported_prompt_tokens: 1_001,
+        ..seen(0, i * 16)
+    };
+    assert_eq!(
+        named(FeedState::Complete, (0..3).map(other)),
+        Some(Mismatch::Tokenization)
+    );
     assert_eq!(named(FeedState::Complete, (0..2).map(other)), None);
     let tools = (0..64).map(|i| if i % 16 == 0 { other(i) } else { seen(16, 16) });
     assert_eq!(named(FeedState::None, tools), Some(Mismatch::Tokenization));
@@ -52,20 +70,38 @@ fn reports_that_are_no_multiples_show_another_block_size() {
     assert_eq!(named(FeedState::None, large), Some(Mismatch::BlockSize));
     let mut detector = Detector::default();
     assert_eq!(detector.observe(seen(0, 0)), None);
-    assert_eq!(detector.feed(FeedState::Complete, Some(64)), Some(Some(Mismatch::BlockSize)));
+    assert_eq!(
+        detector.feed(FeedState::Complete, Some(64)),
+        Some(Some(Mismatch::BlockSize))
+    );
     assert!(detector.diagnose().evidence.contains("64"));
-    assert_eq!(detector.observe(Observation { block_tokens: 64, ..seen(0, 0) }), Some(None));
+    assert_eq!(
+        detector.observe(Observation {
+            block_tokens: 64,
+            ..seen(0, 0)
+        }),
+        Some(None)
+    );
 }
 
 #[test]
 fn differences_of_salted_requests_only_show_the_salt() {
     let mixed = |i: u64| match i % 2 {
         0 => seen(160, 160),
-        _ => Observation { is_scoped: true, ..seen(0, 160) },
+        _ => Observation {
+            is_scoped: true,
+            ..seen(0, 160)
+        },
     };
-    assert_eq!(named(FeedState::None, (0..20).map(mixed)), Some(Mismatch::SaltOrAdapter));
+    assert_eq!(
+        named(FeedState::None, (0..20).map(mixed)),
+        Some(Mismatch::SaltOrAdapter)
+    );
     // If all requests differ, the salt is not the cause.
-    let all = (0..20).map(|i| Observation { is_scoped: i % 2 == 0, ..seen(0, 160) });
+    let all = (0..20).map(|i| Observation {
+        is_scoped: i % 2 == 0,
+        ..seen(0, 160)
+    });
     assert_eq!(named(FeedState::None, all), Some(Mismatch::Unknown));
 }
 
@@ -73,14 +109,28 @@ fn differences_of_salted_requests_only_show_the_salt() {
 fn missing_hits_of_a_complete_feed_show_wrong_events() {
     let over = || (0..20).map(|i| seen(160, if i % 3 == 0 { 0 } else { 160 }));
     assert_eq!(named(FeedState::Complete, over()), Some(Mismatch::Events));
-    assert_eq!(named(FeedState::None, over()), None, "placements do not see eviction");
-    assert_eq!(named(FeedState::None, (0..20).map(|_| seen(160, 0))), Some(Mismatch::Unknown));
+    assert_eq!(
+        named(FeedState::None, over()),
+        None,
+        "placements do not see eviction"
+    );
+    assert_eq!(
+        named(FeedState::None, (0..20).map(|_| seen(160, 0))),
+        Some(Mismatch::Unknown)
+    );
 }
 
 #[test]
 fn omitted_counts_of_reporting_workers_are_zero() {
-    let silent = Observation { reported_tokens: None, ..seen(160, 0) };
-    assert_eq!(named(FeedState::Complete, (0..40).map(|_| silent)), None, "it never reports");
+    let silent = Observation {
+        reported_tokens: None,
+        ..seen(160, 0)
+    };
+    assert_eq!(
+        named(FeedState::Complete, (0..40).map(|_| silent)),
+        None,
+        "it never reports"
+    );
     let then = std::iter::once(seen(160, 160)).chain((0..40).map(|_| silent));
     assert_eq!(named(FeedState::Complete, then), Some(Mismatch::Events));
 }
@@ -91,7 +141,10 @@ fn changes_of_the_cause_are_returned_once() {
     let mut changes = Vec::new();
     for i in 0..200 {
         let ours = if (20..60).contains(&i) { 999 } else { 1_000 };
-        changes.extend(detector.observe(Observation { prompt_tokens: ours, ..seen(16, 16) }));
+        changes.extend(detector.observe(Observation {
+            prompt_tokens: ours,
+            ..seen(16, 16)
+        }));
     }
     assert_eq!(changes, [Some(Mismatch::Tokenization), None]);
     detector.forget();

@@ -14,12 +14,17 @@ fn arrived(plugin: &Plugin, now_us: &AtomicU64, pace: &[u64], count: u64) -> Vec
     let mut arrived = vec![0; pace.len()];
     for nth in 0..count {
         let key = long_prompt(nth);
-        let routed = plugin.route(&key, &Hints::default()).expect("all are usable");
+        let routed = plugin
+            .route(&key, &Hints::default())
+            .expect("all are usable");
         let at = usize::from(routed.worker.name().as_bytes()[0] - b'a');
         arrived[at] += 1;
         let now = now_us.load(Ordering::Relaxed);
         let begins = queues[at].back().map_or(now, |(_, ends)| *ends).max(now);
-        queues[at].push_back((routed.ticket, begins + key.prompt_tokens() * 1_000_000 / pace[at]));
+        queues[at].push_back((
+            routed.ticket,
+            begins + key.prompt_tokens() * 1_000_000 / pace[at],
+        ));
         for step in 1..=20 {
             let later = now + step * PAUSE_US / 20;
             now_us.store(later, Ordering::Relaxed);
@@ -37,7 +42,9 @@ fn arrived(plugin: &Plugin, now_us: &AtomicU64, pace: &[u64], count: u64) -> Vec
 #[test]
 fn a_slow_worker_gets_fewer_requests_until_it_is_fast_again() {
     let (plugin, now_us) = on_a_clock();
-    ["a", "b", "c", "d"].iter().for_each(|name| plugin.worker_seen(&id(name)));
+    ["a", "b", "c", "d"]
+        .iter()
+        .for_each(|name| plugin.worker_seen(&id(name)));
     let share = |pace: &[u64]| {
         arrived(&plugin, &now_us, pace, 2_000);
         let arrived = arrived(&plugin, &now_us, pace, 1_000);
@@ -47,26 +54,51 @@ fn a_slow_worker_gets_fewer_requests_until_it_is_fast_again() {
     let slow = share(&[43_000, 43_000, 43_000, 19_000]);
     assert!((0.2..0.62).contains(&slow), "it got {slow:.2} of the mean");
     let healed = share(&[43_000; 4]);
-    assert!(healed > 0.85, "it got {healed:.2} of the mean when it was as fast as the others");
+    assert!(
+        healed > 0.85,
+        "it got {healed:.2} of the mean when it was as fast as the others"
+    );
 }
 
 /// Hazard: a long prompt counts as queued until its response starts, although most of it is computed before.
 #[test]
 fn queues_of_other_gateways_become_shorter_with_time() {
     let (plugin, now_us) = on_a_clock();
-    ["a", "b"].iter().for_each(|name| plugin.worker_seen(&id(name)));
+    ["a", "b"]
+        .iter()
+        .for_each(|name| plugin.worker_seen(&id(name)));
     let mut feed = plugin.feed(ReplicaId(1));
     let chosen = || {
-        let routed = plugin.route(&long_prompt(1), &Hints::default()).expect("both are usable");
+        let routed = plugin
+            .route(&long_prompt(1), &Hints::default())
+            .expect("both are usable");
         (routed.worker.clone(), routed.queued_tokens)
     };
-    feed.load(ReplicaId(9), &id("a"), Some(Load { requests: 1, queued_tokens: 30_000 }));
+    feed.load(
+        ReplicaId(9),
+        &id("a"),
+        Some(Load {
+            requests: 1,
+            queued_tokens: 30_000,
+        }),
+    );
     assert_eq!(feed.publish(), None);
     assert_eq!(chosen(), (id("b"), 0));
     now_us.store(6_000_001, Ordering::Relaxed);
-    feed.load(ReplicaId(9), &id("b"), Some(Load { requests: 1, queued_tokens: 10_000 }));
+    feed.load(
+        ReplicaId(9),
+        &id("b"),
+        Some(Load {
+            requests: 1,
+            queued_tokens: 10_000,
+        }),
+    );
     assert_eq!(feed.publish(), None);
-    assert_eq!(chosen(), (id("a"), 6_000), "at 4,000 tokens a second, while no pace is known");
+    assert_eq!(
+        chosen(),
+        (id("a"), 6_000),
+        "at 4,000 tokens a second, while no pace is known"
+    );
 }
 
 /// Hazard: the queue of a gateway that has stopped is removed without being computed.
@@ -77,16 +109,41 @@ fn the_queue_of_a_stopped_gateway_does_not_affect_the_speed() {
     let mut feed = plugin.feed(ReplicaId(1));
     let mut queued_later = |after: Option<Load>| {
         let began = now_us.load(Ordering::Relaxed);
-        feed.load(ReplicaId(9), &id("a"), Some(Load { requests: 9, queued_tokens: 900_000 }));
+        feed.load(
+            ReplicaId(9),
+            &id("a"),
+            Some(Load {
+                requests: 9,
+                queued_tokens: 900_000,
+            }),
+        );
         now_us.store(began + 1_000_000, Ordering::Relaxed);
         feed.load(ReplicaId(9), &id("a"), after);
-        feed.load(ReplicaId(8), &id("a"), Some(Load { requests: 1, queued_tokens: 100_000 }));
+        feed.load(
+            ReplicaId(8),
+            &id("a"),
+            Some(Load {
+                requests: 1,
+                queued_tokens: 100_000,
+            }),
+        );
         now_us.store(began + 2_000_000, Ordering::Relaxed);
         assert_eq!(feed.publish(), None);
-        let queued = plugin.route(&long_prompt(1), &Hints::default()).expect("it is usable").queued_tokens;
+        let queued = plugin
+            .route(&long_prompt(1), &Hints::default())
+            .expect("it is usable")
+            .queued_tokens;
         feed.load(ReplicaId(8), &id("a"), None);
         queued
     };
-    assert_eq!(queued_later(None), 96_000, "a careful guess of 4,000 tokens a second, as before");
-    assert_eq!(queued_later(Some(Load::default())), 0, "computed in a second, it is a fast one");
+    assert_eq!(
+        queued_later(None),
+        96_000,
+        "a careful guess of 4,000 tokens a second, as before"
+    );
+    assert_eq!(
+        queued_later(Some(Load::default())),
+        0,
+        "computed in a second, it is a fast one"
+    );
 }

@@ -19,7 +19,11 @@ impl Rig {
     }
 
     pub(super) fn on(clock: Clock, policy: Policy) -> Self {
-        let plugin = Arc::new(Plugin::new(&PluginConfig { policy, seed: 11, clock }));
+        let plugin = Arc::new(Plugin::new(&PluginConfig {
+            policy,
+            seed: 11,
+            clock,
+        }));
         let submitted: Arc<Mutex<Vec<Local>>> = Arc::default();
         let queue = Arc::clone(&submitted);
         plugin.connect(move |local| {
@@ -31,7 +35,11 @@ impl Rig {
         rig
     }
 
-    pub(super) fn over(plugin: Arc<Plugin>, submitted: Arc<Mutex<Vec<Local>>>, replica_id: ReplicaId) -> Self {
+    pub(super) fn over(
+        plugin: Arc<Plugin>,
+        submitted: Arc<Mutex<Vec<Local>>>,
+        replica_id: ReplicaId,
+    ) -> Self {
         let config = NodeConfig {
             name: GatewayName::new("g").expect("a name"),
             cluster: "c".into(),
@@ -43,7 +51,13 @@ impl Rig {
         let now = MonoTime::default();
         let node = Node::new(config, replica_id, 3, now, WallMs(1_000_000));
         let feed = plugin.feed(replica_id);
-        Self { plugin, node, feed, submitted, now }
+        Self {
+            plugin,
+            node,
+            feed,
+            submitted,
+            now,
+        }
     }
 
     /// Creates a plugin with probed workers.
@@ -62,20 +76,35 @@ impl Rig {
 
     pub(super) fn probe(&mut self, name: &str, boot_id: &str) {
         let started_at = self.plugin.incarnation(&id(name));
-        self.plugin.worker_probed(&id(name), started_at, BootId::new(boot_id).expect("a boot ID"), None);
+        self.plugin.worker_probed(
+            &id(name),
+            started_at,
+            BootId::new(boot_id).expect("a boot ID"),
+            None,
+        );
         self.pump();
     }
 
     /// Passes the submitted ops through the node to the index.
     pub(super) fn pump(&mut self) {
-        let locals: Vec<_> = self.submitted.lock().expect("no test panicked").drain(..).collect();
+        let locals: Vec<_> = self
+            .submitted
+            .lock()
+            .expect("no test panicked")
+            .drain(..)
+            .collect();
         for input in locals.into_iter().map(Input::Local).chain([Input::Elapsed]) {
             self.now = self.now.plus_ms(5);
-            self.node.handle(self.now, WallMs(1_000_000 + self.now.us / 1_000), input);
+            self.node
+                .handle(self.now, WallMs(1_000_000 + self.now.us / 1_000), input);
             while let Some(output) = self.node.poll_output() {
                 match output {
                     Output::Changed(change) => self.feed.changed(change),
-                    Output::Load { replica_id, worker, load } => self.feed.load(replica_id, &worker, load),
+                    Output::Load {
+                        replica_id,
+                        worker,
+                        load,
+                    } => self.feed.load(replica_id, &worker, load),
                     Output::MeshEvent(event) => self.feed.record_event(&event),
                     Output::Feed(command) => self.feed.command(command),
                     Output::Send { .. } | Output::Close { .. } | Output::NewReplicaId { .. } => {
@@ -88,7 +117,9 @@ impl Rig {
     }
 
     pub(super) fn route(&self, key: &RequestKey) -> Routed {
-        self.plugin.route(key, &Hints::default()).expect("a worker is usable")
+        self.plugin
+            .route(key, &Hints::default())
+            .expect("a worker is usable")
     }
 
     pub(super) fn outcome(&self, text: &[u8]) -> Outcome {
@@ -101,7 +132,8 @@ impl Rig {
         let mut routed = self.route(&key);
         self.plugin.accepted(&mut routed.ticket, &key);
         self.plugin.answering(&mut routed.ticket);
-        self.plugin.ended(routed.ticket, &key, output, End::Completed);
+        self.plugin
+            .ended(routed.ticket, &key, output, End::Completed);
         self.pump();
         routed.worker
     }

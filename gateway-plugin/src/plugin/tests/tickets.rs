@@ -13,10 +13,23 @@ fn prompts_are_placed_on_acceptance_and_queued_until_the_response_starts() {
     let mut routed = rig.route(&key);
     rig.plugin.accepted(&mut routed.ticket, &key);
     assert_eq!(rig.placed_workers(), [id("a")]);
-    assert_eq!(load(), Load { requests: 1, queued_tokens: 400 });
+    assert_eq!(
+        load(),
+        Load {
+            requests: 1,
+            queued_tokens: 400
+        }
+    );
     rig.plugin.answering(&mut routed.ticket);
     rig.plugin.answering(&mut routed.ticket);
-    assert_eq!(load(), Load { requests: 1, queued_tokens: 0 }, "only the first call has an effect");
+    assert_eq!(
+        load(),
+        Load {
+            requests: 1,
+            queued_tokens: 0
+        },
+        "only the first call has an effect"
+    );
     drop(routed);
     assert_eq!(load(), Load::default());
 }
@@ -24,7 +37,12 @@ fn prompts_are_placed_on_acceptance_and_queued_until_the_response_starts() {
 /// Hazard: the computed part of the prompt is unknown, so nothing is added, and all tokens are removed from the load.
 #[test]
 fn a_request_that_ends_before_the_first_token_leaves_no_load() {
-    for end in [None, Some(End::Aborted), Some(End::Failed), Some(End::Completed)] {
+    for end in [
+        None,
+        Some(End::Aborted),
+        Some(End::Failed),
+        Some(End::Completed),
+    ] {
         let rig = Rig::with_workers(Policy::CacheAware, &["a"]);
         let key = key(&prompt(1));
         let mut routed = rig.route(&key);
@@ -94,7 +112,10 @@ fn load_changes_are_reported_three_times_for_each_request() {
     plugin.connect(Counter(Arc::clone(&changes)));
     plugin.worker_seen(&id("a"));
     let key = long_prompt(1);
-    let mut ticket = plugin.route(&key, &Hints::default()).expect("it is usable").ticket;
+    let mut ticket = plugin
+        .route(&key, &Hints::default())
+        .expect("it is usable")
+        .ticket;
     assert_eq!(changes.load(Ordering::Relaxed), 1, "sent");
     (0..50).for_each(|_| plugin.answering(&mut ticket));
     assert_eq!(changes.load(Ordering::Relaxed), 2, "first token");

@@ -41,7 +41,9 @@ impl Simulation {
             pace: pace.to_vec(),
             queues: (0..count).map(|_| VecDeque::new()).collect(),
             held: vec![vec![0; count]; SESSIONS],
-            length: (0..SESSIONS as u32).map(|session| session * 7 % SESSION_BLOCKS).collect(),
+            length: (0..SESSIONS as u32)
+                .map(|session| session * 7 % SESSION_BLOCKS)
+                .collect(),
             work: vec![0; count],
             turns: 0,
         }
@@ -71,21 +73,41 @@ impl Simulation {
         self.length[session] += TURN_BLOCKS;
         let blocks = self.length[session];
         let mut steps: Vec<(u32, Vec<u32>)> = Vec::new();
-        for (worker, held) in (0u32..).zip(&self.held[session]).filter(|(_, held)| **held > 0) {
+        for (worker, held) in (0u32..)
+            .zip(&self.held[session])
+            .filter(|(_, held)| **held > 0)
+        {
             match steps.iter_mut().find(|(depth, _)| depth == held) {
                 Some((_, workers)) => workers.push(worker),
                 None => steps.push((*held, vec![worker])),
             }
         }
         steps.sort_by_key(|(depth, _)| std::cmp::Reverse(*depth));
-        let steps: Vec<(u32, &[u32])> = steps.iter().map(|(depth, workers)| (*depth, &workers[..])).collect();
+        let steps: Vec<(u32, &[u32])> = steps
+            .iter()
+            .map(|(depth, workers)| (*depth, &workers[..]))
+            .collect();
         let overlap = Overlap::of(&steps);
         let prompt = prompt(u64::from(blocks));
-        let query = Query { prompt, ..query(Some(&overlap)) };
-        let chosen = choose(Policy::CacheAware, &query, &self.fleet, mix(self.turns ^ 0x5eed)).expect("all are up").chosen;
+        let query = Query {
+            prompt,
+            ..query(Some(&overlap))
+        };
+        let chosen = choose(
+            Policy::CacheAware,
+            &query,
+            &self.fleet,
+            mix(self.turns ^ 0x5eed),
+        )
+        .expect("all are up")
+        .chosen;
         let uncached = prompt.tokens() - prompt.reusable_tokens(chosen.depth);
         let at = chosen.worker.0 as usize;
-        self.queues[at].push_back(Job { session, blocks, left_tokens: uncached });
+        self.queues[at].push_back(Job {
+            session,
+            blocks,
+            left_tokens: uncached,
+        });
         self.fleet.own[at].requests += 1;
         self.fleet.own[at].queued_tokens += uncached;
         chosen.worker
@@ -118,7 +140,11 @@ impl Simulation {
             self.turn();
             (0..steps).for_each(|_| self.compute());
         }
-        self.work.iter().zip(&before).map(|(now, before)| now - before).collect()
+        self.work
+            .iter()
+            .zip(&before)
+            .map(|(now, before)| now - before)
+            .collect()
     }
 }
 
@@ -136,10 +162,20 @@ fn gateways_with_the_same_stale_view_do_not_select_the_same_holder() {
     fleet.others[5] = Load::default();
     let mut arrived = [0u32; 32];
     for gateway in 0..64 {
-        let choice = choose(Policy::CacheAware, &query(Some(&overlap)), &fleet, mix(gateway)).expect("all are up");
+        let choice = choose(
+            Policy::CacheAware,
+            &query(Some(&overlap)),
+            &fleet,
+            mix(gateway),
+        )
+        .expect("all are up");
         arrived[choice.chosen.worker.0 as usize] += 1;
     }
-    assert!((1..=20).contains(&arrived[5]), "{} of 64 requests were sent to the idle holder", arrived[5]);
+    assert!(
+        (1..=20).contains(&arrived[5]),
+        "{} of 64 requests were sent to the idle holder",
+        arrived[5]
+    );
     assert!(
         arrived.iter().filter(|count| **count > 0).count() >= 12,
         "the other requests are distributed: {arrived:?}"
@@ -155,11 +191,20 @@ fn one_block_more_of_a_common_prefix_does_not_attract_requests() {
         let overlap = Overlap::of(&[(deep + 1, &[3]), (deep, &others)]);
         let mut fleet = Numbers::idle(8);
         for word in 0..800 {
-            let choice = choose(Policy::CacheAware, &query(Some(&overlap)), &fleet, mix(word)).expect("all are up");
+            let choice = choose(
+                Policy::CacheAware,
+                &query(Some(&overlap)),
+                &fleet,
+                mix(word),
+            )
+            .expect("all are up");
             fleet.send(&choice, u64::from(100 - choice.chosen.depth) * 64);
         }
         let requests: Vec<u32> = fleet.own.iter().map(|load| load.requests).collect();
-        assert!(requests.iter().all(|count| (75..=130).contains(count)), "{deep} blocks: {requests:?}");
+        assert!(
+            requests.iter().all(|count| (75..=130).contains(count)),
+            "{deep} blocks: {requests:?}"
+        );
     }
 }
 
@@ -173,13 +218,26 @@ fn a_new_worker_with_an_empty_cache_gets_its_share_of_requests() {
         (0..2).for_each(|_| simulation.compute());
         simulation.turn() == new
     });
-    assert!(first.is_some_and(|nth| nth <= 60), "first selected at request {first:?} after it was added");
+    assert!(
+        first.is_some_and(|nth| nth <= 60),
+        "first selected at request {first:?} after it was added"
+    );
     simulation.run(500, 2);
     let work = simulation.run(3_000, 2);
     let busy = mean(&work) / (3_000.0 * 2.0 * 165.0);
-    assert!((0.4..0.95).contains(&busy), "the workers are busy but not overloaded: {busy:.2}");
-    assert!(work[7] as f64 >= 0.7 * mean(&work), "the new worker computed {} of {work:?}", work[7]);
-    assert!(work.iter().all(|of| *of as f64 <= 1.4 * mean(&work)), "no worker is overloaded: {work:?}");
+    assert!(
+        (0.4..0.95).contains(&busy),
+        "the workers are busy but not overloaded: {busy:.2}"
+    );
+    assert!(
+        work[7] as f64 >= 0.7 * mean(&work),
+        "the new worker computed {} of {work:?}",
+        work[7]
+    );
+    assert!(
+        work.iter().all(|of| *of as f64 <= 1.4 * mean(&work)),
+        "no worker is overloaded: {work:?}"
+    );
 }
 
 #[test]
@@ -190,13 +248,24 @@ fn a_slow_worker_gets_fewer_tokens() {
         simulation.fleet.slowness = slowness.to_vec();
         simulation.run(500, 4);
         let work = simulation.run(4_000, 4);
-        let waiting: u64 = simulation.fleet.own.iter().map(|load| load.queued_tokens).sum();
+        let waiting: u64 = simulation
+            .fleet
+            .own
+            .iter()
+            .map(|load| load.queued_tokens)
+            .sum();
         (work[3] as f64 / mean(&work), waiting)
     };
     let (unaware, _) = share([1.0; 4]);
     let (aware, waiting) = share([0.875, 0.875, 0.875, 1.75]);
-    assert!(aware < 0.75 && aware > 0.3, "the slow worker computed {aware:.2} of the mean");
-    assert!(aware + 0.1 < unaware, "{aware:.2} of the mean, {unaware:.2} if its speed is ignored");
+    assert!(
+        aware < 0.75 && aware > 0.3,
+        "the slow worker computed {aware:.2} of the mean"
+    );
+    assert!(
+        aware + 0.1 < unaware,
+        "{aware:.2} of the mean, {unaware:.2} if its speed is ignored"
+    );
     assert!(waiting < 60_000, "{waiting} tokens are queued at the end");
 }
 
@@ -207,10 +276,18 @@ fn prompts_of_few_workers_move_later_than_common_ones() {
     let many: Vec<u32> = (0..3).collect();
     let chosen = |fleet: &Numbers, holders: &[u32]| {
         let overlap = Overlap::of(&[(60, holders)]);
-        choose(Policy::CacheAware, &query(Some(&overlap)), fleet, 5).expect("all are usable").chosen
+        choose(Policy::CacheAware, &query(Some(&overlap)), fleet, 5)
+            .expect("all are usable")
+            .chosen
     };
     let uncached = 40 * 64;
-    assert_eq!((chosen(&fleet, &many).score, chosen(&fleet, &many[..2]).score), (uncached, uncached * 3 / 2));
+    assert_eq!(
+        (
+            chosen(&fleet, &many).score,
+            chosen(&fleet, &many[..2]).score
+        ),
+        (uncached, uncached * 3 / 2)
+    );
     // Each queue exceeds the saved tokens, but not their weighted number.
     (0..3).for_each(|holder| fleet.others[holder] = queued(75 * 64));
     assert!(chosen(&fleet, &many[..2]).depth == 60 && chosen(&fleet, &many).depth == 0);

@@ -4,7 +4,13 @@ use super::*;
 
 /// Selects a worker for a prompt of which the fallback worker is expected to have the share `expected`.
 fn choice(fleet: &Numbers, overlap: Option<&Overlap>, expected: f64, word: u64) -> Choice {
-    let query = Query { fallback: Some(Fallback { key: 77, external_load: expected / 2.0 }), ..query(overlap) };
+    let query = Query {
+        fallback: Some(Fallback {
+            key: 77,
+            external_load: expected / 2.0,
+        }),
+        ..query(overlap)
+    };
     choose(Policy::CacheAware, &query, fleet, word).expect("all are usable")
 }
 
@@ -18,8 +24,15 @@ fn isolated_gateways_select_the_same_worker_for_a_prompt() {
     let fallback = fallback_of(&fleet);
     for word in 0..200 {
         let choice = choice(&fleet, None, 0.5, mix(word));
-        assert_eq!((choice.chosen.worker, choice.reason, choice.chosen.depth), (fallback, Reason::Fallback, 0));
-        assert_eq!(choice.chosen.score, 6_400 - 6_399 / 2, "half of the reusable tokens are expected");
+        assert_eq!(
+            (choice.chosen.worker, choice.reason, choice.chosen.depth),
+            (fallback, Reason::Fallback, 0)
+        );
+        assert_eq!(
+            choice.chosen.score,
+            6_400 - 6_399 / 2,
+            "half of the reusable tokens are expected"
+        );
     }
 }
 
@@ -34,12 +47,27 @@ fn the_fallback_is_selected_if_it_is_expected_to_have_more_than_the_holders() {
         holder,
         "the holder has more than the fallback worker is expected to have"
     );
-    assert_eq!(choice(&fleet, Some(&overlap), 0.9, 3).chosen.worker, fallback);
+    assert_eq!(
+        choice(&fleet, Some(&overlap), 0.9, 3).chosen.worker,
+        fallback
+    );
     let no_external_requests = choice(&fleet, None, 0.05, 3);
-    assert_ne!(no_external_requests.reason, Reason::Fallback, "unreachable gateways without requests do not matter");
-    assert_eq!(choice(&fleet, None, 9.0, 3).chosen.score, 1, "at most the whole prompt is expected");
+    assert_ne!(
+        no_external_requests.reason,
+        Reason::Fallback,
+        "unreachable gateways without requests do not matter"
+    );
+    assert_eq!(
+        choice(&fleet, None, 9.0, 3).chosen.score,
+        1,
+        "at most the whole prompt is expected"
+    );
     fleet.others[fallback.0 as usize] = queued(50 * 64);
-    assert_eq!(choice(&fleet, Some(&overlap), 0.9, 3).chosen.worker, holder, "the queue of the fallback worker counts");
+    assert_eq!(
+        choice(&fleet, Some(&overlap), 0.9, 3).chosen.worker,
+        holder,
+        "the queue of the fallback worker counts"
+    );
 }
 
 #[test]
@@ -49,7 +77,13 @@ fn reported_requests_of_unreachable_gateways_count_as_load() {
     fleet.external_load = vec![Load::default(); 8];
     fleet.external_load[3] = queued(40_000);
     for word in 0..100 {
-        let chosen = choose(Policy::CacheAware, &query(Some(&overlap)), &fleet, mix(word)).expect("all are usable");
+        let chosen = choose(
+            Policy::CacheAware,
+            &query(Some(&overlap)),
+            &fleet,
+            mix(word),
+        )
+        .expect("all are usable");
         assert_ne!(chosen.chosen.worker, WorkerNo(3));
     }
 }

@@ -14,7 +14,8 @@ pub(super) fn now(format: &str) -> Option<String> {
 fn at(time: OffsetDateTime, format: &str) -> Option<String> {
     // Python writes nothing for the time zone of a local time.
     let format = format.replace("%Z", "").replace("%z", "");
-    time.format(&parse_strftime_borrowed(&format).ok()?[..]).ok()
+    time.format(&parse_strftime_borrowed(&format).ok()?[..])
+        .ok()
 }
 
 #[cfg(test)]
@@ -23,11 +24,29 @@ mod tests {
 
     #[test]
     fn dates_are_written_as_in_python() {
-        let at = |unix_s, format| at(OffsetDateTime::from_unix_timestamp(unix_s).expect("a time"), format);
-        let leap = at(1_709_208_000, "%d %b %Y|%F %T|%A %a %j %y %e %I%p %-d %B %%%Z").expect("known directives");
-        assert_eq!(leap, "29 Feb 2024|2024-02-29 12:00:00|Thursday Thu 060 24 29 12PM 29 February %");
-        assert_eq!(at(0, "%A %d %B %Y").as_deref(), Some("Thursday 01 January 1970"));
-        assert_eq!(at(951_782_400, "%d %B %Y").as_deref(), Some("29 February 2000"));
+        let at = |unix_s, format| {
+            at(
+                OffsetDateTime::from_unix_timestamp(unix_s).expect("a time"),
+                format,
+            )
+        };
+        let leap = at(
+            1_709_208_000,
+            "%d %b %Y|%F %T|%A %a %j %y %e %I%p %-d %B %%%Z",
+        )
+        .expect("known directives");
+        assert_eq!(
+            leap,
+            "29 Feb 2024|2024-02-29 12:00:00|Thursday Thu 060 24 29 12PM 29 February %"
+        );
+        assert_eq!(
+            at(0, "%A %d %B %Y").as_deref(),
+            Some("Thursday 01 January 1970")
+        );
+        assert_eq!(
+            at(951_782_400, "%d %B %Y").as_deref(),
+            Some("29 February 2000")
+        );
         assert_eq!(at(0, "%Q"), None);
     }
 }

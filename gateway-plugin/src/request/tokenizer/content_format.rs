@@ -29,7 +29,10 @@ pub(super) fn detect(source: &str) -> Result<ContentFormat, Error> {
     let mut at = 0;
     while at < of_messages.len() {
         let name = of_messages[at];
-        let assigned = found.assigned.iter().filter(|(_, value)| is_access(value, name, None));
+        let assigned = found
+            .assigned
+            .iter()
+            .filter(|(_, value)| is_access(value, name, None));
         for (target, _) in assigned {
             if !of_messages.contains(target) {
                 of_messages.push(target);
@@ -38,12 +41,19 @@ pub(super) fn detect(source: &str) -> Result<ContentFormat, Error> {
         at += 1;
     }
     let over = |names: &[&str], key: Option<&str>| {
-        let loops = found.loops.iter().filter(|(_, over)| names.iter().any(|name| is_access(over, name, key)));
+        let loops = found
+            .loops
+            .iter()
+            .filter(|(_, over)| names.iter().any(|name| is_access(over, name, key)));
         loops.map(|(target, _)| *target).collect::<Vec<_>>()
     };
     let message = over(&of_messages, None);
     let content = over(&message, Some("content"));
-    Ok(if content.is_empty() { ContentFormat::Text } else { ContentFormat::Parts })
+    Ok(if content.is_empty() {
+        ContentFormat::Text
+    } else {
+        ContentFormat::Parts
+    })
 }
 
 /// Assignments and loops with a single target variable.
@@ -102,11 +112,16 @@ impl<'a> Found<'a> {
 /// Returns whether an expression is the variable, or its attribute `key`. Filters, tests and slices are ignored.
 fn is_access(expr: &Expr<'_>, name: &str, key: Option<&str>) -> bool {
     match expr {
-        Expr::Filter(of) => of.expr.as_ref().is_some_and(|inner| is_access(inner, name, key)),
+        Expr::Filter(of) => of
+            .expr
+            .as_ref()
+            .is_some_and(|inner| is_access(inner, name, key)),
         Expr::Test(of) => is_access(&of.expr, name, key),
         Expr::Slice(of) => is_access(&of.expr, name, key),
         Expr::Var(of) => key.is_none() && of.id == name,
-        Expr::GetAttr(of) => key == Some(of.name) && is_access(&of.expr, name, None) && is_var(&of.expr),
+        Expr::GetAttr(of) => {
+            key == Some(of.name) && is_access(&of.expr, name, None) && is_var(&of.expr)
+        }
         Expr::GetItem(of) => {
             let is_key = matches!(&of.subscript_expr, Expr::Const(of) if of.value.as_str() == key && key.is_some());
             is_key && is_var(&of.expr) && is_access(&of.expr, name, None)
@@ -140,7 +155,11 @@ mod tests {
             "{% macro r(m) %}{% for c in m.content %}{% endfor %}{% endmacro %}{% for m in messages %}{{ r(m) }}{% endfor %}",
         ];
         for source in parts {
-            assert_eq!(detect(source).expect("parses"), ContentFormat::Parts, "{source}");
+            assert_eq!(
+                detect(source).expect("parses"),
+                ContentFormat::Parts,
+                "{source}"
+            );
         }
         let text = [
             "{% for m in messages %}{{ m.content }}{% endfor %}",
@@ -149,7 +168,11 @@ mod tests {
             "{% for m in messages %}{% for c in m.x.content %}{% endfor %}{% endfor %}",
         ];
         for source in text {
-            assert_eq!(detect(source).expect("parses"), ContentFormat::Text, "{source}");
+            assert_eq!(
+                detect(source).expect("parses"),
+                ContentFormat::Text,
+                "{source}"
+            );
         }
         assert!(detect("{% for %}").is_err());
     }

@@ -64,10 +64,24 @@ impl Tokenizer {
 
     /// Returns the ids of `whole` up to the first difference from those of the engine, which are the prompt's ids and those
     /// of the response's text.
-    fn agreed(&self, prompt: &TokenPrompt, sampled: &str, whole: &str, add_special: bool) -> Option<Vec<u32>> {
+    fn agreed(
+        &self,
+        prompt: &TokenPrompt,
+        sampled: &str,
+        whole: &str,
+        add_special: bool,
+    ) -> Option<Vec<u32>> {
         let mut next = self.encode(whole, add_special).ok()?;
-        let engine = prompt.ids.iter().copied().chain(self.encode(sampled, false).ok()?);
-        let agreed = next.iter().zip(engine).take_while(|(next, engine)| *next == engine).count();
+        let engine = prompt
+            .ids
+            .iter()
+            .copied()
+            .chain(self.encode(sampled, false).ok()?);
+        let agreed = next
+            .iter()
+            .zip(engine)
+            .take_while(|(next, engine)| *next == engine)
+            .count();
         next.truncate(agreed);
         (next.len() > prompt.ids.len()).then_some(next)
     }
@@ -99,7 +113,12 @@ impl Tokenizer {
         }
         let mut probe = json!({"role": "user", "content": content("x")});
         if !answer.calls.is_empty() {
-            message["tool_calls"] = answer.calls.iter().map(call).collect::<Option<Vec<Value>>>()?.into();
+            message["tool_calls"] = answer
+                .calls
+                .iter()
+                .map(call)
+                .collect::<Option<Vec<Value>>>()?
+                .into();
             probe = json!({"role": "tool", "content": content("x"), "tool_call_id": answer.calls[0].id});
         }
         let mut variables = turn.variables.clone();
@@ -126,8 +145,11 @@ impl Tokenizer {
 }
 
 fn call(call: &crate::request::answer::Call) -> Option<Value> {
-    let arguments: Value =
-        if call.arguments.is_empty() { json!({}) } else { serde_json::from_str(&call.arguments).ok()? };
+    let arguments: Value = if call.arguments.is_empty() {
+        json!({})
+    } else {
+        serde_json::from_str(&call.arguments).ok()?
+    };
     let function = json!({"arguments": arguments, "name": call.name});
     Some(json!({"id": call.id, "function": function, "type": "function"}))
 }

@@ -55,7 +55,10 @@ pub struct TokenizerOptions {
 
 impl Default for TokenizerOptions {
     fn default() -> Self {
-        Self { cache_bytes: 64 << 20, trust_request_template: false }
+        Self {
+            cache_bytes: 64 << 20,
+            trust_request_template: false,
+        }
     }
 }
 
@@ -80,7 +83,9 @@ pub struct Tokenizer {
 
 impl fmt::Debug for Tokenizer {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Tokenizer").field("templates", &self.templates).finish_non_exhaustive()
+        f.debug_struct("Tokenizer")
+            .field("templates", &self.templates)
+            .finish_non_exhaustive()
     }
 }
 
@@ -91,11 +96,16 @@ impl Tokenizer {
     /// [`LoadTokenizer`] with the name of the missing or invalid file.
     pub fn load(path: &Path, options: TokenizerOptions) -> Result<Self, LoadTokenizer> {
         let files = Files::read(path)?;
-        let malformed = |why: String| LoadTokenizer::Malformed { path: files.path.clone(), why };
-        let mut inner =
-            tokenizers::Tokenizer::from_bytes(&files.tokenizer).map_err(|error| malformed(error.to_string()))?;
+        let malformed = |why: String| LoadTokenizer::Malformed {
+            path: files.path.clone(),
+            why,
+        };
+        let mut inner = tokenizers::Tokenizer::from_bytes(&files.tokenizer)
+            .map_err(|error| malformed(error.to_string()))?;
         // Engines encode whole prompts one by one, independent of the settings in the file.
-        inner.with_truncation(None).map_err(|error| malformed(error.to_string()))?;
+        inner
+            .with_truncation(None)
+            .map_err(|error| malformed(error.to_string()))?;
         inner.with_padding(None);
         let mut warnings = renumbered(&files.tokenizer, &inner);
         let added = inner.get_added_tokens_decoder();
@@ -107,13 +117,23 @@ impl Tokenizer {
             );
         }
         if files.templates.is_empty() {
-            warnings.push("it has no chat template: the text of chats is used instead of their token ids".to_owned());
+            warnings.push(
+                "it has no chat template: the text of chats is used instead of their token ids"
+                    .to_owned(),
+            );
         }
         let seed = RandomState::new().hash_one(path);
-        let templates =
-            Templates::compile(files.templates).map_err(|(name, why)| LoadTokenizer::Template { name, why })?;
+        let templates = Templates::compile(files.templates)
+            .map_err(|(name, why)| LoadTokenizer::Template { name, why })?;
         let segments = cuts.map(|cuts| Segments::new(cuts, options.cache_bytes, seed));
-        Ok(Self { inner, templates, named_tokens: files.named_tokens, segments, options, warnings })
+        Ok(Self {
+            inner,
+            templates,
+            named_tokens: files.named_tokens,
+            segments,
+            options,
+            warnings,
+        })
     }
 
     /// Returns warnings about the files for operators.
@@ -145,19 +165,30 @@ impl Tokenizer {
 
     fn completion(&self, envelope: &Envelope<'_>) -> Result<TokenPrompt, Unscorable> {
         if let Some(ids) = envelope.token_ids()? {
-            return Ok(TokenPrompt { ids, continuation: Continuation::Ids });
+            return Ok(TokenPrompt {
+                ids,
+                continuation: Continuation::Ids,
+            });
         }
         let (text, _) = envelope.text_prompt()?;
         let add_special = envelope.add_special_tokens.unwrap_or(true);
         let ids = self.encode(&text, add_special)?;
         let opaque = envelope.echo == Some(true);
-        let continuation = if opaque { Continuation::None } else { Continuation::Text { text, add_special } };
+        let continuation = if opaque {
+            Continuation::None
+        } else {
+            Continuation::Text { text, add_special }
+        };
         Ok(TokenPrompt { ids, continuation })
     }
 
     fn chat(&self, envelope: &Envelope<'_>) -> Result<TokenPrompt, Unscorable> {
         let raw = envelope.messages.ok_or(Unscorable::Shape)?.get();
-        let tools = envelope.tools.map(|raw| messages::tools(raw.get())).transpose()?.flatten();
+        let tools = envelope
+            .tools
+            .map(|raw| messages::tools(raw.get()))
+            .transpose()?
+            .flatten();
         let (of_request, name) = self.template(envelope, tools.is_some())?;
         let templates = of_request.as_ref().unwrap_or(&self.templates);
         let format = templates.format(&name).ok_or(Unscorable::Template)?;
@@ -182,15 +213,26 @@ impl Tokenizer {
         } else {
             // For the messages API, engines merge the system messages if the template requires this. Equal requests of
             // other APIs are rejected, so their ids do not matter.
-            variables.get_mut("messages").and_then(messages::merge_system).ok_or(Unscorable::Template)?;
-            templates.render(&name, &variables).map_err(|_| Unscorable::Template)?
+            variables
+                .get_mut("messages")
+                .and_then(messages::merge_system)
+                .ok_or(Unscorable::Template)?;
+            templates
+                .render(&name, &variables)
+                .map_err(|_| Unscorable::Template)?
         };
         let add_special = envelope.add_special_tokens.unwrap_or(false);
         let ids = self.encode(&text, add_special)?;
         let continuation = if is_open {
             Continuation::Text { text, add_special }
         } else if opens_answer && of_request.is_none() {
-            Continuation::Chat(Box::new(Turn { text, add_special, name, format, variables }))
+            Continuation::Chat(Box::new(Turn {
+                text,
+                add_special,
+                name,
+                format,
+                variables,
+            }))
         } else {
             Continuation::None
         };
@@ -198,17 +240,29 @@ impl Tokenizer {
     }
 
     /// Returns the name of the template for a request, and the templates that contain it if it comes from the request.
-    fn template(&self, envelope: &Envelope<'_>, has_tools: bool) -> Result<(Option<Templates>, String), Unscorable> {
+    fn template(
+        &self,
+        envelope: &Envelope<'_>,
+        has_tools: bool,
+    ) -> Result<(Option<Templates>, String), Unscorable> {
         let given: Option<String> = match envelope.chat_template {
             None => None,
             Some(raw) => serde_json::from_str(raw.get()).map_err(|_| Unscorable::Shape)?,
         };
         match given {
-            None if has_tools && self.templates.format(TOOL_USE).is_some() => Ok((None, TOOL_USE.to_owned())),
+            None if has_tools && self.templates.format(TOOL_USE).is_some() => {
+                Ok((None, TOOL_USE.to_owned()))
+            }
             None => Ok((None, DEFAULT.to_owned())),
             Some(name) if self.templates.format(&name).is_some() => Ok((None, name)),
-            Some(source) if self.options.trust_request_template && source.len() <= REQUEST_TEMPLATE_BYTES_MAX => {
-                let templates = self.templates.with(OF_REQUEST, &source).map_err(|_| Unscorable::Template)?;
+            Some(source)
+                if self.options.trust_request_template
+                    && source.len() <= REQUEST_TEMPLATE_BYTES_MAX =>
+            {
+                let templates = self
+                    .templates
+                    .with(OF_REQUEST, &source)
+                    .map_err(|_| Unscorable::Template)?;
                 Ok((Some(templates), OF_REQUEST.to_owned()))
             }
             Some(_) => Err(Unscorable::Template),
@@ -220,10 +274,14 @@ impl Tokenizer {
     fn variables(&self, envelope: &Envelope<'_>) -> Result<Map<String, Value>, Unscorable> {
         let mut variables = self.named_tokens.clone();
         if let Some(raw) = envelope.chat_template_kwargs {
-            let given: Option<Map<String, Value>> = serde_json::from_str(raw.get()).map_err(|_| Unscorable::Shape)?;
+            let given: Option<Map<String, Value>> =
+                serde_json::from_str(raw.get()).map_err(|_| Unscorable::Shape)?;
             variables.extend(given.unwrap_or_default());
         }
-        for (name, raw) in [("documents", envelope.documents), ("reasoning_effort", envelope.reasoning_effort)] {
+        for (name, raw) in [
+            ("documents", envelope.documents),
+            ("reasoning_effort", envelope.reasoning_effort),
+        ] {
             let value: Value = match raw {
                 None => Value::Null,
                 Some(raw) => serde_json::from_str(raw.get()).map_err(|_| Unscorable::Shape)?,
@@ -243,13 +301,18 @@ impl Tokenizer {
             return Err(Unscorable::TooLong);
         }
         match &self.segments {
-            Some(segments) if !add_special => segments.encode(text, |part| self.encode_whole(part, false)),
+            Some(segments) if !add_special => {
+                segments.encode(text, |part| self.encode_whole(part, false))
+            }
             _ => self.encode_whole(text, add_special),
         }
     }
 
     fn encode_whole(&self, text: &str, add_special: bool) -> Result<Vec<u32>, Unscorable> {
-        let encoding = self.inner.encode_fast(text, add_special).map_err(|_| Unscorable::Tokenizer)?;
+        let encoding = self
+            .inner
+            .encode_fast(text, add_special)
+            .map_err(|_| Unscorable::Tokenizer)?;
         Ok(encoding.get_ids().to_vec())
     }
 }
@@ -258,12 +321,17 @@ impl Tokenizer {
 /// not consecutive.
 fn renumbered(file: &[u8], inner: &tokenizers::Tokenizer) -> Vec<String> {
     let file: Value = serde_json::from_slice(file).unwrap_or_default();
-    let added = file.get("added_tokens").and_then(Value::as_array).cloned().unwrap_or_default();
+    let added = file
+        .get("added_tokens")
+        .and_then(Value::as_array)
+        .cloned()
+        .unwrap_or_default();
     let wrong = added.iter().filter_map(|token| {
         let (content, id) = (token.get("content")?.as_str()?, token.get("id")?.as_u64()?);
         let loaded = inner.token_to_id(content)?;
-        (u64::from(loaded) != id)
-            .then(|| format!("its added token {content:?} has id {id} in the file and {loaded} here"))
+        (u64::from(loaded) != id).then(|| {
+            format!("its added token {content:?} has id {id} in the file and {loaded} here")
+        })
     });
     wrong.take(5).collect()
 }

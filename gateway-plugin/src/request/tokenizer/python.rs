@@ -24,7 +24,13 @@ impl Dumps {
     /// Returns the default options. With an indent, no space follows a comma.
     pub(super) fn new(indent: Option<usize>) -> Self {
         let item_separator = if indent.is_some() { "," } else { ", " }.to_owned();
-        Self { ensure_ascii: false, indent, item_separator, key_separator: ": ".to_owned(), sort_keys: false }
+        Self {
+            ensure_ascii: false,
+            indent,
+            item_separator,
+            key_separator: ": ".to_owned(),
+            sort_keys: false,
+        }
     }
 
     /// Returns the JSON of a value.
@@ -45,7 +51,9 @@ impl Dumps {
             ValueKind::String => self.string(value.as_str().unwrap_or_default(), out),
             ValueKind::Seq | ValueKind::Iterable => {
                 let items: Vec<Value> = value.try_iter()?.collect();
-                self.enclosed(['[', ']'], &items, depth, out, |item, out| self.write(item, depth + 1, out))?;
+                self.enclosed(['[', ']'], &items, depth, out, |item, out| {
+                    self.write(item, depth + 1, out)
+                })?;
             }
             ValueKind::Map => {
                 let mut keys: Vec<Value> = value.try_iter()?.collect();
@@ -59,7 +67,10 @@ impl Dumps {
                 })?;
             }
             ValueKind::Undefined | ValueKind::Bytes | ValueKind::Plain | ValueKind::Invalid | _ => {
-                return Err(Error::new(ErrorKind::BadSerialization, format!("a {} has no JSON form", value.kind())));
+                return Err(Error::new(
+                    ErrorKind::BadSerialization,
+                    format!("a {} has no JSON form", value.kind()),
+                ));
             }
         }
         Ok(())
@@ -141,7 +152,12 @@ pub(super) fn text(value: &Value) -> String {
 }
 
 fn repr(value: &Value, depth: usize, out: &mut String) {
-    let items = || value.try_iter().map(Iterator::collect::<Vec<Value>>).unwrap_or_default();
+    let items = || {
+        value
+            .try_iter()
+            .map(Iterator::collect::<Vec<Value>>)
+            .unwrap_or_default()
+    };
     match value.kind() {
         _ if depth > DEPTH_MAX => out.push_str("..."),
         ValueKind::None => out.push_str("None"),
@@ -175,7 +191,11 @@ fn repr(value: &Value, depth: usize, out: &mut String) {
 
 /// Writes the `repr` of a string. It has double quotes if it contains single quotes only.
 fn quoted(text: &str, out: &mut String) {
-    let quote = if text.contains('\'') && !text.contains('"') { '"' } else { '\'' };
+    let quote = if text.contains('\'') && !text.contains('"') {
+        '"'
+    } else {
+        '\''
+    };
     out.push(quote);
     for c in text.chars() {
         match c {
@@ -212,9 +232,17 @@ fn float_repr(float: f64) -> String {
     let exponent: i32 = exponent.parse().expect("an exponent is a number");
     if (-4..16).contains(&exponent) {
         let plain = format!("{float}");
-        return if plain.contains('.') { plain } else { plain + ".0" };
+        return if plain.contains('.') {
+            plain
+        } else {
+            plain + ".0"
+        };
     }
-    format!("{digits}e{}{:02}", if exponent < 0 { '-' } else { '+' }, exponent.abs())
+    format!(
+        "{digits}e{}{:02}",
+        if exponent < 0 { '-' } else { '+' },
+        exponent.abs()
+    )
 }
 
 /// Returns whether `str.strip()` removes the character. Python counts four separators as white space that Unicode does not.
@@ -241,10 +269,18 @@ mod tests {
         let plain = Dumps::new(None).text(&of).expect("plain data");
         let expected = "{\"b\": [1, 2.0, 1e+22, 1.5e-07, -0.0, true, null], \"a\": \"<&'\\\"\\\\\\n\\u0001\u{7f}é😀\", \"e\": {}, \"l\": []}";
         assert_eq!(plain, expected);
-        let indented = Dumps::new(Some(2)).text(&value(json!({"a": [1], "b": {}}))).expect("plain data");
+        let indented = Dumps::new(Some(2))
+            .text(&value(json!({"a": [1], "b": {}})))
+            .expect("plain data");
         assert_eq!(indented, "{\n  \"a\": [\n    1\n  ],\n  \"b\": {}\n}");
-        let ascii = Dumps { ensure_ascii: true, sort_keys: true, ..Dumps::new(None) };
-        let sorted = ascii.text(&value(json!({"z": "é😀", "a": 1}))).expect("plain data");
+        let ascii = Dumps {
+            ensure_ascii: true,
+            sort_keys: true,
+            ..Dumps::new(None)
+        };
+        let sorted = ascii
+            .text(&value(json!({"z": "é😀", "a": 1})))
+            .expect("plain data");
         assert_eq!(sorted, "{\"a\": 1, \"z\": \"\\u00e9\\ud83d\\ude00\"}");
         assert!(Dumps::new(None).text(&Value::UNDEFINED).is_err());
     }
@@ -252,7 +288,13 @@ mod tests {
     #[test]
     fn values_are_printed_as_in_python() {
         let of = value(json!([null, true, false, 1, 0.0001, 1e16, "it's", "a\"b'", {"k": [1.0]}]));
-        assert_eq!(text(&of), r#"[None, True, False, 1, 0.0001, 1e+16, "it's", 'a"b\'', {'k': [1.0]}]"#);
-        assert_eq!((text(&Value::UNDEFINED), text(&Value::from("x'y"))), (String::new(), "x'y".to_owned()));
+        assert_eq!(
+            text(&of),
+            r#"[None, True, False, 1, 0.0001, 1e+16, "it's", 'a"b\'', {'k': [1.0]}]"#
+        );
+        assert_eq!(
+            (text(&Value::UNDEFINED), text(&Value::from("x'y"))),
+            (String::new(), "x'y".to_owned())
+        );
     }
 }

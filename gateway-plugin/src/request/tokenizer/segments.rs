@@ -33,18 +33,27 @@ pub(super) struct Cuts {
 impl Cuts {
     /// Returns `None` if texts with these added tokens cannot be divided.
     pub(super) fn new<'a>(added: impl Iterator<Item = &'a AddedToken>) -> Option<Self> {
-        let tokens: Vec<&AddedToken> = added.filter(|token| !token.normalized && !token.content.is_empty()).collect();
-        let starts_with_space = |token: &&AddedToken| token.content.starts_with(char::is_whitespace);
+        let tokens: Vec<&AddedToken> = added
+            .filter(|token| !token.normalized && !token.content.is_empty())
+            .collect();
+        let starts_with_space =
+            |token: &&AddedToken| token.content.starts_with(char::is_whitespace);
         let eats = tokens.iter().any(|token| token.rstrip) && tokens.iter().any(starts_with_space);
         if eats || tokens.iter().any(|token| token.single_word) {
             return None;
         }
-        let is_clean: Vec<bool> = tokens.iter().map(|token| !token.lstrip && !starts_with_space(token)).collect();
+        let is_clean: Vec<bool> = tokens
+            .iter()
+            .map(|token| !token.lstrip && !starts_with_space(token))
+            .collect();
         if !is_clean.contains(&true) {
             return None;
         }
         let contents = tokens.iter().map(|token| token.content.as_str());
-        let tokens = AhoCorasick::builder().match_kind(MatchKind::LeftmostLongest).build(contents).ok()?;
+        let tokens = AhoCorasick::builder()
+            .match_kind(MatchKind::LeftmostLongest)
+            .build(contents)
+            .ok()?;
         Some(Self { tokens, is_clean })
     }
 
@@ -53,7 +62,9 @@ impl Cuts {
         let mut parts = Vec::new();
         let mut begin = 0;
         for found in self.tokens.find_iter(text) {
-            if self.is_clean[found.pattern().as_usize()] && found.start() - begin >= SEGMENT_BYTES_MIN {
+            if self.is_clean[found.pattern().as_usize()]
+                && found.start() - begin >= SEGMENT_BYTES_MIN
+            {
                 parts.push(&text[begin..found.start()]);
                 begin = found.start();
             }
@@ -118,19 +129,31 @@ pub(super) struct Segments {
 impl Segments {
     /// Creates an empty cache.
     pub(super) fn new(cuts: Cuts, bytes_max: usize, seed: u64) -> Self {
-        Self { cuts, shards: Default::default(), shard_bytes_max: bytes_max / SHARDS, seed }
+        Self {
+            cuts,
+            shards: Default::default(),
+            shard_bytes_max: bytes_max / SHARDS,
+            seed,
+        }
     }
 
     /// Returns the ids of a text. `encode` is called for parts that are not cached. The last part is not cached, because
     /// the next turn changes it.
-    pub(super) fn encode<E>(&self, text: &str, encode: impl Fn(&str) -> Result<Vec<u32>, E>) -> Result<Vec<u32>, E> {
+    pub(super) fn encode<E>(
+        &self,
+        text: &str,
+        encode: impl Fn(&str) -> Result<Vec<u32>, E>,
+    ) -> Result<Vec<u32>, E> {
         let parts = self.cuts.parts(text);
         let (last, kept) = parts.split_last().expect("a text has at least one part");
         let mut ids = Vec::with_capacity(text.len() / 4);
         for part in kept {
             let key = xxh3_128_with_seed(part.as_bytes(), self.seed);
             let shard = &self.shards[(key as usize) % SHARDS];
-            let cached = shard.lock().unwrap_or_else(PoisonError::into_inner).get(key, self.shard_bytes_max);
+            let cached = shard
+                .lock()
+                .unwrap_or_else(PoisonError::into_inner)
+                .get(key, self.shard_bytes_max);
             if let Some(ids_of_part) = cached {
                 ids.extend_from_slice(&ids_of_part);
                 continue;
@@ -159,7 +182,14 @@ mod tests {
     use super::*;
 
     fn token(content: &str, lstrip: bool, single_word: bool) -> AddedToken {
-        AddedToken { content: content.to_owned(), single_word, lstrip, rstrip: false, normalized: false, special: true }
+        AddedToken {
+            content: content.to_owned(),
+            single_word,
+            lstrip,
+            rstrip: false,
+            normalized: false,
+            special: true,
+        }
     }
 
     #[test]
@@ -167,11 +197,24 @@ mod tests {
         assert!(Cuts::new([token("<a>", false, true)].iter()).is_none());
         assert!(Cuts::new([token("<a>", true, false)].iter()).is_none());
         assert!(Cuts::new([].iter()).is_none());
-        let spaced = [AddedToken { rstrip: true, ..token("<a>", false, false) }, token(" b", false, false)];
+        let spaced = [
+            AddedToken {
+                rstrip: true,
+                ..token("<a>", false, false)
+            },
+            token(" b", false, false),
+        ];
         assert!(Cuts::new(spaced.iter()).is_none());
-        let cuts = Cuts::new([token("<a>", false, false), token("<m>", true, false)].iter()).expect("one is clean");
+        let cuts = Cuts::new([token("<a>", false, false), token("<m>", true, false)].iter())
+            .expect("one is clean");
         let text = format!("{}  <m>{}<a>tail", "x".repeat(600), "y".repeat(600));
-        assert_eq!(cuts.parts(&text).iter().map(|part| part.len()).collect::<Vec<_>>(), [1_205, 7]);
+        assert_eq!(
+            cuts.parts(&text)
+                .iter()
+                .map(|part| part.len())
+                .collect::<Vec<_>>(),
+            [1_205, 7]
+        );
     }
 
     #[test]
@@ -188,9 +231,16 @@ mod tests {
             let once = format!("{i:04}{}<a>", "x".repeat(600));
             let _ = segments.encode(&once, encode);
             encoded.borrow_mut().clear();
-            assert_eq!(segments.encode(&often, encode).expect("encodes").len(), often.len());
+            assert_eq!(
+                segments.encode(&often, encode).expect("encodes").len(),
+                often.len()
+            );
             assert!(segments.bytes() <= 512 << 10, "{}", segments.bytes());
         }
-        assert_eq!(*encoded.borrow(), [3], "only the last part is encoded again");
+        assert_eq!(
+            *encoded.borrow(),
+            [3],
+            "only the last part is encoded again"
+        );
     }
 }

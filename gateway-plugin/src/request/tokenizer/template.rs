@@ -34,16 +34,23 @@ pub(super) struct Templates {
 impl Templates {
     /// Compiles templates. An error contains the name of the template.
     pub(super) fn compile(sources: Vec<(String, String)>) -> Result<Self, (String, String)> {
-        let mut templates = Self { environment: environment(), formats: Vec::new(), without_developer: Vec::new() };
+        let mut templates = Self {
+            environment: environment(),
+            formats: Vec::new(),
+            without_developer: Vec::new(),
+        };
         for (name, source) in sources {
-            templates.add(name.clone(), &source).map_err(|error| (name, reason(&error)))?;
+            templates
+                .add(name.clone(), &source)
+                .map_err(|error| (name, reason(&error)))?;
         }
         Ok(templates)
     }
 
     fn add(&mut self, name: String, source: &str) -> Result<(), Error> {
         let source = without_generation(source);
-        self.formats.push((name.clone(), content_format::detect(&source)?));
+        self.formats
+            .push((name.clone(), content_format::detect(&source)?));
         if !source.contains("'developer'") && !source.contains("\"developer\"") {
             self.without_developer.push(name.clone());
         }
@@ -53,8 +60,13 @@ impl Templates {
     /// Returns a copy with another template.
     pub(super) fn with(&self, name: &str, source: &str) -> Result<Self, String> {
         let (formats, without_developer) = (self.formats.clone(), self.without_developer.clone());
-        let mut more = Self { environment: self.environment.clone(), formats, without_developer };
-        more.add(name.to_owned(), source).map_err(|error| reason(&error))?;
+        let mut more = Self {
+            environment: self.environment.clone(),
+            formats,
+            without_developer,
+        };
+        more.add(name.to_owned(), source)
+            .map_err(|error| reason(&error))?;
         Ok(more)
     }
 
@@ -65,13 +77,25 @@ impl Templates {
 
     /// Returns the content format of a template; `None` if there is no template with this name.
     pub(super) fn format(&self, name: &str) -> Option<ContentFormat> {
-        self.formats.iter().find(|(known, _)| known == name).map(|(_, format)| *format)
+        self.formats
+            .iter()
+            .find(|(known, _)| known == name)
+            .map(|(_, format)| *format)
     }
 
     /// Renders a conversation.
-    pub(super) fn render(&self, name: &str, variables: &Map<String, serde_json::Value>) -> Result<String, String> {
-        let template = self.environment.get_template(name).map_err(|error| reason(&error))?;
-        template.render(Value::from(Serde(variables))).map_err(|error| reason(&error))
+    pub(super) fn render(
+        &self,
+        name: &str,
+        variables: &Map<String, serde_json::Value>,
+    ) -> Result<String, String> {
+        let template = self
+            .environment
+            .get_template(name)
+            .map_err(|error| reason(&error))?;
+        template
+            .render(Value::from(Serde(variables)))
+            .map_err(|error| reason(&error))
     }
 
     /// Renders a conversation up to the end of its last message, which the model continues.
@@ -80,14 +104,28 @@ impl Templates {
         name: &str,
         variables: &mut Map<String, serde_json::Value>,
     ) -> Result<String, Unscorable> {
-        let messages = variables.get_mut("messages").and_then(serde_json::Value::as_array_mut);
-        let content = messages.and_then(|messages| messages.last_mut()?.get_mut("content")).ok_or(Unscorable::Shape)?;
-        let text = if content.is_array() { last_text(content) } else { Some(content) };
-        let Some(serde_json::Value::String(text)) = text else { return Err(Unscorable::Shape) };
+        let messages = variables
+            .get_mut("messages")
+            .and_then(serde_json::Value::as_array_mut);
+        let content = messages
+            .and_then(|messages| messages.last_mut()?.get_mut("content"))
+            .ok_or(Unscorable::Shape)?;
+        let text = if content.is_array() {
+            last_text(content)
+        } else {
+            Some(content)
+        };
+        let Some(serde_json::Value::String(text)) = text else {
+            return Err(Unscorable::Shape);
+        };
         let last = text.trim_matches(python::is_space).to_owned();
         text.push_str(CONTINUE_MARK);
-        let mut rendered = self.render(name, variables).map_err(|_| Unscorable::Template)?;
-        let mark = rendered.rfind(CONTINUE_MARK.trim_end()).ok_or(Unscorable::Template)?;
+        let mut rendered = self
+            .render(name, variables)
+            .map_err(|_| Unscorable::Template)?;
+        let mark = rendered
+            .rfind(CONTINUE_MARK.trim_end())
+            .ok_or(Unscorable::Template)?;
         if !rendered.contains(&last) {
             return Err(Unscorable::Template);
         }
@@ -115,7 +153,10 @@ fn reason(error: &Error) -> String {
 
 fn environment() -> Environment<'static> {
     let mut environment = Environment::new();
-    let syntax = SyntaxConfig::builder().trim_blocks(true).lstrip_blocks(true).build();
+    let syntax = SyntaxConfig::builder()
+        .trim_blocks(true)
+        .lstrip_blocks(true)
+        .build();
     environment.set_syntax(syntax.expect("the delimiters are the usual ones"));
     environment.set_auto_escape_callback(|_| AutoEscape::None);
     environment.set_formatter(print);
@@ -124,15 +165,19 @@ fn environment() -> Environment<'static> {
     environment.set_recursion_limit(RECURSION_MAX);
     environment.add_filter("tojson", tojson);
     environment.add_filter("string", |value: &Value| python::text(value));
-    environment.add_filter("trim", |text: &str| text.trim_matches(python::is_space).to_owned());
+    environment.add_filter("trim", |text: &str| {
+        text.trim_matches(python::is_space).to_owned()
+    });
     environment.add_test("sequence", is_sequence);
-    environment
-        .add_test("iterable", |value: &Value| value.is_undefined() || value.try_iter().is_ok() || is_sequence(value));
+    environment.add_test("iterable", |value: &Value| {
+        value.is_undefined() || value.try_iter().is_ok() || is_sequence(value)
+    });
     environment.add_function("raise_exception", |why: &Value| -> Result<Value, Error> {
         Err(Error::new(ErrorKind::InvalidOperation, python::text(why)))
     });
     environment.add_function("strftime_now", |format: &str| {
-        clock::now(format).ok_or_else(|| Error::new(ErrorKind::InvalidOperation, "an unknown date format"))
+        clock::now(format)
+            .ok_or_else(|| Error::new(ErrorKind::InvalidOperation, "an unknown date format"))
     });
     environment
 }
@@ -143,17 +188,28 @@ fn print(out: &mut Output<'_>, _: &mut State<'_, '_>, value: &Value) -> Result<(
 
 /// In Python, strings and maps are also sequences.
 fn is_sequence(value: &Value) -> bool {
-    matches!(value.kind(), ValueKind::Seq | ValueKind::String | ValueKind::Map)
+    matches!(
+        value.kind(),
+        ValueKind::Seq | ValueKind::String | ValueKind::Map
+    )
 }
 
 /// Calls a method of a Python string or map.
-fn method(state: &mut State<'_, '_>, value: &Value, name: &str, args: &[Value]) -> Result<Value, Error> {
-    let stripped = value.as_str().filter(|_| args.is_empty()).and_then(|text| match name {
-        "strip" => Some(text.trim_matches(python::is_space)),
-        "lstrip" => Some(text.trim_start_matches(python::is_space)),
-        "rstrip" => Some(text.trim_end_matches(python::is_space)),
-        _ => None,
-    });
+fn method(
+    state: &mut State<'_, '_>,
+    value: &Value,
+    name: &str,
+    args: &[Value],
+) -> Result<Value, Error> {
+    let stripped = value
+        .as_str()
+        .filter(|_| args.is_empty())
+        .and_then(|text| match name {
+            "strip" => Some(text.trim_matches(python::is_space)),
+            "lstrip" => Some(text.trim_start_matches(python::is_space)),
+            "rstrip" => Some(text.trim_end_matches(python::is_space)),
+            _ => None,
+        });
     match stripped {
         Some(text) => Ok(Value::from(text)),
         None => pycompat::unknown_method_callback(state, value, name, args),
@@ -191,7 +247,10 @@ fn without_generation(source: &str) -> String {
         out.push_str(before);
         let end = tag.find("%}").map_or(tag.len(), |end| end + 2);
         let (tag, after) = tag.split_at(end);
-        let word = tag.trim_start_matches("{%").trim_end_matches("%}").trim_matches(['-', '+', ' ', '\n', '\t', '\r']);
+        let word = tag
+            .trim_start_matches("{%")
+            .trim_end_matches("%}")
+            .trim_matches(['-', '+', ' ', '\n', '\t', '\r']);
         match word {
             "generation" => out.push_str(&tag.replacen(word, "if true", 1)),
             "endgeneration" => out.push_str(&tag.replacen(word, "endif", 1)),
@@ -209,30 +268,56 @@ mod tests {
     use super::*;
 
     fn render(source: &str, variables: serde_json::Value) -> Result<String, String> {
-        let templates = Templates::compile(vec![("default".to_owned(), source.to_owned())]).expect("compiles");
-        let serde_json::Value::Object(variables) = variables else { panic!("variables are an object") };
+        let templates =
+            Templates::compile(vec![("default".to_owned(), source.to_owned())]).expect("compiles");
+        let serde_json::Value::Object(variables) = variables else {
+            panic!("variables are an object")
+        };
         templates.render("default", &variables)
     }
 
     #[test]
     fn templates_have_the_functions_of_transformers() {
         let tools = json!({"x": {"b": "<&>", "a": 1.0}});
-        assert_eq!(render("{{ x | tojson }}", tools.clone()).as_deref(), Ok("{\"b\": \"<&>\", \"a\": 1.0}"));
+        assert_eq!(
+            render("{{ x | tojson }}", tools.clone()).as_deref(),
+            Ok("{\"b\": \"<&>\", \"a\": 1.0}")
+        );
         assert_eq!(
             render("{{ x | tojson(indent=4, sort_keys=true) }}", tools).as_deref(),
             Ok("{\n    \"a\": 1.0,\n    \"b\": \"<&>\"\n}")
         );
-        assert!(render("{{ raise_exception('no ' ~ x) }}", json!({"x": "go"})).is_err_and(|why| why.contains("no go")));
-        assert_eq!(render("{{ strftime_now('%Y') | length }}", json!({})).as_deref(), Ok("4"));
-        assert_eq!(render("{{ x }}|{{ y }}|{{ z }}", json!({"x": true, "y": null})).as_deref(), Ok("True|None|"));
+        assert!(
+            render("{{ raise_exception('no ' ~ x) }}", json!({"x": "go"}))
+                .is_err_and(|why| why.contains("no go"))
+        );
+        assert_eq!(
+            render("{{ strftime_now('%Y') | length }}", json!({})).as_deref(),
+            Ok("4")
+        );
+        assert_eq!(
+            render("{{ x }}|{{ y }}|{{ z }}", json!({"x": true, "y": null})).as_deref(),
+            Ok("True|None|")
+        );
         let list = json!({"x": "ab", "m": {"k": 1}});
         assert_eq!(
-            render("{{ x is sequence }}{{ m is sequence }}{{ x is iterable }}", list).as_deref(),
+            render(
+                "{{ x is sequence }}{{ m is sequence }}{{ x is iterable }}",
+                list
+            )
+            .as_deref(),
             Ok("TrueTrueTrue")
         );
-        let loops = "{% for i in x %}\n  {% if i == 2 %}\n{% continue %}{% endif %}\n{{ i }}\n{% endfor %}";
-        assert_eq!(render(loops, json!({"x": [1, 2, 3]})).as_deref(), Ok("1\n3\n"));
-        assert_eq!(render("{{ x.split('|')[-1].strip() }}", json!({"x": "a| b\u{1f}"})).as_deref(), Ok("b"));
+        let loops =
+            "{% for i in x %}\n  {% if i == 2 %}\n{% continue %}{% endif %}\n{{ i }}\n{% endfor %}";
+        assert_eq!(
+            render(loops, json!({"x": [1, 2, 3]})).as_deref(),
+            Ok("1\n3\n")
+        );
+        assert_eq!(
+            render("{{ x.split('|')[-1].strip() }}", json!({"x": "a| b\u{1f}"})).as_deref(),
+            Ok("b")
+        );
     }
 
     #[test]

@@ -12,7 +12,9 @@ use crate::request::{Answer, ToolCallDelta};
 
 fn cases() -> &'static Value {
     static CASES: OnceLock<Value> = OnceLock::new();
-    CASES.get_or_init(|| serde_json::from_str(include_str!("../../../tests/tokens/cases.json")).expect("JSON"))
+    CASES.get_or_init(|| {
+        serde_json::from_str(include_str!("../../../tests/tokens/cases.json")).expect("JSON")
+    })
 }
 
 /// Writes the files of a model.
@@ -24,7 +26,11 @@ fn ship(tokenizer: &Value, config: &Value) -> tempfile::TempDir {
 }
 
 fn model(name: &str, options: TokenizerOptions) -> Tokenizer {
-    let of = cases()["models"].as_array().expect("models").iter().find(|model| model["name"] == name);
+    let of = cases()["models"]
+        .as_array()
+        .expect("models")
+        .iter()
+        .find(|model| model["name"] == name);
     let of = of.expect("a model of that name");
     let base = of["tokenizer"].as_str().expect("a name");
     let dir = ship(&cases()["tokenizers"][base], &of["config"]);
@@ -32,7 +38,10 @@ fn model(name: &str, options: TokenizerOptions) -> Tokenizer {
 }
 
 fn whole() -> TokenizerOptions {
-    TokenizerOptions { cache_bytes: 0, ..TokenizerOptions::default() }
+    TokenizerOptions {
+        cache_bytes: 0,
+        ..TokenizerOptions::default()
+    }
 }
 
 fn ids(tokenizer: &Tokenizer, api: Api, request: &Value) -> Result<Vec<u32>, Unscorable> {
@@ -47,14 +56,32 @@ fn prompt(tokenizer: &Tokenizer, api: Api, request: &Value) -> Result<TokenPromp
 #[test]
 fn token_ids_equal_those_of_the_python_libraries() {
     for name in ["headed", "chatml", "reasoning", "inst", "parts"] {
-        let (tokenizer, in_whole) = (model(name, TokenizerOptions::default()), model(name, whole()));
+        let (tokenizer, in_whole) = (
+            model(name, TokenizerOptions::default()),
+            model(name, whole()),
+        );
         let mut seen = 0;
-        for case in cases()["cases"].as_array().expect("cases").iter().filter(|case| case["model"] == name) {
-            let api = if case["api"] == "chat" { Api::Chat } else { Api::Completions };
-            let expected: Option<Vec<u32>> = serde_json::from_value(case["ids"].clone()).expect("ids or null");
+        for case in cases()["cases"]
+            .as_array()
+            .expect("cases")
+            .iter()
+            .filter(|case| case["model"] == name)
+        {
+            let api = if case["api"] == "chat" {
+                Api::Chat
+            } else {
+                Api::Completions
+            };
+            let expected: Option<Vec<u32>> =
+                serde_json::from_value(case["ids"].clone()).expect("ids or null");
             for tokenizer in [&tokenizer, &in_whole] {
                 let found = ids(tokenizer, api, &case["request"]);
-                assert_eq!(found, expected.clone().ok_or(Unscorable::Template), "{name}: {}", case["request"]);
+                assert_eq!(
+                    found,
+                    expected.clone().ok_or(Unscorable::Template),
+                    "{name}: {}",
+                    case["request"]
+                );
             }
             seen += 1;
         }
@@ -67,36 +94,73 @@ fn prompts_without_token_ids_have_a_reason() {
     let tokenizer = model("chatml", TokenizerOptions::default());
     let chat = |request: Value| ids(&tokenizer, Api::Chat, &request);
     let image = json!([{"type": "image_url", "image_url": {"url": "http://x"}}, {"type": "text", "text": "?"}]);
-    assert_eq!(chat(json!({"messages": [{"role": "user", "content": image}]})), Err(Unscorable::Multimodal));
+    assert_eq!(
+        chat(json!({"messages": [{"role": "user", "content": image}]})),
+        Err(Unscorable::Multimodal)
+    );
     assert_eq!(chat(json!({"messages": []})), Err(Unscorable::Shape));
     assert_eq!(chat(json!({"messages": "x"})), Err(Unscorable::Shape));
     let user = json!([{"role": "user", "content": "x"}]);
-    assert_eq!(chat(json!({"messages": user, "chat_template": "{{ 'own' }}"})), Err(Unscorable::Template));
-    assert_eq!(chat(json!({"messages": user, "truncate_prompt_tokens": 5})), Err(Unscorable::Truncated));
-    let both = json!({"messages": user, "continue_final_message": true, "add_generation_prompt": true});
+    assert_eq!(
+        chat(json!({"messages": user, "chat_template": "{{ 'own' }}"})),
+        Err(Unscorable::Template)
+    );
+    assert_eq!(
+        chat(json!({"messages": user, "truncate_prompt_tokens": 5})),
+        Err(Unscorable::Truncated)
+    );
+    let both =
+        json!({"messages": user, "continue_final_message": true, "add_generation_prompt": true});
     assert_eq!(chat(both), Err(Unscorable::Shape));
     let completion = |prompt: Value| ids(&tokenizer, Api::Completions, &json!({"prompt": prompt}));
     assert_eq!(completion(json!(["a", "b"])), Err(Unscorable::Batch));
     assert_eq!(completion(json!([[1], [2]])), Err(Unscorable::Batch));
-    assert_eq!(completion(json!("x".repeat(TEXT_BYTES_MAX + 1))), Err(Unscorable::TooLong));
+    assert_eq!(
+        completion(json!("x".repeat(TEXT_BYTES_MAX + 1))),
+        Err(Unscorable::TooLong)
+    );
     assert_eq!(completion(json!([])), Err(Unscorable::Shape));
     assert_eq!(completion(json!([1, 2, 3])), Ok(vec![1, 2, 3]));
     assert_eq!(completion(json!([[4, 5]])), Ok(vec![4, 5]));
-    let trusting = TokenizerOptions { trust_request_template: true, ..TokenizerOptions::default() };
-    let own = ids(&model("chatml", trusting), Api::Chat, &json!({"messages": user, "chat_template": "{{ 'Hello!' }}"}));
-    assert_eq!(own, ids(&tokenizer, Api::Completions, &json!({"prompt": "Hello!", "add_special_tokens": false})));
+    let trusting = TokenizerOptions {
+        trust_request_template: true,
+        ..TokenizerOptions::default()
+    };
+    let own = ids(
+        &model("chatml", trusting),
+        Api::Chat,
+        &json!({"messages": user, "chat_template": "{{ 'Hello!' }}"}),
+    );
+    assert_eq!(
+        own,
+        ids(
+            &tokenizer,
+            Api::Completions,
+            &json!({"prompt": "Hello!", "add_special_tokens": false})
+        )
+    );
 }
 
 #[test]
 fn errors_and_warnings_name_the_file_or_token() {
-    let missing = Tokenizer::load(&PathBuf::from("/nonexistent/tokenizer.json"), whole()).expect_err("no file");
-    assert!(missing.to_string().contains("/nonexistent/tokenizer.json"), "{missing}");
+    let missing = Tokenizer::load(&PathBuf::from("/nonexistent/tokenizer.json"), whole())
+        .expect_err("no file");
+    assert!(
+        missing.to_string().contains("/nonexistent/tokenizer.json"),
+        "{missing}"
+    );
     let dir = ship(&json!({"model": 3}), &json!({}));
-    assert!(matches!(Tokenizer::load(dir.path(), whole()), Err(LoadTokenizer::Malformed { .. })));
+    assert!(matches!(
+        Tokenizer::load(dir.path(), whole()),
+        Err(LoadTokenizer::Malformed { .. })
+    ));
     let base = &cases()["tokenizers"]["byte_level"];
     let dir = ship(base, &json!({"chat_template": "{% for %}"}));
     let broken = Tokenizer::load(dir.path(), whole()).expect_err("no template");
-    assert!(broken.to_string().contains("\"default\" does not compile"), "{broken}");
+    assert!(
+        broken.to_string().contains("\"default\" does not compile"),
+        "{broken}"
+    );
     let mut holes = base.clone();
     let added = holes["added_tokens"].as_array_mut().expect("tokens");
     added.push(json!({"id": 9999, "content": "<far>", "single_word": false, "lstrip": false, "rstrip": false,
@@ -104,16 +168,27 @@ fn errors_and_warnings_name_the_file_or_token() {
     let dir = ship(&holes, &json!({}));
     let tokenizer = Tokenizer::load(dir.path(), TokenizerOptions::default()).expect("loads");
     assert!(
-        tokenizer.warnings().iter().any(|warning| warning.contains("\"<far>\" has id 9999")),
+        tokenizer
+            .warnings()
+            .iter()
+            .any(|warning| warning.contains("\"<far>\" has id 9999")),
         "{:?}",
         tokenizer.warnings()
     );
-    assert!(tokenizer.warnings().iter().any(|warning| warning.contains("no chat template")));
+    assert!(
+        tokenizer
+            .warnings()
+            .iter()
+            .any(|warning| warning.contains("no chat template"))
+    );
 }
 
 /// Tokenizers with all properties that affect the division of texts.
 fn delicate() -> Vec<(&'static str, Value)> {
-    let (level, space) = (&cases()["tokenizers"]["byte_level"], &cases()["tokenizers"]["metaspace"]);
+    let (level, space) = (
+        &cases()["tokenizers"]["byte_level"],
+        &cases()["tokenizers"]["metaspace"],
+    );
     let mut legacy = space.clone();
     legacy["pre_tokenizer"] = Value::Null;
     legacy["normalizer"] = json!({"type": "Sequence", "normalizers": [
@@ -121,7 +196,10 @@ fn delicate() -> Vec<(&'static str, Value)> {
     let with = |base: &Value, token: &str, changes: Value| {
         let mut variant = base.clone();
         let added = variant["added_tokens"].as_array_mut().expect("tokens");
-        let token = added.iter_mut().find(|of| of["content"] == token).expect("a token of that text");
+        let token = added
+            .iter_mut()
+            .find(|of| of["content"] == token)
+            .expect("a token of that text");
         for (key, value) in changes.as_object().expect("changes") {
             token[key] = value.clone();
         }
@@ -134,11 +212,27 @@ fn delicate() -> Vec<(&'static str, Value)> {
         ("metaspace first", space.clone()),
         ("legacy", legacy),
         ("prefix space", prefixed),
-        ("lstrip", with(level, "<|im_start|>", json!({"lstrip": true}))),
+        (
+            "lstrip",
+            with(level, "<|im_start|>", json!({"lstrip": true})),
+        ),
         ("rstrip", with(level, "<|im_end|>", json!({"rstrip": true}))),
-        ("both", with(space, "[INST]", json!({"lstrip": true, "rstrip": true}))),
-        ("normalized", with(space, "[/INST]", json!({"normalized": true, "special": false}))),
-        ("single word", with(level, "<think>", json!({"single_word": true}))),
+        (
+            "both",
+            with(space, "[INST]", json!({"lstrip": true, "rstrip": true})),
+        ),
+        (
+            "normalized",
+            with(
+                space,
+                "[/INST]",
+                json!({"normalized": true, "special": false}),
+            ),
+        ),
+        (
+            "single word",
+            with(level, "<think>", json!({"single_word": true})),
+        ),
     ]
 }
 
@@ -202,16 +296,25 @@ fn answered(content: &str) -> Answer {
 /// The predicted ids are a prefix of the next turn.
 #[test]
 fn predicted_ids_are_a_prefix_of_the_next_turn() {
-    for (name, grows) in [("headed", true), ("chatml", true), ("reasoning", true), ("inst", true), ("parts", true)] {
+    for (name, grows) in [
+        ("headed", true),
+        ("chatml", true),
+        ("reasoning", true),
+        ("inst", true),
+        ("parts", true),
+    ] {
         let tokenizer = model(name, TokenizerOptions::default());
-        let mut messages = vec![json!({"role": "user", "content": "What is the weather in Paris?"})];
+        let mut messages =
+            vec![json!({"role": "user", "content": "What is the weather in Paris?"})];
         for turn in 0..4 {
-            let first = prompt(&tokenizer, Api::Chat, &json!({"messages": messages})).expect("scorable");
+            let first =
+                prompt(&tokenizer, Api::Chat, &json!({"messages": messages})).expect("scorable");
             let text = format!("It is {turn}1 degrees and sunny; tomorrow it's going to rain.");
             let predicted = tokenizer.continued(&first, &answered(&text));
             messages.push(json!({"role": "assistant", "content": text}));
             messages.push(json!({"role": "user", "content": "And in Berlin?"}));
-            let next = ids(&tokenizer, Api::Chat, &json!({"messages": messages})).expect("scorable");
+            let next =
+                ids(&tokenizer, Api::Chat, &json!({"messages": messages})).expect("scorable");
             assert!(next.starts_with(&predicted), "{name}");
             assert!(predicted.starts_with(&first.ids), "{name}");
             assert_eq!(predicted.len() > first.ids.len() + 10, grows, "{name}");
@@ -224,7 +327,12 @@ fn omitted_reasoning_is_not_predicted_and_tool_calls_are() {
     let tokenizer = model("reasoning", TokenizerOptions::default());
     let tools = json!([{"type": "function", "function": {"name": "get_weather"}}]);
     let mut messages = vec![json!({"role": "user", "content": "Weather?"})];
-    let first = prompt(&tokenizer, Api::Chat, &json!({"messages": messages, "tools": tools})).expect("scorable");
+    let first = prompt(
+        &tokenizer,
+        Api::Chat,
+        &json!({"messages": messages, "tools": tools}),
+    )
+    .expect("scorable");
     let mut thought = answered("Sunny.");
     thought.reasoning("I guess.");
     assert_eq!(tokenizer.continued(&first, &thought), first.ids);
@@ -242,7 +350,12 @@ fn omitted_reasoning_is_not_predicted_and_tool_calls_are() {
     messages.push(json!({"role": "assistant", "reasoning": "I need a tool.", "content": null, "tool_calls": [
         {"id": "c1", "type": "function", "function": {"name": "get_weather", "arguments": "{\"city\": \"Paris\"}"}}]}));
     messages.push(json!({"role": "tool", "tool_call_id": "c1", "content": "21"}));
-    let next = ids(&tokenizer, Api::Chat, &json!({"messages": messages, "tools": tools})).expect("scorable");
+    let next = ids(
+        &tokenizer,
+        Api::Chat,
+        &json!({"messages": messages, "tools": tools}),
+    )
+    .expect("scorable");
     assert!(
         next.starts_with(&predicted) && predicted.len() > first.ids.len() + 10,
         "{} of {}",
@@ -251,19 +364,39 @@ fn omitted_reasoning_is_not_predicted_and_tool_calls_are() {
     );
     let mut cut = Answer::default();
     cut.tool_call(&delta("{\"city\": \"Pa"));
-    assert_eq!(tokenizer.continued(&first, &cut), first.ids, "the arguments are incomplete");
+    assert_eq!(
+        tokenizer.continued(&first, &cut),
+        first.ids,
+        "the arguments are incomplete"
+    );
 }
 
 #[test]
 fn the_ids_of_a_completion_continue_its_prompt() {
     let tokenizer = model("chatml", TokenizerOptions::default());
-    let first = prompt(&tokenizer, Api::Completions, &json!({"prompt": "The quick brown"})).expect("scorable");
+    let first = prompt(
+        &tokenizer,
+        Api::Completions,
+        &json!({"prompt": "The quick brown"}),
+    )
+    .expect("scorable");
     let predicted = tokenizer.continued(&first, &answered(" fox jumps over the lazy dog."));
-    let next =
-        ids(&tokenizer, Api::Completions, &json!({"prompt": "The quick brown fox jumps over the lazy dog. Pack"}));
+    let next = ids(
+        &tokenizer,
+        Api::Completions,
+        &json!({"prompt": "The quick brown fox jumps over the lazy dog. Pack"}),
+    );
     assert!(next.expect("scorable").starts_with(&predicted) && predicted.len() > first.ids.len());
-    let torn = prompt(&tokenizer, Api::Completions, &json!({"prompt": "The qui"})).expect("scorable");
+    let torn =
+        prompt(&tokenizer, Api::Completions, &json!({"prompt": "The qui"})).expect("scorable");
     let predicted = tokenizer.continued(&torn, &answered("ck brown fox"));
-    let engine = [torn.ids.as_slice(), &tokenizer.encode("ck brown fox", false).expect("encodes")].concat();
-    assert!(engine.starts_with(&predicted), "only computed ids are predicted");
+    let engine = [
+        torn.ids.as_slice(),
+        &tokenizer.encode("ck brown fox", false).expect("encodes"),
+    ]
+    .concat();
+    assert!(
+        engine.starts_with(&predicted),
+        "only computed ids are predicted"
+    );
 }

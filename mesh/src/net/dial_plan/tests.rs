@@ -19,7 +19,11 @@ fn plan(seeds: &[&str]) -> Plan {
 }
 
 fn dialled_at(plan: &mut Plan, ms: u64) -> Vec<SocketAddr> {
-    plan.due(at(ms)).dials.into_iter().map(|(address, _)| address).collect()
+    plan.due(at(ms))
+        .dials
+        .into_iter()
+        .map(|(address, _)| address)
+        .collect()
 }
 
 /// Runs a plan in which all dials fail. Returns the times of the dials.
@@ -42,8 +46,14 @@ fn dials_until(plan: &mut Plan, end_ms: u64) -> Vec<u64> {
 fn seeds_are_dialled_forever_with_a_backoff_of_one_to_five_seconds() {
     let dials = dials_until(&mut plan(&["a:2"]), 120_000);
     let gaps: Vec<u64> = dials.windows(2).map(|pair| pair[1] - pair[0]).collect();
-    assert!(dials[0] < 200 && (740..=1_270).contains(&gaps[0]), "{dials:?}");
-    assert!(gaps.iter().skip(4).all(|gap| (3_740..=6_270).contains(gap)), "{gaps:?}");
+    assert!(
+        dials[0] < 200 && (740..=1_270).contains(&gaps[0]),
+        "{dials:?}"
+    );
+    assert!(
+        gaps.iter().skip(4).all(|gap| (3_740..=6_270).contains(gap)),
+        "{gaps:?}"
+    );
     assert!(dials.last().is_some_and(|last| *last > 110_000));
 }
 
@@ -83,7 +93,10 @@ fn the_end_of_a_partition_of_minutes_is_detected_quickly() {
     let began = silent_dials_after_a_loss(&mut plan(&["a:2"]), 10_000, 360_000);
     let gaps: Vec<u64> = began.windows(2).map(|pair| pair[1] - pair[0]).collect();
     assert!(gaps.iter().all(|gap| *gap <= 1_500 + 625 + 20), "{gaps:?}");
-    assert!(gaps.iter().any(|gap| *gap < 1_500 + 500) && gaps.iter().any(|gap| *gap > 1_500 + 500), "no jitter");
+    assert!(
+        gaps.iter().any(|gap| *gap < 1_500 + 500) && gaps.iter().any(|gap| *gap > 1_500 + 500),
+        "no jitter"
+    );
 }
 
 #[test]
@@ -98,7 +111,12 @@ fn a_peer_that_is_gone_for_long_is_dialled_with_the_normal_backoff() {
 fn an_unstable_link_or_a_refusal_is_not_followed_by_quick_redials() {
     let mut short = plan(&["a:2"]);
     let began = silent_dials_after_a_loss(&mut short, 1_000, 90_000);
-    assert!(began.windows(2).all(|pair| pair[1] - pair[0] >= 3_000 + 740), "{began:?}");
+    assert!(
+        began
+            .windows(2)
+            .all(|pair| pair[1] - pair[0] >= 3_000 + 740),
+        "{began:?}"
+    );
     let mut plan = plan(&["a:2"]);
     dials_until(&mut plan, 200);
     plan.on_link_up(PEER, PEER, &[address(2)], at(200));
@@ -123,7 +141,11 @@ fn a_refused_peer_is_dialled_late() {
 fn own_and_unusable_addresses_are_never_targets() {
     let mut plan = plan(&["a:1"]);
     plan.due(at(0));
-    plan.on_resolved(0, &[address(1), address(0), SocketAddr::from(([0, 0, 0, 0], 5))], at(0));
+    plan.on_resolved(
+        0,
+        &[address(1), address(0), SocketAddr::from(([0, 0, 0, 0], 5))],
+        at(0),
+    );
     plan.on_member_up(ME, address(9), at(0));
     assert_eq!(dialled_at(&mut plan, 60_000), []);
 }
@@ -180,7 +202,10 @@ fn a_dial_is_completed_only_if_it_can_replace_a_new_link() {
     let mut plan = plan(&[]);
     plan.on_link_up(PEER, PEER, &[], at(0));
     assert!(!plan.keeps_link(PEER, at(500)));
-    assert!(plan.keeps_link(PEER, at(CONCURRENT_DIAL_MS)), "the dial is not simultaneous");
+    assert!(
+        plan.keeps_link(PEER, at(CONCURRENT_DIAL_MS)),
+        "the dial is not simultaneous"
+    );
     plan.on_link_up(PEER, ME, &[], at(0));
     assert!(plan.keeps_link(PEER, at(0)));
     plan.on_link_up(ReplicaId(3), ReplicaId(3), &[], at(0));

@@ -35,13 +35,19 @@ impl Driver<'_> {
             if self.end.is_some() || self.is_replaced() {
                 break;
             }
-            let Some(local) = self.setup.shared.commands.pop() else { break };
+            let Some(local) = self.setup.shared.commands.pop() else {
+                break;
+            };
             self.handle(Input::Local(local));
         }
         self.commands_at = self.now().plus_ms(COMMANDS_MS);
         for _ in 0..EVENTS_PER_TURN {
-            let Some((network, _)) = &mut self.network else { break };
-            let Ok(event) = network.events.try_recv() else { break };
+            let Some((network, _)) = &mut self.network else {
+                break;
+            };
+            let Ok(event) = network.events.try_recv() else {
+                break;
+            };
             self.on_links(|links| links.on_event(event));
         }
         if self.node.next_deadline().is_some_and(|at| at <= self.now()) {
@@ -62,7 +68,11 @@ impl Driver<'_> {
     }
 
     fn handle_link_inputs(&mut self) {
-        while let Some(input) = self.network.as_mut().and_then(|(_, links)| links.poll_input()) {
+        while let Some(input) = self
+            .network
+            .as_mut()
+            .and_then(|(_, links)| links.poll_input())
+        {
             self.handle_one(input);
         }
     }
@@ -103,7 +113,11 @@ impl Driver<'_> {
                 }
             }
             Output::Changed(change) => self.host.changed(change),
-            Output::Load { replica_id, worker, load } => self.host.load(replica_id, &worker, load),
+            Output::Load {
+                replica_id,
+                worker,
+                load,
+            } => self.host.load(replica_id, &worker, load),
             Output::Feed(command) => self.host.feed(command),
             Output::MeshEvent(event) => {
                 if let MeshEvent::Applied { delay_ms } = event {
@@ -137,12 +151,19 @@ impl Driver<'_> {
             return;
         }
         self.tick_at = now.plus_ms(TICK_MS);
-        let Some((network, links)) = &mut self.network else { return };
+        let Some((network, links)) = &mut self.network else {
+            return;
+        };
         self.setup.state.links.store(Arc::new(links.tick(now)));
         if let Err(error) = network.tick(now, self.setup.shared.platform.wall()) {
             self.setup.shared.counters.restarts_failed.add(1);
-            error!(error, "the network failed; continuing with a new replica ID");
-            self.end = Some(End::NewReplicaId { after_ms: self.node.replica_id().started_ms() });
+            error!(
+                error,
+                "the network failed; continuing with a new replica ID"
+            );
+            self.end = Some(End::NewReplicaId {
+                after_ms: self.node.replica_id().started_ms(),
+            });
         }
         self.handle_link_inputs();
     }
@@ -164,7 +185,8 @@ impl Driver<'_> {
         }
         let wait = self.host.publish();
         let now = self.now();
-        self.publish_at = wait.map(|wait| now.plus_ms(u64::try_from(wait.as_millis()).unwrap_or(TICK_MS)));
+        self.publish_at =
+            wait.map(|wait| now.plus_ms(u64::try_from(wait.as_millis()).unwrap_or(TICK_MS)));
         self.publish_condition();
         let state = &self.setup.state;
         state.status.serve(now, || self.node.status(now));
@@ -176,7 +198,11 @@ impl Driver<'_> {
     }
 
     pub(super) fn publish_condition(&self) {
-        let condition = Condition { replica_id: self.node.replica_id(), phase: self.node.phase(), clock: self.node.clock() };
+        let condition = Condition {
+            replica_id: self.node.replica_id(),
+            phase: self.node.phase(),
+            clock: self.node.clock(),
+        };
         let published = &self.setup.state.condition;
         if **published.load() != condition {
             published.store(Arc::new(condition));

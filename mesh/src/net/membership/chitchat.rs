@@ -9,8 +9,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use chitchat::{
-    Chitchat, ChitchatConfig, ChitchatHandle, ChitchatId, FailureDetectorConfig, NodeState, ProtocolVersion,
-    spawn_chitchat,
+    Chitchat, ChitchatConfig, ChitchatHandle, ChitchatId, FailureDetectorConfig, NodeState,
+    ProtocolVersion, spawn_chitchat,
 };
 use covey_crdt::id::ReplicaId;
 use quinn::Connection;
@@ -42,7 +42,10 @@ const REPLICA_ID_KEY: &str = "life";
 
 /// Creates the membership service.
 pub(in crate::net) fn chitchat(config: MembershipConfig) -> Arc<dyn Membership> {
-    Arc::new(Service { config, tunnel: Tunnel::default() })
+    Arc::new(Service {
+        config,
+        tunnel: Tunnel::default(),
+    })
 }
 
 #[derive(Debug)]
@@ -72,9 +75,16 @@ impl Membership for Service {
         is_dialler: bool,
         peer: SocketAddr,
     ) -> Task<Result<(), FrameError>> {
-        Box::pin(
-            async move { forward(&self.tunnel, &self.config.shared.counters, &connection, is_dialler, peer).await },
-        )
+        Box::pin(async move {
+            forward(
+                &self.tunnel,
+                &self.config.shared.counters,
+                &connection,
+                is_dialler,
+                peer,
+            )
+            .await
+        })
     }
 }
 
@@ -88,20 +98,32 @@ impl Service {
         let mut last_generation = 0;
         let mut settled_at = self.now();
         loop {
-            let generation = self.config.shared.platform.wall().0.max(last_generation + 1);
+            let generation = self
+                .config
+                .shared
+                .platform
+                .wall()
+                .0
+                .max(last_generation + 1);
             last_generation = generation;
-            let keys = vec![(REPLICA_ID_KEY.to_owned(), self.config.local.identity.replica_id.to_string())];
+            let keys = vec![(
+                REPLICA_ID_KEY.to_owned(),
+                self.config.local.identity.replica_id.to_string(),
+            )];
             match spawn_chitchat(self.chitchat_config(generation), keys, &self.tunnel).await {
                 Ok(handle) => {
                     let ended = self.watch(&handle, &mut members, settled_at, changes).await;
                     handle.abort();
                     match ended {
                         Ended::ReceiverDropped => return,
-                        Ended::Failed(error) => warn!(%error, "the membership service failed; restarting it"),
+                        Ended::Failed(error) => {
+                            warn!(%error, "the membership service failed; restarting it")
+                        }
                         Ended::HigherGeneration(higher) => {
                             info!(
                                 generation,
-                                higher, "an earlier replica ID has a higher generation; raising the generation"
+                                higher,
+                                "an earlier replica ID has a higher generation; raising the generation"
                             );
                             last_generation = last_generation.max(higher);
                         }
@@ -118,12 +140,22 @@ impl Service {
     fn chitchat_config(&self, generation: u64) -> ChitchatConfig {
         let local = &self.config.local;
         ChitchatConfig {
-            chitchat_id: ChitchatId::new(local.advertised.to_string(), generation, local.advertised),
+            chitchat_id: ChitchatId::new(
+                local.advertised.to_string(),
+                generation,
+                local.advertised,
+            ),
             cluster_id: self.config.cluster.clone(),
             gossip_interval: GOSSIP_INTERVAL,
             listen_addr: local.advertised,
             seed_nodes: Vec::new(),
-            failure_detector_config: FailureDetectorConfig::new(PHI, SAMPLES, INTERVAL_MAX, GOSSIP_INTERVAL, GRACE),
+            failure_detector_config: FailureDetectorConfig::new(
+                PHI,
+                SAMPLES,
+                INTERVAL_MAX,
+                GOSSIP_INTERVAL,
+                GRACE,
+            ),
             marked_for_deletion_grace_period: GRACE,
             catchup_callback: None,
             extra_liveness_predicate: None,
@@ -141,7 +173,9 @@ impl Service {
     ) -> Ended {
         let terminated = handle.termination_watcher();
         tokio::pin!(terminated);
-        let mut live = handle.with_chitchat(|chitchat| chitchat.live_nodes_watcher()).await;
+        let mut live = handle
+            .with_chitchat(|chitchat| chitchat.live_nodes_watcher())
+            .await;
         let mut introduction = interval(INTRODUCTION_INTERVAL);
         introduction.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
@@ -160,22 +194,36 @@ impl Service {
                     }
                 }
             }
-            let entries: Vec<Entry> =
-                live.borrow_and_update().iter().filter_map(|(id, state)| self.entry(id, state)).collect();
+            let entries: Vec<Entry> = live
+                .borrow_and_update()
+                .iter()
+                .filter_map(|(id, state)| self.entry(id, state))
+                .collect();
             for change in members.update(&entries, self.now() >= settled_at) {
                 if changes.send(change).await.is_err() {
                     return Ended::ReceiverDropped;
                 }
             }
-            self.config.shared.counters.members_live.set(members.len() as u64);
+            self.config
+                .shared
+                .counters
+                .members_live
+                .set(members.len() as u64);
         }
     }
 
     /// Converts a live entry of another gateway.
     fn entry(&self, id: &ChitchatId, state: &NodeState) -> Option<Entry> {
-        let replica_id = state.get(REPLICA_ID_KEY).and_then(|hex| u128::from_str_radix(hex, 16).ok()).map(ReplicaId);
+        let replica_id = state
+            .get(REPLICA_ID_KEY)
+            .and_then(|hex| u128::from_str_radix(hex, 16).ok())
+            .map(ReplicaId);
         let address = canonical(id.gossip_advertise_addr);
-        (address != self.config.local.advertised).then_some(Entry { address, generation: id.generation_id, replica_id })
+        (address != self.config.local.advertised).then_some(Entry {
+            address,
+            generation: id.generation_id,
+            replica_id,
+        })
     }
 
     /// Gossips with linked peers that chitchat does not contain yet: it has no seeds. Returns the highest other
@@ -185,9 +233,15 @@ impl Service {
         let peers = self.tunnel.peers();
         let (missing, higher) = handle
             .with_chitchat(|chitchat| {
-                let present: Vec<SocketAddr> =
-                    chitchat.live_nodes().map(|id| canonical(id.gossip_advertise_addr)).collect();
-                let missing: Vec<SocketAddr> = peers.iter().copied().filter(|peer| !present.contains(peer)).collect();
+                let present: Vec<SocketAddr> = chitchat
+                    .live_nodes()
+                    .map(|id| canonical(id.gossip_advertise_addr))
+                    .collect();
+                let missing: Vec<SocketAddr> = peers
+                    .iter()
+                    .copied()
+                    .filter(|peer| !present.contains(peer))
+                    .collect();
                 (missing, higher_generation(chitchat))
             })
             .await;
@@ -201,6 +255,12 @@ impl Service {
 
 fn higher_generation(chitchat: &Chitchat) -> Option<u64> {
     let own = chitchat.self_chitchat_id();
-    let others = chitchat.node_states().keys().filter(|id| id.node_id == own.node_id && *id != own);
-    others.map(|id| id.generation_id).filter(|generation| *generation >= own.generation_id).max()
+    let others = chitchat
+        .node_states()
+        .keys()
+        .filter(|id| id.node_id == own.node_id && *id != own);
+    others
+        .map(|id| id.generation_id)
+        .filter(|generation| *generation >= own.generation_id)
+        .max()
 }

@@ -42,10 +42,15 @@ impl Members {
         let present = self.select(entries);
         let mut changes = Vec::new();
         for (address, entry) in &present {
-            let Some(replica_id) = entry.replica_id else { continue };
+            let Some(replica_id) = entry.replica_id else {
+                continue;
+            };
             match self.live.insert(*address, (entry.generation, replica_id)) {
                 Some((_, old)) if old == replica_id => {}
-                Some((_, old)) => changes.extend([MemberChange::Down(old), MemberChange::Up(replica_id, *address)]),
+                Some((_, old)) => changes.extend([
+                    MemberChange::Down(old),
+                    MemberChange::Up(replica_id, *address),
+                ]),
                 None => changes.push(MemberChange::Up(replica_id, *address)),
             }
         }
@@ -58,7 +63,8 @@ impl Members {
                 is_live
             });
             if self.highest.len() >= ADDRESSES_MAX {
-                self.highest.retain(|address, _| present.contains_key(address));
+                self.highest
+                    .retain(|address, _| present.contains_key(address));
             }
         }
         changes
@@ -69,13 +75,22 @@ impl Members {
     fn select(&self, entries: &[Entry]) -> BTreeMap<SocketAddr, Entry> {
         let mut selected: BTreeMap<SocketAddr, Entry> = BTreeMap::new();
         for entry in entries {
-            let is_current =
-                self.live.get(&entry.address).is_some_and(|(generation, _)| *generation == entry.generation);
-            if !is_current && self.highest.get(&entry.address).is_some_and(|highest| *highest != entry.generation) {
+            let is_current = self
+                .live
+                .get(&entry.address)
+                .is_some_and(|(generation, _)| *generation == entry.generation);
+            if !is_current
+                && self
+                    .highest
+                    .get(&entry.address)
+                    .is_some_and(|highest| *highest != entry.generation)
+            {
                 continue;
             }
             let best = selected.entry(entry.address).or_insert(*entry);
-            if (entry.replica_id.is_some(), entry.generation) > (best.replica_id.is_some(), best.generation) {
+            if (entry.replica_id.is_some(), entry.generation)
+                > (best.replica_id.is_some(), best.generation)
+            {
                 *best = *entry;
             }
         }
@@ -97,7 +112,11 @@ mod tests {
     }
 
     fn entry(host: u8, generation: u64, replica_id: u128) -> Entry {
-        Entry { address: address(host), generation, replica_id: (replica_id != 0).then_some(ReplicaId(replica_id)) }
+        Entry {
+            address: address(host),
+            generation,
+            replica_id: (replica_id != 0).then_some(ReplicaId(replica_id)),
+        }
     }
 
     fn up(host: u8, replica_id: u128) -> MemberChange {
@@ -123,7 +142,10 @@ mod tests {
         let mut members = Members::default();
         assert_eq!(members.update(&[entry(1, 5, 1)], true), [up(1, 1)]);
         assert_eq!(members.update(&[entry(1, 5, 1), entry(1, 9, 0)], true), []);
-        assert_eq!(members.update(&[entry(1, 5, 1), entry(1, 9, 2)], true), [down(1), up(1, 2)]);
+        assert_eq!(
+            members.update(&[entry(1, 5, 1), entry(1, 9, 2)], true),
+            [down(1), up(1, 2)]
+        );
         assert_eq!(members.update(&[entry(1, 9, 2), entry(1, 5, 1)], true), []);
         assert_eq!(members.update(&[entry(1, 5, 1)], true), [down(2)]);
         assert_eq!(members.update(&[entry(1, 5, 1)], true), []);
@@ -132,7 +154,10 @@ mod tests {
     #[test]
     fn a_service_that_has_just_restarted_removes_no_member() {
         let mut members = Members::default();
-        assert_eq!(members.update(&[entry(1, 5, 1), entry(2, 5, 2)], true), [up(1, 1), up(2, 2)]);
+        assert_eq!(
+            members.update(&[entry(1, 5, 1), entry(2, 5, 2)], true),
+            [up(1, 1), up(2, 2)]
+        );
         assert_eq!(members.update(&[entry(2, 5, 2)], false), []);
         assert_eq!(members.update(&[entry(2, 5, 2)], true), [down(1)]);
     }

@@ -40,7 +40,11 @@ pub(super) fn scan(message: &[u8]) -> Result<(), RejectMessage> {
     if message.len() > MESSAGE_BYTES_MAX as usize {
         return Err(RejectMessage::Shape);
     }
-    let mut scan = Scan { rest: message, blocks: 0, expanded: 0 };
+    let mut scan = Scan {
+        rest: message,
+        blocks: 0,
+        expanded: 0,
+    };
     if scan.take(2)? != MAGIC || scan.byte()? != VERSION {
         return Err(RejectMessage::Shape);
     }
@@ -62,7 +66,11 @@ pub(super) fn scan(message: &[u8]) -> Result<(), RejectMessage> {
         3 => {}
         _ => return Err(RejectMessage::Shape),
     }
-    if scan.rest.is_empty() { Ok(()) } else { Err(RejectMessage::Shape) }
+    if scan.rest.is_empty() {
+        Ok(())
+    } else {
+        Err(RejectMessage::Shape)
+    }
 }
 
 struct Scan<'a> {
@@ -73,7 +81,10 @@ struct Scan<'a> {
 
 impl<'a> Scan<'a> {
     fn take(&mut self, bytes: usize) -> Result<&'a [u8], RejectMessage> {
-        let (taken, rest) = self.rest.split_at_checked(bytes).ok_or(RejectMessage::Shape)?;
+        let (taken, rest) = self
+            .rest
+            .split_at_checked(bytes)
+            .ok_or(RejectMessage::Shape)?;
         self.rest = rest;
         Ok(taken)
     }
@@ -126,7 +137,10 @@ fn zstd_content_bytes(block: &[u8]) -> Option<u64> {
     };
     let rest = rest.get(window_bytes + dictionary_bytes..)?;
     let (size, rest) = rest.split_at_checked(size_bytes)?;
-    let mut content = size.iter().rev().fold(0u64, |sum, byte| sum << 8 | u64::from(*byte));
+    let mut content = size
+        .iter()
+        .rev()
+        .fold(0u64, |sum, byte| sum << 8 | u64::from(*byte));
     if size_bytes == 2 {
         content += 256;
     }
@@ -164,7 +178,14 @@ mod tests {
     /// Returns a zstd frame with `size` equal bytes of content that states the size `stated`.
     fn repeated(size: u32, stated: u32) -> Vec<u8> {
         let block = (size << 3 | 1 << 1 | 1).to_le_bytes();
-        [&ZSTD_MAGIC[..], &[0xa0], &stated.to_le_bytes(), &block[..3], &[0]].concat()
+        [
+            &ZSTD_MAGIC[..],
+            &[0xa0],
+            &stated.to_le_bytes(),
+            &block[..3],
+            &[0],
+        ]
+        .concat()
     }
 
     fn block(kind: u8, bytes: &[u8]) -> Vec<u8> {
@@ -182,7 +203,10 @@ mod tests {
             for cut in 0..whole.len() {
                 assert!(scan(&whole[..cut]).is_err(), "cut at {cut}");
             }
-            assert_eq!(scan(&[&whole[..], &[0]].concat()), Err(RejectMessage::Shape));
+            assert_eq!(
+                scan(&[&whole[..], &[0]].concat()),
+                Err(RejectMessage::Shape)
+            );
         }
     }
 
@@ -190,7 +214,10 @@ mod tests {
     fn a_message_of_many_expanding_blocks_is_rejected() {
         let message_body = [block(1, &repeated(65_000, 65_000)).repeat(3_000), vec![0]].concat();
         assert!(message_body.len() < MESSAGE_BYTES_MAX as usize);
-        assert_eq!(scan(&message(2, &message_body)), Err(RejectMessage::TooLarge));
+        assert_eq!(
+            scan(&message(2, &message_body)),
+            Err(RejectMessage::TooLarge)
+        );
         let many = [block(2, b"x").repeat(BLOCKS_MAX + 1), vec![0]].concat();
         assert_eq!(scan(&message(2, &many)), Err(RejectMessage::TooLarge));
     }
@@ -212,6 +239,9 @@ mod tests {
         assert_eq!(scan(&old), Err(RejectMessage::Shape));
         assert_eq!(scan(&message(4, &[])), Err(RejectMessage::Shape));
         assert_eq!(scan(b""), Err(RejectMessage::Shape));
-        assert_eq!(scan(&vec![0; MESSAGE_BYTES_MAX as usize + 1]), Err(RejectMessage::Shape));
+        assert_eq!(
+            scan(&vec![0; MESSAGE_BYTES_MAX as usize + 1]),
+            Err(RejectMessage::Shape)
+        );
     }
 }

@@ -50,4 +50,5 @@ pub(in crate::net) struct MembershipConfig {
 }
 
 /// Creates the membership service of a replica ID. Tests use a simulated one.
-pub(in crate::net) type MakeMembership = Box<dyn Fn(MembershipConfig) -> Arc<dyn Membership> + Send + Sync>;
+pub(in crate::net) type MakeMembership =
+    Box<dyn Fn(MembershipConfig) -> Arc<dyn Membership> + Send + Sync>;

@@ -11,7 +11,9 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use async_trait::async_trait;
 use chitchat::ChitchatEnvelope;
-use chitchat::transport::{RecvOutcome, SendOutcome, Socket, Transport, UdpSocket as ChitchatSocket};
+use chitchat::transport::{
+    RecvOutcome, SendOutcome, Socket, Transport, UdpSocket as ChitchatSocket,
+};
 use quinn::{Connection, RecvStream, SendStream};
 use tokio::net::UdpSocket;
 use tokio::sync::watch;
@@ -38,7 +40,10 @@ pub(super) struct Tunnel {
 
 impl Default for Tunnel {
     fn default() -> Self {
-        Self { routes: Arc::default(), chitchat: Arc::new(watch::Sender::new(None)) }
+        Self {
+            routes: Arc::default(),
+            chitchat: Arc::new(watch::Sender::new(None)),
+        }
     }
 }
 
@@ -56,7 +61,11 @@ impl Tunnel {
         let mut routes = self.lock();
         routes.proxy_of_peer.insert(peer, proxy);
         routes.peer_of_proxy.insert(proxy, peer);
-        Route { tunnel: self.clone(), peer, proxy }
+        Route {
+            tunnel: self.clone(),
+            peer,
+            proxy,
+        }
     }
 }
 
@@ -82,7 +91,10 @@ impl Transport for Tunnel {
     async fn open(&self, _: SocketAddr) -> anyhow::Result<Box<dyn Socket>> {
         let socket = ChitchatSocket::open(LOOPBACK).await?;
         self.chitchat.send_replace(Some(socket.local_addr()?));
-        Ok(Box::new(Translated { socket, tunnel: self.clone() }))
+        Ok(Box::new(Translated {
+            socket,
+            tunnel: self.clone(),
+        }))
     }
 }
 
@@ -98,19 +110,37 @@ impl Socket for Translated {
         self.socket.local_addr()
     }
 
-    async fn send(&mut self, to: SocketAddr, envelope: ChitchatEnvelope) -> anyhow::Result<SendOutcome> {
+    async fn send(
+        &mut self,
+        to: SocketAddr,
+        envelope: ChitchatEnvelope,
+    ) -> anyhow::Result<SendOutcome> {
         let proxy = self.tunnel.lock().proxy_of_peer.get(&to).copied();
-        let Some(proxy) = proxy else { return Ok(SendOutcome { num_bytes_sent: 0 }) };
+        let Some(proxy) = proxy else {
+            return Ok(SendOutcome { num_bytes_sent: 0 });
+        };
         // If the proxy has just been closed, the datagram is lost. An error would stop chitchat.
-        Ok(self.socket.send(proxy, envelope).await.unwrap_or(SendOutcome { num_bytes_sent: 0 }))
+        Ok(self
+            .socket
+            .send(proxy, envelope)
+            .await
+            .unwrap_or(SendOutcome { num_bytes_sent: 0 }))
     }
 
     async fn recv(&mut self) -> anyhow::Result<RecvOutcome> {
         loop {
             let outcome = self.socket.recv().await?;
-            let peer = self.tunnel.lock().peer_of_proxy.get(&outcome.from_addr).copied();
+            let peer = self
+                .tunnel
+                .lock()
+                .peer_of_proxy
+                .get(&outcome.from_addr)
+                .copied();
             if let Some(peer) = peer {
-                return Ok(RecvOutcome { from_addr: peer, ..outcome });
+                return Ok(RecvOutcome {
+                    from_addr: peer,
+                    ..outcome
+                });
             }
         }
     }
@@ -125,16 +155,26 @@ pub(super) async fn forward(
     is_dialler: bool,
     peer: SocketAddr,
 ) -> Result<(), FrameError> {
-    let (mut send, mut recv) = if is_dialler { connection.open_bi().await? } else { connection.accept_bi().await? };
+    let (mut send, mut recv) = if is_dialler {
+        connection.open_bi().await?
+    } else {
+        connection.accept_bi().await?
+    };
     if is_dialler {
         send.write_all(&0u32.to_le_bytes()).await?;
     }
     let ended = |_: std::io::Error| FrameError::Ended;
     let proxy = UdpSocket::bind(LOOPBACK).await.map_err(ended)?;
     let mut chitchat = tunnel.chitchat.subscribe();
-    let address = *chitchat.wait_for(Option::is_some).await.map_err(|_| FrameError::Ended)?;
+    let address = *chitchat
+        .wait_for(Option::is_some)
+        .await
+        .map_err(|_| FrameError::Ended)?;
     // The kernel drops datagrams from other local processes, because the socket is connected.
-    proxy.connect(address.ok_or(FrameError::Ended)?).await.map_err(ended)?;
+    proxy
+        .connect(address.ok_or(FrameError::Ended)?)
+        .await
+        .map_err(ended)?;
     let _route = tunnel.add_route(peer, proxy.local_addr().map_err(ended)?);
     tokio::select! {
         result = send_messages(counters, &proxy, &mut chitchat, &mut send) => result,
@@ -171,7 +211,11 @@ async fn send_messages(
     }
 }
 
-async fn receive_messages(counters: &Counters, proxy: &UdpSocket, recv: &mut RecvStream) -> Result<(), FrameError> {
+async fn receive_messages(
+    counters: &Counters,
+    proxy: &UdpSocket,
+    recv: &mut RecvStream,
+) -> Result<(), FrameError> {
     loop {
         let message = read_bounded(recv, MESSAGE_BYTES_MAX).await?;
         if message.is_empty() {

@@ -51,8 +51,13 @@ impl Endpoint {
     fn start(simulation: &Simulation, index: usize, others: &[usize]) -> Self {
         let (setup, _) = Process::setup(simulation, &gateway(index, others));
         let base = setup.base.expect("the mesh is on");
-        let network =
-            Network::start(&base, &setup.shared, &setup.config.node, setup.state.replica_id()).expect("the network starts");
+        let network = Network::start(
+            &base,
+            &setup.shared,
+            &setup.config.node,
+            setup.state.replica_id(),
+        )
+        .expect("the network starts");
         let links = Links::new(Arc::clone(&network.context));
         Self {
             network,
@@ -69,7 +74,9 @@ impl Endpoint {
     async fn work(&mut self, time: Duration, events_max: usize) {
         let until = now() + time;
         for _ in 0..events_max {
-            let Ok(Some(event)) = timeout_at(until, self.network.events.recv()).await else { break };
+            let Ok(Some(event)) = timeout_at(until, self.network.events.recv()).await else {
+                break;
+            };
             self.links.on_event(event);
             self.handle_inputs();
         }
@@ -91,14 +98,23 @@ impl Endpoint {
                     }
                 }
                 Input::Link(Link::Down(replica_id)) => {
-                    assert!(self.outgoing.remove(&replica_id).is_some(), "down without up");
+                    assert!(
+                        self.outgoing.remove(&replica_id).is_some(),
+                        "down without up"
+                    );
                 }
                 Input::Link(Link::Blocked(replica_id)) => {
                     self.pauses += 1;
-                    self.outgoing.get_mut(&replica_id).expect("the peer is linked").is_blocked = true;
+                    self.outgoing
+                        .get_mut(&replica_id)
+                        .expect("the peer is linked")
+                        .is_blocked = true;
                 }
                 Input::Link(Link::Writable(replica_id)) => {
-                    self.outgoing.get_mut(&replica_id).expect("the peer is linked").is_blocked = false;
+                    self.outgoing
+                        .get_mut(&replica_id)
+                        .expect("the peer is linked")
+                        .is_blocked = false;
                 }
                 Input::Received { from, bytes } => self.receive(from, &bytes),
                 Input::Local(_) | Input::Member(_) | Input::ReplicaIdTaken | Input::Elapsed => {
@@ -109,20 +125,35 @@ impl Endpoint {
     }
 
     fn receive(&mut self, from: ReplicaId, bytes: &[u8]) {
-        assert!(self.outgoing.contains_key(&from), "a frame on a link that is down");
+        assert!(
+            self.outgoing.contains_key(&from),
+            "a frame on a link that is down"
+        );
         self.received += 1;
         let class = Class::ALL[usize::from(bytes[0])];
-        let number = |at: usize| u64::from_le_bytes(bytes[at..at + 8].try_into().expect("eight bytes"));
+        let number =
+            |at: usize| u64::from_le_bytes(bytes[at..at + 8].try_into().expect("eight bytes"));
         let (connection, frame) = (number(1), number(9));
-        let (expected, next) = *self.incoming.entry((from, class)).or_insert((connection, 0));
-        assert_eq!(expected, connection, "frames of two connections on one link");
-        assert_eq!(frame, next, "{class:?}, connection {connection}: lost, repeated or out of order");
+        let (expected, next) = *self
+            .incoming
+            .entry((from, class))
+            .or_insert((connection, 0));
+        assert_eq!(
+            expected, connection,
+            "frames of two connections on one link"
+        );
+        assert_eq!(
+            frame, next,
+            "{class:?}, connection {connection}: lost, repeated or out of order"
+        );
         self.incoming.insert((from, class), (connection, frame + 1));
     }
 
     fn send(&mut self, to: ReplicaId, class: Class, size: usize) {
         let connection = self.connections[&to];
-        let Some(outgoing) = self.outgoing.get_mut(&to) else { return };
+        let Some(outgoing) = self.outgoing.get_mut(&to) else {
+            return;
+        };
         if outgoing.is_blocked && class == Class::Push {
             return;
         }
@@ -141,18 +172,26 @@ impl Endpoint {
 /// frames, pauses and connections.
 async fn exchange(seed: u64) -> [u64; 3] {
     let mut rng = SeededRng::new(seed, "contract");
-    let bad = Paths { loss_permille: rng.between(0, 50), ..paths(&mut rng) };
+    let bad = Paths {
+        loss_permille: rng.between(0, 50),
+        ..paths(&mut rng)
+    };
     let world = World::new(seed, bad);
     let others = |index: usize| (0..3).filter(|other| *other != index).collect::<Vec<_>>();
-    let mut endpoints: Vec<Endpoint> =
-        (0..3).map(|index| Endpoint::start(&world.simulation, index, &others(index))).collect();
+    let mut endpoints: Vec<Endpoint> = (0..3)
+        .map(|index| Endpoint::start(&world.simulation, index, &others(index)))
+        .collect();
     let mut slow_until = [0u64; 3];
     for step in 0..1_000 {
         for (index, endpoint) in endpoints.iter_mut().enumerate() {
             if rng.happens(2) {
                 slow_until[index] = step + rng.between(10, 200);
             }
-            let events_max = if step < slow_until[index] { 1 } else { usize::MAX };
+            let events_max = if step < slow_until[index] {
+                1
+            } else {
+                usize::MAX
+            };
             for replica_id in endpoint.outgoing.keys().copied().collect::<Vec<_>>() {
                 let class = rng.one_of(&Class::ALL);
                 let size = usize::try_from(rng.log_between(1, 60_000)).expect("small");
@@ -163,7 +202,10 @@ async fn exchange(seed: u64) -> [u64; 3] {
             endpoint.work(STEP / 3, events_max).await;
         }
         if rng.happens(4) {
-            world.simulation.network.cut(address(0), address(1 + usize::from(rng.happens(500))));
+            world
+                .simulation
+                .network
+                .cut(address(0), address(1 + usize::from(rng.happens(500))));
         }
         if rng.happens(4) {
             world.simulation.network.restore_all();
@@ -177,11 +219,25 @@ async fn exchange(seed: u64) -> [u64; 3] {
         }
     }
     for endpoint in &endpoints {
-        assert_eq!(endpoint.outgoing.len(), 2, "seed {seed}: a link is missing at the end");
-        assert!(endpoint.outgoing.values().all(|outgoing| !outgoing.is_blocked), "seed {seed}: still blocked");
+        assert_eq!(
+            endpoint.outgoing.len(),
+            2,
+            "seed {seed}: a link is missing at the end"
+        );
+        assert!(
+            endpoint
+                .outgoing
+                .values()
+                .all(|outgoing| !outgoing.is_blocked),
+            "seed {seed}: still blocked"
+        );
     }
     let sum = |of: fn(&Endpoint) -> u64| endpoints.iter().map(of).sum();
-    [sum(|endpoint| endpoint.received), sum(|endpoint| endpoint.pauses), sum(|one| one.connections.values().sum())]
+    [
+        sum(|endpoint| endpoint.received),
+        sum(|endpoint| endpoint.pauses),
+        sum(|one| one.connections.values().sum()),
+    ]
 }
 
 #[test]
@@ -192,5 +248,8 @@ fn frames_arrive_once_and_in_order_or_the_link_goes_down() {
         total = std::array::from_fn(|at| total[at] + one[at]);
     }
     eprintln!("frames, pauses, connections: {total:?}");
-    assert!(total[0] > 100_000 && total[1] > 10 && total[2] > 40 * 6, "too few situations: {total:?}");
+    assert!(
+        total[0] > 100_000 && total[1] > 10 && total[2] > 40 * 6,
+        "too few situations: {total:?}"
+    );
 }

@@ -39,12 +39,17 @@ fn replica_id(world: &World, index: usize) -> ReplicaId {
 }
 
 fn failed(list: &[(LinkFailure, u64)], why: LinkFailure) -> u64 {
-    list.iter().filter(|(what, _)| *what == why).map(|(_, n)| n).sum()
+    list.iter()
+        .filter(|(what, _)| *what == why)
+        .map(|(_, n)| n)
+        .sum()
 }
 
 #[test]
 fn a_cut_of_any_length_heals_within_two_seconds() {
-    for cut_ms in [200, 700, 1_300, 1_500, 1_700, 2_500, 2_950, 3_500, 4_500, 6_000, 9_000, 20_000, 70_000] {
+    for cut_ms in [
+        200, 700, 1_300, 1_500, 1_700, 2_500, 2_950, 3_500, 4_500, 6_000, 9_000, 20_000, 70_000,
+    ] {
         run(async {
             let mut world = settled(cut_ms, 3).await;
             cut(&world, 0, 1);
@@ -55,7 +60,13 @@ fn a_cut_of_any_length_heals_within_two_seconds() {
                 world.pass(ms(50)).await;
             }
             world.simulation.network.restore_all();
-            let took = world.until(&format!("whole after a cut of {cut_ms} ms"), HEAL, World::is_whole).await;
+            let took = world
+                .until(
+                    &format!("whole after a cut of {cut_ms} ms"),
+                    HEAL,
+                    World::is_whole,
+                )
+                .await;
             eprintln!("a cut of {cut_ms} ms healed in {took:?}");
         });
     }
@@ -87,14 +98,30 @@ fn a_half_open_link_is_replaced_when_the_peer_dials_again() {
                 world.pass(ms(50)).await;
             }
             world.simulation.network.cut(address(1), address(0));
-            world.until("the link is lost on one side", SOON, |world| world.process(1).linked().is_empty()).await;
-            assert_eq!(world.process(0).linked().len(), 1, "the other side still has the link");
+            world
+                .until("the link is lost on one side", SOON, |world| {
+                    world.process(1).linked().is_empty()
+                })
+                .await;
+            assert_eq!(
+                world.process(0).linked().len(),
+                1,
+                "the other side still has the link"
+            );
             world.simulation.network.restore_all();
-            world.until("linked again", ms(700), |world| world.process(1).linked().len() == 1).await;
+            world
+                .until("linked again", ms(700), |world| {
+                    world.process(1).linked().len() == 1
+                })
+                .await;
             assert!(world.place(1, 5));
             world.until("whole", HEAL, World::is_whole).await;
             world.pass(ms(3_000)).await;
-            assert_eq!(world.process(1).mesh.metrics().dials, dials_before + 1, "its first dial succeeds");
+            assert_eq!(
+                world.process(1).mesh.metrics().dials,
+                dials_before + 1,
+                "its first dial succeeds"
+            );
         });
     }
     assert!(tried >= 3, "{tried}");
@@ -104,14 +131,30 @@ fn a_half_open_link_is_replaced_when_the_peer_dials_again() {
 fn simultaneous_dials_result_in_one_stable_link() {
     for seed in 0..20 {
         run(async {
-            let mut world = World::of(seed, Paths { delay_us: 20_000, jitter_us: 5_000, ..Paths::calm() }, 2);
+            let mut world = World::of(
+                seed,
+                Paths {
+                    delay_us: 20_000,
+                    jitter_us: 5_000,
+                    ..Paths::calm()
+                },
+                2,
+            );
             world.until("linked and clean", SOON, World::agrees).await;
             world.pass(ms(1_000)).await;
             world.pass(ms(20_000)).await;
             for process in world.running() {
                 let linked = process.linked();
-                assert!(linked.len() == 1 && linked[0].1 > 19_500, "seed {seed}: {}", world.describe());
-                assert!(process.mesh.metrics().dials <= 2, "seed {seed}: {}", world.describe());
+                assert!(
+                    linked.len() == 1 && linked[0].1 > 19_500,
+                    "seed {seed}: {}",
+                    world.describe()
+                );
+                assert!(
+                    process.mesh.metrics().dials <= 2,
+                    "seed {seed}: {}",
+                    world.describe()
+                );
             }
         });
     }
@@ -134,10 +177,26 @@ fn a_restarted_gateway_is_linked_while_the_connection_of_its_previous_replica_id
 #[test]
 fn seventeen_gateways_that_start_together_are_linked() {
     run(async {
-        let mut world = World::of(1, Paths { delay_us: 1_000, jitter_us: 1_000, ..Paths::calm() }, 17);
-        let took = world.until("all linked and clean", SOON, World::agrees).await;
-        let dials: u64 = world.running().map(|process| process.mesh.metrics().dials).sum();
-        eprintln!("17 gateways, {took:?}, {dials} dials, {:?}", world.simulation.network.counts());
+        let mut world = World::of(
+            1,
+            Paths {
+                delay_us: 1_000,
+                jitter_us: 1_000,
+                ..Paths::calm()
+            },
+            17,
+        );
+        let took = world
+            .until("all linked and clean", SOON, World::agrees)
+            .await;
+        let dials: u64 = world
+            .running()
+            .map(|process| process.mesh.metrics().dials)
+            .sum();
+        eprintln!(
+            "17 gateways, {took:?}, {dials} dials, {:?}",
+            world.simulation.network.counts()
+        );
         assert!(dials <= 17 * 16 * 3 / 2, "{dials} dials for 136 links");
         assert!((0..17).all(|index| world.place(index, 10)));
         world.until("whole", HEAL, World::is_whole).await;
@@ -148,12 +207,18 @@ fn seventeen_gateways_that_start_together_are_linked() {
 fn a_gateway_with_another_secret_is_refused_and_does_not_affect_the_others() {
     run(async {
         let mut world = settled(3, 2).await;
-        let stranger = ProcessConfig { secret: [7; 32], ..gateway(2, &[0, 1]) };
+        let stranger = ProcessConfig {
+            secret: [7; 32],
+            ..gateway(2, &[0, 1])
+        };
         let index = world.start(stranger);
         world.pass(ms(20_000)).await;
         let metrics = world.process(index).mesh.metrics();
         assert!(metrics.links.is_empty());
-        assert!(failed(&metrics.dials_failed, LinkFailure::Secret) >= 2, "{metrics:?}");
+        assert!(
+            failed(&metrics.dials_failed, LinkFailure::Secret) >= 2,
+            "{metrics:?}"
+        );
         assert!(metrics.dials <= 20, "it backs off: {} dials", metrics.dials);
         world.crash(index);
         for process in world.running() {
@@ -177,7 +242,11 @@ fn a_stall_below_the_watchdogs_limit_changes_no_replica_id() {
             gates.quic.open();
             world.until("whole", HEAL, World::is_whole).await;
             assert_eq!(replica_id(&world, 0), before);
-            assert!(world.running().all(|process| process.linked().iter().all(|(_, up_ms)| *up_ms > 7_000)));
+            assert!(
+                world
+                    .running()
+                    .all(|process| process.linked().iter().all(|(_, up_ms)| *up_ms > 7_000))
+            );
         });
     }
 }
@@ -188,8 +257,12 @@ fn a_replaced_driver_that_resumes_does_not_affect_its_successor() {
         let mut world = settled(5, 3).await;
         let before = replica_id(&world, 0);
         let gates = world.process(0).stall(true);
-        world.until("replaced", SOON, |world| replica_id(world, 0) != before).await;
-        world.until("the new replica ID is whole", ms(4_000), World::is_whole).await;
+        world
+            .until("replaced", SOON, |world| replica_id(world, 0) != before)
+            .await;
+        world
+            .until("the new replica ID is whole", ms(4_000), World::is_whole)
+            .await;
         world.pass(ms(6_000)).await;
         let after = replica_id(&world, 0);
         gates.turns.open();
@@ -198,7 +271,9 @@ fn a_replaced_driver_that_resumes_does_not_affect_its_successor() {
         assert_eq!(replica_id(&world, 0), after);
         assert!(world.is_whole());
         assert!(
-            world.running().all(|process| process.linked().iter().all(|(_, up_ms)| *up_ms > 9_000)),
+            world
+                .running()
+                .all(|process| process.linked().iter().all(|(_, up_ms)| *up_ms > 9_000)),
             "{}",
             world.describe()
         );
@@ -220,15 +295,32 @@ fn commands_for_a_stalled_driver_are_left_to_its_successor() {
         }
         gates.turns.open();
         gates.quic.open();
-        world.until("another replica ID", SOON, |world| replica_id(world, 0) != before).await;
-        world.until("all workers are on all gateways", ms(5_000), World::is_whole).await;
+        world
+            .until("another replica ID", SOON, |world| {
+                replica_id(world, 0) != before
+            })
+            .await;
+        world
+            .until(
+                "all workers are on all gateways",
+                ms(5_000),
+                World::is_whole,
+            )
+            .await;
     });
 }
 
 #[test]
 fn a_donor_with_a_full_repair_stream_shuts_down_in_time() {
     run(async {
-        let mut world = World::of(6, Paths { delay_us: 30_000, ..Paths::calm() }, 2);
+        let mut world = World::of(
+            6,
+            Paths {
+                delay_us: 30_000,
+                ..Paths::calm()
+            },
+            2,
+        );
         world.until("linked and clean", SOON, World::agrees).await;
         for _ in 0..100 {
             assert!((0..20).all(|_| world.place(0, 400)));
@@ -236,7 +328,11 @@ fn a_donor_with_a_full_repair_stream_shuts_down_in_time() {
         }
         world.until("whole", SOON, World::is_whole).await;
         let joiner = world.start(gateway(2, &[0, 1]));
-        world.until("a session runs", SOON, |world| world.process(joiner).status().repairing).await;
+        world
+            .until("a session runs", SOON, |world| {
+                world.process(joiner).status().repairing
+            })
+            .await;
         world.pass(ms(150)).await;
         // `leave` checks the limit. The joining gateway continues with another donor.
         world.leave(0).await;
@@ -253,7 +349,13 @@ fn an_idle_link_is_kept_alive_for_an_hour() {
             world.check();
         }
         world.pass(ms(500)).await;
-        assert!(world.running().all(|process| process.linked()[0].1 > 3_500_000), "{}", world.describe());
+        assert!(
+            world
+                .running()
+                .all(|process| process.linked()[0].1 > 3_500_000),
+            "{}",
+            world.describe()
+        );
     });
 }
 
@@ -262,12 +364,21 @@ fn a_gateway_whose_nat_address_changes_is_linked_again_within_five_seconds() {
     run(async {
         let mut world = settled(8, 3).await;
         let visible_at = std::net::SocketAddr::from(([192, 0, 2, 1], 9_999));
-        world.simulation.network.change_address(address(0), visible_at);
+        world
+            .simulation
+            .network
+            .change_address(address(0), visible_at);
         assert!((0..3).all(|index| world.place(index, 5)));
-        let took = world.until("whole from the new address", ms(5_000), World::is_whole).await;
+        let took = world
+            .until("whole from the new address", ms(5_000), World::is_whole)
+            .await;
         eprintln!("whole again in {took:?}");
         let seen = world.process(1).mesh.metrics().links;
-        assert!(seen.iter().any(|link| link.name == "g0" && link.address == visible_at), "{seen:?}");
+        assert!(
+            seen.iter()
+                .any(|link| link.name == "g0" && link.address == visible_at),
+            "{seen:?}"
+        );
     });
 }
 
@@ -283,13 +394,22 @@ fn a_stalled_loop_blocks_its_peers_and_no_op_is_lost() {
             let metrics = world.process(0).mesh.metrics();
             paused |= metrics.links[0].queued_bytes > 700_000 || metrics.frames_dropped.push > 0;
         }
-        assert!(paused, "the load was too small to fill a queue: {}", world.describe());
+        assert!(
+            paused,
+            "the load was too small to fill a queue: {}",
+            world.describe()
+        );
         gates.turns.open();
         world.until("whole", SOON, World::is_whole).await;
         let metrics = world.process(0).mesh.metrics();
-        eprintln!("dropped {:?}, sent {:?}", metrics.frames_dropped, metrics.frames_out);
+        eprintln!(
+            "dropped {:?}, sent {:?}",
+            metrics.frames_dropped, metrics.frames_out
+        );
         assert!(world.place(0, 5));
-        let took = world.until("pushes flow again", ms(500), World::is_whole).await;
+        let took = world
+            .until("pushes flow again", ms(500), World::is_whole)
+            .await;
         eprintln!("a push after the pause took {took:?}");
     });
 }

@@ -46,7 +46,10 @@ impl Host for NoHost {
     fn record_event(&mut self, _: &MeshEvent) {}
     fn feed(&mut self, _: FeedCommand) {}
     fn publish(&mut self) -> Option<Duration> {
-        assert!(!self.panic.swap(false, Ordering::SeqCst), "the test makes the host panic");
+        assert!(
+            !self.panic.swap(false, Ordering::SeqCst),
+            "the test makes the host panic"
+        );
         None
     }
     fn sample_load(&mut self, _: &mut Vec<(WorkerId, Load)>) {}
@@ -69,20 +72,35 @@ fn victim_that_panics(panic: &Arc<AtomicBool>) -> Mesh {
         expect_peers: false,
     };
     let listen = SocketAddr::from(([127, 0, 0, 1], 0));
-    let net = NetConfig { listen, advertise: None, seeds: Vec::new(), secret: Arc::from(SECRET) };
-    let make_host = move |_| Box::new(NoHost { panic: Arc::clone(&panic) }) as Box<dyn Host>;
+    let net = NetConfig {
+        listen,
+        advertise: None,
+        seeds: Vec::new(),
+        secret: Arc::from(SECRET),
+    };
+    let make_host = move |_| {
+        Box::new(NoHost {
+            panic: Arc::clone(&panic),
+        }) as Box<dyn Host>
+    };
     start(MeshConfig::new(node, Some(net), Arc::new(make_host))).expect("starts")
 }
 
 fn run(test: impl Future<Output = ()>) {
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime");
+    let runtime = tokio::runtime::Builder::new_current_thread()
+        .enable_all()
+        .build()
+        .expect("a runtime");
     runtime.block_on(async { timeout(BOUND, test).await.expect("within the bound") });
 }
 
 /// Dials the gateway with a certificate that was issued at `wall`.
 async fn dial(victim: &Mesh, wall: WallMs) -> (Endpoint, Result<Connection, ConnectionError>) {
     let ca = MeshCa::derive(&SECRET).expect("derives");
-    let me = Identity { name: GatewayName::new("bad").expect("a name"), replica_id: REPLICA_ID };
+    let me = Identity {
+        name: GatewayName::new("bad").expect("a name"),
+        replica_id: REPLICA_ID,
+    };
     let leaf = ca.issue(&me, wall, [5; 32]).expect("issues");
     let platform: Arc<dyn Platform> = Arc::new(System::new());
     let tls = Tls::new(&ca, leaf, &protocol(KEY), &platform).expect("configures");
@@ -91,7 +109,9 @@ async fn dial(victim: &Mesh, wall: WallMs) -> (Endpoint, Result<Connection, Conn
     let socket = socket.open().expect("a socket");
     let endpoint = endpoint(socket, &*platform, &SECRET, &me.name, &tls).expect("an endpoint");
     let to = victim.bound_address().expect("the mesh is on");
-    let connecting = endpoint.connect_with(client_config(&tls), to, SERVER_NAME).expect("dials");
+    let connecting = endpoint
+        .connect_with(client_config(&tls), to, SERVER_NAME)
+        .expect("dials");
     let connection = connecting.await;
     (endpoint, connection)
 }
@@ -108,19 +128,38 @@ async fn linked(victim: &Mesh) -> Bad {
     let connection = connection.expect("connects");
     let advertised = endpoint.local_addr().expect("an address");
     let mut control = connection.open_uni().await.expect("opens");
-    let hello = Hello { replica_id: REPLICA_ID, dial: 1, advertised }.encode();
-    control.write_all(&[Class::Control as u8]).await.expect("writes");
+    let hello = Hello {
+        replica_id: REPLICA_ID,
+        dial: 1,
+        advertised,
+    }
+    .encode();
+    control
+        .write_all(&[Class::Control as u8])
+        .await
+        .expect("writes");
     control.write_all(&prefix(&hello)).await.expect("writes");
     control.write_all(&hello).await.expect("writes");
     reached(victim, |metrics| metrics.links.len() == 1).await;
-    Bad { endpoint, connection, control }
+    Bad {
+        endpoint,
+        connection,
+        control,
+    }
 }
 
-#[expect(clippy::disallowed_methods, reason = "sockets on loopback run on the real clock")]
+#[expect(
+    clippy::disallowed_methods,
+    reason = "sockets on loopback run on the real clock"
+)]
 async fn reached(victim: &Mesh, condition: impl Fn(&NetSnapshot) -> bool) {
     let started = Instant::now();
     while !condition(&victim.metrics()) {
-        assert!(started.elapsed() < BOUND / 2, "not reached: {:?}", victim.metrics());
+        assert!(
+            started.elapsed() < BOUND / 2,
+            "not reached: {:?}",
+            victim.metrics()
+        );
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
 }
@@ -128,7 +167,10 @@ async fn reached(victim: &Mesh, condition: impl Fn(&NetSnapshot) -> bool) {
 async fn closed_for_protocol(victim: &Mesh, connection: &Connection) {
     let error = connection.closed().await;
     assert_eq!(failure(&error), LinkFailure::Protocol, "{error}");
-    reached(victim, |metrics| metrics.links.is_empty() && metrics.frames_malformed == 1).await;
+    reached(victim, |metrics| {
+        metrics.links.is_empty() && metrics.frames_malformed == 1
+    })
+    .await;
     assert!(victim.silent_for() < Duration::from_secs(1));
 }
 
@@ -137,7 +179,10 @@ fn a_frame_of_four_gigabytes_closes_the_link_without_allocation() {
     run(async {
         let victim = victim();
         let mut bad = linked(&victim).await;
-        bad.control.write_all(&u32::MAX.to_le_bytes()).await.expect("writes");
+        bad.control
+            .write_all(&u32::MAX.to_le_bytes())
+            .await
+            .expect("writes");
         closed_for_protocol(&victim, &bad.connection).await;
     });
 }
@@ -162,9 +207,17 @@ fn a_hello_with_another_replica_id_is_refused() {
         let (endpoint, connection) = dial(&victim, Clock::start().wall()).await;
         let connection = connection.expect("connects");
         let advertised = endpoint.local_addr().expect("an address");
-        let hello = Hello { replica_id: ReplicaId(1), dial: 1, advertised }.encode();
+        let hello = Hello {
+            replica_id: ReplicaId(1),
+            dial: 1,
+            advertised,
+        }
+        .encode();
         let mut control = connection.open_uni().await.expect("opens");
-        control.write_all(&[&[Class::Control as u8], &prefix(&hello)[..], &hello].concat()).await.expect("writes");
+        control
+            .write_all(&[&[Class::Control as u8], &prefix(&hello)[..], &hello].concat())
+            .await
+            .expect("writes");
         closed_for_protocol(&victim, &connection).await;
     });
 }
@@ -177,7 +230,12 @@ fn a_member_without_hello_is_disconnected_after_the_timeout() {
         let error = connection.expect("connects").closed().await;
         assert_eq!(failure(&error), LinkFailure::Protocol, "{error}");
         assert!(victim.metrics().links.is_empty());
-        assert!(victim.metrics().handshakes_refused.contains(&(LinkFailure::TimedOut, 1)));
+        assert!(
+            victim
+                .metrics()
+                .handshakes_refused
+                .contains(&(LinkFailure::TimedOut, 1))
+        );
     });
 }
 
@@ -199,7 +257,12 @@ fn an_expired_certificate_is_reported_as_a_clock_problem() {
                 Err(error) => error,
             };
             assert_eq!(failure(&error), LinkFailure::Clock, "{error}");
-            reached(&victim, |metrics| metrics.handshakes_refused.contains(&(LinkFailure::Clock, 1))).await;
+            reached(&victim, |metrics| {
+                metrics
+                    .handshakes_refused
+                    .contains(&(LinkFailure::Clock, 1))
+            })
+            .await;
         }
     });
 }
@@ -211,10 +274,17 @@ fn the_newer_of_two_links_of_a_member_is_kept() {
         let first = linked(&victim).await;
         let (_endpoint, second) = dial(&victim, Clock::start().wall()).await;
         let second = second.expect("connects");
-        let hello =
-            Hello { replica_id: REPLICA_ID, dial: 2, advertised: first.endpoint.local_addr().expect("an address") }.encode();
+        let hello = Hello {
+            replica_id: REPLICA_ID,
+            dial: 2,
+            advertised: first.endpoint.local_addr().expect("an address"),
+        }
+        .encode();
         let mut control = second.open_uni().await.expect("opens");
-        control.write_all(&[&[Class::Control as u8], &prefix(&hello)[..], &hello].concat()).await.expect("writes");
+        control
+            .write_all(&[&[Class::Control as u8], &prefix(&hello)[..], &hello].concat())
+            .await
+            .expect("writes");
         let error = first.connection.closed().await;
         assert_eq!(failure(&error), LinkFailure::Duplicate, "{error}");
         assert!(second.close_reason().is_none());
@@ -229,7 +299,10 @@ fn connections_of_a_panicked_thread_are_reset_by_its_successor() {
         let victim = victim_that_panics(&panic);
         let mut bad = linked(&victim).await;
         panic.store(true, Ordering::SeqCst);
-        reached(&victim, |metrics| metrics.restarts_panicked == 1 && metrics.links.is_empty()).await;
+        reached(&victim, |metrics| {
+            metrics.restarts_panicked == 1 && metrics.links.is_empty()
+        })
+        .await;
         // Any packet for the old connection is answered with a reset.
         let _ = bad.control.write_all(&[0; 4]).await;
         assert_eq!(bad.connection.closed().await, ConnectionError::Reset);
@@ -238,16 +311,37 @@ fn connections_of_a_panicked_thread_are_reset_by_its_successor() {
 
 /// Returns a membership message in the format of chitchat 0.13, with one uncompressed block.
 fn message(kind: u8, stream: &[u8], tail: &[u8]) -> Vec<u8> {
-    let length = u16::try_from(stream.len()).expect("a short stream").to_le_bytes();
-    [&45_139u16.to_le_bytes()[..], &[1, kind, 2], &length, stream, &[0], tail].concat()
+    let length = u16::try_from(stream.len())
+        .expect("a short stream")
+        .to_le_bytes();
+    [
+        &45_139u16.to_le_bytes()[..],
+        &[1, kind, 2],
+        &length,
+        stream,
+        &[0],
+        tail,
+    ]
+    .concat()
 }
 
 fn text(text: &str) -> Vec<u8> {
-    [&u16::try_from(text.len()).expect("a short text").to_le_bytes()[..], text.as_bytes()].concat()
+    [
+        &u16::try_from(text.len())
+            .expect("a short text")
+            .to_le_bytes()[..],
+        text.as_bytes(),
+    ]
+    .concat()
 }
 
 fn member_id() -> Vec<u8> {
-    [text("bad"), 1u64.to_le_bytes().to_vec(), vec![4, 127, 0, 0, 1, 9, 0]].concat()
+    [
+        text("bad"),
+        1u64.to_le_bytes().to_vec(),
+        vec![4, 127, 0, 0, 1, 9, 0],
+    ]
+    .concat()
 }
 
 #[test]
@@ -268,12 +362,26 @@ fn invalid_membership_messages_are_rejected_and_a_panic_of_chitchat_only_restart
         let numbers: Vec<u8> = [1u64, 0, 0].iter().flat_map(|n| n.to_le_bytes()).collect();
         send_message(&message(0, &[member_id(), numbers].concat(), &text("test"))).await;
         let node = [vec![0], member_id(), vec![0; 16]].concat();
-        let key = [vec![1], text("k"), text("v"), 100u64.to_le_bytes().to_vec(), vec![0]].concat();
+        let key = [
+            vec![1],
+            text("k"),
+            text("v"),
+            100u64.to_le_bytes().to_vec(),
+            vec![0],
+        ]
+        .concat();
         let lower = [vec![2], 5u64.to_le_bytes().to_vec()].concat();
         send_message(&message(2, &[node, key, lower].concat(), &[])).await;
         reached(&victim, |metrics| metrics.membership_restarts == 1).await;
         let metrics = victim.metrics();
-        assert_eq!((metrics.links.len(), metrics.restarts_failed, metrics.restarts_panicked), (1, 0, 0));
+        assert_eq!(
+            (
+                metrics.links.len(),
+                metrics.restarts_failed,
+                metrics.restarts_panicked
+            ),
+            (1, 0, 0)
+        );
         let before = metrics.membership_messages_out;
         reached(&victim, |metrics| metrics.membership_messages_out > before).await;
         bad.connection.close(CloseCode::Leaving.code(), b"");

@@ -32,14 +32,20 @@ use tokio::task::LocalSet;
 use tokio::time::Instant;
 
 /// Returns the time of the paused clock.
-#[expect(clippy::disallowed_methods, reason = "simulations use the paused clock of the runtime")]
+#[expect(
+    clippy::disallowed_methods,
+    reason = "simulations use the paused clock of the runtime"
+)]
 fn now() -> Instant {
     Instant::now()
 }
 
 /// Runs a simulation. Virtual time advances only when all tasks wait.
 fn run<T>(test: impl Future<Output = T>) -> T {
-    let runtime =
-        tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build().expect("a runtime");
+    let runtime = tokio::runtime::Builder::new_current_thread()
+        .enable_time()
+        .start_paused(true)
+        .build()
+        .expect("a runtime");
     LocalSet::new().block_on(&runtime, test)
 }

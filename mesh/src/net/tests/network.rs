@@ -35,7 +35,13 @@ pub(super) struct Paths {
 impl Paths {
     /// Returns the properties of a local network without faults.
     pub(super) const fn calm() -> Self {
-        Self { delay_us: 500, jitter_us: 0, loss_permille: 0, duplicate_permille: 0, mtu_bytes: 1_500 }
+        Self {
+            delay_us: 500,
+            jitter_us: 0,
+            loss_permille: 0,
+            duplicate_permille: 0,
+            mtu_bytes: 1_500,
+        }
     }
 }
 
@@ -112,7 +118,11 @@ impl Network {
             counts: Counts::default(),
             trace: 0,
         };
-        Self { state: Arc::new(Mutex::new(state)), changed: Arc::default(), start }
+        Self {
+            state: Arc::new(Mutex::new(state)),
+            changed: Arc::default(),
+            start,
+        }
     }
 
     fn lock(&self) -> MutexGuard<'_, State> {
@@ -143,7 +153,14 @@ impl Network {
         }
         state.bindings += 1;
         let binding = Binding(state.bindings);
-        state.inboxes.insert(address, Inbox { binding, waiting: VecDeque::new(), wakers: Vec::new() });
+        state.inboxes.insert(
+            address,
+            Inbox {
+                binding,
+                waiting: VecDeque::new(),
+                wakers: Vec::new(),
+            },
+        );
         Some(binding)
     }
 
@@ -202,7 +219,11 @@ impl Network {
     ) {
         let at_us = u64::try_from((now - self.start).as_micros()).expect("a short run");
         let mut state = self.lock();
-        if state.inboxes.get(&own).is_none_or(|inbox| inbox.binding != binding) {
+        if state
+            .inboxes
+            .get(&own)
+            .is_none_or(|inbox| inbox.binding != binding)
+        {
             return;
         }
         state.send(at_us, now, own, to, bytes, ecn);
@@ -219,7 +240,13 @@ impl Network {
         mut take: impl FnMut(Datagram) -> bool,
     ) -> bool {
         let mut state = self.lock();
-        let Some(inbox) = state.inboxes.get_mut(&own).filter(|inbox| inbox.binding == binding) else { return false };
+        let Some(inbox) = state
+            .inboxes
+            .get_mut(&own)
+            .filter(|inbox| inbox.binding == binding)
+        else {
+            return false;
+        };
         let mut took = false;
         while let Some(datagram) = inbox.waiting.pop_front() {
             took = true;
@@ -235,10 +262,22 @@ impl Network {
 }
 
 impl State {
-    fn send(&mut self, at_us: u64, now: Instant, own: SocketAddr, to: SocketAddr, bytes: &[u8], ecn: Option<u8>) {
+    fn send(
+        &mut self,
+        at_us: u64,
+        now: Instant,
+        own: SocketAddr,
+        to: SocketAddr,
+        bytes: &[u8],
+        ecn: Option<u8>,
+    ) {
         self.counts.sent += 1;
         self.record(at_us, own, to, bytes.len());
-        let owner = self.visible.iter().find(|(_, address)| **address == to).map(|(own, _)| *own);
+        let owner = self
+            .visible
+            .iter()
+            .find(|(_, address)| **address == to)
+            .map(|(own, _)| *own);
         // A host behind a NAT is reachable only at its visible address.
         let target = owner.unwrap_or(to);
         if owner.is_none() && self.visible.contains_key(&to) {
@@ -258,7 +297,17 @@ impl State {
                 let flight = (now + Duration::from_micros(wait_us), self.sequence);
                 self.sequence += 1;
                 self.due.push(Reverse(flight));
-                self.in_transit.insert(flight, (target, Datagram { from, bytes: bytes.to_vec(), ecn }));
+                self.in_transit.insert(
+                    flight,
+                    (
+                        target,
+                        Datagram {
+                            from,
+                            bytes: bytes.to_vec(),
+                            ecn,
+                        },
+                    ),
+                );
             }
         }
     }
@@ -273,7 +322,10 @@ impl State {
             && flight.0 <= until
         {
             self.due.pop();
-            let (to, datagram) = self.in_transit.remove(&flight).expect("the datagram is in transit");
+            let (to, datagram) = self
+                .in_transit
+                .remove(&flight)
+                .expect("the datagram is in transit");
             let Some(inbox) = self.inboxes.get_mut(&to) else {
                 self.counts.unbound += 1;
                 continue;

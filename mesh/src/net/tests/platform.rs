@@ -39,7 +39,10 @@ pub(super) struct Directory(Arc<Mutex<BTreeMap<SocketAddr, Arc<Shared>>>>);
 
 impl Directory {
     pub(super) fn add(&self, address: SocketAddr, shared: Arc<Shared>) {
-        self.0.lock().expect("no panic inside").insert(address, shared);
+        self.0
+            .lock()
+            .expect("no panic inside")
+            .insert(address, shared);
     }
 
     pub(super) fn remove(&self, address: SocketAddr) {
@@ -48,7 +51,10 @@ impl Directory {
 
     fn replica_ids(&self) -> Vec<(SocketAddr, ReplicaId)> {
         let processes = self.0.lock().expect("no panic inside");
-        processes.iter().map(|(address, shared)| (*address, shared.current.load().replica_id())).collect()
+        processes
+            .iter()
+            .map(|(address, shared)| (*address, shared.current.load().replica_id()))
+            .collect()
     }
 }
 
@@ -65,7 +71,11 @@ pub(super) struct ReportQuality {
 
 impl ReportQuality {
     pub(super) const fn good() -> Self {
-        Self { up_ms: 400, down_ms: 1_500, wrong_permille: 0 }
+        Self {
+            up_ms: 400,
+            down_ms: 1_500,
+            wrong_permille: 0,
+        }
     }
 }
 
@@ -98,7 +108,9 @@ impl VirtualPlatform {
 
 impl Platform for VirtualPlatform {
     fn mono(&self) -> MonoTime {
-        MonoTime { us: u64::try_from((now() - self.start).as_micros()).expect("a short run") }
+        MonoTime {
+            us: u64::try_from((now() - self.start).as_micros()).expect("a short run"),
+        }
     }
 
     fn wall(&self) -> WallMs {
@@ -116,7 +128,11 @@ impl Platform for VirtualPlatform {
 
     fn bind(&self, listen: SocketAddr) -> io::Result<Box<dyn Port>> {
         let binding = self.network.bind(listen).ok_or(io::ErrorKind::AddrInUse)?;
-        Ok(Box::new(VirtualPort { network: self.network.clone(), address: listen, binding }))
+        Ok(Box::new(VirtualPort {
+            network: self.network.clone(),
+            address: listen,
+            binding,
+        }))
     }
 
     fn quic(&self) -> Arc<dyn Runtime> {
@@ -124,7 +140,11 @@ impl Platform for VirtualPlatform {
     }
 
     fn resolve(&self, seed: String) -> Task<io::Result<Vec<SocketAddr>>> {
-        Box::pin(async move { seed.parse().map(|address| vec![address]).map_err(|_| io::ErrorKind::NotFound.into()) })
+        Box::pin(async move {
+            seed.parse()
+                .map(|address| vec![address])
+                .map_err(|_| io::ErrorKind::NotFound.into())
+        })
     }
 }
 
@@ -138,7 +158,8 @@ pub(super) struct VirtualMembership {
 impl Membership for VirtualMembership {
     fn run(self: Arc<Self>, changes: mpsc::Sender<MemberChange>) -> Task<()> {
         Box::pin(async move {
-            let mut rng = SeededRng::new(self.config.local.identity.replica_id.0 as u64, "membership");
+            let mut rng =
+                SeededRng::new(self.config.local.identity.replica_id.0 as u64, "membership");
             let mut members = BTreeMap::new();
             loop {
                 sleep(POLL).await;
@@ -151,9 +172,18 @@ impl Membership for VirtualMembership {
         })
     }
 
-    fn serve(self: Arc<Self>, connection: Connection, is_dialler: bool, _: SocketAddr) -> Task<Result<(), FrameError>> {
+    fn serve(
+        self: Arc<Self>,
+        connection: Connection,
+        is_dialler: bool,
+        _: SocketAddr,
+    ) -> Task<Result<(), FrameError>> {
         Box::pin(async move {
-            let streams = if is_dialler { connection.open_bi().await } else { connection.accept_bi().await };
+            let streams = if is_dialler {
+                connection.open_bi().await
+            } else {
+                connection.accept_bi().await
+            };
             let (mut send, mut recv) = streams?;
             send.write_all(&0u32.to_le_bytes()).await?;
             loop {
@@ -175,17 +205,32 @@ struct Member {
 
 impl VirtualMembership {
     /// Compares the reports with the true state. Returns the changes that are due.
-    fn check(&self, members: &mut BTreeMap<ReplicaId, Member>, rng: &mut SeededRng) -> Vec<MemberChange> {
+    fn check(
+        &self,
+        members: &mut BTreeMap<ReplicaId, Member>,
+        rng: &mut SeededRng,
+    ) -> Vec<MemberChange> {
         let (now, own) = (now(), self.platform.address);
-        let quality = *self.platform.report_quality.lock().expect("no panic inside");
+        let quality = *self
+            .platform
+            .report_quality
+            .lock()
+            .expect("no panic inside");
         let running = self.platform.directory.replica_ids();
         let reachable: BTreeMap<ReplicaId, SocketAddr> = running
             .into_iter()
-            .filter(|(address, _)| *address != own && self.platform.network.are_connected(own, *address))
+            .filter(|(address, _)| {
+                *address != own && self.platform.network.are_connected(own, *address)
+            })
             .map(|(address, replica_id)| (replica_id, address))
             .collect();
         for (replica_id, address) in &reachable {
-            let new = Member { address: *address, is_reported: false, due: None, wrong_until: None };
+            let new = Member {
+                address: *address,
+                is_reported: false,
+                due: None,
+                wrong_until: None,
+            };
             members.entry(*replica_id).or_insert(new);
         }
         let mut changes = Vec::new();
@@ -195,18 +240,28 @@ impl VirtualMembership {
                 member.wrong_until = Some(now + Duration::from_millis(rng.between(200, 3_000)));
                 member.due = Some(now);
             }
-            let is_live = reachable.contains_key(replica_id) && member.wrong_until.is_none_or(|until| now >= until);
+            let is_live = reachable.contains_key(replica_id)
+                && member.wrong_until.is_none_or(|until| now >= until);
             if is_live == member.is_reported {
                 member.due = None;
                 continue;
             }
-            let delay_ms = if is_live { quality.up_ms } else { quality.down_ms };
-            let due =
-                *member.due.get_or_insert_with(|| now + Duration::from_millis(rng.between(delay_ms / 3, delay_ms)));
+            let delay_ms = if is_live {
+                quality.up_ms
+            } else {
+                quality.down_ms
+            };
+            let due = *member.due.get_or_insert_with(|| {
+                now + Duration::from_millis(rng.between(delay_ms / 3, delay_ms))
+            });
             if now >= due {
                 (member.is_reported, member.due) = (is_live, None);
                 let address = member.address;
-                changes.push(if is_live { MemberChange::Up(*replica_id, address) } else { MemberChange::Down(*replica_id) });
+                changes.push(if is_live {
+                    MemberChange::Up(*replica_id, address)
+                } else {
+                    MemberChange::Down(*replica_id)
+                });
             }
         }
         changes

@@ -53,14 +53,21 @@ struct Player {
 pub(super) async fn play(script: &Script) -> Played {
     let mut world = World::new(script.seed, script.paths);
     for index in 0..script.gateways {
-        let others = (0..script.gateways).filter(|other| *other != index && (script.all_seeds || *other == 0));
+        let others = (0..script.gateways)
+            .filter(|other| *other != index && (script.all_seeds || *other == 0));
         let mut config = gateway(index, &others.collect::<Vec<_>>());
         config.report_quality = script.report_quality;
         world.start(config);
     }
     let rng = SeededRng::new(script.seed, "traffic");
-    let mut player =
-        Player { world, script: script.clone(), rng, open: Vec::new(), moves: 0, played: Played::default() };
+    let mut player = Player {
+        world,
+        script: script.clone(),
+        rng,
+        open: Vec::new(),
+        moves: 0,
+        played: Played::default(),
+    };
     player.disturb().await;
     player.heal();
     player.converge().await;
@@ -73,7 +80,11 @@ impl Player {
         let mut coming = events.into_iter().peekable();
         let mut at_ms = 0;
         while Duration::from_millis(at_ms) < HEALED {
-            for over in self.open.extract_if(.., |(until, _, _)| *until <= at_ms).collect::<Vec<_>>() {
+            for over in self
+                .open
+                .extract_if(.., |(until, _, _)| *until <= at_ms)
+                .collect::<Vec<_>>()
+            {
                 self.end_fault(over.1.fault, over.2);
             }
             while let Some(event) = coming.next_if(|event| event.at_ms <= at_ms) {
@@ -96,7 +107,8 @@ impl Player {
             for _ in 0..chains {
                 if self.rng.happens(chance) {
                     let blocks = self.rng.between(1, self.script.blocks_max);
-                    self.played.placed_bytes += u64::from(self.world.place(index, blocks)) * blocks * 8;
+                    self.played.placed_bytes +=
+                        u64::from(self.world.place(index, blocks)) * blocks * 8;
                 }
             }
         }
@@ -125,7 +137,10 @@ impl Player {
                 let process = self.world.processes[who].as_ref()?;
                 let mut appears = process.address();
                 appears.set_port(40_000);
-                self.world.simulation.network.change_address(process.address(), appears);
+                self.world
+                    .simulation
+                    .network
+                    .change_address(process.address(), appears);
             }
         }
         None
@@ -159,10 +174,16 @@ impl Player {
 
     fn cuts(&self, fault: Fault) -> Vec<(std::net::SocketAddr, std::net::SocketAddr)> {
         let all = self.script.gateways;
-        let at =
-            |index: usize| self.world.processes[index].as_ref().map_or(address(index), |process| process.address());
+        let at = |index: usize| {
+            self.world.processes[index]
+                .as_ref()
+                .map_or(address(index), |process| process.address())
+        };
         let mut cuts = Vec::new();
-        for (from, to) in (0..all).flat_map(|from| (0..all).map(move |to| (from, to))).filter(|(from, to)| from != to) {
+        for (from, to) in (0..all)
+            .flat_map(|from| (0..all).map(move |to| (from, to)))
+            .filter(|(from, to)| from != to)
+        {
             let (low, high) = (from.min(to), from.max(to));
             let is_cut = match fault {
                 Fault::Cut(a, b) => (low, high) == (a.min(b), a.max(b)),
@@ -181,10 +202,15 @@ impl Player {
 
     /// Adds the counters of a process before it ends.
     fn count(&mut self, who: usize) {
-        let Some(process) = &self.world.processes[who] else { return };
+        let Some(process) = &self.world.processes[who] else {
+            return;
+        };
         let metrics = process.mesh.metrics();
         let of = |why: LinkFailure, list: &[(LinkFailure, u64)]| {
-            list.iter().filter(|(what, _)| *what == why).map(|(_, n)| n).sum::<u64>()
+            list.iter()
+                .filter(|(what, _)| *what == why)
+                .map(|(_, n)| n)
+                .sum::<u64>()
         };
         self.played.stalled += metrics.restarts_stalled;
         self.played.duplicate_links += of(LinkFailure::Duplicate, &metrics.dials_failed);
@@ -202,9 +228,17 @@ impl Player {
         self.world
             .simulation
             .network
-            .set_paths(super::network::Paths { loss_permille: paths.loss_permille.min(10), ..paths });
+            .set_paths(super::network::Paths {
+                loss_permille: paths.loss_permille.min(10),
+                ..paths
+            });
         for process in self.world.running() {
-            process.platform.report_quality.lock().expect("no panic inside").wrong_permille = 0;
+            process
+                .platform
+                .report_quality
+                .lock()
+                .expect("no panic inside")
+                .wrong_permille = 0;
         }
         let down: Vec<usize> = self.world.down.keys().copied().collect();
         for index in down {
@@ -217,10 +251,21 @@ impl Player {
     }
 
     async fn converge(&mut self) {
-        let took = self.world.until("all clean, equal and linked", CONVERGED_WITHIN, World::is_whole).await;
+        let took = self
+            .world
+            .until(
+                "all clean, equal and linked",
+                CONVERGED_WITHIN,
+                World::is_whole,
+            )
+            .await;
         self.played.converged = took;
         self.world.pass(SETTLED).await;
-        let before: Vec<_> = self.world.running().map(|process| process.linked()).collect();
+        let before: Vec<_> = self
+            .world
+            .running()
+            .map(|process| process.linked())
+            .collect();
         self.world.pass(STEADY).await;
         assert!(
             self.world.agrees(),
@@ -228,7 +273,12 @@ impl Player {
             self.script.seed,
             self.world.describe()
         );
-        assert!(self.world.has_placed(), "seed {}: lost\n{}", self.script.seed, self.world.describe());
+        assert!(
+            self.world.has_placed(),
+            "seed {}: lost\n{}",
+            self.script.seed,
+            self.world.describe()
+        );
         for (process, before) in self.world.running().zip(before) {
             for ((name, up_ms), (was, was_ms)) in process.linked().into_iter().zip(before) {
                 assert!(
@@ -259,7 +309,11 @@ impl Player {
         // The task of the network continues.
         while Handle::current().metrics().num_alive_tasks() > 1 {
             let left = Handle::current().metrics().num_alive_tasks() - 1;
-            assert!(now() < until, "seed {}: {left} tasks are left after {ENDED_WITHIN:?}", self.script.seed);
+            assert!(
+                now() < until,
+                "seed {}: {left} tasks are left after {ENDED_WITHIN:?}",
+                self.script.seed
+            );
             sleep(Duration::from_millis(100)).await;
         }
         self.played

@@ -83,7 +83,10 @@ impl Host for TestHost {
     fn record_event(&mut self, event: &MeshEvent) {
         // A repeated probe loses nothing.
         if matches!(event, MeshEvent::Dropped { why } if *why != DropReason::Incarnation) {
-            self.lossy.lock().expect("no panic inside").insert(self.replica_id);
+            self.lossy
+                .lock()
+                .expect("no panic inside")
+                .insert(self.replica_id);
         }
     }
     fn feed(&mut self, _: FeedCommand) {}
@@ -103,14 +106,35 @@ impl Process {
         let base = setup.base.as_ref().expect("the mesh is on");
         let shared = Arc::clone(&setup.shared);
         let mesh = Mesh::new(Arc::clone(&shared), Some(base.bound), Some(base.advertised));
-        simulation.directory.add(config.address, Arc::clone(&shared));
-        let supervisor = spawn_local(Supervisor { setup, platform: Arc::clone(&platform) }.run());
-        Self { config, mesh, platform, shared, simulation: simulation.clone(), supervisor }
+        simulation
+            .directory
+            .add(config.address, Arc::clone(&shared));
+        let supervisor = spawn_local(
+            Supervisor {
+                setup,
+                platform: Arc::clone(&platform),
+            }
+            .run(),
+        );
+        Self {
+            config,
+            mesh,
+            platform,
+            shared,
+            simulation: simulation.clone(),
+            supervisor,
+        }
     }
 
     /// Creates the resources of a process without running it.
-    pub(super) fn setup(simulation: &Simulation, config: &ProcessConfig) -> (Setup, Arc<VirtualPlatform>) {
-        let rng = SeededRng::new(simulation.seed, &format!("{} {}", config.name, config.restarts));
+    pub(super) fn setup(
+        simulation: &Simulation,
+        config: &ProcessConfig,
+    ) -> (Setup, Arc<VirtualPlatform>) {
+        let rng = SeededRng::new(
+            simulation.seed,
+            &format!("{} {}", config.name, config.restarts),
+        );
         let platform = Arc::new(VirtualPlatform {
             network: simulation.network.clone(),
             directory: simulation.directory.clone(),
@@ -123,14 +147,31 @@ impl Process {
         });
         let mesh_config = mesh_config(config, &simulation.lossy);
         let membership = Arc::clone(&platform);
-        let make_membership =
-            move |config| Arc::new(VirtualMembership { platform: Arc::clone(&membership), config }) as Arc<_>;
+        let make_membership = move |config| {
+            Arc::new(VirtualMembership {
+                platform: Arc::clone(&membership),
+                config,
+            }) as Arc<_>
+        };
         let net = mesh_config.net.as_ref().expect("the mesh is on");
         let base = open_base(&*platform, net, Box::new(make_membership)).expect("the port is free");
-        let replica_id = config.replica_id.unwrap_or_else(|| new_replica_id(&*platform, 0));
+        let replica_id = config
+            .replica_id
+            .unwrap_or_else(|| new_replica_id(&*platform, 0));
         let state = Arc::new(RunState::new(replica_id, &config.name, platform.mono()));
-        let shared = Arc::new(Shared::new(Arc::clone(&platform) as Arc<dyn Platform>, Arc::clone(&state)));
-        (Setup { config: Arc::new(mesh_config), base: Some(Arc::new(base)), shared, state }, platform)
+        let shared = Arc::new(Shared::new(
+            Arc::clone(&platform) as Arc<dyn Platform>,
+            Arc::clone(&state),
+        ));
+        (
+            Setup {
+                config: Arc::new(mesh_config),
+                base: Some(Arc::new(base)),
+                shared,
+                state,
+            },
+            platform,
+        )
     }
 
     pub(super) fn address(&self) -> SocketAddr {
@@ -158,7 +199,10 @@ impl Process {
     pub(super) async fn leave(self) -> ProcessConfig {
         self.simulation.directory.remove(self.config.address);
         self.shared.request_stop(Stop::Graceful);
-        timeout(Duration::from_secs(3), self.supervisor).await.expect("a shutdown is bounded").expect("no panic");
+        timeout(Duration::from_secs(3), self.supervisor)
+            .await
+            .expect("a shutdown is bounded")
+            .expect("no panic");
         self.simulation.network.unbind(self.config.address);
         self.config
     }
@@ -175,7 +219,13 @@ impl Process {
 
     /// Returns the names of the linked peers, sorted, and the age of each link in milliseconds.
     pub(super) fn linked(&self) -> Vec<(String, u64)> {
-        let mut linked: Vec<_> = self.mesh.metrics().links.into_iter().map(|link| (link.name, link.up_ms)).collect();
+        let mut linked: Vec<_> = self
+            .mesh
+            .metrics()
+            .links
+            .into_iter()
+            .map(|link| (link.name, link.up_ms))
+            .collect();
         linked.sort();
         linked
     }
@@ -183,7 +233,12 @@ impl Process {
 
 fn mesh_config(config: &ProcessConfig, lossy: &LossyReplicaIds) -> MeshConfig {
     let lossy = Arc::clone(lossy);
-    let make_host = move |replica_id| Box::new(TestHost { replica_id, lossy: Arc::clone(&lossy) }) as Box<dyn Host>;
+    let make_host = move |replica_id| {
+        Box::new(TestHost {
+            replica_id,
+            lossy: Arc::clone(&lossy),
+        }) as Box<dyn Host>
+    };
     let node = NodeConfig {
         name: GatewayName::new(&config.name).expect("a name"),
         cluster: "simulated".into(),
@@ -251,9 +306,16 @@ impl Supervisor {
             stalled.retain(|driver| !driver.0.is_finished());
             sleep(BACKOFF).await;
             let replica_id = new_replica_id(&*self.platform, 0);
-            let state = RunState::new(replica_id, self.setup.config.node.name.as_str(), self.platform.mono());
+            let state = RunState::new(
+                replica_id,
+                self.setup.config.node.name.as_str(),
+                self.platform.mono(),
+            );
             self.setup.state = Arc::new(state);
-            self.setup.shared.current.store(Arc::clone(&self.setup.state));
+            self.setup
+                .shared
+                .current
+                .store(Arc::clone(&self.setup.state));
         }
     }
 

@@ -12,7 +12,10 @@ pub(super) struct SeededRng(ChaCha8Rng);
 impl SeededRng {
     /// Creates the sequence of a concern.
     pub(super) fn new(seed: u64, concern: &str) -> Self {
-        Self(ChaCha8Rng::seed_from_u64(xxh3_64_with_seed(concern.as_bytes(), seed)))
+        Self(ChaCha8Rng::seed_from_u64(xxh3_64_with_seed(
+            concern.as_bytes(),
+            seed,
+        )))
     }
 
     /// Returns a number below `n`, or 0 if `n` is 0.

@@ -46,20 +46,47 @@ impl Rogue {
         });
         let platform: Arc<dyn Platform> = platform;
         let ca = MeshCa::derive(&SECRET).expect("derives");
-        let me = Identity { name: GatewayName::new("rogue").expect("a name"), replica_id: REPLICA_ID };
+        let me = Identity {
+            name: GatewayName::new("rogue").expect("a name"),
+            replica_id: REPLICA_ID,
+        };
         let leaf = ca.issue(&me, platform.wall(), [5; 32]).expect("issues");
-        let tls = Tls::new(&ca, leaf, &protocol(derive_hash_key(&SECRET).id()), &platform).expect("configures");
-        let socket = platform.bind(own).and_then(|port| port.open()).expect("the port is free");
+        let tls = Tls::new(
+            &ca,
+            leaf,
+            &protocol(derive_hash_key(&SECRET).id()),
+            &platform,
+        )
+        .expect("configures");
+        let socket = platform
+            .bind(own)
+            .and_then(|port| port.open())
+            .expect("the port is free");
         let endpoint = endpoint(socket, &*platform, &SECRET, &me.name, &tls).expect("an endpoint");
-        let connecting = endpoint.connect_with(client_config(&tls), to, SERVER_NAME).expect("dials");
+        let connecting = endpoint
+            .connect_with(client_config(&tls), to, SERVER_NAME)
+            .expect("dials");
         let connection = connecting.await.expect("connects");
         let mut control_out = connection.open_uni().await.expect("opens");
-        let hello = Hello { replica_id: REPLICA_ID, dial: 1, advertised: own }.encode();
+        let hello = Hello {
+            replica_id: REPLICA_ID,
+            dial: 1,
+            advertised: own,
+        }
+        .encode();
         let first = [&[Class::Control as u8], &prefix(&hello)[..], &hello].concat();
         control_out.write_all(&first).await.expect("writes");
-        let mut control_in = connection.accept_uni().await.expect("the peer's control stream");
+        let mut control_in = connection
+            .accept_uni()
+            .await
+            .expect("the peer's control stream");
         assert_eq!(read_class(&mut control_in).await, Ok(Some(Class::Control)));
         assert!(Hello::read(&mut control_in).await.expect("reads").is_some());
-        Self { _endpoint: endpoint, connection, control_out, control_in }
+        Self {
+            _endpoint: endpoint,
+            connection,
+            control_out,
+            control_in,
+        }
     }
 }

@@ -67,11 +67,15 @@ impl Script {
     pub(super) fn of(seed: u64) -> Self {
         let mut rng = SeededRng::new(seed, "script");
         let gateways = usize::try_from(rng.between(2, 5)).expect("few");
-        let mut events: Vec<Event> = (0..rng.between(0, 5)).map(|_| event(&mut rng, gateways)).collect();
+        let mut events: Vec<Event> = (0..rng.between(0, 5))
+            .map(|_| event(&mut rng, gateways))
+            .collect();
         events.sort_by_key(|event| event.at_ms);
         // With a second one, two gateways could not reach each other at any address.
         let mut moved = false;
-        events.retain(|event| !matches!(event.fault, Fault::ChangeAddress(_)) || !std::mem::replace(&mut moved, true));
+        events.retain(|event| {
+            !matches!(event.fault, Fault::ChangeAddress(_)) || !std::mem::replace(&mut moved, true)
+        });
         Self {
             seed,
             gateways,
@@ -109,9 +113,17 @@ fn event(rng: &mut SeededRng, gateways: usize) -> Event {
         // QUIC runs on the same thread, so a longer stall of the loop alone is not possible in a real process.
         Fault::StallLoop(_) => for_ms.min(1_800),
         Fault::Cut(..) | Fault::OneWay(..) | Fault::Isolate(_) | Fault::Halves(_) => for_ms,
-        Fault::Crash(_) | Fault::Leave(_) | Fault::Move(_) | Fault::StallAll(_) | Fault::ChangeAddress(_) => for_ms,
+        Fault::Crash(_)
+        | Fault::Leave(_)
+        | Fault::Move(_)
+        | Fault::StallAll(_)
+        | Fault::ChangeAddress(_) => for_ms,
     };
-    Event { at_ms, for_ms, fault }
+    Event {
+        at_ms,
+        for_ms,
+        fault,
+    }
 }
 
 /// Selects the properties of the paths.
@@ -119,9 +131,21 @@ pub(super) fn paths(rng: &mut SeededRng) -> Paths {
     let delay_us = rng.log_between(100, 60_000);
     Paths {
         delay_us,
-        jitter_us: if rng.happens(500) { rng.log_between(100, 2 * delay_us) } else { 0 },
-        loss_permille: if rng.happens(500) { rng.log_between(1, 200) } else { 0 },
-        duplicate_permille: if rng.happens(500) { rng.log_between(1, 200) } else { 0 },
+        jitter_us: if rng.happens(500) {
+            rng.log_between(100, 2 * delay_us)
+        } else {
+            0
+        },
+        loss_permille: if rng.happens(500) {
+            rng.log_between(1, 200)
+        } else {
+            0
+        },
+        duplicate_permille: if rng.happens(500) {
+            rng.log_between(1, 200)
+        } else {
+            0
+        },
         mtu_bytes: rng.one_of(&[1_200, 1_280, 1_400, 1_452, 1_500]),
     }
 }
@@ -130,6 +154,10 @@ fn report_quality(rng: &mut SeededRng) -> ReportQuality {
     ReportQuality {
         up_ms: rng.between(200, 1_500),
         down_ms: rng.between(500, 3_000),
-        wrong_permille: if rng.happens(300) { rng.between(1, 10) } else { 0 },
+        wrong_permille: if rng.happens(300) {
+            rng.between(1, 10)
+        } else {
+            0
+        },
     }
 }

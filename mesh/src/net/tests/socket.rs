@@ -53,10 +53,19 @@ impl AsyncUdpSocket for VirtualPort {
     }
 
     fn try_send(&self, transmit: &Transmit<'_>) -> io::Result<()> {
-        let size = transmit.segment_size.unwrap_or(transmit.contents.len()).max(1);
+        let size = transmit
+            .segment_size
+            .unwrap_or(transmit.contents.len())
+            .max(1);
         for bytes in transmit.contents.chunks(size) {
             let ecn = transmit.ecn.map(|ecn| ecn as u8);
-            self.network.send((self.address, self.binding), transmit.destination, bytes, ecn, now());
+            self.network.send(
+                (self.address, self.binding),
+                transmit.destination,
+                bytes,
+                ecn,
+                now(),
+            );
         }
         Ok(())
     }
@@ -68,15 +77,27 @@ impl AsyncUdpSocket for VirtualPort {
         meta: &mut [RecvMeta],
     ) -> Poll<io::Result<usize>> {
         let (mut count, max) = (0, bufs.len().min(meta.len()));
-        let some = self.network.receive((self.address, self.binding), cx.waker(), |datagram| {
-            let len = datagram.bytes.len().min(bufs[count].len());
-            bufs[count][..len].copy_from_slice(&datagram.bytes[..len]);
-            let ecn = datagram.ecn.and_then(EcnCodepoint::from_bits);
-            meta[count] = RecvMeta { addr: datagram.from, len, stride: len, ecn, dst_ip: None };
-            count += 1;
-            count < max
-        });
-        if some { Poll::Ready(Ok(count)) } else { Poll::Pending }
+        let some = self
+            .network
+            .receive((self.address, self.binding), cx.waker(), |datagram| {
+                let len = datagram.bytes.len().min(bufs[count].len());
+                bufs[count][..len].copy_from_slice(&datagram.bytes[..len]);
+                let ecn = datagram.ecn.and_then(EcnCodepoint::from_bits);
+                meta[count] = RecvMeta {
+                    addr: datagram.from,
+                    len,
+                    stride: len,
+                    ecn,
+                    dst_ip: None,
+                };
+                count += 1;
+                count < max
+            });
+        if some {
+            Poll::Ready(Ok(count))
+        } else {
+            Poll::Pending
+        }
     }
 
     fn local_addr(&self) -> io::Result<SocketAddr> {
@@ -131,7 +152,11 @@ impl Gate {
             if state.ended != ended {
                 return Poll::Ready(());
             }
-            if !state.waiting.iter().any(|waker| waker.will_wake(cx.waker())) {
+            if !state
+                .waiting
+                .iter()
+                .any(|waker| waker.will_wake(cx.waker()))
+            {
                 state.waiting.push(cx.waker().clone());
             }
             Poll::Pending
@@ -140,7 +165,10 @@ impl Gate {
 
     /// Wraps a future so that it stalls while the gate is closed.
     pub(super) fn guard<F: Future>(&self, inner: F) -> Guarded<F> {
-        Guarded { gate: self.clone(), inner: Box::pin(inner) }
+        Guarded {
+            gate: self.clone(),
+            inner: Box::pin(inner),
+        }
     }
 }
 

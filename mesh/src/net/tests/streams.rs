@@ -24,15 +24,25 @@ async fn with_rogue() -> (World, Rogue) {
     let mut world = World::of(1, Paths::calm(), 2);
     world.until("linked and clean", SOON, World::agrees).await;
     let rogue = Rogue::link(&world, address(0)).await;
-    world.until("the rogue has a link", SOON, |world| world.process(0).linked().len() == 2).await;
+    world
+        .until("the rogue has a link", SOON, |world| {
+            world.process(0).linked().len() == 2
+        })
+        .await;
     (world, rogue)
 }
 
 /// Checks that the link of the rogue peer is closed with an error, and that the other gateways continue.
 async fn link_is_closed(world: &mut World, rogue: &Rogue) {
-    let error = timeout(SOON, rogue.connection.closed()).await.expect("the link is closed");
+    let error = timeout(SOON, rogue.connection.closed())
+        .await
+        .expect("the link is closed");
     assert_eq!(failure(&error), LinkFailure::Protocol, "{error}");
-    world.until("the link is gone", SOON, |world| world.process(0).linked().len() == 1).await;
+    world
+        .until("the link is gone", SOON, |world| {
+            world.process(0).linked().len() == 1
+        })
+        .await;
     assert_eq!(world.process(0).mesh.metrics().frames_malformed, 1);
     assert!(world.place(1, 5));
     world.until("whole", SOON, World::is_whole).await;
@@ -52,7 +62,10 @@ fn a_stream_that_is_reset_within_a_frame_closes_the_link() {
             if class != Class::Control {
                 stream.write_all(&[class as u8]).await.expect("writes");
             }
-            stream.write_all(&prefix(&[0; 1_000])).await.expect("writes");
+            stream
+                .write_all(&prefix(&[0; 1_000]))
+                .await
+                .expect("writes");
             stream.write_all(&[0; 300]).await.expect("writes");
             world.pass(Duration::from_millis(200)).await;
             stream.reset(VarInt::from_u32(0)).expect("it is open");
@@ -65,7 +78,11 @@ fn a_stream_that_is_reset_within_a_frame_closes_the_link() {
 fn a_stream_that_ends_within_a_frame_closes_the_link() {
     run(async {
         let (mut world, mut rogue) = with_rogue().await;
-        rogue.control_out.write_all(&prefix(&[0; 1_000])).await.expect("writes");
+        rogue
+            .control_out
+            .write_all(&prefix(&[0; 1_000]))
+            .await
+            .expect("writes");
         rogue.control_out.finish().expect("it is open");
         link_is_closed(&mut world, &rogue).await;
     });
@@ -75,7 +92,10 @@ fn a_stream_that_ends_within_a_frame_closes_the_link() {
 fn a_peer_that_refuses_a_stream_loses_the_link() {
     run(async {
         let (mut world, mut rogue) = with_rogue().await;
-        rogue.control_in.stop(VarInt::from_u32(0)).expect("it is open");
+        rogue
+            .control_in
+            .stop(VarInt::from_u32(0))
+            .expect("it is open");
         link_is_closed(&mut world, &rogue).await;
     });
 }
@@ -114,6 +134,8 @@ fn a_peer_that_does_not_read_loses_the_link_and_does_not_delay_the_others() {
         assert_eq!(failure(&error), LinkFailure::Overloaded, "{error}");
         assert_eq!(world.process(0).mesh.metrics().frames_dropped.control, 1);
         assert!(world.place(1, 5));
-        world.until("the others are complete", SOON, World::is_whole).await;
+        world
+            .until("the others are complete", SOON, World::is_whole)
+            .await;
     });
 }

@@ -45,9 +45,15 @@ fn shard(number: u64) {
         }
     }
     eprintln!("longest {longest:?}, total {all:?}");
-    assert_eq!(all.new_replica_ids, 0, "no process was cloned or restored, and no clock has stepped");
+    assert_eq!(
+        all.new_replica_ids, 0,
+        "no process was cloned or restored, and no clock has stepped"
+    );
     let covered = [all.stalled, all.duplicate_links, all.dials_timed_out];
-    assert!(!covered.contains(&0), "a shard covers too few situations: {all:?}");
+    assert!(
+        !covered.contains(&0),
+        "a shard covers too few situations: {all:?}"
+    );
 }
 
 #[test]
@@ -73,7 +79,9 @@ fn last_quarter() {
 /// Runs the seed (or `from..to`) from the environment variable, if it is set.
 #[test]
 fn one_seed() {
-    let Ok(text) = std::env::var("COVEY_RING2_SEED") else { return };
+    let Ok(text) = std::env::var("COVEY_RING2_SEED") else {
+        return;
+    };
     let number = |text: &str| text.parse::<u64>().expect("a seed is a number");
     let seeds = match text.split_once("..") {
         Some((from, to)) => number(from)..number(to),
@@ -100,6 +108,9 @@ impl FormatTime for Virtual {
 }
 
 fn log_in_virtual_time() {
-    let log = tracing_subscriber::fmt().with_timer(Virtual::default()).with_ansi(false).with_test_writer();
+    let log = tracing_subscriber::fmt()
+        .with_timer(Virtual::default())
+        .with_ansi(false)
+        .with_test_writer();
     let _ = log.with_max_level(tracing::Level::DEBUG).try_init();
 }

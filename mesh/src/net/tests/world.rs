@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use covey_crdt::hash::BlockHash;
-use covey_crdt::id::{Incarnation, ReplicaId, ModelName, BootId, WorkerId};
+use covey_crdt::id::{BootId, Incarnation, ModelName, ReplicaId, WorkerId};
 use covey_crdt::keyspace::{Keyspace, Unit};
 use tokio::task::JoinHandle;
 use tokio::time::sleep;
@@ -27,8 +27,9 @@ use crate::phase::Phase;
 
 const POLL: Duration = Duration::from_millis(50);
 /// Limit of the three send queues of a link.
-const QUEUED_BYTES_MAX: usize =
-    SendQueue::bytes_max(Class::Push) + SendQueue::bytes_max(Class::Control) + SendQueue::bytes_max(Class::Repair);
+const QUEUED_BYTES_MAX: usize = SendQueue::bytes_max(Class::Push)
+    + SendQueue::bytes_max(Class::Control)
+    + SendQueue::bytes_max(Class::Repair);
 /// Distance between the first hashes of two chains.
 const CHAIN_STRIDE: u64 = 1_000;
 
@@ -61,7 +62,10 @@ impl Drop for World {
 
 /// Returns the address of a gateway.
 pub(super) fn address(index: usize) -> SocketAddr {
-    SocketAddr::from(([10, 0, 0, u8::try_from(index + 1).expect("few gateways")], 7_946))
+    SocketAddr::from((
+        [10, 0, 0, u8::try_from(index + 1).expect("few gateways")],
+        7_946,
+    ))
 }
 
 impl World {
@@ -70,8 +74,13 @@ impl World {
         let start = now();
         let network = Network::new(seed, paths, start);
         let carrier = tokio::spawn(network.clone().carry());
-        let simulation =
-            Simulation { seed, network, directory: Directory::default(), start, lossy: LossyReplicaIds::default() };
+        let simulation = Simulation {
+            seed,
+            network,
+            directory: Directory::default(),
+            start,
+            lossy: LossyReplicaIds::default(),
+        };
         Self {
             simulation,
             processes: Vec::new(),
@@ -143,7 +152,9 @@ impl World {
 
     /// Places a new chain through a gateway. Returns `false` if the gateway's queue is full.
     pub(super) fn place(&mut self, index: usize, blocks: u64) -> bool {
-        let Some(process) = &self.processes[index] else { return false };
+        let Some(process) = &self.processes[index] else {
+            return false;
+        };
         let first = self.placed.len() as u64 * CHAIN_STRIDE;
         let replica_id = process.mesh.replica_id();
         let taken = process.mesh.submit(place(worker("w"), first, blocks));
@@ -157,7 +168,10 @@ impl World {
     pub(super) fn add_worker(&mut self, index: usize) {
         self.workers += 1;
         let probed = probed(worker(&format!("w{}", self.workers)));
-        assert!(self.process(index).mesh.submit(probed), "the queue has room");
+        assert!(
+            self.process(index).mesh.submit(probed),
+            "the queue has room"
+        );
     }
 
     /// Advances the time and checks the invariants.
@@ -170,7 +184,12 @@ impl World {
     }
 
     /// Advances the time until `reached` returns `true`, and panics after `bound`. Returns the elapsed time.
-    pub(super) async fn until(&mut self, what: &str, bound: Duration, reached: impl Fn(&Self) -> bool) -> Duration {
+    pub(super) async fn until(
+        &mut self,
+        what: &str,
+        bound: Duration,
+        reached: impl Fn(&Self) -> bool,
+    ) -> Duration {
         let began = now();
         while !reached(self) {
             assert!(
@@ -193,14 +212,31 @@ impl World {
             let status = process.status();
             if let (Phase::Clean, Some(digest)) = (status.phase, &status.digest) {
                 let report = || (digest.clone(), status.name.clone());
-                let (first, by) = self.digests.entry(status.vector.clone()).or_insert_with(report);
-                assert_eq!(first, digest, "I1, seed {seed}: {by} and {} at vector {}", status.name, status.vector);
+                let (first, by) = self
+                    .digests
+                    .entry(status.vector.clone())
+                    .or_insert_with(report);
+                assert_eq!(
+                    first, digest,
+                    "I1, seed {seed}: {by} and {} at vector {}",
+                    status.name, status.vector
+                );
             }
-            assert!(status.log_bytes <= (LOG_BYTES_MAX + FEED_LOG_BYTES_MAX) as u64, "I9, seed {seed}: {status:?}");
+            assert!(
+                status.log_bytes <= (LOG_BYTES_MAX + FEED_LOG_BYTES_MAX) as u64,
+                "I9, seed {seed}: {status:?}"
+            );
             for link in process.mesh.metrics().links {
-                assert!(link.queued_bytes <= QUEUED_BYTES_MAX as u64, "I9, seed {seed}: {link:?}");
+                assert!(
+                    link.queued_bytes <= QUEUED_BYTES_MAX as u64,
+                    "I9, seed {seed}: {link:?}"
+                );
             }
-            assert_eq!(process.mesh.metrics().restarts_failed, 0, "seed {seed}: a network failed");
+            assert_eq!(
+                process.mesh.metrics().restarts_failed,
+                0,
+                "seed {seed}: a network failed"
+            );
         }
     }
 
@@ -209,26 +245,45 @@ impl World {
         let others = self.running().count() - 1;
         let all: Vec<Arc<Status>> = self.running().map(|process| process.status()).collect();
         all.iter().all(|status| {
-            status.phase == Phase::Clean && status.digest == all[0].digest && status.vector == all[0].vector
-        }) && self.running().all(|process| process.linked().len() == others)
+            status.phase == Phase::Clean
+                && status.digest == all[0].digest
+                && status.vector == all[0].vector
+        }) && self
+            .running()
+            .all(|process| process.linked().len() == others)
     }
 
     /// Returns whether all replicas contain the chains that were placed through current replica IDs without losses, all
     /// workers, and no other blocks.
     pub(super) fn has_placed(&self) -> bool {
         let lossy = self.simulation.lossy.lock().expect("no panic inside");
-        let replica_ids = self.running().map(|process| process.mesh.replica_id()).filter(|replica_id| !lossy.contains(replica_id));
+        let replica_ids = self
+            .running()
+            .map(|process| process.mesh.replica_id())
+            .filter(|replica_id| !lossy.contains(replica_id));
         let replica_ids: Vec<ReplicaId> = replica_ids.collect();
-        let kept: u64 = self.placed.iter().filter(|placed| replica_ids.contains(&placed.replica_id)).map(|p| p.blocks).sum();
+        let kept: u64 = self
+            .placed
+            .iter()
+            .filter(|placed| replica_ids.contains(&placed.replica_id))
+            .map(|p| p.blocks)
+            .sum();
         let all: u64 = self.placed.iter().map(|placed| placed.blocks).sum();
-        self.running().map(|process| process.status()).all(|status| {
-            (kept..=all).contains(&status.blocks) && (self.workers == 0 || status.workers == 1 + self.workers)
-        })
+        self.running()
+            .map(|process| process.status())
+            .all(|status| {
+                (kept..=all).contains(&status.blocks)
+                    && (self.workers == 0 || status.workers == 1 + self.workers)
+            })
     }
 
     /// Describes all processes for the message of a failure.
     pub(super) fn describe(&self) -> String {
-        let mut text = format!("at {:?}, {:?}\n", self.elapsed(), self.simulation.network.counts());
+        let mut text = format!(
+            "at {:?}, {:?}\n",
+            self.elapsed(),
+            self.simulation.network.counts()
+        );
         for process in self.running() {
             let (status, metrics) = (process.status(), process.mesh.metrics());
             text += &format!(
@@ -282,13 +337,19 @@ pub(super) fn probe() -> Local {
 }
 
 fn probed(worker: WorkerId) -> Local {
-    Local::Probed { worker, started_at: Incarnation::unknown(), boot_id: boot_id(), capacity_tokens: Some(1 << 26) }
+    Local::Probed {
+        worker,
+        started_at: Incarnation::unknown(),
+        boot_id: boot_id(),
+        capacity_tokens: Some(1 << 26),
+    }
 }
 
 fn place(worker: WorkerId, first: u64, blocks: u64) -> Local {
     assert!(blocks <= CHAIN_STRIDE);
     let model = ModelName::new("m").expect("a name");
-    let keyspace = Keyspace::new(model, Unit::Bytes, 256, derive_hash_key(&SECRET).id()).expect("a keyspace");
+    let keyspace =
+        Keyspace::new(model, Unit::Bytes, 256, derive_hash_key(&SECRET).id()).expect("a keyspace");
     let chain: Vec<BlockHash> = (first..first + blocks).map(BlockHash).collect();
     Local::Place {
         worker,

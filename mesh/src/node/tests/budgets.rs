@@ -3,7 +3,10 @@
 use serde_bytes::ByteBuf;
 
 use super::*;
-use crate::limits::{FRAME_BYTES_MAX, LOGS_MAX, PULL_BYTES_MAX, PUSH_BYTES_PER_TURN, REPLIES_PER_REQUEST, REPLY_BYTES};
+use crate::limits::{
+    FRAME_BYTES_MAX, LOGS_MAX, PULL_BYTES_MAX, PUSH_BYTES_PER_TURN, REPLIES_PER_REQUEST,
+    REPLY_BYTES,
+};
 use crate::wire::Ops;
 
 /// Places chains without common blocks.
@@ -27,7 +30,10 @@ fn pushes_stay_within_their_budget_per_turn_i9() {
         place_chains(&mut net, 0, chains, blocks);
         net.run(50);
         let most = most(&net, Class::Push);
-        assert!(most > PUSH_BYTES_PER_TURN / 2 && most <= PUSH_BYTES_PER_TURN + FRAME_BYTES_MAX, "{most}");
+        assert!(
+            most > PUSH_BYTES_PER_TURN / 2 && most <= PUSH_BYTES_PER_TURN + FRAME_BYTES_MAX,
+            "{most}"
+        );
         net.run(600);
         assert!(net.is_equal(0, 1) && net.is_equal(0, 2));
     }
@@ -46,9 +52,15 @@ fn replies_to_pulls_stay_within_their_budget_per_turn_i9() {
         net.link(0, 1);
         net.run(8_000);
         let most = most(&net, Class::Control);
-        assert!(most > PULL_BYTES_MAX / 2 && most <= PULL_BYTES_MAX + FRAME_BYTES_MAX / 2, "{chains}: {most}");
+        assert!(
+            most > PULL_BYTES_MAX / 2 && most <= PULL_BYTES_MAX + FRAME_BYTES_MAX / 2,
+            "{chains}: {most}"
+        );
         assert!(net.is_equal(0, 1), "{chains}: {:?}", net.mesh_events[1]);
-        assert_eq!(net.count(1, |event| matches!(event, MeshEvent::RepairStarted { .. })), 0);
+        assert_eq!(
+            net.count(1, |event| matches!(event, MeshEvent::RepairStarted { .. })),
+            0
+        );
     }
 }
 
@@ -66,7 +78,10 @@ fn replies_of_a_repair_session_stay_within_their_budget_per_turn_i9() {
         net.run(3_000);
         let most = most(&net, Class::Repair);
         let budget = REPLIES_PER_REQUEST as usize * (REPLY_BYTES + 8 * 4_096);
-        assert!(most > REPLY_BYTES / 2 && most <= budget, "{chains}: {most} bytes");
+        assert!(
+            most > REPLY_BYTES / 2 && most <= budget,
+            "{chains}: {most} bytes"
+        );
         assert!(net.is_equal(0, b), "{:?}", net.mesh_events[b]);
     }
 }
@@ -75,7 +90,13 @@ fn replies_of_a_repair_session_stay_within_their_budget_per_turn_i9() {
 #[test]
 fn held_ops_are_bounded_in_bytes_and_dropped_ones_are_pulled_i9() {
     let held_bytes = 2_000;
-    let mut net = Net::mesh_of(&["a", "b"], Sizes { held_bytes, ..Sizes::default() });
+    let mut net = Net::mesh_of(
+        &["a", "b"],
+        Sizes {
+            held_bytes,
+            ..Sizes::default()
+        },
+    );
     net.probe(0, "t");
     net.run(50);
     net.input(0, Input::Link(Link::Blocked(net.replica_id(1))));
@@ -84,7 +105,16 @@ fn held_ops_are_bounded_in_bytes_and_dropped_ones_are_pulled_i9() {
     // All ops but the first one arrive.
     for (seq, op) in net.nodes[0].own_ops(first + 1) {
         let ops = vec![ByteBuf::from(covey_crdt::codec::encode_op(&op))];
-        net.deliver(0, 1, &Message::Ops(Box::new(Ops { replica_id: net.replica_id(0).into(), first: seq, ops, ..Ops::default() })));
+        net.deliver(
+            0,
+            1,
+            &Message::Ops(Box::new(Ops {
+                replica_id: net.replica_id(0).into(),
+                first: seq,
+                ops,
+                ..Ops::default()
+            })),
+        );
         assert!(net.nodes[1].held_bytes() <= held_bytes);
     }
     assert!(net.nodes[1].held_ops() > 5, "there is room for some");
@@ -99,7 +129,8 @@ fn held_ops_are_bounded_in_bytes_and_dropped_ones_are_pulled_i9() {
 fn logs_that_only_a_peer_names_are_bounded_and_forgotten_with_it_i9() {
     let mut net = Net::mesh(&["a", "b"]);
     for round in 0..10_u128 {
-        let replica_ids = (0..1_000).map(|nth| (ReplicaId::new(EPOCH_MS, 1 + round * 1_000 + nth), 5));
+        let replica_ids =
+            (0..1_000).map(|nth| (ReplicaId::new(EPOCH_MS, 1 + round * 1_000 + nth), 5));
         let replica_ids = ByteBuf::from(crate::version_vector::encode_replica_ids(replica_ids));
         let exchange = crate::wire::Exchange {
             name: "b".to_owned(),
@@ -110,7 +141,13 @@ fn logs_that_only_a_peer_names_are_bounded_and_forgotten_with_it_i9() {
         };
         net.deliver(1, 0, &Message::Exchange(Box::new(exchange)));
     }
-    let named = |net: &Net| net.nodes[0].logs.gateways.missing_from(net.now(), net.replica_id(1)).count();
+    let named = |net: &Net| {
+        net.nodes[0]
+            .logs
+            .gateways
+            .missing_from(net.now(), net.replica_id(1))
+            .count()
+    };
     assert!((1_000..=LOGS_MAX).contains(&named(&net)), "{}", named(&net));
     net.cut(0, 1);
     assert_eq!(named(&net), 0);

@@ -13,7 +13,10 @@ fn one_slow_gateway_of_three_silences_no_other_p11() {
     net.offsets_ms[2] = -10_000;
     net.run(1_000);
     let clocks: Vec<_> = net.nodes.iter().map(Node::clock).collect();
-    assert_eq!(clocks, [ClockState::Good, ClockState::Good, ClockState::Behind]);
+    assert_eq!(
+        clocks,
+        [ClockState::Good, ClockState::Good, ClockState::Behind]
+    );
 }
 
 #[test]
@@ -23,9 +26,21 @@ fn a_fast_gateway_publishes_nothing_until_its_clock_is_corrected_rule_a() {
     net.run(100);
     net.offsets_ms[2] = 10_000;
     net.place(2, [1]);
-    assert_eq!(net.nodes[2].clock(), ClockState::Ahead, "a step is detected before the next exchange");
+    assert_eq!(
+        net.nodes[2].clock(),
+        ClockState::Ahead,
+        "a step is detected before the next exchange"
+    );
     assert_eq!(net.seq(2, 2), 0);
-    assert_eq!(net.count(2, |event| matches!(event, MeshEvent::Dropped { why: DropReason::Clock })), 1);
+    assert_eq!(
+        net.count(2, |event| matches!(
+            event,
+            MeshEvent::Dropped {
+                why: DropReason::Clock
+            }
+        )),
+        1
+    );
     net.offsets_ms[2] = 0;
     net.place(2, [1]);
     net.run(100);
@@ -43,7 +58,11 @@ fn a_small_step_back_is_absorbed_and_a_large_one_ends_the_replica_id_r8() {
         assert_eq!(net.new_replica_ids[0], expected);
         net.run(2_000);
         assert!(net.is_equal(0, 1));
-        assert_eq!(net.blocks(1), 1, "under the next replica ID, if this one is over");
+        assert_eq!(
+            net.blocks(1),
+            1,
+            "under the next replica ID, if this one is over"
+        );
     }
 }
 
@@ -58,7 +77,10 @@ fn indexed(net: &Net, nth: usize) -> (usize, usize, usize) {
             Change::HolderFreed { slot } => assert!(holders.remove(slot)),
             Change::Worker(view) => drop(workers.insert(view.worker.clone())),
             Change::WorkerFreed { worker } => assert!(workers.remove(worker)),
-            Change::Reach { .. } | Change::Unused { .. } | Change::RunMerged { .. } | Change::Feed { .. } => {}
+            Change::Reach { .. }
+            | Change::Unused { .. }
+            | Change::RunMerged { .. }
+            | Change::Feed { .. } => {}
         }
     }
     (runs.len(), holders.len(), workers.len())
@@ -79,7 +101,10 @@ fn a_clock_that_steps_back_empties_the_read_index_until_the_gateway_has_joined_a
     net.offsets_ms[0] = -400;
     net.input(0, Input::Elapsed);
     assert_eq!(net.new_replica_ids[0], [NewReplicaId::ClockStepped]);
-    assert_eq!((indexed(&net, 0), net.nodes[0].phase()), ((0, 0, 0), Phase::Joining));
+    assert_eq!(
+        (indexed(&net, 0), net.nodes[0].phase()),
+        ((0, 0, 0), Phase::Joining)
+    );
     assert_eq!(net.nodes[0].replica().chains().runs(), 0);
     net.run(2_000);
     assert!(net.is_equal(0, 1));
@@ -97,10 +122,22 @@ fn a_state_from_the_future_is_not_merged_before_its_time_rule_c() {
     net.link(0, 1);
     net.run(2_000);
     assert_eq!(net.nodes[1].phase(), Phase::Joining);
-    let refused = net.count(1, |event| matches!(event, MeshEvent::RepairAborted { why: AbortReason::FutureTimestamp, .. }));
+    let refused = net.count(1, |event| {
+        matches!(
+            event,
+            MeshEvent::RepairAborted {
+                why: AbortReason::FutureTimestamp,
+                ..
+            }
+        )
+    });
     assert_eq!(refused, 1, "the donor is not asked again at once");
     assert!(net.nodes[1].replica().record(&worker()).is_none() && net.seq(1, 0) == 0);
-    assert!(!net.sent.iter().any(|(from, _, message)| *from == 1 && matches!(message, Message::Pull(_))));
+    assert!(
+        !net.sent
+            .iter()
+            .any(|(from, _, message)| *from == 1 && matches!(message, Message::Pull(_)))
+    );
     net.run(8_000);
     assert!(net.is_equal(0, 1), "time has passed the timestamps");
 }
@@ -120,9 +157,16 @@ fn an_op_from_the_future_waits_uncounted_and_is_not_pulled_again_rule_b() {
     net.sent.clear();
     net.link(0, 1);
     net.run(2_000);
-    assert_eq!((net.seq(1, 0), net.nodes[1].held_ops()), (0, 1), "held, not counted");
+    assert_eq!(
+        (net.seq(1, 0), net.nodes[1].held_ops()),
+        (0, 1),
+        "held, not counted"
+    );
     assert!(net.nodes[1].waits_for_clock());
-    let pulls = net.sent.iter().filter(|(from, _, message)| *from == 1 && matches!(message, Message::Pull(_)));
+    let pulls = net
+        .sent
+        .iter()
+        .filter(|(from, _, message)| *from == 1 && matches!(message, Message::Pull(_)));
     assert_eq!(pulls.count(), 1, "a held op is not requested again");
     net.run(5_000);
     assert_eq!((net.seq(1, 0), net.nodes[1].held_ops()), (1, 0));
@@ -136,11 +180,26 @@ fn an_op_that_follows_another_has_a_later_timestamp_although_its_clock_is_slower
     net.place(0, [1]);
     net.run(10);
     net.place(1, [2]);
-    let placed = net.nodes[1].replica().holders().map(|(_, _, placed)| placed).next().expect("a holder");
-    let replica_ids: Vec<_> = placed.segments(None).map(|segment| segment.timestamp.replica_id).collect();
-    assert_eq!(replica_ids, [net.replica_id(0), net.replica_id(1)], "the second placement is the most recent one");
+    let placed = net.nodes[1]
+        .replica()
+        .holders()
+        .map(|(_, _, placed)| placed)
+        .next()
+        .expect("a holder");
+    let replica_ids: Vec<_> = placed
+        .segments(None)
+        .map(|segment| segment.timestamp.replica_id)
+        .collect();
+    assert_eq!(
+        replica_ids,
+        [net.replica_id(0), net.replica_id(1)],
+        "the second placement is the most recent one"
+    );
     assert_eq!(
         BlockHash(2),
-        net.nodes[1].replica().chains().since(0, placed.segments(None).last().expect("two").end)[0]
+        net.nodes[1]
+            .replica()
+            .chains()
+            .since(0, placed.segments(None).last().expect("two").end)[0]
     );
 }

@@ -24,20 +24,34 @@ fn donor(sizes: Sizes) -> Net {
 }
 
 fn small() -> Sizes {
-    Sizes { reply_bytes: 1, log_bytes: 1, ..Sizes::default() }
+    Sizes {
+        reply_bytes: 1,
+        log_bytes: 1,
+        ..Sizes::default()
+    }
 }
 
 fn costs(net: &Net, nth: usize) -> Vec<RepairCost> {
-    let done = |event: &MeshEvent| if let MeshEvent::RepairDone { cost, .. } = event { Some(*cost) } else { None };
+    let done = |event: &MeshEvent| {
+        if let MeshEvent::RepairDone { cost, .. } = event {
+            Some(*cost)
+        } else {
+            None
+        }
+    };
     net.mesh_events[nth].iter().filter_map(done).collect()
 }
 
 fn deferrals(net: &Net, nth: usize) -> usize {
-    net.count(nth, |event| matches!(event, MeshEvent::RepairDeferred { .. }))
+    net.count(nth, |event| {
+        matches!(event, MeshEvent::RepairDeferred { .. })
+    })
 }
 
 fn aborts(net: &Net, nth: usize) -> usize {
-    net.count(nth, |event| matches!(event, MeshEvent::RepairAborted { .. }))
+    net.count(nth, |event| {
+        matches!(event, MeshEvent::RepairAborted { .. })
+    })
 }
 
 #[test]
@@ -60,12 +74,18 @@ fn the_third_receiver_at_the_same_time_is_deferred_and_returns() {
     assert_eq!((most, open.len()), (PERMITS_MAX, 0));
     assert!((1..4).map(|nth| deferrals(&net, nth)).sum::<usize>() > 0);
     assert!((1..4).all(|nth| net.is_equal(0, nth) && aborts(&net, nth) == 0));
-    assert!((1..4).all(|nth| costs(&net, nth).len() == 1), "one session each");
+    assert!(
+        (1..4).all(|nth| costs(&net, nth).len() == 1),
+        "one session each"
+    );
 }
 
 #[test]
 fn a_deferred_receiver_waits_as_long_as_the_donor_requests() {
-    let mut net = donor(Sizes { permits: 1, ..small() });
+    let mut net = donor(Sizes {
+        permits: 1,
+        ..small()
+    });
     let b = net.join("b");
     net.link(0, b);
     net.run_until(1_000, |net| net.blocks(b) > 0);
@@ -90,13 +110,23 @@ fn a_deferred_receiver_waits_as_long_as_the_donor_requests() {
         }
     }
     assert!(deferred_at.len() > 1, "{deferred_at:?}");
-    let is_early = |request: &u64| deferred_at.iter().any(|at| at < request && request - at < PERMIT_RETRY_MS);
-    assert!(!requested_at.iter().any(is_early), "deferred at {deferred_at:?}, requested at {requested_at:?}");
+    let is_early = |request: &u64| {
+        deferred_at
+            .iter()
+            .any(|at| at < request && request - at < PERMIT_RETRY_MS)
+    };
+    assert!(
+        !requested_at.iter().any(is_early),
+        "deferred at {deferred_at:?}, requested at {requested_at:?}"
+    );
 }
 
 #[test]
 fn the_permit_of_a_receiver_that_vanished_is_given_to_another() {
-    let mut net = donor(Sizes { permits: 1, ..small() });
+    let mut net = donor(Sizes {
+        permits: 1,
+        ..small()
+    });
     let b = net.join("b");
     net.link(0, b);
     net.run_until(1_000, |net| net.blocks(b) > 0);
@@ -105,7 +135,10 @@ fn the_permit_of_a_receiver_that_vanished_is_given_to_another() {
     net.link(0, c);
     net.run(PERMIT_IDLE_MS + 1_500);
     assert!(deferrals(&net, c) > 0);
-    assert!(net.is_equal(0, c), "although the link with the first receiver is still up");
+    assert!(
+        net.is_equal(0, c),
+        "although the link with the first receiver is still up"
+    );
 }
 
 #[test]
@@ -131,7 +164,10 @@ fn a_donor_that_crashes_during_a_session_is_replaced_and_nothing_is_sent_twice()
 #[test]
 fn a_session_continues_at_the_rate_of_the_donors_budget() {
     let rate = 2_000;
-    let mut net = donor(Sizes { repair_bytes_per_s: rate, ..small() });
+    let mut net = donor(Sizes {
+        repair_bytes_per_s: rate,
+        ..small()
+    });
     let b = net.join("b");
     net.link(0, b);
     let ms = net.run_until(20_000, |net| !costs(net, b).is_empty());
@@ -139,7 +175,10 @@ fn a_session_continues_at_the_rate_of_the_donors_budget() {
     let sent = cost.reply_bytes + cost.content_bytes;
     assert!(deferrals(&net, b) > 0 && aborts(&net, b) == 0);
     // A second's bytes are available at once. Each request that is answered can exceed the budget by its replies.
-    assert!(ms >= 200 && ms * rate / 1_000 + rate + 1_000 >= sent / 2, "{sent} bytes in {ms} ms");
+    assert!(
+        ms >= 200 && ms * rate / 1_000 + rate + 1_000 >= sent / 2,
+        "{sent} bytes in {ms} ms"
+    );
     net.run(1_000);
     assert!(net.is_equal(0, b));
 }
@@ -170,7 +209,12 @@ fn parted(sizes: Sizes) -> Net {
 #[test]
 fn both_sides_of_a_partition_receive_what_they_lack_and_little_else() {
     for buckets in [1, 4, BUCKETS_MAX] {
-        let net = parted(Sizes { log_bytes: 1, buckets, bucket_segments: 4, ..Sizes::default() });
+        let net = parted(Sizes {
+            log_bytes: 1,
+            buckets,
+            bucket_segments: 4,
+            ..Sizes::default()
+        });
         assert!(net.is_equal(0, 1), "{buckets} buckets");
         for nth in 0..2 {
             let costs = costs(&net, nth);
@@ -188,7 +232,10 @@ fn one_segment_of_50_000_takes_few_bytes() {
     net.run(100);
     let incarnation = net.incarnation(0);
     for nth in 0..50_001_u64 {
-        let timestamp = Timestamp { hlc: Hlc::new(EPOCH_MS - 100_000 + nth, 0), replica_id: ReplicaId(9) };
+        let timestamp = Timestamp {
+            hlc: Hlc::new(EPOCH_MS - 100_000 + nth, 0),
+            replica_id: ReplicaId(9),
+        };
         for node in &mut net.nodes[usize::from(nth == 30_000)..] {
             let replica = &mut node.logs.replica;
             let (end, _) = replica.learn_chain(&[BlockHash(nth)]).expect("one block");
@@ -198,7 +245,17 @@ fn one_segment_of_50_000_takes_few_bytes() {
     }
     net.run(1_000);
     assert!(net.is_equal(0, 1));
-    let cost = costs(&net, 0).into_iter().find(|cost| cost.segments > 0).expect("a session for the missing one");
-    assert_eq!((cost.segments_new, cost.segments <= 2), (1, true), "{cost:?}");
-    assert!(cost.request_bytes + cost.reply_bytes < 12_000 && cost.requests <= 4, "{cost:?}");
+    let cost = costs(&net, 0)
+        .into_iter()
+        .find(|cost| cost.segments > 0)
+        .expect("a session for the missing one");
+    assert_eq!(
+        (cost.segments_new, cost.segments <= 2),
+        (1, true),
+        "{cost:?}"
+    );
+    assert!(
+        cost.request_bytes + cost.reply_bytes < 12_000 && cost.requests <= 4,
+        "{cost:?}"
+    );
 }

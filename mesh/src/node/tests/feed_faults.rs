@@ -17,8 +17,14 @@ pub(super) fn named(nth: usize) -> WorkerId {
 }
 
 pub(super) fn ops(ops: &[StoredOp]) -> Message {
-    let feeds = ops.iter().map(|op| ByteBuf::from(encode_stored(op))).collect();
-    Message::Ops(Box::new(Ops { feeds, ..Ops::default() }))
+    let feeds = ops
+        .iter()
+        .map(|op| ByteBuf::from(encode_stored(op)))
+        .collect();
+    Message::Ops(Box::new(Ops {
+        feeds,
+        ..Ops::default()
+    }))
 }
 
 fn malformed(net: &Net, nth: usize) -> usize {
@@ -30,7 +36,10 @@ fn feed_ops_that_never_fit_are_held_within_limits_and_valid_ones_still_arrive_i9
     let mut net = mesh(&["a", "b", "c"]);
     let (publisher, other) = (with(&net, Role::Publisher)[0], with(&net, Role::Off)[0]);
     let held_bytes = 200_000;
-    net.nodes[other].set_sizes(Sizes { held_bytes, ..Sizes::default() });
+    net.nodes[other].set_sizes(Sizes {
+        held_bytes,
+        ..Sizes::default()
+    });
     read(&mut net, 0);
     net.run(50);
     let mut far = op(&net, 9_000);
@@ -41,14 +50,22 @@ fn feed_ops_that_never_fit_are_held_within_limits_and_valid_ones_still_arrive_i9
         net.deliver(publisher, other, &ops(std::slice::from_ref(&far)));
         assert!(net.nodes[other].held_bytes() <= held_bytes);
     }
-    assert!(net.count(other, |event| matches!(event, MeshEvent::HeldOpsDropped { .. })) > 0);
+    assert!(
+        net.count(other, |event| matches!(
+            event,
+            MeshEvent::HeldOpsDropped { .. }
+        )) > 0
+    );
     let later = op(&net, 2);
     net.deliver(publisher, other, &ops(&[later]));
     (1..3).for_each(|position| read(&mut net, position));
     net.run(1_000);
     assert_eq!(position(&net, other), Some(2));
     net.run(HELD_AGE_MS + 200);
-    assert_eq!((net.nodes[other].held_bytes(), malformed(&net, other)), (0, 0));
+    assert_eq!(
+        (net.nodes[other].held_bytes(), malformed(&net, other)),
+        (0, 0)
+    );
 }
 
 #[test]
@@ -59,7 +76,13 @@ fn feeds_that_only_a_peer_names_are_forgotten_with_it_i9() {
         far.worker = named(nth);
         net.deliver(1, 0, &ops(std::slice::from_ref(&far)));
     }
-    let named_by = |net: &Net| net.nodes[0].logs.feeds.missing_from(net.now(), net.replica_id(1)).count();
+    let named_by = |net: &Net| {
+        net.nodes[0]
+            .logs
+            .feeds
+            .missing_from(net.now(), net.replica_id(1))
+            .count()
+    };
     assert_eq!(named_by(&net), 500);
     net.cut(0, 1);
     net.run(HELD_AGE_MS + 300);
@@ -69,29 +92,60 @@ fn feeds_that_only_a_peer_names_are_forgotten_with_it_i9() {
 #[test]
 fn events_supersede_placements_after_a_feed_has_used_many_keyspaces_i9() {
     let mut net = mesh(&["a"]);
-    let report = FeedReport { health: FeedHealth::Exact, ..FeedReport::default() };
+    let report = FeedReport {
+        health: FeedHealth::Exact,
+        ..FeedReport::default()
+    };
     let mut last = keyspace();
     read(&mut net, 0);
     for nth in 1..200_u32 {
         let mut next = op(&net, u64::from(nth));
         let model = ModelName::new(&format!("m{nth}")).expect("a name");
-        let other = Arc::new(Keyspace::new(model, Unit::Tokens, 16, HashKeyId(0)).expect("a block size"));
+        let other =
+            Arc::new(Keyspace::new(model, Unit::Tokens, 16, HashKeyId(0)).expect("a block size"));
         let mut before = next.lanes[0].clone();
-        (before.keyspace, before.added, before.removed) = (last, Vec::new(), vec![removal(999 + u64::from(nth))]);
+        (before.keyspace, before.added, before.removed) =
+            (last, Vec::new(), vec![removal(999 + u64::from(nth))]);
         (next.lanes[0].keyspace, next.lanes[0].removed) = (Arc::clone(&other), Vec::new());
         next.lanes.insert(0, before);
         last = other;
         ingest(&mut net, 0, next);
-        net.input(0, Input::Local(Local::FeedReport { worker: worker(), report }));
+        net.input(
+            0,
+            Input::Local(Local::FeedReport {
+                worker: worker(),
+                report,
+            }),
+        );
         net.run(300);
     }
     let state = net.nodes[0].replica().feed(&worker()).expect("a state");
-    assert_eq!((state.key.position, state.lanes().len() <= KEYSPACES_PER_WORKER_MAX), (199, true));
+    assert_eq!(
+        (
+            state.key.position,
+            state.lanes().len() <= KEYSPACES_PER_WORKER_MAX
+        ),
+        (199, true)
+    );
     assert!(net.nodes[0].replica().is_consistent());
     let (incarnation, chain) = (net.incarnation(0), Arc::from([BlockHash(1)]));
-    net.input(0, Input::Local(Local::Place { worker: worker(), keyspace: last, incarnation, chain }));
+    net.input(
+        0,
+        Input::Local(Local::Place {
+            worker: worker(),
+            keyspace: last,
+            incarnation,
+            chain,
+        }),
+    );
     for _ in 0..5 {
-        net.input(0, Input::Local(Local::FeedReport { worker: worker(), report }));
+        net.input(
+            0,
+            Input::Local(Local::FeedReport {
+                worker: worker(),
+                report,
+            }),
+        );
         net.run(500);
     }
     assert_eq!(net.blocks(0), 0);
@@ -108,7 +162,10 @@ fn a_peer_that_claims_a_state_it_does_not_have_does_not_prevent_pulls_from_other
     net.slow_ms.insert((faulty, other, Class::Control), 60_000);
     net.slow_ms.insert((faulty, other, Class::Push), 60_000);
     let mut claim = op(&net, 9_000);
-    claim.key.generation = Generation { counter: u32::MAX, replica_id: u128::MAX };
+    claim.key.generation = Generation {
+        counter: u32::MAX,
+        replica_id: u128::MAX,
+    };
     net.deliver(faulty, other, &ops(&[claim]));
     net.cut(publisher, other);
     read(&mut net, 1);
@@ -121,7 +178,15 @@ fn a_peer_that_claims_a_state_it_does_not_have_does_not_prevent_pulls_from_other
 #[test]
 fn counters_and_positions_at_their_limits_change_nothing_else() {
     let mut net = mesh(&["a", "b", "c"]);
-    let mut last = begun(&net, worker(), Generation { counter: u32::MAX, replica_id: u128::MAX }, 0..3);
+    let mut last = begun(
+        &net,
+        worker(),
+        Generation {
+            counter: u32::MAX,
+            replica_id: u128::MAX,
+        },
+        0..3,
+    );
     last.key.position = u64::MAX;
     net.deliver(1, 0, &ops(std::slice::from_ref(&last)));
     let (mut after, mut part) = (last.clone(), last.clone());
@@ -131,7 +196,10 @@ fn counters_and_positions_at_their_limits_change_nothing_else() {
     net.run(2_000);
     assert!((0..3).all(|nth| position(&net, nth) == Some(u64::MAX) && net.is_equal(0, nth)));
     // No op can follow. An operator discards the worker's coverage.
-    net.input(2, Input::Local(Local::RaiseIncarnation { worker: worker() }));
+    net.input(
+        2,
+        Input::Local(Local::RaiseIncarnation { worker: worker() }),
+    );
     net.run(500);
     assert_eq!(net.incarnation(0).counter, 2);
     let publisher = with(&net, Role::Publisher)[0];
@@ -144,13 +212,26 @@ fn counters_and_positions_at_their_limits_change_nothing_else() {
 #[test]
 fn an_engine_with_unusual_numbers_does_not_make_peers_close_the_link() {
     let mut net = mesh(&["a", "b"]);
-    let report = FeedReport { health: FeedHealth::Exact, position: u64::MAX - 1, ..FeedReport::default() };
+    let report = FeedReport {
+        health: FeedHealth::Exact,
+        position: u64::MAX - 1,
+        ..FeedReport::default()
+    };
     for nth in 0..2 {
-        net.input(nth, Input::Local(Local::FeedReport { worker: worker(), report }));
+        net.input(
+            nth,
+            Input::Local(Local::FeedReport {
+                worker: worker(),
+                report,
+            }),
+        );
     }
     net.run(2_500);
     assert_eq!((malformed(&net, 0), malformed(&net, 1)), (0, 0));
-    assert_eq!(net.nodes[0].summary(net.now()).feeds[0].report.position, SEQ_MAX);
+    assert_eq!(
+        net.nodes[0].summary(net.now()).feeds[0].report.position,
+        SEQ_MAX
+    );
 }
 
 #[test]
@@ -161,10 +242,25 @@ fn a_conflict_is_resolved_in_every_incarnation() {
     for (text, counter, expected) in [("boot", 3, 1), ("boot-2", 0, 2)] {
         net.probe(0, text);
         net.run(500);
-        let good = begun(&net, worker(), Generation { counter, replica_id: 1 }, 0..3);
+        let good = begun(
+            &net,
+            worker(),
+            Generation {
+                counter,
+                replica_id: 1,
+            },
+            0..3,
+        );
         ingest(&mut net, publisher, good.clone());
         net.run(100);
-        net.deliver(other, publisher, &ops(&[StoredOp { is_complete: false, ..good }]));
+        net.deliver(
+            other,
+            publisher,
+            &ops(&[StoredOp {
+                is_complete: false,
+                ..good
+            }]),
+        );
         assert_eq!(restarts(&net, publisher), expected, "{text}");
     }
 }
@@ -175,13 +271,33 @@ fn a_peer_with_wrong_states_does_not_cause_generations_without_end() {
     let publisher = with(&net, Role::Publisher)[0];
     let other = (publisher + 1) % 3;
     for nth in 0..400 {
-        let good = begun(&net, worker(), Generation { counter: nth, replica_id: 1 }, 0..3);
+        let good = begun(
+            &net,
+            worker(),
+            Generation {
+                counter: nth,
+                replica_id: 1,
+            },
+            0..3,
+        );
         ingest(&mut net, publisher, good.clone());
         net.run(100);
-        net.deliver(other, publisher, &ops(&[StoredOp { is_complete: false, ..good }]));
+        net.deliver(
+            other,
+            publisher,
+            &ops(&[StoredOp {
+                is_complete: false,
+                ..good
+            }]),
+        );
     }
-    let conflicts = net.count(publisher, |event| matches!(event, MeshEvent::FeedConflict { .. }));
-    assert!((3..=5).contains(&conflicts), "{conflicts}: at once, then after 5, 10 and 20 s");
+    let conflicts = net.count(publisher, |event| {
+        matches!(event, MeshEvent::FeedConflict { .. })
+    });
+    assert!(
+        (3..=5).contains(&conflicts),
+        "{conflicts}: at once, then after 5, 10 and 20 s"
+    );
 }
 
 #[test]
@@ -193,16 +309,29 @@ fn generations_that_both_sides_of_a_partition_opened_converge() {
     across.iter().for_each(|(one, other)| net.cut(*one, *other));
     net.run(SETTLE_MS + 500);
     for (side, blocks) in [([0, 1], 10..14), ([2, 3], 20..23)] {
-        let publisher = side.into_iter().find(|nth| net.nodes[*nth].feed_role(&worker()) == Role::Publisher);
-        let opened = begun(&net, worker(), Generation::default().next(net.replica_id(side[0])), blocks);
+        let publisher = side
+            .into_iter()
+            .find(|nth| net.nodes[*nth].feed_role(&worker()) == Role::Publisher);
+        let opened = begun(
+            &net,
+            worker(),
+            Generation::default().next(net.replica_id(side[0])),
+            blocks,
+        );
         ingest(&mut net, publisher.expect("each side has one"), opened);
     }
     net.run(200);
-    across.iter().for_each(|(one, other)| net.link(*one, *other));
+    across
+        .iter()
+        .for_each(|(one, other)| net.link(*one, *other));
     net.run(2_000);
     assert!((0..4).all(|nth| net.is_equal(0, nth)));
     let state = net.nodes[0].replica().feed(&worker()).expect("a state");
-    assert_eq!((state.key.generation.replica_id, state.blocks()), (net.replica_id(2).0, 3), "the one of the larger replica ID");
+    assert_eq!(
+        (state.key.generation.replica_id, state.blocks()),
+        (net.replica_id(2).0, 3),
+        "the one of the larger replica ID"
+    );
 }
 
 #[test]
@@ -227,5 +356,11 @@ fn clocks_that_stand_still_or_jump_lose_no_ops_and_cause_no_conflict() {
     net.now_ms += 30 * 86_400_000;
     net.run(SETTLE_MS + 2_000);
     assert!((0..3).all(|nth| position(&net, nth) == Some(39) && net.is_equal(0, nth)));
-    assert_eq!(net.count(publisher, |event| matches!(event, MeshEvent::FeedConflict { .. })), 0);
+    assert_eq!(
+        net.count(publisher, |event| matches!(
+            event,
+            MeshEvent::FeedConflict { .. }
+        )),
+        0
+    );
 }

@@ -13,7 +13,11 @@ use crate::limits::{LINGER_MS, REPORT_MS, SETTLE_MS, SUPERSEDED_MS, SUPERSEDED_Q
 /// The addition of a prompt.
 pub(super) fn prompt(blocks: impl IntoIterator<Item = u64>) -> Vec<Added> {
     let chain: Vec<_> = blocks.into_iter().map(BlockHash).collect();
-    if chain.is_empty() { Vec::new() } else { vec![Added::of(&chain, 0)] }
+    if chain.is_empty() {
+        Vec::new()
+    } else {
+        vec![Added::of(&chain, 0)]
+    }
 }
 
 /// The removal of a prompt of one block.
@@ -24,18 +28,61 @@ pub(super) fn removal(block: u64) -> Removed {
 /// The op of an engine's batch `position`: it stores one block and removes the third last one.
 pub(super) fn op(net: &Net, position: u64) -> StoredOp {
     let added = prompt([1_000 + position]);
-    let removed = if position >= 3 { vec![removal(1_000 + position - 3)] } else { Vec::new() };
-    let key = StoredKey { incarnation: net.incarnation(0), generation: Generation::default(), position, part: 0 };
-    let lane = StoredLane { keyspace: keyspace(), lane: LaneId::PLAIN, added, removed };
-    StoredOp { worker: worker(), key, begins: position == 0, is_last: true, is_complete: true, lanes: vec![lane] }
+    let removed = if position >= 3 {
+        vec![removal(1_000 + position - 3)]
+    } else {
+        Vec::new()
+    };
+    let key = StoredKey {
+        incarnation: net.incarnation(0),
+        generation: Generation::default(),
+        position,
+        part: 0,
+    };
+    let lane = StoredLane {
+        keyspace: keyspace(),
+        lane: LaneId::PLAIN,
+        added,
+        removed,
+    };
+    StoredOp {
+        worker: worker(),
+        key,
+        begins: position == 0,
+        is_last: true,
+        is_complete: true,
+        lanes: vec![lane],
+    }
 }
 
 /// The first op of a generation. The state consists of these blocks.
-pub(super) fn begun(net: &Net, worker: WorkerId, generation: Generation, blocks: std::ops::Range<u64>) -> StoredOp {
-    let key = StoredKey { incarnation: net.incarnation(0), generation, position: 0, part: 0 };
+pub(super) fn begun(
+    net: &Net,
+    worker: WorkerId,
+    generation: Generation,
+    blocks: std::ops::Range<u64>,
+) -> StoredOp {
+    let key = StoredKey {
+        incarnation: net.incarnation(0),
+        generation,
+        position: 0,
+        part: 0,
+    };
     let added = prompt(blocks);
-    let lane = StoredLane { keyspace: keyspace(), lane: LaneId::PLAIN, added, removed: Vec::new() };
-    StoredOp { worker, key, begins: true, is_last: true, is_complete: true, lanes: vec![lane] }
+    let lane = StoredLane {
+        keyspace: keyspace(),
+        lane: LaneId::PLAIN,
+        added,
+        removed: Vec::new(),
+    };
+    StoredOp {
+        worker,
+        key,
+        begins: true,
+        is_last: true,
+        is_complete: true,
+        lanes: vec![lane],
+    }
 }
 
 /// A mesh in which all gateways can read the worker's events, after roles were assigned.
@@ -49,13 +96,21 @@ pub(super) fn mesh(names: &[&str]) -> Net {
 
 fn read_events(net: &mut Net, nodes: &[usize]) {
     for nth in nodes {
-        net.input(*nth, Input::Local(Local::CanReadEvents { worker: worker(), can: true }));
+        net.input(
+            *nth,
+            Input::Local(Local::CanReadEvents {
+                worker: worker(),
+                can: true,
+            }),
+        );
     }
     net.run(SETTLE_MS + 1_000);
 }
 
 pub(super) fn with(net: &Net, role: Role) -> Vec<usize> {
-    (0..net.nodes.len()).filter(|nth| net.nodes[*nth].feed_role(&worker()) == role).collect()
+    (0..net.nodes.len())
+        .filter(|nth| net.nodes[*nth].feed_role(&worker()) == role)
+        .collect()
 }
 
 pub(super) fn ingest(net: &mut Net, nth: usize, op: StoredOp) {
@@ -73,23 +128,39 @@ pub(super) fn read(net: &mut Net, position: u64) {
 }
 
 pub(super) fn position(net: &Net, nth: usize) -> Option<u64> {
-    net.nodes[nth].replica().feed(&worker()).map(|state| state.key.position)
+    net.nodes[nth]
+        .replica()
+        .feed(&worker())
+        .map(|state| state.key.position)
 }
 
 fn report(net: &mut Net, nth: usize, health: FeedHealth) {
-    let report = FeedReport { health, ..FeedReport::default() };
-    net.input(nth, Input::Local(Local::FeedReport { worker: worker(), report }));
+    let report = FeedReport {
+        health,
+        ..FeedReport::default()
+    };
+    net.input(
+        nth,
+        Input::Local(Local::FeedReport {
+            worker: worker(),
+            report,
+        }),
+    );
 }
 
 pub(super) fn restarts(net: &Net, nth: usize) -> usize {
-    net.commands[nth].iter().filter(|command| matches!(command, FeedCommand::OpenGeneration { .. })).count()
+    net.commands[nth]
+        .iter()
+        .filter(|command| matches!(command, FeedCommand::OpenGeneration { .. }))
+        .count()
 }
 
 /// Sends all kinds of frames that concern feeds: ops, pulls, states, subscriber states.
 pub(super) fn play(net: &mut Net) {
     let all: Vec<usize> = (0..net.nodes.len()).collect();
     read_events(net, &all);
-    all.iter().for_each(|nth| report(net, *nth, FeedHealth::Exact));
+    all.iter()
+        .for_each(|nth| report(net, *nth, FeedHealth::Exact));
     (0..3).for_each(|position| read(net, position));
     net.run(1_500);
     net.cut(0, 1);
@@ -99,11 +170,21 @@ pub(super) fn play(net: &mut Net) {
     read(net, 6);
     net.run(1_000);
     for nth in &all {
-        net.input(*nth, Input::Local(Local::RequestHandOff { worker: worker() }));
+        net.input(
+            *nth,
+            Input::Local(Local::RequestHandOff { worker: worker() }),
+        );
         net.run(5);
         for giver in &all {
             let (to, state) = (net.replica_id(*nth), Some(Bytes::from_static(b"a state")));
-            net.input(*giver, Input::Local(Local::HandOff { to, worker: worker(), state }));
+            net.input(
+                *giver,
+                Input::Local(Local::HandOff {
+                    to,
+                    worker: worker(),
+                    state,
+                }),
+            );
         }
     }
     net.run(500);
@@ -111,17 +192,36 @@ pub(super) fn play(net: &mut Net) {
 
 #[test]
 fn two_gateways_read_the_events_of_a_worker_and_each_op_is_applied_once() {
-    for names in [&["a"][..], &["a", "b", "c"], &["a", "b", "c", "d", "e", "f", "g", "h"]] {
+    for names in [
+        &["a"][..],
+        &["a", "b", "c"],
+        &["a", "b", "c", "d", "e", "f", "g", "h"],
+    ] {
         let mut net = mesh(names);
         assert_eq!(with(&net, Role::Publisher).len(), 1);
-        assert_eq!(with(&net, Role::Standby).len(), usize::from(names.len() > 1));
+        assert_eq!(
+            with(&net, Role::Standby).len(),
+            usize::from(names.len() > 1)
+        );
         (0..5).for_each(|position| read(&mut net, position));
         net.run(600);
         assert!((0..names.len()).all(|nth| position(&net, nth) == Some(4) && net.is_equal(0, nth)));
-        assert_eq!(net.count(0, |event| matches!(event, MeshEvent::TakenOver { .. } | MeshEvent::FeedConflict { .. })), 0);
+        assert_eq!(
+            net.count(0, |event| matches!(
+                event,
+                MeshEvent::TakenOver { .. } | MeshEvent::FeedConflict { .. }
+            )),
+            0
+        );
         let blocks: BTreeSet<_> = (2..5).map(|position| BlockHash(1_000 + position)).collect();
         let state = net.nodes[0].replica().feed(&worker()).expect("a state");
-        assert!(state.expand(net.nodes[0].replica().chains()).lanes.into_values().eq([blocks]));
+        assert!(
+            state
+                .expand(net.nodes[0].replica().chains())
+                .lanes
+                .into_values()
+                .eq([blocks])
+        );
     }
 }
 
@@ -135,8 +235,16 @@ fn a_standby_publishes_what_its_publisher_did_not_and_no_op_is_lost_or_doubled_p
     (3..6).for_each(|position| read(&mut net, position));
     net.run(700);
     let third = 3 - publisher - standby;
-    assert_eq!((position(&net, standby), position(&net, third)), (Some(5), Some(5)));
-    assert!(net.count(standby, |event| matches!(event, MeshEvent::TakenOver { .. })) > 0);
+    assert_eq!(
+        (position(&net, standby), position(&net, third)),
+        (Some(5), Some(5))
+    );
+    assert!(
+        net.count(standby, |event| matches!(
+            event,
+            MeshEvent::TakenOver { .. }
+        )) > 0
+    );
     assert!(net.is_equal(standby, third));
 }
 
@@ -155,7 +263,11 @@ fn ops_of_a_feed_that_were_lost_with_a_link_are_pulled_and_later_ones_wait() {
     net.run(5);
     read(&mut net, 2);
     net.run(5);
-    assert_eq!((position(&net, other), net.nodes[other].held_ops()), (Some(0), 1), "op 2 waits for op 1");
+    assert_eq!(
+        (position(&net, other), net.nodes[other].held_ops()),
+        (Some(0), 1),
+        "op 2 waits for op 1"
+    );
     net.run(700);
     assert_eq!(position(&net, other), Some(2));
     assert!(net.count(other, |event| matches!(event, MeshEvent::Pulled { .. })) > 0);
@@ -177,7 +289,10 @@ fn ops_published_while_a_link_comes_up_arrive_soon() {
         read(&mut net, next);
         net.place(publisher, [next]);
         net.run(700);
-        assert_eq!((position(&net, other), net.blocks(other)), (Some(next), next));
+        assert_eq!(
+            (position(&net, other), net.blocks(other)),
+            (Some(next), next)
+        );
     }
 }
 
@@ -187,15 +302,35 @@ fn two_states_for_one_position_are_reported_and_the_publisher_opens_a_generation
     let (publisher, standby) = (with(&net, Role::Publisher)[0], with(&net, Role::Standby)[0]);
     read(&mut net, 0);
     net.run(50);
-    (0..3).filter(|nth| *nth != standby).for_each(|nth| net.cut(standby, nth));
+    (0..3)
+        .filter(|nth| *nth != standby)
+        .for_each(|nth| net.cut(standby, nth));
     let good = op(&net, 1);
     ingest(&mut net, publisher, good.clone());
-    ingest(&mut net, standby, StoredOp { is_complete: false, ..good });
+    ingest(
+        &mut net,
+        standby,
+        StoredOp {
+            is_complete: false,
+            ..good
+        },
+    );
     net.run(600);
-    assert_eq!((position(&net, publisher), position(&net, standby)), (Some(1), Some(1)));
-    (0..3).filter(|nth| *nth != standby).for_each(|nth| net.link(standby, nth));
+    assert_eq!(
+        (position(&net, publisher), position(&net, standby)),
+        (Some(1), Some(1))
+    );
+    (0..3)
+        .filter(|nth| *nth != standby)
+        .for_each(|nth| net.link(standby, nth));
     net.run(1_000);
-    assert_eq!(net.count(publisher, |event| matches!(event, MeshEvent::FeedConflict { .. })), 1);
+    assert_eq!(
+        net.count(publisher, |event| matches!(
+            event,
+            MeshEvent::FeedConflict { .. }
+        )),
+        1
+    );
     assert_eq!(restarts(&net, publisher), 1);
 }
 
@@ -215,14 +350,32 @@ fn a_standby_with_other_ops_does_not_continue_the_feed() {
     let next = op(&net, 3);
     ingest(&mut net, standby, next.clone());
     net.run(1_500);
-    ingest(&mut net, standby, StoredOp { key: StoredKey { position: 4, ..next.key.clone() }, ..next });
+    ingest(
+        &mut net,
+        standby,
+        StoredOp {
+            key: StoredKey {
+                position: 4,
+                ..next.key.clone()
+            },
+            ..next
+        },
+    );
     net.run(1_500);
     assert!((0..3).all(|nth| position(&net, nth) == Some(2)));
     assert_eq!((restarts(&net, publisher), restarts(&net, standby)), (0, 1));
-    let opened = begun(&net, worker(), Generation::default().next(net.replica_id(standby)), 20..22);
+    let opened = begun(
+        &net,
+        worker(),
+        Generation::default().next(net.replica_id(standby)),
+        20..22,
+    );
     ingest(&mut net, standby, opened);
     net.run(1_500);
-    assert!((0..3).all(|nth| position(&net, nth) == Some(0) && net.is_equal(0, nth)), "it may open a generation");
+    assert!(
+        (0..3).all(|nth| position(&net, nth) == Some(0) && net.is_equal(0, nth)),
+        "it may open a generation"
+    );
 }
 
 #[test]
@@ -239,7 +392,8 @@ fn an_op_whose_predecessors_were_lost_with_their_gateway_leads_to_a_new_generati
     net.run(300);
     assert_eq!(restarts(&net, publisher), 1);
     let mut first = op(&net, 6);
-    (first.begins, first.key.generation) = (true, Generation::default().next(net.replica_id(publisher)));
+    (first.begins, first.key.generation) =
+        (true, Generation::default().next(net.replica_id(publisher)));
     first.lanes[0].removed.clear();
     ingest(&mut net, publisher, first);
     net.run(50);
@@ -255,25 +409,55 @@ fn a_higher_generation_of_the_publisher_replaces_that_of_an_isolated_gateway_p15
     let isolated = with(&net, Role::Off)[0];
     read(&mut net, 0);
     net.run(50);
-    (0..3).filter(|nth| *nth != isolated).for_each(|nth| net.cut(isolated, nth));
+    (0..3)
+        .filter(|nth| *nth != isolated)
+        .for_each(|nth| net.cut(isolated, nth));
     net.run(SETTLE_MS + 1_000);
-    assert_eq!(net.nodes[isolated].feed_role(&worker()), Role::Publisher, "of its side");
+    assert_eq!(
+        net.nodes[isolated].feed_role(&worker()),
+        Role::Publisher,
+        "of its side"
+    );
     let generation = Generation::default().next(net.replica_id(isolated));
     let opened = begun(&net, worker(), generation, 10..14);
     ingest(&mut net, isolated, opened);
-    (0..3).filter(|nth| *nth != isolated).for_each(|nth| net.link(isolated, nth));
+    (0..3)
+        .filter(|nth| *nth != isolated)
+        .for_each(|nth| net.link(isolated, nth));
     net.run(1_500);
     let state = |net: &Net, nth: usize| {
-        net.nodes[nth].replica().feed(&worker()).map(|state| (state.key.generation, state.blocks()))
+        net.nodes[nth]
+            .replica()
+            .feed(&worker())
+            .map(|state| (state.key.generation, state.blocks()))
     };
-    assert_eq!(state(&net, publisher), Some((generation, 4)), "it is the highest");
+    assert_eq!(
+        state(&net, publisher),
+        Some((generation, 4)),
+        "it is the highest"
+    );
     read(&mut net, 1);
-    assert_eq!(state(&net, publisher), Some((generation, 4)), "ops of a lower generation have no effect");
-    assert_eq!(restarts(&net, publisher), 0, "the subscriber knows the replicated generation");
-    let above = begun(&net, worker(), generation.next(net.replica_id(publisher)), 20..22);
+    assert_eq!(
+        state(&net, publisher),
+        Some((generation, 4)),
+        "ops of a lower generation have no effect"
+    );
+    assert_eq!(
+        restarts(&net, publisher),
+        0,
+        "the subscriber knows the replicated generation"
+    );
+    let above = begun(
+        &net,
+        worker(),
+        generation.next(net.replica_id(publisher)),
+        20..22,
+    );
     ingest(&mut net, publisher, above);
     net.run(600);
-    assert!((0..3).all(|nth| state(&net, nth).is_some_and(|(_, blocks)| blocks == 2) && net.is_equal(0, nth)));
+    assert!((0..3).all(
+        |nth| state(&net, nth).is_some_and(|(_, blocks)| blocks == 2) && net.is_equal(0, nth)
+    ));
 }
 
 #[test]
@@ -281,12 +465,33 @@ fn a_gateway_that_loses_a_feed_continues_for_a_while_and_a_new_one_waits() {
     let mut net = mesh(&["a", "b"]);
     let joined = net.join("c");
     (0..2).for_each(|nth| net.link(joined, nth));
-    net.input(joined, Input::Local(Local::CanReadEvents { worker: worker(), can: true }));
+    net.input(
+        joined,
+        Input::Local(Local::CanReadEvents {
+            worker: worker(),
+            can: true,
+        }),
+    );
     net.run(SETTLE_MS - 500);
-    assert_eq!(net.nodes[joined].feed_role(&worker()), Role::Off, "it may be gone again soon");
+    assert_eq!(
+        net.nodes[joined].feed_role(&worker()),
+        Role::Off,
+        "it may be gone again soon"
+    );
     net.run(2_000);
-    let roles: Vec<Role> = net.nodes.iter().map(|node| node.feed_role(&worker())).collect();
-    assert_eq!(roles.iter().filter(|role| matches!(role, Role::Publisher | Role::Standby)).count(), 2, "{roles:?}");
+    let roles: Vec<Role> = net
+        .nodes
+        .iter()
+        .map(|node| node.feed_role(&worker()))
+        .collect();
+    assert_eq!(
+        roles
+            .iter()
+            .filter(|role| matches!(role, Role::Publisher | Role::Standby))
+            .count(),
+        2,
+        "{roles:?}"
+    );
     net.run(LINGER_MS);
     assert!(with(&net, Role::Leaving).is_empty());
 }
@@ -296,7 +501,11 @@ fn a_subscriber_without_reports_is_stale_i12() {
     let mut net = mesh(&["a", "b"]);
     let publisher = with(&net, Role::Publisher)[0];
     report(&mut net, publisher, FeedHealth::Exact);
-    let health = |net: &Net| net.nodes[publisher].summary(net.now()).feeds[0].report.health;
+    let health = |net: &Net| {
+        net.nodes[publisher].summary(net.now()).feeds[0]
+            .report
+            .health
+    };
     assert_eq!(health(&net), FeedHealth::Exact);
     net.run(REPORT_MS + 200);
     assert_eq!(health(&net), FeedHealth::Stale);
@@ -306,7 +515,10 @@ fn a_subscriber_without_reports_is_stale_i12() {
 fn events_supersede_placements_except_those_of_prompts_that_still_wait() {
     let mut net = mesh(&["a", "b"]);
     (0..2).for_each(|position| read(&mut net, position));
-    let load = |queued_tokens| Load { requests: u32::from(queued_tokens > 0), queued_tokens };
+    let load = |queued_tokens| Load {
+        requests: u32::from(queued_tokens > 0),
+        queued_tokens,
+    };
     let run = |net: &mut Net, ms: u64| {
         for _ in 0..ms / 500 {
             (0..2).for_each(|nth| report(net, nth, FeedHealth::Exact));
@@ -315,18 +527,48 @@ fn events_supersede_placements_except_those_of_prompts_that_still_wait() {
     };
     // One of the two publishes. It learns about the queue of the other one as well.
     for nth in 0..2 {
-        net.input(nth, Input::Local(Local::Load { worker: worker(), load: load(9_000) }));
+        net.input(
+            nth,
+            Input::Local(Local::Load {
+                worker: worker(),
+                load: load(9_000),
+            }),
+        );
         net.place(nth, [1, 2, 3]);
         run(&mut net, SUPERSEDED_MS + 2_000);
-        assert_eq!((net.blocks(0), net.blocks(1)), (3, 3), "the prompt is not computed yet");
-        net.input(nth, Input::Local(Local::Load { worker: worker(), load: load(0) }));
+        assert_eq!(
+            (net.blocks(0), net.blocks(1)),
+            (3, 3),
+            "the prompt is not computed yet"
+        );
+        net.input(
+            nth,
+            Input::Local(Local::Load {
+                worker: worker(),
+                load: load(0),
+            }),
+        );
         run(&mut net, SUPERSEDED_MS + 1_000);
-        assert_eq!((net.blocks(0), net.blocks(1)), (0, 0), "the events have arrived");
+        assert_eq!(
+            (net.blocks(0), net.blocks(1)),
+            (0, 0),
+            "the events have arrived"
+        );
     }
-    net.input(0, Input::Local(Local::Load { worker: worker(), load: load(9_000) }));
+    net.input(
+        0,
+        Input::Local(Local::Load {
+            worker: worker(),
+            load: load(9_000),
+        }),
+    );
     net.place(0, [1, 2, 3]);
     run(&mut net, SUPERSEDED_MS + SUPERSEDED_QUEUED_MS + 2_000);
-    assert_eq!(net.blocks(1), 0, "a queue that is never empty does not keep placements forever");
+    assert_eq!(
+        net.blocks(1),
+        0,
+        "a queue that is never empty does not keep placements forever"
+    );
 }
 
 #[test]
@@ -346,7 +588,11 @@ fn a_cleared_cache_removes_recent_placements_at_once() {
     let evicted = cleared(&net, 2, 0..1);
     (0..2).for_each(|nth| ingest(&mut net, nth, evicted.clone()));
     net.run(100);
-    assert_eq!((net.blocks(0), net.blocks(1)), (3, 3), "only one of two blocks was evicted");
+    assert_eq!(
+        (net.blocks(0), net.blocks(1)),
+        (3, 3),
+        "only one of two blocks was evicted"
+    );
     let cleared = cleared(&net, 3, 1..2);
     (0..2).for_each(|nth| ingest(&mut net, nth, cleared.clone()));
     net.run(100);

@@ -8,11 +8,20 @@ use crate::version_vector::encode_replica_ids;
 use crate::wire::{Exchange, Ops, Pull};
 
 fn pull(replica_ids: Vec<u8>) -> Message {
-    Message::Pull(Pull { replica_ids: ByteBuf::from(replica_ids), feeds: Vec::new() })
+    Message::Pull(Pull {
+        replica_ids: ByteBuf::from(replica_ids),
+        feeds: Vec::new(),
+    })
 }
 
 fn exchange() -> Exchange {
-    Exchange { name: "b".to_owned(), cluster: "test".to_owned(), block_bytes: 256, phase: 1, ..Exchange::default() }
+    Exchange {
+        name: "b".to_owned(),
+        cluster: "test".to_owned(),
+        block_bytes: 256,
+        phase: 1,
+        ..Exchange::default()
+    }
 }
 
 #[test]
@@ -20,8 +29,20 @@ fn a_newer_wire_version_is_reported_and_the_link_stays_up() {
     let mut net = Net::mesh(&["a", "b"]);
     let mut bytes = (WIRE_VERSION + 1).to_le_bytes().to_vec();
     bytes.extend_from_slice(b"a later format");
-    net.input(0, Input::Received { from: net.replica_id(1), bytes: bytes.into() });
-    assert_eq!(net.count(0, |event| matches!(event, MeshEvent::NewerVersion { got, .. } if *got == WIRE_VERSION + 1)), 1);
+    net.input(
+        0,
+        Input::Received {
+            from: net.replica_id(1),
+            bytes: bytes.into(),
+        },
+    );
+    assert_eq!(
+        net.count(
+            0,
+            |event| matches!(event, MeshEvent::NewerVersion { got, .. } if *got == WIRE_VERSION + 1)
+        ),
+        1
+    );
     assert!(net.closed.is_empty());
     net.run(500);
     assert!(net.is_equal(0, 1));
@@ -32,12 +53,27 @@ fn a_malformed_frame_closes_its_link_and_changes_nothing() {
     let good = pull(vec![0; 24]).encode();
     let trailing = [&good[..], &[0]].concat();
     let half_a_row = pull(vec![0; 23]).encode().to_vec();
-    for frame in [vec![], vec![1], good[..good.len() - 1].to_vec(), trailing, half_a_row] {
+    for frame in [
+        vec![],
+        vec![1],
+        good[..good.len() - 1].to_vec(),
+        trailing,
+        half_a_row,
+    ] {
         let mut net = Net::mesh(&["a", "b"]);
         let before = net.nodes[0].replica().digest();
-        net.input(0, Input::Received { from: net.replica_id(1), bytes: frame.into() });
+        net.input(
+            0,
+            Input::Received {
+                from: net.replica_id(1),
+                bytes: frame.into(),
+            },
+        );
         assert_eq!(net.closed, [(0, net.replica_id(1))]);
-        assert_eq!(net.count(0, |event| matches!(event, MeshEvent::Malformed { .. })), 1);
+        assert_eq!(
+            net.count(0, |event| matches!(event, MeshEvent::Malformed { .. })),
+            1
+        );
         assert_eq!(net.nodes[0].replica().digest(), before);
     }
 }
@@ -47,14 +83,22 @@ fn a_number_that_no_log_reaches_is_malformed() {
     let beyond = ByteBuf::from(encode_replica_ids([(ReplicaId(9), SEQ_MAX + 1)]));
     let op = ByteBuf::from(vec![0]);
     for message in [
-        Message::Exchange(Box::new(Exchange { replica_ids: beyond, ..exchange() })),
+        Message::Exchange(Box::new(Exchange {
+            replica_ids: beyond,
+            ..exchange()
+        })),
         Message::Ops(Box::new(Ops {
             replica_id: ReplicaId(9).into(),
             first: SEQ_MAX,
             ops: vec![op.clone(); 2],
             ..Ops::default()
         })),
-        Message::Ops(Box::new(Ops { replica_id: ReplicaId(9).into(), first: 0, ops: vec![op], ..Ops::default() })),
+        Message::Ops(Box::new(Ops {
+            replica_id: ReplicaId(9).into(),
+            first: 0,
+            ops: vec![op],
+            ..Ops::default()
+        })),
     ] {
         let mut net = Net::mesh(&["a", "b"]);
         net.deliver(1, 0, &message);
@@ -67,9 +111,22 @@ fn a_number_that_no_log_reaches_is_malformed() {
 fn a_watermark_above_the_replica_id_of_its_sender_is_malformed() {
     let mut net = Net::mesh(&["a", "b"]);
     let watermark = ReplicaId(u128::MAX).into();
-    net.deliver(1, 0, &Message::Exchange(Box::new(Exchange { watermark, ..exchange() })));
+    net.deliver(
+        1,
+        0,
+        &Message::Exchange(Box::new(Exchange {
+            watermark,
+            ..exchange()
+        })),
+    );
     assert_eq!(net.closed, [(0, net.replica_id(1))]);
-    assert_eq!((net.nodes[0].vector().watermark(), net.new_replica_ids[0].len()), (ReplicaId(0), 0));
+    assert_eq!(
+        (
+            net.nodes[0].vector().watermark(),
+            net.new_replica_ids[0].len()
+        ),
+        (ReplicaId(0), 0)
+    );
 }
 
 #[test]
@@ -80,5 +137,8 @@ fn frames_of_peers_that_are_not_linked_or_not_accepted_are_ignored() {
     net.deliver(other, 0, &malformed);
     net.input(0, Input::Link(Link::Up(net.replica_id(other))));
     net.deliver(other, 0, &malformed);
-    assert_eq!(net.count(0, |event| matches!(event, MeshEvent::Malformed { .. })), 0);
+    assert_eq!(
+        net.count(0, |event| matches!(event, MeshEvent::Malformed { .. })),
+        0
+    );
 }

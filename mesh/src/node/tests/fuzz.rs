@@ -7,7 +7,7 @@ use proptest::sample::Index;
 use serde_bytes::ByteBuf;
 
 use super::*;
-use crate::limits::{FEED_LOG_BYTES_MAX, REPLICA_IDS_MAX, LOG_BYTES_MAX};
+use crate::limits::{FEED_LOG_BYTES_MAX, LOG_BYTES_MAX, REPLICA_IDS_MAX};
 use crate::wire::{ContentRequest, OtherCluster, RepairDeferred, frame_kind};
 
 const HELD_BYTES: usize = 50_000;
@@ -15,13 +15,26 @@ const FRAMES_PER_KIND: usize = 40;
 
 /// Frames of every kind that a mesh sent, repair sessions and transfers among them.
 fn frames() -> Vec<Bytes> {
-    let sizes = Sizes { reply_bytes: 200, log_bytes: 400, ..Sizes::default() };
+    let sizes = Sizes {
+        reply_bytes: 200,
+        log_bytes: 400,
+        ..Sizes::default()
+    };
     let mut net = Net::mesh_of(&["a", "b", "c"], sizes);
     net.probe(0, "t");
     for nth in 0..40_u32 {
         net.place(0, [u64::from(nth) % 5, u64::from(nth)]);
-        let load = crate::input::Load { requests: 1 + nth, queued_tokens: u64::from(nth) };
-        net.input(0, Input::Local(Local::Load { worker: worker(), load }));
+        let load = crate::input::Load {
+            requests: 1 + nth,
+            queued_tokens: u64::from(nth),
+        };
+        net.input(
+            0,
+            Input::Local(Local::Load {
+                worker: worker(),
+                load,
+            }),
+        );
         net.run(20);
         if nth == 10 {
             net.cut(0, 1);
@@ -34,12 +47,22 @@ fn frames() -> Vec<Bytes> {
     feeds::play(&mut net);
     net.place(0, 0..20_000);
     net.run(100);
-    let tip = net.nodes[0].own_ops(1).iter().find_map(|(_, op)| op.tip()).expect("a placement");
+    let tip = net.nodes[0]
+        .own_ops(1)
+        .iter()
+        .find_map(|(_, op)| op.tip())
+        .expect("a placement");
     let tips = ByteBuf::from([&tip.path.0.to_le_bytes()[..], &tip.depth.to_le_bytes()].concat());
     let rare = [
-        Message::OtherCluster(OtherCluster { cluster: "other".to_owned() }),
+        Message::OtherCluster(OtherCluster {
+            cluster: "other".to_owned(),
+        }),
         Message::ContentRequest(ContentRequest { tips, resend: true }),
-        Message::RepairDeferred(RepairDeferred { session: 1, retry_after_ms: 0, has_permit: false }),
+        Message::RepairDeferred(RepairDeferred {
+            session: 1,
+            retry_after_ms: 0,
+            has_permit: false,
+        }),
     ];
     let mut kinds: BTreeMap<String, Vec<Bytes>> = BTreeMap::new();
     for message in net.sent.iter().map(|(.., message)| message).chain(&rare) {

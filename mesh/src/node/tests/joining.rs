@@ -33,7 +33,11 @@ fn gateways_that_all_join_are_ready_after_a_second_and_none_donates_before_r7() 
     }
     net.run(900);
     assert!(net.nodes.iter().all(|node| node.phase() == Phase::Joining));
-    assert!(!net.sent.iter().any(|(.., message)| matches!(message, Message::RepairReply(_))));
+    assert!(
+        !net.sent
+            .iter()
+            .any(|(.., message)| matches!(message, Message::RepairReply(_)))
+    );
     net.run(600);
     assert!(net.is_equal(0, 1) && net.is_equal(1, 2));
 }
@@ -45,11 +49,26 @@ fn a_joining_gateway_refuses_to_be_a_donor_r7() {
     net.run(300);
     net.sent.clear();
     let request = ByteBuf::from(encode_request(&Request::default()));
-    net.deliver(0, 1, &Message::RepairRequest(RepairRequest { session: 7, request, resend_content: false }));
+    net.deliver(
+        0,
+        1,
+        &Message::RepairRequest(RepairRequest {
+            session: 7,
+            request,
+            resend_content: false,
+        }),
+    );
     let refused = net.sent.iter().any(|(from, _, message)| {
-        *from == 1 && matches!(message, Message::RepairDeferred(deferred) if deferred.retry_after_ms == 0)
+        *from == 1
+            && matches!(message, Message::RepairDeferred(deferred) if deferred.retry_after_ms == 0)
     });
-    assert!(refused && !net.sent.iter().any(|(.., message)| matches!(message, Message::RepairReply(_))));
+    assert!(
+        refused
+            && !net
+                .sent
+                .iter()
+                .any(|(.., message)| matches!(message, Message::RepairReply(_)))
+    );
 }
 
 /// Hazard: a gateway joins a mesh in which all peers but one are joining, and starts without the state of that one.
@@ -66,7 +85,11 @@ fn a_gateway_takes_its_state_from_the_only_peer_that_is_ready() {
     net.run(500);
     net.link(0, joined[0]);
     net.run(3_000);
-    assert!(joined.iter().all(|nth| net.is_equal(0, *nth)), "{:?}", net.mesh_events);
+    assert!(
+        joined.iter().all(|nth| net.is_equal(0, *nth)),
+        "{:?}",
+        net.mesh_events
+    );
 }
 
 /// Hazard: the peer's side of the link is up later, so the peer drops the first exchange. It then ignores a repair request, and the
@@ -82,5 +105,9 @@ fn a_peer_that_has_not_accepted_the_gateway_is_no_donor() {
         net.run(1);
     }
     let ready_ms = net.run_until(5_000, |net| net.nodes[joined].phase() == Phase::Clean);
-    assert!(ready_ms < 1_000, "ready after {ready_ms} ms: {:?}", net.mesh_events[joined]);
+    assert!(
+        ready_ms < 1_000,
+        "ready after {ready_ms} ms: {:?}",
+        net.mesh_events[joined]
+    );
 }

@@ -21,14 +21,30 @@ fn two_live_gateways_with_one_name_are_reported_and_both_continue_to_work_r9() {
     assert_eq!(net.blocks(0), 6);
     for (nth, shares) in [(0, false), (1, true), (twin, true)] {
         assert_eq!(net.nodes[nth].status(net.now()).shares_name, shares);
-        assert_eq!(net.count(nth, |event| matches!(event, MeshEvent::SameName { .. })), usize::from(shares));
+        assert_eq!(
+            net.count(nth, |event| matches!(event, MeshEvent::SameName { .. })),
+            usize::from(shares)
+        );
     }
     for nth in 0..3 {
-        net.input(nth, Input::Local(Local::CanReadEvents { worker: worker(), can: true }));
+        net.input(
+            nth,
+            Input::Local(Local::CanReadEvents {
+                worker: worker(),
+                can: true,
+            }),
+        );
     }
     net.run(5_000);
-    let publishers = net.nodes.iter().filter(|node| node.feed_role(&worker()) == Role::Publisher);
-    assert_eq!(publishers.count(), 1, "the newer replica ID owns the feeds of the name");
+    let publishers = net
+        .nodes
+        .iter()
+        .filter(|node| node.feed_role(&worker()) == Role::Publisher);
+    assert_eq!(
+        publishers.count(),
+        1,
+        "the newer replica ID owns the feeds of the name"
+    );
 }
 
 #[test]
@@ -43,18 +59,41 @@ fn a_restarted_gateway_takes_part_within_a_second_although_its_old_link_is_still
     assert!(net.is_equal(0, again));
     let status = net.nodes[0].status(net.now());
     assert_eq!(status.peers.len(), 1);
-    assert_eq!((status.peers[0].linked, &status.peers[0].replica_id), (true, &net.replica_id(again).to_string()));
+    assert_eq!(
+        (status.peers[0].linked, &status.peers[0].replica_id),
+        (true, &net.replica_id(again).to_string())
+    );
 }
 
 #[test]
 fn a_gateway_of_another_cluster_is_refused_and_both_sides_report_it() {
     let mut net = Net::mesh(&["a", "b"]);
-    let foreign = net.add(NodeConfig { cluster: "prod".to_owned(), ..config("c") }, Sizes::default());
+    let foreign = net.add(
+        NodeConfig {
+            cluster: "prod".to_owned(),
+            ..config("c")
+        },
+        Sizes::default(),
+    );
     net.link(0, foreign);
     net.run(500);
-    assert_eq!(net.count(0, |event| matches!(event, MeshEvent::OtherCluster { theirs, .. } if theirs == "prod")), 1);
-    assert!(net.count(foreign, |event| matches!(event, MeshEvent::RefusedBy { theirs, .. } if theirs == "test")) > 0);
-    assert_eq!(net.nodes[foreign].status(net.now()).refused.as_deref(), Some("test"));
+    assert_eq!(
+        net.count(
+            0,
+            |event| matches!(event, MeshEvent::OtherCluster { theirs, .. } if theirs == "prod")
+        ),
+        1
+    );
+    assert!(
+        net.count(
+            foreign,
+            |event| matches!(event, MeshEvent::RefusedBy { theirs, .. } if theirs == "test")
+        ) > 0
+    );
+    assert_eq!(
+        net.nodes[foreign].status(net.now()).refused.as_deref(),
+        Some("test")
+    );
     assert!(!net.is_linked(0, foreign));
     net.probe(foreign, "t");
     net.run(3_000);
@@ -64,10 +103,28 @@ fn a_gateway_of_another_cluster_is_refused_and_both_sides_report_it() {
 #[test]
 fn a_peer_with_another_block_size_is_reported_and_takes_part() {
     let mut net = Net::mesh(&["a", "b"]);
-    let other = net.add(NodeConfig { block_bytes: 512, ..config("c") }, Sizes::default());
+    let other = net.add(
+        NodeConfig {
+            block_bytes: 512,
+            ..config("c")
+        },
+        Sizes::default(),
+    );
     net.link(0, other);
     net.run(500);
-    assert_eq!(net.count(0, |event| matches!(event, MeshEvent::OtherBlockSize { theirs: 512, .. })), 1);
-    assert_eq!(net.count(other, |event| matches!(event, MeshEvent::OtherBlockSize { theirs: 256, .. })), 1);
+    assert_eq!(
+        net.count(0, |event| matches!(
+            event,
+            MeshEvent::OtherBlockSize { theirs: 512, .. }
+        )),
+        1
+    );
+    assert_eq!(
+        net.count(other, |event| matches!(
+            event,
+            MeshEvent::OtherBlockSize { theirs: 256, .. }
+        )),
+        1
+    );
     assert!(net.is_equal(0, other));
 }

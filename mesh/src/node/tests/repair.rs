@@ -11,7 +11,11 @@ const SMALL_REPLIES: usize = 1;
 /// `b` missed placements that `a` no longer retains, and has merged a part of the session that transfers them.
 fn interrupted() -> Net {
     let mut net = Net::mesh(&["a", "b"]);
-    net.nodes[0].set_sizes(Sizes { reply_bytes: SMALL_REPLIES, log_bytes: 1, ..Sizes::default() });
+    net.nodes[0].set_sizes(Sizes {
+        reply_bytes: SMALL_REPLIES,
+        log_bytes: 1,
+        ..Sizes::default()
+    });
     net.probe(0, "t");
     net.run(50);
     net.cut(0, 1);
@@ -21,7 +25,11 @@ fn interrupted() -> Net {
     net.run(400);
     net.link(0, 1);
     net.run_until(2_000, |net| net.blocks(1) >= 4);
-    assert_eq!(net.nodes[1].phase(), Phase::Dirty, "from the first merged reply");
+    assert_eq!(
+        net.nodes[1].phase(),
+        Phase::Dirty,
+        "from the first merged reply"
+    );
     assert!(net.blocks(1) < 16);
     net.cut(0, 1);
     net
@@ -37,7 +45,10 @@ fn a_replica_stays_dirty_after_an_aborted_session_until_it_has_caught_up_p4() {
     net.link(0, 1);
     net.run(1_500);
     assert!(net.is_equal(0, 1));
-    assert_eq!(net.count(1, |event| matches!(event, MeshEvent::TargetsDropped { .. })), 0);
+    assert_eq!(
+        net.count(1, |event| matches!(event, MeshEvent::TargetsDropped { .. })),
+        0
+    );
 }
 
 #[test]
@@ -46,11 +57,24 @@ fn a_dirty_replica_advertises_no_digest_r14() {
     let c = net.join("c");
     net.link(1, c);
     net.run(600);
-    let sent = net.sent.iter().filter(|(from, to, _)| (*from, *to) == (1, c));
-    let exchanges =
-        sent.filter_map(|(.., message)| if let Message::Exchange(exchange) = message { Some(exchange) } else { None });
-    let phases: Vec<_> = exchanges.map(|exchange| (exchange.phase, exchange.digest.len())).collect();
-    assert!(phases.len() > 1 && phases.iter().all(|seen| *seen == (2, 0)), "{phases:?}");
+    let sent = net
+        .sent
+        .iter()
+        .filter(|(from, to, _)| (*from, *to) == (1, c));
+    let exchanges = sent.filter_map(|(.., message)| {
+        if let Message::Exchange(exchange) = message {
+            Some(exchange)
+        } else {
+            None
+        }
+    });
+    let phases: Vec<_> = exchanges
+        .map(|exchange| (exchange.phase, exchange.digest.len()))
+        .collect();
+    assert!(
+        phases.len() > 1 && phases.iter().all(|seen| *seen == (2, 0)),
+        "{phases:?}"
+    );
 }
 
 #[test]
@@ -60,12 +84,18 @@ fn a_dirty_donor_passes_its_targets_on_p5() {
     net.link(1, c);
     net.run(1_000);
     let named = net.sent.iter().any(|(from, to, message)| {
-        let Message::RepairReply(reply) = message else { return false };
+        let Message::RepairReply(reply) = message else {
+            return false;
+        };
         let targets = decode_replica_ids(&reply.targets).expect("rows");
         (*from, *to) == (1, c) && targets.contains(&(net.replica_id(0), 9))
     });
     assert!(named);
-    assert_eq!(net.nodes[c].phase(), Phase::Dirty, "it contains state that its vector does not count");
+    assert_eq!(
+        net.nodes[c].phase(),
+        Phase::Dirty,
+        "it contains state that its vector does not count"
+    );
 }
 
 #[test]
@@ -74,11 +104,22 @@ fn replicas_whose_missing_ops_were_lost_with_their_writer_become_clean_and_equal
     let c = net.join("c");
     net.link(1, c);
     net.run(4_000);
-    assert_eq!(net.nodes[1].phase(), Phase::Dirty, "the ops may still arrive");
+    assert_eq!(
+        net.nodes[1].phase(),
+        Phase::Dirty,
+        "the ops may still arrive"
+    );
     net.run(8_000);
     assert!(net.is_equal(1, c));
-    assert!(net.count(1, |event| *event == MeshEvent::TargetsDropped { replica_ids: 1 }) == 1);
-    assert_eq!(net.nodes[1].replica().expand(), net.nodes[c].replica().expand());
+    assert!(
+        net.count(1, |event| *event
+            == MeshEvent::TargetsDropped { replica_ids: 1 })
+            == 1
+    );
+    assert_eq!(
+        net.nodes[1].replica().expand(),
+        net.nodes[c].replica().expand()
+    );
     // The writer was only unreachable.
     net.link(0, 1);
     net.link(0, c);
@@ -90,7 +131,10 @@ fn replicas_whose_missing_ops_were_lost_with_their_writer_become_clean_and_equal
 #[test]
 fn a_joining_gateway_whose_only_donor_crashes_becomes_ready() {
     let mut net = Net::new(&["a"]);
-    net.nodes[0].set_sizes(Sizes { reply_bytes: SMALL_REPLIES, ..Sizes::default() });
+    net.nodes[0].set_sizes(Sizes {
+        reply_bytes: SMALL_REPLIES,
+        ..Sizes::default()
+    });
     net.run(3_200);
     net.probe(0, "t");
     for chain in 0..8 {
@@ -110,22 +154,34 @@ fn a_joining_gateway_whose_only_donor_crashes_becomes_ready() {
 /// Hazard: digests are compared at equal vectors only. In a busy mesh there are none, and a lost op is never found.
 #[test]
 fn a_lost_op_is_repaired_although_vectors_are_never_equal_p13() {
-    let mut net = Net::mesh_of(&["a", "b"], Sizes { periodic_repair_ms: 4_000, ..Sizes::default() });
+    let mut net = Net::mesh_of(
+        &["a", "b"],
+        Sizes {
+            periodic_repair_ms: 4_000,
+            ..Sizes::default()
+        },
+    );
     net.probe(0, "t");
     net.run(2);
     // The effect of an op that no vector counts.
     let chain = [BlockHash(77), BlockHash(78)];
     let (incarnation, logs) = (net.incarnation(0), &mut net.nodes[0].logs);
     let (end, _) = logs.replica.learn_chain(&chain).expect("a short chain");
-    let timestamp = Timestamp { hlc: Hlc::new(EPOCH_MS, 0), replica_id: ReplicaId(9) };
-    let _ = logs.replica.place(&worker(), &keyspace(), &incarnation, end, timestamp);
+    let timestamp = Timestamp {
+        hlc: Hlc::new(EPOCH_MS, 0),
+        replica_id: ReplicaId(9),
+    };
+    let _ = logs
+        .replica
+        .place(&worker(), &keyspace(), &incarnation, end, timestamp);
     logs.replica.release(end);
     let mut ms = 0;
     let has_lost_op = |net: &Net| {
-        net.nodes[1]
-            .replica()
-            .holders()
-            .any(|(_, _, placed)| placed.segments(None).any(|segment| segment.timestamp == timestamp))
+        net.nodes[1].replica().holders().any(|(_, _, placed)| {
+            placed
+                .segments(None)
+                .any(|segment| segment.timestamp == timestamp)
+        })
     };
     while !has_lost_op(&net) {
         net.place(0, [ms % 5]);
@@ -146,8 +202,17 @@ fn an_unchanged_state_of_a_peer_is_fetched_once() {
     net.probe(0, "t");
     net.run(50);
     net.nodes[1].lose_placements();
-    let sessions =
-        |net: &Net| net.count(0, |event| matches!(event, MeshEvent::RepairStarted { why: RepairReason::Mismatch, .. }));
+    let sessions = |net: &Net| {
+        net.count(0, |event| {
+            matches!(
+                event,
+                MeshEvent::RepairStarted {
+                    why: RepairReason::Mismatch,
+                    ..
+                }
+            )
+        })
+    };
     net.place(0, [1, 2]);
     net.run(3_000);
     assert!(!net.is_equal(0, 1));

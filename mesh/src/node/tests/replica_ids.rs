@@ -53,7 +53,10 @@ fn a_gateway_restored_from_a_snapshot_takes_a_new_replica_id_and_keeps_its_repli
     net.run(600);
     assert!(net.is_equal(0, 1) && net.is_equal(0, 2));
     assert_eq!(net.blocks(1), 6);
-    assert_eq!(net.nodes[0].vector().seq(old), net.nodes[1].vector().seq(old));
+    assert_eq!(
+        net.nodes[0].vector().seq(old),
+        net.nodes[1].vector().seq(old)
+    );
 }
 
 /// Hazard: the turn in which a node detects that its replica ID has ended also pushes ops under used numbers.
@@ -68,14 +71,35 @@ fn a_replica_id_that_has_ended_sends_no_more_ops_r3() {
     net.now_ms += 5;
     let replica_ids = ByteBuf::from(encode_replica_ids([(old, 9)]));
     let (name, cluster) = ("b".to_owned(), "test".to_owned());
-    let exchange = Exchange { name, cluster, block_bytes: 256, phase: 1, replica_ids, ..Exchange::default() };
-    let (from, bytes) = (net.replica_id(1), Message::Exchange(Box::new(exchange)).encode());
+    let exchange = Exchange {
+        name,
+        cluster,
+        block_bytes: 256,
+        phase: 1,
+        replica_ids,
+        ..Exchange::default()
+    };
+    let (from, bytes) = (
+        net.replica_id(1),
+        Message::Exchange(Box::new(exchange)).encode(),
+    );
     let (now, wall) = (net.now(), net.wall(0));
     // Without the harness, which cuts the links before it delivers later frames.
     net.nodes[0].handle(now, wall, Input::Received { from, bytes });
     let outputs: Vec<Output> = std::iter::from_fn(|| net.nodes[0].poll_output()).collect();
-    assert!(outputs.iter().any(|output| matches!(output, Output::NewReplicaId { why: NewReplicaId::Restored, .. })));
-    assert!(!outputs.iter().any(|output| matches!(output, Output::Send { .. })), "{outputs:?}");
+    assert!(outputs.iter().any(|output| matches!(
+        output,
+        Output::NewReplicaId {
+            why: NewReplicaId::Restored,
+            ..
+        }
+    )));
+    assert!(
+        !outputs
+            .iter()
+            .any(|output| matches!(output, Output::Send { .. })),
+        "{outputs:?}"
+    );
 }
 
 /// Hazard: the host reports a load or a placement while the node waits for its next replica ID, and it is lost.
@@ -86,17 +110,37 @@ fn events_of_the_host_between_two_replica_ids_take_effect_in_the_next_one() {
     net.run(300);
     let (now, wall, incarnation) = (net.now(), net.wall(0), net.incarnation(0));
     net.nodes[0].handle(now, wall, Input::ReplicaIdTaken);
-    let load = Load { requests: 3, queued_tokens: 0 };
-    let place = Local::Place { worker: worker(), keyspace: keyspace(), incarnation, chain: [BlockHash(1)].into() };
-    for local in [Local::Load { worker: worker(), load }, place] {
+    let load = Load {
+        requests: 3,
+        queued_tokens: 0,
+    };
+    let place = Local::Place {
+        worker: worker(),
+        keyspace: keyspace(),
+        incarnation,
+        chain: [BlockHash(1)].into(),
+    };
+    for local in [
+        Local::Load {
+            worker: worker(),
+            load,
+        },
+        place,
+    ] {
         net.nodes[0].handle(now, wall, Input::Local(local));
     }
     assert_eq!(net.blocks(0), 0, "the old replica ID publishes nothing");
     net.input(0, Input::Elapsed);
-    assert_eq!((net.new_replica_ids[0].clone(), net.blocks(0)), (vec![NewReplicaId::Cloned], 1));
+    assert_eq!(
+        (net.new_replica_ids[0].clone(), net.blocks(0)),
+        (vec![NewReplicaId::Cloned], 1)
+    );
     net.run(1_000);
     assert_eq!(net.blocks(1), 1);
-    assert_eq!(net.nodes[1].view(net.now()).loads.get(&worker()), Some(&load));
+    assert_eq!(
+        net.nodes[1].view(net.now()).loads.get(&worker()),
+        Some(&load)
+    );
 }
 
 /// Hazard: a gateway joins with many waiting placements, and the first op raises the watermark above its replica ID. The other ops are
@@ -104,7 +148,10 @@ fn events_of_the_host_between_two_replica_ids_take_effect_in_the_next_one() {
 #[test]
 fn waiting_placements_are_published_in_the_next_replica_id_if_the_vector_is_cut_meanwhile_p14() {
     let mut net = Net::new(&[]);
-    let sizes = Sizes { replica_ids: 2, ..Sizes::default() };
+    let sizes = Sizes {
+        replica_ids: 2,
+        ..Sizes::default()
+    };
     for name in ["old", "b", "c"] {
         net.add(config(name), sizes);
     }
@@ -115,11 +162,22 @@ fn waiting_placements_are_published_in_the_next_replica_id_if_the_vector_is_cut_
     net.place(2, [100]);
     net.run(300);
     let incarnation = net.incarnation(1);
-    net.nodes[0] = Node::new(config("old"), ReplicaId::new(EPOCH_MS - 1, 7), 0, net.now(), net.wall(0));
+    net.nodes[0] = Node::new(
+        config("old"),
+        ReplicaId::new(EPOCH_MS - 1, 7),
+        0,
+        net.now(),
+        net.wall(0),
+    );
     net.nodes[0].set_sizes(sizes);
     for block in 1..=5 {
         let chain = [BlockHash(block)].into();
-        let place = Local::Place { worker: worker(), keyspace: keyspace(), incarnation: incarnation.clone(), chain };
+        let place = Local::Place {
+            worker: worker(),
+            keyspace: keyspace(),
+            incarnation: incarnation.clone(),
+            chain,
+        };
         net.input(0, Input::Local(place));
     }
     net.link(0, 1);
@@ -141,7 +199,11 @@ fn ops_that_a_restored_gateway_published_under_used_numbers_reach_all_replicas_r
     net.link(0, 2);
     net.run(3_000);
     assert_eq!(net.new_replica_ids[0], [NewReplicaId::Restored]);
-    assert!(net.is_equal(0, 1) && net.is_equal(0, 2), "{:?}", net.mesh_events);
+    assert!(
+        net.is_equal(0, 1) && net.is_equal(0, 2),
+        "{:?}",
+        net.mesh_events
+    );
     assert_eq!(net.blocks(0), 6);
 }
 
@@ -182,17 +244,31 @@ fn a_cloned_gateway_takes_a_new_replica_id_and_placements_with_equal_timestamps_
         net.run(20);
     }
     let timestamps = |net: &Net, nth: usize| -> BTreeSet<_> {
-        net.nodes[nth].replica().holders().flat_map(|(_, _, placed)| placed.segments(None).map(|at| at.timestamp)).collect()
+        net.nodes[nth]
+            .replica()
+            .holders()
+            .flat_map(|(_, _, placed)| placed.segments(None).map(|at| at.timestamp))
+            .collect()
     };
     assert_eq!(timestamps(&net, 0), timestamps(&net, clone));
     let digest = net.nodes[clone].replica().digest();
     net.input(clone, Input::ReplicaIdTaken);
     assert_eq!(net.new_replica_ids[clone], [NewReplicaId::Cloned]);
     assert_ne!(net.replica_id(clone), net.replica_id(0));
-    assert_eq!((net.nodes[clone].phase(), net.nodes[clone].replica().digest()), (Phase::Clean, digest));
+    assert_eq!(
+        (
+            net.nodes[clone].phase(),
+            net.nodes[clone].replica().digest()
+        ),
+        (Phase::Clean, digest)
+    );
     (0..3).for_each(|other| net.link(clone, other));
     net.place(clone, [30]);
     net.run(5_000);
-    assert!((1..=clone).all(|nth| net.is_equal(0, nth)), "{:?}", net.mesh_events);
+    assert!(
+        (1..=clone).all(|nth| net.is_equal(0, nth)),
+        "{:?}",
+        net.mesh_events
+    );
     assert_eq!(net.blocks(1), 9);
 }

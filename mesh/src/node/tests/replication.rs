@@ -16,7 +16,13 @@ fn ops_arrive_at_every_peer_and_states_are_equal() {
     net.run(500);
     assert!(net.is_equal(0, 1) && net.is_equal(1, 2));
     assert_eq!(net.nodes[2].replica().counts().blocks, 30);
-    assert_eq!(net.count(0, |event| matches!(event, MeshEvent::RepairStarted { .. } | MeshEvent::Pulled { .. })), 0);
+    assert_eq!(
+        net.count(0, |event| matches!(
+            event,
+            MeshEvent::RepairStarted { .. } | MeshEvent::Pulled { .. }
+        )),
+        0
+    );
 }
 
 #[test]
@@ -33,11 +39,20 @@ fn a_frame_sent_to_several_peers_contains_content_only_once_per_link() {
         .sent
         .iter()
         .filter(|(from, to, _)| (*from, *to) == (0, 1))
-        .filter_map(|(.., message)| if let Message::Ops(ops) = message { Some(ops) } else { None })
+        .filter_map(|(.., message)| {
+            if let Message::Ops(ops) = message {
+                Some(ops)
+            } else {
+                None
+            }
+        })
         .filter(|ops| !ops.ops.is_empty())
         .map(|ops| ops.content.chunks.len())
         .collect();
-    assert!(sizes.len() == 2 && sizes[0] > 800 && sizes[1] < 200, "{sizes:?}");
+    assert!(
+        sizes.len() == 2 && sizes[0] > 800 && sizes[1] < 200,
+        "{sizes:?}"
+    );
 }
 
 /// Hazard: a chain of a megabyte of hashes is encoded in one turn, or never arrives.
@@ -64,7 +79,10 @@ fn a_blocked_peer_receives_the_missed_ops_when_it_is_writable_again() {
         net.run(2);
     }
     let pushed = |net: &Net| {
-        net.sent.iter().filter(|(from, _, message)| *from == 0 && matches!(message, Message::Ops(_))).count()
+        net.sent
+            .iter()
+            .filter(|(from, _, message)| *from == 0 && matches!(message, Message::Ops(_)))
+            .count()
     };
     assert_eq!(pushed(&net), 0);
     net.input(0, Input::Link(Link::Writable(net.replica_id(1))));
@@ -107,8 +125,16 @@ fn two_meshes_that_were_founded_separately_merge() {
         net.link(one, other);
     }
     net.run(2_000);
-    assert!((1..4).all(|nth| net.is_equal(0, nth)), "{:?}", net.mesh_events);
-    assert_eq!(net.nodes[3].replica().counts().blocks, 4, "two common blocks and one of each side");
+    assert!(
+        (1..4).all(|nth| net.is_equal(0, nth)),
+        "{:?}",
+        net.mesh_events
+    );
+    assert_eq!(
+        net.nodes[3].replica().counts().blocks,
+        4,
+        "two common blocks and one of each side"
+    );
 }
 
 /// Hazard I10: a replica waits forever for an op that was lost with its writer.
@@ -134,16 +160,34 @@ fn an_op_that_was_lost_with_its_writer_does_not_keep_a_replica_dirty() {
     net.run(10_000);
     assert!((1..3).all(|nth| net.nodes[nth].phase() == Phase::Clean));
     net.run(70_000);
-    assert!(net.is_equal(1, joined) && net.is_equal(2, joined), "the periodic session transfers the block (P13)");
+    assert!(
+        net.is_equal(1, joined) && net.is_equal(2, joined),
+        "the periodic session transfers the block (P13)"
+    );
 }
 
 #[test]
 fn load_registers_of_a_peer_that_is_not_live_are_withdrawn() {
     let mut net = Net::mesh(&["a", "b"]);
-    let load = crate::input::Load { requests: 3, queued_tokens: 9 };
-    net.input(0, Input::Local(Local::Load { worker: worker(), load }));
+    let load = crate::input::Load {
+        requests: 3,
+        queued_tokens: 9,
+    };
+    net.input(
+        0,
+        Input::Local(Local::Load {
+            worker: worker(),
+            load,
+        }),
+    );
     net.run(10);
-    let seen = |net: &Net| net.nodes[1].view(MonoTime::from_ms(net.now_ms)).loads.get(&worker()).copied();
+    let seen = |net: &Net| {
+        net.nodes[1]
+            .view(MonoTime::from_ms(net.now_ms))
+            .loads
+            .get(&worker())
+            .copied()
+    };
     assert_eq!(seen(&net), Some(load));
     net.input(1, Input::Member(Member::Down(net.replica_id(0))));
     assert_eq!(seen(&net), None);

@@ -6,7 +6,10 @@ use crate::limits::SUMMARY_WORKERS;
 use crate::observe::summary::{Counters, GatewayReport, MeshView, PeerSeen, Summary, WorkerSeen};
 
 fn report<'a>(view: &'a MeshView, name: &str) -> &'a GatewayReport {
-    view.gateways.iter().find(|report| report.name.as_str() == name).expect("a report")
+    view.gateways
+        .iter()
+        .find(|report| report.name.as_str() == name)
+        .expect("a report")
 }
 
 fn view(net: &Net, nth: usize) -> MeshView {
@@ -19,22 +22,53 @@ fn every_gateway_can_report_the_state_of_all_others() {
     net.probe(0, "t");
     net.run(100);
     net.place(1, [1, 2, 3]);
-    let routing = RoutingStats { measured: 7, outcomes: vec![("hit".to_owned(), 9)], ..RoutingStats::default() };
-    net.input(2, Input::Local(Local::RoutingStats(Box::new(routing.clone()))));
+    let routing = RoutingStats {
+        measured: 7,
+        outcomes: vec![("hit".to_owned(), 9)],
+        ..RoutingStats::default()
+    };
+    net.input(
+        2,
+        Input::Local(Local::RoutingStats(Box::new(routing.clone()))),
+    );
     net.run(1_300);
     let seen = view(&net, 0);
-    let names: Vec<&str> = seen.gateways.iter().map(|report| report.name.as_str()).collect();
+    let names: Vec<&str> = seen
+        .gateways
+        .iter()
+        .map(|report| report.name.as_str())
+        .collect();
     assert_eq!(names, ["a", "b", "c"]);
     let digest = Some(net.nodes[0].replica().digest().to_string());
     for report in &seen.gateways {
-        assert_eq!((&report.summary.digest, report.summary.replica.blocks), (&digest, 3), "{}", report.name);
-        assert!(report.age_ms < 1_300 && report.workers[&worker()].value.blocks == 3, "{}", report.name);
+        assert_eq!(
+            (&report.summary.digest, report.summary.replica.blocks),
+            (&digest, 3),
+            "{}",
+            report.name
+        );
+        assert!(
+            report.age_ms < 1_300 && report.workers[&worker()].value.blocks == 3,
+            "{}",
+            report.name
+        );
     }
-    let digests = seen.gateways.iter().map(|report| report.workers[&worker()].value.digest);
-    assert_eq!(digests.collect::<std::collections::BTreeSet<_>>().len(), 1, "equal coverage has equal digests");
+    let digests = seen
+        .gateways
+        .iter()
+        .map(|report| report.workers[&worker()].value.digest);
+    assert_eq!(
+        digests.collect::<std::collections::BTreeSet<_>>().len(),
+        1,
+        "equal coverage has equal digests"
+    );
     assert_eq!(report(&seen, "c").summary.routing, Some(routing));
     let b = &report(&seen, "b").summary;
-    let c = b.peers.iter().find(|peer| peer.name == "c").expect("a peer of b");
+    let c = b
+        .peers
+        .iter()
+        .find(|peer| peer.name == "c")
+        .expect("a peer of b");
     assert!(c.linked && c.lag_ops == Some(0) && c.last_seen_ms.is_some_and(|ms| ms < 300));
     assert!(b.counters.applied() > 0 && b.counters.frames[Class::Control as usize] > 3);
 }
@@ -49,7 +83,13 @@ fn the_last_report_of_an_unreachable_gateway_stays_and_its_age_grows() {
     let seen = view(&net, 0);
     assert!(report(&seen, "c").age_ms >= 5_000);
     let b = report(&seen, "b");
-    assert!(b.age_ms < 1_300 && b.summary.peers.iter().any(|peer| peer.name == "c" && !peer.linked));
+    assert!(
+        b.age_ms < 1_300
+            && b.summary
+                .peers
+                .iter()
+                .any(|peer| peer.name == "c" && !peer.linked)
+    );
 }
 
 #[test]
@@ -59,7 +99,13 @@ fn a_changed_link_is_reported_at_once() {
     net.cut(1, 2);
     net.run(150);
     let seen = view(&net, 0);
-    assert!(report(&seen, "b").summary.peers.iter().any(|peer| peer.name == "c" && !peer.linked));
+    assert!(
+        report(&seen, "b")
+            .summary
+            .peers
+            .iter()
+            .any(|peer| peer.name == "c" && !peer.linked)
+    );
 }
 
 /// Hazard: operators see a crash, because only linked peers are informed about the shutdown. Or reports circulate, and
@@ -70,14 +116,19 @@ fn a_graceful_shutdown_is_visible_to_gateways_without_a_direct_link() {
         let mut net = Net::new(&["a", "b", "c", "d"]);
         for (one, other) in [(0, 1), (1, 2), (1, 3), (2, 3)] {
             for path in [(one, other), (other, one)] {
-                net.slow_ms.insert((path.0, path.1, Class::Control), delay_ms);
+                net.slow_ms
+                    .insert((path.0, path.1, Class::Control), delay_ms);
             }
             net.link(one, other);
         }
         net.run(5_000);
         let a = |net: &Net, nth: usize| {
             let status = net.nodes[nth].status(net.now());
-            status.peers.into_iter().find(|peer| peer.name == "a").expect("known by name")
+            status
+                .peers
+                .into_iter()
+                .find(|peer| peer.name == "a")
+                .expect("known by name")
         };
         assert!(!a(&net, 2).left && !a(&net, 2).linked);
         net.input(0, Input::Local(Local::Leave));
@@ -88,7 +139,10 @@ fn a_graceful_shutdown_is_visible_to_gateways_without_a_direct_link() {
         net.run(30_000);
         for nth in 1..4 {
             let seen = a(&net, nth);
-            assert!(seen.left && seen.last_seen_ms > Some(25_000), "delay {delay_ms}, {nth}: {seen:?}");
+            assert!(
+                seen.left && seen.last_seen_ms > Some(25_000),
+                "delay {delay_ms}, {nth}: {seen:?}"
+            );
         }
     }
 }
@@ -100,7 +154,12 @@ fn more_workers_than_fit_a_summary_are_reported_in_turn() {
     for nth in 0..workers {
         let worker = WorkerId::new(&format!("w{nth}"), 0).expect("a name");
         let started_at = Incarnation::unknown();
-        let probed = Local::Probed { worker, started_at, boot_id: boot_id("t"), capacity_tokens: Some(4_096) };
+        let probed = Local::Probed {
+            worker,
+            started_at,
+            boot_id: boot_id("t"),
+            capacity_tokens: Some(4_096),
+        };
         net.input(0, Input::Local(probed));
     }
     net.run(100);
@@ -117,23 +176,63 @@ fn a_summary_beyond_its_limits_closes_the_link_and_is_not_stored() {
     let mut net = Net::mesh(&["a", "b"]);
     net.run(1_300);
     let good = view(&net, 0);
-    let peer = |name: &str, last_seen_ms| PeerSeen { name: name.to_owned(), last_seen_ms, ..PeerSeen::default() };
-    let row = WorkerSeen { worker: "w".to_owned(), ..WorkerSeen::default() };
+    let peer = |name: &str, last_seen_ms| PeerSeen {
+        name: name.to_owned(),
+        last_seen_ms,
+        ..PeerSeen::default()
+    };
+    let row = WorkerSeen {
+        worker: "w".to_owned(),
+        ..WorkerSeen::default()
+    };
     let outcomes = vec![("a b".to_owned(), 1)];
     let bad = [
-        Summary { peers: vec![peer(&"x".repeat(300), None)], ..Summary::default() },
-        Summary { workers: vec![row; SUMMARY_WORKERS + 1], ..Summary::default() },
-        Summary { digest: Some("no digest".to_owned()), ..Summary::default() },
-        Summary { counters: Counters { delays: [u64::MAX / 2; 21], ..Counters::default() }, ..Summary::default() },
-        Summary { clock_ahead_ms: Some(i64::MIN), ..Summary::default() },
-        Summary { peers: vec![peer("c", Some(u64::MAX))], ..Summary::default() },
-        Summary { routing: Some(RoutingStats { outcomes, ..RoutingStats::default() }), ..Summary::default() },
+        Summary {
+            peers: vec![peer(&"x".repeat(300), None)],
+            ..Summary::default()
+        },
+        Summary {
+            workers: vec![row; SUMMARY_WORKERS + 1],
+            ..Summary::default()
+        },
+        Summary {
+            digest: Some("no digest".to_owned()),
+            ..Summary::default()
+        },
+        Summary {
+            counters: Counters {
+                delays: [u64::MAX / 2; 21],
+                ..Counters::default()
+            },
+            ..Summary::default()
+        },
+        Summary {
+            clock_ahead_ms: Some(i64::MIN),
+            ..Summary::default()
+        },
+        Summary {
+            peers: vec![peer("c", Some(u64::MAX))],
+            ..Summary::default()
+        },
+        Summary {
+            routing: Some(RoutingStats {
+                outcomes,
+                ..RoutingStats::default()
+            }),
+            ..Summary::default()
+        },
     ];
     for (nth, summary) in bad.into_iter().enumerate() {
         net.deliver(1, 0, &Message::Summary(Box::new(summary)));
-        assert_eq!(net.count(0, |event| matches!(event, MeshEvent::Malformed { .. })), nth + 1);
+        assert_eq!(
+            net.count(0, |event| matches!(event, MeshEvent::Malformed { .. })),
+            nth + 1
+        );
     }
-    assert_eq!(report(&view(&net, 0), "b").summary, report(&good, "b").summary);
+    assert_eq!(
+        report(&view(&net, 0), "b").summary,
+        report(&good, "b").summary
+    );
 }
 
 #[test]
@@ -148,6 +247,9 @@ fn reports_of_earlier_replica_ids_are_discarded_i9() {
     }
     net.run(6_000);
     let seen = view(&net, 0);
-    assert_eq!((seen.gateways.len(), report(&seen, "b").replica_id), (2, net.replica_id(last)));
+    assert_eq!(
+        (seen.gateways.len(), report(&seen, "b").replica_id),
+        (2, net.replica_id(last))
+    );
     assert_eq!(net.nodes[0].observer.received.len(), 1);
 }

@@ -22,7 +22,12 @@ fn large() -> Net {
         (0..2).for_each(|nth| ingest(&mut net, nth, large.clone()));
     }
     net.run(500);
-    net.nodes.iter_mut().for_each(|node| node.set_sizes(Sizes { log_age_ms: 1, ..Sizes::default() }));
+    net.nodes.iter_mut().for_each(|node| {
+        node.set_sizes(Sizes {
+            log_age_ms: 1,
+            ..Sizes::default()
+        })
+    });
     net.run(500);
     net
 }
@@ -34,8 +39,7 @@ fn a_joining_gateway_receives_the_whole_state_of_a_feed_from_a_peer() {
     (0..2).for_each(|nth| net.link(joined, nth));
     net.run(4_000);
     assert!(net.is_equal(0, joined) && position(&net, joined) == Some(9));
-    let is_large =
-        |event: &MeshEvent| matches!(event, MeshEvent::FeedFetched { bytes, .. } if *bytes as usize > 2 * TRANSFER_CHUNK_BYTES);
+    let is_large = |event: &MeshEvent| matches!(event, MeshEvent::FeedFetched { bytes, .. } if *bytes as usize > 2 * TRANSFER_CHUNK_BYTES);
     assert_eq!(net.count(joined, is_large), 1);
 }
 
@@ -45,7 +49,10 @@ fn a_peer_that_crashes_during_a_transfer_is_replaced() {
     let joined = net.join("c");
     (0..2).for_each(|nth| net.link(joined, nth));
     let chunk_from = |net: &Net| {
-        let chunk = net.sent.iter().find(|(.., message)| matches!(message, Message::TransferChunk(_)));
+        let chunk = net
+            .sent
+            .iter()
+            .find(|(.., message)| matches!(message, Message::TransferChunk(_)));
         chunk.map(|(from, ..)| *from)
     };
     net.run_until(3_000, |net| chunk_from(net).is_some());
@@ -60,20 +67,54 @@ fn a_peer_that_crashes_during_a_transfer_is_replaced() {
 fn a_new_subscriber_receives_the_state_of_another_one_or_the_reply_that_there_is_none() {
     let mut net = mesh(&["a", "b", "c"]);
     let (publisher, other) = (with(&net, Role::Publisher)[0], with(&net, Role::Off)[0]);
-    let request = |net: &mut Net| net.input(other, Input::Local(Local::RequestHandOff { worker: worker() }));
+    let request = |net: &mut Net| {
+        net.input(
+            other,
+            Input::Local(Local::RequestHandOff { worker: worker() }),
+        )
+    };
     request(&mut net);
-    assert!(net.commands[other].contains(&FeedCommand::HandedOff { worker: worker(), state: None }));
-    let report = FeedReport { health: FeedHealth::Exact, position: 3, ..FeedReport::default() };
-    net.input(publisher, Input::Local(Local::FeedReport { worker: worker(), report }));
+    assert!(net.commands[other].contains(&FeedCommand::HandedOff {
+        worker: worker(),
+        state: None
+    }));
+    let report = FeedReport {
+        health: FeedHealth::Exact,
+        position: 3,
+        ..FeedReport::default()
+    };
+    net.input(
+        publisher,
+        Input::Local(Local::FeedReport {
+            worker: worker(),
+            report,
+        }),
+    );
     net.run(1_500);
     request(&mut net);
     net.run(10);
     let to = net.replica_id(other);
-    assert!(net.commands[publisher].contains(&FeedCommand::Export { to, worker: worker() }));
+    assert!(net.commands[publisher].contains(&FeedCommand::Export {
+        to,
+        worker: worker()
+    }));
     let state = Bytes::from(vec![7; 3 * TRANSFER_CHUNK_BYTES]);
-    net.input(publisher, Input::Local(Local::HandOff { to, worker: worker(), state: Some(state.clone()) }));
+    net.input(
+        publisher,
+        Input::Local(Local::HandOff {
+            to,
+            worker: worker(),
+            state: Some(state.clone()),
+        }),
+    );
     net.run(50);
-    assert_eq!(net.commands[other].last(), Some(&FeedCommand::HandedOff { worker: worker(), state: Some(state) }));
+    assert_eq!(
+        net.commands[other].last(),
+        Some(&FeedCommand::HandedOff {
+            worker: worker(),
+            state: Some(state)
+        })
+    );
 }
 
 /// Hazard: the successor publishes only later events, and the standby shuts down before it publishes its own.
@@ -84,7 +125,14 @@ fn a_standby_publishes_the_events_that_it_read_before_it_hands_over_its_state() 
     let first = op(&net, 0);
     ingest(&mut net, standby, first);
     let (to, state) = (net.replica_id(other), Some(Bytes::from_static(b"a state")));
-    net.input(standby, Input::Local(Local::HandOff { to, worker: worker(), state }));
+    net.input(
+        standby,
+        Input::Local(Local::HandOff {
+            to,
+            worker: worker(),
+            state,
+        }),
+    );
     net.run(50);
     assert_eq!(position(&net, other), Some(0));
 }
@@ -94,44 +142,103 @@ fn chunks_and_replies_that_were_not_requested_change_nothing() {
     let mut net = mesh(&["a", "b", "c"]);
     read(&mut net, 0);
     net.run(100);
-    for (kind, total, offset, bytes) in [(0, u64::MAX, u64::MAX, 1), (1, 10, 0, 10), (0, 1, 0, 90_000), (1, 0, 7, 0)] {
+    for (kind, total, offset, bytes) in [
+        (0, u64::MAX, u64::MAX, 1),
+        (1, 10, 0, 10),
+        (0, 1, 0, 90_000),
+        (1, 0, 7, 0),
+    ] {
         let bytes = ByteBuf::from(vec![1; bytes]);
-        let chunk = TransferChunk { kind, worker: "w".to_owned(), rank: 0, id: 7, total, offset, bytes };
+        let chunk = TransferChunk {
+            kind,
+            worker: "w".to_owned(),
+            rank: 0,
+            id: 7,
+            total,
+            offset,
+            bytes,
+        };
         net.deliver(1, 0, &Message::TransferChunk(chunk));
     }
-    let feeds = [worker(), worker().of_rank(9)].map(|worker| FeedRow::new(&worker, None, 0)).to_vec();
-    net.deliver(1, 0, &Message::Trimmed(Trimmed { feeds, ..Trimmed::default() }));
+    let feeds = [worker(), worker().of_rank(9)]
+        .map(|worker| FeedRow::new(&worker, None, 0))
+        .to_vec();
+    net.deliver(
+        1,
+        0,
+        &Message::Trimmed(Trimmed {
+            feeds,
+            ..Trimmed::default()
+        }),
+    );
     let (to, state) = (net.replica_id(1), Some(Bytes::from_static(b"x")));
-    net.input(0, Input::Local(Local::HandOff { to, worker: worker(), state }));
+    net.input(
+        0,
+        Input::Local(Local::HandOff {
+            to,
+            worker: worker(),
+            state,
+        }),
+    );
     net.run(500);
     assert!((0..3).all(|nth| net.is_equal(0, nth)));
-    assert_eq!(net.count(0, |event| matches!(event, MeshEvent::Malformed { .. })), 0);
-    assert!(net.commands[0].iter().all(|command| !matches!(command, FeedCommand::HandedOff { .. })));
+    assert_eq!(
+        net.count(0, |event| matches!(event, MeshEvent::Malformed { .. })),
+        0
+    );
+    assert!(
+        net.commands[0]
+            .iter()
+            .all(|command| !matches!(command, FeedCommand::HandedOff { .. }))
+    );
 }
 
 #[test]
 fn the_pages_of_stored_coverage_add_up_to_the_set() {
     let mut net = mesh(&["a"]);
     let (blocks, last) = (PAGE_STORED as u64 + 10, BlockHash(7));
-    let mut first = begun(&net, worker(), covey_crdt::stored::Generation::default(), 1_000..1_000 + blocks);
+    let mut first = begun(
+        &net,
+        worker(),
+        covey_crdt::stored::Generation::default(),
+        1_000..1_000 + blocks,
+    );
     let lane = covey_crdt::lane::LaneId(1);
-    let other = StoredLane { lane, added: prompt([last.0]), removed: Vec::new(), ..first.lanes[0].clone() };
+    let other = StoredLane {
+        lane,
+        added: prompt([last.0]),
+        removed: Vec::new(),
+        ..first.lanes[0].clone()
+    };
     first.lanes.push(other);
     ingest(&mut net, 0, first);
     let (mut after, mut read, mut pages) = (None, Vec::new(), 0);
     loop {
-        let Page::Stored(page) = net.nodes[0].inspect(&Query::Stored { worker: worker(), after }) else {
+        let Page::Stored(page) = net.nodes[0].inspect(&Query::Stored {
+            worker: worker(),
+            after,
+        }) else {
             panic!("a page of stored coverage")
         };
         let state = net.nodes[0].replica().feed(&worker()).expect("a state");
         let row = page.feed.expect("a state");
-        assert_eq!((row.position, row.blocks, row.contents.0), (0, blocks + 1, state.contents().0));
-        read.extend(page.sets.iter().flat_map(|set| set.hashes.iter().map(|hash| (set.lane, hash.0))));
+        assert_eq!(
+            (row.position, row.blocks, row.contents.0),
+            (0, blocks + 1, state.contents().0)
+        );
+        read.extend(
+            page.sets
+                .iter()
+                .flat_map(|set| set.hashes.iter().map(|hash| (set.lane, hash.0))),
+        );
         (after, pages) = (page.next, pages + 1);
         if after.is_none() {
             break;
         }
     }
     let first = (0..blocks).map(|nth| (0, 1_000 + nth));
-    assert_eq!((pages, read), (2, first.chain([(1, last.0)]).collect::<Vec<_>>()));
+    assert_eq!(
+        (pages, read),
+        (2, first.chain([(1, last.0)]).collect::<Vec<_>>())
+    );
 }

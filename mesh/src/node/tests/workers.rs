@@ -15,28 +15,63 @@ fn a_probe_that_started_before_the_engine_changed_has_no_effect_p12() {
     net.probe(0, "new");
     net.place(0, [1, 2]);
     net.run(50);
-    let late = Local::Probed { worker: worker(), started_at: before, boot_id: boot_id("old"), capacity_tokens: None };
+    let late = Local::Probed {
+        worker: worker(),
+        started_at: before,
+        boot_id: boot_id("old"),
+        capacity_tokens: None,
+    };
     net.input(1, Input::Local(late));
     net.run(50);
     assert_eq!(net.incarnation(0).boot_id, boot_id("new"));
-    assert_eq!(net.count(1, |event| *event == MeshEvent::Dropped { why: DropReason::Incarnation }), 1);
+    assert_eq!(
+        net.count(1, |event| *event
+            == MeshEvent::Dropped {
+                why: DropReason::Incarnation
+            }),
+        1
+    );
     assert_eq!(net.blocks(0), 2);
 }
 
 #[test]
 fn a_forced_incarnation_keeps_the_boot_id_and_the_capacity_r11() {
     let mut net = Net::mesh(&["a", "b"]);
-    net.input(0, Input::Local(Local::RaiseIncarnation { worker: worker() }));
-    assert_eq!(net.count(0, |event| *event == MeshEvent::Dropped { why: DropReason::UnknownWorker }), 1);
+    net.input(
+        0,
+        Input::Local(Local::RaiseIncarnation { worker: worker() }),
+    );
+    assert_eq!(
+        net.count(0, |event| *event
+            == MeshEvent::Dropped {
+                why: DropReason::UnknownWorker
+            }),
+        1
+    );
     let started_at = net.incarnation(0);
-    let probed = Local::Probed { worker: worker(), started_at, boot_id: boot_id("boot"), capacity_tokens: Some(4_096) };
+    let probed = Local::Probed {
+        worker: worker(),
+        started_at,
+        boot_id: boot_id("boot"),
+        capacity_tokens: Some(4_096),
+    };
     net.input(0, Input::Local(probed));
     net.place(0, [1, 2, 3]);
     net.run(300);
-    net.input(1, Input::Local(Local::RaiseIncarnation { worker: worker() }));
+    net.input(
+        1,
+        Input::Local(Local::RaiseIncarnation { worker: worker() }),
+    );
     net.run(300);
-    let record = net.nodes[0].replica().record(&worker()).expect("a record").clone();
-    assert_eq!((record.incarnation.counter, record.incarnation.boot_id), (2, boot_id("boot")));
+    let record = net.nodes[0]
+        .replica()
+        .record(&worker())
+        .expect("a record")
+        .clone();
+    assert_eq!(
+        (record.incarnation.counter, record.incarnation.boot_id),
+        (2, boot_id("boot"))
+    );
     assert_eq!((record.capacity_tokens, net.blocks(0)), (Some(4_096), 0));
     assert!(net.is_equal(0, 1));
 }
@@ -45,21 +80,46 @@ fn a_forced_incarnation_keeps_the_boot_id_and_the_capacity_r11() {
 #[test]
 fn labels_reach_all_gateways_and_end_with_the_engine() {
     let mut net = Net::mesh(&["a", "b"]);
-    let label = |text: &str| Input::Local(Local::Labelled { worker: worker(), labels: vec![text.into()] });
+    let label = |text: &str| {
+        Input::Local(Local::Labelled {
+            worker: worker(),
+            labels: vec![text.into()],
+        })
+    };
     net.input(0, label("early"));
-    assert_eq!(net.count(0, |event| *event == MeshEvent::Dropped { why: DropReason::UnknownWorker }), 1);
+    assert_eq!(
+        net.count(0, |event| *event
+            == MeshEvent::Dropped {
+                why: DropReason::UnknownWorker
+            }),
+        1
+    );
     net.probe(0, "boot");
     net.run(300);
     net.input(0, label("first"));
     net.input(1, label("last"));
     net.run(300);
     let labels = |net: &Net, nth: usize| {
-        let record = net.nodes[nth].replica().record(&worker()).expect("a record");
-        record.meta.as_ref().map(|meta| meta.labels.iter().map(ToString::to_string).collect::<Vec<_>>())
+        let record = net.nodes[nth]
+            .replica()
+            .record(&worker())
+            .expect("a record");
+        record.meta.as_ref().map(|meta| {
+            meta.labels
+                .iter()
+                .map(ToString::to_string)
+                .collect::<Vec<_>>()
+        })
     };
     let last = Some(vec!["last".to_owned()]);
-    assert_eq!((labels(&net, 0), labels(&net, 1)), (last.clone(), last.clone()));
-    net.input(0, Input::Local(Local::RaiseIncarnation { worker: worker() }));
+    assert_eq!(
+        (labels(&net, 0), labels(&net, 1)),
+        (last.clone(), last.clone())
+    );
+    net.input(
+        0,
+        Input::Local(Local::RaiseIncarnation { worker: worker() }),
+    );
     net.run(300);
     assert_eq!(labels(&net, 1), last, "the engine continues");
     net.probe(1, "restarted");
@@ -82,11 +142,23 @@ fn two_engines_behind_one_address_do_not_raise_incarnations_forever() {
 /// and it is never removed.
 #[test]
 fn a_worker_that_returns_after_its_tombstone_was_cut_is_removed_again_r5() {
-    let mut net = Net::mesh_of(&["a", "b", "c"], Sizes { tombstones: 0, log_bytes: 1, ..Sizes::default() });
+    let mut net = Net::mesh_of(
+        &["a", "b", "c"],
+        Sizes {
+            tombstones: 0,
+            log_bytes: 1,
+            ..Sizes::default()
+        },
+    );
     let kept = worker().of_rank(1);
     net.probe(0, "t");
     let started_at = Incarnation::unknown();
-    let probed = Local::Probed { worker: kept.clone(), started_at, boot_id: boot_id("t"), capacity_tokens: None };
+    let probed = Local::Probed {
+        worker: kept.clone(),
+        started_at,
+        boot_id: boot_id("t"),
+        capacity_tokens: None,
+    };
     net.input(1, Input::Local(probed));
     net.run(300);
     net.cut(0, 2);
@@ -97,10 +169,21 @@ fn a_worker_that_returns_after_its_tombstone_was_cut_is_removed_again_r5() {
     net.link(0, 2);
     net.link(1, 2);
     net.run(5_000);
-    assert_eq!(net.nodes[1].replica().records().count(), 2, "no tombstone is left that could prevent it");
+    assert_eq!(
+        net.nodes[1].replica().records().count(),
+        2,
+        "no tombstone is left that could prevent it"
+    );
     net.run(UNLISTED_MS + 2 * EXPIRY_MS);
-    assert!((0..3).all(|nth| net.nodes[nth].replica().records().map(|(id, _)| id).eq([&kept])));
-    let removed = (0..3).map(|nth| net.count(nth, |event| matches!(event, MeshEvent::RemovedAgain { .. })));
+    assert!((0..3).all(|nth| {
+        net.nodes[nth]
+            .replica()
+            .records()
+            .map(|(id, _)| id)
+            .eq([&kept])
+    }));
+    let removed =
+        (0..3).map(|nth| net.count(nth, |event| matches!(event, MeshEvent::RemovedAgain { .. })));
     assert_eq!(removed.sum::<usize>(), 1, "by its owner only");
     assert!(net.is_equal(0, 1) && net.is_equal(1, 2));
 }
@@ -110,7 +193,13 @@ fn a_worker_that_returns_after_its_tombstone_was_cut_is_removed_again_r5() {
 fn an_idle_placement_is_expired_once_by_the_owner_of_its_worker() {
     let mut net = Net::new(&[]);
     for name in ["a", "b", "c"] {
-        net.add(NodeConfig { placement_ttl_ms: 2_000, ..config(name) }, Sizes::default());
+        net.add(
+            NodeConfig {
+                placement_ttl_ms: 2_000,
+                ..config(name)
+            },
+            Sizes::default(),
+        );
     }
     for (one, other) in [(0, 1), (0, 2), (1, 2)] {
         net.link(one, other);
@@ -123,7 +212,13 @@ fn an_idle_placement_is_expired_once_by_the_owner_of_its_worker() {
     assert!((0..3).all(|nth| net.blocks(nth) == 2), "not idle yet");
     net.run(EXPIRY_MS + 2_000);
     assert!((0..3).all(|nth| net.blocks(nth) == 0));
-    let watermarks = |nth: usize| net.nodes[nth].own_ops(1).iter().filter(|(_, op)| matches!(op, Op::Watermark(_))).count();
+    let watermarks = |nth: usize| {
+        net.nodes[nth]
+            .own_ops(1)
+            .iter()
+            .filter(|(_, op)| matches!(op, Op::Watermark(_)))
+            .count()
+    };
     assert_eq!((0..3).map(watermarks).sum::<usize>(), 1);
     assert!(net.is_equal(0, 1) && net.is_equal(1, 2));
 }
@@ -134,7 +229,13 @@ fn coverage_stays_until_no_gateway_has_listed_the_worker_for_a_minute() {
     let mut net = Net::mesh(&["a", "b", "c"]);
     let list = |net: &mut Net, only: Option<usize>| {
         for nth in 0..3 {
-            net.input(nth, Input::Local(Local::Listed { worker: worker(), is_listed: only == Some(nth) }));
+            net.input(
+                nth,
+                Input::Local(Local::Listed {
+                    worker: worker(),
+                    is_listed: only == Some(nth),
+                }),
+            );
         }
     };
     let blocks = |net: &Net| [0, 1, 2].map(|nth| net.blocks(nth));

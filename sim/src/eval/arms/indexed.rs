@@ -25,18 +25,34 @@ const TIER_UPDATE_US: u64 = 500;
 
 /// Compares the two useful holders that have the most blocks with two random workers by the expected time to the first byte. `depths` are
 /// the cached blocks of all workers.
-fn choose(now_us: u64, arrival: &Arrival<'_>, fleet: &Fleet, depths: &[usize], rng: &mut SeededRng) -> Decision {
+fn choose(
+    now_us: u64,
+    arrival: &Arrival<'_>,
+    fleet: &Fleet,
+    depths: &[usize],
+    rng: &mut SeededRng,
+) -> Decision {
     let (request, workers) = (arrival.request, depths.len());
     let hit_tokens = |worker: usize| request.tokens_in(depths[worker], fleet.config.block_tokens);
-    let is_useful = |worker: &usize| depths[*worker] > 0 && hit_tokens(*worker) * USEFUL_SHARE >= request.input_tokens;
+    let is_useful = |worker: &usize| {
+        depths[*worker] > 0 && hit_tokens(*worker) * USEFUL_SHARE >= request.input_tokens
+    };
     // The random start selects any two of equal holders.
     let start = rng.below(workers);
-    let mut compared: Vec<usize> = (0..workers).map(|nth| (nth + start) % workers).filter(is_useful).collect();
+    let mut compared: Vec<usize> = (0..workers)
+        .map(|nth| (nth + start) % workers)
+        .filter(is_useful)
+        .collect();
     compared.sort_by_key(|worker| Reverse(depths[*worker]));
     compared.truncate(2);
     compared.extend([rng.below(workers), rng.below(workers)]);
-    let ttft_us = |worker: &usize| fleet.delay_us(now_us, *worker, request.input_tokens - hit_tokens(*worker));
-    Decision { worker: compared.into_iter().min_by_key(ttft_us).unwrap_or(0), ..Decision::default() }
+    let ttft_us = |worker: &usize| {
+        fleet.delay_us(now_us, *worker, request.input_tokens - hit_tokens(*worker))
+    };
+    Decision {
+        worker: compared.into_iter().min_by_key(ttft_us).unwrap_or(0),
+        ..Decision::default()
+    }
 }
 
 /// Returns one empty cache for each worker.
@@ -71,7 +87,9 @@ pub(super) struct PerGateway {
 
 impl PerGateway {
     pub(super) fn new(setting: &Setting, fleet: &Fleet) -> Self {
-        let replaced = setting.fault.filter(|fault| fault.kind == FaultKind::Replaced);
+        let replaced = setting
+            .fault
+            .filter(|fault| fault.kind == FaultKind::Replaced);
         Self {
             rng: SeededRng::new(setting.seed, "eval per-gateway", 0),
             indexes: vec![caches(fleet); setting.gateways],
@@ -82,11 +100,18 @@ impl PerGateway {
 
 impl Router for PerGateway {
     fn route(&mut self, now_us: u64, arrival: &Arrival<'_>, fleet: &Fleet) -> Decision {
-        if self.replaced_at_us.take_if(|at_us| *at_us <= now_us).is_some() {
+        if self
+            .replaced_at_us
+            .take_if(|at_us| *at_us <= now_us)
+            .is_some()
+        {
             self.indexes[0] = caches(fleet);
         }
         let index = &self.indexes[arrival.gateway];
-        let depths: Vec<_> = index.iter().map(|cache| cache.depth(&arrival.request.blocks)).collect();
+        let depths: Vec<_> = index
+            .iter()
+            .map(|cache| cache.depth(&arrival.request.blocks))
+            .collect();
         choose(now_us, arrival, fleet, &depths, &mut self.rng)
     }
 
@@ -105,31 +130,55 @@ pub(super) struct SharedTier {
 
 impl SharedTier {
     pub(super) fn new(seed: u64, fleet: &Fleet) -> Self {
-        Self { rng: SeededRng::new(seed, "eval tier", 0), index: caches(fleet), updates: VecDeque::new() }
+        Self {
+            rng: SeededRng::new(seed, "eval tier", 0),
+            index: caches(fleet),
+            updates: VecDeque::new(),
+        }
     }
 
     fn response_us(&mut self) -> u64 {
         // The sum of twelve uniform numbers is approximately normal.
         let normal = (0..12).map(|_| self.rng.unit()).sum::<f64>() - 6.0;
-        let factor = if self.rng.below(TIER_SLOW.0) == 0 { TIER_SLOW.1 } else { 1.0 };
+        let factor = if self.rng.below(TIER_SLOW.0) == 0 {
+            TIER_SLOW.1
+        } else {
+            1.0
+        };
         (TIER_DELAY_US * (TIER_DEVIATION * normal).exp() * factor) as u64
     }
 }
 
 impl Router for SharedTier {
     fn route(&mut self, now_us: u64, arrival: &Arrival<'_>, fleet: &Fleet) -> Decision {
-        while let Some((_, worker, blocks)) = self.updates.pop_front_if(|(due_us, ..)| *due_us <= now_us) {
+        while let Some((_, worker, blocks)) =
+            self.updates.pop_front_if(|(due_us, ..)| *due_us <= now_us)
+        {
             self.index[worker].touch(&blocks);
         }
         let response_us = self.response_us();
         let is_degraded = response_us > TIER_TIMEOUT_US;
-        let depth = |cache: &Lru| if is_degraded { 0 } else { cache.depth(&arrival.request.blocks) };
+        let depth = |cache: &Lru| {
+            if is_degraded {
+                0
+            } else {
+                cache.depth(&arrival.request.blocks)
+            }
+        };
         let depths: Vec<_> = self.index.iter().map(depth).collect();
         let decision = choose(now_us, arrival, fleet, &depths, &mut self.rng);
-        Decision { took_us: response_us.min(TIER_TIMEOUT_US), is_degraded, ..decision }
+        Decision {
+            took_us: response_us.min(TIER_TIMEOUT_US),
+            is_degraded,
+            ..decision
+        }
     }
 
     fn responded(&mut self, now_us: u64, arrival: &Arrival<'_>, worker: usize, _: &Sent) {
-        self.updates.push_back((now_us + TIER_UPDATE_US, worker, Arc::clone(&arrival.request.blocks)));
+        self.updates.push_back((
+            now_us + TIER_UPDATE_US,
+            worker,
+            Arc::clone(&arrival.request.blocks),
+        ));
     }
 }

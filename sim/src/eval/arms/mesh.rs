@@ -15,7 +15,7 @@ use covey::kv_events::Scope;
 use covey::plugin::{REGISTERS_SETTLE, RequestKey};
 use covey_crdt::chain::Address;
 use covey_crdt::hash::HashKey;
-use covey_crdt::id::{Incarnation, ReplicaId, ModelName, BootId, WorkerId};
+use covey_crdt::id::{BootId, Incarnation, ModelName, ReplicaId, WorkerId};
 use covey_crdt::keyspace::{Keyspace, Unit};
 use covey_crdt::lane::LaneId;
 use covey_crdt::stored::{Added, Generation, Removed, StoredKey, StoredLane, StoredOp};
@@ -98,12 +98,18 @@ impl MeshRouter {
         let mut router = Self {
             reads_events: arm == Arm::CoveyEvents,
             keyspace: Arc::new(keyspace.expect("a valid block size")),
-            gateways: (0..setting.gateways).map(|nth| Gateway::new(nth, setting, 0)).collect(),
+            gateways: (0..setting.gateways)
+                .map(|nth| Gateway::new(nth, setting, 0))
+                .collect(),
             workers: (0..config.workers)
                 .map(|nth| WorkerId::new(&format!("w{nth}"), 0).expect("a valid name"))
                 .collect(),
             boot_id: BootId::new("1").expect("a valid boot ID"),
-            cache_tokens: if arm == Arm::PeerSyncer { CAPACITY_TOKENS } else { config.cache_tokens },
+            cache_tokens: if arm == Arm::PeerSyncer {
+                CAPACITY_TOKENS
+            } else {
+                config.cache_tokens
+            },
             setting: *setting,
             events: BTreeMap::new(),
             event_count: 0,
@@ -112,7 +118,8 @@ impl MeshRouter {
             addresses: HashMap::new(),
             positions: vec![0; config.workers],
             in_flight: vec![0; config.workers],
-            updates: (arm == Arm::PeerSyncer).then(|| (0..setting.gateways).map(|_| Update::default()).collect()),
+            updates: (arm == Arm::PeerSyncer)
+                .then(|| (0..setting.gateways).map(|_| Update::default()).collect()),
             is_isolated: false,
             now_us: 0,
         };
@@ -145,7 +152,10 @@ impl MeshRouter {
             for worker in 0..self.workers.len() {
                 let op = self.op(worker, true, Vec::new());
                 self.publish_events(worker, &op);
-                let report = FeedReport { health: FeedHealth::Exact, ..FeedReport::default() };
+                let report = FeedReport {
+                    health: FeedHealth::Exact,
+                    ..FeedReport::default()
+                };
                 for nth in 0..self.gateways.len() {
                     let worker = self.workers[worker].clone();
                     self.handle(nth, Input::Local(Local::FeedReport { worker, report }));
@@ -160,9 +170,17 @@ impl MeshRouter {
         for worker in self.workers.clone() {
             let plugin = &self.gateways[nth].plugin;
             plugin.worker_seen(&worker);
-            plugin.worker_probed(&worker, Incarnation::unknown(), self.boot_id.clone(), Some(self.cache_tokens));
+            plugin.worker_probed(
+                &worker,
+                Incarnation::unknown(),
+                self.boot_id.clone(),
+                Some(self.cache_tokens),
+            );
             if self.reads_events {
-                self.handle(nth, Input::Local(Local::CanReadEvents { worker, can: true }));
+                self.handle(
+                    nth,
+                    Input::Local(Local::CanReadEvents { worker, can: true }),
+                );
             }
         }
         self.drain(nth);
@@ -174,7 +192,11 @@ impl MeshRouter {
     }
 
     fn run_until(&mut self, until_us: u64) {
-        while let Some(entry) = self.events.first_entry().filter(|entry| entry.key().0 <= until_us) {
+        while let Some(entry) = self
+            .events
+            .first_entry()
+            .filter(|entry| entry.key().0 <= until_us)
+        {
             let ((at_us, _), event) = entry.remove_entry();
             self.now_us = at_us;
             self.run(event);
@@ -206,17 +228,28 @@ impl MeshRouter {
                 self.drain(gateway);
             }
             Event::Probe { gateway, worker } => self.probe(gateway, worker),
-            Event::Report { gateway, worker, requests, accounted } => {
+            Event::Report {
+                gateway,
+                worker,
+                requests,
+                accounted,
+            } => {
                 self.gateways[gateway].set_time(self.now_us);
                 self.gateways[gateway].publish();
-                self.gateways[gateway].plugin.worker_total_reported(&self.workers[worker], requests, accounted);
+                self.gateways[gateway].plugin.worker_total_reported(
+                    &self.workers[worker],
+                    requests,
+                    accounted,
+                );
             }
             Event::ConnectFirst { is_up } => self.connect_first(is_up),
             Event::IsolateAll => self.connect_all(false),
             Event::Sync { gateway } => self.sync(gateway),
             Event::Synced { from, update } => self.synced(from, &update),
             Event::ReplaceFirst => self.replace_first(),
-            Event::Unreachable { gateway, share } => self.gateways[gateway].plugin.set_unreachable_share(share),
+            Event::Unreachable { gateway, share } => {
+                self.gateways[gateway].plugin.set_unreachable_share(share)
+            }
             Event::Batch { worker, op } => self.publish_events(worker, &op),
         }
     }
@@ -225,22 +258,41 @@ impl MeshRouter {
     fn probe(&mut self, gateway: usize, worker: usize) {
         self.gateways[gateway].publish();
         let plugin = &self.gateways[gateway].plugin;
-        let (requests, accounted) = (self.in_flight[worker], plugin.accounted_requests(&self.workers[worker]));
-        let pause_us = if plugin.unreachable_share() == 0.0 { PROBE_EVERY_US } else { PROBE_EVERY_UNREACHABLE_US };
+        let (requests, accounted) = (
+            self.in_flight[worker],
+            plugin.accounted_requests(&self.workers[worker]),
+        );
+        let pause_us = if plugin.unreachable_share() == 0.0 {
+            PROBE_EVERY_US
+        } else {
+            PROBE_EVERY_UNREACHABLE_US
+        };
         let settled_us = self.now_us + REGISTERS_SETTLE.as_micros() as u64;
-        self.at(settled_us, Event::Report { gateway, worker, requests, accounted });
+        self.at(
+            settled_us,
+            Event::Report {
+                gateway,
+                worker,
+                requests,
+                accounted,
+            },
+        );
         let next_us = self.now_us + (pause_us as f64 * (0.9 + 0.2 * self.rng.unit())) as u64;
         self.at(next_us, Event::Probe { gateway, worker });
     }
 
     fn gateway_of(&self, replica_id: ReplicaId) -> Option<usize> {
-        self.gateways.iter().position(|gateway| gateway.replica_id() == replica_id)
+        self.gateways
+            .iter()
+            .position(|gateway| gateway.replica_id() == replica_id)
     }
 
     /// Passes an input to a gateway and sends the resulting frames.
     fn handle(&mut self, nth: usize, input: Input) {
         for (replica_id, class, bytes) in self.gateways[nth].handle(self.now_us, input) {
-            let Some(to) = self.gateway_of(replica_id) else { continue };
+            let Some(to) = self.gateway_of(replica_id) else {
+                continue;
+            };
             if self.is_isolated && (nth == 0 || to == 0) {
                 continue;
             }
@@ -249,7 +301,14 @@ impl MeshRouter {
             *last_us = (self.now_us + delay_us).max(*last_us + 1);
             let at_us = *last_us;
             let from = self.gateways[nth].replica_id();
-            self.at(at_us, Event::Frame { to: replica_id, from, bytes });
+            self.at(
+                at_us,
+                Event::Frame {
+                    to: replica_id,
+                    from,
+                    bytes,
+                },
+            );
         }
         self.schedule_deadline(nth);
     }
@@ -282,10 +341,25 @@ impl MeshRouter {
 
     /// Returns the next op of an engine's feed.
     fn op(&self, worker: usize, begins: bool, lanes: Vec<StoredLane>) -> StoredOp {
-        let incarnation = Incarnation { counter: 1, boot_id: self.boot_id.clone() };
+        let incarnation = Incarnation {
+            counter: 1,
+            boot_id: self.boot_id.clone(),
+        };
         let position = self.positions[worker];
-        let key = StoredKey { incarnation, generation: Generation::default(), position, part: 0 };
-        StoredOp { worker: self.workers[worker].clone(), key, begins, is_last: true, is_complete: true, lanes }
+        let key = StoredKey {
+            incarnation,
+            generation: Generation::default(),
+            position,
+            part: 0,
+        };
+        StoredOp {
+            worker: self.workers[worker].clone(),
+            key,
+            begins,
+            is_last: true,
+            is_complete: true,
+            lanes,
+        }
     }
 
     /// Returns the key of a request. The tokens of each block are derived from its ID, so that equal IDs have equal blocks.
@@ -307,7 +381,12 @@ impl MeshRouter {
 
     /// Returns the changes of a cache as its feed reports them. Both lists have the deepest block of a chain first.
     fn changes(&self, touched: &Touched) -> StoredLane {
-        let addresses = |ids: &[u64]| -> Vec<_> { ids.iter().rev().filter_map(|id| self.addresses.get(id)).collect() };
+        let addresses = |ids: &[u64]| -> Vec<_> {
+            ids.iter()
+                .rev()
+                .filter_map(|id| self.addresses.get(id))
+                .collect()
+        };
         let (new, gone) = (addresses(&touched.added), addresses(&touched.removed));
         let added = new.chunk_by(|one, next| one.1 == next.0).map(|path| Added {
             after: path[0].0,
@@ -315,8 +394,18 @@ impl MeshRouter {
             skipped: 0,
         });
         let removed = gone.chunk_by(|one, next| one.1 == next.0);
-        let removed = removed.map(|path| Removed { last: path[path.len() - 1].1, blocks: path.len() as u32 }).collect();
-        StoredLane { keyspace: Arc::clone(&self.keyspace), lane: LaneId::PLAIN, added: added.collect(), removed }
+        let removed = removed
+            .map(|path| Removed {
+                last: path[path.len() - 1].1,
+                blocks: path.len() as u32,
+            })
+            .collect();
+        StoredLane {
+            keyspace: Arc::clone(&self.keyspace),
+            lane: LaneId::PLAIN,
+            added: added.collect(),
+            removed,
+        }
     }
 }
 
@@ -334,13 +423,27 @@ impl Router for MeshRouter {
         gateway.set_time(self.now_us);
         let (worker, is_degraded) = gateway.route(arrival.nth, key);
         self.drain(arrival.gateway);
-        let worker = self.workers.iter().position(|id| *id == worker).expect("a worker of the fleet");
-        Decision { worker, took_us: 0, is_degraded }
+        let worker = self
+            .workers
+            .iter()
+            .position(|id| *id == worker)
+            .expect("a worker of the fleet");
+        Decision {
+            worker,
+            took_us: 0,
+            is_degraded,
+        }
     }
 
     fn sent(&mut self, now_us: u64, arrival: &Arrival<'_>, worker: usize) {
         self.in_flight[worker] += 1;
-        self.at(now_us + LEAD_US + HEAD_US, Event::Accepted { gateway: arrival.gateway, nth: arrival.nth });
+        self.at(
+            now_us + LEAD_US + HEAD_US,
+            Event::Accepted {
+                gateway: arrival.gateway,
+                nth: arrival.nth,
+            },
+        );
     }
 
     fn responded(&mut self, now_us: u64, arrival: &Arrival<'_>, worker: usize, sent: &Sent) {
@@ -361,7 +464,11 @@ impl Router for MeshRouter {
         let seconds = self.now_us.saturating_sub(LEAD_US).max(1) as f64 / 1e6;
         let bytes: u64 = self.gateways.iter().map(|gateway| gateway.sent_bytes).sum();
         self.run_until(self.now_us + SETTLE_US);
-        let mut delays: Vec<u64> = self.gateways.iter().flat_map(|gateway| gateway.delays_ms.iter().copied()).collect();
+        let mut delays: Vec<u64> = self
+            .gateways
+            .iter()
+            .flat_map(|gateway| gateway.delays_ms.iter().copied())
+            .collect();
         delays.sort_unstable();
         let p99 = (delays.len() * 99 / 100).min(delays.len().saturating_sub(1));
         Some(MeshResults {

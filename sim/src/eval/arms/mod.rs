@@ -36,7 +36,9 @@ impl Arm {
     /// Returns the name in reports.
     #[must_use]
     pub fn name(self) -> String {
-        self.to_possible_value().map(|value| value.get_name().to_owned()).unwrap_or_default()
+        self.to_possible_value()
+            .map(|value| value.get_name().to_owned())
+            .unwrap_or_default()
     }
 }
 
@@ -119,7 +121,10 @@ impl Router for RoundRobin {
     fn route(&mut self, _: u64, arrival: &Arrival<'_>, fleet: &Fleet) -> Decision {
         let turn = &mut self.0[arrival.gateway];
         *turn += 1;
-        Decision { worker: *turn % fleet.config.workers, ..Decision::default() }
+        Decision {
+            worker: *turn % fleet.config.workers,
+            ..Decision::default()
+        }
     }
 }
 

@@ -29,7 +29,13 @@ fn error(change: impl FnOnce(&mut Plan)) -> String {
 
 fn event(fault: Fault) -> impl FnOnce(&mut Plan) {
     move |plan| {
-        plan.events = vec![Event { at_ms: 1, fault: Fault::Heal }; 3];
+        plan.events = vec![
+            Event {
+                at_ms: 1,
+                fault: Fault::Heal
+            };
+            3
+        ];
         plan.events.push(Event { at_ms: 2, fault });
     }
 }
@@ -37,14 +43,38 @@ fn event(fault: Fault) -> impl FnOnce(&mut Plan) {
 #[test]
 fn a_node_that_does_not_exist_is_reported_with_its_field() {
     let text = error(event(Fault::Step { node: 9, ms: 1 }));
-    assert!(text.ends_with("events[3].fault.step.node is 9, but there are 5 nodes (0 to 4)"), "{text}");
-    let text = error(event(Fault::Flap { cut: Cut::OneWay { from: 0, to: 5 }, on_ms: 1, off_ms: 1, for_ms: 9 }));
-    assert!(text.contains("events[3].fault.flap.cut.one-way.to is 5"), "{text}");
+    assert!(
+        text.ends_with("events[3].fault.step.node is 9, but there are 5 nodes (0 to 4)"),
+        "{text}"
+    );
+    let text = error(event(Fault::Flap {
+        cut: Cut::OneWay { from: 0, to: 5 },
+        on_ms: 1,
+        off_ms: 1,
+        for_ms: 9,
+    }));
+    assert!(
+        text.contains("events[3].fault.flap.cut.one-way.to is 5"),
+        "{text}"
+    );
     let text = error(event(Fault::Reset { node: 4, worker: 3 }));
-    assert!(text.contains("events[3].fault.reset.worker is 3, but there are 3 workers (0 to 2)"), "{text}");
-    let text = error(event(Fault::Cut { cut: Cut::Split { side: 1 << 5 }, for_ms: 1 }));
-    assert!(text.contains("events[3].fault.cut.cut.split.side has bits above"), "{text}");
-    let text = error(event(Fault::Deploy { worker: 1, count: 3, is_reported: true }));
+    assert!(
+        text.contains("events[3].fault.reset.worker is 3, but there are 3 workers (0 to 2)"),
+        "{text}"
+    );
+    let text = error(event(Fault::Cut {
+        cut: Cut::Split { side: 1 << 5 },
+        for_ms: 1,
+    }));
+    assert!(
+        text.contains("events[3].fault.cut.cut.split.side has bits above"),
+        "{text}"
+    );
+    let text = error(event(Fault::Deploy {
+        worker: 1,
+        count: 3,
+        is_reported: true,
+    }));
     assert!(text.contains("is 3, but there are 3 workers"), "{text}");
 }
 
@@ -57,28 +87,65 @@ fn the_reported_field_of_every_fault_is_a_path_in_the_json() {
         Fault::Restart { node: 7 },
         Fault::Leave { node: 7 },
         Fault::Pause { node: 7, for_ms: 1 },
-        Fault::Restore { node: 7, after_ms: 1 },
+        Fault::Restore {
+            node: 7,
+            after_ms: 1,
+        },
         Fault::Clone { node: 7, of: 0 },
         Fault::SameName { node: 7, of: 0 },
         Fault::NewerVersion { node: 7, for_ms: 1 },
-        Fault::Freeze { node: 7, for_ms: 1, catches_up: true },
-        Fault::Suspect { node: 7, of: 0, for_ms: 1 },
-        Fault::MemberFlap { node: 7, every_ms: 1, for_ms: 1 },
+        Fault::Freeze {
+            node: 7,
+            for_ms: 1,
+            catches_up: true,
+        },
+        Fault::Suspect {
+            node: 7,
+            of: 0,
+            for_ms: 1,
+        },
+        Fault::MemberFlap {
+            node: 7,
+            every_ms: 1,
+            for_ms: 1,
+        },
         Fault::StaleMember { node: 7 },
         Fault::WorkerRestart { worker: 7 },
-        Fault::WorkerOldBootId { worker: 7, process: 0 },
+        Fault::WorkerOldBootId {
+            worker: 7,
+            process: 0,
+        },
         Fault::Unsubscribe { node: 0, worker: 7 },
         Fault::Raise { node: 0, worker: 7 },
-        Fault::WorkerFlap { worker: 7, for_ms: 1 },
-        Fault::Remove { worker: 7, for_ms: 1 },
-        Fault::Deploy { worker: 7, count: 1, is_reported: true },
-        Fault::Capacity { worker: 7, tokens: 1 },
+        Fault::WorkerFlap {
+            worker: 7,
+            for_ms: 1,
+        },
+        Fault::Remove {
+            worker: 7,
+            for_ms: 1,
+        },
+        Fault::Deploy {
+            worker: 7,
+            count: 1,
+            is_reported: true,
+        },
+        Fault::Capacity {
+            worker: 7,
+            tokens: 1,
+        },
     ];
     for fault in faults {
         let text = error(event(fault));
-        let place = text.split("events[3].").nth(1).and_then(|rest| rest.split(' ').next()).expect("a field");
+        let place = text
+            .split("events[3].")
+            .nth(1)
+            .and_then(|rest| rest.split(' ').next())
+            .expect("a field");
         let json = serde_json::to_value(Event { at_ms: 0, fault }).expect("plain fields");
-        let found = place.split('.').try_fold(&json, |value, field| value.get(field));
+        let found = place
+            .split('.')
+            .try_fold(&json, |value, field| value.get(field));
         assert_eq!(found, Some(&serde_json::json!(7)), "{text}");
     }
 }
@@ -91,24 +158,60 @@ fn sizes_out_of_range_are_rejected_with_the_valid_range() {
     assert!(error(|plan| plan.ops_per_min = 0).contains("ops_per_min is 0"));
     assert!(error(|plan| plan.hash_bits = 65).contains("hash_bits is 65: set 1 to 64"));
     assert!(error(|plan| plan.sizes.replica_ids = 5).contains("sizes.replica_ids is 5: set 6 to"));
-    assert!(error(|plan| plan.offsets_ms = vec![0; 4]).contains("offsets_ms has 4 entries, but there are 5 nodes"));
-    assert!(error(|plan| plan.starts_ms = vec![9_000; 5]).contains("starts_ms[0] is 9000, after faults_ms = 8000"));
-    assert!(error(|plan| plan.network.break_chance = f64::NAN).contains("network.break_chance is NaN: set 0 to 1"));
-    let queues = SendQueuePlan { nodes: vec![0, 5], bytes: 1, bytes_per_s: 1 };
-    assert!(error(|plan| plan.network.queues = Some(queues)).contains("network.queues.nodes[1] is 5"));
-    let slow = Slow { node: 0, every_ms: 10, for_ms: 10 };
+    assert!(
+        error(|plan| plan.offsets_ms = vec![0; 4])
+            .contains("offsets_ms has 4 entries, but there are 5 nodes")
+    );
+    assert!(
+        error(|plan| plan.starts_ms = vec![9_000; 5])
+            .contains("starts_ms[0] is 9000, after faults_ms = 8000")
+    );
+    assert!(
+        error(|plan| plan.network.break_chance = f64::NAN)
+            .contains("network.break_chance is NaN: set 0 to 1")
+    );
+    let queues = SendQueuePlan {
+        nodes: vec![0, 5],
+        bytes: 1,
+        bytes_per_s: 1,
+    };
+    assert!(
+        error(|plan| plan.network.queues = Some(queues)).contains("network.queues.nodes[1] is 5")
+    );
+    let slow = Slow {
+        node: 0,
+        every_ms: 10,
+        for_ms: 10,
+    };
     assert!(error(|plan| plan.slow = vec![slow]).contains("slow[0].every_ms is 10: set 11 to"));
 }
 
 #[test]
 fn a_late_event_and_a_broken_majority_are_rejected() {
-    let late = Event { at_ms: 8_001, fault: Fault::Heal };
-    assert!(error(|plan| plan.events = vec![late]).contains("events[0].at_ms is 8001, but faults end at faults_ms"));
-    let broken = |node| Broken { node, defect: Defect::Dead };
+    let late = Event {
+        at_ms: 8_001,
+        fault: Fault::Heal,
+    };
+    assert!(
+        error(|plan| plan.events = vec![late])
+            .contains("events[0].at_ms is 8001, but faults end at faults_ms")
+    );
+    let broken = |node| Broken {
+        node,
+        defect: Defect::Dead,
+    };
     let many = vec![broken(0), broken(1), broken(2)];
-    assert!(error(|plan| plan.broken = many).contains("broken has 3 of 5 nodes: at most a minority"));
-    assert!(error(|plan| plan.broken = vec![broken(1), broken(1)]).contains("broken[1].node is 1, which is already"));
-    let slight = Broken { node: 0, defect: Defect::Clock { ms: -300 } };
+    assert!(
+        error(|plan| plan.broken = many).contains("broken has 3 of 5 nodes: at most a minority")
+    );
+    assert!(
+        error(|plan| plan.broken = vec![broken(1), broken(1)])
+            .contains("broken[1].node is 1, which is already")
+    );
+    let slight = Broken {
+        node: 0,
+        defect: Defect::Clock { ms: -300 },
+    };
     assert!(error(|plan| plan.broken = vec![slight]).contains("broken[0].defect.clock.ms is -300"));
 }
 
@@ -118,7 +221,11 @@ fn every_drawn_plan_is_valid_and_survives_json() {
         let plan = Plan::from_seed(seed);
         assert_eq!(plan.check(), Ok(()), "seed {seed}");
         let text = serde_json::to_string(&plan).expect("plain fields");
-        assert_eq!(serde_json::from_str::<Plan>(&text).ok(), Some(plan), "seed {seed}");
+        assert_eq!(
+            serde_json::from_str::<Plan>(&text).ok(),
+            Some(plan),
+            "seed {seed}"
+        );
     }
 }
 
@@ -126,6 +233,8 @@ fn every_drawn_plan_is_valid_and_survives_json() {
 fn an_unknown_field_is_rejected() {
     let mut json = serde_json::to_value(plan()).expect("plain fields");
     json["networks"] = serde_json::json!({});
-    let text = serde_json::from_value::<Plan>(json).expect_err("an unknown field").to_string();
+    let text = serde_json::from_value::<Plan>(json)
+        .expect_err("an unknown field")
+        .to_string();
     assert!(text.contains("networks"), "{text}");
 }

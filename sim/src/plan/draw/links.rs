@@ -22,8 +22,15 @@ impl Plan {
             if nodes.is_empty() {
                 nodes.push(random.index(self.nodes));
             }
-            let (bytes, bytes_per_s) = (random.magnitude(1_500, 400_000), random.magnitude(20_000, 2_000_000));
-            self.network.queues = Some(SendQueuePlan { nodes, bytes, bytes_per_s });
+            let (bytes, bytes_per_s) = (
+                random.magnitude(1_500, 400_000),
+                random.magnitude(20_000, 2_000_000),
+            );
+            self.network.queues = Some(SendQueuePlan {
+                nodes,
+                bytes,
+                bytes_per_s,
+            });
         }
     }
 
@@ -31,9 +38,14 @@ impl Plan {
         let (one, other) = (random.index(self.nodes), random.index(self.nodes));
         let all = (1 << self.nodes) - 1;
         match random.below(7) {
-            0 | 1 => Cut::Split { side: random.word() & all },
+            0 | 1 => Cut::Split {
+                side: random.word() & all,
+            },
             2 => Cut::Isolate { node: one },
-            3 => Cut::OneWay { from: one, to: other },
+            3 => Cut::OneWay {
+                from: one,
+                to: other,
+            },
             4 => Cut::Pair { one, other },
             5 => Cut::Inbound { node: one },
             _ => Cut::Outbound { node: one },
@@ -45,7 +57,10 @@ impl Plan {
         if let Some(mut random) = self.random_if("partitions", 0.6) {
             for _ in 0..random.between(1, 4) {
                 let cut = self.draw_cut(&mut random);
-                let (at_ms, for_ms) = (self.moment(&mut random), random.magnitude(50, self.faults_ms));
+                let (at_ms, for_ms) = (
+                    self.moment(&mut random),
+                    random.magnitude(50, self.faults_ms),
+                );
                 self.event(at_ms, Fault::Cut { cut, for_ms });
             }
         }
@@ -53,7 +68,15 @@ impl Plan {
             let cut = self.draw_cut(&mut random);
             let (on_ms, off_ms) = (random.magnitude(20, 6_000), random.magnitude(20, 4_000));
             let (at_ms, for_ms) = (self.moment(&mut random), random.magnitude(500, 20_000));
-            self.event(at_ms, Fault::Flap { cut, on_ms, off_ms, for_ms });
+            self.event(
+                at_ms,
+                Fault::Flap {
+                    cut,
+                    on_ms,
+                    off_ms,
+                    for_ms,
+                },
+            );
         }
         if let Some(mut random) = self.random_if("stagger", 0.3) {
             let nodes = (random.word() & ((1 << self.nodes) - 1)).max(1);

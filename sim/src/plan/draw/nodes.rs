@@ -37,7 +37,14 @@ impl Plan {
         if let Some(mut random) = self.random_if("freezes", 0.25) {
             let (at_ms, node) = (self.moment(&mut random), self.some_node(&mut random));
             let (for_ms, catches_up) = (random.magnitude(50, 6_000), random.chance(0.5));
-            self.event(at_ms, Fault::Freeze { node, for_ms, catches_up });
+            self.event(
+                at_ms,
+                Fault::Freeze {
+                    node,
+                    for_ms,
+                    catches_up,
+                },
+            );
         }
     }
 
@@ -46,7 +53,14 @@ impl Plan {
             for _ in 0..random.between(1, 4) {
                 let (at_ms, node) = (self.moment(&mut random), self.some_node(&mut random));
                 let leaves = random.chance(0.3);
-                self.event(at_ms, if leaves { Fault::Leave { node } } else { Fault::Crash { node } });
+                self.event(
+                    at_ms,
+                    if leaves {
+                        Fault::Leave { node }
+                    } else {
+                        Fault::Crash { node }
+                    },
+                );
                 let back_ms = at_ms + random.magnitude(1, 5_000);
                 if random.chance(0.8) {
                     self.event(back_ms, Fault::Restart { node });
@@ -65,7 +79,11 @@ impl Plan {
         }
         if let Some(mut random) = self.random_if("slow", 0.4) {
             let (node, for_ms) = (self.some_node(&mut random), random.magnitude(10, 1_500));
-            self.slow.push(Slow { node, every_ms: for_ms + random.magnitude(50, 4_000), for_ms });
+            self.slow.push(Slow {
+                node,
+                every_ms: for_ms + random.magnitude(50, 4_000),
+                for_ms,
+            });
         }
     }
 
@@ -75,8 +93,15 @@ impl Plan {
             let at_ms = random.magnitude(500, self.faults_ms / 2);
             let early = random.index(self.nodes);
             let late = |random: &mut Random| at_ms + random.below(100);
-            self.starts_ms =
-                (0..self.nodes).map(|node| if node == early { random.below(100) } else { late(&mut random) }).collect();
+            self.starts_ms = (0..self.nodes)
+                .map(|node| {
+                    if node == early {
+                        random.below(100)
+                    } else {
+                        late(&mut random)
+                    }
+                })
+                .collect();
         }
         if let Some(mut random) = self.random_if("repeated-restart", 0.15) {
             let (node, every_ms) = (self.some_node(&mut random), random.magnitude(200, 1_500));
@@ -89,7 +114,14 @@ impl Plan {
             let at_ms = self.moment(&mut random);
             let (gap_ms, down_ms) = (random.magnitude(50, 3_000), random.magnitude(1, 2_000));
             let leave = random.chance(0.5);
-            self.event(at_ms, Fault::RollingRestart { gap_ms, down_ms, leave });
+            self.event(
+                at_ms,
+                Fault::RollingRestart {
+                    gap_ms,
+                    down_ms,
+                    leave,
+                },
+            );
         }
     }
 
@@ -138,7 +170,14 @@ impl Plan {
         if random.chance(0.5) {
             let (at_ms, node) = (self.moment(&mut random), self.some_node(&mut random));
             let (every_ms, for_ms) = (random.magnitude(20, 1_500), random.magnitude(200, 8_000));
-            self.event(at_ms, Fault::MemberFlap { node, every_ms, for_ms });
+            self.event(
+                at_ms,
+                Fault::MemberFlap {
+                    node,
+                    every_ms,
+                    for_ms,
+                },
+            );
         }
         if random.chance(0.5) {
             let (at_ms, node) = (self.moment(&mut random), self.some_node(&mut random));
@@ -163,11 +202,16 @@ impl Plan {
                 3 => Defect::NoOutbound,
                 4 | 5 => {
                     let size = random.magnitude(700, 90_000);
-                    Defect::Clock { ms: random.sign(size) }
+                    Defect::Clock {
+                        ms: random.sign(size),
+                    }
                 }
                 _ => {
                     let for_ms = random.magnitude(20, 2_500);
-                    Defect::Slow { every_ms: for_ms + random.magnitude(100, 3_000), for_ms }
+                    Defect::Slow {
+                        every_ms: for_ms + random.magnitude(100, 3_000),
+                        for_ms,
+                    }
                 }
             };
             self.broken.push(Broken { node, defect });

@@ -15,7 +15,11 @@ impl Plan {
             }
         }
         if let Some(mut random) = self.random_if("tokens", 0.5) {
-            let (at_ms, worker, process) = (self.moment(&mut random), random.index(self.workers), random.below(3));
+            let (at_ms, worker, process) = (
+                self.moment(&mut random),
+                random.index(self.workers),
+                random.below(3),
+            );
             self.event(at_ms, Fault::WorkerOldBootId { worker, process });
         }
         if let Some(mut random) = self.random_if("token-flaps", 0.5) {
@@ -30,7 +34,10 @@ impl Plan {
 
     pub(super) fn draw_feeds(&mut self) {
         let mut random = self.random("feeds");
-        if !random.chance(0.4) || self.faults_ms > FEED_FAULTS_MS_MAX || self.workers > FEED_WORKERS_MAX {
+        if !random.chance(0.4)
+            || self.faults_ms > FEED_FAULTS_MS_MAX
+            || self.workers > FEED_WORKERS_MAX
+        {
             return;
         }
         let mut feeds = FeedPlan {
@@ -93,7 +100,14 @@ impl Plan {
                 let (at_ms, worker) = (self.moment(&mut random), random.index(self.workers));
                 let count = random.between(1, (self.workers - worker) as u64) as usize;
                 let is_reported = random.chance(0.7);
-                self.event(at_ms, Fault::Deploy { worker, count, is_reported });
+                self.event(
+                    at_ms,
+                    Fault::Deploy {
+                        worker,
+                        count,
+                        is_reported,
+                    },
+                );
             }
         }
     }
@@ -103,7 +117,14 @@ impl Plan {
             for _ in 0..random.between(1, 6) {
                 let (at_ms, node) = (self.moment(&mut random), random.index(self.nodes));
                 let (worker, is_set) = (random.index(self.workers), random.chance(0.6));
-                self.event(at_ms, Fault::Label { node, worker, is_set });
+                self.event(
+                    at_ms,
+                    Fault::Label {
+                        node,
+                        worker,
+                        is_set,
+                    },
+                );
             }
         }
     }

@@ -34,7 +34,12 @@ pub struct KvArgs {
 
 impl Default for KvArgs {
     fn default() -> Self {
-        Self { kv_events: None, replay: None, replay_steps: 10_000, kv_delay_ms: 0 }
+        Self {
+            kv_events: None,
+            replay: None,
+            replay_steps: 10_000,
+            kv_delay_ms: 0,
+        }
     }
 }
 
@@ -43,10 +48,18 @@ impl KvArgs {
     ///
     /// # Errors
     /// If an address cannot be bound.
-    pub(super) async fn bind(&self, block_tokens: u32, ranks: u32) -> Result<Vec<Publisher>, String> {
-        let Some(events) = &self.kv_events else { return Ok(Vec::new()) };
-        let selects_port =
-            [Some(events), self.replay.as_ref()].into_iter().flatten().any(|address| address.ends_with(":0"));
+    pub(super) async fn bind(
+        &self,
+        block_tokens: u32,
+        ranks: u32,
+    ) -> Result<Vec<Publisher>, String> {
+        let Some(events) = &self.kv_events else {
+            return Ok(Vec::new());
+        };
+        let selects_port = [Some(events), self.replay.as_ref()]
+            .into_iter()
+            .flatten()
+            .any(|address| address.ends_with(":0"));
         if selects_port && ranks > 1 {
             // The port after a free one can be in use.
             for _ in 1..FREE_PORTS_TRIES {
@@ -58,12 +71,20 @@ impl KvArgs {
         self.bind_all(events, block_tokens, ranks).await
     }
 
-    async fn bind_all(&self, events: &str, block_tokens: u32, ranks: u32) -> Result<Vec<Publisher>, String> {
+    async fn bind_all(
+        &self,
+        events: &str,
+        block_tokens: u32,
+        ranks: u32,
+    ) -> Result<Vec<Publisher>, String> {
         let mut bound: Vec<Publisher> = Vec::new();
         for rank in 0..ranks {
             let (events, replay) = match bound.last() {
                 None => (events.to_owned(), self.replay.clone()),
-                Some(last) => (next_port(&last.events)?, last.replay.as_deref().map(next_port).transpose()?),
+                Some(last) => (
+                    next_port(&last.events)?,
+                    last.replay.as_deref().map(next_port).transpose()?,
+                ),
             };
             let config = publisher::Config {
                 rank,
@@ -79,9 +100,11 @@ impl KvArgs {
 
 /// Returns the address with the next port.
 fn next_port(address: &str) -> Result<String, String> {
-    let next =
-        address.rsplit_once(':').and_then(|(host, port)| Some((host, port.parse::<u16>().ok()?.checked_add(1)?)));
-    next.map(|(host, port)| format!("{host}:{port}")).ok_or_else(|| format!("{address} has no next port"))
+    let next = address
+        .rsplit_once(':')
+        .and_then(|(host, port)| Some((host, port.parse::<u16>().ok()?.checked_add(1)?)));
+    next.map(|(host, port)| format!("{host}:{port}"))
+        .ok_or_else(|| format!("{address} has no next port"))
 }
 
 #[cfg(test)]

@@ -20,7 +20,9 @@ pub(super) fn encode(unix_s: f64, rank: u32, block_tokens: u32, events: &[KvEven
     out.array(3);
     encode::write_f64(&mut out.0, unix_s).expect(INFALLIBLE);
     out.array(events.len());
-    events.iter().for_each(|event| out.event(event, block_tokens));
+    events
+        .iter()
+        .for_each(|event| out.event(event, block_tokens));
     out.number(u64::from(rank));
     out.0.into_vec()
 }
@@ -44,7 +46,11 @@ impl Out {
                 self.key("extra_keys").array(stored.hashes.len());
                 for nth in 0..stored.hashes.len() {
                     // Only the first block of a prompt contains the salt.
-                    match stored.salt.as_deref().filter(|_| nth == 0 && stored.parent.is_none()) {
+                    match stored
+                        .salt
+                        .as_deref()
+                        .filter(|_| nth == 0 && stored.parent.is_none())
+                    {
                         Some(salt) => {
                             self.array(1);
                             self.text(salt);
@@ -103,6 +109,8 @@ impl Out {
 
     fn numbers<T: Copy + Into<u64>>(&mut self, numbers: &[T]) {
         self.array(numbers.len());
-        numbers.iter().for_each(|number| self.number((*number).into()));
+        numbers
+            .iter()
+            .for_each(|number| self.number((*number).into()));
     }
 }

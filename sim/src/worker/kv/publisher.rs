@@ -62,14 +62,24 @@ impl Publisher {
     ///
     /// # Errors
     /// If an address is invalid or in use.
-    pub(super) async fn bind(config: Config, events: &str, replay: Option<&str>) -> Result<Self, String> {
+    pub(super) async fn bind(
+        config: Config,
+        events: &str,
+        replay: Option<&str>,
+    ) -> Result<Self, String> {
         let (mut publish, mut router) = (PubSocket::new(), None);
         let events = bind(&mut publish, events).await?;
         let replay = match replay {
             Some(replay) => Some(bind(router.insert(RouterSocket::new()), replay).await?),
             None => None,
         };
-        Ok(Self { config, events, replay, publish, router })
+        Ok(Self {
+            config,
+            events,
+            replay,
+            publish,
+            router,
+        })
     }
 
     /// Publishes until all senders of orders are dropped.
@@ -85,7 +95,13 @@ impl Publisher {
 
     /// Binds the same addresses with new sockets, so that subscribers have to reconnect.
     async fn rebind(self) -> Result<Self, String> {
-        let Self { config, events, replay, publish, router } = self;
+        let Self {
+            config,
+            events,
+            replay,
+            publish,
+            router,
+        } = self;
         let _ = publish.close().await;
         if let Some(router) = router {
             let _ = router.close().await;
@@ -118,7 +134,9 @@ impl Publisher {
                 () = sleep_until(due.unwrap_or_else(Instant::now)), if due.is_some() => {}
                 Some(request) = receive(&mut self.router) => self.send_replay(&request, &kept).await,
             }
-            while let Some((_, seq, payload)) = delayed.pop_front_if(|(due, _, _)| *due <= Instant::now()) {
+            while let Some((_, seq, payload)) =
+                delayed.pop_front_if(|(due, _, _)| *due <= Instant::now())
+            {
                 // A subscriber that is disconnected or too slow loses batches.
                 let _ = self.publish.send(message(None, seq, &payload)).await;
                 kept.push_back((seq, payload));
@@ -131,12 +149,22 @@ impl Publisher {
 
     /// Sends the kept batches from a sequence number on. Like engines, it ignores requests in other forms than `[client, "", 8 bytes]`.
     async fn send_replay(&mut self, request: &[Bytes], kept: &VecDeque<(u64, Bytes)>) {
-        let (Some(router), [client, empty, start]) = (&mut self.router, request) else { return };
-        let Some(start) = <[u8; 8]>::try_from(&start[..]).ok().filter(|_| empty.is_empty()) else { return };
+        let (Some(router), [client, empty, start]) = (&mut self.router, request) else {
+            return;
+        };
+        let Some(start) = <[u8; 8]>::try_from(&start[..])
+            .ok()
+            .filter(|_| empty.is_empty())
+        else {
+            return;
+        };
         let first = kept.partition_point(|(seq, _)| *seq < u64::from_be_bytes(start));
         let end = (REPLAY_END, Bytes::new());
         for (seq, payload) in kept.range(first..).chain([&end]) {
-            let sent = timeout(REPLAY_SEND_TIMEOUT, router.send(message(Some(client), *seq, payload)));
+            let sent = timeout(
+                REPLAY_SEND_TIMEOUT,
+                router.send(message(Some(client), *seq, payload)),
+            );
             let Ok(Ok(())) = sent.await else { return };
         }
     }
@@ -145,7 +173,9 @@ impl Publisher {
 /// Binds a socket. Returns the address with the selected port.
 async fn bind(socket: &mut impl Socket, address: &str) -> Result<String, String> {
     let bound = socket.bind(&address.replace("//*:", "//0.0.0.0:")).await;
-    Ok(bound.map_err(|error| format!("cannot bind {address}: {error}"))?.to_string())
+    Ok(bound
+        .map_err(|error| format!("cannot bind {address}: {error}"))?
+        .to_string())
 }
 
 /// Returns the next request for a replay; `None` if the connection failed.
@@ -158,7 +188,13 @@ async fn receive(router: &mut Option<RouterSocket>) -> Option<Vec<Bytes>> {
 
 /// Returns the frames of a batch: an empty topic, the sequence number and the payload. Replays start with the client and an empty frame.
 fn message(client: Option<&Bytes>, seq: u64, payload: &Bytes) -> ZmqMessage {
-    let head = client.into_iter().flat_map(|client| [client.clone(), Bytes::new()]);
-    let batch = [Bytes::new(), Bytes::copy_from_slice(&seq.to_be_bytes()), payload.clone()];
+    let head = client
+        .into_iter()
+        .flat_map(|client| [client.clone(), Bytes::new()]);
+    let batch = [
+        Bytes::new(),
+        Bytes::copy_from_slice(&seq.to_be_bytes()),
+        payload.clone(),
+    ];
     ZmqMessage::try_from(head.chain(batch).collect::<Vec<_>>()).expect("the message has frames")
 }

@@ -12,7 +12,9 @@ use serde_json::Value;
 
 use super::*;
 use crate::bench::events::Reader;
-use crate::engine::{Engine, EngineConfig, Job, KvBatch, KvBlock, KvEvent, KvStored, KvTruth, RequestId};
+use crate::engine::{
+    Engine, EngineConfig, Job, KvBatch, KvBlock, KvEvent, KvStored, KvTruth, RequestId,
+};
 
 const BLOCK: u32 = 2;
 const STEP_US: u64 = 10_000;
@@ -22,52 +24,97 @@ fn encode(events: &[KvEvent]) -> Vec<u8> {
 }
 
 fn checked(decoded: Decoded) -> Decoded {
-    assert!(!decoded.is_broken && decoded.refused == 0 && decoded.unknown == 0, "{decoded:?}");
+    assert!(
+        !decoded.is_broken && decoded.refused == 0 && decoded.unknown == 0,
+        "{decoded:?}"
+    );
     assert_eq!((decoded.ts, decoded.rank), (12.5, Some(3)));
     decoded
 }
 
 fn salted(parent: Option<u64>) -> KvEvent {
     let (hashes, tokens) = (vec![u64::MAX - 1, 7], vec![1, 2, 300, 70_000]);
-    KvEvent::Stored(KvStored { hashes, parent, tokens, salt: Some("tenant".into()) })
+    KvEvent::Stored(KvStored {
+        hashes,
+        parent,
+        tokens,
+        salt: Some("tenant".into()),
+    })
 }
 
 #[test]
 fn events_are_decoded_as_they_were_encoded() {
-    let decoded = checked(decode(&encode(&[salted(None), salted(Some(5)), KvEvent::Removed(9), KvEvent::Cleared])));
-    let [Event::Stored(first), Event::Stored(next), Event::Removed(removed), Event::Cleared] = &decoded.events[..]
+    let decoded = checked(decode(&encode(&[
+        salted(None),
+        salted(Some(5)),
+        KvEvent::Removed(9),
+        KvEvent::Cleared,
+    ])));
+    let [
+        Event::Stored(first),
+        Event::Stored(next),
+        Event::Removed(removed),
+        Event::Cleared,
+    ] = &decoded.events[..]
     else {
         panic!("{decoded:?}")
     };
     assert_eq!(first.hashes, [u64::MAX - 1, 7]);
     assert_eq!(first.tokens, [1, 2, 300, 70_000]);
-    assert_eq!((first.block_tokens, first.group, first.is_full, first.medium), (BLOCK, 0, true, Medium::Device));
-    assert_eq!((first.parent, &first.extra[..]), (None, &[Some(ExtraKey::salt("tenant")), None][..]));
-    assert_eq!((next.parent, &next.extra[..]), (Some(5), &[][..]), "only the first block of a prompt has the salt");
-    assert_eq!((&removed.hashes[..], removed.medium), (&[9][..], Medium::Device));
+    assert_eq!(
+        (first.block_tokens, first.group, first.is_full, first.medium),
+        (BLOCK, 0, true, Medium::Device)
+    );
+    assert_eq!(
+        (first.parent, &first.extra[..]),
+        (None, &[Some(ExtraKey::salt("tenant")), None][..])
+    );
+    assert_eq!(
+        (next.parent, &next.extra[..]),
+        (Some(5), &[][..]),
+        "only the first block of a prompt has the salt"
+    );
+    assert_eq!(
+        (&removed.hashes[..], removed.medium),
+        (&[9][..], Medium::Device)
+    );
 }
 
 /// Decodes frames of vLLM and encodes the events again.
 #[test]
 fn batches_are_encoded_like_those_of_vllm() {
-    let path =
-        concat!(env!("CARGO_MANIFEST_DIR"), "/../gateway-plugin/tests/captures/llama_bs32_sha256cbor.events.jsonl");
+    let path = concat!(
+        env!("CARGO_MANIFEST_DIR"),
+        "/../gateway-plugin/tests/captures/llama_bs32_sha256cbor.events.jsonl"
+    );
     let capture = std::fs::read_to_string(path).expect("a capture in the repository");
     let mut kinds = BTreeMap::new();
     for line in capture.lines() {
         let line: Value = serde_json::from_str(line).expect("JSON lines");
         let hex = line["frames_hex"][2].as_str().expect("a payload");
-        let payload: Vec<_> =
-            (0..hex.len() / 2).map(|nth| u8::from_str_radix(&hex[2 * nth..2 * nth + 2], 16).expect("hex")).collect();
+        let payload: Vec<_> = (0..hex.len() / 2)
+            .map(|nth| u8::from_str_radix(&hex[2 * nth..2 * nth + 2], 16).expect("hex"))
+            .collect();
         let decoded = decode(&payload);
-        let Some(events) = decoded.events.iter().map(model).collect::<Option<Vec<_>>>() else { continue };
+        let Some(events) = decoded.events.iter().map(model).collect::<Option<Vec<_>>>() else {
+            continue;
+        };
         for event in &events {
-            *kinds.entry(format!("{:?}", std::mem::discriminant(event))).or_insert(0_usize) += 1;
+            *kinds
+                .entry(format!("{:?}", std::mem::discriminant(event)))
+                .or_insert(0_usize) += 1;
         }
         let rank = decoded.rank.expect("vLLM sends the rank");
-        assert_eq!(payload::encode(decoded.ts, rank, 32, &events), payload, "{line}");
+        assert_eq!(
+            payload::encode(decoded.ts, rank, 32, &events),
+            payload,
+            "{line}"
+        );
     }
-    assert!(kinds.len() == 3 && kinds.values().sum::<usize>() > 20, "all kinds of events occur: {kinds:?}");
+    assert!(
+        kinds.len() == 3 && kinds.values().sum::<usize>() > 20,
+        "all kinds of events occur: {kinds:?}"
+    );
 }
 
 /// Returns the event of the model. `None` for salted blocks, because the decoder returns only a digest of the salt, and for removals of
@@ -76,9 +123,16 @@ fn model(event: &Event) -> Option<KvEvent> {
     match event {
         Event::Stored(stored) => stored.extra.is_empty().then(|| {
             let (hashes, tokens) = (stored.hashes.clone(), stored.tokens.clone());
-            KvEvent::Stored(KvStored { hashes, parent: stored.parent, tokens, salt: None })
+            KvEvent::Stored(KvStored {
+                hashes,
+                parent: stored.parent,
+                tokens,
+                salt: None,
+            })
         }),
-        Event::Removed(removed) => (removed.hashes.len() == 1).then(|| KvEvent::Removed(removed.hashes[0])),
+        Event::Removed(removed) => {
+            (removed.hashes.len() == 1).then(|| KvEvent::Removed(removed.hashes[0]))
+        }
         Event::Cleared => Some(KvEvent::Cleared),
         Event::Unknown => None,
     }
@@ -100,8 +154,16 @@ impl View {
     /// Checks that the view contains exactly the blocks of the cache.
     fn check(&self, truth: &KvTruth) {
         assert_eq!(self.position, truth.position);
-        let by_hash: BTreeMap<_, _> = truth.blocks.iter().map(|block| (block.hash, block)).collect();
-        let mut names: Vec<_> = truth.blocks.iter().map(|block| self.name(&by_hash, block)).collect();
+        let by_hash: BTreeMap<_, _> = truth
+            .blocks
+            .iter()
+            .map(|block| (block.hash, block))
+            .collect();
+        let mut names: Vec<_> = truth
+            .blocks
+            .iter()
+            .map(|block| self.name(&by_hash, block))
+            .collect();
         names.sort_unstable();
         assert_eq!(self.reader.blocks(Tier::Device), names, "{truth:?}");
     }
@@ -112,15 +174,27 @@ impl View {
         while let Some(parent) = blocks[blocks.len() - 1].parent {
             blocks.push(by_hash[&parent]);
         }
-        let tokens: Vec<_> = blocks.iter().rev().flat_map(|block| block.content.tokens.iter().copied()).collect();
-        *self.reader.chain(&tokens, block.content.salt.as_deref()).last().expect("a block")
+        let tokens: Vec<_> = blocks
+            .iter()
+            .rev()
+            .flat_map(|block| block.content.tokens.iter().copied())
+            .collect();
+        *self
+            .reader
+            .chain(&tokens, block.content.salt.as_deref())
+            .last()
+            .expect("a block")
     }
 }
 
 /// An operation on an engine.
 #[derive(Clone, Debug)]
 enum Op {
-    Submit { prompt: Vec<u32>, answer: usize, is_salted: bool },
+    Submit {
+        prompt: Vec<u32>,
+        answer: usize,
+        is_salted: bool,
+    },
     Step(u8),
     Cancel(u64),
     Reset,
@@ -146,31 +220,62 @@ fn history(ops: Vec<Op>, blocks: u64) -> (usize, u32, usize) {
         hash_seed: 99,
         ..EngineConfig::default()
     };
-    let (mut engine, mut view, mut seen) =
-        (Engine::new(config), View { reader: Reader::new(BLOCK), position: 0 }, (0, 0, 0));
+    let (mut engine, mut view, mut seen) = (
+        Engine::new(config),
+        View {
+            reader: Reader::new(BLOCK),
+            position: 0,
+        },
+        (0, 0, 0),
+    );
     let mut now = MonoTime::default();
     let mut watch = |engine: &mut Engine, view: &mut View| {
         while let Some(batch) = engine.poll_kv() {
             view.apply(&batch);
-            seen.0 += batch.events.iter().filter(|event| matches!(event, KvEvent::Removed(_))).count();
-            seen.2 += batch.events.iter().filter(|event| matches!(event, KvEvent::Cleared)).count();
+            seen.0 += batch
+                .events
+                .iter()
+                .filter(|event| matches!(event, KvEvent::Removed(_)))
+                .count();
+            seen.2 += batch
+                .events
+                .iter()
+                .filter(|event| matches!(event, KvEvent::Cleared))
+                .count();
         }
         if let Some(truth) = engine.poll_truth() {
-            seen.1 = seen.1.max(truth.blocks.iter().map(|block| block.copies).max().unwrap_or(0));
+            seen.1 = seen.1.max(
+                truth
+                    .blocks
+                    .iter()
+                    .map(|block| block.copies)
+                    .max()
+                    .unwrap_or(0),
+            );
             view.check(&truth);
         }
     };
     for (serial, op) in ops.into_iter().enumerate() {
         match op {
-            Op::Submit { prompt, answer, is_salted } => {
-                let job = Job::new(if is_salted { "salt" } else { "" }, &prompt, &vec![1; answer]);
+            Op::Submit {
+                prompt,
+                answer,
+                is_salted,
+            } => {
+                let job = Job::new(
+                    if is_salted { "salt" } else { "" },
+                    &prompt,
+                    &vec![1; answer],
+                );
                 let _ = engine.submit(now, RequestId(serial as u64), job);
             }
             Op::Step(steps) => {
                 for _ in 0..steps {
                     engine.want_truth();
                     watch(&mut engine, &mut view);
-                    now = engine.next_deadline().unwrap_or(MonoTime { us: now.us + STEP_US });
+                    now = engine.next_deadline().unwrap_or(MonoTime {
+                        us: now.us + STEP_US,
+                    });
                     engine.step(now);
                     watch(&mut engine, &mut view);
                 }
@@ -194,15 +299,24 @@ fn generated_histories_evict_copy_and_clear() {
     let mut runner = proptest::test_runner::TestRunner::deterministic();
     let mut seen = (0, 0, 0);
     for _ in 0..200 {
-        let ops = prop::collection::vec(op(), 20..40).new_tree(&mut runner).expect("a tree").current();
+        let ops = prop::collection::vec(op(), 20..40)
+            .new_tree(&mut runner)
+            .expect("a tree")
+            .current();
         let (removed, copies, cleared) = history(ops, 9);
         seen = (seen.0 + removed, seen.1.max(copies), seen.2 + cleared);
     }
-    assert!(seen.0 > 100 && seen.1 > 1 && seen.2 > 10, "removals, copies, clears: {seen:?}");
+    assert!(
+        seen.0 > 100 && seen.1 > 1 && seen.2 > 10,
+        "removals, copies, clears: {seen:?}"
+    );
 }
 
 #[test]
 fn each_rank_uses_the_next_port() {
-    assert_eq!(next_port("tcp://0.0.0.0:5557"), Ok("tcp://0.0.0.0:5558".to_owned()));
+    assert_eq!(
+        next_port("tcp://0.0.0.0:5557"),
+        Ok("tcp://0.0.0.0:5558".to_owned())
+    );
     assert!(next_port("tcp://0.0.0.0:65535").is_err() && next_port("ipc:///x").is_err());
 }

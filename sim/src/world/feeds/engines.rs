@@ -15,22 +15,39 @@ use crate::plan::Random;
 
 fn batch(seq: u64, process: u64, events: &[KvEvent]) -> Box<Batch> {
     let print = xxhash_rust::xxh3::xxh3_64_with_seed(&seq.to_le_bytes(), process);
-    Box::new(Batch { seq, print, events: events.to_vec(), bytes: 100, ..Batch::default() })
+    Box::new(Batch {
+        seq,
+        print,
+        events: events.to_vec(),
+        bytes: 100,
+        ..Batch::default()
+    })
 }
 
 impl World {
     /// An engine changes its cache and publishes a batch of events.
     pub(in crate::world) fn engine_step(&mut self, worker: usize) {
         let id = self.traffic.worker(worker);
-        let Some(feeds) = self.feeds.as_mut().filter(|_| !self.is_recovering) else { return };
+        let Some(feeds) = self.feeds.as_mut().filter(|_| !self.is_recovering) else {
+            return;
+        };
         let gap_us = feeds.plan.batch_ms * 1_000;
         let gap_us = gap_us / 2 + feeds.engine_steps.below(gap_us + 1);
-        let processes = feeds.processes.get_mut(&id).expect("every worker has an engine");
+        let processes = feeds
+            .processes
+            .get_mut(&id)
+            .expect("every worker has an engine");
         let process = processes.len() as u64;
-        let (seq, events) = processes.last_mut().expect("a process").step(&mut feeds.engine_steps);
+        let (seq, events) = processes
+            .last_mut()
+            .expect("a process")
+            .step(&mut feeds.engine_steps);
         feeds.batches_us.entry(id).or_default().push(self.now_us);
         let subscribers = feeds.subscribers.get(&worker).into_iter().flatten();
-        let subscribers: Vec<usize> = subscribers.filter(|(_, subscriber)| subscriber.is_connected).map(|(node, _)| *node).collect();
+        let subscribers: Vec<usize> = subscribers
+            .filter(|(_, subscriber)| subscriber.is_connected)
+            .map(|(node, _)| *node)
+            .collect();
         let mut deliveries = Vec::new();
         for node in subscribers {
             if feeds.delivery.chance(feeds.plan.loss) {
@@ -55,14 +72,25 @@ impl World {
         feeds.batches_us.remove(&id);
         let processes = feeds.processes.entry(id).or_default();
         let seed = (worker as u64 + 1) << 32 | boot_id << 16 | processes.len() as u64;
-        processes.push(Cache::new(boot_id, seed, feeds.plan.copies as usize, feeds.plan.kept as usize));
+        processes.push(Cache::new(
+            boot_id,
+            seed,
+            feeds.plan.copies as usize,
+            feeds.plan.kept as usize,
+        ));
     }
 
     /// Restarts the engine of a worker. Its subscriptions break.
     pub(in crate::world) fn restart_engine(&mut self, worker: usize) {
         self.start_engine(worker, self.engines[worker].boot_id());
         let Some(feeds) = &self.feeds else { return };
-        let subscribers: Vec<usize> = feeds.subscribers.get(&worker).into_iter().flatten().map(|(node, _)| *node).collect();
+        let subscribers: Vec<usize> = feeds
+            .subscribers
+            .get(&worker)
+            .into_iter()
+            .flatten()
+            .map(|(node, _)| *node)
+            .collect();
         for node in subscribers {
             let us = self.random.faults.below(20_000);
             self.signal(self.now_us + us, node, worker, Signal::ConnectionLost);
@@ -75,7 +103,13 @@ impl World {
         feeds.subscribers.remove(&worker);
         self.start_engine(worker, self.engines[worker].boot_id());
         for node in 0..self.slots.len() {
-            self.handle(node, Input::Local(Local::CanReadEvents { worker: old.clone(), can: false }));
+            self.handle(
+                node,
+                Input::Local(Local::CanReadEvents {
+                    worker: old.clone(),
+                    can: false,
+                }),
+            );
             self.register_feed(node, worker);
         }
     }
@@ -93,9 +127,14 @@ impl World {
         if fails(feeds.plan.replay_lost, &mut feeds.delivery) {
             return;
         }
-        let Some(processes) = feeds.processes.get(&id) else { return };
+        let Some(processes) = feeds.processes.get(&id) else {
+            return;
+        };
         let (process, cache) = (processes.len() as u64, processes.last().expect("a process"));
-        let mut batches: Vec<_> = cache.replay(from).map(|(seq, events)| batch(*seq, process, events)).collect();
+        let mut batches: Vec<_> = cache
+            .replay(from)
+            .map(|(seq, events)| batch(*seq, process, events))
+            .collect();
         let is_cut = fails(feeds.plan.replay_cut, &mut feeds.delivery);
         if is_cut {
             let keep = feeds.delivery.index(batches.len() + 1);
@@ -107,7 +146,15 @@ impl World {
             self.signal(at_us, node, worker, Signal::Replayed { ask, batch });
         }
         if !is_cut {
-            self.signal(at_us + 50, node, worker, Signal::ReplayEnded { ask, how: ReplayEnd::Marked });
+            self.signal(
+                at_us + 50,
+                node,
+                worker,
+                Signal::ReplayEnded {
+                    ask,
+                    how: ReplayEnd::Marked,
+                },
+            );
         }
     }
 }

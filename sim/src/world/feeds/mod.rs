@@ -13,7 +13,7 @@ mod subscribers;
 
 use std::collections::{BTreeMap, VecDeque};
 
-use covey::kv_events::subscriber::{Batch, Subscriber, ReplayEnd};
+use covey::kv_events::subscriber::{Batch, ReplayEnd, Subscriber};
 use covey_crdt::change::FeedView;
 use covey_crdt::hash::BlockHash;
 use covey_crdt::id::{Incarnation, WorkerId};
@@ -130,13 +130,19 @@ impl Feeds {
 
     /// Returns the time of the batch that led to a position.
     fn published_us(&self, worker: &WorkerId, position: u64) -> Option<u64> {
-        self.batches_us.get(worker)?.get(usize::try_from(position.checked_sub(1)?).ok()?).copied()
+        self.batches_us
+            .get(worker)?
+            .get(usize::try_from(position.checked_sub(1)?).ok()?)
+            .copied()
     }
 
     /// Returns the arrival time of the next message for a subscriber.
     fn arrival_us(&mut self, now_us: u64, node: usize, worker: usize) -> u64 {
-        let delay_us = self.plan.delay_ms * 1_000 + self.delivery.below(self.plan.jitter_ms * 1_000 + 1) + 100;
-        let Some(subscriber) = self.subscriber(node, worker) else { return now_us + delay_us };
+        let delay_us =
+            self.plan.delay_ms * 1_000 + self.delivery.below(self.plan.jitter_ms * 1_000 + 1) + 100;
+        let Some(subscriber) = self.subscriber(node, worker) else {
+            return now_us + delay_us;
+        };
         subscriber.last_us = (now_us + delay_us).max(subscriber.last_us + 1);
         subscriber.last_us
     }

@@ -12,27 +12,57 @@ use crate::invariants::{EngineStates, ExactClaim};
 impl World {
     /// Returns the subscribers that report an exact state, and the caches of all engines.
     pub(in crate::world) fn claims_and_engines(&self) -> (Vec<ExactClaim>, EngineStates<'_>) {
-        let Some(feeds) = &self.feeds else { return (Vec::new(), EngineStates::default()) };
-        let subscribers = feeds.subscribers.iter().flat_map(|(worker, subscribers)| subscribers.iter().map(move |of| (*worker, of)));
-        let claims = subscribers.filter(|(_, (_, subscriber))| subscriber.inner.state().health == FeedHealth::Exact);
+        let Some(feeds) = &self.feeds else {
+            return (Vec::new(), EngineStates::default());
+        };
+        let subscribers = feeds
+            .subscribers
+            .iter()
+            .flat_map(|(worker, subscribers)| subscribers.iter().map(move |of| (*worker, of)));
+        let claims = subscribers
+            .filter(|(_, (_, subscriber))| subscriber.inner.state().health == FeedHealth::Exact);
         let claims = claims.filter_map(|(worker, (node, subscriber))| {
             let key = subscriber.inner.key()?;
-            let blocks = subscriber.inner.cache().contents().iter().flat_map(|net| net.added_blocks()).collect();
+            let blocks = subscriber
+                .inner
+                .cache()
+                .contents()
+                .iter()
+                .flat_map(|net| net.added_blocks())
+                .collect();
             let name = self.slots[*node].name.to_string();
-            Some(ExactClaim { name, worker: self.traffic.worker(worker), key, blocks })
+            Some(ExactClaim {
+                name,
+                worker: self.traffic.worker(worker),
+                key,
+                blocks,
+            })
         });
-        let engines = feeds.processes.iter().map(|(worker, processes)| (worker.clone(), &processes[..]));
+        let engines = feeds
+            .processes
+            .iter()
+            .map(|(worker, processes)| (worker.clone(), &processes[..]));
         (claims.collect(), EngineStates::new(engines))
     }
 
     /// Describes the subscribers of a worker.
     fn describe_subscribers(&self, worker: usize) -> Vec<String> {
         let id = self.traffic.worker(worker);
-        let subscribers = self.feeds.iter().filter_map(|feeds| feeds.subscribers.get(&worker)).flatten();
+        let subscribers = self
+            .feeds
+            .iter()
+            .filter_map(|feeds| feeds.subscribers.get(&worker))
+            .flatten();
         let describe = |(node, subscriber): (&usize, &super::SimSubscriber)| {
             let (slot, inner) = (&self.slots[*node], &subscriber.inner);
-            let role = slot.node.as_ref().map_or(Role::Off, |node| node.feed_role(&id));
-            let (phase, key) = (inner.state().health, inner.key().map(|key| (key.generation, key.position)));
+            let role = slot
+                .node
+                .as_ref()
+                .map_or(Role::Off, |node| node.feed_role(&id));
+            let (phase, key) = (
+                inner.state().health,
+                inner.key().map(|key| (key.generation, key.position)),
+            );
             format!("{} {role:?} {phase:?} {key:?}", slot.name)
         };
         subscribers.map(describe).collect()
@@ -40,7 +70,9 @@ impl World {
 
     /// Returns a description of a feed that is not up to date after the faults, or an empty text.
     pub(in crate::world) fn outdated_feed(&self) -> String {
-        let Some(feeds) = &self.feeds else { return String::new() };
+        let Some(feeds) = &self.feeds else {
+            return String::new();
+        };
         for (worker, engine) in self.engines.iter().enumerate() {
             // Gateways ignore boot IDs that change too often.
             if engine.is_disturbed || engine.incarnations() > INCARNATIONS_MAX {
@@ -52,13 +84,26 @@ impl World {
             for (_, slot, node) in self.nodes().filter(|(nth, _, _)| self.is_healthy(*nth)) {
                 let feed = node.replica().feed(&id);
                 if feed.is_none_or(|feed| feed.key.position != cache.position() || !feed.is_last) {
-                    let at = feed.map(|feed| (feed.key.generation, feed.key.position, feed.is_last));
-                    let (name, position, subscribers) = (&slot.name, cache.position(), self.describe_subscribers(worker));
-                    return format!("{name} has the feed of {id} at {at:?}, not at {position}; subscribers: {subscribers:?}");
+                    let at =
+                        feed.map(|feed| (feed.key.generation, feed.key.position, feed.is_last));
+                    let (name, position, subscribers) = (
+                        &slot.name,
+                        cache.position(),
+                        self.describe_subscribers(worker),
+                    );
+                    return format!(
+                        "{name} has the feed of {id} at {at:?}, not at {position}; subscribers: {subscribers:?}"
+                    );
                 }
                 let sets = feed.into_iter().flat_map(|feed| feed.lanes());
-                if !sets.flat_map(|(_, set)| set.blocks(node.replica().chains())).all(|block| held.contains(&block)) {
-                    return format!("{} has blocks of {id} that the engine does not hold", slot.name);
+                if !sets
+                    .flat_map(|(_, set)| set.blocks(node.replica().chains()))
+                    .all(|block| held.contains(&block))
+                {
+                    return format!(
+                        "{} has blocks of {id} that the engine does not hold",
+                        slot.name
+                    );
                 }
             }
         }

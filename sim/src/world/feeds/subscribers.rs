@@ -8,7 +8,7 @@ use covey_mesh::input::{Input, Local};
 
 use super::super::World;
 use super::super::event::Event;
-use super::{SubscriberSignal, Signal};
+use super::{Signal, SubscriberSignal};
 use crate::coverage_counters;
 
 /// Period of reports in microseconds.
@@ -22,8 +22,20 @@ impl World {
     /// Schedules a signal for a subscriber.
     pub(super) fn signal(&mut self, at_us: u64, node: usize, worker: usize, signal: Signal) {
         let start = self.slots[node].mono_zero_us;
-        let Some(subscriber) = self.feeds.as_mut().and_then(|feeds| feeds.subscriber(node, worker)) else { return };
-        let event = SubscriberSignal { node, start, worker, connection: subscriber.connection, signal };
+        let Some(subscriber) = self
+            .feeds
+            .as_mut()
+            .and_then(|feeds| feeds.subscriber(node, worker))
+        else {
+            return;
+        };
+        let event = SubscriberSignal {
+            node,
+            start,
+            worker,
+            connection: subscriber.connection,
+            signal,
+        };
         self.at(at_us, Event::Subscriber(Box::new(event)));
     }
 
@@ -34,10 +46,23 @@ impl World {
         if self.slots[event.node].is_paused() {
             return self.after(PAUSED_US, Event::Subscriber(Box::new(event)));
         }
-        let SubscriberSignal { node, worker, connection, signal, .. } = event;
+        let SubscriberSignal {
+            node,
+            worker,
+            connection,
+            signal,
+            ..
+        } = event;
         let (mono, now_us) = (self.mono(node), self.now_us);
-        let Some(subscriber) = self.feeds.as_mut().and_then(|feeds| feeds.subscriber(node, worker)) else { return };
-        if subscriber.connection != connection && !matches!(signal, Signal::Timer | Signal::Report) {
+        let Some(subscriber) = self
+            .feeds
+            .as_mut()
+            .and_then(|feeds| feeds.subscriber(node, worker))
+        else {
+            return;
+        };
+        if subscriber.connection != connection && !matches!(signal, Signal::Timer | Signal::Report)
+        {
             return;
         }
         match signal {
@@ -50,7 +75,9 @@ impl World {
             Signal::Replayed { ask, batch } => {
                 subscriber.inner.handle(mono, In::Replayed { ask, batch });
             }
-            Signal::ReplayEnded { ask, how } => subscriber.inner.handle(mono, In::ReplayEnded { ask, how }),
+            Signal::ReplayEnded { ask, how } => {
+                subscriber.inner.handle(mono, In::ReplayEnded { ask, how })
+            }
             Signal::ConnectionLost => {
                 subscriber.inner.handle(mono, In::Lost);
                 self.reconnect(node, worker);
@@ -83,7 +110,13 @@ impl World {
 
     fn report_progress(&mut self, node: usize, worker: usize) {
         let now = self.mono(node);
-        let Some(subscriber) = self.feeds.as_mut().and_then(|feeds| feeds.subscriber(node, worker)) else { return };
+        let Some(subscriber) = self
+            .feeds
+            .as_mut()
+            .and_then(|feeds| feeds.subscriber(node, worker))
+        else {
+            return;
+        };
         let state = subscriber.inner.state();
         let report = FeedReport {
             health: state.health,
@@ -99,23 +132,44 @@ impl World {
     /// Executes the outputs of a subscriber and schedules its timer.
     pub(super) fn take_subscriber_outputs(&mut self, node: usize, worker: usize) {
         loop {
-            let Some(subscriber) = self.feeds.as_mut().and_then(|feeds| feeds.subscriber(node, worker)) else { return };
-            let Some(output) = subscriber.inner.poll_output() else { break };
+            let Some(subscriber) = self
+                .feeds
+                .as_mut()
+                .and_then(|feeds| feeds.subscriber(node, worker))
+            else {
+                return;
+            };
+            let Some(output) = subscriber.inner.poll_output() else {
+                break;
+            };
             let id = self.traffic.worker(worker);
             match output {
                 Out::Ask { ask, from } => self.replay(node, worker, ask, from),
-                Out::AskHandOff => self.handle(node, Input::Local(Local::RequestHandOff { worker: id })),
+                Out::AskHandOff => {
+                    self.handle(node, Input::Local(Local::RequestHandOff { worker: id }))
+                }
                 Out::Reconnect => self.reconnect(node, worker),
                 Out::Publish(op) => self.handle(node, Input::Local(Local::FeedOp(Box::new(op)))),
                 Out::Reset => self.handle(node, Input::Local(Local::Reset { worker: id })),
                 Out::Probe => self.probe_one(node, worker),
                 Out::State(_) => self.report_progress(node, worker),
-                Out::SubscriberEvent(event) => self.increment_counter(coverage_counters::of_subscriber(&event)),
+                Out::SubscriberEvent(event) => {
+                    self.increment_counter(coverage_counters::of_subscriber(&event))
+                }
             }
         }
         let (now_us, zero_us) = (self.now_us, self.slots[node].mono_zero_us);
-        let Some(subscriber) = self.feeds.as_mut().and_then(|feeds| feeds.subscriber(node, worker)) else { return };
-        let due = subscriber.inner.next_deadline().map(|due| (zero_us + due.us).max(now_us + 1));
+        let Some(subscriber) = self
+            .feeds
+            .as_mut()
+            .and_then(|feeds| feeds.subscriber(node, worker))
+        else {
+            return;
+        };
+        let due = subscriber
+            .inner
+            .next_deadline()
+            .map(|due| (zero_us + due.us).max(now_us + 1));
         if let Some(due) = due.filter(|due| subscriber.timer_us.is_none_or(|timer| timer > *due)) {
             subscriber.timer_us = Some(due);
             self.signal(due, node, worker, Signal::Timer);
@@ -125,7 +179,10 @@ impl World {
     /// Removes the subscribers of a gateway that has stopped.
     pub(in crate::world) fn drop_subscribers(&mut self, node: usize) {
         if let Some(feeds) = &mut self.feeds {
-            feeds.subscribers.values_mut().for_each(|subscribers| _ = subscribers.remove(&node));
+            feeds
+                .subscribers
+                .values_mut()
+                .for_each(|subscribers| _ = subscribers.remove(&node));
             feeds.tasks.retain(|(of, _)| *of != node);
         }
     }

@@ -26,10 +26,15 @@ const READINGS_MAX: usize = 5;
 /// # Errors
 /// [`ToolError`] if one of them does not reply, or is not a gateway.
 pub async fn diff(args: &DiffArgs) -> Result<(DiffReport, String), ToolError> {
-    let clients = [AdminClient::new(&args.one, args.timeout)?, AdminClient::new(&args.other, args.timeout)?];
+    let clients = [
+        AdminClient::new(&args.one, args.timeout)?,
+        AdminClient::new(&args.other, args.timeout)?,
+    ];
     let read = async || -> Result<[Reading; 2], ToolError> {
-        let (one, other) =
-            tokio::try_join!(reading::read(&clients[0], args.timeout), reading::read(&clients[1], args.timeout))?;
+        let (one, other) = tokio::try_join!(
+            reading::read(&clients[0], args.timeout),
+            reading::read(&clients[1], args.timeout)
+        )?;
         Ok([one, other])
     };
     let (mut before, mut readings) = (read().await?, 0);
@@ -43,7 +48,11 @@ pub async fn diff(args: &DiffArgs) -> Result<(DiffReport, String), ToolError> {
         }
         before = after;
     };
-    let text = if args.json { json_line(&report) } else { report.text() };
+    let text = if args.json {
+        json_line(&report)
+    } else {
+        report.text()
+    };
     Ok((report, text))
 }
 

@@ -5,7 +5,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use covey_mesh::inspection::{WatermarkRow, Hex64, Hex128, Moment, StatePage};
+use covey_mesh::inspection::{Hex64, Hex128, Moment, StatePage, WatermarkRow};
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 
 use crate::admin::client::{AdminClient, ToolError};
@@ -39,7 +39,12 @@ pub(super) struct Reading {
 impl Reading {
     pub(super) fn new(admin: &str, page: StatePage) -> Self {
         let (first, last) = (page.at.clone(), page.at.clone());
-        let mut reading = Self { admin: admin.to_owned(), first, last, parts: BTreeMap::new() };
+        let mut reading = Self {
+            admin: admin.to_owned(),
+            first,
+            last,
+            parts: BTreeMap::new(),
+        };
         reading.add(page);
         reading
     }
@@ -47,12 +52,24 @@ impl Reading {
     pub(super) fn add(&mut self, page: StatePage) {
         self.last = page.at;
         for worker in page.workers {
-            let record = Part { digest: worker.record, ..Part::default() };
-            self.parts.insert((worker.name.clone(), worker.rank, None), record);
+            let record = Part {
+                digest: worker.record,
+                ..Part::default()
+            };
+            self.parts
+                .insert((worker.name.clone(), worker.rank, None), record);
             for holder in worker.holders {
                 let name = (worker.name.clone(), worker.rank, Some(holder.id));
                 let (model, watermark) = (Some(holder.model), holder.watermark);
-                self.parts.insert(name, Part { model, digest: holder.digest, blocks: holder.blocks, watermark });
+                self.parts.insert(
+                    name,
+                    Part {
+                        model,
+                        digest: holder.digest,
+                        blocks: holder.blocks,
+                        watermark,
+                    },
+                );
             }
         }
     }
@@ -65,10 +82,14 @@ impl Reading {
 
 /// Reads all pages of a gateway within `timeout`.
 pub(super) async fn read(client: &AdminClient, timeout: Duration) -> Result<Reading, ToolError> {
-    tokio::time::timeout(timeout, read_pages(client)).await.unwrap_or_else(|_| {
-        let (admin, seconds) = (&client.admin, timeout.as_secs_f64());
-        Err(ToolError(format!("the gateway at {admin} did not send its state within {seconds} s (--timeout)")))
-    })
+    tokio::time::timeout(timeout, read_pages(client))
+        .await
+        .unwrap_or_else(|_| {
+            let (admin, seconds) = (&client.admin, timeout.as_secs_f64());
+            Err(ToolError(format!(
+                "the gateway at {admin} did not send its state within {seconds} s (--timeout)"
+            )))
+        })
 }
 
 async fn read_pages(client: &AdminClient) -> Result<Reading, ToolError> {
@@ -86,5 +107,9 @@ async fn read_pages(client: &AdminClient) -> Result<Reading, ToolError> {
 
 fn next_path(page: &StatePage) -> Option<String> {
     let last = page.workers.last().filter(|_| page.more)?;
-    Some(format!("/mesh/state?worker={}&rank={}", utf8_percent_encode(&last.name, NON_ALPHANUMERIC), last.rank))
+    Some(format!(
+        "/mesh/state?worker={}&rank={}",
+        utf8_percent_encode(&last.name, NON_ALPHANUMERIC),
+        last.rank
+    ))
 }

@@ -77,7 +77,11 @@ pub struct DiffReport {
 impl DiffReport {
     /// Returns the most serious explanation; `None` if the gateways are equal.
     fn class(&self) -> Option<Difference> {
-        self.logs.iter().map(|log| log.class).chain(self.parts.iter().map(|part| part.class)).max()
+        self.logs
+            .iter()
+            .map(|log| log.class)
+            .chain(self.parts.iter().map(|part| part.class))
+            .max()
     }
 
     /// Returns the exit code: 0 for equal, 1 for explained differences, 2 for lost updates.
@@ -92,39 +96,78 @@ impl DiffReport {
 
     /// Returns whether another reading would not change the result.
     pub(super) fn is_final(&self) -> bool {
-        self.class().map_or(self.changing == 0, |class| class == Difference::Lost)
+        self.class()
+            .map_or(self.changing == 0, |class| class == Difference::Lost)
     }
 
     pub(super) fn text(&self) -> String {
         let (mut out, report) = (String::new(), printable_report(self));
-        for GatewayRow { admin, name, phase, ops, holders, blocks, .. } in &report.gateways {
+        for GatewayRow {
+            admin,
+            name,
+            phase,
+            ops,
+            holders,
+            blocks,
+            ..
+        } in &report.gateways
+        {
             let phase = phase_name(*phase);
-            let _ = writeln!(out, "{name} at {admin}: {phase}, {ops} ops, {holders} holders, {blocks} blocks");
+            let _ = writeln!(
+                out,
+                "{name} at {admin}: {phase}, {ops} ops, {holders} holders, {blocks} blocks"
+            );
         }
         if report.gateways[0].replica_id == report.gateways[1].replica_id {
             let _ = writeln!(out, "both addresses belong to the same gateway");
         }
-        for LogDiff { behind, writer, missing, arrived, since_ms, class } in &report.logs {
-            let since = since_ms.map(|ms| format!(", for {:.1} s", ms as f64 / 1e3)).unwrap_or_default();
+        for LogDiff {
+            behind,
+            writer,
+            missing,
+            arrived,
+            since_ms,
+            class,
+        } in &report.logs
+        {
+            let since = since_ms
+                .map(|ms| format!(", for {:.1} s", ms as f64 / 1e3))
+                .unwrap_or_default();
             let class = class.name();
             let _ = writeln!(
                 out,
                 "{class:<5} {behind} is missing {missing} ops of {writer} ({arrived} have arrived{since})"
             );
         }
-        for PartDiff { worker, model, blocks: [one, other], class } in report.parts.iter().take(LISTED_MAX) {
+        for PartDiff {
+            worker,
+            model,
+            blocks: [one, other],
+            class,
+        } in report.parts.iter().take(LISTED_MAX)
+        {
             let class = class.name();
             let _ = match model {
-                Some(model) => writeln!(out, "{class:<5} holder {worker} {model}: {one} and {other} blocks"),
+                Some(model) => writeln!(
+                    out,
+                    "{class:<5} holder {worker} {model}: {one} and {other} blocks"
+                ),
                 None => writeln!(out, "{class:<5} record of worker {worker}"),
             };
         }
         if report.parts.len() > LISTED_MAX {
-            let _ = writeln!(out, "      and {} more (--json lists all)", report.parts.len() - LISTED_MAX);
+            let _ = writeln!(
+                out,
+                "      and {} more (--json lists all)",
+                report.parts.len() - LISTED_MAX
+            );
         }
         if report.changing > 0 {
             let changing = report.changing;
-            let _ = writeln!(out, "{changing} holders or records changed during the comparison and were not compared");
+            let _ = writeln!(
+                out,
+                "{changing} holders or records changed during the comparison and were not compared"
+            );
         }
         out + conclusion(self.class()) + "\n"
     }

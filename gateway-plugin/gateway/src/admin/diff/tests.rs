@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use covey_crdt::hash::BlockHash;
-use covey_crdt::id::{GatewayName, Incarnation, ReplicaId, ModelName, BootId, WorkerId};
+use covey_crdt::id::{BootId, GatewayName, Incarnation, ModelName, ReplicaId, WorkerId};
 use covey_crdt::keyspace::{HashKeyId, Keyspace, Unit};
 use covey_crdt::timestamp::WallMs;
 use covey_mesh::input::{Input, Link, Local, MonoTime};
@@ -43,9 +43,22 @@ fn config(name: &str) -> NodeConfig {
 impl Two {
     /// Returns two connected, clean nodes with a worker.
     fn new() -> Self {
-        let node = |nth: u128, name| Node::new(config(name), ReplicaId(nth), 7, MonoTime::default(), WallMs(EPOCH_MS));
+        let node = |nth: u128, name| {
+            Node::new(
+                config(name),
+                ReplicaId(nth),
+                7,
+                MonoTime::default(),
+                WallMs(EPOCH_MS),
+            )
+        };
         let nodes = [node(1, "one"), node(2, "other")];
-        let mut two = Self { nodes, snapshots: VecDeque::new(), now_ms: 0, is_cut: false };
+        let mut two = Self {
+            nodes,
+            snapshots: VecDeque::new(),
+            now_ms: 0,
+            is_cut: false,
+        };
         two.reconnect();
         two.run(3_000);
         assert!(two.nodes.iter().all(|node| node.phase() == Phase::Clean));
@@ -65,7 +78,11 @@ impl Two {
     }
 
     fn feed(&mut self, nth: usize, input: Input) {
-        self.nodes[nth].handle(MonoTime::from_ms(self.now_ms), WallMs(EPOCH_MS + self.now_ms), input);
+        self.nodes[nth].handle(
+            MonoTime::from_ms(self.now_ms),
+            WallMs(EPOCH_MS + self.now_ms),
+            input,
+        );
         while let Some(output) = self.nodes[nth].poll_output() {
             if let Output::Send { bytes, .. } = output
                 && !self.is_cut
@@ -79,7 +96,13 @@ impl Two {
         for _ in 0..ms {
             self.now_ms += 1;
             for (to, bytes) in std::mem::take(&mut self.snapshots) {
-                self.feed(to, Input::Received { from: ReplicaId(2 - to as u128), bytes });
+                self.feed(
+                    to,
+                    Input::Received {
+                        from: ReplicaId(2 - to as u128),
+                        bytes,
+                    },
+                );
             }
             self.feed(0, Input::Elapsed);
             self.feed(1, Input::Elapsed);
@@ -94,21 +117,39 @@ impl Two {
     fn probe(&mut self, nth: usize, boot_id: &str) {
         let boot_id = BootId::new(boot_id).expect("a boot ID");
         let started_at = self.incarnation(nth);
-        let probed = Local::Probed { worker: worker(), started_at, boot_id, capacity_tokens: Some(1_000_000) };
+        let probed = Local::Probed {
+            worker: worker(),
+            started_at,
+            boot_id,
+            capacity_tokens: Some(1_000_000),
+        };
         self.feed(nth, Input::Local(probed));
     }
 
     /// Places a new chain on the first node.
     fn place(&mut self, model: &str, chain: u64, blocks: u64) {
         let model = ModelName::new(model).expect("a name");
-        let keyspace = Arc::new(Keyspace::new(model, Unit::Bytes, 256, HashKeyId(0)).expect("a block size"));
-        let chain = (0..blocks).map(|i| BlockHash(chain * 1_000_000 + i)).collect();
+        let keyspace =
+            Arc::new(Keyspace::new(model, Unit::Bytes, 256, HashKeyId(0)).expect("a block size"));
+        let chain = (0..blocks)
+            .map(|i| BlockHash(chain * 1_000_000 + i))
+            .collect();
         let incarnation = self.incarnation(0);
-        self.feed(0, Input::Local(Local::Place { worker: worker(), keyspace, incarnation, chain }));
+        self.feed(
+            0,
+            Input::Local(Local::Place {
+                worker: worker(),
+                keyspace,
+                incarnation,
+                chain,
+            }),
+        );
     }
 
     fn reading(&self, nth: usize) -> Reading {
-        let Page::State(page) = self.nodes[nth].inspect(&Query::State { after: None }) else { panic!("a state") };
+        let Page::State(page) = self.nodes[nth].inspect(&Query::State { after: None }) else {
+            panic!("a state")
+        };
         let json = serde_json::to_string(&page).expect("plain data serializes");
         let page: StatePage = serde_json::from_str(&json).expect("the same page");
         assert!(!page.more, "one page is sufficient");
@@ -134,7 +175,11 @@ impl Two {
 }
 
 fn classes(report: &DiffReport) -> Vec<(Option<&str>, Difference)> {
-    report.parts.iter().map(|part| (part.model.as_deref(), part.class)).collect()
+    report
+        .parts
+        .iter()
+        .map(|part| (part.model.as_deref(), part.class))
+        .collect()
 }
 
 #[test]
@@ -144,12 +189,19 @@ fn ops_in_flight_are_no_difference() {
     assert!(report.exit_code() == 0 && report.is_final(), "{report:?}");
     two.place("m", 1, 40);
     let report = two.diff(100);
-    assert!(report.exit_code() == 0 && report.text().ends_with("\nequal\n"), "{report:?}");
+    assert!(
+        report.exit_code() == 0 && report.text().ends_with("\nequal\n"),
+        "{report:?}"
+    );
     // The second readings show an op that has not arrived yet. The first ones do not have it.
     let before = two.readings();
     two.place("m", 2, 4);
     let report = compare::compare(&before, &two.readings());
-    assert_eq!((report.exit_code(), report.changing, report.is_final()), (0, 1, false), "{report:?}");
+    assert_eq!(
+        (report.exit_code(), report.changing, report.is_final()),
+        (0, 1, false),
+        "{report:?}"
+    );
 }
 
 #[test]
@@ -158,16 +210,36 @@ fn ops_that_do_not_arrive_are_lag_or_held() {
     two.is_cut = true;
     two.place("m", 1, 3_000);
     let report = two.diff(500);
-    assert_eq!((report.exit_code(), classes(&report)), (1, vec![(Some("m"), Difference::Lag)]));
+    assert_eq!(
+        (report.exit_code(), classes(&report)),
+        (1, vec![(Some("m"), Difference::Lag)])
+    );
     assert_eq!(report.parts[0].blocks, [3_000, 0]);
     let log = &report.logs[0];
-    assert_eq!((log.behind.as_str(), log.writer.as_str(), log.missing, log.since_ms), ("other", "one", 1, None));
+    assert_eq!(
+        (
+            log.behind.as_str(),
+            log.writer.as_str(),
+            log.missing,
+            log.since_ms
+        ),
+        ("other", "one", 1, None)
+    );
     let text = report.text();
-    for line in ["one at a:1: clean", "lag   other is missing 1 ops of one", "lag   holder w m: 3000 and 0 blocks"] {
+    for line in [
+        "one at a:1: clean",
+        "lag   other is missing 1 ops of one",
+        "lag   holder w m: 3000 and 0 blocks",
+    ] {
         assert!(text.contains(line), "no {line:?} in {text}");
     }
-    let held = two.diff_with(500, |after| after[1].first.logs.iter_mut().for_each(|log| log.held = 1));
-    assert_eq!((held.logs[0].class, held.parts[0].class), (Difference::Held, Difference::Held));
+    let held = two.diff_with(500, |after| {
+        after[1].first.logs.iter_mut().for_each(|log| log.held = 1)
+    });
+    assert_eq!(
+        (held.logs[0].class, held.parts[0].class),
+        (Difference::Held, Difference::Held)
+    );
 }
 
 #[test]
@@ -181,8 +253,14 @@ fn a_difference_after_the_same_ops_is_lost_unless_a_replica_is_dirty() {
         two.run(83);
         let report = two.diff(500);
         // The node repairs the replica repeatedly, and is then dirty.
-        assert!(matches!(report.parts[0].class, Difference::Lost | Difference::Dirty), "{report:?}");
-        assert_eq!(report.text().contains("LOST  holder w m: 9 and 0 blocks"), report.exit_code() == 2);
+        assert!(
+            matches!(report.parts[0].class, Difference::Lost | Difference::Dirty),
+            "{report:?}"
+        );
+        assert_eq!(
+            report.text().contains("LOST  holder w m: 9 and 0 blocks"),
+            report.exit_code() == 2
+        );
         lost += u32::from(report.exit_code() == 2);
     }
     assert!(lost >= 25, "the replica is clean most of the time: {lost}");
@@ -212,7 +290,11 @@ fn a_watermark_that_only_one_gateway_has_is_a_cut() {
     two.is_cut = true;
     two.feed(0, Input::Local(Local::Reset { worker: worker() }));
     let report = two.diff(500);
-    assert_eq!((report.exit_code(), classes(&report)), (1, vec![(Some("m"), Difference::Cut)]), "{report:?}");
+    assert_eq!(
+        (report.exit_code(), classes(&report)),
+        (1, vec![(Some("m"), Difference::Cut)]),
+        "{report:?}"
+    );
 }
 
 #[test]
@@ -224,6 +306,9 @@ fn a_new_incarnation_that_has_not_arrived_is_lag() {
     two.probe(0, "again");
     let report = two.diff(500);
     assert_eq!(report.exit_code(), 1);
-    assert!(classes(&report).contains(&(None, Difference::Lag)), "{report:?}");
+    assert!(
+        classes(&report).contains(&(None, Difference::Lag)),
+        "{report:?}"
+    );
     assert!(report.text().contains("record of worker w\n"));
 }

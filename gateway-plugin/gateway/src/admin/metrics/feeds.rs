@@ -11,18 +11,33 @@ use super::page::Page;
 use crate::admin::names;
 
 const ROLES: [Role; 2] = [Role::Publisher, Role::Standby];
-const STATES: [FeedHealth; 4] = [FeedHealth::Exact, FeedHealth::Gap, FeedHealth::Bootstrapping, FeedHealth::Stale];
+const STATES: [FeedHealth; 4] = [
+    FeedHealth::Exact,
+    FeedHealth::Gap,
+    FeedHealth::Bootstrapping,
+    FeedHealth::Stale,
+];
 
 pub(super) fn write(page: &mut Page<'_>, feeds: &[(Role, FeedReport)]) -> Result<(), Error> {
     let count = |role: Role, state: FeedHealth| {
-        feeds.iter().filter(|(of, report)| (*of, report.health) == (role, state)).count() as f64
+        feeds
+            .iter()
+            .filter(|(of, report)| (*of, report.health) == (role, state))
+            .count() as f64
     };
-    let states = ROLES.iter().flat_map(|role| STATES.iter().map(|state| (*role, *state)));
+    let states = ROLES
+        .iter()
+        .flat_map(|role| STATES.iter().map(|state| (*role, *state)));
     let states = states.map(|(role, state)| (role.name(), state.name(), count(role, state)));
     page.gauges_by_two(names::FEED_STATE, ["role", "state"], states)?;
     let lags = ROLES.iter().filter_map(|role| {
-        let current = feeds.iter().filter(|(of, report)| of == role && report.health != FeedHealth::Stale);
-        Some((role.name(), current.filter_map(|(_, report)| report.lag_ms).max()? as f64 / 1e3))
+        let current = feeds
+            .iter()
+            .filter(|(of, report)| of == role && report.health != FeedHealth::Stale);
+        Some((
+            role.name(),
+            current.filter_map(|(_, report)| report.lag_ms).max()? as f64 / 1e3,
+        ))
     });
     page.gauges(names::FEED_LAG, "role", lags)
 }
@@ -34,7 +49,11 @@ mod tests {
 
     #[test]
     fn feeds_are_counted_by_role_and_state_with_the_longest_known_delay() {
-        let of = |health, lag_ms| FeedReport { health, lag_ms, ..FeedReport::default() };
+        let of = |health, lag_ms| FeedReport {
+            health,
+            lag_ms,
+            ..FeedReport::default()
+        };
         let feeds = [
             (Role::Publisher, of(FeedHealth::Exact, Some(20))),
             (Role::Publisher, of(FeedHealth::Exact, Some(1_500))),
@@ -50,8 +69,14 @@ mod tests {
             "covey_feed_state{role=\"standby\",state=\"exact\"} 0",
             "covey_feed_lag_seconds{role=\"publisher\"} 1.5",
         ] {
-            assert!(text.lines().any(|line| line.starts_with(sample)), "{sample} is not in {text}");
+            assert!(
+                text.lines().any(|line| line.starts_with(sample)),
+                "{sample} is not in {text}"
+            );
         }
-        assert!(!text.contains("lag_seconds{role=\"standby\"}") && !text.contains("leaving"), "{text}");
+        assert!(
+            !text.contains("lag_seconds{role=\"standby\"}") && !text.contains("leaving"),
+            "{text}"
+        );
     }
 }

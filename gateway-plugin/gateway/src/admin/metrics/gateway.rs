@@ -17,8 +17,10 @@ use covey::workers::Worker;
 /// Upper bounds of the lookup histogram, microseconds.
 const LOOKUP_BUCKETS_US: [u64; 12] = [2, 5, 10, 15, 20, 30, 50, 75, 100, 250, 1_000, 10_000];
 /// Upper bounds of the first-byte histogram, microseconds.
-const FIRST_BYTE_BUCKETS_US: [u64; 12] =
-    [1_000, 5_000, 10_000, 25_000, 50_000, 100_000, 250_000, 500_000, 1_000_000, 2_500_000, 10_000_000, 60_000_000];
+const FIRST_BYTE_BUCKETS_US: [u64; 12] = [
+    1_000, 5_000, 10_000, 25_000, 50_000, 100_000, 250_000, 500_000, 1_000_000, 2_500_000,
+    10_000_000, 60_000_000,
+];
 
 pub(super) fn write(page: &mut Page<'_>, gateway: &Gateway) -> Result<(), Error> {
     requests(page, gateway)?;
@@ -27,7 +29,11 @@ pub(super) fn write(page: &mut Page<'_>, gateway: &Gateway) -> Result<(), Error>
     #[cfg(feature = "otel")]
     if gateway.config().traces.is_some() {
         let spans = crate::otel::span_counts();
-        let outcomes = [("exported", spans.exported), ("dropped", spans.dropped), ("failed", spans.failed)];
+        let outcomes = [
+            ("exported", spans.exported),
+            ("dropped", spans.dropped),
+            ("failed", spans.failed),
+        ];
         page.counters(names::TRACE_SPANS, "outcome", outcomes)?;
     }
     process(page)
@@ -35,30 +41,61 @@ pub(super) fn write(page: &mut Page<'_>, gateway: &Gateway) -> Result<(), Error>
 
 fn requests(page: &mut Page<'_>, gateway: &Gateway) -> Result<(), Error> {
     let counters = gateway.counters();
-    page.gauges(names::BUILD_INFO, "version", [(env!("CARGO_PKG_VERSION"), 1.0)])?;
+    page.gauges(
+        names::BUILD_INFO,
+        "version",
+        [(env!("CARGO_PKG_VERSION"), 1.0)],
+    )?;
     page.gauge(names::UPTIME, gateway.uptime().as_secs_f64())?;
     page.gauge(names::READY, flag(gateway.readiness() == Readiness::Ready))?;
     let outcomes = Outcome::ALL.map(|outcome| (outcome.name(), counters.outcome_count(outcome)));
     page.counters(names::DECISIONS, "outcome", outcomes)?;
-    page.counters(names::ERRORS, "reason", Fault::ALL.map(|fault| (fault.name(), counters.fault_count(fault))))?;
+    page.counters(
+        names::ERRORS,
+        "reason",
+        Fault::ALL.map(|fault| (fault.name(), counters.fault_count(fault))),
+    )?;
     let keys = gateway.keys();
-    let of_key = |at: usize| keys.iter().map(move |key| (key.name.as_str(), key.counts()[at]));
+    let of_key = |at: usize| {
+        keys.iter()
+            .map(move |key| (key.name.as_str(), key.counts()[at]))
+    };
     page.counters(names::KEY_REQUESTS, "key", of_key(0))?;
     page.counters(names::KEY_REJECTED, "key", of_key(1))?;
-    page.gauges(names::KEY_IN_FLIGHT, "key", of_key(2).map(|(key, count)| (key, count as f64)))?;
+    page.gauges(
+        names::KEY_IN_FLIGHT,
+        "key",
+        of_key(2).map(|(key, count)| (key, count as f64)),
+    )?;
     let [same, other, selected, mesh] = counters.shadow_counts();
-    page.counters(names::SHADOW_REQUESTS, "outcome", [("same", same), ("other", other)])?;
-    page.counters(names::SHADOW_TOKENS, "role", [("selected", selected), ("mesh", mesh)])?;
+    page.counters(
+        names::SHADOW_REQUESTS,
+        "outcome",
+        [("same", same), ("other", other)],
+    )?;
+    page.counters(
+        names::SHADOW_TOKENS,
+        "role",
+        [("selected", selected), ("mesh", mesh)],
+    )?;
     page.counter(names::RETRIES, counters.retry_count())?;
     page.counter(names::CLIENT_ABORTS, counters.client_gone_count())?;
     page.counter(names::RESPONSES_UNREAD, counters.unmeasured_count())?;
     page.gauge(names::IN_FLIGHT, counters.in_flight() as f64)?;
     let classes = ["1xx", "2xx", "3xx", "4xx", "5xx"];
-    page.counters(names::STATUSES, "class", classes.into_iter().zip(counters.status_counts()))?;
+    page.counters(
+        names::STATUSES,
+        "class",
+        classes.into_iter().zip(counters.status_counts()),
+    )?;
     page.latency(names::LOOKUP, &counters.lookup, LOOKUP_BUCKETS_US)?;
     page.gauge(names::WAITING, gateway.waiting() as f64)?;
     page.latency(names::WAITED, &counters.waited, FIRST_BYTE_BUCKETS_US)?;
-    page.latency(names::FIRST_BYTE, &counters.first_byte, FIRST_BYTE_BUCKETS_US)
+    page.latency(
+        names::FIRST_BYTE,
+        &counters.first_byte,
+        FIRST_BYTE_BUCKETS_US,
+    )
 }
 
 fn cache(page: &mut Page<'_>, gateway: &Gateway) -> Result<(), Error> {
@@ -82,35 +119,72 @@ fn workers(page: &mut Page<'_>, gateway: &Gateway) -> Result<(), Error> {
     let configured = gateway.covey().config().worker_capacity_tokens;
     let capacity = |probed: Option<u64>| configured.or(probed);
     let capacities = named().filter_map(|(id, worker)| {
-        let probed = worker.last_probe().and_then(|probed| probed.capacity_tokens);
+        let probed = worker
+            .last_probe()
+            .and_then(|probed| probed.capacity_tokens);
         Some((id, capacity(probed)? as f64))
     });
     page.gauges(names::WORKER_CAPACITY, "worker", capacities)?;
     let plugin = gateway.plugin();
     let incarnations = named().map(|(id, worker)| (id, plugin.incarnation(&worker.id).counter));
     // A worker without a record has no incarnation.
-    let incarnations = incarnations.filter(|(_, counter)| *counter > 0).map(|(id, counter)| (id, counter as f64));
+    let incarnations = incarnations
+        .filter(|(_, counter)| *counter > 0)
+        .map(|(id, counter)| (id, counter as f64));
     page.gauges(names::WORKER_INCARNATION, "worker", incarnations)?;
     coverage(page, gateway, &named().collect::<Vec<_>>())?;
-    let loads: Vec<_> = named().map(|(id, worker)| (id, plugin.own_load(&worker.id))).collect();
-    page.gauges(names::WORKER_REQUESTS, "worker", loads.iter().map(|(id, load)| (*id, f64::from(load.requests))))?;
-    let external_load = named().map(|(id, worker)| (id, f64::from(plugin.external_load(&worker.id).requests)));
+    let loads: Vec<_> = named()
+        .map(|(id, worker)| (id, plugin.own_load(&worker.id)))
+        .collect();
+    page.gauges(
+        names::WORKER_REQUESTS,
+        "worker",
+        loads
+            .iter()
+            .map(|(id, load)| (*id, f64::from(load.requests))),
+    )?;
+    let external_load =
+        named().map(|(id, worker)| (id, f64::from(plugin.external_load(&worker.id).requests)));
     page.gauges(names::WORKER_EXTERNAL_LOAD, "worker", external_load)?;
-    page.gauges(names::WORKER_QUEUED, "worker", loads.iter().map(|(id, load)| (*id, load.queued_tokens as f64)))
+    page.gauges(
+        names::WORKER_QUEUED,
+        "worker",
+        loads
+            .iter()
+            .map(|(id, load)| (*id, load.queued_tokens as f64)),
+    )
 }
 
 /// Writes the coverage of each worker in this replica. It is up to one second old.
-fn coverage(page: &mut Page<'_>, gateway: &Gateway, named: &[(&str, &Arc<Worker>)]) -> Result<(), Error> {
+fn coverage(
+    page: &mut Page<'_>,
+    gateway: &Gateway,
+    named: &[(&str, &Arc<Worker>)],
+) -> Result<(), Error> {
     let view = gateway.mesh().view();
     let mine = view.gateways.first().map(|own| &own.workers);
     let summary = |worker: &Worker| Some(&*mine?.get(&worker.id)?.value);
     let each = |value: fn(&WorkerSeen) -> Option<u64>| {
-        named.iter().filter_map(move |(id, worker)| Some((*id, value(summary(worker)?)? as f64)))
+        named
+            .iter()
+            .filter_map(move |(id, worker)| Some((*id, value(summary(worker)?)? as f64)))
     };
-    page.gauges(names::WORKER_BLOCKS, "worker", each(|summary| Some(summary.blocks)))?;
+    page.gauges(
+        names::WORKER_BLOCKS,
+        "worker",
+        each(|summary| Some(summary.blocks)),
+    )?;
     let seconds = |(id, ms)| (id, ms / 1e3);
-    page.gauges(names::WORKER_WATERMARK, "worker", each(|summary| summary.watermark_ms).map(seconds))?;
-    page.gauges(names::WORKER_NEWEST, "worker", each(|summary| summary.newest_ms).map(seconds))
+    page.gauges(
+        names::WORKER_WATERMARK,
+        "worker",
+        each(|summary| summary.watermark_ms).map(seconds),
+    )?;
+    page.gauges(
+        names::WORKER_NEWEST,
+        "worker",
+        each(|summary| summary.newest_ms).map(seconds),
+    )
 }
 
 fn process(page: &mut Page<'_>) -> Result<(), Error> {

@@ -54,29 +54,52 @@ pub(super) fn write(
     snapshot: Option<&MeshSnapshot>,
 ) -> Result<(), Error> {
     let silent_ms = u64::try_from(silent.as_millis()).unwrap_or(u64::MAX);
-    let now_ms = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_millis();
-    let is_old = |snapshot: &MeshSnapshot| now_ms.saturating_sub(u128::from(snapshot.t_ms)) > u128::from(SILENT_MS_MAX);
+    let now_ms = SystemTime::now()
+        .duration_since(UNIX_EPOCH)
+        .unwrap_or_default()
+        .as_millis();
+    let is_old = |snapshot: &MeshSnapshot| {
+        now_ms.saturating_sub(u128::from(snapshot.t_ms)) > u128::from(SILENT_MS_MAX)
+    };
     let verdict = match snapshot {
         Some(snapshot) if silent_ms > SILENT_MS_MAX || is_old(snapshot) => Verdict::Unknown,
         Some(snapshot) => Verdict::of_name(&snapshot.verdict.word),
         None => verdict(status, silent_ms).0,
     };
-    page.one_of(names::VERDICT, "word", Verdict::ALL.map(|each| (each.name(), each == verdict)))?;
+    page.one_of(
+        names::VERDICT,
+        "word",
+        Verdict::ALL.map(|each| (each.name(), each == verdict)),
+    )?;
     if verdict != Verdict::Unknown {
         page.gauge(names::CONVERGED, flag(verdict == Verdict::Converged))?;
     }
     if let Some(ms) = snapshot.and_then(|snapshot| snapshot.verdict.converged_ms) {
         page.gauge(names::LAST_CONVERGED, ms as f64 / 1e3)?;
     }
-    let groups = snapshot.and_then(|snapshot| snapshot.gateways.iter().filter_map(|gateway| gateway.group).max());
+    let groups = snapshot.and_then(|snapshot| {
+        snapshot
+            .gateways
+            .iter()
+            .filter_map(|gateway| gateway.group)
+            .max()
+    });
     if let Some(last) = groups.filter(|_| verdict != Verdict::Unknown) {
         page.gauge(names::STATE_GROUPS, f64::from(last) + 1.0)?;
     }
     page.gauge(names::SILENT, silent.as_secs_f64())?;
     let phases = [Phase::Joining, Phase::Clean, Phase::Dirty];
-    page.one_of(names::PHASE, "phase", phases.map(|phase| (phase_name(phase), status.phase == phase)))?;
+    page.one_of(
+        names::PHASE,
+        "phase",
+        phases.map(|phase| (phase_name(phase), status.phase == phase)),
+    )?;
     if !status.clock.is_empty() {
-        page.one_of(names::CLOCK_STATE, "state", ["good", "ahead", "behind"].map(|word| (word, status.clock == word)))?;
+        page.one_of(
+            names::CLOCK_STATE,
+            "state",
+            ["good", "ahead", "behind"].map(|word| (word, status.clock == word)),
+        )?;
     }
     if let Some(ms) = status.clock_ahead_ms {
         page.gauge(names::CLOCK_AHEAD, ms as f64 / 1e3)?;
@@ -104,27 +127,70 @@ fn replica(page: &mut Page<'_>, status: &Status) -> Result<(), Error> {
 pub(super) fn events(page: &mut Page<'_>, mesh_events: &MeshEventCounts) -> Result<(), Error> {
     let of = |kind: &str| mesh_events.of(kind, "");
     let by_reason = |of: &'static str| {
-        mesh_events.counts.iter().filter(move |(kind, ..)| *kind == of).map(|(_, reason, count)| (*reason, *count))
+        mesh_events
+            .counts
+            .iter()
+            .filter(move |(kind, ..)| *kind == of)
+            .map(|(_, reason, count)| (*reason, *count))
     };
     for (named, kind) in COUNTED {
         page.counter(named, of(kind))?;
     }
-    page.counters(names::OPS_RECEIVED, "use", [("applied", of("applied")), ("duplicate", of("duplicate_ops"))])?;
+    page.counters(
+        names::OPS_RECEIVED,
+        "use",
+        [
+            ("applied", of("applied")),
+            ("duplicate", of("duplicate_ops")),
+        ],
+    )?;
     page.counters(names::OPS_UNPUBLISHED, "reason", by_reason("dropped"))?;
-    page.counters(names::REPAIRS_STARTED, "reason", by_reason("repair_started"))?;
+    page.counters(
+        names::REPAIRS_STARTED,
+        "reason",
+        by_reason("repair_started"),
+    )?;
     let done = [("done", of("repair_done"))];
-    page.counters(names::REPAIRS_ENDED, "outcome", done.into_iter().chain(by_reason("repair_aborted")))?;
+    page.counters(
+        names::REPAIRS_ENDED,
+        "outcome",
+        done.into_iter().chain(by_reason("repair_aborted")),
+    )?;
     let (all, new) = (of("repair_segments"), of("repair_segments_new"));
-    page.counters(names::REPAIR_SEGMENTS, "use", [("new", new), ("known", all.saturating_sub(new))])?;
-    let parts =
-        [("request", "repair_request_bytes"), ("reply", "repair_reply_bytes"), ("content", "repair_content_bytes")];
-    page.counters(names::REPAIR_BYTES, "part", parts.map(|(part, kind)| (part, of(kind))))?;
-    let is_other = |of: &str| !LABELLED.contains(&of) && !COUNTED.iter().any(|(_, kind)| *kind == of);
-    let others = mesh_events.counts.iter().filter(|(kind, ..)| is_other(kind)).copied();
+    page.counters(
+        names::REPAIR_SEGMENTS,
+        "use",
+        [("new", new), ("known", all.saturating_sub(new))],
+    )?;
+    let parts = [
+        ("request", "repair_request_bytes"),
+        ("reply", "repair_reply_bytes"),
+        ("content", "repair_content_bytes"),
+    ];
+    page.counters(
+        names::REPAIR_BYTES,
+        "part",
+        parts.map(|(part, kind)| (part, of(kind))),
+    )?;
+    let is_other =
+        |of: &str| !LABELLED.contains(&of) && !COUNTED.iter().any(|(_, kind)| *kind == of);
+    let others = mesh_events
+        .counts
+        .iter()
+        .filter(|(kind, ..)| is_other(kind))
+        .copied();
     page.counters_by_two(names::MESH_EVENTS, ["what", "why"], others)?;
-    let bounds = DELAY_BOUNDS_MS.iter().map(|ms| *ms as f64 / 1e3).chain([f64::INFINITY]);
+    let bounds = DELAY_BOUNDS_MS
+        .iter()
+        .map(|ms| *ms as f64 / 1e3)
+        .chain([f64::INFINITY]);
     let buckets: Vec<(f64, u64)> = bounds.zip(mesh_events.delays).collect();
-    page.histogram(names::PROPAGATION, mesh_events.delay_ms_sum as f64 / 1e3, mesh_events.delays.iter().sum(), &buckets)
+    page.histogram(
+        names::PROPAGATION,
+        mesh_events.delay_ms_sum as f64 / 1e3,
+        mesh_events.delays.iter().sum(),
+        &buckets,
+    )
 }
 
 #[cfg(test)]
@@ -136,7 +202,10 @@ mod tests {
     fn all_listed_kinds_of_events_exist() {
         let mesh_events = MeshEventCounters::default().snapshot();
         for kind in COUNTED.iter().map(|(_, kind)| kind).chain(&LABELLED) {
-            assert!(mesh_events.counts.iter().any(|(known, ..)| known == kind), "there are no mesh events of the kind {kind}");
+            assert!(
+                mesh_events.counts.iter().any(|(known, ..)| known == kind),
+                "there are no mesh events of the kind {kind}"
+            );
         }
     }
 }

@@ -17,22 +17,38 @@ use std::sync::Arc;
 use covey_mesh::status::Status;
 
 use super::names;
-use crate::status::MeshSnapshot;
 use crate::server::Gateway;
+use crate::status::MeshSnapshot;
 
 /// Returns all metrics as OpenMetrics text.
-pub(super) fn text(gateway: &Arc<Gateway>, status: Arc<Status>, snapshot: Option<Arc<MeshSnapshot>>) -> String {
+pub(super) fn text(
+    gateway: &Arc<Gateway>,
+    status: Arc<Status>,
+    snapshot: Option<Arc<MeshSnapshot>>,
+) -> String {
     let gateway = Arc::clone(gateway);
     page::written(move |page| {
         let (silent, net) = (gateway.mesh().silent_for(), gateway.mesh().metrics());
         gateway::write(page, &gateway)?;
         predictions::write(page, &gateway)?;
-        page.gauge(names::ENABLED, page::flag(gateway.covey().config().mesh.net.is_some()))?;
+        page.gauge(
+            names::ENABLED,
+            page::flag(gateway.covey().config().mesh.net.is_some()),
+        )?;
         mesh::write(page, &status, silent, snapshot.as_deref())?;
         peers::write(page, &status, &net.links, silent)?;
         let view = gateway.mesh().view();
-        let feeds = view.gateways.first().into_iter().flat_map(|own| own.feeds.values());
-        feeds::write(page, &feeds.map(|feed| (feed.value.role, feed.value.report)).collect::<Vec<_>>())?;
+        let feeds = view
+            .gateways
+            .first()
+            .into_iter()
+            .flat_map(|own| own.feeds.values());
+        feeds::write(
+            page,
+            &feeds
+                .map(|feed| (feed.value.role, feed.value.report))
+                .collect::<Vec<_>>(),
+        )?;
         mesh::events(page, &gateway.plugin().mesh_events())?;
         driver::write(page, &net)
     })
@@ -40,11 +56,16 @@ pub(super) fn text(gateway: &Arc<Gateway>, status: Arc<Status>, snapshot: Option
 
 /// Converts OpenMetrics text to the older text format of Prometheus, in which the comments of a counter have its full name.
 pub(super) fn classic(open: &str) -> String {
-    let types = open.lines().filter_map(|line| line.strip_prefix("# TYPE ")?.strip_suffix(" counter"));
+    let types = open
+        .lines()
+        .filter_map(|line| line.strip_prefix("# TYPE ")?.strip_suffix(" counter"));
     let counters: BTreeSet<&str> = types.collect();
     let mut out = String::with_capacity(open.len() + 1_024);
     for line in open.lines().filter(|line| *line != "# EOF") {
-        let name = line.starts_with("# ").then(|| line.split(' ').nth(2)).flatten();
+        let name = line
+            .starts_with("# ")
+            .then(|| line.split(' ').nth(2))
+            .flatten();
         match name.filter(|name| counters.contains(name)) {
             Some(name) => out.push_str(&line.replacen(name, &format!("{name}_total"), 1)),
             None => out.push_str(line),
@@ -89,7 +110,12 @@ mod tests {
             lag_ms: Some(0),
             ..PeerStatus::default()
         };
-        let left = PeerStatus { name: "c".to_owned(), left: true, linked: false, ..peer.clone() };
+        let left = PeerStatus {
+            name: "c".to_owned(),
+            left: true,
+            linked: false,
+            ..peer.clone()
+        };
         Status {
             replica_id: "aa".to_owned(),
             phase: Phase::Clean,
@@ -103,11 +129,26 @@ mod tests {
 
     /// Returns a snapshot with this age and the verdict `degraded`.
     fn snapshot(ago_ms: u64) -> MeshSnapshot {
-        let now = SystemTime::now().duration_since(UNIX_EPOCH).expect("after 1970").as_millis();
-        let verdict = VerdictView { word: "degraded".to_owned(), converged_ms: Some(5_500), ..VerdictView::default() };
-        let gateways = [Some(0), Some(1), None].map(|group| GatewayView { group, ..GatewayView::default() });
+        let now = SystemTime::now()
+            .duration_since(UNIX_EPOCH)
+            .expect("after 1970")
+            .as_millis();
+        let verdict = VerdictView {
+            word: "degraded".to_owned(),
+            converged_ms: Some(5_500),
+            ..VerdictView::default()
+        };
+        let gateways = [Some(0), Some(1), None].map(|group| GatewayView {
+            group,
+            ..GatewayView::default()
+        });
         let t_ms = u64::try_from(now).expect("in range") - ago_ms;
-        MeshSnapshot { t_ms, verdict, gateways: gateways.to_vec(), ..MeshSnapshot::default() }
+        MeshSnapshot {
+            t_ms,
+            verdict,
+            gateways: gateways.to_vec(),
+            ..MeshSnapshot::default()
+        }
     }
 
     #[test]
@@ -122,10 +163,20 @@ mod tests {
             assert!(has(&fresh, sample), "{sample} is not in {fresh}");
         }
         let old = text(&two_equal(), Duration::ZERO, Some(snapshot(4_000)));
-        assert!(has(&old, "covey_mesh_verdict{word=\"unknown\"} 1") && !has(&old, "covey_mesh_converged"), "{old}");
-        assert!(has(&old, "covey_mesh_last_converged_timestamp_seconds 5.5") && !has(&old, "covey_mesh_state_groups"));
+        assert!(
+            has(&old, "covey_mesh_verdict{word=\"unknown\"} 1")
+                && !has(&old, "covey_mesh_converged"),
+            "{old}"
+        );
+        assert!(
+            has(&old, "covey_mesh_last_converged_timestamp_seconds 5.5")
+                && !has(&old, "covey_mesh_state_groups")
+        );
         let silent = text(&two_equal(), Duration::from_secs(10), Some(snapshot(0)));
-        assert!(has(&silent, "covey_mesh_verdict{word=\"unknown\"} 1"), "{silent}");
+        assert!(
+            has(&silent, "covey_mesh_verdict{word=\"unknown\"} 1"),
+            "{silent}"
+        );
     }
 
     #[test]
@@ -141,17 +192,34 @@ mod tests {
         ] {
             assert!(has(&now, sample), "{sample} is not in {now}");
         }
-        for absent in ["covey_mesh_clock_ahead", "covey_mesh_peer_clock", "covey_mesh_peer_quic", "covey_mesh_peer_lag"]
-        {
+        for absent in [
+            "covey_mesh_clock_ahead",
+            "covey_mesh_peer_clock",
+            "covey_mesh_peer_quic",
+            "covey_mesh_peer_lag",
+        ] {
             assert!(!has(&now, absent), "{absent} is in {now}");
         }
-        assert!(!now.contains("peer=\"c\""), "a gateway that has left has no series: {now}");
+        assert!(
+            !now.contains("peer=\"c\""),
+            "a gateway that has left has no series: {now}"
+        );
         let late = text(&status, Duration::from_secs(10), None);
-        assert!(has(&late, "covey_mesh_verdict{word=\"unknown\"} 1") && !has(&late, "covey_mesh_converged"), "{late}");
-        assert!(!has(&late, "covey_mesh_lag_") && !has(&late, "covey_mesh_state_groups"), "{late}");
+        assert!(
+            has(&late, "covey_mesh_verdict{word=\"unknown\"} 1")
+                && !has(&late, "covey_mesh_converged"),
+            "{late}"
+        );
+        assert!(
+            !has(&late, "covey_mesh_lag_") && !has(&late, "covey_mesh_state_groups"),
+            "{late}"
+        );
         let at = |text: &str| {
-            let line = text.lines().find(|line| line.starts_with("covey_mesh_replicated_timestamp_seconds{"));
-            line.and_then(|line| line.rsplit_once(' ')?.1.parse::<f64>().ok()).expect("the series exists")
+            let line = text
+                .lines()
+                .find(|line| line.starts_with("covey_mesh_replicated_timestamp_seconds{"));
+            line.and_then(|line| line.rsplit_once(' ')?.1.parse::<f64>().ok())
+                .expect("the series exists")
         };
         let behind = at(&now) - at(&late);
         assert!((9.0..11.0).contains(&behind), "{behind}");

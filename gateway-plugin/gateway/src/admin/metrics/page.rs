@@ -5,7 +5,9 @@
 use std::fmt::{self, Error};
 
 use prometheus_client::collector::Collector;
-use prometheus_client::encoding::{DescriptorEncoder, EncodeCounterValue, NoLabelSet, text::encode};
+use prometheus_client::encoding::{
+    DescriptorEncoder, EncodeCounterValue, NoLabelSet, text::encode,
+};
 use prometheus_client::metrics::MetricType;
 use prometheus_client::registry::Registry;
 
@@ -27,7 +29,9 @@ impl<F: Fn(&mut Page<'_>) -> Result<(), Error> + Send + Sync + 'static> Collecto
 }
 
 /// Returns the text of the metrics that `write` writes.
-pub(super) fn written(write: impl Fn(&mut Page<'_>) -> Result<(), Error> + Send + Sync + 'static) -> String {
+pub(super) fn written(
+    write: impl Fn(&mut Page<'_>) -> Result<(), Error> + Send + Sync + 'static,
+) -> String {
     let mut registry = Registry::default();
     registry.register_collector(Box::new(Writer(write)));
     let mut out = String::new();
@@ -41,9 +45,15 @@ pub(super) struct Page<'a> {
 }
 
 impl Page<'_> {
-    pub(super) fn counter(&mut self, named: Named, value: impl EncodeCounterValue) -> Result<(), Error> {
+    pub(super) fn counter(
+        &mut self,
+        named: Named,
+        value: impl EncodeCounterValue,
+    ) -> Result<(), Error> {
         let (name, help) = named;
-        let mut metric = self.encoder.encode_descriptor(name, help, None, MetricType::Counter)?;
+        let mut metric = self
+            .encoder
+            .encode_descriptor(name, help, None, MetricType::Counter)?;
         metric.encode_counter::<NoLabelSet, _, f64>(&value, None)
     }
 
@@ -54,9 +64,13 @@ impl Page<'_> {
         values: impl IntoIterator<Item = (&'v str, u64)>,
     ) -> Result<(), Error> {
         let (name, help) = named;
-        let mut metric = self.encoder.encode_descriptor(name, help, None, MetricType::Counter)?;
+        let mut metric = self
+            .encoder
+            .encode_descriptor(name, help, None, MetricType::Counter)?;
         for (value, count) in values {
-            metric.encode_family(&[(label, value)])?.encode_counter::<NoLabelSet, _, f64>(&count, None)?;
+            metric
+                .encode_family(&[(label, value)])?
+                .encode_counter::<NoLabelSet, _, f64>(&count, None)?;
         }
         Ok(())
     }
@@ -68,17 +82,23 @@ impl Page<'_> {
         values: impl IntoIterator<Item = (&'v str, &'v str, u64)>,
     ) -> Result<(), Error> {
         let (name, help) = named;
-        let mut metric = self.encoder.encode_descriptor(name, help, None, MetricType::Counter)?;
+        let mut metric = self
+            .encoder
+            .encode_descriptor(name, help, None, MetricType::Counter)?;
         for (first, second, count) in values {
             let labels = [(labels[0], first), (labels[1], second)];
-            metric.encode_family(&labels)?.encode_counter::<NoLabelSet, _, f64>(&count, None)?;
+            metric
+                .encode_family(&labels)?
+                .encode_counter::<NoLabelSet, _, f64>(&count, None)?;
         }
         Ok(())
     }
 
     pub(super) fn gauge(&mut self, named: Named, value: f64) -> Result<(), Error> {
         let (name, help) = named;
-        self.encoder.encode_descriptor(name, help, None, MetricType::Gauge)?.encode_gauge(&value)
+        self.encoder
+            .encode_descriptor(name, help, None, MetricType::Gauge)?
+            .encode_gauge(&value)
     }
 
     pub(super) fn gauges<'v>(
@@ -88,9 +108,13 @@ impl Page<'_> {
         values: impl IntoIterator<Item = (&'v str, f64)>,
     ) -> Result<(), Error> {
         let (name, help) = named;
-        let mut metric = self.encoder.encode_descriptor(name, help, None, MetricType::Gauge)?;
+        let mut metric = self
+            .encoder
+            .encode_descriptor(name, help, None, MetricType::Gauge)?;
         for (value, number) in values {
-            metric.encode_family(&[(label, value)])?.encode_gauge(&number)?;
+            metric
+                .encode_family(&[(label, value)])?
+                .encode_gauge(&number)?;
         }
         Ok(())
     }
@@ -102,9 +126,13 @@ impl Page<'_> {
         values: impl IntoIterator<Item = (&'v str, &'v str, f64)>,
     ) -> Result<(), Error> {
         let (name, help) = named;
-        let mut metric = self.encoder.encode_descriptor(name, help, None, MetricType::Gauge)?;
+        let mut metric = self
+            .encoder
+            .encode_descriptor(name, help, None, MetricType::Gauge)?;
         for (first, second, number) in values {
-            metric.encode_family(&[(labels[0], first), (labels[1], second)])?.encode_gauge(&number)?;
+            metric
+                .encode_family(&[(labels[0], first), (labels[1], second)])?
+                .encode_gauge(&number)?;
         }
         Ok(())
     }
@@ -116,7 +144,11 @@ impl Page<'_> {
         label: &str,
         values: [(&str, bool); N],
     ) -> Result<(), Error> {
-        self.gauges(named, label, values.map(|(value, is_present)| (value, flag(is_present))))
+        self.gauges(
+            named,
+            label,
+            values.map(|(value, is_present)| (value, flag(is_present))),
+        )
     }
 
     pub(super) fn latency<const N: usize>(
@@ -141,7 +173,9 @@ impl Page<'_> {
         buckets: &[(f64, u64)],
     ) -> Result<(), Error> {
         let (name, help) = named;
-        let mut metric = self.encoder.encode_descriptor(name, help, None, MetricType::Histogram)?;
+        let mut metric = self
+            .encoder
+            .encode_descriptor(name, help, None, MetricType::Histogram)?;
         metric.encode_histogram::<NoLabelSet>(sum, count, buckets, None)
     }
 }

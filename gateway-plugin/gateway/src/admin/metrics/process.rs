@@ -29,17 +29,30 @@ pub(super) fn start_unix_seconds() -> Option<f64> {
 }
 
 fn resident(status: &str) -> Option<f64> {
-    let kib = status.lines().find_map(|line| line.strip_prefix("VmRSS:"))?.trim().strip_suffix("kB")?;
+    let kib = status
+        .lines()
+        .find_map(|line| line.strip_prefix("VmRSS:"))?
+        .trim()
+        .strip_suffix("kB")?;
     Some(kib.trim().parse::<f64>().ok()? * 1024.0)
 }
 
 /// Returns field 22. The name of the program before it can contain spaces and parentheses.
 fn start_ticks(stat: &str) -> Option<f64> {
-    stat.rsplit_once(')')?.1.split_ascii_whitespace().nth(19)?.parse().ok()
+    stat.rsplit_once(')')?
+        .1
+        .split_ascii_whitespace()
+        .nth(19)?
+        .parse()
+        .ok()
 }
 
 fn boot_unix_seconds(stat: &str) -> Option<f64> {
-    stat.lines().find_map(|line| line.strip_prefix("btime "))?.trim().parse().ok()
+    stat.lines()
+        .find_map(|line| line.strip_prefix("btime "))?
+        .trim()
+        .parse()
+        .ok()
 }
 
 #[cfg(test)]
@@ -56,17 +69,32 @@ mod tests {
 
     #[test]
     fn memory_is_in_bytes_and_missing_lines_are_unknown() {
-        assert_eq!(resident("VmPeak:\t 9 kB\nVmRSS:\t   12 kB\n"), Some(12_288.0));
-        assert_eq!((resident("VmPeak:\t 9 kB\n"), boot_unix_seconds("cpu 1\n")), (None, None));
+        assert_eq!(
+            resident("VmPeak:\t 9 kB\nVmRSS:\t   12 kB\n"),
+            Some(12_288.0)
+        );
+        assert_eq!(
+            (resident("VmPeak:\t 9 kB\n"), boot_unix_seconds("cpu 1\n")),
+            (None, None)
+        );
         assert_eq!(boot_unix_seconds("cpu 1\nbtime 17\n"), Some(17.0));
     }
 
     #[test]
     fn this_process_has_plausible_values() {
-        let now = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH).expect("after 1970").as_secs_f64();
+        let now = std::time::SystemTime::now()
+            .duration_since(std::time::UNIX_EPOCH)
+            .expect("after 1970")
+            .as_secs_f64();
         let start = start_unix_seconds().expect("Linux has it");
-        assert!(start <= now + 1.0 && now - start < 86_400.0, "{start} {now}");
-        assert!(resident_bytes().expect("Linux has it") > 1e6 && open_fds().expect("Linux has it") >= 3.0);
+        assert!(
+            start <= now + 1.0 && now - start < 86_400.0,
+            "{start} {now}"
+        );
+        assert!(
+            resident_bytes().expect("Linux has it") > 1e6
+                && open_fds().expect("Linux has it") >= 3.0
+        );
         assert!(cpu_seconds() > 0.0);
     }
 }

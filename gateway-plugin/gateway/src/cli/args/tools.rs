@@ -14,7 +14,12 @@ use crate::config::quantity::parse_duration;
 #[derive(Debug, Args)]
 pub struct StatusArgs {
     /// Admin address of the gateway.
-    #[arg(long, env = "COVEY_ADMIN", default_value = "127.0.0.1:9080", value_name = "ADDR:PORT")]
+    #[arg(
+        long,
+        env = "COVEY_ADMIN",
+        default_value = "127.0.0.1:9080",
+        value_name = "ADDR:PORT"
+    )]
     pub admin: String,
     /// Print one JSON object instead of text.
     #[arg(long)]
@@ -49,7 +54,11 @@ pub struct DiffArgs {
 #[derive(Debug, Args)]
 pub struct DoctorArgs {
     /// Admin address of the gateway.
-    #[arg(env = "COVEY_ADMIN", default_value = "127.0.0.1:9080", value_name = "ADDR:PORT")]
+    #[arg(
+        env = "COVEY_ADMIN",
+        default_value = "127.0.0.1:9080",
+        value_name = "ADDR:PORT"
+    )]
     pub admin: String,
     /// Time limit for the response (seconds, or with a unit: ms, s, m, h).
     #[arg(long, default_value = "3s", value_parser = parse_duration, value_name = "TIME")]
@@ -89,10 +98,21 @@ pub struct WorkersArgs {
     #[command(subcommand)]
     pub command: WorkersCommand,
     /// Admin address of one of the gateways.
-    #[arg(long, global = true, env = "COVEY_ADMIN", default_value = "127.0.0.1:9080", value_name = "ADDR:PORT")]
+    #[arg(
+        long,
+        global = true,
+        env = "COVEY_ADMIN",
+        default_value = "127.0.0.1:9080",
+        value_name = "ADDR:PORT"
+    )]
     pub admin: String,
     /// File with the gateway's admin token (setting `admin.token_file`). Default: none, which is enough at a loopback address.
-    #[arg(long, global = true, env = "COVEY_ADMIN_TOKEN_FILE", value_name = "FILE")]
+    #[arg(
+        long,
+        global = true,
+        env = "COVEY_ADMIN_TOKEN_FILE",
+        value_name = "FILE"
+    )]
     pub token_file: Option<PathBuf>,
     /// Time limit for the response (seconds, or with a unit: ms, s, m, h).
     #[arg(long, global = true, default_value = "3s", value_parser = parse_duration, value_name = "TIME")]

@@ -132,7 +132,10 @@ impl Entry {
             busy_tokens: other.busy_tokens,
             score: other.score,
         };
-        let Version { replica_id, changes } = decided.version;
+        let Version {
+            replica_id,
+            changes,
+        } = decided.version;
         DecisionShown {
             request_id: decided.request_id.to_string(),
             attempt: decided.attempt,
@@ -152,7 +155,11 @@ impl Entry {
                 predicted_tokens: shadow.predicted_tokens,
                 selected_tokens: shadow.selected_tokens,
             }),
-            view: ViewShown { replica_id, changes, age_ms: millis(decided.view_age) },
+            view: ViewShown {
+                replica_id,
+                changes,
+                age_ms: millis(decided.view_age),
+            },
             lookup_us: decided.lookup_us,
             answer: self.answer(),
         }
@@ -160,7 +167,11 @@ impl Entry {
 
     fn answer(&self) -> AnswerShown {
         let ending = self.ending.get().copied();
-        let pending = if self.first_part.get().is_some() { "answering" } else { "waiting" };
+        let pending = if self.first_part.get().is_some() {
+            "answering"
+        } else {
+            "waiting"
+        };
         let (fault, status) = match ending {
             Some(Ending::Failed(fault)) => (Some(fault.name().to_owned()), None),
             Some(Ending::Refused(status)) => (None, Some(status)),

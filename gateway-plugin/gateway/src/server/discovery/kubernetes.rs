@@ -47,29 +47,44 @@ pub(super) async fn watch(gateway: Arc<Gateway>, service: Service) {
     let client = loop {
         match client(gateway.config().kubeconfig.as_deref()).await {
             Ok(client) => break client,
-            Err(error) => warn!(service.name, "there is no access to Kubernetes (setting `kubeconfig`): {error}"),
+            Err(error) => warn!(
+                service.name,
+                "there is no access to Kubernetes (setting `kubeconfig`): {error}"
+            ),
         }
         sleep(CONFIG_PAUSE).await;
     };
     let mut names = service.name.split('.');
     let name = names.next().unwrap_or_default();
-    let namespace = names.next().unwrap_or(client.default_namespace()).to_owned();
+    let namespace = names
+        .next()
+        .unwrap_or(client.default_namespace())
+        .to_owned();
     if service.discovery == Discovery::Pool {
         return watch_pool(gateway, &service, client.clone(), name, &namespace).await;
     }
     let slices = Api::<EndpointSlice>::namespaced(client, &namespace);
     let selector = watcher::Config::default().labels(&format!("kubernetes.io/service-name={name}"));
     let port = service.http_port();
-    follow(slices, selector, |slice| of_slice(slice, port), |slices| gateway.found(&service, union(slices))).await;
+    follow(
+        slices,
+        selector,
+        |slice| of_slice(slice, port),
+        |slices| gateway.found(&service, union(slices)),
+    )
+    .await;
 }
 
 async fn client(kubeconfig: Option<&Path>) -> Result<Client, kube::Error> {
     let invalid = |error: &dyn std::fmt::Display| kube::Error::Service(error.to_string().into());
     let mut config = match kubeconfig {
-        None => kube::Config::infer().await.map_err(|error| invalid(&error))?,
+        None => kube::Config::infer()
+            .await
+            .map_err(|error| invalid(&error))?,
         Some(path) => {
             let file = Kubeconfig::read_from(path).map_err(|error| invalid(&error))?;
-            let config = kube::Config::from_custom_kubeconfig(file, &KubeConfigOptions::default()).await;
+            let config =
+                kube::Config::from_custom_kubeconfig(file, &KubeConfigOptions::default()).await;
             config.map_err(|error| invalid(&error))?
         }
     };
@@ -105,7 +120,9 @@ async fn follow<K, T>(
                         continue;
                     }
                     watcher::Event::InitDone => all = std::mem::take(&mut listed),
-                    watcher::Event::Apply(object) => drop(all.insert(object.name_any(), read(object))),
+                    watcher::Event::Apply(object) => {
+                        drop(all.insert(object.name_any(), read(object)))
+                    }
                     watcher::Event::Delete(object) => drop(all.remove(&object.name_any())),
                 }
                 // `Init` precedes each list request, so it is no sign of success.
@@ -115,16 +132,23 @@ async fn follow<K, T>(
                 }
                 changed(&all);
             }
-            Err(watcher::Error::WatchError(status)) if status.code == EXPIRED => debug!(url, "the watch has expired"),
+            Err(watcher::Error::WatchError(status)) if status.code == EXPIRED => {
+                debug!(url, "the watch has expired")
+            }
             // The watcher requests a new list after an error event, but not after an HTTP status.
-            Err(watcher::Error::WatchStartFailed(kube::Error::Api(status))) if status.code == EXPIRED => {
+            Err(watcher::Error::WatchStartFailed(kube::Error::Api(status)))
+                if status.code == EXPIRED =>
+            {
                 debug!(url, "the watch has expired");
                 sleep(pause).await;
                 events.set(start());
             }
             Err(error) => {
                 if !std::mem::replace(&mut has_failed, true) {
-                    warn!(url, "the Kubernetes API cannot be read, the last workers stay: {error}");
+                    warn!(
+                        url,
+                        "the Kubernetes API cannot be read, the last workers stay: {error}"
+                    );
                 }
                 // The watch continues with the next poll.
                 sleep(pause).await;
@@ -151,8 +175,15 @@ fn of_slice(slice: EndpointSlice, port: u16) -> Addresses {
     let endpoints = slice.endpoints.into_iter().filter_map(|endpoint| {
         let ip: IpAddr = endpoint.addresses.first()?.parse().ok()?;
         let conditions = endpoint.conditions.unwrap_or_default();
-        let is_ready = conditions.ready.unwrap_or(true) && !conditions.terminating.unwrap_or_default();
-        Some((SocketAddr::new(ip, port), AddressState { is_ready, rank: None }))
+        let is_ready =
+            conditions.ready.unwrap_or(true) && !conditions.terminating.unwrap_or_default();
+        Some((
+            SocketAddr::new(ip, port),
+            AddressState {
+                is_ready,
+                rank: None,
+            },
+        ))
     });
     endpoints.collect()
 }
@@ -176,7 +207,13 @@ struct TargetPort {
     number: u16,
 }
 
-async fn watch_pool(gateway: Arc<Gateway>, service: &Service, client: Client, name: &str, namespace: &str) {
+async fn watch_pool(
+    gateway: Arc<Gateway>,
+    service: &Service,
+    client: Client,
+    name: &str,
+    namespace: &str,
+) {
     let kind = GroupVersionKind::gvk("inference.networking.k8s.io", "v1", "InferencePool");
     let kind = ApiResource::from_gvk_with_plural(&kind, "inferencepools");
     let pools = Api::<DynamicObject>::namespaced_with(client.clone(), namespace, &kind);
@@ -215,31 +252,68 @@ async fn watch_pool(gateway: Arc<Gateway>, service: &Service, client: Client, na
     .await;
 }
 
-async fn watch_pods(gateway: Arc<Gateway>, service: Service, client: Client, namespace: String, pool: Pool) {
-    let labels: Vec<_> = pool.selector.match_labels.iter().map(|(key, value)| format!("{key}={value}")).collect();
+async fn watch_pods(
+    gateway: Arc<Gateway>,
+    service: Service,
+    client: Client,
+    namespace: String,
+    pool: Pool,
+) {
+    let labels: Vec<_> = pool
+        .selector
+        .match_labels
+        .iter()
+        .map(|(key, value)| format!("{key}={value}"))
+        .collect();
     let mut ranks = pool.target_ports.iter().map(|port| port.number).zip(0..);
     let ports: Vec<_> = match service.port {
-        Some(port) => vec![(port, ranks.find(|(target, _)| *target == port).map(|(_, rank)| rank))],
+        Some(port) => vec![(
+            port,
+            ranks
+                .find(|(target, _)| *target == port)
+                .map(|(_, rank)| rank),
+        )],
         None => ranks.map(|(port, rank)| (port, Some(rank))).collect(),
     };
     let selector = watcher::Config::default().labels(&labels.join(","));
     let pods = Api::<Pod>::namespaced(client, &namespace);
-    follow(pods, selector, |pod| of_pod(&pod, &ports), |pods| gateway.found(&service, union(pods))).await;
+    follow(
+        pods,
+        selector,
+        |pod| of_pod(&pod, &ports),
+        |pods| gateway.found(&service, union(pods)),
+    )
+    .await;
 }
 
 /// Returns the endpoints of a pod: one for each port that is in use. `ports` contains each port with its rank.
 fn of_pod(pod: &Pod, ports: &[(u16, Option<u16>)]) -> Addresses {
     let status = pod.status.as_ref();
-    let has_ended = matches!(status.and_then(|status| status.phase.as_deref()), Some("Succeeded" | "Failed"));
+    let has_ended = matches!(
+        status.and_then(|status| status.phase.as_deref()),
+        Some("Succeeded" | "Failed")
+    );
     let ip = status.and_then(|status| status.pod_ip.as_deref()?.parse::<IpAddr>().ok());
-    let Some(ip) = ip.filter(|_| !has_ended) else { return Addresses::new() };
-    let conditions = status.and_then(|status| status.conditions.as_ref()).into_iter().flatten();
-    let is_ready = conditions.into_iter().any(|condition| condition.type_ == "Ready" && condition.status == "True");
+    let Some(ip) = ip.filter(|_| !has_ended) else {
+        return Addresses::new();
+    };
+    let conditions = status
+        .and_then(|status| status.conditions.as_ref())
+        .into_iter()
+        .flatten();
+    let is_ready = conditions
+        .into_iter()
+        .any(|condition| condition.type_ == "Ready" && condition.status == "True");
     let is_ready = is_ready && pod.metadata.deletion_timestamp.is_none();
     let active: Option<Vec<u16>> = pod.annotations().get(ACTIVE_PORTS).map(|text| {
         // Ports that are no number are not in use.
-        text.split(',').filter_map(|port| port.trim().parse().ok()).collect()
+        text.split(',')
+            .filter_map(|port| port.trim().parse().ok())
+            .collect()
     });
-    let used = ports.iter().filter(|(port, _)| active.as_ref().is_none_or(|active| active.contains(port)));
-    used.map(|&(port, rank)| (SocketAddr::new(ip, port), AddressState { is_ready, rank })).collect()
+    let used = ports
+        .iter()
+        .filter(|(port, _)| active.as_ref().is_none_or(|active| active.contains(port)));
+    used.map(|&(port, rank)| (SocketAddr::new(ip, port), AddressState { is_ready, rank }))
+        .collect()
 }

@@ -35,9 +35,13 @@ pub(super) async fn watch(gateway: Arc<Gateway>) {
             match service.discovery {
                 Discovery::Dns | Discovery::Srv => lookups.spawn(dns::watch(gateway, service)),
                 #[cfg(feature = "kubernetes")]
-                Discovery::Endpoints | Discovery::Pool => lookups.spawn(kubernetes::watch(gateway, service)),
+                Discovery::Endpoints | Discovery::Pool => {
+                    lookups.spawn(kubernetes::watch(gateway, service))
+                }
                 #[cfg(not(feature = "kubernetes"))]
-                Discovery::Endpoints | Discovery::Pool => unreachable!("the configuration was checked"),
+                Discovery::Endpoints | Discovery::Pool => {
+                    unreachable!("the configuration was checked")
+                }
             };
         }
         // An earlier notification may have been lost with the previous round.
@@ -74,16 +78,39 @@ impl Gateway {
 
     /// Uses the addresses of the services. Nothing happens if the workers are the same.
     fn use_found(&self) -> Result<(), ConfigError> {
-        let _lock = self.reloading.lock().unwrap_or_else(PoisonError::into_inner);
+        let _lock = self
+            .reloading
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner);
         let config = self.config();
-        let found = self.found.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        let found = self
+            .found
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .clone();
         let (workers, events) = config.workers.replacing(&config.covey, &found)?;
         if workers != config.covey.workers {
-            let (count, drained) = (workers.len(), workers.iter().filter(|worker| worker.is_drained).count());
-            let covey = covey::Config { workers, events, ..config.covey.clone() };
-            self.covey().reconfigure(covey.clone()).map_err(|error| ConfigError::new("workers", error))?;
-            self.config.store(Arc::new(crate::config::Config { covey, ..(*config).clone() }));
-            info!(workers = count, not_ready = drained, "the workers have changed");
+            let (count, drained) = (
+                workers.len(),
+                workers.iter().filter(|worker| worker.is_drained).count(),
+            );
+            let covey = covey::Config {
+                workers,
+                events,
+                ..config.covey.clone()
+            };
+            self.covey()
+                .reconfigure(covey.clone())
+                .map_err(|error| ConfigError::new("workers", error))?;
+            self.config.store(Arc::new(crate::config::Config {
+                covey,
+                ..(*config).clone()
+            }));
+            info!(
+                workers = count,
+                not_ready = drained,
+                "the workers have changed"
+            );
         }
         Ok(())
     }

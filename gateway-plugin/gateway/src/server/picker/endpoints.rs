@@ -17,12 +17,18 @@ pub(super) const SELECTED: (&str, &str) = ("envoy.lb", "x-gateway-destination-en
 /// Namespace and key of the endpoint that served the request.
 const SERVED: (&str, &str) = ("envoy.lb", "x-gateway-destination-endpoint-served");
 /// Namespace and key of the endpoints that are allowed.
-const SUBSET: (&str, &str) = ("envoy.lb.subset_hint", "x-gateway-destination-endpoint-subset");
+const SUBSET: (&str, &str) = (
+    "envoy.lb.subset_hint",
+    "x-gateway-destination-endpoint-subset",
+);
 
 /// Returns the address of a worker, or `None` if its URL has a host name or a path: Envoy needs an address.
 pub(crate) fn endpoint(url: &str) -> Option<SocketAddr> {
     // Each request calls this for all workers, and parsing a URL allocates.
-    if let Some(address) = url.strip_prefix("http://").and_then(|address| address.parse().ok()) {
+    if let Some(address) = url
+        .strip_prefix("http://")
+        .and_then(|address| address.parse().ok())
+    {
         return Some(address);
     }
     let url = Url::parse(url).ok().filter(|url| url.path() == "/")?;
@@ -36,9 +42,18 @@ pub(crate) fn endpoint(url: &str) -> Option<SocketAddr> {
 
 /// Returns the workers that Envoy cannot use: those outside the subset, and those without an address, which operators can add on a gateway.
 pub(super) fn excluded(workers: &Workers, subset: Option<&Subset>) -> Vec<WorkerId> {
-    let is_allowed =
-        |worker: &Worker| subset.map_or_else(|| endpoint(&worker.url).is_some(), |subset| subset.allows(worker));
-    workers.all().iter().filter(|worker| !is_allowed(worker)).map(|worker| worker.id.clone()).collect()
+    let is_allowed = |worker: &Worker| {
+        subset.map_or_else(
+            || endpoint(&worker.url).is_some(),
+            |subset| subset.allows(worker),
+        )
+    };
+    workers
+        .all()
+        .iter()
+        .filter(|worker| !is_allowed(worker))
+        .map(|worker| worker.id.clone())
+        .collect()
 }
 
 /// The workers that Envoy allows for a request.
@@ -54,7 +69,10 @@ enum Allowed {
 impl Subset {
     /// Reads a list that is separated by commas. Entries that are no address allow nothing.
     pub(super) fn parse<'a>(texts: impl IntoIterator<Item = &'a str>) -> Self {
-        let entries = texts.into_iter().flat_map(|text| text.split(',')).map(str::trim);
+        let entries = texts
+            .into_iter()
+            .flat_map(|text| text.split(','))
+            .map(str::trim);
         let allowed = |entry: &str| {
             let ip = || entry.parse().ok().map(Allowed::AllPorts);
             entry.parse().ok().map(Allowed::Port).or_else(ip)
@@ -67,14 +85,23 @@ impl Subset {
         match value(metadata?, SUBSET)? {
             Kind::StringValue(text) => Some(Self::parse([text.as_str()])),
             Kind::ListValue(list) => Some(Self::parse(list.values.iter().filter_map(|value| {
-                if let Some(Kind::StringValue(text)) = &value.kind { Some(text.as_str()) } else { None }
+                if let Some(Kind::StringValue(text)) = &value.kind {
+                    Some(text.as_str())
+                } else {
+                    None
+                }
             }))),
-            Kind::NullValue(_) | Kind::NumberValue(_) | Kind::BoolValue(_) | Kind::StructValue(_) => None,
+            Kind::NullValue(_)
+            | Kind::NumberValue(_)
+            | Kind::BoolValue(_)
+            | Kind::StructValue(_) => None,
         }
     }
 
     pub(super) fn allows(&self, worker: &Worker) -> bool {
-        let Some(endpoint) = endpoint(&worker.url) else { return false };
+        let Some(endpoint) = endpoint(&worker.url) else {
+            return false;
+        };
         self.0.iter().any(|allowed| match allowed {
             Allowed::Port(address) => *address == endpoint,
             Allowed::AllPorts(ip) => *ip == endpoint.ip(),
@@ -86,22 +113,36 @@ impl Subset {
 pub(super) fn served(metadata: Option<&Metadata>) -> Option<SocketAddr> {
     match value(metadata?, SERVED)? {
         Kind::StringValue(text) => text.trim().parse().ok(),
-        Kind::NullValue(_) | Kind::NumberValue(_) | Kind::BoolValue(_) | Kind::StructValue(_) | Kind::ListValue(_) => {
-            None
-        }
+        Kind::NullValue(_)
+        | Kind::NumberValue(_)
+        | Kind::BoolValue(_)
+        | Kind::StructValue(_)
+        | Kind::ListValue(_) => None,
     }
 }
 
 fn value<'a>(metadata: &'a Metadata, (namespace, key): (&str, &str)) -> Option<&'a Kind> {
-    metadata.filter_metadata.get(namespace)?.fields.get(key)?.kind.as_ref()
+    metadata
+        .filter_metadata
+        .get(namespace)?
+        .fields
+        .get(key)?
+        .kind
+        .as_ref()
 }
 
 /// Returns the metadata with the selected endpoints, for Envoy's load balancer.
 pub(super) fn selected(endpoints: &str) -> Struct {
-    let text = |text: &str| prost_types::Value { kind: Some(Kind::StringValue(text.to_owned())) };
+    let text = |text: &str| prost_types::Value {
+        kind: Some(Kind::StringValue(text.to_owned())),
+    };
     let fields = [(SELECTED.1.to_owned(), text(endpoints))].into();
-    let inner = prost_types::Value { kind: Some(Kind::StructValue(Struct { fields })) };
-    Struct { fields: [(SELECTED.0.to_owned(), inner)].into() }
+    let inner = prost_types::Value {
+        kind: Some(Kind::StructValue(Struct { fields })),
+    };
+    Struct {
+        fields: [(SELECTED.0.to_owned(), inner)].into(),
+    }
 }
 
 #[cfg(test)]
@@ -113,18 +154,30 @@ mod tests {
 
     fn metadata(kind: Kind) -> Metadata {
         let fields = [(SUBSET.1.to_owned(), Value { kind: Some(kind) })].into();
-        Metadata { filter_metadata: [(SUBSET.0.to_owned(), Struct { fields })].into() }
+        Metadata {
+            filter_metadata: [(SUBSET.0.to_owned(), Struct { fields })].into(),
+        }
     }
 
     /// Returns the ports of the workers that a hint allows.
     fn allowed(kind: Option<Kind>) -> Vec<u16> {
-        let urls = ["http://10.0.0.1:3000", "http://10.0.0.1:3002", "http://10.0.0.2:80"];
-        let specs: Vec<_> = urls.iter().map(|url| WorkerSpec::parse(url).expect("a URL")).collect();
+        let urls = [
+            "http://10.0.0.1:3000",
+            "http://10.0.0.1:3002",
+            "http://10.0.0.2:80",
+        ];
+        let specs: Vec<_> = urls
+            .iter()
+            .map(|url| WorkerSpec::parse(url).expect("a URL"))
+            .collect();
         let subset = kind.and_then(|kind| Subset::of(Some(&metadata(kind))));
-        let is_allowed = |worker: &Worker| subset.as_ref().is_none_or(|subset| subset.allows(worker));
+        let is_allowed =
+            |worker: &Worker| subset.as_ref().is_none_or(|subset| subset.allows(worker));
         let workers = Workers::new(&specs, None);
         let ports = workers.all().iter().filter(|worker| is_allowed(worker));
-        ports.map(|worker| endpoint(&worker.url).expect("an address").port()).collect()
+        ports
+            .map(|worker| endpoint(&worker.url).expect("an address").port())
+            .collect()
     }
 
     /// The unit cases of the extension's own picker.
@@ -132,22 +185,49 @@ mod tests {
     fn a_subset_names_addresses_with_and_without_ports() {
         let text = |text: &str| Kind::StringValue(text.to_owned());
         let list = |texts: &[&str]| {
-            let values = texts.iter().map(|entry| Value { kind: Some(text(entry)) }).collect();
+            let values = texts
+                .iter()
+                .map(|entry| Value {
+                    kind: Some(text(entry)),
+                })
+                .collect();
             Some(Kind::ListValue(ListValue { values }))
         };
         assert_eq!(allowed(None), [3000, 3002, 80], "no hint");
-        assert_eq!(allowed(Some(text(""))), [0; 0], "an empty hint allows nothing");
+        assert_eq!(
+            allowed(Some(text(""))),
+            [0; 0],
+            "an empty hint allows nothing"
+        );
         assert_eq!(allowed(Some(text("10.0.0.1"))), [3000, 3002]);
-        assert_eq!(allowed(Some(text(" 10.0.0.1:3002 , 10.0.0.2:80"))), [3002, 80]);
-        assert_eq!(allowed(list(&["10.0.0.1:3000,10.0.0.2", "10.0.0.9"])), [3000, 80]);
+        assert_eq!(
+            allowed(Some(text(" 10.0.0.1:3002 , 10.0.0.2:80"))),
+            [3002, 80]
+        );
+        assert_eq!(
+            allowed(list(&["10.0.0.1:3000,10.0.0.2", "10.0.0.9"])),
+            [3000, 80]
+        );
         assert_eq!(allowed(list(&[])), [0; 0]);
         assert_eq!(allowed(Some(text("10.0.0.9:1"))), [0; 0], "no match");
     }
 
     #[test]
     fn only_addresses_are_endpoints() {
-        assert_eq!(endpoint("http://[::1]:8000"), Some("[::1]:8000".parse().expect("an address")));
-        assert_eq!(endpoint("https://10.0.0.1"), Some("10.0.0.1:443".parse().expect("an address")));
-        assert_eq!((endpoint("http://engine:8000"), endpoint("http://10.0.0.1/v2")), (None, None));
+        assert_eq!(
+            endpoint("http://[::1]:8000"),
+            Some("[::1]:8000".parse().expect("an address"))
+        );
+        assert_eq!(
+            endpoint("https://10.0.0.1"),
+            Some("10.0.0.1:443".parse().expect("an address"))
+        );
+        assert_eq!(
+            (
+                endpoint("http://engine:8000"),
+                endpoint("http://10.0.0.1/v2")
+            ),
+            (None, None)
+        );
     }
 }

@@ -17,7 +17,9 @@ use tonic_prost::ProstCodec;
 
 use super::super::clients::Port;
 use super::super::gateway::{Gateway, Readiness};
-use super::messages::{HealthCheckRequest, HealthCheckResponse, ProcessingRequest, ProcessingResponse, ServingStatus};
+use super::messages::{
+    HealthCheckRequest, HealthCheckResponse, ProcessingRequest, ProcessingResponse, ServingStatus,
+};
 use super::process::Exchange;
 
 /// Name of the service that Envoy calls.
@@ -39,17 +41,27 @@ pub(in crate::server) async fn call(
     port: Port,
 ) -> Result<Response<Body>, Infallible> {
     let path = request.uri().path();
-    Ok(match path.strip_prefix('/').and_then(|path| path.split_once('/')) {
-        Some((EXT_PROC, "Process")) if port == Port::Envoy => {
-            let grpc = Grpc::new(ProstCodec::<ProcessingResponse, ProcessingRequest>::default());
-            let grpc = grpc.max_decoding_message_size(MESSAGE_BYTES_MAX).max_encoding_message_size(MESSAGE_BYTES_MAX);
-            { grpc }.streaming(Process(gateway), request).await
-        }
-        Some(("grpc.health.v1.Health", "Check")) => {
-            Grpc::new(ProstCodec::default()).unary(Check(gateway), request).await
-        }
-        Some(_) | None => Status::unimplemented(format!("this port of the picker has no method {path}")).into_http(),
-    })
+    Ok(
+        match path.strip_prefix('/').and_then(|path| path.split_once('/')) {
+            Some((EXT_PROC, "Process")) if port == Port::Envoy => {
+                let grpc =
+                    Grpc::new(ProstCodec::<ProcessingResponse, ProcessingRequest>::default());
+                let grpc = grpc
+                    .max_decoding_message_size(MESSAGE_BYTES_MAX)
+                    .max_encoding_message_size(MESSAGE_BYTES_MAX);
+                { grpc }.streaming(Process(gateway), request).await
+            }
+            Some(("grpc.health.v1.Health", "Check")) => {
+                Grpc::new(ProstCodec::default())
+                    .unary(Check(gateway), request)
+                    .await
+            }
+            Some(_) | None => {
+                Status::unimplemented(format!("this port of the picker has no method {path}"))
+                    .into_http()
+            }
+        },
+    )
 }
 
 struct Process(Arc<Gateway>);
@@ -77,9 +89,19 @@ impl UnaryService<HealthCheckRequest> for Check {
         let is_healthy = match service {
             LIVENESS => true,
             _ if HEALTH_NAMES.contains(&service) => self.0.readiness() == Readiness::Ready,
-            _ => return ready(Err(Status::not_found(format!("there is no service {service:?}")))),
+            _ => {
+                return ready(Err(Status::not_found(format!(
+                    "there is no service {service:?}"
+                ))));
+            }
         };
-        let status = if is_healthy { ServingStatus::Serving } else { ServingStatus::NotServing };
-        ready(Ok(tonic::Response::new(HealthCheckResponse { status: status.into() })))
+        let status = if is_healthy {
+            ServingStatus::Serving
+        } else {
+            ServingStatus::NotServing
+        };
+        ready(Ok(tonic::Response::new(HealthCheckResponse {
+            status: status.into(),
+        })))
     }
 }

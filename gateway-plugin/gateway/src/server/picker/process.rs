@@ -34,7 +34,8 @@ use super::super::trace::Trace;
 use super::super::{headers, prompt, routes};
 use super::endpoints::{self, Subset, endpoint};
 use super::messages::{
-    BodyMode, CommonReply, HttpBody, HttpHeaders, Metadata, Part, ProcessingRequest, ProcessingResponse, Reply,
+    BodyMode, CommonReply, HttpBody, HttpHeaders, Metadata, Part, ProcessingRequest,
+    ProcessingResponse, Reply,
 };
 use super::received::Received;
 use super::replies::{self, Selected};
@@ -45,7 +46,12 @@ const TEST_SUBSET: &str = "test-epp-endpoint-selection";
 const ENDPOINTS_MAX: usize = 4;
 
 /// Types of content for which a request needs an encode worker.
-const MEDIA: [&str; 4] = ["\"image_url\"", "\"video_url\"", "\"audio_url\"", "\"input_audio\""];
+const MEDIA: [&str; 4] = [
+    "\"image_url\"",
+    "\"video_url\"",
+    "\"audio_url\"",
+    "\"input_audio\"",
+];
 
 /// Envoy has closed the stream.
 struct Closed;
@@ -77,7 +83,10 @@ struct Picked {
 }
 
 impl Exchange {
-    pub(super) fn new(gateway: Arc<Gateway>, replies: Sender<Result<ProcessingResponse, Status>>) -> Self {
+    pub(super) fn new(
+        gateway: Arc<Gateway>,
+        replies: Sender<Result<ProcessingResponse, Status>>,
+    ) -> Self {
         Self {
             gateway,
             replies,
@@ -90,7 +99,10 @@ impl Exchange {
     }
 
     /// Handles all parts until Envoy closes the stream.
-    pub(super) async fn run(mut self, parts: impl Stream<Item = Result<ProcessingRequest, Status>>) {
+    pub(super) async fn run(
+        mut self,
+        parts: impl Stream<Item = Result<ProcessingRequest, Status>>,
+    ) {
         let mut parts = pin!(parts);
         while let Some(Ok(message)) = parts.next().await {
             if let Some(config) = &message.protocol_config {
@@ -129,20 +141,29 @@ impl Exchange {
             Part::ResponseBody(body) => self.response_body(body).await,
             Part::ResponseTrailers(_) => {
                 self.end();
-                self.reply(Reply::ResponseTrailers(Default::default())).await
+                self.reply(Reply::ResponseTrailers(Default::default()))
+                    .await
             }
         }
     }
 
     async fn reply(&self, reply: Reply) -> Result<(), Closed> {
-        self.send(ProcessingResponse { reply: Some(reply), dynamic_metadata: None }).await
+        self.send(ProcessingResponse {
+            reply: Some(reply),
+            dynamic_metadata: None,
+        })
+        .await
     }
 
     async fn send(&self, response: ProcessingResponse) -> Result<(), Closed> {
         self.replies.send(Ok(response)).await.map_err(|_| Closed)
     }
 
-    async fn request_head(&mut self, head: &HttpHeaders, metadata: Option<Metadata>) -> Result<(), Closed> {
+    async fn request_head(
+        &mut self,
+        head: &HttpHeaders,
+        metadata: Option<Metadata>,
+    ) -> Result<(), Closed> {
         let received = Received::new(head, metadata);
         if head.end_of_stream {
             return self.select_for(received, Reply::RequestHeaders).await;
@@ -176,15 +197,23 @@ impl Exchange {
         let is_last = body.end_of_stream;
         let has_memory = received.add(&self.gateway.body_memory.load(), body.body);
         if !is_streamed {
-            let Some(received) = self.received.take() else { return Ok(()) };
+            let Some(received) = self.received.take() else {
+                return Ok(());
+            };
             return self.select_for(received, Reply::RequestBody).await;
         }
-        if is_last || !has_memory { self.select_after_body(is_last).await } else { Ok(()) }
+        if is_last || !has_memory {
+            self.select_after_body(is_last).await
+        } else {
+            Ok(())
+        }
     }
 
     /// Selects the worker for a streamed request, and sends the body back. Nothing happens if the worker is selected already.
     async fn select_after_body(&mut self, is_last: bool) -> Result<(), Closed> {
-        let Some(received) = self.received.take() else { return Ok(()) };
+        let Some(received) = self.received.take() else {
+            return Ok(());
+        };
         let pieces = received.pieces(is_last);
         self.select_for(received, Reply::RequestHeaders).await?;
         for body in pieces {
@@ -193,7 +222,11 @@ impl Exchange {
         Ok(())
     }
 
-    async fn send_back(&self, body: HttpBody, reply: fn(CommonReply) -> Reply) -> Result<(), Closed> {
+    async fn send_back(
+        &self,
+        body: HttpBody,
+        reply: fn(CommonReply) -> Reply,
+    ) -> Result<(), Closed> {
         for piece in replies::pieces(body) {
             self.reply(reply(replies::body(piece))).await?;
         }
@@ -201,7 +234,11 @@ impl Exchange {
     }
 
     /// Selects a worker and replies with its endpoint, or with an error for the client.
-    async fn select_for(&mut self, received: Received, reply: fn(CommonReply) -> Reply) -> Result<(), Closed> {
+    async fn select_for(
+        &mut self,
+        received: Received,
+        reply: fn(CommonReply) -> Reply,
+    ) -> Result<(), Closed> {
         let replies = self.replies.clone();
         let selected = tokio::select! {
             selected = self.select(received) => selected,
@@ -211,11 +248,16 @@ impl Exchange {
             Ok(selected) => {
                 let response = replies::selected(&selected);
                 let dynamic_metadata = Some(endpoints::selected(&selected.endpoints));
-                self.send(ProcessingResponse { reply: Some(reply(response)), dynamic_metadata }).await
+                self.send(ProcessingResponse {
+                    reply: Some(reply(response)),
+                    dynamic_metadata,
+                })
+                .await
             }
             Err(fault) => {
                 self.gateway.counters().fault(fault);
-                self.reply(Reply::Immediate(replies::immediate(fault))).await?;
+                self.reply(Reply::Immediate(replies::immediate(fault)))
+                    .await?;
                 // Envoy sends nothing after this reply.
                 Err(Closed)
             }
@@ -224,22 +266,40 @@ impl Exchange {
 
     async fn select(&mut self, mut received: Received) -> Result<Selected, Fault> {
         let gateway = &self.gateway;
-        let in_flight = gateway.counters().enter(None, gateway.config().limits.requests).ok_or(Fault::Overloaded)?;
-        let api = Api::ALL.into_iter().find(|api| api.path() == routes::without_slash(&received.path));
+        let in_flight = gateway
+            .counters()
+            .enter(None, gateway.config().limits.requests)
+            .ok_or(Fault::Overloaded)?;
+        let api = Api::ALL
+            .into_iter()
+            .find(|api| api.path() == routes::without_slash(&received.path));
         let body = received.body();
         let prompt = prompt::read(gateway, api, &body).await;
-        let has_encoders = gateway.workers().all().iter().any(|worker| worker.role == Role::Encode);
+        let has_encoders = gateway
+            .workers()
+            .all()
+            .iter()
+            .any(|worker| worker.role == Role::Encode);
         let has_media = has_encoders && MEDIA.iter().any(|kind| contains(&body, kind.as_bytes()));
         drop(body);
         if self.request_mode != BodyMode::FullDuplexStreamed {
             // Envoy has the body.
             received.forget_body();
         }
-        let Received { headers, method, path, metadata, .. } = &received;
+        let Received {
+            headers,
+            method,
+            path,
+            metadata,
+            ..
+        } = &received;
         let trace = Trace::new(api.map_or("other", Api::path), headers);
         let id = gateway.request_ids().of(headers);
-        let given = headers.get(TEST_SUBSET).and_then(|value| value.to_str().ok());
-        let subset = Subset::of(metadata.as_ref()).or_else(|| given.map(|given| Subset::parse([given])));
+        let given = headers
+            .get(TEST_SUBSET)
+            .and_then(|value| value.to_str().ok());
+        let subset =
+            Subset::of(metadata.as_ref()).or_else(|| given.map(|given| Subset::parse([given])));
         let workers = gateway.workers();
         let excluded = endpoints::excluded(&workers, subset.as_ref());
         let response = routes::response_id(path).or_else(|| prompt.previous_response.clone());
@@ -247,17 +307,28 @@ impl Exchange {
             Some(response) => holder(gateway, response).await,
             None => None,
         };
-        let priority = headers::priority(headers).or(prompt.priority).unwrap_or_default();
+        let priority = headers::priority(headers)
+            .or(prompt.priority)
+            .unwrap_or_default();
         let waited = if *method == Method::POST {
             gateway.admission().enter(gateway, priority, 0).await
         } else {
             Duration::ZERO
         };
         if !waited.is_zero() {
-            gateway.counters().waited.record_us(waited.as_micros() as u64);
+            gateway
+                .counters()
+                .waited
+                .record_us(waited.as_micros() as u64);
         }
         let session = session(&gateway.config(), headers, &prompt);
-        let hints = Hints { session, only: only.as_ref(), exclude: &excluded, is_subset: true, ..Hints::default() };
+        let hints = Hints {
+            session,
+            only: only.as_ref(),
+            exclude: &excluded,
+            is_subset: true,
+            ..Hints::default()
+        };
         let selected = select(gateway, &id, &prompt, &hints, 1, waited, &trace);
         let (mut choice, decision) = selected.map_err(|none| {
             debug!(request_id = id.as_str(), "a request failed: {none}");
@@ -269,33 +340,79 @@ impl Exchange {
         if worker.rank.is_none() && only.is_none() {
             let mut others: Vec<_> = choice.routed().runners_up.iter().collect();
             others.sort_by_key(|other| other.score);
-            let others = others.iter().filter_map(|other| workers.find(&other.worker));
-            list.extend(others.filter(|other| other.rank.is_none()).filter_map(|other| endpoint(&other.url)));
+            let others = others
+                .iter()
+                .filter_map(|other| workers.find(&other.worker));
+            list.extend(
+                others
+                    .filter(|other| other.rank.is_none())
+                    .filter_map(|other| endpoint(&other.url)),
+            );
             list.truncate(ENDPOINTS_MAX);
         }
         // llm-d's sidecar at the decode worker sends the request to these workers first.
-        let hints = Hints { session, exclude: &excluded, is_subset: true, ..Hints::default() };
+        let hints = Hints {
+            session,
+            exclude: &excluded,
+            is_subset: true,
+            ..Hints::default()
+        };
         let prefill = gateway.covey().route_prefill(&prompt, &hints, &mut choice);
-        let encode = Hints { role: Role::Encode, ..hints };
-        let encode = if has_media { gateway.covey().route(&prompt, &encode).ok() } else { None };
+        let encode = Hints {
+            role: Role::Encode,
+            ..hints
+        };
+        let encode = if has_media {
+            gateway.covey().route(&prompt, &encode).ok()
+        } else {
+            None
+        };
         for choice in prefill.iter().chain(&encode) {
             record(gateway, &id, &prompt, choice, 1, waited);
         }
-        let address = |choice: &Choice| endpoint(&choice.worker().url).map(|address| address.to_string());
-        let (prefiller, encoder) = (prefill.as_ref().and_then(address), encode.as_ref().and_then(address));
+        let address =
+            |choice: &Choice| endpoint(&choice.worker().url).map(|address| address.to_string());
+        let (prefiller, encoder) = (
+            prefill.as_ref().and_then(address),
+            encode.as_ref().and_then(address),
+        );
         let first = list.first().copied();
-        let observer = Observer::new(gateway, choice, decision.entry, &Arc::new(in_flight), &trace);
-        self.picked = Some(Picked { observer, id, prompt, trace, first, before: [prefill, encode] });
+        let observer = Observer::new(
+            gateway,
+            choice,
+            decision.entry,
+            &Arc::new(in_flight),
+            &trace,
+        );
+        self.picked = Some(Picked {
+            observer,
+            id,
+            prompt,
+            trace,
+            first,
+            before: [prefill, encode],
+        });
         let list: Vec<_> = list.iter().map(ToString::to_string).collect();
-        Ok(Selected { endpoints: list.join(","), rank: worker.rank, prefiller, encoder })
+        Ok(Selected {
+            endpoints: list.join(","),
+            rank: worker.rank,
+            prefiller,
+            encoder,
+        })
     }
 
-    async fn response_head(&mut self, head: &HttpHeaders, metadata: Option<&Metadata>) -> Result<(), Closed> {
+    async fn response_head(
+        &mut self,
+        head: &HttpHeaders,
+        metadata: Option<&Metadata>,
+    ) -> Result<(), Closed> {
         let served = endpoints::served(metadata);
         let received = Received::new(head, None);
         let status = received.status();
         let is_elsewhere = |picked: &mut Picked| {
-            served.is_some_and(|served| Some(served) != picked.first && !picked.moved(&self.gateway, served))
+            served.is_some_and(|served| {
+                Some(served) != picked.first && !picked.moved(&self.gateway, served)
+            })
         };
         if self.picked.as_mut().is_some_and(is_elsewhere)
             && let Some(mut picked) = self.picked.take()
@@ -321,7 +438,8 @@ impl Exchange {
         if head.end_of_stream {
             self.end();
         }
-        self.reply(Reply::ResponseHeaders(replies::response_head())).await
+        self.reply(Reply::ResponseHeaders(replies::response_head()))
+            .await
     }
 
     async fn response_body(&mut self, body: HttpBody) -> Result<(), Closed> {
@@ -353,12 +471,30 @@ impl Picked {
     /// Envoy has sent the request to another worker, because the first one did not take it. Returns `false` if this picker does not have the worker.
     fn moved(&mut self, gateway: &Arc<Gateway>, served: SocketAddr) -> bool {
         let workers = gateway.workers();
-        let Some(worker) = workers.all().iter().find(|worker| endpoint(&worker.url) == Some(served)) else {
+        let Some(worker) = workers
+            .all()
+            .iter()
+            .find(|worker| endpoint(&worker.url) == Some(served))
+        else {
             return false;
         };
-        let hints = Hints { only: Some(&worker.id), ..Hints::default() };
-        let selected = select(gateway, &self.id, &self.prompt, &hints, 2, Duration::ZERO, &self.trace);
-        let Some((choice, decision)) = selected.ok().filter(|(choice, _)| choice.worker().id == worker.id) else {
+        let hints = Hints {
+            only: Some(&worker.id),
+            ..Hints::default()
+        };
+        let selected = select(
+            gateway,
+            &self.id,
+            &self.prompt,
+            &hints,
+            2,
+            Duration::ZERO,
+            &self.trace,
+        );
+        let Some((choice, decision)) = selected
+            .ok()
+            .filter(|(choice, _)| choice.worker().id == worker.id)
+        else {
             return false;
         };
         gateway.counters().retried();

@@ -36,7 +36,11 @@ impl Received {
             is_whole: true,
         };
         for header in head.headers.iter().flat_map(|map| &map.headers) {
-            let value = if header.raw_value.is_empty() { header.value.as_bytes() } else { &header.raw_value };
+            let value = if header.raw_value.is_empty() {
+                header.value.as_bytes()
+            } else {
+                &header.raw_value
+            };
             match header.key.as_str() {
                 ":method" => received.method = Method::from_bytes(value).unwrap_or_default(),
                 ":status" => received.status = StatusCode::from_bytes(value).unwrap_or_default(),
@@ -45,8 +49,12 @@ impl Received {
                     received.path = text.split('?').next().unwrap_or_default().to_owned();
                 }
                 name => {
-                    let header = HeaderName::try_from(name).ok().zip(HeaderValue::from_bytes(value).ok());
-                    received.headers.extend(header.map(|(name, value)| (Some(name), value)));
+                    let header = HeaderName::try_from(name)
+                        .ok()
+                        .zip(HeaderValue::from_bytes(value).ok());
+                    received
+                        .headers
+                        .extend(header.map(|(name, value)| (Some(name), value)));
                 }
             }
         }
@@ -81,7 +89,9 @@ impl Received {
             [whole] => whole.clone(),
             pieces => {
                 let mut whole = BytesMut::with_capacity(pieces.iter().map(Bytes::len).sum());
-                pieces.iter().for_each(|piece| whole.extend_from_slice(piece));
+                pieces
+                    .iter()
+                    .for_each(|piece| whole.extend_from_slice(piece));
                 whole.freeze()
             }
         }
@@ -90,7 +100,10 @@ impl Received {
     /// Returns the pieces of the body, to send them back.
     pub(super) fn pieces(&self, is_last: bool) -> Vec<HttpBody> {
         let last = self.pieces.len().saturating_sub(1);
-        let piece = |(at, body): (usize, &Bytes)| HttpBody { body: body.clone(), end_of_stream: is_last && at == last };
+        let piece = |(at, body): (usize, &Bytes)| HttpBody {
+            body: body.clone(),
+            end_of_stream: is_last && at == last,
+        };
         self.pieces.iter().enumerate().map(piece).collect()
     }
 }

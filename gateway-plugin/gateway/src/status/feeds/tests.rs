@@ -16,9 +16,26 @@ fn id() -> WorkerId {
 /// Returns the report of a gateway about the feed.
 fn report(name: &str, feed: Option<(Role, FeedHealth)>, age_ms: u64) -> GatewayReport {
     let aged = |(role, state)| {
-        let report = FeedReport { health: state, since_ms: 70, proven_ms: Some(1), lag_ms: Some(3), position: 9 };
-        let of = FeedSeen { worker: "w".to_owned(), rank: 0, role, report };
-        (id(), Aged { value: Arc::new(of), age_ms })
+        let report = FeedReport {
+            health: state,
+            since_ms: 70,
+            proven_ms: Some(1),
+            lag_ms: Some(3),
+            position: 9,
+        };
+        let of = FeedSeen {
+            worker: "w".to_owned(),
+            rank: 0,
+            role,
+            report,
+        };
+        (
+            id(),
+            Aged {
+                value: Arc::new(of),
+                age_ms,
+            },
+        )
     };
     GatewayReport {
         replica_id: ReplicaId(1),
@@ -31,16 +48,38 @@ fn report(name: &str, feed: Option<(Role, FeedHealth)>, age_ms: u64) -> GatewayR
 }
 
 fn stores(report: &mut GatewayReport, stored: Option<u64>, is_complete: bool, age_ms: u64) {
-    let of = WorkerSeen { worker: "w".to_owned(), stored, is_complete, ..WorkerSeen::default() };
-    report.workers.insert(id(), Aged { value: Arc::new(of), age_ms });
+    let of = WorkerSeen {
+        worker: "w".to_owned(),
+        stored,
+        is_complete,
+        ..WorkerSeen::default()
+    };
+    report.workers.insert(
+        id(),
+        Aged {
+            value: Arc::new(of),
+            age_ms,
+        },
+    );
 }
 
 fn rows(reports: &[GatewayReport]) -> Vec<GatewayView> {
-    reports.iter().map(|report| GatewayView { name: report.name.to_string(), ..GatewayView::default() }).collect()
+    reports
+        .iter()
+        .map(|report| GatewayView {
+            name: report.name.to_string(),
+            ..GatewayView::default()
+        })
+        .collect()
 }
 
 fn of(reports: &[GatewayReport]) -> Option<FeedView> {
-    feed(&id(), &rows(reports), &reports.iter().map(Some).collect::<Vec<_>>(), 0)
+    feed(
+        &id(),
+        &rows(reports),
+        &reports.iter().map(Some).collect::<Vec<_>>(),
+        0,
+    )
 }
 
 #[test]
@@ -51,22 +90,45 @@ fn the_state_is_that_of_the_publisher() {
         report("c", None, 0),
     ]);
     let feed = feed.expect("it is read");
-    assert_eq!((feed.publishers, feed.standbys), (vec!["b".to_owned()], vec!["a".to_owned()]));
-    assert_eq!((feed.state, feed.for_ms, feed.lag_ms), (FeedHealth::Exact, Some(70), Some(3)));
-    assert_eq!((feed.position, feed.age_ms, feed.is_complete), (Some(9), Some(900), None));
+    assert_eq!(
+        (feed.publishers, feed.standbys),
+        (vec!["b".to_owned()], vec!["a".to_owned()])
+    );
+    assert_eq!(
+        (feed.state, feed.for_ms, feed.lag_ms),
+        (FeedHealth::Exact, Some(70), Some(3))
+    );
+    assert_eq!(
+        (feed.position, feed.age_ms, feed.is_complete),
+        (Some(9), Some(900), None)
+    );
 }
 
 #[test]
 fn an_old_report_is_stale() {
-    let at = |age_ms| of(&[report("b", Some((Role::Publisher, FeedHealth::Exact)), age_ms)]).expect("it is read");
+    let at = |age_ms| {
+        of(&[report(
+            "b",
+            Some((Role::Publisher, FeedHealth::Exact)),
+            age_ms,
+        )])
+        .expect("it is read")
+    };
     assert_eq!(at(FEED_MS_MAX).state, FeedHealth::Exact);
     let old = at(FEED_MS_MAX + 1);
-    assert_eq!((old.state, old.for_ms, old.lag_ms, old.position), (FeedHealth::Stale, None, None, None));
-    assert_eq!((old.publishers, old.age_ms), (vec!["b".to_owned()], Some(FEED_MS_MAX + 1)));
+    assert_eq!(
+        (old.state, old.for_ms, old.lag_ms, old.position),
+        (FeedHealth::Stale, None, None, None)
+    );
+    assert_eq!(
+        (old.publishers, old.age_ms),
+        (vec!["b".to_owned()], Some(FEED_MS_MAX + 1))
+    );
     // A silent gateway and a silent mesh thread of the viewer have the same effect.
     let mut reports = [report("b", Some((Role::Publisher, FeedHealth::Exact)), 0)];
-    let silent =
-        |reports: &[GatewayReport; 1], ms| feed(&id(), &rows(reports), &[Some(&reports[0])], ms).expect("it is read");
+    let silent = |reports: &[GatewayReport; 1], ms| {
+        feed(&id(), &rows(reports), &[Some(&reports[0])], ms).expect("it is read")
+    };
     assert_eq!(silent(&reports, FEED_MS_MAX + 1).state, FeedHealth::Stale);
     reports[0].age_ms = FEED_MS_MAX;
     assert_eq!(silent(&reports, 0).state, FeedHealth::Exact);
@@ -93,35 +155,77 @@ fn two_publishers_are_listed_and_the_most_recent_report_is_used() {
         report("gw-9", Some((Role::Publisher, FeedHealth::Exact)), 20),
     ]);
     let feed = feed.expect("it is read");
-    assert_eq!((feed.publishers, feed.state), (vec!["gw-9".to_owned(), "gw-10".to_owned()], FeedHealth::Gap));
+    assert_eq!(
+        (feed.publishers, feed.state),
+        (vec!["gw-9".to_owned(), "gw-10".to_owned()], FeedHealth::Gap)
+    );
 }
 
 #[test]
 fn a_worker_without_subscribers_has_no_feed_or_a_stale_one() {
-    assert_eq!(of(&[report("a", None, 0), report("b", Some((Role::Leaving, FeedHealth::Exact)), 0)]), None);
+    assert_eq!(
+        of(&[
+            report("a", None, 0),
+            report("b", Some((Role::Leaving, FeedHealth::Exact)), 0)
+        ]),
+        None
+    );
     let mut reports = [report("a", None, 0), report("b", None, 0)];
     stores(&mut reports[0], Some(7), true, 400);
     stores(&mut reports[1], Some(8), false, 100);
     let feed = of(&reports).expect("events are known");
-    assert_eq!((feed.state, feed.age_ms, feed.publishers.len()), (FeedHealth::Stale, None, 0));
-    assert_eq!((feed.stored_blocks, feed.is_complete), (Some(8), Some(false)), "the most recent report");
+    assert_eq!(
+        (feed.state, feed.age_ms, feed.publishers.len()),
+        (FeedHealth::Stale, None, 0)
+    );
+    assert_eq!(
+        (feed.stored_blocks, feed.is_complete),
+        (Some(8), Some(false)),
+        "the most recent report"
+    );
     let mut gateways = rows(&reports);
     gateways[0].me = true;
     let both = [Some(&reports[0]), Some(&reports[1])];
     let own = super::feed(&id(), &gateways, &both, 0).expect("events are known");
-    assert_eq!((own.stored_blocks, own.is_complete), (Some(7), Some(true)), "the replica of the viewer is preferred");
+    assert_eq!(
+        (own.stored_blocks, own.is_complete),
+        (Some(7), Some(true)),
+        "the replica of the viewer is preferred"
+    );
     gateways[1].left = true;
     gateways[0].left = true;
-    assert_eq!(super::feed(&id(), &gateways, &both, 0), None, "reports of gateways that left are ignored");
+    assert_eq!(
+        super::feed(&id(), &gateways, &both, 0),
+        None,
+        "reports of gateways that left are ignored"
+    );
 }
 
 #[test]
 fn feeds_are_counted_by_state() {
     let mut counts = FeedCounts::default();
-    let of = |state| FeedView { state, ..FeedView::default() };
+    let of = |state| FeedView {
+        state,
+        ..FeedView::default()
+    };
     counts.add(None);
-    for state in [FeedHealth::Exact, FeedHealth::Exact, FeedHealth::Gap, FeedHealth::Bootstrapping, FeedHealth::Stale] {
+    for state in [
+        FeedHealth::Exact,
+        FeedHealth::Exact,
+        FeedHealth::Gap,
+        FeedHealth::Bootstrapping,
+        FeedHealth::Stale,
+    ] {
         counts.add(Some(&of(state)));
     }
-    assert_eq!(counts, FeedCounts { exact: 2, gap: 1, bootstrapping: 1, stale: 1, unread: 1 });
+    assert_eq!(
+        counts,
+        FeedCounts {
+            exact: 2,
+            gap: 1,
+            bootstrapping: 1,
+            stale: 1,
+            unread: 1
+        }
+    );
 }

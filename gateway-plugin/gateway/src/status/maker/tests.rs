@@ -26,7 +26,13 @@ fn report(name: &str, replica_id: u128, others: &[&str]) -> GatewayReport {
         rtt_us: Some(700),
         ..PeerSeen::default()
     };
-    let seen = WorkerSeen { worker: "w".to_owned(), incarnation: 1, blocks: 3, digest: 5, ..WorkerSeen::default() };
+    let seen = WorkerSeen {
+        worker: "w".to_owned(),
+        incarnation: 1,
+        blocks: 3,
+        digest: 5,
+        ..WorkerSeen::default()
+    };
     let summary = Summary {
         phase: Phase::Clean,
         digest: Some(DIGEST.to_owned()),
@@ -39,7 +45,13 @@ fn report(name: &str, replica_id: u128, others: &[&str]) -> GatewayReport {
         name: GatewayName::new(name).expect("a name"),
         summary: Arc::new(summary),
         age_ms: 0,
-        workers: BTreeMap::from([(worker("w"), Aged { value: Arc::new(seen), age_ms: 0 })]),
+        workers: BTreeMap::from([(
+            worker("w"),
+            Aged {
+                value: Arc::new(seen),
+                age_ms: 0,
+            },
+        )]),
         feeds: BTreeMap::new(),
     }
 }
@@ -50,7 +62,10 @@ fn mesh() -> MeshView {
         report("gw-9", 9, &["gw-2", "gw-10"]),
         report("gw-10", 10, &["gw-2", "gw-9"]),
     ];
-    MeshView { gateways, ..MeshView::default() }
+    MeshView {
+        gateways,
+        ..MeshView::default()
+    }
 }
 
 fn change(view: &mut MeshView, nth: usize, change: impl FnOnce(&mut Summary)) {
@@ -96,7 +111,10 @@ fn scene<'a>(
     Scene {
         t_ms,
         source: Source::default(),
-        viewer: status.map(|status| Viewer { status, silent_ms: 0 }),
+        viewer: status.map(|status| Viewer {
+            status,
+            silent_ms: 0,
+        }),
         view,
         gone: &[],
         workers: none,
@@ -105,7 +123,11 @@ fn scene<'a>(
 }
 
 fn names(snapshot: &MeshSnapshot) -> Vec<&str> {
-    snapshot.gateways.iter().map(|row| row.name.as_str()).collect()
+    snapshot
+        .gateways
+        .iter()
+        .map(|row| row.name.as_str())
+        .collect()
 }
 
 #[test]
@@ -113,8 +135,14 @@ fn a_snapshot_survives_json_and_unknown_values_stay_unknown() {
     let (view, status, none) = (mesh(), status(), BTreeMap::new());
     let snapshot = SnapshotBuilder::default().snapshot(scene(5, &view, Some(&status), &none));
     let json = serde_json::to_string(&snapshot).expect("plain data");
-    assert_eq!(serde_json::from_str::<MeshSnapshot>(&json).expect("its own text"), snapshot);
-    assert!(json.contains(r#""effect":null"#) && json.contains("[true,100,0,0,700,null]"), "{json}");
+    assert_eq!(
+        serde_json::from_str::<MeshSnapshot>(&json).expect("its own text"),
+        snapshot
+    );
+    assert!(
+        json.contains(r#""effect":null"#) && json.contains("[true,100,0,0,700,null]"),
+        "{json}"
+    );
 }
 
 #[test]
@@ -123,10 +151,27 @@ fn a_gateway_and_the_simulator_have_equal_snapshots_of_a_quiet_mesh() {
     let live = SnapshotBuilder::default().snapshot(scene(5, &view, Some(&status), &none));
     let all = SnapshotBuilder::default().snapshot(scene(5, &view, None, &none));
     for snapshot in [&live, &all] {
-        assert_eq!((snapshot.verdict.word.as_str(), snapshot.verdict.why.as_str()), ("converged", "3 gateways agree"));
-        assert_eq!(names(snapshot), ["gw-2", "gw-9", "gw-10"], "in natural order");
+        assert_eq!(
+            (
+                snapshot.verdict.word.as_str(),
+                snapshot.verdict.why.as_str()
+            ),
+            ("converged", "3 gateways agree")
+        );
+        assert_eq!(
+            names(snapshot),
+            ["gw-2", "gw-9", "gw-10"],
+            "in natural order"
+        );
         assert!(snapshot.gateways.iter().all(|row| row.group == Some(0)));
-        assert_eq!((snapshot.verdict.seen, snapshot.verdict.missing, snapshot.verdict.worst_lag_ops), (3, 0, Some(0)));
+        assert_eq!(
+            (
+                snapshot.verdict.seen,
+                snapshot.verdict.missing,
+                snapshot.verdict.worst_lag_ops
+            ),
+            (3, 0, Some(0))
+        );
         let worker = &snapshot.workers[0];
         assert!(!worker.differs && worker.by.iter().flatten().count() == 3);
     }
@@ -135,7 +180,11 @@ fn a_gateway_and_the_simulator_have_equal_snapshots_of_a_quiet_mesh() {
         Some(80),
         "the row of the viewer has its status"
     );
-    assert_eq!(live.gateways[1].sees[2].and_then(|cell| cell.last_seen_ms), Some(100), "other rows have reports");
+    assert_eq!(
+        live.gateways[1].sees[2].and_then(|cell| cell.last_seen_ms),
+        Some(100),
+        "other rows have reports"
+    );
     assert!(live.gateways[0].me && !all.gateways[0].me);
 }
 
@@ -147,9 +196,26 @@ fn an_unreachable_peer_has_no_group_and_the_verdict_is_unknown() {
     status.peers[0].last_seen_ms = Some(LAST_SEEN_MS_MAX + 1);
     let snapshot = maker.snapshot(scene(1_000, &view, Some(&status), &none));
     assert_eq!(snapshot.verdict.word, "unknown");
-    assert_eq!((snapshot.gateways[2].name.as_str(), snapshot.gateways[2].group), ("gw-10", None));
-    assert_eq!((snapshot.verdict.missing, snapshot.verdict.since_ms, snapshot.verdict.converged_ms), (1, 1_000, Some(0)));
-    let kinds: Vec<&str> = snapshot.events.iter().map(|event| event.kind.as_str()).collect();
+    assert_eq!(
+        (
+            snapshot.gateways[2].name.as_str(),
+            snapshot.gateways[2].group
+        ),
+        ("gw-10", None)
+    );
+    assert_eq!(
+        (
+            snapshot.verdict.missing,
+            snapshot.verdict.since_ms,
+            snapshot.verdict.converged_ms
+        ),
+        (1, 1_000, Some(0))
+    );
+    let kinds: Vec<&str> = snapshot
+        .events
+        .iter()
+        .map(|event| event.kind.as_str())
+        .collect();
     assert_eq!(kinds, ["link", "verdict"]);
 }
 
@@ -159,13 +225,19 @@ fn a_lost_link_between_other_gateways_is_found_in_their_reports() {
     change(&mut view, 1, |summary| summary.peers[1].linked = false);
     let mut maker = SnapshotBuilder::default();
     assert_eq!(
-        maker.snapshot(scene(5, &view, Some(&status), &none)).verdict.word,
+        maker
+            .snapshot(scene(5, &view, Some(&status), &none))
+            .verdict
+            .word,
         "converged",
         "the gateway may have been suspended"
     );
     let snapshot = maker.snapshot(scene(1_005, &view, Some(&status), &none));
     assert_eq!(snapshot.verdict.word, "degraded");
-    assert_eq!(snapshot.verdict.why, "gw-9 has not received anything from gw-10 for 100 ms");
+    assert_eq!(
+        snapshot.verdict.why,
+        "gw-9 has not received anything from gw-10 for 100 ms"
+    );
 }
 
 #[test]
@@ -175,19 +247,40 @@ fn equal_ops_with_another_digest_are_diverged_and_the_worker_is_marked() {
     status.peers[1].digest = Some(other.clone());
     change(&mut view, 1, |summary| {
         summary.digest = Some(other);
-        summary.counters = Counters { mismatches: 1, ..Counters::default() };
+        summary.counters = Counters {
+            mismatches: 1,
+            ..Counters::default()
+        };
     });
     let mut row = (*view.gateways[1].workers[&worker("w")].value).clone();
     row.digest = 6;
-    view.gateways[1].workers.insert(worker("w"), Aged { value: Arc::new(row), age_ms: 0 });
+    view.gateways[1].workers.insert(
+        worker("w"),
+        Aged {
+            value: Arc::new(row),
+            age_ms: 0,
+        },
+    );
     for viewer in [Some(&status), None] {
         let mut maker = SnapshotBuilder::default();
         maker.snapshot(scene(0, &mesh(), None, &none));
         let snapshot = maker.snapshot(scene(5, &view, viewer, &none));
         assert_eq!(snapshot.verdict.word, "diverged");
-        assert_eq!(snapshot.gateways.iter().map(|row| row.group).collect::<Vec<_>>(), [Some(0), Some(1), Some(0)]);
+        assert_eq!(
+            snapshot
+                .gateways
+                .iter()
+                .map(|row| row.group)
+                .collect::<Vec<_>>(),
+            [Some(0), Some(1), Some(0)]
+        );
         assert!(snapshot.workers[0].differs);
-        assert!(snapshot.events.iter().any(|event| event.kind == "mismatch" && event.level == "bad"));
+        assert!(
+            snapshot
+                .events
+                .iter()
+                .any(|event| event.kind == "mismatch" && event.level == "bad")
+        );
     }
 }
 
@@ -200,14 +293,21 @@ fn only_a_decreasing_lag_has_an_estimated_end() {
         status.digest = Some("e".repeat(32));
         status.peers[0].their_lag_ops = Some(ops);
         status.peers[0].their_lag_ms = Some(2_000);
-        maker.snapshot(scene(t_ms, &view, Some(&status), &none)).verdict
+        maker
+            .snapshot(scene(t_ms, &view, Some(&status), &none))
+            .verdict
     };
     assert_eq!(behind(0, 900).eta_ms, None);
     let later = behind(1_000, 600);
-    assert_eq!((later.word.as_str(), later.worst_lag_ops, later.eta_ms), ("converging", Some(600), Some(2_000)));
+    assert_eq!(
+        (later.word.as_str(), later.worst_lag_ops, later.eta_ms),
+        ("converging", Some(600), Some(2_000))
+    );
     assert_eq!(later.why, "gw-10 is missing 600 ops");
     assert_eq!(behind(2_000, 950).eta_ms, None);
-    change(&mut view, 0, |summary| summary.routing = Some(RoutingStats::default()));
+    change(&mut view, 0, |summary| {
+        summary.routing = Some(RoutingStats::default())
+    });
 }
 
 #[test]
@@ -215,12 +315,24 @@ fn reports_of_an_older_replica_id_are_ignored() {
     let (view, mut status, none) = (mesh(), status(), BTreeMap::new());
     let mut maker = SnapshotBuilder::default();
     maker.snapshot(scene(0, &view, Some(&status), &none));
-    status.peers[1] = PeerStatus { name: "gw-9".to_owned(), replica_id: ReplicaId(99).to_string(), ..PeerStatus::default() };
+    status.peers[1] = PeerStatus {
+        name: "gw-9".to_owned(),
+        replica_id: ReplicaId(99).to_string(),
+        ..PeerStatus::default()
+    };
     let snapshot = maker.snapshot(scene(1_000, &view, Some(&status), &none));
     let row = &snapshot.gateways[1];
-    assert_eq!((row.phase, &row.digest, row.age_ms, row.group), (None, &None, None, None));
+    assert_eq!(
+        (row.phase, &row.digest, row.age_ms, row.group),
+        (None, &None, None, None)
+    );
     assert!(snapshot.workers[0].by[1].is_none() && row.sees.iter().all(Option::is_none));
-    assert!(snapshot.events.iter().any(|event| event.text.starts_with("gw-9 took a new replica ID")));
+    assert!(
+        snapshot
+            .events
+            .iter()
+            .any(|event| event.text.starts_with("gw-9 took a new replica ID"))
+    );
 }
 
 #[test]
@@ -230,18 +342,37 @@ fn the_list_of_workers_is_bounded_and_starts_with_differences() {
         let id = worker(&format!("x{nth}"));
         for (which, report) in view.gateways.iter_mut().enumerate() {
             let digest = u64::from(which == 1 && nth == WORKERS_TOO_MANY - 1);
-            let seen = WorkerSeen { worker: id.name().to_owned(), digest, ..WorkerSeen::default() };
-            report.workers.insert(id.clone(), Aged { value: Arc::new(seen), age_ms: 0 });
+            let seen = WorkerSeen {
+                worker: id.name().to_owned(),
+                digest,
+                ..WorkerSeen::default()
+            };
+            report.workers.insert(
+                id.clone(),
+                Aged {
+                    value: Arc::new(seen),
+                    age_ms: 0,
+                },
+            );
         }
     }
     change(&mut view, 1, |summary| {
         summary.digest = Some("e".repeat(32));
         summary.vector = 8;
-        summary.peers.iter_mut().for_each(|peer| peer.lag_ms = Some(5_000));
+        summary
+            .peers
+            .iter_mut()
+            .for_each(|peer| peer.lag_ms = Some(5_000));
     });
     let snapshot = SnapshotBuilder::default().snapshot(scene(0, &view, None, &none));
-    assert_eq!((snapshot.workers.len(), snapshot.workers_hidden), (super::super::WORKERS_MAX, 7));
-    assert_eq!(snapshot.workers[0].id, worker(&format!("x{}", WORKERS_TOO_MANY - 1)).to_string());
+    assert_eq!(
+        (snapshot.workers.len(), snapshot.workers_hidden),
+        (super::super::WORKERS_MAX, 7)
+    );
+    assert_eq!(
+        snapshot.workers[0].id,
+        worker(&format!("x{}", WORKERS_TOO_MANY - 1)).to_string()
+    );
 }
 
 const WORKERS_TOO_MANY: usize = super::super::WORKERS_MAX + 6;

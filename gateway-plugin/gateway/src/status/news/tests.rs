@@ -5,7 +5,11 @@ use crate::status::WorkerView;
 
 fn feed(publishers: &[&str], state: FeedHealth) -> Option<FeedView> {
     let publishers = publishers.iter().map(|name| (*name).to_owned()).collect();
-    Some(FeedView { publishers, state, ..FeedView::default() })
+    Some(FeedView {
+        publishers,
+        state,
+        ..FeedView::default()
+    })
 }
 
 fn snapshot(feeds: &[Option<FeedView>]) -> MeshSnapshot {
@@ -14,28 +18,50 @@ fn snapshot(feeds: &[Option<FeedView>]) -> MeshSnapshot {
         feed: feed.clone(),
         ..WorkerView::default()
     };
-    MeshSnapshot { workers: feeds.iter().enumerate().map(row).collect(), ..MeshSnapshot::default() }
+    MeshSnapshot {
+        workers: feeds.iter().enumerate().map(row).collect(),
+        ..MeshSnapshot::default()
+    }
 }
 
 fn events(was: Option<FeedView>, is: Option<FeedView>) -> Vec<(Option<String>, String, String)> {
     let all = between(&snapshot(&[was]), &snapshot(&[is]));
-    all.into_iter().map(|event| (event.gateway, event.level, event.text)).collect()
+    all.into_iter()
+        .map(|event| (event.gateway, event.level, event.text))
+        .collect()
 }
 
 #[test]
 fn changes_of_state_and_publisher_of_a_feed_are_events() {
     let exact = || feed(&["a"], FeedHealth::Exact);
     let line = |gateway: Option<&str>, level: &str, text: &str| {
-        vec![(gateway.map(str::to_owned), level.to_owned(), text.to_owned())]
+        vec![(
+            gateway.map(str::to_owned),
+            level.to_owned(),
+            text.to_owned(),
+        )]
     };
     assert_eq!(events(exact(), exact()), []);
     assert_eq!(
         events(exact(), feed(&["a"], FeedHealth::Gap)),
-        line(Some("a"), "warn", "the feed of w0 changed from exact to gap")
+        line(
+            Some("a"),
+            "warn",
+            "the feed of w0 changed from exact to gap"
+        )
     );
-    assert_eq!(events(feed(&["a"], FeedHealth::Gap), exact()), line(Some("a"), "info", "the feed of w0 is exact"));
-    assert_eq!(events(exact(), None), line(None, "warn", "no gateway reads events of w0 now"));
-    assert_eq!(events(exact(), feed(&["b"], FeedHealth::Exact)), line(Some("b"), "info", "b publishes the feed of w0"));
+    assert_eq!(
+        events(feed(&["a"], FeedHealth::Gap), exact()),
+        line(Some("a"), "info", "the feed of w0 is exact")
+    );
+    assert_eq!(
+        events(exact(), None),
+        line(None, "warn", "no gateway reads events of w0 now")
+    );
+    assert_eq!(
+        events(exact(), feed(&["b"], FeedHealth::Exact)),
+        line(Some("b"), "info", "b publishes the feed of w0")
+    );
     assert_eq!(
         events(exact(), feed(&[], FeedHealth::Exact)),
         line(None, "warn", "no gateway publishes the feed of w0")

@@ -62,15 +62,20 @@ impl Client {
     pub(super) async fn new(indexer: &TestGateway) -> Self {
         let own = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/it/kv_indexer.proto");
         let file = std::env::var_os("COVEY_KV_INDEXER_PROTO").map_or(own, PathBuf::from);
-        let files = protox::compile([&file], [file.parent().expect("a directory")]).expect("a valid schema");
-        let stream = TcpStream::connect(indexer.running.listen()).await.expect("the indexer listens");
+        let files = protox::compile([&file], [file.parent().expect("a directory")])
+            .expect("a valid schema");
+        let stream = TcpStream::connect(indexer.running.listen())
+            .await
+            .expect("the indexer listens");
         stream.set_nodelay(true).expect("a connected socket");
         let handshake = http2::handshake(TokioExecutor::new(), TokioIo::new(stream)).await;
         let (sender, connection) = handshake.expect("HTTP/2");
         tokio::spawn(connection);
         Self {
             schema: DescriptorPool::from_file_descriptor_set(files).expect("a valid schema"),
-            origin: format!("http://{}", indexer.running.listen()).parse().expect("a URI"),
+            origin: format!("http://{}", indexer.running.listen())
+                .parse()
+                .expect("a URI"),
             sender,
         }
     }
@@ -78,28 +83,60 @@ impl Client {
     pub(super) async fn call(&self, method: &str, request: Vec<u8>) -> Result<Vec<u8>, Status> {
         let sender = self.sender.clone();
         let service = service_fn(move |request| sender.clone().send_request(request));
-        let mut grpc = Grpc::with_origin(service, self.origin.clone()).max_encoding_message_size(16 << 20);
+        let mut grpc =
+            Grpc::with_origin(service, self.origin.clone()).max_encoding_message_size(16 << 20);
         grpc.ready().await.expect("connected");
-        let path = format!("/kv_indexer.v1.KVIndexer/{method}").parse().expect("a path");
-        grpc.unary(tonic::Request::new(request), path, Raw).await.map(tonic::Response::into_inner)
+        let path = format!("/kv_indexer.v1.KVIndexer/{method}")
+            .parse()
+            .expect("a path");
+        grpc.unary(tonic::Request::new(request), path, Raw)
+            .await
+            .map(tonic::Response::into_inner)
     }
 
     /// Returns the matched blocks by address, in the order of the response.
-    pub(super) async fn matches(&self, hashes: &[i64], max_blocks: u32) -> Result<Vec<(String, u32)>, Status> {
-        let service = self.schema.get_service_by_name("kv_indexer.v1.KVIndexer").expect("the service");
-        let method = service.methods().find(|method| method.name() == "MatchExternalKvPrefix").expect("the method");
+    pub(super) async fn matches(
+        &self,
+        hashes: &[i64],
+        max_blocks: u32,
+    ) -> Result<Vec<(String, u32)>, Status> {
+        let service = self
+            .schema
+            .get_service_by_name("kv_indexer.v1.KVIndexer")
+            .expect("the service");
+        let method = service
+            .methods()
+            .find(|method| method.name() == "MatchExternalKvPrefix")
+            .expect("the method");
         let mut request = DynamicMessage::new(method.input());
-        request.set_field_by_name("hashes", Value::List(hashes.iter().map(|hash| Value::I64(*hash)).collect()));
+        request.set_field_by_name(
+            "hashes",
+            Value::List(hashes.iter().map(|hash| Value::I64(*hash)).collect()),
+        );
         request.set_field_by_name("max_blocks", Value::U32(max_blocks));
         let reply = self.call(method.name(), request.encode_to_vec()).await?;
         let reply = DynamicMessage::decode(method.output(), &reply[..]).expect("a response");
-        let field =
-            |message: &DynamicMessage, name: &str| message.get_field_by_name(name).expect("a field").into_owned();
-        let Value::List(matches) = field(&reply, "matches") else { panic!("not a list") };
+        let field = |message: &DynamicMessage, name: &str| {
+            message
+                .get_field_by_name(name)
+                .expect("a field")
+                .into_owned()
+        };
+        let Value::List(matches) = field(&reply, "matches") else {
+            panic!("not a list")
+        };
         let of = |found: &Value| {
             let found = found.as_message().expect("a message");
-            let address = field(found, "worker_address").as_str().expect("a text").to_owned();
-            (address, field(found, "matched_prefix_blocks").as_u32().expect("a number"))
+            let address = field(found, "worker_address")
+                .as_str()
+                .expect("a text")
+                .to_owned();
+            (
+                address,
+                field(found, "matched_prefix_blocks")
+                    .as_u32()
+                    .expect("a number"),
+            )
         };
         let matches: Vec<_> = matches.iter().map(of).collect();
         let best = matches.first().map_or(0, |(_, blocks)| *blocks);

@@ -79,9 +79,14 @@ impl Cluster {
 
     fn listen(self: &Arc<Self>, listener: TcpListener) {
         let cluster = Arc::clone(self);
-        let server = axum::serve(listener, Router::new().fallback(serve).with_state(Arc::clone(self)));
-        let server = server.with_graceful_shutdown(async move { cluster.stopping.notified().await });
-        *self.server.lock().expect("not poisoned") = Some(tokio::spawn(async move { server.await.expect("no error") }));
+        let server = axum::serve(
+            listener,
+            Router::new().fallback(serve).with_state(Arc::clone(self)),
+        );
+        let server =
+            server.with_graceful_shutdown(async move { cluster.stopping.notified().await });
+        *self.server.lock().expect("not poisoned") =
+            Some(tokio::spawn(async move { server.await.expect("no error") }));
     }
 
     /// Closes the port and all connections.
@@ -92,13 +97,20 @@ impl Cluster {
         self.disconnect();
         let server = self.server.lock().expect("not poisoned").take();
         server.expect("it runs").await.expect("no panic");
-        assert!(TcpStream::connect(self.address).await.is_err(), "the port is open");
+        assert!(
+            TcpStream::connect(self.address).await.is_err(),
+            "the port is open"
+        );
     }
 
     /// Opens the port again.
     pub(super) async fn restart(self: &Arc<Self>) {
         self.is_down.store(false, Ordering::SeqCst);
-        self.listen(TcpListener::bind(self.address).await.expect("the port is still free"));
+        self.listen(
+            TcpListener::bind(self.address)
+                .await
+                .expect("the port is still free"),
+        );
     }
 
     /// The setting with the address of the server.
@@ -122,7 +134,11 @@ impl Cluster {
         } else if event != "BOOKMARK" {
             content.objects.insert(key, object.clone());
         }
-        content.events.push((version, kind.to_owned(), json!({"type": event, "object": object})));
+        content.events.push((
+            version,
+            kind.to_owned(),
+            json!({"type": event, "object": object}),
+        ));
         self.changed.send_modify(|changes| *changes += 1);
     }
 
@@ -135,11 +151,21 @@ impl Cluster {
     pub(super) fn pod(&self, nth: u8, is_ready: bool) {
         let status = if is_ready { "True" } else { "False" };
         let status = json!({"podIP": ip(nth), "phase": "Running", "conditions": [{"type": "Ready", "status": status}]});
-        self.event("MODIFIED", "pods", &format!("pod-{nth}"), pod(json!({"app": "vllm"}), &status));
+        self.event(
+            "MODIFIED",
+            "pods",
+            &format!("pod-{nth}"),
+            pod(json!({"app": "vllm"}), &status),
+        );
     }
 
     pub(super) fn delete_pod(&self, nth: u8) {
-        self.event("DELETED", "pods", &format!("pod-{nth}"), pod(json!({"app": "vllm"}), &json!({})));
+        self.event(
+            "DELETED",
+            "pods",
+            &format!("pod-{nth}"),
+            pod(json!({"app": "vllm"}), &json!({})),
+        );
     }
 
     pub(super) fn pool(&self, ports: &[u16]) {
@@ -173,7 +199,10 @@ async fn serve(
     assert!(path.contains(&"llm"), "another namespace: {uri}");
     let kind = path[path.len() - 1].to_owned();
     if let Some(labels) = query.get("labelSelector") {
-        assert!(["app=vllm", "kubernetes.io/service-name=vllm"].contains(&labels.as_str()), "{labels}");
+        assert!(
+            ["app=vllm", "kubernetes.io/service-name=vllm"].contains(&labels.as_str()),
+            "{labels}"
+        );
     }
     if query.contains_key("watch") {
         let from = query["resourceVersion"].parse().expect("a version");
@@ -183,15 +212,25 @@ async fn serve(
         }
         return watch(cluster, kind, from);
     }
-    let start = query.get("continue").map_or(0, |start| start.parse().expect("a token of this server"));
+    let start = query
+        .get("continue")
+        .map_or(0, |start| start.parse().expect("a token of this server"));
     let content = cluster.content();
-    let of_kind = content.objects.iter().filter(|((other, _), _)| *other == kind);
-    let items: Vec<_> = of_kind.map(|(_, object)| object).skip(start).take(PAGE).collect();
+    let of_kind = content
+        .objects
+        .iter()
+        .filter(|((other, _), _)| *other == kind);
+    let items: Vec<_> = of_kind
+        .map(|(_, object)| object)
+        .skip(start)
+        .take(PAGE)
+        .collect();
     let mut metadata = json!({"resourceVersion": content.version.to_string()});
     if items.len() == PAGE {
         metadata["continue"] = json!((start + PAGE).to_string());
     }
-    axum::Json(json!({"apiVersion": "v1", "kind": "List", "metadata": metadata, "items": items})).into_response()
+    axum::Json(json!({"apiVersion": "v1", "kind": "List", "metadata": metadata, "items": items}))
+        .into_response()
 }
 
 fn expired() -> Value {
@@ -214,10 +253,19 @@ fn watch(cluster: Arc<Cluster>, kind: String, from: u64) -> Response {
                 let (lines, latest) = {
                     let content = cluster.content();
                     if seen < content.oldest {
-                        (format!("{}\n", json!({"type": "ERROR", "object": expired()})), u64::MAX)
+                        (
+                            format!("{}\n", json!({"type": "ERROR", "object": expired()})),
+                            u64::MAX,
+                        )
                     } else {
-                        let new = content.events.iter().filter(|(version, of, _)| *version > seen && *of == kind);
-                        (new.map(|(_, _, event)| format!("{event}\n")).collect(), content.version)
+                        let new = content
+                            .events
+                            .iter()
+                            .filter(|(version, of, _)| *version > seen && *of == kind);
+                        (
+                            new.map(|(_, _, event)| format!("{event}\n")).collect(),
+                            content.version,
+                        )
                     }
                 };
                 seen = latest;

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
 use covey_crdt::codec::{decode_stored, encode_stored};
-use covey_crdt::id::{Incarnation, ReplicaId, BootId, WorkerId};
+use covey_crdt::id::{BootId, Incarnation, ReplicaId, WorkerId};
 use covey_crdt::lattice::Merged;
 use covey_crdt::replica::Replica;
 use covey_crdt::stored::{Generation, StoredKey, StoredOp};
@@ -21,7 +21,10 @@ struct Feed {
 impl Feed {
     /// Starts a generation in an empty replica.
     fn begin(cache: &EngineCache) -> Self {
-        let mut feed = Self { generation: Generation::default().next(ReplicaId(1)), ..Self::default() };
+        let mut feed = Self {
+            generation: Generation::default().next(ReplicaId(1)),
+            ..Self::default()
+        };
         feed.publish(cache, &cache.contents());
         feed
     }
@@ -31,23 +34,64 @@ impl Feed {
         let worker = WorkerId::new("engine", 0).expect("a name");
         let parts = split(changes, cache.keyspace());
         for (part, lanes) in (0..).zip(parts.clone()) {
-            let incarnation = Incarnation { counter: 1, boot_id: BootId::new("boot").expect("a boot ID") };
-            let key = StoredKey { incarnation, generation: self.generation, position: self.position, part };
-            let (begins, is_last) = (self.position == 0 && part == 0, part as usize + 1 == parts.len());
-            let op = StoredOp { worker: worker.clone(), key, begins, is_last, is_complete: true, lanes };
+            let incarnation = Incarnation {
+                counter: 1,
+                boot_id: BootId::new("boot").expect("a boot ID"),
+            };
+            let key = StoredKey {
+                incarnation,
+                generation: self.generation,
+                position: self.position,
+                part,
+            };
+            let (begins, is_last) = (
+                self.position == 0 && part == 0,
+                part as usize + 1 == parts.len(),
+            );
+            let op = StoredOp {
+                worker: worker.clone(),
+                key,
+                begins,
+                is_last,
+                is_complete: true,
+                lanes,
+            };
             let op = decode_stored(&encode_stored(&op)).expect("an op within the bounds");
             assert_eq!(self.replica.apply_feed(&op), Ok(Merged::Changed));
             self.replica.take_changes();
         }
         self.position += 1;
         let mut expected: BTreeMap<LaneId, BTreeSet<BlockHash>> = BTreeMap::new();
-        for block in cache.blocks.hashes().into_iter().filter_map(|hash| cache.blocks.get(hash)) {
-            for (lane, name) in block.copies.lanes().filter_map(|lane| Some((lane, block.name?))) {
-                expected.entry(lane).or_default().insert(cache.blocks.tree[name].name);
+        for block in cache
+            .blocks
+            .hashes()
+            .into_iter()
+            .filter_map(|hash| cache.blocks.get(hash))
+        {
+            for (lane, name) in block
+                .copies
+                .lanes()
+                .filter_map(|lane| Some((lane, block.name?)))
+            {
+                expected
+                    .entry(lane)
+                    .or_default()
+                    .insert(cache.blocks.tree[name].name);
             }
         }
-        let lanes = self.replica.expand().feeds.remove(&worker).expect("a feed").lanes;
-        assert!(lanes.into_iter().map(|((_, lane), blocks)| (lane, blocks)).eq(expected));
+        let lanes = self
+            .replica
+            .expand()
+            .feeds
+            .remove(&worker)
+            .expect("a feed")
+            .lanes;
+        assert!(
+            lanes
+                .into_iter()
+                .map(|((_, lane), blocks)| (lane, blocks))
+                .eq(expected)
+        );
         assert!(self.replica.is_consistent());
         parts.len()
     }
@@ -59,10 +103,16 @@ fn event(is_store: bool, prompt: u32, twin: bool, blocks: Range<u32>, medium: Ti
     let hash = |block| u64::from(twin) << 60 | u64::from(owner(block)) << 32 | u64::from(block);
     let hashes = blocks.clone().map(hash).collect();
     if !is_store {
-        return Event::Removed(Removed { hashes, medium, group: 0 });
+        return Event::Removed(Removed {
+            hashes,
+            medium,
+            group: 0,
+        });
     }
-    let (parent, tokens) =
-        (blocks.start.checked_sub(1).map(hash), blocks.flat_map(|block| [owner(block), block]).collect());
+    let (parent, tokens) = (
+        blocks.start.checked_sub(1).map(hash),
+        blocks.flat_map(|block| [owner(block), block]).collect(),
+    );
     Event::Stored(Box::new(Stored {
         hashes,
         parent,
@@ -86,17 +136,28 @@ fn a_gap_that_is_longer_than_an_op_is_crossed() {
     feed.publish(&cache, &changes);
     let changes = cache.apply(&[Event::Cleared]);
     assert_eq!(
-        (feed.publish(&cache, &changes), feed.replica.chains().blocks(), cache.blocks.tree.nodes().len()),
+        (
+            feed.publish(&cache, &changes),
+            feed.replica.chains().blocks(),
+            cache.blocks.tree.nodes().len()
+        ),
         (1, 0, 1)
     );
 }
 
 fn any_event() -> impl Strategy<Value = Event> {
-    let place = (0..4u32, prop::bool::weighted(0.2), prop_oneof![Just(0), 0..40u32], 1..40u32);
+    let place = (
+        0..4u32,
+        prop::bool::weighted(0.2),
+        prop_oneof![Just(0), 0..40u32],
+        1..40u32,
+    );
     let medium = prop::sample::select(vec![Tier::Device, Tier::Device, Tier::Host]);
-    let change = (any::<bool>(), place, medium).prop_map(|(is_store, (prompt, twin, from, count), medium)| {
-        event(is_store, prompt, twin, from..from + count, medium)
-    });
+    let change = (any::<bool>(), place, medium).prop_map(
+        |(is_store, (prompt, twin, from, count), medium)| {
+            event(is_store, prompt, twin, from..from + count, medium)
+        },
+    );
     prop_oneof![30 => change, 1 => Just(Event::Cleared)]
 }
 

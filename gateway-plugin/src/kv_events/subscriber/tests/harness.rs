@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use bytes::Bytes;
 use covey_crdt::hash::{BlockHash, HashKey};
-use covey_crdt::id::{Incarnation, ReplicaId, ModelName, BootId, WorkerId};
+use covey_crdt::id::{BootId, Incarnation, ModelName, ReplicaId, WorkerId};
 use covey_crdt::replica::Replica;
 use covey_crdt::stored::{FeedState, StoredKey};
 
@@ -25,20 +25,46 @@ pub(super) enum Ends {
 /// A step of the test. `Step` computes blocks of a prompt or removes the last one. `to` and `by` are intakes.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Action {
-    Step { prompt: usize, blocks: usize, keeps: bool },
+    Step {
+        prompt: usize,
+        blocks: usize,
+        keeps: bool,
+    },
     Clear,
-    Deliver { to: usize, count: usize },
-    Lose { to: usize },
-    Double { to: usize },
-    Swap { to: usize },
-    Cut { to: usize },
+    Deliver {
+        to: usize,
+        count: usize,
+    },
+    Lose {
+        to: usize,
+    },
+    Double {
+        to: usize,
+    },
+    Swap {
+        to: usize,
+    },
+    Cut {
+        to: usize,
+    },
     Restart,
-    Replay { to: usize, count: usize, ends: Ends },
-    HandOff { to: usize, has: bool },
-    Tick { ms: u64 },
+    Replay {
+        to: usize,
+        count: usize,
+        ends: Ends,
+    },
+    HandOff {
+        to: usize,
+        has: bool,
+    },
+    Tick {
+        ms: u64,
+    },
     Raise,
     Probe,
-    Publish { by: usize },
+    Publish {
+        by: usize,
+    },
 }
 
 struct Side {
@@ -82,13 +108,25 @@ impl World {
             resets: 0,
         };
         let process = Process::new(0);
-        let incarnation = Incarnation { counter: 1, boot_id: process.boot_id.clone() };
+        let incarnation = Incarnation {
+            counter: 1,
+            boot_id: process.boot_id.clone(),
+        };
         let (sides, ops, replica) = (vec![side(1), side(2)], BTreeMap::new(), Replica::default());
-        let mut world =
-            Self { now: MonoTime::from_ms(1), keeps, processes: vec![process], incarnation, sides, ops, replica };
+        let mut world = Self {
+            now: MonoTime::from_ms(1),
+            keeps,
+            processes: vec![process],
+            incarnation,
+            sides,
+            ops,
+            replica,
+        };
         for to in 0..2 {
             let incarnation = world.incarnation.clone();
-            world.give(to, Input::Incarnation(incarnation)).expect("a first input");
+            world
+                .give(to, Input::Incarnation(incarnation))
+                .expect("a first input");
             world.give(to, Input::Connected).expect("a second");
         }
         world
@@ -98,7 +136,11 @@ impl World {
     pub(super) fn started() -> Self {
         let mut world = Self::new(10_000);
         world.run(Action::HandOff { to: 0, has: false });
-        world.run(Action::Replay { to: 0, count: 100, ends: Ends::Marked });
+        world.run(Action::Replay {
+            to: 0,
+            count: 100,
+            ends: Ends::Marked,
+        });
         world
     }
 
@@ -113,12 +155,18 @@ impl World {
     fn emit(&mut self, events: Vec<Event>) {
         let nth = self.processes.len();
         let batch = self.engine().publish(nth, events);
-        self.sides.iter_mut().for_each(|side| side.wire.push_back(batch.clone()));
+        self.sides
+            .iter_mut()
+            .for_each(|side| side.wire.push_back(batch.clone()));
     }
 
     pub(super) fn act(&mut self, action: Action) -> Result<(), String> {
         match action {
-            Action::Step { prompt, blocks, keeps } => {
+            Action::Step {
+                prompt,
+                blocks,
+                keeps,
+            } => {
                 let events = self.engine().step(prompt, blocks, keeps);
                 self.emit(events);
             }
@@ -128,7 +176,9 @@ impl World {
             }
             Action::Deliver { to, count } => {
                 for _ in 0..count {
-                    let Some(batch) = self.sides[to].wire.pop_front() else { break };
+                    let Some(batch) = self.sides[to].wire.pop_front() else {
+                        break;
+                    };
                     self.give(to, Input::Message(Box::new(batch)))?;
                 }
             }
@@ -181,14 +231,24 @@ impl World {
     }
 
     fn replay(&mut self, to: usize, count: usize, ends: Ends) -> Result<(), String> {
-        let Some((ask, from)) = self.sides[to].ask.take() else { return Ok(()) };
+        let Some((ask, from)) = self.sides[to].ask.take() else {
+            return Ok(());
+        };
         let process = self.processes.last().expect("there is a process");
         let oldest = process.batches.len().saturating_sub(self.keeps);
-        let from = oldest.max(usize::try_from(from).expect("small")).min(process.batches.len());
+        let from = oldest
+            .max(usize::try_from(from).expect("small"))
+            .min(process.batches.len());
         let all = process.batches[from..].to_vec();
         let is_cut = count < all.len();
         for batch in all.into_iter().take(count) {
-            self.give(to, Input::Replayed { ask, batch: Box::new(batch) })?;
+            self.give(
+                to,
+                Input::Replayed {
+                    ask,
+                    batch: Box::new(batch),
+                },
+            )?;
         }
         // The end marker follows the last batch.
         let how = match (ends, is_cut) {
@@ -203,20 +263,32 @@ impl World {
         if !std::mem::take(&mut self.sides[to].requests_state) {
             return Ok(());
         }
-        let state = self.sides[1 - to].subscriber.export().filter(|_| has).map(Bytes::from);
+        let state = self.sides[1 - to]
+            .subscriber
+            .export()
+            .filter(|_| has)
+            .map(Bytes::from);
         self.give(to, Input::HandedOff(state))
     }
 
     fn tick(&mut self, ms: u64) -> Result<(), String> {
         let until = self.now.plus_ms(ms);
         loop {
-            let due =
-                self.sides.iter().enumerate().filter_map(|(to, side)| Some((side.subscriber.next_deadline()?, to))).min();
+            let due = self
+                .sides
+                .iter()
+                .enumerate()
+                .filter_map(|(to, side)| Some((side.subscriber.next_deadline()?, to)))
+                .min();
             match due {
                 Some((at, to)) if at <= until => {
                     self.now = self.now.max(at);
                     self.give(to, Input::Elapsed)?;
-                    if self.sides[to].subscriber.next_deadline().is_some_and(|next| next <= at) {
+                    if self.sides[to]
+                        .subscriber
+                        .next_deadline()
+                        .is_some_and(|next| next <= at)
+                    {
                         return Err(format!("the deadline of {to} does not advance: {at:?}"));
                     }
                 }
@@ -255,14 +327,19 @@ impl World {
 
     fn published(&mut self, op: StoredOp) -> Result<bool, String> {
         // Until a restarted engine was probed, both processes have the same incarnation.
-        let is_named = self.processes.last().is_some_and(|process| process.boot_id == op.key.incarnation.boot_id);
+        let is_named = self
+            .processes
+            .last()
+            .is_some_and(|process| process.boot_id == op.key.incarnation.boot_id);
         let same = self.ops.entry(op.key.clone()).or_insert_with(|| op.clone());
         if is_named && *same != op {
             return Err(format!("two ops with the same key: {same:?} and {op:?}"));
         }
         let is_newer = self.state().is_none_or(|state| state.key < op.key);
         if self.replica.apply_feed(&op).is_err() {
-            let state = self.state().ok_or("the first op does not start a generation")?;
+            let state = self
+                .state()
+                .ok_or("the first op does not start a generation")?;
             if is_named && state.key.generation == op.key.generation {
                 return Err(format!("{:?} does not follow {:?}", op.key, state.key));
             }
@@ -281,7 +358,13 @@ impl World {
     }
 
     fn set(&self, to: usize) -> BTreeSet<BlockHash> {
-        self.sides[to].subscriber.cache().contents().iter().flat_map(|net| net.added_blocks()).collect()
+        self.sides[to]
+            .subscriber
+            .cache()
+            .contents()
+            .iter()
+            .flat_map(|net| net.added_blocks())
+            .collect()
     }
 
     fn check(&self, to: usize) -> Result<(), String> {
@@ -291,32 +374,53 @@ impl World {
         }
         let position = subscriber.key().ok_or("exact without a key")?.position as usize;
         let process = self.processes.last().expect("there is a process");
-        let truth =
-            process.contents.get(position).ok_or(format!("exact at {position}, but the engine has fewer batches"))?;
+        let truth = process.contents.get(position).ok_or(format!(
+            "exact at {position}, but the engine has fewer batches"
+        ))?;
         if *truth != self.set(to) {
-            return Err(format!("exact at {position} with {:?} instead of {truth:?}", self.set(to)));
+            return Err(format!(
+                "exact at {position} with {:?} instead of {truth:?}",
+                self.set(to)
+            ));
         }
         Ok(())
     }
 
     /// Ends all faults, and checks that both intakes and the replica equal the engine.
     pub(super) fn calm(&mut self) -> Result<(), String> {
-        if self.sides.iter().all(|side| side.subscriber.role != Role::Publisher) {
+        if self
+            .sides
+            .iter()
+            .all(|side| side.subscriber.role != Role::Publisher)
+        {
             self.act(Action::Publish { by: 0 })?;
         }
         for _ in 0..40 {
             self.act(Action::Probe)?;
             for to in 0..2 {
-                self.act(Action::Deliver { to, count: usize::MAX })?;
+                self.act(Action::Deliver {
+                    to,
+                    count: usize::MAX,
+                })?;
                 self.act(Action::HandOff { to, has: true })?;
-                self.act(Action::Replay { to, count: usize::MAX, ends: Ends::Marked })?;
+                self.act(Action::Replay {
+                    to,
+                    count: usize::MAX,
+                    ends: Ends::Marked,
+                })?;
             }
             self.act(Action::Tick { ms: 500 })?;
         }
-        let last = self.processes.last().expect("there is a process").batches.len() as u64;
+        let last = self
+            .processes
+            .last()
+            .expect("there is a process")
+            .batches
+            .len() as u64;
         for to in 0..2 {
             let phase = self.phase(to);
-            let is_correct = phase == FeedHealth::Exact || (self.keeps < 100 && phase == FeedHealth::Bootstrapping);
+            let is_correct = phase == FeedHealth::Exact
+                || (self.keeps < 100 && phase == FeedHealth::Bootstrapping);
             if !is_correct || self.position(to) != Some(last) {
                 return Err(format!(
                     "{to} ends {phase:?} at {:?} of {last}: {:?}",
@@ -326,8 +430,10 @@ impl World {
             }
         }
         let replica = self.state().ok_or("nothing was published")?;
-        let held: BTreeSet<BlockHash> =
-            replica.lanes().flat_map(|(_, set)| set.blocks(self.replica.chains())).collect();
+        let held: BTreeSet<BlockHash> = replica
+            .lanes()
+            .flat_map(|(_, set)| set.blocks(self.replica.chains()))
+            .collect();
         if (replica.key.position, &held) != (last, &self.set(0)) || self.set(0) != self.set(1) {
             return Err(format!(
                 "the replica is at {:?} of {last} with {held:?} instead of {:?}",

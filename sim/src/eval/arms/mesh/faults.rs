@@ -13,19 +13,30 @@ const UNREACHABLE_US: u64 = 1_200_000;
 impl MeshRouter {
     pub(super) fn schedule_fault(&mut self) {
         match self.setting.fault.filter(|_| self.setting.gateways > 1) {
-            Some(Fault { kind: FaultKind::Isolated, from_us, to_us }) => {
+            Some(Fault {
+                kind: FaultKind::Isolated,
+                from_us,
+                to_us,
+            }) => {
                 self.at(from_us + LEAD_US, Event::ConnectFirst { is_up: false });
                 self.at(to_us + LEAD_US, Event::ConnectFirst { is_up: true });
             }
-            Some(Fault { kind: FaultKind::Replaced, from_us, .. }) => self.at(from_us + LEAD_US, Event::ReplaceFirst),
+            Some(Fault {
+                kind: FaultKind::Replaced,
+                from_us,
+                ..
+            }) => self.at(from_us + LEAD_US, Event::ReplaceFirst),
             None => {}
         }
     }
 
     /// Connects a gateway to a peer or disconnects it.
     fn connect(&mut self, nth: usize, peer: ReplicaId, is_up: bool) {
-        let (link, member) =
-            if is_up { (Link::Up(peer), Member::Up(peer)) } else { (Link::Down(peer), Member::Down(peer)) };
+        let (link, member) = if is_up {
+            (Link::Up(peer), Member::Up(peer))
+        } else {
+            (Link::Down(peer), Member::Down(peer))
+        };
         self.handle(nth, Input::Link(link));
         self.handle(nth, Input::Member(member));
     }
@@ -34,7 +45,10 @@ impl MeshRouter {
     pub(super) fn connect_all(&mut self, is_up: bool) {
         let replica_ids: Vec<_> = self.gateways.iter().map(Gateway::replica_id).collect();
         for nth in 0..replica_ids.len() {
-            for replica_id in replica_ids.iter().filter(|replica_id| **replica_id != replica_ids[nth]) {
+            for replica_id in replica_ids
+                .iter()
+                .filter(|replica_id| **replica_id != replica_ids[nth])
+            {
                 self.connect(nth, *replica_id, is_up);
             }
             if !is_up && self.updates.is_none() {
@@ -53,15 +67,28 @@ impl MeshRouter {
         }
         let at_us = self.now_us + if is_up { 0 } else { UNREACHABLE_US };
         for gateway in 0..replica_ids.len() {
-            let unreachable = if gateway == 0 { 1.0 } else { 1.0 / (replica_ids.len() - 1) as f64 };
-            self.at(at_us, Event::Unreachable { gateway, share: if is_up { 0.0 } else { unreachable } });
+            let unreachable = if gateway == 0 {
+                1.0
+            } else {
+                1.0 / (replica_ids.len() - 1) as f64
+            };
+            self.at(
+                at_us,
+                Event::Unreachable {
+                    gateway,
+                    share: if is_up { 0.0 } else { unreachable },
+                },
+            );
         }
     }
 
     /// Replaces the process of the first gateway. The requests of the old process are lost for the new one.
     pub(super) fn replace_first(&mut self) {
         let old = self.gateways[0].replica_id();
-        let setting = Setting { seed: self.setting.seed ^ (1 << 63), ..self.setting };
+        let setting = Setting {
+            seed: self.setting.seed ^ (1 << 63),
+            ..self.setting
+        };
         self.gateways[0] = Gateway::new(0, &setting, self.now_us);
         let replica_id = self.gateways[0].replica_id();
         for nth in 1..self.gateways.len() {

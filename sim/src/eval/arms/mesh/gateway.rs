@@ -14,8 +14,8 @@ use covey_crdt::timestamp::WallMs;
 use covey_mesh::class::Class;
 use covey_mesh::feed::Role;
 use covey_mesh::input::{Input, Load, Local, MonoTime};
-use covey_mesh::node::{Node, NodeConfig};
 use covey_mesh::mesh_event::MeshEvent;
+use covey_mesh::node::{Node, NodeConfig};
 use covey_mesh::output::{FeedCommand, Output};
 
 use crate::eval::arms::Setting;
@@ -48,7 +48,10 @@ pub(super) struct Gateway {
 impl Gateway {
     pub(super) fn new(nth: usize, setting: &Setting, now_us: u64) -> Self {
         let seed = setting.seed ^ ((nth as u64 + 1) << 32);
-        let replica_id = ReplicaId::new(WALL_MS + now_us / 1_000, (u128::from(seed) << 16) | (nth as u128 + 1));
+        let replica_id = ReplicaId::new(
+            WALL_MS + now_us / 1_000,
+            (u128::from(seed) << 16) | (nth as u128 + 1),
+        );
         let config = NodeConfig {
             name: GatewayName::new(&format!("g{nth}")).expect("a valid name"),
             cluster: "eval".to_owned(),
@@ -60,15 +63,27 @@ impl Gateway {
         let clock = Arc::new(AtomicU64::new(now_us));
         let time = Arc::clone(&clock);
         let plugin_clock = Clock::new(move || time.load(Ordering::Relaxed));
-        let plugin = Plugin::new(&PluginConfig { seed, clock: plugin_clock, ..PluginConfig::default() });
+        let plugin = Plugin::new(&PluginConfig {
+            seed,
+            clock: plugin_clock,
+            ..PluginConfig::default()
+        });
         let locals: Arc<Mutex<Vec<Local>>> = Arc::default();
         let sink = Arc::clone(&locals);
         plugin.connect(move |local| {
-            sink.lock().unwrap_or_else(PoisonError::into_inner).push(local);
+            sink.lock()
+                .unwrap_or_else(PoisonError::into_inner)
+                .push(local);
             true
         });
         let feed = plugin.feed(replica_id);
-        let node = Node::new(config, replica_id, seed, MonoTime { us: now_us }, WallMs(WALL_MS + now_us / 1_000));
+        let node = Node::new(
+            config,
+            replica_id,
+            seed,
+            MonoTime { us: now_us },
+            WallMs(WALL_MS + now_us / 1_000),
+        );
         let mut gateway = Self {
             plugin,
             clock,
@@ -98,7 +113,11 @@ impl Gateway {
     /// Passes an input to the node. Returns the frames to send.
     pub(super) fn handle(&mut self, now_us: u64, input: Input) -> Vec<(ReplicaId, Class, Bytes)> {
         self.set_time(now_us);
-        self.node.handle(MonoTime { us: now_us }, WallMs(WALL_MS + now_us / 1_000), input);
+        self.node.handle(
+            MonoTime { us: now_us },
+            WallMs(WALL_MS + now_us / 1_000),
+            input,
+        );
         self.outputs()
     }
 
@@ -115,7 +134,11 @@ impl Gateway {
                     frames.push((to, class, bytes));
                 }
                 Output::Changed(change) => self.feed.changed(change),
-                Output::Load { replica_id, worker, load } => self.feed.load(replica_id, &worker, load),
+                Output::Load {
+                    replica_id,
+                    worker,
+                    load,
+                } => self.feed.load(replica_id, &worker, load),
                 Output::MeshEvent(event) => {
                     if let MeshEvent::Applied { delay_ms } = event {
                         self.delays_ms.push(delay_ms);
@@ -127,7 +150,9 @@ impl Gateway {
                 }
                 // The simulated network and feeds lose nothing, and no replica ID ends.
                 Output::Feed(
-                    FeedCommand::Export { .. } | FeedCommand::HandedOff { .. } | FeedCommand::OpenGeneration { .. },
+                    FeedCommand::Export { .. }
+                    | FeedCommand::HandedOff { .. }
+                    | FeedCommand::OpenGeneration { .. },
                 )
                 | Output::Close { .. }
                 | Output::NewReplicaId { .. } => {}
@@ -139,7 +164,9 @@ impl Gateway {
     /// Returns whether the node has a deadline at this time or before.
     pub(super) fn is_due(&mut self, now_us: u64) -> bool {
         self.deadline_us.take_if(|at_us| *at_us == now_us);
-        self.node.next_deadline().is_some_and(|deadline| deadline.us <= now_us)
+        self.node
+            .next_deadline()
+            .is_some_and(|deadline| deadline.us <= now_us)
     }
 
     /// Returns the next deadline of the node, unless an event for it or for an earlier one exists.
@@ -161,7 +188,9 @@ impl Gateway {
         if self.sampled_at_us.is_some_and(|at_us| at_us > now_us) {
             return None;
         }
-        let at_us = self.sampled_at_us.map_or(now_us, |last_us| (last_us + LOAD_EVERY_US).max(now_us + 1));
+        let at_us = self
+            .sampled_at_us
+            .map_or(now_us, |last_us| (last_us + LOAD_EVERY_US).max(now_us + 1));
         self.sampled_at_us = Some(at_us);
         self.sampled_at_us
     }
@@ -169,7 +198,9 @@ impl Gateway {
     pub(super) fn changed_loads(&mut self) -> Vec<(WorkerId, Load)> {
         let mut sampled = Vec::new();
         self.feed.sample_load(&mut sampled);
-        sampled.retain(|(worker, load)| self.loads.insert(worker.clone(), *load).unwrap_or_default() != *load);
+        sampled.retain(|(worker, load)| {
+            self.loads.insert(worker.clone(), *load).unwrap_or_default() != *load
+        });
         sampled
     }
 
@@ -191,7 +222,10 @@ impl Gateway {
     /// Selects a worker. Also returns whether coverage was not available.
     pub(super) fn route(&mut self, nth: usize, key: RequestKey) -> (WorkerId, bool) {
         self.publish();
-        let routed = self.plugin.route(&key, &Hints::default()).expect("all workers are usable");
+        let routed = self
+            .plugin
+            .route(&key, &Hints::default())
+            .expect("all workers are usable");
         self.in_flight.insert(nth, (routed.ticket, key));
         (routed.worker, routed.outcome == Outcome::Stale)
     }

@@ -27,22 +27,44 @@ pub(super) struct Update {
 
 impl MeshRouter {
     /// Adds a placement or a load to the next update of a gateway.
-    pub(super) fn sync_later(&mut self, gateway: usize, placement: Option<&Local>, load: Option<(WorkerId, Load)>) {
-        let Some(updates) = &mut self.updates else { return };
+    pub(super) fn sync_later(
+        &mut self,
+        gateway: usize,
+        placement: Option<&Local>,
+        load: Option<(WorkerId, Load)>,
+    ) {
+        let Some(updates) = &mut self.updates else {
+            return;
+        };
         let update = &mut updates[gateway];
         let was_empty = update.placements.is_empty() && update.loads.is_empty();
-        update.placements.extend(placement.filter(|local| matches!(local, Local::Place { .. })).cloned());
+        update.placements.extend(
+            placement
+                .filter(|local| matches!(local, Local::Place { .. }))
+                .cloned(),
+        );
         update.loads.extend(load);
         if was_empty && !(update.placements.is_empty() && update.loads.is_empty()) {
-            self.at((self.now_us / EVERY_US + 1) * EVERY_US, Event::Sync { gateway });
+            self.at(
+                (self.now_us / EVERY_US + 1) * EVERY_US,
+                Event::Sync { gateway },
+            );
         }
     }
 
     /// Sends the update of a gateway.
     pub(super) fn sync(&mut self, gateway: usize) {
-        let Some(updates) = &mut self.updates else { return };
+        let Some(updates) = &mut self.updates else {
+            return;
+        };
         let update = Box::new(std::mem::take(&mut updates[gateway]));
-        self.at(self.now_us + 2 * FRAME_DELAY_US, Event::Synced { from: gateway, update });
+        self.at(
+            self.now_us + 2 * FRAME_DELAY_US,
+            Event::Synced {
+                from: gateway,
+                update,
+            },
+        );
     }
 
     /// Adds an update to the other gateways.

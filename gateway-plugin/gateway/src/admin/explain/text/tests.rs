@@ -3,8 +3,19 @@
 use super::*;
 use crate::server::ViewShown;
 
-fn candidate(worker: &str, predicted_tokens: u64, queued_tokens: u64, score: u64) -> CandidateShown {
-    CandidateShown { worker: worker.to_owned(), predicted_tokens, queued_tokens, busy_tokens: 128, score }
+fn candidate(
+    worker: &str,
+    predicted_tokens: u64,
+    queued_tokens: u64,
+    score: u64,
+) -> CandidateShown {
+    CandidateShown {
+        worker: worker.to_owned(),
+        predicted_tokens,
+        queued_tokens,
+        busy_tokens: 128,
+        score,
+    }
 }
 
 fn hit() -> DecisionShown {
@@ -21,9 +32,16 @@ fn hit() -> DecisionShown {
         prompt_tokens: 12_040,
         waited_ms: 0,
         chosen: candidate("w1", 11_264, 1_200, 2_104),
-        runners_up: vec![candidate("w0", 4_096, 300, 8_372), candidate("w3", 0, 0, 12_040)],
+        runners_up: vec![
+            candidate("w0", 4_096, 300, 8_372),
+            candidate("w3", 0, 0, 12_040),
+        ],
         shadow: None,
-        view: ViewShown { replica_id: 1, changes: 1_284, age_ms: 2 },
+        view: ViewShown {
+            replica_id: 1,
+            changes: 1_284,
+            age_ms: 2,
+        },
         lookup_us: 31,
         answer: AnswerShown {
             state: "completed".to_owned(),
@@ -39,7 +57,10 @@ fn hit() -> DecisionShown {
 type Change = fn(&mut DecisionShown);
 
 fn shown(decision: DecisionShown) -> String {
-    text(&DecisionsReport { gateway: "gw-a".to_owned(), decisions: vec![decision] })
+    text(&DecisionsReport {
+        gateway: "gw-a".to_owned(),
+        decisions: vec![decision],
+    })
 }
 
 #[test]
@@ -67,17 +88,38 @@ compared   WORKER     CACHED     QUEUED       BUSY      SCORE
 fn other_results_are_described() {
     let cases: [(Change, &str); 9] = [
         (|d| d.waited_ms = 1_200, "waited     1,200 ms, because"),
-        (|d| d.looked_up_by = "bytes".into(), "cached: the prediction is an estimate"),
-        (|d| d.answer.reported_cached_tokens = Some(10_000), "1,264 fewer than predicted; if this persists"),
-        (|d| d.answer.reported_cached_tokens = Some(12_000), "736 more than predicted"),
-        (|d| d.answer.reported_cached_tokens = None, "reported   no cached tokens reported (vLLM"),
+        (
+            |d| d.looked_up_by = "bytes".into(),
+            "cached: the prediction is an estimate",
+        ),
+        (
+            |d| d.answer.reported_cached_tokens = Some(10_000),
+            "1,264 fewer than predicted; if this persists",
+        ),
+        (
+            |d| d.answer.reported_cached_tokens = Some(12_000),
+            "736 more than predicted",
+        ),
+        (
+            |d| d.answer.reported_cached_tokens = None,
+            "reported   no cached tokens reported (vLLM",
+        ),
         (
             |d| (d.answer.state, d.answer.fault) = ("failed".into(), Some("cut".into())),
             "response   failed (cut), first",
         ),
-        (|d| (d.answer.state, d.answer.status) = ("refused".into(), Some(503)), "rejected with status 503"),
-        (|d| d.reason = "session".into(), "it is the worker of the session, and no other one was better (session)"),
-        (|d| (d.attempt, d.age_ms) = (2, 7_400_000), "gw-a 2 h 3 min ago, attempt 2"),
+        (
+            |d| (d.answer.state, d.answer.status) = ("refused".into(), Some(503)),
+            "rejected with status 503",
+        ),
+        (
+            |d| d.reason = "session".into(),
+            "it is the worker of the session, and no other one was better (session)",
+        ),
+        (
+            |d| (d.attempt, d.age_ms) = (2, 7_400_000),
+            "gw-a 2 h 3 min ago, attempt 2",
+        ),
     ];
     for (change, expected) in cases {
         let mut decision = hit();
@@ -91,10 +133,17 @@ fn other_results_are_described() {
 fn escape_sequences_in_a_decision_do_not_reach_the_terminal() {
     let hostile = || "\u{1b}[2J\nx".to_owned();
     let mut decision = hit();
-    (decision.request_id, decision.chosen.worker, decision.policy) = (hostile(), hostile(), hostile());
+    (decision.request_id, decision.chosen.worker, decision.policy) =
+        (hostile(), hostile(), hostile());
     (decision.reason, decision.outcome, decision.looked_up_by) = (hostile(), hostile(), hostile());
     (decision.answer.state, decision.runners_up[0].worker) = (hostile(), hostile());
-    let report = DecisionsReport { gateway: hostile(), decisions: vec![decision] };
+    let report = DecisionsReport {
+        gateway: hostile(),
+        decisions: vec![decision],
+    };
     let text = text(&crate::admin::printable::printable_report(&report));
-    assert!(!text.contains('\u{1b}') && text.lines().count() == 14, "{text}");
+    assert!(
+        !text.contains('\u{1b}') && text.lines().count() == 14,
+        "{text}"
+    );
 }
