@@ -6,7 +6,7 @@
 use std::ops::Range;
 use std::sync::Arc;
 
-use covey::plugin::{Feed, Plugin, PluginConfig};
+use covey::router::{Feed, Plugin, PluginConfig};
 use covey_crdt::chain::Tip;
 use covey_crdt::change::Coverage;
 use covey_crdt::hash::{BlockHash, HashKey};

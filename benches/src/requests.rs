@@ -1,7 +1,7 @@
 //! The work of a request thread: hashing, and a whole request from its tokens or text to the report of its end.
 
 use covey::kv_events::Scope;
-use covey::plugin::{End, Hints, RequestKey};
+use covey::router::{End, Hints, RequestKey};
 use covey_crdt::change::Coverage;
 use covey_crdt::hash::{BlockHasher, HashKey};
 use covey_crdt::keyspace::Unit;

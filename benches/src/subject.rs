@@ -2,7 +2,7 @@
 
 use std::ops::Range;
 
-use covey::load::WorkerNo;
+use covey::fleet::WorkerNo;
 
 use crate::prompt::Prompt;
 

@@ -54,7 +54,7 @@ pub(crate) async fn run(args: &[String]) -> Result<(), Box<dyn Error>> {
             },
         )?;
     }
-    let client = covey::workers::http_client(|builder| builder)?;
+    let client = covey::runtime::workers::http_client(|builder| builder)?;
     let proxy = Arc::new(Proxy {
         covey: Covey::start(config)?,
         client,

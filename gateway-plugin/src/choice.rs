@@ -8,12 +8,12 @@ use std::sync::Arc;
 use tokio::runtime::Handle;
 use tracing::warn;
 
-use crate::covey::Covey;
-use crate::load::Role;
-use crate::plugin::{End, Observation, RequestKey, Routed, Ticket};
+use crate::fleet::Role;
 use crate::prompt::Prompt;
 use crate::response::Output;
-use crate::workers::{Worker, unreachable};
+use crate::router::{End, Observation, RequestKey, Routed, Ticket};
+use crate::runtime::covey::Covey;
+use crate::runtime::workers::{Worker, unreachable};
 
 /// A request and its selected worker. The gateway reports the progress of the request to it.
 ///

@@ -13,10 +13,10 @@ use covey_crdt::limits::BLOCK_UNITS_MAX;
 use covey_mesh::net::{NetConfig, derive_hash_key};
 use http::HeaderValue;
 
-use crate::kv_events::runner::Source;
 use crate::policy::{Policy, RoutingMode};
 use crate::request::Tokenizer;
-use crate::workers::WorkerSpec;
+use crate::runtime::runner::Source;
+use crate::runtime::workers::WorkerSpec;
 
 /// Configuration of [`Covey`](crate::Covey). [`Config::new`] sets the defaults.
 #[derive(Clone, Debug)]

@@ -41,53 +41,43 @@
 //!
 //! No call fails a request: if coverage is missing or stale, requests are routed by load. `examples/proxy.rs` is a complete gateway.
 //!
-//! The library contains no web framework and no command line. Without the feature `net`, it consists of [`plugin`], [`index`],
-//! [`policy`], [`load`], [`kv_events`] and [`request`], and uses no runtime and no socket. The simulator is built on these parts.
+//! The library contains no web framework and no command line. Without the feature `net`, it consists of [`router`], [`index`],
+//! [`policy`], [`fleet`], [`kv_events`] and [`request`], and uses no runtime and no socket. The simulator is built on these parts.
 //! Not here: the meaning of coverage (`covey-crdt`), its exchange (`covey-mesh`), the `covey` binary (`covey-gateway`).
 
 pub mod bits;
+pub mod fleet;
 pub mod index;
 pub mod kv_events;
-pub mod load;
-pub mod plugin;
 pub mod policy;
 pub mod request;
+pub mod router;
 
 #[cfg(feature = "net")]
 mod choice;
 #[cfg(feature = "net")]
 mod config;
 #[cfg(feature = "net")]
-mod covey;
-#[cfg(feature = "net")]
-mod feeds;
-#[cfg(feature = "net")]
-mod mesh_event_log;
-#[cfg(feature = "net")]
-mod peers;
-#[cfg(feature = "net")]
 mod predictions;
 #[cfg(feature = "net")]
 mod prompt;
 #[cfg(feature = "net")]
-mod registry;
-#[cfg(feature = "net")]
 pub mod response;
 #[cfg(feature = "net")]
-pub mod workers;
+pub mod runtime;
 
 #[cfg(feature = "net")]
 pub use self::{
     choice::Choice,
     config::{Config, MeshSettings, TokenSettings},
-    covey::{Covey, StartError},
-    feeds::FeedShown,
     predictions::{ERROR_BUCKETS_TOKENS, Outcomes, Predictions},
     prompt::{Prompt, Tokenizers},
-    registry::AddedWorker,
-    workers::WorkerSpec,
+    runtime::covey::{Covey, StartError},
+    runtime::registry::AddedWorker,
+    runtime::subscribers::FeedShown,
+    runtime::workers::WorkerSpec,
 };
 pub use covey_crdt::id::{ModelName, WorkerId};
 #[cfg(feature = "net")]
 pub use covey_mesh::net::{NetConfig, load_secret};
-pub use plugin::{End, Hints, NoWorker};
+pub use router::{End, Hints, NoWorker};

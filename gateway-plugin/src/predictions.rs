@@ -9,10 +9,10 @@ use covey_crdt::change::FeedView;
 use covey_crdt::id::WorkerId;
 use tracing::{info, warn};
 
-use crate::covey::Covey;
-use crate::plugin::{FeedState, Mismatch, Observation};
 use crate::request::Learned;
-use crate::workers::Worker;
+use crate::router::{FeedState, Mismatch, Observation};
+use crate::runtime::covey::Covey;
+use crate::runtime::workers::Worker;
 
 /// Upper bounds of the error histogram in tokens.
 pub const ERROR_BUCKETS_TOKENS: [u64; 7] = [0, 16, 64, 256, 1_024, 4_096, 16_384];

@@ -16,13 +16,13 @@ use tracing::debug;
 use xxhash_rust::xxh3::xxh3_64;
 
 use crate::config::TokenSettings;
-use crate::covey::Covey;
 use crate::kv_events::Scope;
-use crate::plugin::RequestKey;
 use crate::request::{
     Answer, AnswerForm, Api, Continuation, Envelope, TokenPrompt, Tokenizer, Unscorable,
     chat_request, previous_response,
 };
+use crate::router::RequestKey;
+use crate::runtime::covey::Covey;
 
 /// Maximum size of a body that is encoded without delaying other requests: 8 KiB of new text take about 2 ms.
 const SHORT_BYTES_MAX: usize = 8 << 10;

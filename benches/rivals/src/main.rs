@@ -9,7 +9,7 @@ use std::ops::Range;
 use std::process::ExitCode;
 use std::sync::Arc;
 
-use covey::load::WorkerNo;
+use covey::fleet::WorkerNo;
 use covey_benches::prompt::Prompt;
 use covey_benches::subject::{Pairs, Reader, Rival, Subject};
 use covey_benches::timing::timed;

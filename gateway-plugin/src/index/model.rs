@@ -20,7 +20,7 @@ use super::overlap::{Overlap, Step, Version};
 use super::runs::{Run, Runs, SpaceNo};
 use super::walk::{keep_deepest, walk};
 use crate::bits::Bits;
-use crate::load::{WorkerCell, WorkerNo};
+use crate::fleet::{WorkerCell, WorkerNo};
 
 /// The workers with one kind of coverage in a keyspace and lane.
 #[derive(Clone, Debug)]

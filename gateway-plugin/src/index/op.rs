@@ -12,7 +12,7 @@ use covey_crdt::keyspace::Keyspace;
 use covey_crdt::lane::LaneId;
 use covey_mesh::input::Load;
 
-use crate::load::{WorkerCell, Workers};
+use crate::fleet::{WorkerCell, Workers};
 
 /// A change of the index.
 #[derive(Clone, Debug)]

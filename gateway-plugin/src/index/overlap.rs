@@ -6,7 +6,7 @@
 use smallvec::SmallVec;
 
 use crate::bits::{Bits, elements};
-use crate::load::WorkerNo;
+use crate::fleet::WorkerNo;
 
 /// A version of the index. All parts of a result are from the same version (I8).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]

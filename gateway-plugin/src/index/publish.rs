@@ -20,7 +20,7 @@ use covey_mesh::input::Load;
 use super::model::Model;
 use super::op::Op;
 use super::overlap::{Overlap, Version};
-use crate::load::{WorkerNo, Workers};
+use crate::fleet::{WorkerNo, Workers};
 
 /// Delay before publishing is tried again, if readers use the old copy.
 pub const PUBLISH_RETRY: Duration = Duration::from_millis(2);

@@ -14,7 +14,7 @@ use covey_crdt::table::mix;
 use hashbrown::HashTable;
 use smallvec::SmallVec;
 
-use crate::load::WorkerNo;
+use crate::fleet::WorkerNo;
 
 /// Number of a keyspace, lane and kind of coverage.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]

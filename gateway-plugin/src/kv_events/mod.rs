@@ -8,20 +8,14 @@
 //! are read.
 
 mod cache;
-#[cfg(feature = "net")]
-mod connection;
 mod decode;
 mod event;
 mod fields;
 mod msgpack;
 mod naming;
-#[cfg(feature = "net")]
-pub mod runner;
 pub mod subscriber;
 #[cfg(test)]
 mod tests;
-#[cfg(feature = "net")]
-pub mod zmtp;
 
 use bytes::TryGetError;
 

@@ -9,8 +9,8 @@ use covey_mesh::input::Load;
 
 use super::prompt::Prompt;
 use super::{Policy, Reason};
+use crate::fleet::WorkerNo;
 use crate::index::{Overlap, Step};
-use crate::load::WorkerNo;
 
 // The following values result from simulations (`docs/policy-sweeps.md`). To try another one, change it here and run `covey-sim eval`.
 /// Number of compared workers that have the most of the prompt.

@@ -5,8 +5,8 @@ use covey_crdt::keyspace::{HashKeyId, Keyspace, Unit};
 use covey_mesh::input::Load;
 
 use super::*;
+use crate::fleet::WorkerNo;
 use crate::index::Overlap;
-use crate::load::WorkerNo;
 
 mod guards;
 mod partitioned;

@@ -5,7 +5,7 @@
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
-use covey::load::Role;
+use covey::fleet::Role;
 
 use super::{MODEL, process};
 

@@ -6,8 +6,8 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use covey::fleet::Workers;
 use covey::index::{Index, Reading, Writer};
-use covey::load::Workers;
 use covey_crdt::change::{Change, HolderKey};
 use covey_crdt::hash::{BlockHash, PathId};
 use covey_crdt::id::{ReplicaId, WorkerId};

@@ -5,7 +5,7 @@
 use std::fmt;
 use std::time::Duration;
 
-use covey::workers::{check_ca_bundle, http_client};
+use covey::runtime::workers::{check_ca_bundle, http_client};
 use reqwest::StatusCode;
 use serde::de::DeserializeOwned;
 use serde_json::Value;

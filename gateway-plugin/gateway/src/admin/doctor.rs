@@ -17,8 +17,8 @@ use super::printable::printable_report;
 use crate::cli::args::DoctorArgs;
 use crate::server::Gateway;
 use crate::status::warnings;
-use covey::plugin::{Diagnosis, FeedState};
-use covey::workers::Worker;
+use covey::router::{Diagnosis, FeedState};
+use covey::runtime::workers::Worker;
 
 /// Tokenizer and block size of a model.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

@@ -9,8 +9,8 @@ use serde::{Deserialize, Serialize};
 
 use crate::server::{Fault, Gateway, Latency, Readiness};
 use crate::status::{FeedCounts, MeshSnapshot};
-use covey::plugin::Outcome;
 use covey::policy::RoutingMode;
+use covey::router::Outcome;
 
 /// Summary of a histogram.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -260,7 +260,7 @@ fn config(gateway: &Gateway) -> ConfigReport {
 }
 
 fn workers(gateway: &Gateway) -> Vec<WorkerReport> {
-    let of = |worker: &std::sync::Arc<covey::workers::Worker>| {
+    let of = |worker: &std::sync::Arc<covey::runtime::workers::Worker>| {
         let probed = worker.last_probe();
         let configured = gateway.covey().config().worker_capacity_tokens;
         WorkerReport {

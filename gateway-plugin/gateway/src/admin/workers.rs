@@ -11,7 +11,7 @@ use axum::Json;
 use axum::extract::State;
 use axum::http::StatusCode;
 use covey::AddedWorker;
-use covey::workers::Worker;
+use covey::runtime::workers::Worker;
 use covey_crdt::id::WorkerId;
 use serde::Deserialize;
 use serde_json::json;
@@ -102,7 +102,7 @@ async fn set_drained(gateway: &Gateway, ids: &[WorkerId], is_drained: bool) -> b
             record
                 .labels
                 .iter()
-                .any(|label| **label == *covey::plugin::DRAINED)
+                .any(|label| **label == *covey::router::DRAINED)
                 == is_drained
         })
     };

@@ -87,7 +87,7 @@ impl WorkerList {
         }
         for worker in &found {
             let error = |problem| ConfigError::new("workers", format!("{}: {problem}", worker.url));
-            covey::workers::check_ca_bundle(&worker.url).map_err(error)?;
+            covey::runtime::workers::check_ca_bundle(&worker.url).map_err(error)?;
         }
         let services = found
             .into_iter()

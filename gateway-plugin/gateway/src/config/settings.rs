@@ -7,7 +7,7 @@ use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use covey::load::Role;
+use covey::fleet::Role;
 use covey::policy::Policy;
 use serde::{Deserialize, Deserializer};
 

@@ -6,9 +6,9 @@
 use std::collections::BTreeMap;
 
 use covey::WorkerSpec;
-use covey::kv_events::runner::Source;
-use covey::kv_events::zmtp::Endpoint;
-use covey::load::Role;
+use covey::fleet::Role;
+use covey::runtime::runner::Source;
+use covey::runtime::zmtp::Endpoint;
 use covey_crdt::id::WorkerId;
 use url::Url;
 
@@ -78,7 +78,8 @@ fn spec(given: &WorkerSettings, has_remote_peers: bool) -> Result<WorkerSpec, Co
         .as_ref()
         .map_or_else(|| given.url.clone(), |id| format!("{id}={}", given.url));
     let spec = WorkerSpec::parse(&text).map_err(|error| ConfigError::new("workers", error))?;
-    covey::workers::check_ca_bundle(&spec.url).map_err(|problem| error(&spec.id, problem))?;
+    covey::runtime::workers::check_ca_bundle(&spec.url)
+        .map_err(|problem| error(&spec.id, problem))?;
     if has_remote_peers && spec.loopback && !spec.named {
         let problem = "on each host of the mesh, this address is another engine; give the worker an id (--worker ID=URL)";
         return Err(error(&spec.id, problem));

@@ -3,7 +3,7 @@
 //! A request that waits here goes to the first worker that is free, and urgent requests overtake others. In the queue of an engine,
 //! it would be bound to that engine. Clients with different API keys take turns.
 //!
-//! Not here: which workers are full (`covey::plugin`), the maximum number of requests (`counters`).
+//! Not here: which workers are full (`covey::router`), the maximum number of requests (`counters`).
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::atomic::{AtomicU64, Ordering};

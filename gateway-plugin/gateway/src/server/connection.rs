@@ -16,7 +16,7 @@ use std::time::{Duration, Instant};
 use axum::http::uri::{Authority, Scheme};
 use axum::http::{Request, Response};
 use bytes::Bytes;
-use covey::workers::POOL_IDLE;
+use covey::runtime::workers::POOL_IDLE;
 use http_body::{Body, Frame, SizeHint};
 use hyper::body::Incoming;
 use hyper::client::conn::TrySendError;

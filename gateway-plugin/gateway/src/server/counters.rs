@@ -9,7 +9,7 @@ use hdrhistogram::Histogram;
 
 use super::fault::Fault;
 use super::keys::KeyGuard;
-use covey::plugin::{Outcome, Shadow};
+use covey::router::{Outcome, Shadow};
 
 /// Sums of predicted and reported tokens. Only requests with a report of cached tokens are included.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

@@ -12,7 +12,7 @@ use std::time::Duration;
 use axum::http::header::HeaderMap;
 use axum::http::{Method, Request};
 use bytes::Bytes;
-use covey::workers::Worker;
+use covey::runtime::workers::Worker;
 use http_body_util::BodyExt as _;
 use tokio::time::sleep;
 

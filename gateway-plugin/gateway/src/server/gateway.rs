@@ -8,8 +8,8 @@ use std::time::{Duration, Instant};
 
 use arc_swap::ArcSwap;
 use covey::Covey;
-use covey::plugin::Plugin;
-use covey::workers::{Worker, Workers};
+use covey::router::Plugin;
+use covey::runtime::workers::{Worker, Workers};
 use covey_mesh::net::Mesh;
 use covey_mesh::status::{Phase, Status};
 use tokio::sync::{Notify, Semaphore};

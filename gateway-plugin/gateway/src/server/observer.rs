@@ -9,7 +9,7 @@ use std::sync::Arc;
 
 use axum::http::StatusCode;
 use axum::http::header::{CONTENT_ENCODING, HeaderMap};
-use covey::load::Role;
+use covey::fleet::Role;
 use covey::{Choice, End};
 use tracing::{Span, warn};
 

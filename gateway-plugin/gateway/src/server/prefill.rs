@@ -17,11 +17,11 @@ use std::time::Duration;
 
 use axum::http::StatusCode;
 use bytes::Bytes;
-use covey::load::Role;
-use covey::plugin::Outcome;
+use covey::fleet::Role;
 use covey::request::Api;
 use covey::response::Output;
-use covey::workers::Worker;
+use covey::router::Outcome;
+use covey::runtime::workers::Worker;
 use covey::{Choice, Hints, Prompt};
 use covey_crdt::id::WorkerId;
 use http_body_util::{BodyExt as _, Limited};

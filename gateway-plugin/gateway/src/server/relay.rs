@@ -9,7 +9,7 @@ use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use bytes::Bytes;
-use covey::workers::Worker;
+use covey::runtime::workers::Worker;
 use http_body::{Body as _, Frame, SizeHint};
 use tokio::time::{Instant, Sleep, sleep};
 
@@ -154,7 +154,7 @@ mod tests {
     use tokio::time::timeout;
 
     use super::*;
-    use covey::workers::{WorkerSpec, Workers};
+    use covey::runtime::workers::{WorkerSpec, Workers};
 
     /// A long tool call, or the prefill of a long prompt.
     #[tokio::test(start_paused = true)]

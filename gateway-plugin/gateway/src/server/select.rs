@@ -6,9 +6,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use axum::http::HeaderMap;
-use covey::load::Role;
-use covey::plugin::Outcome;
+use covey::fleet::Role;
 use covey::policy::Policy;
+use covey::router::Outcome;
 use covey::{Choice, Hints, NoWorker, Prompt};
 use covey_crdt::id::WorkerId;
 use tokio::time::sleep;

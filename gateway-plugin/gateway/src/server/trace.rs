@@ -11,7 +11,7 @@ use tracing::{Span, debug_span};
 
 use super::fault::Fault;
 use super::select::Decision;
-use covey::plugin::End;
+use covey::router::End;
 
 /// Target of all spans of decisions.
 pub(crate) const DECISION_TARGET: &str = "covey::decision";

@@ -16,8 +16,8 @@ use super::Gateway;
 use super::gateway::unix_ms;
 use crate::dashboard::History;
 use crate::status::{LAST_SEEN_MS_MAX, Scene, SnapshotBuilder, Source, Viewer, WorkerFacts};
-use covey::plugin::Outcome;
-use covey::workers::Worker;
+use covey::router::Outcome;
+use covey::runtime::workers::Worker;
 
 /// Pause between two checks for changes.
 const CHECK_PAUSE: Duration = Duration::from_millis(250);

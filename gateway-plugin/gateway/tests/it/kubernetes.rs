@@ -9,7 +9,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use covey::Hints;
-use covey::plugin::RequestKey;
+use covey::router::RequestKey;
 use covey_crdt::id::WorkerId;
 use covey_crdt::keyspace::{Keyspace, Unit};
 use serde_json::{Value, json};

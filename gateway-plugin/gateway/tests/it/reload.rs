@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 
-use covey::load::Role;
+use covey::fleet::Role;
 use covey::request::Api;
 use covey::{Hints, WorkerSpec};
 use serde_json::{Value, json};

@@ -4,8 +4,8 @@ use std::collections::HashSet;
 use std::path::Path;
 use std::sync::{Arc, Mutex};
 
-use covey::plugin::FeedState;
 use covey::request::{Api, Envelope, Tokenizer, TokenizerOptions};
+use covey::router::FeedState;
 use covey_crdt::id::ModelName;
 use serde_json::{Value, json};
 

@@ -15,7 +15,7 @@ use covey_crdt::lane::LaneId;
 use covey_mesh::input::Load;
 
 use super::*;
-use crate::load::{WorkerNo, Workers};
+use crate::fleet::{WorkerNo, Workers};
 
 const REPLICA_ID: ReplicaId = ReplicaId(7);
 

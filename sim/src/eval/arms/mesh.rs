@@ -12,7 +12,7 @@ use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 
 use covey::kv_events::Scope;
-use covey::plugin::{REGISTERS_SETTLE, RequestKey};
+use covey::router::{REGISTERS_SETTLE, RequestKey};
 use covey_crdt::chain::Address;
 use covey_crdt::hash::HashKey;
 use covey_crdt::id::{BootId, Incarnation, ModelName, ReplicaId, WorkerId};

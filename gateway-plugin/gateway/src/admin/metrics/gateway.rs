@@ -11,8 +11,8 @@ use super::page::{Page, flag};
 use super::process;
 use crate::admin::names;
 use crate::server::{Fault, Gateway, Readiness};
-use covey::plugin::Outcome;
-use covey::workers::Worker;
+use covey::router::Outcome;
+use covey::runtime::workers::Worker;
 
 /// Upper bounds of the lookup histogram, microseconds.
 const LOOKUP_BUCKETS_US: [u64; 12] = [2, 5, 10, 15, 20, 30, 50, 75, 100, 250, 1_000, 10_000];

@@ -10,7 +10,7 @@ use covey_mesh::status::{Phase, Status};
 use super::page::{Page, flag};
 use crate::admin::names::{self, Named};
 use crate::status::{MeshSnapshot, SILENT_MS_MAX, Verdict, phase_name, verdict};
-use covey::plugin::{DELAY_BOUNDS_MS, MeshEventCounts};
+use covey::router::{DELAY_BOUNDS_MS, MeshEventCounts};
 
 /// Kinds of mesh events that have a counter without labels.
 const COUNTED: [(Named, &str); 12] = [
@@ -196,7 +196,7 @@ pub(super) fn events(page: &mut Page<'_>, mesh_events: &MeshEventCounts) -> Resu
 #[cfg(test)]
 mod tests {
     use super::*;
-    use covey::plugin::MeshEventCounters;
+    use covey::router::MeshEventCounters;
 
     #[test]
     fn all_listed_kinds_of_events_exist() {

@@ -8,7 +8,7 @@ use super::page::{Page, flag};
 use crate::admin::names;
 use crate::server::Gateway;
 use covey::ERROR_BUCKETS_TOKENS;
-use covey::plugin::Mismatch;
+use covey::router::Mismatch;
 
 /// Upper bounds of the histogram of tokenization, microseconds.
 const TOKENIZE_BUCKETS_US: [u64; 10] = [
@@ -55,7 +55,7 @@ pub(super) fn write(page: &mut Page<'_>, gateway: &Gateway) -> Result<(), Error>
         count,
         &buckets,
     )?;
-    let of = |worker: &std::sync::Arc<covey::workers::Worker>| {
+    let of = |worker: &std::sync::Arc<covey::runtime::workers::Worker>| {
         let diagnosis = worker.detector().diagnose();
         (diagnosis.requests > 0).then(|| (worker.id.to_string(), diagnosis.mismatch))
     };

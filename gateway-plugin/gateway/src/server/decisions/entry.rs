@@ -11,10 +11,10 @@ use super::super::fault::Fault;
 use super::super::gateway::unix_ms;
 use super::super::request_id::RequestId;
 use super::shown::{AnswerShown, CandidateShown, DecisionShown, ShadowShown, ViewShown};
+use covey::fleet::Role;
 use covey::index::Version;
-use covey::load::Role;
-use covey::plugin::{Outcome, RunnerUp, Shadow};
 use covey::policy::{Policy, Reason};
+use covey::router::{Outcome, RunnerUp, Shadow};
 
 /// Data of the selection of a worker.
 #[derive(Debug)]

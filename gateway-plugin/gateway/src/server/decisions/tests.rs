@@ -9,10 +9,10 @@ use super::super::fault::Fault;
 use super::super::headers;
 use super::super::request_id::RequestIds;
 use super::*;
+use covey::fleet::Role;
 use covey::index::Version;
-use covey::load::Role;
-use covey::plugin::{Outcome, RunnerUp};
 use covey::policy::{Policy, Reason};
+use covey::router::{Outcome, RunnerUp};
 
 fn worker(name: &str) -> WorkerId {
     WorkerId::new(name, 0).expect("a name")

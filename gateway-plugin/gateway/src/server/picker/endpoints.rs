@@ -4,7 +4,7 @@
 
 use std::net::{IpAddr, SocketAddr};
 
-use covey::workers::{Worker, Workers};
+use covey::runtime::workers::{Worker, Workers};
 use covey_crdt::id::WorkerId;
 use prost_types::Struct;
 use prost_types::value::Kind;

@@ -17,7 +17,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use axum::http::Method;
-use covey::load::Role;
+use covey::fleet::Role;
 use covey::request::Api;
 use covey::{Choice, End, Hints, Prompt};
 use futures_util::{Stream, StreamExt as _};

@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 
 use bytes::Bytes;
-use covey::plugin::{Clock, End, Feed, Hints, Outcome, Plugin, PluginConfig, RequestKey, Ticket};
+use covey::router::{Clock, End, Feed, Hints, Outcome, Plugin, PluginConfig, RequestKey, Ticket};
 use covey_crdt::hash::HashKey;
 use covey_crdt::id::{GatewayName, ReplicaId, WorkerId};
 use covey_crdt::timestamp::WallMs;

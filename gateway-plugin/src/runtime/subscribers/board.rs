@@ -8,8 +8,8 @@ use covey_mesh::feed::{FeedHealth, Role};
 use covey_mesh::inspection::Hex128;
 use serde::Serialize;
 
-use crate::covey::Covey;
-use crate::kv_events::runner::FeedReport;
+use crate::runtime::covey::Covey;
+use crate::runtime::runner::FeedReport;
 
 /// A feed as `/feeds` shows it.
 #[derive(Clone, Debug, Default, Serialize)]

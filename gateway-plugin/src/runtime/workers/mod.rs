@@ -22,8 +22,8 @@ pub use self::client::{POOL_IDLE, check_ca_bundle, http_client, is_local};
 pub(crate) use self::health::{unreachable, watch_health, watch_metrics};
 pub use self::probe::Requests;
 pub use self::spec::{InvalidWorker, WorkerSpec, is_localhost};
-use crate::load::Role;
-use crate::plugin::Detector;
+use crate::fleet::Role;
+use crate::router::Detector;
 
 /// Health checks that must fail in a row before a worker is unhealthy.
 const FAILURES_MAX: u32 = 2;

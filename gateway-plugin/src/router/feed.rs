@@ -18,8 +18,8 @@ use super::clock::Clock;
 use super::mesh_events::MeshEventCounters;
 use super::subscriptions::Subscriptions;
 use super::view::View;
+use crate::fleet::Workers;
 use crate::index::{Index, Writer};
-use crate::load::Workers;
 
 /// State that a plugin shares with its feeds.
 #[derive(Clone)]

@@ -13,8 +13,8 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use super::probe::{self, Metrics, UNTRACKED};
 use super::{HealthChange, Worker, is_local};
-use crate::covey::Covey;
-use crate::plugin::REGISTERS_SETTLE;
+use crate::router::REGISTERS_SETTLE;
+use crate::runtime::covey::Covey;
 
 /// Time limit for a health check.
 const HEALTH_TIMEOUT: Duration = Duration::from_secs(2);
@@ -210,7 +210,7 @@ fn jittered(pause: Duration, worker: &Worker, round: u64) -> Duration {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::workers::{WorkerSpec, Workers};
+    use crate::runtime::workers::{WorkerSpec, Workers};
 
     #[test]
     fn pauses_vary_by_ten_percent() {

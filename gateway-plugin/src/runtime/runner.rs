@@ -16,11 +16,11 @@ use tokio::task::JoinHandle;
 use tokio::time::sleep_until;
 
 use super::connection::{Connection, Signal};
-use super::subscriber::{
+use super::zmtp::Endpoint;
+use crate::kv_events::subscriber::{
     Counters, FeedView, Input, Output, Subscriber, SubscriberConfig, SubscriberEvent,
     SubscriberState,
 };
-use super::zmtp::Endpoint;
 
 /// Maximum number of queued commands. The host waits if there are more.
 const COMMANDS_MAX: usize = 64;

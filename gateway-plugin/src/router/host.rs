@@ -66,7 +66,7 @@ mod tests {
     use covey_mesh::node::NodeConfig;
 
     use super::*;
-    use crate::plugin::{End, Hints, Outcome, PluginConfig, RequestKey};
+    use crate::router::{End, Hints, Outcome, PluginConfig, RequestKey};
 
     fn within_ten_seconds(what: &str, mut is_so: impl FnMut() -> bool) {
         let started = Instant::now();

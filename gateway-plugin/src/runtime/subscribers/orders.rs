@@ -9,8 +9,8 @@ use covey_crdt::id::{Incarnation, ReplicaId, WorkerId};
 use covey_mesh::output::FeedCommand;
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
 
-use crate::kv_events::runner::Source;
-use crate::plugin::Subscriptions;
+use crate::router::Subscriptions;
+use crate::runtime::runner::Source;
 
 /// Message from the mesh thread.
 pub(super) enum Order {

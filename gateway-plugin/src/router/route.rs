@@ -17,8 +17,8 @@ use super::routed::{Hints, NoWorker, Routed, RunnerUp, Shadow};
 use super::ticket::Ticket;
 use super::workers::has_drained;
 use super::{Plugin, RequestKey, spans};
+use crate::fleet::{Role, Table, WorkerCell, WorkerNo};
 use crate::index::{Overlap, Reading, Step};
-use crate::load::{Role, Table, WorkerCell, WorkerNo};
 use crate::policy::{Choice, Fallback, Fleet, Policy, Query, RoutingMode, Scored, choose};
 
 /// The workers of a decision.

@@ -17,18 +17,18 @@ use covey_mesh::status::Phase;
 use tokio::task::JoinSet;
 use xxhash_rust::xxh3::{xxh3_64, xxh3_128};
 
+use super::{mesh_event_log, peers};
 use crate::choice::Choice;
 use crate::config::Config;
-use crate::feeds::{self, FeedBoard, Orders};
-use crate::kv_events::runner::Source;
-use crate::load::Role;
-use crate::plugin::{Hints, NoWorker, Plugin, PluginConfig, RequestKey, Subscriptions};
+use crate::fleet::Role;
 use crate::predictions::Predictions;
 use crate::prompt::{Prompt, Tokenizers, us_since};
-use crate::registry::{self, Added, AddedWorker};
 use crate::request::BlockSizes;
-use crate::workers::{self, Worker, WorkerSpec, Workers, client};
-use crate::{mesh_event_log, peers};
+use crate::router::{Hints, NoWorker, Plugin, PluginConfig, RequestKey, Subscriptions};
+use crate::runtime::registry::{self, Added, AddedWorker};
+use crate::runtime::runner::Source;
+use crate::runtime::subscribers::{self, FeedBoard, Orders};
+use crate::runtime::workers::{self, Worker, WorkerSpec, Workers, client};
 
 /// Keyspace of the IDs of stored responses, and the size of the hash of an ID in hexadecimal digits.
 const RESPONSES: &str = "responses-api";
@@ -179,7 +179,7 @@ impl Covey {
         let mut tasks = Tasks::default();
         tasks
             ._permanent
-            .spawn(feeds::run(Arc::clone(&covey), ordered));
+            .spawn(subscribers::run(Arc::clone(&covey), ordered));
         tasks._permanent.spawn(peers::watch(Arc::clone(&covey)));
         tasks._permanent.spawn(registry::watch(Arc::clone(&covey)));
         covey.check(&mut tasks);

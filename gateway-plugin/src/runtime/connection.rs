@@ -13,10 +13,10 @@ use tokio::task::JoinHandle;
 use tokio::time::sleep;
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::decode::decode;
 use super::runner::Source;
-use super::subscriber::{Batch, Input, ReplayEnd};
 use super::zmtp::{Endpoint, ZmtpSocket};
+use crate::kv_events::decode;
+use crate::kv_events::subscriber::{Batch, Input, ReplayEnd};
 
 /// Maximum number of queued messages.
 const MESSAGES_MAX: usize = 16;

@@ -15,11 +15,11 @@ use covey_crdt::id::WorkerId;
 use tokio::time::sleep;
 use tracing::{info, warn};
 
-use crate::covey::{Covey, StartError};
-use crate::kv_events::runner::Source;
-use crate::kv_events::zmtp::Endpoint;
-use crate::plugin::DRAINED;
-use crate::workers::WorkerSpec;
+use crate::router::DRAINED;
+use crate::runtime::covey::{Covey, StartError};
+use crate::runtime::runner::Source;
+use crate::runtime::workers::WorkerSpec;
+use crate::runtime::zmtp::Endpoint;
 
 /// Pause between two comparisons of the records with the workers of this gateway.
 const PAUSE: Duration = Duration::from_millis(250);

@@ -9,7 +9,7 @@ use covey_crdt::id::{BootId, Incarnation, WorkerId};
 use covey_mesh::input::{Load, Local};
 
 use super::Plugin;
-use crate::load::{Role, WorkerCell};
+use crate::fleet::{Role, WorkerCell};
 
 /// Label of a worker that gets no requests from any gateway.
 pub const DRAINED: &str = "drained";

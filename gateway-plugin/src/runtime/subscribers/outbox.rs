@@ -12,10 +12,10 @@ use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender};
 use tokio::time::sleep;
 use tracing::{info, warn};
 
-use crate::covey::Covey;
-use crate::kv_events::runner::{FeedReport, Sink};
 use crate::kv_events::subscriber::{SubscriberEvent, Why};
-use crate::plugin::FeedState;
+use crate::router::FeedState;
+use crate::runtime::covey::Covey;
+use crate::runtime::runner::{FeedReport, Sink};
 
 /// Pause before an input is submitted again, if the queue of the node was full.
 const RETRY: Duration = Duration::from_millis(2);

@@ -9,8 +9,8 @@ use covey_crdt::id::{Incarnation, WorkerId};
 
 use super::outcome::Outcome;
 use super::ticket::Ticket;
+use crate::fleet::Role;
 use crate::index::Version;
-use crate::load::Role;
 use crate::policy::{Reason, RoutingMode};
 
 /// Properties of a request besides its prompt.

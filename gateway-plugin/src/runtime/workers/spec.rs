@@ -5,7 +5,7 @@ use std::fmt;
 use covey_crdt::id::WorkerId;
 use url::{Host, Url};
 
-use crate::load::Role;
+use crate::fleet::Role;
 
 /// Default port on which a prefill worker of SGLang offers KV blocks.
 const BOOTSTRAP_PORT: u16 = 8_998;

@@ -9,8 +9,8 @@ use serde_json::json;
 use tokio::time::{sleep, timeout};
 use zeromq::{PubSocket, RouterSocket, Socket as _, SocketRecv as _, SocketSend as _, ZmqMessage};
 
-use super::super::subscriber::FeedHealth;
 use super::*;
+use crate::kv_events::subscriber::FeedHealth;
 
 const TIMEOUT: Duration = Duration::from_secs(20);
 

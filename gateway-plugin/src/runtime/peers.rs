@@ -9,7 +9,7 @@ use std::time::Duration;
 use covey_mesh::status::Status;
 use tokio::time::{MissedTickBehavior, interval};
 
-use crate::covey::Covey;
+use crate::runtime::covey::Covey;
 
 /// Pause between two updates.
 const UPDATE_PAUSE: Duration = Duration::from_millis(250);

@@ -27,10 +27,10 @@ pub use self::board::FeedShown;
 use self::orders::Order;
 pub(crate) use self::orders::{Ordered, Orders};
 use self::outbox::{Outbox, submit_all};
-use crate::covey::Covey;
-use crate::kv_events::runner::{RunnerHandle, Sink};
 use crate::kv_events::subscriber::SubscriberConfig;
-use crate::plugin::FeedState;
+use crate::router::FeedState;
+use crate::runtime::covey::Covey;
+use crate::runtime::runner::{RunnerHandle, Sink};
 
 /// Time limit for exporting the state of a subscriber to another gateway.
 const EXPORT_TIMEOUT: Duration = Duration::from_secs(2);

@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use covey_crdt::id::{Incarnation, WorkerId};
 
-use crate::load::WorkerCell;
+use crate::fleet::WorkerCell;
 
 /// Counts a request as load of its worker: its uncached tokens until the first token, and the request itself until the
 /// ticket is dropped.
