@@ -5,7 +5,7 @@
 //! proxy LISTEN MODEL WORKERS [NAME MESH_LISTEN SEEDS SECRET_FILE]
 //! proxy 127.0.0.1:8080 llama http://127.0.0.1:8000,http://127.0.0.1:8001
 //! ```
-//! A real gateway also sends a request to another worker if the first one does not take it (`gateway/src/server/proxy.rs`).
+//! A real gateway also sends a request to another worker if the first one does not take it (`gateway/src/proxy/forward.rs`).
 
 use std::error::Error;
 use std::sync::Arc;

@@ -1,18 +1,33 @@
-//! The parts of the `covey` binary: command line ([`cli`]), settings ([`config`]), HTTP gateway ([`server`]), admin port
-//! ([`admin`]), and the [`dashboard`] with its snapshots ([`status`]).
+//! The parts of the `covey` binary.
 //!
-//! The simulator uses the dashboard alone (feature `dashboard`). Not here: routing and coverage (`covey`).
+//! - [`app`], [`config`] and `discovery`: start, reload and shutdown; settings; DNS and Kubernetes.
+//! - [`http`]: listeners, TLS, API keys and limits.
+//! - `proxy`, [`picker`] and [`indexer`]: three front ends of the router in the library [`covey`].
+//! - [`admin`] and [`cli`]: the admin server; the command line and the clients of that server.
+//! - [`status`], [`dashboard`] and [`telemetry`]: snapshots of the mesh; their pages; metrics, traces and logs.
+//!
+//! The simulator uses the dashboard alone (feature `dashboard`).
 
 #[cfg(feature = "server")]
 pub mod admin;
+#[cfg(feature = "server")]
+pub mod app;
 #[cfg(feature = "server")]
 pub mod cli;
 #[cfg(feature = "server")]
 pub mod config;
 #[cfg(feature = "dashboard")]
 pub mod dashboard;
-#[cfg(feature = "otel")]
-pub mod otel;
 #[cfg(feature = "server")]
-pub mod server;
+mod discovery;
+#[cfg(feature = "server")]
+pub mod http;
+#[cfg(feature = "server")]
+pub mod indexer;
+#[cfg(feature = "server")]
+pub mod picker;
+#[cfg(feature = "server")]
+mod proxy;
 pub mod status;
+#[cfg(feature = "server")]
+pub mod telemetry;

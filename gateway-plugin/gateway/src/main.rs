@@ -14,8 +14,8 @@ use covey_gateway::admin::{self, Verdict};
 use covey_gateway::cli::args::{Cli, Command};
 use covey_gateway::config::{Config, LogFormat};
 #[cfg(feature = "otel")]
-use covey_gateway::otel;
-use covey_gateway::server;
+use covey_gateway::telemetry::otel;
+use covey_gateway::{app, cli};
 use mimalloc::MiMalloc;
 use serde_json::json;
 use tracing_appender::non_blocking::{NonBlocking, WorkerGuard};
@@ -61,7 +61,7 @@ fn main() -> ExitCode {
         ),
         Command::Status(args) => {
             let status = async {
-                admin::status(&args)
+                cli::status::status(&args)
                     .await
                     .map(|(verdict, text)| (verdict.exit_code(), text))
             };
@@ -72,7 +72,7 @@ fn main() -> ExitCode {
         }
         Command::Diff(args) => {
             let diff = async {
-                admin::diff::diff(&args)
+                cli::diff::diff(&args)
                     .await
                     .map(|(report, text)| (report.exit_code(), text))
             };
@@ -87,7 +87,7 @@ fn main() -> ExitCode {
             query("doctor", doctor, |_| String::new())
         }
         Command::Explain(args) => {
-            let explain = async { admin::explain::explain(&args).await.map(|text| (0, text)) };
+            let explain = async { cli::explain::explain(&args).await.map(|text| (0, text)) };
             query("explain", explain, |error| json_error(args.json, error))
         }
         Command::Workers(args) => {
@@ -140,7 +140,7 @@ fn query<E: Display>(
 }
 
 /// Runs a gateway or a picker with the configuration that `load` returns. If `checked` is set, this only checks the configuration.
-fn serve(name: &str, checked: Option<PathBuf>, load: server::ConfigSource) -> ExitCode {
+fn serve(name: &str, checked: Option<PathBuf>, load: app::ConfigSource) -> ExitCode {
     let fail = |error: &dyn Display, code: u8| {
         eprintln!("covey {name}: {error}");
         ExitCode::from(code)
@@ -162,9 +162,9 @@ fn serve(name: &str, checked: Option<PathBuf>, load: server::ConfigSource) -> Ex
         Err(error) => return fail(&error, 1),
     };
     let result = tokio::runtime::Runtime::new()
-        .map_err(server::RunError::System)
+        .map_err(app::RunError::System)
         .and_then(|runtime| {
-            runtime.block_on(server::run(config, load, |banner| {
+            runtime.block_on(app::run(config, load, |banner| {
                 print(&format!("{banner}\n"))
             }))
         });

@@ -11,14 +11,15 @@ use axum::response::{IntoResponse, Response};
 use serde::{Deserialize, Serialize};
 
 use super::printable::printable;
-use crate::server::{DecisionShown, Gateway};
+use crate::app::Gateway;
+use crate::telemetry::DecisionShown;
 
 /// Number of decisions listed by default.
 const LISTED: usize = 20;
 /// Largest number of decisions listed.
 const LISTED_MAX: usize = 1_000;
 /// Start of the response if there is no decision about a request.
-pub(super) const NO_DECISION: &str = "no decision";
+pub(crate) const NO_DECISION: &str = "no decision";
 
 /// Response of both routes.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -36,7 +37,7 @@ fn report(gateway: &Gateway, decisions: Vec<DecisionShown>) -> Response {
 
 /// Query of `/decisions`.
 #[derive(Debug, Deserialize)]
-pub(super) struct ListQuery {
+pub(crate) struct ListQuery {
     /// Lists only requests to this worker.
     worker: Option<String>,
     /// Number of decisions, up to [`LISTED_MAX`].
@@ -44,7 +45,7 @@ pub(super) struct ListQuery {
 }
 
 /// Returns the last decisions. 404: there is no such worker.
-pub(super) async fn serve_last(
+pub(crate) async fn serve_last(
     State(gateway): State<Arc<Gateway>>,
     Query(query): Query<ListQuery>,
 ) -> Response {
@@ -67,7 +68,7 @@ pub(super) async fn serve_last(
 }
 
 /// Returns the decisions about one request. 404: there are none.
-pub(super) async fn serve_one(
+pub(crate) async fn serve_one(
     State(gateway): State<Arc<Gateway>>,
     Path(id): Path<String>,
 ) -> Response {

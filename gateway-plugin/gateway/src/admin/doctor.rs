@@ -12,10 +12,10 @@ use axum::extract::State;
 use covey_mesh::status::Status;
 use serde::{Deserialize, Serialize};
 
-use super::client::{AdminClient, ToolError};
 use super::printable::printable_report;
+use crate::app::Gateway;
 use crate::cli::args::DoctorArgs;
-use crate::server::Gateway;
+use crate::cli::client::{AdminClient, ToolError};
 use crate::status::warnings;
 use covey::router::{Diagnosis, FeedState};
 use covey::runtime::workers::Worker;

@@ -3,18 +3,12 @@
 //! Only `/reload`, `/workers/…` and `/test/…` change the gateway. The last one exists only with the flag `--test-hooks`. Not here:
 //! the counters (`server`, `plugin`, the mesh driver).
 
-mod client;
-mod decisions;
-pub mod diff;
+pub(crate) mod decisions;
 pub mod doctor;
-pub mod explain;
 mod guard;
-mod metrics;
-mod names;
-mod printable;
-mod report;
+pub(crate) mod printable;
+pub(crate) mod report;
 mod state;
-mod status;
 pub mod workers;
 
 use std::sync::Arc;
@@ -28,16 +22,15 @@ use axum::response::{IntoResponse, Response};
 use axum::routing::{get, post};
 use tokio::task::spawn_blocking;
 
-pub use client::ToolError;
 pub use decisions::DecisionsReport;
 pub use doctor::{DoctorReport, ModelDoctor, WorkerDoctor};
 pub use report::{MeshReport, Quantiles, WorkerReport};
-pub use status::status;
 
 pub use crate::status::{Verdict, verdict};
 
+use crate::app::{Gateway, MeshFault, Readiness, TestHooks};
 use crate::dashboard::{self, History};
-use crate::server::{Gateway, MeshFault, Readiness, TestHooks};
+use crate::telemetry::metrics;
 
 /// Returns the router of the admin port.
 pub(crate) fn router(

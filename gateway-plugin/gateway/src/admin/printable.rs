@@ -20,7 +20,7 @@ fn is_printable(c: char) -> bool {
 }
 
 /// Returns the text in one line, without unprintable characters, cut to a bounded length.
-pub(super) fn printable(text: &str) -> String {
+pub(crate) fn printable(text: &str) -> String {
     let line = text.trim().chars().map(|c| {
         if matches!(c, '\n' | '\r' | '\t') {
             ' '
@@ -40,7 +40,7 @@ pub(super) fn printable(text: &str) -> String {
 }
 
 /// Returns a copy of a report in which all texts are printable.
-pub(super) fn printable_report<T: Serialize + DeserializeOwned>(report: &T) -> T {
+pub(crate) fn printable_report<T: Serialize + DeserializeOwned>(report: &T) -> T {
     let json = serde_json::to_value(report).expect("plain data serializes");
     serde_json::from_value(printable_json(json)).expect("the types of all fields are unchanged")
 }
@@ -58,7 +58,7 @@ fn printable_json(value: Value) -> Value {
 }
 
 /// Returns the report as one line of JSON in which unprintable characters are escaped.
-pub(super) fn json_line(report: &impl Serialize) -> String {
+pub(crate) fn json_line(report: &impl Serialize) -> String {
     let json = serde_json::to_string(report).expect("plain data serializes");
     let mut out = String::with_capacity(json.len() + 1);
     for c in json.chars() {

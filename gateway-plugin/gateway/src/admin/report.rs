@@ -7,8 +7,10 @@ use std::collections::BTreeMap;
 use covey_mesh::status::Status;
 use serde::{Deserialize, Serialize};
 
-use crate::server::{Fault, Gateway, Latency, Readiness};
+use crate::app::{Gateway, Readiness};
+use crate::http::Fault;
 use crate::status::{FeedCounts, MeshSnapshot};
+use crate::telemetry::Latency;
 use covey::policy::RoutingMode;
 use covey::router::Outcome;
 
@@ -165,7 +167,7 @@ pub struct MeshReport {
 
 impl MeshReport {
     /// Returns the current state.
-    pub(super) fn of(gateway: &Gateway, status: &Status, snapshot: Option<&MeshSnapshot>) -> Self {
+    pub(crate) fn of(gateway: &Gateway, status: &Status, snapshot: Option<&MeshSnapshot>) -> Self {
         let (counters, stats, net) = (
             gateway.counters(),
             gateway.plugin().stats(),

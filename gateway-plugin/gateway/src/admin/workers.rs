@@ -18,13 +18,13 @@ use serde_json::json;
 use tokio::task::spawn_blocking;
 use tokio::time::sleep;
 
-use super::client::{AdminClient, ToolError};
 use super::printable::{json_line, printable_report};
 use super::report::{MeshReport, WorkerReport};
+use crate::app::Gateway;
 use crate::cli::args::{WorkersArgs, WorkersCommand};
+use crate::cli::client::{AdminClient, ToolError};
 use crate::config::ClientProtocol;
-use crate::server::Gateway;
-use crate::server::picker::endpoint;
+use crate::picker::endpoint;
 
 /// Time limit until a change is in the replica of this gateway.
 const APPLIED_MAX: Duration = Duration::from_secs(1);

@@ -1,12 +1,10 @@
 //! Flags of `covey indexer`.
-//!
-//! Not here: the settings that it shares with a gateway (`args`).
 
 use std::net::SocketAddr;
 
 use clap::Args;
 
-use super::args::GatewayArgs;
+use super::gateway::GatewayArgs;
 use crate::config::{Config, ConfigError, Settings};
 
 /// Default port of SGLang's own indexer.

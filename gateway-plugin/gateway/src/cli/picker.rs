@@ -1,12 +1,10 @@
 //! Flags of `covey picker`.
-//!
-//! Not here: the settings that it shares with a gateway (`args`).
 
 use std::net::SocketAddr;
 
 use clap::{ArgAction, Args};
 
-use super::args::GatewayArgs;
+use super::gateway::GatewayArgs;
 use crate::config::{Config, ConfigError, Discovery, LogFormat, Settings, WorkerSettings};
 
 /// Flags of `covey picker`. They include those of the Gateway API Inference Extension's own image, `lwepp`.

@@ -1,31 +1,16 @@
 //! [`WorkerList`]: the workers in the configuration, and the services that stand for workers: DNS names, and objects in Kubernetes.
 //!
-//! Not here: looking the services up (`server::discovery`), the checks of a worker (`workers`).
+//! Not here: looking the services up (`crate::discovery`), the checks of a worker (`workers`).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 
 use covey::WorkerSpec;
-use serde::Deserialize;
 use url::{Host, Url};
 
 use super::error::ConfigError;
-use super::settings::{EngineSettings, Settings, Transfer, WorkerSettings};
+use super::settings::{Discovery, EngineSettings, Settings, Transfer, WorkerSettings};
 use super::workers::{self, Parsed};
-
-/// How the addresses of workers are found.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Deserialize)]
-#[serde(rename_all = "lowercase")]
-pub enum Discovery {
-    /// Each address of the host is a worker, with the port of the URL: A records, or AAAA records if there are none.
-    Dns,
-    /// Each target of the service (SRV records) is a worker, with its own port.
-    Srv,
-    /// Each pod of a Kubernetes Service is a worker, with the port of the URL.
-    Endpoints,
-    /// Each pod of a Kubernetes InferencePool is a worker for each of the pool's target ports.
-    Pool,
-}
 
 /// A service that stands for workers.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]

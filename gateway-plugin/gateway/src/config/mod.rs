@@ -31,15 +31,15 @@ use covey_crdt::limits::BLOCK_UNITS_MAX;
 use rustls::ServerConfig;
 use tracing_subscriber::EnvFilter;
 
-pub use self::discovery::{AddressState, Addresses, Discovery, Found, Service, WorkerList};
+pub use self::discovery::{AddressState, Addresses, Found, Service, WorkerList};
 pub use self::error::ConfigError;
 pub(crate) use self::error::flag_of;
 pub use self::secrets::{ApiKey, Secret};
 pub use self::settings::{
-    LimitSettings, LogFormat, LogSettings, Settings, Transfer, WorkerSettings,
+    Discovery, LimitSettings, LogFormat, LogSettings, Settings, Transfer, WorkerSettings,
 };
 pub use self::traces::Traces;
-use crate::server::picker::endpoint;
+use crate::picker::endpoint;
 
 /// Maximum number of decisions that a gateway keeps.
 const DECISIONS_MAX: usize = 100_000;

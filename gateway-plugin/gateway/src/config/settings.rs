@@ -11,7 +11,6 @@ use covey::fleet::Role;
 use covey::policy::Policy;
 use serde::{Deserialize, Deserializer};
 
-use super::discovery::Discovery;
 use super::error::ConfigError;
 use super::quantity::{bytes, time};
 
@@ -128,6 +127,20 @@ pub struct WorkerSettings {
     pub events: Option<String>,
     /// Endpoint for events that were missed.
     pub replay: Option<String>,
+}
+
+/// How the addresses of workers are found.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Discovery {
+    /// Each address of the host is a worker, with the port of the URL: A records, or AAAA records if there are none.
+    Dns,
+    /// Each target of the service (SRV records) is a worker, with its own port.
+    Srv,
+    /// Each pod of a Kubernetes Service is a worker, with the port of the URL.
+    Endpoints,
+    /// Each pod of a Kubernetes InferencePool is a worker for each of the pool's target ports.
+    Pool,
 }
 
 impl WorkerSettings {

@@ -3,8 +3,9 @@
 use std::path::PathBuf;
 
 use clap::Parser;
+use covey_gateway::app::{ConfigSource, Running, start};
 use covey_gateway::cli::args::{Cli, Command};
-use covey_gateway::server::{ConfigSource, Fault, Running, start};
+use covey_gateway::http::Fault;
 use serde_json::{Value, json};
 
 use crate::fake::FakeWorker;

@@ -5,7 +5,7 @@ mod client;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
-use covey_gateway::server::indexer::{PrefixRequest, PrefixResponse};
+use covey_gateway::indexer::{PrefixRequest, PrefixResponse};
 use prost_reflect::prost::Message as _;
 use ring::digest::{Context, SHA256};
 use serde_json::json;

@@ -3,7 +3,7 @@
 mod envoy;
 
 use covey::{AddedWorker, WorkerSpec};
-use covey_gateway::server::picker::messages::{BodyMode, HttpTrailers, Part, Reply, ServingStatus};
+use covey_gateway::picker::messages::{BodyMode, HttpTrailers, Part, Reply, ServingStatus};
 use tonic::Code;
 
 use self::envoy::{Envoy, SUBSET, changed_headers, head, headers, health, piece, selected};

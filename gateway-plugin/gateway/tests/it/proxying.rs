@@ -1,6 +1,6 @@
 //! Forwarding of requests and responses, and the headers that the gateway adds.
 
-use covey_gateway::server::Fault;
+use covey_gateway::http::Fault;
 use serde_json::{Value, json};
 
 use crate::fake::{DONE, FakeWorker, Step, chat_json, reply, sse_head};

@@ -1,6 +1,6 @@
 //! Data-parallel ranks with one address: the header that selects a rank, and the health that all ranks share.
 
-use covey_gateway::server::Fault;
+use covey_gateway::http::Fault;
 
 use crate::fake::{FakeWorker, chat_json, until};
 use crate::gateway::{chat_body, gateway, gateway_at, header};

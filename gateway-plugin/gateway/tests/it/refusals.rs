@@ -1,6 +1,6 @@
 //! Requests that the gateway answers itself, and requests without a model.
 
-use covey_gateway::server::Fault;
+use covey_gateway::http::Fault;
 use serde_json::json;
 
 use crate::fake::{FakeWorker, Step, chat_json, until};

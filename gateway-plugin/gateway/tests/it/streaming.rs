@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use covey_crdt::id::WorkerId;
-use covey_gateway::server::Fault;
+use covey_gateway::http::Fault;
 use covey_mesh::input::Load;
 use futures_util::StreamExt;
 

@@ -2,7 +2,7 @@
 
 use std::sync::atomic::Ordering;
 
-use covey_gateway::server::Fault;
+use covey_gateway::http::Fault;
 
 use crate::fake::{CAPACITY, FakeWorker, chat_json, reply, until};
 use crate::gateway::{chat_body, gateway, gateway_at, header, secret};

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 
-use covey_gateway::server::picker::messages::{
+use covey_gateway::picker::messages::{
     BodyMode, HeaderMap, HeaderValue, HealthCheckRequest, HealthCheckResponse, HttpBody,
     HttpHeaders, Metadata, Part, ProcessingRequest, ProcessingResponse, ProtocolConfiguration,
     Reply, ServingStatus,

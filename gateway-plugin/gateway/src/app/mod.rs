@@ -1,0 +1,12 @@
+//! The running process: the state that all tasks share ([`Gateway`]), its start, reloads and shutdown.
+
+pub(crate) mod clock;
+pub(crate) mod gateway;
+mod reload;
+mod run;
+mod test_hooks;
+mod watch_mesh;
+
+pub use gateway::{ConfigSource, Gateway, Readiness};
+pub use run::{RunError, Running, run, start};
+pub(crate) use test_hooks::{MeshFault, TestHooks};

@@ -1,0 +1,83 @@
+//! Applies a new configuration to a running gateway. Requests in flight continue.
+//!
+//! Not here: reading the configuration (`config`), the workers (`covey`).
+
+use std::sync::{Arc, PoisonError};
+
+use tokio::sync::Semaphore;
+use tracing::{info, warn};
+
+use super::gateway::Gateway;
+use crate::config::{Config, ConfigError};
+use crate::http::keys::Keys;
+use crate::http::upload::Budget;
+
+impl Gateway {
+    /// Reads the configuration again and applies it. Returns the settings that differ and need a restart. This may read large files.
+    ///
+    /// # Errors
+    /// [`ConfigError`] if the configuration is invalid. Nothing has changed then.
+    pub fn reload(&self) -> Result<Vec<&'static str>, ConfigError> {
+        let _lock = self
+            .reloading
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner);
+        let result = (self.source)().and_then(|new| self.apply(new));
+        match &result {
+            Ok(fixed) if fixed.is_empty() => info!("configuration reloaded"),
+            Ok(fixed) => warn!(
+                settings = fixed.join(", "),
+                "configuration reloaded; these settings need a restart"
+            ),
+            Err(error) => warn!("the configuration is invalid, nothing has changed: {error}"),
+        }
+        result
+    }
+
+    fn apply(&self, new: Config) -> Result<Vec<&'static str>, ConfigError> {
+        let old = self.config();
+        let fixed = old.fixed_differences(&new);
+        let found = self
+            .found
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .clone();
+        let (workers, events) = new.workers.replacing(&old.covey, &found)?;
+        let covey = covey::Config {
+            workers,
+            events,
+            ..new.covey.clone()
+        };
+        let reconfigured = self.covey().reconfigure(covey.clone());
+        reconfigured.map_err(|error| ConfigError::new("configuration", error))?;
+        self.keys
+            .store(Arc::new(Keys::new(&new.keys, &self.keys.load())));
+        // Connections and bodies that exist keep their share of the old limit.
+        if old.limits.connections != new.limits.connections {
+            self.connections
+                .store(Arc::new(Semaphore::new(new.limits.connections)));
+        }
+        if old.limits.body_memory != new.limits.body_memory {
+            self.body_memory
+                .store(Arc::new(Budget::new(new.limits.body_memory)));
+        }
+        self.config.store(Arc::new(Config {
+            listen: old.listen,
+            admin_listen: old.admin_listen,
+            covey: covey::Config {
+                workers: covey.workers,
+                events: covey.events,
+                // Without the settings that need a restart.
+                ..(*self.covey().config()).clone()
+            },
+            decisions: old.decisions,
+            log: old.log.clone(),
+            traces: old.traces.clone(),
+            protocol: old.protocol,
+            test_hooks: old.test_hooks,
+            ..new
+        }));
+        self.reloaded.notify_one();
+        Ok(fixed)
+    }
+}

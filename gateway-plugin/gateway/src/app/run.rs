@@ -1,0 +1,345 @@
+//! Starts a gateway, reloads its configuration on SIGHUP, and stops it without losing a request.
+//!
+//! Not here: handling requests (`proxy`), applying a configuration (`reload`).
+
+use std::fmt;
+use std::io;
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use axum::Router;
+use axum::serve::ListenerExt;
+use covey::{Covey, StartError};
+use covey_mesh::net::StartError as MeshError;
+use tokio::net::TcpListener;
+use tokio::sync::watch;
+use tokio::task::{JoinHandle, JoinSet, spawn_blocking};
+use tokio::time::{sleep, timeout};
+use tracing::{info, warn};
+
+use super::gateway::{ConfigSource, Gateway};
+use super::test_hooks::TestHooks;
+use super::watch_mesh;
+use crate::admin;
+use crate::config::{ClientProtocol, Config, flag_of};
+use crate::dashboard::History;
+use crate::discovery;
+use crate::http::listener::serve as serve_clients;
+use crate::http::port::Port;
+use crate::proxy::admission;
+
+/// Reason why a gateway could not be started. Nothing runs.
+#[derive(Debug)]
+pub enum RunError {
+    /// An address cannot be bound.
+    Listen {
+        /// The setting.
+        setting: &'static str,
+        /// The address.
+        address: SocketAddr,
+        /// Error of the system.
+        error: io::Error,
+    },
+    /// The library could not be started.
+    Covey(StartError),
+    /// The system did not provide a signal handler or a runtime.
+    System(io::Error),
+}
+
+impl fmt::Display for RunError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Listen {
+                setting,
+                address,
+                error,
+            } => {
+                let advice = if error.kind() == io::ErrorKind::AddrInUse {
+                    "; stop that process, or choose another port"
+                } else {
+                    ""
+                };
+                write!(
+                    f,
+                    "{setting} (--{}): cannot listen on {address}: {error}{advice}",
+                    flag_of(setting)
+                )
+            }
+            Self::Covey(StartError::Mesh(error @ MeshError::Listen { .. })) => {
+                write!(f, "mesh.listen (--mesh-listen): {error}")
+            }
+            Self::Covey(StartError::Mesh(error @ MeshError::AdvertiseWildcard { .. })) => {
+                write!(f, "mesh.advertise (--mesh-advertise): {error}")
+            }
+            Self::Covey(error) => error.fmt(f),
+            Self::System(error) => write!(f, "error of the operating system: {error}"),
+        }
+    }
+}
+
+impl std::error::Error for RunError {}
+
+/// A gateway that is running.
+pub struct Running {
+    gateway: Arc<Gateway>,
+    history: Arc<History>,
+    listen: SocketAddr,
+    admin_listen: SocketAddr,
+    health_listen: Option<SocketAddr>,
+    stop: watch::Sender<bool>,
+    stop_admin: watch::Sender<bool>,
+    clients: JoinHandle<()>,
+    admin: JoinHandle<io::Result<()>>,
+    watchers: JoinSet<()>,
+}
+
+/// Starts a gateway on the current runtime. `source` reads the configuration again when it is reloaded.
+///
+/// # Errors
+/// [`RunError`] if an address is in use or the mesh cannot be started.
+pub async fn start(config: Config, source: ConfigSource) -> Result<Running, RunError> {
+    let clients = bind("listen", config.listen).await?;
+    let health = match config.protocol {
+        ClientProtocol::Picker { health_listen } => {
+            Some(bind("grpc_health_port", health_listen).await?)
+        }
+        ClientProtocol::Gateway | ClientProtocol::Indexer => None,
+    };
+    let admin_listener = bind("admin_listen", config.admin_listen).await?;
+    let hooks = config.test_hooks.then(TestHooks::default);
+    if hooks.is_some() {
+        warn!("--test-hooks: the admin port can break the mesh thread");
+    }
+    let covey = Covey::start_with(config.covey.clone(), |make_host| match &hooks {
+        Some(hooks) => hooks.wrap(make_host),
+        None => make_host,
+    });
+    let covey = covey.map_err(RunError::Covey)?;
+    let listen = clients.local_addr().map_err(RunError::System)?;
+    let admin_listen = admin_listener.local_addr().map_err(RunError::System)?;
+    let health_listen = health
+        .as_ref()
+        .map(TcpListener::local_addr)
+        .transpose()
+        .map_err(RunError::System)?;
+    for (model, tokenizer) in &config.covey.tokens.tokenizers {
+        for warning in tokenizer.warnings() {
+            warn!(%model, "tokenizer: {warning}");
+        }
+    }
+    let gateway = Arc::new(Gateway::new(config, source, covey));
+    let mut watchers = JoinSet::new();
+    watchers.spawn(admission::watch(Arc::clone(&gateway)));
+    watchers.spawn(discovery::watch(Arc::clone(&gateway)));
+    let history = Arc::new(History::default());
+    watchers.spawn(watch_mesh::record(
+        Arc::clone(&gateway),
+        Arc::clone(&history),
+    ));
+    let (stop, stop_admin) = (watch::Sender::new(false), watch::Sender::new(false));
+    let port = match gateway.config().protocol {
+        ClientProtocol::Gateway => Port::Clients,
+        ClientProtocol::Picker { .. } => Port::Envoy,
+        ClientProtocol::Indexer => Port::Router,
+    };
+    let clients = tokio::spawn(serve_clients(
+        clients,
+        Arc::clone(&gateway),
+        stop.subscribe(),
+        port,
+    ));
+    if let Some(health) = health {
+        watchers.spawn(serve_clients(
+            health,
+            Arc::clone(&gateway),
+            stop_admin.subscribe(),
+            Port::Health,
+        ));
+    }
+    let admin = serve(
+        admin_listener,
+        admin::router(Arc::clone(&gateway), &history, hooks),
+        &stop_admin,
+    );
+    Ok(Running {
+        gateway,
+        history,
+        listen,
+        admin_listen,
+        health_listen,
+        stop,
+        stop_admin,
+        clients,
+        admin,
+        watchers,
+    })
+}
+
+async fn bind(setting: &'static str, address: SocketAddr) -> Result<TcpListener, RunError> {
+    TcpListener::bind(address)
+        .await
+        .map_err(|error| RunError::Listen {
+            setting,
+            address,
+            error,
+        })
+}
+
+fn serve(
+    listener: TcpListener,
+    router: Router,
+    stop: &watch::Sender<bool>,
+) -> JoinHandle<io::Result<()>> {
+    let mut stopped = stop.subscribe();
+    let listener = listener.tap_io(|stream| {
+        // Without it, the pieces of a stream wait for acknowledgements. A failure only costs latency.
+        let _ = stream.set_nodelay(true);
+    });
+    tokio::spawn(async move {
+        let until = async move {
+            let _ = stopped.wait_for(|stopped| *stopped).await;
+        };
+        axum::serve(listener, router)
+            .with_graceful_shutdown(until)
+            .await
+    })
+}
+
+impl Running {
+    /// Returns the gateway.
+    #[must_use]
+    pub const fn gateway(&self) -> &Arc<Gateway> {
+        &self.gateway
+    }
+
+    /// Returns the address for clients.
+    #[must_use]
+    pub const fn listen(&self) -> SocketAddr {
+        self.listen
+    }
+
+    /// Returns the address for operators.
+    #[must_use]
+    pub const fn admin_listen(&self) -> SocketAddr {
+        self.admin_listen
+    }
+
+    /// Returns the address for health checks over gRPC. Only a picker has one.
+    #[must_use]
+    pub const fn health_listen(&self) -> Option<SocketAddr> {
+        self.health_listen
+    }
+
+    /// Returns one line with the addresses and the most important settings.
+    #[must_use]
+    pub fn banner(&self) -> String {
+        let config = self.gateway.covey().config();
+        let mesh = match self.gateway.mesh().bound_address() {
+            None => "mesh off".to_owned(),
+            Some(bound) => {
+                let advertised = self.gateway.mesh().advertised_address().unwrap_or(bound);
+                format!(
+                    "mesh {} as {} on udp {bound} (peers dial {advertised})",
+                    config.mesh.cluster, config.mesh.name
+                )
+            }
+        };
+        let models: Vec<_> = config.models.iter().map(|model| model.as_str()).collect();
+        let own = self.gateway.config();
+        let scheme = if own.tls.is_some() { "https" } else { "http" };
+        let (name, clients) = match own.protocol {
+            ClientProtocol::Gateway => ("gateway", "clients"),
+            ClientProtocol::Picker { .. } => ("picker", "Envoy"),
+            ClientProtocol::Indexer => ("indexer", "routers"),
+        };
+        format!(
+            "covey {name}: {clients} {scheme}://{}, admin http://{}, {mesh}, policy {}, {} workers, models {}",
+            self.listen,
+            self.admin_listen,
+            config.policy,
+            config.workers.len(),
+            models.join(" ")
+        )
+    }
+
+    /// Stops the gateway without losing a request. `/readyz` reports the shutdown, and for `delay` the gateway still accepts
+    /// connections, because load balancers need some seconds to stop sending. Then the listener closes, requests in flight end,
+    /// and the gateway leaves the mesh. Returns whether all requests ended within the drain timeout.
+    pub async fn stop(mut self, delay: Duration) -> bool {
+        self.gateway.drain();
+        sleep(delay).await;
+        self.stop.send_replace(true);
+        let drained = timeout(
+            self.gateway.config().limits.drain_timeout,
+            &mut self.clients,
+        )
+        .await
+        .is_ok();
+        if !drained {
+            let left = self.gateway.counters().in_flight();
+            warn!(
+                requests = left,
+                "the drain timeout has passed: closing the remaining connections"
+            );
+            self.clients.abort();
+            let _ = (&mut self.clients).await;
+        }
+        self.watchers.shutdown().await;
+        let covey = Arc::clone(self.gateway.covey());
+        if !spawn_blocking(move || covey.leave()).await.unwrap_or(false) {
+            warn!("leaving the mesh took too long: the other gateways detect it by a timeout");
+        }
+        self.history.close();
+        self.stop_admin.send_replace(true);
+        if timeout(Duration::from_secs(1), &mut self.admin)
+            .await
+            .is_err()
+        {
+            self.admin.abort();
+        }
+        drained
+    }
+}
+
+/// Runs a gateway until SIGTERM or SIGINT, then stops it. `started` is called with the banner.
+///
+/// # Errors
+/// [`RunError`] if it could not be started.
+pub async fn run(
+    config: Config,
+    source: ConfigSource,
+    started: impl FnOnce(&str),
+) -> Result<(), RunError> {
+    use tokio::signal::unix::{SignalKind, signal};
+    let mut terminate = signal(SignalKind::terminate()).map_err(RunError::System)?;
+    let mut interrupt = signal(SignalKind::interrupt()).map_err(RunError::System)?;
+    let mut hangup = signal(SignalKind::hangup()).map_err(RunError::System)?;
+    let running = start(config, source).await?;
+    started(&running.banner());
+    // A person at a terminal sends SIGINT, and no load balancer is involved.
+    let (name, delay) = loop {
+        tokio::select! {
+            _ = terminate.recv() => break ("SIGTERM", running.gateway().config().limits.drain_delay),
+            _ = interrupt.recv() => break ("SIGINT", Duration::ZERO),
+            _ = hangup.recv() => {
+                // The result is logged.
+                let gateway = Arc::clone(running.gateway());
+                let _ = spawn_blocking(move || gateway.reload()).await;
+            }
+        }
+    };
+    let requests = running.gateway().counters().in_flight();
+    info!(
+        signal = name,
+        requests,
+        ?delay,
+        "stopping: requests in flight are completed"
+    );
+    tokio::select! {
+        drained = running.stop(delay) => info!(drained, "stopped"),
+        _ = terminate.recv() => warn!("stopping at once: a second signal"),
+        _ = interrupt.recv() => warn!("stopping at once: a second signal"),
+    }
+    Ok(())
+}

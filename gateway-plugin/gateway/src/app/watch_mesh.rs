@@ -1,0 +1,180 @@
+//! Records the snapshots of the dashboard: one each second, and one immediately after an important change. Also sends the results of
+//! routing to the other gateways, for their dashboards.
+//!
+//! Not here: the content of a snapshot (`snapshot`), its routes (`dashboard`).
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use covey_crdt::id::WorkerId;
+use covey_mesh::input::{Local, RoutingStats};
+use covey_mesh::status::{Phase, Status};
+use tokio::time::{MissedTickBehavior, interval};
+
+use super::Gateway;
+use super::clock::unix_ms;
+use crate::dashboard::History;
+use crate::status::{LAST_SEEN_MS_MAX, Scene, SnapshotBuilder, Source, Viewer, WorkerFacts};
+use covey::router::Outcome;
+use covey::runtime::workers::Worker;
+
+/// Pause between two checks for changes.
+const CHECK_PAUSE: Duration = Duration::from_millis(250);
+/// Number of checks after which a snapshot is recorded even without a change.
+const CHECKS_PER_SNAPSHOT: u32 = 4;
+
+/// Records snapshots until the task is aborted.
+pub(crate) async fn record(gateway: Arc<Gateway>, history: Arc<History>) {
+    let mut maker = SnapshotBuilder::default();
+    let mut checks = interval(CHECK_PAUSE);
+    checks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    let (mut recorded, mut since) = (Vec::new(), CHECKS_PER_SNAPSHOT);
+    loop {
+        checks.tick().await;
+        let status = gateway.status().await;
+        let silent_ms = u64::try_from(gateway.mesh().silent_for().as_millis()).unwrap_or(u64::MAX);
+        let current = important_state(&status, silent_ms);
+        since += 1;
+        if since < CHECKS_PER_SNAPSHOT && current == recorded {
+            continue;
+        }
+        if since >= CHECKS_PER_SNAPSHOT {
+            // If the queue is full, the numbers are not sent. The next ones include them.
+            let _ = gateway
+                .mesh()
+                .submit(Local::RoutingStats(Box::new(routing_stats(&gateway))));
+        }
+        (recorded, since) = (current, 0);
+        history.push(maker.snapshot(Scene {
+            t_ms: unix_ms(),
+            source: source(&gateway),
+            viewer: Some(Viewer {
+                status: &status,
+                silent_ms,
+            }),
+            view: &gateway.mesh().view(),
+            gone: &[],
+            workers: &facts(&gateway),
+            faults: Vec::new(),
+        }));
+    }
+}
+
+/// Returns the state that causes a snapshot immediately when it changes: for each gateway its replica ID, its phase, and whether it is connected,
+/// silent and equal.
+fn important_state(status: &Status, silent_ms: u64) -> Vec<(String, Option<Phase>, [bool; 4])> {
+    let mut state = vec![(
+        status.replica_id.clone(),
+        Some(status.phase),
+        [silent_ms > 1_000, status.repairing, false, false],
+    )];
+    state.extend(status.peers.iter().map(|peer| {
+        let reachable = peer.last_seen_ms.is_some_and(|ms| ms <= LAST_SEEN_MS_MAX);
+        // Ops of the last second are in flight. They must not cause a snapshot each.
+        let recent = |ms: Option<u64>| ms.is_some_and(|ms| ms < crate::status::LAG_MS_MAX);
+        let agrees =
+            peer.digest == status.digest || (recent(peer.lag_ms) && recent(peer.their_lag_ms));
+        (
+            peer.replica_id.clone(),
+            peer.phase,
+            [peer.linked, reachable, agrees, peer.left],
+        )
+    }));
+    state
+}
+
+fn source(gateway: &Gateway) -> Source {
+    Source {
+        kind: "live".to_owned(),
+        viewer: Some(gateway.covey().config().mesh.name.to_string()),
+        cluster: gateway.covey().config().mesh.cluster.clone(),
+        package_version: env!("CARGO_PKG_VERSION").to_owned(),
+        seed: None,
+    }
+}
+
+fn routing_stats(gateway: &Gateway) -> RoutingStats {
+    let (counters, sums) = (gateway.counters(), gateway.counters().token_sums());
+    RoutingStats {
+        measured: sums.requests,
+        prompt_tokens: sums.prompt,
+        predicted_tokens: sums.predicted,
+        cached_tokens: sums.cached,
+        in_flight: counters.in_flight(),
+        outcomes: Outcome::ALL
+            .iter()
+            .map(|of| (of.name().to_owned(), counters.outcome_count(*of)))
+            .collect(),
+    }
+}
+
+fn facts(gateway: &Gateway) -> BTreeMap<WorkerId, WorkerFacts> {
+    let configured = gateway.covey().config().worker_capacity_tokens;
+    let of = |worker: &Arc<Worker>| {
+        let probed = worker
+            .last_probe()
+            .and_then(|probed| probed.capacity_tokens);
+        let source = configured
+            .map(|_| "configured")
+            .or(probed.map(|_| "probed"));
+        let facts = WorkerFacts {
+            url: Some(worker.url.clone()),
+            up: worker.is_up(),
+            is_disputed: worker.is_disputed(),
+            has_events: gateway
+                .covey()
+                .config()
+                .events
+                .iter()
+                .any(|(id, _)| *id == worker.id),
+            capacity_tokens: configured.or(probed),
+            capacity_source: source,
+        };
+        (worker.id.clone(), facts)
+    };
+    gateway.workers().all().iter().map(of).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use covey_mesh::status::PeerStatus;
+
+    use super::*;
+
+    #[test]
+    fn silent_and_different_gateways_cause_a_snapshot_and_ops_in_flight_do_not() {
+        let peer = |last_seen_ms, digest: &str, lag_ms| PeerStatus {
+            linked: true,
+            last_seen_ms: Some(last_seen_ms),
+            digest: Some(digest.to_owned()),
+            lag_ms: Some(lag_ms),
+            their_lag_ms: Some(0),
+            ..PeerStatus::default()
+        };
+        let status = |peer| Status {
+            digest: Some("a".to_owned()),
+            peers: vec![peer],
+            ..Status::default()
+        };
+        let unchanged = important_state(&status(peer(100, "a", 0)), 0);
+        assert_eq!(
+            important_state(&status(peer(300, "b", 20)), 0),
+            unchanged,
+            "an op in flight"
+        );
+        assert_ne!(
+            important_state(&status(peer(LAST_SEEN_MS_MAX + 1, "a", 0)), 0),
+            unchanged
+        );
+        assert_ne!(
+            important_state(&status(peer(100, "b", 2_000)), 0),
+            unchanged
+        );
+        assert_ne!(
+            important_state(&status(peer(100, "a", 0)), 2_000),
+            unchanged,
+            "the mesh thread is silent"
+        );
+    }
+}

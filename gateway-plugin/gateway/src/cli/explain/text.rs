@@ -1,0 +1,257 @@
+//! Text of a decision: the worker, the reason, the workers that were compared, the prediction and the result.
+
+use std::fmt::Write as _;
+
+use crate::admin::decisions::DecisionsReport;
+use crate::telemetry::{AnswerShown, CandidateShown, DecisionShown};
+
+pub(super) fn text(report: &DecisionsReport) -> String {
+    let decisions: Vec<String> = report
+        .decisions
+        .iter()
+        .map(|of| decision(&report.gateway, of))
+        .collect();
+    decisions.join("\n")
+}
+
+fn decision(gateway: &str, decision: &DecisionShown) -> String {
+    let DecisionShown {
+        chosen,
+        view,
+        policy,
+        reason,
+        outcome,
+        looked_up_by,
+        lookup_us,
+        ..
+    } = decision;
+    let (worker, age) = (&chosen.worker, age(decision.age_ms));
+    let attempt = if decision.attempt > 1 {
+        format!(", attempt {}", decision.attempt)
+    } else {
+        String::new()
+    };
+    let mut rows = vec![
+        (
+            "request",
+            format!(
+                "{}, decided by {gateway} {age} ago{attempt}",
+                decision.request_id
+            ),
+        ),
+        (
+            "worker",
+            format!(
+                "{worker}, selected by policy {policy}{}",
+                role_text(&decision.role)
+            ),
+        ),
+        ("reason", format!("{} ({reason})", reason_text(decision))),
+        (
+            "coverage",
+            format!("{} ({outcome})", coverage_text(outcome)),
+        ),
+    ];
+    if decision.waited_ms > 0 {
+        rows.push((
+            "waited",
+            format!(
+                "{} ms, because all engines had waiting requests",
+                number(decision.waited_ms)
+            ),
+        ));
+    }
+    if let Some(shadow) = &decision.shadow {
+        let [other, own] = [shadow.predicted_tokens, shadow.selected_tokens].map(number);
+        rows.push((
+            "shadow",
+            format!(
+                "the mesh would select {} with {other} cached tokens; {worker} has {own}",
+                shadow.worker
+            ),
+        ));
+    }
+    let (predicted, prompt) = (
+        number(chosen.predicted_tokens),
+        number(decision.prompt_tokens),
+    );
+    rows.extend([
+        (
+            "predicted",
+            format!("{predicted} of {prompt} prompt tokens cached on {worker}"),
+        ),
+        ("response", response_text(&decision.answer)),
+        ("reported", reported_text(decision)),
+        (
+            "index",
+            format!(
+                "{} ms old; lookup by {looked_up_by} in {lookup_us} µs",
+                view.age_ms
+            ),
+        ),
+    ]);
+    let rows: String = rows
+        .into_iter()
+        .map(|(name, text)| format!("{name:<10} {text}\n"))
+        .collect();
+    rows + &candidates(decision)
+}
+
+/// Returns a table of the compared workers, the best first.
+fn candidates(decision: &DecisionShown) -> String {
+    let mut rows: Vec<(&CandidateShown, &str)> = vec![(&decision.chosen, "selected")];
+    rows.extend(decision.runners_up.iter().map(|other| (other, "")));
+    rows.sort_by_key(|(candidate, mark)| (candidate.score, mark.is_empty()));
+    let width = rows
+        .iter()
+        .map(|(candidate, _)| candidate.worker.chars().count())
+        .max()
+        .unwrap_or(0)
+        .max(6);
+    let mut out = format!(
+        "{:<10} {:<width$}  {:>9}  {:>9}  {:>9}  {:>9}\n",
+        "compared", "WORKER", "CACHED", "QUEUED", "BUSY", "SCORE"
+    );
+    for (candidate, mark) in rows {
+        let CandidateShown {
+            worker,
+            predicted_tokens,
+            queued_tokens,
+            busy_tokens,
+            score,
+        } = candidate;
+        let [cached, queued, busy, score] =
+            [predicted_tokens, queued_tokens, busy_tokens, score].map(|n| number(*n));
+        let row = format!(
+            "{:<10} {worker:<width$}  {cached:>9}  {queued:>9}  {busy:>9}  {score:>9}  {mark}",
+            ""
+        );
+        let _ = writeln!(out, "{}", row.trim_end());
+    }
+    let _ = writeln!(
+        out,
+        "{:<10} all values in tokens. The lowest score wins: queued tokens, prompt tokens that are not",
+        ""
+    );
+    let _ = writeln!(
+        out,
+        "{:<10} cached, and the cost of running requests (busy), weighted",
+        ""
+    );
+    out
+}
+
+fn role_text(role: &str) -> &'static str {
+    match role {
+        "prefill" => ", to compute the prompt",
+        "decode" => ", to generate the response",
+        "encode" => ", to encode images, audio and video",
+        _ => "",
+    }
+}
+
+fn reason_text(decision: &DecisionShown) -> &'static str {
+    match decision.reason.as_str() {
+        "holder" => "it has a useful part of the prompt cached, and the lowest score",
+        "lighter" => {
+            "other workers have more of the prompt cached, but their load costs more than the cache saves"
+        }
+        "load" => {
+            "no compared worker has a useful part of the prompt cached; it has the lowest score"
+        }
+        "turn" => "it was next in turn",
+        "chance" => "random selection",
+        "session" if decision.policy == "sticky" => "the session key selects it",
+        "session" => "it is the worker of the session, and no other one was better",
+        "prefix" => "the first blocks of the prompt select it",
+        "fallback" => {
+            "some gateways cannot be reached, and without coverage all gateways send this prompt there"
+        }
+        _ => "unknown to this version of the command",
+    }
+}
+
+fn coverage_text(outcome: &str) -> &'static str {
+    match outcome {
+        "hit" => "it has a prefix of the prompt cached",
+        "miss" => "only other workers have a prefix of the prompt cached",
+        "none" => "no worker has a prefix of the prompt cached",
+        "unscorable" => {
+            "not usable: only unavailable workers have the prompt cached, or it has no text"
+        }
+        "too_short" => "not used: the prompt is shorter than a block",
+        "stale" => {
+            "not used: the mesh thread did not respond, or the replica was incomplete (see covey status)"
+        }
+        "clock" => "outdated: the clock of the gateway is wrong (see covey status)",
+        "sticky" => "not used by this policy",
+        "off" => "not used because of the setting policy or routing_mode",
+        _ => "unknown to this version of the command",
+    }
+}
+
+fn response_text(answer: &AnswerShown) -> String {
+    let state = match answer.state.as_str() {
+        "waiting" => "not started".to_owned(),
+        "answering" => "in progress".to_owned(),
+        "aborted" => "the client disconnected".to_owned(),
+        "unread" => "completed, but compressed, so its token counts are unknown".to_owned(),
+        "refused" => format!("rejected with status {}", answer.status.unwrap_or_default()),
+        "failed" => format!("failed ({})", answer.fault.as_deref().unwrap_or("unknown")),
+        other => other.to_owned(),
+    };
+    let first = answer
+        .ttft_ms
+        .map(|ms| format!(", first part {} ms after the decision", number(ms)));
+    state + &first.unwrap_or_default()
+}
+
+fn reported_text(decision: &DecisionShown) -> String {
+    let answer = &decision.answer;
+    let Some(cached) = answer.reported_cached_tokens else {
+        return "no cached tokens reported (vLLM reports them with --enable-prompt-tokens-details)"
+            .to_owned();
+    };
+    let predicted = decision.chosen.predicted_tokens;
+    let result = if decision.looked_up_by != "tokens" {
+        "the prediction is an estimate, because the prompt was looked up by its text".to_owned()
+    } else if cached == predicted {
+        "as predicted".to_owned()
+    } else if cached > predicted {
+        format!("{} more than predicted", number(cached - predicted))
+    } else {
+        format!(
+            "{} fewer than predicted; if this persists, run covey doctor",
+            number(predicted - cached)
+        )
+    };
+    let of = answer
+        .reported_prompt_tokens
+        .map(|prompt| format!(" of {}", number(prompt)))
+        .unwrap_or_default();
+    format!("{}{of} prompt tokens cached: {result}", number(cached))
+}
+
+fn age(ms: u64) -> String {
+    match ms {
+        0..60_000 => format!("{:.1} s", ms as f64 / 1e3),
+        60_000..3_600_000 => format!("{} min", ms / 60_000),
+        _ => format!("{} h {} min", ms / 3_600_000, ms / 60_000 % 60),
+    }
+}
+
+/// Formats a number with commas between thousands.
+fn number(number: u64) -> String {
+    let digits = number.to_string();
+    let mut out = String::new();
+    for (at, digit) in digits.chars().enumerate() {
+        if at > 0 && (digits.len() - at).is_multiple_of(3) {
+            out.push(',');
+        }
+        out.push(digit);
+    }
+    out
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,149 @@
+//! The text of a complete decision, and its variants.
+
+use super::*;
+use crate::telemetry::ViewShown;
+
+fn candidate(
+    worker: &str,
+    predicted_tokens: u64,
+    queued_tokens: u64,
+    score: u64,
+) -> CandidateShown {
+    CandidateShown {
+        worker: worker.to_owned(),
+        predicted_tokens,
+        queued_tokens,
+        busy_tokens: 128,
+        score,
+    }
+}
+
+fn hit() -> DecisionShown {
+    DecisionShown {
+        role: "both".to_owned(),
+        request_id: "r-17".to_owned(),
+        attempt: 1,
+        unix_ms: 1_764_500_000_000,
+        age_ms: 4_210,
+        policy: "cache-aware".to_owned(),
+        reason: "holder".to_owned(),
+        outcome: "hit".to_owned(),
+        looked_up_by: "tokens".to_owned(),
+        prompt_tokens: 12_040,
+        waited_ms: 0,
+        chosen: candidate("w1", 11_264, 1_200, 2_104),
+        runners_up: vec![
+            candidate("w0", 4_096, 300, 8_372),
+            candidate("w3", 0, 0, 12_040),
+        ],
+        shadow: None,
+        view: ViewShown {
+            replica_id: 1,
+            changes: 1_284,
+            age_ms: 2,
+        },
+        lookup_us: 31,
+        answer: AnswerShown {
+            state: "completed".to_owned(),
+            fault: None,
+            status: None,
+            ttft_ms: Some(412),
+            reported_prompt_tokens: Some(12_040),
+            reported_cached_tokens: Some(11_264),
+        },
+    }
+}
+
+type Change = fn(&mut DecisionShown);
+
+fn shown(decision: DecisionShown) -> String {
+    text(&DecisionsReport {
+        gateway: "gw-a".to_owned(),
+        decisions: vec![decision],
+    })
+}
+
+#[test]
+fn a_decision_has_worker_reason_comparison_prediction_and_result() {
+    let expected = "\
+request    r-17, decided by gw-a 4.2 s ago
+worker     w1, selected by policy cache-aware
+reason     it has a useful part of the prompt cached, and the lowest score (holder)
+coverage   it has a prefix of the prompt cached (hit)
+predicted  11,264 of 12,040 prompt tokens cached on w1
+response   completed, first part 412 ms after the decision
+reported   11,264 of 12,040 prompt tokens cached: as predicted
+index      2 ms old; lookup by tokens in 31 µs
+compared   WORKER     CACHED     QUEUED       BUSY      SCORE
+           w1         11,264      1,200        128      2,104  selected
+           w0          4,096        300        128      8,372
+           w3              0          0        128     12,040
+           all values in tokens. The lowest score wins: queued tokens, prompt tokens that are not
+           cached, and the cost of running requests (busy), weighted
+";
+    assert_eq!(shown(hit()), expected);
+}
+
+#[test]
+fn other_results_are_described() {
+    let cases: [(Change, &str); 9] = [
+        (|d| d.waited_ms = 1_200, "waited     1,200 ms, because"),
+        (
+            |d| d.looked_up_by = "bytes".into(),
+            "cached: the prediction is an estimate",
+        ),
+        (
+            |d| d.answer.reported_cached_tokens = Some(10_000),
+            "1,264 fewer than predicted; if this persists",
+        ),
+        (
+            |d| d.answer.reported_cached_tokens = Some(12_000),
+            "736 more than predicted",
+        ),
+        (
+            |d| d.answer.reported_cached_tokens = None,
+            "reported   no cached tokens reported (vLLM",
+        ),
+        (
+            |d| (d.answer.state, d.answer.fault) = ("failed".into(), Some("cut".into())),
+            "response   failed (cut), first",
+        ),
+        (
+            |d| (d.answer.state, d.answer.status) = ("refused".into(), Some(503)),
+            "rejected with status 503",
+        ),
+        (
+            |d| d.reason = "session".into(),
+            "it is the worker of the session, and no other one was better (session)",
+        ),
+        (
+            |d| (d.attempt, d.age_ms) = (2, 7_400_000),
+            "gw-a 2 h 3 min ago, attempt 2",
+        ),
+    ];
+    for (change, expected) in cases {
+        let mut decision = hit();
+        change(&mut decision);
+        let text = shown(decision);
+        assert!(text.contains(expected), "no {expected:?} in\n{text}");
+    }
+}
+
+#[test]
+fn escape_sequences_in_a_decision_do_not_reach_the_terminal() {
+    let hostile = || "\u{1b}[2J\nx".to_owned();
+    let mut decision = hit();
+    (decision.request_id, decision.chosen.worker, decision.policy) =
+        (hostile(), hostile(), hostile());
+    (decision.reason, decision.outcome, decision.looked_up_by) = (hostile(), hostile(), hostile());
+    (decision.answer.state, decision.runners_up[0].worker) = (hostile(), hostile());
+    let report = DecisionsReport {
+        gateway: hostile(),
+        decisions: vec![decision],
+    };
+    let text = text(&crate::admin::printable::printable_report(&report));
+    assert!(
+        !text.contains('\u{1b}') && text.lines().count() == 14,
+        "{text}"
+    );
+}

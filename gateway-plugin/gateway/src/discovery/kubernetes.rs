@@ -1,0 +1,319 @@
+//! Watches the pods of a Kubernetes Service or InferencePool.
+//!
+//! The API server sends a list, and then each change. If it cannot be reached, the last pods stay. A pod is listed until it is deleted, so
+//! that its coverage stays while it is not ready.
+
+use std::collections::BTreeMap;
+use std::fmt::Debug;
+use std::net::{IpAddr, SocketAddr};
+use std::path::Path;
+use std::pin::pin;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::StreamExt as _;
+use k8s_openapi::api::core::v1::Pod;
+use k8s_openapi::api::discovery::v1::EndpointSlice;
+use kube::api::{Api, ApiResource, DynamicObject, GroupVersionKind};
+use kube::config::{KubeConfigOptions, Kubeconfig};
+use kube::runtime::watcher;
+use kube::{Client, Resource, ResourceExt as _};
+use serde::Deserialize;
+use serde::de::DeserializeOwned;
+use tokio::task::JoinSet;
+use tokio::time::sleep;
+use tracing::{debug, info, warn};
+
+use crate::app::gateway::Gateway;
+use crate::config::{AddressState, Addresses, Discovery, Service};
+
+/// Time after which the API server ends a watch, in seconds. The watch continues immediately. A lost connection is detected five seconds
+/// later.
+const WATCH_S: u32 = 30;
+/// Time limit for any response. It is longer than a watch.
+const READ_TIMEOUT: Duration = Duration::from_secs(45);
+/// Shortest and longest pause after a failure.
+const RETRY_PAUSE: (Duration, Duration) = (Duration::from_millis(500), Duration::from_secs(8));
+/// Pause before the configuration of the client is read again.
+const CONFIG_PAUSE: Duration = Duration::from_secs(5);
+/// Status of the API server if a watch is too old to continue. The next list follows.
+const EXPIRED: u16 = 410;
+
+/// Annotation with the ports of a pod that are in use, separated by commas.
+const ACTIVE_PORTS: &str = "inference.networking.k8s.io/active-ports";
+
+/// Watches the service until the task is aborted.
+pub(super) async fn watch(gateway: Arc<Gateway>, service: Service) {
+    let client = loop {
+        match client(gateway.config().kubeconfig.as_deref()).await {
+            Ok(client) => break client,
+            Err(error) => warn!(
+                service.name,
+                "there is no access to Kubernetes (setting `kubeconfig`): {error}"
+            ),
+        }
+        sleep(CONFIG_PAUSE).await;
+    };
+    let mut names = service.name.split('.');
+    let name = names.next().unwrap_or_default();
+    let namespace = names
+        .next()
+        .unwrap_or(client.default_namespace())
+        .to_owned();
+    if service.discovery == Discovery::Pool {
+        return watch_pool(gateway, &service, client.clone(), name, &namespace).await;
+    }
+    let slices = Api::<EndpointSlice>::namespaced(client, &namespace);
+    let selector = watcher::Config::default().labels(&format!("kubernetes.io/service-name={name}"));
+    let port = service.http_port();
+    follow(
+        slices,
+        selector,
+        |slice| of_slice(slice, port),
+        |slices| gateway.found(&service, union(slices)),
+    )
+    .await;
+}
+
+async fn client(kubeconfig: Option<&Path>) -> Result<Client, kube::Error> {
+    let invalid = |error: &dyn std::fmt::Display| kube::Error::Service(error.to_string().into());
+    let mut config = match kubeconfig {
+        None => kube::Config::infer()
+            .await
+            .map_err(|error| invalid(&error))?,
+        Some(path) => {
+            let file = Kubeconfig::read_from(path).map_err(|error| invalid(&error))?;
+            let config =
+                kube::Config::from_custom_kubeconfig(file, &KubeConfigOptions::default()).await;
+            config.map_err(|error| invalid(&error))?
+        }
+    };
+    config.read_timeout = Some(READ_TIMEOUT);
+    config.reset_reader_on_write = true;
+    Client::try_from(config)
+}
+
+/// Watches objects. After each complete change, calls `changed` with the converted objects by name.
+async fn follow<K, T>(
+    objects: Api<K>,
+    selector: watcher::Config,
+    read: impl Fn(K) -> T,
+    mut changed: impl FnMut(&BTreeMap<String, T>),
+) where
+    K: Resource + Clone + DeserializeOwned + Debug + Send + 'static,
+{
+    let url = objects.resource_url().to_owned();
+    let start = || watcher(objects.clone(), selector.clone().timeout(WATCH_S));
+    let mut events = pin!(start());
+    let (mut all, mut listed) = (BTreeMap::new(), BTreeMap::new());
+    let (mut has_failed, mut pause) = (false, RETRY_PAUSE.0);
+    while let Some(event) = events.next().await {
+        match event {
+            Ok(event) => {
+                match event {
+                    watcher::Event::Init => {
+                        listed.clear();
+                        continue;
+                    }
+                    watcher::Event::InitApply(object) => {
+                        listed.insert(object.name_any(), read(object));
+                        continue;
+                    }
+                    watcher::Event::InitDone => all = std::mem::take(&mut listed),
+                    watcher::Event::Apply(object) => {
+                        drop(all.insert(object.name_any(), read(object)))
+                    }
+                    watcher::Event::Delete(object) => drop(all.remove(&object.name_any())),
+                }
+                // `Init` precedes each list request, so it is no sign of success.
+                pause = RETRY_PAUSE.0;
+                if std::mem::take(&mut has_failed) {
+                    info!(url, "the Kubernetes API responds again");
+                }
+                changed(&all);
+            }
+            Err(watcher::Error::WatchError(status)) if status.code == EXPIRED => {
+                debug!(url, "the watch has expired")
+            }
+            // The watcher requests a new list after an error event, but not after an HTTP status.
+            Err(watcher::Error::WatchStartFailed(kube::Error::Api(status)))
+                if status.code == EXPIRED =>
+            {
+                debug!(url, "the watch has expired");
+                sleep(pause).await;
+                events.set(start());
+            }
+            Err(error) => {
+                if !std::mem::replace(&mut has_failed, true) {
+                    warn!(
+                        url,
+                        "the Kubernetes API cannot be read, the last workers stay: {error}"
+                    );
+                }
+                // The watch continues with the next poll.
+                sleep(pause).await;
+                pause = (2 * pause).min(RETRY_PAUSE.1);
+            }
+        }
+    }
+}
+
+fn union(parts: &BTreeMap<String, Addresses>) -> Addresses {
+    let mut all = Addresses::new();
+    for (address, state) in parts.values().flatten() {
+        all.entry(*address).or_insert(*state).is_ready |= state.is_ready;
+    }
+    if all.keys().any(SocketAddr::is_ipv4) {
+        // A Service with both kinds of addresses has two slices for each pod, which is one worker.
+        all.retain(|address, _| address.is_ipv4());
+    }
+    all
+}
+
+/// Returns the endpoints of a slice.
+fn of_slice(slice: EndpointSlice, port: u16) -> Addresses {
+    let endpoints = slice.endpoints.into_iter().filter_map(|endpoint| {
+        let ip: IpAddr = endpoint.addresses.first()?.parse().ok()?;
+        let conditions = endpoint.conditions.unwrap_or_default();
+        let is_ready =
+            conditions.ready.unwrap_or(true) && !conditions.terminating.unwrap_or_default();
+        Some((
+            SocketAddr::new(ip, port),
+            AddressState {
+                is_ready,
+                rank: None,
+            },
+        ))
+    });
+    endpoints.collect()
+}
+
+/// The part of an InferencePool that determines its endpoints.
+#[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
+#[serde(rename_all = "camelCase")]
+struct Pool {
+    selector: Selector,
+    target_ports: Vec<TargetPort>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
+#[serde(rename_all = "camelCase")]
+struct Selector {
+    match_labels: BTreeMap<String, String>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize)]
+struct TargetPort {
+    number: u16,
+}
+
+async fn watch_pool(
+    gateway: Arc<Gateway>,
+    service: &Service,
+    client: Client,
+    name: &str,
+    namespace: &str,
+) {
+    let kind = GroupVersionKind::gvk("inference.networking.k8s.io", "v1", "InferencePool");
+    let kind = ApiResource::from_gvk_with_plural(&kind, "inferencepools");
+    let pools = Api::<DynamicObject>::namespaced_with(client.clone(), namespace, &kind);
+    let selector = watcher::Config::default().fields(&format!("metadata.name={name}"));
+    let read = |object: DynamicObject| match Pool::deserialize(&object.data["spec"]) {
+        Ok(pool) => Some(pool),
+        Err(error) => {
+            warn!(name, "the InferencePool cannot be read: {error}");
+            None
+        }
+    };
+    let mut pods = JoinSet::new();
+    let mut known: Option<Option<Pool>> = None;
+    follow(pools, selector, read, |pools| {
+        let pool = pools.values().next().cloned().flatten();
+        if known.as_ref() == Some(&pool) {
+            return;
+        }
+        pods = JoinSet::new();
+        match &pool {
+            Some(pool) => pods.spawn(watch_pods(
+                Arc::clone(&gateway),
+                service.clone(),
+                client.clone(),
+                namespace.to_owned(),
+                pool.clone(),
+            )),
+            None => {
+                warn!(name, namespace, "there is no InferencePool with this name");
+                gateway.found(service, Addresses::new());
+                return known = Some(None);
+            }
+        };
+        known = Some(pool);
+    })
+    .await;
+}
+
+async fn watch_pods(
+    gateway: Arc<Gateway>,
+    service: Service,
+    client: Client,
+    namespace: String,
+    pool: Pool,
+) {
+    let labels: Vec<_> = pool
+        .selector
+        .match_labels
+        .iter()
+        .map(|(key, value)| format!("{key}={value}"))
+        .collect();
+    let mut ranks = pool.target_ports.iter().map(|port| port.number).zip(0..);
+    let ports: Vec<_> = match service.port {
+        Some(port) => vec![(
+            port,
+            ranks
+                .find(|(target, _)| *target == port)
+                .map(|(_, rank)| rank),
+        )],
+        None => ranks.map(|(port, rank)| (port, Some(rank))).collect(),
+    };
+    let selector = watcher::Config::default().labels(&labels.join(","));
+    let pods = Api::<Pod>::namespaced(client, &namespace);
+    follow(
+        pods,
+        selector,
+        |pod| of_pod(&pod, &ports),
+        |pods| gateway.found(&service, union(pods)),
+    )
+    .await;
+}
+
+/// Returns the endpoints of a pod: one for each port that is in use. `ports` contains each port with its rank.
+fn of_pod(pod: &Pod, ports: &[(u16, Option<u16>)]) -> Addresses {
+    let status = pod.status.as_ref();
+    let has_ended = matches!(
+        status.and_then(|status| status.phase.as_deref()),
+        Some("Succeeded" | "Failed")
+    );
+    let ip = status.and_then(|status| status.pod_ip.as_deref()?.parse::<IpAddr>().ok());
+    let Some(ip) = ip.filter(|_| !has_ended) else {
+        return Addresses::new();
+    };
+    let conditions = status
+        .and_then(|status| status.conditions.as_ref())
+        .into_iter()
+        .flatten();
+    let is_ready = conditions
+        .into_iter()
+        .any(|condition| condition.type_ == "Ready" && condition.status == "True");
+    let is_ready = is_ready && pod.metadata.deletion_timestamp.is_none();
+    let active: Option<Vec<u16>> = pod.annotations().get(ACTIVE_PORTS).map(|text| {
+        // Ports that are no number are not in use.
+        text.split(',')
+            .filter_map(|port| port.trim().parse().ok())
+            .collect()
+    });
+    let used = ports
+        .iter()
+        .filter(|(port, _)| active.as_ref().is_none_or(|active| active.contains(port)));
+    used.map(|&(port, rank)| (SocketAddr::new(ip, port), AddressState { is_ready, rank }))
+        .collect()
+}

@@ -1,0 +1,13 @@
+//! The parts of HTTP that the front ends share: listeners, TLS, API keys, limits, headers, paths and errors.
+
+pub(crate) mod fault;
+pub(crate) mod headers;
+pub(crate) mod keys;
+pub(crate) mod listener;
+pub(crate) mod port;
+pub(crate) mod request_id;
+pub(crate) mod routes;
+pub(crate) mod upload;
+
+pub use fault::Fault;
+pub use keys::KeyUsage;

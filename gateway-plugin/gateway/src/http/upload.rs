@@ -1,0 +1,157 @@
+//! Receives request bodies.
+//!
+//! A body is kept in memory, so that its prompt can be read and the request can be sent to another worker. All bodies share
+//! one budget of memory. If it is used up, a body is sent to a worker while it arrives, and its prompt is not read.
+//!
+//! Upholds I9: memory for request bodies is bounded.
+
+use std::collections::VecDeque;
+use std::io;
+use std::pin::Pin;
+use std::sync::{Arc, Mutex, PoisonError};
+use std::task::{Context, Poll, ready};
+use std::time::Duration;
+
+use bytes::{Bytes, BytesMut};
+use http_body::{Body, Frame, SizeHint};
+use http_body_util::BodyExt as _;
+use hyper::body::Incoming;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tokio::time::{Instant, Sleep, sleep, timeout};
+
+use super::fault::Fault;
+
+/// Time without a byte after which an upload counts as abandoned.
+const STALLED: Duration = Duration::from_secs(60);
+/// Bytes per permit of the budget.
+const UNIT: usize = 1_024;
+
+/// A request body.
+pub(crate) enum Upload {
+    /// The whole body, and its share of the budget.
+    Whole {
+        bytes: Bytes,
+        _memory: Option<OwnedSemaphorePermit>,
+    },
+    /// A body that is still arriving.
+    Streamed(Streamed),
+}
+
+/// Memory for request bodies.
+#[derive(Clone, Debug)]
+pub(crate) struct Budget(Arc<Semaphore>);
+
+impl Budget {
+    /// Creates a budget of this many bytes.
+    pub(crate) fn new(bytes: u64) -> Self {
+        let units = usize::try_from(bytes).unwrap_or(usize::MAX) / UNIT;
+        Self(Arc::new(Semaphore::new(
+            units.clamp(1, Semaphore::MAX_PERMITS),
+        )))
+    }
+
+    pub(crate) fn take(&self, bytes: usize) -> Option<OwnedSemaphorePermit> {
+        let units = u32::try_from(bytes.div_ceil(UNIT)).ok()?;
+        Arc::clone(&self.0).try_acquire_many_owned(units).ok()
+    }
+}
+
+/// Receives a body.
+///
+/// # Errors
+/// [`Fault::BodyIncomplete`] if the client disconnects or sends nothing for a minute.
+pub(crate) async fn receive(budget: &Budget, mut incoming: Incoming) -> Result<Upload, Fault> {
+    let mut pieces: VecDeque<Bytes> = VecDeque::new();
+    let mut memory: Option<OwnedSemaphorePermit> = None;
+    while !incoming.is_end_stream() {
+        let frame = timeout(STALLED, incoming.frame())
+            .await
+            .map_err(|_| Fault::BodyIncomplete)?;
+        let Some(frame) = frame else { break };
+        let Ok(piece) = frame.map_err(|_| Fault::BodyIncomplete)?.into_data() else {
+            continue;
+        };
+        let more = budget.take(piece.len());
+        pieces.push_back(piece);
+        match (&mut memory, more) {
+            (_, None) => return Ok(Upload::Streamed(Streamed::new(pieces, incoming))),
+            (Some(memory), Some(more)) => memory.merge(more),
+            (None, more) => memory = more,
+        }
+    }
+    let whole = match pieces.len() {
+        0 | 1 => pieces.pop_front().unwrap_or_default(),
+        _ => {
+            let mut whole = BytesMut::with_capacity(pieces.iter().map(Bytes::len).sum());
+            pieces
+                .iter()
+                .for_each(|piece| whole.extend_from_slice(piece));
+            whole.freeze()
+        }
+    };
+    Ok(Upload::Whole {
+        bytes: whole,
+        _memory: memory,
+    })
+}
+
+/// A request body that is sent to a worker while it arrives. Clones share the body: as long as no byte was taken, the request
+/// can be sent to another worker.
+#[derive(Clone)]
+pub(crate) struct Streamed(Arc<Mutex<Rest>>);
+
+struct Rest {
+    pieces: VecDeque<Bytes>,
+    incoming: Incoming,
+    stalled: Pin<Box<Sleep>>,
+    is_taken: bool,
+}
+
+impl Streamed {
+    fn new(pieces: VecDeque<Bytes>, incoming: Incoming) -> Self {
+        Self(Arc::new(Mutex::new(Rest {
+            pieces,
+            incoming,
+            stalled: Box::pin(sleep(STALLED)),
+            is_taken: false,
+        })))
+    }
+
+    /// Returns whether a part of the body was given to a connection.
+    pub(crate) fn is_taken(&self) -> bool {
+        self.0
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .is_taken
+    }
+
+    pub(crate) fn poll_frame(
+        &self,
+        cx: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, io::Error>>> {
+        let mut rest = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let rest = &mut *rest;
+        rest.is_taken = true;
+        if let Some(piece) = rest.pieces.pop_front() {
+            return Poll::Ready(Some(Ok(Frame::data(piece))));
+        }
+        if let Poll::Ready(frame) = Pin::new(&mut rest.incoming).poll_frame(cx) {
+            rest.stalled.as_mut().reset(Instant::now() + STALLED);
+            return Poll::Ready(frame.map(|frame| frame.map_err(io::Error::other)));
+        }
+        ready!(rest.stalled.as_mut().poll(cx));
+        Poll::Ready(Some(Err(io::Error::new(
+            io::ErrorKind::TimedOut,
+            "the client stopped sending the body",
+        ))))
+    }
+
+    pub(crate) fn size_hint(&self) -> SizeHint {
+        let rest = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let kept: usize = rest.pieces.iter().map(Bytes::len).sum();
+        let hint = rest.incoming.size_hint();
+        hint.exact().map_or_else(SizeHint::default, |more| {
+            SizeHint::with_exact(more + kept as u64)
+        })
+    }
+}

@@ -1,0 +1,161 @@
+//! The gRPC service `kv_indexer.v1.KVIndexer` for SGLang's router: returns the workers that have a prefix of a prompt.
+//!
+//! The router computes the hashes of the prompt as SGLang's engines do, and selects the worker itself. Of the service's methods, it calls only
+//! `MatchExternalKvPrefix`. The coverage comes from the events of the engines and from the mesh, so no method changes it.
+//!
+//! If the state is not complete, the status is UNAVAILABLE: the router then selects a worker by load. Any other error would be returned to
+//! its client.
+
+use std::collections::HashSet;
+use std::convert::Infallible;
+use std::future::{Ready, ready};
+use std::sync::Arc;
+
+use axum::http::{Request, Response};
+use covey::policy::RoutingMode;
+use covey_crdt::hash::BlockHash;
+use covey_crdt::id::ModelName;
+use hyper::body::Incoming;
+use tonic::Status;
+use tonic::body::Body;
+use tonic::server::{Grpc, UnaryService};
+use tonic_prost::ProstCodec;
+
+use crate::app::gateway::Gateway;
+
+const SERVICE: &str = "kv_indexer.v1.KVIndexer";
+/// Maximum size of a message. The router sends at most 8 MiB of hashes.
+const MESSAGE_BYTES_MAX: usize = 9 << 20;
+
+/// Hashes of a prompt.
+#[derive(Clone, PartialEq, prost::Message)]
+pub struct PrefixRequest {
+    /// Hashes of its blocks, from the first one.
+    #[prost(sfixed64, repeated, tag = "1")]
+    pub hashes: Vec<i64>,
+    /// Number of blocks that are compared; 0 for all.
+    #[prost(uint32, tag = "2")]
+    pub max_blocks: u32,
+}
+
+/// A worker that has a prefix of a prompt.
+#[derive(Clone, PartialEq, Eq, prost::Message)]
+pub struct PrefixMatch {
+    /// URL of the worker. The router must have the same text.
+    #[prost(string, tag = "1")]
+    pub worker_address: String,
+    /// Number of blocks that it has, without a gap.
+    #[prost(uint32, tag = "2")]
+    pub matched_prefix_blocks: u32,
+    /// ID of the worker, for logs.
+    #[prost(string, tag = "3")]
+    pub worker_id: String,
+}
+
+/// The workers that have a prefix of a prompt.
+#[derive(Clone, PartialEq, prost::Message)]
+pub struct PrefixResponse {
+    /// The workers, the longest match first.
+    #[prost(message, repeated, tag = "1")]
+    pub matches: Vec<PrefixMatch>,
+    /// The longest match.
+    #[prost(uint32, tag = "2")]
+    pub best_prefix_blocks: u32,
+    /// Number of blocks that were compared.
+    #[prost(uint32, tag = "3")]
+    pub blocks_read: u32,
+}
+
+/// Handles a call.
+pub(crate) async fn call(
+    gateway: Arc<Gateway>,
+    request: Request<Incoming>,
+) -> Result<Response<Body>, Infallible> {
+    let path = request.uri().path();
+    Ok(
+        match path.strip_prefix('/').and_then(|path| path.split_once('/')) {
+            Some((SERVICE, "MatchExternalKvPrefix")) => {
+                let grpc = Grpc::new(ProstCodec::<PrefixResponse, PrefixRequest>::default());
+                { grpc }
+                    .max_decoding_message_size(MESSAGE_BYTES_MAX)
+                    .unary(Match(gateway), request)
+                    .await
+            }
+            Some((SERVICE, method)) => {
+                let reason = "the coverage comes from the KV events of the engines, so only MatchExternalKvPrefix exists";
+                Status::unimplemented(format!("{method} is not supported: {reason}")).into_http()
+            }
+            Some(_) | None => {
+                Status::unimplemented(format!("the indexer has no method {path}")).into_http()
+            }
+        },
+    )
+}
+
+struct Match(Arc<Gateway>);
+
+impl UnaryService<PrefixRequest> for Match {
+    type Response = PrefixResponse;
+    type Future = Ready<Result<tonic::Response<PrefixResponse>, Status>>;
+
+    fn call(&mut self, request: tonic::Request<PrefixRequest>) -> Self::Future {
+        ready(find(&self.0, &request.into_inner()).map(tonic::Response::new))
+    }
+}
+
+fn find(gateway: &Gateway, request: &PrefixRequest) -> Result<PrefixResponse, Status> {
+    let covey = gateway.covey();
+    let hashes = match request.max_blocks {
+        0 => &request.hashes[..],
+        max => &request.hashes[..request.hashes.len().min(max as usize)],
+    };
+    let config = covey.config();
+    // Without matches, the router selects a worker by load.
+    let is_on = |model: &&ModelName| {
+        config.routing_mode.get(*model).copied().unwrap_or_default() == RoutingMode::On
+    };
+    // Before the first event of an engine, no worker has a block.
+    let Some(keyspace) = config
+        .models
+        .first()
+        .filter(is_on)
+        .and_then(|model| covey.block_sizes().keyspace(model))
+    else {
+        return Ok(PrefixResponse::default());
+    };
+    let chain: Vec<_> = hashes
+        .iter()
+        .map(|hash| BlockHash(hash.cast_unsigned()))
+        .collect();
+    let holders = covey
+        .plugin()
+        .holders(&keyspace, &chain)
+        .filter(|_| covey.has_joined());
+    let holders = holders.ok_or_else(|| Status::unavailable("the replica is not complete"))?;
+    let workers = gateway.workers();
+    let (mut matches, mut addresses) = (Vec::new(), HashSet::new());
+    for (id, blocks) in holders {
+        let Some(worker) = workers.find(&id) else {
+            continue;
+        };
+        // All data-parallel ranks have the same address, and the deepest one is first.
+        if addresses.insert(&worker.url) {
+            matches.push(PrefixMatch {
+                worker_address: worker.url.clone(),
+                matched_prefix_blocks: blocks,
+                worker_id: id.to_string(),
+            });
+        }
+    }
+    let best = matches
+        .first()
+        .map_or(0, |best: &PrefixMatch| best.matched_prefix_blocks);
+    let read = u32::try_from(chain.len())
+        .unwrap_or(u32::MAX)
+        .min(best.saturating_add(1));
+    Ok(PrefixResponse {
+        matches,
+        best_prefix_blocks: best,
+        blocks_read: read,
+    })
+}

@@ -1,0 +1,23 @@
+//! `covey picker`: an endpoint picker for Envoy, as the Gateway API Inference Extension defines it.
+//!
+//! ```text
+//! client ──HTTP──▶ Envoy ──HTTP──▶ worker
+//!                   │ ▲
+//!    parts of the request and response │ selected endpoints
+//!                   ▼ │
+//!                  picker ──▶ Covey::route
+//! ```
+//! Envoy calls the picker over gRPC with every request (its filter `ext_proc`), and forwards the request to the endpoint in the reply.
+//! Configuration, mesh, admin port and admission are those of a gateway.
+//!
+//! Not here: connections (`clients`), settings (`config`).
+
+mod endpoints;
+mod grpc;
+pub mod messages;
+mod process;
+mod received;
+mod replies;
+
+pub(crate) use self::endpoints::endpoint;
+pub(crate) use self::grpc::call;

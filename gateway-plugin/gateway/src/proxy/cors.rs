@@ -1,0 +1,49 @@
+//! Cross-origin requests of web pages.
+//!
+//! If no origin is configured, the headers of requests and responses are those of the client and the worker.
+
+use axum::http::header::{
+    ACCESS_CONTROL_ALLOW_HEADERS, ACCESS_CONTROL_ALLOW_METHODS, ACCESS_CONTROL_ALLOW_ORIGIN,
+    ACCESS_CONTROL_EXPOSE_HEADERS, ACCESS_CONTROL_MAX_AGE, ACCESS_CONTROL_REQUEST_HEADERS,
+    ACCESS_CONTROL_REQUEST_METHOD, ORIGIN, VARY,
+};
+use axum::http::{HeaderMap, HeaderValue, Method, Request, StatusCode};
+
+use super::body::{ClientBody, Response};
+
+/// Returns the origin of a request if it is allowed.
+pub(crate) fn origin(headers: &HeaderMap, allowed: &[HeaderValue]) -> Option<HeaderValue> {
+    let origin = headers.get(ORIGIN)?;
+    allowed
+        .iter()
+        .any(|allowed| allowed == origin || allowed == "*")
+        .then(|| origin.clone())
+}
+
+/// Returns the response to a preflight request, which browsers send before the actual request and without its API key.
+pub(crate) fn preflight<B>(request: &Request<B>) -> Option<Response> {
+    let headers = request.headers();
+    if request.method() != Method::OPTIONS || !headers.contains_key(ACCESS_CONTROL_REQUEST_METHOD) {
+        return None;
+    }
+    let mut response = Response::new(ClientBody::whole(""));
+    *response.status_mut() = StatusCode::NO_CONTENT;
+    let allowed = response.headers_mut();
+    allowed.insert(
+        ACCESS_CONTROL_ALLOW_METHODS,
+        HeaderValue::from_static("GET, POST, DELETE"),
+    );
+    allowed.insert(ACCESS_CONTROL_MAX_AGE, HeaderValue::from_static("600"));
+    if let Some(requested) = headers.get(ACCESS_CONTROL_REQUEST_HEADERS) {
+        allowed.insert(ACCESS_CONTROL_ALLOW_HEADERS, requested.clone());
+    }
+    Some(response)
+}
+
+/// Allows a page of this origin to read the response.
+pub(crate) fn allow(response: &mut Response, origin: HeaderValue) {
+    let headers = response.headers_mut();
+    headers.insert(ACCESS_CONTROL_ALLOW_ORIGIN, origin);
+    headers.insert(ACCESS_CONTROL_EXPOSE_HEADERS, HeaderValue::from_static("*"));
+    headers.append(VARY, HeaderValue::from_static("origin"));
+}

@@ -1,0 +1,194 @@
+//! A stored decision: the data of the selection, and the result of the request. Each part of the result is written once.
+//!
+//! Not here: the JSON form (`shown`).
+
+use std::sync::OnceLock;
+use std::time::{Duration, Instant};
+
+use covey_crdt::id::WorkerId;
+
+use super::shown::{AnswerShown, CandidateShown, DecisionShown, ShadowShown, ViewShown};
+use crate::app::clock::unix_ms;
+use crate::http::fault::Fault;
+use crate::http::request_id::RequestId;
+use covey::fleet::Role;
+use covey::index::Version;
+use covey::policy::{Policy, Reason};
+use covey::router::{Outcome, RunnerUp, Shadow};
+
+/// Data of the selection of a worker.
+#[derive(Debug)]
+pub(crate) struct Decided {
+    pub(crate) request_id: RequestId,
+    /// Number of the attempt, from 1. Each attempt uses another worker.
+    pub(crate) attempt: usize,
+    /// Whether the prompt was looked up by token ids, not by text.
+    pub(crate) by_tokens: bool,
+    pub(crate) policy: Policy,
+    pub(crate) reason: Reason,
+    pub(crate) outcome: Outcome,
+    pub(crate) worker: WorkerId,
+    /// The part of the request that the worker processes.
+    pub(crate) role: Role,
+    pub(crate) prompt_tokens: u64,
+    pub(crate) predicted_tokens: u64,
+    pub(crate) queued_tokens: u64,
+    pub(crate) busy_tokens: u64,
+    /// Time in the gateway's queue.
+    pub(crate) waited: Duration,
+    pub(crate) score: u64,
+    pub(crate) runners_up: Vec<RunnerUp>,
+    pub(crate) shadow: Option<Shadow>,
+    pub(crate) version: Version,
+    pub(crate) view_age: Duration,
+    /// Time for hashing, lookup and selection, in microseconds.
+    pub(crate) lookup_us: u64,
+}
+
+/// End of a request at a worker.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Ending {
+    /// The response is complete.
+    Completed,
+    /// The client disconnected.
+    Aborted,
+    /// The worker failed.
+    Failed(Fault),
+    /// The worker rejected the request with this status code.
+    Refused(u16),
+    /// The response is complete, but the gateway could not read a part of it.
+    Unread,
+}
+
+impl Ending {
+    const fn name(self) -> &'static str {
+        match self {
+            Self::Completed => "completed",
+            Self::Aborted => "aborted",
+            Self::Failed(_) => "failed",
+            Self::Refused(_) => "refused",
+            Self::Unread => "unread",
+        }
+    }
+}
+
+/// A decision and the result of its request.
+#[derive(Debug)]
+pub(crate) struct Entry {
+    decided: Decided,
+    unix_ms: u64,
+    at: Instant,
+    /// Time from the decision to the first part of the response.
+    first_part: OnceLock<Duration>,
+    /// Prompt tokens and cached prompt tokens that the worker reported.
+    reported: OnceLock<(u64, Option<u64>)>,
+    ending: OnceLock<Ending>,
+}
+
+impl Entry {
+    pub(crate) fn new(decided: Decided) -> Self {
+        Self {
+            decided,
+            unix_ms: unix_ms(),
+            at: Instant::now(),
+            first_part: OnceLock::new(),
+            reported: OnceLock::new(),
+            ending: OnceLock::new(),
+        }
+    }
+
+    pub(crate) const fn decided(&self) -> &Decided {
+        &self.decided
+    }
+
+    /// Records that the first part of the response has arrived. Only the first call has an effect.
+    pub(crate) fn response_started(&self) {
+        let _ = self.first_part.set(self.at.elapsed());
+    }
+
+    /// Records the usage that the worker reported. Only the first call has an effect.
+    pub(crate) fn record_usage(&self, prompt_tokens: u64, cached_tokens: Option<u64>) {
+        let _ = self.reported.set((prompt_tokens, cached_tokens));
+    }
+
+    /// Records the end of the request at this worker. Only the first call has an effect.
+    pub(crate) fn record_end(&self, ending: Ending) {
+        let _ = self.ending.set(ending);
+    }
+
+    pub(crate) fn shown(&self) -> DecisionShown {
+        let decided = &self.decided;
+        let chosen = CandidateShown {
+            worker: decided.worker.to_string(),
+            predicted_tokens: decided.predicted_tokens,
+            queued_tokens: decided.queued_tokens,
+            busy_tokens: decided.busy_tokens,
+            score: decided.score,
+        };
+        let runner_up = |other: &RunnerUp| CandidateShown {
+            worker: other.worker.to_string(),
+            predicted_tokens: other.predicted_tokens,
+            queued_tokens: other.queued_tokens,
+            busy_tokens: other.busy_tokens,
+            score: other.score,
+        };
+        let Version {
+            replica_id,
+            changes,
+        } = decided.version;
+        DecisionShown {
+            request_id: decided.request_id.to_string(),
+            attempt: decided.attempt,
+            unix_ms: self.unix_ms,
+            age_ms: millis(self.at.elapsed()),
+            policy: decided.policy.name().to_owned(),
+            reason: decided.reason.name().to_owned(),
+            outcome: decided.outcome.name().to_owned(),
+            looked_up_by: if decided.by_tokens { "tokens" } else { "bytes" }.to_owned(),
+            prompt_tokens: decided.prompt_tokens,
+            waited_ms: millis(decided.waited),
+            chosen,
+            role: decided.role.name().to_owned(),
+            runners_up: decided.runners_up.iter().map(runner_up).collect(),
+            shadow: decided.shadow.as_ref().map(|shadow| ShadowShown {
+                worker: shadow.worker.to_string(),
+                predicted_tokens: shadow.predicted_tokens,
+                selected_tokens: shadow.selected_tokens,
+            }),
+            view: ViewShown {
+                replica_id,
+                changes,
+                age_ms: millis(decided.view_age),
+            },
+            lookup_us: decided.lookup_us,
+            answer: self.answer(),
+        }
+    }
+
+    fn answer(&self) -> AnswerShown {
+        let ending = self.ending.get().copied();
+        let pending = if self.first_part.get().is_some() {
+            "answering"
+        } else {
+            "waiting"
+        };
+        let (fault, status) = match ending {
+            Some(Ending::Failed(fault)) => (Some(fault.name().to_owned()), None),
+            Some(Ending::Refused(status)) => (None, Some(status)),
+            Some(Ending::Completed | Ending::Aborted | Ending::Unread) | None => (None, None),
+        };
+        let reported = self.reported.get();
+        AnswerShown {
+            state: ending.map_or(pending, Ending::name).to_owned(),
+            fault,
+            status,
+            ttft_ms: self.first_part.get().map(|after| millis(*after)),
+            reported_prompt_tokens: reported.map(|(prompt, _)| *prompt),
+            reported_cached_tokens: reported.and_then(|(_, cached)| *cached),
+        }
+    }
+}
+
+fn millis(time: Duration) -> u64 {
+    u64::try_from(time.as_millis()).unwrap_or(u64::MAX)
+}

@@ -1,0 +1,139 @@
+//! Order and bound of the stored decisions, and the result of a request while it progresses.
+
+use std::time::Duration;
+
+use axum::http::{HeaderMap, HeaderValue};
+use covey_crdt::id::WorkerId;
+
+use super::*;
+use crate::http::fault::Fault;
+use crate::http::headers;
+use crate::http::request_id::RequestIds;
+use covey::fleet::Role;
+use covey::index::Version;
+use covey::policy::{Policy, Reason};
+use covey::router::{Outcome, RunnerUp};
+
+fn worker(name: &str) -> WorkerId {
+    WorkerId::new(name, 0).expect("a name")
+}
+
+fn decided(id: &str, to: &str) -> Decided {
+    let mut client = HeaderMap::new();
+    client.insert(
+        headers::REQUEST_ID,
+        HeaderValue::from_str(id).expect("plain"),
+    );
+    let other = RunnerUp {
+        worker: worker("other"),
+        predicted_tokens: 10,
+        queued_tokens: 400,
+        busy_tokens: 0,
+        score: 1_390,
+    };
+    Decided {
+        request_id: RequestIds::new(1).of(&client),
+        attempt: 1,
+        by_tokens: true,
+        policy: Policy::CacheAware,
+        reason: Reason::Holder,
+        outcome: Outcome::Hit,
+        worker: worker(to),
+        role: Role::Both,
+        prompt_tokens: 1_000,
+        predicted_tokens: 900,
+        queued_tokens: 50,
+        busy_tokens: 128,
+        waited: Duration::ZERO,
+        score: 150,
+        runners_up: vec![other],
+        shadow: None,
+        version: Version {
+            replica_id: 1,
+            changes: 7,
+        },
+        view_age: Duration::from_millis(3),
+        lookup_us: 21,
+    }
+}
+
+fn names(shown: &[DecisionShown]) -> Vec<&str> {
+    shown.iter().map(|one| one.request_id.as_str()).collect()
+}
+
+#[test]
+fn the_last_decisions_are_found_in_order_by_request_and_by_worker() {
+    let ring = Decisions::new(4);
+    assert!(ring.last(None, 20).is_empty());
+    for (id, to) in [
+        ("r1", "a"),
+        ("r2", "b"),
+        ("r3", "a"),
+        ("r3", "b"),
+        ("r4", "a"),
+        ("r5", "b"),
+    ] {
+        assert!(ring.store(|| decided(id, to)).is_some());
+    }
+    assert_eq!(
+        names(&ring.last(None, 20)),
+        ["r3", "r3", "r4", "r5"],
+        "the two oldest ones were replaced"
+    );
+    assert_eq!(names(&ring.last(None, 2)), ["r4", "r5"]);
+    assert_eq!(names(&ring.last(Some("a"), 20)), ["r3", "r4"]);
+    assert_eq!(
+        ring.of_request("r3")
+            .iter()
+            .map(|one| one.chosen.worker.as_str())
+            .collect::<Vec<_>>(),
+        ["a", "b"]
+    );
+    assert!(ring.of_request("r1").is_empty());
+    let none = Decisions::new(0);
+    assert!(none.store(|| unreachable!("nothing is stored")).is_none());
+    assert!(none.last(None, 20).is_empty());
+}
+
+#[test]
+fn each_part_of_the_result_is_shown_immediately_and_never_replaced() {
+    let ring = Decisions::new(4);
+    let entry = ring.store(|| decided("r1", "a")).expect("stored");
+    let answer = || ring.of_request("r1").remove(0).answer;
+    assert_eq!(
+        (answer().state.as_str(), answer().ttft_ms),
+        ("waiting", None)
+    );
+    entry.response_started();
+    assert!(answer().state == "answering" && answer().ttft_ms.is_some());
+    entry.record_usage(1_000, Some(896));
+    entry.record_usage(1_000, None);
+    entry.record_end(Ending::Failed(Fault::Broken));
+    entry.record_end(Ending::Completed);
+    let answer = answer();
+    assert_eq!(
+        (answer.state.as_str(), answer.fault.as_deref()),
+        ("failed", Some("broken"))
+    );
+    assert_eq!(
+        (answer.reported_prompt_tokens, answer.reported_cached_tokens),
+        (Some(1_000), Some(896))
+    );
+}
+
+#[test]
+fn decisions_of_parallel_threads_are_all_stored() {
+    let ring = Decisions::new(64);
+    std::thread::scope(|scope| {
+        for thread in 0..8 {
+            let ring = &ring;
+            scope.spawn(move || {
+                (0..8)
+                    .for_each(|nth| drop(ring.store(|| decided(&format!("r{thread}-{nth}"), "a"))))
+            });
+        }
+    });
+    let all = ring.last(None, 100);
+    let distinct: std::collections::BTreeSet<_> = names(&all).into_iter().collect();
+    assert_eq!(distinct.len(), 64);
+}

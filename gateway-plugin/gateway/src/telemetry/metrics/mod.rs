@@ -1,0 +1,235 @@
+//! All metrics of a gateway as text. Unknown values are absent, not 0 (I12).
+//!
+//! Not here: names and descriptions (`names`).
+
+mod driver;
+mod feeds;
+mod gateway;
+mod mesh;
+mod names;
+mod page;
+mod peers;
+mod predictions;
+mod process;
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use covey_mesh::status::Status;
+
+use crate::app::Gateway;
+use crate::status::MeshSnapshot;
+
+/// Returns all metrics as OpenMetrics text.
+pub(crate) fn text(
+    gateway: &Arc<Gateway>,
+    status: Arc<Status>,
+    snapshot: Option<Arc<MeshSnapshot>>,
+) -> String {
+    let gateway = Arc::clone(gateway);
+    page::written(move |page| {
+        let (silent, net) = (gateway.mesh().silent_for(), gateway.mesh().metrics());
+        gateway::write(page, &gateway)?;
+        predictions::write(page, &gateway)?;
+        page.gauge(
+            names::ENABLED,
+            page::flag(gateway.covey().config().mesh.net.is_some()),
+        )?;
+        mesh::write(page, &status, silent, snapshot.as_deref())?;
+        peers::write(page, &status, &net.links, silent)?;
+        let view = gateway.mesh().view();
+        let feeds = view
+            .gateways
+            .first()
+            .into_iter()
+            .flat_map(|own| own.feeds.values());
+        feeds::write(
+            page,
+            &feeds
+                .map(|feed| (feed.value.role, feed.value.report))
+                .collect::<Vec<_>>(),
+        )?;
+        mesh::events(page, &gateway.plugin().mesh_events())?;
+        driver::write(page, &net)
+    })
+}
+
+/// Converts OpenMetrics text to the older text format of Prometheus, in which the comments of a counter have its full name.
+pub(crate) fn classic(open: &str) -> String {
+    let types = open
+        .lines()
+        .filter_map(|line| line.strip_prefix("# TYPE ")?.strip_suffix(" counter"));
+    let counters: BTreeSet<&str> = types.collect();
+    let mut out = String::with_capacity(open.len() + 1_024);
+    for line in open.lines().filter(|line| *line != "# EOF") {
+        let name = line
+            .starts_with("# ")
+            .then(|| line.split(' ').nth(2))
+            .flatten();
+        match name.filter(|name| counters.contains(name)) {
+            Some(name) => out.push_str(&line.replacen(name, &format!("{name}_total"), 1)),
+            None => out.push_str(line),
+        }
+        out.push('\n');
+    }
+    out
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::{Duration, SystemTime, UNIX_EPOCH};
+
+    use covey_mesh::status::{PeerStatus, Phase};
+
+    use super::*;
+    use crate::status::{GatewayView, VerdictView};
+
+    fn text(status: &Status, age: Duration, snapshot: Option<MeshSnapshot>) -> String {
+        let status = status.clone();
+        page::written(move |page| {
+            mesh::write(page, &status, age, snapshot.as_ref())?;
+            peers::write(page, &status, &[], age)
+        })
+    }
+
+    fn has(text: &str, sample: &str) -> bool {
+        text.lines().any(|line| line.starts_with(sample))
+    }
+
+    fn two_equal() -> Status {
+        let of = |text: &str| Some(text.to_owned());
+        let peer = PeerStatus {
+            name: "b".to_owned(),
+            replica_id: "bb".to_owned(),
+            linked: true,
+            last_seen_ms: Some(100),
+            phase: Some(Phase::Clean),
+            digest: of("d"),
+            vector: of("v"),
+            lag_ops: Some(0),
+            lag_ms: Some(0),
+            ..PeerStatus::default()
+        };
+        let left = PeerStatus {
+            name: "c".to_owned(),
+            left: true,
+            linked: false,
+            ..peer.clone()
+        };
+        Status {
+            replica_id: "aa".to_owned(),
+            phase: Phase::Clean,
+            digest: of("d"),
+            vector: "v".to_owned(),
+            clock: "good".to_owned(),
+            peers: vec![peer, left],
+            ..Status::default()
+        }
+    }
+
+    /// Returns a snapshot with this age and the verdict `degraded`.
+    fn snapshot(ago_ms: u64) -> MeshSnapshot {
+        let now = SystemTime::now()
+            .duration_since(UNIX_EPOCH)
+            .expect("after 1970")
+            .as_millis();
+        let verdict = VerdictView {
+            word: "degraded".to_owned(),
+            converged_ms: Some(5_500),
+            ..VerdictView::default()
+        };
+        let gateways = [Some(0), Some(1), None].map(|group| GatewayView {
+            group,
+            ..GatewayView::default()
+        });
+        let t_ms = u64::try_from(now).expect("in range") - ago_ms;
+        MeshSnapshot {
+            t_ms,
+            verdict,
+            gateways: gateways.to_vec(),
+            ..MeshSnapshot::default()
+        }
+    }
+
+    #[test]
+    fn the_dashboards_verdict_is_used_unless_it_is_old() {
+        let fresh = text(&two_equal(), Duration::ZERO, Some(snapshot(500)));
+        for sample in [
+            "covey_mesh_converged 0",
+            "covey_mesh_verdict{word=\"degraded\"} 1",
+            "covey_mesh_state_groups 2",
+            "covey_mesh_last_converged_timestamp_seconds 5.5",
+        ] {
+            assert!(has(&fresh, sample), "{sample} is not in {fresh}");
+        }
+        let old = text(&two_equal(), Duration::ZERO, Some(snapshot(4_000)));
+        assert!(
+            has(&old, "covey_mesh_verdict{word=\"unknown\"} 1")
+                && !has(&old, "covey_mesh_converged"),
+            "{old}"
+        );
+        assert!(
+            has(&old, "covey_mesh_last_converged_timestamp_seconds 5.5")
+                && !has(&old, "covey_mesh_state_groups")
+        );
+        let silent = text(&two_equal(), Duration::from_secs(10), Some(snapshot(0)));
+        assert!(
+            has(&silent, "covey_mesh_verdict{word=\"unknown\"} 1"),
+            "{silent}"
+        );
+    }
+
+    #[test]
+    fn unknown_values_are_absent_and_times_do_not_advance_with_the_clock() {
+        let status = two_equal();
+        let now = text(&status, Duration::ZERO, None);
+        for sample in [
+            "covey_mesh_converged 1",
+            "covey_mesh_verdict{word=\"converged\"} 1",
+            "covey_mesh_verdict{word=\"unknown\"} 0",
+            "covey_mesh_lag_seconds{peer=\"b\"} 0",
+            "covey_mesh_peer_linked{peer=\"b\"} 1",
+        ] {
+            assert!(has(&now, sample), "{sample} is not in {now}");
+        }
+        for absent in [
+            "covey_mesh_clock_ahead",
+            "covey_mesh_peer_clock",
+            "covey_mesh_peer_quic",
+            "covey_mesh_peer_lag",
+        ] {
+            assert!(!has(&now, absent), "{absent} is in {now}");
+        }
+        assert!(
+            !now.contains("peer=\"c\""),
+            "a gateway that has left has no series: {now}"
+        );
+        let late = text(&status, Duration::from_secs(10), None);
+        assert!(
+            has(&late, "covey_mesh_verdict{word=\"unknown\"} 1")
+                && !has(&late, "covey_mesh_converged"),
+            "{late}"
+        );
+        assert!(
+            !has(&late, "covey_mesh_lag_") && !has(&late, "covey_mesh_state_groups"),
+            "{late}"
+        );
+        let at = |text: &str| {
+            let line = text
+                .lines()
+                .find(|line| line.starts_with("covey_mesh_replicated_timestamp_seconds{"));
+            line.and_then(|line| line.rsplit_once(' ')?.1.parse::<f64>().ok())
+                .expect("the series exists")
+        };
+        let behind = at(&now) - at(&late);
+        assert!((9.0..11.0).contains(&behind), "{behind}");
+    }
+
+    #[test]
+    fn the_older_format_has_full_names_of_counters_and_equal_samples() {
+        let open = "# HELP a_b What.\n# TYPE a_b counter\na_b_total{c=\"a_b\"} 1\n# HELP a Other.\n# TYPE a gauge\na 2\n# EOF\n";
+        let classic = classic(open);
+        let expected = "# HELP a_b_total What.\n# TYPE a_b_total counter\na_b_total{c=\"a_b\"} 1\n# HELP a Other.\n# TYPE a gauge\na 2\n";
+        assert_eq!(classic, expected);
+    }
+}

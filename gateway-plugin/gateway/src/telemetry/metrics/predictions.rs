@@ -1,0 +1,74 @@
+//! Metrics of token ids: the cost of tokenization, and the accuracy of predictions.
+//!
+//! Not here: sums over all measured requests (`gateway`).
+
+use std::fmt::Error;
+
+use super::page::{Page, flag};
+use crate::app::Gateway;
+use crate::telemetry::metrics::names;
+use covey::ERROR_BUCKETS_TOKENS;
+use covey::router::Mismatch;
+
+/// Upper bounds of the histogram of tokenization, microseconds.
+const TOKENIZE_BUCKETS_US: [u64; 10] = [
+    50, 100, 250, 500, 1_000, 2_500, 5_000, 10_000, 50_000, 250_000,
+];
+const OUTCOMES: [&str; 3] = ["exact", "over", "under"];
+
+pub(super) fn write(page: &mut Page<'_>, gateway: &Gateway) -> Result<(), Error> {
+    page.latency(
+        names::TOKENIZE,
+        &gateway.counters().tokenize,
+        TOKENIZE_BUCKETS_US,
+    )?;
+    page.gauge(
+        names::TOKENIZER_CACHE,
+        gateway.covey().tokenizers().cached_bytes() as f64,
+    )?;
+    page.counters(
+        names::UNTOKENIZED,
+        "reason",
+        gateway.covey().tokenizers().unscorable(),
+    )?;
+    let outcomes = gateway.covey().predictions().snapshot();
+    page.counters(
+        names::PREDICTIONS,
+        "outcome",
+        OUTCOMES.into_iter().zip(outcomes.requests),
+    )?;
+    page.counters(
+        names::PREDICTION_TOKENS,
+        "outcome",
+        OUTCOMES.into_iter().zip(outcomes.tokens),
+    )?;
+    let bounds = ERROR_BUCKETS_TOKENS
+        .map(|bound| bound as f64)
+        .into_iter()
+        .chain([f64::INFINITY]);
+    let buckets: Vec<(f64, u64)> = bounds.zip(outcomes.errors).collect();
+    let [_, over, under] = outcomes.tokens;
+    let count = outcomes.errors.iter().sum();
+    page.histogram(
+        names::PREDICTION_ERROR,
+        (over + under) as f64,
+        count,
+        &buckets,
+    )?;
+    let of = |worker: &std::sync::Arc<covey::runtime::workers::Worker>| {
+        let diagnosis = worker.detector().diagnose();
+        (diagnosis.requests > 0).then(|| (worker.id.to_string(), diagnosis.mismatch))
+    };
+    let judged: Vec<(String, Option<Mismatch>)> =
+        gateway.workers().all().iter().filter_map(of).collect();
+    let gauges = judged.iter().flat_map(|(worker, found)| {
+        Mismatch::ALL.map(|mismatch| {
+            (
+                worker.as_str(),
+                mismatch.name(),
+                flag(*found == Some(mismatch)),
+            )
+        })
+    });
+    page.gauges_by_two(names::WORKER_MISMATCH, ["worker", "why"], gauges)
+}
