@@ -93,7 +93,7 @@ pub enum Local {
         capacity_tokens: Option<u64>,
     },
     /// Whether the gateway's configuration or discovery lists a worker. A worker that no live gateway lists for a minute is
-    /// removed (R5).
+    /// removed (R5). Only gateways that list a worker own its feed.
     Listed {
         /// The worker.
         worker: WorkerId,

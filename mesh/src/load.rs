@@ -1,7 +1,8 @@
 //! Load registers: the outstanding work of each gateway on each worker. Each register has a single writer, and only changed
 //! registers are sent.
 //!
-//! Registers also show which gateway lists which worker, so that workers that no live gateway lists can be removed (R5).
+//! Registers also show which gateway lists which worker, so that workers that no live gateway lists can be removed (R5). Only
+//! gateways that list a worker own its feed.
 //!
 //! Not here: sending (`log::push`), counting requests (the gateway), routing by load (its policy).
 
@@ -91,7 +92,7 @@ impl OwnLoads {
             .map_or_else(Load::default, |(register, _)| register.load)
     }
 
-    fn is_listed(&self, worker: &WorkerId) -> bool {
+    pub(crate) fn is_listed(&self, worker: &WorkerId) -> bool {
         self.registers
             .get(worker)
             .is_some_and(|(register, _)| register.is_listed)
@@ -215,11 +216,16 @@ impl Loads {
 
     /// Returns whether this gateway or one of these peers lists a worker.
     pub(crate) fn is_listed(&self, worker: &WorkerId, live: &[ReplicaId]) -> bool {
-        let theirs = || {
-            live.iter()
-                .filter_map(|peer| self.peers.get(peer)?.get(worker))
-        };
-        self.own.is_listed(worker) || theirs().any(|register| register.is_listed)
+        self.own.is_listed(worker) || live.iter().any(|peer| self.is_listed_by(worker, *peer))
+    }
+
+    /// Returns whether a peer lists a worker.
+    pub(crate) fn is_listed_by(&self, worker: &WorkerId, peer: ReplicaId) -> bool {
+        let register = self
+            .peers
+            .get(&peer)
+            .and_then(|registers| registers.get(worker));
+        register.is_some_and(|register| register.is_listed)
     }
 
     /// Returns whether prompts wait at a worker, by the registers of this gateway and these peers.

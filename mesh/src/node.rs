@@ -336,7 +336,7 @@ impl Node {
         self.repair.maintain(ctx, logs, members);
         let is_ready = self.repair.has_joined() && !self.workers.has_left;
         self.events
-            .maintain(ctx, logs, members, &self.config, is_ready);
+            .maintain(ctx, logs, members, &self.loads, &self.config, is_ready);
         let may_expire = self.repair.phase() == Phase::Clean
             && self.clock.state() == ClockState::Good
             && is_ready;

@@ -3,9 +3,14 @@
 //! A gateway can own feeds after it has been reachable and ready for a while, so an unstable gateway owns none. During a partition,
 //! each side assigns all workers to its own gateways.
 //!
-//! The owners of a worker are the first gateways in the order of a rendezvous hash. The first one publishes the feed and expires idle
-//! placements, the second is the standby. If gateways disagree about the owner, no harm is done: both publish watermark raises and feed
-//! ops that do not depend on the publisher.
+//! The owners of a feed are the first two gateways in rendezvous order that list its worker. The
+//! first one publishes the feed, the second is the standby. Load registers show which gateway lists
+//! which worker. They do not show event endpoints, so the gateways that read any events and list a
+//! worker must all have its endpoint.
+//!
+//! The first of all live gateways expires the idle placements of a worker. If gateways disagree
+//! about an owner, no harm is done: both publish watermark raises and feed ops that do not depend on
+//! the publisher.
 //!
 //! Not here: publishing (`events`).
 
@@ -18,13 +23,14 @@ use super::{Events, Feed};
 use crate::context::Context;
 use crate::input::MonoTime;
 use crate::limits::{EXCHANGE_MS, FEED_STARTS, LINGER_MS, SETTLE_MS};
+use crate::load::Loads;
 use crate::log::Logs;
 use crate::members::Members;
 use crate::node_config::NodeConfig;
 use crate::output::{FeedCommand, Output};
 use crate::phase::Phase;
 
-/// Roles are assigned again at least this often, in milliseconds.
+/// Roles are assigned again at least this often, in milliseconds. They follow changes of the worker lists within this time.
 const ASSIGN_MS: u64 = 1_000;
 
 impl Events {
@@ -51,6 +57,7 @@ impl Events {
         ctx: &mut Context,
         logs: &mut Logs,
         members: &mut Members,
+        loads: &Loads,
         config: &NodeConfig,
         is_ready: bool,
     ) {
@@ -58,7 +65,7 @@ impl Events {
             return;
         }
         self.update_fitness(ctx.now, members, is_ready);
-        self.assign(ctx, logs, members, config);
+        self.assign(ctx, logs, members, loads, config);
         self.take_over(ctx, logs);
         self.maintain_transfers(ctx, logs, members);
     }
@@ -104,6 +111,7 @@ impl Events {
         ctx: &mut Context,
         logs: &mut Logs,
         members: &Members,
+        loads: &Loads,
         config: &NodeConfig,
     ) {
         if self.readable.is_empty() {
@@ -118,7 +126,7 @@ impl Events {
         let mut starts = self.fetches.subscriber_states();
         let mut roles = Vec::new();
         for worker in &self.readable {
-            let next = self.next_role(ctx, logs, worker, &fit);
+            let next = self.next_role(ctx, logs, loads, worker, &fit);
             if next == self.role(worker) {
                 continue;
             }
@@ -141,10 +149,18 @@ impl Events {
         &self,
         ctx: &Context,
         logs: &Logs,
+        loads: &Loads,
         worker: &WorkerId,
         fit: &[(GatewayName, ReplicaId)],
     ) -> Role {
-        let (first, second) = first_two(worker, fit);
+        let lists = |gateway| {
+            if gateway == ctx.replica_id {
+                loads.own.is_listed(worker)
+            } else {
+                loads.is_listed_by(worker, gateway)
+            }
+        };
+        let (first, second) = first_two(worker, fit, lists);
         let wanted = if first == Some(ctx.replica_id) {
             Role::Publisher
         } else if second == Some(ctx.replica_id) {
@@ -223,14 +239,19 @@ pub(crate) fn is_owner(config: &NodeConfig, members: &Members, worker: &WorkerId
     owner(worker, members.live_names().chain([&config.name])) == Some(&config.name)
 }
 
-/// Returns the first and the second owner of a worker's feed. Of two replica IDs with one name, the newer one counts.
+/// Returns the first and the second owner of a worker's feed among the gateways that list it. Of two replica IDs with one name, the newer one counts.
 fn first_two(
     worker: &WorkerId,
     fit: &[(GatewayName, ReplicaId)],
+    lists: impl Fn(ReplicaId) -> bool,
 ) -> (Option<ReplicaId>, Option<ReplicaId>) {
     let (mut first, mut second) = (None, None);
     for (name, replica_id) in fit {
         let next = Some((rank(worker, name), name, *replica_id));
+        // The rank is compared first: if all of 64 gateways list the worker, only about 9 registers are read.
+        if next <= second || !lists(*replica_id) {
+            continue;
+        }
         let has_name = |owner: Option<(u64, &GatewayName, ReplicaId)>| {
             owner.is_some_and(|(_, known, _)| known == name)
         };
@@ -238,7 +259,7 @@ fn first_two(
             first = first.max(next);
         } else if next > first {
             (first, second) = (next, first);
-        } else if next > second {
+        } else {
             second = next;
         }
     }

@@ -17,6 +17,7 @@ mod peers;
 mod repair;
 mod replica_ids;
 mod replication;
+mod roles;
 mod summaries;
 mod transfers;
 mod vectors;
@@ -346,6 +347,24 @@ impl Net {
             capacity_tokens: None,
         };
         self.input(nth, Input::Local(probed));
+    }
+
+    /// Adds a worker with an event endpoint to the configuration of a node, or removes it.
+    pub(super) fn list_with_events(&mut self, nth: usize, worker: WorkerId, is_listed: bool) {
+        self.input(
+            nth,
+            Input::Local(Local::Listed {
+                worker: worker.clone(),
+                is_listed,
+            }),
+        );
+        self.input(
+            nth,
+            Input::Local(Local::CanReadEvents {
+                worker,
+                can: is_listed,
+            }),
+        );
     }
 
     pub(super) fn incarnation(&self, nth: usize) -> Incarnation {

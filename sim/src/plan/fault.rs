@@ -205,6 +205,13 @@ pub enum Fault {
         /// The worker.
         worker: usize,
     },
+    /// Only some gateways list a worker from now on. This outlasts the faults, unless none of these gateways is healthy.
+    ListedBy {
+        /// The worker.
+        worker: usize,
+        /// The gateways, as bits.
+        nodes: u64,
+    },
     /// An engine restarts with the boot ID of an earlier process.
     WorkerOldBootId {
         /// The worker.

@@ -79,6 +79,7 @@ impl World {
             }
             Fault::WorkerRestart { .. }
             | Fault::Unsubscribe { .. }
+            | Fault::ListedBy { .. }
             | Fault::WorkerOldBootId { .. }
             | Fault::WorkerFlap { .. }
             | Fault::Remove { .. }
@@ -103,6 +104,7 @@ impl World {
                 self.restart_engine(worker);
             }
             Fault::Unsubscribe { node, worker } => self.unsubscribe(node, worker),
+            Fault::ListedBy { worker, nodes } => self.change_lists(worker, nodes),
             Fault::WorkerOldBootId { worker, process } => self.repeat_boot_id(worker, process),
             Fault::WorkerFlap { worker, for_ms } => {
                 let engine = &mut self.engines[worker];
@@ -317,8 +319,7 @@ impl World {
             FollowUp::Returned { worker } => {
                 self.engines[worker].is_removed = false;
                 self.increment_counter("worker-returned");
-                (0..self.slots.len())
-                    .for_each(|slot| self.list(slot, self.traffic.worker(worker), true));
+                (0..self.slots.len()).for_each(|slot| self.report_listing(slot, worker));
             }
         }
     }

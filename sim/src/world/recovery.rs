@@ -15,8 +15,15 @@ impl World {
     pub(super) fn start_recovery(&mut self) {
         self.is_recovering = true;
         self.network.recover();
+        let healthy: Vec<usize> = (0..self.slots.len())
+            .filter(|slot| self.is_healthy(*slot))
+            .collect();
         for engine in &mut self.engines {
             (engine.flaps, engine.is_removed) = (false, false);
+            // The healthy gateways must converge without the others, so one of them must reach the worker.
+            if !healthy.iter().any(|slot| engine.is_listed_by(*slot)) {
+                engine.listed_by = u64::MAX;
+            }
         }
         for slot in 0..self.slots.len() {
             for replica_id in std::mem::take(&mut self.slots[slot].blocked) {

@@ -32,6 +32,8 @@ pub(super) struct Engine {
     pub(super) is_disturbed: bool,
     /// Number of times that an operator raised its incarnation.
     pub(super) raised: usize,
+    /// The gateways that list it, as bits.
+    pub(super) listed_by: u64,
 }
 
 impl Engine {
@@ -44,7 +46,12 @@ impl Engine {
             is_removed: false,
             is_disturbed: false,
             raised: 0,
+            listed_by: u64::MAX,
         }
+    }
+
+    pub(super) const fn is_listed_by(&self, slot: usize) -> bool {
+        self.listed_by >> slot & 1 == 1
     }
 
     pub(super) fn boot_id(&self) -> u64 {
@@ -127,8 +134,25 @@ impl World {
     /// Reports all workers of the configuration to a gateway that has started.
     pub(super) fn list_all(&mut self, slot: usize) {
         for worker in 0..self.engines.len() {
-            if !self.engines[worker].is_removed {
-                self.list(slot, self.traffic.worker(worker), true);
+            self.report_listing(slot, worker);
+        }
+    }
+
+    /// Reports to a gateway whether it lists a worker, unless discovery has removed the worker.
+    pub(super) fn report_listing(&mut self, slot: usize, worker: usize) {
+        let engine = &self.engines[worker];
+        if !engine.is_removed {
+            self.list(slot, self.traffic.worker(worker), engine.is_listed_by(slot));
+        }
+    }
+
+    /// Changes the gateways that list a worker and have its event endpoint.
+    pub(super) fn change_lists(&mut self, worker: usize, nodes: u64) {
+        self.engines[worker].listed_by = nodes;
+        for slot in 0..self.slots.len() {
+            self.report_listing(slot, worker);
+            if self.feeds.is_some() {
+                self.register_feed(slot, worker);
             }
         }
     }
@@ -145,7 +169,7 @@ impl World {
             return;
         };
         let engine = &self.engines[worker];
-        if engine.is_removed {
+        if engine.is_removed || !engine.is_listed_by(slot) {
             return;
         }
         let mut boot_id = engine.boot_id();
@@ -186,7 +210,11 @@ impl World {
     }
 
     pub(super) fn probe_reply(&mut self, reply: ProbeReply) {
-        if self.replica_ids[reply.node] != Some(reply.replica_id) {
+        // A gateway cancels the probes of a worker that it no longer lists.
+        let worker = self.traffic.number(&reply.worker);
+        let is_cancelled =
+            worker.is_some_and(|worker| !self.engines[worker].is_listed_by(reply.node));
+        if is_cancelled || self.replica_ids[reply.node] != Some(reply.replica_id) {
             return;
         }
         let ProbeReply {

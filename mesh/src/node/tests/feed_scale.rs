@@ -58,13 +58,7 @@ fn a_gateway_that_reads_hundreds_of_feeds_reports_each_every_second_i12() {
     let feeds = 4 * SUMMARY_FEEDS + 5;
     let mut net = Net::mesh(&["a", "b"]);
     for nth in 0..feeds {
-        net.input(
-            0,
-            Input::Local(Local::CanReadEvents {
-                worker: named(nth),
-                can: true,
-            }),
-        );
+        net.list_with_events(0, named(nth), true);
     }
     let report = FeedReport {
         health: FeedHealth::Exact,
@@ -89,13 +83,7 @@ fn a_gateway_that_reads_hundreds_of_feeds_reports_each_every_second_i12() {
         seen.values()
             .all(|feed| feed.age_ms <= 1_500 && feed.value.report.health == FeedHealth::Exact)
     );
-    net.input(
-        0,
-        Input::Local(Local::CanReadEvents {
-            worker: named(7),
-            can: false,
-        }),
-    );
+    net.list_with_events(0, named(7), false);
     net.run(5_000);
     let view = net.nodes[1].view(net.now());
     assert_eq!(
@@ -113,21 +101,9 @@ fn feeds_of_replaced_workers_leave_space_for_new_ones() {
     for deployment in 0..4 {
         for nth in deployment * FLEET..(deployment + 1) * FLEET {
             if let Some(replaced) = nth.checked_sub(FLEET) {
-                net.input(
-                    0,
-                    Input::Local(Local::CanReadEvents {
-                        worker: named(replaced),
-                        can: false,
-                    }),
-                );
+                net.list_with_events(0, named(replaced), false);
             }
-            net.input(
-                0,
-                Input::Local(Local::CanReadEvents {
-                    worker: named(nth),
-                    can: true,
-                }),
-            );
+            net.list_with_events(0, named(nth), true);
         }
         let last = named((deployment + 1) * FLEET - 1);
         net.run_until(60_000, |net| {
@@ -144,13 +120,7 @@ fn a_gateway_that_takes_over_forty_feeds_receives_the_state_of_each_subscriber()
         ..FeedReport::default()
     };
     for nth in 0..40 {
-        net.input(
-            0,
-            Input::Local(Local::CanReadEvents {
-                worker: named(nth),
-                can: true,
-            }),
-        );
+        net.list_with_events(0, named(nth), true);
     }
     net.run(4_500);
     for nth in 0..40 {

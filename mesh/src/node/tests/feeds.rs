@@ -96,13 +96,7 @@ pub(super) fn mesh(names: &[&str]) -> Net {
 
 fn read_events(net: &mut Net, nodes: &[usize]) {
     for nth in nodes {
-        net.input(
-            *nth,
-            Input::Local(Local::CanReadEvents {
-                worker: worker(),
-                can: true,
-            }),
-        );
+        net.list_with_events(*nth, worker(), true);
     }
     net.run(SETTLE_MS + 1_000);
 }
@@ -465,13 +459,7 @@ fn a_gateway_that_loses_a_feed_continues_for_a_while_and_a_new_one_waits() {
     let mut net = mesh(&["a", "b"]);
     let joined = net.join("c");
     (0..2).for_each(|nth| net.link(joined, nth));
-    net.input(
-        joined,
-        Input::Local(Local::CanReadEvents {
-            worker: worker(),
-            can: true,
-        }),
-    );
+    net.list_with_events(joined, worker(), true);
     net.run(SETTLE_MS - 500);
     assert_eq!(
         net.nodes[joined].feed_role(&worker()),

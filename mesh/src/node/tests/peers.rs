@@ -27,13 +27,7 @@ fn two_live_gateways_with_one_name_are_reported_and_both_continue_to_work_r9() {
         );
     }
     for nth in 0..3 {
-        net.input(
-            nth,
-            Input::Local(Local::CanReadEvents {
-                worker: worker(),
-                can: true,
-            }),
-        );
+        net.list_with_events(nth, worker(), true);
     }
     net.run(5_000);
     let publishers = net

@@ -75,6 +75,20 @@ impl Plan {
         self.draw_raises();
     }
 
+    /// Returns the plan with workers that only some gateways list. [`Self::from_seed`] does not draw this class of faults.
+    #[must_use]
+    pub fn with_partial_lists(mut self) -> Self {
+        let mut random = self.random("lists");
+        for _ in 0..random.between(1, 2 * self.workers as u64) {
+            let (at_ms, worker) = (self.moment(&mut random), random.index(self.workers));
+            let count = random.magnitude(1, self.nodes as u64);
+            let nodes = (0..count).fold(0, |nodes, _| nodes | 1 << random.index(self.nodes));
+            self.event(at_ms, Fault::ListedBy { worker, nodes });
+        }
+        self.events.sort_by_key(|event| event.at_ms);
+        self
+    }
+
     /// Half of them occur just before the engines stop, when no further batch hides an op that is missing.
     fn draw_raises(&mut self) {
         if let Some(mut random) = self.random_if("raises", 0.5) {

@@ -18,19 +18,17 @@ use super::{Signal, SimSubscriber, Task};
 const CONNECT_US: (u64, u64) = (2_000, 400_000);
 
 impl World {
-    /// Reports to a node that it can read the events of all workers.
+    /// Reports to a node that it can read the events of the workers that it lists.
     pub(in crate::world) fn register_feeds(&mut self, node: usize) {
         if self.feeds.is_some() {
             (0..self.engines.len()).for_each(|worker| self.register_feed(node, worker));
         }
     }
 
-    pub(super) fn register_feed(&mut self, node: usize, worker: usize) {
+    pub(in crate::world) fn register_feed(&mut self, node: usize, worker: usize) {
+        let can = self.engines[worker].is_listed_by(node);
         let worker = self.traffic.worker(worker);
-        self.handle(
-            node,
-            Input::Local(Local::CanReadEvents { worker, can: true }),
-        );
+        self.handle(node, Input::Local(Local::CanReadEvents { worker, can }));
     }
 
     /// Starts the subscribers of a copied node. It has their roles already.

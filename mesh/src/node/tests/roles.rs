@@ -1,0 +1,73 @@
+//! Hazards of gateways that list different workers: feeds without a subscriber, roles that outlast a change of the lists.
+
+use super::feed_faults::named;
+use super::feeds::with;
+use super::*;
+use crate::events::feed::Role;
+use crate::limits::{LINGER_MS, SETTLE_MS};
+
+/// Time within which roles follow a change of the lists, in milliseconds.
+const FOLLOW_MS: u64 = 1_200;
+
+/// Four gateways that can own feeds. None of them lists the test's worker.
+fn mesh() -> Net {
+    let mut net = Net::mesh(&["a", "b", "c", "d"]);
+    (0..4).for_each(|nth| net.list_with_events(nth, named(nth), true));
+    net.run(SETTLE_MS + 1_000);
+    net
+}
+
+/// Returns the publishers, followed by the standbys.
+fn owners(net: &Net) -> Vec<usize> {
+    [with(net, Role::Publisher), with(net, Role::Standby)].concat()
+}
+
+#[test]
+fn the_only_gateway_that_lists_a_worker_publishes_its_feed() {
+    let mut net = mesh();
+    for only in 0..4 {
+        (0..4).for_each(|nth| net.list_with_events(nth, worker(), nth == only));
+        net.run(FOLLOW_MS);
+        assert_eq!(with(&net, Role::Publisher), [only]);
+        assert_eq!(with(&net, Role::Off).len(), 3);
+    }
+}
+
+#[test]
+fn roles_follow_gateways_that_stop_and_start_listing_a_worker() {
+    let mut net = mesh();
+    (0..4).for_each(|nth| net.list_with_events(nth, worker(), true));
+    net.run(FOLLOW_MS);
+    let first = owners(&net);
+    assert_eq!(first.len(), 2);
+
+    // The event endpoints stay, so the lists alone decide.
+    let list = |net: &mut Net, is_listed| {
+        for nth in &first {
+            net.input(
+                *nth,
+                Input::Local(Local::Listed {
+                    worker: worker(),
+                    is_listed,
+                }),
+            );
+        }
+        net.run(FOLLOW_MS);
+    };
+    list(&mut net, false);
+    let next = owners(&net);
+    assert!(
+        next.len() == 2 && next.iter().all(|nth| !first.contains(nth)),
+        "{first:?}, then {next:?}"
+    );
+    assert_eq!(
+        with(&net, Role::Leaving).len(),
+        2,
+        "the successors can fetch the subscribers' state"
+    );
+
+    list(&mut net, true);
+    assert_eq!(owners(&net), first);
+    net.run(LINGER_MS + FOLLOW_MS);
+    assert_eq!(with(&net, Role::Off).len(), 2);
+}
