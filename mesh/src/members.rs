@@ -154,19 +154,6 @@ impl Members {
         }
     }
 
-    /// Returns a peer if it can be a donor now, and otherwise a random other donor: many gateways may need the state of this peer.
-    pub(crate) fn donor_or_other(&self, ctx: &mut Context, peer: ReplicaId) -> ReplicaId {
-        let is_available = self
-            .get(peer)
-            .is_some_and(|peer| peer.is_available(ctx.now));
-        let others = if is_available {
-            Vec::new()
-        } else {
-            self.donors(ctx.now)
-        };
-        ctx.pick(&others).unwrap_or(peer)
-    }
-
     /// Returns the names of the live gateways without this one.
     pub(crate) fn live_names(&self) -> impl Iterator<Item = &GatewayName> {
         self.peers
@@ -190,7 +177,7 @@ impl Members {
     }
 
     /// Returns the peers with a due exchange, and schedules the next exchanges.
-    pub(crate) fn due_exchanges(&mut self, ctx: &mut crate::context::Context) -> Vec<ReplicaId> {
+    pub(crate) fn due_exchanges(&mut self, ctx: &mut Context) -> Vec<ReplicaId> {
         let (mut due, now) = (Vec::new(), ctx.now);
         for (replica_id, peer) in self
             .peers

@@ -57,8 +57,8 @@ impl Node {
             Message::Trimmed(trimmed) => match logs.on_trimmed(from, &trimmed) {
                 Some(gone) => {
                     if !gone.replica_ids.is_empty() {
-                        let donor = self.members.donor_or_other(ctx, from);
-                        self.repair.start(ctx, logs, donor, RepairReason::Trimmed);
+                        self.repair
+                            .on_trimmed(ctx, logs, &self.members, from, gone.replica_ids);
                     }
                     gone.feeds
                         .into_iter()
@@ -89,7 +89,7 @@ impl Node {
             }
             Message::RepairDeferred(message) => {
                 self.repair
-                    .on_deferred(ctx, &mut self.members, from, &message)
+                    .on_deferred(ctx, logs, &mut self.members, from, &message)
             }
             Message::RepairEnd(end) => self.repair.on_end(&mut self.members, from, &end),
             Message::TransferRequest(request) => {

@@ -11,6 +11,7 @@
 
 mod donor;
 mod session;
+mod trimmed;
 
 use std::collections::BTreeMap;
 
@@ -293,6 +294,7 @@ impl Repair {
     pub(crate) fn on_deferred(
         &mut self,
         ctx: &mut Context,
+        logs: &Logs,
         members: &mut Members,
         from: ReplicaId,
         message: &RepairDeferred,
@@ -308,18 +310,19 @@ impl Repair {
         }
         let retry_after_ms = message.retry_after_ms.min(RETRY_AFTER_MS_MAX);
         let until = ctx.now.plus_ms(retry_after_ms);
-        if session.has_merged || message.has_permit {
-            session.deferred(until);
-        } else {
-            self.session = None;
-            if let Some(peer) = members.peers.get_mut(&from) {
-                peer.avoid_until = Some(until);
-            }
-        }
         ctx.record_event(MeshEvent::RepairDeferred {
             donor: from,
             retry_after_ms,
         });
+        if session.has_merged || message.has_permit {
+            return session.deferred(until);
+        }
+        let trimmed = std::mem::take(&mut session.trimmed);
+        self.session = None;
+        if let Some(peer) = members.peers.get_mut(&from) {
+            peer.avoid_until = Some(until);
+        }
+        self.retry_trimmed(ctx, logs, members, trimmed);
     }
 
     /// Counts chain content that the donor sent.

@@ -22,6 +22,8 @@ pub(super) struct Session {
     pub(super) walk: Walk,
     /// The donor's digest that caused the session, if a mismatch did.
     pub(super) cause: Option<Digest>,
+    /// The logs whose trimmed ops caused the session, if any did.
+    pub(super) trimmed: Vec<ReplicaId>,
     /// The donor's vector with the first reply. It is adopted at the end.
     pub(super) start: BTreeMap<ReplicaId, u64>,
     /// The donor's vector with the last reply.
@@ -51,6 +53,7 @@ impl Session {
             id,
             walk: Walk::new(id, sizes),
             cause: None,
+            trimmed: Vec::new(),
             start: BTreeMap::new(),
             donor_vector: BTreeMap::new(),
             has_merged: false,

@@ -141,6 +141,41 @@ fn the_permit_of_a_receiver_that_vanished_is_given_to_another() {
     );
 }
 
+/// Hazard: gateways that miss trimmed ops all wait for the writer, although other peers have the same state.
+#[test]
+fn a_receiver_that_the_writer_defers_turns_to_a_peer_with_the_missing_ops_i10() {
+    let mut net = Net::mesh_of(
+        &["writer", "complete", "slow", "late", "behind"],
+        Sizes {
+            permits: 1,
+            ..small()
+        },
+    );
+    let (writer, complete, slow, late, behind) = (0, 1, 2, 3, 4);
+    net.probe(writer, "t");
+    net.run(50);
+    for nth in [slow, late, behind] {
+        (0..nth).for_each(|other| net.cut(other, nth));
+    }
+    for chain in 0..CHAINS {
+        net.place(writer, [chain, 100 + chain]);
+    }
+    net.run(400);
+    // This session occupies the writer's only permit for the rest of the test.
+    net.slow_ms.insert((writer, slow, Class::Repair), 1_000);
+    net.link(writer, slow);
+    net.run_until(2_000, |net| net.nodes[slow].status(net.now()).repairing);
+    [writer, complete, behind]
+        .into_iter()
+        .for_each(|other| net.link(late, other));
+    net.run_until(1_000, |net| net.is_equal(writer, late));
+    let is_done_by_complete = |event: &MeshEvent| matches!(event, MeshEvent::RepairDone { donor, .. } if *donor == net.replica_id(complete));
+    assert_eq!(
+        (deferrals(&net, late), net.count(late, is_done_by_complete)),
+        (1, 1)
+    );
+}
+
 #[test]
 fn a_donor_that_crashes_during_a_session_is_replaced_and_nothing_is_sent_twice() {
     let mut net = donor(small());
