@@ -11,10 +11,10 @@ use std::sync::{Arc, Mutex, PoisonError};
 use bytes::Bytes;
 use covey_crdt::digest::Digest;
 use covey_mesh::class::Class;
+use covey_mesh::input::MonoTime;
 use covey_mesh::mesh_event::MeshEvent;
 
 use crate::plan::Plan;
-use crate::world::World;
 
 /// Largest number of events that a [`Collector`] stores.
 const STEPS_MAX: usize = 400_000;
@@ -70,8 +70,8 @@ pub trait Tracer: Send {
         true
     }
 
-    /// Receives a mesh event of a node before the other outputs of the same turn.
-    fn record_event(&mut self, _world: &World, _node: usize, _event: &MeshEvent) {}
+    /// Receives a mesh event of a node before the other outputs of the same turn. `now` is the node's clock.
+    fn record_event(&mut self, _node: usize, _now: MonoTime, _event: &MeshEvent) {}
 
     /// Receives a frame that a node sends.
     fn frame(&mut self, _node: usize, _class: Class, _frame: &Bytes) {}

@@ -17,7 +17,7 @@ use super::arm::{Arm, installed};
 use super::client::Form;
 use super::load::{Load, Pace};
 use super::report::{Run, finish, table};
-use super::run::Setup;
+use super::setup::Setup;
 use super::{Options, interruptible, up_to};
 use crate::workload::{Shape, Workload, WorkloadConfig};
 

@@ -18,7 +18,7 @@ use super::fleet::Fleet;
 use super::load::{Load, Pace, Player};
 use super::progress::Progress;
 use super::report::{Run, finish, percent, print, table};
-use super::run::Setup;
+use super::setup::Setup;
 use super::{Options, interruptible, optimum, up_to};
 use crate::workload::{Recording, RecordingConfig, Shape, Workload, WorkloadConfig};
 

@@ -2,8 +2,7 @@
 //!
 //! Not here: measuring (`run`), installing Envoy (`make check-envoy`).
 
-use std::net::SocketAddr;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::process::ExitCode;
 use std::time::Duration;
 
@@ -11,16 +10,14 @@ use clap::Args;
 
 use super::arm::Arm;
 use super::client::Form;
+use super::envoy_command::Envoys;
 use super::fault::Fault;
-use super::gateway::Worker;
 use super::load::{Load, Pace};
 use super::report::{finish, table};
-use super::run::Setup;
+use super::setup::Setup;
 use super::{Options, interruptible, up_to};
 use crate::workload::{Shape, Workload, WorkloadConfig};
 
-/// The configuration in the documentation.
-const CONFIGURATION: &str = include_str!("../../../gateway-plugin/docs/envoy.yaml");
 /// Time between the starts of the first conversations.
 const RAMP: Duration = Duration::from_millis(100);
 /// Short requests.
@@ -51,76 +48,6 @@ pub struct EnvoyArgs {
     requests: usize,
     #[command(flatten, next_help_heading = "Fleet")]
     options: Options,
-}
-
-/// The Envoys of a run.
-#[derive(Clone, Copy, Debug)]
-pub(super) struct Envoys<'a> {
-    /// The binary.
-    pub(super) program: &'a Path,
-    /// Their number.
-    pub(super) count: usize,
-}
-
-impl Envoys<'_> {
-    /// Returns the command line of an Envoy. Writes its configuration to `files`.
-    pub(super) fn command(
-        &self,
-        name: &str,
-        clients: SocketAddr,
-        workers: &[Worker],
-        pickers: &[SocketAddr],
-        files: &Path,
-    ) -> Result<Vec<String>, String> {
-        let workers: Result<Vec<SocketAddr>, _> = workers
-            .iter()
-            .map(|worker| worker.url.trim_start_matches("http://").parse())
-            .collect();
-        let workers = workers.map_err(|why| format!("an engine has no address: {why}"))?;
-        let text = with_addresses(CONFIGURATION, "# clients", &[clients]);
-        let text = with_addresses(&text, "# a worker", &workers);
-        let text = with_addresses(&text, "# a picker", pickers);
-        let file = files.join(format!("{name}.yaml"));
-        std::fs::write(&file, text)
-            .map_err(|why| format!("{} cannot be written: {why}", file.display()))?;
-        let words = [
-            "-c",
-            &file.display().to_string(),
-            "--disable-hot-restart",
-            "-l",
-            "warn",
-        ]
-        .map(str::to_owned);
-        Ok([self.program.display().to_string()]
-            .into_iter()
-            .chain(words)
-            .collect())
-    }
-}
-
-/// Replaces the lines that end with `mark` by one for each address.
-fn with_addresses(text: &str, mark: &str, addresses: &[SocketAddr]) -> String {
-    let (mut result, mut is_done) = (String::new(), false);
-    for line in text.lines() {
-        let parts = line.trim_end().ends_with(mark).then(|| {
-            let (start, rest) = line.split_once("socket_address: {")?;
-            Some((start, rest.split_once('}')?.1))
-        });
-        match parts.flatten() {
-            None => result += &format!("{line}\n"),
-            Some(_) if is_done => {}
-            Some((start, end)) => {
-                for address in addresses {
-                    let (ip, port) = (address.ip(), address.port());
-                    result += &format!(
-                        "{start}socket_address: {{ address: {ip}, port_value: {port} }}{end}\n"
-                    );
-                }
-                is_done = true;
-            }
-        }
-    }
-    result
 }
 
 /// Runs the comparison and prints its results. Exit code 1 if a check has failed.
@@ -188,23 +115,4 @@ pub async fn run(args: &EnvoyArgs) -> Result<ExitCode, String> {
         table(&runs)
     );
     finish(&text, &runs, options.json.as_deref())
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn the_documented_configuration_gets_the_addresses_of_a_run() {
-        let address = |port| SocketAddr::from(([127, 0, 0, 1], port));
-        let text = with_addresses(CONFIGURATION, "# a picker", &[address(1), address(2)]);
-        assert_eq!(text.matches("# a picker").count(), 2);
-        assert!(text.contains(
-            "- endpoint: { address: { socket_address: { address: 127.0.0.1, port_value: 2 } } }"
-        ));
-        assert!(
-            text.contains("10.0.0.2") && !text.contains("10.0.0.6"),
-            "workers stay"
-        );
-    }
 }

@@ -16,7 +16,7 @@ use super::fault::Fault;
 use super::load::{Load, Pace};
 pub use super::reader::Reader;
 use super::report::{finish, table};
-use super::run::Setup;
+use super::setup::Setup;
 use super::{Options, interruptible, up_to};
 use crate::workload::{Shape, Workload, WorkloadConfig};
 

@@ -1,6 +1,6 @@
 //! The fleet of a run: engine models as tasks of this process, and gateways as processes.
 //!
-//! Not here: requests (`load`), faults (`fault`). Upholds: dropping the fleet ends all its processes.
+//! Not here: requests (`load`), faults (`recovery`). Upholds: dropping the fleet ends all its processes.
 
 use std::fs::OpenOptions;
 use std::hash::{BuildHasher as _, RandomState};
@@ -28,7 +28,7 @@ use super::fault::Fault;
 use super::gateway::{Addresses, Gateway, Mesh, Worker};
 use super::load::Targets;
 use super::process::{Process, free_addresses};
-use super::run::Setup;
+use super::setup::Setup;
 use super::switch::Switch;
 use super::{MODEL, PATIENCE, POLL, until};
 use crate::engine::BLOCK_TOKENS;

@@ -10,6 +10,7 @@ pub mod client;
 pub mod cpu;
 pub mod demo;
 pub mod envoy;
+mod envoy_command;
 pub mod events;
 mod fault;
 mod fleet;
@@ -20,8 +21,10 @@ mod process;
 mod progress;
 pub mod race;
 mod reader;
+mod recovery;
 mod report;
 mod run;
+mod setup;
 mod states;
 mod switch;
 

@@ -11,7 +11,7 @@ use super::arm::{Arm, installed};
 use super::client::Form;
 use super::load::{Load, Pace, arrivals};
 use super::report::{Run, finish, percent, table};
-use super::run::Setup;
+use super::setup::Setup;
 use super::{Options, interruptible, optimum};
 use crate::workload::{Shape, Workload, WorkloadConfig};
 

@@ -10,8 +10,8 @@ use std::process::ExitCode;
 use serde::Serialize;
 use serde_json::json;
 
-use super::fault::Recovery;
 use super::load::Sample;
+use super::recovery::Recovery;
 use super::states::Compared;
 
 /// Median and 99th percentile.

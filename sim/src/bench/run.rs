@@ -7,57 +7,20 @@ use tokio::time::{Instant, sleep};
 
 use super::arm::Arm;
 use super::client::Client;
-use super::envoy::Envoys;
 use super::fault::Fault;
 use super::fleet::{Fleet, Measured};
 use super::load::{Load, Player, Sample};
 use super::progress::Progress;
+use super::recovery::inject;
 use super::report::{Quantiles, Run, cached_share, quantiles};
+use super::setup::Setup;
 use super::states::Recorder;
-use super::{Options, POLL, until};
+use super::{POLL, until};
 
 /// Errors of requests in the report.
 const ERRORS_QUOTED: usize = 3;
 
-/// Settings of a run.
-#[derive(Clone, Copy)]
-pub(super) struct Setup<'a> {
-    pub(super) options: &'a Options,
-    pub(super) arm: Arm,
-    /// Injected after a quarter of the requests.
-    pub(super) fault: Option<Fault>,
-    /// Number of batches of KV events that engines keep for replays. `None`: engines publish no events.
-    pub(super) replay_steps: Option<u32>,
-    /// Envoys that clients use. The gateways are pickers then.
-    pub(super) envoys: Option<Envoys<'a>>,
-    /// Whether to measure the gateways' CPU time.
-    pub(super) has_cpu_time: bool,
-    /// Whether gateways use the first core only.
-    pub(super) is_pinned: bool,
-}
-
-impl<'a> Setup<'a> {
-    pub(super) const fn new(options: &'a Options, arm: Arm) -> Self {
-        Self {
-            options,
-            arm,
-            fault: None,
-            replay_steps: None,
-            envoys: None,
-            has_cpu_time: false,
-            is_pinned: false,
-        }
-    }
-
-    /// Returns the number of gateways.
-    pub(super) fn gateways(&self) -> usize {
-        if self.arm == Arm::One {
-            1
-        } else {
-            self.options.gateways
-        }
-    }
-
+impl Setup<'_> {
     /// Starts the fleet, plays the load and returns the results.
     ///
     /// # Errors
@@ -93,7 +56,7 @@ impl<'a> Setup<'a> {
                 started.elapsed().as_secs_f64(),
                 fault.title()
             ));
-            fault.inject(&mut fleet).await.map(Some)
+            inject(fault, &mut fleet).await.map(Some)
         };
         let (((samples, errors), seconds), recovery) = tokio::try_join!(playing, breaking)?;
         fleet.check()?;

@@ -3,7 +3,7 @@
 //! A recorder loads the states from each gateway. After the run, the events are replayed up to the position of each state. They come
 //! from the engines directly: a subscriber loses events on a busy machine, and no later state could be compared.
 //!
-//! Not here: faults (`fault`). Upholds I7 for real processes.
+//! Not here: faults (`recovery`). Upholds I7 for real processes.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};

@@ -6,11 +6,11 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use bytes::Bytes;
 use covey_mesh::class::Class;
+use covey_mesh::input::MonoTime;
 use covey_mesh::mesh_event::{DropReason, MeshEvent};
 
 use super::results::Repair;
 use crate::trace::{Step, Tracer};
-use crate::world::World;
 
 /// Delays are counted per millisecond up to this value.
 const DELAYS_MS: usize = 10_000;
@@ -74,17 +74,11 @@ impl Tracer for Observer {
         clippy::wildcard_enum_match_arm,
         reason = "most mesh events are not measured"
     )]
-    fn record_event(&mut self, world: &World, node: usize, event: &MeshEvent) {
+    fn record_event(&mut self, _node: usize, now: MonoTime, event: &MeshEvent) {
         let mut measured = self.lock();
         match event {
             MeshEvent::Applied { delay_ms } => measured.add_delay(*delay_ms),
-            MeshEvent::Joined => {
-                let ready = world
-                    .running()
-                    .find(|(nth, _, _)| *nth == node)
-                    .map(|(_, _, mono)| mono.us / 1_000);
-                measured.ready_ms = measured.ready_ms.max(ready.unwrap_or(0));
-            }
+            MeshEvent::Joined => measured.ready_ms = measured.ready_ms.max(now.us / 1_000),
             MeshEvent::Dropped {
                 why: DropReason::Limit,
             } => measured.rejected += 1,

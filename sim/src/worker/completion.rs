@@ -8,6 +8,7 @@ use serde_json::Value;
 
 use super::answer::Answer;
 use super::error::ApiError;
+use super::route::Route;
 use super::template::{Message, render};
 use super::tokenize::Tokenize;
 use super::transfer::{Transfer, TransferFields};
@@ -17,13 +18,6 @@ use crate::engine::Job;
 const ANSWER_TOKENS_DEFAULT: u32 = 16;
 /// Largest value of `max_tokens`, so that a wrong one does not keep the worker busy for hours.
 const ANSWER_TOKENS_MAX: u32 = 16_384;
-
-/// The two routes for completions.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Route {
-    Chat,
-    Text,
-}
 
 /// A parsed request.
 #[derive(Clone, Debug)]

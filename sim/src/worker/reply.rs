@@ -12,9 +12,10 @@ use axum::response::{IntoResponse, Response};
 use futures_util::stream;
 use serde_json::{Value, json};
 
-use super::completion::{Completion, Route};
+use super::completion::Completion;
 use super::error::ApiError;
 use super::host::Ticket;
+use super::route::Route;
 use crate::engine::Event;
 
 /// A response that is being generated. Dropping it cancels the request.

@@ -8,7 +8,7 @@ use covey::request::{Api, Envelope, Tokenizer, TokenizerOptions};
 use serde_json::json;
 
 use super::answer::Answer;
-use super::completion::Route;
+use super::route::Route;
 use crate::engine::{text_tokens, tokens_in};
 
 /// A method of converting texts.

@@ -107,7 +107,7 @@ impl World {
         {
             self.mesh_events.push((node, format!("{event:?}")));
         }
-        tracer.record_event(self, node, event);
+        tracer.record_event(node, self.mono(node), event);
         self.watch.tracer = Some(tracer);
     }
 

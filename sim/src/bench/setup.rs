@@ -1,0 +1,46 @@
+//! Settings of a run: the fleet and its fault.
+
+use super::Options;
+use super::arm::Arm;
+use super::envoy_command::Envoys;
+use super::fault::Fault;
+
+/// Settings of a run.
+#[derive(Clone, Copy)]
+pub(super) struct Setup<'a> {
+    pub(super) options: &'a Options,
+    pub(super) arm: Arm,
+    /// Injected after a quarter of the requests.
+    pub(super) fault: Option<Fault>,
+    /// Number of batches of KV events that engines keep for replays. `None`: engines publish no events.
+    pub(super) replay_steps: Option<u32>,
+    /// Envoys that clients use. The gateways are pickers then.
+    pub(super) envoys: Option<Envoys<'a>>,
+    /// Whether to measure the gateways' CPU time.
+    pub(super) has_cpu_time: bool,
+    /// Whether gateways use the first core only.
+    pub(super) is_pinned: bool,
+}
+
+impl<'a> Setup<'a> {
+    pub(super) const fn new(options: &'a Options, arm: Arm) -> Self {
+        Self {
+            options,
+            arm,
+            fault: None,
+            replay_steps: None,
+            envoys: None,
+            has_cpu_time: false,
+            is_pinned: false,
+        }
+    }
+
+    /// Returns the number of gateways.
+    pub(super) fn gateways(&self) -> usize {
+        if self.arm == Arm::One {
+            1
+        } else {
+            self.options.gateways
+        }
+    }
+}
