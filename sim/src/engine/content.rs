@@ -131,6 +131,15 @@ impl Job {
         }
     }
 
+    /// Returns the job with an additional salt, so that it shares no blocks with the original.
+    #[must_use]
+    pub fn salted(self, salt: &str) -> Self {
+        Self {
+            salt: format!("{salt}/{}", self.salt).into(),
+            ..self
+        }
+    }
+
     /// Returns the number of received prompt tokens. The last one is always computed, because its output is needed.
     #[must_use]
     pub const fn received_tokens(&self) -> u32 {

@@ -25,6 +25,8 @@ pub(super) struct Completion {
     pub(super) route: Route,
     pub(super) model: Option<String>,
     pub(super) answer: Answer,
+    /// The limit of the response that the client has set.
+    pub(super) tokens_max: Option<u32>,
     pub(super) stream: bool,
     pub(super) include_usage: bool,
     /// Whether the response contains token IDs, so that the client can continue them.
@@ -166,6 +168,7 @@ impl Completion {
             route,
             model: common.model,
             answer,
+            tokens_max,
             stream: common.stream,
             include_usage: common
                 .stream_options

@@ -78,7 +78,7 @@ const METRICS: [Metric; 11] = [
 ];
 
 /// Returns the page.
-pub(super) fn render(ranks: &Ranks, model: &str) -> String {
+pub(super) fn render(ranks: &Ranks, model: &str, is_awake: bool) -> String {
     let model = model
         .replace('\\', r"\\")
         .replace('"', r#"\""#)
@@ -93,6 +93,17 @@ pub(super) fn render(ranks: &Ranks, model: &str) -> String {
                 "{name}{{engine=\"{rank}\",model_name=\"{model}\"}} {:?}",
                 value(stats)
             );
+        }
+    }
+    let name = "vllm:engine_sleep_state";
+    let _ = writeln!(
+        text,
+        "# HELP {name} 1 for the present state.\n# TYPE {name} gauge"
+    );
+    for (state, is_set) in [("awake", is_awake), ("weights_offloaded", !is_awake)] {
+        for rank in 0..stats.len() {
+            let labels = format!(r#"engine="{rank}",model_name="{model}",sleep_state="{state}""#);
+            let _ = writeln!(text, "{name}{{{labels}}} {}.0", u8::from(is_set));
         }
     }
     text.push_str("# HELP vllm:cache_config_info Size of the KV cache.\n# TYPE vllm:cache_config_info gauge\n");

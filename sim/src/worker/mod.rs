@@ -3,7 +3,8 @@
 //! - `/v1/chat/completions` and `/v1/completions`, with and without streaming, and their `/render` routes, which return the token IDs of the
 //!   prompt. `{"covey_script": {"answer": "text"}}` or `{"metadata": {"covey_script": "text"}}` in the body sets the response, so that clients
 //!   can build the next prompt. Without it, the response depends on the prompt and has `max_tokens` tokens.
-//! - `/v1/models`, `/health` and `/metrics`.
+//! - `/v1/models`, `/kv_event_sources`, `/health` and `/metrics`.
+//! - Adapters, sleep and resets of the cache ([`control`]).
 //! - Transfers of KV blocks between a prefill and a decode worker, as vLLM's NIXL connector and SGLang organize them (`transfer`).
 //! - `GET /covey/truth` returns the content of the cache after the last batch of events. `POST /covey/fault` restarts the engines or clears
 //!   their caches.
@@ -13,10 +14,12 @@
 
 mod answer;
 mod completion;
+mod control;
 mod error;
 mod host;
 mod kv;
 mod metrics;
+mod models;
 mod ranks;
 mod reply;
 mod route;
@@ -40,10 +43,10 @@ use axum::serve::ListenerExt;
 use axum::{Json, Router};
 use clap::Args;
 use futures_util::future::{join_all, try_join_all};
-use serde_json::json;
+use serde_json::{Value, json};
 use tokio::net::TcpListener;
 use tokio::signal::unix::{SignalKind, signal};
-use tokio::sync::oneshot;
+use tokio::sync::{oneshot, watch};
 
 use crate::engine::{EngineConfig, Job, KvBlock};
 use completion::Completion;
@@ -53,6 +56,7 @@ use host::{Fault, Host};
 pub use kv::KvArgs;
 pub(crate) use kv::payload;
 use kv::{Orders, Publisher};
+use models::Models;
 use ranks::Ranks;
 use route::Route;
 use tokenize::Tokenize;
@@ -84,6 +88,9 @@ pub struct WorkerArgs {
     /// Size of the KV cache in tokens
     #[arg(long, default_value_t = 120_000, value_parser = clap::value_parser!(u64).range(16..=1 << 32))]
     pub cache_tokens: u64,
+    /// Context length: the most tokens of a prompt and its response. Default: the size of the cache
+    #[arg(long, value_name = "TOKENS")]
+    pub max_model_len: Option<u64>,
     /// Tokens per block of the KV cache
     #[arg(long, default_value_t = crate::engine::BLOCK_TOKENS, value_parser = clap::value_parser!(u32).range(1..=4_096))]
     pub block_tokens: u32,
@@ -124,7 +131,10 @@ pub struct Worker {
 
 /// State of the HTTP server.
 struct Server {
-    model: String,
+    models: Models,
+    /// Body of `/kv_event_sources`.
+    event_sources: Value,
+    is_awake: watch::Sender<bool>,
     id: String,
     ranks: Ranks,
     tokenizer: Tokenize,
@@ -159,11 +169,17 @@ impl Worker {
             hosts.push(host);
             publishers.extend(bound.next().map(|publisher| (publisher, orders)));
         }
-        let (model, id) = (args.model.clone(), args.id.clone());
+        let cache_tokens = u64::from(engine.blocks()) * u64::from(engine.block_tokens);
+        let sources = publishers
+            .iter()
+            .enumerate()
+            .map(|(rank, (publisher, _))| (rank.to_string(), publisher.source()));
         let transfers = Transfers::new(args.disaggregation_mode, listener.local_addr()?);
         let server = Server {
-            model,
-            id,
+            models: Models::new(&args.model, args.max_model_len.unwrap_or(cache_tokens)),
+            event_sources: sources.collect(),
+            is_awake: watch::Sender::new(true),
+            id: args.id.clone(),
             ranks: Ranks::new(hosts),
             tokenizer,
             transfers,
@@ -288,6 +304,8 @@ fn router(server: Arc<Server>) -> Router {
             post(|server, body| render(Route::Text, server, body)),
         )
         .route("/v1/models", get(models))
+        .route("/kv_event_sources", get(event_sources))
+        .merge(control::routes())
         .route("/health", get(|| async {}))
         .route("/metrics", get(scrape))
         .route("/covey/truth", get(truth))
@@ -320,21 +338,17 @@ async fn complete(
     body: Body,
 ) -> Result<Response, ApiError> {
     let mut request = Completion::parse(route, &body?, &server.tokenizer)?;
-    if let Some(model) = request
-        .model
-        .as_ref()
-        .filter(|model| **model != server.model)
-    {
-        let message = format!(
-            "the model `{model}` does not exist: this worker serves `{}`",
-            server.model
-        );
-        return Err(ApiError::new(
-            StatusCode::NOT_FOUND,
-            Some("model"),
-            &message,
-        ));
+    if let Some(adapter) = server.models.admit(&request)? {
+        // The blocks of an adapter differ from those of its model. Unlike vLLM's, their events name
+        // the adapter as a salt.
+        request.job = request.job.salted(&adapter);
     }
+    // The server owns the sender, so the channel is never closed.
+    let _ = server
+        .is_awake
+        .subscribe()
+        .wait_for(|is_awake| *is_awake)
+        .await;
     let (rank, host) = server.ranks.select(&headers)?;
     if server.transfers.receives(request.transfer.as_ref())? {
         if let Err(error) = server.transfers.receive(request.transfer.as_ref()).await {
@@ -361,7 +375,11 @@ async fn complete(
     } else {
         format!("{}#{rank}", server.id)
     };
-    let reply = reply::Reply::new(request, ticket, &server.model, &fingerprint);
+    let model = request
+        .model
+        .clone()
+        .unwrap_or_else(|| server.models.base.clone());
+    let reply = reply::Reply::new(request, ticket, &model, &fingerprint);
     if let Some(offer) = offer {
         return Ok(Json(offer.complete(reply.body().await?).await).into_response());
     }
@@ -387,19 +405,23 @@ async fn render(
     body: Body,
 ) -> Result<Response, ApiError> {
     let request = Completion::parse(route, &body?, &server.tokenizer)?;
-    Ok(Json(reply::rendered(&request, &server.model)).into_response())
+    Ok(Json(reply::rendered(&request, &server.models.base)).into_response())
 }
 
 async fn models(State(server): State<Arc<Server>>) -> Response {
-    let config = server.ranks.first().config();
-    let tokens_max = u64::from(config.blocks()) * u64::from(config.block_tokens);
-    let model = json!({"id": server.model, "object": "model", "created": 0, "owned_by": "covey-sim",
-        "root": server.model, "parent": null, "max_model_len": tokens_max});
-    Json(json!({"object": "list", "data": [model]})).into_response()
+    Json(server.models.list()).into_response()
+}
+
+async fn event_sources(State(server): State<Arc<Server>>) -> Json<Value> {
+    Json(server.event_sources.clone())
 }
 
 async fn scrape(State(server): State<Arc<Server>>) -> Response {
-    let text = metrics::render(&server.ranks, &server.model);
+    let text = metrics::render(
+        &server.ranks,
+        &server.models.base,
+        *server.is_awake.borrow(),
+    );
     (
         [(CONTENT_TYPE, "text/plain; version=0.0.4; charset=utf-8")],
         text,

@@ -29,6 +29,7 @@ impl Served {
             model: "demo".into(),
             id: "w0".into(),
             cache_tokens: 120_000,
+            max_model_len: None,
             prefill_tokens_per_s: 10_000_000,
             decode_step_ms: 1,
             running_max: 256,
@@ -402,7 +403,7 @@ async fn errors_are_json_with_the_reason() {
             404,
             "serves `demo`",
         ),
-        ("/v1/completions", long.as_str(), 400, "cache holds 160"),
+        ("/v1/completions", long.as_str(), 400, "length is 160"),
         (
             "/v1/chat/completions",
             r#"{"messages": []}"#,

@@ -7,6 +7,7 @@ use std::collections::VecDeque;
 use std::time::Duration;
 
 use bytes::Bytes;
+use serde_json::{Value, json};
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 use zeromq::{PubSocket, RouterSocket, Socket, SocketRecv, SocketSend, ZmqMessage};
@@ -79,6 +80,14 @@ impl Publisher {
             replay,
             publish,
             router,
+        })
+    }
+
+    /// Returns its entry in `/kv_event_sources`.
+    pub(in crate::worker) fn source(&self) -> Value {
+        json!({
+            "enable_kv_cache_events": true, "publisher": "zmq", "endpoint": self.events,
+            "replay_endpoint": self.replay, "buffer_steps": self.config.replay_steps, "topic": "",
         })
     }
 
