@@ -8,6 +8,7 @@ use covey_crdt::change::Coverage;
 use covey_crdt::keyspace::Unit;
 use serde_json::{Map, Value, json};
 
+use crate::decisions::Decisions;
 use crate::gateway::Gateway;
 use crate::peers::Pair;
 use crate::prompt::{BLOCK_TOKENS, Prompt};
@@ -20,7 +21,12 @@ const BASELINE: &str = "benches/costs.json";
 const TOLERANCE_PERCENT: f64 = 3.0;
 /// Operations of each case.
 const CALLS: usize = 400;
-const CASES: [&str; 13] = [
+/// Decisions among 40 workers in one pool, and among 2,000 workers in 50 pools.
+const FEW_WORKERS: &str = "decision_40";
+const MANY_WORKERS: &str = "decision_2000_in_50";
+/// Largest ratio of their instructions.
+const DECISION_RATIO_MAX: f64 = 1.1;
+const CASES: [&str; 15] = [
     "lookup_none",
     "lookup_128",
     "lookup_1250",
@@ -34,6 +40,8 @@ const CASES: [&str; 13] = [
     "ingest_store_64",
     "push_and_apply_op",
     "request_20k",
+    FEW_WORKERS,
+    MANY_WORKERS,
 ];
 
 /// Valgrind counts the instructions within this function.
@@ -106,6 +114,10 @@ pub(crate) fn run(case: &str) -> Result<(), String> {
             );
             count_each(|_| requests.serve(&tokens));
         }
+        FEW_WORKERS | MANY_WORKERS => {
+            let decisions = Decisions::new(if case == FEW_WORKERS { 1 } else { 50 }, CALLS);
+            count_each(|nth| decisions.route(nth));
+        }
         _ => return Err(format!("there is no case {case:?}")),
     }
     Ok(())
@@ -158,12 +170,30 @@ fn platform() -> String {
     )
 }
 
+/// Checks that the cost of a decision does not depend on the workers of other pools.
+fn check_decisions(counts: &Value) -> Result<(), String> {
+    let of = |case: &str| {
+        counts[case]
+            .as_f64()
+            .ok_or(format!("{case} was not counted"))
+    };
+    let ratio = of(MANY_WORKERS)? / of(FEW_WORKERS)?;
+    println!("{MANY_WORKERS} / {FEW_WORKERS} = {ratio:.3} (at most {DECISION_RATIO_MAX})");
+    if ratio > DECISION_RATIO_MAX {
+        return Err(format!(
+            "{MANY_WORKERS} takes more than {DECISION_RATIO_MAX} times the instructions of {FEW_WORKERS}"
+        ));
+    }
+    Ok(())
+}
+
 pub(crate) fn write() -> Result<(), String> {
     let counts = CASES
         .into_iter()
         .map(|case| Ok((case.to_owned(), count(case)?.into())));
     let baseline = json!({"platform": platform(), "instructions": counts.collect::<Result<Map<_, _>, String>>()?});
     println!("{baseline:#}");
+    check_decisions(&baseline["instructions"])?;
     std::fs::write(BASELINE, format!("{baseline:#}\n"))
         .map_err(|error| format!("cannot write {BASELINE}: {error}"))
 }
@@ -182,7 +212,7 @@ pub(crate) fn check() -> Result<(), String> {
         return Ok(());
     }
     println!("{:<24} {:>9} {:>9}", "instructions", "now", "baseline");
-    let mut changed = Vec::new();
+    let (mut changed, mut counts) = (Vec::new(), json!({}));
     for case in CASES {
         let (now, before) = (
             count(case)? as f64,
@@ -190,8 +220,10 @@ pub(crate) fn check() -> Result<(), String> {
         );
         let percent = 100.0 * (now / before - 1.0);
         println!("{case:<24} {now:>9} {before:>9} {percent:>+7.1} %");
+        counts[case] = now.into();
         changed.extend((percent.abs() > TOLERANCE_PERCENT).then_some(case));
     }
+    check_decisions(&counts)?;
     if changed.is_empty() {
         return Ok(());
     }

@@ -1,4 +1,4 @@
-//! Covey under test: a node in virtual time, and the plugin with its read index.
+//! Covey under test: a node in virtual time, and the router with its read index.
 //!
 //! The time of a change includes state, digest, encoding, log, and the publication to both copies of the index. The node's timers run between
 //! the changes and are not timed. Not here: the workload.
@@ -6,7 +6,8 @@
 use std::ops::Range;
 use std::sync::Arc;
 
-use covey::router::{Feed, Plugin, PluginConfig};
+use covey::router::MeshHost;
+use covey::{Clock, Config, Router, WorkerSpec};
 use covey_crdt::chain::Tip;
 use covey_crdt::change::Coverage;
 use covey_crdt::hash::{BlockHash, HashKey};
@@ -40,7 +41,7 @@ pub(crate) fn keyspace(unit: Unit, block_units: usize) -> Arc<Keyspace> {
 /// A gateway that gets a change every millisecond.
 pub struct Gateway {
     pub(crate) node: Node,
-    pub(crate) plugin: Arc<Plugin>,
+    pub(crate) router: Arc<Router>,
     pub(crate) keyspace: Arc<Keyspace>,
     pub(crate) now_ms: u64,
     /// Frames for its peer, as the peer receives them.
@@ -48,7 +49,7 @@ pub struct Gateway {
     /// Whether readers see all changes.
     pub(crate) is_published: bool,
     coverage: Coverage,
-    feed: Feed,
+    host: MeshHost,
     incarnation: Incarnation,
     /// The workers, each with the position of its feed.
     workers: Vec<(WorkerId, u64)>,
@@ -62,10 +63,20 @@ impl Gateway {
             coverage,
             ..Self::start("first", 0, false)
         };
-        for no in 0..workers {
-            let worker = WorkerId::new(&format!("http://10.0.{}.{}:8000", no / 250, no % 250), 0)
+        let spec = |no: usize| {
+            let id = WorkerId::new(&format!("http://10.0.{}.{}:8000", no / 250, no % 250), 0)
                 .expect("a name");
-            gateway.plugin.worker_seen(&worker);
+            WorkerSpec {
+                models: vec![gateway.keyspace.model.clone()],
+                ..WorkerSpec::new(id)
+            }
+        };
+        let config = Config::new((0..workers).map(spec).collect());
+        gateway
+            .router
+            .configure(config.clone())
+            .expect("different workers");
+        for worker in config.workers.into_iter().map(|spec| spec.id) {
             gateway.workers.push((worker.clone(), 0));
             let (started_at, boot_id) =
                 (Incarnation::unknown(), gateway.incarnation.boot_id.clone());
@@ -109,9 +120,9 @@ impl Gateway {
             placement_ttl_ms: 900_000,
             expect_peers,
         };
-        let (replica_id, plugin) = (
+        let (replica_id, router) = (
             ReplicaId::new(WALL_MS + now_ms, 1),
-            Arc::new(Plugin::new(&PluginConfig::default())),
+            Router::new(Config::new(Vec::new()), 0, Clock::default()).expect("valid settings"),
         );
         Self {
             node: Node::new(
@@ -121,8 +132,8 @@ impl Gateway {
                 MonoTime::from_ms(now_ms),
                 WallMs(WALL_MS + now_ms),
             ),
-            feed: plugin.feed(replica_id),
-            plugin,
+            host: router.mesh_host(replica_id, None),
+            router,
             keyspace: keyspace(Unit::Tokens, BLOCK_TOKENS),
             now_ms,
             sent: Vec::new(),
@@ -144,13 +155,13 @@ impl Gateway {
             );
             while let Some(output) = self.node.poll_output() {
                 match output {
-                    Output::Changed(change) => self.feed.changed(change),
+                    Output::Changed(change) => self.host.changed(change),
                     Output::Load {
                         replica_id,
                         worker,
                         load,
-                    } => self.feed.load(replica_id, &worker, load),
-                    Output::MeshEvent(event) => self.feed.record_event(&event),
+                    } => self.host.load(replica_id, &worker, load),
+                    Output::MeshEvent(event) => self.host.record_event(&event),
                     Output::Send { bytes, .. } => self.sent.push(Input::Received {
                         from: self.node.replica_id(),
                         bytes,
@@ -158,7 +169,7 @@ impl Gateway {
                     Output::Close { .. } | Output::NewReplicaId { .. } | Output::Feed(_) => {}
                 }
             }
-            self.is_published = self.feed.publish().is_none();
+            self.is_published = self.host.publish().is_none();
         })
     }
 
@@ -282,27 +293,34 @@ impl Subject for Gateway {
     }
 
     fn reader(&self) -> Box<dyn Reader> {
-        Box::new(PluginReader {
-            plugin: Arc::clone(&self.plugin),
+        Box::new(IndexReader {
+            router: Arc::clone(&self.router),
             keyspace: Arc::clone(&self.keyspace),
         })
     }
 }
 
-struct PluginReader {
-    plugin: Arc<Plugin>,
+struct IndexReader {
+    router: Arc<Router>,
     keyspace: Arc<Keyspace>,
 }
 
-impl Reader for PluginReader {
+impl Reader for IndexReader {
     fn list(&self, prompt: &Prompt, pairs: &mut Pairs) {
-        self.plugin
+        self.router
+            .link()
             .reading()
             .lookup(&self.keyspace, &prompt.blocks)
             .list(pairs);
     }
 
     fn look_up(&self, prompt: &Prompt, _: &mut Pairs) {
-        std::hint::black_box(&self.plugin.reading().lookup(&self.keyspace, &prompt.blocks));
+        std::hint::black_box(
+            &self
+                .router
+                .link()
+                .reading()
+                .lookup(&self.keyspace, &prompt.blocks),
+        );
     }
 }

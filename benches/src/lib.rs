@@ -6,6 +6,7 @@
 #![expect(clippy::print_stdout, reason = "the results are the output")]
 
 mod costs;
+mod decisions;
 pub mod gateway;
 mod lookups;
 mod memory;

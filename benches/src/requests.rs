@@ -1,7 +1,10 @@
 //! The work of a request thread: hashing, and a whole request from its tokens or text to the report of its end.
 
+use std::sync::Arc;
+
 use covey::kv_events::Scope;
-use covey::router::{End, Hints, RequestKey};
+use covey::request::RequestKey;
+use covey::{End, Request};
 use covey_crdt::change::Coverage;
 use covey_crdt::hash::{BlockHasher, HashKey};
 use covey_crdt::keyspace::Unit;
@@ -38,7 +41,7 @@ impl Requests {
         let mut requests = Self(Gateway::new(Coverage::Placed, WORKERS));
         requests.0.keyspace = keyspace(unit, block_units);
         // The mesh thread applies placements. Its time is in the rows of stores.
-        requests.0.plugin.connect(|_| true);
+        requests.0.router.link().connect(|_| true);
         for (worker, prompt) in (0..WORKERS)
             .map(|worker| (worker, &workload.shared))
             .chain(workload.held())
@@ -61,17 +64,19 @@ impl Requests {
     }
 
     pub(crate) fn serve(&self, tokens: &[u32]) {
-        let (plugin, key) = (&self.0.plugin, self.key(tokens));
-        let mut routed = plugin
-            .route(&key, &Hints::default())
-            .expect("all workers are usable");
+        let request = Arc::new(Request::hashed(self.key(tokens)));
+        let mut lease = self
+            .0
+            .router
+            .route(&request)
+            .expect("all workers are eligible");
         assert!(
-            routed.predicted_tokens > 0,
+            lease.decision().chosen.predicted_tokens > 0,
             "the request is routed by coverage"
         );
-        plugin.accepted(&mut routed.ticket, &key);
-        plugin.answering(&mut routed.ticket);
-        plugin.ended(routed.ticket, &key, &[], End::Completed);
+        lease.sent();
+        lease.first_token();
+        lease.finish(End::Completed);
     }
 }
 

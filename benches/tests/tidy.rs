@@ -63,6 +63,7 @@ fn texts() -> Vec<(String, String)> {
     let at_the_top = [
         "README.md",
         "ARCHITECTURE.md",
+        "CONTRIBUTING.md",
         "Makefile",
         "Cargo.toml",
         "deny.toml",

@@ -5,6 +5,9 @@
 //! [`PathId`] is folded over the hashes of a whole chain. Coverage is keyed by it (P2). XXH3 is a frozen specification, so
 //! both values are the same for all builds and platforms. Golden vectors in the tests check this.
 //!
+//! Hashing takes two steps because XXH3 builds a secret for each seeded input above 240 bytes, and
+//! text blocks have 256 bytes.
+//!
 //! Not here: conversion of prompts to units (the gateway's `prompt`). The key provides obfuscation, not encryption.
 
 use std::fmt;

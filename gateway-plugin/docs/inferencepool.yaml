@@ -35,7 +35,6 @@ spec:
         command: [covey, picker]
         args:
         - --pool-name=llama
-        - --model=Qwen/Qwen3-8B
         - --mesh-name=$(POD)
         - --mesh-listen=$(IP):7080
         - --mesh-seeds=covey-mesh:7080

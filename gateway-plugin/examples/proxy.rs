@@ -2,10 +2,10 @@
 //! prompt in its cache.
 //!
 //! ```text
-//! proxy LISTEN MODEL WORKERS [NAME MESH_LISTEN SEEDS SECRET_FILE]
-//! proxy 127.0.0.1:8080 llama http://127.0.0.1:8000,http://127.0.0.1:8001
+//! proxy LISTEN WORKERS [NAME MESH_LISTEN SEEDS SECRET_FILE]
+//! proxy 127.0.0.1:8080 http://127.0.0.1:8000,http://127.0.0.1:8001
 //! ```
-//! A real gateway also sends a request to another worker if the first one does not take it (`gateway/src/proxy/forward.rs`).
+//! A real gateway also retries after a status such as 503 (`gateway/src/proxy/forward.rs`).
 
 use std::error::Error;
 use std::sync::Arc;
@@ -16,12 +16,11 @@ use axum::extract::State;
 use axum::http::{StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use axum::routing::{get, post};
-use covey::request::Api;
-use covey::{Choice, Config, Covey, End, Hints, MeshSettings, ModelName, NetConfig, WorkerSpec};
+use covey::{Api, Config, Covey, End, Failure, Lease, MeshSettings, NetConfig, WorkerSpec};
 use futures_util::{StreamExt as _, stream};
 
 struct Proxy {
-    covey: Arc<Covey>,
+    covey: Covey,
     client: reqwest::Client,
 }
 
@@ -31,16 +30,14 @@ async fn main() -> Result<(), Box<dyn Error>> {
 }
 
 pub(crate) async fn run(args: &[String]) -> Result<(), Box<dyn Error>> {
-    let [listen, model, workers, mesh @ ..] = args else {
-        return Err(
-            "usage: proxy LISTEN MODEL WORKERS [NAME MESH_LISTEN SEEDS SECRET_FILE]".into(),
-        );
+    let [listen, workers, mesh @ ..] = args else {
+        return Err("usage: proxy LISTEN WORKERS [NAME MESH_LISTEN SEEDS SECRET_FILE]".into());
     };
     let workers = workers
         .split(',')
         .map(WorkerSpec::parse)
         .collect::<Result<_, _>>()?;
-    let mut config = Config::new(vec![ModelName::new(model)?], workers);
+    let mut config = Config::new(workers);
     if let [name, listen, seeds, secret] = mesh {
         let seeds = seeds.split(',').map(str::to_owned).collect();
         let secret = covey::load_secret(secret.as_ref())?;
@@ -54,7 +51,7 @@ pub(crate) async fn run(args: &[String]) -> Result<(), Box<dyn Error>> {
             },
         )?;
     }
-    let client = covey::runtime::workers::http_client(|builder| builder)?;
+    let client = covey::runtime::http_client(|builder| builder)?;
     let proxy = Arc::new(Proxy {
         covey: Covey::start(config)?,
         client,
@@ -75,32 +72,37 @@ async fn ready(State(proxy): State<Arc<Proxy>>) -> StatusCode {
 }
 
 async fn chat(State(proxy): State<Arc<Proxy>>, body: Bytes) -> Response {
-    let prompt = proxy.covey.prompt(Some(Api::Chat), &body);
-    let mut choice = match proxy.covey.route(&prompt, &Hints::default()) {
-        Ok(choice) => choice,
-        Err(none) => return (StatusCode::SERVICE_UNAVAILABLE, none.to_string()).into_response(),
-    };
-    let url = format!("{}/v1/chat/completions", choice.worker().url);
-    let request = proxy
-        .client
-        .post(url)
-        .header(header::CONTENT_TYPE, "application/json")
-        .body(body);
-    let response = match request.send().await {
-        Ok(response) => response,
-        Err(error) if error.is_connect() => {
-            choice.unreachable();
-            return StatusCode::BAD_GATEWAY.into_response();
+    let router = proxy.covey.router();
+    let mut dispatch = router.dispatch(router.read(Some(Api::Chat), &body));
+    let (mut lease, response) = loop {
+        let lease = match dispatch.lease().await {
+            Ok(lease) => lease,
+            Err(rejection) => {
+                let status = StatusCode::from_u16(rejection.status()).expect("a valid status");
+                return (status, rejection.to_string()).into_response();
+            }
+        };
+        let url = format!("{}/v1/chat/completions", lease.worker().spec().url);
+        let request = proxy
+            .client
+            .post(url)
+            .header(header::CONTENT_TYPE, "application/json");
+        match request.body(body.clone()).send().await {
+            Ok(response) => break (lease, response),
+            Err(error) if error.is_connect() => {
+                lease.unreachable();
+                if dispatch.retry(Failure::Unreachable) {
+                    continue;
+                }
+            }
+            Err(_) => lease.finish(End::Failed),
         }
-        Err(_) => {
-            choice.finished(End::Failed);
-            return StatusCode::BAD_GATEWAY.into_response();
-        }
+        return StatusCode::BAD_GATEWAY.into_response();
     };
-    choice.responded(response.status().as_u16());
+    lease.responded(response.status().as_u16());
     let status = response.status();
     let kind = response.headers().get(header::CONTENT_TYPE).cloned();
-    let mut reply = Body::from_stream(forwarded(response, choice)).into_response();
+    let mut reply = Body::from_stream(forwarded(response, lease)).into_response();
     *reply.status_mut() = status;
     reply
         .headers_mut()
@@ -111,18 +113,18 @@ async fn chat(State(proxy): State<Arc<Proxy>>, body: Bytes) -> Response {
 /// Passes the body on and lets the library read it.
 fn forwarded(
     response: reqwest::Response,
-    choice: Choice,
+    lease: Lease,
 ) -> impl stream::Stream<Item = reqwest::Result<Bytes>> {
     stream::unfold(
-        (response.bytes_stream(), Some(choice)),
-        |(mut body, mut choice)| async move {
+        (response.bytes_stream(), Some(lease)),
+        |(mut body, mut lease)| async move {
             let part = body.next().await;
             match &part {
-                Some(Ok(bytes)) => choice.as_mut()?.read(bytes, false),
-                Some(Err(_)) => choice.take()?.finished(End::Failed),
-                None => choice.take()?.finished(End::Completed),
+                Some(Ok(bytes)) => lease.as_mut()?.read(bytes, false),
+                Some(Err(_)) => lease.take()?.finish(End::Failed),
+                None => lease.take()?.finish(End::Completed),
             }
-            Some((part?, (body, choice)))
+            Some((part?, (body, lease)))
         },
     )
 }

@@ -28,7 +28,7 @@ tests:
       - {series: 'covey_mesh_sent_bytes_total{job="covey", instance="a", class="control"}', values: '0+50000x480'}
       - {series: 'covey_mesh_sent_bytes_total{job="covey", instance="a", class="repair"}', values: '0x480'}
       - {series: 'covey_mesh_queue_dropped_total{job="covey", instance="a", queue="push"}', values: '3x480'}
-      - {series: 'covey_plugin_ops_dropped_total{job="covey", instance="a"}', values: '0x480'}
+      - {series: 'covey_router_ops_dropped_total{job="covey", instance="a"}', values: '0x480'}
       - {series: 'covey_mesh_ops_unpublished_total{job="covey", instance="a", reason="limit"}', values: '0x480'}
       - {series: 'covey_mesh_ops_unpublished_total{job="covey", instance="a", reason="incarnation"}', values: '0+1x480'}
       - {series: 'covey_gateway_ready{job="covey", instance="a"}', values: '1x480'}
@@ -78,7 +78,7 @@ tests:
       - {series: 'covey_mesh_sent_bytes_total{job="covey", instance="b", class="control"}', values: '0+50000x480'}
       - {series: 'covey_mesh_sent_bytes_total{job="covey", instance="b", class="repair"}', values: '0x480'}
       - {series: 'covey_mesh_queue_dropped_total{job="covey", instance="b", queue="push"}', values: '3x480'}
-      - {series: 'covey_plugin_ops_dropped_total{job="covey", instance="b"}', values: '0x480'}
+      - {series: 'covey_router_ops_dropped_total{job="covey", instance="b"}', values: '0x480'}
       - {series: 'covey_mesh_ops_unpublished_total{job="covey", instance="b", reason="limit"}', values: '0x480'}
       - {series: 'covey_mesh_ops_unpublished_total{job="covey", instance="b", reason="incarnation"}', values: '0+1x480'}
       - {series: 'covey_gateway_ready{job="covey", instance="b"}', values: '1x480'}
@@ -353,8 +353,8 @@ tests:
   - name: placements dropped at the queue
     interval: 15s
     input_series:
-      - {series: 'covey_plugin_ops_dropped_total{job="covey", instance="a"}', values: '0x8 3x40'}
-      - {series: 'covey_plugin_ops_dropped_total{job="covey", instance="b"}', values: '2x48'}
+      - {series: 'covey_router_ops_dropped_total{job="covey", instance="a"}', values: '0x8 3x40'}
+      - {series: 'covey_router_ops_dropped_total{job="covey", instance="b"}', values: '2x48'}
     promql_expr_test:
       - expr: count by (alertname, instance) (ALERTS{alertstate="firing"})
         eval_time: 2m
@@ -561,6 +561,8 @@ tests:
     input_series:
       - {series: 'covey_worker_up{job="covey", instance="a", worker="w0"}', values: '1x3 0x40'}
       - {series: 'covey_worker_up{job="covey", instance="b", worker="w0"}', values: '0x6 1x40'}
+      - {series: 'covey_worker_up{job="covey", instance="b", worker="w1"}', values: '0x40'}
+      - {series: 'covey_worker_ineligible{job="covey", instance="b", worker="w1", reason="asleep"}', values: '1x40'}
     promql_expr_test:
       - expr: count by (alertname, instance) (ALERTS{alertstate="firing"})
         eval_time: 2m30s
@@ -671,6 +673,6 @@ tests:
         exp_alerts:
           - exp_labels: {job: covey, instance: "a:9080", worker: w7, severity: warning}
             exp_annotations:
-              summary: "a:9080 cannot reach worker w7"
-              description: "The gateway does not send requests to it."
+              summary: "a:9080 cannot use worker w7"
+              description: "The worker cannot be reached, or it has requests and computes nothing. The gateway does not send requests to it."
               action: "If all gateways report this, check the worker. If only one does, check the network of this gateway."

@@ -24,8 +24,8 @@ groups:
         expr: histogram_quantile(0.99, sum by (job, le) (rate(covey_mesh_propagation_seconds_bucket[5m])))
       - record: covey:lookup_seconds:p99
         expr: histogram_quantile(0.99, sum by (job, le) (rate(covey_gateway_lookup_seconds_bucket[5m])))
-      - record: covey:first_byte_seconds:p99
-        expr: histogram_quantile(0.99, sum by (job, le) (rate(covey_gateway_first_byte_seconds_bucket[5m])))
+      - record: covey:time_to_first_token_seconds:p99
+        expr: histogram_quantile(0.99, sum by (job, model, le) (rate(covey_model_time_to_first_token_seconds_bucket[5m])))
       # Shares of prompt tokens that were predicted and reported as cached.
       - record: covey:predicted_share:ratio5m
         expr: >-
@@ -157,7 +157,7 @@ groups:
           action: "Find the peer with a high covey_mesh_peer_queued_bytes or an unstable connection. The queue `commands` is full if the mesh thread is too slow for the requests of this gateway."
       - alert: CoveyOpsDropped
         expr: >-
-          increase(covey_plugin_ops_dropped_total[5m]) > 0
+          increase(covey_router_ops_dropped_total[5m]) > 0
           or on (job, instance) increase(covey_mesh_ops_unpublished_total{reason="limit"}[5m]) > 0
         labels: {severity: warning}
         annotations:
@@ -261,12 +261,13 @@ groups:
           description: "These are errors that clients received and did not cause. Requests that succeeded on another worker do not count."
           action: "The label reason of covey_gateway_errors_total shows the cause. broken and silent: a worker failed. no_worker: no worker can be reached. overloaded and resources: a limit of the gateway is reached."
       - alert: CoveyWorkerDown
-        expr: covey_worker_up == 0
+        # An engine that was put to sleep needs no attention.
+        expr: covey_worker_up == 0 unless ignoring (reason) covey_worker_ineligible{reason="asleep"}
         for: 2m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }} cannot reach worker {{ $labels.worker }}"
-          description: "The gateway does not send requests to it."
+          summary: "{{ $labels.instance }} cannot use worker {{ $labels.worker }}"
+          description: "The worker cannot be reached, or it has requests and computes nothing. The gateway does not send requests to it."
           action: "If all gateways report this, check the worker. If only one does, check the network of this gateway."
       - alert: CoveyPredictionOff
         expr: abs(covey:predicted_share:ratio5m - covey:reported_share:ratio5m) > 0.15

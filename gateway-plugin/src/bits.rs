@@ -21,6 +21,9 @@ impl Default for Bits {
 }
 
 impl Bits {
+    /// A set of numbers below this one needs no allocation.
+    pub(crate) const INLINE: u32 = FEW_WORDS as u32 * u64::BITS;
+
     /// Returns whether the set contains `bit`.
     #[must_use]
     pub fn contains(&self, bit: u32) -> bool {

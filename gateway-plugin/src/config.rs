@@ -1,98 +1,143 @@
-//! Configuration of the library.
-//!
-//! Not here: command lines and files (`covey-gateway`), addresses and secret of the mesh
-//! ([`NetConfig`](covey_mesh::net::NetConfig)).
+//! [`Config`]: the settings of the library. Command lines and files are read by the package `covey-gateway`.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
 use covey_crdt::hash::HashKey;
-use covey_crdt::id::{GatewayName, ModelName, NameError, WorkerId};
+use covey_crdt::id::{GatewayName, ModelName, WorkerId};
 use covey_crdt::limits::BLOCK_UNITS_MAX;
+#[cfg(feature = "net")]
 use covey_mesh::net::{NetConfig, derive_hash_key};
 use http::HeaderValue;
+use serde::Deserialize;
 
 use crate::policy::{Policy, RoutingMode};
 use crate::request::Tokenizer;
-use crate::runtime::runner::Source;
-use crate::runtime::workers::WorkerSpec;
+use crate::worker_spec::WorkerSpec;
 
-/// Configuration of [`Covey`](crate::Covey). [`Config::new`] sets the defaults.
+/// Name that stands for all models in settings. It is also the pool of workers whose models are unknown.
+pub const ANY_MODEL: &str = "*";
+
+/// Settings of a [`Router`](crate::Router), and of the tasks that drive it. [`Config::new`] sets the defaults.
 #[derive(Clone, Debug)]
 pub struct Config {
-    /// Workers with different ids. Workers with the same URL are the ranks of one engine, in order.
+    /// Workers with different IDs. Workers with the same URL are the ranks of one engine, in order.
     pub workers: Vec<WorkerSpec>,
-    /// Models that the workers serve, at least one. Requests that name no model mean the first.
+    /// Models of the workers that report none. Requests that name no model mean the first.
     pub models: Vec<ModelName>,
+    /// LoRA adapters of the first model, at the workers that report no model.
+    pub adapters: Vec<ModelName>,
+    /// Further models that exist while they have no worker, such as those of a service that is scaled to zero.
+    pub expected_models: Vec<ModelName>,
     /// The mesh. By default, the gateway is alone.
     pub mesh: MeshSettings,
-    /// How prompts become token ids. By default, prompts are compared by their text.
+    /// How prompts become token IDs. By default, prompts are compared by their text.
     pub tokens: TokenSettings,
-    /// Endpoints of workers' KV events. The coverage of other workers consists of placements.
-    pub events: Vec<(WorkerId, Source)>,
-    /// Cache size of each worker, in tokens. By default, the workers' metrics contain it.
+    /// Whether the event endpoints that workers report are used.
+    pub discovers_events: bool,
+    /// Cache size of each worker, in tokens. By default, the workers report it.
     pub worker_capacity_tokens: Option<u64>,
     /// `Authorization` header for requests to workers. If it is set, workers do not get the clients' keys.
     pub worker_authorization: Option<HeaderValue>,
-    /// How workers are chosen.
+    /// How workers are selected.
     pub policy: Policy,
-    /// Routing mode, by model. It is on for models that are missing.
+    /// Routing mode by model or [`ANY_MODEL`]. It is on for other models.
     pub routing_mode: BTreeMap<ModelName, RoutingMode>,
     /// Size of a block of text in bytes, at most [`BLOCK_UNITS_MAX`]. All gateways of a mesh need the same.
     pub block_bytes: u32,
     /// Time after which an unused placement expires.
     pub placement_ttl: Duration,
-    /// Length of a prompt in tokens from which a prefill worker computes it for a decode worker. 0: decode workers cannot
-    /// compute prompts.
+    /// How prefill workers pass prompts to decode workers.
+    pub transfer: Transfer,
+    /// Length of a prompt in tokens from which a prefill worker computes it for a decode worker. 0: decode workers
+    /// cannot compute prompts.
     pub prefill_tokens_min: u64,
-    /// Time limit for connecting to a worker.
+    /// Number of requests that can wait. With several pools, each can use half of it.
+    pub waiting_max: usize,
+    /// Time for which a request waits if its pool has no healthy worker.
+    pub cold_start_timeout: Duration,
+    /// Time from the first selection of a worker until the first token must arrive; `None` for no limit.
+    pub first_token_timeout: Option<Duration>,
+    /// Timeout for connecting to a worker.
     pub connect_timeout: Duration,
-    /// Pause between two health checks of a worker.
+    /// Time between two health checks of a worker.
     pub health_interval: Duration,
-    /// Pause between two reads of a worker's metrics.
+    /// Time between two reads of a worker's models and metrics.
     pub probe_interval: Duration,
 }
 
 impl Config {
-    /// Creates a configuration with the defaults: no mesh, no tokenizer, no events.
+    /// Creates a configuration with the defaults: no mesh and no tokenizer. The workers report their models.
     #[must_use]
-    pub fn new(models: Vec<ModelName>, workers: Vec<WorkerSpec>) -> Self {
+    pub fn new(workers: Vec<WorkerSpec>) -> Self {
         Self {
             workers,
-            models,
+            models: Vec::new(),
+            adapters: Vec::new(),
+            expected_models: Vec::new(),
             mesh: MeshSettings::default(),
             tokens: TokenSettings::default(),
-            events: Vec::new(),
+            discovers_events: true,
             worker_capacity_tokens: None,
             worker_authorization: None,
             policy: Policy::default(),
             routing_mode: BTreeMap::new(),
             block_bytes: 256,
             placement_ttl: Duration::from_secs(3_600),
+            transfer: Transfer::default(),
             prefill_tokens_min: 512,
+            waiting_max: 10_000,
+            cold_start_timeout: Duration::ZERO,
+            first_token_timeout: None,
             connect_timeout: Duration::from_secs(2),
             health_interval: Duration::from_secs(1),
             probe_interval: Duration::from_secs(3),
         }
     }
 
-    /// Returns the reason why the library cannot use the configuration.
-    pub(crate) fn fault(&self) -> Option<&'static str> {
-        let has_id_twice = |(at, worker): (usize, &WorkerSpec)| {
-            self.workers[..at].iter().any(|other| other.id == worker.id)
-        };
-        match self {
-            _ if self.models.is_empty() => Some("it has no model"),
-            _ if !(1..=BLOCK_UNITS_MAX).contains(&self.block_bytes) => {
-                Some("the block size is not between 1 and 65536")
-            }
-            _ if self.workers.iter().enumerate().any(has_id_twice) => {
-                Some("two workers have the same id")
-            }
-            _ => None,
+    /// Checks the relations between the settings.
+    ///
+    /// # Errors
+    /// [`InvalidConfig`] with the first problem.
+    pub fn check(&self) -> Result<(), InvalidConfig> {
+        if !(1..=BLOCK_UNITS_MAX).contains(&self.block_bytes) {
+            return Err(InvalidConfig::BlockBytes(self.block_bytes));
+        }
+        let mut ids = BTreeSet::new();
+        match self.workers.iter().find(|worker| !ids.insert(&worker.id)) {
+            Some(worker) => Err(InvalidConfig::WorkerTwice(worker.id.clone())),
+            None => Ok(()),
         }
     }
+
+    /// Returns the time without progress under load after which an engine counts as stalled.
+    pub(crate) fn stall_timeout(&self) -> Duration {
+        // Three reads in a row, because engines update some counters only every few seconds.
+        self.probe_interval * 3 + Duration::from_secs(1)
+    }
+}
+
+/// Reason why a configuration cannot be used. Fault: the caller. Nothing has changed.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum InvalidConfig {
+    /// [`Config::block_bytes`] is out of range.
+    #[error("block_bytes is {0}: use 1 to {BLOCK_UNITS_MAX}")]
+    BlockBytes(u32),
+    /// Two workers have this ID.
+    #[error("two workers have the ID {0}: give one of them another ID")]
+    WorkerTwice(WorkerId),
+}
+
+/// Protocol with which prefill workers pass prompts to decode workers.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Transfer {
+    /// The prefill worker responds first. Its response describes the KV blocks.
+    #[default]
+    Vllm,
+    /// Both workers get the request at the same time. The decode worker cannot compute prompts.
+    Sglang,
 }
 
 /// The gateway as a member of the mesh.
@@ -105,19 +150,20 @@ pub struct MeshSettings {
     /// Key of the block hashes, the same in the whole mesh.
     pub hash_key: HashKey,
     /// Addresses and secret. `None`: the gateway is alone.
+    #[cfg(feature = "net")]
     pub net: Option<NetConfig>,
 }
 
+#[cfg(feature = "net")]
 impl MeshSettings {
     /// Creates the settings of a member of the mesh `covey`, with a hash key that is derived from the mesh's secret.
     ///
     /// # Errors
-    /// [`NameError`] if `name` is not a valid name.
-    pub fn new(name: &str, net: NetConfig) -> Result<Self, NameError> {
-        let hash_key = derive_hash_key(&net.secret);
+    /// [`NameError`](covey_crdt::id::NameError) if `name` is not a valid name.
+    pub fn new(name: &str, net: NetConfig) -> Result<Self, covey_crdt::id::NameError> {
         Ok(Self {
             name: GatewayName::new(name)?,
-            hash_key,
+            hash_key: derive_hash_key(&net.secret),
             net: Some(net),
             ..Self::default()
         })
@@ -126,23 +172,41 @@ impl MeshSettings {
 
 impl Default for MeshSettings {
     fn default() -> Self {
-        let name = GatewayName::new("alone").expect("a valid name");
         Self {
-            name,
+            name: GatewayName::new("alone").expect("a valid name"),
             cluster: "covey".to_owned(),
             hash_key: HashKey::ZERO,
+            #[cfg(feature = "net")]
             net: None,
         }
     }
 }
 
-/// How prompts become token ids.
+/// How prompts become token IDs.
 #[derive(Clone, Debug, Default)]
 pub struct TokenSettings {
-    /// Tokenizers by model. For a model without one, only prompts that consist of token ids are compared by tokens.
-    pub tokenizers: Vec<(ModelName, Arc<Tokenizer>)>,
+    /// Tokenizers by model or [`ANY_MODEL`]. Without one, only prompts that consist of token IDs are compared by
+    /// tokens.
+    pub tokenizers: BTreeMap<ModelName, Arc<Tokenizer>>,
     /// Tokens in a block, until the events of a worker contain it.
     pub block_tokens: Option<u32>,
-    /// Names of LoRA adapters of the first model.
-    pub adapters: Vec<ModelName>,
+}
+
+impl TokenSettings {
+    /// Returns the size of the caches of encoded text, in bytes.
+    #[must_use]
+    pub fn cached_bytes(&self) -> usize {
+        // Several models can share a tokenizer.
+        let mut seen = BTreeSet::new();
+        let distinct = self
+            .tokenizers
+            .values()
+            .filter(|tokenizer| seen.insert(Arc::as_ptr(tokenizer)));
+        distinct.map(|tokenizer| tokenizer.cached_bytes()).sum()
+    }
+}
+
+/// Returns [`ANY_MODEL`] as a name.
+pub(crate) fn any_model() -> ModelName {
+    ModelName::new(ANY_MODEL).expect("a valid name")
 }

@@ -4,6 +4,9 @@
 //! of the local wall clock is detected at once. The median includes the local clock (even count: the lower middle). Of two
 //! gateways, the one with the faster clock publishes no ops.
 //!
+//! A gateway that is ahead of the median by more than 250 ms publishes no ops. Ops with timestamps
+//! more than 500 ms ahead wait.
+//!
 //! Not here: timestamps (`log`). Time is an argument; nothing here reads a clock.
 
 use std::collections::BTreeMap;

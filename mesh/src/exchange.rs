@@ -4,6 +4,11 @@
 //! their vectors are equal. Entries of feeds that this gateway does not read follow only every few seconds: the gateways that read
 //! them report every change.
 //!
+//! With 2,000 busy feeds and 64 gateways, the longer period for feeds reduces the traffic of
+//! exchanges by a factor of about 30. Exchanges also contain a digest of each feed that changed. If
+//! two states of a feed have the same key but different digests, this is reported, and the
+//! publisher opens a generation.
+//!
 //! Not here: requesting missing ops (`log::pull`), repair sessions (`repair`).
 
 use covey_crdt::digest::Digest;

@@ -4,6 +4,18 @@
 //! clock or draws ambient randomness. `net` (feature `net`) drives it with tokio, quinn and chitchat. The simulator drives it in
 //! virtual time.
 //!
+//! Links are reliable and ordered for each traffic class (push, control, repair). A host never
+//! drops a frame silently: a frame that cannot be delivered breaks the link. The protocol therefore
+//! has no resends.
+//!
+//! Membership determines only whose load counts and who owns feeds. Any two replicas with the same
+//! secret and cluster name merge, however long they were partitioned.
+//!
+//! A gateway takes a new replica ID if its clock stepped back (R8), if it was restored from a
+//! snapshot (R3), if a second process has the same ID (P16), or if its ID is below the watermark of
+//! the version vector (P14). It keeps its replica, except after a clock step. Events of the host
+//! that arrive between two replica IDs take effect under the second.
+//!
 //! Not here: the meaning of coverage (`covey-crdt`), lookups (`covey`).
 
 pub mod class;

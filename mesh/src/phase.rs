@@ -1,5 +1,8 @@
 //! Phase of a replica: joining, clean or dirty.
 //!
+//! A joining gateway fetches the state of a ready peer. If all peers are joining, it is ready after
+//! 1 s; without a peer, after 3 s (R7).
+//!
 //! Not here: the repair sessions that change it (`repair`).
 
 use serde::{Deserialize, Serialize};

@@ -5,6 +5,11 @@
 //!
 //! Workers that no gateway lists are removed here, too.
 //!
+//! The owner of a worker removes it if no live gateway has listed it for a minute. A removed worker
+//! can reappear if more than 4,096 workers were removed before an old op or replica names it.
+//! Replicas with equal vectors may then differ until the next repair session, and the owner removes
+//! the worker again.
+//!
 //! Not here: applying and pushing ops (`log`), expiry of idle placements (`idle_placements`).
 
 use std::collections::{BTreeMap, VecDeque};

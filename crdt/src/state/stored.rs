@@ -5,6 +5,10 @@
 //! an op is a pure function of the ingest state and the engine's batch (P3). Ops contain net effects and are applied
 //! strictly in sequence. A missing op is fetched, never guessed. An op refers only to blocks that its feed has, and to the blocks before these.
 //!
+//! An addition has the address of the block before it and the new hashes. A removal has the address
+//! of its last block and a number of blocks. A large batch is split into several ops: the state
+//! equals a state of the engine's cache only after the last one.
+//!
 //! Here: keys and ops. Not here: applying them (`feed`); hashes of the engine, copies and orphans (the gateway's `kv_events`); publishers and logs of feeds
 //! (`covey-mesh`).
 

@@ -10,9 +10,10 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 
 use clap::Parser;
-use covey_gateway::admin::{self, Verdict};
+use covey_gateway::admin::Verdict;
 use covey_gateway::cli::args::{Cli, Command};
 use covey_gateway::config::{Config, LogFormat};
+use covey_gateway::telemetry::ACCESS_TARGET;
 #[cfg(feature = "otel")]
 use covey_gateway::telemetry::otel;
 use covey_gateway::{app, cli};
@@ -80,7 +81,7 @@ fn main() -> ExitCode {
         }
         Command::Doctor(args) => {
             let doctor = async {
-                admin::doctor::doctor(&args)
+                cli::doctor::doctor(&args)
                     .await
                     .map(|(is_ok, text)| (u8::from(!is_ok), text))
             };
@@ -91,7 +92,7 @@ fn main() -> ExitCode {
             query("explain", explain, |error| json_error(args.json, error))
         }
         Command::Workers(args) => {
-            let workers = async { admin::workers::workers(&args).await.map(|text| (0, text)) };
+            let workers = async { cli::workers::workers(&args).await.map(|text| (0, text)) };
             query("workers", workers, |_| String::new())
         }
     }
@@ -150,10 +151,10 @@ fn serve(name: &str, checked: Option<PathBuf>, load: app::ConfigSource) -> ExitC
         Err(error) => return fail(&error, 2),
     };
     if let Some(path) = checked {
-        let (workers, models) = (config.covey.workers.len(), config.covey.models.len());
         print(&format!(
-            "{} is valid: {workers} workers, {models} models\n",
-            path.display()
+            "{} is valid: {}\n",
+            path.display(),
+            config.summary()
         ));
         return ExitCode::SUCCESS;
     }
@@ -182,6 +183,9 @@ type LogLayer = Box<dyn Layer<Registry> + Send + Sync>;
 fn log_lines(config: &Config, writer: NonBlocking) -> LogLayer {
     let filter =
         EnvFilter::try_new(&config.log.filter).expect("the filter of a configuration is valid");
+    // The setting `log.access` alone determines whether requests have lines.
+    let access = format!("{ACCESS_TARGET}=info").parse();
+    let filter = filter.add_directive(access.expect("a valid directive"));
     let lines = tracing_subscriber::fmt::layer()
         .with_writer(writer)
         .with_span_events(FmtSpan::CLOSE);

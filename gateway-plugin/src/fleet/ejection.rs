@@ -1,11 +1,12 @@
 //! Outlier ejection: a worker with several failures in a row gets no requests for some seconds, and then a growing share.
 //!
-//! A worker that fails immediately seems to be idle, so that it would attract requests. Not here: workers that cannot be
-//! reached (they are unhealthy), the maximum number of ejected workers (`workers`).
+//! A worker that fails immediately seems to be idle, so it would attract requests. The rule follows Envoy's
+//! [outlier detection](https://www.envoyproxy.io/docs/envoy/latest/intro/arch_overview/upstream/outlier). The limit for
+//! a pool is in [`Fleet::eject`](super::Fleet::eject).
 
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 
-use crate::policy::mix;
+use crate::random::mix;
 
 /// Failures in a row that eject a worker.
 const FAILURES: u32 = 3;
@@ -17,7 +18,7 @@ const RAMP_US: u64 = 10_000_000;
 
 /// State of one worker.
 #[derive(Debug, Default)]
-pub(super) struct Ejection {
+pub(crate) struct Ejection {
     /// Failures since the last success.
     failures: AtomicU32,
     /// Ejections in a row.
@@ -28,7 +29,7 @@ pub(super) struct Ejection {
 
 impl Ejection {
     /// Records a success.
-    pub(super) fn succeeded(&self, now_us: u64) {
+    pub(crate) fn succeeded(&self, now_us: u64) {
         if self.failures.load(Ordering::Relaxed) > 0 {
             self.failures.store(0, Ordering::Relaxed);
         }
@@ -39,7 +40,7 @@ impl Ejection {
     }
 
     /// Records a failure. Returns whether the worker should be ejected.
-    pub(super) fn failed(&self, now_us: u64) -> bool {
+    pub(crate) fn failed(&self, now_us: u64) -> bool {
         let failures = self
             .failures
             .fetch_add(1, Ordering::Relaxed)
@@ -50,7 +51,7 @@ impl Ejection {
     }
 
     /// Ejects the worker. Returns the duration in microseconds.
-    pub(super) fn eject(&self, now_us: u64) -> u64 {
+    pub(crate) fn eject(&self, now_us: u64) -> u64 {
         let times = self
             .times
             .fetch_add(1, Ordering::Relaxed)
@@ -61,21 +62,28 @@ impl Ejection {
     }
 
     /// Returns whether the worker is ejected or about to be.
-    pub(super) fn is_failing(&self, now_us: u64) -> bool {
+    pub(crate) fn is_failing(&self, now_us: u64) -> bool {
         self.failures.load(Ordering::Relaxed) >= FAILURES
             || now_us < self.until_us.load(Ordering::Relaxed)
     }
 
     /// Readmits the worker at once.
-    pub(super) fn clear(&self) {
+    pub(crate) fn clear(&self) {
         self.until_us.store(0, Ordering::Relaxed);
         self.times.store(0, Ordering::Relaxed);
     }
 
-    /// Returns whether the worker can get a request. `word` is a random number for this request and worker.
-    pub(super) fn admits(&self, now_us: u64, word: u64) -> bool {
+    /// Forgets all failures, because another engine has the worker's ID now.
+    pub(crate) fn reset(&self) {
+        self.clear();
+        self.failures.store(0, Ordering::Relaxed);
+    }
+
+    /// Returns whether the worker can get a request. `random` is a random number for this request and worker.
+    pub(crate) fn admits(&self, now_us: u64, random: u64) -> bool {
         let until_us = self.until_us.load(Ordering::Relaxed);
-        until_us == 0 || now_us.saturating_sub(until_us) > mix(word) % RAMP_US
+        // Slow start: an engine that has just recovered gets a growing share of its requests.
+        until_us == 0 || now_us.saturating_sub(until_us) > mix(random) % RAMP_US
     }
 }
 
@@ -85,7 +93,7 @@ mod tests {
 
     fn share(ejection: &Ejection, now_us: u64) -> f64 {
         (0..1_000)
-            .filter(|word| ejection.admits(now_us, *word))
+            .filter(|random| ejection.admits(now_us, *random))
             .count() as f64
             / 1e3
     }

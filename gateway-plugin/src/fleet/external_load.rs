@@ -25,7 +25,7 @@ const PRIOR_TOKENS: f64 = 1_024.0;
 
 /// Last report of one worker.
 #[derive(Debug, Default)]
-pub(super) struct ExternalLoad {
+pub(crate) struct ExternalLoad {
     /// Reported requests.
     reported: AtomicU32,
     /// Requests that do not belong to connected gateways.
@@ -39,7 +39,7 @@ pub(super) struct ExternalLoad {
 impl ExternalLoad {
     /// Records a report of `reported` requests. `external_load` of them do not belong to connected gateways, and have
     /// `tokens_each` tokens.
-    pub(super) fn report(&self, reported: u32, external_load: u32, tokens_each: f64, now_us: u64) {
+    pub(crate) fn report(&self, reported: u32, external_load: u32, tokens_each: f64, now_us: u64) {
         let before = self.reported.swap(reported, Ordering::Relaxed);
         if before != reported || self.at_us.load(Ordering::Relaxed) == 0 {
             self.same_since_us.store(now_us, Ordering::Relaxed);
@@ -60,7 +60,7 @@ impl ExternalLoad {
 
     /// Returns the remaining load. `accounted` are the queued tokens of connected gateways, and `computed` returns the
     /// tokens that the worker computes in a time.
-    pub(super) fn remaining(
+    pub(crate) fn remaining(
         &self,
         accounted: u64,
         now_us: u64,
@@ -83,7 +83,7 @@ impl ExternalLoad {
 
     /// Returns the reported requests, and those that do not belong to connected gateways. Both are 0 if the report is not
     /// valid.
-    pub(super) fn counts(&self, now_us: u64) -> (u32, u32) {
+    pub(crate) fn counts(&self, now_us: u64) -> (u32, u32) {
         if !self.is_valid(now_us) {
             return (0, 0);
         }
@@ -96,7 +96,7 @@ impl ExternalLoad {
 
 /// Averages over all workers, as the bits of an `f64`.
 #[derive(Debug, Default)]
-pub(super) struct Averages {
+pub(crate) struct Averages {
     /// Uncomputed tokens per request of this gateway.
     tokens: AtomicU64,
     /// Share of reported requests that do not belong to connected gateways.
@@ -106,7 +106,7 @@ pub(super) struct Averages {
 
 impl Averages {
     /// Returns whether the next sample is due.
-    pub(super) fn is_due(&self, now_us: u64) -> bool {
+    pub(crate) fn is_due(&self, now_us: u64) -> bool {
         let sampled_us = self.sampled_us.load(Ordering::Relaxed);
         let is_due = sampled_us == 0 || now_us.saturating_sub(sampled_us) >= SAMPLE_US;
         if is_due {
@@ -117,7 +117,7 @@ impl Averages {
 
     /// Adds a sample: the load of this gateway at all workers, the requests that these report, and those that do not belong
     /// to connected gateways.
-    pub(super) fn sample(&self, own: Load, reported: u32, external_load: u32) {
+    pub(crate) fn sample(&self, own: Load, reported: u32, external_load: u32) {
         let moved = |old: &AtomicU64, now: f64, is_first: bool| {
             let before = f64::from_bits(old.load(Ordering::Relaxed));
             let new = if is_first {
@@ -141,7 +141,7 @@ impl Averages {
     }
 
     /// Returns the number of uncomputed tokens per request.
-    pub(super) fn tokens(&self) -> f64 {
+    pub(crate) fn tokens(&self) -> f64 {
         match self.tokens.load(Ordering::Relaxed) {
             0 => PRIOR_TOKENS,
             bits => f64::from_bits(bits),
@@ -149,7 +149,7 @@ impl Averages {
     }
 
     /// Returns the share of reported requests that do not belong to connected gateways.
-    pub(super) fn external_load(&self) -> f64 {
+    pub(crate) fn external_share(&self) -> f64 {
         f64::from_bits(self.external_load.load(Ordering::Relaxed))
     }
 }
@@ -215,7 +215,9 @@ mod tests {
     #[test]
     fn averages_follow_the_samples() {
         let averages = Averages::default();
-        assert!((averages.tokens() - PRIOR_TOKENS).abs() < 1e-9 && averages.external_load() == 0.0);
+        assert!(
+            (averages.tokens() - PRIOR_TOKENS).abs() < 1e-9 && averages.external_share() == 0.0
+        );
         averages.sample(
             Load {
                 requests: 4,
@@ -239,7 +241,7 @@ mod tests {
         });
         assert!(
             (averages.tokens() - 500.0).abs() < 1.0
-                && (averages.external_load() - 0.75).abs() < 0.01
+                && (averages.external_share() - 0.75).abs() < 0.01
         );
         assert!(
             averages.is_due(5) && !averages.is_due(SAMPLE_US) && averages.is_due(SAMPLE_US + 5)

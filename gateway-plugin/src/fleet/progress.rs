@@ -4,9 +4,8 @@
 //! events. It therefore includes prompts that are computed at the same time. The estimate never exceeds the queue, so a
 //! wrong speed has a limited effect.
 //!
-//! Not here: the queue (`cell`, `index`). Times are microseconds of the plugin's clock.
+//! Not here: the queue (`cell`, `index`). Times are microseconds of the router's clock.
 
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 /// Speed of a worker before any is measured, in tokens per second. It is lower than that of all common engines.
@@ -25,7 +24,7 @@ const SLOWNESS_MAX: f64 = 4.0;
 
 /// Sum of computed tokens and times. If two threads update it at the same time, one update may be lost.
 #[derive(Debug, Default)]
-pub(super) struct Pace {
+pub(crate) struct Pace {
     /// Tokens, as the bits of an `f64`.
     work: AtomicU64,
     /// Seconds, as the bits of an `f64`.
@@ -54,62 +53,52 @@ impl Pace {
 }
 
 /// Progress of one worker.
-#[derive(Debug)]
-pub(super) struct Progress {
+#[derive(Debug, Default)]
+pub(crate) struct Progress {
     /// Time at which the queue last became shorter, or was no longer empty.
     moved_us: AtomicU64,
     own: Pace,
-    /// Speed of all workers together.
-    fleet: Arc<Pace>,
 }
 
 impl Progress {
-    pub(super) fn new(fleet: Arc<Pace>) -> Self {
-        Self {
-            moved_us: AtomicU64::new(0),
-            own: Pace::default(),
-            fleet,
-        }
-    }
-
     /// Records that the worker starts to compute after it was idle.
-    pub(super) fn began(&self, now_us: u64) {
+    pub(crate) fn began(&self, now_us: u64) {
         self.moved_us.store(now_us, Ordering::Relaxed);
     }
 
     /// Records that queued tokens were computed.
-    pub(super) fn done(&self, tokens: u64, now_us: u64) {
+    pub(crate) fn done(&self, tokens: u64, pool: &Pace, now_us: u64) {
         let before_us = self.moved_us.swap(now_us, Ordering::Relaxed);
         if tokens >= TOKENS_MIN {
             let seconds = now_us.saturating_sub(before_us) as f64 / 1e6;
             self.own.add(tokens as f64, seconds);
-            self.fleet.add(tokens as f64, seconds);
+            pool.add(tokens as f64, seconds);
         }
     }
 
     /// Returns the part of `queued_tokens` that is computed by now.
-    pub(super) fn of(&self, queued_tokens: u64, now_us: u64) -> u64 {
+    pub(crate) fn computed_of(&self, queued_tokens: u64, pool: &Pace, now_us: u64) -> u64 {
         let since_us = now_us.saturating_sub(self.moved_us.load(Ordering::Relaxed));
-        self.in_us(since_us).min(queued_tokens)
+        self.tokens_in(since_us, pool).min(queued_tokens)
     }
 
     /// Returns the number of tokens that the worker computes in this time.
-    pub(super) fn in_us(&self, us: u64) -> u64 {
+    pub(crate) fn tokens_in(&self, us: u64, pool: &Pace) -> u64 {
         let pace = self
             .own
             .tokens_per_s()
-            .or_else(|| self.fleet.tokens_per_s())
+            .or_else(|| pool.tokens_per_s())
             .unwrap_or(PRIOR_TOKENS_PER_S);
         (pace * us as f64 / 1e6) as u64
     }
 
-    /// Returns the time for a token relative to the average of all workers; 1 if it is similar or unknown.
-    pub(super) fn slowness(&self) -> f64 {
+    /// Returns the time for a token relative to the average of its pool; 1 if it is similar or unknown.
+    pub(crate) fn slowness(&self, pool: &Pace) -> f64 {
         let own = self.own.tokens_per_s().filter(|_| self.own.has_evidence());
-        let (Some(own), Some(fleet)) = (own, self.fleet.tokens_per_s()) else {
+        let (Some(own), Some(pool)) = (own, pool.tokens_per_s()) else {
             return 1.0;
         };
-        let slowness = fleet / own;
+        let slowness = pool / own;
         if (EQUAL.recip()..=EQUAL).contains(&slowness) {
             return 1.0;
         }
@@ -123,43 +112,51 @@ mod tests {
 
     #[test]
     fn the_computed_part_of_a_queue_is_estimated_from_measured_speeds() {
-        let progress = Progress::new(Arc::default());
+        let (progress, pool) = (Progress::default(), Pace::default());
         progress.began(1_000_000);
-        assert_eq!(progress.of(50_000, 2_000_000), 4_000, "the assumed speed");
-        progress.done(20_000, 3_000_000);
-        assert_eq!(progress.of(50_000, 5_000_000), 20_000);
-        assert_eq!(progress.of(5_000, 5_000_000), 5_000);
-        assert_eq!(progress.of(50_000, 0), 0, "the clock went back");
+        assert_eq!(
+            progress.computed_of(50_000, &pool, 2_000_000),
+            4_000,
+            "the assumed speed"
+        );
+        progress.done(20_000, &pool, 3_000_000);
+        assert_eq!(progress.computed_of(50_000, &pool, 5_000_000), 20_000);
+        assert_eq!(progress.computed_of(5_000, &pool, 5_000_000), 5_000);
+        assert_eq!(
+            progress.computed_of(50_000, &pool, 0),
+            0,
+            "the clock went back"
+        );
     }
 
     #[test]
     fn prompts_computed_at_the_same_time_count_together() {
-        let progress = Progress::new(Arc::default());
+        let (progress, pool) = (Progress::default(), Pace::default());
         progress.began(0);
-        progress.done(10_000, 2_000_000);
-        progress.done(10_000, 2_010_000);
+        progress.done(10_000, &pool, 2_000_000);
+        progress.done(10_000, &pool, 2_010_000);
         for nth in 0..100 {
-            progress.done(16, 2_010_000 + nth * 50_000);
+            progress.done(16, &pool, 2_010_000 + nth * 50_000);
         }
         progress.began(10_000_000);
         assert!(
-            (9_500..10_500).contains(&progress.of(u64::MAX, 11_000_000)),
+            (9_500..10_500).contains(&progress.computed_of(u64::MAX, &pool, 11_000_000)),
             "{}",
-            progress.of(u64::MAX, 11_000_000)
+            progress.computed_of(u64::MAX, &pool, 11_000_000)
         );
     }
 
     #[test]
     fn a_new_worker_has_the_average_speed() {
-        let fleet: Arc<Pace> = Arc::default();
-        let (known, new) = (Progress::new(Arc::clone(&fleet)), Progress::new(fleet));
+        let pool = Pace::default();
+        let (known, new) = (Progress::default(), Progress::default());
         known.began(0);
-        known.done(30_000, 1_000_000);
+        known.done(30_000, &pool, 1_000_000);
         new.began(0);
-        assert_eq!(new.of(u64::MAX, 1_000_000), 30_000);
-        new.done(5_000, 1_000_000);
+        assert_eq!(new.computed_of(u64::MAX, &pool, 1_000_000), 30_000);
+        new.done(5_000, &pool, 1_000_000);
         assert_eq!(
-            new.of(u64::MAX, 2_000_000),
+            new.computed_of(u64::MAX, &pool, 2_000_000),
             5_000,
             "its own speed is used after its first response"
         );
@@ -167,11 +164,11 @@ mod tests {
 
     #[test]
     fn slowness_is_relative_to_all_workers_and_bounded() {
-        let fleet: Arc<Pace> = Arc::default();
-        let workers: Vec<Progress> = (0..4).map(|_| Progress::new(Arc::clone(&fleet))).collect();
+        let pool = Pace::default();
+        let workers: Vec<Progress> = (0..4).map(|_| Progress::default()).collect();
         let work = |worker: &Progress, rounds: u64, tokens_per_s: u64| {
             worker.began(0);
-            (1..=rounds).for_each(|round| worker.done(tokens_per_s, round * 1_000_000));
+            (1..=rounds).for_each(|round| worker.done(tokens_per_s, &pool, round * 1_000_000));
         };
         work(&workers[3], 1, 2_000);
         for _ in 0..10 {
@@ -180,19 +177,23 @@ mod tests {
                 .for_each(|worker| work(worker, 1, 10_000));
             work(&workers[2], 1, 5_000);
         }
-        assert_eq!(workers[3].slowness(), 1.0, "it has computed too few tokens");
         assert_eq!(
-            (workers[0].slowness(), workers[1].slowness()),
+            workers[3].slowness(&pool),
+            1.0,
+            "it has computed too few tokens"
+        );
+        assert_eq!(
+            (workers[0].slowness(&pool), workers[1].slowness(&pool)),
             (1.0, 1.0),
             "the average is 8,300 tokens per second"
         );
         assert!(
-            (1.5..1.8).contains(&workers[2].slowness()),
+            (1.5..1.8).contains(&workers[2].slowness(&pool)),
             "{}",
-            workers[2].slowness()
+            workers[2].slowness(&pool)
         );
         work(&workers[3], 100, 1_100);
         (0..10).for_each(|_| work(&workers[0], 10, 40_000));
-        assert_eq!(workers[3].slowness(), SLOWNESS_MAX);
+        assert_eq!(workers[3].slowness(&pool), SLOWNESS_MAX);
     }
 }

@@ -17,7 +17,7 @@ const REPORTS: u32 = 3;
 
 /// State of one worker.
 #[derive(Debug, Default)]
-pub(super) struct Slots {
+pub(crate) struct Slots {
     /// 0 before the first report.
     count: AtomicU32,
     /// Whether a queue has ever waited in the engine.
@@ -30,7 +30,7 @@ pub(super) struct Slots {
 
 impl Slots {
     /// Records a report of the engine.
-    pub(super) fn reported(&self, running: u32, waiting: u32) {
+    pub(crate) fn reported(&self, running: u32, waiting: u32) {
         let count = self.count.load(Ordering::Relaxed);
         let has_queue = waiting >= 2 && waiting.saturating_mul(4) >= running;
         let before = self.running.swap(running, Ordering::Relaxed);
@@ -59,7 +59,7 @@ impl Slots {
     }
 
     /// Returns the part of the slots by which `requests` exceed them: 1 if as many wait as run. 0 if none has to wait.
-    pub(super) fn excess(&self, requests: u32) -> f64 {
+    pub(crate) fn excess(&self, requests: u32) -> f64 {
         match self.count.load(Ordering::Relaxed) {
             0 => 0.0,
             count => f64::from(requests.saturating_sub(count)) / f64::from(count),
@@ -67,7 +67,7 @@ impl Slots {
     }
 
     /// Returns whether only a new report can show if `requests` have to wait.
-    pub(super) fn is_unsure(&self, requests: u32) -> bool {
+    pub(crate) fn is_unsure(&self, requests: u32) -> bool {
         let count = self.count.load(Ordering::Relaxed);
         count > 0 && requests >= count
     }
@@ -76,7 +76,7 @@ impl Slots {
     ///
     /// Half as many requests as there are slots should wait in the engine, so that no slot becomes idle. Each gateway can
     /// always use its share of the slots. Otherwise, the gateways with requests at the worker would replace them forever.
-    pub(super) fn is_full(&self, requests: u32, own: u32, gateways: u32) -> bool {
+    pub(crate) fn is_full(&self, requests: u32, own: u32, gateways: u32) -> bool {
         let count = self.count.load(Ordering::Relaxed);
         let limit = count.saturating_add((count / 2).max(2));
         self.is_proven.load(Ordering::Relaxed)

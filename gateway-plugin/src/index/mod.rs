@@ -1,16 +1,17 @@
 //! The index: which workers have how much of a prompt.
 //!
 //! It is derived from the changes of the replica and the load registers of the mesh. Readers ([`Index::load`]) take no
-//! lock. Each replica ID of the node has one [`Writer`]. Not here: coverage (`covey-crdt`), the selection of a worker (`policy`).
+//! lock. Each replica ID of the node has one [`Writer`]. Not here: coverage (`covey-crdt`), the selection of a worker (`router`).
 
 mod model;
 mod op;
 mod overlap;
 mod publish;
 mod runs;
+mod seats;
 #[cfg(test)]
 mod tests;
 mod walk;
 
-pub use overlap::{Overlap, Step, StepWorkers, Version};
+pub use overlap::{Overlap, Step, Version};
 pub use publish::{Index, LOG_OPS_MAX, PUBLISH_RETRY, Reading, Writer};

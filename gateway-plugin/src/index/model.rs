@@ -16,19 +16,31 @@ use covey_crdt::lane::{LaneId, Tier};
 use covey_mesh::input::Load;
 
 use super::op::Op;
-use super::overlap::{Overlap, Step, Version};
+use super::overlap::{Overlap, Version};
 use super::runs::{Run, Runs, SpaceNo};
+use super::seats::{Seat, Seats};
 use super::walk::{keep_deepest, walk};
 use crate::bits::Bits;
-use crate::fleet::{WorkerCell, WorkerNo};
+use crate::fleet::{Worker, WorkerNo};
+
+/// The workers with coverage in a keyspace.
+#[derive(Clone, Debug)]
+struct Members {
+    keyspace: Arc<Keyspace>,
+    /// Results of lookups share them, so they are copied if they change while one exists.
+    seats: Arc<Seats>,
+    /// Seats of the workers that have no record or a tombstone. Lookups do not return these.
+    hidden: Bits,
+}
 
 /// The workers with one kind of coverage in a keyspace and lane.
 #[derive(Clone, Debug)]
 struct Space {
-    keyspace: Arc<Keyspace>,
+    /// Position of the keyspace in [`Model::members`].
+    members: usize,
     lane: LaneId,
     coverage: Coverage,
-    workers: Bits,
+    seats: Bits,
 }
 
 impl Space {
@@ -45,13 +57,14 @@ impl Space {
 #[derive(Clone, Copy, Debug)]
 struct Holder {
     worker: WorkerNo,
+    seat: Seat,
     space: SpaceNo,
 }
 
 /// A worker in this version. The cell keeps the number of the worker valid.
 #[derive(Clone, Debug)]
 struct Known {
-    cell: Arc<WorkerCell>,
+    cell: Arc<Worker>,
     holders: u32,
     view: Option<Arc<WorkerView>>,
     feed: Option<Arc<FeedView>>,
@@ -64,11 +77,10 @@ struct Known {
 pub(super) struct Model {
     version: Version,
     runs: Runs,
+    members: Vec<Option<Members>>,
     spaces: Vec<Option<Space>>,
     holders: Vec<Option<Holder>>,
     workers: Vec<Option<Known>>,
-    /// Workers with a record that is not a tombstone. Lookups return only these.
-    recorded: Bits,
 }
 
 impl Model {
@@ -110,22 +122,40 @@ impl Model {
             is_partly_hidden,
             ..
         } = &mut overlap;
-        for (no, space) in self.spaces(keyspace).filter(|(_, space)| space.is_read()) {
+        let mut found = None;
+        // Only spaces with the first block can have a prefix, so other keyspaces cost nothing.
+        for reaches in first.reaches.chunk_by(|a, b| a.space == b.space) {
+            let no = reaches[0].space;
+            let Some(space) = self.spaces[no.0 as usize]
+                .as_ref()
+                .filter(|space| space.is_read())
+            else {
+                continue;
+            };
+            let members = self.members[space.members].as_ref();
+            let Some(members) = members.filter(|members| members.keyspace == *keyspace) else {
+                continue;
+            };
             let is_first = steps.is_empty();
-            walk(&self.runs, first, no, &space.workers, chain, steps);
+            walk(&self.runs, first, no, &space.seats, chain, steps);
             if is_first {
                 steps.reverse();
             } else {
                 keep_deepest(steps);
             }
-            if !space.workers.is_within(&self.recorded) {
-                let mut hidden = space.workers.clone();
-                hidden.subtract(&self.recorded);
-                *is_partly_hidden |= steps
-                    .iter()
-                    .flat_map(Step::iter)
-                    .any(|worker| hidden.contains(worker.0));
-                steps.retain_mut(|step| step.subtract(&hidden));
+            found = Some(members);
+        }
+        if let Some(Members { seats, hidden, .. }) = found {
+            if !hidden.is_empty() {
+                steps.retain_mut(|step| {
+                    let before = step.len();
+                    let has_any = step.subtract(hidden);
+                    *is_partly_hidden |= !has_any || step.len() < before;
+                    has_any
+                });
+            }
+            if seats.has_moved() {
+                steps.iter_mut().for_each(|step| step.resolve(seats));
             }
         }
         overlap
@@ -198,19 +228,15 @@ impl Model {
                     .expect("a reach names a live holder");
                 self.runs
                     .get_mut(run)
-                    .set_reach(holder.space, holder.worker, before, after);
+                    .set_reach(holder.space, holder.seat, before, after);
             }
             Op::Worker { cell, view } => {
-                if view.incarnation.is_removed() {
-                    self.recorded.remove(cell.no().0);
-                } else {
-                    self.recorded.insert(cell.no().0);
-                }
+                self.set_hidden(cell.no(), view.incarnation.is_removed());
                 self.known_mut(&cell).view = Some(view);
             }
             Op::WorkerFreed { cell } => {
                 self.known_mut(&cell).view = None;
-                self.recorded.remove(cell.no().0);
+                self.set_hidden(cell.no(), true);
                 self.forget_unused(cell.no());
             }
             Op::Load {
@@ -224,25 +250,45 @@ impl Model {
     fn holder(
         &mut self,
         slot: usize,
-        cell: &Arc<WorkerCell>,
+        cell: &Arc<Worker>,
         (keyspace, lane): (&Arc<Keyspace>, LaneId),
         coverage: Coverage,
     ) {
-        let known = self
-            .spaces(keyspace)
-            .find(|(_, space)| (space.lane, space.coverage) == (lane, coverage))
-            .map(|(no, _)| no);
-        let space = known.unwrap_or_else(|| self.new_space(keyspace, lane, coverage));
-        let entry = self.spaces[space.0 as usize]
-            .as_mut()
-            .expect("the space was just found or made");
-        entry.workers.insert(cell.no().0);
+        let is_hidden = self
+            .view(cell.no())
+            .is_none_or(|view| view.incarnation.is_removed());
+        let (members_at, members) = find_or_insert(
+            &mut self.members,
+            |members| members.keyspace == *keyspace,
+            || Members {
+                keyspace: Arc::clone(keyspace),
+                seats: Arc::default(),
+                hidden: Bits::default(),
+            },
+        );
+        let seat = Arc::make_mut(&mut members.seats).take(cell.no());
+        if is_hidden {
+            members.hidden.insert(seat.0);
+        }
+        let (space_at, space) = find_or_insert(
+            &mut self.spaces,
+            |space| (space.members, space.lane, space.coverage) == (members_at, lane, coverage),
+            || Space {
+                members: members_at,
+                lane,
+                coverage,
+                seats: Bits::default(),
+            },
+        );
+        space.seats.insert(seat.0);
+        let space = SpaceNo(u32::try_from(space_at).expect("keyspaces are bounded"));
         self.known_mut(cell).holders += 1;
         if slot >= self.holders.len() {
             self.holders.resize(slot + 1, None);
         }
         let before = self.holders[slot].replace(Holder {
             worker: cell.no(),
+            seat,
             space,
         });
         assert!(
@@ -261,10 +307,12 @@ impl Model {
         let entry = space
             .as_mut()
             .expect("a holder's space exists as long as the holder");
-        entry.workers.remove(holder.worker.0);
-        if entry.workers.is_empty() {
+        let members_at = entry.members;
+        entry.seats.remove(holder.seat.0);
+        if entry.seats.is_empty() {
             *space = None;
         }
+        self.free_unused_seat(members_at, holder);
         let known = self.workers[holder.worker.0 as usize]
             .as_mut()
             .expect("a holder's worker is known");
@@ -272,7 +320,7 @@ impl Model {
         self.forget_unused(holder.worker);
     }
 
-    fn load(&mut self, replica_id: ReplicaId, cell: &Arc<WorkerCell>, load: Load) {
+    fn load(&mut self, replica_id: ReplicaId, cell: &Arc<Worker>, load: Load) {
         let known = self.known_mut(cell);
         if load == Load::default() {
             known.registers.remove(&replica_id);
@@ -289,39 +337,38 @@ impl Model {
         self.forget_unused(cell.no());
     }
 
-    /// Returns the spaces of a keyspace. There are few keyspaces, and most are equal by their address.
-    fn spaces(&self, keyspace: &Arc<Keyspace>) -> impl Iterator<Item = (SpaceNo, &Space)> {
-        let all = self
-            .spaces
-            .iter()
-            .zip(0..)
-            .filter_map(|(space, no)| Some((SpaceNo(no), space.as_ref()?)));
-        all.filter(move |(_, space)| space.keyspace == *keyspace)
+    /// Frees the seat of a former holder, unless its worker has other coverage in the keyspace.
+    fn free_unused_seat(&mut self, members_at: usize, holder: Holder) {
+        let mut spaces = self.spaces.iter().flatten();
+        if spaces.any(|space| space.members == members_at && space.seats.contains(holder.seat.0)) {
+            return;
+        }
+        let slot = &mut self.members[members_at];
+        let members = slot
+            .as_mut()
+            .expect("a holder's keyspace exists as long as the holder");
+        Arc::make_mut(&mut members.seats).free(holder.worker);
+        members.hidden.remove(holder.seat.0);
+        if members.seats.is_empty() {
+            *slot = None;
+        }
     }
 
-    fn new_space(&mut self, keyspace: &Arc<Keyspace>, lane: LaneId, coverage: Coverage) -> SpaceNo {
-        let at = self
-            .spaces
-            .iter()
-            .position(Option::is_none)
-            .unwrap_or(self.spaces.len());
-        if at == self.spaces.len() {
-            self.spaces.push(None);
+    fn set_hidden(&mut self, worker: WorkerNo, is_hidden: bool) {
+        for members in self.members.iter_mut().flatten() {
+            match members.seats.of(worker) {
+                Some(seat) if is_hidden => members.hidden.insert(seat.0),
+                Some(seat) => members.hidden.remove(seat.0),
+                None => {}
+            }
         }
-        self.spaces[at] = Some(Space {
-            keyspace: Arc::clone(keyspace),
-            lane,
-            coverage,
-            workers: Bits::default(),
-        });
-        SpaceNo(u32::try_from(at).expect("keyspaces are bounded"))
     }
 
     fn known(&self, worker: WorkerNo) -> Option<&Known> {
         self.workers.get(worker.0 as usize)?.as_ref()
     }
 
-    fn known_mut(&mut self, cell: &Arc<WorkerCell>) -> &mut Known {
+    fn known_mut(&mut self, cell: &Arc<Worker>) -> &mut Known {
         let at = cell.no().0 as usize;
         if at >= self.workers.len() {
             self.workers.resize(at + 1, None);
@@ -344,4 +391,22 @@ impl Model {
             *slot = None;
         }
     }
+}
+
+/// Returns the matching entry with its position. If there is none, a new one takes the first free slot.
+fn find_or_insert<T>(
+    slots: &mut Vec<Option<T>>,
+    matches: impl Fn(&T) -> bool,
+    new: impl FnOnce() -> T,
+) -> (usize, &mut T) {
+    let found = slots
+        .iter()
+        .position(|slot| slot.as_ref().is_some_and(&matches));
+    let at = found
+        .or_else(|| slots.iter().position(Option::is_none))
+        .unwrap_or(slots.len());
+    if at == slots.len() {
+        slots.push(None);
+    }
+    (at, slots[at].get_or_insert_with(new))
 }

@@ -12,7 +12,7 @@ use covey_crdt::keyspace::Keyspace;
 use covey_crdt::lane::LaneId;
 use covey_mesh::input::Load;
 
-use crate::fleet::{WorkerCell, Workers};
+use crate::fleet::{Fleet, Worker};
 
 /// A change of the index.
 #[derive(Clone, Debug)]
@@ -27,7 +27,7 @@ pub(super) enum Op {
     },
     Holder {
         slot: HolderSlot,
-        cell: Arc<WorkerCell>,
+        cell: Arc<Worker>,
         keyspace: Arc<Keyspace>,
         lane: LaneId,
         coverage: Coverage,
@@ -42,26 +42,26 @@ pub(super) enum Op {
         after: u32,
     },
     Feed {
-        cell: Arc<WorkerCell>,
+        cell: Arc<Worker>,
         feed: Option<Arc<FeedView>>,
     },
     Worker {
-        cell: Arc<WorkerCell>,
+        cell: Arc<Worker>,
         view: Arc<WorkerView>,
     },
     WorkerFreed {
-        cell: Arc<WorkerCell>,
+        cell: Arc<Worker>,
     },
     Load {
         replica_id: ReplicaId,
-        cell: Arc<WorkerCell>,
+        cell: Arc<Worker>,
         load: Load,
     },
 }
 
 impl Op {
     /// Converts a change of the replica. `None`: it does not affect lookups.
-    pub(super) fn of(change: Change, workers: &Workers) -> Option<Self> {
+    pub(super) fn of(change: Change, workers: &Fleet) -> Option<Self> {
         Some(match change {
             Change::Unused { .. } | Change::RunMerged { .. } => return None,
             Change::Run { run, start, hashes } => Self::Run { run, start, hashes },

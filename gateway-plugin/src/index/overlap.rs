@@ -3,8 +3,11 @@
 //! Its size depends on the number of different depths, not on the number of workers (hazard 1). Not here: the lookup
 //! (`model`).
 
+use std::sync::Arc;
+
 use smallvec::SmallVec;
 
+use super::seats::{Seat, Seats};
 use crate::bits::{Bits, elements};
 use crate::fleet::WorkerNo;
 
@@ -17,12 +20,10 @@ pub struct Version {
     pub changes: u64,
 }
 
-/// Workers of a step.
+/// The seats of the workers of a step.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum StepWorkers {
-    /// One worker.
-    One(WorkerNo),
-    /// A set of workers.
+enum StepWorkers {
+    One(Seat),
     Many(Bits),
 }
 
@@ -32,7 +33,9 @@ pub struct Step {
     /// Number of blocks, at least 1.
     pub depth: u32,
     /// The workers. Each is in one step only.
-    pub workers: StepWorkers,
+    workers: StepWorkers,
+    /// `None` if each seat is the number of its worker.
+    seats: Option<Arc<Seats>>,
 }
 
 impl Step {
@@ -40,6 +43,7 @@ impl Step {
         Self {
             depth,
             workers: StepWorkers::Many(workers),
+            seats: None,
         }
     }
 
@@ -48,7 +52,8 @@ impl Step {
         if bits.is_power_of_two() {
             return Self {
                 depth,
-                workers: StepWorkers::One(WorkerNo(word as u32 * 64 + bits.trailing_zeros())),
+                workers: StepWorkers::One(Seat(word as u32 * 64 + bits.trailing_zeros())),
+                seats: None,
             };
         }
         let mut workers = Bits::default();
@@ -78,7 +83,15 @@ impl Step {
         }
     }
 
-    /// Returns the workers as words of a bitset, with their positions.
+    /// Makes the step return the workers in these seats. It must not change afterwards.
+    pub(super) fn resolve(&mut self, seats: &Arc<Seats>) {
+        match &mut self.workers {
+            StepWorkers::One(one) => *one = Seat(seats.worker(*one).0),
+            StepWorkers::Many(_) => self.seats = Some(Arc::clone(seats)),
+        }
+    }
+
+    /// Returns the seats as words of a bitset, with their positions.
     #[inline]
     pub(super) fn words(&self) -> impl Iterator<Item = (usize, u64)> + '_ {
         let (one, many) = match &self.workers {
@@ -91,9 +104,12 @@ impl Step {
     /// Returns whether the step contains the worker.
     #[must_use]
     pub fn contains(&self, worker: WorkerNo) -> bool {
-        match &self.workers {
-            StepWorkers::One(one) => *one == worker,
-            StepWorkers::Many(many) => many.contains(worker.0),
+        match (&self.workers, &self.seats) {
+            (StepWorkers::One(one), _) => one.0 == worker.0,
+            (StepWorkers::Many(many), None) => many.contains(worker.0),
+            (StepWorkers::Many(many), Some(seats)) => {
+                seats.of(worker).is_some_and(|seat| many.contains(seat.0))
+            }
         }
     }
 
@@ -112,11 +128,12 @@ impl Step {
         self.len() == 0
     }
 
-    /// Returns the workers in ascending order.
+    /// Returns the workers. Their order is ascending in fleets of up to 256 workers.
     pub fn iter(&self) -> impl Iterator<Item = WorkerNo> + '_ {
+        let seats = self.seats.as_deref();
         self.words()
             .flat_map(|(word, bits)| elements(word, bits))
-            .map(WorkerNo)
+            .map(move |seat| seats.map_or(WorkerNo(seat), |seats| seats.worker(Seat(seat))))
     }
 }
 
@@ -135,10 +152,8 @@ impl Overlap {
     /// Creates a result from depths and workers, deepest first.
     #[cfg(test)]
     pub(crate) fn of(steps: &[(u32, &[u32])]) -> Self {
-        let step = |(depth, workers): &(u32, &[u32])| Step {
-            depth: *depth,
-            workers: StepWorkers::Many(workers.iter().copied().collect()),
-        };
+        let step =
+            |(depth, workers): &(u32, &[u32])| Step::of(*depth, workers.iter().copied().collect());
         Self {
             steps: steps.iter().map(step).collect(),
             ..Self::default()
@@ -160,6 +175,10 @@ impl Overlap {
     /// Appends each worker with its number of blocks, deepest first.
     pub fn list(&self, pairs: &mut Vec<(WorkerNo, u32)>) {
         for step in &self.steps {
+            if step.seats.is_some() {
+                pairs.extend(step.iter().map(|worker| (worker, step.depth)));
+                continue;
+            }
             for (word, mut bits) in step.words() {
                 // Most workers have the system prompt. Consecutive numbers are written as a range, which the compiler vectorizes.
                 while bits != 0 {

@@ -20,7 +20,7 @@ use covey_mesh::input::Load;
 use super::model::Model;
 use super::op::Op;
 use super::overlap::{Overlap, Version};
-use crate::fleet::{WorkerNo, Workers};
+use crate::fleet::{Fleet, WorkerNo};
 
 /// Delay before publishing is tried again, if readers use the old copy.
 pub const PUBLISH_RETRY: Duration = Duration::from_millis(2);
@@ -31,7 +31,7 @@ pub const LOG_OPS_MAX: usize = 1 << 18;
 #[derive(Debug)]
 pub struct Index {
     published: ArcSwap<Model>,
-    workers: Arc<Workers>,
+    workers: Arc<Fleet>,
     /// Number of the replica ID that can publish. Only writers lock it.
     replica_id: Mutex<u64>,
 }
@@ -39,7 +39,7 @@ pub struct Index {
 impl Index {
     /// Creates an empty index.
     #[must_use]
-    pub fn new(workers: Arc<Workers>) -> Self {
+    pub fn new(workers: Arc<Fleet>) -> Self {
         Self {
             published: ArcSwap::default(),
             workers,

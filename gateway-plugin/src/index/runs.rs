@@ -14,13 +14,13 @@ use covey_crdt::table::mix;
 use hashbrown::HashTable;
 use smallvec::SmallVec;
 
-use crate::fleet::WorkerNo;
+use super::seats::Seat;
 
 /// Number of a keyspace, lane and kind of coverage.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(super) struct SpaceNo(pub(super) u32);
 
-/// Workers that have the same number of blocks from the start of a run: one word of a bitset. Empty words are left out, so the size of a run does not
+/// Workers that have the same number of blocks from the start of a run: one word of a bitset of seats. Empty words are left out, so the size of a run does not
 /// depend on the size of the fleet.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Reach {
@@ -63,13 +63,13 @@ impl Run {
     }
 
     /// Changes the number of blocks that a worker has.
-    pub(super) fn set_reach(&mut self, space: SpaceNo, worker: WorkerNo, before: u32, after: u32) {
+    pub(super) fn set_reach(&mut self, space: SpaceNo, seat: Seat, before: u32, after: u32) {
         if is_active(Mutant::IndexKeepsCut) && (1..before).contains(&after) {
             return;
         }
         let (word, bit) = (
-            u16::try_from(worker.0 / 64).expect("workers are bounded"),
-            1 << (worker.0 % 64),
+            u16::try_from(seat.0 / 64).expect("workers are bounded"),
+            1 << (seat.0 % 64),
         );
         let find = |reaches: &[Reach], blocks: u32| {
             reaches.binary_search_by_key(&(space, blocks as u16, word), |reach| {

@@ -1,6 +1,6 @@
 //! A lookup of one kind of coverage. It follows the runs from the root and removes workers that do not have the next blocks.
 //!
-//! Workers are handled 64 at a time. Not here: the runs (`runs`), the result (`overlap`).
+//! Workers are handled 64 at a time, by their seats. Not here: the runs (`runs`), the result (`overlap`).
 
 use covey_crdt::hash::BlockHash;
 

@@ -8,6 +8,8 @@
 //! The state depends on the events only, never on the order of a hash table, so that two gateways create the same ops (P3).
 //! Not here: decoding (`decode`), the order of batches (`subscriber`). All tables are bounded. If one is full, the state
 //! becomes incomplete.
+//!
+//! vLLM creates the events in its [block pool](https://github.com/vllm-project/vllm/blob/v0.32.0/vllm/v1/core/block_pool.py).
 
 mod blocks;
 mod change;

@@ -1,8 +1,10 @@
 //! Decodes messages of vLLM (arrays up to version 0.23, maps from 0.24), SGLang and TensorRT-LLM.
 //!
-//! Unknown fields are ignored. An event that cannot be read is counted and does not affect the others. Not here: frames and
-//! sequence numbers (`connection`). A decoded message takes at most 12 times the memory of the message, because all lengths
+//! Unknown fields are ignored. An event that cannot be read is counted and does not affect the others. A decoded message takes at most 12 times the memory of the message, because all lengths
 //! are checked first.
+//!
+//! The structures are those of [vLLM](https://github.com/vllm-project/vllm/blob/v0.32.0/vllm/distributed/kv_events.py)
+//! and [SGLang](https://github.com/sgl-project/sglang/blob/v0.5.23/python/sglang/srt/disaggregation/kv_events.py).
 
 use std::num::NonZeroU64;
 

@@ -2,7 +2,7 @@
 //!
 //! [`decode`] decodes a message. [`EngineCache`] derives the contents of an engine's cache from events, and names the
 //! blocks by the hashes of the mesh, because the hashes of two engines cannot be compared. [`subscriber`] follows the numbered
-//! batches of an engine and creates ops. `runner` (feature `net`) connects it to the sockets of the engine.
+//! batches of an engine and creates ops. `runtime` (feature `net`) connects it to the sockets of the engine.
 //!
 //! Not here: the assignment of engines to gateways, replication of the ops (`covey-mesh`). Only groups with full attention
 //! are read.
@@ -13,6 +13,7 @@ mod event;
 mod fields;
 mod msgpack;
 mod naming;
+mod source;
 pub mod subscriber;
 #[cfg(test)]
 mod tests;
@@ -23,6 +24,7 @@ pub use self::cache::{EngineCache, LaneChange};
 pub use self::decode::{Decoded, decode};
 pub use self::event::{Event, ExtraKey, Removed, Stored};
 pub use self::naming::Scope;
+pub use self::source::{Endpoint, EndpointError, Source};
 pub use covey_crdt::lane::Tier as Medium;
 
 /// The bytes of an engine or a gateway do not have the expected format.

@@ -1,6 +1,6 @@
 //! A cursor over MessagePack data. It allocates no memory, and compares each length with the remaining bytes.
 //!
-//! Not here: the meaning of the values (`decode`).
+//! Format: the [specification](https://github.com/msgpack/msgpack/blob/master/spec.md).
 
 use bytes::Buf as _;
 use rmp::Marker;

@@ -1,7 +1,9 @@
-//! Hashes of blocks in token keyspaces. Requests (`plugin::RequestKey`) and events (`EngineCache`) share this code, because
+//! Hashes of blocks in token keyspaces. Requests (`RequestKey`) and events (`EngineCache`) share this code, because
 //! different hashes would make every lookup fail silently.
 //!
-//! Not here: keys of images in later blocks, which only events contain.
+//! The inputs of a hash follow `hash_block_tokens` and its extra keys in
+//! [vLLM](https://github.com/vllm-project/vllm/blob/v0.32.0/vllm/v1/core/kv_cache_utils.py).
+//! Keys of images in later blocks are left out here, because only events contain them.
 
 use covey_crdt::hash::{BlockHasher, HashKey};
 use covey_crdt::keyspace::Keyspace;

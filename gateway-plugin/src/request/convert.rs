@@ -28,6 +28,8 @@ pub fn chat_request(api: Api, body: &[u8]) -> Option<Vec<u8>> {
         "stream",
         "user",
         "priority",
+        "max_tokens",
+        "max_output_tokens",
         "cache_salt",
         "chat_template_kwargs",
     ] {

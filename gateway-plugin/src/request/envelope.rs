@@ -3,7 +3,6 @@
 //! Invalid values count as missing, because the engine decides whether it accepts them.
 
 use std::borrow::Cow;
-use std::fmt;
 
 use serde::Deserialize;
 use serde_json::Value;
@@ -13,7 +12,7 @@ use super::answer::AnswerForm;
 use super::chat;
 use super::content::CACHE_CONTROL;
 use super::frame::{self, field};
-use super::{Prompt, Unscorable};
+use super::unscorable::Unscorable;
 
 /// API of a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -50,20 +49,9 @@ impl Api {
 }
 
 /// The request body is not a JSON object, or a field has another type. Fault: the client.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("the request body is not a valid JSON request: {0}")]
 pub struct ParseBody(String);
-
-impl fmt::Display for ParseBody {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(
-            f,
-            "the request body is not a valid JSON request: {}",
-            self.0
-        )
-    }
-}
-
-impl std::error::Error for ParseBody {}
 
 /// Reads a boolean as engines do (pydantic), also from numbers and words. Other values count as missing.
 fn flag<'de, D: serde::Deserializer<'de>>(deserializer: D) -> Result<Option<bool>, D::Error> {
@@ -84,6 +72,26 @@ fn number<'de, D: serde::Deserializer<'de>>(deserializer: D) -> Result<Option<i3
     Ok(Value::deserialize(deserializer)?
         .as_i64()
         .and_then(|number| i32::try_from(number).ok()))
+}
+
+/// A prompt in a byte keyspace.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct TextView {
+    /// The rendering, with the start of the response.
+    pub bytes: Vec<u8>,
+    /// Cache salt; empty if there is none. The model and the adapter are part of the keyspace.
+    pub salt: Vec<u8>,
+    /// The way in which a response continues the bytes.
+    pub form: AnswerForm,
+}
+
+/// Reads a number of tokens as engines do, also from a fraction or a text. Other values count as missing.
+fn tokens<'de, D: serde::Deserializer<'de>>(deserializer: D) -> Result<Option<u64>, D::Error> {
+    let value = Value::deserialize(deserializer)?;
+    let number = value
+        .as_f64()
+        .or_else(|| value.as_str()?.trim().parse().ok());
+    Ok(number.map(|number| number as u64))
 }
 
 /// The fields of a request body.
@@ -136,11 +144,13 @@ pub struct Envelope<'a> {
     /// Number of tokens at the end of the prompt that the engine keeps. A negative number stands for the maximum of the
     /// model.
     #[serde(default)]
-    #[cfg_attr(
-        not(feature = "tokens"),
-        expect(dead_code, reason = "only a chat template asks for it")
-    )]
     pub(super) truncate_prompt_tokens: Option<i64>,
+    #[serde(default, deserialize_with = "tokens")]
+    max_tokens: Option<u64>,
+    #[serde(default, deserialize_with = "tokens")]
+    max_completion_tokens: Option<u64>,
+    #[serde(default, deserialize_with = "tokens")]
+    max_output_tokens: Option<u64>,
 }
 
 impl<'a> Envelope<'a> {
@@ -161,6 +171,16 @@ impl<'a> Envelope<'a> {
             .unwrap_or_default()
     }
 
+    /// Returns the maximum number of output tokens, under the name of any API; 0 if there is none.
+    pub(super) fn output_tokens(&self) -> u64 {
+        // `max_completion_tokens` replaces the deprecated `max_tokens`:
+        // https://platform.openai.com/docs/api-reference/chat/create
+        self.max_completion_tokens
+            .or(self.max_output_tokens)
+            .or(self.max_tokens)
+            .unwrap_or_default()
+    }
+
     /// Returns the cache salt. An empty one counts as none.
     #[must_use]
     pub fn salt(&self) -> Option<&str> {
@@ -171,14 +191,14 @@ impl<'a> Envelope<'a> {
     ///
     /// # Errors
     /// [`Unscorable`] if there is none.
-    pub fn prompt(&self, api: Api) -> Result<Prompt, Unscorable> {
+    pub fn prompt(&self, api: Api) -> Result<TextView, Unscorable> {
         let (bytes, form) = match api {
             Api::Chat => self.chat()?,
             Api::Completions => self.completion()?,
             // These requests are converted first (`convert`).
             Api::Responses | Api::Messages => return Err(Unscorable::Shape),
         };
-        Ok(Prompt {
+        Ok(TextView {
             bytes,
             form,
             salt: self

@@ -1,95 +1,217 @@
-//! Renders prompts and responses as bytes for byte keyspaces, and as the engine's token ids (feature `tokens`,
-//! `tokenizer`).
+//! [`Request`]: what routing needs to know about a request. The body itself is forwarded unchanged.
 //!
-//! The rendering of a turn with its response is a prefix of the rendering of the next turn. Different conversations have
-//! different renderings, except for differences that chat templates ignore, such as missing and empty content. Text is
+//! | question | module |
+//! |---|---|
+//! | Which model does a body name? | `envelope` for generation, `model_name` for all other APIs |
+//! | How is a prompt hashed? | `prompt`, `key` |
+//! | What is its text view? | `chat`, `content`; `convert` for the responses and messages APIs |
+//! | What are its token IDs? | `tokenizer` (feature `tokens`) |
+//! | How does the response continue it? | `answer` |
+//!
+//! The text view of a turn with its response is a prefix of that of the next turn. Different conversations have
+//! different views, except for differences that chat templates ignore, such as missing and empty content. Text is
 //! unchanged, so four bytes are about one token (R12).
-//!
-//! Not here: hashing (`covey-crdt`), reading responses (`response`).
 
 mod answer;
-mod block_sizes;
 mod chat;
 mod content;
 mod convert;
 mod envelope;
 mod frame;
+mod key;
+mod length;
+mod model_name;
+mod prompt;
 #[cfg(test)]
 mod tests;
-#[cfg(feature = "tokens")]
+#[cfg_attr(not(feature = "tokens"), path = "no_tokenizer.rs")]
 mod tokenizer;
+mod unscorable;
 
-pub use answer::{ANSWER_BYTES_MAX, Answer, AnswerForm, ToolCallDelta};
-pub use block_sizes::{BlockSize, BlockSizes, Learned};
-pub use convert::{chat_request, previous_response};
-pub use envelope::{Api, Envelope, ParseBody};
+use std::borrow::Cow;
+use std::fmt;
+
+use covey_crdt::limits::BYTES_PER_TOKEN;
+use tracing::debug;
+use xxhash_rust::xxh3::xxh3_64;
+
+pub use self::answer::{ANSWER_BYTES_MAX, Answer, AnswerForm, ToolCallDelta};
+pub use self::convert::{chat_request, previous_response};
+pub use self::envelope::{Api, Envelope, ParseBody, TextView};
+pub use self::key::RequestKey;
+pub use self::length::PromptLength;
+pub use self::model_name::model_name;
+pub use self::prompt::Prompt;
+pub(crate) use self::prompt::PromptFormat;
+pub use self::tokenizer::{Continuation, TokenPrompt, Tokenizer};
 #[cfg(feature = "tokens")]
-pub use tokenizer::{Continuation, LoadTokenizer, TokenPrompt, Tokenizer, TokenizerOptions};
+pub use self::tokenizer::{LoadTokenizer, TokenizerOptions};
+pub use self::unscorable::Unscorable;
+use crate::clock::Clock;
 
-/// A prompt in a byte keyspace.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Prompt {
-    /// The rendering, with the start of the response.
-    pub bytes: Vec<u8>,
-    /// Cache salt; empty if there is none. The model and the adapter are part of the keyspace.
-    pub salt: Vec<u8>,
-    /// The way in which a response continues the bytes.
-    pub form: AnswerForm,
+/// Tokens that a chat template adds to the estimated length of a prompt.
+const TEMPLATE_TOKENS: u64 = 64;
+/// Margin on an estimated length. An underestimate fails the request, and an overestimate only excludes small workers.
+const ESTIMATE_MARGIN: f64 = 1.1;
+
+/// The properties of a request that affect its routing. [`Router::read`](crate::Router::read) takes them from the body.
+/// The driver adds those of the path and the headers.
+#[derive(Debug)]
+pub struct Request {
+    /// Its API; `None` if the response is not generated text.
+    pub api: Option<Api>,
+    /// The model that it names; `None` for the default model.
+    pub model: Option<String>,
+    /// Its prompt.
+    pub prompt: Prompt,
+    /// Whether the client requested a stream.
+    pub is_stream: bool,
+    /// Hash of the session. It selects the worker with the policy `sticky`, and breaks ties with `cache-aware`.
+    pub session: Option<u64>,
+    /// Requests with lower numbers leave the queue first.
+    pub priority: i32,
+    /// Identifies the API key. In the queue, clients take turns.
+    pub client: u64,
+    /// ID of a stored response that it continues or reads. Only one worker has it.
+    pub stored_response: Option<String>,
+    /// Whether it waits while all engines of its pool are full. Requests for information need not.
+    pub is_queued: bool,
+    /// Whether it administers the engine. Only such requests go to sleeping engines.
+    pub is_administrative: bool,
+    /// The workers that the driver can use; `None` for all.
+    pub subset: Option<Subset>,
+    /// Hash of the field `user`.
+    pub(crate) user: Option<u64>,
+    /// Estimated tokens of a prompt that could not be read.
+    unread_tokens: u64,
+    /// Maximum number of output tokens; 0 if the client sets none.
+    output_tokens: u64,
+    /// Whether the engine shortens a prompt that is too long.
+    is_truncated: bool,
 }
 
-/// Reason why a prompt has no bytes or no token ids. A request with neither is routed by load.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub enum Unscorable {
-    /// The prompt consists of token ids without text.
-    TokenIds,
-    /// The request contains several prompts.
-    Batch,
-    /// The prompt contains images or other parts without predictable token ids.
-    Multimodal,
-    /// There is no chat template, it rejects the conversation, or the request contains a template.
-    Template,
-    /// The engine uses only a part of the prompt.
-    Truncated,
-    /// The prompt is longer than the context of any model.
-    TooLong,
-    /// The tokenizer cannot encode the prompt.
-    Tokenizer,
-    /// The model has no tokenizer.
-    NoTokenizer,
-    /// The prompt or the messages are missing or have an unknown format.
-    Shape,
-}
-
-impl Unscorable {
-    /// Number of reasons.
-    pub const COUNT: usize = 9;
-
-    /// All reasons, in the order of their discriminants.
-    pub const ALL: [Self; Self::COUNT] = [
-        Self::TokenIds,
-        Self::Batch,
-        Self::Multimodal,
-        Self::Template,
-        Self::Truncated,
-        Self::TooLong,
-        Self::Tokenizer,
-        Self::NoTokenizer,
-        Self::Shape,
-    ];
-
-    /// Returns the name used in logs and metrics.
+impl Request {
+    /// Creates a request for the default model whose prompt is already hashed.
     #[must_use]
-    pub const fn name(self) -> &'static str {
-        match self {
-            Self::TokenIds => "token_ids",
-            Self::Batch => "batch",
-            Self::Multimodal => "multimodal",
-            Self::Template => "template",
-            Self::Truncated => "truncated",
-            Self::TooLong => "too_long",
-            Self::Tokenizer => "tokenizer",
-            Self::NoTokenizer => "no_tokenizer",
-            Self::Shape => "shape",
+    pub fn hashed(key: RequestKey) -> Self {
+        Self::new(None, None, Prompt::hashed(key))
+    }
+
+    const fn new(api: Option<Api>, model: Option<String>, prompt: Prompt) -> Self {
+        Self {
+            api,
+            model,
+            prompt,
+            is_stream: false,
+            session: None,
+            priority: 0,
+            client: 0,
+            stored_response: None,
+            is_queued: true,
+            is_administrative: false,
+            subset: None,
+            user: None,
+            unread_tokens: 0,
+            output_tokens: 0,
+            is_truncated: false,
         }
+    }
+
+    /// Reads a body. It cannot fail. `format_of` returns the format of the model that the body names.
+    pub(crate) fn read<'f>(
+        api: Option<Api>,
+        body: &[u8],
+        format_of: impl Fn(Option<&str>) -> Cow<'f, PromptFormat>,
+        clock: &Clock,
+    ) -> Self {
+        let read = api.and_then(|api| Self::read_generation(api, body, &format_of, clock));
+        let mut request = read.unwrap_or_else(|| {
+            let model = model_name(body);
+            let prompt = Prompt::unread(&format_of(model.as_deref()));
+            let stored_response = api.and_then(|_| previous_response(body));
+            Self {
+                stored_response,
+                ..Self::new(api, model, prompt)
+            }
+        });
+        if !request.prompt.is_scorable {
+            request.unread_tokens = body.len() as u64 / BYTES_PER_TOKEN;
+        }
+        request
+    }
+
+    fn read_generation<'f>(
+        api: Api,
+        body: &[u8],
+        format_of: impl Fn(Option<&str>) -> Cow<'f, PromptFormat>,
+        clock: &Clock,
+    ) -> Option<Self> {
+        let (read_as, body) = match api {
+            Api::Chat | Api::Completions => (api, Cow::Borrowed(body)),
+            Api::Responses | Api::Messages => (Api::Chat, Cow::Owned(chat_request(api, body)?)),
+        };
+        let normalized;
+        let envelope = match Envelope::parse(&body) {
+            Ok(envelope) => envelope,
+            Err(_) => {
+                // Engines accept repeated keys.
+                normalized = Envelope::normalize(&body);
+                Envelope::parse(&normalized)
+                    .inspect_err(|error| debug!("the prompt cannot be read: {error}"))
+                    .ok()?
+            }
+        };
+        let model = envelope.model.as_deref().filter(|model| !model.is_empty());
+        let prompt = Prompt::read(&envelope, read_as, &format_of(model), clock);
+        Some(Self {
+            is_stream: envelope.stream == Some(true),
+            user: envelope
+                .user
+                .as_deref()
+                .filter(|user| !user.is_empty())
+                .map(|user| xxh3_64(user.as_bytes())),
+            priority: envelope.priority.unwrap_or_default(),
+            output_tokens: envelope.output_tokens(),
+            is_truncated: envelope.truncate_prompt_tokens.is_some(),
+            ..Self::new(Some(api), model.map(str::to_owned), prompt)
+        })
+    }
+
+    /// Returns the context length that the request needs, in tokens. `density` is the factor by which the texts of its
+    /// pool exceed their estimates.
+    pub(crate) fn context_tokens(&self, density: f64) -> u64 {
+        let prompt_tokens = self.prompt.token_count().unwrap_or_else(|| {
+            let estimate = self.prompt.tokens().max(self.unread_tokens);
+            (estimate as f64 * density * ESTIMATE_MARGIN) as u64 + TEMPLATE_TOKENS
+        });
+        // vLLM and SGLang reject a request if its prompt and its maximum output together exceed the context.
+        prompt_tokens.saturating_add(self.output_tokens)
+    }
+
+    /// Returns the length of the prompt if every engine with a shorter context rejects it.
+    pub(crate) fn exact_tokens(&self) -> Option<u64> {
+        self.prompt
+            .token_count()
+            .filter(|_| self.prompt.is_exact() && !self.is_truncated)
+    }
+}
+
+/// The workers that a driver can use for a request, by their URLs.
+pub struct Subset(Box<dyn Fn(&str) -> bool + Send + Sync>);
+
+impl Subset {
+    /// Creates the subset of the workers for whose URL `allows` returns `true`.
+    pub fn new(allows: impl Fn(&str) -> bool + Send + Sync + 'static) -> Self {
+        Self(Box::new(allows))
+    }
+
+    pub(crate) fn allows(&self, url: &str) -> bool {
+        (self.0)(url)
+    }
+}
+
+impl fmt::Debug for Subset {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("Subset")
     }
 }

@@ -5,12 +5,12 @@ use serde_json::{Value, json};
 
 use super::*;
 
-fn prompt(body: &Value, api: Api) -> Result<Prompt, Unscorable> {
+fn prompt(body: &Value, api: Api) -> Result<TextView, Unscorable> {
     let bytes = serde_json::to_vec(body).expect("a value serializes");
     Envelope::parse(&bytes).expect("a request").prompt(api)
 }
 
-fn chat(messages: &[Value]) -> Prompt {
+fn chat(messages: &[Value]) -> TextView {
     prompt(&json!({"model": "m", "messages": messages}), Api::Chat).expect("scorable")
 }
 

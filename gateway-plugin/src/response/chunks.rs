@@ -2,6 +2,7 @@
 
 use serde::Deserialize;
 use serde::de::IgnoredAny;
+use serde_json::Value;
 
 use super::Part;
 use crate::request::{Answer, ToolCallDelta};
@@ -12,6 +13,11 @@ pub(super) struct Chunk {
     choices: Option<Vec<Choice>>,
     usage: Option<Usage>,
     error: Option<IgnoredAny>,
+    object: Option<Value>,
+}
+
+fn is_error(field: Option<&Value>) -> bool {
+    field.is_some_and(|value| value == "error")
 }
 
 #[derive(Deserialize)]
@@ -22,7 +28,7 @@ struct Choice {
     text: Option<String>,
     /// Ids of the generated tokens, if the request has `return_token_ids`.
     token_ids: Option<Vec<u32>>,
-    finish_reason: Option<IgnoredAny>,
+    finish_reason: Option<Value>,
 }
 
 #[derive(Deserialize)]
@@ -50,6 +56,7 @@ struct Function {
 #[derive(Deserialize)]
 struct Usage {
     prompt_tokens: Option<u64>,
+    completion_tokens: Option<u64>,
     prompt_tokens_details: Option<PromptDetails>,
 }
 
@@ -58,16 +65,19 @@ struct PromptDetails {
     cached_tokens: Option<u64>,
 }
 
-/// The usage of an event with other parts that cannot be read.
+/// The usage and error of an event with other parts that cannot be read.
 #[derive(Deserialize)]
 pub(super) struct UsageOnly {
     usage: Option<Usage>,
+    error: Option<IgnoredAny>,
 }
 
 impl UsageOnly {
     pub(super) fn read(self) -> Part {
         Part {
-            has_begun: true,
+            has_begun: self.error.is_none(),
+            has_output: self.error.is_none(),
+            has_error: self.error.is_some(),
             ..usage(self.usage)
         }
     }
@@ -77,32 +87,56 @@ impl Chunk {
     /// Adds the text to `answer`. Only the first choice is read, because the next turn of a conversation contains one
     /// response.
     pub(super) fn read(self, answer: &mut Answer) -> Part {
-        for choice in self.choices.into_iter().flatten() {
+        let choices = self.choices.unwrap_or_default();
+        // Most errors are in the field `error`. Older engines send the error object itself.
+        let has_error = self.error.is_some()
+            || is_error(self.object.as_ref())
+            || choices
+                .iter()
+                .any(|choice| is_error(choice.finish_reason.as_ref()));
+        let part = Part {
+            // An event with only the role counts: vLLM and SGLang send it with the first token, and
+            // their parsers of tool calls can hold back the text.
+            has_begun: !choices.is_empty() || self.usage.is_some(),
+            has_output: choices.iter().any(Choice::has_output),
+            has_error,
+            ..usage(self.usage)
+        };
+        for choice in choices {
             if choice.index.unwrap_or_default() == 0 {
                 choice.read(answer);
             }
         }
-        Part {
-            has_begun: true,
-            has_error: self.error.is_some(),
-            ..usage(self.usage)
-        }
+        part
     }
 }
 
 fn usage(usage: Option<Usage>) -> Part {
-    let cached = |usage: &Usage| usage.prompt_tokens_details.as_ref()?.cached_tokens;
-    let (prompt_tokens, cached_tokens) = usage.map_or((None, None), |usage| {
-        (Some(usage.prompt_tokens.unwrap_or(0)), cached(&usage))
-    });
-    Part {
-        prompt_tokens,
-        cached_tokens,
+    usage.map_or_else(Part::default, |usage| Part {
+        prompt_tokens: Some(usage.prompt_tokens.unwrap_or(0)),
+        cached_tokens: usage
+            .prompt_tokens_details
+            .and_then(|details| details.cached_tokens),
+        output_tokens: usage.completion_tokens,
         ..Part::default()
-    }
+    })
 }
 
 impl Choice {
+    fn has_output(&self) -> bool {
+        let has_text = |text: &Option<String>| text.as_ref().is_some_and(|text| !text.is_empty());
+        let in_delta = |delta: &Delta| {
+            [&delta.content, &delta.reasoning_content, &delta.reasoning]
+                .into_iter()
+                .any(has_text)
+                || delta
+                    .tool_calls
+                    .as_ref()
+                    .is_some_and(|calls| !calls.is_empty())
+        };
+        has_text(&self.text) || self.delta.as_ref().is_some_and(in_delta)
+    }
+
     fn read(self, answer: &mut Answer) {
         if let Some(delta) = self.delta.or(self.message) {
             answer.reasoning(

@@ -16,6 +16,13 @@ fn number(value: &Value, field: &str) -> Option<u64> {
     value.get(field)?.as_u64()
 }
 
+/// Returns whether an event is an error. Engines build these APIs on the chat API, and can pass on
+/// its errors unchanged.
+fn is_error(event: &Value) -> bool {
+    event.get("error").is_some_and(|error| !error.is_null())
+        || [text(event, "type"), text(event, "object")].contains(&"error")
+}
+
 /// Returns the ID of the response in an event or a body of the responses API.
 pub(super) fn response_id(event: &Value) -> Option<String> {
     event
@@ -34,10 +41,11 @@ pub(super) fn response(event: &Value, answer: &mut Answer) -> Part {
         "" => Some(event).filter(|event| event.get("output").is_some()),
         _ => None,
     };
-    let has_error = matches!(kind, "response.failed" | "error");
+    let has_error = kind == "response.failed" || is_error(event);
     let Some(whole) = whole else {
         return Part {
             has_begun: kind.ends_with(".delta"),
+            has_output: kind.ends_with(".delta"),
             has_error,
             ..Part::default()
         };
@@ -79,9 +87,11 @@ pub(super) fn response(event: &Value, answer: &mut Answer) -> Part {
     let prompt_tokens = usage.and_then(|usage| number(usage, "input_tokens"));
     Part {
         has_begun: true,
-        has_error,
+        has_output: false,
+        has_error: has_error || text(whole, "status") == "failed",
         prompt_tokens,
         cached_tokens,
+        output_tokens: usage.and_then(|usage| number(usage, "output_tokens")),
     }
 }
 
@@ -89,6 +99,11 @@ pub(super) fn response(event: &Value, answer: &mut Answer) -> Part {
 pub(super) fn message(event: &Value, answer: &mut Answer, calls: &mut usize) -> Part {
     let mut part = Part {
         has_begun: true,
+        has_error: is_error(event),
+        // The number in `message_start` is a placeholder, and is not read.
+        output_tokens: event
+            .get("usage")
+            .and_then(|usage| number(usage, "output_tokens")),
         ..Part::default()
     };
     let mut reported = event.get("usage");
@@ -99,13 +114,14 @@ pub(super) fn message(event: &Value, answer: &mut Answer, calls: &mut usize) -> 
                 .get("message")
                 .and_then(|message| message.get("usage"));
         }
-        "content_block_start" => block(
-            event.get("content_block").unwrap_or(&Value::Null),
-            answer,
-            calls,
-            true,
-        ),
+        "content_block_start" => {
+            let content = event.get("content_block").unwrap_or(&Value::Null);
+            // A server can open an empty block of text before it has a token.
+            part.has_begun = text(content, "type") != "text" || !text(content, "text").is_empty();
+            block(content, answer, calls, true);
+        }
         "content_block_delta" => {
+            part.has_output = true;
             let delta = event.get("delta").unwrap_or(&Value::Null);
             match text(delta, "type") {
                 "text_delta" => answer.content(text(delta, "text")),
@@ -137,14 +153,17 @@ pub(super) fn message(event: &Value, answer: &mut Answer, calls: &mut usize) -> 
                 .for_each(|content| block(content, answer, calls, false));
             answer.finish();
         }
-        "error" => part.has_error = true,
+
         _ => part.has_begun = false,
     }
     if let Some(usage) = reported {
         part.cached_tokens = number(usage, "cache_read_input_tokens");
         let created = number(usage, "cache_creation_input_tokens").unwrap_or(0);
-        part.prompt_tokens = number(usage, "input_tokens")
-            .map(|input| input + part.cached_tokens.unwrap_or(0) + created);
+        part.prompt_tokens = number(usage, "input_tokens").map(|input| {
+            input
+                .saturating_add(part.cached_tokens.unwrap_or(0))
+                .saturating_add(created)
+        });
     }
     part
 }

@@ -1,16 +1,20 @@
 //! [`Output`]: reads the text, the token ids and the reported usage of responses.
 //!
-//! Engines send many forms of valid responses. If a part cannot be read, the text after it is ignored. Not here: the effect
-//! on coverage (`choice`).
+//! Engines send many forms of valid responses. If a part cannot be read, the text after it is ignored. The effect
+//! on coverage is in [`crate::Lease`].
 
 mod chunks;
 mod items;
 mod sse;
+#[cfg(test)]
+mod tests;
+mod trailing_usage;
 
 use serde_json::Value;
 
 use self::chunks::{Chunk, UsageOnly};
 pub use self::sse::{Overlong, SseParser};
+pub use self::trailing_usage::TrailingUsage;
 use crate::request::{Answer, Api};
 
 /// Maximum size of a non-streaming response, in bytes. The text of a larger one is ignored.
@@ -30,9 +34,12 @@ pub struct Usage {
 struct Part {
     /// Whether the engine has computed the prompt.
     has_begun: bool,
+    /// Whether it contains generated text.
+    has_output: bool,
     has_error: bool,
     prompt_tokens: Option<u64>,
     cached_tokens: Option<u64>,
+    output_tokens: Option<u64>,
 }
 
 /// The received part of a response.
@@ -45,6 +52,8 @@ pub struct Output {
     format: Format,
     answer: Answer,
     usage: Option<Usage>,
+    output_tokens: Option<u64>,
+    output_events: u64,
     /// ID of a response of the responses API, until it is taken.
     id: Option<String>,
     has_id: bool,
@@ -145,6 +154,8 @@ impl Output {
                 let part = self.part(data);
                 self.has_begun |= part.has_begun;
                 self.has_error |= part.has_error;
+                self.output_events += u64::from(part.has_output);
+                self.output_tokens = part.output_tokens.or(self.output_tokens);
                 if let Some(prompt_tokens) = part.prompt_tokens {
                     // Some engines report usage with every event, and the cached tokens only once.
                     let before = self.usage.and_then(|usage| usage.cached_tokens);
@@ -191,7 +202,8 @@ impl Output {
         self.id.take()
     }
 
-    /// Returns whether a part of the response has arrived. Comments and empty events do not count.
+    /// Returns whether the engine has generated a token. Comments, pings and the events that engines
+    /// send before they compute do not count.
     #[must_use]
     pub const fn has_begun(&self) -> bool {
         self.has_begun
@@ -227,182 +239,24 @@ impl Output {
         self.usage
     }
 
+    /// Returns the last number of generated tokens that the worker reported, over all choices.
+    #[must_use]
+    pub const fn output_tokens(&self) -> Option<u64> {
+        self.output_tokens
+    }
+
+    /// Returns the number of events with generated text.
+    ///
+    /// It estimates the output tokens of a stream without usage. The estimate is too low if the
+    /// engine sends several tokens in one event.
+    #[must_use]
+    pub const fn output_events(&self) -> u64 {
+        self.output_events
+    }
+
     /// Returns the text that was read.
     #[must_use]
     pub fn into_answer(self) -> Answer {
         self.answer
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use serde_json::json;
-
-    use super::*;
-    use crate::request::AnswerForm;
-
-    fn read(events: &[&str]) -> Output {
-        let mut output = Output::default();
-        events
-            .iter()
-            .for_each(|event| output.read(format!("data: {event}\n\n").as_bytes(), false));
-        output.end();
-        output
-    }
-
-    fn render(output: Output) -> Vec<u8> {
-        output.into_answer().render(AnswerForm::Message)
-    }
-
-    const WHOLE: &str = r#"{"choices":[{"index":0,"message":{"role":"assistant","content":"Hello","tool_calls":[{"id":"c1","type":"function",
-        "function":{"name":"f","arguments":"{\"a\":1}"}}]},"finish_reason":"tool_calls"}],"usage":{"prompt_tokens":9}}"#;
-
-    #[test]
-    fn a_stream_and_a_response_in_one_piece_have_the_same_text() {
-        let streamed = read(&[
-            r#"{"choices":[{"index":0,"delta":{"role":"assistant","content":""}}]}"#,
-            r#"{"choices":[{"index":1,"delta":{"content":"other"}},{"index":0,"delta":{"content":"Hel"}}]}"#,
-            r#"{"choices":[{"index":0,"delta":{"content":"lo"},"finish_reason":null}]}"#,
-            r#"{"choices":[{"index":0,"delta":{"tool_calls":[{"index":0,"id":"c1","function":{"name":"f","arguments":""}}]}}]}"#,
-            r#"{"choices":[{"index":0,"delta":{"tool_calls":[{"index":0,"function":{"arguments":"{\"a\":"}}]}}]}"#,
-            r#"{"choices":[{"index":0,"delta":{"tool_calls":[{"index":0,"function":{"arguments":"1}"}}]}}]}"#,
-            r#"{"choices":[{"index":0,"delta":{},"finish_reason":"tool_calls"}]}"#,
-            r#"{"choices":[],"usage":{"prompt_tokens":9,"prompt_tokens_details":{"cached_tokens":4}}}"#,
-            "[DONE]",
-        ]);
-        assert!(streamed.is_done() && !streamed.is_partial());
-        assert_eq!(
-            streamed.usage(),
-            Some(Usage {
-                prompt_tokens: 9,
-                cached_tokens: Some(4)
-            })
-        );
-        for size in [1, 100, WHOLE.len()] {
-            let mut whole = Output::default();
-            for (at, piece) in WHOLE.as_bytes().chunks(size).enumerate() {
-                whole.read(piece, (at + 1) * size >= WHOLE.len());
-            }
-            whole.end();
-            assert!(whole.has_begun());
-            assert_eq!(render(whole), b"Hello\xF9f\xF8{\"a\":1}\xF7c1\xFD");
-        }
-        assert_eq!(render(streamed), b"Hello\xF9f\xF8{\"a\":1}\xF7c1\xFD");
-    }
-
-    #[test]
-    fn completions_contain_text() {
-        let output = read(&[
-            r#"{"choices":[{"index":0,"text":" wor"}]}"#,
-            r#"{"choices":[{"text":"ld","finish_reason":"stop"}]}"#,
-        ]);
-        assert_eq!(output.into_answer().render(AnswerForm::Text), b" world");
-    }
-
-    /// Valid responses of llama.cpp, TGI and others. The text before the unreadable part stays.
-    #[test]
-    fn unusual_parts_end_the_text_and_nothing_else() {
-        let unusual = [
-            r#"{"choices":[{"index":0,"delta":{"tool_calls":[{"function":{"name":"f","arguments":{"a":1}}}]}}]}"#,
-            r#"{"choices":[{"index":0,"delta":{"tool_calls":{"function":{"name":"f"}}}}]}"#,
-            r#"{"choices":[{"index":0,"delta":{"content":[{"type":"text","text":"x"}]}}]}"#,
-            r#"{"choices":[{"index":0,"delta":{"content":"x"},"logprobs":{"content":[{"logprob":NaN}]}}]}"#,
-            r#"{"choices":[{"index":0,"delta":{"content":"\ud800"}}]}"#,
-            "<html>",
-            "[1]",
-        ];
-        for event in unusual {
-            let hello = r#"{"choices":[{"index":0,"delta":{"content":"Hello"}}]}"#;
-            let output = read(&[
-                hello,
-                event,
-                hello,
-                r#"{"choices":[],"usage":{"prompt_tokens":9}}"#,
-            ]);
-            assert!(output.is_partial() && !output.has_error(), "{event}");
-            assert_eq!(
-                output.usage().map(|usage| usage.prompt_tokens),
-                Some(9),
-                "{event}"
-            );
-            assert_eq!(render(output), b"Hello", "{event}");
-        }
-        let both = r#"{"choices":[{"delta":{"content":"a"},"message":{"content":"a"}}]}"#;
-        assert_eq!(
-            render(read(&["", both])),
-            b"a",
-            "delta next to message, after an empty event"
-        );
-    }
-
-    #[test]
-    fn other_apis_report_the_same_response() {
-        let texts = |api: Api, events: &[Value]| {
-            let mut output = Output::of(api);
-            events
-                .iter()
-                .for_each(|event| output.read(format!("data: {event}\n\n").as_bytes(), false));
-            output.end();
-            let usage = output.usage();
-            (
-                render(output),
-                usage.map(|usage| (usage.prompt_tokens, usage.cached_tokens)),
-            )
-        };
-        let expected = (
-            b"Hello\xF9f\xF8{\"a\":1}\xF7c1\xFD".to_vec(),
-            Some((9, Some(4))),
-        );
-        let output = json!([
-            {"type": "message", "role": "assistant", "content": [{"type": "output_text", "text": "Hello"}]},
-            {"type": "function_call", "call_id": "c1", "name": "f", "arguments": "{\"a\":1}"},
-        ]);
-        let usage = json!({"input_tokens": 9, "input_tokens_details": {"cached_tokens": 4}});
-        let whole =
-            json!({"object": "response", "status": "completed", "output": output, "usage": usage});
-        let delta = json!({"type": "response.output_text.delta", "delta": "Hello"});
-        let streamed = [
-            json!({"type": "response.created"}),
-            delta,
-            json!({"type": "response.completed", "response": whole}),
-        ];
-        assert_eq!(texts(Api::Responses, &streamed), expected);
-        let mut named = Output::of(Api::Responses);
-        named.read(
-            b"data: {\"type\":\"response.created\",\"response\":{\"id\":\"resp_1\"}}\n\n",
-            false,
-        );
-        assert_eq!(
-            (named.take_id().as_deref(), named.take_id()),
-            (Some("resp_1"), None)
-        );
-        let mut body = Output::of(Api::Responses);
-        body.read(whole.to_string().as_bytes(), true);
-        assert_eq!(render(body), expected.0);
-
-        let usage = json!({"input_tokens": 5, "cache_read_input_tokens": 4});
-        let call = json!({"type": "tool_use", "id": "c1", "name": "f", "input": {}});
-        let streamed = [
-            json!({"type": "message_start", "message": {"usage": usage}}),
-            json!({"type": "ping"}),
-            json!({"type": "content_block_start", "index": 0, "content_block": {"type": "text", "text": ""}}),
-            json!({"type": "content_block_delta", "index": 0, "delta": {"type": "text_delta", "text": "Hello"}}),
-            json!({"type": "content_block_start", "index": 1, "content_block": call}),
-            json!({"type": "content_block_delta", "index": 1, "delta": {"type": "input_json_delta", "partial_json": "{\"a\":1}"}}),
-            json!({"type": "message_delta", "delta": {"stop_reason": "tool_use"}, "usage": {"output_tokens": 3}}),
-            json!({"type": "message_stop"}),
-        ];
-        assert_eq!(texts(Api::Messages, &streamed), expected);
-        let call = json!({"type": "tool_use", "id": "c1", "name": "f", "input": {"a": 1}});
-        let body = json!({"type": "message", "content": [{"type": "text", "text": "Hello"}, call], "usage": usage});
-        let mut output = Output::of(Api::Messages);
-        output.read(body.to_string().as_bytes(), true);
-        assert_eq!(render(output), expected.0);
-    }
-
-    #[test]
-    fn an_error_in_the_response_is_detected() {
-        assert!(read(&[r#"{"error":{"message":"out of memory"}}"#]).has_error());
-        assert!(!read(&[r#"{"error":null,"choices":[]}"#]).has_error());
     }
 }

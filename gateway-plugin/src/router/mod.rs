@@ -1,261 +1,424 @@
-//! [`Plugin`]: the routing state of a gateway, without I/O. Requests take no lock on it and cannot fail because of it
-//! (I11). [`Covey`](crate::Covey) is built on it, and so is the simulator.
+//! [`Router`]: the pools, the workers, and the whole course of a request, without I/O.
 //!
-//! ```text
-//! key    = RequestKey::of_bytes(..)             hashes the prompt
-//! routed = plugin.route(&key, &hints)?          selects a worker and counts the request as its load
-//!          plugin.accepted(&mut ticket, &key)   the worker has the request: publishes the placement
-//!          plugin.answering(&mut ticket)        the worker has computed the prompt
-//!          plugin.ended(ticket, &key, output, end)      extends the placement by the output
-//! ```
-//! If a worker does not take the request, drop the ticket and route again with the worker in [`Hints::exclude`].
+//! The proxy, the picker, an embedding gateway and the simulator only drive it, so all of them run the same rules.
 //!
-//! The plugin stores no coverage besides the replica and its index (hazard 13). Without a mesh, the gateway is the only
-//! replica. Upholds I6: a placement is published only after a worker has the request, never at selection (hazard 11).
+//! | question | module |
+//! |---|---|
+//! | What happens to a request, and in which order? | `dispatch` |
+//! | When does it wait? | `admission` for full engines, `waitlist` for a cold start |
+//! | Which worker gets it? | `selection`, `score`; the result is a `decision` or a `rejection` |
+//! | When is it sent again? | `retry` |
+//! | Who computes its prompt? | `prefill` |
+//! | How does its response become load and coverage? | `lease` |
+//! | How do health checks and metrics change a worker? | `probes` |
+//! | How does the router talk to the mesh? | `mesh_link`, `sink`, `mesh_host`, `view` |
+//!
+//! Upholds I11: no call waits for the mesh or fails because of it.
 
-mod clock;
-mod detector;
-mod feed;
-#[cfg(feature = "net")]
-mod host;
+mod admission;
+mod decision;
+mod dispatch;
+mod lease;
 mod mesh_events;
-mod outcome;
-mod popular;
-mod request_key;
-mod route;
-mod routed;
+mod mesh_host;
+mod mesh_link;
+mod predictions;
+mod prefill;
+mod probes;
+mod rejection;
+mod retry;
+mod score;
+mod selection;
+mod shared_prefixes;
 mod sink;
-mod spans;
-mod stats;
 mod subscriptions;
 #[cfg(test)]
 mod tests;
-mod ticket;
 mod view;
-mod workers;
+mod waitlist;
 
+use std::borrow::Cow;
+use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use covey_crdt::hash::BlockHash;
-use covey_crdt::id::ReplicaId;
-use covey_mesh::input::Local;
+use arc_swap::ArcSwap;
+use covey_crdt::id::{ModelName, ReplicaId};
+use covey_crdt::keyspace::{Keyspace, Unit};
+use covey_mesh::input::{Load, Local};
+use parking_lot::Mutex;
+use strum::{EnumCount as _, VariantArray as _};
+use xxhash_rust::xxh3::xxh3_128;
 
-pub use self::clock::Clock;
-pub use self::detector::{Detector, Diagnosis, FeedState, Mismatch, Observation};
-pub use self::feed::Feed;
-use self::feed::Parts;
+pub use self::decision::{Candidate, Decision, Outcome, Reason, Shadow};
+pub use self::dispatch::Dispatch;
+pub use self::lease::{End, Lease};
 pub use self::mesh_events::{DELAY_BOUNDS_MS, MeshEventCounters, MeshEventCounts};
-pub use self::outcome::{End, Outcome, Skipped};
-pub use self::request_key::RequestKey;
-pub use self::routed::{Hints, NoWorker, Routed, RunnerUp, Shadow};
+pub use self::mesh_host::MeshHost;
+pub use self::mesh_link::MeshLink;
+pub use self::predictions::{ERROR_BUCKETS_TOKENS, Outcomes, Predictions};
+pub use self::probes::{Probes, REGISTERS_SETTLE};
+pub use self::rejection::Rejection;
+pub use self::retry::Failure;
+use self::selection::Attempt;
+use self::shared_prefixes::SharedPrefixes;
 pub use self::sink::Sink;
-pub use self::stats::PluginStats;
 pub use self::subscriptions::Subscriptions;
-pub use self::ticket::Ticket;
 pub use self::view::{VIEW_AGE_MAX, View};
-pub use self::workers::DRAINED;
-use crate::index::Reading;
-use crate::policy::{Policy, mix};
+use self::waitlist::Waitlist;
+use crate::clock::Clock;
+use crate::config::{Config, InvalidConfig, any_model};
+use crate::fleet::{Fleet, Ineligible, ModelCard, Needs, Pool, Roster, Worker, eligibility};
+use crate::policy::Policy;
+use crate::random::mix;
+use crate::request::{Api, PromptFormat, Request, RequestKey, Unscorable};
 
-/// Time after which the load registers of other gateways include the requests that a worker has just reported.
-pub const REGISTERS_SETTLE: Duration = Duration::from_millis(50);
+/// Time between two calls of [`Router::tick`].
+pub const TICK: Duration = Duration::from_millis(20);
 
-/// Configuration of a plugin.
-#[derive(Clone, Debug, Default)]
-pub struct PluginConfig {
-    /// Policy for selecting workers.
-    pub policy: Policy,
-    /// Seed for sampling. Equal seeds, calls and times give equal choices.
-    pub seed: u64,
-    /// Source of the time.
-    pub clock: Clock,
-}
+/// Keyspace of the IDs of stored responses. The hash of an ID, in hexadecimal digits, is one block.
+const RESPONSES: &str = "responses-api";
+const RESPONSE_BYTES: u32 = 32;
+/// Maximum size of a body that is encoded without delaying other requests: 8 KiB of new text take about 2 ms.
+const SHORT_BYTES_MAX: usize = 8 << 10;
 
-/// Routing state of a gateway.
-pub struct Plugin {
+/// Selects the workers of requests.
+pub struct Router {
+    config: ArcSwap<Config>,
+    /// Held while the configuration and the pools are replaced, so that both belong together.
+    configuring: Mutex<()>,
     policy: Policy,
+    clock: Clock,
     seed: u64,
-    turns: AtomicU64,
-    parts: Parts,
-    sink: OnceLock<Box<dyn Sink>>,
-    popular: popular::Popular,
-    counters: stats::Counters,
+    fleet: Arc<Fleet>,
+    link: Arc<MeshLink>,
+    waitlist: Arc<Waitlist>,
+    responses: Arc<Keyspace>,
+    shared_prefixes: SharedPrefixes,
+    /// Earliest time at which a request can cause the next round of probes.
+    next_round_us: AtomicU64,
+    /// Time of the last configuration with workers that had not described themselves.
+    listed_us: AtomicU64,
+    mesh_events: Arc<MeshEventCounters>,
+    predictions: Predictions,
+    untokenized: [AtomicU64; Unscorable::COUNT],
 }
 
-impl Plugin {
-    /// Creates a plugin without workers. Until [`Self::connect`] is called, ops are dropped and counted.
-    #[must_use]
-    pub fn new(config: &PluginConfig) -> Self {
-        Self {
+impl Router {
+    /// Creates a router. Equal seeds, times and calls give equal decisions. Workers without models in their settings
+    /// get requests when they have described themselves: see [`Self::probes`].
+    ///
+    /// # Errors
+    /// [`InvalidConfig`] if the settings contradict each other.
+    pub fn new(config: Config, seed: u64, clock: Clock) -> Result<Arc<Self>, InvalidConfig> {
+        config.check()?;
+        let fleet = Arc::new(Fleet::default());
+        fleet.configure(&config);
+        let responses = ModelName::new(RESPONSES).expect("a valid name");
+        let responses = Keyspace::new(
+            responses,
+            Unit::Bytes,
+            RESPONSE_BYTES,
+            config.mesh.hash_key.id(),
+        );
+        Ok(Arc::new(Self {
             policy: config.policy,
-            seed: config.seed,
-            turns: AtomicU64::new(0),
-            parts: Parts::new(config.clock.clone()),
-            sink: OnceLock::new(),
-            popular: popular::Popular::default(),
-            counters: stats::Counters::default(),
+            config: ArcSwap::from_pointee(config),
+            configuring: Mutex::default(),
+            listed_us: AtomicU64::new(clock.now_us()),
+            clock,
+            seed,
+            link: Arc::new(MeshLink::new(&fleet)),
+            fleet,
+            waitlist: Arc::default(),
+            responses: Arc::new(responses.expect("a valid size")),
+            shared_prefixes: SharedPrefixes::default(),
+            next_round_us: AtomicU64::new(0),
+            mesh_events: Arc::default(),
+            predictions: Predictions::default(),
+            untokenized: Default::default(),
+        }))
+    }
+
+    /// Replaces the configuration. Workers that stay keep their state, and requests in flight continue. The mesh, the
+    /// policy, the block sizes, `placement_ttl` and `connect_timeout` keep their values.
+    ///
+    /// # Errors
+    /// [`InvalidConfig`] if the settings contradict each other. Nothing has changed then.
+    pub fn configure(&self, mut config: Config) -> Result<(), InvalidConfig> {
+        let _configuring = self.configuring.lock();
+        let (old, before) = (self.config(), self.roster());
+        config.mesh = old.mesh.clone();
+        (config.policy, config.block_bytes) = (old.policy, old.block_bytes);
+        (config.placement_ttl, config.connect_timeout) = (old.placement_ttl, old.connect_timeout);
+        config.tokens.block_tokens = old.tokens.block_tokens;
+        config.check()?;
+        self.fleet.configure(&config);
+        self.config.store(Arc::new(config));
+        // If no gateway lists a worker for a minute, it is removed from the mesh.
+        let after = self.roster();
+        if after
+            .workers()
+            .any(|worker| worker.description().base().is_none())
+        {
+            self.listed_us.store(self.clock.now_us(), Ordering::Relaxed);
+        }
+        for (roster, other, is_listed) in [(&before, &after, false), (&after, &before, true)] {
+            for worker in roster
+                .workers()
+                .filter(|worker| !other.is_listed(worker.no()))
+            {
+                self.link.submit(Local::Listed {
+                    worker: worker.id().clone(),
+                    is_listed,
+                });
+            }
+        }
+        Ok(())
+    }
+
+    /// Reads the body of a request. It cannot fail: other APIs (`None`), and prompts that cannot be read, are routed by
+    /// their model and by load. The body can be incomplete.
+    ///
+    /// If [`Self::is_slow_to_read`] returns `true`, call this on a thread that may block.
+    #[must_use]
+    pub fn read(&self, api: Option<Api>, body: &[u8]) -> Request {
+        let roster = self.roster();
+        let format_of = |name: Option<&str>| match roster.models().find(name) {
+            Some(model) => Cow::Borrowed(&model.format),
+            None => {
+                // The model can appear while the request waits.
+                let (config, name) = (self.config.load(), name.and_then(ModelCard::name_of));
+                Cow::Owned(PromptFormat::text(
+                    name.unwrap_or_else(any_model),
+                    config.block_bytes,
+                    config.mesh.hash_key,
+                ))
+            }
+        };
+        let request = Request::read(api, body, format_of, &self.clock);
+        if let Some(why) = request.prompt.untokenized {
+            self.untokenized[why as usize].fetch_add(1, Ordering::Relaxed);
+        }
+        request
+    }
+
+    /// Returns whether reading a prompt of this size can take milliseconds, because it has to be tokenized.
+    #[must_use]
+    pub fn is_slow_to_read(&self, body_bytes: usize) -> bool {
+        body_bytes > SHORT_BYTES_MAX && !self.config.load().tokens.tokenizers.is_empty()
+    }
+
+    /// Starts the course of a request, with waiting and retries.
+    #[must_use]
+    pub fn dispatch(self: &Arc<Self>, request: Request) -> Dispatch {
+        Dispatch::new(self, request)
+    }
+
+    /// Selects a worker now, for drivers that neither wait nor retry.
+    ///
+    /// # Errors
+    /// [`Rejection`] if no worker is eligible.
+    pub fn route(self: &Arc<Self>, request: &Arc<Request>) -> Result<Lease, Rejection> {
+        selection::select(
+            self,
+            request,
+            request.model.as_deref(),
+            &Attempt {
+                number: 1,
+                ..Attempt::default()
+            },
+        )
+    }
+
+    /// Applies the workers' new descriptions and wakes waiting requests. Call it every [`TICK`]. Returns whether the
+    /// pools have changed.
+    pub fn tick(&self) -> bool {
+        let has_changed = self.fleet.is_outdated() && {
+            let _configuring = self.configuring.lock();
+            self.fleet.refresh(&self.config.load())
+        };
+        self.waitlist.wake_due(self.clock.now_us());
+        let roster = self.roster();
+        // The router is not notified when requests of other gateways end.
+        for pool in roster.models().pools().filter(|pool| pool.waiting() > 0) {
+            roster
+                .of(pool.workers())
+                .for_each(|worker| worker.report_wanted.raise());
+            self.admit(pool);
+        }
+        has_changed
+    }
+
+    /// Returns the inputs for health checks, descriptions and metrics of workers.
+    #[must_use]
+    pub const fn probes(&self) -> Probes<'_> {
+        Probes(self)
+    }
+
+    /// Returns the receiver of the outputs of a new mesh node. The index is empty and stale until that node is clean.
+    /// Earlier hosts have no effect from now on.
+    #[must_use]
+    pub fn mesh_host(
+        &self,
+        replica_id: ReplicaId,
+        subscriptions: Option<Arc<dyn Subscriptions>>,
+    ) -> MeshHost {
+        MeshHost::new(self, replica_id, subscriptions)
+    }
+
+    /// Returns the router's side of the mesh.
+    #[must_use]
+    pub fn link(&self) -> &MeshLink {
+        &self.link
+    }
+
+    /// Returns the current configuration.
+    #[must_use]
+    pub fn config(&self) -> Arc<Config> {
+        self.config.load_full()
+    }
+
+    /// Returns the clock.
+    #[must_use]
+    pub const fn clock(&self) -> &Clock {
+        &self.clock
+    }
+
+    /// Returns the current workers, models and pools.
+    #[must_use]
+    pub fn roster(&self) -> Arc<Roster> {
+        self.fleet.roster()
+    }
+
+    /// Returns a worker, also if only other gateways list it.
+    #[must_use]
+    pub fn worker(&self, id: &covey_crdt::id::WorkerId) -> Option<Arc<Worker>> {
+        self.fleet.find(id)
+    }
+
+    /// Returns all workers of the pool to which a model belongs, whatever their state; all listed workers for `None`.
+    ///
+    /// # Errors
+    /// [`Rejection`] if the model is unknown, or there are no such workers.
+    pub fn workers_of_pool(&self, model: Option<&str>) -> Result<Vec<Arc<Worker>>, Rejection> {
+        let roster = self.roster();
+        let workers: Vec<_> = match model.map(|name| roster.models().find(Some(name))) {
+            None => roster.workers().cloned().collect(),
+            Some(Some(model)) => roster.of(model.pool().workers()).cloned().collect(),
+            Some(None) => return Err(selection::unknown_model(self, &roster, model)),
+        };
+        if workers.is_empty() {
+            Err(Rejection::NoWorker(BTreeMap::new()))
+        } else {
+            Ok(workers)
         }
     }
 
-    /// Sets the receiver of local ops. Only the first call has an effect. It is separate from [`Self::new`] because
-    /// starting a mesh needs the plugin's host.
-    pub fn connect(&self, sink: impl Sink + 'static) {
-        let _already = self.sink.set(Box::new(sink));
+    /// Returns whether a worker could get a request for one of its models now.
+    ///
+    /// # Errors
+    /// The reason why not. A worker that is being readmitted after an ejection is eligible.
+    pub fn eligibility(&self, worker: &Worker) -> Result<(), Ineligible> {
+        let needs = Needs {
+            now_us: self.clock.now_us(),
+            ..Needs::default()
+        };
+        eligibility(worker, self.link.reading().worker(worker.no()), &needs)
     }
 
-    /// Returns the writer that applies the outputs of the node of `replica_id` to the index. The index is empty and stale until
-    /// that node is clean. Writers of earlier replica IDs have no effect from now on.
+    /// Returns the number of listed workers whose first health check and probe have not been applied yet.
     #[must_use]
-    pub fn feed(&self, replica_id: ReplicaId) -> Feed {
-        Feed::new(&self.parts, replica_id)
+    pub fn unchecked_workers(&self) -> usize {
+        let unchecked = self
+            .roster()
+            .workers()
+            .filter(|worker| !worker.is_known())
+            .count();
+        unchecked.max(usize::from(self.fleet.is_outdated()))
     }
 
-    /// Sets the component that reads engine events. Call it before the mesh is started. Only the first call has an effect.
-    pub fn subscribe_with(&self, subscriptions: Arc<dyn Subscriptions>) {
-        let _already = self.parts.subscriptions.set(subscriptions);
-    }
-
-    /// Returns the policy.
+    /// Returns the time since the worker has sent anything: a part of a response, or the response to a probe.
     #[must_use]
-    pub const fn policy(&self) -> Policy {
-        self.policy
+    pub fn last_seen(&self, worker: &Worker) -> Duration {
+        self.clock.since(worker.health().last_seen_us())
     }
 
-    /// Returns the current version of the index, for metrics.
+    /// Returns the load that the worker reports beyond that of all connected gateways.
     #[must_use]
-    pub fn reading(&self) -> Reading {
-        self.parts.index.load()
+    pub fn external_load(&self, worker: &Worker) -> Load {
+        worker.load.external(
+            self.link.accounted(worker).queued_tokens,
+            &worker.pace(),
+            self.clock.now_us(),
+        )
     }
 
-    /// Returns the observations of the mesh node, over all its replica IDs.
+    /// Returns the number of requests that wait for a cold start, by model. Models without such requests are missing.
+    #[must_use]
+    pub fn cold_start_demand(&self) -> BTreeMap<ModelName, usize> {
+        self.waitlist.demands()
+    }
+
+    /// Returns the counts of the mesh node's events, over all its replica IDs.
     #[must_use]
     pub fn mesh_events(&self) -> MeshEventCounts {
-        self.parts.mesh_events.snapshot()
+        self.mesh_events.snapshot()
     }
 
-    /// Returns the counters.
+    /// Returns the comparison of predicted and reported cached tokens.
     #[must_use]
-    pub fn stats(&self) -> PluginStats {
-        self.counters.snapshot()
+    pub fn predictions(&self) -> Outcomes {
+        self.predictions.snapshot()
     }
 
-    /// Returns whether the view is stale: the mesh thread has been silent for more than [`VIEW_AGE_MAX`], or the replica is
-    /// not complete. Requests are then routed on load.
-    #[must_use]
-    pub fn is_stale(&self) -> bool {
-        let is_joining = self.sink.get().is_some_and(|sink| sink.is_joining());
-        is_joining || !self.parts.view.is_complete() || self.view_age() > VIEW_AGE_MAX
+    /// Returns the number of prompts that were read as text although the block size in tokens is known, by reason.
+    pub fn untokenized(&self) -> impl Iterator<Item = (&'static str, u64)> {
+        let counts = self
+            .untokenized
+            .iter()
+            .map(|count| count.load(Ordering::Relaxed));
+        Unscorable::VARIANTS
+            .iter()
+            .map(|why| why.name())
+            .zip(counts)
     }
 
-    /// Returns the time since the last turn of the mesh thread; zero without a sink.
-    fn view_age(&self) -> Duration {
-        self.sink
-            .get()
-            .map_or(Duration::ZERO, |sink| sink.silent_for())
-    }
-
-    /// Records that the worker has the request, and publishes the placement. Only the first call of a ticket has an effect.
-    ///
-    /// Call it when the head of a stream arrives: engines send it before they compute, so that other gateways find a long
-    /// prompt while it is computed. Do not call it if the worker rejected the request or the connection broke (hazard 11).
-    pub fn accepted(&self, ticket: &mut Ticket, key: &RequestKey) {
-        if ticket.accept() {
-            self.place(ticket, key, Arc::clone(key.chain()));
+    fn admit(&self, pool: &Pool) {
+        if pool.waiting() > 0 {
+            let roster = self.fleet.peek();
+            // A lease can be older than the current workers of its pool.
+            let pool = roster.models().pool(pool.name()).map_or(pool, Arc::as_ref);
+            admission::admit(pool, &roster, &self.link, self.clock.now_us());
         }
     }
 
-    /// Records that the worker also has `key`, such as the name of a stored response.
-    pub fn stored_there(&self, ticket: &Ticket, key: &RequestKey) {
-        self.place(ticket, key, Arc::clone(key.chain()));
-    }
-
-    /// Records whether the worker failed the request: an error of the engine, or a broken connection. A worker that fails
-    /// several requests in a row is ejected for some seconds. Returns the duration of a new ejection.
-    #[must_use]
-    pub fn record(&self, ticket: &Ticket, is_failure: bool) -> Option<Duration> {
-        self.parts
-            .workers
-            .record(ticket.cell(), is_failure, self.parts.clock.now_us())
-    }
-
-    /// Records that another worker computes the prompt, so that it does not count as load of this one.
-    pub fn relieved(&self, ticket: &mut Ticket) {
-        ticket.relieve();
-        self.load_changed();
-    }
-
-    /// Records that the worker has computed the prompt, so that its tokens leave the queue. Only the first call of a ticket
-    /// has an effect.
-    pub fn answering(&self, ticket: &mut Ticket) {
-        if ticket.answer(self.parts.clock.now_us()) {
-            self.load_changed();
-        }
-    }
-
-    /// Records the end of a request. `output` is the text that follows the prompt in the next turn. The placement is
-    /// extended by it, unless no part of the response arrived or the end is [`End::Failed`].
-    pub fn ended(&self, ticket: Ticket, key: &RequestKey, output: &[u8], end: End) {
-        self.ended_with(ticket, key, end, |key| key.extended(output));
-    }
-
-    /// Does the same with another way to extend the chain, such as [`RequestKey::extended_by`]. `extended` is called only
-    /// if something is published.
-    pub fn ended_with(
-        &self,
-        ticket: Ticket,
-        key: &RequestKey,
-        end: End,
-        extended: impl FnOnce(&RequestKey) -> Arc<[BlockHash]>,
-    ) {
-        let claims = match end {
-            End::Completed | End::Aborted => ticket.is_answering(),
-            End::Failed => false,
-        };
-        if claims {
-            self.place(&ticket, key, extended(key));
-        }
-        if end == End::Completed {
-            let (us, excess) = ticket.stay(self.parts.clock.now_us());
-            self.parts.workers.served(us, excess);
-        }
-        drop(ticket);
-        self.load_changed();
-    }
-
-    fn load_changed(&self) {
-        if let Some(sink) = self.sink.get() {
-            sink.load_changed();
-        }
-    }
-
-    fn place(&self, ticket: &Ticket, key: &RequestKey, chain: Arc<[BlockHash]>) {
-        if chain.is_empty() {
-            return;
-        }
-        let placed = self.submit(Local::Place {
-            worker: ticket.worker().clone(),
-            keyspace: Arc::clone(key.keyspace()),
-            incarnation: ticket.incarnation().clone(),
-            chain,
-        });
-        if placed {
-            self.counters.placement();
-        }
-    }
-
-    fn submit(&self, local: Local) -> bool {
-        let taken = self.sink.get().is_some_and(|sink| sink.submit(local));
-        if !taken {
-            self.counters.dropped();
-        }
-        taken
-    }
-
-    /// Returns the number of earlier requests, and a random number for this one.
-    fn next_turn(&self) -> (u64, u64) {
-        let turn = self.turns.fetch_add(1, Ordering::Relaxed);
+    /// Returns the number of earlier decisions in a pool, and a random number for this one.
+    fn next_turn(&self, pool: &Pool) -> (u64, u64) {
+        let turn = pool.state.turns.fetch_add(1, Ordering::Relaxed);
         (turn, mix(self.seed ^ mix(turn)))
+    }
+
+    fn response_key(&self, id: &str) -> RequestKey {
+        let block = format!("{:032x}", xxh3_128(id.as_bytes()));
+        RequestKey::of_bytes(
+            &self.responses,
+            &self.config.load().mesh.hash_key,
+            b"",
+            block.as_bytes(),
+        )
+    }
+
+    /// Returns the worker that has a stored response, also if the view is stale.
+    fn holder_of_response(&self, id: &str) -> Option<Arc<Worker>> {
+        let (key, reading) = (self.response_key(id), self.link.reading());
+        let holder = reading
+            .lookup(key.keyspace(), key.chain())
+            .steps()
+            .first()?
+            .iter()
+            .next()?;
+        self.fleet.peek().worker(holder).cloned()
     }
 }

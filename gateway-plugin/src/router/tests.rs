@@ -1,4 +1,4 @@
-//! The plugin with a real node: lookups, placements, load and labels.
+//! The router with a real node: lookups, placements, load and labels.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
@@ -14,12 +14,16 @@ use covey_mesh::node::{Node, NodeConfig};
 use covey_mesh::output::Output;
 
 use super::*;
+use crate::fleet::Check;
+use crate::worker_spec::WorkerSpec;
 
+mod block_sizes;
 mod external_load;
+mod leases;
 mod pace;
+mod pools;
 mod rig;
 mod routing_mode;
-mod tickets;
 
 use self::rig::Rig;
 
@@ -27,10 +31,42 @@ fn id(name: &str) -> WorkerId {
     WorkerId::new(name, 0).expect("a name")
 }
 
+fn model(name: &str) -> ModelName {
+    ModelName::new(name).expect("a name")
+}
+
+/// Returns the settings of a worker of the model `m`.
+fn spec(name: &str) -> WorkerSpec {
+    WorkerSpec {
+        url: format!("http://{name}"),
+        models: vec![model("m")],
+        ..WorkerSpec::new(id(name))
+    }
+}
+
+fn config(names: &[&str]) -> Config {
+    Config {
+        block_bytes: 16,
+        ..Config::new(names.iter().copied().map(spec).collect())
+    }
+}
+
+fn worker(router: &Router, name: &str) -> Arc<Worker> {
+    router.worker(&id(name)).expect("a known worker")
+}
+
+fn hashed(key: &RequestKey) -> Arc<Request> {
+    Arc::new(Request::hashed(key.clone()))
+}
+
+fn route(router: &Arc<Router>, key: &RequestKey) -> Lease {
+    router.route(&hashed(key)).expect("a worker is eligible")
+}
+
 fn keyspace(block_units: u32) -> Arc<Keyspace> {
-    let model = ModelName::new("m").expect("a name");
     Arc::new(
-        Keyspace::new(model, Unit::Bytes, block_units, HashKey::ZERO.id()).expect("a block size"),
+        Keyspace::new(model("m"), Unit::Bytes, block_units, HashKey::ZERO.id())
+            .expect("a block size"),
     )
 }
 
@@ -42,17 +78,13 @@ fn long_prompt(seed: u64) -> RequestKey {
     key(&text)
 }
 
-/// Returns a plugin and its clock in microseconds.
-fn on_a_clock() -> (Plugin, Arc<AtomicU64>) {
+/// Returns a router and its clock in microseconds.
+fn on_a_clock(config: Config) -> (Arc<Router>, Arc<AtomicU64>) {
     let now_us = Arc::new(AtomicU64::new(1));
     let read = Arc::clone(&now_us);
     let clock = Clock::new(move || read.load(Ordering::Relaxed));
     (
-        Plugin::new(&PluginConfig {
-            policy: Policy::CacheAware,
-            seed: 3,
-            clock,
-        }),
+        Router::new(config, 3, clock).expect("valid settings"),
         now_us,
     )
 }
@@ -71,34 +103,53 @@ fn prompt(seed: u32) -> Vec<u8> {
 /// Hazard 13: a gateway without a mesh has a replica, too.
 #[test]
 fn a_single_gateway_routes_the_next_turn_to_the_same_worker() {
+    const ANSWER: &str = "the answer as the next turn will carry it, some forty bytes";
     let mut rig = Rig::with_workers(Policy::CacheAware, &["a", "b", "c", "d", "e"]);
-    let mut text = prompt(1);
-    assert_eq!(rig.outcome(&text), Outcome::None);
-    let first = rig.serve(
-        &text,
-        b"the answer as the next turn will carry it, some forty bytes",
-    );
-    text.extend(b"the answer as the next turn will carry it, some forty bytes");
-    text.extend(b" and the next question");
+    let router = Arc::clone(&rig.router);
+    let complete = |text: &str| {
+        let body = serde_json::json!({"prompt": text}).to_string();
+        router
+            .route(&Arc::new(
+                router.read(Some(Api::Completions), body.as_bytes()),
+            ))
+            .expect("all are eligible")
+    };
+    let text = (1_000..1_400).map(|n| n.to_string()).collect::<String>();
+    let mut lease = complete(&text);
+    assert_eq!(lease.decision().outcome, Outcome::None);
+    let first = lease.worker().id().clone();
+    lease.responded(200);
+    let response =
+        serde_json::json!({"choices": [{"index": 0, "text": ANSWER, "finish_reason": "stop"}]});
+    lease.read(response.to_string().as_bytes(), true);
+    lease.finish(End::Completed);
+    rig.pump();
     // More requests with the same prefix would count as a shared prefix.
     for _ in 0..3 {
-        let next = rig.route(&key(&text));
+        let lease = complete(&format!("{text}{ANSWER} and the next question"));
+        let next = lease.decision();
         assert_eq!(
-            (next.outcome, &next.worker, next.reason),
-            (Outcome::Hit, &first, crate::policy::Reason::Holder)
+            (next.outcome, &next.chosen.worker, next.reason),
+            (Outcome::Hit, &first, Reason::Holder)
         );
         // The chain consists of 1,600 bytes of the prompt and 48 bytes of the response.
-        assert_eq!(next.predicted_tokens, (1_600 + 48) / 4);
+        assert_eq!(next.chosen.predicted_tokens, (1_600 + 48) / 4);
     }
 }
 
 #[test]
 fn the_last_token_of_a_cached_prompt_is_computed() {
     let mut rig = Rig::with_workers(Policy::CacheAware, &["a"]);
-    rig.serve(&prompt(1), b"");
+    rig.serve(&prompt(1));
     let again = rig.route(&key(&prompt(1)));
-    assert_eq!((again.predicted_tokens, again.prompt_tokens), (399, 400));
-    assert_eq!(rig.plugin.own_load(&id("a")).queued_tokens, 1);
+    assert_eq!(
+        (
+            again.decision().chosen.predicted_tokens,
+            again.decision().prompt_tokens
+        ),
+        (399, 400)
+    );
+    assert_eq!(again.worker().own_load().queued_tokens, 1);
 }
 
 /// Hazard 11: a placement needs a worker that accepted the request.
@@ -106,103 +157,106 @@ fn the_last_token_of_a_cached_prompt_is_computed() {
 fn a_rejected_request_is_not_placed() {
     let rig = Rig::with_workers(Policy::CacheAware, &["a", "b"]);
     let key = key(&prompt(1));
-    let failed = rig.route(&key);
-    rig.plugin
-        .ended(failed.ticket, &key, b"never produced", End::Aborted);
+    let aborted = rig.route(&key);
+    let tried = [aborted.worker().no()];
+    aborted.finish(End::Aborted);
+    let mut rejected = rig.route(&key);
+    rejected.responded(503);
+    rejected.finish(End::Completed);
     assert_eq!(rig.placed_workers(), []);
-    let exclude = [failed.worker.clone()];
     let mut retried = rig
-        .plugin
-        .route(
+        .attempt(
             &key,
-            &Hints {
-                exclude: &exclude,
-                ..Hints::default()
+            &Attempt {
+                tried: &tried,
+                ..Attempt::default()
             },
         )
-        .expect("b is left");
-    assert_ne!(retried.worker, failed.worker);
+        .expect("one is left");
+    assert_ne!(retried.worker().no(), tried[0]);
     assert_eq!(rig.placed_workers(), []);
-    rig.plugin.accepted(&mut retried.ticket, &key);
-    rig.plugin.accepted(&mut retried.ticket, &key);
+    retried.sent();
+    retried.sent();
     assert_eq!(
         rig.placed_workers(),
-        [retried.worker.clone()],
+        [retried.worker().id().clone()],
         "only the first call has an effect"
     );
-    rig.plugin.answering(&mut retried.ticket);
-    rig.plugin.ended(retried.ticket, &key, b"", End::Failed);
+    retried.first_token();
+    retried.finish(End::Failed);
     assert_eq!(
         rig.placed_workers().len(),
         1,
         "a broken answer claims nothing more"
     );
-    assert_eq!(rig.plugin.stats().placements, 1);
+    assert_eq!(rig.router.link().placements(), 1);
 }
 
 /// Hazard 4: the label describes the selected worker.
 #[test]
 fn outcomes_describe_the_selected_worker() {
     let mut rig = Rig::with_workers(Policy::CacheAware, &["a", "b", "c"]);
-    let holder = rig.serve(&prompt(1), b"");
-    let exclude = [holder.clone()];
-    let retried = rig.plugin.route(
-        &key(&prompt(1)),
-        &Hints {
-            exclude: &exclude,
-            ..Hints::default()
+    let (holder, router, held) = (
+        rig.serve(&prompt(1)),
+        Arc::clone(&rig.router),
+        key(&prompt(1)),
+    );
+    let is_held = || {
+        !router
+            .link()
+            .holders(held.keyspace(), held.chain())
+            .expect("looked up")
+            .is_empty()
+    };
+    let retried = rig.attempt(
+        &held,
+        &Attempt {
+            tried: &[holder.no()],
+            ..Attempt::default()
         },
     );
-    assert_eq!(retried.expect("two are left").outcome, Outcome::Unscorable);
-    rig.plugin.set_worker_unhealthy(&holder, true);
-    assert_eq!(rig.outcome(&prompt(1)), Outcome::Unscorable);
-    assert!(
-        !rig.plugin
-            .overlap(&key(&prompt(1)))
-            .expect("looked up")
-            .steps()
-            .is_empty(),
-        "it is still held"
+    assert_eq!(
+        retried.expect("two are left").decision().outcome,
+        Outcome::Unscorable
     );
-    rig.plugin.set_worker_unhealthy(&holder, false);
+    router.probes().record_unreachable(&holder);
+    assert_eq!(rig.outcome(&prompt(1)), Outcome::Unscorable);
+    assert!(is_held(), "it is still held");
+    router.probes().record_check(&holder, Check::Passed);
     assert_eq!(rig.outcome(&prompt(1)), Outcome::Hit);
     // The worker has 8 % of the next prompt, which is not worth waiting for it.
     let mut other = prompt(1)[..128].to_vec();
     other.extend(&prompt(2)[128..]);
     let busy: Vec<_> = (0..40)
-        .map(|_| rig.route(&key(&prompt(1))))
-        .filter(|r| r.worker == holder)
+        .map(|_| rig.route(&held))
+        .filter(|lease| lease.worker().no() == holder.no())
         .collect();
-    let misses = rig.plugin.stats().of(Outcome::Miss);
     assert_eq!(rig.outcome(&other), Outcome::Miss);
-    assert_eq!(rig.plugin.stats().of(Outcome::Miss), misses + 1);
     drop(busy);
-    let before = rig.plugin.incarnation(&holder);
-    assert!(rig.plugin.worker_forgotten(&holder));
+    let before = router.link().incarnation(holder.id());
+    assert!(router.link().submit(Local::RaiseIncarnation {
+        worker: holder.id().clone()
+    }));
     rig.pump();
-    let after = rig.plugin.incarnation(&holder);
+    let after = router.link().incarnation(holder.id());
     assert_eq!(
         (after.counter, after.boot_id),
         (before.counter + 1, before.boot_id)
     );
+    assert!(!is_held(), "nothing is held any more");
+    let holder = rig.serve(&prompt(1));
     assert!(
-        rig.plugin
-            .overlap(&key(&prompt(1)))
-            .expect("looked up")
-            .steps()
-            .is_empty(),
-        "nothing is held any more"
+        is_held()
+            && router.link().submit(Local::Removed {
+                worker: holder.id().clone()
+            })
     );
-    rig.route(&key(&prompt(1)));
-    rig.plugin.worker_removed(&holder);
     rig.pump();
     assert_eq!(
         rig.outcome(&prompt(1)),
         Outcome::None,
         "removal took its coverage"
     );
-    let stats = rig.plugin.stats();
-    assert_eq!((stats.of(Outcome::Unscorable), stats.no_worker), (2, 0));
 }
 
 #[test]
@@ -210,7 +264,7 @@ fn workers_of_other_gateways_are_not_selected() {
     let mut rig = Rig::with_workers(Policy::CacheAware, &["a"]);
     // A worker of another gateway has a record and coverage, but no address here.
     rig.probe("far", "boot");
-    let incarnation = rig.plugin.incarnation(&id("far"));
+    let incarnation = rig.router.link().incarnation(&id("far"));
     let (keyspace, chain) = (keyspace(16), Arc::clone(key(&prompt(1)).chain()));
     let place = Local::Place {
         worker: id("far"),
@@ -220,25 +274,26 @@ fn workers_of_other_gateways_are_not_selected() {
     };
     rig.submitted.lock().expect("no test panicked").push(place);
     rig.pump();
-    let routed = rig.route(&key(&prompt(1)));
-    assert_eq!(
-        (routed.worker, routed.outcome),
-        (id("a"), Outcome::Unscorable)
-    );
-    rig.plugin.worker_seen(&id("far"));
-    let routed = rig.route(&key(&prompt(1)));
-    assert_eq!((routed.worker, routed.outcome), (id("far"), Outcome::Hit));
+    let chosen = |rig: &Rig| {
+        let lease = rig.route(&key(&prompt(1)));
+        (lease.worker().id().clone(), lease.decision().outcome)
+    };
+    assert_eq!(chosen(&rig), (id("a"), Outcome::Unscorable));
+    rig.router
+        .configure(config(&["a", "far"]))
+        .expect("valid settings");
+    assert_eq!(chosen(&rig), (id("far"), Outcome::Hit));
 }
 
 /// Hazard 14: keyspaces with different block sizes are separate.
 #[test]
 fn block_sizes_have_separate_keyspaces() {
     let mut rig = Rig::with_workers(Policy::CacheAware, &["a", "b"]);
-    rig.serve(&prompt(1), b"");
+    rig.serve(&prompt(1));
     let other = RequestKey::of_bytes(&keyspace(32), &HashKey::ZERO, b"", &prompt(1));
-    assert_eq!(rig.route(&other).outcome, Outcome::None);
+    assert_eq!(rig.route(&other).decision().outcome, Outcome::None);
     let salted = RequestKey::of_bytes(&keyspace(16), &HashKey::ZERO, b"lora", &prompt(1));
-    assert_eq!(rig.route(&salted).outcome, Outcome::None);
+    assert_eq!(rig.route(&salted).decision().outcome, Outcome::None);
 }
 
 #[test]
@@ -248,41 +303,35 @@ fn a_stale_view_is_not_used() {
         fn submit(&self, _: Local) -> bool {
             true
         }
-        fn silent_for(&self) -> Duration {
+        fn idle_for(&self) -> Duration {
             *self.0.lock().expect("no test panicked")
         }
     }
-    let plugin = Arc::new(Plugin::new(&PluginConfig::default()));
-    plugin.worker_seen(&id("a"));
+    let (router, _) = on_a_clock(config(&["a"]));
     let silent = Arc::new(Mutex::new(Duration::ZERO));
-    plugin.connect(Silent(Arc::clone(&silent)));
-    let outcome = || {
-        plugin
-            .route(&key(&prompt(1)), &Hints::default())
-            .expect("a is usable")
-            .outcome
-    };
+    router.link().connect(Silent(Arc::clone(&silent)));
+    let outcome = || route(&router, &key(&prompt(1))).decision().outcome;
     assert_eq!(outcome(), Outcome::Stale, "nothing fed it yet");
-    let mut rig = Rig::over(Arc::clone(&plugin), Arc::default(), ReplicaId(1));
+    let mut rig = Rig::over(Arc::clone(&router), Arc::default(), ReplicaId(1));
     rig.pump();
     assert_eq!(outcome(), Outcome::None);
     *silent.lock().expect("no test panicked") = VIEW_AGE_MAX + Duration::from_millis(1);
     assert_eq!(outcome(), Outcome::Stale, "the mesh thread stalls");
     *silent.lock().expect("no test panicked") = VIEW_AGE_MAX;
     assert_eq!(outcome(), Outcome::None);
-    rig.feed.record_event(&MeshEvent::Clock {
+    rig.host.record_event(&MeshEvent::Clock {
         state: ClockState::Ahead,
         ahead_ms: 400,
     });
     assert_eq!(outcome(), Outcome::Clock);
-    let _next_replica_id = plugin.feed(ReplicaId(2));
+    let _next_replica_id = router.mesh_host(ReplicaId(2), None);
     assert_eq!(
         outcome(),
         Outcome::Stale,
         "a new replica ID knows nothing until it is clean"
     );
-    rig.feed.record_event(&MeshEvent::Clean);
-    rig.feed.publish();
+    rig.host.record_event(&MeshEvent::Clean);
+    rig.host.publish();
     assert_eq!(
         outcome(),
         Outcome::Stale,
@@ -294,14 +343,14 @@ fn a_stale_view_is_not_used() {
 fn a_view_is_clean_only_after_publication() {
     let rig = Rig::with_workers(Policy::CacheAware, &["a"]);
     let mut next = Rig::over(
-        Arc::clone(&rig.plugin),
+        Arc::clone(&rig.router),
         Arc::clone(&rig.submitted),
         ReplicaId(2),
     );
     rig.submitted.lock().expect("no test panicked").clear();
     next.pump();
-    assert!(!rig.plugin.is_stale());
-    let mut last = rig.plugin.feed(ReplicaId(3));
+    assert!(!rig.router.link().is_stale());
+    let mut last = rig.router.mesh_host(ReplicaId(3), None);
     last.load(
         ReplicaId(9),
         &id("a"),
@@ -310,7 +359,7 @@ fn a_view_is_clean_only_after_publication() {
             queued_tokens: 1,
         }),
     );
-    let held = rig.plugin.reading();
+    let held = rig.router.link().reading();
     assert_eq!(last.publish(), None, "to the copy without readers");
     last.load(
         ReplicaId(9),
@@ -322,34 +371,30 @@ fn a_view_is_clean_only_after_publication() {
     );
     last.record_event(&MeshEvent::Clean);
     assert!(last.publish().is_some(), "a reader holds the other one");
-    assert!(rig.plugin.is_stale());
+    assert!(rig.router.link().is_stale());
     drop(held);
     assert_eq!(last.publish(), None);
-    assert!(!rig.plugin.is_stale());
+    assert!(!rig.router.link().is_stale());
 }
 
 #[test]
 fn requests_without_a_lookup_are_labelled() {
     let rig = Rig::with_workers(Policy::CacheAware, &["a"]);
     assert_eq!(rig.outcome(b"fifteen bytes.."), Outcome::TooShort);
-    assert_eq!(rig.plugin.overlap(&key(b"")), Err(Skipped::TooShort));
+    assert_eq!(rig.outcome(b""), Outcome::TooShort);
     for policy in [Policy::LeastLoad, Policy::RoundRobin, Policy::Sticky] {
         let rig = Rig::with_workers(policy, &["a"]);
         assert_eq!(rig.outcome(&prompt(1)), Outcome::Off, "{policy}");
     }
     let rig = Rig::with_workers(Policy::Sticky, &["a"]);
-    let routed = rig
-        .plugin
-        .route(
-            &key(&prompt(1)),
-            &Hints {
-                session: Some(9),
-                ..Hints::default()
-            },
-        )
-        .expect("a is usable");
+    let mut request = Request::hashed(key(&prompt(1)));
+    request.session = Some(9);
+    let lease = rig.router.route(&Arc::new(request)).expect("a is eligible");
     assert_eq!(
-        (routed.outcome, routed.predicted_tokens),
+        (
+            lease.decision().outcome,
+            lease.decision().chosen.predicted_tokens
+        ),
         (Outcome::Sticky, 0)
     );
 }
@@ -357,14 +402,14 @@ fn requests_without_a_lookup_are_labelled() {
 #[test]
 fn a_restarted_worker_has_no_coverage() {
     let mut rig = Rig::with_workers(Policy::CacheAware, &["a", "b"]);
-    let holder = rig.serve(&prompt(1), b"");
+    let holder = rig.serve(&prompt(1));
     assert_eq!(rig.outcome(&prompt(1)), Outcome::Hit);
     let key = key(&prompt(1));
     let mut before = rig.route(&key);
-    assert_eq!(before.worker, holder);
-    rig.probe(holder.name(), "boot-2");
+    assert_eq!(before.worker().id(), holder.id());
+    rig.probe(holder.id().name(), "boot-2");
     assert_eq!(rig.outcome(&prompt(1)), Outcome::None);
-    rig.plugin.accepted(&mut before.ticket, &key);
+    before.sent();
     rig.pump();
     assert_eq!(
         rig.outcome(&prompt(1)),
@@ -375,21 +420,17 @@ fn a_restarted_worker_has_no_coverage() {
 
 #[test]
 fn a_full_queue_does_not_fail_requests() {
-    let plugin = Plugin::new(&PluginConfig {
+    let (router, _) = on_a_clock(Config {
         policy: Policy::RoundRobin,
-        seed: 1,
-        ..PluginConfig::default()
+        ..config(&["a"])
     });
-    plugin.worker_seen(&id("a"));
-    let key = key(&prompt(1));
-    let mut routed = plugin.route(&key, &Hints::default()).expect("a is usable");
-    plugin.accepted(&mut routed.ticket, &key);
-    plugin.answering(&mut routed.ticket);
-    plugin.connect(|_| false);
-    plugin.ended(routed.ticket, &key, b"", End::Completed);
-    let stats = plugin.stats();
+    let mut lease = route(&router, &key(&prompt(1)));
+    lease.sent();
+    lease.first_token();
+    router.link().connect(|_| false);
+    lease.finish(End::Completed);
     assert_eq!(
-        (stats.placements, stats.dropped),
+        (router.link().placements(), router.link().dropped()),
         (0, 3),
         "the listed worker and two placements"
     );
@@ -398,7 +439,7 @@ fn a_full_queue_does_not_fail_requests() {
 #[test]
 fn a_new_replica_id_keeps_the_index_and_a_clock_step_empties_it() {
     let mut rig = Rig::with_workers(Policy::CacheAware, &["a", "b"]);
-    rig.serve(&prompt(1), b"");
+    rig.serve(&prompt(1));
     let wall = WallMs(1_000_000 + rig.now.us / 1_000);
     let steps = [
         (Input::ReplicaIdTaken, wall, Outcome::Hit),
@@ -413,10 +454,10 @@ fn a_new_replica_id_keeps_the_index_and_a_clock_step_empties_it() {
         );
         let replica_id = ReplicaId::new(nth, 7);
         rig.node.adopt_replica_id(replica_id, rig.now, wall);
-        rig.feed.replica_id_changed(replica_id);
+        rig.host.replica_id_changed(replica_id);
         rig.pump();
         assert_eq!(
-            (rig.outcome(&prompt(1)), rig.plugin.is_stale()),
+            (rig.outcome(&prompt(1)), rig.router.link().is_stale()),
             (outcome, false)
         );
     }
@@ -425,7 +466,7 @@ fn a_new_replica_id_keeps_the_index_and_a_clock_step_empties_it() {
 #[test]
 fn unlisted_workers_are_reported_and_not_used() {
     let rig = Rig::with_workers(Policy::CacheAware, &["a"]);
-    rig.plugin.worker_unlisted(&id("a"));
+    rig.router.configure(config(&[])).expect("valid settings");
     let submitted = rig.submitted.lock().expect("no test panicked").clone();
     assert!(
         matches!(
@@ -437,43 +478,36 @@ fn unlisted_workers_are_reported_and_not_used() {
         ),
         "{submitted:?}"
     );
-    assert!(
-        rig.plugin
-            .route(&key(&prompt(1)), &Hints::default())
-            .is_err()
-    );
+    assert!(rig.router.route(&hashed(&key(&prompt(1)))).is_err());
 }
 
 #[test]
 fn the_error_without_a_worker_contains_the_reason() {
-    let plugin = Plugin::new(&PluginConfig::default());
-    let none = plugin
-        .route(&key(b""), &Hints::default())
-        .expect_err("there is no worker");
+    let mut rig = Rig::with_workers(Policy::CacheAware, &[]);
+    let none = rig
+        .router
+        .route(&hashed(&key(b"")))
+        .err()
+        .expect("there is no worker");
     assert_eq!(
         none.to_string(),
-        "no worker can take the request: none is configured"
+        "No worker can take the request (none is known to serve its model). Retry later."
     );
-    plugin.worker_seen(&id("a"));
-    plugin.worker_seen(&id("b"));
-    plugin.set_worker_unhealthy(&id("a"), true);
-    let exclude = [id("b")];
-    let none = plugin
-        .route(
-            &key(b""),
-            &Hints {
-                exclude: &exclude,
-                ..Hints::default()
-            },
-        )
-        .expect_err("all workers are excluded");
+    rig.add_workers(&["a", "b"]);
+    rig.router
+        .probes()
+        .record_unreachable(&worker(&rig.router, "a"));
+    let none = rig.attempt(
+        &key(b""),
+        &Attempt {
+            tried: &[worker(&rig.router, "b").no()],
+            ..Attempt::default()
+        },
+    );
     assert_eq!(
-        none,
-        NoWorker {
-            known: 2,
-            unusable: 1,
-            excluded: 1
-        }
+        none.err(),
+        Some(Rejection::NoWorker(
+            [(Ineligible::Down, 1), (Ineligible::Excluded, 1)].into()
+        ))
     );
-    assert_eq!(plugin.stats().no_worker, 2);
 }

@@ -23,18 +23,18 @@ pub struct View {
 
 impl View {
     /// Records the start of a node with an empty replica.
-    pub fn started(&self) {
+    pub(super) fn started(&self) {
         self.clean_once.store(false, Ordering::Release);
         self.set_clock(ClockState::Good);
     }
 
     /// Records that the replica is clean.
-    pub fn cleaned(&self) {
+    pub(super) fn cleaned(&self) {
         self.clean_once.store(true, Ordering::Release);
     }
 
     /// Sets the state of the gateway's clock.
-    pub fn set_clock(&self, state: ClockState) {
+    pub(super) fn set_clock(&self, state: ClockState) {
         self.is_clock_off
             .store(state != ClockState::Good, Ordering::Release);
     }
@@ -61,6 +61,12 @@ impl View {
     #[must_use]
     pub fn unreachable_share(&self) -> f64 {
         f64::from_bits(self.unreachable_share.load(Ordering::Relaxed))
+    }
+
+    /// Returns whether some gateways are unreachable, so that their requests and placements are missing here.
+    #[must_use]
+    pub fn is_partitioned(&self) -> bool {
+        self.unreachable_share() > 0.0
     }
 
     /// Returns whether the replica has been clean since the start of the node.

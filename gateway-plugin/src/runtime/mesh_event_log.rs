@@ -1,6 +1,6 @@
 //! Log lines for the observations of the mesh node. A line is not repeated within ten seconds.
 //!
-//! Not here: counting (`plugin`), log lines about connections (`covey-mesh`). Observations that occur with every op are
+//! The router counts them, and `covey-mesh` logs its connections. Observations that occur with every op are
 //! only counted.
 
 use std::collections::BTreeMap;
@@ -20,8 +20,8 @@ const QUIET: Duration = Duration::from_secs(10);
 /// Stored lines. If there are more, all may be repeated.
 const LINES_MAX: usize = 256;
 
-/// Wraps the plugin's hosts so that observations are also logged.
-pub(crate) fn logging(inner: MakeHost) -> MakeHost {
+/// Wraps the router's hosts so that observations are also logged.
+pub(super) fn logging(inner: MakeHost) -> MakeHost {
     Arc::new(move |replica_id| {
         Box::new(LoggingHost {
             inner: inner(replica_id),
@@ -101,6 +101,12 @@ enum Level {
     Debug,
 }
 
+impl Level {
+    fn line(self, text: impl Into<String>) -> (Self, String) {
+        (self, text.into())
+    }
+}
+
 /// Returns the log line of an observation, or `None` if it is only counted. Lines contain no measured values, so that
 /// repetitions are recognized.
 fn line(event: &MeshEvent) -> Option<(Level, String)> {
@@ -108,113 +114,56 @@ fn line(event: &MeshEvent) -> Option<(Level, String)> {
     Some(match event {
         MeshEvent::Applied { .. }
         | MeshEvent::Duplicate { .. }
-        | MeshEvent::Dropped {
-            why: DropReason::UnknownWorker | DropReason::Incarnation,
-        }
         | MeshEvent::Pulled { .. }
         | MeshEvent::ContentRequested
         | MeshEvent::FeedApplied { .. }
         | MeshEvent::FeedOpDropped
         | MeshEvent::Sent { .. } => return None,
-        MeshEvent::Dropped {
-            why: DropReason::Clock,
-        } => (Warn, "nothing is published: the clock is ahead".to_owned()),
-        MeshEvent::Dropped {
-            why: DropReason::Limit,
-        } => (
-            Warn,
-            "an op was not published: a limit is reached".to_owned(),
-        ),
-        MeshEvent::OtherCluster { name, theirs, .. } => (
-            Warn,
-            format!("refused gateway {name}{}", of_cluster(theirs)),
-        ),
-        MeshEvent::RefusedBy { peer, theirs } => (
-            Warn,
-            format!("refused by replica {peer}{}", of_cluster(theirs)),
-        ),
-        MeshEvent::SameName { name, .. } => (
-            Warn,
-            format!("another live gateway is also called {name} (--mesh-name)"),
-        ),
-        MeshEvent::OtherBlockSize { name, theirs, .. } => (Warn, other_block_size(name, *theirs)),
+        MeshEvent::Dropped { why } => dropped(*why)?,
+        MeshEvent::OtherCluster { name, theirs, .. } => Warn.line(format!("refused gateway {name}{}", of_cluster(theirs))),
+        MeshEvent::RefusedBy { peer, theirs } => Warn.line(format!("refused by replica {peer}{}", of_cluster(theirs))),
+        MeshEvent::SameName { name, .. } => Warn.line(format!("another live gateway is also called {name} (--mesh-name)")),
+        MeshEvent::OtherBlockSize { name, theirs, .. } => Warn.line(other_block_size(name, *theirs)),
         MeshEvent::Malformed { peer, .. } => {
-            (Warn, format!("replica {peer} sent an invalid frame"))
+            Warn.line(format!("replica {peer} sent an invalid frame"))
         }
-        MeshEvent::NewerVersion { peer, got } => (
-            Warn,
-            format!("replica {peer} uses the newer wire version {got}"),
-        ),
-        MeshEvent::HeldOpsDropped { .. } => (
-            Warn,
-            "the buffer of held ops is full: dropped ops are pulled again".to_owned(),
-        ),
+        MeshEvent::NewerVersion { peer, got } => Warn.line(format!("replica {peer} uses the newer wire version {got}")),
+        MeshEvent::HeldOpsDropped { .. } => Warn.line("the buffer of held ops is full: dropped ops are pulled again"),
         MeshEvent::RepairStarted { donor, why } => (
             repair_level(*why),
             format!("repair from replica {donor}: {}", why.name()),
         ),
         MeshEvent::RepairDone { donor, cost } => repair_done(*donor, cost),
-        MeshEvent::RepairDeferred { donor, .. } => (
-            Debug,
-            format!("replica {donor} is busy and deferred a repair"),
-        ),
-        MeshEvent::RepairAborted { donor, why } => (
-            Info,
-            format!("repair from replica {donor} aborted: {}", why.name()),
-        ),
-        MeshEvent::DigestMismatch { peer } => (
-            Error,
-            format!(
+        MeshEvent::RepairDeferred { donor, .. } => Debug.line(format!("replica {donor} is busy and deferred a repair")),
+        MeshEvent::RepairAborted { donor, why } => Info.line(format!("repair from replica {donor} aborted: {}", why.name())),
+        MeshEvent::DigestMismatch { peer } => Error.line(format!(
                 "replica {peer} has applied the same ops and has another digest: please report this"
-            ),
-        ),
-        MeshEvent::TargetsDropped { .. } => (
-            Warn,
-            "ops were lost with the gateways that wrote them".to_owned(),
-        ),
-        MeshEvent::VectorCut { .. } => (
-            Info,
-            "the oldest replica IDs were removed from the vector".to_owned(),
-        ),
-        MeshEvent::Joined => (
-            Info,
-            "the gateway has merged the state of the mesh, or is alone".to_owned(),
-        ),
-        MeshEvent::Clean => (Info, "the replica is clean".to_owned()),
-        MeshEvent::Dirty => (
-            Debug,
-            "the replica is dirty until all ops of merged state have arrived".to_owned(),
-        ),
+            )),
+        MeshEvent::TargetsDropped { .. } => Warn.line("ops were lost with the gateways that wrote them"),
+        MeshEvent::VectorCut { .. } => Info.line("the oldest replica IDs were removed from the vector"),
+        MeshEvent::Joined => Info.line("the gateway has merged the state of the mesh, or is alone"),
+        MeshEvent::Clean => Info.line("the replica is clean"),
+        MeshEvent::Dirty => Debug.line("the replica is dirty until all ops of merged state have arrived"),
         MeshEvent::Clock { state, .. } => clock(*state),
-        MeshEvent::BootIdFlaps { worker } => (
-            Warn,
-            format!(
+        MeshEvent::BootIdFlaps { worker } => Warn.line(format!(
                 "worker {worker} restarts too often and this is ignored: do two engines share its URL?"
-            ),
-        ),
-        MeshEvent::RemovedAgain { worker } => (
-            Info,
-            format!("removed worker {worker} again: no gateway lists it"),
-        ),
-        MeshEvent::Generation { worker } => (
-            Info,
-            format!("the events of worker {worker} start a new generation"),
-        ),
-        MeshEvent::FeedConflict { worker, peer } => (
-            Error,
-            format!(
+            )),
+        MeshEvent::RemovedAgain { worker } => Info.line(format!("removed worker {worker} again: no gateway lists it")),
+        MeshEvent::Generation { worker } => Info.line(format!("the events of worker {worker} start a new generation")),
+        MeshEvent::FeedConflict { worker, peer } => Error.line(format!(
                 "replica {peer} has another state for the same event of worker {worker}: please report this"
-            ),
-        ),
-        MeshEvent::TakenOver { worker } => (
-            Info,
-            format!("published events of worker {worker} that the publisher did not"),
-        ),
-        MeshEvent::FeedFetched { worker, .. } => (
-            Debug,
-            format!("fetched all stored coverage of worker {worker}"),
-        ),
+            )),
+        MeshEvent::TakenOver { worker } => Info.line(format!("published events of worker {worker} that the publisher did not")),
+        MeshEvent::FeedFetched { worker, .. } => Debug.line(format!("fetched all stored coverage of worker {worker}")),
     })
+}
+
+fn dropped(why: DropReason) -> Option<(Level, String)> {
+    match why {
+        DropReason::UnknownWorker | DropReason::Incarnation => None,
+        DropReason::Clock => Some(Level::Warn.line("nothing is published: the clock is ahead")),
+        DropReason::Limit => Some(Level::Warn.line("an op was not published: a limit is reached")),
+    }
 }
 
 fn of_cluster(theirs: &str) -> String {

@@ -1,11 +1,28 @@
 //! The tasks that drive the router with real sockets and clocks. This is the only module with I/O.
+//!
+//! | question | module |
+//! |---|---|
+//! | What starts and stops the tasks? | `covey` |
+//! | How are a worker's health, models and metrics read? | `probes` |
+//! | How are its KV events read? | `subscribers` |
+//! | How is the router connected to the mesh thread? | `mesh_adapter`, `peers` |
+//! | How do operators add and remove workers? | `registry` |
+//!
+//! No task refers to [`Covey`], so dropping it ends all of them. All queues are bounded (I9).
 
-mod connection;
-pub(crate) mod covey;
+mod client;
+mod covey;
+mod mesh_adapter;
 mod mesh_event_log;
 mod peers;
-pub(crate) mod registry;
-pub mod runner;
-pub(crate) mod subscribers;
-pub mod workers;
-pub mod zmtp;
+mod probes;
+mod registry;
+mod start_error;
+mod subscribers;
+#[cfg(test)]
+mod tests;
+
+pub use self::client::{POOL_IDLE, check_ca_bundle, http_client, is_local};
+pub use self::covey::Covey;
+pub use self::start_error::StartError;
+pub use self::subscribers::FeedShown;

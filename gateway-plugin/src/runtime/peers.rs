@@ -1,49 +1,46 @@
 //! Updates the state of the mesh that routing uses: the number of gateways, and the share that is unreachable.
-//!
-//! Not here: the state itself (`covey-mesh`), its display (`covey-gateway`).
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use covey_mesh::net::Mesh;
 use covey_mesh::status::Status;
 use tokio::time::{MissedTickBehavior, interval};
 
-use crate::runtime::covey::Covey;
+use crate::router::Router;
 
 /// Pause between two updates.
 const UPDATE_PAUSE: Duration = Duration::from_millis(250);
 
 /// Watches the mesh until the task is aborted.
-pub(crate) async fn watch(covey: Arc<Covey>) {
+pub(super) async fn watch(router: Arc<Router>, mesh: Mesh) {
     let mut updates = interval(UPDATE_PAUSE);
     updates.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let mut replica_id = String::new();
     loop {
         updates.tick().await;
-        let status = covey.mesh().fresh_status().await;
-        let plugin = covey.plugin();
+        let status = mesh.fresh_status().await;
+        let view = router.link().view();
         if status.replica_id != replica_id {
             // The node may have started with an empty replica.
             replica_id.clone_from(&status.replica_id);
-            plugin.report_listed();
+            router.link().report_listed();
         }
         let unreachable = unreachable_share(&status);
-        if unreachable > 0.0 && plugin.unreachable_share() == 0.0 {
+        if unreachable > 0.0 && view.unreachable_share() == 0.0 {
             // From now on, only the workers report the load of the unreachable gateways.
-            covey
-                .workers()
-                .all()
-                .iter()
-                .for_each(|worker| worker.request_probe());
+            for worker in router.roster().workers() {
+                worker.probe_wanted.raise();
+            }
         }
-        plugin.set_unreachable_share(unreachable);
+        view.set_unreachable_share(unreachable);
         let peers = status
             .peers
             .iter()
             .filter(|peer| peer.is_reachable() && !peer.left)
             .count();
-        plugin.set_gateways(u32::try_from(peers).unwrap_or(u32::MAX).saturating_add(1));
+        view.set_gateways(u32::try_from(peers).unwrap_or(u32::MAX).saturating_add(1));
     }
 }
 

@@ -3,6 +3,18 @@
 //! The first two gateways in the rendezvous order of a worker read its events. The first one publishes. The second one publishes
 //! ops that are still missing after 300 ms, so no gateway has to detect a failure. An op is the same on every gateway (P3).
 //!
+//! A gateway that loses a feed keeps its subscriber for 10 s, so that its successor can fetch the
+//! subscriber's state and needs only the missing events from the engine.
+//!
+//! If the ops of a subscriber do not follow the replicated state for 2 s, the ops in between were
+//! lost with their writer, and the subscriber opens a generation. A publisher with a complete state
+//! does this at once if another gateway opened a higher one (P15). A standby that is behind opens
+//! none: it asks for the state of the publisher until it receives it.
+//!
+//! Two engine processes with one boot ID have different ops at the same positions. A gateway whose
+//! subscriber differs from the replicated feed therefore publishes none of its ops until the
+//! subscriber opens a generation or receives the state of another one.
+//!
 //! Here: state and publishing. In submodules: assigning roles (`roles`), placements that events supersede (`superseded`),
 //! transfers of whole states (`transfer`). Not here: reading events (the gateway), logs of feeds (`log::feeds`).
 

@@ -3,6 +3,9 @@
 //! For each log, a [`LogSet`] retains applied ops for peers that missed them, holds received ops that follow a gap, and
 //! records which peers have more. Ops are applied strictly in order by the caller.
 //!
+//! Retained ops keep no chains. If a pulled op needs a chain that was evicted and freed, a repair
+//! session follows.
+//!
 //! Not here: applying ops (`log`), sending them (`log::push`, `log::pull`). Upholds I9: retained ops are bounded in bytes and
 //! age, held ops in bytes.
 

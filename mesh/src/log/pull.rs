@@ -2,6 +2,10 @@
 //!
 //! Gaps result from links that went down, from blocked peers, and from gateways that cannot reach each other directly.
 //!
+//! Claims of peers are verified by use: if a peer does not deliver the ops that it counts, the next
+//! peer is asked. If no peer retains them, a repair session (ops of gateways) or a transfer (ops of
+//! feeds) follows.
+//!
 //! Not here: finding gaps (exchanges, `Logs::on_ops`), state that no peer retains as ops (`repair`, `events::transfer`).
 
 use std::collections::BTreeMap;

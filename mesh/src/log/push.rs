@@ -3,6 +3,9 @@
 //! Each peer has a cursor into the queue of published ops. Peers with equal cursors receive the same frame, which is encoded
 //! once. A blocked peer continues later from its cursor. If the queue no longer reaches back that far, it pulls the rest.
 //!
+//! Load registers and ops of feeds share the frame with the ops of gateways. A placement also
+//! changes the load, so this saves every second frame.
+//!
 //! Not here: which peers are open (`members`). Upholds I9: the queue and the bytes encoded per turn are bounded.
 
 use std::collections::btree_map::Entry;

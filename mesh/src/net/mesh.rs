@@ -75,6 +75,13 @@ impl Mesh {
         true
     }
 
+    /// Returns the number of events that wait for the mesh thread, at most
+    /// [`COMMANDS_MAX`](super::COMMANDS_MAX).
+    #[must_use]
+    pub fn queued(&self) -> usize {
+        self.shared().commands.len()
+    }
+
     /// Returns replica ID, phase and clock state of the node, as of the last turn of the mesh thread.
     #[must_use]
     pub fn condition(&self) -> Condition {

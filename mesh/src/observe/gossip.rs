@@ -1,5 +1,8 @@
 //! Exchange of summaries: sending the own one to all peers once a second, and storing those of the peers.
 //!
+//! A summary is also sent shortly after links or the phase have changed. It describes 32 workers,
+//! in round robin. With 64 gateways, summaries take about 2 kB per peer and second.
+//!
 //! Not here: creating a summary (`report`), its content (`summary`). A lost or wrong summary changes what operators see and nothing
 //! else.
 

@@ -18,6 +18,7 @@ fn buf(bytes: &[u8]) -> ByteBuf {
     ByteBuf::from(bytes.to_vec())
 }
 
+#[expect(clippy::too_many_lines, reason = "one literal for each message")]
 fn messages() -> Vec<(&'static str, Message)> {
     let id = Id(*b"0123456789abcdef");
     let feed = FeedRow {
@@ -280,7 +281,7 @@ fn a_summary_of_64_gateways_stays_small() {
     let bytes = Message::Summary(Box::new(summary)).encode().len();
     assert!(
         (1_500..2_500).contains(&bytes),
-        "{bytes} bytes per second and peer: ARCHITECTURE states about 2 kB"
+        "{bytes} bytes per second and peer: observe::gossip states about 2 kB"
     );
 }
 

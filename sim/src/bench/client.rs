@@ -75,6 +75,8 @@ pub struct Reply {
     pub cached_tokens: u64,
     /// The engine, as Covey's gateways report it.
     pub worker: Option<String>,
+    /// The engine, as it reports itself (`system_fingerprint`).
+    pub engine: String,
     /// Cached tokens that the gateway predicted.
     pub predicted_tokens: Option<u64>,
     /// Time in which the gateway selected the engine.
@@ -239,6 +241,7 @@ struct Reading {
     last: Duration,
     text: String,
     usage: Value,
+    engine: String,
     is_done: bool,
 }
 
@@ -285,6 +288,10 @@ impl Reading {
         }
         if part["usage"].is_object() {
             self.usage = part["usage"].take();
+            part["system_fingerprint"]
+                .as_str()
+                .unwrap_or_default()
+                .clone_into(&mut self.engine);
         }
         Ok(())
     }
@@ -310,6 +317,7 @@ impl Reading {
         };
         let header = |name: &str| headers.get(name).and_then(|value| value.to_str().ok());
         Ok(Reply {
+            engine: self.engine,
             ttft: self
                 .first
                 .ok_or_else(|| Failure::Wrong("no text".to_owned()))?,

@@ -11,6 +11,7 @@ use clap::Args;
 use super::arm::Arm;
 use super::client::Form;
 use super::envoy_command::Envoys;
+pub use super::envoy_command::configuration;
 use super::fault::Fault;
 use super::load::{Load, Pace};
 use super::report::{finish, table};

@@ -32,9 +32,7 @@ impl Envoys<'_> {
             .map(|worker| worker.url.trim_start_matches("http://").parse())
             .collect();
         let workers = workers.map_err(|why| format!("an engine has no address: {why}"))?;
-        let text = with_addresses(CONFIGURATION, "# clients", &[clients]);
-        let text = with_addresses(&text, "# a worker", &workers);
-        let text = with_addresses(&text, "# a picker", pickers);
+        let text = configuration(clients, &workers, pickers);
         let file = files.join(format!("{name}.yaml"));
         std::fs::write(&file, text)
             .map_err(|why| format!("{} cannot be written: {why}", file.display()))?;
@@ -51,6 +49,18 @@ impl Envoys<'_> {
             .chain(words)
             .collect())
     }
+}
+
+/// Returns the documented configuration of Envoy with these addresses.
+#[must_use]
+pub fn configuration(
+    clients: SocketAddr,
+    workers: &[SocketAddr],
+    pickers: &[SocketAddr],
+) -> String {
+    let text = with_addresses(CONFIGURATION, "# clients", &[clients]);
+    let text = with_addresses(&text, "# a worker", workers);
+    with_addresses(&text, "# a picker", pickers)
 }
 
 /// Replaces the lines that end with `mark` by one for each address.

@@ -13,7 +13,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use clap::{Args as _, FromArgMatches as _};
-use covey::fleet::Role;
+use covey::Role;
 use covey_mesh::feed::Role as FeedRole;
 use covey_mesh::status::Status;
 use futures_util::future::join_all;

@@ -5,7 +5,7 @@
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
-use covey::fleet::Role;
+use covey::Role;
 
 use super::{MODEL, process};
 

@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use covey::fleet::Workers;
+use covey::fleet::Fleet;
 use covey::index::{Index, Reading, Writer};
 use covey_crdt::change::{Change, HolderKey};
 use covey_crdt::hash::{BlockHash, PathId};
@@ -28,7 +28,7 @@ pub type Loads = BTreeMap<(ReplicaId, WorkerId), Load>;
 #[derive(Debug)]
 pub struct ReadIndex {
     replica_id: ReplicaId,
-    workers: Arc<Workers>,
+    workers: Arc<Fleet>,
     index: Arc<Index>,
     writer: Writer,
     /// Number of changes since the last publication.
@@ -42,7 +42,7 @@ impl ReadIndex {
     /// Creates an empty index.
     #[must_use]
     pub fn new(replica_id: ReplicaId) -> Self {
-        let workers: Arc<Workers> = Arc::default();
+        let workers: Arc<Fleet> = Arc::default();
         let index = Arc::new(Index::new(Arc::clone(&workers)));
         let writer = index.writer(replica_id);
         Self {

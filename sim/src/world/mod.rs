@@ -4,6 +4,12 @@
 //! minority recovers, and the replicas must converge within a bound that depends on the plan (I10). In the quiet phase, the
 //! mesh must stay equal and send only its regular exchanges.
 //!
+//! A seed determines the plan. Each class of faults draws from its own random numbers, so the
+//! shrinker can remove one class without changing the others. In some plans, a minority of the
+//! gateways stays dead, partitioned, slow or with a wrong clock. The oracle stores every op and
+//! computes the state that a version vector stands for. Coverage counters count rare events; a long
+//! swarm fails if a required one stays at zero.
+//!
 //! Not here: the contents of a plan (`plan`), the invariants (`invariants`), the generation of requests (`traffic`).
 
 mod access;

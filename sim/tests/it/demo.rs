@@ -13,7 +13,7 @@ const POLL: Duration = Duration::from_millis(20);
 /// Engines that take seconds, not minutes. Their speed changes times, not the content of caches.
 const FAST: [&str; 4] = ["--decode-step-ms", "1", "--prefill-tokens-per-s", "200000"];
 
-/// Returns the gateway's binary, or `None` with a message. If `COVEY_TEST_NEEDS_BINARIES` is set, a missing binary is a failure.
+/// Returns the gateway's binary, or `None` with a message. In CI, a missing binary is a failure.
 pub(crate) fn covey() -> Option<PathBuf> {
     let covey = Path::new(env!("CARGO_BIN_EXE_covey-sim")).with_file_name("covey");
     if covey.is_file() {
@@ -23,10 +23,7 @@ pub(crate) fn covey() -> Option<PathBuf> {
         "{} is missing: `cargo build -p covey-gateway --bin covey` creates it",
         covey.display()
     );
-    assert!(
-        std::env::var_os("COVEY_TEST_NEEDS_BINARIES").is_none(),
-        "{missing}"
-    );
+    assert!(std::env::var_os("CI").is_none(), "{missing}");
     eprintln!("skipped: {missing}");
     None
 }

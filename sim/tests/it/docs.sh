@@ -46,7 +46,7 @@ cargo() {
 }
 
 proxy() {
-  command covey gateway --listen "$1" --admin-listen 127.0.0.1:0 --model "$2" --worker "$3"
+  command covey gateway --listen "$1" --admin-listen 127.0.0.1:0 --worker "$2"
 }
 
 vllm() {

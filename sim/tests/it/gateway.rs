@@ -4,7 +4,7 @@ use std::path::Path;
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
-use covey::fleet::Role;
+use covey::Role;
 use covey_sim::bench::client::Client;
 use covey_sim::bench::gateway::{Addresses, Gateway as Setup, Worker};
 use serde_json::{Value, json};

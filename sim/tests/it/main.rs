@@ -3,13 +3,17 @@
 #![expect(clippy::unwrap_used, reason = "tests")]
 
 mod cli;
+mod control;
 mod demo;
 mod docs;
 mod events;
 mod fleet;
 mod gateway;
 mod kv_events;
+mod mixed_fleet;
+mod pools;
 mod prefill;
+mod processes;
 mod race;
 mod ranks;
 mod recording;

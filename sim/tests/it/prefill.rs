@@ -2,7 +2,7 @@
 
 use std::process::Stdio;
 
-use covey::fleet::Role;
+use covey::Role;
 use covey_sim::bench::gateway::Worker;
 use covey_sim::worker::Mode;
 use serde_json::{Value, json};

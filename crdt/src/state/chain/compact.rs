@@ -3,6 +3,10 @@
 //! Unused blocks wait in a short queue before they are removed. An op that is in transit, or that a peer pulls a moment later, therefore
 //! still finds its chain. The queue has a small share of all blocks, however many ops are retained.
 //!
+//! Compaction runs when the changes are taken. The queue has room for 16,384 blocks plus 3 % of
+//! all, a million at most. A run that continues the end of its parent is merged into it only if
+//! both have few holders and the run has few branches.
+//!
 //! Not here: moving the coverage of a merged run (`replica`). Upholds I9.
 
 use std::collections::VecDeque;

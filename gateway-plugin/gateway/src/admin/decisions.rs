@@ -31,7 +31,7 @@ pub struct DecisionsReport {
 }
 
 fn report(gateway: &Gateway, decisions: Vec<DecisionShown>) -> Response {
-    let gateway = gateway.covey().config().mesh.name.to_string();
+    let gateway = gateway.router().config().mesh.name.to_string();
     Json(DecisionsReport { gateway, decisions }).into_response()
 }
 
@@ -52,10 +52,10 @@ pub(crate) async fn serve_last(
     let worker = query.worker.as_deref().filter(|worker| !worker.is_empty());
     if let Some(name) = worker
         && !gateway
+            .router()
+            .roster()
             .workers()
-            .all()
-            .iter()
-            .any(|worker| worker.id.to_string() == name)
+            .any(|worker| worker.id().to_string() == name)
     {
         let reason = format!(
             "this gateway has no worker {} (--worker)\n",

@@ -1,30 +1,28 @@
-//! `/doctor` and `covey doctor`: for each worker, the cached tokens that were predicted and reported, and the probable cause
-//! of a difference.
-//!
-//! Not here: finding the cause (`plugin::Detector`).
+//! `/doctor`: models without workers, workers that cannot work, and the probable cause of wrong
+//! predictions. That cause is found by [`covey::fleet::Detector`].
 
-use std::collections::BTreeMap;
-use std::fmt::Write as _;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use axum::Json;
 use axum::extract::State;
+use covey::fleet::{Diagnosis, FeedState, ModelCard, Models, Pool};
+use covey::{ANY_MODEL, Router, Worker};
 use covey_mesh::status::Status;
 use serde::{Deserialize, Serialize};
 
-use super::printable::printable_report;
 use crate::app::Gateway;
-use crate::cli::args::DoctorArgs;
-use crate::cli::client::{AdminClient, ToolError};
+use crate::config::Config;
 use crate::status::warnings;
-use covey::router::{Diagnosis, FeedState};
-use covey::runtime::workers::Worker;
 
-/// Tokenizer and block size of a model.
+/// Tokenizer and block size of a pool.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ModelDoctor {
-    /// Name of the model.
+    /// Its base model.
     pub model: String,
+    /// Number of its workers.
+    #[serde(default)]
+    pub workers: usize,
     /// Whether prompts of text can be converted to token ids.
     pub tokenizer: bool,
     /// Block size of lookups in tokens; `None` if unknown.
@@ -40,6 +38,16 @@ pub struct ModelDoctor {
 pub struct WorkerDoctor {
     /// ID of the worker.
     pub worker: String,
+    /// Its models and adapters. Empty until it has answered; `*` if it reports none.
+    #[serde(default)]
+    pub models: Vec<String>,
+    /// Its context length.
+    pub context_tokens: Option<u64>,
+    /// Why it gets no requests; `None` if it is eligible.
+    pub ineligible: Option<String>,
+    /// Whether it has requests and computes nothing.
+    #[serde(default)]
+    pub is_stalled: bool,
     /// Whether this gateway can reach it; `None` before the first check.
     pub up: Option<bool>,
     /// Whether other gateways use its name for another worker.
@@ -62,7 +70,10 @@ pub struct DoctorReport {
     /// Configuration errors.
     #[serde(default)]
     pub warnings: Vec<String>,
-    /// All models.
+    /// Models that the settings name and no worker serves.
+    #[serde(default)]
+    pub models_without_workers: BTreeSet<String>,
+    /// All pools.
     pub models: Vec<ModelDoctor>,
     /// All workers.
     pub workers: Vec<WorkerDoctor>,
@@ -71,69 +82,98 @@ pub struct DoctorReport {
 }
 
 impl DoctorReport {
-    fn of(gateway: &Gateway, status: &Status) -> Self {
-        let config = gateway.covey().config();
-        let model = |model| {
-            let size = gateway.covey().block_sizes().of(model);
-            ModelDoctor {
-                model: model.to_string(),
-                tokenizer: config
-                    .tokens
-                    .tokenizers
-                    .iter()
-                    .any(|(known, _)| known == model),
-                block_tokens: size.used,
-                flag: size.flag,
-                learned_from: size.workers.len(),
-            }
+    fn of(router: &Router, config: &Config, status: &Status) -> Self {
+        let roster = router.roster();
+        let model = |pool: &Arc<Pool>| ModelDoctor {
+            model: ModelCard::base(pool.name()).id(),
+            workers: pool.workers().len(),
+            tokenizer: pool.tokenizer().is_some(),
+            block_tokens: pool.token_keyspace().map(|keyspace| keyspace.block_units),
+            flag: config.covey.tokens.block_tokens,
+            learned_from: roster
+                .of(pool.workers())
+                .filter_map(|worker| worker.event_block_tokens())
+                .count(),
         };
-        let untokenized = gateway
-            .covey()
-            .tokenizers()
-            .unscorable()
-            .filter(|(_, count)| *count > 0);
-        let other_blocks = (gateway.plugin().mesh_events().of("other_block_size", "") > 0).then(|| {
-            "another gateway has a different setting block_bytes, so their coverage of text cannot be shared".to_owned()
-        });
+        let untokenized = router.untokenized().filter(|(_, count)| *count > 0);
+        let other_blocks = (router.mesh_events().of("other_block_size", "") > 0).then(|| {
+"another gateway has a different setting block_bytes, so their coverage of text cannot be shared".to_owned()
+});
         Self {
             warnings: warnings(status).into_iter().chain(other_blocks).collect(),
-            models: config.models.iter().map(model).collect(),
-            workers: gateway
+            models_without_workers: without_workers(config, roster.models()),
+            models: roster.models().pools().map(model).collect(),
+            workers: roster
                 .workers()
-                .all()
-                .iter()
-                .map(|worker| WorkerDoctor::of(gateway, worker))
+                .map(|worker| WorkerDoctor::of(router, worker))
                 .collect(),
             untokenized: untokenized
                 .map(|(reason, count)| (reason.to_owned(), count))
                 .collect(),
         }
     }
+
+    /// Returns whether an operator has to act. A model without workers does not count, because it
+    /// may be scaled to zero.
+    pub(crate) fn needs_attention(&self) -> bool {
+        self.workers.iter().any(|worker| {
+            worker.up == Some(false)
+                || worker.is_stalled
+                || worker.is_disputed
+                || worker.diagnosis.mismatch.is_some()
+        })
+    }
+}
+
+/// Returns the names in the settings to which no worker responds.
+fn without_workers(config: &Config, models: &Models) -> BTreeSet<String> {
+    let covey = &config.covey;
+    let listed = [&covey.models, &covey.adapters, &covey.expected_models]
+        .into_iter()
+        .flatten();
+    let keys = covey
+        .routing_mode
+        .keys()
+        .chain(covey.tokens.tokenizers.keys());
+    let names = listed.chain(keys).chain(config.aliases.values());
+    let has_none = |id: &String| {
+        models
+            .find(Some(id))
+            .is_none_or(|model| model.workers().is_empty())
+    };
+    names
+        .filter(|name| name.as_str() != ANY_MODEL)
+        .map(|name| ModelCard::base(name).id())
+        .filter(has_none)
+        .collect()
 }
 
 impl WorkerDoctor {
-    fn of(gateway: &Gateway, worker: &Worker) -> Self {
+    fn of(router: &Router, worker: &Worker) -> Self {
         let (feed, diagnosis) = {
             let detector = worker.detector();
             (detector.feed_state(), detector.diagnose())
         };
         // Another gateway may read the events of the worker.
-        let feed = match gateway.plugin().stored(&worker.id) {
+        let feed = match router.link().feed(worker.id()) {
             Some(stored) if feed == FeedState::None && stored.is_complete => FeedState::Complete,
             Some(_) if feed == FeedState::None => FeedState::Partial,
             Some(_) | None => feed,
         };
-        let config = gateway.covey().config();
-        let mut sizes = config
-            .models
-            .iter()
-            .map(|model| gateway.covey().block_sizes().of(model));
+        let description = worker.description();
         Self {
-            worker: worker.id.to_string(),
-            up: worker.is_up(),
-            is_disputed: worker.is_disputed(),
+            worker: worker.id().to_string(),
+            models: description.models.iter().map(ModelCard::id).collect(),
+            context_tokens: description.context_tokens,
+            up: worker.health().is_up(),
+            ineligible: router
+                .eligibility(worker)
+                .err()
+                .map(|reason| reason.to_string()),
+            is_stalled: worker.health().is_stalled(),
+            is_disputed: worker.is_disputed(router.clock().now_us()),
             feed,
-            block_tokens: sizes.find_map(|size| size.workers.get(&worker.id).copied()),
+            block_tokens: worker.event_block_tokens(),
             remedy: diagnosis
                 .mismatch
                 .map(|mismatch| mismatch.remedy().to_owned())
@@ -141,131 +181,13 @@ impl WorkerDoctor {
             diagnosis,
         }
     }
-
-    fn needs_attention(&self) -> bool {
-        self.up == Some(false) || self.is_disputed || self.diagnosis.mismatch.is_some()
-    }
 }
 
 pub(super) async fn serve(State(gateway): State<Arc<Gateway>>) -> Json<DoctorReport> {
     let status = gateway.status().await;
-    Json(DoctorReport::of(&gateway, &status))
-}
-
-/// Requests the report of a gateway. Returns whether no worker needs attention, and the text to print.
-///
-/// # Errors
-/// [`ToolError`] if the gateway does not reply, or if the file of `--json` cannot be written.
-pub async fn doctor(args: &DoctorArgs) -> Result<(bool, String), ToolError> {
-    let report: DoctorReport = AdminClient::new(&args.admin, args.timeout)?
-        .json("/doctor")
-        .await?;
-    if let Some(path) = &args.json {
-        let json = serde_json::to_string_pretty(&report).expect("plain data serializes") + "\n";
-        let written = std::fs::write(path, json);
-        written.map_err(|error| {
-            ToolError(format!(
-                "--json: {} cannot be written: {error}",
-                path.display()
-            ))
-        })?;
-    }
-    Ok((
-        !report.workers.iter().any(WorkerDoctor::needs_attention),
-        text(&printable_report(&report)),
+    Json(DoctorReport::of(
+        gateway.router(),
+        &gateway.config(),
+        &status,
     ))
-}
-
-fn text(report: &DoctorReport) -> String {
-    let mut text = String::new();
-    for warning in &report.warnings {
-        let _ = writeln!(text, "warning: {warning}");
-    }
-    for model in &report.models {
-        let _ = writeln!(text, "model {}: {}", model.model, model_text(model));
-    }
-    for (reason, count) in &report.untokenized {
-        let _ = writeln!(
-            text,
-            "{count} requests were looked up by text, because they have no token ids ({reason})"
-        );
-    }
-    for worker in &report.workers {
-        worker_text(&mut text, worker);
-    }
-    text
-}
-
-fn model_text(model: &ModelDoctor) -> String {
-    let tokenizer = if model.tokenizer {
-        "has a tokenizer"
-    } else {
-        "no --tokenizer: text has no token ids"
-    };
-    let blocks = match (model.block_tokens, model.flag, model.learned_from) {
-        (None, _, _) => {
-            "block size unknown, so requests are looked up by text (set tokens.block_tokens)"
-                .to_owned()
-        }
-        (Some(used), _, 0) => format!("blocks of {used} tokens by the setting tokens.block_tokens"),
-        (Some(used), Some(flag), _) if flag != used => {
-            format!(
-                "blocks of {used} tokens by KV events, which override the setting: correct tokens.block_tokens = {flag}"
-            )
-        }
-        (Some(used), _, workers) => {
-            format!("blocks of {used} tokens by the KV events of {workers} workers")
-        }
-    };
-    format!("{tokenizer}; {blocks}")
-}
-
-fn worker_text(text: &mut String, worker: &WorkerDoctor) {
-    let diagnosis = &worker.diagnosis;
-    let state = match worker.up {
-        Some(false) => "cannot be reached",
-        Some(true) | None if diagnosis.requests == 0 => "nothing to judge: no requests yet",
-        Some(true) | None => diagnosis.mismatch.map_or("ok", |mismatch| mismatch.name()),
-    };
-    let feed = match worker.feed {
-        FeedState::None => "no KV events",
-        FeedState::Partial => "KV events incomplete",
-        FeedState::Complete => "KV events complete",
-    };
-    let blocks = worker
-        .block_tokens
-        .map(|tokens| format!(", blocks of {tokens} tokens"))
-        .unwrap_or_default();
-    let _ = writeln!(text, "worker {}: {state}; {feed}{blocks}", worker.worker);
-    if diagnosis.requests > 0 {
-        let Diagnosis {
-            requests,
-            reported,
-            exact,
-            predicted_tokens,
-            reported_tokens,
-            ..
-        } = diagnosis;
-        let _ = writeln!(
-            text,
-            "  last {requests} requests: {reported} with reported cached tokens, {exact} of them predicted exactly; \
-             {predicted_tokens} tokens predicted, {reported_tokens} reported"
-        );
-    }
-    if worker.is_disputed {
-        let _ = writeln!(text, "  other gateways use its name for another worker");
-        let _ = writeln!(
-            text,
-            "  to do: give each worker the same name on every gateway (--worker NAME=URL)"
-        );
-    }
-    if diagnosis.mismatch.is_some() {
-        let _ = writeln!(text, "  {}\n  to do: {}", diagnosis.evidence, worker.remedy);
-    }
-    if diagnosis.requests > 0 && diagnosis.reported == 0 {
-        let _ = writeln!(
-            text,
-            "  it has never reported cached tokens: nothing was cached, or vLLM runs without --enable-prompt-tokens-details"
-        );
-    }
 }

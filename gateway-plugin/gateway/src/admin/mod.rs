@@ -1,15 +1,15 @@
-//! The admin port (`/metrics`, `/mesh`, `/doctor`, `/decisions`, `/healthz`, `/readyz`, the dashboard), and the commands that query it.
+//! The admin port (`/metrics`, `/mesh`, `/doctor`, `/decisions`, `/healthz`, `/readyz`, the dashboard). Its clients are in [`crate::cli`].
 //!
-//! Only `/reload`, `/workers/…` and `/test/…` change the gateway. The last one exists only with the flag `--test-hooks`. Not here:
-//! the counters (`server`, `plugin`, the mesh driver).
+//! Only `/reload`, `/workers/…` and `/test/…` change the gateway. The last one exists only with the flag `--test-hooks`.
 
 pub(crate) mod decisions;
-pub mod doctor;
+pub(crate) mod doctor;
+pub(crate) mod fleet;
 mod guard;
 pub(crate) mod printable;
 pub(crate) mod report;
 mod state;
-pub mod workers;
+mod workers;
 
 use std::sync::Arc;
 
@@ -24,7 +24,8 @@ use tokio::task::spawn_blocking;
 
 pub use decisions::DecisionsReport;
 pub use doctor::{DoctorReport, ModelDoctor, WorkerDoctor};
-pub use report::{MeshReport, Quantiles, WorkerReport};
+pub use fleet::{PoolReport, WorkerReport};
+pub use report::{MeshReport, Quantiles};
 
 pub use crate::status::{Verdict, verdict};
 
@@ -42,7 +43,7 @@ pub(crate) fn router(
     let guard = from_fn_with_state(Arc::clone(&gateway), guard::protect);
     let info = dashboard::Info {
         mode: "live".to_owned(),
-        label: gateway.covey().config().mesh.name.to_string(),
+        label: gateway.router().config().mesh.name.to_string(),
         package_version: env!("CARGO_PKG_VERSION").to_owned(),
     };
     let router = Router::new()

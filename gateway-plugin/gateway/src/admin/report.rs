@@ -4,15 +4,17 @@
 
 use std::collections::BTreeMap;
 
+use covey::RoutingMode;
+use covey::router::Outcome;
 use covey_mesh::status::Status;
 use serde::{Deserialize, Serialize};
+use strum::VariantArray as _;
 
+use super::fleet::{PoolReport, WorkerReport};
 use crate::app::{Gateway, Readiness};
 use crate::http::Fault;
 use crate::status::{FeedCounts, MeshSnapshot};
 use crate::telemetry::Latency;
-use covey::policy::RoutingMode;
-use covey::router::Outcome;
 
 /// Summary of a histogram.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -50,29 +52,6 @@ impl From<covey_mesh::net::Quantiles> for Quantiles {
     }
 }
 
-/// A worker.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct WorkerReport {
-    /// Id in the mesh.
-    pub id: String,
-    /// Its address.
-    pub url: String,
-    /// Whether this gateway can reach it; `None` before the first check.
-    pub up: Option<bool>,
-    /// Whether it gets no new requests: it is not ready, or an operator has drained it.
-    #[serde(default)]
-    pub drained: bool,
-    /// Requests of all connected gateways that it has.
-    #[serde(default)]
-    pub requests: u32,
-    /// Boot ID of its last probe.
-    pub boot_id: Option<String>,
-    /// Capacity of its cache, configured or by the last probe.
-    pub capacity_tokens: Option<u64>,
-    /// Counter of its incarnation in this replica.
-    pub incarnation: u64,
-}
-
 /// Verdict of the dashboard. It includes reports of other gateways, so it can be worse than the gateway's own status.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SnapshotReport {
@@ -103,7 +82,7 @@ pub struct ConfigReport {
     pub block_bytes: u32,
     /// Id of the hash key, 16 hex digits.
     pub key_id: String,
-    /// Names of the models.
+    /// The setting `models`.
     pub models: Vec<String>,
 }
 
@@ -127,7 +106,10 @@ pub struct MeshReport {
     pub silent_ms: u64,
     /// Configuration.
     pub config: ConfigReport,
-    /// Workers.
+    /// Pools, sorted by name.
+    #[serde(default)]
+    pub pools: Vec<PoolReport>,
+    /// Workers, in the order of the configuration.
     pub workers: Vec<WorkerReport>,
     /// Routing decisions by outcome.
     pub outcomes: BTreeMap<String, u64>,
@@ -153,8 +135,6 @@ pub struct MeshReport {
     pub cached_tokens: u64,
     /// Microseconds for hashing, lookup and selection.
     pub lookup_us: Quantiles,
-    /// Microseconds from the complete request to the first byte of the response.
-    pub first_byte_us: Quantiles,
     /// Milliseconds from the creation of an op on a peer to its application here.
     pub propagation_ms: Quantiles,
     /// Round-trip times of the mesh connections in microseconds.
@@ -168,9 +148,9 @@ pub struct MeshReport {
 impl MeshReport {
     /// Returns the current state.
     pub(crate) fn of(gateway: &Gateway, status: &Status, snapshot: Option<&MeshSnapshot>) -> Self {
-        let (counters, stats, net) = (
+        let (counters, link, net) = (
             gateway.counters(),
-            gateway.plugin().stats(),
+            gateway.router().link(),
             gateway.mesh().metrics(),
         );
         let (readiness, sums) = (gateway.readiness(), counters.token_sums());
@@ -187,26 +167,27 @@ impl MeshReport {
             }),
             silent_ms: u64::try_from(gateway.mesh().silent_for().as_millis()).unwrap_or(u64::MAX),
             config: config(gateway),
-            workers: workers(gateway),
-            outcomes: Outcome::ALL
+            pools: PoolReport::all(gateway.router()),
+            workers: WorkerReport::all(gateway.router()),
+            outcomes: Outcome::VARIANTS
                 .iter()
                 .map(|o| (o.name().to_owned(), counters.outcome_count(*o)))
                 .collect(),
-            errors: Fault::ALL
+            errors: Fault::VARIANTS
                 .iter()
                 .map(|f| (f.name().to_owned(), counters.fault_count(*f)))
                 .collect(),
             in_flight: counters.in_flight(),
             retries: counters.retry_count(),
             client_aborts: counters.client_gone_count(),
-            placements: stats.placements,
-            ops_dropped: stats.dropped,
+            placements: link.placements(),
+            ops_dropped: link.dropped(),
             measured_requests: sums.requests,
             prompt_tokens: sums.prompt,
             predicted_tokens: sums.predicted,
             cached_tokens: sums.cached,
             lookup_us: Quantiles::of(&counters.lookup),
-            first_byte_us: Quantiles::of(&counters.first_byte),
+
             propagation_ms: net.propagation_ms.into(),
             quic_rtt_us: net.quic_rtt_us.into(),
             restarts: net.restarts_panicked
@@ -220,7 +201,7 @@ impl MeshReport {
 
 fn mesh_events(gateway: &Gateway) -> BTreeMap<String, u64> {
     let counts = gateway
-        .plugin()
+        .router()
         .mesh_events()
         .counts
         .into_iter()
@@ -240,7 +221,7 @@ fn mesh_events(gateway: &Gateway) -> BTreeMap<String, u64> {
 }
 
 fn config(gateway: &Gateway) -> ConfigReport {
-    let config = gateway.covey().config();
+    let config = gateway.router().config();
     ConfigReport {
         mesh: config.mesh.net.is_some(),
         cluster: config.mesh.cluster.clone(),
@@ -259,23 +240,4 @@ fn config(gateway: &Gateway) -> ConfigReport {
         key_id: format!("{:016x}", config.mesh.hash_key.id().0),
         models: config.models.iter().map(ToString::to_string).collect(),
     }
-}
-
-fn workers(gateway: &Gateway) -> Vec<WorkerReport> {
-    let of = |worker: &std::sync::Arc<covey::runtime::workers::Worker>| {
-        let probed = worker.last_probe();
-        let configured = gateway.covey().config().worker_capacity_tokens;
-        WorkerReport {
-            id: worker.id.to_string(),
-            url: worker.url.clone(),
-            up: worker.is_up(),
-            drained: gateway.plugin().is_drained(&worker.id),
-            requests: gateway.plugin().accounted_requests(&worker.id),
-            capacity_tokens: configured
-                .or(probed.as_ref().and_then(|probed| probed.capacity_tokens)),
-            boot_id: probed.map(|probed| probed.boot_id),
-            incarnation: gateway.plugin().incarnation(&worker.id).counter,
-        }
-    };
-    gateway.workers().all().iter().map(of).collect()
 }

@@ -1,28 +1,21 @@
-//! `POST /workers/…` and `covey workers`: operators add, drain and remove a worker on all gateways.
+//! `POST /workers/…` : operators add, drain and remove a worker on all gateways.
 //!
 //! Only bodies of the type JSON are accepted, so that a page of another site cannot send the request. Not here: replication to the other
-//! gateways (`covey::registry`).
+//! gateways ([`covey::Covey::add_worker`]).
 
-use std::fmt::Write as _;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use axum::Json;
 use axum::extract::State;
 use axum::http::StatusCode;
-use covey::AddedWorker;
-use covey::runtime::workers::Worker;
-use covey_crdt::id::WorkerId;
+use covey::fleet::DRAINED;
+use covey::{Worker, WorkerId};
 use serde::Deserialize;
-use serde_json::json;
 use tokio::task::spawn_blocking;
 use tokio::time::sleep;
 
-use super::printable::{json_line, printable_report};
-use super::report::{MeshReport, WorkerReport};
 use crate::app::Gateway;
-use crate::cli::args::{WorkersArgs, WorkersCommand};
-use crate::cli::client::{AdminClient, ToolError};
 use crate::config::ClientProtocol;
 use crate::picker::endpoint;
 
@@ -43,13 +36,14 @@ type Reply = (StatusCode, String);
 /// Returns the workers with this ID. Without a rank, it stands for all ranks.
 fn find(gateway: &Gateway, text: &str) -> Vec<WorkerId> {
     let mut ids: Vec<_> = gateway
+        .router()
+        .roster()
         .workers()
-        .all()
-        .iter()
-        .map(|worker| worker.id.clone())
+        .map(|worker| worker.id().clone())
         .collect();
     let records = gateway
-        .plugin()
+        .router()
+        .link()
         .records()
         .into_iter()
         .filter(|record| !record.incarnation.is_removed());
@@ -71,7 +65,7 @@ fn unknown(text: &str) -> Reply {
 fn unreached(gateway: &Gateway, ids: &[WorkerId]) -> Option<Reply> {
     let id = ids
         .iter()
-        .find(|id| gateway.plugin().incarnation(id).counter == 0)?;
+        .find(|id| gateway.router().link().incarnation(id).counter == 0)?;
     Some((
         StatusCode::CONFLICT,
         format!("{id} was never reached by a gateway: repeat the command when it is running\n"),
@@ -96,14 +90,10 @@ async fn is_applied(is_so: impl Fn() -> bool) -> bool {
 
 async fn set_drained(gateway: &Gateway, ids: &[WorkerId], is_drained: bool) -> bool {
     let is_so = |id: &WorkerId| {
-        let mut records = gateway.plugin().records().into_iter();
+        let mut records = gateway.router().link().records().into_iter();
         let record = records.find(|record| record.worker == *id);
         record.is_some_and(|record| {
-            record
-                .labels
-                .iter()
-                .any(|label| **label == *covey::router::DRAINED)
-                == is_drained
+            record.labels.iter().any(|label| **label == *DRAINED) == is_drained
         })
     };
     ids.iter()
@@ -129,7 +119,8 @@ pub(super) async fn serve_drain(
     tracing::info!(worker, "an operator drained the worker");
     let requests: u32 = ids
         .iter()
-        .map(|id| gateway.plugin().accounted_requests(id))
+        .filter_map(|id| gateway.router().worker(id))
+        .map(|worker| gateway.router().link().accounted(&worker).requests)
         .sum();
     (
         StatusCode::OK,
@@ -146,16 +137,16 @@ pub(super) async fn serve_add(
     let config = gateway.config();
     let parsed = config.workers.added(&worker);
     let is_this = |known: &Arc<Worker>| {
-        let spec = parsed.as_ref().ok().map(|(workers, _)| &workers[0]);
-        known.id.name() == worker
-            || spec.is_some_and(|spec| spec.id == known.id && spec.url == known.url)
+        let spec = parsed.as_ref().ok();
+        known.id().name() == worker
+            || spec.is_some_and(|spec| spec.id == *known.id() && spec.url == known.spec().url)
     };
     let ids: Vec<_> = gateway
+        .router()
+        .roster()
         .workers()
-        .all()
-        .iter()
         .filter(|known| is_this(known))
-        .map(|known| known.id.clone())
+        .map(|known| known.id().clone())
         .collect();
     if !ids.is_empty() {
         return match unreached(&gateway, &ids) {
@@ -166,11 +157,8 @@ pub(super) async fn serve_add(
             None => busy(),
         };
     }
-    let (spec, events) = match parsed {
-        Ok((mut workers, events)) => (
-            workers.remove(0),
-            events.into_iter().next().map(|(_, source)| source),
-        ),
+    let spec = match parsed {
+        Ok(spec) => spec,
         Err(error) => return invalid(error.to_string()),
     };
     if matches!(config.protocol, ClientProtocol::Picker { .. }) && endpoint(&spec.url).is_none() {
@@ -181,7 +169,7 @@ pub(super) async fn serve_add(
     }
     let covey = Arc::clone(gateway.covey());
     // It can take seconds.
-    match spawn_blocking(move || covey.add_worker(AddedWorker { spec, events })).await {
+    match spawn_blocking(move || covey.add_worker(spec)).await {
         Ok(Ok(())) => {
             tracing::info!(worker, "an operator added the worker");
             (
@@ -238,7 +226,7 @@ pub(super) async fn serve_forget(
     if ids.is_empty() {
         return unknown(&worker);
     }
-    if !ids.iter().all(|id| gateway.plugin().worker_forgotten(id)) {
+    if !ids.iter().all(|id| gateway.covey().forget_worker(id)) {
         return busy();
     }
     tracing::info!(worker, "an operator removed the coverage of the worker");
@@ -246,105 +234,4 @@ pub(super) async fn serve_forget(
         StatusCode::ACCEPTED,
         format!("the coverage of {worker} is being removed on all gateways\n"),
     )
-}
-
-/// Executes a command on a gateway. Returns the text to print.
-///
-/// # Errors
-/// [`ToolError`] if the gateway does not reply, or refuses the change.
-pub async fn workers(args: &WorkersArgs) -> Result<String, ToolError> {
-    let client = AdminClient::new(&args.admin, args.timeout)?;
-    let (action, worker) = match &args.command {
-        WorkersCommand::List { json } => {
-            let report: MeshReport = client.json("/mesh").await?;
-            return Ok(if *json {
-                json_line(&report.workers)
-            } else {
-                table(&printable_report(&report.workers))
-            });
-        }
-        WorkersCommand::Add { worker } => ("add", worker),
-        WorkersCommand::Drain { worker } => ("drain", worker),
-        WorkersCommand::Remove { worker } => ("remove", worker),
-    };
-    let read = |path: &std::path::PathBuf| {
-        let text = std::fs::read_to_string(path);
-        text.map_err(|error| {
-            ToolError(format!(
-                "--token-file: {} cannot be read: {error}",
-                path.display()
-            ))
-        })
-    };
-    let token = args.token_file.as_ref().map(read).transpose()?;
-    let (path, body) = (format!("/workers/{action}"), json!({"worker": worker}));
-    Ok(client
-        .post(&path, token.as_deref().map(str::trim), &body)
-        .await?
-        + "\n")
-}
-
-fn table(workers: &[WorkerReport]) -> String {
-    let width = workers
-        .iter()
-        .map(|worker| worker.id.chars().count())
-        .max()
-        .unwrap_or_default()
-        .max(6);
-    let mut out = format!(
-        "{:<width$}  {:<11}  {:>8}  {:>14}\n",
-        "WORKER", "STATE", "REQUESTS", "CACHE (TOKENS)"
-    );
-    for worker in workers {
-        let state = match worker.up {
-            Some(false) => "down",
-            _ if worker.drained => "drained",
-            Some(true) => "up",
-            None => "not checked",
-        };
-        let cache = worker
-            .capacity_tokens
-            .map_or_else(|| "unknown".to_owned(), |tokens| tokens.to_string());
-        let _ = writeln!(
-            out,
-            "{:<width$}  {state:<11}  {:>8}  {cache:>14}",
-            worker.id, worker.requests
-        );
-    }
-    out
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn each_worker_has_a_line_with_its_state() {
-        let worker = |id: &str, up, drained| WorkerReport {
-            id: id.to_owned(),
-            up,
-            drained,
-            ..WorkerReport::default()
-        };
-        let known = WorkerReport {
-            requests: 3,
-            capacity_tokens: Some(512_000),
-            ..worker("w-long", Some(true), false)
-        };
-        let text = table(&[
-            known,
-            worker("b", Some(true), true),
-            worker("c", Some(false), true),
-            worker("d", None, false),
-        ]);
-        let lines: Vec<Vec<&str>> = text
-            .lines()
-            .map(|line| line.split_whitespace().collect())
-            .collect();
-        assert_eq!(lines[1], ["w-long", "up", "3", "512000"]);
-        assert_eq!(
-            (lines[2][1], lines[3][1], &lines[4][1..3]),
-            ("drained", "down", &["not", "checked"][..])
-        );
-    }
 }

@@ -2,36 +2,32 @@
 //!
 //! Not here: starting and stopping (`run`), handling a request (`proxy`).
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use arc_swap::ArcSwap;
-use covey::Covey;
-use covey::router::Plugin;
-use covey::runtime::workers::{Worker, Workers};
+use axum::http::HeaderMap;
+use covey::fleet::Ineligible;
+use covey::{Api, Covey, Router, Worker};
 use covey_mesh::net::Mesh;
 use covey_mesh::status::{Phase, Status};
+use parking_lot::Mutex;
 use tokio::sync::{Notify, Semaphore};
 use tokio::time::timeout;
-use tower::retry::budget::TpsBudget;
 
 use super::clock::unix_ms;
 use crate::config::{Config, ConfigError, Found};
 use crate::http::keys::{KeyUsage, Keys};
-use crate::http::request_id::RequestIds;
+use crate::http::request_id::{RequestId, RequestIds};
+use crate::http::routes::Route;
 use crate::http::upload::Budget;
-use crate::proxy::admission::Admission;
-use crate::proxy::prompt::Encoding;
+use crate::proxy::request::Encoding;
 use crate::proxy::upstream::Upstream;
 use crate::status::warnings;
 use crate::telemetry::counters::Counters;
 use crate::telemetry::decisions::Decisions;
-
-/// Limit of requests that are sent again after a busy response: a fifth of all requests in ten seconds, plus ten per second.
-const RETRIES_WINDOW: Duration = Duration::from_secs(10);
-const RETRIES_PER_S: u32 = 10;
-const RETRIES_SHARE: f32 = 0.2;
+use crate::telemetry::record::Record;
 
 /// Time limit for requesting the current status from the mesh thread.
 const STATUS_TIMEOUT: Duration = Duration::from_millis(100);
@@ -45,7 +41,7 @@ pub enum Readiness {
     Joining(Phase),
     /// This many workers have not been checked for the first time.
     Checking(usize),
-    /// Every worker is down or drained, or none was found.
+    /// Every worker is down or drained, or none was found, and requests do not wait for a cold start.
     NoWorker,
     /// The gateway is shutting down.
     Draining,
@@ -94,8 +90,7 @@ pub struct Gateway {
     covey: Arc<Covey>,
     counters: Arc<Counters>,
     upstream: Upstream,
-    retries: TpsBudget,
-    admission: Admission,
+
     encoding: Encoding,
     decisions: Decisions,
     request_ids: RequestIds,
@@ -109,20 +104,19 @@ impl Gateway {
     pub(crate) fn new(config: Config, source: ConfigSource, covey: Arc<Covey>) -> Self {
         let start = format!(
             "{} {} {}",
-            covey.config().mesh.name,
+            config.covey.mesh.name,
             std::process::id(),
             unix_ms()
         );
         let seed = xxhash_rust::xxh3::xxh3_64(start.as_bytes());
         Self {
             counters: Arc::default(),
-            upstream: Upstream::new(covey.config().connect_timeout),
+            upstream: Upstream::new(config.covey.connect_timeout),
             covey,
             keys: ArcSwap::from_pointee(Keys::new(&config.keys, &Keys::default())),
             connections: ArcSwap::from_pointee(Semaphore::new(config.limits.connections)),
             body_memory: ArcSwap::from_pointee(Budget::new(config.limits.body_memory)),
-            retries: TpsBudget::new(RETRIES_WINDOW, RETRIES_PER_S, RETRIES_SHARE),
-            admission: Admission::default(),
+
             encoding: Encoding::default(),
             decisions: Decisions::new(config.decisions),
             request_ids: RequestIds::new(seed),
@@ -157,10 +151,10 @@ impl Gateway {
         &self.covey
     }
 
-    /// Returns the routing state.
+    /// Returns the router.
     #[must_use]
-    pub fn plugin(&self) -> &Plugin {
-        self.covey.plugin()
+    pub fn router(&self) -> &Arc<Router> {
+        self.covey.router()
     }
 
     /// Returns the member of the mesh.
@@ -176,12 +170,6 @@ impl Gateway {
             .unwrap_or_else(|_| self.mesh().status())
     }
 
-    /// Returns the workers.
-    #[must_use]
-    pub fn workers(&self) -> Arc<Workers> {
-        self.covey.workers()
-    }
-
     /// Returns the counters.
     #[must_use]
     pub const fn counters(&self) -> &Arc<Counters> {
@@ -192,20 +180,16 @@ impl Gateway {
         &self.upstream
     }
 
-    /// Budget of requests that are sent again after a worker answered that it is busy.
-    pub(crate) const fn retries(&self) -> &TpsBudget {
-        &self.retries
-    }
-
-    /// Requests that wait for a worker.
-    pub(crate) const fn admission(&self) -> &Admission {
-        &self.admission
-    }
-
-    /// Returns the number of requests that wait for a worker.
-    #[must_use]
-    pub fn waiting(&self) -> u64 {
-        self.admission.len()
+    /// Starts the record of a request that arrives now.
+    pub(crate) fn record(&self, id: &RequestId, route: Route, headers: &HeaderMap) -> Record {
+        let key = self.keys.load().usage_of(headers).cloned();
+        Record::new(
+            &self.counters,
+            self.config.load().log.access,
+            id,
+            route.api().map_or("other", Api::path),
+            key,
+        )
     }
 
     /// Returns the time since the start.
@@ -248,12 +232,20 @@ impl Gateway {
     /// Returns the readiness and the text of `/readyz`: the reason, and the warnings of the mesh.
     pub(crate) fn readiness_text(&self) -> (Readiness, String) {
         let readiness = self.readiness();
-        let (down, all) = (self.workers().down(), self.workers().all().len());
-        let down = (down > 0).then(|| format!("{down} of {all} workers are down"));
-        let workers = self.workers();
-        let disputed = workers.all().iter().filter(|worker| worker.is_disputed());
-        let disputed = disputed
-            .map(|worker| format!("other gateways use the ID {} for another worker", worker.id));
+        let (roster, now_us) = (self.router().roster(), self.router().clock().now_us());
+        let down = roster
+            .workers()
+            .filter(|worker| worker.health().is_down())
+            .count();
+        let down =
+            (down > 0).then(|| format!("{down} of {} workers are down", roster.workers().count()));
+        let disputed = roster.workers().filter(|worker| worker.is_disputed(now_us));
+        let disputed = disputed.map(|worker| {
+            format!(
+                "other gateways use the ID {} for another worker",
+                worker.id()
+            )
+        });
         let warnings = down
             .into_iter()
             .chain(disputed)
@@ -272,20 +264,30 @@ impl Gateway {
         if !self.covey.has_joined() {
             return Readiness::Joining(self.mesh().condition().phase);
         }
-        let workers = self.workers();
-        let is_usable = |worker: &Arc<Worker>| {
-            worker.is_up() != Some(false) && !self.plugin().is_drained(&worker.id)
-        };
-        match workers.unknown() {
+        match self.router().unchecked_workers() {
             // Workers that are found later are checked while the others are used.
-            unknown if unknown > 0 && !self.was_ready.load(Ordering::Relaxed) => {
-                Readiness::Checking(unknown)
+            unchecked if unchecked > 0 && !self.was_ready.load(Ordering::Relaxed) => {
+                Readiness::Checking(unchecked)
             }
-            _ if !workers.all().iter().any(is_usable) => Readiness::NoWorker,
+            _ if !accepts_requests(self.router()) => Readiness::NoWorker,
             _ => {
                 self.was_ready.store(true, Ordering::Relaxed);
                 Readiness::Ready
             }
         }
     }
+}
+
+/// Returns whether a request can be served now, or can lead to a worker that serves it.
+fn accepts_requests(router: &Router) -> bool {
+    // Only requests end an ejection or wake an engine, and an unready gateway gets none. A stalled
+    // engine is stalled for all gateways, so another one could do no better.
+    let is_usable = |worker: &Arc<Worker>| {
+        matches!(
+            router.eligibility(worker),
+            Ok(()) | Err(Ineligible::Ejected | Ineligible::Asleep | Ineligible::Stalled)
+        )
+    };
+    // Requests that wait for a cold start are the signal for the autoscaler.
+    !router.config().cold_start_timeout.is_zero() || router.roster().workers().any(is_usable)
 }

@@ -2,7 +2,7 @@
 //!
 //! Not here: reading the configuration (`config`), the workers (`covey`).
 
-use std::sync::{Arc, PoisonError};
+use std::sync::Arc;
 
 use tokio::sync::Semaphore;
 use tracing::{info, warn};
@@ -18,10 +18,7 @@ impl Gateway {
     /// # Errors
     /// [`ConfigError`] if the configuration is invalid. Nothing has changed then.
     pub fn reload(&self) -> Result<Vec<&'static str>, ConfigError> {
-        let _lock = self
-            .reloading
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner);
+        let _lock = self.reloading.lock();
         let result = (self.source)().and_then(|new| self.apply(new));
         match &result {
             Ok(fixed) if fixed.is_empty() => info!("configuration reloaded"),
@@ -37,15 +34,10 @@ impl Gateway {
     fn apply(&self, new: Config) -> Result<Vec<&'static str>, ConfigError> {
         let old = self.config();
         let fixed = old.fixed_differences(&new);
-        let found = self
-            .found
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .clone();
-        let (workers, events) = new.workers.replacing(&old.covey, &found)?;
+        let found = self.found.lock().clone();
+        let workers = new.workers.replacing(&old.covey, &found)?;
         let covey = covey::Config {
             workers,
-            events,
             ..new.covey.clone()
         };
         let reconfigured = self.covey().reconfigure(covey.clone());
@@ -66,9 +58,9 @@ impl Gateway {
             admin_listen: old.admin_listen,
             covey: covey::Config {
                 workers: covey.workers,
-                events: covey.events,
+
                 // Without the settings that need a restart.
-                ..(*self.covey().config()).clone()
+                ..(*self.router().config()).clone()
             },
             decisions: old.decisions,
             log: old.log.clone(),

@@ -2,7 +2,6 @@
 //!
 //! Not here: handling requests (`proxy`), applying a configuration (`reload`).
 
-use std::fmt;
 use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -27,12 +26,12 @@ use crate::dashboard::History;
 use crate::discovery;
 use crate::http::listener::serve as serve_clients;
 use crate::http::port::Port;
-use crate::proxy::admission;
 
 /// Reason why a gateway could not be started. Nothing runs.
-#[derive(Debug)]
+#[derive(Debug, thiserror::Error)]
 pub enum RunError {
     /// An address cannot be bound.
+    #[error("{setting} (--{}): cannot listen on {address}: {error}{}", flag_of(.setting), advice(.error))]
     Listen {
         /// The setting.
         setting: &'static str,
@@ -42,43 +41,36 @@ pub enum RunError {
         error: io::Error,
     },
     /// The library could not be started.
+    #[error("{}", with_setting(.0))]
     Covey(StartError),
     /// The system did not provide a signal handler or a runtime.
+    #[error("error of the operating system: {0}")]
     System(io::Error),
 }
 
-impl fmt::Display for RunError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Listen {
-                setting,
-                address,
-                error,
-            } => {
-                let advice = if error.kind() == io::ErrorKind::AddrInUse {
-                    "; stop that process, or choose another port"
-                } else {
-                    ""
-                };
-                write!(
-                    f,
-                    "{setting} (--{}): cannot listen on {address}: {error}{advice}",
-                    flag_of(setting)
-                )
-            }
-            Self::Covey(StartError::Mesh(error @ MeshError::Listen { .. })) => {
-                write!(f, "mesh.listen (--mesh-listen): {error}")
-            }
-            Self::Covey(StartError::Mesh(error @ MeshError::AdvertiseWildcard { .. })) => {
-                write!(f, "mesh.advertise (--mesh-advertise): {error}")
-            }
-            Self::Covey(error) => error.fmt(f),
-            Self::System(error) => write!(f, "error of the operating system: {error}"),
-        }
+fn advice(error: &io::Error) -> &'static str {
+    if error.kind() == io::ErrorKind::AddrInUse {
+        "; stop that process, or choose another port"
+    } else {
+        ""
     }
 }
 
-impl std::error::Error for RunError {}
+/// Describes an error of the library with the setting that causes it.
+fn with_setting(error: &StartError) -> String {
+    match error {
+        StartError::Mesh(error @ MeshError::Listen { .. }) => {
+            format!("mesh.listen (--mesh-listen): {error}")
+        }
+        StartError::Mesh(error @ MeshError::AdvertiseWildcard { .. }) => {
+            format!("mesh.advertise (--mesh-advertise): {error}")
+        }
+        StartError::Config(_)
+        | StartError::Worker { .. }
+        | StartError::Mesh(_)
+        | StartError::Client(_) => error.to_string(),
+    }
+}
 
 /// A gateway that is running.
 pub struct Running {
@@ -128,9 +120,9 @@ pub async fn start(config: Config, source: ConfigSource) -> Result<Running, RunE
             warn!(%model, "tokenizer: {warning}");
         }
     }
-    let gateway = Arc::new(Gateway::new(config, source, covey));
+    let gateway = Arc::new(Gateway::new(config, source, Arc::new(covey)));
     let mut watchers = JoinSet::new();
-    watchers.spawn(admission::watch(Arc::clone(&gateway)));
+
     watchers.spawn(discovery::watch(Arc::clone(&gateway)));
     let history = Arc::new(History::default());
     watchers.spawn(watch_mesh::record(
@@ -234,7 +226,7 @@ impl Running {
     /// Returns one line with the addresses and the most important settings.
     #[must_use]
     pub fn banner(&self) -> String {
-        let config = self.gateway.covey().config();
+        let config = self.gateway.router().config();
         let mesh = match self.gateway.mesh().bound_address() {
             None => "mesh off".to_owned(),
             Some(bound) => {
@@ -246,6 +238,10 @@ impl Running {
             }
         };
         let models: Vec<_> = config.models.iter().map(|model| model.as_str()).collect();
+        let models = match &models[..] {
+            [] => "as the workers report them".to_owned(),
+            models => models.join(" "),
+        };
         let own = self.gateway.config();
         let scheme = if own.tls.is_some() { "https" } else { "http" };
         let (name, clients) = match own.protocol {
@@ -254,12 +250,11 @@ impl Running {
             ClientProtocol::Indexer => ("indexer", "routers"),
         };
         format!(
-            "covey {name}: {clients} {scheme}://{}, admin http://{}, {mesh}, policy {}, {} workers, models {}",
+            "covey {name}: {clients} {scheme}://{}, admin http://{}, {mesh}, policy {}, {} workers, models {models}",
             self.listen,
             self.admin_listen,
             config.policy,
-            config.workers.len(),
-            models.join(" ")
+            config.workers.len()
         )
     }
 

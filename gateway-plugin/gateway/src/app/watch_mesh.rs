@@ -7,17 +7,18 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use covey::router::Outcome;
+use covey::{Role, Router, Worker};
 use covey_crdt::id::WorkerId;
 use covey_mesh::input::{Local, RoutingStats};
 use covey_mesh::status::{Phase, Status};
+use strum::VariantArray as _;
 use tokio::time::{MissedTickBehavior, interval};
 
 use super::Gateway;
 use super::clock::unix_ms;
 use crate::dashboard::History;
 use crate::status::{LAST_SEEN_MS_MAX, Scene, SnapshotBuilder, Source, Viewer, WorkerFacts};
-use covey::router::Outcome;
-use covey::runtime::workers::Worker;
 
 /// Pause between two checks for changes.
 const CHECK_PAUSE: Duration = Duration::from_millis(250);
@@ -55,7 +56,7 @@ pub(crate) async fn record(gateway: Arc<Gateway>, history: Arc<History>) {
             }),
             view: &gateway.mesh().view(),
             gone: &[],
-            workers: &facts(&gateway),
+            workers: &facts(gateway.router()),
             faults: Vec::new(),
         }));
     }
@@ -87,8 +88,8 @@ fn important_state(status: &Status, silent_ms: u64) -> Vec<(String, Option<Phase
 fn source(gateway: &Gateway) -> Source {
     Source {
         kind: "live".to_owned(),
-        viewer: Some(gateway.covey().config().mesh.name.to_string()),
-        cluster: gateway.covey().config().mesh.cluster.clone(),
+        viewer: Some(gateway.router().config().mesh.name.to_string()),
+        cluster: gateway.router().config().mesh.cluster.clone(),
         package_version: env!("CARGO_PKG_VERSION").to_owned(),
         seed: None,
     }
@@ -102,38 +103,39 @@ fn routing_stats(gateway: &Gateway) -> RoutingStats {
         predicted_tokens: sums.predicted,
         cached_tokens: sums.cached,
         in_flight: counters.in_flight(),
-        outcomes: Outcome::ALL
+        outcomes: Outcome::VARIANTS
             .iter()
             .map(|of| (of.name().to_owned(), counters.outcome_count(*of)))
             .collect(),
     }
 }
 
-fn facts(gateway: &Gateway) -> BTreeMap<WorkerId, WorkerFacts> {
-    let configured = gateway.covey().config().worker_capacity_tokens;
+fn facts(router: &Router) -> BTreeMap<WorkerId, WorkerFacts> {
+    let (configured, now_us) = (
+        router.config().worker_capacity_tokens,
+        router.clock().now_us(),
+    );
     let of = |worker: &Arc<Worker>| {
+        let (spec, health) = (worker.spec(), worker.health());
         let probed = worker
-            .last_probe()
-            .and_then(|probed| probed.capacity_tokens);
-        let source = configured
-            .map(|_| "configured")
-            .or(probed.map(|_| "probed"));
+            .last_report()
+            .and_then(|report| report.capacity_tokens);
         let facts = WorkerFacts {
-            url: Some(worker.url.clone()),
-            up: worker.is_up(),
-            is_disputed: worker.is_disputed(),
-            has_events: gateway
-                .covey()
-                .config()
-                .events
-                .iter()
-                .any(|(id, _)| *id == worker.id),
+            url: Some(spec.url.clone()),
+            up: health.is_up(),
+            is_stalled: health.is_stalled(),
+            is_disputed: worker.is_disputed(now_us),
+            // The caches of the other roles do not affect the selection.
+            has_events: matches!(spec.role, Role::Both | Role::Prefill)
+                && worker.description().events.is_some(),
             capacity_tokens: configured.or(probed),
-            capacity_source: source,
+            capacity_source: configured
+                .map(|_| "configured")
+                .or(probed.map(|_| "probed")),
         };
-        (worker.id.clone(), facts)
+        (worker.id().clone(), facts)
     };
-    gateway.workers().all().iter().map(of).collect()
+    router.roster().workers().map(of).collect()
 }
 
 #[cfg(test)]

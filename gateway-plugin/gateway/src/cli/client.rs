@@ -2,10 +2,9 @@
 //!
 //! Any process may listen at an address, so responses are bounded in size and time, and texts in errors are printable.
 
-use std::fmt;
 use std::time::Duration;
 
-use covey::runtime::workers::{check_ca_bundle, http_client};
+use covey::runtime::{check_ca_bundle, http_client};
 use reqwest::StatusCode;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
@@ -19,16 +18,9 @@ const JSON_BYTES_MAX: usize = 64 << 20;
 const REASON_BYTES_MAX: usize = 64 << 10;
 
 /// Reason why a command for operators has no result. The text contains the address and the action for the operator.
-#[derive(Debug)]
+#[derive(Debug, thiserror::Error)]
+#[error("{0}")]
 pub struct ToolError(pub(crate) String);
-
-impl fmt::Display for ToolError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.0)
-    }
-}
-
-impl std::error::Error for ToolError {}
 
 /// Client of one admin port.
 #[derive(Clone, Debug)]

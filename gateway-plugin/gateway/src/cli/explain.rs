@@ -5,8 +5,6 @@
 
 mod text;
 
-use std::fmt;
-
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 
 use super::client::{AdminClient, ToolError};
@@ -15,32 +13,27 @@ use crate::admin::printable::{json_line, printable, printable_report};
 use crate::cli::args::ExplainArgs;
 
 /// No gateway has a decision about the request.
-#[derive(Debug)]
+#[derive(Debug, thiserror::Error)]
+#[error(
+    "no gateway has a decision about request {}{}\n  to do: pass the x-request-id of the response, and the admin \
+     address of the gateway that sent it (--admin, repeatable). A gateway stores a limited number of decisions \
+     (setting decisions), and none about requests that it rejected itself",
+    printable(.id),
+    indented(.reasons)
+)]
 pub struct ExplainError {
     id: String,
     /// One reason for each gateway.
     reasons: Vec<ToolError>,
 }
 
-impl fmt::Display for ExplainError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(
-            f,
-            "no gateway has a decision about request {}",
-            printable(&self.id)
-        )?;
-        for reason in &self.reasons {
-            write!(f, "\n  {reason}")?;
-        }
-        f.write_str(
-            "\n  to do: pass the x-request-id of the response, and the admin address of the gateway that sent it (--admin, \
-             repeatable). A gateway stores a limited number of decisions (setting decisions), and none about \
-             requests that it rejected itself",
-        )
-    }
+fn indented(reasons: &[ToolError]) -> String {
+    let lines: Vec<_> = reasons
+        .iter()
+        .map(|reason| format!("\n  {reason}"))
+        .collect();
+    lines.concat()
 }
-
-impl std::error::Error for ExplainError {}
 
 /// Returns the text to print.
 ///

@@ -1,9 +1,10 @@
 //! Flags of `covey gateway`: the settings that most gateways need. All settings are in the configuration file.
 
 use std::net::SocketAddr;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use clap::Args;
+use covey::ANY_MODEL;
 
 use crate::config::{Config, ConfigError, Settings, WorkerSettings};
 
@@ -30,7 +31,8 @@ pub struct GatewayArgs {
         value_name = "[ID=]URL"
     )]
     pub worker: Vec<String>,
-    /// Model that the workers serve (repeatable; comma-separated in the environment). Needed here or in the file.
+    /// Model of the workers that report none (repeatable; comma-separated in the environment). Requests
+    /// without a model mean the first. Default: none, the workers report their models.
     #[arg(long, env = "COVEY_MODEL", value_delimiter = ',', value_name = "NAME")]
     pub model: Vec<String>,
     /// Tokenizer of a model, or of all: `tokenizer.json`, or the directory that contains it (repeatable). Default: none,
@@ -152,10 +154,8 @@ impl GatewayArgs {
         );
         for text in given(&self.tokenizer) {
             // Paths may contain a `=`, too.
-            let named = text
-                .split_once('=')
-                .filter(|(model, _)| settings.models.iter().any(|name| name == model));
-            let (model, path) = named.unwrap_or(("*", &text));
+            let named = text.split_once('=').filter(|_| !Path::new(&text).exists());
+            let (model, path) = named.unwrap_or((ANY_MODEL, &text));
             settings
                 .tokens
                 .tokenizers

@@ -13,8 +13,7 @@ const PORT: u16 = 50_051;
 /// Flags of `covey indexer`.
 #[derive(Clone, Debug, Args)]
 #[command(
-    mut_arg("listen", |arg| arg.help("Loopback TCP address for SGLang's router. Default: 127.0.0.1:50051")),
-    mut_arg("model", |arg| arg.help("Model that the workers serve, the same on all indexers. Default: default"))
+    mut_arg("listen", |arg| arg.help("Loopback TCP address for SGLang's router. Default: 127.0.0.1:50051"))
 )]
 pub struct IndexerArgs {
     /// The settings that an indexer shares with a gateway.
@@ -34,10 +33,6 @@ impl IndexerArgs {
             && !file.is_some_and(|file| Settings::contains(file, "listen"))
         {
             settings.listen = SocketAddr::from(([127, 0, 0, 1], PORT));
-        }
-        if settings.models.is_empty() {
-            // The router does not name a model.
-            settings.models.push("default".to_owned());
         }
         self.gateway.config(&settings)?.into_indexer()
     }

@@ -3,10 +3,13 @@
 pub mod args;
 pub(crate) mod client;
 pub mod diff;
+pub mod doctor;
 pub mod explain;
+mod fleet;
 pub mod gateway;
 pub mod indexer;
 pub mod picker;
 pub mod status;
+pub mod workers;
 
 pub use client::ToolError;

@@ -114,10 +114,6 @@ impl PickerArgs {
                     discover: Some(Discovery::Pool),
                     ..WorkerSettings::default()
                 }));
-            if settings.models.is_empty() {
-                // Without the name of the model, requests are distributed by load.
-                settings.models.push(pool.clone());
-            }
         }
         let health = SocketAddr::new(settings.listen.ip(), self.grpc_health_port);
         self.gateway

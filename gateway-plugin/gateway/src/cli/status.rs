@@ -1,4 +1,4 @@
-//! `covey status`: a table of the gateways, and the verdict with its reason.
+//! `covey status`: tables of the gateways and workers, the pools, and the verdict with its reason.
 //!
 //! Not here: the verdict (`snapshot`).
 
@@ -8,6 +8,7 @@ use covey_mesh::status::PeerStatus;
 use serde::Serialize;
 
 use super::client::{AdminClient, ToolError};
+use super::fleet::{pool_line, worker_table};
 use crate::admin::printable::{json_line, printable_report};
 use crate::admin::report::MeshReport;
 use crate::cli::args::StatusArgs;
@@ -57,7 +58,7 @@ fn overall_verdict(report: &MeshReport) -> (Verdict, String) {
     worse.map_or(own, |snapshot| (Verdict::Degraded, snapshot.why.clone()))
 }
 
-/// One line for each gateway, this one first; then feeds, warnings and the verdict.
+/// One line for each gateway, this one first; then feeds, workers, pools, warnings and the verdict.
 fn render(report: &MeshReport, word: Verdict, why: &str) -> String {
     let status = &report.status;
     let names = status
@@ -115,6 +116,12 @@ fn render(report: &MeshReport, word: Verdict, why: &str) -> String {
         .and_then(|snapshot| feeds(&snapshot.feeds))
     {
         let _ = writeln!(out, "{line}");
+    }
+    if !report.workers.is_empty() {
+        let _ = write!(out, "\n{}\n", worker_table(&report.workers));
+    }
+    for pool in &report.pools {
+        let _ = writeln!(out, "{}", pool_line(pool));
     }
     for (model, routing_mode) in &report.config.routing_mode {
         let _ = writeln!(out, "routing mode of {model}: {routing_mode}");

@@ -5,12 +5,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 
-use covey::WorkerSpec;
+use covey::{ModelName, WorkerSpec};
 use url::{Host, Url};
 
 use super::error::ConfigError;
-use super::settings::{Discovery, EngineSettings, Settings, Transfer, WorkerSettings};
-use super::workers::{self, Parsed};
+use super::settings::{Discovery, EngineSettings, Settings, WorkerSettings};
+use super::workers;
 
 /// A service that stands for workers.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -65,14 +65,18 @@ impl WorkerList {
             let problem = "at least one is needed, for example --worker http://10.0.0.10:8000";
             return Err(ConfigError::new("workers", problem));
         }
-        if !settings.workers.iter().any(|worker| worker.role.answers()) {
+        if !settings
+            .workers
+            .iter()
+            .any(|worker| worker.role.generates())
+        {
             let problem =
                 "no worker generates responses; add one with the role `decode`, or remove `role`";
             return Err(ConfigError::new("workers", problem));
         }
         for worker in &found {
             let error = |problem| ConfigError::new("workers", format!("{}: {problem}", worker.url));
-            covey::runtime::workers::check_ca_bundle(&worker.url).map_err(error)?;
+            covey::runtime::check_ca_bundle(&worker.url).map_err(error)?;
         }
         let services = found
             .into_iter()
@@ -91,17 +95,20 @@ impl WorkerList {
         self.services.iter().map(|(service, _)| service)
     }
 
-    /// Returns how KV blocks are transferred.
-    #[must_use]
-    pub const fn transfer(&self) -> Transfer {
-        self.engines.transfer
+    /// Returns the models of the services. They exist while a service has no worker.
+    pub(super) fn expected_models(&self) -> Result<Vec<ModelName>, ConfigError> {
+        let mut models = Vec::new();
+        for (_, worker) in &self.services {
+            models.extend(workers::overrides(worker)?.0);
+        }
+        Ok(models)
     }
 
-    /// Returns all workers, and the endpoints of their events.
+    /// Returns the listed workers and those that were found.
     ///
     /// # Errors
     /// [`ConfigError`] if two workers are in conflict.
-    pub fn with(&self, found: &Found) -> Result<Parsed, ConfigError> {
+    pub fn with(&self, found: &Found) -> Result<Vec<WorkerSpec>, ConfigError> {
         let canonical =
             |url: &str| WorkerSpec::parse(url).map_or_else(|_| url.to_owned(), |spec| spec.url);
         let mut all = self.listed.clone();
@@ -141,11 +148,11 @@ impl WorkerList {
                 });
             }
         }
-        let (mut workers, events) = workers::parse(&all, &self.engines, self.has_remote_peers)?;
+        let mut workers = workers::parse(&all, &self.engines, self.has_remote_peers)?;
         workers
             .iter_mut()
             .for_each(|worker| worker.is_drained = drained.contains(&worker.url));
-        Ok((workers, events))
+        Ok(workers)
     }
 
     /// Returns the number of earlier services that are other ports of the same pods, with the same role.
@@ -163,32 +170,36 @@ impl WorkerList {
     ///
     /// # Errors
     /// [`ConfigError`] if two workers are in conflict.
-    pub fn replacing(&self, current: &covey::Config, found: &Found) -> Result<Parsed, ConfigError> {
-        let (workers, events) = self.with(found)?;
+    pub fn replacing(
+        &self,
+        current: &covey::Config,
+        found: &Found,
+    ) -> Result<Vec<WorkerSpec>, ConfigError> {
+        let workers = self.with(found)?;
         let is_pending = self.services().any(|service| !found.contains_key(service));
-        if is_pending && !workers.iter().any(|worker| worker.role.answers()) {
-            return Ok((current.workers.clone(), current.events.clone()));
+        if is_pending && !workers.iter().any(|worker| worker.role.generates()) {
+            return Ok(current.workers.clone());
         }
-        Ok((workers, events))
+        Ok(workers)
     }
 
     /// Returns a worker that an operator adds, with the endpoints of its events.
     ///
     /// # Errors
     /// [`ConfigError`] if `text` is not `[ID=]URL`, or the address cannot be used.
-    pub fn added(&self, text: &str) -> Result<Parsed, ConfigError> {
-        let parsed = workers::parse(
+    pub fn added(&self, text: &str) -> Result<WorkerSpec, ConfigError> {
+        let mut parsed = workers::parse(
             &[WorkerSettings::parse(text)],
             &self.engines,
             self.has_remote_peers,
         )?;
-        if self.has_remote_peers && parsed.0.iter().any(|worker| worker.loopback) {
+        if self.has_remote_peers && parsed.iter().any(|worker| worker.loopback) {
             return Err(ConfigError::new(
                 "workers",
                 format!("{text}: on the other hosts, this address is another engine"),
             ));
         }
-        Ok(parsed)
+        Ok(parsed.remove(0))
     }
 }
 
@@ -198,7 +209,7 @@ fn service(worker: &WorkerSettings) -> Result<Service, ConfigError> {
     let Some(Host::Domain(name)) = url.host() else {
         return Err(error("`discover` needs a name"));
     };
-    if url.scheme() != "http" || url.path() != "/" {
+    if url.scheme() != "http" || !["", "/v1"].contains(&url.path().trim_end_matches('/')) {
         return Err(error("with `discover`, the URL must be http://NAME:PORT"));
     }
     if worker.id.is_some() || worker.events.is_some() || worker.replay.is_some() {

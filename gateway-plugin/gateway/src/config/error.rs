@@ -21,7 +21,8 @@ const FLAGS: [&str; 10] = [
 ];
 
 /// Reason for rejecting a configuration.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{place}: {problem}")]
 pub struct ConfigError {
     /// File and line, or the setting.
     place: String,
@@ -60,14 +61,6 @@ impl ConfigError {
         }
     }
 }
-
-impl fmt::Display for ConfigError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}: {}", self.place, self.problem)
-    }
-}
-
-impl std::error::Error for ConfigError {}
 
 /// Returns the name of a setting's flag, without dashes.
 pub(crate) fn flag_of(setting: &str) -> String {

@@ -7,7 +7,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use covey::MeshSettings as Mesh;
-use covey::runtime::workers::is_localhost;
+use covey::is_localhost;
 use covey_crdt::hash::HashKey;
 use covey_crdt::id::GatewayName;
 use covey_mesh::net::{NetConfig, derive_hash_key, load_secret};

@@ -4,11 +4,12 @@
 //! file ──Settings::read──▶ Settings ──Config::new──▶ Config
 //! flags ──────────────────────┘
 //! ```
-//! Not here: flags (`cli`), whether ports are free (`server`).
+//! Not here: flags (`cli`), whether ports are free (`app`).
 
 mod discovery;
 mod error;
 mod mesh;
+mod models;
 pub(crate) mod quantity;
 mod secrets;
 mod settings;
@@ -24,7 +25,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use axum::http::{HeaderName, HeaderValue};
-use covey::policy::{Policy, RoutingMode};
+use covey::{Policy, Transfer};
 use covey_crdt::hash::HashKey;
 use covey_crdt::id::ModelName;
 use covey_crdt::limits::BLOCK_UNITS_MAX;
@@ -36,7 +37,7 @@ pub use self::error::ConfigError;
 pub(crate) use self::error::flag_of;
 pub use self::secrets::{ApiKey, Secret};
 pub use self::settings::{
-    Discovery, LimitSettings, LogFormat, LogSettings, Settings, Transfer, WorkerSettings,
+    Discovery, LimitSettings, LogFormat, LogSettings, Settings, WorkerSettings,
 };
 pub use self::traces::Traces;
 use crate::picker::endpoint;
@@ -142,33 +143,14 @@ impl Config {
             .map_err(|error| ConfigError::new("log.filter", error))?;
         let (mesh, has_remote_peers) = mesh::parse(&settings.mesh)?;
         let list = WorkerList::new(settings, has_remote_peers)?;
-        let (workers, events) = list.with(&Found::new())?;
-        let models = models(&settings.models)?;
-        let worker_key = settings.engines.api_key_file.as_deref();
         let covey = covey::Config {
-            worker_authorization: worker_key.map(secrets::authorization).transpose()?,
             mesh,
-            tokens: tokens::parse(settings, &models)?,
-            events,
-            worker_capacity_tokens: settings.engines.capacity_tokens,
-            policy: settings.policy,
-            routing_mode: routing_mode(&settings.routing_mode, &models)?,
-            block_bytes: settings.block_bytes,
-            placement_ttl: settings.placement_ttl,
-            // A decode worker of SGLang cannot compute a prompt.
-            prefill_tokens_min: match settings.engines.transfer {
-                Transfer::Vllm => settings.engines.prefill_tokens_min,
-                Transfer::Sglang => 0,
-            },
-            connect_timeout: settings.limits.connect_timeout,
-            health_interval: settings.limits.health_interval,
-            probe_interval: settings.limits.probe_interval,
-            ..covey::Config::new(models, workers)
+            ..library(settings, &list)?
         };
         Ok(Self {
             listen: settings.listen,
             admin_listen: settings.admin_listen,
-            aliases: aliases(&settings.aliases, &covey)?,
+            aliases: models::aliases(&settings.aliases, &covey)?,
             covey,
             workers: list,
             dns_server: settings.dns_server,
@@ -258,7 +240,13 @@ impl Config {
             let problem = "must be a loopback address: SGLang's router does not authenticate; run an indexer next to each router";
             return Err(ConfigError::new("listen", problem));
         }
-        if self.covey.events.is_empty() && self.workers.services().next().is_none() {
+        let has_events = self.covey.discovers_events
+            || self
+                .covey
+                .workers
+                .iter()
+                .any(|worker| worker.events.is_some());
+        if !has_events && self.workers.services().next().is_none() {
             let problem = "an indexer needs the KV events of the workers; set the port that their --kv-events-config contains";
             return Err(ConfigError::new("engines.events_port", problem));
         }
@@ -266,6 +254,42 @@ impl Config {
         self.covey.mesh.hash_key = HashKey::OF_ENGINES;
         self.protocol = ClientProtocol::Indexer;
         Ok(self)
+    }
+
+    /// Returns what `--check` prints about a valid file: the addresses of the workers as they are
+    /// used, and the source of the models.
+    #[must_use]
+    pub fn summary(&self) -> String {
+        let mut lines = vec![format!(
+            "{} workers, {} services",
+            self.covey.workers.len(),
+            self.workers.services().count()
+        )];
+        for worker in &self.covey.workers {
+            lines.push(format!(
+                "  worker {}: requests go to {}/v1/...",
+                worker.id, worker.url
+            ));
+        }
+        for service in self.workers.services() {
+            let port = service
+                .port
+                .map(|port| format!(":{port}"))
+                .unwrap_or_default();
+            lines.push(format!(
+                "  service {}: requests go to http://ADDRESS{port}/v1/...",
+                service.name
+            ));
+        }
+        let models: Vec<_> = self.covey.models.iter().map(ModelName::as_str).collect();
+        lines.push(match &models[..] {
+            [] => "  models: as the workers report them".to_owned(),
+            models => format!(
+                "  models: as the workers report them, or else {}",
+                models.join(", ")
+            ),
+        });
+        lines.join("\n")
     }
 
     /// Returns the settings that differ in `new` and cannot change while the gateway runs.
@@ -321,76 +345,41 @@ impl Config {
     }
 }
 
-fn model(setting: &str, name: &str) -> Result<ModelName, ConfigError> {
-    ModelName::new(name).map_err(|error| ConfigError::new(setting, format!("{name:?}: {error}")))
-}
-
-fn models(given: &[String]) -> Result<Vec<ModelName>, ConfigError> {
-    let mut models = Vec::new();
-    for name in given {
-        let model = model("models", name)?;
-        if !models.contains(&model) {
-            models.push(model);
-        }
+/// Returns the settings of the library, without the mesh.
+fn library(settings: &Settings, list: &WorkerList) -> Result<covey::Config, ConfigError> {
+    let (engines, limits) = (&settings.engines, &settings.limits);
+    let models = models::names("models", &settings.models)?;
+    if models.is_empty() && !settings.adapters.is_empty() {
+        let problem = "their base model is missing; set `models`, or set `adapters` of a worker";
+        return Err(ConfigError::new("adapters", problem));
     }
-    if models.is_empty() {
-        return Err(ConfigError::new(
-            "models",
-            "at least one is needed: the name that clients send, as the workers serve it",
-        ));
-    }
-    Ok(models)
-}
-
-fn aliases(
-    given: &BTreeMap<String, String>,
-    covey: &covey::Config,
-) -> Result<BTreeMap<String, ModelName>, ConfigError> {
-    let served = |name: &str| {
-        covey
-            .models
-            .iter()
-            .chain(&covey.tokens.adapters)
-            .find(|model| model.as_str() == name)
-    };
-    let check = |(alias, name): (&String, &String)| match served(name) {
-        _ if served(alias).is_some() => Err(ConfigError::new(
-            "aliases",
-            format!("{alias:?} is the name of a model that the workers serve"),
-        )),
-        Some(model) => Ok((alias.clone(), model.clone())),
-        None => Err(ConfigError::new(
-            "aliases",
-            format!("{alias:?} stands for {name:?}, which is not in `models`"),
-        )),
-    };
-    given.iter().map(check).collect()
-}
-
-fn routing_mode(
-    given: &BTreeMap<String, String>,
-    models: &[ModelName],
-) -> Result<BTreeMap<ModelName, RoutingMode>, ConfigError> {
-    let error = |problem: String| ConfigError::new("routing_mode", problem);
-    if let Some(name) = given
-        .keys()
-        .find(|name| *name != "*" && models.iter().all(|model| model.as_str() != *name))
-    {
-        return Err(error(format!(
-            "{name:?} is not in `models`; name a model, or `*` for all"
-        )));
-    }
-    let mut influences = BTreeMap::new();
-    for model in models {
-        if let Some(text) = given.get(model.as_str()).or_else(|| given.get("*")) {
-            influences.insert(
-                model.clone(),
-                text.parse()
-                    .map_err(|cause| error(format!("{model}: {cause}")))?,
-            );
-        }
-    }
-    Ok(influences)
+    let worker_key = engines.api_key_file.as_deref();
+    Ok(covey::Config {
+        adapters: models::adapters("adapters", &settings.adapters, &models)?,
+        models,
+        expected_models: list.expected_models()?,
+        worker_authorization: worker_key.map(secrets::authorization).transpose()?,
+        tokens: tokens::parse(settings)?,
+        discovers_events: engines.discover_events,
+        worker_capacity_tokens: engines.capacity_tokens,
+        policy: settings.policy,
+        routing_mode: models::routing_modes(&settings.routing_mode)?,
+        block_bytes: settings.block_bytes,
+        placement_ttl: settings.placement_ttl,
+        transfer: engines.transfer,
+        // A decode worker of SGLang cannot compute a prompt.
+        prefill_tokens_min: match engines.transfer {
+            Transfer::Vllm => engines.prefill_tokens_min,
+            Transfer::Sglang => 0,
+        },
+        waiting_max: usize::try_from(limits.requests).unwrap_or(usize::MAX),
+        cold_start_timeout: limits.cold_start_timeout,
+        first_token_timeout: limits.first_token_timeout,
+        connect_timeout: limits.connect_timeout,
+        health_interval: limits.health_interval,
+        probe_interval: limits.probe_interval,
+        ..covey::Config::new(list.with(&Found::new())?)
+    })
 }
 
 fn session_header(settings: &Settings) -> Result<Option<HeaderName>, ConfigError> {

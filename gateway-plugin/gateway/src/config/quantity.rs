@@ -1,69 +1,78 @@
-//! Durations and byte counts in configuration files: a number, or a text with a unit.
+//! Durations and sizes in settings and flags: a text with units, or a number of seconds or bytes.
 
 use std::time::Duration;
 
+use bytesize::ByteSize;
 use serde::de::Error;
 use serde::{Deserialize, Deserializer};
 
-const TIMES: [(&str, f64); 4] = [("ms", 0.001), ("s", 1.0), ("m", 60.0), ("h", 3600.0)];
-const SIZES: [(&str, f64); 3] = [
-    ("KiB", 1024.0),
-    ("MiB", 1_048_576.0),
-    ("GiB", 1_073_741_824.0),
-];
+/// Longest duration. Longer ones overflow when they are added to the current time.
+const DURATION_MAX: Duration = Duration::from_secs(1_000_000_000);
+const BYTES_MAX: u64 = 1 << 40;
 
 #[derive(Deserialize)]
-#[serde(untagged)]
+#[serde(
+    untagged,
+    expecting = "expected a number, or a text with a unit such as \"30s\" or \"64MiB\""
+)]
 enum Quantity {
     Number(f64),
     Text(String),
 }
 
-impl Quantity {
-    /// Returns the value in the base unit.
-    fn value(&self, units: &[(&str, f64)]) -> Option<f64> {
-        match self {
-            Self::Number(number) => Some(*number),
-            Self::Text(text) => {
-                let split = |(unit, scale): &(&str, f64)| {
-                    text.strip_suffix(unit)
-                        .map(|number| (number.trim(), *scale))
-                };
-                let (number, scale) = units.iter().find_map(split)?;
-                number.parse::<f64>().ok().map(|number| number * scale)
-            }
-        }
-    }
-}
-
-/// Reads a positive duration: seconds, or a text such as `500ms`.
-pub(crate) fn parse_duration(text: &str) -> Result<Duration, String> {
-    let quantity = text
-        .parse()
-        .map_or_else(|_| Quantity::Text(text.to_owned()), Quantity::Number);
-    let seconds = quantity
-        .value(&TIMES)
-        .filter(|seconds| (0.001..=1e9).contains(seconds));
-    let seconds = seconds.ok_or_else(|| {
-        format!("{text:?} is not a time; write for example 500ms, 30s, 10m or 1h")
-    })?;
-    Ok(Duration::from_secs_f64(seconds))
-}
-
-pub(super) fn time<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Duration, D::Error> {
-    let text = match Quantity::deserialize(deserializer)? {
-        Quantity::Number(seconds) => seconds.to_string(),
+fn text<'de, D: Deserializer<'de>>(deserializer: D) -> Result<String, D::Error> {
+    Ok(match Quantity::deserialize(deserializer)? {
+        Quantity::Number(number) => number.to_string(),
         Quantity::Text(text) => text,
+    })
+}
+
+fn parse_duration_or_zero(text: &str) -> Result<Duration, String> {
+    let duration = match text.parse() {
+        Ok(seconds) => Duration::try_from_secs_f64(seconds).ok(),
+        Err(_) => humantime::parse_duration(text).ok(),
     };
-    parse_duration(&text).map_err(D::Error::custom)
+    duration
+        .filter(|duration| *duration <= DURATION_MAX)
+        .ok_or_else(|| format!("{text:?} is not a duration; write for example 500ms, 30s or 1h30m"))
+}
+
+/// Reads a duration of at least a millisecond.
+pub(crate) fn parse_duration(text: &str) -> Result<Duration, String> {
+    let duration = parse_duration_or_zero(text)?;
+    if duration < Duration::from_millis(1) {
+        return Err(format!(
+            "{text:?} is too short; write at least 1ms, or omit it for the default"
+        ));
+    }
+    Ok(duration)
+}
+
+fn parse_bytes(text: &str) -> Result<u64, String> {
+    let bytes = text.parse().ok().map(|size: ByteSize| size.as_u64());
+    bytes
+        .filter(|bytes| *bytes <= BYTES_MAX)
+        .ok_or_else(|| format!("{text:?} is not a size up to 1TiB; write for example 64MiB or 1GB"))
+}
+
+pub(super) fn duration<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Duration, D::Error> {
+    parse_duration(&text(deserializer)?).map_err(D::Error::custom)
+}
+
+pub(super) fn duration_or_zero<'de, D: Deserializer<'de>>(
+    deserializer: D,
+) -> Result<Duration, D::Error> {
+    parse_duration_or_zero(&text(deserializer)?).map_err(D::Error::custom)
+}
+
+pub(super) fn optional_duration<'de, D: Deserializer<'de>>(
+    deserializer: D,
+) -> Result<Option<Duration>, D::Error> {
+    duration(deserializer).map(Some)
 }
 
 pub(super) fn bytes<'de, D: Deserializer<'de>>(deserializer: D) -> Result<u64, D::Error> {
-    let bytes = Quantity::deserialize(deserializer)?.value(&SIZES);
-    let bytes = bytes.filter(|bytes| (0.0..=1_099_511_627_776.0).contains(bytes));
-    bytes
-        .map(|bytes| bytes as u64)
-        .ok_or_else(|| D::Error::custom("not a size; write bytes, or for example 64MiB or 1GiB"))
+    parse_bytes(&text(deserializer)?).map_err(D::Error::custom)
 }
 
 #[cfg(test)]
@@ -71,12 +80,35 @@ mod tests {
     use super::*;
 
     #[test]
-    fn times_have_units() {
-        assert_eq!(parse_duration("2"), Ok(Duration::from_secs(2)));
-        assert_eq!(parse_duration("250ms"), Ok(Duration::from_millis(250)));
-        assert_eq!(parse_duration("10m"), Ok(Duration::from_secs(600)));
-        for bad in ["0", "-1", "", "s", "1d", "NaN", "inf", "1e30"] {
+    fn durations_have_units() {
+        for (text, ms) in [
+            ("2", 2_000),
+            ("250ms", 250),
+            ("1.5s", 1_500),
+            ("1h30m", 5_400_000),
+        ] {
+            assert_eq!(parse_duration(text), Ok(Duration::from_millis(ms)));
+        }
+        for bad in [
+            "0", "0s", "-1", "", "s", "soon", "NaN", "inf", "1e30", "99years",
+        ] {
             assert!(parse_duration(bad).is_err(), "{bad}");
+        }
+        assert_eq!(parse_duration_or_zero("0s"), Ok(Duration::ZERO));
+    }
+
+    #[test]
+    fn sizes_have_decimal_or_binary_units() {
+        for (text, bytes) in [
+            ("0", 0),
+            ("512", 512),
+            ("1GB", 1_000_000_000),
+            ("1GiB", 1 << 30),
+        ] {
+            assert_eq!(parse_bytes(text), Ok(bytes));
+        }
+        for bad in ["-1", "", "GB", "1 parsec", "2TiB"] {
+            assert!(parse_bytes(bad).is_err(), "{bad}");
         }
     }
 }

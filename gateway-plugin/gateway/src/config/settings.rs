@@ -7,12 +7,11 @@ use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use covey::fleet::Role;
-use covey::policy::Policy;
+use covey::{Policy, Role, Transfer};
 use serde::{Deserialize, Deserializer};
 
 use super::error::ConfigError;
-use super::quantity::{bytes, time};
+use super::quantity::{bytes, duration, duration_or_zero, optional_duration};
 
 /// All settings of a gateway.
 #[derive(Clone, Debug, Deserialize)]
@@ -22,9 +21,9 @@ pub struct Settings {
     pub listen: SocketAddr,
     /// TCP address for operators: metrics, dashboard, health.
     pub admin_listen: SocketAddr,
-    /// Models that the workers serve. Requests without a model mean the first.
+    /// Models of the workers that report none. Requests without a model mean the first.
     pub models: Vec<String>,
-    /// LoRA adapters of the first model.
+    /// LoRA adapters of the first model, at the workers that report no model.
     pub adapters: Vec<String>,
     /// Other names of models: the gateway replaces them in requests.
     pub aliases: BTreeMap<String, String>,
@@ -52,7 +51,7 @@ pub struct Settings {
     /// Bytes of text in a block, the same on all gateways of a mesh.
     pub block_bytes: u32,
     /// Time after which an unused placement expires.
-    #[serde(deserialize_with = "time")]
+    #[serde(deserialize_with = "duration")]
     pub placement_ttl: Duration,
     /// Token ids of prompts.
     pub tokens: TokenSettings,
@@ -117,6 +116,12 @@ pub struct WorkerSettings {
     pub url: String,
     /// Whether the URL contains the name of a service that stands for several workers.
     pub discover: Option<Discovery>,
+    /// Its models, instead of those that it reports.
+    pub models: Vec<String>,
+    /// LoRA adapters of its first model, instead of those that it reports.
+    pub adapters: Vec<String>,
+    /// Its context length in tokens, instead of the one that it reports.
+    pub context_tokens: Option<u64>,
     /// Number of data-parallel ranks behind the address.
     pub data_parallel: Option<u16>,
     /// The part of a request that the worker processes.
@@ -161,17 +166,6 @@ impl WorkerSettings {
     }
 }
 
-/// How a prefill worker transfers KV blocks to a decode worker.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize)]
-#[serde(rename_all = "lowercase")]
-pub enum Transfer {
-    /// vLLM: the decode worker gets the request when the prefill worker has computed the prompt.
-    #[default]
-    Vllm,
-    /// SGLang: both get the request at the same time.
-    Sglang,
-}
-
 /// Settings of all workers.
 #[derive(Clone, Debug, Deserialize)]
 #[serde(default, deny_unknown_fields)]
@@ -184,6 +178,8 @@ pub struct EngineSettings {
     pub transfer: Transfer,
     /// Length of a prompt in tokens from which a prefill worker computes it for a decode worker.
     pub prefill_tokens_min: u64,
+    /// Whether the endpoints of KV events that workers report are used.
+    pub discover_events: bool,
     /// Port of the KV events of workers without `events`.
     pub events_port: Option<u16>,
     /// Port of missed events of workers without `replay`.
@@ -199,6 +195,7 @@ impl Default for EngineSettings {
             capacity_tokens: None,
             transfer: Transfer::default(),
             prefill_tokens_min: 512,
+            discover_events: true,
             events_port: None,
             replay_port: None,
             events_topic: String::new(),
@@ -312,19 +309,25 @@ pub struct LimitSettings {
     #[serde(deserialize_with = "bytes")]
     pub body_memory: u64,
     /// Time for connecting to a worker.
-    #[serde(deserialize_with = "time")]
+    #[serde(deserialize_with = "duration")]
     pub connect_timeout: Duration,
+    /// Time from the first selection of a worker until the first token must arrive.
+    #[serde(deserialize_with = "optional_duration")]
+    pub first_token_timeout: Option<Duration>,
+    /// Time for which a request waits if its model has no healthy worker.
+    #[serde(deserialize_with = "duration_or_zero")]
+    pub cold_start_timeout: Duration,
     /// Time after SIGTERM in which the gateway accepts connections.
-    #[serde(deserialize_with = "time")]
+    #[serde(deserialize_with = "duration_or_zero")]
     pub drain_delay: Duration,
     /// Time for requests in flight to end after that.
-    #[serde(deserialize_with = "time")]
+    #[serde(deserialize_with = "duration_or_zero")]
     pub drain_timeout: Duration,
-    /// Pause between two health checks of a worker.
-    #[serde(deserialize_with = "time")]
+    /// Time between two health checks of a worker.
+    #[serde(deserialize_with = "duration")]
     pub health_interval: Duration,
-    /// Pause between two reads of a worker's metrics.
-    #[serde(deserialize_with = "time")]
+    /// Time between two reads of a worker's models and metrics.
+    #[serde(deserialize_with = "duration")]
     pub probe_interval: Duration,
 }
 
@@ -335,6 +338,8 @@ impl Default for LimitSettings {
             requests: 10_000,
             body_memory: 1 << 30,
             connect_timeout: Duration::from_secs(2),
+            first_token_timeout: None,
+            cold_start_timeout: Duration::ZERO,
             drain_delay: Duration::from_secs(5),
             drain_timeout: Duration::from_secs(3_600),
             health_interval: Duration::from_secs(1),
@@ -360,8 +365,10 @@ pub enum LogFormat {
 pub struct LogSettings {
     /// Level, or a filter such as `info,covey_mesh=debug`.
     pub filter: String,
-    /// Format.
+    /// Text or JSON.
     pub format: LogFormat,
+    /// Whether each request has a line.
+    pub access: bool,
 }
 
 impl Default for LogSettings {
@@ -369,6 +376,7 @@ impl Default for LogSettings {
         Self {
             filter: "info".to_owned(),
             format: LogFormat::Text,
+            access: false,
         }
     }
 }

@@ -145,7 +145,7 @@ fn an_unknown_key_is_rejected_with_its_line_and_the_nearest_key() {
         &["line 1", "`events_port`", "`events`"],
     );
     rejected("block_bytes = 'x'", &["line 3", "invalid type"]);
-    rejected("limits.drain_delay = '1d'", &["line 3", "500ms"]);
+    rejected("limits.drain_delay = 'soon'", &["line 3", "500ms"]);
     rejected("listen = ", &["line 3"]);
     let file = File::new(b"listne = 1\n", 0o644);
     contains(
@@ -195,10 +195,6 @@ fn flags_have_precedence_and_the_same_effect() {
     contains(
         &flags(&["--model", "m"]).expect_err("rejected"),
         &["workers (--worker)", "--worker http://"],
-    );
-    contains(
-        &flags(&["--worker", "http://h:1"]).expect_err("rejected"),
-        &["models (--model)"],
     );
 }
 
@@ -276,8 +272,9 @@ fn each_rank_is_a_worker_and_publishes_at_the_next_port() {
                 [[workers]]\nurl = 'http://g:1'\nevents = 'tcp://g:6000'";
     let config = parse_only(text).expect("valid").covey;
     let shown: Vec<_> = config
-        .events
+        .workers
         .iter()
+        .filter_map(|worker| Some((&worker.id, worker.events.as_ref()?)))
         .map(|(id, at)| format!("{id} {} {}", at.events, at.replay.as_ref().expect("a port")))
         .collect();
     assert_eq!(
@@ -292,7 +289,7 @@ fn each_rank_is_a_worker_and_publishes_at_the_next_port() {
         config
             .workers
             .iter()
-            .map(|worker| worker.sent_rank())
+            .map(covey::WorkerSpec::rank)
             .collect::<Vec<_>>(),
         [Some(0), Some(1), None]
     );
@@ -439,7 +436,11 @@ fn other_mistakes_are_named() {
         "cors_origins = ['chat.example.com']",
         &["cors_origins", "https://"],
     );
-    rejected("[aliases]\ngpt = 'other'", &["aliases", "gpt", "other"]);
+    rejected(
+        "[aliases]\na = 'b'\nb = 'm'",
+        &["aliases", "the alias \"b\""],
+    );
+    rejected("limits.first_token_timeout = '0s'", &["line 3", "omit it"]);
     rejected("[aliases]\nm = 'm'", &["aliases", "\"m\""]);
     rejected("traces.sample = 1.5", &["traces.sample", "0 to 1"]);
     rejected(
@@ -447,8 +448,8 @@ fn other_mistakes_are_named() {
         &["traces.endpoint", "http://"],
     );
     contains(
-        &parse_only("models = ['a b']\nworkers = [{ url = 'http://h:1' }]").expect_err("rejected"),
-        &["models (--model)", "white space"],
+        &parse_only("models = ['']\nworkers = [{ url = 'http://h:1' }]").expect_err("rejected"),
+        &["models (--model)", "empty"],
     );
     let flags = flags(&[
         "--test-hooks",
@@ -502,4 +503,53 @@ fn settings_that_cannot_change_while_the_gateway_runs_are_named() {
     let other = parse("policy = 'round-robin'\nexpose_decisions = true\n[mesh]\nname = 'other'")
         .expect("valid");
     assert_eq!(one.fixed_differences(&other), ["mesh", "policy"]);
+}
+
+#[test]
+fn a_worker_url_is_a_complete_configuration() {
+    let config = flags(&["--worker", "http://h:1/v1"]).expect("valid");
+    assert!(config.covey.models.is_empty());
+    contains(
+        &config.summary(),
+        &["go to http://h:1/v1/...", "as the workers report"],
+    );
+}
+
+#[test]
+fn settings_can_name_models_that_workers_report_later() {
+    let config = parse("aliases.gpt = 'later'\nrouting_mode = { later = 'off', '*' = 'shadow' }");
+    let modes = config.expect("valid").covey.routing_mode;
+    assert_eq!(
+        modes.keys().map(ModelName::as_str).collect::<Vec<_>>(),
+        ["*", "later"]
+    );
+}
+
+#[test]
+fn the_workers_of_a_service_get_its_overrides() {
+    let text = "[[workers]]\nurl = 'http://llama:8000/v1'\ndiscover = 'dns'\nmodels = ['llama']\n\
+                adapters = ['sql']\ncontext_tokens = 4096";
+    let config = parse_only(text).expect("valid");
+    assert_eq!(config.covey.expected_models[0].as_str(), "llama");
+    let service = config.workers.services().next().expect("a service");
+    let state = AddressState {
+        is_ready: true,
+        rank: None,
+    };
+    let addresses = Addresses::from([(SocketAddr::from(([10, 0, 0, 1], 8000)), state)]);
+    let workers = config
+        .workers
+        .with(&Found::from([(service.clone(), addresses)]));
+    let worker = &workers.expect("valid")[0];
+    assert_eq!(
+        (
+            &*worker.url,
+            worker.models[0].as_str(),
+            worker.adapters[0].as_str(),
+            worker.context_tokens
+        ),
+        ("http://10.0.0.1:8000", "llama", "sql", Some(4_096))
+    );
+    let error = parse_only(&text.replace("4096", "0")).expect_err("rejected");
+    contains(&error, &["workers.context_tokens"]);
 }

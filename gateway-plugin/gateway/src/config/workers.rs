@@ -5,37 +5,30 @@
 
 use std::collections::BTreeMap;
 
-use covey::WorkerSpec;
-use covey::fleet::Role;
-use covey::runtime::runner::Source;
-use covey::runtime::zmtp::Endpoint;
-use covey_crdt::id::WorkerId;
+use covey::kv_events::{Endpoint, Source};
+use covey::{Role, WorkerSpec};
+use covey_crdt::id::{ModelName, WorkerId};
 use url::Url;
 
 use super::error::ConfigError;
+use super::models;
 use super::settings::{EngineSettings, WorkerSettings};
 
 /// Maximum number of ranks behind one address.
 const RANKS_MAX: u16 = 64;
 
-/// Endpoints of workers' events.
-type Sources = Vec<(WorkerId, Source)>;
-
 fn error(id: &WorkerId, problem: &str) -> ConfigError {
     ConfigError::new("workers", format!("worker {id}: {problem}"))
 }
-
-/// Workers, and the endpoints of those whose events are read.
-pub(super) type Parsed = (Vec<WorkerSpec>, Sources);
 
 /// Checks workers.
 pub(super) fn parse(
     given: &[WorkerSettings],
     engines: &EngineSettings,
     has_remote_peers: bool,
-) -> Result<Parsed, ConfigError> {
+) -> Result<Vec<WorkerSpec>, ConfigError> {
     let mut workers: Vec<WorkerSpec> = Vec::new();
-    let mut sources = Vec::new();
+
     for given in given {
         let spec = spec(given, has_remote_peers)?;
         if workers.iter().any(|other| other.url == spec.url) {
@@ -52,7 +45,7 @@ pub(super) fn parse(
             ));
         }
         for rank in 0..ranks {
-            let worker = WorkerSpec {
+            let mut worker = WorkerSpec {
                 id: spec.id.of_rank(rank),
                 ranks,
                 ..spec.clone()
@@ -63,13 +56,12 @@ pub(super) fn parse(
             {
                 return Err(error(&worker.id, "two workers have this id"));
             }
-            sources
-                .extend(source(given, engines, &worker)?.map(|source| (worker.id.clone(), source)));
+            worker.events = source(given, engines, &worker)?;
             workers.push(worker);
         }
     }
-    check_overlap(&sources, &workers)?;
-    Ok((workers, sources))
+    check_overlap(&workers)?;
+    Ok(workers)
 }
 
 fn spec(given: &WorkerSettings, has_remote_peers: bool) -> Result<WorkerSpec, ConfigError> {
@@ -78,20 +70,36 @@ fn spec(given: &WorkerSettings, has_remote_peers: bool) -> Result<WorkerSpec, Co
         .as_ref()
         .map_or_else(|| given.url.clone(), |id| format!("{id}={}", given.url));
     let spec = WorkerSpec::parse(&text).map_err(|error| ConfigError::new("workers", error))?;
-    covey::runtime::workers::check_ca_bundle(&spec.url)
-        .map_err(|problem| error(&spec.id, problem))?;
+    covey::runtime::check_ca_bundle(&spec.url).map_err(|problem| error(&spec.id, problem))?;
     if has_remote_peers && spec.loopback && !spec.named {
         let problem = "on each host of the mesh, this address is another engine; give the worker an id (--worker ID=URL)";
         return Err(error(&spec.id, problem));
     }
+    let (models, adapters) = overrides(given)?;
     Ok(WorkerSpec {
+        models,
+        adapters,
+        context_tokens: given.context_tokens,
         role: given.role,
         bootstrap_port: given.bootstrap_port.unwrap_or(spec.bootstrap_port),
         ..spec
     })
 }
 
-/// Returns the endpoints of a worker's events; `None` if they are not read.
+/// Checks the settings that replace the description of a worker. Returns its models and adapters.
+pub(super) fn overrides(
+    given: &WorkerSettings,
+) -> Result<(Vec<ModelName>, Vec<ModelName>), ConfigError> {
+    if given.context_tokens == Some(0) {
+        let problem = "must be at least 1; without this setting, the worker reports it";
+        return Err(ConfigError::new("workers.context_tokens", problem));
+    }
+    let models = models::names("workers.models", &given.models)?;
+    let adapters = models::adapters("workers.adapters", &given.adapters, &models)?;
+    Ok((models, adapters))
+}
+
+/// Returns the endpoints of a worker's events; `None` if the settings contain none.
 fn source(
     given: &WorkerSettings,
     engines: &EngineSettings,
@@ -138,15 +146,13 @@ fn host(worker: &WorkerSpec) -> Option<String> {
 }
 
 /// Checks that no socket of a data-parallel engine is also another one's. vLLM's usual ports, 5557 and 5558, are such a case.
-fn check_overlap(
-    sources: &[(WorkerId, Source)],
-    workers: &[WorkerSpec],
-) -> Result<(), ConfigError> {
+fn check_overlap(workers: &[WorkerSpec]) -> Result<(), ConfigError> {
     let mut taken: BTreeMap<String, (String, bool)> = BTreeMap::new();
-    for (id, source) in sources {
-        let has_ranks = workers
-            .iter()
-            .any(|worker| worker.id == *id && worker.ranks > 1);
+    for worker in workers {
+        let Some(source) = &worker.events else {
+            continue;
+        };
+        let (id, has_ranks) = (&worker.id, worker.ranks > 1);
         let sockets = [
             ("the events of", Some(&source.events)),
             ("the replays of", source.replay.as_ref()),

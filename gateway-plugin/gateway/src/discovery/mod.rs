@@ -13,7 +13,7 @@ mod dns;
 #[cfg(feature = "kubernetes")]
 mod kubernetes;
 
-use std::sync::{Arc, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::task::{JoinSet, spawn_blocking};
@@ -69,7 +69,7 @@ async fn use_changes(gateway: &Arc<Gateway>) {
 impl Gateway {
     /// Records the addresses of a service.
     fn found(&self, service: &Service, addresses: Addresses) {
-        let mut found = self.found.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut found = self.found.lock();
         if found.get(service) != Some(&addresses) {
             found.insert(service.clone(), addresses);
             self.found_changed.notify_one();
@@ -78,17 +78,10 @@ impl Gateway {
 
     /// Uses the addresses of the services. Nothing happens if the workers are the same.
     fn use_found(&self) -> Result<(), ConfigError> {
-        let _lock = self
-            .reloading
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner);
+        let _lock = self.reloading.lock();
         let config = self.config();
-        let found = self
-            .found
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .clone();
-        let (workers, events) = config.workers.replacing(&config.covey, &found)?;
+        let found = self.found.lock().clone();
+        let workers = config.workers.replacing(&config.covey, &found)?;
         if workers != config.covey.workers {
             let (count, drained) = (
                 workers.len(),
@@ -96,7 +89,6 @@ impl Gateway {
             );
             let covey = covey::Config {
                 workers,
-                events,
                 ..config.covey.clone()
             };
             self.covey()

@@ -5,14 +5,29 @@
 
 use axum::http::header::{CONTENT_TYPE, RETRY_AFTER};
 use axum::http::{HeaderValue, Response, StatusCode};
+use covey::Rejection;
 use serde_json::json;
 
 /// Reason for a failed request. The names are metric labels.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(
+    Clone,
+    Copy,
+    Debug,
+    PartialEq,
+    Eq,
+    PartialOrd,
+    Ord,
+    Hash,
+    strum::EnumCount,
+    strum::IntoStaticStr,
+    strum::VariantArray,
+)]
+#[strum(serialize_all = "snake_case")]
 pub enum Fault {
     /// The request body stopped arriving. Fault: the client.
     BodyIncomplete,
     /// The request has no valid API key.
+    #[strum(serialize = "invalid_api_key")]
     InvalidKey,
     /// The API key has reached one of its limits.
     KeyLimit,
@@ -24,7 +39,7 @@ pub enum Fault {
     Resources,
     /// The connection to a worker could not be opened. Nothing was sent, and the request was sent to another worker.
     Connect,
-    /// A worker answered 429 or 503, and the request was sent to another worker.
+    /// A worker rejected the request, for example with 429 or 503, and the request was sent to another worker.
     Busy,
     /// The connection to the worker broke after the request was sent.
     Broken,
@@ -32,43 +47,21 @@ pub enum Fault {
     Silent,
     /// A decode worker did not receive the KV blocks of a prefill worker, and the request was sent again.
     Transfer,
+    /// No worker serves the model that the request names.
+    ModelNotFound,
+    /// The token IDs of the prompt exceed the context of all workers.
+    ContextLengthExceeded,
+    /// The first token did not arrive within `limits.first_token_timeout`.
+    FirstTokenTimeout,
+    /// The path and query are too long for a URI at the worker.
+    UriTooLong,
 }
 
 impl Fault {
-    /// Number of faults.
-    pub const COUNT: usize = 11;
-
-    /// Every fault, in the order of the discriminants.
-    pub const ALL: [Self; Self::COUNT] = [
-        Self::BodyIncomplete,
-        Self::InvalidKey,
-        Self::KeyLimit,
-        Self::Overloaded,
-        Self::NoWorker,
-        Self::Resources,
-        Self::Connect,
-        Self::Busy,
-        Self::Broken,
-        Self::Silent,
-        Self::Transfer,
-    ];
-
-    /// Returns the metric label.
+    /// Returns the metric label, which is also the `code` of the error response.
     #[must_use]
-    pub const fn name(self) -> &'static str {
-        match self {
-            Self::BodyIncomplete => "body_incomplete",
-            Self::InvalidKey => "invalid_api_key",
-            Self::KeyLimit => "key_limit",
-            Self::Overloaded => "overloaded",
-            Self::NoWorker => "no_worker",
-            Self::Resources => "resources",
-            Self::Connect => "connect",
-            Self::Busy => "busy",
-            Self::Broken => "broken",
-            Self::Silent => "silent",
-            Self::Transfer => "transfer",
-        }
+    pub fn name(self) -> &'static str {
+        self.into()
     }
 
     /// Returns the status for a client that has not received anything.
@@ -82,18 +75,25 @@ impl Fault {
                 StatusCode::SERVICE_UNAVAILABLE
             }
             Self::Broken => StatusCode::BAD_GATEWAY,
-            Self::Silent => StatusCode::GATEWAY_TIMEOUT,
+            Self::Silent | Self::FirstTokenTimeout => StatusCode::GATEWAY_TIMEOUT,
+            Self::ModelNotFound => StatusCode::NOT_FOUND,
+            Self::ContextLengthExceeded => StatusCode::BAD_REQUEST,
+            Self::UriTooLong => StatusCode::URI_TOO_LONG,
         }
     }
 
     const fn kind(self) -> &'static str {
         match self {
-            Self::BodyIncomplete | Self::InvalidKey => "invalid_request_error",
+            Self::BodyIncomplete
+            | Self::InvalidKey
+            | Self::ModelNotFound
+            | Self::ContextLengthExceeded
+            | Self::UriTooLong => "invalid_request_error",
             Self::KeyLimit | Self::Overloaded => "rate_limit_error",
             Self::NoWorker | Self::Resources | Self::Connect | Self::Busy | Self::Transfer => {
                 "service_unavailable"
             }
-            Self::Broken | Self::Silent => "upstream_error",
+            Self::Broken | Self::Silent | Self::FirstTokenTimeout => "upstream_error",
         }
     }
 
@@ -106,6 +106,10 @@ impl Fault {
             Self::NoWorker | Self::Connect | Self::Busy | Self::Transfer => {
                 "No worker can be reached. Retry later."
             }
+            Self::ModelNotFound => "The model does not exist.",
+            Self::ContextLengthExceeded => "The prompt exceeds the model's maximum context length.",
+            Self::FirstTokenTimeout => "The worker did not generate the first token in time.",
+            Self::UriTooLong => "The path and query of the request are too long.",
             Self::Resources => "The gateway is out of resources. Retry later.",
             Self::Broken => {
                 "The connection to the worker broke before it answered. It may have processed the request."
@@ -114,33 +118,32 @@ impl Fault {
         }
     }
 
-    /// Returns the body of the response.
-    pub(crate) fn body(self) -> String {
-        body(self.message(), self.kind(), self.name())
-    }
-
-    /// Returns whether the client can send the request again.
-    pub(crate) const fn is_temporary(self) -> bool {
-        matches!(
-            self.status(),
-            StatusCode::TOO_MANY_REQUESTS | StatusCode::SERVICE_UNAVAILABLE
-        )
-    }
-
     /// Returns the response to a client that has not received anything.
     pub(crate) fn response<B: From<String>>(self) -> Response<B> {
-        let mut response = error(self.status(), self.message(), self.kind(), self.name());
-        if self.is_temporary() {
-            response
-                .headers_mut()
-                .insert(RETRY_AFTER, HeaderValue::from_static("1"));
-        }
-        response
+        error(self.status(), self.message(), self.kind(), self.name())
     }
 }
 
-fn body(message: &str, kind: &str, code: &str) -> String {
-    json!({"error": {"message": message, "type": kind, "param": null, "code": code}}).to_string()
+impl From<&Rejection> for Fault {
+    fn from(rejection: &Rejection) -> Self {
+        match rejection {
+            Rejection::UnknownModel { .. } => Self::ModelNotFound,
+            Rejection::TooLong { .. } => Self::ContextLengthExceeded,
+            Rejection::QueueFull => Self::Overloaded,
+            Rejection::NoWorker(_) => Self::NoWorker,
+        }
+    }
+}
+
+/// Returns the response to a request that the router has rejected.
+pub(crate) fn rejected<B: From<String>>(rejection: &Rejection) -> Response<B> {
+    let fault = Fault::from(rejection);
+    error(
+        fault.status(),
+        &rejection.to_string(),
+        fault.kind(),
+        fault.name(),
+    )
 }
 
 /// Returns an error in the form of OpenAI's API.
@@ -150,7 +153,22 @@ pub(crate) fn error<B: From<String>>(
     kind: &str,
     code: &str,
 ) -> Response<B> {
-    let mut response = text(status, body(message, kind, code));
+    let body = json!({"error": {"message": message, "type": kind, "param": null, "code": code}});
+    let mut response = json_response(status, body.to_string());
+    if matches!(
+        status,
+        StatusCode::TOO_MANY_REQUESTS | StatusCode::SERVICE_UNAVAILABLE
+    ) {
+        response
+            .headers_mut()
+            .insert(RETRY_AFTER, HeaderValue::from_static("1"));
+    }
+    response
+}
+
+/// Returns a JSON response.
+pub(crate) fn json_response<B: From<String>>(status: StatusCode, body: String) -> Response<B> {
+    let mut response = text(status, body);
     response
         .headers_mut()
         .insert(CONTENT_TYPE, HeaderValue::from_static("application/json"));
@@ -166,21 +184,4 @@ pub(crate) fn text<B: From<String>>(status: StatusCode, text: String) -> Respons
         HeaderValue::from_static("text/plain; charset=utf-8"),
     );
     response
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn every_fault_is_at_its_index_and_has_its_own_name() {
-        for (at, fault) in Fault::ALL.into_iter().enumerate() {
-            assert_eq!(fault as usize, at);
-            assert!(
-                Fault::ALL[..at]
-                    .iter()
-                    .all(|other| other.name() != fault.name())
-            );
-        }
-    }
 }

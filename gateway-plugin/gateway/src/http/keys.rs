@@ -2,17 +2,19 @@
 //!
 //! Not here: reading keys (`config`), the queue in which keys take turns (`admission`).
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Instant;
 
 use axum::http::HeaderMap;
 use axum::http::header::AUTHORIZATION;
+use parking_lot::Mutex;
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::fault::Fault;
 use super::headers::API_KEY;
 use crate::config::ApiKey;
+use crate::telemetry::tokens::TokenCounts;
 
 /// Use of a key since the gateway started.
 #[derive(Debug)]
@@ -24,6 +26,7 @@ pub struct KeyUsage {
     in_flight: AtomicU64,
     /// Number of requests that the limit per minute allows now, and the time of this value.
     allowance: Mutex<(f64, Instant)>,
+    pub(crate) tokens: Mutex<TokenCounts>,
 }
 
 impl KeyUsage {
@@ -34,10 +37,7 @@ impl KeyUsage {
     }
 
     fn takes_turn(&self, per_minute: u32) -> bool {
-        let mut allowance = self
-            .allowance
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner);
+        let mut allowance = self.allowance.lock();
         let per_minute = f64::from(per_minute);
         let (left, since) = *allowance;
         let left = (left + since.elapsed().as_secs_f64() * per_minute / 60.0).min(per_minute);
@@ -82,6 +82,16 @@ impl Keys {
         self.0.iter().map(|(_, usage)| usage)
     }
 
+    /// Returns the use of the key that a request has, also if one of its limits is reached.
+    pub(crate) fn usage_of(&self, headers: &HeaderMap) -> Option<&Arc<KeyUsage>> {
+        self.find(headers).map(|(_, usage)| usage)
+    }
+
+    fn find(&self, headers: &HeaderMap) -> Option<&(ApiKey, Arc<KeyUsage>)> {
+        let given = presented(headers)?;
+        self.0.iter().find(|(key, _)| key.secret.matches(given))
+    }
+
     /// Returns the guard of a request, or `None` if no key is configured.
     ///
     /// # Errors
@@ -90,9 +100,7 @@ impl Keys {
         if self.0.is_empty() {
             return Ok(None);
         }
-        let given = presented(headers).ok_or(Fault::InvalidKey)?;
-        let found = self.0.iter().find(|(key, _)| key.secret.matches(given));
-        let (key, usage) = found.ok_or(Fault::InvalidKey)?;
+        let (key, usage) = self.find(headers).ok_or(Fault::InvalidKey)?;
         usage.in_flight.fetch_add(1, Ordering::Relaxed);
         let guard = KeyGuard(Arc::clone(usage));
         let is_allowed = usage.in_flight.load(Ordering::Relaxed) <= key.requests_max
@@ -113,6 +121,7 @@ fn new_usage(key: &ApiKey) -> KeyUsage {
         name: key.name.clone(),
         requests: AtomicU64::new(0),
         rejected: AtomicU64::new(0),
+        tokens: Mutex::default(),
         in_flight: AtomicU64::new(0),
         allowance: Mutex::new((
             f64::from(key.requests_per_minute.unwrap_or_default()),

@@ -36,6 +36,11 @@ const FORWARDED: [&str; 20] = [
 /// Prefixes of the paths under `/v1/` that change an engine.
 const ADMINISTRATIVE: [&str; 2] = ["/v1/load_lora_adapter", "/v1/unload_lora_adapter"];
 
+/// Paths with which vLLM and SGLang reset their prefix caches.
+const RESETS: [&str; 2] = ["/reset_prefix_cache", "/flush_cache"];
+/// Path of the list of models.
+const MODELS: &str = "/v1/models";
+
 /// Handling of a path.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Route {
@@ -45,8 +50,23 @@ pub(crate) enum Route {
     Readyz,
     /// Forwards the request, and reads its prompt if it is one of these APIs.
     Forward(Option<Api>),
+    /// Answers with the models of all workers.
+    Models,
+    /// Sends the request to all workers of a pool, because it resets their caches.
+    Reset,
     /// Rejects the request.
     Rejected,
+}
+
+impl Route {
+    /// Returns the API of a request that generates text.
+    pub(crate) const fn api(self) -> Option<Api> {
+        if let Self::Forward(api) = self {
+            api
+        } else {
+            None
+        }
+    }
 }
 
 /// Returns the handling of a request path. `allowed` contains the operator's additional paths.
@@ -69,10 +89,20 @@ pub(crate) fn of(path: &str, allowed: &[String]) -> Route {
     let is_inference =
         path.starts_with("/v1/") && !is_administrative || FORWARDED.binary_search(&path).is_ok();
     if is_plain(path) && (is_inference || allowed.iter().any(|allowed| allowed == path)) {
-        Route::Forward(None)
+        match path.strip_prefix(MODELS) {
+            Some(rest) if rest.is_empty() || rest.starts_with('/') => Route::Models,
+            _ if RESETS.contains(&path) => Route::Reset,
+            _ => Route::Forward(None),
+        }
     } else {
         Route::Rejected
     }
+}
+
+/// Returns the ID in the path of one model. It can contain slashes.
+pub(crate) fn model_id(path: &str) -> Option<String> {
+    let decoded = percent_decode_str(without_slash(path)).decode_utf8_lossy();
+    Some(decoded.strip_prefix(MODELS)?.strip_prefix('/')?.to_owned())
 }
 
 /// Returns whether engines, and proxies in front of them, cannot read a decoded path as another one.
@@ -118,8 +148,6 @@ mod tests {
             "/v1/rerank",
             "/score",
             "/tokenize",
-            "/v1/models/org/name",
-            "/v1/models/org%2Fname",
             "/version",
             "/load",
             "/v1/embeddings/",
@@ -147,8 +175,14 @@ mod tests {
         }
         assert_eq!(
             of("/flush_cache", &["/flush_cache".to_owned()]),
-            Route::Forward(None)
+            Route::Reset
         );
+        for path in ["/v1/models/org/name", "/v1/models/org%2Fname"] {
+            assert_eq!(
+                (of(path, &[]), model_id(path).as_deref()),
+                (Route::Models, Some("org/name"))
+            );
+        }
         assert_eq!(
             response_id("/v1/responses/resp_1/cancel").as_deref(),
             Some("resp_1")

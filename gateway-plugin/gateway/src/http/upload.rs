@@ -8,7 +8,7 @@
 use std::collections::VecDeque;
 use std::io;
 use std::pin::Pin;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
@@ -16,6 +16,7 @@ use bytes::{Bytes, BytesMut};
 use http_body::{Body, Frame, SizeHint};
 use http_body_util::BodyExt as _;
 use hyper::body::Incoming;
+use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::{Instant, Sleep, sleep, timeout};
 
@@ -117,19 +118,29 @@ impl Streamed {
         })))
     }
 
+    /// Returns the start of the body, which often names the model.
+    pub(crate) fn start(&self) -> Bytes {
+        /// The copy is outside the budget.
+        const BYTES_MAX: usize = 64 << 10;
+        let rest = self.0.lock();
+        rest.pieces
+            .iter()
+            .flatten()
+            .take(BYTES_MAX)
+            .copied()
+            .collect()
+    }
+
     /// Returns whether a part of the body was given to a connection.
     pub(crate) fn is_taken(&self) -> bool {
-        self.0
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .is_taken
+        self.0.lock().is_taken
     }
 
     pub(crate) fn poll_frame(
         &self,
         cx: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, io::Error>>> {
-        let mut rest = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut rest = self.0.lock();
         let rest = &mut *rest;
         rest.is_taken = true;
         if let Some(piece) = rest.pieces.pop_front() {
@@ -147,7 +158,7 @@ impl Streamed {
     }
 
     pub(crate) fn size_hint(&self) -> SizeHint {
-        let rest = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let rest = self.0.lock();
         let kept: usize = rest.pieces.iter().map(Bytes::len).sum();
         let hint = rest.incoming.size_hint();
         hint.exact().map_or_else(SizeHint::default, |more| {

@@ -3,18 +3,23 @@
 //! The router computes the hashes of the prompt as SGLang's engines do, and selects the worker itself. Of the service's methods, it calls only
 //! `MatchExternalKvPrefix`. The coverage comes from the events of the engines and from the mesh, so no method changes it.
 //!
+//! A call names no model, so all pools are searched. The router ignores the addresses that are not
+//! among its candidates.
+//!
 //! If the state is not complete, the status is UNAVAILABLE: the router then selects a worker by load. Any other error would be returned to
 //! its client.
 
+use std::cmp::Reverse;
 use std::collections::HashSet;
 use std::convert::Infallible;
 use std::future::{Ready, ready};
 use std::sync::Arc;
 
 use axum::http::{Request, Response};
-use covey::policy::RoutingMode;
+use covey::RoutingMode;
+use covey::fleet::{ModelCard, Models, Pool};
 use covey_crdt::hash::BlockHash;
-use covey_crdt::id::ModelName;
+use covey_crdt::keyspace::Keyspace;
 use hyper::body::Incoming;
 use tonic::Status;
 use tonic::body::Body;
@@ -109,39 +114,34 @@ fn find(gateway: &Gateway, request: &PrefixRequest) -> Result<PrefixResponse, St
         0 => &request.hashes[..],
         max => &request.hashes[..request.hashes.len().min(max as usize)],
     };
-    let config = covey.config();
-    // Without matches, the router selects a worker by load.
-    let is_on = |model: &&ModelName| {
-        config.routing_mode.get(*model).copied().unwrap_or_default() == RoutingMode::On
-    };
-    // Before the first event of an engine, no worker has a block.
-    let Some(keyspace) = config
-        .models
-        .first()
-        .filter(is_on)
-        .and_then(|model| covey.block_sizes().keyspace(model))
-    else {
-        return Ok(PrefixResponse::default());
-    };
     let chain: Vec<_> = hashes
         .iter()
         .map(|hash| BlockHash(hash.cast_unsigned()))
         .collect();
-    let holders = covey
-        .plugin()
-        .holders(&keyspace, &chain)
-        .filter(|_| covey.has_joined());
-    let holders = holders.ok_or_else(|| Status::unavailable("the replica is not complete"))?;
-    let workers = gateway.workers();
+    let (router, roster) = (gateway.router(), gateway.router().roster());
+    let mut holders = Vec::new();
+    // Before the first event of an engine, no worker has a block.
+    for keyspace in keyspaces(roster.models()) {
+        let found = router
+            .link()
+            .holders(keyspace, &chain)
+            .filter(|_| covey.has_joined());
+        holders.extend(found.ok_or_else(|| Status::unavailable("the replica is not complete"))?);
+    }
+    holders.sort_by_key(|(_, blocks)| Reverse(*blocks));
     let (mut matches, mut addresses) = (Vec::new(), HashSet::new());
     for (id, blocks) in holders {
-        let Some(worker) = workers.find(&id) else {
+        let Some(worker) = router
+            .worker(&id)
+            .filter(|worker| roster.is_listed(worker.no()))
+        else {
             continue;
         };
+        let url = worker.spec().url.clone();
         // All data-parallel ranks have the same address, and the deepest one is first.
-        if addresses.insert(&worker.url) {
+        if addresses.insert(url.clone()) {
             matches.push(PrefixMatch {
-                worker_address: worker.url.clone(),
+                worker_address: url,
                 matched_prefix_blocks: blocks,
                 worker_id: id.to_string(),
             });
@@ -158,4 +158,17 @@ fn find(gateway: &Gateway, request: &PrefixRequest) -> Result<PrefixResponse, St
         best_prefix_blocks: best,
         blocks_read: read,
     })
+}
+
+/// Returns the keyspaces of the pools whose routing mode is on. Without matches, the router selects
+/// a worker by load.
+fn keyspaces(models: &Models) -> impl Iterator<Item = &Arc<Keyspace>> {
+    let is_on = |pool: &&Arc<Pool>| {
+        let model = models.find(Some(&ModelCard::base(pool.name()).id()));
+        model.is_none_or(|model| model.routing_mode() == RoutingMode::On)
+    };
+    models
+        .pools()
+        .filter(is_on)
+        .filter_map(|pool| pool.token_keyspace())
 }

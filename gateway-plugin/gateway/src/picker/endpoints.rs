@@ -4,8 +4,6 @@
 
 use std::net::{IpAddr, SocketAddr};
 
-use covey::runtime::workers::{Worker, Workers};
-use covey_crdt::id::WorkerId;
 use prost_types::Struct;
 use prost_types::value::Kind;
 use url::{Host, Url};
@@ -24,7 +22,7 @@ const SUBSET: (&str, &str) = (
 
 /// Returns the address of a worker, or `None` if its URL has a host name or a path: Envoy needs an address.
 pub(crate) fn endpoint(url: &str) -> Option<SocketAddr> {
-    // Each request calls this for all workers, and parsing a URL allocates.
+    // Each request calls this for several workers, and parsing a URL allocates.
     if let Some(address) = url
         .strip_prefix("http://")
         .and_then(|address| address.parse().ok())
@@ -40,20 +38,14 @@ pub(crate) fn endpoint(url: &str) -> Option<SocketAddr> {
     Some(SocketAddr::new(ip, url.port_or_known_default()?))
 }
 
-/// Returns the workers that Envoy cannot use: those outside the subset, and those without an address, which operators can add on a gateway.
-pub(super) fn excluded(workers: &Workers, subset: Option<&Subset>) -> Vec<WorkerId> {
-    let is_allowed = |worker: &Worker| {
-        subset.map_or_else(
-            || endpoint(&worker.url).is_some(),
-            |subset| subset.allows(worker),
-        )
-    };
-    workers
-        .all()
-        .iter()
-        .filter(|worker| !is_allowed(worker))
-        .map(|worker| worker.id.clone())
-        .collect()
+/// Returns the workers that Envoy can use: those in its subset, and in any case only those with an address. Operators
+/// can add others on a gateway.
+pub(super) fn usable(subset: Option<Subset>) -> covey::request::Subset {
+    covey::request::Subset::new(move |url| {
+        subset
+            .as_ref()
+            .map_or_else(|| endpoint(url).is_some(), |subset| subset.allows(url))
+    })
 }
 
 /// The workers that Envoy allows for a request.
@@ -98,8 +90,8 @@ impl Subset {
         }
     }
 
-    pub(super) fn allows(&self, worker: &Worker) -> bool {
-        let Some(endpoint) = endpoint(&worker.url) else {
+    pub(super) fn allows(&self, url: &str) -> bool {
+        let Some(endpoint) = endpoint(url) else {
             return false;
         };
         self.0.iter().any(|allowed| match allowed {
@@ -147,7 +139,6 @@ pub(super) fn selected(endpoints: &str) -> Struct {
 
 #[cfg(test)]
 mod tests {
-    use covey::WorkerSpec;
     use prost_types::{ListValue, Value};
 
     use super::*;
@@ -166,17 +157,12 @@ mod tests {
             "http://10.0.0.1:3002",
             "http://10.0.0.2:80",
         ];
-        let specs: Vec<_> = urls
-            .iter()
-            .map(|url| WorkerSpec::parse(url).expect("a URL"))
-            .collect();
         let subset = kind.and_then(|kind| Subset::of(Some(&metadata(kind))));
-        let is_allowed =
-            |worker: &Worker| subset.as_ref().is_none_or(|subset| subset.allows(worker));
-        let workers = Workers::new(&specs, None);
-        let ports = workers.all().iter().filter(|worker| is_allowed(worker));
-        ports
-            .map(|worker| endpoint(&worker.url).expect("an address").port())
+        let allowed = urls
+            .iter()
+            .filter(|url| subset.as_ref().is_none_or(|subset| subset.allows(url)));
+        allowed
+            .map(|url| endpoint(url).expect("an address").port())
             .collect()
     }
 

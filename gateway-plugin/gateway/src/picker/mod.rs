@@ -5,7 +5,7 @@
 //!                   │ ▲
 //!    parts of the request and response │ selected endpoints
 //!                   ▼ │
-//!                  picker ──▶ Covey::route
+//!                  picker ──▶ Router
 //! ```
 //! Envoy calls the picker over gRPC with every request (its filter `ext_proc`), and forwards the request to the endpoint in the reply.
 //! Configuration, mesh, admin port and admission are those of a gateway.
@@ -15,6 +15,7 @@
 mod endpoints;
 mod grpc;
 pub mod messages;
+mod pick;
 mod process;
 mod received;
 mod replies;

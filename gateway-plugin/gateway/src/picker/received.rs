@@ -15,6 +15,8 @@ pub(super) struct Received {
     pub(super) method: Method,
     /// Path without the query.
     pub(super) path: String,
+    /// Path with the query.
+    pub(super) target: String,
     pub(super) metadata: Option<Metadata>,
     status: StatusCode,
     pieces: Vec<Bytes>,
@@ -29,6 +31,7 @@ impl Received {
             headers: HeaderMap::new(),
             method: Method::GET,
             path: String::new(),
+            target: String::new(),
             metadata,
             status: StatusCode::OK,
             pieces: Vec::new(),
@@ -47,6 +50,7 @@ impl Received {
                 ":path" => {
                     let text = String::from_utf8_lossy(value);
                     received.path = text.split('?').next().unwrap_or_default().to_owned();
+                    received.target = text.into_owned();
                 }
                 name => {
                     let header = HeaderName::try_from(name)
@@ -81,10 +85,10 @@ impl Received {
         self.memory.clear();
     }
 
-    /// Returns the body; nothing if it is not complete.
+    /// Returns the body. If it is not complete, this is its first piece, which often names the model.
     pub(super) fn body(&self) -> Bytes {
         match &self.pieces[..] {
-            _ if !self.is_whole => Bytes::new(),
+            [first, ..] if !self.is_whole => first.clone(),
             [] => Bytes::new(),
             [whole] => whole.clone(),
             pieces => {

@@ -2,7 +2,6 @@
 //!
 //! Not here: their order (`process`).
 
-use axum::http::header::RETRY_AFTER;
 use bytes::Bytes;
 
 use super::endpoints::SELECTED;
@@ -10,7 +9,6 @@ use super::messages::{
     AppendAction, BodyMutation, CommonReply, CommonResponse, HeaderMutation, HeaderValue,
     HeaderValueOption, HttpBody, HttpStatus, ImmediateResponse,
 };
-use crate::http::fault::Fault;
 use crate::http::headers::DATA_PARALLEL_RANK;
 
 /// Maximum size of a piece of a body. Envoy recommends at most 64 KiB for a message.
@@ -140,23 +138,22 @@ pub(super) fn pieces(mut body: HttpBody) -> impl Iterator<Item = HttpBody> {
 }
 
 /// Returns the response to a client whose request cannot be forwarded.
-pub(super) fn immediate(fault: Fault) -> ImmediateResponse {
-    let mut set = vec![header("content-type", "application/json")];
-    set.extend(
-        fault
-            .is_temporary()
-            .then(|| header(RETRY_AFTER.as_str(), "1")),
-    );
+pub(super) fn immediate(response: axum::http::Response<String>) -> ImmediateResponse {
+    let (head, body) = response.into_parts();
+    let headers = head
+        .headers
+        .iter()
+        .filter_map(|(name, value)| Some(header(name.as_str(), value.to_str().ok()?.to_owned())));
     ImmediateResponse {
         status: Some(HttpStatus {
-            code: i32::from(fault.status().as_u16()),
+            code: i32::from(head.status.as_u16()),
         }),
         headers: Some(HeaderMutation {
-            set_headers: set,
+            set_headers: headers.collect(),
             remove_headers: Vec::new(),
         }),
-        body: fault.body().into(),
-        details: fault.name().to_owned(),
+        body: body.into(),
+        details: "covey".to_owned(),
     }
 }
 

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
+use covey::fleet::ModelCard;
 use covey_crdt::id::ModelName;
 use serde::Deserialize;
 use serde_json::value::RawValue;
@@ -24,7 +25,7 @@ pub(crate) fn resolve(body: &Bytes, aliases: &BTreeMap<String, ModelName>) -> Op
         .get();
     let model = aliases.get(&serde_json::from_str::<String>(value).ok()?)?;
     let start = value.as_ptr().addr() - body.as_ptr().addr();
-    let model = serde_json::to_string(model.as_str()).expect("text serializes");
+    let model = serde_json::to_string(&ModelCard::base(model).id()).expect("text serializes");
     Some(
         [
             &body[..start],

@@ -9,20 +9,21 @@ use std::collections::HashMap;
 use std::future::poll_fn;
 use std::pin::{Pin, pin};
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 use std::task::{Context, Poll};
 use std::time::{Duration, Instant};
 
 use axum::http::uri::{Authority, Scheme};
 use axum::http::{Request, Response};
 use bytes::Bytes;
-use covey::runtime::workers::POOL_IDLE;
+use covey::runtime::POOL_IDLE;
 use http_body::{Body, Frame, SizeHint};
 use hyper::body::Incoming;
 use hyper::client::conn::TrySendError;
 use hyper::client::conn::http1::{self, SendRequest};
 use hyper_rustls::MaybeHttpsStream;
 use hyper_util::rt::TokioIo;
+use parking_lot::{Mutex, MutexGuard};
 use tokio::net::TcpStream;
 use tokio::time::sleep;
 
@@ -91,7 +92,7 @@ pub(crate) struct Idle(Mutex<HashMap<WorkerAddress, Vec<(Connection, Instant)>>>
 
 impl Idle {
     fn lock(&self) -> MutexGuard<'_, HashMap<WorkerAddress, Vec<(Connection, Instant)>>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 
     /// Removes and returns the connection to a worker that was used last, unless it has expired.

@@ -1,122 +1,105 @@
-//! Sends a request to one worker, and passes the response on.
-//!
-//! Not here: selecting the worker, and sending the request to another one (`proxy`).
+//! Sends a request to one worker, and passes the response on. Further attempts are made in [`super::forward`].
 
 use std::future::{pending, poll_fn};
-use std::pin::pin;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::Poll;
 use std::time::Duration;
 
-use axum::http::header::HeaderMap;
-use axum::http::{Method, Request};
+use axum::http::StatusCode;
 use bytes::Bytes;
-use covey::runtime::workers::Worker;
+use covey::Dispatch;
 use http_body_util::BodyExt as _;
 use tokio::time::sleep;
 
 use super::body::{ClientBody, Response};
+use super::connection::Received;
 use super::observer::Observer;
+use super::outgoing::Outgoing;
 use super::prefill::{Cause, Prefilled};
 use super::relay::{Relay, SilenceTimeout};
-use super::worker_body::WorkerBody;
-use crate::app::gateway::Gateway;
+use super::upstream::Upstream;
 use crate::http::fault::Fault;
 use crate::http::headers;
 use crate::http::upload::Upload;
 
-/// Time after which a request counts as accepted by an engine that responds without streaming. Engines reject invalid requests
-/// sooner.
+/// Time after which a non-streaming request counts as accepted by its engine. Engines reject invalid requests sooner.
 const ACCEPTED: Duration = Duration::from_millis(20);
+/// Size of the events before the first token up to which the head of a stream is held back.
+const HELD_BYTES_MAX: usize = 1 << 20;
 
-/// A request that can be sent to any worker.
-pub(crate) struct Outgoing {
-    pub(crate) method: Method,
-    pub(crate) path: String,
-    pub(crate) headers: HeaderMap,
-    pub(crate) body: Upload,
-    /// Whether the response is non-streaming, so that its head does not show when the engine accepted the request.
-    pub(crate) is_whole: bool,
-    /// Hash of the session that the client named.
-    pub(crate) session: Option<u64>,
-    /// Requests with lower numbers leave the queue first.
-    pub(crate) priority: Option<i32>,
-    /// ID of a stored response. Only the worker that has it can answer.
-    pub(crate) response: Option<String>,
-}
+/// The fault with which the observer ends an attempt, its description, and the fault for the caller.
+struct Failed(Fault, String, Fault);
 
-impl Outgoing {
-    /// Returns whether the whole body is still here.
-    pub(crate) fn can_repeat(&self) -> bool {
-        match &self.body {
-            Upload::Whole { .. } => true,
-            Upload::Streamed(body) => !body.is_taken(),
-        }
+impl Failed {
+    fn new(fault: Fault, detail: impl ToString) -> Self {
+        Self(fault, detail.to_string(), fault)
     }
 
-    /// Returns the same request without its body.
-    pub(crate) fn without_body(&self) -> Self {
-        Self {
-            method: self.method.clone(),
-            path: self.path.clone(),
-            headers: self.headers.clone(),
-            body: Upload::Whole {
-                bytes: Bytes::new(),
-                _memory: None,
-            },
-            response: self.response.clone(),
-            ..*self
-        }
-    }
-
-    /// Returns the request with another body.
-    pub(crate) fn request_with(&self, worker: &Worker, body: Bytes) -> Request<WorkerBody> {
-        self.to(worker, WorkerBody::Whole(Some(body)))
-    }
-
-    fn request(&self, worker: &Worker, prefilled: Option<&Prefilled>) -> Request<WorkerBody> {
-        let body = match (&self.body, prefilled) {
-            (Upload::Whole { bytes, .. }, Some(prefilled)) => {
-                WorkerBody::Whole(Some(prefilled.body(bytes)))
-            }
-            (Upload::Whole { bytes, .. }, None) => {
-                WorkerBody::Whole(Some(bytes.clone()).filter(|bytes| !bytes.is_empty()))
-            }
-            (Upload::Streamed(body), _) => WorkerBody::Streamed(body.clone()),
-        };
-        self.to(worker, body)
-    }
-
-    fn to(&self, worker: &Worker, body: WorkerBody) -> Request<WorkerBody> {
-        let mut request = Request::new(body);
-        request.method_mut().clone_from(&self.method);
-        *request.uri_mut() = worker.uri(&self.path);
-        request.headers_mut().clone_from(&self.headers);
-        if let Some(rank) = worker.rank {
-            request
-                .headers_mut()
-                .insert(headers::DATA_PARALLEL_RANK, rank.into());
-        }
-        request
+    /// With the cause [`Fault::Broken`], the decode worker can be at fault.
+    fn transfer(cause: Fault) -> Self {
+        Self(
+            cause,
+            "it did not receive the KV blocks of the prefill worker".to_owned(),
+            Fault::Transfer,
+        )
     }
 }
 
-/// Sends the request to one worker. If it is a decode worker, `prefilled` is its prompt.
-pub(crate) async fn exchange(
-    gateway: &Arc<Gateway>,
-    worker: &Arc<Worker>,
-    outgoing: &Outgoing,
-    mut prefilled: Option<&mut Prefilled>,
+/// Sends the request to the worker of `observer`. If it is a decode worker, `prefilled` is its prompt.
+pub(super) async fn exchange(
+    upstream: &Upstream,
+    (dispatch, outgoing): (&Dispatch, &Outgoing),
+    prefilled: Option<&mut Prefilled>,
     mut observer: Observer,
 ) -> Result<Response, Fault> {
+    let mut silence = SilenceTimeout::new(observer.router(), observer.worker());
+    let timeout = dispatch.first_token_timeout();
+    let timed_out = async {
+        match timeout {
+            Some(timeout) => sleep(timeout).await,
+            None => pending().await,
+        }
+    };
+    let started = tokio::select! {
+        biased;
+        started = start(upstream, (dispatch, outgoing), prefilled, &mut observer) => started,
+        () = silence.expired() => Err(Failed::new(Fault::Silent, "it sent nothing and answered no probe")),
+        () = timed_out => Err(Failed::new(Fault::FirstTokenTimeout, "it sent no token within limits.first_token_timeout")),
+    };
+    let (response, held) = started.map_err(|Failed(cause, detail, fault)| {
+        observer.failed(cause, &detail);
+        fault
+    })?;
+    let (head, body) = response.into_parts();
+    let mut response = Response::new(match body {
+        Some(body) => ClientBody::Relay(Box::new(Relay::new(held, body, observer, silence))),
+        None => ClientBody::whole(held),
+    });
+    *response.status_mut() = head.status;
+    *response.headers_mut() = headers::downstream(&head.headers);
+    Ok(response)
+}
+
+/// Sends the request, and waits until its response can no longer be replaced by another one. Returns the response,
+/// without a body if it has ended, and the part of the body that was read.
+async fn start(
+    upstream: &Upstream,
+    (dispatch, outgoing): (&Dispatch, &Outgoing),
+    mut prefilled: Option<&mut Prefilled>,
+    observer: &mut Observer,
+) -> Result<(axum::http::Response<Option<Received>>, Bytes), Failed> {
+    let body = match (&outgoing.body, &prefilled) {
+        (Upload::Whole { bytes, .. }, Some(prefilled)) => Some(prefilled.body(bytes)),
+        (Upload::Whole { .. }, None) | (Upload::Streamed(_), _) => None,
+    };
+    let request = outgoing
+        .request(&observer.worker().spec(), body)
+        .map_err(|fault| Failed::new(fault, "the URI is too long"))?;
+    let is_non_streaming = dispatch.request().api.is_some() && !dispatch.request().is_stream;
     let is_written = AtomicBool::new(false);
-    let request = outgoing.request(worker, prefilled.as_deref());
-    let mut response = pin!(gateway.upstream().send(request, &is_written));
-    let mut silence = SilenceTimeout::new(worker);
     let accepted = async {
         // This is polled after each progress of the request.
-        let is_sent = || outgoing.is_whole && is_written.load(Ordering::Relaxed);
+        let is_sent = || is_non_streaming && is_written.load(Ordering::Relaxed);
         poll_fn(|_| {
             if is_sent() {
                 Poll::Ready(())
@@ -126,73 +109,72 @@ pub(crate) async fn exchange(
         })
         .await;
         sleep(ACCEPTED).await;
+        observer.sent();
+        pending().await
     };
-    let early = tokio::select! {
+    let response = tokio::select! {
         biased;
-        response = &mut response => Some(response),
-        () = accepted => None,
-        () = lost(prefilled.as_deref_mut()) => return Err(not_received(observer, Fault::Transfer)),
-        () = silence.expired() => return Err(silent(observer)),
+        response = upstream.send(request, &is_written) => response.map_err(|failure| Failed::new(failure.fault, failure.detail)),
+        never = accepted => never,
+        () = lost(prefilled.as_deref_mut()) => Err(Failed::transfer(Fault::Transfer)),
     };
-    let response = match early {
-        Some(response) => response,
-        None => {
-            observer.sent();
-            tokio::select! {
-                biased;
-                response = &mut response => response,
-                () = lost(prefilled.as_deref_mut()) => return Err(not_received(observer, Fault::Transfer)),
-                () = silence.expired() => return Err(silent(observer)),
-            }
-        }
+    let (head, mut body) = response?.into_parts();
+    let mut next = match prefilled {
+        Some(prefilled) => first_after_transfer(head.status, &mut body, prefilled).await?,
+        None => Some(Bytes::new()),
     };
-    let response = match response {
-        Ok(response) => response,
-        Err(failure) => {
-            observer.failed(failure.fault, &failure.detail);
-            return Err(failure.fault);
+    observer.head(head.status, &head.headers);
+    // The status of a stream cannot change after its head, so a timeout needs the head to wait for the first token.
+    let is_held = dispatch.first_token_timeout().is_some();
+    let mut held = Vec::new();
+    while let Some(data) = &next {
+        observer.data(data, false);
+        held.extend_from_slice(data);
+        if !is_held || !observer.awaits_first_token() || held.len() > HELD_BYTES_MAX {
+            return Ok((
+                axum::http::Response::from_parts(head, Some(body)),
+                held.into(),
+            ));
         }
-    };
-    let (parts, mut body) = response.into_parts();
-    let mut first = None;
-    if let Some(prefilled) = prefilled {
-        // Engines send the head of a stream before they receive the KV blocks.
-        let frame = tokio::select! {
-            biased;
-            frame = body.frame() => frame.transpose(),
-            () = prefilled.lost() => return Err(not_received(observer, Fault::Transfer)),
-            () = silence.expired() => return Err(silent(observer)),
-        };
-        let data = frame
-            .as_ref()
-            .map(|frame| frame.as_ref().and_then(|frame| frame.data_ref()));
-        let is_error = parts.status.is_server_error()
-            || data.map_or(true, |data| {
-                data.is_some_and(|data| prefilled.is_error(data))
-            });
-        if is_error {
-            match prefilled.cause().await {
-                Cause::Transfer => return Err(not_received(observer, Fault::Transfer)),
-                Cause::Unknown => return Err(not_received(observer, Fault::Broken)),
-                Cause::Decode => {}
-            }
-        }
-        first = match frame {
-            Ok(frame) => frame.and_then(|frame| frame.into_data().ok()),
-            Err(error) => {
-                observer.failed(Fault::Broken, &error);
-                return Err(Fault::Broken);
-            }
-        };
+        next = read(&mut body).await?;
     }
-    gateway.counters().upstream_status(parts.status.as_u16());
-    observer.head(parts.status, &parts.headers);
-    let mut response = Response::new(ClientBody::Relay(Box::new(Relay::new(
-        first, body, observer, silence,
-    ))));
-    *response.status_mut() = parts.status;
-    *response.headers_mut() = headers::downstream(&parts.headers);
-    Ok(response)
+    observer.end();
+    Ok((axum::http::Response::from_parts(head, None), held.into()))
+}
+
+/// Returns the next part of a body; `None` at its end.
+async fn read(body: &mut Received) -> Result<Option<Bytes>, Failed> {
+    let frame = body
+        .frame()
+        .await
+        .transpose()
+        .map_err(|error| Failed::new(Fault::Broken, error))?;
+    Ok(frame.map(|frame| frame.into_data().unwrap_or_default()))
+}
+
+/// Returns the first part of a decode worker's response, unless it shows that the transfer has failed. Engines send the
+/// head of a stream before they receive the KV blocks.
+async fn first_after_transfer(
+    status: StatusCode,
+    body: &mut Received,
+    prefilled: &mut Prefilled,
+) -> Result<Option<Bytes>, Failed> {
+    let first = tokio::select! {
+        biased;
+        first = read(body) => first,
+        () = prefilled.lost() => return Err(Failed::transfer(Fault::Transfer)),
+    };
+    let has_error = first.as_ref().map_or(true, |data| {
+        data.as_ref().is_some_and(|data| prefilled.is_error(data))
+    });
+    if status.is_server_error() || has_error {
+        match prefilled.cause().await {
+            Cause::Transfer => return Err(Failed::transfer(Fault::Transfer)),
+            Cause::Unknown => return Err(Failed::transfer(Fault::Broken)),
+            Cause::Decode => {}
+        }
+    }
+    first
 }
 
 /// Completes if the prefill worker of the request fails.
@@ -201,18 +183,4 @@ async fn lost(prefilled: Option<&mut Prefilled>) {
         Some(prefilled) => prefilled.lost().await,
         None => pending().await,
     }
-}
-
-/// Ends an attempt whose transfer failed. With [`Fault::Broken`], the decode worker can be the cause.
-fn not_received(mut observer: Observer, cause: Fault) -> Fault {
-    observer.failed(
-        cause,
-        &"it did not receive the KV blocks of the prefill worker",
-    );
-    Fault::Transfer
-}
-
-fn silent(mut observer: Observer) -> Fault {
-    observer.failed(Fault::Silent, &"it sent nothing and answered no probe");
-    Fault::Silent
 }

@@ -1,46 +1,33 @@
-//! Handles a request: receives it, selects a worker, and selects another one if the first does not take it.
+//! Handles a request: receives it, and sends it to the workers that the router selects.
 //!
-//! A request is sent again only if nothing of it was sent, or if the engine answered 429 or 503. A budget limits the second
-//! case, so that an overloaded fleet does not get more requests than its clients send.
-//!
-//! Not here: selecting a worker (`select`), sending a request to it (`exchange`), reading prompts (`prompt`), observing responses
-//! (`observer`). The bytes of bodies never change.
+//! The router decides whether a request waits or is sent again ([`covey::Dispatch`]). The bytes of bodies never change,
+//! except for aliases and the fields of a prefill.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use axum::http::header::CONNECTION;
-use axum::http::{HeaderValue, Method, Request, StatusCode, Uri};
+use axum::http::request::Parts;
+use axum::http::{HeaderMap, HeaderValue, Method, Request, StatusCode, Uri};
 use bytes::Bytes;
-use covey::request::Api;
-use covey::{Hints, Prompt};
-use covey_crdt::id::WorkerId;
+use covey::{Api, Decision, Dispatch, Failure};
 use hyper::body::Incoming;
-use tokio::time::Instant;
-use tower::retry::budget::Budget as _;
-use tracing::{debug, warn};
+use tracing::{Instrument as _, debug};
 
 use super::body::Response;
-use super::exchange::{Outgoing, exchange};
-use super::observer::Observer;
-use super::prefill;
-use super::prompt;
-use super::select::{Decision, holder, select, session};
-use super::{alias, cors};
+use super::exchange::exchange;
+use super::observer::{Context, Observer};
+use super::outgoing::Outgoing;
+use super::prefill::Prefilled;
+use super::request::{self, Head};
+use super::{alias, cors, models, prefill, reset};
 use crate::app::gateway::{Gateway, Readiness};
-use crate::config::{Config, Transfer};
+use crate::config::Config;
 use crate::http::fault::{Fault, error, text};
 use crate::http::headers::{self, Authorization};
-use crate::http::request_id::RequestId;
 use crate::http::routes::{self, Route};
 use crate::http::upload::{self, Upload};
-use crate::telemetry::counters::InFlight;
+use crate::telemetry::record::Record;
 use crate::telemetry::trace::{self, Trace};
-
-/// Workers that are tried for one request.
-const ATTEMPTS_MAX: usize = 8;
-/// Workers that a request is sent to after the first one answered that it is busy.
-const BUSY_MAX: usize = 2;
 
 /// Handles any request of a client.
 pub(crate) async fn handle(gateway: Arc<Gateway>, request: Request<Incoming>) -> Response {
@@ -52,8 +39,17 @@ pub(crate) async fn handle(gateway: Arc<Gateway>, request: Request<Incoming>) ->
         None => match routes::of(request.uri().path(), &config.allowed_paths) {
             Route::Healthz => text(StatusCode::OK, "ok\n".to_owned()),
             Route::Readyz => readyz(&gateway),
-            Route::Forward(api) => forward(&gateway, api, request).await,
-            Route::Rejected => rejected(request.method(), request.uri()),
+            route @ (Route::Forward(_) | Route::Models | Route::Reset) => {
+                forward(&gateway, route, request).await
+            }
+            Route::Rejected => {
+                let id = gateway.request_ids().of(request.headers());
+                let response = rejected(request.method(), request.uri());
+                gateway
+                    .record(&id, Route::Rejected, request.headers())
+                    .responded(response.status().as_u16());
+                response
+            }
         },
     };
     if let Some(origin) = origin {
@@ -91,9 +87,10 @@ fn rejected(method: &Method, uri: &Uri) -> Response {
     )
 }
 
-async fn forward(gateway: &Arc<Gateway>, api: Option<Api>, request: Request<Incoming>) -> Response {
-    let trace = Trace::new(api.map_or("other", Api::path), request.headers());
+async fn forward(gateway: &Arc<Gateway>, route: Route, request: Request<Incoming>) -> Response {
+    let trace = Trace::new(route.api().map_or("other", Api::path), request.headers());
     let id = gateway.request_ids().of(request.headers());
+    let record = gateway.record(&id, route, request.headers());
     let key = gateway.keys.load().enter(request.headers());
     let enter = |key| {
         gateway
@@ -102,65 +99,86 @@ async fn forward(gateway: &Arc<Gateway>, api: Option<Api>, request: Request<Inco
             .ok_or(Fault::Overloaded)
     };
     let mut response = match key.and_then(enter) {
-        Ok(in_flight) => traced(gateway, api, request, &id, &trace, &Arc::new(in_flight)).await,
-        Err(fault) => refuse(gateway, &trace, fault),
+        Ok(in_flight) => {
+            let (gateway, in_flight) = (Arc::clone(gateway), Arc::new(in_flight));
+            serve(
+                &Context {
+                    gateway,
+                    id: id.clone(),
+                    trace: trace.clone(),
+                    request_record: record.clone(),
+                    in_flight,
+                },
+                route,
+                request,
+            )
+            .await
+        }
+        Err(fault) => refuse(gateway, &trace, &record, fault),
     };
     response
         .headers_mut()
         .insert(headers::REQUEST_ID, headers::value(id.as_str()));
     trace.record_status(response.status().as_u16());
+    record.responded(response.status().as_u16());
     response
 }
 
-async fn traced(
-    gateway: &Arc<Gateway>,
-    api: Option<Api>,
-    request: Request<Incoming>,
-    id: &RequestId,
-    trace: &Trace,
-    in_flight: &Arc<InFlight>,
-) -> Response {
+async fn serve(context: &Context, route: Route, request: Request<Incoming>) -> Response {
+    let Context { gateway, trace, .. } = context;
+    let (config, router) = (gateway.config(), gateway.router());
     let (parts, body) = request.into_parts();
-    let receiving = trace.receive_span();
-    let mut body = match upload::receive(&gateway.body_memory.load_full(), body).await {
-        Ok(body) => body,
-        Err(fault) => return refuse(gateway, trace, fault),
-    };
-    let config = gateway.config();
-    if let Upload::Whole { bytes, .. } = &mut body
-        && let Some(resolved) = alias::resolve(bytes, &config.aliases)
+    let model_id = routes::model_id(parts.uri.path()).filter(|_| route == Route::Models);
+    if route == Route::Models
+        && parts.method == Method::GET
+        && let Some(response) = models::answer(
+            &router.roster(),
+            model_id.as_deref(),
+            gateway.started_unix(),
+        )
     {
-        *bytes = resolved;
+        return response;
     }
-    let whole = if let Upload::Whole { bytes, .. } = &body {
-        Some(bytes)
-    } else {
-        None
+    let (body, received) = match receive(context, &config, body).await {
+        Ok(received) => received,
+        Err(fault) => return refuse(gateway, trace, &context.request_record, fault),
     };
-    trace::end_receive(receiving, whole.map_or(0, Bytes::len));
+    let headers = upstream_headers(&config, &parts.headers, route);
+    if route == Route::Reset {
+        let head = (parts.method.clone(), path_and_query(&parts), headers);
+        return reset::broadcast(router, gateway.upstream(), head, received).await;
+    }
+    let head = Head {
+        method: &parts.method,
+        path: parts.uri.path(),
+        headers: &parts.headers,
+        session_header: config.session_header.as_ref(),
+    };
     let rendering = trace.render_span();
-    let prompt = prompt::read(gateway, api, whole.unwrap_or(&Bytes::new())).await;
+    let mut request = request::read(router, gateway.encoding(), head, &received).await;
     drop(rendering);
+    (request.model, request.client) = (request.model.or(model_id), context.in_flight.client());
+    context
+        .request_record
+        .requested(router.roster().models(), &request);
+    if matches!(body, Upload::Streamed(_)) && !is_routable_unread(&request, &config, router) {
+        return refuse(gateway, trace, &context.request_record, Fault::Overloaded);
+    }
+    if let Some(us) = request.prompt.tokenize_us {
+        gateway.counters().tokenize.record_us(us);
+    }
     debug!(
-        hashing_us = prompt.hashing_us,
-        tokens = prompt.tokens(),
+        hashing_us = request.prompt.hashing_us,
+        tokens = request.prompt.tokens(),
         "request received"
     );
-    let path = routes::without_slash(parts.uri.path());
     let outgoing = Outgoing {
-        response: routes::response_id(path).or_else(|| prompt.previous_response.clone()),
-        path: parts
-            .uri
-            .query()
-            .map_or_else(|| path.to_owned(), |query| format!("{path}?{query}")),
-        is_whole: prompt.api.is_some() && !prompt.is_stream,
-        session: session(&config, &parts.headers, &prompt),
-        priority: headers::priority(&parts.headers).or(prompt.priority),
-        headers: headers::upstream(&parts.headers, authorization(&config), prompt.api.is_some()),
+        path: path_and_query(&parts),
         method: parts.method,
+        headers,
         body,
     };
-    let (mut response, decision) = send(gateway, id, &prompt, &outgoing, trace, in_flight).await;
+    let (mut response, decision) = send(context, router.dispatch(request), &outgoing).await;
     if let Some(decision) = decision {
         if config.exposes_decisions {
             label(&mut response, &decision);
@@ -170,142 +188,142 @@ async fn traced(
     response
 }
 
-/// Workers get the client's key only if the gateway does not check keys and has none for the workers.
-fn authorization(config: &Config) -> Authorization<'_> {
-    match &config.covey.worker_authorization {
+/// Receives the body and replaces an alias in it. Also returns the part that can be read.
+async fn receive(
+    context: &Context,
+    config: &Config,
+    body: Incoming,
+) -> Result<(Upload, Bytes), Fault> {
+    let receiving = context.trace.receive_span();
+    let mut body = upload::receive(&context.gateway.body_memory.load_full(), body).await?;
+    let received = match &mut body {
+        Upload::Whole { bytes, .. } => {
+            if let Some(resolved) = alias::resolve(bytes, &config.aliases) {
+                *bytes = resolved;
+            }
+            bytes.clone()
+        }
+        Upload::Streamed(body) => body.start(),
+    };
+    trace::end_receive(receiving, received.len());
+    Ok((body, received))
+}
+
+/// Returns whether a request whose body does not fit into memory reaches a worker of its model.
+/// Otherwise, status 429 is better than a wrong model, or a 404 after which no client retries.
+fn is_routable_unread(request: &covey::Request, config: &Config, router: &covey::Router) -> bool {
+    match &request.model {
+        Some(name) => !config.aliases.contains_key(name),
+        None => router.roster().models().pools().len() <= 1,
+    }
+}
+
+fn path_and_query(parts: &Parts) -> String {
+    let path = routes::without_slash(parts.uri.path());
+    parts
+        .uri
+        .query()
+        .map_or_else(|| path.to_owned(), |query| format!("{path}?{query}"))
+}
+
+/// Returns the headers for a worker. It gets the client's key only if the gateway does not check keys and has none for
+/// the workers.
+pub(crate) fn upstream_headers(config: &Config, client: &HeaderMap, route: Route) -> HeaderMap {
+    let authorization = match &config.covey.worker_authorization {
         None if config.keys.is_empty() => Authorization::Client,
         own => Authorization::Gateway(own.as_ref()),
-    }
+    };
+    headers::upstream(
+        client,
+        authorization,
+        route.api().is_some() || route == Route::Reset,
+    )
 }
 
-/// Sends the request to a worker, and to others as long as that is allowed. Returns the last response.
+/// Sends the request to a worker, and to others as long as the router allows it. Returns the last response.
 async fn send(
-    gateway: &Arc<Gateway>,
-    id: &RequestId,
-    prompt: &Arc<Prompt>,
+    context: &Context,
+    mut dispatch: Dispatch,
     outgoing: &Outgoing,
-    trace: &Trace,
-    in_flight: &Arc<InFlight>,
 ) -> (Response, Option<Decision>) {
-    let mut tried: Vec<WorkerId> = Vec::new();
-    // Requests for information do not load engines.
-    let waited = if outgoing.method == Method::POST {
-        gateway
-            .admission()
-            .enter(
-                gateway,
-                outgoing.priority.unwrap_or_default(),
-                in_flight.client(),
-            )
-            .await
-    } else {
-        Duration::ZERO
-    };
-    if !waited.is_zero() {
-        gateway
-            .counters()
-            .waited
-            .record_us(waited.as_micros() as u64);
-    }
-    let mut last: Option<(Response, Decision)> = None;
-    let (started, mut busy) = (Instant::now(), 0);
-    let only = match &outgoing.response {
-        Some(id) => holder(gateway, id).await,
-        None => None,
-    };
-    // Prefill workers that failed this request, and whether the decode worker computes the prompt because of that.
-    let (mut lost, mut is_unsplit) = (Vec::new(), false);
-    gateway.retries().deposit();
-    for attempt in 1..=ATTEMPTS_MAX {
-        let hints = Hints {
-            session: outgoing.session,
-            only: only.as_ref(),
-            exclude: &tried,
-            ..Hints::default()
+    // The response of a worker that has rejected the request. The client gets it if no other worker is left.
+    let mut last = None;
+    loop {
+        let (result, decision, failure) = match attempt(context, &mut dispatch, outgoing).await {
+            Ok(attempted) => attempted,
+            Err(rejection) => return last.unwrap_or_else(|| (context.reject(&rejection), None)),
         };
-        let (mut choice, mut decision) =
-            match select(gateway, id, prompt, &hints, attempt, waited, trace) {
-                Ok(chosen) => chosen,
-                Err(none) => {
-                    if last.is_none() {
-                        warn!(request_id = id.as_str(), "a request failed: {none}");
-                    }
-                    break;
-                }
-            };
-        if attempt > 1 {
-            gateway.counters().retried();
-        }
-        gateway.admission().admit(gateway);
-        let worker = Arc::clone(choice.worker());
-        let mut prefilled = None;
-        if !is_unsplit {
-            let request = prefill::Request {
-                id,
-                prompt,
-                outgoing,
-                attempt,
-                trace,
-                in_flight,
-            };
-            prefilled = match prefill::start(gateway, &request, &mut choice, &mut lost).await {
-                Ok(prefilled) => prefilled,
-                Err(_) => break,
-            };
-        }
-        if let Some(prefilled) = &prefilled {
-            (decision.outcome, decision.predicted_tokens) =
-                (prefilled.outcome, prefilled.predicted_tokens);
-        }
-        let observer = Observer::new(gateway, choice, decision.entry.clone(), in_flight, trace);
-        match exchange(gateway, &worker, outgoing, prefilled.as_mut(), observer).await {
-            Ok(response) => {
-                let is_busy = matches!(
-                    response.status(),
-                    StatusCode::TOO_MANY_REQUESTS | StatusCode::SERVICE_UNAVAILABLE
-                );
-                let is_last = !is_busy
-                    || busy == BUSY_MAX
-                    || !outgoing.can_repeat()
-                    || !gateway.retries().withdraw();
-                if is_last {
-                    gateway
-                        .counters()
-                        .first_byte
-                        .record_us(started.elapsed().as_micros() as u64);
-                    return (response, Some(decision));
-                }
-                busy += 1;
-                gateway.counters().fault(Fault::Busy);
-                tried.push(decision.worker.clone());
-                last = Some((response, decision));
+        let is_retried =
+            failure.is_some_and(|failure| outgoing.can_repeat() && dispatch.retry(failure));
+        match (result, is_retried) {
+            (Ok(response), false) => return (response, Some(decision)),
+            (Ok(response), true) => {
+                context.gateway.counters().fault(Fault::Busy);
+                last = Some((response, Some(decision)));
             }
-            Err(Fault::Connect) if outgoing.can_repeat() => {
-                tried.extend(
-                    gateway
-                        .workers()
-                        .behind(&worker.url)
-                        .map(|worker| worker.id.clone()),
-                );
+            (Err(_), true) => {}
+            (Err(fault), false) => {
+                return last
+                    .filter(|_| failure.is_some())
+                    .unwrap_or_else(|| (fault.response(), Some(decision)));
             }
-            Err(Fault::Transfer) => {
-                is_unsplit = gateway.config().workers.transfer() == Transfer::Vllm;
-                if let Some(prefilled) = prefilled {
-                    prefilled.exclude(gateway, decision.worker, &mut lost, &mut tried);
-                }
-            }
-            Err(fault) => return (fault.response(), Some(decision)),
         }
-    }
-    match last {
-        Some((response, decision)) => (response, Some(decision)),
-        None => (refuse(gateway, trace, Fault::NoWorker), None),
     }
 }
 
-fn refuse(gateway: &Gateway, trace: &Trace, fault: Fault) -> Response {
+/// Sends the request to the next worker. Returns the result, the decision, and the failure if another worker could
+/// serve the request.
+async fn attempt(
+    context: &Context,
+    dispatch: &mut Dispatch,
+    outgoing: &Outgoing,
+) -> Result<(Result<Response, Fault>, Decision, Option<Failure>), covey::Rejection> {
+    let span = context.trace.route_span();
+    let mut lease = dispatch.lease().instrument(span.clone()).await?;
+    let mut decision = Decision::clone(lease.decision());
+    trace::record_decision(&span, &decision);
+    drop(span);
+    let mut prefilled = prefill::start(context, dispatch, outgoing, &mut lease).await?;
+    if let Some(Prefilled {
+        decision: prefill, ..
+    }) = &prefilled
+    {
+        // The cache of the prefill worker is the one that counts.
+        (decision.outcome, decision.chosen.predicted_tokens) =
+            (prefill.outcome, prefill.chosen.predicted_tokens);
+    }
+    if decision.role == covey::Role::Decode
+        && dispatch
+            .first_token_timeout()
+            .is_some_and(|left| left.is_zero())
+    {
+        // The prefill worker has used up the time. The decode worker is not at fault.
+        context.gateway.counters().fault(Fault::FirstTokenTimeout);
+        context.request_record.rejected(Fault::FirstTokenTimeout);
+        return Ok((Err(Fault::FirstTokenTimeout), decision, None));
+    }
+    let observer = Observer::new(context, lease);
+    let result = exchange(
+        context.gateway.upstream(),
+        (dispatch, outgoing),
+        prefilled.as_mut(),
+        observer,
+    )
+    .await;
+    let failure = match &result {
+        Ok(response) if response.status().is_success() => None,
+        Ok(response) => Some(Failure::Status(response.status().as_u16())),
+        Err(Fault::Connect) => Some(Failure::Unreachable),
+        Err(Fault::Transfer) => prefilled.map(|prefilled| prefilled.failure()),
+        Err(_) => None,
+    };
+    Ok((result, decision, failure))
+}
+
+fn refuse(gateway: &Gateway, trace: &Trace, record: &Record, fault: Fault) -> Response {
     gateway.counters().fault(fault);
     trace.record_rejection(fault);
+    record.rejected(fault);
     fault.response()
 }
 
@@ -313,10 +331,10 @@ fn label(response: &mut Response, decision: &Decision) {
     let headers = response.headers_mut();
     headers.insert(
         headers::WORKER,
-        headers::value(&decision.worker.to_string()),
+        headers::value(&decision.chosen.worker.to_string()),
     );
     headers.insert(headers::OUTCOME, headers::value(decision.outcome.name()));
-    headers.insert(headers::PREDICTED, decision.predicted_tokens.into());
+    headers.insert(headers::PREDICTED, decision.chosen.predicted_tokens.into());
     headers.insert(headers::LOOKUP_US, decision.lookup_us.into());
-    headers.insert(headers::REASON, headers::value(decision.reason));
+    headers.insert(headers::REASON, headers::value(decision.reason.name()));
 }

@@ -1,24 +1,26 @@
-//! `covey gateway`: an OpenAI-compatible HTTP proxy in front of inference workers.
+//! `covey gateway`: an OpenAI-compatible HTTP proxy in front of inference workers. It drives the library's router.
 //!
 //! ```text
-//! clients ─▶ forward ─▶ keys, upload, alias, prompt ─▶ Covey::route ─▶ admission ─▶ upstream ─▶ worker
-//! clients ◀─────────────────────── relay ◀── observer (reads a copy) ◀─────────────────────────┘
+//! clients ─▶ forward ─▶ keys, upload, alias, request ─▶ Dispatch ─▶ exchange ─▶ worker
+//! clients ◀─────────────────── relay ◀── observer (reads a copy) ◀──────────────────┘
 //! ```
-//! Requests and responses pass through byte for byte. Nothing waits for the mesh (I11).
+//! Requests and responses pass through byte for byte. Nothing waits for the mesh (I11). The gateway itself answers the
+//! list of models (`models`), and sends a reset of the cache to all workers (`reset`).
 //!
 //! Responses are not compressed, because the gateway reads them.
 
-pub(crate) mod admission;
 mod alias;
 mod body;
 mod connection;
 mod cors;
 mod exchange;
 pub(crate) mod forward;
+pub(crate) mod models;
 pub(crate) mod observer;
+mod outgoing;
 mod prefill;
-pub(crate) mod prompt;
 mod relay;
-pub(crate) mod select;
+pub(crate) mod request;
+pub(crate) mod reset;
 pub(crate) mod upstream;
 mod worker_body;

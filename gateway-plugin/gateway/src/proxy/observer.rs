@@ -9,72 +9,140 @@ use std::sync::Arc;
 
 use axum::http::StatusCode;
 use axum::http::header::{CONTENT_ENCODING, HeaderMap};
-use covey::fleet::Role;
-use covey::{Choice, End};
-use tracing::{Span, warn};
+use covey::{Decision, End, Lease, Rejection, Role, Router, Worker};
+use tracing::{Span, debug, warn};
 
 use crate::app::gateway::Gateway;
-use crate::http::fault::Fault;
+use crate::http::fault::{self, Fault};
+use crate::http::request_id::RequestId;
 use crate::telemetry::counters::InFlight;
 use crate::telemetry::decisions::{Ending, Entry};
+use crate::telemetry::record::Record;
 use crate::telemetry::trace::{self, Trace};
+
+/// What all attempts of one request share.
+#[derive(Clone)]
+pub(crate) struct Context {
+    pub(crate) gateway: Arc<Gateway>,
+    pub(crate) id: RequestId,
+    pub(crate) trace: Trace,
+    pub(crate) request_record: Record,
+    pub(crate) in_flight: Arc<InFlight>,
+}
+
+impl Context {
+    /// Counts a decision, and stores it for `covey explain` if the gateway keeps decisions.
+    pub(crate) fn record(&self, decision: &Arc<Decision>) -> Option<Arc<Entry>> {
+        let counters = self.gateway.counters();
+        if decision.role != Role::Decode {
+            // Coverage does not affect the selection of a decode worker.
+            counters.routed(decision.outcome);
+        }
+        if let Some(shadow) = &decision.shadow {
+            counters.shadow(shadow.worker == decision.chosen.worker, shadow);
+        }
+        counters.lookup.record_us(decision.lookup_us);
+        match (decision.role.generates(), decision.attempt) {
+            (true, 1) if !decision.waited.is_zero() => counters
+                .waited
+                .record_us(decision.waited.as_micros() as u64),
+            (true, 2..) => counters.retried(),
+            _ => {}
+        }
+        self.request_record.sent(decision);
+        self.gateway.decisions().store(&self.id, decision)
+    }
+
+    /// Counts a request that the router has rejected, and returns its response.
+    pub(crate) fn reject<B: From<String>>(&self, rejection: &Rejection) -> axum::http::Response<B> {
+        let fault = Fault::from(rejection);
+        if fault == Fault::NoWorker {
+            warn!(
+                request_id = self.id.as_str(),
+                "a request failed: {rejection}"
+            );
+        } else {
+            debug!(
+                request_id = self.id.as_str(),
+                "a request was rejected: {rejection}"
+            );
+        }
+        self.gateway.counters().fault(fault);
+        self.trace.record_rejection(fault);
+        self.request_record.rejected(fault);
+        fault::rejected(rejection)
+    }
+}
 
 /// Observer of one request at one worker.
 pub(crate) struct Observer {
-    gateway: Arc<Gateway>,
+    context: Context,
+    worker: Arc<Worker>,
     /// `None` after the end of the request.
-    choice: Option<Choice>,
+    lease: Option<Lease>,
     /// Record for operators; `None` if the gateway keeps no decisions.
     entry: Option<Arc<Entry>>,
-    trace: Option<Trace>,
     /// Span of the current stage: waiting for the response, or receiving it.
     stage: Span,
-    _in_flight: Arc<InFlight>,
 }
 
 impl Observer {
-    pub(crate) fn new(
-        gateway: &Arc<Gateway>,
-        choice: Choice,
-        entry: Option<Arc<Entry>>,
-        in_flight: &Arc<InFlight>,
-        trace: &Trace,
-    ) -> Self {
+    /// Records the decision of the lease, and observes its request.
+    pub(crate) fn new(context: &Context, lease: Lease) -> Self {
         Self {
-            stage: trace.first_byte_span(&choice.worker().id),
-            trace: Some(trace.clone()),
-            entry,
-            gateway: Arc::clone(gateway),
-            choice: Some(choice),
-            _in_flight: Arc::clone(in_flight),
+            stage: context.trace.first_byte_span(lease.worker().id()),
+            entry: context.record(lease.decision()),
+            context: context.clone(),
+            worker: Arc::clone(lease.worker()),
+            lease: Some(lease),
         }
+    }
+
+    pub(crate) fn router(&self) -> &Arc<Router> {
+        self.context.gateway.router()
+    }
+
+    pub(crate) const fn worker(&self) -> &Arc<Worker> {
+        &self.worker
+    }
+
+    /// Returns whether the request has neither ended nor generated a token.
+    pub(crate) fn awaits_first_token(&self) -> bool {
+        self.lease
+            .as_ref()
+            .is_some_and(|lease| !lease.has_first_token())
     }
 
     /// Records that the worker has the request and did not reject it.
     pub(crate) fn sent(&mut self) {
-        if let Some(choice) = &mut self.choice {
-            choice.sent();
+        if let Some(lease) = &mut self.lease {
+            lease.sent();
         }
     }
 
     /// Records that another worker took the request.
-    pub(crate) fn moved(&mut self, choice: Choice, entry: Option<Arc<Entry>>) {
+    pub(crate) fn moved(&mut self, lease: Lease) {
         self.record_end(Ending::Failed(Fault::Busy));
-        (self.choice, self.entry) = (Some(choice), entry);
+        self.entry = self.context.record(lease.decision());
+        (self.worker, self.lease) = (Arc::clone(lease.worker()), Some(lease));
     }
 
     /// Records that a worker took the request that this gateway does not know.
     pub(crate) fn lost(&mut self) {
         self.record_end(Ending::Unread);
-        drop(self.choice.take());
+        drop(self.lease.take());
     }
 
     /// Observes the head of the response.
     pub(crate) fn head(&mut self, status: StatusCode, headers: &HeaderMap) {
-        let Some(choice) = &mut self.choice else {
+        self.context
+            .gateway
+            .counters()
+            .upstream_status(status.as_u16());
+        let Some(lease) = &mut self.lease else {
             return;
         };
-        choice.responded(status.as_u16());
+        lease.responded(status.as_u16());
         if !status.is_success() {
             self.record_end(Ending::Refused(status.as_u16()));
             self.end_as(End::Failed);
@@ -84,22 +152,23 @@ impl Observer {
             .get(CONTENT_ENCODING)
             .map(|encoding| encoding.as_bytes());
         if encoding.is_some_and(|encoding| !encoding.eq_ignore_ascii_case(b"identity")) {
-            if !choice.output().is_ignored() {
-                self.gateway.counters().unmeasured();
+            if !lease.output().is_ignored() {
+                self.context.gateway.counters().unmeasured();
             }
-            choice.ignore_output();
+            lease.ignore_output();
         }
     }
 
     /// Observes a part of the response body. `is_last` states that the body ends with it.
     pub(crate) fn data(&mut self, data: &[u8], is_last: bool) {
-        let Some(choice) = &mut self.choice else {
+        let Some(lease) = &mut self.lease else {
             return;
         };
-        let had_first_token = choice.has_first_token();
-        choice.read(data, is_last);
-        let (has_error, is_done) = (choice.output().has_error(), choice.output().is_done());
-        if !had_first_token && choice.has_first_token() {
+        let had_first_token = lease.has_first_token();
+        lease.read(data, is_last);
+        self.context.request_record.read(lease, data);
+        let (has_error, is_done) = (lease.output().has_error(), lease.output().is_done());
+        if !had_first_token && lease.has_first_token() {
             self.response_started();
         }
         if has_error {
@@ -114,11 +183,9 @@ impl Observer {
     }
 
     fn response_started(&mut self) {
-        if let Some(trace) = &self.trace {
-            // The first stage ends before the second starts.
-            self.stage = Span::none();
-            self.stage = trace.answer_span();
-        }
+        // The first stage ends before the second starts.
+        self.stage = Span::none();
+        self.stage = self.context.trace.answer_span();
         if let Some(entry) = &self.entry {
             entry.response_started();
         }
@@ -131,78 +198,82 @@ impl Observer {
 
     /// Reports that the worker failed the request, and logs it.
     pub(crate) fn failed(&mut self, fault: Fault, detail: &dyn Display) {
-        let Some(choice) = &self.choice else { return };
-        warn!(worker = %choice.worker().id, fault = fault.name(), "a worker failed a request: {detail}");
-        self.gateway.counters().fault(fault);
+        let Some(lease) = &self.lease else { return };
+        warn!(worker = %self.worker.id(), fault = fault.name(), "a worker failed a request: {detail}");
+        self.context.gateway.counters().fault(fault);
+        self.context
+            .request_record
+            .ended(lease, End::Failed, Some(fault));
         trace::record_failure(&self.stage, fault);
-        if let Some(trace) = self.trace.as_ref().filter(|_| choice.has_first_token()) {
-            trace.record_failure(fault);
+        if lease.has_first_token() {
+            self.context.trace.record_failure(fault);
         }
         self.record_end(Ending::Failed(fault));
         match fault {
             Fault::Connect => {
-                if let Some(choice) = self.choice.take() {
-                    choice.unreachable();
+                if let Some(lease) = self.lease.take() {
+                    lease.unreachable();
                 }
             }
             // The worker is not the cause.
-            Fault::Resources | Fault::Transfer => drop(self.choice.take()),
+            Fault::Resources | Fault::Transfer | Fault::UriTooLong => drop(self.lease.take()),
             Fault::BodyIncomplete
             | Fault::InvalidKey
             | Fault::KeyLimit
             | Fault::Overloaded
             | Fault::NoWorker
             | Fault::Busy
+            | Fault::ModelNotFound
+            | Fault::ContextLengthExceeded
+            | Fault::FirstTokenTimeout
             | Fault::Broken
             | Fault::Silent => self.end_as(End::Failed),
         }
     }
 
     fn end_as(&mut self, end: End) {
-        let Some(mut choice) = self.choice.take() else {
+        let Some(mut lease) = self.lease.take() else {
             return;
         };
         self.stage = Span::none();
         if end == End::Completed {
-            choice.read(b"", true);
+            lease.read(b"", true);
         }
-        self.report(&choice);
+        self.report(&lease);
+        self.context.request_record.ended(&lease, end, None);
         self.record_end(match end {
             End::Aborted => Ending::Aborted,
-            End::Completed | End::Failed if choice.output().is_partial() => Ending::Unread,
+            End::Completed | End::Failed if lease.output().is_partial() => Ending::Unread,
             End::Completed | End::Failed => Ending::Completed,
         });
-        if let Some(trace) = self.trace.take().filter(|_| choice.has_first_token()) {
-            trace.record_end(end);
+        if lease.has_first_token() {
+            self.context.trace.record_end(end);
         }
-        choice.finished(end);
-        self.gateway.admission().admit(&self.gateway);
+        lease.finish(end);
     }
 
     /// Records the usage that the worker reported.
-    fn report(&self, choice: &Choice) {
-        if choice.worker().role == Role::Decode {
+    fn report(&self, lease: &Lease) {
+        if lease.decision().role == Role::Decode {
             // It counts received blocks as cached. The prefill worker reports those that it had.
             return;
         }
-        if choice.output().is_partial() {
-            self.gateway.counters().unmeasured();
+        if lease.output().is_partial() {
+            self.context.gateway.counters().unmeasured();
         }
-        let Some(usage) = choice.output().usage() else {
+        let Some(usage) = lease.output().usage() else {
             return;
         };
         if let Some(entry) = &self.entry {
             entry.record_usage(usage.prompt_tokens, usage.cached_tokens);
         }
         if let Some(cached) = usage.cached_tokens {
-            self.gateway.counters().usage(
+            self.context.gateway.counters().usage(
                 usage.prompt_tokens,
-                choice.routed().predicted_tokens,
+                lease.decision().chosen.predicted_tokens,
                 cached,
             );
-            if let Some(trace) = &self.trace {
-                trace.record_cached_tokens(cached);
-            }
+            self.context.trace.record_cached_tokens(cached);
         }
     }
 
@@ -216,8 +287,8 @@ impl Observer {
 
 impl Drop for Observer {
     fn drop(&mut self) {
-        if self.choice.is_some() {
-            self.gateway.counters().client_gone();
+        if self.lease.is_some() {
+            self.context.gateway.counters().client_gone();
             self.end_as(End::Aborted);
         }
     }

@@ -17,13 +17,8 @@ use std::time::Duration;
 
 use axum::http::StatusCode;
 use bytes::Bytes;
-use covey::fleet::Role;
-use covey::request::Api;
 use covey::response::Output;
-use covey::router::Outcome;
-use covey::runtime::workers::Worker;
-use covey::{Choice, Hints, Prompt};
-use covey_crdt::id::WorkerId;
+use covey::{Api, Decision, Dispatch, Failure, Lease, Rejection, Role, Transfer};
 use http_body_util::{BodyExt as _, Limited};
 use ring::rand::{SecureRandom as _, SystemRandom};
 use serde::Deserialize;
@@ -33,40 +28,24 @@ use tokio::sync::oneshot;
 use tokio::time::timeout;
 use tracing::warn;
 
-use super::exchange::Outgoing;
-use super::observer::Observer;
+use super::observer::{Context, Observer};
+use super::outgoing::Outgoing;
 use super::relay::SilenceTimeout;
-use super::select::{Decision, record};
-use crate::app::gateway::Gateway;
-use crate::config::Transfer;
+use super::upstream::Upstream;
+use super::worker_body::WorkerBody;
 use crate::http::fault::Fault;
-use crate::http::request_id::RequestId;
 use crate::http::upload::Upload;
-use crate::telemetry::counters::InFlight;
-use crate::telemetry::trace::Trace;
 
-/// Prefill workers that are tried for one request of vLLM. After that, the decode worker computes the prompt.
-const ATTEMPTS_MAX: usize = 2;
 /// Time in which the failure of a prefill worker of SGLang is detected after that of the decode worker.
 const CAUSE_MAX: Duration = Duration::from_millis(100);
+/// Time in which a decode worker of SGLang rejects a request that its prefill worker has rejected.
+const REJECTION_MAX: Duration = Duration::from_secs(2);
 /// Maximum size of the response of a prefill worker.
 const RESPONSE_BYTES_MAX: usize = 64 << 20;
 
-/// A request that needs a prefill worker.
-pub(crate) struct Request<'a> {
-    pub(crate) id: &'a RequestId,
-    pub(crate) prompt: &'a Arc<Prompt>,
-    pub(crate) outgoing: &'a Outgoing,
-    pub(crate) attempt: usize,
-    pub(crate) trace: &'a Trace,
-    pub(crate) in_flight: &'a Arc<InFlight>,
-}
-
 /// The prompt at its prefill worker.
-pub(crate) struct Prefilled {
-    pub(crate) worker: WorkerId,
-    pub(crate) outcome: Outcome,
-    pub(crate) predicted_tokens: u64,
+pub(super) struct Prefilled {
+    pub(super) decision: Arc<Decision>,
     /// JSON fields that the decode worker needs in the body.
     fields: String,
     api: Api,
@@ -124,39 +103,10 @@ impl Prefilled {
         }
     }
 
-    /// Excludes the workers that can be the cause of a failed transfer from the next attempt. `lost` are prefill workers, and `tried`
-    /// decode workers. If the cause is unknown, each of the two is excluded if another worker can replace it.
-    pub(crate) fn exclude(
-        self,
-        gateway: &Gateway,
-        decode: WorkerId,
-        lost: &mut Vec<WorkerId>,
-        tried: &mut Vec<WorkerId>,
-    ) {
-        if !matches!(self.failed, Some(Failed::Possible(_))) {
-            lost.push(self.worker);
-            return;
-        }
-        let workers = gateway.workers();
-        let others = || {
-            let is_usable = |other: &&Arc<Worker>| {
-                other.is_up() != Some(false) && !gateway.plugin().is_drained(&other.id)
-            };
-            workers
-                .all()
-                .iter()
-                .filter(|other| other.id != self.worker && other.id != decode)
-                .filter(is_usable)
-        };
-        let has_prefill =
-            others().any(|other| other.role == Role::Prefill && !lost.contains(&other.id));
-        let has_decode = others().any(|other| other.role.answers() && !tried.contains(&other.id));
-        if has_prefill {
-            lost.push(self.worker);
-        }
-        // The same pair is not tried again.
-        if has_decode || !has_prefill {
-            tried.push(decode);
+    /// Returns the failure of an attempt whose decode worker did not receive the KV blocks.
+    pub(super) const fn failure(&self) -> Failure {
+        Failure::Transfer {
+            is_prefill_at_fault: !matches!(self.failed, Some(Failed::Possible(_))),
         }
     }
 
@@ -168,75 +118,44 @@ impl Prefilled {
     }
 }
 
-/// Selects a prefill worker and sends it the request, if the selected worker is a decode worker and the prompt is long enough. `lost` are
-/// prefill workers that failed this request.
+/// Sends the request to a prefill worker, if the router plans one for the worker of `decode`.
 ///
 /// # Errors
-/// [`Fault::NoWorker`] if the decode worker cannot compute the prompt itself.
-pub(crate) async fn start(
-    gateway: &Arc<Gateway>,
-    request: &Request<'_>,
-    decode: &mut Choice,
-    lost: &mut Vec<WorkerId>,
-) -> Result<Option<Prefilled>, Fault> {
-    if decode.worker().role != Role::Decode {
+/// [`Rejection`] if the decode worker cannot compute the prompt itself, and no prefill worker can.
+pub(super) async fn start(
+    context: &Context,
+    dispatch: &mut Dispatch,
+    outgoing: &Outgoing,
+    decode: &mut Lease,
+) -> Result<Option<Prefilled>, Rejection> {
+    let (Role::Decode, Some(api)) = (decode.decision().role, dispatch.request().api) else {
         return Ok(None);
-    }
-    let transfer = gateway.config().workers.transfer();
-    let (Upload::Whole { bytes, .. }, Some(api)) = (&request.outgoing.body, request.prompt.api)
-    else {
+    };
+    let Upload::Whole { bytes, .. } = &outgoing.body else {
         // A prompt that is not in memory cannot be sent to two workers.
-        let fails = request.prompt.api.is_some() && transfer == Transfer::Sglang;
-        return if fails {
-            Err(Fault::NoWorker)
+        return if dispatch.requires_prefill(decode) {
+            Err(Rejection::NoWorker(Default::default()))
         } else {
             Ok(None)
         };
     };
-    match transfer {
+    match context.gateway.router().config().transfer {
         Transfer::Vllm => {
             // The decode worker computes the prompt, or reports the invalid body.
             let Ok(body) = serde_json::from_slice(bytes) else {
                 return Ok(None);
             };
             let body = Bytes::from(Value::Object(one_token(body, api)).to_string());
-            Ok(ask_vllm(gateway, request, api, &body, decode, lost).await)
+            Ok(ask_vllm(context, dispatch, (outgoing, api, &body), decode).await)
         }
-        // The decode worker reports the invalid body. Other bodies are not parsed, because engines accept more than strict JSON.
+        // The decode worker reports the invalid body. Other bodies are not parsed, because engines accept more than
+        // strict JSON.
         Transfer::Sglang if !bytes.trim_ascii_end().ends_with(b"}") => Ok(None),
         Transfer::Sglang => {
-            let (choice, decision) =
-                select(gateway, request, decode, lost).ok_or(Fault::NoWorker)?;
-            Ok(Some(ask_sglang(
-                gateway, request, api, bytes, choice, decision,
-            )))
+            let lease = dispatch.prefill(decode)?;
+            Ok(lease.and_then(|lease| ask_sglang(context, (outgoing, api, bytes), lease)))
         }
     }
-}
-
-fn select(
-    gateway: &Arc<Gateway>,
-    request: &Request<'_>,
-    decode: &mut Choice,
-    lost: &[WorkerId],
-) -> Option<(Choice, Decision)> {
-    let hints = Hints {
-        session: request.outgoing.session,
-        exclude: lost,
-        ..Hints::default()
-    };
-    let choice = gateway
-        .covey()
-        .route_prefill(request.prompt, &hints, decode)?;
-    let decision = record(
-        gateway,
-        request.id,
-        request.prompt,
-        &choice,
-        request.attempt,
-        Duration::ZERO,
-    );
-    Some((choice, decision))
 }
 
 /// Returns the request for a prefill worker of vLLM: for one token, without streaming.
@@ -288,82 +207,71 @@ struct Description<'a> {
 }
 
 async fn ask_vllm(
-    gateway: &Arc<Gateway>,
-    request: &Request<'_>,
-    api: Api,
-    body: &Bytes,
-    decode: &mut Choice,
-    lost: &mut Vec<WorkerId>,
+    context: &Context,
+    dispatch: &mut Dispatch,
+    (outgoing, api, body): (&Outgoing, Api, &Bytes),
+    decode: &mut Lease,
 ) -> Option<Prefilled> {
-    for _ in 0..ATTEMPTS_MAX {
-        let (choice, decision) = select(gateway, request, decode, lost)?;
-        let worker = Arc::clone(choice.worker());
-        let observer = Observer::new(
-            gateway,
-            choice,
-            decision.entry,
-            request.in_flight,
-            request.trace,
-        );
-        match send(
-            gateway,
-            request.outgoing,
-            &worker,
-            body.clone(),
-            observer,
+    loop {
+        let lease = dispatch.prefill(decode).ok()??;
+        let (decision, spec) = (Arc::clone(lease.decision()), lease.worker().spec());
+        let request = outgoing.request(&spec, Some(body.clone())).ok()?;
+        let sending = send(
+            context.gateway.upstream(),
+            request,
+            Observer::new(context, lease),
             || true,
+        );
+        // Afterwards, no time is left for the decode worker either, and the client gets status 504.
+        let result = timeout(
+            dispatch.first_token_timeout().unwrap_or(Duration::MAX),
+            sending,
         )
         .await
-        {
+        .ok()?;
+        match result {
             Ok(response) => {
                 let description = serde_json::from_slice::<Description<'_>>(&response)
                     .ok()?
                     .kv_transfer_params;
                 let Some(params) = description.filter(|params| params.get() != "null") else {
-                    warn!(worker = %worker.id, "the prefill worker offers no KV blocks: start it with --kv-transfer-config");
+                    warn!(worker = %spec.id, "the prefill worker offers no KV blocks: start it with --kv-transfer-config");
                     return None;
                 };
+                let fields = format!("\"kv_transfer_params\":{}", params.get());
                 return Some(Prefilled {
-                    worker: decision.worker,
-                    outcome: decision.outcome,
-                    predicted_tokens: decision.predicted_tokens,
-                    fields: format!("\"kv_transfer_params\":{}", params.get()),
+                    decision,
+                    fields,
                     api,
                     failed: None,
                 });
             }
-            // The decode worker rejects the request with the same reason.
-            Err(Some(status))
-                if status.is_client_error() && status != StatusCode::TOO_MANY_REQUESTS =>
-            {
-                return None;
-            }
-            Err(_) => lost.push(decision.worker),
+            Err(Some(status)) if is_invalid_request(status) => return None,
+            Err(_) => dispatch.prefill_failed(),
         }
     }
-    None
 }
 
-/// Sends a request to a prefill worker and returns its response. If it has no success, the error contains its status. Failures are recorded
-/// if `matters` returns `true`.
+/// Returns whether the decode worker rejects the request for the same reason.
+fn is_invalid_request(status: StatusCode) -> bool {
+    status.is_client_error() && status != StatusCode::TOO_MANY_REQUESTS
+}
+
+/// Sends a request to a prefill worker and returns its response. If it has no success, the error contains its status.
+/// Failures are recorded if `matters` returns `true`.
 async fn send(
-    gateway: &Arc<Gateway>,
-    outgoing: &Outgoing,
-    worker: &Arc<Worker>,
-    body: Bytes,
+    upstream: &Upstream,
+    request: axum::http::Request<WorkerBody>,
     mut observer: Observer,
     matters: impl Fn() -> bool,
 ) -> Result<Bytes, Option<StatusCode>> {
-    let mut silence = SilenceTimeout::new(worker);
+    let mut silence = SilenceTimeout::new(observer.router(), observer.worker());
     let is_written = AtomicBool::new(false);
     let exchange = async {
-        let response = gateway
-            .upstream()
-            .send(outgoing.request_with(worker, body), &is_written)
-            .await;
-        let response = response.map_err(|failure| (failure.fault, failure.detail))?;
-        worker.record_activity();
-        let (head, body) = response.into_parts();
+        let response = upstream.send(request, &is_written).await;
+        let (head, body) = response
+            .map_err(|failure| (failure.fault, failure.detail))?
+            .into_parts();
         let body = Limited::new(body, RESPONSE_BYTES_MAX).collect().await;
         Ok((
             head,
@@ -379,7 +287,6 @@ async fn send(
         Ok((head, _)) if !head.status.is_success() && !matters() => Err(Some(head.status)),
         Err(_) if !matters() => Err(None),
         Ok((head, body)) => {
-            gateway.counters().upstream_status(head.status.as_u16());
             observer.head(head.status, &head.headers);
             observer.data(&body, true);
             if head.status.is_success() {
@@ -395,69 +302,65 @@ async fn send(
     }
 }
 
-/// Sends the client's request to a prefill worker of SGLang. It runs until its end, also if the response of the decode worker ends before.
+/// Sends the client's request to a prefill worker of SGLang. It runs until its end, also if the response of the decode
+/// worker ends before.
 fn ask_sglang(
-    gateway: &Arc<Gateway>,
-    request: &Request<'_>,
-    api: Api,
-    body: &Bytes,
-    choice: Choice,
-    decision: Decision,
-) -> Prefilled {
-    let worker = Arc::clone(choice.worker());
-    let host = worker
+    context: &Context,
+    (outgoing, api, body): (&Outgoing, Api, &Bytes),
+    lease: Lease,
+) -> Option<Prefilled> {
+    let (decision, spec) = (Arc::clone(lease.decision()), lease.worker().spec());
+    let host = spec
         .uri("/")
-        .host()
-        .unwrap_or_default()
+        .ok()?
+        .host()?
         .trim_matches(['[', ']'])
         .to_owned();
     // The room determines the rank of the prefill worker.
-    let ranks = gateway.workers().behind(&worker.url).count().max(1) as u64;
-    let room = room() / ranks * ranks + u64::from(worker.rank.unwrap_or_default());
-    let fields =
-        json!({"bootstrap_host": host, "bootstrap_port": worker.bootstrap_port, "bootstrap_room": room}).to_string();
-    let fields = fields.trim_matches(['{', '}']).to_owned();
+    let ranks = u64::from(spec.ranks.max(1));
+    let room = room() / ranks * ranks + u64::from(spec.rank().unwrap_or_default());
+    let fields = json!({"bootstrap_host": host, "bootstrap_port": spec.bootstrap_port, "bootstrap_room": room});
+    let fields = fields.to_string().trim_matches(['{', '}']).to_owned();
+    let body = with_fields(body, &fields)?;
+    let gateway = Arc::clone(&context.gateway);
+    let memory = gateway.body_memory.load().take(body.len());
+    let request = outgoing.request(&spec, Some(body)).ok()?;
     // The worker can need minutes to detect that the client has disconnected. The API key does not wait for that.
-    let in_flight = gateway
-        .counters()
-        .enter(None, u64::MAX)
-        .expect("there is no limit");
+    let in_flight = Arc::new(
+        gateway
+            .counters()
+            .enter(None, u64::MAX)
+            .expect("there is no limit"),
+    );
     let observer = Observer::new(
-        gateway,
-        choice,
-        decision.entry,
-        &Arc::new(in_flight),
-        request.trace,
+        &Context {
+            in_flight,
+            ..context.clone()
+        },
+        lease,
     );
     let (sender, failed) = oneshot::channel();
-    let body = with_fields(body, &fields).expect("the body is an object");
-    let memory = gateway.body_memory.load().take(body.len());
-    let (gateway, outgoing) = (Arc::clone(gateway), request.outgoing.without_body());
     tokio::spawn(async move {
         let _memory = memory;
-        let result = send(&gateway, &outgoing, &worker, body, observer, || {
+        let result = send(gateway.upstream(), request, observer, || {
             !sender.is_closed()
         })
         .await;
-        // The decode worker rejects an invalid request, too.
-        let is_rejected = |status: StatusCode| {
-            status.is_client_error() && status != StatusCode::TOO_MANY_REQUESTS
-        };
-        if let Err(status) = result
-            && !status.is_some_and(is_rejected)
-        {
-            // Fails if the request has ended.
-            let _ = sender.send(());
+        let Err(status) = result else { return };
+        let mut sender = sender;
+        if status.is_some_and(is_invalid_request) {
+            // Usually, the decode worker rejects the request, too. If not, it waits for blocks in vain.
+            let _ = timeout(REJECTION_MAX, sender.closed()).await;
         }
+        // Fails if the request has ended.
+        let _ = sender.send(());
     });
-    Prefilled {
-        worker: decision.worker,
-        outcome: decision.outcome,
-        predicted_tokens: decision.predicted_tokens,
+    Some(Prefilled {
+        decision,
         fields,
         api,
         failed: Some(Failed::Possible(failed)),
-    }
+    })
 }
 
 /// Returns a random number of 62 bits. If two requests have the same number, engines fail.

@@ -9,7 +9,7 @@ use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use bytes::Bytes;
-use covey::runtime::workers::Worker;
+use covey::{Router, Worker};
 use http_body::{Body as _, Frame, SizeHint};
 use tokio::time::{Instant, Sleep, sleep};
 
@@ -25,14 +25,16 @@ const CHECK_PAUSE: Duration = Duration::from_secs(5);
 /// Timeout of a request at a dead worker. A live worker can be silent for minutes, because engines withhold long tool calls and need time
 /// for prefill. The timeout therefore expires only if the worker does not answer probes either.
 pub(crate) struct SilenceTimeout {
+    router: Arc<Router>,
     worker: Arc<Worker>,
     since: Instant,
     next_check: Pin<Box<Sleep>>,
 }
 
 impl SilenceTimeout {
-    pub(crate) fn new(worker: &Arc<Worker>) -> Self {
+    pub(crate) fn new(router: &Arc<Router>, worker: &Arc<Worker>) -> Self {
         Self {
+            router: Arc::clone(router),
             worker: Arc::clone(worker),
             since: Instant::now(),
             next_check: Box::pin(sleep(CHECK_PAUSE)),
@@ -42,7 +44,12 @@ impl SilenceTimeout {
     fn poll_expired(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         loop {
             ready!(self.next_check.as_mut().poll(cx));
-            if self.worker.silent_for().min(self.since.elapsed()) >= SILENCE_MAX {
+            if self
+                .router
+                .last_seen(&self.worker)
+                .min(self.since.elapsed())
+                >= SILENCE_MAX
+            {
                 return Poll::Ready(());
             }
             self.next_check.as_mut().reset(Instant::now() + CHECK_PAUSE);
@@ -57,7 +64,7 @@ impl SilenceTimeout {
 
 /// The body of a worker's response.
 pub(crate) struct Relay {
-    /// The first part, if it was read before.
+    /// The part that was read and observed before.
     first: Option<Bytes>,
     incoming: Received,
     observer: Observer,
@@ -69,12 +76,13 @@ pub(crate) struct Relay {
 
 impl Relay {
     pub(crate) fn new(
-        first: Option<Bytes>,
+        first: Bytes,
         incoming: Received,
         mut observer: Observer,
         silence: SilenceTimeout,
     ) -> Self {
-        if first.is_none() && incoming.is_end_stream() {
+        let first = Some(first).filter(|first| !first.is_empty());
+        if incoming.is_end_stream() {
             observer.end();
         }
         Self {
@@ -103,12 +111,10 @@ impl Relay {
             ))));
         }
         if let Some(first) = self.first.take() {
-            self.observer.data(&first, self.incoming.is_end_stream());
             return Poll::Ready(Some(Ok(Frame::data(first))));
         }
         let (fault, detail) = match Pin::new(&mut self.incoming).poll_frame(cx) {
             Poll::Ready(Some(Ok(frame))) => {
-                self.silence.worker.record_activity();
                 if let Some(data) = frame.data_ref() {
                     self.observer.data(data, self.incoming.is_end_stream());
                 }
@@ -154,21 +160,32 @@ mod tests {
     use tokio::time::timeout;
 
     use super::*;
-    use covey::runtime::workers::{WorkerSpec, Workers};
+    use covey::fleet::Check;
+    use covey::{Clock, Config, WorkerSpec};
+
+    fn router() -> (Arc<Router>, Arc<Worker>) {
+        let (spec, start) = (
+            WorkerSpec::parse("w=http://h:1").expect("a spec"),
+            Instant::now(),
+        );
+        let clock = Clock::new(move || start.elapsed().as_micros() as u64);
+        let router = Router::new(Config::new(vec![spec.clone()]), 1, clock).expect("a router");
+        let worker = router.worker(&spec.id).expect("a worker");
+        (router, worker)
+    }
 
     /// A long tool call, or the prefill of a long prompt.
     #[tokio::test(start_paused = true)]
     async fn a_silent_response_is_not_cut_off_while_its_worker_is_alive() {
-        let workers = Workers::new(&[WorkerSpec::parse("w=http://h:1").expect("a spec")], None);
-        let worker = &workers.all()[0];
-        let mut silence = SilenceTimeout::new(worker);
+        let (router, worker) = router();
+        let mut silence = SilenceTimeout::new(&router, &worker);
         for _ in 0..3_600 {
             assert!(
                 timeout(Duration::from_secs(1), silence.expired())
                     .await
                     .is_err()
             );
-            worker.record_activity();
+            router.probes().record_check(&worker, Check::Passed);
         }
         let last = Instant::now();
         silence.expired().await;
@@ -182,10 +199,10 @@ mod tests {
     /// The last health check may be older than the request.
     #[tokio::test(start_paused = true)]
     async fn the_timeout_starts_with_the_request() {
-        let workers = Workers::new(&[WorkerSpec::parse("w=http://h:1").expect("a spec")], None);
+        let (router, worker) = router();
         sleep(Duration::from_secs(100)).await;
         let start = Instant::now();
-        SilenceTimeout::new(&workers.all()[0]).expired().await;
+        SilenceTimeout::new(&router, &worker).expired().await;
         assert!(start.elapsed() >= SILENCE_MAX);
     }
 }

@@ -14,6 +14,8 @@ pub const LAG_MS_MAX: u64 = 1_000;
 /// State of the mesh.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
+#[derive(strum::EnumString, strum::IntoStaticStr)]
+#[strum(serialize_all = "lowercase")]
 pub enum Verdict {
     /// All gateways are connected and clean, and their replicas are equal except for ops in flight.
     Converged,
@@ -42,24 +44,14 @@ impl Verdict {
 
     /// Returns the name used in snapshots, metrics and texts.
     #[must_use]
-    pub const fn name(self) -> &'static str {
-        match self {
-            Self::Converged => "converged",
-            Self::Converging => "converging",
-            Self::Degraded => "degraded",
-            Self::Diverged => "diverged",
-            Self::Partitioned => "partitioned",
-            Self::Unknown => "unknown",
-        }
+    pub fn name(self) -> &'static str {
+        self.into()
     }
 
     /// Returns the verdict with this name. Names of newer versions are `Unknown`.
     #[must_use]
     pub fn of_name(name: &str) -> Self {
-        Self::ALL
-            .into_iter()
-            .find(|verdict| verdict.name() == name)
-            .unwrap_or(Self::Unknown)
+        name.parse().unwrap_or(Self::Unknown)
     }
 
     /// Returns the exit code of `covey status`.

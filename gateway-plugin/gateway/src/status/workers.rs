@@ -22,9 +22,11 @@ pub struct WorkerFacts {
     pub url: Option<String>,
     /// Whether it can be reached; `None` before the first check.
     pub up: Option<bool>,
+    /// Whether it has requests and computes nothing.
+    pub is_stalled: bool,
     /// Whether other gateways use its name for another worker.
     pub is_disputed: bool,
-    /// Whether the viewer is configured to read its events.
+    /// Whether the viewer knows the endpoint of its events.
     pub has_events: bool,
     /// Its capacity in tokens.
     pub capacity_tokens: Option<u64>,
@@ -109,6 +111,10 @@ pub(super) fn add_workers(
         .filter(|row| reads.contains(&row.id) && !is_read(row) && unread_ms(&row.id) >= UNREAD_MS);
     let problems = [
         (named(|facts| facts.up == Some(false)), "cannot be reached"),
+        (
+            named(|facts| facts.is_stalled),
+            "has requests and computes nothing",
+        ),
         (
             named(|facts| facts.is_disputed),
             "is another worker for other gateways (--worker)",

@@ -1,15 +1,17 @@
 //! Counters of the server.
 //!
-//! Not here: their names in metrics (`admin::names`), the counters of the library and the mesh.
+//! Not here: their names in metrics (`metrics::names`), the counters of the library and the mesh.
 
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Mutex, PoisonError};
 
+use covey::router::{Outcome, Shadow};
 use hdrhistogram::Histogram;
+use parking_lot::Mutex;
+use strum::EnumCount as _;
 
+use super::model_counters::ModelCounters;
 use crate::http::fault::Fault;
 use crate::http::keys::KeyGuard;
-use covey::router::{Outcome, Shadow};
 
 /// Sums of predicted and reported tokens. Only requests with a report of cached tokens are included.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -46,10 +48,7 @@ impl Default for Latency {
 impl Latency {
     /// Adds one duration.
     pub fn record_us(&self, us: u64) {
-        let mut guard = self
-            .histogram
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner);
+        let mut guard = self.histogram.lock();
         let (histogram, sum) = &mut *guard;
         histogram.saturating_record(us);
         *sum = sum.saturating_add(us);
@@ -58,10 +57,7 @@ impl Latency {
     /// Returns the count, the sum in microseconds, and the values at these quantiles.
     #[must_use]
     pub fn quantiles<const N: usize>(&self, quantiles: [f64; N]) -> (u64, u64, [u64; N]) {
-        let guard = self
-            .histogram
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner);
+        let guard = self.histogram.lock();
         let (histogram, sum) = &*guard;
         (
             histogram.len(),
@@ -80,10 +76,7 @@ impl Latency {
     /// included.
     #[must_use]
     pub fn buckets<const N: usize>(&self, upper_us: [u64; N]) -> [u64; N] {
-        let guard = self
-            .histogram
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner);
+        let guard = self.histogram.lock();
         let mut below = 0;
         upper_us.map(|upper| {
             let count = guard.0.count_between(below, upper);
@@ -111,8 +104,8 @@ pub struct Counters {
     pub tokenize: Latency,
     /// Time in the gateway's queue. Requests that did not wait are not included.
     pub waited: Latency,
-    /// Time from the complete request to the head of the response.
-    pub first_byte: Latency,
+    /// Requests, tokens and latencies by model.
+    pub(crate) models: ModelCounters,
 }
 
 fn add(counter: &AtomicU64, n: u64) {
@@ -126,7 +119,7 @@ fn read(counter: &AtomicU64) -> u64 {
 impl Counters {
     /// Counts a routed request.
     pub fn routed(&self, outcome: Outcome) {
-        add(&self.outcomes[outcome.index()], 1);
+        add(&self.outcomes[outcome as usize], 1);
     }
 
     /// Counts a fault.
@@ -194,7 +187,7 @@ impl Counters {
     /// Returns the number of routed requests with this outcome.
     #[must_use]
     pub fn outcome_count(&self, outcome: Outcome) -> u64 {
-        read(&self.outcomes[outcome.index()])
+        read(&self.outcomes[outcome as usize])
     }
 
     /// Returns the number of faults of this kind.

@@ -12,7 +12,10 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use arc_swap::ArcSwapOption;
 
-pub(crate) use self::entry::{Decided, Ending, Entry};
+use crate::http::request_id::RequestId;
+use covey::Decision;
+
+pub(crate) use self::entry::{Ending, Entry};
 pub use self::shown::{AnswerShown, CandidateShown, DecisionShown, ShadowShown, ViewShown};
 
 /// Maximum number of decisions that are returned for one request ID. Clients can use an ID for many requests.
@@ -41,12 +44,12 @@ impl Decisions {
         self.slots.len()
     }
 
-    /// Stores a decision. If the capacity is 0, this returns `None` and does not call `decided`.
-    pub(crate) fn store(&self, decided: impl FnOnce() -> Decided) -> Option<Arc<Entry>> {
+    /// Stores a decision. If the capacity is 0, this returns `None`.
+    pub(crate) fn store(&self, id: &RequestId, decision: &Arc<Decision>) -> Option<Arc<Entry>> {
         if self.slots.is_empty() {
             return None;
         }
-        let entry = Arc::new(Entry::new(decided()));
+        let entry = Arc::new(Entry::new(id.clone(), Arc::clone(decision)));
         let nth = self.count.fetch_add(1, Ordering::Relaxed);
         self.slots[(nth % self.slots.len() as u64) as usize].store(Some(Arc::clone(&entry)));
         Some(entry)
@@ -55,16 +58,14 @@ impl Decisions {
     /// Returns the decisions about a request, oldest first. There is one for each worker that was tried.
     #[must_use]
     pub fn of_request(&self, id: &str) -> Vec<DecisionShown> {
-        self.latest(PER_REQUEST_MAX, |entry| {
-            entry.decided().request_id.as_str() == id
-        })
+        self.latest(PER_REQUEST_MAX, |entry| entry.request_id.as_str() == id)
     }
 
     /// Returns the last decisions, oldest first. If a worker is given, only decisions for it are returned.
     #[must_use]
     pub fn last(&self, worker: Option<&str>, count: usize) -> Vec<DecisionShown> {
         self.latest(count, |entry| {
-            worker.is_none_or(|worker| entry.decided().worker.to_string() == worker)
+            worker.is_none_or(|worker| entry.decision.chosen.worker.to_string() == worker)
         })
     }
 

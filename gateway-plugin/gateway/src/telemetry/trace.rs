@@ -10,7 +10,7 @@ use tracing::field::{Empty, display};
 use tracing::{Span, debug_span};
 
 use crate::http::fault::Fault;
-use crate::proxy::select::Decision;
+use covey::Decision;
 use covey::router::End;
 
 /// Target of all spans of decisions.
@@ -114,11 +114,14 @@ impl Trace {
 /// Records the selected worker in a span.
 pub(crate) fn record_decision(span: &Span, decision: &Decision) {
     if !span.is_disabled() {
-        span.record("covey.worker", display(&decision.worker));
+        span.record("covey.worker", display(&decision.chosen.worker));
         span.record("covey.outcome", decision.outcome.name());
-        span.record("covey.reason", decision.reason);
+        span.record("covey.reason", decision.reason.name());
         span.record("covey.prompt_tokens", signed(decision.prompt_tokens));
-        span.record("covey.predicted_tokens", signed(decision.predicted_tokens));
+        span.record(
+            "covey.predicted_tokens",
+            signed(decision.chosen.predicted_tokens),
+        );
     }
 }
 

@@ -138,7 +138,7 @@ async fn requests_pass_unchanged_in_both_modes_and_fail_as_documented() {
             expected,
             "streamed: {is_streamed}"
         );
-        println!(
+        eprintln!(
             "streamed: {is_streamed}: 20 MB passed; without a picker, Envoy answers {expected}"
         );
     }

@@ -105,12 +105,9 @@ fn response(query: &[u8], workers: &[SocketAddr]) -> Vec<u8> {
 
 fn urls(gateway: &TestGateway) -> BTreeSet<String> {
     gateway
-        .running
-        .gateway()
         .workers()
-        .all()
         .iter()
-        .map(|worker| worker.url.clone())
+        .map(|worker| worker.spec().url.clone())
         .collect()
 }
 

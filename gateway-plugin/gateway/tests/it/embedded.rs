@@ -5,7 +5,7 @@ use std::net::{TcpListener, UdpSocket};
 use serde_json::Value;
 
 use crate::fake::{FakeWorker, chat_json, chat_stream, until};
-use crate::gateway::{MODEL, chat_body, client, secret};
+use crate::gateway::{chat_body, client, secret};
 use crate::process::Process;
 use crate::proxy;
 
@@ -112,6 +112,8 @@ async fn the_example_shares_coverage_with_the_covey_binary() {
         path,
         "--mesh-listen",
         "127.0.0.1:0",
+        // As in the example, so that both use the same keyspace.
+        crate::gateway::NO_MODELS,
     ];
     let gateway = Process::for_workers(&workers, &mesh);
     let seed = gateway
@@ -125,7 +127,7 @@ async fn the_example_shares_coverage_with_the_covey_binary() {
     let example = free(TcpListener::bind("127.0.0.1:0").and_then(|socket| socket.local_addr()));
     let udp = free(UdpSocket::bind("127.0.0.1:0").and_then(|socket| socket.local_addr()));
     let urls = format!("w0={},w1={}", workers[0].url(), workers[1].url());
-    let args = [&example, MODEL, &urls, "example", &udp, seed, path].map(str::to_owned);
+    let args = [&example, &urls, "example", &udp, seed, path].map(str::to_owned);
     tokio::select! {
         ended = proxy::run(&args) => panic!("the example ended: {ended:?}"),
         () = scenario(&example, &gateway, &workers) => {}

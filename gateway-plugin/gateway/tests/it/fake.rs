@@ -56,6 +56,8 @@ pub(crate) struct FakeWorker {
     pub(crate) token: Arc<Mutex<String>>,
     /// Number of waiting requests in its metrics.
     pub(crate) reported_requests: Arc<AtomicUsize>,
+    /// Whether the script also answers health checks and probes.
+    scripts_all_paths: Arc<AtomicBool>,
     script: Arc<Mutex<Script>>,
     task: tokio::task::JoinHandle<()>,
 }
@@ -76,6 +78,15 @@ impl FakeWorker {
         Self::start_at(SocketAddr::from(([127, 0, 0, 1], 0)), script).await
     }
 
+    /// Starts a worker whose script also answers health checks and probes.
+    pub(crate) async fn for_all_paths(
+        script: impl Fn(&Recorded) -> Vec<Step> + Send + Sync + 'static,
+    ) -> Self {
+        let worker = Self::start(script).await;
+        worker.scripts_all_paths.store(true, Ordering::SeqCst);
+        worker
+    }
+
     pub(crate) async fn start_at(
         address: SocketAddr,
         script: impl Fn(&Recorded) -> Vec<Step> + Send + Sync + 'static,
@@ -93,6 +104,7 @@ impl FakeWorker {
             is_stopped: Arc::default(),
             token: Arc::new(Mutex::new("1764400000.5".to_owned())),
             reported_requests: Arc::default(),
+            scripts_all_paths: Arc::default(),
             script: Arc::new(Mutex::new(Arc::new(script))),
             task: tokio::spawn(async {}),
         };
@@ -118,6 +130,7 @@ impl FakeWorker {
             is_stopped: Arc::clone(&self.is_stopped),
             token: Arc::clone(&self.token),
             reported_requests: Arc::clone(&self.reported_requests),
+            scripts_all_paths: Arc::clone(&self.scripts_all_paths),
             script: Arc::clone(&self.script),
         }
     }
@@ -154,6 +167,7 @@ struct Served {
     is_stopped: Arc<AtomicBool>,
     token: Arc<Mutex<String>>,
     reported_requests: Arc<AtomicUsize>,
+    scripts_all_paths: Arc<AtomicBool>,
     script: Arc<Mutex<Script>>,
 }
 
@@ -168,6 +182,7 @@ async fn serve(worker: Served, mut stream: TcpStream) {
         .head
         .split_whitespace()
         .nth(1)
+        .filter(|_| !worker.scripts_all_paths.load(Ordering::SeqCst))
         .unwrap_or_default()
         .to_owned();
     if path == "/health" {
@@ -181,6 +196,12 @@ async fn serve(worker: Served, mut stream: TcpStream) {
             vec![reply("200 OK", "text/plain", "")]
         }
         "/health" => vec![reply("503 Unavailable", "text/plain", "")],
+        // The gateway's own probes. The worker does not describe itself.
+        "/v1/models" | "/kv_event_sources" | "/server_info" | "/get_server_info"
+            if request.head.starts_with("GET ") =>
+        {
+            vec![reply("404 Not Found", "text/plain", "")]
+        }
         "/metrics" => {
             let token = worker.token.lock().expect("not poisoned").clone();
             let waiting = worker.reported_requests.load(Ordering::SeqCst);

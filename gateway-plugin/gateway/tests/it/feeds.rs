@@ -12,9 +12,9 @@ use crate::process::Process;
 use crate::publisher::Publisher;
 
 /// Publishes KV events in the array format of vLLM.
-struct Engine {
+pub(crate) struct Engine {
     socket: Publisher,
-    endpoint: String,
+    pub(crate) endpoint: String,
     seq: u64,
 }
 
@@ -29,7 +29,7 @@ type Stored<'a> = (
 );
 
 impl Engine {
-    async fn start() -> Self {
+    pub(crate) async fn start() -> Self {
         let (socket, endpoint) = Publisher::bind().await;
         Self {
             socket,
@@ -47,7 +47,7 @@ impl Engine {
     }
 
     /// Publishes that blocks of four tokens were stored. The first one is at the start of a prompt.
-    async fn stored(&mut self, first: u32, blocks: u64) {
+    pub(crate) async fn stored(&mut self, first: u32, blocks: u64) {
         let tokens = (first..first + 4 * blocks as u32).collect();
         let hashes = (u64::from(first)..u64::from(first) + blocks).collect();
         let event: Stored<'_> = ("BlockStored", hashes, None, tokens, 4, None, "GPU");

@@ -1,8 +1,10 @@
 //! Gateways in this process, started like those of the command line.
 
 use std::path::PathBuf;
+use std::sync::Arc;
 
 use clap::Parser;
+use covey::{Router, Worker};
 use covey_gateway::app::{ConfigSource, Running, start};
 use covey_gateway::cli::args::{Cli, Command};
 use covey_gateway::http::Fault;
@@ -11,6 +13,8 @@ use serde_json::{Value, json};
 use crate::fake::FakeWorker;
 
 pub(crate) const MODEL: &str = "test-model";
+/// An entry of `extra` that leaves out the setting `models`.
+pub(crate) const NO_MODELS: &str = "models = []";
 
 pub(crate) struct TestGateway {
     pub(crate) running: Running,
@@ -33,21 +37,25 @@ impl Arguments {
         let (settings, flags): (Vec<&str>, Vec<&str>) =
             extra.iter().partition(|entry| entry.contains(" = "));
         let key = |setting: &str| setting.split(' ').next().map(str::to_owned);
-        let defaults = ["listen = '127.0.0.1:0'", "admin_listen = '127.0.0.1:0'"]
-            .iter()
-            .chain(defaults);
+        let models = format!("models = ['{MODEL}']");
+        let common = [
+            "listen = '127.0.0.1:0'",
+            "admin_listen = '127.0.0.1:0'",
+            &models,
+        ];
+        let defaults = common.iter().chain(defaults);
         let defaults = defaults
             .copied()
             .filter(|default| settings.iter().all(|one| key(one) != key(default)));
         let of_worker = |setting: &str| {
             setting.starts_with('w') && setting[1..].starts_with(|c: char| c.is_ascii_digit())
         };
-        let mut text = format!("models = ['{MODEL}']\n");
+        let mut text = String::new();
         for setting in defaults.chain(
             settings
                 .iter()
                 .copied()
-                .filter(|setting| !of_worker(setting)),
+                .filter(|setting| !of_worker(setting) && *setting != NO_MODELS),
         ) {
             text += &format!("{setting}\n");
         }
@@ -168,7 +176,16 @@ impl TestGateway {
     }
 
     pub(crate) fn placements(&self) -> u64 {
-        self.running.gateway().plugin().stats().placements
+        self.router().link().placements()
+    }
+
+    pub(crate) fn router(&self) -> &Arc<Router> {
+        self.running.gateway().router()
+    }
+
+    /// Returns the workers in the order of the configuration.
+    pub(crate) fn workers(&self) -> Vec<Arc<Worker>> {
+        self.router().roster().workers().cloned().collect()
     }
 
     /// Waits until the gateway is ready.

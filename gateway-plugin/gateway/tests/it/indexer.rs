@@ -174,24 +174,7 @@ async fn a_router_finds_what_a_brute_force_search_finds_in_10_000_prompts() {
         engine.socket.subscribed(2).await;
     }
     let mut random = Random(7);
-    for _ in 0..3_000 {
-        let (tokens, nth) = (random.prompt(), random.below(4) as usize);
-        engines[nth]
-            .store(
-                &tokens,
-                if random.below(4) == 0 {
-                    "CPU_PINNED"
-                } else {
-                    "GPU"
-                },
-            )
-            .await;
-        if random.below(3) == 0 {
-            let hashes = keys(&tokens, PAGE, false, None);
-            let hash = hashes[random.below(hashes.len() as u64) as usize];
-            engines[nth].remove(hash, "GPU").await;
-        }
-    }
+    store_random_prompts(&mut engines, &mut random).await;
     let blocks = |engine: &Engine| {
         engine
             .held
@@ -247,7 +230,33 @@ async fn a_router_finds_what_a_brute_force_search_finds_in_10_000_prompts() {
         times[5_000], times[9_900]
     );
     assert!(found > 2_000);
-    let refused = clients[0]
+    check_unusual_calls(&clients[0]).await;
+}
+
+/// Lets the engines store 3,000 prompts, and evict blocks of some.
+async fn store_random_prompts(engines: &mut [Engine], random: &mut Random) {
+    for _ in 0..3_000 {
+        let (tokens, nth) = (random.prompt(), random.below(4) as usize);
+        engines[nth]
+            .store(
+                &tokens,
+                if random.below(4) == 0 {
+                    "CPU_PINNED"
+                } else {
+                    "GPU"
+                },
+            )
+            .await;
+        if random.below(3) == 0 {
+            let hashes = keys(&tokens, PAGE, false, None);
+            let hash = hashes[random.below(hashes.len() as u64) as usize];
+            engines[nth].remove(hash, "GPU").await;
+        }
+    }
+}
+
+async fn check_unusual_calls(client: &Client) {
+    let refused = client
         .call("GetExternalKvHitCounts", Vec::new())
         .await
         .expect_err("not supported");
@@ -258,7 +267,7 @@ async fn a_router_finds_what_a_brute_force_search_finds_in_10_000_prompts() {
     );
     // The longest request that a router sends: 8 MiB.
     assert_eq!(
-        clients[0]
+        client
             .matches(&vec![1; 1 << 20], 0)
             .await
             .expect("it answers"),
@@ -474,5 +483,8 @@ async fn other_hosts_cannot_use_an_indexer() {
             .to_string()
     };
     assert!(load(&["--listen=0.0.0.0:50051"]).contains("must be a loopback address"));
-    assert!(load(&[]).contains("engines.events_port"));
+    let file = tempfile::NamedTempFile::new().expect("a file");
+    std::fs::write(&file, "engines.discover_events = false").expect("written");
+    let config = format!("--config={}", file.path().display());
+    assert!(load(&[&config]).contains("engines.events_port"));
 }

@@ -8,8 +8,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
-use covey::Hints;
-use covey::router::RequestKey;
+use covey::fleet::Ineligible;
+use covey::request::{RequestKey, Subset};
+use covey::{Request, Worker};
 use covey_crdt::id::WorkerId;
 use covey_crdt::keyspace::{Keyspace, Unit};
 use serde_json::{Value, json};
@@ -24,12 +25,22 @@ use crate::gateway::{TestGateway, chat_body, gateway_at, picker_at};
 const POOL: &str = "workers = [{ url = 'http://llama.llm', discover = 'pool' }]";
 
 fn workers(gateway: &TestGateway) -> BTreeMap<String, bool> {
-    let gateway = gateway.running.gateway();
-    let all = gateway.workers();
-    all.all()
+    let is_used =
+        |worker: &Worker| gateway.router().eligibility(worker) != Err(Ineligible::Drained);
+    gateway
+        .workers()
         .iter()
-        .map(|worker| (worker.url.clone(), !gateway.plugin().is_drained(&worker.id)))
+        .map(|worker| (worker.spec().url.clone(), is_used(worker)))
         .collect()
+}
+
+/// Returns the worker that has the longest prefix of a prompt.
+fn holder(gateway: &TestGateway, key: &RequestKey) -> Option<WorkerId> {
+    let holders = gateway
+        .router()
+        .link()
+        .holders(key.keyspace(), key.chain())?;
+    holders.into_iter().next().map(|(worker, _)| worker)
 }
 
 /// Hazard: workers that appear, flap and disappear cost requests or warm coverage.
@@ -117,7 +128,7 @@ async fn no_request_fails_while_200_workers_flap_and_the_api_server_is_unreachab
     clients.avoid(&engines[..half]).await;
     for (key, worker) in &warm {
         assert_eq!(
-            gateway.running.gateway().plugin().holder(key).as_ref(),
+            holder(&gateway, key).as_ref(),
             Some(worker),
             "coverage is lost"
         );
@@ -201,36 +212,31 @@ impl Clients {
 
 /// Places a different prompt at each worker. No request repeats these prompts.
 async fn warm_up(gateway: &TestGateway) -> Vec<(RequestKey, WorkerId)> {
-    let covey = gateway.running.gateway().covey();
-    let (plugin, hash_key) = (covey.plugin(), &covey.config().mesh.hash_key);
+    let router = gateway.router();
+    let hash_key = &router.config().mesh.hash_key;
     let keyspace = Keyspace::new(
-        covey.config().models[0].clone(),
+        router.config().models[0].clone(),
         Unit::Bytes,
         256,
         hash_key.id(),
     );
     let keyspace = Arc::new(keyspace.expect("a valid size"));
     let mut warm = Vec::new();
-    for worker in covey.workers().all() {
+    for worker in gateway.workers() {
         until("the worker is recorded", || {
-            plugin.incarnation(&worker.id).counter > 0
+            router.link().incarnation(worker.id()).counter > 0
+                && router.roster().pool_of(&worker).is_some()
         })
         .await;
-        let key = RequestKey::of_bytes(&keyspace, hash_key, b"", worker.url.repeat(50).as_bytes());
-        let mut routed = plugin
-            .route(
-                &key,
-                &Hints {
-                    only: Some(&worker.id),
-                    ..Hints::default()
-                },
-            )
-            .expect("usable");
-        plugin.accepted(&mut routed.ticket, &key);
-        warm.push((key, worker.id.clone()));
+        let url = worker.spec().url.clone();
+        let key = RequestKey::of_bytes(&keyspace, hash_key, b"", url.repeat(50).as_bytes());
+        let mut request = Request::hashed(key.clone());
+        request.subset = Some(Subset::new(move |other| other == url));
+        router.route(&Arc::new(request)).expect("usable").sent();
+        warm.push((key, worker.id().clone()));
     }
     until("the prompts are placed", || {
-        warm.iter().all(|(key, _)| plugin.holder(key).is_some())
+        warm.iter().all(|(key, _)| holder(gateway, key).is_some())
     })
     .await;
     warm
@@ -408,11 +414,11 @@ async fn each_port_reads_the_events_of_its_own_rank() {
         ];
         let picker = picker_at(&[], &extra.into_iter().chain(flag).collect::<Vec<_>>()).await;
         until("all ports are known", || workers(&picker).len() == 3).await;
-        let config = picker.running.gateway().covey().config();
+        let config = picker.router().config();
         let mut events: Vec<_> = config
-            .events
+            .workers
             .iter()
-            .map(|(id, source)| format!("{id} {}", source.events))
+            .filter_map(|worker| Some(format!("{} {}", worker.id, worker.events.as_ref()?.events)))
             .collect();
         events.sort_unstable();
         let expected = [(1, 3000, 5557), (1, 3002, 5558), (2, 3002, 5558)];

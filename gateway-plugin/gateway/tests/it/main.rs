@@ -1,16 +1,22 @@
 //! End-to-end tests of the gateway with scripted workers on loopback. They are named after hazards.
 
 mod access;
+mod accounting;
 mod attention;
 mod binary;
+mod client;
 mod dashboard;
 mod decisions;
 mod discovery;
 mod embedded;
+mod engine;
+mod event_sources;
 mod failures;
 mod fake;
 mod feeds;
+mod fleet_status;
 mod gateway;
+mod health;
 mod hooks;
 mod hostile_servers;
 mod identical;
@@ -22,6 +28,7 @@ mod operator;
 mod ops;
 mod pass_through;
 mod picker;
+mod pools;
 mod prefill;
 mod process;
 #[path = "../../../examples/proxy.rs"]
@@ -34,6 +41,7 @@ mod refusals;
 mod registry;
 mod reload;
 mod routing;
+mod settings;
 mod streaming;
 mod tokens;
 mod workers;

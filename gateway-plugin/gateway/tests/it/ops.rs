@@ -16,13 +16,14 @@ const RULES: &str = include_str!("../../../ops/covey.rules.yml");
 const RULE_TESTS: &str = include_str!("../../../ops/covey.rules.test.yml");
 const DASHBOARD: &str = include_str!("../../../ops/covey.grafana.json");
 
-/// Names of labels. Their values are closed enums, names of peers or ids of configured workers.
-const LABELS: [&str; 19] = [
+/// Names of labels. Their values are closed enums, or names of peers, workers and known models.
+const LABELS: [&str; 22] = [
     "at",
     "class",
     "direction",
     "key",
     "le",
+    "model",
     "outcome",
     "part",
     "peer",
@@ -30,7 +31,9 @@ const LABELS: [&str; 19] = [
     "queue",
     "reason",
     "role",
+    "source",
     "state",
+    "status",
     "use",
     "version",
     "what",
@@ -126,7 +129,7 @@ fn served(metrics: &str) -> BTreeSet<&str> {
 }
 
 /// Metrics without a sample in this test.
-const WITHOUT_SAMPLE: [&str; 1] = ["covey_feed_lag_seconds"];
+const WITHOUT_SAMPLE: [&str; 2] = ["covey_feed_lag_seconds", "covey_worker_ineligible"];
 
 /// Returns the metrics that occur in queries or descriptions.
 fn named(text: &str) -> BTreeSet<&str> {
@@ -189,7 +192,7 @@ async fn series_are_unique_and_have_bounded_labels() {
         }
     }
     assert!(
-        seen.len() > 250 && seen.len() < 500,
+        seen.len() > 250 && seen.len() < 550,
         "{} series with one peer and one worker",
         seen.len()
     );
@@ -273,6 +276,7 @@ fn promtool() -> Option<String> {
     }
     let found = Command::new("promtool").arg("--version").output().is_ok();
     if !found {
+        assert!(std::env::var_os("CI").is_none(), "CI needs promtool");
         eprintln!(
             "SKIPPED: promtool is not installed (Debian package `prometheus`); `make lint-metrics` installs it"
         );

@@ -165,7 +165,6 @@ async fn a_valid_request_is_never_rejected() {
         "[1]",
         "{\"model\": 3}",
         "{\"a\":1,\"model\":\"\u{0}",
-        "{\"model\":\"gpt-9\",\"messages\":[]}",
     ];
     for (body, is_read) in read
         .iter()
@@ -209,8 +208,6 @@ async fn every_path_that_engines_serve_to_clients_passes() {
         ("POST", "/detokenize"),
         ("POST", "/v1/audio/transcriptions"),
         ("POST", "/v1/chat/completions/batch"),
-        ("GET", "/v1/models"),
-        ("GET", "/v1/models/test-model"),
         ("GET", "/version"),
         ("GET", "/load"),
         ("DELETE", "/v1/responses/resp_1"),
@@ -322,7 +319,7 @@ async fn no_spelling_of_an_administrative_path_is_forwarded() {
     }
     assert!(worker.requests().is_empty());
     let allowing = crate::gateway::gateway(&[&worker], &["allow_paths = ['/server_info']"]).await;
-    for path in ["/server_info", "/v1/models/org%2Fmy%20model"] {
+    for path in ["/server_info", "/v1/files/org%2Fmy%20file"] {
         assert_eq!(
             allowing
                 .client

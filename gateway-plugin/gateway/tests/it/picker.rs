@@ -2,13 +2,15 @@
 
 mod envoy;
 
-use covey::{AddedWorker, WorkerSpec};
+use covey::WorkerSpec;
 use covey_gateway::picker::messages::{BodyMode, HttpTrailers, Part, Reply, ServingStatus};
 use tonic::Code;
 
 use self::envoy::{Envoy, SUBSET, changed_headers, head, headers, health, piece, selected};
+use crate::client::chat;
+use crate::engine::{FakeEngine, urls};
 use crate::fake::{FakeWorker, chat_json};
-use crate::gateway::{TestGateway, chat_body, picker_at};
+use crate::gateway::{NO_MODELS, TestGateway, chat_body, picker_at};
 
 async fn workers(count: usize) -> Vec<FakeWorker> {
     let mut workers = Vec::new();
@@ -73,7 +75,15 @@ async fn health_is_ignored_if_the_subset_has_no_healthy_worker() {
         .healthy
         .store(false, std::sync::atomic::Ordering::SeqCst);
     crate::fake::until("the worker is down", || {
-        picker.running.gateway().workers().down() == 1
+        picker
+            .running
+            .gateway()
+            .router()
+            .roster()
+            .workers()
+            .filter(|worker| worker.health().is_down())
+            .count()
+            == 1
     })
     .await;
     let [down, up] = [0, 1].map(|nth: usize| workers[nth].address.to_string());
@@ -221,7 +231,7 @@ async fn a_full_picker_answers_429_and_one_without_workers_503() {
         gateway.counters().in_flight() == 0
     })
     .await;
-    let mut config = covey::Config::clone(&gateway.covey().config());
+    let mut config = covey::Config::clone(&gateway.router().config());
     config.workers[0].is_drained = true;
     gateway
         .covey()
@@ -248,9 +258,7 @@ async fn a_worker_without_an_address_is_never_selected() {
     ))
     .expect("a worker");
     let named = spec.id.clone();
-    covey
-        .add_worker(AddedWorker { spec, events: None })
-        .expect("no conflict");
+    covey.add_worker(spec).expect("no conflict");
     let mut in_flight = Vec::new();
     for nth in 0..8 {
         let mut envoy = Envoy::new(&picker).await;
@@ -260,18 +268,26 @@ async fn a_worker_without_an_address_is_never_selected() {
         );
         in_flight.push(envoy);
     }
-    assert_eq!(covey.plugin().own_load(&named).requests, 0);
+    assert_eq!(
+        covey
+            .router()
+            .worker(&named)
+            .expect("it was added")
+            .own_load()
+            .requests,
+        0
+    );
 }
 
 /// Case 13.
 #[tokio::test]
-async fn a_request_for_an_unknown_model_is_passed_on_unchanged() {
+async fn a_request_for_an_unknown_model_gets_404() {
     let workers = workers(1).await;
     let picker = picker(&workers, &[]).await;
     let body = br#"{"max_tokens":100,"model":"unknown","prompt":"text","temperature":0}"#;
     assert_eq!(
         Envoy::new(&picker).await.request(body, None).await,
-        Ok(vec![workers[0].address.to_string()])
+        Err(404)
     );
 }
 
@@ -459,7 +475,15 @@ async fn health_is_reported_under_the_names_of_the_extension() {
         .healthy
         .store(false, std::sync::atomic::Ordering::SeqCst);
     crate::fake::until("the worker is down", || {
-        picker.running.gateway().workers().down() == 1
+        picker
+            .running
+            .gateway()
+            .router()
+            .roster()
+            .workers()
+            .filter(|worker| worker.health().is_down())
+            .count()
+            == 1
     })
     .await;
     assert_eq!(
@@ -483,4 +507,64 @@ async fn the_health_port_serves_only_health_checks() {
         Ok(ServingStatus::Serving)
     );
     assert_eq!(Envoy::at(address).await.err(), Some(Code::Unimplemented));
+}
+
+#[tokio::test]
+async fn endpoints_and_their_fallbacks_have_the_model_and_room_for_the_prompt() {
+    let engines = FakeEngine::start_all(&["a", "a", "b", "b"]).await;
+    engines[0].state().context_tokens = 2_048;
+    engines[3].state().adapters = vec!["sql"];
+    let picker = picker_at(&urls(&engines), &["--secure-serving=false", NO_MODELS]).await;
+    picker.ready().await;
+    futures_util::future::join_all(engines.iter().map(FakeEngine::until_described)).await;
+    let address = |nth: &usize| engines[*nth].worker.address.to_string();
+    let cases: [(_, _, &[usize]); 4] = [
+        ("a", 200, &[0, 1]),
+        ("a", 3_000, &[1]),
+        ("b", 200, &[2, 3]),
+        ("sql", 200, &[3]),
+    ];
+    for (model, tokens, eligible) in cases {
+        let eligible: Vec<String> = eligible.iter().map(address).collect();
+        for number in 0..10 {
+            let body = chat(model, number, tokens).to_string();
+            let mut envoy = Envoy::new(&picker).await;
+            let endpoints = envoy.request(body.as_bytes(), None).await.expect("workers");
+            assert!(
+                endpoints.iter().all(|one| eligible.contains(one)),
+                "{model}, {tokens} tokens: {endpoints:?}"
+            );
+            envoy.respond("200", None).await;
+        }
+    }
+    let unknown = chat("c", 0, 200).to_string();
+    assert_eq!(
+        Envoy::new(&picker)
+            .await
+            .request(unknown.as_bytes(), None)
+            .await,
+        Err(404)
+    );
+}
+
+#[tokio::test]
+async fn each_request_counts_once_by_its_model_however_it_ends() {
+    let workers = workers(2).await;
+    let picker = picker(&workers, &[]).await;
+    let body = long_chat("counted");
+    let mut retried = Envoy::new(&picker).await;
+    let endpoints = retried.request(&body, None).await.expect("workers");
+    retried.respond("200", Some(&endpoints[1])).await;
+    let mut aborted = Envoy::new(&picker).await;
+    aborted.request(&body, None).await.expect("workers");
+    let mut rejected = Envoy::new(&picker).await;
+    assert_eq!(
+        rejected.request(&body, Some("192.168.1.99:8000")).await,
+        Err(503)
+    );
+    drop((retried, aborted, rejected));
+    for status in ["200", "499", "503"] {
+        let labels = [("model", crate::gateway::MODEL), ("status", status)];
+        crate::client::until_metric(&picker, "covey_model_requests_total", &labels, 1.0).await;
+    }
 }

@@ -99,6 +99,8 @@ async fn all_ranks_of_a_dead_address_are_unhealthy_and_no_request_fails() {
         "w0.data_parallel = 4",
         "policy = 'round-robin'",
         "limits.health_interval = '1h'",
+        // Without known models, the dead ranks would get no request at all.
+        "w0.models = ['test-model']",
     ];
     let gateway = gateway_at(&urls, &flags).await;
     for _ in 0..6 {
@@ -115,12 +117,11 @@ async fn all_ranks_of_a_dead_address_are_unhealthy_and_no_request_fails() {
         gateway.faults(Fault::Connect) <= 1,
         "unhealthy after the first failure"
     );
-    let workers = gateway.running.gateway().workers();
-    let workers = workers.all();
+    let workers = gateway.workers();
     assert_eq!(
         workers
             .iter()
-            .map(|worker| worker.is_up() == Some(false))
+            .map(|worker| worker.health().is_up() == Some(false))
             .collect::<Vec<_>>(),
         [true, true, true, true, false]
     );
@@ -130,15 +131,14 @@ async fn all_ranks_of_a_dead_address_are_unhealthy_and_no_request_fails() {
 async fn a_cache_size_without_a_rank_applies_to_each_rank() {
     let worker = FakeWorker::start(|_| vec![chat_json("hi")]).await;
     let gateway = gateway(&[&worker], &["w0.data_parallel = 2"]).await;
-    let workers = gateway.running.gateway().workers();
-    let workers = workers.all();
-    let probed = || workers.iter().all(|worker| worker.last_probe().is_some());
+    let workers = gateway.workers();
+    let probed = || workers.iter().all(|worker| worker.last_report().is_some());
     until("both are probed", probed).await;
     let capacities: Vec<_> = workers
         .iter()
         .map(|worker| {
             worker
-                .last_probe()
+                .last_report()
                 .and_then(|probed| probed.capacity_tokens)
         })
         .collect();

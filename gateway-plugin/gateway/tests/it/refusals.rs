@@ -17,7 +17,13 @@ async fn a_request_without_a_model_uses_the_first_one() {
 async fn without_a_reachable_worker_the_error_is_temporary_and_contains_no_address() {
     let gateway = gateway_at(&["http://127.0.0.1:1".to_owned()], &[]).await;
     until("the worker is down", || {
-        gateway.running.gateway().workers().all()[0].is_up() == Some(false)
+        gateway
+            .running
+            .gateway()
+            .router()
+            .roster()
+            .workers()
+            .all(|worker| worker.health().is_down())
     })
     .await;
     let (status, error) = error_of(gateway.chat(&chat_body("x", false)).await).await;

@@ -2,7 +2,8 @@
 
 use std::time::Duration;
 
-use covey::{AddedWorker, WorkerSpec};
+use covey::WorkerSpec;
+use covey_mesh::input::Local;
 use serde_json::Value;
 
 use crate::fake::{FakeWorker, chat_json, until};
@@ -168,35 +169,40 @@ async fn a_gateway_that_misses_a_removal_uses_the_new_url_and_the_old_one_does_n
     let covey = gateway.running.gateway().covey();
     let spec = WorkerSpec::parse(&format!("moved={}", old.url())).expect("a worker");
     let id = spec.id.clone();
-    covey
-        .add_worker(AddedWorker { spec, events: None })
-        .expect("no conflict");
+    covey.add_worker(spec).expect("no conflict");
     let labels = || {
         let record = covey
-            .plugin()
+            .router()
+            .link()
             .records()
             .into_iter()
             .find(|record| record.worker == id);
         record.map(|record| record.labels).unwrap_or_default()
     };
+    let set_labels = |labels| {
+        covey.router().link().submit(Local::Labelled {
+            worker: id.clone(),
+            labels,
+        })
+    };
     let is_published =
         |worker: &FakeWorker| labels().contains(&format!("url={}", worker.url()).into());
     let is_used = |worker: &FakeWorker| {
         covey
-            .workers()
-            .find(&id)
-            .is_some_and(|used| used.url == worker.url())
+            .router()
+            .worker(&id)
+            .is_some_and(|used| used.spec().url == worker.url())
     };
     until("the old URL is published", || is_published(&old)).await;
     let mut stale = labels();
-    assert!(covey.plugin().worker_labelled(
-        &id,
-        vec!["added=3".into(), format!("url={}", new.url()).into()]
-    ));
+    assert!(set_labels(vec![
+        "added=3".into(),
+        format!("url={}", new.url()).into()
+    ]));
     until("the new URL is used", || is_used(&new)).await;
     // Another gateway has missed the removal, too. The last label shows that its change has arrived.
     stale.push("other".into());
-    assert!(covey.plugin().worker_labelled(&id, stale));
+    assert!(set_labels(stale));
     until("the new URL is published again", || {
         labels().contains(&"other".into()) && is_published(&new)
     })

@@ -4,9 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 
-use covey::fleet::Role;
-use covey::request::Api;
-use covey::{Hints, WorkerSpec};
+use covey::{Api, Role, WorkerSpec};
 use serde_json::{Value, json};
 
 use crate::fake::{DONE, FakeWorker, Step, chat_json, delta, sse_head, until};
@@ -39,23 +37,26 @@ async fn reload(
         .expect("answered")
 }
 
+/// Answers requests that contain `slow` with a stream that waits for the test.
+fn slow_stream(request: &crate::fake::Recorded) -> Vec<Step> {
+    if !String::from_utf8_lossy(&request.body).contains("slow") {
+        return vec![chat_json("hi")];
+    }
+    vec![
+        sse_head(),
+        Step::Send(delta("one").into_bytes()),
+        Step::Await,
+        Step::Send(DONE.into()),
+    ]
+}
+
 /// The requests go to a changing pair of three workers. Five streams are in flight all the time.
 #[tokio::test(flavor = "multi_thread")]
 async fn no_request_fails_while_workers_are_added_and_removed() {
-    let slow = |request: &[u8]| String::from_utf8_lossy(request).contains("slow");
-    let script = move |request: &crate::fake::Recorded| match slow(&request.body) {
-        true => vec![
-            sse_head(),
-            Step::Send(delta("one").into_bytes()),
-            Step::Await,
-            Step::Send(DONE.into()),
-        ],
-        false => vec![chat_json("hi")],
-    };
     let workers = [
-        FakeWorker::start(script).await,
-        FakeWorker::start(script).await,
-        FakeWorker::start(script).await,
+        FakeWorker::start(slow_stream).await,
+        FakeWorker::start(slow_stream).await,
+        FakeWorker::start(slow_stream).await,
     ];
     let gateway = Arc::new(gateway(&[&workers[0], &workers[1]], &[]).await);
     gateway.ready().await;
@@ -118,12 +119,9 @@ async fn no_request_fails_while_workers_are_added_and_removed() {
             (200, r#"{"needs_restart":[]}"#.to_owned())
         );
         let ids: Vec<_> = gateway
-            .running
-            .gateway()
             .workers()
-            .all()
             .iter()
-            .map(|worker| worker.id.to_string())
+            .map(|worker| worker.id().to_string())
             .collect();
         assert_eq!(
             ids,
@@ -236,15 +234,16 @@ async fn new_workers_that_are_not_ready_or_only_prefill_are_never_selected() {
     let gateway = gateway(&[&worker], &[]).await;
     gateway.ready().await;
     let covey = Arc::clone(gateway.running.gateway().covey());
-    let prompt = covey.prompt(Some(Api::Completions), b"{}");
+    let request = Arc::new(covey.router().read(Some(Api::Completions), b"{}"));
     let changing = tokio::task::spawn_blocking({
         let covey = Arc::clone(&covey);
         move || {
             for round in 0..20 {
-                let mut config = covey::Config::clone(&covey.config());
+                let mut config = covey::Config::clone(&covey.router().config());
                 config.workers.truncate(1);
                 config.workers.extend((1..=100).map(|nth| WorkerSpec {
                     is_drained: nth % 2 == 0,
+                    models: config.models.clone(),
                     role: if nth % 2 == 0 {
                         Role::Both
                     } else {
@@ -259,9 +258,11 @@ async fn new_workers_that_are_not_ready_or_only_prefill_are_never_selected() {
     while !changing.is_finished() {
         assert_eq!(
             covey
-                .route(&prompt, &Hints::default())
+                .router()
+                .route(&request)
                 .expect("a worker")
                 .worker()
+                .spec()
                 .url,
             worker.url()
         );

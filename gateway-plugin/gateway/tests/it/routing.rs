@@ -143,7 +143,7 @@ async fn in_shadow_mode_the_choice_of_the_mesh_is_reported_and_not_used() {
         .await
         .expect("answered");
     let page: Value = serde_json::from_str(&page.text().await.expect("a body")).expect("JSON");
-    assert_eq!(page["config"]["routing_mode"], json!({MODEL: "shadow"}));
+    assert_eq!(page["config"]["routing_mode"], json!({"*": "shadow"}));
 }
 
 #[tokio::test]

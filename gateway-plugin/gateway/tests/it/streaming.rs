@@ -2,7 +2,6 @@
 
 use std::time::Duration;
 
-use covey_crdt::id::WorkerId;
 use covey_gateway::http::Fault;
 use covey_mesh::input::Load;
 use futures_util::StreamExt;
@@ -108,11 +107,7 @@ async fn a_disconnect_before_the_first_byte_cancels_the_request() {
 }
 
 fn load(gateway: &TestGateway) -> Load {
-    gateway
-        .running
-        .gateway()
-        .plugin()
-        .own_load(&WorkerId::new("w0", 0).expect("a name"))
+    gateway.workers()[0].own_load()
 }
 
 /// Agents that do not stream send their next request within a millisecond after the response, and through another gateway.

@@ -4,12 +4,13 @@ use std::collections::HashSet;
 use std::path::Path;
 use std::sync::{Arc, Mutex};
 
+use covey::fleet::FeedState;
 use covey::request::{Api, Envelope, Tokenizer, TokenizerOptions};
-use covey::router::FeedState;
-use covey_crdt::id::ModelName;
+
 use serde_json::{Value, json};
 
 use crate::fake::{FakeWorker, Recorded, Step, chat_json, reply, until};
+use crate::feeds::Engine as Publisher;
 use crate::gateway::{MODEL, TestGateway, chat_body, gateway, header};
 use crate::process::covey;
 
@@ -165,10 +166,10 @@ async fn send_to(gateway: &TestGateway, path: &str, request: &Value) -> u64 {
         gateway.placements() > before
     })
     .await;
-    let plugin = gateway.running.gateway().plugin();
-    let version = plugin.reading().version();
+    let link = gateway.router().link();
+    let version = link.reading().version();
     let start = std::time::Instant::now();
-    while plugin.reading().version() == version
+    while link.reading().version() == version
         && start.elapsed() < std::time::Duration::from_millis(300)
     {
         tokio::time::sleep(std::time::Duration::from_millis(5)).await;
@@ -210,7 +211,7 @@ async fn predictions_are_exact_in_every_turn_of_a_conversation() {
         assert!(turn == 0 || predicted > 300, "turn {turn}: {predicted}");
         messages.push(json!({"role": "assistant", "content": ANSWER}));
     }
-    let outcomes = gateway.running.gateway().covey().predictions().snapshot();
+    let outcomes = gateway.router().predictions();
     assert_eq!(outcomes.requests, [8, 0, 0]);
     assert!(
         outcomes.tokens[0] > 5_000
@@ -349,9 +350,9 @@ async fn a_worker_with_another_template_is_reported_in_metrics_and_by_the_doctor
 }
 
 #[tokio::test]
-async fn the_block_size_in_events_has_precedence_over_the_setting() {
+async fn a_wrong_block_size_is_named_as_the_cause() {
     let model = model_dir("chatml");
-    let (engine, worker) = engine(&model, 32, 0).await;
+    let (_engine, worker) = engine(&model, 32, 0).await;
     let path = model.path().to_str().expect("a path");
     let gateway = gateway(
         &[&worker],
@@ -359,46 +360,47 @@ async fn the_block_size_in_events_has_precedence_over_the_setting() {
     )
     .await;
     ready(&gateway).await;
-    let (of, id) = (
-        ModelName::new(MODEL).expect("a name"),
-        gateway.running.gateway().workers().all()[0].id.clone(),
+    gateway.router().probes().record_subscriber(
+        &gateway.workers()[0],
+        FeedState::Complete,
+        Some(32),
     );
-    gateway
-        .running
-        .gateway()
-        .covey()
-        .feed_changed(&id, FeedState::Complete, Some(32));
     send(&gateway, &chat_body(&question(0), false)).await;
     let report = doctor(&gateway).await;
     assert_eq!(report["workers"][0]["mismatch"], "block_size", "{report}");
-    let _named = gateway
-        .running
-        .gateway()
-        .covey()
-        .block_sizes()
-        .learned(&of, &id, 32);
-    assert_eq!(
-        send(&gateway, &chat_body(&question(0), false)).await,
-        0,
-        "another keyspace"
-    );
+}
+
+#[tokio::test]
+async fn the_block_size_in_events_has_precedence_over_the_setting() {
+    let model = model_dir("chatml");
+    let (engine, worker) = engine(&model, 4, 0).await;
+    let path = model.path().to_str().expect("a path");
+    let mut publisher = Publisher::start().await;
+    let events = format!("w0.events = '{}'", publisher.endpoint);
+    let gateway = gateway(
+        &[&worker],
+        &["--tokenizer", path, "tokens.block_tokens = 16", &events],
+    )
+    .await;
+    ready(&gateway).await;
+    let start = std::time::Instant::now();
+    // A publisher drops its events until it has received the subscription.
+    while doctor(&gateway).await["models"][0]["block_tokens"] != 4 {
+        assert!(start.elapsed().as_secs() < 30, "the events have no effect");
+        publisher.stored(100, 3).await;
+        tokio::time::sleep(std::time::Duration::from_millis(50)).await;
+    }
+    assert_eq!(send(&gateway, &chat_body(&question(0), false)).await, 0);
     let again = send(&gateway, &chat_body(&question(0), false)).await;
-    assert_eq!((again % 32, again), (0, engine.last_report()));
+    assert!(again > 0 && again == engine.last_report(), "{again}");
     let report = doctor(&gateway).await;
     assert_eq!(
         (
-            &report["models"][0]["block_tokens"],
-            &report["models"][0]["flag"]
+            &report["models"][0]["flag"],
+            &report["workers"][0]["mismatch"]
         ),
-        (&json!(32), &json!(16)),
+        (&json!(16), &Value::Null),
         "{report}"
-    );
-    assert_eq!(
-        (
-            &report["workers"][0]["mismatch"],
-            &report["workers"][0]["feed"]
-        ),
-        (&Value::Null, &json!("complete"))
     );
 }
 

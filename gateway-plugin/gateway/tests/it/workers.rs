@@ -13,7 +13,12 @@ async fn a_dead_worker_fails_no_request_and_is_marked_unhealthy_immediately() {
     let urls = ["http://127.0.0.1:1".to_owned(), alive.url()];
     let gateway = gateway_at(
         &urls,
-        &["policy = 'round-robin'", "limits.health_interval = '1h'"],
+        // Without known models, the dead worker would get no request at all.
+        &[
+            "policy = 'round-robin'",
+            "limits.health_interval = '1h'",
+            "w0.models = ['test-model']",
+        ],
     )
     .await;
     for _ in 0..6 {
@@ -32,10 +37,7 @@ async fn a_dead_worker_fails_no_request_and_is_marked_unhealthy_immediately() {
         "unhealthy after the first failure"
     );
     assert_eq!(counters.retry_count(), gateway.faults(Fault::Connect));
-    assert_eq!(
-        gateway.running.gateway().workers().all()[0].is_up(),
-        Some(false)
-    );
+    assert_eq!(gateway.workers()[0].health().is_up(), Some(false));
     assert_eq!(gateway.placements(), 6, "only accepted requests are placed");
 }
 
@@ -67,7 +69,7 @@ async fn a_request_that_a_busy_worker_rejects_is_sent_to_another_one() {
         assert!(counters.retry_count() >= 1, "{status}");
         assert_eq!(counters.retry_count(), gateway.faults(Fault::Busy));
         assert_eq!(
-            gateway.running.gateway().workers().all()[0].is_up(),
+            gateway.workers()[0].health().is_up(),
             Some(true),
             "busy is not down"
         );
@@ -108,7 +110,7 @@ async fn an_unhealthy_worker_gets_no_requests_until_it_recovers() {
     let sick = FakeWorker::start(|_| vec![chat_json("hi")]).await;
     let other = FakeWorker::start(|_| vec![chat_json("hi")]).await;
     let gateway = gateway(&[&sick, &other], &["policy = 'round-robin'"]).await;
-    let state = || gateway.running.gateway().workers().all()[0].is_up();
+    let state = || gateway.workers()[0].health().is_up();
     until("it is checked", || state() == Some(true)).await;
     sick.healthy.store(false, Ordering::SeqCst);
     until("it is unhealthy", || state() == Some(false)).await;
@@ -141,8 +143,7 @@ async fn a_gateway_without_live_workers_is_not_ready() {
     ];
     let gateway = gateway(&[&workers[0], &workers[1]], &[]).await;
     gateway.ready().await;
-    let down =
-        |worker: usize| gateway.running.gateway().workers().all()[worker].is_up() == Some(false);
+    let down = |worker: usize| gateway.workers()[worker].health().is_up() == Some(false);
     let readyz = || async {
         let response = gateway
             .client
@@ -174,7 +175,7 @@ async fn a_gateway_without_live_workers_is_not_ready() {
 async fn a_probe_reads_start_time_and_capacity() {
     let worker = FakeWorker::start(|_| vec![chat_json("hi")]).await;
     let gateway = gateway(&[&worker], &[]).await;
-    let probed = || gateway.running.gateway().workers().all()[0].last_probe();
+    let probed = || gateway.workers()[0].last_report();
     until("it is probed", || probed().is_some()).await;
     let found = probed().expect("probed");
     assert_eq!(
@@ -208,14 +209,13 @@ async fn a_worker_that_is_busy_with_requests_of_others_gets_none() {
     ];
     let flags = [&mesh[..], &["--mesh-seeds", "127.0.0.1:1"]].concat();
     let gateway = gateway(&[&busy, &other], &flags).await;
-    let plugin = || gateway.running.gateway().plugin();
-    let id = gateway.running.gateway().workers().all()[0].id.clone();
+    let (router, worker) = (gateway.router(), &gateway.workers()[0]);
     until("its report is read", || {
-        plugin().external_load(&id).requests == 40
+        router.external_load(worker).requests == 40
     })
     .await;
     until("the gateway detects that it is alone", || {
-        plugin().unreachable_share() > 0.0 && !plugin().is_stale()
+        router.link().view().unreachable_share() > 0.0 && !router.link().is_stale()
     })
     .await;
     for nth in 0..8 {
@@ -229,7 +229,7 @@ async fn a_worker_that_is_busy_with_requests_of_others_gets_none() {
         );
     }
     busy.reported_requests.store(0, Ordering::SeqCst);
-    until("it is idle", || plugin().external_load(&id).requests == 0).await;
+    until("it is idle", || router.external_load(worker).requests == 0).await;
     let mut seen = false;
     for nth in 0..32 {
         let prompt = format!("later {nth} {}", "x".repeat(2_000));

@@ -153,6 +153,8 @@ async fn a_failed_worker_and_its_substitute_are_two_spans_of_one_trace() {
     let flags = [
         &format!("traces.endpoint = '{}'", collector.url()),
         "policy = 'round-robin'",
+        // Without known models, the dead worker would get no request at all.
+        "w1.models = ['test-model']",
     ];
     let urls = [worker.url(), "http://127.0.0.1:1".to_owned()];
     let process = Process::at(

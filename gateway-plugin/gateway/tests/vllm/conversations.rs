@@ -8,7 +8,7 @@ use std::time::Duration;
 use serde_json::{Value, json};
 
 use crate::engine::BLOCK_TOKENS;
-use crate::gateway::{MODEL, header};
+use crate::gateway::header;
 
 /// Time between a response and the next turn. The engine's events need some milliseconds to reach every gateway, more if the
 /// machine is busy.
@@ -66,6 +66,7 @@ impl fmt::Display for Failure {
 pub(crate) struct Plan {
     /// Start of all request ids and prompts. Plans with different names have no common prefix of a whole block.
     pub(crate) name: &'static str,
+    pub(crate) model: &'static str,
     /// Number of the first conversation.
     pub(crate) first: usize,
     pub(crate) conversations: usize,
@@ -113,7 +114,7 @@ async fn converse(
             .collect();
         messages.push(json!({"role": "user", "content": format!("{id}: {}", words.join(", "))}));
         let gateway = &gateways[(conversation + turn) % gateways.len()];
-        let mut result = chat(http, gateway, &id, &messages, turn % 2 == 1).await;
+        let mut result = chat(http, gateway, plan.model, &id, &messages, turn % 2 == 1).await;
         if let (Ok(turn), Some(Ok(previous))) = (&mut result, turns.last()) {
             turn.is_evicted = turn.cached_tokens + (BLOCK_TOKENS as u64) < previous.prompt_tokens;
         }
@@ -134,6 +135,7 @@ async fn converse(
 async fn chat(
     http: &reqwest::Client,
     gateway: &str,
+    model: &str,
     id: &str,
     messages: &[Value],
     is_stream: bool,
@@ -142,7 +144,7 @@ async fn chat(
         request_id: id.to_owned(),
         error,
     };
-    let mut body = json!({"model": MODEL, "messages": messages, "temperature": 0, "max_tokens": 24, "ignore_eos": true});
+    let mut body = json!({"model": model, "messages": messages, "temperature": 0, "max_tokens": 24, "ignore_eos": true});
     if is_stream {
         body["stream"] = json!(true);
         body["stream_options"] = json!({"include_usage": true});

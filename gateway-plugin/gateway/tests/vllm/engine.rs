@@ -12,8 +12,10 @@ use std::time::{Duration, Instant};
 
 use serde_json::{Value, json};
 
-use crate::gateway::{MODEL, client};
+use crate::gateway::client;
 
+/// Name of the second model. It has more layers than the first one, and the same tokenizer.
+pub(crate) const OTHER_MODEL: &str = "other-model";
 /// Tokens in one cache block. vLLM on a CPU needs a multiple of 32.
 pub(crate) const BLOCK_TOKENS: usize = 32;
 /// Blocks in the cache of each engine.
@@ -23,6 +25,7 @@ const START_MAX: Duration = Duration::from_secs(1_200);
 
 /// Directory of the model, and the fixture that it was written from.
 pub(crate) struct Model {
+    name: &'static str,
     dir: tempfile::TempDir,
     pub(crate) fixture: Value,
 }
@@ -31,7 +34,7 @@ impl Model {
     /// Name of the model in the fixture that provides the chat template. The template supports tools and reasoning.
     pub(crate) const TEMPLATE: &str = "reasoning";
 
-    pub(crate) fn write() -> Self {
+    pub(crate) fn write(name: &'static str, layers: u32) -> Self {
         let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../tests/tokens/cases.json");
         let fixture: Value =
             serde_json::from_slice(&std::fs::read(path).expect("a fixture")).expect("JSON");
@@ -54,7 +57,7 @@ impl Model {
         let config = json!({
             "architectures": ["LlamaForCausalLM"], "model_type": "llama", "torch_dtype": "float32",
             "vocab_size": ids.chain(added).max().expect("tokens") + 1, "max_position_embeddings": 8192,
-            "hidden_size": 64, "intermediate_size": 128, "num_hidden_layers": 1, "num_attention_heads": 2,
+            "hidden_size": 64, "intermediate_size": 128, "num_hidden_layers": layers, "num_attention_heads": 2,
             "num_key_value_heads": 1, "head_dim": 32, "hidden_act": "silu", "rms_norm_eps": 1e-5,
             "bos_token_id": 0, "eos_token_id": 6,
         });
@@ -66,7 +69,7 @@ impl Model {
         ] {
             std::fs::write(dir.path().join(name), content.to_string()).expect("written");
         }
-        Self { dir, fixture }
+        Self { name, dir, fixture }
     }
 
     pub(crate) fn path(&self) -> &Path {
@@ -79,6 +82,7 @@ pub(crate) struct Engine {
     child: Child,
     python: PathBuf,
     model: PathBuf,
+    pub(crate) model_name: &'static str,
     log: PathBuf,
     port: u16,
     /// Port of the KV events. Replays are served at the next one.
@@ -96,12 +100,14 @@ impl Engine {
     pub(crate) fn start(python: &Path, model: &Model, logs: &Path, name: &str) -> Self {
         let (port, events_port) = (free_ports(1), free_ports(2));
         let log = logs.join(format!("{name}.log"));
-        let child = spawn(python, model.path(), &log, port, events_port);
+        let child = spawn(python, model.path(), model.name, &log, port, events_port);
+        let model_name = model.name;
         let (python, model) = (python.to_owned(), model.path().to_owned());
         Self {
             child,
             python,
             model,
+            model_name,
             log,
             port,
             events_port,
@@ -157,6 +163,7 @@ impl Engine {
         self.child = spawn(
             &self.python,
             &self.model,
+            self.model_name,
             &self.log,
             self.port,
             self.events_port,
@@ -174,7 +181,14 @@ impl Engine {
     }
 }
 
-fn spawn(python: &Path, model: &Path, log: &Path, port: u16, events_port: u16) -> Child {
+fn spawn(
+    python: &Path,
+    model: &Path,
+    name: &str,
+    log: &Path,
+    port: u16,
+    events_port: u16,
+) -> Child {
     let events = json!({
         "enable_kv_cache_events": true, "publisher": "zmq",
         // vLLM binds only `*` and `ipc://`. It connects to any other address.
@@ -189,7 +203,7 @@ fn spawn(python: &Path, model: &Path, log: &Path, port: u16, events_port: u16) -
     command.arg("serve").arg(model);
     command.args([
         "--served-model-name",
-        MODEL,
+        name,
         "--host",
         "127.0.0.1",
         "--port",

@@ -11,10 +11,11 @@ use crate::fleet::Fleet;
 use crate::gateway::{MODEL, client};
 use crate::report::Report;
 
-/// Resets both caches. The next request of each conversation must be predicted to find nothing.
+/// Resets all caches. The next request of each conversation must be predicted to find nothing.
 pub(crate) async fn reset(report: &mut Report, engines: &[Engine], fleet: &Fleet) {
     let plan = Plan {
         name: "reset",
+        model: MODEL,
         first: 0,
         conversations: 6,
         turns: 2,
@@ -25,7 +26,7 @@ pub(crate) async fn reset(report: &mut Report, engines: &[Engine], fleet: &Fleet
     for engine in engines {
         engine.reset().await;
         // vLLM publishes the event with its next batch, so the engine needs a request that does not come from a gateway.
-        let body = json!({"model": MODEL, "prompt": [1, 2, 3], "max_tokens": 1});
+        let body = json!({"model": engine.model_name, "prompt": [1, 2, 3], "max_tokens": 1});
         let response = client()
             .post(format!("{}/v1/completions", engine.url()))
             .json(&body)
@@ -62,6 +63,7 @@ pub(crate) async fn restart(report: &mut Report, engines: &mut [Engine], fleet: 
     let killed = "w1";
     let load = Plan {
         name: "load",
+        model: MODEL,
         first: 0,
         conversations: 24,
         turns: 4,
@@ -79,40 +81,7 @@ pub(crate) async fn restart(report: &mut Report, engines: &mut [Engine], fleet: 
     let (mut turns, killed_ms) = tokio::join!(run(&urls, load), kill);
     report.progress("killed an engine under load and started it again");
 
-    let is_ready = AtomicBool::new(false);
-    let start = async {
-        engines[1].ready().await;
-        is_ready.store(true, Ordering::Relaxed);
-    };
-    let light = Plan {
-        name: "light",
-        first: 0,
-        conversations: 2,
-        turns: 4,
-        words: 20,
-        parallel: 2,
-    };
-    let more = async {
-        let mut turns = Vec::new();
-        for round in 0.. {
-            if is_ready.load(Ordering::Relaxed) {
-                break;
-            }
-            turns.extend(
-                run(
-                    &urls,
-                    Plan {
-                        first: round * light.conversations,
-                        ..light
-                    },
-                )
-                .await,
-            );
-            tokio::time::sleep(Duration::from_millis(500)).await;
-        }
-        turns
-    };
-    turns.extend(tokio::join!(start, more).1);
+    turns.extend(until_ready(&mut engines[1], &urls).await);
     let mut lost = Vec::new();
     let mut in_flight = 0;
     for failure in turns.iter().filter_map(|turn| turn.as_ref().err()) {
@@ -161,6 +130,45 @@ pub(crate) async fn restart(report: &mut Report, engines: &mut [Engine], fleet: 
         turns.len(),
         &mismatches(&turns),
     );
+}
+
+/// Sends a light load until an engine is ready.
+async fn until_ready(engine: &mut Engine, urls: &[String]) -> Vec<Result<Turn, Failure>> {
+    let is_ready = AtomicBool::new(false);
+    let start = async {
+        engine.ready().await;
+        is_ready.store(true, Ordering::Relaxed);
+    };
+    let light = Plan {
+        name: "light",
+        model: MODEL,
+        first: 0,
+        conversations: 2,
+        turns: 4,
+        words: 20,
+        parallel: 2,
+    };
+    let more = async {
+        let mut turns = Vec::new();
+        for round in 0.. {
+            if is_ready.load(Ordering::Relaxed) {
+                break;
+            }
+            turns.extend(
+                run(
+                    urls,
+                    Plan {
+                        first: round * light.conversations,
+                        ..light
+                    },
+                )
+                .await,
+            );
+            tokio::time::sleep(Duration::from_millis(500)).await;
+        }
+        turns
+    };
+    tokio::join!(start, more).1
 }
 
 /// Describes wrong predictions and failed requests.

@@ -5,8 +5,17 @@ use std::time::{Duration, Instant};
 use serde_json::Value;
 
 use crate::engine::{BLOCK_TOKENS, Engine, Model};
-use crate::gateway::{Secret, client, secret};
+use crate::gateway::{NO_MODELS, Secret, client, secret};
 use crate::process::Process;
+
+/// Source of the endpoints of the KV events.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Endpoints {
+    /// The settings of each worker.
+    Configured,
+    /// The page `/kv_event_sources` of each worker.
+    Reported,
+}
 
 pub(crate) struct Fleet {
     pub(crate) gateways: Vec<Process>,
@@ -16,11 +25,17 @@ pub(crate) struct Fleet {
 impl Fleet {
     /// Starts the gateways. `urls` are the addresses at which they reach the engines, in the same order. Waits until the mesh
     /// has read the events of every engine.
-    pub(crate) async fn start(engines: &[Engine], urls: &[String], model: &Model) -> Self {
+    pub(crate) async fn start(
+        engines: &[Engine],
+        urls: &[String],
+        model: &Model,
+        endpoints: Endpoints,
+    ) -> Self {
         let secret = secret();
         let mut gateways: Vec<Process> = Vec::new();
         for name in ["gw-a", "gw-b", "gw-c"] {
             let mut flags = vec![
+                NO_MODELS.to_owned(),
                 "expose_decisions = true".to_owned(),
                 "tokens.trust_request_chat_template = true".to_owned(),
             ];
@@ -34,7 +49,9 @@ impl Fleet {
             }
             flags.push(format!("tokens.block_tokens = {BLOCK_TOKENS}"));
             for (at, engine) in engines.iter().enumerate() {
-                flags.extend(engine.event_settings(&format!("w{at}")));
+                if endpoints == Endpoints::Configured {
+                    flags.extend(engine.event_settings(&format!("w{at}")));
+                }
             }
             if let Some(first) = gateways.first() {
                 let address = first
@@ -58,7 +75,7 @@ impl Fleet {
         };
         fleet
             .until("the mesh reads all events", |feeds| {
-                feeds.iter().all(|feed| feed["is_complete"] == true)
+                feeds.len() == engines.len() && feeds.iter().all(|feed| feed["is_complete"] == true)
             })
             .await;
         fleet

@@ -1,10 +1,22 @@
 //! Lookups of placed coverage after random changes, compared with a search of all prefixes (I8).
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::LazyLock;
 
 use proptest::prelude::*;
 
 use super::*;
+use crate::bits::Bits;
+use crate::fleet::Worker;
+
+/// A fleet in which the workers 2 to 5 have large numbers, so that they compete for the seats of the workers 0 and 1.
+static LARGE_FLEET: LazyLock<(Arc<Fleet>, Vec<Arc<Worker>>)> = LazyLock::new(|| {
+    let fleet = Arc::new(Fleet::default());
+    let others = 6..6 + u64::from(Bits::INLINE);
+    let all = (0..2).chain(others).chain(2..6);
+    let in_use = all.map(|no| fleet.intern(&worker(no))).collect();
+    (fleet, in_use)
+});
 
 /// The state after all changes.
 #[derive(Clone, Debug, Default)]
@@ -271,9 +283,12 @@ proptest! {
     fn lookups_equal_a_full_search_of_the_same_version(
         rolls in prop::collection::vec(any::<u64>(), 200..1200),
         bits in prop::sample::select(vec![2u32, 4, 8, 16, 48]),
+        is_large in any::<bool>(),
     ) {
         let mut rng = TestRng(rolls.into_iter());
-        let (index, mut writer) = index();
+        let fleet = if is_large { Arc::clone(&LARGE_FLEET.0) } else { Arc::default() };
+        let index = Arc::new(Index::new(fleet));
+        let mut writer = index.writer(REPLICA_ID);
         let (mut world, mut changes) = (World::default(), 0);
         let mut versions = BTreeMap::from([(0, World::default())]);
         let mut held = Vec::new();

@@ -15,7 +15,7 @@ use covey_crdt::lane::LaneId;
 use covey_mesh::input::Load;
 
 use super::*;
-use crate::fleet::{WorkerNo, Workers};
+use crate::fleet::{Fleet, WorkerNo};
 
 const REPLICA_ID: ReplicaId = ReplicaId(7);
 
@@ -180,7 +180,7 @@ fn only_the_load_of_other_live_gateways_is_included() {
 
 #[test]
 fn numbers_of_removed_workers_are_reused() {
-    let workers: Arc<Workers> = Arc::default();
+    let workers: Arc<Fleet> = Arc::default();
     let index = Arc::new(Index::new(Arc::clone(&workers)));
     let mut writer = index.writer(REPLICA_ID);
     for no in 0..500u64 {

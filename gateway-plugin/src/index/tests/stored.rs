@@ -254,7 +254,7 @@ proptest! {
 
     #[test]
     fn a_worker_has_the_prompt_up_to_the_first_block_that_it_lacks(steps in prop::collection::vec(step(), 1..60)) {
-        let workers: Arc<Workers> = Arc::default();
+        let workers: Arc<Fleet> = Arc::default();
         let index = Arc::new(Index::new(Arc::clone(&workers)));
         let mut writer = index.writer(REPLICA_ID);
         let mut rig = Rig { replica: Replica::default(), has: vec![Has::default(); WORKERS], now: 0 };

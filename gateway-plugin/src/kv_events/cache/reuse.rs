@@ -5,7 +5,7 @@
 //! has shown that it reports reuse. The sign is a repeated store of at least two blocks, followed in the same batch by a
 //! store behind its last block: a request that computes a prompt again stores all of it in one event.
 //!
-//! Not here: the copies themselves (`copies`).
+//! Source: vLLM's [cache manager](https://github.com/vllm-project/vllm/blob/v0.32.0/vllm/v1/core/kv_cache_manager.py).
 
 use covey_crdt::lane::LaneId;
 

@@ -1,6 +1,4 @@
-//! Configuration, inputs and outputs of an [`Subscriber`](super::Subscriber).
-//!
-//! Not here: their effects (`subscriber`).
+//! Configuration, inputs and outputs of a [`Subscriber`](super::Subscriber).
 
 use bytes::Bytes;
 pub use covey_crdt::change::FeedView;
@@ -136,7 +134,8 @@ pub struct SubscriberState {
 }
 
 /// Reason for a new generation.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, strum::IntoStaticStr)]
+#[strum(serialize_all = "snake_case")]
 pub enum Why {
     /// The first batches are not available.
     Late,
@@ -159,16 +158,8 @@ pub enum Why {
 impl Why {
     /// Returns the name used in logs.
     #[must_use]
-    pub const fn name(self) -> &'static str {
-        match self {
-            Self::Late => "late",
-            Self::Gap => "gap",
-            Self::Restart => "restart",
-            Self::Recovered => "recovered",
-            Self::Outrun => "outrun",
-            Self::Stranded => "stranded",
-            Self::Raised => "raised",
-        }
+    pub fn name(self) -> &'static str {
+        self.into()
     }
 }
 

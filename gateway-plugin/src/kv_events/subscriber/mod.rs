@@ -1,4 +1,4 @@
-//! [`Subscriber`]: follows the numbered batches of one engine and creates ops. It has no I/O: the gateway (`runner`) and the
+//! [`Subscriber`]: follows the numbered batches of one engine and creates ops. It has no I/O: the runtime and the
 //! simulator pass inputs and the time, and execute its outputs.
 //!
 //! An op depends on the previous state and the batch only (P3), so all gateways that read an engine create equal ops. Each
@@ -244,6 +244,7 @@ impl Subscriber {
             self.apply_buffered(now);
         } else {
             match self.prints.of(batch.seq) {
+                // A replay and the subscription can both deliver a batch.
                 Some(print) if print == batch.print => {}
                 // The batch is too old to be compared. A replay shows whether the engine restarted.
                 None if self.has_replay() => self.hurry_check(now),
@@ -290,6 +291,7 @@ impl Subscriber {
             changes = self.cache.apply(&batch.events);
         }
         if is_other_rank || batch.is_damaged {
+            // The skipped events can have changed the cache, so the state is not exact (I7).
             self.cache.set_incomplete();
         }
         self.publish(&changes, false);
@@ -325,11 +327,13 @@ impl Subscriber {
         let is_same_engine = incarnation.boot_id == old.boot_id;
         self.incarnation = Some(incarnation);
         if is_same_engine {
+            // An operator has discarded the coverage. The cache is unchanged, so it is published again.
             if self.has_state && !is_active(Mutant::RaisedContinues) {
                 self.start_generation(Why::Raised);
             }
             return;
         }
+        // The engine has restarted. The connection can still hold batches of the old process.
         self.discard_state();
         (self.generation, self.asks_gateways) = (Generation::default(), false);
         (self.has_replayed, self.keeps_no_batches, self.is_live) = (false, false, false);

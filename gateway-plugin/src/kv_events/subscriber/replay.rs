@@ -3,7 +3,9 @@
 //! A replay starts with the last batch that was applied, not with the next one: if the engine has the same batch, it did
 //! not restart. Engines keep a limited number of batches, so a replay can start later than requested.
 //!
-//! Not here: connections (`connection`), the state of other gateways (`hand_off`). Each request has a deadline.
+//! Each request has a deadline. The engine's side is `_service_replay` in
+//! [vLLM](https://github.com/vllm-project/vllm/blob/v0.32.0/vllm/distributed/kv_events.py) and
+//! [SGLang](https://github.com/sgl-project/sglang/blob/v0.5.23/python/sglang/srt/disaggregation/kv_events.py).
 
 use covey_mesh::feed::Role;
 use covey_mesh::input::MonoTime;

@@ -71,6 +71,7 @@ impl Subscriber {
         } else if self.has_replay() {
             self.proven_at.plus_ms(SILENT_MS_MAX)
         } else {
+            // Without replays, a silent engine cannot be distinguished from an idle one.
             MonoTime { us: u64::MAX }
         }
     }

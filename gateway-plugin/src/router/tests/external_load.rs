@@ -6,79 +6,76 @@ use super::*;
 
 #[test]
 fn additional_requests_of_workers_count_until_the_report_expires() {
-    let (plugin, now_us) = on_a_clock();
-    let mut feed = plugin.feed(ReplicaId(1));
-    ["a", "b"]
-        .iter()
-        .for_each(|name| plugin.worker_seen(&id(name)));
-    let (a, b) = (id("a"), id("b"));
-    let first = plugin
-        .route(&long_prompt(1), &Hints::default())
-        .expect("both are usable");
-    let (busy, other) = if first.worker == a { (a, b) } else { (b, a) };
-    assert_eq!(plugin.accounted_requests(&busy), 1);
+    let (router, now_us) = on_a_clock(config(&["a", "b"]));
+    let mut host = router.mesh_host(ReplicaId(1), None);
+    let (a, b) = (worker(&router, "a"), worker(&router, "b"));
+    let first = route(&router, &long_prompt(1));
+    let (busy, other) = if first.worker().no() == a.no() {
+        (a, b)
+    } else {
+        (b, a)
+    };
+    assert_eq!(router.link().accounted(&busy).requests, 1);
 
-    plugin.worker_total_reported(&busy, 1, 1);
+    router.probes().record_total(&busy, 1, 1);
     assert_eq!(
-        plugin.external_load(&busy),
+        router.external_load(&busy),
         Load::default(),
         "the request of this gateway"
     );
-    plugin.worker_total_reported(&busy, 4, 0);
+    router.probes().record_total(&busy, 4, 0);
     assert_eq!(
-        plugin.external_load(&busy),
+        router.external_load(&busy),
         Load {
             requests: 3,
             queued_tokens: 6_000
         },
         "as large as those of this gateway"
     );
-    plugin.worker_total_reported(&busy, 4, 3);
+    router.probes().record_total(&busy, 4, 3);
     assert_eq!(
-        plugin.external_load(&busy).requests,
+        router.external_load(&busy).requests,
         1,
         "gateways had more requests before the probe"
     );
-    feed.load(
+    host.load(
         ReplicaId(9),
-        &busy,
+        busy.id(),
         Some(Load {
             requests: 3,
             queued_tokens: 10,
         }),
     );
-    assert_eq!(feed.publish(), None);
-    plugin.worker_total_reported(&busy, 4, 0);
+    assert_eq!(host.publish(), None);
+    router.probes().record_total(&busy, 4, 0);
     assert_eq!(
-        plugin.external_load(&busy),
+        router.external_load(&busy),
         Load::default(),
         "the requests of another gateway"
     );
 
-    plugin.worker_total_reported(&other, 8, 0);
-    let whole = plugin
-        .route(&long_prompt(9), &Hints::default())
-        .expect("both are usable");
+    router.probes().record_total(&other, 8, 0);
+    let whole = route(&router, &long_prompt(9));
     assert_eq!(
-        whole.worker, other,
+        whole.worker().id(),
+        other.id(),
         "ignored while all gateways are connected"
     );
     drop(whole);
-    plugin.set_unreachable_share(0.5);
-    let next = plugin
-        .route(&long_prompt(2), &Hints::default())
-        .expect("both are usable");
+    router.link().view().set_unreachable_share(0.5);
+    let next = route(&router, &long_prompt(2));
     assert_eq!(
-        (&next.worker, next.runners_up[0].queued_tokens),
-        (&busy, 16_000)
+        (
+            next.worker().id(),
+            next.decision().runners_up[0].queued_tokens
+        ),
+        (busy.id(), 16_000)
     );
     now_us.store(20_000_000, Ordering::Relaxed);
-    let later = plugin
-        .route(&long_prompt(3), &Hints::default())
-        .expect("both are usable");
+    let later = route(&router, &long_prompt(3));
     assert_eq!(
-        (&later.worker, later.queued_tokens),
-        (&other, 0),
+        (later.worker().id(), later.decision().chosen.queued_tokens),
+        (other.id(), 0),
         "the report has expired"
     );
 }

@@ -9,29 +9,24 @@ use super::*;
 const PAUSE_US: u64 = 20_000;
 
 /// Returns the number of requests for each worker, if the workers compute `pace` tokens per second.
-fn arrived(plugin: &Plugin, now_us: &AtomicU64, pace: &[u64], count: u64) -> Vec<u64> {
-    let mut queues: Vec<VecDeque<(Ticket, u64)>> = pace.iter().map(|_| VecDeque::new()).collect();
+fn arrived(router: &Arc<Router>, now_us: &AtomicU64, pace: &[u64], count: u64) -> Vec<u64> {
+    let mut queues: Vec<VecDeque<(Lease, u64)>> = pace.iter().map(|_| VecDeque::new()).collect();
     let mut arrived = vec![0; pace.len()];
     for nth in 0..count {
         let key = long_prompt(nth);
-        let routed = plugin
-            .route(&key, &Hints::default())
-            .expect("all are usable");
-        let at = usize::from(routed.worker.name().as_bytes()[0] - b'a');
+        let lease = route(router, &key);
+        let at = usize::from(lease.worker().id().name().as_bytes()[0] - b'a');
         arrived[at] += 1;
         let now = now_us.load(Ordering::Relaxed);
         let begins = queues[at].back().map_or(now, |(_, ends)| *ends).max(now);
-        queues[at].push_back((
-            routed.ticket,
-            begins + key.prompt_tokens() * 1_000_000 / pace[at],
-        ));
+        queues[at].push_back((lease, begins + key.prompt_tokens() * 1_000_000 / pace[at]));
         for step in 1..=20 {
             let later = now + step * PAUSE_US / 20;
             now_us.store(later, Ordering::Relaxed);
             for queue in &mut queues {
                 while queue.front().is_some_and(|(_, ends)| *ends <= later) {
-                    let (mut ticket, _) = queue.pop_front().expect("looked at");
-                    plugin.answering(&mut ticket);
+                    let (mut lease, _) = queue.pop_front().expect("looked at");
+                    lease.first_token();
                 }
             }
         }
@@ -41,13 +36,10 @@ fn arrived(plugin: &Plugin, now_us: &AtomicU64, pace: &[u64], count: u64) -> Vec
 
 #[test]
 fn a_slow_worker_gets_fewer_requests_until_it_is_fast_again() {
-    let (plugin, now_us) = on_a_clock();
-    ["a", "b", "c", "d"]
-        .iter()
-        .for_each(|name| plugin.worker_seen(&id(name)));
+    let (router, now_us) = on_a_clock(config(&["a", "b", "c", "d"]));
     let share = |pace: &[u64]| {
-        arrived(&plugin, &now_us, pace, 2_000);
-        let arrived = arrived(&plugin, &now_us, pace, 1_000);
+        arrived(&router, &now_us, pace, 2_000);
+        let arrived = arrived(&router, &now_us, pace, 1_000);
         arrived[3] as f64 / (arrived.iter().sum::<u64>() as f64 / 4.0)
     };
     // The load is 100,000 tokens per second, and the workers compute 148,000.
@@ -63,18 +55,16 @@ fn a_slow_worker_gets_fewer_requests_until_it_is_fast_again() {
 /// Hazard: a long prompt counts as queued until its response starts, although most of it is computed before.
 #[test]
 fn queues_of_other_gateways_become_shorter_with_time() {
-    let (plugin, now_us) = on_a_clock();
-    ["a", "b"]
-        .iter()
-        .for_each(|name| plugin.worker_seen(&id(name)));
-    let mut feed = plugin.feed(ReplicaId(1));
+    let (router, now_us) = on_a_clock(config(&["a", "b"]));
+    let mut host = router.mesh_host(ReplicaId(1), None);
     let chosen = || {
-        let routed = plugin
-            .route(&long_prompt(1), &Hints::default())
-            .expect("both are usable");
-        (routed.worker.clone(), routed.queued_tokens)
+        let lease = route(&router, &long_prompt(1));
+        (
+            lease.worker().id().clone(),
+            lease.decision().chosen.queued_tokens,
+        )
     };
-    feed.load(
+    host.load(
         ReplicaId(9),
         &id("a"),
         Some(Load {
@@ -82,10 +72,10 @@ fn queues_of_other_gateways_become_shorter_with_time() {
             queued_tokens: 30_000,
         }),
     );
-    assert_eq!(feed.publish(), None);
+    assert_eq!(host.publish(), None);
     assert_eq!(chosen(), (id("b"), 0));
     now_us.store(6_000_001, Ordering::Relaxed);
-    feed.load(
+    host.load(
         ReplicaId(9),
         &id("b"),
         Some(Load {
@@ -93,7 +83,7 @@ fn queues_of_other_gateways_become_shorter_with_time() {
             queued_tokens: 10_000,
         }),
     );
-    assert_eq!(feed.publish(), None);
+    assert_eq!(host.publish(), None);
     assert_eq!(
         chosen(),
         (id("a"), 6_000),
@@ -104,12 +94,11 @@ fn queues_of_other_gateways_become_shorter_with_time() {
 /// Hazard: the queue of a gateway that has stopped is removed without being computed.
 #[test]
 fn the_queue_of_a_stopped_gateway_does_not_affect_the_speed() {
-    let (plugin, now_us) = on_a_clock();
-    plugin.worker_seen(&id("a"));
-    let mut feed = plugin.feed(ReplicaId(1));
+    let (router, now_us) = on_a_clock(config(&["a"]));
+    let mut host = router.mesh_host(ReplicaId(1), None);
     let mut queued_later = |after: Option<Load>| {
         let began = now_us.load(Ordering::Relaxed);
-        feed.load(
+        host.load(
             ReplicaId(9),
             &id("a"),
             Some(Load {
@@ -118,8 +107,8 @@ fn the_queue_of_a_stopped_gateway_does_not_affect_the_speed() {
             }),
         );
         now_us.store(began + 1_000_000, Ordering::Relaxed);
-        feed.load(ReplicaId(9), &id("a"), after);
-        feed.load(
+        host.load(ReplicaId(9), &id("a"), after);
+        host.load(
             ReplicaId(8),
             &id("a"),
             Some(Load {
@@ -128,12 +117,12 @@ fn the_queue_of_a_stopped_gateway_does_not_affect_the_speed() {
             }),
         );
         now_us.store(began + 2_000_000, Ordering::Relaxed);
-        assert_eq!(feed.publish(), None);
-        let queued = plugin
-            .route(&long_prompt(1), &Hints::default())
-            .expect("it is usable")
+        assert_eq!(host.publish(), None);
+        let queued = route(&router, &long_prompt(1))
+            .decision()
+            .chosen
             .queued_tokens;
-        feed.load(ReplicaId(8), &id("a"), None);
+        host.load(ReplicaId(8), &id("a"), None);
         queued
     };
     assert_eq!(

@@ -1,42 +1,33 @@
-//! A plugin with a real node, without I/O.
-//!
-//! Not here: the tests that use it.
+//! A router with a real node, without I/O.
 
 use super::*;
 
-/// A plugin with its node.
+/// A router with its node.
 pub(super) struct Rig {
-    pub(super) plugin: Arc<Plugin>,
+    pub(super) router: Arc<Router>,
     pub(super) node: Node,
-    pub(super) feed: Feed,
+    pub(super) host: MeshHost,
     pub(super) submitted: Arc<Mutex<Vec<Local>>>,
     pub(super) now: MonoTime,
 }
 
 impl Rig {
-    pub(super) fn new(policy: Policy) -> Self {
-        Self::on(Clock::default(), policy)
-    }
-
-    pub(super) fn on(clock: Clock, policy: Policy) -> Self {
-        let plugin = Arc::new(Plugin::new(&PluginConfig {
-            policy,
-            seed: 11,
-            clock,
-        }));
+    /// Creates a router without workers.
+    pub(super) fn on(clock: Clock, config: Config) -> Self {
+        let router = Router::new(config, 11, clock).expect("valid settings");
         let submitted: Arc<Mutex<Vec<Local>>> = Arc::default();
         let queue = Arc::clone(&submitted);
-        plugin.connect(move |local| {
+        router.link().connect(move |local| {
             queue.lock().expect("no test panicked").push(local);
             true
         });
-        let mut rig = Self::over(plugin, submitted, ReplicaId(1));
+        let mut rig = Self::over(router, submitted, ReplicaId(1));
         rig.pump();
         rig
     }
 
     pub(super) fn over(
-        plugin: Arc<Plugin>,
+        router: Arc<Router>,
         submitted: Arc<Mutex<Vec<Local>>>,
         replica_id: ReplicaId,
     ) -> Self {
@@ -50,38 +41,45 @@ impl Rig {
         };
         let now = MonoTime::default();
         let node = Node::new(config, replica_id, 3, now, WallMs(1_000_000));
-        let feed = plugin.feed(replica_id);
+        let host = router.mesh_host(replica_id, None);
         Self {
-            plugin,
+            router,
             node,
-            feed,
+            host,
             submitted,
             now,
         }
     }
 
-    /// Creates a plugin with probed workers.
+    /// Creates a router with probed workers.
     pub(super) fn with_workers(policy: Policy, names: &[&str]) -> Self {
-        let mut rig = Self::new(policy);
+        let mut rig = Self::on(
+            Clock::default(),
+            Config {
+                policy,
+                ..config(&[])
+            },
+        );
         rig.add_workers(names);
         rig
     }
 
     pub(super) fn add_workers(&mut self, names: &[&str]) {
         for name in names {
-            self.plugin.worker_seen(&id(name));
+            let mut config = Config::clone(&self.router.config());
+            config.workers.push(spec(name));
+            self.router.configure(config).expect("valid settings");
             self.probe(name, "boot");
         }
     }
 
     pub(super) fn probe(&mut self, name: &str, boot_id: &str) {
-        let started_at = self.plugin.incarnation(&id(name));
-        self.plugin.worker_probed(
-            &id(name),
-            started_at,
-            BootId::new(boot_id).expect("a boot ID"),
-            None,
-        );
+        let worker = self.router.fleet.intern(&id(name));
+        let started_at = self.router.link().incarnation(worker.id());
+        let boot_id = BootId::new(boot_id).expect("a boot ID");
+        self.router
+            .probes()
+            .publish_boot_id(&worker, started_at, boot_id, None);
         self.pump();
     }
 
@@ -99,43 +97,49 @@ impl Rig {
                 .handle(self.now, WallMs(1_000_000 + self.now.us / 1_000), input);
             while let Some(output) = self.node.poll_output() {
                 match output {
-                    Output::Changed(change) => self.feed.changed(change),
+                    Output::Changed(change) => self.host.changed(change),
                     Output::Load {
                         replica_id,
                         worker,
                         load,
-                    } => self.feed.load(replica_id, &worker, load),
-                    Output::MeshEvent(event) => self.feed.record_event(&event),
-                    Output::Feed(command) => self.feed.command(command),
+                    } => self.host.load(replica_id, &worker, load),
+                    Output::MeshEvent(event) => self.host.record_event(&event),
+                    Output::Feed(command) => self.host.command(command),
                     Output::Send { .. } | Output::Close { .. } | Output::NewReplicaId { .. } => {
                         unreachable!("a mesh of one")
                     }
                 }
             }
         }
-        assert_eq!(self.feed.publish(), None);
+        assert_eq!(self.host.publish(), None);
     }
 
-    pub(super) fn route(&self, key: &RequestKey) -> Routed {
-        self.plugin
-            .route(key, &Hints::default())
-            .expect("a worker is usable")
+    pub(super) fn route(&self, key: &RequestKey) -> Lease {
+        route(&self.router, key)
+    }
+
+    /// Routes a request with the demands of a later attempt.
+    pub(super) fn attempt(
+        &self,
+        key: &RequestKey,
+        attempt: &Attempt<'_>,
+    ) -> Result<Lease, Rejection> {
+        selection::select(&self.router, &hashed(key), None, attempt)
     }
 
     pub(super) fn outcome(&self, text: &[u8]) -> Outcome {
-        self.route(&key(text)).outcome
+        self.route(&key(text)).decision().outcome
     }
 
     /// Serves a request and returns its worker.
-    pub(super) fn serve(&mut self, text: &[u8], output: &[u8]) -> WorkerId {
-        let key = key(text);
-        let mut routed = self.route(&key);
-        self.plugin.accepted(&mut routed.ticket, &key);
-        self.plugin.answering(&mut routed.ticket);
-        self.plugin
-            .ended(routed.ticket, &key, output, End::Completed);
+    pub(super) fn serve(&mut self, text: &[u8]) -> Arc<Worker> {
+        let mut lease = self.route(&key(text));
+        let worker = Arc::clone(lease.worker());
+        lease.sent();
+        lease.first_token();
+        lease.finish(End::Completed);
         self.pump();
-        routed.worker
+        worker
     }
 
     pub(super) fn placed_workers(&self) -> Vec<WorkerId> {

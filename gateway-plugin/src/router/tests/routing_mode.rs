@@ -4,27 +4,22 @@ use super::*;
 use crate::policy::RoutingMode;
 
 /// Routes a request, and ends it before a worker has it.
-fn decide(rig: &Rig, key: &RequestKey, routing_mode: RoutingMode) -> Routed {
-    rig.plugin
-        .route(
-            key,
-            &Hints {
-                routing_mode,
-                ..Hints::default()
-            },
-        )
-        .expect("workers are usable")
+fn decide(rig: &Rig, key: &RequestKey) -> Decision {
+    Decision::clone(rig.route(key).decision())
 }
 
 #[test]
 fn shadow_mode_routes_like_off_and_reports_the_choice_of_on() {
     let now_us = Arc::new(AtomicU64::new(1));
-    let influences = [RoutingMode::On, RoutingMode::Off, RoutingMode::Shadow];
-    let mut rigs = influences.map(|_| {
+    let modes = [RoutingMode::On, RoutingMode::Off, RoutingMode::Shadow];
+    let mut rigs = modes.map(|mode| {
         let read = Arc::clone(&now_us);
         let mut rig = Rig::on(
             Clock::new(move || read.load(Ordering::Relaxed)),
-            Policy::CacheAware,
+            Config {
+                routing_mode: [(model("m"), mode)].into(),
+                ..config(&[])
+            },
         );
         rig.add_workers(&["a", "b", "c", "d", "e"]);
         rig
@@ -33,36 +28,32 @@ fn shadow_mode_routes_like_off_and_reports_the_choice_of_on() {
     for nth in 0..300 {
         now_us.fetch_add(7_000, Ordering::Relaxed);
         let key = key(&prompt(nth % 23));
-        let [on, off, shadow] = [0, 1, 2].map(|at: usize| decide(&rigs[at], &key, influences[at]));
+        let [on, off, shadow] = rigs.each_ref().map(|rig| decide(rig, &key));
         let reported = shadow.shadow.as_ref().expect("a choice of the mesh");
         assert_eq!(
-            (&shadow.worker, shadow.score, shadow.outcome),
-            (&off.worker, off.score, Outcome::Off)
+            (&shadow.chosen.worker, shadow.chosen.score, shadow.outcome),
+            (&off.chosen.worker, off.chosen.score, Outcome::Off)
         );
         assert_eq!(
             (&reported.worker, reported.predicted_tokens),
-            (&on.worker, on.predicted_tokens)
+            (&on.chosen.worker, on.chosen.predicted_tokens)
         );
         assert_eq!(
-            (on.shadow, off.shadow, off.predicted_tokens),
+            (on.shadow, off.shadow, off.chosen.predicted_tokens),
             (None, None, 0)
         );
-        different += u32::from(on.worker != off.worker);
+        different += u32::from(on.chosen.worker != off.chosen.worker);
         cached += u32::from(reported.predicted_tokens > reported.selected_tokens);
-        drop((on.ticket, off.ticket, shadow.ticket));
         // The same request reaches the same worker of all three.
-        let worker = id(["a", "b", "c", "d", "e"][nth as usize * 7 % 5]);
+        let name = ["a", "b", "c", "d", "e"][nth as usize * 7 % 5];
         for rig in &mut rigs {
-            let hints = Hints {
-                only: Some(&worker),
-                ..Hints::default()
+            let attempt = Attempt {
+                only: Some(worker(&rig.router, name).no()),
+                ..Attempt::default()
             };
-            let mut routed = rig
-                .plugin
-                .route(&key, &hints)
-                .expect("the worker is usable");
-            rig.plugin.accepted(&mut routed.ticket, &key);
-            rig.plugin.ended(routed.ticket, &key, b"", End::Completed);
+            let mut lease = rig.attempt(&key, &attempt).expect("the worker is eligible");
+            lease.sent();
+            lease.finish(End::Completed);
             rig.pump();
         }
     }

@@ -180,10 +180,12 @@ async fn a_feed_starts_with_a_replay_and_continues_with_published_batches() {
     );
 }
 
-/// Uses libzmq if `make check-zmq` has found its Python binding.
+/// Uses libzmq if `make test` has installed its Python binding.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_real_library_is_supported() {
     let Some(python) = std::env::var_os("COVEY_ZMQ_PYTHON") else {
+        assert!(std::env::var_os("CI").is_none(), "CI needs pyzmq");
+        eprintln!("SKIPPED: COVEY_ZMQ_PYTHON is not set; `make check-zmq` sets it");
         return;
     };
     let script = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/zmq/engine.py");

@@ -1,15 +1,16 @@
-//! The state of all feeds, for operators.
+//! [`FeedBoard`]: the state of all feeds, for operators.
 
 use std::collections::{BTreeMap, HashMap};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 
+use covey_crdt::change::FeedView;
 use covey_crdt::id::WorkerId;
 use covey_mesh::feed::{FeedHealth, Role};
 use covey_mesh::inspection::Hex128;
+use parking_lot::Mutex;
 use serde::Serialize;
 
-use crate::runtime::covey::Covey;
-use crate::runtime::runner::FeedReport;
+use super::runner::RunnerReport;
+use crate::router::Router;
 
 /// A feed as `/feeds` shows it.
 #[derive(Clone, Debug, Default, Serialize)]
@@ -44,47 +45,36 @@ pub struct FeedShown {
 
 /// Roles and reports of all feeds.
 #[derive(Default)]
-pub(crate) struct FeedBoard {
-    feeds: Mutex<HashMap<WorkerId, (Role, Option<FeedReport>)>>,
+pub(in crate::runtime) struct FeedBoard {
+    feeds: Mutex<HashMap<WorkerId, (Role, Option<RunnerReport>)>>,
 }
 
 impl FeedBoard {
-    fn lock(&self) -> MutexGuard<'_, HashMap<WorkerId, (Role, Option<FeedReport>)>> {
-        self.feeds.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     pub(super) fn set_role(&self, worker: &WorkerId, role: Role) {
-        let mut feeds = self.lock();
-        let entry = feeds.entry(worker.clone()).or_default();
-        entry.0 = role;
-        if !role.ingests() {
-            entry.1 = None;
-        }
+        self.feeds.lock().entry(worker.clone()).or_default().0 = role;
     }
 
-    pub(super) fn set_report(&self, worker: &WorkerId, report: FeedReport) {
-        self.lock().entry(worker.clone()).or_default().1 = Some(report);
+    pub(super) fn set_report(&self, worker: &WorkerId, report: RunnerReport) {
+        self.feeds.lock().entry(worker.clone()).or_default().1 = Some(report);
     }
 
-    fn of(&self, worker: &WorkerId) -> (Role, Option<FeedReport>) {
-        self.lock().get(worker).cloned().unwrap_or_default()
+    pub(super) fn remove(&self, worker: &WorkerId) {
+        self.feeds.lock().remove(worker);
     }
-}
 
-impl Covey {
-    /// Returns the feeds of this gateway's workers: the state of the subscribers, and the replicated state.
-    #[must_use]
-    pub fn feeds_shown(&self) -> Vec<FeedShown> {
-        self.config()
-            .events
-            .iter()
-            .map(|(worker, _)| self.feed_shown(worker))
+    /// Returns the feeds of the listed workers that have an event endpoint.
+    pub(in crate::runtime) fn shown(&self, router: &Router) -> Vec<FeedShown> {
+        let roster = router.roster();
+        let workers = roster
+            .workers()
+            .filter(|worker| worker.description().events.is_some());
+        workers
+            .map(|worker| self.show(worker.id(), router.link().feed(worker.id())))
             .collect()
     }
 
-    fn feed_shown(&self, worker: &WorkerId) -> FeedShown {
-        let (role, report) = self.feeds().of(worker);
-        let view = self.plugin().stored(worker);
+    fn show(&self, worker: &WorkerId, view: Option<FeedView>) -> FeedShown {
+        let (role, report) = self.feeds.lock().get(worker).cloned().unwrap_or_default();
         let counters = report
             .as_ref()
             .map(|report| report.counters.clone())

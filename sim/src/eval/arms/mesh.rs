@@ -12,7 +12,8 @@ use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 
 use covey::kv_events::Scope;
-use covey::router::{REGISTERS_SETTLE, RequestKey};
+use covey::request::RequestKey;
+use covey::router::REGISTERS_SETTLE;
 use covey_crdt::chain::Address;
 use covey_crdt::hash::HashKey;
 use covey_crdt::id::{BootId, Incarnation, ModelName, ReplicaId, WorkerId};
@@ -168,14 +169,8 @@ impl MeshRouter {
     /// Adds all workers to a gateway, as if it had probed them.
     fn add_workers(&mut self, nth: usize) {
         for worker in self.workers.clone() {
-            let plugin = &self.gateways[nth].plugin;
-            plugin.worker_seen(&worker);
-            plugin.worker_probed(
-                &worker,
-                Incarnation::unknown(),
-                self.boot_id.clone(),
-                Some(self.cache_tokens),
-            );
+            let (model, boot_id) = (&self.keyspace.model, self.boot_id.clone());
+            self.gateways[nth].add_worker(&worker, model, boot_id, self.cache_tokens);
             if self.reads_events {
                 self.handle(
                     nth,
@@ -236,11 +231,11 @@ impl MeshRouter {
             } => {
                 self.gateways[gateway].set_time(self.now_us);
                 self.gateways[gateway].publish();
-                self.gateways[gateway].plugin.worker_total_reported(
-                    &self.workers[worker],
-                    requests,
-                    accounted,
-                );
+                let router = &self.gateways[gateway].router;
+                let worker = router
+                    .worker(&self.workers[worker])
+                    .expect("a listed worker");
+                router.probes().record_total(&worker, requests, accounted);
             }
             Event::ConnectFirst { is_up } => self.connect_first(is_up),
             Event::IsolateAll => self.connect_all(false),
@@ -248,7 +243,7 @@ impl MeshRouter {
             Event::Synced { from, update } => self.synced(from, &update),
             Event::ReplaceFirst => self.replace_first(),
             Event::Unreachable { gateway, share } => {
-                self.gateways[gateway].plugin.set_unreachable_share(share)
+                self.gateways[gateway].set_unreachable_share(share);
             }
             Event::Batch { worker, op } => self.publish_events(worker, &op),
         }
@@ -257,12 +252,15 @@ impl MeshRouter {
     /// Requests the number of requests of a worker.
     fn probe(&mut self, gateway: usize, worker: usize) {
         self.gateways[gateway].publish();
-        let plugin = &self.gateways[gateway].plugin;
+        let router = &self.gateways[gateway].router;
+        let listed = router
+            .worker(&self.workers[worker])
+            .expect("a listed worker");
         let (requests, accounted) = (
             self.in_flight[worker],
-            plugin.accounted_requests(&self.workers[worker]),
+            router.link().accounted(&listed).requests,
         );
-        let pause_us = if plugin.unreachable_share() == 0.0 {
+        let pause_us = if router.link().view().unreachable_share() == 0.0 {
             PROBE_EVERY_US
         } else {
             PROBE_EVERY_UNREACHABLE_US
@@ -319,7 +317,7 @@ impl MeshRouter {
         }
     }
 
-    /// Passes the ops of a gateway's plugin to its node, and schedules the publication of its load.
+    /// Passes the ops of a gateway's router to its node, and schedules the publication of its load.
     fn drain(&mut self, nth: usize) {
         for local in self.gateways[nth].take_locals() {
             self.sync_later(nth, Some(&local), None);
@@ -413,7 +411,7 @@ impl Router for MeshRouter {
     fn is_ready(&mut self, now_us: u64, gateway: usize) -> bool {
         self.run_until(now_us + LEAD_US);
         self.gateways[gateway].publish();
-        !self.gateways[gateway].plugin.is_stale()
+        !self.gateways[gateway].router.link().is_stale()
     }
 
     fn route(&mut self, now_us: u64, arrival: &Arrival<'_>, _: &Fleet) -> Decision {

@@ -2,48 +2,16 @@
 //!
 //! Not here: the JSON form (`shown`).
 
-use std::sync::OnceLock;
+use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
-
-use covey_crdt::id::WorkerId;
 
 use super::shown::{AnswerShown, CandidateShown, DecisionShown, ShadowShown, ViewShown};
 use crate::app::clock::unix_ms;
 use crate::http::fault::Fault;
 use crate::http::request_id::RequestId;
-use covey::fleet::Role;
+use covey::Decision;
 use covey::index::Version;
-use covey::policy::{Policy, Reason};
-use covey::router::{Outcome, RunnerUp, Shadow};
-
-/// Data of the selection of a worker.
-#[derive(Debug)]
-pub(crate) struct Decided {
-    pub(crate) request_id: RequestId,
-    /// Number of the attempt, from 1. Each attempt uses another worker.
-    pub(crate) attempt: usize,
-    /// Whether the prompt was looked up by token ids, not by text.
-    pub(crate) by_tokens: bool,
-    pub(crate) policy: Policy,
-    pub(crate) reason: Reason,
-    pub(crate) outcome: Outcome,
-    pub(crate) worker: WorkerId,
-    /// The part of the request that the worker processes.
-    pub(crate) role: Role,
-    pub(crate) prompt_tokens: u64,
-    pub(crate) predicted_tokens: u64,
-    pub(crate) queued_tokens: u64,
-    pub(crate) busy_tokens: u64,
-    /// Time in the gateway's queue.
-    pub(crate) waited: Duration,
-    pub(crate) score: u64,
-    pub(crate) runners_up: Vec<RunnerUp>,
-    pub(crate) shadow: Option<Shadow>,
-    pub(crate) version: Version,
-    pub(crate) view_age: Duration,
-    /// Time for hashing, lookup and selection, in microseconds.
-    pub(crate) lookup_us: u64,
-}
+use covey::router::Candidate;
 
 /// End of a request at a worker.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -75,7 +43,8 @@ impl Ending {
 /// A decision and the result of its request.
 #[derive(Debug)]
 pub(crate) struct Entry {
-    decided: Decided,
+    pub(super) request_id: RequestId,
+    pub(super) decision: Arc<Decision>,
     unix_ms: u64,
     at: Instant,
     /// Time from the decision to the first part of the response.
@@ -86,19 +55,16 @@ pub(crate) struct Entry {
 }
 
 impl Entry {
-    pub(crate) fn new(decided: Decided) -> Self {
+    pub(crate) fn new(request_id: RequestId, decision: Arc<Decision>) -> Self {
         Self {
-            decided,
+            request_id,
+            decision,
             unix_ms: unix_ms(),
             at: Instant::now(),
             first_part: OnceLock::new(),
             reported: OnceLock::new(),
             ending: OnceLock::new(),
         }
-    }
-
-    pub(crate) const fn decided(&self) -> &Decided {
-        &self.decided
     }
 
     /// Records that the first part of the response has arrived. Only the first call has an effect.
@@ -117,28 +83,21 @@ impl Entry {
     }
 
     pub(crate) fn shown(&self) -> DecisionShown {
-        let decided = &self.decided;
-        let chosen = CandidateShown {
-            worker: decided.worker.to_string(),
-            predicted_tokens: decided.predicted_tokens,
-            queued_tokens: decided.queued_tokens,
-            busy_tokens: decided.busy_tokens,
-            score: decided.score,
-        };
-        let runner_up = |other: &RunnerUp| CandidateShown {
-            worker: other.worker.to_string(),
-            predicted_tokens: other.predicted_tokens,
-            queued_tokens: other.queued_tokens,
-            busy_tokens: other.busy_tokens,
-            score: other.score,
+        let decided = &self.decision;
+        let shown = |candidate: &Candidate| CandidateShown {
+            worker: candidate.worker.to_string(),
+            predicted_tokens: candidate.predicted_tokens,
+            queued_tokens: candidate.queued_tokens,
+            busy_tokens: candidate.busy_tokens,
+            score: candidate.score,
         };
         let Version {
             replica_id,
             changes,
         } = decided.version;
         DecisionShown {
-            request_id: decided.request_id.to_string(),
-            attempt: decided.attempt,
+            request_id: self.request_id.to_string(),
+            attempt: decided.attempt as usize,
             unix_ms: self.unix_ms,
             age_ms: millis(self.at.elapsed()),
             policy: decided.policy.name().to_owned(),
@@ -147,9 +106,9 @@ impl Entry {
             looked_up_by: if decided.by_tokens { "tokens" } else { "bytes" }.to_owned(),
             prompt_tokens: decided.prompt_tokens,
             waited_ms: millis(decided.waited),
-            chosen,
+            chosen: shown(&decided.chosen),
             role: decided.role.name().to_owned(),
-            runners_up: decided.runners_up.iter().map(runner_up).collect(),
+            runners_up: decided.runners_up.iter().map(shown).collect(),
             shadow: decided.shadow.as_ref().map(|shadow| ShadowShown {
                 worker: shadow.worker.to_string(),
                 predicted_tokens: shadow.predicted_tokens,

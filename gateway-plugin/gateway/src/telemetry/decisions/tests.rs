@@ -9,44 +9,44 @@ use super::*;
 use crate::http::fault::Fault;
 use crate::http::headers;
 use crate::http::request_id::RequestIds;
-use covey::fleet::Role;
 use covey::index::Version;
-use covey::policy::{Policy, Reason};
-use covey::router::{Outcome, RunnerUp};
+use covey::router::{Candidate, Outcome, Reason};
+use covey::{ModelName, Policy, Role};
 
 fn worker(name: &str) -> WorkerId {
     WorkerId::new(name, 0).expect("a name")
 }
 
-fn decided(id: &str, to: &str) -> Decided {
+fn store(ring: &Decisions, id: &str, to: &str) -> Option<Arc<Entry>> {
     let mut client = HeaderMap::new();
     client.insert(
         headers::REQUEST_ID,
         HeaderValue::from_str(id).expect("plain"),
     );
-    let other = RunnerUp {
-        worker: worker("other"),
-        predicted_tokens: 10,
-        queued_tokens: 400,
-        busy_tokens: 0,
-        score: 1_390,
-    };
-    Decided {
-        request_id: RequestIds::new(1).of(&client),
+    let decision = Decision {
+        chosen: Candidate {
+            worker: worker(to),
+            predicted_tokens: 900,
+            queued_tokens: 50,
+            busy_tokens: 128,
+            score: 150,
+        },
+        runners_up: vec![Candidate {
+            worker: worker("other"),
+            predicted_tokens: 10,
+            queued_tokens: 400,
+            busy_tokens: 0,
+            score: 1_390,
+        }],
+        model: ModelName::new("m").expect("a name"),
         attempt: 1,
         by_tokens: true,
         policy: Policy::CacheAware,
         reason: Reason::Holder,
         outcome: Outcome::Hit,
-        worker: worker(to),
         role: Role::Both,
         prompt_tokens: 1_000,
-        predicted_tokens: 900,
-        queued_tokens: 50,
-        busy_tokens: 128,
         waited: Duration::ZERO,
-        score: 150,
-        runners_up: vec![other],
         shadow: None,
         version: Version {
             replica_id: 1,
@@ -54,7 +54,8 @@ fn decided(id: &str, to: &str) -> Decided {
         },
         view_age: Duration::from_millis(3),
         lookup_us: 21,
-    }
+    };
+    ring.store(&RequestIds::new(1).of(&client), &Arc::new(decision))
 }
 
 fn names(shown: &[DecisionShown]) -> Vec<&str> {
@@ -73,7 +74,7 @@ fn the_last_decisions_are_found_in_order_by_request_and_by_worker() {
         ("r4", "a"),
         ("r5", "b"),
     ] {
-        assert!(ring.store(|| decided(id, to)).is_some());
+        assert!(store(&ring, id, to).is_some());
     }
     assert_eq!(
         names(&ring.last(None, 20)),
@@ -91,14 +92,14 @@ fn the_last_decisions_are_found_in_order_by_request_and_by_worker() {
     );
     assert!(ring.of_request("r1").is_empty());
     let none = Decisions::new(0);
-    assert!(none.store(|| unreachable!("nothing is stored")).is_none());
+    assert!(store(&none, "r1", "a").is_none());
     assert!(none.last(None, 20).is_empty());
 }
 
 #[test]
 fn each_part_of_the_result_is_shown_immediately_and_never_replaced() {
     let ring = Decisions::new(4);
-    let entry = ring.store(|| decided("r1", "a")).expect("stored");
+    let entry = store(&ring, "r1", "a").expect("stored");
     let answer = || ring.of_request("r1").remove(0).answer;
     assert_eq!(
         (answer().state.as_str(), answer().ttft_ms),
@@ -128,8 +129,7 @@ fn decisions_of_parallel_threads_are_all_stored() {
         for thread in 0..8 {
             let ring = &ring;
             scope.spawn(move || {
-                (0..8)
-                    .for_each(|nth| drop(ring.store(|| decided(&format!("r{thread}-{nth}"), "a"))))
+                (0..8).for_each(|nth| drop(store(ring, &format!("r{thread}-{nth}"), "a")))
             });
         }
     });

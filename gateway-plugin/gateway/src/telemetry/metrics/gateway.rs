@@ -5,20 +5,21 @@
 use std::fmt::Error;
 use std::sync::Arc;
 
+use covey::Worker;
+use covey::router::Outcome;
 use covey_mesh::summary::WorkerSeen;
+use strum::VariantArray as _;
 
 use super::page::{Page, flag};
 use super::process;
 use crate::app::{Gateway, Readiness};
 use crate::http::Fault;
 use crate::telemetry::metrics::names;
-use covey::router::Outcome;
-use covey::runtime::workers::Worker;
 
 /// Upper bounds of the lookup histogram, microseconds.
 const LOOKUP_BUCKETS_US: [u64; 12] = [2, 5, 10, 15, 20, 30, 50, 75, 100, 250, 1_000, 10_000];
-/// Upper bounds of the first-byte histogram, microseconds.
-const FIRST_BYTE_BUCKETS_US: [u64; 12] = [
+/// Upper bounds of the histogram of waiting times, microseconds.
+const WAITED_BUCKETS_US: [u64; 12] = [
     1_000, 5_000, 10_000, 25_000, 50_000, 100_000, 250_000, 500_000, 1_000_000, 2_500_000,
     10_000_000, 60_000_000,
 ];
@@ -49,12 +50,16 @@ fn requests(page: &mut Page<'_>, gateway: &Gateway) -> Result<(), Error> {
     )?;
     page.gauge(names::UPTIME, gateway.uptime().as_secs_f64())?;
     page.gauge(names::READY, flag(gateway.readiness() == Readiness::Ready))?;
-    let outcomes = Outcome::ALL.map(|outcome| (outcome.name(), counters.outcome_count(outcome)));
+    let outcomes = Outcome::VARIANTS
+        .iter()
+        .map(|outcome| (outcome.name(), counters.outcome_count(*outcome)));
     page.counters(names::DECISIONS, "outcome", outcomes)?;
     page.counters(
         names::ERRORS,
         "reason",
-        Fault::ALL.map(|fault| (fault.name(), counters.fault_count(fault))),
+        Fault::VARIANTS
+            .iter()
+            .map(|fault| (fault.name(), counters.fault_count(*fault))),
     )?;
     let keys = gateway.keys();
     let of_key = |at: usize| {
@@ -90,13 +95,7 @@ fn requests(page: &mut Page<'_>, gateway: &Gateway) -> Result<(), Error> {
         classes.into_iter().zip(counters.status_counts()),
     )?;
     page.latency(names::LOOKUP, &counters.lookup, LOOKUP_BUCKETS_US)?;
-    page.gauge(names::WAITING, gateway.waiting() as f64)?;
-    page.latency(names::WAITED, &counters.waited, FIRST_BYTE_BUCKETS_US)?;
-    page.latency(
-        names::FIRST_BYTE,
-        &counters.first_byte,
-        FIRST_BYTE_BUCKETS_US,
-    )
+    page.latency(names::WAITED, &counters.waited, WAITED_BUCKETS_US)
 }
 
 fn cache(page: &mut Page<'_>, gateway: &Gateway) -> Result<(), Error> {
@@ -105,55 +104,61 @@ fn cache(page: &mut Page<'_>, gateway: &Gateway) -> Result<(), Error> {
     page.counter(names::PROMPT_TOKENS, sums.prompt)?;
     page.counter(names::PREDICTED_TOKENS, sums.predicted)?;
     page.counter(names::CACHED_TOKENS, sums.cached)?;
-    let stats = gateway.plugin().stats();
-    page.counter(names::PLACEMENTS, stats.placements)?;
-    page.counter(names::OPS_DROPPED, stats.dropped)
+    let link = gateway.router().link();
+    page.counter(names::PLACEMENTS, link.placements())?;
+    page.counter(names::OPS_DROPPED, link.dropped())
 }
 
 fn workers(page: &mut Page<'_>, gateway: &Gateway) -> Result<(), Error> {
-    let workers = gateway.workers();
-    let workers = workers.all();
-    let ids: Vec<String> = workers.iter().map(|worker| worker.id.to_string()).collect();
-    let named = || ids.iter().map(String::as_str).zip(workers);
-    let ups = named().filter_map(|(id, worker)| Some((id, flag(worker.is_up()?))));
-    page.gauges(names::WORKER_UP, "worker", ups)?;
-    let configured = gateway.covey().config().worker_capacity_tokens;
-    let capacity = |probed: Option<u64>| configured.or(probed);
-    let capacities = named().filter_map(|(id, worker)| {
-        let probed = worker
-            .last_probe()
-            .and_then(|probed| probed.capacity_tokens);
-        Some((id, capacity(probed)? as f64))
-    });
-    page.gauges(names::WORKER_CAPACITY, "worker", capacities)?;
-    let plugin = gateway.plugin();
-    let incarnations = named().map(|(id, worker)| (id, plugin.incarnation(&worker.id).counter));
-    // A worker without a record has no incarnation.
-    let incarnations = incarnations
-        .filter(|(_, counter)| *counter > 0)
-        .map(|(id, counter)| (id, counter as f64));
-    page.gauges(names::WORKER_INCARNATION, "worker", incarnations)?;
-    coverage(page, gateway, &named().collect::<Vec<_>>())?;
-    let loads: Vec<_> = named()
-        .map(|(id, worker)| (id, plugin.own_load(&worker.id)))
+    let (router, roster) = (gateway.router(), gateway.router().roster());
+    let ids: Vec<String> = roster
+        .workers()
+        .map(|worker| worker.id().to_string())
         .collect();
-    page.gauges(
-        names::WORKER_REQUESTS,
-        "worker",
-        loads
-            .iter()
-            .map(|(id, load)| (*id, f64::from(load.requests))),
-    )?;
-    let external_load =
-        named().map(|(id, worker)| (id, f64::from(plugin.external_load(&worker.id).requests)));
-    page.gauges(names::WORKER_EXTERNAL_LOAD, "worker", external_load)?;
-    page.gauges(
-        names::WORKER_QUEUED,
-        "worker",
-        loads
-            .iter()
-            .map(|(id, load)| (*id, load.queued_tokens as f64)),
-    )
+    let named: Vec<_> = ids
+        .iter()
+        .map(String::as_str)
+        .zip(roster.workers())
+        .collect();
+    let mut gauges = |name, value: &dyn Fn(&Worker) -> Option<f64>| {
+        page.gauges(
+            name,
+            "worker",
+            named
+                .iter()
+                .filter_map(|(id, worker)| Some((*id, value(worker)?))),
+        )
+    };
+    gauges(names::WORKER_UP, &|worker| {
+        // Not its eligibility: a drained worker is up.
+        let health = worker.health();
+        Some(flag(
+            health.is_up()? && !health.is_asleep() && !health.is_stalled(),
+        ))
+    })?;
+    let configured = router.config().worker_capacity_tokens;
+    gauges(names::WORKER_CAPACITY, &|worker| {
+        Some(configured.or_else(|| worker.last_report()?.capacity_tokens)? as f64)
+    })?;
+    gauges(names::WORKER_INCARNATION, &|worker| {
+        // A worker without a record has no incarnation.
+        let counter = router.link().incarnation(worker.id()).counter;
+        (counter > 0).then_some(counter as f64)
+    })?;
+    gauges(names::WORKER_REQUESTS, &|worker| {
+        Some(worker.own_load().requests.into())
+    })?;
+    gauges(names::WORKER_EXTERNAL_LOAD, &|worker| {
+        Some(router.external_load(worker).requests.into())
+    })?;
+    gauges(names::WORKER_QUEUED, &|worker| {
+        Some(worker.own_load().queued_tokens as f64)
+    })?;
+    let reasons = named.iter().filter_map(|(id, worker)| {
+        Some((*id, <&str>::from(router.eligibility(worker).err()?), 1.0))
+    });
+    page.gauges_by_two(names::WORKER_INELIGIBLE, ["worker", "reason"], reasons)?;
+    coverage(page, gateway, &named)
 }
 
 /// Writes the coverage of each worker in this replica. It is up to one second old.
@@ -164,7 +169,7 @@ fn coverage(
 ) -> Result<(), Error> {
     let view = gateway.mesh().view();
     let mine = view.gateways.first().map(|own| &own.workers);
-    let summary = |worker: &Worker| Some(&*mine?.get(&worker.id)?.value);
+    let summary = |worker: &Worker| Some(&*mine?.get(worker.id())?.value);
     let each = |value: fn(&WorkerSeen) -> Option<u64>| {
         named
             .iter()

@@ -6,6 +6,7 @@ mod driver;
 mod feeds;
 mod gateway;
 mod mesh;
+mod models;
 mod names;
 mod page;
 mod peers;
@@ -30,10 +31,13 @@ pub(crate) fn text(
     page::written(move |page| {
         let (silent, net) = (gateway.mesh().silent_for(), gateway.mesh().metrics());
         gateway::write(page, &gateway)?;
+        models::requests(page, gateway.router(), &gateway.counters().models)?;
+        models::demand(page, gateway.router())?;
+        models::keys(page, &gateway.keys())?;
         predictions::write(page, &gateway)?;
         page.gauge(
             names::ENABLED,
-            page::flag(gateway.covey().config().mesh.net.is_some()),
+            page::flag(gateway.router().config().mesh.net.is_some()),
         )?;
         mesh::write(page, &status, silent, snapshot.as_deref())?;
         peers::write(page, &status, &net.links, silent)?;
@@ -49,7 +53,7 @@ pub(crate) fn text(
                 .map(|feed| (feed.value.role, feed.value.report))
                 .collect::<Vec<_>>(),
         )?;
-        mesh::events(page, &gateway.plugin().mesh_events())?;
+        mesh::events(page, &gateway.router().mesh_events())?;
         driver::write(page, &net)
     })
 }

@@ -1,6 +1,6 @@
 //! Names and descriptions of all metrics: `covey_<subsystem>_<noun>_<unit>`. The encoder adds `_total` to counters.
 //!
-//! Unknown values are absent. Not here: the values (`metrics`). Labels are closed enums, names of peers or ids of workers.
+//! Unknown values are absent. Not here: the values (`metrics`). Labels are closed enums, or names of peers, workers, keys and known models.
 
 /// Name and description of a metric.
 pub(super) type Named = (&'static str, &'static str);
@@ -32,6 +32,20 @@ pub(super) const KEY_IN_FLIGHT: Named = (
     "covey_gateway_key_requests_in_flight",
     "Requests in flight by API key",
 );
+pub(super) const KEY_TOKENS: [Named; 3] = [
+    (
+        "covey_gateway_key_prompt_tokens",
+        "Prompt tokens by API key: reported by workers, or estimated",
+    ),
+    (
+        "covey_gateway_key_cached_tokens",
+        "Prompt tokens that workers reported as cached, by API key",
+    ),
+    (
+        "covey_gateway_key_output_tokens",
+        "Output tokens by API key: reported by workers, or estimated",
+    ),
+];
 pub(super) const RETRIES: Named = ("covey_gateway_retries", "Requests sent to a second worker");
 pub(super) const CLIENT_ABORTS: Named = (
     "covey_gateway_client_aborts",
@@ -50,10 +64,6 @@ pub(super) const LOOKUP: Named = (
     "covey_gateway_lookup_seconds",
     "Duration of a decision: hashing, lookup and selection",
 );
-pub(super) const FIRST_BYTE: Named = (
-    "covey_gateway_first_byte_seconds",
-    "Time from the complete request to the first byte of the response",
-);
 pub(super) const WAITING: Named = (
     "covey_gateway_waiting_requests",
     "Requests that wait in the gateway because all engines are full",
@@ -69,6 +79,44 @@ pub(super) const SHADOW_REQUESTS: Named = (
 pub(super) const SHADOW_TOKENS: Named = (
     "covey_gateway_shadow_tokens",
     "Predicted cached tokens in shadow mode: of the selected workers, and of those that the mesh would select",
+);
+pub(super) const MODEL_REQUESTS: Named = (
+    "covey_model_requests",
+    "Ended requests by model and status; 499: the client disconnected",
+);
+pub(super) const MODEL_FIRST_TOKEN: Named = (
+    "covey_model_time_to_first_token_seconds",
+    "Time from the arrival of a streaming request to its first generated token",
+);
+pub(super) const MODEL_PER_OUTPUT_TOKEN: Named = (
+    "covey_model_time_per_output_token_seconds",
+    "Mean time between the output tokens of a streaming request",
+);
+pub(super) const MODEL_TOKENS: [Named; 3] = [
+    (
+        "covey_model_prompt_tokens",
+        "Prompt tokens by model: reported by workers, or estimated",
+    ),
+    (
+        "covey_model_cached_tokens",
+        "Prompt tokens that workers reported as cached, by model",
+    ),
+    (
+        "covey_model_output_tokens",
+        "Output tokens by model: reported by workers, or estimated",
+    ),
+];
+pub(super) const MODEL_COLD_START: Named = (
+    "covey_model_cold_start_requests",
+    "Requests that wait because their model has no healthy worker",
+);
+pub(super) const MODEL_WAITING: Named = (
+    "covey_model_waiting_requests",
+    "Requests that wait because all engines of the pool are full",
+);
+pub(super) const MODEL_WORKERS: Named = (
+    "covey_model_workers",
+    "Workers of the model that are eligible, and that are not",
 );
 pub(super) const MEASURED: Named = (
     "covey_cache_measured_requests",
@@ -114,17 +162,24 @@ pub(super) const WORKER_MISMATCH: Named = (
     "covey_worker_prediction_mismatch",
     "1 for the probable cause of wrong predictions",
 );
-pub(super) const WORKER_UP: Named = ("covey_worker_up", "1 if this gateway can reach the worker");
+pub(super) const WORKER_UP: Named = (
+    "covey_worker_up",
+    "1 if the worker can be reached and is neither asleep nor stalled",
+);
+pub(super) const WORKER_INELIGIBLE: Named = (
+    "covey_worker_ineligible",
+    "1 for the reason why the worker gets no requests",
+);
 pub(super) const WORKER_EXTERNAL_LOAD: Named = (
     "covey_worker_external_requests",
     "Requests on the worker that no connected gateway has sent",
 );
 pub(super) const PLACEMENTS: Named = (
-    "covey_plugin_placements",
+    "covey_router_placements",
     "Placements sent to the mesh thread",
 );
 pub(super) const OPS_DROPPED: Named = (
-    "covey_plugin_ops_dropped",
+    "covey_router_ops_dropped",
     "Local ops dropped because the queue to the mesh thread was full",
 );
 

@@ -13,6 +13,7 @@ use prometheus_client::registry::Registry;
 
 use crate::telemetry::Latency;
 use crate::telemetry::metrics::names::Named;
+use crate::telemetry::model_counters::Buckets;
 
 struct Writer<F>(F);
 
@@ -162,6 +163,31 @@ impl Page<'_> {
         let mut buckets: Vec<(f64, u64)> = upper_us.map(seconds).into_iter().zip(counts).collect();
         buckets.push((f64::INFINITY, count - counts.iter().sum::<u64>().min(count)));
         self.histogram(named, seconds(sum), count, &buckets)
+    }
+
+    /// Writes one histogram for each value of a label.
+    pub(super) fn histograms<'v>(
+        &mut self,
+        named: Named,
+        label: &str,
+        values: impl IntoIterator<Item = (&'v str, &'v Buckets)>,
+    ) -> Result<(), Error> {
+        let (name, help) = named;
+        let mut metric = self
+            .encoder
+            .encode_descriptor(name, help, None, MetricType::Histogram)?;
+        for (value, buckets) in values {
+            let count = buckets.counts.iter().map(|(_, count)| count).sum();
+            metric
+                .encode_family(&[(label, value)])?
+                .encode_histogram::<NoLabelSet>(
+                    buckets.sum_seconds,
+                    count,
+                    &buckets.counts,
+                    None,
+                )?;
+        }
+        Ok(())
     }
 
     /// Writes a histogram. Buckets are pairs of an upper bound and a count that does not include smaller buckets.

@@ -4,11 +4,12 @@
 
 use std::fmt::Error;
 
+use covey::fleet::Mismatch;
+use covey::router::ERROR_BUCKETS_TOKENS;
+
 use super::page::{Page, flag};
 use crate::app::Gateway;
 use crate::telemetry::metrics::names;
-use covey::ERROR_BUCKETS_TOKENS;
-use covey::router::Mismatch;
 
 /// Upper bounds of the histogram of tokenization, microseconds.
 const TOKENIZE_BUCKETS_US: [u64; 10] = [
@@ -24,14 +25,10 @@ pub(super) fn write(page: &mut Page<'_>, gateway: &Gateway) -> Result<(), Error>
     )?;
     page.gauge(
         names::TOKENIZER_CACHE,
-        gateway.covey().tokenizers().cached_bytes() as f64,
+        gateway.router().config().tokens.cached_bytes() as f64,
     )?;
-    page.counters(
-        names::UNTOKENIZED,
-        "reason",
-        gateway.covey().tokenizers().unscorable(),
-    )?;
-    let outcomes = gateway.covey().predictions().snapshot();
+    page.counters(names::UNTOKENIZED, "reason", gateway.router().untokenized())?;
+    let outcomes = gateway.router().predictions();
     page.counters(
         names::PREDICTIONS,
         "outcome",
@@ -55,12 +52,12 @@ pub(super) fn write(page: &mut Page<'_>, gateway: &Gateway) -> Result<(), Error>
         count,
         &buckets,
     )?;
-    let of = |worker: &std::sync::Arc<covey::runtime::workers::Worker>| {
+    let of = |worker: &std::sync::Arc<covey::Worker>| {
         let diagnosis = worker.detector().diagnose();
-        (diagnosis.requests > 0).then(|| (worker.id.to_string(), diagnosis.mismatch))
+        (diagnosis.requests > 0).then(|| (worker.id().to_string(), diagnosis.mismatch))
     };
     let judged: Vec<(String, Option<Mismatch>)> =
-        gateway.workers().all().iter().filter_map(of).collect();
+        gateway.router().roster().workers().filter_map(of).collect();
     let gauges = judged.iter().flat_map(|(worker, found)| {
         Mismatch::ALL.map(|mismatch| {
             (

@@ -7,8 +7,6 @@
 mod client;
 mod queue;
 
-use std::fmt;
-
 use axum::http::HeaderMap;
 use opentelemetry::propagation::TextMapPropagator;
 use opentelemetry::trace::{TraceContextExt, TracerProvider};
@@ -31,16 +29,9 @@ use crate::config::{Config, Traces};
 use crate::telemetry::DECISION_TARGET;
 
 /// Traces cannot be sent. Fault: the endpoint, or the TLS configuration of the system.
-#[derive(Debug)]
+#[derive(Debug, thiserror::Error)]
+#[error("traces.endpoint: traces cannot be sent: {0}")]
 pub struct StartError(String);
-
-impl fmt::Display for StartError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "traces.endpoint: traces cannot be sent: {}", self.0)
-    }
-}
-
-impl std::error::Error for StartError {}
 
 /// Number of spans since the process started, by result.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

@@ -52,7 +52,7 @@ impl MeshRouter {
                 self.connect(nth, *replica_id, is_up);
             }
             if !is_up && self.updates.is_none() {
-                self.gateways[nth].plugin.set_unreachable_share(1.0);
+                self.gateways[nth].set_unreachable_share(1.0);
             }
         }
     }

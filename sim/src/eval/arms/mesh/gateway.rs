@@ -1,4 +1,4 @@
-//! One gateway in virtual time: a plugin and a node, and the exchange between them.
+//! One gateway in virtual time: a router and a node, and the exchange between them.
 //!
 //! Not here: the network (`mesh`).
 
@@ -7,9 +7,11 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 
 use bytes::Bytes;
-use covey::router::{Clock, End, Feed, Hints, Outcome, Plugin, PluginConfig, RequestKey, Ticket};
+use covey::request::RequestKey;
+use covey::router::{MeshHost, Outcome};
+use covey::{Clock, Config, End, Lease, Request, Router, WorkerSpec};
 use covey_crdt::hash::HashKey;
-use covey_crdt::id::{GatewayName, ReplicaId, WorkerId};
+use covey_crdt::id::{BootId, GatewayName, Incarnation, ModelName, ReplicaId, WorkerId};
 use covey_crdt::timestamp::WallMs;
 use covey_mesh::class::Class;
 use covey_mesh::feed::Role;
@@ -28,14 +30,14 @@ const WALL_MS: u64 = 1_700_000_000_000;
 const PLACEMENT_TTL_MS: u64 = 900_000;
 
 pub(super) struct Gateway {
-    pub(super) plugin: Plugin,
-    /// Time of the plugin in microseconds.
+    pub(super) router: Arc<Router>,
+    /// Time of the router in microseconds.
     clock: Arc<AtomicU64>,
     node: Node,
-    feed: Feed,
-    /// Ops that the plugin has submitted.
+    host: MeshHost,
+    /// Ops that the router has submitted.
     locals: Arc<Mutex<Vec<Local>>>,
-    in_flight: HashMap<usize, (Ticket, RequestKey)>,
+    in_flight: HashMap<usize, Lease>,
     roles: BTreeMap<WorkerId, Role>,
     /// Published load registers.
     loads: BTreeMap<WorkerId, Load>,
@@ -62,21 +64,18 @@ impl Gateway {
         };
         let clock = Arc::new(AtomicU64::new(now_us));
         let time = Arc::clone(&clock);
-        let plugin_clock = Clock::new(move || time.load(Ordering::Relaxed));
-        let plugin = Plugin::new(&PluginConfig {
-            seed,
-            clock: plugin_clock,
-            ..PluginConfig::default()
-        });
+        let router_clock = Clock::new(move || time.load(Ordering::Relaxed));
+        let router =
+            Router::new(Config::new(Vec::new()), seed, router_clock).expect("valid settings");
         let locals: Arc<Mutex<Vec<Local>>> = Arc::default();
         let sink = Arc::clone(&locals);
-        plugin.connect(move |local| {
+        router.link().connect(move |local| {
             sink.lock()
                 .unwrap_or_else(PoisonError::into_inner)
                 .push(local);
             true
         });
-        let feed = plugin.feed(replica_id);
+        let host = router.mesh_host(replica_id, None);
         let node = Node::new(
             config,
             replica_id,
@@ -85,10 +84,10 @@ impl Gateway {
             WallMs(WALL_MS + now_us / 1_000),
         );
         let mut gateway = Self {
-            plugin,
+            router,
             clock,
             node,
-            feed,
+            host,
             locals,
             in_flight: HashMap::new(),
             roles: BTreeMap::new(),
@@ -100,6 +99,33 @@ impl Gateway {
         };
         let _no_frames_without_links = gateway.outputs();
         gateway
+    }
+
+    /// Lists a worker, and publishes the result of its first probe.
+    pub(super) fn add_worker(
+        &self,
+        id: &WorkerId,
+        model: &ModelName,
+        boot_id: BootId,
+        capacity_tokens: u64,
+    ) {
+        let mut config = Config::clone(&self.router.config());
+        config.workers.push(WorkerSpec {
+            models: vec![model.clone()],
+            ..WorkerSpec::new(id.clone())
+        });
+        self.router.configure(config).expect("a new worker");
+        let worker = self.router.worker(id).expect("a listed worker");
+        self.router.probes().publish_boot_id(
+            &worker,
+            Incarnation::unknown(),
+            boot_id,
+            Some(capacity_tokens),
+        );
+    }
+
+    pub(super) fn set_unreachable_share(&self, share: f64) {
+        self.router.link().view().set_unreachable_share(share);
     }
 
     pub(super) const fn replica_id(&self) -> ReplicaId {
@@ -133,17 +159,17 @@ impl Gateway {
                     self.sent_bytes += bytes.len() as u64;
                     frames.push((to, class, bytes));
                 }
-                Output::Changed(change) => self.feed.changed(change),
+                Output::Changed(change) => self.host.changed(change),
                 Output::Load {
                     replica_id,
                     worker,
                     load,
-                } => self.feed.load(replica_id, &worker, load),
+                } => self.host.load(replica_id, &worker, load),
                 Output::MeshEvent(event) => {
                     if let MeshEvent::Applied { delay_ms } = event {
                         self.delays_ms.push(delay_ms);
                     }
-                    self.feed.record_event(&event);
+                    self.host.record_event(&event);
                 }
                 Output::Feed(FeedCommand::Role { worker, role }) => {
                     self.roles.insert(worker, role);
@@ -197,7 +223,7 @@ impl Gateway {
 
     pub(super) fn changed_loads(&mut self) -> Vec<(WorkerId, Load)> {
         let mut sampled = Vec::new();
-        self.feed.sample_load(&mut sampled);
+        self.host.sample_load(&mut sampled);
         sampled.retain(|(worker, load)| {
             self.loads.insert(worker.clone(), *load).unwrap_or_default() != *load
         });
@@ -211,38 +237,42 @@ impl Gateway {
 
     /// Sets the load that another gateway has sent.
     pub(super) fn set_load_of(&mut self, replica_id: ReplicaId, worker: &WorkerId, load: Load) {
-        self.feed.load(replica_id, worker, Some(load));
+        self.host.load(replica_id, worker, Some(load));
     }
 
-    /// Makes the changes of the node visible to the plugin.
+    /// Makes the changes of the node visible to the router.
     pub(super) fn publish(&mut self) {
-        let _no_concurrent_reader = self.feed.publish();
+        let _no_concurrent_reader = self.host.publish();
     }
 
     /// Selects a worker. Also returns whether coverage was not available.
     pub(super) fn route(&mut self, nth: usize, key: RequestKey) -> (WorkerId, bool) {
         self.publish();
-        let routed = self
-            .plugin
-            .route(&key, &Hints::default())
-            .expect("all workers are usable");
-        self.in_flight.insert(nth, (routed.ticket, key));
-        (routed.worker, routed.outcome == Outcome::Stale)
+        let lease = self
+            .router
+            .route(&Arc::new(Request::hashed(key)))
+            .expect("all workers are eligible");
+        let selected = (
+            lease.worker().id().clone(),
+            lease.decision().outcome == Outcome::Stale,
+        );
+        self.in_flight.insert(nth, lease);
+        selected
     }
 
     /// The worker has accepted a request.
     pub(super) fn accepted(&mut self, nth: usize) {
-        if let Some((ticket, key)) = self.in_flight.get_mut(&nth) {
-            self.plugin.accepted(ticket, key);
+        if let Some(lease) = self.in_flight.get_mut(&nth) {
+            lease.sent();
         }
     }
 
     /// The worker has sent the response.
     pub(super) fn responded(&mut self, nth: usize) {
-        if let Some((mut ticket, key)) = self.in_flight.remove(&nth) {
-            self.plugin.accepted(&mut ticket, &key);
-            self.plugin.answering(&mut ticket);
-            self.plugin.ended(ticket, &key, &[], End::Completed);
+        if let Some(mut lease) = self.in_flight.remove(&nth) {
+            lease.sent();
+            lease.first_token();
+            lease.finish(End::Completed);
         }
     }
 }

@@ -1,0 +1,163 @@
+//! Decisions in fleets with different numbers of pools: a lookup, the selection of a worker, and the end of its lease.
+//!
+//! The pools are interleaved in the list of workers, and each has its own keyspace. All workers of a pool have its system prompt, and each
+//! prompt has one holder. Not here: hashing and placements (`requests`).
+
+use std::sync::Arc;
+
+use covey::kv_events::Scope;
+use covey::request::RequestKey;
+use covey::router::{MeshHost, Outcome};
+use covey::{Clock, Config, Lease, Request, Router, WorkerSpec};
+use covey_crdt::hash::HashKey;
+use covey_crdt::id::{BootId, GatewayName, Incarnation, ModelName, ReplicaId, WorkerId};
+use covey_crdt::keyspace::{Keyspace, Unit};
+use covey_crdt::table::mix;
+use covey_crdt::timestamp::WallMs;
+use covey_mesh::input::{Input, Local, MonoTime};
+use covey_mesh::node::{Node, NodeConfig};
+use covey_mesh::output::Output;
+
+use crate::prompt::{BLOCK_TOKENS, Prompt, SHARED};
+use crate::workload::{LONG, prompts};
+
+/// Workers in each pool.
+const POOL_WORKERS: usize = 40;
+/// Time of the node, which does not advance.
+const NOW: (MonoTime, WallMs) = (MonoTime::from_ms(0), WallMs(1_700_000_000_000));
+
+/// A router with coverage, and hashed requests that go to its pools in turn.
+pub(crate) struct Decisions {
+    router: Arc<Router>,
+    requests: Vec<Arc<Request>>,
+}
+
+impl Decisions {
+    pub(crate) fn new(pools: usize, requests: usize) -> Self {
+        let keyspaces: Vec<_> = (0..pools).map(keyspace).collect();
+        let spec = |no: usize| WorkerSpec {
+            models: vec![keyspaces[no % pools].model.clone()],
+            ..WorkerSpec::new(worker(no))
+        };
+        let workers = (0..pools * POOL_WORKERS).map(spec).collect();
+        let router =
+            Router::new(Config::new(workers), 1, Clock::new(|| 0)).expect("valid settings");
+        router.link().connect(|_| true);
+        let mut mesh = Mesh::new(&router);
+        let system: Vec<_> = keyspaces
+            .iter()
+            .map(|keyspace| key(keyspace, &Prompt::new(0, SHARED)))
+            .collect();
+        for no in 0..pools * POOL_WORKERS {
+            mesh.probe(no);
+            mesh.place(no, &system[no % pools]);
+        }
+        let request = |(nth, prompt): (usize, &Prompt)| {
+            let (pool, member) = (nth % pools, mix(nth as u64) as usize % POOL_WORKERS);
+            let key = key(&keyspaces[pool], prompt);
+            mesh.place(member * pools + pool, &key);
+            let mut request = Request::hashed(key);
+            request.model = Some(keyspaces[pool].model.as_str().to_owned());
+            Arc::new(request)
+        };
+        let requests = prompts(2, requests, LONG)
+            .iter()
+            .enumerate()
+            .map(request)
+            .collect();
+        assert_eq!(mesh.host.publish(), None);
+        let decisions = Self { router, requests };
+        for nth in 0..decisions.requests.len() {
+            let lease = decisions.route(nth);
+            let decision = lease.decision();
+            assert_eq!(decision.outcome, Outcome::Hit);
+            assert!(
+                decision.chosen.predicted_tokens > (SHARED * BLOCK_TOKENS) as u64,
+                "the holder is selected"
+            );
+        }
+        decisions
+    }
+
+    pub(crate) fn route(&self, nth: usize) -> Lease {
+        self.router
+            .route(&self.requests[nth])
+            .expect("all workers are eligible")
+    }
+}
+
+/// A node without peers that fills the index of a router.
+struct Mesh {
+    node: Node,
+    host: MeshHost,
+    boot_id: BootId,
+}
+
+impl Mesh {
+    fn new(router: &Router) -> Self {
+        let config = NodeConfig {
+            name: GatewayName::new("first").expect("a name"),
+            cluster: "bench".into(),
+            key_id: HashKey::ZERO.id(),
+            block_bytes: 256,
+            placement_ttl_ms: 900_000,
+            expect_peers: false,
+        };
+        let replica_id = ReplicaId::new(NOW.1.0, 1);
+        Self {
+            node: Node::new(config, replica_id, 1, NOW.0, NOW.1),
+            host: router.mesh_host(replica_id, None),
+            boot_id: BootId::new("1764400000.5").expect("a boot ID"),
+        }
+    }
+
+    fn probe(&mut self, no: usize) {
+        self.handle(Local::Probed {
+            worker: worker(no),
+            started_at: Incarnation::unknown(),
+            boot_id: self.boot_id.clone(),
+            capacity_tokens: None,
+        });
+    }
+
+    fn place(&mut self, no: usize, key: &RequestKey) {
+        self.handle(Local::Place {
+            worker: worker(no),
+            keyspace: Arc::clone(key.keyspace()),
+            incarnation: Incarnation::unknown().next(self.boot_id.clone()),
+            chain: Arc::clone(key.chain()),
+        });
+    }
+
+    fn handle(&mut self, local: Local) {
+        self.node.handle(NOW.0, NOW.1, Input::Local(local));
+        while let Some(output) = self.node.poll_output() {
+            if let Output::Changed(change) = output {
+                self.host.changed(change);
+            } else if let Output::MeshEvent(event) = output {
+                self.host.record_event(&event);
+            }
+        }
+    }
+}
+
+fn worker(no: usize) -> WorkerId {
+    WorkerId::new(&format!("http://10.0.{}.{}:8000", no / 250, no % 250), 0).expect("a name")
+}
+
+fn keyspace(pool: usize) -> Arc<Keyspace> {
+    let model = ModelName::new(&format!("model-{pool:02}")).expect("a name");
+    Arc::new(
+        Keyspace::new(model, Unit::Tokens, BLOCK_TOKENS as u32, HashKey::ZERO.id())
+            .expect("a block size"),
+    )
+}
+
+fn key(keyspace: &Arc<Keyspace>, prompt: &Prompt) -> RequestKey {
+    RequestKey::of_tokens(
+        keyspace,
+        &HashKey::ZERO,
+        Scope::default(),
+        &prompt.tokens(0..prompt.blocks.len()),
+    )
+}

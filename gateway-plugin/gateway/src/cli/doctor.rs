@@ -1,0 +1,168 @@
+//! `covey doctor`: prints the problems of a gateway's models and workers, with the remedies.
+
+use std::fmt::Write as _;
+
+use covey::fleet::{Diagnosis, FeedState};
+
+use super::args::DoctorArgs;
+use super::client::{AdminClient, ToolError};
+use super::fleet::models;
+use crate::admin::printable::printable_report;
+use crate::admin::{DoctorReport, ModelDoctor, WorkerDoctor};
+
+/// Requests the report of a gateway. Returns whether nothing needs attention, and the text to print.
+///
+/// # Errors
+/// [`ToolError`] if the gateway does not reply, or if the file of `--json` cannot be written.
+pub async fn doctor(args: &DoctorArgs) -> Result<(bool, String), ToolError> {
+    let report: DoctorReport = AdminClient::new(&args.admin, args.timeout)?
+        .json("/doctor")
+        .await?;
+    if let Some(path) = &args.json {
+        let json = serde_json::to_string_pretty(&report).expect("plain data serializes") + "\n";
+        let written = std::fs::write(path, json);
+        written.map_err(|error| {
+            ToolError(format!(
+                "--json: {} cannot be written: {error}",
+                path.display()
+            ))
+        })?;
+    }
+    Ok((!report.needs_attention(), text(&printable_report(&report))))
+}
+
+fn text(report: &DoctorReport) -> String {
+    let mut text = String::new();
+    for warning in &report.warnings {
+        let _ = writeln!(text, "warning: {warning}");
+    }
+    for model in &report.models_without_workers {
+        let _ = writeln!(
+            text,
+            "model {model}: the settings name it, but no worker serves it"
+        );
+        let _ = writeln!(
+            text,
+            "  to do: start a worker, or correct the name; `covey workers list` shows the models"
+        );
+    }
+    for model in &report.models {
+        let _ = writeln!(text, "model {}: {}", model.model, model_text(model));
+    }
+    for (reason, count) in &report.untokenized {
+        let _ = writeln!(
+            text,
+            "{count} requests were looked up by text, because they have no token ids ({reason})"
+        );
+    }
+    for worker in &report.workers {
+        worker_text(&mut text, worker);
+    }
+    text
+}
+
+fn model_text(model: &ModelDoctor) -> String {
+    let tokenizer = if model.tokenizer {
+        "has a tokenizer"
+    } else {
+        "no --tokenizer: text has no token ids"
+    };
+    let blocks = match (model.block_tokens, model.flag, model.learned_from) {
+        (None, _, _) => {
+            "block size unknown, so requests are looked up by text (set tokens.block_tokens)"
+                .to_owned()
+        }
+        (Some(used), Some(_), 0) => {
+            format!("blocks of {used} tokens by the setting tokens.block_tokens")
+        }
+        (Some(used), None, 0) => format!("blocks of {used} tokens by the metrics of the workers"),
+        (Some(used), Some(flag), _) if flag != used => {
+            format!(
+                "blocks of {used} tokens by KV events, which override the setting: correct tokens.block_tokens = {flag}"
+            )
+        }
+        (Some(used), _, workers) => {
+            format!("blocks of {used} tokens by the KV events of {workers} workers")
+        }
+    };
+    format!("{} workers; {tokenizer}; {blocks}", model.workers)
+}
+
+fn worker_text(text: &mut String, worker: &WorkerDoctor) {
+    let diagnosis = &worker.diagnosis;
+    let state = match worker.up {
+        Some(false) => "cannot be reached",
+        Some(true) | None if diagnosis.requests == 0 => "nothing to judge: no requests yet",
+        Some(true) | None => diagnosis.mismatch.map_or("ok", |mismatch| mismatch.name()),
+    };
+    let feed = match worker.feed {
+        FeedState::None => "no KV events",
+        FeedState::Partial => "KV events incomplete",
+        FeedState::Complete => "KV events complete",
+    };
+    let blocks = worker
+        .block_tokens
+        .map(|tokens| format!(", blocks of {tokens} tokens"))
+        .unwrap_or_default();
+    let _ = writeln!(text, "worker {}: {state}; {feed}{blocks}", worker.worker);
+    service_text(text, worker);
+    if diagnosis.requests > 0 {
+        let Diagnosis {
+            requests,
+            reported,
+            exact,
+            predicted_tokens,
+            reported_tokens,
+            ..
+        } = diagnosis;
+        let _ = writeln!(
+            text,
+            "  last {requests} requests: {reported} with reported cached tokens, {exact} of them predicted exactly; \
+             {predicted_tokens} tokens predicted, {reported_tokens} reported"
+        );
+    }
+    if worker.is_disputed {
+        let _ = writeln!(text, "  other gateways use its name for another worker");
+        let _ = writeln!(
+            text,
+            "  to do: give each worker the same name on every gateway (--worker NAME=URL)"
+        );
+    }
+    if diagnosis.mismatch.is_some() {
+        let _ = writeln!(text, "  {}\n  to do: {}", diagnosis.evidence, worker.remedy);
+    }
+    if diagnosis.requests > 0 && diagnosis.reported == 0 {
+        let _ = writeln!(
+            text,
+            "  it has never reported cached tokens: nothing was cached, or vLLM runs without --enable-prompt-tokens-details"
+        );
+    }
+}
+
+/// Writes what a worker serves, and why it gets no requests.
+fn service_text(text: &mut String, worker: &WorkerDoctor) {
+    let context = worker
+        .context_tokens
+        .map_or_else(|| "unknown".to_owned(), |tokens| format!("{tokens} tokens"));
+    let _ = writeln!(
+        text,
+        "  models: {}; context length: {context}",
+        models(&worker.models)
+    );
+    if let Some(reason) = &worker.ineligible {
+        let _ = writeln!(text, "  not eligible: {reason}");
+    }
+    if worker.is_stalled {
+        let _ = writeln!(
+            text,
+            "  it has requests and computes nothing\n  to do: restart its engine"
+        );
+    }
+    if worker.models == [covey::ANY_MODEL] {
+        let _ = writeln!(
+            text,
+            "  it reports no model, so it gets the requests for all models that no other worker has\n  \
+             to do: set `models` of the worker, or --model"
+        );
+    }
+}

@@ -1,0 +1,234 @@
+//! [`Picked`]: a request of Envoy with the workers that the router has selected for it.
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+
+use axum::http::{HeaderMap, Method, Response, StatusCode};
+use covey::{Api, Dispatch, End, Lease, Router};
+use tokio::time::Instant;
+use tracing::Instrument as _;
+
+use super::endpoints::{self, Subset, endpoint};
+use super::received::Received;
+use super::replies::Selected;
+use crate::app::gateway::Gateway;
+use crate::http::fault::Fault;
+use crate::http::routes::{self, Route};
+use crate::proxy::forward::upstream_headers;
+use crate::proxy::observer::{Context, Observer};
+use crate::proxy::request::{self, Head};
+use crate::proxy::{models, reset};
+use crate::telemetry::record::Record;
+use crate::telemetry::trace::{self, Trace};
+
+/// Header with endpoints that are allowed, for tests of the extension. It applies if the metadata contain none.
+const TEST_SUBSET: &str = "test-epp-endpoint-selection";
+/// Maximum number of endpoints that Envoy tries.
+const ENDPOINTS_MAX: usize = 4;
+/// Types of content for which a request needs an encode worker.
+const MEDIA: [&str; 4] = [
+    "\"image_url\"",
+    "\"video_url\"",
+    "\"audio_url\"",
+    "\"input_audio\"",
+];
+
+/// A request with a selected worker.
+pub(super) struct Picked {
+    pub(super) observer: Observer,
+    /// Time by which the first token must arrive.
+    pub(super) deadline: Option<Instant>,
+    dispatch: Dispatch,
+    /// The request at its prefill worker and at its encode worker, until the response starts.
+    before: [Option<Lease>; 2],
+}
+
+/// Selects the workers of a request. The error is the picker's own response to the client. `keeps_body` states that
+/// the body stays in memory, because it has to be sent back.
+pub(super) async fn pick(
+    gateway: &Arc<Gateway>,
+    record: &Record,
+    mut received: Received,
+    keeps_body: bool,
+) -> Result<(Picked, Selected), Box<Response<String>>> {
+    let (config, router) = (gateway.config(), gateway.router());
+    let route = routes::of(&received.path, &config.allowed_paths);
+    let context = enter(gateway, record, route, &received.headers)?;
+    if let Some(response) = own_response(gateway, route, &received).await {
+        return Err(Box::new(response));
+    }
+    let body = received.body();
+    let head = Head {
+        method: &received.method,
+        path: &received.path,
+        headers: &received.headers,
+        session_header: config.session_header.as_ref(),
+    };
+    let mut request = request::read(router, gateway.encoding(), head, &body).await;
+    if let Some(us) = request.prompt.tokenize_us {
+        gateway.counters().tokenize.record_us(us);
+    }
+    let given = received
+        .headers
+        .get(TEST_SUBSET)
+        .and_then(|value| value.to_str().ok());
+    let subset = Subset::of(received.metadata.as_ref())
+        .or_else(|| given.map(|given| Subset::parse([given])));
+    request.subset = Some(endpoints::usable(subset));
+    request.model = request.model.or_else(|| routes::model_id(&received.path));
+    record.requested(router.roster().models(), &request);
+    let mut dispatch = router.dispatch(request);
+    let has_media =
+        dispatch.has_encoders() && MEDIA.iter().any(|kind| contains(&body, kind.as_bytes()));
+    drop(body);
+    if !keeps_body {
+        received.forget_body();
+    }
+    let span = context.trace.route_span();
+    let lease = dispatch.lease().instrument(span.clone()).await;
+    let mut lease = lease.map_err(|rejection| context.reject(&rejection))?;
+    trace::record_decision(&span, lease.decision());
+    // llm-d's sidecar at the decode worker sends the request to these workers first.
+    let before = [
+        dispatch.prefill(&mut lease).ok().flatten(),
+        has_media.then(|| dispatch.encode()).flatten(),
+    ];
+    let address =
+        |lease: &Option<Lease>| Some(endpoint(&lease.as_ref()?.worker().spec().url)?.to_string());
+    let selected = Selected {
+        endpoints: endpoint_list(router, &lease, dispatch.is_bound()),
+        rank: lease.worker().spec().rank(),
+        prefiller: address(&before[0]),
+        encoder: address(&before[1]),
+    };
+    let observer = Observer::new(&context, lease);
+    for lease in before.iter().flatten() {
+        context.record(lease.decision());
+    }
+    let deadline = dispatch
+        .first_token_timeout()
+        .and_then(|timeout| Instant::now().checked_add(timeout));
+    Ok((
+        Picked {
+            observer,
+            deadline,
+            dispatch,
+            before,
+        },
+        selected,
+    ))
+}
+
+impl Picked {
+    /// Records the head of the response. `served` is the endpoint that has sent it, if Envoy reports it.
+    pub(super) fn responded(
+        &mut self,
+        served: Option<SocketAddr>,
+        status: StatusCode,
+        headers: &HeaderMap,
+    ) {
+        // Envoy has sent the request to another worker, because the first one did not take it.
+        if served.is_some() && served != endpoint(&self.observer.worker().spec().url) {
+            let roster = self.observer.router().roster();
+            let worker = roster
+                .workers()
+                .find(|worker| endpoint(&worker.spec().url) == served);
+            match worker.and_then(|worker| self.dispatch.redirected(worker)) {
+                Some(lease) => self.observer.moved(lease),
+                None => {
+                    self.observer.lost();
+                    self.before = [None, None];
+                }
+            }
+        }
+        self.observer.head(status, headers);
+        for mut lease in std::mem::take(&mut self.before).into_iter().flatten() {
+            if status.is_success() {
+                lease.responded(status.as_u16());
+                lease.first_token();
+                lease.finish(End::Completed);
+            } else if status.is_server_error() {
+                // The sidecar relays the errors of these workers, and the response does not show which worker failed.
+                lease.responded(status.as_u16());
+                lease.finish(End::Failed);
+            }
+        }
+    }
+}
+
+/// Counts the request as in flight.
+fn enter(
+    gateway: &Arc<Gateway>,
+    record: &Record,
+    route: Route,
+    headers: &HeaderMap,
+) -> Result<Context, Box<Response<String>>> {
+    let Some(in_flight) = gateway
+        .counters()
+        .enter(None, gateway.config().limits.requests)
+    else {
+        gateway.counters().fault(Fault::Overloaded);
+        record.rejected(Fault::Overloaded);
+        return Err(Box::new(Fault::Overloaded.response()));
+    };
+    Ok(Context {
+        gateway: Arc::clone(gateway),
+        id: record.id(),
+        request_record: record.clone(),
+        trace: Trace::new(route.api().map_or("other", Api::path), headers),
+        in_flight: Arc::new(in_flight),
+    })
+}
+
+/// Answers the requests that concern all workers, which Envoy would send to one of them.
+async fn own_response(
+    gateway: &Gateway,
+    route: Route,
+    received: &Received,
+) -> Option<Response<String>> {
+    match route {
+        Route::Models if received.method == Method::GET => {
+            let id = routes::model_id(&received.path);
+            models::answer(
+                &gateway.router().roster(),
+                id.as_deref(),
+                gateway.started_unix(),
+            )
+        }
+        Route::Reset => {
+            let headers = upstream_headers(&gateway.config(), &received.headers, route);
+            let head = (received.method.clone(), received.target.clone(), headers);
+            Some(
+                reset::broadcast(gateway.router(), gateway.upstream(), head, received.body()).await,
+            )
+        }
+        Route::Models | Route::Healthz | Route::Readyz | Route::Forward(_) | Route::Rejected => {
+            None
+        }
+    }
+}
+
+/// Returns the endpoint of the selected worker, followed by those that Envoy can try instead.
+fn endpoint_list(router: &Router, lease: &Lease, is_bound: bool) -> String {
+    let mut specs = vec![lease.worker().spec()];
+    // The header with the rank is the same for all endpoints.
+    if specs[0].rank().is_none() && !is_bound {
+        let mut others: Vec<_> = lease.decision().runners_up.iter().collect();
+        others.sort_by_key(|other| other.score);
+        let others = others
+            .iter()
+            .filter_map(|other| Some(router.worker(&other.worker)?.spec()));
+        specs.extend(others.filter(|other| other.rank().is_none()));
+    }
+    let list = specs
+        .iter()
+        .filter_map(|spec| endpoint(&spec.url))
+        .take(ENDPOINTS_MAX);
+    list.map(|address| address.to_string())
+        .collect::<Vec<_>>()
+        .join(",")
+}
+
+fn contains(text: &[u8], part: &[u8]) -> bool {
+    text.windows(part.len()).any(|window| window == part)
+}

@@ -1,0 +1,53 @@
+//! [`Outgoing`]: a client's request in the form in which it can be sent to any worker.
+
+use axum::http::{HeaderMap, Method, Request};
+use bytes::Bytes;
+use covey::WorkerSpec;
+
+use super::worker_body::WorkerBody;
+use crate::http::fault::Fault;
+use crate::http::headers;
+use crate::http::upload::Upload;
+
+/// A request that can be sent to any worker.
+pub(super) struct Outgoing {
+    pub(super) method: Method,
+    /// With the query.
+    pub(super) path: String,
+    pub(super) headers: HeaderMap,
+    pub(super) body: Upload,
+}
+
+impl Outgoing {
+    /// Returns whether the whole body is still here.
+    pub(super) fn can_repeat(&self) -> bool {
+        match &self.body {
+            Upload::Whole { .. } => true,
+            Upload::Streamed(body) => !body.is_taken(),
+        }
+    }
+
+    /// Returns the request for a worker, with `body` instead of the client's if it is given.
+    pub(super) fn request(
+        &self,
+        worker: &WorkerSpec,
+        body: Option<Bytes>,
+    ) -> Result<Request<WorkerBody>, Fault> {
+        let mut request = Request::new(match (body, &self.body) {
+            (Some(body), _) => WorkerBody::Whole(Some(body)),
+            (None, Upload::Whole { bytes, .. }) => {
+                WorkerBody::Whole(Some(bytes.clone()).filter(|bytes| !bytes.is_empty()))
+            }
+            (None, Upload::Streamed(body)) => WorkerBody::Streamed(body.clone()),
+        });
+        request.method_mut().clone_from(&self.method);
+        *request.uri_mut() = worker.uri(&self.path).map_err(|_| Fault::UriTooLong)?;
+        request.headers_mut().clone_from(&self.headers);
+        if let Some(rank) = worker.rank() {
+            request
+                .headers_mut()
+                .insert(headers::DATA_PARALLEL_RANK, rank.into());
+        }
+        Ok(request)
+    }
+}

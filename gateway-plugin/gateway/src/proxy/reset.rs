@@ -1,0 +1,139 @@
+//! Sends a request that resets the prefix cache to all workers of a pool, and removes their coverage.
+//!
+//! Operators reset caches after they have replaced weights. A worker that is left out keeps blocks of the old weights.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
+use std::time::Duration;
+
+use axum::http::{HeaderMap, Method, Response, StatusCode};
+use bytes::Bytes;
+use covey::{Router, Worker, WorkerSpec};
+use futures_util::{StreamExt as _, stream};
+use http_body_util::{BodyExt as _, Limited};
+use serde_json::Value;
+use tokio::time::timeout;
+use tracing::warn;
+
+use super::outgoing::Outgoing;
+use super::upstream::Upstream;
+use crate::http::fault::{error, rejected};
+use crate::http::headers;
+use crate::http::upload::Upload;
+
+/// Timeout for one engine, and the number of engines that are reset at the same time.
+const TIMEOUT: Duration = Duration::from_secs(30);
+const CONCURRENCY: usize = 64;
+/// Maximum size of an engine's response.
+const RESPONSE_BYTES_MAX: usize = 64 << 10;
+
+/// Resets the workers of the model that the query or the body names, or else all workers. If all succeed, the result is
+/// the response of one of them. `path` contains the query.
+pub(crate) async fn broadcast<B: From<String>>(
+    router: &Router,
+    upstream: &Upstream,
+    (method, path, headers): (Method, String, HeaderMap),
+    body: Bytes,
+) -> Response<B> {
+    let query = path.split_once('?').map_or("", |(_, query)| query);
+    let in_query = url::form_urlencoded::parse(query.as_bytes()).find(|(key, _)| key == "model");
+    let model = in_query
+        .map(|(_, name)| name.into_owned())
+        .or_else(|| covey::request::model_name(&body));
+    let workers = match router.workers_of_pool(model.as_deref()) {
+        Ok(workers) => workers,
+        Err(rejection) => return rejected(&rejection),
+    };
+    let outgoing = Outgoing {
+        method,
+        path,
+        headers,
+        body: Upload::Whole {
+            bytes: body,
+            _memory: None,
+        },
+    };
+    // One request resets all data-parallel ranks of an engine.
+    let mut urls = BTreeSet::new();
+    let engines: Vec<_> = workers
+        .iter()
+        .map(|worker| worker.spec())
+        .filter(|spec| urls.insert(spec.url.clone()))
+        .collect();
+    let resets: Vec<_> = engines
+        .iter()
+        .map(|engine| reset(router, upstream, &outgoing, engine, &workers))
+        .collect();
+    let mut responses: Vec<_> = stream::iter(resets)
+        .buffer_unordered(CONCURRENCY)
+        .collect()
+        .await;
+    let failed = responses
+        .iter()
+        .filter(|response| response.is_none())
+        .count();
+    match responses.pop().flatten() {
+        Some(response) if failed == 0 => response.map(B::from),
+        Some(_) | None => {
+            let message = format!(
+                "{failed} of {} engines did not reset their cache. The gateway's log names them. Send the request again.",
+                engines.len()
+            );
+            error(
+                StatusCode::BAD_GATEWAY,
+                &message,
+                "upstream_error",
+                "reset_incomplete",
+            )
+        }
+    }
+}
+
+/// Resets one engine. Returns its response, if it has succeeded.
+async fn reset(
+    router: &Router,
+    upstream: &Upstream,
+    outgoing: &Outgoing,
+    engine: &WorkerSpec,
+    workers: &[Arc<Worker>],
+) -> Option<Response<String>> {
+    let exchange = async {
+        let request = outgoing
+            .request(engine, None)
+            .map_err(|fault| fault.name().to_owned())?;
+        let response = upstream.send(request, &AtomicBool::new(false)).await;
+        let (head, body) = response.map_err(|failure| failure.detail)?.into_parts();
+        let body = Limited::new(body, RESPONSE_BYTES_MAX).collect().await;
+        let body = body.map_err(|error| error.to_string())?.to_bytes();
+        // While blocks are in use, vLLM 0.32 responds with status 200 and `{"success": false}`.
+        let has_refused =
+            serde_json::from_slice::<Value>(&body).is_ok_and(|body| body["success"] == false);
+        if !head.status.is_success() || has_refused {
+            return Err(format!(
+                "it refused with status {}, perhaps because requests are running",
+                head.status
+            ));
+        }
+        let mut response = Response::new(String::from_utf8_lossy(&body).into_owned());
+        (*response.status_mut(), *response.headers_mut()) =
+            (head.status, headers::downstream(&head.headers));
+        response
+            .headers_mut()
+            .remove(axum::http::header::CONTENT_LENGTH);
+        Ok(response)
+    };
+    let result = timeout(TIMEOUT, exchange)
+        .await
+        .unwrap_or_else(|_| Err("it did not respond in time".to_owned()));
+    let response = result
+        .inspect_err(|why| warn!(worker = %engine.id, "a worker did not reset its cache: {why}"))
+        .ok()?;
+    for rank in workers
+        .iter()
+        .filter(|worker| worker.spec().url == engine.url)
+    {
+        router.probes().record_cache_reset(rank);
+    }
+    Some(response)
+}

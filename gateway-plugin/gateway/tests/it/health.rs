@@ -1,0 +1,293 @@
+//! Workers that answer health checks but cannot work, workers that work but answer slowly, and
+//! requests that wait for a worker or for their first token.
+
+use std::net::TcpListener;
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use serde_json::json;
+
+use crate::client::{chat, gateway_for, metric, streamed, until_metric, worker_of};
+use crate::engine::{Dialect, FakeEngine, accepted};
+use crate::fake::{
+    DONE, FakeWorker, Step, chat_json, chunk, delta, finish, sse_head, sse_head_chunked, until,
+};
+use crate::gateway::{NO_MODELS, TestGateway, error_of, gateway_at, header};
+
+const UP: &str = "covey_worker_up";
+const COLD_START: &str = "covey_model_cold_start_requests";
+/// More probes than the detection of a stall takes, which is three of them and a second.
+const PROBES_OF_A_STALL: usize = 25;
+
+/// Starts a conversation for the model `a`. Returns the name and the engine of its worker.
+async fn start_conversation<'a>(
+    gateway: &TestGateway,
+    engines: &'a [FakeEngine],
+) -> (String, &'a FakeEngine) {
+    let name = worker_of(gateway, &chat("a", 0, 2_000)).await;
+    let engine = &engines[name[1..].parse::<usize>().expect("a number")];
+    (name, engine)
+}
+
+fn event(text: &str) -> Step {
+    Step::Send(text.as_bytes().to_vec())
+}
+
+#[tokio::test]
+async fn a_sleeping_engine_gets_no_requests_until_it_wakes_up() {
+    let engines = FakeEngine::start_all(&["a", "a"]).await;
+    let gateway = gateway_for(&engines, &[]).await;
+    let (name, engine) = start_conversation(&gateway, &engines).await;
+    engine.state().is_asleep = true;
+    until_metric(&gateway, UP, &[("worker", &name)], 0.0).await;
+    for number in 0..24 {
+        assert_ne!(worker_of(&gateway, &chat("a", number, 2_100)).await, name);
+    }
+    assert_eq!(engine.state().accepted, 1);
+    engine.state().is_asleep = false;
+    until_metric(&gateway, UP, &[("worker", &name)], 1.0).await;
+    for number in 24..48 {
+        worker_of(&gateway, &chat("a", number, 200)).await;
+    }
+    assert!(engine.state().accepted > 1, "it gets requests again");
+}
+
+#[tokio::test]
+async fn an_engine_whose_token_counters_stand_still_under_load_is_ejected() {
+    // vLLM updates its gauges with the output of a step, so a hung engine can report no requests.
+    let cases = [(Dialect::Vllm, 1), (Dialect::Vllm, 0), (Dialect::Sglang, 1)];
+    let case = async |(dialect, running)| {
+        let engines = FakeEngine::start_all(&["a", "a"]).await;
+        engines
+            .iter()
+            .for_each(|engine| engine.state().dialect = dialect);
+        let gateway = gateway_for(&engines, &[]).await;
+        let (name, engine) = start_conversation(&gateway, &engines).await;
+        {
+            let mut state = engine.state();
+            (state.is_generating, state.running) = (false, running);
+            state.response = Some(vec![sse_head(), Step::Await]);
+        }
+        let body = streamed(chat("a", 0, 2_100));
+        let hanging = gateway.chat(&body).await;
+        assert_eq!(header(&hanging, "x-covey-worker"), name);
+        until_metric(&gateway, UP, &[("worker", &name)], 0.0).await;
+        // The client gives up and retries. Without load, the engine has not shown progress either.
+        drop(hanging);
+        engine.until_probed(3).await;
+        for _ in 0..6 {
+            let retry = gateway.chat(&body).await;
+            assert_ne!(
+                header(&retry, "x-covey-worker"),
+                name,
+                "{dialect:?}, {running} running"
+            );
+        }
+        engine.state().is_generating = true;
+        until_metric(&gateway, UP, &[("worker", &name)], 1.0).await;
+    };
+    join_all(cases.map(case)).await;
+}
+
+#[tokio::test]
+async fn an_idle_engine_is_not_stalled_and_neither_is_its_next_request() {
+    let engines = FakeEngine::start_all(&["a"]).await;
+    engines[0].state().is_generating = false;
+    engines[0].state().response = Some(vec![sse_head(), Step::Await]);
+    let gateway = gateway_for(&engines, &[]).await;
+    engines[0].until_probed(PROBES_OF_A_STALL).await;
+    let _in_flight = gateway.chat(&streamed(chat("a", 0, 200))).await;
+    engines[0].state().running = 1;
+    engines[0].until_probed(2).await;
+    assert_eq!(metric(&gateway, UP, &[]).await, Some(1.0));
+}
+
+/// Sends 100 streams for the model `a`. Returns the number of incomplete ones.
+async fn failed_streams(gateway: &TestGateway) -> usize {
+    let mut failed = 0;
+    for number in 0..100 {
+        let text = gateway
+            .chat(&streamed(chat("a", number, 100)))
+            .await
+            .text()
+            .await;
+        failed += usize::from(!text.is_ok_and(|text| text.contains("\"stop\"")));
+    }
+    failed
+}
+
+#[tokio::test]
+async fn a_worker_that_fails_each_stream_after_status_200_is_ejected() {
+    let error = json!({"error": {"message": "EngineCore failed", "type": "InternalServerError", "code": 500}});
+    let broken = vec![sse_head_chunked(), chunk(&delta("one"))];
+    let reported = vec![sse_head(), event(&format!("data: {error}\n\n{DONE}"))];
+    for steps in [broken, reported] {
+        let engines = FakeEngine::start_all(&["a", "a"]).await;
+        engines[0].state().response = Some(steps);
+        let gateway = gateway_for(&engines, &[]).await;
+        // Three failures eject it. On a slow machine, the first ejection ends during the test.
+        let failed = failed_streams(&gateway).await;
+        assert!((3..=6).contains(&failed), "{failed} of 100 failed");
+    }
+}
+
+#[tokio::test]
+async fn failures_in_another_pool_do_not_prevent_an_ejection() {
+    let engines = FakeEngine::start_all(&["a", "a", "b", "b", "b", "b"]).await;
+    for engine in engines[..1].iter().chain(&engines[2..]) {
+        engine.state().response = Some(vec![sse_head_chunked(), chunk(&delta("one"))]);
+    }
+    let gateway = gateway_for(&engines, &[]).await;
+    for number in 0..40 {
+        let response = gateway.chat(&streamed(chat("b", number, 100))).await;
+        assert_eq!(
+            response.status(),
+            200,
+            "a pool never ejects all of its workers"
+        );
+        assert!(response.text().await.is_err());
+    }
+    let failed = failed_streams(&gateway).await;
+    assert!((3..=6).contains(&failed), "{failed} of 100 failed");
+}
+
+#[tokio::test]
+async fn a_slow_health_check_does_not_mark_a_worker_down_while_it_makes_progress() {
+    let engines = FakeEngine::start_all(&["a", "a"]).await;
+    engines
+        .iter()
+        .for_each(|engine| engine.state().dialect = Dialect::Sglang);
+    let gateway = gateway_for(&engines, &[]).await;
+    let busy = &engines[0];
+    let checks = {
+        let mut state = busy.state();
+        (state.health_delay, state.running) = (Duration::from_secs(3), 8);
+        state.health_checks
+    };
+    // Two checks have exceeded their timeout when the third one starts.
+    let mut is_last = false;
+    while !is_last {
+        is_last = busy.state().health_checks >= checks + 3;
+        busy.until_probed(1).await;
+        assert_eq!(metric(&gateway, UP, &[("worker", "w0")]).await, Some(1.0));
+    }
+    busy.state().is_generating = false;
+    until_metric(&gateway, UP, &[("worker", "w0")], 0.0).await;
+}
+
+#[tokio::test]
+async fn requests_wait_for_the_first_worker_and_a_gauge_shows_the_demand() {
+    let address = TcpListener::bind("127.0.0.1:0")
+        .and_then(|port| port.local_addr())
+        .expect("a free port");
+    let other = FakeEngine::start("b").await;
+    let urls = [format!("http://{address}"), other.worker.url()];
+    let settings = [
+        NO_MODELS,
+        "w0.models = ['a']",
+        "limits.cold_start_timeout = '60s'",
+    ];
+    let gateway = gateway_at(&urls, &settings).await;
+    other.until_described().await;
+    let requests = (0..3).map(async |number| worker_of(&gateway, &chat("a", number, 200)).await);
+    let start = async {
+        until_metric(&gateway, COLD_START, &[("model", "a")], 3.0).await;
+        assert_eq!(
+            worker_of(&gateway, &chat("b", 0, 200)).await,
+            "w1",
+            "other pools do not wait"
+        );
+        FakeWorker::start_at(address, |_| vec![chat_json("hi")]).await
+    };
+    let (workers, _worker) = tokio::join!(join_all(requests), start);
+    assert_eq!(workers, ["w0"; 3]);
+    until_metric(&gateway, COLD_START, &[], 0.0).await;
+}
+
+#[tokio::test]
+async fn a_pool_without_workers_answers_503_after_the_cold_start_timeout() {
+    for extra in [&[][..], &["limits.cold_start_timeout = '100ms'"]] {
+        let engines = FakeEngine::start_all(&["a", "b"]).await;
+        let gateway = gateway_for(&engines, extra).await;
+        engines[0].state().is_asleep = true;
+        until_metric(&gateway, UP, &[("worker", "w0")], 0.0).await;
+        let (status, error) = error_of(gateway.chat(&chat("a", 0, 200)).await).await;
+        assert_eq!((status, accepted(&engines)), (503, vec![0, 0]), "{error}");
+        until_metric(&gateway, COLD_START, &[], 0.0).await;
+    }
+}
+
+#[tokio::test]
+async fn a_request_without_a_first_token_in_time_gets_504_and_is_cancelled() {
+    let engines = FakeEngine::start_all(&["a"]).await;
+    let gateway = gateway_for(&engines, &["limits.first_token_timeout = '200ms'"]).await;
+    let body = chat("a", 0, 200);
+    // Engines send the head of a stream before they compute.
+    let cases = [
+        (body.clone(), vec![Step::Await]),
+        (streamed(body), vec![sse_head(), Step::Await]),
+    ];
+    for (nth, (body, steps)) in cases.into_iter().enumerate() {
+        engines[0].state().response = Some(steps);
+        let (status, error) = error_of(gateway.chat(&body).await).await;
+        assert_eq!(
+            (status, error["code"].as_str()),
+            (504, Some("first_token_timeout")),
+            "{error}"
+        );
+        until("the engine can stop", || {
+            engines[0].worker.hangups() == nth + 1
+        })
+        .await;
+    }
+    until_metric(
+        &gateway,
+        "covey_model_requests_total",
+        &[("model", "a"), ("status", "504")],
+        2.0,
+    )
+    .await;
+}
+
+#[tokio::test]
+async fn the_first_token_timeout_does_not_limit_the_rest_of_a_stream() {
+    let engines = FakeEngine::start_all(&["a"]).await;
+    let (first, rest) = (delta("one"), finish("stop") + DONE);
+    let pause = Step::Pause(Duration::from_millis(2_500));
+    engines[0].state().response = Some(vec![sse_head(), event(&first), pause, event(&rest)]);
+    let gateway = gateway_for(&engines, &["limits.first_token_timeout = '2s'"]).await;
+    let response = gateway.chat(&streamed(chat("a", 0, 200))).await;
+    assert_eq!(response.text().await.expect("a stream"), first + &rest);
+}
+
+#[tokio::test]
+async fn the_time_to_first_token_does_not_end_at_the_head_of_a_stream() {
+    let engines = FakeEngine::start_all(&["a"]).await;
+    let (pause, end) = (
+        Step::Pause(Duration::from_secs(1)),
+        event(&(finish("stop") + DONE)),
+    );
+    engines[0].state().response = Some(vec![
+        sse_head(),
+        pause.clone(),
+        event(&delta("one")),
+        pause,
+        end,
+    ]);
+    let gateway = gateway_for(&engines, &[]).await;
+    let sent = std::time::Instant::now();
+    let mut response = gateway.chat(&streamed(chat("a", 0, 200))).await;
+    response.chunk().await.expect("the first token");
+    let seen_s = sent.elapsed().as_secs_f64();
+    response.text().await.expect("the rest");
+    let (name, labels) = ("covey_model_time_to_first_token_seconds", [("model", "a")]);
+    until_metric(&gateway, &format!("{name}_count"), &labels, 1.0).await;
+    let measured_s = metric(&gateway, &format!("{name}_sum"), &labels)
+        .await
+        .expect("a sum");
+    // The histogram rounds.
+    assert!(
+        (0.99..=1.01 * seen_s).contains(&measured_s),
+        "{measured_s} s, at the client {seen_s} s"
+    );
+}

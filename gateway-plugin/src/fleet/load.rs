@@ -1,0 +1,63 @@
+//! [`WorkerLoad`]: the requests of this gateway at one worker, and the estimates of how fast it serves them.
+//!
+//! The load of other gateways is in [`crate::index`].
+
+use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
+
+use covey_mesh::input::Load;
+
+use super::external_load::ExternalLoad;
+use super::progress::{Pace, Progress};
+use super::slots::Slots;
+
+/// Counters and estimates of this gateway for one worker.
+#[derive(Debug, Default)]
+pub(crate) struct WorkerLoad {
+    requests: AtomicU32,
+    queued_tokens: AtomicU64,
+    pub(crate) progress: Progress,
+    pub(crate) slots: Slots,
+    pub(crate) external: ExternalLoad,
+}
+
+impl WorkerLoad {
+    /// Returns the load of this gateway.
+    pub(crate) fn own(&self) -> Load {
+        Load {
+            requests: self.requests.load(Ordering::Relaxed),
+            queued_tokens: self.queued_tokens.load(Ordering::Relaxed),
+        }
+    }
+
+    /// Returns the load that the worker reports beyond that of all connected gateways, whose queued tokens are
+    /// `accounted`.
+    pub(crate) fn external(&self, accounted: u64, pool: &Pace, now_us: u64) -> Load {
+        self.external
+            .remaining(accounted, now_us, |us| self.progress.tokens_in(us, pool))
+    }
+
+    /// Adds a request with its uncached tokens.
+    pub(crate) fn add_request(&self, uncached_tokens: u64) {
+        self.requests.fetch_add(1, Ordering::Relaxed);
+        self.queued_tokens
+            .fetch_add(uncached_tokens, Ordering::Relaxed);
+    }
+
+    /// Removes queued tokens, because the prompt was computed or the request ended.
+    pub(crate) fn remove_tokens(&self, uncached_tokens: u64) {
+        self.queued_tokens
+            .fetch_sub(uncached_tokens, Ordering::Relaxed);
+    }
+
+    pub(crate) fn remove_request(&self) {
+        self.requests.fetch_sub(1, Ordering::Relaxed);
+    }
+}
+
+/// Returns the sum of two loads.
+pub(crate) const fn sum(one: Load, other: Load) -> Load {
+    Load {
+        requests: one.requests.saturating_add(other.requests),
+        queued_tokens: one.queued_tokens.saturating_add(other.queued_tokens),
+    }
+}

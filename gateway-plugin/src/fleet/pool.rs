@@ -1,0 +1,174 @@
+//! [`Pool`]: the workers that serve one base model, with their block size, tokenizer, queue and speed.
+//!
+//! A pool is immutable, and is built again when a worker changes. Its [`PoolState`] is kept. The names that lead to a
+//! pool are in [`super::models`].
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use covey_crdt::id::ModelName;
+use covey_crdt::keyspace::{Keyspace, Unit};
+
+use super::external_load::Averages;
+use super::progress::Pace;
+use super::queue::Queue;
+use super::retry_budget::RetryBudget;
+use super::worker::{Worker, WorkerNo};
+use crate::config::{Config, any_model};
+use crate::request::Tokenizer;
+
+/// Time for which a request occupies a slot of an engine, before one has ended.
+const SERVICE_FIRST_US: u64 = 2_000_000;
+/// Weight of the newest request in the EWMA of that time.
+const SERVICE_WEIGHT: f64 = 0.05;
+/// Estimated length from which a prompt shows the density of its text. In shorter ones, the template dominates.
+const DENSITY_TOKENS_MIN: u64 = 256;
+/// Highest density: estimates count four bytes as a token, and a token has at least one byte.
+const DENSITY_MAX: f64 = 4.0;
+/// Weight of a prompt with a lower density. A higher one applies at once, because an underestimate fails requests.
+const DENSITY_WEIGHT: f64 = 0.02;
+
+/// The workers that serve one base model.
+#[derive(Debug)]
+pub struct Pool {
+    name: ModelName,
+    workers: Vec<WorkerNo>,
+    tokenizer: Option<Arc<Tokenizer>>,
+    token_keyspace: Option<Arc<Keyspace>>,
+    pub(crate) state: Arc<PoolState>,
+}
+
+impl Pool {
+    /// Creates a pool of `workers`, which are in ascending order.
+    pub(super) fn new(
+        name: &ModelName,
+        workers: &[&Worker],
+        state: Arc<PoolState>,
+        config: &Config,
+    ) -> Self {
+        // Events contain the size of the blocks that the engine hashes. Its metrics can show another one.
+        let block_tokens = most_common(
+            workers
+                .iter()
+                .filter_map(|worker| worker.event_block_tokens()),
+        )
+        .or(config.tokens.block_tokens)
+        .or_else(|| {
+            most_common(
+                workers
+                    .iter()
+                    .filter_map(|worker| worker.reported_block_tokens()),
+            )
+        });
+        let keyspace =
+            |size| Keyspace::new(name.clone(), Unit::Tokens, size, config.mesh.hash_key.id());
+        let tokenizers = &config.tokens.tokenizers;
+        Self {
+            name: name.clone(),
+            workers: workers.iter().map(|worker| worker.no()).collect(),
+            tokenizer: tokenizers
+                .get(name)
+                .or_else(|| tokenizers.get(&any_model()))
+                .cloned(),
+            token_keyspace: block_tokens.and_then(keyspace).map(Arc::new),
+            state,
+        }
+    }
+
+    /// Returns the name of its base model.
+    #[must_use]
+    pub const fn name(&self) -> &ModelName {
+        &self.name
+    }
+
+    /// Returns its workers in ascending order.
+    #[must_use]
+    pub fn workers(&self) -> &[WorkerNo] {
+        &self.workers
+    }
+
+    /// Returns its tokenizer.
+    #[must_use]
+    pub const fn tokenizer(&self) -> Option<&Arc<Tokenizer>> {
+        self.tokenizer.as_ref()
+    }
+
+    /// Returns the keyspace of its token IDs; `None` while the block size is unknown. If its workers have different
+    /// block sizes, it has the most common one, because a request is looked up in one keyspace.
+    #[must_use]
+    pub const fn token_keyspace(&self) -> Option<&Arc<Keyspace>> {
+        self.token_keyspace.as_ref()
+    }
+
+    /// Returns the number of requests that wait because all its engines are full.
+    #[must_use]
+    pub fn waiting(&self) -> usize {
+        self.state.queue.len()
+    }
+}
+
+/// The queue and the measurements of a pool. If two threads update a mean at the same time, one update may be lost.
+#[derive(Debug, Default)]
+pub(crate) struct PoolState {
+    pub(crate) queue: Arc<Queue>,
+    pub(crate) retries: RetryBudget,
+    pub(crate) pace: Arc<Pace>,
+    pub(crate) averages: Averages,
+    /// Number of decisions, for round robin. With one counter for all pools, alternating models would skip workers.
+    pub(crate) turns: AtomicU64,
+    /// Mean time for which a request occupies a slot of an engine; 0 if none has ended yet.
+    service_us: AtomicU64,
+    /// Real tokens for each estimated token of recent dense prompts, as the bits of an `f64`.
+    density: AtomicU64,
+}
+
+impl PoolState {
+    /// Returns the mean time for which a request occupies a slot, in microseconds.
+    pub(crate) fn service_us(&self) -> u64 {
+        match self.service_us.load(Ordering::Relaxed) {
+            0 => SERVICE_FIRST_US,
+            us => us,
+        }
+    }
+
+    /// Records the duration of a request. `excess` is the part of its worker's slots by which the requests exceeded
+    /// them when it was sent.
+    pub(crate) fn record_service(&self, us: u64, excess: f64) {
+        // The request also waited for the others.
+        let new = us as f64 / (1.0 + excess);
+        let old = self.service_us() as f64;
+        self.service_us.store(
+            (old + (new - old) * SERVICE_WEIGHT) as u64,
+            Ordering::Relaxed,
+        );
+    }
+
+    /// Returns the factor by which the length of a text can exceed its estimate, at least 1.
+    pub(crate) fn density(&self) -> f64 {
+        f64::from_bits(self.density.load(Ordering::Relaxed)).max(1.0)
+    }
+
+    /// Records the estimated length of a prompt and the one that its worker reported.
+    pub(crate) fn record_length(&self, estimated_tokens: u64, reported_tokens: u64) {
+        if estimated_tokens >= DENSITY_TOKENS_MIN {
+            let (old, new) = (
+                self.density(),
+                (reported_tokens as f64 / estimated_tokens as f64).min(DENSITY_MAX),
+            );
+            let density = new.max(old + (new - old) * DENSITY_WEIGHT);
+            self.density.store(density.to_bits(), Ordering::Relaxed);
+        }
+    }
+}
+
+/// Returns the most common size; the smallest one if there are several.
+fn most_common(sizes: impl Iterator<Item = u32>) -> Option<u32> {
+    let mut counts: BTreeMap<u32, usize> = BTreeMap::new();
+    sizes.for_each(|size| *counts.entry(size).or_default() += 1);
+    counts
+        .into_iter()
+        .rev()
+        .max_by_key(|(_, count)| *count)
+        .map(|(size, _)| size)
+}

@@ -1,0 +1,35 @@
+//! [`Report`]: the state of an engine, as its metrics show it.
+
+/// The metrics of one worker at one moment.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Report {
+    /// Identifies the engine's process, such as its start time.
+    pub boot_id: String,
+    /// Cache size in tokens.
+    pub capacity_tokens: Option<u64>,
+    /// Tokens in a block.
+    pub block_tokens: Option<u32>,
+    /// Its requests.
+    pub requests: Option<Requests>,
+    /// Whether it sleeps: it accepts requests, but computes nothing until it is woken.
+    pub is_asleep: bool,
+    /// A value that changes whenever the engine computes, such as a hash of its token counters.
+    pub progress: Option<u64>,
+}
+
+/// Requests that an engine reports.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Requests {
+    /// Requests in the engine's batch.
+    pub running: u32,
+    /// Requests in the engine's queue.
+    pub waiting: u32,
+}
+
+impl Requests {
+    /// Returns the number of running and waiting requests.
+    #[must_use]
+    pub const fn all(self) -> u32 {
+        self.running.saturating_add(self.waiting)
+    }
+}

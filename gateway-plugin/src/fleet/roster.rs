@@ -1,0 +1,117 @@
+//! [`Roster`]: the workers and pools of a gateway at one moment.
+
+use std::sync::Arc;
+
+use covey_crdt::id::WorkerId;
+
+use super::models::Models;
+use super::pool::Pool;
+use super::worker::{Worker, WorkerNo};
+use crate::bits::Bits;
+use crate::config::Config;
+
+/// An immutable list of workers, with their pools.
+#[derive(Clone, Debug, Default)]
+pub struct Roster {
+    by_no: Vec<Option<Arc<Worker>>>,
+    /// The workers of this gateway's configuration, in its order, and as a set.
+    listed: Arc<[WorkerNo]>,
+    listed_set: Bits,
+    models: Arc<Models>,
+}
+
+impl Roster {
+    /// Returns the workers that this gateway lists, in the order of the configuration.
+    pub fn workers(&self) -> impl Iterator<Item = &Arc<Worker>> + Clone {
+        self.of(&self.listed)
+    }
+
+    /// Returns the workers with these numbers.
+    pub fn of<'a>(
+        &'a self,
+        numbers: &'a [WorkerNo],
+    ) -> impl Iterator<Item = &'a Arc<Worker>> + Clone {
+        numbers.iter().filter_map(|no| self.worker(*no))
+    }
+
+    /// Returns the listed workers at one URL: the data-parallel ranks of an engine.
+    pub fn at<'a>(&'a self, url: &'a str) -> impl Iterator<Item = &'a Arc<Worker>> {
+        self.workers()
+            .filter(move |worker| worker.peek_spec().url == url)
+    }
+
+    /// Returns the worker with a number.
+    #[must_use]
+    pub fn worker(&self, no: WorkerNo) -> Option<&Arc<Worker>> {
+        self.by_no.get(no.0 as usize)?.as_ref()
+    }
+
+    /// Returns whether this gateway lists the worker.
+    #[must_use]
+    pub fn is_listed(&self, no: WorkerNo) -> bool {
+        self.listed_set.contains(no.0)
+    }
+
+    /// Returns the models and pools.
+    #[must_use]
+    pub fn models(&self) -> &Models {
+        &self.models
+    }
+
+    /// Returns the pool of a worker's first model; `None` while its models are unknown.
+    #[must_use]
+    pub fn pool_of(&self, worker: &Worker) -> Option<&Arc<Pool>> {
+        self.models.pool(worker.description().base()?)
+    }
+
+    /// Returns the number of listed workers.
+    pub(crate) fn len(&self) -> usize {
+        self.listed.len()
+    }
+
+    /// Returns all workers with a number, also those that only other gateways list.
+    pub(crate) fn all(&self) -> impl Iterator<Item = &Arc<Worker>> {
+        self.by_no.iter().flatten()
+    }
+
+    /// Creates a worker with the lowest free number.
+    pub(super) fn insert(&mut self, id: &WorkerId) -> Arc<Worker> {
+        let free = self
+            .by_no
+            .iter()
+            .position(Option::is_none)
+            .unwrap_or_else(|| {
+                self.by_no.push(None);
+                self.by_no.len() - 1
+            });
+        let no = WorkerNo(u32::try_from(free).expect("fewer than 2^32 workers fit into memory"));
+        Arc::clone(self.by_no[free].insert(Arc::new(Worker::new(id.clone(), no))))
+    }
+
+    /// Removes the workers that are not listed, and for which `keep` returns `false`.
+    pub(super) fn retain_unlisted(&mut self, mut keep: impl FnMut(&Arc<Worker>) -> bool) {
+        for slot in &mut self.by_no {
+            slot.take_if(|worker| !self.listed_set.contains(worker.no().0) && !keep(worker));
+        }
+    }
+
+    pub(super) fn set_listed(&mut self, listed: Vec<WorkerNo>) {
+        self.listed_set = listed.iter().map(|no| no.0).collect();
+        self.listed = listed.into();
+    }
+
+    /// Builds the pools from the descriptions of the listed workers.
+    pub(super) fn build_pools(&mut self, config: &Config) {
+        let described: Vec<_> = self
+            .workers()
+            .map(|worker| (&**worker, worker.describe(config)))
+            .collect();
+        let models = Models::new(&described, &self.models, config);
+        for (worker, description) in &described {
+            if let Some(pool) = description.base().and_then(|base| models.pool(base)) {
+                worker.join(&pool.state.pace);
+            }
+        }
+        self.models = Arc::new(models);
+    }
+}

@@ -1,0 +1,272 @@
+//! [`Worker`]: everything that this gateway knows about one engine rank: settings, description, health and load.
+//!
+//! Whether it can get a request is decided in [`super::eligibility`].
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use arc_swap::{ArcSwap, Guard};
+use covey_crdt::id::{Incarnation, WorkerId};
+use covey_mesh::input::Load;
+use parking_lot::{Mutex, MutexGuard};
+use xxhash_rust::xxh3::xxh3_64_with_seed;
+
+use super::description::Description;
+use super::detector::Detector;
+use super::ejection::Ejection;
+use super::health::Health;
+use super::load::WorkerLoad;
+use super::progress::Pace;
+use super::report::Report;
+use super::signal::Signal;
+use crate::config::Config;
+use crate::worker_spec::WorkerSpec;
+
+/// Reports that differ from the mesh's record after which an ID counts as used twice. A restart can cause one.
+const DISPUTES: u32 = 2;
+/// Time for which an ID that is used twice is shown. The mesh ignores changes that follow each other too quickly for a
+/// minute. In this time, it has only one of the two engines.
+const DISPUTED_US: u64 = 90_000_000;
+
+/// Local number of a worker, an index into tables and bitsets. It is not reused while the [`Worker`] is referenced.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct WorkerNo(pub u32);
+
+/// One engine rank with a KV cache.
+#[derive(Debug)]
+pub struct Worker {
+    id: WorkerId,
+    no: WorkerNo,
+    id_hash: u64,
+    spec: ArcSwap<WorkerSpec>,
+    description: ArcSwap<Description>,
+    /// That of `description`, which each decision reads; the largest number if it is unknown.
+    context_tokens: AtomicU64,
+    /// Speed of its pool.
+    pace: ArcSwap<Pace>,
+    health: Health,
+    pub(crate) ejection: Ejection,
+    pub(crate) load: WorkerLoad,
+    reported: Mutex<Reported>,
+    detector: Mutex<Detector>,
+    /// Raised if the router needs the worker's description and metrics now.
+    pub probe_wanted: Signal,
+    /// Raised if the router needs a new number of its requests. Drivers limit the rate of these reads.
+    pub report_wanted: Signal,
+}
+
+/// What the worker has reported.
+#[derive(Debug, Default)]
+struct Reported {
+    description: Option<Description>,
+    /// Start of the last probe that has ended, with or without success.
+    probed_us: Option<u64>,
+    metrics: Option<Report>,
+    /// Block size in its replicated KV events.
+    event_block_tokens: Option<u32>,
+    /// Grows with each report after which the mesh has another engine under this ID, and shrinks with each other one.
+    disputes: u32,
+    disputed_until_us: u64,
+}
+
+impl Worker {
+    pub(super) fn new(id: WorkerId, no: WorkerNo) -> Self {
+        Self {
+            id_hash: xxh3_64_with_seed(id.name().as_bytes(), u64::from(id.rank())),
+            spec: ArcSwap::from_pointee(WorkerSpec::new(id.clone())),
+            id,
+            no,
+            description: ArcSwap::default(),
+            context_tokens: AtomicU64::new(u64::MAX),
+            pace: ArcSwap::default(),
+            health: Health::default(),
+            ejection: Ejection::default(),
+            load: WorkerLoad::default(),
+            reported: Mutex::default(),
+            detector: Mutex::default(),
+            probe_wanted: Signal::default(),
+            report_wanted: Signal::default(),
+        }
+    }
+
+    /// Returns its ID in the mesh.
+    #[must_use]
+    pub const fn id(&self) -> &WorkerId {
+        &self.id
+    }
+
+    /// Returns its local number.
+    #[must_use]
+    pub const fn no(&self) -> WorkerNo {
+        self.no
+    }
+
+    /// Returns a hash of the ID for rendezvous hashing. It is equal on all gateways.
+    pub(crate) const fn id_hash(&self) -> u64 {
+        self.id_hash
+    }
+
+    /// Returns its settings, with its URL.
+    #[must_use]
+    pub fn spec(&self) -> Arc<WorkerSpec> {
+        self.spec.load_full()
+    }
+
+    /// Returns its settings without counting a reference, for the duration of one check.
+    pub(crate) fn peek_spec(&self) -> Guard<Arc<WorkerSpec>> {
+        self.spec.load()
+    }
+
+    /// Returns what it serves, after the overrides of the settings. It has no model until it has answered a probe.
+    #[must_use]
+    pub fn description(&self) -> Arc<Description> {
+        self.description.load_full()
+    }
+
+    /// Returns its context length in tokens; the largest number if it is unknown.
+    pub(crate) fn context_tokens(&self) -> u64 {
+        self.context_tokens.load(Ordering::Relaxed)
+    }
+
+    /// Returns its health.
+    #[must_use]
+    pub const fn health(&self) -> &Health {
+        &self.health
+    }
+
+    /// Returns the load that this gateway has at the worker.
+    #[must_use]
+    pub fn own_load(&self) -> Load {
+        self.load.own()
+    }
+
+    /// Returns its last metrics.
+    #[must_use]
+    pub fn last_report(&self) -> Option<Report> {
+        self.reported.lock().metrics.clone()
+    }
+
+    /// Returns the block size in its KV events, in tokens.
+    #[must_use]
+    pub fn event_block_tokens(&self) -> Option<u32> {
+        self.reported.lock().event_block_tokens
+    }
+
+    /// Returns the comparison of predicted and reported cached tokens.
+    pub fn detector(&self) -> MutexGuard<'_, Detector> {
+        self.detector.lock()
+    }
+
+    /// Returns whether it was checked and, if it is up, probed.
+    #[must_use]
+    pub fn is_known(&self) -> bool {
+        self.health.is_checked()
+            && (self.health.is_up() != Some(true) || self.probed_us().is_some())
+    }
+
+    /// Returns whether other gateways use this worker's ID for another engine. `now_us` is on the router's clock.
+    #[must_use]
+    pub fn is_disputed(&self, now_us: u64) -> bool {
+        now_us < self.reported.lock().disputed_until_us
+    }
+
+    pub(crate) fn pace(&self) -> Guard<Arc<Pace>> {
+        self.pace.load()
+    }
+
+    pub(crate) fn probed_us(&self) -> Option<u64> {
+        self.reported.lock().probed_us
+    }
+
+    pub(super) fn reported_block_tokens(&self) -> Option<u32> {
+        self.reported.lock().metrics.as_ref()?.block_tokens
+    }
+
+    /// Replaces the settings. If they name another engine, everything that the old one reported is forgotten.
+    pub(super) fn configure(&self, spec: &WorkerSpec, was_listed: bool) {
+        let old = self.spec.swap(Arc::new(spec.clone()));
+        if !was_listed || old.url != spec.url {
+            self.health.reset();
+            self.ejection.reset();
+            let mut reported = self.reported.lock();
+            // The feed belongs to the ID, and the mesh reports only its changes.
+            *reported = Reported {
+                event_block_tokens: reported.event_block_tokens,
+                ..Reported::default()
+            };
+            *self.detector.lock() = Detector::default();
+        }
+    }
+
+    /// Applies the settings to the reported description. Returns the result.
+    pub(super) fn describe(&self, config: &Config) -> Arc<Description> {
+        let new = Description::effective(
+            &self.spec.load(),
+            self.reported.lock().description.as_ref(),
+            config,
+        );
+        if new != **self.description.load() {
+            self.context_tokens
+                .store(new.context_tokens.unwrap_or(u64::MAX), Ordering::Relaxed);
+            self.description.store(Arc::new(new));
+        }
+        self.description()
+    }
+
+    pub(super) fn join(&self, pace: &Arc<Pace>) {
+        if !Arc::ptr_eq(&self.pace.load(), pace) {
+            self.pace.store(Arc::clone(pace));
+        }
+    }
+
+    /// Stores the description. Returns whether it has changed.
+    pub(super) fn record_description(&self, description: Description) -> bool {
+        let stored = &mut self.reported.lock().description;
+        let has_changed = stored.as_ref() != Some(&description);
+        *stored = Some(description);
+        has_changed
+    }
+
+    pub(crate) fn record_probe_end(&self, started_us: u64) {
+        self.reported.lock().probed_us = Some(started_us);
+    }
+
+    /// Stores the block size of its events. Returns whether it has changed.
+    pub(super) fn record_event_block_tokens(&self, block_tokens: Option<u32>) -> bool {
+        std::mem::replace(&mut self.reported.lock().event_block_tokens, block_tokens)
+            != block_tokens
+    }
+
+    /// Stores the metrics. `in_mesh` is the worker's incarnation before they were requested. Returns whether the block
+    /// size has changed.
+    pub(super) fn record_report(
+        &self,
+        report: &Report,
+        in_mesh: &Incarnation,
+        now_us: u64,
+    ) -> bool {
+        let mut reported = self.reported.lock();
+        let before = reported.metrics.replace(report.clone());
+        let is_same_engine = before
+            .as_ref()
+            .is_some_and(|before| before.boot_id == report.boot_id);
+        // If the engine here stays the same and the mesh has another one, other gateways use the ID for that one.
+        let is_recorded = in_mesh.counter > 0 && !in_mesh.is_removed();
+        let is_disputed =
+            is_same_engine && is_recorded && in_mesh.boot_id.as_str() != report.boot_id;
+        reported.disputes = if is_disputed {
+            reported.disputes + 1
+        } else {
+            reported.disputes.saturating_sub(1)
+        };
+        if reported.disputes >= DISPUTES {
+            (reported.disputes, reported.disputed_until_us) = (DISPUTES, now_us + DISPUTED_US);
+        }
+        drop(reported);
+        if before.is_some() && !is_same_engine {
+            // Observations of the previous process do not apply to this one.
+            self.detector().forget();
+        }
+        before.and_then(|before| before.block_tokens) != report.block_tokens
+    }
+}

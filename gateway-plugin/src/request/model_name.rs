@@ -1,0 +1,128 @@
+//! Finds the name of the model in the body of any API: JSON, or a multipart form such as that of transcriptions.
+//!
+//! The body can be incomplete or invalid after the name.
+
+use std::fmt;
+
+use memchr::memmem;
+use serde::Deserializer as _;
+use serde::de::{IgnoredAny, MapAccess, Visitor};
+use serde_json::Value;
+
+/// Returns the field `model`; `None` if it is missing, empty or not a text.
+#[must_use]
+pub fn model_name(body: &[u8]) -> Option<String> {
+    let name = if body.trim_ascii_start().starts_with(b"--") {
+        in_form(body)
+    } else {
+        in_json(body)
+    };
+    name.filter(|name| !name.is_empty())
+}
+
+fn in_json(body: &[u8]) -> Option<String> {
+    let mut name = None;
+    // Engines use Python's parser, which skips a byte order mark.
+    let body = body.strip_prefix(b"\xef\xbb\xbf").unwrap_or(body);
+    // An error after the name does not matter. The engine decides whether it accepts the body.
+    let _ = serde_json::Deserializer::from_slice(body).deserialize_map(Fields(&mut name));
+    name
+}
+
+struct Fields<'a>(&'a mut Option<String>);
+
+impl<'de> Visitor<'de> for Fields<'_> {
+    type Value = ();
+
+    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("an object")
+    }
+
+    fn visit_map<A: MapAccess<'de>>(self, mut fields: A) -> Result<(), A::Error> {
+        while let Some(key) = fields.next_key::<String>()? {
+            if key == "model" {
+                // Of a repeated key, engines use the last value.
+                *self.0 = fields.next_value::<Value>()?.as_str().map(str::to_owned);
+            } else {
+                fields.next_value::<IgnoredAny>()?;
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Reads `multipart/form-data` ([RFC 7578](https://www.rfc-editor.org/rfc/rfc7578#section-4)). Its first line is the
+/// delimiter, so the request's header is not needed.
+fn in_form(body: &[u8]) -> Option<String> {
+    let body = body.trim_ascii_start();
+    let delimiter = [b"\r\n", &body[..memmem::find(body, b"\r\n")?]].concat();
+    let mut start = 0;
+    for end in memmem::find_iter(body, &delimiter) {
+        let part = &body[std::mem::replace(&mut start, end)..end];
+        let Some(head_bytes) = memmem::find(part, b"\r\n\r\n") else {
+            continue;
+        };
+        let head = String::from_utf8_lossy(&part[..head_bytes]);
+        if head
+            .split([';', '\r'])
+            .any(|parameter| matches!(parameter.trim(), "name=\"model\"" | "name=model"))
+        {
+            return String::from_utf8(part[head_bytes + 4..].to_vec()).ok();
+        }
+    }
+    None
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn name(body: &str) -> Option<String> {
+        model_name(body.as_bytes())
+    }
+
+    #[test]
+    fn the_name_is_that_of_the_outer_object() {
+        assert_eq!(
+            name(r#"{"input": {"model": "x"}, "model": "a\/b"}"#).as_deref(),
+            Some("a/b")
+        );
+        assert_eq!(
+            name(r#"{"model": "a", "model": "b"}"#).as_deref(),
+            Some("b")
+        );
+        assert_eq!(
+            name(r#"{"model": "a", "top_p": NaN, "input": "cut of"#).as_deref(),
+            Some("a")
+        );
+        for body in [
+            "",
+            "[]",
+            r#"{"model": null}"#,
+            r#"{"model": ""}"#,
+            r#"{"model": 7}"#,
+            "--",
+            "--\r\n",
+        ] {
+            assert_eq!(name(body), None, "{body}");
+        }
+    }
+
+    #[test]
+    fn a_file_in_a_form_cannot_name_the_model() {
+        let part = |head: &str, content: &str| {
+            format!("--b\r\nContent-Disposition: form-data; {head}\r\n\r\n{content}\r\n")
+        };
+        let file = part(
+            "name=\"file\"; filename=\"model\"",
+            "; name=\"model\"\r\n\r\nx",
+        );
+        let model = part("name=\"model\"", "whisper");
+        assert_eq!(
+            name(&format!("{file}{model}--b--\r\n")).as_deref(),
+            Some("whisper")
+        );
+        assert_eq!(name(&format!("{model}{file}")).as_deref(), Some("whisper"));
+        assert_eq!(name(&format!("{file}--b--\r\n")), None);
+    }
+}

@@ -1,0 +1,45 @@
+//! [`Unscorable`]: why a prompt has no text view or no token IDs.
+
+/// Reason why a prompt has no bytes or no token ids. A request with neither is routed by load.
+#[derive(
+    Clone,
+    Copy,
+    Debug,
+    PartialEq,
+    Eq,
+    PartialOrd,
+    Ord,
+    Hash,
+    strum::EnumCount,
+    strum::IntoStaticStr,
+    strum::VariantArray,
+)]
+#[strum(serialize_all = "snake_case")]
+pub enum Unscorable {
+    /// The prompt consists of token ids without text.
+    TokenIds,
+    /// The request contains several prompts.
+    Batch,
+    /// The prompt contains images or other parts without predictable token ids.
+    Multimodal,
+    /// There is no chat template, it rejects the conversation, or the request contains a template.
+    Template,
+    /// The engine uses only a part of the prompt.
+    Truncated,
+    /// The prompt is longer than the context of any model.
+    TooLong,
+    /// The tokenizer cannot encode the prompt.
+    Tokenizer,
+    /// The model has no tokenizer.
+    NoTokenizer,
+    /// The prompt or the messages are missing or have an unknown format.
+    Shape,
+}
+
+impl Unscorable {
+    /// Returns the name in logs and metrics.
+    #[must_use]
+    pub fn name(self) -> &'static str {
+        self.into()
+    }
+}

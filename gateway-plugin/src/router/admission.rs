@@ -1,0 +1,66 @@
+//! Admission: requests wait in the gateway while requests already wait in every engine of their pool.
+//!
+//! A request that waits here goes to the first worker that is free, and urgent requests overtake others. In the queue
+//! of an engine, it would be bound to that engine. Each pool has its own queue, so an overloaded model does not delay
+//! the others.
+
+use std::sync::Arc;
+
+use super::mesh_link::MeshLink;
+use crate::fleet::{Needs, Pool, Roster, Worker, eligibility, sum};
+use crate::worker_spec::Role;
+
+/// Returns whether a new request has to join the queue of the pool.
+pub(super) fn must_wait(pool: &Pool, roster: &Roster, link: &MeshLink, now_us: u64) -> bool {
+    // New requests do not overtake those that wait.
+    pool.waiting() > 0 || is_full(pool, roster, link, now_us)
+}
+
+/// Admits the next request if a worker can take it. It is called when a request ends, and when an admitted one counts
+/// as load, so that the decision about the next one includes it.
+pub(super) fn admit(pool: &Pool, roster: &Roster, link: &MeshLink, now_us: u64) {
+    if !is_full(pool, roster, link, now_us) {
+        pool.state.queue.admit_first();
+    }
+}
+
+/// Returns the number of requests that can wait for one pool, if `waiting_max` can wait in the gateway.
+pub(super) fn queue_len_max(roster: &Roster, waiting_max: usize) -> usize {
+    // An overloaded pool must leave room for the requests of the others.
+    if roster.models().pools().len() > 1 {
+        waiting_max.div_ceil(2)
+    } else {
+        waiting_max
+    }
+}
+
+/// Returns whether the pool has eligible workers, and requests wait in the engines of all of them.
+fn is_full(pool: &Pool, roster: &Roster, link: &MeshLink, now_us: u64) -> bool {
+    let (reading, view) = (link.reading(), link.view());
+    let needs = Needs {
+        role: Some(Role::Both),
+        now_us,
+        random: now_us,
+        ..Needs::default()
+    };
+    let is_eligible =
+        |worker: &&Arc<Worker>| eligibility(worker, reading.worker(worker.no()), &needs).is_ok();
+    let is_worker_full = |worker: &Arc<Worker>| {
+        let own = worker.own_load();
+        let mut all = sum(own, reading.others(worker.no()));
+        if view.is_partitioned() {
+            all = sum(
+                all,
+                worker
+                    .load
+                    .external(all.queued_tokens, &pool.state.pace, now_us),
+            );
+        }
+        worker
+            .load
+            .slots
+            .is_full(all.requests, own.requests, view.gateways())
+    };
+    let mut eligible = roster.of(pool.workers()).filter(is_eligible).peekable();
+    eligible.peek().is_some() && eligible.all(is_worker_full)
+}

@@ -1,0 +1,142 @@
+//! [`Decision`]: a selected worker with its reasons.
+
+use std::time::Duration;
+
+use covey_crdt::id::{ModelName, WorkerId};
+
+use crate::index::Version;
+use crate::policy::Policy;
+use crate::worker_spec::Role;
+
+/// A selected worker with its reasons. It is plain data, so drivers can keep it for logs.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Decision {
+    /// The selected worker.
+    pub chosen: Candidate,
+    /// The part of the request that it computes.
+    pub role: Role,
+    /// The model or adapter whose workers were compared.
+    pub model: ModelName,
+    /// The other compared workers.
+    pub runners_up: Vec<Candidate>,
+    /// The policy.
+    pub policy: Policy,
+    /// Why the worker has won.
+    pub reason: Reason,
+    /// Result of the lookup.
+    pub outcome: Outcome,
+    /// Length of the prompt in tokens. For text, it is an estimate.
+    pub prompt_tokens: u64,
+    /// Whether the prompt was looked up by token IDs, not by text.
+    pub by_tokens: bool,
+    /// The selection of the mesh, in the routing mode `shadow`.
+    pub shadow: Option<Shadow>,
+    /// Number of the attempt, from 1.
+    pub attempt: u32,
+    /// Time for which the request has waited in the gateway.
+    pub waited: Duration,
+    /// Version of the index.
+    pub version: Version,
+    /// Age of the index.
+    pub view_age: Duration,
+    /// Time for hashing, lookup and selection, in microseconds.
+    pub lookup_us: u64,
+}
+
+/// A compared worker.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Candidate {
+    /// Its ID.
+    pub worker: WorkerId,
+    /// Predicted cached tokens of the prompt; 0 if coverage was ignored.
+    pub predicted_tokens: u64,
+    /// Queued tokens that it computes first.
+    pub queued_tokens: u64,
+    /// Tokens that it could compute while the request waits for others to run.
+    pub busy_tokens: u64,
+    /// Weighted sum of queued, uncached and busy tokens. Lower is better.
+    pub score: u64,
+}
+
+/// The worker that the mesh would select, in a decision that ignores the mesh.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Shadow {
+    /// The worker.
+    pub worker: WorkerId,
+    /// Its predicted cached tokens.
+    pub predicted_tokens: u64,
+    /// Predicted cached tokens of the worker that was selected instead.
+    pub selected_tokens: u64,
+}
+
+/// Why a worker has won. The names appear in logs and in the header `x-covey-reason`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, strum::IntoStaticStr)]
+#[strum(serialize_all = "snake_case")]
+pub enum Reason {
+    /// A worker with a useful part of the prompt had the best score.
+    Holder,
+    /// A sampled worker had a better score than the holders.
+    Lighter,
+    /// No worker has a useful part of the prompt, so load decided.
+    Load,
+    /// It was the worker's turn.
+    Turn,
+    /// The session decided. With `cache-aware`, only between equally good workers.
+    Session,
+    /// A gateway is unreachable, and it would select this worker for the prompt, too.
+    Fallback,
+}
+
+impl Reason {
+    /// Returns the name.
+    #[must_use]
+    pub fn name(self) -> &'static str {
+        self.into()
+    }
+}
+
+/// Result of a lookup. It describes the selected worker: a cache hit needs a worker that has a block *and* was
+/// selected. The names are metric labels and values of the header `x-covey-outcome`.
+#[derive(
+    Clone,
+    Copy,
+    Debug,
+    PartialEq,
+    Eq,
+    PartialOrd,
+    Ord,
+    Hash,
+    strum::Display,
+    strum::EnumCount,
+    strum::IntoStaticStr,
+    strum::VariantArray,
+)]
+#[strum(serialize_all = "snake_case")]
+pub enum Outcome {
+    /// The selected worker has at least one block of the prompt.
+    Hit,
+    /// Another eligible worker has at least one block, and the selected one has none.
+    Miss,
+    /// No worker has a block of the prompt.
+    None,
+    /// The prompt cannot be read, or only workers that are not eligible have blocks of it.
+    Unscorable,
+    /// The prompt has no whole block.
+    TooShort,
+    /// The index is stale: the mesh thread does not run, or the replica has not been complete since its start.
+    Stale,
+    /// The clock of this gateway is wrong. Coverage was used as last received.
+    Clock,
+    /// The session selected the worker.
+    Sticky,
+    /// Coverage is ignored, because of the policy or the routing mode.
+    Off,
+}
+
+impl Outcome {
+    /// Returns the name.
+    #[must_use]
+    pub fn name(self) -> &'static str {
+        self.into()
+    }
+}

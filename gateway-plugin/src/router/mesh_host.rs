@@ -1,0 +1,160 @@
+//! [`MeshHost`]: the mesh's side of the router. It applies the outputs of the node to the index, the view and the
+//! workers.
+//!
+//! There is one host for each mesh thread. That of a later thread replaces it. A new replica ID on the same thread
+//! keeps it.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use covey_crdt::change::Change;
+use covey_crdt::id::{ReplicaId, WorkerId};
+use covey_crdt::table::Table;
+use covey_mesh::input::Load;
+use covey_mesh::mesh_event::MeshEvent;
+use covey_mesh::output::FeedCommand;
+
+use super::Router;
+use super::mesh_events::MeshEventCounters;
+use super::subscriptions::Subscriptions;
+use super::view::View;
+use crate::clock::Clock;
+use crate::fleet::Fleet;
+use crate::index::Writer;
+
+/// The host of one mesh node. It holds parts of the router and not the router, whose sink holds the mesh.
+pub struct MeshHost {
+    writer: Writer,
+    fleet: Arc<Fleet>,
+    view: Arc<View>,
+    events: Arc<MeshEventCounters>,
+    subscriptions: Option<Arc<dyn Subscriptions>>,
+    clock: Clock,
+    /// Setting for the block size in tokens, with which that of events is compared.
+    block_tokens: Option<u32>,
+    /// Whether the replica became clean after the last version of the index.
+    is_clean_unshown: bool,
+    /// Queued tokens of other gateways by worker. Entries are never 0.
+    queued: Table<WorkerId, BTreeMap<ReplicaId, u64>>,
+}
+
+impl MeshHost {
+    pub(super) fn new(
+        router: &Router,
+        replica_id: ReplicaId,
+        subscriptions: Option<Arc<dyn Subscriptions>>,
+    ) -> Self {
+        let writer = router.link.index.writer(replica_id);
+        writer.if_current(|| router.link.view.started());
+        if let Some(subscriptions) = &subscriptions {
+            subscriptions.started(replica_id);
+        }
+        Self {
+            writer,
+            fleet: Arc::clone(&router.fleet),
+            view: Arc::clone(&router.link.view),
+            events: Arc::clone(&router.mesh_events),
+            subscriptions,
+            clock: router.clock.clone(),
+            block_tokens: router.config.load().tokens.block_tokens,
+            is_clean_unshown: false,
+            queued: Table::default(),
+        }
+    }
+
+    /// Applies a change of the replica.
+    pub fn changed(&mut self, change: Change) {
+        match (&change, &self.subscriptions) {
+            (Change::Feed { worker, feed }, Some(subscriptions)) => {
+                self.fleet
+                    .record_feed(worker, feed.as_deref(), self.block_tokens);
+                subscriptions.feed(worker, feed.as_deref());
+            }
+            (Change::Worker(record), Some(subscriptions)) => subscriptions.record(record),
+            _ => {}
+        }
+        self.writer.changed(change);
+    }
+
+    /// Sets the load of a gateway at a worker; `None` if the gateway is not live.
+    pub fn load(&mut self, replica_id: ReplicaId, worker: &WorkerId, load: Option<Load>) {
+        self.record_queue(replica_id, worker, load);
+        self.writer
+            .load(replica_id, worker, load.unwrap_or_default());
+    }
+
+    /// Records the progress of a worker when the queue of another gateway becomes shorter.
+    fn record_queue(&mut self, replica_id: ReplicaId, id: &WorkerId, load: Option<Load>) {
+        // If the gateway is not live, its requests were not computed.
+        let (is_live, load) = (load.is_some(), load.unwrap_or_default());
+        let by_gateway = self.queued.entry(id.clone()).or_default();
+        let was_empty = by_gateway.is_empty();
+        let before = by_gateway
+            .insert(replica_id, load.queued_tokens)
+            .unwrap_or(0);
+        if load.queued_tokens == 0 {
+            by_gateway.remove(&replica_id);
+        }
+        if by_gateway.is_empty() {
+            self.queued.remove(id);
+        }
+        let Some(worker) = self.fleet.find(id) else {
+            return;
+        };
+        let (progress, now_us) = (&worker.load.progress, self.clock.now_us());
+        if is_live && load.queued_tokens < before {
+            progress.done(before - load.queued_tokens, &worker.pace(), now_us);
+        } else if was_empty && load.queued_tokens > 0 && worker.own_load().queued_tokens == 0 {
+            progress.began(now_us);
+        }
+    }
+
+    /// Counts an event of the node.
+    pub fn record_event(&mut self, event: &MeshEvent) {
+        self.events.count(event);
+        if let MeshEvent::Clock { state, .. } = event {
+            self.writer.if_current(|| self.view.set_clock(*state));
+        }
+        if matches!(event, MeshEvent::Clean) {
+            self.is_clean_unshown = true;
+        }
+    }
+
+    /// Passes a command to the subscribers of KV events.
+    pub fn command(&self, command: FeedCommand) {
+        if let Some(subscriptions) = &self.subscriptions {
+            subscriptions.command(command);
+        }
+    }
+
+    /// Sets the replica ID after the node took a new one. The index is kept. If the node discarded its replica, the
+    /// changes that empty the index follow.
+    pub fn replica_id_changed(&mut self, replica_id: ReplicaId) {
+        self.writer.set_replica_id(replica_id);
+        if let Some(subscriptions) = &self.subscriptions {
+            subscriptions.replica_id_changed(replica_id);
+        }
+    }
+
+    /// Publishes a new version of the index. If readers delay it, this returns the time after which it must be called
+    /// again.
+    pub fn publish(&mut self) -> Option<Duration> {
+        let retry = self.writer.publish();
+        if self.is_clean_unshown && retry.is_none() {
+            self.is_clean_unshown = false;
+            self.writer.if_current(|| self.view.cleaned());
+        }
+        retry
+    }
+
+    /// Appends the load of this gateway at all workers, also if it is zero.
+    pub fn sample_load(&self, out: &mut Vec<(WorkerId, Load)>) {
+        out.extend(
+            self.fleet
+                .peek()
+                .all()
+                .map(|worker| (worker.id().clone(), worker.own_load())),
+        );
+    }
+}

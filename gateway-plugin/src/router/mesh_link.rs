@@ -1,0 +1,202 @@
+//! [`MeshLink`]: the router's side of the mesh. It reads the index and submits ops, and never waits for the mesh (I11).
+//!
+//! The mesh's side is [`super::MeshHost`]. The router stores no coverage besides the replica and its index. Without
+//! peers, the gateway is the only replica.
+
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+
+use covey_crdt::change::{FeedView, WorkerView};
+use covey_crdt::hash::BlockHash;
+use covey_crdt::id::{Incarnation, WorkerId};
+use covey_crdt::keyspace::Keyspace;
+use covey_mesh::input::{Load, Local};
+
+use super::sink::Sink;
+use super::view::{VIEW_AGE_MAX, View};
+use crate::fleet::{Fleet, Worker, sum};
+use crate::index::{Index, Reading, Step};
+
+/// The router's side of the mesh.
+pub struct MeshLink {
+    fleet: Arc<Fleet>,
+    pub(super) index: Arc<Index>,
+    pub(super) view: Arc<View>,
+    sink: OnceLock<Box<dyn Sink>>,
+    placements: AtomicU64,
+    dropped: AtomicU64,
+}
+
+impl MeshLink {
+    pub(super) fn new(fleet: &Arc<Fleet>) -> Self {
+        Self {
+            fleet: Arc::clone(fleet),
+            index: Arc::new(Index::new(Arc::clone(fleet))),
+            view: Arc::default(),
+            sink: OnceLock::new(),
+            placements: AtomicU64::new(0),
+            dropped: AtomicU64::new(0),
+        }
+    }
+
+    /// Sets the receiver of ops, and reports the listed workers to it. Until then, ops are dropped. Only the first call
+    /// has an effect.
+    pub fn connect(&self, sink: impl Sink + 'static) {
+        if self.sink.set(Box::new(sink)).is_ok() {
+            self.report_listed();
+        }
+    }
+
+    /// Returns the current version of the index.
+    #[must_use]
+    pub fn reading(&self) -> Reading {
+        self.index.load()
+    }
+
+    /// Returns the state of the replica and of the peers.
+    #[must_use]
+    pub fn view(&self) -> &View {
+        &self.view
+    }
+
+    /// Returns whether the mesh thread has not run for [`VIEW_AGE_MAX`], or the replica is not complete. Requests are
+    /// then routed by load.
+    #[must_use]
+    pub fn is_stale(&self) -> bool {
+        let is_joining = self.sink.get().is_some_and(|sink| sink.is_joining());
+        is_joining || !self.view.is_complete() || self.view_age() > VIEW_AGE_MAX
+    }
+
+    /// Returns the time since the last turn of the mesh thread; zero without a sink.
+    pub(super) fn view_age(&self) -> Duration {
+        self.sink
+            .get()
+            .map_or(Duration::ZERO, |sink| sink.idle_for())
+    }
+
+    /// Returns the workers that have a prefix of a chain, with their numbers of blocks, deepest first; `None` if the
+    /// view is stale.
+    #[must_use]
+    pub fn holders(
+        &self,
+        keyspace: &Arc<Keyspace>,
+        chain: &[BlockHash],
+    ) -> Option<Vec<(WorkerId, u32)>> {
+        if self.is_stale() {
+            return None;
+        }
+        let reading = self.reading();
+        let of_step = |step: &Step| {
+            let ids = step
+                .iter()
+                .filter_map(|worker| Some((reading.id(worker)?.clone(), step.depth)));
+            ids.collect::<Vec<_>>()
+        };
+        Some(
+            reading
+                .lookup(keyspace, chain)
+                .steps()
+                .iter()
+                .flat_map(of_step)
+                .collect(),
+        )
+    }
+
+    /// Returns the records of all workers, including removed ones.
+    #[must_use]
+    pub fn records(&self) -> Vec<WorkerView> {
+        self.reading().records().cloned().collect()
+    }
+
+    /// Returns the worker's incarnation in the replica, or [`Incarnation::unknown`] without a record.
+    #[must_use]
+    pub fn incarnation(&self, worker: &WorkerId) -> Incarnation {
+        let reading = self.reading();
+        let record = self
+            .fleet
+            .find(worker)
+            .and_then(|worker| reading.worker(worker.no()));
+        record.map_or_else(Incarnation::unknown, |record| record.incarnation.clone())
+    }
+
+    /// Returns the state of the worker's feed in the replica; `None` without events of the current incarnation.
+    #[must_use]
+    pub fn feed(&self, worker: &WorkerId) -> Option<FeedView> {
+        let reading = self.reading();
+        reading.feed(self.fleet.find(worker)?.no()).cloned()
+    }
+
+    /// Returns the load that all connected gateways have at the worker.
+    #[must_use]
+    pub fn accounted(&self, worker: &Worker) -> Load {
+        sum(worker.own_load(), self.reading().others(worker.no()))
+    }
+
+    /// Reports all listed workers again, for a node that started with an empty replica.
+    pub fn report_listed(&self) {
+        for worker in self.fleet.roster().workers() {
+            self.submit(Local::Listed {
+                worker: worker.id().clone(),
+                is_listed: true,
+            });
+        }
+    }
+
+    /// Submits an op to the mesh, such as a command of an operator. Returns `false` if the queue of the mesh thread is
+    /// full; nothing has changed then.
+    pub fn submit(&self, op: Local) -> bool {
+        let is_taken = self.sink.get().is_some_and(|sink| sink.submit(op));
+        if !is_taken {
+            self.dropped.fetch_add(1, Ordering::Relaxed);
+        }
+        is_taken
+    }
+
+    /// Returns the number of submitted placements.
+    #[must_use]
+    pub fn placements(&self) -> u64 {
+        self.placements.load(Ordering::Relaxed)
+    }
+
+    /// Returns the number of ops that were dropped, because the queue of the mesh was full or there is no mesh.
+    #[must_use]
+    pub fn dropped(&self) -> u64 {
+        self.dropped.load(Ordering::Relaxed)
+    }
+
+    /// Publishes that a worker has a chain.
+    pub(super) fn place(
+        &self,
+        worker: &WorkerId,
+        incarnation: &Incarnation,
+        keyspace: &Arc<Keyspace>,
+        chain: Arc<[BlockHash]>,
+    ) {
+        if chain.is_empty() {
+            return;
+        }
+        let (worker, incarnation, keyspace) =
+            (worker.clone(), incarnation.clone(), Arc::clone(keyspace));
+        if self.submit(Local::Place {
+            worker,
+            keyspace,
+            incarnation,
+            chain,
+        }) {
+            self.placements.fetch_add(1, Ordering::Relaxed);
+        }
+    }
+
+    pub(super) fn load_changed(&self) {
+        if let Some(sink) = self.sink.get() {
+            sink.load_changed();
+        }
+    }
+
+    pub(super) fn offload(&self, work: Box<dyn FnOnce() + Send>) {
+        if let Some(sink) = self.sink.get() {
+            sink.offload(work);
+        }
+    }
+}

@@ -1,0 +1,516 @@
+//! Choices of each policy for fleets with given loads.
+
+use covey_crdt::id::ModelName;
+use covey_crdt::keyspace::{HashKeyId, Keyspace, Unit};
+use covey_mesh::input::Load;
+
+use super::*;
+use crate::fleet::WorkerNo;
+use crate::index::Overlap;
+
+mod guards;
+mod partitioned;
+
+const POLICIES: [Policy; 4] = [
+    Policy::CacheAware,
+    Policy::LeastLoad,
+    Policy::RoundRobin,
+    Policy::Sticky,
+];
+
+/// A fleet with given loads.
+#[derive(Clone)]
+struct Numbers {
+    workers: Vec<WorkerNo>,
+    down: Vec<u32>,
+    own: Vec<Load>,
+    others: Vec<Load>,
+    computed: Vec<u64>,
+    /// Load that workers report beyond that.
+    external_load: Vec<Load>,
+    slowness: Vec<f64>,
+    /// Number of requests that each worker runs at the same time.
+    slots: u32,
+}
+
+impl Numbers {
+    fn idle(count: u32) -> Self {
+        let idle = vec![Load::default(); count as usize];
+        Self {
+            workers: (0..count).map(WorkerNo).collect(),
+            down: Vec::new(),
+            own: idle.clone(),
+            others: idle,
+            computed: Vec::new(),
+            external_load: Vec::new(),
+            slowness: vec![1.0; count as usize],
+            slots: u32::MAX,
+        }
+    }
+
+    fn send(&mut self, choice: &Ranking, uncached_tokens: u64) {
+        let own = &mut self.own[choice.chosen.worker.0 as usize];
+        own.requests += 1;
+        own.queued_tokens += uncached_tokens;
+    }
+}
+
+impl Workers for Numbers {
+    fn all(&self) -> &[WorkerNo] {
+        &self.workers
+    }
+
+    fn is_eligible(&self, worker: WorkerNo) -> bool {
+        !self.down.contains(&worker.0)
+    }
+
+    fn own_load(&self, worker: WorkerNo) -> Load {
+        self.own[worker.0 as usize]
+    }
+
+    fn others_load(&self, worker: WorkerNo) -> Load {
+        self.others[worker.0 as usize]
+    }
+
+    fn external_load(&self, worker: WorkerNo, _: u64) -> Load {
+        self.external_load
+            .get(worker.0 as usize)
+            .copied()
+            .unwrap_or_default()
+    }
+
+    fn computed_of(&self, worker: WorkerNo, _: u64) -> u64 {
+        self.computed.get(worker.0 as usize).copied().unwrap_or(0)
+    }
+
+    fn waiting_tokens(&self, _: WorkerNo, requests: u32) -> u64 {
+        u64::from(requests.saturating_sub(self.slots)) * 5_000
+    }
+
+    fn slowness(&self, worker: WorkerNo) -> f64 {
+        self.slowness[worker.0 as usize]
+    }
+
+    fn id_hash(&self, worker: WorkerNo) -> u64 {
+        mix(u64::from(worker.0) + 1_000)
+    }
+}
+
+/// Returns a prompt of `blocks` blocks with 64 tokens each.
+fn prompt(blocks: u64) -> PromptLength {
+    let model = ModelName::new("m").expect("a name");
+    let keyspace = Keyspace::new(model, Unit::Bytes, 256, HashKeyId(0)).expect("a block size");
+    PromptLength::new(&keyspace, blocks * 256)
+}
+
+fn query(overlap: Option<&Overlap>) -> Query<'_> {
+    Query {
+        overlap,
+        length: prompt(100),
+        uses: 1,
+        session: None,
+        fallback: None,
+        turn: 0,
+    }
+}
+
+fn queued(queued_tokens: u64) -> Load {
+    Load {
+        requests: 1,
+        queued_tokens,
+    }
+}
+
+#[test]
+fn the_deepest_holder_is_selected_unless_its_queue_exceeds_the_saved_tokens() {
+    let overlap = Overlap::of(&[(90, &[3]), (40, &[5])]);
+    let mut fleet = Numbers::idle(16);
+    for random in 0..200 {
+        let choice = rank(Policy::CacheAware, &query(Some(&overlap)), &fleet, random)
+            .expect("all are eligible");
+        assert_eq!(
+            (choice.chosen.worker, choice.reason),
+            (WorkerNo(3), Reason::Holder)
+        );
+        assert_eq!(
+            (choice.chosen.score, choice.runners_up.len()),
+            (10 * 64 * 3 / 2, 3)
+        );
+    }
+    fleet.others[3] = queued(90 * 64);
+    for random in 0..200 {
+        let choice = rank(Policy::CacheAware, &query(Some(&overlap)), &fleet, random)
+            .expect("all are eligible");
+        assert_eq!(
+            choice.chosen.worker,
+            WorkerNo(5),
+            "the second deepest is next"
+        );
+        assert!(
+            choice
+                .runners_up
+                .iter()
+                .any(|other| other.worker == WorkerNo(3))
+        );
+    }
+    (fleet.others[3], fleet.others[5]) = (queued(180 * 64), queued(180 * 64));
+    let choice =
+        rank(Policy::CacheAware, &query(Some(&overlap)), &fleet, 1).expect("all are eligible");
+    assert_eq!((choice.chosen.depth, choice.reason), (0, Reason::Lighter));
+}
+
+#[test]
+fn requests_spill_over_from_a_worker_without_free_slots() {
+    let overlap = Overlap::of(&[(90, &[3])]);
+    let mut fleet = Numbers {
+        slots: 4,
+        ..Numbers::idle(2)
+    };
+    fleet.workers = vec![WorkerNo(0), WorkerNo(3)];
+    (fleet.own, fleet.others, fleet.slowness) = (
+        vec![Load::default(); 4],
+        vec![Load::default(); 4],
+        vec![1.0; 4],
+    );
+    for _ in 0..16 {
+        let choice =
+            rank(Policy::CacheAware, &query(Some(&overlap)), &fleet, 1).expect("both are up");
+        fleet.own[choice.chosen.worker.0 as usize].requests += 1;
+    }
+    let requests = [fleet.own[0].requests, fleet.own[3].requests];
+    assert!(requests[1] >= 8 && requests[0] >= 6, "{requests:?}");
+}
+
+#[test]
+fn a_restarted_worker_gets_requests_with_a_common_prefix() {
+    let overlap = Overlap::of(&[(8, &[3])]);
+    let mut fleet = Numbers::idle(4);
+    fleet.others[3] = Load {
+        requests: 2,
+        queued_tokens: 0,
+    };
+    let worker = |uses| {
+        let query = Query {
+            uses,
+            length: prompt(10),
+            ..query(Some(&overlap))
+        };
+        rank(Policy::CacheAware, &query, &fleet, 1)
+            .expect("all are up")
+            .chosen
+            .worker
+    };
+    assert_eq!(worker(3), WorkerNo(3), "a conversation stays");
+    assert_ne!(
+        worker(100),
+        WorkerNo(3),
+        "each worker computes a system prompt once"
+    );
+}
+
+#[test]
+fn computed_tokens_are_subtracted_from_the_queue() {
+    let overlap = Overlap::of(&[(50, &[3])]);
+    let mut fleet = Numbers::idle(8);
+    fleet.others[3] = queued(40_000);
+    let chosen = |fleet: &Numbers| {
+        rank(Policy::CacheAware, &query(Some(&overlap)), fleet, 1)
+            .expect("all are up")
+            .chosen
+    };
+    assert_ne!(
+        chosen(&fleet).worker,
+        WorkerNo(3),
+        "its queue exceeds the saved tokens"
+    );
+    fleet.computed = vec![0, 0, 0, 39_000];
+    assert_eq!(
+        (chosen(&fleet).worker, chosen(&fleet).queued),
+        (WorkerNo(3), 1_000),
+        "most of the queue is computed"
+    );
+    fleet.computed[3] = u64::MAX;
+    assert_eq!(
+        (chosen(&fleet).worker, chosen(&fleet).queued),
+        (WorkerNo(3), 0),
+        "the queue is never negative"
+    );
+}
+
+#[test]
+fn no_policy_selects_an_unusable_worker() {
+    let overlap = Overlap::of(&[(90, &[3]), (40, &[1, 2, 5])]);
+    let mut fleet = Numbers::idle(6);
+    fleet.down = vec![0, 3, 5];
+    for policy in POLICIES {
+        let fallback = Some(Fallback {
+            key: 2,
+            external_share: 1.0,
+        });
+        let query = Query {
+            session: Some(4),
+            fallback,
+            ..query(Some(&overlap))
+        };
+        for random in 0..100 {
+            let choice = rank(
+                policy,
+                &Query {
+                    turn: random,
+                    ..query
+                },
+                &fleet,
+                random,
+            )
+            .expect("three are up");
+            assert!(
+                fleet.is_eligible(choice.chosen.worker),
+                "{policy} chose {choice:?}"
+            );
+            assert!(
+                choice
+                    .runners_up
+                    .iter()
+                    .all(|other| fleet.is_eligible(other.worker))
+            );
+        }
+        fleet.down = (0..6).collect();
+        assert_eq!(
+            rank(policy, &query, &fleet, 1),
+            None,
+            "{policy} without an eligible worker"
+        );
+        fleet.down = vec![0, 3, 5];
+    }
+    assert_eq!(
+        rank(Policy::CacheAware, &query(None), &Numbers::idle(0), 1),
+        None
+    );
+}
+
+/// Eight gateways have the same outdated view, in which one worker is idle. A greedy choice would send all requests to it.
+#[test]
+fn gateways_with_the_same_stale_view_do_not_select_the_same_worker() {
+    let mut arrived = [0u32; 32];
+    for gateway in 0..8u64 {
+        let mut fleet = Numbers::idle(32);
+        fleet.others = vec![queued(50_000); 32];
+        fleet.others[7] = Load::default();
+        for request in 0..10 {
+            let choice = rank(
+                Policy::CacheAware,
+                &query(None),
+                &fleet,
+                mix(gateway * 100 + request),
+            )
+            .expect("all are up");
+            fleet.send(&choice, 6_400);
+            arrived[choice.chosen.worker.0 as usize] += 1;
+        }
+    }
+    assert!(
+        arrived[7] <= 16,
+        "{} of 80 requests were sent to the idle worker; a greedy choice sends about 60",
+        arrived[7]
+    );
+    assert!(arrived[7] >= 1, "the idle worker is found");
+}
+
+#[test]
+fn load_decides_for_a_prefix_that_all_workers_have() {
+    let all: Vec<u32> = (0..8).collect();
+    let overlap = Overlap::of(&[(30, &all)]);
+    let mut fleet = Numbers::idle(8);
+    fleet.others[0] = queued(1_000_000);
+    for random in 0..700 {
+        let choice = rank(
+            Policy::CacheAware,
+            &query(Some(&overlap)),
+            &fleet,
+            mix(random),
+        )
+        .expect("all are up");
+        fleet.send(&choice, 70 * 64);
+    }
+    let requests: Vec<u32> = fleet.own.iter().map(|load| load.requests).collect();
+    assert_eq!(requests[0], 0, "the busy holder gets nothing: {requests:?}");
+    assert!(
+        requests[1..].iter().all(|count| (80..=120).contains(count)),
+        "the others have equal shares: {requests:?}"
+    );
+}
+
+#[test]
+fn a_small_part_of_the_prompt_does_not_attract_requests() {
+    let overlap = Overlap::of(&[(9, &[4])]);
+    let mut fleet = Numbers::idle(8);
+    for random in 0..800 {
+        let choice = rank(
+            Policy::CacheAware,
+            &query(Some(&overlap)),
+            &fleet,
+            mix(random),
+        )
+        .expect("all are up");
+        assert_ne!(
+            choice.reason,
+            Reason::Holder,
+            "9 % of a prompt is not useful"
+        );
+        fleet.send(&choice, 100 * 64);
+    }
+    let requests: Vec<u32> = fleet.own.iter().map(|load| load.requests).collect();
+    assert!(
+        requests.iter().all(|count| (80..=125).contains(count)),
+        "{requests:?}"
+    );
+}
+
+#[test]
+fn two_random_ones_of_many_equal_holders_are_compared() {
+    let holders = [1u32, 2, 200, 250];
+    let overlap = Overlap::of(&[(50, &holders)]);
+    let fleet = Numbers::idle(256);
+    let mut seen = [0u32; 256];
+    for random in 0..4_000 {
+        let choice = rank(
+            Policy::CacheAware,
+            &query(Some(&overlap)),
+            &fleet,
+            mix(random),
+        )
+        .expect("all are up");
+        seen[choice.chosen.worker.0 as usize] += 1;
+    }
+    assert!(
+        holders
+            .iter()
+            .all(|worker| (850..=1_150).contains(&seen[*worker as usize])),
+        "all holders have equal shares"
+    );
+}
+
+#[test]
+fn a_session_keeps_its_worker_if_other_workers_fail() {
+    let mut fleet = Numbers::idle(10);
+    let of = |fleet: &Numbers, session| {
+        let query = Query {
+            session: Some(session),
+            ..query(None)
+        };
+        rank(Policy::Sticky, &query, fleet, session)
+            .expect("some are up")
+            .chosen
+            .worker
+    };
+    let before: Vec<_> = (0..200).map(|session| of(&fleet, session)).collect();
+    fleet.down = vec![4];
+    for (session, worker) in (0..200).zip(&before) {
+        let now = of(&fleet, session);
+        assert!(
+            now == *worker || *worker == WorkerNo(4),
+            "session {session} moved from {worker:?} to {now:?}"
+        );
+    }
+    assert!(
+        (0..10).all(|worker| before.contains(&WorkerNo(worker))),
+        "sessions are spread"
+    );
+    let without_a_key = rank(Policy::Sticky, &query(None), &fleet, 3).expect("some are up");
+    assert_eq!(without_a_key.reason, Reason::Load);
+}
+
+/// Two gateways receive requests of a new conversation at the same time.
+#[test]
+fn the_session_breaks_ties_and_nothing_else() {
+    let mut fleet = Numbers::idle(16);
+    let chosen = |fleet: &Numbers, overlap: Option<&Overlap>, session, random| {
+        let query = Query {
+            session: Some(session),
+            ..query(overlap)
+        };
+        let choice = rank(Policy::CacheAware, &query, fleet, random).expect("all are up");
+        (choice.chosen.worker, choice.reason)
+    };
+    let (fallback, reason) = chosen(&fleet, None, 5, 1);
+    assert_eq!(reason, Reason::Session);
+    assert!(
+        (0..100).all(|random| chosen(&fleet, None, 5, random) == (fallback, Reason::Session)),
+        "independent of the random number"
+    );
+    assert!(
+        (0..40).any(|session| chosen(&fleet, None, session, 1).0 != fallback),
+        "other sessions have other workers"
+    );
+    let other = (fallback.0 + 1) % 16;
+    let overlap = Overlap::of(&[(90, &[other])]);
+    assert_eq!(
+        chosen(&fleet, Some(&overlap), 5, 1),
+        (WorkerNo(other), Reason::Holder),
+        "coverage comes first"
+    );
+    fleet.others[fallback.0 as usize] = queued(1);
+    assert!(
+        (0..100).all(|random| chosen(&fleet, None, 5, random).0 != fallback),
+        "load comes first"
+    );
+    let of_load = rank(
+        Policy::LeastLoad,
+        &Query {
+            session: Some(5),
+            ..query(None)
+        },
+        &fleet,
+        1,
+    )
+    .expect("all are up");
+    assert_eq!(
+        of_load.reason,
+        Reason::Load,
+        "other policies ignore sessions"
+    );
+}
+
+#[test]
+fn round_robin_selects_each_worker_in_turn() {
+    let fleet = Numbers::idle(5);
+    let turns = |turn| {
+        rank(
+            Policy::RoundRobin,
+            &Query {
+                turn,
+                ..query(None)
+            },
+            &fleet,
+            0,
+        )
+        .expect("all are up")
+    };
+    assert_eq!(
+        (0..7)
+            .map(|turn| turns(turn).chosen.worker.0)
+            .collect::<Vec<_>>(),
+        [0, 1, 2, 3, 4, 0, 1]
+    );
+}
+
+#[test]
+fn least_load_counts_the_whole_mesh() {
+    let mut fleet = Numbers::idle(4);
+    fleet.own = [queued(10), queued(500), queued(20), queued(30)].to_vec();
+    fleet.others = [queued(700), queued(0), queued(100), queued(80)].to_vec();
+    let choice = rank(Policy::LeastLoad, &query(None), &fleet, 1).expect("all are up");
+    assert_eq!(choice.chosen.worker, WorkerNo(3));
+}
+
+#[test]
+fn an_unknown_policy_is_refused_with_the_list() {
+    for policy in POLICIES {
+        assert_eq!(policy.name().parse(), Ok(policy));
+    }
+    let error = "fastest".parse::<Policy>().expect_err("not a policy");
+    assert_eq!(
+        error.to_string(),
+        "the policy \"fastest\" does not exist; use one of: cache-aware, least-load, round-robin, sticky"
+    );
+}

@@ -1,0 +1,127 @@
+//! Connects a router to the mesh thread: [`MeshSink`] for its ops, and the driver's [`Host`] for
+//! the outputs of the node.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use covey_crdt::change::Change;
+use covey_crdt::id::{ReplicaId, WorkerId};
+use covey_mesh::input::{Load, Local};
+use covey_mesh::mesh_event::MeshEvent;
+use covey_mesh::net::{Host, MakeHost, Mesh};
+use covey_mesh::output::FeedCommand;
+use covey_mesh::status::Phase;
+use tokio::runtime::Handle;
+use tokio::sync::Semaphore;
+
+use crate::router::{MeshHost, Router, Sink, Subscriptions};
+
+/// Maximum number of offloaded jobs that run or wait. Each holds a prompt and occupies a thread.
+const OFFLOADED_MAX: usize = 64;
+
+/// Passes the ops of a router to the mesh thread.
+pub(super) struct MeshSink {
+    mesh: Mesh,
+    runtime: Handle,
+    permits: Arc<Semaphore>,
+}
+
+impl MeshSink {
+    /// Creates a sink that offloads work to the current tokio runtime.
+    pub(super) fn new(mesh: Mesh) -> Self {
+        Self {
+            mesh,
+            runtime: Handle::current(),
+            permits: Arc::new(Semaphore::new(OFFLOADED_MAX)),
+        }
+    }
+}
+
+impl Sink for MeshSink {
+    fn submit(&self, op: Local) -> bool {
+        self.mesh.submit(op)
+    }
+
+    fn load_changed(&self) {
+        self.mesh.load_changed();
+    }
+
+    fn is_joining(&self) -> bool {
+        self.mesh.condition().phase == Phase::Joining
+    }
+
+    fn idle_for(&self) -> Duration {
+        self.mesh.silent_for()
+    }
+
+    fn offload(&self, work: Box<dyn FnOnce() + Send>) {
+        // Without a permit, the work is dropped. That costs the coverage of one response.
+        if let Ok(permit) = Arc::clone(&self.permits).try_acquire_owned() {
+            self.runtime.spawn_blocking(move || {
+                work();
+                drop(permit);
+            });
+        }
+    }
+}
+
+/// Returns the function with which the driver creates the host of each mesh thread.
+pub(super) fn make_host(router: &Arc<Router>, subscriptions: Arc<dyn Subscriptions>) -> MakeHost {
+    // The router's sink holds the mesh, which holds this function.
+    let router = Arc::downgrade(router);
+    Arc::new(move |replica_id| match router.upgrade() {
+        Some(router) => Box::new(router.mesh_host(replica_id, Some(Arc::clone(&subscriptions)))),
+        None => Box::new(NoHost),
+    })
+}
+
+impl Host for MeshHost {
+    fn changed(&mut self, change: Change) {
+        Self::changed(self, change);
+    }
+
+    fn load(&mut self, replica_id: ReplicaId, worker: &WorkerId, load: Option<Load>) {
+        Self::load(self, replica_id, worker, load);
+    }
+
+    fn record_event(&mut self, event: &MeshEvent) {
+        Self::record_event(self, event);
+    }
+
+    fn feed(&mut self, command: FeedCommand) {
+        self.command(command);
+    }
+
+    fn publish(&mut self) -> Option<Duration> {
+        Self::publish(self)
+    }
+
+    fn sample_load(&mut self, out: &mut Vec<(WorkerId, Load)>) {
+        Self::sample_load(self, out);
+    }
+
+    fn replica_id_changed(&mut self, replica_id: ReplicaId) {
+        Self::replica_id_changed(self, replica_id);
+    }
+}
+
+/// Host of a mesh thread that starts after the router was dropped. The thread is about to stop.
+struct NoHost;
+
+impl Host for NoHost {
+    fn changed(&mut self, _: Change) {}
+
+    fn load(&mut self, _: ReplicaId, _: &WorkerId, _: Option<Load>) {}
+
+    fn record_event(&mut self, _: &MeshEvent) {}
+
+    fn feed(&mut self, _: FeedCommand) {}
+
+    fn publish(&mut self) -> Option<Duration> {
+        None
+    }
+
+    fn sample_load(&mut self, _: &mut Vec<(WorkerId, Load)>) {}
+
+    fn replica_id_changed(&mut self, _: ReplicaId) {}
+}

@@ -1,0 +1,253 @@
+//! [`Describer`]: the loops that read the models and event endpoints of an engine. Together, these
+//! are the [`Description`] of each rank.
+//!
+//! If the engine states that it has no such list, the description has none. After a transient
+//! failure, the last one stays.
+
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use tokio::time::timeout;
+use tracing::{info, warn};
+
+use super::engine::{Engine, FetchError};
+use super::model_list::ModelList;
+use super::server_info::ServerInfo;
+use crate::fleet::{Check, Description};
+
+/// Failed reads of the models after which a healthy engine is used without them.
+pub(super) const FAILURES_MAX: u32 = 3;
+
+const MODELS_TIMEOUT: Duration = Duration::from_secs(3);
+/// SGLang asks its scheduler for `/server_info`, so the route is slow under load, and is read rarely.
+const SERVER_INFO_TIMEOUT: Duration = Duration::from_secs(10);
+const SERVER_INFO_INTERVAL: Duration = Duration::from_secs(60);
+
+/// Reads what an engine serves.
+pub(super) struct Describer<'a> {
+    engine: &'a Engine,
+    known: Mutex<Known>,
+}
+
+#[derive(Default)]
+struct Known {
+    /// `None` until the engine has answered.
+    models: Option<ModelList>,
+    /// Start of the newest read of the models that has ended.
+    started_us: u64,
+    /// Transient failures in a row while health checks pass.
+    failures: u32,
+    /// `None` until the engine has answered.
+    server_info: Option<ServerInfo>,
+    /// Whether the last metrics contain the cache size.
+    has_capacity: bool,
+}
+
+impl<'a> Describer<'a> {
+    pub(super) fn new(engine: &'a Engine) -> Self {
+        Self {
+            engine,
+            known: Mutex::default(),
+        }
+    }
+
+    /// Reads the models periodically and on request, until the task is aborted.
+    pub(super) async fn watch_models(&self) {
+        let engine = self.engine;
+        loop {
+            let config = engine.router().config();
+            let pause = match self.known.lock().models {
+                Some(_) => config.probe_interval,
+                // The engine gets no requests until it is described.
+                None => config.probe_interval.min(config.health_interval),
+            };
+            let requested = engine.raised(|worker| &worker.probe_wanted);
+            if timeout(engine.jittered(pause), requested).await.is_ok() {
+                engine.metrics_wanted.notify_one();
+            }
+            if !engine.is_down() {
+                self.read_models().await;
+            }
+        }
+    }
+
+    /// Reads the models and ends the probe. Returns whether the description is current.
+    pub(super) async fn read_models(&self) -> bool {
+        let (engine, router) = (self.engine, self.engine.router());
+        let started_us = router.clock().now_us();
+        let body = engine.fetch("/v1/models", MODELS_TIMEOUT).await;
+        let is_current = !body.as_ref().is_err_and(|error| error.is_transient());
+        let mut known = self.known.lock();
+        // Other loops also call this. A late response can be from the engine's previous process.
+        if started_us < known.started_us {
+            return is_current && known.failures == 0;
+        }
+        known.started_us = started_us;
+        match body.as_deref().map(ModelList::parse) {
+            Ok(Some(models)) => known.models = Some(models),
+            Ok(None) => self.clear_models(&mut known, "the response lists no model"),
+            Err(error) if is_current => self.clear_models(&mut known, &error.to_string()),
+            Err(error) => self.count_failure(&mut known, *error),
+        }
+        if is_current {
+            known.failures = 0;
+        }
+        self.record(&known);
+        engine
+            .ranks()
+            .for_each(|worker| router.probes().record_probe_end(worker, started_us));
+        is_current
+    }
+
+    fn count_failure(&self, known: &mut Known, error: FetchError) {
+        // If the whole engine fails, its health says so.
+        if !matches!(
+            *self.engine.last_check.lock(),
+            Some(Check::Passed | Check::TimedOut { .. })
+        ) {
+            return;
+        }
+        known.failures = known.failures.saturating_add(1);
+        if known.failures < FAILURES_MAX || self.engine.is_slow() && !self.engine.is_up() {
+            return;
+        }
+        if known.models.is_none() {
+            self.clear_models(known, &error.to_string());
+        } else if known.failures == FAILURES_MAX {
+            warn!(url = self.engine.url, %error, "/v1/models keeps failing: the worker keeps its last models");
+        }
+    }
+
+    /// Records that the engine reports no models, and warns if that is new.
+    fn clear_models(&self, known: &mut Known, why: &str) {
+        let is_new = known.models.replace(ModelList::default()) != Some(ModelList::default());
+        let is_overridden = self
+            .engine
+            .ranks()
+            .all(|worker| !worker.spec().models.is_empty());
+        if is_new && !is_overridden {
+            warn!(
+                url = self.engine.url,
+                why,
+                "the worker does not list its models at /v1/models: it gets the requests for the \
+                 setting `models`, or else those that no other worker serves; after status 401 or \
+                 403, give the gateway the workers' API key"
+            );
+        }
+    }
+
+    /// Reads the event endpoints after a start of the engine and periodically, until the task is
+    /// aborted.
+    pub(super) async fn watch_server_info(&self) {
+        let engine = self.engine;
+        let mut failures = 0;
+        loop {
+            let retry = engine.router().config().probe_interval;
+            let can_respond = engine.is_up() || *engine.last_check.lock() == Some(Check::Passed);
+            let pause = if !can_respond || !self.needs_server_info() {
+                retry
+            } else if let Ok(server_info) = self.fetch_server_info().await {
+                self.set_server_info(server_info);
+                failures = 0;
+                SERVER_INFO_INTERVAL
+            } else {
+                failures = (failures + 1).min(10);
+                retry
+                    .saturating_mul(1 << (failures - 1))
+                    .min(SERVER_INFO_INTERVAL)
+            };
+            let _ = timeout(engine.jittered(pause), engine.server_info_wanted.notified()).await;
+        }
+    }
+
+    fn needs_events(&self) -> bool {
+        self.engine.router().config().discovers_events
+            && self
+                .engine
+                .ranks()
+                .any(|worker| worker.spec().events.is_none())
+    }
+
+    fn needs_server_info(&self) -> bool {
+        let is_configured = self
+            .engine
+            .router()
+            .config()
+            .worker_capacity_tokens
+            .is_some();
+        self.needs_events() || !(is_configured || self.known.lock().has_capacity)
+    }
+
+    /// Tries the routes of vLLM, of SGLang, and of SGLang's earlier versions.
+    async fn fetch_server_info(&self) -> Result<ServerInfo, FetchError> {
+        type Parse = fn(&[u8], &str) -> Option<ServerInfo>;
+        const ROUTES: [(&str, Parse); 3] = [
+            ("/kv_event_sources", ServerInfo::of_vllm),
+            ("/server_info", ServerInfo::of_sglang),
+            ("/get_server_info", ServerInfo::of_sglang),
+        ];
+        let mut result = Ok(ServerInfo::default());
+        for (path, parse) in &ROUTES[usize::from(!self.needs_events())..] {
+            match self.engine.fetch(path, SERVER_INFO_TIMEOUT).await {
+                Ok(body) => {
+                    if let Some(server_info) = parse(&body, &self.engine.url) {
+                        return Ok(server_info);
+                    }
+                }
+                // Each further route would add to the load of a busy engine.
+                Err(FetchError::NoResponse) => return Err(FetchError::NoResponse),
+                Err(error) if error.is_transient() => result = Err(error),
+                Err(_) => {}
+            }
+        }
+        result
+    }
+
+    fn set_server_info(&self, server_info: ServerInfo) {
+        let mut known = self.known.lock();
+        if known.server_info.as_ref() == Some(&server_info) {
+            return;
+        }
+        let has_one_rank = self
+            .engine
+            .ranks()
+            .any(|worker| worker.spec().rank().is_none());
+        if has_one_rank && server_info.ranks() > 1 && self.needs_events() {
+            info!(
+                url = self.engine.url,
+                ranks = server_info.ranks(),
+                "the engine has several data-parallel ranks: set their number to use its KV events"
+            );
+        }
+        if !known.has_capacity {
+            // The cache size is published with the metrics.
+            self.engine.metrics_wanted.notify_one();
+        }
+        known.server_info = Some(server_info);
+        self.record(&known);
+    }
+
+    /// Records whether the metrics contain the cache size. Returns the substitute for what they lack;
+    /// `None` until the engine has answered.
+    pub(super) fn complement(&self, has_capacity: bool) -> Option<ServerInfo> {
+        let mut known = self.known.lock();
+        known.has_capacity = has_capacity;
+        known.server_info.clone()
+    }
+
+    fn record(&self, known: &Known) {
+        let Some(models) = &known.models else { return };
+        for worker in self.engine.ranks() {
+            let events = |info: &ServerInfo| info.events(worker.spec().rank());
+            let description = Description {
+                models: models.cards.clone(),
+                context_tokens: models.context_tokens,
+                events: known.server_info.as_ref().and_then(events),
+            };
+            self.engine
+                .router()
+                .probes()
+                .record_description(worker, description);
+        }
+    }
+}

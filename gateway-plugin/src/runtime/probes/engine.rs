@@ -1,0 +1,193 @@
+//! [`Engine`]: the server at one URL, and what the loops that probe it share. Its data-parallel ranks
+//! are one process, so they are probed together.
+
+use std::future::poll_fn;
+use std::sync::Arc;
+use std::task::Poll;
+use std::time::Duration;
+
+use http::StatusCode;
+use http::header::AUTHORIZATION;
+use parking_lot::Mutex;
+use tokio::sync::{Notify, watch};
+use tokio::time::timeout;
+use xxhash_rust::xxh3::xxh3_64_with_seed;
+
+use crate::fleet::{Check, Signal, Worker};
+use crate::router::Router;
+use crate::runtime::registry::Registry;
+
+/// Maximum size of a response.
+const BODY_BYTES_MAX: usize = 16 << 20;
+
+/// What the probes of all engines share.
+pub(in crate::runtime) struct Context {
+    pub(in crate::runtime) router: Arc<Router>,
+    pub(in crate::runtime) client: reqwest::Client,
+    pub(in crate::runtime) registry: Arc<Registry>,
+    /// Changes after each [`Router::tick`].
+    pub(in crate::runtime) ticks: watch::Receiver<()>,
+}
+
+/// Reason why a route returned no document. It never contains the body, which can contain keys.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub(super) enum FetchError {
+    /// The engine does not offer the route to this gateway. A retry gets the same response.
+    #[error("status {0}")]
+    Refused(StatusCode),
+    /// The body exceeds the limit. A retry gets the same response.
+    #[error("the response has more than {BODY_BYTES_MAX} bytes")]
+    TooLarge,
+    /// The engine has failed or is overloaded.
+    #[error("status {0}")]
+    Failed(StatusCode),
+    /// The connection failed, or the engine did not respond in time.
+    #[error("no response")]
+    NoResponse,
+}
+
+impl FetchError {
+    /// Returns whether a retry can succeed.
+    pub(super) const fn is_transient(self) -> bool {
+        matches!(self, Self::Failed(_) | Self::NoResponse)
+    }
+
+    fn of(status: StatusCode) -> Self {
+        match status.as_u16() {
+            // Some servers answer unknown routes with "Not Implemented".
+            501 => Self::Refused(status),
+            408 | 429 | 500.. => Self::Failed(status),
+            _ => Self::Refused(status),
+        }
+    }
+}
+
+/// The server at one URL.
+pub(super) struct Engine {
+    pub(super) context: Arc<Context>,
+    pub(super) url: String,
+    ranks: Vec<Arc<Worker>>,
+    /// Result of the last health check.
+    pub(super) last_check: Mutex<Option<Check>>,
+    pub(super) metrics_wanted: Notify,
+    pub(super) server_info_wanted: Notify,
+}
+
+impl Engine {
+    pub(super) fn new(context: Arc<Context>, url: String, ranks: Vec<Arc<Worker>>) -> Self {
+        Self {
+            context,
+            url,
+            ranks,
+            last_check: Mutex::default(),
+            metrics_wanted: Notify::new(),
+            server_info_wanted: Notify::new(),
+        }
+    }
+
+    pub(super) fn router(&self) -> &Router {
+        &self.context.router
+    }
+
+    /// Returns its workers.
+    pub(super) fn ranks(&self) -> impl Iterator<Item = &Arc<Worker>> {
+        // If a worker gets another URL, this task runs until the next tick.
+        self.ranks
+            .iter()
+            .filter(|worker| worker.peek_spec().url == self.url)
+    }
+
+    pub(super) fn is_down(&self) -> bool {
+        self.ranks().any(|worker| worker.health().is_down())
+    }
+
+    pub(super) fn is_up(&self) -> bool {
+        self.ranks()
+            .all(|worker| worker.health().is_up() == Some(true))
+    }
+
+    /// Returns whether the last health check timed out. The engine can be busy and working.
+    pub(super) fn is_slow(&self) -> bool {
+        matches!(*self.last_check.lock(), Some(Check::TimedOut { .. }))
+    }
+
+    /// Waits until the signal of any rank is raised, and lowers those of all ranks.
+    pub(super) async fn raised(&self, signal: fn(&Worker) -> &Signal) {
+        poll_fn(|cx| {
+            let raised = self
+                .ranks()
+                .filter(|worker| signal(worker).poll_take(cx).is_ready());
+            if raised.count() > 0 {
+                Poll::Ready(())
+            } else {
+                Poll::Pending
+            }
+        })
+        .await;
+    }
+
+    /// Waits until the pools contain the descriptions that were recorded before this call.
+    pub(super) async fn pools_updated(&self) {
+        let mut ticks = self.context.ticks.clone();
+        ticks.mark_unchanged();
+        // The first tick can have begun before this call.
+        for _ in 0..2 {
+            // Fails if the gateway is stopping.
+            let _ = ticks.changed().await;
+        }
+    }
+
+    /// Reads a route, with the workers' key.
+    pub(super) async fn fetch(&self, path: &str, limit: Duration) -> Result<Vec<u8>, FetchError> {
+        let mut request = self.context.client.get(format!("{}{path}", self.url));
+        if let Some(key) = &self.router().config().worker_authorization {
+            request = request.header(AUTHORIZATION, key);
+        }
+        let reading = async {
+            let mut response = request.send().await.map_err(|_| FetchError::NoResponse)?;
+            if !response.status().is_success() {
+                return Err(FetchError::of(response.status()));
+            }
+            let mut body = Vec::new();
+            while let Some(chunk) = response.chunk().await.map_err(|_| FetchError::NoResponse)? {
+                if body.len() + chunk.len() > BODY_BYTES_MAX {
+                    return Err(FetchError::TooLarge);
+                }
+                body.extend_from_slice(&chunk);
+            }
+            Ok(body)
+        };
+        timeout(limit, reading)
+            .await
+            .unwrap_or(Err(FetchError::NoResponse))
+    }
+
+    /// Changes a pause by up to 10 %, so that gateways do not send their requests at the same time.
+    pub(super) fn jittered(&self, pause: Duration) -> Duration {
+        jittered(pause, &self.url, self.router().clock().now_us())
+    }
+}
+
+fn jittered(pause: Duration, url: &str, seed: u64) -> Duration {
+    let random = xxh3_64_with_seed(url.as_bytes(), seed ^ (u64::from(std::process::id()) << 32));
+    pause.mul_f64(0.9 + 0.2 * (random >> 11) as f64 / (1_u64 << 53) as f64)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn pauses_vary_by_ten_percent() {
+        let pause_ms = |seed| jittered(Duration::from_secs(1), "http://h:1", seed).as_millis();
+        let pauses: Vec<_> = (0..50).map(pause_ms).collect();
+        assert!(
+            pauses.iter().all(|ms| (900..=1100).contains(ms)),
+            "{pauses:?}"
+        );
+        assert!(
+            pauses.iter().any(|ms| *ms < 980) && pauses.iter().any(|ms| *ms > 1020),
+            "{pauses:?}"
+        );
+    }
+}

@@ -1,0 +1,85 @@
+//! The loop that checks the health of an engine. [`crate::fleet::Health`] decides what the results
+//! mean.
+//!
+//! An engine that was down can return with another model. So it is described before it counts as up.
+
+use std::time::Duration;
+
+use tokio::time::{sleep, timeout};
+
+use super::describer::{Describer, FAILURES_MAX};
+use super::engine::Engine;
+use super::reporter::Reporter;
+use crate::fleet::Check;
+use crate::runtime::client::is_local;
+
+/// Timeout of a health check.
+const HEALTH_TIMEOUT: Duration = Duration::from_secs(2);
+/// Time for which an engine that comes up waits for its metrics.
+const FIRST_REPORT_TIMEOUT: Duration = Duration::from_millis(500);
+
+/// Checks the health of an engine until the task is aborted.
+pub(super) async fn watch(engine: &Engine, describer: &Describer<'_>, reporter: &Reporter<'_>) {
+    let router = engine.router();
+    // Checks in a row that have passed and were not recorded, because the models are unknown.
+    let mut withheld = 0;
+    let mut recorded_us = 0;
+    loop {
+        if let Some(check) = check(engine).await {
+            *engine.last_check.lock() = Some(check);
+            let can_come_up = match check {
+                Check::Passed => !engine.is_up(),
+                Check::Failed => false,
+                // Progress since the last check makes a slow engine count as up.
+                Check::TimedOut { .. } => {
+                    engine.metrics_wanted.notify_one();
+                    engine.is_down()
+                        && engine
+                            .ranks()
+                            .any(|worker| worker.health().last_seen_us() > recorded_us)
+                }
+            };
+            let is_prepared = !can_come_up || prepare(engine, describer, reporter).await;
+            withheld = if is_prepared { 0 } else { withheld + 1 };
+            // An engine whose list of models keeps failing is used with its last description.
+            if is_prepared || withheld >= FAILURES_MAX {
+                recorded_us = router.clock().now_us();
+                engine
+                    .ranks()
+                    .for_each(|worker| router.probes().record_check(worker, check));
+            }
+        }
+        sleep(engine.jittered(router.config().health_interval)).await;
+    }
+}
+
+/// Checks whether the engine responds and reports no failure. Returns `None` if the gateway has no
+/// free resources for the check.
+async fn check(engine: &Engine) -> Option<Check> {
+    let started_us = engine.router().clock().now_us();
+    let request = engine.context.client.get(format!("{}/health", engine.url));
+    match timeout(HEALTH_TIMEOUT, request.send()).await {
+        // Engines without this route answer with 404, and are alive.
+        Ok(Ok(response)) if !response.status().is_server_error() => Some(Check::Passed),
+        Ok(Err(error)) if is_local(&error) => None,
+        Ok(_) => Some(Check::Failed),
+        Err(_) => Some(Check::TimedOut { started_us }),
+    }
+}
+
+/// Probes an engine that is about to count as up. Returns `false` if it would get requests by a
+/// description that may be outdated.
+async fn prepare(engine: &Engine, describer: &Describer<'_>, reporter: &Reporter<'_>) -> bool {
+    let is_described = describer.read_models().await;
+    if engine.is_down() {
+        if !is_described {
+            return false;
+        }
+        engine.pools_updated().await;
+    }
+    engine.server_info_wanted.notify_one();
+    // Placements are dropped until the mesh has the boot ID. If the metrics are slow, their loop
+    // reads them later.
+    let _ = timeout(FIRST_REPORT_TIMEOUT, reporter.read()).await;
+    true
+}

@@ -1,0 +1,76 @@
+//! Asks the workers for their health, models, metrics and event endpoints, and passes the results
+//! to [`Probes`](crate::router::Probes).
+//!
+//! Each engine has one task with four loops. They are separate because a busy engine answers some
+//! routes slowly, and these must not delay the others.
+//!
+//! | route | when | loop | parser |
+//! |---|---|---|---|
+//! | `/health` | every `health_interval` | `health` | |
+//! | `/v1/models` | every `probe_interval`, and on request | `describer` | `model_list` |
+//! | `/metrics` | every `probe_interval`, and on request | `reporter` | `metrics` |
+//! | `/kv_event_sources`, `/server_info` | after a start, and once a minute | `describer` | `server_info` |
+
+mod describer;
+mod engine;
+mod health;
+mod metrics;
+mod model_list;
+mod reporter;
+mod server_info;
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use tokio::sync::watch;
+use tokio::task::{AbortHandle, JoinSet};
+
+use self::describer::Describer;
+pub(super) use self::engine::Context;
+use self::engine::Engine;
+use self::reporter::Reporter;
+use crate::fleet::Worker;
+
+/// Starts the probes of new URLs and stops those of removed ones, until the task is aborted.
+pub(super) async fn run(context: Context, mut changes: watch::Receiver<()>) {
+    let context = Arc::new(context);
+    let mut tasks = JoinSet::new();
+    let mut running: BTreeMap<String, (Vec<Arc<Worker>>, AbortHandle)> = BTreeMap::new();
+    while changes.changed().await.is_ok() {
+        while tasks.try_join_next().is_some() {}
+        let mut engines: BTreeMap<String, Vec<Arc<Worker>>> = BTreeMap::new();
+        for worker in context.router.roster().workers() {
+            engines
+                .entry(worker.spec().url.clone())
+                .or_default()
+                .push(Arc::clone(worker));
+        }
+        running.retain(|url, (ranks, task)| {
+            let is_same = |new: &Vec<_>| {
+                new.iter()
+                    .map(Arc::as_ptr)
+                    .eq(ranks.iter().map(Arc::as_ptr))
+            };
+            if engines.get(url).is_some_and(is_same) {
+                return engines.remove(url).is_some();
+            }
+            task.abort();
+            false
+        });
+        for (url, ranks) in engines {
+            let engine = Engine::new(Arc::clone(&context), url.clone(), ranks.clone());
+            running.insert(url, (ranks, tasks.spawn(probe(engine))));
+        }
+    }
+}
+
+async fn probe(engine: Engine) {
+    let describer = Describer::new(&engine);
+    let reporter = Reporter::new(&engine, &describer);
+    tokio::join!(
+        health::watch(&engine, &describer, &reporter),
+        describer.watch_models(),
+        describer.watch_server_info(),
+        reporter.watch(),
+    );
+}

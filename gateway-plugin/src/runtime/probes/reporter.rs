@@ -1,0 +1,203 @@
+//! [`Reporter`]: the loop that reads the metrics of an engine, and publishes its boot ID and cache
+//! size.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use covey_crdt::id::{BootId, Incarnation, WorkerId};
+use http::StatusCode;
+use parking_lot::Mutex;
+use tokio::time::sleep;
+use tracing::warn;
+
+use super::describer::Describer;
+use super::engine::{Engine, FetchError};
+use super::metrics::{Metrics, UNTRACKED};
+use crate::fleet::{Report, Worker};
+use crate::router::REGISTERS_SETTLE;
+
+/// Timeout for reading the metrics. Busy engines are slow.
+const METRICS_TIMEOUT: Duration = Duration::from_secs(5);
+/// Maximum pause between two reads while health checks time out, or while at least
+/// [`UNREACHABLE_SHARE_MIN`] of the other gateways are unreachable.
+const URGENT_PAUSE_MAX: Duration = Duration::from_secs(1);
+const UNREACHABLE_SHARE_MIN: f64 = 0.5;
+/// Minimum pause between two requested reports, multiplied by the number of gateways. Together, all
+/// gateways request at most five reports per second from a worker.
+const REPORT_PAUSE: Duration = Duration::from_millis(200);
+/// Maximum duration of a read. If it takes longer, the reported number of requests is out of date.
+const CURRENT_MAX: Duration = Duration::from_millis(200);
+
+/// Reads the metrics of an engine.
+pub(super) struct Reporter<'a> {
+    engine: &'a Engine,
+    describer: &'a Describer<'a>,
+    history: Mutex<History>,
+}
+
+#[derive(Default)]
+struct History {
+    boot_id: Option<String>,
+    /// Ranks whose cache is empty because they sleep.
+    discarded: BTreeSet<WorkerId>,
+    has_warned: bool,
+}
+
+impl<'a> Reporter<'a> {
+    pub(super) fn new(engine: &'a Engine, describer: &'a Describer<'a>) -> Self {
+        Self {
+            engine,
+            describer,
+            history: Mutex::default(),
+        }
+    }
+
+    /// Reads the metrics periodically and on request, until the task is aborted.
+    pub(super) async fn watch(&self) {
+        let engine = self.engine;
+        loop {
+            let requested = async {
+                sleep(REPORT_PAUSE * engine.router().link().view().gateways()).await;
+                engine.raised(|worker| &worker.report_wanted).await;
+            };
+            tokio::select! {
+                () = sleep(engine.jittered(self.pause())) => {}
+                () = engine.metrics_wanted.notified() => {}
+                () = requested => {}
+            }
+            // Only the metrics can show that a slow engine works.
+            if engine.is_up() || engine.is_slow() {
+                self.read_with_totals().await;
+            }
+        }
+    }
+
+    fn pause(&self) -> Duration {
+        let router = self.engine.router();
+        let config = router.config();
+        // Only the workers report the requests of unreachable gateways.
+        let lacks_load = router.link().view().unreachable_share() >= UNREACHABLE_SHARE_MIN
+            && config.policy.uses_others_load();
+        if lacks_load || self.engine.is_slow() {
+            config.probe_interval.min(URGENT_PAUSE_MAX)
+        } else {
+            config.probe_interval
+        }
+    }
+
+    /// Reads the metrics, and compares the reported requests with those of the gateways.
+    async fn read_with_totals(&self) {
+        let router = self.engine.router();
+        let with_requests = |worker| {
+            (
+                worker,
+                router.link().accounted(Arc::as_ref(worker)).requests,
+            )
+        };
+        let accounted: Vec<_> = self.engine.ranks().map(with_requests).collect();
+        let start = Instant::now();
+        let Some(metrics) = self.read().await.filter(|_| start.elapsed() <= CURRENT_MAX) else {
+            return;
+        };
+        sleep(REGISTERS_SETTLE).await;
+        for (worker, accounted) in accounted {
+            if let Some(requests) = metrics.report(worker.spec().rank()).requests {
+                router
+                    .probes()
+                    .record_total(worker, requests.all(), accounted);
+            }
+        }
+    }
+
+    /// Reads and records the metrics. Returns `None` if there is no valid response.
+    pub(super) async fn read(&self) -> Option<Metrics> {
+        let (engine, link) = (self.engine, self.engine.router().link());
+        // Before the request is sent: a response of an earlier process must not replace a later
+        // one (P12).
+        let with_incarnation =
+            |worker| (worker, link.incarnation(Arc::<Worker>::as_ref(worker).id()));
+        let ranks: Vec<_> = engine.ranks().map(with_incarnation).collect();
+        let metrics = match engine.fetch("/metrics", METRICS_TIMEOUT).await {
+            Ok(body) => Metrics::parse(&String::from_utf8_lossy(&body)),
+            // An engine without metrics still needs a record in the mesh.
+            Err(FetchError::Refused(StatusCode::NOT_FOUND)) => Metrics::parse(""),
+            Err(_) => return None,
+        };
+        let before = self.history.lock().boot_id.replace(metrics.boot_id.clone());
+        if before.is_some_and(|before| before != metrics.boot_id) {
+            engine.server_info_wanted.notify_one();
+            // An engine can restart between two health checks. Its new events must not be
+            // attributed to its old model, so the description precedes the boot ID.
+            if self.describer.read_models().await {
+                engine.pools_updated().await;
+            }
+        }
+        for (worker, started_at) in ranks {
+            if worker.peek_spec().url == engine.url {
+                self.record(worker, &metrics, started_at);
+            }
+        }
+        Some(metrics)
+    }
+
+    fn record(&self, worker: &Worker, metrics: &Metrics, started_at: Incarnation) {
+        let (router, rank) = (self.engine.router(), worker.spec().rank());
+        let mut report = metrics.report(rank);
+        let server_info = self.describer.complement(report.capacity_tokens.is_some());
+        if let Some(server_info) = &server_info {
+            report.capacity_tokens = report.capacity_tokens.or(server_info.capacity_tokens(rank));
+            // SGLang's events can have larger blocks than its pages.
+            report.block_tokens = server_info.block_tokens.or(report.block_tokens);
+        }
+        router.probes().record_report(worker, &report, &started_at);
+        let mut history = self.history.lock();
+        if !metrics.has_discarded_cache(rank) {
+            history.discarded.remove(worker.id());
+        } else if history.discarded.insert(worker.id().clone()) {
+            router.probes().record_cache_reset(worker);
+        }
+        if started_at.is_removed() && !self.engine.context.registry.may_return(worker.id()) {
+            return;
+        }
+        let Ok(boot_id) = BootId::new(&report.boot_id) else {
+            return;
+        };
+        let configured = router.config().worker_capacity_tokens;
+        let capacity = configured.or(report.capacity_tokens);
+        router
+            .probes()
+            .publish_boot_id(worker, started_at, boot_id, capacity);
+        // The server info can still supply the cache size.
+        if !history.has_warned && (capacity.is_some() || server_info.is_some()) {
+            let is_shared = configured.is_none() && metrics.is_shared(rank);
+            history.has_warned = warn_if_incomplete(worker, &report, capacity, is_shared);
+        }
+    }
+}
+
+/// Returns whether a warning was logged.
+fn warn_if_incomplete(
+    worker: &Worker,
+    report: &Report,
+    capacity: Option<u64>,
+    is_shared: bool,
+) -> bool {
+    let untracked = report.boot_id == UNTRACKED;
+    if untracked || capacity.is_none() {
+        warn!(
+            worker = %worker.id(), untracked, capacity_known = capacity.is_some(),
+            "the metrics of the worker are incomplete: restarts are not detected (untracked), or \
+             its cache counts as unlimited (set engines.capacity_tokens)"
+        );
+        return true;
+    }
+    if is_shared {
+        warn!(
+            worker = %worker.id(), capacity_tokens = report.capacity_tokens,
+            "the metrics contain one cache size for all ranks, which is used for each of them \
+             (set engines.capacity_tokens to the cache size of one rank)"
+        );
+    }
+    is_shared
+}

@@ -1,0 +1,157 @@
+//! The settings of an added worker as labels of its record in the mesh.
+
+use std::sync::Arc;
+
+use covey_crdt::change::WorkerView;
+use covey_crdt::id::ModelName;
+use covey_crdt::limits::NAME_BYTES_MAX;
+
+use crate::kv_events::{Endpoint, Source};
+use crate::worker_spec::{Role, WorkerSpec};
+
+/// Keys of the labels that describe an added worker.
+const KEYS: [&str; 10] = [
+    "added",
+    "url",
+    "events",
+    "replay",
+    "topic",
+    "model",
+    "adapter",
+    "context",
+    "role",
+    "bootstrap",
+];
+/// Maximum number of labels for the settings. A record can have 64 labels.
+const LABELS_MAX: usize = 56;
+
+/// Returns the labels for the settings. Defaults have none.
+pub(super) fn encode(spec: &WorkerSpec) -> Vec<Arc<str>> {
+    let default = WorkerSpec::new(spec.id.clone());
+    let mut labels = Vec::new();
+    if let Some(source) = &spec.events {
+        labels.extend(
+            source
+                .replay
+                .iter()
+                .map(|replay| format!("replay={replay}")),
+        );
+        labels.extend([
+            format!("events={}", source.events),
+            format!("topic={}", source.topic),
+        ]);
+    }
+    labels.push(format!("url={}", spec.url));
+    labels.extend(spec.models.iter().map(|name| format!("model={name}")));
+    labels.extend(spec.adapters.iter().map(|name| format!("adapter={name}")));
+    labels.extend(
+        spec.context_tokens
+            .map(|tokens| format!("context={tokens}")),
+    );
+    labels.extend((spec.role != default.role).then(|| format!("role={}", spec.role.name())));
+    if spec.bootstrap_port != default.bootstrap_port {
+        labels.push(format!("bootstrap={}", spec.bootstrap_port));
+    }
+    labels.into_iter().map(Arc::from).collect()
+}
+
+/// Returns whether a record can hold the settings.
+pub(super) fn fits(spec: &WorkerSpec) -> bool {
+    let labels = encode(spec);
+    labels.len() <= LABELS_MAX && labels.iter().all(|label| label.len() <= NAME_BYTES_MAX)
+}
+
+/// Returns the settings in a record; `None` if no operator added the worker.
+pub(super) fn decode(record: &WorkerView) -> Option<WorkerSpec> {
+    let value = |key| values(record, key).next();
+    let endpoint = |key| Endpoint::parse(value(key)?).ok();
+    let names = |key| {
+        values(record, key)
+            .filter_map(|name| ModelName::new(name).ok())
+            .collect()
+    };
+    let roles = [Role::Prefill, Role::Decode, Role::Encode];
+    let spec = WorkerSpec::parse(value("url")?).ok()?;
+    Some(WorkerSpec {
+        id: record.worker.clone(),
+        models: names("model"),
+        adapters: names("adapter"),
+        context_tokens: value("context").and_then(|tokens| tokens.parse().ok()),
+        role: roles
+            .into_iter()
+            .find(|role| Some(role.name()) == value("role"))
+            .unwrap_or_default(),
+        bootstrap_port: value("bootstrap")
+            .and_then(|port| port.parse().ok())
+            .unwrap_or(spec.bootstrap_port),
+        events: endpoint("events").map(|events| Source {
+            events,
+            replay: endpoint("replay"),
+            topic: value("topic").unwrap_or_default().to_owned(),
+        }),
+        ..spec
+    })
+}
+
+/// Returns the values of a record's labels with this key.
+pub(super) fn values<'a>(record: &'a WorkerView, key: &'a str) -> impl Iterator<Item = &'a str> {
+    record
+        .labels
+        .iter()
+        .filter_map(move |label| label.strip_prefix(key)?.strip_prefix('='))
+}
+
+/// Returns the labels of a record that do not describe an addition.
+pub(super) fn others(record: &WorkerView) -> impl Iterator<Item = Arc<str>> {
+    let is_other = |label: &&Arc<str>| {
+        label
+            .split_once('=')
+            .is_none_or(|(key, _)| !KEYS.contains(&key))
+    };
+    record.labels.iter().filter(is_other).cloned()
+}
+
+#[cfg(test)]
+mod tests {
+    use covey_crdt::id::Incarnation;
+
+    use super::*;
+    use crate::fleet::DRAINED;
+
+    #[test]
+    fn the_labels_of_a_record_contain_the_worker_and_its_overrides() {
+        let endpoint =
+            |port: u16| Endpoint::parse(&format!("tcp://10.0.0.9:{port}")).expect("an endpoint");
+        let name = |name| ModelName::new(name).expect("a name");
+        let plain = WorkerSpec::parse("http://10.0.0.9:8000").expect("a URL");
+        let full = WorkerSpec {
+            events: Some(Source {
+                events: endpoint(5557),
+                replay: Some(endpoint(5558)),
+                topic: "kv".to_owned(),
+            }),
+            models: vec![name("b"), name("a=1")],
+            adapters: vec![name("sql")],
+            context_tokens: Some(2_048),
+            role: Role::Prefill,
+            bootstrap_port: 9,
+            ..plain.clone()
+        };
+        assert!(!fits(&WorkerSpec {
+            adapters: vec![name("sql"); 64],
+            ..plain.clone()
+        }));
+        for spec in [plain, full] {
+            let record = WorkerView {
+                worker: spec.id.clone(),
+                incarnation: Incarnation::unknown(),
+                capacity_tokens: None,
+                labels: [encode(&spec), vec![DRAINED.into()]].concat(),
+            };
+            assert_eq!(decode(&record), Some(spec));
+            let labels: Vec<_> = others(&record).collect();
+            assert_eq!(labels, [DRAINED.into()]);
+            assert_eq!(decode(&WorkerView { labels, ..record }), None);
+        }
+    }
+}

@@ -1,0 +1,244 @@
+//! [`Registry`]: the workers that operators add, drain and remove while gateways run. The labels of
+//! a worker's record contain its settings and state, so that every gateway of the mesh applies them.
+//!
+//! A gateway can miss the tombstone between a removal and a new addition. The labels therefore
+//! contain the counter of the incarnation at the addition, and the highest counter wins.
+
+mod labels;
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use covey_crdt::change::WorkerView;
+use covey_crdt::id::WorkerId;
+use covey_mesh::input::Local;
+use parking_lot::Mutex;
+use tokio::time::sleep;
+use tracing::{info, warn};
+
+use super::client::check_ca_bundle;
+use super::start_error::StartError;
+use crate::config::{Config, InvalidConfig};
+use crate::fleet::DRAINED;
+use crate::router::Router;
+use crate::worker_spec::WorkerSpec;
+
+/// Pause between two comparisons of the records with the workers of this gateway.
+const PAUSE: Duration = Duration::from_millis(250);
+
+/// Combines the caller's configuration with the added workers, and passes the result to the router.
+pub(super) struct Registry {
+    router: Arc<Router>,
+    state: Mutex<State>,
+}
+
+struct State {
+    /// The caller's configuration.
+    given: Config,
+    added: BTreeMap<WorkerId, Entry>,
+}
+
+/// An added worker.
+struct Entry {
+    spec: WorkerSpec,
+    /// Whether it was added here, and has no record yet. Only then, an earlier removal does not
+    /// apply to it.
+    is_new: bool,
+    /// Counter of the worker's first incarnation after the addition; 0 while it is new.
+    counter: u64,
+}
+
+impl Registry {
+    pub(super) fn new(router: Arc<Router>, given: Config) -> Self {
+        Self {
+            router,
+            state: Mutex::new(State {
+                given,
+                added: BTreeMap::new(),
+            }),
+        }
+    }
+
+    pub(super) fn reconfigure(&self, given: Config) -> Result<(), StartError> {
+        given.workers.iter().try_for_each(check_url)?;
+        let mut state = self.state.lock();
+        self.configure(&given, &state.added)?;
+        state.given = given;
+        Ok(())
+    }
+
+    pub(super) fn add(&self, spec: WorkerSpec) -> Result<(), StartError> {
+        check_url(&spec)?;
+        let mut state = self.state.lock();
+        let reject = |why| {
+            Err(StartError::Worker {
+                worker: spec.id.clone(),
+                why,
+            })
+        };
+        if conflicts(&self.router.config().workers, &spec) {
+            return reject("its ID or URL belongs to another worker");
+        }
+        if !labels::fits(&spec) {
+            return reject("its settings are too long for the mesh; put it into the configuration");
+        }
+        state.added.insert(
+            spec.id.clone(),
+            Entry {
+                spec,
+                is_new: true,
+                counter: 0,
+            },
+        );
+        Ok(self.configure(&state.given, &state.added)?)
+    }
+
+    pub(super) fn drain(&self, worker: &WorkerId, is_drained: bool) -> bool {
+        let link = self.router.link();
+        let record = link
+            .records()
+            .into_iter()
+            .find(|record| record.worker == *worker);
+        let mut labels = record.map(|record| record.labels).unwrap_or_default();
+        labels.retain(|label| **label != *DRAINED);
+        labels.extend(is_drained.then(|| DRAINED.into()));
+        link.submit(Local::Labelled {
+            worker: worker.clone(),
+            labels,
+        })
+    }
+
+    pub(super) fn remove(&self, worker: &WorkerId) -> bool {
+        let mut state = self.state.lock();
+        if state.added.remove(worker).is_some() {
+            // The configuration was valid with this worker.
+            let _ = self.configure(&state.given, &state.added);
+        }
+        self.router.link().submit(Local::Removed {
+            worker: worker.clone(),
+        })
+    }
+
+    /// Returns whether a removed worker can return because this gateway reaches it: it is in the
+    /// configuration, or was added here after its removal.
+    pub(super) fn may_return(&self, worker: &WorkerId) -> bool {
+        let state = self.state.lock();
+        state.added.get(worker).is_some_and(|entry| entry.is_new)
+            || state.given.workers.iter().any(|given| given.id == *worker)
+    }
+
+    /// Uses the workers that other gateways added, until the task is aborted.
+    pub(super) async fn watch(self: Arc<Self>) {
+        loop {
+            sleep(PAUSE).await;
+            let mut state = self.state.lock();
+            let mut has_changed = false;
+            for record in self.router.link().records() {
+                has_changed |= self.compare(&mut state.added, &record);
+            }
+            if has_changed && let Err(error) = self.configure(&state.given, &state.added) {
+                warn!("a worker that was added on another gateway cannot be used: {error}");
+            }
+        }
+    }
+
+    fn configure(
+        &self,
+        given: &Config,
+        added: &BTreeMap<WorkerId, Entry>,
+    ) -> Result<(), InvalidConfig> {
+        let mut config = given.clone();
+        // The configuration wins over an addition.
+        let specs = added.values().map(|entry| &entry.spec);
+        config.workers.extend(
+            specs
+                .filter(|spec| !conflicts(&given.workers, spec))
+                .cloned(),
+        );
+        self.router.configure(config)
+    }
+
+    /// Compares the added workers with a record. Returns whether they have changed.
+    fn compare(&self, added: &mut BTreeMap<WorkerId, Entry>, record: &WorkerView) -> bool {
+        let (id, is_removed) = (&record.worker, record.incarnation.is_removed());
+        let Some(entry) = added.get_mut(id) else {
+            let Some(entry) = Entry::of(record).filter(|_| !is_removed) else {
+                return false;
+            };
+            info!(worker = %id, url = entry.spec.url, "the worker was added on another gateway");
+            added.insert(id.clone(), entry);
+            return true;
+        };
+        if is_removed {
+            if entry.is_new {
+                return false;
+            }
+            info!(worker = %id, "the worker was removed on another gateway");
+            added.remove(id);
+            return true;
+        }
+        if std::mem::take(&mut entry.is_new) {
+            entry.counter = record.incarnation.counter;
+        }
+        match Entry::of(record) {
+            Some(published) if published.order() == entry.order() => false,
+            Some(published) if published.order() > entry.order() => {
+                info!(worker = %id, url = published.spec.url, "the worker was added again on another gateway");
+                *entry = published;
+                true
+            }
+            // The record is new, the engine has restarted, or another gateway has published an
+            // earlier addition.
+            Some(_) | None => {
+                // If the mesh thread is busy, the next comparison repeats it.
+                self.router.link().submit(Local::Labelled {
+                    worker: id.clone(),
+                    labels: entry.labels(record),
+                });
+                false
+            }
+        }
+    }
+}
+
+impl Entry {
+    /// Returns the entry of a record; `None` if no operator added the worker.
+    fn of(record: &WorkerView) -> Option<Self> {
+        let counter = labels::values(record, "added").find_map(|counter| counter.parse().ok());
+        Some(Self {
+            spec: labels::decode(record)?,
+            is_new: false,
+            counter: counter.unwrap_or_default(),
+        })
+    }
+
+    /// Returns the key that orders additions with the same ID. The labels break ties between
+    /// concurrent additions.
+    fn order(&self) -> (u64, Vec<Arc<str>>) {
+        (self.counter, labels::encode(&self.spec))
+    }
+
+    /// Returns the labels of the record, with this addition instead of any other.
+    fn labels(&self, record: &WorkerView) -> Vec<Arc<str>> {
+        let counter = format!("added={}", self.counter).into();
+        labels::others(record)
+            .chain(labels::encode(&self.spec))
+            .chain([counter])
+            .collect()
+    }
+}
+
+/// Checks that this host can connect to the worker's URL.
+pub(super) fn check_url(spec: &WorkerSpec) -> Result<(), StartError> {
+    check_ca_bundle(&spec.url).map_err(|why| StartError::Worker {
+        worker: spec.id.clone(),
+        why,
+    })
+}
+
+fn conflicts(workers: &[WorkerSpec], spec: &WorkerSpec) -> bool {
+    workers
+        .iter()
+        .any(|other| other.id == spec.id || other.url == spec.url)
+}

@@ -1,0 +1,152 @@
+//! [`Runner`]: a [`Subscriber`] with real connections and a real clock. It makes no decisions.
+
+use std::future::pending;
+use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+
+use bytes::Bytes;
+use covey_crdt::stored::StoredKey;
+use covey_mesh::input::MonoTime;
+use tokio::time::sleep_until;
+
+use super::connection::{Connection, Signal};
+use crate::clock::micros;
+use crate::kv_events::Source;
+use crate::kv_events::subscriber::{
+    Counters, Input, Output, Subscriber, SubscriberConfig, SubscriberState,
+};
+
+/// Time between two reports.
+const REPORT_INTERVAL: Duration = Duration::from_secs(1);
+
+/// State of a subscriber, for status and metrics.
+#[derive(Clone, Debug)]
+pub(super) struct RunnerReport {
+    pub(super) state: SubscriberState,
+    /// Time since the accuracy changed.
+    pub(super) state_ms: u64,
+    /// Key of the state; `None` if there is no state.
+    pub(super) key: Option<StoredKey>,
+    /// Number of tokens in a block; `None` until the first event.
+    pub(super) block_tokens: Option<u32>,
+    /// Time between the creation and the arrival of the last batch, if the clocks agree.
+    pub(super) lag_ms: Option<u64>,
+    /// Time since the last message of the engine.
+    pub(super) proven_ms: u64,
+    pub(super) counters: Counters,
+    /// Reason why there is no connection; `None` if there is one.
+    pub(super) trouble: Option<String>,
+}
+
+/// A subscriber and its connections. Dropping it closes them.
+pub(super) struct Runner {
+    subscriber: Subscriber,
+    source: Source,
+    started: Instant,
+    subscription: Connection,
+    replay: Option<Connection>,
+    trouble: Option<String>,
+    report_at: Instant,
+}
+
+impl Runner {
+    /// Connects at once. Events are applied after the first [`Input::Incarnation`].
+    pub(super) fn start(config: SubscriberConfig, source: Source) -> Self {
+        let started = Instant::now();
+        Self {
+            subscriber: Subscriber::new(config),
+            subscription: Connection::subscribe(source.clone()),
+            source,
+            started,
+            replay: None,
+            trouble: Some("connecting".to_owned()),
+            report_at: started,
+        }
+    }
+
+    /// Waits for one message or deadline, and handles it. Cancel-safe. Take all outputs before the
+    /// next call, so that they do not accumulate.
+    pub(super) async fn step(&mut self) {
+        let deadline = self.subscriber.next_deadline();
+        let deadline = deadline.map(|at| self.started + Duration::from_micros(at.us));
+        let until = deadline.map_or(self.report_at, |at| at.min(self.report_at));
+        let replayed = async {
+            match &mut self.replay {
+                Some(replay) => replay.next().await,
+                None => pending().await,
+            }
+        };
+        let signal = tokio::select! {
+            // Published batches can only be buffered until the replay has filled the gap.
+            biased;
+            signal = replayed => signal,
+            signal = self.subscription.next() => signal,
+            () = sleep_until(until.into()) => Signal::Input(Input::Elapsed),
+        };
+        match signal {
+            Signal::Input(input) => self.handle(input),
+            Signal::Trouble(trouble) => self.trouble = trouble,
+        }
+    }
+
+    /// Passes an input to the subscriber.
+    pub(super) fn handle(&mut self, input: Input) {
+        self.subscriber.handle(self.now(), input);
+    }
+
+    /// Returns the next output. Those that concern the connections have been executed.
+    pub(super) fn poll_output(&mut self) -> Option<Output> {
+        let output = self.subscriber.poll_output()?;
+        match output {
+            Output::Ask { ask, from } => {
+                let endpoint = self.source.replay.clone();
+                self.replay = endpoint.map(|endpoint| Connection::replay(endpoint, ask, from));
+            }
+            Output::Reconnect => {
+                self.subscription = Connection::subscribe(self.source.clone());
+                self.replay = None;
+            }
+            Output::State(_) => self.report_at = Instant::now(),
+            Output::AskHandOff
+            | Output::Publish(_)
+            | Output::Reset
+            | Output::Probe
+            | Output::SubscriberEvent(_) => {}
+        }
+        Some(output)
+    }
+
+    /// Returns a report once a second, and when the accuracy has changed.
+    pub(super) fn poll_report(&mut self) -> Option<RunnerReport> {
+        if Instant::now() < self.report_at {
+            return None;
+        }
+        self.report_at = Instant::now() + REPORT_INTERVAL;
+        let (now, state) = (self.now(), self.subscriber.state());
+        let wall = SystemTime::now().duration_since(UNIX_EPOCH);
+        let wall_ms = wall.map_or(0, |since| since.as_millis() as u64);
+        Some(RunnerReport {
+            state,
+            state_ms: now.since_ms(state.since),
+            key: self.subscriber.key(),
+            block_tokens: self.subscriber.cache().block_tokens(),
+            lag_ms: self.subscriber.lag_ms(now, wall_ms),
+            proven_ms: self.subscriber.proven_ms(now),
+            counters: self.subscriber.counters().clone(),
+            trouble: self.trouble.clone(),
+        })
+    }
+
+    /// Exports the state for another gateway; `None` if it cannot be used.
+    pub(super) fn export(&self) -> Option<Bytes> {
+        self.subscriber.export().map(Bytes::from)
+    }
+
+    fn now(&self) -> MonoTime {
+        MonoTime {
+            us: micros(self.started.elapsed()),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests;

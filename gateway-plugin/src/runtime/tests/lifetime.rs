@@ -1,0 +1,62 @@
+//! The end of a gateway.
+
+use std::net::UdpSocket;
+
+use covey_mesh::net::NetConfig;
+use serde_json::json;
+use tokio::io::AsyncReadExt as _;
+use tokio::net::TcpListener;
+
+use super::*;
+use crate::config::MeshSettings;
+use crate::request::Api;
+
+#[tokio::test]
+async fn dropping_the_gateway_stops_everything_although_a_lease_exists() {
+    let engine = FakeEngine::start().await;
+    let events = TcpListener::bind("127.0.0.1:0").await.expect("a port");
+    let endpoint = format!("tcp://{}", events.local_addr().expect("an address"));
+    engine.set(
+        "/kv_event_sources",
+        200,
+        json!({"0": {"endpoint": endpoint}}),
+    );
+    let net = NetConfig {
+        listen: "127.0.0.1:0".parse().expect("an address"),
+        advertise: None,
+        seeds: Vec::new(),
+        secret: vec![7; 32].into(),
+    };
+    let mesh = MeshSettings::new("g", net).expect("a name");
+    let runtime = tokio::runtime::Handle::current().metrics();
+    let tasks_before = runtime.num_alive_tasks();
+    let (covey, _) = start(Config {
+        mesh,
+        ..config(&engine)
+    })
+    .await;
+    let accepted = timeout(Duration::from_secs(30), events.accept()).await;
+    let (mut subscriber, _) = accepted.expect("a subscriber").expect("a connection");
+    let address = covey.mesh().bound_address().expect("a UDP port");
+    let request = covey
+        .router()
+        .read(Some(Api::Chat), br#"{"model":"a","messages":[]}"#);
+    let lease = covey
+        .router()
+        .dispatch(request)
+        .lease()
+        .await
+        .expect("a worker");
+    let router = Arc::downgrade(covey.router());
+
+    drop(covey);
+    until("the UDP port is free", || UdpSocket::bind(address).is_ok()).await;
+    until("all tasks have ended", || {
+        runtime.num_alive_tasks() <= tasks_before
+    })
+    .await;
+    let _ = subscriber.read_to_end(&mut Vec::new()).await;
+    assert!(router.strong_count() > 0, "the lease is valid");
+    drop(lease);
+    assert_eq!(router.strong_count(), 0);
+}

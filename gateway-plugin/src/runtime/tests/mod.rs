@@ -1,0 +1,54 @@
+//! A running [`Covey`] with an engine on the loopback interface.
+
+mod engine;
+mod lifetime;
+mod probes;
+mod subscribers;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::time::{sleep, timeout};
+
+use self::engine::FakeEngine;
+use super::Covey;
+use crate::config::Config;
+use crate::fleet::Worker;
+use crate::worker_spec::WorkerSpec;
+
+/// Returns a configuration with the engine's URL and short intervals.
+fn config(engine: &FakeEngine) -> Config {
+    Config {
+        health_interval: Duration::from_millis(30),
+        probe_interval: Duration::from_millis(50),
+        ..Config::new(vec![WorkerSpec::parse(&engine.url).expect("a URL")])
+    }
+}
+
+/// Starts a gateway, and waits until it is ready. Returns it and its first worker.
+async fn start(config: Config) -> (Covey, Arc<Worker>) {
+    let covey = Covey::start(config).expect("a gateway");
+    until("the gateway is ready", || covey.is_ready()).await;
+    let worker = covey.router().roster().workers().next().cloned();
+    (covey, worker.expect("a worker"))
+}
+
+async fn until(what: &str, mut is_so: impl FnMut() -> bool) {
+    let waiting = async {
+        while !is_so() {
+            sleep(Duration::from_millis(2)).await;
+        }
+    };
+    let result = timeout(Duration::from_secs(30), waiting).await;
+    result.unwrap_or_else(|_| panic!("never: {what}"));
+}
+
+/// Returns the names that the worker accepts.
+fn names(worker: &Worker) -> Vec<String> {
+    worker
+        .description()
+        .models
+        .iter()
+        .map(|card| card.name.to_string())
+        .collect()
+}

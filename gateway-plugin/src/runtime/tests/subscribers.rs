@@ -1,0 +1,164 @@
+//! KV events, from the engine's socket to the replica.
+
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use bytes::Bytes;
+use covey_crdt::change::Change;
+use covey_crdt::id::{ReplicaId, WorkerId};
+use covey_mesh::input::Load;
+use covey_mesh::mesh_event::MeshEvent;
+use covey_mesh::net::{COMMANDS_MAX, Host, MakeHost};
+use covey_mesh::output::FeedCommand;
+use serde_json::json;
+use zeromq::{PubSocket, Socket as _, SocketSend as _, ZmqMessage};
+
+use super::*;
+
+/// The event socket of an engine.
+struct Publisher {
+    socket: PubSocket,
+    seq: u64,
+}
+
+impl Publisher {
+    /// Binds a socket, and lets the engine report it.
+    async fn of(engine: &FakeEngine) -> Self {
+        let mut socket = PubSocket::new();
+        let endpoint = socket.bind("tcp://127.0.0.1:0").await.expect("a port");
+        engine.set(
+            "/kv_event_sources",
+            200,
+            json!({"0": {"endpoint": endpoint.to_string()}}),
+        );
+        Self { socket, seq: 0 }
+    }
+
+    /// Publishes a batch with one new block.
+    async fn publish(&mut self) {
+        let event = json!(["BlockStored", [self.seq + 1], null, [self.seq, 1, 2, 3], 4]);
+        let payload = rmp_serde::to_vec(&json!([0.0, [event]])).expect("plain data");
+        let frames = vec![
+            Bytes::new(),
+            Bytes::copy_from_slice(&self.seq.to_be_bytes()),
+            payload.into(),
+        ];
+        self.socket
+            .send(ZmqMessage::try_from(frames).expect("frames"))
+            .await
+            .expect("sent");
+        self.seq += 1;
+    }
+
+    /// Publishes batches until the worker's feed has blocks of a model.
+    async fn publish_until(&mut self, covey: &Covey, worker: &Worker, model: &str) {
+        let keyspace = || covey.router().link().feed(worker.id())?.keyspace;
+        let publishing = async {
+            while keyspace().is_none_or(|keyspace| keyspace.model.as_str() != model) {
+                self.publish().await;
+                sleep(Duration::from_millis(20)).await;
+            }
+        };
+        let result = timeout(Duration::from_secs(30), publishing).await;
+        result.unwrap_or_else(|_| panic!("no blocks of {model}: {:?}", covey.feeds_shown()));
+    }
+}
+
+#[tokio::test]
+async fn events_follow_the_model_and_the_endpoint_of_their_worker() {
+    let engine = FakeEngine::start().await;
+    let mut publisher = Publisher::of(&engine).await;
+    let models = vec![crate::ModelName::new("other").expect("a name")];
+    let (covey, worker) = start(Config {
+        models,
+        ..config(&engine)
+    })
+    .await;
+    publisher.publish_until(&covey, &worker, "a").await;
+    let mut publisher = Publisher::of(&engine).await;
+    engine.serve(&["b"]);
+    engine.set("/metrics", 200, "process_start_time_seconds 2\n");
+    publisher.publish_until(&covey, &worker, "b").await;
+}
+
+/// A host that blocks the mesh thread while a flag is set.
+struct Pausing(Box<dyn Host>, Arc<AtomicBool>);
+
+impl Host for Pausing {
+    fn changed(&mut self, change: Change) {
+        while self.1.load(Ordering::Relaxed) {
+            std::thread::sleep(Duration::from_millis(1));
+        }
+        self.0.changed(change);
+    }
+
+    fn load(&mut self, replica_id: ReplicaId, worker: &WorkerId, load: Option<Load>) {
+        self.0.load(replica_id, worker, load);
+    }
+
+    fn record_event(&mut self, event: &MeshEvent) {
+        self.0.record_event(event);
+    }
+
+    fn feed(&mut self, command: FeedCommand) {
+        self.0.feed(command);
+    }
+
+    fn publish(&mut self) -> Option<Duration> {
+        self.0.publish()
+    }
+
+    fn sample_load(&mut self, out: &mut Vec<(WorkerId, Load)>) {
+        self.0.sample_load(out);
+    }
+
+    fn replica_id_changed(&mut self, replica_id: ReplicaId) {
+        self.0.replica_id_changed(replica_id);
+    }
+}
+
+#[tokio::test]
+async fn a_slow_mesh_thread_makes_the_subscriber_wait_and_no_op_is_lost() {
+    let engine = FakeEngine::start().await;
+    let mut publisher = Publisher::of(&engine).await;
+    let is_paused = Arc::new(AtomicBool::new(false));
+    let flag = Arc::clone(&is_paused);
+    let wrap = |inner: MakeHost| -> MakeHost {
+        Arc::new(move |replica_id| Box::new(Pausing(inner(replica_id), Arc::clone(&flag))))
+    };
+    let covey = Covey::start_with(config(&engine), wrap).expect("a gateway");
+    let worker = covey
+        .router()
+        .roster()
+        .workers()
+        .next()
+        .cloned()
+        .expect("a worker");
+    publisher.publish_until(&covey, &worker, "a").await;
+    let feed = || covey.router().link().feed(worker.id()).expect("a feed");
+    until("the first batches", || feed().key.position == publisher.seq).await;
+    let before = feed();
+
+    is_paused.store(true, Ordering::Relaxed);
+    while covey.mesh().queued() < COMMANDS_MAX / 2 {
+        publisher.publish().await;
+        tokio::task::yield_now().await;
+    }
+    let queued = covey.mesh().queued();
+    for _ in 0..500 {
+        publisher.publish().await;
+        tokio::task::yield_now().await;
+    }
+    assert!(
+        covey.mesh().queued() < queued + 100,
+        "the queue has room for placements"
+    );
+    is_paused.store(false, Ordering::Relaxed);
+
+    until("all batches", || feed().key.position == publisher.seq).await;
+    assert_eq!(feed().key.generation, before.key.generation);
+    assert_eq!(
+        (feed().blocks - before.blocks) as u64,
+        publisher.seq - before.key.position
+    );
+    assert_eq!(covey.mesh().metrics().commands_dropped, 0);
+}
