@@ -59,7 +59,19 @@ pub(crate) fn compare(
     proxied: &[Feature],
     relays: &[Relay],
 ) {
-    let pairs = || direct.iter().zip(proxied);
+    let wrong: Vec<String> = OWN
+        .iter()
+        .filter_map(|own| wrong_own(own, proxied))
+        .collect();
+    report.add(
+        "client features that the gateways answer themselves",
+        1.0,
+        OWN.len(),
+        &wrong,
+    );
+    let is_relayed =
+        |(feature, _): &(&Feature, &Feature)| OWN.iter().all(|own| own.0 != feature.feature);
+    let pairs = || direct.iter().zip(proxied).filter(is_relayed);
     let differing = |differ: &dyn Fn(&Feature, &Feature) -> Option<String>| -> Vec<String> {
         pairs()
             .filter_map(|(a, b)| Some(format!("{}: {}", a.feature, differ(a, b)?)))
@@ -68,13 +80,13 @@ pub(crate) fn compare(
     report.add(
         "client features with the engine's status codes",
         1.0,
-        direct.len(),
+        pairs().count(),
         &differing(&statuses),
     );
     report.add(
         "client features with the engine's fields",
         1.0,
-        direct.len(),
+        pairs().count(),
         &differing(&fields),
     );
 
@@ -111,6 +123,40 @@ pub(crate) fn compare(
         "{own} of {} requests were answered by the gateways themselves",
         received.len()
     ));
+}
+
+/// Features whose responses are in OpenAI's format and not in vLLM's, with their status and a field of
+/// their body. vLLM has numbers as error codes, and no path for a single model.
+const OWN: [(&str, &str, &str, &str); 3] = [
+    (
+        "chat_unknown_model",
+        "404",
+        "/error/code",
+        "model_not_found",
+    ),
+    (
+        "complete_too_long",
+        "400",
+        "/error/code",
+        "context_length_exceeded",
+    ),
+    ("model", "200", "/object", "model"),
+];
+
+fn wrong_own(
+    (name, status, field, value): &(&str, &str, &str, &str),
+    proxied: &[Feature],
+) -> Option<String> {
+    let feature = proxied.iter().find(|feature| feature.feature == *name);
+    let is_right = |one: &Received| {
+        let body = values(&bytes(&one.received));
+        let found = body.first().and_then(|body| body.pointer(field)?.as_str());
+        one.status.to_string() == *status && found == Some(*value)
+    };
+    let is_right = feature
+        .and_then(|feature| feature.exchanges.first())
+        .is_some_and(is_right);
+    (!is_right).then(|| format!("{name}: not status {status} with {field} = {value}"))
 }
 
 /// Returns the bytes of a body, which the script writes as one character for each byte.
