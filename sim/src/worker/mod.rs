@@ -4,7 +4,7 @@
 //!   prompt. `{"covey_script": {"answer": "text"}}` or `{"metadata": {"covey_script": "text"}}` in the body sets the response, so that clients
 //!   can build the next prompt. Without it, the response depends on the prompt and has `max_tokens` tokens.
 //! - `/v1/models`, `/kv_event_sources`, `/health` and `/metrics`.
-//! - Adapters, sleep and resets of the cache ([`control`]).
+//! - Adapters, sleep and resets of the cache (`control`).
 //! - Transfers of KV blocks between a prefill and a decode worker, as vLLM's NIXL connector and SGLang organize them (`transfer`).
 //! - `GET /covey/truth` returns the content of the cache after the last batch of events. `POST /covey/fault` restarts the engines or clears
 //!   their caches.
