@@ -5,7 +5,7 @@ use covey_crdt::id::{BootId, Incarnation, ModelName, ReplicaId, WorkerId};
 use rmp_serde::to_vec;
 use serde_json::json;
 use tokio::time::timeout;
-use zeromq::{PubSocket, RouterSocket, Socket as _, SocketRecv as _, SocketSend as _, ZmqMessage};
+use zeromq::{RouterSocket, Socket as _, SocketRecv as _, SocketSend as _, XPubSocket, ZmqMessage};
 
 use super::*;
 use crate::kv_events::Endpoint;
@@ -132,12 +132,16 @@ fn endpoint(of: &zeromq::Endpoint) -> Endpoint {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_feed_starts_with_a_replay_and_continues_with_published_batches() {
-    let (mut publisher, mut router) = (PubSocket::new(), RouterSocket::new());
+    let (mut publisher, mut router) = (XPubSocket::new(), RouterSocket::new());
     let events = endpoint(&publisher.bind("tcp://127.0.0.1:0").await.expect("bound"));
     let replay = endpoint(&router.bind("tcp://127.0.0.1:0").await.expect("bound"));
     let mut rig = Rig::start(events, replay);
     let (from, ()) = tokio::join!(answer(&mut router, 3), rig.run_until(3));
     assert_eq!(from, 0);
+    // A publisher drops messages until it has read the subscription:
+    // https://zguide.zeromq.org/docs/chapter1/#Getting-the-Message-Out
+    let subscription = timeout(TIMEOUT, publisher.recv()).await;
+    subscription.expect("in time").expect("a subscription");
     for seq in 3..6_u64 {
         let number = Bytes::copy_from_slice(&seq.to_be_bytes());
         publisher
@@ -162,6 +166,8 @@ async fn a_feed_starts_with_a_replay_and_continues_with_published_batches() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_real_library_is_supported() {
     let Some(python) = std::env::var_os("COVEY_ZMQ_PYTHON") else {
+        let is_ci = std::env::var_os("CI").is_some();
+        assert!(!is_ci, "COVEY_ZMQ_PYTHON is not set: run `make test`");
         return;
     };
     let script = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/zmq/engine.py");
