@@ -129,18 +129,6 @@ pub struct Envelope<'a> {
     pub(super) add_generation_prompt: Option<bool>,
     #[serde(default, deserialize_with = "flag")]
     pub(super) echo: Option<bool>,
-    #[serde(default, deserialize_with = "flag")]
-    #[cfg_attr(
-        not(feature = "tokens"),
-        expect(dead_code, reason = "only a chat template asks for it")
-    )]
-    pub(super) add_special_tokens: Option<bool>,
-    #[serde(default, borrow)]
-    #[cfg_attr(
-        not(feature = "tokens"),
-        expect(dead_code, reason = "only a chat template asks for it")
-    )]
-    pub(super) reasoning_effort: Option<&'a RawValue>,
     /// Number of tokens at the end of the prompt that the engine keeps. A negative number stands for the maximum of the
     /// model.
     #[serde(default)]

@@ -19,6 +19,7 @@ mod convert;
 mod envelope;
 mod frame;
 mod key;
+mod kind;
 mod length;
 mod model_name;
 mod prompt;
@@ -39,11 +40,12 @@ pub use self::answer::{ANSWER_BYTES_MAX, Answer, AnswerForm, ToolCallDelta};
 pub use self::convert::{chat_request, previous_response};
 pub use self::envelope::{Api, Envelope, ParseBody, TextView};
 pub use self::key::RequestKey;
+pub use self::kind::RequestKind;
 pub use self::length::PromptLength;
 pub use self::model_name::model_name;
 pub use self::prompt::Prompt;
 pub(crate) use self::prompt::PromptFormat;
-pub use self::tokenizer::{Continuation, TokenPrompt, Tokenizer};
+pub use self::tokenizer::Tokenizer;
 #[cfg(feature = "tokens")]
 pub use self::tokenizer::{LoadTokenizer, TokenizerOptions};
 pub use self::unscorable::Unscorable;
@@ -80,6 +82,8 @@ pub struct Request {
     pub is_administrative: bool,
     /// The workers that the driver can use; `None` for all.
     pub subset: Option<Subset>,
+    /// Number of sequences that the engine generates: `n` times the prompts of a batch. At least 1.
+    pub sequences: u32,
     /// Hash of the field `user`.
     pub(crate) user: Option<u64>,
     /// Estimated tokens of a prompt that could not be read.
@@ -110,6 +114,7 @@ impl Request {
             is_queued: true,
             is_administrative: false,
             subset: None,
+            sequences: 1,
             user: None,
             unread_tokens: 0,
             output_tokens: 0,
@@ -146,9 +151,10 @@ impl Request {
         format_of: impl Fn(Option<&str>) -> Cow<'f, PromptFormat>,
         clock: &Clock,
     ) -> Option<Self> {
-        let (read_as, body) = match api {
-            Api::Chat | Api::Completions => (api, Cow::Borrowed(body)),
-            Api::Responses | Api::Messages => (Api::Chat, Cow::Owned(chat_request(api, body)?)),
+        let original = body;
+        let body = match api {
+            Api::Chat | Api::Completions => Cow::Borrowed(body),
+            Api::Responses | Api::Messages => Cow::Owned(chat_request(api, body)?),
         };
         let normalized;
         let envelope = match Envelope::parse(&body) {
@@ -162,7 +168,7 @@ impl Request {
             }
         };
         let model = envelope.model.as_deref().filter(|model| !model.is_empty());
-        let prompt = Prompt::read(&envelope, read_as, &format_of(model), clock);
+        let prompt = Prompt::read((api, original), &envelope, &format_of(model), clock);
         Some(Self {
             is_stream: envelope.stream == Some(true),
             user: envelope

@@ -1,33 +1,17 @@
 //! The types of the module `tokenizer` in a build without the feature `tokens`, where no tokenizer can exist.
 
-use super::Unscorable;
-use super::answer::Answer;
-use super::envelope::{Api, Envelope};
+use super::{Api, Unscorable};
 
 /// Tokenizer of a model. It needs the feature `tokens`.
 #[derive(Debug)]
 pub enum Tokenizer {}
 
-/// A prompt that the client sent as token IDs.
-#[derive(Debug)]
-pub struct TokenPrompt {
-    pub(super) ids: Vec<u32>,
-    pub(super) continuation: Continuation,
-}
-
-/// The way in which a response continues a prompt.
-#[derive(Debug)]
-pub enum Continuation {
-    /// As token IDs.
-    Ids,
-}
-
 impl Tokenizer {
-    pub(super) const fn prompt(&self, _: &Envelope<'_>, _: Api) -> Result<TokenPrompt, Unscorable> {
+    pub(super) const fn token_ids(&self, _: Api, _: &[u8]) -> Result<Vec<u32>, Unscorable> {
         match *self {}
     }
 
-    pub(super) const fn continued(&self, _: &TokenPrompt, _: &Answer) -> Vec<u32> {
+    pub(super) const fn output_ids(&self, _: &str) -> Vec<u32> {
         match *self {}
     }
 

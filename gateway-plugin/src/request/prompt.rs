@@ -1,4 +1,7 @@
-//! [`Prompt`]: the block hashes of a request, by token IDs if there are a tokenizer and a block size, otherwise by text.
+//! [`Prompt`]: the block hashes of a request: those of its own content, and those of the engine's tokens if known.
+//!
+//! Placements and pending prompts use the request's own content, which is its text view or the token IDs that the
+//! client sent. KV events use the engine's tokens.
 //!
 //! Upholds I11: a prompt that cannot be read has no blocks, and its request is routed by load.
 
@@ -13,12 +16,12 @@ use tracing::debug;
 use super::answer::{Answer, AnswerForm};
 use super::envelope::{Api, Envelope};
 use super::key::RequestKey;
-use super::{Continuation, TokenPrompt, Tokenizer, Unscorable};
+use super::{RequestKind, Tokenizer, Unscorable};
 use crate::clock::Clock;
 use crate::kv_events::Scope;
 
-/// Maximum number of prompt tokens for which the output is encoded without delaying other requests.
-const SHORT_TOKENS_MAX: usize = 2 << 10;
+/// Maximum size of an output that is encoded without delaying other requests.
+const SHORT_OUTPUT_BYTES_MAX: usize = 8 << 10;
 
 /// How the prompts of one model are hashed.
 #[derive(Clone, Debug)]
@@ -49,13 +52,18 @@ impl PromptFormat {
 /// The prompt of a request.
 #[derive(Debug)]
 pub struct Prompt {
+    /// Hashes of its own content.
     pub(crate) key: RequestKey,
+    /// Hashes of the engine's tokens for a text; `None` if they are unknown.
+    tokenized: Option<RequestKey>,
     form: Form,
+    /// Its class, for the self-check of KV events.
+    pub kind: RequestKind,
+    /// Bytes of the text view that stand for media, at four bytes for each estimated token.
+    pub(crate) media_bytes: u64,
     /// Whether the prompt can be compared with coverage. Batches and invalid bodies cannot.
     pub is_scorable: bool,
-    /// Whether the engine separates its blocks from those of other requests, by a salt or an adapter.
-    pub(crate) is_scoped: bool,
-    /// Reason why it was read as text although the block size in tokens is known.
+    /// Reason why the engine's tokens are unknown although the block size in tokens is known.
     pub(crate) untokenized: Option<Unscorable>,
     /// Time for encoding it with a tokenizer, in microseconds.
     pub tokenize_us: Option<u64>,
@@ -67,13 +75,17 @@ pub struct Prompt {
 #[derive(Debug)]
 enum Form {
     Text(AnswerForm),
-    Tokens(TokenPrompt, Option<Arc<Tokenizer>>),
+    /// The tokenizer encodes the output if the engine does not report its IDs.
+    Ids(Option<Arc<Tokenizer>>),
 }
 
 impl Prompt {
     /// Creates a prompt that was hashed elsewhere. Its output is unknown.
-    pub(super) const fn hashed(key: RequestKey) -> Self {
-        Self::new(key, Form::Text(AnswerForm::Opaque))
+    pub(super) fn hashed(key: RequestKey) -> Self {
+        match key.keyspace().unit {
+            Unit::Bytes => Self::new(key, Form::Text(AnswerForm::Opaque), RequestKind::Completion),
+            Unit::Tokens => Self::new(key, Form::Ids(None), RequestKind::TokenIds),
+        }
     }
 
     /// Creates a prompt without blocks.
@@ -85,43 +97,44 @@ impl Prompt {
         }
     }
 
-    /// Reads the prompt of a chat or completion.
+    /// Reads the prompt of a request. `envelope` is `body` as a chat or a completion.
     pub(super) fn read(
+        (api, body): (Api, &[u8]),
         envelope: &Envelope<'_>,
-        api: Api,
         format: &PromptFormat,
         clock: &Clock,
     ) -> Self {
-        let Some(keyspace) = &format.token_keyspace else {
-            return Self::as_text(envelope, api, format, clock);
-        };
         let start_us = clock.now_us();
-        let prompt = match token_ids(envelope, api, format.tokenizer.as_deref()) {
-            Ok(prompt) => prompt,
-            Err(why) => {
-                debug!(why = why.name(), "no token IDs: the prompt is read as text");
-                return Self {
-                    untokenized: Some(why),
-                    ..Self::as_text(envelope, api, format, clock)
-                };
-            }
-        };
-        let encoded_us = clock.now_us();
         let scope = Scope {
             adapter: format.adapter.as_ref().map(ModelName::as_str),
             salt: envelope.salt(),
         };
-        let key = RequestKey::of_tokens(keyspace, &format.hash_key, scope, &prompt.ids);
-        Self {
-            is_scoped: !scope.is_plain(),
-            tokenize_us: format.tokenizer.as_ref().map(|_| encoded_us - start_us),
-            hashing_us: clock.now_us() - encoded_us,
-            ..Self::new(key, Form::Tokens(prompt, format.tokenizer.clone()))
+        let ids = envelope.token_ids().ok().flatten();
+        let mut prompt = match (&format.token_keyspace, ids) {
+            (Some(keyspace), Some(ids)) if api == Api::Completions => {
+                let key = RequestKey::of_tokens(keyspace, &format.hash_key, scope, &ids);
+                let form = Form::Ids(format.tokenizer.clone());
+                Self::new(key, form, RequestKind::TokenIds)
+            }
+            (_, _) => Self::as_text(envelope, api, format),
+        };
+        prompt.hashing_us = clock.now_us() - start_us;
+        if !scope.is_plain() {
+            prompt.kind = RequestKind::Salted;
         }
+        if matches!(prompt.form, Form::Text(_)) {
+            prompt.tokenize((api, body), scope, format, clock);
+        }
+        prompt
     }
 
-    fn as_text(envelope: &Envelope<'_>, api: Api, format: &PromptFormat, clock: &Clock) -> Self {
-        let text = match envelope.prompt(api) {
+    fn as_text(envelope: &Envelope<'_>, api: Api, format: &PromptFormat) -> Self {
+        let read_as = if api == Api::Completions {
+            api
+        } else {
+            Api::Chat
+        };
+        let text = match envelope.prompt(read_as) {
             Ok(text) => text,
             Err(why) => {
                 debug!(
@@ -131,26 +144,53 @@ impl Prompt {
                 return Self::unread(format);
             }
         };
-        let start_us = clock.now_us();
         let key = RequestKey::of_bytes(
             &format.text_keyspace,
             &format.hash_key,
             &text.salt,
             &text.bytes,
         );
-        Self {
-            is_scoped: !text.salt.is_empty(),
-            hashing_us: clock.now_us() - start_us,
-            ..Self::new(key, Form::Text(text.form))
+        let kind = RequestKind::of_text(api, envelope.tools.is_some());
+        Self::new(key, Form::Text(text.form), kind)
+    }
+
+    /// Adds the hashes of the engine's tokens, or the reason why they are unknown.
+    fn tokenize(
+        &mut self,
+        (api, body): (Api, &[u8]),
+        scope: Scope<'_>,
+        format: &PromptFormat,
+        clock: &Clock,
+    ) {
+        let Some(keyspace) = &format.token_keyspace else {
+            return;
+        };
+        let start_us = clock.now_us();
+        let ids = match &format.tokenizer {
+            None => Err(Unscorable::NoTokenizer),
+            Some(_) if self.media_bytes > 0 => Err(Unscorable::Multimodal),
+            // A template or a tokenizer file can make the library panic.
+            Some(tokenizer) => catch_unwind(AssertUnwindSafe(|| tokenizer.token_ids(api, body)))
+                .unwrap_or(Err(Unscorable::Tokenizer)),
+        };
+        match ids {
+            Ok(ids) => {
+                let key = RequestKey::of_tokens(keyspace, &format.hash_key, scope, &ids);
+                self.tokenized = Some(key);
+                self.tokenize_us = Some(clock.now_us() - start_us);
+            }
+            Err(why) => self.untokenized = Some(why),
         }
     }
 
-    const fn new(key: RequestKey, form: Form) -> Self {
+    const fn new(key: RequestKey, form: Form, kind: RequestKind) -> Self {
         Self {
             key,
+            tokenized: None,
             form,
+            kind,
+            media_bytes: 0,
             is_scorable: true,
-            is_scoped: false,
             untokenized: None,
             tokenize_us: None,
             hashing_us: 0,
@@ -163,71 +203,42 @@ impl Prompt {
         self.key.prompt_tokens()
     }
 
-    /// Returns the number of token IDs, if the prompt was read as such.
-    #[must_use]
-    pub fn token_count(&self) -> Option<u64> {
-        match &self.form {
-            Form::Text(_) => None,
-            Form::Tokens(prompt, _) => Some(prompt.ids.len() as u64),
+    /// Returns the hashes by which KV events name the prompt's blocks; `None` if the engine's tokens are unknown.
+    pub(crate) const fn engine_key(&self) -> Option<&RequestKey> {
+        match self.form {
+            Form::Text(_) => self.tokenized.as_ref(),
+            Form::Ids(_) => Some(&self.key),
         }
     }
 
+    /// Returns the number of the engine's tokens, if the client sent them or a tokenizer has computed them.
+    #[must_use]
+    pub fn token_count(&self) -> Option<u64> {
+        self.engine_key().map(|key| key.length().units())
+    }
+
     /// Returns whether the client has sent token IDs. Only then, the engine certainly counts the same length.
-    pub(super) const fn is_exact(&self) -> bool {
-        matches!(
-            &self.form,
-            Form::Tokens(
-                TokenPrompt {
-                    continuation: Continuation::Ids,
-                    ..
-                },
-                _
-            )
-        )
+    pub(crate) const fn is_exact(&self) -> bool {
+        matches!(self.form, Form::Ids(_))
     }
 
     /// Returns the blocks of the prompt and its output.
     pub(crate) fn extended(&self, output: &Answer) -> Arc<[BlockHash]> {
         match &self.form {
-            // IDs that the engine reports are more accurate than a second encoding of its text.
-            Form::Tokens(..) if !output.computed_ids().is_empty() => {
-                self.key.extended_by(output.computed_ids())
-            }
             Form::Text(form) => self.key.extended(&output.render(*form)),
-            Form::Tokens(prompt, Some(tokenizer)) => {
-                let whole = catch_unwind(AssertUnwindSafe(|| tokenizer.continued(prompt, output)))
-                    .unwrap_or_default();
+            // IDs that the engine reports are more accurate than a second encoding of its text.
+            Form::Ids(Some(tokenizer)) if output.computed_ids().is_empty() => {
+                let encode = || tokenizer.output_ids(&output.content);
+                let ids = catch_unwind(AssertUnwindSafe(encode)).unwrap_or_default();
                 // The engine sampled the last token and did not compute it.
-                let more = whole.get(prompt.ids.len()..).and_then(<[u32]>::split_last);
-                self.key
-                    .extended_by(more.map_or(&[][..], |(_, computed)| computed))
+                self.key.extended_by(&ids[..ids.len().saturating_sub(1)])
             }
-            Form::Tokens(_, None) => Arc::clone(self.key.chain()),
+            Form::Ids(_) => self.key.extended_by(output.computed_ids()),
         }
     }
 
     /// Returns whether extending the prompt would delay other requests.
-    pub(crate) fn is_slow_to_extend(&self) -> bool {
-        matches!(&self.form, Form::Tokens(prompt, Some(_)) if prompt.ids.len() > SHORT_TOKENS_MAX)
-    }
-}
-
-fn token_ids(
-    envelope: &Envelope<'_>,
-    api: Api,
-    tokenizer: Option<&Tokenizer>,
-) -> Result<TokenPrompt, Unscorable> {
-    match (tokenizer, api) {
-        // If a template or a tokenizer file makes the library panic, the request is read as text.
-        (Some(tokenizer), _) => catch_unwind(AssertUnwindSafe(|| tokenizer.prompt(envelope, api)))
-            .unwrap_or(Err(Unscorable::Tokenizer)),
-        (None, Api::Completions) => {
-            let ids = envelope.token_ids()?.ok_or(Unscorable::NoTokenizer)?;
-            Ok(TokenPrompt {
-                ids,
-                continuation: Continuation::Ids,
-            })
-        }
-        (None, Api::Chat | Api::Responses | Api::Messages) => Err(Unscorable::NoTokenizer),
+    pub(crate) fn is_slow_to_extend(&self, output: &Answer) -> bool {
+        matches!(self.form, Form::Ids(Some(_))) && output.content.len() > SHORT_OUTPUT_BYTES_MAX
     }
 }

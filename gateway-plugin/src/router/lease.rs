@@ -10,7 +10,7 @@ use covey_crdt::id::Incarnation;
 use super::Router;
 use super::decision::Decision;
 use crate::fleet::{Observation, Pool, Worker};
-use crate::request::{Request, RequestKey};
+use crate::request::{Request, RequestKey, RequestKind};
 use crate::response::Output;
 use crate::worker_spec::Role;
 
@@ -262,7 +262,7 @@ impl Lease {
                     predicted_tokens: self.decision.chosen.predicted_tokens,
                     reported_tokens: usage.cached_tokens,
                     block_tokens: prompt.key.keyspace().block_units,
-                    is_scoped: prompt.is_scoped,
+                    is_scoped: prompt.kind == RequestKind::Salted,
                 };
                 self.router.predictions.record(&self.worker, observation);
             }
@@ -273,6 +273,7 @@ impl Lease {
     /// Publishes the prompt with its output.
     fn extend_placement(&mut self) {
         let answer = std::mem::take(&mut self.output).into_answer();
+        let is_slow = self.request.prompt.is_slow_to_extend(&answer);
         let (link, request) = (Arc::clone(&self.router.link), Arc::clone(&self.request));
         let (worker, incarnation) = (self.worker.id().clone(), self.incarnation.clone());
         let extend = move || {
@@ -284,7 +285,7 @@ impl Lease {
                 prompt.extended(&answer),
             );
         };
-        if self.request.prompt.is_slow_to_extend() {
+        if is_slow {
             self.router.link.offload(Box::new(extend))
         } else {
             extend()

@@ -4,8 +4,7 @@
 
 use std::path::Path;
 
-use covey::request::{Api, Envelope, Tokenizer, TokenizerOptions};
-use serde_json::json;
+use covey::request::{Api, Tokenizer, TokenizerOptions};
 
 use super::answer::Answer;
 use super::route::Route;
@@ -71,10 +70,7 @@ impl Tokenize {
     pub(super) fn response_ids(&self, response: &str) -> Vec<u32> {
         match self {
             Self::FourBytes => text_tokens(response.as_bytes()),
-            Self::Model(tokenizer) => {
-                let body = json!({"prompt": response, "add_special_tokens": false}).to_string();
-                model_ids(tokenizer, body.as_bytes(), Api::Completions).unwrap_or_default()
-            }
+            Self::Model(tokenizer) => tokenizer.output_ids(response),
         }
     }
 
@@ -99,9 +95,7 @@ impl Tokenize {
 }
 
 fn model_ids(tokenizer: &Tokenizer, body: &[u8], api: Api) -> Result<Vec<u32>, String> {
-    let envelope = Envelope::parse(body).map_err(|error| error.to_string())?;
-    let prompt = tokenizer.prompt(&envelope, api);
-    prompt
-        .map(|prompt| prompt.ids)
+    tokenizer
+        .token_ids(api, body)
         .map_err(|error| format!("the prompt has no token ids: {}", error.name()))
 }

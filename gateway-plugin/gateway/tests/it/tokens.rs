@@ -5,7 +5,7 @@ use std::path::Path;
 use std::sync::{Arc, Mutex};
 
 use covey::fleet::FeedState;
-use covey::request::{Api, Envelope, Tokenizer, TokenizerOptions};
+use covey::request::{Api, Tokenizer, TokenizerOptions};
 
 use serde_json::{Value, json};
 
@@ -69,10 +69,8 @@ impl Engine {
         } else {
             Api::Completions
         };
-        let envelope = Envelope::parse(body.as_bytes()).expect("a request");
         self.tokenizer
-            .prompt(&envelope, api)
-            .map(|prompt| prompt.ids)
+            .token_ids(api, body.as_bytes())
             .unwrap_or_default()
     }
 

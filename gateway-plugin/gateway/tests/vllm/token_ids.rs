@@ -3,7 +3,7 @@
 //! The requests are those of the fixture `tests/tokens/cases.json`, each with the chat template of its model, and some that the
 //! fixture cannot have, because only the engine converts them: `developer` messages and the responses and messages APIs.
 
-use covey::request::{Api, Envelope, Tokenizer, TokenizerOptions, Unscorable, chat_request};
+use covey::request::{Api, Tokenizer, TokenizerOptions, Unscorable};
 use serde_json::{Value, json};
 
 use crate::engine::{Engine, Model};
@@ -114,16 +114,7 @@ fn converted() -> Vec<(Api, Value)> {
 
 /// Returns the token ids by which the gateway looks up the request.
 fn ids(tokenizer: &Tokenizer, api: Api, request: &Value) -> Result<Vec<u32>, Unscorable> {
-    let body = request.to_string().into_bytes();
-    let (api, body) = match api {
-        Api::Chat | Api::Completions => (api, body),
-        Api::Responses | Api::Messages => (
-            Api::Chat,
-            chat_request(api, &body).ok_or(Unscorable::Shape)?,
-        ),
-    };
-    let envelope = Envelope::parse(&body).map_err(|_| Unscorable::Shape)?;
-    tokenizer.prompt(&envelope, api).map(|prompt| prompt.ids)
+    tokenizer.token_ids(api, request.to_string().as_bytes())
 }
 
 /// Returns the engine's token ids. `None` if the engine rejects the request.

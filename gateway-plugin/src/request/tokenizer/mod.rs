@@ -10,7 +10,8 @@
 
 mod clock;
 mod content_format;
-mod continuation;
+mod convert;
+mod fields;
 mod files;
 mod messages;
 mod python;
@@ -25,13 +26,12 @@ use std::path::Path;
 
 use serde_json::{Map, Value};
 
-pub use self::continuation::Continuation;
-use self::continuation::Turn;
+use self::fields::Fields;
 use self::files::Files;
 pub use self::files::LoadTokenizer;
 use self::segments::{Cuts, Segments};
 use self::template::Templates;
-use super::{Api, Envelope, Unscorable};
+use super::{Api, Unscorable};
 
 /// Maximum size of a chat template in a request, in bytes.
 const REQUEST_TEMPLATE_BYTES_MAX: usize = 64 << 10;
@@ -60,15 +60,6 @@ impl Default for TokenizerOptions {
             trust_request_template: false,
         }
     }
-}
-
-/// A prompt as token ids.
-#[derive(Clone, Debug)]
-pub struct TokenPrompt {
-    /// The token ids.
-    pub ids: Vec<u32>,
-    /// The way in which a response continues them.
-    pub continuation: Continuation,
 }
 
 /// Tokenizer and chat templates of a model.
@@ -152,53 +143,57 @@ impl Tokenizer {
     ///
     /// # Errors
     /// [`Unscorable`] if they are unknown.
-    pub fn prompt(&self, envelope: &Envelope<'_>, api: Api) -> Result<TokenPrompt, Unscorable> {
-        if envelope.truncate_prompt_tokens.is_some_and(|most| most > 0) {
+    pub fn token_ids(&self, api: Api, body: &[u8]) -> Result<Vec<u32>, Unscorable> {
+        let body = match api {
+            // Engines use the last value of a repeated key.
+            Api::Chat | Api::Completions => serde_json::from_slice::<Value>(body)
+                .ok()
+                .map(|value| value.to_string().into_bytes()),
+            Api::Responses | Api::Messages => convert::chat_request(api, body),
+        };
+        let body = body.ok_or(Unscorable::Shape)?;
+        let fields: Fields<'_> = serde_json::from_slice(&body).map_err(|_| Unscorable::Shape)?;
+        if fields.truncate_prompt_tokens.is_some_and(|most| most > 0) {
             return Err(Unscorable::Truncated);
         }
-        match api {
-            Api::Completions => self.completion(envelope),
-            Api::Chat => self.chat(envelope),
-            Api::Responses | Api::Messages => Err(Unscorable::Shape),
-        }
-    }
-
-    fn completion(&self, envelope: &Envelope<'_>) -> Result<TokenPrompt, Unscorable> {
-        if let Some(ids) = envelope.token_ids()? {
-            return Ok(TokenPrompt {
-                ids,
-                continuation: Continuation::Ids,
-            });
-        }
-        let (text, _) = envelope.text_prompt()?;
-        let add_special = envelope.add_special_tokens.unwrap_or(true);
-        let ids = self.encode(&text, add_special)?;
-        let opaque = envelope.echo == Some(true);
-        let continuation = if opaque {
-            Continuation::None
+        if api == Api::Completions {
+            self.completion(&fields)
         } else {
-            Continuation::Text { text, add_special }
-        };
-        Ok(TokenPrompt { ids, continuation })
+            self.chat(&fields)
+        }
     }
 
-    fn chat(&self, envelope: &Envelope<'_>) -> Result<TokenPrompt, Unscorable> {
-        let raw = envelope.messages.ok_or(Unscorable::Shape)?.get();
-        let tools = envelope
+    /// Returns the token ids of generated text; none if it cannot be encoded.
+    #[must_use]
+    pub fn output_ids(&self, text: &str) -> Vec<u32> {
+        self.encode(text, false).unwrap_or_default()
+    }
+
+    fn completion(&self, fields: &Fields<'_>) -> Result<Vec<u32>, Unscorable> {
+        if let Some(ids) = fields.token_ids()? {
+            return Ok(ids);
+        }
+        let add_special = fields.add_special_tokens.unwrap_or(true);
+        self.encode(&fields.text_prompt()?, add_special)
+    }
+
+    fn chat(&self, fields: &Fields<'_>) -> Result<Vec<u32>, Unscorable> {
+        let raw = fields.messages.ok_or(Unscorable::Shape)?.get();
+        let tools = fields
             .tools
             .map(|raw| messages::tools(raw.get()))
             .transpose()?
             .flatten();
-        let (of_request, name) = self.template(envelope, tools.is_some())?;
+        let (of_request, name) = self.template(fields, tools.is_some())?;
         let templates = of_request.as_ref().unwrap_or(&self.templates);
         let format = templates.format(&name).ok_or(Unscorable::Template)?;
-        let is_open = envelope.continue_final_message == Some(true);
-        let opens_answer = envelope.add_generation_prompt.unwrap_or(!is_open);
+        let is_open = fields.continue_final_message == Some(true);
+        let opens_answer = fields.add_generation_prompt.unwrap_or(!is_open);
         if is_open && opens_answer {
             // Engines reject the request.
             return Err(Unscorable::Shape);
         }
-        let mut variables = self.variables(envelope)?;
+        let mut variables = self.variables(fields)?;
         let mut conversation = messages::conversation(raw, format)?;
         if !templates.has_developer(&name) {
             conversation = messages::without_developer(conversation);
@@ -221,31 +216,17 @@ impl Tokenizer {
                 .render(&name, &variables)
                 .map_err(|_| Unscorable::Template)?
         };
-        let add_special = envelope.add_special_tokens.unwrap_or(false);
-        let ids = self.encode(&text, add_special)?;
-        let continuation = if is_open {
-            Continuation::Text { text, add_special }
-        } else if opens_answer && of_request.is_none() {
-            Continuation::Chat(Box::new(Turn {
-                text,
-                add_special,
-                name,
-                format,
-                variables,
-            }))
-        } else {
-            Continuation::None
-        };
-        Ok(TokenPrompt { ids, continuation })
+        let add_special = fields.add_special_tokens.unwrap_or(false);
+        self.encode(&text, add_special)
     }
 
     /// Returns the name of the template for a request, and the templates that contain it if it comes from the request.
     fn template(
         &self,
-        envelope: &Envelope<'_>,
+        fields: &Fields<'_>,
         has_tools: bool,
     ) -> Result<(Option<Templates>, String), Unscorable> {
-        let given: Option<String> = match envelope.chat_template {
+        let given: Option<String> = match fields.chat_template {
             None => None,
             Some(raw) => serde_json::from_str(raw.get()).map_err(|_| Unscorable::Shape)?,
         };
@@ -271,16 +252,16 @@ impl Tokenizer {
 
     /// Returns the variables of a template besides the conversation. Fields of the request take precedence over its
     /// template options.
-    fn variables(&self, envelope: &Envelope<'_>) -> Result<Map<String, Value>, Unscorable> {
+    fn variables(&self, fields: &Fields<'_>) -> Result<Map<String, Value>, Unscorable> {
         let mut variables = self.named_tokens.clone();
-        if let Some(raw) = envelope.chat_template_kwargs {
+        if let Some(raw) = fields.chat_template_kwargs {
             let given: Option<Map<String, Value>> =
                 serde_json::from_str(raw.get()).map_err(|_| Unscorable::Shape)?;
             variables.extend(given.unwrap_or_default());
         }
         for (name, raw) in [
-            ("documents", envelope.documents),
-            ("reasoning_effort", envelope.reasoning_effort),
+            ("documents", fields.documents),
+            ("reasoning_effort", fields.reasoning_effort),
         ] {
             let value: Value = match raw {
                 None => Value::Null,

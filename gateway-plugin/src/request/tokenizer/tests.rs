@@ -8,7 +8,6 @@ use proptest::prelude::*;
 use serde_json::{Value, json};
 
 use super::*;
-use crate::request::{Answer, ToolCallDelta};
 
 fn cases() -> &'static Value {
     static CASES: OnceLock<Value> = OnceLock::new();
@@ -45,12 +44,7 @@ fn whole() -> TokenizerOptions {
 }
 
 fn ids(tokenizer: &Tokenizer, api: Api, request: &Value) -> Result<Vec<u32>, Unscorable> {
-    prompt(tokenizer, api, request).map(|prompt| prompt.ids)
-}
-
-fn prompt(tokenizer: &Tokenizer, api: Api, request: &Value) -> Result<TokenPrompt, Unscorable> {
-    let body = request.to_string();
-    tokenizer.prompt(&Envelope::parse(body.as_bytes()).expect("a request"), api)
+    tokenizer.token_ids(api, request.to_string().as_bytes())
 }
 
 #[test]
@@ -284,119 +278,4 @@ proptest! {
             }
         }
     }
-}
-
-fn answered(content: &str) -> Answer {
-    let mut answer = Answer::default();
-    answer.content(content);
-    answer.finish();
-    answer
-}
-
-/// The predicted ids are a prefix of the next turn.
-#[test]
-fn predicted_ids_are_a_prefix_of_the_next_turn() {
-    for (name, grows) in [
-        ("headed", true),
-        ("chatml", true),
-        ("reasoning", true),
-        ("inst", true),
-        ("parts", true),
-    ] {
-        let tokenizer = model(name, TokenizerOptions::default());
-        let mut messages =
-            vec![json!({"role": "user", "content": "What is the weather in Paris?"})];
-        for turn in 0..4 {
-            let first =
-                prompt(&tokenizer, Api::Chat, &json!({"messages": messages})).expect("scorable");
-            let text = format!("It is {turn}1 degrees and sunny; tomorrow it's going to rain.");
-            let predicted = tokenizer.continued(&first, &answered(&text));
-            messages.push(json!({"role": "assistant", "content": text}));
-            messages.push(json!({"role": "user", "content": "And in Berlin?"}));
-            let next =
-                ids(&tokenizer, Api::Chat, &json!({"messages": messages})).expect("scorable");
-            assert!(next.starts_with(&predicted), "{name}");
-            assert!(predicted.starts_with(&first.ids), "{name}");
-            assert_eq!(predicted.len() > first.ids.len() + 10, grows, "{name}");
-        }
-    }
-}
-
-#[test]
-fn omitted_reasoning_is_not_predicted_and_tool_calls_are() {
-    let tokenizer = model("reasoning", TokenizerOptions::default());
-    let tools = json!([{"type": "function", "function": {"name": "get_weather"}}]);
-    let mut messages = vec![json!({"role": "user", "content": "Weather?"})];
-    let first = prompt(
-        &tokenizer,
-        Api::Chat,
-        &json!({"messages": messages, "tools": tools}),
-    )
-    .expect("scorable");
-    let mut thought = answered("Sunny.");
-    thought.reasoning("I guess.");
-    assert_eq!(tokenizer.continued(&first, &thought), first.ids);
-    let mut call = Answer::default();
-    call.reasoning("I need a tool.");
-    let delta = |arguments: &str| ToolCallDelta {
-        index: 0,
-        id: Some("c1".to_owned()),
-        name: Some("get_weather".to_owned()),
-        arguments: Some(arguments.to_owned()),
-    };
-    call.tool_call(&delta("{\"city\": \"Paris\"}"));
-    call.finish();
-    let predicted = tokenizer.continued(&first, &call);
-    messages.push(json!({"role": "assistant", "reasoning": "I need a tool.", "content": null, "tool_calls": [
-        {"id": "c1", "type": "function", "function": {"name": "get_weather", "arguments": "{\"city\": \"Paris\"}"}}]}));
-    messages.push(json!({"role": "tool", "tool_call_id": "c1", "content": "21"}));
-    let next = ids(
-        &tokenizer,
-        Api::Chat,
-        &json!({"messages": messages, "tools": tools}),
-    )
-    .expect("scorable");
-    assert!(
-        next.starts_with(&predicted) && predicted.len() > first.ids.len() + 10,
-        "{} of {}",
-        predicted.len(),
-        next.len()
-    );
-    let mut cut = Answer::default();
-    cut.tool_call(&delta("{\"city\": \"Pa"));
-    assert_eq!(
-        tokenizer.continued(&first, &cut),
-        first.ids,
-        "the arguments are incomplete"
-    );
-}
-
-#[test]
-fn the_ids_of_a_completion_continue_its_prompt() {
-    let tokenizer = model("chatml", TokenizerOptions::default());
-    let first = prompt(
-        &tokenizer,
-        Api::Completions,
-        &json!({"prompt": "The quick brown"}),
-    )
-    .expect("scorable");
-    let predicted = tokenizer.continued(&first, &answered(" fox jumps over the lazy dog."));
-    let next = ids(
-        &tokenizer,
-        Api::Completions,
-        &json!({"prompt": "The quick brown fox jumps over the lazy dog. Pack"}),
-    );
-    assert!(next.expect("scorable").starts_with(&predicted) && predicted.len() > first.ids.len());
-    let torn =
-        prompt(&tokenizer, Api::Completions, &json!({"prompt": "The qui"})).expect("scorable");
-    let predicted = tokenizer.continued(&torn, &answered("ck brown fox"));
-    let engine = [
-        torn.ids.as_slice(),
-        &tokenizer.encode("ck brown fox", false).expect("encodes"),
-    ]
-    .concat();
-    assert!(
-        engine.starts_with(&predicted),
-        "only computed ids are predicted"
-    );
 }
