@@ -161,6 +161,11 @@ impl Gateway {
                         worker,
                         load,
                     } => self.host.load(replica_id, &worker, load),
+                    Output::Pending {
+                        replica_id,
+                        worker,
+                        hashes,
+                    } => self.host.pending(replica_id, &worker, hashes),
                     Output::MeshEvent(event) => self.host.record_event(&event),
                     Output::Send { bytes, .. } => self.sent.push(Input::Received {
                         from: self.node.replica_id(),

@@ -130,6 +130,10 @@ pub enum Local {
         /// The load.
         load: Load,
     },
+    /// All pending prompts of this gateway, by worker and in any order. They replace the earlier ones. Hashes beyond
+    /// [`PENDING_HASHES_PER_WORKER_MAX`](crate::limits::PENDING_HASHES_PER_WORKER_MAX) and
+    /// [`PENDING_HASHES_MAX`](crate::limits::PENDING_HASHES_MAX) are dropped.
+    Pending(Vec<(WorkerId, PendingHashes)>),
     /// Whether this gateway can read the KV events of a worker. `false` also frees the space for another worker.
     CanReadEvents {
         /// The worker.
@@ -174,6 +178,9 @@ pub struct Load {
     /// Prompt tokens that were sent, are not predicted to be cached, and have no response byte yet.
     pub queued_tokens: u64,
 }
+
+/// The pending prompts of one gateway at one worker: some of the chained block hashes of each prompt.
+pub type PendingHashes = Arc<[BlockHash]>;
 
 /// Routing statistics of a gateway, counted by its host.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

@@ -9,7 +9,7 @@ use covey_crdt::limits::{
 // --- Frames -----------------------------------------------------------------------------------------------------------
 
 /// Wire version. Frames of a newer version are counted and ignored.
-pub const WIRE_VERSION: u16 = 4;
+pub const WIRE_VERSION: u16 = 5;
 /// Bytes in one frame.
 pub const FRAME_BYTES_MAX: usize = 256 * 1024;
 /// Bytes of ops or chain content after which a frame is closed.
@@ -137,6 +137,14 @@ pub const FLAP_MS: u64 = 60_000;
 pub const UNLISTED_MS: u64 = 60_000;
 /// Load registers in one frame.
 pub const LOADS_PER_FRAME: usize = 256;
+/// Hashes of the pending prompts of one gateway at one worker.
+pub const PENDING_HASHES_PER_WORKER_MAX: usize = 256;
+/// Hashes of the pending prompts of one gateway at all workers.
+pub const PENDING_HASHES_MAX: usize = 8_192;
+/// Bytes of pending prompts after which no more of them are added to a frame.
+pub const PENDING_BYTES_PER_FRAME: usize = 8 * 1024;
+/// Bytes of a row of pending prompts besides its worker's name and its hashes, at most.
+pub const PENDING_ROW_BYTES: usize = 16;
 
 // --- Feeds ------------------------------------------------------------------------------------------------------------
 
@@ -289,3 +297,11 @@ const _: () = assert!(2 * REPLY_BYTES + 16 * WINDOW_WORKERS < FRAME_BYTES_MAX);
 const _: () = assert!(18 * BUCKETS_MAX + 28 < REPLY_BYTES);
 const _: () = assert!(PERMIT_IDLE_MS > 2 * RETRY_MS && PERMIT_IDLE_MS < SESSION_MS);
 const _: () = assert!(LOADS_PER_FRAME * (NAME_BYTES_MAX + 32) < FRAME_BYTES_MAX / 2);
+// A push fits a frame if each of its parts is closed by an item of the largest size. An eighth is added for the lengths of ops.
+const _: () = {
+    let ops = FRAME_BYTES_GOAL + FRAME_BYTES_GOAL / 8 + OP_BYTES_MAX;
+    let content = FRAME_BYTES_GOAL + 30 + 8 * (RUN_BLOCKS_MAX as usize);
+    let loads = LOADS_PER_FRAME * (NAME_BYTES_MAX + 32);
+    let row = PENDING_ROW_BYTES + NAME_BYTES_MAX + 8 * PENDING_HASHES_PER_WORKER_MAX;
+    assert!(ops + content + loads + PENDING_BYTES_PER_FRAME + row + 2_048 < FRAME_BYTES_MAX);
+};

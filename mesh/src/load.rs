@@ -4,10 +4,13 @@
 //! Registers also show which gateway lists which worker, so that workers that no live gateway lists can be removed (R5). Only
 //! gateways that list a worker own its feed.
 //!
+//! Pending prompts ([`crate::pending`]) are sent, withdrawn and restored with the registers.
+//!
 //! Not here: sending (`log::push`), counting requests (the gateway), routing by load (its policy).
 
 use std::collections::BTreeMap;
 use std::ops::Bound::{Excluded, Unbounded};
+use std::sync::Arc;
 
 use covey_crdt::id::{ReplicaId, WorkerId};
 use covey_crdt::limits::WORKERS_MAX;
@@ -15,10 +18,11 @@ use covey_crdt::mutant::{Mutant, is_active};
 use covey_crdt::table::Table;
 
 use crate::context::Context;
-use crate::input::Load;
+use crate::input::{Load, PendingHashes};
 use crate::limits::LOADS_PER_FRAME;
 use crate::output::Output;
-use crate::wire::LoadRow;
+use crate::pending::PendingSets;
+use crate::wire::{LoadRow, PendingRow};
 
 /// Value of a register.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -34,9 +38,25 @@ pub(crate) struct OwnLoads {
     /// Worker by the version of its last change.
     changed: BTreeMap<u64, WorkerId>,
     version: u64,
+    /// The cursors of peers share earlier values, so it is replaced and never changed.
+    pending: Arc<PendingSets>,
 }
 
 impl OwnLoads {
+    /// Replaces all pending prompts. Returns whether they changed.
+    pub(crate) fn set_pending(&mut self, sets: Vec<(WorkerId, PendingHashes)>) -> bool {
+        let pending = PendingSets::bounded(sets);
+        let has_changed = pending != *self.pending;
+        if has_changed {
+            self.pending = Arc::new(pending);
+        }
+        has_changed
+    }
+
+    pub(crate) const fn pending(&self) -> &Arc<PendingSets> {
+        &self.pending
+    }
+
     /// Sets the load of a worker. Returns whether it changed.
     pub(crate) fn set_load(&mut self, worker: WorkerId, load: Load) -> bool {
         self.update(worker, |register| register.load = load)
@@ -132,6 +152,7 @@ fn row(worker: &WorkerId, register: Register) -> LoadRow {
 pub(crate) struct Loads {
     pub(crate) own: OwnLoads,
     peers: BTreeMap<ReplicaId, Table<WorkerId, Register>>,
+    pending: BTreeMap<ReplicaId, PendingSets>,
 }
 
 impl Loads {
@@ -176,8 +197,53 @@ impl Loads {
         }
     }
 
+    /// Applies changes of a peer's pending prompts. The host receives those of live peers only. Returns `false` at the first row
+    /// that is invalid or exceeds a bound.
+    pub(crate) fn on_pending(
+        &mut self,
+        ctx: &mut Context,
+        from: ReplicaId,
+        rows: &[PendingRow],
+        is_live: bool,
+    ) -> bool {
+        for row in rows {
+            let Some((worker, hashes)) = self.pending.entry(from).or_default().apply(row) else {
+                return false;
+            };
+            if is_live {
+                ctx.output(Output::Pending {
+                    replica_id: from,
+                    worker,
+                    hashes,
+                });
+            }
+        }
+        true
+    }
+
+    /// Passes all pending prompts of a peer to the host, or empty sets in their place if the peer is not live.
+    fn output_pending(&self, ctx: &mut Context, peer: ReplicaId, is_live: bool) {
+        for (worker, hashes) in self
+            .pending
+            .get(&peer)
+            .into_iter()
+            .flat_map(PendingSets::iter)
+        {
+            ctx.output(Output::Pending {
+                replica_id: peer,
+                worker: worker.clone(),
+                hashes: if is_live {
+                    Arc::clone(hashes)
+                } else {
+                    Arc::default()
+                },
+            });
+        }
+    }
+
     /// Withdraws the registers of a peer that is no longer live. They are kept until the link is down.
     pub(crate) fn clear_peer_load(&self, ctx: &mut Context, peer: ReplicaId) {
+        self.output_pending(ctx, peer, false);
         for (worker, _) in self.non_zero(peer) {
             ctx.output(Output::Load {
                 replica_id: peer,
@@ -189,6 +255,7 @@ impl Loads {
 
     /// Restores the registers of a peer that is live again.
     pub(crate) fn restore_peer_load(&self, ctx: &mut Context, peer: ReplicaId) {
+        self.output_pending(ctx, peer, true);
         for (worker, load) in self.non_zero(peer) {
             ctx.output(Output::Load {
                 replica_id: peer,
@@ -201,6 +268,7 @@ impl Loads {
     /// Discards the registers of a peer without a link.
     pub(crate) fn forget_peer(&mut self, peer: ReplicaId) {
         self.peers.remove(&peer);
+        self.pending.remove(&peer);
     }
 
     /// Returns the load of a peer at the workers at which it has any.

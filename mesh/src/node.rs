@@ -187,6 +187,11 @@ impl Node {
         let version = own.version();
         match local {
             Local::Load { worker, load } => _ = own.set_load(worker, load),
+            Local::Pending(sets) => {
+                if own.set_pending(sets) {
+                    logs.schedule_push(ctx.now);
+                }
+            }
             Local::Listed { worker, is_listed } => _ = own.set_listed(worker, is_listed),
             Local::CanReadEvents { worker, can } => {
                 self.events.set_readable(ctx, logs, worker, can)

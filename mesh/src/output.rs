@@ -8,7 +8,7 @@ use covey_crdt::id::{ReplicaId, WorkerId};
 
 use crate::class::Class;
 use crate::events::feed::Role;
-use crate::input::Load;
+use crate::input::{Load, PendingHashes};
 use crate::observe::mesh_event::MeshEvent;
 
 /// Reason for a new replica ID. The host closes all links and calls [`Node::adopt_replica_id`](crate::node::Node::adopt_replica_id) with a
@@ -100,6 +100,15 @@ pub enum Output {
         worker: WorkerId,
         /// The load, or `None` if the peer is not live and its load is unknown.
         load: Option<Load>,
+    },
+    /// New set of a peer's pending prompts at a worker.
+    Pending {
+        /// The peer.
+        replica_id: ReplicaId,
+        /// The worker.
+        worker: WorkerId,
+        /// The whole set, sorted and without duplicates. It is empty if the peer is not live.
+        hashes: PendingHashes,
     },
     /// A command for the component that reads engine events.
     Feed(FeedCommand),

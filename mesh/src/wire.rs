@@ -144,8 +144,8 @@ impl FeedRow {
     }
 }
 
-/// Consecutive ops of one gateway's log, ops of feeds, and changed load registers, with the chain content that the ops need.
-/// One frame carries everything that changed within a push delay.
+/// Consecutive ops of one gateway's log, ops of feeds, changed load registers and pending prompts, with the chain content that
+/// the ops need. One frame carries everything that changed within a push delay.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub(crate) struct Ops {
     pub replica_id: Id,
@@ -156,6 +156,8 @@ pub(crate) struct Ops {
     pub feeds: Vec<ByteBuf>,
     /// Load registers of the sender.
     pub loads: Vec<LoadRow>,
+    /// Changes of the sender's pending prompts. They are applied in order.
+    pub pending: Vec<PendingRow>,
     pub content: Content,
 }
 
@@ -182,6 +184,16 @@ pub(crate) struct LoadRow {
     pub queued_tokens: u64,
     /// Whether the sender lists the worker.
     pub is_listed: bool,
+}
+
+/// A change of the sender's pending prompts at a worker. Each hash has 8 bytes, little-endian.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub(crate) struct PendingRow {
+    pub worker: String,
+    pub rank: u16,
+    /// Hashes that leave the set; `None`: all.
+    pub removed: Option<ByteBuf>,
+    pub added: ByteBuf,
 }
 
 /// Request for the ops that follow these positions.

@@ -2,9 +2,11 @@
 //!
 //! The load of other gateways is in [`crate::index`].
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 
-use covey_mesh::input::Load;
+use covey_mesh::input::{Load, PendingHashes};
+use parking_lot::Mutex;
 
 use super::external_load::ExternalLoad;
 use super::progress::{Pace, Progress};
@@ -15,6 +17,7 @@ use super::slots::Slots;
 pub(crate) struct WorkerLoad {
     requests: AtomicU32,
     queued_tokens: AtomicU64,
+    pending: Mutex<PendingHashes>,
     pub(crate) progress: Progress,
     pub(crate) slots: Slots,
     pub(crate) external: ExternalLoad,
@@ -34,6 +37,17 @@ impl WorkerLoad {
     pub(crate) fn external(&self, accounted: u64, pool: &Pace, now_us: u64) -> Load {
         self.external
             .remaining(accounted, now_us, |us| self.progress.tokens_in(us, pool))
+    }
+
+    /// Replaces the pending prompts that this gateway announces for the worker. The mesh samples them with the load.
+    pub(crate) fn set_pending(&self, hashes: PendingHashes) {
+        *self.pending.lock() = hashes;
+    }
+
+    /// Returns the pending prompts of this gateway, if it has any.
+    pub(crate) fn pending(&self) -> Option<PendingHashes> {
+        let hashes = self.pending.lock();
+        (!hashes.is_empty()).then(|| Arc::clone(&hashes))
     }
 
     /// Adds a request with its uncached tokens.

@@ -1,11 +1,12 @@
 //! The index: which workers have how much of a prompt.
 //!
-//! It is derived from the changes of the replica and the load registers of the mesh. Readers ([`Index::load`]) take no
+//! It is derived from the changes of the replica, the load registers and the pending prompts. Readers ([`Index::load`]) take no
 //! lock. Each replica ID of the node has one [`Writer`]. Not here: coverage (`covey-crdt`), the selection of a worker (`router`).
 
 mod model;
 mod op;
 mod overlap;
+mod pending;
 mod publish;
 mod runs;
 mod seats;

@@ -17,6 +17,7 @@ use covey_mesh::input::Load;
 
 use super::op::Op;
 use super::overlap::{Overlap, Version};
+use super::pending::Pending;
 use super::runs::{Run, Runs, SpaceNo};
 use super::seats::{Seat, Seats};
 use super::walk::{keep_deepest, walk};
@@ -81,6 +82,7 @@ pub(super) struct Model {
     spaces: Vec<Option<Space>>,
     holders: Vec<Option<Holder>>,
     workers: Vec<Option<Known>>,
+    pub(super) pending: Pending,
 }
 
 impl Model {
@@ -244,6 +246,11 @@ impl Model {
                 cell,
                 load,
             } => self.load(replica_id, &cell, load),
+            Op::Pending {
+                replica_id,
+                cell,
+                hashes,
+            } => self.pending.set(replica_id, cell, hashes),
         }
     }
 

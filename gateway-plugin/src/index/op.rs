@@ -1,4 +1,4 @@
-//! Changes of the index: those of the replica with the numbers of workers, and load registers.
+//! Changes of the index: those of the replica with the numbers of workers, load registers and pending prompts.
 //!
 //! Each op is applied to both copies of the index, so its effect depends on the copy only. Not here: applying ops
 //! (`model`), the time of doing so (`publish`).
@@ -10,7 +10,7 @@ use covey_crdt::change::{Change, Coverage, FeedView, HolderSlot, RunId, WorkerVi
 use covey_crdt::id::ReplicaId;
 use covey_crdt::keyspace::Keyspace;
 use covey_crdt::lane::LaneId;
-use covey_mesh::input::Load;
+use covey_mesh::input::{Load, PendingHashes};
 
 use crate::fleet::{Fleet, Worker};
 
@@ -56,6 +56,11 @@ pub(super) enum Op {
         replica_id: ReplicaId,
         cell: Arc<Worker>,
         load: Load,
+    },
+    Pending {
+        replica_id: ReplicaId,
+        cell: Arc<Worker>,
+        hashes: PendingHashes,
     },
 }
 

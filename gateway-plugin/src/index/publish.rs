@@ -15,7 +15,7 @@ use covey_crdt::change::{Change, FeedView, WorkerView};
 use covey_crdt::hash::BlockHash;
 use covey_crdt::id::{ReplicaId, WorkerId};
 use covey_crdt::keyspace::Keyspace;
-use covey_mesh::input::Load;
+use covey_mesh::input::{Load, PendingHashes};
 
 use super::model::Model;
 use super::op::Op;
@@ -122,6 +122,17 @@ impl Reading {
         self.0.others(worker)
     }
 
+    /// Returns the workers at which other live gateways have a pending prompt with this hash, each once.
+    pub fn pending_at(&self, hash: BlockHash) -> impl Iterator<Item = WorkerNo> {
+        self.0.pending.at(hash)
+    }
+
+    /// Returns whether any other live gateway has a pending prompt.
+    #[must_use]
+    pub fn has_pending(&self) -> bool {
+        !self.0.pending.is_empty()
+    }
+
     /// Returns the numbers of runs and holders, for metrics.
     #[must_use]
     pub fn size(&self) -> (usize, usize) {
@@ -160,6 +171,19 @@ impl Writer {
                 load,
             });
         }
+    }
+
+    /// Sets the pending prompts of another gateway at a worker.
+    ///
+    /// # Panics
+    /// If `hashes` is not sorted or has duplicates.
+    pub fn pending(&mut self, replica_id: ReplicaId, worker: &WorkerId, hashes: PendingHashes) {
+        assert!(hashes.is_sorted_by(|one, next| one < next), "a sorted set");
+        self.waiting.push(Op::Pending {
+            replica_id,
+            cell: self.index.workers.intern(worker),
+            hashes,
+        });
     }
 
     /// Sets the replica ID of this gateway. The contents are kept.

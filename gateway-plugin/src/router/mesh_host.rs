@@ -11,7 +11,7 @@ use std::time::Duration;
 use covey_crdt::change::Change;
 use covey_crdt::id::{ReplicaId, WorkerId};
 use covey_crdt::table::Table;
-use covey_mesh::input::Load;
+use covey_mesh::input::{Load, PendingHashes};
 use covey_mesh::mesh_event::MeshEvent;
 use covey_mesh::output::FeedCommand;
 
@@ -84,6 +84,11 @@ impl MeshHost {
             .load(replica_id, worker, load.unwrap_or_default());
     }
 
+    /// Sets the pending prompts of a gateway at a worker. They are sorted and have no duplicates.
+    pub fn pending(&mut self, replica_id: ReplicaId, worker: &WorkerId, hashes: PendingHashes) {
+        self.writer.pending(replica_id, worker, hashes);
+    }
+
     /// Records the progress of a worker when the queue of another gateway becomes shorter.
     fn record_queue(&mut self, replica_id: ReplicaId, id: &WorkerId, load: Option<Load>) {
         // If the gateway is not live, its requests were not computed.
@@ -146,6 +151,17 @@ impl MeshHost {
             self.writer.if_current(|| self.view.cleaned());
         }
         retry
+    }
+
+    /// Returns the pending prompts of this gateway at all workers that have any.
+    #[must_use]
+    pub fn sample_pending(&self) -> Vec<(WorkerId, PendingHashes)> {
+        let roster = self.fleet.peek();
+        let sets = roster.all().filter_map(|worker| {
+            let hashes = worker.load.pending()?;
+            Some((worker.id().clone(), hashes))
+        });
+        sets.collect()
     }
 
     /// Appends the load of this gateway at all workers, also if it is zero.

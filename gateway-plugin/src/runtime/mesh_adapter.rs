@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use covey_crdt::change::Change;
 use covey_crdt::id::{ReplicaId, WorkerId};
-use covey_mesh::input::{Load, Local};
+use covey_mesh::input::{Load, Local, PendingHashes};
 use covey_mesh::mesh_event::MeshEvent;
 use covey_mesh::net::{Host, MakeHost, Mesh};
 use covey_mesh::output::FeedCommand;
@@ -84,6 +84,10 @@ impl Host for MeshHost {
         Self::load(self, replica_id, worker, load);
     }
 
+    fn pending(&mut self, replica_id: ReplicaId, worker: &WorkerId, hashes: PendingHashes) {
+        Self::pending(self, replica_id, worker, hashes);
+    }
+
     fn record_event(&mut self, event: &MeshEvent) {
         Self::record_event(self, event);
     }
@@ -100,6 +104,10 @@ impl Host for MeshHost {
         Self::sample_load(self, out);
     }
 
+    fn sample_pending(&mut self) -> Vec<(WorkerId, PendingHashes)> {
+        Self::sample_pending(self)
+    }
+
     fn replica_id_changed(&mut self, replica_id: ReplicaId) {
         Self::replica_id_changed(self, replica_id);
     }
@@ -113,6 +121,8 @@ impl Host for NoHost {
 
     fn load(&mut self, _: ReplicaId, _: &WorkerId, _: Option<Load>) {}
 
+    fn pending(&mut self, _: ReplicaId, _: &WorkerId, _: PendingHashes) {}
+
     fn record_event(&mut self, _: &MeshEvent) {}
 
     fn feed(&mut self, _: FeedCommand) {}
@@ -122,6 +132,10 @@ impl Host for NoHost {
     }
 
     fn sample_load(&mut self, _: &mut Vec<(WorkerId, Load)>) {}
+
+    fn sample_pending(&mut self) -> Vec<(WorkerId, PendingHashes)> {
+        Vec::new()
+    }
 
     fn replica_id_changed(&mut self, _: ReplicaId) {}
 }

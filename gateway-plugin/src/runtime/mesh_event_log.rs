@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use covey_crdt::change::Change;
 use covey_crdt::id::{GatewayName, ReplicaId, WorkerId};
-use covey_mesh::input::Load;
+use covey_mesh::input::{Load, PendingHashes};
 use covey_mesh::mesh_event::{ClockState, DropReason, MeshEvent, RepairCost, RepairReason};
 use covey_mesh::net::{Host, MakeHost};
 use covey_mesh::output::FeedCommand;
@@ -44,6 +44,10 @@ impl Host for LoggingHost {
         self.inner.load(replica_id, worker, load);
     }
 
+    fn pending(&mut self, replica_id: ReplicaId, worker: &WorkerId, hashes: PendingHashes) {
+        self.inner.pending(replica_id, worker, hashes);
+    }
+
     fn record_event(&mut self, event: &MeshEvent) {
         self.inner.record_event(event);
         if let Some((level, line)) = line(event)
@@ -68,6 +72,10 @@ impl Host for LoggingHost {
 
     fn sample_load(&mut self, out: &mut Vec<(WorkerId, Load)>) {
         self.inner.sample_load(out);
+    }
+
+    fn sample_pending(&mut self) -> Vec<(WorkerId, PendingHashes)> {
+        self.inner.sample_pending()
     }
 
     fn replica_id_changed(&mut self, replica_id: ReplicaId) {
@@ -221,12 +229,18 @@ mod tests {
     impl Host for Silent {
         fn changed(&mut self, _: Change) {}
         fn load(&mut self, _: ReplicaId, _: &WorkerId, _: Option<Load>) {}
+
+        fn pending(&mut self, _: ReplicaId, _: &WorkerId, _: PendingHashes) {}
         fn record_event(&mut self, _: &MeshEvent) {}
         fn feed(&mut self, _: FeedCommand) {}
         fn publish(&mut self) -> Option<Duration> {
             None
         }
         fn sample_load(&mut self, _: &mut Vec<(WorkerId, Load)>) {}
+
+        fn sample_pending(&mut self) -> Vec<(WorkerId, PendingHashes)> {
+            Vec::new()
+        }
         fn replica_id_changed(&mut self, _: ReplicaId) {}
     }
 

@@ -1,15 +1,16 @@
-//! Pushing new ops and load registers to all peers, a few milliseconds after they were published.
+//! Pushing new ops, load registers and pending prompts to all peers, a few milliseconds after they were published.
 //!
 //! Each peer has a cursor into the queue of published ops. Peers with equal cursors receive the same frame, which is encoded
 //! once. A blocked peer continues later from its cursor. If the queue no longer reaches back that far, it pulls the rest.
 //!
-//! Load registers and ops of feeds share the frame with the ops of gateways. A placement also
+//! Load registers, pending prompts and ops of feeds share the frame with the ops of gateways. A placement also
 //! changes the load, so this saves every second frame.
 //!
 //! Not here: which peers are open (`members`). Upholds I9: the queue and the bytes encoded per turn are bounded.
 
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, VecDeque};
+use std::sync::Arc;
 
 use bytes::Bytes;
 use covey_crdt::change::BlockRef;
@@ -20,8 +21,9 @@ use super::Logs;
 use crate::class::Class;
 use crate::context::Context;
 use crate::input::MonoTime;
-use crate::limits::{PUSH_BYTES_PER_TURN, PUSH_DELAY_MS, PUSH_QUEUE_MAX};
+use crate::limits::{PENDING_BYTES_PER_FRAME, PUSH_BYTES_PER_TURN, PUSH_DELAY_MS, PUSH_QUEUE_MAX};
 use crate::load::OwnLoads;
+use crate::pending::PendingSets;
 use crate::wire::Ops;
 
 /// A published op.
@@ -34,11 +36,18 @@ struct Published {
     content: Option<BlockRef>,
 }
 
-/// Position of a peer: the next op, and the version of the load registers that it has.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+/// Position of a peer: the next op, the version of the load registers that it has, and the pending prompts that it has.
+#[derive(Clone, Debug)]
 struct Cursor {
     next: u64,
     loads: u64,
+    pending: Arc<PendingSets>,
+}
+
+impl Cursor {
+    fn is_same(&self, other: &Self) -> bool {
+        (self.next, self.loads) == (other.next, other.loads) && self.pending.is_same(&other.pending)
+    }
 }
 
 /// Published ops that some peer has not received yet.
@@ -109,20 +118,27 @@ impl PushQueue {
     }
 
     /// Peers that have not received everything, by cursor.
-    fn behind(&self, open: &[ReplicaId], loads: u64) -> BTreeMap<Cursor, Vec<ReplicaId>> {
-        let mut groups: BTreeMap<Cursor, Vec<ReplicaId>> = BTreeMap::new();
+    fn behind(&self, open: &[ReplicaId], loads: &OwnLoads) -> Vec<(Cursor, Vec<ReplicaId>)> {
+        let end = Cursor {
+            next: self.end(),
+            loads: loads.version(),
+            pending: Arc::clone(loads.pending()),
+        };
+        let mut groups: Vec<(Cursor, Vec<ReplicaId>)> = Vec::new();
         for peer in open {
-            let Some(cursor) = self.cursors.get(peer) else {
+            let Some(cursor) = self.cursors.get(peer).filter(|it| !it.is_same(&end)) else {
                 continue;
             };
-            if cursor.next < self.end() || cursor.loads < loads {
-                let next = cursor.next.max(self.first);
-                groups
-                    .entry(Cursor { next, ..*cursor })
-                    .or_default()
-                    .push(*peer);
+            let cursor = Cursor {
+                next: cursor.next.max(self.first),
+                ..cursor.clone()
+            };
+            match groups.iter_mut().find(|(known, _)| known.is_same(&cursor)) {
+                Some((_, peers)) => peers.push(*peer),
+                None => groups.push((cursor, vec![*peer])),
             }
         }
+        groups.sort_by_key(|(cursor, _)| (cursor.next, cursor.loads));
         groups
     }
 
@@ -170,7 +186,11 @@ impl Logs {
     pub(crate) fn open_push(&mut self, now: MonoTime, peer: ReplicaId) {
         let next = self.push.end();
         if let Entry::Vacant(cursor) = self.push.cursors.entry(peer) {
-            cursor.insert(Cursor { next, loads: 0 });
+            cursor.insert(Cursor {
+                next,
+                loads: 0,
+                pending: Arc::default(),
+            });
             self.schedule_push(now);
         }
     }
@@ -180,7 +200,7 @@ impl Logs {
         self.push.cursors.remove(&peer);
     }
 
-    /// Schedules a push for changed load registers or a peer that is writable again.
+    /// Schedules a push for changed load registers or pending prompts, or for a peer that is writable again.
     pub(crate) fn schedule_push(&mut self, now: MonoTime) {
         self.push.schedule(now.plus_ms(PUSH_DELAY_MS));
     }
@@ -190,13 +210,13 @@ impl Logs {
         self.push.at
     }
 
-    /// Pushes new ops and load registers to the open peers, up to the limit of one turn.
+    /// Pushes new ops, load registers and pending prompts to the open peers, up to the limit of one turn.
     pub(crate) fn push(&mut self, ctx: &mut Context, open: &[ReplicaId], loads: &OwnLoads) {
         self.push.at = None;
         self.emit_changes(ctx);
         let mut encoded = 0;
         loop {
-            let groups = self.push.behind(open, loads.version());
+            let groups = self.push.behind(open, loads);
             if groups.is_empty() {
                 break;
             }
@@ -204,7 +224,7 @@ impl Logs {
                 if encoded >= PUSH_BYTES_PER_TURN {
                     return self.push.schedule(ctx.now);
                 }
-                encoded += self.push_frame(ctx, cursor, &peers, loads);
+                encoded += self.push_frame(ctx, &cursor, &peers, loads);
             }
         }
         let sent = self.push.trim();
@@ -215,7 +235,7 @@ impl Logs {
     fn push_frame(
         &mut self,
         ctx: &mut Context,
-        cursor: Cursor,
+        cursor: &Cursor,
         peers: &[ReplicaId],
         loads: &OwnLoads,
     ) -> usize {
@@ -224,6 +244,9 @@ impl Logs {
                 .frame(ctx.replica_id, cursor.next, ctx.sizes.frame_bytes);
         let (rows, version) = loads.rows_since(cursor.loads);
         frame.loads = rows;
+        let bytes_max = PENDING_BYTES_PER_FRAME.min(ctx.sizes.frame_bytes);
+        let (rows, pending) = cursor.pending.rows_to(loads.pending(), bytes_max);
+        frame.pending = rows;
         let (reached, encoded) =
             self.send_ops(ctx, self.content.set_of(peers), Class::Push, &frame, &ends);
         for peer in self.content.peers(reached) {
@@ -232,6 +255,7 @@ impl Logs {
                 Cursor {
                     next,
                     loads: version,
+                    pending: Arc::clone(&pending),
                 },
             );
         }

@@ -21,7 +21,7 @@ use super::platform::{new_replica_id, random_seed};
 use super::sampling::LoadSampler;
 use super::shared::{RunState, Shared, Stop};
 use super::transport::CloseCode;
-use crate::input::{Input, Local, MonoTime};
+use crate::input::{Input, MonoTime};
 use crate::node::Node;
 
 /// Smallest interval between two openings of the network.
@@ -264,13 +264,8 @@ impl<'a> Driver<'a> {
             .adopt_replica_id(replica_id, platform.mono(), platform.wall());
         self.host.replica_id_changed(replica_id);
         self.carry_out_outputs();
-        let registers: Vec<_> = self
-            .sampler
-            .registers()
-            .map(|(worker, load)| (worker.clone(), load))
-            .collect();
-        for (worker, load) in registers {
-            self.handle(Input::Local(Local::Load { worker, load }));
+        for local in self.sampler.last() {
+            self.handle(Input::Local(local));
         }
         self.publish_condition();
     }

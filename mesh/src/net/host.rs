@@ -8,7 +8,7 @@ use std::time::Duration;
 use covey_crdt::change::Change;
 use covey_crdt::id::{ReplicaId, WorkerId};
 
-use crate::input::Load;
+use crate::input::{Load, PendingHashes};
 use crate::observe::mesh_event::MeshEvent;
 use crate::output::FeedCommand;
 
@@ -20,6 +20,8 @@ pub trait Host {
     fn changed(&mut self, change: Change);
     /// Sets the load of a gateway on a worker; `None` if the gateway is not live.
     fn load(&mut self, replica_id: ReplicaId, worker: &WorkerId, load: Option<Load>);
+    /// Sets the pending prompts of a gateway at a worker. They are sorted, and empty if the gateway is not live.
+    fn pending(&mut self, replica_id: ReplicaId, worker: &WorkerId, hashes: PendingHashes);
     /// Records an observation of the node.
     fn record_event(&mut self, event: &MeshEvent);
     /// Carries out a command for the component that reads engine events.
@@ -29,6 +31,8 @@ pub trait Host {
     fn publish(&mut self) -> Option<Duration>;
     /// Appends this gateway's load per worker to `out`: all workers, or at least those with a changed load.
     fn sample_load(&mut self, out: &mut Vec<(WorkerId, Load)>);
+    /// Returns this gateway's pending prompts at all workers that have any. It is called together with [`Self::sample_load`].
+    fn sample_pending(&mut self) -> Vec<(WorkerId, PendingHashes)>;
     /// Sets the replica ID of the gateway. It is called when the node takes a new replica ID and keeps the host.
     fn replica_id_changed(&mut self, replica_id: ReplicaId);
 }

@@ -1,5 +1,5 @@
-//! Sampling of this gateway's own load registers: immediately after a change that follows a quiet period, every 10 ms
-//! while the load changes, and every 100 ms otherwise.
+//! Sampling of this gateway's own load registers and pending prompts: immediately after a change that follows a quiet
+//! period, every 10 ms while they change, and every 100 ms otherwise.
 //!
 //! Not here: the registers (the host), sending them to peers (`node`).
 
@@ -9,7 +9,7 @@ use std::sync::atomic::{AtomicBool, Ordering, fence};
 use covey_crdt::id::WorkerId;
 
 use super::host::Host;
-use crate::input::{Load, MonoTime};
+use crate::input::{Load, Local, MonoTime, PendingHashes};
 
 /// Smallest interval between two samples.
 const ACTIVE_MS: u64 = 10;
@@ -90,13 +90,15 @@ impl Schedule {
     }
 }
 
-/// Samples the load registers and reports changes.
+/// Samples the load registers and the pending prompts, and reports changes.
 #[derive(Debug)]
 pub(super) struct LoadSampler {
     schedule: Schedule,
     /// Registers that are not zero, as of the last sample.
     registers: BTreeMap<WorkerId, Load>,
     buffer: Vec<(WorkerId, Load)>,
+    /// Pending prompts as of the last sample.
+    pending: Vec<(WorkerId, PendingHashes)>,
 }
 
 impl LoadSampler {
@@ -105,6 +107,7 @@ impl LoadSampler {
             schedule: Schedule::new(now),
             registers: BTreeMap::new(),
             buffer: Vec::new(),
+            pending: Vec::new(),
         }
     }
 
@@ -113,18 +116,24 @@ impl LoadSampler {
         self.schedule.next(signal)
     }
 
-    /// Returns the registers that are not zero.
-    pub(super) fn registers(&self) -> impl Iterator<Item = (&WorkerId, Load)> {
-        self.registers.iter().map(|(worker, load)| (worker, *load))
+    /// Returns the last sample: the registers that are not zero, and the pending prompts.
+    pub(super) fn last(&self) -> Vec<Local> {
+        let loads = self.registers.iter().map(|(worker, load)| Local::Load {
+            worker: worker.clone(),
+            load: *load,
+        });
+        loads
+            .chain([Local::Pending(self.pending.clone())])
+            .collect()
     }
 
-    /// Takes a sample if one is due. Returns the registers that have changed since the last one.
+    /// Takes a sample if one is due. Returns the changes since the last one.
     pub(super) fn sample(
         &mut self,
         now: MonoTime,
         signal: &LoadSignal,
         host: &mut dyn Host,
-    ) -> Vec<(WorkerId, Load)> {
+    ) -> Vec<Local> {
         if !self.schedule.begin(now, signal) {
             return Vec::new();
         }
@@ -139,7 +148,12 @@ impl LoadSampler {
             } else {
                 self.registers.insert(worker.clone(), load);
             }
-            changed.push((worker, load));
+            changed.push(Local::Load { worker, load });
+        }
+        let pending = host.sample_pending();
+        if pending != self.pending {
+            self.pending.clone_from(&pending);
+            changed.push(Local::Pending(pending));
         }
         self.schedule.end(now, !changed.is_empty(), signal);
         changed

@@ -43,9 +43,11 @@ impl Node {
         match message {
             Message::Exchange(_) | Message::OtherCluster(_) => {}
             Message::Ops(ops) => {
-                self.loads
-                    .on_rows(ctx, from, &ops.loads, self.members.is_live(from));
-                if let Err(error) = logs.on_ops(ctx, from, *ops) {
+                let is_live = self.members.is_live(from);
+                self.loads.on_rows(ctx, from, &ops.loads, is_live);
+                if !self.loads.on_pending(ctx, from, &ops.pending, is_live) {
+                    ctx.malformed(from, 0);
+                } else if let Err(error) = logs.on_ops(ctx, from, *ops) {
                     ctx.malformed(from, error.offset);
                 }
             }

@@ -14,6 +14,7 @@ mod frames;
 mod fuzz;
 mod joining;
 mod peers;
+mod pending;
 mod repair;
 mod replica_ids;
 mod replication;
@@ -35,7 +36,7 @@ use covey_crdt::timestamp::WallMs;
 
 use super::{Node, NodeConfig};
 use crate::class::Class;
-use crate::input::{Input, Link, Local, MonoTime};
+use crate::input::{Input, Link, Local, MonoTime, PendingHashes};
 use crate::limits::Sizes;
 use crate::observe::mesh_event::MeshEvent;
 use crate::output::{FeedCommand, NewReplicaId, Output};
@@ -61,6 +62,8 @@ pub(super) struct Net {
     pub(super) commands: Vec<Vec<FeedCommand>>,
     /// Changes for the read index of each node.
     pub(super) changes: Vec<Vec<Change>>,
+    /// Pending prompts by the node whose host received them, their writer and their worker.
+    pending: BTreeMap<(usize, ReplicaId, WorkerId), PendingHashes>,
     closed: Vec<(usize, ReplicaId)>,
     /// Most bytes that one turn of a node encoded, per traffic class. A frame for several peers counts once.
     pub(super) turn_bytes: BTreeMap<Class, usize>,
@@ -106,6 +109,7 @@ impl Net {
             new_replica_ids: Vec::new(),
             commands: Vec::new(),
             changes: Vec::new(),
+            pending: BTreeMap::new(),
             closed: Vec::new(),
             turn_bytes: BTreeMap::new(),
         };
@@ -208,6 +212,11 @@ impl Net {
                 Output::Feed(command) => self.commands[nth].push(command),
                 Output::Changed(change) => self.changes[nth].push(change),
                 Output::Load { .. } => {}
+                Output::Pending {
+                    replica_id,
+                    worker,
+                    hashes,
+                } => _ = self.pending.insert((nth, replica_id, worker), hashes),
             }
         }
         for (class, bytes) in encoded {

@@ -12,7 +12,7 @@ use crate::observe::mesh_event::ClockState;
 use crate::observe::summary::{Counters, FeedSeen, PeerSeen, ReplicaCounts, WorkerSeen};
 use crate::phase::Phase;
 
-const GOLDEN: &str = include_str!("../../tests/golden/frames-4.txt");
+const GOLDEN: &str = include_str!("../../tests/golden/frames-5.txt");
 
 fn buf(bytes: &[u8]) -> ByteBuf {
     ByteBuf::from(bytes.to_vec())
@@ -59,6 +59,12 @@ fn messages() -> Vec<(&'static str, Message)> {
         queued_tokens: 4_000,
         is_listed: true,
     };
+    let pending = |removed| PendingRow {
+        worker: "w".to_owned(),
+        rank: 1,
+        removed,
+        added: buf(&[7; 16]),
+    };
     let content = Content {
         class: 1,
         serial: 2,
@@ -72,6 +78,7 @@ fn messages() -> Vec<(&'static str, Message)> {
         ops: vec![buf(&[2]), buf(&[3, 4])],
         feeds: vec![buf(&[5])],
         loads: vec![load],
+        pending: vec![pending(Some(buf(&[6; 8]))), pending(None)],
         content: content.clone(),
     };
     let request = RepairRequest {
@@ -219,21 +226,21 @@ fn unhex(text: &str) -> Vec<u8> {
 }
 
 #[test]
-fn the_layout_of_wire_version_4_does_not_change() {
-    assert_eq!(WIRE_VERSION, 4, "a new version gets a new file");
+fn the_layout_of_wire_version_5_does_not_change() {
+    assert_eq!(WIRE_VERSION, 5, "a new version gets a new file");
     let golden: BTreeMap<&str, &str> = GOLDEN
         .lines()
         .filter_map(|line| line.split_once(' '))
         .collect();
     let messages = messages();
-    // The layout can still change until version 4 is released: COVEY_WRITE_GOLDEN=1 writes the file.
+    // The layout can still change until version 5 is released: COVEY_WRITE_GOLDEN=1 writes the file.
     if std::env::var_os("COVEY_WRITE_GOLDEN").is_some() {
         let lines: String = messages
             .iter()
             .map(|(kind, message)| format!("{kind} {}\n", hex(&message.encode())))
             .collect();
         std::fs::write(
-            concat!(env!("CARGO_MANIFEST_DIR"), "/tests/golden/frames-4.txt"),
+            concat!(env!("CARGO_MANIFEST_DIR"), "/tests/golden/frames-5.txt"),
             lines,
         )
         .expect("written");

@@ -153,8 +153,16 @@ fn load_registers_reach_the_peers_and_expire_with_their_gateway() {
             .map(|(_, _, load)| *load)
     };
     wait_for("the load is there", SOON, || last(&a) == Some(Some(load)));
+    *b.seen.pending.lock().expect("no panic inside") = vec![(worker(), [BlockHash(7)].into())];
+    let pending = || {
+        let sets = a.seen.peer_pending.lock().expect("no panic inside");
+        sets.get(&(replica_id, worker())).map(|hashes| hashes.len())
+    };
+    wait_for("the pending prompt is there", SOON, || pending() == Some(1));
     b.mesh.shutdown();
-    wait_for("and gone", SOON, || last(&a) == Some(None));
+    wait_for("and gone", SOON, || {
+        last(&a) == Some(None) && pending() == Some(0)
+    });
 }
 
 #[test]

@@ -1,5 +1,6 @@
 //! Starts gateways on the loopback interface, and waits with a limit for conditions.
 
+use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
@@ -8,7 +9,7 @@ use std::time::{Duration, Instant};
 use covey_crdt::change::Change;
 use covey_crdt::hash::HashKey;
 use covey_crdt::id::{GatewayName, ReplicaId, WorkerId};
-use covey_mesh::input::Load;
+use covey_mesh::input::{Load, PendingHashes};
 use covey_mesh::mesh_event::MeshEvent;
 use covey_mesh::net::{Host, Mesh, MeshConfig, NetConfig, derive_hash_key, start};
 use covey_mesh::node::NodeConfig;
@@ -25,6 +26,8 @@ pub(crate) struct Seen {
     pub(crate) mesh_events: Mutex<Vec<MeshEvent>>,
     pub(crate) publishes: AtomicU64,
     pub(crate) load: Mutex<Vec<(WorkerId, Load)>>,
+    pub(crate) pending: Mutex<Vec<(WorkerId, PendingHashes)>>,
+    pub(crate) peer_pending: Mutex<BTreeMap<(ReplicaId, WorkerId), PendingHashes>>,
     /// The next publication panics.
     pub(crate) panic: AtomicBool,
     /// The next publication takes this many milliseconds.
@@ -53,6 +56,11 @@ impl Host for TestHost {
             .lock()
             .expect("no panic inside")
             .push((replica_id, worker.clone(), load));
+    }
+
+    fn pending(&mut self, replica_id: ReplicaId, worker: &WorkerId, hashes: PendingHashes) {
+        let mut sets = self.seen.peer_pending.lock().expect("no panic inside");
+        sets.insert((replica_id, worker.clone()), hashes);
     }
 
     fn record_event(&mut self, event: &MeshEvent) {
@@ -89,6 +97,10 @@ impl Host for TestHost {
                 .iter()
                 .cloned(),
         );
+    }
+
+    fn sample_pending(&mut self) -> Vec<(WorkerId, PendingHashes)> {
+        self.seen.pending.lock().expect("no panic inside").clone()
     }
 }
 

@@ -98,6 +98,7 @@ impl World {
                         .peer_loads
                         .insert((replica_id, worker), load);
                 }
+                Output::Pending { .. } => {}
                 Output::MeshEvent(event) => {
                     if let MeshEvent::Malformed { peer, .. } = event {
                         malformed = Some(peer);

@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use covey_crdt::change::Change;
 use covey_crdt::id::{ReplicaId, WorkerId};
-use covey_mesh::input::Load;
+use covey_mesh::input::{Load, PendingHashes};
 use covey_mesh::mesh_event::MeshEvent;
 use covey_mesh::net::{Host, MakeHost};
 use covey_mesh::output::FeedCommand;
@@ -74,6 +74,10 @@ impl Host for FaultyHost {
         self.inner.load(replica_id, worker, load);
     }
 
+    fn pending(&mut self, replica_id: ReplicaId, worker: &WorkerId, hashes: PendingHashes) {
+        self.inner.pending(replica_id, worker, hashes);
+    }
+
     fn record_event(&mut self, event: &MeshEvent) {
         self.inner.record_event(event);
     }
@@ -96,6 +100,10 @@ impl Host for FaultyHost {
 
     fn sample_load(&mut self, out: &mut Vec<(WorkerId, Load)>) {
         self.inner.sample_load(out);
+    }
+
+    fn sample_pending(&mut self) -> Vec<(WorkerId, PendingHashes)> {
+        self.inner.sample_pending()
     }
 
     fn replica_id_changed(&mut self, replica_id: ReplicaId) {

@@ -215,3 +215,25 @@ fn numbers_of_removed_workers_are_reused() {
         assert!(highest.0 < 8, "worker {no} got number {highest:?}");
     }
 }
+
+#[test]
+fn a_hash_is_pending_at_a_worker_until_the_last_gateway_withdraws_it() {
+    let (index, mut writer) = index();
+    let mut set = |gateway, no, values: &[u64]| {
+        let hashes = hashes(values.iter().copied()).into();
+        writer.pending(ReplicaId(gateway), &worker(no), hashes);
+        assert_eq!(writer.publish(), None);
+        let reading = index.load();
+        let at = |hash| reading.pending_at(BlockHash(hash)).map(|no| no.0).collect();
+        let found: [Vec<u32>; 3] = [1, 2, 3].map(at);
+        assert_eq!(reading.has_pending(), found.iter().any(|it| !it.is_empty()));
+        found
+    };
+    assert_eq!(set(1, 0, &[1, 2]), [vec![0], vec![0], vec![]]);
+    assert_eq!(set(2, 0, &[2]), [vec![0], vec![0], vec![]]);
+    assert_eq!(set(2, 1, &[2, 3]), [vec![0], vec![0, 1], vec![1]]);
+    assert_eq!(set(1, 0, &[1, 3]), [vec![0], vec![0, 1], vec![1, 0]]);
+    assert_eq!(set(2, 0, &[]), [vec![0], vec![1], vec![1, 0]]);
+    assert_eq!(set(1, 0, &[]), [vec![], vec![1], vec![1]]);
+    assert!(set(2, 1, &[]).iter().all(Vec::is_empty));
+}

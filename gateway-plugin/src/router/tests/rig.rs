@@ -103,6 +103,11 @@ impl Rig {
                         worker,
                         load,
                     } => self.host.load(replica_id, &worker, load),
+                    Output::Pending {
+                        replica_id,
+                        worker,
+                        hashes,
+                    } => self.host.pending(replica_id, &worker, hashes),
                     Output::MeshEvent(event) => self.host.record_event(&event),
                     Output::Feed(command) => self.host.command(command),
                     Output::Send { .. } | Output::Close { .. } | Output::NewReplicaId { .. } => {
@@ -153,6 +158,7 @@ impl Rig {
             | Local::RaiseIncarnation { .. }
             | Local::Labelled { .. }
             | Local::Load { .. }
+            | Local::Pending(_)
             | Local::RoutingStats(_)
             | Local::CanReadEvents { .. }
             | Local::FeedOp(_)

@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use bytes::Bytes;
 use covey_crdt::change::Change;
 use covey_crdt::id::{ReplicaId, WorkerId};
-use covey_mesh::input::Load;
+use covey_mesh::input::{Load, PendingHashes};
 use covey_mesh::mesh_event::MeshEvent;
 use covey_mesh::net::{COMMANDS_MAX, Host, MakeHost};
 use covey_mesh::output::FeedCommand;
@@ -95,6 +95,10 @@ impl Host for Pausing {
         self.0.load(replica_id, worker, load);
     }
 
+    fn pending(&mut self, replica_id: ReplicaId, worker: &WorkerId, hashes: PendingHashes) {
+        self.0.pending(replica_id, worker, hashes);
+    }
+
     fn record_event(&mut self, event: &MeshEvent) {
         self.0.record_event(event);
     }
@@ -109,6 +113,10 @@ impl Host for Pausing {
 
     fn sample_load(&mut self, out: &mut Vec<(WorkerId, Load)>) {
         self.0.sample_load(out);
+    }
+
+    fn sample_pending(&mut self) -> Vec<(WorkerId, PendingHashes)> {
+        self.0.sample_pending()
     }
 
     fn replica_id_changed(&mut self, replica_id: ReplicaId) {

@@ -118,6 +118,11 @@ impl Driver<'_> {
                 worker,
                 load,
             } => self.host.load(replica_id, &worker, load),
+            Output::Pending {
+                replica_id,
+                worker,
+                hashes,
+            } => self.host.pending(replica_id, &worker, hashes),
             Output::Feed(command) => self.host.feed(command),
             Output::MeshEvent(event) => {
                 if let MeshEvent::Applied { delay_ms } = event {
@@ -138,8 +143,8 @@ impl Driver<'_> {
             return;
         }
         let (now, signal) = (self.now(), &self.setup.shared.load_signal);
-        for (worker, load) in self.sampler.sample(now, signal, &mut *self.host) {
-            self.handle(Input::Local(Local::Load { worker, load }));
+        for local in self.sampler.sample(now, signal, &mut *self.host) {
+            self.handle(Input::Local(local));
         }
     }
 

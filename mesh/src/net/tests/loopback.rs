@@ -16,7 +16,7 @@ use quinn::{Connection, ConnectionError, Endpoint, SendStream};
 use tokio::time::timeout;
 
 use crate::class::Class;
-use crate::input::Load;
+use crate::input::{Load, PendingHashes};
 use crate::net::clock::Clock;
 use crate::net::framing::{Hello, prefix};
 use crate::net::identity::{Identity, MeshCa, SERVER_NAME};
@@ -43,6 +43,8 @@ struct NoHost {
 impl Host for NoHost {
     fn changed(&mut self, _: Change) {}
     fn load(&mut self, _: ReplicaId, _: &WorkerId, _: Option<Load>) {}
+
+    fn pending(&mut self, _: ReplicaId, _: &WorkerId, _: PendingHashes) {}
     fn record_event(&mut self, _: &MeshEvent) {}
     fn feed(&mut self, _: FeedCommand) {}
     fn publish(&mut self) -> Option<Duration> {
@@ -53,6 +55,10 @@ impl Host for NoHost {
         None
     }
     fn sample_load(&mut self, _: &mut Vec<(WorkerId, Load)>) {}
+
+    fn sample_pending(&mut self) -> Vec<(WorkerId, PendingHashes)> {
+        Vec::new()
+    }
     fn replica_id_changed(&mut self, _: ReplicaId) {}
 }
 

@@ -17,7 +17,7 @@ use super::network::Network;
 use super::platform::{Directory, ReportQuality, VirtualMembership, VirtualPlatform};
 use super::rng::SeededRng;
 use super::socket::Gates;
-use crate::input::Load;
+use crate::input::{Load, PendingHashes};
 use crate::net::driver::{Driver, End, Setup};
 use crate::net::mesh::Mesh;
 use crate::net::platform::{Platform, new_replica_id};
@@ -80,6 +80,8 @@ struct TestHost {
 impl Host for TestHost {
     fn changed(&mut self, _: Change) {}
     fn load(&mut self, _: ReplicaId, _: &WorkerId, _: Option<Load>) {}
+
+    fn pending(&mut self, _: ReplicaId, _: &WorkerId, _: PendingHashes) {}
     fn record_event(&mut self, event: &MeshEvent) {
         // A repeated probe loses nothing.
         if matches!(event, MeshEvent::Dropped { why } if *why != DropReason::Incarnation) {
@@ -94,6 +96,10 @@ impl Host for TestHost {
         None
     }
     fn sample_load(&mut self, _: &mut Vec<(WorkerId, Load)>) {}
+
+    fn sample_pending(&mut self) -> Vec<(WorkerId, PendingHashes)> {
+        Vec::new()
+    }
     fn replica_id_changed(&mut self, replica_id: ReplicaId) {
         self.replica_id = replica_id;
     }

@@ -35,6 +35,10 @@ fn frames() -> Vec<Bytes> {
                 load,
             }),
         );
+        let hashes = (u64::from(nth)..u64::from(nth) + 4)
+            .map(BlockHash)
+            .collect();
+        net.input(0, Input::Local(Local::Pending(vec![(worker(), hashes)])));
         net.run(20);
         if nth == 10 {
             net.cut(0, 1);

@@ -212,9 +212,9 @@ impl MeshRouter {
                 }
             }
             Event::Load { gateway } => {
-                for (worker, load) in self.gateways[gateway].changed_loads() {
-                    self.sync_later(gateway, None, Some((worker.clone(), load)));
-                    self.handle(gateway, Input::Local(Local::Load { worker, load }));
+                for local in self.gateways[gateway].sample() {
+                    self.sync_later(gateway, &local);
+                    self.handle(gateway, Input::Local(local));
                 }
             }
             Event::Accepted { gateway, nth } => {
@@ -320,7 +320,7 @@ impl MeshRouter {
     /// Passes the ops of a gateway's router to its node, and schedules the publication of its load.
     fn drain(&mut self, nth: usize) {
         for local in self.gateways[nth].take_locals() {
-            self.sync_later(nth, Some(&local), None);
+            self.sync_later(nth, &local);
             self.handle(nth, Input::Local(local));
         }
         if let Some(at_us) = self.gateways[nth].new_sample(self.now_us) {

@@ -15,7 +15,7 @@ use covey_crdt::id::{BootId, GatewayName, Incarnation, ModelName, ReplicaId, Wor
 use covey_crdt::timestamp::WallMs;
 use covey_mesh::class::Class;
 use covey_mesh::feed::Role;
-use covey_mesh::input::{Input, Load, Local, MonoTime};
+use covey_mesh::input::{Input, Load, Local, MonoTime, PendingHashes};
 use covey_mesh::mesh_event::MeshEvent;
 use covey_mesh::node::{Node, NodeConfig};
 use covey_mesh::output::{FeedCommand, Output};
@@ -41,6 +41,8 @@ pub(super) struct Gateway {
     roles: BTreeMap<WorkerId, Role>,
     /// Published load registers.
     loads: BTreeMap<WorkerId, Load>,
+    /// Published pending prompts.
+    pending: Vec<(WorkerId, PendingHashes)>,
     sampled_at_us: Option<u64>,
     deadline_us: Option<u64>,
     pub(super) delays_ms: Vec<u64>,
@@ -92,6 +94,7 @@ impl Gateway {
             in_flight: HashMap::new(),
             roles: BTreeMap::new(),
             loads: BTreeMap::new(),
+            pending: Vec::new(),
             sampled_at_us: None,
             deadline_us: None,
             delays_ms: Vec::new(),
@@ -165,6 +168,11 @@ impl Gateway {
                     worker,
                     load,
                 } => self.host.load(replica_id, &worker, load),
+                Output::Pending {
+                    replica_id,
+                    worker,
+                    hashes,
+                } => self.host.pending(replica_id, &worker, hashes),
                 Output::MeshEvent(event) => {
                     if let MeshEvent::Applied { delay_ms } = event {
                         self.delays_ms.push(delay_ms);
@@ -221,13 +229,23 @@ impl Gateway {
         self.sampled_at_us
     }
 
-    pub(super) fn changed_loads(&mut self) -> Vec<(WorkerId, Load)> {
+    /// Returns the changes of the load and the pending prompts since the last call.
+    pub(super) fn sample(&mut self) -> Vec<Local> {
         let mut sampled = Vec::new();
         self.host.sample_load(&mut sampled);
         sampled.retain(|(worker, load)| {
             self.loads.insert(worker.clone(), *load).unwrap_or_default() != *load
         });
-        sampled
+        let loads = sampled.into_iter();
+        let mut changed: Vec<_> = loads
+            .map(|(worker, load)| Local::Load { worker, load })
+            .collect();
+        let pending = self.host.sample_pending();
+        if pending != self.pending {
+            self.pending.clone_from(&pending);
+            changed.push(Local::Pending(pending));
+        }
+        changed
     }
 
     /// Returns whether this gateway reads the events of a worker.
@@ -238,6 +256,16 @@ impl Gateway {
     /// Sets the load that another gateway has sent.
     pub(super) fn set_load_of(&mut self, replica_id: ReplicaId, worker: &WorkerId, load: Load) {
         self.host.load(replica_id, worker, Some(load));
+    }
+
+    /// Sets the pending prompts that another gateway has sent.
+    pub(super) fn set_pending_of(
+        &mut self,
+        replica_id: ReplicaId,
+        worker: &WorkerId,
+        hashes: PendingHashes,
+    ) {
+        self.host.pending(replica_id, worker, hashes);
     }
 
     /// Makes the changes of the node visible to the router.
