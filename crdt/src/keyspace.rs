@@ -7,6 +7,9 @@
 use crate::id::ModelName;
 use crate::limits::{BLOCK_UNITS_MAX, BYTES_PER_TOKEN, CAPACITY_BLOCKS_UNKNOWN};
 
+/// Model name of the keyspace for the IDs of responses that workers have stored.
+pub const RESPONSES_MODEL: &str = "responses-api";
+
 /// Unit of a prompt.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Unit {
@@ -78,6 +81,13 @@ impl Keyspace {
                 scheme: HashScheme::CHAINED_XXH3,
                 key_id,
             })
+    }
+
+    /// Returns whether the blocks describe a KV cache. An engine keeps its stored responses when it clears that cache, and no other
+    /// worker can continue them.
+    #[must_use]
+    pub fn is_kv_cache(&self) -> bool {
+        self.model.as_str() != RESPONSES_MODEL
     }
 
     /// Returns the capacity in blocks for a capacity in tokens, at least 1 (R6).

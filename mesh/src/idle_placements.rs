@@ -3,7 +3,7 @@
 //! Only the first owner of a worker publishes these ops. If gateways disagree about the owner, the ops are published twice, which has
 //! the same effect.
 //!
-//! Not here: the cut to a worker's capacity (`covey_crdt::placed`), placements that events supersede (`events::superseded`).
+//! Not here: the cut to a worker's capacity (`covey_crdt::placed`), cleared caches (`events::cleared`).
 
 use std::sync::Arc;
 

@@ -161,10 +161,6 @@ pub const LINGER_MS: u64 = 10_000;
 pub const FEED_STARTS: usize = 16;
 /// A subscriber without a report for this time is stale, in milliseconds.
 pub const REPORT_MS: u64 = 2_000;
-/// Placements of this age are still valid in a keyspace with engine events, because events lag, in milliseconds.
-pub const SUPERSEDED_MS: u64 = 1_000;
-/// Additional time while prompts wait at the worker: the engine reports blocks only once it computes them, in milliseconds.
-pub const SUPERSEDED_QUEUED_MS: u64 = 30_000;
 /// Ops of one feed that were created here and are not published yet.
 pub const UNPUBLISHED_MAX: usize = 8_192;
 /// Smallest delay between two generations that start because of conflicting states, in milliseconds. It doubles each time.

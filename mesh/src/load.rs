@@ -106,12 +106,6 @@ impl OwnLoads {
         self.version
     }
 
-    fn load(&self, worker: &WorkerId) -> Load {
-        self.registers
-            .get(worker)
-            .map_or_else(Load::default, |(register, _)| register.load)
-    }
-
     pub(crate) fn is_listed(&self, worker: &WorkerId) -> bool {
         self.registers
             .get(worker)
@@ -294,15 +288,6 @@ impl Loads {
             .get(&peer)
             .and_then(|registers| registers.get(worker));
         register.is_some_and(|register| register.is_listed)
-    }
-
-    /// Returns whether prompts wait at a worker, by the registers of this gateway and these peers.
-    pub(crate) fn has_queue(&self, worker: &WorkerId, live: &[ReplicaId]) -> bool {
-        let mut theirs = live
-            .iter()
-            .filter_map(|peer| self.peers.get(peer)?.get(worker));
-        self.own.load(worker).queued_tokens > 0
-            || theirs.any(|register| register.load.queued_tokens > 0)
     }
 
     /// Returns the load per worker, summed over this gateway and these peers.

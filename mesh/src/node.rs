@@ -345,10 +345,6 @@ impl Node {
         let may_expire = self.repair.phase() == Phase::Clean
             && self.clock.state() == ClockState::Good
             && is_ready;
-        if may_expire {
-            self.events
-                .expire_superseded(ctx, logs, &self.loads, &members.live());
-        }
         if may_expire && self.expiry_at <= ctx.now {
             self.expiry_at = ctx.now.plus_ms(EXPIRY_MS);
             expire_idle(ctx, logs, members, &self.config);
@@ -373,8 +369,9 @@ impl Node {
     fn finish_turn(&mut self) {
         let may_publish =
             self.repair.has_joined() && !self.workers.has_left && self.clock.allows_ops();
-        self.events
-            .remove_cleared(&mut self.ctx, &mut self.logs, may_publish);
+        if may_publish {
+            self.events.remove_cleared(&mut self.ctx, &mut self.logs);
+        }
         self.logs.emit_changes(&mut self.ctx);
         self.events.on_conflicts(&mut self.ctx, &mut self.logs);
         self.repair.meet_targets(self.ctx.now, &self.logs);

@@ -45,7 +45,7 @@ use std::time::Duration;
 
 use arc_swap::ArcSwap;
 use covey_crdt::id::{ModelName, ReplicaId};
-use covey_crdt::keyspace::{Keyspace, Unit};
+use covey_crdt::keyspace::{Keyspace, RESPONSES_MODEL, Unit};
 use covey_mesh::input::{Load, Local};
 use parking_lot::Mutex;
 use strum::{EnumCount as _, VariantArray as _};
@@ -77,8 +77,7 @@ use crate::request::{Api, PromptFormat, Request, RequestKey, Unscorable};
 /// Time between two calls of [`Router::tick`].
 pub const TICK: Duration = Duration::from_millis(20);
 
-/// Keyspace of the IDs of stored responses. The hash of an ID, in hexadecimal digits, is one block.
-const RESPONSES: &str = "responses-api";
+/// Block size in the keyspace of stored responses. The hash of an ID, in hexadecimal digits, is one block.
 const RESPONSE_BYTES: u32 = 32;
 /// Maximum size of a body that is encoded without delaying other requests: 8 KiB of new text take about 2 ms.
 const SHORT_BYTES_MAX: usize = 8 << 10;
@@ -115,7 +114,7 @@ impl Router {
         config.check()?;
         let fleet = Arc::new(Fleet::default());
         fleet.configure(&config);
-        let responses = ModelName::new(RESPONSES).expect("a valid name");
+        let responses = ModelName::new(RESPONSES_MODEL).expect("a valid name");
         let responses = Keyspace::new(
             responses,
             Unit::Bytes,

@@ -15,28 +15,26 @@
 //! subscriber differs from the replicated feed therefore publishes none of its ops until the
 //! subscriber opens a generation or receives the state of another one.
 //!
-//! Here: state and publishing. In submodules: assigning roles (`roles`), placements that events supersede (`superseded`),
+//! Here: state and publishing. In submodules: assigning roles (`roles`), cleared caches (`cleared`),
 //! transfers of whole states (`transfer`). Not here: reading events (the gateway), logs of feeds (`log::feeds`).
 
+mod cleared;
 pub mod feed;
 pub(crate) mod roles;
-mod superseded;
 mod transfer;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use std::sync::Arc;
 
 use covey_crdt::codec::encode_stored;
 use covey_crdt::id::{ReplicaId, WorkerId};
-use covey_crdt::keyspace::Keyspace;
 use covey_crdt::lattice::Merged;
-use covey_crdt::limits::KEYSPACES_PER_WORKER_MAX;
+use covey_crdt::limits::WORKERS_MAX;
 use covey_crdt::mutant::{Mutant, is_active};
 use covey_crdt::stored::{Added, FeedGap, FeedState, StoredKey, StoredOp};
 use covey_crdt::table::Table;
 
+pub(crate) use self::cleared::raise_watermark;
 use self::feed::{FeedReport, Role};
-pub(crate) use self::superseded::raise_watermark;
 pub(crate) use self::transfer::can_hand_off;
 use self::transfer::{Exports, Fetches};
 use crate::context::Context;
@@ -61,12 +59,8 @@ struct Feed {
     version: u64,
     /// Ops of the local subscriber that are not replicated yet, with the time of their creation.
     unpublished: VecDeque<(StoredOp, MonoTime)>,
-    /// Keyspaces of its events.
-    keyspaces: Vec<Arc<Keyspace>>,
     /// Number of blocks that were there before the current batch and are still there.
     retained: usize,
-    /// Time since which prompts have waited at the worker.
-    queued_since: Option<MonoTime>,
     /// Last position at which a new generation was requested, its time, and the number of requests in this incarnation.
     conflict: Option<(StoredKey, MonoTime, u32)>,
     /// Whether the local subscriber has created other ops than the replicated ones. Then its next ops do not follow the
@@ -75,12 +69,6 @@ struct Feed {
 }
 
 impl Feed {
-    fn add_keyspace(&mut self, keyspace: &Arc<Keyspace>) {
-        if self.keyspaces.len() < KEYSPACES_PER_WORKER_MAX && !self.keyspaces.contains(keyspace) {
-            self.keyspaces.push(Arc::clone(keyspace));
-        }
-    }
-
     /// Counts the blocks that a batch removes. Returns whether it removed all that were there before it: the engine has cleared
     /// its cache.
     fn is_cleared_by(&mut self, op: &StoredOp, blocks_before: usize) -> bool {
@@ -119,9 +107,8 @@ pub(crate) struct Events {
     version: u64,
     /// Whether a role or the health of a feed changed since the last summary.
     pub(crate) has_news: bool,
-    superseded_at: MonoTime,
-    /// Workers with engines that have cleared their caches in this turn.
-    cleared: BTreeSet<WorkerId>,
+    /// Time at which the engine of a worker cleared its cache, until its placements are removed.
+    cleared: BTreeMap<WorkerId, MonoTime>,
     fetches: Fetches,
     exports: Exports,
 }
@@ -169,9 +156,6 @@ impl Events {
         if feed.differs {
             return ctx.record_event(MeshEvent::FeedOpDropped);
         }
-        for lane in &op.lanes {
-            feed.add_keyspace(&lane.keyspace);
-        }
         if feed.unpublished.len() >= UNPUBLISHED_MAX {
             feed.unpublished.clear();
             ctx.output(Output::Feed(FeedCommand::OpenGeneration { worker }));
@@ -202,7 +186,10 @@ impl Events {
             is_cleared |= feed.is_cleared_by(&op, blocks_before);
         }
         if is_cleared {
-            self.cleared.insert(worker.clone());
+            self.cleared.insert(worker.clone(), ctx.now);
+            if self.cleared.len() > WORKERS_MAX {
+                self.cleared.pop_first();
+            }
         }
         has_published
     }

@@ -4,6 +4,7 @@
 //! inspect frames, delay them, or cut links. Not here: sockets, random faults (the simulator).
 
 mod budgets;
+mod cleared;
 mod clock;
 mod content;
 mod donors;

@@ -90,12 +90,8 @@ fn feeds_that_only_a_peer_names_are_forgotten_with_it_i9() {
 }
 
 #[test]
-fn events_supersede_placements_after_a_feed_has_used_many_keyspaces_i9() {
+fn a_feed_that_has_used_many_keyspaces_keeps_a_bounded_number_of_lanes_i9() {
     let mut net = mesh(&["a"]);
-    let report = FeedReport {
-        health: FeedHealth::Exact,
-        ..FeedReport::default()
-    };
     let mut last = keyspace();
     read(&mut net, 0);
     for nth in 1..200_u32 {
@@ -110,13 +106,6 @@ fn events_supersede_placements_after_a_feed_has_used_many_keyspaces_i9() {
         next.lanes.insert(0, before);
         last = other;
         ingest(&mut net, 0, next);
-        net.input(
-            0,
-            Input::Local(Local::FeedReport {
-                worker: worker(),
-                report,
-            }),
-        );
         net.run(300);
     }
     let state = net.nodes[0].replica().feed(&worker()).expect("a state");
@@ -128,27 +117,6 @@ fn events_supersede_placements_after_a_feed_has_used_many_keyspaces_i9() {
         (199, true)
     );
     assert!(net.nodes[0].replica().is_consistent());
-    let (incarnation, chain) = (net.incarnation(0), Arc::from([BlockHash(1)]));
-    net.input(
-        0,
-        Input::Local(Local::Place {
-            worker: worker(),
-            keyspace: last,
-            incarnation,
-            chain,
-        }),
-    );
-    for _ in 0..5 {
-        net.input(
-            0,
-            Input::Local(Local::FeedReport {
-                worker: worker(),
-                report,
-            }),
-        );
-        net.run(500);
-    }
-    assert_eq!(net.blocks(0), 0);
 }
 
 #[test]

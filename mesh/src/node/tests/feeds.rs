@@ -7,8 +7,7 @@ use covey_crdt::stored::{Added, Generation, Removed, StoredKey, StoredLane, Stor
 
 use super::*;
 use crate::events::feed::{FeedHealth, FeedReport, Role};
-use crate::input::Load;
-use crate::limits::{LINGER_MS, REPORT_MS, SETTLE_MS, SUPERSEDED_MS, SUPERSEDED_QUEUED_MS};
+use crate::limits::{LINGER_MS, REPORT_MS, SETTLE_MS};
 
 /// The addition of a prompt.
 pub(super) fn prompt(blocks: impl IntoIterator<Item = u64>) -> Vec<Added> {
@@ -128,7 +127,7 @@ pub(super) fn position(net: &Net, nth: usize) -> Option<u64> {
         .map(|state| state.key.position)
 }
 
-fn report(net: &mut Net, nth: usize, health: FeedHealth) {
+pub(super) fn report(net: &mut Net, nth: usize, health: FeedHealth) {
     let report = FeedReport {
         health,
         ..FeedReport::default()
@@ -497,92 +496,4 @@ fn a_subscriber_without_reports_is_stale_i12() {
     assert_eq!(health(&net), FeedHealth::Exact);
     net.run(REPORT_MS + 200);
     assert_eq!(health(&net), FeedHealth::Stale);
-}
-
-#[test]
-fn events_supersede_placements_except_those_of_prompts_that_still_wait() {
-    let mut net = mesh(&["a", "b"]);
-    (0..2).for_each(|position| read(&mut net, position));
-    let load = |queued_tokens| Load {
-        requests: u32::from(queued_tokens > 0),
-        queued_tokens,
-    };
-    let run = |net: &mut Net, ms: u64| {
-        for _ in 0..ms / 500 {
-            (0..2).for_each(|nth| report(net, nth, FeedHealth::Exact));
-            net.run(500);
-        }
-    };
-    // One of the two publishes. It learns about the queue of the other one as well.
-    for nth in 0..2 {
-        net.input(
-            nth,
-            Input::Local(Local::Load {
-                worker: worker(),
-                load: load(9_000),
-            }),
-        );
-        net.place(nth, [1, 2, 3]);
-        run(&mut net, SUPERSEDED_MS + 2_000);
-        assert_eq!(
-            (net.blocks(0), net.blocks(1)),
-            (3, 3),
-            "the prompt is not computed yet"
-        );
-        net.input(
-            nth,
-            Input::Local(Local::Load {
-                worker: worker(),
-                load: load(0),
-            }),
-        );
-        run(&mut net, SUPERSEDED_MS + 1_000);
-        assert_eq!(
-            (net.blocks(0), net.blocks(1)),
-            (0, 0),
-            "the events have arrived"
-        );
-    }
-    net.input(
-        0,
-        Input::Local(Local::Load {
-            worker: worker(),
-            load: load(9_000),
-        }),
-    );
-    net.place(0, [1, 2, 3]);
-    run(&mut net, SUPERSEDED_MS + SUPERSEDED_QUEUED_MS + 2_000);
-    assert_eq!(
-        net.blocks(1),
-        0,
-        "a queue that is never empty does not keep placements forever"
-    );
-}
-
-#[test]
-fn a_cleared_cache_removes_recent_placements_at_once() {
-    let mut net = mesh(&["a", "b"]);
-    (0..2).for_each(|position| read(&mut net, position));
-    let cleared = |net: &Net, position: u64, removed: std::ops::Range<u64>| {
-        let mut op = op(net, position);
-        op.lanes[0].added.clear();
-        op.lanes[0].removed = removed.map(|nth| removal(1_000 + nth)).collect();
-        op
-    };
-    for nth in 0..2 {
-        net.place(nth, [1, 2, 3]);
-    }
-    net.run(100);
-    let evicted = cleared(&net, 2, 0..1);
-    (0..2).for_each(|nth| ingest(&mut net, nth, evicted.clone()));
-    net.run(100);
-    assert_eq!(
-        (net.blocks(0), net.blocks(1)),
-        (3, 3),
-        "only one of two blocks was evicted"
-    );
-    let cleared = cleared(&net, 3, 1..2);
-    (0..2).for_each(|nth| ingest(&mut net, nth, cleared.clone()));
-    net.run(100);
-    assert_eq!((net.blocks(0), net.blocks(1)), (0, 0));
 }
