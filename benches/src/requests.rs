@@ -74,7 +74,6 @@ impl Requests {
             lease.decision().chosen.predicted_tokens > 0,
             "the request is routed by coverage"
         );
-        lease.sent();
         lease.first_token();
         lease.finish(End::Completed);
     }

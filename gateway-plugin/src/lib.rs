@@ -39,7 +39,6 @@
 //! | [`Router::read`], [`Router::dispatch`] | when the request body has arrived |
 //! | [`Dispatch::lease`] | to get a worker; it waits if the pool is full |
 //! | [`Dispatch::retry`] | if that worker did not take the request; if it returns `true`, get another lease |
-//! | [`Lease::sent`] | if a non-streaming response has not started after 20 ms |
 //! | [`Lease::responded`] | when the head of the response has arrived |
 //! | [`Lease::read`] | for each part of the body; [`Lease::first_token`] if the gateway does not have it |
 //! | [`Lease::finish`] | at the end; if the client disconnected, drop the lease |

@@ -1,8 +1,8 @@
 //! Detects why the predicted cached tokens of a worker differ from those that it reports.
 //!
-//! Only prompts of token ids are compared. The first cause that fits is named: different lengths of prompts
-//! (tokenization), reports that are not multiples of the block size, differences of requests with salts or adapters only,
-//! and events of blocks that the worker does not reuse.
+//! The first cause that fits is named: different lengths of prompts (tokenization), reports that are not multiples of
+//! the block size, differences of requests with salts or adapters only, and blocks that the worker does not reuse.
+//! Estimates from text can only show the last cause.
 //!
 //! Not here: reading the reports (`response`), log lines (`predictions`).
 
@@ -10,6 +10,9 @@ use std::collections::{BTreeSet, VecDeque};
 use std::fmt;
 
 use serde::{Deserialize, Serialize};
+use strum::EnumCount as _;
+
+use crate::request::RequestKind;
 
 /// Number of compared requests.
 const WINDOW: usize = 64;
@@ -17,6 +20,8 @@ const WINDOW: usize = 64;
 const EVIDENCE_MIN: usize = 4;
 /// Minimum number of different reports for deriving the block size from their greatest common divisor.
 const DISTINCT_MIN: usize = 6;
+/// Error of an estimate that results from the sizes of blocks and from the template, in tokens.
+const ESTIMATE_ERROR_TOKENS: u64 = 128;
 
 /// Cause of a difference between prediction and report.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
@@ -28,19 +33,25 @@ pub enum Mismatch {
     BlockSize,
     /// Only requests with a cache salt or an adapter differ.
     SaltOrAdapter,
-    /// The worker does not reuse blocks that its events contain.
+    /// The events of the worker do not show its cache.
     Events,
+    /// The worker reuses blocks that its events do not contain.
+    Unreported,
+    /// The worker does not reuse the prompts that were sent to it.
+    NotCached,
     /// The cause is unknown.
     Unknown,
 }
 
 impl Mismatch {
     /// All causes.
-    pub const ALL: [Self; 5] = [
+    pub const ALL: [Self; 7] = [
         Self::Tokenization,
         Self::BlockSize,
         Self::SaltOrAdapter,
         Self::Events,
+        Self::Unreported,
+        Self::NotCached,
         Self::Unknown,
     ];
 
@@ -52,6 +63,8 @@ impl Mismatch {
             Self::BlockSize => "block_size",
             Self::SaltOrAdapter => "salt_or_adapter",
             Self::Events => "events",
+            Self::Unreported => "unreported",
+            Self::NotCached => "not_cached",
             Self::Unknown => "unknown",
         }
     }
@@ -74,8 +87,16 @@ impl Mismatch {
                  forward cache_salt unchanged"
             }
             Self::Events => {
-                "the worker reuses fewer blocks than its events contain: check whether prefix caching is enabled, whether \
-                 its model has hybrid attention, and whether another engine uses its endpoint"
+                "the events of the worker do not show its cache: check whether prefix caching is enabled, whether its \
+                 model has hybrid attention, and whether the endpoint of the events belongs to this engine"
+            }
+            Self::Unreported => {
+                "the worker reuses blocks that its events do not contain: check whether it offloads blocks to host \
+                 memory, and whether its events arrive late (/feeds on the admin port)"
+            }
+            Self::NotCached => {
+                "the worker has lost the prompts that were sent to it: check whether prefix caching and the report of \
+                 cached tokens are enabled, whether its weights were replaced, and whether other clients fill its cache"
             }
             Self::Unknown => {
                 "compare a single request: `covey explain` shows the prediction and the report"
@@ -104,20 +125,22 @@ pub enum FeedState {
 }
 
 /// A request with reported token counts.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Observation {
-    /// Length of the prompt in tokens, as computed by this gateway.
+    /// Length of the prompt in the engine's tokens, as computed by this gateway; 0 if they are unknown.
     pub prompt_tokens: u64,
     /// Length of the prompt that the worker reports; 0 if it reports none.
     pub reported_prompt_tokens: u64,
-    /// Predicted cached tokens.
+    /// Predicted cached tokens, before the correction by earlier reports.
     pub predicted_tokens: u64,
+    /// Whether the prediction is an estimate from text.
+    pub is_estimate: bool,
     /// Reported cached tokens; `None` if the worker reports none.
     pub reported_tokens: Option<u64>,
-    /// Number of tokens in a block.
+    /// Number of tokens in a block; 0 if the engine's tokens are unknown.
     pub block_tokens: u32,
-    /// Whether the request has a cache salt or an adapter.
-    pub is_scoped: bool,
+    /// Class of the request.
+    pub kind: RequestKind,
 }
 
 impl Observation {
@@ -129,7 +152,18 @@ impl Observation {
     }
 
     fn counts_differ(&self) -> bool {
-        self.reported_prompt_tokens > 0 && self.reported_prompt_tokens != self.prompt_tokens
+        self.has_counts() && self.reported_prompt_tokens != self.prompt_tokens
+    }
+
+    const fn has_counts(&self) -> bool {
+        self.prompt_tokens > 0 && self.reported_prompt_tokens > 0
+    }
+
+    /// Returns whether the report is within the precision of an estimate.
+    fn is_close(&self) -> bool {
+        let error_max = ESTIMATE_ERROR_TOKENS + self.predicted_tokens / 4;
+        self.error()
+            .is_some_and(|error| error.unsigned_abs() <= error_max)
     }
 
     /// Returns whether the difference exceeds a block. Placements can miss the last block of a response.
@@ -148,6 +182,9 @@ pub struct Diagnosis {
     pub reported: u64,
     /// Number of correct predictions.
     pub exact: u64,
+    /// Number of predictions that differ by at most a quarter and two blocks of text.
+    #[serde(default)]
+    pub close: u64,
     /// Predicted cached tokens of all requests with a report.
     pub predicted_tokens: u64,
     /// Reported cached tokens of the same requests.
@@ -167,18 +204,23 @@ pub struct Detector {
     feed: FeedState,
     /// Block size in the worker's events.
     learned_block_tokens: Option<u32>,
-    /// Whether the worker has ever reported cached tokens. Engines omit the field if the number is 0.
-    reports: bool,
+    /// Whether the worker has ever reported cached tokens, by kind of request.
+    reports: [bool; RequestKind::COUNT],
     named: Option<Mismatch>,
 }
 
 impl Detector {
+    /// Returns the cached tokens that a response means. Engines omit the field if the number is 0, and some APIs
+    /// contain it only if the operator has enabled it.
+    pub fn reported(&mut self, kind: RequestKind, cached_tokens: Option<u64>) -> Option<u64> {
+        let reports = &mut self.reports[kind as usize];
+        *reports |= cached_tokens.is_some();
+        cached_tokens.or(reports.then_some(0))
+    }
+
     /// Adds a request. Returns the new cause if it has changed; `Some(None)` if there are no differences any longer.
     pub fn observe(&mut self, mut seen: Observation) -> Option<Option<Mismatch>> {
-        self.reports |= seen.reported_tokens.is_some();
-        if self.reports {
-            seen.reported_tokens = seen.reported_tokens.or(Some(0));
-        }
+        seen.reported_tokens = self.reported(seen.kind, seen.reported_tokens);
         if self.window.len() == WINDOW {
             self.window.pop_front();
         }
@@ -216,7 +258,7 @@ impl Detector {
     }
 
     fn changed(&mut self) -> Option<Option<Mismatch>> {
-        let now = self.diagnose().mismatch;
+        let now = self.cause().map(|(mismatch, _)| mismatch);
         (self.named != now).then(|| {
             self.named = now;
             now
@@ -236,6 +278,7 @@ impl Detector {
             requests: self.window.len() as u64,
             reported: reporting().count() as u64,
             exact: reporting().filter(|seen| seen.error() == Some(0)).count() as u64,
+            close: reporting().filter(|seen| seen.is_close()).count() as u64,
             predicted_tokens: reporting().map(|seen| seen.predicted_tokens).sum(),
             reported_tokens: reporting().map(reported).sum(),
             prompt_counts_differ: self
@@ -245,25 +288,29 @@ impl Detector {
                 .count() as u64,
             ..Diagnosis::default()
         };
-        let found = self
-            .tokenization()
-            .or_else(|| self.block_size())
-            .or_else(|| self.salt_or_adapter())
-            .or_else(|| self.events())
-            .or_else(|| self.unknown());
-        if let Some((mismatch, evidence)) = found {
+        if let Some((mismatch, evidence)) = self.cause() {
             diagnosis.mismatch = Some(mismatch);
             diagnosis.evidence = evidence;
         }
         diagnosis
     }
 
+    fn cause(&self) -> Option<(Mismatch, String)> {
+        self.tokenization()
+            .or_else(|| self.block_size())
+            .or_else(|| self.salt_or_adapter())
+            .or_else(|| self.events())
+            .or_else(|| self.not_cached())
+            .or_else(|| self.unknown())
+    }
+
+    /// Returns the requests whose predictions should be exact.
+    fn exact(&self) -> impl Iterator<Item = &Observation> {
+        self.window.iter().filter(|seen| !seen.is_estimate)
+    }
+
     fn tokenization(&self) -> Option<(Mismatch, String)> {
-        let counted = self
-            .window
-            .iter()
-            .filter(|seen| seen.reported_prompt_tokens > 0)
-            .count();
+        let counted = self.window.iter().filter(|seen| seen.has_counts()).count();
         let mut differ = self.window.iter().rev().filter(|seen| seen.counts_differ());
         let latest = differ.next()?;
         let count = 1 + differ.count();
@@ -278,7 +325,7 @@ impl Detector {
     }
 
     fn block_size(&self) -> Option<(Mismatch, String)> {
-        let used = self.window.back()?.block_tokens;
+        let used = Some(self.window.back()?.block_tokens).filter(|used| *used > 0)?;
         if let Some(learned) = self.learned_block_tokens.filter(|learned| *learned != used) {
             let of =
                 format!("blocks have {learned} tokens in its events and {used} in predictions");
@@ -303,7 +350,7 @@ impl Detector {
         }
         let distinct = reports.iter().collect::<BTreeSet<_>>().len();
         let wrong = same()
-            .filter(|seen| seen.error().is_some_and(|error| error != 0))
+            .filter(|seen| !seen.is_estimate && seen.error().is_some_and(|error| error != 0))
             .count();
         let larger = divisor > u64::from(used) && distinct >= DISTINCT_MIN && wrong >= EVIDENCE_MIN;
         larger.then(|| {
@@ -315,8 +362,8 @@ impl Detector {
     }
 
     fn salt_or_adapter(&self) -> Option<(Mismatch, String)> {
-        let (scoped, scoped_off) = self.count(|seen| seen.is_scoped);
-        let (plain, plain_off) = self.count(|seen| !seen.is_scoped);
+        let (scoped, scoped_off) = self.count(|seen| seen.kind == RequestKind::Salted);
+        let (plain, plain_off) = self.count(|seen| seen.kind != RequestKind::Salted);
         let is_scope = scoped_off >= EVIDENCE_MIN && scoped_off * 2 >= scoped;
         (is_scope && plain >= EVIDENCE_MIN && plain_off * 10 <= plain).then(|| {
             let of = format!(
@@ -327,7 +374,7 @@ impl Detector {
     }
 
     fn events(&self) -> Option<(Mismatch, String)> {
-        let errors = self.window.iter().filter_map(Observation::error);
+        let errors = self.exact().filter_map(Observation::error);
         let (count, over) = errors.fold((0, 0), |(count, over), error| {
             (count + 1, over + usize::from(error > 0))
         });
@@ -338,6 +385,20 @@ impl Detector {
                     "{over} of {count} requests had fewer cached tokens than its events contain"
                 ),
             )
+        })
+    }
+
+    fn not_cached(&self) -> Option<(Mismatch, String)> {
+        let reports = self.window.iter().rev().filter_map(|seen| {
+            let is_large = seen.predicted_tokens > ESTIMATE_ERROR_TOKENS;
+            Some((seen.predicted_tokens, seen.reported_tokens?)).filter(|_| is_large)
+        });
+        let is_miss = |(predicted, reported): &(u64, u64)| *reported < predicted / 2;
+        let count = reports.take_while(is_miss).count();
+        (count >= EVIDENCE_MIN).then(|| {
+            let of =
+                format!("the last {count} predicted hits had less than half of the cached tokens");
+            (Mismatch::NotCached, of)
         })
     }
 
@@ -354,8 +415,7 @@ impl Detector {
     /// Returns the number of requests of a kind with a report, and of those that differ by more than a block.
     fn count(&self, is_of: impl Fn(&Observation) -> bool) -> (usize, usize) {
         let of = self
-            .window
-            .iter()
+            .exact()
             .filter(|seen| seen.reported_tokens.is_some() && is_of(seen));
         of.fold((0, 0), |(count, off), seen| {
             (count + 1, off + usize::from(seen.is_off()))

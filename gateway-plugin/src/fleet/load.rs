@@ -50,9 +50,9 @@ impl WorkerLoad {
         (!hashes.is_empty()).then(|| Arc::clone(&hashes))
     }
 
-    /// Adds a request with its uncached tokens.
-    pub(crate) fn add_request(&self, uncached_tokens: u64) {
-        self.requests.fetch_add(1, Ordering::Relaxed);
+    /// Adds a request with its uncached tokens. Engines run each of its sequences as a request.
+    pub(crate) fn add_request(&self, sequences: u32, uncached_tokens: u64) {
+        self.requests.fetch_add(sequences, Ordering::Relaxed);
         self.queued_tokens
             .fetch_add(uncached_tokens, Ordering::Relaxed);
     }
@@ -63,8 +63,8 @@ impl WorkerLoad {
             .fetch_sub(uncached_tokens, Ordering::Relaxed);
     }
 
-    pub(crate) fn remove_request(&self) {
-        self.requests.fetch_sub(1, Ordering::Relaxed);
+    pub(crate) fn remove_request(&self, sequences: u32) {
+        self.requests.fetch_sub(sequences, Ordering::Relaxed);
     }
 }
 

@@ -8,16 +8,22 @@
 //! | What does a worker serve? | `description` |
 //! | Does it work? | `health`, `ejection` |
 //! | How busy is it? | `load`, `progress`, `slots`, `external_load` |
-//! | Why are predictions wrong for it? | `detector` |
+//! | Why are predictions wrong for it, and how far are they lowered? | `detector`, `correction` |
+//! | Do its KV events count? | `check_results`, `feed_lag` |
+//! | How many tokens does a text have? | `density` |
 //!
 //! Requests load an immutable [`Roster`] without a lock. Changes copy it under a lock. A worker's number is reused only
 //! if nothing refers to the worker, so that the numbers stay small (I9).
 
+mod check_results;
+mod correction;
+mod density;
 mod description;
 mod detector;
 mod ejection;
 mod eligibility;
 mod external_load;
+mod feed_lag;
 mod health;
 mod load;
 mod models;
@@ -43,6 +49,8 @@ use covey_crdt::table::Table;
 use parking_lot::Mutex;
 use tracing::{info, warn};
 
+pub use self::check_results::{CheckResult, CheckState};
+pub use self::correction::Correction;
 pub use self::description::{Description, ModelCard};
 pub use self::detector::{Detector, Diagnosis, FeedState, Mismatch, Observation};
 pub use self::eligibility::{DRAINED, Ineligible};

@@ -9,25 +9,22 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use covey_crdt::id::ModelName;
 use covey_crdt::keyspace::{Keyspace, Unit};
+use covey_crdt::limits::BYTES_PER_TOKEN;
 
+use super::check_results::{CheckResult, CheckResults};
+use super::density::Density;
 use super::external_load::Averages;
 use super::progress::Pace;
 use super::queue::Queue;
 use super::retry_budget::RetryBudget;
 use super::worker::{Worker, WorkerNo};
 use crate::config::{Config, any_model};
-use crate::request::Tokenizer;
+use crate::request::{RequestKind, Tokenizer};
 
 /// Time for which a request occupies a slot of an engine, before one has ended.
 const SERVICE_FIRST_US: u64 = 2_000_000;
 /// Weight of the newest request in the EWMA of that time.
 const SERVICE_WEIGHT: f64 = 0.05;
-/// Estimated length from which a prompt shows the density of its text. In shorter ones, the template dominates.
-const DENSITY_TOKENS_MIN: u64 = 256;
-/// Highest density: estimates count four bytes as a token, and a token has at least one byte.
-const DENSITY_MAX: f64 = 4.0;
-/// Weight of a prompt with a lower density. A higher one applies at once, because an underestimate fails requests.
-const DENSITY_WEIGHT: f64 = 0.02;
 
 /// The workers that serve one base model.
 #[derive(Debug)]
@@ -95,10 +92,21 @@ impl Pool {
     }
 
     /// Returns the keyspace of its token IDs; `None` while the block size is unknown. If its workers have different
-    /// block sizes, it has the most common one, because a request is looked up in one keyspace.
+    /// block sizes, it has the most common one, and the others are found by their placements.
     #[must_use]
     pub const fn token_keyspace(&self) -> Option<&Arc<Keyspace>> {
         self.token_keyspace.as_ref()
+    }
+
+    /// Returns the results of the self-check of KV events, for each kind of request that was checked.
+    pub fn checks(&self) -> impl Iterator<Item = (RequestKind, CheckResult)> {
+        self.state.checks.all()
+    }
+
+    /// Returns the mean size of a token in its texts, as learned from the reported usage; 4 before the first report.
+    #[must_use]
+    pub fn bytes_per_token(&self) -> f64 {
+        BYTES_PER_TOKEN as f64 / self.state.density.mean()
     }
 
     /// Returns the number of requests that wait because all its engines are full.
@@ -115,12 +123,12 @@ pub(crate) struct PoolState {
     pub(crate) retries: RetryBudget,
     pub(crate) pace: Arc<Pace>,
     pub(crate) averages: Averages,
+    pub(crate) density: Density,
+    pub(crate) checks: CheckResults,
     /// Number of decisions, for round robin. With one counter for all pools, alternating models would skip workers.
     pub(crate) turns: AtomicU64,
     /// Mean time for which a request occupies a slot of an engine; 0 if none has ended yet.
     service_us: AtomicU64,
-    /// Real tokens for each estimated token of recent dense prompts, as the bits of an `f64`.
-    density: AtomicU64,
 }
 
 impl PoolState {
@@ -142,23 +150,6 @@ impl PoolState {
             (old + (new - old) * SERVICE_WEIGHT) as u64,
             Ordering::Relaxed,
         );
-    }
-
-    /// Returns the factor by which the length of a text can exceed its estimate, at least 1.
-    pub(crate) fn density(&self) -> f64 {
-        f64::from_bits(self.density.load(Ordering::Relaxed)).max(1.0)
-    }
-
-    /// Records the estimated length of a prompt and the one that its worker reported.
-    pub(crate) fn record_length(&self, estimated_tokens: u64, reported_tokens: u64) {
-        if estimated_tokens >= DENSITY_TOKENS_MIN {
-            let (old, new) = (
-                self.density(),
-                (reported_tokens as f64 / estimated_tokens as f64).min(DENSITY_MAX),
-            );
-            let density = new.max(old + (new - old) * DENSITY_WEIGHT);
-            self.density.store(density.to_bits(), Ordering::Relaxed);
-        }
     }
 }
 

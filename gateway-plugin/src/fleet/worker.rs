@@ -11,9 +11,11 @@ use covey_mesh::input::Load;
 use parking_lot::{Mutex, MutexGuard};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
+use super::correction::{Correction, Misses};
 use super::description::Description;
 use super::detector::Detector;
 use super::ejection::Ejection;
+use super::feed_lag::FeedLag;
 use super::health::Health;
 use super::load::WorkerLoad;
 use super::progress::Pace;
@@ -47,6 +49,8 @@ pub struct Worker {
     health: Health,
     pub(crate) ejection: Ejection,
     pub(crate) load: WorkerLoad,
+    pub(crate) feed_lag: FeedLag,
+    pub(crate) misses: Misses,
     reported: Mutex<Reported>,
     detector: Mutex<Detector>,
     /// Raised if the router needs the worker's description and metrics now.
@@ -82,6 +86,8 @@ impl Worker {
             health: Health::default(),
             ejection: Ejection::default(),
             load: WorkerLoad::default(),
+            feed_lag: FeedLag::default(),
+            misses: Misses::default(),
             reported: Mutex::default(),
             detector: Mutex::default(),
             probe_wanted: Signal::default(),
@@ -157,6 +163,18 @@ impl Worker {
         self.detector.lock()
     }
 
+    /// Returns the factor by which this gateway lowers its predictions.
+    #[must_use]
+    pub fn correction(&self) -> Correction {
+        self.misses.correction()
+    }
+
+    /// Returns whether its KV events have kept up with the prompts that it has computed.
+    #[must_use]
+    pub fn has_current_events(&self) -> bool {
+        self.feed_lag.is_current()
+    }
+
     /// Returns whether it was checked and, if it is up, probed.
     #[must_use]
     pub fn is_known(&self) -> bool {
@@ -178,7 +196,7 @@ impl Worker {
         self.reported.lock().probed_us
     }
 
-    pub(super) fn reported_block_tokens(&self) -> Option<u32> {
+    pub(crate) fn reported_block_tokens(&self) -> Option<u32> {
         self.reported.lock().metrics.as_ref()?.block_tokens
     }
 
@@ -195,6 +213,7 @@ impl Worker {
                 ..Reported::default()
             };
             *self.detector.lock() = Detector::default();
+            self.misses.forget();
         }
     }
 
@@ -266,6 +285,7 @@ impl Worker {
         if before.is_some() && !is_same_engine {
             // Observations of the previous process do not apply to this one.
             self.detector().forget();
+            self.misses.forget();
         }
         before.and_then(|before| before.block_tokens) != report.block_tokens
     }

@@ -1,8 +1,7 @@
 //! [`Model`]: one version of the index.
 //!
 //! Feeds contain only groups with full attention, so all groups are looked up. Their numbers depend on the model.
-//! A worker has the largest of its placed and its stored coverages, because
-//! placements are removed later than events arrive. Only coverage in device memory counts. Not here: the two copies of the
+//! Placed and stored coverage are looked up together or separately. Only coverage in device memory counts. Not here: the two copies of the
 //! index (`publish`). Upholds I8: a published version does not change.
 
 use std::collections::BTreeMap;
@@ -101,10 +100,15 @@ impl Model {
         self.version
     }
 
-    /// Returns the workers that have a prefix of `chain`.
-    pub(super) fn lookup(&self, keyspace: &Arc<Keyspace>, chain: &[BlockHash]) -> Overlap {
+    /// Returns the workers that have a prefix of `chain`, by one kind of coverage or by the deeper of both.
+    pub(super) fn lookup(
+        &self,
+        only: Option<Coverage>,
+        keyspace: &Arc<Keyspace>,
+        chain: &[BlockHash],
+    ) -> Overlap {
         match self.runs.find(chain, 0) {
-            Some(first) => self.follow(first, keyspace, chain),
+            Some(first) => self.follow(first, only, keyspace, chain),
             None => Overlap {
                 version: self.version,
                 ..Overlap::default()
@@ -114,7 +118,13 @@ impl Model {
 
     /// Returns the steps of placed and stored coverage. If it were inlined, a prompt without coverage would pay for its stack frame.
     #[inline(never)]
-    fn follow(&self, first: &Run, keyspace: &Arc<Keyspace>, chain: &[BlockHash]) -> Overlap {
+    fn follow(
+        &self,
+        first: &Run,
+        only: Option<Coverage>,
+        keyspace: &Arc<Keyspace>,
+        chain: &[BlockHash],
+    ) -> Overlap {
         let mut overlap = Overlap {
             version: self.version,
             ..Overlap::default()
@@ -130,7 +140,7 @@ impl Model {
             let no = reaches[0].space;
             let Some(space) = self.spaces[no.0 as usize]
                 .as_ref()
-                .filter(|space| space.is_read())
+                .filter(|space| space.is_read() && only.is_none_or(|only| only == space.coverage))
             else {
                 continue;
             };

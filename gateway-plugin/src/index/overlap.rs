@@ -160,6 +160,18 @@ impl Overlap {
         }
     }
 
+    /// Adds a worker, unless it is in a step already. Call it with the largest depths first.
+    pub(crate) fn push(&mut self, depth: u32, worker: WorkerNo) {
+        if self.depth_of(worker) > 0 {
+            return;
+        }
+        let (word, bit) = (worker.0 as usize / 64, 1 << (worker.0 % 64));
+        match self.steps.last_mut().filter(|last| last.depth == depth) {
+            Some(last) => last.insert_word(word, bit),
+            None => self.steps.push(Step::of_word(depth, word, bit)),
+        }
+    }
+
     /// Returns the version of the index.
     #[must_use]
     pub const fn version(&self) -> Version {

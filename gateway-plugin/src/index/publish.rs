@@ -11,7 +11,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use arc_swap::{ArcSwap, Guard};
-use covey_crdt::change::{Change, FeedView, WorkerView};
+use covey_crdt::change::{Change, Coverage, FeedView, WorkerView};
 use covey_crdt::hash::BlockHash;
 use covey_crdt::id::{ReplicaId, WorkerId};
 use covey_crdt::keyspace::Keyspace;
@@ -90,7 +90,18 @@ impl Reading {
     /// Returns the workers that have a prefix of `chain`.
     #[must_use]
     pub fn lookup(&self, keyspace: &Arc<Keyspace>, chain: &[BlockHash]) -> Overlap {
-        self.0.lookup(keyspace, chain)
+        self.0.lookup(None, keyspace, chain)
+    }
+
+    /// Does the same for placements or for KV events alone.
+    #[must_use]
+    pub fn lookup_in(
+        &self,
+        coverage: Coverage,
+        keyspace: &Arc<Keyspace>,
+        chain: &[BlockHash],
+    ) -> Overlap {
+        self.0.lookup(Some(coverage), keyspace, chain)
     }
 
     /// Returns the feed of a worker; `None` without events of the current incarnation.

@@ -4,8 +4,10 @@ use std::time::Duration;
 
 use covey_crdt::id::{ModelName, WorkerId};
 
+use crate::fleet::CheckState;
 use crate::index::Version;
 use crate::policy::Policy;
+use crate::request::RequestKind;
 use crate::worker_spec::Role;
 
 /// A selected worker with its reasons. It is plain data, so drivers can keep it for logs.
@@ -27,8 +29,12 @@ pub struct Decision {
     pub outcome: Outcome,
     /// Length of the prompt in tokens. For text, it is an estimate.
     pub prompt_tokens: u64,
-    /// Whether the prompt was looked up by token IDs, not by text.
-    pub by_tokens: bool,
+    /// How the cached tokens of the selected worker were predicted.
+    pub prediction: Prediction,
+    /// Class of the request.
+    pub kind: RequestKind,
+    /// Result of the self-check for this class; `None` if the engine's tokens of this request are unknown.
+    pub check: Option<CheckState>,
     /// The selection of the mesh, in the routing mode `shadow`.
     pub shadow: Option<Shadow>,
     /// Number of the attempt, from 1.
@@ -56,6 +62,29 @@ pub struct Candidate {
     pub busy_tokens: u64,
     /// Weighted sum of queued, uncached and busy tokens. Lower is better.
     pub score: u64,
+}
+
+/// The cached tokens of a prompt at one worker: by each source, and combined.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Prediction {
+    /// By placements.
+    pub placed_tokens: u64,
+    /// By pending prompts.
+    pub pending_tokens: u64,
+    /// By KV events.
+    pub stored_tokens: u64,
+    /// Whether placements were ignored, because the events are proven.
+    pub events_overrule: bool,
+    /// Whether the result is an estimate from text.
+    pub is_estimate: bool,
+    /// By placements and events together.
+    pub settled_tokens: u64,
+    /// By all three sources.
+    pub claimed_tokens: u64,
+    /// The result: `claimed_tokens`, lowered if the worker keeps reporting far fewer.
+    pub tokens: u64,
+    /// The number in the score. It exceeds the result if the reason for ignoring coverage can be an error.
+    pub scored_tokens: u64,
 }
 
 /// The worker that the mesh would select, in a decision that ignores the mesh.
@@ -134,6 +163,14 @@ pub enum Outcome {
 }
 
 impl Outcome {
+    /// Returns whether the decision has used the coverage.
+    pub(super) const fn is_of_lookup(self) -> bool {
+        matches!(
+            self,
+            Self::Hit | Self::Miss | Self::None | Self::Unscorable | Self::Clock
+        )
+    }
+
     /// Returns the name.
     #[must_use]
     pub fn name(self) -> &'static str {

@@ -10,11 +10,12 @@ use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
+use super::candidates::{Attempt, Candidates};
 use super::lease::Lease;
 use super::prefill::PrefillPlan;
 use super::rejection::Rejection;
 use super::retry::{Failure, Retries};
-use super::selection::{Attempt, Candidates, select};
+use super::selection::select;
 use super::waitlist::{Demand, Timer};
 use super::{Router, admission};
 use crate::clock::micros;

@@ -1,17 +1,21 @@
 //! [`Lease`]: a request at its worker, from the selection to the end of the response.
 //!
-//! Upholds I6: a placement is recorded when the worker has the request, never at the selection, and is extended only by
-//! output that was read. Decode workers are never holders.
+//! Upholds I6 and I14: a placement is recorded at the first generated token or with a complete successful response, and
+//! is extended only by output that was read. Until then, the prompt is pending. Decode workers are never holders.
 
 use std::sync::Arc;
 
 use covey_crdt::id::Incarnation;
 
 use super::Router;
+use super::candidates::has_exact_feed;
 use super::decision::Decision;
+use super::pending::{AFTER_ABORT_US, AFTER_PLACEMENT_US, PendingId, Table};
+use super::placement::Placement;
+use super::self_checks::SelfCheck;
 use crate::fleet::{Observation, Pool, Worker};
-use crate::request::{Request, RequestKey, RequestKind};
-use crate::response::Output;
+use crate::request::{Answer, Request, RequestKey};
+use crate::response::{Output, Usage};
 use crate::worker_spec::Role;
 
 /// End of a request.
@@ -43,8 +47,14 @@ pub struct Lease {
     started_us: u64,
     /// The part of the worker's slots by which its requests exceeded them at the selection.
     excess: f64,
+    /// Whether the prompt was looked up in events that showed the worker's whole cache.
+    had_exact_events: bool,
     status: Option<u16>,
+    /// `None` once the end of the pending prompt is set.
+    pending: Option<PendingId>,
     is_placed: bool,
+    /// Whether the driver has passed any part of the response body.
+    has_read: bool,
     has_first_token: bool,
     /// How the request ends when the lease is dropped.
     end: End,
@@ -61,17 +71,26 @@ impl Lease {
         others: u32,
     ) -> Self {
         let (load, started_us) = (&worker.load, router.clock.now_us());
-        let requests = load.own().requests.saturating_add(others).saturating_add(1);
+        let sequences = sequences(request, decision.role);
+        let requests = load
+            .own()
+            .requests
+            .saturating_add(others)
+            .saturating_add(sequences);
         if decision.chosen.queued_tokens == 0 {
             load.progress.began(started_us);
         }
-        let queued_tokens = decision.prompt_tokens - decision.chosen.predicted_tokens;
-        load.add_request(queued_tokens);
+        let cached = &decision.prediction;
+        let queued_tokens =
+            decision.prompt_tokens - cached.scored_tokens.min(cached.claimed_tokens);
+        load.add_request(sequences, queued_tokens);
         if load.slots.is_unsure(requests) {
             worker.report_wanted.raise();
         }
-        router.link.load_changed();
         Self {
+            had_exact_events: decision.check.is_some()
+                && decision.outcome.is_of_lookup()
+                && has_exact_feed(worker, pool, &router.link.reading()),
             router: Arc::clone(router),
             request: Arc::clone(request),
             worker: Arc::clone(worker),
@@ -83,10 +102,23 @@ impl Lease {
             started_us,
             excess: load.slots.excess(requests),
             status: None,
+            pending: None,
             is_placed: false,
+            has_read: false,
             has_first_token: false,
             end: End::Aborted,
         }
+    }
+
+    /// Tells all gateways about the request: its load, and the part of its prompt that the worker does not have yet.
+    pub(super) fn announce(&mut self, pending: &mut Table) {
+        if self.is_holder() && self.router.policy.uses_coverage() {
+            let (key, decision) = (&self.request.prompt.key, &self.decision);
+            let length = key.length().with_tokens(decision.prompt_tokens);
+            let is_new = |depth| length.reusable_tokens(depth) > decision.prediction.settled_tokens;
+            self.pending = pending.add((&self.worker, self.request.client), key.chain(), is_new);
+        }
+        self.router.link.load_changed();
     }
 
     /// Returns the worker to send the request to.
@@ -113,33 +145,17 @@ impl Lease {
         self.has_first_token
     }
 
-    /// Records that the engine has the request. All gateways then route follow-ups to this worker. Only the first call
-    /// has an effect.
-    ///
-    /// For a non-streaming response, call it when the engine has had the request for 20 ms and has not rejected it.
-    /// Otherwise, [`Self::responded`] is sufficient.
-    pub fn sent(&mut self) {
-        // With a decode worker, the next prompt is computed by a prefill worker again.
-        if self.decision.role != Role::Decode && !std::mem::replace(&mut self.is_placed, true) {
-            self.place(&self.request.prompt.key);
-        }
-    }
-
     /// Records the status of the response.
     pub fn responded(&mut self, status: u16) {
         self.status = Some(status);
         self.worker.health().record_seen(self.router.clock.now_us());
-        // Engines send the head of a stream before they compute, so other gateways find a long prompt meanwhile. The
-        // end of a non-streaming response follows its head immediately, and one placement for both is sufficient.
-        if self.is_accepted() && (self.request.is_stream || self.request.api.is_none()) {
-            self.sent();
-        }
     }
 
     /// Reads a part of the response body. Set `is_last` if the body certainly ends with it. Content that cannot be read
     /// has no effect.
     pub fn read(&mut self, data: &[u8], is_last: bool) {
         if !data.is_empty() {
+            self.has_read = true;
             self.output.read(data, is_last);
         }
         if is_last {
@@ -147,12 +163,18 @@ impl Lease {
         }
         if let Some(id) = self.output.take_id() {
             // Every gateway finds the worker of a stored response by this placement.
-            self.place(&self.router.response_key(&id));
+            let key = self.router.response_key(&id);
+            let (link, chain) = (&self.router.link, Arc::clone(key.chain()));
+            link.place(self.worker.id(), &self.incarnation, key.keyspace(), chain);
         }
         let is_generating =
             self.output.has_begun() && !self.output.has_error() && !self.is_rejected();
         if is_generating {
-            self.first_token();
+            self.prompt_computed();
+        }
+        // At the end of the response, one placement for the prompt and the output is sufficient.
+        if is_generating && self.output.output_events() > 0 && !is_last && !self.output.is_done() {
+            self.place_prompt();
         }
         let (health, now_us) = (self.worker.health(), self.router.clock.now_us());
         // The HTTP server of a stalled engine still answers the other APIs.
@@ -168,16 +190,11 @@ impl Lease {
         self.output = Output::ignored();
     }
 
-    /// Records that the engine has computed the prompt. Only the first call has an effect. [`Self::read`] calls it.
+    /// Records the first generated token, for drivers that do not have the response body. The prompt becomes coverage.
+    /// Only the first call has an effect.
     pub fn first_token(&mut self) {
-        if !std::mem::replace(&mut self.has_first_token, true) {
-            self.worker.load.progress.done(
-                self.queued_tokens,
-                &self.pool.state.pace,
-                self.router.clock.now_us(),
-            );
-            self.unqueue();
-        }
+        self.prompt_computed();
+        self.place_prompt();
     }
 
     /// Records the end of the request. The output that was read becomes coverage, because the engine has cached it. A
@@ -212,13 +229,72 @@ impl Lease {
         self.status.is_some() && !self.is_accepted()
     }
 
-    fn place(&self, key: &RequestKey) {
-        self.router.link.place(
-            self.worker.id(),
-            &self.incarnation,
-            key.keyspace(),
-            Arc::clone(key.chain()),
-        );
+    /// Returns whether the worker computes the prompt. With a decode worker, a prefill worker computes the next one, too.
+    fn is_holder(&self) -> bool {
+        self.decision.role != Role::Decode
+    }
+
+    /// Returns the reported usage. That of a decode worker counts received blocks as cached.
+    fn usage(&self) -> Option<Usage> {
+        self.output.usage().filter(|_| self.is_holder())
+    }
+
+    fn prompt_computed(&mut self) {
+        if !std::mem::replace(&mut self.has_first_token, true) {
+            let (tokens, now_us) = (self.queued_tokens, self.router.clock.now_us());
+            self.worker
+                .load
+                .progress
+                .done(tokens, &self.pool.state.pace, now_us);
+            self.worker.feed_lag.computed(tokens, now_us);
+            self.unqueue();
+        }
+    }
+
+    fn place_prompt(&mut self) {
+        if !self.is_placed {
+            self.place(self.usage(), None);
+        }
+    }
+
+    fn place(&mut self, usage: Option<Usage>, output: Option<Answer>) {
+        if self.is_holder() {
+            self.is_placed = true;
+            let placement = Placement {
+                request: Arc::clone(&self.request),
+                worker: self.worker.id().clone(),
+                incarnation: self.incarnation.clone(),
+                reported_tokens: usage.unwrap_or_default().prompt_tokens,
+                context_tokens: self.worker.context_tokens(),
+            };
+            placement.publish(&self.router.link, output);
+            self.end_pending(AFTER_PLACEMENT_US);
+        }
+    }
+
+    fn end_pending(&mut self, after_us: u64) {
+        let Some(id) = self.pending.take() else {
+            return;
+        };
+        let (mut pending, worker) = (self.router.pending.lock(), self.worker.no());
+        match after_us {
+            0 => pending.remove(worker, id),
+            _ => pending.end_at(worker, id, self.router.clock.now_us() + after_us),
+        }
+    }
+
+    /// Returns whether the worker has certainly computed the prompt of a request that has ended.
+    fn is_computed(&self, end: End) -> bool {
+        // A stream can end without an error and without a token, if the engine fails after its first events.
+        let is_empty_stream = self.request.is_stream
+            && self.has_read
+            && !self.has_first_token
+            && !self.output.is_partial();
+        match end {
+            End::Completed => !is_empty_stream,
+            End::Aborted => self.is_placed || self.output.output_events() > 0,
+            End::Failed => false,
+        }
     }
 
     /// Counts the request for or against its worker. This waits for the end, because a stream can fail after its head.
@@ -240,56 +316,77 @@ impl Lease {
     }
 
     /// Compares the usage that the worker reported with the estimated length and the predicted cached tokens.
-    fn record_usage(&self, end: End) {
-        // A decode worker counts received blocks as cached.
-        let Some(usage) = self
-            .output
-            .usage()
-            .filter(|_| self.decision.role != Role::Decode)
-        else {
-            return;
-        };
-        let prompt = &self.request.prompt;
-        match prompt.token_count() {
-            None => self
-                .pool
+    fn record_usage(&self, usage: Usage, end: End) {
+        let (prompt, cached) = (&self.request.prompt, &self.decision.prediction);
+        // The usage also counts the other prompts of a batch, a stored response, and media.
+        let is_alone = self.request.sequences == 1 && self.request.stored_response.is_none();
+        if prompt.key.length().is_text() && prompt.media_bytes == 0 && is_alone {
+            self.pool
                 .state
-                .record_length(prompt.tokens(), usage.prompt_tokens),
-            Some(prompt_tokens) if usage.cached_tokens.is_some() || end == End::Completed => {
-                let observation = Observation {
-                    prompt_tokens,
-                    reported_prompt_tokens: usage.prompt_tokens,
-                    predicted_tokens: self.decision.chosen.predicted_tokens,
-                    reported_tokens: usage.cached_tokens,
-                    block_tokens: prompt.key.keyspace().block_units,
-                    is_scoped: prompt.kind == RequestKind::Salted,
-                };
-                self.router.predictions.record(&self.worker, observation);
-            }
-            Some(_) => {}
+                .density
+                .record(prompt.key.prompt_tokens(), usage.prompt_tokens);
+        }
+        // Some streams contain the cached tokens only at their end.
+        if !prompt.is_scorable || (usage.cached_tokens.is_none() && end != End::Completed) {
+            return;
+        }
+        let block_tokens = prompt
+            .engine_key()
+            .map_or(0, |key| key.keyspace().block_units);
+        let reported_tokens = self
+            .worker
+            .detector()
+            .reported(prompt.kind, usage.cached_tokens);
+        let observation = Observation {
+            prompt_tokens: prompt.token_count().unwrap_or_default(),
+            reported_prompt_tokens: usage.prompt_tokens,
+            predicted_tokens: cached.claimed_tokens,
+            is_estimate: cached.is_estimate || !self.decision.outcome.is_of_lookup(),
+            reported_tokens,
+            block_tokens,
+            kind: prompt.kind,
+        };
+        self.router.predictions.record(&self.worker, observation);
+        if let Some(reported) = reported_tokens.filter(|_| self.had_exact_events) {
+            // The last blocks of the previous response can be in transit, and pending prompts have no events yet.
+            let expected = cached.stored_tokens.max(cached.pending_tokens);
+            let is_excess =
+                reported > expected + self.decision.prompt_tokens / 4 + u64::from(block_tokens);
+            self.pool
+                .state
+                .checks
+                .reported(self.pool.name(), prompt.kind, is_excess);
         }
     }
 
-    /// Publishes the prompt with its output.
-    fn extend_placement(&mut self) {
-        let answer = std::mem::take(&mut self.output).into_answer();
-        let is_slow = self.request.prompt.is_slow_to_extend(&answer);
-        let (link, request) = (Arc::clone(&self.router.link), Arc::clone(&self.request));
-        let (worker, incarnation) = (self.worker.id().clone(), self.incarnation.clone());
-        let extend = move || {
-            let prompt = &request.prompt;
-            link.place(
-                &worker,
-                &incarnation,
-                prompt.key.keyspace(),
-                prompt.extended(&answer),
-            );
-        };
-        if is_slow {
-            self.router.link.offload(Box::new(extend))
-        } else {
-            extend()
+    /// Starts the self-check, if the feed of the worker lacked the last full block of the prompt.
+    fn start_check(&self, usage: Option<Usage>, now_us: u64) {
+        let prompt = &self.request.prompt;
+        let stored_tokens = self.decision.prediction.stored_tokens;
+        let is_new = |key: &&RequestKey| key.reusable_tokens(u32::MAX) > stored_tokens;
+        if let Some(key) = prompt
+            .engine_key()
+            .filter(|key| self.is_holder() && is_new(key))
+        {
+            let check = SelfCheck {
+                pool: Arc::clone(&self.pool),
+                worker: Arc::clone(&self.worker),
+                kind: prompt.kind,
+                key: key.clone(),
+                reported_tokens: usage.unwrap_or_default().prompt_tokens,
+                started_us: self.started_us,
+                ended_us: now_us,
+            };
+            self.router.self_checks.start(check, &self.router.link);
         }
+    }
+}
+
+/// Returns the number of sequences that a worker runs for a request. Prefill and encode workers run the prompt once.
+const fn sequences(request: &Request, role: Role) -> u32 {
+    match role {
+        Role::Both | Role::Decode => request.sequences,
+        Role::Prefill | Role::Encode => 1,
     }
 }
 
@@ -302,18 +399,27 @@ impl Drop for Lease {
         };
         let now_us = self.router.clock.now_us();
         self.record_result(end, now_us);
-        self.record_usage(end);
-        if self.decision.role == Role::Both && self.has_first_token && end != End::Failed {
-            self.extend_placement();
-        } else if self.is_accepted() {
-            self.sent();
+        let usage = self.usage();
+        usage.inspect(|usage| self.record_usage(*usage, end));
+        if self.is_computed(end) {
+            let output = std::mem::take(&mut self.output).into_answer();
+            // The output of a prefill worker is not part of the conversation.
+            self.place(usage, (self.decision.role == Role::Both).then_some(output));
+            self.start_check(usage, now_us);
         }
+        self.end_pending(if end == End::Aborted {
+            AFTER_ABORT_US
+        } else {
+            0
+        });
         if end == End::Completed {
             self.pool
                 .state
                 .record_service(now_us.saturating_sub(self.started_us), self.excess);
         }
-        self.worker.load.remove_request();
+        self.worker
+            .load
+            .remove_request(sequences(&self.request, self.decision.role));
         self.unqueue();
         self.router.admit(&self.pool);
     }

@@ -65,6 +65,11 @@ impl MeshHost {
 
     /// Applies a change of the replica.
     pub fn changed(&mut self, change: Change) {
+        if let Change::Feed { worker, .. } = &change
+            && let Some(worker) = self.fleet.find(worker)
+        {
+            worker.feed_lag.advanced(self.clock.now_us());
+        }
         match (&change, &self.subscriptions) {
             (Change::Feed { worker, feed }, Some(subscriptions)) => {
                 self.fleet
@@ -110,6 +115,9 @@ impl MeshHost {
         let (progress, now_us) = (&worker.load.progress, self.clock.now_us());
         if is_live && load.queued_tokens < before {
             progress.done(before - load.queued_tokens, &worker.pace(), now_us);
+            worker
+                .feed_lag
+                .computed(before - load.queued_tokens, now_us);
         } else if was_empty && load.queued_tokens > 0 && worker.own_load().queued_tokens == 0 {
             progress.began(now_us);
         }

@@ -6,22 +6,27 @@
 //! |---|---|
 //! | What happens to a request, and in which order? | `dispatch` |
 //! | When does it wait? | `admission` for full engines, `waitlist` for a cold start |
-//! | Which worker gets it? | `selection`, `score`; the result is a `decision` or a `rejection` |
+//! | Which worker gets it? | `selection`, `candidates`, `score`; the result is a `decision` or a `rejection` |
+//! | Which workers have its prompt? | `sources`, `pending` |
+//! | When do KV events overrule placements? | `self_checks` |
 //! | When is it sent again? | `retry` |
 //! | Who computes its prompt? | `prefill` |
-//! | How does its response become load and coverage? | `lease` |
+//! | How does its response become load and coverage? | `lease`, `placement` |
 //! | How do health checks and metrics change a worker? | `probes` |
 //! | How does the router talk to the mesh? | `mesh_link`, `sink`, `mesh_host`, `view` |
 //!
 //! Upholds I11: no call waits for the mesh or fails because of it.
 
 mod admission;
+mod candidates;
 mod decision;
 mod dispatch;
 mod lease;
 mod mesh_events;
 mod mesh_host;
 mod mesh_link;
+mod pending;
+mod placement;
 mod predictions;
 mod prefill;
 mod probes;
@@ -29,8 +34,10 @@ mod rejection;
 mod retry;
 mod score;
 mod selection;
+mod self_checks;
 mod shared_prefixes;
 mod sink;
+mod sources;
 mod subscriptions;
 #[cfg(test)]
 mod tests;
@@ -51,17 +58,20 @@ use parking_lot::Mutex;
 use strum::{EnumCount as _, VariantArray as _};
 use xxhash_rust::xxh3::xxh3_128;
 
-pub use self::decision::{Candidate, Decision, Outcome, Reason, Shadow};
+use self::candidates::Attempt;
+pub use self::decision::{Candidate, Decision, Outcome, Prediction, Reason, Shadow};
 pub use self::dispatch::Dispatch;
 pub use self::lease::{End, Lease};
 pub use self::mesh_events::{DELAY_BOUNDS_MS, MeshEventCounters, MeshEventCounts};
 pub use self::mesh_host::MeshHost;
 pub use self::mesh_link::MeshLink;
+pub use self::pending::PendingCounts;
+use self::pending::PendingPrompts;
 pub use self::predictions::{ERROR_BUCKETS_TOKENS, Outcomes, Predictions};
 pub use self::probes::{Probes, REGISTERS_SETTLE};
 pub use self::rejection::Rejection;
 pub use self::retry::Failure;
-use self::selection::Attempt;
+use self::self_checks::SelfChecks;
 use self::shared_prefixes::SharedPrefixes;
 pub use self::sink::Sink;
 pub use self::subscriptions::Subscriptions;
@@ -95,6 +105,8 @@ pub struct Router {
     waitlist: Arc<Waitlist>,
     responses: Arc<Keyspace>,
     shared_prefixes: SharedPrefixes,
+    pending: PendingPrompts,
+    self_checks: SelfChecks,
     /// Earliest time at which a request can cause the next round of probes.
     next_round_us: AtomicU64,
     /// Time of the last configuration with workers that had not described themselves.
@@ -133,6 +145,8 @@ impl Router {
             waitlist: Arc::default(),
             responses: Arc::new(responses.expect("a valid size")),
             shared_prefixes: SharedPrefixes::default(),
+            pending: PendingPrompts::default(),
+            self_checks: SelfChecks::default(),
             next_round_us: AtomicU64::new(0),
             mesh_events: Arc::default(),
             predictions: Predictions::default(),
@@ -231,14 +245,19 @@ impl Router {
         )
     }
 
-    /// Applies the workers' new descriptions and wakes waiting requests. Call it every [`TICK`]. Returns whether the
-    /// pools have changed.
+    /// Applies the workers' new descriptions, wakes waiting requests, ends pending prompts and runs self-checks. Call it
+    /// every [`TICK`]. Returns whether the pools have changed.
     pub fn tick(&self) -> bool {
         let has_changed = self.fleet.is_outdated() && {
             let _configuring = self.configuring.lock();
             self.fleet.refresh(&self.config.load())
         };
-        self.waitlist.wake_due(self.clock.now_us());
+        let now_us = self.clock.now_us();
+        self.waitlist.wake_due(now_us);
+        if self.pending.lock().expire(now_us) {
+            self.link.load_changed();
+        }
+        self.self_checks.poll(&self.link, now_us);
         let roster = self.roster();
         // The router is not notified when requests of other gateways end.
         for pool in roster.models().pools().filter(|pool| pool.waiting() > 0) {
@@ -370,6 +389,12 @@ impl Router {
     #[must_use]
     pub fn predictions(&self) -> Outcomes {
         self.predictions.snapshot()
+    }
+
+    /// Returns the numbers of this gateway's pending prompts.
+    #[must_use]
+    pub fn pending_prompts(&self) -> PendingCounts {
+        self.pending.lock().counts()
     }
 
     /// Returns the number of prompts that were read as text although the block size in tokens is known, by reason.

@@ -1,6 +1,6 @@
 //! Compares predicted cached tokens with those that workers report, and logs when a cause of differences appears or disappears.
 //!
-//! Only requests that were read as token ids are compared. Not here: the search for the cause (`plugin::Detector`).
+//! The counters contain only predictions that should be exact. The cause is found by [`crate::fleet::Detector`].
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -34,7 +34,14 @@ impl Predictions {
     /// Records the usage that a worker reported.
     pub(super) fn record(&self, worker: &Worker, observation: Observation) {
         if let Some(reported) = observation.reported_tokens {
-            self.count(observation.predicted_tokens, reported);
+            let (predicted, block_tokens) =
+                (observation.predicted_tokens, worker.reported_block_tokens());
+            worker
+                .misses
+                .record(predicted, reported, block_tokens.unwrap_or_default());
+            if !observation.is_estimate {
+                self.count(predicted, reported);
+            }
         }
         let change = worker.detector().observe(observation);
         log_change(worker, change);

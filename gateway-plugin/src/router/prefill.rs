@@ -32,8 +32,12 @@ impl PrefillPlan {
             return true;
         }
         // The length of a prompt that cannot be read is unknown. A short one is computed faster than transferred.
-        let is_short =
-            request.prompt.is_scorable && request.prompt.tokens() < config.prefill_tokens_min;
+        let is_short = request.prompt.is_scorable
+            && request
+                .prompt
+                .token_count()
+                .unwrap_or(request.prompt.tokens())
+                < config.prefill_tokens_min;
         request.api.is_some()
             && !is_short
             && !self.has_failed_transfer

@@ -3,7 +3,7 @@
 //! A request is repeated only if no engine can have generated output for it. Responses that end an attempt use the
 //! budget of the pool, so that an overloaded pool does not get more requests than its clients send.
 
-use super::selection::Attempt;
+use super::candidates::Attempt;
 use crate::fleet::{Model, Roster, Worker, WorkerNo};
 use crate::request::Request;
 

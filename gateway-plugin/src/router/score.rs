@@ -1,4 +1,4 @@
-//! Selects a worker: compares the two deepest useful holders with two sampled other workers.
+//! Selects a worker: compares the two deepest useful holders of each source with two sampled other workers.
 //!
 //! Not all workers are compared, because load is some milliseconds old and many gateways would select the same worker. The session's worker
 //! is compared, too, and wins ties. While some gateways are unreachable, so is the prompt's fallback worker.
@@ -7,12 +7,12 @@
 
 use covey_mesh::input::Load;
 
-use super::decision::Reason;
+use super::decision::{Prediction, Reason};
+use super::sources::{Source, Sources, Trust};
 use crate::fleet::WorkerNo;
-use crate::index::{Overlap, Step};
+use crate::index::Step;
 use crate::policy::Policy;
 use crate::random::mix;
-use crate::request::PromptLength;
 
 // The following values result from simulations (`docs/policy-sweeps.md`). To try another one, change it here and run `covey-sim eval`.
 /// Number of compared workers that have the most of the prompt.
@@ -39,10 +39,8 @@ const HOLDERS_FEW: usize = 2;
 /// Properties of a request that affect the choice.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Query<'a> {
-    /// Holders of the prompt; `None` if coverage is ignored.
-    pub(super) overlap: Option<&'a Overlap>,
-    /// Length of the prompt.
-    pub(super) length: PromptLength,
+    /// Length and holders of the prompt. There are no holders if coverage is ignored.
+    pub(super) sources: Sources<'a>,
     /// Number of recent requests with the same cached prefix, including this one.
     pub(super) uses: u32,
     /// Hash of the session.
@@ -68,6 +66,8 @@ pub(super) trait Workers {
     fn all(&self) -> &[WorkerNo];
     /// Returns whether the worker can be selected: healthy, not removed, not excluded.
     fn is_eligible(&self, worker: WorkerNo) -> bool;
+    /// Returns how far the sources of coverage are believed at the worker.
+    fn trust(&self, worker: WorkerNo) -> Trust;
     /// Returns the load of this gateway at the worker.
     fn own_load(&self, worker: WorkerNo) -> Load;
     /// Returns the load of the other connected gateways at the worker.
@@ -89,8 +89,8 @@ pub(super) trait Workers {
 pub(super) struct Scored {
     /// The worker.
     pub(super) worker: WorkerNo,
-    /// Blocks of the prompt in its cache.
-    pub(super) depth: u32,
+    /// Tokens of the prompt in its cache.
+    pub(super) cached: Prediction,
     /// Queued tokens that are not computed yet.
     pub(super) queued: u64,
     /// Tokens that the worker could compute while the request waits for a slot.
@@ -122,6 +122,7 @@ pub(super) fn rank(
         fleet,
         fallback: None,
         uncached_weight: uncached_weight(query),
+        shared_tokens: short_shared_prefix(query),
     };
     scorer.fallback = query
         .fallback
@@ -141,25 +142,20 @@ pub(super) fn rank(
 /// Returns the weight of uncached tokens. It is higher if only few workers have the prompt: moving a conversation computes it twice,
 /// while another copy of a shared prefix is useful.
 fn uncached_weight(query: &Query<'_>) -> f64 {
-    let deepest = query.overlap.and_then(|overlap| overlap.steps().first());
-    let is_rare = deepest
-        .is_some_and(|step| is_useful(query, step.depth) && step.len() as usize <= HOLDERS_FEW);
-    let is_rare = is_rare && !is_short_shared_prefix(query);
+    let (tokens, holders) = query.sources.deepest();
+    let is_rare = is_useful(query, tokens) && holders as usize <= HOLDERS_FEW;
+    let is_rare = is_rare && short_shared_prefix(query).is_none();
     if is_rare { UNCACHED_WEIGHT } else { 1.0 }
 }
 
-/// Returns whether workers have only a short prefix of the prompt, which many requests share.
-fn is_short_shared_prefix(query: &Query<'_>) -> bool {
-    let deepest = query
-        .overlap
-        .and_then(|overlap| overlap.steps().first())
-        .map_or(0, |step| step.depth);
-    query.uses > SHARING && query.length.reusable_tokens(deepest) <= SHORT_TOKENS
+/// Returns the tokens that workers have of the prompt, if they are only a short prefix that many requests share.
+fn short_shared_prefix(query: &Query<'_>) -> Option<u64> {
+    let shared = (query.uses > SHARING).then(|| query.sources.deepest().0);
+    shared.filter(|tokens| *tokens <= SHORT_TOKENS)
 }
 
-fn is_useful(query: &Query<'_>, depth: u32) -> bool {
-    let saved = query.length.reusable_tokens(depth);
-    saved > 0 && saved as f64 >= USEFUL_SHARE * query.length.tokens() as f64
+fn is_useful(query: &Query<'_>, saved_tokens: u64) -> bool {
+    saved_tokens > 0 && saved_tokens as f64 >= USEFUL_SHARE * query.sources.length().tokens() as f64
 }
 
 struct Scorer<'a, F> {
@@ -169,22 +165,15 @@ struct Scorer<'a, F> {
     fallback: Option<(WorkerNo, u64)>,
     /// Weight of an uncached token compared with a queued one.
     uncached_weight: f64,
+    /// Result of [`short_shared_prefix`].
+    shared_tokens: Option<u64>,
 }
 
 impl<F: Workers> Scorer<'_, F> {
     fn deepest_or_lighter(&self, rng: &mut Rng) -> Option<Ranking> {
         let mut compared: Vec<Scored> = Vec::with_capacity(HOLDERS + SAMPLES + 2);
-        for step in self.query.overlap.map_or(&[][..], Overlap::steps) {
-            if compared.len() == HOLDERS || !is_useful(self.query, step.depth) {
-                break;
-            }
-            // All holders of a prefix are equal, so any two of them are compared by load.
-            while compared.len() < HOLDERS {
-                let Some(worker) = self.eligible_of(step, rng.next(), &compared) else {
-                    break;
-                };
-                compared.push(self.scored(worker));
-            }
+        for source in self.query.sources.all() {
+            self.add_holders(source, &mut compared, rng);
         }
         let holders = compared.len();
         for _ in 0..SAMPLES {
@@ -209,6 +198,29 @@ impl<F: Workers> Scorer<'_, F> {
         self.best(compared, holders, of_session, rng)
     }
 
+    /// Adds the deepest useful holders of one source. Those that an earlier source has added count, too.
+    fn add_holders(&self, source: Source<'_>, compared: &mut Vec<Scored>, rng: &mut Rng) {
+        let mut count = 0;
+        for step in source.steps {
+            let saved = source.length.reusable_tokens(step.depth);
+            if count >= HOLDERS || !is_useful(self.query, saved) {
+                break;
+            }
+            count += compared
+                .iter()
+                .filter(|it| step.contains(it.worker))
+                .count();
+            // All holders of a prefix are equal, so any two of them are compared by load.
+            while count < HOLDERS {
+                let Some(worker) = self.eligible_of(step, rng.next(), compared) else {
+                    break;
+                };
+                compared.push(self.scored(worker));
+                count += 1;
+            }
+        }
+    }
+
     /// Returns the worker with the lowest score. The session's worker wins ties, then holders.
     fn best(
         &self,
@@ -223,7 +235,7 @@ impl<F: Workers> Scorer<'_, F> {
             .filter(|scored| scored.score == lowest)
             .count();
         // Workers that have a shared prefix must not get every request because of it.
-        let nth = if equals > 1 && is_short_shared_prefix(self.query) {
+        let nth = if equals > 1 && self.shared_tokens.is_some() {
             rng.below(equals)
         } else {
             0
@@ -291,30 +303,27 @@ impl<F: Workers> Scorer<'_, F> {
         if share < USEFUL_SHARE {
             return None;
         }
-        let all = self.query.length.reusable_tokens(u32::MAX);
+        let all = self.query.sources.length().reusable_tokens(u32::MAX);
         self.highest(fallback.key)
             .map(|worker| (worker, (all as f64 * share) as u64))
     }
 
     /// Returns whether the worker was selected because it is the fallback worker, and not because of its coverage.
     fn is_chosen_as_fallback(&self, chosen: &Scored) -> bool {
-        let cached = self.query.length.reusable_tokens(chosen.depth);
+        let cached = chosen.cached.scored_tokens;
         self.fallback
             .is_some_and(|(worker, expected)| worker == chosen.worker && expected > cached)
     }
 
     fn scored(&self, worker: WorkerNo) -> Scored {
-        let depth = self
-            .query
-            .overlap
-            .map_or(0, |overlap| overlap.depth_of(worker));
+        let cached = self.query.sources.at(worker, self.fleet.trust(worker));
         let own = self.fleet.own_load(worker);
         let others = self.fleet.others_load(worker);
         let expected = self
             .fallback
             .filter(|(fallback, _)| *fallback == worker)
             .map_or(0, |(_, tokens)| tokens);
-        let uncached = self.uncached_tokens(depth, expected);
+        let uncached = self.uncached_tokens(cached.scored_tokens.max(expected));
         let queued = own.queued_tokens.saturating_add(others.queued_tokens);
         let external_load = self.fleet.external_load(worker, queued);
         let requests = u64::from(own.requests)
@@ -329,34 +338,27 @@ impl<F: Workers> Scorer<'_, F> {
         let busy = waiting
             .saturating_sub(queued)
             .saturating_add(requests * REQUEST_TOKENS);
-        let work = uncached.saturating_add(queued) as f64 * self.fleet.slowness(worker);
+        // A pending prefix is computed once for all requests that share it, so waiting for it adds no work.
+        let shared = cached
+            .scored_tokens
+            .min(cached.claimed_tokens)
+            .saturating_sub(cached.settled_tokens);
+        let work = uncached.saturating_add(queued.saturating_sub(shared)) as f64
+            * self.fleet.slowness(worker);
         let work = (work + (self.uncached_weight - 1.0) * uncached as f64).max(0.0) as u64;
         Scored {
             worker,
-            depth,
+            cached,
             queued,
             busy,
             score: work.saturating_add(busy),
         }
     }
 
-    /// Returns the tokens of the prompt that a worker with `depth` blocks has to compute, without a short shared prefix.
-    fn uncached_tokens(&self, depth: u32, expected: u64) -> u64 {
-        let prompt = self.query.length;
-        let deepest = self
-            .query
-            .overlap
-            .and_then(|overlap| overlap.steps().first())
-            .map_or(0, |step| step.depth);
-        let own = prompt.reusable_tokens(depth).max(expected);
-        let missing = prompt.reusable_tokens(deepest).saturating_sub(own);
-        prompt.tokens()
-            - own
-            - if is_short_shared_prefix(self.query) {
-                missing
-            } else {
-                0
-            }
+    /// Returns the tokens of the prompt that a worker has to compute, without a short shared prefix.
+    fn uncached_tokens(&self, cached_tokens: u64) -> u64 {
+        let free = cached_tokens.max(self.shared_tokens.unwrap_or_default());
+        self.query.sources.length().tokens().saturating_sub(free)
     }
 
     /// Returns a random eligible worker of the step that was not compared yet.

@@ -9,219 +9,23 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use covey_crdt::id::Incarnation;
-use covey_mesh::input::Load;
 use tracing::debug_span;
 
 use super::Router;
-use super::decision::{Candidate, Decision, Outcome, Shadow};
+use super::candidates::{Attempt, Candidates};
+use super::decision::{Decision, Outcome, Shadow};
 use super::lease::Lease;
+use super::pending::Table;
 use super::rejection::Rejection;
 use super::score::{Fallback, Query, Ranking, Scored, Workers, rank};
-use crate::fleet::{Ineligible, Model, Needs, Roster, Worker, WorkerNo, eligibility};
-use crate::index::{Overlap, Reading};
+use super::sources::{Lookups, Sources};
+use crate::fleet::{CheckState, Ineligible, Roster, WorkerNo};
+use crate::index::{Reading, Step};
 use crate::policy::{Policy, RoutingMode};
-use crate::request::{Request, RequestKey};
-use crate::worker_spec::Role;
+use crate::request::Request;
 
 /// Time after which a worker that has never answered counts as dead, and no longer as starting.
 const ENGINE_START_MAX: Duration = Duration::from_secs(15 * 60);
-
-/// What earlier attempts of a request demand of the next worker.
-#[derive(Clone, Copy, Debug, Default)]
-pub(super) struct Attempt<'a> {
-    pub(super) number: u32,
-    pub(super) role: Role,
-    pub(super) only: Option<WorkerNo>,
-    pub(super) tried: &'a [WorkerNo],
-    /// Shortest context that has not rejected the request.
-    pub(super) context_tokens_min: u64,
-    pub(super) waited: Duration,
-}
-
-/// The workers of one model as a decision sees them.
-#[derive(Clone, Copy)]
-pub(super) struct Candidates<'a> {
-    roster: &'a Roster,
-    reading: &'a Reading,
-    model: &'a Model,
-    needs: Needs<'a>,
-    /// Whether requests count that only the workers report.
-    counts_external: bool,
-    /// Whether the load of other gateways counts.
-    counts_others: bool,
-}
-
-impl<'a> Candidates<'a> {
-    /// Returns the candidates of an attempt, with the strictest needs that the model's workers could meet.
-    pub(super) fn new(
-        (roster, reading): (&'a Roster, &'a Reading),
-        model: &'a Model,
-        request: &'a Request,
-        attempt: &Attempt<'a>,
-        (now_us, random): (u64, u64),
-    ) -> Self {
-        // The length can be an estimate, so a request that seems to fit nowhere goes to the longest context.
-        let wanted = request.context_tokens(model.pool().state.density());
-        let wanted = wanted.min(model.context_tokens().unwrap_or(u64::MAX));
-        let needs = Needs {
-            serving: Some(&model.serving),
-            role: Some(attempt.role),
-            context_tokens: if attempt.only.is_some() {
-                0
-            } else {
-                wanted.max(attempt.context_tokens_min)
-            },
-            only: attempt.only,
-            subset: request.subset.as_ref(),
-            tried: attempt.tried,
-            is_administrative: request.is_administrative,
-            ignores_health: false,
-            now_us,
-            random,
-        };
-        Self {
-            roster,
-            reading,
-            model,
-            needs,
-            counts_external: false,
-            counts_others: true,
-        }
-    }
-
-    fn check(&self, worker: &Worker) -> Result<(), Ineligible> {
-        eligibility(worker, self.reading.worker(worker.no()), &self.needs)
-    }
-
-    fn checks(&self) -> impl Iterator<Item = Result<(), Ineligible>> {
-        self.roster
-            .of(self.model.workers())
-            .map(|worker| self.check(worker))
-    }
-
-    /// Returns whether any worker is eligible.
-    pub(super) fn any(&self) -> bool {
-        self.checks().any(|check| check.is_ok())
-    }
-
-    /// Relaxes the needs until a worker is eligible: first its health, then an estimated length down to
-    /// `context_tokens_min`. After status 400, health is not relaxed: the request may be invalid, and
-    /// that response is better than a request that hangs.
-    fn relaxed(
-        mut self,
-        context_tokens_min: u64,
-        may_ignore_health: bool,
-    ) -> Result<Self, Rejection> {
-        loop {
-            self.needs.ignores_health = false;
-            if self.any() {
-                return Ok(self);
-            }
-            // A healthy worker that has failed this request shows that the health checks work.
-            let has_healthy = self
-                .checks()
-                .any(|check| check == Err(Ineligible::Excluded));
-            self.needs.ignores_health = may_ignore_health && !has_healthy;
-            if self.needs.ignores_health && self.any() {
-                return Ok(self);
-            }
-            let workers = self.roster.of(self.model.workers());
-            let too_short =
-                workers.filter(|worker| self.check(worker) == Err(Ineligible::ContextTooShort));
-            match too_short.map(|worker| worker.context_tokens()).max() {
-                Some(longest) if longest >= context_tokens_min => {
-                    self.needs.context_tokens = longest
-                }
-                Some(_) | None => return Err(self.rejection()),
-            }
-        }
-    }
-
-    fn rejection(mut self) -> Rejection {
-        self.needs.ignores_health = false;
-        let mut reasons = BTreeMap::new();
-        self.checks()
-            .filter_map(Result::err)
-            .for_each(|reason| *reasons.entry(reason).or_default() += 1);
-        Rejection::NoWorker(reasons)
-    }
-
-    fn worker(&self, no: WorkerNo) -> &'a Arc<Worker> {
-        self.roster
-            .worker(no)
-            .expect("only eligible workers are scored")
-    }
-
-    fn candidate(&self, scored: &Scored, key: &RequestKey) -> Candidate {
-        Candidate {
-            worker: self.worker(scored.worker).id().clone(),
-            predicted_tokens: key.reusable_tokens(scored.depth),
-            queued_tokens: scored.queued,
-            busy_tokens: scored.busy,
-            score: scored.score,
-        }
-    }
-}
-
-impl Workers for Candidates<'_> {
-    fn all(&self) -> &[WorkerNo] {
-        self.model.workers()
-    }
-
-    fn is_eligible(&self, worker: WorkerNo) -> bool {
-        self.roster
-            .worker(worker)
-            .is_some_and(|worker| self.check(worker).is_ok())
-    }
-
-    fn own_load(&self, worker: WorkerNo) -> Load {
-        self.worker(worker).own_load()
-    }
-
-    fn others_load(&self, worker: WorkerNo) -> Load {
-        if self.counts_others {
-            self.reading.others(worker)
-        } else {
-            Load::default()
-        }
-    }
-
-    fn external_load(&self, worker: WorkerNo, accounted: u64) -> Load {
-        if !self.counts_external {
-            return Load::default();
-        }
-        self.worker(worker).load.external(
-            accounted,
-            &self.model.pool().state.pace,
-            self.needs.now_us,
-        )
-    }
-
-    fn computed_of(&self, worker: WorkerNo, queued_tokens: u64) -> u64 {
-        self.worker(worker).load.progress.computed_of(
-            queued_tokens,
-            &self.model.pool().state.pace,
-            self.needs.now_us,
-        )
-    }
-
-    fn waiting_tokens(&self, worker: WorkerNo, requests: u32) -> u64 {
-        let (load, pool) = (&self.worker(worker).load, &self.model.pool().state);
-        let waiting_us = load.slots.excess(requests) * pool.service_us() as f64;
-        load.progress.tokens_in(waiting_us as u64, &pool.pace)
-    }
-
-    fn slowness(&self, worker: WorkerNo) -> f64 {
-        self.worker(worker)
-            .load
-            .progress
-            .slowness(&self.model.pool().state.pace)
-    }
-
-    fn id_hash(&self, worker: WorkerNo) -> u64 {
-        self.worker(worker).id_hash()
-    }
-}
 
 /// Selects a worker of the model that the request names, and counts the request as its load.
 pub(super) fn select(
@@ -262,66 +66,79 @@ pub(super) fn select(
     // If all gateways are connected, additional requests result from different times of the reports.
     workers.counts_external = router.link.view().is_partitioned();
 
-    let key = &request.prompt.key;
-    let looked_up = look_up(router, request, &reading);
-    let query = query(router, request, looked_up.as_ref().ok(), &workers, turn);
+    let mut pending = router.pending.lock();
+    pending.expire(now_us);
+    let looked_up = look_up(router, request, &reading, &pending);
+    let (chosen, mut decision) = decide(router, request, &looked_up, &workers, turn)?;
+    (decision.attempt, decision.waited) = (attempt.number, attempt.waited);
+    let record = reading.worker(chosen);
+    let incarnation = record.map_or_else(Incarnation::unknown, |record| record.incarnation.clone());
+    let mut lease = Lease::new(
+        router,
+        request,
+        (workers.worker(chosen), incarnation),
+        model.pool(),
+        decision,
+        reading.others(chosen).requests,
+    );
+    lease.announce(&mut pending);
+    Ok(lease)
+}
+
+/// Ranks the workers. Returns the best one, and the decision of a first attempt.
+fn decide(
+    router: &Router,
+    request: &Request,
+    looked_up: &Result<Lookups, Outcome>,
+    workers: &Candidates<'_>,
+    turn: u64,
+) -> Result<(WorkerNo, Decision), Rejection> {
+    let query = query(router, request, looked_up.as_ref().ok(), workers, turn);
     let mode = if router.policy == Policy::CacheAware {
-        model.routing_mode()
+        workers.model.routing_mode()
     } else {
         RoutingMode::On
     };
-    let (ranking, shadow) = rank_in_mode(router.policy, mode, &query, &workers);
+    let (ranking, shadow) = rank_in_mode(router.policy, mode, &query, workers);
     // Health can change between two checks.
     let Ranking {
         chosen,
         reason,
         runners_up,
     } = ranking.ok_or_else(|| workers.rejection())?;
-    let worker = workers.worker(chosen.worker);
+    let took_us = router.clock.now_us().saturating_sub(workers.needs.now_us);
     let decision = Decision {
-        chosen: workers.candidate(&chosen, key),
-        role: worker.peek_spec().role,
-        model: model.card().name.clone(),
-        runners_up: runners_up
-            .iter()
-            .map(|scored| workers.candidate(scored, key))
-            .collect(),
+        chosen: workers.candidate(&chosen),
+        role: workers.worker(chosen.worker).peek_spec().role,
+        model: workers.model.card().name.clone(),
+        runners_up: runners_up.iter().map(|it| workers.candidate(it)).collect(),
         policy: router.policy,
         reason,
         outcome: if mode == RoutingMode::On {
-            outcome(router, &chosen, &looked_up, &workers, &query)
+            outcome(router, &chosen, looked_up, workers, &query)
         } else {
             Outcome::Off
         },
-        prompt_tokens: key.prompt_tokens(),
-        by_tokens: request.prompt.token_count().is_some(),
+        prompt_tokens: query.sources.length().tokens(),
+        prediction: chosen.cached,
+        kind: request.prompt.kind,
+        check: workers.check,
         shadow: shadow.map(|shadow| Shadow {
             worker: workers.worker(shadow.worker).id().clone(),
-            predicted_tokens: key.reusable_tokens(shadow.depth),
-            selected_tokens: key.reusable_tokens(
-                query
-                    .overlap
-                    .map_or(0, |overlap| overlap.depth_of(chosen.worker)),
-            ),
+            predicted_tokens: shadow.cached.tokens,
+            selected_tokens: query
+                .sources
+                .at(chosen.worker, workers.trust(chosen.worker))
+                .tokens,
         }),
-        attempt: attempt.number,
-        waited: attempt.waited,
-        version: reading.version(),
+        attempt: 1,
+        waited: Duration::ZERO,
+        version: workers.reading.version(),
         view_age: router.link.view_age(),
         // Rounded up, because most decisions take about one microsecond.
-        lookup_us: request.prompt.hashing_us + router.clock.now_us().saturating_sub(now_us) + 1,
+        lookup_us: request.prompt.hashing_us + took_us + 1,
     };
-    let record = reading.worker(chosen.worker);
-    let incarnation = record.map_or_else(Incarnation::unknown, |record| record.incarnation.clone());
-    let others = reading.others(chosen.worker).requests;
-    Ok(Lease::new(
-        router,
-        request,
-        (worker, incarnation),
-        model.pool(),
-        decision,
-        others,
-    ))
+    Ok((chosen.worker, decision))
 }
 
 /// Returns the rejection of a request whose model has no pool.
@@ -351,13 +168,20 @@ pub(super) fn unknown_model(router: &Router, roster: &Roster, name: Option<&str>
 }
 
 /// Returns the holders of the prompt, or the reason why the request is routed by load.
-fn look_up(router: &Router, request: &Request, reading: &Reading) -> Result<Overlap, Outcome> {
-    let key = &request.prompt.key;
+fn look_up(
+    router: &Router,
+    request: &Request,
+    reading: &Reading,
+    pending: &Table,
+) -> Result<Lookups, Outcome> {
+    let prompt = &request.prompt;
     if !router.policy.uses_coverage() {
         return Err(Outcome::Off);
     }
-    if key.chain().is_empty() {
-        return Err(if request.prompt.is_scorable {
+    // Blocks of tokens can be shorter than those of text.
+    if prompt.key.chain().is_empty() && prompt.engine_key().is_none_or(|key| key.chain().is_empty())
+    {
+        return Err(if prompt.is_scorable {
             Outcome::TooShort
         } else {
             Outcome::Unscorable
@@ -367,26 +191,27 @@ fn look_up(router: &Router, request: &Request, reading: &Reading) -> Result<Over
         return Err(Outcome::Stale);
     }
     let _span = debug_span!(target: "covey::decision", "lookup").entered();
-    Ok(reading.lookup(key.keyspace(), key.chain()))
+    Ok(Lookups::new(prompt, reading, pending))
 }
 
 fn query<'a>(
     router: &Router,
     request: &Request,
-    overlap: Option<&'a Overlap>,
+    lookups: Option<&'a Lookups>,
     workers: &Candidates<'_>,
     turn: u64,
 ) -> Query<'a> {
     let key = &request.prompt.key;
-    let depth = overlap
-        .and_then(|overlap| overlap.steps().first())
-        .map_or(0, |step| step.depth as usize);
-    let last_cached = depth.checked_sub(1).and_then(|at| key.chain().get(at));
+    let is_checked = workers.check == Some(CheckState::Passed);
+    let sources = Sources::new(&request.prompt, lookups, workers.model.pool(), is_checked);
+    // Samples of one prompt arrive together. They continue its prefix, and do not make it a shared one.
+    let is_pending = sources.pending.deepest().0 > sources.placed.deepest().0;
+    let deepest = sources.placed.steps.first().filter(|_| !is_pending);
+    let last_cached = deepest.and_then(|step| key.chain().get(step.depth as usize - 1));
     let external_share = workers.model.pool().state.averages.external_share();
     let affinity_key = key.affinity_key().filter(|_| workers.counts_external);
     Query {
-        overlap,
-        length: key.length(),
+        sources,
         uses: last_cached.map_or(1, |block| {
             router.shared_prefixes.count(*block, workers.needs.now_us)
         }),
@@ -422,7 +247,7 @@ fn rank_in_mode(
         rank(
             policy,
             &Query {
-                overlap: None,
+                sources: Sources::empty(query.sources.length()),
                 uses: 1,
                 fallback: None,
                 ..*query
@@ -442,24 +267,31 @@ fn rank_in_mode(
 fn outcome(
     router: &Router,
     chosen: &Scored,
-    looked_up: &Result<Overlap, Outcome>,
+    looked_up: &Result<Lookups, Outcome>,
     workers: &Candidates<'_>,
     query: &Query<'_>,
 ) -> Outcome {
-    let overlap = match looked_up {
+    let lookups = match looked_up {
         Err(Outcome::Off) if router.policy == Policy::Sticky && query.session.is_some() => {
             return Outcome::Sticky;
         }
         Err(outcome) => return *outcome,
         Ok(_) if router.link.view().is_clock_off() => return Outcome::Clock,
-        Ok(overlap) => overlap,
+        Ok(lookups) => lookups,
     };
-    let mut holders = overlap.steps().iter().flat_map(|step| step.iter());
-    if chosen.depth > 0 {
+    let sources = query.sources.all();
+    let holders = || {
+        sources
+            .iter()
+            .flat_map(|source| source.steps)
+            .flat_map(Step::iter)
+    };
+    let has_blocks = |holder| query.sources.at(holder, workers.trust(holder)).tokens > 0;
+    if chosen.cached.tokens > 0 {
         Outcome::Hit
-    } else if holders.any(|holder| workers.is_eligible(holder)) {
+    } else if holders().any(|holder| workers.is_eligible(holder) && has_blocks(holder)) {
         Outcome::Miss
-    } else if overlap.is_partly_hidden() || !overlap.steps().is_empty() {
+    } else if lookups.is_partly_hidden() || holders().any(|holder| !workers.is_eligible(holder)) {
         Outcome::Unscorable
     } else {
         Outcome::None

@@ -21,9 +21,13 @@ mod block_sizes;
 mod external_load;
 mod leases;
 mod pace;
+mod pending;
+mod placements;
 mod pools;
 mod rig;
 mod routing_mode;
+#[cfg(feature = "tokens")]
+mod self_check;
 
 use self::rig::Rig;
 
@@ -134,6 +138,7 @@ fn a_single_gateway_routes_the_next_turn_to_the_same_worker() {
         );
         // The chain consists of 1,600 bytes of the prompt and 48 bytes of the response.
         assert_eq!(next.chosen.predicted_tokens, (1_600 + 48) / 4);
+        lease.finish(End::Failed);
     }
 }
 
@@ -175,14 +180,13 @@ fn a_rejected_request_is_not_placed() {
         .expect("one is left");
     assert_ne!(retried.worker().no(), tried[0]);
     assert_eq!(rig.placed_workers(), []);
-    retried.sent();
-    retried.sent();
+    retried.first_token();
+    retried.first_token();
     assert_eq!(
         rig.placed_workers(),
         [retried.worker().id().clone()],
         "only the first call has an effect"
     );
-    retried.first_token();
     retried.finish(End::Failed);
     assert_eq!(
         rig.placed_workers().len(),
@@ -215,10 +219,9 @@ fn outcomes_describe_the_selected_worker() {
             ..Attempt::default()
         },
     );
-    assert_eq!(
-        retried.expect("two are left").decision().outcome,
-        Outcome::Unscorable
-    );
+    let retried = retried.expect("two are left");
+    assert_eq!(retried.decision().outcome, Outcome::Unscorable);
+    retried.finish(End::Failed);
     router.probes().record_unreachable(&holder);
     assert_eq!(rig.outcome(&prompt(1)), Outcome::Unscorable);
     assert!(is_held(), "it is still held");
@@ -233,6 +236,7 @@ fn outcomes_describe_the_selected_worker() {
         .collect();
     assert_eq!(rig.outcome(&other), Outcome::Miss);
     drop(busy);
+    rig.wait_ms(30_000);
     let before = router.link().incarnation(holder.id());
     assert!(router.link().submit(Local::RaiseIncarnation {
         worker: holder.id().clone()
@@ -310,7 +314,13 @@ fn a_stale_view_is_not_used() {
     let (router, _) = on_a_clock(config(&["a"]));
     let silent = Arc::new(Mutex::new(Duration::ZERO));
     router.link().connect(Silent(Arc::clone(&silent)));
-    let outcome = || route(&router, &key(&prompt(1))).decision().outcome;
+    let seeds = std::cell::Cell::new(0);
+    // Each request leaves a pending prompt.
+    let outcome = || {
+        route(&router, &key(&prompt(seeds.replace(seeds.get() + 1))))
+            .decision()
+            .outcome
+    };
     assert_eq!(outcome(), Outcome::Stale, "nothing fed it yet");
     let mut rig = Rig::over(Arc::clone(&router), Arc::default(), ReplicaId(1));
     rig.pump();
@@ -409,7 +419,7 @@ fn a_restarted_worker_has_no_coverage() {
     assert_eq!(before.worker().id(), holder.id());
     rig.probe(holder.id().name(), "boot-2");
     assert_eq!(rig.outcome(&prompt(1)), Outcome::None);
-    before.sent();
+    before.first_token();
     rig.pump();
     assert_eq!(
         rig.outcome(&prompt(1)),
@@ -425,7 +435,6 @@ fn a_full_queue_does_not_fail_requests() {
         ..config(&["a"])
     });
     let mut lease = route(&router, &key(&prompt(1)));
-    lease.sent();
     lease.first_token();
     router.link().connect(|_| false);
     lease.finish(End::Completed);

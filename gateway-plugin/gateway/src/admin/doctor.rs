@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use axum::Json;
 use axum::extract::State;
-use covey::fleet::{Diagnosis, FeedState, ModelCard, Models, Pool};
+use covey::fleet::{Diagnosis, FeedState, Mismatch, ModelCard, Models, Pool};
 use covey::{ANY_MODEL, Router, Worker};
 use covey_mesh::status::Status;
 use serde::{Deserialize, Serialize};
@@ -31,6 +31,48 @@ pub struct ModelDoctor {
     pub flag: Option<u32>,
     /// Number of workers that report the block size in their events.
     pub learned_from: usize,
+    /// Mean size of 100 tokens in its texts, as learned from the reported usage, in bytes.
+    #[serde(default)]
+    pub bytes_per_100_tokens: u64,
+}
+
+/// Result of the self-check of KV events for a pool and a kind of request.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct CheckDoctor {
+    /// Base model of the pool.
+    pub model: String,
+    /// Class of the requests.
+    pub kind: String,
+    /// `passed` or `failed`.
+    pub state: String,
+    /// Number of checks that have passed.
+    pub passed: u64,
+    /// Number of checks that have failed.
+    pub failed: u64,
+    /// Likely cause, if the state is `failed`.
+    pub cause: Option<Mismatch>,
+    /// Observation that shows the cause.
+    pub evidence: String,
+    /// Action that corrects it.
+    pub remedy: String,
+}
+
+impl CheckDoctor {
+    fn all(pool: &Arc<Pool>) -> impl Iterator<Item = Self> {
+        pool.checks().map(|(kind, result)| {
+            let cause = result.state.cause();
+            Self {
+                model: ModelCard::base(pool.name()).id(),
+                kind: kind.to_string(),
+                state: result.state.name().to_owned(),
+                passed: result.passed,
+                failed: result.failed,
+                cause,
+                evidence: result.evidence,
+                remedy: cause.map_or("", Mismatch::remedy).to_owned(),
+            }
+        })
+    }
 }
 
 /// Predictions for a worker.
@@ -55,6 +97,12 @@ pub struct WorkerDoctor {
     pub is_disputed: bool,
     /// Completeness of its KV events.
     pub feed: FeedState,
+    /// Whether it has computed prompts for which no events have arrived.
+    #[serde(default)]
+    pub is_feed_late: bool,
+    /// Part of the predicted tokens that this gateway subtracts because of its reports, in percent.
+    #[serde(default)]
+    pub lowered_percent: u64,
     /// Block size by its events.
     pub block_tokens: Option<u32>,
     /// Results of its last requests.
@@ -75,6 +123,9 @@ pub struct DoctorReport {
     pub models_without_workers: BTreeSet<String>,
     /// All pools.
     pub models: Vec<ModelDoctor>,
+    /// Results of the self-check, for the kinds of requests that were checked.
+    #[serde(default)]
+    pub checks: Vec<CheckDoctor>,
     /// All workers.
     pub workers: Vec<WorkerDoctor>,
     /// Number of requests that were looked up by text although there is a block size in tokens, by reason.
@@ -94,6 +145,7 @@ impl DoctorReport {
                 .of(pool.workers())
                 .filter_map(|worker| worker.event_block_tokens())
                 .count(),
+            bytes_per_100_tokens: (pool.bytes_per_token() * 100.0).round() as u64,
         };
         let untokenized = router.untokenized().filter(|(_, count)| *count > 0);
         let other_blocks = (router.mesh_events().of("other_block_size", "") > 0).then(|| {
@@ -103,6 +155,7 @@ impl DoctorReport {
             warnings: warnings(status).into_iter().chain(other_blocks).collect(),
             models_without_workers: without_workers(config, roster.models()),
             models: roster.models().pools().map(model).collect(),
+            checks: roster.models().pools().flat_map(CheckDoctor::all).collect(),
             workers: roster
                 .workers()
                 .map(|worker| WorkerDoctor::of(router, worker))
@@ -116,12 +169,13 @@ impl DoctorReport {
     /// Returns whether an operator has to act. A model without workers does not count, because it
     /// may be scaled to zero.
     pub(crate) fn needs_attention(&self) -> bool {
-        self.workers.iter().any(|worker| {
-            worker.up == Some(false)
-                || worker.is_stalled
-                || worker.is_disputed
-                || worker.diagnosis.mismatch.is_some()
-        })
+        self.checks.iter().any(|check| check.cause.is_some())
+            || self.workers.iter().any(|worker| {
+                worker.up == Some(false)
+                    || worker.is_stalled
+                    || worker.is_disputed
+                    || worker.diagnosis.mismatch.is_some()
+            })
     }
 }
 
@@ -173,6 +227,8 @@ impl WorkerDoctor {
             is_stalled: worker.health().is_stalled(),
             is_disputed: worker.is_disputed(router.clock().now_us()),
             feed,
+            is_feed_late: feed != FeedState::None && !worker.has_current_events(),
+            lowered_percent: ((1.0 - worker.correction().factor) * 100.0).round() as u64,
             block_tokens: worker.event_block_tokens(),
             remedy: diagnosis
                 .mismatch

@@ -23,7 +23,7 @@ use axum::routing::{get, post};
 use tokio::task::spawn_blocking;
 
 pub use decisions::DecisionsReport;
-pub use doctor::{DoctorReport, ModelDoctor, WorkerDoctor};
+pub use doctor::{CheckDoctor, DoctorReport, ModelDoctor, WorkerDoctor};
 pub use fleet::{PoolReport, WorkerReport};
 pub use report::{MeshReport, Quantiles};
 

@@ -8,7 +8,7 @@ use super::args::DoctorArgs;
 use super::client::{AdminClient, ToolError};
 use super::fleet::models;
 use crate::admin::printable::printable_report;
-use crate::admin::{DoctorReport, ModelDoctor, WorkerDoctor};
+use crate::admin::{CheckDoctor, DoctorReport, ModelDoctor, WorkerDoctor};
 
 /// Requests the report of a gateway. Returns whether nothing needs attention, and the text to print.
 ///
@@ -48,6 +48,10 @@ fn text(report: &DoctorReport) -> String {
     }
     for model in &report.models {
         let _ = writeln!(text, "model {}: {}", model.model, model_text(model));
+        let checks = report.checks.iter();
+        for check in checks.filter(|check| check.model == model.model) {
+            check_text(&mut text, check);
+        }
     }
     for (reason, count) in &report.untokenized {
         let _ = writeln!(
@@ -85,7 +89,31 @@ fn model_text(model: &ModelDoctor) -> String {
             format!("blocks of {used} tokens by the KV events of {workers} workers")
         }
     };
-    format!("{} workers; {tokenizer}; {blocks}", model.workers)
+    let (workers, bytes) = (model.workers, model.bytes_per_100_tokens as f64 / 100.0);
+    format!("{workers} workers; {tokenizer}; {blocks}; {bytes:.1} bytes per token")
+}
+
+fn check_text(text: &mut String, check: &CheckDoctor) {
+    let CheckDoctor {
+        kind,
+        passed,
+        failed,
+        evidence,
+        remedy,
+        ..
+    } = check;
+    let counts = format!(
+        "{passed} of {} prompts were found in the KV events",
+        passed + failed
+    );
+    let _ = match check.cause {
+        None => writeln!(text, "  self-check of {kind} requests: passed; {counts}"),
+        Some(cause) => writeln!(
+            text,
+            "  self-check of {kind} requests: failed ({cause}), so placements are used; {counts}\n    \
+             {evidence}\n    to do: {remedy}"
+        ),
+    };
 }
 
 fn worker_text(text: &mut String, worker: &WorkerDoctor) {
@@ -97,6 +125,7 @@ fn worker_text(text: &mut String, worker: &WorkerDoctor) {
     };
     let feed = match worker.feed {
         FeedState::None => "no KV events",
+        _ if worker.is_feed_late => "KV events late, so placements are used",
         FeedState::Partial => "KV events incomplete",
         FeedState::Complete => "KV events complete",
     };
@@ -111,14 +140,22 @@ fn worker_text(text: &mut String, worker: &WorkerDoctor) {
             requests,
             reported,
             exact,
+            close,
             predicted_tokens,
             reported_tokens,
             ..
         } = diagnosis;
         let _ = writeln!(
             text,
-            "  last {requests} requests: {reported} with reported cached tokens, {exact} of them predicted exactly; \
+            "  last {requests} requests: {reported} with reported cached tokens, {exact} of them predicted exactly and {close} closely; \
              {predicted_tokens} tokens predicted, {reported_tokens} reported"
+        );
+    }
+    if worker.lowered_percent > 0 {
+        let _ = writeln!(
+            text,
+            "  its predictions are lowered by {} %, because it keeps reporting far fewer cached tokens",
+            worker.lowered_percent
         );
     }
     if worker.is_disputed {

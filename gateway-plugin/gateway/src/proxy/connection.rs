@@ -8,7 +8,6 @@
 use std::collections::HashMap;
 use std::future::poll_fn;
 use std::pin::{Pin, pin};
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
 use std::task::{Context, Poll};
 use std::time::{Duration, Instant};
@@ -52,19 +51,17 @@ impl Connection {
         })
     }
 
-    /// Sends a request and returns the response. Sets `is_written` when the connection has the request.
+    /// Sends a request and returns the response.
     ///
     /// # Errors
     /// Contains the request if nothing of it was sent.
     pub(crate) async fn send(
         &mut self,
         request: Request<WorkerBody>,
-        is_written: &AtomicBool,
     ) -> Result<Response<Incoming>, TrySendError<Request<WorkerBody>>> {
         let mut response = pin!(self.sender.try_send_request(request));
         poll_fn(|cx| {
             drive(&mut self.driver, cx);
-            is_written.store(true, Ordering::Relaxed);
             response.as_mut().poll(cx)
         })
         .await

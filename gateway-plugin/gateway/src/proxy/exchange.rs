@@ -1,9 +1,6 @@
 //! Sends a request to one worker, and passes the response on. Further attempts are made in [`super::forward`].
 
-use std::future::{pending, poll_fn};
-use std::sync::atomic::{AtomicBool, Ordering};
-use std::task::Poll;
-use std::time::Duration;
+use std::future::pending;
 
 use axum::http::StatusCode;
 use bytes::Bytes;
@@ -22,8 +19,6 @@ use crate::http::fault::Fault;
 use crate::http::headers;
 use crate::http::upload::Upload;
 
-/// Time after which a non-streaming request counts as accepted by its engine. Engines reject invalid requests sooner.
-const ACCEPTED: Duration = Duration::from_millis(20);
 /// Size of the events before the first token up to which the head of a stream is held back.
 const HELD_BYTES_MAX: usize = 1 << 20;
 
@@ -95,27 +90,9 @@ async fn start(
     let request = outgoing
         .request(&observer.worker().spec(), body)
         .map_err(|fault| Failed::new(fault, "the URI is too long"))?;
-    let is_non_streaming = dispatch.request().api.is_some() && !dispatch.request().is_stream;
-    let is_written = AtomicBool::new(false);
-    let accepted = async {
-        // This is polled after each progress of the request.
-        let is_sent = || is_non_streaming && is_written.load(Ordering::Relaxed);
-        poll_fn(|_| {
-            if is_sent() {
-                Poll::Ready(())
-            } else {
-                Poll::Pending
-            }
-        })
-        .await;
-        sleep(ACCEPTED).await;
-        observer.sent();
-        pending().await
-    };
     let response = tokio::select! {
         biased;
-        response = upstream.send(request, &is_written) => response.map_err(|failure| Failed::new(failure.fault, failure.detail)),
-        never = accepted => never,
+        response = upstream.send(request) => response.map_err(|failure| Failed::new(failure.fault, failure.detail)),
         () = lost(prefilled.as_deref_mut()) => Err(Failed::transfer(Fault::Transfer)),
     };
     let (head, mut body) = response?.into_parts();

@@ -113,13 +113,6 @@ impl Observer {
             .is_some_and(|lease| !lease.has_first_token())
     }
 
-    /// Records that the worker has the request and did not reject it.
-    pub(crate) fn sent(&mut self) {
-        if let Some(lease) = &mut self.lease {
-            lease.sent();
-        }
-    }
-
     /// Records that another worker took the request.
     pub(crate) fn moved(&mut self, lease: Lease) {
         self.record_end(Ending::Failed(Fault::Busy));

@@ -12,7 +12,6 @@
 
 use std::future::pending;
 use std::sync::Arc;
-use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
 use axum::http::StatusCode;
@@ -266,9 +265,8 @@ async fn send(
     matters: impl Fn() -> bool,
 ) -> Result<Bytes, Option<StatusCode>> {
     let mut silence = SilenceTimeout::new(observer.router(), observer.worker());
-    let is_written = AtomicBool::new(false);
     let exchange = async {
-        let response = upstream.send(request, &is_written).await;
+        let response = upstream.send(request).await;
         let (head, body) = response
             .map_err(|failure| (failure.fault, failure.detail))?
             .into_parts();

@@ -4,7 +4,6 @@
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
-use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
 use axum::http::{HeaderMap, Method, Response, StatusCode};
@@ -102,7 +101,7 @@ async fn reset(
         let request = outgoing
             .request(engine, None)
             .map_err(|fault| fault.name().to_owned())?;
-        let response = upstream.send(request, &AtomicBool::new(false)).await;
+        let response = upstream.send(request).await;
         let (head, body) = response.map_err(|failure| failure.detail)?.into_parts();
         let body = Limited::new(body, RESPONSE_BYTES_MAX).collect().await;
         let body = body.map_err(|error| error.to_string())?.to_bytes();

@@ -5,7 +5,6 @@
 use std::error::Error;
 use std::future::poll_fn;
 use std::sync::Arc;
-use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
 use axum::http::header::{HOST, HeaderValue};
@@ -56,14 +55,13 @@ impl Upstream {
         Self { connector, idle }
     }
 
-    /// Sends a request to the worker in its URI and returns the response. Sets `is_written` when a connection has the request.
+    /// Sends a request to the worker in its URI and returns the response.
     ///
     /// # Errors
     /// [`Failure`] if there is no response.
     pub(crate) async fn send(
         &self,
         mut request: Request<WorkerBody>,
-        is_written: &AtomicBool,
     ) -> Result<Response<Received>, Failure> {
         let uri = std::mem::take(request.uri_mut());
         request.headers_mut().insert(HOST, host(&uri));
@@ -80,7 +78,7 @@ impl Upstream {
                 Some(connection) => connection,
                 None => self.connect(uri.clone()).await?,
             };
-            let mut error = match connection.send(request, is_written).await {
+            let mut error = match connection.send(request).await {
                 Ok(response) => {
                     return Ok(response
                         .map(|incoming| Received::new(incoming, address, connection, &self.idle)));

@@ -16,7 +16,9 @@ use crate::http::request_id::RequestId;
 use covey::Decision;
 
 pub(crate) use self::entry::{Ending, Entry};
-pub use self::shown::{AnswerShown, CandidateShown, DecisionShown, ShadowShown, ViewShown};
+pub use self::shown::{
+    AnswerShown, CandidateShown, DecisionShown, ShadowShown, SourcesShown, ViewShown,
+};
 
 /// Maximum number of decisions that are returned for one request ID. Clients can use an ID for many requests.
 const PER_REQUEST_MAX: usize = 32;

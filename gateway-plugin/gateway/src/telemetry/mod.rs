@@ -12,7 +12,7 @@ pub(crate) mod trace;
 
 pub use counters::{Counters, Latency, TokenSums};
 pub use decisions::{
-    AnswerShown, CandidateShown, DecisionShown, Decisions, ShadowShown, ViewShown,
+    AnswerShown, CandidateShown, DecisionShown, Decisions, ShadowShown, SourcesShown, ViewShown,
 };
 pub use record::ACCESS_TARGET;
 #[cfg(feature = "otel")]

@@ -232,7 +232,10 @@ async fn warm_up(gateway: &TestGateway) -> Vec<(RequestKey, WorkerId)> {
         let key = RequestKey::of_bytes(&keyspace, hash_key, b"", url.repeat(50).as_bytes());
         let mut request = Request::hashed(key.clone());
         request.subset = Some(Subset::new(move |other| other == url));
-        router.route(&Arc::new(request)).expect("usable").sent();
+        router
+            .route(&Arc::new(request))
+            .expect("usable")
+            .first_token();
         warm.push((key, worker.id().clone()));
     }
     until("the prompts are placed", || {

@@ -9,7 +9,8 @@ fn seen(predicted: u64, reported: u64) -> Observation {
         predicted_tokens: predicted,
         reported_tokens: Some(reported),
         block_tokens: 16,
-        is_scoped: false,
+        is_estimate: false,
+        kind: RequestKind::Chat,
     }
 }
 
@@ -89,7 +90,7 @@ fn differences_of_salted_requests_only_show_the_salt() {
     let mixed = |i: u64| match i % 2 {
         0 => seen(160, 160),
         _ => Observation {
-            is_scoped: true,
+            kind: RequestKind::Salted,
             ..seen(0, 160)
         },
     };
@@ -99,7 +100,7 @@ fn differences_of_salted_requests_only_show_the_salt() {
     );
     // If all requests differ, the salt is not the cause.
     let all = (0..20).map(|i| Observation {
-        is_scoped: i % 2 == 0,
+        kind: [RequestKind::Salted, RequestKind::Chat][i as usize % 2],
         ..seen(0, 160)
     });
     assert_eq!(named(FeedState::None, all), Some(Mismatch::Unknown));
@@ -116,6 +117,10 @@ fn missing_hits_of_a_complete_feed_show_wrong_events() {
     );
     assert_eq!(
         named(FeedState::None, (0..20).map(|_| seen(160, 0))),
+        Some(Mismatch::NotCached)
+    );
+    assert_eq!(
+        named(FeedState::None, (0..20).map(|_| seen(160, 112))),
         Some(Mismatch::Unknown)
     );
 }

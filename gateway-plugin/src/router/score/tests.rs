@@ -7,6 +7,7 @@ use covey_mesh::input::Load;
 use super::*;
 use crate::fleet::WorkerNo;
 use crate::index::Overlap;
+use crate::request::PromptLength;
 
 mod guards;
 mod partitioned;
@@ -64,6 +65,10 @@ impl Workers for Numbers {
         !self.down.contains(&worker.0)
     }
 
+    fn trust(&self, _: WorkerNo) -> Trust {
+        Trust::default()
+    }
+
     fn own_load(&self, worker: WorkerNo) -> Load {
         self.own[worker.0 as usize]
     }
@@ -103,10 +108,21 @@ fn prompt(blocks: u64) -> PromptLength {
     PromptLength::new(&keyspace, blocks * 256)
 }
 
+/// Returns the sources of a prompt of `blocks` blocks that has only placements.
+fn placed(overlap: Option<&Overlap>, blocks: u64) -> Sources<'_> {
+    let mut sources = Sources::empty(prompt(blocks));
+    sources.placed.steps = overlap.map_or(&[], Overlap::steps);
+    sources
+}
+
+/// Returns the blocks of the prompt that the worker has.
+fn depth(scored: &Scored) -> u32 {
+    scored.cached.tokens.div_ceil(64) as u32
+}
+
 fn query(overlap: Option<&Overlap>) -> Query<'_> {
     Query {
-        overlap,
-        length: prompt(100),
+        sources: placed(overlap, 100),
         uses: 1,
         session: None,
         fallback: None,
@@ -156,7 +172,7 @@ fn the_deepest_holder_is_selected_unless_its_queue_exceeds_the_saved_tokens() {
     (fleet.others[3], fleet.others[5]) = (queued(180 * 64), queued(180 * 64));
     let choice =
         rank(Policy::CacheAware, &query(Some(&overlap)), &fleet, 1).expect("all are eligible");
-    assert_eq!((choice.chosen.depth, choice.reason), (0, Reason::Lighter));
+    assert_eq!((depth(&choice.chosen), choice.reason), (0, Reason::Lighter));
 }
 
 #[test]
@@ -192,7 +208,7 @@ fn a_restarted_worker_gets_requests_with_a_common_prefix() {
     let worker = |uses| {
         let query = Query {
             uses,
-            length: prompt(10),
+            sources: placed(Some(&overlap), 10),
             ..query(Some(&overlap))
         };
         rank(Policy::CacheAware, &query, &fleet, 1)

@@ -4,15 +4,13 @@ use proptest::prelude::*;
 
 use super::*;
 
-/// Hazard: other gateways do not find a long prompt while it is computed.
 #[test]
-fn prompts_are_placed_on_acceptance_and_queued_until_the_response_starts() {
+fn prompts_are_queued_until_the_first_token() {
     let rig = Rig::with_workers(Policy::CacheAware, &["a"]);
     let key = key(&prompt(1));
     let load = || worker(&rig.router, "a").own_load();
     let mut lease = rig.route(&key);
-    lease.sent();
-    assert_eq!(rig.placed_workers(), [id("a")]);
+    lease.responded(200);
     assert_eq!(
         load(),
         Load {
@@ -46,12 +44,13 @@ fn a_request_that_ends_before_the_first_token_leaves_no_load() {
         let rig = Rig::with_workers(Policy::CacheAware, &["a"]);
         let key = key(&prompt(1));
         let mut lease = rig.route(&key);
-        lease.sent();
+        lease.responded(200);
         match end {
             None => drop(lease),
             Some(end) => lease.finish(end),
         }
-        assert_eq!(rig.placed_workers(), [id("a")], "{end:?}");
+        let placed = usize::from(end == Some(End::Completed));
+        assert_eq!(rig.placed_workers().len(), placed, "{end:?}");
         assert_eq!(
             worker(&rig.router, "a").own_load(),
             Load::default(),
@@ -74,7 +73,7 @@ proptest! {
             } else {
                 let at = which.index(open.len());
                 match what {
-                    2 => open[at].sent(),
+                    2 => open[at].responded(200),
                     3 => open.swap_remove(at).finish(End::Completed),
                     4 => open.swap_remove(at).finish(End::Failed),
                     5 => open[at].first_token(),
@@ -96,6 +95,18 @@ proptest! {
         prop_assert_eq!(sampled.len(), 3);
         prop_assert!(sampled.iter().all(|(_, load)| *load == Load::default()));
     }
+}
+
+#[test]
+fn each_sequence_of_a_request_counts_as_load() {
+    let rig = Rig::with_workers(Policy::CacheAware, &["a"]);
+    let body = serde_json::json!({"prompt": "a".repeat(400), "n": 64}).to_string();
+    let request = rig.router.read(Some(Api::Completions), body.as_bytes());
+    let lease = rig.router.route(&Arc::new(request)).expect("a is eligible");
+    let load = || worker(&rig.router, "a").own_load();
+    assert_eq!((load().requests, load().queued_tokens), (64, 100));
+    drop(lease);
+    assert_eq!(load(), Load::default());
 }
 
 /// Hazard: load is reported late, or for each part of a response.

@@ -9,6 +9,8 @@ pub(super) struct Rig {
     pub(super) host: MeshHost,
     pub(super) submitted: Arc<Mutex<Vec<Local>>>,
     pub(super) now: MonoTime,
+    /// Time of the router, unless a test has given it another clock.
+    now_us: Arc<AtomicU64>,
 }
 
 impl Rig {
@@ -24,6 +26,17 @@ impl Rig {
         let mut rig = Self::over(router, submitted, ReplicaId(1));
         rig.pump();
         rig
+    }
+
+    /// Does the same with a clock that only [`Self::wait_ms`] advances.
+    pub(super) fn new(config: Config) -> Self {
+        let now_us = Arc::new(AtomicU64::new(1));
+        let read = Arc::clone(&now_us);
+        let clock = Clock::new(move || read.load(Ordering::Relaxed));
+        Self {
+            now_us,
+            ..Self::on(clock, config)
+        }
     }
 
     pub(super) fn over(
@@ -48,18 +61,16 @@ impl Rig {
             host,
             submitted,
             now,
+            now_us: Arc::default(),
         }
     }
 
     /// Creates a router with probed workers.
     pub(super) fn with_workers(policy: Policy, names: &[&str]) -> Self {
-        let mut rig = Self::on(
-            Clock::default(),
-            Config {
-                policy,
-                ..config(&[])
-            },
-        );
+        let mut rig = Self::new(Config {
+            policy,
+            ..config(&[])
+        });
         rig.add_workers(names);
         rig
     }
@@ -133,17 +144,30 @@ impl Rig {
     }
 
     pub(super) fn outcome(&self, text: &[u8]) -> Outcome {
-        self.route(&key(text)).decision().outcome
+        self.decide(&hashed(&key(text))).outcome
     }
 
-    /// Serves a request and returns its worker.
-    pub(super) fn serve(&mut self, text: &[u8]) -> Arc<Worker> {
-        let mut lease = self.route(&key(text));
-        let worker = Arc::clone(lease.worker());
-        lease.sent();
-        lease.first_token();
-        lease.finish(End::Completed);
+    /// Returns the decision for a request that leaves neither load nor a pending prompt.
+    pub(super) fn decide(&self, request: &Arc<Request>) -> Decision {
+        let mut lease = self.router.route(request).expect("a worker is eligible");
+        lease.responded(400);
+        Decision::clone(lease.decision())
+    }
+
+    /// Advances the time of the router and of the node.
+    pub(super) fn wait_ms(&mut self, ms: u64) {
+        self.now_us.fetch_add(ms * 1_000, Ordering::Relaxed);
+        self.now = self.now.plus_ms(ms);
         self.pump();
+        self.router.tick();
+    }
+
+    /// Serves a request and returns its worker. Its pending prompt has ended by then.
+    pub(super) fn serve(&mut self, text: &[u8]) -> Arc<Worker> {
+        let lease = self.route(&key(text));
+        let worker = Arc::clone(lease.worker());
+        lease.finish(End::Completed);
+        self.wait_ms(1_000);
         worker
     }
 

@@ -3,11 +3,6 @@
 use super::*;
 use crate::policy::RoutingMode;
 
-/// Routes a request, and ends it before a worker has it.
-fn decide(rig: &Rig, key: &RequestKey) -> Decision {
-    Decision::clone(rig.route(key).decision())
-}
-
 #[test]
 fn shadow_mode_routes_like_off_and_reports_the_choice_of_on() {
     let now_us = Arc::new(AtomicU64::new(1));
@@ -28,7 +23,7 @@ fn shadow_mode_routes_like_off_and_reports_the_choice_of_on() {
     for nth in 0..300 {
         now_us.fetch_add(7_000, Ordering::Relaxed);
         let key = key(&prompt(nth % 23));
-        let [on, off, shadow] = rigs.each_ref().map(|rig| decide(rig, &key));
+        let [on, off, shadow] = rigs.each_ref().map(|rig| rig.decide(&hashed(&key)));
         let reported = shadow.shadow.as_ref().expect("a choice of the mesh");
         assert_eq!(
             (&shadow.chosen.worker, shadow.chosen.score, shadow.outcome),
@@ -52,7 +47,7 @@ fn shadow_mode_routes_like_off_and_reports_the_choice_of_on() {
                 ..Attempt::default()
             };
             let mut lease = rig.attempt(&key, &attempt).expect("the worker is eligible");
-            lease.sent();
+            lease.first_token();
             lease.finish(End::Completed);
             rig.pump();
         }

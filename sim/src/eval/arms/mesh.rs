@@ -47,8 +47,8 @@ const PROBE_EVERY_UNREACHABLE_US: u64 = 1_000_000;
 const EVENT_DELAY_US: u64 = 5_000;
 /// Minimum delay of a frame, and the mean of the additional random delay.
 const FRAME_DELAY_US: u64 = 250;
-/// Time until the head of the response shows that the worker has accepted the request.
-const HEAD_US: u64 = 1_000;
+/// Time after a placement at which its pending prompt has ended.
+const PENDING_US: u64 = 1_000_000;
 /// Time between the last response and the comparison of replicas.
 const SETTLE_US: u64 = 3_000_000;
 
@@ -217,9 +217,9 @@ impl MeshRouter {
                     self.handle(gateway, Input::Local(local));
                 }
             }
-            Event::Accepted { gateway, nth } => {
+            Event::Tick { gateway } => {
                 self.gateways[gateway].set_time(self.now_us);
-                self.gateways[gateway].accepted(nth);
+                self.gateways[gateway].router.tick();
                 self.drain(gateway);
             }
             Event::Probe { gateway, worker } => self.probe(gateway, worker),
@@ -433,15 +433,8 @@ impl Router for MeshRouter {
         }
     }
 
-    fn sent(&mut self, now_us: u64, arrival: &Arrival<'_>, worker: usize) {
+    fn sent(&mut self, _: u64, _: &Arrival<'_>, worker: usize) {
         self.in_flight[worker] += 1;
-        self.at(
-            now_us + LEAD_US + HEAD_US,
-            Event::Accepted {
-                gateway: arrival.gateway,
-                nth: arrival.nth,
-            },
-        );
     }
 
     fn responded(&mut self, now_us: u64, arrival: &Arrival<'_>, worker: usize, sent: &Sent) {
@@ -450,6 +443,8 @@ impl Router for MeshRouter {
         self.gateways[arrival.gateway].set_time(self.now_us);
         self.gateways[arrival.gateway].responded(arrival.nth);
         self.drain(arrival.gateway);
+        let gateway = arrival.gateway;
+        self.at(self.now_us + PENDING_US, Event::Tick { gateway });
         if self.reads_events {
             self.positions[worker] += 1;
             let lane = self.changes(&sent.touched);

@@ -3,7 +3,7 @@
 use std::fmt::Write as _;
 
 use crate::admin::decisions::DecisionsReport;
-use crate::telemetry::{AnswerShown, CandidateShown, DecisionShown};
+use crate::telemetry::{AnswerShown, CandidateShown, DecisionShown, SourcesShown};
 
 pub(super) fn text(report: &DecisionsReport) -> String {
     let decisions: Vec<String> = report
@@ -80,6 +80,8 @@ fn decision(gateway: &str, decision: &DecisionShown) -> String {
             "predicted",
             format!("{predicted} of {prompt} prompt tokens cached on {worker}"),
         ),
+        ("sources", sources_text(&decision.sources)),
+        ("KV events", events_text(&decision.sources)),
         ("response", response_text(&decision.answer)),
         ("reported", reported_text(decision)),
         (
@@ -139,6 +141,42 @@ fn candidates(decision: &DecisionShown) -> String {
         ""
     );
     out
+}
+
+fn sources_text(sources: &SourcesShown) -> String {
+    let [placed, pending, events] = [
+        sources.placed_tokens,
+        sources.pending_tokens,
+        sources.event_tokens,
+    ]
+    .map(number);
+    let text = format!(
+        "{placed} tokens by placements, {pending} by pending prompts, {events} by KV events"
+    );
+    match sources.lowered_tokens {
+        0 => text,
+        tokens => format!(
+            "{text}; lowered by {}, because the worker keeps reporting far fewer",
+            number(tokens)
+        ),
+    }
+}
+
+fn events_text(sources: &SourcesShown) -> String {
+    let (kind, cause) = (&sources.kind, sources.cause.as_deref().unwrap_or("unknown"));
+    match sources.self_check.as_deref() {
+        None => "not used: the engine's tokens are unknown (no tokenizer, or media)".to_owned(),
+        _ if sources.events_overrule => {
+            format!("overrule placements: the self-check has passed for {kind} requests")
+        }
+        Some("passed") => {
+            "only add to placements: the worker has none, or they are incomplete or late".to_owned()
+        }
+        Some("failed") => format!(
+            "only add to placements: the self-check has failed for {kind} requests ({cause}); run covey doctor"
+        ),
+        Some(_) => format!("only add to placements: no {kind} request has been checked yet"),
+    }
 }
 
 fn role_text(role: &str) -> &'static str {

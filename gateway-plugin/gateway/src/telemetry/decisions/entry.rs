@@ -5,11 +5,14 @@
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
-use super::shown::{AnswerShown, CandidateShown, DecisionShown, ShadowShown, ViewShown};
+use super::shown::{
+    AnswerShown, CandidateShown, DecisionShown, ShadowShown, SourcesShown, ViewShown,
+};
 use crate::app::clock::unix_ms;
 use crate::http::fault::Fault;
 use crate::http::request_id::RequestId;
 use covey::Decision;
+use covey::fleet::CheckState;
 use covey::index::Version;
 use covey::router::Candidate;
 
@@ -103,7 +106,13 @@ impl Entry {
             policy: decided.policy.name().to_owned(),
             reason: decided.reason.name().to_owned(),
             outcome: decided.outcome.name().to_owned(),
-            looked_up_by: if decided.by_tokens { "tokens" } else { "bytes" }.to_owned(),
+            looked_up_by: if decided.prediction.is_estimate {
+                "bytes"
+            } else {
+                "tokens"
+            }
+            .to_owned(),
+            sources: self.sources(),
             prompt_tokens: decided.prompt_tokens,
             waited_ms: millis(decided.waited),
             chosen: shown(&decided.chosen),
@@ -121,6 +130,22 @@ impl Entry {
             },
             lookup_us: decided.lookup_us,
             answer: self.answer(),
+        }
+    }
+
+    fn sources(&self) -> SourcesShown {
+        let (prediction, check) = (&self.decision.prediction, self.decision.check);
+        SourcesShown {
+            placed_tokens: prediction.placed_tokens,
+            pending_tokens: prediction.pending_tokens,
+            event_tokens: prediction.stored_tokens,
+            events_overrule: prediction.events_overrule,
+            lowered_tokens: prediction.claimed_tokens - prediction.tokens,
+            kind: self.decision.kind.to_string(),
+            self_check: check.map(|check| check.name().to_owned()),
+            cause: check
+                .and_then(CheckState::cause)
+                .map(|cause| cause.to_string()),
         }
     }
 

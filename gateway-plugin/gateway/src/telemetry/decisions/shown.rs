@@ -22,6 +22,27 @@ pub struct CandidateShown {
     pub score: u64,
 }
 
+/// The cached tokens of the prompt at the selected worker, by each source of coverage.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SourcesShown {
+    /// By placements.
+    pub placed_tokens: u64,
+    /// By pending prompts.
+    pub pending_tokens: u64,
+    /// By KV events.
+    pub event_tokens: u64,
+    /// Whether placements were ignored, because the events are proven.
+    pub events_overrule: bool,
+    /// Tokens by which the prediction was lowered, because the worker keeps reporting far fewer.
+    pub lowered_tokens: u64,
+    /// Class of the request, for the self-check of KV events.
+    pub kind: String,
+    /// `passed`, `failed` or `unchecked`; `None` if the engine's tokens of this request are unknown.
+    pub self_check: Option<String>,
+    /// Likely cause of a failed self-check.
+    pub cause: Option<String>,
+}
+
 /// The choice that the mesh would have made.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ShadowShown {
@@ -79,8 +100,11 @@ pub struct DecisionShown {
     pub reason: String,
     /// Result of the lookup, as in `x-covey-outcome`.
     pub outcome: String,
-    /// `tokens`, or `bytes` if the request has no token ids. In that case, four bytes count as one token.
+    /// `tokens` if the prediction should be exact, or `bytes` if it is an estimate from the text.
     pub looked_up_by: String,
+    /// The sources of the prediction for the selected worker.
+    #[serde(default)]
+    pub sources: SourcesShown,
     /// Length of the prompt in tokens.
     pub prompt_tokens: u64,
     /// Time in the gateway's queue, because requests waited in every engine, in milliseconds.

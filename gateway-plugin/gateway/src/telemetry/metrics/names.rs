@@ -146,6 +146,22 @@ pub(super) const UNTOKENIZED: Named = (
     "covey_gateway_untokenized_requests",
     "Requests looked up by text for lack of token ids, by reason",
 );
+pub(super) const PENDING: Named = (
+    "covey_gateway_pending_prompts",
+    "Prompts that this gateway announces until their placements arrive",
+);
+pub(super) const PENDING_DROPPED: Named = (
+    "covey_gateway_dropped_pending_prompts",
+    "Pending prompts that were dropped at the bound of a key or worker",
+);
+pub(super) const MODEL_TOKEN_SIZE: Named = (
+    "covey_model_token_size_bytes",
+    "Mean size of a token in the texts of the pool, learned from reports",
+);
+pub(super) const MODEL_SELF_CHECK: Named = (
+    "covey_model_self_check_passed",
+    "1 if KV events overrule placements for this kind of request; else 0, with the likely cause",
+);
 pub(super) const PREDICTIONS: Named = (
     "covey_gateway_prediction_requests",
     "Predictions by token ids: exact, too high (over), too low (under)",

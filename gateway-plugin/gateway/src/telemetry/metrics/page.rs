@@ -126,14 +126,28 @@ impl Page<'_> {
         labels: [&str; 2],
         values: impl IntoIterator<Item = (&'v str, &'v str, f64)>,
     ) -> Result<(), Error> {
+        let values = values.into_iter();
+        self.gauges_by(
+            named,
+            labels,
+            values.map(|(first, second, number)| ([first, second], number)),
+        )
+    }
+
+    /// Writes one gauge for each combination of values of the labels.
+    pub(super) fn gauges_by<'v, const N: usize>(
+        &mut self,
+        named: Named,
+        labels: [&str; N],
+        values: impl IntoIterator<Item = ([&'v str; N], f64)>,
+    ) -> Result<(), Error> {
         let (name, help) = named;
         let mut metric = self
             .encoder
             .encode_descriptor(name, help, None, MetricType::Gauge)?;
-        for (first, second, number) in values {
-            metric
-                .encode_family(&[(labels[0], first), (labels[1], second)])?
-                .encode_gauge(&number)?;
+        for (values, number) in values {
+            let pairs: [_; N] = std::array::from_fn(|at| (labels[at], values[at]));
+            metric.encode_family(&pairs)?.encode_gauge(&number)?;
         }
         Ok(())
     }

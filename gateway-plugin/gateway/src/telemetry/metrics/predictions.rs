@@ -3,8 +3,9 @@
 //! Not here: sums over all measured requests (`gateway`).
 
 use std::fmt::Error;
+use std::sync::Arc;
 
-use covey::fleet::Mismatch;
+use covey::fleet::{Mismatch, ModelCard, Pool, Roster};
 use covey::router::ERROR_BUCKETS_TOKENS;
 
 use super::page::{Page, flag};
@@ -28,6 +29,10 @@ pub(super) fn write(page: &mut Page<'_>, gateway: &Gateway) -> Result<(), Error>
         gateway.router().config().tokens.cached_bytes() as f64,
     )?;
     page.counters(names::UNTOKENIZED, "reason", gateway.router().untokenized())?;
+    let pending = gateway.router().pending_prompts();
+    page.gauge(names::PENDING, pending.current as f64)?;
+    page.counter(names::PENDING_DROPPED, pending.dropped)?;
+    write_pools(page, &gateway.router().roster())?;
     let outcomes = gateway.router().predictions();
     page.counters(
         names::PREDICTIONS,
@@ -52,7 +57,7 @@ pub(super) fn write(page: &mut Page<'_>, gateway: &Gateway) -> Result<(), Error>
         count,
         &buckets,
     )?;
-    let of = |worker: &std::sync::Arc<covey::Worker>| {
+    let of = |worker: &Arc<covey::Worker>| {
         let diagnosis = worker.detector().diagnose();
         (diagnosis.requests > 0).then(|| (worker.id().to_string(), diagnosis.mismatch))
     };
@@ -68,4 +73,26 @@ pub(super) fn write(page: &mut Page<'_>, gateway: &Gateway) -> Result<(), Error>
         })
     });
     page.gauges_by_two(names::WORKER_MISMATCH, ["worker", "why"], gauges)
+}
+
+/// Writes what the gateway has learned about each pool.
+fn write_pools(page: &mut Page<'_>, roster: &Roster) -> Result<(), Error> {
+    let named = |pool: &Arc<Pool>| (ModelCard::base(pool.name()).id(), Arc::clone(pool));
+    let pools: Vec<_> = roster.models().pools().map(named).collect();
+    let sizes = pools
+        .iter()
+        .map(|(model, pool)| (model.as_str(), pool.bytes_per_token()));
+    page.gauges(names::MODEL_TOKEN_SIZE, "model", sizes)?;
+    let checks = pools.iter().flat_map(|(model, pool)| {
+        pool.checks().map(|(kind, result)| {
+            let cause = result.state.cause();
+            let labels = [
+                model.as_str(),
+                kind.name(),
+                cause.map_or("none", Mismatch::name),
+            ];
+            (labels, flag(cause.is_none()))
+        })
+    });
+    page.gauges_by(names::MODEL_SELF_CHECK, ["model", "kind", "why"], checks)
 }

@@ -90,7 +90,7 @@ impl Simulation {
         let overlap = Overlap::of(&steps);
         let prompt = prompt(u64::from(blocks));
         let query = Query {
-            length: prompt,
+            sources: placed(Some(&overlap), blocks.into()),
             ..query(Some(&overlap))
         };
         let chosen = rank(
@@ -101,7 +101,7 @@ impl Simulation {
         )
         .expect("all are up")
         .chosen;
-        let uncached = prompt.tokens() - prompt.reusable_tokens(chosen.depth);
+        let uncached = prompt.tokens() - chosen.cached.tokens;
         let at = chosen.worker.0 as usize;
         self.queues[at].push_back(Job {
             session,
@@ -198,7 +198,7 @@ fn one_block_more_of_a_common_prefix_does_not_attract_requests() {
                 mix(random),
             )
             .expect("all are up");
-            fleet.send(&choice, u64::from(100 - choice.chosen.depth) * 64);
+            fleet.send(&choice, u64::from(100 - depth(&choice.chosen)) * 64);
         }
         let requests: Vec<u32> = fleet.own.iter().map(|load| load.requests).collect();
         assert!(
@@ -290,5 +290,5 @@ fn prompts_of_few_workers_move_later_than_common_ones() {
     );
     // Each queue exceeds the saved tokens, but not their weighted number.
     (0..3).for_each(|holder| fleet.others[holder] = queued(75 * 64));
-    assert!(chosen(&fleet, &many[..2]).depth == 60 && chosen(&fleet, &many).depth == 0);
+    assert!(depth(&chosen(&fleet, &many[..2])) == 60 && depth(&chosen(&fleet, &many)) == 0);
 }

@@ -25,7 +25,7 @@ fn isolated_gateways_select_the_same_worker_for_a_prompt() {
     for random in 0..200 {
         let choice = choice(&fleet, None, 0.5, mix(random));
         assert_eq!(
-            (choice.chosen.worker, choice.reason, choice.chosen.depth),
+            (choice.chosen.worker, choice.reason, depth(&choice.chosen)),
             (fallback, Reason::Fallback, 0)
         );
         assert_eq!(

@@ -23,9 +23,9 @@ pub(super) enum Event {
     Load {
         gateway: usize,
     },
-    Accepted {
+    /// The router ends pending prompts and runs self-checks. Real gateways do that all the time.
+    Tick {
         gateway: usize,
-        nth: usize,
     },
     Probe {
         gateway: usize,

@@ -288,17 +288,9 @@ impl Gateway {
         selected
     }
 
-    /// The worker has accepted a request.
-    pub(super) fn accepted(&mut self, nth: usize) {
-        if let Some(lease) = self.in_flight.get_mut(&nth) {
-            lease.sent();
-        }
-    }
-
     /// The worker has sent the response.
     pub(super) fn responded(&mut self, nth: usize) {
         if let Some(mut lease) = self.in_flight.remove(&nth) {
-            lease.sent();
             lease.first_token();
             lease.finish(End::Completed);
         }

@@ -1,0 +1,67 @@
+//! [`Placement`]: the blocks of a request that become coverage of its worker.
+//!
+//! Upholds I14: a placement is not much larger than what the engine has computed. A client can send fields that the
+//! engine ignores, or let it truncate the prompt, and must not displace the coverage of others by that.
+
+use std::sync::Arc;
+
+use covey_crdt::hash::BlockHash;
+use covey_crdt::id::{Incarnation, WorkerId};
+use covey_crdt::limits::BYTES_PER_TOKEN;
+
+use super::mesh_link::MeshLink;
+use crate::request::{Answer, Prompt, Request};
+
+/// Highest plausible mean size of a token. Indented code has 6 bytes.
+const BYTES_PER_TOKEN_MAX: u64 = 2 * BYTES_PER_TOKEN;
+
+/// A request at a worker that has computed its prompt.
+pub(super) struct Placement {
+    pub(super) request: Arc<Request>,
+    pub(super) worker: WorkerId,
+    pub(super) incarnation: Incarnation,
+    /// Length of the prompt by the worker; 0 if it has reported none.
+    pub(super) reported_tokens: u64,
+    pub(super) context_tokens: u64,
+}
+
+impl Placement {
+    /// Publishes the prompt, and the output if there is one.
+    pub(super) fn publish(self, link: &Arc<MeshLink>, output: Option<Answer>) {
+        match output {
+            Some(output) if self.request.prompt.is_slow_to_extend(&output) => {
+                let later = Arc::clone(link);
+                link.offload(Box::new(move || self.place(&later, Some(&output))));
+            }
+            Some(_) | None => self.place(link, output.as_ref()),
+        }
+    }
+
+    fn place(&self, link: &MeshLink, output: Option<&Answer>) {
+        let prompt = &self.request.prompt;
+        let (keyspace, chain) = (prompt.key.keyspace(), prompt.key.chain());
+        let blocks_max = self.units_max(prompt) / u64::from(keyspace.block_units);
+        let chain: Arc<[BlockHash]> = match output {
+            _ if blocks_max < chain.len() as u64 => chain[..blocks_max as usize].into(),
+            Some(output) => prompt.extended(output),
+            None => Arc::clone(chain),
+        };
+        link.place(&self.worker, &self.incarnation, keyspace, chain);
+    }
+
+    /// Returns the largest length of the prompt that the engine can have computed, in the unit of its keyspace.
+    fn units_max(&self, prompt: &Prompt) -> u64 {
+        let context_bytes = self.context_tokens.saturating_mul(BYTES_PER_TOKEN);
+        match (prompt.key.length().is_text(), self.reported_tokens) {
+            (false, 0) => self.context_tokens,
+            (false, tokens) => tokens,
+            (true, 0) => context_bytes,
+            (true, tokens) => {
+                let text_bytes = tokens.saturating_mul(BYTES_PER_TOKEN_MAX);
+                // The estimate for media can be far above the tokens of this model.
+                let with_media = text_bytes.saturating_add(prompt.media_bytes);
+                with_media.min(context_bytes.max(text_bytes))
+            }
+        }
+    }
+}

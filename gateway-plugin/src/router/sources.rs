@@ -1,0 +1,178 @@
+//! [`Sources`]: what placements, pending prompts and KV events say about one prompt, and how they are combined.
+//!
+//! Upholds I13: events overrule placements only after the self-check, and only at workers whose feed is exact and
+//! current. Everywhere else, the best of the three counts, so wrong tokens cost nothing.
+
+use covey_crdt::change::Coverage;
+
+use super::decision::Prediction;
+use super::pending::Table;
+use crate::fleet::{Correction, Pool, WorkerNo};
+use crate::index::{Overlap, Reading, Step};
+use crate::request::{Prompt, PromptLength};
+
+/// Part of a contradicted placement that still counts in the score. The contradiction can be the gateway's error, and
+/// among workers without the prompt, its former holder is as good as any other.
+const DOUBTED_SHARE: f64 = 0.25;
+/// Error of an estimate from text, as a part of it and in tokens. Within it, the exact number of events is used.
+const ESTIMATE_ERROR_SHARE: f64 = 0.125;
+const ESTIMATE_ERROR_TOKENS: u64 = 128;
+
+/// The results of the lookups of one prompt.
+#[derive(Debug)]
+pub(super) struct Lookups {
+    placed: Overlap,
+    pending: Overlap,
+    stored: Overlap,
+}
+
+impl Lookups {
+    /// Looks a prompt up in the index, and in the pending prompts of this gateway.
+    pub(super) fn new(prompt: &Prompt, reading: &Reading, own: &Table) -> Self {
+        let key = &prompt.key;
+        let stored = prompt
+            .engine_key()
+            .map(|key| reading.lookup_in(Coverage::Stored, key.keyspace(), key.chain()));
+        Self {
+            placed: reading.lookup_in(Coverage::Placed, key.keyspace(), key.chain()),
+            pending: own.lookup(key.chain(), reading),
+            stored: stored.unwrap_or_default(),
+        }
+    }
+
+    /// Returns whether workers that are removed or have no record also have blocks.
+    pub(super) const fn is_partly_hidden(&self) -> bool {
+        self.placed.is_partly_hidden() || self.stored.is_partly_hidden()
+    }
+}
+
+/// The holders of a prompt by one source, deepest first.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Source<'a> {
+    pub(super) steps: &'a [Step],
+    /// Converts the blocks of the steps to tokens.
+    pub(super) length: PromptLength,
+}
+
+impl Source<'_> {
+    fn tokens_at(&self, worker: WorkerNo) -> u64 {
+        let step = self.steps.iter().find(|step| step.contains(worker));
+        step.map_or(0, |step| self.length.reusable_tokens(step.depth))
+    }
+
+    /// Returns the tokens and the number of the deepest holders.
+    pub(super) fn deepest(&self) -> (u64, u32) {
+        let of = |step: &Step| (self.length.reusable_tokens(step.depth), step.len());
+        self.steps.first().map_or((0, 0), of)
+    }
+}
+
+/// How far the sources are believed at one worker.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Trust {
+    /// Whether the kind of request has passed the self-check, and the worker's feed is exact and current.
+    pub(super) events_overrule: bool,
+    pub(super) correction: Correction,
+}
+
+/// The holders of a prompt by all sources.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Sources<'a> {
+    pub(super) placed: Source<'a>,
+    pub(super) pending: Source<'a>,
+    pub(super) stored: Source<'a>,
+}
+
+impl<'a> Sources<'a> {
+    /// Returns the sources of a prompt without holders.
+    pub(super) const fn empty(length: PromptLength) -> Self {
+        let none = Source { steps: &[], length };
+        Self {
+            placed: none,
+            pending: none,
+            stored: none,
+        }
+    }
+
+    /// Returns the sources of a prompt. `is_checked` states that its kind has passed the self-check.
+    pub(super) fn new(
+        prompt: &Prompt,
+        lookups: Option<&'a Lookups>,
+        pool: &Pool,
+        is_checked: bool,
+    ) -> Self {
+        let length = prompt.key.length();
+        // A wrong template can also give a wrong number of tokens.
+        let length = match prompt.token_count().filter(|_| is_checked) {
+            Some(tokens) => length.with_tokens(tokens),
+            None => length.with_density(pool.state.density.mean(), prompt.media_bytes),
+        };
+        let mut sources = Self::empty(length);
+        if let Some(lookups) = lookups {
+            sources.placed.steps = lookups.placed.steps();
+            sources.pending.steps = lookups.pending.steps();
+            sources.stored = Source {
+                steps: lookups.stored.steps(),
+                length: prompt.engine_key().map_or(length, |key| key.length()),
+            };
+        }
+        sources
+    }
+
+    /// Returns the length of the prompt.
+    pub(super) const fn length(&self) -> PromptLength {
+        self.placed.length
+    }
+
+    pub(super) const fn all(&self) -> [Source<'a>; 3] {
+        [self.placed, self.stored, self.pending]
+    }
+
+    /// Returns the tokens and the number of the deepest holders of any source.
+    pub(super) fn deepest(&self) -> (u64, u32) {
+        let deepest = self.all().map(|source| source.deepest());
+        deepest.into_iter().max().unwrap_or_default()
+    }
+
+    /// Combines the sources for one worker.
+    pub(super) fn at(&self, worker: WorkerNo, trust: Trust) -> Prediction {
+        let [placed, stored, pending] = self.all().map(|source| source.tokens_at(worker));
+        let is_text = self.length().is_text();
+        let (settled, error) = match (trust.events_overrule, is_text) {
+            (true, true) => {
+                let error = share(pending, ESTIMATE_ERROR_SHARE) + ESTIMATE_ERROR_TOKENS;
+                (stored, error)
+            }
+            (true, false) => (stored, 0),
+            (false, _) => (placed.max(stored), 0),
+        };
+        let is_pending = pending > settled + error;
+        let claimed = if is_pending { pending } else { settled };
+        // Events of another length can exceed the estimate of the whole prompt.
+        let claimed = claimed.min(self.length().tokens() - 1);
+        // If another worker has more by its events, the tokens are right that far, and this one has evicted them.
+        let is_evicted = stored < self.stored.deepest().0;
+        let doubted = claimed.max(if is_evicted { 0 } else { placed });
+        let tokens = share(claimed, trust.correction.factor);
+        Prediction {
+            placed_tokens: placed,
+            pending_tokens: pending,
+            stored_tokens: stored,
+            events_overrule: trust.events_overrule,
+            is_estimate: is_text && (is_pending || !trust.events_overrule),
+            settled_tokens: settled.min(claimed),
+            claimed_tokens: claimed,
+            tokens,
+            scored_tokens: if trust.correction.is_certain {
+                tokens
+            } else {
+                claimed
+            }
+            .max(share(doubted, DOUBTED_SHARE)),
+        }
+    }
+}
+
+fn share(tokens: u64, share: f64) -> u64 {
+    (tokens as f64 * share) as u64
+}

@@ -1,0 +1,151 @@
+//! What responses change: placements, the size of a token, and the correction of predictions.
+
+use serde_json::{Value, json};
+
+use super::*;
+use crate::fleet::Mismatch;
+
+/// Returns a text of `bytes` bytes that occurs once.
+fn text(seed: usize, bytes: usize) -> String {
+    let words = (0..bytes / 8).map(|nth| format!("{:07} ", (seed * 7_919 + nth) % 9_999_991));
+    words.collect()
+}
+
+fn completion(rig: &Rig, body: &Value) -> Arc<Request> {
+    let body = body.to_string();
+    Arc::new(rig.router.read(Some(Api::Completions), body.as_bytes()))
+}
+
+/// Serves a completion whose worker reports this usage.
+fn serve(rig: &mut Rig, text: &str, prompt_tokens: usize, cached_tokens: u64) -> Decision {
+    let request = completion(rig, &json!({"prompt": text}));
+    let mut lease = rig.router.route(&request).expect("a worker is eligible");
+    let decision = Decision::clone(lease.decision());
+    let details = json!({"cached_tokens": cached_tokens});
+    let usage = json!({"prompt_tokens": prompt_tokens, "prompt_tokens_details": details});
+    let response = json!({"choices": [{"text": "", "finish_reason": "stop"}], "usage": usage});
+    lease.responded(200);
+    lease.read(response.to_string().as_bytes(), true);
+    lease.finish(End::Completed);
+    rig.wait_ms(2_500);
+    decision
+}
+
+fn predict(rig: &Rig, text: &str) -> Decision {
+    rig.decide(&completion(rig, &json!({"prompt": text})))
+}
+
+/// I14.
+#[test]
+fn a_stream_is_placed_at_its_first_token_and_never_without_one() {
+    let role = r#"data: {"choices":[{"index":0,"delta":{"role":"assistant"}}]}"#;
+    let error = r#"data: {"error":{"message":"out of memory"}}"#;
+    let token = r#"data: {"choices":[{"index":0,"text":"Hi"}]}"#;
+    let cases: [(&[&str], End, usize); 7] = [
+        (&[], End::Failed, 0),
+        (&[": ping"], End::Aborted, 0),
+        (&[": ping", "data: [DONE]"], End::Completed, 0),
+        (&[error, "data: [DONE]"], End::Completed, 0),
+        (&[role, error], End::Failed, 0),
+        (&[role, token, error], End::Failed, 1),
+        (&[role, token, token], End::Completed, 2),
+    ];
+    for (events, end, placements) in cases {
+        let rig = Rig::with_workers(Policy::CacheAware, &["a"]);
+        let request = completion(&rig, &json!({"prompt": text(1, 800), "stream": true}));
+        let mut lease = rig.router.route(&request).expect("a is eligible");
+        lease.responded(200);
+        for event in events {
+            lease.read(format!("{event}\n\n").as_bytes(), false);
+        }
+        assert_eq!(rig.placed_workers().len(), placements.min(1), "{events:?}");
+        lease.finish(end);
+        assert_eq!(rig.placed_workers().len(), placements, "{events:?}");
+    }
+}
+
+/// I14: an engine can accept a body and compute only a small part of it.
+#[test]
+fn the_reported_tokens_or_the_context_limit_a_placement() {
+    let mut rig = Rig::new(config(&[]));
+    let spec = WorkerSpec {
+        context_tokens: Some(1_000),
+        ..spec("a")
+    };
+    let mut config = config(&[]);
+    config.workers.push(spec);
+    rig.router.configure(config).expect("valid settings");
+    rig.probe("a", "boot");
+    // The short ones keep the size of a token at four bytes.
+    let placed_bytes = |rig: &Rig, seed| {
+        predict(rig, &text(seed, 8_000)[..4_800])
+            .prediction
+            .placed_tokens
+            * 4
+    };
+    serve(&mut rig, &text(1, 8_000), 0, 0);
+    assert_eq!(placed_bytes(&rig, 1), 4_000);
+    serve(&mut rig, &text(2, 8_000)[..1_000], 10, 0);
+    assert_eq!(placed_bytes(&rig, 2), 80);
+}
+
+#[test]
+fn the_size_of_a_token_is_learned_for_each_pool() {
+    let mut rig = Rig::with_workers(Policy::CacheAware, &["a"]);
+    let mut config = Config::clone(&rig.router.config());
+    config.workers.push(WorkerSpec {
+        models: vec![model("other")],
+        ..spec("o")
+    });
+    rig.router.configure(config).expect("valid settings");
+    let chinese = "汉".repeat(3_200);
+    serve(&mut rig, &chinese, 4_800, 0);
+    let next = predict(&rig, &format!("{chinese}{}", "字".repeat(800)));
+    assert_eq!(
+        (next.prompt_tokens, next.chosen.predicted_tokens),
+        (6_000, 4_800)
+    );
+    let other = completion(&rig, &json!({"model": "other", "prompt": chinese}));
+    assert_eq!(rig.decide(&other).prompt_tokens, 2_400);
+    (0..40).for_each(|seed| drop(serve(&mut rig, &text(seed, 4_000), 800, 0)));
+    let tokens = predict(&rig, &text(99, 4_000)).prompt_tokens;
+    assert!((800..830).contains(&tokens), "{tokens}");
+}
+
+#[test]
+fn predictions_follow_a_worker_that_keeps_reporting_no_cached_tokens() {
+    let mut rig = Rig::with_workers(Policy::CacheAware, &["a"]);
+    let (text, a) = (text(1, 4_000), worker(&rig.router, "a"));
+    let mut predicted = |cached| {
+        serve(&mut rig, &text, 1_000, cached)
+            .chosen
+            .predicted_tokens
+    };
+    assert_eq!(
+        [0, 992, 0, 992].map(&mut predicted),
+        [0, 999, 999, 999],
+        "an eviction"
+    );
+    assert_eq!([0; 6].map(&mut predicted), [999, 999, 999, 0, 0, 0]);
+    assert_eq!(a.detector().named(), Some(Mismatch::NotCached));
+    // The coverage was never removed.
+    assert_eq!([992; 2].map(&mut predicted), [0, 999]);
+    assert_eq!(a.detector().named(), None);
+}
+
+/// Hazard: SGLang reports 0 in the responses API unless the operator has enabled the report.
+#[test]
+fn reports_change_the_route_only_if_the_worker_has_ever_reported_a_hit() {
+    for (first_report, is_moved) in [(0, false), (992, true)] {
+        let mut rig = Rig::with_workers(Policy::CacheAware, &["a"]);
+        let text = text(1, 4_000);
+        for cached in [0, first_report, 0, 0, 0] {
+            serve(&mut rig, &text, 1_000, cached);
+        }
+        let _busy = rig.route(&key(&prompt(1)));
+        rig.add_workers(&["b"]);
+        let next = predict(&rig, &text);
+        assert_eq!(next.chosen.worker == id("b"), is_moved);
+        assert_eq!(next.chosen.predicted_tokens, 0);
+    }
+}
