@@ -1,24 +1,26 @@
-//! The response of a worker, rendered as the next turn of the conversation will contain it.
-//!
-//! Reasoning is rendered before the content, in the order of the model. If the next turn does not contain it, its chain
-//! differs from there on, as in the engine's cache.
+//! [`Answer`]: the output of a response, as far as it has been received.
 
-use super::chat;
-use super::frame::END;
+use serde_json::Value;
+
+use super::view;
 
 /// Maximum size of a response that is read, in bytes. The start of a longer one is still a prefix of the next turn.
 pub const ANSWER_BYTES_MAX: usize = 4 << 20;
 /// Maximum number of tool calls in a response.
 const CALLS_MAX: usize = 256;
 
-/// The way in which a response continues the rendering of its prompt.
+/// The way in which a response continues the text view of its prompt.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum AnswerForm {
     /// The content of an assistant message that starts in the prompt.
     Message,
     /// More content of the last message of the prompt (`continue_final_message`).
     Continuation,
-    /// Text (`/v1/completions`).
+    /// Items of the responses API.
+    Items,
+    /// Content blocks of the messages API.
+    Blocks,
+    /// Text without a chat template.
     Text,
     /// Unknown: the next turn cannot be predicted (`echo`, or no generation prompt).
     Opaque,
@@ -44,12 +46,36 @@ pub(super) struct Call {
     pub(super) arguments: String,
 }
 
+/// An item of the responses API, or a content block of the messages API.
+#[derive(Clone, Debug, PartialEq, Eq)]
+struct Item {
+    json: String,
+    /// The member that a stream continues, with the continuation.
+    delta: Option<(&'static str, String)>,
+}
+
+impl Item {
+    /// Returns the item with its continuation; `None` if its input is not valid JSON.
+    fn merged(&self) -> Option<Value> {
+        let mut item: Value = serde_json::from_str(&self.json).ok()?;
+        if let Some((member, more)) = &self.delta {
+            let value = item.as_object_mut()?.entry(*member).or_insert(Value::Null);
+            *value = match *member {
+                "input" => serde_json::from_str(more).ok()?,
+                _ => [value.as_str().unwrap_or_default(), more].concat().into(),
+            };
+        }
+        Some(item)
+    }
+}
+
 /// The received part of a response.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Answer {
     pub(super) reasoning: String,
     pub(super) content: String,
     pub(super) calls: Vec<Call>,
+    items: Vec<Item>,
     token_ids: Vec<u32>,
     finished: bool,
     bytes: usize,
@@ -115,6 +141,38 @@ impl Answer {
             .push_str(delta.arguments.as_deref().unwrap_or_default());
     }
 
+    /// Appends an item of the responses API, or a content block of the messages API.
+    pub(crate) fn item(&mut self, item: &Value) {
+        let json = item.to_string();
+        if self.take(size_of::<Item>() + json.len()) {
+            self.items.push(Item { json, delta: None });
+        }
+    }
+
+    /// Continues a member of the last content block: its text, or the JSON of its `input`.
+    pub(crate) fn continue_item(&mut self, member: &'static str, more: &str) {
+        if more.is_empty() || !self.take(more.len()) {
+            return;
+        }
+        match self.items.last_mut().map(|item| &mut item.delta) {
+            Some(delta @ None) => *delta = Some((member, more.to_owned())),
+            Some(Some((continued, text))) if *continued == member => text.push_str(more),
+            Some(Some(_)) | None => self.close(),
+        }
+    }
+
+    /// Returns the items as a JSON array, and whether it has all of them.
+    pub(super) fn items(&self) -> (Vec<u8>, bool) {
+        let mut items: Vec<Value> = self.items.iter().map_while(Item::merged).collect();
+        let has_all = items.len() == self.items.len();
+        // Only an incomplete text is a prefix of the complete one.
+        let is_text = |item: &Value| item["type"] == "text" || item["type"] == "message";
+        if has_all && !self.is_whole() {
+            items.pop_if(|item| !is_text(item));
+        }
+        (Value::Array(items).to_string().into_bytes(), has_all)
+    }
+
     /// Ignores the rest of the response, because a part of it could not be read.
     pub const fn close(&mut self) {
         self.full = true;
@@ -131,40 +189,15 @@ impl Answer {
         self.finished
     }
 
-    /// Returns whether the response consists of content only.
-    #[must_use]
-    pub fn is_plain(&self) -> bool {
-        self.reasoning.is_empty() && self.calls.is_empty()
+    /// Returns whether the response is complete and no part of it was ignored.
+    pub(super) const fn is_whole(&self) -> bool {
+        self.finished && !self.full
     }
 
-    /// Returns the bytes that continue the rendering of the prompt. Empty if nothing can be predicted.
+    /// Returns the bytes that continue the text view of the prompt. Empty if nothing can be predicted.
     #[must_use]
     pub fn render(&self, form: AnswerForm) -> Vec<u8> {
-        let mut out = Vec::new();
-        match form {
-            AnswerForm::Opaque => {}
-            AnswerForm::Text => out.extend_from_slice(self.content.as_bytes()),
-            AnswerForm::Continuation if !self.reasoning.is_empty() => {}
-            AnswerForm::Message | AnswerForm::Continuation => self.render_message(&mut out),
-        }
-        out
-    }
-
-    fn render_message(&self, out: &mut Vec<u8>) {
-        chat::reasoning(&self.reasoning, out);
-        out.extend_from_slice(self.content.as_bytes());
-        for call in &self.calls {
-            chat::tool_call(&call.name, &call.arguments, &call.id, out);
-        }
-        if !self.finished
-            && let Some(last) = self.calls.last()
-        {
-            // The next turn contains the complete call, so an incomplete one ends with its arguments.
-            out.truncate(out.len() - 1 - last.id.len());
-        }
-        if self.finished && !self.full {
-            out.push(END);
-        }
+        view::render(self, form)
     }
 
     fn take(&mut self, bytes: usize) -> bool {

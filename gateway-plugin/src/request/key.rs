@@ -124,16 +124,11 @@ impl RequestKey {
         }
     }
 
-    /// Returns the hashes of the prompt with the token ids that follow it in the next turn. In a byte keyspace, ids add
-    /// nothing.
+    /// Returns the hashes of the prompt with the token ids that follow it in the next turn. In a byte keyspace, each id is
+    /// four bytes.
     #[must_use]
     pub fn extended_by(&self, tokens: &[u32]) -> Arc<[BlockHash]> {
-        match self.keyspace.unit {
-            Unit::Tokens => {
-                self.with_more(tokens.len(), |behind, more| behind.tokens(tokens, more))
-            }
-            Unit::Bytes => Arc::clone(&self.chain),
-        }
+        self.with_more(tokens.len(), |behind, more| behind.tokens(tokens, more))
     }
 
     fn with_more(
@@ -149,6 +144,55 @@ impl RequestKey {
             return Arc::clone(&self.chain);
         }
         self.chain.iter().copied().chain(more).collect()
+    }
+}
+
+/// Hashes a prompt that arrives in pieces.
+pub(super) struct KeyBuilder<'a> {
+    keyspace: &'a Arc<Keyspace>,
+    hasher: BlockHasher,
+    chain: Vec<BlockHash>,
+    unit_bytes: u64,
+    bytes: u64,
+    /// Bytes of the longest chain. Later ones are only counted.
+    bytes_max: u64,
+}
+
+impl<'a> KeyBuilder<'a> {
+    /// Starts a key at the state of `hasher`, which belongs to `keyspace`.
+    pub(super) fn new(
+        keyspace: &'a Arc<Keyspace>,
+        hasher: BlockHasher,
+        estimated_bytes: usize,
+    ) -> Self {
+        let unit_bytes = match keyspace.unit {
+            Unit::Tokens => size_of::<u32>() as u64,
+            Unit::Bytes => 1,
+        };
+        let block_bytes = u64::from(keyspace.block_units) * unit_bytes;
+        let bytes_max = block_bytes * u64::from(CHAIN_BLOCKS_MAX);
+        let blocks = bytes_max.min(estimated_bytes as u64) / block_bytes + 1;
+        Self {
+            keyspace,
+            hasher,
+            chain: Vec::with_capacity(blocks as usize),
+            unit_bytes,
+            bytes: 0,
+            bytes_max,
+        }
+    }
+
+    /// Adds text, or token IDs of four little-endian bytes each.
+    pub(super) fn push(&mut self, piece: &[u8]) {
+        let room = self.bytes_max.saturating_sub(self.bytes);
+        let hashed = room.min(piece.len() as u64) as usize;
+        self.hasher.bytes(&piece[..hashed], &mut self.chain);
+        self.bytes += piece.len() as u64;
+    }
+
+    pub(super) fn finish(self) -> RequestKey {
+        let units = self.bytes / self.unit_bytes;
+        RequestKey::new(self.keyspace, &self.chain, units, self.hasher)
     }
 }
 

@@ -46,7 +46,7 @@ impl RequestKind {
     /// Returns the kind of a request whose prompt is text, without a salt or an adapter.
     pub(super) const fn of_text(api: Api, has_tools: bool) -> Self {
         match (api, has_tools) {
-            (Api::Completions, _) => Self::Completion,
+            (Api::Completions | Api::SglangGenerate | Api::VllmGenerate, _) => Self::Completion,
             (Api::Chat, false) => Self::Chat,
             (Api::Chat, true) => Self::ChatTools,
             (Api::Responses, false) => Self::Responses,

@@ -2,22 +2,17 @@
 //!
 //! | question | module |
 //! |---|---|
-//! | Which model does a body name? | `envelope` for generation, `model_name` for all other APIs |
-//! | How is a prompt hashed? | `prompt`, `key` |
-//! | What is its text view? | `chat`, `content`; `convert` for the responses and messages APIs |
+//! | Which fields does a body have? | `body` for generation, `model_name` for all other APIs; both use `json` |
+//! | What is its text view, and how does the response continue it? | `view`, `answer` |
 //! | What are its token IDs? | `tokenizer` (feature `tokens`) |
-//! | How does the response continue it? | `answer` |
+//! | How is a prompt hashed? | `prompt`, `key` |
 //!
-//! The text view of a turn with its response is a prefix of that of the next turn. Different conversations have
-//! different views, except for differences that chat templates ignore, such as missing and empty content. Text is
-//! unchanged, so four bytes are about one token (R12).
+//! Without a tokenizer, reading a body builds no JSON tree and copies no text. It allocates little more than the hashes.
 
 mod answer;
-mod chat;
-mod content;
-mod convert;
-mod envelope;
-mod frame;
+mod api;
+mod body;
+pub(crate) mod json;
 mod key;
 mod kind;
 mod length;
@@ -28,17 +23,17 @@ mod tests;
 #[cfg_attr(not(feature = "tokens"), path = "no_tokenizer.rs")]
 mod tokenizer;
 mod unscorable;
+mod view;
 
 use std::borrow::Cow;
 use std::fmt;
 
 use covey_crdt::limits::BYTES_PER_TOKEN;
-use tracing::debug;
 use xxhash_rust::xxh3::xxh3_64;
 
 pub use self::answer::{ANSWER_BYTES_MAX, Answer, AnswerForm, ToolCallDelta};
-pub use self::convert::{chat_request, previous_response};
-pub use self::envelope::{Api, Envelope, ParseBody, TextView};
+pub use self::api::Api;
+use self::body::Body;
 pub use self::key::RequestKey;
 pub use self::kind::RequestKind;
 pub use self::length::PromptLength;
@@ -49,6 +44,7 @@ pub use self::tokenizer::Tokenizer;
 #[cfg(feature = "tokens")]
 pub use self::tokenizer::{LoadTokenizer, TokenizerOptions};
 pub use self::unscorable::Unscorable;
+use self::view::Prompts;
 use crate::clock::Clock;
 
 /// Tokens that a chat template adds to the estimated length of a prompt.
@@ -129,16 +125,14 @@ impl Request {
         format_of: impl Fn(Option<&str>) -> Cow<'f, PromptFormat>,
         clock: &Clock,
     ) -> Self {
-        let read = api.and_then(|api| Self::read_generation(api, body, &format_of, clock));
-        let mut request = read.unwrap_or_else(|| {
-            let model = model_name(body);
-            let prompt = Prompt::unread(&format_of(model.as_deref()));
-            let stored_response = api.and_then(|_| previous_response(body));
-            Self {
-                stored_response,
-                ..Self::new(api, model, prompt)
+        let mut request = match api {
+            Some(api) => Self::read_generation(api, body, format_of, clock),
+            None => {
+                let model = model_name(body);
+                let prompt = Prompt::unread(&format_of(model.as_deref()));
+                Self::new(None, model, prompt)
             }
-        });
+        };
         if !request.prompt.is_scorable {
             request.unread_tokens = body.len() as u64 / BYTES_PER_TOKEN;
         }
@@ -147,40 +141,36 @@ impl Request {
 
     fn read_generation<'f>(
         api: Api,
-        body: &[u8],
+        bytes: &[u8],
         format_of: impl Fn(Option<&str>) -> Cow<'f, PromptFormat>,
         clock: &Clock,
-    ) -> Option<Self> {
-        let original = body;
-        let body = match api {
-            Api::Chat | Api::Completions => Cow::Borrowed(body),
-            Api::Responses | Api::Messages => Cow::Owned(chat_request(api, body)?),
+    ) -> Self {
+        let body = Body::read(bytes);
+        // SGLang's native API names no model, but only some workers may have its adapter.
+        let model = body.model.string().or_else(|| {
+            let adapter = body.lora_path.string();
+            adapter.filter(|name| format_of(Some(name)).adapter.is_some())
+        });
+        let format = format_of(model.as_deref());
+        let (prompts, stored_response) = (Prompts::of(api, &body), body.previous_response(api));
+        // Only the engine that has sent the previous response has the start of the conversation.
+        let prompt = if stored_response.is_some() || body.content(api).is_empty() {
+            Prompt::unread(&format)
+        } else {
+            Prompt::read((api, bytes), &body, prompts, &format, clock)
         };
-        let normalized;
-        let envelope = match Envelope::parse(&body) {
-            Ok(envelope) => envelope,
-            Err(_) => {
-                // Engines accept repeated keys.
-                normalized = Envelope::normalize(&body);
-                Envelope::parse(&normalized)
-                    .inspect_err(|error| debug!("the prompt cannot be read: {error}"))
-                    .ok()?
-            }
-        };
-        let model = envelope.model.as_deref().filter(|model| !model.is_empty());
-        let prompt = Prompt::read((api, original), &envelope, &format_of(model), clock);
-        Some(Self {
-            is_stream: envelope.stream == Some(true),
-            user: envelope
-                .user
-                .as_deref()
-                .filter(|user| !user.is_empty())
-                .map(|user| xxh3_64(user.as_bytes())),
-            priority: envelope.priority.unwrap_or_default(),
-            output_tokens: envelope.output_tokens(),
-            is_truncated: envelope.truncate_prompt_tokens.is_some(),
-            ..Self::new(Some(api), model.map(str::to_owned), prompt)
-        })
+        let hash = |name: Cow<'_, str>| xxh3_64(name.as_bytes());
+        Self {
+            is_stream: body.stream.flag() == Some(true),
+            session: body.prompt_cache_key.string().map(hash),
+            user: body.user(api).map(hash),
+            priority: body.priority.number().unwrap_or_default() as i32,
+            stored_response: stored_response.map(Cow::into_owned),
+            sequences: body.sequences(prompts.map_or(1, |prompts| prompts.count)),
+            output_tokens: body.output_tokens(),
+            is_truncated: !body.truncate_prompt_tokens.is_missing(),
+            ..Self::new(Some(api), model.map(Cow::into_owned), prompt)
+        }
     }
 
     /// Returns the context length that the request needs, in tokens. `density` is the factor by which the texts of its

@@ -2,12 +2,12 @@
 //!
 //! The body can be incomplete or invalid after the name.
 
-use std::fmt;
-
 use memchr::memmem;
-use serde::Deserializer as _;
-use serde::de::{IgnoredAny, MapAccess, Visitor};
-use serde_json::Value;
+
+use super::json::Json;
+
+/// Maximum size of the first line of a form, and of a model's name in it. A boundary has at most 70 characters.
+const LINE_BYTES_MAX: usize = 1024;
 
 /// Returns the field `model`; `None` if it is missing, empty or not a text.
 #[must_use]
@@ -21,53 +21,28 @@ pub fn model_name(body: &[u8]) -> Option<String> {
 }
 
 fn in_json(body: &[u8]) -> Option<String> {
-    let mut name = None;
-    // Engines use Python's parser, which skips a byte order mark.
-    let body = body.strip_prefix(b"\xef\xbb\xbf").unwrap_or(body);
-    // An error after the name does not matter. The engine decides whether it accepts the body.
-    let _ = serde_json::Deserializer::from_slice(body).deserialize_map(Fields(&mut name));
-    name
-}
-
-struct Fields<'a>(&'a mut Option<String>);
-
-impl<'de> Visitor<'de> for Fields<'_> {
-    type Value = ();
-
-    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("an object")
-    }
-
-    fn visit_map<A: MapAccess<'de>>(self, mut fields: A) -> Result<(), A::Error> {
-        while let Some(key) = fields.next_key::<String>()? {
-            if key == "model" {
-                // Of a repeated key, engines use the last value.
-                *self.0 = fields.next_value::<Value>()?.as_str().map(str::to_owned);
-            } else {
-                fields.next_value::<IgnoredAny>()?;
-            }
-        }
-        Ok(())
-    }
+    let [model] = Json::of(body).fields(["model"]);
+    model.string().map(Into::into)
 }
 
 /// Reads `multipart/form-data` ([RFC 7578](https://www.rfc-editor.org/rfc/rfc7578#section-4)). Its first line is the
 /// delimiter, so the request's header is not needed.
 fn in_form(body: &[u8]) -> Option<String> {
     let body = body.trim_ascii_start();
-    let delimiter = [b"\r\n", &body[..memmem::find(body, b"\r\n")?]].concat();
+    let line_bytes = memmem::find(body, b"\r\n").filter(|bytes| *bytes <= LINE_BYTES_MAX)?;
+    let delimiter = [b"\r\n", &body[..line_bytes]].concat();
     let mut start = 0;
     for end in memmem::find_iter(body, &delimiter) {
         let part = &body[std::mem::replace(&mut start, end)..end];
         let Some(head_bytes) = memmem::find(part, b"\r\n\r\n") else {
             continue;
         };
-        let head = String::from_utf8_lossy(&part[..head_bytes]);
-        if head
-            .split([';', '\r'])
-            .any(|parameter| matches!(parameter.trim(), "name=\"model\"" | "name=model"))
+        if part[..head_bytes]
+            .split(|byte| matches!(byte, b';' | b'\r'))
+            .any(|parameter| matches!(parameter.trim_ascii(), b"name=\"model\"" | b"name=model"))
         {
-            return String::from_utf8(part[head_bytes + 4..].to_vec()).ok();
+            let name = &part[head_bytes + 4..];
+            return String::from_utf8(name[..name.len().min(LINE_BYTES_MAX)].to_vec()).ok();
         }
     }
     None

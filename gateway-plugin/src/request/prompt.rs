@@ -3,20 +3,21 @@
 //! Placements and pending prompts use the request's own content, which is its text view or the token IDs that the
 //! client sent. KV events use the engine's tokens.
 //!
-//! Upholds I11: a prompt that cannot be read has no blocks, and its request is routed by load.
+//! Upholds I11: a request without a prompt has no blocks, and is routed by load.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 
-use covey_crdt::hash::{BlockHash, HashKey};
+use covey_crdt::hash::{BlockHash, BlockHasher, HashKey};
 use covey_crdt::id::ModelName;
 use covey_crdt::keyspace::{Keyspace, Unit};
-use tracing::debug;
 
 use super::answer::{Answer, AnswerForm};
-use super::envelope::{Api, Envelope};
-use super::key::RequestKey;
-use super::{RequestKind, Tokenizer, Unscorable};
+use super::body::Body;
+use super::json::Json;
+use super::key::{KeyBuilder, RequestKey};
+use super::view::{self, Prompts};
+use super::{Api, RequestKind, Tokenizer, Unscorable};
 use crate::clock::Clock;
 use crate::kv_events::Scope;
 
@@ -61,7 +62,7 @@ pub struct Prompt {
     pub kind: RequestKind,
     /// Bytes of the text view that stand for media, at four bytes for each estimated token.
     pub(crate) media_bytes: u64,
-    /// Whether the prompt can be compared with coverage. Batches and invalid bodies cannot.
+    /// Whether the prompt can be compared with coverage. A body without a prompt cannot.
     pub is_scorable: bool,
     /// Reason why the engine's tokens are unknown although the block size in tokens is known.
     pub(crate) untokenized: Option<Unscorable>,
@@ -77,6 +78,8 @@ enum Form {
     Text(AnswerForm),
     /// The tokenizer encodes the output if the engine does not report its IDs.
     Ids(Option<Arc<Tokenizer>>),
+    /// Token IDs that are not exactly the engine's prompt: a batch, a part of a body, or IDs with media.
+    InexactIds,
 }
 
 impl Prompt {
@@ -97,61 +100,81 @@ impl Prompt {
         }
     }
 
-    /// Reads the prompt of a request. `envelope` is `body` as a chat or a completion.
+    /// Reads the prompt of a request. `body` has the fields of `bytes`.
     pub(super) fn read(
-        (api, body): (Api, &[u8]),
-        envelope: &Envelope<'_>,
+        (api, bytes): (Api, &[u8]),
+        body: &Body<'_>,
+        prompts: Option<Prompts<'_>>,
         format: &PromptFormat,
         clock: &Clock,
     ) -> Self {
         let start_us = clock.now_us();
+        // In a batch, the first prompt stands for all.
+        let lora_path = body.lora_path.first().string();
+        let salt = body.cache_salt.or(body.extra_key).first().string();
+        let adapter = format.adapter.as_ref().map(ModelName::as_str);
         let scope = Scope {
-            adapter: format.adapter.as_ref().map(ModelName::as_str),
-            salt: envelope.salt(),
+            adapter: adapter.or(lora_path.as_deref()),
+            salt: salt.as_deref(),
         };
-        let ids = envelope.token_ids().ok().flatten();
-        let mut prompt = match (&format.token_keyspace, ids) {
-            (Some(keyspace), Some(ids)) if api == Api::Completions => {
-                let key = RequestKey::of_tokens(keyspace, &format.hash_key, scope, &ids);
-                let form = Form::Ids(format.tokenizer.clone());
-                Self::new(key, form, RequestKind::TokenIds)
+        let mut prompt = match prompts {
+            Some(prompts) if prompts.has_ids => Self::of_ids(api, body, prompts, scope, format),
+            Some(_) | None => {
+                let mut key = KeyBuilder::new(
+                    &format.text_keyspace,
+                    text_hasher(body, format),
+                    bytes.len(),
+                );
+                let written = view::write(api, body, prompts, &mut |piece| key.push(piece));
+                let kind = RequestKind::of_text(api, !body.tools.is_empty());
+                Self {
+                    media_bytes: written.media_bytes,
+                    ..Self::new(key.finish(), Form::Text(written.form), kind)
+                }
             }
-            (_, _) => Self::as_text(envelope, api, format),
         };
         prompt.hashing_us = clock.now_us() - start_us;
         if !scope.is_plain() {
             prompt.kind = RequestKind::Salted;
         }
         if matches!(prompt.form, Form::Text(_)) {
-            prompt.tokenize((api, body), scope, format, clock);
+            prompt.tokenize((api, bytes), scope, format, clock);
         }
         prompt
     }
 
-    fn as_text(envelope: &Envelope<'_>, api: Api, format: &PromptFormat) -> Self {
-        let read_as = if api == Api::Completions {
-            api
+    /// Hashes token IDs. While the block size of the engines is unknown, each ID is four bytes of text.
+    fn of_ids(
+        api: Api,
+        body: &Body<'_>,
+        prompts: Prompts<'_>,
+        scope: Scope<'_>,
+        format: &PromptFormat,
+    ) -> Self {
+        let (keyspace, mut hasher) = match &format.token_keyspace {
+            Some(keyspace) => (keyspace, scope.begin(keyspace, &format.hash_key)),
+            None => (&format.text_keyspace, text_hasher(body, format)),
+        };
+        // The IDs of placeholders are equal for all images, and only the model knows them. So media separate whole chains.
+        let [hashes] = body.features.fields(["mm_hashes"]);
+        let media = view::digest(&[
+            hashes,
+            body.content_parts,
+            body.image_data,
+            body.video_data,
+            body.audio_data,
+        ]);
+        if let Some(media) = media {
+            hasher.fold(media as u64);
+        }
+        let mut key = KeyBuilder::new(keyspace, hasher, prompts.estimated_bytes());
+        view::write(api, body, Some(prompts), &mut |piece| key.push(piece));
+        let form = if prompts.count == 1 && body.is_complete && media.is_none() {
+            Form::Ids(format.tokenizer.clone())
         } else {
-            Api::Chat
+            Form::InexactIds
         };
-        let text = match envelope.prompt(read_as) {
-            Ok(text) => text,
-            Err(why) => {
-                debug!(
-                    why = why.name(),
-                    "the prompt cannot be compared: the request is routed by load"
-                );
-                return Self::unread(format);
-            }
-        };
-        let key = RequestKey::of_bytes(
-            &format.text_keyspace,
-            &format.hash_key,
-            &text.salt,
-            &text.bytes,
-        );
-        let kind = RequestKind::of_text(api, envelope.tools.is_some());
-        Self::new(key, Form::Text(text.form), kind)
+        Self::new(key.finish(), form, RequestKind::TokenIds)
     }
 
     /// Adds the hashes of the engine's tokens, or the reason why they are unknown.
@@ -204,16 +227,20 @@ impl Prompt {
     }
 
     /// Returns the hashes by which KV events name the prompt's blocks; `None` if the engine's tokens are unknown.
-    pub(crate) const fn engine_key(&self) -> Option<&RequestKey> {
+    pub(crate) fn engine_key(&self) -> Option<&RequestKey> {
         match self.form {
             Form::Text(_) => self.tokenized.as_ref(),
-            Form::Ids(_) => Some(&self.key),
+            Form::Ids(_) => Some(&self.key).filter(|key| key.keyspace().unit == Unit::Tokens),
+            Form::InexactIds => None,
         }
     }
 
     /// Returns the number of the engine's tokens, if the client sent them or a tokenizer has computed them.
     #[must_use]
     pub fn token_count(&self) -> Option<u64> {
+        if self.is_exact() {
+            return Some(self.tokens());
+        }
         self.engine_key().map(|key| key.length().units())
     }
 
@@ -234,6 +261,7 @@ impl Prompt {
                 self.key.extended_by(&ids[..ids.len().saturating_sub(1)])
             }
             Form::Ids(_) => self.key.extended_by(output.computed_ids()),
+            Form::InexactIds => Arc::clone(self.key.chain()),
         }
     }
 
@@ -241,4 +269,18 @@ impl Prompt {
     pub(crate) fn is_slow_to_extend(&self, output: &Answer) -> bool {
         matches!(self.form, Form::Ids(Some(_))) && output.content.len() > SHORT_OUTPUT_BYTES_MAX
     }
+}
+
+/// Returns the hasher at the start of a text view. Salts and adapters start other chains.
+fn text_hasher(body: &Body<'_>, format: &PromptFormat) -> BlockHasher {
+    // An adapter that the model's name selects has its own keyspace.
+    let lora_path = Some(body.lora_path).filter(|_| format.adapter.is_none());
+    let salts = [
+        body.cache_salt,
+        body.extra_key,
+        lora_path.unwrap_or_default(),
+    ];
+    let salt = view::digest(&salts.map(Json::first)).map(u128::to_le_bytes);
+    let salt = salt.as_ref().map_or(&[][..], |salt| salt);
+    BlockHasher::new(&format.text_keyspace, &format.hash_key, salt)
 }

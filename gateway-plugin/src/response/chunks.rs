@@ -1,4 +1,4 @@
-//! Events and bodies of the chat and completions APIs.
+//! Events and bodies of the chat and completions APIs, and of vLLM's native API.
 
 use serde::Deserialize;
 use serde::de::IgnoredAny;
@@ -134,7 +134,8 @@ impl Choice {
                     .as_ref()
                     .is_some_and(|calls| !calls.is_empty())
         };
-        has_text(&self.text) || self.delta.as_ref().is_some_and(in_delta)
+        let has_ids = self.token_ids.as_ref().is_some_and(|ids| !ids.is_empty());
+        has_ids || has_text(&self.text) || self.delta.as_ref().is_some_and(in_delta)
     }
 
     fn read(self, answer: &mut Answer) {

@@ -6,7 +6,7 @@
 use serde_json::Value;
 
 use super::Part;
-use crate::request::{Answer, ToolCallDelta};
+use crate::request::Answer;
 
 fn text<'a>(value: &'a Value, field: &str) -> &'a str {
     value.get(field).and_then(Value::as_str).unwrap_or_default()
@@ -50,34 +50,11 @@ pub(super) fn response(event: &Value, answer: &mut Answer) -> Part {
             ..Part::default()
         };
     };
-    let mut calls = 0;
-    for item in whole
-        .get("output")
-        .and_then(Value::as_array)
+    let items = whole.get("output").and_then(Value::as_array);
+    items
         .into_iter()
         .flatten()
-    {
-        let first = item
-            .get("content")
-            .and_then(|content| content.get(0))
-            .map_or("", |part| text(part, "text"));
-        match text(item, "type") {
-            "reasoning" => answer.reasoning(first),
-            "message" => answer.content(first),
-            "function_call" => {
-                let field = |field| Some(text(item, field).to_owned());
-                let (id, name, arguments) = (field("call_id"), field("name"), field("arguments"));
-                answer.tool_call(&ToolCallDelta {
-                    index: calls,
-                    id,
-                    name,
-                    arguments,
-                });
-                calls += 1;
-            }
-            _ => answer.close(),
-        }
-    }
+        .for_each(|item| answer.item(item));
     if text(whole, "status") == "completed" {
         answer.finish();
     }
@@ -95,8 +72,8 @@ pub(super) fn response(event: &Value, answer: &mut Answer) -> Part {
     }
 }
 
-/// Reads an event or a body of the messages API. `calls` counts the tool calls before it.
-pub(super) fn message(event: &Value, answer: &mut Answer, calls: &mut usize) -> Part {
+/// Reads an event or a body of the messages API.
+pub(super) fn message(event: &Value, answer: &mut Answer) -> Part {
     let mut part = Part {
         has_begun: true,
         has_error: is_error(event),
@@ -118,23 +95,17 @@ pub(super) fn message(event: &Value, answer: &mut Answer, calls: &mut usize) -> 
             let content = event.get("content_block").unwrap_or(&Value::Null);
             // A server can open an empty block of text before it has a token.
             part.has_begun = text(content, "type") != "text" || !text(content, "text").is_empty();
-            block(content, answer, calls, true);
+            answer.item(content);
         }
         "content_block_delta" => {
             part.has_output = true;
             let delta = event.get("delta").unwrap_or(&Value::Null);
             match text(delta, "type") {
-                "text_delta" => answer.content(text(delta, "text")),
-                "thinking_delta" => answer.reasoning(text(delta, "thinking")),
-                "input_json_delta" => {
-                    let arguments = Some(text(delta, "partial_json").to_owned());
-                    answer.tool_call(&ToolCallDelta {
-                        index: calls.saturating_sub(1),
-                        arguments,
-                        ..ToolCallDelta::default()
-                    });
-                }
-                "signature_delta" => {}
+                "text_delta" => answer.continue_item("text", text(delta, "text")),
+                "thinking_delta" => answer.continue_item("thinking", text(delta, "thinking")),
+                "input_json_delta" => answer.continue_item("input", text(delta, "partial_json")),
+                // These are not part of the text view.
+                "signature_delta" | "citations_delta" => {}
                 _ => answer.close(),
             }
         }
@@ -150,7 +121,7 @@ pub(super) fn message(event: &Value, answer: &mut Answer, calls: &mut usize) -> 
             blocks
                 .into_iter()
                 .flatten()
-                .for_each(|content| block(content, answer, calls, false));
+                .for_each(|content| answer.item(content));
             answer.finish();
         }
 
@@ -166,30 +137,4 @@ pub(super) fn message(event: &Value, answer: &mut Answer, calls: &mut usize) -> 
         });
     }
     part
-}
-
-/// Reads a content block. The arguments of a call that `is_open` follow in other events.
-fn block(block: &Value, answer: &mut Answer, calls: &mut usize, is_open: bool) {
-    match text(block, "type") {
-        "text" => answer.content(text(block, "text")),
-        "thinking" => answer.reasoning(text(block, "thinking")),
-        "tool_use" => {
-            let arguments = block
-                .get("input")
-                .filter(|_| !is_open)
-                .map(Value::to_string);
-            let (id, name) = (
-                Some(text(block, "id").to_owned()),
-                Some(text(block, "name").to_owned()),
-            );
-            answer.tool_call(&ToolCallDelta {
-                index: *calls,
-                id,
-                name,
-                arguments,
-            });
-            *calls += 1;
-        }
-        _ => answer.close(),
-    }
 }

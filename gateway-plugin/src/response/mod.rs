@@ -4,6 +4,7 @@
 //! on coverage is in [`crate::Lease`].
 
 mod chunks;
+mod generation;
 mod items;
 mod sse;
 #[cfg(test)]
@@ -13,6 +14,7 @@ mod trailing_usage;
 use serde_json::Value;
 
 use self::chunks::{Chunk, UsageOnly};
+use self::generation::Generation;
 pub use self::sse::{Overlong, SseParser};
 pub use self::trailing_usage::TrailingUsage;
 use crate::request::{Answer, Api};
@@ -47,8 +49,8 @@ struct Part {
 pub struct Output {
     /// `None`: a chat API.
     api: Option<Api>,
-    /// Tool calls so far, for the messages API.
-    calls: usize,
+    /// State of a response of SGLang's native API.
+    generation: Generation,
     format: Format,
     answer: Answer,
     usage: Option<Usage>,
@@ -98,10 +100,10 @@ impl Output {
     /// Reads a part of the body. `is_last` states that the body ends with it.
     pub fn read(&mut self, data: &[u8], is_last: bool) {
         if let Format::Unknown = self.format {
-            // A stream of events never starts with a brace, whatever its content type.
+            // A stream of events never starts with a brace or a bracket, whatever its content type.
             self.format = match data.trim_ascii_start().first() {
                 None => return,
-                Some(b'{') => Format::Piece(Vec::new()),
+                Some(b'{' | b'[') => Format::Piece(Vec::new()),
                 Some(_) => Format::Events(SseParser::default()),
             };
         }
@@ -170,7 +172,7 @@ impl Output {
 
     fn part(&mut self, data: &[u8]) -> Part {
         let part = match self.api {
-            None | Some(Api::Chat | Api::Completions) => {
+            None | Some(Api::Chat | Api::Completions | Api::VllmGenerate) => {
                 serde_json::from_slice::<Chunk>(data).map(|chunk| chunk.read(&mut self.answer))
             }
             Some(Api::Responses) => serde_json::from_slice::<Value>(data).map(|event| {
@@ -181,7 +183,8 @@ impl Output {
                 items::response(&event, &mut self.answer)
             }),
             Some(Api::Messages) => serde_json::from_slice::<Value>(data)
-                .map(|event| items::message(&event, &mut self.answer, &mut self.calls)),
+                .map(|event| items::message(&event, &mut self.answer)),
+            Some(Api::SglangGenerate) => Ok(self.generation.read(data, &mut self.answer)),
         };
         part.unwrap_or_else(|_| {
             self.answer.close();
@@ -256,7 +259,8 @@ impl Output {
 
     /// Returns the text that was read.
     #[must_use]
-    pub fn into_answer(self) -> Answer {
+    pub fn into_answer(mut self) -> Answer {
+        self.generation.flush(&mut self.answer);
         self.answer
     }
 }

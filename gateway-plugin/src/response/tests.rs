@@ -1,4 +1,4 @@
-//! Streams and bodies of all four APIs, as the engines send them.
+//! Streams and bodies of all APIs, as the engines send them.
 
 use serde_json::json;
 
@@ -49,9 +49,9 @@ fn a_stream_and_a_response_in_one_piece_have_the_same_text() {
         }
         whole.end();
         assert!(whole.has_begun());
-        assert_eq!(render(whole), b"Hello\xF9f\xF8{\"a\":1}\xF7c1\xFD");
+        assert_eq!(render(whole), b"Hello\xF9f\xF8{\\\"a\\\":1}\xF7c1\xFD");
     }
-    assert_eq!(render(streamed), b"Hello\xF9f\xF8{\"a\":1}\xF7c1\xFD");
+    assert_eq!(render(streamed), b"Hello\xF9f\xF8{\\\"a\\\":1}\xF7c1\xFD");
 }
 
 #[test]
@@ -101,20 +101,17 @@ fn unusual_parts_end_the_text_and_nothing_else() {
 
 #[test]
 fn other_apis_report_the_same_response() {
-    let texts = |api: Api, events: &[Value]| {
-        let mut output = Output::of(api);
-        events
-            .iter()
-            .for_each(|event| output.read(format!("data: {event}\n\n").as_bytes(), false));
-        output.end();
+    let texts = |api: Api, events: &[Value], form: AnswerForm| {
+        let output = stream(api, events);
         let usage = output.usage();
         (
-            render(output),
+            output.into_answer().render(form),
             usage.map(|usage| (usage.prompt_tokens, usage.cached_tokens)),
         )
     };
+    // The next item can be the model's, too, so its message has no end.
     let expected = (
-        b"Hello\xF9f\xF8{\"a\":1}\xF7c1\xFD".to_vec(),
+        b"Hello\xF9f\xF8{\\\"a\\\":1}\xF7c1".to_vec(),
         Some((9, Some(4))),
     );
     let output = json!([
@@ -130,7 +127,10 @@ fn other_apis_report_the_same_response() {
         delta,
         json!({"type": "response.completed", "response": whole}),
     ];
-    assert_eq!(texts(Api::Responses, &streamed), expected);
+    assert_eq!(
+        texts(Api::Responses, &streamed, AnswerForm::Items),
+        expected
+    );
     let mut named = Output::of(Api::Responses);
     named.read(
         b"data: {\"type\":\"response.created\",\"response\":{\"id\":\"resp_1\"}}\n\n",
@@ -140,10 +140,10 @@ fn other_apis_report_the_same_response() {
         (named.take_id().as_deref(), named.take_id()),
         (Some("resp_1"), None)
     );
-    let mut body = Output::of(Api::Responses);
-    body.read(whole.to_string().as_bytes(), true);
-    assert_eq!(render(body), expected.0);
+    let answer = body(Api::Responses, &whole).into_answer();
+    assert_eq!(answer.render(AnswerForm::Items), expected.0);
 
+    let expected = (b"Hello\xF9f\xF8{\"a\":1}\xF7c1\xFD".to_vec(), expected.1);
     let usage = json!({"input_tokens": 5, "cache_read_input_tokens": 4});
     let call = json!({"type": "tool_use", "id": "c1", "name": "f", "input": {}});
     let streamed = [
@@ -156,12 +156,67 @@ fn other_apis_report_the_same_response() {
         json!({"type": "message_delta", "delta": {"stop_reason": "tool_use"}, "usage": {"output_tokens": 3}}),
         json!({"type": "message_stop"}),
     ];
-    assert_eq!(texts(Api::Messages, &streamed), expected);
+    assert_eq!(
+        texts(Api::Messages, &streamed, AnswerForm::Blocks),
+        expected
+    );
     let call = json!({"type": "tool_use", "id": "c1", "name": "f", "input": {"a": 1}});
-    let body = json!({"type": "message", "content": [{"type": "text", "text": "Hello"}, call], "usage": usage});
-    let mut output = Output::of(Api::Messages);
-    output.read(body.to_string().as_bytes(), true);
-    assert_eq!(render(output), expected.0);
+    let whole = json!({"type": "message", "content": [{"type": "text", "text": "Hello"}, call], "usage": usage});
+    let answer = body(Api::Messages, &whole).into_answer();
+    assert_eq!(answer.render(AnswerForm::Blocks), expected.0);
+}
+
+#[test]
+fn all_forms_of_sglangs_native_response_have_the_same_output() {
+    let result = |text: &str, ids: &[u32], tokens: u32| {
+        let finish = (tokens == 3).then(|| json!({"type": "length", "length": 3}));
+        let meta = json!({"finish_reason": finish, "prompt_tokens": 9, "completion_tokens": tokens, "cached_tokens": 4});
+        json!({"text": text, "output_ids": ids, "meta_info": meta})
+    };
+    let (api, whole) = (Api::SglangGenerate, result("aab", &[1, 1, 2], 3));
+    let mut other = result("x", &[9], 1);
+    other["index"] = json!(1);
+    for output in [
+        body(api, &whole),
+        stream(
+            api,
+            &[
+                result("a", &[1], 1),
+                result("aa", &[1, 1], 2),
+                other,
+                whole.clone(),
+            ],
+        ),
+        stream(
+            api,
+            &[
+                result("a", &[1], 1),
+                result("a", &[1], 2),
+                result("b", &[2], 3),
+            ],
+        ),
+    ] {
+        let usage = output
+            .usage()
+            .map(|usage| (usage.prompt_tokens, usage.cached_tokens));
+        assert_eq!(
+            (usage, output.output_tokens()),
+            (Some((9, Some(4))), Some(3))
+        );
+        assert!(output.has_begun() && !output.has_error());
+        let answer = output.into_answer();
+        assert_eq!(answer.render(AnswerForm::Text), b"aab");
+        assert_eq!(
+            (answer.computed_ids(), answer.is_finished()),
+            (&[1, 1][..], true)
+        );
+    }
+    let batch = body(api, &json!([whole, whole]));
+    assert_eq!(batch.usage().map(|usage| usage.prompt_tokens), Some(18));
+    let aborted =
+        json!({"text": "", "meta_info": {"finish_reason": {"type": "abort", "status_code": 503}}});
+    let aborted = stream(api, &[aborted]);
+    assert!(aborted.has_error() && !aborted.has_begun());
 }
 
 #[test]
@@ -223,6 +278,11 @@ fn events_before_the_first_token_do_not_count_and_text_does() {
             json!({"choices": [{"text": "a"}]}),
         ),
         (
+            Api::VllmGenerate,
+            vec![json!({"choices": []})],
+            json!({"choices": [{"index": 0, "token_ids": [7]}]}),
+        ),
+        (
             Api::Responses,
             vec![created, json!({"type": "response.in_progress"})],
             json!({"type": "response.output_text.delta", "delta": "a"}),
@@ -252,7 +312,7 @@ fn events_before_the_first_token_do_not_count_and_text_does() {
 fn errors_within_streams_are_detected_for_every_api() {
     let nested = json!({"error": {"message": "out of memory", "code": 500}});
     let flat = json!({"object": "error", "message": "out of memory", "code": 500});
-    for api in [Api::Chat, Api::Completions, Api::Responses, Api::Messages] {
+    for api in Api::ALL {
         for error in [&nested, &flat] {
             let output = stream(api, std::slice::from_ref(error));
             assert!(output.has_error() && !output.has_begun(), "{api:?} {error}");

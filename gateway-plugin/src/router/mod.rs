@@ -91,6 +91,9 @@ pub const TICK: Duration = Duration::from_millis(20);
 const RESPONSE_BYTES: u32 = 32;
 /// Maximum size of a body that is encoded without delaying other requests: 8 KiB of new text take about 2 ms.
 const SHORT_BYTES_MAX: usize = 8 << 10;
+/// Maximum size of a body that is read without a tokenizer on a thread that forwards requests. A conversation of this
+/// size takes 0.1 ms, and the slowest body some milliseconds. Below it, changing threads would be a large part of the work.
+const UNTOKENIZED_BYTES_MAX: usize = 128 << 10;
 
 /// Selects the workers of requests.
 pub struct Router {
@@ -217,10 +220,11 @@ impl Router {
         request
     }
 
-    /// Returns whether reading a prompt of this size can take milliseconds, because it has to be tokenized.
+    /// Returns whether reading a body of this size can delay other requests.
     #[must_use]
-    pub fn is_slow_to_read(&self, body_bytes: usize) -> bool {
-        body_bytes > SHORT_BYTES_MAX && !self.config.load().tokens.tokenizers.is_empty()
+    pub fn is_slow_to_read(&self, api: Option<Api>, body_bytes: usize) -> bool {
+        let is_tokenized = || api.is_some() && !self.config.load().tokens.tokenizers.is_empty();
+        body_bytes > UNTOKENIZED_BYTES_MAX || (body_bytes > SHORT_BYTES_MAX && is_tokenized())
     }
 
     /// Starts the course of a request, with waiting and retries.

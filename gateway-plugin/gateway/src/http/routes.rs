@@ -9,16 +9,14 @@ use percent_encoding::percent_decode_str;
 
 use covey::request::Api;
 
-/// Paths outside of `/v1/` that vLLM and SGLang serve to clients. `/server_info` and `/get_server_info` are omitted, because
+/// Paths outside of `/v1/` that vLLM and SGLang serve to clients, besides those of [`Api`]. `/server_info` and `/get_server_info` are omitted, because
 /// SGLang's response contains its API keys.
-const FORWARDED: [&str; 20] = [
+const FORWARDED: [&str; 18] = [
     "/classify",
     "/detokenize",
     "/embed",
     "/encode",
-    "/generate",
     "/get_model_info",
-    "/inference/v1/generate",
     "/invocations",
     "/load",
     "/model_info",
@@ -198,6 +196,11 @@ mod tests {
         assert_eq!(
             of("/v1/chat/completions/", &[]),
             Route::Forward(Some(Api::Chat))
+        );
+        assert_eq!(of("/generate", &[]).api(), Some(Api::SglangGenerate));
+        assert_eq!(
+            of("/inference/v1/generate", &[]).api(),
+            Some(Api::VllmGenerate)
         );
     }
 }

@@ -164,13 +164,14 @@ fn one_token(mut body: Map<String, Value>, api: Api) -> Map<String, Value> {
     } else {
         "max_tokens"
     };
-    body.insert(limit.to_owned(), json!(1));
+    let limits = match body.get_mut("sampling_params") {
+        Some(Value::Object(parameters)) if api == Api::VllmGenerate => parameters,
+        Some(_) | None => &mut body,
+    };
+    limits.insert(limit.to_owned(), json!(1));
     for field in ["max_completion_tokens", "min_tokens", "n"] {
-        body.entry(field)
-            .and_modify(|value| *value = json!(1))
-            .or_insert(Value::Null);
-        if body[field].is_null() {
-            body.remove(field);
+        if let Some(value) = limits.get_mut(field) {
+            *value = json!(1);
         }
     }
     body.insert("stream".to_owned(), json!(false));

@@ -1,6 +1,6 @@
 //! Creates the router's [`Request`] from an HTTP request, for the proxy and the picker.
 //!
-//! Long prompts are read on a blocking thread, at most one for each core at a time, so that they do not delay others.
+//! Large bodies are read on a blocking thread, at most one for each core at a time, so that they do not delay others.
 
 use std::sync::Arc;
 use std::thread::available_parallelism;
@@ -13,7 +13,7 @@ use xxhash_rust::xxh3::xxh3_64;
 
 use crate::http::{headers, routes};
 
-/// Limit of prompts that are encoded at the same time.
+/// Limit of large bodies that are read at the same time.
 #[derive(Debug)]
 pub(crate) struct Encoding(Semaphore);
 
@@ -65,7 +65,7 @@ async fn read_body(
     api: Option<Api>,
     body: &Bytes,
 ) -> Request {
-    if api.is_none() || !router.is_slow_to_read(body.len()) {
+    if !router.is_slow_to_read(api, body.len()) {
         return router.read(api, body);
     }
     let _permit = encoding.0.acquire().await;

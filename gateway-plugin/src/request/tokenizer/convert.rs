@@ -20,7 +20,7 @@ pub(super) fn chat_request(api: Api, body: &[u8]) -> Option<Vec<u8>> {
     match api {
         Api::Responses => responses(&mut request, &mut chat)?,
         Api::Messages => messages(&mut request, &mut chat)?,
-        Api::Chat | Api::Completions => return None,
+        Api::Chat | Api::Completions | Api::SglangGenerate | Api::VllmGenerate => return None,
     }
     for field in [
         "model",

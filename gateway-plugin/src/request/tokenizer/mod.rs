@@ -150,6 +150,7 @@ impl Tokenizer {
                 .ok()
                 .map(|value| value.to_string().into_bytes()),
             Api::Responses | Api::Messages => convert::chat_request(api, body),
+            Api::SglangGenerate | Api::VllmGenerate => None,
         };
         let body = body.ok_or(Unscorable::Shape)?;
         let fields: Fields<'_> = serde_json::from_slice(&body).map_err(|_| Unscorable::Shape)?;

@@ -1,17 +1,11 @@
-//! A turn is a prefix of the next one, and different conversations have different renderings.
+//! The view of chats and completions: a turn is a prefix of the next one, and different conversations differ.
 
-use proptest::prelude::*;
-use serde_json::{Value, json};
+use serde_json::json;
 
 use super::*;
 
-fn prompt(body: &Value, api: Api) -> Result<TextView, Unscorable> {
-    let bytes = serde_json::to_vec(body).expect("a value serializes");
-    Envelope::parse(&bytes).expect("a request").prompt(api)
-}
-
 fn chat(messages: &[Value]) -> TextView {
-    prompt(&json!({"model": "m", "messages": messages}), Api::Chat).expect("scorable")
+    view_of(Api::Chat, &json!({"model": "m", "messages": messages}))
 }
 
 #[derive(Clone, Debug)]
@@ -31,16 +25,6 @@ struct Turn {
     pieces: usize,
     null_content: bool,
     as_part: bool,
-}
-
-fn text() -> impl Strategy<Value = String> {
-    prop_oneof![
-        Just(String::new()),
-        "[a-z ]{1,20}",
-        "\\PC{0,12}",
-        any::<String>(),
-        Just("\u{0}\u{1}\u{7f}\u{80}\u{10ffff}assistant\n".to_owned()),
-    ]
 }
 
 fn said() -> impl Strategy<Value = Value> {
@@ -170,7 +154,10 @@ fn parse_back(bytes: &[u8]) -> Vec<(u8, Vec<u8>)> {
 
 /// Returns the expected fields of a message.
 fn fields_of(message: &Value) -> Vec<(u8, Vec<u8>)> {
-    let text = |value: &Value| value.as_str().unwrap_or_default().as_bytes().to_vec();
+    let text = |value: &Value| {
+        let quoted = value.to_string().into_bytes();
+        quoted[1..quoted.len() - 1].to_vec()
+    };
     let mut fields = vec![(0xFF, text(&message["role"])), (0xFE, Vec::new())];
     match &message["content"] {
         Value::Array(parts) => {
@@ -188,7 +175,7 @@ fn fields_of(message: &Value) -> Vec<(u8, Vec<u8>)> {
                 }
             }
         }
-        Value::String(text) => fields.last_mut().expect("a body").1.extend(text.as_bytes()),
+        content @ Value::String(_) => fields.last_mut().expect("a body").1.extend(text(content)),
         Value::Null | Value::Bool(_) | Value::Number(_) | Value::Object(_) => {}
     }
     for (tag, key) in [(0xF6, "name"), (0xF5, "tool_call_id")] {
@@ -249,14 +236,14 @@ proptest! {
 
     #[test]
     fn a_completion_continues_its_prompt(prompt_text in text(), answer_text in text()) {
-        let first = prompt(&json!({"prompt": prompt_text}), Api::Completions).expect("scorable");
+        let first = view_of(Api::Completions, &json!({"prompt": prompt_text}));
         let mut answer = Answer::default();
         answer.content(&answer_text);
         answer.finish();
         let mut before = first.bytes.clone();
         before.extend(answer.render(first.form));
-        let next = prompt(&json!({"prompt": format!("{prompt_text}{answer_text} more")}), Api::Completions);
-        prop_assert!(next.expect("scorable").bytes.starts_with(&before));
+        let next = view_of(Api::Completions, &json!({"prompt": format!("{prompt_text}{answer_text} more")}));
+        prop_assert!(next.bytes.starts_with(&before));
     }
 }
 
@@ -277,13 +264,7 @@ fn text_is_unchanged() {
 fn tools_and_template_options_precede_the_messages() {
     let spaced = br#"{"messages":[{"role":"user","content":"x"}],"tools":[ {"b": 1,  "a": 2} ]}"#;
     let tight = br#"{"messages":[{"role":"user","content":"x"}],"tools":[{"b":1,"a":2}]}"#;
-    let render = |body: &[u8]| {
-        Envelope::parse(body)
-            .expect("parses")
-            .prompt(Api::Chat)
-            .expect("scorable")
-            .bytes
-    };
+    let render = |body: &[u8]| view_of_bytes(Api::Chat, body).bytes;
     assert_eq!(render(spaced), render(tight));
     assert!(render(tight).starts_with(b"\xC1[{\"b\":1,\"a\":2}]\xFFuser\xFE"));
     let without = br#"{"messages":[{"role":"user","content":"x"}],"tools":[]}"#;
@@ -295,7 +276,7 @@ fn tools_and_template_options_precede_the_messages() {
 #[test]
 fn reasoning_does_not_continue_an_open_message() {
     let body = json!({"messages": [{"role": "assistant", "content": "Once"}], "continue_final_message": true});
-    let open = prompt(&body, Api::Chat).expect("scorable");
+    let open = view_of(Api::Chat, &body);
     assert_eq!(
         (open.bytes.as_slice(), open.form),
         (
@@ -309,25 +290,6 @@ fn reasoning_does_not_continue_an_open_message() {
     assert_eq!(answer.render(open.form), b" upon\xFD");
     answer.reasoning("hm");
     assert!(answer.render(open.form).is_empty());
-}
-
-#[test]
-fn prompts_without_a_rendering_have_a_reason() {
-    let of = |body: Value| prompt(&body, Api::Completions).map(|_| ());
-    assert_eq!(of(json!({"prompt": [1, 2, 3]})), Err(Unscorable::TokenIds));
-    assert_eq!(of(json!({"prompt": [[1]]})), Err(Unscorable::TokenIds));
-    assert_eq!(of(json!({"prompt": [[1], [2]]})), Err(Unscorable::Batch));
-    assert_eq!(of(json!({"prompt": ["a", "b"]})), Err(Unscorable::Batch));
-    assert_eq!(of(json!({"prompt": {"a": 1}})), Err(Unscorable::Shape));
-    assert_eq!(of(json!({"prompt": []})), Err(Unscorable::Shape));
-    assert_eq!(of(json!({})), Err(Unscorable::Shape));
-    assert_eq!(of(json!({"prompt": ["only"]})), Ok(()));
-    assert_eq!(
-        prompt(&json!({"messages": "hi"}), Api::Chat),
-        Err(Unscorable::Shape)
-    );
-    assert!(Envelope::parse(b"[1]").is_err());
-    assert!(Envelope::parse(b"{\"model\": 3}").is_err());
 }
 
 #[test]

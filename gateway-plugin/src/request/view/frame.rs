@@ -1,13 +1,14 @@
-//! Bytes that separate the fields of a rendered prompt. They are invalid in UTF-8, so that no content can contain them.
+//! Bytes that separate the fields of a text view. They are invalid in UTF-8, so that no valid content contains them.
 //!
-//! A message is `MESSAGE role BODY [REASONING text BODY] content [CALL name ARGUMENTS text CALL_ID id]* [NAME name]
-//! [ANSWERS id] END`. `OPTIONS json` and `TOOLS json` can precede the messages.
+//! A chat message is `MESSAGE role BODY [REASONING text BODY] content [CALL name ARGUMENTS text CALL_ID id]* [NAME name]
+//! [ANSWERS id] END`. The other APIs have the same fields in the order of their items or blocks. `OPTIONS json` and
+//! `TOOLS json` can precede the messages.
 
 /// Options of the template as compact JSON.
 pub(super) const OPTIONS: u8 = 0xC0;
 /// The tools as compact JSON.
 pub(super) const TOOLS: u8 = 0xC1;
-/// ID of the call that a tool message belongs to.
+/// ID of the call that a result belongs to.
 pub(super) const ANSWERS: u8 = 0xF5;
 /// Name of the author.
 pub(super) const NAME: u8 = 0xF6;
@@ -21,7 +22,7 @@ pub(super) const CALL: u8 = 0xF9;
 pub(super) const REASONING: u8 = 0xFA;
 /// Media as a hash in hexadecimal digits, or an unknown part or message as JSON.
 pub(super) const OPAQUE: u8 = 0xFB;
-/// Separates two parts of a content.
+/// Separates two parts of a content, or two prompts of a batch.
 pub(super) const PART: u8 = 0xFC;
 /// End of a message.
 pub(super) const END: u8 = 0xFD;
@@ -29,9 +30,3 @@ pub(super) const END: u8 = 0xFD;
 pub(super) const BODY: u8 = 0xFE;
 /// Start of a message, followed by its role.
 pub(super) const MESSAGE: u8 = 0xFF;
-
-/// Appends a field.
-pub(super) fn field(out: &mut Vec<u8>, tag: u8, text: &str) {
-    out.push(tag);
-    out.extend_from_slice(text.as_bytes());
-}

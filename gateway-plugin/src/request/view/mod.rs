@@ -1,0 +1,90 @@
+//! The text view: the content of a request in the order in which engines render it.
+//!
+//! - The view of a turn with its response is a prefix of that of the next turn.
+//! - Different conversations have different views, except for differences that engines ignore: the order of known
+//!   keys, whitespace and escaping in the JSON, `cache_control`, and missing or empty content.
+//! - Text keeps its length, so four bytes are about one token (R12).
+//! - It cannot fail. Unknown tools, items and parts count by their bytes.
+
+mod canonical;
+mod chat;
+mod content;
+mod frame;
+mod media;
+mod messages;
+mod output;
+mod prompts;
+mod responses;
+mod writer;
+
+use self::canonical::Digest;
+pub(super) use self::output::render;
+pub(super) use self::prompts::Prompts;
+use self::writer::Writer;
+use super::body::Body;
+use super::json::Json;
+use super::{AnswerForm, Api};
+
+/// Properties of a view besides its bytes.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Written {
+    pub(super) form: AnswerForm,
+    /// Bytes that stand for media.
+    pub(super) media_bytes: u64,
+}
+
+/// Passes the view of a request to `out`, in pieces. `prompts` is the result of [`Prompts::of`].
+pub(super) fn write(
+    api: Api,
+    body: &Body<'_>,
+    prompts: Option<Prompts<'_>>,
+    out: &mut dyn FnMut(&[u8]),
+) -> Written {
+    Writer::with(out, |writer| {
+        let form = match prompts {
+            Some(prompts) => prompts.write(writer, body),
+            None => conversation(writer, api, body),
+        };
+        Written {
+            // The response follows the missing part of the body.
+            form: if body.is_complete {
+                form
+            } else {
+                AnswerForm::Opaque
+            },
+            media_bytes: writer.media.view_bytes,
+        }
+    })
+}
+
+fn conversation(writer: &mut Writer<'_>, api: Api, body: &Body<'_>) -> AnswerForm {
+    let options = [
+        body.chat_template,
+        body.chat_template_kwargs,
+        body.documents,
+    ];
+    if options.iter().any(|option| !option.is_empty()) {
+        for option in options {
+            writer.field(frame::OPTIONS, option);
+        }
+    }
+    writer.optional_field(frame::TOOLS, body.tools);
+    if api == Api::Responses {
+        responses::write(writer, body)
+    } else if api == Api::Messages {
+        messages::write(writer, body)
+    } else {
+        chat::write(writer, body)
+    }
+}
+
+/// Returns a hash of several values that depends on their positions; `None` if all are empty.
+pub(super) fn digest(values: &[Json<'_>]) -> Option<u128> {
+    let present = values
+        .iter()
+        .zip(0..)
+        .filter(|(value, _)| !value.is_empty());
+    present
+        .map(|(value, position)| Digest::of(*value).hash.rotate_left(position))
+        .reduce(u128::wrapping_add)
+}

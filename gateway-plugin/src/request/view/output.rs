@@ -1,0 +1,56 @@
+//! The output of a response, as the next turn of the conversation will contain it.
+//!
+//! Reasoning is part of it. If the next turn does not contain the reasoning, its chain differs from there on, as in the
+//! engine's cache.
+
+use super::frame::{ARGUMENTS, CALL, CALL_ID};
+use super::writer::Writer;
+use super::{messages, responses};
+use crate::request::json::Json;
+use crate::request::{Answer, AnswerForm};
+
+/// Returns the bytes that continue the view of the prompt. Empty if nothing can be predicted.
+pub(in crate::request) fn render(answer: &Answer, form: AnswerForm) -> Vec<u8> {
+    let mut view = Vec::new();
+    let mut out = |piece: &[u8]| view.extend_from_slice(piece);
+    Writer::with(&mut out, |writer| match form {
+        AnswerForm::Opaque => {}
+        AnswerForm::Text => writer.value(Json::of(&quoted(&answer.content))),
+        AnswerForm::Continuation if !answer.reasoning.is_empty() => {}
+        AnswerForm::Message | AnswerForm::Continuation => {
+            message(writer, answer);
+            end(writer, answer.is_whole());
+        }
+        AnswerForm::Items => responses::output(writer, Json::of(&answer.items().0)),
+        AnswerForm::Blocks => {
+            let (blocks, has_all) = answer.items();
+            messages::blocks(writer, Json::of(&blocks));
+            end(writer, has_all && answer.is_whole());
+        }
+    });
+    view
+}
+
+fn message(writer: &mut Writer<'_>, answer: &Answer) {
+    writer.reasoning(Json::of(&quoted(&answer.reasoning)));
+    writer.value(Json::of(&quoted(&answer.content)));
+    for (index, call) in answer.calls.iter().enumerate() {
+        writer.field(CALL, Json::of(&quoted(&call.name)));
+        writer.field(ARGUMENTS, Json::of(&quoted(&call.arguments)));
+        // The next turn contains the complete call, so an incomplete one ends with its arguments.
+        if answer.is_whole() || index + 1 < answer.calls.len() {
+            writer.field(CALL_ID, Json::of(&quoted(&call.id)));
+        }
+    }
+}
+
+fn end(writer: &mut Writer<'_>, is_whole: bool) {
+    if is_whole {
+        writer.resume_message();
+        writer.end_message();
+    }
+}
+
+fn quoted(text: &str) -> Vec<u8> {
+    serde_json::to_vec(text).expect("a string serializes")
+}
