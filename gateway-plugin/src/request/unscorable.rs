@@ -1,6 +1,6 @@
-//! [`Unscorable`]: why a prompt has no text view or no token IDs.
+//! [`Unscorable`]: why a prompt has no token IDs of the engine.
 
-/// Reason why a prompt has no bytes or no token ids. A request with neither is routed by load.
+/// Reason why a prompt has no token IDs. Such a request is compared by its text view only.
 #[derive(
     Clone,
     Copy,
@@ -16,8 +16,6 @@
 )]
 #[strum(serialize_all = "snake_case")]
 pub enum Unscorable {
-    /// The prompt consists of token ids without text.
-    TokenIds,
     /// The request contains several prompts.
     Batch,
     /// The prompt contains images or other parts without predictable token ids.

@@ -32,9 +32,13 @@ impl Writer<'_> {
         let tokens = (digest.bytes / ENCODED_BYTES_PER_TOKEN).clamp(TOKENS_MIN, TOKENS_MAX);
         self.media.body_bytes += digest.bytes;
         let room = (self.media.body_bytes + EXCESS_BYTES_MAX).saturating_sub(self.media.view_bytes);
-        let repeats = ((tokens * BYTES_PER_TOKEN).min(room) / hex.len() as u64).max(1);
-        self.media.view_bytes += repeats * hex.len() as u64;
+        let mut rest = (tokens * BYTES_PER_TOKEN).min(room) as usize;
+        self.media.view_bytes += rest as u64;
         self.byte(OPAQUE);
-        (0..repeats).for_each(|_| self.bytes(&hex));
+        while rest > 0 {
+            let count = rest.min(hex.len());
+            self.bytes(&hex[..count]);
+            rest -= count;
+        }
     }
 }
