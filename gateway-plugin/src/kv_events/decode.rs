@@ -20,7 +20,12 @@ const EVENT_BYTES_MIN: usize = 15;
 /// Maximum number of tokens in a block. Hybrid models have blocks of some thousand tokens.
 const BLOCK_TOKENS_MAX: u32 = 1 << 16;
 
-/// Names of the fields of `BlockStored`, in the order of the array form.
+/// Values of the field `ownership` whose blocks the engine can load: the secondary tiers of
+/// [vLLM](https://github.com/vllm-project/vllm/blob/v0.32.0/vllm/v1/kv_offload/tiering/kvcr/manager.py). The engine's own
+/// blocks have no owner.
+const OWNERS: [&str; 1] = ["kvcr"];
+
+/// Names of the fields of `BlockStored`, in the order of the array form. Later fields exist only in maps.
 const FIELDS: [&str; 10] = [
     "block_hashes",
     "parent_block_hash",
@@ -48,7 +53,7 @@ pub struct Decoded {
     pub rank: Option<u32>,
     /// Events of supported types.
     pub events: Vec<Event>,
-    /// Number of events of other types.
+    /// Number of events of other types, or of an unknown owner.
     pub unknown: u64,
     /// Number of events that could not be read.
     pub refused: u64,
@@ -96,6 +101,7 @@ fn read(payload: &[u8], decoded: &mut Decoded) -> Result<(), Malformed> {
 
 fn event(mut cursor: Cursor<'_>) -> Result<Event, Malformed> {
     let (mut kind, mut fields) = (None, [Cursor::NIL; FIELDS.len()]);
+    let (mut salt, mut owner) = (Cursor::NIL, Cursor::NIL);
     let value = cursor.next()?;
     if let Value::Array(1..) = value {
         kind = text(cursor.next()?);
@@ -117,15 +123,25 @@ fn event(mut cursor: Cursor<'_>) -> Result<Event, Malformed> {
         while cursor.remaining() > 0 {
             let name = text(cursor.next()?).ok_or(Malformed)?;
             let mut field = cursor.value()?;
-            if name == "type" {
-                kind = text(field.next()?);
-            } else if let Some(at) = FIELDS.iter().position(|known| *known == name) {
-                fields[at] = field;
+            match name {
+                "type" => kind = text(field.next()?),
+                "cache_salt" => salt = field,
+                "ownership" => owner = field,
+                _ => {
+                    if let Some(at) = FIELDS.iter().position(|known| *known == name) {
+                        fields[at] = field;
+                    }
+                }
             }
         }
     }
+    // The removals of another owner would remove the engine's own copies of the same blocks.
+    let owner = owner.next()?;
+    if owner != Value::Nil && !text(owner).is_some_and(|name| OWNERS.contains(&name)) {
+        return Ok(Event::Unknown);
+    }
     match kind.ok_or(Malformed)? {
-        "BlockStored" => stored(fields).map(Box::new).map(Event::Stored),
+        "BlockStored" => stored(fields, salt).map(Box::new).map(Event::Stored),
         "BlockRemoved" => {
             let [hashes, _, _, _, _, medium, _, _, group, _] = fields;
             let (hashes, medium) = (list(hashes, hash)?, tier(optional(medium, text)?));
@@ -140,7 +156,7 @@ fn event(mut cursor: Cursor<'_>) -> Result<Event, Malformed> {
     }
 }
 
-fn stored(fields: Fields<'_>) -> Result<Stored, Malformed> {
+fn stored(fields: Fields<'_>, salt: Cursor<'_>) -> Result<Stored, Malformed> {
     let [
         hashes,
         parent,
@@ -156,8 +172,9 @@ fn stored(fields: Fields<'_>) -> Result<Stored, Malformed> {
     let parent = optional(parent, hash)?;
     let block_tokens =
         optional(block_size, integer)?.filter(|tokens| (1..=BLOCK_TOKENS_MAX).contains(tokens));
-    let (lora, salt) = lora_or_salt(lora)?;
-    let mut extra = extra_keys(extra)?;
+    let (lora, old_salt) = lora_or_salt(lora)?;
+    let salt = optional(salt, text)?.map(ExtraKey::salt).or(old_salt);
+    let mut extra = extra_keys(extra, lora.as_deref())?;
     if parent.is_none() && salt.is_some() {
         // SGLang repeats the salt in every event of a prompt. It is part of the first block only.
         extra = vec![salt];
@@ -258,7 +275,7 @@ fn token_ids(mut cursor: Cursor<'_>) -> Result<Vec<u32>, Malformed> {
     Ok(tokens)
 }
 
-/// Reads the field `lora_name` of vLLM. SGLang writes a map with the cache salt in its place.
+/// Reads the field `lora_name`. In the array form, SGLang writes a map with the cache salt in its place.
 fn lora_or_salt(field: Cursor<'_>) -> Result<(Option<String>, Option<ExtraKey>), Malformed> {
     let mut cursor = field;
     let Value::Map(_) = cursor.next()? else {
@@ -276,7 +293,10 @@ fn lora_or_salt(field: Cursor<'_>) -> Result<(Option<String>, Option<ExtraKey>),
 }
 
 /// Reads the extra keys of the blocks. The list is empty if no block has one.
-fn extra_keys(mut cursor: Cursor<'_>) -> Result<Vec<Option<ExtraKey>>, Malformed> {
+fn extra_keys(
+    mut cursor: Cursor<'_>,
+    lora: Option<&str>,
+) -> Result<Vec<Option<ExtraKey>>, Malformed> {
     let value = cursor.next()?;
     let Value::Array(count) = value else {
         return if value == Value::Nil {
@@ -287,7 +307,7 @@ fn extra_keys(mut cursor: Cursor<'_>) -> Result<Vec<Option<ExtraKey>>, Malformed
     };
     let mut keys = Vec::with_capacity(count);
     for _ in 0..count {
-        keys.push(ExtraKey::read(cursor.value()?)?);
+        keys.push(ExtraKey::read(cursor.value()?, lora)?);
     }
     Ok(if keys.iter().all(Option::is_none) {
         Vec::new()
@@ -306,14 +326,18 @@ impl ExtraKey {
     }
 
     /// Reads a list of values of any type. Equal values result in equal keys, independent of their encoding.
-    fn read(mut cursor: Cursor<'_>) -> Result<Option<Self>, Malformed> {
-        let list = cursor.next()?;
-        if list == Value::Nil || list == Value::Array(0) {
+    fn read(mut cursor: Cursor<'_>, lora: Option<&str>) -> Result<Option<Self>, Malformed> {
+        if !matches!(cursor.next()?, Value::Nil | Value::Array(_)) {
+            return Err(Malformed);
+        }
+        // vLLM repeats the adapter as the first key of each block. Here, the adapter starts its own chain.
+        let mut rest = cursor;
+        if lora.is_some() && rest.next().ok().and_then(text) == lora {
+            cursor = rest;
+        }
+        if cursor.remaining() == 0 {
             return Ok(None);
         }
-        let Value::Array(_) = list else {
-            return Err(Malformed);
-        };
         let mut state = Xxh3::new();
         while cursor.remaining() > 0 {
             match cursor.next()? {

@@ -53,6 +53,6 @@ pub enum Event {
     Removed(Removed),
     /// The cache was emptied.
     Cleared,
-    /// An event of a type that this version does not support.
+    /// An event of a type or an owner that this version does not support.
     Unknown,
 }

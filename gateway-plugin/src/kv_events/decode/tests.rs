@@ -161,6 +161,23 @@ fn the_salt_of_sglang_is_in_the_field_of_the_adapter() {
 }
 
 #[test]
+fn events_of_an_unknown_owner_are_skipped_and_counted() {
+    let removed =
+        |owner: Json| json!({"type": "BlockRemoved", "block_hashes": [1], "ownership": owner});
+    let stored = json!({
+        "type": "BlockStored", "block_hashes": [1], "token_ids": [5], "block_size": 1, "ownership": "other",
+    });
+    let owners = [Json::Null, "kvcr".into(), "other".into(), 7.into()];
+    let decoded = decode(&batch(
+        owners.map(removed).into_iter().chain([stored]).collect(),
+    ));
+    assert_eq!(
+        (decoded.events.len(), decoded.unknown, decoded.refused),
+        (2, 3, 0)
+    );
+}
+
+#[test]
 fn events_before_the_end_of_a_cut_message_are_read() {
     let whole = batch(json!([["BlockRemoved", [1]], ["BlockRemoved", [2]]]));
     for cut in 0..whole.len() {

@@ -41,7 +41,7 @@ pub struct Batch {
     pub rank: Option<u32>,
     /// The events.
     pub events: Vec<Event>,
-    /// Number of events that could not be read.
+    /// Number of events that could not be read, or that have an unknown type or owner.
     pub refused: u64,
     /// Whether a part of the batch could not be read.
     pub is_damaged: bool,
@@ -196,7 +196,7 @@ pub struct Counters {
     pub batches: u64,
     /// Applied events.
     pub events: u64,
-    /// Events that could not be read.
+    /// Events that could not be read, or that have an unknown type or owner.
     pub refused_events: u64,
     /// Batches of other data-parallel ranks. Their events were rejected.
     pub refused_ranks: u64,

@@ -160,7 +160,7 @@ fn read(frames: &[Bytes]) -> Option<Box<Batch>> {
         ts: decoded.ts,
         rank: decoded.rank,
         events: decoded.events,
-        refused: decoded.refused,
+        refused: decoded.refused + decoded.unknown,
         is_damaged: decoded.is_broken || decoded.refused > 0,
         bytes: payload.len(),
     }))
