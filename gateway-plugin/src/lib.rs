@@ -54,6 +54,7 @@
 pub mod bits;
 mod clock;
 mod config;
+mod engine_kind;
 pub mod fleet;
 pub mod index;
 pub mod kv_events;
@@ -72,6 +73,7 @@ pub use covey_mesh::net::{NetConfig, load_secret};
 
 pub use self::clock::Clock;
 pub use self::config::{ANY_MODEL, Config, InvalidConfig, MeshSettings, TokenSettings, Transfer};
+pub use self::engine_kind::EngineKind;
 pub use self::fleet::Worker;
 pub use self::policy::{Policy, RoutingMode, UnknownName};
 pub use self::request::{Api, Request};

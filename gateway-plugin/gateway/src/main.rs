@@ -151,6 +151,9 @@ fn serve(name: &str, checked: Option<PathBuf>, load: app::ConfigSource) -> ExitC
         Err(error) => return fail(&error, 2),
     };
     if let Some(path) = checked {
+        for warning in config.warnings() {
+            eprintln!("covey {name}: warning: {warning}");
+        }
         print(&format!(
             "{} is valid: {}\n",
             path.display(),

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use covey_crdt::id::ModelName;
 use serde_json::Value;
 
+use crate::EngineKind;
 use crate::config::{Config, any_model};
 use crate::kv_events::Source;
 use crate::worker_spec::WorkerSpec;
@@ -18,6 +19,8 @@ pub struct Description {
     pub context_tokens: Option<u64>,
     /// Endpoints of its KV events.
     pub events: Option<Source>,
+    /// The program that it runs; `None` if that is unknown.
+    pub engine: Option<EngineKind>,
 }
 
 /// A name that a worker accepts in the field `model`.
@@ -96,6 +99,7 @@ impl Description {
                 .events
                 .clone()
                 .or(reported_events.filter(|_| config.discovers_events)),
+            engine: reported.and_then(|reported| reported.engine),
         }
     }
 }

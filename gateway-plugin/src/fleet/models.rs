@@ -57,6 +57,7 @@ impl Model {
             format: PromptFormat {
                 token_keyspace: pool.token_keyspace().cloned(),
                 tokenizer: pool.tokenizer().cloned(),
+                engine: pool.engine(),
                 adapter: card.is_adapter.then(|| card.name.clone()),
                 ..PromptFormat::text(text_name.clone(), config.block_bytes, config.mesh.hash_key)
             },

@@ -18,6 +18,7 @@ use super::progress::Pace;
 use super::queue::Queue;
 use super::retry_budget::RetryBudget;
 use super::worker::{Worker, WorkerNo};
+use crate::EngineKind;
 use crate::config::{Config, any_model};
 use crate::request::{RequestKind, Tokenizer};
 
@@ -31,6 +32,7 @@ const SERVICE_WEIGHT: f64 = 0.05;
 pub struct Pool {
     name: ModelName,
     workers: Vec<WorkerNo>,
+    engine: EngineKind,
     tokenizer: Option<Arc<Tokenizer>>,
     token_keyspace: Option<Arc<Keyspace>>,
     pub(crate) state: Arc<PoolState>,
@@ -60,10 +62,14 @@ impl Pool {
         });
         let keyspace =
             |size| Keyspace::new(name.clone(), Unit::Tokens, size, config.mesh.hash_key.id());
+        let engines = workers
+            .iter()
+            .filter_map(|worker| worker.description().engine);
         let tokenizers = &config.tokens.tokenizers;
         Self {
             name: name.clone(),
             workers: workers.iter().map(|worker| worker.no()).collect(),
+            engine: most_common(engines).unwrap_or_default(),
             tokenizer: tokenizers
                 .get(name)
                 .or_else(|| tokenizers.get(&any_model()))
@@ -83,6 +89,12 @@ impl Pool {
     #[must_use]
     pub fn workers(&self) -> &[WorkerNo] {
         &self.workers
+    }
+
+    /// Returns the engine of most of its workers. A request is converted to tokens once, as this engine does it.
+    #[must_use]
+    pub const fn engine(&self) -> EngineKind {
+        self.engine
     }
 
     /// Returns its tokenizer.
@@ -153,13 +165,13 @@ impl PoolState {
     }
 }
 
-/// Returns the most common size; the smallest one if there are several.
-fn most_common(sizes: impl Iterator<Item = u32>) -> Option<u32> {
-    let mut counts: BTreeMap<u32, usize> = BTreeMap::new();
-    sizes.for_each(|size| *counts.entry(size).or_default() += 1);
+/// Returns the most common value; the smallest one if there are several.
+fn most_common<T: Ord>(values: impl Iterator<Item = T>) -> Option<T> {
+    let mut counts: BTreeMap<T, usize> = BTreeMap::new();
+    values.for_each(|value| *counts.entry(value).or_default() += 1);
     counts
         .into_iter()
         .rev()
         .max_by_key(|(_, count)| *count)
-        .map(|(size, _)| size)
+        .map(|(value, _)| value)
 }

@@ -1,13 +1,19 @@
 //! The types of the module `tokenizer` in a build without the feature `tokens`, where no tokenizer can exist.
 
 use super::{Api, Unscorable};
+use crate::EngineKind;
 
 /// Tokenizer of a model. It needs the feature `tokens`.
 #[derive(Debug)]
 pub enum Tokenizer {}
 
 impl Tokenizer {
-    pub(super) const fn token_ids(&self, _: Api, _: &[u8]) -> Result<Vec<u32>, Unscorable> {
+    pub(super) const fn token_ids(
+        &self,
+        _: EngineKind,
+        _: Api,
+        _: &[u8],
+    ) -> Result<Vec<u32>, Unscorable> {
         match *self {}
     }
 

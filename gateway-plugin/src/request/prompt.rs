@@ -18,6 +18,7 @@ use super::json::Json;
 use super::key::{KeyBuilder, RequestKey};
 use super::view::{self, Prompts};
 use super::{Api, RequestKind, Tokenizer, Unscorable};
+use crate::EngineKind;
 use crate::clock::Clock;
 use crate::kv_events::Scope;
 
@@ -32,6 +33,7 @@ pub(crate) struct PromptFormat {
     /// `None` while the block size of the engines is unknown.
     pub(crate) token_keyspace: Option<Arc<Keyspace>>,
     pub(crate) tokenizer: Option<Arc<Tokenizer>>,
+    pub(crate) engine: EngineKind,
     pub(crate) adapter: Option<ModelName>,
 }
 
@@ -45,6 +47,7 @@ impl PromptFormat {
             text_keyspace,
             token_keyspace: None,
             tokenizer: None,
+            engine: EngineKind::default(),
             adapter: None,
         }
     }
@@ -78,7 +81,8 @@ enum Form {
     Text(AnswerForm),
     /// The tokenizer encodes the output if the engine does not report its IDs.
     Ids(Option<Arc<Tokenizer>>),
-    /// Token IDs that are not exactly the engine's prompt: a batch, a part of a body, or IDs with media.
+    /// Token IDs that are not exactly the engine's prompt: a batch, a part of a body, or IDs with media or
+    /// `extra_key`.
     InexactIds,
 }
 
@@ -111,7 +115,8 @@ impl Prompt {
         let start_us = clock.now_us();
         // In a batch, the first prompt stands for all.
         let lora_path = body.lora_path.first().string();
-        let salt = body.cache_salt.or(body.extra_key).first().string();
+        // `extra_key` is no salt: vLLM ignores it, and SGLang does not report it in events.
+        let salt = body.cache_salt.first().string();
         let adapter = format.adapter.as_ref().map(ModelName::as_str);
         let scope = Scope {
             adapter: adapter.or(lora_path.as_deref()),
@@ -134,7 +139,7 @@ impl Prompt {
             }
         };
         prompt.hashing_us = clock.now_us() - start_us;
-        if !scope.is_plain() {
+        if !scope.is_plain() || !body.extra_key.is_empty() {
             prompt.kind = RequestKind::Salted;
         }
         if matches!(prompt.form, Form::Text(_)) {
@@ -157,19 +162,21 @@ impl Prompt {
         };
         // The IDs of placeholders are equal for all images, and only the model knows them. So media separate whole chains.
         let [hashes] = body.features.fields(["mm_hashes"]);
-        let media = view::digest(&[
+        // So does `extra_key`. Events can show neither.
+        let hidden = view::digest(&[
             hashes,
             body.content_parts,
             body.image_data,
             body.video_data,
             body.audio_data,
+            body.extra_key.first(),
         ]);
-        if let Some(media) = media {
-            hasher.fold(media as u64);
+        if let Some(hidden) = hidden {
+            hasher.fold(hidden as u64);
         }
         let mut key = KeyBuilder::new(keyspace, hasher, prompts.estimated_bytes());
         view::write(api, body, Some(prompts), &mut |piece| key.push(piece));
-        let form = if prompts.count == 1 && body.is_complete && media.is_none() {
+        let form = if prompts.count == 1 && body.is_complete && hidden.is_none() {
             Form::Ids(format.tokenizer.clone())
         } else {
             Form::InexactIds
@@ -193,8 +200,10 @@ impl Prompt {
             None => Err(Unscorable::NoTokenizer),
             Some(_) if self.media_bytes > 0 => Err(Unscorable::Multimodal),
             // A template or a tokenizer file can make the library panic.
-            Some(tokenizer) => catch_unwind(AssertUnwindSafe(|| tokenizer.token_ids(api, body)))
-                .unwrap_or(Err(Unscorable::Tokenizer)),
+            Some(tokenizer) => catch_unwind(AssertUnwindSafe(|| {
+                tokenizer.token_ids(format.engine, api, body)
+            }))
+            .unwrap_or(Err(Unscorable::Tokenizer)),
         };
         match ids {
             Ok(ids) => {

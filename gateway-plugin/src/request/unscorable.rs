@@ -24,6 +24,8 @@ pub enum Unscorable {
     Template,
     /// The engine uses only a part of the prompt.
     Truncated,
+    /// The request has a salt that KV events do not show, such as SGLang's `extra_key`.
+    CacheScope,
     /// The prompt is longer than the context of any model.
     TooLong,
     /// The tokenizer cannot encode the prompt.

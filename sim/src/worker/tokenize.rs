@@ -4,6 +4,7 @@
 
 use std::path::Path;
 
+use covey::EngineKind;
 use covey::request::{Api, Tokenizer, TokenizerOptions};
 
 use super::answer::Answer;
@@ -96,6 +97,6 @@ impl Tokenize {
 
 fn model_ids(tokenizer: &Tokenizer, body: &[u8], api: Api) -> Result<Vec<u32>, String> {
     tokenizer
-        .token_ids(api, body)
+        .token_ids(EngineKind::Vllm, api, body)
         .map_err(|error| format!("the prompt has no token ids: {}", error.name()))
 }

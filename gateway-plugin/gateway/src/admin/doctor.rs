@@ -152,7 +152,11 @@ impl DoctorReport {
 "another gateway has a different setting block_bytes, so their coverage of text cannot be shared".to_owned()
 });
         Self {
-            warnings: warnings(status).into_iter().chain(other_blocks).collect(),
+            warnings: warnings(status)
+                .into_iter()
+                .chain(other_blocks)
+                .chain(config.warnings())
+                .collect(),
             models_without_workers: without_workers(config, roster.models()),
             models: roster.models().pools().map(model).collect(),
             checks: roster.models().pools().flat_map(CheckDoctor::all).collect(),

@@ -115,10 +115,8 @@ pub async fn start(config: Config, source: ConfigSource) -> Result<Running, RunE
         .map(TcpListener::local_addr)
         .transpose()
         .map_err(RunError::System)?;
-    for (model, tokenizer) in &config.covey.tokens.tokenizers {
-        for warning in tokenizer.warnings() {
-            warn!(%model, "tokenizer: {warning}");
-        }
+    for warning in config.warnings() {
+        warn!("{warning}");
     }
     let gateway = Arc::new(Gateway::new(config, source, Arc::new(covey)));
     let mut watchers = JoinSet::new();

@@ -256,6 +256,17 @@ impl Config {
         Ok(self)
     }
 
+    /// Returns the problems of the tokenizer files that do not stop the gateway.
+    #[must_use]
+    pub fn warnings(&self) -> Vec<String> {
+        let mut warnings = Vec::new();
+        for (model, tokenizer) in &self.covey.tokens.tokenizers {
+            let named = |warning| format!("the tokenizer of {model}: {warning}");
+            warnings.extend(tokenizer.warnings().iter().map(named));
+        }
+        warnings
+    }
+
     /// Returns what `--check` prints about a valid file: the addresses of the workers as they are
     /// used, and the source of the models.
     #[must_use]

@@ -11,6 +11,7 @@ mod discovery;
 mod embedded;
 mod engine;
 mod event_sources;
+mod event_tokens;
 mod failures;
 mod fake;
 mod feeds;

@@ -18,7 +18,7 @@ const ANSWER: &str =
     "It is 21 degrees and sunny in Paris; tomorrow it will rain, and the day after it will not.";
 
 /// Creates the directory of a model from the fixture `tests/tokens/cases.json`.
-fn model_dir(name: &str) -> tempfile::TempDir {
+pub(crate) fn model_dir(name: &str) -> tempfile::TempDir {
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../tests/tokens/cases.json");
     let cases: Value =
         serde_json::from_slice(&std::fs::read(path).expect("a fixture")).expect("JSON");
@@ -70,7 +70,7 @@ impl Engine {
             Api::Completions
         };
         self.tokenizer
-            .token_ids(api, body.as_bytes())
+            .token_ids(covey::EngineKind::Vllm, api, body.as_bytes())
             .unwrap_or_default()
     }
 

@@ -114,7 +114,7 @@ fn converted() -> Vec<(Api, Value)> {
 
 /// Returns the token ids by which the gateway looks up the request.
 fn ids(tokenizer: &Tokenizer, api: Api, request: &Value) -> Result<Vec<u32>, Unscorable> {
-    tokenizer.token_ids(api, request.to_string().as_bytes())
+    tokenizer.token_ids(covey::EngineKind::Vllm, api, request.to_string().as_bytes())
 }
 
 /// Returns the engine's token ids. `None` if the engine rejects the request.

@@ -193,7 +193,7 @@ fn native_prompts_have_the_chains_of_completions() {
         ),
         (
             Api::SglangGenerate,
-            json!({"input_ids": ids, "extra_key": "s"}),
+            json!({"input_ids": ids, "cache_salt": "s"}),
         ),
         (
             Api::VllmGenerate,
@@ -207,6 +207,15 @@ fn native_prompts_have_the_chains_of_completions() {
         );
         assert_eq!(request.exact_tokens(), Some(1_000));
     }
+
+    // SGLang separates these prompts, but its events do not.
+    let [a, b] = ["a", "b"].map(|key| {
+        let body = json!({"input_ids": ids, "cache_salt": "s", "extra_key": key}).to_string();
+        read_as(&format, Some(Api::SglangGenerate), body.as_bytes()).prompt
+    });
+    assert!(a.engine_key().is_none());
+    assert_ne!(a.key.chain()[0], b.key.chain()[0]);
+    assert_ne!(a.key.chain()[0], expected.chain()[0]);
 }
 
 #[test]

@@ -1,66 +1,127 @@
 //! Detects whether a template expects the content of a message as a string or as a list of parts.
 //!
-//! The rule is that of vLLM (`renderers/hf.py`): a template expects parts if it has a loop over the `content` of a variable
-//! from a loop over `messages`, or over a variable that was assigned from `messages`. Filters, tests, slices and scopes are
-//! ignored.
-//!
-//! Not here: building the content (`messages`).
+//! Both engines search for a loop over the content, by different rules. Filters, tests and slices are ignored.
 
 use minijinja::Error;
-use minijinja::machinery::ast::{Expr, Stmt};
+use minijinja::machinery::ast::{Call, CallArg, Expr, Macro, Stmt};
 use minijinja::machinery::parse;
 use minijinja::syntax::SyntaxConfig;
+
+use crate::EngineKind;
 
 /// Format of a message's content.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum ContentFormat {
-    /// A string. Parts are joined by line breaks.
+    /// A string. Parts are joined.
     Text,
-    /// A list of parts, also if the client sent a string.
+    /// A list of parts.
     Parts,
 }
 
-/// Returns the format that a template expects.
-pub(super) fn detect(source: &str) -> Result<ContentFormat, Error> {
-    let template = parse(source, "chat_template", SyntaxConfig::default())?;
-    let mut found = Found::default();
-    found.statement(&template);
-    let mut of_messages = vec!["messages"];
+/// The format that each engine finds for a template.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct ContentFormats {
+    vllm: ContentFormat,
+    sglang: ContentFormat,
+}
+
+impl ContentFormats {
+    pub(super) fn detect(source: &str) -> Result<Self, Error> {
+        let template = parse(source, "chat_template", SyntaxConfig::default())?;
+        let mut found = Found::default();
+        found.statement(&template);
+        let format = |has_parts| {
+            if has_parts {
+                ContentFormat::Parts
+            } else {
+                ContentFormat::Text
+            }
+        };
+        Ok(Self {
+            vllm: format(vllm_finds_parts(&found)),
+            sglang: format(sglang_finds_parts(source, &found)),
+        })
+    }
+
+    pub(super) const fn of(self, engine: EngineKind) -> ContentFormat {
+        match engine {
+            EngineKind::Vllm => self.vllm,
+            EngineKind::Sglang => self.sglang,
+        }
+    }
+}
+
+/// Follows `detect_jinja_template_content_format` in
+/// [SGLang](https://github.com/sgl-project/sglang/blob/v0.5.23/python/sglang/srt/parser/jinja_template_utils.py).
+fn sglang_finds_parts(source: &str, found: &Found<'_>) -> bool {
+    let media = ["image", "audio", "video", "vision"];
+    let is_content = |one: &Loop<'_>| is_content(one.over, &["message", "msg", "m"]);
+    media.iter().any(|word| source.contains(word)) || found.loops.iter().any(is_content)
+}
+
+/// Follows `_iter_nodes_assign_content_item` in
+/// [vLLM](https://github.com/vllm-project/vllm/blob/v0.32.0/vllm/renderers/hf.py).
+fn vllm_finds_parts(found: &Found<'_>) -> bool {
+    let mut lists = vec!["messages"];
     let mut at = 0;
-    while at < of_messages.len() {
-        let name = of_messages[at];
-        let assigned = found
-            .assigned
-            .iter()
-            .filter(|(_, value)| is_access(value, name, None));
-        for (target, _) in assigned {
-            if !of_messages.contains(target) {
-                of_messages.push(target);
+    while let Some(name) = lists.get(at).copied() {
+        for (target, value) in &found.assigned {
+            if is_access(value, name, None) && !lists.contains(target) {
+                lists.push(target);
             }
         }
         at += 1;
     }
-    let over = |names: &[&str], key: Option<&str>| {
-        let loops = found
-            .loops
-            .iter()
-            .filter(|(_, over)| names.iter().any(|name| is_access(over, name, key)));
-        loops.map(|(target, _)| *target).collect::<Vec<_>>()
-    };
-    let message = over(&of_messages, None);
-    let content = over(&message, Some("content"));
-    Ok(if content.is_empty() {
-        ContentFormat::Text
-    } else {
-        ContentFormat::Parts
+    let is_over_list = |one: &&Loop<'_>| lists.iter().any(|name| is_access(one.over, name, None));
+    let over_lists = found.loops.iter().filter(is_over_list);
+    let messages: Vec<_> = over_lists.map(|one| one.target).collect();
+    found.loops.iter().any(|one| match (one.over, one.within) {
+        (Expr::Var(over), None) => over.id == "content",
+        (Expr::Var(over), Some(within)) => {
+            let passes = |call: &&Call<'_>| passes_content(call, within, over.id, &messages);
+            found.calls.iter().any(passes)
+        }
+        (over, _) => is_content(over, &messages),
     })
 }
 
-/// Assignments and loops with a single target variable.
+/// Returns whether `call` passes the content of one of `messages` to a parameter of a macro.
+fn passes_content(call: &Call<'_>, to: &Macro<'_>, parameter: &str, messages: &[&str]) -> bool {
+    let is_named = |expr: &Expr<'_>, name: &str| matches!(expr, Expr::Var(of) if of.id == name);
+    let passes = |(nth, argument): (usize, &CallArg<'_>)| match argument {
+        CallArg::Pos(value) => {
+            to.args
+                .get(nth)
+                .is_some_and(|name| is_named(name, parameter))
+                && is_content(value, messages)
+        }
+        CallArg::Kwarg(name, value) => *name == parameter && is_content(value, messages),
+        CallArg::PosSplat(_) | CallArg::KwargSplat(_) => false,
+    };
+    is_named(&call.expr, to.name) && call.args.iter().enumerate().any(passes)
+}
+
+fn is_content(expr: &Expr<'_>, messages: &[&str]) -> bool {
+    messages
+        .iter()
+        .any(|name| is_access(expr, name, Some("content")))
+}
+
+/// A loop with a single target variable.
+struct Loop<'a> {
+    target: &'a str,
+    over: &'a Expr<'a>,
+    within: Option<&'a Macro<'a>>,
+}
+
+/// The assignments, loops and calls of a template.
 #[derive(Default)]
 struct Found<'a> {
     assigned: Vec<(&'a str, &'a Expr<'a>)>,
-    loops: Vec<(&'a str, &'a Expr<'a>)>,
+    loops: Vec<Loop<'a>>,
+    calls: Vec<&'a Call<'a>>,
+    /// The macro that is being visited.
+    within: Option<&'a Macro<'a>>,
 }
 
 impl<'a> Found<'a> {
@@ -75,16 +136,23 @@ impl<'a> Found<'a> {
             Stmt::Template(of) => self.all(&of.children),
             Stmt::ForLoop(of) => {
                 if let Expr::Var(target) = &of.target {
-                    self.loops.push((target.id, &of.iter));
+                    self.loops.push(Loop {
+                        target: target.id,
+                        over: &of.iter,
+                        within: self.within,
+                    });
                 }
                 self.all(&of.body);
                 self.all(&of.else_body);
             }
             Stmt::IfCond(of) => {
+                self.expression(&of.expr);
                 self.all(&of.true_body);
                 self.all(&of.false_body);
             }
+            Stmt::EmitExpr(of) => self.expression(&of.expr),
             Stmt::Set(of) => {
+                self.expression(&of.expr);
                 if let Expr::Var(target) = &of.target {
                     self.assigned.push((target.id, &of.expr));
                 }
@@ -94,10 +162,13 @@ impl<'a> Found<'a> {
             Stmt::AutoEscape(of) => self.all(&of.body),
             Stmt::FilterBlock(of) => self.all(&of.body),
             Stmt::Block(of) => self.all(&of.body),
-            Stmt::Macro(of) => self.all(&of.body),
+            Stmt::Macro(of) => {
+                let outer = self.within.replace(of);
+                self.all(&of.body);
+                self.within = outer;
+            }
             Stmt::CallBlock(of) => self.all(&of.macro_decl.body),
-            Stmt::EmitExpr(_)
-            | Stmt::EmitRaw(_)
+            Stmt::EmitRaw(_)
             | Stmt::Import(_)
             | Stmt::FromImport(_)
             | Stmt::Extends(_)
@@ -105,6 +176,38 @@ impl<'a> Found<'a> {
             | Stmt::Continue(_)
             | Stmt::Break(_)
             | Stmt::Do(_) => {}
+        }
+    }
+
+    /// Collects the calls whose result is written, assigned or tested, also through operators and filters.
+    fn expression(&mut self, expr: &'a Expr<'a>) {
+        match expr {
+            Expr::Call(call) => {
+                self.calls.push(call);
+                self.expression(&call.expr);
+            }
+            Expr::Filter(of) => of.expr.iter().for_each(|inner| self.expression(inner)),
+            Expr::GetAttr(of) => self.expression(&of.expr),
+            Expr::UnaryOp(of) => self.expression(&of.expr),
+            Expr::BinOp(of) => {
+                self.expression(&of.left);
+                self.expression(&of.right);
+            }
+            Expr::IfExpr(of) => {
+                self.expression(&of.true_expr);
+                of.false_expr
+                    .iter()
+                    .for_each(|inner| self.expression(inner));
+            }
+            Expr::Var(_)
+            | Expr::Const(_)
+            | Expr::Slice(_)
+            | Expr::Compare(_)
+            | Expr::Test(_)
+            | Expr::GetItem(_)
+            | Expr::List(_)
+            | Expr::Tuple(_)
+            | Expr::Map(_) => {}
         }
     }
 }
@@ -146,6 +249,10 @@ const fn is_var(expr: &Expr<'_>) -> bool {
 mod tests {
     use super::*;
 
+    fn detect(source: &str) -> Result<ContentFormat, Error> {
+        ContentFormats::detect(source).map(|formats| formats.of(EngineKind::Vllm))
+    }
+
     #[test]
     fn loops_over_the_content_of_a_message_expect_parts() {
         let parts = [
@@ -153,6 +260,8 @@ mod tests {
             "{% for m in messages[1:] %}{% if 1 %}{% for c in m.content | list %}{% endfor %}{% endif %}{% endfor %}",
             "{% set loop_messages = messages %}{% for m in loop_messages %}{% for c in m.content %}{% endfor %}{% endfor %}",
             "{% macro r(m) %}{% for c in m.content %}{% endfor %}{% endmacro %}{% for m in messages %}{{ r(m) }}{% endfor %}",
+            "{% macro r(x) %}{% for c in x %}{% endfor %}{% endmacro %}{% for m in messages %}{% set t = r(x=m.content) | trim %}{% endfor %}",
+            "{% for m in messages %}{% set content = m.content %}{% for c in content %}{% endfor %}{% endfor %}",
         ];
         for source in parts {
             assert_eq!(
@@ -166,6 +275,7 @@ mod tests {
             "{% for m in messages %}{% for c in m.tool_calls %}{% endfor %}{% endfor %}",
             "{% for m in others %}{% for c in m.content %}{% endfor %}{% endfor %}",
             "{% for m in messages %}{% for c in m.x.content %}{% endfor %}{% endfor %}",
+            "{% macro r(content) %}{% for c in content %}{% endfor %}{% endmacro %}{% for m in messages %}{{ r(m.x) }}{% endfor %}",
         ];
         for source in text {
             assert_eq!(

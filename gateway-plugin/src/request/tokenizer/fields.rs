@@ -1,17 +1,39 @@
-//! [`Fields`]: the fields of a chat or a completion that affect its token IDs.
+//! Reads and builds the JSON values of requests. Values are moved and not copied, because prompts are large.
 //!
 //! Invalid values count as missing, because the engine decides whether it accepts them.
 
-use serde::Deserialize;
 use serde_json::Value;
-use serde_json::value::RawValue;
 
 use crate::request::Unscorable;
 
-/// Reads a boolean as engines do (pydantic), also from numbers and words. Other values count as missing.
-fn flag<'de, D: serde::Deserializer<'de>>(deserializer: D) -> Result<Option<bool>, D::Error> {
-    Ok(match Value::deserialize(deserializer)? {
-        Value::Bool(flag) => Some(flag),
+/// Moves a field out of an object. A missing field is `null`.
+pub(super) fn take(object: &mut Value, field: &str) -> Value {
+    object.get_mut(field).map(Value::take).unwrap_or_default()
+}
+
+/// Moves a list out of an object. A missing list is empty.
+pub(super) fn take_list(object: &mut Value, field: &str) -> Vec<Value> {
+    let list = object.get_mut(field).and_then(Value::as_array_mut);
+    list.map(std::mem::take).unwrap_or_default()
+}
+
+/// Moves a string out of an object.
+pub(super) fn take_text(object: &mut Value, field: &str) -> Option<String> {
+    let Value::String(text) = take(object, field) else {
+        return None;
+    };
+    Some(text)
+}
+
+/// Returns a string that is not empty. Engines test most strings for truth, so an empty one counts as missing.
+pub(super) fn non_empty(value: &Value) -> Option<&str> {
+    value.as_str().filter(|text| !text.is_empty())
+}
+
+/// Reads a boolean as engines do (pydantic), also from numbers and words.
+pub(super) fn flag(value: &Value) -> Option<bool> {
+    match value {
+        Value::Bool(flag) => Some(*flag),
         Value::Number(number) => number.as_f64().map(|number| number != 0.0),
         Value::String(word) => match word.trim().to_ascii_lowercase().as_str() {
             "1" | "true" | "t" | "yes" | "y" | "on" => Some(true),
@@ -19,79 +41,62 @@ fn flag<'de, D: serde::Deserializer<'de>>(deserializer: D) -> Result<Option<bool
             _ => None,
         },
         Value::Null | Value::Array(_) | Value::Object(_) => None,
-    })
+    }
 }
 
-/// The fields of a request body.
-#[derive(Debug, Deserialize)]
-pub(super) struct Fields<'a> {
-    #[serde(default, borrow)]
-    pub(super) messages: Option<&'a RawValue>,
-    #[serde(default, borrow)]
-    prompt: Option<&'a RawValue>,
-    #[serde(default, borrow)]
-    pub(super) tools: Option<&'a RawValue>,
-    #[serde(default, borrow)]
-    pub(super) chat_template: Option<&'a RawValue>,
-    #[serde(default, borrow)]
-    pub(super) chat_template_kwargs: Option<&'a RawValue>,
-    #[serde(default, borrow)]
-    pub(super) documents: Option<&'a RawValue>,
-    #[serde(default, deserialize_with = "flag")]
-    pub(super) continue_final_message: Option<bool>,
-    #[serde(default, deserialize_with = "flag")]
-    pub(super) add_generation_prompt: Option<bool>,
-    #[serde(default, deserialize_with = "flag")]
-    pub(super) add_special_tokens: Option<bool>,
-    #[serde(default, borrow)]
-    pub(super) reasoning_effort: Option<&'a RawValue>,
-    /// Number of tokens at the end of the prompt that the engine keeps. A negative number stands for the maximum of the
-    /// model.
-    #[serde(default)]
-    pub(super) truncate_prompt_tokens: Option<i64>,
+/// Returns an object with these fields, in this order.
+pub(super) fn object<const N: usize>(fields: [(&str, Value); N]) -> Value {
+    Value::from_iter(fields)
 }
 
-impl Fields<'_> {
-    /// Returns the prompt of a completion if it is a list of token ids; `None` if it is text.
-    ///
-    /// # Errors
-    /// [`Unscorable`] for several lists, or other types.
-    pub(super) fn token_ids(&self) -> Result<Option<Vec<u32>>, Unscorable> {
-        let raw = self.prompt.ok_or(Unscorable::Shape)?.get();
-        if !raw.trim_start().starts_with('[') {
-            return Ok(None);
-        }
-        if let Ok(ids) = serde_json::from_str::<Vec<u32>>(raw) {
-            return if ids.is_empty() {
-                Err(Unscorable::Shape)
-            } else {
-                Ok(Some(ids))
-            };
-        }
-        match serde_json::from_str::<Vec<Vec<u32>>>(raw) {
-            Ok(mut lists) if lists.len() == 1 => Ok(lists.pop().filter(|ids| !ids.is_empty())),
-            Ok(_) => Err(Unscorable::Batch),
-            Err(_) => Ok(None),
-        }
+/// Sets a field of an object, unless the value is `null`.
+pub(super) fn set_present(object: &mut Value, field: &str, value: Value) {
+    if !value.is_null() {
+        object[field] = value;
     }
+}
 
-    /// Returns the prompt of a completion if it is a single text.
-    ///
-    /// # Errors
-    /// [`Unscorable`] for several texts, or other types.
-    pub(super) fn text_prompt(&self) -> Result<String, Unscorable> {
-        let raw = self.prompt.ok_or(Unscorable::Shape)?;
-        let text = match serde_json::from_str(raw.get()).map_err(|_| Unscorable::Shape)? {
-            Value::String(text) => text,
-            Value::Array(mut prompts) => match (prompts.len(), prompts.pop()) {
-                (1, Some(Value::String(text))) => text,
-                (2.., Some(Value::String(_) | Value::Array(_))) => return Err(Unscorable::Batch),
-                (_, _) => return Err(Unscorable::Shape),
-            },
-            Value::Null | Value::Bool(_) | Value::Number(_) | Value::Object(_) => {
-                return Err(Unscorable::Shape);
-            }
-        };
-        Ok(text)
+/// Returns a message of a chat.
+pub(super) fn message(role: &str, content: impl Into<Value>) -> Value {
+    object([("role", role.into()), ("content", content.into())])
+}
+
+/// Returns a content part with text.
+pub(super) fn text_part(text: String) -> Value {
+    object([("type", "text".into()), ("text", text.into())])
+}
+
+/// Returns the texts of a content, which is a string or a list of parts.
+///
+/// # Errors
+/// [`Unscorable::Multimodal`] for other parts than text.
+pub(super) fn texts(content: Value) -> Result<Vec<String>, Unscorable> {
+    match content {
+        Value::Null => Ok(Vec::new()),
+        Value::String(text) => Ok(vec![text]),
+        Value::Array(parts) => parts.into_iter().map(text_of_part).collect(),
+        Value::Bool(_) | Value::Number(_) | Value::Object(_) => Err(Unscorable::Shape),
     }
+}
+
+fn text_of_part(mut part: Value) -> Result<String, Unscorable> {
+    if let Value::String(text) = part {
+        return Ok(text);
+    }
+    let field = match part["type"].as_str().ok_or(Unscorable::Shape)? {
+        "text" | "input_text" | "output_text" | "reasoning_text" | "summary_text" => "text",
+        "refusal" => "refusal",
+        "thinking" => "thinking",
+        _ => return Err(Unscorable::Multimodal),
+    };
+    take_text(&mut part, field).ok_or(Unscorable::Shape)
+}
+
+/// Returns the token IDs of a list that is not empty.
+pub(super) fn token_ids(list: &Value) -> Result<Vec<u32>, Unscorable> {
+    let id = |id: &Value| u32::try_from(id.as_u64()?).ok();
+    list.as_array()
+        .filter(|ids| !ids.is_empty())
+        .and_then(|ids| ids.iter().map(id).collect())
+        .ok_or(Unscorable::Shape)
 }

@@ -46,13 +46,6 @@ pub enum LoadTokenizer {
         /// The error.
         why: String,
     },
-    /// A chat template has a syntax error.
-    Template {
-        /// Name of the template.
-        name: String,
-        /// The error.
-        why: String,
-    },
 }
 
 impl fmt::Display for LoadTokenizer {
@@ -72,12 +65,6 @@ impl fmt::Display for LoadTokenizer {
             }
             Self::Malformed { path, why } => {
                 write!(f, "{} is not a valid tokenizer file: {why}", path.display())
-            }
-            Self::Template { name, why } => {
-                write!(
-                    f,
-                    "the chat template {name:?} does not compile: {why}; repair it, or remove it from the directory"
-                )
             }
         }
     }

@@ -1,258 +1,209 @@
-//! Converts messages and tools to the values that vLLM passes to templates (`parse_chat_messages`).
+//! Converts the messages of a chat request to the values that the engine passes to templates.
 //!
-//! The order of fields matters, because some templates write whole objects as JSON. Not here: rendering (`template`).
-//! Content that vLLM rejects or does not convert to text is rejected.
+//! The order of fields matters, because some templates write whole objects as JSON. The rules are those of
+//! `parse_chat_messages` in [vLLM](https://github.com/vllm-project/vllm/blob/v0.32.0/vllm/renderers/chat_utils.py) and of
+//! `process_content_for_template_format` in
+//! [SGLang](https://github.com/sgl-project/sglang/blob/v0.5.23/python/sglang/srt/parser/jinja_template_utils.py).
 
-use serde_json::{Map, Value, json};
+use serde_json::Value;
 
 use super::content_format::ContentFormat;
+use super::fields::{message, object, set_present, take, take_list, take_text, text_part, texts};
+use super::template::Template;
+use super::tools;
+use crate::EngineKind;
 use crate::request::Unscorable;
 
+/// Start of a line that Claude Code adds to its system prompt, with a new hash for each request. vLLM drops it.
+pub(super) const BILLING_HEADER: &str = "x-anthropic-billing-header";
+
 /// Converts the field `messages` of a request.
-pub(super) fn conversation(raw: &str, format: ContentFormat) -> Result<Vec<Value>, Unscorable> {
-    let messages: Vec<Map<String, Value>> =
-        serde_json::from_str(raw).map_err(|_| Unscorable::Shape)?;
+pub(super) fn for_template(
+    engine: EngineKind,
+    template: &Template,
+    messages: Vec<Value>,
+) -> Result<Vec<Value>, Unscorable> {
     if messages.is_empty() {
         return Err(Unscorable::Shape);
     }
-    messages
-        .into_iter()
-        .map(|message| one(message, format))
-        .collect()
+    let format = template.formats.of(engine);
+    let convert = |mut given: Value| {
+        let role = take_text(&mut given, "role").ok_or(Unscorable::Shape)?;
+        match engine {
+            EngineKind::Vllm => for_vllm(&role, given, format),
+            EngineKind::Sglang => for_sglang(&role.to_lowercase(), given, format),
+        }
+    };
+    let messages = messages.into_iter().map(convert);
+    let messages = messages.collect::<Result<_, _>>()?;
+    if engine == EngineKind::Vllm && !template.has_developer {
+        without_developer(messages)
+    } else {
+        Ok(messages)
+    }
 }
 
-fn one(mut message: Map<String, Value>, format: ContentFormat) -> Result<Value, Unscorable> {
-    let role = message
-        .get("role")
-        .and_then(Value::as_str)
-        .ok_or(Unscorable::Shape)?
-        .to_owned();
-    let texts = texts(message.remove("content"))?;
+fn for_vllm(role: &str, mut given: Value, format: ContentFormat) -> Result<Value, Unscorable> {
+    let mut texts = texts(take(&mut given, "content"))?;
+    if role == "system" {
+        texts = texts.into_iter().filter_map(without_billing).collect();
+    }
     let content = match format {
-        // vLLM joins the parts of tool results for every template, because most templates expect a string there.
-        ContentFormat::Parts if role != "tool" => texts
-            .into_iter()
-            .map(|text| json!({"type": "text", "text": text}))
-            .collect(),
-        ContentFormat::Text | ContentFormat::Parts => Value::String(texts.join("\n")),
+        ContentFormat::Text => {
+            texts.retain(|text| !text.is_empty());
+            texts.join("\n").into()
+        }
+        // Most templates expect the result of a tool as a string.
+        ContentFormat::Parts if role == "tool" => texts.join("\n").into(),
+        ContentFormat::Parts => texts.into_iter().map(text_part).collect::<Value>(),
     };
-    let mut out = Map::new();
-    out.insert("role".to_owned(), Value::String(role.clone()));
-    out.insert("content".to_owned(), content);
+    let mut out = message(role, content);
     if role == "assistant" {
-        assistant(&mut message, &mut out)?;
-    }
-    let mut pass = |key: &str| {
-        if let Some(value @ Value::String(_)) = message.remove(key) {
-            out.insert(key.to_owned(), value);
+        let calls = take_list(&mut given, "tool_calls");
+        if !calls.is_empty() {
+            out["tool_calls"] = calls.into_iter().map(vllm_call).collect();
         }
-    };
-    if role == "tool" {
-        pass("tool_call_id");
+        let reasoning = take_text(&mut given, "reasoning")
+            .or_else(|| take_text(&mut given, "reasoning_content"));
+        set_present(&mut out, "reasoning", reasoning.clone().into());
+        set_present(&mut out, "reasoning_content", reasoning.into());
+    } else if role == "tool" {
+        set_present(&mut out, "tool_call_id", take(&mut given, "tool_call_id"));
     }
-    pass("name");
-    if role == "developer"
-        && let Some(tools @ Value::Array(_)) = message.remove("tools")
-    {
-        out.insert("tools".to_owned(), tools);
+    for field in ["name", "task"] {
+        set_present(&mut out, field, take_text(&mut given, field).into());
     }
-    Ok(Value::Object(out))
+    if role == "developer" {
+        out["tools"] = take(&mut given, "tools");
+    }
+    Ok(out)
 }
 
-/// Replaces the role `developer` by `system` for a template that does not name it, and merges all system messages into one
-/// at the start, as vLLM does. A conversation without this role stays as it is.
-pub(super) fn without_developer(conversation: Vec<Value>) -> Vec<Value> {
-    let is =
-        |message: &Value, role: &str| message.get("role").and_then(Value::as_str) == Some(role);
-    if !conversation.iter().any(|message| is(message, "developer")) {
-        return conversation;
+fn without_billing(text: String) -> Option<String> {
+    if !text.starts_with(BILLING_HEADER) {
+        return Some(text);
     }
-    let (mut system, others): (Vec<Value>, Vec<Value>) = conversation
-        .iter()
-        .cloned()
-        .partition(|message| is(message, "developer") || is(message, "system"));
-    if let ([only], true) = (&mut system[..], is(&conversation[0], "developer")) {
-        if let Some(message) = only.as_object_mut() {
-            message.insert("role".to_owned(), "system".into());
+    let (_, rest) = text.split_once('\n')?;
+    (!rest.is_empty()).then(|| rest.to_owned())
+}
+
+fn vllm_call(mut call: Value) -> Value {
+    if let Some(function @ Value::Object(_)) = call.get_mut("function") {
+        function["arguments"] = tools::arguments(take(function, "arguments"));
+    }
+    call
+}
+
+/// Puts the fields of the tool calls and tools in the messages of a request into the order of vLLM's validation.
+pub(super) fn order_fields(request: &mut Value) {
+    for message in items(request, "messages") {
+        for call in items(message, "tool_calls") {
+            order(call, &["id", "function", "type"], &["arguments", "name"]);
+        }
+        for tool in items(message, "tools") {
+            order(
+                tool,
+                &["function", "type"],
+                &["name", "description", "parameters", "strict"],
+            );
+        }
+    }
+}
+
+fn items<'a>(object: &'a mut Value, field: &str) -> &'a mut [Value] {
+    let list = object.get_mut(field).and_then(Value::as_array_mut);
+    list.map(Vec::as_mut_slice).unwrap_or_default()
+}
+
+/// Moves the fields `first` of an object to its start, and the fields `of_function` to the start of its function.
+fn order(object: &mut Value, first: &[&str], of_function: &[&str]) {
+    let Value::Object(fields) = object else {
+        return;
+    };
+    for field in first.iter().rev() {
+        if let Some((field, value)) = fields.shift_remove_entry(*field) {
+            fields.shift_insert(0, field, value);
+        }
+    }
+    if let Some(function) = fields.get_mut("function") {
+        order(function, of_function, &[]);
+    }
+}
+
+fn for_sglang(role: &str, mut given: Value, format: ContentFormat) -> Result<Value, Unscorable> {
+    let mut content = take(&mut given, "content");
+    // Unlike vLLM, SGLang never converts a string to parts.
+    let has_parts = format == ContentFormat::Parts && content.is_array();
+    if let Some(parts) = content.as_array_mut() {
+        parts.retain(|part| part["type"] != "thinking" && part["type"] != "reasoning");
+    }
+    let texts = texts(content)?;
+    let content = if has_parts && role != "tool" {
+        texts.into_iter().map(text_part).collect::<Value>()
+    } else {
+        texts.join(" ").into()
+    };
+    if role == "user" {
+        return Ok(message(role, content));
+    }
+    let mut out = object([("role", role.into())]);
+    // Parts become the last field.
+    let (first, last) = if has_parts {
+        (Value::Null, content)
+    } else {
+        (content, Value::Null)
+    };
+    set_present(&mut out, "content", first);
+    for field in ["tool_call_id", "name", "phase", "reasoning_content"] {
+        set_present(&mut out, field, take(&mut given, field));
+    }
+    if let Value::Array(calls) = take(&mut given, "tool_calls") {
+        out["tool_calls"] = calls.into_iter().map(sglang_call).collect();
+    }
+    if let Value::Array(tools) = take(&mut given, "tools") {
+        let convert = |tool| tools::convert(EngineKind::Sglang, tool);
+        out["tools"] = tools.into_iter().map(convert).collect::<Result<_, _>>()?;
+    }
+    set_present(&mut out, "prefix", take(&mut given, "prefix"));
+    set_present(&mut out, "content", last);
+    Ok(out)
+}
+
+fn sglang_call(mut call: Value) -> Value {
+    let mut given = take(&mut call, "function");
+    let function = object([
+        ("name", take(&mut given, "name")),
+        ("arguments", tools::arguments(take(&mut given, "arguments"))),
+    ]);
+    object([
+        ("id", take(&mut call, "id")),
+        ("index", take(&mut call, "index")),
+        ("type", "function".into()),
+        ("function", function),
+    ])
+}
+
+/// Replaces the role `developer` by `system`, and then merges all system messages into one at the start, as
+/// `safe_apply_chat_template` in [vLLM](https://github.com/vllm-project/vllm/blob/v0.32.0/vllm/renderers/hf.py) does. A
+/// conversation without this role stays as it is.
+fn without_developer(mut messages: Vec<Value>) -> Result<Vec<Value>, Unscorable> {
+    let mut has_developer = false;
+    for message in messages.iter_mut().filter_map(Value::as_object_mut) {
+        if message["role"] == "developer" {
+            message["role"] = "system".into();
             message.shift_remove("tools");
-        }
-        return system.into_iter().chain(others).collect();
-    }
-    let text = |message: &Value| match message.get("content") {
-        Some(Value::String(text)) => text.clone(),
-        Some(Value::Array(parts)) => parts
-            .iter()
-            .filter_map(|part| part.get("text")?.as_str())
-            .collect::<Vec<_>>()
-            .join("\n"),
-        _ => String::new(),
-    };
-    let texts: Vec<String> = system
-        .iter()
-        .map(text)
-        .filter(|text| !text.is_empty())
-        .collect();
-    let merged = json!({"role": "system", "content": texts.join("\n\n")});
-    std::iter::once(merged).chain(others).collect()
-}
-
-/// Joins all system messages into one at the start. Returns `None` if there is none behind other messages.
-pub(super) fn merge_system(conversation: &mut Value) -> Option<()> {
-    let messages = conversation.as_array_mut()?;
-    let is_system = |message: &Value| message.get("role").and_then(Value::as_str) == Some("system");
-    messages.iter().skip(1).find(|message| is_system(message))?;
-    let (system, others): (Vec<Value>, Vec<Value>) =
-        std::mem::take(messages).into_iter().partition(is_system);
-    let texts = system
-        .iter()
-        .filter_map(|message| message.get("content")?.as_str());
-    messages.push(json!({"role": "system", "content": texts.collect::<String>()}));
-    messages.extend(others);
-    Some(())
-}
-
-/// Converts the fields that only assistant messages have.
-fn assistant(
-    message: &mut Map<String, Value>,
-    out: &mut Map<String, Value>,
-) -> Result<(), Unscorable> {
-    match message.remove("tool_calls") {
-        Some(Value::Array(calls)) if !calls.is_empty() => {
-            let calls: Result<Vec<Value>, Unscorable> = calls.into_iter().map(tool_call).collect();
-            out.insert("tool_calls".to_owned(), Value::Array(calls?));
-        }
-        Some(Value::Array(_) | Value::Null) | None => {}
-        Some(_) => return Err(Unscorable::Shape),
-    }
-    let reasoning = message.remove("reasoning").filter(|text| !text.is_null());
-    let reasoning = reasoning
-        .or_else(|| message.remove("reasoning_content"))
-        .filter(|text| !text.is_null());
-    if let Some(reasoning) = reasoning {
-        if !reasoning.is_string() {
-            return Err(Unscorable::Shape);
-        }
-        for name in ["reasoning", "reasoning_content", "thinking"] {
-            out.insert(name.to_owned(), reasoning.clone());
+            has_developer = true;
         }
     }
-    Ok(())
-}
-
-/// Returns the texts of a content.
-fn texts(content: Option<Value>) -> Result<Vec<String>, Unscorable> {
-    match content {
-        None | Some(Value::Null) => Ok(Vec::new()),
-        Some(Value::String(text)) => Ok(vec![text]),
-        Some(Value::Array(parts)) => parts.into_iter().map(part).collect(),
-        Some(Value::Bool(_) | Value::Number(_) | Value::Object(_)) => Err(Unscorable::Shape),
+    let is_system = |message: &Value| message["role"] == "system";
+    if !has_developer || !messages[1..].iter().any(is_system) {
+        return Ok(messages);
     }
-}
-
-fn part(part: Value) -> Result<String, Unscorable> {
-    let mut part = match part {
-        Value::String(text) => return Ok(text),
-        Value::Object(part) => part,
-        Value::Null | Value::Bool(_) | Value::Number(_) | Value::Array(_) => {
-            return Err(Unscorable::Shape);
-        }
-    };
-    let key = match part.get("type").and_then(Value::as_str) {
-        Some("text" | "input_text" | "output_text") => "text",
-        Some("refusal") => "refusal",
-        Some("thinking") => "thinking",
-        Some(_) => return Err(Unscorable::Multimodal),
-        None => return Err(Unscorable::Shape),
-    };
-    match part.remove(key) {
-        Some(Value::String(text)) => Ok(text),
-        _ => Err(Unscorable::Shape),
+    let mut merged = Vec::new();
+    for mut system in messages.extract_if(.., |message| is_system(message)) {
+        merged.push(texts(take(&mut system, "content"))?.join("\n"));
     }
-}
-
-/// Converts a tool call, with its fields in the order of vLLM's types.
-fn tool_call(call: Value) -> Result<Value, Unscorable> {
-    let Value::Object(mut call) = call else {
-        return Err(Unscorable::Shape);
-    };
-    let Some(Value::Object(mut function)) = call.remove("function") else {
-        return Err(Unscorable::Shape);
-    };
-    let arguments = match function.remove("arguments") {
-        None | Some(Value::Null) => Value::Object(Map::new()),
-        Some(Value::String(text)) if text.is_empty() => Value::Object(Map::new()),
-        Some(Value::String(text)) => serde_json::from_str(&text).map_err(|_| Unscorable::Shape)?,
-        Some(parsed) => parsed,
-    };
-    function.insert("arguments".to_owned(), arguments);
-    call.insert(
-        "function".to_owned(),
-        Value::Object(ordered(function, &["arguments", "name"])),
-    );
-    Ok(Value::Object(ordered(call, &["id", "function", "type"])))
-}
-
-/// Converts the tools of a request. Missing fields of functions are `null`.
-pub(super) fn tools(raw: &str) -> Result<Option<Vec<Value>>, Unscorable> {
-    let tools: Option<Vec<Map<String, Value>>> =
-        serde_json::from_str(raw).map_err(|_| Unscorable::Shape)?;
-    let one = |mut tool: Map<String, Value>| {
-        let Some(Value::Object(mut function)) = tool.remove("function") else {
-            return Err(Unscorable::Shape);
-        };
-        for optional in ["description", "parameters"] {
-            function.entry(optional).or_insert(Value::Null);
-        }
-        let function = ordered(function, &["name", "description", "parameters"]);
-        tool.entry("type").or_insert_with(|| "function".into());
-        tool.insert("function".to_owned(), Value::Object(function));
-        Ok(Value::Object(ordered(tool, &["type", "function"])))
-    };
-    tools
-        .map(|tools| tools.into_iter().map(one).collect())
-        .transpose()
-}
-
-/// Moves the fields `first` to the start.
-fn ordered(mut of: Map<String, Value>, first: &[&str]) -> Map<String, Value> {
-    let mut out = Map::new();
-    for name in first {
-        if let Some(value) = of.shift_remove(*name) {
-            out.insert((*name).to_owned(), value);
-        }
-    }
-    out.extend(of);
-    out
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    /// Agents send their instructions as `developer`, which many templates do not support.
-    #[test]
-    fn developer_messages_become_one_system_message_at_the_start() {
-        let message = |role: &str, content: &str| json!({"role": role, "content": content});
-        let one = vec![message("developer", "a"), message("user", "b")];
-        assert_eq!(
-            without_developer(one),
-            [message("system", "a"), message("user", "b")]
-        );
-        let several = vec![
-            message("system", "a"),
-            message("user", "b"),
-            message("developer", "c"),
-        ];
-        assert_eq!(
-            without_developer(several),
-            [message("system", "a\n\nc"), message("user", "b")]
-        );
-        let parts = json!({"role": "developer", "content": [{"type": "text", "text": "a"}, {"type": "text", "text": "b"}]});
-        assert_eq!(
-            without_developer(vec![message("user", "x"), parts])[0],
-            message("system", "a\nb")
-        );
-        let none = vec![message("user", "a"), message("system", "b")];
-        assert_eq!(without_developer(none.clone()), none);
-    }
+    merged.retain(|text| !text.is_empty());
+    messages.insert(0, message("system", merged.join("\n\n")));
+    Ok(messages)
 }

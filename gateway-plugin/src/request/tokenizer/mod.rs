@@ -1,48 +1,48 @@
-//! Converts requests to the token ids of the engine, with its tokenizer file and chat template.
+//! Converts requests to the token IDs that an engine computes, with the model's tokenizer file and chat template.
 //!
-//! Chat prompts are encoded without the special tokens of the tokenizer, because templates write them. Completion prompts
-//! are encoded with them. The field `add_special_tokens` changes this. Long conversations are encoded in parts
-//! (`segments`), with the same result.
+//! A body is parsed once. `responses` and `anthropic` convert it to a chat request, `renderer` renders that with `messages`
+//! and `tools`, and the text is encoded. Long conversations are encoded in parts (`segments`), with the same result. Each
+//! step follows the code of the [`EngineKind`]. The fixtures of the tests come from that code.
 //!
-//! Not here: hashing (`kv_events::naming`). If the ids are unknown, the result is an [`Unscorable`]. Differences from the
-//! engine that cannot be seen here, such as its time zone or default template options, are found by the detector
-//! (`plugin`).
+//! If the IDs are unknown, the result is an [`Unscorable`]. Differences that depend on the engine's flags, such as default
+//! template options, cannot be seen here. The self-check of KV events finds them.
 
+mod anthropic;
 mod clock;
 mod content_format;
-mod convert;
+mod dialect;
+#[cfg(test)]
+mod engine_tests;
 mod fields;
 mod files;
 mod messages;
 mod python;
+mod renderer;
+mod responses;
 mod segments;
 mod template;
 #[cfg(test)]
 mod tests;
+mod tools;
 
 use std::fmt;
 use std::hash::{BuildHasher, RandomState};
 use std::path::Path;
 
-use serde_json::{Map, Value};
+use serde_json::Value;
 
-use self::fields::Fields;
+use self::dialect::Dialect;
+use self::fields::{flag, non_empty};
 use self::files::Files;
 pub use self::files::LoadTokenizer;
+use self::renderer::Renderer;
 use self::segments::{Cuts, Segments};
 use self::template::Templates;
 use super::{Api, Unscorable};
+use crate::EngineKind;
 
-/// Maximum size of a chat template in a request, in bytes.
-const REQUEST_TEMPLATE_BYTES_MAX: usize = 64 << 10;
 /// Maximum size of a rendered prompt in bytes. This is about four million tokens, which take seconds to encode.
 const TEXT_BYTES_MAX: usize = 16 << 20;
-/// Name of the template that is used if the request does not select one.
-const DEFAULT: &str = "default";
-/// Name of the template for requests with tools, if there is one.
-const TOOL_USE: &str = "tool_use";
-/// Name of a template from a request.
-const OF_REQUEST: &str = "the request's";
 
 /// Options of a tokenizer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -65,23 +65,24 @@ impl Default for TokenizerOptions {
 /// Tokenizer and chat templates of a model.
 pub struct Tokenizer {
     inner: tokenizers::Tokenizer,
-    templates: Templates,
-    named_tokens: Map<String, Value>,
+    renderer: Renderer,
+    vllm: Dialect,
+    sglang: Dialect,
     segments: Option<Segments>,
-    options: TokenizerOptions,
     warnings: Vec<String>,
 }
 
 impl fmt::Debug for Tokenizer {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Tokenizer")
-            .field("templates", &self.templates)
+            .field("renderer", &self.renderer)
             .finish_non_exhaustive()
     }
 }
 
 impl Tokenizer {
     /// Loads a `tokenizer.json`, or a directory with the tokenizer files of a model.
+    /// A chat template that is missing or does not compile is only one of the [`Self::warnings`].
     ///
     /// # Errors
     /// [`LoadTokenizer`] with the name of the missing or invalid file.
@@ -107,22 +108,19 @@ impl Tokenizer {
                     .to_owned(),
             );
         }
-        if files.templates.is_empty() {
-            warnings.push(
-                "it has no chat template: the text of chats is used instead of their token ids"
-                    .to_owned(),
-            );
-        }
+        let templates = compile(&files.templates, &mut warnings);
+        let renderer = Renderer::new(
+            templates,
+            files.named_tokens,
+            options.trust_request_template,
+        );
         let seed = RandomState::new().hash_one(path);
-        let templates = Templates::compile(files.templates)
-            .map_err(|(name, why)| LoadTokenizer::Template { name, why })?;
-        let segments = cuts.map(|cuts| Segments::new(cuts, options.cache_bytes, seed));
         Ok(Self {
             inner,
-            templates,
-            named_tokens: files.named_tokens,
-            segments,
-            options,
+            vllm: Dialect::probe(EngineKind::Vllm, &renderer),
+            sglang: Dialect::probe(EngineKind::Sglang, &renderer),
+            renderer,
+            segments: cuts.map(|cuts| Segments::new(cuts, options.cache_bytes, seed)),
             warnings,
         })
     }
@@ -139,29 +137,46 @@ impl Tokenizer {
         self.segments.as_ref().map_or(0, Segments::bytes)
     }
 
-    /// Returns the token ids of a request.
+    /// Returns the token IDs that an engine computes for a request.
     ///
     /// # Errors
-    /// [`Unscorable`] if they are unknown.
-    pub fn token_ids(&self, api: Api, body: &[u8]) -> Result<Vec<u32>, Unscorable> {
-        let body = match api {
-            // Engines use the last value of a repeated key.
-            Api::Chat | Api::Completions => serde_json::from_slice::<Value>(body)
-                .ok()
-                .map(|value| value.to_string().into_bytes()),
-            Api::Responses | Api::Messages => convert::chat_request(api, body),
-            Api::SglangGenerate | Api::VllmGenerate => None,
+    /// [`Unscorable`] if they are unknown, or if KV events cannot show the blocks of the request.
+    pub fn token_ids(
+        &self,
+        engine: EngineKind,
+        api: Api,
+        body: &[u8],
+    ) -> Result<Vec<u32>, Unscorable> {
+        let request: Value = serde_json::from_slice(body).map_err(|_| Unscorable::Shape)?;
+        let dialect = match engine {
+            // A negative number stands for the context length.
+            EngineKind::Vllm if request["truncate_prompt_tokens"].as_i64() > Some(0) => {
+                return Err(Unscorable::Truncated);
+            }
+            EngineKind::Sglang if has_hidden_scope(api, &request) => {
+                return Err(Unscorable::CacheScope);
+            }
+            EngineKind::Vllm => self.vllm,
+            EngineKind::Sglang => self.sglang,
         };
-        let body = body.ok_or(Unscorable::Shape)?;
-        let fields: Fields<'_> = serde_json::from_slice(&body).map_err(|_| Unscorable::Shape)?;
-        if fields.truncate_prompt_tokens.is_some_and(|most| most > 0) {
-            return Err(Unscorable::Truncated);
+        let mut chat = match api {
+            Api::Completions => {
+                // SGLang ignores this field.
+                let adds_special_tokens = engine == EngineKind::Sglang
+                    || flag(&request["add_special_tokens"]) != Some(false);
+                return self.completion(&request["prompt"], adds_special_tokens);
+            }
+            Api::SglangGenerate => return self.completion(&request["text"], true),
+            Api::VllmGenerate => return fields::token_ids(&request["token_ids"]),
+            Api::Chat => request,
+            Api::Responses => responses::to_chat(dialect, request)?,
+            Api::Messages => anthropic::to_chat(dialect, request)?,
+        };
+        // vLLM does not validate the messages that it builds for the responses API.
+        if engine == EngineKind::Vllm && api != Api::Responses {
+            messages::order_fields(&mut chat);
         }
-        if api == Api::Completions {
-            self.completion(&fields)
-        } else {
-            self.chat(&fields)
-        }
+        self.chat(engine, chat)
     }
 
     /// Returns the token ids of generated text; none if it cannot be encoded.
@@ -170,111 +185,37 @@ impl Tokenizer {
         self.encode(text, false).unwrap_or_default()
     }
 
-    fn completion(&self, fields: &Fields<'_>) -> Result<Vec<u32>, Unscorable> {
-        if let Some(ids) = fields.token_ids()? {
-            return Ok(ids);
-        }
-        let add_special = fields.add_special_tokens.unwrap_or(true);
-        self.encode(&fields.text_prompt()?, add_special)
-    }
-
-    fn chat(&self, fields: &Fields<'_>) -> Result<Vec<u32>, Unscorable> {
-        let raw = fields.messages.ok_or(Unscorable::Shape)?.get();
-        let tools = fields
-            .tools
-            .map(|raw| messages::tools(raw.get()))
-            .transpose()?
-            .flatten();
-        let (of_request, name) = self.template(fields, tools.is_some())?;
-        let templates = of_request.as_ref().unwrap_or(&self.templates);
-        let format = templates.format(&name).ok_or(Unscorable::Template)?;
-        let is_open = fields.continue_final_message == Some(true);
-        let opens_answer = fields.add_generation_prompt.unwrap_or(!is_open);
-        if is_open && opens_answer {
-            // Engines reject the request.
-            return Err(Unscorable::Shape);
-        }
-        let mut variables = self.variables(fields)?;
-        let mut conversation = messages::conversation(raw, format)?;
-        if !templates.has_developer(&name) {
-            conversation = messages::without_developer(conversation);
-        }
-        variables.insert("messages".to_owned(), Value::Array(conversation));
-        variables.insert("tools".to_owned(), tools.map_or(Value::Null, Value::Array));
-        variables.insert("add_generation_prompt".to_owned(), opens_answer.into());
-        let text = if is_open {
-            templates.render_open(&name, &mut variables)?
-        } else if let Ok(text) = templates.render(&name, &variables) {
-            text
-        } else {
-            // For the messages API, engines merge the system messages if the template requires this. Equal requests of
-            // other APIs are rejected, so their ids do not matter.
-            variables
-                .get_mut("messages")
-                .and_then(messages::merge_system)
-                .ok_or(Unscorable::Template)?;
-            templates
-                .render(&name, &variables)
-                .map_err(|_| Unscorable::Template)?
-        };
-        let add_special = fields.add_special_tokens.unwrap_or(false);
-        self.encode(&text, add_special)
-    }
-
-    /// Returns the name of the template for a request, and the templates that contain it if it comes from the request.
-    fn template(
+    fn completion(
         &self,
-        fields: &Fields<'_>,
-        has_tools: bool,
-    ) -> Result<(Option<Templates>, String), Unscorable> {
-        let given: Option<String> = match fields.chat_template {
-            None => None,
-            Some(raw) => serde_json::from_str(raw.get()).map_err(|_| Unscorable::Shape)?,
+        prompt: &Value,
+        adds_special_tokens: bool,
+    ) -> Result<Vec<u32>, Unscorable> {
+        let prompt = match prompt.as_array().map(Vec::as_slice) {
+            Some([only]) if !only.is_number() => only,
+            Some([first, ..]) if !first.is_number() => return Err(Unscorable::Batch),
+            Some(_) | None => prompt,
         };
-        match given {
-            None if has_tools && self.templates.format(TOOL_USE).is_some() => {
-                Ok((None, TOOL_USE.to_owned()))
-            }
-            None => Ok((None, DEFAULT.to_owned())),
-            Some(name) if self.templates.format(&name).is_some() => Ok((None, name)),
-            Some(source)
-                if self.options.trust_request_template
-                    && source.len() <= REQUEST_TEMPLATE_BYTES_MAX =>
-            {
-                let templates = self
-                    .templates
-                    .with(OF_REQUEST, &source)
-                    .map_err(|_| Unscorable::Template)?;
-                Ok((Some(templates), OF_REQUEST.to_owned()))
-            }
-            Some(_) => Err(Unscorable::Template),
+        match prompt.as_str() {
+            Some(text) => self.encode(text, adds_special_tokens),
+            None => fields::token_ids(prompt),
         }
     }
 
-    /// Returns the variables of a template besides the conversation. Fields of the request take precedence over its
-    /// template options.
-    fn variables(&self, fields: &Fields<'_>) -> Result<Map<String, Value>, Unscorable> {
-        let mut variables = self.named_tokens.clone();
-        if let Some(raw) = fields.chat_template_kwargs {
-            let given: Option<Map<String, Value>> =
-                serde_json::from_str(raw.get()).map_err(|_| Unscorable::Shape)?;
-            variables.extend(given.unwrap_or_default());
+    fn chat(&self, engine: EngineKind, request: Value) -> Result<Vec<u32>, Unscorable> {
+        if engine == EngineKind::Sglang && !request["input_ids"].is_null() {
+            // The IDs replace the messages.
+            return fields::token_ids(&request["input_ids"]);
         }
-        for (name, raw) in [
-            ("documents", fields.documents),
-            ("reasoning_effort", fields.reasoning_effort),
-        ] {
-            let value: Value = match raw {
-                None => Value::Null,
-                Some(raw) => serde_json::from_str(raw.get()).map_err(|_| Unscorable::Shape)?,
-            };
-            if !value.is_null() {
-                variables.insert(name.to_owned(), value);
-            }
+        let rendered = self.renderer.render(engine, request)?;
+        let mut ids = self.encode(&rendered.text, rendered.adds_special_tokens)?;
+        if let Some(text) = &rendered.continued {
+            // SGLang adds the special tokens, and removes only the first one again.
+            let more = self.encode(text, true)?;
+            let bos = self.renderer.bos_token();
+            let bos = bos.and_then(|token| self.inner.token_to_id(token));
+            ids.extend(more.strip_prefix(bos.as_slice()).unwrap_or(&more));
         }
-        // Engines always define this variable.
-        variables.entry("documents").or_insert(Value::Null);
-        Ok(variables)
+        Ok(ids)
     }
 
     /// Encodes a text. The result does not depend on the cache.
@@ -297,6 +238,35 @@ impl Tokenizer {
             .map_err(|_| Unscorable::Tokenizer)?;
         Ok(encoding.get_ids().to_vec())
     }
+}
+
+/// Returns whether SGLang keeps the blocks of a request in another scope than the one that the gateway would look up.
+///
+/// `extra_key` separates its cache, but is in none of its
+/// [events](https://github.com/sgl-project/sglang/blob/v0.5.23/python/sglang/srt/mem_cache/events.py). Its messages API
+/// ignores `cache_salt`.
+fn has_hidden_scope(api: Api, request: &Value) -> bool {
+    !request["extra_key"].is_null()
+        || api == Api::Messages && non_empty(&request["cache_salt"]).is_some()
+}
+
+/// Compiles chat templates, and adds a warning if they cannot be used.
+fn compile(sources: &[(String, String)], warnings: &mut Vec<String>) -> Templates {
+    const EFFECT: &str = "chats are routed by their text, without KV events";
+    if sources.is_empty() {
+        warnings.push(format!("it has no chat template: {EFFECT}"));
+    }
+    let mut templates = Templates::new();
+    for (name, source) in sources {
+        if let Err(why) = templates.add(name, source) {
+            warnings.push(format!(
+                "its chat template {name:?} does not compile ({why}): {EFFECT}"
+            ));
+            // Another template would take its place, and give wrong tokens.
+            return Templates::new();
+        }
+    }
+    templates
 }
 
 /// Returns warnings about added tokens with other ids than in the file. The library renumbers them if the ids are

@@ -3,7 +3,7 @@
 //!
 //! Known differences: the operator for concatenation writes `true` and `none` instead of `True` and `None`, and integers
 //! above 64 bits are floats. Templates are untrusted, so steps and recursion are bounded. Not here: the variables
-//! (`messages`), the selection of a template (`Tokenizer`).
+//! (`renderer`).
 
 use minijinja::syntax::SyntaxConfig;
 use minijinja::value::{Kwargs, Rest, Serde, Value, ValueKind};
@@ -11,8 +11,9 @@ use minijinja::{AutoEscape, Environment, Error, ErrorKind, Output, State};
 use minijinja_contrib::pycompat;
 use serde_json::Map;
 
-use super::content_format::{self, ContentFormat};
+use super::content_format::ContentFormats;
 use super::{clock, python};
+use crate::EngineKind;
 use crate::request::Unscorable;
 
 /// Maximum number of steps. A conversation of ten thousand messages takes some hundred thousand.
@@ -22,65 +23,82 @@ const RECURSION_MAX: usize = 100;
 /// Marks the end of a message that the model continues.
 const CONTINUE_MARK: &str = "CONTINUE_FINAL_MESSAGE_TAG ";
 
-/// Compiled templates by name.
+/// Compiled templates, in the order of the model's files.
 #[derive(Debug)]
 pub(super) struct Templates {
     environment: Environment<'static>,
-    formats: Vec<(String, ContentFormat)>,
-    /// Names of templates that do not contain the role `developer`.
-    without_developer: Vec<String>,
+    list: Vec<Template>,
+}
+
+/// The properties that engines read from the source of a template.
+#[derive(Debug)]
+pub(super) struct Template {
+    pub(super) name: String,
+    pub(super) formats: ContentFormats,
+    /// Whether it names the role `developer`.
+    pub(super) has_developer: bool,
+    pub(super) has_think_tags: bool,
+    /// Whether it has the tag `generation`, which only `transformers` knows.
+    has_generation: bool,
 }
 
 impl Templates {
-    /// Compiles templates. An error contains the name of the template.
-    pub(super) fn compile(sources: Vec<(String, String)>) -> Result<Self, (String, String)> {
-        let mut templates = Self {
+    pub(super) fn new() -> Self {
+        Self {
             environment: environment(),
-            formats: Vec::new(),
-            without_developer: Vec::new(),
-        };
-        for (name, source) in sources {
-            templates
-                .add(name.clone(), &source)
-                .map_err(|error| (name, reason(&error)))?;
+            list: Vec::new(),
         }
-        Ok(templates)
     }
 
-    fn add(&mut self, name: String, source: &str) -> Result<(), Error> {
-        let source = without_generation(source);
-        self.formats
-            .push((name.clone(), content_format::detect(&source)?));
-        if !source.contains("'developer'") && !source.contains("\"developer\"") {
-            self.without_developer.push(name.clone());
-        }
-        self.environment.add_template_owned(name, source)
-    }
-
-    /// Returns a copy with another template.
-    pub(super) fn with(&self, name: &str, source: &str) -> Result<Self, String> {
-        let (formats, without_developer) = (self.formats.clone(), self.without_developer.clone());
-        let mut more = Self {
-            environment: self.environment.clone(),
-            formats,
-            without_developer,
+    /// Compiles a template. Returns the syntax error if it has one.
+    pub(super) fn add(&mut self, name: &str, given: &str) -> Result<(), String> {
+        let source = without_generation(given);
+        let template = Template {
+            name: name.to_owned(),
+            formats: ContentFormats::detect(&source).map_err(|error| reason(&error))?,
+            has_developer: source.contains("'developer'") || source.contains("\"developer\""),
+            has_think_tags: source.contains("</think>") || source.contains("<think>"),
+            has_generation: source != given,
         };
-        more.add(name.to_owned(), source)
+        self.environment
+            .add_template_owned(name.to_owned(), source)
             .map_err(|error| reason(&error))?;
-        Ok(more)
+        self.list.push(template);
+        Ok(())
     }
 
-    /// Returns whether the template contains the role `developer`.
-    pub(super) fn has_developer(&self, name: &str) -> bool {
-        !self.without_developer.iter().any(|known| known == name)
+    pub(super) fn get(&self, name: &str) -> Option<&Template> {
+        self.list.iter().find(|template| template.name == name)
     }
 
-    /// Returns the content format of a template; `None` if there is no template with this name.
-    pub(super) fn format(&self, name: &str) -> Option<ContentFormat> {
-        self.formats
-            .iter()
-            .find(|(known, _)| known == name)
-            .map(|(_, format)| *format)
+    /// Returns the template that an engine uses if the request names none.
+    pub(super) fn select(&self, engine: EngineKind, has_tools: bool) -> Option<&Template> {
+        match engine {
+            EngineKind::Vllm => {
+                let for_tools = self.get("tool_use").filter(|_| has_tools);
+                for_tools.or_else(|| self.get("default"))
+            }
+            // `_select_named_template` in
+            // https://github.com/sgl-project/sglang/blob/v0.5.23/python/sglang/srt/parser/template_manager.py
+            EngineKind::Sglang => self.list.first(),
+        }
+    }
+
+    /// Renders messages as engines do to examine a template: with plain Jinja, and without other variables. Returns `None`
+    /// if this fails.
+    pub(super) fn probe(
+        &self,
+        template: &Template,
+        messages: &serde_json::Value,
+    ) -> Option<String> {
+        if template.has_generation {
+            return None;
+        }
+        let mut environment = self.environment.clone();
+        environment.remove_global("strftime_now");
+        let variables = serde_json::json!({"messages": messages, "add_generation_prompt": false});
+        let compiled = environment.get_template(&template.name).ok()?;
+        compiled.render(Value::from(Serde(&variables))).ok()
     }
 
     /// Renders a conversation.
@@ -165,12 +183,20 @@ fn environment() -> Environment<'static> {
     environment.set_recursion_limit(RECURSION_MAX);
     environment.add_filter("tojson", tojson);
     environment.add_filter("string", |value: &Value| python::text(value));
-    environment.add_filter("trim", |text: &str| {
-        text.trim_matches(python::is_space).to_owned()
+    environment.add_filter("trim", |value: &Value| {
+        python::text(value)
+            .trim_matches(python::is_space)
+            .to_owned()
+    });
+    environment.add_filter("length", |value: &Value| {
+        // In Jinja, an undefined value is empty.
+        let length = value.len().or(value.is_undefined().then_some(0));
+        length.ok_or_else(|| Error::new(ErrorKind::InvalidOperation, "a value without a length"))
     });
     environment.add_test("sequence", is_sequence);
     environment.add_test("iterable", |value: &Value| {
-        value.is_undefined() || value.try_iter().is_ok() || is_sequence(value)
+        // The templates of Qwen3-Coder and Nemotron rely on Python's `None` not being iterable.
+        !value.is_none() && (value.is_undefined() || value.try_iter().is_ok() || is_sequence(value))
     });
     environment.add_function("raise_exception", |why: &Value| -> Result<Value, Error> {
         Err(Error::new(ErrorKind::InvalidOperation, python::text(why)))
@@ -268,8 +294,8 @@ mod tests {
     use super::*;
 
     fn render(source: &str, variables: serde_json::Value) -> Result<String, String> {
-        let templates =
-            Templates::compile(vec![("default".to_owned(), source.to_owned())]).expect("compiles");
+        let mut templates = Templates::new();
+        templates.add("default", source).expect("compiles");
         let serde_json::Value::Object(variables) = variables else {
             panic!("variables are an object")
         };
@@ -318,6 +344,14 @@ mod tests {
             render("{{ x.split('|')[-1].strip() }}", json!({"x": "a| b\u{1f}"})).as_deref(),
             Ok("b")
         );
+    }
+
+    #[test]
+    fn missing_tools_behave_as_in_python() {
+        let source = "{{ tools is iterable and tools | length > 0 }}";
+        for variables in [json!({"tools": null}), json!({})] {
+            assert_eq!(render(source, variables).as_deref(), Ok("False"));
+        }
     }
 
     #[test]

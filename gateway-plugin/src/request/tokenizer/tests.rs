@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 
 use super::*;
 
-fn cases() -> &'static Value {
+pub(super) fn cases() -> &'static Value {
     static CASES: OnceLock<Value> = OnceLock::new();
     CASES.get_or_init(|| {
         serde_json::from_str(include_str!("../../../tests/tokens/cases.json")).expect("JSON")
@@ -17,7 +17,7 @@ fn cases() -> &'static Value {
 }
 
 /// Writes the files of a model.
-fn ship(tokenizer: &Value, config: &Value) -> tempfile::TempDir {
+pub(super) fn ship(tokenizer: &Value, config: &Value) -> tempfile::TempDir {
     let dir = tempfile::tempdir().expect("a scratch directory");
     std::fs::write(dir.path().join("tokenizer.json"), tokenizer.to_string()).expect("writes");
     std::fs::write(dir.path().join("tokenizer_config.json"), config.to_string()).expect("writes");
@@ -44,7 +44,7 @@ fn whole() -> TokenizerOptions {
 }
 
 fn ids(tokenizer: &Tokenizer, api: Api, request: &Value) -> Result<Vec<u32>, Unscorable> {
-    tokenizer.token_ids(api, request.to_string().as_bytes())
+    tokenizer.token_ids(EngineKind::Vllm, api, request.to_string().as_bytes())
 }
 
 #[test]
@@ -149,12 +149,6 @@ fn errors_and_warnings_name_the_file_or_token() {
         Err(LoadTokenizer::Malformed { .. })
     ));
     let base = &cases()["tokenizers"]["byte_level"];
-    let dir = ship(base, &json!({"chat_template": "{% for %}"}));
-    let broken = Tokenizer::load(dir.path(), whole()).expect_err("no template");
-    assert!(
-        broken.to_string().contains("\"default\" does not compile"),
-        "{broken}"
-    );
     let mut holes = base.clone();
     let added = holes["added_tokens"].as_array_mut().expect("tokens");
     added.push(json!({"id": 9999, "content": "<far>", "single_word": false, "lstrip": false, "rstrip": false,
@@ -175,6 +169,23 @@ fn errors_and_warnings_name_the_file_or_token() {
             .iter()
             .any(|warning| warning.contains("no chat template"))
     );
+}
+
+#[test]
+fn a_template_that_does_not_compile_affects_only_chats() {
+    let config = json!({"chat_template": "{% for %}"});
+    let dir = ship(&cases()["tokenizers"]["byte_level"], &config);
+    let tokenizer = Tokenizer::load(dir.path(), whole()).expect("loads");
+    let [warning] = tokenizer.warnings() else {
+        panic!("{:?}", tokenizer.warnings())
+    };
+    assert!(
+        warning.contains("\"default\" does not compile"),
+        "{warning}"
+    );
+    let chat = json!({"messages": [{"role": "user", "content": "x"}]});
+    assert_eq!(ids(&tokenizer, Api::Chat, &chat), Err(Unscorable::Template));
+    assert!(ids(&tokenizer, Api::Completions, &json!({"prompt": "x"})).is_ok());
 }
 
 /// Tokenizers with all properties that affect the division of texts.

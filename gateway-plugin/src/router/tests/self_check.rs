@@ -142,7 +142,7 @@ impl Fleet {
         let body = json!({"messages": messages}).to_string();
         let ids = self
             .tokenizer
-            .token_ids(Api::Chat, body.as_bytes())
+            .token_ids(crate::EngineKind::Vllm, Api::Chat, body.as_bytes())
             .expect("text");
         let hash = |blocks: usize| xxh3_64(format!("{:?}", &ids[..blocks * BLOCK]).as_bytes());
         let hashes: Vec<u64> = (1..=ids.len() / BLOCK).map(hash).collect();

@@ -237,12 +237,17 @@ impl<'a> Describer<'a> {
 
     fn record(&self, known: &Known) {
         let Some(models) = &known.models else { return };
+        // A proxy in front of the engine can replace the owner of its models.
+        let engine = models
+            .engine
+            .or_else(|| known.server_info.as_ref()?.engine());
         for worker in self.engine.ranks() {
             let events = |info: &ServerInfo| info.events(worker.spec().rank());
             let description = Description {
                 models: models.cards.clone(),
                 context_tokens: models.context_tokens,
                 events: known.server_info.as_ref().and_then(events),
+                engine,
             };
             self.engine
                 .router()

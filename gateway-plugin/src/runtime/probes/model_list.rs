@@ -12,6 +12,7 @@ use std::sync::Arc;
 use covey_crdt::id::ModelName;
 use serde_json::Value;
 
+use crate::EngineKind;
 use crate::config::ANY_MODEL;
 use crate::fleet::ModelCard;
 
@@ -34,6 +35,7 @@ pub(super) struct ModelList {
     /// Base models and their second names, then adapters.
     pub(super) cards: Vec<ModelCard>,
     pub(super) context_tokens: Option<u64>,
+    pub(super) engine: Option<EngineKind>,
 }
 
 struct Entry<'a> {
@@ -93,6 +95,7 @@ impl ModelList {
         Some(Self {
             cards,
             context_tokens: bases.iter().try_fold(0, longest),
+            engine: bases.iter().find_map(Entry::engine),
         })
     }
 }
@@ -103,6 +106,14 @@ impl<'a> Entry<'a> {
         let is_kept =
             self.value["id"].is_string() && self.value.to_string().len() <= ENTRY_BYTES_MAX;
         is_kept.then(|| Arc::new(self.value.clone()))
+    }
+
+    fn engine(&self) -> Option<EngineKind> {
+        match self.value["owned_by"].as_str()? {
+            "vllm" => Some(EngineKind::Vllm),
+            "sglang" => Some(EngineKind::Sglang),
+            _ => None,
+        }
     }
 
     fn parse(value: &'a Value) -> Option<Self> {
@@ -176,6 +187,18 @@ mod tests {
         }
         let lengths = json!([{"id": "a", "context_window": 9}, {"id": "b", "max_model_len": 4}]);
         assert_eq!(read(&lengths).and_then(|(_, tokens)| tokens), Some(9));
+    }
+
+    #[test]
+    fn the_owner_of_a_model_names_the_engine() {
+        let engine = |owner: &str| {
+            let body = json!({"data": [{"id": "a", "owned_by": owner}]}).to_string();
+            ModelList::parse(body.as_bytes()).expect("a list").engine
+        };
+        assert_eq!(
+            ["vllm", "sglang", "acme"].map(engine),
+            [Some(EngineKind::Vllm), Some(EngineKind::Sglang), None]
+        );
     }
 
     #[test]

@@ -10,6 +10,7 @@ use std::collections::BTreeMap;
 use serde_json::Value;
 use url::Url;
 
+use crate::EngineKind;
 use crate::kv_events::{Endpoint, Source};
 
 /// Maximum number of data-parallel ranks.
@@ -97,6 +98,11 @@ impl ServerInfo {
             block_tokens: block_tokens.and_then(|tokens| u32::try_from(tokens).ok()),
         };
         (info != Self::default()).then_some(info)
+    }
+
+    /// Returns the engine if the response shows it. Only SGLang reports its cache size here.
+    pub(super) fn engine(&self) -> Option<EngineKind> {
+        self.capacity.map(|_| EngineKind::Sglang)
     }
 
     /// Returns the number of ranks that publish events.

@@ -1,0 +1,220 @@
+//! Requests find the blocks that events report, with the rendering, the salts and the adapters of each engine.
+//!
+//! Each prompt is sent once, so only events can predict its cached tokens.
+
+use covey::request::{Tokenizer, TokenizerOptions};
+use covey::{Api, EngineKind, WorkerId};
+use serde_json::{Value, json};
+use tempfile::TempDir;
+use zeromq::ZmqMessage;
+
+use crate::client::gateway_for;
+use crate::engine::{Dialect, FakeEngine};
+use crate::fake::until;
+use crate::gateway::{Arguments, TestGateway, header};
+use crate::process::covey;
+use crate::publisher::Publisher;
+use crate::tokens::model_dir;
+
+const BLOCK_TOKENS: usize = 4;
+
+/// A gateway with a tokenizer, and one engine with the model `a` and the adapter `sql`.
+struct Setup {
+    gateway: TestGateway,
+    publisher: Publisher,
+    tokenizer: Tokenizer,
+    blocks: usize,
+    batches: u64,
+    _engines: Vec<FakeEngine>,
+}
+
+fn model(template: &str) -> TempDir {
+    let model = model_dir("chatml");
+    std::fs::write(model.path().join("chat_template.jinja"), template).expect("written");
+    model
+}
+
+impl Setup {
+    async fn start(dialect: Dialect) -> Self {
+        let model = model("{{ tools | tojson }}{{ messages[0].content }}");
+        let (publisher, endpoint) = Publisher::bind().await;
+        let engines = FakeEngine::start_all(&["a"]).await;
+        engines[0].state().dialect = dialect;
+        engines[0].state().adapters = vec!["sql"];
+        engines[0].state().events_port = endpoint
+            .rsplit(':')
+            .next()
+            .and_then(|port| port.parse().ok());
+        let path = model.path().to_str().expect("a path");
+        let gateway =
+            gateway_for(&engines, &["--tokenizer", path, "tokens.block_tokens = 4"]).await;
+        publisher.subscribed(1).await;
+        Self {
+            gateway,
+            publisher,
+            tokenizer: Tokenizer::load(model.path(), TokenizerOptions::default()).expect("loads"),
+            blocks: 0,
+            batches: 0,
+            _engines: engines,
+        }
+    }
+
+    /// Publishes the blocks of a rendered prompt, with `more` fields for their number, and waits for the index. Returns
+    /// the number of their tokens.
+    async fn store(&mut self, text: &str, more: impl Fn(usize) -> Value) -> u64 {
+        let body = json!({"prompt": text, "add_special_tokens": false}).to_string();
+        let ids = self
+            .tokenizer
+            .token_ids(EngineKind::Vllm, Api::Completions, body.as_bytes());
+        let ids = ids.expect("token IDs");
+        // An engine computes the last token again.
+        let blocks = (ids.len() - 1) / BLOCK_TOKENS;
+        let first = self.blocks;
+        self.blocks += blocks;
+        let mut event = more(blocks);
+        event["type"] = "BlockStored".into();
+        event["block_hashes"] = (first..self.blocks).collect();
+        event["token_ids"] = ids[..blocks * BLOCK_TOKENS].into();
+        event["block_size"] = BLOCK_TOKENS.into();
+        let mut message = ZmqMessage::from("");
+        message.push_back(self.batches.to_be_bytes().to_vec().into());
+        message.push_back(
+            rmp_serde::to_vec(&json!([1.0, [event]]))
+                .expect("it encodes")
+                .into(),
+        );
+        self.batches += 1;
+        self.publisher.send(message).await.expect("it sends");
+        let worker = WorkerId::new("w0", 0).expect("an ID");
+        until("the index has the blocks", || {
+            let feed = self.gateway.router().link().feed(&worker);
+            feed.is_some_and(|feed| feed.blocks == self.blocks)
+        })
+        .await;
+        (blocks * BLOCK_TOKENS) as u64
+    }
+
+    /// Sends a chat with one message and `more` fields. Returns the predicted tokens.
+    async fn predicted(&self, model: &str, text: &str, mut more: Value) -> u64 {
+        more["model"] = model.into();
+        more["messages"] = json!([{"role": "user", "content": text}]);
+        let request = self
+            .gateway
+            .client
+            .post(self.gateway.url("/v1/chat/completions"));
+        let response = request.json(&more).send().await.expect("answered");
+        assert_eq!(response.status(), 200);
+        header(&response, "x-covey-predicted-tokens")
+            .parse()
+            .expect("a number")
+    }
+}
+
+/// Returns a text that shares no block with those of other numbers. Its tokens are long, because the estimated length of
+/// a prompt limits predictions until the self-check has passed.
+fn text(number: u8) -> String {
+    format!("{number}{}", " assistant".repeat(40))
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_chat_with_one_tool_is_rendered_as_the_engine_of_the_worker_does() {
+    let tool =
+        r#"{"type": "function", "function": {"name": "f", "description": "d", "parameters": {}}"#;
+    for (dialect, end) in [
+        (Dialect::Vllm, "}"),
+        (Dialect::Sglang, r#", "defer_loading": null}"#),
+    ] {
+        let mut setup = Setup::start(dialect).await;
+        let stored = setup
+            .store(&format!("[{tool}{end}]{}", text(1)), |_| json!({}))
+            .await;
+        let tool: Value = serde_json::from_str(&format!("{tool}}}")).expect("JSON");
+        let predicted = setup
+            .predicted("a", &text(1), json!({"tools": [tool]}))
+            .await;
+        assert_eq!(predicted, stored, "{dialect:?}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn blocks_of_sglang_are_found_only_with_their_salt_and_adapter() {
+    let mut setup = Setup::start(Dialect::Sglang).await;
+    let (salted, plain) = (json!({"cache_salt": "s"}), json!({}));
+    let rendered = |number| format!("null{}", text(number));
+    let stored = setup.store(&rendered(1), |_| salted.clone()).await;
+    assert_eq!(setup.predicted("a", &text(1), plain.clone()).await, 0);
+    assert_eq!(
+        setup
+            .predicted("a", &text(1), json!({"cache_salt": "t"}))
+            .await,
+        0
+    );
+    assert_eq!(setup.predicted("a", &text(1), salted).await, stored);
+    let stored = setup
+        .store(&rendered(2), |_| json!({"lora_name": "sql"}))
+        .await;
+    assert_eq!(setup.predicted("a", &text(2), plain.clone()).await, 0);
+    assert_eq!(
+        setup.predicted("a:sql", &text(2), plain.clone()).await,
+        stored
+    );
+    // These events could also be those of another tenant.
+    setup.store(&rendered(3), |_| plain.clone()).await;
+    assert_eq!(
+        setup
+            .predicted("a", &text(3), json!({"extra_key": "k"}))
+            .await,
+        0
+    );
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_adapter_in_the_extra_keys_of_vllm_does_not_hide_its_blocks() {
+    let mut setup = Setup::start(Dialect::Vllm).await;
+    let fields = |blocks| {
+        let mut keys = vec![json!(["sql"]); blocks];
+        keys[0] = json!(["sql", "s"]);
+        json!({"lora_name": "sql", "extra_keys": keys})
+    };
+    let stored = setup.store(&format!("null{}", text(1)), fields).await;
+    let salted = json!({"cache_salt": "s"});
+    assert_eq!(setup.predicted("a", &text(1), salted.clone()).await, 0);
+    assert_eq!(setup.predicted("sql", &text(1), salted).await, stored);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_template_that_does_not_compile_is_only_a_warning() {
+    let (model, engines) = (model("{% for %}"), FakeEngine::start_all(&["a"]).await);
+    let path = model.path().to_str().expect("a path");
+    let setting = format!("tokens.tokenizers.a = '{path}'");
+    let arguments = Arguments::new(&[engines[0].worker.url()], &[&setting], &[]);
+    let mut check = covey(&["gateway", "--check"]);
+    let output = check
+        .arg(arguments.dir.path().join("covey.toml"))
+        .output()
+        .expect("it runs");
+    let warnings = String::from_utf8_lossy(&output.stderr);
+    assert!(
+        output.status.success() && warnings.contains("does not compile"),
+        "{warnings}"
+    );
+
+    let gateway = gateway_for(&engines, &[&setting, "tokens.block_tokens = 4"]).await;
+    let chat = json!({"model": "a", "messages": [{"role": "user", "content": "Hi"}]});
+    let request = gateway.client.post(gateway.url("/v1/chat/completions"));
+    assert_eq!(
+        request.json(&chat).send().await.expect("answered").status(),
+        200
+    );
+    let report = gateway
+        .client
+        .get(gateway.admin_url("/doctor"))
+        .send()
+        .await;
+    let report: Value = report.expect("answered").json().await.expect("JSON");
+    assert!(
+        report["warnings"].to_string().contains("does not compile"),
+        "{report}"
+    );
+    assert_eq!(report["untokenized"]["template"], 1, "{report}");
+}
