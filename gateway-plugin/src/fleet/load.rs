@@ -18,6 +18,8 @@ pub(crate) struct WorkerLoad {
     requests: AtomicU32,
     queued_tokens: AtomicU64,
     pending: Mutex<PendingHashes>,
+    /// Number of the requests that are WebSocket sessions.
+    pub(crate) websockets: AtomicU32,
     pub(crate) progress: Progress,
     pub(crate) slots: Slots,
     pub(crate) external: ExternalLoad,

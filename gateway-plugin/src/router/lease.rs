@@ -4,6 +4,7 @@
 //! is extended only by output that was read. Until then, the prompt is pending. Decode workers are never holders.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use covey_crdt::id::Incarnation;
 
@@ -56,6 +57,7 @@ pub struct Lease {
     /// Whether the driver has passed any part of the response body.
     has_read: bool,
     has_first_token: bool,
+    is_websocket: bool,
     /// How the request ends when the lease is dropped.
     end: End,
 }
@@ -106,6 +108,7 @@ impl Lease {
             is_placed: false,
             has_read: false,
             has_first_token: false,
+            is_websocket: false,
             end: End::Aborted,
         }
     }
@@ -204,6 +207,17 @@ impl Lease {
             self.read(b"", true);
         }
         self.end = end;
+    }
+
+    /// Records that the worker has accepted a WebSocket session. Drop the lease when the session
+    /// closes, and do not finish it: its duration is not the service time of a request.
+    pub fn upgraded(&mut self) {
+        if !std::mem::replace(&mut self.is_websocket, true) {
+            self.worker.load.websockets.fetch_add(1, Ordering::Relaxed);
+        }
+        self.responded(200);
+        self.first_token();
+        self.worker.ejection.succeeded(self.router.clock.now_us());
     }
 
     /// Records that no connection to the worker can be established. Its engine is not used until a health check
@@ -421,6 +435,9 @@ impl Drop for Lease {
             .load
             .remove_request(sequences(&self.request, self.decision.role));
         self.unqueue();
+        if self.is_websocket {
+            self.worker.load.websockets.fetch_sub(1, Ordering::Relaxed);
+        }
         self.router.admit(&self.pool);
     }
 }

@@ -53,12 +53,16 @@ impl Probes<'_> {
                 .reported(requests.running, requests.waiting);
         }
         self.apply(worker, health.record_sleep(report.is_asleep));
-        // The gauges of a stalled engine stand still, too, so the gateways' own requests also count.
+        // A WebSocket session can be idle, so it does not show that the engine has work.
+        let websockets = worker.load.websockets.load(Ordering::Relaxed);
         let reported = report.requests.map_or(0, |requests| requests.all());
+        // The gauges of a stalled engine stand still, too, so the gateways' own requests also count. Those of other
+        // gateways differ from their sessions only by their queued tokens.
+        let has_sent = worker.own_load().requests > websockets
+            || router.link.accounted(worker).queued_tokens > 0;
         // The requests of a decode worker can still be at their prefill workers.
-        let has_sent =
-            worker.peek_spec().role != Role::Decode && router.link.accounted(worker).requests > 0;
-        let is_loaded = reported > 0 || has_sent;
+        let is_loaded =
+            reported > websockets || (has_sent && worker.peek_spec().role != Role::Decode);
         let timeout_us = micros(router.config.load().stall_timeout());
         self.apply(
             worker,

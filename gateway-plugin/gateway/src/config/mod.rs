@@ -25,7 +25,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use axum::http::{HeaderName, HeaderValue};
-use covey::{Policy, Transfer};
+use covey::Transfer;
 use covey_crdt::hash::HashKey;
 use covey_crdt::id::ModelName;
 use covey_crdt::limits::BLOCK_UNITS_MAX;
@@ -44,8 +44,6 @@ use crate::picker::endpoint;
 
 /// Maximum number of decisions that a gateway keeps.
 const DECISIONS_MAX: usize = 100_000;
-/// Header that names sessions with the policy `sticky`.
-const SESSION: HeaderName = HeaderName::from_static("x-session-id");
 
 /// The configuration of a gateway.
 #[derive(Clone, Debug)]
@@ -64,7 +62,7 @@ pub struct Config {
     pub kubeconfig: Option<PathBuf>,
     /// Models by their other names.
     pub aliases: BTreeMap<String, ModelName>,
-    /// Header that names the session of a request.
+    /// Header that names the session of a request, in addition to those of common agents.
     pub session_header: Option<HeaderName>,
     /// Whether responses have headers about the decision.
     pub exposes_decisions: bool,
@@ -395,7 +393,7 @@ fn library(settings: &Settings, list: &WorkerList) -> Result<covey::Config, Conf
 
 fn session_header(settings: &Settings) -> Result<Option<HeaderName>, ConfigError> {
     match &settings.session_header {
-        None => Ok((settings.policy == Policy::Sticky).then_some(SESSION)),
+        None => Ok(None),
         Some(name) => HeaderName::try_from(name).map(Some).map_err(|_| {
             ConfigError::new(
                 "session_header",

@@ -142,7 +142,7 @@ fn server_config(
     let mut config = config.map_err(|cause| {
         ConfigError::new("tls", format!("the certificate cannot be used: {cause}"))
     })?;
-    config.alpn_protocols = vec![b"http/1.1".to_vec()];
+    config.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
     Ok(Arc::new(config))
 }
 

@@ -4,7 +4,7 @@
 //! `x-covey-*` do not. `Authorization` passes unless the gateway itself checks keys or has a key for the workers.
 
 use axum::http::header::{
-    ACCEPT_ENCODING, AUTHORIZATION, CONNECTION, CONTENT_LENGTH, EXPECT, HOST, HeaderMap,
+    ACCEPT_ENCODING, AUTHORIZATION, CONNECTION, CONTENT_LENGTH, COOKIE, EXPECT, HOST, HeaderMap,
     HeaderName, HeaderValue, PROXY_AUTHENTICATE, PROXY_AUTHORIZATION, TE, TRAILER,
     TRANSFER_ENCODING, UPGRADE,
 };
@@ -94,10 +94,22 @@ pub(crate) fn upstream(
             out
         }
     };
+    join_cookies(&mut out);
     if is_read {
         out.insert(ACCEPT_ENCODING, HeaderValue::from_static("identity"));
     }
     out
+}
+
+/// Joins the cookies that an HTTP/2 client has sent as separate headers. HTTP/1.1 allows only one
+/// ([RFC 9113, 8.2.3](https://www.rfc-editor.org/rfc/rfc9113#section-8.2.3)).
+fn join_cookies(headers: &mut HeaderMap) {
+    let cookies = headers.get_all(COOKIE).into_iter();
+    let cookies: Vec<&[u8]> = cookies.map(HeaderValue::as_bytes).collect();
+    if cookies.len() > 1 {
+        let joined = HeaderValue::from_bytes(&cookies.join(&b"; "[..]));
+        headers.insert(COOKIE, joined.expect("all parts are valid header values"));
+    }
 }
 
 /// Returns the priority that a client set in a header. It has precedence over the one in the body.

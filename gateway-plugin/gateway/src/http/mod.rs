@@ -1,5 +1,6 @@
 //! The parts of HTTP that the front ends share: listeners, TLS, API keys, limits, headers, paths and errors.
 
+mod client_connection;
 pub(crate) mod fault;
 pub(crate) mod headers;
 pub(crate) mod keys;

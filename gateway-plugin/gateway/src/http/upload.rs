@@ -106,6 +106,7 @@ struct Rest {
     incoming: Incoming,
     stalled: Pin<Box<Sleep>>,
     is_taken: bool,
+    is_abandoned: bool,
 }
 
 impl Streamed {
@@ -115,6 +116,7 @@ impl Streamed {
             incoming,
             stalled: Box::pin(sleep(STALLED)),
             is_taken: false,
+            is_abandoned: false,
         })))
     }
 
@@ -136,6 +138,11 @@ impl Streamed {
         self.0.lock().is_taken
     }
 
+    /// Returns whether the client has stopped sending the body before its end.
+    pub(crate) fn is_abandoned(&self) -> bool {
+        self.0.lock().is_abandoned
+    }
+
     pub(crate) fn poll_frame(
         &self,
         cx: &mut Context<'_>,
@@ -148,9 +155,15 @@ impl Streamed {
         }
         if let Poll::Ready(frame) = Pin::new(&mut rest.incoming).poll_frame(cx) {
             rest.stalled.as_mut().reset(Instant::now() + STALLED);
+            rest.is_abandoned = match &frame {
+                Some(frame) => frame.is_err(),
+                // hyper reports an HTTP/2 reset with the code NO_ERROR as the end of the body.
+                None => rest.incoming.size_hint().lower() > 0,
+            };
             return Poll::Ready(frame.map(|frame| frame.map_err(io::Error::other)));
         }
         ready!(rest.stalled.as_mut().poll(cx));
+        rest.is_abandoned = true;
         Poll::Ready(Some(Err(io::Error::new(
             io::ErrorKind::TimedOut,
             "the client stopped sending the body",

@@ -10,6 +10,7 @@ use bytes::Bytes;
 use http_body::{Body, Frame, SizeHint};
 
 use super::relay::Relay;
+use super::tunnel::Tunnel;
 use super::worker_body::size;
 
 /// Response to a client.
@@ -21,12 +22,25 @@ pub(crate) enum ClientBody {
     Whole(Option<Bytes>),
     /// The body of a worker's response.
     Relay(Box<Relay>),
+    /// No body, but a WebSocket session that follows the response.
+    Tunnel(Box<Tunnel>),
 }
 
 impl ClientBody {
     /// Returns a body with this text.
     pub(crate) fn whole(text: impl Into<Bytes>) -> Self {
         Self::Whole(Some(text.into()).filter(|text: &Bytes| !text.is_empty()))
+    }
+
+    /// Removes and returns the WebSocket session, if there is one.
+    pub(crate) fn take_tunnel(&mut self) -> Option<Box<Tunnel>> {
+        match std::mem::replace(self, Self::Whole(None)) {
+            Self::Tunnel(tunnel) => Some(tunnel),
+            body @ (Self::Whole(_) | Self::Relay(_)) => {
+                *self = body;
+                None
+            }
+        }
     }
 }
 
@@ -47,6 +61,7 @@ impl Body for ClientBody {
         match self.get_mut() {
             Self::Whole(text) => Poll::Ready(text.take().map(|text| Ok(Frame::data(text)))),
             Self::Relay(relay) => relay.poll_frame(cx),
+            Self::Tunnel(_) => Poll::Ready(None),
         }
     }
 
@@ -54,6 +69,7 @@ impl Body for ClientBody {
         match self {
             Self::Whole(text) => text.is_none(),
             Self::Relay(relay) => relay.is_end_stream(),
+            Self::Tunnel(_) => true,
         }
     }
 
@@ -61,6 +77,7 @@ impl Body for ClientBody {
         match self {
             Self::Whole(text) => size(text.as_ref()),
             Self::Relay(relay) => relay.size_hint(),
+            Self::Tunnel(_) => size(None),
         }
     }
 }

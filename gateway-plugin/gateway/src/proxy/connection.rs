@@ -13,7 +13,7 @@ use std::task::{Context, Poll};
 use std::time::{Duration, Instant};
 
 use axum::http::uri::{Authority, Scheme};
-use axum::http::{Request, Response};
+use axum::http::{Request, Response, StatusCode};
 use bytes::Bytes;
 use covey::runtime::POOL_IDLE;
 use http_body::{Body, Frame, SizeHint};
@@ -35,11 +35,14 @@ pub(crate) type Stream = MaybeHttpsStream<TokioIo<TcpStream>>;
 /// Address of a worker.
 pub(crate) type WorkerAddress = (Option<Scheme>, Option<Authority>);
 
+/// The future that reads and writes a connection. hyper does not export its type.
+type Driver = Pin<Box<dyn Future<Output = hyper::Result<()>> + Send>>;
+
 /// A connection. It makes progress only while it is driven.
 pub(crate) struct Connection {
     sender: SendRequest<WorkerBody>,
     /// `None` after the connection has ended.
-    driver: Option<Box<http1::Connection<Stream, WorkerBody>>>,
+    driver: Option<Driver>,
 }
 
 impl Connection {
@@ -47,7 +50,7 @@ impl Connection {
         let (sender, driver) = http1::handshake(stream).await?;
         Ok(Self {
             sender,
-            driver: Some(Box::new(driver)),
+            driver: Some(Box::pin(driver.with_upgrades())),
         })
     }
 
@@ -60,11 +63,18 @@ impl Connection {
         request: Request<WorkerBody>,
     ) -> Result<Response<Incoming>, TrySendError<Request<WorkerBody>>> {
         let mut response = pin!(self.sender.try_send_request(request));
-        poll_fn(|cx| {
+        let response = poll_fn(|cx| {
             drive(&mut self.driver, cx);
             response.as_mut().poll(cx)
         })
-        .await
+        .await?;
+        if response.status() == StatusCode::SWITCHING_PROTOCOLS
+            && let Some(driver) = self.driver.take()
+        {
+            // The driver ends by handing the socket to the response, which also gets its error.
+            let _ = driver.await;
+        }
+        Ok(response)
     }
 
     /// Returns whether the connection can take another request.
@@ -74,10 +84,10 @@ impl Connection {
 }
 
 /// Reads and writes as much as is possible now. Errors also reach the receiver of the response.
-fn drive(driver: &mut Option<Box<http1::Connection<Stream, WorkerBody>>>, cx: &mut Context<'_>) {
+fn drive(driver: &mut Option<Driver>, cx: &mut Context<'_>) {
     if driver
         .as_mut()
-        .is_some_and(|driver| Pin::new(driver).poll(cx).is_ready())
+        .is_some_and(|driver| driver.as_mut().poll(cx).is_ready())
     {
         *driver = None;
     }

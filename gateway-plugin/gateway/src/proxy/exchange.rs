@@ -3,9 +3,11 @@
 use std::future::pending;
 
 use axum::http::StatusCode;
+use axum::http::response::Parts;
 use bytes::Bytes;
 use covey::Dispatch;
 use http_body_util::BodyExt as _;
+use hyper::upgrade::{OnUpgrade, Upgraded};
 use tokio::time::sleep;
 
 use super::body::{ClientBody, Response};
@@ -14,13 +16,25 @@ use super::observer::Observer;
 use super::outgoing::Outgoing;
 use super::prefill::{Cause, Prefilled};
 use super::relay::{Relay, SilenceTimeout};
+use super::tunnel::Tunnel;
 use super::upstream::Upstream;
+use super::websocket;
 use crate::http::fault::Fault;
 use crate::http::headers;
 use crate::http::upload::Upload;
 
 /// Size of the events before the first token up to which the head of a stream is held back.
 const HELD_BYTES_MAX: usize = 1 << 20;
+
+/// What follows the head of a response.
+enum Rest {
+    /// The whole body.
+    Ended(Bytes),
+    /// The part of the body that was read, and the remainder.
+    Body(Bytes, Received),
+    /// A WebSocket session.
+    Upgraded { client: OnUpgrade, worker: Upgraded },
+}
 
 /// The fault with which the observer ends an attempt, its description, and the fault for the caller.
 struct Failed(Fault, String, Fault);
@@ -61,28 +75,42 @@ pub(super) async fn exchange(
         () = silence.expired() => Err(Failed::new(Fault::Silent, "it sent nothing and answered no probe")),
         () = timed_out => Err(Failed::new(Fault::FirstTokenTimeout, "it sent no token within limits.first_token_timeout")),
     };
-    let (response, held) = started.map_err(|Failed(cause, detail, fault)| {
+    let (head, rest) = started.map_err(|Failed(cause, detail, fault)| {
+        if outgoing.is_abandoned() {
+            // Dropping the observer reports a disconnect. The worker is not at fault.
+            return Fault::BodyIncomplete;
+        }
         observer.failed(cause, &detail);
         fault
     })?;
-    let (head, body) = response.into_parts();
-    let mut response = Response::new(match body {
-        Some(body) => ClientBody::Relay(Box::new(Relay::new(held, body, observer, silence))),
-        None => ClientBody::whole(held),
+    let mut headers = headers::downstream(&head.headers);
+    let mut response = Response::new(match rest {
+        Rest::Ended(held) => ClientBody::whole(held),
+        Rest::Body(held, body) => {
+            ClientBody::Relay(Box::new(Relay::new(held, body, observer, silence)))
+        }
+        Rest::Upgraded { client, worker } => {
+            websocket::add_headers(&mut headers);
+            ClientBody::Tunnel(Box::new(Tunnel {
+                client,
+                worker,
+                observer,
+                silence,
+            }))
+        }
     });
     *response.status_mut() = head.status;
-    *response.headers_mut() = headers::downstream(&head.headers);
+    *response.headers_mut() = headers;
     Ok(response)
 }
 
-/// Sends the request, and waits until its response can no longer be replaced by another one. Returns the response,
-/// without a body if it has ended, and the part of the body that was read.
+/// Sends the request, and waits until its response can no longer be replaced by another one.
 async fn start(
     upstream: &Upstream,
     (dispatch, outgoing): (&Dispatch, &Outgoing),
     mut prefilled: Option<&mut Prefilled>,
     observer: &mut Observer,
-) -> Result<(axum::http::Response<Option<Received>>, Bytes), Failed> {
+) -> Result<(Parts, Rest), Failed> {
     let body = match (&outgoing.body, &prefilled) {
         (Upload::Whole { bytes, .. }, Some(prefilled)) => Some(prefilled.body(bytes)),
         (Upload::Whole { .. }, None) | (Upload::Streamed(_), _) => None,
@@ -96,6 +124,9 @@ async fn start(
         () = lost(prefilled.as_deref_mut()) => Err(Failed::transfer(Fault::Transfer)),
     };
     let (head, mut body) = response?.into_parts();
+    if head.status == StatusCode::SWITCHING_PROTOCOLS {
+        return upgraded(head, outgoing, observer).await;
+    }
     let mut next = match prefilled {
         Some(prefilled) => first_after_transfer(head.status, &mut body, prefilled).await?,
         None => Some(Bytes::new()),
@@ -108,15 +139,28 @@ async fn start(
         observer.data(data, false);
         held.extend_from_slice(data);
         if !is_held || !observer.awaits_first_token() || held.len() > HELD_BYTES_MAX {
-            return Ok((
-                axum::http::Response::from_parts(head, Some(body)),
-                held.into(),
-            ));
+            return Ok((head, Rest::Body(held.into(), body)));
         }
         next = read(&mut body).await?;
     }
     observer.end();
-    Ok((axum::http::Response::from_parts(head, None), held.into()))
+    Ok((head, Rest::Ended(held.into())))
+}
+
+/// Takes the connection of a worker that has switched protocols.
+async fn upgraded(
+    mut head: Parts,
+    outgoing: &Outgoing,
+    observer: &mut Observer,
+) -> Result<(Parts, Rest), Failed> {
+    let (client, worker) = (outgoing.upgrade.clone())
+        .zip(head.extensions.remove::<OnUpgrade>())
+        .ok_or_else(|| Failed::new(Fault::Broken, "it switched protocols without a request"))?;
+    let worker = worker
+        .await
+        .map_err(|error| Failed::new(Fault::Broken, error))?;
+    observer.tunnel_opened();
+    Ok((head, Rest::Upgraded { client, worker }))
 }
 
 /// Returns the next part of a body; `None` at its end.

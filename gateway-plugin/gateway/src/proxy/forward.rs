@@ -5,9 +5,8 @@
 
 use std::sync::Arc;
 
-use axum::http::header::CONNECTION;
 use axum::http::request::Parts;
-use axum::http::{HeaderMap, HeaderValue, Method, Request, StatusCode, Uri};
+use axum::http::{HeaderMap, Method, Request, StatusCode, Uri};
 use bytes::Bytes;
 use covey::{Api, Decision, Dispatch, Failure};
 use hyper::body::Incoming;
@@ -19,7 +18,7 @@ use super::observer::{Context, Observer};
 use super::outgoing::Outgoing;
 use super::prefill::Prefilled;
 use super::request::{self, Head};
-use super::{alias, cors, models, prefill, reset};
+use super::{alias, cors, models, prefill, reset, websocket};
 use crate::app::gateway::{Gateway, Readiness};
 use crate::config::Config;
 use crate::http::fault::{Fault, error, text};
@@ -54,12 +53,6 @@ pub(crate) async fn handle(gateway: Arc<Gateway>, request: Request<Incoming>) ->
     };
     if let Some(origin) = origin {
         cors::allow(&mut response, origin);
-    }
-    if gateway.is_draining() {
-        // The client opens its next connection to another gateway.
-        response
-            .headers_mut()
-            .insert(CONNECTION, HeaderValue::from_static("close"));
     }
     response
 }
@@ -127,7 +120,7 @@ async fn forward(gateway: &Arc<Gateway>, route: Route, request: Request<Incoming
 async fn serve(context: &Context, route: Route, request: Request<Incoming>) -> Response {
     let Context { gateway, trace, .. } = context;
     let (config, router) = (gateway.config(), gateway.router());
-    let (parts, body) = request.into_parts();
+    let (mut parts, body) = request.into_parts();
     let model_id = routes::model_id(parts.uri.path()).filter(|_| route == Route::Models);
     if route == Route::Models
         && parts.method == Method::GET
@@ -148,20 +141,21 @@ async fn serve(context: &Context, route: Route, request: Request<Incoming>) -> R
         let head = (parts.method.clone(), path_and_query(&parts), headers);
         return reset::broadcast(router, gateway.upstream(), head, received).await;
     }
-    let head = Head {
-        method: &parts.method,
-        path: parts.uri.path(),
-        headers: &parts.headers,
-        session_header: config.session_header.as_ref(),
+    let mut outgoing = Outgoing {
+        upgrade: websocket::upgrade(&mut parts),
+        path: path_and_query(&parts),
+        method: parts.method.clone(),
+        headers,
+        body,
     };
-    let rendering = trace.render_span();
-    let mut request = request::read(router, gateway.encoding(), head, &received).await;
-    drop(rendering);
+    let mut request = read(context, &parts, &received, &mut outgoing).await;
     (request.model, request.client) = (request.model.or(model_id), context.in_flight.client());
     context
         .request_record
         .requested(router.roster().models(), &request);
-    if matches!(body, Upload::Streamed(_)) && !is_routable_unread(&request, &config, router) {
+    if matches!(outgoing.body, Upload::Streamed(_))
+        && !is_routable_unread(&request, &config, router)
+    {
         return refuse(gateway, trace, &context.request_record, Fault::Overloaded);
     }
     if let Some(us) = request.prompt.tokenize_us {
@@ -172,12 +166,6 @@ async fn serve(context: &Context, route: Route, request: Request<Incoming>) -> R
         tokens = request.prompt.tokens(),
         "request received"
     );
-    let outgoing = Outgoing {
-        path: path_and_query(&parts),
-        method: parts.method,
-        headers,
-        body,
-    };
     let (mut response, decision) = send(context, router.dispatch(request), &outgoing).await;
     if let Some(decision) = decision {
         if config.exposes_decisions {
@@ -186,6 +174,28 @@ async fn serve(context: &Context, route: Route, request: Request<Incoming>) -> R
         trace.record_decision(&decision);
     }
     response
+}
+
+/// Creates the router's request. For a WebSocket, it also replaces an alias in the query.
+async fn read(
+    context: &Context,
+    parts: &Parts,
+    body: &Bytes,
+    outgoing: &mut Outgoing,
+) -> covey::Request {
+    let (gateway, config) = (&context.gateway, context.gateway.config());
+    let head = Head {
+        method: &parts.method,
+        path: parts.uri.path(),
+        headers: &parts.headers,
+        session_header: config.session_header.as_ref(),
+    };
+    if outgoing.upgrade.is_some() {
+        let model = websocket::resolve_model(&mut outgoing.path, &config.aliases);
+        return request::of_websocket(gateway.router(), &head, model);
+    }
+    let _rendering = context.trace.render_span();
+    request::read(gateway.router(), gateway.encoding(), head, body).await
 }
 
 /// Receives the body and replaces an alias in it. Also returns the part that can be read.
@@ -312,6 +322,7 @@ async fn attempt(
     .await;
     let failure = match &result {
         Ok(response) if response.status().is_success() => None,
+        Ok(response) if response.status() == StatusCode::SWITCHING_PROTOCOLS => None,
         Ok(response) => Some(Failure::Status(response.status().as_u16())),
         Err(Fault::Connect) => Some(Failure::Unreachable),
         Err(Fault::Transfer) => prefilled.map(|prefilled| prefilled.failure()),

@@ -7,10 +7,12 @@
 //! Requests and responses pass through byte for byte. Nothing waits for the mesh (I11). The gateway itself answers the
 //! list of models (`models`), and sends a reset of the cache to all workers (`reset`).
 //!
+//! Workers are reached with HTTP/1.1. A WebSocket handshake (`websocket`) takes the same path, and continues as a `tunnel`.
+//!
 //! Responses are not compressed, because the gateway reads them.
 
 mod alias;
-mod body;
+pub(crate) mod body;
 mod connection;
 mod cors;
 mod exchange;
@@ -22,5 +24,7 @@ mod prefill;
 mod relay;
 pub(crate) mod request;
 pub(crate) mod reset;
+pub(crate) mod tunnel;
 pub(crate) mod upstream;
+mod websocket;
 mod worker_body;

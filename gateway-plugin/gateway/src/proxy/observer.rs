@@ -175,6 +175,33 @@ impl Observer {
         }
     }
 
+    /// Observes that the worker has accepted a WebSocket session.
+    pub(crate) fn tunnel_opened(&mut self) {
+        let status = StatusCode::SWITCHING_PROTOCOLS.as_u16();
+        self.context.gateway.counters().upstream_status(status);
+        if let Some(lease) = &mut self.lease {
+            lease.upgraded();
+        }
+        self.response_started();
+    }
+
+    /// Observes bytes of a WebSocket session. They only show that the worker is alive.
+    pub(crate) fn tunnel_data(&mut self, data: &[u8]) {
+        if let Some(lease) = &mut self.lease {
+            lease.read(data, false);
+        }
+    }
+
+    /// Reports the end of a WebSocket session. Either side can close it without a fault.
+    pub(crate) fn tunnel_closed(&mut self) {
+        if let Some(lease) = self.lease.take() {
+            let end = End::Completed;
+            self.context.request_record.ended(&lease, end, None);
+            self.context.trace.record_end(end);
+            self.record_end(Ending::Completed);
+        }
+    }
+
     fn response_started(&mut self) {
         // The first stage ends before the second starts.
         self.stage = Span::none();

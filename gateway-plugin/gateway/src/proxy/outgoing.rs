@@ -3,7 +3,9 @@
 use axum::http::{HeaderMap, Method, Request};
 use bytes::Bytes;
 use covey::WorkerSpec;
+use hyper::upgrade::OnUpgrade;
 
+use super::websocket;
 use super::worker_body::WorkerBody;
 use crate::http::fault::Fault;
 use crate::http::headers;
@@ -16,6 +18,8 @@ pub(super) struct Outgoing {
     pub(super) path: String,
     pub(super) headers: HeaderMap,
     pub(super) body: Upload,
+    /// The future connection of a client that opens a WebSocket.
+    pub(super) upgrade: Option<OnUpgrade>,
 }
 
 impl Outgoing {
@@ -25,6 +29,11 @@ impl Outgoing {
             Upload::Whole { .. } => true,
             Upload::Streamed(body) => !body.is_taken(),
         }
+    }
+
+    /// Returns whether the client has stopped sending the body before its end.
+    pub(super) fn is_abandoned(&self) -> bool {
+        matches!(&self.body, Upload::Streamed(body) if body.is_abandoned())
     }
 
     /// Returns the request for a worker, with `body` instead of the client's if it is given.
@@ -43,6 +52,9 @@ impl Outgoing {
         request.method_mut().clone_from(&self.method);
         *request.uri_mut() = worker.uri(&self.path).map_err(|_| Fault::UriTooLong)?;
         request.headers_mut().clone_from(&self.headers);
+        if self.upgrade.is_some() {
+            websocket::add_headers(request.headers_mut());
+        }
         if let Some(rank) = worker.rank() {
             request
                 .headers_mut()

@@ -115,8 +115,10 @@ impl Relay {
         }
         let (fault, detail) = match Pin::new(&mut self.incoming).poll_frame(cx) {
             Poll::Ready(Some(Ok(frame))) => {
-                if let Some(data) = frame.data_ref() {
-                    self.observer.data(data, self.incoming.is_end_stream());
+                match frame.data_ref() {
+                    Some(data) => self.observer.data(data, self.incoming.is_end_stream()),
+                    // After trailers, the server does not poll again.
+                    None => self.observer.end(),
                 }
                 return Poll::Ready(Some(Ok(frame)));
             }
@@ -134,8 +136,8 @@ impl Relay {
             }
         };
         self.observer.failed(fault, &detail);
-        // An error closes the connection to the client immediately. It is returned by the next poll, so that the server can first write the
-        // data that the worker has sent.
+        // An error closes the connection to the client immediately, or resets the HTTP/2 stream. It is returned by the next poll, so that
+        // the server can first write the data that the worker has sent.
         self.fault = Some(fault);
         cx.waker().wake_by_ref();
         Poll::Pending

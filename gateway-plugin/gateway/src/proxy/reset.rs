@@ -52,6 +52,7 @@ pub(crate) async fn broadcast<B: From<String>>(
             bytes: body,
             _memory: None,
         },
+        upgrade: None,
     };
     // One request resets all data-parallel ranks of an engine.
     let mut urls = BTreeSet::new();

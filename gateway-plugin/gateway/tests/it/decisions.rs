@@ -365,7 +365,7 @@ async fn the_configured_header_is_the_session_and_breaks_ties() {
         let response = gateway
             .client
             .post(gateway.url("/v1/chat/completions"))
-            .header("x-session-id", "1");
+            .header("x-other", "1");
         let response = response
             .body(chat_body("x", false).to_string())
             .send()

@@ -147,6 +147,9 @@ impl State {
                 self.resets += 1;
                 text("Cache flushed.\n")
             }
+            _ if request.header("upgrade").is_some() => {
+                return self.response.clone().unwrap_or_default();
+            }
             _ if request.head.starts_with("POST ") => return self.infer(request),
             _ => error("404 Not Found", "Not Found"),
         };

@@ -35,6 +35,8 @@ pub(crate) enum Step {
     Await,
     /// Write these bytes repeatedly until the client closes the connection.
     Forever(Vec<u8>),
+    /// Send back all bytes until the gateway closes the connection.
+    Echo,
     /// Wait this long.
     Pause(Duration),
 }
@@ -237,6 +239,11 @@ async fn play(worker: &Served, stream: &mut TcpStream, steps: Vec<Step>) {
             }
             Step::Forever(bytes) => {
                 while stream.write_all(&bytes).await.is_ok() {}
+                false
+            }
+            Step::Echo => {
+                let (mut from, mut to) = stream.split();
+                let _ = tokio::io::copy(&mut from, &mut to).await;
                 false
             }
             Step::Pause(time) => {

@@ -20,6 +20,7 @@ mod gateway;
 mod health;
 mod hooks;
 mod hostile_servers;
+mod http2;
 mod identical;
 mod indexer;
 #[cfg(feature = "kubernetes")]
@@ -45,4 +46,5 @@ mod routing;
 mod settings;
 mod streaming;
 mod tokens;
+mod websocket;
 mod workers;

@@ -1,0 +1,226 @@
+//! [`ClientConnection`]: serves one connection of a client, with HTTP/1.1 or HTTP/2.
+//!
+//! The first bytes select the protocol, so HTTP/2 works with TLS and with prior knowledge
+//! ([RFC 9113, 3.3](https://www.rfc-editor.org/rfc/rfc9113#section-3.3)). The gateway sends no
+//! pings, because synchronous clients answer them only while they read a response.
+//!
+//! Upholds I9: the streams of a connection, their headers and their buffers are bounded.
+
+use std::convert::Infallible;
+use std::pin::pin;
+use std::sync::Arc;
+use std::time::Duration;
+
+use axum::http::header::CONNECTION;
+use axum::http::{HeaderValue, Method, Request, Version};
+use hyper::body::Incoming;
+use hyper::rt::Executor;
+use hyper::service::service_fn;
+use hyper_util::rt::{TokioIo, TokioTimer};
+use hyper_util::server::conn::auto::Builder;
+use parking_lot::Mutex;
+use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::sync::{Notify, watch};
+use tokio::time::timeout;
+use tracing::debug;
+
+use crate::app::gateway::Gateway;
+use crate::proxy::body::{ClientBody, Response};
+use crate::proxy::forward;
+use crate::proxy::tunnel::Tunnel;
+
+/// Time in which a client must send the head of its next request. It is longer than the idle time
+/// of common load balancers (60 s), so that they close idle connections, not the gateway.
+const HEAD_TIMEOUT: Duration = Duration::from_secs(90);
+/// Time in which a client without open streams must acknowledge a GOAWAY.
+const GOAWAY_TIMEOUT: Duration = Duration::from_secs(10);
+/// Maximum size of the head of a request.
+const HEAD_BYTES_MAX: u32 = 64 << 10;
+/// Maximum number of concurrent requests on an HTTP/2 connection.
+const STREAMS_MAX: u32 = 256;
+/// Bytes of a request body that a client can send before the gateway reads them. The 400 kB of an
+/// agent's request need no further round trip.
+const STREAM_WINDOW_BYTES: u32 = 512 << 10;
+/// The same for all streams of a connection. It is larger, so that a body that waits for a worker
+/// does not block the others.
+const CONNECTION_WINDOW_BYTES: u32 = 16 * STREAM_WINDOW_BYTES;
+/// Bytes of a response that wait for a slow client before the gateway stops reading the worker.
+const SEND_BUFFER_BYTES: usize = 64 << 10;
+
+/// State that the requests of one connection share.
+pub(super) struct ClientConnection {
+    gateway: Arc<Gateway>,
+    streams: Streams,
+    /// Notified if an HTTP/2 client should open its next connection to another gateway.
+    go_away: Notify,
+    /// The WebSocket session that continues on this connection.
+    tunnel: Mutex<Option<Box<Tunnel>>>,
+}
+
+impl ClientConnection {
+    /// Serves a connection until it ends. After `stopped` has completed, it ends with its last
+    /// request or with its WebSocket session.
+    pub(super) async fn serve(
+        gateway: Arc<Gateway>,
+        stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
+        stopped: impl Future<Output = ()>,
+    ) {
+        let this = Arc::new(Self {
+            gateway,
+            streams: Streams::default(),
+            go_away: Notify::new(),
+            tunnel: Mutex::new(None),
+        });
+        this.serve_requests(stream, stopped).await;
+        // In this task, the session counts against `limits.connections` and is part of the drain.
+        let tunnel = this.tunnel.lock().take();
+        if let Some(tunnel) = tunnel {
+            tunnel.run().await;
+        }
+    }
+
+    async fn serve_requests(
+        self: &Arc<Self>,
+        stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
+        stopped: impl Future<Output = ()>,
+    ) {
+        let this = Arc::clone(self);
+        let service = service_fn(move |request| Arc::clone(&this).respond(request));
+        let builder = builder(self.streams.clone());
+        let mut connection =
+            pin!(builder.serve_connection_with_upgrades(TokioIo::new(stream), service));
+        let mut result = tokio::select! {
+            biased;
+            result = connection.as_mut() => Some(result),
+            () = stopped => None,
+            () = self.go_away.notified() => None,
+            () = self.streams.idle_for(HEAD_TIMEOUT) => None,
+        };
+        if result.is_none() {
+            // With HTTP/2, requests that cross the GOAWAY are still served (RFC 9113, 6.8).
+            connection.as_mut().graceful_shutdown();
+            result = tokio::select! {
+                biased;
+                result = connection => Some(result),
+                () = self.streams.idle_for(GOAWAY_TIMEOUT) => None,
+            };
+        }
+        if let Some(Err(error)) = result {
+            debug!("a client's connection ended: {error}");
+        }
+    }
+
+    async fn respond(self: Arc<Self>, request: Request<Incoming>) -> Result<Response, Infallible> {
+        let is_http2 = request.version() == Version::HTTP_2;
+        let is_head = request.method() == Method::HEAD;
+        if !is_http2 {
+            self.streams.disable_timeout();
+        }
+        let mut response = forward::handle(Arc::clone(&self.gateway), request).await;
+        if is_http2 && is_head {
+            // hyper omits the body only with HTTP/1.1.
+            *response.body_mut() = ClientBody::Whole(None);
+        }
+        if let Some(tunnel) = response.body_mut().take_tunnel() {
+            *self.tunnel.lock() = Some(tunnel);
+        } else if self.gateway.is_draining() {
+            // The client opens its next connection to another gateway.
+            if is_http2 {
+                self.go_away.notify_one();
+            } else {
+                let close = HeaderValue::from_static("close");
+                response.headers_mut().insert(CONNECTION, close);
+            }
+        }
+        Ok(response)
+    }
+}
+
+fn builder(streams: Streams) -> Builder<Streams> {
+    let mut builder = Builder::new(streams);
+    builder
+        .http1()
+        .timer(TokioTimer::new())
+        .header_read_timeout(HEAD_TIMEOUT)
+        .max_buf_size(HEAD_BYTES_MAX as usize);
+    builder
+        .http2()
+        .max_concurrent_streams(STREAMS_MAX)
+        .max_header_list_size(HEAD_BYTES_MAX)
+        .initial_stream_window_size(STREAM_WINDOW_BYTES)
+        .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
+        .max_send_buf_size(SEND_BUFFER_BYTES);
+    builder
+}
+
+/// Runs and counts the streams of an HTTP/2 connection. hyper has no idle timeout for HTTP/2, and
+/// none for the bytes that select the protocol.
+#[derive(Clone, Default)]
+struct Streams(watch::Sender<usize>);
+
+impl Streams {
+    /// Completes when no stream was open for this time.
+    async fn idle_for(&self, time: Duration) {
+        let mut open = self.0.subscribe();
+        loop {
+            // The channel cannot close, because `self` is a sender.
+            let _ = open.wait_for(|open| *open == 0).await;
+            if timeout(time, open.changed()).await.is_err() {
+                return;
+            }
+        }
+    }
+
+    /// Makes an HTTP/1.1 connection count as busy forever, because hyper applies its timeout.
+    fn disable_timeout(&self) {
+        self.0
+            .send_if_modified(|open| std::mem::replace(open, 1) == 0);
+    }
+}
+
+impl<F: Future<Output = ()> + Send + 'static> Executor<F> for Streams {
+    fn execute(&self, stream: F) {
+        self.0.send_modify(|open| *open += 1);
+        let guard = OpenStream(self.clone());
+        tokio::spawn(async move {
+            let _guard = guard;
+            stream.await;
+        });
+    }
+}
+
+/// Counts a stream until its response has ended or the client has reset it.
+struct OpenStream(Streams);
+
+impl Drop for OpenStream {
+    fn drop(&mut self) {
+        self.0.0.send_modify(|open| *open -= 1);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::time::{Instant, sleep};
+
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn the_idle_time_starts_at_the_end_of_the_last_stream() {
+        let (streams, start) = (Streams::default(), Instant::now());
+        let late = async {
+            sleep(HEAD_TIMEOUT / 2).await;
+            streams.execute(sleep(HEAD_TIMEOUT * 10));
+            streams.execute(sleep(HEAD_TIMEOUT));
+        };
+        tokio::join!(streams.idle_for(HEAD_TIMEOUT), late);
+        assert_eq!(start.elapsed(), HEAD_TIMEOUT / 2 + HEAD_TIMEOUT * 11);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_long_http1_response_is_not_idle() {
+        let streams = Streams::default();
+        let idle = timeout(HEAD_TIMEOUT * 100, streams.idle_for(HEAD_TIMEOUT));
+        let (idle, ()) = tokio::join!(biased; idle, async { streams.disable_timeout() });
+        assert!(idle.is_err());
+    }
+}

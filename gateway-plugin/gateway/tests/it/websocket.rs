@@ -1,0 +1,214 @@
+//! WebSocket sessions. The gateway does not parse frames, so the tests send plain bytes.
+
+use std::time::Duration;
+
+use covey_gateway::http::Fault;
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::net::TcpStream;
+use tokio::time::timeout;
+
+use crate::client::{gateway_for, metric};
+use crate::engine::FakeEngine;
+use crate::fake::{FakeWorker, Recorded, Step, chat_json, reply, until};
+use crate::gateway::{NO_MODELS, TestGateway, chat_body, gateway};
+
+/// The example of RFC 6455, and the worker's first bytes in the same packet.
+const KEY: &str = "dGhlIHNhbXBsZSBub25jZQ==";
+const ACCEPTED: &str = "HTTP/1.1 101 Switching Protocols\r\nupgrade: websocket\r\n\
+    connection: Upgrade\r\nsec-websocket-accept: s3pPLMBiTxaQ9kYGzzhZRbK+xOo=\r\n\r\nhello";
+const PATIENCE: Duration = Duration::from_secs(60);
+
+fn echo() -> Vec<Step> {
+    vec![Step::Send(ACCEPTED.into()), Step::Echo]
+}
+
+/// Sends a handshake with further header lines. Returns the connection and the response's head.
+async fn open(gateway: &TestGateway, path: &str, headers: &str) -> (TcpStream, Recorded) {
+    let stream = TcpStream::connect(gateway.running.listen()).await;
+    let mut stream = stream.expect("a connection");
+    let request = format!(
+        "GET {path} HTTP/1.1\r\nhost: gateway\r\nconnection: keep-alive, Upgrade\r\n\
+         upgrade: WebSocket\r\nsec-websocket-version: 13\r\nsec-websocket-key: {KEY}\r\n{headers}\r\n"
+    );
+    stream.write_all(request.as_bytes()).await.expect("sent");
+    let mut head = String::new();
+    while !head.ends_with("\r\n\r\n") {
+        head.push(stream.read_u8().await.expect("a head").into());
+    }
+    let body = Vec::new();
+    (stream, Recorded { head, body })
+}
+
+fn status(response: &Recorded) -> &str {
+    response.head.split(' ').nth(1).expect("a status")
+}
+
+/// Opens a session with an [`echo`] worker.
+async fn session(gateway: &TestGateway, path: &str, headers: &str) -> (TcpStream, Recorded) {
+    let (mut stream, response) = open(gateway, path, headers).await;
+    assert_eq!(status(&response), "101", "{}", response.head);
+    let mut greeting = [0; 5];
+    stream.read_exact(&mut greeting).await.expect("a greeting");
+    assert_eq!(&greeting, b"hello");
+    (stream, response)
+}
+
+async fn assert_echoes(stream: &mut TcpStream, len: usize) {
+    let sent: Vec<u8> = (0..len).map(|at| (at % 251) as u8).collect();
+    let mut received = vec![0; len];
+    let (mut from, mut to) = stream.split();
+    tokio::try_join!(to.write_all(&sent), from.read_exact(&mut received)).expect("an echo");
+    assert!(received == sent);
+}
+
+async fn assert_closed(mut stream: TcpStream) {
+    let read = timeout(PATIENCE, stream.read_u8()).await;
+    assert!(read.expect("closed in time").is_err());
+}
+
+#[tokio::test]
+async fn a_session_passes_bytes_both_ways_and_is_load_until_it_closes() {
+    let worker = FakeWorker::start(|_| echo()).await;
+    let gateway = gateway(&[&worker], &["limits.requests = 1"]).await;
+    let counters = gateway.running.gateway().counters();
+    for (nth, path) in ["/v1/realtime?x=1", "/v1/responses"].iter().enumerate() {
+        let (mut stream, response) = session(&gateway, path, "").await;
+        assert_eq!(response.header("connection"), Some("upgrade"));
+        assert_eq!(response.header("upgrade"), Some("websocket"));
+        assert!(response.header("sec-websocket-accept").is_some());
+        let sent = &worker.requests()[nth];
+        assert!(sent.head.starts_with(&format!("GET {path} HTTP/1.1")));
+        assert_eq!(sent.header("connection"), Some("upgrade"));
+        assert_eq!(sent.header("upgrade"), Some("websocket"));
+        assert_eq!(sent.header("sec-websocket-key"), Some(KEY));
+        assert_echoes(&mut stream, 1 << 20).await;
+        let load = gateway.workers()[0].own_load();
+        assert_eq!((load.requests, load.queued_tokens), (1, 0));
+        assert_eq!(gateway.chat(&chat_body("x", false)).await.status(), 429);
+        drop(stream);
+        until("the worker sees the end", || worker.hangups() == nth + 1).await;
+        until("the session has ended", || counters.in_flight() == 0).await;
+        assert_eq!(gateway.workers()[0].own_load().requests, 0);
+    }
+    assert_eq!(counters.client_gone_count(), 0);
+    assert_eq!(gateway.faults(Fault::Broken), 0);
+}
+
+#[tokio::test]
+async fn the_query_selects_the_pool() {
+    let (a, b) = (
+        FakeWorker::start(|_| echo()).await,
+        FakeWorker::start(|_| echo()).await,
+    );
+    let settings = [
+        NO_MODELS,
+        "w0.models = ['a']",
+        "w1.models = ['org/b']",
+        "aliases = { voice = 'org/b' }",
+    ];
+    let gateway = gateway(&[&a, &b], &settings).await;
+    gateway.ready().await;
+    for (query, worker) in [
+        ("", "w0"),
+        ("?model=a", "w0"),
+        ("?model=org%2Fb", "w1"),
+        ("?model=voice", "w1"),
+    ] {
+        let (_, response) = session(&gateway, &format!("/v1/realtime{query}"), "").await;
+        assert_eq!(response.header("x-covey-worker"), Some(worker), "{query}");
+    }
+    let aliased = &b.requests()[1].head;
+    assert!(aliased.starts_with("GET /v1/realtime?model=org%2Fb "));
+    for path in ["/v1/realtime?model=c", "/sleep"] {
+        assert_eq!(status(&open(&gateway, path, "").await.1), "404", "{path}");
+    }
+}
+
+#[tokio::test]
+async fn a_session_needs_a_key_and_counts_against_its_limit() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let [team, own] = ["team", "own"].map(|name| {
+        let path = dir.path().join(name);
+        std::fs::write(&path, format!("{name}-0123456789-0123456789")).expect("written");
+        path
+    });
+    let keys = format!("keys = [{{ name = 'team', file = {team:?}, max_requests = 1 }}]");
+    let worker = FakeWorker::start(|_| echo()).await;
+    let own = format!("engines.api_key_file = {own:?}");
+    let gateway = gateway(&[&worker], &[&keys, &own]).await;
+    assert_eq!(status(&open(&gateway, "/v1/realtime", "").await.1), "401");
+    let key = "authorization: Bearer team-0123456789-0123456789\r\n";
+    let _open = session(&gateway, "/v1/realtime", key).await;
+    assert_eq!(status(&open(&gateway, "/v1/realtime", key).await.1), "429");
+    let sent = worker.requests();
+    let keys: Vec<_> = sent.iter().map(|one| one.header("authorization")).collect();
+    assert_eq!(keys, [Some("Bearer own-0123456789-0123456789")]);
+}
+
+#[tokio::test]
+async fn a_refusal_is_passed_on_and_opens_no_tunnel() {
+    let worker = FakeWorker::start(|_| vec![reply("403 Forbidden", "text/plain", "no")]).await;
+    let gateway = gateway(&[&worker], &[]).await;
+    let (mut stream, response) = open(&gateway, "/v1/realtime", "").await;
+    assert_eq!(status(&response), "403");
+    let next = b"POST /sleep HTTP/1.1\r\nhost: gateway\r\nconnection: close\r\n\r\n";
+    stream.write_all(next).await.expect("sent");
+    let mut rest = String::new();
+    stream.read_to_string(&mut rest).await.expect("text");
+    assert!(rest.starts_with("noHTTP/1.1 404"), "{rest}");
+    assert_eq!(worker.requests().len(), 1);
+}
+
+#[tokio::test]
+async fn other_upgrades_are_ignored() {
+    let worker = FakeWorker::start(|_| vec![chat_json("hi")]).await;
+    let gateway = gateway(&[&worker], &[]).await;
+    let request = gateway.client.get(gateway.url("/version"));
+    let request = request.header("connection", "upgrade");
+    let response = request.header("upgrade", "h2c").send().await;
+    assert_eq!(response.expect("answered").status(), 200);
+    assert_eq!(worker.requests()[0].header("upgrade"), None);
+}
+
+#[tokio::test]
+async fn the_end_of_the_worker_closes_the_session() {
+    let worker = FakeWorker::start(|_| vec![Step::Send(ACCEPTED.into())]).await;
+    let gateway = gateway(&[&worker], &[]).await;
+    assert_closed(session(&gateway, "/v1/realtime", "").await.0).await;
+    let counters = gateway.running.gateway().counters();
+    until("the session has ended", || counters.in_flight() == 0).await;
+}
+
+#[tokio::test]
+async fn an_idle_session_neither_times_out_nor_makes_its_engine_stalled() {
+    let engines = FakeEngine::start_all(&["a"]).await;
+    engines[0].state().is_generating = false;
+    engines[0].state().response = Some(echo());
+    let gateway = gateway_for(&engines, &["limits.first_token_timeout = '100ms'"]).await;
+    let (mut stream, _) = session(&gateway, "/v1/responses", "").await;
+    // vLLM reports a transcription that waits for audio as a request.
+    engines[0].state().running = 1;
+    // A stall takes 13 probes.
+    engines[0].until_probed(20).await;
+    assert_eq!(metric(&gateway, "covey_worker_up", &[]).await, Some(1.0));
+    assert_echoes(&mut stream, 10).await;
+}
+
+#[tokio::test]
+async fn a_shutdown_waits_for_sessions_until_the_drain_timeout() {
+    let worker = FakeWorker::start(|_| echo()).await;
+    let patient = gateway(&[&worker], &[]).await;
+    let (mut stream, _) = session(&patient, "/v1/realtime", "").await;
+    let idle = TcpStream::connect(patient.running.listen()).await;
+    let stopped = tokio::spawn(patient.running.stop(Duration::ZERO));
+    assert_closed(idle.expect("a connection")).await;
+    assert_echoes(&mut stream, 10).await;
+    assert!(!stopped.is_finished());
+    drop(stream);
+    assert!(stopped.await.expect("no panic"), "drained");
+
+    let hasty = gateway(&[&worker], &["limits.drain_timeout = '50ms'"]).await;
+    let (stream, _) = session(&hasty, "/v1/realtime", "").await;
+    assert!(!hasty.running.stop(Duration::ZERO).await);
+    assert_closed(stream).await;
+}
