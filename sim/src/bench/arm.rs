@@ -50,6 +50,12 @@ impl Arm {
         }
     }
 
+    /// Returns its name in arguments and in JSON.
+    pub(super) fn name(self) -> String {
+        let value = self.to_possible_value();
+        value.map_or_else(String::new, |value| value.get_name().to_owned())
+    }
+
     /// Returns whether the gateways are Covey's.
     pub(super) const fn is_covey(self) -> bool {
         !matches!(self, Self::VllmRouter | Self::SglangRouter | Self::Nginx)

@@ -7,7 +7,7 @@ use std::fmt;
 use std::sync::Once;
 use std::time::{Duration, Instant};
 
-use reqwest::header::HeaderMap;
+use reqwest::header::{CONTENT_TYPE, HeaderMap};
 use reqwest::{RequestBuilder, Response};
 use serde_json::{Value, json};
 
@@ -177,6 +177,15 @@ impl Client {
             reading.push(&bytes, sent.elapsed())?;
         }
         reading.finish(chat.answer, response.headers())
+    }
+
+    /// Sends a JSON body and returns the body of the response.
+    ///
+    /// # Errors
+    /// If there is no complete and successful response.
+    pub async fn post_json(&self, url: &str, body: String) -> Result<String, String> {
+        let request = self.http.post(url).header(CONTENT_TYPE, "application/json");
+        text(request.body(body)).await
     }
 
     /// Injects a fault into an engine model (`POST /covey/fault`).

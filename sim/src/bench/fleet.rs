@@ -320,6 +320,11 @@ async fn start_engine(setup: &Setup<'_>, name: String) -> Result<(worker::Worker
         format!("--prefill-tokens-per-s={}", options.prefill_tokens_per_s),
         format!("--decode-step-ms={}", options.decode_step_ms),
     ];
+    words.extend(
+        setup
+            .has_fixed_responses
+            .then(|| "--fixed-responses".to_owned()),
+    );
     if let Some(replay_steps) = setup.replay_steps {
         words.extend(["--kv-events", "--replay"].map(|flag| format!("{flag}=tcp://127.0.0.1:0")));
         words.push(format!("--replay-steps={replay_steps}"));

@@ -40,6 +40,8 @@ pub(super) struct Run {
     pub(super) lookup_us: Option<Quantiles>,
     /// CPU time of the gateways per request.
     pub(super) cpu_us: Option<f64>,
+    /// The same, divided by that of nginx.
+    pub(super) cpu_to_nginx: Option<f64>,
     pub(super) propagation_ms: Option<Quantiles>,
     pub(super) differing_gateways: Option<usize>,
     /// Share of requests for which the gateway predicted the number of cached tokens exactly.
@@ -56,7 +58,7 @@ pub(super) struct Run {
 /// Label and content of a line.
 type Line = (&'static str, fn(&Run) -> Option<String>);
 
-const LINES: [Line; 18] = [
+const LINES: [Line; 19] = [
     ("", |run| Some(run.title.clone())),
     ("requests", |run| {
         run.requests.map(|count| count.to_string())
@@ -87,6 +89,9 @@ const LINES: [Line; 18] = [
     }),
     ("CPU time of the gateways per request", |run| {
         run.cpu_us.map(|us| format!("{us:.0} µs"))
+    }),
+    ("  to nginx", |run| {
+        run.cpu_to_nginx.map(|ratio| format!("{ratio:.2}"))
     }),
     (
         "time until a request is known to another gateway, median",

@@ -2,7 +2,6 @@
 //!
 //! Not here: comparing runs (`report`).
 
-use clap::ValueEnum as _;
 use tokio::time::{Instant, sleep};
 
 use super::arm::Arm;
@@ -63,10 +62,7 @@ impl Setup<'_> {
         let requests = samples.len() + errors.len();
         let mut run = Run {
             title: title.to_owned(),
-            name: self
-                .arm
-                .to_possible_value()
-                .map_or_else(String::new, |value| value.get_name().to_owned()),
+            name: self.arm.name(),
             requests: Some(requests),
             errors: Some(errors.len()),
             seconds: Some(seconds),

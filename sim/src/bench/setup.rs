@@ -20,6 +20,8 @@ pub(super) struct Setup<'a> {
     pub(super) has_cpu_time: bool,
     /// Whether gateways use the first core only.
     pub(super) is_pinned: bool,
+    /// Whether workers respond without reading the prompt.
+    pub(super) has_fixed_responses: bool,
 }
 
 impl<'a> Setup<'a> {
@@ -32,6 +34,7 @@ impl<'a> Setup<'a> {
             envoys: None,
             has_cpu_time: false,
             is_pinned: false,
+            has_fixed_responses: false,
         }
     }
 

@@ -16,6 +16,7 @@ mod answer;
 mod completion;
 mod control;
 mod error;
+pub(crate) mod fixed;
 mod host;
 mod kv;
 mod metrics;
@@ -113,6 +114,9 @@ pub struct WorkerArgs {
     /// Part of the requests that an SGLang worker processes. Default: none, the worker is like vLLM and can have any part
     #[arg(long, value_name = "MODE")]
     pub disaggregation_mode: Option<Mode>,
+    /// Answer chats and the messages and responses APIs at once, with a fixed text and without the engine
+    #[arg(long)]
+    pub fixed_responses: bool,
     /// Exit when standard input is closed, so that the worker stops with its parent process
     #[arg(long)]
     pub exit_with_stdin: bool,
@@ -125,6 +129,7 @@ pub struct WorkerArgs {
 pub struct Worker {
     listener: TcpListener,
     server: Arc<Server>,
+    has_fixed_responses: bool,
     /// One publisher for each rank, or none without KV events.
     publishers: Vec<(Publisher, Orders)>,
 }
@@ -187,6 +192,7 @@ impl Worker {
         Ok(Self {
             listener,
             server: Arc::new(server),
+            has_fixed_responses: args.fixed_responses,
             publishers,
         })
     }
@@ -236,8 +242,12 @@ impl Worker {
             // Without this option, each token of a stream can wait for the acknowledgement of the previous one.
             let _ = stream.set_nodelay(true);
         });
+        let mut routes = router(self.server);
+        if self.has_fixed_responses {
+            routes = fixed::routes(routes);
+        }
         tokio::select! {
-            served = axum::serve(listener, router(self.server)) => served,
+            served = axum::serve(listener, routes) => served,
             _ = engines => Ok(()),
             Err(error) = publishers => Err(io::Error::other(error)),
         }

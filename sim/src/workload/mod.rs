@@ -6,11 +6,13 @@
 //!
 //! Not here: sending requests (`demo`, `race`). Upholds: equal seeds and sources give equal texts.
 
+mod agent;
 mod corpus;
 mod recording;
 mod rng;
 mod session;
 
+pub use agent::AgentRequests;
 pub use corpus::{FILES, SYSTEM_PROMPT};
 pub use recording::{Recording, RecordingConfig};
 pub use rng::SeededRng;

@@ -3,8 +3,11 @@
 //! - The view of a turn with its response is a prefix of that of the next turn.
 //! - Different conversations have different views, except for differences that engines ignore: the order of known
 //!   keys, whitespace and escaping in the JSON, `cache_control`, and missing or empty content.
-//! - Text keeps its length, so four bytes are about one token (R12).
+//! - Text is unchanged except for its [canonical escapes](super::json::Text), so four bytes are about one token (R12).
 //! - It cannot fail. Unknown tools, items and parts count by their bytes.
+//!
+//! The view is written once, from start to end, into the hasher. Keys can come in any order, so the members of the body,
+//! of a message and of a part are located before they are written.
 
 mod canonical;
 mod chat;
