@@ -76,6 +76,7 @@ mod tests {
             r#"{"model": null}"#,
             r#"{"model": ""}"#,
             r#"{"model": 7}"#,
+            r#"{"model": "cut of"#,
             "--",
             "--\r\n",
         ] {

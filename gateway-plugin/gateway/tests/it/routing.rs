@@ -256,12 +256,12 @@ async fn coverage_is_separated_by_salt_and_model() {
 }
 
 #[tokio::test]
-async fn a_request_with_several_prompts_is_labelled_unscorable() {
+async fn a_request_without_a_prompt_is_labelled_unscorable() {
     let body = json!({"choices": [{"index": 0, "text": "x", "finish_reason": "stop"}]}).to_string();
     let worker = FakeWorker::start(move |_| vec![reply("200 OK", "application/json", &body)]).await;
     let gateway = gateway(&[&worker], &[]).await;
     gateway.ready().await;
-    let body = json!({"model": MODEL, "prompt": ["one", "two"]}).to_string();
+    let body = json!({"model": MODEL, "prompt_embeds": "AAAA"}).to_string();
     let response = gateway
         .client
         .post(gateway.url("/v1/completions"))

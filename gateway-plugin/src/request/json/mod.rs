@@ -86,10 +86,13 @@ impl<'a> Json<'a> {
         self.text().unwrap_or_default().word(buffer)
     }
 
-    /// Decodes a short string that is not empty. A longer one is cut off, so that a name cannot take much memory.
+    /// Decodes a string that is complete and not empty. A long one is cut off, so that a name cannot take much memory.
     pub(crate) fn string(self) -> Option<Cow<'a, str>> {
         let raw = self.text().filter(|text| !text.is_empty())?.0;
-        if raw.len() > STRING_BYTES_MAX {
+        if raw.len() + 2 != self.0.len() {
+            // The body ends within the string, and the start of a name is another name.
+            None
+        } else if raw.len() > STRING_BYTES_MAX {
             Some(String::from_utf8_lossy(&raw[..STRING_BYTES_MAX]))
         } else if raw.contains(&b'\\') {
             serde_json::from_slice(self.0).ok().map(Cow::Owned)
