@@ -2,7 +2,7 @@
 //! registers are sent.
 //!
 //! Registers also show which gateway lists which worker, so that workers that no live gateway lists can be removed (R5). Only
-//! gateways that list a worker own its feed.
+//! gateways that list a worker and can read its events own its feed.
 //!
 //! Pending prompts ([`crate::pending`]) are sent, withdrawn and restored with the registers.
 //!
@@ -29,6 +29,13 @@ use crate::wire::{LoadRow, PendingRow};
 struct Register {
     load: Load,
     is_listed: bool,
+    can_read_events: bool,
+}
+
+impl Register {
+    const fn can_own_feed(&self) -> bool {
+        self.is_listed && self.can_read_events
+    }
 }
 
 /// Registers of this gateway.
@@ -65,6 +72,11 @@ impl OwnLoads {
     /// Records whether this gateway lists a worker. Returns whether it changed.
     pub(crate) fn set_listed(&mut self, worker: WorkerId, is_listed: bool) -> bool {
         self.update(worker, |register| register.is_listed = is_listed)
+    }
+
+    /// Records whether this gateway can read the events of a worker. Returns whether it changed.
+    pub(crate) fn set_can_read_events(&mut self, worker: WorkerId, can: bool) -> bool {
+        self.update(worker, |register| register.can_read_events = can)
     }
 
     fn update(&mut self, worker: WorkerId, change: impl FnOnce(&mut Register)) -> bool {
@@ -112,6 +124,13 @@ impl OwnLoads {
             .is_some_and(|(register, _)| register.is_listed)
     }
 
+    /// Returns whether this gateway lists a worker and can read its events.
+    pub(crate) fn can_own_feed(&self, worker: &WorkerId) -> bool {
+        self.registers
+            .get(worker)
+            .is_some_and(|(register, _)| register.can_own_feed())
+    }
+
     /// Returns registers that changed after version `since`, at most one frame of them, and the version that they reach.
     pub(crate) fn rows_since(&self, since: u64) -> (Vec<LoadRow>, u64) {
         if is_active(Mutant::LoadsDropped) {
@@ -138,6 +157,7 @@ fn row(worker: &WorkerId, register: Register) -> LoadRow {
         requests: register.load.requests,
         queued_tokens: register.load.queued_tokens,
         is_listed: register.is_listed,
+        can_read_events: register.can_read_events,
     }
 }
 
@@ -173,6 +193,7 @@ impl Loads {
             let register = Register {
                 load,
                 is_listed: row.is_listed,
+                can_read_events: row.can_read_events,
             };
             let before = registers.remove(&worker);
             if before.is_none() && registers.len() >= WORKERS_MAX {
@@ -278,16 +299,18 @@ impl Loads {
 
     /// Returns whether this gateway or one of these peers lists a worker.
     pub(crate) fn is_listed(&self, worker: &WorkerId, live: &[ReplicaId]) -> bool {
-        self.own.is_listed(worker) || live.iter().any(|peer| self.is_listed_by(worker, *peer))
+        let mut theirs = live.iter().filter_map(|peer| self.register(worker, *peer));
+        self.own.is_listed(worker) || theirs.any(|register| register.is_listed)
     }
 
-    /// Returns whether a peer lists a worker.
-    pub(crate) fn is_listed_by(&self, worker: &WorkerId, peer: ReplicaId) -> bool {
-        let register = self
-            .peers
-            .get(&peer)
-            .and_then(|registers| registers.get(worker));
-        register.is_some_and(|register| register.is_listed)
+    /// Returns whether a peer lists a worker and can read its events.
+    pub(crate) fn can_own_feed(&self, worker: &WorkerId, peer: ReplicaId) -> bool {
+        self.register(worker, peer)
+            .is_some_and(Register::can_own_feed)
+    }
+
+    fn register(&self, worker: &WorkerId, peer: ReplicaId) -> Option<&Register> {
+        self.peers.get(&peer)?.get(worker)
     }
 
     /// Returns the load per worker, summed over this gateway and these peers.

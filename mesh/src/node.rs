@@ -194,7 +194,8 @@ impl Node {
             }
             Local::Listed { worker, is_listed } => _ = own.set_listed(worker, is_listed),
             Local::CanReadEvents { worker, can } => {
-                self.events.set_readable(ctx, logs, worker, can)
+                own.set_can_read_events(worker.clone(), can);
+                self.events.set_readable(ctx, logs, worker, can);
             }
             Local::FeedOp(op) => self.events.on_op(ctx, logs, *op),
             Local::FeedReport { worker, report } => self.events.on_report(ctx.now, &worker, report),

@@ -184,6 +184,8 @@ pub(crate) struct LoadRow {
     pub queued_tokens: u64,
     /// Whether the sender lists the worker.
     pub is_listed: bool,
+    /// Whether the sender has the event endpoint of the worker.
+    pub can_read_events: bool,
 }
 
 /// A change of the sender's pending prompts at a worker. Each hash has 8 bytes, little-endian.

@@ -3,10 +3,9 @@
 //! A gateway can own feeds after it has been reachable and ready for a while, so an unstable gateway owns none. During a partition,
 //! each side assigns all workers to its own gateways.
 //!
-//! The owners of a feed are the first two gateways in rendezvous order that list its worker. The
-//! first one publishes the feed, the second is the standby. Load registers show which gateway lists
-//! which worker. They do not show event endpoints, so the gateways that read any events and list a
-//! worker must all have its endpoint.
+//! The owners of a feed are the first two gateways in rendezvous order that list its worker and can
+//! read its events, as their load registers show. The first one publishes the feed, the second is
+//! the standby.
 //!
 //! The first of all live gateways expires the idle placements of a worker. If gateways disagree
 //! about an owner, no harm is done: both publish watermark raises and feed ops that do not depend on
@@ -153,14 +152,14 @@ impl Events {
         worker: &WorkerId,
         fit: &[(GatewayName, ReplicaId)],
     ) -> Role {
-        let lists = |gateway| {
+        let can_own = |gateway| {
             if gateway == ctx.replica_id {
-                loads.own.is_listed(worker)
+                loads.own.can_own_feed(worker)
             } else {
-                loads.is_listed_by(worker, gateway)
+                loads.can_own_feed(worker, gateway)
             }
         };
-        let (first, second) = first_two(worker, fit, lists);
+        let (first, second) = first_two(worker, fit, can_own);
         let wanted = if first == Some(ctx.replica_id) {
             Role::Publisher
         } else if second == Some(ctx.replica_id) {
@@ -239,17 +238,17 @@ pub(crate) fn is_owner(config: &NodeConfig, members: &Members, worker: &WorkerId
     owner(worker, members.live_names().chain([&config.name])) == Some(&config.name)
 }
 
-/// Returns the first and the second owner of a worker's feed among the gateways that list it. Of two replica IDs with one name, the newer one counts.
+/// Returns the first and the second owner of a worker's feed among the gateways that can own it. Of two replica IDs with one name, the newer one counts.
 fn first_two(
     worker: &WorkerId,
     fit: &[(GatewayName, ReplicaId)],
-    lists: impl Fn(ReplicaId) -> bool,
+    can_own: impl Fn(ReplicaId) -> bool,
 ) -> (Option<ReplicaId>, Option<ReplicaId>) {
     let (mut first, mut second) = (None, None);
     for (name, replica_id) in fit {
         let next = Some((rank(worker, name), name, *replica_id));
         // The rank is compared first: if all of 64 gateways list the worker, only about 9 registers are read.
-        if next <= second || !lists(*replica_id) {
+        if next <= second || !can_own(*replica_id) {
             continue;
         }
         let has_name = |owner: Option<(u64, &GatewayName, ReplicaId)>| {

@@ -58,6 +58,7 @@ fn messages() -> Vec<(&'static str, Message)> {
         requests: 3,
         queued_tokens: 4_000,
         is_listed: true,
+        can_read_events: false,
     };
     let pending = |removed| PendingRow {
         worker: "w".to_owned(),

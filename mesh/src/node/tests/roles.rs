@@ -71,3 +71,17 @@ fn roles_follow_gateways_that_stop_and_start_listing_a_worker() {
     net.run(LINGER_MS + FOLLOW_MS);
     assert_eq!(with(&net, Role::Off).len(), 2);
 }
+
+#[test]
+fn a_gateway_without_the_event_endpoint_of_a_worker_does_not_own_its_feed() {
+    let mut net = mesh();
+    (0..4).for_each(|nth| net.list_with_events(nth, worker(), true));
+    for only in 0..4 {
+        for nth in 0..4 {
+            let (worker, can) = (worker(), nth == only);
+            net.input(nth, Input::Local(Local::CanReadEvents { worker, can }));
+        }
+        net.run(FOLLOW_MS);
+        assert_eq!(with(&net, Role::Publisher), [only]);
+    }
+}
