@@ -75,6 +75,10 @@ mutants! {
         "a dirty replica reports that it is clean and advertises its digest";
     LoadsDropped, "loads-dropped", 20,
         "load registers are never sent, so each gateway balances only its own requests";
+    PendingKept, "pending-kept", 20,
+        "the pending prompts of a peer are not withdrawn when it is lost, so they attract requests permanently";
+    PendingUnbounded, "pending-unbounded", 40,
+        "I9: the pending prompts of a gateway are bounded for each worker, but not in total";
     TrimmedUnsaid, "trimmed-unsaid", 20,
         "a pull for ops that are no longer retained is not answered, so no session starts";
     StepBackIgnored, "step-back-ignored", 40,

@@ -258,7 +258,9 @@ impl Loads {
 
     /// Withdraws the registers of a peer that is no longer live. They are kept until the link is down.
     pub(crate) fn clear_peer_load(&self, ctx: &mut Context, peer: ReplicaId) {
-        self.output_pending(ctx, peer, false);
+        if !is_active(Mutant::PendingKept) {
+            self.output_pending(ctx, peer, false);
+        }
         for (worker, _) in self.non_zero(peer) {
             ctx.output(Output::Load {
                 replica_id: peer,

@@ -12,6 +12,7 @@ use std::sync::Arc;
 
 use covey_crdt::hash::BlockHash;
 use covey_crdt::id::WorkerId;
+use covey_crdt::mutant::{Mutant, is_active};
 use serde_bytes::ByteBuf;
 
 use crate::input::PendingHashes;
@@ -107,6 +108,9 @@ impl PendingSets {
 
     /// Returns the largest size that the set of a worker can have.
     fn room(&self, worker: &WorkerId) -> usize {
+        if is_active(Mutant::PendingUnbounded) {
+            return PENDING_HASHES_PER_WORKER_MAX;
+        }
         let others = self.hashes - self.of(worker).len();
         PENDING_HASHES_PER_WORKER_MAX.min(PENDING_HASHES_MAX - others)
     }

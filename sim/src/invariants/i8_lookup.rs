@@ -14,9 +14,9 @@ use covey_crdt::id::{ReplicaId, WorkerId};
 use covey_crdt::keyspace::Keyspace;
 use covey_crdt::lane::LaneId;
 use covey_crdt::replica::Expanded;
-use covey_mesh::input::Load;
+use covey_mesh::input::{Load, PendingHashes};
 
-use super::Violation;
+use super::{PeerPending, Violation};
 
 /// A chain to look up.
 pub type Query = (Arc<Keyspace>, Vec<BlockHash>);
@@ -64,6 +64,18 @@ impl ReadIndex {
     pub fn load(&mut self, replica_id: ReplicaId, worker: &WorkerId, load: Load) {
         self.writer.load(replica_id, worker, load);
         self.count_change();
+    }
+
+    /// Sets the pending prompts of a gateway at a worker.
+    pub fn pending(&mut self, replica_id: ReplicaId, worker: &WorkerId, hashes: PendingHashes) {
+        self.writer.pending(replica_id, worker, hashes);
+        self.count_change();
+    }
+
+    /// Publishes the index and compares its pending prompts with those of the host.
+    pub fn check_pending(&mut self, name: &str, pending: &PeerPending) -> Option<Violation> {
+        let _retry = self.writer.publish();
+        pending.check_index(name, &self.index.load(), &self.workers)
     }
 
     fn count_change(&mut self) {

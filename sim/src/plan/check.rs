@@ -9,6 +9,7 @@ use std::fmt;
 use serde_json::Value;
 
 use super::{Defect, Plan};
+use crate::invariants::PENDING_NUMBERS;
 
 /// Longest fault phase in virtual milliseconds: 31 days.
 const FAULTS_MS_MAX: u64 = 31 * 24 * 3_600_000;
@@ -74,6 +75,12 @@ impl Plan {
             self.sizes.replica_ids as u64,
             self.nodes as u64 + 1,
             u64::MAX,
+        )?;
+        within(
+            "pending_hashes_max",
+            self.pending_hashes_max,
+            0,
+            PENDING_NUMBERS,
         )?;
         within("idle_ms", self.idle_ms, 1, 1 << 40)?;
         within("member_delay_ms", self.member_delay_ms, 0, FAULTS_MS_MAX)?;

@@ -40,6 +40,8 @@ impl Plan {
         plan.draw_labels();
         plan.draw_sizes();
         plan.draw_feeds();
+        plan.draw_lists();
+        plan.draw_pending();
         plan.events.sort_by_key(|event| event.at_ms);
         plan
     }
@@ -71,6 +73,7 @@ impl Plan {
             faults_ms,
             quiet_ms: 2_000,
             hash_bits: if size.chance(0.2) { 6 } else { 64 },
+            pending_hashes_max: 0,
             sizes: Sizes::default(),
             idle_ms: if size.chance(0.3) {
                 size.between(1_500, 6_000)

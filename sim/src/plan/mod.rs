@@ -92,6 +92,10 @@ pub struct Plan {
     pub quiet_ms: u64,
     /// Number of bits kept of each block hash. With few bits, different paths often share a 64-bit hash.
     pub hash_bits: u32,
+    /// Largest set of pending prompts that a gateway announces for a worker; 0: none. Above the mesh's bound, gateways also exceed
+    /// the bound for all workers.
+    #[serde(default)]
+    pub pending_hashes_max: u64,
     /// Reduced limits of the core.
     #[serde(default)]
     pub sizes: Sizes,

@@ -262,6 +262,7 @@ fn base(load: Load, faults_ms: u64, events: Vec<Event>) -> Plan {
         faults_ms,
         quiet_ms: 0,
         hash_bits: 64,
+        pending_hashes_max: 0,
         sizes: Sizes::default(),
         idle_ms: HOUR_MS,
         starts_ms: Vec::new(),

@@ -263,6 +263,8 @@ impl World {
             };
             let found = index.check(slot.name.as_str(), &state.state, &slot.peer_loads, &queries);
             self.outcome.violations.extend(found);
+            let found = index.check_pending(slot.name.as_str(), &slot.peer_pending);
+            self.outcome.violations.extend(found);
         }
     }
 

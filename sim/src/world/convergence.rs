@@ -64,10 +64,14 @@ impl World {
         let loads = healthy
             .iter()
             .map(|(_, slot, node)| self.wrong_loads(slot, node));
+        let pending = healthy
+            .iter()
+            .map(|(_, slot, node)| self.wrong_pending(slot, node.replica_id()));
         let worker = healthy
             .first()
             .map(|(_, slot, node)| self.wrong_worker(slot, node));
         let mut all = loads
+            .chain(pending)
             .chain(worker)
             .chain(std::iter::once_with(|| self.outdated_feed()));
         all.find(|what| !what.is_empty()).unwrap_or_default()
@@ -104,33 +108,37 @@ impl World {
         }
     }
 
+    /// Returns the replica IDs of the slow gateways other than `own`.
+    pub(super) fn late_writers(&self, own: ReplicaId) -> BTreeSet<ReplicaId> {
+        let mut late = BTreeSet::new();
+        for (writer, slot, node) in self.nodes().filter(|(_, _, it)| it.replica_id() != own) {
+            if let Some(Defect::Slow { .. }) = self.plan.defect(writer) {
+                late.insert(node.replica_id());
+                // A clone can have ended a replica ID with which another gateway continues.
+                late.extend(
+                    slot.ended
+                        .filter(|it| !self.replica_ids.contains(&Some(*it))),
+                );
+            }
+        }
+        late
+    }
+
     /// Compares the load registers at a healthy gateway with those that were written. Loads of stopped and unreachable
     /// gateways must not count. Those of a slow gateway may be late.
     fn wrong_loads(&self, slot: &Slot, node: &Node) -> String {
         let mut expected: BTreeMap<(ReplicaId, &WorkerId), Load> = BTreeMap::new();
-        let mut late: BTreeSet<ReplicaId> = BTreeSet::new();
+        let late = self.late_writers(node.replica_id());
         for (writer, other, at) in self
             .nodes()
             .filter(|(_, _, other)| other.replica_id() != node.replica_id())
         {
-            match self.plan.defect(writer) {
-                Some(Defect::Slow { .. }) => {
-                    late.insert(at.replica_id());
-                    // A clone can have ended a replica ID with which another gateway continues.
-                    late.extend(
-                        other
-                            .ended
-                            .filter(|replica_id| !self.replica_ids.contains(&Some(*replica_id))),
-                    );
-                }
-                Some(Defect::Dead | Defect::Isolated | Defect::NoInbound | Defect::NoOutbound) => {}
-                None | Some(Defect::Clock { .. }) => {
-                    let loads = other
-                        .own_loads
-                        .iter()
-                        .filter(|(_, load)| **load != Load::default());
-                    expected.extend(loads.map(|(worker, load)| ((at.replica_id(), worker), *load)));
-                }
+            if matches!(self.plan.defect(writer), None | Some(Defect::Clock { .. })) {
+                let loads = other
+                    .own_loads
+                    .iter()
+                    .filter(|(_, load)| **load != Load::default());
+                expected.extend(loads.map(|(worker, load)| ((at.replica_id(), worker), *load)));
             }
         }
         let seen = slot.peer_loads.iter().filter(|((replica_id, _), load)| {

@@ -23,6 +23,7 @@ mod faults;
 mod feeds;
 mod links;
 mod outcome;
+mod pending;
 mod processes;
 mod quiet;
 mod recovery;
@@ -50,6 +51,7 @@ use clock::Clock;
 use event::{Event, FollowUp};
 use event_queue::EventQueue;
 use feeds::Feeds;
+use pending::Announced;
 use quiet::Quiet;
 use slot::Slot;
 use truth::Truth;
@@ -69,6 +71,7 @@ struct Randoms {
     members: Random,
     probes: Random,
     loads: Random,
+    pending: Random,
     faults: Random,
     checks: Random,
     refusals: Random,
@@ -83,6 +86,7 @@ impl Randoms {
             members: random("membership"),
             probes: random("probing"),
             loads: random("loading"),
+            pending: random("announcing"),
             faults: random("faults"),
             checks: random("checks"),
             refusals: random("refusals"),
@@ -102,6 +106,7 @@ pub struct World {
     network: Network,
     oracle: Oracle,
     traffic: Traffic,
+    announced: Announced,
     random: Randoms,
     /// Gateways that have not noticed yet that their link with a replica ID is down, with the number of the pending report.
     half_open: BTreeMap<(usize, ReplicaId), u64>,
@@ -143,6 +148,7 @@ impl World {
             network: Network::new(seed, plan.nodes, plan.network.clone()),
             oracle: Oracle::new(cuts_tombstones),
             traffic: Traffic::new(&plan),
+            announced: Announced::new(),
             random: Randoms::new(seed),
             half_open: BTreeMap::new(),
             engines: vec![Engine::new(0, plan.capacity_tokens); plan.workers],

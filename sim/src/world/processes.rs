@@ -12,7 +12,7 @@ use super::World;
 use super::event::{Event, FollowUp};
 use super::outcome::Checks;
 use super::slot::MachineCopy;
-use crate::invariants::{HighWater, ReadIndex};
+use crate::invariants::{HighWater, PeerPending, ReadIndex};
 use crate::plan::{Defect, Random};
 
 /// Peers notice a graceful close within this time, in microseconds.
@@ -82,6 +82,8 @@ impl World {
         state.sent = [(0, 0); 3];
         state.own_loads.clear();
         state.peer_loads.clear();
+        state.own_pending.clear();
+        state.peer_pending = PeerPending::default();
         state.index = (self.watch.checks == Checks::Full).then(|| ReadIndex::new(replica_id));
         let mut node = Node::new(config, replica_id, random.word(), MonoTime::default(), wall);
         node.set_sizes(self.plan.sizes);
@@ -113,6 +115,7 @@ impl World {
                 state.high_water = HighWater::default();
             }
         }
+        self.record_pending(slot);
         self.change_subscriber_replica_id(slot, replica_id);
         self.finish_turn(slot);
     }
@@ -149,6 +152,8 @@ impl World {
             mono: self.mono(slot),
             own_loads: state.own_loads.clone(),
             peer_loads: state.peer_loads.clone(),
+            own_pending: state.own_pending.clone(),
+            peer_pending: state.peer_pending.clone(),
             linked: linked
                 .filter_map(|other| self.replica_ids[other])
                 .chain(half_open)
@@ -202,6 +207,8 @@ impl World {
         state.high_water = HighWater::default();
         state.own_loads = copy.own_loads;
         state.peer_loads = copy.peer_loads;
+        state.own_pending = copy.own_pending;
+        state.peer_pending = copy.peer_pending;
         state.index = None;
         state.node = Some(copy.node);
         self.replica_ids[slot] = Some(replica_id);

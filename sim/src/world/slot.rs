@@ -10,7 +10,7 @@ use covey_mesh::mesh_event::ClockState;
 use covey_mesh::node::Node;
 
 use super::clock::Clock;
-use crate::invariants::{HighWater, ReadIndex, ReplicaMoment};
+use crate::invariants::{HighWater, OwnPending, PeerPending, ReadIndex, ReplicaMoment};
 
 /// Every gateway runs maintenance, which trims its logs, within this time in microseconds.
 const MAINTAINED_US: u64 = 250_000;
@@ -50,6 +50,8 @@ pub(super) struct MachineCopy {
     pub(super) mono: MonoTime,
     pub(super) own_loads: BTreeMap<WorkerId, Load>,
     pub(super) peer_loads: BTreeMap<(ReplicaId, WorkerId), Load>,
+    pub(super) own_pending: OwnPending,
+    pub(super) peer_pending: PeerPending,
     /// Replica IDs with which the node had a link.
     pub(super) linked: Vec<ReplicaId>,
 }
@@ -87,6 +89,8 @@ pub(super) struct Slot {
     pub(super) own_loads: BTreeMap<WorkerId, Load>,
     /// Load registers of peers as the host received them.
     pub(super) peer_loads: BTreeMap<(ReplicaId, WorkerId), Load>,
+    pub(super) own_pending: OwnPending,
+    pub(super) peer_pending: PeerPending,
     /// Its read index; `None` if the node continued from a copy.
     pub(super) index: Option<ReadIndex>,
     /// Frames and bytes sent to healthy peers in the quiet phase.
@@ -121,6 +125,8 @@ impl Slot {
             high_water: HighWater::default(),
             own_loads: BTreeMap::new(),
             peer_loads: BTreeMap::new(),
+            own_pending: OwnPending::new(),
+            peer_pending: PeerPending::default(),
             index: None,
             quiet_sent: (0, 0),
             sent: [(0, 0); 3],

@@ -2,9 +2,9 @@
 //!
 //! Not here: the transport of frames (`transport`), the rules that are checked in each turn (`rules`).
 
-use covey_crdt::id::ReplicaId;
+use covey_crdt::id::{ReplicaId, WorkerId};
 use covey_mesh::class::Class;
-use covey_mesh::input::Input;
+use covey_mesh::input::{Input, Link, Load, Member};
 use covey_mesh::mesh_event::MeshEvent;
 use covey_mesh::node::Node;
 use covey_mesh::output::{NewReplicaId, Output};
@@ -23,6 +23,12 @@ impl World {
         if slot.paused_until_us.is_some() {
             return slot.postpone(input);
         }
+        let lost = if let Input::Link(Link::Down(peer)) | Input::Member(Member::Down(peer)) = input
+        {
+            Some(peer)
+        } else {
+            None
+        };
         let (before, retained) = (Before::of(node), node.retained_bytes());
         node.handle(mono, wall, input);
         self.outcome.core_events += 1;
@@ -32,6 +38,9 @@ impl World {
         slot.written
             .add(mono, node.retained_bytes().saturating_sub(retained));
         self.finish_turn(nth);
+        if let Some(peer) = lost {
+            self.check_withdrawn(nth, peer);
+        }
     }
 
     /// Records the new state of a node and executes its outputs.
@@ -89,16 +98,12 @@ impl World {
                     replica_id,
                     worker,
                     load,
-                } => {
-                    let load = load.unwrap_or_default();
-                    if let Some(index) = &mut self.slots[nth].index {
-                        index.load(replica_id, &worker, load);
-                    }
-                    self.slots[nth]
-                        .peer_loads
-                        .insert((replica_id, worker), load);
-                }
-                Output::Pending { .. } => {}
+                } => self.receive_load(nth, (replica_id, worker), load.unwrap_or_default()),
+                Output::Pending {
+                    replica_id,
+                    worker,
+                    hashes,
+                } => self.receive_pending(nth, (replica_id, worker), hashes),
                 Output::MeshEvent(event) => {
                     if let MeshEvent::Malformed { peer, .. } = event {
                         malformed = Some(peer);
@@ -132,6 +137,14 @@ impl World {
         if let Some((why, after_ms)) = new_replica_id {
             self.adopt_replica_id(nth, replica_id, why, after_ms);
         }
+    }
+
+    fn receive_load(&mut self, nth: usize, of: (ReplicaId, WorkerId), load: Load) {
+        let slot = &mut self.slots[nth];
+        if let Some(index) = &mut slot.index {
+            index.load(of.0, &of.1, load);
+        }
+        slot.peer_loads.insert(of, load);
     }
 
     fn count_sent(&mut self, nth: usize, class: Class, bytes: usize) {

@@ -149,6 +149,7 @@ impl World {
     /// Changes the gateways that list a worker and have its event endpoint.
     pub(super) fn change_lists(&mut self, worker: usize, nodes: u64) {
         self.engines[worker].listed_by = nodes;
+        self.increment_counter("partial-list");
         for slot in 0..self.slots.len() {
             self.report_listing(slot, worker);
             if self.feeds.is_some() {
@@ -248,6 +249,7 @@ impl World {
         }
         let (worker, load) = self.traffic.load();
         self.slots[slot].own_loads.insert(worker.clone(), load);
+        self.change_pending(slot, worker.clone());
         self.handle(slot, Input::Local(Local::Load { worker, load }));
     }
 

@@ -27,22 +27,6 @@ fn five_hundred_seeds_have_no_violation_and_take_every_rare_path() {
 }
 
 #[test]
-fn feeds_of_workers_that_only_some_gateways_list_converge() {
-    let plans = (0..)
-        .map(Plan::from_seed)
-        .filter(|plan| plan.feeds.is_some() && plan.nodes > 2);
-    for plan in plans.take(30).map(Plan::with_partial_lists) {
-        assert_eq!(plan.check(), Ok(()));
-        let violations = run(&plan).violations;
-        assert!(
-            violations.is_empty(),
-            "{violations:?} in {}",
-            serde_json::to_string(&plan).unwrap()
-        );
-    }
-}
-
-#[test]
 fn equal_seeds_have_equal_runs() {
     for seed in [3, 17, 40] {
         let plan = Plan::from_seed(seed);

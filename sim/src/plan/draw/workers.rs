@@ -1,4 +1,7 @@
-//! Draws faults of workers: restarts, tokens, removals, deployments, capacities, resets, labels, engine events.
+//! Draws faults of workers: restarts, tokens, removals, deployments, capacities, resets, labels, engine events, lists, pending
+//! prompts.
+
+use covey_mesh::limits::PENDING_HASHES_PER_WORKER_MAX;
 
 use crate::plan::{Fault, FeedPlan, Plan};
 
@@ -75,18 +78,28 @@ impl Plan {
         self.draw_raises();
     }
 
-    /// Returns the plan with workers that only some gateways list. [`Self::from_seed`] does not draw this class of faults.
-    #[must_use]
-    pub fn with_partial_lists(mut self) -> Self {
-        let mut random = self.random("lists");
+    /// Draws workers that only some gateways list.
+    pub(super) fn draw_lists(&mut self) {
+        let Some(mut random) = self.random_if("lists", 0.25) else {
+            return;
+        };
         for _ in 0..random.between(1, 2 * self.workers as u64) {
             let (at_ms, worker) = (self.moment(&mut random), random.index(self.workers));
             let count = random.magnitude(1, self.nodes as u64);
             let nodes = (0..count).fold(0, |nodes, _| nodes | 1 << random.index(self.nodes));
             self.event(at_ms, Fault::ListedBy { worker, nodes });
         }
-        self.events.sort_by_key(|event| event.at_ms);
-        self
+    }
+
+    pub(super) fn draw_pending(&mut self) {
+        if let Some(mut random) = self.random_if("pending", 0.7) {
+            let bound = PENDING_HASHES_PER_WORKER_MAX as u64;
+            self.pending_hashes_max = if random.chance(0.3) {
+                random.between(bound + 1, bound + 100)
+            } else {
+                random.magnitude(1, bound)
+            };
+        }
     }
 
     /// Half of them occur just before the engines stop, when no further batch hides an op that is missing.
