@@ -17,7 +17,7 @@ mod i6_no_phantom;
 mod i7_stored;
 mod i8_lookup;
 mod i9_bounded;
-mod pending;
+mod i9_pending;
 
 use std::collections::BTreeMap;
 
@@ -34,9 +34,9 @@ pub use i4_never_regress::HighWater;
 pub use i7_stored::{EngineStates, ExactClaim, check_claims};
 pub use i8_lookup::{Loads, Query, ReadIndex};
 pub use i9_bounded::{Bounds, check_node as check_bounds, check_turn};
+pub use i9_pending::{OwnPending, PENDING_NUMBERS, PeerPending, pending_hash};
 pub use i12_status::{PeerTruth, ReplicaMoment, StatusTruth, check as check_status};
 pub use i12_summaries::{MeshTruth, WorkerTruth, check as check_mesh_view};
-pub use pending::{OwnPending, PENDING_NUMBERS, PeerPending, pending_hash};
 
 /// A violation of an invariant.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -1,6 +1,6 @@
 //! Pending prompts: the sets that gateways announce with their load, and the times at which they are checked.
 //!
-//! Not here: the checks (`invariants::pending`).
+//! Not here: the checks (`invariants::i9_pending`).
 
 use std::collections::BTreeMap;
 use std::ops::Range;
