@@ -3,10 +3,10 @@
 use serde_json::{Value, json};
 
 use crate::conversations::{Failure, Plan, Turn, run};
-use crate::engine::OTHER_MODEL;
 use crate::faults::mismatches;
 use crate::fleet::Fleet;
 use crate::gateway::{MODEL, client};
+use crate::model::OTHER_MODEL;
 use crate::report::Report;
 
 /// The worker of [`OTHER_MODEL`].

@@ -7,8 +7,8 @@ use std::time::Duration;
 
 use serde_json::{Value, json};
 
-use crate::engine::BLOCK_TOKENS;
 use crate::gateway::header;
+use crate::installation::BLOCK_TOKENS;
 
 /// Time between a response and the next turn. The engine's events need some milliseconds to reach every gateway, more if the
 /// machine is busy.
@@ -26,7 +26,7 @@ pub(crate) struct Turn {
     prompt_tokens: u64,
     /// Whether the engine no longer had all whole blocks of the previous prompt.
     pub(crate) is_evicted: bool,
-    text: String,
+    pub(crate) text: String,
 }
 
 impl Turn {
@@ -131,8 +131,8 @@ async fn converse(
     turns
 }
 
-/// Sends one chat request through a gateway.
-async fn chat(
+/// Sends one chat request to a gateway or an engine.
+pub(crate) async fn chat(
     http: &reqwest::Client,
     gateway: &str,
     model: &str,

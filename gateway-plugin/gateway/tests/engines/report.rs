@@ -3,7 +3,7 @@
 use std::time::Instant;
 
 struct Row {
-    what: &'static str,
+    what: String,
     successes: usize,
     total: usize,
     required: f64,
@@ -35,15 +35,9 @@ impl Report {
     }
 
     /// Adds a result. `failures` are printed at once, up to 20 of them.
-    pub(crate) fn add(
-        &mut self,
-        what: &'static str,
-        required: f64,
-        total: usize,
-        failures: &[String],
-    ) {
+    pub(crate) fn add(&mut self, what: &str, required: f64, total: usize, failures: &[String]) {
         let row = Row {
-            what,
+            what: what.to_owned(),
             successes: total - failures.len(),
             total,
             required,
@@ -61,14 +55,14 @@ impl Report {
     /// Prints the table. Returns whether every result has the required share.
     pub(crate) fn finish(&self) -> bool {
         eprintln!(
-            "\n{:<66}{:>7}{:>7}{:>9}{:>10}",
+            "\n{:<82}{:>7}{:>7}{:>9}{:>10}",
             "", "passed", "of", "share", "required"
         );
         for row in &self.rows {
             let share = row.successes as f64 / row.total.max(1) as f64;
             let mark = if row.is_met() { "" } else { "  MISSED" };
             eprintln!(
-                "{:<66}{:>7}{:>7}{share:>9.4}{:>10.2}{mark}",
+                "{:<82}{:>7}{:>7}{share:>9.4}{:>10.2}{mark}",
                 row.what, row.successes, row.total, row.required
             );
         }

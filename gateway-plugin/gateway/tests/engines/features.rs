@@ -31,7 +31,7 @@ struct Received {
 
 /// Runs every feature. The requests go to the URLs in turn.
 pub(crate) async fn run(python: &Path, urls: &[String]) -> Vec<Feature> {
-    let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/vllm/features.py");
+    let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/engines/python/features.py");
     let output = Command::new(python)
         .arg(script)
         .args(urls)

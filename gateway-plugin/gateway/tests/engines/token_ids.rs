@@ -6,8 +6,9 @@
 use covey::request::{Api, Tokenizer, TokenizerOptions, Unscorable};
 use serde_json::{Value, json};
 
-use crate::engine::{Engine, Model};
+use crate::engine::Engine;
 use crate::gateway::{MODEL, client};
+use crate::model::Model;
 use crate::report::Report;
 
 pub(crate) async fn compare(report: &mut Report, engine: &Engine, model: &Model) {

@@ -3,7 +3,7 @@
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use serde_json::{Value, json};
+use serde_json::Value;
 
 use crate::conversations::{Failure, Plan, Turn, run};
 use crate::engine::Engine;
@@ -25,14 +25,6 @@ pub(crate) async fn reset(report: &mut Report, engines: &[Engine], fleet: &Fleet
     assert!(run(&fleet.urls(), plan).await.iter().all(Result::is_ok));
     for engine in engines {
         engine.reset().await;
-        // vLLM publishes the event with its next batch, so the engine needs a request that does not come from a gateway.
-        let body = json!({"model": engine.model_name, "prompt": [1, 2, 3], "max_tokens": 1});
-        let response = client()
-            .post(format!("{}/v1/completions", engine.url()))
-            .json(&body)
-            .send()
-            .await;
-        assert_eq!(response.expect("the engine answers").status(), 200);
     }
     fleet
         .until("the reset is reported", |feeds| {
