@@ -243,7 +243,7 @@ pub(crate) async fn check_text(report: &mut Report, engines: &[Engine], model: &
         shapes: &Shape::TEXT,
         conversations: 4,
         turns: 4,
-        words: 80,
+        words: 200,
     };
     let comparison = Comparison::run(report, rounds, engines, model).await;
     comparison.print();
@@ -269,7 +269,7 @@ pub(crate) async fn check_images(report: &mut Report, engines: &[Engine], model:
         shapes: &Shape::IMAGES,
         conversations: 8,
         turns: 4,
-        words: 80,
+        words: 200,
     };
     let comparison = Comparison::run(report, rounds, engines, model).await;
     comparison.print();

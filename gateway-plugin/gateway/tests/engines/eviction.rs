@@ -24,7 +24,7 @@ pub(crate) async fn check(report: &mut Report, engines: &[Engine], model: &Model
         shapes: &Shape::TEXT,
         conversations: 8,
         turns: 4,
-        words: 350,
+        words: 600,
     };
     let mut samples = rounds.run(&fleet, engines[0].kind).await;
     // Only the turns from the first loss on count, because the earlier ones had room.
