@@ -65,7 +65,7 @@ async fn outputs(urls: &[String]) -> Vec<String> {
             let id = format!("prefill-{conversation}-{turn}");
             // Each turn adds more than `engines.prefill_tokens_min`. All prompts have the same end, so their outputs differ only
             // because of the transferred blocks.
-            let words = (0..200).map(|nth| format!("{}", nth * (conversation + 2) + turn));
+            let words = (0..250).map(|nth| format!("word {}", nth * (conversation + 2) + turn));
             let text = words.collect::<Vec<_>>().join(", ") + &" Go on.".repeat(20);
             messages.push(json!({"role": "user", "content": format!("{id}: {text}")}));
             let url = &urls[(conversation + turn) % urls.len()];
