@@ -2,13 +2,14 @@
 //!
 //! English has about 1, code and Chinese have more. The value is local: it never enters hashes or the capacity cut.
 
+use std::ops::RangeInclusive;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 /// Estimated length from which a prompt shows the density of its text. In shorter ones, the template dominates.
 const TOKENS_MIN: u64 = 256;
-/// A token has at least one byte, and hardly ever more than 16 on average. A client can cause other reports.
-const DENSITY_MIN: f64 = 0.25;
-const DENSITY_MAX: f64 = 4.0;
+/// Plausible densities: 8 bytes for each token, down to one byte and a template. With other reports, the engine has
+/// ignored or added a part of the prompt, which any client can cause.
+const PLAUSIBLE: RangeInclusive<f64> = 0.5..=4.5;
 /// Weight of the newest prompt in the mean.
 const MEAN_WEIGHT: f64 = 0.1;
 /// Weight of a prompt below the peak. One above it applies at once, because an underestimate fails requests.
@@ -34,11 +35,10 @@ impl Density {
 
     /// Records the length of a text at four bytes for each token, and the one that its worker reported.
     pub(crate) fn record(&self, estimated_tokens: u64, reported_tokens: u64) {
-        if estimated_tokens < TOKENS_MIN || reported_tokens == 0 {
+        let new = reported_tokens as f64 / estimated_tokens as f64;
+        if estimated_tokens < TOKENS_MIN || !PLAUSIBLE.contains(&new) {
             return;
         }
-        let new =
-            (reported_tokens as f64 / estimated_tokens as f64).clamp(DENSITY_MIN, DENSITY_MAX);
         let mean = learned(&self.mean).map_or(new, |old| old + (new - old) * MEAN_WEIGHT);
         let peak = new.max(self.peak() + (new - self.peak()) * PEAK_WEIGHT);
         self.mean.store(mean.to_bits(), Ordering::Relaxed);

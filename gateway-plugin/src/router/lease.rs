@@ -119,7 +119,12 @@ impl Lease {
             let (key, decision) = (&self.request.prompt.key, &self.decision);
             let length = key.length().with_tokens(decision.prompt_tokens);
             let is_new = |depth| length.reusable_tokens(depth) > decision.prediction.settled_tokens;
-            self.pending = pending.add((&self.worker, self.request.client), key.chain(), is_new);
+            self.pending = pending.add(
+                (&self.worker, &self.incarnation),
+                self.request.client,
+                key.chain(),
+                is_new,
+            );
         }
         self.router.link.load_changed();
     }

@@ -11,6 +11,7 @@ use std::iter::successors;
 use std::sync::Arc;
 
 use covey_crdt::hash::BlockHash;
+use covey_crdt::id::Incarnation;
 use covey_crdt::table::Table as Map;
 use covey_mesh::limits::{PENDING_HASHES_MAX, PENDING_HASHES_PER_WORKER_MAX};
 use parking_lot::Mutex;
@@ -53,6 +54,8 @@ struct Entry {
 #[derive(Debug)]
 struct AtWorker {
     worker: Arc<Worker>,
+    /// Counter of the incarnation to which they were sent.
+    incarnation: u64,
     entries: Vec<Entry>,
 }
 
@@ -90,6 +93,7 @@ impl Table {
         }
         for (depth, hash) in points(chain) {
             let own = self.by_hash.get(&hash).into_iter().flatten().copied();
+            let own = own.filter(|worker| self.is_current(*worker, others));
             own.chain(others.pending_at(hash))
                 .for_each(|worker| overlap.push(depth, worker));
         }
@@ -100,10 +104,18 @@ impl Table {
     /// `None` if there are none, or if the client has used its share.
     pub(super) fn add(
         &mut self,
-        (worker, client): (&Arc<Worker>, u64),
+        (worker, incarnation): (&Arc<Worker>, &Incarnation),
+        client: u64,
         chain: &[BlockHash],
         is_new: impl Fn(u32) -> bool,
     ) -> Option<PendingId> {
+        if self
+            .by_worker
+            .get(&worker.no())
+            .is_some_and(|at| at.incarnation != incarnation.counter)
+        {
+            self.clear(worker.no());
+        }
         let new = points(chain).take(POINTS).filter(|(at, _)| is_new(*at));
         let hashes: SmallVec<_> = new.map(|(_, hash)| hash).collect();
         if hashes.is_empty() || !self.make_room(worker.no(), client) {
@@ -121,6 +133,7 @@ impl Table {
             .entry(worker.no())
             .or_insert_with(|| AtWorker {
                 worker: Arc::clone(worker),
+                incarnation: incarnation.counter,
                 entries: Vec::new(),
             });
         at.entries.push(Entry {
@@ -149,6 +162,13 @@ impl Table {
             self.remove(worker, id);
         }
         self.counts.current < before
+    }
+
+    /// Removes the prompts of a worker, because its cache is empty.
+    pub(super) fn clear(&mut self, worker: WorkerNo) {
+        while let Some(entry) = self.by_worker.get(&worker).and_then(|at| at.entries.last()) {
+            self.remove(worker, entry.id);
+        }
     }
 
     /// Removes a prompt, if it still exists.
@@ -202,6 +222,16 @@ impl Table {
             .map(|entry| entry.id);
         self.counts.dropped += 1;
         victim.inspect(|id| self.remove(worker, *id)).is_some()
+    }
+
+    /// Returns whether the engine has not restarted since it got its prompts.
+    fn is_current(&self, worker: WorkerNo, reading: &Reading) -> bool {
+        let now = reading
+            .worker(worker)
+            .map_or(0, |record| record.incarnation.counter);
+        self.by_worker
+            .get(&worker)
+            .is_some_and(|at| at.incarnation == now)
     }
 
     fn count_of(&self, client: u64) -> usize {

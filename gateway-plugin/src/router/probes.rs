@@ -148,6 +148,8 @@ impl Probes<'_> {
 
     /// Removes the placements of a worker on all gateways, because its engine has cleared its cache.
     pub fn record_cache_reset(self, worker: &Worker) {
+        self.0.pending.lock().clear(worker.no());
+        self.0.link.load_changed();
         self.0.link.submit(Local::Reset {
             worker: worker.id().clone(),
         });

@@ -25,6 +25,7 @@ pub(crate) struct Served {
 impl Served {
     pub(crate) async fn start(change: impl FnOnce(&mut WorkerArgs)) -> Self {
         let mut args = WorkerArgs {
+            fixed_responses: false,
             listen: "127.0.0.1:0".parse().unwrap(),
             model: "demo".into(),
             id: "w0".into(),

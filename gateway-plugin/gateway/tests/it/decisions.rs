@@ -4,7 +4,9 @@ use std::process::Output;
 
 use serde_json::{Value, json};
 
-use crate::fake::{DONE, FakeWorker, Step, chat_json, chat_stream, delta, reply, sse_head, until};
+use crate::fake::{
+    DONE, FakeWorker, Step, chat_json, chat_json_for, chat_stream, delta, reply, sse_head, until,
+};
 use crate::gateway::{TestGateway, chat_body, client, gateway, header};
 use crate::process::{Process, covey};
 
@@ -81,8 +83,8 @@ async fn each_response_has_a_request_id_that_of_the_client_if_valid() {
 
 #[tokio::test]
 async fn a_decision_is_stored_with_its_result() {
-    let worker = FakeWorker::start(|_| vec![chat_json("hello")]).await;
-    let other = FakeWorker::start(|_| vec![chat_json("hello")]).await;
+    let worker = FakeWorker::start(|_| vec![chat_json_for(2_004, "hello")]).await;
+    let other = FakeWorker::start(|_| vec![chat_json_for(2_004, "hello")]).await;
     let gateway = gateway(&[&worker, &other], &[]).await;
     gateway.ready().await;
     until("both workers are recorded", || {
@@ -128,7 +130,7 @@ async fn a_decision_is_stored_with_its_result() {
         (&answer["state"], &answer["reported_cached_tokens"]),
         (&json!("completed"), &json!(64))
     );
-    assert_eq!(answer["reported_prompt_tokens"], 100);
+    assert_eq!(answer["reported_prompt_tokens"], 2_004);
     assert!(
         answer["ttft_ms"].is_u64() && one["view"]["changes"].as_u64() > Some(0),
         "{one}"

@@ -2,13 +2,15 @@
 //!
 //! Each prompt is sent once, so only events can predict its cached tokens.
 
+use std::time::Duration;
+
 use covey::request::{Tokenizer, TokenizerOptions};
 use covey::{Api, EngineKind, WorkerId};
 use serde_json::{Value, json};
 use tempfile::TempDir;
 use zeromq::ZmqMessage;
 
-use crate::client::gateway_for;
+use crate::client::{gateway_for, metric};
 use crate::engine::{Dialect, FakeEngine};
 use crate::fake::until;
 use crate::gateway::{Arguments, TestGateway, header};
@@ -217,4 +219,45 @@ async fn a_template_that_does_not_compile_is_only_a_warning() {
         "{report}"
     );
     assert_eq!(report["untokenized"]["template"], 1, "{report}");
+}
+
+/// The engine counts other tokens than the gateway and stores other blocks, as with a wrong chat template.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_failed_self_check_is_named_by_the_doctor_the_metrics_and_the_decision() {
+    let mut setup = Setup::start(Dialect::Vllm).await;
+    setup.store(&text(1), |_| json!({})).await;
+    let labels = [("model", "a"), ("kind", "chat"), ("why", "tokenization")];
+    let has_failed = async {
+        while metric(&setup.gateway, "covey_model_self_check_passed", &labels).await != Some(0.0) {
+            setup.predicted("a", &text(2), json!({})).await;
+            tokio::time::sleep(Duration::from_millis(200)).await;
+        }
+    };
+    let has_failed = tokio::time::timeout(Duration::from_secs(60), has_failed).await;
+    has_failed.expect("the self-check fails");
+    setup.predicted("a", &text(2), json!({})).await;
+    let address = setup.gateway.running.admin_listen().to_string();
+    let doctor = covey(&["doctor", &address]).output().expect("it runs");
+    let text = String::from_utf8_lossy(&doctor.stdout);
+    assert!(
+        text.contains("self-check of chat requests: failed (tokenization)"),
+        "{text}"
+    );
+    assert_eq!(doctor.status.code(), Some(1));
+    let last = setup
+        .gateway
+        .client
+        .get(setup.gateway.admin_url("/decisions?last=1"));
+    let last: Value = last
+        .send()
+        .await
+        .expect("answered")
+        .json()
+        .await
+        .expect("JSON");
+    let sources = &last["decisions"][0]["sources"];
+    assert_eq!(
+        (&sources["self_check"], &sources["cause"]),
+        (&json!("failed"), &json!("tokenization"))
+    );
 }

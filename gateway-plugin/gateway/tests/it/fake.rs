@@ -318,9 +318,14 @@ pub(crate) fn reply(status: &str, kind: &str, body: &str) -> Step {
 
 /// A non-streaming chat response.
 pub(crate) fn chat_json(content: &str) -> Step {
+    chat_json_for(100, content)
+}
+
+/// A chat response for a prompt of this length, or of an unknown one (0). Gateways place no more than that.
+pub(crate) fn chat_json_for(prompt_tokens: u64, content: &str) -> Step {
     let message = serde_json::json!({"role": "assistant", "content": content});
     let choice = serde_json::json!({"index": 0, "message": message, "finish_reason": "stop"});
-    let usage = serde_json::json!({"prompt_tokens": 100, "completion_tokens": 5, "prompt_tokens_details": {"cached_tokens": 64}});
+    let usage = serde_json::json!({"prompt_tokens": prompt_tokens, "completion_tokens": 5, "prompt_tokens_details": {"cached_tokens": 64}});
     reply(
         "200 OK",
         "application/json",

@@ -164,7 +164,7 @@ async fn the_standby_publishes_events_after_the_publisher_has_died() {
         Some(12),
         "three blocks of four tokens"
     );
-    // The placement of the first request counts until events report its blocks.
+    // The first request counts, too: as a pending prompt, and as a placement.
     assert!(
         predicted(&two, 100..117)
             .await
@@ -200,7 +200,9 @@ async fn the_standby_publishes_events_after_the_publisher_has_died() {
                 .all(|feed| feed["generation"].as_u64() > before)
     };
     until_feeds("both replicas have the blocks again", &[&one, &two], again).await;
-    assert_eq!(predicted(&two, 100..117).await, Some(12));
+    // The earlier prompts can still be pending, so this one has another fourth block.
+    let other = (100..112).chain(900..905);
+    assert_eq!(predicted(&two, other).await, Some(12));
     // After the publisher has died, the standby publishes the next events.
     let (dead, left) = if feeds[0]["role"] == "publisher" {
         (one, two)

@@ -44,6 +44,7 @@ mod registry;
 mod reload;
 mod routing;
 mod settings;
+mod sources;
 mod streaming;
 mod tokens;
 mod websocket;

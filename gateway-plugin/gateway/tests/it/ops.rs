@@ -9,7 +9,7 @@ use std::process::{Command, Stdio};
 
 use serde_json::Value;
 
-use crate::fake::{FakeWorker, chat_json};
+use crate::fake::{FakeWorker, chat_json_for};
 use crate::gateway::{TestGateway, chat_body, gateway, secret};
 
 const RULES: &str = include_str!("../../../ops/covey.rules.yml");
@@ -17,11 +17,12 @@ const RULE_TESTS: &str = include_str!("../../../ops/covey.rules.test.yml");
 const DASHBOARD: &str = include_str!("../../../ops/covey.grafana.json");
 
 /// Names of labels. Their values are closed enums, or names of peers, workers and known models.
-const LABELS: [&str; 22] = [
+const LABELS: [&str; 23] = [
     "at",
     "class",
     "direction",
     "key",
+    "kind",
     "le",
     "model",
     "outcome",
@@ -44,7 +45,10 @@ const LABELS: [&str; 22] = [
 
 /// Returns the metrics of a gateway that has a peer and has handled requests, when all series exist.
 async fn mesh_metrics() -> String {
-    let (secret, worker) = (secret(), FakeWorker::start(|_| vec![chat_json("hi")]).await);
+    let (secret, worker) = (
+        secret(),
+        FakeWorker::start(|_| vec![chat_json_for(750, "hi")]).await,
+    );
     // The capacity is ten blocks, and a prompt has twelve. Therefore, the worker has a watermark.
     // Nothing listens at the address of its events. Therefore, its feed is stale.
     let base = [

@@ -347,7 +347,7 @@ async fn a_response_that_breaks_off_is_never_completed() {
     );
     let (_worker, gateway, response) = answered(vec![short], false).await;
     assert!(response.bytes().await.is_err());
-    assert_eq!(gateway.placements(), 1);
+    assert_eq!(gateway.placements(), 0);
     // Here, the end of the connection is the end of the response, so clients cannot detect the break.
     let (_worker, _gateway, response) = answered(vec![sse_head(), send(&delta("one"))], true).await;
     assert_eq!(response.text().await.expect("a stream"), delta("one"));

@@ -3,7 +3,7 @@
 use covey_gateway::http::Fault;
 use serde_json::{Value, json};
 
-use crate::fake::{DONE, FakeWorker, Step, chat_json, reply, sse_head};
+use crate::fake::{DONE, FakeWorker, Step, chat_json, chat_json_for, reply, sse_head};
 use crate::gateway::{MODEL, chat_body, gateway, header};
 use crate::process::Process;
 
@@ -296,7 +296,7 @@ async fn several_choices_tools_images_and_deep_nesting_pass_through() {
 
 #[tokio::test]
 async fn a_prompt_of_fifty_thousand_tokens_is_found_in_the_next_turn() {
-    let worker = FakeWorker::start(|_| vec![chat_json("hi")]).await;
+    let worker = FakeWorker::start(|_| vec![chat_json_for(50_000, "hi")]).await;
     let gateway = gateway(&[&worker], &[]).await;
     let body = chat_body(&"tokn".repeat(50_000), false);
     assert_eq!(gateway.chat(&body).await.status(), 200);

@@ -3,7 +3,8 @@
 use serde_json::{Value, json};
 
 use crate::fake::{
-    DONE, FakeWorker, Step, chat_json, chat_stream, delta, finish, reply, sse_head, until,
+    DONE, FakeWorker, Step, chat_json, chat_json_for, chat_stream, delta, finish, reply, sse_head,
+    until,
 };
 use crate::gateway::{MODEL, TestGateway, chat_body, gateway, gateway_at, header, secret};
 
@@ -41,8 +42,8 @@ async fn the_next_turn_reaches_the_worker_that_has_the_first_one_and_its_respons
     let answer = "answer ".repeat(300);
     let (first, again) = (answer.clone(), answer.clone());
     let workers = [
-        FakeWorker::start(move |_| vec![chat_json(&first)]).await,
-        FakeWorker::start(move |_| vec![chat_json(&again)]).await,
+        FakeWorker::start(move |_| vec![chat_json_for(0, &first)]).await,
+        FakeWorker::start(move |_| vec![chat_json_for(0, &again)]).await,
     ];
     let gateway = gateway(&[&workers[0], &workers[1]], &[]).await;
     gateway.ready().await;
@@ -76,8 +77,8 @@ async fn the_next_turn_reaches_the_worker_that_has_the_first_one_and_its_respons
 #[tokio::test]
 async fn in_shadow_mode_the_choice_of_the_mesh_is_reported_and_not_used() {
     let workers = [
-        FakeWorker::start(|_| vec![chat_json("a")]).await,
-        FakeWorker::start(|_| vec![chat_json("b")]).await,
+        FakeWorker::start(|_| vec![chat_json_for(0, "a")]).await,
+        FakeWorker::start(|_| vec![chat_json_for(0, "b")]).await,
     ];
     let gateway = gateway(
         &[&workers[0], &workers[1]],
@@ -234,7 +235,7 @@ async fn a_completion_continues_its_text() {
 
 #[tokio::test]
 async fn coverage_is_separated_by_salt_and_model() {
-    let worker = FakeWorker::start(|_| vec![chat_json("hi")]).await;
+    let worker = FakeWorker::start(|_| vec![chat_json_for(0, "hi")]).await;
     let gateway = gateway(&[&worker], &["--model", "test-model,adapter"]).await;
     gateway.ready().await;
     until("the worker is recorded", || {

@@ -99,10 +99,7 @@ async fn a_disconnect_before_the_first_byte_cancels_the_request() {
             counters.in_flight() == 0 && counters.client_gone_count() == 1
         })
         .await;
-        assert!(
-            gateway.placements() <= u64::from(!stream),
-            "a stream is placed at its head"
-        );
+        assert_eq!(gateway.placements(), 0);
     }
 }
 
@@ -112,26 +109,29 @@ fn load(gateway: &TestGateway) -> Load {
 
 /// Agents that do not stream send their next request within a millisecond after the response, and through another gateway.
 #[tokio::test]
-async fn a_response_in_one_piece_is_placed_before_it_arrives() {
+async fn a_prompt_is_pending_until_its_non_streaming_response_arrives() {
     let worker = FakeWorker::start(|_| vec![Step::Await, chat_json("hi")]).await;
     let gateway = gateway(&[&worker], &[]).await;
     let body = chat_body(&"x".repeat(2_000), false);
     let test = async {
-        until("the prompt is placed", || gateway.placements() == 1).await;
+        until("the worker has it", || worker.requests().len() == 1).await;
+        assert_eq!(
+            (
+                gateway.router().pending_prompts().current,
+                gateway.placements()
+            ),
+            (1, 0)
+        );
         worker.release(1);
     };
     let (response, ()) = tokio::join!(gateway.chat(&body), test);
-    assert_eq!(
-        (response.status().as_u16(), gateway.placements()),
-        (200, 2),
-        "the response extends the placement"
-    );
+    assert_eq!(response.status(), 200);
+    response.bytes().await.expect("a body");
+    assert_eq!(gateway.placements(), 1, "before the client has the end");
 }
 
-/// Engines send the head of a stream before they compute the prompt. The other gateways therefore receive the placement of a long prompt
-/// while it is computed, and its tokens count as queued until the first part of the response.
 #[tokio::test]
-async fn a_stream_is_placed_at_its_head_and_counts_as_queued_until_its_first_part() {
+async fn a_stream_is_pending_and_counts_as_queued_until_its_first_token() {
     let worker = FakeWorker::start(|_| {
         vec![
             sse_head(),
@@ -145,18 +145,19 @@ async fn a_stream_is_placed_at_its_head_and_counts_as_queued_until_its_first_par
     let gateway = gateway(&[&worker], &[]).await;
     let body = chat_body(&"x".repeat(2_000), true);
     let test = async {
-        until("the prompt is placed", || gateway.placements() == 1).await;
+        until("the worker has it", || worker.requests().len() == 1).await;
+        assert_eq!(gateway.placements(), 0);
         let queued = load(&gateway);
         assert!(
             queued.requests == 1 && queued.queued_tokens >= 500,
             "{queued:?}"
         );
         worker.release(1);
-        until("the prompt is computed", || {
-            load(&gateway).queued_tokens == 0
-        })
-        .await;
-        assert_eq!((load(&gateway).requests, gateway.placements()), (1, 1));
+        until("the prompt is placed", || gateway.placements() == 1).await;
+        assert_eq!(
+            (load(&gateway).requests, load(&gateway).queued_tokens),
+            (1, 0)
+        );
         worker.release(1);
     };
     let (answer, ()) = tokio::join!(
@@ -178,7 +179,7 @@ async fn a_disconnect_between_head_and_first_part_adds_no_coverage() {
             .body(chat_body(&"x".repeat(2_000), true).to_string())
             .send(),
     );
-    until("the prompt is placed", || gateway.placements() == 1).await;
+    until("the worker has it", || worker.requests().len() == 1).await;
     sent.abort();
     drop(sent);
     until("the worker detects the disconnect", || {
@@ -189,7 +190,7 @@ async fn a_disconnect_between_head_and_first_part_adds_no_coverage() {
         gateway.running.gateway().counters().in_flight() == 0
     })
     .await;
-    assert_eq!((gateway.placements(), load(&gateway)), (1, Load::default()));
+    assert_eq!((gateway.placements(), load(&gateway)), (0, Load::default()));
 }
 
 #[tokio::test]
@@ -203,7 +204,7 @@ async fn a_stream_without_done_is_complete_when_it_has_a_finish_reason() {
         .bytes()
         .await
         .expect("a whole stream");
-    until("the response is published", || gateway.placements() == 2).await;
+    until("the response is published", || gateway.placements() >= 1).await;
     assert_eq!(gateway.faults(Fault::Broken), 0);
 }
 
@@ -228,5 +229,6 @@ async fn two_hundred_streams_at_once_end_cleanly() {
         gateway.running.gateway().counters().in_flight() == 0
     })
     .await;
-    assert_eq!(gateway.placements(), 400);
+    // A stream that arrives in one piece needs only one placement.
+    assert!((200..=400).contains(&gateway.placements()));
 }

@@ -9,7 +9,7 @@ use covey::request::{Api, Tokenizer, TokenizerOptions};
 
 use serde_json::{Value, json};
 
-use crate::fake::{FakeWorker, Recorded, Step, chat_json, reply, until};
+use crate::fake::{FakeWorker, Recorded, Step, chat_json_for, reply, until};
 use crate::feeds::Engine as Publisher;
 use crate::gateway::{MODEL, TestGateway, chat_body, gateway, header};
 use crate::process::covey;
@@ -191,7 +191,7 @@ fn question(turn: usize) -> String {
 }
 
 #[tokio::test]
-async fn predictions_are_exact_in_every_turn_of_a_conversation() {
+async fn estimates_without_events_are_close_in_every_turn_of_a_conversation() {
     let model = model_dir("chatml");
     let (engine, worker) = engine(&model, 16, 0).await;
     let path = model.path().to_str().expect("a path");
@@ -205,15 +205,24 @@ async fn predictions_are_exact_in_every_turn_of_a_conversation() {
     for turn in 0..8 {
         messages.push(json!({"role": "user", "content": question(turn)}));
         let predicted = send(&gateway, &json!({"model": MODEL, "messages": messages})).await;
-        assert_eq!(predicted, engine.last_report(), "turn {turn}");
+        let reported = engine.last_report();
+        assert!(
+            predicted.abs_diff(reported) <= 64 + reported / 20,
+            "turn {turn}: {predicted} of {reported}"
+        );
         assert!(turn == 0 || predicted > 300, "turn {turn}: {predicted}");
         messages.push(json!({"role": "assistant", "content": ANSWER}));
     }
-    let outcomes = gateway.router().predictions();
-    assert_eq!(outcomes.requests, [8, 0, 0]);
-    assert!(
-        outcomes.tokens[0] > 5_000
-            && gateway.running.gateway().counters().token_sums().requests == 8
+    let report = doctor(&gateway).await;
+    let worker = &report["workers"][0];
+    assert_eq!(
+        (&worker["close"], &worker["mismatch"]),
+        (&json!(8), &Value::Null),
+        "{report}"
+    );
+    assert_eq!(
+        gateway.running.gateway().counters().token_sums().requests,
+        8
     );
 }
 
@@ -326,7 +335,6 @@ async fn a_worker_with_another_template_is_reported_in_metrics_and_by_the_doctor
     for sample in [
         "covey_worker_prediction_mismatch{worker=\"w0\",why=\"tokenization\"} 1",
         "covey_worker_prediction_mismatch{worker=\"w0\",why=\"events\"} 0",
-        "covey_gateway_prediction_requests_total{outcome=\"exact\"} 4",
     ] {
         assert!(
             metrics.lines().any(|line| line.starts_with(sample)),
@@ -390,7 +398,10 @@ async fn the_block_size_in_events_has_precedence_over_the_setting() {
     }
     assert_eq!(send(&gateway, &chat_body(&question(0), false)).await, 0);
     let again = send(&gateway, &chat_body(&question(0), false)).await;
-    assert!(again > 0 && again == engine.last_report(), "{again}");
+    assert!(
+        again > 0 && again.abs_diff(engine.last_report()) <= 64,
+        "{again}"
+    );
     let report = doctor(&gateway).await;
     assert_eq!(
         (
@@ -442,7 +453,7 @@ async fn assert_turns_hit(path: &str, turns: &[Vec<Value>], request: impl Fn(Vec
         "tokens.block_tokens = 16",
     ];
     for flags in [&[][..], &tokenizer] {
-        let worker = FakeWorker::start(|_| vec![chat_json("hi")]).await;
+        let worker = FakeWorker::start(|_| vec![chat_json_for(0, "hi")]).await;
         let gateway = gateway(&[&worker], flags).await;
         ready(&gateway).await;
         let mut before = 0;

@@ -164,6 +164,6 @@ fn window<const N: usize>(bytes: &[u8], at: usize) -> Option<&[u8; N]> {
 /// Compares the first [`LANES`] bytes with one byte.
 #[inline(always)]
 fn equal(bytes: &[u8], byte: u8) -> u8x16 {
-    let lanes = bytes.first_chunk().expect("a window has enough bytes");
-    u8x16::new(*lanes).simd_eq(u8x16::splat(byte))
+    let lanes: &[u8; LANES] = bytes.first_chunk().expect("a window has enough bytes");
+    u8x16::from(*lanes).simd_eq(u8x16::splat(byte))
 }

@@ -82,6 +82,21 @@ fn a_pending_prompt_ends_with_a_rejection_after_its_placement_or_long_after_an_a
 }
 
 #[test]
+fn a_restart_or_a_reset_ends_the_pending_prompts_of_its_worker() {
+    let mut rig = Rig::with_workers(Policy::CacheAware, &["a"]);
+    let key = key(&prompt(1));
+    drop(rig.route(&key));
+    rig.probe("a", "boot-2");
+    assert_eq!(pending_tokens(&rig, &key), 0);
+    drop(rig.route(&key));
+    assert_eq!(pending_tokens(&rig, &key), 399);
+    rig.router
+        .probes()
+        .record_cache_reset(&worker(&rig.router, "a"));
+    assert_eq!(pending_tokens(&rig, &key), 0);
+}
+
+#[test]
 fn blocks_that_the_worker_has_are_not_announced() {
     let mut rig = Rig::with_workers(Policy::CacheAware, &["a"]);
     rig.serve(&prompt(1));

@@ -21,7 +21,8 @@ fn shadow_mode_routes_like_off_and_reports_the_choice_of_on() {
     });
     let (mut different, mut cached) = (0, 0);
     for nth in 0..300 {
-        now_us.fetch_add(7_000, Ordering::Relaxed);
+        // The pending prompts of the previous round differ between the modes, and have ended by now.
+        now_us.fetch_add(1_007_000, Ordering::Relaxed);
         let key = key(&prompt(nth % 23));
         let [on, off, shadow] = rigs.each_ref().map(|rig| rig.decide(&hashed(&key)));
         let reported = shadow.shadow.as_ref().expect("a choice of the mesh");

@@ -177,7 +177,9 @@ impl Fleet {
     fn evict_all(&mut self, nth: usize) {
         let blocks = std::mem::take(&mut self.engines[nth].blocks);
         let other = json!(["BlockStored", [1], null, vec![7; BLOCK], BLOCK]);
-        self.publish(nth, &json!([other, ["BlockRemoved", blocks]]));
+        // One batch that removes all blocks counts as a cleared cache.
+        self.publish(nth, &json!([other]));
+        self.publish(nth, &json!([["BlockRemoved", blocks]]));
     }
 
     fn state(&self) -> CheckState {

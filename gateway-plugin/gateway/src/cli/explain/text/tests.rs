@@ -29,6 +29,14 @@ fn hit() -> DecisionShown {
         reason: "holder".to_owned(),
         outcome: "hit".to_owned(),
         looked_up_by: "tokens".to_owned(),
+        sources: SourcesShown {
+            placed_tokens: 11_900,
+            event_tokens: 11_264,
+            events_overrule: true,
+            kind: "chat".to_owned(),
+            self_check: Some("passed".to_owned()),
+            ..SourcesShown::default()
+        },
         prompt_tokens: 12_040,
         waited_ms: 0,
         chosen: candidate("w1", 11_264, 1_200, 2_104),
@@ -71,6 +79,8 @@ worker     w1, selected by policy cache-aware
 reason     it has a useful part of the prompt cached, and the lowest score (holder)
 coverage   it has a prefix of the prompt cached (hit)
 predicted  11,264 of 12,040 prompt tokens cached on w1
+sources    11,900 tokens by placements, 0 by pending prompts, 11,264 by KV events
+KV events  overrule placements: the self-check has passed for chat requests
 response   completed, first part 412 ms after the decision
 reported   11,264 of 12,040 prompt tokens cached: as predicted
 index      2 ms old; lookup by tokens in 31 µs
@@ -144,6 +154,19 @@ fn escape_sequences_in_a_decision_do_not_reach_the_terminal() {
     let text = text(&crate::admin::printable::printable_report(&report));
     assert!(
         !text.contains('\u{1b}') && text.lines().count() == 14,
+        "{text}"
+    );
+}
+
+#[test]
+fn a_failed_self_check_is_shown_with_its_cause() {
+    let mut decision = hit();
+    decision.sources.events_overrule = false;
+    decision.sources.self_check = Some("failed".to_owned());
+    decision.sources.cause = Some("tokenization".to_owned());
+    let text = shown(decision);
+    assert!(
+        text.contains("has failed for chat requests (tokenization)"),
         "{text}"
     );
 }
