@@ -235,6 +235,11 @@ impl Prompt {
         self.key.prompt_tokens()
     }
 
+    /// Returns whether the client has sent text. Token IDs can be hashed as bytes, too.
+    pub(crate) const fn is_text(&self) -> bool {
+        matches!(self.form, Form::Text(_))
+    }
+
     /// Returns the hashes by which KV events name the prompt's blocks; `None` if the engine's tokens are unknown.
     pub(crate) fn engine_key(&self) -> Option<&RequestKey> {
         match self.form {

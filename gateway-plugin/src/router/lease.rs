@@ -339,7 +339,7 @@ impl Lease {
         let (prompt, cached) = (&self.request.prompt, &self.decision.prediction);
         // The usage also counts the other prompts of a batch, a stored response, and media.
         let is_alone = self.request.sequences == 1 && self.request.stored_response.is_none();
-        if prompt.key.length().is_text() && prompt.media_bytes == 0 && is_alone {
+        if prompt.is_text() && prompt.media_bytes == 0 && is_alone {
             self.pool
                 .state
                 .density

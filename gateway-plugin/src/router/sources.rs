@@ -105,7 +105,10 @@ impl<'a> Sources<'a> {
         // A wrong template can also give a wrong number of tokens.
         let length = match prompt.token_count().filter(|_| is_checked) {
             Some(tokens) => length.with_tokens(tokens),
-            None => length.with_density(pool.state.density.mean(), prompt.media_bytes),
+            None if prompt.is_text() => {
+                length.with_density(pool.state.density.mean(), prompt.media_bytes)
+            }
+            None => length,
         };
         let mut sources = Self::empty(length);
         if let Some(lookups) = lookups {

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use serde_json::{Value, json};
 
-use crate::fake::{FakeWorker, Recorded, Step, chat_json, chat_stream, reply, until};
+use crate::fake::{FakeWorker, Recorded, Step, chat_json_for, chat_stream, reply, until};
 
 /// The engine whose pages a worker serves.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -189,7 +189,7 @@ impl State {
             _ if self.is_asleep => vec![Step::Await],
             Some(steps) => steps.clone(),
             None if body["stream"] == true => chat_stream(&["hi"]),
-            None => vec![chat_json("hi")],
+            None => vec![chat_json_for(bytes as u64 / 4, "hi")],
         }
     }
 

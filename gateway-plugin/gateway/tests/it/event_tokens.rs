@@ -226,6 +226,7 @@ async fn a_template_that_does_not_compile_is_only_a_warning() {
 async fn a_failed_self_check_is_named_by_the_doctor_the_metrics_and_the_decision() {
     let mut setup = Setup::start(Dialect::Vllm).await;
     setup.store(&text(1), |_| json!({})).await;
+    // The engine counts four bytes as a token.
     let labels = [("model", "a"), ("kind", "chat"), ("why", "tokenization")];
     let has_failed = async {
         while metric(&setup.gateway, "covey_model_self_check_passed", &labels).await != Some(0.0) {

@@ -349,6 +349,7 @@ async fn a_session_stays_with_its_worker_by_header_or_user() {
         FakeWorker::start(|_| vec![chat_json("hi")]).await,
     ];
     let gateway = gateway(&[&workers[0], &workers[1]], &["policy = 'sticky'"]).await;
+    gateway.ready().await;
     let send = |header_key: Option<String>, user: Option<String>| {
         let mut request = gateway.client.post(gateway.url("/v1/chat/completions"));
         if let Some(key) = header_key {

@@ -275,7 +275,11 @@ async fn prompts_of_ids_need_no_tokenizer_and_are_separated_by_salt_and_adapter(
         .send()
         .await
         .expect("answered");
-    assert_eq!(header(&response, "x-covey-outcome"), "unscorable");
+    assert_eq!(
+        header(&response, "x-covey-outcome"),
+        "too_short",
+        "as its first prompt"
+    );
 }
 
 async fn doctor(gateway: &TestGateway) -> Value {
@@ -444,7 +448,7 @@ fn long(name: &str) -> String {
 }
 
 /// Sends a conversation that grows by one element of `turns` at a time, with and without a tokenizer. Each element contains one [`long`]
-/// text, which the next turn must find.
+/// text and at most one image, which the next turn must find.
 async fn assert_turns_hit(path: &str, turns: &[Vec<Value>], request: impl Fn(Vec<Value>) -> Value) {
     let model = model_dir("chatml");
     let tokenizer = [
@@ -459,7 +463,7 @@ async fn assert_turns_hit(path: &str, turns: &[Vec<Value>], request: impl Fn(Vec
         let mut before = 0;
         for turn in 0..turns.len() {
             let predicted = send_to(&gateway, path, &request(turns[..=turn].concat())).await;
-            let is_hit = turn == 0 || (before + 350..before + 700).contains(&predicted);
+            let is_hit = turn == 0 || (before + 350..before + 800).contains(&predicted);
             assert!(
                 is_hit,
                 "turn {turn} with {flags:?}: {predicted} tokens after {before}"

@@ -413,3 +413,12 @@ fn a_sleeping_worker_is_never_selected() {
     set_asleep("a", false);
     assert_eq!(reached(&router, "m", 10), "a");
 }
+
+#[test]
+fn large_bodies_of_all_apis_are_slow_to_read_without_a_tokenizer() {
+    let router = Rig::new(config(&[])).router;
+    for api in [Some(Api::Messages), None] {
+        assert!(!router.is_slow_to_read(api, 50_000));
+        assert!(router.is_slow_to_read(api, 400_000));
+    }
+}

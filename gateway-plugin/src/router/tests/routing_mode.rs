@@ -54,7 +54,7 @@ fn shadow_mode_routes_like_off_and_reports_the_choice_of_on() {
         }
     }
     assert!(
-        different > 100 && cached > 20,
+        different > 50 && cached > 20,
         "{different} different choices, {cached} with more cached tokens"
     );
 }

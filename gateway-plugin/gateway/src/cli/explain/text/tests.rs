@@ -153,7 +153,7 @@ fn escape_sequences_in_a_decision_do_not_reach_the_terminal() {
     };
     let text = text(&crate::admin::printable::printable_report(&report));
     assert!(
-        !text.contains('\u{1b}') && text.lines().count() == 14,
+        !text.contains('\u{1b}') && text.lines().count() == 16,
         "{text}"
     );
 }
