@@ -54,6 +54,23 @@ fields! {
 }
 
 impl<'a> Body<'a> {
+    /// Reads a body without the fields of other APIs. Engines ignore those, so they must cause neither load nor coverage.
+    pub(super) fn of(api: Api, bytes: &'a [u8]) -> Self {
+        let mut body = Self::read(bytes);
+        if !matches!(api, Api::Chat | Api::Completions) {
+            [body.n, body.best_of] = Default::default();
+        }
+        if !matches!(api, Api::SglangGenerate | Api::VllmGenerate) {
+            [
+                body.image_data,
+                body.video_data,
+                body.audio_data,
+                body.sampling_params,
+            ] = Default::default();
+        }
+        body
+    }
+
     /// Returns the field with the conversation or the prompts.
     pub(super) fn content(&self, api: Api) -> Json<'a> {
         match api {

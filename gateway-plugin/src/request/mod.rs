@@ -86,8 +86,8 @@ pub struct Request {
     unread_tokens: u64,
     /// Maximum number of output tokens; 0 if the client sets none.
     output_tokens: u64,
-    /// Whether the engine shortens a prompt that is too long.
-    is_truncated: bool,
+    /// Length to which the engine shortens the prompt; `None` if it rejects a prompt that is too long.
+    pub(crate) truncated_tokens: Option<u64>,
 }
 
 impl Request {
@@ -114,7 +114,7 @@ impl Request {
             user: None,
             unread_tokens: 0,
             output_tokens: 0,
-            is_truncated: false,
+            truncated_tokens: None,
         }
     }
 
@@ -145,7 +145,7 @@ impl Request {
         format_of: impl Fn(Option<&str>) -> Cow<'f, PromptFormat>,
         clock: &Clock,
     ) -> Self {
-        let body = Body::read(bytes);
+        let body = Body::of(api, bytes);
         // SGLang's native API names no model, but only some workers may have its adapter.
         let model = body.model.string().or_else(|| {
             let adapter = body.lora_path.string();
@@ -168,7 +168,11 @@ impl Request {
             stored_response: stored_response.map(Cow::into_owned),
             sequences: body.sequences(prompts.map_or(1, |prompts| prompts.count)),
             output_tokens: body.output_tokens(),
-            is_truncated: !body.truncate_prompt_tokens.is_missing(),
+            // A negative number stands for the context length.
+            truncated_tokens: (!body.truncate_prompt_tokens.is_missing()).then(|| {
+                let tokens = body.truncate_prompt_tokens.number().filter(|n| *n > 0.0);
+                tokens.map_or(u64::MAX, |tokens| tokens as u64)
+            }),
             ..Self::new(Some(api), model.map(Cow::into_owned), prompt)
         }
     }
@@ -188,7 +192,7 @@ impl Request {
     pub(crate) fn exact_tokens(&self) -> Option<u64> {
         self.prompt
             .token_count()
-            .filter(|_| self.prompt.is_exact() && !self.is_truncated)
+            .filter(|_| self.prompt.is_exact() && self.truncated_tokens.is_none())
     }
 }
 

@@ -227,7 +227,8 @@ impl Lease {
 
     /// Records that no connection to the worker can be established. Its engine is not used until a health check
     /// passes.
-    pub fn unreachable(self) {
+    pub fn unreachable(mut self) {
+        self.end_pending(0);
         self.router.probes().record_unreachable(&self.worker);
     }
 
@@ -356,10 +357,17 @@ impl Lease {
             .worker
             .detector()
             .reported(prompt.kind, usage.cached_tokens);
+        // If the whole prompt was overestimated, as with large images, a full hit must not look like a miss.
+        let (estimated, real) = (self.decision.prompt_tokens, usage.prompt_tokens);
+        let predicted_tokens = if cached.is_estimate && (1..estimated).contains(&real) {
+            cached.claimed_tokens.saturating_mul(real) / estimated
+        } else {
+            cached.claimed_tokens
+        };
         let observation = Observation {
             prompt_tokens: prompt.token_count().unwrap_or_default(),
             reported_prompt_tokens: usage.prompt_tokens,
-            predicted_tokens: cached.claimed_tokens,
+            predicted_tokens,
             is_estimate: cached.is_estimate || !self.decision.outcome.is_of_lookup(),
             reported_tokens,
             block_tokens,

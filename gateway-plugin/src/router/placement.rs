@@ -15,6 +15,9 @@ use crate::request::{Answer, Prompt, Request};
 /// Highest plausible mean size of a token. Indented code has 6 bytes.
 const BYTES_PER_TOKEN_MAX: u64 = 2 * BYTES_PER_TOKEN;
 
+/// Highest plausible size of media in the text view for each real token. Its estimate fits models with many tokens.
+const MEDIA_BYTES_PER_TOKEN_MAX: u64 = 16 * BYTES_PER_TOKEN;
+
 /// A request at a worker that has computed its prompt.
 pub(super) struct Placement {
     pub(super) request: Arc<Request>,
@@ -51,15 +54,17 @@ impl Placement {
 
     /// Returns the largest length of the prompt that the engine can have computed, in the unit of its keyspace.
     fn units_max(&self, prompt: &Prompt) -> u64 {
-        let context_bytes = self.context_tokens.saturating_mul(BYTES_PER_TOKEN);
+        let truncated_tokens = self.request.truncated_tokens.unwrap_or(u64::MAX);
+        let context_tokens = self.context_tokens.min(truncated_tokens);
+        let context_bytes = context_tokens.saturating_mul(BYTES_PER_TOKEN);
         match (prompt.key.length().is_text(), self.reported_tokens) {
-            (false, 0) => self.context_tokens,
+            (false, 0) => context_tokens,
             (false, tokens) => tokens,
             (true, 0) => context_bytes,
             (true, tokens) => {
                 let text_bytes = tokens.saturating_mul(BYTES_PER_TOKEN_MAX);
-                // The estimate for media can be far above the tokens of this model.
-                let with_media = text_bytes.saturating_add(prompt.media_bytes);
+                let media_bytes_max = tokens.saturating_mul(MEDIA_BYTES_PER_TOKEN_MAX);
+                let with_media = text_bytes.saturating_add(prompt.media_bytes.min(media_bytes_max));
                 with_media.min(context_bytes.max(text_bytes))
             }
         }

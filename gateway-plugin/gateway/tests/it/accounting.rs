@@ -151,7 +151,7 @@ async fn embeddings_have_prompt_tokens() {
 #[tokio::test]
 async fn a_request_with_a_prefill_worker_counts_once_with_the_cached_tokens_of_that_worker() {
     let engines = FakeEngine::start_all(&["a", "a"]).await;
-    let usage = json!({"prompt_tokens": 100, "completion_tokens": 1, "prompt_tokens_details": {"cached_tokens": 16}});
+    let usage = json!({"prompt_tokens": 2_000, "completion_tokens": 1, "prompt_tokens_details": {"cached_tokens": 16}});
     let body =
         json!({"choices": [], "usage": usage, "kv_transfer_params": {"do_remote_prefill": true}});
     engines[0].state().response =
@@ -161,7 +161,7 @@ async fn a_request_with_a_prefill_worker_counts_once_with_the_cached_tokens_of_t
     until_metric(&gateway, REQUESTS, &[], 1.0).await;
     assert_eq!(
         tokens(&gateway, "covey_model", &[]).await,
-        [100.0, 16.0, 5.0]
+        [2_000.0, 16.0, 5.0]
     );
 }
 

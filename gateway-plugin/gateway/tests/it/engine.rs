@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use serde_json::{Value, json};
 
-use crate::fake::{FakeWorker, Recorded, Step, chat_json_for, chat_stream, reply, until};
+use crate::fake::{FakeWorker, Recorded, Step, chat_json, chat_stream, reply, until};
 
 /// The engine whose pages a worker serves.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -189,7 +189,14 @@ impl State {
             _ if self.is_asleep => vec![Step::Await],
             Some(steps) => steps.clone(),
             None if body["stream"] == true => chat_stream(&["hi"]),
-            None => vec![chat_json_for(bytes as u64 / 4, "hi")],
+            // Gateways act on the usage of long prompts, so it must not contradict them. This engine has no cache.
+            None if bytes > 400 => {
+                let choice = json!({"message": {"content": "hi"}, "finish_reason": "stop"});
+                let usage = json!({"prompt_tokens": bytes / 4, "completion_tokens": 5});
+                let body = json!({"choices": [choice], "usage": usage}).to_string();
+                vec![reply("200 OK", "application/json", &body)]
+            }
+            None => vec![chat_json("hi")],
         }
     }
 

@@ -149,3 +149,26 @@ fn reports_change_the_route_only_if_the_worker_has_ever_reported_a_hit() {
         assert_eq!(next.chosen.predicted_tokens, 0);
     }
 }
+
+#[test]
+fn full_hits_of_an_overestimated_prompt_do_not_lower_predictions() {
+    let mut rig = Rig::with_workers(Policy::CacheAware, &["a"]);
+    let text = text(1, 8_000);
+    serve(&mut rig, &text, 0, 0);
+    (0..4).for_each(|_| drop(serve(&mut rig, &text, 500, 496)));
+    assert_eq!(predict(&rig, &text).chosen.predicted_tokens, 1_999);
+}
+
+/// I14.
+#[test]
+fn fields_that_the_engine_ignores_cause_neither_load_nor_coverage() {
+    let mut rig = Rig::with_workers(Policy::CacheAware, &["a"]);
+    let body = json!({"prompt": text(1, 400), "image_data": vec![0; 256], "sampling_params": {"n": 1_024}});
+    let request = completion(&rig, &body);
+    assert_eq!((request.sequences, request.prompt.tokens()), (1, 100));
+    let truncated = json!({"prompt": text(2, 8_000), "truncate_prompt_tokens": 100});
+    let lease = rig.router.route(&completion(&rig, &truncated));
+    lease.expect("a is eligible").first_token();
+    rig.pump();
+    assert_eq!(predict(&rig, &text(2, 8_000)).prediction.placed_tokens, 100);
+}
