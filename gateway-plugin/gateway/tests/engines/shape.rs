@@ -99,13 +99,13 @@ impl Conversation {
     }
 
     fn chat(self, last: usize) -> Value {
-        let mut messages = match self.shape {
-            Shape::Developer => vec![message("developer", self.text("rules", 0, 20))],
-            Shape::Chat | Shape::Tools | Shape::ToolCalls => {
-                vec![message("system", self.text("rules", 0, 20))]
-            }
-            _ => Vec::new(),
-        };
+        let has_tools = matches!(self.shape, Shape::Tools | Shape::ToolCalls);
+        let mut messages = Vec::new();
+        if self.shape == Shape::Developer {
+            messages.push(message("developer", self.text("rules", 0, 20)));
+        } else if has_tools || self.shape == Shape::Chat {
+            messages.push(message("system", self.text("rules", 0, 20)));
+        }
         for turn in 0..=last {
             if turn > 0 && self.shape == Shape::ToolCalls {
                 let id = format!("call_{turn}");
@@ -122,27 +122,27 @@ impl Conversation {
             messages.push(message("user", self.chat_content(turn)));
         }
         let mut body = json!({"model": MODEL, "messages": messages, "max_tokens": OUTPUT_TOKENS});
-        match self.shape {
-            Shape::Tools | Shape::ToolCalls => {
-                let function = self.tool("read", "parameters");
-                body["tools"] = json!([{"type": "function", "function": function}]);
-            }
-            Shape::Salt => body["cache_salt"] = json!(format!("tenant-{}", self.number)),
-            _ => {}
+        if has_tools {
+            let function = self.tool("read", "parameters");
+            body["tools"] = json!([{"type": "function", "function": function}]);
+        }
+        if self.shape == Shape::Salt {
+            body["cache_salt"] = json!(format!("tenant-{}", self.number));
         }
         body
     }
 
     fn chat_content(self, turn: usize) -> Value {
         let text = part("text", self.input(turn));
-        match self.shape {
-            Shape::TextParts => json!([text, part("text", self.text("more", turn, 5))]),
-            Shape::LaterImage if turn % 2 == 1 => json!([text, self.image(turn)]),
+        if self.shape == Shape::TextParts {
+            json!([text, part("text", self.text("more", turn, 5))])
+        } else if self.shape == Shape::LaterImage && turn % 2 == 1 {
+            json!([text, self.image(turn)])
+        } else if self.shape == Shape::FirstImage && turn == 0 {
             // The question is shorter than a block of text, so only the image can lead the second turn to its worker.
-            Shape::FirstImage if turn == 0 => {
-                json!([self.image(turn), part("text", "What is it?")])
-            }
-            _ => json!(self.input(turn)),
+            json!([self.image(turn), part("text", "What is it?")])
+        } else {
+            json!(self.input(turn))
         }
     }
 
