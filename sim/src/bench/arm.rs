@@ -174,6 +174,7 @@ fn nginx(own: &Addresses, workers: &[Worker], files: &Path) -> String {
         events {{ worker_connections 4096; }}
         http {{
             access_log off; keepalive_requests 1000000000;
+            client_body_buffer_size 1m; # Otherwise, large bodies go through files.
             client_body_temp_path {files}/body; proxy_temp_path {files}/proxy; fastcgi_temp_path {files}/fastcgi;
             uwsgi_temp_path {files}/uwsgi; scgi_temp_path {files}/scgi;
             upstream workers {{ {servers} keepalive 1024; keepalive_requests 1000000000; }}
