@@ -346,6 +346,11 @@ impl Repair {
             return;
         };
         let avoid_ms = if why == AbortReason::FutureTimestamp {
+            // The receiver tries again until its clock has caught up. If it kept its permit, others would wait as long (I10).
+            let end = RepairEnd {
+                session: session.id,
+            };
+            ctx.send(session.donor, Class::Control, &Message::RepairEnd(end));
             AVOID_FUTURE_MS
         } else {
             AVOID_MS

@@ -192,6 +192,7 @@ impl World {
     /// Continues a copied node in a slot. All its links are down.
     fn continue_copy(&mut self, slot: usize, copy: MachineCopy) {
         self.stop(slot);
+        self.truth.forget_summaries(slot);
         let replica_id = copy.node.replica_id();
         let process = self
             .oracle

@@ -86,6 +86,11 @@ impl Truth {
         );
     }
 
+    /// Forgets the arrivals at a gateway that continues from a copy. The ages of its summaries lack the time since the copy.
+    pub(super) fn forget_summaries(&mut self, at: usize) {
+        self.summaries.retain(|(slot, _), _| *slot != at);
+    }
+
     pub(super) fn record_resume(&mut self, now_us: u64, at: usize) {
         self.resumed.insert(at, now_us);
     }

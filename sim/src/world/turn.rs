@@ -196,6 +196,7 @@ impl World {
                     "two clean replicas with equal vectors have different digests".to_owned(),
                 );
             }
+            MeshEvent::RemovedAgain { worker } => self.removed_as_unlisted(nth, worker),
             MeshEvent::Malformed { .. } => {
                 self.violation(
                     "codec",

@@ -5,6 +5,7 @@
 use covey_crdt::id::{Incarnation, WorkerId};
 use covey_crdt::mutant::{Mutant, is_active};
 use covey_mesh::input::{Input, Local};
+use covey_mesh::limits::UNLISTED_MS;
 
 use super::World;
 use super::event::{Event, FollowUp, ProbeReply};
@@ -28,7 +29,7 @@ pub(super) struct Engine {
     pub(super) flaps: bool,
     /// Whether discovery does not list it at present.
     pub(super) is_removed: bool,
-    /// Whether two engines have answered or discovery has removed it. Its incarnation is then not checked.
+    /// Whether two engines have answered, or it was removed. Its incarnation is then not checked.
     pub(super) is_disturbed: bool,
     /// Number of times that an operator raised its incarnation.
     pub(super) raised: usize,
@@ -155,6 +156,22 @@ impl World {
             if self.feeds.is_some() {
                 self.register_feed(slot, worker);
             }
+        }
+    }
+
+    /// Accepts that a gateway has removed a running worker, if it had no stable link with any gateway that lists it (R5).
+    pub(super) fn removed_as_unlisted(&mut self, slot: usize, worker: &WorkerId) {
+        let Some(worker) = self.traffic.number(worker) else {
+            return;
+        };
+        let is_stable = |other: usize| {
+            let up_us = self.now_us - self.network.connected_us(slot, other);
+            self.network.is_up(slot, other) && up_us >= UNLISTED_MS * 1_000
+        };
+        let mut listing =
+            (0..self.slots.len()).filter(|nth| self.engines[worker].is_listed_by(*nth));
+        if !listing.any(|other| other == slot || is_stable(other)) {
+            self.engines[worker].is_disturbed = true;
         }
     }
 
