@@ -51,6 +51,9 @@ pub struct Worker {
     pub(crate) load: WorkerLoad,
     pub(crate) feed_lag: FeedLag,
     pub(crate) misses: Misses,
+    /// Counter of its last incarnation, and the time until which pending prompts can be those of the previous one.
+    incarnation: AtomicU64,
+    restarted_until_us: AtomicU64,
     reported: Mutex<Reported>,
     detector: Mutex<Detector>,
     /// Raised if the router needs the worker's description and metrics now.
@@ -88,6 +91,8 @@ impl Worker {
             load: WorkerLoad::default(),
             feed_lag: FeedLag::default(),
             misses: Misses::default(),
+            incarnation: AtomicU64::new(0),
+            restarted_until_us: AtomicU64::new(0),
             reported: Mutex::default(),
             detector: Mutex::default(),
             probe_wanted: Signal::default(),
@@ -186,6 +191,20 @@ impl Worker {
     #[must_use]
     pub fn is_disputed(&self, now_us: u64) -> bool {
         now_us < self.reported.lock().disputed_until_us
+    }
+
+    /// Records its incarnation in the mesh. After a change, it counts as just restarted until `until_us`.
+    pub(crate) fn record_incarnation(&self, incarnation: &Incarnation, until_us: u64) {
+        let before = self
+            .incarnation
+            .swap(incarnation.counter, Ordering::Relaxed);
+        if before > 0 && before != incarnation.counter {
+            self.restarted_until_us.store(until_us, Ordering::Relaxed);
+        }
+    }
+
+    pub(crate) fn has_just_restarted(&self, now_us: u64) -> bool {
+        now_us < self.restarted_until_us.load(Ordering::Relaxed)
     }
 
     pub(crate) fn pace(&self) -> Guard<Arc<Pace>> {

@@ -17,6 +17,7 @@ use covey_mesh::output::FeedCommand;
 
 use super::Router;
 use super::mesh_events::MeshEventCounters;
+use super::pending::AFTER_PLACEMENT_US;
 use super::subscriptions::Subscriptions;
 use super::view::View;
 use crate::clock::Clock;
@@ -69,6 +70,13 @@ impl MeshHost {
             && let Some(worker) = self.fleet.find(worker)
         {
             worker.feed_lag.advanced(self.clock.now_us());
+        }
+        if let Change::Worker(record) = &change
+            && let Some(worker) = self.fleet.find(&record.worker)
+        {
+            // Other gateways announce the prompts of the old process for up to that time, plus their delay.
+            let until_us = self.clock.now_us() + 3 * AFTER_PLACEMENT_US;
+            worker.record_incarnation(&record.incarnation, until_us);
         }
         match (&change, &self.subscriptions) {
             (Change::Feed { worker, feed }, Some(subscriptions)) => {

@@ -86,7 +86,12 @@ impl Table {
     }
 
     /// Returns the workers at which this or another gateway has a pending prefix of `chain`.
-    pub(super) fn lookup(&self, chain: &[BlockHash], others: &Reading) -> Overlap {
+    pub(super) fn lookup(
+        &self,
+        chain: &[BlockHash],
+        others: &Reading,
+        has_restarted: impl Fn(WorkerNo) -> bool,
+    ) -> Overlap {
         let mut overlap = Overlap::default();
         if self.by_hash.is_empty() && !others.has_pending() {
             return overlap;
@@ -94,8 +99,12 @@ impl Table {
         for (depth, hash) in points(chain) {
             let own = self.by_hash.get(&hash).into_iter().flatten().copied();
             let own = own.filter(|worker| self.is_current(*worker, others));
-            own.chain(others.pending_at(hash))
-                .for_each(|worker| overlap.push(depth, worker));
+            own.chain(
+                others
+                    .pending_at(hash)
+                    .filter(|worker| !has_restarted(*worker)),
+            )
+            .for_each(|worker| overlap.push(depth, worker));
         }
         overlap
     }

@@ -191,7 +191,13 @@ fn look_up(
         return Err(Outcome::Stale);
     }
     let _span = debug_span!(target: "covey::decision", "lookup").entered();
-    Ok(Lookups::new(prompt, reading, pending))
+    let has_restarted = |no| {
+        let (roster, now_us) = (router.fleet.peek(), router.clock.now_us());
+        roster
+            .worker(no)
+            .is_some_and(|worker| worker.has_just_restarted(now_us))
+    };
+    Ok(Lookups::new(prompt, reading, pending, has_restarted))
 }
 
 fn query<'a>(

@@ -27,15 +27,21 @@ pub(super) struct Lookups {
 }
 
 impl Lookups {
-    /// Looks a prompt up in the index, and in the pending prompts of this gateway.
-    pub(super) fn new(prompt: &Prompt, reading: &Reading, own: &Table) -> Self {
+    /// Looks a prompt up in the index, and in the pending prompts of this gateway. Those of other gateways have no
+    /// incarnation, so they do not count at workers that have just restarted.
+    pub(super) fn new(
+        prompt: &Prompt,
+        reading: &Reading,
+        own: &Table,
+        has_restarted: impl Fn(WorkerNo) -> bool,
+    ) -> Self {
         let key = &prompt.key;
         let stored = prompt
             .engine_key()
             .map(|key| reading.lookup_in(Coverage::Stored, key.keyspace(), key.chain()));
         Self {
             placed: reading.lookup_in(Coverage::Placed, key.keyspace(), key.chain()),
-            pending: own.lookup(key.chain(), reading),
+            pending: own.lookup(key.chain(), reading, has_restarted),
             stored: stored.unwrap_or_default(),
         }
     }

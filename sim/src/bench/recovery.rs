@@ -90,9 +90,11 @@ impl Recovery {
             self.answered[usize::from(sample.gateway != GATEWAY)] += 1;
         }
         if self.fault == Fault::RestartEngine {
-            let outdated = samples
-                .iter()
-                .filter(|sample| sample.sent > end && self.is_outdated(sample, samples, engine));
+            // The status shows the replica, which the index follows at the end of a turn of the mesh thread.
+            let published = end + Duration::from_millis(50);
+            let outdated = samples.iter().filter(|sample| {
+                sample.sent > published && self.is_outdated(sample, samples, engine)
+            });
             for Sample {
                 session,
                 turn,
