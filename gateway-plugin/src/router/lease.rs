@@ -114,15 +114,17 @@ impl Lease {
     }
 
     /// Tells all gateways about the request: its load, and the part of its prompt that the worker does not have yet.
-    pub(super) fn announce(&mut self, pending: &mut Table) {
+    pub(super) fn announce(&mut self, pending: &mut Table, capacity_tokens: Option<u64>) {
         if self.is_holder() && self.router.policy.uses_coverage() {
             let (key, decision) = (&self.request.prompt.key, &self.decision);
             let length = key.length().with_tokens(decision.prompt_tokens);
             let is_new = |depth| length.reusable_tokens(depth) > decision.prediction.settled_tokens;
+            // As with a placement, the worker keeps only the start of a prompt that exceeds its cache.
+            let blocks_max = key.keyspace().capacity_blocks(capacity_tokens) as usize;
             self.pending = pending.add(
                 (&self.worker, &self.incarnation),
                 self.request.client,
-                key.chain(),
+                &key.chain()[..key.chain().len().min(blocks_max)],
                 is_new,
             );
         }

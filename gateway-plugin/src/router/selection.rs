@@ -81,7 +81,10 @@ pub(super) fn select(
         decision,
         reading.others(chosen).requests,
     );
-    lease.announce(&mut pending);
+    lease.announce(
+        &mut pending,
+        record.and_then(|record| record.capacity_tokens),
+    );
     Ok(lease)
 }
 

@@ -29,6 +29,19 @@ fn simultaneous_samples_of_one_prompt_are_computed_on_at_most_two_workers() {
     }
 }
 
+/// Hazard: the next turn seems to cost nothing, so the worker looks idle while it computes most of the prompt again.
+#[test]
+fn a_prompt_that_exceeds_the_cache_is_pending_only_as_far_as_it_fits() {
+    let mut rig = Rig::with_workers(Policy::CacheAware, &["a"]);
+    let (worker, boot_id) = (worker(&rig.router, "a"), BootId::new("small"));
+    let started_at = rig.router.link().incarnation(worker.id());
+    let probes = rig.router.probes();
+    probes.publish_boot_id(&worker, started_at, boot_id.expect("a boot ID"), Some(128));
+    rig.pump();
+    let _first = rig.route(&key(&prompt(1)));
+    assert_eq!(pending_tokens(&rig, &key(&prompt(1))), 128);
+}
+
 /// Hazard: the follow-up of a non-streaming response arrives at another gateway before the placement.
 #[test]
 fn another_gateway_finds_the_worker_before_the_placement() {
