@@ -12,7 +12,7 @@ use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
-use bytes::{Bytes, BytesMut};
+use bytes::Bytes;
 use http_body::{Body, Frame, SizeHint};
 use http_body_util::BodyExt as _;
 use hyper::body::Incoming;
@@ -24,6 +24,8 @@ use super::fault::Fault;
 
 /// Time without a byte after which an upload counts as abandoned.
 const STALLED: Duration = Duration::from_secs(60);
+/// Maximum ratio of a buffer to the bytes that have arrived. With it, most bodies are copied only once.
+const GROWTH_MAX: u64 = 8;
 /// Bytes per permit of the budget.
 const UNIT: usize = 1_024;
 
@@ -62,7 +64,7 @@ impl Budget {
 /// # Errors
 /// [`Fault::BodyIncomplete`] if the client disconnects or sends nothing for a minute.
 pub(crate) async fn receive(budget: &Budget, mut incoming: Incoming) -> Result<Upload, Fault> {
-    let mut pieces: VecDeque<Bytes> = VecDeque::new();
+    let mut buffer = Vec::new();
     let mut memory: Option<OwnedSemaphorePermit> = None;
     while !incoming.is_end_stream() {
         let frame = timeout(STALLED, incoming.frame())
@@ -72,28 +74,41 @@ pub(crate) async fn receive(budget: &Budget, mut incoming: Incoming) -> Result<U
         let Ok(piece) = frame.map_err(|_| Fault::BodyIncomplete)?.into_data() else {
             continue;
         };
-        let more = budget.take(piece.len());
-        pieces.push_back(piece);
-        match (&mut memory, more) {
-            (_, None) => return Ok(Upload::Streamed(Streamed::new(pieces, incoming))),
-            (Some(memory), Some(more)) => memory.merge(more),
-            (None, more) => memory = more,
+        let received = buffer.len() + piece.len();
+        if received > buffer.capacity() {
+            let capacity = capacity_for(received, incoming.size_hint().exact());
+            match (&mut memory, budget.take(capacity - buffer.capacity())) {
+                (_, None) => {
+                    let pieces = [buffer.into(), piece].into();
+                    return Ok(Upload::Streamed(Streamed::new(pieces, incoming)));
+                }
+                (Some(memory), Some(more)) => memory.merge(more),
+                (None, more) => memory = more,
+            }
+            if buffer.is_empty() && incoming.is_end_stream() {
+                return Ok(Upload::Whole {
+                    bytes: piece,
+                    _memory: memory,
+                });
+            }
+            buffer.reserve_exact(capacity - buffer.len());
         }
+        // If a piece is copied at once, it is still in the processor's cache, and the connection reuses its buffer.
+        buffer.extend_from_slice(&piece);
     }
-    let whole = match pieces.len() {
-        0 | 1 => pieces.pop_front().unwrap_or_default(),
-        _ => {
-            let mut whole = BytesMut::with_capacity(pieces.iter().map(Bytes::len).sum());
-            pieces
-                .iter()
-                .for_each(|piece| whole.extend_from_slice(piece));
-            whole.freeze()
-        }
-    };
     Ok(Upload::Whole {
-        bytes: whole,
+        bytes: buffer.into(),
         _memory: memory,
     })
+}
+
+/// Returns the size of the buffer for a body of which `received` bytes have arrived, and `announced` bytes follow.
+fn capacity_for(received: usize, announced: Option<u64>) -> usize {
+    match announced {
+        // A client must send bytes to get memory.
+        Some(rest) => received + rest.min(received as u64 * (GROWTH_MAX - 1)) as usize,
+        None => received + received / 2,
+    }
 }
 
 /// A request body that is sent to a worker while it arrives. Clones share the body: as long as no byte was taken, the request
