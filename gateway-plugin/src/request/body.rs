@@ -25,8 +25,8 @@ macro_rules! fields {
         }
 
         impl<'a> $name<'a> {
-            pub(super) fn read(body: &'a [u8]) -> Self {
-                let mut members = Json::of(body).members();
+            pub(super) fn read(body: Json<'a>) -> Self {
+                let mut members = body.members();
                 let [$($field),*] = members.select(&[$(stringify!($field)),*]);
                 Self { $($field,)* is_complete: members.is_closed() }
             }
@@ -55,8 +55,8 @@ fields! {
 
 impl<'a> Body<'a> {
     /// Reads a body without the fields of other APIs. Engines ignore those, so they must cause neither load nor coverage.
-    pub(super) fn of(api: Api, bytes: &'a [u8]) -> Self {
-        let mut body = Self::read(bytes);
+    pub(super) fn of(api: Api, json: Json<'a>) -> Self {
+        let mut body = Self::read(json);
         if !matches!(api, Api::Chat | Api::Completions) {
             [body.n, body.best_of] = Default::default();
         }

@@ -7,7 +7,7 @@
 //! | What are its token IDs? | `tokenizer` (feature `tokens`) |
 //! | How is a prompt hashed? | `prompt`, `key` |
 //!
-//! Without a tokenizer, reading a body builds no JSON tree and copies no text. It allocates little more than the hashes.
+//! Without a tokenizer, reading a body builds no JSON tree and copies no text. It allocates bitmaps and hashes.
 
 mod answer;
 mod api;
@@ -34,6 +34,7 @@ use xxhash_rust::xxh3::xxh3_64;
 pub use self::answer::{ANSWER_BYTES_MAX, Answer, AnswerForm, ToolCallDelta};
 pub use self::api::Api;
 use self::body::Body;
+use self::json::Document;
 pub use self::key::RequestKey;
 pub use self::kind::RequestKind;
 pub use self::length::PromptLength;
@@ -145,7 +146,8 @@ impl Request {
         format_of: impl Fn(Option<&str>) -> Cow<'f, PromptFormat>,
         clock: &Clock,
     ) -> Self {
-        let body = Body::of(api, bytes);
+        let document = Document::of(bytes);
+        let body = Body::of(api, document.root());
         // SGLang's native API names no model, but only some workers may have its adapter.
         let model = body.model.string().or_else(|| {
             let adapter = body.lora_path.string();

@@ -4,7 +4,7 @@
 
 use memchr::memmem;
 
-use super::json::Json;
+use super::json::Document;
 
 /// Maximum size of the first line of a form, and of a model's name in it. A boundary has at most 70 characters.
 const LINE_BYTES_MAX: usize = 1024;
@@ -21,7 +21,8 @@ pub fn model_name(body: &[u8]) -> Option<String> {
 }
 
 fn in_json(body: &[u8]) -> Option<String> {
-    let [model] = Json::of(body).fields(["model"]);
+    let document = Document::of(body);
+    let [model] = document.root().fields(["model"]);
     model.string().map(Into::into)
 }
 

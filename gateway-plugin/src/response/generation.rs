@@ -7,7 +7,7 @@ use memchr::memchr_iter;
 
 use super::Part;
 use crate::request::Answer;
-use crate::request::json::Json;
+use crate::request::json::{Document, Json};
 
 /// Reader of a response.
 #[derive(Debug, Default)]
@@ -20,8 +20,11 @@ impl Generation {
     /// Reads an event or a body. The body of a batch is a list, whose token counts are added.
     pub(super) fn read(&mut self, data: &[u8], answer: &mut Answer) -> Part {
         let mut part = Part::default();
+        let document = Document::of(data);
         let results =
-            Json::of(data).records(["meta_info", "output_ids", "index", "error", "object"]);
+            document
+                .root()
+                .records(["meta_info", "output_ids", "index", "error", "object"]);
         for (position, (whole, [meta, ids, index, error, object])) in results.enumerate() {
             let [prompt, cached, output, finish] = meta.fields([
                 "prompt_tokens",
@@ -59,7 +62,10 @@ impl Generation {
     /// Adds the last event with the whole output to `answer`.
     pub(super) fn flush(&mut self, answer: &mut Answer) {
         if !self.cumulative.is_empty() {
-            append(Json::of(&std::mem::take(&mut self.cumulative)), answer);
+            append(
+                Document::of(&std::mem::take(&mut self.cumulative)).root(),
+                answer,
+            );
         }
     }
 }

@@ -2,59 +2,88 @@
 //!
 //! A parser would reject bodies that engines accept (`NaN`, repeated keys, lone surrogates) and the start of a body
 //! that is too large to buffer. Here, any bytes have a meaning, and valid JSON has its usual one. A value is a slice of
-//! the body. Finding the members of an object skips their values, which is several times as fast as decoding them.
+//! the body. Finding the members of an object skips their values by the bitmaps of the [`Document`].
 
-pub(super) mod scan;
+mod document;
 mod text;
 
 use std::borrow::Cow;
+use std::ops::Range;
 
-use self::scan::{skip_space, value_end};
+pub(crate) use self::document::Document;
 pub(crate) use self::text::{Text, WORD_BYTES_MAX};
 
 /// Maximum size of a name, salt or ID that is decoded, in bytes. vLLM accepts salts of up to 1,024 characters.
 const STRING_BYTES_MAX: usize = 4 << 10;
 
+/// The document of missing values.
+static EMPTY: Document<'static> = Document::literal("");
+
 /// The bytes of a value. A missing value and `null` have none.
-#[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct Json<'a>(&'a [u8]);
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Json<'a> {
+    document: &'a Document<'a>,
+    start: u32,
+    end: u32,
+}
 
 impl<'a> Json<'a> {
-    /// Returns the value of a whole body.
-    pub(crate) fn of(body: &'a [u8]) -> Self {
-        // Engines use Python's parser, which skips a byte order mark.
-        let body = body.strip_prefix(b"\xef\xbb\xbf").unwrap_or(body);
-        Self::new(body.trim_ascii())
+    #[inline(always)]
+    fn new(document: &'a Document<'a>, range: Range<usize>) -> Self {
+        if &document.bytes[range.clone()] == b"null" {
+            return Self::default();
+        }
+        Self::raw(document, range)
     }
 
     #[inline]
-    pub(super) fn new(bytes: &'a [u8]) -> Self {
-        Self(if bytes == b"null" { b"" } else { bytes })
+    const fn raw(document: &'a Document<'a>, range: Range<usize>) -> Self {
+        Self {
+            document,
+            start: range.start as u32,
+            end: range.end as u32,
+        }
     }
 
-    pub(super) const fn literal(json: &'a str) -> Self {
-        Self(json.as_bytes())
+    #[inline]
+    const fn range(self) -> Range<usize> {
+        self.start as usize..self.end as usize
     }
 
-    pub(crate) const fn bytes(self) -> &'a [u8] {
-        self.0
+    #[inline]
+    pub(crate) fn bytes(self) -> &'a [u8] {
+        &self.document.bytes[self.range()]
+    }
+
+    /// Returns the value that starts at a position of [`Self::bytes`]. Here, `null` keeps its bytes.
+    #[inline(always)]
+    pub(super) fn value_at(self, at: usize) -> Self {
+        let Range { start, end } = self.range();
+        let start = end.min(start + at);
+        Self::raw(self.document, start..self.document.value_end(start..end))
+    }
+
+    /// Returns whether the value has neither whitespace between its tokens nor escapes that could be shorter.
+    #[inline]
+    pub(super) fn is_canonical(self) -> bool {
+        self.document.next_optional(self.range()).is_none()
     }
 
     pub(crate) const fn is_missing(self) -> bool {
-        self.0.is_empty()
+        self.start == self.end
     }
 
-    pub(crate) const fn is_array(self) -> bool {
-        matches!(self.0, [b'[', ..])
+    pub(crate) fn is_array(self) -> bool {
+        matches!(self.bytes(), [b'[', ..])
     }
 
-    pub(crate) const fn is_object(self) -> bool {
-        matches!(self.0, [b'{', ..])
+    pub(crate) fn is_object(self) -> bool {
+        matches!(self.bytes(), [b'{', ..])
     }
 
     /// Returns whether the value is missing, or is `""`, `[]` or `{}`.
     pub(crate) fn is_empty(self) -> bool {
-        match self.0 {
+        match self.bytes() {
             [b'[' | b'{', rest @ ..] => matches!(rest.trim_ascii_start(), [] | [b']' | b'}', ..]),
             bytes => bytes.is_empty() || bytes == b"\"\"",
         }
@@ -68,8 +97,12 @@ impl<'a> Json<'a> {
     /// Returns the content of a string.
     #[inline]
     pub(crate) fn text(self) -> Option<Text<'a>> {
-        let rest = self.0.strip_prefix(b"\"")?;
-        Some(Text(rest.strip_suffix(b"\"").unwrap_or(rest)))
+        let rest = self.bytes().strip_prefix(b"\"")?;
+        Some(Text(Self {
+            start: self.start + 1,
+            end: self.end - u32::from(rest.ends_with(b"\"")),
+            ..self
+        }))
     }
 
     /// Returns whether the value is one of these strings.
@@ -78,7 +111,7 @@ impl<'a> Json<'a> {
     }
 
     /// Returns a string that names a type, for comparisons. It is empty for other values.
-    #[inline]
+    #[inline(always)]
     pub(crate) fn word<'b>(self, buffer: &'b mut [u8; WORD_BYTES_MAX]) -> &'b [u8]
     where
         'a: 'b,
@@ -88,14 +121,14 @@ impl<'a> Json<'a> {
 
     /// Decodes a string that is complete and not empty. A long one is cut off, so that a name cannot take much memory.
     pub(crate) fn string(self) -> Option<Cow<'a, str>> {
-        let raw = self.text().filter(|text| !text.is_empty())?.0;
-        if raw.len() + 2 != self.0.len() {
+        let raw = self.text().filter(|text| !text.is_empty())?.0.bytes();
+        if raw.len() + 2 != self.bytes().len() {
             // The body ends within the string, and the start of a name is another name.
             None
         } else if raw.len() > STRING_BYTES_MAX {
             Some(String::from_utf8_lossy(&raw[..STRING_BYTES_MAX]))
         } else if raw.contains(&b'\\') {
-            serde_json::from_slice(self.0).ok().map(Cow::Owned)
+            serde_json::from_slice(self.bytes()).ok().map(Cow::Owned)
         } else {
             str::from_utf8(raw).ok().map(Cow::Borrowed)
         }
@@ -103,13 +136,13 @@ impl<'a> Json<'a> {
 
     /// Reads a number as engines do (pydantic), also from a string.
     pub(crate) fn number(self) -> Option<f64> {
-        let digits = self.text().map_or(self.0, |text| text.0);
+        let digits = self.text().map_or(self, |text| text.0).bytes();
         str::from_utf8(digits).ok()?.trim().parse().ok()
     }
 
     /// Reads a boolean as engines do (pydantic), also from numbers and words.
     pub(crate) fn flag(self) -> Option<bool> {
-        let word = self.text().map_or(self.0, |text| text.0).trim_ascii();
+        let word = self.text().map_or(self, |text| text.0).bytes().trim_ascii();
         let is_any = |words: [&str; 5]| {
             let is_equal = |other: &&str| word.eq_ignore_ascii_case(other.as_bytes());
             words.iter().any(is_equal)
@@ -125,7 +158,11 @@ impl<'a> Json<'a> {
 
     /// Returns the members of an object; none for other values.
     pub(crate) fn members(self) -> Members<'a> {
-        Members(Cursor::inside(if self.is_object() { self.0 } else { b"" }))
+        Members(Cursor::inside(if self.is_object() {
+            self
+        } else {
+            Self::default()
+        }))
     }
 
     /// Returns the values of some members. Of a repeated key, the last value counts, as in engines.
@@ -154,23 +191,30 @@ impl<'a> Json<'a> {
             if !cursor.advance() {
                 return None;
             }
-            let rest = &cursor.bytes[cursor.at..];
-            if rest[0] != b'{' {
+            let rest = cursor.rest;
+            if !rest.is_object() {
                 return Some((cursor.value(), [Self::default(); N]));
             }
             let mut members = Members(Cursor::inside(rest));
             let fields = members.select(&names);
-            let length = rest.len().min(members.0.at + 1);
-            cursor.at += length;
-            Some((Self(&rest[..length]), fields))
+            cursor = Cursor::inside(members.0.rest);
+            let end = cursor.rest.start;
+            Some((Self { end, ..rest }, fields))
         })
     }
 
     fn cursor(self) -> Cursor<'a> {
-        Cursor {
-            bytes: self.0,
-            at: usize::from(self.is_array()),
+        if self.is_array() {
+            Cursor::inside(self)
+        } else {
+            Cursor { rest: self }
         }
+    }
+}
+
+impl Default for Json<'_> {
+    fn default() -> Self {
+        Self::raw(&EMPTY, 0..0)
     }
 }
 
@@ -180,10 +224,10 @@ pub(crate) struct Members<'a>(Cursor<'a>);
 impl<'a> Members<'a> {
     /// Returns whether the iteration has reached the closing brace. Otherwise the object is cut off or invalid.
     pub(crate) fn is_closed(&self) -> bool {
-        self.0.bytes.get(self.0.at) == Some(&b'}')
+        self.0.rest.bytes().starts_with(b"}")
     }
 
-    #[inline]
+    #[inline(always)]
     pub(super) fn select<const N: usize>(&mut self, names: &[&str; N]) -> [Json<'a>; N] {
         let mut fields = [Json::default(); N];
         for (key, value) in self {
@@ -198,7 +242,7 @@ impl<'a> Members<'a> {
 impl<'a> Iterator for Members<'a> {
     type Item = (Text<'a>, Json<'a>);
 
-    #[inline]
+    #[inline(always)]
     fn next(&mut self) -> Option<Self::Item> {
         let key = self.0.advance().then(|| self.0.value())?;
         let value = self.0.advance().then(|| self.0.value())?;
@@ -208,32 +252,34 @@ impl<'a> Iterator for Members<'a> {
 
 /// A position in an array or an object.
 struct Cursor<'a> {
-    bytes: &'a [u8],
-    at: usize,
+    rest: Json<'a>,
 }
 
 impl<'a> Cursor<'a> {
-    const fn inside(bytes: &'a [u8]) -> Self {
-        Self { bytes, at: 1 }
+    /// Returns the position after the first byte, which is a bracket.
+    #[inline]
+    fn inside(mut rest: Json<'a>) -> Self {
+        rest.start += u32::from(!rest.is_missing());
+        Self { rest }
     }
 
     /// Moves to the next key or value. Returns `false` at the end.
-    #[inline]
+    #[inline(always)]
     fn advance(&mut self) -> bool {
-        loop {
-            self.at = skip_space(self.bytes, self.at);
-            match self.bytes.get(self.at) {
-                None | Some(b']' | b'}') => return false,
-                Some(b',' | b':') => self.at += 1,
-                Some(_) => return true,
+        for byte in self.rest.bytes() {
+            match byte {
+                b']' | b'}' => break,
+                ..=b' ' | b',' | b':' => self.rest.start += 1,
+                _ => return true,
             }
         }
+        false
     }
 
-    #[inline]
+    #[inline(always)]
     fn value(&mut self) -> Json<'a> {
-        let start = self.at;
-        self.at = value_end(self.bytes, start);
-        Json::new(&self.bytes[start..self.at])
+        let value = self.rest.value_at(0);
+        self.rest.start = value.end;
+        Json::new(value.document, value.range())
     }
 }

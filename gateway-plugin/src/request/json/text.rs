@@ -4,7 +4,9 @@
 //! `serde_json` writes, too: only quotes, backslashes and control characters are escaped. Most clients send this form,
 //! so their texts are hashed in place. Decoding would cost a mispredicted branch for each line and each quote.
 
-use super::scan::{is_escaped, next_optional_escape};
+use std::ops::Range;
+
+use super::Json;
 
 /// Length of `\uXXXX`.
 const ESCAPE_BYTES: usize = 6;
@@ -13,16 +15,16 @@ pub(crate) const WORD_BYTES_MAX: usize = 64;
 
 /// The bytes between the quotes of a string.
 #[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct Text<'a>(pub(super) &'a [u8]);
+pub(crate) struct Text<'a>(pub(super) Json<'a>);
 
 impl<'a> Text<'a> {
     pub(crate) const fn is_empty(self) -> bool {
-        self.0.is_empty()
+        self.0.is_missing()
     }
 
     /// Returns the size in the body. The canonical form is at most as long.
     pub(crate) const fn raw_bytes(self) -> usize {
-        self.0.len()
+        (self.0.end - self.0.start) as usize
     }
 
     /// Returns a value by which keys are sorted. It does not depend on their escaping.
@@ -35,25 +37,23 @@ impl<'a> Text<'a> {
     /// Passes the canonical form to `out`, in pieces. Invalid escapes and invalid UTF-8 are unchanged.
     #[inline]
     pub(crate) fn canonical(self, mut out: impl FnMut(&[u8])) {
-        let (mut rest, mut at) = (self.0, 0);
-        while let Some(escape) = next_optional_escape(rest, at) {
-            at = escape + 2;
-            if is_escaped(rest, escape) {
-                continue;
-            }
-            out(&rest[..escape]);
-            let after = rewrite_escapes(&rest[escape..], &mut out);
+        let (document, Range { mut start, end }) = (self.0.document, self.0.range());
+        let mut at = start;
+        while let Some(letter) = document.next_optional(at + 1..end) {
+            let escape = letter - 1;
+            out(&document.bytes[start..escape]);
+            start = end - rewrite_escapes(&document.bytes[escape..end], &mut out).len();
             // An invalid escape stays, and the search continues behind it.
-            at = usize::from(after.len() == rest.len() - escape);
-            rest = after;
+            at = start.max(letter);
         }
-        out(rest);
+        out(&document.bytes[start..end]);
     }
 
     /// Returns the start of the canonical form, as much of it as fits into `buffer`.
     pub(crate) fn start(self, buffer: &mut [u8]) -> &[u8] {
-        let (raw_bytes, mut filled) = (self.0.len().min(buffer.len() * ESCAPE_BYTES), 0);
-        Text(&self.0[..raw_bytes]).canonical(|piece| {
+        let (raw_bytes, mut filled) = (self.raw_bytes().min(buffer.len() * ESCAPE_BYTES), 0);
+        let end = self.0.start + raw_bytes as u32;
+        Text(Json { end, ..self.0 }).canonical(|piece| {
             let count = piece.len().min(buffer.len() - filled);
             buffer[filled..filled + count].copy_from_slice(&piece[..count]);
             filled += count;
@@ -62,7 +62,7 @@ impl<'a> Text<'a> {
     }
 
     /// Returns the position of this text among names that need no escapes.
-    #[inline]
+    #[inline(always)]
     pub(crate) fn position(self, names: &[&str]) -> Option<usize> {
         let mut buffer = [0; WORD_BYTES_MAX];
         let word = self.word(&mut buffer);
@@ -70,23 +70,18 @@ impl<'a> Text<'a> {
     }
 
     /// Returns the canonical form of a key or the name of a type. It is empty if the text is too long to be one.
-    #[inline]
+    #[inline(always)]
     pub(super) fn word<'b>(self, buffer: &'b mut [u8; WORD_BYTES_MAX]) -> &'b [u8]
     where
         'a: 'b,
     {
-        if self.0.len() > WORD_BYTES_MAX * ESCAPE_BYTES {
+        if self.raw_bytes() > WORD_BYTES_MAX * ESCAPE_BYTES {
             return b"";
         }
-        // For a few bytes, this is faster than `contains`.
-        let has_escape = self
-            .0
-            .iter()
-            .fold(false, |has, byte| has | (*byte == b'\\'));
-        let word = if has_escape {
-            self.start(buffer)
+        let word = if self.0.is_canonical() {
+            self.0.bytes()
         } else {
-            self.0
+            self.start(buffer)
         };
         if word.len() < WORD_BYTES_MAX {
             word

@@ -25,7 +25,8 @@ struct TextView {
 }
 
 fn view_of_bytes(api: Api, body: &[u8]) -> TextView {
-    let (body, mut bytes) = (Body::read(body), Vec::new());
+    let document = Document::of(body);
+    let (body, mut bytes) = (Body::read(document.root()), Vec::new());
     let mut out = |piece: &[u8]| bytes.extend_from_slice(piece);
     let form = view::write(api, &body, Prompts::of(api, &body), &mut out).form;
     TextView { bytes, form }

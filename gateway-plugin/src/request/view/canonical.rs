@@ -2,12 +2,14 @@
 //!
 //! The result does not depend on whitespace, on escaping, or on the position of `cache_control`.
 
+use std::sync::LazyLock;
+
+use memchr::memmem;
 use smallvec::SmallVec;
 use xxhash_rust::xxh3::Xxh3Default;
 
 use super::frame::OPAQUE;
 use super::writer::Writer;
-use crate::request::json::scan::{skip_space, value_end};
 use crate::request::json::{Json, Text};
 
 /// Field with which clients mark the end of a cached prefix. They move it in each turn, and engines do not render it.
@@ -58,7 +60,11 @@ impl Digest {
 impl Writer<'_> {
     /// Writes a value with its keys in their order, which chat templates keep.
     pub(super) fn compact(&mut self, value: Json<'_>) {
-        self.tokens(value, verbatim);
+        if is_compact(value) {
+            self.bytes(value.bytes());
+        } else {
+            self.tokens(value, verbatim);
+        }
     }
 
     /// Writes an unknown part, item or message without the members `ignored`.
@@ -111,11 +117,12 @@ impl Writer<'_> {
                     self.byte(byte);
                 }
                 _ => {
-                    at = value_end(bytes, start);
-                    let text = Json::new(&bytes[start..at]).text();
-                    let colon = skip_space(bytes, at);
+                    let token = value.value_at(start);
+                    at = start + token.bytes().len();
+                    let (text, colon) = (token.text(), skip_space(bytes, at));
                     if bytes.get(colon) == Some(&b':') && text.is_some_and(is_cache_control) {
-                        at = value_end(bytes, skip_space(bytes, colon + 1));
+                        at = skip_space(bytes, colon + 1);
+                        at += value.value_at(at).bytes().len();
                         continue;
                     }
                     self.comma(std::mem::replace(&mut follows_value, true));
@@ -137,6 +144,18 @@ impl Writer<'_> {
             self.byte(b',');
         }
     }
+}
+
+/// Returns whether [`Writer::tokens`] would change nothing. That holds for the tools of most clients.
+fn is_compact(value: Json<'_>) -> bool {
+    static FINDER: LazyLock<memmem::Finder<'_>> =
+        LazyLock::new(|| memmem::Finder::new(CACHE_CONTROL));
+    value.is_canonical() && FINDER.find(value.bytes()).is_none()
+}
+
+/// Returns the first position from `at` that is not whitespace.
+fn skip_space(bytes: &[u8], at: usize) -> usize {
+    at + bytes[at..].iter().take_while(|byte| **byte <= b' ').count()
 }
 
 fn is_cache_control(key: Text<'_>) -> bool {

@@ -50,7 +50,7 @@ pub(super) fn write(writer: &mut Writer<'_>, body: &Body<'_>) -> AnswerForm {
         writer.end_message();
         AnswerForm::Opaque
     } else {
-        writer.start_message(ASSISTANT);
+        writer.start_message(ASSISTANT.root());
         AnswerForm::Message
     }
 }

@@ -27,7 +27,7 @@ pub(super) fn write(writer: &mut Writer<'_>, body: &Body<'_>) -> AnswerForm {
             blocks(writer, content);
         }
     }
-    writer.start_message(ASSISTANT);
+    writer.start_message(ASSISTANT.root());
     AnswerForm::Blocks
 }
 
@@ -42,7 +42,7 @@ fn system(writer: &mut Writer<'_>, content: Json<'_>) {
             continue;
         }
         if !std::mem::replace(&mut is_started, true) {
-            writer.start_message(SYSTEM);
+            writer.start_message(SYSTEM.root());
         }
         content::part(writer, whole, kind, text);
     }

@@ -6,7 +6,7 @@
 use super::frame::{ARGUMENTS, CALL, CALL_ID};
 use super::writer::Writer;
 use super::{messages, responses};
-use crate::request::json::Json;
+use crate::request::json::Document;
 use crate::request::{Answer, AnswerForm};
 
 /// Returns the bytes that continue the view of the prompt. Empty if nothing can be predicted.
@@ -15,16 +15,16 @@ pub(in crate::request) fn render(answer: &Answer, form: AnswerForm) -> Vec<u8> {
     let mut out = |piece: &[u8]| view.extend_from_slice(piece);
     Writer::with(&mut out, |writer| match form {
         AnswerForm::Opaque => {}
-        AnswerForm::Text => writer.value(Json::of(&quoted(&answer.content))),
+        AnswerForm::Text => writer.value(Document::of(&quoted(&answer.content)).root()),
         AnswerForm::Continuation if !answer.reasoning.is_empty() => {}
         AnswerForm::Message | AnswerForm::Continuation => {
             message(writer, answer);
             end(writer, answer.is_whole());
         }
-        AnswerForm::Items => responses::output(writer, Json::of(&answer.items().0)),
+        AnswerForm::Items => responses::output(writer, Document::of(&answer.items().0).root()),
         AnswerForm::Blocks => {
             let (blocks, has_all) = answer.items();
-            messages::blocks(writer, Json::of(&blocks));
+            messages::blocks(writer, Document::of(&blocks).root());
             end(writer, has_all && answer.is_whole());
         }
     });
@@ -32,14 +32,14 @@ pub(in crate::request) fn render(answer: &Answer, form: AnswerForm) -> Vec<u8> {
 }
 
 fn message(writer: &mut Writer<'_>, answer: &Answer) {
-    writer.reasoning(Json::of(&quoted(&answer.reasoning)));
-    writer.value(Json::of(&quoted(&answer.content)));
+    writer.reasoning(Document::of(&quoted(&answer.reasoning)).root());
+    writer.value(Document::of(&quoted(&answer.content)).root());
     for (index, call) in answer.calls.iter().enumerate() {
-        writer.field(CALL, Json::of(&quoted(&call.name)));
-        writer.field(ARGUMENTS, Json::of(&quoted(&call.arguments)));
+        writer.field(CALL, Document::of(&quoted(&call.name)).root());
+        writer.field(ARGUMENTS, Document::of(&quoted(&call.arguments)).root());
         // The next turn contains the complete call, so an incomplete one ends with its arguments.
         if answer.is_whole() || index + 1 < answer.calls.len() {
-            writer.field(CALL_ID, Json::of(&quoted(&call.id)));
+            writer.field(CALL_ID, Document::of(&quoted(&call.id)).root());
         }
     }
 }

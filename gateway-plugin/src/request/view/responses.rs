@@ -10,16 +10,16 @@ use super::frame::{ANSWERS, BODY, REASONING};
 use super::writer::{ASSISTANT, SYSTEM, Writer};
 use crate::request::AnswerForm;
 use crate::request::body::Body;
-use crate::request::json::Json;
+use crate::request::json::{Document, Json};
 
-const USER: Json<'static> = Json::literal("\"user\"");
-const TOOL: Json<'static> = Json::literal("\"tool\"");
+static USER: Document<'static> = Document::literal("\"user\"");
+static TOOL: Document<'static> = Document::literal("\"tool\"");
 /// Members of unknown items that engines do not render, and that clients omit in the next turn.
 const IGNORED: [&str; 2] = ["id", "status"];
 
 pub(super) fn write(writer: &mut Writer<'_>, body: &Body<'_>) -> AnswerForm {
     if !body.instructions.is_empty() {
-        writer.start_message(SYSTEM);
+        writer.start_message(SYSTEM.root());
         content::write(writer, body.instructions);
     }
     let mut items = Items::new(writer, false);
@@ -58,7 +58,9 @@ impl<'w, 'o> Items<'w, 'o> {
         ]);
         for (whole, [kind, role, content, id, name, arguments, input, output]) in items {
             match kind.word(&mut [0; _]) {
-                b"" if whole.text().is_some() => content::write(self.start_client(USER), whole),
+                b"" if whole.text().is_some() => {
+                    content::write(self.start_client(USER.root()), whole)
+                }
                 b"" | b"message" if role.is_any(&["assistant"]) => {
                     content::write(self.start_model(), content);
                 }
@@ -69,11 +71,11 @@ impl<'w, 'o> Items<'w, 'o> {
                 b"function_call" => self.start_model().tool_call(name, arguments, id),
                 b"custom_tool_call" => self.start_model().tool_call(name, input, id),
                 b"function_call_output" | b"custom_tool_call_output" => {
-                    content::write(self.start_client(TOOL), output);
+                    content::write(self.start_client(TOOL.root()), output);
                     self.writer.optional_field(ANSWERS, id);
                 }
                 kind if kind.ends_with(b"_output") => {
-                    self.start_client(TOOL).unknown(whole, &IGNORED);
+                    self.start_client(TOOL.root()).unknown(whole, &IGNORED);
                 }
                 // If the model has generated it, it must continue the view of the previous turn.
                 _ => self.start_model().unknown(whole, &IGNORED),
@@ -83,7 +85,7 @@ impl<'w, 'o> Items<'w, 'o> {
 
     fn start_model(&mut self) -> &mut Writer<'o> {
         if !std::mem::replace(&mut self.is_model, true) {
-            self.writer.start_message(ASSISTANT);
+            self.writer.start_message(ASSISTANT.root());
         }
         self.writer
     }

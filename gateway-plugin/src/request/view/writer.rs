@@ -2,15 +2,15 @@
 
 use super::frame::{ARGUMENTS, BODY, CALL, CALL_ID, END, MESSAGE, REASONING};
 use super::media::MediaBudget;
-use crate::request::json::{Json, Text};
+use crate::request::json::{Document, Json, Text};
 
 /// Size of the buffer that collects short pieces. Longer pieces are passed on in place.
 const BUFFER_BYTES: usize = 1024;
 
 /// The role of the model's messages.
-pub(super) const ASSISTANT: Json<'static> = Json::literal("\"assistant\"");
+pub(super) static ASSISTANT: Document<'static> = Document::literal("\"assistant\"");
 /// The role of a system prompt that is a field of the request.
-pub(super) const SYSTEM: Json<'static> = Json::literal("\"system\"");
+pub(super) static SYSTEM: Document<'static> = Document::literal("\"system\"");
 
 /// Writes the fields of a text view.
 pub(super) struct Writer<'o> {
