@@ -59,7 +59,7 @@ struct Seed {
 #[derive(Debug)]
 struct Target {
     seeds: BTreeSet<usize>,
-    /// The replica ID that replied last.
+    /// The replica ID that replied last, or else the first one that was reported at this address.
     replica_id: Option<ReplicaId>,
     next_at: MonoTime,
     backoff_ms: u64,
@@ -222,15 +222,21 @@ impl Plan {
         address: SocketAddr,
         now: MonoTime,
     ) {
-        if replica_id != self.own_replica_id && self.target(address, now).is_some() {
-            self.members.insert(
-                replica_id,
-                Reported {
-                    address,
-                    down_at: None,
-                },
-            );
+        if replica_id == self.own_replica_id {
+            return;
         }
+        let Some(target) = self.target(address, now) else {
+            return;
+        };
+        // A member that has dialled this gateway is linked before it is reported. A dial would replace that link.
+        target.replica_id.get_or_insert(replica_id);
+        self.members.insert(
+            replica_id,
+            Reported {
+                address,
+                down_at: None,
+            },
+        );
     }
 
     /// Records that the membership service reports a replica ID as down.

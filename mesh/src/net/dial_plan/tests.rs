@@ -69,6 +69,16 @@ fn a_linked_peer_is_not_dialled_and_a_lost_one_is_dialled_soon() {
     assert_eq!(dialled_at(&mut plan, 60_200), [address(2)]);
 }
 
+#[test]
+fn a_member_that_is_reported_after_its_dial_is_dialled_only_if_its_link_is_lost() {
+    let mut plan = plan(&[]);
+    plan.on_link_up(PEER, PEER, &[address(2)], at(0));
+    plan.on_member_up(PEER, address(2), at(400));
+    assert_eq!(dialled_at(&mut plan, 900), []);
+    plan.on_link_down(PEER, false, at(1_000));
+    assert_eq!(dialled_at(&mut plan, 1_000), [address(2)]);
+}
+
 /// Runs a plan that loses a link at 60 s. All later dials time out. Returns the start times of the dials.
 fn silent_dials_after_a_loss(plan: &mut Plan, link_ms: u64, end_ms: u64) -> Vec<u64> {
     dials_until(plan, 200);
