@@ -65,7 +65,9 @@ impl<'a> Describer<'a> {
             if timeout(engine.jittered(pause), requested).await.is_ok() {
                 engine.metrics_wanted.notify_one();
             }
-            if !engine.is_down() {
+            // If no worker is healthy, requests are sent to unhealthy ones. This needs their models.
+            let is_missing = engine.is_responding() && self.known.lock().models.is_none();
+            if !engine.is_down() || is_missing {
                 self.read_models().await;
             }
         }

@@ -3,6 +3,7 @@
 
 use std::future::poll_fn;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::Poll;
 use std::time::Duration;
 
@@ -69,6 +70,8 @@ pub(super) struct Engine {
     ranks: Vec<Arc<Worker>>,
     /// Result of the last health check.
     pub(super) last_check: Mutex<Option<Check>>,
+    /// Whether the last health check got a response, with any status.
+    pub(super) has_responded: AtomicBool,
     pub(super) metrics_wanted: Notify,
     pub(super) server_info_wanted: Notify,
 }
@@ -80,6 +83,7 @@ impl Engine {
             url,
             ranks,
             last_check: Mutex::default(),
+            has_responded: AtomicBool::new(false),
             metrics_wanted: Notify::new(),
             server_info_wanted: Notify::new(),
         }
@@ -104,6 +108,11 @@ impl Engine {
     pub(super) fn is_up(&self) -> bool {
         self.ranks()
             .all(|worker| worker.health().is_up() == Some(true))
+    }
+
+    /// Returns whether its HTTP server works, even if it reports a failure.
+    pub(super) fn is_responding(&self) -> bool {
+        self.has_responded.load(Ordering::Relaxed)
     }
 
     /// Returns whether the last health check timed out. The engine can be busy and working.

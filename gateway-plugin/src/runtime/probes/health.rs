@@ -3,6 +3,7 @@
 //!
 //! An engine that was down can return with another model. So it is described before it counts as up.
 
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use tokio::time::{sleep, timeout};
@@ -58,7 +59,10 @@ pub(super) async fn watch(engine: &Engine, describer: &Describer<'_>, reporter: 
 async fn check(engine: &Engine) -> Option<Check> {
     let started_us = engine.router().clock().now_us();
     let request = engine.context.client.get(format!("{}/health", engine.url));
-    match timeout(HEALTH_TIMEOUT, request.send()).await {
+    let result = timeout(HEALTH_TIMEOUT, request.send()).await;
+    let has_responded = matches!(result, Ok(Ok(_)));
+    engine.has_responded.store(has_responded, Ordering::Relaxed);
+    match result {
         // Engines without this route answer with 404, and are alive.
         Ok(Ok(response)) if !response.status().is_server_error() => Some(Check::Passed),
         Ok(Err(error)) if is_local(&error) => None,

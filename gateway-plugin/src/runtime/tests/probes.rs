@@ -76,6 +76,22 @@ async fn a_healthy_worker_is_used_although_its_models_keep_failing() {
 }
 
 #[tokio::test]
+async fn a_worker_that_fails_every_health_check_is_described_and_gets_requests() {
+    let engine = FakeEngine::start().await;
+    engine.set("/health", 503, "");
+    engine.set("/v1/models", 503, "");
+    let (covey, worker) = start(config(&engine)).await;
+    until("the worker is down", || worker.health().is_down()).await;
+    // A read that began before the worker was down must not get the models.
+    engine.await_requests("/v1/models", 2).await;
+    engine.serve(&["a"]);
+    until("the worker has a pool", || names(&worker) == ["a"]).await;
+    let body = json!({"model": "a", "messages": []}).to_string();
+    let request = covey.router().read(Some(Api::Chat), body.as_bytes());
+    assert!(covey.router().dispatch(request).lease().await.is_ok());
+}
+
+#[tokio::test]
 async fn a_worker_that_was_down_is_described_before_it_is_up() {
     let engine = FakeEngine::start().await;
     let (_covey, worker) = start(Config {
