@@ -34,6 +34,9 @@ pub(super) struct Recovery {
     pub(super) fault: Fault,
     #[serde(skip)]
     began: Instant,
+    /// Time at which the recovery was seen. It is later than `began` plus `recovered_ms`, because the injection takes time.
+    #[serde(skip)]
+    ended: Instant,
     /// Time until the fleet worked as before. It begins when a killed gateway is started again, or when a network cut ends.
     pub(super) recovered_ms: f64,
     /// Requests with a response in the meantime: by the affected gateway and by the others.
@@ -61,6 +64,7 @@ pub(super) async fn inject(fault: Fault, fleet: &mut Fleet) -> Result<Recovery, 
     Ok(Recovery {
         fault,
         began,
+        ended: Instant::now(),
         recovered_ms,
         answered: [0; 2],
     })
@@ -90,10 +94,9 @@ impl Recovery {
             self.answered[usize::from(sample.gateway != GATEWAY)] += 1;
         }
         if self.fault == Fault::RestartEngine {
-            // The status shows the replica, which the index follows at the end of a turn of the mesh thread.
-            let published = end + Duration::from_millis(50);
+            // `/feeds` reads the index that requests use, so no request after `ended` can find the old incarnation.
             let outdated = samples.iter().filter(|sample| {
-                sample.sent > published && self.is_outdated(sample, samples, engine)
+                sample.sent > self.ended && self.is_outdated(sample, samples, engine)
             });
             for Sample {
                 session,
@@ -103,7 +106,10 @@ impl Recovery {
                 ..
             } in outdated
             {
-                let (predicted, after) = (reply.predicted_tokens.unwrap_or_default(), *sent - end);
+                let (predicted, after) = (
+                    reply.predicted_tokens.unwrap_or_default(),
+                    *sent - self.ended,
+                );
                 problems.push(format!(
                     "{title}: {predicted} tokens of turn {turn} of conversation {session} were predicted from the old cache, \
                      {after:.0?} after the new start was known"
