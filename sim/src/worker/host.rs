@@ -5,7 +5,8 @@
 
 use std::collections::HashMap;
 use std::hash::{BuildHasher as _, RandomState};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use covey_mesh::input::MonoTime;
@@ -37,6 +38,8 @@ pub(crate) type History = Arc<Mutex<Vec<(f64, KvBatch)>>>;
 pub(super) struct Host {
     config: EngineConfig,
     started: Instant,
+    /// The engine's time in microseconds, if a test advances it instead of the system's clock.
+    manual_us: OnceLock<AtomicU64>,
     state: Mutex<HostState>,
     /// Notified when an idle engine receives a request.
     submitted: Notify,
@@ -74,6 +77,7 @@ impl Host {
             Arc::new(Self {
                 config,
                 started: Instant::now(),
+                manual_us: OnceLock::new(),
                 state: Mutex::new(state),
                 submitted: Notify::new(),
             }),
@@ -152,6 +156,9 @@ impl Host {
 
     /// Runs the engine until the future is dropped.
     pub(super) async fn run(&self) {
+        if self.manual_us.get().is_some() {
+            return std::future::pending().await;
+        }
         loop {
             let deadline = {
                 let mut state = self.lock();
@@ -169,6 +176,15 @@ impl Host {
         }
     }
 
+    /// Advances the engine's time. If this is called before [`Self::run`], the system's clock has no effect.
+    pub(super) fn advance(&self, us: u64) {
+        let mut state = self.lock();
+        let manual_us = self.manual_us.get_or_init(AtomicU64::default);
+        manual_us.fetch_add(us, Ordering::Relaxed);
+        state.engine.step(self.now());
+        state.deliver();
+    }
+
     fn cancel(&self, id: RequestId) {
         let mut state = self.lock();
         state.tickets.remove(&id);
@@ -177,9 +193,11 @@ impl Host {
     }
 
     fn now(&self) -> MonoTime {
-        MonoTime {
-            us: u64::try_from(self.started.elapsed().as_micros()).unwrap_or(u64::MAX),
-        }
+        let us = match self.manual_us.get() {
+            Some(us) => us.load(Ordering::Relaxed),
+            None => u64::try_from(self.started.elapsed().as_micros()).unwrap_or(u64::MAX),
+        };
+        MonoTime { us }
     }
 
     fn lock(&self) -> MutexGuard<'_, HostState> {

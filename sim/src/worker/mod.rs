@@ -19,6 +19,7 @@ mod error;
 pub(crate) mod fixed;
 mod host;
 mod kv;
+mod manual_clock;
 mod metrics;
 mod models;
 mod ranks;
@@ -57,6 +58,7 @@ use host::{Fault, Host};
 pub use kv::KvArgs;
 pub(crate) use kv::payload;
 use kv::{Orders, Publisher};
+pub use manual_clock::ManualClock;
 use models::Models;
 use ranks::Ranks;
 use route::Route;
@@ -216,6 +218,12 @@ impl Worker {
     /// Keeps all KV events of rank 0 from now on. Unlike a subscription, this cannot lose any.
     pub(crate) fn keep_history(&self) -> History {
         self.server.ranks.first().keep_history()
+    }
+
+    /// Replaces the system's clock for rank 0.
+    #[must_use]
+    pub fn manual_clock(&self) -> ManualClock {
+        ManualClock::new(&self.server.ranks.all()[0])
     }
 
     /// Returns the HTTP address.

@@ -2,7 +2,7 @@
 //! and gateways that wait for full engines leave slots idle.
 
 use std::path::Path;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use covey_sim::bench::client::{Chat, Client};
 use covey_sim::bench::gateway::{Addresses, Gateway as Setup, Mesh};
@@ -12,16 +12,17 @@ use serde_json::{Value, json};
 
 use crate::demo::covey;
 use crate::gateway::{Gateway, worker};
+use crate::lockstep::Lockstep;
 use crate::worker::Served;
 
 const GATEWAYS: usize = 8;
 const WORKERS: usize = 6;
 
-async fn workers(running_max: u32, decode_step_ms: u64) -> Vec<Served> {
+async fn workers() -> Vec<Served> {
     let start = |at: usize| {
         Served::start(move |args| {
             args.id = format!("w{at}");
-            (args.running_max, args.decode_step_ms) = (running_max, decode_step_ms);
+            args.decode_step_ms = 5;
             args.prefill_tokens_per_s = 16_000;
         })
     };
@@ -86,7 +87,7 @@ async fn agent(number: usize, turns: usize, gateways: &[Gateway]) -> (usize, usi
 #[tokio::test(flavor = "multi_thread")]
 async fn agents_that_do_not_stream_find_their_cache_through_every_gateway() {
     let Some(covey) = covey() else { return };
-    let workers = workers(256, 5).await;
+    let workers = workers().await;
     let gateways = gateways(&covey, &workers).await;
     let agents = join_all((0..24).map(|number| agent(number, 20, &gateways))).await;
     let (all, same) = agents
@@ -101,54 +102,28 @@ async fn agents_that_do_not_stream_find_their_cache_through_every_gateway() {
     assert!(share >= 0.9, "{same} of {all}");
 }
 
-/// Sends requests at once and returns the time until all are complete.
-async fn burst(client: &Client, count: usize, at: impl Fn(usize) -> String) -> Duration {
-    let start = Instant::now();
-    let requests = (0..count).map(|number| {
-        let (base, text) = (at(number), format!("Request {number}"));
-        async move {
-            let messages = [Message {
-                role: "user",
-                content: text,
-            }];
-            let answer =
-                "Here is an answer that has eighty letters and takes as many bytes as it should be";
-            client
-                .chat(
-                    &base,
-                    Chat {
-                        model: "demo",
-                        messages: &messages,
-                        answer,
-                    },
-                )
-                .await
-                .unwrap();
-        }
-    });
-    join_all(requests).await;
-    start.elapsed()
-}
-
 #[tokio::test(flavor = "multi_thread")]
 async fn requests_wait_for_full_engines_without_idle_slots() {
     let Some(covey) = covey() else { return };
     let client = Client::new().unwrap();
-    // Six workers with eight slots, 0.8 s for each request: 60 requests per second. Unoptimized gateways have enough CPU time for them.
-    let direct = workers(8, 40).await;
-    let in_turn = burst(&client, 600, |number| direct[number % WORKERS].base.clone()).await;
-    let workers = workers(8, 40).await;
-    let gateways = gateways(&covey, &workers).await;
-    let through = |number: usize| gateways[number % GATEWAYS].url();
+    // Six workers with eight slots, 0.8 s for each request: 60 requests per second.
+    let fleet = Lockstep::start(WORKERS, 8, 40).await;
+    let gateways = gateways(&covey, &fleet.engines).await;
+    let send = async |number: usize| {
+        let chat = Chat {
+            model: "demo",
+            messages: &[Message {
+                role: "user",
+                content: format!("Request {number}"),
+            }],
+            answer: "Here is an answer that has eighty letters and takes as many bytes as it should be",
+        };
+        let url = gateways[number % GATEWAYS].url();
+        client.chat(&url, chat).await.unwrap();
+    };
     // The gateways learn from reports how many requests the engines run at once.
-    burst(&client, 100, through).await;
-    // Other programs can only make a burst slower, so one that is fast enough shows that no slot was idle.
-    for _ in 0..4 {
-        let took = burst(&client, 600, through).await;
-        eprintln!("{took:?} through eight gateways, {in_turn:?} in turn without a gateway");
-        if took <= in_turn.mul_f64(1.15) {
-            return;
-        }
-    }
-    panic!("each burst took more than 1.15 times {in_turn:?}");
+    fleet.burst(100, send).await;
+    let steps = fleet.burst(600, send).await;
+    eprintln!("{steps:?}");
+    assert!(steps.measured.total <= 1.15 * steps.ideal.total);
 }

@@ -10,6 +10,7 @@ mod events;
 mod fleet;
 mod gateway;
 mod kv_events;
+mod lockstep;
 mod mixed_fleet;
 mod pools;
 mod prefill;

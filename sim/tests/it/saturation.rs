@@ -1,15 +1,15 @@
 //! Hazards of full engines: no spill-over, requests that a free worker could take wait for a full one, a restarted engine without
 //! requests, waiting requests that are lost.
 
-use std::time::{Duration, Instant};
+use std::path::Path;
 
 use covey_sim::bench::client::{Chat, Client};
-use covey_sim::bench::gateway::Worker;
+use covey_sim::bench::gateway::{Addresses, Worker};
 use covey_sim::workload::Message;
-use futures_util::future::join_all;
 
 use crate::demo::covey;
 use crate::gateway::{Gateway, worker};
+use crate::lockstep::{Burst, Lockstep};
 use crate::worker::Served;
 
 /// Twenty tokens, which take 0.2 s.
@@ -33,77 +33,50 @@ fn conversation(system: &str, number: usize) -> Vec<Message> {
     ]
 }
 
-/// Sends requests with one long prefix at once, each to the address that `at` returns. Returns the mean time to the first token and
-/// the time until all are complete.
-async fn burst(count: usize, at: impl Fn(usize) -> String) -> (Duration, Duration) {
+/// Starts a gateway in front of two engines that run four requests at once.
+async fn start(covey: &Path) -> (Lockstep, Gateway) {
+    let fleet = Lockstep::start(2, 4, 10).await;
+    let workers = vec![
+        worker("w0", &fleet.engines[0]),
+        worker("w1", &fleet.engines[1]),
+    ];
+    (fleet, Gateway::start(covey, workers, &[]).await)
+}
+
+/// Sends requests with one long prefix at once.
+async fn burst(fleet: &Lockstep, gateway: &Gateway, count: usize) -> Burst {
     let client = Client::new().unwrap();
     let system = "You answer in one sentence. ".repeat(200);
-    let start = Instant::now();
-    let requests = (0..count).map(|number| {
-        let (client, base, messages) = (&client, at(number), conversation(&system, number));
-        async move {
-            let chat = Chat {
-                model: "demo",
-                messages: &messages,
-                answer: ANSWER,
-            };
-            client.chat(&base, chat).await.unwrap().ttft
-        }
-    });
-    let ttfts = join_all(requests).await;
-    (
-        ttfts.iter().sum::<Duration>() / count as u32,
-        start.elapsed(),
-    )
+    let send = async |number| {
+        let chat = Chat {
+            model: "demo",
+            messages: &conversation(&system, number),
+            answer: ANSWER,
+        };
+        client.chat(&gateway.url(), chat).await.unwrap();
+    };
+    fleet.burst(count, send).await
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn requests_spill_over_from_a_full_worker_that_has_their_prefix() {
     let Some(covey) = covey() else { return };
-    let direct = [
-        engine("w0", "127.0.0.1:0").await,
-        engine("w1", "127.0.0.1:0").await,
-    ];
-    let (in_turn, _) = burst(40, |number| direct[number % 2].base.clone()).await;
-    let (one, two) = (
-        engine("w0", "127.0.0.1:0").await,
-        engine("w1", "127.0.0.1:0").await,
-    );
-    let gateway = Gateway::start(&covey, vec![worker("w0", &one), worker("w1", &two)], &[]).await;
-    burst(1, |_| gateway.url()).await;
-    let (mean, _) = burst(40, |_| gateway.url()).await;
-    assert!(
-        mean <= in_turn.mul_f64(1.15),
-        "{mean:?} to the first token, in turn {in_turn:?}"
-    );
+    let (fleet, gateway) = start(&covey).await;
+    burst(&fleet, &gateway, 1).await;
+    let steps = burst(&fleet, &gateway, 40).await;
+    eprintln!("{steps:?}");
+    assert!(steps.measured.first_token <= 1.15 * steps.ideal.first_token);
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn requests_that_wait_for_full_workers_all_complete_without_idle_slots() {
     let Some(covey) = covey() else { return };
-    let direct = [
-        engine("w0", "127.0.0.1:0").await,
-        engine("w1", "127.0.0.1:0").await,
-    ];
-    let (_, in_turn) = burst(200, |number| direct[number % 2].base.clone()).await;
-    let (one, two) = (
-        engine("w0", "127.0.0.1:0").await,
-        engine("w1", "127.0.0.1:0").await,
-    );
-    let gateway = Gateway::start(&covey, vec![worker("w0", &one), worker("w1", &two)], &[]).await;
+    let (fleet, gateway) = start(&covey).await;
     // The gateway learns from reports how many requests the engines run at once.
-    burst(40, |_| gateway.url()).await;
-    // Other programs can only make a burst slower, so one that is fast enough shows that no slot was idle.
-    let mut took = Duration::MAX;
-    for _ in 0..4 {
-        if took > in_turn.mul_f64(1.1) {
-            (_, took) = burst(200, |_| gateway.url()).await;
-        }
-    }
-    assert!(
-        took <= in_turn.mul_f64(1.1),
-        "{took:?}, in turn {in_turn:?}"
-    );
+    burst(&fleet, &gateway, 40).await;
+    let steps = burst(&fleet, &gateway, 200).await;
+    eprintln!("{steps:?}");
+    assert!(steps.measured.total <= 1.1 * steps.ideal.total);
     let metrics = gateway.page("/metrics").await;
     let value = |name: &str| {
         let line = metrics
@@ -121,11 +94,8 @@ async fn requests_that_wait_for_full_workers_all_complete_without_idle_slots() {
 async fn a_restarted_engine_gets_new_conversations_at_once() {
     let Some(covey) = covey() else { return };
     let one = engine("w0", "127.0.0.1:0").await;
-    let address = std::net::TcpListener::bind("127.0.0.1:0")
-        .unwrap()
-        .local_addr()
-        .unwrap()
-        .to_string();
+    // The system does not assign this port to other sockets while the engine is stopped.
+    let address = Addresses::free(1).unwrap()[0].clients.to_string();
     let stopped = Worker {
         name: "w1".to_owned(),
         url: format!("http://{address}"),
@@ -153,18 +123,13 @@ async fn a_restarted_engine_gets_new_conversations_at_once() {
         ask(number).await;
     }
     let two = engine("w1", &address).await;
-    let healthy = Instant::now();
-    let mut number = 20;
-    while healthy.elapsed() < Duration::from_secs(3) {
+    // They take at least 2.4 seconds.
+    for number in 20..100 {
         ask(number).await;
-        number += 1;
     }
-    let served = |metrics: f64| metrics / (number - 20) as f64;
-    let share = served(two.metric("vllm:request_success_total").await);
+    let served = two.metric("vllm:request_success_total").await;
     assert!(
-        share >= 0.3,
-        "the restarted engine got {:.0} % of {} requests",
-        100.0 * share,
-        number - 20
+        served >= 0.3 * 80.0,
+        "the restarted engine got {served} of 80 requests"
     );
 }

@@ -24,6 +24,10 @@ pub(crate) struct Served {
 
 impl Served {
     pub(crate) async fn start(change: impl FnOnce(&mut WorkerArgs)) -> Self {
+        Self::serve(Self::bind(change).await)
+    }
+
+    pub(crate) async fn bind(change: impl FnOnce(&mut WorkerArgs)) -> Worker {
         let mut args = WorkerArgs {
             fixed_responses: false,
             listen: "127.0.0.1:0".parse().unwrap(),
@@ -42,7 +46,10 @@ impl Served {
             kv: KvArgs::default(),
         };
         change(&mut args);
-        let worker = Worker::bind(&args).await.unwrap();
+        Worker::bind(&args).await.unwrap()
+    }
+
+    pub(crate) fn serve(worker: Worker) -> Self {
         let base = format!("http://{}", worker.address().unwrap());
         let (kv_events, replay) = (
             worker.kv_events().map(str::to_owned),
