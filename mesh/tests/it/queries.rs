@@ -24,18 +24,20 @@ async fn state(mesh: &Mesh) -> Result<Page, QueryError> {
 
 #[test]
 fn queries_do_not_stop_the_mesh_thread() {
-    let (config, _seen) = config("a", &HashKey::ZERO, None);
+    const READERS: u64 = 4;
+    const PAGES: u64 = 50;
+    let (config, seen) = config("a", &HashKey::ZERO, None);
     let mesh = start(config).expect("starts");
     wait_for("clean", SOON, || mesh.condition().phase == Phase::Clean);
+    let turns = || seen.publishes.load(Ordering::SeqCst);
+    let turns_before = turns();
     let replica_id = mesh.replica_id();
     runtime().block_on(async {
-        let until = Instant::now() + Duration::from_millis(500);
         let mut readers = tokio::task::JoinSet::new();
-        for _ in 0..4 {
+        for _ in 0..READERS {
             let mesh = mesh.clone();
             readers.spawn(async move {
-                let mut pages = 0_u64;
-                while Instant::now() < until {
+                for _ in 0..PAGES {
                     let Ok(Page::State(page)) = state(&mesh).await else {
                         panic!("no page")
                     };
@@ -43,18 +45,16 @@ fn queries_do_not_stop_the_mesh_thread() {
                         (page.at.name.as_str(), page.at.phase, page.more),
                         ("a", Phase::Clean, false)
                     );
-                    assert!(
-                        mesh.silent_for() < Duration::from_millis(250),
-                        "the thread finishes its turns"
-                    );
-                    pages += 1;
                 }
-                pages
             });
         }
-        let pages: u64 = readers.join_all().await.into_iter().sum();
-        assert!(pages > 100, "one per turn, and turns are short: {pages}");
+        // The timers of an idle mesh cause too few turns for this.
+        let read = tokio::time::timeout(SOON, readers.join_all()).await;
+        read.expect("queries do not wait for a timer");
     });
+    // The first page can be from a turn that has already published.
+    let turns = turns() - turns_before + 1;
+    assert!(turns >= READERS * PAGES, "one page per turn: {turns}");
     assert_eq!(mesh.replica_id(), replica_id);
 }
 

@@ -92,26 +92,32 @@ fn a_stalled_thread_is_replaced_and_publishes_nothing_afterwards() {
 
 #[test]
 fn request_threads_never_wait_for_a_stalled_mesh_thread() {
-    let (config, seen) = config("a", &HashKey::ZERO, None);
+    let (mut config, seen) = config("a", &HashKey::ZERO, None);
+    config.stall_after = Duration::from_secs(3_600);
     let mesh = start(config).expect("starts");
     wait_for("running", SOON, || {
         seen.publishes.load(Ordering::SeqCst) > 0
     });
-    seen.stall_ms.store(1_000, Ordering::SeqCst);
+    seen.is_blocked.store(true, Ordering::SeqCst);
     wait_for("stalled", SOON, || {
         mesh.silent_for() > Duration::from_millis(100)
     });
-    let started = Instant::now();
-    let mut refused = 0;
-    for _ in 0..20_000 {
-        refused += u64::from(!mesh.submit(load("w")));
-        let _ = mesh.status();
-    }
-    assert!(
-        started.elapsed() < Duration::from_millis(500),
-        "took {:?}",
-        started.elapsed()
-    );
+    let requests = std::thread::spawn({
+        let mesh = mesh.clone();
+        move || {
+            let mut refused = 0;
+            for _ in 0..20_000 {
+                refused += u64::from(!mesh.submit(load("w")));
+                let _ = mesh.status();
+            }
+            refused
+        }
+    });
+    wait_for("all calls return during the stall", SOON, || {
+        requests.is_finished()
+    });
+    let refused = requests.join().expect("no panic");
+    seen.is_blocked.store(false, Ordering::SeqCst);
     assert!(refused > 0, "the queue is bounded");
     assert_eq!(mesh.metrics().commands_dropped, refused);
     wait_for("the stall ends and the queue has room", SOON, || {

@@ -32,6 +32,8 @@ pub(crate) struct Seen {
     pub(crate) panic: AtomicBool,
     /// The next publication takes this many milliseconds.
     pub(crate) stall_ms: AtomicU64,
+    /// Publications do not end while this is set.
+    pub(crate) is_blocked: AtomicBool,
     /// The host that published last, by its first replica ID.
     pub(crate) publisher: Mutex<Option<ReplicaId>>,
 }
@@ -75,6 +77,9 @@ impl Host for TestHost {
     fn publish(&mut self) -> Option<Duration> {
         if self.seen.panic.swap(false, Ordering::SeqCst) {
             panic!("the test makes the host panic");
+        }
+        while self.seen.is_blocked.load(Ordering::SeqCst) {
+            std::thread::sleep(Duration::from_millis(1));
         }
         let stall_ms = self.seen.stall_ms.swap(0, Ordering::SeqCst);
         if stall_ms > 0 {
