@@ -94,6 +94,13 @@ impl FakeWorker {
         script: impl Fn(&Recorded) -> Vec<Step> + Send + Sync + 'static,
     ) -> Self {
         let listener = TcpListener::bind(address).await.expect("a free port");
+        Self::with_listener(listener, script)
+    }
+
+    pub(crate) fn with_listener(
+        listener: TcpListener,
+        script: impl Fn(&Recorded) -> Vec<Step> + Send + Sync + 'static,
+    ) -> Self {
         let address = listener.local_addr().expect("an address");
         let mut worker = Self {
             address,

@@ -3,7 +3,6 @@
 mod cluster;
 
 use std::collections::BTreeMap;
-use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
@@ -13,7 +12,9 @@ use covey::request::{RequestKey, Subset};
 use covey::{Request, Worker};
 use covey_crdt::id::WorkerId;
 use covey_crdt::keyspace::{Keyspace, Unit};
+use futures_util::future::try_join_all;
 use serde_json::{Value, json};
+use tokio::net::TcpListener;
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
@@ -52,13 +53,9 @@ async fn no_request_fails_while_200_workers_flap_and_the_api_server_is_unreachab
         .and_then(|text| text.parse().ok())
         .unwrap_or(2);
     let cluster = Cluster::start().await;
-    let port = free_port(PODS).await;
-    let mut engines = Vec::new();
-    for nth in 1..=PODS {
-        let address: SocketAddr = format!("{}:{port}", ip(nth)).parse().expect("an address");
-        engines.push(FakeWorker::start_at(address, |_| vec![chat_json("hi")]).await);
-    }
-    cluster.pool(&[port]);
+    let start = |listener| FakeWorker::with_listener(listener, |_| vec![chat_json("hi")]);
+    let engines: Vec<_> = listeners(PODS).await.into_iter().map(start).collect();
+    cluster.pool(&[engines[0].address.port()]);
     (1..=20).for_each(|nth| cluster.pod(nth, true));
     let slow = [
         "limits.health_interval = '2s'",
@@ -126,13 +123,12 @@ async fn no_request_fails_while_200_workers_flap_and_the_api_server_is_unreachab
     (1..=PODS / 2).for_each(|nth| cluster.delete_pod(nth));
     until("they are not listed", || workers(&gateway).len() == half).await;
     clients.avoid(&engines[..half]).await;
-    for (key, worker) in &warm {
-        assert_eq!(
-            holder(&gateway, key).as_ref(),
-            Some(worker),
-            "coverage is lost"
-        );
-    }
+    // There are no holders while the mesh thread waits for a busy CPU. Lost coverage does not return.
+    until("no coverage is lost", || {
+        warm.iter()
+            .all(|(key, worker)| holder(&gateway, key).as_ref() == Some(worker))
+    })
+    .await;
     let requests: usize = engines.iter().map(|engine| engine.requests().len()).sum();
     eprintln!(
         "{requests} requests, outage of {outage} s, {} workers kept their coverage",
@@ -245,17 +241,15 @@ async fn warm_up(gateway: &TestGateway) -> Vec<(RequestKey, WorkerId)> {
     warm
 }
 
-/// Returns a port that is free at all addresses of the pods.
-async fn free_port(pods: u8) -> u16 {
+/// Binds one port at the addresses of all pods. The listeners stay open, because a closed one can still be in use: a process that
+/// another test starts has a copy of it for a moment.
+async fn listeners(pods: u8) -> Vec<TcpListener> {
     loop {
-        let listener = tokio::net::TcpListener::bind("127.0.1.1:0")
-            .await
-            .expect("a free port");
-        let port = listener.local_addr().expect("an address").port();
-        drop(listener);
-        if (1..=pods).all(|nth| std::net::TcpListener::bind(format!("{}:{port}", ip(nth))).is_ok())
-        {
-            return port;
+        let first = TcpListener::bind((ip(1), 0)).await.expect("a free port");
+        let port = first.local_addr().expect("an address").port();
+        let others = (2..=pods).map(|nth| TcpListener::bind((ip(nth), port)));
+        if let Ok(others) = try_join_all(others).await {
+            return std::iter::once(first).chain(others).collect();
         }
     }
 }
@@ -295,7 +289,7 @@ async fn a_lost_watch_continues_from_the_last_bookmark() {
     .await;
     cluster.event("BOOKMARK", "endpointslices", "", slice(&[]));
     let bookmark = cluster.content().version;
-    sleep(Duration::from_millis(200)).await;
+    until("it is sent", || cluster.content().sent >= bookmark).await;
     cluster.disconnect();
     until("the watch continues", || {
         cluster.content().watched_from.contains(&bookmark)

@@ -26,6 +26,8 @@ pub(super) struct Content {
     /// By kind and name.
     pub(super) objects: BTreeMap<(String, String), Value>,
     events: Vec<(u64, String, Value)>,
+    /// Version up to which a watch has sent the events.
+    pub(super) sent: u64,
     /// Watches from an earlier version have expired.
     pub(super) oldest: u64,
     /// Versions from which watches started.
@@ -270,6 +272,7 @@ fn watch(cluster: Arc<Cluster>, kind: String, from: u64) -> Response {
                 };
                 seen = latest;
                 if !lines.is_empty() {
+                    cluster.content().sent = latest;
                     return Some((Ok::<_, std::io::Error>(lines), (seen, changed)));
                 }
                 changed.changed().await.ok()?;
