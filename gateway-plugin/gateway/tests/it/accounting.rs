@@ -186,10 +186,6 @@ async fn each_request_has_exactly_one_line_in_the_access_log_however_it_ends() {
         &[&log[..], &[NO_MODELS, "policy = 'round-robin'"]].concat(),
     );
     let http = client();
-    let readyz = || http.get(format!("http://{}/readyz", process.listen)).send();
-    while readyz().await.expect("answered").status() != 200 {
-        tokio::time::sleep(Duration::from_millis(10)).await;
-    }
     let send = async |id: &str, path: &str, model: &str| {
         let body = json!({"model": model, "stream": true, "messages": [{"role": "user", "content": "secret"}]});
         let request = http.post(format!("http://{}{path}", process.listen));

@@ -51,6 +51,7 @@ async fn doctor(gateway: &Process) -> (Option<i32>, String) {
 
 async fn converged(gateways: &[&Process]) {
     for gateway in gateways {
+        gateway.wait_started();
         until("the gateways have converged", || {
             verdict(gateway).0 == Some(0)
         })

@@ -38,12 +38,8 @@ pub(crate) async fn worker_of(gateway: &TestGateway, body: &Value) -> String {
     );
     let text = response.text().await.expect("a body");
     assert_eq!(status, 200, "from {worker:?}: {text}");
-    // A follow-up must not overtake the placement. The second status is from a later turn of the
-    // mesh thread than the one that has applied it.
-    let mesh = gateway.running.gateway().mesh();
-    crate::fake::until("the placement is taken", || mesh.queued() == 0).await;
-    mesh.fresh_status().await;
-    mesh.fresh_status().await;
+    // A follow-up must not overtake the placement.
+    gateway.until_placed().await;
     worker
 }
 

@@ -124,7 +124,8 @@ async fn the_example_shares_coverage_with_the_covey_binary() {
         .expect("an address");
     let free =
         |address: std::io::Result<std::net::SocketAddr>| address.expect("a free port").to_string();
-    let example = free(TcpListener::bind("127.0.0.1:0").and_then(|socket| socket.local_addr()));
+    // No other test uses this address, so that the port stays free until the example starts.
+    let example = free(TcpListener::bind("127.0.3.2:0").and_then(|socket| socket.local_addr()));
     let udp = free(UdpSocket::bind("127.0.0.1:0").and_then(|socket| socket.local_addr()));
     let urls = format!("w0={},w1={}", workers[0].url(), workers[1].url());
     let args = [&example, &urls, "example", &udp, seed, path].map(str::to_owned);

@@ -4,8 +4,10 @@
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
+use serde_json::Value;
+
 use crate::fake::{FakeWorker, Step, chat_json, delta, reply, sse_head, until};
-use crate::gateway::{chat_body, client};
+use crate::gateway::{MODEL, chat_body, client};
 use crate::process::Process;
 
 /// Sends a request with a new prompt. Returns the status, or `None` if the connection broke.
@@ -114,8 +116,10 @@ async fn requests_are_sent_even_if_every_health_check_fails() {
     worker.healthy.store(false, Ordering::SeqCst);
     let process = Process::for_workers(&[&worker], &["limits.health_interval = '50ms'"]);
     let client = client();
-    until("its health was checked", || {
-        worker.checks.load(Ordering::SeqCst) > 3
+    // Two checks mark it as down. A request does not wait for the description of such a worker.
+    until("it is down and described", || {
+        let report: Value = serde_json::from_str(&process.page("/mesh")).expect("JSON");
+        worker.checks.load(Ordering::SeqCst) > 3 && report["workers"][0]["models"][0] == MODEL
     })
     .await;
     assert_eq!(chat(&client, &process, 1).await, Some(200));
@@ -166,7 +170,13 @@ async fn a_dead_worker_fails_no_request() {
         &["policy = 'round-robin'", "limits.health_interval = '1h'"],
     );
     let client = client();
+    let address = dead.address;
     drop(dead);
+    // A request on a connection that the port has still accepted could not be sent again.
+    until("its port is closed", || {
+        std::net::TcpStream::connect(address).is_err()
+    })
+    .await;
     for nth in 0..20 {
         assert_eq!(chat(&client, &process, nth).await, Some(200));
     }
@@ -211,36 +221,31 @@ async fn a_log_without_a_reader_does_not_block_requests() {
     }
 }
 
-/// A load balancer keeps its connections busy, and stops sending when `/readyz` reports the shutdown.
+/// A load balancer keeps its connections busy, and still sends for some time after `/readyz` reports the shutdown.
 #[tokio::test(flavor = "multi_thread")]
 async fn shutdown_loses_no_request() {
     let worker =
         FakeWorker::start(|_| vec![Step::Pause(Duration::from_millis(5)), chat_json("hi")]).await;
-    let process = Process::for_workers(&[&worker], &["limits.drain_delay = '1s'"]);
+    // A second signal ends the delay, so it does not depend on the speed of the machine.
+    let process = Process::for_workers(&[&worker], &["limits.drain_delay = '1h'"]);
     let balancer = client();
-    let (mut sent, mut signalled) = (0, None);
-    loop {
+    let (mut sent, mut late_batches) = (0, 0);
+    while late_batches < 30 {
         let batch = (0..20).map(|nth| chat(&balancer, &process, sent + nth));
         let statuses = futures_util::future::join_all(batch).await;
         assert!(
             statuses.iter().all(|status| *status == Some(200)),
             "after {sent} requests: {statuses:?}"
         );
-        sent += statuses.len();
-        let signalled: &Instant = signalled.get_or_insert_with(|| {
+        if sent == 0 {
             process.signal("TERM");
-            Instant::now()
-        });
-        if signalled.elapsed() > Duration::from_millis(600) {
-            break;
         }
+        sent += statuses.len();
+        let ready = balancer.get(format!("http://{}/readyz", process.admin));
+        late_batches += usize::from(ready.send().await.expect("answered").status() == 503);
+        assert!(sent < 20_000, "it does not report the shutdown");
     }
-    let ready = balancer
-        .get(format!("http://{}/readyz", process.admin))
-        .send()
-        .await
-        .expect("answered");
-    assert_eq!(ready.status(), 503);
+    process.signal("TERM");
     let (code, log) = process.finish();
     assert_eq!(code, Some(0), "{log}");
 }

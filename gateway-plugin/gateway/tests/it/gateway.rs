@@ -10,7 +10,7 @@ use covey_gateway::cli::args::{Cli, Command};
 use covey_gateway::http::Fault;
 use serde_json::{Value, json};
 
-use crate::fake::FakeWorker;
+use crate::fake::{FakeWorker, until};
 
 pub(crate) const MODEL: &str = "test-model";
 /// An entry of `extra` that leaves out the setting `models`.
@@ -119,6 +119,7 @@ pub(crate) async fn indexer_at(urls: &[String], extra: &[&str]) -> TestGateway {
     start_with(arguments).await
 }
 
+/// Starts a gateway, and waits until it has checked its workers. Without seeds, it also has their records then.
 async fn start_with(Arguments { dir, flags }: Arguments) -> TestGateway {
     let cli = Cli::try_parse_from(std::iter::once("covey".to_owned()).chain(flags))
         .expect("the flags are valid");
@@ -136,11 +137,19 @@ async fn start_with(Arguments { dir, flags }: Arguments) -> TestGateway {
     };
     let config = source().expect("a valid configuration");
     let running = start(config, source).await.expect("the gateway starts");
-    TestGateway {
+    let gateway = TestGateway {
         running,
         client: client(),
         dir,
+    };
+    let router = gateway.router();
+    // Before this, requests find only a part of the workers.
+    until("all are checked", || router.unchecked_workers() == 0).await;
+    // A test can be about seeds that do not reply.
+    if (router.config().mesh.net.as_ref()).is_none_or(|net| net.seeds.is_empty()) {
+        gateway.until_recorded().await;
     }
+    gateway
 }
 
 /// Creates a client with separate connections.
@@ -188,7 +197,28 @@ impl TestGateway {
         self.router().roster().workers().cloned().collect()
     }
 
-    /// Waits until the gateway is ready.
+    /// Waits until the index has a record of each worker with metrics. Before this, placements are dropped.
+    async fn until_recorded(&self) {
+        let link = self.router().link();
+        let is_recorded = |worker: &Arc<Worker>| {
+            worker.last_report().is_none() || link.incarnation(worker.id()).counter > 0
+        };
+        until("the workers are recorded", || {
+            !link.is_stale() && self.workers().iter().all(is_recorded)
+        })
+        .await;
+    }
+
+    /// Waits until the index has the placements that were submitted so far.
+    pub(crate) async fn until_placed(&self) {
+        let mesh = self.running.gateway().mesh();
+        until("the placements are taken", || mesh.queued() == 0).await;
+        // The second status is from a later turn of the mesh thread than the one that has applied them.
+        mesh.fresh_status().await;
+        mesh.fresh_status().await;
+    }
+
+    /// Waits until the gateway is ready, and keeps the placements of requests.
     pub(crate) async fn ready(&self) {
         let start = std::time::Instant::now();
         loop {
@@ -199,7 +229,7 @@ impl TestGateway {
                 .await
                 .expect("the gateway answers");
             if response.status() == 200 {
-                return;
+                return self.until_recorded().await;
             }
             let reason = response.text().await.expect("a reason");
             assert!(

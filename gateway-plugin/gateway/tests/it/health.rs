@@ -177,7 +177,8 @@ async fn a_slow_health_check_does_not_mark_a_worker_down_while_it_makes_progress
 
 #[tokio::test]
 async fn requests_wait_for_the_first_worker_and_a_gauge_shows_the_demand() {
-    let address = TcpListener::bind("127.0.0.1:0")
+    // No other test uses this address, so that the port stays free until the worker starts.
+    let address = TcpListener::bind("127.0.3.1:0")
         .and_then(|port| port.local_addr())
         .expect("a free port");
     let other = FakeEngine::start("b").await;

@@ -251,6 +251,7 @@ async fn two_gateways_with_one_name_both_work_and_both_warn() {
     let one = start(&worker, path, "twin", None);
     until("the first is ready", || verdict(&one).0 == Some(0)).await;
     let two = start(&worker, path, "twin", Some(&udp(&one)));
+    two.wait_started();
     let shares = |process: &Process| verdict(process).1["status"]["shares_name"] == true;
     until("both report the shared name", || {
         shares(&one) && shares(&two)

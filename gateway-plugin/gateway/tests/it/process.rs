@@ -1,6 +1,7 @@
 //! The real binary as a process.
 
-use std::io::{BufRead, BufReader, Read};
+use std::io::{BufRead, BufReader, Read, Write};
+use std::net::TcpStream;
 use std::process::{Child, Command, Output, Stdio};
 use std::time::{Duration, Instant};
 
@@ -14,6 +15,8 @@ pub(crate) fn covey(args: &[&str]) -> Command {
 }
 
 /// A gateway process. Dropping it kills the process.
+///
+/// Its start blocks until it has checked its workers, so these need a runtime with several threads.
 pub(crate) struct Process {
     child: Child,
     pub(crate) listen: String,
@@ -88,6 +91,9 @@ impl Process {
     }
 
     fn spawn(mut command: Command, dir: tempfile::TempDir) -> Self {
+        let has_seeds = command
+            .get_args()
+            .any(|arg| arg.to_string_lossy().starts_with("--mesh-seeds"));
         let mut child = command
             .stdout(Stdio::piped())
             .stderr(Stdio::piped())
@@ -106,14 +112,47 @@ impl Process {
                 .expect("an address")
                 .to_owned()
         };
-        Self {
+        let process = Self {
             listen: after("clients http://"),
             admin: after("admin http://"),
             banner: banner.clone(),
             child,
             stdout,
             dir,
+        };
+        // A test can be about seeds that do not reply.
+        if !has_seeds {
+            process.wait_started();
         }
+        process
+    }
+
+    /// Waits until the gateway has joined the mesh and checked its workers. Before this, requests find only a part of the workers,
+    /// and their placements are dropped.
+    pub(crate) fn wait_started(&self) {
+        let start = Instant::now();
+        loop {
+            let page = self.page("/readyz");
+            if page.starts_with("ready") || page.starts_with("no worker can be used") {
+                break;
+            }
+            assert!(start.elapsed() < Duration::from_secs(30), "{page}");
+            std::thread::sleep(Duration::from_millis(5));
+        }
+        // The second status is from a later turn of the mesh thread than the one that has recorded the workers.
+        self.page("/mesh");
+        self.page("/mesh");
+    }
+
+    /// Returns the body of a page of the admin port.
+    pub(crate) fn page(&self, path: &str) -> String {
+        let mut stream = TcpStream::connect(&self.admin).expect("it accepts");
+        let request = format!("GET {path} HTTP/1.0\r\nhost: {}\r\n\r\n", self.admin);
+        stream.write_all(request.as_bytes()).expect("sent");
+        let mut response = String::new();
+        stream.read_to_string(&mut response).expect("text");
+        let (_, body) = response.split_once("\r\n\r\n").expect("a head");
+        body.to_owned()
     }
 
     pub(crate) fn signal(&self, name: &str) {

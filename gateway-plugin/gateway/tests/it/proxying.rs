@@ -54,7 +54,7 @@ async fn body_and_headers_reach_the_worker_unchanged() {
     assert!(!seen.head.to_lowercase().contains("covey"), "{}", seen.head);
 }
 
-#[tokio::test]
+#[tokio::test(flavor = "multi_thread")]
 async fn responses_contain_the_decision_only_if_the_operator_enables_it() {
     let worker = FakeWorker::start(|_| vec![chat_json("hi")]).await;
     let gateway = gateway(&[&worker], &[]).await;

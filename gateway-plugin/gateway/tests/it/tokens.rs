@@ -164,14 +164,7 @@ async fn send_to(gateway: &TestGateway, path: &str, request: &Value) -> u64 {
         gateway.placements() > before
     })
     .await;
-    let link = gateway.router().link();
-    let version = link.reading().version();
-    let start = std::time::Instant::now();
-    while link.reading().version() == version
-        && start.elapsed() < std::time::Duration::from_millis(300)
-    {
-        tokio::time::sleep(std::time::Duration::from_millis(5)).await;
-    }
+    gateway.until_placed().await;
     predicted
 }
 
