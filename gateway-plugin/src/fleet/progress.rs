@@ -42,6 +42,11 @@ impl Pace {
         sum(&self.time, seconds);
     }
 
+    /// Returns the number of tokens that are computed in this time.
+    pub(crate) fn tokens_in(&self, us: u64) -> u64 {
+        (self.tokens_per_s().unwrap_or(PRIOR_TOKENS_PER_S) * us as f64 / 1e6) as u64
+    }
+
     fn has_evidence(&self) -> bool {
         f64::from_bits(self.work.load(Ordering::Relaxed)) >= EVIDENCE_TOKENS
     }
@@ -84,12 +89,9 @@ impl Progress {
 
     /// Returns the number of tokens that the worker computes in this time.
     pub(crate) fn tokens_in(&self, us: u64, pool: &Pace) -> u64 {
-        let pace = self
-            .own
-            .tokens_per_s()
-            .or_else(|| pool.tokens_per_s())
-            .unwrap_or(PRIOR_TOKENS_PER_S);
-        (pace * us as f64 / 1e6) as u64
+        let is_measured = self.own.tokens_per_s().is_some();
+        let pace = if is_measured { &self.own } else { pool };
+        pace.tokens_in(us)
     }
 
     /// Returns the time for a token relative to the average of its pool; 1 if it is similar or unknown.

@@ -212,7 +212,8 @@ impl Workers for Candidates<'_> {
     fn waiting_tokens(&self, worker: WorkerNo, requests: u32) -> u64 {
         let (load, pool) = (&self.worker(worker).load, &self.model.pool().state);
         let waiting_us = load.slots.excess(requests) * pool.service_us() as f64;
-        load.progress.tokens_in(waiting_us as u64, &pool.pace)
+        // With the worker's own speed, an equal wait would cost more at a worker that seems faster.
+        pool.pace.tokens_in(waiting_us as u64)
     }
 
     fn slowness(&self, worker: WorkerNo) -> f64 {

@@ -76,7 +76,7 @@ pub(super) trait Workers {
     fn external_load(&self, worker: WorkerNo, accounted: u64) -> Load;
     /// Returns how many of the queued tokens the worker has computed by now.
     fn computed_of(&self, worker: WorkerNo, queued_tokens: u64) -> u64;
-    /// Returns the number of tokens that the worker could compute while one of `requests` requests waits for a slot.
+    /// Returns the number of tokens that an average worker could compute while one of `requests` requests waits for a slot.
     fn waiting_tokens(&self, worker: WorkerNo, requests: u32) -> u64;
     /// Returns the worker's time for a token divided by the fleet's; 1 if it is similar or unknown.
     fn slowness(&self, worker: WorkerNo) -> f64;
@@ -93,7 +93,7 @@ pub(super) struct Scored {
     pub(super) cached: Prediction,
     /// Queued tokens that are not computed yet.
     pub(super) queued: u64,
-    /// Tokens that the worker could compute while the request waits for a slot.
+    /// Tokens that an average worker could compute while the request waits for a slot.
     pub(super) busy: u64,
     /// Queued and uncached tokens, scaled by the worker's slowness, plus the busy tokens. Lower is better.
     pub(super) score: u64,
