@@ -121,8 +121,15 @@ async fn requests_wait_for_full_engines_without_idle_slots() {
         let url = gateways[number % GATEWAYS].url();
         client.chat(&url, chat).await.unwrap();
     };
-    // The gateways learn from reports how many requests the engines run at once.
+    // The gateways learn from reports how many requests the engines run at once. Only then do requests wait in them.
     fleet.burst(100, send).await;
+    let mut bursts = 1..=10;
+    for gateway in &gateways {
+        while gateway.waited().await == 0.0 {
+            bursts.next().expect("requests wait in every gateway");
+            fleet.burst(200, send).await;
+        }
+    }
     let steps = fleet.burst(600, send).await;
     eprintln!("{steps:?}");
     assert!(steps.measured.total <= 1.15 * steps.ideal.total);

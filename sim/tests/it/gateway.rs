@@ -166,6 +166,23 @@ impl Gateway {
             .unwrap()
     }
 
+    /// Returns the value of a metric without labels.
+    pub(crate) async fn metric(&self, name: &str) -> f64 {
+        let page = self.page("/metrics").await;
+        let value = page
+            .lines()
+            .find_map(|line| line.strip_prefix(name)?.strip_prefix(' '));
+        value
+            .unwrap_or_else(|| panic!("no {name}"))
+            .parse()
+            .unwrap()
+    }
+
+    /// Returns the number of requests that have waited in the gateway.
+    pub(crate) async fn waited(&self) -> f64 {
+        self.metric("covey_gateway_waited_seconds_count").await
+    }
+
     /// Returns the feeds in the order of the engines.
     pub(crate) async fn feeds(&self) -> Vec<Value> {
         serde_json::from_str(&self.page("/feeds").await).unwrap()

@@ -12,7 +12,10 @@ use crate::worker::Served;
 
 /// Requests that must wait in each engine while gateways hold others. They fill a free slot before a gateway can react.
 const WAITING_MIN: usize = 2;
-const TIMEOUT: Duration = Duration::from_secs(60);
+/// Longest wait for them. Gateways would eject an engine that computes nothing for a second, so it takes a step that is not measured.
+const PAUSE_MAX: Duration = Duration::from_millis(300);
+/// Number of such steps in one burst. Gateways that hold too many requests cause one for each step.
+const UNSUPPLIED_MAX: u32 = 40;
 
 /// Equal engines with one clock.
 pub(crate) struct Lockstep {
@@ -79,14 +82,22 @@ impl Lockstep {
 
     async fn run(&self, count: u64) -> Steps {
         let last = self.sum(|stats| stats.finished) + count;
-        let (mut total, mut waited) = (0_u32, 0);
+        let (mut total, mut waited, mut unsupplied) = (0_u32, 0, 0);
         while self.sum(|stats| stats.finished) < last {
             // Gateways measure the engines in real time, so these are never faster than their settings.
             sleep(self.step).await;
-            self.until_supplied(last).await;
-            waited += last - self.sum(|stats| stats.finished + stats.running as u64);
+            if self.until_supplied(last).await {
+                waited += last - self.sum(|stats| stats.finished + stats.running as u64);
+                total += 1;
+            } else {
+                unsupplied += 1;
+                assert!(
+                    unsupplied <= UNSUPPLIED_MAX,
+                    "gateways hold requests that an engine needs: {:?}",
+                    Vec::from_iter(self.clocks.iter().map(ManualClock::stats))
+                );
+            }
             self.clocks.iter().for_each(ManualClock::step);
-            total += 1;
         }
         Steps {
             total: f64::from(total),
@@ -94,24 +105,19 @@ impl Lockstep {
         }
     }
 
-    /// Waits until requests wait in every engine, or until the engines have received `last` requests since their start.
-    async fn until_supplied(&self, last: u64) {
+    /// Waits until requests wait in every engine, or until the engines have received `last` requests since their start. Returns
+    /// whether that happened within [`PAUSE_MAX`].
+    async fn until_supplied(&self, last: u64) -> bool {
         let started = Instant::now();
-        loop {
-            let stats = self.clocks.iter().map(ManualClock::stats);
-            let waiting: Vec<_> = stats.map(|stats| stats.waiting).collect();
-            let received =
-                self.sum(|stats| stats.finished + (stats.running + stats.waiting) as u64);
-            if received >= last || waiting.iter().all(|waiting| *waiting >= WAITING_MIN) {
-                return;
+        let has_queue = |clock: &ManualClock| clock.stats().waiting >= WAITING_MIN;
+        let received = |stats: Stats| stats.finished + (stats.running + stats.waiting) as u64;
+        while self.sum(received) < last && !self.clocks.iter().all(has_queue) {
+            if started.elapsed() > PAUSE_MAX {
+                return false;
             }
-            assert!(
-                started.elapsed() < TIMEOUT,
-                "gateways hold {} requests, while {waiting:?} wait in the engines",
-                last - received
-            );
             sleep(Duration::from_millis(1)).await;
         }
+        true
     }
 
     fn sum(&self, value: impl Fn(Stats) -> u64) -> u64 {

@@ -72,22 +72,19 @@ async fn requests_spill_over_from_a_full_worker_that_has_their_prefix() {
 async fn requests_that_wait_for_full_workers_all_complete_without_idle_slots() {
     let Some(covey) = covey() else { return };
     let (fleet, gateway) = start(&covey).await;
-    // The gateway learns from reports how many requests the engines run at once.
-    burst(&fleet, &gateway, 40).await;
+    // The gateway learns from reports how many requests the engines run at once. Only then do requests wait in it.
+    let mut bursts = 1..=10;
+    while gateway.waited().await == 0.0 {
+        let nth = bursts.next().expect("requests wait in the gateway");
+        burst(&fleet, &gateway, 40 * nth).await;
+    }
+    let before = gateway.waited().await;
     let steps = burst(&fleet, &gateway, 200).await;
     eprintln!("{steps:?}");
     assert!(steps.measured.total <= 1.1 * steps.ideal.total);
-    let metrics = gateway.page("/metrics").await;
-    let value = |name: &str| {
-        let line = metrics
-            .lines()
-            .find(|line| line.starts_with(name))
-            .unwrap_or_else(|| panic!("no {name}"));
-        line.rsplit(' ').next().unwrap().parse::<f64>().unwrap()
-    };
-    let waited = value("covey_gateway_waited_seconds_count");
+    let waited = gateway.waited().await - before;
     assert!(waited > 100.0, "{waited} requests waited in the gateway");
-    assert_eq!(value("covey_gateway_waiting_requests "), 0.0);
+    assert_eq!(gateway.metric("covey_gateway_waiting_requests").await, 0.0);
 }
 
 #[tokio::test(flavor = "multi_thread")]
