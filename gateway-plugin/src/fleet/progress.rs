@@ -71,6 +71,11 @@ impl Progress {
         self.moved_us.store(now_us, Ordering::Relaxed);
     }
 
+    /// Returns the time at which the worker last began or finished a prompt; 0 if it never has.
+    pub(crate) fn moved_us(&self) -> u64 {
+        self.moved_us.load(Ordering::Relaxed)
+    }
+
     /// Records that queued tokens were computed.
     pub(crate) fn done(&self, tokens: u64, pool: &Pace, now_us: u64) {
         let before_us = self.moved_us.swap(now_us, Ordering::Relaxed);

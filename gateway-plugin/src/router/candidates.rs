@@ -17,6 +17,9 @@ use crate::index::Reading;
 use crate::request::Request;
 use crate::worker_spec::Role;
 
+/// Time after which the measured speed of an idle worker is ignored.
+const SLOWNESS_AGE_US_MAX: u64 = 30_000_000;
+
 /// What earlier attempts of a request demand of the next worker.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Attempt<'a> {
@@ -216,11 +219,21 @@ impl Workers for Candidates<'_> {
         pool.pace.tokens_in(waiting_us as u64)
     }
 
-    fn slowness(&self, worker: WorkerNo) -> f64 {
-        self.worker(worker)
-            .load
-            .progress
-            .slowness(&self.model.pool().state.pace)
+    fn slowness(&self, no: WorkerNo) -> f64 {
+        let (progress, now_us) = (&self.worker(no).load.progress, self.needs.now_us);
+        // Otherwise, a slow worker that gets no requests could not show that it is fast again.
+        let is_outdated = now_us > progress.moved_us() + SLOWNESS_AGE_US_MAX
+            && self.own_load(no).queued_tokens == 0
+            && self.others_load(no).queued_tokens == 0;
+        if is_outdated {
+            1.0
+        } else {
+            progress.slowness(&self.model.pool().state.pace)
+        }
+    }
+
+    fn last_used_us(&self, worker: WorkerNo) -> u64 {
+        self.worker(worker).load.progress.moved_us()
     }
 
     fn id_hash(&self, worker: WorkerNo) -> u64 {

@@ -1,4 +1,4 @@
-//! Selects a worker: compares the two deepest useful holders of each source with two sampled other workers.
+//! Selects a worker: compares the two deepest useful holders of each source with two to four sampled other workers.
 //!
 //! Not all workers are compared, because load is some milliseconds old and many gateways would select the same worker. The session's worker
 //! is compared, too, and wins ties. While some gateways are unreachable, so is the prompt's fallback worker.
@@ -17,8 +17,11 @@ use crate::random::mix;
 // The following values result from simulations (`docs/policy-sweeps.md`). To try another one, change it here and run `covey-sim eval`.
 /// Number of compared workers that have the most of the prompt.
 const HOLDERS: usize = 2;
-/// Number of compared workers that are sampled.
-const SAMPLES: usize = 2;
+/// Bounds of the number of compared workers that are sampled.
+const SAMPLES_MIN: usize = 2;
+const SAMPLES_MAX: usize = 4;
+/// Workers for each sample. If a large part of a pool is compared, gateways select the same worker, and never a slow one.
+const WORKERS_PER_SAMPLE: usize = 8;
 /// Smallest share of the prompt that makes a holder useful.
 const USEFUL_SHARE: f64 = 0.1;
 /// Weight of an uncached token compared with a queued one, if only few workers have the prompt. Computing tokens again delays all later
@@ -80,6 +83,8 @@ pub(super) trait Workers {
     fn waiting_tokens(&self, worker: WorkerNo, requests: u32) -> u64;
     /// Returns the worker's time for a token divided by the fleet's; 1 if it is similar or unknown.
     fn slowness(&self, worker: WorkerNo) -> f64;
+    /// Returns the time at which the worker last computed a prompt of any gateway, in microseconds.
+    fn last_used_us(&self, worker: WorkerNo) -> u64;
     /// Returns a hash of the worker's ID that is the same on every gateway.
     fn id_hash(&self, worker: WorkerNo) -> u64;
 }
@@ -171,12 +176,13 @@ struct Scorer<'a, F> {
 
 impl<F: Workers> Scorer<'_, F> {
     fn deepest_or_lighter(&self, rng: &mut Rng) -> Option<Ranking> {
-        let mut compared: Vec<Scored> = Vec::with_capacity(HOLDERS + SAMPLES + 2);
+        let mut compared: Vec<Scored> = Vec::with_capacity(HOLDERS + SAMPLES_MAX + 2);
         for source in self.query.sources.all() {
             self.add_holders(source, &mut compared, rng);
         }
         let holders = compared.len();
-        for _ in 0..SAMPLES {
+        let samples = self.fleet.all().len() / WORKERS_PER_SAMPLE;
+        for _ in 0..samples.clamp(SAMPLES_MIN, SAMPLES_MAX) {
             let start = rng.next();
             let new = |worker: &WorkerNo| compared.iter().all(|other| other.worker != *worker);
             let Some(worker) = self.eligible_where(start, new) else {
@@ -221,7 +227,8 @@ impl<F: Workers> Scorer<'_, F> {
         }
     }
 
-    /// Returns the worker with the lowest score. The session's worker wins ties, then holders.
+    /// Returns the worker with the lowest score. The session's worker wins ties, then holders, then the worker that
+    /// was used least recently.
     fn best(
         &self,
         mut compared: Vec<Scored>,
@@ -240,9 +247,14 @@ impl<F: Workers> Scorer<'_, F> {
         } else {
             0
         };
-        let any = (0..compared.len())
-            .filter(|at| compared[*at].score == lowest)
-            .nth(nth)?;
+        let tied = (0..compared.len()).filter(|at| compared[*at].score == lowest);
+        let any = match tied.clone().nth(nth)? {
+            // The prompt evicts blocks. Those of a worker that has long been idle are the least likely to be used again.
+            first if first >= holders && self.shared_tokens.is_none() => {
+                tied.min_by_key(|at| self.fleet.last_used_us(compared[*at].worker))?
+            }
+            first => first,
+        };
         let is_fallback =
             |scored: &Scored| scored.score == lowest && Some(scored.worker) == fallback;
         let tied_fallback = compared.iter().position(is_fallback).filter(|_| equals > 1);

@@ -73,17 +73,16 @@ fn pickers_that_send_placements_at_intervals_find_less_than_covey_in_full_caches
         ..FLEET
     };
     let [covey, syncer, own] = [Arm::Covey, Arm::PeerSyncer, Arm::PerGateway].map(|arm| {
-        let results = play(
-            arm,
-            &trace,
-            fleet,
-            &Setting {
-                seed: 7,
+        let share = |seed| {
+            let setting = Setting {
+                seed,
                 gateways: 8,
                 ..Setting::default()
-            },
-        );
-        results.followup_cached_share
+            };
+            play(arm, &trace, fleet, &setting).followup_cached_share
+        };
+        // Seeds differ by as much as the two methods.
+        (7..11).map(share).sum::<f64>() / 4.0
     });
     assert!(syncer > own + 0.1, "the updates arrive: {syncer} and {own}");
     assert!(covey > syncer + 0.01, "{covey} and {syncer}");

@@ -30,6 +30,7 @@ struct Numbers {
     /// Load that workers report beyond that.
     external_load: Vec<Load>,
     slowness: Vec<f64>,
+    last_used_us: Vec<u64>,
     /// Number of requests that each worker runs at the same time.
     slots: u32,
 }
@@ -45,6 +46,7 @@ impl Numbers {
             computed: Vec::new(),
             external_load: Vec::new(),
             slowness: vec![1.0; count as usize],
+            last_used_us: Vec::new(),
             slots: u32::MAX,
         }
     }
@@ -96,6 +98,13 @@ impl Workers for Numbers {
         self.slowness[worker.0 as usize]
     }
 
+    fn last_used_us(&self, worker: WorkerNo) -> u64 {
+        self.last_used_us
+            .get(worker.0 as usize)
+            .copied()
+            .unwrap_or_default()
+    }
+
     fn id_hash(&self, worker: WorkerNo) -> u64 {
         mix(u64::from(worker.0) + 1_000)
     }
@@ -134,6 +143,18 @@ fn queued(queued_tokens: u64) -> Load {
     Load {
         requests: 1,
         queued_tokens,
+    }
+}
+
+#[test]
+fn of_equal_workers_without_the_prompt_the_least_recently_used_one_is_selected() {
+    let fleet = Numbers {
+        last_used_us: vec![9, 5],
+        ..Numbers::idle(2)
+    };
+    for random in 0..20 {
+        let ranking = rank(Policy::CacheAware, &query(None), &fleet, random);
+        assert_eq!(ranking.expect("a worker").chosen.worker, WorkerNo(1));
     }
 }
 

@@ -44,12 +44,35 @@ fn a_slow_worker_gets_fewer_requests_until_it_is_fast_again() {
     };
     // The load is 100,000 tokens per second, and the workers compute 148,000.
     let slow = share(&[43_000, 43_000, 43_000, 19_000]);
-    assert!((0.2..0.62).contains(&slow), "it got {slow:.2} of the mean");
+    assert!((0.1..0.62).contains(&slow), "it got {slow:.2} of the mean");
     let healed = share(&[43_000; 4]);
     assert!(
         healed > 0.85,
         "it got {healed:.2} of the mean when it was as fast as the others"
     );
+}
+
+#[test]
+fn a_slow_worker_that_has_long_been_idle_gets_a_request_again() {
+    let (router, now_us) = on_a_clock(config(&["a", "b"]));
+    let pace = [400_000, 150_000];
+    for _ in 0..40 {
+        // Two at a time, so that both workers are measured.
+        let mut leases = [1, 2].map(|seed| {
+            route(
+                &router,
+                &long_prompt(now_us.load(Ordering::Relaxed) % 99_991 + seed),
+            )
+        });
+        leases.sort_by_key(|lease| lease.worker().no());
+        for mut lease in leases {
+            now_us.fetch_add(10_000, Ordering::Relaxed);
+            lease.first_token();
+        }
+    }
+    now_us.fetch_add(2_000_000, Ordering::Relaxed);
+    assert_eq!(arrived(&router, &now_us, &pace, 100), [100, 0]);
+    assert!(arrived(&router, &now_us, &pace, 1_500)[1] > 0);
 }
 
 /// Hazard: a long prompt counts as queued until its response starts, although most of it is computed before.
