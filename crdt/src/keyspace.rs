@@ -5,7 +5,9 @@
 //! Not here: hashing (`hash`).
 
 use crate::id::ModelName;
-use crate::limits::{BLOCK_UNITS_MAX, BYTES_PER_TOKEN, CAPACITY_BLOCKS_UNKNOWN};
+use crate::limits::{
+    BLOCK_UNITS_MAX, BYTES_PER_TOKEN, CAPACITY_BLOCKS_UNKNOWN, STORED_RESPONSES_MAX,
+};
 
 /// Model name of the keyspace for the IDs of responses that workers have stored.
 pub const RESPONSES_MODEL: &str = "responses-api";
@@ -90,9 +92,12 @@ impl Keyspace {
         self.model.as_str() != RESPONSES_MODEL
     }
 
-    /// Returns the capacity in blocks for a capacity in tokens, at least 1 (R6).
+    /// Returns the capacity in blocks for a capacity in tokens, at least 1 (R6). Stored responses have their own bound.
     #[must_use]
     pub fn capacity_blocks(&self, capacity_tokens: Option<u64>) -> u32 {
+        if !self.is_kv_cache() {
+            return STORED_RESPONSES_MAX;
+        }
         let Some(tokens) = capacity_tokens else {
             return CAPACITY_BLOCKS_UNKNOWN;
         };

@@ -41,7 +41,8 @@ pub(crate) fn expire_idle(
     let holders = logs
         .replica
         .holders()
-        .filter(|(_, _, placed)| has_idle(placed));
+        // An engine keeps a stored response for any time, and only its placement names its owner.
+        .filter(|(_, keyspace, placed)| keyspace.is_kv_cache() && has_idle(placed));
     let idle: Vec<_> = holders
         .map(|(worker, keyspace, _)| (worker.clone(), Arc::clone(keyspace)))
         .collect();
