@@ -189,8 +189,10 @@ async fn accept(context: &Arc<Context>, incoming: Incoming) {
 
 /// Logs a failed connection attempt, at most once per minute, address and reason. Expected failures are not warnings.
 fn log_failure(context: &Context, address: SocketAddr, why: LinkFailure, dialled: bool) {
+    // A stranger can use another port for each attempt.
+    let source = SocketAddr::new(address.ip(), if dialled { address.port() } else { 0 });
     if matches!(why, LinkFailure::OwnAddress | LinkFailure::Mismatch)
-        || !context.may_log(address, why)
+        || !context.may_log(source, why)
     {
         return;
     }

@@ -10,8 +10,8 @@ use super::metrics::LinkFailure;
 use crate::input::MonoTime;
 
 const INTERVAL_MS: u64 = 60_000;
-/// Recorded log lines. At this number, all records are dropped, which repeats a few log lines.
-const RECORDS_MAX: usize = 1_024;
+/// Maximum number of log lines in one interval. Strangers can have many addresses.
+const RECORDS_MAX: usize = 64;
 
 /// Times of the last log line per address and reason.
 #[derive(Debug, Default)]
@@ -28,7 +28,10 @@ impl Throttle {
             return false;
         }
         if logged.len() >= RECORDS_MAX {
-            logged.clear();
+            logged.retain(|_, last| now.since_ms(*last) < INTERVAL_MS);
+        }
+        if logged.len() >= RECORDS_MAX {
+            return false;
         }
         logged.insert((address, why), now);
         true
@@ -47,5 +50,16 @@ mod tests {
         assert!(!throttle.allows(address, LinkFailure::Secret, MonoTime::from_ms(59_999)));
         assert!(throttle.allows(address, LinkFailure::Clock, MonoTime::from_ms(59_999)));
         assert!(throttle.allows(address, LinkFailure::Secret, MonoTime::from_ms(60_005)));
+    }
+
+    #[test]
+    fn many_addresses_do_not_fill_the_log() {
+        let throttle = Throttle::default();
+        for now in [5, 60_005].map(MonoTime::from_ms) {
+            let addresses = (0..5_000_u32).map(|ip| SocketAddr::from((ip.to_be_bytes(), 0)));
+            let logged =
+                addresses.filter(|address| throttle.allows(*address, LinkFailure::Secret, now));
+            assert_eq!(logged.count(), RECORDS_MAX);
+        }
     }
 }
