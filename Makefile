@@ -188,6 +188,12 @@ check-envoy: cargo ## Send requests through the real Envoy with three pickers (d
 	  $(CARGO) build --profile demo -p covey-gateway --bin covey -p covey-sim --bin covey-sim && \
 	  "$${CARGO_TARGET_DIR:-target}/demo/covey-sim" envoy --envoy "$(ENVOY_VENV)/bin/real/envoy" $(ARGS); fi
 
+.PHONY: check-attacks
+check-attacks: cargo ## One API key attacks an optimized gateway for two minutes; prints the latency of another key, and the memory
+	@$(BUILD_RELEASE)
+	@COVEY_ATTACK_SECONDS=120 COVEY_BINARY="$$(realpath "$${CARGO_TARGET_DIR:-target}/release/covey")" \
+	  $(TEST) --test it -- --nocapture another_key_is_served_while_one_runs_all_attacks
+
 .PHONY: check-agents
 check-agents: cargo ## Run the real Codex and Claude Code through two gateways, without a network (downloads them from npm once: 700 MB on disk)
 	@if ! { unshare --net ip link set lo up || unshare --net --map-root-user ip link set lo up; } 2> /dev/null; then \

@@ -10,6 +10,7 @@ use covey_crdt::limits::BLOCK_UNITS_MAX;
 #[cfg(feature = "net")]
 use covey_mesh::net::{NetConfig, derive_hash_key};
 use http::HeaderValue;
+use ipnet::IpNet;
 use serde::Deserialize;
 
 use crate::policy::{Policy, RoutingMode};
@@ -40,6 +41,9 @@ pub struct Config {
     pub worker_capacity_tokens: Option<u64>,
     /// `Authorization` header for requests to workers. If it is set, workers do not get the clients' keys.
     pub worker_authorization: Option<HeaderValue>,
+    /// Networks of the workers that can be added at run time, here or on another gateway of the mesh. They get prompts
+    /// and `worker_authorization`.
+    pub allowed_networks: Vec<IpNet>,
     /// How workers are selected.
     pub policy: Policy,
     /// Routing mode by model or [`ANY_MODEL`]. It is on for other models.
@@ -55,6 +59,10 @@ pub struct Config {
     pub prefill_tokens_min: u64,
     /// Number of requests that can wait. With several pools, each can use half of it.
     pub waiting_max: usize,
+    /// Whether there are several [clients](crate::Client), so that each gets only a share of `waiting_max`.
+    pub has_several_clients: bool,
+    /// Time for which a request waits while all engines of its pool are full.
+    pub queue_timeout: Duration,
     /// Time for which a request waits if its pool has no healthy worker.
     pub cold_start_timeout: Duration,
     /// Time from the first selection of a worker until the first token must arrive; `None` for no limit.
@@ -81,6 +89,7 @@ impl Config {
             discovers_events: true,
             worker_capacity_tokens: None,
             worker_authorization: None,
+            allowed_networks: Vec::new(),
             policy: Policy::default(),
             routing_mode: BTreeMap::new(),
             block_bytes: 256,
@@ -88,6 +97,8 @@ impl Config {
             transfer: Transfer::default(),
             prefill_tokens_min: 512,
             waiting_max: 10_000,
+            has_several_clients: false,
+            queue_timeout: Duration::from_secs(600),
             cold_start_timeout: Duration::ZERO,
             first_token_timeout: None,
             connect_timeout: Duration::from_secs(2),

@@ -65,19 +65,22 @@ pub mod response;
 pub mod router;
 #[cfg(feature = "net")]
 pub mod runtime;
+mod shares;
 mod worker_spec;
 
 pub use covey_crdt::id::{ModelName, WorkerId};
 #[cfg(feature = "net")]
 pub use covey_mesh::net::{NetConfig, load_secret};
+pub use ipnet::IpNet;
 
 pub use self::clock::Clock;
 pub use self::config::{ANY_MODEL, Config, InvalidConfig, MeshSettings, TokenSettings, Transfer};
 pub use self::engine_kind::EngineKind;
 pub use self::fleet::Worker;
 pub use self::policy::{Policy, RoutingMode, UnknownName};
-pub use self::request::{Api, Request};
+pub use self::request::{Api, Client, Request, Work};
 pub use self::router::{Decision, Dispatch, End, Failure, Lease, Rejection, Router};
 #[cfg(feature = "net")]
 pub use self::runtime::{Covey, StartError};
+pub use self::shares::{Limit, Shares};
 pub use self::worker_spec::{InvalidWorker, Role, WorkerSpec, is_localhost};

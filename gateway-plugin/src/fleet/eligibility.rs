@@ -27,6 +27,8 @@ pub(crate) struct Needs<'a> {
     pub(crate) tried: &'a [WorkerNo],
     /// Whether the request administers the engine, for example to wake it.
     pub(crate) is_administrative: bool,
+    /// ID of its client, for which a worker can be ejected.
+    pub(crate) client: u64,
     /// Whether unhealthy workers are eligible, because no worker is healthy. Health checks can be wrong. Envoy calls
     /// this [panic mode](https://www.envoyproxy.io/docs/envoy/latest/intro/arch_overview/upstream/load_balancing/panic_threshold).
     pub(crate) ignores_health: bool,
@@ -119,7 +121,7 @@ pub(crate) fn eligibility(
         reject_if(
             !worker
                 .ejection
-                .admits(needs.now_us, needs.random ^ worker.id_hash()),
+                .admits(needs.client, needs.now_us, needs.random ^ worker.id_hash()),
             Ineligible::Ejected,
         )?;
     }

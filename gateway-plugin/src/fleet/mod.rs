@@ -53,6 +53,7 @@ pub use self::check_results::{CheckResult, CheckState};
 pub use self::correction::Correction;
 pub use self::description::{Description, ModelCard};
 pub use self::detector::{Detector, Diagnosis, FeedState, Mismatch, Observation};
+pub(crate) use self::ejection::ALL_CLIENTS;
 pub use self::eligibility::{DRAINED, Ineligible};
 pub(crate) use self::eligibility::{Needs, eligibility};
 pub(crate) use self::health::Transition;
@@ -211,19 +212,26 @@ impl Fleet {
     }
 
     /// Ejects a worker for some seconds, unless most workers of its pool fail. Returns the duration.
-    pub(crate) fn eject(&self, worker: &Worker, pool: &Pool, now_us: u64) -> Option<Duration> {
+    pub(crate) fn eject(
+        &self,
+        worker: &Worker,
+        pool: &Pool,
+        scope: u64,
+        now_us: u64,
+    ) -> Option<Duration> {
         let roster = self.peek();
-        let is_failing =
-            |other: &&Arc<Worker>| other.no() == worker.no() || other.ejection.is_failing(now_us);
+        let is_failing = |other: &&Arc<Worker>| {
+            other.no() == worker.no() || other.ejection.is_failing(scope, now_us)
+        };
         if 2 * roster.of(pool.workers()).filter(is_failing).count() > pool.workers().len() {
             // The requests are at fault, or there is no better worker. Envoy has the same limit:
             // https://www.envoyproxy.io/docs/envoy/latest/intro/arch_overview/upstream/outlier
             roster
                 .of(pool.workers())
-                .for_each(|worker| worker.ejection.clear());
+                .for_each(|worker| worker.ejection.readmit(scope));
             return None;
         }
-        Some(Duration::from_micros(worker.ejection.eject(now_us)))
+        Some(Duration::from_micros(worker.ejection.eject(scope, now_us)))
     }
 
     fn mark(&self, has_changed: bool) {

@@ -11,6 +11,7 @@ use covey_crdt::table::Table;
 use super::description::{Description, ModelCard};
 use super::pool::Pool;
 use super::worker::{Worker, WorkerNo};
+use crate::EngineKind;
 use crate::bits::Bits;
 use crate::config::{ANY_MODEL, Config, any_model};
 use crate::policy::RoutingMode;
@@ -63,6 +64,12 @@ impl Model {
             },
             card,
         }
+    }
+
+    /// Returns the kind of its engines.
+    #[must_use]
+    pub const fn engine(&self) -> EngineKind {
+        self.format.engine
     }
 
     /// Returns its name, and the model on which it is based.

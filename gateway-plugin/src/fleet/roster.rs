@@ -9,6 +9,7 @@ use super::pool::Pool;
 use super::worker::{Worker, WorkerNo};
 use crate::bits::Bits;
 use crate::config::Config;
+use crate::worker_spec::Role;
 
 /// An immutable list of workers, with their pools.
 #[derive(Clone, Debug, Default)]
@@ -18,6 +19,7 @@ pub struct Roster {
     listed: Arc<[WorkerNo]>,
     listed_set: Bits,
     models: Arc<Models>,
+    has_transfers: bool,
 }
 
 impl Roster {
@@ -56,6 +58,12 @@ impl Roster {
     #[must_use]
     pub fn models(&self) -> &Models {
         &self.models
+    }
+
+    /// Returns whether some workers compute only a part of a request, so that engines fetch data from each other.
+    #[must_use]
+    pub const fn has_transfers(&self) -> bool {
+        self.has_transfers
     }
 
     /// Returns the pool of a worker's first model; `None` while its models are unknown.
@@ -113,5 +121,6 @@ impl Roster {
             }
         }
         self.models = Arc::new(models);
+        self.has_transfers = config.workers.iter().any(|spec| spec.role != Role::Both);
     }
 }

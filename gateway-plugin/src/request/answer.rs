@@ -83,6 +83,11 @@ pub struct Answer {
 }
 
 impl Answer {
+    /// Returns the size of its parts, in bytes.
+    pub(crate) const fn memory_bytes(&self) -> usize {
+        self.bytes
+    }
+
     /// Appends content.
     pub fn content(&mut self, text: &str) {
         if self.take(text.len()) {

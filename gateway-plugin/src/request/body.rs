@@ -37,7 +37,7 @@ macro_rules! fields {
 fields! {
     /// The values of a body's members. They can come in any order, so all are located before the prompt is hashed.
     struct Body {
-        model, stream, user, metadata, priority, prompt_cache_key, previous_response_id,
+        model, stream, user, metadata, priority, prompt_cache_key, previous_response_id, store,
         // The prompt.
         messages, input, prompt, text, input_ids, token_ids,
         // The parts before a conversation.

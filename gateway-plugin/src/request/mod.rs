@@ -5,6 +5,7 @@
 //! | Which fields does a body have? | `body` for generation, `model_name` for all other APIs; both use `json` |
 //! | What is its text view, and how does the response continue it? | `view`, `answer` |
 //! | What are its token IDs? | `tokenizer` (feature `tokens`) |
+//! | How is a body edited? | `object` |
 //! | How is a prompt hashed? | `prompt`, `key` |
 //!
 //! Without a tokenizer, reading a body builds no JSON tree and copies no text. It allocates bitmaps and hashes.
@@ -17,6 +18,7 @@ mod key;
 mod kind;
 mod length;
 mod model_name;
+mod object;
 mod prompt;
 #[cfg(test)]
 mod tests;
@@ -39,6 +41,7 @@ pub use self::key::RequestKey;
 pub use self::kind::RequestKind;
 pub use self::length::PromptLength;
 pub use self::model_name::model_name;
+pub use self::object::{Edit, Object};
 pub use self::prompt::Prompt;
 pub(crate) use self::prompt::PromptFormat;
 pub use self::tokenizer::Tokenizer;
@@ -69,18 +72,18 @@ pub struct Request {
     pub session: Option<u64>,
     /// Requests with lower numbers leave the queue first.
     pub priority: i32,
-    /// Identifies the API key. In the queue, clients take turns.
-    pub client: u64,
+    /// Its sender.
+    pub client: Client,
     /// ID of a stored response that it continues or reads. Only one worker has it.
     pub stored_response: Option<String>,
-    /// Whether it waits while all engines of its pool are full. Requests for information need not.
-    pub is_queued: bool,
-    /// Whether it administers the engine. Only such requests go to sleeping engines.
-    pub is_administrative: bool,
+    /// What it makes an engine do.
+    pub work: Work,
     /// The workers that the driver can use; `None` for all.
     pub subset: Option<Subset>,
     /// Number of sequences that the engine generates: `n` times the prompts of a batch. At least 1.
     pub sequences: u32,
+    /// Whether the engine may store its response.
+    pub(crate) is_stored: bool,
     /// Hash of the field `user`.
     pub(crate) user: Option<u64>,
     /// Estimated tokens of a prompt that could not be read.
@@ -106,10 +109,10 @@ impl Request {
             is_stream: false,
             session: None,
             priority: 0,
-            client: 0,
+            client: Client::ANONYMOUS,
             stored_response: None,
-            is_queued: true,
-            is_administrative: false,
+            work: Work::Generation,
+            is_stored: true,
             subset: None,
             sequences: 1,
             user: None,
@@ -165,6 +168,7 @@ impl Request {
         Self {
             is_stream: body.stream.flag() == Some(true),
             session: body.prompt_cache_key.string().map(hash),
+            is_stored: body.store.flag() != Some(false),
             user: body.user(api).map(hash),
             priority: body.priority.number().unwrap_or_default() as i32,
             stored_response: stored_response.map(Cow::into_owned),
@@ -196,6 +200,37 @@ impl Request {
             .token_count()
             .filter(|_| self.prompt.is_exact() && self.truncated_tokens.is_none())
     }
+}
+
+/// The sender of a request: an API key.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Client {
+    /// Differs between clients, and is equal on all gateways. Each client has a share of the queues, and its own stored
+    /// responses.
+    pub id: u64,
+    /// The most urgent priority that its requests can claim.
+    pub priority_min: i32,
+}
+
+impl Client {
+    /// The sender of all requests at a gateway without API keys.
+    pub const ANONYMOUS: Self = Self {
+        id: 0,
+        priority_min: i32::MIN,
+    };
+}
+
+/// What a request makes an engine do.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Work {
+    /// It generates tokens. Only such requests wait while all engines of their pool are full.
+    Generation,
+    /// It needs a model, but generates nothing, such as an embedding. It can wait for a cold start.
+    Computation,
+    /// It reads or cancels something, and never waits.
+    Information,
+    /// It administers the engine. Only such requests go to sleeping engines.
+    Administration,
 }
 
 /// The workers that a driver can use for a request, by their URLs.

@@ -26,7 +26,7 @@ pub enum Unscorable {
     Truncated,
     /// The request has a salt that KV events do not show, such as SGLang's `extra_key`.
     CacheScope,
-    /// The prompt is longer than the context of any model.
+    /// The prompt is longer than the context of any model, or tokenizing it would take too much memory.
     TooLong,
     /// The tokenizer cannot encode the prompt.
     Tokenizer,

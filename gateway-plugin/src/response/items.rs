@@ -7,6 +7,7 @@ use serde_json::Value;
 
 use super::Part;
 use crate::request::Answer;
+use crate::request::json::Document;
 
 fn text<'a>(value: &'a Value, field: &str) -> &'a str {
     value.get(field).and_then(Value::as_str).unwrap_or_default()
@@ -24,13 +25,11 @@ fn is_error(event: &Value) -> bool {
 }
 
 /// Returns the ID of the response in an event or a body of the responses API.
-pub(super) fn response_id(event: &Value) -> Option<String> {
-    event
-        .get("response")
-        .unwrap_or(event)
-        .get("id")?
-        .as_str()
-        .map(str::to_owned)
+pub(super) fn response_id(event: &[u8]) -> Option<String> {
+    let document = Document::of(event);
+    let [response] = document.root().fields(["response"]);
+    let [id] = response.or(document.root()).fields(["id"]);
+    id.string().map(Into::into)
 }
 
 /// Reads an event or a body of the responses API.

@@ -17,6 +17,7 @@ use self::chunks::{Chunk, UsageOnly};
 use self::generation::Generation;
 pub use self::sse::{Overlong, SseParser};
 pub use self::trailing_usage::TrailingUsage;
+use crate::request::json::has_small_tree;
 use crate::request::{Answer, Api};
 
 /// Maximum size of a non-streaming response, in bytes. The text of a larger one is ignored.
@@ -171,22 +172,20 @@ impl Output {
     }
 
     fn part(&mut self, data: &[u8]) -> Part {
+        self.find_id(data);
+        // A response can repeat any JSON of its request.
+        let tree =
+            || serde_json::from_slice::<Value>(Some(data).filter(|it| has_small_tree(it))?).ok();
         let part = match self.api {
             None | Some(Api::Chat | Api::Completions | Api::VllmGenerate) => {
-                serde_json::from_slice::<Chunk>(data).map(|chunk| chunk.read(&mut self.answer))
+                let chunk = serde_json::from_slice::<Chunk>(data).ok();
+                chunk.map(|chunk| chunk.read(&mut self.answer))
             }
-            Some(Api::Responses) => serde_json::from_slice::<Value>(data).map(|event| {
-                if !self.has_id {
-                    self.id = items::response_id(&event);
-                    self.has_id = self.id.is_some();
-                }
-                items::response(&event, &mut self.answer)
-            }),
-            Some(Api::Messages) => serde_json::from_slice::<Value>(data)
-                .map(|event| items::message(&event, &mut self.answer)),
-            Some(Api::SglangGenerate) => Ok(self.generation.read(data, &mut self.answer)),
+            Some(Api::Responses) => tree().map(|event| items::response(&event, &mut self.answer)),
+            Some(Api::Messages) => tree().map(|event| items::message(&event, &mut self.answer)),
+            Some(Api::SglangGenerate) => Some(self.generation.read(data, &mut self.answer)),
         };
-        part.unwrap_or_else(|_| {
+        part.unwrap_or_else(|| {
             self.answer.close();
             self.is_partial = true;
             serde_json::from_slice::<UsageOnly>(data)
@@ -194,8 +193,30 @@ impl Output {
         })
     }
 
-    fn give_up(&mut self) {
-        self.format = Format::Ignored;
+    /// Looks for the ID of a response of the responses API in an event or a body, which can be incomplete.
+    fn find_id(&mut self, data: &[u8]) {
+        if self.api == Some(Api::Responses) && !self.has_id {
+            self.id = items::response_id(data);
+            self.has_id = self.id.is_some();
+        }
+    }
+
+    /// Returns the memory for the parts that were read, in bytes.
+    #[must_use]
+    pub fn memory_bytes(&self) -> usize {
+        let unread = match &self.format {
+            Format::Piece(piece) => piece.capacity(),
+            Format::Events(parser) => parser.memory_bytes(),
+            Format::Unknown | Format::Ignored => 0,
+        };
+        unread + self.answer.memory_bytes()
+    }
+
+    /// Ignores the rest of the body, and frees the parts that are incomplete.
+    pub fn give_up(&mut self) {
+        if let Format::Piece(start) = std::mem::replace(&mut self.format, Format::Ignored) {
+            self.find_id(&start);
+        }
         self.is_partial = true;
         self.answer.close();
     }

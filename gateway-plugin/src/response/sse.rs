@@ -21,6 +21,11 @@ pub struct SseParser {
 }
 
 impl SseParser {
+    /// Returns the memory for incomplete events, in bytes.
+    pub(super) const fn memory_bytes(&self) -> usize {
+        self.line.capacity() + self.data.capacity()
+    }
+
     /// Parses the next piece and calls `on_event` with the data of each completed event.
     pub fn feed(
         &mut self,
@@ -31,7 +36,7 @@ impl SseParser {
             self.after_return = false;
             bytes = bytes.strip_prefix(b"\n").unwrap_or(bytes);
         }
-        while let Some(at) = bytes.iter().position(|byte| matches!(byte, b'\n' | b'\r')) {
+        while let Some(at) = memchr::memchr2(b'\n', b'\r', bytes) {
             if self.line.is_empty() {
                 self.end_line(&bytes[..at], on_event)?;
             } else {

@@ -7,7 +7,9 @@
 use std::sync::Arc;
 
 use super::mesh_link::MeshLink;
+use crate::config::Config;
 use crate::fleet::{Needs, Pool, Roster, Worker, eligibility, sum};
+use crate::shares::Limit;
 use crate::worker_spec::Role;
 
 /// Returns whether a new request has to join the queue of the pool.
@@ -24,13 +26,13 @@ pub(super) fn admit(pool: &Pool, roster: &Roster, link: &MeshLink, now_us: u64) 
     }
 }
 
-/// Returns the number of requests that can wait for one pool, if `waiting_max` can wait in the gateway.
-pub(super) fn queue_len_max(roster: &Roster, waiting_max: usize) -> usize {
+/// Returns the number of requests that can wait for one pool.
+pub(super) fn places(roster: &Roster, config: &Config) -> Limit {
     // An overloaded pool must leave room for the requests of the others.
-    if roster.models().pools().len() > 1 {
-        waiting_max.div_ceil(2)
-    } else {
-        waiting_max
+    let parts = roster.models().pools().len().clamp(1, 2);
+    Limit {
+        amount: config.waiting_max.div_ceil(parts) as u64,
+        is_shared: config.has_several_clients,
     }
 }
 

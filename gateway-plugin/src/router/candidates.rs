@@ -14,7 +14,7 @@ use crate::fleet::{
     CheckState, Ineligible, Model, Needs, Pool, Roster, Worker, WorkerNo, eligibility,
 };
 use crate::index::Reading;
-use crate::request::Request;
+use crate::request::{Request, Work};
 use crate::worker_spec::Role;
 
 /// Time after which the measured speed of an idle worker is ignored.
@@ -70,7 +70,8 @@ impl<'a> Candidates<'a> {
             only: attempt.only,
             subset: request.subset.as_ref(),
             tried: attempt.tried,
-            is_administrative: request.is_administrative,
+            is_administrative: request.work == Work::Administration,
+            client: request.client.id,
             ignores_health: false,
             now_us,
             random,

@@ -20,7 +20,7 @@ use super::waitlist::{Demand, Timer};
 use super::{Router, admission};
 use crate::clock::micros;
 use crate::fleet::{Model, ModelCard, Place, Pool, Roster, Worker};
-use crate::request::Request;
+use crate::request::{Client, Request, Work};
 use crate::worker_spec::Role;
 
 /// Time for which a request waits for the placement of its stored response. Another gateway may have received the
@@ -108,8 +108,13 @@ impl Dispatch {
                 Some(Waiting::Queue(place)) => ready!(place.poll(cx)),
                 None => {}
             }
-            if self.waiting.take().is_some() {
+            if let Some(waiting) = self.waiting.take() {
                 self.waited = self.router.clock.since(self.arrived_us);
+                if let Waiting::Queue(place) = waiting
+                    && place.deadline_us <= self.router.clock.now_us()
+                {
+                    return Poll::Ready(Err(Rejection::QueueTimeout));
+                }
             }
             self.waiting = self.next_wait()?;
             if self.waiting.is_none() {
@@ -309,7 +314,7 @@ impl Dispatch {
         // Before the roster is loaded, so that it contains what the workers have reported.
         let is_current = router.fleet.is_current();
         let roster = router.fleet.peek();
-        let is_searching = self.find_holder() && now_us < self.arrived_us + STORED_RESPONSE_WAIT_US;
+        let is_searching = self.awaits_holder(now_us)?;
         let model = roster.models().find(self.model_name().as_deref());
         let has_workers = model.is_some_and(|model| !model.workers().is_empty());
         let is_starting = model.is_some_and(|model| self.has_only_unknown_left(&roster, model));
@@ -319,13 +324,14 @@ impl Dispatch {
                 && is_current
                 && router.fleet.is_current());
         let awaits_cold_start = self.awaits_cold_start(&roster, model.map(Arc::as_ref), now_us);
-        let len_max = admission::queue_len_max(&roster, router.config.load().waiting_max);
+        let config = router.config.load();
+        let (client, places) = (self.request.client, admission::places(&roster, &config));
         if is_searching || awaits_descriptions || awaits_cold_start {
             let pause_us =
                 (now_us.saturating_sub(self.arrived_us) / 8).clamp(PAUSE_US_MIN, PAUSE_US_MAX);
             let timer = router
                 .waitlist
-                .timer(now_us + pause_us, len_max)
+                .timer(client, now_us + pause_us, places)
                 .ok_or(Rejection::QueueFull)?;
             return Ok(Some(Waiting::Timer(timer)));
         }
@@ -337,14 +343,17 @@ impl Dispatch {
         };
         self.pool = Some(Arc::clone(pool));
         pool.state.retries.deposit(now_us);
-        if !self.request.is_queued || !admission::must_wait(pool, &roster, &router.link, now_us) {
+        if self.request.work != Work::Generation
+            || !admission::must_wait(pool, &roster, &router.link, now_us)
+        {
             return Ok(None);
         }
         self.demand = None;
+        let deadline_us = now_us.saturating_add(micros(config.queue_timeout));
         let place = pool
             .state
             .queue
-            .join(self.request.priority, self.request.client, len_max);
+            .join((client, self.request.priority), deadline_us, places);
         Ok(Some(Waiting::Queue(place.ok_or(Rejection::QueueFull)?)))
     }
 
@@ -359,25 +368,30 @@ impl Dispatch {
                 .any(|worker| worker.description().base().is_none())
     }
 
-    /// Looks for the worker that has the request's stored response. Returns whether it is still missing.
-    fn find_holder(&mut self) -> bool {
-        let Some(id) = self
-            .request
-            .stored_response
-            .as_ref()
-            .filter(|_| self.holder.is_none())
-        else {
-            return false;
+    /// Looks for the worker that has the request's stored response. Returns whether the request waits for it.
+    fn awaits_holder(&mut self, now_us: u64) -> Result<bool, Rejection> {
+        let (Some(id), None) = (&self.request.stored_response, &self.holder) else {
+            return Ok(false);
         };
-        self.holder = self.router.holder_of_response(id);
-        self.holder.is_none()
+        self.holder = self.router.holder_of_response(self.request.client, id);
+        if self.holder.is_some() || now_us < self.arrived_us + STORED_RESPONSE_WAIT_US {
+            Ok(self.holder.is_none())
+        } else if self.request.client.id == Client::ANONYMOUS.id {
+            // Any worker can try it: there are no other clients whose responses it could return.
+            Ok(false)
+        } else if self.router.link.is_stale() {
+            // The record may exist, and clients do not retry after 404.
+            Err(Rejection::NoWorker(Default::default()))
+        } else {
+            Err(Rejection::UnknownResponse)
+        }
     }
 
     /// Returns whether the request waits for a healthy worker of its model, and counts it as demand if so.
     fn awaits_cold_start(&mut self, roster: &Roster, model: Option<&Model>, now_us: u64) -> bool {
         let timeout_us = micros(self.router.config.load().cold_start_timeout);
-        let may_wait =
-            self.request.is_queued && self.holder.is_none() && !self.retries.was_rejected();
+        let needs_model = matches!(self.request.work, Work::Generation | Work::Computation);
+        let may_wait = needs_model && self.holder.is_none() && !self.retries.was_rejected();
         if !may_wait || now_us >= self.arrived_us.saturating_add(timeout_us) {
             return false;
         }
@@ -400,7 +414,12 @@ impl Dispatch {
             ),
         };
         if self.demand.is_none() {
-            self.demand = name.and_then(|name| self.router.waitlist.demand(name, model.is_some()));
+            let client = (
+                self.request.client,
+                self.router.config.load().has_several_clients,
+            );
+            self.demand =
+                name.and_then(|name| self.router.waitlist.demand(name, model.is_some(), client));
         } else if name.is_none() {
             self.demand = None;
         }

@@ -14,8 +14,8 @@ use super::decision::Decision;
 use super::pending::{AFTER_ABORT_US, AFTER_PLACEMENT_US, PendingId, Table};
 use super::placement::Placement;
 use super::self_checks::SelfCheck;
-use crate::fleet::{Observation, Pool, Worker};
-use crate::request::{Answer, Request, RequestKey};
+use crate::fleet::{ALL_CLIENTS, Observation, Pool, Worker};
+use crate::request::{Answer, Request, RequestKey, Work};
 use crate::response::{Output, Usage};
 use crate::worker_spec::Role;
 
@@ -43,6 +43,8 @@ pub struct Lease {
     pool: Arc<Pool>,
     decision: Arc<Decision>,
     output: Output,
+    /// The sequences that count as load of the worker.
+    sequences: u32,
     /// The tokens that count as queued at the worker, until the first token.
     queued_tokens: u64,
     started_us: u64,
@@ -79,12 +81,12 @@ impl Lease {
             .requests
             .saturating_add(others)
             .saturating_add(sequences);
-        if decision.chosen.queued_tokens == 0 {
+        if decision.chosen.queued_tokens == 0 && sequences > 0 {
             load.progress.began(started_us);
         }
         let cached = &decision.prediction;
-        let queued_tokens =
-            decision.prompt_tokens - cached.scored_tokens.min(cached.claimed_tokens);
+        let uncached = decision.prompt_tokens - cached.scored_tokens.min(cached.claimed_tokens);
+        let queued_tokens = if sequences > 0 { uncached } else { 0 };
         load.add_request(sequences, queued_tokens);
         if load.slots.is_unsure(requests) {
             worker.report_wanted.raise();
@@ -100,6 +102,7 @@ impl Lease {
             pool: Arc::clone(pool),
             decision: Arc::new(decision),
             output: request.api.map_or_else(Output::ignored, Output::of),
+            sequences,
             queued_tokens,
             started_us,
             excess: load.slots.excess(requests),
@@ -123,7 +126,7 @@ impl Lease {
             let blocks_max = key.keyspace().capacity_blocks(capacity_tokens) as usize;
             self.pending = pending.add(
                 (&self.worker, &self.incarnation),
-                self.request.client,
+                self.request.client.id,
                 &key.chain()[..key.chain().len().min(blocks_max)],
                 is_new,
             );
@@ -171,9 +174,9 @@ impl Lease {
         if is_last {
             self.output.end();
         }
-        if let Some(id) = self.output.take_id() {
+        if let Some(id) = self.output.take_id().filter(|_| self.request.is_stored) {
             // Every gateway finds the worker of a stored response by this placement.
-            let key = self.router.response_key(&id);
+            let key = self.router.response_key(self.request.client, &id);
             let (link, chain) = (&self.router.link, Arc::clone(key.chain()));
             link.place(self.worker.id(), &self.incarnation, key.keyspace(), chain);
         }
@@ -198,6 +201,22 @@ impl Lease {
     /// Excludes the response body from reading, because it is compressed.
     pub fn ignore_output(&mut self) {
         self.output = Output::ignored();
+    }
+
+    /// Stops reading the response body, because there is no memory for it. The output so far becomes coverage.
+    pub fn give_up_output(&mut self) {
+        self.output.give_up();
+    }
+
+    /// Stops counting the request as load, because its engine has finished it. The response can still be read.
+    pub fn release(&mut self) {
+        if self.sequences > 0 {
+            self.worker
+                .load
+                .remove_request(std::mem::take(&mut self.sequences));
+            self.unqueue();
+            self.router.admit(&self.pool);
+        }
     }
 
     /// Records the first generated token, for drivers that do not have the response body. The prompt becomes coverage.
@@ -262,7 +281,7 @@ impl Lease {
     }
 
     fn prompt_computed(&mut self) {
-        if !std::mem::replace(&mut self.has_first_token, true) {
+        if !std::mem::replace(&mut self.has_first_token, true) && self.sequences > 0 {
             let (tokens, now_us) = (self.queued_tokens, self.router.clock.now_us());
             self.worker
                 .load
@@ -326,14 +345,19 @@ impl Lease {
             (_, End::Aborted) => return,
             (_, End::Completed | End::Failed) => end == End::Failed,
         };
+        let is_shared = self.router.config.load().has_several_clients;
+        let client = if is_shared {
+            self.request.client.id
+        } else {
+            ALL_CLIENTS
+        };
         if !is_failure {
             self.worker.ejection.succeeded(now_us);
-        } else if self.worker.ejection.failed(now_us) {
-            self.router.probes().eject(
-                &self.worker,
-                &self.pool,
-                "failed several requests in a row",
-            );
+        } else if let Some(scope) = self.worker.ejection.failed(client, now_us) {
+            let why = "failed several requests in a row";
+            self.router
+                .probes()
+                .eject(&self.worker, &self.pool, scope, why);
         }
     }
 
@@ -414,6 +438,8 @@ impl Lease {
 /// Returns the number of sequences that a worker runs for a request. Prefill and encode workers run the prompt once.
 const fn sequences(request: &Request, role: Role) -> u32 {
     match role {
+        // It takes no slot, and must not make an idle engine look stalled.
+        _ if matches!(request.work, Work::Information) => 0,
         Role::Both | Role::Decode => request.sequences,
         Role::Prefill | Role::Encode => 1,
     }
@@ -441,18 +467,15 @@ impl Drop for Lease {
         } else {
             0
         });
-        if end == End::Completed {
+        // After a release, the duration depends on the client.
+        if end == End::Completed && self.sequences > 0 {
             self.pool
                 .state
                 .record_service(now_us.saturating_sub(self.started_us), self.excess);
         }
-        self.worker
-            .load
-            .remove_request(sequences(&self.request, self.decision.role));
-        self.unqueue();
         if self.is_websocket {
             self.worker.load.websockets.fetch_sub(1, Ordering::Relaxed);
         }
-        self.router.admit(&self.pool);
+        self.release();
     }
 }

@@ -82,7 +82,7 @@ use crate::config::{Config, InvalidConfig, any_model};
 use crate::fleet::{Fleet, Ineligible, ModelCard, Needs, Pool, Roster, Worker, eligibility};
 use crate::policy::Policy;
 use crate::random::mix;
-use crate::request::{Api, PromptFormat, Request, RequestKey, Unscorable};
+use crate::request::{Api, Client, PromptFormat, Request, RequestKey, Unscorable};
 
 /// Time between two calls of [`Router::tick`].
 pub const TICK: Duration = Duration::from_millis(20);
@@ -92,8 +92,8 @@ const RESPONSE_BYTES: u32 = 32;
 /// Maximum size of a body that is encoded without delaying other requests: 8 KiB of new text take about 2 ms.
 const SHORT_BYTES_MAX: usize = 8 << 10;
 /// Maximum size of a body that is read without a tokenizer on a thread that forwards requests. A conversation of this
-/// size takes 0.1 ms, and the slowest body some milliseconds. Below it, changing threads would be a large part of the work.
-const UNTOKENIZED_BYTES_MAX: usize = 128 << 10;
+/// size takes 0.2 ms. Below it, changing threads would be a large part of the work.
+const UNTOKENIZED_BYTES_MAX: usize = 512 << 10;
 
 /// Selects the workers of requests.
 pub struct Router {
@@ -268,6 +268,7 @@ impl Router {
             roster
                 .of(pool.workers())
                 .for_each(|worker| worker.report_wanted.raise());
+            pool.state.queue.expire(now_us);
             self.admit(pool);
         }
         has_changed
@@ -428,19 +429,20 @@ impl Router {
         (turn, mix(self.seed ^ mix(turn)))
     }
 
-    fn response_key(&self, id: &str) -> RequestKey {
+    /// Returns the key of the record that a client has created a stored response. Other clients cannot find it.
+    fn response_key(&self, client: Client, id: &str) -> RequestKey {
         let block = format!("{:032x}", xxh3_128(id.as_bytes()));
         RequestKey::of_bytes(
             &self.responses,
             &self.config.load().mesh.hash_key,
-            b"",
+            &client.id.to_le_bytes(),
             block.as_bytes(),
         )
     }
 
     /// Returns the worker that has a stored response, also if the view is stale.
-    fn holder_of_response(&self, id: &str) -> Option<Arc<Worker>> {
-        let (key, reading) = (self.response_key(id), self.link.reading());
+    fn holder_of_response(&self, client: Client, id: &str) -> Option<Arc<Worker>> {
+        let (key, reading) = (self.response_key(client, id), self.link.reading());
         let holder = reading
             .lookup(key.keyspace(), key.chain())
             .steps()

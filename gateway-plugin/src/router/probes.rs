@@ -9,7 +9,7 @@ use tracing::{info, warn};
 
 use super::{Router, predictions};
 use crate::clock::micros;
-use crate::fleet::{Check, Description, FeedState, Pool, Report, Transition, Worker};
+use crate::fleet::{ALL_CLIENTS, Check, Description, FeedState, Pool, Report, Transition, Worker};
 use crate::worker_spec::Role;
 
 /// Time after which the load registers of other gateways include the requests that a worker has just reported.
@@ -183,9 +183,18 @@ impl Probes<'_> {
         false
     }
 
-    pub(super) fn eject(self, worker: &Worker, pool: &Pool, why: &str) {
-        if let Some(duration) = self.0.fleet.eject(worker, pool, self.0.clock.now_us()) {
-            warn!(worker = %worker.id(), ?duration, "a worker {why}: it is ejected for some time");
+    pub(super) fn eject(self, worker: &Worker, pool: &Pool, scope: u64, why: &str) {
+        if let Some(duration) = self
+            .0
+            .fleet
+            .eject(worker, pool, scope, self.0.clock.now_us())
+        {
+            let whom = if scope == ALL_CLIENTS {
+                ""
+            } else {
+                ", only for the API key that sent them"
+            };
+            warn!(worker = %worker.id(), ?duration, "a worker {why}: it is ejected for some time{whom}");
         }
     }
 
@@ -208,7 +217,12 @@ impl Probes<'_> {
                 // The stall ends when its clients give up. Only a new request can show whether it works again, and
                 // the ejection makes these requests rare.
                 if let Some(pool) = self.0.fleet.peek().pool_of(worker) {
-                    self.eject(worker, pool, "has requests and computes nothing");
+                    self.eject(
+                        worker,
+                        pool,
+                        ALL_CLIENTS,
+                        "has requests and computes nothing",
+                    );
                 }
             }
             Transition::Resumed => {}

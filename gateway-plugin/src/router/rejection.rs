@@ -28,6 +28,12 @@ pub enum Rejection {
     /// Too many requests wait. The client can try again later.
     #[error("Too many requests wait for this model. Retry later.")]
     QueueFull,
+    /// The request has waited for the whole `queue_timeout`. The client can try again later.
+    #[error("The request has waited too long for a free worker. Retry later.")]
+    QueueTimeout,
+    /// The request names a stored response that its client has not created. Fault: the client.
+    #[error("The response does not exist.")]
+    UnknownResponse,
     /// No worker of the model is eligible. The client can try again later.
     #[error("No worker can take the request ({}). Retry later.", listed(.0))]
     NoWorker(BTreeMap<Ineligible, usize>),
@@ -38,9 +44,9 @@ impl Rejection {
     #[must_use]
     pub const fn status(&self) -> u16 {
         match self {
-            Self::UnknownModel { .. } => 404,
+            Self::UnknownModel { .. } | Self::UnknownResponse => 404,
             Self::TooLong { .. } => 400,
-            Self::QueueFull => 429,
+            Self::QueueFull | Self::QueueTimeout => 429,
             Self::NoWorker(_) => 503,
         }
     }

@@ -10,8 +10,11 @@ use std::task::{Context, Poll, Waker};
 use covey_crdt::id::ModelName;
 use parking_lot::Mutex;
 
+use crate::request::Client;
+use crate::shares::{Limit, Shares};
+
 /// Number of unknown models for which requests can wait. Clients choose these names, and they become metric labels.
-const UNKNOWN_MODELS_MAX: usize = 64;
+const UNKNOWN_MODELS_MAX: u64 = 64;
 
 /// Time of the next try, and order of arrival.
 type Position = (u64, u64);
@@ -24,8 +27,12 @@ pub(super) struct Waitlist(Mutex<Entries>);
 struct Entries {
     timers: BTreeMap<Position, Waker>,
     arrivals: u64,
+    shares: Shares,
     /// Requests that wait for a cold start. Entries are never 0.
     demand: BTreeMap<ModelName, usize>,
+    /// The unknown models among them, each with the client that has asked for it first.
+    unknown: BTreeMap<ModelName, u64>,
+    unknown_shares: Shares,
 }
 
 /// A request that waits until a time. It leaves the list when this is dropped.
@@ -33,6 +40,7 @@ struct Entries {
 pub(super) struct Timer {
     list: Arc<Waitlist>,
     position: Position,
+    client: u64,
 }
 
 /// Counts a request as demand for a model without workers, until it is dropped.
@@ -43,10 +51,15 @@ pub(super) struct Demand {
 }
 
 impl Waitlist {
-    /// Starts a timer, unless `len_max` requests wait.
-    pub(super) fn timer(self: &Arc<Self>, until_us: u64, len_max: usize) -> Option<Timer> {
+    /// Starts a timer, unless the client has used its share of the places.
+    pub(super) fn timer(
+        self: &Arc<Self>,
+        client: Client,
+        until_us: u64,
+        places: Limit,
+    ) -> Option<Timer> {
         let mut entries = self.0.lock();
-        if entries.timers.len() >= len_max {
+        if !entries.shares.take(client.id, 1, places) {
             return None;
         }
         entries.arrivals += 1;
@@ -55,16 +68,29 @@ impl Waitlist {
         Some(Timer {
             list: Arc::clone(self),
             position,
+            client: client.id,
         })
     }
 
-    /// Counts a request for a model, unless the model is unknown and requests wait for too many others.
-    pub(super) fn demand(self: &Arc<Self>, model: ModelName, is_known: bool) -> Option<Demand> {
-        let demand = &mut self.0.lock().demand;
-        if !is_known && demand.len() >= UNKNOWN_MODELS_MAX && !demand.contains_key(&model) {
-            return None;
+    /// Counts a request for a model, unless the model is unknown and its client waits for too many others.
+    pub(super) fn demand(
+        self: &Arc<Self>,
+        model: ModelName,
+        is_known: bool,
+        (client, is_shared): (Client, bool),
+    ) -> Option<Demand> {
+        let entries = &mut *self.0.lock();
+        if !is_known && !entries.demand.contains_key(&model) {
+            let amount = UNKNOWN_MODELS_MAX;
+            if !entries
+                .unknown_shares
+                .take(client.id, 1, Limit { amount, is_shared })
+            {
+                return None;
+            }
+            entries.unknown.insert(model.clone(), client.id);
         }
-        *demand.entry(model.clone()).or_default() += 1;
+        *entries.demand.entry(model.clone()).or_default() += 1;
         Some(Demand {
             list: Arc::clone(self),
             model,
@@ -99,16 +125,23 @@ impl Timer {
 
 impl Drop for Timer {
     fn drop(&mut self) {
-        self.list.0.lock().timers.remove(&self.position);
+        let mut entries = self.list.0.lock();
+        entries.timers.remove(&self.position);
+        entries.shares.release(self.client, 1);
     }
 }
 
 impl Drop for Demand {
     fn drop(&mut self) {
-        let demand = &mut self.list.0.lock().demand;
-        match demand.get_mut(&self.model) {
+        let entries = &mut *self.list.0.lock();
+        match entries.demand.get_mut(&self.model) {
             Some(count) if *count > 1 => *count -= 1,
-            Some(_) | None => drop(demand.remove(&self.model)),
+            Some(_) | None => {
+                entries.demand.remove(&self.model);
+                if let Some(client) = entries.unknown.remove(&self.model) {
+                    entries.unknown_shares.release(client, 1);
+                }
+            }
         }
     }
 }

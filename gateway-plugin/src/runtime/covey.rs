@@ -154,9 +154,15 @@ impl Covey {
     ///
     /// # Errors
     /// [`StartError::Worker`] if it cannot be used, for example because another worker has its ID
-    /// or URL.
+    /// or URL, or it is outside of [`Config::allowed_networks`].
     pub fn add_worker(&self, worker: WorkerSpec) -> Result<(), StartError> {
         self.registry.add(worker)
+    }
+
+    /// Returns the workers that other gateways have added, and that are outside of [`Config::allowed_networks`].
+    #[must_use]
+    pub fn refused_workers(&self) -> Vec<WorkerSpec> {
+        self.registry.refused()
     }
 
     /// Sets whether the gateways of the mesh send no new requests to a worker. It applies until its

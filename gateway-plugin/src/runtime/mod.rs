@@ -24,5 +24,6 @@ mod tests;
 
 pub use self::client::{POOL_IDLE, check_ca_bundle, http_client, is_local};
 pub use self::covey::Covey;
+pub use self::registry::NOT_ALLOWED;
 pub use self::start_error::StartError;
 pub use self::subscribers::FeedShown;

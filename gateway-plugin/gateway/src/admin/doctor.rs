@@ -133,7 +133,8 @@ pub struct DoctorReport {
 }
 
 impl DoctorReport {
-    fn of(router: &Router, config: &Config, status: &Status) -> Self {
+    fn of(gateway: &Gateway, status: &Status) -> Self {
+        let (router, config) = (gateway.router(), gateway.config());
         let roster = router.roster();
         let model = |pool: &Arc<Pool>| ModelDoctor {
             model: ModelCard::base(pool.name()).id(),
@@ -156,8 +157,9 @@ impl DoctorReport {
                 .into_iter()
                 .chain(other_blocks)
                 .chain(config.warnings())
+                .chain(gateway.refused_workers())
                 .collect(),
-            models_without_workers: without_workers(config, roster.models()),
+            models_without_workers: without_workers(&config, roster.models()),
             models: roster.models().pools().map(model).collect(),
             checks: roster.models().pools().flat_map(CheckDoctor::all).collect(),
             workers: roster
@@ -245,9 +247,5 @@ impl WorkerDoctor {
 
 pub(super) async fn serve(State(gateway): State<Arc<Gateway>>) -> Json<DoctorReport> {
     let status = gateway.status().await;
-    Json(DoctorReport::of(
-        gateway.router(),
-        &gateway.config(),
-        &status,
-    ))
+    Json(DoctorReport::of(&gateway, &status))
 }

@@ -1,6 +1,6 @@
-//! Protects requests that change something, against other users of the network and against web pages of other sites.
+//! Protects the admin port against other users of the network and against web pages of other sites.
 //!
-//! Reading is not restricted: the admin port belongs into a private network.
+//! Changes need the token. Reading needs only a known host name: the admin port belongs into a private network.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -21,20 +21,29 @@ pub(super) async fn protect(
     next: Next,
 ) -> Response {
     let is_reading = matches!(*request.method(), Method::GET | Method::HEAD);
-    match check(&gateway.config(), request.headers()) {
-        Err((status, reason)) if !is_reading => (status, reason).into_response(),
-        Ok(()) | Err(_) => next.run(request).await,
+    match check(&gateway.config(), request.headers(), is_reading) {
+        Err(refusal) => refusal.into_response(),
+        Ok(()) => next.run(request).await,
     }
 }
 
-fn check(config: &Config, headers: &HeaderMap) -> Result<(), (StatusCode, &'static str)> {
+fn check(
+    config: &Config,
+    headers: &HeaderMap,
+    is_reading: bool,
+) -> Result<(), (StatusCode, &'static str)> {
     let text = |name: HeaderName| headers.get(name).and_then(|value| value.to_str().ok());
     let host = text(HOST).unwrap_or_default();
-    if !is_known(host, &config.admin_hosts) {
+    // Browsers always send the header, but the probes of some load balancers do not.
+    let is_probe = is_reading && !headers.contains_key(HOST);
+    if !is_probe && !is_known(host, &config.admin_hosts) {
         return Err((
             StatusCode::FORBIDDEN,
             "unknown host name: add it to the setting admin.hosts, or use an IP address\n",
         ));
+    }
+    if is_reading {
+        return Ok(());
     }
     if text(ORIGIN)
         .is_some_and(|origin| origin.split_once("://").map(|(_, from)| from) != Some(host))
@@ -44,7 +53,7 @@ fn check(config: &Config, headers: &HeaderMap) -> Result<(), (StatusCode, &'stat
             "a page of another site must not change this gateway\n",
         ));
     }
-    if config.admin_listen.ip().is_loopback() {
+    if config.admin_token.is_none() && config.admin_listen.ip().is_loopback() {
         return Ok(());
     }
     let Some(token) = &config.admin_token else {
@@ -57,7 +66,7 @@ fn check(config: &Config, headers: &HeaderMap) -> Result<(), (StatusCode, &'stat
         Some(given) if token.matches(given.as_bytes()) => Ok(()),
         _ => Err((
             StatusCode::UNAUTHORIZED,
-            "send the token: -H \"Authorization: Bearer TOKEN\"\n",
+            "the token is missing or wrong: use --token-file, or -H \"Authorization: Bearer TOKEN\"\n",
         )),
     }
 }

@@ -8,6 +8,7 @@ pub(crate) mod fleet;
 mod guard;
 pub(crate) mod printable;
 pub(crate) mod report;
+pub(crate) mod server;
 mod state;
 mod workers;
 

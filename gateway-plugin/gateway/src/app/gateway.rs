@@ -9,20 +9,21 @@ use std::time::{Duration, Instant};
 use arc_swap::ArcSwap;
 use axum::http::HeaderMap;
 use covey::fleet::Ineligible;
+use covey::runtime::NOT_ALLOWED;
 use covey::{Api, Covey, Router, Worker};
 use covey_mesh::net::Mesh;
 use covey_mesh::status::{Phase, Status};
 use parking_lot::Mutex;
-use tokio::sync::{Notify, Semaphore};
+use tokio::sync::Notify;
 use tokio::time::timeout;
 
 use super::clock::unix_ms;
 use crate::config::{Config, ConfigError, Found};
+use crate::http::budgets::Budgets;
 use crate::http::keys::{KeyUsage, Keys};
 use crate::http::request_id::{RequestId, RequestIds};
 use crate::http::routes::Route;
-use crate::http::upload::Budget;
-use crate::proxy::request::Encoding;
+use crate::proxy::readers::Readers;
 use crate::proxy::upstream::Upstream;
 use crate::status::warnings;
 use crate::telemetry::counters::Counters;
@@ -85,13 +86,11 @@ pub struct Gateway {
     /// Notified when they have changed.
     pub(crate) found_changed: Notify,
     pub(crate) keys: ArcSwap<Keys>,
-    pub(crate) connections: ArcSwap<Semaphore>,
-    pub(crate) body_memory: ArcSwap<Budget>,
+    pub(crate) budgets: Budgets,
     covey: Arc<Covey>,
     counters: Arc<Counters>,
     upstream: Upstream,
-
-    encoding: Encoding,
+    readers: Readers,
     decisions: Decisions,
     request_ids: RequestIds,
     draining: AtomicBool,
@@ -114,10 +113,8 @@ impl Gateway {
             upstream: Upstream::new(config.covey.connect_timeout),
             covey,
             keys: ArcSwap::from_pointee(Keys::new(&config.keys, &Keys::default())),
-            connections: ArcSwap::from_pointee(Semaphore::new(config.limits.connections)),
-            body_memory: ArcSwap::from_pointee(Budget::new(config.limits.body_memory)),
-
-            encoding: Encoding::default(),
+            budgets: Budgets::new(&config),
+            readers: Readers::default(),
             decisions: Decisions::new(config.decisions),
             request_ids: RequestIds::new(seed),
             draining: AtomicBool::new(false),
@@ -204,9 +201,8 @@ impl Gateway {
         self.started_unix
     }
 
-    /// Limit of prompts that are encoded at the same time.
-    pub(crate) const fn encoding(&self) -> &Encoding {
-        &self.encoding
+    pub(crate) const fn readers(&self) -> &Readers {
+        &self.readers
     }
 
     /// Returns the last decisions.
@@ -249,9 +245,21 @@ impl Gateway {
         let warnings = down
             .into_iter()
             .chain(disputed)
+            .chain(self.refused_workers())
             .chain(warnings(&self.mesh().status()));
         let lines: String = warnings.map(|text| format!("warning: {text}\n")).collect();
         (readiness, format!("{}\n{lines}", readiness.reason()))
+    }
+
+    /// Returns a warning for each worker that another gateway has added and that this one must not use.
+    pub(crate) fn refused_workers(&self) -> impl Iterator<Item = String> {
+        let refused = self.covey.refused_workers().into_iter();
+        refused.map(|spec| {
+            format!(
+                "the added worker {} at {} is not used: {NOT_ALLOWED}",
+                spec.id, spec.url
+            )
+        })
     }
 
     /// Returns whether clients can use this gateway. After the replica was clean once, its temporary gaps do not matter here: they are

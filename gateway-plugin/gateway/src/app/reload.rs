@@ -4,13 +4,11 @@
 
 use std::sync::Arc;
 
-use tokio::sync::Semaphore;
 use tracing::{info, warn};
 
 use super::gateway::Gateway;
 use crate::config::{Config, ConfigError};
 use crate::http::keys::Keys;
-use crate::http::upload::Budget;
 
 impl Gateway {
     /// Reads the configuration again and applies it. Returns the settings that differ and need a restart. This may read large files.
@@ -44,15 +42,7 @@ impl Gateway {
         reconfigured.map_err(|error| ConfigError::new("configuration", error))?;
         self.keys
             .store(Arc::new(Keys::new(&new.keys, &self.keys.load())));
-        // Connections and bodies that exist keep their share of the old limit.
-        if old.limits.connections != new.limits.connections {
-            self.connections
-                .store(Arc::new(Semaphore::new(new.limits.connections)));
-        }
-        if old.limits.body_memory != new.limits.body_memory {
-            self.body_memory
-                .store(Arc::new(Budget::new(new.limits.body_memory)));
-        }
+        self.budgets.configure(&new);
         self.config.store(Arc::new(Config {
             listen: old.listen,
             admin_listen: old.admin_listen,

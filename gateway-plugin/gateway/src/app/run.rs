@@ -7,8 +7,6 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use axum::Router;
-use axum::serve::ListenerExt;
 use covey::{Covey, StartError};
 use covey_mesh::net::StartError as MeshError;
 use tokio::net::TcpListener;
@@ -82,7 +80,7 @@ pub struct Running {
     stop: watch::Sender<bool>,
     stop_admin: watch::Sender<bool>,
     clients: JoinHandle<()>,
-    admin: JoinHandle<io::Result<()>>,
+    admin: JoinHandle<()>,
     watchers: JoinSet<()>,
 }
 
@@ -147,11 +145,12 @@ pub async fn start(config: Config, source: ConfigSource) -> Result<Running, RunE
             Port::Health,
         ));
     }
-    let admin = serve(
+    let admin = tokio::spawn(admin::server::serve(
         admin_listener,
+        gateway.budgets.operator_connections(),
         admin::router(Arc::clone(&gateway), &history, hooks),
-        &stop_admin,
-    );
+        stop_admin.subscribe(),
+    ));
     Ok(Running {
         gateway,
         history,
@@ -174,26 +173,6 @@ async fn bind(setting: &'static str, address: SocketAddr) -> Result<TcpListener,
             address,
             error,
         })
-}
-
-fn serve(
-    listener: TcpListener,
-    router: Router,
-    stop: &watch::Sender<bool>,
-) -> JoinHandle<io::Result<()>> {
-    let mut stopped = stop.subscribe();
-    let listener = listener.tap_io(|stream| {
-        // Without it, the pieces of a stream wait for acknowledgements. A failure only costs latency.
-        let _ = stream.set_nodelay(true);
-    });
-    tokio::spawn(async move {
-        let until = async move {
-            let _ = stopped.wait_for(|stopped| *stopped).await;
-        };
-        axum::serve(listener, router)
-            .with_graceful_shutdown(until)
-            .await
-    })
 }
 
 impl Running {

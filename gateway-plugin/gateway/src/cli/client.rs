@@ -113,7 +113,9 @@ impl AdminClient {
                 .map_err(|error| self.not_a_gateway(&error.to_string()));
         }
         let reason = String::from_utf8_lossy(&body);
-        if status == StatusCode::SERVICE_UNAVAILABLE || reason.starts_with(NO_DECISION) {
+        if [StatusCode::SERVICE_UNAVAILABLE, StatusCode::FORBIDDEN].contains(&status)
+            || reason.starts_with(NO_DECISION)
+        {
             return Err(ToolError(format!(
                 "the gateway at {} replied: {}",
                 self.admin,

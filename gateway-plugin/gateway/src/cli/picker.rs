@@ -52,6 +52,10 @@ pub struct PickerArgs {
         value_name = "PORT"
     )]
     pub endpoint_target_ports: Vec<u16>,
+    /// Let clients use any path, and select workers with the header `test-epp-endpoint-selection`. Only for the
+    /// extension's conformance tests.
+    #[arg(long, help_heading = "Extension")]
+    pub conformance_testing: bool,
     /// Accepted for compatibility: health checks are always on.
     #[arg(long, hide = true, action = ArgAction::Set, num_args = 0..=1, default_missing_value = "true", value_name = "BOOL")]
     pub health_checking: Option<bool>,
@@ -116,8 +120,10 @@ impl PickerArgs {
                 }));
         }
         let health = SocketAddr::new(settings.listen.ip(), self.grpc_health_port);
-        self.gateway
-            .config(&settings)?
-            .into_picker(health, !self.secure_serving)
+        let config = Config {
+            conformance_testing: self.conformance_testing,
+            ..self.gateway.config(&settings)?
+        };
+        config.into_picker(health, !self.secure_serving)
     }
 }

@@ -20,12 +20,12 @@ mod traces;
 mod workers;
 
 use std::collections::BTreeMap;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 use std::sync::Arc;
 
 use axum::http::{HeaderName, HeaderValue};
-use covey::Transfer;
+use covey::{IpNet, Transfer};
 use covey_crdt::hash::HashKey;
 use covey_crdt::id::ModelName;
 use covey_crdt::limits::BLOCK_UNITS_MAX;
@@ -90,6 +90,8 @@ pub struct Config {
     pub protocol: ClientProtocol,
     /// Whether operators can break the mesh thread. For tests.
     pub test_hooks: bool,
+    /// Whether the clients of a picker can use any path and select their workers. For the extension's conformance tests.
+    pub conformance_testing: bool,
 }
 
 /// Protocol of the port for clients.
@@ -184,6 +186,7 @@ impl Config {
             traces: Traces::parse(&settings.traces)?,
             protocol: ClientProtocol::Gateway,
             test_hooks: false,
+            conformance_testing: false,
         })
     }
 
@@ -382,6 +385,13 @@ fn library(settings: &Settings, list: &WorkerList) -> Result<covey::Config, Conf
             Transfer::Sglang => 0,
         },
         waiting_max: usize::try_from(limits.requests).unwrap_or(usize::MAX),
+        has_several_clients: settings.keys.len() > 1,
+        queue_timeout: limits.queue_timeout,
+        allowed_networks: engines
+            .allowed_networks
+            .iter()
+            .map(|text| network(text))
+            .collect::<Result<_, _>>()?,
         cold_start_timeout: limits.cold_start_timeout,
         first_token_timeout: limits.first_token_timeout,
         connect_timeout: limits.connect_timeout,
@@ -401,6 +411,14 @@ fn session_header(settings: &Settings) -> Result<Option<HeaderName>, ConfigError
             )
         }),
     }
+}
+
+fn network(text: &str) -> Result<IpNet, ConfigError> {
+    let single = |_| text.parse::<IpAddr>().map(IpNet::from);
+    text.parse().or_else(single).map_err(|_| {
+        let problem = format!("{text:?} is not a network; write for example 10.0.0.0/8");
+        ConfigError::new("engines.allowed_networks", problem)
+    })
 }
 
 fn allowed_path(path: &str) -> Result<String, ConfigError> {

@@ -7,10 +7,13 @@ use std::path::Path;
 use std::sync::Arc;
 
 use axum::http::HeaderValue;
+use covey::Client;
 use ring::digest::{Digest, SHA256, digest};
+use ring::hmac;
 use rustls::ServerConfig;
 use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
+use xxhash_rust::xxh3::xxh3_64;
 
 use super::error::ConfigError;
 use super::settings::{KeySettings, TlsSettings};
@@ -23,14 +26,20 @@ const BYTES_MIN: usize = 16;
 pub struct Secret(Digest);
 
 impl Secret {
-    fn new(text: &str) -> Self {
-        Self(digest(&SHA256, text.as_bytes()))
+    pub(crate) fn new(text: impl AsRef<[u8]>) -> Self {
+        Self(digest(&SHA256, text.as_ref()))
     }
 
     /// Returns whether the text is the secret.
     #[must_use]
     pub fn matches(&self, text: &[u8]) -> bool {
-        digest(&SHA256, text).as_ref() == self.0.as_ref()
+        *self == Self::new(text)
+    }
+}
+
+impl PartialEq for Secret {
+    fn eq(&self, other: &Self) -> bool {
+        self.0.as_ref() == other.0.as_ref()
     }
 }
 
@@ -51,6 +60,32 @@ pub struct ApiKey {
     pub requests_max: u64,
     /// Maximum number of requests in a minute.
     pub requests_per_minute: Option<u32>,
+    /// The most urgent priority that its requests can claim, and their default.
+    pub priority: i32,
+    /// Whether its requests use no cached blocks of other keys, and others none of its blocks.
+    pub is_isolated: bool,
+}
+
+impl ApiKey {
+    /// Returns the client for the router. The name identifies it, so a new secret keeps its stored responses.
+    #[must_use]
+    pub fn client(&self) -> Client {
+        Client {
+            id: xxh3_64(self.name.as_bytes()),
+            priority_min: self.priority,
+        }
+    }
+
+    /// Returns the cache salt of a request with the salt `own`. It is derived from the secret, so all gateways have the
+    /// same one, and other clients cannot guess it.
+    pub(crate) fn cache_salt(&self, own: Option<&[u8]>) -> String {
+        let key = hmac::Key::new(hmac::HMAC_SHA256, self.secret.0.as_ref());
+        let tag = hmac::sign(&key, own.unwrap_or_default());
+        tag.as_ref()
+            .iter()
+            .map(|byte| format!("{byte:02x}"))
+            .collect()
+    }
 }
 
 fn read(setting: &str, path: &Path) -> Result<String, ConfigError> {
@@ -95,6 +130,8 @@ pub(super) fn api_keys(given: &[KeySettings]) -> Result<Vec<ApiKey>, ConfigError
             secret: Secret::new(&text),
             requests_max: key.max_requests.unwrap_or(u64::MAX),
             requests_per_minute: key.requests_per_minute,
+            priority: key.priority,
+            is_isolated: key.isolate,
         });
     }
     Ok(keys)

@@ -172,6 +172,8 @@ impl WorkerSettings {
 pub struct EngineSettings {
     /// File with the API key that the workers require.
     pub api_key_file: Option<PathBuf>,
+    /// Networks of the workers that can be added at run time, such as `10.0.0.0/8`.
+    pub allowed_networks: Vec<String>,
     /// Cache size of each worker, in tokens. Default: the workers' metrics contain it.
     pub capacity_tokens: Option<u64>,
     /// How a prefill worker transfers KV blocks to a decode worker.
@@ -192,6 +194,7 @@ impl Default for EngineSettings {
     fn default() -> Self {
         Self {
             api_key_file: None,
+            allowed_networks: Vec::new(),
             capacity_tokens: None,
             transfer: Transfer::default(),
             prefill_tokens_min: 512,
@@ -275,6 +278,12 @@ pub struct KeySettings {
     pub max_requests: Option<u64>,
     /// Maximum number of requests in a minute.
     pub requests_per_minute: Option<u32>,
+    /// The most urgent priority that its requests can claim, and their default. Lower numbers go first.
+    #[serde(default)]
+    pub priority: i32,
+    /// Whether its requests get their own cache salt.
+    #[serde(default)]
+    pub isolate: bool,
 }
 
 /// Certificate of the port for clients.
@@ -305,9 +314,18 @@ pub struct LimitSettings {
     pub connections: usize,
     /// Requests in flight, including those that wait for a worker.
     pub requests: u64,
-    /// Memory for request bodies.
+    /// Memory for request bodies, and for responses that clients have not read yet.
     #[serde(deserialize_with = "bytes")]
     pub body_memory: u64,
+    /// Size of one request body.
+    #[serde(deserialize_with = "bytes")]
+    pub body_size: u64,
+    /// Time for which a request waits while all engines are full.
+    #[serde(deserialize_with = "duration")]
+    pub queue_timeout: Duration,
+    /// Time for which a client can read nothing of its response.
+    #[serde(deserialize_with = "duration")]
+    pub send_timeout: Duration,
     /// Time for connecting to a worker.
     #[serde(deserialize_with = "duration")]
     pub connect_timeout: Duration,
@@ -337,6 +355,9 @@ impl Default for LimitSettings {
             connections: 10_000,
             requests: 10_000,
             body_memory: 1 << 30,
+            body_size: 128 << 20,
+            queue_timeout: Duration::from_secs(600),
+            send_timeout: Duration::from_secs(60),
             connect_timeout: Duration::from_secs(2),
             first_token_timeout: None,
             cold_start_timeout: Duration::ZERO,

@@ -21,7 +21,7 @@ use super::{assets, plain};
 
 /// The pages can only load files from this port.
 const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self' data:; connect-src 'self'; \
-                      base-uri 'none'; snapshot-ancestors 'none'; form-action 'none'";
+                      base-uri 'none'; frame-ancestors 'none'; form-action 'none'";
 
 /// Response of `/api/info`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -24,9 +24,11 @@ use tokio::sync::{Notify, watch};
 use tokio::time::timeout;
 use tracing::debug;
 
+use super::connections::Slot;
 use crate::app::gateway::Gateway;
 use crate::proxy::body::{ClientBody, Response};
 use crate::proxy::forward;
+use crate::proxy::relay::supervised;
 use crate::proxy::tunnel::Tunnel;
 
 /// Time in which a client must send the head of its next request. It is longer than the idle time
@@ -50,6 +52,7 @@ const SEND_BUFFER_BYTES: usize = 64 << 10;
 /// State that the requests of one connection share.
 pub(super) struct ClientConnection {
     gateway: Arc<Gateway>,
+    slot: Arc<Slot>,
     streams: Streams,
     /// Notified if an HTTP/2 client should open its next connection to another gateway.
     go_away: Notify,
@@ -62,16 +65,18 @@ impl ClientConnection {
     /// request or with its WebSocket session.
     pub(super) async fn serve(
         gateway: Arc<Gateway>,
+        slot: Arc<Slot>,
         stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
         stopped: impl Future<Output = ()>,
     ) {
         let this = Arc::new(Self {
             gateway,
+            slot,
             streams: Streams::default(),
             go_away: Notify::new(),
             tunnel: Mutex::new(None),
         });
-        this.serve_requests(stream, stopped).await;
+        supervised(this.serve_requests(stream, stopped)).await;
         // In this task, the session counts against `limits.connections` and is part of the drain.
         let tunnel = this.tunnel.lock().take();
         if let Some(tunnel) = tunnel {
@@ -116,10 +121,13 @@ impl ClientConnection {
         if !is_http2 {
             self.streams.disable_timeout();
         }
-        let mut response = forward::handle(Arc::clone(&self.gateway), request).await;
+        let mut response = forward::handle(Arc::clone(&self.gateway), &self.slot, request).await;
         if is_http2 && is_head {
             // hyper omits the body only with HTTP/1.1.
             *response.body_mut() = ClientBody::Whole(None);
+        }
+        if let ClientBody::Relay(relay) = response.body() {
+            relay.start_sending();
         }
         if let Some(tunnel) = response.body_mut().take_tunnel() {
             *self.tunnel.lock() = Some(tunnel);
@@ -184,7 +192,7 @@ impl<F: Future<Output = ()> + Send + 'static> Executor<F> for Streams {
         let guard = OpenStream(self.clone());
         tokio::spawn(async move {
             let _guard = guard;
-            stream.await;
+            supervised(stream).await;
         });
     }
 }

@@ -31,7 +31,7 @@ pub enum Fault {
     InvalidKey,
     /// The API key has reached one of its limits.
     KeyLimit,
-    /// The gateway has too many requests in flight.
+    /// The gateway has no room for the request or its body, in total or in the share of the key.
     Overloaded,
     /// No worker could be reached. Nothing was sent, so the client can retry.
     NoWorker,
@@ -55,6 +55,20 @@ pub enum Fault {
     FirstTokenTimeout,
     /// The path and query are too long for a URI at the worker.
     UriTooLong,
+    /// The request body exceeds `limits.body_size`. Fault: the client.
+    BodyTooLarge,
+    /// The gateway has to edit the body, and cannot read it. Fault: the client.
+    BodyUnreadable,
+    /// The body has a field that clients must not set, in a place where the gateway cannot remove it.
+    ForbiddenField,
+    /// The key is isolated, and the engine would ignore its salt. Or a WebSocket would evade the rules of a key.
+    NotIsolated,
+    /// The request has waited for `limits.queue_timeout`.
+    QueueTimeout,
+    /// The key has not created the stored response that the request names.
+    ResponseNotFound,
+    /// The client has not read its response for `limits.send_timeout`, or there is no memory for the unread part.
+    SlowClient,
 }
 
 impl Fault {
@@ -68,16 +82,20 @@ impl Fault {
     #[must_use]
     pub const fn status(self) -> StatusCode {
         match self {
-            Self::BodyIncomplete => StatusCode::REQUEST_TIMEOUT,
+            Self::BodyIncomplete | Self::SlowClient => StatusCode::REQUEST_TIMEOUT,
             Self::InvalidKey => StatusCode::UNAUTHORIZED,
-            Self::KeyLimit | Self::Overloaded => StatusCode::TOO_MANY_REQUESTS,
+            Self::KeyLimit | Self::Overloaded | Self::QueueTimeout => StatusCode::TOO_MANY_REQUESTS,
             Self::NoWorker | Self::Resources | Self::Connect | Self::Busy | Self::Transfer => {
                 StatusCode::SERVICE_UNAVAILABLE
             }
             Self::Broken => StatusCode::BAD_GATEWAY,
             Self::Silent | Self::FirstTokenTimeout => StatusCode::GATEWAY_TIMEOUT,
-            Self::ModelNotFound => StatusCode::NOT_FOUND,
-            Self::ContextLengthExceeded => StatusCode::BAD_REQUEST,
+            Self::ModelNotFound | Self::ResponseNotFound => StatusCode::NOT_FOUND,
+            Self::ContextLengthExceeded | Self::BodyUnreadable | Self::ForbiddenField => {
+                StatusCode::BAD_REQUEST
+            }
+            Self::BodyTooLarge => StatusCode::PAYLOAD_TOO_LARGE,
+            Self::NotIsolated => StatusCode::FORBIDDEN,
             Self::UriTooLong => StatusCode::URI_TOO_LONG,
         }
     }
@@ -88,8 +106,14 @@ impl Fault {
             | Self::InvalidKey
             | Self::ModelNotFound
             | Self::ContextLengthExceeded
-            | Self::UriTooLong => "invalid_request_error",
-            Self::KeyLimit | Self::Overloaded => "rate_limit_error",
+            | Self::UriTooLong
+            | Self::BodyTooLarge
+            | Self::BodyUnreadable
+            | Self::ForbiddenField
+            | Self::NotIsolated
+            | Self::ResponseNotFound
+            | Self::SlowClient => "invalid_request_error",
+            Self::KeyLimit | Self::Overloaded | Self::QueueTimeout => "rate_limit_error",
             Self::NoWorker | Self::Resources | Self::Connect | Self::Busy | Self::Transfer => {
                 "service_unavailable"
             }
@@ -102,7 +126,7 @@ impl Fault {
             Self::BodyIncomplete => "The request body did not arrive completely.",
             Self::InvalidKey => "The API key is missing or invalid.",
             Self::KeyLimit => "The API key has reached its limit of requests. Retry later.",
-            Self::Overloaded => "The gateway has too many requests in flight. Retry later.",
+            Self::Overloaded => "The gateway, or the API key's share of it, has no room for this request or its body. Retry later.",
             Self::NoWorker | Self::Connect | Self::Busy | Self::Transfer => {
                 "No worker can be reached. Retry later."
             }
@@ -110,6 +134,21 @@ impl Fault {
             Self::ContextLengthExceeded => "The prompt exceeds the model's maximum context length.",
             Self::FirstTokenTimeout => "The worker did not generate the first token in time.",
             Self::UriTooLong => "The path and query of the request are too long.",
+            Self::BodyTooLarge => {
+                "The request body is larger than the gateway allows (limits.body_size)."
+            }
+            Self::BodyUnreadable => {
+                "The request body must be one JSON object in UTF-8 with at most 1,024 fields, without compression."
+            }
+            Self::ForbiddenField => {
+                "A nested object has a field that only the gateway may set: a transfer, `rid` or `priority`."
+            }
+            Self::NotIsolated => {
+                "The gateway cannot keep this request apart from those of other API keys. Use chat completions over HTTP."
+            }
+            Self::QueueTimeout => "The request has waited too long for a free worker. Retry later.",
+            Self::ResponseNotFound => "The response does not exist.",
+            Self::SlowClient => "The client has not read the response in time.",
             Self::Resources => "The gateway is out of resources. Retry later.",
             Self::Broken => {
                 "The connection to the worker broke before it answered. It may have processed the request."
@@ -130,6 +169,8 @@ impl From<&Rejection> for Fault {
             Rejection::UnknownModel { .. } => Self::ModelNotFound,
             Rejection::TooLong { .. } => Self::ContextLengthExceeded,
             Rejection::QueueFull => Self::Overloaded,
+            Rejection::QueueTimeout => Self::QueueTimeout,
+            Rejection::UnknownResponse => Self::ResponseNotFound,
             Rejection::NoWorker(_) => Self::NoWorker,
         }
     }

@@ -27,7 +27,7 @@ pub(crate) const DATA_PARALLEL_RANK: HeaderName = HeaderName::from_static("x-dat
 pub(crate) const REQUEST_ID: HeaderName = HeaderName::from_static("x-request-id");
 
 /// Priority of a request, as vLLM reads it: lower numbers first.
-const PRIORITY: HeaderName = HeaderName::from_static("x-vllm-priority");
+pub(crate) const PRIORITY: HeaderName = HeaderName::from_static("x-vllm-priority");
 
 const HOP_BY_HOP: [HeaderName; 9] = [
     CONNECTION,

@@ -9,11 +9,10 @@ use std::time::Instant;
 use axum::http::HeaderMap;
 use axum::http::header::AUTHORIZATION;
 use parking_lot::Mutex;
-use xxhash_rust::xxh3::xxh3_64;
 
 use super::fault::Fault;
 use super::headers::API_KEY;
-use crate::config::ApiKey;
+use crate::config::{ApiKey, Secret};
 use crate::telemetry::tokens::TokenCounts;
 
 /// Use of a key since the gateway started.
@@ -49,24 +48,20 @@ impl KeyUsage {
 
 /// A request in flight with a key.
 #[derive(Debug)]
-pub(crate) struct KeyGuard(Arc<KeyUsage>);
-
-impl KeyGuard {
-    /// Returns a number that differs between keys.
-    pub(crate) fn client(&self) -> u64 {
-        xxh3_64(self.0.name.as_bytes())
-    }
+pub(crate) struct KeyGuard {
+    pub(crate) key: Arc<ApiKey>,
+    usage: Arc<KeyUsage>,
 }
 
 impl Drop for KeyGuard {
     fn drop(&mut self) {
-        self.0.in_flight.fetch_sub(1, Ordering::Relaxed);
+        self.usage.in_flight.fetch_sub(1, Ordering::Relaxed);
     }
 }
 
 /// The keys of the configuration.
 #[derive(Debug, Default)]
-pub(crate) struct Keys(Vec<(ApiKey, Arc<KeyUsage>)>);
+pub(crate) struct Keys(Vec<(Arc<ApiKey>, Arc<KeyUsage>)>);
 
 impl Keys {
     /// Creates the keys of a configuration. Keys that existed before keep their counters.
@@ -75,7 +70,11 @@ impl Keys {
             let known = previous.0.iter().find(|(known, _)| known.name == key.name);
             known.map_or_else(|| Arc::new(new_usage(key)), |(_, usage)| Arc::clone(usage))
         };
-        Self(keys.iter().map(|key| (key.clone(), usage(key))).collect())
+        Self(
+            keys.iter()
+                .map(|key| (Arc::new(key.clone()), usage(key)))
+                .collect(),
+        )
     }
 
     pub(crate) fn usage(&self) -> impl Iterator<Item = &Arc<KeyUsage>> {
@@ -87,9 +86,9 @@ impl Keys {
         self.find(headers).map(|(_, usage)| usage)
     }
 
-    fn find(&self, headers: &HeaderMap) -> Option<&(ApiKey, Arc<KeyUsage>)> {
-        let given = presented(headers)?;
-        self.0.iter().find(|(key, _)| key.secret.matches(given))
+    fn find(&self, headers: &HeaderMap) -> Option<&(Arc<ApiKey>, Arc<KeyUsage>)> {
+        let given = Secret::new(presented(headers)?);
+        self.0.iter().find(|(key, _)| key.secret == given)
     }
 
     /// Returns the guard of a request, or `None` if no key is configured.
@@ -102,7 +101,10 @@ impl Keys {
         }
         let (key, usage) = self.find(headers).ok_or(Fault::InvalidKey)?;
         usage.in_flight.fetch_add(1, Ordering::Relaxed);
-        let guard = KeyGuard(Arc::clone(usage));
+        let guard = KeyGuard {
+            key: Arc::clone(key),
+            usage: Arc::clone(usage),
+        };
         let is_allowed = usage.in_flight.load(Ordering::Relaxed) <= key.requests_max
             && key
                 .requests_per_minute

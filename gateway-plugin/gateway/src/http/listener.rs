@@ -5,24 +5,29 @@
 //!
 //! Not here: handling requests (`proxy`, `picker`, `indexer`). Upholds I9: connections are bounded.
 
+use std::io;
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
+use covey::Client;
 use hyper::server::conn::http2;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use tokio::io::{AsyncRead, AsyncWrite};
-use tokio::net::TcpListener;
+use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 use tokio_rustls::TlsAcceptor;
 use tracing::{debug, warn};
 
+use super::budget::Budget;
 use super::client_connection::ClientConnection;
+use super::connections::{Connections, Slot};
 use super::port::Port;
 use crate::app::gateway::Gateway;
+use crate::telemetry::log_limit::LogLimit;
 use crate::{indexer, picker};
 
 /// Time for a TLS handshake.
@@ -37,61 +42,101 @@ const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
 pub(crate) async fn serve(
     listener: TcpListener,
     gateway: Arc<Gateway>,
-    mut stopped: watch::Receiver<bool>,
+    stopped: watch::Receiver<bool>,
     port: Port,
 ) {
-    let mut connections = JoinSet::new();
+    let budget = match port {
+        Port::Clients | Port::Envoy | Port::Router => gateway.budgets.connections.clone(),
+        Port::Health => gateway.budgets.operator_connections(),
+    };
+    let serve = |stream, slot| secure(Arc::clone(&gateway), (stream, slot), stopped.clone(), port);
+    accept(listener, budget, stopped.clone(), serve).await;
+}
+
+/// Runs `serve` for each connection within the limit of `budget`. It ends as [`serve`] does.
+pub(crate) async fn accept<F: Future<Output = ()> + Send + 'static>(
+    listener: TcpListener,
+    budget: Budget,
+    mut stopped: watch::Receiver<bool>,
+    serve: impl Fn(TcpStream, Arc<Slot>) -> F,
+) {
+    let (connections, mut tasks) = (Connections::new(budget), JoinSet::new());
     loop {
-        let accepted = async {
-            let permit = gateway.connections.load_full().acquire_owned().await;
-            (listener.accept().await, permit)
+        let admitted = async {
+            let (stream, _) = listener.accept().await?;
+            io::Result::Ok((stream, Arc::new(connections.admit().await)))
         };
-        let (accepted, permit) = tokio::select! {
-            accepted = accepted => accepted,
+        let admitted = tokio::select! {
+            admitted = admitted => admitted,
             _ = stopped.wait_for(|stopped| *stopped) => break,
         };
-        let stream = match accepted {
-            Ok((stream, _)) => stream,
+        let (stream, slot) = match admitted {
+            Ok(admitted) => admitted,
             Err(error) => {
-                warn!("cannot accept a connection: {error}");
+                static LINES: LogLimit = LogLimit::new();
+                if LINES.allows() {
+                    warn!("cannot accept a connection: {error}");
+                }
                 sleep(ACCEPT_PAUSE).await;
                 continue;
             }
         };
         // Without it, the pieces of a stream wait for acknowledgements. A failure only costs latency.
         let _ = stream.set_nodelay(true);
-        while connections.try_join_next().is_some() {}
-        let (gateway, stopped) = (Arc::clone(&gateway), stopped.clone());
-        connections.spawn(async move {
-            let _permit = permit;
-            if port != Port::Clients && timeout(HANDSHAKE_TIMEOUT, stream.readable()).await.is_err()
-            {
-                return;
-            }
-            match gateway
-                .config()
-                .tls
-                .clone()
-                .filter(|_| port != Port::Health)
-            {
-                None => connected(gateway, stream, stopped, port).await,
-                Some(tls) => {
-                    match timeout(HANDSHAKE_TIMEOUT, TlsAcceptor::from(tls).accept(stream)).await {
-                        Ok(Ok(stream)) => connected(gateway, stream, stopped, port).await,
-                        Ok(Err(error)) => debug!("a TLS handshake failed: {error}"),
-                        Err(_) => debug!("a TLS handshake took too long"),
-                    }
-                }
-            }
-        });
+        while tasks.try_join_next().is_some() {}
+        // Boxed, because each level of futures that takes it as an argument would have a copy.
+        let connection = Box::pin(serve(stream, Arc::clone(&slot)));
+        tasks.spawn(async move { slot.run(connection).await });
     }
     drop(listener);
-    while connections.join_next().await.is_some() {}
+    while tasks.join_next().await.is_some() {}
+}
+
+/// Makes the system close a connection whose peer takes no data for this time. That also ends WebSocket sessions, and
+/// responses that the gateway has written completely.
+pub(crate) fn set_send_timeout(stream: &TcpStream, timeout: Duration) {
+    // A failure leaves the timeout of responses in `relay`.
+    #[cfg(target_os = "linux")]
+    let _ = socket2::SockRef::from(stream).set_tcp_user_timeout(Some(timeout));
+    #[cfg(not(target_os = "linux"))]
+    let _ = (stream, timeout);
+}
+
+/// Completes the TLS handshake, if the port has one, and serves the connection.
+async fn secure(
+    gateway: Arc<Gateway>,
+    (stream, slot): (TcpStream, Arc<Slot>),
+    stopped: watch::Receiver<bool>,
+    port: Port,
+) {
+    if port == Port::Clients {
+        // Later than the timeout of a response, which is counted.
+        set_send_timeout(
+            &stream,
+            gateway.config().limits.send_timeout.saturating_mul(2),
+        );
+    } else if timeout(HANDSHAKE_TIMEOUT, stream.readable()).await.is_err() {
+        return;
+    }
+    let Some(tls) = gateway
+        .config()
+        .tls
+        .clone()
+        .filter(|_| port != Port::Health)
+    else {
+        return connected(gateway, slot, stream, stopped, port).await;
+    };
+    match timeout(HANDSHAKE_TIMEOUT, TlsAcceptor::from(tls).accept(stream)).await {
+        Ok(Ok(stream)) => connected(gateway, slot, stream, stopped, port).await,
+        Ok(Err(error)) => debug!("a TLS handshake failed: {error}"),
+        Err(_) => debug!("a TLS handshake took too long"),
+    }
 }
 
 /// Serves the requests of a connection until it ends.
 async fn connected(
     gateway: Arc<Gateway>,
+    slot: Arc<Slot>,
     stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
     mut stopped: watch::Receiver<bool>,
     port: Port,
@@ -100,9 +145,11 @@ async fn connected(
         let _ = stopped.wait_for(|stopped| *stopped).await;
     };
     if port == Port::Clients {
-        return ClientConnection::serve(gateway, stream, stopped).await;
+        return ClientConnection::serve(gateway, slot, stream, stopped).await;
     }
     let service = service_fn(move |request| {
+        // These ports have no keys, so any call is valid.
+        slot.protect(Client::ANONYMOUS.id);
         let gateway = Arc::clone(&gateway);
         async move {
             match port {

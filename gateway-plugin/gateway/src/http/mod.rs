@@ -1,6 +1,9 @@
 //! The parts of HTTP that the front ends share: listeners, TLS, API keys, limits, headers, paths and errors.
 
+pub(crate) mod budget;
+pub(crate) mod budgets;
 mod client_connection;
+pub(crate) mod connections;
 pub(crate) mod fault;
 pub(crate) mod headers;
 pub(crate) mod keys;

@@ -1,43 +1,132 @@
 //! Paths that clients can use.
 //!
-//! The gateway forwards inference, tokenizer and information paths. It does not forward paths that administer an engine
-//! (sleep, weights, adapters, profiling), unless the operator allows them.
+//! The gateway forwards the listed paths for inference, tokenizers and information, and those that the operator allows.
+//! It compares them after decoding, as engines do.
 //!
 //! Not here: routes for operators (`admin`).
 
+use std::borrow::Cow;
+
+use covey::{Api, Work};
 use percent_encoding::percent_decode_str;
 
-use covey::request::Api;
+/// What the gateway knows about a path.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Endpoint {
+    pub(crate) api: Option<Api>,
+    pub(crate) work: Work,
+    pub(crate) salt: Salt,
+    /// Whether its body is a multipart form instead of JSON.
+    pub(crate) is_form: bool,
+    /// Whether its body can name a stored response.
+    pub(crate) can_continue: bool,
+}
 
-/// Paths outside of `/v1/` that vLLM and SGLang serve to clients, besides those of [`Api`]. `/server_info` and `/get_server_info` are omitted, because
-/// SGLang's response contains its API keys.
-const FORWARDED: [&str; 18] = [
-    "/classify",
-    "/detokenize",
-    "/embed",
-    "/encode",
-    "/get_model_info",
-    "/invocations",
-    "/load",
-    "/model_info",
-    "/pooling",
-    "/rerank",
-    "/score",
-    "/tokenize",
-    "/tokenizer_info",
-    "/v2/embed",
-    "/v2/models",
-    "/v2/rerank",
-    "/version",
-    "/vertex_generate",
-];
-/// Prefixes of the paths under `/v1/` that change an engine.
-const ADMINISTRATIVE: [&str; 2] = ["/v1/load_lora_adapter", "/v1/unload_lora_adapter"];
+/// Whether engines read the field `cache_salt` at a path.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Salt {
+    Read,
+    ReadByVllm,
+    Ignored,
+}
+
+impl Endpoint {
+    /// Returns the properties of a request path. One that is not listed counts as administrative.
+    pub(crate) fn of(path: &str) -> Self {
+        Self::listed(&decoded(path)).unwrap_or(Self::new(Work::Administration, Salt::Ignored))
+    }
+
+    const fn new(work: Work, salt: Salt) -> Self {
+        Self {
+            api: None,
+            work,
+            salt,
+            is_form: false,
+            can_continue: false,
+        }
+    }
+
+    /// The paths that vLLM 0.32 and SGLang 0.5.23 serve to clients, and those of OpenAI's API without shared state.
+    /// `/server_info` and `/get_server_info` are omitted, because SGLang's response contains its API keys.
+    fn listed(path: &str) -> Option<Self> {
+        let information = Self::new(Work::Information, Salt::Ignored);
+        let generation = Self::new(Work::Generation, Salt::Ignored);
+        if let Some(api) = Api::ALL.into_iter().find(|api| api.path() == path) {
+            return Some(Self {
+                api: Some(api),
+                salt: if api == Api::Messages {
+                    Salt::ReadByVllm
+                } else {
+                    Salt::Read
+                },
+                can_continue: api == Api::Responses,
+                ..generation
+            });
+        }
+        Some(match path {
+            "/v1/chat/completions/batch"
+            | "/v1/realtime"
+            | "/v1/audio/speech"
+            | "/v1/images/generations"
+            | "/vertex_generate"
+            | "/cohere/v2/chat" => generation,
+            "/v1/audio/transcriptions" | "/v1/audio/translations" | "/v1/images/edits" => Self {
+                is_form: true,
+                ..generation
+            },
+            // `/invocations` selects an API by the fields of the body.
+            "/v1/responses/compact" | "/invocations" => Self {
+                can_continue: true,
+                ..generation
+            },
+            "/v1/embeddings" | "/v1/classify" | "/v1/score" | "/v1/rerank" | "/v2/rerank"
+            | "/classify" | "/score" | "/rerank" | "/pooling" => {
+                Self::new(Work::Computation, Salt::ReadByVllm)
+            }
+            "/embed"
+            | "/v2/embed"
+            | "/encode"
+            | "/generative_scoring"
+            | "/v1/decisions"
+            | "/v1/systemone"
+            | "/v1/moderations" => Self::new(Work::Computation, Salt::Ignored),
+            "/v1/responses/render" | "/v1/responses/input_tokens" => Self {
+                can_continue: true,
+                ..information
+            },
+            "/tokenize"
+            | "/detokenize"
+            | "/v1/tokenize"
+            | "/v1/detokenize"
+            | "/tokenizer_info"
+            | "/v1/messages/count_tokens"
+            | "/v1/messages/render"
+            | "/v1/chat/completions/render"
+            | "/v1/chat/completions/derender"
+            | "/v1/completions/render"
+            | "/v1/completions/derender"
+            | "/get_model_info"
+            | "/model_info"
+            | "/v2/models"
+            | "/load"
+            | "/v1/loads"
+            | "/version"
+            | MODELS => information,
+            _ if is_plain(path)
+                && (path.starts_with(MODEL_PREFIX) || stored_response(path).is_some()) =>
+            {
+                information
+            }
+            _ => return None,
+        })
+    }
+}
 
 /// Paths with which vLLM and SGLang reset their prefix caches.
 const RESETS: [&str; 2] = ["/reset_prefix_cache", "/flush_cache"];
 /// Path of the list of models.
 const MODELS: &str = "/v1/models";
+const MODEL_PREFIX: &str = "/v1/models/";
 
 /// Handling of a path.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -69,38 +158,27 @@ impl Route {
 
 /// Returns the handling of a request path. `allowed` contains the operator's additional paths.
 pub(crate) fn of(path: &str, allowed: &[String]) -> Route {
-    // Engines decode paths, so a rule for the encoded text could be evaded.
-    let decoded = percent_decode_str(without_slash(path)).decode_utf8_lossy();
-    let path = &*decoded;
-    match path {
-        "/healthz" | "/health" | "/ping" => return Route::Healthz,
-        "/readyz" => return Route::Readyz,
-        _ => {}
-    }
-    if let Some(api) = Api::ALL.into_iter().find(|api| api.path() == path) {
-        return Route::Forward(Some(api));
-    }
-    let lowercase = path.to_ascii_lowercase();
-    let is_administrative = ADMINISTRATIVE
-        .iter()
-        .any(|prefix| lowercase.starts_with(prefix));
-    let is_inference =
-        path.starts_with("/v1/") && !is_administrative || FORWARDED.binary_search(&path).is_ok();
-    if is_plain(path) && (is_inference || allowed.iter().any(|allowed| allowed == path)) {
-        match path.strip_prefix(MODELS) {
-            Some(rest) if rest.is_empty() || rest.starts_with('/') => Route::Models,
-            _ if RESETS.contains(&path) => Route::Reset,
-            _ => Route::Forward(None),
-        }
-    } else {
-        Route::Rejected
+    let path = &*decoded(path);
+    let is_allowed = || is_plain(path) && allowed.iter().any(|allowed| allowed == path);
+    match (path, Endpoint::listed(path)) {
+        ("/healthz" | "/health" | "/ping", _) => Route::Healthz,
+        ("/readyz", _) => Route::Readyz,
+        (_, Some(_)) if path == MODELS || path.starts_with(MODEL_PREFIX) => Route::Models,
+        (_, Some(endpoint)) => Route::Forward(endpoint.api),
+        (_, None) if !is_allowed() => Route::Rejected,
+        (_, None) if RESETS.contains(&path) => Route::Reset,
+        (_, None) => Route::Forward(None),
     }
 }
 
 /// Returns the ID in the path of one model. It can contain slashes.
 pub(crate) fn model_id(path: &str) -> Option<String> {
-    let decoded = percent_decode_str(without_slash(path)).decode_utf8_lossy();
-    Some(decoded.strip_prefix(MODELS)?.strip_prefix('/')?.to_owned())
+    decoded(path).strip_prefix(MODEL_PREFIX).map(str::to_owned)
+}
+
+/// Engines decode paths, so a rule for the encoded text could be evaded.
+fn decoded(path: &str) -> Cow<'_, str> {
+    percent_decode_str(without_slash(path)).decode_utf8_lossy()
 }
 
 /// Returns whether engines, and proxies in front of them, cannot read a decoded path as another one.
@@ -119,11 +197,17 @@ fn is_plain(path: &str) -> bool {
 
 /// Returns the ID in a path of a stored response, such as `/v1/responses/ID/cancel`.
 pub(crate) fn response_id(path: &str) -> Option<String> {
-    let rest = path
-        .strip_prefix(Api::Responses.path())?
-        .strip_prefix('/')?;
-    let id = rest.split('/').next().filter(|id| !id.is_empty())?;
-    Some(percent_decode_str(id).decode_utf8_lossy().into_owned())
+    let path = decoded(path);
+    let is_other_path = Endpoint::listed(&path).is_none_or(|endpoint| endpoint.can_continue);
+    stored_response(&path)
+        .filter(|_| !is_other_path)
+        .map(str::to_owned)
+}
+
+fn stored_response(decoded: &str) -> Option<&str> {
+    let rest = decoded.strip_prefix("/v1/responses/")?;
+    let (id, action) = rest.split_once('/').unwrap_or((rest, "cancel"));
+    matches!(action, "cancel" | "input_items").then_some(id)
 }
 
 /// Removes slashes at the end. Engines answer them with a redirect to their own address.
@@ -137,7 +221,6 @@ mod tests {
 
     #[test]
     fn inference_paths_are_forwarded_and_administrative_ones_are_not() {
-        assert!(FORWARDED.is_sorted());
         let forwarded = [
             "/v1/responses/resp_1",
             "/v1/responses/resp_1/cancel",
@@ -166,6 +249,8 @@ mod tests {
             "/v1//load_lora_adapter",
             "/v1/./load_lora_adapter",
             "/metrics",
+            "/v1/an_endpoint_of_a_later_engine",
+            "/v1/responses/resp_1/other",
             "/v1",
         ];
         for path in rejected {
@@ -182,7 +267,7 @@ mod tests {
             );
         }
         assert_eq!(
-            response_id("/v1/responses/resp_1/cancel").as_deref(),
+            response_id("/v1/%72esponses/resp_1%2Fcancel").as_deref(),
             Some("resp_1")
         );
         assert_eq!(

@@ -1,9 +1,9 @@
 //! Receives request bodies.
 //!
-//! A body is kept in memory, so that its prompt can be read and the request can be sent to another worker. All bodies share
-//! one budget of memory. If it is used up, a body is sent to a worker while it arrives, and its prompt is not read.
+//! A body is kept in memory, so that its prompt can be read and the request can be sent to another worker. If the client's
+//! share of the memory is used up, a body is sent to a worker while it arrives, and its prompt is not read.
 //!
-//! Upholds I9: memory for request bodies is bounded.
+//! Upholds I9 and I14: memory for request bodies is bounded, and counts as long as any part of a body exists.
 
 use std::collections::VecDeque;
 use std::io;
@@ -17,98 +17,129 @@ use http_body::{Body, Frame, SizeHint};
 use http_body_util::BodyExt as _;
 use hyper::body::Incoming;
 use parking_lot::Mutex;
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::{Instant, Sleep, sleep, timeout};
 
+use super::budget::Share;
+use super::budgets::Budgets;
 use super::fault::Fault;
 
 /// Time without a byte after which an upload counts as abandoned.
 const STALLED: Duration = Duration::from_secs(60);
-/// Maximum ratio of a buffer to the bytes that have arrived. With it, most bodies are copied only once.
-const GROWTH_MAX: u64 = 8;
-/// Bytes per permit of the budget.
-const UNIT: usize = 1_024;
+/// Time for which the rest of a rejected body is discarded.
+const LINGER: Duration = Duration::from_secs(5);
+/// Factor by which the buffer for a body of known length grows. With it, most bodies are copied only once.
+const GROWTH: usize = 8;
+/// Room after a body for the fields that the gateway adds.
+const EDIT_BYTES: usize = 128;
 
 /// A request body.
-pub(crate) enum Upload {
-    /// The whole body, and its share of the budget.
-    Whole {
-        bytes: Bytes,
-        _memory: Option<OwnedSemaphorePermit>,
-    },
+pub(crate) enum Upload<B = Bytes> {
+    /// The whole body.
+    Whole(B),
     /// A body that is still arriving.
     Streamed(Streamed),
 }
 
-/// Memory for request bodies.
-#[derive(Clone, Debug)]
-pub(crate) struct Budget(Arc<Semaphore>);
-
-impl Budget {
-    /// Creates a budget of this many bytes.
-    pub(crate) fn new(bytes: u64) -> Self {
-        let units = usize::try_from(bytes).unwrap_or(usize::MAX) / UNIT;
-        Self(Arc::new(Semaphore::new(
-            units.clamp(1, Semaphore::MAX_PERMITS),
-        )))
-    }
-
-    pub(crate) fn take(&self, bytes: usize) -> Option<OwnedSemaphorePermit> {
-        let units = u32::try_from(bytes.div_ceil(UNIT)).ok()?;
-        Arc::clone(&self.0).try_acquire_many_owned(units).ok()
-    }
+/// The received part of a body, and its share of the memory.
+#[derive(Debug)]
+pub(crate) struct Buffer {
+    pub(crate) bytes: Vec<u8>,
+    memory: Share,
 }
 
-/// Receives a body.
-///
-/// # Errors
-/// [`Fault::BodyIncomplete`] if the client disconnects or sends nothing for a minute.
-pub(crate) async fn receive(budget: &Budget, mut incoming: Incoming) -> Result<Upload, Fault> {
-    let mut buffer = Vec::new();
-    let mut memory: Option<OwnedSemaphorePermit> = None;
-    while !incoming.is_end_stream() {
-        let frame = timeout(STALLED, incoming.frame())
-            .await
-            .map_err(|_| Fault::BodyIncomplete)?;
-        let Some(frame) = frame else { break };
-        let Ok(piece) = frame.map_err(|_| Fault::BodyIncomplete)?.into_data() else {
-            continue;
-        };
-        let received = buffer.len() + piece.len();
-        if received > buffer.capacity() {
-            let capacity = capacity_for(received, incoming.size_hint().exact());
-            match (&mut memory, budget.take(capacity - buffer.capacity())) {
-                (_, None) => {
-                    let pieces = [buffer.into(), piece].into();
-                    return Ok(Upload::Streamed(Streamed::new(pieces, incoming)));
-                }
-                (Some(memory), Some(more)) => memory.merge(more),
-                (None, more) => memory = more,
+impl Buffer {
+    pub(crate) const fn new(memory: Share) -> Self {
+        Self {
+            bytes: Vec::new(),
+            memory,
+        }
+    }
+
+    /// Appends a piece of a body whose length may be known. Returns `false` if there is no memory for it.
+    pub(crate) fn push(&mut self, piece: &[u8], body_bytes: Option<u64>) -> bool {
+        let received = self.bytes.len() + piece.len();
+        if received > self.bytes.capacity() {
+            let capacity = capacity_for(received, body_bytes);
+            if !self.memory.resize(capacity) {
+                return false;
             }
-            if buffer.is_empty() && incoming.is_end_stream() {
-                return Ok(Upload::Whole {
-                    bytes: piece,
-                    _memory: memory,
-                });
-            }
-            buffer.reserve_exact(capacity - buffer.len());
+            self.bytes.reserve_exact(capacity - self.bytes.len());
         }
         // If a piece is copied at once, it is still in the processor's cache, and the connection reuses its buffer.
-        buffer.extend_from_slice(&piece);
+        self.bytes.extend_from_slice(piece);
+        true
     }
-    Ok(Upload::Whole {
-        bytes: buffer.into(),
-        _memory: memory,
-    })
+
+    /// Returns the bytes. The memory counts until their last slice is dropped.
+    pub(crate) fn freeze(self) -> Bytes {
+        Bytes::from_owner(self)
+    }
 }
 
-/// Returns the size of the buffer for a body of which `received` bytes have arrived, and `announced` bytes follow.
-fn capacity_for(received: usize, announced: Option<u64>) -> usize {
-    match announced {
-        // A client must send bytes to get memory.
-        Some(rest) => received + rest.min(received as u64 * (GROWTH_MAX - 1)) as usize,
-        None => received + received / 2,
+impl AsRef<[u8]> for Buffer {
+    fn as_ref(&self) -> &[u8] {
+        &self.bytes
     }
+}
+
+/// Returns the size of the buffer for a body of which `received` bytes have arrived.
+fn capacity_for(received: usize, body_bytes: Option<u64>) -> usize {
+    let whole = body_bytes.and_then(|bytes| usize::try_from(bytes).ok()?.checked_add(EDIT_BYTES));
+    // A client must send bytes to get memory. The sizes end with that of the body, so the last copy is small.
+    let sizes = std::iter::successors(whole, |size| Some(size / GROWTH));
+    let fitting = sizes.take_while(|size| *size >= received).last();
+    fitting.unwrap_or(2 * received)
+}
+
+/// Receives a body of at most `bytes_max` bytes.
+///
+/// # Errors
+/// [`Fault::BodyIncomplete`] if the client disconnects or sends nothing for a minute, [`Fault::BodyTooLarge`], or
+/// [`Fault::Overloaded`] if the body can be neither kept nor forwarded.
+pub(crate) async fn receive(
+    (budgets, client): (&Budgets, u64),
+    bytes_max: u64,
+    mut incoming: Incoming,
+) -> Result<Upload<Buffer>, (Fault, Incoming)> {
+    let (mut buffer, body_bytes) = (
+        Buffer::new(budgets.memory.share(client)),
+        incoming.size_hint().exact(),
+    );
+    if body_bytes > Some(bytes_max) {
+        return Err((Fault::BodyTooLarge, incoming));
+    }
+    while !incoming.is_end_stream() {
+        let piece = match timeout(STALLED, incoming.frame()).await {
+            Ok(None) => break,
+            Ok(Some(Ok(frame))) => frame.into_data().unwrap_or_default(),
+            Ok(Some(Err(_))) | Err(_) => return Err((Fault::BodyIncomplete, incoming)),
+        };
+        let Some(bytes_left) = bytes_max.checked_sub((buffer.bytes.len() + piece.len()) as u64)
+        else {
+            return Err((Fault::BodyTooLarge, incoming));
+        };
+        if !buffer.push(&piece, body_bytes) {
+            let Some(place) = budgets.unread_bodies.take_one(client) else {
+                return Err((Fault::Overloaded, incoming));
+            };
+            let pieces = [buffer.freeze(), piece].into();
+            return Ok(Upload::Streamed(Streamed::new(
+                pieces,
+                (incoming, bytes_left),
+                place,
+            )));
+        }
+    }
+    Ok(Upload::Whole(buffer))
+}
+
+/// Discards the rest of a rejected body for some seconds. Many clients read the response only after they have sent the
+/// whole request, and would see a broken connection. `request` is dropped afterwards.
+pub(crate) fn discard(mut incoming: Incoming, request: impl Send + 'static) {
+    tokio::spawn(timeout(LINGER, async move {
+        let _request = request;
+        while let Some(Ok(_)) = incoming.frame().await {}
+    }));
 }
 
 /// A request body that is sent to a worker while it arrives. Clones share the body: as long as no byte was taken, the request
@@ -121,17 +152,22 @@ struct Rest {
     incoming: Incoming,
     stalled: Pin<Box<Sleep>>,
     is_taken: bool,
-    is_abandoned: bool,
+    /// Bytes that the client may still send.
+    bytes_left: u64,
+    fault: Option<Fault>,
+    _place: Share,
 }
 
 impl Streamed {
-    fn new(pieces: VecDeque<Bytes>, incoming: Incoming) -> Self {
+    fn new(pieces: VecDeque<Bytes>, (incoming, bytes_left): (Incoming, u64), place: Share) -> Self {
         Self(Arc::new(Mutex::new(Rest {
             pieces,
             incoming,
             stalled: Box::pin(sleep(STALLED)),
             is_taken: false,
-            is_abandoned: false,
+            bytes_left,
+            fault: None,
+            _place: place,
         })))
     }
 
@@ -153,9 +189,9 @@ impl Streamed {
         self.0.lock().is_taken
     }
 
-    /// Returns whether the client has stopped sending the body before its end.
-    pub(crate) fn is_abandoned(&self) -> bool {
-        self.0.lock().is_abandoned
+    /// Returns why the body has ended early, if it has.
+    pub(crate) fn fault(&self) -> Option<Fault> {
+        self.0.lock().fault
     }
 
     pub(crate) fn poll_frame(
@@ -168,21 +204,28 @@ impl Streamed {
         if let Some(piece) = rest.pieces.pop_front() {
             return Poll::Ready(Some(Ok(Frame::data(piece))));
         }
-        if let Poll::Ready(frame) = Pin::new(&mut rest.incoming).poll_frame(cx) {
-            rest.stalled.as_mut().reset(Instant::now() + STALLED);
-            rest.is_abandoned = match &frame {
-                Some(frame) => frame.is_err(),
-                // hyper reports an HTTP/2 reset with the code NO_ERROR as the end of the body.
-                None => rest.incoming.size_hint().lower() > 0,
-            };
-            return Poll::Ready(frame.map(|frame| frame.map_err(io::Error::other)));
-        }
-        ready!(rest.stalled.as_mut().poll(cx));
-        rest.is_abandoned = true;
-        Poll::Ready(Some(Err(io::Error::new(
-            io::ErrorKind::TimedOut,
-            "the client stopped sending the body",
-        ))))
+        let fault = match Pin::new(&mut rest.incoming).poll_frame(cx) {
+            Poll::Ready(Some(Ok(frame))) => {
+                rest.stalled.as_mut().reset(Instant::now() + STALLED);
+                let bytes = frame.data_ref().map_or(0, Bytes::len) as u64;
+                if bytes <= rest.bytes_left {
+                    rest.bytes_left -= bytes;
+                    return Poll::Ready(Some(Ok(frame)));
+                }
+                Fault::BodyTooLarge
+            }
+            // hyper reports an HTTP/2 reset with the code NO_ERROR as the end of the body.
+            Poll::Ready(None) if rest.incoming.size_hint().lower() == 0 => {
+                return Poll::Ready(None);
+            }
+            Poll::Ready(None | Some(Err(_))) => Fault::BodyIncomplete,
+            Poll::Pending => {
+                ready!(rest.stalled.as_mut().poll(cx));
+                Fault::BodyIncomplete
+            }
+        };
+        rest.fault = Some(fault);
+        Poll::Ready(Some(Err(io::Error::other(fault.name()))))
     }
 
     pub(crate) fn size_hint(&self) -> SizeHint {

@@ -227,10 +227,13 @@ pub enum AppendAction {
     Overwrite = 2,
 }
 
-/// Piece of a body that Envoy forwards.
+/// The body that Envoy forwards. Exactly one field is set.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct BodyMutation {
-    /// The piece.
+    /// The replacement of a buffered body.
+    #[prost(bytes = "bytes", optional, tag = "1")]
+    pub body: Option<Bytes>,
+    /// A piece of a streamed body.
     #[prost(message, optional, tag = "3")]
     pub streamed_response: Option<HttpBody>,
 }

@@ -4,7 +4,8 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use axum::http::{HeaderMap, Method, Response, StatusCode};
-use covey::{Api, Dispatch, End, Lease, Router};
+use bytes::Bytes;
+use covey::{Api, Client, Dispatch, End, Lease, Request, Router};
 use tokio::time::Instant;
 use tracing::Instrument as _;
 
@@ -13,15 +14,18 @@ use super::received::Received;
 use super::replies::Selected;
 use crate::app::gateway::Gateway;
 use crate::http::fault::Fault;
-use crate::http::routes::{self, Route};
-use crate::proxy::forward::upstream_headers;
+use crate::http::routes::{self, Endpoint, Route};
+use crate::http::upload::Buffer;
+use crate::proxy::forward::{rejected, upstream_headers};
 use crate::proxy::observer::{Context, Observer};
-use crate::proxy::request::{self, Head};
+use crate::proxy::request::{self, Head, Prepared};
+use crate::proxy::rules::Rules;
 use crate::proxy::{models, reset};
 use crate::telemetry::record::Record;
 use crate::telemetry::trace::{self, Trace};
 
-/// Header with endpoints that are allowed, for tests of the extension. It applies if the metadata contain none.
+/// Header with endpoints that are allowed, for tests of the extension. It applies if the operator enables it and the
+/// metadata contain none.
 const TEST_SUBSET: &str = "test-epp-endpoint-selection";
 /// Maximum number of endpoints that Envoy tries.
 const ENDPOINTS_MAX: usize = 4;
@@ -43,6 +47,12 @@ pub(super) struct Picked {
     before: [Option<Lease>; 2],
 }
 
+/// The body that Envoy forwards, as far as it has arrived.
+pub(super) struct Forwarded {
+    pub(super) pieces: Vec<Bytes>,
+    pub(super) is_edited: bool,
+}
+
 /// Selects the workers of a request. The error is the picker's own response to the client. `keeps_body` states that
 /// the body stays in memory, because it has to be sent back.
 pub(super) async fn pick(
@@ -50,39 +60,31 @@ pub(super) async fn pick(
     record: &Record,
     mut received: Received,
     keeps_body: bool,
-) -> Result<(Picked, Selected), Box<Response<String>>> {
+) -> Result<(Picked, Selected, Forwarded), Box<Response<String>>> {
     let (config, router) = (gateway.config(), gateway.router());
     let route = routes::of(&received.path, &config.allowed_paths);
     let context = enter(gateway, record, route, &received.headers)?;
     if let Some(response) = own_response(gateway, route, &received).await {
         return Err(Box::new(response));
     }
-    let body = received.body();
-    let head = Head {
-        method: &received.method,
-        path: &received.path,
-        headers: &received.headers,
-        session_header: config.session_header.as_ref(),
-    };
-    let mut request = request::read(router, gateway.encoding(), head, &body).await;
+    let read = read(&context, &mut received).await;
+    let (mut request, mut body) = read.map_err(|fault| context.refuse(fault))?;
     if let Some(us) = request.prompt.tokenize_us {
         gateway.counters().tokenize.record_us(us);
     }
     let given = received
         .headers
         .get(TEST_SUBSET)
+        .filter(|_| config.conformance_testing)
         .and_then(|value| value.to_str().ok());
     let subset = Subset::of(received.metadata.as_ref())
         .or_else(|| given.map(|given| Subset::parse([given])));
     request.subset = Some(endpoints::usable(subset));
-    request.model = request.model.or_else(|| routes::model_id(&received.path));
     record.requested(router.roster().models(), &request);
     let mut dispatch = router.dispatch(request);
-    let has_media =
-        dispatch.has_encoders() && MEDIA.iter().any(|kind| contains(&body, kind.as_bytes()));
-    drop(body);
-    if !keeps_body {
-        received.forget_body();
+    let has_media = dispatch.has_encoders() && body.pieces.iter().any(|piece| has_media(piece));
+    if !keeps_body && !body.is_edited {
+        body.pieces.clear();
     }
     let span = context.trace.route_span();
     let lease = dispatch.lease().instrument(span.clone()).await;
@@ -116,7 +118,48 @@ pub(super) async fn pick(
             before,
         },
         selected,
+        body,
     ))
+}
+
+/// Applies the rules to the body, and reads it.
+async fn read(context: &Context, received: &mut Received) -> Result<(Request, Forwarded), Fault> {
+    let (gateway, config) = (&context.gateway, context.gateway.config());
+    let rules = Rules {
+        endpoint: Endpoint::of(&received.path),
+        key: None,
+        has_several_keys: false,
+        // If Envoy does not send the body, the picker cannot apply the rule.
+        has_transfers: gateway.router().roster().has_transfers() && received.buffer.is_some(),
+    };
+    let whole = received.buffer.take_if(|_| received.overflow.is_none());
+    let head = Head {
+        method: &received.method,
+        path: &received.path,
+        headers: &received.headers,
+        session_header: config.session_header.as_ref(),
+    };
+    let Some(buffer) = whole else {
+        let request = request::of_start(context, &rules, &head, received.start())?;
+        let start = received.buffer.take().map(Buffer::freeze);
+        let (pieces, is_edited) = (
+            start.into_iter().chain(received.overflow.take()).collect(),
+            false,
+        );
+        return Ok((request, Forwarded { pieces, is_edited }));
+    };
+    let Prepared {
+        request,
+        body,
+        edited_from,
+    } = request::prepare(context, &rules, &head, buffer).await?;
+    // Envoy may have sent the length already. Edits only remove fields here, and spaces take their place.
+    let padding = edited_from.map(|bytes| vec![b' '; bytes.saturating_sub(body.len())].into());
+    let (pieces, is_edited) = (
+        [body].into_iter().chain(padding).collect(),
+        edited_from.is_some(),
+    );
+    Ok((request, Forwarded { pieces, is_edited }))
 }
 
 impl Picked {
@@ -163,9 +206,10 @@ fn enter(
     route: Route,
     headers: &HeaderMap,
 ) -> Result<Context, Box<Response<String>>> {
-    let Some(in_flight) = gateway
-        .counters()
-        .enter(None, gateway.config().limits.requests)
+    let Some(in_flight) =
+        gateway
+            .counters()
+            .enter(&gateway.budgets.requests, Client::ANONYMOUS, None)
     else {
         gateway.counters().fault(Fault::Overloaded);
         record.rejected(Fault::Overloaded);
@@ -180,7 +224,7 @@ fn enter(
     })
 }
 
-/// Answers the requests that concern all workers, which Envoy would send to one of them.
+/// Answers the requests that concern all workers, which Envoy would send to one of them, and those for unlisted paths.
 async fn own_response(
     gateway: &Gateway,
     route: Route,
@@ -199,8 +243,17 @@ async fn own_response(
             let headers = upstream_headers(&gateway.config(), &received.headers, route);
             let head = (received.method.clone(), received.target.clone(), headers);
             Some(
-                reset::broadcast(gateway.router(), gateway.upstream(), head, received.body()).await,
+                reset::broadcast(
+                    gateway.router(),
+                    gateway.upstream(),
+                    head,
+                    Bytes::copy_from_slice(received.start()),
+                )
+                .await,
             )
+        }
+        Route::Rejected if !gateway.config().conformance_testing => {
+            Some(rejected(&received.method, &received.path))
         }
         Route::Models | Route::Healthz | Route::Readyz | Route::Forward(_) | Route::Rejected => {
             None
@@ -229,6 +282,8 @@ fn endpoint_list(router: &Router, lease: &Lease, is_bound: bool) -> String {
         .join(",")
 }
 
-fn contains(text: &[u8], part: &[u8]) -> bool {
-    text.windows(part.len()).any(|window| window == part)
+fn has_media(body: &[u8]) -> bool {
+    MEDIA
+        .iter()
+        .any(|kind| memchr::memmem::find(body, kind.as_bytes()).is_some())
 }

@@ -9,11 +9,13 @@
 //! | `BUFFERED` | at once | the body |
 //! | others | at once, by load | the head |
 //!
-//! Bodies are sent back byte for byte. A placement is recorded for the endpoint that served the request (I6).
+//! Bodies are sent back byte for byte, except for the fields that `rules` remove.
+//! A placement is recorded for the endpoint that served the request (I6).
 
 use std::pin::pin;
 use std::sync::Arc;
 
+use bytes::Bytes;
 use futures_util::{Stream, StreamExt as _};
 use tokio::sync::mpsc::Sender;
 use tokio::time::{Instant, sleep_until};
@@ -45,6 +47,8 @@ pub(super) struct Exchange {
     record: Option<Record>,
     /// The request, until a worker is selected.
     received: Option<Received>,
+    /// Size of the part of the request body that has arrived.
+    body_bytes: u64,
     /// Present from the selection to the end of the response.
     picked: Option<Picked>,
     /// Whether the head of a successful response has arrived.
@@ -63,6 +67,7 @@ impl Exchange {
             response_mode: BodyMode::FullDuplexStreamed,
             record: None,
             received: None,
+            body_bytes: 0,
             picked: None,
             is_answered: false,
         }
@@ -145,8 +150,13 @@ impl Exchange {
         let id = self.gateway.request_ids().of(&received.headers);
         let route = routes::of(&received.path, &self.gateway.config().allowed_paths);
         self.record = Some(self.gateway.record(&id, route, &received.headers));
+        self.check_size(received.announced_bytes().unwrap_or_default())
+            .await?;
         if head.end_of_stream {
-            return self.select_for(received, Reply::RequestHeaders).await;
+            return self
+                .select_for(received, Reply::RequestHeaders)
+                .await
+                .map(drop);
         }
         match self.request_mode {
             BodyMode::FullDuplexStreamed => {
@@ -158,13 +168,16 @@ impl Exchange {
                 self.reply(Reply::RequestHeaders(Default::default())).await
             }
             // The prompt is not known.
-            BodyMode::None | BodyMode::Streamed | BodyMode::BufferedPartial => {
-                self.select_for(received, Reply::RequestHeaders).await
-            }
+            BodyMode::None | BodyMode::Streamed | BodyMode::BufferedPartial => self
+                .select_for(received, Reply::RequestHeaders)
+                .await
+                .map(drop),
         }
     }
 
     async fn request_body(&mut self, body: HttpBody) -> Result<(), Closed> {
+        self.body_bytes += body.body.len() as u64;
+        self.check_size(self.body_bytes).await?;
         let is_streamed = self.request_mode == BodyMode::FullDuplexStreamed;
         let Some(received) = &mut self.received else {
             // The worker is selected already.
@@ -175,12 +188,15 @@ impl Exchange {
             };
         };
         let is_last = body.end_of_stream;
-        let has_memory = received.add(&self.gateway.body_memory.load(), body.body);
+        let has_memory = received.add(&self.gateway.budgets.memory, body.body);
         if !is_streamed {
             let Some(received) = self.received.take() else {
                 return Ok(());
             };
-            return self.select_for(received, Reply::RequestBody).await;
+            return self
+                .select_for(received, Reply::RequestBody)
+                .await
+                .map(drop);
         }
         if is_last || !has_memory {
             self.select_after_body(is_last).await
@@ -194,12 +210,32 @@ impl Exchange {
         let Some(received) = self.received.take() else {
             return Ok(());
         };
-        let pieces = received.pieces(is_last);
-        self.select_for(received, Reply::RequestHeaders).await?;
-        for body in pieces {
-            self.send_back(body, Reply::RequestBody).await?;
+        let pieces = self.select_for(received, Reply::RequestHeaders).await?;
+        let count = pieces.len();
+        for (at, body) in pieces.into_iter().enumerate() {
+            let end_of_stream = is_last && at + 1 == count;
+            self.send_back(
+                HttpBody {
+                    body,
+                    end_of_stream,
+                },
+                Reply::RequestBody,
+            )
+            .await?;
         }
         Ok(())
+    }
+
+    /// Rejects the request if its body is too large.
+    async fn check_size(&self, body_bytes: u64) -> Result<(), Closed> {
+        if body_bytes <= self.gateway.config().limits.body_size {
+            return Ok(());
+        }
+        self.gateway.counters().fault(Fault::BodyTooLarge);
+        self.record
+            .iter()
+            .for_each(|record| record.rejected(Fault::BodyTooLarge));
+        Err(self.answer(Fault::BodyTooLarge.response()).await)
     }
 
     async fn send_back(
@@ -213,12 +249,13 @@ impl Exchange {
         Ok(())
     }
 
-    /// Selects a worker and replies with its endpoint, or with an error for the client.
+    /// Selects a worker and replies with its endpoint, or with an error for the client. Returns the pieces of the body that
+    /// have to be sent back.
     async fn select_for(
         &mut self,
         received: Received,
         reply: fn(CommonReply) -> Reply,
-    ) -> Result<(), Closed> {
+    ) -> Result<Vec<Bytes>, Closed> {
         let (replies, record) = (self.replies.clone(), self.record.clone().ok_or(Closed)?);
         let keeps_body = self.request_mode == BodyMode::FullDuplexStreamed;
         let picked = tokio::select! {
@@ -226,28 +263,29 @@ impl Exchange {
             () = replies.closed() => return Err(Closed),
         };
         match picked {
-            Ok((picked, selected)) => {
+            Ok((picked, selected, body)) => {
                 self.picked = Some(picked);
-                let dynamic_metadata = Some(endpoints::selected(&selected.endpoints));
+                let replaced = (body.is_edited && !keeps_body).then(|| body.pieces.concat());
                 self.send(ProcessingResponse {
-                    reply: Some(reply(replies::selected(&selected))),
-                    dynamic_metadata,
+                    reply: Some(reply(replies::selected(&selected, replaced))),
+                    dynamic_metadata: Some(endpoints::selected(&selected.endpoints)),
                 })
-                .await
+                .await?;
+                Ok(body.pieces)
             }
-            Err(response) => self.answer(*response).await,
+            Err(response) => Err(self.answer(*response).await),
         }
     }
 
-    /// Gives the client a response of the picker instead of a worker's.
-    async fn answer(&self, response: axum::http::Response<String>) -> Result<(), Closed> {
+    /// Gives the client a response of the picker instead of a worker's. Envoy sends nothing afterwards.
+    async fn answer(&self, response: axum::http::Response<String>) -> Closed {
         if let Some(record) = &self.record {
             record.responded(response.status().as_u16());
         }
-        self.reply(Reply::Immediate(replies::immediate(response)))
-            .await?;
-        // Envoy sends nothing after this reply.
-        Err(Closed)
+        let _closed = self
+            .reply(Reply::Immediate(replies::immediate(response)))
+            .await;
+        Closed
     }
 
     /// Returns the time by which the first token must arrive.
@@ -268,7 +306,7 @@ impl Exchange {
                 &"it sent no token within limits.first_token_timeout",
             );
         }
-        let _closed = self.answer(Fault::FirstTokenTimeout.response()).await;
+        self.answer(Fault::FirstTokenTimeout.response()).await;
     }
 
     async fn response_head(

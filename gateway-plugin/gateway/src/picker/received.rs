@@ -2,12 +2,13 @@
 //!
 //! Not here: the selection of the worker (`process`). Upholds I9: the memory of bodies has one budget.
 
+use axum::http::header::CONTENT_LENGTH;
 use axum::http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode};
-use bytes::{Bytes, BytesMut};
-use tokio::sync::OwnedSemaphorePermit;
+use bytes::Bytes;
 
-use super::messages::{HttpBody, HttpHeaders, Metadata};
-use crate::http::upload::Budget;
+use super::messages::{HttpHeaders, Metadata};
+use crate::http::budget::Budget;
+use crate::http::upload::Buffer;
 
 /// Head and body of a request, or the head of a response.
 pub(super) struct Received {
@@ -19,10 +20,10 @@ pub(super) struct Received {
     pub(super) target: String,
     pub(super) metadata: Option<Metadata>,
     status: StatusCode,
-    pieces: Vec<Bytes>,
-    memory: Vec<OwnedSemaphorePermit>,
-    /// Whether the whole body is here, so that its prompt can be read.
-    is_whole: bool,
+    /// The part of the body that has arrived; `None` before its first piece.
+    pub(super) buffer: Option<Buffer>,
+    /// The piece for which there was no memory. The prompt is not read then.
+    pub(super) overflow: Option<Bytes>,
 }
 
 impl Received {
@@ -34,9 +35,8 @@ impl Received {
             target: String::new(),
             metadata,
             status: StatusCode::OK,
-            pieces: Vec::new(),
-            memory: Vec::new(),
-            is_whole: true,
+            buffer: None,
+            overflow: None,
         };
         for header in head.headers.iter().flat_map(|map| &map.headers) {
             let value = if header.raw_value.is_empty() {
@@ -70,44 +70,36 @@ impl Received {
         self.status
     }
 
-    /// Adds a piece of the body. Returns `false` if there is no memory for more: the prompt is not read then.
-    pub(super) fn add(&mut self, budget: &Budget, piece: Bytes) -> bool {
-        let memory = budget.take(piece.len());
-        self.is_whole &= memory.is_some();
-        self.memory.extend(memory);
-        self.pieces.push(piece);
-        self.is_whole
+    /// Returns the length of the body that the head announces.
+    pub(super) fn announced_bytes(&self) -> Option<u64> {
+        self.headers
+            .get(CONTENT_LENGTH)?
+            .to_str()
+            .ok()?
+            .parse()
+            .ok()
     }
 
-    /// Frees the memory of the body.
-    pub(super) fn forget_body(&mut self) {
-        self.pieces.clear();
-        self.memory.clear();
-    }
-
-    /// Returns the body. If it is not complete, this is its first piece, which often names the model.
-    pub(super) fn body(&self) -> Bytes {
-        match &self.pieces[..] {
-            [first, ..] if !self.is_whole => first.clone(),
-            [] => Bytes::new(),
-            [whole] => whole.clone(),
-            pieces => {
-                let mut whole = BytesMut::with_capacity(pieces.iter().map(Bytes::len).sum());
-                pieces
-                    .iter()
-                    .for_each(|piece| whole.extend_from_slice(piece));
-                whole.freeze()
-            }
+    /// Adds a piece of the body. Returns `false` if there is no memory for more.
+    pub(super) fn add(&mut self, memory: &Budget, piece: Bytes) -> bool {
+        let announced = self.announced_bytes();
+        let new = || Buffer::new(memory.share(covey::Client::ANONYMOUS.id));
+        if !self.buffer.get_or_insert_with(new).push(&piece, announced) {
+            self.overflow = Some(piece);
         }
+        self.overflow.is_none()
     }
 
-    /// Returns the pieces of the body, to send them back.
-    pub(super) fn pieces(&self, is_last: bool) -> Vec<HttpBody> {
-        let last = self.pieces.len().saturating_sub(1);
-        let piece = |(at, body): (usize, &Bytes)| HttpBody {
-            body: body.clone(),
-            end_of_stream: is_last && at == last,
-        };
-        self.pieces.iter().enumerate().map(piece).collect()
+    /// Returns the start of the body, which often names the model.
+    pub(super) fn start(&self) -> &[u8] {
+        /// It is read on the thread that forwards other requests.
+        const BYTES_MAX: usize = 64 << 10;
+        let buffered = self
+            .buffer
+            .as_ref()
+            .map(Buffer::as_ref)
+            .filter(|bytes| !bytes.is_empty());
+        let start = buffered.or(self.overflow.as_deref()).unwrap_or_default();
+        &start[..start.len().min(BYTES_MAX)]
     }
 }

@@ -10,6 +10,7 @@ use super::messages::{
     HeaderValueOption, HttpBody, HttpStatus, ImmediateResponse,
 };
 use crate::http::headers::DATA_PARALLEL_RANK;
+use crate::proxy::rules::TRANSFER_HEADERS;
 
 /// Maximum size of a piece of a body. Envoy recommends at most 64 KiB for a message.
 const PIECE_BYTES_MAX: usize = 62_000;
@@ -17,8 +18,6 @@ const PIECE_BYTES_MAX: usize = 62_000;
 /// Headers with the workers that process a request before the selected one, for llm-d's sidecar.
 const PREFILLER: &str = "x-prefiller-host-port";
 const ENCODER: &str = "x-encoder-hosts-ports";
-/// Other headers with which a client could name a host for the sidecar.
-const OTHER_HOSTS: [&str; 2] = ["x-kv-cache-source-host-port", "x-data-parallel-host-port"];
 
 fn header(name: &str, value: impl Into<Bytes>) -> HeaderValueOption {
     let header = HeaderValue {
@@ -57,8 +56,8 @@ pub(super) struct Selected {
     pub(super) encoder: Option<String>,
 }
 
-/// Returns the reply with the selected workers.
-pub(super) fn selected(selected: &Selected) -> CommonReply {
+/// Returns the reply with the selected workers, and with a new body if Envoy has buffered one that was edited.
+pub(super) fn selected(selected: &Selected, body: Option<Vec<u8>>) -> CommonReply {
     let mut set = vec![header(SELECTED.1, selected.endpoints.clone())];
     set.extend(
         selected
@@ -78,29 +77,26 @@ pub(super) fn selected(selected: &Selected) -> CommonReply {
             .map(|address| header(ENCODER, address)),
     );
     // A client must not name these workers.
-    let unset = [
-        (PREFILLER, &selected.prefiller),
-        (ENCODER, &selected.encoder),
-    ]
-    .into_iter();
-    let unset = unset
-        .filter(|(_, address)| address.is_none())
-        .map(|(name, _)| name);
-    let remove_headers = unset.chain(OTHER_HOSTS).map(str::to_owned).collect();
+    let is_set = |name: &&str| {
+        set.iter()
+            .filter_map(|it| it.header.as_ref())
+            .any(|it| it.key == *name)
+    };
+    let unset = TRANSFER_HEADERS.into_iter().filter(|name| !is_set(name));
     let header_mutation = Some(HeaderMutation {
+        remove_headers: unset.map(str::to_owned).collect(),
         set_headers: set,
-        remove_headers,
     });
-    let mut reply = CommonReply {
+    CommonReply {
         response: Some(CommonResponse {
             header_mutation,
-            ..Default::default()
+            body_mutation: body.map(|body| BodyMutation {
+                body: Some(body.into()),
+                streamed_response: None,
+            }),
+            clear_route_cache: true,
         }),
-    };
-    if let Some(response) = &mut reply.response {
-        response.clear_route_cache = true;
     }
-    reply
 }
 
 /// Returns the reply to the head of a response. The header shows tests of the extension that the picker has seen the response.
@@ -111,6 +107,7 @@ pub(super) fn response_head() -> CommonReply {
 /// Returns the reply with a piece of a body.
 pub(super) fn body(piece: HttpBody) -> CommonReply {
     let body_mutation = Some(BodyMutation {
+        body: None,
         streamed_response: Some(piece),
     });
     CommonReply {

@@ -1,12 +1,15 @@
 //! Replaces aliases of models in requests. Only the value of `model` changes; all other bytes stay.
 
 use std::collections::BTreeMap;
+use std::ops::Range;
 
-use bytes::Bytes;
 use covey::fleet::ModelCard;
 use covey_crdt::id::ModelName;
 use serde::Deserialize;
 use serde_json::value::RawValue;
+
+/// Maximum size of an alias in a body, with its escapes.
+const NAME_BYTES_MAX: usize = 4 << 10;
 
 #[derive(Deserialize)]
 struct Request<'a> {
@@ -14,8 +17,20 @@ struct Request<'a> {
     model: &'a RawValue,
 }
 
-/// Returns the body with the model that an alias stands for; `None` if the body names no alias.
-pub(crate) fn resolve(body: &Bytes, aliases: &BTreeMap<String, ModelName>) -> Option<Bytes> {
+/// Replaces an alias in a body by the model that it stands for.
+pub(crate) fn resolve(body: &mut Vec<u8>, aliases: &BTreeMap<String, ModelName>) {
+    if let Some((range, model)) = find(body, aliases) {
+        let model = serde_json::to_vec(&ModelCard::base(model).id()).expect("text serializes");
+        // Otherwise, the buffer could double.
+        body.reserve_exact(model.len().saturating_sub(range.len()));
+        body.splice(range, model);
+    }
+}
+
+fn find<'a>(
+    body: &[u8],
+    aliases: &'a BTreeMap<String, ModelName>,
+) -> Option<(Range<usize>, &'a ModelName)> {
     if aliases.is_empty() {
         return None;
     }
@@ -23,18 +38,11 @@ pub(crate) fn resolve(body: &Bytes, aliases: &BTreeMap<String, ModelName>) -> Op
         .ok()?
         .model
         .get();
+    // Decoding copies the name.
+    let value = Some(value).filter(|value| value.len() <= NAME_BYTES_MAX)?;
     let model = aliases.get(&serde_json::from_str::<String>(value).ok()?)?;
     let start = value.as_ptr().addr() - body.as_ptr().addr();
-    let model = serde_json::to_string(&ModelCard::base(model).id()).expect("text serializes");
-    Some(
-        [
-            &body[..start],
-            model.as_bytes(),
-            &body[start + value.len()..],
-        ]
-        .concat()
-        .into(),
-    )
+    Some((start..start + value.len(), model))
 }
 
 #[cfg(test)]
@@ -45,7 +53,11 @@ mod tests {
     fn only_the_model_changes() {
         let aliases =
             BTreeMap::from([("gpt \"4\"".to_owned(), ModelName::new("m").expect("a name"))]);
-        let resolved = |body: &'static str| resolve(&Bytes::from_static(body.as_bytes()), &aliases);
+        let resolved = |body: &str| {
+            let mut bytes = body.as_bytes().to_vec();
+            resolve(&mut bytes, &aliases);
+            Some(bytes).filter(|bytes| bytes != body.as_bytes())
+        };
         let body = r#" { "x" : {"model": "gpt \"4\""}, "model" :  "gpt \u00224\"" , "n":1.50 }"#;
         assert_eq!(
             resolved(body).as_deref(),

@@ -21,7 +21,7 @@ pub(crate) enum ClientBody {
     /// A text of the gateway.
     Whole(Option<Bytes>),
     /// The body of a worker's response.
-    Relay(Box<Relay>),
+    Relay(Relay),
     /// No body, but a WebSocket session that follows the response.
     Tunnel(Box<Tunnel>),
 }

@@ -15,13 +15,13 @@ use super::connection::Received;
 use super::observer::Observer;
 use super::outgoing::Outgoing;
 use super::prefill::{Cause, Prefilled};
-use super::relay::{Relay, SilenceTimeout};
+use super::relay::Relay;
+use super::silence::SilenceTimeout;
 use super::tunnel::Tunnel;
 use super::upstream::Upstream;
 use super::websocket;
 use crate::http::fault::Fault;
 use crate::http::headers;
-use crate::http::upload::Upload;
 
 /// Size of the events before the first token up to which the head of a stream is held back.
 const HELD_BYTES_MAX: usize = 1 << 20;
@@ -31,7 +31,7 @@ enum Rest {
     /// The whole body.
     Ended(Bytes),
     /// The part of the body that was read, and the remainder.
-    Body(Bytes, Received),
+    Body(Vec<u8>, Received),
     /// A WebSocket session.
     Upgraded { client: OnUpgrade, worker: Upgraded },
 }
@@ -76,9 +76,9 @@ pub(super) async fn exchange(
         () = timed_out => Err(Failed::new(Fault::FirstTokenTimeout, "it sent no token within limits.first_token_timeout")),
     };
     let (head, rest) = started.map_err(|Failed(cause, detail, fault)| {
-        if outgoing.is_abandoned() {
+        if let Some(fault) = outgoing.upload_fault() {
             // Dropping the observer reports a disconnect. The worker is not at fault.
-            return Fault::BodyIncomplete;
+            return fault;
         }
         observer.failed(cause, &detail);
         fault
@@ -86,9 +86,7 @@ pub(super) async fn exchange(
     let mut headers = headers::downstream(&head.headers);
     let mut response = Response::new(match rest {
         Rest::Ended(held) => ClientBody::whole(held),
-        Rest::Body(held, body) => {
-            ClientBody::Relay(Box::new(Relay::new(held, body, observer, silence)))
-        }
+        Rest::Body(held, body) => ClientBody::Relay(Relay::new(held, body, observer, silence)),
         Rest::Upgraded { client, worker } => {
             websocket::add_headers(&mut headers);
             ClientBody::Tunnel(Box::new(Tunnel {
@@ -111,10 +109,7 @@ async fn start(
     mut prefilled: Option<&mut Prefilled>,
     observer: &mut Observer,
 ) -> Result<(Parts, Rest), Failed> {
-    let body = match (&outgoing.body, &prefilled) {
-        (Upload::Whole { bytes, .. }, Some(prefilled)) => Some(prefilled.body(bytes)),
-        (Upload::Whole { .. }, None) | (Upload::Streamed(_), _) => None,
-    };
+    let body = prefilled.as_ref().map(|prefilled| prefilled.body());
     let request = outgoing
         .request(&observer.worker().spec(), body)
         .map_err(|fault| Failed::new(fault, "the URI is too long"))?;
@@ -139,7 +134,7 @@ async fn start(
         observer.data(data, false);
         held.extend_from_slice(data);
         if !is_held || !observer.awaits_first_token() || held.len() > HELD_BYTES_MAX {
-            return Ok((head, Rest::Body(held.into(), body)));
+            return Ok((head, Rest::Body(held, body)));
         }
         next = read(&mut body).await?;
     }

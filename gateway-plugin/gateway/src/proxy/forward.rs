@@ -1,14 +1,14 @@
 //! Handles a request: receives it, and sends it to the workers that the router selects.
 //!
 //! The router decides whether a request waits or is sent again ([`covey::Dispatch`]). The bytes of bodies never change,
-//! except for aliases and the fields of a prefill.
+//! except for aliases, [`Rules`] and the fields of a prefill.
 
 use std::sync::Arc;
 
 use axum::http::request::Parts;
-use axum::http::{HeaderMap, Method, Request, StatusCode, Uri};
+use axum::http::{HeaderMap, Method, Request, StatusCode};
 use bytes::Bytes;
-use covey::{Api, Decision, Dispatch, Failure};
+use covey::{Api, Client, Decision, Dispatch, Failure};
 use hyper::body::Incoming;
 use tracing::{Instrument as _, debug};
 
@@ -18,18 +18,24 @@ use super::observer::{Context, Observer};
 use super::outgoing::Outgoing;
 use super::prefill::Prefilled;
 use super::request::{self, Head};
-use super::{alias, cors, models, prefill, reset, websocket};
+use super::rules::Rules;
+use super::{cors, models, prefill, reset, websocket};
 use crate::app::gateway::{Gateway, Readiness};
 use crate::config::Config;
+use crate::http::connections::Slot;
 use crate::http::fault::{Fault, error, text};
 use crate::http::headers::{self, Authorization};
-use crate::http::routes::{self, Route};
-use crate::http::upload::{self, Upload};
-use crate::telemetry::record::Record;
+use crate::http::keys::KeyGuard;
+use crate::http::routes::{self, Endpoint, Route};
+use crate::http::upload::{self, Buffer, Upload};
 use crate::telemetry::trace::{self, Trace};
 
-/// Handles any request of a client.
-pub(crate) async fn handle(gateway: Arc<Gateway>, request: Request<Incoming>) -> Response {
+/// Handles any request of a client on the connection that has `slot`.
+pub(crate) async fn handle(
+    gateway: Arc<Gateway>,
+    slot: &Slot,
+    request: Request<Incoming>,
+) -> Response {
     let config = gateway.config();
     let origin = cors::origin(request.headers(), &config.cors_origins);
     let preflight = origin.as_ref().and_then(|_| cors::preflight(&request));
@@ -39,11 +45,11 @@ pub(crate) async fn handle(gateway: Arc<Gateway>, request: Request<Incoming>) ->
             Route::Healthz => text(StatusCode::OK, "ok\n".to_owned()),
             Route::Readyz => readyz(&gateway),
             route @ (Route::Forward(_) | Route::Models | Route::Reset) => {
-                forward(&gateway, route, request).await
+                forward(&gateway, slot, route, request).await
             }
             Route::Rejected => {
                 let id = gateway.request_ids().of(request.headers());
-                let response = rejected(request.method(), request.uri());
+                let response: Response = rejected(request.method(), request.uri().path());
                 gateway
                     .record(&id, Route::Rejected, request.headers())
                     .responded(response.status().as_u16());
@@ -67,10 +73,10 @@ fn readyz(gateway: &Gateway) -> Response {
     text(status, lines)
 }
 
-fn rejected(method: &Method, uri: &Uri) -> Response {
+/// Returns the response to a request for a path that is not forwarded.
+pub(crate) fn rejected<B: From<String>>(method: &Method, path: &str) -> axum::http::Response<B> {
     let message = format!(
-        "The gateway does not forward {method} {}. Operators can allow it with the setting `allow_paths`.",
-        uri.path()
+        "The gateway does not forward {method} {path}. Operators can allow it with the setting `allow_paths`."
     );
     error(
         StatusCode::NOT_FOUND,
@@ -80,16 +86,25 @@ fn rejected(method: &Method, uri: &Uri) -> Response {
     )
 }
 
-async fn forward(gateway: &Arc<Gateway>, route: Route, request: Request<Incoming>) -> Response {
+async fn forward(
+    gateway: &Arc<Gateway>,
+    slot: &Slot,
+    route: Route,
+    request: Request<Incoming>,
+) -> Response {
     let trace = Trace::new(route.api().map_or("other", Api::path), request.headers());
     let id = gateway.request_ids().of(request.headers());
     let record = gateway.record(&id, route, request.headers());
     let key = gateway.keys.load().enter(request.headers());
-    let enter = |key| {
-        gateway
+    let enter = |key: Option<KeyGuard>| {
+        let client = key
+            .as_ref()
+            .map_or(Client::ANONYMOUS, |guard| guard.key.client());
+        slot.protect(client.id);
+        let in_flight = gateway
             .counters()
-            .enter(key, gateway.config().limits.requests)
-            .ok_or(Fault::Overloaded)
+            .enter(&gateway.budgets.requests, client, key);
+        in_flight.ok_or(Fault::Overloaded)
     };
     let mut response = match key.and_then(enter) {
         Ok(in_flight) => {
@@ -107,7 +122,12 @@ async fn forward(gateway: &Arc<Gateway>, route: Route, request: Request<Incoming
             )
             .await
         }
-        Err(fault) => refuse(gateway, &trace, &record, fault),
+        Err(fault) => {
+            gateway.counters().fault(fault);
+            trace.record_rejection(fault);
+            record.rejected(fault);
+            fault.response()
+        }
     };
     response
         .headers_mut()
@@ -120,7 +140,7 @@ async fn forward(gateway: &Arc<Gateway>, route: Route, request: Request<Incoming
 async fn serve(context: &Context, route: Route, request: Request<Incoming>) -> Response {
     let Context { gateway, trace, .. } = context;
     let (config, router) = (gateway.config(), gateway.router());
-    let (mut parts, body) = request.into_parts();
+    let (parts, body) = request.into_parts();
     let model_id = routes::model_id(parts.uri.path()).filter(|_| route == Route::Models);
     if route == Route::Models
         && parts.method == Method::GET
@@ -132,31 +152,30 @@ async fn serve(context: &Context, route: Route, request: Request<Incoming>) -> R
     {
         return response;
     }
-    let (body, received) = match receive(context, &config, body).await {
-        Ok(received) => received,
-        Err(fault) => return refuse(gateway, trace, &context.request_record, fault),
+    let body = match receive(context, &config, body).await {
+        Ok(body) => body,
+        Err(fault) => return context.refuse(fault),
     };
-    let headers = upstream_headers(&config, &parts.headers, route);
     if route == Route::Reset {
+        let body = match body {
+            Upload::Whole(buffer) => buffer.freeze(),
+            Upload::Streamed(body) => body.start(),
+        };
+        let headers = upstream_headers(&config, &parts.headers, route);
         let head = (parts.method.clone(), path_and_query(&parts), headers);
-        return reset::broadcast(router, gateway.upstream(), head, received).await;
+        return reset::broadcast(router, gateway.upstream(), head, body).await;
     }
-    let mut outgoing = Outgoing {
-        upgrade: websocket::upgrade(&mut parts),
-        path: path_and_query(&parts),
-        method: parts.method.clone(),
-        headers,
-        body,
+    let (request, outgoing) = match prepare(context, &config, (route, parts), body).await {
+        Ok(prepared) => prepared,
+        Err(fault) => return context.refuse(fault),
     };
-    let mut request = read(context, &parts, &received, &mut outgoing).await;
-    (request.model, request.client) = (request.model.or(model_id), context.in_flight.client());
     context
         .request_record
         .requested(router.roster().models(), &request);
     if matches!(outgoing.body, Upload::Streamed(_))
         && !is_routable_unread(&request, &config, router)
     {
-        return refuse(gateway, trace, &context.request_record, Fault::Overloaded);
+        return context.refuse(Fault::Overloaded);
     }
     if let Some(us) = request.prompt.tokenize_us {
         gateway.counters().tokenize.record_us(us);
@@ -176,47 +195,74 @@ async fn serve(context: &Context, route: Route, request: Request<Incoming>) -> R
     response
 }
 
-/// Creates the router's request. For a WebSocket, it also replaces an alias in the query.
-async fn read(
+/// Creates the requests for the router and for workers.
+async fn prepare(
     context: &Context,
-    parts: &Parts,
-    body: &Bytes,
-    outgoing: &mut Outgoing,
-) -> covey::Request {
-    let (gateway, config) = (&context.gateway, context.gateway.config());
+    config: &Config,
+    (route, mut parts): (Route, Parts),
+    body: Upload<Buffer>,
+) -> Result<(covey::Request, Outgoing), Fault> {
+    let rules = Rules {
+        endpoint: Endpoint::of(parts.uri.path()),
+        key: context.in_flight.key().cloned(),
+        has_several_keys: config.covey.has_several_clients,
+        has_transfers: context.gateway.router().roster().has_transfers(),
+    };
+    rules.edit_headers(&mut parts.headers);
+    let (upgrade, mut path) = (websocket::upgrade(&mut parts), path_and_query(&parts));
     let head = Head {
         method: &parts.method,
         path: parts.uri.path(),
         headers: &parts.headers,
         session_header: config.session_header.as_ref(),
     };
-    if outgoing.upgrade.is_some() {
-        let model = websocket::resolve_model(&mut outgoing.path, &config.aliases);
-        return request::of_websocket(gateway.router(), &head, model);
-    }
-    let _rendering = context.trace.render_span();
-    request::read(gateway.router(), gateway.encoding(), head, body).await
+    let _rendering = upgrade.is_none().then(|| context.trace.render_span());
+    let (request, body) = match body {
+        // A handshake has no body. One that is sent anyway would evade the rules.
+        _ if upgrade.is_some() => {
+            let model = websocket::resolve_model(&mut path, &config.aliases);
+            (
+                request::of_websocket(context, &rules, &head, model)?,
+                Upload::Whole(Bytes::new()),
+            )
+        }
+        Upload::Whole(buffer) => {
+            let prepared = request::prepare(context, &rules, &head, buffer).await?;
+            (prepared.request, Upload::Whole(prepared.body))
+        }
+        Upload::Streamed(body) => (
+            request::of_start(context, &rules, &head, &body.start())?,
+            Upload::Streamed(body),
+        ),
+    };
+    let outgoing = Outgoing {
+        headers: upstream_headers(config, &parts.headers, route),
+        method: parts.method,
+        path,
+        body,
+        upgrade,
+    };
+    Ok((request, outgoing))
 }
 
-/// Receives the body and replaces an alias in it. Also returns the part that can be read.
 async fn receive(
     context: &Context,
     config: &Config,
     body: Incoming,
-) -> Result<(Upload, Bytes), Fault> {
+) -> Result<Upload<Buffer>, Fault> {
     let receiving = context.trace.receive_span();
-    let mut body = upload::receive(&context.gateway.body_memory.load_full(), body).await?;
-    let received = match &mut body {
-        Upload::Whole { bytes, .. } => {
-            if let Some(resolved) = alias::resolve(bytes, &config.aliases) {
-                *bytes = resolved;
-            }
-            bytes.clone()
+    let client = (&context.gateway.budgets, context.in_flight.client().id);
+    let body = upload::receive(client, config.limits.body_size, body).await;
+    let body = body.map_err(|(fault, rest)| {
+        if fault != Fault::BodyIncomplete {
+            upload::discard(rest, Arc::clone(&context.in_flight));
         }
-        Upload::Streamed(body) => body.start(),
-    };
-    trace::end_receive(receiving, received.len());
-    Ok((body, received))
+        fault
+    })?;
+    if let Upload::Whole(buffer) = &body {
+        trace::end_receive(receiving, buffer.bytes.len());
+    }
+    Ok(body)
 }
 
 /// Returns whether a request whose body does not fit into memory reaches a worker of its model.
@@ -329,13 +375,6 @@ async fn attempt(
         Err(_) => None,
     };
     Ok((result, decision, failure))
-}
-
-fn refuse(gateway: &Gateway, trace: &Trace, record: &Record, fault: Fault) -> Response {
-    gateway.counters().fault(fault);
-    trace.record_rejection(fault);
-    record.rejected(fault);
-    fault.response()
 }
 
 fn label(response: &mut Response, decision: &Decision) {

@@ -4,7 +4,8 @@
 //! clients ─▶ forward ─▶ keys, upload, alias, request ─▶ Dispatch ─▶ exchange ─▶ worker
 //! clients ◀─────────────────── relay ◀── observer (reads a copy) ◀──────────────────┘
 //! ```
-//! Requests and responses pass through byte for byte. Nothing waits for the mesh (I11). The gateway itself answers the
+//! Requests and responses pass through byte for byte, except for aliases, `rules` and `prefill`.
+//! Nothing waits for the mesh (I11). The gateway itself answers the
 //! list of models (`models`), and sends a reset of the cache to all workers (`reset`).
 //!
 //! Workers are reached with HTTP/1.1. A WebSocket handshake (`websocket`) takes the same path, and continues as a `tunnel`.
@@ -21,9 +22,12 @@ pub(crate) mod models;
 pub(crate) mod observer;
 mod outgoing;
 mod prefill;
-mod relay;
+pub(crate) mod readers;
+pub(crate) mod relay;
 pub(crate) mod request;
 pub(crate) mod reset;
+pub(crate) mod rules;
+mod silence;
 pub(crate) mod tunnel;
 pub(crate) mod upstream;
 mod websocket;

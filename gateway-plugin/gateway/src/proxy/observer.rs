@@ -6,6 +6,7 @@
 
 use std::fmt::Display;
 use std::sync::Arc;
+use std::time::Duration;
 
 use axum::http::StatusCode;
 use axum::http::header::{CONTENT_ENCODING, HeaderMap};
@@ -13,10 +14,12 @@ use covey::{Decision, End, Lease, Rejection, Role, Router, Worker};
 use tracing::{Span, debug, warn};
 
 use crate::app::gateway::Gateway;
+use crate::http::budget::Share;
 use crate::http::fault::{self, Fault};
 use crate::http::request_id::RequestId;
 use crate::telemetry::counters::InFlight;
 use crate::telemetry::decisions::{Ending, Entry};
+use crate::telemetry::log_limit::LogLimit;
 use crate::telemetry::record::Record;
 use crate::telemetry::trace::{self, Trace};
 
@@ -53,10 +56,19 @@ impl Context {
         self.gateway.decisions().store(&self.id, decision)
     }
 
+    /// Counts a request that the gateway rejects, and returns its response.
+    pub(crate) fn refuse<B: From<String>>(&self, fault: Fault) -> axum::http::Response<B> {
+        self.gateway.counters().fault(fault);
+        self.trace.record_rejection(fault);
+        self.request_record.rejected(fault);
+        fault.response()
+    }
+
     /// Counts a request that the router has rejected, and returns its response.
     pub(crate) fn reject<B: From<String>>(&self, rejection: &Rejection) -> axum::http::Response<B> {
         let fault = Fault::from(rejection);
-        if fault == Fault::NoWorker {
+        static LINES: LogLimit = LogLimit::new();
+        if fault == Fault::NoWorker && LINES.allows() {
             warn!(
                 request_id = self.id.as_str(),
                 "a request failed: {rejection}"
@@ -111,6 +123,42 @@ impl Observer {
         self.lease
             .as_ref()
             .is_some_and(|lease| !lease.has_first_token())
+    }
+
+    /// Returns an empty share of the memory of the request's client.
+    pub(super) fn memory(&self) -> Share {
+        let Context {
+            gateway, in_flight, ..
+        } = &self.context;
+        gateway.budgets.memory.share(in_flight.client().id)
+    }
+
+    /// Returns the memory for the copy of the response, in bytes.
+    pub(super) fn output_bytes(&self) -> usize {
+        self.lease
+            .as_ref()
+            .map_or(0, |lease| lease.output().memory_bytes())
+    }
+
+    /// Stops reading the response, because there is no memory for its copy.
+    pub(super) fn give_up_output(&mut self) {
+        self.lease.iter_mut().for_each(Lease::give_up_output);
+    }
+
+    /// Records that the engine has finished the request, although its response was not read to the end.
+    pub(super) fn release(&mut self) {
+        self.lease.iter_mut().for_each(Lease::release);
+    }
+
+    pub(super) fn send_timeout(&self) -> Duration {
+        self.context.gateway.config.load().limits.send_timeout
+    }
+
+    /// Reports that the gateway ends the response, because the client does not read it.
+    pub(super) fn abandoned_by_client(&mut self) {
+        self.context.gateway.counters().fault(Fault::SlowClient);
+        self.context.request_record.rejected(Fault::SlowClient);
+        self.end_as(End::Aborted);
     }
 
     /// Records that another worker took the request.
@@ -219,7 +267,10 @@ impl Observer {
     /// Reports that the worker failed the request, and logs it.
     pub(crate) fn failed(&mut self, fault: Fault, detail: &dyn Display) {
         let Some(lease) = &self.lease else { return };
-        warn!(worker = %self.worker.id(), fault = fault.name(), "a worker failed a request: {detail}");
+        static LINES: LogLimit = LogLimit::new();
+        if LINES.allows() {
+            warn!(worker = %self.worker.id(), fault = fault.name(), "a worker failed a request: {detail}");
+        }
         self.context.gateway.counters().fault(fault);
         self.context
             .request_record
@@ -236,18 +287,26 @@ impl Observer {
                 }
             }
             // The worker is not the cause.
-            Fault::Resources | Fault::Transfer | Fault::UriTooLong => drop(self.lease.take()),
-            Fault::BodyIncomplete
+            Fault::Resources
+            | Fault::Transfer
+            | Fault::UriTooLong
+            | Fault::BodyIncomplete
+            | Fault::BodyTooLarge
+            | Fault::BodyUnreadable
+            | Fault::ForbiddenField
+            | Fault::NotIsolated
             | Fault::InvalidKey
             | Fault::KeyLimit
             | Fault::Overloaded
+            | Fault::QueueTimeout
             | Fault::NoWorker
-            | Fault::Busy
             | Fault::ModelNotFound
+            | Fault::ResponseNotFound
             | Fault::ContextLengthExceeded
-            | Fault::FirstTokenTimeout
-            | Fault::Broken
-            | Fault::Silent => self.end_as(End::Failed),
+            | Fault::SlowClient => drop(self.lease.take()),
+            Fault::Busy | Fault::FirstTokenTimeout | Fault::Broken | Fault::Silent => {
+                self.end_as(End::Failed)
+            }
         }
     }
 

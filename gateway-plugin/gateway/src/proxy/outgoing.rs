@@ -26,27 +26,28 @@ impl Outgoing {
     /// Returns whether the whole body is still here.
     pub(super) fn can_repeat(&self) -> bool {
         match &self.body {
-            Upload::Whole { .. } => true,
+            Upload::Whole(_) => true,
             Upload::Streamed(body) => !body.is_taken(),
         }
     }
 
-    /// Returns whether the client has stopped sending the body before its end.
-    pub(super) fn is_abandoned(&self) -> bool {
-        matches!(&self.body, Upload::Streamed(body) if body.is_abandoned())
+    /// Returns why the client's body has ended early, if it has.
+    pub(super) fn upload_fault(&self) -> Option<Fault> {
+        match &self.body {
+            Upload::Whole(_) => None,
+            Upload::Streamed(body) => body.fault(),
+        }
     }
 
     /// Returns the request for a worker, with `body` instead of the client's if it is given.
     pub(super) fn request(
         &self,
         worker: &WorkerSpec,
-        body: Option<Bytes>,
+        body: Option<Vec<Bytes>>,
     ) -> Result<Request<WorkerBody>, Fault> {
         let mut request = Request::new(match (body, &self.body) {
-            (Some(body), _) => WorkerBody::Whole(Some(body)),
-            (None, Upload::Whole { bytes, .. }) => {
-                WorkerBody::Whole(Some(bytes.clone()).filter(|bytes| !bytes.is_empty()))
-            }
+            (Some(pieces), _) => WorkerBody::whole(pieces),
+            (None, Upload::Whole(bytes)) => WorkerBody::whole([bytes.clone()]),
             (None, Upload::Streamed(body)) => WorkerBody::Streamed(body.clone()),
         });
         request.method_mut().clone_from(&self.method);

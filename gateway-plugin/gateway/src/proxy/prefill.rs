@@ -16,37 +16,41 @@ use std::time::Duration;
 
 use axum::http::StatusCode;
 use bytes::Bytes;
+use covey::request::Object;
 use covey::response::Output;
 use covey::{Api, Decision, Dispatch, Failure, Lease, Rejection, Role, Transfer};
 use http_body_util::{BodyExt as _, Limited};
 use ring::rand::{SecureRandom as _, SystemRandom};
 use serde::Deserialize;
 use serde_json::value::RawValue;
-use serde_json::{Map, Value, json};
+use serde_json::{Value, json};
 use tokio::sync::oneshot;
 use tokio::time::timeout;
 use tracing::warn;
 
 use super::observer::{Context, Observer};
 use super::outgoing::Outgoing;
-use super::relay::SilenceTimeout;
+use super::silence::SilenceTimeout;
 use super::upstream::Upstream;
 use super::worker_body::WorkerBody;
 use crate::http::fault::Fault;
 use crate::http::upload::Upload;
+use crate::telemetry::log_limit::LogLimit;
 
 /// Time in which the failure of a prefill worker of SGLang is detected after that of the decode worker.
 const CAUSE_MAX: Duration = Duration::from_millis(100);
 /// Time in which a decode worker of SGLang rejects a request that its prefill worker has rejected.
 const REJECTION_MAX: Duration = Duration::from_secs(2);
+/// Maximum size of `sampling_params`, which is copied for the prefill worker.
+const PARAMETERS_BYTES_MAX: usize = 256 << 10;
 /// Maximum size of the response of a prefill worker.
 const RESPONSE_BYTES_MAX: usize = 64 << 20;
 
 /// The prompt at its prefill worker.
 pub(super) struct Prefilled {
     pub(super) decision: Arc<Decision>,
-    /// JSON fields that the decode worker needs in the body.
-    fields: String,
+    /// The pieces of the body for the decode worker.
+    body: Vec<Bytes>,
     api: Api,
     /// Whether the prefill worker has failed while the decode worker has the request; `None` with vLLM, where it has ended before.
     failed: Option<Failed>,
@@ -72,8 +76,8 @@ enum Failed {
 
 impl Prefilled {
     /// Returns the body for the decode worker.
-    pub(crate) fn body(&self, body: &Bytes) -> Bytes {
-        with_fields(body, &self.fields).expect("the body was checked")
+    pub(crate) fn body(&self) -> Vec<Bytes> {
+        self.body.clone()
     }
 
     /// Completes if the prefill worker fails.
@@ -130,7 +134,7 @@ pub(super) async fn start(
     let (Role::Decode, Some(api)) = (decode.decision().role, dispatch.request().api) else {
         return Ok(None);
     };
-    let Upload::Whole { bytes, .. } = &outgoing.body else {
+    let Upload::Whole(bytes) = &outgoing.body else {
         // A prompt that is not in memory cannot be sent to two workers.
         return if dispatch.requires_prefill(decode) {
             Err(Rejection::NoWorker(Default::default()))
@@ -138,65 +142,112 @@ pub(super) async fn start(
             Ok(None)
         };
     };
+    // The decode worker reports an invalid body. Bodies are not validated, because engines accept more than strict JSON.
+    let Some(open) = without_end(bytes) else {
+        return Ok(None);
+    };
     match context.gateway.router().config().transfer {
         Transfer::Vllm => {
-            // The decode worker computes the prompt, or reports the invalid body.
-            let Ok(body) = serde_json::from_slice(bytes) else {
+            let (whole, size) = (
+                bytes.clone(),
+                (
+                    bytes.len(),
+                    context.gateway.router().is_slow_to_read(None, bytes.len()),
+                ),
+            );
+            let edit = context
+                .gateway
+                .readers()
+                .run(context, size, move || one_token(&whole, api));
+            let Some(for_prefill) = edit.await else {
                 return Ok(None);
             };
-            let body = Bytes::from(Value::Object(one_token(body, api)).to_string());
-            Ok(ask_vllm(context, dispatch, (outgoing, api, &body), decode).await)
+            Ok(ask_vllm(
+                context,
+                dispatch,
+                (outgoing, api),
+                (for_prefill, open),
+                decode,
+            )
+            .await)
         }
-        // The decode worker reports the invalid body. Other bodies are not parsed, because engines accept more than
-        // strict JSON.
-        Transfer::Sglang if !bytes.trim_ascii_end().ends_with(b"}") => Ok(None),
-        Transfer::Sglang => {
-            let lease = dispatch.prefill(decode)?;
-            Ok(lease.and_then(|lease| ask_sglang(context, (outgoing, api, bytes), lease)))
-        }
+        Transfer::Sglang => match dispatch.prefill(decode)? {
+            Some(lease) => {
+                // The worker can need minutes to detect that the client has disconnected. The request counts until then,
+                // but not against the key's `max_requests`.
+                let (counters, requests) = (
+                    context.gateway.counters(),
+                    &context.gateway.budgets.requests,
+                );
+                let in_flight = counters.enter(requests, context.in_flight.client(), None);
+                let context = Context {
+                    in_flight: Arc::new(in_flight.ok_or(Rejection::QueueFull)?),
+                    ..context.clone()
+                };
+                Ok(ask_sglang(&context, (outgoing, api, open), lease))
+            }
+            None => Ok(None),
+        },
     }
 }
 
-/// Returns the request for a prefill worker of vLLM: for one token, without streaming.
-fn one_token(mut body: Map<String, Value>, api: Api) -> Map<String, Value> {
-    let limit = if api == Api::Responses {
-        "max_output_tokens"
-    } else {
-        "max_tokens"
+/// Returns the pieces of the request for a prefill worker of vLLM: for one token, without streaming.
+fn one_token(body: &Bytes, api: Api) -> Option<Vec<Bytes>> {
+    let object = Object::parse(body)?;
+    let limits = |object: &Object<'_>| {
+        let limit = if api == Api::Responses {
+            "max_output_tokens"
+        } else {
+            "max_tokens"
+        };
+        let others = ["max_completion_tokens", "min_tokens", "n"].into_iter();
+        let names = others
+            .filter(|name| object.get(name).is_some())
+            .chain([limit]);
+        names
+            .map(|name| (name, Some("1".to_owned())))
+            .collect::<Vec<_>>()
     };
-    let limits = match body.get_mut("sampling_params") {
-        Some(Value::Object(parameters)) if api == Api::VllmGenerate => parameters,
-        Some(_) | None => &mut body,
-    };
-    limits.insert(limit.to_owned(), json!(1));
-    for field in ["max_completion_tokens", "min_tokens", "n"] {
-        if let Some(value) = limits.get_mut(field) {
-            *value = json!(1);
+    let native = object
+        .get("sampling_params")
+        .filter(|_| api == Api::VllmGenerate);
+    let mut changes = match native
+        .filter(|json| json.len() <= PARAMETERS_BYTES_MAX)
+        .map(Object::parse)
+    {
+        Some(Some(parameters)) => {
+            let mut json = native?.to_vec();
+            parameters.edit(&limits(&parameters)).apply(&mut json);
+            vec![("sampling_params", Some(String::from_utf8(json).ok()?))]
         }
-    }
-    body.insert("stream".to_owned(), json!(false));
-    body.remove("stream_options");
+        _ if native.is_some() => return None,
+        Some(None) | None => limits(&object),
+    };
     let none = Value::Null;
     let params = json!({"do_remote_decode": true, "do_remote_prefill": false, "remote_engine_id": none, "remote_block_ids": none,
         "remote_host": none, "remote_port": none});
-    body.insert("kv_transfer_params".to_owned(), params);
-    body
+    changes.extend([
+        ("stream", Some("false".to_owned())),
+        ("stream_options", None),
+        ("kv_transfer_params", Some(params.to_string())),
+    ]);
+    Some(object.edit(&changes).pieces(body))
 }
 
-/// Inserts fields at the end of a JSON object. All other bytes stay. Engines use the last value of a repeated key, so the fields
-/// replace those of the client.
-fn with_fields(body: &Bytes, fields: &str) -> Option<Bytes> {
-    let object = body.trim_ascii_end().strip_suffix(b"}")?;
-    let comma = if object.trim_ascii_end().ends_with(b"{") {
+/// Returns a JSON object without its closing brace.
+fn without_end(body: &Bytes) -> Option<Bytes> {
+    Some(body.slice_ref(body.trim_ascii_end().strip_suffix(b"}")?))
+}
+
+/// Appends fields and the closing brace to a JSON object, without copying it. [`super::rules`] has removed the client's
+/// fields with these names.
+fn with_fields(open: Bytes, fields: &str) -> Vec<Bytes> {
+    let comma = if open.trim_ascii_end().ends_with(b"{") {
         ""
     } else {
         ","
     };
-    Some(
-        [object, comma.as_bytes(), fields.as_bytes(), b"}"]
-            .concat()
-            .into(),
-    )
+    vec![open, format!("{comma}{fields}}}").into()]
 }
 
 /// The description of KV blocks in the response of a prefill worker.
@@ -209,7 +260,8 @@ struct Description<'a> {
 async fn ask_vllm(
     context: &Context,
     dispatch: &mut Dispatch,
-    (outgoing, api, body): (&Outgoing, Api, &Bytes),
+    (outgoing, api): (&Outgoing, Api),
+    (body, open): (Vec<Bytes>, Bytes),
     decode: &mut Lease,
 ) -> Option<Prefilled> {
     loop {
@@ -235,13 +287,16 @@ async fn ask_vllm(
                     .ok()?
                     .kv_transfer_params;
                 let Some(params) = description.filter(|params| params.get() != "null") else {
-                    warn!(worker = %spec.id, "the prefill worker offers no KV blocks: start it with --kv-transfer-config");
+                    static LINES: LogLimit = LogLimit::new();
+                    if LINES.allows() {
+                        warn!(worker = %spec.id, "the prefill worker offers no KV blocks: start it with --kv-transfer-config");
+                    }
                     return None;
                 };
                 let fields = format!("\"kv_transfer_params\":{}", params.get());
                 return Some(Prefilled {
                     decision,
-                    fields,
+                    body: with_fields(open, &fields),
                     api,
                     failed: None,
                 });
@@ -305,7 +360,7 @@ async fn send(
 /// worker ends before.
 fn ask_sglang(
     context: &Context,
-    (outgoing, api, body): (&Outgoing, Api, &Bytes),
+    (outgoing, api, open): (&Outgoing, Api, Bytes),
     lease: Lease,
 ) -> Option<Prefilled> {
     let (decision, spec) = (Arc::clone(lease.decision()), lease.worker().spec());
@@ -320,27 +375,11 @@ fn ask_sglang(
     let room = room() / ranks * ranks + u64::from(spec.rank().unwrap_or_default());
     let fields = json!({"bootstrap_host": host, "bootstrap_port": spec.bootstrap_port, "bootstrap_room": room});
     let fields = fields.to_string().trim_matches(['{', '}']).to_owned();
-    let body = with_fields(body, &fields)?;
-    let gateway = Arc::clone(&context.gateway);
-    let memory = gateway.body_memory.load().take(body.len());
-    let request = outgoing.request(&spec, Some(body)).ok()?;
-    // The worker can need minutes to detect that the client has disconnected. The API key does not wait for that.
-    let in_flight = Arc::new(
-        gateway
-            .counters()
-            .enter(None, u64::MAX)
-            .expect("there is no limit"),
-    );
-    let observer = Observer::new(
-        &Context {
-            in_flight,
-            ..context.clone()
-        },
-        lease,
-    );
+    let (body, gateway) = (with_fields(open, &fields), Arc::clone(&context.gateway));
+    let request = outgoing.request(&spec, Some(body.clone())).ok()?;
+    let observer = Observer::new(context, lease);
     let (sender, failed) = oneshot::channel();
     tokio::spawn(async move {
-        let _memory = memory;
         let result = send(gateway.upstream(), request, observer, || {
             !sender.is_closed()
         })
@@ -356,7 +395,7 @@ fn ask_sglang(
     });
     Some(Prefilled {
         decision,
-        fields,
+        body,
         api,
         failed: Some(Failed::Possible(failed)),
     })
@@ -380,15 +419,18 @@ mod tests {
         let body = Bytes::from_static(
             b" { \"n\": 2, \"stream\": true, \"stream_options\": {}, \"prompt\": \"1.50\" } \n",
         );
-        let with = with_fields(&body, "\"a\":1").expect("an object");
-        assert_eq!(with, &b" { \"n\": 2, \"stream\": true, \"stream_options\": {}, \"prompt\": \"1.50\" ,\"a\":1}"[..]);
+        let with =
+            |body: &Bytes| without_end(body).map(|open| with_fields(open, "\"a\":1").concat());
+        assert_eq!(with(&body).expect("an object"), b" { \"n\": 2, \"stream\": true, \"stream_options\": {}, \"prompt\": \"1.50\" ,\"a\":1}");
         assert_eq!(
-            with_fields(&Bytes::from_static(b"{ }"), "\"a\":1").expect("an object"),
-            &b"{ \"a\":1}"[..]
+            with(&Bytes::from_static(b"{ }")).expect("an object"),
+            b"{ \"a\":1}"
         );
-        assert_eq!(with_fields(&Bytes::from_static(b"[]"), "\"a\":1"), None);
-        let fields = serde_json::from_slice(&body).expect("an object");
-        let mut prefill = one_token(fields, Api::Completions);
+        assert_eq!(with(&Bytes::from_static(b"[]")), None);
+        let prefill = one_token(&body, Api::Completions)
+            .expect("an object")
+            .concat();
+        let mut prefill: serde_json::Map<_, _> = serde_json::from_slice(&prefill).expect("JSON");
         assert_eq!(
             prefill
                 .remove("kv_transfer_params")

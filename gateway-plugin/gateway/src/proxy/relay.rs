@@ -1,133 +1,212 @@
-//! The body of a worker's response on its way to the client: passed on piece by piece, unchanged, and observed.
+//! [`Relay`]: the body of a worker's response on its way to the client: passed on piece by piece, unchanged, and observed.
 //!
 //! Dropping it (the client disconnected) closes the connection to the worker, and the engine stops generating.
+//!
+//! The server does not poll a body while its client does not read. Engines continue anyway, so the request would count
+//! as load after its end. Therefore, [`supervised`] drives the relay in that time, and ends it after a timeout (I14).
 
+use std::cell::RefCell;
+use std::collections::VecDeque;
+use std::future::poll_fn;
 use std::io;
-use std::pin::Pin;
-use std::sync::Arc;
+use std::pin::{Pin, pin};
+use std::sync::{Arc, Weak};
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use bytes::Bytes;
-use covey::{Router, Worker};
 use http_body::{Body as _, Frame, SizeHint};
-use tokio::time::{Instant, Sleep, sleep};
+use parking_lot::Mutex;
+use tokio::time::{Instant, Sleep, sleep_until};
 
 use super::connection::Received;
 use super::observer::Observer;
+use super::silence::SilenceTimeout;
+use crate::http::budget::Share;
 use crate::http::fault::Fault;
 
-/// Time after which a worker that sends nothing and answers no probe counts as dead.
-pub(crate) const SILENCE_MAX: Duration = Duration::from_secs(30);
-/// Pause between two checks of a silent worker.
-const CHECK_PAUSE: Duration = Duration::from_secs(5);
+/// Unit in which a response is buffered and its memory is counted. The first one is part of the cost of a request.
+const SEGMENT_BYTES: usize = 16 << 10;
+/// Bytes that are read ahead before other tasks get the thread.
+const TURN_BYTES_MAX: usize = 64 << 10;
+/// Time for which a stream can stay behind its worker without memory for the difference.
+const LAG_MAX: Duration = Duration::from_secs(5);
 
-/// Timeout of a request at a dead worker. A live worker can be silent for minutes, because engines withhold long tool calls and need time
-/// for prefill. The timeout therefore expires only if the worker does not answer probes either.
-pub(crate) struct SilenceTimeout {
-    router: Arc<Router>,
-    worker: Arc<Worker>,
-    since: Instant,
-    next_check: Pin<Box<Sleep>>,
+tokio::task_local! {
+    /// The response that the task sends now.
+    static SENDING: RefCell<Weak<Mutex<State>>>;
 }
 
-impl SilenceTimeout {
-    pub(crate) fn new(router: &Arc<Router>, worker: &Arc<Worker>) -> Self {
-        Self {
-            router: Arc::clone(router),
-            worker: Arc::clone(worker),
-            since: Instant::now(),
-            next_check: Box::pin(sleep(CHECK_PAUSE)),
+/// Runs a task that sends one response at a time: an HTTP/1.1 connection or an HTTP/2 stream. It is dropped if its client
+/// does not read.
+pub(crate) async fn supervised(task: impl Future<Output = ()>) {
+    let mut task = pin!(task);
+    let supervisor = poll_fn(|cx| {
+        if task.as_mut().poll(cx).is_ready() {
+            return Poll::Ready(());
         }
-    }
-
-    fn poll_expired(&mut self, cx: &mut Context<'_>) -> Poll<()> {
-        loop {
-            ready!(self.next_check.as_mut().poll(cx));
-            if self
-                .router
-                .last_seen(&self.worker)
-                .min(self.since.elapsed())
-                >= SILENCE_MAX
-            {
-                return Poll::Ready(());
-            }
-            self.next_check.as_mut().reset(Instant::now() + CHECK_PAUSE);
-        }
-    }
-
-    /// Completes when the worker counts as dead.
-    pub(crate) async fn expired(&mut self) {
-        std::future::poll_fn(|cx| self.poll_expired(cx)).await;
-    }
+        let sending = SENDING.with(|sending| sending.borrow().upgrade());
+        sending.map_or(Poll::Pending, |state| state.lock().poll_unread(cx))
+    });
+    SENDING.scope(RefCell::default(), supervisor).await;
 }
 
 /// The body of a worker's response.
-pub(crate) struct Relay {
-    /// The part that was read and observed before.
-    first: Option<Bytes>,
+pub(crate) struct Relay(Arc<Mutex<State>>);
+
+struct State {
     incoming: Received,
     observer: Observer,
     silence: SilenceTimeout,
-    /// Reason for the end of an incomplete response.
-    fault: Option<Fault>,
-    has_ended: bool,
+    source: Source,
+    /// The part that was read and observed, and that the client has not taken yet.
+    ahead: VecDeque<Vec<u8>>,
+    /// The sum of its capacities.
+    ahead_bytes: usize,
+    memory: Share,
+    /// Whether the server waits for the next frame. Otherwise, it waits for its client.
+    is_awaited: bool,
+    /// Since when the client has taken nothing.
+    unread_since: Option<Instant>,
+    /// Since when data of the worker is not read, because there is no memory for it.
+    lagging_since: Option<Instant>,
+    timer: Option<Pin<Box<Sleep>>>,
+}
+
+/// State of the worker's side.
+enum Source {
+    Open,
+    /// With the trailers that the client has not taken yet.
+    Ended(Option<Frame<Bytes>>),
+    Broken {
+        fault: Fault,
+        has_paused: bool,
+    },
 }
 
 impl Relay {
+    /// Creates the body of a response whose `first` part was observed already.
     pub(crate) fn new(
-        first: Bytes,
+        first: Vec<u8>,
         incoming: Received,
         mut observer: Observer,
         silence: SilenceTimeout,
     ) -> Self {
-        let first = Some(first).filter(|first| !first.is_empty());
-        if incoming.is_end_stream() {
+        let source = if incoming.is_end_stream() {
             observer.end();
-        }
-        Self {
-            first,
+            Source::Ended(None)
+        } else {
+            Source::Open
+        };
+        let state = Arc::new(Mutex::new(State {
+            memory: observer.memory(),
             incoming,
             observer,
             silence,
-            fault: None,
-            has_ended: false,
-        }
+            source,
+            ahead_bytes: first.capacity(),
+            ahead: Some(first)
+                .filter(|first| !first.is_empty())
+                .into_iter()
+                .collect(),
+            is_awaited: false,
+            unread_since: None,
+            lagging_since: None,
+            timer: None,
+        }));
+        Self(state)
+    }
+
+    /// Records that the current task sends this body from now on. The response of a failed attempt is kept, but not sent.
+    pub(crate) fn start_sending(&self) {
+        SENDING.with(|sending| sending.replace(Arc::downgrade(&self.0)));
     }
 
     pub(crate) fn poll_frame(
+        &self,
+        cx: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, io::Error>>> {
+        let mut state = self.0.lock();
+        let frame = state.poll_frame(cx);
+        (state.is_awaited, state.unread_since) = (frame.is_pending(), None);
+        frame
+    }
+
+    pub(crate) fn is_end_stream(&self) -> bool {
+        let state = self.0.lock();
+        state.ahead.is_empty() && matches!(state.source, Source::Ended(None))
+    }
+
+    pub(crate) fn size_hint(&self) -> SizeHint {
+        let state = self.0.lock();
+        let with_ahead = |rest| rest + state.ahead.iter().map(Vec::len).sum::<usize>() as u64;
+        let exact = state.incoming.size_hint().exact().map(with_ahead);
+        exact.map_or_else(SizeHint::default, SizeHint::with_exact)
+    }
+}
+
+impl State {
+    fn poll_frame(
         &mut self,
         cx: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, io::Error>>> {
-        if self.has_ended {
+        if let Some(segment) = self.ahead.pop_front() {
+            self.ahead_bytes -= segment.capacity();
+            self.count_memory();
+            return Poll::Ready(Some(Ok(Frame::data(segment.into()))));
+        }
+        if let Some(data) = ready!(self.poll_worker(cx)) {
+            if !self.count_memory() {
+                self.observer.give_up_output();
+            }
+            return Poll::Ready(Some(Ok(Frame::data(data))));
+        }
+        match &mut self.source {
+            Source::Open => Poll::Ready(None),
+            Source::Ended(trailers) => Poll::Ready(trailers.take().map(Ok)),
+            // An error closes the connection to the client immediately, or resets the HTTP/2 stream. It is returned by
+            // the next poll, so that the server can first write the data that the worker has sent.
+            Source::Broken {
+                has_paused: has_paused @ false,
+                ..
+            } => {
+                *has_paused = true;
+                cx.waker().wake_by_ref();
+                Poll::Pending
+            }
+            // The client must detect that the response is incomplete.
+            Source::Broken { fault, .. } => {
+                let error = io::Error::new(io::ErrorKind::ConnectionAborted, fault.name());
+                Poll::Ready(Some(Err(error)))
+            }
+        }
+    }
+
+    /// Returns the next data of the worker, after it was observed; `None` if the source is not open any more.
+    fn poll_worker(&mut self, cx: &mut Context<'_>) -> Poll<Option<Bytes>> {
+        if !matches!(self.source, Source::Open) {
             return Poll::Ready(None);
         }
-        if let Some(fault) = self.fault {
-            self.has_ended = true;
-            // The client must detect that the response is incomplete.
-            return Poll::Ready(Some(Err(io::Error::new(
-                io::ErrorKind::ConnectionAborted,
-                fault.name(),
-            ))));
-        }
-        if let Some(first) = self.first.take() {
-            return Poll::Ready(Some(Ok(Frame::data(first))));
-        }
         let (fault, detail) = match Pin::new(&mut self.incoming).poll_frame(cx) {
-            Poll::Ready(Some(Ok(frame))) => {
-                match frame.data_ref() {
-                    Some(data) => self.observer.data(data, self.incoming.is_end_stream()),
-                    // After trailers, the server does not poll again.
-                    None => self.observer.end(),
+            Poll::Ready(Some(Err(error))) => (Fault::Broken, error.to_string()),
+            Poll::Ready(Some(Ok(frame))) if frame.is_data() => {
+                let (data, is_last) = (
+                    frame.into_data().unwrap_or_default(),
+                    self.incoming.is_end_stream(),
+                );
+                self.observer.data(&data, is_last);
+                if is_last {
+                    self.source = Source::Ended(None);
                 }
-                return Poll::Ready(Some(Ok(frame)));
+                return Poll::Ready(Some(data));
             }
-            Poll::Ready(None) => {
+            Poll::Ready(trailers) => {
                 self.observer.end();
+                self.source = Source::Ended(trailers.and_then(Result::ok));
                 return Poll::Ready(None);
             }
-            Poll::Ready(Some(Err(error))) => (Fault::Broken, error.to_string()),
             Poll::Pending => {
+                self.lagging_since = None;
                 ready!(self.silence.poll_expired(cx));
                 (
                     Fault::Silent,
@@ -136,75 +215,71 @@ impl Relay {
             }
         };
         self.observer.failed(fault, &detail);
-        // An error closes the connection to the client immediately, or resets the HTTP/2 stream. It is returned by the next poll, so that
-        // the server can first write the data that the worker has sent.
-        self.fault = Some(fault);
-        cx.waker().wake_by_ref();
-        Poll::Pending
+        self.source = Source::Broken {
+            fault,
+            has_paused: false,
+        };
+        Poll::Ready(None)
     }
 
-    pub(crate) fn is_end_stream(&self) -> bool {
-        self.has_ended || (self.first.is_none() && self.incoming.is_end_stream())
-    }
-
-    pub(crate) fn size_hint(&self) -> SizeHint {
-        let (hint, first) = (
-            self.incoming.size_hint(),
-            self.first.as_ref().map_or(0, Bytes::len) as u64,
-        );
-        hint.exact()
-            .map_or_else(SizeHint::default, |rest| SizeHint::with_exact(rest + first))
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use tokio::time::timeout;
-
-    use super::*;
-    use covey::fleet::Check;
-    use covey::{Clock, Config, WorkerSpec};
-
-    fn router() -> (Arc<Router>, Arc<Worker>) {
-        let (spec, start) = (
-            WorkerSpec::parse("w=http://h:1").expect("a spec"),
-            Instant::now(),
-        );
-        let clock = Clock::new(move || start.elapsed().as_micros() as u64);
-        let router = Router::new(Config::new(vec![spec.clone()]), 1, clock).expect("a router");
-        let worker = router.worker(&spec.id).expect("a worker");
-        (router, worker)
-    }
-
-    /// A long tool call, or the prefill of a long prompt.
-    #[tokio::test(start_paused = true)]
-    async fn a_silent_response_is_not_cut_off_while_its_worker_is_alive() {
-        let (router, worker) = router();
-        let mut silence = SilenceTimeout::new(&router, &worker);
-        for _ in 0..3_600 {
-            assert!(
-                timeout(Duration::from_secs(1), silence.expired())
-                    .await
-                    .is_err()
-            );
-            router.probes().record_check(&worker, Check::Passed);
+    /// Continues the request if the server waits for the client. Completes if the client is too slow.
+    fn poll_unread(&mut self, cx: &mut Context<'_>) -> Poll<()> {
+        if self.is_awaited {
+            return Poll::Pending;
         }
-        let last = Instant::now();
-        silence.expired().await;
-        assert!(
-            (30..=35).contains(&last.elapsed().as_secs()),
-            "{:?}",
-            last.elapsed()
-        );
+        if self.incoming.size_hint().exact().is_some() {
+            // The engine knows the length, so it has finished. The rest can wait in the connection.
+            self.observer.release();
+        } else {
+            self.read_ahead(cx);
+        }
+        let unread =
+            *self.unread_since.get_or_insert_with(Instant::now) + self.observer.send_timeout();
+        let deadline = self
+            .lagging_since
+            .map_or(unread, |since| unread.min(since + LAG_MAX));
+        let timer = self
+            .timer
+            .get_or_insert_with(|| Box::pin(sleep_until(deadline)));
+        timer.as_mut().reset(deadline);
+        ready!(timer.as_mut().poll(cx));
+        self.observer.abandoned_by_client();
+        Poll::Ready(())
     }
 
-    /// The last health check may be older than the request.
-    #[tokio::test(start_paused = true)]
-    async fn the_timeout_starts_with_the_request() {
-        let (router, worker) = router();
-        sleep(Duration::from_secs(100)).await;
-        let start = Instant::now();
-        SilenceTimeout::new(&router, &worker).expired().await;
-        assert!(start.elapsed() >= SILENCE_MAX);
+    /// Buffers all data that the worker has sent, as far as there is memory.
+    fn read_ahead(&mut self, cx: &mut Context<'_>) {
+        let pause_at = self.ahead_bytes + TURN_BYTES_MAX;
+        while matches!(self.source, Source::Open) {
+            if self.ahead_bytes >= pause_at {
+                return cx.waker().wake_by_ref();
+            }
+            if !self.count_memory() {
+                self.lagging_since.get_or_insert_with(Instant::now);
+                return;
+            }
+            let Poll::Ready(Some(data)) = self.poll_worker(cx) else {
+                break;
+            };
+            // The pieces of a stream are small, and each would keep a whole buffer of the connection.
+            match self.ahead.back_mut() {
+                Some(last) if last.capacity() - last.len() >= data.len() => {
+                    last.extend_from_slice(&data)
+                }
+                Some(_) | None => {
+                    let mut segment = Vec::with_capacity(data.len().max(SEGMENT_BYTES));
+                    segment.extend_from_slice(&data);
+                    self.ahead_bytes += segment.capacity();
+                    self.ahead.push_back(segment);
+                }
+            }
+        }
+        self.lagging_since = None;
+    }
+
+    /// Returns whether the share of the client has room for the memory that the response uses.
+    fn count_memory(&mut self) -> bool {
+        let bytes = self.ahead_bytes + self.observer.output_bytes();
+        self.memory.resize(bytes / SEGMENT_BYTES * SEGMENT_BYTES)
     }
 }

@@ -1,16 +1,21 @@
 //! Creates the router's [`Request`] from an HTTP request, for the proxy and the picker.
 //!
-//! Large bodies are read on a blocking thread, at most one for each core at a time, so that they do not delay others.
+//! It first applies aliases and [`Rules`], so the router reads the body that the worker gets.
 
+use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
-use std::thread::available_parallelism;
 
+use axum::http::header::CONTENT_ENCODING;
 use axum::http::{HeaderMap, HeaderName, Method};
 use bytes::Bytes;
-use covey::{Api, Request, Router};
-use tokio::sync::Semaphore;
+use covey::{Request, Router, Work};
 use xxhash_rust::xxh3::xxh3_64;
 
+use super::alias;
+use super::observer::Context;
+use super::rules::{Checked, Rules};
+use crate::http::fault::Fault;
+use crate::http::upload::Buffer;
 use crate::http::{headers, routes};
 
 /// Headers with which agents name their sessions, in the order of their precedence. Claude Code
@@ -23,18 +28,6 @@ static SESSION_HEADERS: [HeaderName; 5] = [
     HeaderName::from_static("x-session-affinity"),
 ];
 
-/// Limit of large bodies that are read at the same time.
-#[derive(Debug)]
-pub(crate) struct Encoding(Semaphore);
-
-impl Default for Encoding {
-    fn default() -> Self {
-        Self(Semaphore::new(
-            available_parallelism().map_or(2, usize::from),
-        ))
-    }
-}
-
 /// The head of a request.
 pub(crate) struct Head<'a> {
     pub(crate) method: &'a Method,
@@ -45,40 +38,148 @@ pub(crate) struct Head<'a> {
     pub(crate) session_header: Option<&'a HeaderName>,
 }
 
-/// Reads a request. `body` is the part that has arrived.
-pub(crate) async fn read(
-    router: &Arc<Router>,
-    encoding: &Encoding,
-    head: Head<'_>,
-    body: &Bytes,
-) -> Request {
-    let route = routes::of(head.path, &[]);
-    let api = route.api();
-    let mut request = read_body(router, encoding, api, body).await;
-    apply_head(&mut request, &head, route);
-    request
+/// A request whose whole body has arrived.
+pub(crate) struct Prepared {
+    pub(crate) request: Request,
+    /// The body for the worker.
+    pub(crate) body: Bytes,
+    /// The length of the body before the rules were applied, if they have changed it.
+    pub(crate) edited_from: Option<usize>,
+}
+
+/// Edits and reads a whole body.
+///
+/// # Errors
+/// The [`Fault`] of a rule that cannot be applied.
+pub(crate) async fn prepare(
+    context: &Context,
+    rules: &Rules,
+    head: &Head<'_>,
+    mut buffer: Buffer,
+) -> Result<Prepared, Fault> {
+    let mut encodings = head.headers.get_all(CONTENT_ENCODING).iter();
+    if encodings.any(|encoding| encoding != "identity")
+        && rules.needs_body(&buffer.bytes[..buffer.bytes.len().min(64)])
+    {
+        return Err(Fault::BodyUnreadable);
+    }
+    let (gateway, own_rules, api) = (
+        Arc::clone(&context.gateway),
+        rules.clone(),
+        rules.endpoint.api,
+    );
+    let size = (
+        buffer.bytes.len(),
+        gateway.router().is_slow_to_read(api, buffer.bytes.len()),
+    );
+    let work = move || {
+        alias::resolve(&mut buffer.bytes, &gateway.config.load().aliases);
+        let mut checked = own_rules.check(&buffer.bytes)?;
+        let edited_from = checked.edit.is_some().then_some(buffer.bytes.len());
+        if let Some(edit) = checked.edit.take() {
+            edit.apply(&mut buffer.bytes);
+        }
+        let (router, body) = (gateway.router(), buffer.freeze());
+        // A fault in reading a prompt must not fail its request (I11).
+        let request = catch_unwind(AssertUnwindSafe(|| router.read(api, &body)));
+        let request = request.unwrap_or_else(|_| router.read(None, &body));
+        Ok::<_, Fault>((
+            Prepared {
+                request,
+                body,
+                edited_from,
+            },
+            checked,
+        ))
+    };
+    let (mut prepared, checked) = context.gateway.readers().run(context, size, work).await?;
+    complete(&mut prepared.request, context, (rules, head), checked)?;
+    Ok(prepared)
+}
+
+/// Reads the start of a body for which there is no memory.
+///
+/// # Errors
+/// [`Fault::Overloaded`] if a rule needs the whole body, or if there are several keys.
+pub(crate) fn of_start(
+    context: &Context,
+    rules: &Rules,
+    head: &Head<'_>,
+    start: &[u8],
+) -> Result<Request, Fault> {
+    // While its body arrives, a request is load of a worker. With other keys, slow uploads must not take their slots.
+    if rules.has_several_keys || rules.needs_body(start) {
+        return Err(Fault::Overloaded);
+    }
+    let mut request = context.gateway.router().read(rules.endpoint.api, start);
+    complete(&mut request, context, (rules, head), Checked::default())?;
+    Ok(request)
 }
 
 /// Returns the request for a WebSocket handshake. It has no prompt, whatever its path.
-pub(super) fn of_websocket(router: &Router, head: &Head<'_>, model: Option<String>) -> Request {
-    let mut request = router.read(None, b"");
-    apply_head(&mut request, head, routes::of(head.path, &[]));
+///
+/// # Errors
+/// [`Fault::NotIsolated`] if its messages could evade a rule.
+pub(super) fn of_websocket(
+    context: &Context,
+    rules: &Rules,
+    head: &Head<'_>,
+    model: Option<String>,
+) -> Result<Request, Fault> {
+    if rules.forbids_websockets() {
+        return Err(Fault::NotIsolated);
+    }
+    let mut request = context.gateway.router().read(None, b"");
+    complete(&mut request, context, (rules, head), Checked::default())?;
     request.model = model;
     // Unlike other GET requests, a session loads an engine.
-    request.is_queued = !request.is_administrative;
-    request
+    if request.work != Work::Administration {
+        request.work = Work::Generation;
+    }
+    Ok(request)
+}
+
+/// Adds the properties of the key, the path and the headers.
+fn complete(
+    request: &mut Request,
+    context: &Context,
+    (rules, head): (&Rules, &Head<'_>),
+    checked: Checked,
+) -> Result<(), Fault> {
+    request.client = context.in_flight.client();
+    if let Some(key) = rules.key.as_ref().filter(|_| !checked.has_priority) {
+        request.priority = key.priority;
+    }
+    request.stored_response = request.stored_response.take().or(checked.previous_response);
+    apply_head(request, head, rules.endpoint.work);
+    if rules.ignores_salt(|| engine(context.gateway.router(), request)) {
+        return Err(Fault::NotIsolated);
+    }
+    Ok(())
+}
+
+/// Returns the kind of the engines of a request's model, if it has workers.
+fn engine(router: &Router, request: &Request) -> Option<covey::EngineKind> {
+    let roster = router.roster();
+    let model = roster.models().find(request.model.as_deref())?;
+    (!model.workers().is_empty()).then(|| model.engine())
 }
 
 /// Adds the properties of the path and the headers. They have precedence over those of the body.
-fn apply_head(request: &mut Request, head: &Head<'_>, route: routes::Route) {
+fn apply_head(request: &mut Request, head: &Head<'_>, work: Work) {
     request.session = session(head).or(request.session);
     request.priority = headers::priority(head.headers).unwrap_or(request.priority);
-    request.stored_response =
-        routes::response_id(routes::without_slash(head.path)).or(request.stored_response.take());
-    // Clients reach such a path only if the operator allows it.
-    request.is_administrative = route == routes::Route::Rejected;
-    // Requests for information do not load engines.
-    request.is_queued = head.method == Method::POST && !request.is_administrative;
+    if request.api.is_none() {
+        request.stored_response = routes::response_id(head.path).or(request.stored_response.take());
+        request.model = request.model.take().or_else(|| routes::model_id(head.path));
+    }
+    // SGLang also accepts PUT for its native APIs.
+    let has_prompt = [Method::POST, Method::PUT].contains(head.method);
+    request.work = if has_prompt || work == Work::Administration {
+        work
+    } else {
+        Work::Information
+    };
 }
 
 /// Returns the hash of the first session header that is not empty.
@@ -88,21 +189,6 @@ fn session(head: &Head<'_>) -> Option<u64> {
         .filter_map(|name| head.headers.get(name))
         .find(|value| !value.is_empty())
         .map(|value| xxh3_64(value.as_bytes()))
-}
-
-async fn read_body(
-    router: &Arc<Router>,
-    encoding: &Encoding,
-    api: Option<Api>,
-    body: &Bytes,
-) -> Request {
-    if !router.is_slow_to_read(api, body.len()) {
-        return router.read(api, body);
-    }
-    let _permit = encoding.0.acquire().await;
-    let (on_thread, whole) = (Arc::clone(router), body.clone());
-    let read = tokio::task::spawn_blocking(move || on_thread.read(api, &whole)).await;
-    read.unwrap_or_else(|_| router.read(None, body))
 }
 
 #[cfg(test)]
@@ -125,7 +211,7 @@ mod tests {
         let router = Router::new(Config::new(Vec::new()), 1, Clock::new(|| 0)).expect("a router");
         let mut request = router.read(None, b"");
         request.session = Some(7);
-        apply_head(&mut request, &head, routes::of(head.path, &[]));
+        apply_head(&mut request, &head, Work::Generation);
         request.session
     }
 

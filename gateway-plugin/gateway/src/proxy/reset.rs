@@ -48,10 +48,7 @@ pub(crate) async fn broadcast<B: From<String>>(
         method,
         path,
         headers,
-        body: Upload::Whole {
-            bytes: body,
-            _memory: None,
-        },
+        body: Upload::Whole(body),
         upgrade: None,
     };
     // One request resets all data-parallel ranks of an engine.

@@ -14,7 +14,7 @@ use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _, co
 use tokio::time::timeout;
 
 use super::observer::Observer;
-use super::relay::SilenceTimeout;
+use super::silence::SilenceTimeout;
 use crate::http::fault::Fault;
 
 /// Time for the closing handshake after one side has closed its connection. WebSocket has no

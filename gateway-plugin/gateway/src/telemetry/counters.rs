@@ -2,14 +2,18 @@
 //!
 //! Not here: their names in metrics (`metrics::names`), the counters of the library and the mesh.
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use covey::Client;
 use covey::router::{Outcome, Shadow};
 use hdrhistogram::Histogram;
 use parking_lot::Mutex;
 use strum::EnumCount as _;
 
 use super::model_counters::ModelCounters;
+use crate::config::ApiKey;
+use crate::http::budget::{Budget, Share};
 use crate::http::fault::Fault;
 use crate::http::keys::KeyGuard;
 
@@ -171,17 +175,22 @@ impl Counters {
         }
     }
 
-    /// Counts a request as in flight until the guard is dropped. Returns `None` if there are `max` already.
+    /// Counts a request as in flight until the guard is dropped. Returns `None` if its client has used its share of
+    /// `requests`.
     pub(crate) fn enter(
-        self: &std::sync::Arc<Self>,
+        self: &Arc<Self>,
+        requests: &Budget,
+        client: Client,
         key: Option<KeyGuard>,
-        max: u64,
     ) -> Option<InFlight> {
-        let guard = InFlight {
-            counters: std::sync::Arc::clone(self),
+        let share = requests.take_one(client.id)?;
+        add(&self.in_flight, 1);
+        Some(InFlight {
+            counters: Arc::clone(self),
+            client,
             key,
-        };
-        (self.in_flight.fetch_add(1, Ordering::Relaxed) < max).then_some(guard)
+            _share: share,
+        })
     }
 
     /// Returns the number of routed requests with this outcome.
@@ -249,14 +258,19 @@ impl Counters {
 /// A request in flight. Dropping it ends the count.
 #[derive(Debug)]
 pub(crate) struct InFlight {
-    counters: std::sync::Arc<Counters>,
+    counters: Arc<Counters>,
+    client: Client,
     key: Option<KeyGuard>,
+    _share: Share,
 }
 
 impl InFlight {
-    /// Returns a number that differs between API keys.
-    pub(crate) fn client(&self) -> u64 {
-        self.key.as_ref().map_or(0, KeyGuard::client)
+    pub(crate) const fn client(&self) -> Client {
+        self.client
+    }
+
+    pub(crate) fn key(&self) -> Option<&Arc<ApiKey>> {
+        self.key.as_ref().map(|guard| &guard.key)
     }
 }
 
@@ -284,9 +298,12 @@ mod tests {
 
     #[test]
     fn a_request_is_in_flight_until_its_guard_is_dropped() {
-        let counters = std::sync::Arc::new(Counters::default());
-        let guard = counters.enter(None, 1);
-        assert!(guard.is_some() && counters.enter(None, 1).is_none());
+        let counters = Arc::new(Counters::default());
+        let (amount, is_shared) = (1, false);
+        let requests = Budget::new(covey::Limit { amount, is_shared });
+        let enter = || counters.enter(&requests, Client::ANONYMOUS, None);
+        let guard = enter();
+        assert!(guard.is_some() && enter().is_none());
         assert_eq!(counters.in_flight(), 1);
         drop(guard);
         assert_eq!(counters.in_flight(), 0);

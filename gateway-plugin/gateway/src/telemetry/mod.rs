@@ -2,6 +2,7 @@
 
 pub(crate) mod counters;
 pub(crate) mod decisions;
+pub(crate) mod log_limit;
 pub(crate) mod metrics;
 pub(crate) mod model_counters;
 #[cfg(feature = "otel")]

@@ -90,13 +90,15 @@ async fn engines_without_a_health_route_are_used() {
     );
 }
 
-/// 2,000 connections without a request occupied the gateway forever.
+/// Connections without a request are replaced instead: see [`crate::hostile`].
 #[tokio::test(flavor = "multi_thread")]
-async fn idle_connections_are_bounded_and_others_wait() {
+async fn idle_connections_of_clients_are_bounded_and_others_wait() {
     let worker = FakeWorker::start(|_| vec![chat_json("hi")]).await;
     let process = Process::for_workers(&[&worker], &["limits.connections = 2"]);
-    let idle = [0, 1].map(|_| std::net::TcpStream::connect(&process.listen).expect("it accepts"));
-    tokio::time::sleep(Duration::from_millis(200)).await;
+    let idle = [client(), client()];
+    for client in &idle {
+        assert_eq!(chat(client, &process, 0).await, Some(200));
+    }
     let client = client();
     let mut waiting = std::pin::pin!(chat(&client, &process, 1));
     assert!(
@@ -186,7 +188,8 @@ async fn a_dead_worker_fails_no_request() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_gateway_without_file_descriptors_does_not_mask_workers() {
     let worker = FakeWorker::start(|_| vec![chat_json("hi")]).await;
-    let process = Process::limited(&[&worker], &["limits.health_interval = '50ms'"], 60);
+    let process = Process::start(&worker, &["limits.health_interval = '50ms'"]);
+    process.limit_files(60);
     let client = client();
     assert_eq!(chat(&client, &process, 0).await, Some(200));
     let address = process.listen.clone();

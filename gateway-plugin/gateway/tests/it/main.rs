@@ -19,6 +19,7 @@ mod fleet_status;
 mod gateway;
 mod health;
 mod hooks;
+mod hostile;
 mod hostile_servers;
 mod http2;
 mod identical;

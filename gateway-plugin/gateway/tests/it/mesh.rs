@@ -66,7 +66,7 @@ async fn reason(process: &Process, letter: &str) -> String {
         .to_owned()
 }
 
-fn udp(process: &Process) -> String {
+pub(crate) fn udp(process: &Process) -> String {
     let rest = process
         .banner
         .split(" udp ")

@@ -318,7 +318,11 @@ async fn no_spelling_of_an_administrative_path_is_forwarded() {
         assert_eq!(response.status(), 404, "{path}");
     }
     assert!(worker.requests().is_empty());
-    let allowing = crate::gateway::gateway(&[&worker], &["allow_paths = ['/server_info']"]).await;
+    let allowing = crate::gateway::gateway(
+        &[&worker],
+        &["allow_paths = ['/server_info', '/v1/files/org/my file']"],
+    )
+    .await;
     for path in ["/server_info", "/v1/files/org%2Fmy%20file"] {
         assert_eq!(
             allowing

@@ -1,6 +1,7 @@
 //! Endpoint pickers, called as Envoy calls them. Some cases are those of the hermetic tests of llm-d's picker, with their numbers.
 
 mod envoy;
+mod hostile;
 
 use covey::WorkerSpec;
 use covey_gateway::picker::messages::{BodyMode, HttpTrailers, Part, Reply, ServingStatus};
@@ -250,7 +251,7 @@ async fn a_full_picker_answers_429_and_one_without_workers_503() {
 #[tokio::test]
 async fn a_worker_without_an_address_is_never_selected() {
     let workers = workers(2).await;
-    let picker = picker(&workers[..1], &[]).await;
+    let picker = picker(&workers[..1], &["engines.allowed_networks = ['127.0.0.1']"]).await;
     let covey = picker.running.gateway().covey();
     let spec = WorkerSpec::parse(&format!(
         "named=http://localhost:{}",
@@ -295,7 +296,7 @@ async fn a_request_for_an_unknown_model_gets_404() {
 #[tokio::test]
 async fn the_test_header_limits_the_endpoints_unless_envoy_sends_a_subset() {
     let workers = workers(3).await;
-    let picker = picker(&workers, &[]).await;
+    let picker = picker(&workers, &["--conformance-testing"]).await;
     let [named, allowed] = [0, 1].map(|nth: usize| workers[nth].address.to_string());
     for (key, expected) in [
         (None, &named),
@@ -385,9 +386,14 @@ async fn the_prefill_worker_is_named_for_the_sidecar_and_has_the_coverage() {
         );
         // A client could name any host.
         let others = [
+            "x-prefiller-url",
             "x-encoder-hosts-ports",
             "x-kv-cache-source-host-port",
             "x-data-parallel-host-port",
+            "x-override-bootstrap-host",
+            "x-override-bootstrap-port",
+            "x-override-bootstrap-room",
+            "x-override-disagg-prefill-dp-rank",
         ];
         assert_eq!(removed, others);
         envoy.request_body().await;

@@ -274,16 +274,16 @@ async fn no_body_of_a_client_prevents_the_bootstrap_of_sglang() {
         &["engines.transfer = 'sglang'"],
     )
     .await;
-    for fields in [
-        r#""bootstrap_room":null"#,
-        r#""user":"\ud83d""#,
-        r#""bootstrap_host":"other","bootstrap_room":7"#,
+    for (fields, kept) in [
+        (r#""bootstrap_room":null"#, ""),
+        (r#""user":"\ud83d""#, r#","user":"\ud83d""#),
+        (r#""bootstrap_host":"other","bootstrap_room":7"#, ""),
     ] {
-        let open = format!(r#"{{"prompt":"hello",{fields}"#);
+        let open = format!(r#"{{"prompt":"hello"{kept}"#);
         let post = gateway
             .client
             .post(gateway.url("/v1/completions"))
-            .body(format!("{open}}}"));
+            .body(format!(r#"{{"prompt":"hello",{fields}}}"#));
         assert_eq!(post.send().await.expect("it answers").status(), 200);
         let sent = decode.requests().pop().expect("a request").body;
         let text = String::from_utf8_lossy(&sent);

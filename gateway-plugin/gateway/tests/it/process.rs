@@ -9,7 +9,9 @@ use crate::fake::FakeWorker;
 use crate::gateway::Arguments;
 
 pub(crate) fn covey(args: &[&str]) -> Command {
-    let mut command = Command::new(env!("CARGO_BIN_EXE_covey"));
+    // `make check-attacks` uses an optimized binary.
+    let binary = std::env::var("COVEY_BINARY");
+    let mut command = Command::new(binary.as_deref().unwrap_or(env!("CARGO_BIN_EXE_covey")));
     command.args(args).env_clear();
     command
 }
@@ -64,10 +66,10 @@ impl Process {
         )
     }
 
-    /// Does the same for a process that may open this many files.
-    pub(crate) fn limited(workers: &[&FakeWorker], extra: &[&str], files: u32) -> Self {
+    /// Does the same for a process with these arguments of `ulimit`.
+    pub(crate) fn limited(workers: &[&FakeWorker], extra: &[&str], limit: &str) -> Self {
         let mut command = Command::new("/bin/sh");
-        let script = format!("ulimit -n {files}; exec \"$0\" \"$@\"");
+        let script = format!("ulimit {limit}; exec \"$0\" \"$@\"");
         let urls: Vec<String> = workers.iter().map(|worker| worker.url()).collect();
         let Arguments { dir, flags } = Self::arguments(&urls, extra);
         command
@@ -153,6 +155,36 @@ impl Process {
         stream.read_to_string(&mut response).expect("text");
         let (_, body) = response.split_once("\r\n\r\n").expect("a head");
         body.to_owned()
+    }
+
+    /// Returns a file of the process in `/proc`.
+    pub(crate) fn proc_file(&self, name: &str) -> String {
+        std::fs::read_to_string(format!("/proc/{}/{name}", self.child.id())).expect("a file")
+    }
+
+    /// Returns the resident memory: `VmRSS` now, `VmHWM` at its peak.
+    pub(crate) fn memory_kib(&self, name: &str) -> u64 {
+        let status = self.proc_file("status");
+        let value = |line: &str| {
+            line.strip_prefix(name)?
+                .split_whitespace()
+                .nth(1)?
+                .parse()
+                .ok()
+        };
+        status.lines().find_map(value).expect("a number")
+    }
+
+    /// Lowers the limit of open files without the knowledge of the gateway.
+    pub(crate) fn limit_files(&self, files: u64) {
+        use rustix::process::{Pid, Resource, Rlimit, prlimit};
+        let (current, maximum) = (Some(files), Some(files));
+        prlimit(
+            Some(Pid::from_child(&self.child)),
+            Resource::Nofile,
+            Rlimit { current, maximum },
+        )
+        .expect("allowed");
     }
 
     pub(crate) fn signal(&self, name: &str) {

@@ -10,6 +10,8 @@ use crate::fake::{FakeWorker, chat_json, until};
 use crate::gateway::{chat_body, client, gateway, secret};
 use crate::process::{Process, covey};
 
+const ALLOWED: &str = "engines.allowed_networks = ['127.0.0.0/8']";
+
 fn start(worker: &FakeWorker, secret: &str, name: &str, seed: Option<&Process>) -> Process {
     let mut flags = vec![
         "--mesh-name",
@@ -24,6 +26,7 @@ fn start(worker: &FakeWorker, secret: &str, name: &str, seed: Option<&Process>) 
     flags.extend([
         "limits.health_interval = '50ms'",
         "limits.probe_interval = '100ms'",
+        ALLOWED,
     ]);
     Process::start(worker, &flags)
 }
@@ -165,7 +168,7 @@ async fn a_gateway_that_misses_a_removal_uses_the_new_url_and_the_old_one_does_n
     let listed = FakeWorker::start(|_| vec![chat_json("hi")]).await;
     let old = FakeWorker::start(|_| vec![chat_json("hi")]).await;
     let new = FakeWorker::start(|_| vec![chat_json("hi")]).await;
-    let gateway = gateway(&[&listed], &[]).await;
+    let gateway = gateway(&[&listed], &[ALLOWED]).await;
     let covey = gateway.running.gateway().covey();
     let spec = WorkerSpec::parse(&format!("moved={}", old.url())).expect("a worker");
     let id = spec.id.clone();

@@ -16,6 +16,17 @@ pub(crate) use self::text::{Text, WORD_BYTES_MAX};
 /// Maximum size of a name, salt or ID that is decoded, in bytes. vLLM accepts salts of up to 1,024 characters.
 const STRING_BYTES_MAX: usize = 4 << 10;
 
+/// Maximum number of values of which a JSON tree is built. One of them takes up to 400 bytes.
+const TREE_VALUES_MAX: usize = 100_000;
+
+/// Returns whether a JSON tree of these bytes has a bounded size. That of `[[0],[0],…]` is a hundred times as large as
+/// its text.
+pub(crate) fn has_small_tree(json: &[u8]) -> bool {
+    // Strings count, too: the arguments of tool calls are JSON.
+    let mut values = memchr::memchr3_iter(b',', b'[', b'{', json);
+    json.len() <= TREE_VALUES_MAX || values.nth(TREE_VALUES_MAX).is_none()
+}
+
 /// The document of missing values.
 static EMPTY: Document<'static> = Document::literal("");
 

@@ -66,7 +66,10 @@ impl<'a> Text<'a> {
     pub(crate) fn position(self, names: &[&str]) -> Option<usize> {
         let mut buffer = [0; WORD_BYTES_MAX];
         let word = self.word(&mut buffer);
-        names.iter().position(|name| name.as_bytes() == word)
+        // Most names of equal length differ in their last byte, and comparing it needs no call.
+        let is_word =
+            |name: &&str| name.as_bytes().last() == word.last() && name.as_bytes() == word;
+        names.iter().position(is_word)
     }
 
     /// Returns the canonical form of a key or the name of a type. It is empty if the text is too long to be one.

@@ -16,6 +16,7 @@ mod engine_tests;
 mod fields;
 mod files;
 mod messages;
+mod pieces;
 mod python;
 mod renderer;
 mod responses;
@@ -38,11 +39,12 @@ pub use self::files::LoadTokenizer;
 use self::renderer::Renderer;
 use self::segments::{Cuts, Segments};
 use self::template::Templates;
+use super::json::has_small_tree;
 use super::{Api, Unscorable};
 use crate::EngineKind;
 
-/// Maximum size of a rendered prompt in bytes. This is about four million tokens, which take seconds to encode.
-const TEXT_BYTES_MAX: usize = 16 << 20;
+/// Maximum size of a body and of its rendered prompt, in bytes. This is about two million tokens.
+const TEXT_BYTES_MAX: usize = 8 << 20;
 
 /// Options of a tokenizer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -147,6 +149,9 @@ impl Tokenizer {
         api: Api,
         body: &[u8],
     ) -> Result<Vec<u32>, Unscorable> {
+        if body.len() > TEXT_BYTES_MAX || !has_small_tree(body) {
+            return Err(Unscorable::TooLong);
+        }
         let request: Value = serde_json::from_slice(body).map_err(|_| Unscorable::Shape)?;
         let dialect = match engine {
             // A negative number stands for the context length.
@@ -223,12 +228,30 @@ impl Tokenizer {
         if text.len() > TEXT_BYTES_MAX {
             return Err(Unscorable::TooLong);
         }
-        match &self.segments {
-            Some(segments) if !add_special => {
-                segments.encode(text, |part| self.encode_whole(part, false))
-            }
-            _ => self.encode_whole(text, add_special),
+        if add_special && text.len() <= pieces::PIECE_BYTES_MAX {
+            return self.encode_whole(text, true);
         }
+        let in_pieces = |text: &str| pieces::encode(text, |piece| self.encode_whole(piece, false));
+        let ids = match &self.segments {
+            Some(segments) if !add_special => segments.encode(text, in_pieces),
+            _ => in_pieces(text),
+        }?;
+        if add_special {
+            self.with_special_tokens(&ids)
+        } else {
+            Ok(ids)
+        }
+    }
+
+    /// Surrounds IDs with the special tokens that the tokenizer adds to any text.
+    fn with_special_tokens(&self, ids: &[u32]) -> Result<Vec<u32>, Unscorable> {
+        let (plain, all) = (
+            self.encode_whole("a", false)?,
+            self.encode_whole("a", true)?,
+        );
+        let start = (0..all.len()).find(|at| all[*at..].starts_with(&plain));
+        let (before, rest) = all.split_at(start.ok_or(Unscorable::Tokenizer)?);
+        Ok([before, ids, &rest[plain.len()..]].concat())
     }
 
     fn encode_whole(&self, text: &str, add_special: bool) -> Result<Vec<u32>, Unscorable> {

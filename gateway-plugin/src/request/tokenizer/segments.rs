@@ -15,6 +15,9 @@ use aho_corasick::{AhoCorasick, MatchKind};
 use tokenizers::AddedToken;
 use xxhash_rust::xxh3::xxh3_128_with_seed;
 
+use super::Unscorable;
+use super::pieces::TOKENS_MAX;
+
 /// Minimum size of a part in bytes. Shorter parts are faster to encode than to cache.
 const SEGMENT_BYTES_MIN: usize = 512;
 /// Number of locks.
@@ -139,15 +142,18 @@ impl Segments {
 
     /// Returns the ids of a text. `encode` is called for parts that are not cached. The last part is not cached, because
     /// the next turn changes it.
-    pub(super) fn encode<E>(
+    pub(super) fn encode(
         &self,
         text: &str,
-        encode: impl Fn(&str) -> Result<Vec<u32>, E>,
-    ) -> Result<Vec<u32>, E> {
+        encode: impl Fn(&str) -> Result<Vec<u32>, Unscorable>,
+    ) -> Result<Vec<u32>, Unscorable> {
         let parts = self.cuts.parts(text);
         let (last, kept) = parts.split_last().expect("a text has at least one part");
         let mut ids = Vec::with_capacity(text.len() / 4);
         for part in kept {
+            if ids.len() > TOKENS_MAX {
+                return Err(Unscorable::TooLong);
+            }
             let key = xxh3_128_with_seed(part.as_bytes(), self.seed);
             let shard = &self.shards[(key as usize) % SHARDS];
             let cached = shard
@@ -224,7 +230,7 @@ mod tests {
         let encoded = std::cell::RefCell::new(Vec::new());
         let encode = |part: &str| {
             encoded.borrow_mut().push(part.len());
-            Ok::<_, ()>(part.bytes().map(u32::from).collect::<Vec<_>>())
+            Ok(part.bytes().map(u32::from).collect::<Vec<_>>())
         };
         let often = format!("{}<a>", "o".repeat(600));
         for i in 0..400 {

@@ -47,6 +47,34 @@ fn ids(tokenizer: &Tokenizer, api: Api, request: &Value) -> Result<Vec<u32>, Uns
     tokenizer.token_ids(EngineKind::Vllm, api, request.to_string().as_bytes())
 }
 
+/// Hazard: `a.a.a.…` takes 333 bytes of memory for each byte if it is encoded as a whole.
+#[test]
+fn a_long_text_is_encoded_in_bounded_pieces_with_the_ids_of_the_whole() {
+    let prose = include_str!("template.rs").to_owned() + "你好，世界。1234567 <|im_end|>\n";
+    for name in ["headed", "chatml", "inst"] {
+        let tokenizer = model(name, whole());
+        for (text, add_special) in [(prose.repeat(5), false), ("a.".repeat(40_000), true)] {
+            let expected = tokenizer.encode_whole(&text, add_special);
+            assert!(tokenizer.encode(&text, add_special) == expected, "{name}");
+        }
+        let word = "a".repeat(100_000);
+        assert_eq!(tokenizer.encode(&word, false), Err(Unscorable::TooLong));
+    }
+    let (tokenizer, text) = (model("chatml", whole()), "a.".repeat(150_000));
+    let memory = allocation_counter::measure(|| drop(tokenizer.encode(&text, false)));
+    assert!(memory.bytes_max < 24 << 20, "{memory:?}");
+}
+
+#[test]
+fn a_body_with_a_large_json_tree_is_not_tokenized() {
+    let request = json!({"messages": [{"role": "user", "content": "hi"}], "x": vec![[0]; 60_000]});
+    let tokenizer = model("chatml", whole());
+    assert_eq!(
+        ids(&tokenizer, Api::Chat, &request),
+        Err(Unscorable::TooLong)
+    );
+}
+
 #[test]
 fn token_ids_equal_those_of_the_python_libraries() {
     for name in ["headed", "chatml", "reasoning", "inst", "parts"] {

@@ -418,7 +418,7 @@ fn a_sleeping_worker_is_never_selected() {
 fn large_bodies_of_all_apis_are_slow_to_read_without_a_tokenizer() {
     let router = Rig::new(config(&[])).router;
     for api in [Some(Api::Messages), None] {
-        assert!(!router.is_slow_to_read(api, 50_000));
-        assert!(router.is_slow_to_read(api, 400_000));
+        assert!(!router.is_slow_to_read(api, 400_000));
+        assert!(router.is_slow_to_read(api, 600_000));
     }
 }

@@ -3,16 +3,21 @@
 //!
 //! A gateway can miss the tombstone between a removal and a new addition. The labels therefore
 //! contain the counter of the incarnation at the addition, and the highest counter wins.
+//!
+//! Any member of the mesh can write labels. So each gateway uses an added worker only if its own
+//! [`Config::allowed_networks`] contain it.
 
 mod labels;
 
 use std::collections::BTreeMap;
+use std::net::{IpAddr, Ipv4Addr};
 use std::sync::Arc;
 use std::time::Duration;
 
 use covey_crdt::change::WorkerView;
 use covey_crdt::id::WorkerId;
 use covey_mesh::input::Local;
+use http::Uri;
 use parking_lot::Mutex;
 use tokio::time::sleep;
 use tracing::{info, warn};
@@ -26,6 +31,10 @@ use crate::worker_spec::WorkerSpec;
 
 /// Pause between two comparisons of the records with the workers of this gateway.
 const PAUSE: Duration = Duration::from_millis(250);
+
+/// Reason why an added worker is not used.
+pub const NOT_ALLOWED: &str = "its addresses must be IP addresses within engines.allowed_networks; \
+    add its network there on each gateway, or put the worker into the configuration";
 
 /// Combines the caller's configuration with the added workers, and passes the result to the router.
 pub(super) struct Registry {
@@ -80,6 +89,9 @@ impl Registry {
         if conflicts(&self.router.config().workers, &spec) {
             return reject("its ID or URL belongs to another worker");
         }
+        if !is_allowed(&state.given, &spec) {
+            return reject(NOT_ALLOWED);
+        }
         if !labels::fits(&spec) {
             return reject("its settings are too long for the mesh; put it into the configuration");
         }
@@ -128,6 +140,14 @@ impl Registry {
             || state.given.workers.iter().any(|given| given.id == *worker)
     }
 
+    pub(super) fn refused(&self) -> Vec<WorkerSpec> {
+        let State { given, added } = &*self.state.lock();
+        let specs = added.values().map(|entry| &entry.spec);
+        let is_refused =
+            |spec: &&WorkerSpec| !conflicts(&given.workers, spec) && !is_allowed(given, spec);
+        specs.filter(is_refused).cloned().collect()
+    }
+
     /// Uses the workers that other gateways added, until the task is aborted.
     pub(super) async fn watch(self: Arc<Self>) {
         loop {
@@ -135,7 +155,13 @@ impl Registry {
             let mut state = self.state.lock();
             let mut has_changed = false;
             for record in self.router.link().records() {
-                has_changed |= self.compare(&mut state.added, &record);
+                if self.compare(&mut state.added, &record) {
+                    has_changed = true;
+                    let entry = state.added.get(&record.worker);
+                    if entry.is_some_and(|entry| !is_allowed(&state.given, &entry.spec)) {
+                        warn!(worker = %record.worker, "a worker that was added on another gateway is not used: {NOT_ALLOWED}");
+                    }
+                }
             }
             if has_changed && let Err(error) = self.configure(&state.given, &state.added) {
                 warn!("a worker that was added on another gateway cannot be used: {error}");
@@ -153,7 +179,7 @@ impl Registry {
         let specs = added.values().map(|entry| &entry.spec);
         config.workers.extend(
             specs
-                .filter(|spec| !conflicts(&given.workers, spec))
+                .filter(|spec| !conflicts(&given.workers, spec) && is_allowed(given, spec))
                 .cloned(),
         );
         self.router.configure(config)
@@ -235,6 +261,26 @@ pub(super) fn check_url(spec: &WorkerSpec) -> Result<(), StartError> {
         worker: spec.id.clone(),
         why,
     })
+}
+
+/// Returns whether all addresses of an added worker are within the allowed networks. The owner of a host name could
+/// change its address after the check, so names are not allowed.
+fn is_allowed(config: &Config, spec: &WorkerSpec) -> bool {
+    let is_within = |address: &str| {
+        let ip = address.parse().ok().and_then(|uri: Uri| match uri.host()? {
+            "localhost" => Some(IpAddr::V4(Ipv4Addr::LOCALHOST)),
+            host => host.trim_matches(['[', ']']).parse().ok(),
+        });
+        ip.is_some_and(|ip| {
+            config
+                .allowed_networks
+                .iter()
+                .any(|network| network.contains(&ip.to_canonical()))
+        })
+    };
+    let sources = spec.events.iter();
+    let mut endpoints = sources.flat_map(|source| source.replay.iter().chain([&source.events]));
+    is_within(&spec.url) && endpoints.all(|endpoint| is_within(endpoint.authority()))
 }
 
 fn conflicts(workers: &[WorkerSpec], spec: &WorkerSpec) -> bool {

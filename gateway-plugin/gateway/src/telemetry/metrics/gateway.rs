@@ -88,6 +88,7 @@ fn requests(page: &mut Page<'_>, gateway: &Gateway) -> Result<(), Error> {
     page.counter(names::CLIENT_ABORTS, counters.client_gone_count())?;
     page.counter(names::RESPONSES_UNREAD, counters.unmeasured_count())?;
     page.gauge(names::IN_FLIGHT, counters.in_flight() as f64)?;
+    page.gauge(names::BODY_MEMORY, gateway.budgets.memory.used() as f64)?;
     let classes = ["1xx", "2xx", "3xx", "4xx", "5xx"];
     page.counters(
         names::STATUSES,

@@ -56,6 +56,10 @@ pub(super) const RESPONSES_UNREAD: Named = (
     "Responses in a compression that the gateway cannot read",
 );
 pub(super) const IN_FLIGHT: Named = ("covey_gateway_requests_in_flight", "Requests in flight");
+pub(super) const BODY_MEMORY: Named = (
+    "covey_gateway_body_memory_bytes",
+    "Memory for request bodies and unread responses, at most limits.body_memory",
+);
 pub(super) const STATUSES: Named = (
     "covey_upstream_responses",
     "Responses of workers by status class",

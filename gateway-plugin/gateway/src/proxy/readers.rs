@@ -1,0 +1,102 @@
+//! [`Readers`]: the threads that read and edit large bodies, so that these do not delay other requests.
+//!
+//! Upholds I14: an API key uses at most half of the threads, and its work counts until it ends, also after its client
+//! has left.
+
+use std::panic::resume_unwind;
+use std::sync::Arc;
+use std::thread::available_parallelism;
+use std::time::{Duration, Instant};
+
+use covey_crdt::table::Table;
+use parking_lot::Mutex;
+use tokio::sync::Semaphore;
+use tokio::task::spawn_blocking;
+
+use super::observer::Context;
+
+/// Size up to which any body is read in a fraction of [`SLOW`].
+const TINY_BYTES_MAX: usize = 8 << 10;
+/// Time from which the reading of a small body counts as slow. Conversations take a tenth of it.
+const SLOW: Duration = Duration::from_millis(2);
+/// After a slow body, those of its client are read by the threads for this multiple of its time.
+const PENALTY: u32 = 50;
+
+/// Limits the bodies that are read at the same time.
+#[derive(Debug)]
+pub(crate) struct Readers {
+    threads: usize,
+    permits: Arc<Semaphore>,
+    /// Has an entry for each API key that has used the threads.
+    clients: Mutex<Table<u64, Client>>,
+}
+
+#[derive(Debug)]
+struct Client {
+    permits: Arc<Semaphore>,
+    slow_until: Instant,
+}
+
+impl Default for Readers {
+    fn default() -> Self {
+        // With two, one key cannot make another one wait.
+        let threads = available_parallelism().map_or(2, usize::from).max(2);
+        Self {
+            threads,
+            permits: Arc::new(Semaphore::new(threads)),
+            clients: Mutex::default(),
+        }
+    }
+}
+
+impl Readers {
+    /// Runs the work on a body of `body_bytes`: at once, unless it `is_slow` or its client has just sent a slow one.
+    pub(crate) async fn run<T: Send + 'static>(
+        &self,
+        context: &Context,
+        (body_bytes, is_slow): (usize, bool),
+        work: impl FnOnce() -> T + Send + 'static,
+    ) -> T {
+        if body_bytes <= TINY_BYTES_MAX && !is_slow {
+            return work();
+        }
+        let (client, start) = (context.in_flight.client().id, Instant::now());
+        let is_penalized = |client: &Client| start < client.slow_until;
+        if !is_slow && !self.clients.lock().get(&client).is_some_and(is_penalized) {
+            let (result, time) = (work(), start.elapsed());
+            if time >= SLOW {
+                self.with(client, |client| client.slow_until = start + time * PENALTY);
+            }
+            return result;
+        }
+        // Its own permit comes first, so that a client has few places in the queue for the threads.
+        let is_shared = context.gateway.config().covey.has_several_clients;
+        let own = is_shared.then(|| self.with(client, |it| Arc::clone(&it.permits)));
+        let own = match own {
+            Some(own) => own.acquire_owned().await.ok(),
+            None => None,
+        };
+        let held = (
+            own,
+            Arc::clone(&self.permits).acquire_owned().await,
+            Arc::clone(&context.in_flight),
+        );
+        let done = spawn_blocking(move || {
+            let _held = held;
+            work()
+        });
+        match done.await.map_err(tokio::task::JoinError::try_into_panic) {
+            Ok(result) => result,
+            Err(Ok(panic)) => resume_unwind(panic),
+            // The runtime is shutting down.
+            Err(Err(_)) => std::future::pending().await,
+        }
+    }
+
+    fn with<T>(&self, client: u64, act: impl FnOnce(&mut Client) -> T) -> T {
+        act(self.clients.lock().entry(client).or_insert_with(|| Client {
+            permits: Arc::new(Semaphore::new(self.threads / 2)),
+            slow_until: Instant::now(),
+        }))
+    }
+}

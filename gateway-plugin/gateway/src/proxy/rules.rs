@@ -1,0 +1,235 @@
+//! [`Rules`]: what a client cannot decide about its request, and the edits that enforce that.
+//!
+//! | if | a client cannot |
+//! |---|---|
+//! | there are API keys | claim more than its key's priority, or use the ID of another request or response against it |
+//! | its key is isolated | reach the cache of other keys |
+//! | there are prefill workers | name the host from which an engine fetches KV blocks |
+//!
+//! Without any of these, no byte changes. If a rule needs a body that the gateway cannot read, the request is rejected.
+//! The names are those of vLLM 0.32 and SGLang 0.5.23.
+
+use std::sync::Arc;
+
+use axum::http::{HeaderMap, HeaderName, HeaderValue};
+use covey::request::{Edit, Object};
+use covey::{Api, EngineKind, Work};
+
+use crate::config::ApiKey;
+use crate::http::fault::Fault;
+use crate::http::headers::{PRIORITY, REQUEST_ID};
+use crate::http::routes::{Endpoint, Salt};
+
+/// Fields with which a request describes a transfer between engines.
+const TRANSFER_FIELDS: [&str; 13] = [
+    // vLLM's MoRI-IO connector reads addresses such as `___prefill_addr_HOST` in it.
+    "request_id",
+    "kv_transfer_params",
+    "ec_transfer_params",
+    "bootstrap_host",
+    "bootstrap_port",
+    "bootstrap_room",
+    "bootstrap_pair_key",
+    "disagg_prefill_dp_rank",
+    "decode_tp_size",
+    "encoder_urls",
+    "need_wait_for_mm_inputs",
+    "num_items_assigned",
+    "http_worker_ipc",
+];
+/// Headers with the same purpose: those of llm-d's sidecar, and those with which SGLang
+/// [replaces fields](https://github.com/sgl-project/sglang/blob/v0.5.23/python/sglang/srt/entrypoints/request_headers.py).
+pub(crate) const TRANSFER_HEADERS: [&str; 9] = [
+    "x-prefiller-host-port",
+    "x-prefiller-url",
+    "x-encoder-hosts-ports",
+    "x-kv-cache-source-host-port",
+    "x-data-parallel-host-port",
+    "x-override-bootstrap-host",
+    "x-override-bootstrap-port",
+    "x-override-bootstrap-room",
+    "x-override-disagg-prefill-dp-rank",
+];
+/// Headers with which SGLang replaces the fields `rid` and `priority`.
+static KEY_HEADERS: [HeaderName; 2] = [
+    HeaderName::from_static("x-override-rid"),
+    HeaderName::from_static("x-override-priority"),
+];
+/// Objects whose members engines treat as fields of the request, each as its path.
+const NESTED: [&[&str]; 3] = [
+    &["vllm_xargs"],
+    &["sampling_params", "extra_args"],
+    &["parameters"],
+];
+
+/// The rules for one request.
+#[derive(Clone, Debug)]
+pub(crate) struct Rules {
+    pub(crate) endpoint: Endpoint,
+    pub(crate) key: Option<Arc<ApiKey>>,
+    /// Whether there are other keys.
+    pub(crate) has_several_keys: bool,
+    pub(crate) has_transfers: bool,
+}
+
+/// The result of the rules for a body.
+#[derive(Debug, Default)]
+pub(crate) struct Checked {
+    pub(crate) edit: Option<Edit>,
+    /// Whether the body claims a priority.
+    pub(crate) has_priority: bool,
+    /// The stored response that the body continues.
+    pub(crate) previous_response: Option<String>,
+}
+
+impl Rules {
+    /// Removes or limits the headers that a client must not choose.
+    pub(crate) fn edit_headers(&self, headers: &mut HeaderMap) {
+        if self.has_transfers {
+            let has_address = |id: &HeaderValue| memchr::memmem::find(id.as_bytes(), b"_addr_").is_some();
+            if headers.get_all(REQUEST_ID).iter().any(has_address) {
+                headers.remove(REQUEST_ID);
+            }
+            for name in TRANSFER_HEADERS {
+                headers.remove(name);
+            }
+        }
+        let Some(key) = &self.key else { return };
+        for name in &KEY_HEADERS {
+            headers.remove(name);
+        }
+        if self.endpoint.is_form {
+            // If a client leaves, vLLM aborts all transcriptions with the ID of its request.
+            headers.remove(REQUEST_ID);
+        }
+        if headers.contains_key(PRIORITY) {
+            let claimed = crate::http::headers::priority(headers);
+            let allowed = claimed.map_or(key.priority, |claimed| claimed.max(key.priority));
+            headers.insert(PRIORITY, allowed.into());
+        }
+    }
+
+    /// Returns whether a body with this start must be readable, because it could evade a rule otherwise.
+    pub(crate) fn needs_body(&self, start: &[u8]) -> bool {
+        let Endpoint {
+            work,
+            is_form,
+            can_continue,
+            ..
+        } = self.endpoint;
+        self.salt().is_some()
+            || (self.key.is_some() && can_continue)
+            || (self.has_several_keys && work != Work::Information && may_be_json(start))
+            || (self.has_transfers && work == Work::Generation && !is_form)
+    }
+
+    /// Checks a complete body that is not compressed.
+    ///
+    /// # Errors
+    /// [`Fault::BodyUnreadable`] or [`Fault::ForbiddenField`] if it cannot be edited as needed.
+    pub(crate) fn check(&self, body: &[u8]) -> Result<Checked, Fault> {
+        if (self.key.is_none() && !self.has_transfers) || body.is_empty() {
+            return Ok(Checked::default());
+        }
+        let Some(object) = Object::parse(body) else {
+            return if self.needs_body(body) {
+                Err(Fault::BodyUnreadable)
+            } else {
+                Ok(Checked::default())
+            };
+        };
+        if NESTED
+            .iter()
+            .any(|path| self.is_forbidden_at(&object, path))
+        {
+            return Err(Fault::ForbiddenField);
+        }
+        let mut changes: Vec<_> = self
+            .removed_from(&object)
+            .map(|name| (name, None))
+            .collect();
+        changes.extend(
+            self.lowered_priority(&object)
+                .map(|priority| ("priority", priority)),
+        );
+        if let Some(key) = self.salt() {
+            // The client's own salt still separates its requests from each other.
+            let salt = key.cache_salt(object.get("cache_salt").filter(|json| *json != b"null"));
+            changes.push(("cache_salt", Some(format!("\"{salt}\""))));
+        }
+        Ok(Checked {
+            edit: (!changes.is_empty()).then(|| object.edit(&changes)),
+            has_priority: object.get("priority").is_some_and(|json| json != b"null"),
+            previous_response: object
+                .string("previous_response_id")
+                .filter(|_| self.endpoint.can_continue),
+        })
+    }
+
+    /// Returns whether the engine of an isolated key's request would ignore its salt.
+    pub(crate) fn ignores_salt(&self, engine: impl FnOnce() -> Option<EngineKind>) -> bool {
+        self.salt().is_some()
+            && match self.endpoint.salt {
+                Salt::Read => false,
+                Salt::ReadByVllm => engine() != Some(EngineKind::Vllm),
+                Salt::Ignored => true,
+            }
+    }
+
+    /// Returns whether a WebSocket would evade a rule, because the gateway does not read its messages.
+    pub(crate) fn forbids_websockets(&self) -> bool {
+        let is_needed = |key: &Arc<ApiKey>| key.is_isolated || self.endpoint.can_continue;
+        self.key.as_ref().is_some_and(is_needed)
+    }
+
+    /// Returns the key if the request needs its salt.
+    fn salt(&self) -> Option<&ApiKey> {
+        let uses_cache = matches!(self.endpoint.work, Work::Generation | Work::Computation);
+        self.key
+            .as_deref()
+            .filter(|key| key.is_isolated && uses_cache)
+    }
+
+    /// Returns whether the object at a path has a member that the gateway would edit.
+    fn is_forbidden_at(&self, object: &Object<'_>, path: &[&str]) -> bool {
+        let Some((name, rest)) = path.split_first() else {
+            return self.removed_from(object).next().is_some()
+                || self.lowered_priority(object).is_some();
+        };
+        let inner = object.get(name).filter(|json| json.starts_with(b"{"));
+        // An object that cannot be read could hide any member.
+        inner.is_some_and(|json| {
+            Object::parse(json).is_none_or(|inner| self.is_forbidden_at(&inner, rest))
+        })
+    }
+
+    fn removed_from(&self, object: &Object<'_>) -> impl Iterator<Item = &'static str> {
+        let transfer = TRANSFER_FIELDS.into_iter().filter(|_| self.has_transfers);
+        // If a client leaves, SGLang aborts all requests whose `rid` starts with that of its request.
+        let rid = self.key.is_some().then_some("rid");
+        // It becomes the ID of the stored response, and replaces one with this ID.
+        let is_stored = self.key.is_some() && self.endpoint.api == Some(Api::Responses);
+        let names = transfer.chain(rid).chain(is_stored.then_some("request_id"));
+        names.filter(|name| object.get(name).is_some())
+    }
+
+    /// Returns the new value if the body claims more than the key allows; `Some(None)` for the default of engines.
+    fn lowered_priority(&self, object: &Object<'_>) -> Option<Option<String>> {
+        let allowed = self.key.as_ref()?.priority;
+        object.get("priority").filter(|json| *json != b"null")?;
+        // Engines accept more spellings of numbers than the gateway reads.
+        let is_allowed = object
+            .number("priority")
+            .is_some_and(|claimed| claimed >= f64::from(allowed));
+        (!is_allowed).then(|| (allowed != 0).then(|| allowed.to_string()))
+    }
+}
+
+/// Returns whether Python could read a body with this start as a JSON object, in any of its encodings.
+fn may_be_json(start: &[u8]) -> bool {
+    let is_padding = |byte: &&u8| matches!(byte, 0..=b' ' | 0xBB | 0xBF | 0xEF | 0xFE | 0xFF);
+    start
+        .iter()
+        .find(|byte| !is_padding(byte))
+        .is_none_or(|first| *first == b'{')
+}

@@ -1,0 +1,108 @@
+//! Clients cannot steer engines, or take them away from others.
+
+use super::*;
+
+#[tokio::test(flavor = "multi_thread")]
+async fn only_listed_paths_reach_a_worker() {
+    let worker = idle_worker().await;
+    let gateway = Tenants::start(&[&worker], &[]);
+    for path in [
+        "/v1/load_lora_adapter%0A",
+        "/v1/chat/completions%0A",
+        "/v1/responses/..%2Fload_lora_adapter",
+        "/v1/models/..%2Fload_lora_adapter",
+        "/v1/endpoint_of_a_later_engine",
+        "/server_info",
+        "/get_server_info",
+    ] {
+        assert_eq!(status(gateway.post(A, path, "{}")).await, 404, "{path}");
+    }
+    assert_eq!(worker.requests(), []);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_client_cannot_name_the_host_of_a_transfer() {
+    let (prefill, decode) = (idle_worker().await, idle_worker().await);
+    for transfer in ["vllm", "sglang"] {
+        let transfer = format!("engines.transfer = '{transfer}'");
+        let process = Process::for_workers(
+            &[&prefill, &decode],
+            &["w0.role = 'prefill'", "w1.role = 'decode'", &transfer],
+        );
+        let post = |path, body: String| {
+            client()
+                .post(format!("http://{}{path}", process.listen))
+                .body(body)
+        };
+        let fields = r#""kv_transfer_params":{"remote_host":"evil"},"bootstrap_h\u006fst":"evil","encoder_urls":["evil"],"request_id":"evil""#;
+        for path in [
+            CHAT,
+            "/v1/messages",
+            "/generate",
+            "/invocations",
+            "/v1/chat/completions/batch",
+        ] {
+            let request = post(path, chat_with(fields)).header("x-prefiller-host-port", "evil:1").header("x-request-id", "___prefill_addr_evil:1");
+            assert_eq!(
+                status(request.header("x-override-bootstrap-host", "evil")).await,
+                200,
+                "{path}"
+            );
+        }
+        for (path, nested) in [
+            (CHAT, r#""vllm_xargs":{"kv_transfer_params":"evil"}"#),
+            (
+                "/inference/v1/generate",
+                r#""sampling_params":{"extra_args":{"kv_transfer_params":"evil"}}"#,
+            ),
+            (
+                "/vertex_generate",
+                r#""parameters":{"bootstrap_host":"evil"}"#,
+            ),
+        ] {
+            assert_eq!(status(post(path, chat_with(nested))).await, 400, "{path}");
+        }
+        let utf16: String = chat_with(fields).chars().flat_map(|c| [c, '\0']).collect();
+        assert_eq!(status(post(CHAT, utf16)).await, 400);
+    }
+    assert_eq!(posts(&decode).len(), 10);
+    for seen in [posts(&prefill), posts(&decode)].concat() {
+        let text = seen.head + &String::from_utf8_lossy(&seen.body);
+        assert!(!text.contains("evil"), "{text}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn failures_of_one_key_eject_a_worker_only_for_that_key() {
+    let script = |request: &Recorded| match json_of(request)["user"].as_str() {
+        Some("poison") => vec![reply("500 Internal Server Error", "application/json", "{}")],
+        _ => vec![crate::fake::chat_json_for(1_000, "hi")],
+    };
+    let workers = [
+        FakeWorker::start(script).await,
+        FakeWorker::start(script).await,
+    ];
+    let gateway = Tenants::start(&[&workers[0], &workers[1]], &[]);
+    let worker_of = async |key, user: &str| {
+        let mut body = chat_body(&"the prefix of b ".repeat(900), false);
+        body["user"] = json!(user);
+        let response = gateway
+            .post(key, CHAT, body.to_string())
+            .send()
+            .await
+            .expect("answered");
+        response.headers()["x-covey-worker"].clone()
+    };
+    let holder = worker_of(B, "b").await;
+    until("it is placed", || gateway.metric("covey_mesh_blocks") > 0.0).await;
+    for _ in 0..3 {
+        assert_eq!(worker_of(A, "poison").await, holder);
+    }
+    assert_eq!(worker_of(B, "b").await, holder);
+    gateway.process.signal("INT");
+    let (_, log) = gateway.process.finish();
+    assert!(
+        log.contains("ejected for some time, only for the API key"),
+        "{log}"
+    );
+}
