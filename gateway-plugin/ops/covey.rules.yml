@@ -2,7 +2,7 @@
 #
 #   scrape_configs:
 #     - job_name: covey
-#       static_configs: [{targets: ["gw-a:9080", "gw-b:9080"]}]   # --admin-listen of each gateway
+#       static_configs: [{targets: ["gw-a:9080", "gw-b:9080"]}]   # --admin-listen of each gateway; names must be in admin.hosts
 #   rule_files: [covey.rules.yml]
 #
 # `make lint-metrics` checks this file with promtool and runs covey.rules.test.yml. `critical` alerts require immediate action,
