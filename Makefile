@@ -95,6 +95,11 @@ cpu: cargo routers nginx ## Measure the CPU time per request of Covey, nginx and
 	@$(BUILD_RELEASE)
 	@exec "$${CARGO_TARGET_DIR:-target}/release/covey-sim" cpu --routers "$(RACE_VENV)/bin" $(ARGS)
 
+.PHONY: soak
+soak: cargo ## Run gateways under load with evictions and restarts; print memory, open files and errors (MINUTES=90)
+	@$(BUILD_RELEASE)
+	@exec "$${CARGO_TARGET_DIR:-target}/release/covey-sim" soak --minutes $(or $(MINUTES),90) $(ARGS)
+
 # Debian's package starts a server, which is stopped.
 nginx:
 	@if ! command -v nginx > /dev/null && [ "$$(id -u)" = 0 ] && command -v apt-get > /dev/null; then \

@@ -10,6 +10,7 @@ use covey_sim::bench::demo::{self, DemoArgs};
 use covey_sim::bench::envoy::{self, EnvoyArgs};
 use covey_sim::bench::events::{self, EventsArgs};
 use covey_sim::bench::race::{self, RaceArgs};
+use covey_sim::bench::soak::{self, SoakArgs};
 use covey_sim::commands::{self, RunArgs, ScenariosArgs, ShrinkArgs, SwarmArgs};
 use covey_sim::eval::{self, EvalArgs};
 use covey_sim::serve::{self, ServeArgs};
@@ -45,6 +46,8 @@ enum Command {
     Serve(ServeArgs),
     /// Find a smaller plan that violates the same invariant
     Shrink(ShrinkArgs),
+    /// Run real processes for a long time with evictions and restarts, and check that a gateway does not leak
+    Soak(Box<SoakArgs>),
     /// Run many seeds of the deterministic simulator
     Swarm(SwarmArgs),
     /// Serve the engine model over HTTP, like a vLLM worker
@@ -75,6 +78,7 @@ fn main() -> ExitCode {
             Command::Run(args) => commands::run(&args),
             Command::Serve(args) => serve::run(&args).await,
             Command::Shrink(args) => commands::shrink(&args),
+            Command::Soak(args) => soak::run(&args).await,
             Command::Swarm(args) => commands::swarm(&args),
             Command::Worker(args) => worker::run(&args).await.map(|()| ExitCode::SUCCESS),
         }

@@ -98,7 +98,6 @@ pub(super) struct Feed {
 impl Fleet {
     /// Starts engines and gateways, and waits until the gateways are ready.
     pub(super) async fn start(setup: &Setup<'_>, client: &Client) -> Result<Self, String> {
-        let files = TempDir::new().map_err(|why| format!("no temporary directory: {why}"))?;
         let (mut engines, mut histories, mut serving) = (Vec::new(), Vec::new(), JoinSet::new());
         for index in 0..setup.options.workers {
             let (engine, worker) = start_engine(setup, format!("w{index}")).await?;
@@ -106,6 +105,20 @@ impl Fleet {
             serving.spawn(engine.serve());
             engines.push(worker);
         }
+        Ok(Self {
+            histories,
+            serving,
+            ..Self::in_front_of(engines, setup, client).await?
+        })
+    }
+
+    /// Starts gateways for engines that the caller runs, and waits until the gateways are ready.
+    pub(super) async fn in_front_of(
+        engines: Vec<Worker>,
+        setup: &Setup<'_>,
+        client: &Client,
+    ) -> Result<Self, String> {
+        let files = TempDir::new().map_err(|why| format!("no temporary directory: {why}"))?;
         let mut addresses = Addresses::free(setup.gateways())?;
         let switch = if setup.fault == Some(Fault::Cut) {
             Some(
@@ -140,14 +153,14 @@ impl Fleet {
         let envoys = Vec::new();
         let mut fleet = Self {
             engines,
-            histories,
+            histories: Vec::new(),
             targets,
             switch,
             client,
             arm: setup.arm,
             gateways,
             envoys,
-            serving,
+            serving: JoinSet::new(),
             files,
         };
         for gateway in 0..fleet.gateways.len() {
@@ -220,6 +233,11 @@ impl Fleet {
     /// Returns `http://host:port` of a gateway's page for operators.
     pub(super) fn admin(&self, gateway: usize) -> &str {
         &self.gateways[gateway].admin
+    }
+
+    /// Returns the directory of the process of a gateway in `/proc`.
+    pub(super) fn proc_directory(&self, gateway: usize) -> Result<PathBuf, String> {
+        self.gateways[gateway].process.proc_directory()
     }
 
     /// Returns the gateways that no fault has stopped.
@@ -308,14 +326,15 @@ impl Fleet {
     }
 }
 
-/// Binds an engine model. It serves when its future runs.
-async fn start_engine(setup: &Setup<'_>, name: String) -> Result<(worker::Worker, Worker), String> {
+/// Returns the arguments of `covey-sim` for an engine. The ports are those of HTTP, KV events and replays. 0 selects a free one.
+pub(super) fn engine_arguments(setup: &Setup<'_>, name: &str, ports: [u16; 3]) -> Vec<String> {
+    let [http, events, replay] = ports;
     let options = setup.options;
     let mut words = vec![
         "worker".to_owned(),
         format!("--model={MODEL}"),
         format!("--id={name}"),
-        "--listen=127.0.0.1:0".to_owned(),
+        format!("--listen=127.0.0.1:{http}"),
         format!("--cache-tokens={}", options.cache_tokens),
         format!("--prefill-tokens-per-s={}", options.prefill_tokens_per_s),
         format!("--decode-step-ms={}", options.decode_step_ms),
@@ -326,10 +345,17 @@ async fn start_engine(setup: &Setup<'_>, name: String) -> Result<(worker::Worker
             .then(|| "--fixed-responses".to_owned()),
     );
     if let Some(replay_steps) = setup.replay_steps {
-        words.extend(["--kv-events", "--replay"].map(|flag| format!("{flag}=tcp://127.0.0.1:0")));
+        words.push(format!("--kv-events=tcp://127.0.0.1:{events}"));
+        words.push(format!("--replay=tcp://127.0.0.1:{replay}"));
         words.push(format!("--replay-steps={replay_steps}"));
         words.push(format!("--kv-delay-ms={EVENT_DELAY_MS}"));
     }
+    words
+}
+
+/// Binds an engine model. It serves when its future runs.
+async fn start_engine(setup: &Setup<'_>, name: String) -> Result<(worker::Worker, Worker), String> {
+    let words = engine_arguments(setup, &name, [0; 3]);
     let command = WorkerArgs::augment_args(clap::Command::new("worker"));
     let args = command
         .try_get_matches_from(words)
@@ -371,7 +397,8 @@ fn commands(
     let program: Vec<_> = program.collect();
     let random = |part: u8| format!("{:016x}", RandomState::new().hash_one(part));
     let secret_file = private_file(files, "secret", &(0..4).map(random).collect::<String>())?;
-    let mut settings = Vec::new();
+    let owned = |(key, value): &(&'static str, &str)| (*key, (*value).to_owned());
+    let mut settings: Vec<_> = setup.settings.iter().map(owned).collect();
     if setup.replay_steps.is_some() {
         let key = private_file(
             files,

@@ -2,6 +2,7 @@
 //!
 //! `run` measures one fleet (`fleet`) under one load (`load`), with at most one fault (`fault`). `report` prints the same table
 //! for all scenarios: [`demo`], [`race`], [`cpu`], [`events`] and [`envoy`]. The engine models are tasks of this process.
+//! [`soak`] uses the same fleet and load for a long run, with engine models as processes.
 //!
 //! Not here: the engine model (`worker`), the conversations (`workload`). Upholds: dropping a fleet ends all its processes.
 
@@ -25,6 +26,7 @@ mod recovery;
 mod report;
 mod run;
 mod setup;
+pub mod soak;
 mod states;
 mod switch;
 

@@ -92,6 +92,13 @@ impl Process {
         )
     }
 
+    /// Returns the directory of the process in `/proc`.
+    pub(super) fn proc_directory(&self) -> Result<PathBuf, String> {
+        let id = self.child.id();
+        id.map(|id| format!("/proc/{id}").into())
+            .ok_or_else(|| format!("{} has ended", self.name))
+    }
+
     /// Returns the CPU time of the process and of those that it has started, in seconds.
     pub(super) fn cpu_s(&self) -> Result<f64, String> {
         let group = self

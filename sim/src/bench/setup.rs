@@ -22,6 +22,8 @@ pub(super) struct Setup<'a> {
     pub(super) is_pinned: bool,
     /// Whether workers respond without reading the prompt.
     pub(super) has_fixed_responses: bool,
+    /// More keys and values for the configuration files of Covey's gateways.
+    pub(super) settings: &'a [(&'static str, &'a str)],
 }
 
 impl<'a> Setup<'a> {
@@ -35,6 +37,7 @@ impl<'a> Setup<'a> {
             has_cpu_time: false,
             is_pinned: false,
             has_fixed_responses: false,
+            settings: &[],
         }
     }
 
