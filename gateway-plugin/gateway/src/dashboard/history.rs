@@ -74,7 +74,8 @@ impl History {
         let json_at = head.len()..head.len() + json.len();
         let encoded = Encoded {
             seq,
-            event: Bytes::from(head + &json + "\n\n"),
+            // `concat` allocates the exact size. Appending would double the capacity, which `BYTES_MAX` does not count.
+            event: Bytes::from([&head, &json, "\n\n"].concat()),
             json: json_at,
         };
         let mut snapshots = self.lock();
