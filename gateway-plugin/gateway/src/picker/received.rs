@@ -56,9 +56,9 @@ impl Received {
                     let header = HeaderName::try_from(name)
                         .ok()
                         .zip(HeaderValue::from_bytes(value).ok());
-                    received
-                        .headers
-                        .extend(header.map(|(name, value)| (Some(name), value)));
+                    // A map has room for 24,576 names, and `insert` panics then. Envoy's default limit is 100 headers.
+                    let _full =
+                        header.map(|(name, value)| received.headers.try_insert(name, value));
                 }
             }
         }
@@ -101,5 +101,25 @@ impl Received {
             .filter(|bytes| !bytes.is_empty());
         let start = buffered.or(self.overflow.as_deref()).unwrap_or_default();
         &start[..start.len().min(BYTES_MAX)]
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::messages;
+    use super::*;
+
+    #[test]
+    fn more_headers_than_a_map_can_hold_cause_no_panic() {
+        let header = |number| messages::HeaderValue {
+            key: format!("h{number}"),
+            ..Default::default()
+        };
+        let headers = (0..40_000).map(header).collect();
+        let head = HttpHeaders {
+            headers: Some(messages::HeaderMap { headers }),
+            end_of_stream: true,
+        };
+        assert!(Received::new(&head, None).headers.contains_key("h0"));
     }
 }
