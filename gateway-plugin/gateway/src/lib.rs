@@ -20,6 +20,8 @@ pub mod config;
 pub mod dashboard;
 #[cfg(feature = "server")]
 mod discovery;
+#[cfg(feature = "fuzzing")]
+pub mod fuzzing;
 #[cfg(feature = "server")]
 pub mod http;
 #[cfg(feature = "server")]

@@ -27,3 +27,10 @@ pub use self::covey::Covey;
 pub use self::registry::NOT_ALLOWED;
 pub use self::start_error::StartError;
 pub use self::subscribers::FeedShown;
+
+/// Entry points to the decoders of this module, for fuzz targets.
+#[cfg(feature = "fuzzing")]
+pub mod fuzzing {
+    pub use super::probes::fuzzing::read_page;
+    pub use super::subscribers::read_zmtp;
+}

@@ -13,6 +13,8 @@
 //! Not here: connections (`clients`), settings (`config`).
 
 mod endpoints;
+#[cfg(feature = "fuzzing")]
+pub mod fuzzing;
 mod grpc;
 pub mod messages;
 mod pick;

@@ -13,6 +13,8 @@
 
 mod describer;
 mod engine;
+#[cfg(feature = "fuzzing")]
+pub(super) mod fuzzing;
 mod health;
 mod metrics;
 mod model_list;

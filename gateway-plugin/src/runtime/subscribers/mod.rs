@@ -30,6 +30,8 @@ pub(super) use self::inbox::Inbox;
 use self::inbox::Target;
 pub(super) use self::subscription::Context;
 use self::subscription::Subscription;
+#[cfg(feature = "fuzzing")]
+pub use self::zmtp::read_zmtp;
 use crate::fleet::Worker;
 
 /// Keeps the subscriptions in line with the workers' descriptions, until the task is aborted.

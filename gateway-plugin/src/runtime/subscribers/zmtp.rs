@@ -193,5 +193,21 @@ async fn read_body(stream: &mut (impl AsyncRead + Unpin), bytes: u64) -> io::Res
     }
 }
 
+/// Reads the bytes that a publisher has sent, up to the first error. Returns the number of messages.
+#[cfg(feature = "fuzzing")]
+#[must_use]
+pub fn read_zmtp(bytes: &[u8]) -> usize {
+    let (mut stream, mut messages) = (tokio::io::join(bytes, tokio::io::sink()), 0);
+    let reading = async {
+        if handshake(&mut stream, ("SUB", "PUB")).await.is_ok() {
+            while receive(&mut stream).await.is_ok() {
+                messages += 1;
+            }
+        }
+    };
+    futures_util::FutureExt::now_or_never(reading).expect("all bytes are available");
+    messages
+}
+
 #[cfg(test)]
 mod tests;

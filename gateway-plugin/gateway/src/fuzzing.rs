@@ -1,0 +1,47 @@
+//! Entry points to the rules for paths and bodies of clients, for fuzz targets.
+
+use std::hint::black_box;
+use std::sync::Arc;
+
+use covey::{Api, Work};
+
+use crate::config::{ApiKey, Secret};
+use crate::http::routes::{self, Endpoint, Route};
+use crate::proxy::rules::Rules;
+
+/// Returns whether a gateway without additional paths sends a request with this path to an engine.
+///
+/// # Panics
+/// If it would send an administrative request.
+#[must_use]
+pub fn is_forwarded(path: &str) -> bool {
+    black_box((routes::model_id(path), routes::response_id(path)));
+    let is_forwarded = matches!(routes::of(path, &[]), Route::Forward(_) | Route::Reset);
+    assert!(!is_forwarded || Endpoint::of(path).work != Work::Administration);
+    is_forwarded
+}
+
+/// Returns the body that an engine gets, or `None` if the request is rejected. All rules apply: it is a request of an isolated
+/// key with priority 0 to the responses API, in a fleet with prefill workers.
+#[must_use]
+pub fn apply_rules(body: &[u8]) -> Option<Vec<u8>> {
+    let key = ApiKey {
+        name: "key".to_owned(),
+        secret: Secret::new("secret"),
+        requests_max: 1,
+        requests_per_minute: None,
+        priority: 0,
+        is_isolated: true,
+    };
+    let rules = Rules {
+        endpoint: Endpoint::of(Api::Responses.path()),
+        key: Some(Arc::new(key)),
+        has_several_keys: true,
+        has_transfers: true,
+    };
+    let mut forwarded = body.to_vec();
+    if let Some(edit) = rules.check(body).ok()?.edit {
+        edit.apply(&mut forwarded);
+    }
+    Some(forwarded)
+}

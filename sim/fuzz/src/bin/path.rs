@@ -1,0 +1,33 @@
+//! Request paths. An engine, or a proxy in front of it, must not read a forwarded path as another one.
+
+#![no_main]
+
+use covey_fuzz::{MEMORY_BYTES_MAX, seed, within};
+use covey_gateway::fuzzing::is_forwarded;
+use libfuzzer_sys::fuzz_target;
+use percent_encoding::percent_decode_str;
+
+const SEEDS: [&str; 6] = [
+    "/v1/chat/completions/",
+    "/v1/responses/resp_1/cancel",
+    "/v1/responses/%2e%2E/input_items",
+    "/v1/models/a%2Fb/../../../sleep",
+    "/v1/responses/a%252f%0a%3F%5c%ff",
+    "/%74okenize",
+];
+
+fuzz_target!(init: seed(SEEDS), |path: &[u8]| {
+    within(MEMORY_BYTES_MAX, || check(&String::from_utf8_lossy(path)));
+});
+
+fn check(path: &str) {
+    if !is_forwarded(path) {
+        return;
+    }
+    let decoded = percent_decode_str(path.trim_end_matches('/')).decode_utf8();
+    let decoded = decoded.expect("a forwarded path is UTF-8");
+    assert!(!decoded.contains(|c: char| c.is_control() || "%\\?#;".contains(c)));
+    let mut segments = decoded.split('/');
+    assert_eq!(segments.next(), Some(""));
+    assert!(segments.all(|segment| !matches!(segment.trim(), "" | "." | "..")));
+}

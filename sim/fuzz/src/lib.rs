@@ -1,0 +1,117 @@
+//! The parts that the fuzz targets in `bin` share: seeds, inputs with several messages, and the limit of memory.
+//!
+//! Seeds are created when a target starts, from recordings of engines and from the real encoders, so that they cannot become stale.
+//! Not here: the limits of time and input size, and the dictionaries (`run.sh`).
+
+use std::path::Path;
+use std::{env, fs};
+
+use covey::Api;
+use serde_json::{Value, json};
+
+/// Memory that a decoder can hold at one time. Inputs have at most 8 KiB, so more is a length that was not checked.
+pub const MEMORY_BYTES_MAX: u64 = 1 << 20;
+/// Separates the messages of an input. Unlike a length prefix, it stays valid when the fuzzer inserts bytes.
+const SEPARATOR: &[u8] = b"\xfe\xfd\xfc";
+
+/// Runs a decoder.
+///
+/// # Panics
+/// If it holds more than `bytes_max` at one time. libFuzzer's own limit for allocations works only with a sanitizer.
+pub fn within(bytes_max: u64, decode: impl FnOnce()) {
+    let bytes = allocation_counter::measure(decode).bytes_max;
+    assert!(bytes <= bytes_max, "{bytes} bytes were allocated");
+}
+
+/// Returns the messages of an input.
+pub fn split(input: &[u8]) -> impl Iterator<Item = &[u8]> {
+    let mut rest = Some(input);
+    std::iter::from_fn(move || {
+        let bytes = rest.take()?;
+        let Some(at) = memchr::memmem::find(bytes, SEPARATOR) else {
+            return Some(bytes);
+        };
+        rest = Some(&bytes[at + SEPARATOR.len()..]);
+        Some(&bytes[..at])
+    })
+}
+
+/// Returns the input with these messages.
+pub fn join(messages: &[impl AsRef<[u8]>]) -> Vec<u8> {
+    let messages: Vec<_> = messages.iter().map(AsRef::as_ref).collect();
+    messages.join(SEPARATOR)
+}
+
+/// Returns an input whose first byte selects a case, such as an API.
+pub fn with_case(case: usize, rest: impl AsRef<[u8]>) -> Vec<u8> {
+    [&[case as u8], rest.as_ref()].concat()
+}
+
+/// Writes seeds into the directory `COVEY_FUZZ_CORPUS`, if it is set. libFuzzer reads the directory afterwards.
+pub fn seed(inputs: impl IntoIterator<Item = impl AsRef<[u8]>>) {
+    let Some(corpus) = env::var_os("COVEY_FUZZ_CORPUS") else {
+        return;
+    };
+    for (number, input) in inputs.into_iter().enumerate() {
+        let file = Path::new(&corpus).join(format!("seed-{number}"));
+        fs::write(file, input).expect("the corpus can be written");
+    }
+}
+
+/// Returns the tokenizers, models and requests of the tests of token IDs.
+pub fn token_cases() -> Value {
+    let text = include_str!("../../../gateway-plugin/tests/tokens/cases.json");
+    serde_json::from_str(text).expect("JSON")
+}
+
+/// Returns request bodies of all APIs. The number is the position in [`Api::ALL`].
+pub fn requests() -> Vec<(usize, String)> {
+    let image = json!({"type": "image_url", "image_url": {"url": "data:image/png;base64,AAAA"}});
+    let mut requests = vec![
+        (
+            Api::Chat,
+            json!({"model": "m", "stream": true, "n": 2, "max_tokens": 9, "priority": -1, "cache_salt": "s",
+                "prompt_cache_key": "k", "user": "u", "messages": [{"role": "user", "content": [image]}]}),
+        ),
+        (
+            Api::Completions,
+            json!({"model": "m", "prompt": [[1, 2, 3, 4, 5], [6]], "echo": true, "truncate_prompt_tokens": 3}),
+        ),
+        (
+            Api::Responses,
+            json!({"model": "m", "instructions": "Be brief.", "store": false, "previous_response_id": null,
+                "tools": [{"type": "function", "name": "f", "parameters": {}}],
+                "input": [{"role": "user", "content": [{"type": "input_text", "text": "Hi"}]},
+                    {"type": "reasoning", "content": [{"type": "reasoning_text", "text": "Hm"}]},
+                    {"type": "function_call", "call_id": "c", "name": "f", "arguments": "{\"a\":1}"},
+                    {"type": "function_call_output", "call_id": "c", "output": "2"}]}),
+        ),
+        (
+            Api::Messages,
+            json!({"model": "m", "max_tokens": 9, "system": [{"type": "text", "text": "Be brief."}],
+                "tools": [{"name": "f", "input_schema": {"type": "object"}}], "metadata": {"user_id": "u"},
+                "messages": [{"role": "user", "content": "Hi"},
+                    {"role": "assistant", "content": [{"type": "thinking", "thinking": "Hm"},
+                        {"type": "tool_use", "id": "c", "name": "f", "input": {"a": 1.5}}]},
+                    {"role": "user", "content": [{"type": "tool_result", "tool_use_id": "c", "content": "2"}]}]}),
+        ),
+        (
+            Api::SglangGenerate,
+            json!({"text": "Hi", "input_ids": [1, 2], "lora_path": "a", "sampling_params": {"max_new_tokens": 9, "n": 1}}),
+        ),
+        (
+            Api::VllmGenerate,
+            json!({"model": "m", "token_ids": [1, 2, 3, 4, 5], "sampling_params": {"max_tokens": 9}}),
+        ),
+    ];
+    for case in token_cases()["cases"].as_array().expect("a list") {
+        let api = match case["api"].as_str() {
+            Some("chat") => Api::Chat,
+            _ => Api::Completions,
+        };
+        requests.push((api, case["request"].clone()));
+    }
+    let number = |api| Api::ALL.iter().position(|other| *other == api);
+    let numbered = |(api, body): (Api, Value)| (number(api).expect("listed"), body.to_string());
+    requests.into_iter().map(numbered).collect()
+}
