@@ -15,6 +15,7 @@ JSON ?=
 MUTANTS_DIR := $(CURDIR)/target/mutants
 
 DENY_VERSION := 0.20.2
+FUZZ_VERSION := 0.13.2
 TOOLS := $(CURDIR)/target/tools
 
 # The other routers that `make race` runs, as their makers publish them.
@@ -95,7 +96,16 @@ cpu: cargo routers nginx ## Measure the CPU time per request of Covey, nginx and
 	@$(BUILD_RELEASE)
 	@exec "$${CARGO_TARGET_DIR:-target}/release/covey-sim" cpu --routers "$(RACE_VENV)/bin" $(ARGS)
 
-.PHONY: soak
+.PHONY: fuzz soak
+fuzz: cargo ## Fuzz each decoder of outside input (MINUTES=5 for each; ARGS='mesh zmtp' selects targets; needs a C++ compiler)
+	@if ! command -v "$${CXX:-c++}" > /dev/null; then \
+	  echo "SKIPPED: fuzz (libFuzzer needs a C++ compiler; on Debian: apt-get install g++)"; $(FAIL_IN_CI); exit 0; fi; \
+	if ! [ -x "$(TOOLS)/bin/cargo-fuzz" ]; then \
+	  echo "installing cargo-fuzz $(FUZZ_VERSION) into target/tools (once)"; \
+	  $(CARGO) install --quiet --debug --locked --root "$(TOOLS)" cargo-fuzz@$(FUZZ_VERSION) || { \
+	    echo "SKIPPED: fuzz (cargo-fuzz cannot be installed: it needs crates.io)"; $(FAIL_IN_CI); exit 0; }; fi; \
+	PATH="$(TOOLS)/bin:$$PATH" sim/fuzz/run.sh $(or $(MINUTES),5) $(ARGS)
+
 soak: cargo ## Run gateways under load with evictions and restarts; print memory, open files and errors (MINUTES=90)
 	@$(BUILD_RELEASE)
 	@exec "$${CARGO_TARGET_DIR:-target}/release/covey-sim" soak --minutes $(or $(MINUTES),90) $(ARGS)
@@ -226,8 +236,14 @@ lint: cargo ## Check formatting and clippy's lints, with the features of the tes
 	@# `--all-targets` leaves out the tests that need other programs.
 	$(CARGO) clippy $(ALL) --test prometheus --test engines --test envoy --test agents --quiet -- -D warnings
 
-verify: lint ## Also check default features, docs, isolation, tidiness and licences; changes nothing
+# The database is fetched separately, so that a missing network is not reported as a vulnerability.
+CHECK_ADVISORIES = if PATH="$(TOOLS)/bin:$$PATH" $(CARGO) deny fetch db > /dev/null 2>&1; then \
+  PATH="$(TOOLS)/bin:$$PATH" $(CARGO) deny --log-level error check advisories; \
+  else echo "SKIPPED: advisories (RustSec's database cannot be fetched from github.com)"; fi
+
+verify: lint ## Also check default features, docs, isolation, tidiness, licences and advisories; changes nothing
 	$(CARGO) clippy --workspace --all-targets --quiet -- -D warnings
+	$(CARGO) clippy -p covey -p covey-gateway --features covey/fuzzing,covey-gateway/fuzzing --quiet -- -D warnings
 	RUSTDOCFLAGS="-D warnings" $(CARGO) doc --workspace --no-deps --quiet
 	$(CARGO) test --quiet -p covey-benches --test tidy
 	RUSTDOCFLAGS="-D warnings" $(CARGO) doc -p covey-gateway --features otel,kubernetes --no-deps --quiet
@@ -242,7 +258,8 @@ verify: lint ## Also check default features, docs, isolation, tidiness and licen
 	  $(CARGO) install --quiet --locked --root "$(TOOLS)" cargo-deny@$(DENY_VERSION) || true; fi
 	@if PATH="$(TOOLS)/bin:$$PATH" $(CARGO) deny --version > /dev/null 2>&1; then \
 	  PATH="$(TOOLS)/bin:$$PATH" $(CARGO) deny --log-level error check licenses bans sources; \
-	  else echo "SKIPPED: licences, bans and sources (cargo-deny could not be installed)"; $(FAIL_IN_CI); fi
+	  $(CHECK_ADVISORIES); \
+	  else echo "SKIPPED: licences, bans, sources and advisories (cargo-deny could not be installed)"; $(FAIL_IN_CI); fi
 	@echo "verified"
 
 fix: cargo ## Format, and apply what clippy can mend by itself
