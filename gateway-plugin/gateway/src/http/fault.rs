@@ -126,7 +126,9 @@ impl Fault {
             Self::BodyIncomplete => "The request body did not arrive completely.",
             Self::InvalidKey => "The API key is missing or invalid.",
             Self::KeyLimit => "The API key has reached its limit of requests. Retry later.",
-            Self::Overloaded => "The gateway, or the API key's share of it, has no room for this request or its body. Retry later.",
+            Self::Overloaded => {
+                "The gateway, or the API key's share of it, has no room for this request or its body. Retry later."
+            }
             Self::NoWorker | Self::Connect | Self::Busy | Self::Transfer => {
                 "No worker can be reached. Retry later."
             }

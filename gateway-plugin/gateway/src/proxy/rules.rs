@@ -86,7 +86,8 @@ impl Rules {
     /// Removes or limits the headers that a client must not choose.
     pub(crate) fn edit_headers(&self, headers: &mut HeaderMap) {
         if self.has_transfers {
-            let has_address = |id: &HeaderValue| memchr::memmem::find(id.as_bytes(), b"_addr_").is_some();
+            let has_address =
+                |id: &HeaderValue| memchr::memmem::find(id.as_bytes(), b"_addr_").is_some();
             if headers.get_all(REQUEST_ID).iter().any(has_address) {
                 headers.remove(REQUEST_ID);
             }

@@ -42,7 +42,9 @@ async fn a_client_cannot_name_the_host_of_a_transfer() {
             "/invocations",
             "/v1/chat/completions/batch",
         ] {
-            let request = post(path, chat_with(fields)).header("x-prefiller-host-port", "evil:1").header("x-request-id", "___prefill_addr_evil:1");
+            let request = post(path, chat_with(fields))
+                .header("x-prefiller-host-port", "evil:1")
+                .header("x-request-id", "___prefill_addr_evil:1");
             assert_eq!(
                 status(request.header("x-override-bootstrap-host", "evil")).await,
                 200,

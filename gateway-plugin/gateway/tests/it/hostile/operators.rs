@@ -47,8 +47,14 @@ async fn a_configured_token_is_required_on_loopback_too() {
 async fn no_page_of_the_admin_port_can_be_read_under_an_unknown_host_name() {
     let worker = idle_worker().await;
     let process = Process::start(&worker, &["admin.hosts = ['covey.internal']"]);
-    let page = client().get(format!("http://{}/", process.admin)).send().await.expect("answered");
-    assert!(crate::gateway::header(&page, "content-security-policy").contains("frame-ancestors 'none'"));
+    let page = client()
+        .get(format!("http://{}/", process.admin))
+        .send()
+        .await
+        .expect("answered");
+    assert!(
+        crate::gateway::header(&page, "content-security-policy").contains("frame-ancestors 'none'")
+    );
     for (host, expected) in [
         ("evil.example", 403),
         ("covey.internal", 200),
