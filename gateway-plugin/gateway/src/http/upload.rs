@@ -133,13 +133,17 @@ pub(crate) async fn receive(
     Ok(Upload::Whole(buffer))
 }
 
-/// Discards the rest of a rejected body for some seconds. Many clients read the response only after they have sent the
-/// whole request, and would see a broken connection. `request` is dropped afterwards.
-pub(crate) fn discard(mut incoming: Incoming, request: impl Send + 'static) {
-    tokio::spawn(timeout(LINGER, async move {
-        let _request = request;
-        while let Some(Ok(_)) = incoming.frame().await {}
-    }));
+/// Discards the rest of a rejected body for some seconds. `request` is dropped afterwards.
+///
+/// Otherwise, hyper would close an HTTP/1.1 connection without saying so. Many clients read the response only after they
+/// have sent the whole request, or send their next request on that connection.
+pub(crate) fn discard(mut body: impl Body + Unpin + Send + 'static, request: impl Send + 'static) {
+    if !body.is_end_stream() {
+        tokio::spawn(timeout(LINGER, async move {
+            let _request = request;
+            while body.frame().await.is_some_and(|frame| frame.is_ok()) {}
+        }));
+    }
 }
 
 /// A request body that is sent to a worker while it arrives. Clones share the body: as long as no byte was taken, the request

@@ -6,7 +6,7 @@
 use std::sync::Arc;
 
 use axum::http::request::Parts;
-use axum::http::{HeaderMap, Method, Request, StatusCode};
+use axum::http::{HeaderMap, Method, Request, StatusCode, Version};
 use bytes::Bytes;
 use covey::{Api, Client, Decision, Dispatch, Failure};
 use hyper::body::Incoming;
@@ -19,6 +19,7 @@ use super::outgoing::Outgoing;
 use super::prefill::Prefilled;
 use super::request::{self, Head};
 use super::rules::Rules;
+use super::worker_body::WorkerBody;
 use super::{cors, models, prefill, reset, websocket};
 use crate::app::gateway::{Gateway, Readiness};
 use crate::config::Config;
@@ -53,6 +54,7 @@ pub(crate) async fn handle(
                 gateway
                     .record(&id, Route::Rejected, request.headers())
                     .responded(response.status().as_u16());
+                discard_unadmitted(request);
                 response
             }
         },
@@ -61,6 +63,13 @@ pub(crate) async fn handle(
         cors::allow(&mut response, origin);
     }
     response
+}
+
+/// Discards the body of a request that counts against no limit. HTTP/1.1 has one at a time, and HTTP/2 resets its stream.
+fn discard_unadmitted(request: Request<Incoming>) {
+    if request.version() != Version::HTTP_2 {
+        upload::discard(request.into_body(), ());
+    }
 }
 
 fn readyz(gateway: &Gateway) -> Response {
@@ -126,6 +135,7 @@ async fn forward(
             gateway.counters().fault(fault);
             trace.record_rejection(fault);
             record.rejected(fault);
+            discard_unadmitted(request);
             fault.response()
         }
     };
@@ -138,7 +148,7 @@ async fn forward(
 }
 
 async fn serve(context: &Context, route: Route, request: Request<Incoming>) -> Response {
-    let Context { gateway, trace, .. } = context;
+    let gateway = &context.gateway;
     let (config, router) = (gateway.config(), gateway.router());
     let (parts, body) = request.into_parts();
     let model_id = routes::model_id(parts.uri.path()).filter(|_| route == Route::Models);
@@ -156,24 +166,43 @@ async fn serve(context: &Context, route: Route, request: Request<Incoming>) -> R
         Ok(body) => body,
         Err(fault) => return context.refuse(fault),
     };
+    let unread = match &body {
+        Upload::Whole(_) => None,
+        Upload::Streamed(body) => Some(body.clone()),
+    };
+    let response = answer(context, &config, (route, parts), body).await;
+    if let Some(body) = unread.filter(|body| !body.is_taken()) {
+        upload::discard(WorkerBody::Streamed(body), Arc::clone(&context.in_flight));
+    }
+    response
+}
+
+/// Answers a request whose body has arrived, as far as there is memory for it.
+async fn answer(
+    context: &Context,
+    config: &Config,
+    (route, parts): (Route, Parts),
+    body: Upload<Buffer>,
+) -> Response {
+    let Context { gateway, trace, .. } = context;
+    let router = gateway.router();
     if route == Route::Reset {
         let body = match body {
             Upload::Whole(buffer) => buffer.freeze(),
             Upload::Streamed(body) => body.start(),
         };
-        let headers = upstream_headers(&config, &parts.headers, route);
+        let headers = upstream_headers(config, &parts.headers, route);
         let head = (parts.method.clone(), path_and_query(&parts), headers);
         return reset::broadcast(router, gateway.upstream(), head, body).await;
     }
-    let (request, outgoing) = match prepare(context, &config, (route, parts), body).await {
+    let (request, outgoing) = match prepare(context, config, (route, parts), body).await {
         Ok(prepared) => prepared,
         Err(fault) => return context.refuse(fault),
     };
     context
         .request_record
         .requested(router.roster().models(), &request);
-    if matches!(outgoing.body, Upload::Streamed(_))
-        && !is_routable_unread(&request, &config, router)
+    if matches!(outgoing.body, Upload::Streamed(_)) && !is_routable_unread(&request, config, router)
     {
         return context.refuse(Fault::Overloaded);
     }

@@ -97,6 +97,39 @@ async fn a_body_above_the_limit_gets_413_also_without_a_length() {
     }
 }
 
+/// Hazard: the gateway closes the connection without saying so, and the next request on it fails.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_connection_stays_usable_after_a_rejection_whose_body_was_not_read() {
+    let worker = idle_worker().await;
+    let gateway = Tenants::start(
+        &[&worker],
+        &["limits.body_memory = '64KiB'", "limits.body_size = '1MiB'"],
+    );
+    let stream = TcpStream::connect(&gateway.process.listen)
+        .await
+        .expect("a connection");
+    let handshake = hyper::client::conn::http1::handshake(TokioIo::new(stream)).await;
+    let (mut sender, connection) = handshake.expect("HTTP/1.1");
+    tokio::spawn(connection);
+    for (key, path, bytes, expected) in [
+        ("wrong", CHAT, 500_000, 401),
+        (A, "/unlisted", 500_000, 404),
+        (A, CHAT, 500_000, 429),
+        (A, CHAT, 2_000_000, 413),
+        (A, CHAT, 1, 200),
+    ] {
+        let request = axum::http::Request::post(path).header("x-api-key", key);
+        let request = request.body(Full::new(bytes::Bytes::from(vec![b'x'; bytes])));
+        sender.ready().await.expect("it is open");
+        let response = sender
+            .send_request(request.expect("a request"))
+            .await
+            .expect("answered");
+        assert_eq!(response.status(), expected);
+        response.into_body().collect().await.expect("a body");
+    }
+}
+
 /// Hazard: the response of a failed attempt counts as unread while the next attempt takes its time.
 #[tokio::test(flavor = "multi_thread")]
 async fn the_send_timeout_does_not_limit_a_retry() {
