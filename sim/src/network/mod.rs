@@ -310,6 +310,15 @@ impl Network {
         self.streams[self.stream(route)].front()
     }
 
+    /// Returns whether a frame that was sent before `before_us` is still in transit in one direction of a link.
+    #[must_use]
+    pub fn has_older_frame(&self, from: usize, to: usize, before_us: u64) -> bool {
+        Class::ALL
+            .into_iter()
+            .filter_map(|class| self.next(Route { from, to, class }))
+            .any(|frame| frame.sent_us < before_us)
+    }
+
     /// Removes the next frame of a route, and returns it with the time of the following delivery in microseconds.
     pub fn take(&mut self, route: Route, now_us: u64) -> Option<(Frame, Option<u64>)> {
         let stream = self.stream(route);

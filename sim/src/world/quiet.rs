@@ -78,9 +78,17 @@ impl World {
         } else {
             SETTLE_MS
         };
-        if difference.is_empty() && quiet_us >= needed_ms * 1_000 {
+        // A slow link can hold requests from before the convergence for seconds. Their replies are not idle traffic.
+        let is_settled = quiet.is_measuring || !self.has_frame_from_before(quiet.since_us);
+        if difference.is_empty() && quiet_us >= needed_ms * 1_000 && is_settled {
             self.end_interval(quiet);
         }
+    }
+
+    /// Returns whether a frame that was sent before `before_us` is in transit between two healthy gateways.
+    fn has_frame_from_before(&self, before_us: u64) -> bool {
+        let healthy = || (0..self.slots.len()).filter(|nth| self.is_healthy(*nth));
+        healthy().any(|from| healthy().any(|to| self.network.has_older_frame(from, to, before_us)))
     }
 
     /// Ends the measurement, or repeats it if an op was written or the subscriber of a feed changed.
