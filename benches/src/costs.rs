@@ -24,9 +24,17 @@ const CALLS: usize = 400;
 /// Decisions among 40 workers in one pool, and among 2,000 workers in 50 pools.
 const FEW_WORKERS: &str = "decision_40";
 const MANY_WORKERS: &str = "decision_2000_in_50";
-/// Largest ratio of their instructions.
-const DECISION_RATIO_MAX: f64 = 1.1;
-const CASES: [&str; 15] = [
+/// Decisions by KV events among 240 workers: with one lane, with six, and with six and a prompt of a quarter of the length.
+const ONE_LANE: &str = "decision_240_1_lane";
+const SIX_LANES: &str = "decision_240_6_lanes";
+const SIX_LANES_SHORT: &str = "decision_240_6_lanes_short";
+/// Two cases, and the largest ratio of their instructions.
+const RATIOS_MAX: [(&str, &str, f64); 3] = [
+    (MANY_WORKERS, FEW_WORKERS, 1.1),
+    (SIX_LANES, ONE_LANE, 2.0),
+    (SIX_LANES, SIX_LANES_SHORT, 1.1),
+];
+const CASES: [&str; 18] = [
     "lookup_none",
     "lookup_128",
     "lookup_1250",
@@ -42,6 +50,9 @@ const CASES: [&str; 15] = [
     "request_20k",
     FEW_WORKERS,
     MANY_WORKERS,
+    ONE_LANE,
+    SIX_LANES,
+    SIX_LANES_SHORT,
 ];
 
 /// Valgrind counts the instructions within this function.
@@ -118,6 +129,16 @@ pub(crate) fn run(case: &str) -> Result<(), String> {
             let decisions = Decisions::new(if case == FEW_WORKERS { 1 } else { 50 }, CALLS);
             count_each(|nth| decisions.route(nth));
         }
+        ONE_LANE | SIX_LANES | SIX_LANES_SHORT => {
+            let windows = if case == ONE_LANE { 0 } else { 5 };
+            let blocks = if case == SIX_LANES_SHORT {
+                LONG / 4
+            } else {
+                LONG
+            };
+            let decisions = Decisions::with_events(240, windows, blocks, CALLS);
+            count_each(|nth| decisions.route(nth));
+        }
         _ => return Err(format!("there is no case {case:?}")),
     }
     Ok(())
@@ -170,19 +191,22 @@ fn platform() -> String {
     )
 }
 
-/// Checks that the cost of a decision does not depend on the workers of other pools.
+/// Checks that the cost of a decision does not depend on the workers of other pools or on the length of the prompt,
+/// and little on the lanes.
 fn check_decisions(counts: &Value) -> Result<(), String> {
     let of = |case: &str| {
         counts[case]
             .as_f64()
             .ok_or(format!("{case} was not counted"))
     };
-    let ratio = of(MANY_WORKERS)? / of(FEW_WORKERS)?;
-    println!("{MANY_WORKERS} / {FEW_WORKERS} = {ratio:.3} (at most {DECISION_RATIO_MAX})");
-    if ratio > DECISION_RATIO_MAX {
-        return Err(format!(
-            "{MANY_WORKERS} takes more than {DECISION_RATIO_MAX} times the instructions of {FEW_WORKERS}"
-        ));
+    for (case, other, ratio_max) in RATIOS_MAX {
+        let ratio = of(case)? / of(other)?;
+        println!("{case} / {other} = {ratio:.3} (at most {ratio_max})");
+        if ratio > ratio_max {
+            return Err(format!(
+                "{case} takes more than {ratio_max} times the instructions of {other}"
+            ));
+        }
     }
     Ok(())
 }
@@ -211,7 +235,7 @@ pub(crate) fn check() -> Result<(), String> {
         );
         return Ok(());
     }
-    println!("{:<24} {:>9} {:>9}", "instructions", "now", "baseline");
+    println!("{:<26} {:>9} {:>9}", "instructions", "now", "baseline");
     let (mut changed, mut counts) = (Vec::new(), json!({}));
     for case in CASES {
         let (now, before) = (
@@ -219,7 +243,7 @@ pub(crate) fn check() -> Result<(), String> {
             baseline["instructions"][case].as_f64().unwrap_or_default(),
         );
         let percent = 100.0 * (now / before - 1.0);
-        println!("{case:<24} {now:>9} {before:>9} {percent:>+7.1} %");
+        println!("{case:<26} {now:>9} {before:>9} {percent:>+7.1} %");
         counts[case] = now.into();
         changed.extend((percent.abs() > TOLERANCE_PERCENT).then_some(case));
     }

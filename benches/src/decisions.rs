@@ -12,6 +12,10 @@ use covey::{Clock, Config, Lease, Request, Router, WorkerSpec};
 use covey_crdt::hash::HashKey;
 use covey_crdt::id::{BootId, GatewayName, Incarnation, ModelName, ReplicaId, WorkerId};
 use covey_crdt::keyspace::{Keyspace, Unit};
+use covey_crdt::lane::{LaneId, LaneKind, LaneMeta, Layout};
+use covey_crdt::lattice::Merged;
+use covey_crdt::replica::Replica;
+use covey_crdt::stored::{Added, Generation, StoredKey, StoredLane, StoredOp};
 use covey_crdt::table::mix;
 use covey_crdt::timestamp::WallMs;
 use covey_mesh::input::{Input, Local, MonoTime};
@@ -23,6 +27,8 @@ use crate::workload::{LONG, prompts};
 
 /// Workers in each pool.
 const POOL_WORKERS: usize = 40;
+/// Blocks in a sliding window.
+const WINDOW_BLOCKS: usize = 8;
 /// Time of the node, which does not advance.
 const NOW: (MonoTime, WallMs) = (MonoTime::from_ms(0), WallMs(1_700_000_000_000));
 
@@ -65,6 +71,44 @@ impl Decisions {
             .enumerate()
             .map(request)
             .collect();
+        Self::checked(router, mesh, requests)
+    }
+
+    /// Returns one pool whose coverage comes from KV events. Its engines have `windows` groups with a sliding window
+    /// before the one with full attention. Each prompt has `blocks` blocks.
+    pub(crate) fn with_events(workers: usize, windows: u8, blocks: usize, requests: usize) -> Self {
+        let keyspace = keyspace(0);
+        let spec = |no| WorkerSpec {
+            models: vec![keyspace.model.clone()],
+            ..WorkerSpec::new(worker(no))
+        };
+        let config = Config::new((0..workers).map(spec).collect());
+        let router = Router::new(config, 1, Clock::new(|| 0)).expect("valid settings");
+        router.link().connect(|_| true);
+        let mut mesh = Mesh::new(&router);
+        (0..workers).for_each(|no| mesh.probe(no));
+        let mut feeds = Feeds {
+            replica: Replica::default(),
+            incarnation: Incarnation::unknown().next(mesh.boot_id.clone()),
+            windows,
+        };
+        let system = key(&keyspace, &Prompt::new(0, SHARED));
+        (0..workers).for_each(|no| feeds.store(no, &system, 0));
+        let request = |(nth, prompt): (usize, &Prompt)| {
+            let key = key(&keyspace, prompt);
+            feeds.store(mix(nth as u64) as usize % workers, &key, SHARED);
+            Arc::new(Request::hashed(key))
+        };
+        let prompts = prompts(2, requests, blocks);
+        let requests = prompts.iter().enumerate().map(request).collect();
+        for change in feeds.replica.take_changes() {
+            mesh.host.changed(change);
+        }
+        Self::checked(router, mesh, requests)
+    }
+
+    /// Checks that each request finds its holder.
+    fn checked(router: Arc<Router>, mut mesh: Mesh, requests: Vec<Arc<Request>>) -> Self {
         assert_eq!(mesh.host.publish(), None);
         let decisions = Self { router, requests };
         for nth in 0..decisions.requests.len() {
@@ -83,6 +127,66 @@ impl Decisions {
         self.router
             .route(&self.requests[nth])
             .expect("all workers are eligible")
+    }
+}
+
+/// The feeds of workers, in a replica of their own.
+struct Feeds {
+    replica: Replica,
+    incarnation: Incarnation,
+    windows: u8,
+}
+
+impl Feeds {
+    /// Stores the blocks of a prompt after the first `from`. Windows keep only its end, as vLLM does.
+    fn store(&mut self, no: usize, key: &RequestKey, from: usize) {
+        let meta = |group| LaneMeta {
+            lane: LaneId(group),
+            kind: if group < self.windows {
+                LaneKind::SlidingWindow
+            } else {
+                LaneKind::Full
+            },
+            window_tokens: u32::from(group < self.windows) * (WINDOW_BLOCKS * BLOCK_TOKENS) as u32,
+            block_tokens: BLOCK_TOKENS as u32,
+        };
+        let lanes: Vec<_> = (0..=self.windows).map(meta).collect();
+        // One block more than the window, because the last block of a repeated prompt is computed again.
+        let before_window = (key.chain().len() - from).saturating_sub(WINDOW_BLOCKS + 1) as u32;
+        let change = |meta: &LaneMeta| StoredLane {
+            keyspace: Arc::clone(key.keyspace()),
+            lane: meta.lane,
+            added: vec![Added {
+                skipped: if meta.kind == LaneKind::Full {
+                    0
+                } else {
+                    before_window
+                },
+                ..Added::of(key.chain(), from)
+            }],
+            removed: Vec::new(),
+        };
+        let position = self
+            .replica
+            .feed(&worker(no))
+            .map_or(0, |feed| feed.key.position + 1);
+        let op = StoredOp {
+            worker: worker(no),
+            key: StoredKey {
+                incarnation: self.incarnation.clone(),
+                generation: Generation::default(),
+                position,
+                part: 0,
+            },
+            begins: position == 0,
+            is_last: true,
+            is_complete: true,
+            lanes: lanes.iter().map(change).collect(),
+            layout: Layout::new(BLOCK_TOKENS as u32, lanes)
+                .filter(|_| self.windows > 0)
+                .map(Arc::new),
+        };
+        assert_eq!(self.replica.apply_feed(&op), Ok(Merged::Changed));
     }
 }
 

@@ -262,6 +262,7 @@ impl Gateway {
             begins: position == 0,
             is_last: true,
             is_complete: true,
+            layout: None,
             lanes,
         };
         self.change(Local::FeedOp(Box::new(op)))

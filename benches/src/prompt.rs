@@ -64,7 +64,6 @@ impl Prompt {
             parent: self.blocks[..blocks.start].last().map(|block| block.0),
             tokens: self.tokens(blocks),
             block_tokens: BLOCK_TOKENS as u32,
-            is_full: true,
             ..Stored::default()
         }))
     }

@@ -3,12 +3,13 @@
 //! Not here: recency, watermarks and digests, which lookups do not use. Runs and slots are local numbers of one replica.
 //! They are never sent and never compared between replicas.
 
+use std::ops::Range;
 use std::sync::Arc;
 
 use crate::chain::Hashes;
 use crate::id::{Incarnation, WorkerId};
 use crate::keyspace::Keyspace;
-use crate::lane::LaneId;
+use crate::lane::{LaneId, Layout};
 pub use crate::state::address::{BlockRef, RunId};
 pub use crate::state::feed::FeedView;
 
@@ -95,7 +96,7 @@ pub enum Change {
         slot: HolderSlot,
     },
     /// The holder covers exactly the first `after` blocks of the run from now on. 0: none. A holder of stored blocks can have others
-    /// behind a gap, which no prompt can use.
+    /// behind a gap, which no prompt can use. If its worker has a [`Layout`], [`Change::Span`] replaces this change.
     Reach {
         /// Number of the holder.
         slot: HolderSlot,
@@ -105,6 +106,27 @@ pub enum Change {
         before: u32,
         /// Number of blocks that it covers.
         after: u32,
+    },
+    /// A lane of a worker with a [`Layout`] gains or loses blocks of a run. Blocks behind a gap count, because a window or a
+    /// checkpoint needs no earlier block, and another tier can fill the gap.
+    Span {
+        /// Number of the holder.
+        slot: HolderSlot,
+        /// Number of the run.
+        run: RunId,
+        /// Number of blocks before the first one of the run.
+        run_start: u32,
+        /// The blocks after depth `start`, up to depth `end`.
+        depths: Range<u32>,
+        /// Whether the holder has them from now on.
+        is_held: bool,
+    },
+    /// The lanes of a worker have changed. It has no stored coverage now: the following changes report all of it again.
+    Layout {
+        /// The worker.
+        worker: WorkerId,
+        /// Its lanes; `None` if it has one cache.
+        layout: Option<Arc<Layout>>,
     },
     /// The feed of a worker started, advanced or ended.
     Feed {

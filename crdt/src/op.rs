@@ -62,7 +62,7 @@ pub struct WorkerUpdate {
     pub incarnation: Incarnation,
     /// Capacity in tokens, if the update sets it. Within an incarnation, capacity only shrinks.
     pub capacity_tokens: Option<u64>,
-    /// Rules version, roster and labels, if the update sets them. The last timestamp wins.
+    /// Labels, if the update sets them. The last timestamp wins.
     pub meta: Option<WorkerMeta>,
     /// Time of the op.
     pub timestamp: Timestamp,

@@ -101,6 +101,22 @@ impl Bits {
             .flat_map(|(at, word)| elements(at, *word))
     }
 
+    /// Removes and returns the element that `random` selects. All are equally likely.
+    pub(crate) fn take_any(&mut self, random: u64) -> Option<u32> {
+        let mut nth = random.checked_rem(self.len().into())? as u32;
+        for (at, word) in self.words_mut().iter_mut().enumerate() {
+            match nth.checked_sub(word.count_ones()) {
+                Some(rest) => nth = rest,
+                None => {
+                    let number = elements(at, *word).nth(nth as usize)?;
+                    *word &= !(1 << (number % 64));
+                    return Some(number);
+                }
+            }
+        }
+        None
+    }
+
     /// Removes all elements that are not in `other`.
     pub fn keep(&mut self, other: &Self) {
         let other = other.words();
@@ -192,6 +208,9 @@ mod tests {
             less.remove(gone);
             prop_assert_eq!(both.iter().collect::<BTreeSet<_>>(), a.intersection(&b).copied().collect());
             prop_assert_eq!(rest.iter().collect::<BTreeSet<_>>(), a.difference(&b).copied().collect());
+            let mut left = bits_a.clone();
+            let taken: Vec<_> = std::iter::from_fn(|| left.take_any(u64::from(gone) * 7_919)).collect();
+            prop_assert_eq!((taken.len(), taken.into_iter().collect::<BTreeSet<_>>()), (a.len(), a.clone()));
             prop_assert!(!less.contains(gone) && rest.is_empty() == a.is_subset(&b));
         }
     }

@@ -1,6 +1,7 @@
 //! [`Config`]: the settings of the library. Command lines and files are read by the package `covey-gateway`.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::num::NonZeroU32;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -13,6 +14,7 @@ use http::HeaderValue;
 use ipnet::IpNet;
 use serde::Deserialize;
 
+use crate::index::ReuseSettings;
 use crate::policy::{Policy, RoutingMode};
 use crate::request::Tokenizer;
 use crate::worker_spec::WorkerSpec;
@@ -46,6 +48,10 @@ pub struct Config {
     pub allowed_networks: Vec<IpNet>,
     /// How workers are selected.
     pub policy: Policy,
+    /// Cost of loading a token from host memory, as a part of computing it: 0 to 1.
+    pub host_cost: f64,
+    /// The same for storage, at least `host_cost`.
+    pub storage_cost: f64,
     /// Routing mode by model or [`ANY_MODEL`]. It is on for other models.
     pub routing_mode: BTreeMap<ModelName, RoutingMode>,
     /// Size of a block of text in bytes, at most [`BLOCK_UNITS_MAX`]. All gateways of a mesh need the same.
@@ -91,6 +97,8 @@ impl Config {
             worker_authorization: None,
             allowed_networks: Vec::new(),
             policy: Policy::default(),
+            host_cost: ReuseSettings::default().host_cost,
+            storage_cost: ReuseSettings::default().storage_cost,
             routing_mode: BTreeMap::new(),
             block_bytes: 256,
             placement_ttl: Duration::from_secs(3_600),
@@ -119,6 +127,20 @@ impl Config {
         match self.workers.iter().find(|worker| !ids.insert(&worker.id)) {
             Some(worker) => Err(InvalidConfig::WorkerTwice(worker.id.clone())),
             None => Ok(()),
+        }
+    }
+
+    /// Returns what the events of a model's workers do not contain.
+    #[must_use]
+    pub fn reuse_settings(&self, model: &ModelName) -> ReuseSettings {
+        let chunks = &self.tokens.attention_chunks;
+        ReuseSettings {
+            chunk_tokens: chunks
+                .get(model)
+                .or_else(|| chunks.get(&any_model()))
+                .copied(),
+            host_cost: self.host_cost,
+            storage_cost: self.storage_cost,
         }
     }
 
@@ -201,6 +223,8 @@ pub struct TokenSettings {
     pub tokenizers: BTreeMap<ModelName, Arc<Tokenizer>>,
     /// Tokens in a block, until the events of a worker contain it.
     pub block_tokens: Option<u32>,
+    /// Tokens in a chunk of chunked local attention, by model or [`ANY_MODEL`]. Events do not contain it.
+    pub attention_chunks: BTreeMap<ModelName, NonZeroU32>,
 }
 
 impl TokenSettings {

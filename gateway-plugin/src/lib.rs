@@ -51,6 +51,7 @@
 //! The library contains no web framework and no command line. Only the module `runtime` (feature `net`) has sockets and
 //! tasks. The simulator drives the [`Router`] without it.
 
+mod arithmetic;
 pub mod bits;
 mod clock;
 mod config;

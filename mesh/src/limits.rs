@@ -9,7 +9,7 @@ use covey_crdt::limits::{
 // --- Frames -----------------------------------------------------------------------------------------------------------
 
 /// Wire version. Frames of a newer version are counted and ignored.
-pub const WIRE_VERSION: u16 = 5;
+pub const WIRE_VERSION: u16 = 6;
 /// Bytes in one frame.
 pub const FRAME_BYTES_MAX: usize = 256 * 1024;
 /// Bytes of ops or chain content after which a frame is closed.

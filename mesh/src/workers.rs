@@ -272,12 +272,7 @@ fn publish_update(
     labels: Option<Vec<Arc<str>>>,
 ) {
     let timestamp = logs.timestamp(ctx);
-    let meta = labels.map(|labels| WorkerMeta {
-        timestamp,
-        rules: 0,
-        lanes: Vec::new(),
-        labels,
-    });
+    let meta = labels.map(|labels| WorkerMeta { timestamp, labels });
     logs.publish(
         ctx,
         &Op::Worker(WorkerUpdate {

@@ -179,7 +179,6 @@ impl Cache {
             parent: from.checked_sub(1).map(|before| hashes[before]),
             tokens,
             block_tokens: BLOCK_TOKENS,
-            is_full: true,
             ..Stored::default()
         })));
     }

@@ -129,6 +129,10 @@ pub const fn of_subscriber(event: &subscriber::SubscriberEvent) -> &'static str 
         SubscriberEvent::Generation {
             why: Why::Raised, ..
         } => "generation-raised",
+        SubscriberEvent::Generation {
+            why: Why::BlockSize,
+            ..
+        } => "generation-block-size",
         SubscriberEvent::Gap { .. } => "feed-gap",
         SubscriberEvent::HandedOff { .. } => "handed-off",
         SubscriberEvent::HandOffRefused => "hand-off-refused",

@@ -4,8 +4,6 @@
 
 use super::bytes::{Decoded, Reader, Writer};
 use super::names::{ReadNames, WriteNames};
-use crate::lane::{LaneId, LaneKind, LaneMeta};
-use crate::limits::LANES_MAX;
 use crate::state::record::WorkerMeta;
 
 /// Labels in the metadata of one worker.
@@ -32,14 +30,6 @@ pub(super) fn write_details(
     }
     let Some(meta) = meta else { return };
     rows.timestamp(meta.timestamp);
-    rows.u16(meta.rules);
-    rows.u8(u8::try_from(meta.lanes.len()).expect("a roster is bounded"));
-    for lane in &meta.lanes {
-        rows.u8(lane.lane.0);
-        rows.u8(lane.kind.to_byte());
-        rows.u32(lane.window_tokens);
-        rows.u32(lane.block_tokens);
-    }
     rows.u8(u8::try_from(meta.labels.len()).expect("labels are bounded"));
     for label in &meta.labels {
         rows.text(label);
@@ -66,21 +56,7 @@ pub(super) fn read_details(rows: &mut Reader<'_>) -> Decoded<Details> {
 }
 
 fn read_meta(rows: &mut Reader<'_>) -> Decoded<WorkerMeta> {
-    let (timestamp, rules) = (rows.timestamp()?, rows.u16()?);
-    let at = rows.error();
-    let lanes_len = usize::from(rows.u8()?);
-    if lanes_len > LANES_MAX {
-        return Err(at);
-    }
-    let mut lanes = Vec::with_capacity(lanes_len);
-    for _ in 0..lanes_len {
-        lanes.push(LaneMeta {
-            lane: LaneId(rows.u8()?),
-            kind: LaneKind::from_byte(rows.u8()?),
-            window_tokens: rows.u32()?,
-            block_tokens: rows.u32()?,
-        });
-    }
+    let timestamp = rows.timestamp()?;
     let at = rows.error();
     let labels_len = usize::from(rows.u8()?);
     if labels_len > LABELS_MAX {
@@ -90,10 +66,5 @@ fn read_meta(rows: &mut Reader<'_>) -> Decoded<WorkerMeta> {
     for _ in 0..labels_len {
         labels.push(rows.str()?.into());
     }
-    Ok(WorkerMeta {
-        timestamp,
-        rules,
-        lanes,
-        labels,
-    })
+    Ok(WorkerMeta { timestamp, labels })
 }

@@ -3,11 +3,13 @@
 //!
 //! Not here: selection of the receivers (`covey-mesh`).
 
+use std::sync::Arc;
+
 use super::bytes::{DecodeError, Decoded, Reader, Writer};
 use super::names::{ReadNames, WriteNames};
 use crate::hash::BlockHash;
 use crate::id::WorkerId;
-use crate::lane::LaneId;
+use crate::lane::{LaneId, LaneKind, LaneMeta, Layout};
 use crate::limits::{
     CHAIN_BLOCKS_MAX, HASHES_PER_OP_MAX, KEYSPACES_PER_WORKER_MAX, STORED_BLOCKS_MAX,
 };
@@ -17,9 +19,11 @@ use crate::state::stored::{Added, Generation, Removed, StoredKey, StoredLane, St
 const BEGINS: u8 = 1;
 const IS_LAST: u8 = 2;
 const IS_COMPLETE: u8 = 4;
+const HAS_LAYOUT: u8 = 8;
 
 /// Sizes of entries: an address and two numbers with at least one hash, or an address and one number.
 const ADDED_BYTES_MIN: usize = 16 + 8 + 8;
+const LANE_META_BYTES: usize = 2 + 4 + 4;
 const REMOVED_BYTES: usize = 16 + 4;
 /// Sizes of an op and of a lane, without their entries and the texts of their names.
 const HEAD_BYTES: usize = 51;
@@ -37,7 +41,11 @@ pub fn encode_stored(op: &StoredOp) -> Vec<u8> {
         .sum();
     let mut rows = Writer::with_capacity(head + lanes + 8 * op.hashes());
     let flags = u8::from(op.begins) | u8::from(op.is_last) << 1 | u8::from(op.is_complete) << 2;
+    let flags = flags | if op.layout.is_some() { HAS_LAYOUT } else { 0 };
     write_head(&mut rows, &op.worker, &op.key, flags);
+    if let Some(layout) = &op.layout {
+        write_layout(&mut rows, layout);
+    }
     rows.count(op.lanes.len());
     for lane in &op.lanes {
         rows.keyspace(&lane.keyspace);
@@ -113,8 +121,11 @@ fn read(bytes: &[u8]) -> Decoded<StoredOp> {
         part,
     };
     let at = rows.error();
-    let (flags, count) = (rows.u8()?, rows.count(LANE_BYTES)?);
-    if flags & !(BEGINS | IS_LAST | IS_COMPLETE) != 0 || count > 2 * KEYSPACES_PER_WORKER_MAX {
+    let flags = rows.u8()?;
+    let layout = (flags & HAS_LAYOUT != 0).then(|| read_layout(rows));
+    let (layout, count) = (layout.transpose()?, rows.count(LANE_BYTES)?);
+    let known_flags = BEGINS | IS_LAST | IS_COMPLETE | HAS_LAYOUT;
+    if flags & !known_flags != 0 || count > 2 * KEYSPACES_PER_WORKER_MAX {
         return Err(at);
     }
     let mut lanes: Vec<StoredLane> = Vec::with_capacity(count);
@@ -152,8 +163,34 @@ fn read(bytes: &[u8]) -> Decoded<StoredOp> {
         begins,
         is_last,
         is_complete,
+        layout,
         lanes,
     })
+}
+
+fn write_layout(rows: &mut Writer, layout: &Layout) {
+    rows.u32(layout.unit_tokens());
+    rows.count(layout.lanes().len());
+    for meta in layout.lanes() {
+        rows.u8(meta.lane.0);
+        rows.u8(meta.kind.to_byte());
+        rows.u32(meta.window_tokens);
+        rows.u32(meta.block_tokens);
+    }
+}
+
+fn read_layout(rows: &mut Reader<'_>) -> Decoded<Arc<Layout>> {
+    let (at, unit_tokens, count) = (rows.error(), rows.u32()?, rows.count(LANE_META_BYTES)?);
+    let meta = |_| {
+        Ok(LaneMeta {
+            lane: LaneId(rows.u8()?),
+            kind: LaneKind::from_byte(rows.u8()?),
+            window_tokens: rows.u32()?,
+            block_tokens: rows.u32()?,
+        })
+    };
+    let lanes = (0..count).map(meta).collect::<Decoded<_>>()?;
+    Layout::new(unit_tokens, lanes).map(Arc::new).ok_or(at)
 }
 
 fn write_address(rows: &mut Writer, address: Address) {

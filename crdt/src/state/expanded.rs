@@ -13,7 +13,7 @@ use super::stored::{FeedState, LaneKey, StoredKey};
 use crate::change::HolderKey;
 use crate::hash::{BlockHash, PathId};
 use crate::id::WorkerId;
-use crate::lane::LaneId;
+use crate::lane::{LaneId, Layout};
 use crate::timestamp::{Timestamp, Watermark};
 
 /// Timestamp and depth of blocks, by path.
@@ -41,6 +41,8 @@ pub struct ExpandedFeed {
     pub is_last: bool,
     /// Whether it has all blocks of the cache.
     pub is_complete: bool,
+    /// The lanes of the worker; `None` if it has one cache.
+    pub layout: Option<Arc<Layout>>,
     /// Blocks of each holder that has any.
     pub lanes: BTreeMap<LaneKey, BTreeSet<BlockHash>>,
 }
@@ -57,6 +59,7 @@ impl FeedState {
             key: self.key.clone(),
             is_last: self.is_last,
             is_complete: self.is_complete,
+            layout: self.layout.clone(),
             lanes,
         }
     }

@@ -14,7 +14,9 @@ use crate::change::{Change, Coverage, HolderKey};
 use crate::digest::{Digest, joined};
 use crate::id::WorkerId;
 use crate::keyspace::Keyspace;
+use crate::lane::Layout;
 use crate::limits::{KEYSPACES_PER_WORKER_MAX, STORED_BLOCKS_MAX};
+use crate::mutant::{Mutant, is_active};
 use crate::table::Table;
 
 /// The state of one worker's feed. Its blocks are in the chain store of the replica.
@@ -26,6 +28,8 @@ pub struct FeedState {
     pub is_last: bool,
     /// Whether it has all blocks of the cache.
     pub is_complete: bool,
+    /// The lanes of the worker; `None` if it has one cache.
+    pub layout: Option<Arc<Layout>>,
     pub(super) lanes: Lanes<StoredSet>,
     blocks: usize,
     digests: Digests,
@@ -42,12 +46,13 @@ struct Digests {
 impl FeedState {
     /// Replaces a feed (`None`: there was none) by the state that `op` begins.
     pub(super) fn begin(old: Option<Self>, shared: &mut Shared, op: &StoredOp) -> Self {
-        old.into_iter().for_each(|old| old.free(shared));
+        old.into_iter().for_each(|old| old.free(shared, &op.worker));
         let (key, lanes, digests) = (op.key.clone(), Lanes::default(), Digests::default());
         let mut state = Self {
             key,
             is_last: false,
             is_complete: false,
+            layout: None,
             lanes,
             blocks: 0,
             digests,
@@ -71,6 +76,9 @@ impl FeedState {
 
     /// Applies the op that follows.
     pub(super) fn apply(&mut self, shared: &mut Shared, op: &StoredOp) {
+        if op.layout.is_some() && op.layout != self.layout {
+            self.set_layout(shared, op);
+        }
         shared.counts.stored_blocks -= self.blocks as u64;
         op.lanes
             .iter()
@@ -91,6 +99,22 @@ impl FeedState {
         shared.feed_changed(&op.worker);
     }
 
+    /// Replaces the layout. The index stores blocks in a form that depends on it, so it gets all of them again.
+    fn set_layout(&mut self, shared: &mut Shared, op: &StoredOp) {
+        for set in self.lanes.values() {
+            set.report_all(shared, false);
+        }
+        self.layout.clone_from(&op.layout);
+        shared.changes.push(Change::Layout {
+            worker: op.worker.clone(),
+            layout: op.layout.clone(),
+        });
+        for (_, set) in self.lanes.iter_mut() {
+            set.reports_spans = true;
+            set.report_all(shared, true);
+        }
+    }
+
     /// Changes one holder. The bounds depend only on earlier ops of the feed, so they have the same effect on all replicas.
     fn change(&mut self, shared: &mut Shared, worker: &WorkerId, change: &StoredLane) {
         let (keyspace, lane, is_full) = (
@@ -108,8 +132,8 @@ impl FeedState {
                     lane,
                 };
                 let key = (Arc::clone(keyspace), lane);
-                let set =
-                    StoredSet::new(shared.take_slot(holder, Coverage::Stored), lane_hash(&key));
+                let slot = shared.take_slot(holder, Coverage::Stored);
+                let set = StoredSet::new(slot, lane_hash(&key), self.layout.is_some());
                 self.lanes.insert(key, set)
             }
         };
@@ -133,7 +157,7 @@ impl FeedState {
 
     /// Removes the feed, because the incarnation of the worker ended.
     pub(super) fn end(self, shared: &mut Shared, worker: &WorkerId) {
-        self.free(shared);
+        self.free(shared, worker);
         shared.changes.push(Change::Feed {
             worker: worker.clone(),
             feed: None,
@@ -141,13 +165,19 @@ impl FeedState {
         shared.feed_changed(worker);
     }
 
-    fn free(mut self, shared: &mut Shared) {
+    fn free(mut self, shared: &mut Shared, worker: &WorkerId) {
         shared.counts.stored_blocks -= self.blocks as u64;
         shared.replace(self.digest(), Digest::default());
         self.lanes
             .take()
             .into_iter()
             .for_each(|(_, set)| set.free(shared));
+        if self.layout.is_some() {
+            shared.changes.push(Change::Layout {
+                worker: worker.clone(),
+                layout: None,
+            });
+        }
     }
 
     /// Returns an op that begins the present state.
@@ -173,6 +203,10 @@ impl FeedState {
             begins: true,
             is_last,
             is_complete,
+            layout: self
+                .layout
+                .clone()
+                .filter(|_| !is_active(Mutant::LayoutNotRepaired)),
             lanes,
         }
     }
@@ -200,7 +234,7 @@ impl FeedState {
         self.digests.key
     }
 
-    /// Returns the digest of the blocks without worker and key.
+    /// Returns the digest of the blocks and the layout, without worker and key.
     #[must_use]
     pub const fn contents(&self) -> Digest {
         self.digests.contents
@@ -214,6 +248,9 @@ impl FeedState {
                 &set.lane_hash.to_be_bytes(),
                 &set.digest().0.to_be_bytes(),
             ])));
+        }
+        if let Some(layout) = &self.layout {
+            contents.add(layout.digest());
         }
         let flags = [u8::from(self.is_last), u8::from(self.is_complete)];
         let whole = Digest::of(&joined::<34>(&[
@@ -249,7 +286,9 @@ pub struct FeedView {
     pub blocks: usize,
     /// The first keyspace with blocks; `None` while there are none.
     pub keyspace: Option<Arc<Keyspace>>,
-    /// Digest of the sets: equal for equal sets, independent of the key.
+    /// The lanes of the worker; `None` if it has one cache.
+    pub layout: Option<Arc<Layout>>,
+    /// Digest of the sets and the layout: equal for equal sets, independent of the key.
     pub contents: Digest,
 }
 
@@ -269,6 +308,7 @@ impl FeedView {
             is_complete,
             blocks,
             keyspace,
+            layout: state.layout.clone(),
             contents,
         }
     }

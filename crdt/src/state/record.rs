@@ -10,20 +10,15 @@ use std::sync::Arc;
 use super::names::{push_text, worker_bytes};
 use crate::digest::Digest;
 use crate::id::{Incarnation, WorkerId};
-use crate::lane::LaneMeta;
 use crate::lattice::{Lattice, Merged, raise};
 use crate::mutant::{Mutant, is_active};
 use crate::timestamp::Timestamp;
 
-/// Engine rules version, lane roster and labels. Within an incarnation, the last timestamp wins.
+/// The labels of a worker. Within an incarnation, the last timestamp wins.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct WorkerMeta {
     /// Time of the update that set it.
     pub timestamp: Timestamp,
-    /// Version of the engine's reuse rules.
-    pub rules: u16,
-    /// All lanes of the worker. A lane without coverage accepts only 0 tokens.
-    pub lanes: Vec<LaneMeta>,
     /// Labels in the form `key=value`.
     pub labels: Vec<Arc<str>>,
 }
@@ -35,7 +30,7 @@ pub struct WorkerRecord {
     pub incarnation: Incarnation,
     /// Capacity in tokens: the smallest value published in this incarnation; `None` while it is unknown.
     pub capacity_tokens: Option<u64>,
-    /// Rules version, roster and labels; `None` until an update sets them.
+    /// Labels; `None` until an update sets them.
     pub meta: Option<WorkerMeta>,
     /// Latest removal of the worker, in any incarnation; `None`: never removed, or below the watermark of the tombstones.
     pub removed_at: Option<Timestamp>,
@@ -68,13 +63,6 @@ impl WorkerRecord {
         }
         if let Some(meta) = &self.meta {
             bytes.extend_from_slice(&meta.timestamp.to_bytes());
-            bytes.extend_from_slice(&meta.rules.to_be_bytes());
-            bytes.extend_from_slice(&(meta.lanes.len() as u32).to_be_bytes());
-            for lane in &meta.lanes {
-                bytes.extend_from_slice(&[lane.lane.0, lane.kind.to_byte()]);
-                bytes.extend_from_slice(&lane.window_tokens.to_be_bytes());
-                bytes.extend_from_slice(&lane.block_tokens.to_be_bytes());
-            }
             for label in &meta.labels {
                 push_text(&mut bytes, label);
             }

@@ -24,7 +24,7 @@ use crate::digest::{Digest, joined};
 use crate::hash::BlockHash;
 use crate::id::{Incarnation, ReplicaId, WorkerId};
 use crate::keyspace::Keyspace;
-use crate::lane::LaneId;
+use crate::lane::{LaneId, Layout};
 
 /// Size of an [`Added`] without its hashes and of a [`Removed`], counted in hashes.
 pub const ENTRY_HASHES: usize = 3;
@@ -154,6 +154,9 @@ pub struct StoredOp {
     pub is_last: bool,
     /// Whether the state has all blocks of the cache: its history is complete since the start or a clear.
     pub is_complete: bool,
+    /// The lanes of the worker from this op on. `None`: they are unchanged, or the op begins the feed of a worker with one
+    /// cache.
+    pub layout: Option<Arc<Layout>>,
     /// Changes, at most one entry per holder.
     pub lanes: Vec<StoredLane>,
 }

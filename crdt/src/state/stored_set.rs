@@ -11,7 +11,7 @@ use super::address::{Address, BlockRef, RunId};
 use super::chain::{Chains, Depths};
 use super::shared::Shared;
 use super::stored::{Added, Removed};
-use crate::change::HolderSlot;
+use crate::change::{Change, HolderSlot};
 use crate::digest::Digest;
 use crate::hash::BlockHash;
 use crate::table::Table;
@@ -25,16 +25,19 @@ pub struct StoredSet {
     slot: HolderSlot,
     /// Hash of the holder's keyspace and lane.
     pub(super) lane_hash: u64,
+    /// Whether the worker has a layout, so that the index needs all intervals and not only the first.
+    pub(super) reports_spans: bool,
     runs: Table<RunId, Intervals>,
     count: usize,
     digest: Digest,
 }
 
 impl StoredSet {
-    pub(super) fn new(slot: HolderSlot, lane_hash: u64) -> Self {
+    pub(super) fn new(slot: HolderSlot, lane_hash: u64, reports_spans: bool) -> Self {
         Self {
             slot,
             lane_hash,
+            reports_spans,
             runs: Table::default(),
             count: 0,
             digest: Digest::default(),
@@ -91,20 +94,46 @@ impl StoredSet {
             self.count += depths.len();
             self.digest
                 .add(digest_of(shared.chains.hashes(run, depths.clone())));
-            put(intervals, depths);
+            put(intervals, depths.clone());
         }
         let after = extent(intervals, start);
         if intervals.is_empty() {
             self.runs.remove(&run);
         }
-        self.report(shared, run, before, after);
+        let (chains, slot) = (&mut shared.chains, self.slot);
+        chains.set_holder(run, slot, before.deepest, after.deepest);
+        if self.reports_spans {
+            self.report_span(shared, run, depths, is_stored);
+        } else {
+            shared.set_reach(run, slot, before.reach, after.reach);
+        }
     }
 
-    fn report(&self, shared: &mut Shared, run: RunId, before: Extent, after: Extent) {
-        shared
-            .chains
-            .set_holder(run, self.slot, before.deepest, after.deepest);
-        shared.set_reach(run, self.slot, before.reach, after.reach);
+    fn report_span(&self, shared: &mut Shared, run: RunId, depths: Depths, is_held: bool) {
+        shared.changes.push(Change::Span {
+            slot: self.slot,
+            run,
+            run_start: shared.chains.start(run),
+            depths,
+            is_held,
+        });
+    }
+
+    /// Reports all blocks to the index, as added or as removed.
+    pub(super) fn report_all(&self, shared: &mut Shared, is_held: bool) {
+        for (run, intervals) in self.sorted(&shared.chains) {
+            let start = shared.chains.start(run);
+            let reach = extent(intervals, start).reach;
+            if self.reports_spans {
+                for depths in intervals {
+                    self.report_span(shared, run, depths.clone(), is_held);
+                }
+            } else if is_held {
+                shared.set_reach(run, self.slot, start, reach);
+            } else {
+                shared.set_reach(run, self.slot, reach, start);
+            }
+        }
     }
 
     /// Moves the blocks of a run that is merged into its parent.
@@ -117,9 +146,11 @@ impl StoredSet {
 
     /// Removes all blocks and frees the slot.
     pub(super) fn free(self, shared: &mut Shared) {
+        self.report_all(shared, false);
         for (run, intervals) in self.sorted(&shared.chains) {
             let start = shared.chains.start(run);
-            self.report(shared, run, extent(intervals, start), extent(&[], start));
+            let deepest = extent(intervals, start).deepest;
+            shared.chains.set_holder(run, self.slot, deepest, start);
         }
         shared.free_slot(self.slot);
     }

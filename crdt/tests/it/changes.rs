@@ -110,7 +110,7 @@ impl Mirror {
                 let regressed = before.is_some_and(|before| before.incarnation > view.incarnation);
                 assert!(!regressed, "{:?} has an older incarnation", view.worker);
             }
-            Change::Feed { .. } => {
+            Change::Feed { .. } | Change::Span { .. } | Change::Layout { .. } => {
                 panic!("histories have no feeds")
             }
             Change::WorkerFreed { worker } => {

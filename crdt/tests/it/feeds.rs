@@ -9,7 +9,7 @@ use covey_crdt::codec::{decode_feed, decode_stored, encode_stored};
 use covey_crdt::digest::Digest;
 use covey_crdt::hash::BlockHash;
 use covey_crdt::id::{BootId, Incarnation};
-use covey_crdt::lane::LaneId;
+use covey_crdt::lane::{LaneId, LaneKind, LaneMeta, Layout};
 use covey_crdt::lattice::Merged;
 use covey_crdt::limits::HASHES_PER_OP_MAX;
 use covey_crdt::replica::{ExpandedFeed, Replica};
@@ -110,6 +110,7 @@ fn whole(state: &ExpandedFeed) -> StoredOp {
         begins: true,
         is_last: state.is_last,
         is_complete: state.is_complete,
+        layout: None,
         lanes: state.lanes.iter().map(lane).collect(),
     }
 }
@@ -170,6 +171,7 @@ impl FeedHistory {
             key: op.key.clone(),
             is_last: op.is_last,
             is_complete: op.is_complete,
+            layout: None,
             lanes,
         };
         self.ops.push(op);
@@ -252,7 +254,11 @@ impl Mirror {
                 assert_eq!(whose, worker(0));
                 self.feed = feed;
             }
-            Change::Worker(_) | Change::Unused { .. } | Change::RunMerged { .. } => {}
+            Change::Worker(_)
+            | Change::Span { .. }
+            | Change::Layout { .. }
+            | Change::Unused { .. }
+            | Change::RunMerged { .. } => {}
             Change::WorkerFreed { .. } => {
                 panic!("feeds remove no workers: {change:?}")
             }
@@ -583,6 +589,7 @@ fn golden_op() -> StoredOp {
         begins: true,
         is_last: true,
         is_complete: true,
+        layout: None,
         lanes: vec![lane(0, &[7, 8]), lane(64, &[9])],
     }
 }
@@ -596,5 +603,26 @@ pub(crate) fn golden() -> Vec<(String, Vec<u8>)> {
     op.lanes[0]
         .removed
         .push(Removed::of(&path(BlockHash(1 << 20)), 2));
-    vec![("stored".to_owned(), encode_stored(&op))]
+    let meta = |lane, kind, window_tokens| LaneMeta {
+        lane: LaneId(lane),
+        kind,
+        window_tokens,
+        block_tokens: 32,
+    };
+    let lanes = vec![
+        meta(0, LaneKind::Full, 0),
+        meta(1, LaneKind::SlidingWindow, 128),
+        meta(2, LaneKind::ChunkedLocal, 0),
+        meta(3, LaneKind::Recurrent, 0),
+        meta(64, LaneKind::UNKNOWN, 0),
+    ];
+    let hybrid = StoredOp {
+        layout: Layout::new(16, lanes).map(Arc::new),
+        ..golden_op()
+    };
+    assert_eq!(decode_stored(&encode_stored(&hybrid)).as_ref(), Ok(&hybrid));
+    vec![
+        ("stored".to_owned(), encode_stored(&op)),
+        ("layout".to_owned(), encode_stored(&hybrid)),
+    ]
 }

@@ -10,7 +10,6 @@ use covey_crdt::chain::Tip;
 use covey_crdt::hash::{BlockHash, BlockHasher, HashKey};
 use covey_crdt::id::{BootId, Incarnation, ModelName, ReplicaId, WorkerId};
 use covey_crdt::keyspace::{HashKeyId, Keyspace, Unit};
-use covey_crdt::lane::{LaneId, LaneKind, LaneMeta};
 use covey_crdt::op::{Op, Touch, WatermarkRaise, WorkerUpdate};
 use covey_crdt::timestamp::{Hlc, Rank, Timestamp, WallMs, Watermark};
 use covey_crdt::worker::WorkerMeta;
@@ -107,7 +106,7 @@ enum Deed {
     /// A worker update.
     Update {
         capacity_tokens: Option<u64>,
-        rules: Option<u16>,
+        labels: Option<u16>,
     },
 }
 
@@ -158,9 +157,9 @@ fn deed(shape: Shape) -> impl Strategy<Value = Deed> {
         prop::option::weighted(0.7, 1..=shape.capacity_tokens_max),
         prop::option::of(0u16..4),
     )
-        .prop_map(|(capacity_tokens, rules)| Deed::Update {
+        .prop_map(|(capacity_tokens, labels)| Deed::Update {
             capacity_tokens,
-            rules,
+            labels,
         });
     prop_oneof![
         8 => letters(shape.chain_blocks_max).prop_map(Deed::Touch),
@@ -372,13 +371,13 @@ impl Building {
             Deed::Reset => self.watermark(action, timestamp, Watermark::whole(timestamp)),
             Deed::Update {
                 capacity_tokens,
-                rules,
+                labels,
             } => {
                 let op = Op::Worker(WorkerUpdate {
                     worker: worker(action.worker),
                     incarnation: incarnation(action.incarnation),
                     capacity_tokens: *capacity_tokens,
-                    meta: rules.map(|rules| meta(timestamp, rules)),
+                    meta: labels.map(|labels| meta(timestamp, labels)),
                     timestamp,
                 });
                 self.push(op, &[]);
@@ -416,18 +415,10 @@ impl Building {
 }
 
 /// Returns metadata of an update at `timestamp`.
-pub(crate) fn meta(timestamp: Timestamp, rules: u16) -> WorkerMeta {
-    let lane = |lane| LaneMeta {
-        lane: LaneId(lane),
-        kind: LaneKind::from_byte(lane),
-        window_tokens: u32::from(lane) * 128,
-        block_tokens: 16,
-    };
+pub(crate) fn meta(timestamp: Timestamp, labels: u16) -> WorkerMeta {
     WorkerMeta {
         timestamp,
-        rules,
-        lanes: (0..rules as u8).map(lane).collect(),
-        labels: (0..rules)
+        labels: (0..labels)
             .map(|nth| Arc::from(format!("zone={nth}")))
             .collect(),
     }

@@ -20,6 +20,7 @@ use super::retry_budget::RetryBudget;
 use super::worker::{Worker, WorkerNo};
 use crate::EngineKind;
 use crate::config::{Config, any_model};
+use crate::index::ReuseSettings;
 use crate::request::{RequestKind, Tokenizer};
 
 /// Time for which a request occupies a slot of an engine, before one has ended.
@@ -35,6 +36,7 @@ pub struct Pool {
     engine: EngineKind,
     tokenizer: Option<Arc<Tokenizer>>,
     token_keyspace: Option<Arc<Keyspace>>,
+    reuse_settings: ReuseSettings,
     pub(crate) state: Arc<PoolState>,
 }
 
@@ -75,6 +77,7 @@ impl Pool {
                 .or_else(|| tokenizers.get(&any_model()))
                 .cloned(),
             token_keyspace: block_tokens.and_then(keyspace).map(Arc::new),
+            reuse_settings: config.reuse_settings(name),
             state,
         }
     }
@@ -108,6 +111,12 @@ impl Pool {
     #[must_use]
     pub const fn token_keyspace(&self) -> Option<&Arc<Keyspace>> {
         self.token_keyspace.as_ref()
+    }
+
+    /// Returns what the events of its workers do not contain.
+    #[must_use]
+    pub const fn reuse_settings(&self) -> &ReuseSettings {
+        &self.reuse_settings
     }
 
     /// Returns the results of the self-check of KV events, for each kind of request that was checked.

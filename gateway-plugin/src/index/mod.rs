@@ -8,6 +8,7 @@ mod op;
 mod overlap;
 mod pending;
 mod publish;
+mod reuse;
 mod runs;
 mod seats;
 #[cfg(test)]
@@ -16,3 +17,4 @@ mod walk;
 
 pub use overlap::{Overlap, Step, Version};
 pub use publish::{Index, LOG_OPS_MAX, PUBLISH_RETRY, Reading, Writer};
+pub use reuse::{Limit, Reuse, ReuseLookup, ReuseSettings, UnknownRule, with_commas};

@@ -1,13 +1,13 @@
 //! [`Model`]: one version of the index.
 //!
-//! Feeds contain only groups with full attention, so all groups are looked up. Their numbers depend on the model.
-//! Placed and stored coverage are looked up together or separately. Only coverage in device memory counts. Not here: the two copies of the
+//! Placed and stored coverage are looked up together or separately. Workers with several groups or tiers have their stored
+//! coverage in `reuse` instead. Not here: the two copies of the
 //! index (`publish`). Upholds I8: a published version does not change.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use covey_crdt::change::{Coverage, FeedView, WorkerView};
+use covey_crdt::change::{Coverage, FeedView, HolderSlot, WorkerView};
 use covey_crdt::hash::BlockHash;
 use covey_crdt::id::{ReplicaId, WorkerId};
 use covey_crdt::keyspace::Keyspace;
@@ -17,6 +17,7 @@ use covey_mesh::input::Load;
 use super::op::Op;
 use super::overlap::{Overlap, Version};
 use super::pending::Pending;
+use super::reuse::{Lanes, ReuseLookup, ReuseSettings};
 use super::runs::{Run, Runs, SpaceNo};
 use super::seats::{Seat, Seats};
 use super::walk::{keep_deepest, walk};
@@ -57,6 +58,7 @@ impl Space {
 #[derive(Clone, Copy, Debug)]
 struct Holder {
     worker: WorkerNo,
+    lane: LaneId,
     seat: Seat,
     space: SpaceNo,
 }
@@ -81,6 +83,7 @@ pub(super) struct Model {
     spaces: Vec<Option<Space>>,
     holders: Vec<Option<Holder>>,
     workers: Vec<Option<Known>>,
+    lanes: Lanes,
     pub(super) pending: Pending,
 }
 
@@ -114,6 +117,24 @@ impl Model {
                 ..Overlap::default()
             },
         }
+    }
+
+    /// Looks a prompt up in the stored coverage of all workers.
+    pub(super) fn reuse(
+        &self,
+        keyspace: &Arc<Keyspace>,
+        chain: &[BlockHash],
+        prompt_tokens: u64,
+        settings: &ReuseSettings,
+    ) -> ReuseLookup<'_> {
+        let holders = self.lookup(Some(Coverage::Stored), keyspace, chain);
+        let length = (keyspace.block_units, prompt_tokens);
+        ReuseLookup::new(
+            &self.lanes,
+            (holders, || self.runs.path(chain)),
+            length,
+            settings,
+        )
     }
 
     /// Returns the steps of placed and stored coverage. If it were inlined, a prompt without coverage would pay for its stack frame.
@@ -232,16 +253,23 @@ impl Model {
                 before,
                 after,
             } => {
-                let holder = self
-                    .holders
-                    .get(slot.0 as usize)
-                    .copied()
-                    .flatten()
-                    .expect("a reach names a live holder");
+                let holder = self.holder_in(slot);
                 self.runs
                     .get_mut(run)
                     .set_reach(holder.space, holder.seat, before, after);
             }
+            Op::Span {
+                slot,
+                run,
+                run_start,
+                depths,
+                is_held,
+            } => {
+                let Holder { worker, lane, .. } = self.holder_in(slot);
+                self.lanes
+                    .set((worker, lane), (run, run_start), depths, is_held);
+            }
+            Op::Layout { cell, layout } => self.lanes.set_layout(cell.no(), layout),
             Op::Worker { cell, view } => {
                 self.set_hidden(cell.no(), view.incarnation.is_removed());
                 self.known_mut(&cell).view = Some(view);
@@ -262,6 +290,11 @@ impl Model {
                 hashes,
             } => self.pending.set(replica_id, cell, hashes),
         }
+    }
+
+    fn holder_in(&self, slot: HolderSlot) -> Holder {
+        let holder = self.holders.get(slot.0 as usize).copied().flatten();
+        holder.expect("only a live holder has coverage")
     }
 
     fn holder(
@@ -305,6 +338,7 @@ impl Model {
         }
         let before = self.holders[slot].replace(Holder {
             worker: cell.no(),
+            lane,
             seat,
             space,
         });

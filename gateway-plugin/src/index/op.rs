@@ -3,13 +3,14 @@
 //! Each op is applied to both copies of the index, so its effect depends on the copy only. Not here: applying ops
 //! (`model`), the time of doing so (`publish`).
 
+use std::ops::Range;
 use std::sync::Arc;
 
 use covey_crdt::chain::Hashes;
 use covey_crdt::change::{Change, Coverage, FeedView, HolderSlot, RunId, WorkerView};
 use covey_crdt::id::ReplicaId;
 use covey_crdt::keyspace::Keyspace;
-use covey_crdt::lane::LaneId;
+use covey_crdt::lane::{LaneId, Layout};
 use covey_mesh::input::{Load, PendingHashes};
 
 use crate::fleet::{Fleet, Worker};
@@ -40,6 +41,17 @@ pub(super) enum Op {
         run: RunId,
         before: u32,
         after: u32,
+    },
+    Span {
+        slot: HolderSlot,
+        run: RunId,
+        run_start: u32,
+        depths: Range<u32>,
+        is_held: bool,
+    },
+    Layout {
+        cell: Arc<Worker>,
+        layout: Option<Arc<Layout>>,
     },
     Feed {
         cell: Arc<Worker>,
@@ -96,6 +108,23 @@ impl Op {
                 run,
                 before,
                 after,
+            },
+            Change::Span {
+                slot,
+                run,
+                run_start,
+                depths,
+                is_held,
+            } => Self::Span {
+                slot,
+                run,
+                run_start,
+                depths,
+                is_held,
+            },
+            Change::Layout { worker, layout } => Self::Layout {
+                cell: workers.intern(&worker),
+                layout,
             },
             Change::Worker(view) => Self::Worker {
                 cell: workers.intern(&view.worker),

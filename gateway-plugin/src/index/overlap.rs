@@ -172,6 +172,19 @@ impl Overlap {
         }
     }
 
+    /// Adds a worker that is in no step, unless `depth` is 0.
+    pub(super) fn insert(&mut self, depth: u32, worker: WorkerNo) {
+        let (word, bit) = (worker.0 as usize / 64, 1 << (worker.0 % 64));
+        let nth = self.steps.partition_point(|step| step.depth > depth);
+        match self.steps.get_mut(nth) {
+            Some(step) if step.depth == depth && step.seats.is_none() => {
+                step.insert_word(word, bit)
+            }
+            Some(_) | None if depth > 0 => self.steps.insert(nth, Step::of_word(depth, word, bit)),
+            Some(_) | None => {}
+        }
+    }
+
     /// Returns the version of the index.
     #[must_use]
     pub const fn version(&self) -> Version {

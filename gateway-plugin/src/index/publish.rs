@@ -20,6 +20,7 @@ use covey_mesh::input::{Load, PendingHashes};
 use super::model::Model;
 use super::op::Op;
 use super::overlap::{Overlap, Version};
+use super::reuse::{ReuseLookup, ReuseSettings};
 use crate::fleet::{Fleet, WorkerNo};
 
 /// Delay before publishing is tried again, if readers use the old copy.
@@ -87,7 +88,8 @@ impl Reading {
         self.0.version()
     }
 
-    /// Returns the workers that have a prefix of `chain`.
+    /// Returns the workers that have a prefix of `chain`. For the KV events of workers with several groups or tiers, see
+    /// [`Self::reuse`].
     #[must_use]
     pub fn lookup(&self, keyspace: &Arc<Keyspace>, chain: &[BlockHash]) -> Overlap {
         self.0.lookup(None, keyspace, chain)
@@ -102,6 +104,18 @@ impl Reading {
         chain: &[BlockHash],
     ) -> Overlap {
         self.0.lookup(Some(coverage), keyspace, chain)
+    }
+
+    /// Looks a prompt of `prompt_tokens` tokens up in the KV events of all workers. `chain` has its whole blocks.
+    #[must_use]
+    pub fn reuse(
+        &self,
+        keyspace: &Arc<Keyspace>,
+        chain: &[BlockHash],
+        prompt_tokens: u64,
+        settings: &ReuseSettings,
+    ) -> ReuseLookup<'_> {
+        self.0.reuse(keyspace, chain, prompt_tokens, settings)
     }
 
     /// Returns the feed of a worker; `None` without events of the current incarnation.

@@ -14,6 +14,7 @@ use covey_crdt::table::mix;
 use hashbrown::HashTable;
 use smallvec::SmallVec;
 
+use super::reuse::Path;
 use super::seats::Seat;
 
 /// Number of a keyspace, lane and kind of coverage.
@@ -118,11 +119,28 @@ impl Runs {
     /// Returns the run that starts with the block of `chain` after `start` others.
     #[inline]
     pub(super) fn find(&self, chain: &[BlockHash], start: u32) -> Option<&Run> {
+        self.runs[self.find_id(chain, start)?.0 as usize].as_ref()
+    }
+
+    #[inline]
+    fn find_id(&self, chain: &[BlockHash], start: u32) -> Option<RunId> {
         let hash = *chain.get(start as usize)?;
         let head = self
             .heads
             .find(mix(hash.0), |head| head.hash == hash && head.start == start)?;
-        self.runs[head.run.0 as usize].as_ref()
+        Some(head.run)
+    }
+
+    /// Returns the runs that a chain follows, each with the depth at which the chain leaves it.
+    pub(super) fn path(&self, chain: &[BlockHash]) -> Path {
+        let (mut path, mut depth) = (Path::new(), 0);
+        while let Some(id) = self.find_id(chain, depth)
+            && let Some(run) = &self.runs[id.0 as usize]
+        {
+            depth += run.common(&chain[depth as usize..]) as u32;
+            path.push((id, depth));
+        }
+        path
     }
 
     pub(super) fn get_mut(&mut self, id: RunId) -> &mut Run {

@@ -3,7 +3,10 @@
 //! Engines report physical copies: two requests that compute the same block store it twice, and a removal leaves the other
 //! copy. Copies are therefore counted in each lane. The mesh names a block by a chained hash, which depends on the name of
 //! its parent. A block that is reported before its parent gets its name when the parent does. With the key
-//! [`HashKey::OF_ENGINES`], the name is the engine's own hash.
+//! [`HashKey::OF_ENGINES`], the name is the engine's own hash, and only groups with full attention are read.
+//!
+//! A hash identifies a position in a prompt, and is the same in all groups and tiers. So an event without positions or
+//! tokens, such as that of a sliding window or of an offloaded block, gets its names from other events.
 //!
 //! The state depends on the events only, never on the order of a hash table, so that two gateways create the same ops (P3).
 //! Not here: decoding (`decode`), the order of batches (`subscriber`). All tables are bounded. If one is full, the state
@@ -18,7 +21,9 @@ mod export;
 mod names;
 mod orphans;
 mod reuse;
+mod roster;
 mod split;
+mod tiers;
 mod tree;
 
 use std::sync::Arc;
@@ -26,14 +31,16 @@ use std::sync::Arc;
 use covey_crdt::hash::{BlockHash, BlockHasher, HashKey};
 use covey_crdt::id::ModelName;
 use covey_crdt::keyspace::{Keyspace, Unit};
-use covey_crdt::lane::{LaneId, Tier};
+use covey_crdt::lane::{LaneId, LaneKind, Layout, Tier};
 use covey_crdt::limits::STORED_BLOCKS_MAX;
 
 use self::blocks::{Block, Blocks};
 pub use self::change::LaneChange;
 use self::copies::StoreKind;
 use self::orphans::Orphans;
+use self::roster::Roster;
 pub(super) use self::split::split;
+use self::tiers::is_offloaded;
 use self::tree::NodeId;
 use super::event::{Event, Removed, Stored};
 use super::naming::{self, Scope};
@@ -51,8 +58,9 @@ pub struct EngineCache {
     key: HashKey,
     /// `None` until the first store.
     space: Option<Space>,
-    /// Device lane of the first group that stored blocks. Prompts are looked up there.
-    lookup_lane: Option<LaneId>,
+    roster: Roster,
+    /// Derived from the roster.
+    layout: Option<Arc<Layout>>,
     /// Blocks by the engine's hashes. Some have no copies and are kept for their names.
     blocks: Blocks,
     orphans: Orphans,
@@ -68,15 +76,16 @@ pub struct EngineCache {
 }
 
 impl EngineCache {
-    /// Creates the empty cache of an engine that has just started. Without `block_tokens`, the first event determines the number of
-    /// tokens in a block.
+    /// Creates the empty cache of an engine that has just started. `block_tokens` is the number of tokens in a block until events
+    /// show it.
     #[must_use]
     pub fn new(model: ModelName, key: HashKey, block_tokens: Option<u32>) -> Self {
         let mut cache = Self {
             model,
             key,
             space: None,
-            lookup_lane: None,
+            roster: Roster::default(),
+            layout: None,
             blocks: Blocks::default(),
             orphans: Orphans::default(),
             repeated: None,
@@ -118,6 +127,12 @@ impl EngineCache {
         self.keyspace().map(|keyspace| keyspace.block_units)
     }
 
+    /// Returns the lanes; `None` if the engine has one cache.
+    #[must_use]
+    pub const fn layout(&self) -> Option<&Arc<Layout>> {
+        self.layout.as_ref()
+    }
+
     /// Returns whether all events since the start of the engine, or since it emptied its cache, were applied.
     #[must_use]
     pub const fn is_complete(&self) -> bool {
@@ -130,19 +145,73 @@ impl EngineCache {
     }
 
     /// Applies the events of a batch. Returns the net changes.
+    ///
+    /// If the batch shows that the engine has another block size, [`Self::keyspace`] changes. Earlier blocks are then
+    /// forgotten, and are not among the changes.
     pub fn apply(&mut self, events: &[Event]) -> Vec<LaneChange> {
         self.repeated = None;
+        let known = self.roster.clone();
+        self.learn_lanes(events);
+        // vLLM reports offloaded blocks last, also if the same batch evicts them from the device.
+        let keeps_names = stores(events).any(is_offloaded);
+        let mut evicted = Vec::new();
         for event in events {
             match event {
                 Event::Stored(stored) => self.store(stored),
-                Event::Removed(removed) => self.remove(removed),
+                Event::Removed(removed) => {
+                    self.remove(removed, keeps_names.then_some(&mut evicted))
+                }
                 Event::Cleared => self.clear(),
                 Event::Unknown => {}
+            }
+        }
+        if self.roster != known {
+            self.update_layout();
+        }
+        if self.layout.is_some() {
+            let is_sparse = |stored: &&Stored| !is_offloaded(stored) && !is_dense(stored);
+            let sparse = stores(events).filter(is_sparse);
+            sparse.for_each(|stored| self.place_sparse(stored));
+        }
+        for hash in evicted {
+            if let Some(block) = self.blocks.get(hash) {
+                self.keep_or_forget(hash, block);
             }
         }
         let changes = change::net_changes(&self.blocks);
         self.blocks.end_batch();
         changes
+    }
+
+    /// Reads the lanes of a batch before its blocks, because names depend on the block sizes of all groups.
+    fn learn_lanes(&mut self, events: &[Event]) {
+        for stored in stores(events) {
+            // An indexer counts host memory as the device, but its block size is not that of the engine.
+            if let Some(lane) = self
+                .lane_of(stored)
+                .filter(|lane| lane.tier() == stored.medium)
+            {
+                self.roster.observe(lane, stored);
+            }
+        }
+        let unit = self.roster.unit_tokens();
+        let Some(unit) = unit.filter(|unit| Some(*unit) != self.block_tokens()) else {
+            return;
+        };
+        // The first events can be those of partial blocks. Nothing is lost if no whole block is among them.
+        let (tree, old) = (&self.blocks.tree, self.block_tokens().unwrap_or_default());
+        let is_partial =
+            |node: &NodeId| u64::from(tree[*node].depth()) * u64::from(old) < unit.into();
+        self.is_complete &= tree.nodes().iter().all(is_partial);
+        (self.blocks, self.orphans) = (Blocks::default(), Orphans::default());
+        self.set_block_size(unit);
+    }
+
+    fn update_layout(&mut self) {
+        let layout = self.roster.layout();
+        self.layout = layout
+            .filter(|_| self.key != HashKey::OF_ENGINES)
+            .map(Arc::new);
     }
 
     /// Returns the named blocks of all lanes, as added.
@@ -151,10 +220,10 @@ impl EngineCache {
         change::contents(&self.blocks)
     }
 
-    /// Returns the number of blocks from the start of a prompt that are in device memory.
+    /// Returns the number of blocks from the start of a prompt that full attention has in device memory.
     #[must_use]
     pub fn prefix(&self, chain: &[BlockHash]) -> u32 {
-        let Some(lane) = self.lookup_lane else {
+        let Some(lane) = self.roster.full_attention().map(|meta| meta.lane) else {
             return 0;
         };
         let mut node = NodeId::ROOT;
@@ -183,28 +252,30 @@ impl EngineCache {
     }
 
     fn store(&mut self, stored: &Stored) {
-        let Some(lane) = self
-            .lane(stored.group, stored.medium)
-            .filter(|_| stored.is_full)
-        else {
+        let Some(lane) = self.lane_of(stored) else {
+            // An indexer ignores other kinds on purpose.
+            self.is_complete &= self.key == HashKey::OF_ENGINES;
             return;
         };
-        if self.space.is_none() {
-            self.set_block_size(stored.block_tokens);
-        }
-        if self.block_tokens() != Some(stored.block_tokens) {
+        let Some(unit) = self.block_tokens() else {
+            return;
+        };
+        // The engine's hashes of other sizes are not those of the chain that SGLang's router sends.
+        if self.key == HashKey::OF_ENGINES && ![0, unit].contains(&stored.block_tokens) {
             return;
         }
-        self.lookup_lane = self
-            .lookup_lane
-            .or_else(|| LaneId::of(lane.group(), Tier::Device));
-        let kind = self.classify(stored, lane);
-        let size = stored.block_tokens as usize;
-        // If an event has tokens of more blocks than it stores, the positions of the stored ones are unknown. They get no
-        // names.
-        let is_dense =
-            !stored.hashes.is_empty() && stored.hashes.len() >= stored.tokens.len() / size;
-        if let (true, Some(parent)) = (is_dense && stored.medium == Tier::Device, stored.parent) {
+        self.is_complete &= self.roster.contains(lane);
+        let kind = if is_offloaded(stored) {
+            self.check_uncertain(stored, lane);
+            StoreKind::Copy
+        } else {
+            self.classify(stored, lane)
+        };
+        let is_dense = is_dense(stored);
+        if let Some(parent) = stored.parent.filter(|_| is_dense && !self.is_complete)
+            && !is_offloaded(stored)
+            && stored.kind.is_none_or(|kind| kind == LaneKind::Full)
+        {
             self.restore_parents(parent, lane);
         }
         self.blocks.touched.reserve(stored.hashes.len());
@@ -216,12 +287,26 @@ impl EngineCache {
             if was_unnamed && is_dense {
                 self.name(&mut block, stored, nth);
             }
+            if let Some(name) = block
+                .name
+                .filter(|_| stored.block_tokens == 0 && is_offloaded(stored))
+            {
+                let end = self.blocks.tree[name].depth().saturating_mul(unit);
+                self.roster.observe_end(lane, end);
+            }
             let new_name = block.name.filter(|_| was_unnamed);
             self.blocks.insert(hash, block);
             if let Some(name) = new_name {
                 self.name_orphans(hash, name);
             }
         }
+    }
+
+    /// Returns the lane of a store; `None` if it is not read.
+    fn lane_of(&self, stored: &Stored) -> Option<LaneId> {
+        let is_full = stored.kind.is_none_or(|kind| kind == LaneKind::Full);
+        let lane = self.lane(stored.group, stored.medium);
+        lane.filter(|_| is_full || self.key != HashKey::OF_ENGINES)
     }
 
     /// Returns the lane of a group in a tier; `None` if the number of the group is too large.
@@ -252,7 +337,8 @@ impl EngineCache {
         Some(block)
     }
 
-    fn remove(&mut self, removed: &Removed) {
+    /// Removes copies. If there is a list of `evicted` blocks, they are added to it and keep their names.
+    fn remove(&mut self, removed: &Removed, mut evicted: Option<&mut Vec<u64>>) {
         let Some(lane) = self.lane(removed.group, removed.medium) else {
             return;
         };
@@ -261,11 +347,16 @@ impl EngineCache {
             let Some(mut block) = self.blocks.get(hash) else {
                 continue;
             };
-            self.copy_signs = self
-                .copy_signs
-                .saturating_add(block.copies.is_uncertain(lane).into());
+            let is_sign = lane.tier() == Tier::Device && block.copies.is_uncertain(lane);
+            self.copy_signs = self.copy_signs.saturating_add(is_sign.into());
             block.copies.remove(lane);
-            self.keep_or_forget(hash, block);
+            match evicted.as_mut().filter(|_| block.copies.is_empty()) {
+                Some(evicted) => {
+                    self.blocks.insert(hash, block);
+                    evicted.push(hash);
+                }
+                None => self.keep_or_forget(hash, block),
+            }
         }
     }
 
@@ -278,14 +369,22 @@ impl EngineCache {
             self.blocks.insert(hash, block);
         }
     }
+}
 
-    fn clear(&mut self) {
-        for hash in self.blocks.hashes() {
-            self.blocks.remove(hash);
-        }
-        self.orphans = Orphans::default();
-        self.is_complete = true;
-    }
+fn stores(events: &[Event]) -> impl Iterator<Item = &Stored> {
+    events.iter().filter_map(|event| match event {
+        Event::Stored(stored) => Some(&**stored),
+        Event::Removed(_) | Event::Cleared | Event::Unknown => None,
+    })
+}
+
+/// Returns whether the event has a hash for each block of its tokens. Otherwise, it does not show their positions.
+fn is_dense(stored: &Stored) -> bool {
+    let blocks = stored
+        .tokens
+        .len()
+        .checked_div(stored.block_tokens as usize);
+    !stored.hashes.is_empty() && stored.hashes.len() >= blocks.unwrap_or_default()
 }
 
 #[cfg(test)]

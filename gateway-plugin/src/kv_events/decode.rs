@@ -8,7 +8,7 @@
 
 use std::num::NonZeroU64;
 
-use covey_crdt::lane::Tier;
+use covey_crdt::lane::{LaneKind, Tier};
 use xxhash_rust::xxh3::Xxh3;
 
 use super::Malformed;
@@ -26,7 +26,7 @@ const BLOCK_TOKENS_MAX: u32 = 1 << 16;
 const OWNERS: [&str; 1] = ["kvcr"];
 
 /// Names of the fields of `BlockStored`, in the order of the array form. Later fields exist only in maps.
-const FIELDS: [&str; 10] = [
+const FIELDS: [&str; 11] = [
     "block_hashes",
     "parent_block_hash",
     "token_ids",
@@ -37,6 +37,7 @@ const FIELDS: [&str; 10] = [
     "extra_keys",
     "group_idx",
     "kv_cache_spec_kind",
+    "kv_cache_spec_sliding_window",
 ];
 /// Fields of `BlockRemoved` in the order of the array form, as positions in [`FIELDS`].
 const REMOVED: [usize; 3] = [0, 5, 8];
@@ -143,7 +144,7 @@ fn event(mut cursor: Cursor<'_>) -> Result<Event, Malformed> {
     match kind.ok_or(Malformed)? {
         "BlockStored" => stored(fields, salt).map(Box::new).map(Event::Stored),
         "BlockRemoved" => {
-            let [hashes, _, _, _, _, medium, _, _, group, _] = fields;
+            let [hashes, _, _, _, _, medium, _, _, group, ..] = fields;
             let (hashes, medium) = (list(hashes, hash)?, tier(optional(medium, text)?));
             Ok(Event::Removed(Removed {
                 hashes,
@@ -168,10 +169,14 @@ fn stored(fields: Fields<'_>, salt: Cursor<'_>) -> Result<Stored, Malformed> {
         extra,
         group,
         kind,
+        window,
     ] = fields;
     let parent = optional(parent, hash)?;
-    let block_tokens =
-        optional(block_size, integer)?.filter(|tokens| (1..=BLOCK_TOKENS_MAX).contains(tokens));
+    let medium = tier(optional(medium, text)?);
+    // By default, vLLM reports an offloaded block by its hash alone.
+    let block_tokens_min = u32::from(medium == Tier::Device);
+    let block_tokens = optional(block_size, integer)?
+        .filter(|tokens| (block_tokens_min..=BLOCK_TOKENS_MAX).contains(tokens));
     let (lora, old_salt) = lora_or_salt(lora)?;
     let salt = optional(salt, text)?.map(ExtraKey::salt).or(old_salt);
     let mut extra = extra_keys(extra, lora.as_deref())?;
@@ -185,13 +190,25 @@ fn stored(fields: Fields<'_>, salt: Cursor<'_>) -> Result<Stored, Malformed> {
         tokens: token_ids(tokens)?,
         block_tokens: block_tokens.ok_or(Malformed)?,
         lora,
-        medium: tier(optional(medium, text)?),
+        medium,
         extra,
         group: optional(group, integer)?.unwrap_or_default(),
-        is_full: matches!(
-            optional(kind, text)?,
-            None | Some("full_attention" | "sink_full_attention" | "mla_attention" | "unknown")
-        ),
+        kind: optional(kind, text)?.and_then(lane_kind),
+        window_tokens: optional(window, integer)?.unwrap_or_default(),
+    })
+}
+
+/// Returns the kind for a value of vLLM's
+/// [`KVCacheSpecKind`](https://github.com/vllm-project/vllm/blob/v0.32.0/vllm/v1/kv_cache_interface.py).
+fn lane_kind(name: &str) -> Option<LaneKind> {
+    Some(match name {
+        "full_attention" | "sink_full_attention" | "mla_attention" => LaneKind::Full,
+        "sliding_window" | "sliding_window_mla" => LaneKind::SlidingWindow,
+        "chunked_local_attention" => LaneKind::ChunkedLocal,
+        "mamba" => LaneKind::Recurrent,
+        // Older versions report this for a group whose layers have different variants of full attention.
+        "unknown" => return None,
+        _ => LaneKind::UNKNOWN,
     })
 }
 

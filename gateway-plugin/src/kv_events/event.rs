@@ -4,7 +4,7 @@
 
 use std::num::NonZeroU64;
 
-use covey_crdt::lane::Tier;
+use covey_crdt::lane::{LaneKind, Tier};
 
 /// Hash of everything besides tokens that distinguishes a block, such as a cache salt or an image.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -19,7 +19,7 @@ pub struct Stored {
     pub parent: Option<u64>,
     /// Tokens of the blocks, and of blocks between them that were not stored.
     pub tokens: Vec<u32>,
-    /// Number of tokens in a block.
+    /// Number of tokens in a block; 0 if an offloaded block is reported by its hash alone.
     pub block_tokens: u32,
     /// Name of the LoRA adapter.
     pub lora: Option<String>,
@@ -29,8 +29,10 @@ pub struct Stored {
     pub extra: Vec<Option<ExtraKey>>,
     /// Number of the attention group.
     pub group: u32,
-    /// Whether the group has full attention. Engines that do not report the kind count as such.
-    pub is_full: bool,
+    /// Kind of the group; `None` if the engine does not report it.
+    pub kind: Option<LaneKind>,
+    /// Size of the group's sliding window in tokens; 0 if none is reported.
+    pub window_tokens: u32,
 }
 
 /// Blocks of which one copy was removed.

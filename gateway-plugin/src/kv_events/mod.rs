@@ -4,8 +4,7 @@
 //! blocks by the hashes of the mesh, because the hashes of two engines cannot be compared. [`subscriber`] follows the numbered
 //! batches of an engine and creates ops. `runtime` (feature `net`) connects it to the sockets of the engine.
 //!
-//! Not here: the assignment of engines to gateways, replication of the ops (`covey-mesh`). Only groups with full attention
-//! are read.
+//! Not here: the assignment of engines to gateways, replication of the ops (`covey-mesh`).
 
 mod cache;
 mod decode;

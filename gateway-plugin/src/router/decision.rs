@@ -5,7 +5,7 @@ use std::time::Duration;
 use covey_crdt::id::{ModelName, WorkerId};
 
 use crate::fleet::CheckState;
-use crate::index::Version;
+use crate::index::{Reuse, Version};
 use crate::policy::Policy;
 use crate::request::RequestKind;
 use crate::worker_spec::Role;
@@ -72,7 +72,7 @@ pub struct Prediction {
     /// By pending prompts.
     pub pending_tokens: u64,
     /// By KV events.
-    pub stored_tokens: u64,
+    pub stored: Reuse,
     /// Whether placements were ignored, because the events are proven.
     pub events_overrule: bool,
     /// Whether the result is an estimate from text.
@@ -83,7 +83,7 @@ pub struct Prediction {
     pub claimed_tokens: u64,
     /// The result: `claimed_tokens`, lowered if the worker keeps reporting far fewer.
     pub tokens: u64,
-    /// The number in the score. It exceeds the result if the reason for ignoring coverage can be an error.
+    /// The number in the score: the result without the cost of loading it from other tiers. It exceeds the result if the reason for ignoring coverage can be an error.
     pub scored_tokens: u64,
 }
 

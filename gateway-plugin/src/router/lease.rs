@@ -94,6 +94,7 @@ impl Lease {
         Self {
             had_exact_events: decision.check.is_some()
                 && decision.outcome.is_of_lookup()
+                && decision.prediction.stored.unknown.is_none()
                 && has_exact_feed(worker, pool, &router.link.reading()),
             router: Arc::clone(router),
             request: Arc::clone(request),
@@ -402,7 +403,7 @@ impl Lease {
         self.router.predictions.record(&self.worker, observation);
         if let Some(reported) = reported_tokens.filter(|_| self.had_exact_events) {
             // The last blocks of the previous response can be in transit, and pending prompts have no events yet.
-            let expected = cached.stored_tokens.max(cached.pending_tokens);
+            let expected = cached.stored.tokens.max(cached.pending_tokens);
             let is_excess =
                 reported > expected + self.decision.prompt_tokens / 4 + u64::from(block_tokens);
             self.pool
@@ -415,8 +416,8 @@ impl Lease {
     /// Starts the self-check, if the feed of the worker lacked the last full block of the prompt.
     fn start_check(&self, usage: Option<Usage>, now_us: u64) {
         let prompt = &self.request.prompt;
-        let stored_tokens = self.decision.prediction.stored_tokens;
-        let is_new = |key: &&RequestKey| key.reusable_tokens(u32::MAX) > stored_tokens;
+        let was_stored = self.decision.prediction.stored.is_whole;
+        let is_new = |key: &&RequestKey| key.reusable_tokens(u32::MAX) > 0 && !was_stored;
         if let Some(key) = prompt
             .engine_key()
             .filter(|key| self.is_holder() && is_new(key))

@@ -4,9 +4,11 @@
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use strum::EnumCount as _;
 use tracing::{info, warn};
 
 use crate::fleet::{Mismatch, Observation, Worker};
+use crate::index::UnknownRule;
 
 /// Upper bounds of the error histogram in tokens.
 pub const ERROR_BUCKETS_TOKENS: [u64; 7] = [0, 16, 64, 256, 1_024, 4_096, 16_384];
@@ -20,6 +22,8 @@ pub struct Outcomes {
     pub tokens: [u64; 3],
     /// Number of requests in each bucket of [`ERROR_BUCKETS_TOKENS`]. The last number counts errors above all bounds.
     pub errors: [u64; 8],
+    /// Number of decisions for a worker whose KV events cannot be used, for each [`UnknownRule`].
+    pub unknown_rules: [u64; UnknownRule::COUNT],
 }
 
 /// Counters of the comparisons.
@@ -28,6 +32,7 @@ pub struct Predictions {
     requests: [AtomicU64; 3],
     tokens: [AtomicU64; 3],
     errors: [AtomicU64; 8],
+    unknown_rules: [AtomicU64; UnknownRule::COUNT],
 }
 
 impl Predictions {
@@ -45,6 +50,11 @@ impl Predictions {
         }
         let change = worker.detector().observe(observation);
         log_change(worker, change);
+    }
+
+    /// Records a decision for a worker whose KV events cannot be used.
+    pub(super) fn count_unknown(&self, unknown: UnknownRule) {
+        self.unknown_rules[unknown as usize].fetch_add(1, Ordering::Relaxed);
     }
 
     fn count(&self, predicted: u64, reported: u64) {
@@ -65,6 +75,7 @@ impl Predictions {
             requests: self.requests.each_ref().map(read),
             tokens: self.tokens.each_ref().map(read),
             errors: self.errors.each_ref().map(read),
+            unknown_rules: self.unknown_rules.each_ref().map(read),
         }
     }
 }

@@ -37,7 +37,7 @@ const SHARING: u32 = 3;
 /// Size of a shared prefix up to which it is ignored, in tokens: another worker has it after one request.
 const SHORT_TOKENS: u64 = 512;
 /// Maximum number of holders of a prompt that counts as part of a single conversation.
-const HOLDERS_FEW: usize = 2;
+pub(super) const HOLDERS_FEW: usize = 2;
 
 /// Properties of a request that affect the choice.
 #[derive(Clone, Copy, Debug)]

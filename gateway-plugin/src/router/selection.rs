@@ -20,7 +20,7 @@ use super::rejection::Rejection;
 use super::score::{Fallback, Query, Ranking, Scored, Workers, rank};
 use super::sources::{Lookups, Sources};
 use crate::fleet::{CheckState, Ineligible, Roster, WorkerNo};
-use crate::index::{Reading, Step};
+use crate::index::Step;
 use crate::policy::{Policy, RoutingMode};
 use crate::request::Request;
 
@@ -68,9 +68,12 @@ pub(super) fn select(
 
     let mut pending = router.pending.lock();
     pending.expire(now_us);
-    let looked_up = look_up(router, request, &reading, &pending);
+    let looked_up = look_up(router, request, &workers, &pending);
     let (chosen, mut decision) = decide(router, request, &looked_up, &workers, turn)?;
     (decision.attempt, decision.waited) = (attempt.number, attempt.waited);
+    if let Some(unknown) = decision.prediction.stored.unknown {
+        router.predictions.count_unknown(unknown);
+    }
     let record = reading.worker(chosen);
     let incarnation = record.map_or_else(Incarnation::unknown, |record| record.incarnation.clone());
     let mut lease = Lease::new(
@@ -92,7 +95,7 @@ pub(super) fn select(
 fn decide(
     router: &Router,
     request: &Request,
-    looked_up: &Result<Lookups, Outcome>,
+    looked_up: &Result<Lookups<'_>, Outcome>,
     workers: &Candidates<'_>,
     turn: u64,
 ) -> Result<(WorkerNo, Decision), Rejection> {
@@ -171,12 +174,12 @@ pub(super) fn unknown_model(router: &Router, roster: &Roster, name: Option<&str>
 }
 
 /// Returns the holders of the prompt, or the reason why the request is routed by load.
-fn look_up(
+fn look_up<'a>(
     router: &Router,
     request: &Request,
-    reading: &Reading,
+    workers: &Candidates<'a>,
     pending: &Table,
-) -> Result<Lookups, Outcome> {
+) -> Result<Lookups<'a>, Outcome> {
     let prompt = &request.prompt;
     if !router.policy.uses_coverage() {
         return Err(Outcome::Off);
@@ -200,13 +203,16 @@ fn look_up(
             .worker(no)
             .is_some_and(|worker| worker.has_just_restarted(now_us))
     };
-    Ok(Lookups::new(prompt, reading, pending, has_restarted))
+    let index = (workers.reading, workers.model.pool().reuse_settings());
+    let mut lookups = Lookups::new(prompt, index, pending, has_restarted);
+    lookups.find_holders(|no| workers.is_eligible(no), workers.needs.random);
+    Ok(lookups)
 }
 
 fn query<'a>(
     router: &Router,
     request: &Request,
-    lookups: Option<&'a Lookups>,
+    lookups: Option<&'a Lookups<'a>>,
     workers: &Candidates<'_>,
     turn: u64,
 ) -> Query<'a> {
@@ -276,7 +282,7 @@ fn rank_in_mode(
 fn outcome(
     router: &Router,
     chosen: &Scored,
-    looked_up: &Result<Lookups, Outcome>,
+    looked_up: &Result<Lookups<'_>, Outcome>,
     workers: &Candidates<'_>,
     query: &Query<'_>,
 ) -> Outcome {

@@ -5,7 +5,6 @@
 
 use std::sync::Arc;
 
-use covey_crdt::change::Coverage;
 use parking_lot::Mutex;
 
 use super::mesh_link::MeshLink;
@@ -64,10 +63,22 @@ impl SelfCheck {
         let Some(feed) = reading.feed(self.worker.no()).filter(|_| !link.is_stale()) else {
             return true;
         };
-        let (results, chain) = (&self.pool.state.checks, self.key.chain());
-        let stored = reading.lookup_in(Coverage::Stored, self.key.keyspace(), chain);
-        if stored.depth_of(self.worker.no()) as usize == chain.len() {
-            results.passed(self.pool.name(), self.kind);
+        let (results, key, settings) = (
+            &self.pool.state.checks,
+            &self.key,
+            self.pool.reuse_settings(),
+        );
+        // With one more token, the last block of the prompt can be reused, too.
+        let tokens = key.length().units() + 1;
+        let stored = reading
+            .reuse(key.keyspace(), key.chain(), tokens, settings)
+            .at(self.worker.no());
+        // Windows and checkpoints are not checked: the engine keeps only some of them.
+        if stored.is_whole || stored.unknown.is_some() {
+            // A hybrid engine stores nothing of a prompt that is shorter than its largest block.
+            if stored.prefix_tokens > 0 {
+                results.passed(self.pool.name(), self.kind);
+            }
             return true;
         }
         let is_due = now_us >= self.ended_us + EVENTS_WAIT_US;

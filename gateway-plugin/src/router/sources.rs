@@ -7,8 +7,9 @@ use covey_crdt::change::Coverage;
 
 use super::decision::Prediction;
 use super::pending::Table;
+use super::score::HOLDERS_FEW;
 use crate::fleet::{Correction, Pool, WorkerNo};
-use crate::index::{Overlap, Reading, Step};
+use crate::index::{Overlap, Reading, Reuse, ReuseLookup, ReuseSettings, Step};
 use crate::request::{Prompt, PromptLength};
 
 /// Part of a contradicted placement that still counts in the score. The contradiction can be the gateway's error, and
@@ -20,35 +21,45 @@ const ESTIMATE_ERROR_TOKENS: u64 = 128;
 
 /// The results of the lookups of one prompt.
 #[derive(Debug)]
-pub(super) struct Lookups {
+pub(super) struct Lookups<'a> {
     placed: Overlap,
     pending: Overlap,
-    stored: Overlap,
+    /// `None` if the engine's tokens are unknown.
+    stored: Option<ReuseLookup<'a>>,
 }
 
-impl Lookups {
+impl<'a> Lookups<'a> {
     /// Looks a prompt up in the index, and in the pending prompts of this gateway. Those of other gateways have no
     /// incarnation, so they do not count at workers that have just restarted.
     pub(super) fn new(
         prompt: &Prompt,
-        reading: &Reading,
+        (reading, settings): (&'a Reading, &ReuseSettings),
         own: &Table,
         has_restarted: impl Fn(WorkerNo) -> bool,
     ) -> Self {
         let key = &prompt.key;
         let stored = prompt
             .engine_key()
-            .map(|key| reading.lookup_in(Coverage::Stored, key.keyspace(), key.chain()));
+            .map(|key| reading.reuse(key.keyspace(), key.chain(), key.length().units(), settings));
         Self {
             placed: reading.lookup_in(Coverage::Placed, key.keyspace(), key.chain()),
             pending: own.lookup(key.chain(), reading, has_restarted),
-            stored: stored.unwrap_or_default(),
+            stored,
+        }
+    }
+
+    /// Finds the best holders among the eligible workers that have several groups or tiers.
+    pub(super) fn find_holders(&mut self, is_eligible: impl Fn(WorkerNo) -> bool, random: u64) {
+        if let Some(stored) = &mut self.stored {
+            // One more than few, because the score depends on whether only few workers have the prompt.
+            stored.find_holders(HOLDERS_FEW + 1, is_eligible, random);
         }
     }
 
     /// Returns whether workers that are removed or have no record also have blocks.
-    pub(super) const fn is_partly_hidden(&self) -> bool {
-        self.placed.is_partly_hidden() || self.stored.is_partly_hidden()
+    pub(super) fn is_partly_hidden(&self) -> bool {
+        let stored = self.stored.as_ref().map(ReuseLookup::holders);
+        self.placed.is_partly_hidden() || stored.is_some_and(Overlap::is_partly_hidden)
     }
 }
 
@@ -87,6 +98,7 @@ pub(super) struct Sources<'a> {
     pub(super) placed: Source<'a>,
     pub(super) pending: Source<'a>,
     pub(super) stored: Source<'a>,
+    reuse: Option<&'a ReuseLookup<'a>>,
 }
 
 impl<'a> Sources<'a> {
@@ -97,13 +109,14 @@ impl<'a> Sources<'a> {
             placed: none,
             pending: none,
             stored: none,
+            reuse: None,
         }
     }
 
     /// Returns the sources of a prompt. `is_checked` states that its kind has passed the self-check.
     pub(super) fn new(
         prompt: &Prompt,
-        lookups: Option<&'a Lookups>,
+        lookups: Option<&'a Lookups<'a>>,
         pool: &Pool,
         is_checked: bool,
     ) -> Self {
@@ -120,8 +133,9 @@ impl<'a> Sources<'a> {
         if let Some(lookups) = lookups {
             sources.placed.steps = lookups.placed.steps();
             sources.pending.steps = lookups.pending.steps();
+            sources.reuse = lookups.stored.as_ref();
             sources.stored = Source {
-                steps: lookups.stored.steps(),
+                steps: sources.reuse.map_or(&[], |reuse| reuse.holders().steps()),
                 length: prompt.engine_key().map_or(length, |key| key.length()),
             };
         }
@@ -145,9 +159,12 @@ impl<'a> Sources<'a> {
 
     /// Combines the sources for one worker.
     pub(super) fn at(&self, worker: WorkerNo, trust: Trust) -> Prediction {
-        let [placed, stored, pending] = self.all().map(|source| source.tokens_at(worker));
+        let [placed, pending] = [self.placed, self.pending].map(|source| source.tokens_at(worker));
+        let reuse = self.reuse.map_or_else(Reuse::default, |it| it.at(worker));
+        let stored = reuse.tokens;
+        let events_overrule = trust.events_overrule && reuse.unknown.is_none();
         let is_text = self.length().is_text();
-        let (settled, error) = match (trust.events_overrule, is_text) {
+        let (settled, error) = match (events_overrule, is_text) {
             (true, true) => {
                 let error = share(pending, ESTIMATE_ERROR_SHARE) + ESTIMATE_ERROR_TOKENS;
                 (stored, error)
@@ -163,21 +180,27 @@ impl<'a> Sources<'a> {
         let is_evicted = stored < self.stored.deepest().0;
         let doubted = claimed.max(if is_evicted { 0 } else { placed });
         let tokens = share(claimed, trust.correction.factor);
+        // Loading from other tiers is work, too. Unproven events must not lower what placements promise (I13).
+        let saved = match (is_pending, events_overrule) {
+            (true, _) => claimed,
+            (false, true) => reuse.saved_tokens,
+            (false, false) => reuse.saved_tokens.max(placed),
+        };
+        let believed = if trust.correction.is_certain {
+            tokens
+        } else {
+            claimed
+        };
         Prediction {
             placed_tokens: placed,
             pending_tokens: pending,
-            stored_tokens: stored,
-            events_overrule: trust.events_overrule,
-            is_estimate: is_text && (is_pending || !trust.events_overrule),
+            stored: reuse,
+            events_overrule,
+            is_estimate: is_text && (is_pending || !events_overrule),
             settled_tokens: settled.min(claimed),
             claimed_tokens: claimed,
             tokens,
-            scored_tokens: if trust.correction.is_certain {
-                tokens
-            } else {
-                claimed
-            }
-            .max(share(doubted, DOUBTED_SHARE)),
+            scored_tokens: believed.min(saved).max(share(doubted, DOUBTED_SHARE)),
         }
     }
 }

@@ -310,6 +310,8 @@ impl ContentRecord {
             | Change::Holder { .. }
             | Change::HolderFreed { .. }
             | Change::Reach { .. }
+            | Change::Span { .. }
+            | Change::Layout { .. }
             | Change::Feed { .. }
             | Change::Worker(_)
             | Change::WorkerFreed { .. } => {}

@@ -12,7 +12,7 @@ use crate::observe::mesh_event::ClockState;
 use crate::observe::summary::{Counters, FeedSeen, PeerSeen, ReplicaCounts, WorkerSeen};
 use crate::phase::Phase;
 
-const GOLDEN: &str = include_str!("../../tests/golden/frames-5.txt");
+const GOLDEN: &str = include_str!("../../tests/golden/frames-6.txt");
 
 fn buf(bytes: &[u8]) -> ByteBuf {
     ByteBuf::from(bytes.to_vec())
@@ -227,21 +227,21 @@ fn unhex(text: &str) -> Vec<u8> {
 }
 
 #[test]
-fn the_layout_of_wire_version_5_does_not_change() {
-    assert_eq!(WIRE_VERSION, 5, "a new version gets a new file");
+fn the_layout_of_wire_version_6_does_not_change() {
+    assert_eq!(WIRE_VERSION, 6, "a new version gets a new file");
     let golden: BTreeMap<&str, &str> = GOLDEN
         .lines()
         .filter_map(|line| line.split_once(' '))
         .collect();
     let messages = messages();
-    // The layout can still change until version 5 is released: COVEY_WRITE_GOLDEN=1 writes the file.
+    // The layout can still change until version 6 is released: COVEY_WRITE_GOLDEN=1 writes the file.
     if std::env::var_os("COVEY_WRITE_GOLDEN").is_some() {
         let lines: String = messages
             .iter()
             .map(|(kind, message)| format!("{kind} {}\n", hex(&message.encode())))
             .collect();
         std::fs::write(
-            concat!(env!("CARGO_MANIFEST_DIR"), "/tests/golden/frames-5.txt"),
+            concat!(env!("CARGO_MANIFEST_DIR"), "/tests/golden/frames-6.txt"),
             lines,
         )
         .expect("written");

@@ -173,6 +173,7 @@ mod tests {
                 key,
                 is_last: true,
                 is_complete,
+                layout: None,
                 lanes,
             },
         );

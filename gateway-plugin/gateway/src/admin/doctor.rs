@@ -105,6 +105,12 @@ pub struct WorkerDoctor {
     pub lowered_percent: u64,
     /// Block size by its events.
     pub block_tokens: Option<u32>,
+    /// Its attention groups and memory tiers; `None` if it has one cache, or no events.
+    #[serde(default)]
+    pub lanes: Option<String>,
+    /// Why its events cannot be used, and what to do.
+    #[serde(default)]
+    pub unknown_rule: Option<String>,
     /// Results of its last requests.
     #[serde(flatten)]
     pub diagnosis: Diagnosis,
@@ -180,6 +186,7 @@ impl DoctorReport {
                 worker.up == Some(false)
                     || worker.is_stalled
                     || worker.is_disputed
+                    || worker.unknown_rule.is_some()
                     || worker.diagnosis.mismatch.is_some()
             })
     }
@@ -194,7 +201,8 @@ fn without_workers(config: &Config, models: &Models) -> BTreeSet<String> {
     let keys = covey
         .routing_mode
         .keys()
-        .chain(covey.tokens.tokenizers.keys());
+        .chain(covey.tokens.tokenizers.keys())
+        .chain(covey.tokens.attention_chunks.keys());
     let names = listed.chain(keys).chain(config.aliases.values());
     let has_none = |id: &String| {
         models
@@ -215,13 +223,20 @@ impl WorkerDoctor {
             (detector.feed_state(), detector.diagnose())
         };
         // Another gateway may read the events of the worker.
-        let feed = match router.link().feed(worker.id()) {
+        let stored = router.link().feed(worker.id());
+        let layout = stored.as_ref().and_then(|stored| stored.layout.clone());
+        let feed = match stored {
             Some(stored) if feed == FeedState::None && stored.is_complete => FeedState::Complete,
             Some(_) if feed == FeedState::None => FeedState::Partial,
             Some(_) | None => feed,
         };
         let description = worker.description();
+        let base = description.base();
+        let settings = base.map(|base| router.config().reuse_settings(base));
+        let unknown = layout.as_ref().and_then(|layout| settings?.lacks(layout));
         Self {
+            lanes: layout.map(|layout| layout.to_string()),
+            unknown_rule: unknown.map(|unknown| unknown.advice().to_owned()),
             worker: worker.id().to_string(),
             models: description.models.iter().map(ModelCard::id).collect(),
             context_tokens: description.context_tokens,

@@ -186,6 +186,12 @@ fn service_text(text: &mut String, worker: &WorkerDoctor) {
         "  models: {}; context length: {context}",
         models(&worker.models)
     );
+    if let Some(lanes) = &worker.lanes {
+        let _ = writeln!(text, "  lanes: {lanes}");
+    }
+    if let Some(advice) = &worker.unknown_rule {
+        let _ = writeln!(text, "  its KV events are not used, because {advice}");
+    }
     if let Some(reason) = &worker.ineligible {
         let _ = writeln!(text, "  not eligible: {reason}");
     }

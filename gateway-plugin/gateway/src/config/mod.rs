@@ -133,6 +133,7 @@ impl Config {
                 "must be at least 1; without this setting, the workers report their capacity";
             return Err(ConfigError::new("engines.capacity_tokens", problem));
         }
+        tokens::check_costs(&settings.engines)?;
         if settings.decisions > DECISIONS_MAX {
             return Err(ConfigError::new(
                 "decisions",
@@ -374,6 +375,8 @@ fn library(settings: &Settings, list: &WorkerList) -> Result<covey::Config, Conf
         tokens: tokens::parse(settings)?,
         discovers_events: engines.discover_events,
         worker_capacity_tokens: engines.capacity_tokens,
+        host_cost: engines.host_cost,
+        storage_cost: engines.storage_cost,
         policy: settings.policy,
         routing_mode: models::routing_modes(&settings.routing_mode)?,
         block_bytes: settings.block_bytes,

@@ -7,6 +7,7 @@ use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use covey::index::ReuseSettings;
 use covey::{Policy, Role, Transfer};
 use serde::{Deserialize, Deserializer};
 
@@ -176,6 +177,10 @@ pub struct EngineSettings {
     pub allowed_networks: Vec<String>,
     /// Cache size of each worker, in tokens. Default: the workers' metrics contain it.
     pub capacity_tokens: Option<u64>,
+    /// Cost of loading a token from host memory, as a part of computing it.
+    pub host_cost: f64,
+    /// The same for storage.
+    pub storage_cost: f64,
     /// How a prefill worker transfers KV blocks to a decode worker.
     pub transfer: Transfer,
     /// Length of a prompt in tokens from which a prefill worker computes it for a decode worker.
@@ -196,6 +201,8 @@ impl Default for EngineSettings {
             api_key_file: None,
             allowed_networks: Vec::new(),
             capacity_tokens: None,
+            host_cost: ReuseSettings::default().host_cost,
+            storage_cost: ReuseSettings::default().storage_cost,
             transfer: Transfer::default(),
             prefill_tokens_min: 512,
             discover_events: true,
@@ -214,6 +221,8 @@ pub struct TokenSettings {
     pub tokenizers: BTreeMap<String, PathBuf>,
     /// Tokens in a block, until the workers report it.
     pub block_tokens: Option<u32>,
+    /// By model: tokens in a chunk of chunked local attention. `*` stands for all models.
+    pub attention_chunks: BTreeMap<String, u32>,
     /// Memory of each tokenizer for text that was encoded before.
     #[serde(deserialize_with = "bytes")]
     pub cache: u64,
@@ -226,6 +235,7 @@ impl Default for TokenSettings {
         Self {
             tokenizers: BTreeMap::new(),
             block_tokens: None,
+            attention_chunks: BTreeMap::new(),
             cache: 64 << 20,
             trust_request_chat_template: false,
         }

@@ -1,7 +1,8 @@
-//! Tokenizers and the block size in the configuration.
+//! Tokenizers, block and chunk sizes, and the costs of memory tiers in the configuration.
 //!
 //! Not here: the tokenizers themselves, and block sizes in events (`covey::request`).
 
+use std::num::NonZeroU32;
 use std::path::PathBuf;
 use std::sync::Arc;
 
@@ -11,7 +12,7 @@ use covey_crdt::limits::BLOCK_UNITS_MAX;
 
 use super::error::ConfigError;
 use super::models;
-use super::settings::Settings;
+use super::settings::{EngineSettings, Settings};
 
 /// Loads the tokenizers.
 pub(super) fn parse(settings: &Settings) -> Result<Tokens, ConfigError> {
@@ -33,7 +34,18 @@ pub(super) fn parse(settings: &Settings) -> Result<Tokens, ConfigError> {
             Tokenizer::load(path, options).map_err(|error| ConfigError::new(setting, error))?;
         Ok((models::key(setting, model)?, Arc::new(tokenizer)))
     };
+    let chunk = |(model, tokens): (&String, &u32)| {
+        let setting = "tokens.attention_chunks";
+        let problem = "must be at least 1: the attention_chunk_size in the model's config.json";
+        let tokens = NonZeroU32::new(*tokens).ok_or_else(|| ConfigError::new(setting, problem))?;
+        Ok((models::key(setting, model)?, tokens))
+    };
     Ok(Tokens {
+        attention_chunks: given
+            .attention_chunks
+            .iter()
+            .map(chunk)
+            .collect::<Result<_, _>>()?,
         tokenizers: given
             .tokenizers
             .iter()
@@ -41,4 +53,20 @@ pub(super) fn parse(settings: &Settings) -> Result<Tokens, ConfigError> {
             .collect::<Result<_, _>>()?,
         block_tokens: given.block_tokens,
     })
+}
+
+/// Checks the costs of loading tokens from host memory and from storage.
+pub(super) fn check_costs(engines: &EngineSettings) -> Result<(), ConfigError> {
+    if !(0.0..=1.0).contains(&engines.host_cost) {
+        let problem = "must be 0 to 1: the time to load a token from host memory, divided by the time to compute it";
+        return Err(ConfigError::new("engines.host_cost", problem));
+    }
+    if !(engines.host_cost..=1.0).contains(&engines.storage_cost) {
+        let problem = format!(
+            "must be from engines.host_cost ({}) to 1",
+            engines.host_cost
+        );
+        return Err(ConfigError::new("engines.storage_cost", problem));
+    }
+    Ok(())
 }

@@ -129,6 +129,7 @@ impl Rig {
             begins,
             is_last: true,
             is_complete: true,
+            layout: None,
             lanes: vec![lane],
         };
         assert_eq!(self.replica.apply_feed(&op), Ok(Merged::Changed));

@@ -138,6 +138,11 @@ impl Blocks {
         self.removed.extend(block.name);
     }
 
+    /// Removes a name at the end of the batch, unless it is used then.
+    pub(super) fn release(&mut self, name: NodeId) {
+        self.removed.push(name);
+    }
+
     fn touch(&mut self, lane: LaneId, name: Option<NodeId>) {
         if let Some(name) = name {
             let was_held = self.is_held(lane, name);

@@ -2,7 +2,7 @@
 //!
 //! Not here: deciding whether a store is a copy (`reuse`).
 
-use covey_crdt::lane::LaneId;
+use covey_crdt::lane::{LaneId, Tier};
 use smallvec::SmallVec;
 
 /// Meaning of a store event.
@@ -142,9 +142,18 @@ impl Copies {
         true
     }
 
-    /// Removes all uncertain copies.
-    pub(super) fn remove_uncertain(&mut self) {
-        self.0.iter_mut().for_each(|of| of.uncertain = 0);
+    /// Removes the copies on the device, and makes the others uncertain.
+    pub(super) fn doubt_offloaded(&mut self) {
+        self.0.retain(|of| of.lane.tier() != Tier::Device);
+        for of in &mut self.0 {
+            (of.certain, of.uncertain) = (0, of.uncertain.saturating_add(of.certain));
+        }
+    }
+
+    /// Removes all uncertain copies in a tier.
+    pub(super) fn remove_uncertain(&mut self, tier: Tier) {
+        let in_tier = self.0.iter_mut().filter(|of| of.lane.tier() == tier);
+        in_tier.for_each(|of| of.uncertain = 0);
         self.0.retain(|of| !of.is_empty());
     }
 }

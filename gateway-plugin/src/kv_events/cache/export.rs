@@ -7,7 +7,7 @@ use std::num::NonZeroU64;
 use bytes::{Buf as _, BufMut as _};
 use covey_crdt::hash::{BlockHash, HashKey};
 use covey_crdt::lane::LaneId;
-use covey_crdt::limits::{NAME_BYTES_MAX, STORED_BLOCKS_MAX};
+use covey_crdt::limits::{BLOCK_UNITS_MAX, NAME_BYTES_MAX, STORED_BLOCKS_MAX};
 use covey_crdt::table::Table;
 
 use super::super::Malformed;
@@ -17,6 +17,7 @@ use super::super::fields::{
 };
 use super::copies::{Copies, InLane};
 use super::orphans::{ORPHANS_MAX, Orphan};
+use super::roster::Roster;
 use super::tree::{NODES_MAX, NodeId};
 use super::{Block, EngineCache};
 
@@ -37,8 +38,7 @@ impl EngineCache {
         out.put_u32_le(self.reuse_signs);
         out.put_u32_le(self.copy_signs);
         out.put_u32_le(self.block_tokens().unwrap_or_default());
-        out.put_u8(self.lookup_lane.is_some().into());
-        out.put_u8(self.lookup_lane.map_or(0, |lane| lane.0));
+        self.roster.export(out);
         let (numbers, mut hashes) = (self.export_tree(out), self.blocks.hashes());
         hashes.sort_unstable();
         put_count(out, hashes.len());
@@ -84,8 +84,15 @@ impl EngineCache {
         cache.reports_reuse = take_bool(from)?;
         (cache.reuse_signs, cache.copy_signs) = (from.try_get_u32_le()?, from.try_get_u32_le()?);
         let block_tokens = from.try_get_u32_le()?;
-        let (has_lane, lane) = (take_bool(from)?, take_lane(from)?);
-        cache.lookup_lane = has_lane.then_some(lane);
+        cache.roster = Roster::import(from)?;
+        if cache
+            .roster
+            .unit_tokens()
+            .is_some_and(|unit| unit != block_tokens)
+        {
+            return Err(Malformed);
+        }
+        cache.update_layout();
         if block_tokens > 0 {
             cache.set_block_size(block_tokens);
             if cache.block_tokens() != Some(block_tokens) {
@@ -188,7 +195,7 @@ impl EngineCache {
             let (hash, parent) = (from.try_get_u64_le()?, from.try_get_u64_le()?);
             let extra = take_option(from)?.map(|extra| NonZeroU64::new(extra).ok_or(Malformed));
             let extra = extra.transpose()?.map(ExtraKey);
-            let count = take_count(from, block_tokens, 4)?;
+            let count = take_count(from, BLOCK_UNITS_MAX as usize, 4)?;
             let tokens = (0..count)
                 .map(|_| Ok(from.try_get_u32_le()?))
                 .collect::<Result<Box<[u32]>, Malformed>>()?;
@@ -197,7 +204,8 @@ impl EngineCache {
                 .get(hash)
                 .is_some_and(|block| block.name.is_none());
             if !is_unnamed
-                || count != block_tokens
+                || !count.is_multiple_of(block_tokens)
+                || count < block_tokens
                 || !self.orphans.insert(
                     hash,
                     Orphan {
@@ -214,7 +222,7 @@ impl EngineCache {
     }
 }
 
-fn take_lane(from: &mut &[u8]) -> Result<LaneId, Malformed> {
+pub(super) fn take_lane(from: &mut &[u8]) -> Result<LaneId, Malformed> {
     let lane = LaneId(from.try_get_u8()?);
     LaneId::of(lane.group(), lane.tier())
         .filter(|valid| *valid == lane)

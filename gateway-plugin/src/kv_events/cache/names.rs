@@ -1,9 +1,11 @@
 //! Names of blocks: the hashes of the mesh, which depend on the names of the parents.
 //!
+//! The tree has a name for each unit of tokens. A block of several units has the name of its last one, as in vLLM.
+//!
 //! Not here: copies (`copies`), the hash function (`naming`).
 
 use covey_crdt::hash::{BlockHash, HashKey};
-use covey_crdt::lane::{LaneId, Tier};
+use covey_crdt::lane::{LaneId, LaneKind, Tier};
 
 use super::super::event::{ExtraKey, Stored};
 use super::super::naming;
@@ -52,10 +54,11 @@ impl EngineCache {
                 || !stored.tokens.is_empty();
             return has_position.then_some(&[]);
         }
-        stored
-            .tokens
-            .chunks_exact(stored.block_tokens as usize)
-            .nth(nth)
+        // A partial block can end between two positions.
+        let size = Some(stored.block_tokens).filter(|size| *size > 0)?;
+        let is_whole = size.is_multiple_of(self.block_tokens()?);
+        let mut blocks = stored.tokens.chunks_exact(size as usize);
+        blocks.nth(nth).filter(|_| is_whole)
     }
 
     /// Adds the name of the block after `parent` to the tree.
@@ -67,14 +70,56 @@ impl EngineCache {
         extra: Option<ExtraKey>,
         lora: Option<&str>,
     ) -> Option<NodeId> {
-        let name = if self.key == HashKey::OF_ENGINES {
-            BlockHash(hash)
-        } else {
-            self.hash(parent, tokens, extra, lora)?
-        };
+        if self.key == HashKey::OF_ENGINES {
+            return self.add_node(parent, BlockHash(hash), hash);
+        }
+        let (mut node, mut extra) = (parent, extra);
+        for unit in tokens.chunks_exact(self.block_tokens()? as usize) {
+            // A cache salt belongs to the first unit.
+            let name = self.hash(node, unit, extra.take(), lora)?;
+            node = self.add_node(node, name, hash)?;
+        }
+        Some(node)
+    }
+
+    fn add_node(&mut self, parent: NodeId, name: BlockHash, hash: u64) -> Option<NodeId> {
         let node = self.blocks.tree.insert(parent, name, hash);
-        self.is_complete &= node.is_some();
+        if node.is_none() {
+            self.is_complete = false;
+            self.blocks.release(parent);
+        }
         node
+    }
+
+    /// Names the blocks of a sparse store that no other group has named in the same batch.
+    ///
+    /// The event does not contain their positions. A window ends with a block of the full-attention group, which has the
+    /// same hash. If the window has smaller blocks, the others precede that one without a gap.
+    pub(super) fn place_sparse(&mut self, stored: &Stored) {
+        let units = stored.block_tokens / self.block_tokens().unwrap_or(1);
+        let is_window = stored.kind == Some(LaneKind::SlidingWindow) && units > 0;
+        let mut next: Option<NodeId> = None;
+        for &hash in stored.hashes.iter().rev() {
+            let before_next =
+                next.and_then(|next| self.blocks.tree.ascend(next).nth(units as usize));
+            next = self.blocks.name(hash).or(before_next.filter(|_| is_window));
+            let unnamed = self.blocks.get(hash).filter(|block| block.name.is_none());
+            match (unnamed, next) {
+                (Some(block), Some(name)) => {
+                    self.blocks.insert(
+                        hash,
+                        Block {
+                            name: next,
+                            ..block
+                        },
+                    );
+                    self.name_orphans(hash, name);
+                }
+                // Without full attention, no event will ever show the position.
+                (Some(_), None) => self.is_complete &= self.roster.full_attention().is_some(),
+                (None, _) => {}
+            }
+        }
     }
 
     fn hash(
@@ -138,8 +183,8 @@ impl EngineCache {
         self.is_complete = false;
     }
 
-    /// Restores copies of the blocks before a stored one: a request can only store a block in device memory if all blocks
-    /// before it are there.
+    /// Restores copies of the blocks before a stored one: with full attention, a request can only store a block in device
+    /// memory if all blocks before it are there.
     pub(super) fn restore_parents(&mut self, last: u64, lane: LaneId) {
         let mut next = Some(last);
         while let Some(hash) = next

@@ -7,7 +7,7 @@
 //!
 //! Source: vLLM's [cache manager](https://github.com/vllm-project/vllm/blob/v0.32.0/vllm/v1/core/kv_cache_manager.py).
 
-use covey_crdt::lane::LaneId;
+use covey_crdt::lane::{LaneId, LaneKind, Tier};
 
 use super::super::event::Stored;
 use super::EngineCache;
@@ -27,7 +27,7 @@ impl EngineCache {
             if self.reuse_signs >= REUSE_SIGNS_MIN && self.reuse_signs / 4 > self.copy_signs {
                 self.reports_reuse = true;
                 self.confirm(last, lane);
-                self.remove_uncertain();
+                self.remove_uncertain(Tier::Device);
             }
         }
         let is_held = |hash: &u64| {
@@ -41,7 +41,8 @@ impl EngineCache {
         if !stored.hashes.iter().all(is_held) {
             return StoreKind::Copy;
         }
-        if stored.hashes.len() > 1 {
+        // Other kinds report only some blocks of a store, so that a computed prompt looks like a reused one.
+        if stored.hashes.len() > 1 && stored.kind.is_none_or(|kind| kind == LaneKind::Full) {
             self.repeated = Some((lane, *last));
         }
         if self.reports_reuse {
@@ -69,13 +70,14 @@ impl EngineCache {
         }
     }
 
-    fn remove_uncertain(&mut self) {
+    /// Removes the uncertain copies in a tier.
+    pub(super) fn remove_uncertain(&mut self, tier: Tier) {
         for hash in self.blocks.hashes() {
             let Some(mut block) = self.blocks.get(hash) else {
                 continue;
             };
             if block.copies.iter().any(|of| of.uncertain > 0) {
-                block.copies.remove_uncertain();
+                block.copies.remove_uncertain(tier);
                 self.keep_or_forget(hash, block);
             }
         }

@@ -1,5 +1,6 @@
 //! Contents of an engine's cache after events that were misread by other projects.
 
+mod lanes;
 mod ops;
 
 use covey_crdt::stored::Added;
@@ -70,7 +71,6 @@ fn stored(hashes: &[u64], parent: Option<u64>, tokens: &[u32]) -> Event {
         parent,
         tokens,
         block_tokens: BLOCK,
-        is_full: true,
         ..Stored::default()
     }))
 }
@@ -180,7 +180,6 @@ fn salts_and_adapters_separate_equal_prompts() {
             hashes: vec![20, 21],
             tokens: vec![1, 2, 3, 4],
             block_tokens: BLOCK,
-            is_full: true,
             extra,
             ..Stored::default()
         };
@@ -229,20 +228,12 @@ fn tiers_are_separate_lanes_and_a_clear_empties_all() {
 }
 
 #[test]
-fn sparse_partial_and_sliding_window_stores_have_no_effect() {
+fn stores_without_a_position_have_no_effect() {
     let mut cache = cache_of(Some(BLOCK));
     let sparse = stored(&[10], None, &[1, 2, 3, 4]);
     let partial = stored(&[11], None, &[1]);
     let empty = stored(&[], None, &[1, 2]);
-    let window = match stored(&[12], None, &[1, 2]) {
-        Event::Stored(of) => Event::Stored(Box::new(Stored {
-            is_full: false,
-            group: 1,
-            ..*of
-        })),
-        Event::Removed(_) | Event::Cleared | Event::Unknown => panic!("a store"),
-    };
-    assert_eq!(cache.apply(&[sparse, partial, empty, window]), []);
+    assert_eq!(cache.apply(&[sparse, partial, empty]), []);
     assert_eq!(prefix(&cache, &[1, 2, 3, 4]), 0);
 }
 
@@ -361,6 +352,7 @@ fn each_attention_group_has_its_own_lane() {
     let in_group = |group: u32| {
         Event::Stored(Box::new(Stored {
             group,
+            kind: Some(LaneKind::Full),
             ..(*of).clone()
         }))
     };
@@ -371,7 +363,7 @@ fn each_attention_group_has_its_own_lane() {
     );
     let nets = cache.apply(&[in_group(0), removed(10)]);
     assert_eq!(
-        (nets.len(), prefix(&cache, &[1, 2])),
+        (nets.len(), blocks(&cache, LaneId(5))),
         (0, 1),
         "the copy of the other group is left"
     );

@@ -51,8 +51,8 @@ fn arrays_and_maps_are_equivalent() {
     );
     assert_eq!(stored.extra, [None, Some(ExtraKey::salt("s"))]);
     assert_eq!(
-        (stored.lora.as_deref(), stored.medium, stored.is_full),
-        (Some("ad"), Tier::Device, true)
+        (stored.lora.as_deref(), stored.medium, stored.kind),
+        (Some("ad"), Tier::Device, Some(LaneKind::Full))
     );
 }
 

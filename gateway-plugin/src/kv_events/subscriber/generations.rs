@@ -14,7 +14,7 @@ use xxhash_rust::xxh3::Xxh3;
 
 use super::super::cache::{EngineCache, LaneChange};
 use super::buffer::Prints;
-use super::{Batch, Output, Subscriber, SubscriberEvent, Why};
+use super::{Batch, Output, Start, Subscriber, SubscriberEvent, Why};
 
 /// Minimum time between two generations that a publisher starts because a higher one was replicated, in milliseconds.
 const OVERTAKE_MS_MIN: u64 = 5_000;
@@ -46,7 +46,7 @@ impl Subscriber {
         }
         self.cache = EngineCache::new(self.config.model.clone(), self.config.key, None);
         if self.highest() == Generation::default() {
-            self.publish(&[], true);
+            self.publish(&[], Start::Generation);
         } else {
             self.start_generation(Why::Recovered);
         }
@@ -62,7 +62,7 @@ impl Subscriber {
                 why,
                 position: self.position,
             }));
-        self.publish(&contents, true);
+        self.publish(&contents, Start::Generation);
     }
 
     /// Returns the start of this gateway's replica ID with a hash of position and content. Copies of a machine have the same

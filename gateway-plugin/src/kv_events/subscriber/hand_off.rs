@@ -20,7 +20,7 @@ use super::replay::RETRY_MS;
 use super::{Output, Subscriber, SubscriberEvent, Why};
 
 /// Version of exported states.
-const VERSION: u8 = 2;
+const VERSION: u8 = 3;
 /// Number of exported hashes of batches. The receiver compares them with its buffered batches.
 const PRINTS_EXPORTED: usize = 256;
 /// Size of a number and its hash.

@@ -153,6 +153,8 @@ pub enum Why {
     Stranded,
     /// The incarnation of the worker was raised, but the engine did not restart.
     Raised,
+    /// The engine has another block size than its first events showed.
+    BlockSize,
 }
 
 impl Why {

@@ -35,6 +35,14 @@ pub use self::interface::{
 use self::replay::Replay;
 use super::cache::{EngineCache, LaneChange, split};
 
+/// What the ops of a batch start.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Start {
+    Nothing,
+    Layout,
+    Generation,
+}
+
 /// Subscriber of one engine's events.
 #[derive(Debug)]
 pub struct Subscriber {
@@ -282,6 +290,7 @@ impl Subscriber {
         self.prints.push(batch.seq, batch.print);
         self.counters.batches += 1;
         self.counters.refused_events += batch.refused;
+        let (block_tokens, layout) = (self.cache.block_tokens(), self.cache.layout().cloned());
         let mut changes = Vec::new();
         let is_other_rank = batch.rank.is_some() && batch.rank != self.rank;
         if is_other_rank {
@@ -294,11 +303,22 @@ impl Subscriber {
             // The skipped events can have changed the cache, so the state is not exact (I7).
             self.cache.set_incomplete();
         }
-        self.publish(&changes, false);
+        if block_tokens.is_some() && block_tokens != self.cache.block_tokens() {
+            return self.start_generation(Why::BlockSize);
+        }
+        let has_new_layout = layout.as_ref() != self.cache.layout();
+        self.publish(
+            &changes,
+            if has_new_layout {
+                Start::Layout
+            } else {
+                Start::Nothing
+            },
+        );
     }
 
-    /// Publishes the ops that lead to the current state. `begins` states that they start a generation.
-    fn publish(&mut self, changes: &[LaneChange], begins: bool) {
+    /// Publishes the ops that lead to the current state.
+    fn publish(&mut self, changes: &[LaneChange], start: Start) {
         let parts = split(changes, self.cache.keyspace());
         let last = parts.len() - 1;
         for (nth, lanes) in parts.into_iter().enumerate() {
@@ -308,9 +328,14 @@ impl Subscriber {
             self.outputs.push_back(Output::Publish(StoredOp {
                 worker: self.config.worker.clone(),
                 key,
-                begins: begins && nth == 0,
+                begins: start == Start::Generation && nth == 0,
                 is_last: nth == last,
                 is_complete: self.cache.is_complete(),
+                layout: self
+                    .cache
+                    .layout()
+                    .filter(|_| start != Start::Nothing && nth == 0)
+                    .cloned(),
                 lanes,
             }));
         }

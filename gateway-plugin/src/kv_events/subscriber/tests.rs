@@ -513,6 +513,7 @@ fn a_generation_of_an_isolated_gateway_does_not_replace_a_complete_feed() {
             is_complete,
             blocks,
             keyspace,
+            layout: None,
             contents: Digest::default(),
         }))
     };
@@ -570,6 +571,7 @@ fn a_standby_that_is_behind_waits_for_the_state_of_the_publisher() {
             is_complete,
             blocks,
             keyspace,
+            layout: None,
             contents: Digest::default(),
         };
         standby.handle(MonoTime::from_ms(4), Input::Feed(Some(view)));
@@ -643,6 +645,7 @@ fn overtaken_gateways_do_not_overtake_each_other_without_end() {
             is_complete: true,
             blocks: 0,
             keyspace: None,
+            layout: None,
             contents: Digest::default(),
         };
         publisher.handle(MonoTime::from_ms(at_ms), Input::Feed(Some(view)));

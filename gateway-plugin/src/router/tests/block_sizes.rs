@@ -33,6 +33,7 @@ fn feed(block_tokens: Option<u32>) -> FeedView {
         is_last: true,
         is_complete: true,
         blocks: block_tokens.is_some().into(),
+        layout: None,
         contents: Digest::default(),
         keyspace: block_tokens.and_then(keyspace),
     }

@@ -1,5 +1,7 @@
 //! I13 in virtual time: engines with their own tokenizer publish KV events through a subscriber and the node.
 
+mod lanes;
+
 use std::collections::BTreeSet;
 
 use serde_json::{Value, json};

@@ -302,6 +302,9 @@ fn log_generation(worker: &WorkerId, why: Why, position: u64) {
         Why::Raised => {
             "an operator removed the worker's coverage: a new generation of its events starts"
         }
+        Why::BlockSize => {
+            "the engine has larger blocks than its first events: a new generation starts"
+        }
         Why::Recovered => "all events of the engine are available again: a new generation starts",
         Why::Late | Why::Gap => {
             "events are not available, after a restart or a gap: a new generation starts"

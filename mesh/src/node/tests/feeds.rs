@@ -50,6 +50,7 @@ pub(super) fn op(net: &Net, position: u64) -> StoredOp {
         begins: position == 0,
         is_last: true,
         is_complete: true,
+        layout: None,
         lanes: vec![lane],
     }
 }
@@ -80,6 +81,7 @@ pub(super) fn begun(
         begins: true,
         is_last: true,
         is_complete: true,
+        layout: None,
         lanes: vec![lane],
     }
 }

@@ -356,6 +356,7 @@ impl MeshRouter {
             begins,
             is_last: true,
             is_complete: true,
+            layout: None,
             lanes,
         }
     }

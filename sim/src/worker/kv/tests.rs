@@ -62,7 +62,12 @@ fn events_are_decoded_as_they_were_encoded() {
     assert_eq!(first.hashes, [u64::MAX - 1, 7]);
     assert_eq!(first.tokens, [1, 2, 300, 70_000]);
     assert_eq!(
-        (first.block_tokens, first.group, first.is_full, first.medium),
+        (
+            first.block_tokens,
+            first.group,
+            first.kind == Some(covey_crdt::lane::LaneKind::Full),
+            first.medium
+        ),
         (BLOCK, 0, true, Medium::Device)
     );
     assert_eq!(

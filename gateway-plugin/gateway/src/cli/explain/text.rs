@@ -2,6 +2,8 @@
 
 use std::fmt::Write as _;
 
+use covey::index::with_commas as number;
+
 use crate::admin::decisions::DecisionsReport;
 use crate::telemetry::{AnswerShown, CandidateShown, DecisionShown, SourcesShown};
 
@@ -52,25 +54,7 @@ fn decision(gateway: &str, decision: &DecisionShown) -> String {
             format!("{} ({outcome})", coverage_text(outcome)),
         ),
     ];
-    if decision.waited_ms > 0 {
-        rows.push((
-            "waited",
-            format!(
-                "{} ms, because all engines had waiting requests",
-                number(decision.waited_ms)
-            ),
-        ));
-    }
-    if let Some(shadow) = &decision.shadow {
-        let [other, own] = [shadow.predicted_tokens, shadow.selected_tokens].map(number);
-        rows.push((
-            "shadow",
-            format!(
-                "the mesh would select {} with {other} cached tokens; {worker} has {own}",
-                shadow.worker
-            ),
-        ));
-    }
+    rows.extend(unusual_rows(decision));
     let (predicted, prompt) = (
         number(chosen.predicted_tokens),
         number(decision.prompt_tokens),
@@ -81,6 +65,11 @@ fn decision(gateway: &str, decision: &DecisionShown) -> String {
             format!("{predicted} of {prompt} prompt tokens cached on {worker}"),
         ),
         ("sources", sources_text(&decision.sources)),
+    ]);
+    if !decision.sources.limits.is_empty() {
+        rows.push(("limited by", decision.sources.limits.join("; ")));
+    }
+    rows.extend([
         ("KV events", events_text(&decision.sources)),
         ("response", response_text(&decision.answer)),
         ("reported", reported_text(decision)),
@@ -97,6 +86,27 @@ fn decision(gateway: &str, decision: &DecisionShown) -> String {
         .map(|(name, text)| format!("{name:<10} {text}\n"))
         .collect();
     rows + &candidates(decision)
+}
+
+/// Returns the rows that most decisions do not have.
+fn unusual_rows(decision: &DecisionShown) -> Vec<(&'static str, String)> {
+    let mut rows = Vec::new();
+    if decision.waited_ms > 0 {
+        let ms = number(decision.waited_ms);
+        rows.push((
+            "waited",
+            format!("{ms} ms, because all engines had waiting requests"),
+        ));
+    }
+    if let Some(shadow) = &decision.shadow {
+        let [other, own] = [shadow.predicted_tokens, shadow.selected_tokens].map(number);
+        let (instead, worker) = (&shadow.worker, &decision.chosen.worker);
+        let text = format!(
+            "the mesh would select {instead} with {other} cached tokens; {worker} has {own}"
+        );
+        rows.push(("shadow", text));
+    }
+    rows
 }
 
 /// Returns a table of the compared workers, the best first.
@@ -163,6 +173,9 @@ fn sources_text(sources: &SourcesShown) -> String {
 }
 
 fn events_text(sources: &SourcesShown) -> String {
+    if let Some(advice) = &sources.unknown_rule {
+        return format!("not used: {advice}");
+    }
     let (kind, cause) = (&sources.kind, sources.cause.as_deref().unwrap_or("unknown"));
     match sources.self_check.as_deref() {
         None => "not used: the engine's tokens are unknown (no tokenizer, or media)".to_owned(),
@@ -276,19 +289,6 @@ fn age(ms: u64) -> String {
         60_000..3_600_000 => format!("{} min", ms / 60_000),
         _ => format!("{} h {} min", ms / 3_600_000, ms / 60_000 % 60),
     }
-}
-
-/// Formats a number with commas between thousands.
-fn number(number: u64) -> String {
-    let digits = number.to_string();
-    let mut out = String::new();
-    for (at, digit) in digits.chars().enumerate() {
-        if at > 0 && (digits.len() - at).is_multiple_of(3) {
-            out.push(',');
-        }
-        out.push(digit);
-    }
-    out
 }
 
 #[cfg(test)]

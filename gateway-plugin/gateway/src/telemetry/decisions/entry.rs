@@ -138,7 +138,16 @@ impl Entry {
         SourcesShown {
             placed_tokens: prediction.placed_tokens,
             pending_tokens: prediction.pending_tokens,
-            event_tokens: prediction.stored_tokens,
+            event_tokens: prediction.stored.tokens,
+            limits: prediction
+                .stored
+                .limits()
+                .map(|limit| limit.to_string())
+                .collect(),
+            unknown_rule: prediction
+                .stored
+                .unknown
+                .map(|unknown| unknown.advice().to_owned()),
             events_overrule: prediction.events_overrule,
             lowered_tokens: prediction.claimed_tokens - prediction.tokens,
             kind: self.decision.kind.to_string(),

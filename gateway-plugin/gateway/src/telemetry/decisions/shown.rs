@@ -31,6 +31,12 @@ pub struct SourcesShown {
     pub pending_tokens: u64,
     /// By KV events.
     pub event_tokens: u64,
+    /// The lanes and tiers that have less of the prompt than the worker as a whole, such as `sliding window: 1,024 of 8,192 tokens`.
+    #[serde(default)]
+    pub limits: Vec<String>,
+    /// Why the events of the worker cannot be used, and what to do.
+    #[serde(default)]
+    pub unknown_rule: Option<String>,
     /// Whether placements were ignored, because the events are proven.
     pub events_overrule: bool,
     /// Tokens by which the prediction was lowered, because the worker keeps reporting far fewer.

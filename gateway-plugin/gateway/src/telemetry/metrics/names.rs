@@ -150,6 +150,10 @@ pub(super) const UNTOKENIZED: Named = (
     "covey_gateway_untokenized_requests",
     "Requests looked up by text for lack of token ids, by reason",
 );
+pub(super) const UNKNOWN_LANES: Named = (
+    "covey_gateway_unknown_lanes_requests",
+    "Requests routed without KV events because the lanes of their worker are not fully known, by what is missing",
+);
 pub(super) const PENDING: Named = (
     "covey_gateway_pending_prompts",
     "Prompts that this gateway announces until their placements arrive",

@@ -6,7 +6,9 @@ use std::fmt::Error;
 use std::sync::Arc;
 
 use covey::fleet::{Mismatch, ModelCard, Pool, Roster};
+use covey::index::UnknownRule;
 use covey::router::ERROR_BUCKETS_TOKENS;
+use strum::VariantArray as _;
 
 use super::page::{Page, flag};
 use crate::app::Gateway;
@@ -34,6 +36,12 @@ pub(super) fn write(page: &mut Page<'_>, gateway: &Gateway) -> Result<(), Error>
     page.counter(names::PENDING_DROPPED, pending.dropped)?;
     write_pools(page, &gateway.router().roster())?;
     let outcomes = gateway.router().predictions();
+    let missing = UnknownRule::VARIANTS.iter().map(|unknown| unknown.name());
+    page.counters(
+        names::UNKNOWN_LANES,
+        "missing",
+        missing.zip(outcomes.unknown_rules),
+    )?;
     page.counters(
         names::PREDICTIONS,
         "outcome",

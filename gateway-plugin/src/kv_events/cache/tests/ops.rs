@@ -54,6 +54,7 @@ impl Feed {
                 begins,
                 is_last,
                 is_complete: true,
+                layout: None,
                 lanes,
             };
             let op = decode_stored(&encode_stored(&op)).expect("an op within the bounds");
@@ -119,7 +120,6 @@ fn event(is_store: bool, prompt: u32, twin: bool, blocks: Range<u32>, medium: Ti
         tokens,
         medium,
         block_tokens: BLOCK,
-        is_full: true,
         ..Stored::default()
     }))
 }

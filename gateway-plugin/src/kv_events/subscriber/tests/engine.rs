@@ -86,7 +86,6 @@ impl Process {
                 .flat_map(|block| tokens(prompt, *block))
                 .collect(),
             block_tokens: BLOCK,
-            is_full: true,
             ..Stored::default()
         }))]
     }

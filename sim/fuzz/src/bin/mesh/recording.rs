@@ -285,6 +285,7 @@ fn stored(incarnation: Incarnation, position: u64) -> StoredOp {
         begins: position == 0,
         is_last: true,
         is_complete: true,
+layout: None,
         lanes: vec![StoredLane {
             keyspace: keyspace(),
             lane: LaneId::PLAIN,
