@@ -39,7 +39,11 @@ pub fn encode_stored(op: &StoredOp) -> Vec<u8> {
         .iter()
         .map(|lane| LANE_BYTES + lane.keyspace.model.as_str().len())
         .sum();
-    let mut rows = Writer::with_capacity(head + lanes + 8 * op.hashes());
+    let layout = op
+        .layout
+        .as_ref()
+        .map_or(0, |it| 8 + LANE_META_BYTES * it.lanes().len());
+    let mut rows = Writer::with_capacity(head + layout + lanes + 8 * op.hashes());
     let flags = u8::from(op.begins) | u8::from(op.is_last) << 1 | u8::from(op.is_complete) << 2;
     let flags = flags | if op.layout.is_some() { HAS_LAYOUT } else { 0 };
     write_head(&mut rows, &op.worker, &op.key, flags);

@@ -156,6 +156,7 @@ fn op(
         begins,
         is_last,
         is_complete,
+        layout: None,
         lanes: lanes.collect(),
         key,
     }

@@ -553,3 +553,14 @@ fn the_workers_of_a_service_get_its_overrides() {
     let error = parse_only(&text.replace("4096", "0")).expect_err("rejected");
     contains(&error, &["workers.context_tokens"]);
 }
+
+#[test]
+fn costs_of_tiers_and_chunk_sizes_have_ranges() {
+    rejected("engines.host_cost = 25", &["engines.host_cost", "0 to 1"]);
+    rejected("engines.host_cost = nan", &["engines.host_cost"]);
+    rejected("engines.host_cost = 0.8", &["engines.storage_cost", "0.8"]);
+    rejected(
+        "tokens.attention_chunks.m = 0",
+        &["tokens.attention_chunks", "config.json"],
+    );
+}

@@ -104,7 +104,12 @@ impl Setup {
             .gateway
             .client
             .post(self.gateway.url("/v1/chat/completions"));
-        let response = request.json(&more).send().await.expect("answered");
+        let response = request
+            .header("x-request-id", "chat")
+            .json(&more)
+            .send()
+            .await
+            .expect("answered");
         assert_eq!(response.status(), 200);
         header(&response, "x-covey-predicted-tokens")
             .parse()
@@ -260,5 +265,38 @@ async fn a_failed_self_check_is_named_by_the_doctor_the_metrics_and_the_decision
     assert_eq!(
         (&sources["self_check"], &sources["cause"]),
         (&json!("failed"), &json!("tokenization"))
+    );
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn explain_names_the_limiting_lane_and_the_doctor_a_missing_chunk_size() {
+    let mut setup = Setup::start(Dialect::Vllm).await;
+    let group = |number: u32, kind: &'static str| move |_| json!({"group_idx": number, "kv_cache_spec_kind": kind, "kv_cache_spec_sliding_window": (number == 0).then_some(8)});
+    let stored = setup.store(&text(1), group(1, "full_attention")).await;
+    setup.store(&text(2), group(0, "sliding_window")).await;
+    assert_eq!(setup.predicted("a", &text(1), json!({})).await, 0);
+    let address = setup.gateway.running.admin_listen().to_string();
+    let output = |args: &[&str]| {
+        let output = covey(args).output().expect("it runs");
+        String::from_utf8_lossy(&output.stdout).into_owned()
+    };
+    let explained = output(&["explain", "chat", "--admin", &address]);
+    let row = format!("limited by sliding window: 0 of {stored} tokens");
+    assert!(explained.contains(&row), "{explained}");
+
+    setup
+        .store(&text(3), group(2, "chunked_local_attention"))
+        .await;
+    setup.predicted("a", &text(3), json!({})).await;
+    let doctor = output(&["doctor", &address]);
+    let lanes = "lanes: sliding window of 8 tokens, full attention, chunked local attention";
+    assert!(
+        doctor.contains(lanes) && doctor.contains("set tokens.attention_chunks"),
+        "{doctor}"
+    );
+    let name = "covey_gateway_unknown_lanes_requests_total";
+    assert_eq!(
+        metric(&setup.gateway, name, &[("missing", "chunk")]).await,
+        Some(1.0)
     );
 }
