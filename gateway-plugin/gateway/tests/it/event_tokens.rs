@@ -272,8 +272,9 @@ async fn a_failed_self_check_is_named_by_the_doctor_the_metrics_and_the_decision
 async fn explain_names_the_limiting_lane_and_the_doctor_a_missing_chunk_size() {
     let mut setup = Setup::start(Dialect::Vllm).await;
     let group = |number: u32, kind: &'static str| move |_| json!({"group_idx": number, "kv_cache_spec_kind": kind, "kv_cache_spec_sliding_window": (number == 0).then_some(8)});
-    let stored = setup.store(&text(1), group(1, "full_attention")).await;
-    setup.store(&text(2), group(0, "sliding_window")).await;
+    let rendered = |number| format!("null{}", text(number));
+    let stored = setup.store(&rendered(1), group(1, "full_attention")).await;
+    setup.store(&rendered(2), group(0, "sliding_window")).await;
     assert_eq!(setup.predicted("a", &text(1), json!({})).await, 0);
     let address = setup.gateway.running.admin_listen().to_string();
     let output = |args: &[&str]| {
@@ -285,7 +286,7 @@ async fn explain_names_the_limiting_lane_and_the_doctor_a_missing_chunk_size() {
     assert!(explained.contains(&row), "{explained}");
 
     setup
-        .store(&text(3), group(2, "chunked_local_attention"))
+        .store(&rendered(3), group(2, "chunked_local_attention"))
         .await;
     setup.predicted("a", &text(3), json!({})).await;
     let doctor = output(&["doctor", &address]);
@@ -296,7 +297,7 @@ async fn explain_names_the_limiting_lane_and_the_doctor_a_missing_chunk_size() {
     );
     let name = "covey_gateway_unknown_lanes_requests_total";
     assert_eq!(
-        metric(&setup.gateway, name, &[("missing", "chunk")]).await,
+        metric(&setup.gateway, name, &[("why", "chunk")]).await,
         Some(1.0)
     );
 }

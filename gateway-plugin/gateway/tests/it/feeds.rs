@@ -306,7 +306,7 @@ async fn recorded_events_of_hybrid_models_are_found_by_a_gateway_that_does_not_s
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn all_kinds_of_full_attention_count_but_no_other_group_or_tier() {
+async fn all_kinds_of_full_attention_count_and_continue_in_host_memory() {
     let stored = |group: u32, kind: &str, medium: &str, blocks: u32| {
         serde_json::json!({
             "type": "BlockStored", "block_hashes": Vec::from_iter(1..=blocks), "token_ids": Vec::from_iter(0..4 * blocks),
@@ -314,15 +314,11 @@ async fn all_kinds_of_full_attention_count_but_no_other_group_or_tier() {
         })
     };
     for (group, kind) in [(1, "sink_full_attention"), (63, "mla_attention")] {
-        let events = [
-            stored(0, "sliding_window", "GPU", 4),
-            stored(group, kind, "GPU", 2),
-            stored(group, kind, "CPU", 3),
-        ];
+        let events = [stored(group, kind, "GPU", 2), stored(group, kind, "CPU", 3)];
         let payload = rmp_serde::to_vec(&(1.0f64, &events[..])).expect("it encodes");
         assert_eq!(
             predicted_without_subscription(vec![payload], (0..17).collect()).await,
-            Some(8),
+            Some(12),
             "{kind}"
         );
     }

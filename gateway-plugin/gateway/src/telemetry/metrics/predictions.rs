@@ -39,7 +39,7 @@ pub(super) fn write(page: &mut Page<'_>, gateway: &Gateway) -> Result<(), Error>
     let missing = UnknownRule::VARIANTS.iter().map(|unknown| unknown.name());
     page.counters(
         names::UNKNOWN_LANES,
-        "missing",
+        "why",
         missing.zip(outcomes.unknown_rules),
     )?;
     page.counters(

@@ -10,9 +10,12 @@ use covey_crdt::replica::Replica;
 use covey_crdt::stored::{Generation, StoredKey, StoredOp};
 
 use super::*;
+use crate::fleet::WorkerNo;
+use crate::index::{Index, Reuse, ReuseSettings, Writer};
 
-#[derive(Default)]
 struct Feed {
+    index: Arc<Index>,
+    writer: Writer,
     replica: Replica,
     generation: Generation,
     position: u64,
@@ -21,9 +24,13 @@ struct Feed {
 impl Feed {
     /// Starts a generation in an empty replica.
     fn begin(cache: &EngineCache) -> Self {
+        let index = Arc::new(Index::new(Arc::default()));
         let mut feed = Self {
+            writer: index.writer(ReplicaId(1)),
+            index,
+            replica: Replica::default(),
             generation: Generation::default().next(ReplicaId(1)),
-            ..Self::default()
+            position: 0,
         };
         feed.publish(cache, &cache.contents());
         feed
@@ -54,12 +61,14 @@ impl Feed {
                 begins,
                 is_last,
                 is_complete: true,
-                layout: None,
+                layout: cache.layout().cloned(),
                 lanes,
             };
             let op = decode_stored(&encode_stored(&op)).expect("an op within the bounds");
             assert_eq!(self.replica.apply_feed(&op), Ok(Merged::Changed));
-            self.replica.take_changes();
+            for change in self.replica.take_changes() {
+                self.writer.changed(change);
+            }
         }
         self.position += 1;
         let mut expected: BTreeMap<LaneId, BTreeSet<BlockHash>> = BTreeMap::new();
@@ -95,6 +104,21 @@ impl Feed {
         );
         assert!(self.replica.is_consistent());
         parts.len()
+    }
+
+    /// Looks a whole prompt of [`event`] up.
+    fn reuse(&mut self, cache: &EngineCache, prompt: u32) -> Option<Reuse> {
+        assert_eq!(self.writer.publish(), None);
+        let owner = |block| if block < 9 * prompt { 0 } else { prompt };
+        let tokens: Vec<u32> = (0..80).flat_map(|block| [owner(block), block]).collect();
+        let settings = ReuseSettings {
+            chunk_tokens: 6.try_into().ok(),
+            ..ReuseSettings::default()
+        };
+        let (reading, chain) = (self.index.load(), cache.chain(&tokens, None, None));
+        let mut lookup = reading.reuse(cache.keyspace()?, &chain, 160, &settings);
+        lookup.find_holders(1, |_| true, 0);
+        Some(lookup.at(WorkerNo(0)))
     }
 }
 
@@ -161,7 +185,66 @@ fn any_event() -> impl Strategy<Value = Event> {
     prop_oneof![30 => change, 1 => Just(Event::Cleared)]
 }
 
+/// Returns an event of one of three groups, with any kind and block size. It can lack hashes or tokens.
+fn any_hybrid_event() -> impl Strategy<Value = Event> {
+    let shape = (
+        0..3_u32,
+        0..24_u8,
+        prop::sample::select(vec![1, 2, 2, 2, 4, 6]),
+        0..4_usize,
+    );
+    (any_event(), shape).prop_map(|(mut event, (group, kind, block_tokens, lacks))| {
+        if let Event::Removed(removed) = &mut event {
+            removed.group = group;
+        } else if let Event::Stored(stored) = &mut event {
+            let kind = if kind < 4 {
+                kind
+            } else {
+                [0, 1, 3][group as usize]
+            };
+            (stored.group, stored.kind) = (group, Some(LaneKind::from_byte(kind)));
+            (stored.block_tokens, stored.window_tokens) = (block_tokens, 5);
+            let per_block = (block_tokens as usize / 2).max(1);
+            stored.hashes = stored
+                .hashes
+                .chunks_exact(per_block)
+                .map(|block| block[per_block - 1])
+                .collect();
+            match (lacks, stored.medium) {
+                (0, _) => drop(stored.hashes.drain(..stored.hashes.len() / 2)),
+                (1, Tier::Host) => (stored.tokens, stored.block_tokens) = (Vec::new(), 0),
+                _ => {}
+            }
+        }
+        event
+    })
+}
+
 proptest! {
+    /// I7, I8 and P3 for events of groups that no engine would send together.
+    #[test]
+    fn any_lanes_reach_the_replica_and_an_index_that_is_built_later_agrees(
+        batches in prop::collection::vec(prop::collection::vec(any_hybrid_event(), 1..6), 1..15),
+    ) {
+        let mut cache = cache();
+        let mut feed = Feed::begin(&cache);
+        for events in batches {
+            let mut successor = import(&cache, &export(&cache)).expect("a valid export");
+            let (block_tokens, changes) = (cache.block_tokens(), cache.apply(&events));
+            prop_assert_eq!(&successor.apply(&events), &changes);
+            prop_assert_eq!(export(&successor), export(&cache));
+            if block_tokens == cache.block_tokens() {
+                feed.publish(&cache, &changes);
+            } else {
+                feed = Feed::begin(&cache);
+            }
+        }
+        let mut later = Feed::begin(&cache);
+        for prompt in 0..4 {
+            prop_assert_eq!(feed.reuse(&cache, prompt), later.reuse(&cache, prompt));
+        }
+    }
+
     /// I7 and P3, with gaps, orphans, tiers, shared names and lost events.
     #[test]
     fn a_replica_equals_the_cache_and_a_successor_creates_the_same_ops(
