@@ -34,6 +34,8 @@ use crate::{indexer, picker};
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Pause between two checks whether Envoy is still there.
 const KEEP_ALIVE: Duration = Duration::from_secs(10);
+/// Bytes that a router can send before the indexer reads them. No call waits, so a larger window would only take memory.
+const ROUTER_WINDOW_BYTES: u32 = 2 << 20;
 /// Pause after a failure to accept a connection, for example because there are no free file descriptors.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
 
@@ -160,6 +162,10 @@ async fn connected(
             }
         }
     });
+    let window_bytes = match port {
+        Port::Router => ROUTER_WINDOW_BYTES,
+        Port::Clients | Port::Envoy | Port::Health => i32::MAX as u32,
+    };
     // Envoy sends all requests over few connections.
     let connection = http2::Builder::new(TokioExecutor::new())
         .timer(TokioTimer::new())
@@ -167,7 +173,7 @@ async fn connected(
         .keep_alive_interval(KEEP_ALIVE)
         // The connection's window is larger, so that a request that waits does not stop the others.
         .initial_stream_window_size(1 << 20)
-        .initial_connection_window_size(i32::MAX as u32)
+        .initial_connection_window_size(window_bytes)
         .max_concurrent_streams(None)
         .serve_connection(TokioIo::new(stream), service);
     let mut connection = pin!(connection);

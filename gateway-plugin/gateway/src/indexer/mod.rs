@@ -6,8 +6,10 @@
 //! A call names no model, so all pools are searched. The router ignores the addresses that are not
 //! among its candidates.
 //!
-//! If the state is not complete, the status is UNAVAILABLE: the router then selects a worker by load. Any other error would be returned to
+//! If the state is not complete or a limit is reached, the status is UNAVAILABLE: the router then selects a worker by load. Any other error would be returned to
 //! its client.
+
+mod upload;
 
 use std::cmp::Reverse;
 use std::collections::HashSet;
@@ -16,21 +18,21 @@ use std::future::{Ready, ready};
 use std::sync::Arc;
 
 use axum::http::{Request, Response};
-use covey::RoutingMode;
 use covey::fleet::{ModelCard, Models, Pool};
+use covey::{Client, RoutingMode};
 use covey_crdt::hash::BlockHash;
 use covey_crdt::keyspace::Keyspace;
+use http_body_util::Full;
 use hyper::body::Incoming;
 use tonic::Status;
 use tonic::body::Body;
 use tonic::server::{Grpc, UnaryService};
 use tonic_prost::ProstCodec;
 
+use self::upload::MESSAGE_BYTES_MAX;
 use crate::app::gateway::Gateway;
 
 const SERVICE: &str = "kv_indexer.v1.KVIndexer";
-/// Maximum size of a message. The router sends at most 8 MiB of hashes.
-const MESSAGE_BYTES_MAX: usize = 9 << 20;
 
 /// Hashes of a prompt.
 #[derive(Clone, PartialEq, prost::Message)]
@@ -79,13 +81,9 @@ pub(crate) async fn call(
     let path = request.uri().path();
     Ok(
         match path.strip_prefix('/').and_then(|path| path.split_once('/')) {
-            Some((SERVICE, "MatchExternalKvPrefix")) => {
-                let grpc = Grpc::new(ProstCodec::<PrefixResponse, PrefixRequest>::default());
-                { grpc }
-                    .max_decoding_message_size(MESSAGE_BYTES_MAX)
-                    .unary(Match(gateway), request)
-                    .await
-            }
+            Some((SERVICE, "MatchExternalKvPrefix")) => match_prefix(gateway, request)
+                .await
+                .unwrap_or_else(Status::into_http),
             Some((SERVICE, method)) => {
                 let reason = "the coverage comes from the KV events of the engines, so only MatchExternalKvPrefix exists";
                 Status::unimplemented(format!("{method} is not supported: {reason}")).into_http()
@@ -95,6 +93,22 @@ pub(crate) async fn call(
             }
         },
     )
+}
+
+async fn match_prefix(
+    gateway: Arc<Gateway>,
+    request: Request<Incoming>,
+) -> Result<Response<Body>, Status> {
+    let (budgets, client) = (&gateway.budgets, Client::ANONYMOUS.id);
+    let in_flight = budgets.requests.take_one(client);
+    let _in_flight = in_flight.ok_or_else(|| Status::unavailable("limits.requests is reached"))?;
+    let (head, body) = request.into_parts();
+    let body = upload::receive(body, budgets.memory.share(client)).await?;
+    let grpc = Grpc::new(ProstCodec::<PrefixResponse, PrefixRequest>::default());
+    let mut grpc = grpc.max_decoding_message_size(MESSAGE_BYTES_MAX);
+    Ok(grpc
+        .unary(Match(gateway), Request::from_parts(head, Full::new(body)))
+        .await)
 }
 
 struct Match(Arc<Gateway>);

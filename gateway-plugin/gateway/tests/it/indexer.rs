@@ -1,6 +1,7 @@
 //! The prefix index for SGLang's router. The client is created from the schema file, and the hashes are computed as SGLang's engines do.
 
 mod client;
+mod hostile;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};

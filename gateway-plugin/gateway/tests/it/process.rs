@@ -66,7 +66,15 @@ impl Process {
         )
     }
 
-    /// Does the same for a process with these arguments of `ulimit`.
+    /// Starts an indexer for the workers at these URLs.
+    pub(crate) fn indexer(urls: &[String], extra: &[&str]) -> Self {
+        let Arguments { dir, flags } = Self::arguments(urls, extra);
+        let mut command = covey(&["indexer"]);
+        command.args(&flags[1..]);
+        Self::spawn(command, dir)
+    }
+
+    /// Starts a gateway with these arguments of `ulimit`.
     pub(crate) fn limited(workers: &[&FakeWorker], extra: &[&str], limit: &str) -> Self {
         let mut command = Command::new("/bin/sh");
         let script = format!("ulimit {limit}; exec \"$0\" \"$@\"");
@@ -115,7 +123,8 @@ impl Process {
                 .to_owned()
         };
         let process = Self {
-            listen: after("clients http://"),
+            // After "clients" or "routers".
+            listen: after("s http://"),
             admin: after("admin http://"),
             banner: banner.clone(),
             child,

@@ -20,6 +20,7 @@ pub(super) struct Client {
     schema: DescriptorPool,
     sender: http2::SendRequest<tonic::body::Body>,
     origin: axum::http::Uri,
+    connection: tokio::task::AbortHandle,
 }
 
 /// Encodes and decodes nothing.
@@ -60,22 +61,24 @@ impl Decoder for Raw {
 
 impl Client {
     pub(super) async fn new(indexer: &TestGateway) -> Self {
+        Self::at(&indexer.running.listen().to_string()).await
+    }
+
+    pub(super) async fn at(address: &str) -> Self {
         let own = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/it/kv_indexer.proto");
         let file = std::env::var_os("COVEY_KV_INDEXER_PROTO").map_or(own, PathBuf::from);
         let files = protox::compile([&file], [file.parent().expect("a directory")])
             .expect("a valid schema");
-        let stream = TcpStream::connect(indexer.running.listen())
+        let stream = TcpStream::connect(address)
             .await
             .expect("the indexer listens");
         stream.set_nodelay(true).expect("a connected socket");
         let handshake = http2::handshake(TokioExecutor::new(), TokioIo::new(stream)).await;
         let (sender, connection) = handshake.expect("HTTP/2");
-        tokio::spawn(connection);
         Self {
+            connection: tokio::spawn(connection).abort_handle(),
             schema: DescriptorPool::from_file_descriptor_set(files).expect("a valid schema"),
-            origin: format!("http://{}", indexer.running.listen())
-                .parse()
-                .expect("a URI"),
+            origin: format!("http://{address}").parse().expect("a URI"),
             sender,
         }
     }
@@ -92,6 +95,27 @@ impl Client {
         grpc.unary(tonic::Request::new(request), path, Raw)
             .await
             .map(tonic::Response::into_inner)
+    }
+
+    /// Sends a lookup with any body. Returns the error that it gets.
+    pub(super) async fn send_raw(&self, body: tonic::body::Body) -> Status {
+        let uri = format!(
+            "{}kv_indexer.v1.KVIndexer/MatchExternalKvPrefix",
+            self.origin
+        );
+        let request = axum::http::Request::post(uri).header("content-type", "application/grpc");
+        let response = self
+            .sender
+            .clone()
+            .send_request(request.body(body).expect("a request"))
+            .await;
+        let status = Status::from_header_map(response.expect("answered").headers());
+        status.expect("an error")
+    }
+
+    /// Ends the connection with its unfinished calls.
+    pub(super) fn disconnect(self) {
+        self.connection.abort();
     }
 
     /// Returns the matched blocks by address, in the order of the response.
