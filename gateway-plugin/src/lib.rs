@@ -53,6 +53,7 @@
 
 mod arithmetic;
 pub mod bits;
+pub mod capture;
 mod clock;
 mod config;
 mod engine_kind;

@@ -85,7 +85,9 @@ fn main() -> ExitCode {
                     .await
                     .map(|(is_ok, text)| (u8::from(!is_ok), text))
             };
-            query("doctor", doctor, |_| String::new())
+            query("doctor", doctor, |error| {
+                json_error(args.json == Some(None), error)
+            })
         }
         Command::Explain(args) => {
             let explain = async { cli::explain::explain(&args).await.map(|text| (0, text)) };

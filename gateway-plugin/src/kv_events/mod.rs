@@ -14,8 +14,6 @@ mod msgpack;
 mod naming;
 mod source;
 pub mod subscriber;
-#[cfg(test)]
-mod tests;
 
 use bytes::TryGetError;
 

@@ -7,6 +7,7 @@
 //! | How are its KV events read? | `subscribers` |
 //! | How is the router connected to the mesh thread? | `mesh_adapter`, `peers` |
 //! | How do operators add and remove workers? | `registry` |
+//! | How is a capture of an engine recorded? | `recorder` |
 //!
 //! No task refers to [`Covey`], so dropping it ends all of them. All queues are bounded (I9).
 
@@ -16,6 +17,7 @@ mod mesh_adapter;
 mod mesh_event_log;
 mod peers;
 mod probes;
+mod recorder;
 mod registry;
 mod start_error;
 mod subscribers;
@@ -24,6 +26,7 @@ mod tests;
 
 pub use self::client::{POOL_IDLE, check_ca_bundle, http_client, is_local};
 pub use self::covey::Covey;
+pub use self::recorder::{RecordError, Recorded, Recorder};
 pub use self::registry::NOT_ALLOWED;
 pub use self::start_error::StartError;
 pub use self::subscribers::FeedShown;

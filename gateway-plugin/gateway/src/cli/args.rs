@@ -4,7 +4,9 @@ mod tools;
 
 use clap::{Parser, Subcommand};
 
-pub use self::tools::{DiffArgs, DoctorArgs, ExplainArgs, StatusArgs, WorkersArgs, WorkersCommand};
+pub use self::tools::{
+    DiffArgs, DoctorArgs, ExplainArgs, RecordArgs, StatusArgs, WorkersArgs, WorkersCommand,
+};
 use super::gateway::GatewayArgs;
 use super::indexer::IndexerArgs;
 use super::picker::PickerArgs;
@@ -33,8 +35,9 @@ pub enum Command {
     /// Compare the coverage of two gateways. Exit code 0: equal, 1: the differences have a known cause, 2: coverage is lost,
     /// 3: a gateway did not respond.
     Diff(DiffArgs),
-    /// Compare predicted with reported cached tokens of each worker, and name the cause of differences. Exit code 0: no
-    /// difference, 1: there are differences, 3: the gateway did not respond.
+    /// Compare predicted with reported cached tokens of each worker, and name the cause of differences. It can also
+    /// record a capture of one worker, and replay it. Exit code 0: no problem, 1: there are problems, 3: the gateway, the worker
+    /// or a file cannot be read.
     Doctor(DoctorArgs),
     /// Show why a request was sent to its worker. Exit code 0: shown, 3: no gateway has the request.
     Explain(ExplainArgs),

@@ -1,34 +1,56 @@
 //! `covey doctor`: prints the problems of a gateway's models and workers, with the remedies.
 
+mod capture;
+mod record;
+
 use std::fmt::Write as _;
 
 use covey::fleet::{Diagnosis, FeedState};
+use serde::Serialize;
 
+use self::capture::Replayed;
 use super::args::DoctorArgs;
 use super::client::{AdminClient, ToolError};
 use super::fleet::models;
-use crate::admin::printable::printable_report;
+use crate::admin::printable::{json_line, printable_report};
 use crate::admin::{CheckDoctor, DoctorReport, ModelDoctor, WorkerDoctor};
 
-/// Requests the report of a gateway. Returns whether nothing needs attention, and the text to print.
+/// Requests the report of a gateway, or records or replays a capture. Returns whether nothing needs attention, and the text to print.
 ///
 /// # Errors
-/// [`ToolError`] if the gateway does not reply, or if the file of `--json` cannot be written.
+/// [`ToolError`] if the gateway or the worker does not reply, or if a file cannot be read or written.
 pub async fn doctor(args: &DoctorArgs) -> Result<(bool, String), ToolError> {
+    if let Some(path) = &args.recording.record {
+        let (recorded, text) = record::record(path, &args.recording).await?;
+        return Ok((recorded.batches > 0 && recorded.has_cached_tokens, text));
+    }
+    if let Some(path) = &args.capture {
+        let replayed = Replayed::new(path, args.requests.as_deref(), args.chunk_tokens)?;
+        return Ok((replayed.is_ok(), output(args, &replayed, replayed.text())?));
+    }
     let report: DoctorReport = AdminClient::new(&args.admin, args.timeout)?
         .json("/doctor")
         .await?;
-    if let Some(path) = &args.json {
-        let json = serde_json::to_string_pretty(&report).expect("plain data serializes") + "\n";
-        let written = std::fs::write(path, json);
-        written.map_err(|error| {
-            ToolError(format!(
-                "--json: {} cannot be written: {error}",
-                path.display()
-            ))
-        })?;
+    let text = text(&printable_report(&report));
+    Ok((!report.needs_attention(), output(args, &report, text)?))
+}
+
+/// Returns what is printed, and writes the file of `--json`.
+fn output(args: &DoctorArgs, report: &impl Serialize, text: String) -> Result<String, ToolError> {
+    match &args.json {
+        None => Ok(text),
+        Some(None) => Ok(json_line(report)),
+        Some(Some(path)) => {
+            let json = serde_json::to_string_pretty(report).expect("plain data serializes") + "\n";
+            let failed = |error| {
+                ToolError(format!(
+                    "--json: {} cannot be written: {error}",
+                    path.display()
+                ))
+            };
+            std::fs::write(path, json).map(|()| text).map_err(failed)
+        }
     }
-    Ok((!report.needs_attention(), text(&printable_report(&report))))
 }
 
 fn text(report: &DoctorReport) -> String {

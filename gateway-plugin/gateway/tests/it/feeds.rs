@@ -6,6 +6,7 @@ use std::time::Duration;
 use serde_json::Value;
 use zeromq::ZmqMessage;
 
+use crate::captures::lines;
 use crate::fake::{FakeWorker, chat_json};
 use crate::gateway::{client, secret};
 use crate::process::Process;
@@ -264,16 +265,6 @@ async fn predicted_without_subscription(payloads: Vec<Vec<u8>>, prompt: Vec<u32>
 
 #[tokio::test(flavor = "multi_thread")]
 async fn recorded_events_of_hybrid_models_are_found_by_a_gateway_that_does_not_subscribe() {
-    let lines = |name: String| -> Vec<Value> {
-        let text = std::fs::read_to_string(format!(
-            "{}/../tests/captures/{name}.jsonl",
-            env!("CARGO_MANIFEST_DIR")
-        ));
-        text.expect("a capture")
-            .lines()
-            .map(|line| serde_json::from_str(line).expect("JSON"))
-            .collect()
-    };
     let payload = |event: &Value| {
         let hex = event["frames_hex"][2].as_str().expect("a payload");
         (0..hex.len())
@@ -282,24 +273,25 @@ async fn recorded_events_of_hybrid_models_are_found_by_a_gateway_that_does_not_s
             .collect()
     };
     // Full attention is group 5 of Gemma 3 and group 3 of Qwen3.5.
-    for capture in ["gemma3_bs32", "qwen35_first_hit"] {
-        let (events, requests) = (
-            lines(format!("{capture}.events")),
-            lines(format!("{capture}.requests")),
-        );
+    for (capture, extension, time, cached) in [
+        ("gemma3_bs32", "jsonl", "t0", "num_cached_tokens"),
+        ("qwen35_real", "jsonl.gz", "t", "cached"),
+    ] {
+        let [events, requests] =
+            ["events", "requests"].map(|part| lines(format!("{capture}.{part}.{extension}")));
         let hit = requests
             .iter()
-            .find(|request| request["num_cached_tokens"] != 0)
+            .find(|request| request[cached] != 0)
             .expect("a cache hit");
         let payloads = events
             .iter()
-            .filter(|event| event["t"].as_f64() < hit["t0"].as_f64())
+            .filter(|event| event["t"].as_f64() < hit[time].as_f64())
             .map(payload)
             .collect();
         let prompt = serde_json::from_value(hit["prompt_token_ids"].clone()).expect("token ids");
         assert_eq!(
             predicted_without_subscription(payloads, prompt).await,
-            hit["num_cached_tokens"].as_u64(),
+            hit[cached].as_u64(),
             "{capture}"
         );
     }

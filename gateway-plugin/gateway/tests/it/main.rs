@@ -4,6 +4,7 @@ mod access;
 mod accounting;
 mod attention;
 mod binary;
+mod captures;
 mod client;
 mod dashboard;
 mod decisions;

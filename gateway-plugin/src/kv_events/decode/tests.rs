@@ -8,8 +8,19 @@ use rmp_serde::to_vec;
 use serde_json::{Value as Json, json};
 
 use super::super::EngineCache;
-use super::super::tests::payloads;
 use super::*;
+
+/// Returns the payloads of messages that were recorded with vLLM.
+fn real_payloads() -> Vec<Vec<u8>> {
+    let payload = |line| {
+        let line: Json = serde_json::from_str(line).expect("JSON");
+        let hex = line["frames_hex"][2].as_str().expect("a payload");
+        let byte = |at| u8::from_str_radix(&hex[at..at + 2], 16).expect("a byte");
+        (0..hex.len()).step_by(2).map(byte).collect()
+    };
+    let capture = include_str!("../../../tests/captures/llama_bs32_sha256cbor.events.jsonl");
+    capture.lines().map(payload).collect()
+}
 
 fn batch(events: Json) -> Vec<u8> {
     to_vec(&json!([1.5, events, 3])).expect("plain data")
@@ -276,7 +287,7 @@ proptest::proptest! {
         cut in 0..2_000_usize,
         noise in proptest::collection::vec(0..=255_u8, 0..200),
     ) {
-        static PAYLOADS: LazyLock<Vec<Vec<u8>>> = LazyLock::new(|| payloads("llama_bs32_sha256cbor.events.jsonl"));
+        static PAYLOADS: LazyLock<Vec<Vec<u8>>> = LazyLock::new(real_payloads);
         let mut bytes = PAYLOADS[first].clone();
         for (at, byte) in flips {
             let at = at % bytes.len();

@@ -8,7 +8,9 @@ use covey_crdt::stored::StoredOp;
 pub use covey_mesh::feed::FeedHealth;
 use covey_mesh::feed::Role;
 use covey_mesh::input::MonoTime;
+use xxhash_rust::xxh3::xxh3_64;
 
+use super::super::decode::decode;
 use super::super::event::Event;
 
 /// Configuration of a subscriber.
@@ -47,6 +49,24 @@ pub struct Batch {
     pub is_damaged: bool,
     /// Size of the payload in bytes.
     pub bytes: usize,
+}
+
+impl Batch {
+    /// Decodes the payload of a message.
+    #[must_use]
+    pub fn decode(seq: u64, payload: &[u8]) -> Self {
+        let decoded = decode(payload);
+        Self {
+            seq,
+            print: xxh3_64(payload),
+            ts: decoded.ts,
+            rank: decoded.rank,
+            events: decoded.events,
+            refused: decoded.refused + decoded.unknown,
+            is_damaged: decoded.is_broken || decoded.refused > 0,
+            bytes: payload.len(),
+        }
+    }
 }
 
 /// Result of a replay.

@@ -30,7 +30,9 @@ use tokio::task::{AbortHandle, JoinSet};
 use self::describer::Describer;
 pub(super) use self::engine::Context;
 use self::engine::Engine;
+pub(super) use self::model_list::ModelList;
 use self::reporter::Reporter;
+pub(super) use self::server_info::ServerInfo;
 use crate::fleet::Worker;
 
 /// Starts the probes of new URLs and stops those of removed ones, until the task is aborted.

@@ -31,10 +31,10 @@ const CONTEXT_FIELDS: [&str; 4] = [
 
 /// The models of an engine.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(super) struct ModelList {
+pub(in crate::runtime) struct ModelList {
     /// Base models and their second names, then adapters.
-    pub(super) cards: Vec<ModelCard>,
-    pub(super) context_tokens: Option<u64>,
+    pub(in crate::runtime) cards: Vec<ModelCard>,
+    pub(in crate::runtime) context_tokens: Option<u64>,
     pub(super) engine: Option<EngineKind>,
 }
 
@@ -49,7 +49,7 @@ struct Entry<'a> {
 
 impl ModelList {
     /// Reads a response. Returns `None` if it lists no usable model.
-    pub(super) fn parse(body: &[u8]) -> Option<Self> {
+    pub(in crate::runtime) fn parse(body: &[u8]) -> Option<Self> {
         let document: Value = serde_json::from_slice(body).ok()?;
         let list = [&document["data"], &document["models"], &document]
             .into_iter()

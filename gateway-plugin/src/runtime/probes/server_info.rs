@@ -20,7 +20,7 @@ const TOPIC_BYTES_MAX: usize = 256;
 
 /// What an engine reports about its events and its cache.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(super) struct ServerInfo {
+pub(in crate::runtime) struct ServerInfo {
     /// By data-parallel rank. `None`: the rank has no endpoint that can be used.
     sources: BTreeMap<u16, Option<Source>>,
     /// Cache size of one rank, and the number of ranks.
@@ -31,7 +31,7 @@ pub(super) struct ServerInfo {
 impl ServerInfo {
     /// Reads [vLLM's response](https://github.com/vllm-project/vllm/blob/v0.32.0/vllm/entrypoints/serve/instrumentator/basic.py).
     /// Returns `None` if it has another format.
-    pub(super) fn of_vllm(body: &[u8], url: &str) -> Option<Self> {
+    pub(in crate::runtime) fn of_vllm(body: &[u8], url: &str) -> Option<Self> {
         let document: Value = serde_json::from_slice(body).ok()?;
         // Other transports, such as `ipc://`, cannot be reached from here.
         let port = |endpoint: &Value| {
@@ -64,7 +64,7 @@ impl ServerInfo {
     /// Reads SGLang's response, with the field `kv_events` of
     /// [`describe_kv_events_publisher`](https://github.com/sgl-project/sglang/blob/v0.5.23/python/sglang/srt/runtime_context.py).
     /// Returns `None` if it has another format.
-    pub(super) fn of_sglang(body: &[u8], url: &str) -> Option<Self> {
+    pub(in crate::runtime) fn of_sglang(body: &[u8], url: &str) -> Option<Self> {
         let document: Value = serde_json::from_slice(body).ok()?;
         let events = &document["kv_events"];
         let positive = |value: &Value| value.as_u64().filter(|number| *number > 0);
@@ -111,7 +111,7 @@ impl ServerInfo {
     }
 
     /// Returns the endpoints of a rank. `None` for `rank` means that requests cannot name one.
-    pub(super) fn events(&self, rank: Option<u16>) -> Option<Source> {
+    pub(in crate::runtime) fn events(&self, rank: Option<u16>) -> Option<Source> {
         match rank {
             Some(rank) => self.sources.get(&rank)?.clone(),
             // Behind an external load balancer, a server lists only its own rank, with any number.

@@ -14,11 +14,10 @@ use bytes::Bytes;
 use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
 use tokio::time::sleep;
-use xxhash_rust::xxh3::xxh3_64;
 
 use super::zmtp::ZmtpSocket;
 use crate::kv_events::subscriber::{Batch, Input, ReplayEnd};
-use crate::kv_events::{Endpoint, Source, decode};
+use crate::kv_events::{Endpoint, Source};
 
 /// Maximum number of queued messages.
 const MESSAGES_MAX: usize = 16;
@@ -147,23 +146,16 @@ async fn replay(
     }
 }
 
-/// Decodes a message. Number and payload are its last frames. A topic, an empty frame or both can precede them.
-fn read(frames: &[Bytes]) -> Option<Box<Batch>> {
+/// Returns number and payload of a message. They are its last frames. A topic, an empty frame or both can precede them.
+pub(in crate::runtime) fn numbered(frames: &[Bytes]) -> Option<(u64, &[u8])> {
     let [.., seq, payload] = frames else {
         return None;
     };
-    let seq = u64::from_be_bytes(seq[..].try_into().ok()?);
-    let decoded = decode(payload);
-    Some(Box::new(Batch {
-        seq,
-        print: xxh3_64(payload),
-        ts: decoded.ts,
-        rank: decoded.rank,
-        events: decoded.events,
-        refused: decoded.refused + decoded.unknown,
-        is_damaged: decoded.is_broken || decoded.refused > 0,
-        bytes: payload.len(),
-    }))
+    Some((u64::from_be_bytes(seq[..].try_into().ok()?), payload))
+}
+
+fn read(frames: &[Bytes]) -> Option<Box<Batch>> {
+    numbered(frames).map(|(seq, payload)| Box::new(Batch::decode(seq, payload)))
 }
 
 #[cfg(test)]

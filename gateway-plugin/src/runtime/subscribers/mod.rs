@@ -26,10 +26,12 @@ use tokio::task::JoinSet;
 
 pub(super) use self::board::FeedBoard;
 pub use self::board::FeedShown;
+pub(super) use self::connection::numbered;
 pub(super) use self::inbox::Inbox;
 use self::inbox::Target;
 pub(super) use self::subscription::Context;
 use self::subscription::Subscription;
+pub(super) use self::zmtp::ZmtpSocket;
 #[cfg(feature = "fuzzing")]
 pub use self::zmtp::read_zmtp;
 use crate::fleet::Worker;

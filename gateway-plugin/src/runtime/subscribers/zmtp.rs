@@ -43,17 +43,23 @@ const GREETING: [u8; 64] = {
 };
 
 /// A connection to a socket of an engine.
-pub(super) struct ZmtpSocket(BufReader<TcpStream>);
+pub(in crate::runtime) struct ZmtpSocket(BufReader<TcpStream>);
 
 impl ZmtpSocket {
     /// Subscribes to the topics that start with `topic`.
-    pub(super) async fn subscribe(endpoint: &Endpoint, topic: &[u8]) -> io::Result<Self> {
+    pub(in crate::runtime) async fn subscribe(
+        endpoint: &Endpoint,
+        topic: &[u8],
+    ) -> io::Result<Self> {
         // In version 3.0, a subscription is a message that starts with the byte 1.
         Self::connect(endpoint, ("SUB", "PUB"), &[&[b"\x01", topic].concat()]).await
     }
 
     /// Sends a request, which can have several responses.
-    pub(super) async fn request(endpoint: &Endpoint, frames: &[&[u8]]) -> io::Result<Self> {
+    pub(in crate::runtime) async fn request(
+        endpoint: &Endpoint,
+        frames: &[&[u8]],
+    ) -> io::Result<Self> {
         Self::connect(endpoint, ("DEALER", "ROUTER"), frames).await
     }
 
@@ -83,7 +89,7 @@ impl ZmtpSocket {
     }
 
     /// Returns the frames of the next message.
-    pub(super) async fn receive(&mut self) -> io::Result<Vec<Bytes>> {
+    pub(in crate::runtime) async fn receive(&mut self) -> io::Result<Vec<Bytes>> {
         receive(&mut self.0).await
     }
 }

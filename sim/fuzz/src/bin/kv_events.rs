@@ -12,7 +12,7 @@ use serde_json::Value;
 /// Recordings of vLLM: events as maps, with several groups, and as arrays.
 const CAPTURES: [&str; 3] = [
     include_str!("../../../../gateway-plugin/tests/captures/llama_bs32_sha256cbor.events.jsonl"),
-    include_str!("../../../../gateway-plugin/tests/captures/qwen35_first_hit.events.jsonl"),
+    include_str!("../../../../gateway-plugin/tests/captures/gemma3_bs32.events.jsonl"),
     include_str!("../../../../gateway-plugin/tests/captures/reencoded_as_vllm_0.11.0.events.jsonl"),
 ];
 /// Batches with blocks of one token, in which a mutation often hits a hash: store 1 and 2, store 3 after 2, remove 2, clear.

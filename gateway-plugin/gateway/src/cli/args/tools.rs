@@ -1,12 +1,14 @@
-//! Flags of the commands for operators. All of them request data from running gateways.
+//! Flags of the commands for operators. Most of them request data from running gateways.
 //!
 //! Not here: the gateway's own flags.
 
+use std::num::NonZeroU32;
 use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::builder::NonEmptyStringValueParser;
 use clap::{Args, Subcommand};
+use covey::kv_events::Endpoint;
 
 use crate::config::quantity::parse_duration;
 
@@ -63,9 +65,56 @@ pub struct DoctorArgs {
     /// Time limit for the response (seconds, or with a unit: ms, s, m, h).
     #[arg(long, default_value = "3s", value_parser = parse_duration, value_name = "TIME")]
     pub timeout: Duration,
-    /// Also write the report to this file, as one JSON object.
+    /// Print one JSON object instead of text. With a file, write it there and print the text.
     #[arg(long, value_name = "FILE")]
-    pub json: Option<PathBuf>,
+    pub json: Option<Option<PathBuf>>,
+    /// Replay the KV events and requests in this file, without a gateway or an engine. It can be compressed with gzip.
+    #[arg(long, help_heading = "Replay a capture", value_name = "FILE")]
+    pub capture: Option<PathBuf>,
+    /// Requests that were recorded separately from the events. Their times place them between the events.
+    #[arg(
+        long,
+        requires = "capture",
+        help_heading = "Replay a capture",
+        value_name = "FILE"
+    )]
+    pub requests: Option<PathBuf>,
+    /// Chunk size of a model with chunked local attention, which events do not contain. Default: that in the capture.
+    #[arg(
+        long,
+        requires = "capture",
+        help_heading = "Replay a capture",
+        value_name = "TOKENS"
+    )]
+    pub chunk_tokens: Option<NonZeroU32>,
+    /// The flags of a recording.
+    #[command(flatten)]
+    pub recording: RecordArgs,
+}
+
+/// Flags of `covey doctor --record`.
+#[derive(Debug, Args)]
+#[command(next_help_heading = "Record a capture")]
+pub struct RecordArgs {
+    /// Send 24 probe requests to a worker, and write them with its KV events to this new file (compressed if it ends in .gz).
+    /// The events contain the token IDs of all prompts that the engine has served.
+    #[arg(long, requires = "worker", conflicts_with_all = ["capture", "json"], value_name = "FILE")]
+    pub record: Option<PathBuf>,
+    /// The worker: its URL, or its ID in --config.
+    #[arg(long, requires = "record", value_name = "URL|ID")]
+    pub worker: Option<String>,
+    /// Configuration file of a gateway, for the endpoints of the events and the key of the workers.
+    #[arg(long, requires = "record", value_name = "FILE")]
+    pub config: Option<PathBuf>,
+    /// Endpoint of the worker's KV events. Default: that in --config, or the one that the worker reports.
+    #[arg(long, requires = "record", value_parser = Endpoint::parse, value_name = "tcp://HOST:PORT")]
+    pub events: Option<Endpoint>,
+    /// Endpoint at which the worker replays its earlier events.
+    #[arg(long, requires = "events", value_parser = Endpoint::parse, value_name = "tcp://HOST:PORT")]
+    pub replay: Option<Endpoint>,
+    /// Time after each request in which its events must arrive (seconds, or with a unit: ms, s, m, h).
+    #[arg(long, default_value = "100ms", value_parser = parse_duration, value_name = "TIME")]
+    pub pause: Duration,
 }
 
 /// Flags of `covey explain`.

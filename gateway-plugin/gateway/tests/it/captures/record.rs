@@ -1,0 +1,226 @@
+//! `covey doctor --record` with scripted engines.
+
+use std::collections::BTreeSet;
+use std::os::unix::fs::PermissionsExt as _;
+use std::sync::{Arc, Mutex};
+
+use bytes::Bytes;
+use xxhash_rust::xxh3::xxh3_64;
+use zeromq::{RouterSocket, Socket as _, SocketRecv as _, SocketSend as _, ZmqMessage};
+
+use super::*;
+use crate::engine::FakeEngine;
+use crate::fake::{FakeWorker, Recorded, Step, chat_json, reply, until};
+use crate::gateway::secret;
+use crate::publisher::Publisher;
+
+const BLOCK_TOKENS: usize = 16;
+
+/// A cache without eviction, and the payloads of all its batches.
+#[derive(Default)]
+struct Cache {
+    blocks: BTreeSet<u64>,
+    batches: Vec<Vec<u8>>,
+}
+
+impl Cache {
+    /// Stores a prompt. Returns its cached tokens.
+    fn compute(&mut self, prompt: &[u32]) -> usize {
+        let hash = |end: usize| {
+            xxh3_64(
+                &prompt[..end]
+                    .iter()
+                    .flat_map(|id| id.to_le_bytes())
+                    .collect::<Vec<_>>(),
+            )
+        };
+        let hashes: Vec<_> = (1..=prompt.len() / BLOCK_TOKENS)
+            .map(|blocks| hash(blocks * BLOCK_TOKENS))
+            .collect();
+        let known = hashes
+            .iter()
+            .take_while(|hash| self.blocks.contains(hash))
+            .count();
+        if known < hashes.len() {
+            let tokens = &prompt[known * BLOCK_TOKENS..hashes.len() * BLOCK_TOKENS];
+            let event = (
+                "BlockStored",
+                &hashes[known..],
+                hashes[..known].last(),
+                tokens,
+                BLOCK_TOKENS,
+            );
+            self.batches
+                .push(rmp_serde::to_vec(&(1.0, [event])).expect("it encodes"));
+        }
+        self.blocks.extend(hashes);
+        known.min((prompt.len() - 1) / BLOCK_TOKENS) * BLOCK_TOKENS
+    }
+
+    fn respond(&mut self, request: &Recorded) -> Vec<Step> {
+        let body = match serde_json::from_slice::<Value>(&request.body) {
+            Ok(body) => {
+                let prompt: Vec<u32> =
+                    serde_json::from_value(body["prompt"].clone()).expect("token IDs");
+                json!({"usage": {"prompt_tokens_details": {"cached_tokens": self.compute(&prompt)}}})
+            }
+            Err(_) => json!({"data": [{"id": "m", "max_model_len": 512}]}),
+        };
+        vec![reply("200 OK", "application/json", &body.to_string())]
+    }
+}
+
+/// Serves replays, and returns their endpoint. The first one loses batch 1, as those of vLLM can.
+async fn serve_replays(cache: Arc<Mutex<Cache>>) -> String {
+    let mut socket = RouterSocket::new();
+    let endpoint = socket.bind("tcp://127.0.0.1:0").await.expect("it binds");
+    tokio::spawn(async move {
+        let mut lost = Some(1);
+        loop {
+            let Ok(request) = socket.recv().await.map(ZmqMessage::into_vec) else {
+                continue;
+            };
+            let from = u64::from_be_bytes(request[2][..].try_into().expect("a number"));
+            let (batches, lost) = (
+                cache.lock().expect("not poisoned").batches.clone(),
+                lost.take(),
+            );
+            let batches = (0..)
+                .zip(batches)
+                .filter(|(seq, _)| *seq >= from && Some(*seq) != lost);
+            for (seq, payload) in batches.chain([(u64::MAX, Vec::new())]) {
+                let seq = Bytes::copy_from_slice(&seq.to_be_bytes());
+                let frames = vec![request[0].clone(), Bytes::new(), seq, payload.into()];
+                // Fails if the recorder has closed the connection.
+                let _ = socket.send(frames.try_into().expect("frames")).await;
+            }
+        }
+    });
+    endpoint.to_string()
+}
+
+fn record(file: &Path, flags: &[&str]) -> tokio::task::JoinHandle<(Option<i32>, String)> {
+    let mut all = vec![
+        format!("--record={}", file.display()),
+        "--pause=1ms".to_owned(),
+    ];
+    all.extend(flags.iter().map(|flag| (*flag).to_owned()));
+    tokio::task::spawn_blocking(move || doctor(&all.iter().map(String::as_str).collect::<Vec<_>>()))
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_recording_has_earlier_and_lost_batches_and_replays_exactly() {
+    let mut cache = Cache::default();
+    for token in 0..3 {
+        cache.compute(&[token; 40]);
+    }
+    let cache = Arc::new(Mutex::new(cache));
+    let shared = Arc::clone(&cache);
+    let worker = FakeWorker::for_all_paths(move |request| {
+        shared.lock().expect("not poisoned").respond(request)
+    })
+    .await;
+    // The subscription delivers nothing.
+    let ((_publisher, events), replays) = (
+        Publisher::bind().await,
+        serve_replays(Arc::clone(&cache)).await,
+    );
+    let (folder, key) = (tempfile::tempdir().expect("a folder"), secret());
+    let (config, file) = (
+        folder.path().join("covey.toml"),
+        folder.path().join("capture.jsonl.gz"),
+    );
+    let settings = format!(
+        "engines.api_key_file = '{}'\nworkers = [{{ id = 'w0', url = '{}', events = '{events}', replay = '{replays}' }}]",
+        key.path.display(),
+        worker.url()
+    );
+    std::fs::write(&config, settings).expect("written");
+    let flags = ["--config", config.to_str().expect("a path"), "--worker=w0"];
+    let (code, text) = record(&file, &flags).await.expect("it ends");
+    assert!(
+        code == Some(0) && text.contains("contains the token IDs of all prompts"),
+        "{text}"
+    );
+    assert_eq!(
+        file.metadata().expect("a file").permissions().mode() & 0o077,
+        0
+    );
+    assert!(
+        worker
+            .requests()
+            .iter()
+            .all(|request| request.header("authorization").is_some())
+    );
+
+    let report = check_exact(file.to_str().expect("a path"), &[], 24, &[]);
+    assert_eq!(
+        report["batches"],
+        cache.lock().expect("not poisoned").batches.len()
+    );
+    assert!(report["reported_tokens"].as_u64() > Some(5_000), "{report}");
+    let longest = lines(&file)
+        .iter()
+        .filter_map(|line| line["tokens"].as_array().map(Vec::len))
+        .max();
+    assert!(
+        (Some(450)..Some(512)).contains(&longest),
+        "the prompts fit the context: {longest:?}"
+    );
+    let (code, text) = record(&file, &flags).await.expect("it ends");
+    assert!(
+        code == Some(3) && text.contains("cannot be created"),
+        "{text}"
+    );
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_worker_names_its_endpoint_and_live_events_are_recorded() {
+    let (engine, (publisher, events)) = (FakeEngine::start("m").await, Publisher::bind().await);
+    let folder = tempfile::tempdir().expect("a folder");
+    let (file, worker) = (
+        folder.path().join("capture.jsonl"),
+        format!("--worker={}", engine.worker.url()),
+    );
+    let (code, text) = record(&file, &[&worker]).await.expect("it ends");
+    assert!(
+        code == Some(3) && text.contains("--events") && !file.exists(),
+        "{text}"
+    );
+
+    engine.state().events_port = events.rsplit(':').next().and_then(|port| port.parse().ok());
+    engine.state().response = Some(vec![Step::Await, chat_json("hi")]);
+    let recording = record(&file, &[&worker]);
+    publisher.subscribed(1).await;
+    let mut cache = Cache::default();
+    cache.compute(&[7; 40]);
+    let frames = vec![
+        Bytes::new(),
+        Bytes::copy_from_slice(&5_u64.to_be_bytes()),
+        cache.batches.remove(0).into(),
+    ];
+    publisher
+        .send(frames.try_into().expect("frames"))
+        .await
+        .expect("it sends");
+    until("the batch is written", || {
+        file.metadata().is_ok_and(|file| file.len() > 0)
+    })
+    .await;
+    engine.worker.release(24);
+    let (code, text) = recording.await.expect("it ends");
+    assert!(
+        code == Some(0) && text.contains("earlier events can be missing"),
+        "{text}"
+    );
+    let (_, report) = replay(file.to_str().expect("a path"), &[]);
+    let found = [
+        &report["requests"],
+        &report["lanes"][0]["blocks"],
+        &report["mismatches"][0]["cause"],
+    ];
+    assert_eq!(
+        found,
+        [&json!(24), &json!(2), &json!("the events are incomplete")]
+    );
+}
