@@ -35,11 +35,12 @@ impl Group {
         let (stride, window) = match meta.kind {
             // A checkpoint is a position, whatever the size of the block that contains it (hazard 8).
             LaneKind::Recurrent => (1, 1),
-            // The window includes the token that is computed next.
             LaneKind::SlidingWindow => {
+                // The window includes the token that is computed next. Only the lookup on the device leaves it out.
+                let left_out = u32::from(meta.lane.tier() == Tier::Device);
                 let blocks = meta
                     .window_tokens
-                    .saturating_sub(1)
+                    .saturating_sub(left_out)
                     .div_ceil(meta.block_tokens);
                 (meta.block_tokens / layout.unit_tokens(), blocks.max(1))
             }

@@ -107,6 +107,8 @@ pub(super) fn continued(groups: &[Group], unit: u32, prompt_tokens: u32, from: u
         let before = (1..=from / step).map(|nth| nth * step);
         Group {
             ends: group.ends.iter().copied().chain(before).collect(),
+            // `get_sliding_window_size_in_chunks` does not subtract the token that is computed next.
+            window: group.window + u32::from(group.kind == LaneKind::SlidingWindow),
             ..group.clone()
         }
     };
