@@ -14,8 +14,11 @@ use super::super::event::Stored;
 use super::super::fields::{put_count, take_bool, take_count};
 use crate::arithmetic::gcd;
 
-/// Minimum size of an exported lane: ID, flag, window and block size.
-const LANE_BYTES_MIN: usize = 2 + 4 + 4;
+/// Minimum size of an exported lane: ID, flag, window, block size and number of ends.
+const LANE_BYTES_MIN: usize = 2 + 4 + 4 + 1;
+/// Number of offloaded blocks after which the divisor of their ends is their size. After a gap, the first block can end
+/// anywhere. Taken as one large block, it would stand for the whole prefix before it.
+pub(super) const ENDS_MIN: u8 = 16;
 
 /// What the events of one lane have shown.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -24,6 +27,8 @@ struct Observed {
     window_tokens: u32,
     /// 0 until an event has shown it.
     block_tokens: u32,
+    /// Number of blocks outside the device that have shown the size, at most [`ENDS_MIN`].
+    ends: u8,
 }
 
 /// The lanes of an engine.
@@ -60,6 +65,7 @@ impl Roster {
     pub(super) fn observe_end(&mut self, lane: LaneId, tokens: u32) {
         if let Some(observed) = self.0.get_mut(&lane) {
             observed.block_tokens = gcd(observed.block_tokens, tokens);
+            observed.ends = ENDS_MIN.min(observed.ends.saturating_add((tokens > 0).into()));
         }
     }
 
@@ -112,10 +118,8 @@ impl Roster {
     /// Returns the number of device blocks in a block of a tier. Only full attention shows it, because it stores every block.
     fn blocks_per_block(&self, tier: Tier) -> Option<u32> {
         let full = self.full_attention()?;
-        let tokens = self
-            .0
-            .get(&LaneId::of(full.lane.group(), tier)?)?
-            .block_tokens;
+        let observed = self.0.get(&LaneId::of(full.lane.group(), tier)?);
+        let tokens = observed.filter(|it| it.ends >= ENDS_MIN)?.block_tokens;
         (tokens > 0 && tokens.is_multiple_of(full.block_tokens)).then(|| tokens / full.block_tokens)
     }
 
@@ -147,6 +151,7 @@ impl Roster {
             out.extend(observed.kind.map(LaneKind::to_byte));
             out.put_u32_le(observed.window_tokens);
             out.put_u32_le(observed.block_tokens);
+            out.put_u8(observed.ends);
         }
     }
 
@@ -159,6 +164,7 @@ impl Roster {
                 kind: kind.map(LaneKind::from_byte),
                 window_tokens: from.try_get_u32_le()?,
                 block_tokens: from.try_get_u32_le()?,
+                ends: from.try_get_u8()?,
             };
             let has_size = (1..=BLOCK_UNITS_MAX).contains(&observed.block_tokens);
             let is_next = roster.0.keys().next_back().is_none_or(|last| *last < lane);
