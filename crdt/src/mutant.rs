@@ -103,11 +103,11 @@ mutants! {
         "an op of a feed is applied although the previous one is missing, so the state never existed in the engine";
     FeedOpImpure, "feed-op-impure", 60,
         "P3 off: the content of a feed op depends on its publisher, so two publishers create different ops for one position";
-    LayoutNotRepaired, "layout-not-repaired", 500,
+    LayoutNotRepaired, "layout-not-repaired", 60,
         "hazard 5: the whole state of a feed lacks the layout, so a gateway that joins cannot score hybrid workers";
-    AbsentLaneAccepts, "absent-lane-accepts", 500,
+    AbsentLaneAccepts, "absent-lane-accepts", 60,
         "hazard 6: a lane without coverage counts as no constraint, so too many tokens are predicted";
-    CheckpointIsSpan, "checkpoint-is-span", 500,
+    CheckpointIsSpan, "checkpoint-is-span", 60,
         "hazard 8: a recurrent checkpoint also counts for the positions before it";
 }
 

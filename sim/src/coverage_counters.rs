@@ -148,7 +148,7 @@ const REQUIRED: &str = "
     new-replica-id-restored newer-version paused pulled queue-overflow removed-again repair-aborted-future repair-aborted-link
     repair-bootstrap repair-deferred repair-done repair-periodic repair-trimmed restored rolling-restart same-name stagger
     targets-dropped boot-id-flaps boot-id-repeated tombstone-cut vector-cut worker-removed worker-replaced worker-returned
-    writable content-requested repair-unresolved pending-burst partial-list
+    writable content-requested repair-unresolved pending-burst partial-list hit-limited-by-lane hit-in-two-tiers
 ";
 
 /// Returns the coverage counters that every batch of at least 300 seeds must contain.

@@ -14,6 +14,7 @@ use covey_crdt::mutant::Mutant;
 use covey_mesh::limits::Sizes;
 use serde::Serialize;
 
+use crate::engine::Group;
 use crate::plan::{Fault, Plan};
 use crate::swarm::without_panic_messages;
 use crate::world::{Watch, World};
@@ -115,6 +116,13 @@ fn has_conditions(mutant: Mutant, plan: &Plan) -> bool {
                     .any(|event| matches!(event.fault, Fault::Raise { .. }))
         }
         Mutant::OvertakenFeedContinues => plan.feeds.is_some() && plan.nodes > 2,
+        Mutant::LayoutNotRepaired | Mutant::AbsentLaneAccepts => {
+            plan.caches.iter().any(|cache| !cache.is_plain())
+        }
+        Mutant::CheckpointIsSpan => {
+            let mut groups = plan.caches.iter().flat_map(|cache| &cache.groups);
+            groups.any(|group| *group == Group::Recurrent)
+        }
         Mutant::HeldOpsUnbounded => sizes.held_bytes < usual.held_bytes,
         Mutant::VectorCutLocally => sizes.replica_ids < usual.replica_ids,
         Mutant::TombstonesUncut => sizes.tombstones < usual.tombstones,

@@ -4,60 +4,18 @@
 //! Not here: a clock. Upholds: equal calls give equal events. All steps have the same length, and an idle engine computes none.
 
 use std::collections::{BTreeMap, VecDeque};
+use std::sync::Arc;
 
+use covey_crdt::lane::Tier;
 use covey_mesh::input::MonoTime;
 
-use super::content::{BLOCK_TOKENS, Job};
+use super::config::{EngineConfig, MICRO};
+use super::content::{BlockContent, Job};
 use super::event::{Event, Reject};
-use super::kv::{KvBatch, KvLog, KvTruth};
+use super::kv::{self, KvBatch, KvLog, KvTruth};
+use super::offload::HostPool;
 use super::pool::BlockPool;
 use super::request::{Request, RequestId};
-
-/// Micro-tokens per token. The unit of the prefill budget, so that fractions of tokens are not lost between steps.
-const MICRO: u64 = 1_000_000;
-
-/// Configuration of an engine.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct EngineConfig {
-    /// Size of the KV cache in tokens. It has at least one block.
-    pub cache_tokens: u64,
-    /// Tokens per block, at least 1.
-    pub block_tokens: u32,
-    /// Prompt tokens that the engine computes per second, at least 1.
-    pub prefill_tokens_per_s: u32,
-    /// Length of a step in microseconds, at least 1.
-    pub decode_step_us: u64,
-    /// Maximum number of running requests, at least 1.
-    pub running_max: usize,
-    /// Maximum number of waiting requests. Further ones are rejected.
-    pub waiting_max: usize,
-    /// Seed of the hashes of blocks.
-    pub hash_seed: u64,
-}
-
-impl Default for EngineConfig {
-    fn default() -> Self {
-        Self {
-            cache_tokens: 120_000,
-            block_tokens: BLOCK_TOKENS,
-            prefill_tokens_per_s: 8_000,
-            decode_step_us: 12_000,
-            running_max: 256,
-            waiting_max: 1_024,
-            hash_seed: 0,
-        }
-    }
-}
-
-impl EngineConfig {
-    /// Returns the number of blocks.
-    #[must_use]
-    pub fn blocks(&self) -> u32 {
-        u32::try_from(self.cache_tokens / u64::from(self.block_tokens.max(1)))
-            .unwrap_or(u32::MAX - 1)
-            .max(1)
-    }
-}
 
 /// Counters and gauges, with the meaning of vLLM's metrics.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -76,8 +34,12 @@ pub struct Stats {
     pub generated_tokens: u64,
     /// Prompt tokens that were looked up in the cache. Counts only the first admission of a request.
     pub queried_tokens: u64,
-    /// Looked up tokens that were cached.
+    /// Looked up tokens that were cached on the device.
     pub hit_tokens: u64,
+    /// Prompt tokens that were looked up in host memory, because they were not on the device.
+    pub host_queried_tokens: u64,
+    /// Looked up tokens that were loaded from host memory.
+    pub host_hit_tokens: u64,
     /// Computed prompt tokens, including those of preempted requests.
     pub prefilled_tokens: u64,
     /// Number of preemptions.
@@ -102,6 +64,7 @@ struct Step {
 pub struct Engine {
     config: EngineConfig,
     pool: BlockPool,
+    host: HostPool,
     requests: BTreeMap<RequestId, Request>,
     running: Vec<RequestId>,
     waiting: VecDeque<RequestId>,
@@ -125,20 +88,26 @@ impl Engine {
             block_tokens: config.block_tokens.max(1),
             ..config
         };
+        let pool = if config.is_hybrid() {
+            BlockPool::preferring_empty(config.blocks())
+        } else {
+            BlockPool::new(config.blocks())
+        };
         Self {
-            config,
-            pool: BlockPool::new(config.blocks()),
+            pool,
+            host: HostPool::new((config.host_tokens / u64::from(config.block_tokens)) as usize),
             requests: BTreeMap::new(),
             running: Vec::new(),
             waiting: VecDeque::new(),
             step: None,
             credit: 0,
             events: VecDeque::new(),
-            kv: KvLog::new(config.hash_seed),
+            kv: KvLog::new(&config),
             batches: VecDeque::new(),
             truth_wanted: false,
             truth: None,
             stats: Stats::default(),
+            config,
         }
     }
 
@@ -146,6 +115,11 @@ impl Engine {
     #[must_use]
     pub const fn pool(&self) -> &BlockPool {
         &self.pool
+    }
+
+    /// Returns the tier, the group and the content of all cached blocks, including copies and those of the current step.
+    pub fn contents(&self) -> impl Iterator<Item = (Tier, u32, &Arc<BlockContent>)> {
+        kv::contents(&self.pool, &self.host)
     }
 
     /// Returns the counters and gauges after the last call.
@@ -180,7 +154,7 @@ impl Engine {
 
     /// Requests the content of the cache after the last batch. During a step, it is available when the step ends.
     pub fn want_truth(&mut self) {
-        self.truth = self.kv.truth(&self.pool);
+        self.truth = self.kv.truth(&self.pool, &self.host);
         self.truth_wanted = self.truth.is_none();
     }
 
@@ -189,11 +163,11 @@ impl Engine {
         self.truth.take()
     }
 
-    /// Clears the cache, like vLLM's `reset_prefix_cache`. The next batch reports it. During a step or while a block is in use, nothing
+    /// Clears the device, but not host memory, like vLLM's `reset_prefix_cache`. The next batch reports it. During a step or while a block is in use, nothing
     /// changes and the result is `false`.
     pub fn reset_cache(&mut self, now: MonoTime) -> bool {
         self.step(now);
-        self.step.is_none() && self.kv.reset(&mut self.pool)
+        self.step.is_none() && self.kv.reset(&mut self.pool, &self.host)
     }
 
     /// Adds a request to the queue. An idle engine starts a step immediately. A busy one continues its current step first.
@@ -205,20 +179,18 @@ impl Engine {
     /// If the engine has a request with this ID.
     pub fn submit(&mut self, now: MonoTime, id: RequestId, job: Job) -> Result<(), Reject> {
         self.step(now);
-        let block_tokens = self.config.block_tokens;
-        if job.blocks(block_tokens) > self.pool.size() {
-            let tokens = u64::from(job.prompt_tokens()) + u64::from(job.output_tokens());
-            return Err(Reject::TooLong {
-                tokens,
-                tokens_max: u64::from(self.pool.size()) * u64::from(block_tokens),
-            });
+        let tokens = u64::from(job.prompt_tokens()) + u64::from(job.output_tokens());
+        let tokens_max = self.config.request_tokens_max();
+        // The last generated token is never computed, so it needs no space.
+        if tokens - 1 > tokens_max {
+            return Err(Reject::TooLong { tokens, tokens_max });
         }
         if self.waiting.len() >= self.config.waiting_max {
             return Err(Reject::Busy {
                 waiting: self.waiting.len(),
             });
         }
-        let before = self.requests.insert(id, Request::new(job, block_tokens));
+        let before = self.requests.insert(id, Request::new(job, &self.config));
         assert!(before.is_none(), "request {} exists", id.0);
         self.waiting.push_back(id);
         if self.step.is_none() {
@@ -233,13 +205,13 @@ impl Engine {
         let Some(mut request) = self.requests.remove(&id) else {
             return false;
         };
-        request.release(&mut self.pool);
+        request.release(&mut self.pool, &mut self.host);
         self.running.retain(|&running| running != id);
         self.waiting.retain(|&waiting| waiting != id);
         if let Some(step) = &mut self.step {
             step.work.retain(|&(worker, _)| worker != id);
         }
-        if self.requests.is_empty() && !self.pool.has_changes() {
+        if !(self.has_work() || self.pool.has_changes() || self.host.has_changes()) {
             self.step = None;
         }
         self.stats.cancelled += 1;
@@ -248,19 +220,30 @@ impl Engine {
 
     /// Completes all steps that end at or before `now`.
     pub fn step(&mut self, now: MonoTime) {
+        self.step_observed(now, |_| {});
+    }
+
+    /// As [`step`](Self::step). `observe` receives the engine after each batch, before the next step changes the cache.
+    pub fn step_observed(&mut self, now: MonoTime, mut observe: impl FnMut(&Self)) {
         while let Some(step) = self.step.take_if(|step| step.ends <= now) {
             step.work
                 .iter()
                 .for_each(|&(id, tokens)| self.complete(id, tokens));
-            self.batches
-                .extend(self.kv.batch(step.ends, &mut self.pool));
+            if let Some(batch) = self.kv.batch(step.ends, &mut self.pool, &mut self.host) {
+                self.batches.push_back(batch);
+                observe(self);
+            }
             if self.truth_wanted {
                 self.want_truth();
             }
-            if !self.requests.is_empty() {
+            if self.has_work() {
                 self.start_step(step.ends);
             }
         }
+    }
+
+    fn has_work(&self) -> bool {
+        !self.requests.is_empty() || self.host.has_transfers()
     }
 
     fn complete(&mut self, id: RequestId, tokens: u32) {
@@ -283,7 +266,7 @@ impl Engine {
             emitted: request.emitted,
         });
         if request.emitted == request.job.output_tokens() {
-            request.release(&mut self.pool);
+            request.release(&mut self.pool, &mut self.host);
             self.requests.remove(&id);
             self.running.retain(|&running| running != id);
             self.stats.finished += 1;
@@ -293,9 +276,10 @@ impl Engine {
 
     fn start_step(&mut self, start: MonoTime) {
         let step_us = self.config.decode_step_us.max(1);
-        let credit = self.credit + u64::from(self.config.prefill_tokens_per_s.max(1)) * step_us;
+        let credit = self.credit + self.config.step_credit();
         self.credit = credit % MICRO;
         let mut budget = u32::try_from(credit / MICRO).unwrap_or(u32::MAX);
+        self.host.complete_transfers();
         let mut work = Vec::with_capacity(self.running.len());
         let preempted = self.continue_running(&mut budget, &mut work);
         if !preempted {
@@ -316,11 +300,7 @@ impl Engine {
         while let Some(&id) = self.running.get(index) {
             let request = &self.requests[&id];
             let decodes = request.decodes();
-            let tokens = if decodes {
-                1
-            } else {
-                request.missing().min(*budget)
-            };
+            let tokens = if decodes { 1 } else { request.chunk(*budget) };
             if tokens > 0 && self.grow(id, tokens) {
                 *budget -= if decodes { 0 } else { tokens };
                 self.plan(id, tokens, work);
@@ -333,21 +313,16 @@ impl Engine {
     /// Allocates the blocks for the next `tokens` tokens. If none are free, the latest requests are preempted. Returns `false` if this
     /// affects the request itself.
     fn grow(&mut self, id: RequestId, tokens: u32) -> bool {
-        let short = self.requests[&id].blocks_short(tokens);
         loop {
-            if let Some(fresh) = self.pool.acquire(&[], short) {
-                self.requests
-                    .get_mut(&id)
-                    .expect("a running request")
-                    .blocks
-                    .extend(fresh);
+            let request = self.requests.get_mut(&id).expect("a running request");
+            if request.grow(&mut self.pool, tokens) {
                 return true;
             }
             let latest = self.running.pop().expect("the request itself is running");
             self.requests
                 .get_mut(&latest)
                 .expect("a running request")
-                .release(&mut self.pool);
+                .release(&mut self.pool, &mut self.host);
             self.waiting.push_front(latest);
             self.stats.preempted += 1;
             self.events.push_back(Event::Preempted { id: latest });
@@ -363,19 +338,22 @@ impl Engine {
                 break;
             };
             let request = self.requests.get_mut(&id).expect("a waiting request");
-            if !request.admit(&mut self.pool) {
+            let Some(tokens) = request.admit(&mut self.pool, &self.host, *budget) else {
                 break;
-            }
+            };
             if !request.admitted {
                 request.admitted = true;
-                self.stats.queried_tokens += u64::from(request.job.prompt_tokens());
-                self.stats.hit_tokens += u64::from(request.computed);
-                self.events.push_back(Event::Admitted {
-                    id,
-                    cached_tokens: request.computed,
-                });
+                let (hit, prompt_tokens) = (request.hit, request.job.prompt_tokens());
+                // Blocks from another engine count like those on the device.
+                let cached_tokens = hit.tokens().max(request.computed);
+                self.stats.queried_tokens += u64::from(prompt_tokens);
+                self.stats.hit_tokens += u64::from(cached_tokens - hit.host_tokens);
+                if self.host.is_enabled() {
+                    self.stats.host_queried_tokens += u64::from(prompt_tokens - hit.device_tokens);
+                    self.stats.host_hit_tokens += u64::from(hit.host_tokens);
+                }
+                self.events.push_back(Event::Admitted { id, cached_tokens });
             }
-            let tokens = request.missing().min(*budget);
             *budget -= tokens;
             self.waiting.pop_front();
             self.running.push(id);
@@ -384,10 +362,11 @@ impl Engine {
     }
 
     fn plan(&mut self, id: RequestId, tokens: u32, work: &mut Vec<(RequestId, u32)>) {
-        self.requests
-            .get_mut(&id)
-            .expect("a running request")
-            .fill(&mut self.pool, tokens);
+        self.requests.get_mut(&id).expect("a running request").fill(
+            &mut self.pool,
+            &mut self.host,
+            tokens,
+        );
         work.push((id, tokens));
     }
 
@@ -396,7 +375,7 @@ impl Engine {
     pub(super) fn held_blocks(&self) -> Vec<Vec<super::BlockId>> {
         self.requests
             .values()
-            .map(|request| request.blocks.clone())
+            .map(|request| request.blocks().collect())
             .collect()
     }
 }

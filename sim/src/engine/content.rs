@@ -179,12 +179,6 @@ impl Job {
     pub fn chain(&self, block_tokens: u32) -> Vec<Arc<BlockContent>> {
         chain(&self.salt, &self.tokens, block_tokens)
     }
-
-    /// Returns the maximum number of blocks. The last generated token is never computed, so it needs no space.
-    #[must_use]
-    pub fn blocks(&self, block_tokens: u32) -> u32 {
-        (self.tokens.len() as u32 - 1).div_ceil(block_tokens.max(1))
-    }
 }
 
 #[cfg(test)]

@@ -13,7 +13,7 @@ pub enum Event {
     Admitted {
         /// The request.
         id: RequestId,
-        /// Cached prompt tokens: whole blocks, fewer than the prompt has.
+        /// Cached prompt tokens: whole blocks on the device, fewer than the prompt has, and those loaded from host memory.
         cached_tokens: u32,
     },
     /// A token was generated.

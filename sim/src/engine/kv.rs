@@ -3,37 +3,81 @@
 //! As in vLLM: each step that changes the cache publishes one batch, numbered from 0. Physical copies are reported, so two requests that
 //! compute the same block store it twice, and an eviction of one copy is reported although the other one remains. Only full blocks are
 //! reported. Hashes are different for each engine. Not here: encoding and sending (`worker`).
+//!
+//! A block has the same hash in all groups and tiers. The events of the device come first in a batch, then those of vLLM's [offloading
+//! connector](https://github.com/vllm-project/vllm/blob/v0.32.0/vllm/distributed/kv_transfer/kv_connector/v1/offloading/events.py).
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use covey_crdt::lane::Tier;
 use covey_mesh::input::MonoTime;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
+use super::config::EngineConfig;
 use super::content::{BlockContent, BlockKey};
+use super::group::Group;
+use super::offload::{GroupBlock, HostChange, HostPool};
 use super::pool::{BlockPool, Change};
 
-/// Successive blocks that one request filled in one step.
+/// Successive blocks that one request filled in one group and step.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct KvStored {
-    /// Hashes of the blocks.
+    /// Hashes of the blocks that the group retains. They can be fewer than the blocks, or none.
     pub hashes: Vec<u64>,
     /// Hash of the block before the first one; `None` at the start of a prompt.
     pub parent: Option<u64>,
     /// Token IDs of all blocks.
     pub tokens: Vec<u32>,
-    /// Cache salt of the prompt.
+    /// Cache salt of the prompt, if the first hash is that of its first block.
     pub salt: Option<Arc<str>>,
+    /// Number of the group.
+    pub group: u32,
+    /// Kind of the group.
+    pub kind: Group,
+}
+
+/// A block that was copied to host memory.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct KvOffloaded {
+    /// Hash of the block.
+    pub hash: u64,
+    /// Number of its group.
+    pub group: u32,
+    /// Present only in self-describing events, and only for full attention.
+    pub description: Option<KvDescription>,
+}
+
+/// The content of a block in a self-describing event. It lacks the cache salt.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct KvDescription {
+    /// Hash of the block before it; `None` at the start of a prompt.
+    pub parent: Option<u64>,
+    /// Token IDs.
+    pub tokens: Vec<u32>,
+}
+
+/// Blocks of which one copy was evicted. The device reports each block separately.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct KvRemoved {
+    /// Hashes of the blocks.
+    pub hashes: Vec<u64>,
+    /// Number of their group.
+    pub group: u32,
+    /// Memory that contained them.
+    pub tier: Tier,
 }
 
 /// An event of an engine's cache.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum KvEvent {
-    /// Blocks were stored.
+    /// Blocks were stored on the device.
     Stored(KvStored),
-    /// A copy of the block with this hash was evicted.
-    Removed(u64),
-    /// All blocks were cleared.
+    /// A block was stored in host memory.
+    Offloaded(KvOffloaded),
+    /// Blocks were evicted.
+    Removed(KvRemoved),
+    /// All blocks on the device were cleared.
     Cleared,
 }
 
@@ -51,6 +95,10 @@ pub struct KvBatch {
 /// A cached block.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct KvBlock {
+    /// Memory that contains the block.
+    pub tier: Tier,
+    /// Number of its group.
+    pub group: u32,
     /// Hash of the block.
     pub hash: u64,
     /// Hash of the block before it.
@@ -66,7 +114,7 @@ pub struct KvBlock {
 pub struct KvTruth {
     /// Number of batches, which is the number of the next one.
     pub position: u64,
-    /// Blocks in ascending order of their hashes.
+    /// Blocks in ascending order of their tiers, groups and hashes.
     pub blocks: Vec<KvBlock>,
 }
 
@@ -74,15 +122,19 @@ pub struct KvTruth {
 #[derive(Clone, Debug)]
 pub(super) struct KvLog {
     seed: u64,
+    groups: Vec<Group>,
+    is_self_describing: bool,
     next_seq: u64,
     /// Content before a reset that no batch has reported yet.
     before_reset: Option<KvTruth>,
 }
 
 impl KvLog {
-    pub(super) const fn new(seed: u64) -> Self {
+    pub(super) fn new(config: &EngineConfig) -> Self {
         Self {
-            seed,
+            seed: config.hash_seed,
+            groups: config.groups.clone(),
+            is_self_describing: config.has_self_describing_events,
             next_seq: 0,
             before_reset: None,
         }
@@ -93,12 +145,23 @@ impl KvLog {
     }
 
     /// Returns the changes since the last batch; `None` if there are none.
-    pub(super) fn batch(&mut self, at: MonoTime, pool: &mut BlockPool) -> Option<KvBatch> {
-        let events: Vec<_> = pool
+    pub(super) fn batch(
+        &mut self,
+        at: MonoTime,
+        pool: &mut BlockPool,
+        host: &mut HostPool,
+    ) -> Option<KvBatch> {
+        let mut events: Vec<_> = pool
             .take_changes()
             .iter()
             .map(|change| self.event(change))
             .collect();
+        for change in host.take_changes() {
+            match change {
+                HostChange::Stored(blocks) => events.extend(self.offloaded(blocks)),
+                HostChange::Evicted(blocks) => events.extend(self.removed_from_host(&blocks)),
+            }
+        }
         if events.is_empty() {
             return None;
         }
@@ -110,26 +173,73 @@ impl KvLog {
 
     fn event(&self, change: &Change) -> KvEvent {
         match change {
-            Change::Stored(contents) => KvEvent::Stored(KvStored {
-                hashes: contents
-                    .iter()
-                    .map(|content| self.hash(content.key))
-                    .collect(),
-                parent: contents[0].parent.map(|key| self.hash(key)),
-                tokens: contents
-                    .iter()
-                    .flat_map(|content| content.tokens.iter().copied())
-                    .collect(),
-                salt: contents[0].salt.clone(),
+            Change::Stored {
+                group,
+                filled,
+                retained,
+            } => {
+                let first = &filled[0];
+                let has_root = first.parent.is_none() && retained.first() == Some(&first.key);
+                KvEvent::Stored(KvStored {
+                    hashes: retained.iter().map(|key| self.hash(*key)).collect(),
+                    parent: first.parent.map(|key| self.hash(key)),
+                    tokens: filled
+                        .iter()
+                        .flat_map(|content| content.tokens.iter().copied())
+                        .collect(),
+                    salt: first.salt.clone().filter(|_| has_root),
+                    group: *group,
+                    kind: self.groups[*group as usize],
+                })
+            }
+            Change::Evicted(group, key) => KvEvent::Removed(KvRemoved {
+                hashes: vec![self.hash(*key)],
+                group: *group,
+                tier: Tier::Device,
             }),
-            Change::Evicted(content) => KvEvent::Removed(self.hash(content.key)),
             Change::Cleared => KvEvent::Cleared,
         }
     }
 
-    /// Clears the cache. The next batch reports it. If a block is in use, nothing changes and the result is `false`.
-    pub(super) fn reset(&mut self, pool: &mut BlockPool) -> bool {
-        let before = self.truth(pool);
+    /// Returns one event for each block of a transfer.
+    fn offloaded(&self, mut blocks: Vec<GroupBlock>) -> impl Iterator<Item = KvEvent> + '_ {
+        // vLLM iterates over a hash set, so a block can come before its parent.
+        blocks.sort_by_cached_key(|(group, content)| (self.hash(content.key), *group));
+        blocks.into_iter().map(|(group, content)| {
+            let is_described =
+                self.is_self_describing && self.groups[group as usize] == Group::Full;
+            KvEvent::Offloaded(KvOffloaded {
+                hash: self.hash(content.key),
+                group,
+                description: is_described.then(|| KvDescription {
+                    parent: content.parent.map(|key| self.hash(key)),
+                    tokens: content.tokens.to_vec(),
+                }),
+            })
+        })
+    }
+
+    /// Returns one event for each group.
+    fn removed_from_host(&self, blocks: &[GroupBlock]) -> impl Iterator<Item = KvEvent> + use<> {
+        let mut groups: BTreeMap<u32, Vec<u64>> = BTreeMap::new();
+        for (group, content) in blocks {
+            groups
+                .entry(*group)
+                .or_default()
+                .push(self.hash(content.key));
+        }
+        groups.into_iter().map(|(group, hashes)| {
+            KvEvent::Removed(KvRemoved {
+                hashes,
+                group,
+                tier: Tier::Host,
+            })
+        })
+    }
+
+    /// Clears the device. The next batch reports it. If a block is in use, nothing changes and the result is `false`.
+    pub(super) fn reset(&mut self, pool: &mut BlockPool, host: &HostPool) -> bool {
+        let before = self.truth(pool, host);
         let is_cleared = pool.clear();
         if is_cleared {
             self.before_reset = before;
@@ -138,27 +248,39 @@ impl KvLog {
     }
 
     /// Returns the content as reported by the batches; `None` while a step with changes is computed.
-    pub(super) fn truth(&self, pool: &BlockPool) -> Option<KvTruth> {
-        if self.before_reset.is_some() || pool.has_changes() {
+    pub(super) fn truth(&self, pool: &BlockPool, host: &HostPool) -> Option<KvTruth> {
+        if self.before_reset.is_some() || pool.has_changes() || host.has_changes() {
             return self.before_reset.clone();
         }
         let mut blocks = BTreeMap::new();
-        for content in pool.contents() {
-            let (hash, parent) = (
-                self.hash(content.key),
-                content.parent.map(|key| self.hash(key)),
-            );
+        for (tier, group, content) in contents(pool, host) {
+            let hash = self.hash(content.key);
             let block = || KvBlock {
+                tier,
+                group,
                 hash,
-                parent,
+                parent: content.parent.map(|key| self.hash(key)),
                 content: Arc::clone(content),
                 copies: 0,
             };
-            blocks.entry(hash).or_insert_with(block).copies += 1;
+            blocks
+                .entry((tier, group, hash))
+                .or_insert_with(block)
+                .copies += 1;
         }
         Some(KvTruth {
             position: self.next_seq,
             blocks: blocks.into_values().collect(),
         })
     }
+}
+
+/// Returns the tier, the group and the content of all blocks, including copies.
+pub(super) fn contents<'a>(
+    pool: &'a BlockPool,
+    host: &'a HostPool,
+) -> impl Iterator<Item = (Tier, u32, &'a Arc<BlockContent>)> {
+    let within = |tier| move |(group, content)| (tier, group, content);
+    let device = pool.contents().map(within(Tier::Device));
+    device.chain(host.contents().map(within(Tier::Host)))
 }

@@ -49,7 +49,7 @@ fn stored(batch: &KvBatch) -> Vec<&KvStored> {
     fn stored(event: &KvEvent) -> Option<&KvStored> {
         match event {
             KvEvent::Stored(stored) => Some(stored),
-            KvEvent::Removed(_) | KvEvent::Cleared => None,
+            KvEvent::Offloaded(_) | KvEvent::Removed(_) | KvEvent::Cleared => None,
         }
     }
     batch.events.iter().filter_map(stored).collect()
@@ -153,8 +153,8 @@ fn each_copy_is_reported_when_it_is_stored_and_evicted() {
 
 fn removed(batches: &[KvBatch]) -> Vec<u64> {
     let removed = |event: &KvEvent| match event {
-        KvEvent::Removed(hash) => Some(*hash),
-        KvEvent::Stored(_) | KvEvent::Cleared => None,
+        KvEvent::Removed(removed) => Some(removed.hashes[0]),
+        KvEvent::Stored(_) | KvEvent::Offloaded(_) | KvEvent::Cleared => None,
     };
     batches
         .iter()

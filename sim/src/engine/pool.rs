@@ -8,6 +8,7 @@ use std::collections::HashMap;
 use std::sync::Arc;
 
 use super::content::{BlockContent, BlockKey};
+use super::offload::GroupBlock;
 use super::recency::Recency;
 
 /// Number of a physical block.
@@ -17,10 +18,17 @@ pub struct BlockId(pub u32);
 /// A change of the cache. As in vLLM, each physical copy is reported, independent of other copies of the content.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Change {
-    /// A request filled these successive blocks in one step.
-    Stored(Vec<Arc<BlockContent>>),
-    /// A block was reused and lost this content.
-    Evicted(Arc<BlockContent>),
+    /// A request filled successive blocks of a group in one step.
+    Stored {
+        /// Number of the group.
+        group: u32,
+        /// Contents of all these blocks.
+        filled: Vec<Arc<BlockContent>>,
+        /// The blocks that the group retains.
+        retained: Vec<BlockKey>,
+    },
+    /// A block of this group was reused and lost this content.
+    Evicted(u32, BlockKey),
     /// All blocks were cleared.
     Cleared,
 }
@@ -28,7 +36,7 @@ pub enum Change {
 #[derive(Clone, Debug, Default)]
 struct Block {
     refs: u32,
-    content: Option<Arc<BlockContent>>,
+    content: Option<GroupBlock>,
 }
 
 /// A fixed number of blocks with their content.
@@ -37,8 +45,10 @@ pub struct BlockPool {
     blocks: Vec<Block>,
     /// Blocks without references. The oldest one is evicted first.
     free: Recency<BlockId>,
-    /// Physical copies of each content, in the order in which they were stored.
-    cached: HashMap<BlockKey, Vec<BlockId>>,
+    /// Physical copies of each content in each group, in the order in which they were stored.
+    cached: HashMap<(u32, BlockKey), Vec<BlockId>>,
+    /// Whether a released block without content is used before all others.
+    prefers_empty: bool,
     evicted: u64,
     /// Changes since the last call of `take_changes`.
     changes: Vec<Change>,
@@ -55,8 +65,19 @@ impl BlockPool {
             blocks,
             free,
             cached: HashMap::new(),
+            prefers_empty: false,
             evicted: 0,
             changes: Vec::new(),
+        }
+    }
+
+    /// Creates a pool that uses released blocks without content first, as vLLM does. This matters for hybrid models: most blocks of their
+    /// windows and states are not retained, and would push all cached blocks out.
+    #[must_use]
+    pub fn preferring_empty(blocks: u32) -> Self {
+        Self {
+            prefers_empty: true,
+            ..Self::new(blocks)
         }
     }
 
@@ -83,11 +104,13 @@ impl BlockPool {
         self.free.iter()
     }
 
-    /// Returns the content of all blocks, including copies.
-    pub fn contents(&self) -> impl Iterator<Item = &Arc<BlockContent>> {
-        self.blocks
+    /// Returns the group and the content of all blocks, including copies.
+    pub fn contents(&self) -> impl Iterator<Item = (u32, &Arc<BlockContent>)> {
+        let contents = self
+            .blocks
             .iter()
-            .filter_map(|block| block.content.as_ref())
+            .filter_map(|block| block.content.as_ref());
+        contents.map(|(group, content)| (*group, content))
     }
 
     /// Returns whether `take_changes` would return a change.
@@ -119,14 +142,10 @@ impl BlockPool {
         self.blocks[block.0 as usize].refs
     }
 
-    /// Returns the blocks of the longest cached prefix of `chain`, at most `blocks_max`.
+    /// Returns the oldest copy of a content in a group.
     #[must_use]
-    pub fn lookup(&self, chain: &[Arc<BlockContent>], blocks_max: u32) -> Vec<BlockId> {
-        chain
-            .iter()
-            .take(blocks_max as usize)
-            .map_while(|block| self.cached.get(&block.key).map(|copies| copies[0]))
-            .collect()
+    pub fn find(&self, group: u32, key: BlockKey) -> Option<BlockId> {
+        self.cached.get(&(group, key)).map(|copies| copies[0])
     }
 
     /// Adds a reference to each of `hits` and to `fresh` new blocks, for which the oldest free blocks are evicted. Returns all of them in
@@ -146,20 +165,29 @@ impl BlockPool {
         Some(taken)
     }
 
-    /// Stores the contents of referenced blocks. If a content is cached already, the block is another copy of it.
-    pub fn cache(&mut self, blocks: &[BlockId], contents: &[Arc<BlockContent>]) {
-        assert_eq!(blocks.len(), contents.len(), "each block has one content");
-        for (block, content) in blocks.iter().zip(contents) {
+    /// Stores the contents of referenced blocks of a group. A content without a block is not retained. If a content is cached already, the
+    /// block is another copy of it.
+    pub fn cache(&mut self, group: u32, blocks: &[Option<BlockId>], filled: &[Arc<BlockContent>]) {
+        assert_eq!(blocks.len(), filled.len(), "each block has one content");
+        let mut retained = Vec::new();
+        for (block, content) in blocks.iter().zip(filled) {
+            let Some(block) = *block else { continue };
             let slot = &mut self.blocks[block.0 as usize];
             assert!(
                 slot.refs > 0 && slot.content.is_none(),
                 "only a new block of a request can be filled"
             );
-            slot.content = Some(Arc::clone(content));
-            self.cached.entry(content.key).or_default().push(*block);
+            slot.content = Some((group, Arc::clone(content)));
+            let copies = self.cached.entry((group, content.key)).or_default();
+            copies.push(block);
+            retained.push(content.key);
         }
-        if !contents.is_empty() {
-            self.changes.push(Change::Stored(contents.to_vec()));
+        if !filled.is_empty() {
+            self.changes.push(Change::Stored {
+                group,
+                filled: filled.to_vec(),
+                retained,
+            });
         }
     }
 
@@ -169,7 +197,12 @@ impl BlockPool {
             let slot = &mut self.blocks[block.0 as usize];
             assert!(slot.refs > 0, "block {} was released twice", block.0);
             slot.refs -= 1;
-            if slot.refs == 0 {
+            if slot.refs > 0 {
+                continue;
+            }
+            if self.prefers_empty && slot.content.is_none() {
+                self.free.push_oldest(block);
+            } else {
                 self.free.touch(block);
             }
         }
@@ -181,17 +214,17 @@ impl BlockPool {
             .free
             .pop_oldest()
             .expect("the caller has checked the number of free blocks");
-        if let Some(content) = self.blocks[block.0 as usize].content.take() {
+        if let Some((group, content)) = self.blocks[block.0 as usize].content.take() {
             self.evicted += 1;
             let copies = self
                 .cached
-                .get_mut(&content.key)
+                .get_mut(&(group, content.key))
                 .expect("cached contents have a copy");
             copies.retain(|copy| *copy != block);
             if copies.is_empty() {
-                self.cached.remove(&content.key);
+                self.cached.remove(&(group, content.key));
             }
-            self.changes.push(Change::Evicted(content));
+            self.changes.push(Change::Evicted(group, content.key));
         }
         block
     }

@@ -8,7 +8,7 @@ use std::hash::Hash;
 pub(crate) struct Recency<T> {
     /// Number of the last use of each item.
     last: HashMap<T, u64>,
-    /// Uses by number. An entry is outdated if the item was removed or used again.
+    /// Uses, the least recent first. An entry is outdated if the item was removed or used again.
     uses: VecDeque<(u64, T)>,
     count: u64,
 }
@@ -42,6 +42,13 @@ impl<T: Copy + Eq + Hash> Recency<T> {
                 .retain(|(use_number, item)| self.last.get(item) == Some(use_number));
         }
         is_new
+    }
+
+    /// Adds an item as the least recent one.
+    pub(crate) fn push_oldest(&mut self, item: T) {
+        self.count += 1;
+        self.last.insert(item, self.count);
+        self.uses.push_front((self.count, item));
     }
 
     /// Removes an item. Returns whether it was in the set.

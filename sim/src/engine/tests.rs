@@ -164,7 +164,7 @@ fn blocks_that_two_requests_compute_have_two_copies() {
         engine
             .pool()
             .contents()
-            .filter(|content| content.key == fourth)
+            .filter(|(_, content)| content.key == fourth)
             .count(),
         2
     );
@@ -176,15 +176,15 @@ fn a_copy_remains_when_another_one_is_evicted() {
     let key = keys(&[7]);
     let first = pool.acquire(&[], 1).expect("free");
     let second = pool.acquire(&[], 1).expect("free");
-    pool.cache(&first, &key);
-    pool.cache(&second, &key);
+    cache(&mut pool, &first, &key);
+    cache(&mut pool, &second, &key);
     pool.release(&first);
     pool.release(&second);
-    assert_eq!(pool.lookup(&key, 9), first, "the oldest copy is returned");
+    assert_eq!(lookup(&pool, &key, 9), first, "the oldest copy is returned");
     let _ = pool
         .acquire(&[], 2)
         .expect("the empty block and the first copy");
-    assert_eq!(pool.lookup(&key, 9), second);
+    assert_eq!(lookup(&pool, &key, 9), second);
 }
 
 #[test]
@@ -387,6 +387,16 @@ fn op() -> impl Strategy<Value = Op> {
     prop_oneof![3 => begin, 2 => (0_usize..8).prop_map(|which| Op::End { which })]
 }
 
+fn cache(pool: &mut BlockPool, blocks: &[BlockId], contents: &[Arc<BlockContent>]) {
+    let blocks: Vec<_> = blocks.iter().copied().map(Some).collect();
+    pool.cache(0, &blocks, contents);
+}
+
+fn lookup(pool: &BlockPool, chain: &[Arc<BlockContent>], blocks_max: u32) -> Vec<BlockId> {
+    let blocks = chain.iter().take(blocks_max as usize);
+    blocks.map_while(|block| pool.find(0, block.key)).collect()
+}
+
 /// Returns a chain with one block for each number.
 fn keys(chain: &[u8]) -> Vec<Arc<BlockContent>> {
     super::chain(
@@ -409,14 +419,14 @@ proptest! {
                 Op::Begin { chain, fill } => {
                     let chain = keys(&chain);
                     let limit = u32::try_from(chain.len()).expect("short") - 1;
-                    let hits = fast.lookup(&chain, limit);
+                    let hits = lookup(&fast, &chain, limit);
                     prop_assert_eq!(&hits, &slow.lookup(&chain, limit));
                     let fresh = u32::try_from(chain.len() - hits.len()).expect("short");
                     let taken = fast.acquire(&hits, fresh);
                     prop_assert_eq!(&taken, &slow.acquire(&hits, fresh));
                     let Some(taken) = taken else { continue };
                     let filled = hits.len()..chain.len().min(fill).max(hits.len());
-                    fast.cache(&taken[filled.clone()], &chain[filled.clone()]);
+                    cache(&mut fast, &taken[filled.clone()], &chain[filled.clone()]);
                     filled.for_each(|index| slow.cache(taken[index], chain[index].key));
                     live.push(taken);
                 }
@@ -479,7 +489,7 @@ proptest! {
 }
 
 /// Checks that each block is free or has the right number of references.
-fn check_conservation(pool: &BlockPool, held: &[Vec<BlockId>]) {
+pub(super) fn check_conservation(pool: &BlockPool, held: &[Vec<BlockId>]) {
     let free: std::collections::BTreeSet<_> = pool.eviction_order().collect();
     assert_eq!(free.len(), pool.free_blocks() as usize);
     for block in (0..pool.size()).map(BlockId) {

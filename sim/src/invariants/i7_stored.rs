@@ -1,4 +1,4 @@
-//! I7: an event-fed holder equals the worker's cache at the position of the holder. The check covers the feeds in every
+//! I7: an event-fed holder equals its lane of the worker's cache at the position of the holder. The check covers the feeds in every
 //! replica and every subscriber that reports an exact state.
 //!
 //! Feeds without the complete cache can miss blocks but must not contain others. Not here: the progress of feeds
@@ -6,13 +6,12 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use covey_crdt::hash::BlockHash;
 use covey_crdt::id::WorkerId;
 use covey_crdt::replica::ExpandedFeed;
-use covey_crdt::stored::StoredKey;
+use covey_crdt::stored::{Generation, StoredKey};
 
 use super::{NodeState, Violation};
-use crate::caches::Cache;
+use crate::caches::{Cache, LaneBlock};
 
 /// State of a subscriber that reports it as exact.
 #[derive(Clone, Debug)]
@@ -23,8 +22,8 @@ pub struct ExactClaim {
     pub worker: WorkerId,
     /// Position of the state.
     pub key: StoredKey,
-    /// The blocks.
-    pub blocks: BTreeSet<BlockHash>,
+    /// The blocks of all lanes.
+    pub blocks: BTreeSet<LaneBlock>,
 }
 
 /// The caches of all engine processes, by worker.
@@ -41,17 +40,23 @@ impl<'a> EngineStates<'a> {
         self.0.get(worker).copied().unwrap_or_default()
     }
 
-    /// Returns the caches of all processes at a position. Two processes can have the same boot ID, and after a restart the
-    /// incarnation can still have the boot ID of the previous process.
-    fn at(
+    /// Returns the processes that had these blocks at a position, or at least these blocks if they are not complete. Two processes can
+    /// have the same boot ID, and after a restart the incarnation can still have the boot ID of the previous process.
+    pub(super) fn matching<'b>(
         &self,
         worker: &WorkerId,
-        position: u64,
-    ) -> impl Iterator<Item = &'a BTreeSet<BlockHash>> + use<'a> {
-        self.processes(worker)
-            .iter()
-            .filter_map(move |cache| cache.at(position))
-            .map(|held| &**held)
+        key: &StoredKey,
+        blocks: &'b BTreeSet<LaneBlock>,
+        is_complete: bool,
+    ) -> impl Iterator<Item = &'a Cache> + use<'a, 'b> {
+        let (position, has_gap) = (key.position, key.generation != Generation::default());
+        self.processes(worker).iter().filter(move |cache| {
+            // A reset completes a feed after a gap. But vLLM keeps its host memory, and no event repeats these blocks.
+            let is_lost = |block: &LaneBlock| has_gap && cache.has_outlived_reset(block, position);
+            cache.at(position).is_some_and(|held| {
+                blocks.is_subset(&held) && (!is_complete || held.difference(blocks).all(is_lost))
+            })
+        })
     }
 
     /// Describes the difference between blocks and the caches of all processes.
@@ -59,12 +64,12 @@ impl<'a> EngineStates<'a> {
         &self,
         worker: &WorkerId,
         position: u64,
-        blocks: &BTreeSet<BlockHash>,
+        blocks: &BTreeSet<LaneBlock>,
     ) -> String {
         let each = self.processes(worker).iter().enumerate().map(|(nth, cache)| match cache.at(position) {
             None => format!("process {nth} is at {}", cache.position()),
             Some(held) => {
-                let (missing, extra) = (held.difference(blocks).count(), blocks.difference(held).count());
+                let (missing, extra) = (held.difference(blocks).count(), blocks.difference(&held).count());
                 format!("compared with process {nth}, {missing} blocks are missing and {extra} are additional")
             }
         });
@@ -77,36 +82,42 @@ pub(super) fn check(node: &NodeState, engines: &EngineStates<'_>) -> Vec<Violati
     let is_wrong = |(worker, feed): &(&WorkerId, &ExpandedFeed)| {
         feed.is_last && !is_true(worker, feed, engines)
     };
-    let describe = |(worker, feed): (&WorkerId, &ExpandedFeed)| {
-        let differs = engines.differences(worker, feed.key.position, &blocks(feed));
-        let (name, key, is_complete) = (&node.name, &feed.key, feed.is_complete);
-        let what = format!(
-            "{name}: the feed of {worker} at {key:?} (complete: {is_complete}) is wrong: {differs}"
-        );
-        Violation::new("I7", what)
-    };
     node.state
         .feeds
         .iter()
         .filter(is_wrong)
-        .map(describe)
+        .map(|(worker, feed)| violation(&node.name, worker, feed, engines))
         .collect()
 }
 
-fn blocks(feed: &ExpandedFeed) -> BTreeSet<BlockHash> {
-    feed.lanes.values().flatten().copied().collect()
+/// Describes a wrong feed at the gateway `name`.
+pub(super) fn violation(
+    name: &str,
+    worker: &WorkerId,
+    feed: &ExpandedFeed,
+    engines: &EngineStates<'_>,
+) -> Violation {
+    let differs = engines.differences(worker, feed.key.position, &blocks(feed));
+    let (key, is_complete) = (&feed.key, feed.is_complete);
+    let what = format!(
+        "{name}: the feed of {worker} at {key:?} (complete: {is_complete}) is wrong: {differs}"
+    );
+    Violation::new("I7", what)
+}
+
+/// Returns the blocks of all lanes of a feed.
+pub(super) fn blocks(feed: &ExpandedFeed) -> BTreeSet<LaneBlock> {
+    let lanes = feed.lanes.iter();
+    lanes
+        .flat_map(|((_, lane), blocks)| blocks.iter().map(|block| (*lane, *block)))
+        .collect()
 }
 
 fn is_true(worker: &WorkerId, feed: &ExpandedFeed, engines: &EngineStates<'_>) -> bool {
-    let held = blocks(feed);
-    let fits = |cache: &BTreeSet<BlockHash>| {
-        if feed.is_complete {
-            held == *cache
-        } else {
-            held.is_subset(cache)
-        }
-    };
-    engines.at(worker, feed.key.position).any(fits)
+    engines
+        .matching(worker, &feed.key, &blocks(feed), feed.is_complete)
+        .next()
+        .is_some()
 }
 
 /// Checks the subscribers that report an exact state.
@@ -114,8 +125,9 @@ fn is_true(worker: &WorkerId, feed: &ExpandedFeed, engines: &EngineStates<'_>) -
 pub fn check_claims(claims: &[ExactClaim], engines: &EngineStates<'_>) -> Vec<Violation> {
     let is_true = |claim: &ExactClaim| {
         engines
-            .at(&claim.worker, claim.key.position)
-            .any(|held| *held == claim.blocks)
+            .matching(&claim.worker, &claim.key, &claim.blocks, true)
+            .next()
+            .is_some()
     };
     let wrong = claims.iter().filter(|claim| !is_true(claim));
     wrong
@@ -132,19 +144,17 @@ pub fn check_claims(claims: &[ExactClaim], engines: &EngineStates<'_>) -> Vec<Vi
 
 #[cfg(test)]
 mod tests {
-    use std::sync::Arc;
-
+    use covey_crdt::hash::BlockHash;
     use covey_crdt::id::{BootId, Incarnation};
     use covey_crdt::lane::LaneId;
-    use covey_crdt::stored::Generation;
 
     use super::*;
     use crate::caches::keyspace;
     use crate::invariants::fixture;
-    use crate::plan::Random;
+    use crate::plan::{CachePlan, Random};
 
     fn engine() -> Cache {
-        let mut cache = Cache::new(0, 1, 30, 100);
+        let mut cache = Cache::new(0, 1, &CachePlan::default(), 30, 100);
         let mut random = Random::new(5, "engine");
         (0..8).for_each(|_| drop(cache.step(&mut random)));
         cache
@@ -153,7 +163,7 @@ mod tests {
     fn node(
         position: u64,
         is_complete: bool,
-        blocks: impl Iterator<Item = BlockHash>,
+        blocks: impl Iterator<Item = LaneBlock>,
     ) -> NodeState {
         let mut node = fixture::with_coverage().state("gw-0");
         let boot_id = BootId::new("boot").expect("a valid boot ID");
@@ -166,7 +176,10 @@ mod tests {
             position,
             part: 0,
         };
-        let lanes = BTreeMap::from([((keyspace(), LaneId::PLAIN), blocks.collect())]);
+        let mut lanes: BTreeMap<_, BTreeSet<_>> = BTreeMap::new();
+        for (lane, block) in blocks {
+            lanes.entry((keyspace(), lane)).or_default().insert(block);
+        }
         node.state.feeds.insert(
             fixture::worker(0),
             ExpandedFeed {
@@ -185,7 +198,7 @@ mod tests {
         let cache = engine();
         let processes = [cache.clone()];
         let engines = EngineStates::new([(fixture::worker(0), &processes[..])].into_iter());
-        let held = Arc::clone(cache.at(8).expect("the last state"));
+        let held = cache.at(8).expect("the last state");
         let find = |node: NodeState| check(&node, &engines).len();
         assert_eq!(find(node(8, true, held.iter().copied())), 0);
         assert_eq!(
@@ -199,10 +212,16 @@ mod tests {
             "a block is missing"
         );
         assert_eq!(
-            find(node(8, false, held.iter().copied().chain([BlockHash(1)]))),
+            find(node(
+                8,
+                false,
+                held.iter().copied().chain([(LaneId::PLAIN, BlockHash(1))])
+            )),
             1,
             "an additional block"
         );
+        let moved = held.iter().map(|(_, block)| (LaneId(1), *block));
+        assert_eq!(find(node(8, false, moved)), 1, "blocks in another lane");
         assert_eq!(
             find(node(9, true, held.iter().copied())),
             1,
@@ -217,7 +236,7 @@ mod tests {
             key: key.clone(),
             blocks,
         };
-        assert_eq!(check_claims(&[claim((*held).clone())], &engines), []);
+        assert_eq!(check_claims(&[claim(held.clone())], &engines), []);
         assert_eq!(check_claims(&[claim(BTreeSet::new())], &engines).len(), 1);
     }
 }

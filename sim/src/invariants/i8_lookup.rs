@@ -1,7 +1,7 @@
 //! I8: a lookup in the read index equals a brute-force result for the same state. Every simulated node feeds the gateway's
 //! own read index. The check looks up random chains in it and in the expanded replica.
 //!
-//! Not here: concurrent readers (tests of the index).
+//! Not here: the rules of hybrid engines (`i8_reuse`), concurrent readers (tests of the index).
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -16,7 +16,9 @@ use covey_crdt::lane::LaneId;
 use covey_crdt::replica::Expanded;
 use covey_mesh::input::{Load, PendingHashes};
 
-use super::{PeerPending, Violation};
+use super::{EngineStates, IndexedFeed, PeerPending, Violation, i8_reuse};
+use crate::caches::Prompt;
+use crate::engine::Hit;
 
 /// A chain to look up.
 pub type Query = (Arc<Keyspace>, Vec<BlockHash>);
@@ -76,6 +78,21 @@ impl ReadIndex {
     pub fn check_pending(&mut self, name: &str, pending: &PeerPending) -> Option<Violation> {
         let _retry = self.writer.publish();
         pending.check_index(name, &self.index.load(), &self.workers)
+    }
+
+    /// Publishes the index and compares its predictions for a worker with the hits of its engine. Returns these hits.
+    ///
+    /// # Errors
+    /// If the feed or a prediction is wrong.
+    pub fn check_reuse(
+        &mut self,
+        indexed: IndexedFeed<'_>,
+        engines: &EngineStates<'_>,
+        prompts: &[Prompt],
+    ) -> Result<Vec<Hit>, Violation> {
+        let _retry = self.writer.publish();
+        let number = self.workers.find(indexed.worker).map(|cell| cell.no());
+        i8_reuse::check((&self.index.load(), number), indexed, engines, prompts)
     }
 
     fn count_change(&mut self) {
@@ -192,6 +209,8 @@ fn brute_force(
         let set = state
             .feeds
             .get(worker)
+            // One lane says nothing about a worker that has several.
+            .filter(|feed| feed.layout.is_none())
             .and_then(|feed| feed.lanes.get(&(Arc::clone(keyspace), LaneId::PLAIN)));
         let stored = chain
             .iter()

@@ -16,6 +16,7 @@ mod i5_no_return;
 mod i6_no_phantom;
 mod i7_stored;
 mod i8_lookup;
+mod i8_reuse;
 mod i9_bounded;
 mod i9_pending;
 
@@ -33,6 +34,7 @@ pub use i1_equal_vectors_equal_state::are_equal;
 pub use i4_never_regress::HighWater;
 pub use i7_stored::{EngineStates, ExactClaim, check_claims};
 pub use i8_lookup::{Loads, Query, ReadIndex};
+pub use i8_reuse::IndexedFeed;
 pub use i9_bounded::{Bounds, check_node as check_bounds, check_turn};
 pub use i9_pending::{OwnPending, PENDING_NUMBERS, PeerPending, pending_hash};
 pub use i12_status::{PeerTruth, ReplicaMoment, StatusTruth, check as check_status};

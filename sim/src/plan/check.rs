@@ -9,6 +9,7 @@ use std::fmt;
 use serde_json::Value;
 
 use super::{Defect, Plan};
+use crate::engine::Group;
 use crate::invariants::PENDING_NUMBERS;
 
 /// Longest fault phase in virtual milliseconds: 31 days.
@@ -68,6 +69,24 @@ impl Plan {
             within("feeds.kept", feeds.kept, 0, 100_000)?;
             within("feeds.delay_ms", feeds.delay_ms, 0, 10_000)?;
             within("feeds.jitter_ms", feeds.jitter_ms, 0, 10_000)?;
+        }
+        for cache in &self.caches {
+            let groups = cache.groups.len() as u64;
+            within(
+                "caches.groups",
+                groups,
+                1,
+                covey_crdt::limits::LANES_MAX as u64,
+            )?;
+            // Only the events of full attention contain the positions of their blocks.
+            let full = cache.groups.iter().filter(|group| **group == Group::Full);
+            within(
+                "caches.groups that are full",
+                full.count() as u64,
+                1,
+                groups,
+            )?;
+            within("caches.host_blocks", cache.host_blocks, 0, 100_000)?;
         }
         within("hash_bits", u64::from(self.hash_bits), 1, 64)?;
         within(

@@ -94,6 +94,7 @@ impl Plan {
             events: Vec::new(),
             links: LinkPlan::default(),
             feeds: None,
+            caches: Vec::new(),
             turn_blocks: 0,
             end_us: None,
         }

@@ -14,6 +14,8 @@ mod random;
 use covey_mesh::limits::Sizes;
 use serde::{Deserialize, Serialize};
 
+use crate::engine::Group;
+
 pub use check::InvalidPlan;
 pub use fault::{Cut, Event, Fault};
 pub use links::{LinkPlan, NetworkPlan, SendQueuePlan};
@@ -134,6 +136,10 @@ pub struct Plan {
     /// Engine events; `None` if the gateways read none.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub feeds: Option<FeedPlan>,
+    /// Kinds of the engines' caches, for plans with events. Workers take them round robin, and an engine takes the next one when it
+    /// restarts. If empty, all caches are plain.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub caches: Vec<CachePlan>,
     /// Blocks that each turn adds to a conversation; 0 for chains of random length.
     #[serde(default)]
     pub turn_blocks: u64,
@@ -170,6 +176,38 @@ pub struct FeedPlan {
     /// Probability that a replay request has no reply.
     #[serde(default)]
     pub replay_lost: f64,
+}
+
+/// Attention groups and the host tier of an engine.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct CachePlan {
+    /// The groups in the order of their numbers.
+    pub groups: Vec<Group>,
+    /// Blocks that fit into host memory; 0 if the engine does not offload.
+    #[serde(default)]
+    pub host_blocks: u64,
+    /// Whether events of the host tier contain tokens.
+    #[serde(default)]
+    pub has_self_describing_events: bool,
+}
+
+impl CachePlan {
+    /// Returns whether the engine has only one lane, with full attention.
+    #[must_use]
+    pub fn is_plain(&self) -> bool {
+        self.groups == [Group::Full] && self.host_blocks == 0
+    }
+}
+
+impl Default for CachePlan {
+    fn default() -> Self {
+        Self {
+            groups: vec![Group::Full],
+            host_blocks: 0,
+            has_self_describing_events: false,
+        }
+    }
 }
 
 impl Plan {

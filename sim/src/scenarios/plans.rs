@@ -282,6 +282,7 @@ fn base(load: Load, faults_ms: u64, events: Vec<Event>) -> Plan {
             ..LinkPlan::default()
         },
         feeds: None,
+        caches: Vec::new(),
         turn_blocks: 16,
         end_us: None,
     }

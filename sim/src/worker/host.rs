@@ -64,7 +64,7 @@ impl Host {
     pub(super) fn new(config: EngineConfig) -> (Arc<Self>, Orders) {
         let (sender, orders) = mpsc::unbounded_channel();
         let state = HostState {
-            engine: new_engine(config),
+            engine: new_engine(&config),
             started_unix_s: unix_s(),
             clock_back_s: 0.0,
             next_id: 0,
@@ -126,7 +126,7 @@ impl Host {
                 is_cleared
             }
             Fault::Restart { clock_back_s } => {
-                state.restart(self.config, clock_back_s);
+                state.restart(&self.config, clock_back_s);
                 true
             }
         }
@@ -206,7 +206,7 @@ impl Host {
 }
 
 impl HostState {
-    fn restart(&mut self, config: EngineConfig, clock_back_s: f64) {
+    fn restart(&mut self, config: &EngineConfig, clock_back_s: f64) {
         self.engine = new_engine(config);
         self.clock_back_s = clock_back_s;
         self.started_unix_s = unix_s() - clock_back_s;
@@ -250,10 +250,10 @@ impl HostState {
 }
 
 /// Creates an engine with a random seed for its hashes.
-fn new_engine(config: EngineConfig) -> Engine {
+fn new_engine(config: &EngineConfig) -> Engine {
     Engine::new(EngineConfig {
         hash_seed: RandomState::new().hash_one(0),
-        ..config
+        ..config.clone()
     })
 }
 

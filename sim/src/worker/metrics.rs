@@ -2,13 +2,14 @@
 
 use std::fmt::Write as _;
 
+use super::models::Models;
 use super::ranks::Ranks;
-use crate::engine::Stats;
+use crate::engine::{EngineConfig, Stats};
 
 /// Name, type, help text and value.
 type Metric = (&'static str, &'static str, &'static str, fn(&Stats) -> f64);
 
-const METRICS: [Metric; 11] = [
+const METRICS: [Metric; 13] = [
     (
         "vllm:num_requests_running",
         "gauge",
@@ -58,6 +59,18 @@ const METRICS: [Metric; 11] = [
         |stats| stats.hit_tokens as f64,
     ),
     (
+        "vllm:external_prefix_cache_queries_total",
+        "counter",
+        "Prompt tokens that were looked up in host memory.",
+        |stats| stats.host_queried_tokens as f64,
+    ),
+    (
+        "vllm:external_prefix_cache_hits_total",
+        "counter",
+        "Prompt tokens that were loaded from host memory.",
+        |stats| stats.host_hit_tokens as f64,
+    ),
+    (
         "vllm:request_success_total",
         "counter",
         "Completed requests.",
@@ -78,8 +91,9 @@ const METRICS: [Metric; 11] = [
 ];
 
 /// Returns the page.
-pub(super) fn render(ranks: &Ranks, model: &str, is_awake: bool) -> String {
-    let model = model
+pub(super) fn render(ranks: &Ranks, models: &Models, is_awake: bool) -> String {
+    let model = models
+        .base
         .replace('\\', r"\\")
         .replace('"', r#"\""#)
         .replace('\n', r"\n");
@@ -107,11 +121,15 @@ pub(super) fn render(ranks: &Ranks, model: &str, is_awake: bool) -> String {
         }
     }
     text.push_str("# HELP vllm:cache_config_info Size of the KV cache.\n# TYPE vllm:cache_config_info gauge\n");
-    let block_tokens = ranks.first().config().block_tokens;
+    let config = ranks.first().config();
+    let (block_tokens, size) = (
+        config.block_tokens,
+        size_label(config, models.context_tokens),
+    );
     for (rank, stats) in stats.iter().enumerate() {
         let _ = writeln!(
             text,
-            r#"vllm:cache_config_info{{block_size="{block_tokens}",cache_dtype="auto",enable_prefix_caching="True",engine="{rank}",num_gpu_blocks="{}"}} 1.0"#,
+            r#"vllm:cache_config_info{{block_size="{block_tokens}",cache_dtype="auto",enable_prefix_caching="True",engine="{rank}",{size}num_gpu_blocks="{}"}} 1.0"#,
             stats.blocks
         );
     }
@@ -122,4 +140,16 @@ pub(super) fn render(ranks: &Ranks, model: &str, is_awake: bool) -> String {
         "# HELP {name} Start of the process in Unix time.\n# TYPE {name} gauge\n{name} {started_unix_s:.3}"
     );
     text
+}
+
+/// Returns the label with the tokens that fit into the cache of a hybrid model, if all requests have the context length. See
+/// `get_kv_cache_capacity` in <https://github.com/vllm-project/vllm/blob/v0.32.0/vllm/v1/core/kv_cache_utils.py>.
+fn size_label(config: &EngineConfig, context_tokens: u64) -> String {
+    if !config.is_hybrid() {
+        return String::new();
+    }
+    let requests =
+        f64::from(config.blocks()) / config.request_blocks_max(context_tokens).max(1) as f64;
+    let tokens = (requests * context_tokens as f64) as u64;
+    format!(r#"kv_cache_size_tokens="{tokens}","#)
 }

@@ -13,6 +13,7 @@
 //! probabilities, several choices.
 
 mod answer;
+mod cache_args;
 mod completion;
 mod control;
 mod error;
@@ -51,6 +52,7 @@ use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::{oneshot, watch};
 
 use crate::engine::{EngineConfig, Job, KvBlock};
+pub use cache_args::CacheArgs;
 use completion::Completion;
 use error::ApiError;
 pub(crate) use host::History;
@@ -91,7 +93,7 @@ pub struct WorkerArgs {
     /// Size of the KV cache in tokens
     #[arg(long, default_value_t = 120_000, value_parser = clap::value_parser!(u64).range(16..=1 << 32))]
     pub cache_tokens: u64,
-    /// Context length: the most tokens of a prompt and its response. Default: the size of the cache
+    /// Context length: the most tokens of a prompt and its response. Default: the most that fit into the cache
     #[arg(long, value_name = "TOKENS")]
     pub max_model_len: Option<u64>,
     /// Tokens per block of the KV cache
@@ -122,6 +124,9 @@ pub struct WorkerArgs {
     /// Exit when standard input is closed, so that the worker stops with its parent process
     #[arg(long)]
     pub exit_with_stdin: bool,
+    /// Attention groups and the host tier.
+    #[command(flatten)]
+    pub cache: CacheArgs,
     /// KV events.
     #[command(flatten)]
     pub kv: KvArgs,
@@ -152,7 +157,7 @@ impl Worker {
     /// Binds all addresses.
     ///
     /// # Errors
-    /// If an address cannot be used or the tokenizer cannot be loaded.
+    /// If an address cannot be used, the groups are invalid or the tokenizer cannot be loaded.
     pub async fn bind(args: &WorkerArgs) -> io::Result<Self> {
         let listener = TcpListener::bind(args.listen).await?;
         let tokenizer = Tokenize::load(args.tokenizer.as_deref()).map_err(io::Error::other)?;
@@ -162,7 +167,7 @@ impl Worker {
             prefill_tokens_per_s: args.prefill_tokens_per_s,
             decode_step_us: args.decode_step_ms * 1_000,
             running_max: args.running_max as usize,
-            ..EngineConfig::default()
+            ..args.cache.engine().map_err(io::Error::other)?
         };
         let mut bound = args
             .kv
@@ -172,18 +177,18 @@ impl Worker {
             .into_iter();
         let (mut hosts, mut publishers) = (Vec::new(), Vec::new());
         for _ in 0..args.data_parallel_size {
-            let (host, orders) = Host::new(engine);
+            let (host, orders) = Host::new(engine.clone());
             hosts.push(host);
             publishers.extend(bound.next().map(|publisher| (publisher, orders)));
         }
-        let cache_tokens = u64::from(engine.blocks()) * u64::from(engine.block_tokens);
+        let context_tokens = args.max_model_len.unwrap_or(engine.request_tokens_max());
         let sources = publishers
             .iter()
             .enumerate()
             .map(|(rank, (publisher, _))| (rank.to_string(), publisher.source()));
         let transfers = Transfers::new(args.disaggregation_mode, listener.local_addr()?);
         let server = Server {
-            models: Models::new(&args.model, args.max_model_len.unwrap_or(cache_tokens)),
+            models: Models::new(&args.model, context_tokens),
             event_sources: sources.collect(),
             is_awake: watch::Sender::new(true),
             id: args.id.clone(),
@@ -435,11 +440,7 @@ async fn event_sources(State(server): State<Arc<Server>>) -> Json<Value> {
 }
 
 async fn scrape(State(server): State<Arc<Server>>) -> Response {
-    let text = metrics::render(
-        &server.ranks,
-        &server.models.base,
-        *server.is_awake.borrow(),
-    );
+    let text = metrics::render(&server.ranks, &server.models, *server.is_awake.borrow());
     (
         [(CONTENT_TYPE, "text/plain; version=0.0.4; charset=utf-8")],
         text,
@@ -453,7 +454,12 @@ async fn truth(
 ) -> Result<Response, ApiError> {
     let host = &server.ranks.all()[server.ranks.named(&headers)?.unwrap_or_default()];
     let (truth, started_unix_s) = host.truth().await;
-    let block = |block: &KvBlock| json!({"hash": block.hash, "parent": block.parent, "tokens": block.content.tokens, "copies": block.copies});
+    let block = |block: &KvBlock| {
+        json!({
+            "hash": block.hash, "parent": block.parent, "tokens": block.content.tokens, "copies": block.copies,
+            "group": block.group, "medium": payload::medium(block.tier),
+        })
+    };
     let body = json!({
         "position": truth.position,
         // Positions with equal tokens belong to the same engine process.

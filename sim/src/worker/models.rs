@@ -16,7 +16,7 @@ use super::error::ApiError;
 /// The names that a worker serves.
 pub(super) struct Models {
     pub(super) base: String,
-    context_tokens: u64,
+    pub(super) context_tokens: u64,
     adapters: Mutex<BTreeSet<String>>,
 }
 

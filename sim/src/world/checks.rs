@@ -31,6 +31,7 @@ impl World {
             return;
         }
         self.check_equal_vectors();
+        self.check_repaired();
         if self.is_recovering {
             self.check_recovery();
         }
@@ -93,6 +94,7 @@ impl World {
             ));
         }
         self.check_nodes(&[nth]);
+        self.check_predictions(nth);
         self.check_reports(nth);
     }
 
@@ -113,6 +115,8 @@ impl World {
         }
         if self.watch.checks > Checks::Digests {
             self.check_nodes(&different);
+            // Equal replicas can have different indexes.
+            (0..self.slots.len()).for_each(|nth| self.check_predictions(nth));
         }
     }
 

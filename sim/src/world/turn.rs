@@ -187,6 +187,7 @@ impl World {
         };
         match event {
             MeshEvent::TargetsDropped { .. } => self.oracle.dropped_targets(node),
+            MeshEvent::RepairDone { .. } => self.mark_repaired(nth),
             MeshEvent::VectorCut { .. } => self.oracle.cut_vector(node),
             MeshEvent::DigestMismatch { peer }
                 if self.oracle.is_exact() && self.differs(node, *peer) =>

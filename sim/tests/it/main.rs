@@ -9,6 +9,7 @@ mod docs;
 mod events;
 mod fleet;
 mod gateway;
+mod hybrid;
 mod kv_events;
 mod lockstep;
 mod mixed_fleet;

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use covey_sim::bench::client::{Chat, Client, Failure};
-use covey_sim::worker::{KvArgs, Worker, WorkerArgs};
+use covey_sim::worker::{CacheArgs, KvArgs, Worker, WorkerArgs};
 use covey_sim::workload::{Message, Shape, Workload, WorkloadConfig};
 use serde_json::{Value, json};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -43,6 +43,7 @@ impl Served {
             disaggregation_mode: None,
             exit_with_stdin: false,
             block_tokens: 16,
+            cache: CacheArgs::default(),
             kv: KvArgs::default(),
         };
         change(&mut args);

@@ -1,9 +1,10 @@
-//! Draws faults of workers: restarts, tokens, removals, deployments, capacities, resets, labels, engine events, lists, pending
-//! prompts.
+//! Draws faults of workers: restarts, tokens, removals, deployments, capacities, resets, labels, engine events, kinds of
+//! caches, lists, pending prompts.
 
 use covey_mesh::limits::PENDING_HASHES_PER_WORKER_MAX;
 
-use crate::plan::{Fault, FeedPlan, Plan};
+use crate::engine::Group;
+use crate::plan::{CachePlan, Fault, FeedPlan, Plan, Random};
 
 /// Runs with more workers or a longer fault phase have no engine events, because they would take too long.
 const FEED_WORKERS_MAX: usize = 12;
@@ -68,6 +69,10 @@ impl Plan {
             (feeds.replay_cut, feeds.replay_lost) = (0.3, 0.2);
         }
         self.feeds = Some(feeds);
+        if let Some(mut random) = self.random_if("caches", 0.6) {
+            let kinds = random.between(1, 3);
+            self.caches = (0..kinds).map(|_| draw_cache(&mut random)).collect();
+        }
         if let Some(mut random) = self.random_if("subscriptions", 0.5) {
             for _ in 0..random.between(1, 6) {
                 let (at_ms, node) = (self.moment(&mut random), random.index(self.nodes));
@@ -169,5 +174,31 @@ impl Plan {
             let worker = random.index(self.workers);
             self.event(at_ms, Fault::Reset { node, worker });
         }
+    }
+}
+
+/// Draws up to four groups in any order. At least one has full attention, as in the models that gateways score by events.
+fn draw_cache(random: &mut Random) -> CachePlan {
+    let mut groups = vec![Group::Full];
+    for _ in 0..random.below(4) {
+        groups.push(match random.below(8) {
+            0 => Group::Full,
+            1..=3 => Group::Recurrent,
+            // With blocks of 4 tokens, these windows need 1 to 4 blocks.
+            _ => Group::Sliding {
+                window_tokens: random.between(2, 16) as u32,
+            },
+        });
+    }
+    random.shuffle(&mut groups);
+    let has_host = random.chance(0.5);
+    CachePlan {
+        groups,
+        host_blocks: if has_host {
+            random.magnitude(8, 160)
+        } else {
+            0
+        },
+        has_self_describing_events: has_host && random.chance(0.5),
     }
 }

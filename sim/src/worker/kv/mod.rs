@@ -108,4 +108,6 @@ fn next_port(address: &str) -> Result<String, String> {
 }
 
 #[cfg(test)]
+mod capture_tests;
+#[cfg(test)]
 mod tests;

@@ -2,12 +2,14 @@
 //!
 //! Not here: sequence numbers (`publisher`), decoding (`covey::kv_events`).
 
+use covey_crdt::lane::Tier;
 use rmp::encode::{self, ByteBuf};
 
-use crate::engine::KvEvent;
+use crate::engine::{Group, KvEvent, KvOffloaded, KvStored};
 
 /// The error type of writes to memory has no values.
 const INFALLIBLE: &str = "writing to memory cannot fail";
+const FULL_ATTENTION: &str = "full_attention";
 
 /// Encodes a batch of rank 0 with the time 0.
 pub(crate) fn vllm(block_tokens: u32, events: &[KvEvent]) -> Vec<u8> {
@@ -27,52 +29,97 @@ pub(super) fn encode(unix_s: f64, rank: u32, block_tokens: u32, events: &[KvEven
     out.0.into_vec()
 }
 
+/// Returns vLLM's name of a tier.
+pub(in crate::worker) const fn medium(tier: Tier) -> &'static str {
+    match tier {
+        Tier::Device => "GPU",
+        Tier::Host => "CPU",
+        Tier::Storage => "STORAGE",
+    }
+}
+
 /// MessagePack with the shortest form of each number, as written by msgspec.
 struct Out(ByteBuf);
 
 impl Out {
     fn event(&mut self, event: &KvEvent, block_tokens: u32) {
         match event {
-            KvEvent::Stored(stored) => {
-                self.map(11);
-                self.key("type").text("BlockStored");
-                self.key("block_hashes").numbers(&stored.hashes);
-                self.key("parent_block_hash").number_or_nil(stored.parent);
-                self.key("token_ids").numbers(&stored.tokens);
-                self.key("block_size").number(u64::from(block_tokens));
-                self.key("lora_id").nil();
-                self.key("medium").text("GPU");
-                self.key("lora_name").nil();
-                self.key("extra_keys").array(stored.hashes.len());
-                for nth in 0..stored.hashes.len() {
-                    // Only the first block of a prompt contains the salt.
-                    match stored
-                        .salt
-                        .as_deref()
-                        .filter(|_| nth == 0 && stored.parent.is_none())
-                    {
-                        Some(salt) => {
-                            self.array(1);
-                            self.text(salt);
-                        }
-                        None => self.nil(),
-                    }
-                }
-                self.key("group_idx").number(0);
-                self.key("kv_cache_spec_kind").text("full_attention");
-            }
-            KvEvent::Removed(hash) => {
+            KvEvent::Stored(stored) => self.stored(stored, block_tokens),
+            KvEvent::Offloaded(offloaded) => self.offloaded(offloaded, block_tokens),
+            KvEvent::Removed(removed) => {
                 self.map(4);
                 self.key("type").text("BlockRemoved");
-                self.key("block_hashes").numbers(&[*hash]);
-                self.key("medium").text("GPU");
-                self.key("group_idx").number(0);
+                self.key("block_hashes").numbers(&removed.hashes);
+                self.key("medium").text(medium(removed.tier));
+                self.key("group_idx").number(u64::from(removed.group));
             }
             KvEvent::Cleared => {
                 self.map(1);
                 self.key("type").text("AllBlocksCleared");
             }
         }
+    }
+
+    fn stored(&mut self, stored: &KvStored, block_tokens: u32) {
+        let (kind, window_tokens) = match stored.kind {
+            Group::Full => (FULL_ATTENTION, None),
+            Group::Sliding { window_tokens } => ("sliding_window", Some(window_tokens)),
+            Group::Recurrent => ("mamba", None),
+        };
+        let has_hashes = !stored.hashes.is_empty();
+        self.map(10 + u32::from(has_hashes) + u32::from(window_tokens.is_some()));
+        self.blocks(&stored.hashes, stored.parent, &stored.tokens);
+        self.place(block_tokens, Tier::Device);
+        if has_hashes {
+            self.key("extra_keys").array(stored.hashes.len());
+        }
+        for nth in 0..stored.hashes.len() {
+            // Only the first block of a prompt contains the salt.
+            let is_root = nth == 0 && stored.parent.is_none();
+            match stored.salt.as_deref().filter(|_| is_root) {
+                Some(salt) => {
+                    self.array(1);
+                    self.text(salt);
+                }
+                None => self.nil(),
+            }
+        }
+        self.key("group_idx").number(u64::from(stored.group));
+        self.key("kv_cache_spec_kind").text(kind);
+        if let Some(tokens) = window_tokens {
+            self.key("kv_cache_spec_sliding_window")
+                .number(u64::from(tokens));
+        }
+    }
+
+    fn offloaded(&mut self, offloaded: &KvOffloaded, block_tokens: u32) {
+        let (parent, tokens, block_tokens) = match &offloaded.description {
+            Some(description) => (description.parent, &description.tokens[..], block_tokens),
+            None => (None, &[][..], 0),
+        };
+        self.map(9 + u32::from(offloaded.description.is_some()));
+        self.blocks(&[offloaded.hash], parent, tokens);
+        self.place(block_tokens, Tier::Host);
+        self.key("group_idx").number(u64::from(offloaded.group));
+        if offloaded.description.is_some() {
+            self.key("kv_cache_spec_kind").text(FULL_ATTENTION);
+        }
+    }
+
+    /// Writes the first four fields of a store.
+    fn blocks(&mut self, hashes: &[u64], parent: Option<u64>, tokens: &[u32]) {
+        self.key("type").text("BlockStored");
+        self.key("block_hashes").numbers(hashes);
+        self.key("parent_block_hash").number_or_nil(parent);
+        self.key("token_ids").numbers(tokens);
+    }
+
+    /// Writes the next four fields of a store.
+    fn place(&mut self, block_tokens: u32, tier: Tier) {
+        self.key("block_size").number(u64::from(block_tokens));
+        self.key("lora_id").nil();
+        self.key("medium").text(medium(tier));
+        self.key("lora_name").nil();
     }
 
     fn array(&mut self, items: usize) {

@@ -4,16 +4,16 @@ use std::collections::BTreeMap;
 
 use covey::kv_events::{Decoded, Event, ExtraKey, Medium, decode};
 use covey_crdt::hash::BlockHash;
-use covey_crdt::lane::Tier;
+use covey_crdt::lane::{LaneKind, Tier};
 use covey_mesh::input::MonoTime;
 use proptest::prelude::*;
 use proptest::strategy::ValueTree as _;
-use serde_json::Value;
 
 use super::*;
 use crate::bench::events::Reader;
 use crate::engine::{
-    Engine, EngineConfig, Job, KvBatch, KvBlock, KvEvent, KvStored, KvTruth, RequestId,
+    Engine, EngineConfig, Group, Job, KvBatch, KvBlock, KvEvent, KvRemoved, KvStored, KvTruth,
+    RequestId,
 };
 
 const BLOCK: u32 = 2;
@@ -39,6 +39,16 @@ fn salted(parent: Option<u64>) -> KvEvent {
         parent,
         tokens,
         salt: Some("tenant".into()),
+        group: 0,
+        kind: Group::Full,
+    })
+}
+
+fn removal(hashes: Vec<u64>) -> KvEvent {
+    KvEvent::Removed(KvRemoved {
+        hashes,
+        group: 0,
+        tier: Tier::Device,
     })
 }
 
@@ -47,7 +57,7 @@ fn events_are_decoded_as_they_were_encoded() {
     let decoded = checked(decode(&encode(&[
         salted(None),
         salted(Some(5)),
-        KvEvent::Removed(9),
+        removal(vec![9]),
         KvEvent::Cleared,
     ])));
     let [
@@ -62,13 +72,8 @@ fn events_are_decoded_as_they_were_encoded() {
     assert_eq!(first.hashes, [u64::MAX - 1, 7]);
     assert_eq!(first.tokens, [1, 2, 300, 70_000]);
     assert_eq!(
-        (
-            first.block_tokens,
-            first.group,
-            first.kind == Some(covey_crdt::lane::LaneKind::Full),
-            first.medium
-        ),
-        (BLOCK, 0, true, Medium::Device)
+        (first.block_tokens, first.group, first.kind, first.medium),
+        (BLOCK, 0, Some(LaneKind::Full), Medium::Device)
     );
     assert_eq!(
         (first.parent, &first.extra[..]),
@@ -88,18 +93,8 @@ fn events_are_decoded_as_they_were_encoded() {
 /// Decodes frames of vLLM and encodes the events again.
 #[test]
 fn batches_are_encoded_like_those_of_vllm() {
-    let path = concat!(
-        env!("CARGO_MANIFEST_DIR"),
-        "/../gateway-plugin/tests/captures/llama_bs32_sha256cbor.events.jsonl"
-    );
-    let capture = std::fs::read_to_string(path).expect("a capture in the repository");
     let mut kinds = BTreeMap::new();
-    for line in capture.lines() {
-        let line: Value = serde_json::from_str(line).expect("JSON lines");
-        let hex = line["frames_hex"][2].as_str().expect("a payload");
-        let payload: Vec<_> = (0..hex.len() / 2)
-            .map(|nth| u8::from_str_radix(&hex[2 * nth..2 * nth + 2], 16).expect("hex"))
-            .collect();
+    for payload in capture_tests::payloads("llama_bs32_sha256cbor.events.jsonl") {
         let decoded = decode(&payload);
         let Some(events) = decoded.events.iter().map(model).collect::<Option<Vec<_>>>() else {
             continue;
@@ -110,11 +105,7 @@ fn batches_are_encoded_like_those_of_vllm() {
                 .or_insert(0_usize) += 1;
         }
         let rank = decoded.rank.expect("vLLM sends the rank");
-        assert_eq!(
-            payload::encode(decoded.ts, rank, 32, &events),
-            payload,
-            "{line}"
-        );
+        assert_eq!(payload::encode(decoded.ts, rank, 32, &events), payload);
     }
     assert!(
         kinds.len() == 3 && kinds.values().sum::<usize>() > 20,
@@ -122,8 +113,7 @@ fn batches_are_encoded_like_those_of_vllm() {
     );
 }
 
-/// Returns the event of the model. `None` for salted blocks, because the decoder returns only a digest of the salt, and for removals of
-/// several blocks.
+/// Returns the event of the model. `None` for salted blocks, because the decoder returns only a digest of the salt.
 fn model(event: &Event) -> Option<KvEvent> {
     match event {
         Event::Stored(stored) => stored.extra.is_empty().then(|| {
@@ -133,11 +123,11 @@ fn model(event: &Event) -> Option<KvEvent> {
                 parent: stored.parent,
                 tokens,
                 salt: None,
+                group: 0,
+                kind: Group::Full,
             })
         }),
-        Event::Removed(removed) => {
-            (removed.hashes.len() == 1).then(|| KvEvent::Removed(removed.hashes[0]))
-        }
+        Event::Removed(removed) => Some(removal(removed.hashes.clone())),
         Event::Cleared => Some(KvEvent::Cleared),
         Event::Unknown => None,
     }

@@ -11,7 +11,7 @@ use super::super::World;
 use super::super::event::Event;
 use super::Signal;
 use crate::caches::Cache;
-use crate::plan::Random;
+use crate::plan::{CachePlan, Random};
 
 fn batch(seq: u64, process: u64, events: &[KvEvent]) -> Box<Batch> {
     let print = xxhash_rust::xxh3::xxh3_64_with_seed(&seq.to_le_bytes(), process);
@@ -72,9 +72,12 @@ impl World {
         feeds.batches_us.remove(&id);
         let processes = feeds.processes.entry(id).or_default();
         let seed = (worker as u64 + 1) << 32 | boot_id << 16 | processes.len() as u64;
+        let kind = (worker + processes.len()).checked_rem(self.plan.caches.len());
+        let kind = kind.map_or_else(CachePlan::default, |nth| self.plan.caches[nth].clone());
         processes.push(Cache::new(
             boot_id,
             seed,
+            &kind,
             feeds.plan.copies as usize,
             feeds.plan.kept as usize,
         ));

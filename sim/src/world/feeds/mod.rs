@@ -8,10 +8,11 @@
 
 mod commands;
 mod engines;
+mod predictions;
 mod progress;
 mod subscribers;
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use covey::kv_events::subscriber::{Batch, ReplayEnd, Subscriber};
 use covey_crdt::change::FeedView;
@@ -88,6 +89,8 @@ pub(super) struct Feeds {
     /// Subscribers by worker and gateway.
     subscribers: BTreeMap<usize, BTreeMap<usize, SimSubscriber>>,
     tasks: VecDeque<(usize, Task)>,
+    /// Gateways that have completed a repair since the last check.
+    repaired: BTreeSet<usize>,
     connections: u64,
     engine_steps: Random,
     delivery: Random,
@@ -102,6 +105,7 @@ impl Feeds {
             batches_us: BTreeMap::new(),
             subscribers: BTreeMap::new(),
             tasks: VecDeque::new(),
+            repaired: BTreeSet::new(),
             connections: 0,
             engine_steps: Random::new(seed, "engine steps"),
             delivery: Random::new(seed, "event delivery"),

@@ -28,7 +28,7 @@ impl World {
                 .cache()
                 .contents()
                 .iter()
-                .flat_map(|net| net.added_blocks())
+                .flat_map(|net| net.added_blocks().map(|block| (net.lane, block)))
                 .collect();
             let name = self.slots[*node].name.to_string();
             Some(ExactClaim {
@@ -97,7 +97,10 @@ impl World {
                 }
                 let sets = feed.into_iter().flat_map(|feed| feed.lanes());
                 if !sets
-                    .flat_map(|(_, set)| set.blocks(node.replica().chains()))
+                    .flat_map(|((_, lane), set)| {
+                        set.blocks(node.replica().chains())
+                            .map(|block| (*lane, block))
+                    })
                     .all(|block| held.contains(&block))
                 {
                     return format!(
