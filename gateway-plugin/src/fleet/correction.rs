@@ -1,76 +1,154 @@
-//! [`Correction`]: lowers the predictions for a worker that keeps reporting far fewer cached tokens.
+//! [`Correction`]: lowers the estimates for a worker to the share that its reports have confirmed.
 //!
-//! It is local to this gateway. Reports never remove replicated coverage, because a client can cause them.
+//! Without KV events, estimates are too high for many reasons: the groups of a hybrid model share one cache, engines
+//! keep windows and recurrent states only at some positions, blocks are large, or the weights were replaced. The reports
+//! show their sum, so one factor corrects all of them.
+//!
+//! It is local to this gateway. Upholds I14: a client can cause misses, so reports never remove replicated coverage, and
+//! each client is corrected by the reports of its own group of clients.
 
-use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
+use std::collections::VecDeque;
+use std::sync::atomic::{AtomicBool, AtomicU8, Ordering};
 
-/// Number of far too high predictions in a row from which predictions are lowered. Single ones result from evictions.
-const MISSES_MIN: u32 = 3;
-/// Smallest error that counts, in tokens, if the blocks of the engine are not larger. Text is compared in blocks, too.
-const ERROR_TOKENS_MIN: u64 = 64;
+use parking_lot::Mutex;
+use xxhash_rust::xxh3::xxh3_64_with_seed;
 
-/// The factor for the predictions of one worker.
-#[derive(Clone, Copy, Debug, PartialEq)]
+/// Number of reports from which the factor is computed. With more, it follows too slowly when a cache becomes full.
+const WINDOW: usize = 8;
+/// Number of reports before the first correction.
+const REPORTS_MIN: usize = 3;
+/// Smallest estimate that counts, in tokens, if the blocks of the engine are not larger. Rounding can explain the loss
+/// of a smaller one.
+const ESTIMATE_TOKENS_MIN: u64 = 64;
+/// Largest error that is not corrected. The size of a token differs that much between texts.
+const TOLERANCE_PERCENT: u8 = 3;
+/// Number of groups into which clients are hashed, differently for each worker, as in stochastic fair queuing. It bounds
+/// the memory, and the reports that a gateway with many clients needs.
+const GROUPS: usize = 16;
+/// Part of the estimates of a whole window from which a worker counts as having lost its cache.
+const LOST_PERCENT_MIN: u8 = 90;
+
+/// The factor for the estimates of one client at one worker.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Correction {
-    /// Reported tokens for each predicted one, 0 to 1.
-    pub factor: f64,
-    /// Whether the worker has ever reported a cached token. If not, the factor does not affect routing: SGLang without
-    /// `--enable-cache-report` reports 0 in the responses API although its cache works.
-    pub is_certain: bool,
+    /// Part of the estimated tokens that the worker has not confirmed.
+    pub lowered_percent: u8,
+    /// Whether its recent reports show that it has lost its cache. Only then does the correction affect routing.
+    pub is_lost: bool,
 }
 
-impl Default for Correction {
-    fn default() -> Self {
-        Self {
-            factor: 1.0,
-            is_certain: false,
+impl Correction {
+    /// Returns the part of `tokens` that the worker is expected to report.
+    pub(crate) fn expected(self, tokens: u64) -> u64 {
+        tokens - tokens.saturating_mul(self.lowered_percent.into()) / 100
+    }
+
+    /// Returns the part of `tokens` that counts in the score. The factor is a mean of hits and misses, but a request that
+    /// leaves its holder misses for certain. So a holder keeps its score while it has hits.
+    pub(crate) fn scored(self, tokens: u64) -> u64 {
+        if self.is_lost {
+            self.expected(tokens)
+        } else {
+            tokens
         }
     }
 }
 
-/// The recent far too high predictions of one worker. If two threads update it, an update may be lost.
-#[derive(Debug, Default)]
-pub(crate) struct Misses {
-    in_a_row: AtomicU32,
-    /// Mean of their reported tokens for each predicted one, as the bits of an `f32`.
-    ratio: AtomicU32,
+/// Estimated and reported cached tokens of one request.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Comparison {
+    /// Before the correction.
+    pub(crate) estimated_tokens: u64,
+    pub(crate) reported_tokens: u64,
+}
+
+/// The recent reports of one worker.
+#[derive(Debug)]
+pub(crate) struct Corrections {
+    seed: u64,
+    windows: Mutex<[VecDeque<Comparison>; GROUPS]>,
+    /// The results of each window, so that decisions need no lock.
+    lowered_percents: [AtomicU8; GROUPS],
+    are_lost: [AtomicBool; GROUPS],
+    /// SGLang without `--enable-cache-report` reports 0 in the responses API although its cache works.
     has_reported_a_hit: AtomicBool,
 }
 
-impl Misses {
-    pub(crate) fn correction(&self) -> Correction {
-        let ratio = f64::from(f32::from_bits(self.ratio.load(Ordering::Relaxed)));
-        let applies = self.in_a_row.load(Ordering::Relaxed) >= MISSES_MIN;
-        Correction {
-            factor: if applies { ratio } else { 1.0 },
-            is_certain: self.has_reported_a_hit.load(Ordering::Relaxed),
+impl Corrections {
+    /// Creates them without reports. `seed` must differ between workers.
+    pub(crate) fn new(seed: u64) -> Self {
+        Self {
+            seed,
+            windows: Mutex::default(),
+            lowered_percents: Default::default(),
+            are_lost: Default::default(),
+            has_reported_a_hit: AtomicBool::new(false),
         }
     }
 
-    /// Records a prediction without the correction, and the report. `block_tokens` is the engine's block size, or 0.
-    pub(crate) fn record(&self, claimed_tokens: u64, reported_tokens: u64, block_tokens: u32) {
-        if reported_tokens > 0 {
+    pub(crate) fn of(&self, client: u64) -> Correction {
+        let group = self.group(client);
+        Correction {
+            lowered_percent: self.lowered_percents[group].load(Ordering::Relaxed),
+            is_lost: self.are_lost[group].load(Ordering::Relaxed),
+        }
+    }
+
+    /// Returns the part of the recent estimates of all clients that was not reported.
+    pub(crate) fn lowered_percent(&self) -> u8 {
+        lowered_percent(self.windows.lock().iter().flatten())
+    }
+
+    /// Records a report. `block_tokens` is the engine's block size, or 0.
+    pub(crate) fn record(&self, client: u64, comparison: Comparison, block_tokens: u32) {
+        if comparison.reported_tokens > 0 {
             self.has_reported_a_hit.store(true, Ordering::Relaxed);
         }
-        let error_min = ERROR_TOKENS_MIN.max(block_tokens.into());
-        if claimed_tokens <= error_min {
+        if comparison.estimated_tokens <= ESTIMATE_TOKENS_MIN.max(block_tokens.into()) {
             return;
         }
-        if reported_tokens.saturating_mul(2) >= claimed_tokens {
-            return self.in_a_row.store(0, Ordering::Relaxed);
+        let (group, mut windows) = (self.group(client), self.windows.lock());
+        let window = &mut windows[group];
+        if window.len() == WINDOW {
+            window.pop_front();
         }
-        if claimed_tokens - reported_tokens > error_min {
-            let count = (self.in_a_row.load(Ordering::Relaxed) + 1).min(MISSES_MIN);
-            let old = f32::from_bits(self.ratio.load(Ordering::Relaxed));
-            let new = reported_tokens as f32 / claimed_tokens as f32;
-            let mean = old + (new - old) / count as f32;
-            self.ratio.store(mean.to_bits(), Ordering::Relaxed);
-            self.in_a_row.store(count, Ordering::Relaxed);
+        window.push_back(comparison);
+        let percent = lowered_percent(window.iter());
+        let is_lost = percent >= LOST_PERCENT_MIN
+            && window.len() == WINDOW
+            && self.has_reported_a_hit.load(Ordering::Relaxed);
+        self.lowered_percents[group].store(percent, Ordering::Relaxed);
+        self.are_lost[group].store(is_lost, Ordering::Relaxed);
+    }
+
+    /// Forgets the reports, because the engine has restarted.
+    pub(crate) fn forget(&self) {
+        let mut windows = self.windows.lock();
+        *windows = Default::default();
+        for (percent, is_lost) in self.lowered_percents.iter().zip(&self.are_lost) {
+            percent.store(0, Ordering::Relaxed);
+            is_lost.store(false, Ordering::Relaxed);
         }
     }
 
-    /// Forgets the misses, because the engine has restarted.
-    pub(crate) fn forget(&self) {
-        self.in_a_row.store(0, Ordering::Relaxed);
+    fn group(&self, client: u64) -> usize {
+        xxh3_64_with_seed(&client.to_le_bytes(), self.seed) as usize % GROUPS
+    }
+}
+
+/// Returns the part of the estimated tokens that was not reported. Long prompts weigh more, as they do in the load.
+fn lowered_percent<'a>(comparisons: impl Iterator<Item = &'a Comparison>) -> u8 {
+    let (mut count, mut estimated, mut reported) = (0, 0.0, 0.0);
+    for comparison in comparisons {
+        count += 1;
+        estimated += comparison.estimated_tokens as f64;
+        reported += comparison.reported_tokens as f64;
+    }
+    // The conversion turns a negative result into 0.
+    let percent = (100.0 * (1.0 - reported / estimated)).round() as u8;
+    if count >= REPORTS_MIN && percent > TOLERANCE_PERCENT {
+        percent
+    } else {
+        0
     }
 }

@@ -50,6 +50,7 @@ use parking_lot::Mutex;
 use tracing::{info, warn};
 
 pub use self::check_results::{CheckResult, CheckState};
+pub(crate) use self::correction::Comparison;
 pub use self::correction::Correction;
 pub use self::description::{Description, ModelCard};
 pub use self::detector::{Detector, Diagnosis, FeedState, Mismatch, Observation};

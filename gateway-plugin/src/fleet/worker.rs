@@ -11,7 +11,7 @@ use covey_mesh::input::Load;
 use parking_lot::{Mutex, MutexGuard};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
-use super::correction::{Correction, Misses};
+use super::correction::Corrections;
 use super::description::Description;
 use super::detector::Detector;
 use super::ejection::Ejection;
@@ -50,7 +50,7 @@ pub struct Worker {
     pub(crate) ejection: Ejection,
     pub(crate) load: WorkerLoad,
     pub(crate) feed_lag: FeedLag,
-    pub(crate) misses: Misses,
+    pub(crate) corrections: Corrections,
     /// Counter of its last incarnation, and the time until which pending prompts can be those of the previous one.
     incarnation: AtomicU64,
     restarted_until_us: AtomicU64,
@@ -78,8 +78,9 @@ struct Reported {
 
 impl Worker {
     pub(super) fn new(id: WorkerId, no: WorkerNo) -> Self {
+        let id_hash = xxh3_64_with_seed(id.name().as_bytes(), u64::from(id.rank()));
         Self {
-            id_hash: xxh3_64_with_seed(id.name().as_bytes(), u64::from(id.rank())),
+            id_hash,
             spec: ArcSwap::from_pointee(WorkerSpec::new(id.clone())),
             id,
             no,
@@ -90,7 +91,7 @@ impl Worker {
             ejection: Ejection::default(),
             load: WorkerLoad::default(),
             feed_lag: FeedLag::default(),
-            misses: Misses::default(),
+            corrections: Corrections::new(id_hash),
             incarnation: AtomicU64::new(0),
             restarted_until_us: AtomicU64::new(0),
             reported: Mutex::default(),
@@ -168,10 +169,10 @@ impl Worker {
         self.detector.lock()
     }
 
-    /// Returns the factor by which this gateway lowers its predictions.
+    /// Returns how far this gateway lowers its estimates, as a mean of all clients.
     #[must_use]
-    pub fn correction(&self) -> Correction {
-        self.misses.correction()
+    pub fn lowered_percent(&self) -> u8 {
+        self.corrections.lowered_percent()
     }
 
     /// Returns whether its KV events have kept up with the prompts that it has computed.
@@ -232,7 +233,7 @@ impl Worker {
                 ..Reported::default()
             };
             *self.detector.lock() = Detector::default();
-            self.misses.forget();
+            self.corrections.forget();
         }
     }
 
@@ -304,7 +305,7 @@ impl Worker {
         if before.is_some() && !is_same_engine {
             // Observations of the previous process do not apply to this one.
             self.detector().forget();
-            self.misses.forget();
+            self.corrections.forget();
         }
         before.and_then(|before| before.block_tokens) != report.block_tokens
     }

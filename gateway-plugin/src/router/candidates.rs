@@ -178,7 +178,7 @@ impl Workers for Candidates<'_> {
         Trust {
             events_overrule: self.check == Some(CheckState::Passed)
                 && has_exact_feed(worker, self.model.pool(), self.reading),
-            correction: worker.correction(),
+            correction: worker.corrections.of(self.needs.client),
         }
     }
 

@@ -81,7 +81,9 @@ pub struct Prediction {
     pub settled_tokens: u64,
     /// By all three sources.
     pub claimed_tokens: u64,
-    /// The result: `claimed_tokens`, lowered if the worker keeps reporting far fewer.
+    /// The part of `claimed_tokens` that reports do not correct, because it comes from events.
+    pub known_tokens: u64,
+    /// The result: `claimed_tokens`, lowered if the worker has reported fewer than earlier estimates.
     pub tokens: u64,
     /// The number in the score: the result without the cost of loading it from other tiers. It exceeds the result if the reason for ignoring coverage can be an error.
     pub scored_tokens: u64,

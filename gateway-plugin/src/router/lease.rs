@@ -14,7 +14,7 @@ use super::decision::Decision;
 use super::pending::{AFTER_ABORT_US, AFTER_PLACEMENT_US, PendingId, Table};
 use super::placement::Placement;
 use super::self_checks::SelfCheck;
-use crate::fleet::{ALL_CLIENTS, Observation, Pool, Worker};
+use crate::fleet::{ALL_CLIENTS, Comparison, Observation, Pool, Worker};
 use crate::request::{Answer, Request, RequestKey, Work};
 use crate::response::{Output, Usage};
 use crate::worker_spec::Role;
@@ -401,6 +401,7 @@ impl Lease {
             kind: prompt.kind,
         };
         self.router.predictions.record(&self.worker, observation);
+        reported_tokens.inspect(|reported| self.correct(predicted_tokens, *reported));
         if let Some(reported) = reported_tokens.filter(|_| self.had_exact_events) {
             // The last blocks of the previous response can be in transit, and pending prompts have no events yet.
             let expected = cached.stored.tokens.max(cached.pending_tokens);
@@ -411,6 +412,18 @@ impl Lease {
                 .checks
                 .reported(self.pool.name(), prompt.kind, is_excess);
         }
+    }
+
+    /// Corrects later estimates by a report. Tokens that events have shown are no estimate.
+    fn correct(&self, predicted_tokens: u64, reported_tokens: u64) {
+        let known_tokens = self.decision.prediction.known_tokens;
+        let comparison = Comparison {
+            estimated_tokens: predicted_tokens.saturating_sub(known_tokens),
+            reported_tokens: reported_tokens.saturating_sub(known_tokens),
+        };
+        let block_tokens = self.worker.reported_block_tokens().unwrap_or_default();
+        let corrections = &self.worker.corrections;
+        corrections.record(self.request.client.id, comparison, block_tokens);
     }
 
     /// Starts the self-check, if the feed of the worker lacked the last full block of the prompt.

@@ -38,15 +38,10 @@ pub struct Predictions {
 impl Predictions {
     /// Records the usage that a worker reported.
     pub(super) fn record(&self, worker: &Worker, observation: Observation) {
-        if let Some(reported) = observation.reported_tokens {
-            let (predicted, block_tokens) =
-                (observation.predicted_tokens, worker.reported_block_tokens());
-            worker
-                .misses
-                .record(predicted, reported, block_tokens.unwrap_or_default());
-            if !observation.is_estimate {
-                self.count(predicted, reported);
-            }
+        if let Some(reported) = observation.reported_tokens
+            && !observation.is_estimate
+        {
+            self.count(observation.predicted_tokens, reported);
         }
         let change = worker.detector().observe(observation);
         log_change(worker, change);

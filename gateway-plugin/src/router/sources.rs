@@ -179,18 +179,20 @@ impl<'a> Sources<'a> {
         // If another worker has more by its events, the tokens are right that far, and this one has evicted them.
         let is_evicted = stored < self.stored.deepest().0;
         let doubted = claimed.max(if is_evicted { 0 } else { placed });
-        let tokens = share(claimed, trust.correction.factor);
+        // Reports correct only what events do not show.
+        let known = if events_overrule {
+            claimed
+        } else {
+            stored.min(claimed)
+        };
+        let estimated = claimed - known;
         // Loading from other tiers is work, too. Unproven events must not lower what placements promise (I13).
         let saved = match (is_pending, events_overrule) {
             (true, _) => claimed,
             (false, true) => reuse.saved_tokens,
             (false, false) => reuse.saved_tokens.max(placed),
         };
-        let believed = if trust.correction.is_certain {
-            tokens
-        } else {
-            claimed
-        };
+        let believed = known + trust.correction.scored(estimated);
         Prediction {
             placed_tokens: placed,
             pending_tokens: pending,
@@ -199,7 +201,8 @@ impl<'a> Sources<'a> {
             is_estimate: is_text && (is_pending || !events_overrule),
             settled_tokens: settled.min(claimed),
             claimed_tokens: claimed,
-            tokens,
+            known_tokens: known,
+            tokens: known + trust.correction.expected(estimated),
             scored_tokens: believed.min(saved).max(share(doubted, DOUBTED_SHARE)),
         }
     }

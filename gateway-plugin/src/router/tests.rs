@@ -20,6 +20,7 @@ use crate::fleet::Check;
 use crate::worker_spec::WorkerSpec;
 
 mod block_sizes;
+mod corrections;
 mod external_load;
 mod leases;
 mod pace;

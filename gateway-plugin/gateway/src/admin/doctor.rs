@@ -249,7 +249,7 @@ impl WorkerDoctor {
             is_disputed: worker.is_disputed(router.clock().now_us()),
             feed,
             is_feed_late: feed != FeedState::None && !worker.has_current_events(),
-            lowered_percent: ((1.0 - worker.correction().factor) * 100.0).round() as u64,
+            lowered_percent: worker.lowered_percent().into(),
             block_tokens: worker.event_block_tokens(),
             remedy: diagnosis
                 .mismatch

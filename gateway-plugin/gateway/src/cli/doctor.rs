@@ -176,7 +176,7 @@ fn worker_text(text: &mut String, worker: &WorkerDoctor) {
     if worker.lowered_percent > 0 {
         let _ = writeln!(
             text,
-            "  its predictions are lowered by {} %, because it keeps reporting far fewer cached tokens",
+            "  its predictions are lowered by {} %, because it has reported fewer cached tokens",
             worker.lowered_percent
         );
     }

@@ -1,12 +1,11 @@
-//! What responses change: placements, the size of a token, and the correction of predictions.
+//! What responses change: placements and the size of a token.
 
 use serde_json::{Value, json};
 
 use super::*;
-use crate::fleet::Mismatch;
 
 /// Returns a text of `bytes` bytes that occurs once.
-fn text(seed: usize, bytes: usize) -> String {
+pub(super) fn text(seed: usize, bytes: usize) -> String {
     let words = (0..bytes / 8).map(|nth| format!("{:07} ", (seed * 7_919 + nth) % 9_999_991));
     words.collect()
 }
@@ -17,9 +16,23 @@ fn completion(rig: &Rig, body: &Value) -> Arc<Request> {
 }
 
 /// Serves a completion whose worker reports this usage.
-fn serve(rig: &mut Rig, text: &str, prompt_tokens: usize, cached_tokens: u64) -> Decision {
+pub(super) fn serve(
+    rig: &mut Rig,
+    text: &str,
+    prompt_tokens: usize,
+    cached_tokens: u64,
+) -> Decision {
     let request = completion(rig, &json!({"prompt": text}));
-    let mut lease = rig.router.route(&request).expect("a worker is eligible");
+    serve_request(rig, &request, prompt_tokens, cached_tokens)
+}
+
+pub(super) fn serve_request(
+    rig: &mut Rig,
+    request: &Arc<Request>,
+    prompt_tokens: usize,
+    cached_tokens: u64,
+) -> Decision {
+    let mut lease = rig.router.route(request).expect("a worker is eligible");
     let decision = Decision::clone(lease.decision());
     let details = json!({"cached_tokens": cached_tokens});
     let usage = json!({"prompt_tokens": prompt_tokens, "prompt_tokens_details": details});
@@ -31,7 +44,7 @@ fn serve(rig: &mut Rig, text: &str, prompt_tokens: usize, cached_tokens: u64) ->
     decision
 }
 
-fn predict(rig: &Rig, text: &str) -> Decision {
+pub(super) fn predict(rig: &Rig, text: &str) -> Decision {
     rig.decide(&completion(rig, &json!({"prompt": text})))
 }
 
@@ -110,53 +123,6 @@ fn the_size_of_a_token_is_learned_for_each_pool() {
     (0..40).for_each(|seed| drop(serve(&mut rig, &text(seed, 4_000), 800, 0)));
     let tokens = predict(&rig, &text(99, 4_000)).prompt_tokens;
     assert!((800..830).contains(&tokens), "{tokens}");
-}
-
-#[test]
-fn predictions_follow_a_worker_that_keeps_reporting_no_cached_tokens() {
-    let mut rig = Rig::with_workers(Policy::CacheAware, &["a"]);
-    let (text, a) = (text(1, 4_000), worker(&rig.router, "a"));
-    let mut predicted = |cached| {
-        serve(&mut rig, &text, 1_000, cached)
-            .chosen
-            .predicted_tokens
-    };
-    assert_eq!(
-        [0, 992, 0, 992].map(&mut predicted),
-        [0, 999, 999, 999],
-        "an eviction"
-    );
-    assert_eq!([0; 6].map(&mut predicted), [999, 999, 999, 0, 0, 0]);
-    assert_eq!(a.detector().named(), Some(Mismatch::NotCached));
-    // The coverage was never removed.
-    assert_eq!([992; 2].map(&mut predicted), [0, 999]);
-    assert_eq!(a.detector().named(), None);
-}
-
-/// Hazard: SGLang reports 0 in the responses API unless the operator has enabled the report.
-#[test]
-fn reports_change_the_route_only_if_the_worker_has_ever_reported_a_hit() {
-    for (first_report, is_moved) in [(0, false), (992, true)] {
-        let mut rig = Rig::with_workers(Policy::CacheAware, &["a"]);
-        let text = text(1, 4_000);
-        for cached in [0, first_report, 0, 0, 0] {
-            serve(&mut rig, &text, 1_000, cached);
-        }
-        let _busy = rig.route(&key(&prompt(1)));
-        rig.add_workers(&["b"]);
-        let next = predict(&rig, &text);
-        assert_eq!(next.chosen.worker == id("b"), is_moved);
-        assert_eq!(next.chosen.predicted_tokens, 0);
-    }
-}
-
-#[test]
-fn full_hits_of_an_overestimated_prompt_do_not_lower_predictions() {
-    let mut rig = Rig::with_workers(Policy::CacheAware, &["a"]);
-    let text = text(1, 8_000);
-    serve(&mut rig, &text, 0, 0);
-    (0..4).for_each(|_| drop(serve(&mut rig, &text, 500, 496)));
-    assert_eq!(predict(&rig, &text).chosen.predicted_tokens, 1_999);
 }
 
 /// I14.

@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::*;
-use crate::fleet::{CheckState, Mismatch};
+use crate::fleet::{CheckState, Comparison, Mismatch};
 use crate::kv_events::subscriber::{self, Batch, Subscriber, SubscriberConfig};
 use crate::request::{RequestKind, Tokenizer, TokenizerOptions};
 
@@ -276,6 +276,22 @@ fn an_eviction_is_seen_although_the_placement_stays() {
     );
     let _busy = fleet.occupy(holder);
     assert_ne!(index_of(&fleet.serve(&conversation(0, 2)).decision), holder);
+}
+
+#[test]
+fn reports_do_not_correct_predictions_from_events() {
+    let mut fleet = Fleet::new(Some(TEMPLATE));
+    let holder = index_of(&fleet.serve(&conversation(0, 1)).decision);
+    let miss = Comparison {
+        estimated_tokens: 1_000,
+        reported_tokens: 0,
+    };
+    let holder = worker(&fleet.rig.router, WORKERS[holder]);
+    (0..8).for_each(|_| holder.corrections.record(0, miss, 0));
+    let next = fleet.serve(&conversation(0, 2));
+    assert!(next.cached > 0);
+    assert_eq!(next.decision.chosen.predicted_tokens, next.cached);
+    assert_eq!(holder.lowered_percent(), 100, "the hit was no estimate");
 }
 
 #[test]

@@ -166,7 +166,7 @@ fn sources_text(sources: &SourcesShown) -> String {
     match sources.lowered_tokens {
         0 => text,
         tokens => format!(
-            "{text}; lowered by {}, because the worker keeps reporting far fewer",
+            "{text}; lowered by {}, because the worker has reported fewer",
             number(tokens)
         ),
     }

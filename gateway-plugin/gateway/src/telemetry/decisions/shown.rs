@@ -39,7 +39,7 @@ pub struct SourcesShown {
     pub unknown_rule: Option<String>,
     /// Whether placements were ignored, because the events are proven.
     pub events_overrule: bool,
-    /// Tokens by which the prediction was lowered, because the worker keeps reporting far fewer.
+    /// Tokens by which the prediction was lowered, because the worker has reported fewer.
     pub lowered_tokens: u64,
     /// Class of the request, for the self-check of KV events.
     pub kind: String,
