@@ -41,6 +41,8 @@ pub struct Config {
     pub discovers_events: bool,
     /// Cache size of each worker, in tokens. By default, the workers report it.
     pub worker_capacity_tokens: Option<u64>,
+    /// Tokens that each worker caches in host memory or on disk, unless its own settings state them.
+    pub worker_offload_tokens: Option<u64>,
     /// `Authorization` header for requests to workers. If it is set, workers do not get the clients' keys.
     pub worker_authorization: Option<HeaderValue>,
     /// Networks of the workers that can be added at run time, here or on another gateway of the mesh. They get prompts
@@ -94,6 +96,7 @@ impl Config {
             tokens: TokenSettings::default(),
             discovers_events: true,
             worker_capacity_tokens: None,
+            worker_offload_tokens: None,
             worker_authorization: None,
             allowed_networks: Vec::new(),
             policy: Policy::default(),

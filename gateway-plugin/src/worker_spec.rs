@@ -35,6 +35,8 @@ pub struct WorkerSpec {
     pub adapters: Vec<ModelName>,
     /// Its context length in tokens, instead of the one that it reports.
     pub context_tokens: Option<u64>,
+    /// Tokens that it caches in host memory or on disk, instead of those that it reports.
+    pub offload_tokens: Option<u64>,
     /// Endpoints of its KV events, instead of those that it reports.
     pub events: Option<Source>,
 }
@@ -55,6 +57,7 @@ impl WorkerSpec {
             models: Vec::new(),
             adapters: Vec::new(),
             context_tokens: None,
+            offload_tokens: None,
             events: None,
         }
     }

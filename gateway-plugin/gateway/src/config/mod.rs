@@ -375,6 +375,7 @@ fn library(settings: &Settings, list: &WorkerList) -> Result<covey::Config, Conf
         tokens: tokens::parse(settings)?,
         discovers_events: engines.discover_events,
         worker_capacity_tokens: engines.capacity_tokens,
+        worker_offload_tokens: engines.offload_tokens,
         host_cost: engines.host_cost,
         storage_cost: engines.storage_cost,
         policy: settings.policy,

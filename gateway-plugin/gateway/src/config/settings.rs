@@ -123,6 +123,8 @@ pub struct WorkerSettings {
     pub adapters: Vec<String>,
     /// Its context length in tokens, instead of the one that it reports.
     pub context_tokens: Option<u64>,
+    /// Tokens that each of its ranks caches in host memory or on disk. Default: `engines.offload_tokens`.
+    pub offload_tokens: Option<u64>,
     /// Number of data-parallel ranks behind the address.
     pub data_parallel: Option<u16>,
     /// The part of a request that the worker processes.
@@ -177,6 +179,8 @@ pub struct EngineSettings {
     pub allowed_networks: Vec<String>,
     /// Cache size of each worker, in tokens. Default: the workers' metrics contain it.
     pub capacity_tokens: Option<u64>,
+    /// Tokens that each worker caches in host memory or on disk. Default: by the workers' metrics.
+    pub offload_tokens: Option<u64>,
     /// Cost of loading a token from host memory, as a part of computing it.
     pub host_cost: f64,
     /// The same for storage.
@@ -201,6 +205,7 @@ impl Default for EngineSettings {
             api_key_file: None,
             allowed_networks: Vec::new(),
             capacity_tokens: None,
+            offload_tokens: None,
             host_cost: ReuseSettings::default().host_cost,
             storage_cost: ReuseSettings::default().storage_cost,
             transfer: Transfer::default(),

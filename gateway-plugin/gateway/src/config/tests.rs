@@ -427,7 +427,7 @@ fn settings_can_name_models_that_workers_report_later() {
 #[test]
 fn the_workers_of_a_service_get_its_overrides() {
     let text = "[[workers]]\nurl = 'http://llama:8000/v1'\ndiscover = 'dns'\nmodels = ['llama']\n\
-                adapters = ['sql']\ncontext_tokens = 4096";
+                adapters = ['sql']\ncontext_tokens = 4096\noffload_tokens = 90000";
     let config = parse_only(text).expect("valid");
     assert_eq!(config.covey.expected_models[0].as_str(), "llama");
     let service = config.workers.services().next().expect("a service");
@@ -449,6 +449,7 @@ fn the_workers_of_a_service_get_its_overrides() {
         ),
         ("http://10.0.0.1:8000", "llama", "sql", Some(4_096))
     );
+    assert_eq!(worker.offload_tokens, Some(90_000));
     let error = parse_only(&text.replace("4096", "0")).expect_err("rejected");
     contains(&error, &["workers.context_tokens"]);
 }

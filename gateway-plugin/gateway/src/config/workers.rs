@@ -80,6 +80,7 @@ fn spec(given: &WorkerSettings, has_remote_peers: bool) -> Result<WorkerSpec, Co
         models,
         adapters,
         context_tokens: given.context_tokens,
+        offload_tokens: given.offload_tokens,
         role: given.role,
         bootstrap_port: given.bootstrap_port.unwrap_or(spec.bootstrap_port),
         ..spec

@@ -18,6 +18,7 @@ pub fn read_page(body: &[u8]) {
     ];
     for rank in [None, Some(0), Some(1)] {
         black_box((metrics.report(rank), metrics.has_discarded_cache(rank)));
+        black_box(metrics.offload(rank));
         for info in infos.iter().flatten() {
             black_box((info.events(rank), info.capacity_tokens(rank)));
         }

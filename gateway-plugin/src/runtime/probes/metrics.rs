@@ -11,6 +11,7 @@ use std::collections::BTreeMap;
 use covey_crdt::id::BootId;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
+use super::capacity::{Offload, usable_tokens};
 use crate::fleet::{Report, Requests};
 
 /// Boot ID of engines that do not report a start time.
@@ -21,6 +22,8 @@ pub(super) const UNTRACKED: &str = "untracked";
 pub(super) struct Metrics {
     pub(super) boot_id: String,
     block_tokens: Option<u32>,
+    /// What applies to all ranks.
+    offload: Offload,
     /// `None` is the key of the series that name no rank.
     by_rank: BTreeMap<Option<u16>, Values>,
 }
@@ -29,6 +32,9 @@ pub(super) struct Metrics {
 #[derive(Clone, Copy, Debug, Default)]
 struct Values {
     capacity_tokens: Option<u64>,
+    /// vLLM's `kv_cache_size_tokens`: the tokens of running requests of the maximum length that fit.
+    longest_requests_tokens: Option<u64>,
+    offload: Offload,
     requests: Option<Requests>,
     /// Tensor-parallel and pipeline-parallel rank of the process whose `requests` are counted.
     process: Option<(u16, u16)>,
@@ -54,12 +60,56 @@ impl Metrics {
         let mut metrics = Self {
             boot_id: UNTRACKED.to_owned(),
             block_tokens: None,
+            // Only the `OffloadingConnector` declares these metrics. Most have no series before their first use.
+            offload: if text.contains("# TYPE vllm:kv_offload_") {
+                Offload::UnknownSize
+            } else {
+                Offload::Absent
+            },
             by_rank: BTreeMap::new(),
         };
         text.lines()
             .filter_map(Sample::parse)
             .for_each(|sample| metrics.add(&sample));
+        metrics.divide_blocks();
         metrics
+    }
+
+    /// Gives each rank of vLLM its usable part of `num_gpu_blocks`. Each series has the sum of all ranks, next to the
+    /// `kv_cache_size_tokens` of one:
+    /// <https://github.com/vllm-project/vllm/blob/v0.32.0/vllm/v1/engine/core_client.py>
+    fn divide_blocks(&mut self) {
+        let ranks = self.by_rank.values();
+        let ranks = ranks
+            .filter_map(|rank| rank.longest_requests_tokens)
+            .count() as u64;
+        for rank in self.by_rank.values_mut() {
+            if let Some(tokens) = rank.longest_requests_tokens {
+                let by_blocks = rank.capacity_tokens.unwrap_or_default() / ranks;
+                rank.capacity_tokens = Some(usable_tokens(by_blocks, tokens));
+            }
+        }
+    }
+
+    fn add_cache_config(&mut self, sample: &Sample<'_>) {
+        let positive = |name| sample.number::<u32>(name).filter(|number| *number > 0);
+        // This is the smallest size of all groups, which their KV events have in common.
+        let block_tokens = positive("block_size");
+        self.block_tokens = self.block_tokens.or(block_tokens);
+        // The blocks of full attention hold the prompts. They can be larger, also with decode context parallelism.
+        let full_tokens = positive("effective_attention_block_size").or(block_tokens);
+        let values = self.values(sample);
+        if let (Some(size), Some(blocks)) = (full_tokens, positive("num_gpu_blocks")) {
+            let capacity = values.capacity_tokens.get_or_insert(0);
+            *capacity = capacity.saturating_add(u64::from(blocks) * u64::from(size));
+        }
+        values.longest_requests_tokens = positive("kv_cache_size_tokens").map(u64::from);
+        if sample
+            .number::<f64>("kv_offloading_size")
+            .is_some_and(|gib| gib > 0.0)
+        {
+            self.offload = Offload::UnknownSize;
+        }
     }
 
     fn add(&mut self, sample: &Sample<'_>) {
@@ -67,16 +117,9 @@ impl Metrics {
             "process_start_time_seconds" if BootId::new(sample.text).is_ok() => {
                 sample.text.clone_into(&mut self.boot_id);
             }
-            "vllm:cache_config_info" => {
-                let block_tokens = sample.number::<u32>("block_size").filter(|size| *size > 0);
-                self.block_tokens = self.block_tokens.or(block_tokens);
-                let blocks = sample
-                    .number::<u64>("num_gpu_blocks")
-                    .filter(|blocks| *blocks > 0);
-                if let (Some(size), Some(blocks)) = (block_tokens, blocks) {
-                    let capacity = self.values(sample).capacity_tokens.get_or_insert(0);
-                    *capacity = capacity.saturating_add(blocks.saturating_mul(size.into()));
-                }
+            "vllm:cache_config_info" => self.add_cache_config(sample),
+            "sglang:hicache_host_total_tokens" if sample.value >= 1.0 => {
+                self.values(sample).offload = Offload::Tokens(sample.value as u64);
             }
             "sglang:page_size" if sample.value >= 1.0 => {
                 self.block_tokens = Some(sample.value as u32)
@@ -163,6 +206,12 @@ impl Metrics {
                 .any(|values| values.counts_tokens)
                 .then_some(activity),
         }
+    }
+
+    /// Returns the offloading tier of one rank, or that of all ranks together for `None`.
+    pub(super) fn offload(&self, rank: Option<u16>) -> Offload {
+        let values = self.of(rank.filter(|_| !self.is_shared(rank)));
+        values.fold(self.offload, |sum, values| sum.plus(values.offload))
     }
 
     /// Returns whether a rank sleeps and has discarded its cache.

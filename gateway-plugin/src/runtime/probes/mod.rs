@@ -11,6 +11,7 @@
 //! | `/metrics` | every `probe_interval`, and on request | `reporter` | `metrics` |
 //! | `/kv_event_sources`, `/server_info` | after a start, and once a minute | `describer` | `server_info` |
 
+mod capacity;
 mod describer;
 mod engine;
 #[cfg(feature = "fuzzing")]

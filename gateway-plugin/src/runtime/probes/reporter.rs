@@ -11,6 +11,7 @@ use parking_lot::Mutex;
 use tokio::time::sleep;
 use tracing::warn;
 
+use super::capacity::{Capacity, Offload};
 use super::describer::Describer;
 use super::engine::{Engine, FetchError};
 use super::metrics::{Metrics, UNTRACKED};
@@ -163,8 +164,20 @@ impl<'a> Reporter<'a> {
         let Ok(boot_id) = BootId::new(&report.boot_id) else {
             return;
         };
-        let configured = router.config().worker_capacity_tokens;
-        let capacity = configured.or(report.capacity_tokens);
+        let offload = server_info
+            .as_ref()
+            .map_or(Offload::Absent, |info| info.offload);
+        let reported = Capacity {
+            device_tokens: report.capacity_tokens,
+            offload: metrics.offload(rank).max(offload),
+        };
+        let config = router.config();
+        let configured = config.worker_capacity_tokens;
+        let offload_tokens = worker
+            .spec()
+            .offload_tokens
+            .or(config.worker_offload_tokens);
+        let capacity = reported.with_settings(configured, offload_tokens).tokens();
         router
             .probes()
             .publish_boot_id(worker, started_at, boot_id, capacity);

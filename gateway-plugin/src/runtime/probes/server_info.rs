@@ -10,6 +10,7 @@ use std::collections::BTreeMap;
 use serde_json::Value;
 use url::Url;
 
+use super::capacity::Offload;
 use crate::EngineKind;
 use crate::kv_events::{Endpoint, Source};
 
@@ -26,6 +27,7 @@ pub(in crate::runtime) struct ServerInfo {
     /// Cache size of one rank, and the number of ranks.
     capacity: Option<(u64, u16)>,
     pub(super) block_tokens: Option<u32>,
+    pub(super) offload: Offload,
 }
 
 impl ServerInfo {
@@ -96,6 +98,12 @@ impl ServerInfo {
             capacity: positive(&document["max_total_num_tokens"])
                 .map(|tokens| (tokens, ranks(&document["dp_size"]))),
             block_tokens: block_tokens.and_then(|tokens| u32::try_from(tokens).ok()),
+            // Only the metrics have its size in tokens.
+            offload: if document["enable_hierarchical_cache"] == true {
+                Offload::UnknownSize
+            } else {
+                Offload::Absent
+            },
         };
         (info != Self::default()).then_some(info)
     }
@@ -237,6 +245,10 @@ mod tests {
             (plain.events(None), plain.capacity_tokens(None)),
             (None, Some(5_000))
         );
+        assert_eq!(plain.offload, Offload::Absent);
+        let tiered =
+            read(json!({"max_total_num_tokens": 5_000, "enable_hierarchical_cache": true}));
+        assert_eq!(tiered.map(|info| info.offload), Some(Offload::UnknownSize));
         assert_eq!(read(json!([])), None);
     }
 }

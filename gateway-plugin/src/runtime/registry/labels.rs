@@ -10,7 +10,7 @@ use crate::kv_events::{Endpoint, Source};
 use crate::worker_spec::{Role, WorkerSpec};
 
 /// Keys of the labels that describe an added worker.
-const KEYS: [&str; 10] = [
+const KEYS: [&str; 11] = [
     "added",
     "url",
     "events",
@@ -19,6 +19,7 @@ const KEYS: [&str; 10] = [
     "model",
     "adapter",
     "context",
+    "offload",
     "role",
     "bootstrap",
 ];
@@ -47,6 +48,10 @@ pub(super) fn encode(spec: &WorkerSpec) -> Vec<Arc<str>> {
     labels.extend(
         spec.context_tokens
             .map(|tokens| format!("context={tokens}")),
+    );
+    labels.extend(
+        spec.offload_tokens
+            .map(|tokens| format!("offload={tokens}")),
     );
     labels.extend((spec.role != default.role).then(|| format!("role={}", spec.role.name())));
     if spec.bootstrap_port != default.bootstrap_port {
@@ -77,6 +82,7 @@ pub(super) fn decode(record: &WorkerView) -> Option<WorkerSpec> {
         models: names("model"),
         adapters: names("adapter"),
         context_tokens: value("context").and_then(|tokens| tokens.parse().ok()),
+        offload_tokens: value("offload").and_then(|tokens| tokens.parse().ok()),
         role: roles
             .into_iter()
             .find(|role| Some(role.name()) == value("role"))
@@ -133,6 +139,7 @@ mod tests {
             models: vec![name("b"), name("a=1")],
             adapters: vec![name("sql")],
             context_tokens: Some(2_048),
+            offload_tokens: Some(1_000_000),
             role: Role::Prefill,
             bootstrap_port: 9,
             ..plain.clone()

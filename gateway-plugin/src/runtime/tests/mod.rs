@@ -1,5 +1,6 @@
 //! A running [`Covey`] with an engine on the loopback interface.
 
+mod capacity;
 mod engine;
 mod lifetime;
 mod probes;

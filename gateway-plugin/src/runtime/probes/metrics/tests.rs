@@ -48,6 +48,19 @@ fn each_rank_has_its_own_capacity_or_else_that_of_all_ranks() {
 }
 
 #[test]
+fn the_blocks_of_vllm_are_the_sum_of_all_ranks_and_can_be_sharded() {
+    let series = |rank| {
+        format!(
+            "vllm:cache_config_info{{block_size=\"16\",effective_attention_block_size=\"32\",engine=\"{rank}\",\
+             kv_cache_size_tokens=\"3200\",num_gpu_blocks=\"200\"}} 1.0\n"
+        )
+    };
+    let metrics = Metrics::parse(&[0, 1].map(series).concat());
+    let capacity = |rank| metrics.report(rank).capacity_tokens;
+    assert_eq!([Some(1), None].map(capacity), [Some(3_200), Some(6_400)]);
+}
+
+#[test]
 fn other_text_is_an_untracked_engine_of_unknown_capacity() {
     for text in [
         "",
