@@ -15,7 +15,7 @@ use crate::shape::Shape;
 
 /// The settings that are compared.
 #[derive(Clone, Copy, PartialEq, Eq, strum::Display)]
-enum Arm {
+pub(crate) enum Arm {
     /// Ignores the caches. It shows the result of chance.
     #[strum(to_string = "routing off")]
     Off,
@@ -60,14 +60,19 @@ impl Arm {
 }
 
 /// Results of one arm.
-struct Run {
-    samples: Vec<Sample>,
+pub(crate) struct Run {
+    pub(crate) samples: Vec<Sample>,
     /// The result of `covey doctor` at each gateway, after the last turn.
     doctors: Vec<Doctor>,
 }
 
 impl Run {
-    async fn new(arm: Arm, rounds: Rounds<'_>, engines: &[Engine], model: &Model) -> Self {
+    pub(crate) async fn new(
+        arm: Arm,
+        rounds: Rounds<'_>,
+        engines: &[Engine],
+        model: &Model,
+    ) -> Self {
         for engine in engines {
             engine.reset().await;
         }
@@ -98,11 +103,11 @@ impl Run {
         self.samples.iter().filter(move |one| one.shape == shape)
     }
 
-    fn cached_tokens(&self, shape: Shape) -> u64 {
+    pub(crate) fn cached_tokens(&self, shape: Shape) -> u64 {
         self.of(shape).map(|sample| sample.cached_tokens).sum()
     }
 
-    fn follow_ups(&self) -> impl Iterator<Item = &Sample> {
+    pub(crate) fn follow_ups(&self) -> impl Iterator<Item = &Sample> {
         self.samples.iter().filter(|sample| sample.turn > 0)
     }
 }

@@ -20,6 +20,7 @@ const START_MAX: Duration = Duration::from_secs(1_200);
 pub(crate) struct Engine {
     pub(crate) kind: Kind,
     model_name: &'static str,
+    has_host_tier: bool,
     command: Command,
     child: Child,
     log: PathBuf,
@@ -61,6 +62,7 @@ impl Engine {
         Self {
             kind: installation.kind,
             model_name: options.model.name,
+            has_host_tier: options.host_tier.is_some(),
             child: command.spawn().expect("the engine starts"),
             command,
             log,
@@ -120,6 +122,7 @@ impl Engine {
     /// Clears the prefix cache, and makes the engine publish this.
     pub(crate) async fn reset(&self) {
         let path = match self.kind {
+            Kind::Vllm if self.has_host_tier => "/reset_prefix_cache?reset_external=true",
             Kind::Vllm => "/reset_prefix_cache",
             // SGLang waits this long for running requests, such as a health check.
             Kind::Sglang => "/flush_cache?timeout=60",

@@ -24,6 +24,16 @@ pub(crate) struct Options<'a> {
     pub(crate) cache_blocks: usize,
     /// Whether the engine sends and receives KV caches. Only for vLLM.
     pub(crate) has_nixl: bool,
+    /// Only for vLLM.
+    pub(crate) host_tier: Option<HostTier>,
+}
+
+/// The offloading of blocks to host memory: see `host_tier.py`.
+#[derive(Clone, Copy)]
+pub(crate) struct HostTier {
+    pub(crate) bytes: usize,
+    /// Whether its events contain tokens and parents. By default, they have only hashes.
+    pub(crate) is_self_describing: bool,
 }
 
 impl<'a> Options<'a> {
@@ -32,6 +42,7 @@ impl<'a> Options<'a> {
             model,
             cache_blocks: 2_048,
             has_nixl: false,
+            host_tier: None,
         }
     }
 }
@@ -80,7 +91,7 @@ impl Installation {
         command
             .args(["--served-model-name", options.model.name])
             .args(["--host", "127.0.0.1", "--port", &ports.http.to_string()])
-            .args(["--dtype", "float32"])
+            .args(["--dtype", &options.model.dtype()])
             .args(["--kv-events-config", &events.to_string()]);
         if !options.model.has_weights() {
             command.args(["--load-format", "dummy"]);
@@ -136,11 +147,20 @@ impl Installation {
                 .env("UCX_TLS", "tcp,self,sm")
                 .env("UCX_NET_DEVICES", "lo");
         }
+        if let Some(tier) = options.host_tier {
+            let settings = json!({
+                "spec_module_path": "host_tier", "spec_name": "HostTier",
+                "cpu_bytes_to_use": tier.bytes, "self_describing_kv_events": tier.is_self_describing,
+            });
+            let transfers = json!({"kv_connector": "OffloadingConnector", "kv_role": "kv_both", "kv_connector_extra_config": settings});
+            command
+                .args(["--kv-transfer-config", &transfers.to_string()])
+                .env("PYTHONPATH", python_modules());
+        }
         command
     }
 
     fn sglang(&self, options: &Options<'_>) -> Command {
-        let kernels = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/engines/python");
         let cache_tokens = options.cache_blocks * BLOCK_TOKENS;
         let mut command = Command::new(self.python());
         command
@@ -158,9 +178,14 @@ impl Installation {
             .args(["--disable-overlap-schedule", "--skip-server-warmup"])
             // An idle scheduler would occupy a core.
             .arg("--sleep-on-idle")
-            .env("PYTHONPATH", kernels)
+            .env("PYTHONPATH", python_modules())
             .env("SGLANG_USE_CPU_ENGINE", "1")
             .env("SGLANG_HOST_IP", "127.0.0.1");
         command
     }
+}
+
+/// Returns the directory of the modules that replace the engines' code for GPUs.
+fn python_modules() -> PathBuf {
+    Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/engines/python")
 }

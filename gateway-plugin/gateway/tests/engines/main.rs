@@ -16,6 +16,7 @@ mod fleet;
 #[path = "../it/gateway.rs"]
 #[expect(dead_code, reason = "shared with the `it` tests, which use all of it")]
 mod gateway;
+mod hybrid;
 mod installation;
 mod model;
 mod pools;
@@ -32,6 +33,7 @@ mod token_ids;
 
 use crate::engine::Engine;
 use crate::gateway::MODEL;
+use crate::hybrid::Cache;
 use crate::installation::{Installation, Kind, Options};
 use crate::model::Model;
 use crate::report::Report;
@@ -49,6 +51,12 @@ enum Part {
     Prefill,
     /// [`three_engines`]: clients, token ids, two models and faults.
     Fleet,
+    /// [`hybrid`]: a model with sliding windows.
+    Window,
+    /// [`hybrid`]: a model with recurrent states.
+    Recurrent,
+    /// [`hybrid`]: engines that offload blocks to host memory.
+    Host,
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -81,6 +89,15 @@ async fn gateways_and_real_engines_agree() {
     if parts.contains(&Part::Fleet) {
         three_engines::check(&mut report, &installation).await;
     }
+    for (part, cache) in [
+        (Part::Window, Cache::Window),
+        (Part::Recurrent, Cache::Recurrent),
+        (Part::Host, Cache::Host),
+    ] {
+        if parts.contains(&part) {
+            hybrid::check(&mut report, &installation, cache).await;
+        }
+    }
     assert!(report.finish(), "a target is missed: see the table");
 }
 
@@ -89,6 +106,7 @@ fn selected_parts(kind: Kind) -> Vec<Part> {
     let mut all = vec![Part::Shapes, Part::Eviction, Part::Images];
     if kind == Kind::Vllm {
         all.extend([Part::Prefill, Part::Fleet]);
+        all.extend([Part::Window, Part::Recurrent, Part::Host]);
     }
     let names: Vec<String> = all.iter().map(Part::to_string).collect();
     let find = |name: &str| match names.iter().position(|known| known == name) {

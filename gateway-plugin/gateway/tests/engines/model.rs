@@ -65,6 +65,43 @@ impl Model {
         model
     }
 
+    /// Writes a Gemma 3 without weights. Three of its four layers have a sliding window.
+    pub(crate) fn window() -> Self {
+        Self::hybrid(
+            "sliding_attention",
+            &json!({
+                "architectures": ["Gemma3ForCausalLM"], "model_type": "gemma3_text",
+                "sliding_window": 128, "query_pre_attn_scalar": HEAD,
+            }),
+        )
+    }
+
+    /// Writes a Qwen3.5 without weights. Three of its four layers have a recurrent state. vLLM raises its blocks to 160
+    /// tokens, so that a state fits into one.
+    pub(crate) fn recurrent() -> Self {
+        // The kernels for the CPU need this type and this size of a head.
+        Self::hybrid(
+            "linear_attention",
+            &json!({
+                "architectures": ["Qwen3_5ForCausalLM"], "model_type": "qwen3_5_text", "torch_dtype": "bfloat16",
+                "head_dim": 128, "linear_key_head_dim": 128, "linear_value_head_dim": 128,
+                "linear_num_key_heads": 1, "linear_num_value_heads": 1,
+            }),
+        )
+    }
+
+    fn hybrid(layer_type: &str, settings: &Value) -> Self {
+        let model = Self::text(MODEL, 4);
+        let mut config = model.read("config.json");
+        // As in the real models, full attention is the last group.
+        config["layer_types"] = json!([layer_type, layer_type, layer_type, "full_attention"]);
+        for (name, value) in settings.as_object().expect("settings") {
+            config[name] = value.clone();
+        }
+        model.write("config.json", &config);
+        model
+    }
+
     /// Writes a Qwen2-VL without weights. It needs one token for 28 × 28 pixels.
     pub(crate) fn vision() -> Self {
         let model = Self::text(MODEL, 1);
@@ -148,6 +185,11 @@ impl Model {
 
     pub(crate) fn path(&self) -> &Path {
         self.dir.path()
+    }
+
+    pub(crate) fn dtype(&self) -> String {
+        let config = self.read("config.json");
+        config["torch_dtype"].as_str().expect("a type").to_owned()
     }
 
     pub(crate) fn has_weights(&self) -> bool {

@@ -38,6 +38,9 @@ pub(crate) enum Shape {
     LaterImage,
     /// All conversations have the same text, and differ in the image at their start.
     FirstImage,
+    /// The last message ends with documents that the next turn leaves out. Full attention still has the text before them,
+    /// but no sliding window or recurrent state ends there.
+    Retrieval,
 }
 
 impl Shape {
@@ -76,7 +79,8 @@ impl Conversation {
             | Shape::Developer
             | Shape::Salt
             | Shape::LaterImage
-            | Shape::FirstImage => ("/v1/chat/completions", self.chat(turn)),
+            | Shape::FirstImage
+            | Shape::Retrieval => ("/v1/chat/completions", self.chat(turn)),
             Shape::SystemBlocks | Shape::MessagesWithTools => ("/v1/messages", self.messages(turn)),
             Shape::Responses => ("/v1/responses", self.responses(turn)),
             Shape::Completions => {
@@ -119,7 +123,12 @@ impl Conversation {
             if turn > 0 {
                 messages.push(message("assistant", self.reply(turn)));
             }
-            messages.push(message("user", self.chat_content(turn)));
+            let content = if self.shape == Shape::Retrieval && turn == last {
+                json!(self.input(turn) + &self.text("documents", turn, self.words))
+            } else {
+                self.chat_content(turn)
+            };
+            messages.push(message("user", content));
         }
         let mut body = json!({"model": MODEL, "messages": messages, "max_tokens": OUTPUT_TOKENS});
         if has_tools {

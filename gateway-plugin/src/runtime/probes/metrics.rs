@@ -93,7 +93,7 @@ impl Metrics {
 
     fn add_cache_config(&mut self, sample: &Sample<'_>) {
         let positive = |name| sample.number::<u32>(name).filter(|number| *number > 0);
-        // This is the smallest size of all groups, which their KV events have in common.
+        // This is the smallest size of all groups. It usually divides the others, and is then that of the feed.
         let block_tokens = positive("block_size");
         self.block_tokens = self.block_tokens.or(block_tokens);
         // The blocks of full attention hold the prompts. They can be larger, also with decode context parallelism.
