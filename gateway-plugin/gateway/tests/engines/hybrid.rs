@@ -131,8 +131,13 @@ fn since_first_loss(run: &Run) -> &[Sample] {
 fn check_i13(report: &mut Report, cache: Cache, [off, text, events]: [&Run; 3]) {
     let loss = |shape: Shape| {
         let [with, without] = [events, text].map(|run| run.cached_tokens(shape));
+        let misses = || {
+            failures(events.follow_ups(), |one| {
+                one.shape != shape || one.cached_tokens > 0
+            })
+        };
         (without == 0 || with * 100 < without * 99)
-            .then(|| format!("{shape}: {with} instead of {without}"))
+            .then(|| format!("{shape}: {with} instead of {without}: {:#?}", misses()))
     };
     let losses: Vec<String> = SHAPES.into_iter().filter_map(loss).collect();
     let what = format!("{cache}: shapes that keep 99 % of their cached tokens with events");

@@ -14,6 +14,9 @@ use crate::shape::{Conversation, Shape};
 /// coverage from events.
 pub(crate) const PAUSE: Duration = Duration::from_millis(2_500);
 
+/// Time between two requests. Until the other gateway has learned of its end, a request still counts as load there.
+const LOAD_PAUSE: Duration = Duration::from_millis(30);
+
 /// Number and size of the conversations.
 #[derive(Clone, Copy)]
 pub(crate) struct Rounds<'a> {
@@ -100,6 +103,7 @@ impl Rounds<'_> {
                 let mut sample = send(&http, url, kind, *conversation, turn).await;
                 sample.previous_tokens = std::mem::replace(previous_tokens, sample.prompt_tokens);
                 samples.push(sample);
+                tokio::time::sleep(LOAD_PAUSE).await;
             }
             tokio::time::sleep(PAUSE).await;
         }
