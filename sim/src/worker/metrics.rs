@@ -126,11 +126,13 @@ pub(super) fn render(ranks: &Ranks, models: &Models, is_awake: bool) -> String {
         config.block_tokens,
         size_label(config, models.context_tokens),
     );
+    // A vLLM that reports `kv_cache_size_tokens` has the blocks of all ranks in each series.
+    let counted_ranks = if size.is_empty() { 1 } else { stats.len() };
     for (rank, stats) in stats.iter().enumerate() {
         let _ = writeln!(
             text,
             r#"vllm:cache_config_info{{block_size="{block_tokens}",cache_dtype="auto",enable_prefix_caching="True",engine="{rank}",{size}num_gpu_blocks="{}"}} 1.0"#,
-            stats.blocks
+            stats.blocks as usize * counted_ranks
         );
     }
     let name = "process_start_time_seconds";
