@@ -46,6 +46,7 @@ pub(super) struct Run {
 
 impl Run {
     /// Returns the number of its blocks that `chain` starts with. The first one is equal.
+    #[inline(always)]
     pub(super) fn common(&self, chain: &[BlockHash]) -> usize {
         let len = self.hashes.len();
         if chain.get(len - 1) == Some(&self.last) {

@@ -89,7 +89,7 @@ impl Lanes {
 /// Returns the positions in an interval at which its group can accept a prefix.
 fn positions(rule: &Rule, (group, tier): (&Group, Tier), span: Span, run_start: u32) -> Positions {
     // Otherwise, the start of a window can be in the run before this one, or in a faster tier.
-    let is_after_gap = tier == Tier::Device && span.start > run_start / group.stride;
+    let is_after_gap = tier == Tier::Device && span.start() > run_start / group.stride;
     let needed = if is_after_gap { group.window } else { 1 };
     let stage = rule.stages.iter().find(|stage| stage.tier == tier);
     // Blocks in host memory also continue a hit in storage, which can have another alignment.
@@ -98,7 +98,7 @@ fn positions(rule: &Rule, (group, tier): (&Group, Tier), span: Span, run_start: 
         tier,
         last: span.end * group.stride,
         first: span
-            .start
+            .start()
             .saturating_add(needed)
             .saturating_mul(group.stride),
         alignment: stage

@@ -171,7 +171,11 @@ impl<'a> ReuseLookup<'a> {
 
     fn evaluate(&self, WorkerLanes { layout, rule, runs }: &WorkerLanes) -> Reuse {
         let mut reuse = Reuse {
-            unknown: self.settings.lacks(layout),
+            unknown: if rule.is_known {
+                None
+            } else {
+                self.settings.lacks(layout)
+            },
             ..Reuse::default()
         };
         if reuse.unknown.is_some() || layout.unit_tokens() != self.unit_tokens {

@@ -12,6 +12,7 @@ use std::ops::Range;
 use covey_crdt::lane::{LaneId, LaneKind, LaneMeta, Layout, Tier};
 use covey_crdt::mutant::{Mutant, is_active};
 
+use super::ReuseSettings;
 use super::spans::{OnPath, Track};
 use crate::arithmetic::lcm;
 
@@ -252,6 +253,8 @@ pub(super) struct Rule {
     pub(super) whole: u32,
     /// The group that has the fewest acceptable positions. Every hit ends with one of its blocks.
     pub(super) sparsest: Option<u8>,
+    /// Whether the events have shown all that the rule needs.
+    pub(super) is_known: bool,
 }
 
 impl Rule {
@@ -273,6 +276,7 @@ impl Rule {
                 .into_iter()
                 .filter_map(|tier| Stage::new(layout, tier))
                 .collect(),
+            is_known: ReuseSettings::default().lacks(layout).is_none(),
             whole: strides.fold(1, lcm),
             sparsest: [LaneKind::Recurrent, LaneKind::SlidingWindow, LaneKind::Full]
                 .into_iter()

@@ -5,6 +5,8 @@
 
 use std::ops::Range;
 
+use covey_crdt::limits::CHAIN_BLOCKS_MAX;
+
 /// Number of a list of intervals: the whole blocks of a lane, or its partial ones.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Track(u8);
@@ -19,14 +21,32 @@ impl Track {
     pub(super) const fn partial(self) -> Self {
         Self(self.0 | 1)
     }
+
+    /// Returns the key of an interval that starts after `block`, which is at most [`CHAIN_BLOCKS_MAX`].
+    const fn key(self, block: u32) -> u32 {
+        (self.0 as u32) << START_BITS | block
+    }
 }
 
 /// The blocks after number `start`, up to number `end`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Span {
-    track: Track,
-    pub(super) start: u32,
+    /// Track and start in one number, which halves the instructions of a search.
+    key: u32,
     pub(super) end: u32,
+}
+
+const START_BITS: u32 = 24;
+const _: () = assert!(CHAIN_BLOCKS_MAX < 1 << START_BITS);
+
+impl Span {
+    pub(super) const fn start(self) -> u32 {
+        self.key % (1 << START_BITS)
+    }
+
+    const fn track(self) -> Track {
+        Track((self.key >> START_BITS) as u8)
+    }
 }
 
 /// Intervals by track and start, with a gap between any two of a track.
@@ -51,14 +71,14 @@ impl Spans {
         }
         let from = self
             .0
-            .partition_point(|span| (span.track, span.end) < (track, blocks.start));
+            .partition_point(|span| (span.track(), span.end) < (track, blocks.start));
         let to = self
             .0
-            .partition_point(|span| (span.track, span.start) <= (track, blocks.end));
+            .partition_point(|span| span.key <= track.key(blocks.end));
         let touched = &self.0[from..to];
         let start = touched
             .first()
-            .map_or(blocks.start, |first| first.start.min(blocks.start));
+            .map_or(blocks.start, |first| first.start().min(blocks.start));
         let end = touched
             .last()
             .map_or(blocks.end, |last| last.end.max(blocks.end));
@@ -68,18 +88,21 @@ impl Spans {
             [start..blocks.start, blocks.end..end]
         };
         let new = new.into_iter().filter(|blocks| !blocks.is_empty());
-        let new = new.map(|Range { start, end }| Span { track, start, end });
+        let new = new.map(|Range { start, end }| Span {
+            key: track.key(start),
+            end,
+        });
         touched.iter().for_each(|span| changed(*span, false));
         self.0
             .splice(from..to, new.inspect(|span| changed(*span, true)));
     }
 
     /// Returns the last interval that starts before block number `block`.
+    #[inline]
     fn before(&self, track: Track, block: u32) -> Option<&Span> {
-        let after = self
-            .0
-            .partition_point(|span| (span.track, span.start) < (track, block));
-        self.0[..after].last().filter(|span| span.track == track)
+        let key = track.key(block);
+        let after = self.0.partition_point(|span| span.key < key);
+        self.0[..after].last().filter(|span| span.track() == track)
     }
 }
 
@@ -101,14 +124,15 @@ impl OnPath<'_> {
     }
 
     /// Returns the number of the block before the first gap in `blocks`, or the end of `blocks`.
+    #[inline]
     pub(super) fn extent(&self, track: Track, stride: u32, blocks: Range<u32>) -> u32 {
         let mut reached = blocks.start;
         for (depth, spans) in self.0 {
             let limit = blocks.end.min(depth / stride);
             if limit > reached {
                 let end = spans.before(track, reached + 1).map_or(0, |span| span.end);
-                reached = end.clamp(reached, limit);
-                if reached < limit {
+                reached = end.min(limit).max(reached);
+                if reached < limit || reached == blocks.end {
                     break;
                 }
             }
