@@ -19,6 +19,8 @@ pub(crate) struct Queue {
     order: Mutex<Order>,
     /// Lets requests pass an empty queue without the lock.
     len: AtomicUsize,
+    /// Number of [`Place`]s, including those of requests that were admitted and have no worker yet.
+    places: AtomicUsize,
 }
 
 #[derive(Debug, Default)]
@@ -63,6 +65,11 @@ impl Queue {
         self.len.load(Ordering::Relaxed)
     }
 
+    /// Returns whether a request was admitted and does not count as load yet.
+    pub(crate) fn is_admitting(&self) -> bool {
+        self.places.load(Ordering::Relaxed) > self.len()
+    }
+
     /// Adds a request, unless its client has used its share of the places.
     pub(crate) fn join(
         self: &Arc<Self>,
@@ -74,6 +81,7 @@ impl Queue {
             let has_place = order.shares.take(client.id, 1, places);
             has_place.then(|| order.insert(client, priority, deadline_us))
         })?;
+        self.places.fetch_add(1, Ordering::Relaxed);
         Some(Place {
             queue: Arc::clone(self),
             arrival,
@@ -173,6 +181,7 @@ impl Place {
 impl Drop for Place {
     fn drop(&mut self) {
         self.queue.change(|order| order.remove(self.arrival));
+        self.queue.places.fetch_sub(1, Ordering::Relaxed);
     }
 }
 
@@ -237,5 +246,16 @@ mod tests {
         assert!(has_left(&first) && !has_left(&second) && join(A, 30).is_some());
         drop(second);
         assert_eq!((queue.len(), queue.order.lock().lines.len()), (0, 0));
+    }
+
+    #[test]
+    fn an_admitted_request_is_noticed_until_it_gives_up_its_place() {
+        let queue = Arc::new(Queue::default());
+        let [first, _second] = [A, B].map(|client| queue.join((client, 0), 1, places(99)));
+        assert!(!queue.is_admitting());
+        queue.admit_first();
+        assert!(queue.is_admitting());
+        drop(first);
+        assert!(!queue.is_admitting());
     }
 }

@@ -108,7 +108,9 @@ impl Dispatch {
                 Some(Waiting::Queue(place)) => ready!(place.poll(cx)),
                 None => {}
             }
-            if let Some(waiting) = self.waiting.take() {
+            // Its place in the queue is kept until the request counts as load.
+            let ended = self.waiting.take();
+            if let Some(waiting) = &ended {
                 self.waited = self.router.clock.since(self.arrived_us);
                 if let Waiting::Queue(place) = waiting
                     && place.deadline_us <= self.router.clock.now_us()
@@ -119,6 +121,7 @@ impl Dispatch {
             self.waiting = self.next_wait()?;
             if self.waiting.is_none() {
                 let lease = self.select();
+                drop(ended);
                 // Also after a rejection, so that the requests behind this one do not wait for the next tick.
                 self.pool.iter().for_each(|pool| self.router.admit(pool));
                 return Poll::Ready(lease);

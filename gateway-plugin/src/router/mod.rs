@@ -269,7 +269,10 @@ impl Router {
                 .of(pool.workers())
                 .for_each(|worker| worker.report_wanted.raise());
             pool.state.queue.expire(now_us);
-            self.admit(pool);
+            // Otherwise, two requests could be admitted to one free slot.
+            if !pool.state.queue.is_admitting() {
+                self.admit(pool);
+            }
         }
         has_changed
     }

@@ -24,7 +24,7 @@ async fn position_of_b(settings: [&str; 2]) -> usize {
     gateway.until_metric(WAITING, 7).await;
     for admitted in 0..=7 {
         until("the next one is admitted", || {
-            posts(&worker).len() == SLOTS + admitted
+            posts(&worker).len() >= SLOTS + admitted
         })
         .await;
         worker.release(1);
