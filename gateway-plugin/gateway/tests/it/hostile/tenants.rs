@@ -14,7 +14,10 @@ async fn position_of_b(settings: [&str; 2]) -> usize {
     let gateway = Tenants::with_keys(&[&worker], settings, &[]);
     until_slots_are_known(&reports).await;
     let urgent = || gateway.post(A, CHAT, chat_with(r#""priority":-1"#)).send();
-    let _of_a: Vec<_> = (0..SLOTS + 6).map(|_| tokio::spawn(urgent())).collect();
+    // Requests that arrive at the same time can all see the last free slot.
+    let _running: Vec<_> = (0..SLOTS).map(|_| tokio::spawn(urgent())).collect();
+    until("the engine is full", || posts(&worker).len() == SLOTS).await;
+    let _of_a: Vec<_> = (0..6).map(|_| tokio::spawn(urgent())).collect();
     gateway.until_metric(WAITING, 6).await;
     let _of_b = tokio::spawn(
         gateway
