@@ -36,9 +36,11 @@ const _: () = assert!(
 
 fn main() -> ExitCode {
     // With huge pages, one live byte keeps 2 MiB resident, and the kernel refills pages that the allocator has returned. The
-    // resident memory was then two to three times as large, and grew for hours. If the call fails, only that happens.
+    // resident memory was then twice as large, and kept growing. They save CPU time with large bodies, so operators can ask for them.
     #[cfg(target_os = "linux")]
-    let _ = rustix::thread::disable_transparent_huge_pages(true);
+    if std::env::var_os("MIMALLOC_ALLOW_THP").is_none() {
+        let _ = rustix::thread::disable_transparent_huge_pages(true);
+    }
     let cli = match Cli::try_parse() {
         Ok(cli) => cli,
         Err(error) => return print_usage(&error),
