@@ -185,7 +185,7 @@ fn every_invariant_is_cited_by_its_checker() {
     let mut wrong = Vec::new();
     for (path, text) in sources()
         .iter()
-        .filter(|(path, _)| path.starts_with("sim/src/invariants/"))
+        .filter(|(path, _)| path.starts_with("sim/src/check/invariants/"))
     {
         // `fixture` is test support for the checkers.
         let Some(name) = path

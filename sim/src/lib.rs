@@ -1,11 +1,10 @@
-//! Fault simulation and measurements.
+//! The simulator: one world in virtual time, and measurements with real processes.
 //!
-//! [`plan`], [`world`], [`network`], [`traffic`], [`oracle`] and [`invariants`] run the real core in virtual time with faults, one run per
-//! seed. [`engine`] is an inference engine's prefix cache and timing as a value, in virtual time. [`worker`] serves the same model over
-//! HTTP. [`workload`] creates conversations or reads recorded ones. [`eval`] compares routing methods in virtual time, and [`bench`](mod@bench)
-//! compares gateways as real processes.
+//! A [`scenario`] describes a fleet, its [`workload`] and its faults. The [`cluster`] runs it with the real node and the real router of
+//! each gateway, on the clock and the network of the [`kernel`], in front of models of an [`engine`]. [`check`] draws scenarios from
+//! seeds and checks the invariants. [`compare`] runs one scenario with several routing methods. [`live`] starts real processes.
 //!
-//! Not here: anything that a gateway needs to run. Nothing depends on this crate.
+//! Nothing depends on this crate.
 
 use mimalloc::MiMalloc;
 
@@ -13,26 +12,13 @@ use mimalloc::MiMalloc;
 #[global_allocator]
 static ALLOCATOR: MiMalloc = MiMalloc;
 
-pub mod bench;
-pub mod caches;
-pub mod commands;
-pub mod conversation;
-pub mod coverage_counters;
+pub mod check;
+pub mod cli;
+pub mod cluster;
+pub mod compare;
 pub mod engine;
 pub mod eval;
-pub mod history;
-pub mod invariants;
-mod lines;
-pub mod mutant_search;
-pub mod network;
-pub mod oracle;
-pub mod plan;
-pub mod scenarios;
-pub mod serve;
-pub mod shrink;
-pub mod swarm;
-pub mod trace;
-pub mod traffic;
-pub mod worker;
+pub mod kernel;
+pub mod live;
+pub mod scenario;
 pub mod workload;
-pub mod world;

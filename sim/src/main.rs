@@ -5,16 +5,16 @@
 use std::process::ExitCode;
 
 use clap::{Parser, Subcommand};
-use covey_sim::bench::cpu::{self, CpuArgs};
-use covey_sim::bench::demo::{self, DemoArgs};
-use covey_sim::bench::envoy::{self, EnvoyArgs};
-use covey_sim::bench::events::{self, EventsArgs};
-use covey_sim::bench::race::{self, RaceArgs};
-use covey_sim::bench::soak::{self, SoakArgs};
-use covey_sim::commands::{self, RunArgs, ScenariosArgs, ShrinkArgs, SwarmArgs};
+use covey_sim::cli::serve::{self, ServeArgs};
+use covey_sim::cli::{self, RunArgs, ScenariosArgs, ShrinkArgs, SwarmArgs};
+use covey_sim::engine::http::{self, WorkerArgs};
 use covey_sim::eval::{self, EvalArgs};
-use covey_sim::serve::{self, ServeArgs};
-use covey_sim::worker::{self, WorkerArgs};
+use covey_sim::live::cpu::{self, CpuArgs};
+use covey_sim::live::demo::{self, DemoArgs};
+use covey_sim::live::envoy::{self, EnvoyArgs};
+use covey_sim::live::events::{self, EventsArgs};
+use covey_sim::live::race::{self, RaceArgs};
+use covey_sim::live::soak::{self, SoakArgs};
 
 /// Tries Covey out: an engine model, workloads, and a demo with real processes
 #[derive(Parser)]
@@ -73,14 +73,14 @@ fn main() -> ExitCode {
             Command::Envoy(args) => envoy::run(&args).await,
             Command::Eval(args) => eval::run(&args),
             Command::Events(args) => events::run(&args).await,
-            Command::Scenarios(args) => commands::scenarios(&args),
+            Command::Scenarios(args) => cli::scenarios(&args),
             Command::Race(args) => race::run(&args).await,
-            Command::Run(args) => commands::run(&args),
+            Command::Run(args) => cli::run(&args),
             Command::Serve(args) => serve::run(&args).await,
-            Command::Shrink(args) => commands::shrink(&args),
+            Command::Shrink(args) => cli::shrink(&args),
             Command::Soak(args) => soak::run(&args).await,
-            Command::Swarm(args) => commands::swarm(&args),
-            Command::Worker(args) => worker::run(&args).await.map(|()| ExitCode::SUCCESS),
+            Command::Swarm(args) => cli::swarm(&args),
+            Command::Worker(args) => http::run(&args).await.map(|()| ExitCode::SUCCESS),
         }
     });
     ended.unwrap_or_else(|why| {

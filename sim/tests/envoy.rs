@@ -13,8 +13,8 @@ use std::net::SocketAddr;
 use std::path::Path;
 use std::process::Command;
 
-use covey_sim::bench::envoy::configuration;
-use covey_sim::bench::gateway::Addresses;
+use covey_sim::live::envoy::configuration;
+use covey_sim::live::gateway::Addresses;
 
 use crate::processes::{Gateways, Process, Worker, until_page};
 

@@ -11,11 +11,11 @@ use covey_crdt::id::WorkerId;
 use covey_crdt::mutant::Mutant;
 use covey_mesh::node::Node;
 use covey_mesh::status::Phase;
+use covey_sim::check::mutant_search::search_all;
+use covey_sim::cluster::{Checks, Watch, World};
 use covey_sim::eval::{Arm, FleetConfig, Results, Setting, Shape, play, sessions};
-use covey_sim::mutant_search::search_all;
-use covey_sim::plan::{Cut, Event, Fault, Plan};
-use covey_sim::scenarios;
-use covey_sim::world::{Checks, Watch, World};
+use covey_sim::scenario::presets;
+use covey_sim::scenario::{Cut, Event, Fault, Plan};
 
 #[test]
 fn every_mutant_is_found_by_a_seed_that_is_sound_without_it() {
@@ -34,7 +34,7 @@ fn under_load<T>(
     measure: impl Fn(&World) -> T,
 ) -> T {
     let run = || {
-        let mut plan = (scenarios::find("partition").expect("a scenario").plan)();
+        let mut plan = (presets::find("partition").expect("a scenario").plan)();
         change(&mut plan);
         let watch = Watch {
             until_us: Some(until_s * 1_000_000),

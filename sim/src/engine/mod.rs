@@ -13,6 +13,7 @@ mod content;
 mod event;
 mod group;
 mod hit;
+pub mod http;
 mod kv;
 mod offload;
 mod pool;

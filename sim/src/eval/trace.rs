@@ -9,8 +9,8 @@ use std::sync::Arc;
 use serde::Deserialize;
 use serde_json::Value;
 
-use crate::lines;
 use crate::workload::SeededRng;
+use crate::workload::lines;
 
 /// One request.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -116,7 +116,7 @@ pub(super) fn spread(trace: &mut [Request], seed: u64) {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::lines::tests::written;
+    use crate::workload::lines::tests::written;
 
     const TEXT: &str = r#"{"timestamp": 2000, "input_length": 700, "output_length": 5, "hash_ids": [0, 1], "session": "b"}
 {"timestamp": 1000, "input_length": 600, "output_length": 5, "hash_ids": [0, 2], "session": "b", "agent": "x"}

@@ -29,10 +29,10 @@ pub const FILES: &[(&str, &str)] = files![
     "sim/src/engine/pool.rs",
     "sim/src/engine/request.rs",
     "sim/src/engine/tests.rs",
-    "sim/src/worker/completion.rs",
-    "sim/src/worker/host.rs",
-    "sim/src/worker/mod.rs",
-    "sim/src/worker/reply.rs",
+    "sim/src/engine/http/completion.rs",
+    "sim/src/engine/http/host.rs",
+    "sim/src/engine/http/mod.rs",
+    "sim/src/engine/http/reply.rs",
 ];
 
 /// The system prompt of all agent sessions, with about 500 tokens.

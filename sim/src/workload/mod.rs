@@ -7,16 +7,25 @@
 //! Not here: sending requests (`demo`, `race`). Upholds: equal seeds and sources give equal texts.
 
 mod agent;
+pub mod conversation;
 mod corpus;
+pub mod generate;
+pub(crate) mod lines;
 mod recording;
+mod request;
 mod rng;
 mod session;
+mod source;
+pub mod trace;
+pub mod traffic;
 
 pub use agent::AgentRequests;
 pub use corpus::{FILES, SYSTEM_PROMPT};
 pub use recording::{Recording, RecordingConfig};
+pub use request::{Request, Requests};
 pub use rng::SeededRng;
 pub use session::{Message, Prompts, Session, Shape, Turn, Workload, WorkloadConfig};
+pub use source::Source;
 
 #[cfg(test)]
 mod tests;

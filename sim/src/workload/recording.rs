@@ -10,7 +10,7 @@ use serde::Deserialize;
 
 use super::session::{Message, Prompts, Session, Turn, Workload};
 use crate::engine::TOKEN_BYTES;
-use crate::lines;
+use crate::workload::lines;
 
 /// Replaces empty responses, because engines generate at least one token. Recordings do not contain the text of tool calls.
 const NO_TEXT: &str = "call";
@@ -131,7 +131,7 @@ fn turn(gap_us: f64, request: Line, config: &RecordingConfig) -> Turn {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::lines::tests::written;
+    use crate::workload::lines::tests::written;
 
     const CONFIG: RecordingConfig = RecordingConfig {
         gap_max: Duration::from_millis(500),

@@ -5,7 +5,7 @@ use std::net::TcpListener;
 use std::process::{Command, Output, Stdio};
 use std::time::{Duration, Instant};
 
-use covey_sim::plan::Plan;
+use covey_sim::scenario::Plan;
 use serde_json::Value;
 
 fn covey_sim(args: &[&str]) -> Command {
@@ -257,7 +257,7 @@ fn a_worker_ends_with_its_parent_process() {
     BufReader::new(worker.stdout.take().unwrap())
         .read_line(&mut line)
         .unwrap();
-    assert!(line.starts_with(covey_sim::worker::READY), "{line}");
+    assert!(line.starts_with(covey_sim::engine::http::READY), "{line}");
     drop(worker.stdin.take());
     let deadline = Instant::now() + Duration::from_secs(10);
     let status = loop {

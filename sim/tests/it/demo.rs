@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
-use covey_sim::bench::client::Client;
+use covey_sim::live::client::Client;
 use serde_json::Value;
 
 const POLL: Duration = Duration::from_millis(20);

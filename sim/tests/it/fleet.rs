@@ -4,8 +4,8 @@
 use std::path::Path;
 use std::time::Duration;
 
-use covey_sim::bench::client::{Chat, Client};
-use covey_sim::bench::gateway::{Addresses, Gateway as Setup, Mesh};
+use covey_sim::live::client::{Chat, Client};
+use covey_sim::live::gateway::{Addresses, Gateway as Setup, Mesh};
 use covey_sim::workload::Message;
 use futures_util::future::join_all;
 use serde_json::{Value, json};

@@ -5,8 +5,8 @@ use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
 use covey::Role;
-use covey_sim::bench::client::Client;
-use covey_sim::bench::gateway::{Addresses, Gateway as Setup, Worker};
+use covey_sim::live::client::Client;
+use covey_sim::live::gateway::{Addresses, Gateway as Setup, Worker};
 use serde_json::{Value, json};
 
 use crate::worker::Served;

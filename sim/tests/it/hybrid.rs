@@ -3,8 +3,8 @@
 
 use std::path::Path;
 
-use covey_sim::bench::gateway::{Addresses, Gateway as Setup, Mesh};
-use covey_sim::worker::{CacheArgs, KvArgs};
+use covey_sim::engine::http::{CacheArgs, KvArgs};
+use covey_sim::live::gateway::{Addresses, Gateway as Setup, Mesh};
 use serde_json::{Value, json};
 
 use crate::demo::covey;

@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use covey_crdt::lane::Tier;
-use covey_sim::bench::events::Reader;
-use covey_sim::worker::KvArgs;
+use covey_sim::engine::http::KvArgs;
+use covey_sim::live::events::Reader;
 use serde_json::{Value, json};
 use tokio::time::timeout;
 use zeromq::{DealerSocket, Socket, SocketRecv, SocketSend, SubSocket, ZmqMessage};

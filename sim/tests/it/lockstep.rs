@@ -4,7 +4,7 @@
 use std::time::{Duration, Instant};
 
 use covey_sim::engine::Stats;
-use covey_sim::worker::{ManualClock, WorkerArgs};
+use covey_sim::engine::http::{ManualClock, WorkerArgs};
 use futures_util::future::join_all;
 use tokio::time::sleep;
 

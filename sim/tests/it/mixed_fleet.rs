@@ -4,7 +4,7 @@
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
-use covey_sim::bench::client::{Chat, Client, Failure, Form};
+use covey_sim::live::client::{Chat, Client, Failure, Form};
 use covey_sim::workload::Message;
 use futures_util::future::join_all;
 use serde_json::json;

@@ -4,7 +4,7 @@
 
 use std::time::Duration;
 
-use covey_sim::bench::client::{Chat, Client};
+use covey_sim::live::client::{Chat, Client};
 use covey_sim::workload::Message;
 use serde_json::Value;
 use tokio::task::JoinSet;

@@ -3,8 +3,8 @@
 use std::process::Stdio;
 
 use covey::Role;
-use covey_sim::bench::gateway::Worker;
-use covey_sim::worker::Mode;
+use covey_sim::engine::http::Mode;
+use covey_sim::live::gateway::Worker;
 use serde_json::{Value, json};
 use tokio::io::{AsyncBufReadExt as _, BufReader};
 use tokio::process::{Child, Command};

@@ -6,9 +6,9 @@ use std::path::Path;
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
-use covey_sim::bench::client::Client;
-use covey_sim::bench::gateway::Addresses;
-use covey_sim::worker::READY;
+use covey_sim::engine::http::READY;
+use covey_sim::live::client::Client;
+use covey_sim::live::gateway::Addresses;
 
 pub(crate) const TIMEOUT: Duration = Duration::from_secs(60);
 

@@ -2,8 +2,8 @@
 
 use std::collections::BTreeSet;
 
-use covey_sim::bench::gateway::Worker;
-use covey_sim::worker::KvArgs;
+use covey_sim::engine::http::KvArgs;
+use covey_sim::live::gateway::Worker;
 use serde_json::{Value, json};
 
 use crate::demo::covey;

@@ -3,8 +3,8 @@
 
 use std::path::Path;
 
-use covey_sim::bench::client::{Chat, Client};
-use covey_sim::bench::gateway::{Addresses, Worker};
+use covey_sim::live::client::{Chat, Client};
+use covey_sim::live::gateway::{Addresses, Worker};
 use covey_sim::workload::Message;
 
 use crate::demo::covey;

@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use covey_sim::worker::KvArgs;
+use covey_sim::engine::http::KvArgs;
 use serde_json::{Value, json};
 
 use crate::demo::covey;

@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use covey_sim::bench::client::{Chat, Client, Failure};
-use covey_sim::worker::{CacheArgs, KvArgs, Worker, WorkerArgs};
+use covey_sim::engine::http::{CacheArgs, KvArgs, Worker, WorkerArgs};
+use covey_sim::live::client::{Chat, Client, Failure};
 use covey_sim::workload::{Message, Shape, Workload, WorkloadConfig};
 use serde_json::{Value, json};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};

@@ -14,8 +14,8 @@ use std::hash::{Hash, Hasher};
 use std::sync::{Arc, Mutex, MutexGuard};
 
 use covey_mesh::class::Class;
-use covey_sim::invariants::Violation;
-use covey_sim::oracle::Oracle;
+use covey_sim::check::invariants::Violation;
+use covey_sim::check::oracle::Oracle;
 use stateright::{Model, Property};
 
 use crate::cluster::{Cluster, NODES};

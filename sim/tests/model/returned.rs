@@ -8,8 +8,8 @@ use covey_crdt::change::HolderKey;
 use covey_crdt::id::Incarnation;
 use covey_crdt::op::Op;
 use covey_crdt::timestamp::{Rank, Timestamp, Watermark};
-use covey_sim::invariants::{NodeState, Violation};
-use covey_sim::oracle::Oracle;
+use covey_sim::check::invariants::{NodeState, Violation};
+use covey_sim::check::oracle::Oracle;
 
 pub(crate) fn check(node: &NodeState, oracle: &Oracle) -> Vec<Violation> {
     let mut found = Vec::new();

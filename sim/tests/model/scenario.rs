@@ -10,7 +10,7 @@ use covey_crdt::keyspace::{HashKeyId, Keyspace, Unit};
 use covey_mesh::input::{Input, Local};
 use covey_mesh::limits::{PUSH_DELAY_MS, SESSION_MS, Sizes};
 use covey_mesh::node::Node;
-use covey_sim::oracle::Oracle;
+use covey_sim::check::oracle::Oracle;
 
 use crate::cluster::{Cluster, Frame, NODES, start};
 

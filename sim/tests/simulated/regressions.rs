@@ -2,9 +2,9 @@
 
 use std::path::Path;
 
-use covey_sim::commands::Regression;
-use covey_sim::plan::Plan;
-use covey_sim::world::run;
+use covey_sim::cli::Regression;
+use covey_sim::cluster::run;
+use covey_sim::scenario::Plan;
 
 fn all() -> Vec<(String, Regression)> {
     let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("regressions");

@@ -3,7 +3,7 @@
 
 use std::path::Path;
 
-use covey_sim::scenarios::{Results, SMALL, run};
+use covey_sim::scenario::presets::{Results, SMALL, run};
 
 #[test]
 fn small_scenarios_are_within_their_limits_and_have_the_committed_results() {

@@ -4,9 +4,9 @@
 use std::collections::BTreeSet;
 use std::process::Command;
 
-use covey_sim::plan::Plan;
-use covey_sim::trace::{Collected, Collector, first_difference};
-use covey_sim::world::{Outcome, Watch, World, run};
+use covey_sim::check::trace::{Collected, Collector, first_difference};
+use covey_sim::cluster::{Outcome, Watch, World, run};
+use covey_sim::scenario::Plan;
 
 /// Runs a small plan with several kinds of faults. Returns its events, too.
 fn traced() -> (Outcome, Collected) {

@@ -30,7 +30,7 @@ use self::syncer::{CAPACITY_TOKENS, Update};
 use super::{Arm, Arrival, Decision, Router, Setting};
 use crate::eval::fleet::{Fleet, Sent};
 use crate::eval::lru::Touched;
-use crate::scenarios::diverged_holders;
+use crate::scenario::presets::diverged_holders;
 use crate::workload::SeededRng;
 
 // Times are in microseconds.

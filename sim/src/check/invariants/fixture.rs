@@ -1,0 +1,136 @@
+//! A node without peers and everything that its host received, for the tests of the checks.
+
+use std::sync::Arc;
+
+use covey_crdt::change::Change;
+use covey_crdt::hash::BlockHash;
+use covey_crdt::id::{BootId, GatewayName, Incarnation, ModelName, ReplicaId, WorkerId};
+use covey_crdt::keyspace::{HashKeyId, Keyspace, Unit};
+use covey_crdt::timestamp::WallMs;
+use covey_mesh::input::{Input, Local, MonoTime};
+use covey_mesh::node::{Node, NodeConfig};
+use covey_mesh::output::Output;
+
+use super::{NodeState, ReadIndex};
+use crate::check::oracle::Oracle;
+
+/// Start time of the node, milliseconds since 1970.
+const START_MS: u64 = 1_764_000_000_000;
+
+/// A node without peers.
+pub(crate) struct Fixture {
+    pub(crate) node: Node,
+    pub(crate) oracle: Oracle,
+    pub(crate) index: ReadIndex,
+    pub(crate) changes: Vec<Change>,
+    now_ms: u64,
+}
+
+pub(crate) fn worker(nth: usize) -> WorkerId {
+    WorkerId::new(&format!("worker-{nth}"), 0).expect("a valid name")
+}
+
+pub(crate) fn keyspace() -> Arc<Keyspace> {
+    let model = ModelName::new("large").expect("a valid name");
+    Arc::new(Keyspace::new(model, Unit::Bytes, 256, HashKeyId(0)).expect("a valid block size"))
+}
+
+/// Returns a chain that shares no block with the others.
+pub(crate) fn chain(nth: u64, blocks: u64) -> Vec<BlockHash> {
+    (0..blocks)
+        .map(|block| BlockHash(1_000 * (nth + 1) + block))
+        .collect()
+}
+
+/// Creates a node that has joined.
+pub(crate) fn empty() -> Fixture {
+    let config = NodeConfig {
+        name: GatewayName::new("gw-0").expect("a valid name"),
+        cluster: "sim".to_owned(),
+        key_id: HashKeyId(0),
+        block_bytes: 256,
+        placement_ttl_ms: 3_600_000,
+        expect_peers: false,
+    };
+    let node = Node::new(
+        config,
+        ReplicaId::new(START_MS, 1),
+        7,
+        MonoTime::default(),
+        WallMs(START_MS),
+    );
+    let index = ReadIndex::new(node.replica_id());
+    let mut fixture = Fixture {
+        node,
+        oracle: Oracle::default(),
+        index,
+        changes: Vec::new(),
+        now_ms: 0,
+    };
+    fixture.input(Input::Elapsed);
+    fixture
+}
+
+/// As [`empty`], with two workers. The first has the chains [`chain`]`(0, 6)` and [`chain`]`(1, 3)`.
+pub(crate) fn with_coverage() -> Fixture {
+    let mut fixture = empty();
+    for nth in 0..2 {
+        fixture.probe(nth, "boot", 64_000);
+    }
+    fixture.place(0, 0, 6);
+    fixture.place(0, 1, 3);
+    fixture
+}
+
+impl Fixture {
+    pub(crate) fn input(&mut self, input: Input) {
+        self.now_ms += 10;
+        self.node.handle(
+            MonoTime::from_ms(self.now_ms),
+            WallMs(START_MS + self.now_ms),
+            input,
+        );
+        self.oracle.record(&self.node);
+        while let Some(output) = self.node.poll_output() {
+            if let Output::Changed(change) = output {
+                self.index.changed(change.clone());
+                self.changes.push(change);
+            }
+        }
+    }
+
+    fn incarnation(&self, worker: &WorkerId) -> Incarnation {
+        self.node
+            .replica()
+            .record(worker)
+            .map_or_else(Incarnation::unknown, |record| record.incarnation.clone())
+    }
+
+    pub(crate) fn probe(&mut self, nth: usize, boot_id: &str, tokens: u64) {
+        let (worker, boot_id) = (worker(nth), BootId::new(boot_id).expect("a valid boot ID"));
+        let started_at = self.incarnation(&worker);
+        self.input(Input::Local(Local::Probed {
+            worker,
+            started_at,
+            boot_id,
+            capacity_tokens: Some(tokens),
+        }));
+    }
+
+    pub(crate) fn place(&mut self, nth: usize, which: u64, blocks: u64) {
+        let (worker, chain) = (worker(nth), chain(which, blocks));
+        let incarnation = self.incarnation(&worker);
+        self.oracle.accept(&worker, &incarnation, &chain);
+        let place = Local::Place {
+            worker,
+            keyspace: keyspace(),
+            incarnation,
+            chain: chain.into(),
+        };
+        self.input(Input::Local(place));
+    }
+
+    pub(crate) fn state(&self, name: &str) -> NodeState {
+        NodeState::of(name.to_owned(), &self.node)
+    }
+}

@@ -1,0 +1,69 @@
+//! I2 for workers with a state that the vector does not determine: the state contains at least the ops that the vector
+//! counts, and nothing that was never written.
+//!
+//! Not here: all other workers (`i2_top_k`).
+
+use super::{NodeState, Violation};
+use crate::check::oracle::Oracle;
+
+pub(super) fn check(node: &NodeState, oracle: &Oracle) -> Vec<Violation> {
+    if !node.is_clean {
+        return Vec::new();
+    }
+    let wrong = oracle.out_of_bounds(&node.vector, &node.state);
+    wrong
+        .into_iter()
+        .map(|what| Violation::new("I2", format!("{}: {what}", node.name)))
+        .collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::check::invariants::fixture;
+
+    #[test]
+    fn a_lost_block_is_found_although_the_log_was_copied() {
+        let mut made = fixture::with_coverage();
+        let last = made.node.vector().seq(made.node.replica_id());
+        let before = made.state("gw-0");
+        let _ = made.oracle.copy_process(made.node.replica_id(), last - 1);
+        assert_eq!(
+            check(&before, &made.oracle),
+            [],
+            "the last op may be another one"
+        );
+        let mut without_last = before.clone();
+        let newest = |node: &NodeState| {
+            let blocks = node
+                .state
+                .coverage
+                .values()
+                .flat_map(|(_, blocks)| blocks.values());
+            blocks
+                .map(|(timestamp, _)| *timestamp)
+                .max()
+                .expect("blocks")
+        };
+        let timestamp = newest(&before);
+        let remove = |node: &mut NodeState, timestamp| {
+            node.state
+                .coverage
+                .values_mut()
+                .for_each(|(_, blocks)| blocks.retain(|_, (at, _)| *at != timestamp));
+        };
+        remove(&mut without_last, timestamp);
+        assert_eq!(
+            check(&without_last, &made.oracle),
+            [],
+            "its absence is allowed as well"
+        );
+        let timestamp = newest(&without_last);
+        remove(&mut without_last, timestamp);
+        assert_eq!(
+            check(&without_last, &made.oracle).len(),
+            1,
+            "the op before it is certain"
+        );
+    }
+}

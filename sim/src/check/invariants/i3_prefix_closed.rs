@@ -1,0 +1,65 @@
+//! I3: placed coverage is prefix-closed at every step, and timestamps never increase with depth.
+
+use super::{NodeState, Violation};
+use crate::check::oracle::Oracle;
+
+pub(super) fn check(node: &NodeState, oracle: &Oracle) -> Vec<Violation> {
+    let mut found = Vec::new();
+    for (key, (_, blocks)) in &node.state.coverage {
+        for (path, (timestamp, depth)) in blocks {
+            let above = oracle.parent(*path).and_then(|parent| blocks.get(&parent));
+            let is_closed = *depth == 1 || above.is_some_and(|(parent, _)| parent >= timestamp);
+            if !is_closed {
+                let what = format!(
+                    "{}: {} covers {path:?} at depth {depth} but not above it",
+                    node.name, key.worker
+                );
+                found.push(Violation::new("I3", what));
+            }
+        }
+    }
+    found
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::check::invariants::fixture;
+
+    #[test]
+    fn a_gap_and_a_timestamp_that_increases_with_depth_are_found() {
+        let made = fixture::with_coverage();
+        let sound = made.state("gw-0");
+        assert_eq!(check(&sound, &made.oracle), []);
+        let at = |node: &NodeState, depth: u32| {
+            let blocks = &node.state.coverage.values().next().expect("a holder").1;
+            let newest = blocks
+                .values()
+                .map(|(timestamp, _)| *timestamp)
+                .max()
+                .expect("blocks");
+            let found = blocks
+                .iter()
+                .find(|(_, (timestamp, other))| *other == depth && *timestamp < newest);
+            (*found.expect("the older chain is deeper").0, newest)
+        };
+        let mut gap = sound.clone();
+        let (second, newest) = at(&gap, 2);
+        gap.state
+            .coverage
+            .values_mut()
+            .for_each(|(_, blocks)| _ = blocks.remove(&second));
+        assert_eq!(check(&gap, &made.oracle).len(), 1);
+        let mut increasing = sound;
+        let (third, _) = at(&increasing, 3);
+        let change = |blocks: &mut covey_crdt::replica::Blocks| {
+            blocks.get_mut(&third).expect("covered").0 = newest
+        };
+        increasing
+            .state
+            .coverage
+            .values_mut()
+            .for_each(|(_, blocks)| change(blocks));
+        assert_eq!(check(&increasing, &made.oracle).len(), 1);
+    }
+}

@@ -1,0 +1,67 @@
+//! I6: every placed block comes from a request that the worker accepted in its present incarnation.
+
+use super::{NodeState, Violation};
+use crate::check::oracle::Oracle;
+
+pub(super) fn check(node: &NodeState, oracle: &Oracle) -> Vec<Violation> {
+    let mut found = Vec::new();
+    for (key, (_, blocks)) in &node.state.coverage {
+        let Some(record) = node.state.records.get(&key.worker) else {
+            found.push(Violation::new(
+                "I6",
+                format!("{}: coverage of unknown {}", node.name, key.worker),
+            ));
+            continue;
+        };
+        let phantom = blocks
+            .keys()
+            .find(|path| !oracle.was_accepted(&key.worker, &record.incarnation, **path));
+        if let Some(path) = phantom {
+            let what = format!(
+                "{}: {} never accepted {path:?} in {:?}",
+                node.name, key.worker, record.incarnation
+            );
+            found.push(Violation::new("I6", what));
+        }
+    }
+    found
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::check::invariants::fixture::{self, chain, worker};
+
+    #[test]
+    fn a_block_without_an_accepted_request_is_found() {
+        let made = fixture::with_coverage();
+        let sound = made.state("gw-0");
+        assert_eq!(check(&sound, &made.oracle), []);
+        assert_eq!(
+            check(&sound, &Oracle::default()).len(),
+            1,
+            "no request was accepted"
+        );
+        let mut other = Oracle::default();
+        let incarnation = sound.state.records[&worker(0)].incarnation.clone();
+        other.accept(&worker(0), &incarnation, &chain(0, 6));
+        assert_eq!(
+            check(&sound, &other).len(),
+            1,
+            "the second chain was not accepted"
+        );
+        other.accept(
+            &worker(0),
+            &incarnation.next(incarnation.boot_id.clone()),
+            &chain(1, 3),
+        );
+        assert_eq!(
+            check(&sound, &other).len(),
+            1,
+            "it was accepted in another incarnation"
+        );
+        let mut unknown = sound;
+        unknown.state.records.clear();
+        assert_eq!(check(&unknown, &made.oracle).len(), 1);
+    }
+}

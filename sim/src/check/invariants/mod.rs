@@ -1,0 +1,100 @@
+//! The invariants, one file each. Each check is a function of a snapshot and returns the violations.
+//!
+//! The tests of each file show that the check finds a violation. Not here: the time of the checks (`world`), I10
+//! (convergence, `world`), I11 (tests of the gateway).
+
+#[cfg(test)]
+mod fixture;
+mod i12_status;
+mod i12_summaries;
+mod i1_equal_vectors_equal_state;
+mod i2_bounds;
+mod i2_top_k;
+mod i3_prefix_closed;
+mod i4_never_regress;
+mod i5_no_return;
+mod i6_no_phantom;
+mod i7_stored;
+mod i8_lookup;
+mod i8_reuse;
+mod i9_bounded;
+mod i9_pending;
+
+use std::collections::BTreeMap;
+
+use covey_crdt::digest::Digest;
+use covey_crdt::id::ReplicaId;
+use covey_crdt::replica::Expanded;
+use covey_mesh::node::Node;
+use covey_mesh::status::Phase;
+
+use crate::check::oracle::Oracle;
+
+pub use i1_equal_vectors_equal_state::are_equal;
+pub use i4_never_regress::HighWater;
+pub use i7_stored::{EngineStates, ExactClaim, check_claims};
+pub use i8_lookup::{Loads, Query, ReadIndex};
+pub use i8_reuse::IndexedFeed;
+pub use i9_bounded::{Bounds, check_node as check_bounds, check_turn};
+pub use i9_pending::{OwnPending, PENDING_NUMBERS, PeerPending, pending_hash};
+pub use i12_status::{PeerTruth, ReplicaMoment, StatusTruth, check as check_status};
+pub use i12_summaries::{MeshTruth, WorkerTruth, check as check_mesh_view};
+
+/// A violation of an invariant.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Violation {
+    /// Name of the invariant.
+    pub invariant: &'static str,
+    /// Description.
+    pub what: String,
+}
+
+impl Violation {
+    pub(crate) const fn new(invariant: &'static str, what: String) -> Self {
+        Self { invariant, what }
+    }
+}
+
+/// The complete state of a node at one moment.
+#[derive(Clone, Debug)]
+pub struct NodeState {
+    /// Name of the gateway.
+    pub name: String,
+    /// Whether its vector describes its state exactly.
+    pub is_clean: bool,
+    /// Applied ops per replica ID.
+    pub vector: BTreeMap<ReplicaId, u64>,
+    /// Digest of the replica.
+    pub digest: Digest,
+    /// Content of the replica.
+    pub state: Expanded,
+}
+
+impl NodeState {
+    /// Returns the present state of a node.
+    #[must_use]
+    pub fn of(name: String, node: &Node) -> Self {
+        Self {
+            name,
+            is_clean: node.phase() == Phase::Clean,
+            vector: node.vector().replica_ids().collect(),
+            digest: node.replica().digest(),
+            state: node.replica().expand(),
+        }
+    }
+}
+
+/// Checks the invariants I1 to I7 for the states of some nodes.
+#[must_use]
+pub fn check(nodes: &[NodeState], oracle: &Oracle, engines: &EngineStates<'_>) -> Vec<Violation> {
+    let mut found = i1_equal_vectors_equal_state::check(nodes, oracle);
+    for node in nodes {
+        found.extend(i2_top_k::check(node, oracle));
+        found.extend(i2_bounds::check(node, oracle));
+        found.extend(i3_prefix_closed::check(node, oracle));
+        found.extend(i5_no_return::check(node));
+        found.extend(i6_no_phantom::check(node, oracle));
+        found.extend(i7_stored::check(node, engines));
+    }
+    found
+}

@@ -1,0 +1,9 @@
+//! Checks of simulated runs: the invariants, the oracle that they compare with, and the search for scenarios that violate them.
+
+pub mod coverage_counters;
+pub mod invariants;
+pub mod mutant_search;
+pub mod oracle;
+pub mod shrink;
+pub mod swarm;
+pub mod trace;

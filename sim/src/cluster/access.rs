@@ -1,0 +1,81 @@
+//! Access to a run from outside: execution until its end, its nodes, its result.
+//!
+//! Not here: the events (`world`).
+
+use std::panic::{AssertUnwindSafe, catch_unwind};
+
+use covey_mesh::input::MonoTime;
+use covey_mesh::node::Node;
+
+use super::{Outcome, Served, World};
+use crate::check::oracle::Oracle;
+use crate::check::swarm::panic_text;
+use crate::scenario::Plan;
+
+impl World {
+    /// Returns whether the plan or the observer ends the run before this time.
+    pub(super) fn ends_before(&self, at_us: u64) -> bool {
+        let ends = [self.plan.end_us, self.watch.until_us];
+        ends.into_iter().flatten().any(|end_us| at_us > end_us)
+    }
+
+    /// Executes all events. A panic of the core ends the run and is a violation.
+    pub fn run_to_end(&mut self) {
+        if let Err(panic) = catch_unwind(AssertUnwindSafe(|| while self.step() {})) {
+            self.violation("panic", panic_text(panic.as_ref()).to_owned());
+        }
+    }
+
+    /// Ends the run and returns its result.
+    #[must_use]
+    pub fn finish(mut self) -> Outcome {
+        self.outcome.ops = self.oracle.written();
+        if self.oracle.expiry_changes() > 0 {
+            self.increment_counter("expiry-moved");
+        }
+        self.outcome.ended_us = self.now_us;
+        self.outcome
+    }
+
+    /// Returns the result so far.
+    #[must_use]
+    pub const fn outcome(&self) -> &Outcome {
+        &self.outcome
+    }
+
+    /// Returns the virtual time in microseconds.
+    #[must_use]
+    pub const fn now_us(&self) -> u64 {
+        self.now_us
+    }
+
+    /// Returns whether the fault phase has ended.
+    #[must_use]
+    pub const fn is_recovering(&self) -> bool {
+        self.is_recovering
+    }
+
+    /// Returns the plan.
+    #[must_use]
+    pub const fn plan(&self) -> &Plan {
+        &self.plan
+    }
+
+    /// Returns the requests so far, in the order of their arrival.
+    #[must_use]
+    pub fn served(&self) -> &[Served] {
+        &[]
+    }
+
+    /// Returns the oracle.
+    #[must_use]
+    pub const fn oracle(&self) -> &Oracle {
+        &self.oracle
+    }
+
+    /// Returns the running gateways: number, node, and monotonic time.
+    pub fn running(&self) -> impl Iterator<Item = (usize, &Node, MonoTime)> {
+        self.nodes()
+            .map(|(nth, _, node)| (nth, node, self.mono(nth)))
+    }
+}

@@ -1,0 +1,327 @@
+//! The effects of faults and their continuation until the end of the fault phase.
+//!
+//! Not here: the times of faults (`plan`), the recovery (`recovery`).
+
+use covey_mesh::input::{Input, Local, Member};
+
+use super::World;
+use super::event::FollowUp;
+use crate::scenario::{Cut, Fault};
+
+/// A jump of a clock by more than ten years, in milliseconds.
+const FAR_MS: i64 = 315_360_000_000;
+
+impl World {
+    pub(super) fn fault(&mut self, fault: Fault) {
+        match fault {
+            Fault::Cut { cut, for_ms } => self.cut(cut, for_ms),
+            Fault::Flap {
+                cut,
+                on_ms,
+                off_ms,
+                for_ms,
+            } => {
+                self.increment_counter("flap");
+                self.flap(cut, on_ms, off_ms, self.now_us + for_ms * 1_000);
+            }
+            Fault::Stagger { nodes, step_ms } => self.stagger(nodes, step_ms),
+            Fault::Heal => {
+                self.network.heal();
+                self.increment_counter("heal");
+                self.paths_changed();
+            }
+            Fault::Crash { node } => self.stop(node),
+            Fault::Restart { node } => self.start(node),
+            Fault::Leave { node } => self.leave(node),
+            Fault::Pause { node, for_ms } => self.pause(node, for_ms),
+            Fault::RollingRestart {
+                gap_ms,
+                down_ms,
+                leave,
+            } => self.rolling_restart(gap_ms, down_ms, leave),
+            Fault::Restore { node, after_ms } => self.save(node, after_ms),
+            Fault::Clone { node, of } => self.clone_machine(node, of),
+            Fault::SameName { node, of } => self.restart_with_name(node, of),
+            Fault::NewerVersion { node, for_ms } => {
+                self.set_newer(node, true);
+                self.follow_up(for_ms * 1_000, FollowUp::OldVersion { node });
+            }
+            Fault::Step { node, ms } => self.step_clock(node, ms),
+            Fault::Freeze {
+                node,
+                for_ms,
+                catches_up,
+            } => {
+                self.increment_counter("clock-frozen");
+                self.slots[node].clock.stop(self.now_us);
+                self.follow_up(for_ms * 1_000, FollowUp::ClockResumes { node, catches_up });
+            }
+            Fault::Suspect { node, of, for_ms } => self.suspect(node, of, for_ms),
+            Fault::MemberFlap {
+                node,
+                every_ms,
+                for_ms,
+            } => {
+                self.increment_counter("membership-wrong");
+                let until_us = self.now_us + for_ms * 1_000;
+                self.continue_fault(FollowUp::MemberFlap {
+                    node,
+                    is_up: false,
+                    every_ms,
+                    until_us,
+                });
+            }
+            Fault::StaleMember { node } => {
+                if let Some(replica_id) = self.slots[node].ended {
+                    self.increment_counter("membership-wrong");
+                    self.report_to_others(node, Member::Up(replica_id));
+                }
+            }
+            Fault::WorkerRestart { .. }
+            | Fault::WorkersDown { .. }
+            | Fault::Unsubscribe { .. }
+            | Fault::ListedBy { .. }
+            | Fault::WorkerOldBootId { .. }
+            | Fault::WorkerFlap { .. }
+            | Fault::Remove { .. }
+            | Fault::Deploy { .. }
+            | Fault::Capacity { .. }
+            | Fault::Raise { .. }
+            | Fault::Label { .. }
+            | Fault::Reset { .. } => self.worker_fault(fault),
+        }
+    }
+
+    #[expect(
+        clippy::wildcard_enum_match_arm,
+        reason = "`fault` handles the other faults"
+    )]
+    fn worker_fault(&mut self, fault: Fault) {
+        match fault {
+            Fault::WorkerRestart { worker } => {
+                let boot_ids = &mut self.engines[worker].boot_ids;
+                let new = boot_ids.iter().max().map_or(0, |most| most + 1);
+                boot_ids.push(new);
+                self.restart_engine(worker);
+            }
+            Fault::Unsubscribe { node, worker } => self.unsubscribe(node, worker),
+            Fault::ListedBy { worker, nodes } => self.change_lists(worker, nodes),
+            Fault::WorkerOldBootId { worker, process } => self.repeat_boot_id(worker, process),
+            Fault::WorkerFlap { worker, for_ms } => {
+                let engine = &mut self.engines[worker];
+                (engine.flaps, engine.is_disturbed) = (true, true);
+                self.follow_up(for_ms * 1_000, FollowUp::OneEngine { worker });
+            }
+            Fault::Remove { worker, for_ms } => self.remove_worker(worker, for_ms),
+            Fault::Deploy {
+                worker,
+                count,
+                is_reported,
+            } => self.deploy(worker, count, is_reported),
+            Fault::Capacity { worker, tokens } => {
+                let capacity = std::mem::replace(&mut self.engines[worker].capacity_tokens, tokens);
+                self.increment_counter(if tokens > capacity {
+                    "capacity-grew"
+                } else {
+                    "capacity-shrank"
+                });
+            }
+            Fault::Raise { node, worker } => {
+                self.engines[worker].raised += 1;
+                let worker = self.traffic.worker(worker);
+                self.handle(node, Input::Local(Local::RaiseIncarnation { worker }));
+            }
+            Fault::Label {
+                node,
+                worker,
+                is_set,
+            } => {
+                let labels = if is_set {
+                    vec!["drained".into()]
+                } else {
+                    Vec::new()
+                };
+                let worker = self.traffic.worker(worker);
+                self.handle(node, Input::Local(Local::Labelled { worker, labels }));
+            }
+            Fault::Reset { node, worker } => {
+                let worker = self.traffic.worker(worker);
+                self.handle(
+                    node,
+                    Input::Local(Local::Reset {
+                        worker: worker.clone(),
+                    }),
+                );
+                self.check_reset(node, &worker);
+            }
+            _ => {}
+        }
+    }
+
+    /// Changes the wire version of a gateway. Its connections are replaced.
+    pub(super) fn set_newer(&mut self, node: usize, is_newer: bool) {
+        if std::mem::replace(&mut self.slots[node].is_newer, is_newer) != is_newer {
+            (0..self.slots.len())
+                .filter(|other| *other != node)
+                .for_each(|other| self.break_link(node, other, 200_000));
+        }
+    }
+
+    fn step_clock(&mut self, node: usize, ms: i64) {
+        if ms.abs() > FAR_MS {
+            self.increment_counter("clock-far");
+        }
+        self.slots[node].clock.step(ms);
+        self.handle(node, Input::Elapsed);
+    }
+
+    fn suspect(&mut self, node: usize, of: usize, for_ms: u64) {
+        if let Some(replica_id) = self.replica_ids[of] {
+            self.increment_counter("membership-wrong");
+            self.handle(node, Input::Member(Member::Down(replica_id)));
+            self.report_member(node, Member::Up(replica_id), for_ms * 1_000, for_ms * 1_000);
+        }
+    }
+
+    fn report_to_others(&mut self, except: usize, member: Member) {
+        for other in (0..self.slots.len()).filter(|other| *other != except) {
+            self.handle(other, Input::Member(member));
+        }
+    }
+
+    fn repeat_boot_id(&mut self, worker: usize, process: u64) {
+        let boot_ids = &mut self.engines[worker].boot_ids;
+        let Some(boot_id) = boot_ids
+            .get(process as usize)
+            .copied()
+            .filter(|boot_id| boot_ids.last() != Some(boot_id))
+        else {
+            return;
+        };
+        boot_ids.push(boot_id);
+        self.increment_counter("boot-id-repeated");
+        self.restart_engine(worker);
+    }
+
+    fn cut(&mut self, cut: Cut, for_ms: u64) {
+        let number = self.network.cut(cut);
+        self.increment_counter("cut");
+        self.paths_changed();
+        self.follow_up(for_ms * 1_000, FollowUp::CutEnds { number });
+    }
+
+    fn flap(&mut self, cut: Cut, on_ms: u64, off_ms: u64, until_us: u64) {
+        if self.now_us < until_us {
+            self.cut(cut, on_ms);
+            self.follow_up(
+                (on_ms + off_ms) * 1_000,
+                FollowUp::Flap {
+                    cut,
+                    on_ms,
+                    off_ms,
+                    until_us,
+                },
+            );
+        }
+    }
+
+    fn stagger(&mut self, nodes: u64, step_ms: u64) {
+        self.increment_counter("stagger");
+        let mut down: Vec<usize> = (0..self.slots.len())
+            .filter(|node| nodes >> node & 1 == 1)
+            .collect();
+        let mut up = down.clone();
+        self.random.faults.shuffle(&mut down);
+        self.random.faults.shuffle(&mut up);
+        let steps = down.len() as u64;
+        for (nth, node) in (0..).zip(down) {
+            let back = up.iter().position(|other| *other == node).unwrap_or(0) as u64;
+            let for_ms = (steps + back - nth) * step_ms;
+            self.follow_up(
+                nth * step_ms * 1_000,
+                FollowUp::Cut {
+                    cut: Cut::Isolate { node },
+                    for_ms,
+                },
+            );
+        }
+    }
+
+    fn rolling_restart(&mut self, gap_ms: u64, down_ms: u64, leave: bool) {
+        self.increment_counter("rolling-restart");
+        for node in 0..self.slots.len() {
+            let at_us = node as u64 * gap_ms * 1_000;
+            self.follow_up(at_us, FollowUp::Stop { node, leave });
+            self.follow_up(at_us + down_ms * 1_000, FollowUp::Start { node });
+        }
+    }
+
+    pub(super) fn continue_fault(&mut self, next: FollowUp) {
+        match next {
+            FollowUp::Cut { cut, for_ms } => self.cut(cut, for_ms),
+            FollowUp::CutEnds { number } => {
+                if self.network.end_cut(number) {
+                    self.increment_counter("heal");
+                    self.paths_changed();
+                }
+            }
+            FollowUp::Flap {
+                cut,
+                on_ms,
+                off_ms,
+                until_us,
+            } => self.flap(cut, on_ms, off_ms, until_us),
+            FollowUp::Stop { node, leave: true } => self.leave(node),
+            FollowUp::Stop { node, leave: false } => self.stop(node),
+            FollowUp::Start { node } => self.start(node),
+            FollowUp::Stall { nth } => {
+                let slow = self.plan.slow[nth];
+                self.pause(slow.node, slow.for_ms);
+                self.follow_up(slow.every_ms * 1_000, FollowUp::Stall { nth });
+            }
+            FollowUp::Restore { node } => self.restore(node),
+            FollowUp::ClockResumes { node, catches_up } => {
+                self.slots[node].clock.resume(self.now_us, catches_up);
+                self.handle(node, Input::Elapsed);
+            }
+            FollowUp::OldVersion { node } => self.set_newer(node, false),
+            FollowUp::MemberFlap {
+                node,
+                is_up,
+                every_ms,
+                until_us,
+            } => {
+                if let Some(replica_id) = self.replica_ids[node] {
+                    self.report_to_others(
+                        node,
+                        if is_up {
+                            Member::Up(replica_id)
+                        } else {
+                            Member::Down(replica_id)
+                        },
+                    );
+                }
+                if self.now_us < until_us || !is_up {
+                    let next = FollowUp::MemberFlap {
+                        node,
+                        is_up: !is_up,
+                        every_ms,
+                        until_us,
+                    };
+                    self.follow_up(every_ms * 1_000, next);
+                }
+            }
+            FollowUp::OneEngine { worker } => self.engines[worker].flaps = false,
+            FollowUp::Removed { node, worker } => {
+                self.increment_counter("worker-removed");
+                self.list(node, worker.clone(), false);
+                self.handle(node, Input::Local(Local::Removed { worker }));
+            }
+            FollowUp::Returned { worker } => {
+                self.engines[worker].is_removed = false;
+                self.increment_counter("worker-returned");
+                (0..self.slots.len()).for_each(|slot| self.report_listing(slot, worker));
+            }
+        }
+    }
+}

@@ -1,0 +1,366 @@
+//! The simulated mesh: real nodes in virtual time, one event at a time.
+//!
+//! A run has three phases. In the fault phase, the plan's faults and requests occur. Then everything except a defective
+//! minority recovers, and the replicas must converge within a bound that depends on the plan (I10). In the quiet phase, the
+//! mesh must stay equal and send only its regular exchanges.
+//!
+//! A seed determines the plan. Each class of faults draws from its own random numbers, so the
+//! shrinker can remove one class without changing the others. In some plans, a minority of the
+//! gateways stays dead, partitioned, slow or with a wrong clock. The oracle stores every op and
+//! computes the state that a version vector stands for. Coverage counters count rare events; a long
+//! swarm fails if a required one stays at zero.
+//!
+//! Not here: the contents of a plan (`plan`), the invariants (`invariants`), the generation of requests (`traffic`).
+
+mod access;
+mod bound;
+pub mod caches;
+mod checks;
+mod convergence;
+mod event;
+mod faults;
+mod feeds;
+mod links;
+mod outcome;
+mod pending;
+mod processes;
+mod quiet;
+mod recovery;
+mod rules;
+mod slot;
+mod snapshot;
+mod traced;
+mod transport;
+mod truth;
+mod turn;
+mod workers;
+
+use std::collections::BTreeMap;
+
+use covey_crdt::id::{GatewayName, ReplicaId};
+use covey_crdt::timestamp::WallMs;
+use covey_mesh::input::{Input, Member, MonoTime};
+
+use crate::check::invariants::{Bounds, Violation};
+use crate::check::oracle::Oracle;
+use crate::kernel::Random;
+use crate::kernel::network::Network;
+use crate::kernel::{Clock, EventQueue};
+use crate::scenario::Plan;
+use crate::workload::traffic::Traffic;
+use event::{Event, FollowUp};
+use feeds::Feeds;
+use pending::Announced;
+use quiet::Quiet;
+use slot::Slot;
+use truth::Truth;
+use workers::Engine;
+
+pub use bound::CONVERGE_MS;
+pub use outcome::{Checks, Outcome, Served, Watch};
+pub use snapshot::WorldSnapshot;
+
+/// Gateways without a start time start within this time, in milliseconds.
+const START_MS: u64 = 300;
+
+/// Random numbers, one sequence per concern.
+struct Randoms {
+    starts: Random,
+    links: Random,
+    members: Random,
+    probes: Random,
+    loads: Random,
+    pending: Random,
+    faults: Random,
+    checks: Random,
+    refusals: Random,
+}
+
+impl Randoms {
+    fn new(seed: u64) -> Self {
+        let random = |concern: &str| Random::new(seed, concern);
+        Self {
+            starts: random("starting"),
+            links: random("links"),
+            members: random("membership"),
+            probes: random("probing"),
+            loads: random("loading"),
+            pending: random("announcing"),
+            faults: random("faults"),
+            checks: random("checks"),
+            refusals: random("refusals"),
+        }
+    }
+}
+
+/// A run in progress.
+pub struct World {
+    plan: Plan,
+    now_us: u64,
+    /// Scheduled events, each with the number of the event that scheduled it.
+    queue: EventQueue<(u64, Event)>,
+    slots: Vec<Slot>,
+    /// The replica ID in each slot. Two slots have the same replica ID after a machine was cloned.
+    replica_ids: Vec<Option<ReplicaId>>,
+    network: Network,
+    oracle: Oracle,
+    traffic: Traffic,
+    announced: Announced,
+    random: Randoms,
+    /// Gateways that have not noticed yet that their link with a replica ID is down, with the number of the pending report.
+    half_open: BTreeMap<(usize, ReplicaId), u64>,
+    engines: Vec<Engine>,
+    feeds: Option<Feeds>,
+    bounds: Bounds,
+    /// Whether the fault phase has ended.
+    is_recovering: bool,
+    quiet: Option<Quiet>,
+    /// Number of commands for subscribers of engine events. Roles change for some time after convergence.
+    feed_commands: u64,
+    is_done: bool,
+    outcome: Outcome,
+    watch: Watch,
+    truth: Truth,
+    /// Mesh events of the present event, for the tracer.
+    mesh_events: Vec<(usize, String)>,
+}
+
+/// Runs a plan. A panic of the core is a violation.
+#[must_use]
+pub fn run(plan: &Plan) -> Outcome {
+    let mut world = World::new(plan.clone(), Watch::default());
+    world.run_to_end();
+    world.finish()
+}
+
+impl World {
+    /// Creates the mesh at the start of a plan.
+    #[must_use]
+    pub fn new(plan: Plan, watch: Watch) -> Self {
+        let seed = plan.seed;
+        let cuts_tombstones = plan.sizes.tombstones < covey_crdt::limits::TOMBSTONES_MAX;
+        let mut world = Self {
+            now_us: 0,
+            queue: EventQueue::new(Random::new(seed, "ties")),
+            slots: Vec::new(),
+            replica_ids: vec![None; plan.nodes],
+            network: Network::new(seed, plan.nodes, plan.network.clone()),
+            oracle: Oracle::new(cuts_tombstones),
+            traffic: Traffic::new(&plan),
+            announced: Announced::new(),
+            random: Randoms::new(seed),
+            half_open: BTreeMap::new(),
+            engines: vec![Engine::new(0, plan.capacity_tokens); plan.workers],
+            feeds: plan.feeds.map(|feeds| Feeds::new(seed, feeds)),
+            bounds: Bounds::new(&plan.sizes),
+            is_recovering: false,
+            quiet: None,
+            feed_commands: 0,
+            is_done: false,
+            outcome: Outcome {
+                bound_ms: bound::of_plan(&plan),
+                ..Outcome::default()
+            },
+            truth: Truth::new(&plan),
+            watch,
+            mesh_events: Vec::new(),
+            plan,
+        };
+        if !world.plan.starts_ms.is_empty() {
+            world.increment_counter("joint-start");
+        }
+        (0..world.plan.nodes).for_each(|nth| world.add_slot(nth));
+        world.schedule_plan();
+        world
+    }
+
+    fn schedule_plan(&mut self) {
+        for nth in 0..self.plan.events.len() {
+            self.at(self.plan.events[nth].at_ms * 1_000, Event::Fault { nth });
+        }
+        for nth in 0..self.plan.slow.len() {
+            self.follow_up(
+                self.plan.slow[nth].every_ms * 1_000,
+                FollowUp::Stall { nth },
+            );
+        }
+        if self.feeds.is_some() {
+            for worker in 0..self.plan.workers {
+                self.start_engine(worker, 0);
+                self.at(
+                    60_000 + 7_000 * (worker as u64 % 100),
+                    Event::Engine { worker },
+                );
+            }
+        }
+        self.at(50_000, Event::Request);
+        self.at(250_000, Event::Check { is_full: false });
+        self.at(1_000_000, Event::Check { is_full: true });
+        self.at(self.plan.faults_ms * 1_000, Event::Recovery);
+    }
+
+    fn add_slot(&mut self, nth: usize) {
+        let name = GatewayName::new(&format!("gw-{nth}")).expect("a valid name");
+        let offset_ms = self.plan.offsets_ms.get(nth).copied().unwrap_or(0);
+        let drift_ppm = self.plan.drifts_ppm.get(nth).copied().unwrap_or(0);
+        self.slots
+            .push(Slot::new(name, Clock::new(offset_ms, drift_ppm)));
+        let early = self.random.starts.below(START_MS * 1_000);
+        let at = self.plan.starts_ms.get(nth).map_or(early, |ms| ms * 1_000);
+        self.at(at, Event::Start { node: nth });
+        for other in 0..nth {
+            let at = self.random.links.between(20_000, 200_000);
+            self.at(
+                at,
+                Event::Dial {
+                    one: other,
+                    other: nth,
+                },
+            );
+        }
+        let (probe, load) = (
+            self.random.probes.between(1_000, 400_000),
+            self.random.loads.between(1_000, 900_000),
+        );
+        self.at(probe, Event::Probe { node: nth });
+        self.at(load, Event::Load { node: nth });
+    }
+
+    fn at(&mut self, at_us: u64, event: Event) {
+        self.queue.push(at_us, (self.outcome.events, event));
+    }
+
+    fn after(&mut self, us: u64, event: Event) {
+        self.at(self.now_us + us, event);
+    }
+
+    fn follow_up(&mut self, us: u64, next: FollowUp) {
+        self.after(us, Event::FollowUp(next));
+    }
+
+    /// Executes the next event. Returns `false` if the run has ended.
+    pub fn step(&mut self) -> bool {
+        let Some((at_us, (cause, event))) = self.queue.pop() else {
+            return false;
+        };
+        if self.ends_before(at_us) {
+            return false;
+        }
+        self.now_us = at_us;
+        if self.is_outdated(&event) {
+            return true;
+        }
+        let next_frame = if let Event::Deliver { route, .. } = &event {
+            self.network.next(*route)
+        } else {
+            None
+        };
+        self.outcome.trace = event.trace(next_frame, at_us, self.outcome.trace);
+        self.outcome.events += 1;
+        let step = self.is_traced().then(|| self.describe(cause, &event));
+        self.execute(event);
+        self.run_feed_tasks();
+        self.finish_step(step);
+        self.outcome.violations.is_empty() && !self.is_done
+    }
+
+    /// Returns whether an event was replaced or its link has broken since it was scheduled.
+    #[expect(
+        clippy::wildcard_enum_match_arm,
+        reason = "other events are never replaced"
+    )]
+    fn is_outdated(&self, event: &Event) -> bool {
+        match event {
+            Event::Timer { node } => self.slots[*node].timer_us != Some(self.now_us),
+            Event::Deliver { route, connection } => {
+                !self.network.is_up(route.from, route.to)
+                    || self.network.connection(route.from, route.to) != *connection
+                    || self
+                        .network
+                        .next(*route)
+                        .is_none_or(|frame| frame.due_us > self.now_us)
+            }
+            _ => false,
+        }
+    }
+
+    fn execute(&mut self, event: Event) {
+        match event {
+            Event::Deliver { route, .. } => self.deliver(route),
+            Event::Timer { node } => {
+                self.slots[node].timer_us = None;
+                self.handle(node, Input::Elapsed);
+            }
+            Event::Start { node } => self.start(node),
+            Event::Dial { one, other } => self.dial(one, other),
+            Event::Connected {
+                one,
+                other,
+                replica_ids,
+            } => self.connected(one, other, replica_ids),
+            Event::LinkTimeout {
+                one,
+                other,
+                since_us,
+            } => self.link_timeout(one, other, since_us),
+            Event::LinkClosed {
+                one,
+                other,
+                connection,
+            } => self.link_closed(one, other, connection),
+            Event::LinkDown {
+                node,
+                replica_id,
+                number,
+            } => self.link_down(node, replica_id, number),
+            Event::Member { node, member } => self.handle(node, Input::Member(member)),
+            Event::MemberDown { node, replica_id } => {
+                if !self.replica_ids.contains(&Some(replica_id)) {
+                    self.handle(node, Input::Member(Member::Down(replica_id)));
+                }
+            }
+            Event::ReplicaIdTaken { node, replica_id } => self.replica_id_taken(node, replica_id),
+            Event::Fault { nth } => {
+                if !self.is_recovering {
+                    self.fault(self.plan.events[nth].fault);
+                }
+            }
+            Event::FollowUp(next) => {
+                if !self.is_recovering {
+                    self.continue_fault(next);
+                }
+            }
+            Event::CheckBlocked { node, to } => self.check_blocked(node, to),
+            Event::Stall { broken } => self.stall(broken),
+            Event::Resume { node } => self.resume(node),
+            Event::Request => self.request(),
+            Event::Engine { worker } => self.engine_step(worker),
+            Event::Subscriber(event) => self.subscriber_event(*event),
+            Event::Probe { node } => self.probe(node),
+            Event::ProbeReply(reply) => self.probe_reply(*reply),
+            Event::Load { node } => self.change_load(node),
+            Event::Check { is_full } => self.check(is_full),
+            Event::Recovery => self.start_recovery(),
+        }
+    }
+
+    fn mono(&self, node: usize) -> MonoTime {
+        MonoTime {
+            us: self.now_us - self.slots[node].mono_zero_us,
+        }
+    }
+
+    fn wall(&self, node: usize) -> WallMs {
+        self.slots[node].clock.wall(self.now_us)
+    }
+
+    fn increment_counter(&mut self, counter: &'static str) {
+        *self.outcome.coverage_counters.entry(counter).or_default() += 1;
+    }
+
+    fn violation(&mut self, invariant: &'static str, what: String) {
+        self.outcome
+            .violations
+            .push(Violation::new(invariant, what));
+    }
+}

@@ -1,0 +1,85 @@
+//! Options and result of a run.
+//!
+//! Not here: the run itself (`world`).
+
+use std::collections::BTreeMap;
+
+use crate::check::invariants::Violation;
+use crate::check::trace::Tracer;
+
+/// Extent of the checks that expand replicas block by block.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Checks {
+    /// Checks nothing and records no ops. For runs that only measure.
+    Off,
+    /// Compares digests only. For replicas that are too large to expand.
+    Digests,
+    /// Expands replicas once, after convergence.
+    AtEnd,
+    /// Expands one replica per second, and all after convergence.
+    #[default]
+    Full,
+}
+
+/// Observation of a run. It does not change the run.
+#[derive(Default)]
+pub struct Watch {
+    /// Receives every event.
+    pub tracer: Option<Box<dyn Tracer>>,
+    /// Extent of the checks.
+    pub checks: Checks,
+    /// End of the run in virtual microseconds.
+    pub until_us: Option<u64>,
+}
+
+/// The course of one request.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Served {
+    /// Virtual time of its arrival in microseconds.
+    pub arrived_us: u64,
+    /// Time from its arrival to its first token in microseconds.
+    pub first_token_us: Option<u64>,
+    /// Time from its arrival to the end of a complete response in microseconds; `None` if it has failed or still runs.
+    pub completed_us: Option<u64>,
+    /// Whether its client has received an error. A request that still runs at the end has neither failed nor completed.
+    pub has_failed: bool,
+    /// The gateway that received it.
+    pub gateway: usize,
+    /// The worker of its last attempt.
+    pub worker: Option<usize>,
+    /// Length of its prompt.
+    pub prompt_tokens: u32,
+    /// Prompt tokens that the engine found in its cache.
+    pub cached_tokens: u32,
+    /// Length of its response.
+    pub output_tokens: u32,
+    /// Whether its session had a request before.
+    pub is_followup: bool,
+}
+
+/// Result of a run.
+#[derive(Clone, Debug, Default)]
+pub struct Outcome {
+    /// Violations. The run ends with the event that causes the first one.
+    pub violations: Vec<Violation>,
+    /// Hash of all events. Equal plans have equal hashes.
+    pub trace: u64,
+    /// Number of events.
+    pub events: u64,
+    /// Number of inputs and outputs of nodes.
+    pub core_events: u64,
+    /// Number of ops that were written.
+    pub ops: u64,
+    /// Number of frames that were sent.
+    pub frames: u64,
+    /// Bytes of all frames.
+    pub bytes: u64,
+    /// Virtual milliseconds between the end of the faults and convergence.
+    pub converged_ms: Option<u64>,
+    /// Largest allowed value of `converged_ms`.
+    pub bound_ms: u64,
+    /// Count of each coverage counter.
+    pub coverage_counters: BTreeMap<&'static str, u64>,
+    /// Virtual microseconds at the end of the run.
+    pub ended_us: u64,
+}

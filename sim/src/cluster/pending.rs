@@ -1,0 +1,134 @@
+//! Pending prompts: the sets that gateways announce with their load, and the times at which they are checked.
+//!
+//! Not here: the checks (`invariants::i9_pending`).
+
+use std::collections::BTreeMap;
+use std::ops::Range;
+
+use covey_crdt::id::{ReplicaId, WorkerId};
+use covey_mesh::input::{Input, Local, PendingHashes};
+use covey_mesh::limits::{PENDING_HASHES_MAX, PENDING_HASHES_PER_WORKER_MAX};
+
+use super::World;
+use super::slot::Slot;
+use crate::check::invariants::{OwnPending, PENDING_NUMBERS, pending_hash};
+use crate::kernel::Random;
+use crate::scenario::Defect;
+
+/// Probability that a change is a burst, summed over all gateways.
+const BURST_CHANCE: f64 = 0.2;
+/// Workers of a burst: more than the bound of a gateway allows if their sets are full.
+const BURST_WORKERS: usize = PENDING_HASHES_MAX / PENDING_HASHES_PER_WORKER_MAX + 16;
+
+/// All sets that each replica ID has announced for each worker.
+pub(super) type Announced = BTreeMap<(ReplicaId, WorkerId), Vec<Range<u64>>>;
+
+impl World {
+    /// Changes the pending prompts of a gateway at a worker. Plans with oversized sets also have bursts at many workers.
+    pub(super) fn change_pending(&mut self, slot: usize, worker: WorkerId) {
+        let (most, random) = (self.plan.pending_hashes_max, &mut self.random.pending);
+        if most == 0 {
+            return;
+        }
+        let sets = &mut self.slots[slot].own_pending;
+        if random.chance(0.2) {
+            sets.retain(|_, _| random.chance(0.5));
+        }
+        let numbers = draw(random, sets.get(&worker), most / 8..most + 1);
+        sets.insert(worker, numbers);
+        let is_oversized = most > PENDING_HASHES_PER_WORKER_MAX as u64;
+        if is_oversized && random.chance(BURST_CHANCE / self.plan.nodes as f64) {
+            // They are not listed: a gateway can announce prompts at workers that its peers do not know.
+            for nth in 0..BURST_WORKERS {
+                let worker = WorkerId::new(&format!("burst-{nth}"), 0).expect("a valid name");
+                let numbers = draw(random, sets.get(&worker), most / 2..most + 1);
+                sets.insert(worker, numbers);
+            }
+            self.increment_counter("pending-burst");
+        }
+        self.record_pending(slot);
+        let sets = self.slots[slot]
+            .own_pending
+            .iter()
+            .map(|(worker, numbers)| (worker.clone(), numbers.clone().map(pending_hash).collect()));
+        self.handle(slot, Input::Local(Local::Pending(sets.collect())));
+    }
+
+    /// Records the present sets of a gateway as announced by its present replica ID.
+    pub(super) fn record_pending(&mut self, slot: usize) {
+        let Some(replica_id) = self.replica_ids[slot] else {
+            return;
+        };
+        for (worker, numbers) in &self.slots[slot].own_pending {
+            let all = self
+                .announced
+                .entry((replica_id, worker.clone()))
+                .or_default();
+            if all.last() != Some(numbers) {
+                all.push(numbers.clone());
+            }
+        }
+    }
+
+    /// Passes the set of a peer to the host of a gateway.
+    pub(super) fn receive_pending(
+        &mut self,
+        slot: usize,
+        of: (ReplicaId, WorkerId),
+        hashes: PendingHashes,
+    ) {
+        let slot = &mut self.slots[slot];
+        if let Some(index) = &mut slot.index {
+            index.pending(of.0, &of.1, hashes.clone());
+        }
+        let announced = self.announced.get(&of).map_or(&[][..], Vec::as_slice);
+        let found = slot
+            .peer_pending
+            .set(slot.name.as_str(), of, hashes, announced);
+        self.outcome.violations.extend(found);
+    }
+
+    /// Checks that a gateway has no set of a peer after it has handled the loss of that peer.
+    pub(super) fn check_withdrawn(&mut self, slot: usize, lost: ReplicaId) {
+        let slot = &self.slots[slot];
+        if slot.peer_pending.peers().any(|peer| peer == lost) {
+            let what = format!("{} keeps the pending prompts of a lost peer", slot.name);
+            self.violation("withdrawal", what);
+        }
+    }
+
+    /// Compares the sets at a healthy gateway with those that were written, by the rules for load registers. Returns a description
+    /// of a difference, or an empty text.
+    pub(super) fn wrong_pending(&self, slot: &Slot, own: ReplicaId) -> String {
+        let none = OwnPending::new();
+        let mut expected: BTreeMap<_, _> =
+            slot.peer_pending.peers().map(|it| (it, &none)).collect();
+        for (writer, other, node) in self.nodes().filter(|(_, _, it)| it.replica_id() != own) {
+            if matches!(self.plan.defect(writer), None | Some(Defect::Clock { .. })) {
+                expected.insert(node.replica_id(), &other.own_pending);
+            }
+        }
+        let late = self.late_writers(own);
+        let mut wrong = expected.into_iter().filter(|(peer, written)| {
+            !late.contains(peer) && !slot.peer_pending.is_current(*peer, written)
+        });
+        wrong.next().map_or_else(String::new, |(peer, _)| {
+            format!(
+                "{} has other pending prompts than {peer} announces",
+                slot.name
+            )
+        })
+    }
+}
+
+/// Draws a set with a size in `sizes`, or an empty one. It often overlaps with the previous set, so that a difference is sent.
+fn draw(random: &mut Random, before: Option<&Range<u64>>, sizes: Range<u64>) -> Range<u64> {
+    let size = sizes.start + random.below(sizes.end - sizes.start);
+    let first = match before {
+        _ if random.chance(0.1) => return 0..0,
+        Some(before) if random.chance(0.7) => before.start + random.below(size / 4 + 2),
+        _ => random.below(sizes.end),
+    };
+    let first = first.min(PENDING_NUMBERS - size);
+    first..first + size
+}

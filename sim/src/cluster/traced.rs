@@ -1,0 +1,119 @@
+//! The connection between a run and its tracer. Without a tracer, no event is described.
+//!
+//! Not here: storing and printing traces (`trace`).
+
+use bytes::Bytes;
+use covey_mesh::class::Class;
+use covey_mesh::mesh_event::MeshEvent;
+
+use super::{Event, World};
+use crate::check::trace::{Step, node_name};
+
+impl World {
+    pub(super) fn is_traced(&self) -> bool {
+        self.watch
+            .tracer
+            .as_ref()
+            .is_some_and(|tracer| tracer.wants_steps())
+    }
+
+    /// Describes an event before its execution.
+    #[expect(
+        clippy::wildcard_enum_match_arm,
+        reason = "most events have a short `Debug` text"
+    )]
+    pub(super) fn describe(&self, cause: u64, event: &Event) -> Step {
+        let (cause, text) = match event {
+            Event::Deliver { route, .. } => {
+                let frame = self
+                    .network
+                    .next(*route)
+                    .expect("an event without a frame is outdated");
+                let kind = covey_mesh::frame_kind(&frame.bytes).unwrap_or("unreadable");
+                let text = format!(
+                    "frame {kind} from {}, {} bytes",
+                    node_name(route.from),
+                    frame.bytes.len()
+                );
+                (frame.cause, text)
+            }
+            Event::Fault { nth } => (cause, format!("{:?}", self.plan.events[*nth].fault)),
+            // A batch of engine events can contain thousands of blocks.
+            Event::Subscriber(_) => (cause, format!("{event:?}").chars().take(160).collect()),
+            // A check is caused by the one before it.
+            Event::Check { .. } => (0, format!("{event:?}")),
+            _ => (cause, format!("{event:?}")),
+        };
+        Step {
+            t_us: self.now_us,
+            seq: self.outcome.events,
+            node: self.place(event),
+            cause,
+            digest: None,
+            hash: self.outcome.trace,
+            text,
+            is_frame: matches!(event, Event::Deliver { .. }),
+            mesh_events: Vec::new(),
+        }
+    }
+
+    /// Returns the gateway where an event takes place.
+    fn place(&self, event: &Event) -> Option<usize> {
+        match event {
+            Event::Deliver { route, .. } => Some(route.to),
+            Event::Timer { node }
+            | Event::Start { node }
+            | Event::Dial { one: node, .. }
+            | Event::Connected { one: node, .. }
+            | Event::LinkTimeout { one: node, .. }
+            | Event::LinkClosed { one: node, .. }
+            | Event::LinkDown { node, .. }
+            | Event::MemberDown { node, .. }
+            | Event::ReplicaIdTaken { node, .. }
+            | Event::Member { node, .. }
+            | Event::CheckBlocked { node, .. }
+            | Event::Resume { node }
+            | Event::Probe { node }
+            | Event::Load { node } => Some(*node),
+            Event::Stall { broken } => Some(self.plan.broken[*broken].node),
+            Event::ProbeReply(reply) => Some(reply.node),
+            Event::Subscriber(event) => Some(event.node),
+            Event::Fault { .. }
+            | Event::FollowUp(_)
+            | Event::Request
+            | Event::Engine { .. }
+            | Event::Check { .. }
+            | Event::Recovery => None,
+        }
+    }
+
+    /// Sends the description of an event to the tracer after its execution.
+    pub(super) fn finish_step(&mut self, step: Option<Step>) {
+        let Some(mut step) = step else { return };
+        step.mesh_events = std::mem::take(&mut self.mesh_events);
+        let node = step.node.and_then(|nth| self.slots[nth].node.as_ref());
+        step.digest = node.map(|node| node.replica().digest());
+        if let Some(tracer) = &mut self.watch.tracer {
+            tracer.step(step);
+        }
+    }
+
+    pub(super) fn trace_event(&mut self, node: usize, event: &MeshEvent) {
+        let Some(mut tracer) = self.watch.tracer.take() else {
+            return;
+        };
+        if tracer.wants_steps()
+            && !matches!(event, MeshEvent::Sent { .. } | MeshEvent::Applied { .. })
+        {
+            self.mesh_events.push((node, format!("{event:?}")));
+        }
+        tracer.record_event(node, self.mono(node), event);
+        self.watch.tracer = Some(tracer);
+    }
+
+    pub(super) fn trace_frame(&mut self, node: usize, class: Class, frame: &Bytes) {
+        if let Some(tracer) = &mut self.watch.tracer {
+            tracer.frame(node, class, frame);
+        }
+    }
+}

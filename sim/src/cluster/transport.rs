@@ -1,0 +1,178 @@
+//! Frames between gateways: sending, delivery, full queues, newer versions.
+//!
+//! Not here: delays and losses (`network`), connections (`links`).
+
+use bytes::Bytes;
+use covey_crdt::id::ReplicaId;
+use covey_mesh::class::Class;
+use covey_mesh::input::{Input, Link};
+use covey_mesh::limits::WIRE_VERSION;
+
+use super::World;
+use super::event::Event;
+use crate::kernel::network::{Frame, Route, Sent};
+
+/// A wire version that no gateway can parse.
+const NEWER_VERSION: u16 = WIRE_VERSION + 1;
+/// Longest delay of the first frame after a partition: the transport sends it again, in microseconds.
+const RETRANSMIT_US: u64 = 200_000;
+
+impl World {
+    pub(super) fn send(
+        &mut self,
+        from: usize,
+        replica_id: ReplicaId,
+        to: ReplicaId,
+        class: Class,
+        bytes: Bytes,
+    ) {
+        let Some(to) = self.linked_slot(from, to) else {
+            return;
+        };
+        self.count_quiet(from, to, &bytes);
+        let bytes = if self.slots[from].is_newer {
+            with_newer_version(&bytes)
+        } else {
+            bytes
+        };
+        let route = Route { from, to, class };
+        let frame = Frame {
+            sender: replica_id,
+            bytes,
+            sent_us: self.now_us,
+            cause: self.outcome.events,
+            due_us: 0,
+        };
+        match self.network.send(route, self.now_us, frame) {
+            Sent::Queued {
+                deliver_us,
+                is_blocked,
+            } => {
+                if is_blocked {
+                    self.after(0, Event::CheckBlocked { node: from, to });
+                }
+                if let Some(at_us) = deliver_us {
+                    let connection = self.network.connection(from, to);
+                    self.at(at_us, Event::Deliver { route, connection });
+                }
+            }
+            Sent::Overflow => {
+                self.increment_counter("queue-overflow");
+                self.break_link(from, to, 500_000);
+            }
+            Sent::Lost => {
+                self.increment_counter("link-lost");
+                self.break_link(from, to, self.plan.links.idle_timeout_ms * 1_000);
+            }
+        }
+    }
+
+    /// Delivers the next frame of a route, or suspends the route if frames do not arrive at present.
+    pub(super) fn deliver(&mut self, route: Route) {
+        let Route { from, to, .. } = route;
+        if !self.network.passes(from, to) || self.slots[to].is_paused() {
+            self.increment_counter("frame-delayed");
+            return self.network.suspend(route);
+        }
+        let Some((frame, next_us)) = self.network.take(route, self.now_us) else {
+            return;
+        };
+        if let Some(at_us) = next_us {
+            let connection = self.network.connection(from, to);
+            self.at(at_us, Event::Deliver { route, connection });
+        }
+        match covey_mesh::frame_kind(&frame.bytes) {
+            Some("Exchange") => {
+                self.truth
+                    .record_exchange(self.now_us, to, frame.sender, frame.sent_us)
+            }
+            Some("Summary") => {
+                self.truth
+                    .record_summary(self.now_us, to, frame.sender, frame.sent_us)
+            }
+            _ => {}
+        }
+        self.handle(
+            to,
+            Input::Received {
+                from: frame.sender,
+                bytes: frame.bytes,
+            },
+        );
+    }
+
+    /// Continues the routes on which frames arrive again, and starts the idle timeout of links that are silent. Must be called
+    /// after every change of partitions and suspensions.
+    pub(super) fn paths_changed(&mut self) {
+        for other in 0..self.slots.len() {
+            for one in 0..other {
+                if !self.network.is_up(one, other) {
+                    continue;
+                }
+                let is_paused = self.slots[one].is_paused() || self.slots[other].is_paused();
+                let is_silent = is_paused || !self.network.passes_both(one, other);
+                if self.network.set_silent(one, other, is_silent, self.now_us) {
+                    let (since_us, timeout_ms) = (self.now_us, self.plan.links.idle_timeout_ms);
+                    self.after(
+                        timeout_ms * 1_000,
+                        Event::LinkTimeout {
+                            one,
+                            other,
+                            since_us,
+                        },
+                    );
+                }
+                self.resume_routes(one, other);
+                self.resume_routes(other, one);
+            }
+        }
+    }
+
+    fn resume_routes(&mut self, from: usize, to: usize) {
+        if !self.network.passes(from, to) || self.slots[to].is_paused() {
+            return;
+        }
+        for class in Class::ALL {
+            let route = Route { from, to, class };
+            if self.network.resume(route) {
+                let (us, connection) = (
+                    self.random.links.below(RETRANSMIT_US),
+                    self.network.connection(from, to),
+                );
+                self.after(us, Event::Deliver { route, connection });
+            }
+        }
+    }
+
+    /// Reports to a node that it must stop pushing to a peer, or that it can push again.
+    pub(super) fn check_blocked(&mut self, node: usize, to: usize) {
+        let Some(replica_id) = self.replica_ids[to].filter(|_| self.network.is_up(node, to)) else {
+            return;
+        };
+        if !self.network.is_blocked(node, to) {
+            return;
+        }
+        if self.slots[node].blocked.insert(replica_id) {
+            self.increment_counter("blocked");
+            self.handle(node, Input::Link(Link::Blocked(replica_id)));
+        }
+        match self.network.unblock(node, to, self.now_us) {
+            Ok(()) => self.unblock(node, replica_id),
+            Err(wait_us) => self.after(wait_us, Event::CheckBlocked { node, to }),
+        }
+    }
+
+    pub(super) fn unblock(&mut self, node: usize, replica_id: ReplicaId) {
+        if self.slots[node].blocked.remove(&replica_id) {
+            self.increment_counter("writable");
+            self.handle(node, Input::Link(Link::Writable(replica_id)));
+        }
+    }
+}
+
+/// Changes the version of a frame, which is its first field.
+fn with_newer_version(frame: &Bytes) -> Bytes {
+    let mut bytes = frame.to_vec();
+    bytes[..2].copy_from_slice(&NEWER_VERSION.to_le_bytes());
+    Bytes::from(bytes)
+}

@@ -1,0 +1,69 @@
+//! Scheduled events in order of time. Events with equal times have a random order, so that no result depends on the order of
+//! insertion.
+//!
+//! Not here: the events (`event`).
+
+use std::cmp::Reverse;
+use std::collections::BinaryHeap;
+
+use crate::kernel::Random;
+
+/// Items in order of time.
+pub(crate) struct EventQueue<T> {
+    /// Time, random number, index in `items`.
+    heap: BinaryHeap<Reverse<(u64, u64, usize)>>,
+    items: Vec<Option<T>>,
+    free: Vec<usize>,
+    ties: Random,
+}
+
+impl<T> EventQueue<T> {
+    pub(crate) fn new(ties: Random) -> Self {
+        Self {
+            heap: BinaryHeap::new(),
+            items: Vec::new(),
+            free: Vec::new(),
+            ties,
+        }
+    }
+
+    pub(crate) fn push(&mut self, at_us: u64, item: T) {
+        let index = self.free.pop().unwrap_or_else(|| {
+            self.items.push(None);
+            self.items.len() - 1
+        });
+        self.items[index] = Some(item);
+        self.heap.push(Reverse((at_us, self.ties.word(), index)));
+    }
+
+    pub(crate) fn pop(&mut self) -> Option<(u64, T)> {
+        let Reverse((at_us, _, index)) = self.heap.pop()?;
+        self.free.push(index);
+        let item = self.items[index]
+            .take()
+            .expect("each queued index has an item");
+        Some((at_us, item))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn drain(seed: u64) -> Vec<(u64, u32)> {
+        let mut queue = EventQueue::new(Random::new(seed, "ties"));
+        for item in 0..100 {
+            queue.push(u64::from(item % 5), item);
+        }
+        std::iter::from_fn(|| queue.pop()).collect()
+    }
+
+    #[test]
+    fn items_are_ordered_by_time_and_ties_by_seed() {
+        let one = drain(1);
+        assert_eq!(one.len(), 100);
+        assert!(one.windows(2).all(|pair| pair[0].0 <= pair[1].0));
+        assert_eq!(one, drain(1));
+        assert_ne!(one, drain(2));
+    }
+}

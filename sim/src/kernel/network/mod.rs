@@ -1,0 +1,374 @@
+//! The virtual network. Links are reliable and ordered per traffic class, like QUIC streams: frames are never lost,
+//! duplicated, damaged or reordered while a link is up. A link that breaks loses all frames in transit.
+//!
+//! A partition stops delivery. If it is shorter than the idle timeout of connections, the frames arrive late. Otherwise the
+//! link breaks (`world::links`).
+//!
+//! Not here: the content of frames, the time at which each side notices a broken link (`world`).
+
+mod queues;
+mod stream;
+
+use std::collections::BTreeMap;
+
+use covey_mesh::class::Class;
+
+use crate::kernel::Random;
+use crate::scenario::{Cut, NetworkPlan};
+use queues::{QueueSize, SendQueues};
+pub use stream::Frame;
+use stream::FrameStream;
+
+/// Longest one-way delay after the faults in milliseconds.
+const RECOVERED_DELAY_MS: u64 = 50;
+
+/// One direction and traffic class of a link.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Route {
+    /// The sender.
+    pub from: usize,
+    /// The receiver.
+    pub to: usize,
+    /// The traffic class.
+    pub class: Class,
+}
+
+/// Result of sending a frame.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Sent {
+    /// The frame is in transit.
+    Queued {
+        /// Time of the delivery to schedule in microseconds, unless one is already scheduled for the route.
+        deliver_us: Option<u64>,
+        /// Whether the sender must stop pushing to this peer.
+        is_blocked: bool,
+    },
+    /// The send queue overflowed. The link must be broken.
+    Overflow,
+    /// The frame was lost. The link must be broken.
+    Lost,
+}
+
+/// State of a connection between two gateways.
+#[derive(Clone, Copy, Debug, Default)]
+struct Link {
+    is_up: bool,
+    /// Number of connections so far.
+    connection: u32,
+    connected_us: u64,
+    /// The gateway that has closed the link. Its last frames are still in transit.
+    closed_by: Option<usize>,
+    /// Time since which one side has received nothing.
+    silent_since_us: Option<u64>,
+}
+
+/// All links between gateways.
+#[derive(Clone, Debug)]
+pub struct Network {
+    nodes: usize,
+    plan: NetworkPlan,
+    cuts: BTreeMap<u64, Cut>,
+    cuts_started: u64,
+    /// Per ordered pair: whether a partition stops frames.
+    stopped: Vec<bool>,
+    /// Per unordered pair.
+    links: Vec<Link>,
+    /// Per ordered pair and class.
+    streams: Vec<FrameStream>,
+    /// Per ordered pair, for gateways with small send queues.
+    queues: BTreeMap<(usize, usize), SendQueues>,
+    has_small_queues: Vec<bool>,
+    delays: Random,
+    breaks: Random,
+}
+
+impl Network {
+    /// Creates a network of `nodes` gateways without links.
+    #[must_use]
+    pub fn new(seed: u64, nodes: usize, plan: NetworkPlan) -> Self {
+        let mut has_small_queues = vec![false; nodes];
+        for node in plan.queues.iter().flat_map(|queues| &queues.nodes) {
+            has_small_queues[*node] = true;
+        }
+        Self {
+            nodes,
+            cuts: BTreeMap::new(),
+            cuts_started: 0,
+            stopped: vec![false; nodes * nodes],
+            links: vec![Link::default(); nodes * nodes],
+            streams: vec![FrameStream::default(); nodes * nodes * Class::ALL.len()],
+            queues: BTreeMap::new(),
+            has_small_queues,
+            delays: Random::new(seed, "delays"),
+            breaks: Random::new(seed, "breaks"),
+            plan,
+        }
+    }
+
+    /// Starts a partition and returns its number.
+    pub fn cut(&mut self, cut: Cut) -> u64 {
+        self.cuts_started += 1;
+        self.cuts.insert(self.cuts_started, cut);
+        self.apply_cuts();
+        self.cuts_started
+    }
+
+    /// Ends a partition. Returns `false` if it had already ended.
+    pub fn end_cut(&mut self, number: u64) -> bool {
+        let ended = self.cuts.remove(&number).is_some();
+        self.apply_cuts();
+        ended
+    }
+
+    /// Ends all partitions.
+    pub fn heal(&mut self) {
+        self.cuts.clear();
+        self.apply_cuts();
+    }
+
+    /// Returns the current partitions in the order of their start.
+    pub fn cuts(&self) -> impl Iterator<Item = Cut> + '_ {
+        self.cuts.values().copied()
+    }
+
+    fn apply_cuts(&mut self) {
+        for from in 0..self.nodes {
+            for to in 0..self.nodes {
+                self.stopped[from * self.nodes + to] =
+                    self.cuts.values().any(|cut| cut.stops(from, to));
+            }
+        }
+    }
+
+    /// Ends all faults. Only a delay of at most 50 ms remains.
+    pub fn recover(&mut self) {
+        self.heal();
+        let delay_ms = self.plan.delay_ms.min(RECOVERED_DELAY_MS);
+        self.plan = NetworkPlan {
+            delay_ms,
+            ..NetworkPlan::default()
+        };
+        self.queues.clear();
+        self.has_small_queues.fill(false);
+    }
+
+    /// Returns whether frames from one gateway to another arrive.
+    #[must_use]
+    pub fn passes(&self, from: usize, to: usize) -> bool {
+        !self.stopped[from * self.nodes + to]
+    }
+
+    /// Returns whether frames arrive in both directions.
+    #[must_use]
+    pub fn passes_both(&self, one: usize, other: usize) -> bool {
+        self.passes(one, other) && self.passes(other, one)
+    }
+
+    const fn link(&self, one: usize, other: usize) -> usize {
+        if one < other {
+            one * self.nodes + other
+        } else {
+            other * self.nodes + one
+        }
+    }
+
+    const fn stream(&self, route: Route) -> usize {
+        (route.from * self.nodes + route.to) * Class::ALL.len() + route.class as usize
+    }
+
+    /// Returns whether two gateways are connected.
+    #[must_use]
+    pub fn is_up(&self, one: usize, other: usize) -> bool {
+        self.links[self.link(one, other)].is_up
+    }
+
+    /// Returns the number of the current or last connection of two gateways.
+    #[must_use]
+    pub fn connection(&self, one: usize, other: usize) -> u32 {
+        self.links[self.link(one, other)].connection
+    }
+
+    /// Returns the start time of the current or last connection in microseconds.
+    #[must_use]
+    pub fn connected_us(&self, one: usize, other: usize) -> u64 {
+        self.links[self.link(one, other)].connected_us
+    }
+
+    /// Connects two gateways. Returns `false` if they were already connected.
+    pub fn connect(&mut self, one: usize, other: usize, now_us: u64) -> bool {
+        let link = self.link(one, other);
+        let link = &mut self.links[link];
+        if link.is_up {
+            return false;
+        }
+        *link = Link {
+            is_up: true,
+            connection: link.connection + 1,
+            connected_us: now_us,
+            ..Link::default()
+        };
+        true
+    }
+
+    /// Breaks a link with all frames in transit. Returns `false` if there was none.
+    pub fn disconnect(&mut self, one: usize, other: usize) -> bool {
+        let link = self.link(one, other);
+        if !std::mem::take(&mut self.links[link].is_up) {
+            return false;
+        }
+        for (from, to) in [(one, other), (other, one)] {
+            self.queues.remove(&(from, to));
+            for class in Class::ALL {
+                let stream = self.stream(Route { from, to, class });
+                self.streams[stream].clear();
+            }
+        }
+        true
+    }
+
+    /// Closes a link. Frames of the gateway that closes it still arrive; all others are dropped. Returns the arrival time of
+    /// the last frame in microseconds.
+    pub fn close(&mut self, by: usize, other: usize) -> Option<u64> {
+        let link = self.link(by, other);
+        self.links[link].closed_by = Some(by);
+        let route = |from, to, class| Route { from, to, class };
+        for class in Class::ALL {
+            let stream = self.stream(route(other, by, class));
+            self.streams[stream].clear();
+        }
+        Class::ALL
+            .into_iter()
+            .filter_map(|class| self.streams[self.stream(route(by, other, class))].last_us())
+            .max()
+    }
+
+    /// Records whether a link is silent. Returns `true` if the silence has just started.
+    pub fn set_silent(&mut self, one: usize, other: usize, is_silent: bool, now_us: u64) -> bool {
+        let link = self.link(one, other);
+        let since = &mut self.links[link].silent_since_us;
+        let starts = is_silent && since.is_none();
+        *since = is_silent.then(|| since.unwrap_or(now_us));
+        starts
+    }
+
+    /// Returns the time since which a link has been silent in microseconds.
+    #[must_use]
+    pub fn silent_since_us(&self, one: usize, other: usize) -> Option<u64> {
+        self.links[self.link(one, other)].silent_since_us
+    }
+
+    /// Sends a frame on a link that is up.
+    pub fn send(&mut self, route: Route, now_us: u64, mut frame: Frame) -> Sent {
+        if self.links[self.link(route.from, route.to)]
+            .closed_by
+            .is_some()
+        {
+            return Sent::Queued {
+                deliver_us: None,
+                is_blocked: false,
+            };
+        }
+        if self.plan.break_chance > 0.0 && self.breaks.chance(self.plan.break_chance) {
+            return Sent::Lost;
+        }
+        let (mut leaves_us, mut is_blocked) = (now_us, false);
+        if let Some(size) = self.queue_size(route.from) {
+            let queues = self.queues.entry((route.from, route.to)).or_default();
+            let Some(queued) = queues.push(size, now_us, route.class, frame.bytes.len() as u64)
+            else {
+                return Sent::Overflow;
+            };
+            leaves_us += queued.drain_us;
+            is_blocked = queued.is_blocked;
+        }
+        frame.due_us = leaves_us + self.delay_us();
+        let stream = self.stream(route);
+        Sent::Queued {
+            deliver_us: self.streams[stream].push(frame),
+            is_blocked,
+        }
+    }
+
+    fn queue_size(&self, from: usize) -> Option<QueueSize> {
+        let queues = self
+            .plan
+            .queues
+            .as_ref()
+            .filter(|_| self.has_small_queues[from])?;
+        Some(QueueSize {
+            bytes: queues.bytes,
+            bytes_per_s: queues.bytes_per_s,
+        })
+    }
+
+    fn delay_us(&mut self) -> u64 {
+        self.plan.delay_ms * 1_000 + self.delays.below(self.plan.jitter_ms * 1_000 + 100)
+    }
+
+    /// Returns the frame that is delivered next on a route.
+    #[must_use]
+    pub fn next(&self, route: Route) -> Option<&Frame> {
+        self.streams[self.stream(route)].front()
+    }
+
+    /// Returns whether a frame that was sent before `before_us` is still in transit in one direction of a link.
+    #[must_use]
+    pub fn has_older_frame(&self, from: usize, to: usize, before_us: u64) -> bool {
+        Class::ALL
+            .into_iter()
+            .filter_map(|class| self.next(Route { from, to, class }))
+            .any(|frame| frame.sent_us < before_us)
+    }
+
+    /// Removes the next frame of a route, and returns it with the time of the following delivery in microseconds.
+    pub fn take(&mut self, route: Route, now_us: u64) -> Option<(Frame, Option<u64>)> {
+        let stream = self.stream(route);
+        self.streams[stream].take(now_us)
+    }
+
+    /// Records that the next frame of a route cannot be delivered at present.
+    pub fn suspend(&mut self, route: Route) {
+        let stream = self.stream(route);
+        self.streams[stream].suspend();
+    }
+
+    /// Continues a suspended route. Returns `true` if a delivery must be scheduled.
+    pub fn resume(&mut self, route: Route) -> bool {
+        let stream = self.stream(route);
+        self.streams[stream].resume()
+    }
+
+    /// Returns whether a sender must not push to a peer.
+    #[must_use]
+    pub fn is_blocked(&self, from: usize, to: usize) -> bool {
+        self.queues
+            .get(&(from, to))
+            .is_some_and(SendQueues::is_blocked)
+    }
+
+    /// Checks whether a blocked sender can continue.
+    ///
+    /// # Errors
+    /// Microseconds until the next check.
+    pub fn unblock(&mut self, from: usize, to: usize, now_us: u64) -> Result<(), u64> {
+        match (self.queue_size(from), self.queues.get_mut(&(from, to))) {
+            (Some(size), Some(queues)) => queues.unblock(size, now_us),
+            _ => Ok(()),
+        }
+    }
+
+    /// Returns the one-way delay without jitter in milliseconds.
+    #[must_use]
+    pub const fn delay_ms(&self) -> u64 {
+        self.plan.delay_ms
+    }
+
+    /// Returns the longest round trip after the faults in milliseconds.
+    #[must_use]
+    pub fn recovered_round_trip_ms(&self) -> u64 {
+        2 * self.plan.delay_ms.min(RECOVERED_DELAY_MS) + 1
+    }
+}
+
+#[cfg(test)]
+mod tests;

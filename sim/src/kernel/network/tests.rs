@@ -1,0 +1,151 @@
+//! Order and reliability of links, and the directions that partitions stop.
+
+use bytes::Bytes;
+use covey_crdt::id::ReplicaId;
+
+use super::*;
+use crate::scenario::SendQueuePlan;
+
+fn frame(number: u8) -> Frame {
+    Frame {
+        sender: ReplicaId(1),
+        bytes: Bytes::from(vec![number]),
+        sent_us: 0,
+        cause: 0,
+        due_us: 0,
+    }
+}
+
+fn route(class: Class) -> Route {
+    Route {
+        from: 0,
+        to: 1,
+        class,
+    }
+}
+
+#[test]
+fn a_cut_between_two_leaves_other_paths_and_ends_separately() {
+    let mut network = Network::new(1, 3, NetworkPlan::default());
+    let cut = network.cut(Cut::Pair { one: 0, other: 2 });
+    let other = network.cut(Cut::OneWay { from: 0, to: 2 });
+    assert!(!network.passes(0, 2) && !network.passes(2, 0));
+    assert!(network.passes_both(0, 1) && network.passes_both(1, 2));
+    assert!(network.end_cut(cut) && !network.end_cut(cut));
+    assert!(!network.passes(0, 2) && network.passes(2, 0));
+    assert!(network.end_cut(other) && network.passes_both(0, 2));
+}
+
+#[test]
+fn inbound_and_outbound_cuts_stop_one_direction() {
+    let mut network = Network::new(1, 3, NetworkPlan::default());
+    let _ = network.cut(Cut::Inbound { node: 0 });
+    let _ = network.cut(Cut::Outbound { node: 1 });
+    assert!(!network.passes(2, 0) && network.passes(0, 2));
+    assert!(!network.passes(1, 2) && network.passes(2, 1));
+}
+
+#[test]
+fn frames_of_a_class_stay_in_order_and_classes_overtake_each_other() {
+    let plan = NetworkPlan {
+        delay_ms: 1,
+        jitter_ms: 50,
+        ..NetworkPlan::default()
+    };
+    let mut network = Network::new(3, 2, plan);
+    assert!(network.connect(0, 1, 0));
+    let mut overtaken = false;
+    for number in 0..100 {
+        for class in [Class::Push, Class::Control] {
+            let sent = network.send(route(class), u64::from(number), frame(number));
+            assert!(
+                matches!(sent, Sent::Queued { deliver_us, .. } if deliver_us.is_some() == (number == 0))
+            );
+        }
+        let due = |class| network.streams[network.stream(route(class))].last_us();
+        overtaken |= due(Class::Control) < due(Class::Push);
+    }
+    assert!(overtaken);
+    for class in [Class::Push, Class::Control] {
+        let mut before_us = 0;
+        for number in 0..100 {
+            let (taken, _) = network.take(route(class), 0).expect("no frame is lost");
+            assert!(taken.bytes[0] == number && taken.due_us > before_us);
+            before_us = taken.due_us;
+        }
+        assert!(
+            network.take(route(class), 0).is_none(),
+            "no frame is duplicated"
+        );
+    }
+}
+
+#[test]
+fn a_broken_link_loses_the_frames_in_transit() {
+    let mut network = Network::new(3, 2, NetworkPlan::default());
+    assert!(network.connect(0, 1, 0) && !network.connect(1, 0, 0));
+    let _ = network.send(route(Class::Push), 0, frame(1));
+    let before = network.connection(0, 1);
+    assert!(network.disconnect(1, 0) && !network.disconnect(1, 0));
+    assert!(network.connect(0, 1, 0) && network.connection(0, 1) > before);
+    assert!(network.next(route(Class::Push)).is_none());
+}
+
+#[test]
+fn a_lost_frame_and_an_overflow_are_reported() {
+    let always = NetworkPlan {
+        break_chance: 1.0,
+        ..NetworkPlan::default()
+    };
+    assert_eq!(
+        Network::new(3, 2, always).send(route(Class::Push), 0, frame(1)),
+        Sent::Lost
+    );
+    let queues = Some(SendQueuePlan {
+        nodes: vec![0],
+        bytes: 1,
+        bytes_per_s: 1,
+    });
+    let mut network = Network::new(
+        3,
+        2,
+        NetworkPlan {
+            queues,
+            ..NetworkPlan::default()
+        },
+    );
+    assert!(matches!(
+        network.send(route(Class::Push), 0, frame(1)),
+        Sent::Queued { .. }
+    ));
+    assert_eq!(
+        network.send(route(Class::Push), 0, frame(1)),
+        Sent::Overflow
+    );
+    network.recover();
+    assert!(
+        matches!(
+            network.send(route(Class::Push), 0, frame(1)),
+            Sent::Queued { .. }
+        ),
+        "recovered"
+    );
+}
+
+#[test]
+fn a_closed_link_delivers_the_last_frames_of_the_gateway_that_closed_it() {
+    let mut network = Network::new(3, 2, NetworkPlan::default());
+    assert!(network.connect(0, 1, 0));
+    let back = Route {
+        from: 1,
+        to: 0,
+        class: Class::Push,
+    };
+    let _ = (
+        network.send(route(Class::Push), 0, frame(1)),
+        network.send(back, 0, frame(2)),
+    );
+    assert!(network.close(0, 1).is_some());
+    let _ = network.send(back, 0, frame(3));
+    assert!(network.next(route(Class::Push)).is_some() && network.next(back).is_none());
+}

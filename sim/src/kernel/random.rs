@@ -1,0 +1,88 @@
+//! Seeded random numbers. Each concern has its own sequence, so that a change in one concern does not change the others.
+//!
+//! Not here: the use of the numbers (`draw`, `network`, `world`, `traffic`).
+
+use rand_chacha::ChaCha8Rng;
+use rand_chacha::rand_core::{Rng, SeedableRng};
+use xxhash_rust::xxh3::xxh3_64_with_seed;
+
+/// A seeded sequence of random numbers for one concern.
+#[derive(Clone, Debug)]
+pub struct Random(ChaCha8Rng);
+
+impl Random {
+    /// Returns the sequence of `concern` for `seed`.
+    #[must_use]
+    pub fn new(seed: u64, concern: &str) -> Self {
+        Self(ChaCha8Rng::seed_from_u64(xxh3_64_with_seed(
+            concern.as_bytes(),
+            seed,
+        )))
+    }
+
+    /// Returns any number.
+    pub fn word(&mut self) -> u64 {
+        self.0.next_u64()
+    }
+
+    /// Returns a number below `bound`, or 0 if `bound` is 0.
+    pub fn below(&mut self, bound: u64) -> u64 {
+        if bound == 0 { 0 } else { self.word() % bound }
+    }
+
+    /// Returns an index into a list of this length, or 0 if the list is empty.
+    pub fn index(&mut self, length: usize) -> usize {
+        self.below(length as u64) as usize
+    }
+
+    /// Returns a number from `from` to `to`, both included, or `from` if `to` is smaller.
+    pub fn between(&mut self, from: u64, to: u64) -> u64 {
+        from + self.below(to.saturating_sub(from) + 1)
+    }
+
+    /// Returns `true` with probability `p`.
+    pub fn chance(&mut self, p: f64) -> bool {
+        self.unit() < p
+    }
+
+    /// Returns a number in `0.0..1.0`.
+    pub fn unit(&mut self) -> f64 {
+        (self.word() >> 11) as f64 / (1u64 << 53) as f64
+    }
+
+    /// Returns an exponentially distributed number.
+    pub fn exponential(&mut self, mean: f64) -> f64 {
+        -mean * (1.0 - self.unit()).ln()
+    }
+
+    /// Returns a log-uniform number between `from` and `to`, which must be positive.
+    pub fn log_uniform(&mut self, from: f64, to: f64) -> f64 {
+        (from.ln() + self.unit() * (to.ln() - from.ln())).exp()
+    }
+
+    /// Returns a log-uniform probability, rounded to millionths so that printing and parsing preserve it.
+    pub fn share(&mut self, from: f64, to: f64) -> f64 {
+        (self.log_uniform(from, to) * 1e6).round() / 1e6
+    }
+
+    /// Returns a log-uniform integer between `from` and `to`.
+    pub fn magnitude(&mut self, from: u64, to: u64) -> u64 {
+        self.log_uniform(from as f64, to as f64 + 0.999) as u64
+    }
+
+    /// Returns `value` or its negative.
+    pub fn sign(&mut self, value: u64) -> i64 {
+        if self.chance(0.5) {
+            value as i64
+        } else {
+            -(value as i64)
+        }
+    }
+
+    /// Shuffles a list.
+    pub fn shuffle<T>(&mut self, list: &mut [T]) {
+        for last in (1..list.len()).rev() {
+            list.swap(last, self.index(last + 1));
+        }
+    }
+}

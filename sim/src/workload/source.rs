@@ -1,0 +1,50 @@
+//! [`Source`]: the description of a workload in a scenario.
+
+use serde::{Deserialize, Serialize};
+
+use super::Requests;
+use super::generate::{Kind, sessions};
+use super::trace::Trace;
+
+/// Where the requests of a run come from.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case", deny_unknown_fields)]
+pub enum Source {
+    /// Generated sessions that start at random times.
+    Sessions {
+        /// Their lengths and pauses.
+        kind: Kind,
+        /// Sessions that start per second.
+        per_s: f64,
+    },
+    /// Recorded requests.
+    Trace {
+        /// The recording.
+        trace: Trace,
+        /// Number of simultaneous copies, which share only the first block.
+        copies: u64,
+        /// Factor by which the requests arrive faster than recorded.
+        speed: f64,
+    },
+}
+
+impl Source {
+    /// Returns the requests of the sessions that start within `for_ms` milliseconds.
+    #[must_use]
+    pub fn requests(&self, seed: u64, for_ms: u64) -> Requests {
+        match self {
+            Self::Sessions { kind, per_s } => sessions(*kind, *per_s, for_ms, seed),
+            Self::Trace {
+                trace,
+                copies,
+                speed,
+            } => {
+                let mut requests = trace.replay(*copies, *speed, seed);
+                requests
+                    .list
+                    .retain(|request| request.at_us < for_ms * 1_000);
+                requests
+            }
+        }
+    }
+}
