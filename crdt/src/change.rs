@@ -1,6 +1,6 @@
 //! Changes of a replica as the read index receives them. The index is built only from these.
 //!
-//! Not here: recency, watermarks and digests, which lookups do not use. Runs and slots are local numbers of one replica.
+//! Not here: watermarks and digests, which lookups do not use. Runs and slots are local numbers of one replica.
 //! They are never sent and never compared between replicas.
 
 use std::ops::Range;
@@ -12,6 +12,7 @@ use crate::keyspace::Keyspace;
 use crate::lane::{LaneId, Layout};
 pub use crate::state::address::{BlockRef, RunId};
 pub use crate::state::feed::FeedView;
+pub use crate::state::placed::ages::{AgeProfile, Reuses};
 
 /// A local number for one holder. It is reused after [`Change::HolderFreed`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -106,6 +107,14 @@ pub enum Change {
         before: u32,
         /// Number of blocks that it covers.
         after: u32,
+    },
+    /// The ages of the blocks of a placed holder. They are reported when about 1/32 of its capacity has changed, and only if the
+    /// capacity is known.
+    Ages {
+        /// Number of the holder.
+        slot: HolderSlot,
+        /// Its ages now.
+        profile: Arc<AgeProfile>,
     },
     /// A lane of a worker with a [`Layout`] gains or loses blocks of a run. Blocks behind a gap count, because a window or a
     /// checkpoint needs no earlier block, and another tier can fill the gap.

@@ -60,6 +60,7 @@ impl Holder {
     ) -> T {
         let blocks = u64::from(self.placed.blocks());
         let result = act(&mut self.placed, shared);
+        self.placed.report_ages(shared);
         let digest = self.computed_digest();
         shared.replace(std::mem::replace(&mut self.digest, digest), digest);
         let now = u64::from(self.placed.blocks());

@@ -262,6 +262,7 @@ impl Mirror {
                 self.feed = feed;
             }
             Change::Worker(_)
+            | Change::Ages { .. }
             | Change::Span { .. }
             | Change::Layout { .. }
             | Change::Unused { .. }

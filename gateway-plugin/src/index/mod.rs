@@ -3,6 +3,7 @@
 //! It is derived from the changes of the replica, the load registers and the pending prompts. Readers ([`Index::load`]) take no
 //! lock. Each replica ID of the node has one [`Writer`]. Not here: coverage (`covey-crdt`), the selection of a worker (`router`).
 
+mod eviction;
 mod model;
 mod op;
 mod overlap;

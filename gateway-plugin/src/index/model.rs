@@ -4,75 +4,30 @@
 //! coverage in `reuse` instead. Not here: the two copies of the
 //! index (`publish`). Upholds I8: a published version does not change.
 
+mod entries;
+
 use std::collections::BTreeMap;
+use std::ops::Range;
 use std::sync::Arc;
 
-use covey_crdt::change::{Coverage, FeedView, HolderSlot, WorkerView};
+use covey_crdt::change::{AgeProfile, Coverage, FeedView, HolderSlot, WorkerView};
 use covey_crdt::hash::BlockHash;
 use covey_crdt::id::{ReplicaId, WorkerId};
 use covey_crdt::keyspace::Keyspace;
-use covey_crdt::lane::{LaneId, Tier};
+use covey_crdt::lane::LaneId;
 use covey_mesh::input::Load;
+use smallvec::SmallVec;
 
+use self::entries::{Ages, Holder, Known, Members, Space};
+use super::eviction::ReuseAges;
 use super::op::Op;
 use super::overlap::{Overlap, Version};
 use super::pending::Pending;
 use super::reuse::{Lanes, ReuseLookup, ReuseSettings};
 use super::runs::{Run, Runs, SpaceNo};
-use super::seats::{Seat, Seats};
 use super::walk::{keep_deepest, walk};
 use crate::bits::Bits;
 use crate::fleet::{Worker, WorkerNo};
-
-/// The workers with coverage in a keyspace.
-#[derive(Clone, Debug)]
-struct Members {
-    keyspace: Arc<Keyspace>,
-    /// Results of lookups share them, so they are copied if they change while one exists.
-    seats: Arc<Seats>,
-    /// Seats of the workers that have no record or a tombstone. Lookups do not return these.
-    hidden: Bits,
-}
-
-/// The workers with one kind of coverage in a keyspace and lane.
-#[derive(Clone, Debug)]
-struct Space {
-    /// Position of the keyspace in [`Model::members`].
-    members: usize,
-    lane: LaneId,
-    coverage: Coverage,
-    seats: Bits,
-}
-
-impl Space {
-    /// Returns whether lookups read this space.
-    fn is_read(&self) -> bool {
-        match self.coverage {
-            Coverage::Placed => self.lane == LaneId::PLAIN,
-            Coverage::Stored => self.lane.tier() == Tier::Device,
-        }
-    }
-}
-
-/// A holder: worker, keyspace and lane.
-#[derive(Clone, Copy, Debug)]
-struct Holder {
-    worker: WorkerNo,
-    lane: LaneId,
-    seat: Seat,
-    space: SpaceNo,
-}
-
-/// A worker in this version. The cell keeps the number of the worker valid.
-#[derive(Clone, Debug)]
-struct Known {
-    cell: Arc<Worker>,
-    holders: u32,
-    view: Option<Arc<WorkerView>>,
-    feed: Option<Arc<FeedView>>,
-    registers: BTreeMap<ReplicaId, Load>,
-    others: Load,
-}
 
 /// A version of the index.
 #[derive(Clone, Debug, Default)]
@@ -223,6 +178,20 @@ impl Model {
             .map_or_else(Load::default, |known| known.others)
     }
 
+    /// Returns the cost of the evictions that new tokens cause at a worker; `None` if it has no profile in the keyspace.
+    pub(super) fn evicted(
+        &self,
+        worker: WorkerNo,
+        keyspace: &Arc<Keyspace>,
+        tokens: Range<u64>,
+    ) -> Option<f64> {
+        self.known(worker)?.ages.iter().find_map(|ages| {
+            let members = self.members[ages.members].as_ref()?;
+            (members.keyspace == *keyspace)
+                .then(|| members.reuse_ages.evicted(&ages.profile, keyspace, &tokens))
+        })
+    }
+
     /// Returns the numbers of runs and holders.
     pub(super) fn size(&self) -> (usize, usize) {
         (self.runs.len(), self.holders.iter().flatten().count())
@@ -246,7 +215,10 @@ impl Model {
                 self.known_mut(&cell).feed = feed;
                 self.forget_unused(cell.no());
             }
-            Op::HolderFreed { slot } => self.holder_freed(slot.0 as usize),
+            Op::HolderFreed { slot } => {
+                self.set_ages(self.holder_in(slot), None);
+                self.holder_freed(slot.0 as usize);
+            }
             Op::Reach {
                 slot,
                 run,
@@ -258,6 +230,7 @@ impl Model {
                     .get_mut(run)
                     .set_reach(holder.space, holder.seat, before, after);
             }
+            Op::Ages { slot, profile } => self.set_ages(self.holder_in(slot), Some(profile)),
             Op::Span {
                 slot,
                 run,
@@ -314,6 +287,7 @@ impl Model {
                 keyspace: Arc::clone(keyspace),
                 seats: Arc::default(),
                 hidden: Bits::default(),
+                reuse_ages: ReuseAges::NONE,
             },
         );
         let seat = Arc::make_mut(&mut members.seats).take(cell.no());
@@ -369,6 +343,22 @@ impl Model {
             .expect("a holder's worker is known");
         known.holders -= 1;
         self.forget_unused(holder.worker);
+    }
+
+    /// Replaces or removes the profile of a holder.
+    fn set_ages(&mut self, holder: Holder, profile: Option<Arc<AgeProfile>>) {
+        let space = self.spaces[holder.space.0 as usize].as_ref();
+        let Some(&Space { members, .. }) = space.filter(|it| it.coverage == Coverage::Placed)
+        else {
+            return;
+        };
+        let known = self.workers[holder.worker.0 as usize].as_mut();
+        let ages = &mut known.expect("a holder's worker is known").ages;
+        ages.retain(|ages| ages.members != members);
+        if let (Some(profile), Some(all)) = (profile, &mut self.members[members]) {
+            all.reuse_ages.record(&profile);
+            ages.push(Ages { members, profile });
+        }
     }
 
     fn load(&mut self, replica_id: ReplicaId, cell: &Arc<Worker>, load: Load) {
@@ -431,6 +421,7 @@ impl Model {
             feed: None,
             registers: BTreeMap::new(),
             others: Load::default(),
+            ages: SmallVec::new(),
         })
     }
 

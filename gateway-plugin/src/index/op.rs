@@ -7,7 +7,7 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use covey_crdt::chain::Hashes;
-use covey_crdt::change::{Change, Coverage, FeedView, HolderSlot, RunId, WorkerView};
+use covey_crdt::change::{AgeProfile, Change, Coverage, FeedView, HolderSlot, RunId, WorkerView};
 use covey_crdt::id::ReplicaId;
 use covey_crdt::keyspace::Keyspace;
 use covey_crdt::lane::{LaneId, Layout};
@@ -41,6 +41,10 @@ pub(super) enum Op {
         run: RunId,
         before: u32,
         after: u32,
+    },
+    Ages {
+        slot: HolderSlot,
+        profile: Arc<AgeProfile>,
     },
     Span {
         slot: HolderSlot,
@@ -109,6 +113,7 @@ impl Op {
                 before,
                 after,
             },
+            Change::Ages { slot, profile } => Self::Ages { slot, profile },
             Change::Span {
                 slot,
                 run,

@@ -7,6 +7,7 @@
 //!
 //! Not here: the contents of a copy (`model`).
 
+use std::ops::Range;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
@@ -145,6 +146,13 @@ impl Reading {
     #[must_use]
     pub fn others(&self, worker: WorkerNo) -> Load {
         self.0.others(worker)
+    }
+
+    /// Returns the cost in tokens of the evictions that new tokens cause at a worker: the sum of `exp(−age / τ)` over the evicted tokens.
+    /// `tokens` counts new tokens from now on, so those before its start arrive first. If the capacity is unknown, the cost is 0.
+    #[must_use]
+    pub fn evicted(&self, worker: WorkerNo, keyspace: &Arc<Keyspace>, tokens: Range<u64>) -> f64 {
+        self.0.evicted(worker, keyspace, tokens).unwrap_or_default()
     }
 
     /// Returns the workers at which other live gateways have a pending prompt with this hash, each once.

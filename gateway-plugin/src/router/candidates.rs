@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use covey_crdt::keyspace::Keyspace;
 use covey_mesh::input::Load;
 
 use super::decision::Candidate;
@@ -43,6 +44,8 @@ pub(super) struct Candidates<'a> {
     pub(super) counts_external: bool,
     /// Whether the load of other gateways counts.
     pub(super) counts_others: bool,
+    /// Keyspace in which the request will be placed; `None` if coverage is ignored, so that evictions have no cost.
+    pub(super) keyspace: Option<&'a Arc<Keyspace>>,
     /// Result of the self-check for the request; `None` if the engine's tokens are unknown.
     pub(super) check: Option<CheckState>,
 }
@@ -85,6 +88,7 @@ impl<'a> Candidates<'a> {
             needs,
             counts_external: false,
             counts_others: true,
+            keyspace: None,
         }
     }
 
@@ -156,7 +160,7 @@ impl<'a> Candidates<'a> {
             worker: self.worker(scored.worker).id().clone(),
             predicted_tokens: scored.cached.tokens,
             queued_tokens: scored.queued,
-            busy_tokens: scored.busy,
+            terms: scored.terms,
             score: scored.score,
         }
     }
@@ -218,6 +222,13 @@ impl Workers for Candidates<'_> {
         let waiting_us = load.slots.excess(requests) * pool.service_us() as f64;
         // With the worker's own speed, an equal wait would cost more at a worker that seems faster.
         pool.pace.tokens_in(waiting_us as u64)
+    }
+
+    fn evicted(&self, worker: WorkerNo, after_tokens: u64, tokens: u64) -> f64 {
+        let tokens = after_tokens..after_tokens.saturating_add(tokens);
+        self.keyspace.map_or(0.0, |keyspace| {
+            self.reading.evicted(worker, keyspace, tokens)
+        })
     }
 
     fn slowness(&self, no: WorkerNo) -> f64 {

@@ -56,12 +56,43 @@ pub struct Candidate {
     pub worker: WorkerId,
     /// Predicted cached tokens of the prompt; 0 if coverage was ignored.
     pub predicted_tokens: u64,
-    /// Queued tokens that it computes first.
+    /// Queued tokens that it has not computed yet, without a weight.
     pub queued_tokens: u64,
-    /// Tokens that it could compute while the request waits for others to run.
-    pub busy_tokens: u64,
-    /// Weighted sum of queued, uncached and busy tokens. Lower is better.
+    /// The terms of the score.
+    pub terms: Terms,
+    /// Sum of the terms. Lower is better.
     pub score: u64,
+}
+
+/// The costs of a request at one worker, in tokens. They include their weights, so their sum is the score.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Terms {
+    /// Tokens of other requests that the worker computes first.
+    pub queued: u64,
+    /// Tokens of the prompt that it has to compute.
+    pub uncached: u64,
+    /// Cached tokens that the request evicts, each weighted by how recently it was used.
+    pub evicted: u64,
+    /// Delay that the prefill causes for the running requests of the worker.
+    pub delay: u64,
+    /// Tokens that an average worker could compute while the request waits for a slot.
+    pub busy: u64,
+}
+
+impl Terms {
+    /// Returns the score.
+    #[must_use]
+    pub fn sum(&self) -> u64 {
+        [
+            self.queued,
+            self.uncached,
+            self.evicted,
+            self.delay,
+            self.busy,
+        ]
+        .into_iter()
+        .fold(0, u64::saturating_add)
+    }
 }
 
 /// The cached tokens of a prompt at one worker: by each source, and combined.

@@ -59,7 +59,7 @@ use strum::{EnumCount as _, VariantArray as _};
 use xxhash_rust::xxh3::xxh3_128;
 
 use self::candidates::Attempt;
-pub use self::decision::{Candidate, Decision, Outcome, Prediction, Reason, Shadow};
+pub use self::decision::{Candidate, Decision, Outcome, Prediction, Reason, Shadow, Terms};
 pub use self::dispatch::Dispatch;
 pub use self::lease::{End, Lease};
 pub use self::mesh_events::{DELAY_BOUNDS_MS, MeshEventCounters, MeshEventCounts};

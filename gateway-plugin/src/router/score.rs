@@ -7,7 +7,7 @@
 
 use covey_mesh::input::Load;
 
-use super::decision::{Prediction, Reason};
+use super::decision::{Prediction, Reason, Terms};
 use super::sources::{Source, Sources, Trust};
 use crate::fleet::WorkerNo;
 use crate::index::Step;
@@ -27,6 +27,8 @@ const USEFUL_SHARE: f64 = 0.1;
 /// Weight of an uncached token compared with a queued one, if only few workers have the prompt. Computing tokens again delays all later
 /// requests, while a queue does not.
 const UNCACHED_WEIGHT: f64 = 1.5;
+/// Weight of an evicted token that was just used, compared with a queued one.
+const EVICTED_WEIGHT: f64 = 2.0;
 /// Weight of a running request in tokens: small compared with a prompt, but enough to distribute decoding.
 const REQUEST_TOKENS: u64 = 128;
 /// Part of the prompt that its fallback worker is expected to have, divided by the share of requests that arrive at unreachable gateways.
@@ -81,6 +83,8 @@ pub(super) trait Workers {
     fn computed_of(&self, worker: WorkerNo, queued_tokens: u64) -> u64;
     /// Returns the number of tokens that an average worker could compute while one of `requests` requests waits for a slot.
     fn waiting_tokens(&self, worker: WorkerNo, requests: u32) -> u64;
+    /// Returns the sum of `exp(−age / τ)` over the cached tokens that `tokens` new ones evict, if `after_tokens` other new ones arrive first.
+    fn evicted(&self, worker: WorkerNo, after_tokens: u64, tokens: u64) -> f64;
     /// Returns the worker's time for a token divided by the fleet's; 1 if it is similar or unknown.
     fn slowness(&self, worker: WorkerNo) -> f64;
     /// Returns the time at which the worker last computed a prompt of any gateway, in microseconds.
@@ -96,11 +100,11 @@ pub(super) struct Scored {
     pub(super) worker: WorkerNo,
     /// Tokens of the prompt in its cache.
     pub(super) cached: Prediction,
-    /// Queued tokens that are not computed yet.
+    /// Queued tokens that are not computed yet, without a weight.
     pub(super) queued: u64,
-    /// Tokens that an average worker could compute while the request waits for a slot.
-    pub(super) busy: u64,
-    /// Queued and uncached tokens, scaled by the worker's slowness, plus the busy tokens. Lower is better.
+    /// The terms of the score.
+    pub(super) terms: Terms,
+    /// Sum of the terms. Lower is better.
     pub(super) score: u64,
 }
 
@@ -346,24 +350,26 @@ impl<F: Workers> Scorer<'_, F> {
         let waiting = self
             .fleet
             .waiting_tokens(worker, u32::try_from(requests + 1).unwrap_or(u32::MAX));
-        // The worker computes the queue while requests wait for a slot.
-        let busy = waiting
-            .saturating_sub(queued)
-            .saturating_add(requests * REQUEST_TOKENS);
         // A pending prefix is computed once for all requests that share it, so waiting for it adds no work.
         let shared = cached
             .scored_tokens
             .min(cached.claimed_tokens)
             .saturating_sub(cached.settled_tokens);
-        let work = uncached.saturating_add(queued.saturating_sub(shared)) as f64
-            * self.fleet.slowness(worker);
-        let work = (work + (self.uncached_weight - 1.0) * uncached as f64).max(0.0) as u64;
+        let (ahead, slowness) = (queued.saturating_sub(shared), self.fleet.slowness(worker));
+        let terms = Terms {
+            queued: (ahead as f64 * slowness) as u64,
+            uncached: (uncached as f64 * (slowness + self.uncached_weight - 1.0)) as u64,
+            evicted: (EVICTED_WEIGHT * self.fleet.evicted(worker, queued, uncached)) as u64,
+            delay: requests * REQUEST_TOKENS,
+            // The worker computes the queue while requests wait for a slot.
+            busy: waiting.saturating_sub(queued),
+        };
         Scored {
             worker,
             cached,
             queued,
-            busy,
-            score: work.saturating_add(busy),
+            terms,
+            score: terms.sum(),
         }
     }
 

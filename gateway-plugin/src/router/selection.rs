@@ -69,6 +69,7 @@ pub(super) fn select(
     let mut pending = router.pending.lock();
     pending.expire(now_us);
     let looked_up = look_up(router, request, &workers, &pending);
+    workers.keyspace = looked_up.is_ok().then(|| request.prompt.key.keyspace());
     let (chosen, mut decision) = decide(router, request, &looked_up, &workers, turn)?;
     (decision.attempt, decision.waited) = (attempt.number, attempt.waited);
     if let Some(unknown) = decision.prediction.stored.unknown {
@@ -257,6 +258,7 @@ fn rank_in_mode(
         let alone = Candidates {
             counts_external: true,
             counts_others: false,
+            keyspace: None,
             ..*workers
         };
         rank(

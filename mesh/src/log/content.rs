@@ -310,6 +310,7 @@ impl ContentRecord {
             | Change::Holder { .. }
             | Change::HolderFreed { .. }
             | Change::Reach { .. }
+            | Change::Ages { .. }
             | Change::Span { .. }
             | Change::Layout { .. }
             | Change::Feed { .. }

@@ -18,6 +18,7 @@ impl Placed {
             return Merged::Unchanged;
         }
         self.watermark = watermark;
+        let blocks = self.blocks;
         while let Some(timestamp) = self
             .oldest()
             .filter(|timestamp| *timestamp < watermark.timestamp)
@@ -27,6 +28,7 @@ impl Placed {
         }
         let segments = self.take_oldest(watermark.timestamp);
         self.trim(shared, segments, watermark.depth.saturating_sub(1));
+        self.unprofiled.count_blocks(blocks - self.blocks);
         Merged::Changed
     }
 
@@ -36,6 +38,7 @@ impl Placed {
             return Merged::Unchanged;
         }
         self.capacity = capacity;
+        self.unprofiled.invalidate();
         self.cut_to_capacity(shared);
         Merged::Changed
     }
@@ -65,6 +68,7 @@ impl Placed {
             let (key, span) = entry.remove_entry();
             taken.push(segment((&key, &span)));
         }
+        self.unprofiled.count_updates(taken.len());
         taken
             .iter()
             .for_each(|segment| self.segment_digest.remove(segment.element()));

@@ -13,15 +13,18 @@
 //!
 //! Not here: the cut to the capacity and the watermark (`capacity`), incarnations (`worker`), storage of chains (`chain`). Upholds I2, I3, I4 (watermark), I5 (watermark).
 
+pub(crate) mod ages;
 mod capacity;
 
 use std::cmp::{Ordering, Reverse};
 use std::collections::BTreeMap;
 use std::ops::{Bound, RangeInclusive};
+use std::sync::Arc;
 
 use smallvec::SmallVec;
 
-use crate::change::HolderSlot;
+use self::ages::Unprofiled;
+use crate::change::{Change, HolderSlot};
 use crate::digest::Digest;
 use crate::hash::PathId;
 use crate::lattice::Merged;
@@ -64,6 +67,7 @@ pub struct Placed {
     segments: BTreeMap<(Timestamp, PathId), Span>,
     marks: Table<RunId, SmallVec<[Mark; 1]>>,
     segment_digest: Digest,
+    unprofiled: Unprofiled,
 }
 
 impl Placed {
@@ -77,6 +81,7 @@ impl Placed {
             segments: BTreeMap::new(),
             marks: Table::default(),
             segment_digest: Digest(0),
+            unprofiled: Unprofiled::default(),
         }
     }
 
@@ -111,6 +116,8 @@ impl Placed {
         let Some(start) = start else {
             return Merged::Unchanged;
         };
+        self.unprofiled.count_blocks(end.depth + 1 - start);
+        self.unprofiled.count_updates(1);
         for (older, start) in shortened {
             self.shorten(&shared.chains, older, start);
         }
@@ -151,9 +158,14 @@ impl Placed {
             return None;
         }
         let covered = marks.last().map_or(start, |mark| mark.end);
+        let mut raised = newer;
         for mark in &marks[first_older..] {
+            let end = mark.end.min(at.depth);
+            self.unprofiled
+                .count_reuse(end - raised, mark.timestamp, timestamp);
+            raised = end;
             if shortened.iter().all(|(seen, _)| *seen != mark.timestamp) {
-                shortened.push((mark.timestamp, mark.end.min(at.depth) + 1));
+                shortened.push((mark.timestamp, end + 1));
             }
             if mark.end >= at.depth {
                 break;
@@ -196,6 +208,22 @@ impl Placed {
             span.start = start;
             self.segment_digest.add(segment((&key, span)).element());
         }
+    }
+
+    /// Reports the ages of the blocks, if enough of them have changed since the last report.
+    pub(crate) fn report_ages(&mut self, shared: &mut Shared) {
+        if !self.unprofiled.is_due(self.capacity, self.segments.len()) {
+            return;
+        }
+        let segments = self
+            .segments
+            .iter()
+            .map(|((timestamp, _), span)| (timestamp.hlc.ms(), span.end.depth + 1 - span.start));
+        let changed = std::mem::take(&mut self.unprofiled);
+        shared.changes.push(Change::Ages {
+            slot: self.slot,
+            profile: Arc::new(changed.into_profile(self.capacity, self.blocks, segments)),
+        });
     }
 
     /// Moves the coverage of a run that is merged into its parent.

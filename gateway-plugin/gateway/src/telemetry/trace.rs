@@ -54,6 +54,8 @@ impl Trace {
         debug_span!(
             target: DECISION_TARGET, parent: &self.request, "route", covey.worker = Empty, covey.outcome = Empty,
             covey.reason = Empty, covey.prompt_tokens = Empty, covey.predicted_tokens = Empty,
+            covey.score.queued = Empty, covey.score.uncached = Empty, covey.score.evicted = Empty,
+            covey.score.delay = Empty, covey.score.busy = Empty,
         )
     }
 
@@ -122,6 +124,12 @@ pub(crate) fn record_decision(span: &Span, decision: &Decision) {
             "covey.predicted_tokens",
             signed(decision.chosen.predicted_tokens),
         );
+        let terms = &decision.chosen.terms;
+        span.record("covey.score.queued", signed(terms.queued));
+        span.record("covey.score.uncached", signed(terms.uncached));
+        span.record("covey.score.evicted", signed(terms.evicted));
+        span.record("covey.score.delay", signed(terms.delay));
+        span.record("covey.score.busy", signed(terms.busy));
     }
 }
 

@@ -1,6 +1,7 @@
 //! The index after single changes, random changes (`brute_force`, `stored`), and with concurrent readers (`readers`).
 
 mod brute_force;
+mod eviction;
 mod readers;
 mod stored;
 

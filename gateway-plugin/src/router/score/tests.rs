@@ -96,6 +96,10 @@ impl Workers for Numbers {
         u64::from(requests.saturating_sub(self.slots)) * 5_000
     }
 
+    fn evicted(&self, _: WorkerNo, _: u64, _: u64) -> f64 {
+        0.0
+    }
+
     fn slowness(&self, worker: WorkerNo) -> f64 {
         self.slowness[worker.0 as usize]
     }

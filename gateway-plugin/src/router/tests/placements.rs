@@ -138,3 +138,26 @@ fn fields_that_the_engine_ignores_cause_neither_load_nor_coverage() {
     rig.pump();
     assert_eq!(predict(&rig, &text(2, 8_000)).prediction.placed_tokens, 100);
 }
+
+#[test]
+fn a_new_prompt_goes_to_the_worker_with_the_older_blocks() {
+    let mut rig = Rig::with_workers(Policy::CacheAware, &["a", "b"]);
+    for name in ["a", "b"] {
+        let (worker, boot_id) = (worker(&rig.router, name), BootId::new("boot"));
+        let started_at = rig.router.link().incarnation(worker.id());
+        let probes = rig.router.probes();
+        probes.publish_boot_id(&worker, started_at, boot_id.expect("a boot ID"), Some(400));
+    }
+    rig.pump();
+    // Each prompt fills a cache.
+    let older = rig.serve(&prompt(1));
+    rig.wait_ms(59_000);
+    rig.serve(&prompt(2));
+
+    let decision = rig.decide(&hashed(&key(&prompt(3))));
+    let (chosen, other) = (&decision.chosen, &decision.runners_up[0]);
+    assert_eq!(&chosen.worker, older.id());
+    // 2 × 400 tokens at the ages τ and 0.
+    assert_eq!((chosen.terms.evicted, other.terms.evicted), (294, 800));
+    assert_eq!((chosen.score, other.score), (400 + 294, 400 + 800));
+}

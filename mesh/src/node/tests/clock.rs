@@ -78,6 +78,7 @@ fn indexed(net: &Net, nth: usize) -> (usize, usize, usize) {
             Change::Worker(view) => drop(workers.insert(view.worker.clone())),
             Change::WorkerFreed { worker } => assert!(workers.remove(worker)),
             Change::Reach { .. }
+            | Change::Ages { .. }
             | Change::Span { .. }
             | Change::Layout { .. }
             | Change::Unused { .. }

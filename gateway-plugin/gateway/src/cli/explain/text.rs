@@ -120,36 +120,33 @@ fn candidates(decision: &DecisionShown) -> String {
         .max()
         .unwrap_or(0)
         .max(6);
-    let mut out = format!(
-        "{:<10} {:<width$}  {:>9}  {:>9}  {:>9}  {:>9}\n",
-        "compared", "WORKER", "CACHED", "QUEUED", "BUSY", "SCORE"
-    );
+    let row = |label: &str, worker: &str, cells: [String; 7], mark: &str| {
+        let cells = cells.map(|cell| format!("{cell:>9}")).join(" ");
+        let row = format!("{label:<10} {worker:<width$} {cells}  {mark}");
+        format!("{}\n", row.trim_end())
+    };
+    let titles = [
+        "CACHED", "QUEUED", "UNCACHED", "EVICTED", "DELAY", "BUSY", "SCORE",
+    ];
+    let mut out = row("compared", "WORKER", titles.map(str::to_owned), "");
     for (candidate, mark) in rows {
-        let CandidateShown {
-            worker,
-            predicted_tokens,
-            queued_tokens,
-            busy_tokens,
-            score,
-        } = candidate;
-        let [cached, queued, busy, score] =
-            [predicted_tokens, queued_tokens, busy_tokens, score].map(|n| number(*n));
-        let row = format!(
-            "{:<10} {worker:<width$}  {cached:>9}  {queued:>9}  {busy:>9}  {score:>9}  {mark}",
-            ""
-        );
-        let _ = writeln!(out, "{}", row.trim_end());
+        let values = [
+            candidate.predicted_tokens,
+            candidate.queued_tokens,
+            candidate.uncached_tokens,
+            candidate.evicted_tokens,
+            candidate.delay_tokens,
+            candidate.busy_tokens,
+            candidate.score,
+        ];
+        out += &row("", &candidate.worker, values.map(number), mark);
     }
-    let _ = writeln!(
-        out,
-        "{:<10} all values in tokens. The lowest score wins: queued tokens, prompt tokens that are not",
-        ""
-    );
-    let _ = writeln!(
-        out,
-        "{:<10} cached, and the cost of running requests (busy), weighted",
-        ""
-    );
+    for line in [
+        "all values in tokens. The lowest score wins. It is the sum of five weighted terms: the queue,",
+        "the uncached prompt, evicted blocks, the delay of running requests, and the wait for a slot (busy)",
+    ] {
+        let _ = writeln!(out, "{:<10} {line}", "");
+    }
     out
 }
 

@@ -90,8 +90,11 @@ impl Entry {
         let shown = |candidate: &Candidate| CandidateShown {
             worker: candidate.worker.to_string(),
             predicted_tokens: candidate.predicted_tokens,
-            queued_tokens: candidate.queued_tokens,
-            busy_tokens: candidate.busy_tokens,
+            queued_tokens: candidate.terms.queued,
+            uncached_tokens: candidate.terms.uncached,
+            evicted_tokens: candidate.terms.evicted,
+            delay_tokens: candidate.terms.delay,
+            busy_tokens: candidate.terms.busy,
             score: candidate.score,
         };
         let Version {

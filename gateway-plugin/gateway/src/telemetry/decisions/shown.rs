@@ -14,11 +14,19 @@ pub struct CandidateShown {
     pub predicted_tokens: u64,
     /// Tokens that the worker has to compute before those of the prompt.
     pub queued_tokens: u64,
-    /// Tokens that the worker could compute while the request waits for others to run.
+    /// Prompt tokens that the worker has to compute.
+    #[serde(default)]
+    pub uncached_tokens: u64,
+    /// Cached tokens that the request evicts, each weighted by how recently it was used.
+    #[serde(default)]
+    pub evicted_tokens: u64,
+    /// Delay that the prefill causes for the running requests of the worker.
+    #[serde(default)]
+    pub delay_tokens: u64,
+    /// Tokens that an average worker could compute while the request waits for a slot.
     #[serde(default)]
     pub busy_tokens: u64,
-    /// Cost of the request at this worker; the lowest wins. It consists of the queued tokens and the uncached prompt tokens, weighted by
-    /// the worker's speed and by the number of workers that have the prompt, and of the busy tokens.
+    /// Cost of the request at this worker; the lowest wins. It is the sum of the five terms before it, which include their weights.
     pub score: u64,
 }
 

@@ -10,7 +10,7 @@ use crate::http::fault::Fault;
 use crate::http::headers;
 use crate::http::request_id::RequestIds;
 use covey::index::Version;
-use covey::router::{Candidate, Outcome, Reason};
+use covey::router::{Candidate, Outcome, Reason, Terms};
 use covey::{ModelName, Policy, Role};
 
 fn worker(name: &str) -> WorkerId {
@@ -28,14 +28,22 @@ fn store(ring: &Decisions, id: &str, to: &str) -> Option<Arc<Entry>> {
             worker: worker(to),
             predicted_tokens: 900,
             queued_tokens: 50,
-            busy_tokens: 128,
+            terms: Terms {
+                queued: 50,
+                uncached: 100,
+                ..Terms::default()
+            },
             score: 150,
         },
         runners_up: vec![Candidate {
             worker: worker("other"),
             predicted_tokens: 10,
             queued_tokens: 400,
-            busy_tokens: 0,
+            terms: Terms {
+                queued: 400,
+                uncached: 990,
+                ..Terms::default()
+            },
             score: 1_390,
         }],
         model: ModelName::new("m").expect("a name"),

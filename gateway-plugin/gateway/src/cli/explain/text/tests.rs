@@ -3,18 +3,18 @@
 use super::*;
 use crate::telemetry::ViewShown;
 
-fn candidate(
-    worker: &str,
-    predicted_tokens: u64,
-    queued_tokens: u64,
-    score: u64,
-) -> CandidateShown {
+fn candidate(worker: &str, predicted_tokens: u64, queued_tokens: u64) -> CandidateShown {
+    let uncached_tokens = 12_040 - predicted_tokens;
+    let evicted_tokens = uncached_tokens / 4;
     CandidateShown {
         worker: worker.to_owned(),
         predicted_tokens,
         queued_tokens,
-        busy_tokens: 128,
-        score,
+        uncached_tokens,
+        evicted_tokens,
+        delay_tokens: 128,
+        busy_tokens: 0,
+        score: queued_tokens + uncached_tokens + evicted_tokens + 128,
     }
 }
 
@@ -39,11 +39,8 @@ fn hit() -> DecisionShown {
         },
         prompt_tokens: 12_040,
         waited_ms: 0,
-        chosen: candidate("w1", 11_264, 1_200, 2_104),
-        runners_up: vec![
-            candidate("w0", 4_096, 300, 8_372),
-            candidate("w3", 0, 0, 12_040),
-        ],
+        chosen: candidate("w1", 11_264, 1_200),
+        runners_up: vec![candidate("w0", 4_096, 300), candidate("w3", 0, 0)],
         shadow: None,
         view: ViewShown {
             replica_id: 1,
@@ -84,12 +81,12 @@ KV events  overrule placements: the self-check has passed for chat requests
 response   completed, first part 412 ms after the decision
 reported   11,264 of 12,040 prompt tokens cached: as predicted
 index      2 ms old; lookup by tokens in 31 µs
-compared   WORKER     CACHED     QUEUED       BUSY      SCORE
-           w1         11,264      1,200        128      2,104  selected
-           w0          4,096        300        128      8,372
-           w3              0          0        128     12,040
-           all values in tokens. The lowest score wins: queued tokens, prompt tokens that are not
-           cached, and the cost of running requests (busy), weighted
+compared   WORKER    CACHED    QUEUED  UNCACHED   EVICTED     DELAY      BUSY     SCORE
+           w1        11,264     1,200       776       194       128         0     2,298  selected
+           w0         4,096       300     7,944     1,986       128         0    10,358
+           w3             0         0    12,040     3,010       128         0    15,178
+           all values in tokens. The lowest score wins. It is the sum of five weighted terms: the queue,
+           the uncached prompt, evicted blocks, the delay of running requests, and the wait for a slot (busy)
 ";
     assert_eq!(shown(hit()), expected);
 }
