@@ -21,20 +21,22 @@ const BASELINE: &str = "benches/costs.json";
 const TOLERANCE_PERCENT: f64 = 3.0;
 /// Operations of each case.
 const CALLS: usize = 400;
-/// Decisions among 40 workers in one pool, and among 2,000 workers in 50 pools.
+/// Decisions among 40 workers in one pool, and among 2,000 workers in 50 pools and in one.
 const FEW_WORKERS: &str = "decision_40";
 const MANY_WORKERS: &str = "decision_2000_in_50";
+const LARGE_POOL: &str = "decision_2000";
 /// Decisions by KV events among 240 workers: with one lane, with six, and with six and a prompt of a quarter of the length.
 const ONE_LANE: &str = "decision_240_1_lane";
 const SIX_LANES: &str = "decision_240_6_lanes";
 const SIX_LANES_SHORT: &str = "decision_240_6_lanes_short";
 /// Two cases, and the largest ratio of their instructions.
-const RATIOS_MAX: [(&str, &str, f64); 3] = [
+const RATIOS_MAX: [(&str, &str, f64); 4] = [
+    (LARGE_POOL, FEW_WORKERS, 1.5),
     (MANY_WORKERS, FEW_WORKERS, 1.1),
     (SIX_LANES, ONE_LANE, 2.0),
     (SIX_LANES, SIX_LANES_SHORT, 1.1),
 ];
-const CASES: [&str; 18] = [
+const CASES: [&str; 19] = [
     "lookup_none",
     "lookup_128",
     "lookup_1250",
@@ -50,6 +52,7 @@ const CASES: [&str; 18] = [
     "request_20k",
     FEW_WORKERS,
     MANY_WORKERS,
+    LARGE_POOL,
     ONE_LANE,
     SIX_LANES,
     SIX_LANES_SHORT,
@@ -125,8 +128,10 @@ pub(crate) fn run(case: &str) -> Result<(), String> {
             );
             count_each(|_| requests.serve(&tokens));
         }
-        FEW_WORKERS | MANY_WORKERS => {
-            let decisions = Decisions::new(if case == FEW_WORKERS { 1 } else { 50 }, CALLS);
+        FEW_WORKERS | MANY_WORKERS | LARGE_POOL => {
+            let pools = if case == MANY_WORKERS { 50 } else { 1 };
+            let pool_workers = if case == LARGE_POOL { 2_000 } else { 40 };
+            let decisions = Decisions::new(pools, pool_workers, CALLS);
             count_each(|nth| decisions.route(nth));
         }
         ONE_LANE | SIX_LANES | SIX_LANES_SHORT => {

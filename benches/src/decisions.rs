@@ -23,10 +23,12 @@ use covey_mesh::node::{Node, NodeConfig};
 use covey_mesh::output::Output;
 
 use crate::prompt::{BLOCK_TOKENS, Prompt, SHARED};
+use crate::report::Report;
+use crate::timing::{alternate, median, timed};
 use crate::workload::{LONG, prompts};
 
-/// Workers in each pool.
-const POOL_WORKERS: usize = 40;
+/// Size of each worker's cache in tokens.
+const CAPACITY_TOKENS: u64 = 1 << 20;
 /// Blocks in a sliding window.
 const WINDOW_BLOCKS: usize = 8;
 /// Time of the node, which does not advance.
@@ -39,13 +41,13 @@ pub(crate) struct Decisions {
 }
 
 impl Decisions {
-    pub(crate) fn new(pools: usize, requests: usize) -> Self {
+    pub(crate) fn new(pools: usize, pool_workers: usize, requests: usize) -> Self {
         let keyspaces: Vec<_> = (0..pools).map(keyspace).collect();
         let spec = |no: usize| WorkerSpec {
             models: vec![keyspaces[no % pools].model.clone()],
             ..WorkerSpec::new(worker(no))
         };
-        let workers = (0..pools * POOL_WORKERS).map(spec).collect();
+        let workers = (0..pools * pool_workers).map(spec).collect();
         let router =
             Router::new(Config::new(workers), 1, Clock::new(|| 0)).expect("valid settings");
         router.link().connect(|_| true);
@@ -54,15 +56,16 @@ impl Decisions {
             .iter()
             .map(|keyspace| key(keyspace, &Prompt::new(0, SHARED)))
             .collect();
-        for no in 0..pools * POOL_WORKERS {
+        for no in 0..pools * pool_workers {
             mesh.probe(no);
             mesh.place(no, &system[no % pools]);
         }
         let request = |(nth, prompt): (usize, &Prompt)| {
-            let (pool, member) = (nth % pools, mix(nth as u64) as usize % POOL_WORKERS);
+            let (pool, member) = (nth % pools, mix(nth as u64) as usize % pool_workers);
             let key = key(&keyspaces[pool], prompt);
             mesh.place(member * pools + pool, &key);
             let mut request = Request::hashed(key);
+            request.session = Some(mix(nth as u64));
             request.model = Some(keyspaces[pool].model.as_str().to_owned());
             Arc::new(request)
         };
@@ -128,6 +131,18 @@ impl Decisions {
             .route(&self.requests[nth])
             .expect("all workers are eligible")
     }
+}
+
+/// Measures the time of a decision among 2,000 workers, in one pool and in 50.
+pub(crate) fn measure(report: &mut Report) {
+    const REQUESTS: usize = 2_000;
+    let mut fleets =
+        [(1, 2_000), (50, 40)].map(|(pools, size)| Decisions::new(pools, size, REQUESTS));
+    let ns = alternate(&mut fleets, |fleet| {
+        [median((0..REQUESTS).map(|nth| timed(|| fleet.route(nth))))]
+    });
+    report.add("decision_2000", "ns", ns[0][0], None);
+    report.add("decision_2000_in_50", "ns", ns[1][0], None);
 }
 
 /// The feeds of workers, in a replica of their own.
@@ -220,7 +235,7 @@ impl Mesh {
             worker: worker(no),
             started_at: Incarnation::unknown(),
             boot_id: self.boot_id.clone(),
-            capacity_tokens: None,
+            capacity_tokens: Some(CAPACITY_TOKENS),
         });
     }
 

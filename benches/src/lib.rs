@@ -30,10 +30,11 @@ static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 type Group = fn(&mut Report, Option<Rival>);
 
-const GROUPS: [(&str, Group); 6] = [
+const GROUPS: [(&str, Group); 7] = [
     ("lookups", lookups::measure),
     ("writes", writes::measure),
     ("requests", |report, _| requests::measure(report)),
+    ("decisions", |report, _| decisions::measure(report)),
     ("peers", |report, _| peers::measure(report)),
     ("memory", memory::measure),
     ("fleet", |report, _| memory::measure_fleet(report)),

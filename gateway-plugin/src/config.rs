@@ -84,6 +84,9 @@ pub struct Config {
 }
 
 impl Config {
+    /// Default of [`Self::health_interval`].
+    pub const HEALTH_INTERVAL: Duration = Duration::from_secs(1);
+
     /// Creates a configuration with the defaults: no mesh and no tokenizer. The workers report their models.
     #[must_use]
     pub fn new(workers: Vec<WorkerSpec>) -> Self {
@@ -113,7 +116,7 @@ impl Config {
             cold_start_timeout: Duration::ZERO,
             first_token_timeout: None,
             connect_timeout: Duration::from_secs(2),
-            health_interval: Duration::from_secs(1),
+            health_interval: Self::HEALTH_INTERVAL,
             probe_interval: Duration::from_secs(3),
         }
     }

@@ -17,7 +17,6 @@ pub mod cli;
 pub mod cluster;
 pub mod compare;
 pub mod engine;
-pub mod eval;
 pub mod kernel;
 pub mod live;
 pub mod scenario;

@@ -8,7 +8,6 @@ use clap::{Parser, Subcommand};
 use covey_sim::cli::serve::{self, ServeArgs};
 use covey_sim::cli::{self, RunArgs, ScenariosArgs, ShrinkArgs, SwarmArgs};
 use covey_sim::engine::http::{self, WorkerArgs};
-use covey_sim::eval::{self, EvalArgs};
 use covey_sim::live::cpu::{self, CpuArgs};
 use covey_sim::live::demo::{self, DemoArgs};
 use covey_sim::live::envoy::{self, EnvoyArgs};
@@ -32,8 +31,6 @@ enum Command {
     Demo(Box<DemoArgs>),
     /// Send requests through the real Envoy with Covey's pickers, and kill one of them
     Envoy(Box<EnvoyArgs>),
-    /// Compare ways to route on a trace or a made-up workload, in virtual time: hits, time to the first byte, balance
-    Eval(EvalArgs),
     /// Compare predictions from KV events with the engines' reports, while caches are full and processes fail
     Events(Box<EventsArgs>),
     /// Run long scenarios in virtual time: partitions, restarts, deployments and large fleets under load
@@ -71,7 +68,6 @@ fn main() -> ExitCode {
             Command::Cpu(args) => cpu::run(&args).await,
             Command::Demo(args) => demo::run(&args).await,
             Command::Envoy(args) => envoy::run(&args).await,
-            Command::Eval(args) => eval::run(&args),
             Command::Events(args) => events::run(&args).await,
             Command::Scenarios(args) => cli::scenarios(&args),
             Command::Race(args) => race::run(&args).await,

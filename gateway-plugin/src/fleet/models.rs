@@ -28,6 +28,8 @@ pub struct Model {
     workers: Vec<WorkerNo>,
     /// The same workers as a set.
     pub(crate) serving: Bits,
+    /// The same workers in the order of the hashes of their IDs, which is equal on all gateways.
+    pub(crate) ring: Vec<(u64, WorkerNo)>,
     context_tokens: Option<u64>,
     routing_mode: RoutingMode,
     pub(crate) format: PromptFormat,
@@ -45,7 +47,10 @@ impl Model {
         } else {
             &card.base
         };
+        let mut ring: Vec<_> = workers.iter().map(|it| (it.id_hash(), it.no())).collect();
+        ring.sort_unstable();
         Self {
+            ring,
             pool: Arc::clone(pool),
             workers: workers.iter().map(|worker| worker.no()).collect(),
             serving: workers.iter().map(|worker| worker.no().0).collect(),

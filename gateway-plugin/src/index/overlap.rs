@@ -130,9 +130,22 @@ impl Step {
 
     /// Returns the workers. Their order is ascending in fleets of up to 256 workers.
     pub fn iter(&self) -> impl Iterator<Item = WorkerNo> + '_ {
+        self.iter_from(0)
+    }
+
+    /// Returns the workers after the first `skipped` ones. It skips 64 seats at a time.
+    pub(crate) fn iter_from(&self, mut skipped: u32) -> impl Iterator<Item = WorkerNo> + '_ {
         let seats = self.seats.as_deref();
         self.words()
-            .flat_map(|(word, bits)| elements(word, bits))
+            .flat_map(move |(word, mut bits)| {
+                if skipped >= bits.count_ones() {
+                    skipped -= std::mem::take(&mut bits).count_ones();
+                }
+                while bits != 0 && skipped > 0 {
+                    (bits, skipped) = (bits & (bits - 1), skipped - 1);
+                }
+                elements(word, bits)
+            })
             .map(move |seat| seats.map_or(WorkerNo(seat), |seats| seats.worker(Seat(seat))))
     }
 }

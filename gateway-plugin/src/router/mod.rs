@@ -68,6 +68,8 @@ pub use self::mesh_link::MeshLink;
 pub use self::pending::PendingCounts;
 use self::pending::PendingPrompts;
 pub use self::predictions::{ERROR_BUCKETS_TOKENS, Outcomes, Predictions};
+#[cfg(feature = "net")]
+pub(crate) use self::probes::URGENT_PAUSE_MAX;
 pub use self::probes::{Probes, REGISTERS_SETTLE};
 pub use self::rejection::Rejection;
 pub use self::retry::Failure;

@@ -5,8 +5,10 @@ use std::time::Duration;
 
 use covey_crdt::id::{BootId, Incarnation};
 use covey_mesh::input::{Load, Local};
+use covey_mesh::status::Status;
 use tracing::{info, warn};
 
+use super::view::unreachable_share;
 use super::{Router, predictions};
 use crate::clock::micros;
 use crate::fleet::{ALL_CLIENTS, Check, Description, FeedState, Pool, Report, Transition, Worker};
@@ -14,6 +16,14 @@ use crate::worker_spec::Role;
 
 /// Time after which the load registers of other gateways include the requests that a worker has just reported.
 pub const REGISTERS_SETTLE: Duration = Duration::from_millis(50);
+
+/// Maximum pause between two reads of metrics while health checks time out, or while at least
+/// [`UNREACHABLE_SHARE_MIN`] of the other gateways are unreachable.
+pub(crate) const URGENT_PAUSE_MAX: Duration = Duration::from_secs(1);
+const UNREACHABLE_SHARE_MIN: f64 = 0.5;
+/// Minimum pause between two requested reports, multiplied by the number of gateways. Together, all
+/// gateways request at most five reports per second from a worker.
+const REPORT_PAUSE: Duration = Duration::from_millis(200);
 
 /// Minimum time between two rounds of probes that requests cause: for each worker, and in total. Any client can name an
 /// unknown model.
@@ -131,6 +141,39 @@ impl Probes<'_> {
             );
         }
         averages.sample(own, reported, external);
+    }
+
+    /// Returns the pause between two reads of a worker's metrics, and the shortest one before a read that
+    /// [`Worker::report_wanted`] requests.
+    #[must_use]
+    pub fn report_pauses(self) -> (Duration, Duration) {
+        let (config, view) = (self.0.config.load(), self.0.link.view());
+        // Only the workers report the requests of unreachable gateways.
+        let lacks_load =
+            view.unreachable_share() >= UNREACHABLE_SHARE_MIN && config.policy.uses_others_load();
+        let regular = if lacks_load {
+            config.probe_interval.min(URGENT_PAUSE_MAX)
+        } else {
+            config.probe_interval
+        };
+        (regular, REPORT_PAUSE * view.gateways())
+    }
+
+    /// Records the number of gateways, and the share that is unreachable. Call it several times per second.
+    pub fn record_peers(self, status: &Status) {
+        let (view, unreachable) = (self.0.link.view(), unreachable_share(status));
+        if unreachable > 0.0 && view.unreachable_share() == 0.0 {
+            // From now on, only the workers report the load of the unreachable gateways.
+            for worker in self.0.roster().workers() {
+                worker.probe_wanted.raise();
+            }
+        }
+        view.set_unreachable_share(unreachable);
+        let peers = status.peers.iter();
+        let peers = peers
+            .filter(|peer| peer.is_reachable() && !peer.left)
+            .count();
+        view.set_gateways(u32::try_from(peers).unwrap_or(u32::MAX).saturating_add(1));
     }
 
     /// Records the state of the subscriber of a worker's events. `block_tokens` is the block size in the events.

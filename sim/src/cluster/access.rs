@@ -64,7 +64,9 @@ impl World {
     /// Returns the requests so far, in the order of their arrival.
     #[must_use]
     pub fn served(&self) -> &[Served] {
-        &[]
+        self.service
+            .as_ref()
+            .map_or(&[], |service| service.served())
     }
 
     /// Returns the oracle.

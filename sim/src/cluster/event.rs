@@ -7,6 +7,7 @@ use covey_mesh::input::Member;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use super::feeds::SubscriberSignal;
+use super::serving::Signal;
 use crate::kernel::network::{Frame, Route};
 use crate::scenario::Cut;
 
@@ -101,7 +102,9 @@ pub(super) enum Event {
     Resume {
         node: usize,
     },
+    /// A node receives a generated placement.
     Request,
+    Serving(Signal),
     /// An engine publishes a batch of events.
     Engine {
         worker: usize,
@@ -177,6 +180,9 @@ pub(super) enum FollowUp {
     Returned {
         worker: usize,
     },
+    WorkerUp {
+        worker: usize,
+    },
 }
 
 impl Event {
@@ -197,6 +203,7 @@ impl Event {
             Self::Timer { node } => mix(*node as u64),
             Self::ProbeReply(reply) => mix(reply.node as u64 | 1 << 63),
             Self::Request => mix(1 << 62),
+            Self::Serving(signal) => mix(signal.trace() | 1 << 59),
             Self::Engine { worker } => mix(*worker as u64 | 1 << 61),
             Self::Subscriber(event) => {
                 let (kind, seq) = event.signal.trace();

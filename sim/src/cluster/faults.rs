@@ -98,12 +98,12 @@ impl World {
     )]
     fn worker_fault(&mut self, fault: Fault) {
         match fault {
-            Fault::WorkerRestart { worker } => {
-                let boot_ids = &mut self.engines[worker].boot_ids;
-                let new = boot_ids.iter().max().map_or(0, |most| most + 1);
-                boot_ids.push(new);
-                self.restart_engine(worker);
-            }
+            Fault::WorkerRestart { worker } => self.restart_worker(worker),
+            Fault::WorkersDown {
+                worker,
+                count,
+                for_ms,
+            } => (worker..worker + count).for_each(|worker| self.kill_worker(worker, for_ms)),
             Fault::Unsubscribe { node, worker } => self.unsubscribe(node, worker),
             Fault::ListedBy { worker, nodes } => self.change_lists(worker, nodes),
             Fault::WorkerOldBootId { worker, process } => self.repeat_boot_id(worker, process),
@@ -311,6 +311,7 @@ impl World {
                     self.follow_up(every_ms * 1_000, next);
                 }
             }
+            FollowUp::WorkerUp { worker } => self.revive_worker(worker),
             FollowUp::OneEngine { worker } => self.engines[worker].flaps = false,
             FollowUp::Removed { node, worker } => {
                 self.increment_counter("worker-removed");

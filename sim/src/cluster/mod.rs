@@ -1,5 +1,8 @@
 //! The simulated mesh: real nodes in virtual time, one event at a time.
 //!
+//! Gateways get their work in one of two ways. If the plan has clients, real routers send their requests to engines (`serving`).
+//! Otherwise, the nodes receive generated ops (`traffic`), including ones that no router would write.
+//!
 //! A run has three phases. In the fault phase, the plan's faults and requests occur. Then everything except a defective
 //! minority recovers, and the replicas must converge within a bound that depends on the plan (I10). In the quiet phase, the
 //! mesh must stay equal and send only its regular exchanges.
@@ -27,6 +30,7 @@ mod processes;
 mod quiet;
 mod recovery;
 mod rules;
+mod serving;
 mod slot;
 mod snapshot;
 mod traced;
@@ -43,15 +47,17 @@ use covey_mesh::input::{Input, Member, MonoTime};
 
 use crate::check::invariants::{Bounds, Violation};
 use crate::check::oracle::Oracle;
+use crate::compare::Method;
 use crate::kernel::Random;
 use crate::kernel::network::Network;
 use crate::kernel::{Clock, EventQueue};
-use crate::scenario::Plan;
+use crate::scenario::{FeedPlan, Plan};
 use crate::workload::traffic::Traffic;
 use event::{Event, FollowUp};
 use feeds::Feeds;
 use pending::Announced;
 use quiet::Quiet;
+use serving::Service;
 use slot::Slot;
 use truth::Truth;
 use workers::Engine;
@@ -111,6 +117,7 @@ pub struct World {
     half_open: BTreeMap<(usize, ReplicaId), u64>,
     engines: Vec<Engine>,
     feeds: Option<Feeds>,
+    service: Option<Service>,
     bounds: Bounds,
     /// Whether the fault phase has ended.
     is_recovering: bool,
@@ -136,7 +143,14 @@ pub fn run(plan: &Plan) -> Outcome {
 impl World {
     /// Creates the mesh at the start of a plan.
     #[must_use]
-    pub fn new(plan: Plan, watch: Watch) -> Self {
+    pub fn new(mut plan: Plan, watch: Watch) -> Self {
+        if plan
+            .serving
+            .as_ref()
+            .is_some_and(|it| it.method == Method::MeshEvents)
+        {
+            plan.feeds.get_or_insert(FeedPlan::RELIABLE);
+        }
         let seed = plan.seed;
         let cuts_tombstones = plan.sizes.tombstones < covey_crdt::limits::TOMBSTONES_MAX;
         let mut world = Self {
@@ -152,6 +166,7 @@ impl World {
             half_open: BTreeMap::new(),
             engines: vec![Engine::new(0, plan.capacity_tokens); plan.workers],
             feeds: plan.feeds.map(|feeds| Feeds::new(seed, feeds)),
+            service: plan.serving.as_ref().map(|it| Service::new(&plan, it)),
             bounds: Bounds::new(&plan.sizes),
             is_recovering: false,
             quiet: None,
@@ -184,16 +199,23 @@ impl World {
                 FollowUp::Stall { nth },
             );
         }
-        if self.feeds.is_some() {
-            for worker in 0..self.plan.workers {
-                self.start_engine(worker, 0);
+        for worker in 0..self.plan.workers {
+            self.start_engine(worker, 0);
+            if self.feeds.is_some() && self.service.is_none() {
                 self.at(
                     60_000 + 7_000 * (worker as u64 % 100),
                     Event::Engine { worker },
                 );
             }
         }
-        self.at(50_000, Event::Request);
+        if self.service.is_some() {
+            self.start_service();
+        } else {
+            self.at(50_000, Event::Request);
+        }
+        if self.watch.checks == Checks::Off {
+            return;
+        }
         self.at(250_000, Event::Check { is_full: false });
         self.at(1_000_000, Event::Check { is_full: true });
         self.at(self.plan.faults_ms * 1_000, Event::Recovery);
@@ -208,7 +230,8 @@ impl World {
         let early = self.random.starts.below(START_MS * 1_000);
         let at = self.plan.starts_ms.get(nth).map_or(early, |ms| ms * 1_000);
         self.at(at, Event::Start { node: nth });
-        for other in 0..nth {
+        let peers = if self.plan.has_mesh() { nth } else { 0 };
+        for other in 0..peers {
             let at = self.random.links.between(20_000, 200_000);
             self.at(
                 at,
@@ -217,6 +240,9 @@ impl World {
                     other: nth,
                 },
             );
+        }
+        if self.service.is_some() {
+            return;
         }
         let (probe, load) = (
             self.random.probes.between(1_000, 400_000),
@@ -247,6 +273,9 @@ impl World {
             return false;
         }
         self.now_us = at_us;
+        if let Some(service) = &self.service {
+            service.set_time(at_us);
+        }
         if self.is_outdated(&event) {
             return true;
         }
@@ -334,6 +363,7 @@ impl World {
             Event::Stall { broken } => self.stall(broken),
             Event::Resume { node } => self.resume(node),
             Event::Request => self.request(),
+            Event::Serving(signal) => self.serve(signal),
             Event::Engine { worker } => self.engine_step(worker),
             Event::Subscriber(event) => self.subscriber_event(*event),
             Event::Probe { node } => self.probe(node),

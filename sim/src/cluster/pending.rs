@@ -78,6 +78,13 @@ impl World {
         hashes: PendingHashes,
     ) {
         let slot = &mut self.slots[slot];
+        if let Some(gateway) = &mut slot.gateway {
+            gateway.host.pending(of.0, &of.1, hashes.clone());
+        }
+        // The following checks know only generated sets.
+        if self.service.is_some() {
+            return;
+        }
         if let Some(index) = &mut slot.index {
             index.pending(of.0, &of.1, hashes.clone());
         }

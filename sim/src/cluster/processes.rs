@@ -36,6 +36,7 @@ impl World {
         let Some(replica_id) = self.replica_ids[slot].take() else {
             return;
         };
+        self.kill_router(slot);
         self.drop_subscribers(slot);
         self.break_links(slot, replica_id, self.plan.links.idle_timeout_ms * 1_000);
         let state = &mut self.slots[slot];
@@ -74,7 +75,7 @@ impl World {
             key_id: HashKeyId(0),
             block_bytes: 256,
             placement_ttl_ms: self.plan.idle_ms,
-            expect_peers: true,
+            expect_peers: self.plan.has_mesh(),
         };
         state.process = 0;
         state.mono_zero_us = self.now_us;
@@ -90,6 +91,7 @@ impl World {
         node.set_sizes(self.plan.sizes);
         state.node = Some(node);
         self.replica_ids[slot] = Some(replica_id);
+        self.start_router(slot, replica_id);
         self.list_all(slot);
         self.register_feeds(slot);
         self.handle(slot, Input::Elapsed);
@@ -116,12 +118,16 @@ impl World {
                 state.high_water = HighWater::default();
             }
         }
+        if let Some(gateway) = &mut state.gateway {
+            gateway.host.replica_id_changed(replica_id);
+        }
         self.record_pending(slot);
         self.change_subscriber_replica_id(slot, replica_id);
         self.finish_turn(slot);
     }
 
     pub(super) fn leave(&mut self, slot: usize) {
+        self.dismiss_router(slot);
         self.handle(slot, Input::Local(Local::Leave));
         self.stop(slot);
     }

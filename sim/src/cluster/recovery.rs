@@ -18,6 +18,7 @@ impl World {
         let healthy: Vec<usize> = (0..self.slots.len())
             .filter(|slot| self.is_healthy(*slot))
             .collect();
+        (0..self.engines.len()).for_each(|worker| self.revive_worker(worker));
         for engine in &mut self.engines {
             (engine.flaps, engine.is_removed) = (false, false);
             // The healthy gateways must converge without the others, so one of them must reach the worker.

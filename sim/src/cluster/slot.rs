@@ -9,6 +9,7 @@ use covey_mesh::input::{Input, Load, Local, MonoTime};
 use covey_mesh::mesh_event::ClockState;
 use covey_mesh::node::Node;
 
+use super::serving::Gateway;
 use crate::check::invariants::{HighWater, OwnPending, PeerPending, ReadIndex, ReplicaMoment};
 use crate::kernel::Clock;
 
@@ -64,6 +65,8 @@ pub(super) struct Slot {
     pub(super) name: GatewayName,
     /// Its node; `None` if it does not run.
     pub(super) node: Option<Node>,
+    /// Its router; `None` if it routes no requests.
+    pub(super) gateway: Option<Gateway>,
     /// Number of replica IDs so far.
     pub(super) replica_ids: u64,
     /// The last replica ID that has ended.
@@ -110,6 +113,7 @@ impl Slot {
             first_name: name.clone(),
             name,
             node: None,
+            gateway: None,
             replica_ids: 0,
             ended: None,
             process: 0,

@@ -81,6 +81,7 @@ impl World {
             Event::Fault { .. }
             | Event::FollowUp(_)
             | Event::Request
+            | Event::Serving(_)
             | Event::Engine { .. }
             | Event::Check { .. }
             | Event::Recovery => None,

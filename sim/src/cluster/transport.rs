@@ -8,8 +8,8 @@ use covey_mesh::class::Class;
 use covey_mesh::input::{Input, Link};
 use covey_mesh::limits::WIRE_VERSION;
 
-use super::World;
 use super::event::Event;
+use super::{Checks, World};
 use crate::kernel::network::{Frame, Route, Sent};
 
 /// A wire version that no gateway can parse.
@@ -81,7 +81,11 @@ impl World {
             let connection = self.network.connection(from, to);
             self.at(at_us, Event::Deliver { route, connection });
         }
-        match covey_mesh::frame_kind(&frame.bytes) {
+        let is_checked = self.watch.checks > Checks::Off;
+        match is_checked
+            .then(|| covey_mesh::frame_kind(&frame.bytes))
+            .flatten()
+        {
             Some("Exchange") => {
                 self.truth
                     .record_exchange(self.now_us, to, frame.sender, frame.sent_us)

@@ -2,6 +2,7 @@
 //!
 //! Not here: the transport of frames (`transport`), the rules that are checked in each turn (`rules`).
 
+use covey_crdt::change::Change;
 use covey_crdt::id::{ReplicaId, WorkerId};
 use covey_mesh::class::Class;
 use covey_mesh::input::{Input, Link, Load, Member};
@@ -22,6 +23,10 @@ impl World {
         let Some(node) = &mut slot.node else { return };
         if slot.paused_until_us.is_some() {
             return slot.postpone(input);
+        }
+        if self.watch.checks == Checks::Off {
+            node.handle(mono, wall, input);
+            return self.finish_turn(nth);
         }
         let lost = if let Input::Link(Link::Down(peer)) | Input::Member(Member::Down(peer)) = input
         {
@@ -47,7 +52,9 @@ impl World {
     pub(super) fn finish_turn(&mut self, nth: usize) {
         let slot = &mut self.slots[nth];
         let Some(node) = &slot.node else { return };
-        self.oracle.record_process(node, slot.process);
+        if self.watch.checks > Checks::Off {
+            self.oracle.record_process(node, slot.process);
+        }
         if self.watch.checks > Checks::Digests {
             let moment = invariants::ReplicaMoment::of(node);
             if slot.moment != Some((node.replica_id(), moment)) {
@@ -98,7 +105,7 @@ impl World {
                     replica_id,
                     worker,
                     load,
-                } => self.receive_load(nth, (replica_id, worker), load.unwrap_or_default()),
+                } => self.receive_load(nth, (replica_id, worker), load),
                 Output::Pending {
                     replica_id,
                     worker,
@@ -108,15 +115,13 @@ impl World {
                     if let MeshEvent::Malformed { peer, .. } = event {
                         malformed = Some(peer);
                     }
+                    if let Some(gateway) = &mut self.slots[nth].gateway {
+                        gateway.host.record_event(&event);
+                    }
                     self.record_event(nth, &event);
                 }
                 Output::Feed(command) => self.feed_command(nth, command),
-                Output::Changed(change) => {
-                    self.feed_change(nth, &change);
-                    if let Some(index) = &mut self.slots[nth].index {
-                        index.changed(change);
-                    }
-                }
+                Output::Changed(change) => self.receive_change(nth, change),
                 Output::NewReplicaId { why, after_ms } => new_replica_id = Some((why, after_ms)),
             }
         }
@@ -139,8 +144,29 @@ impl World {
         }
     }
 
-    fn receive_load(&mut self, nth: usize, of: (ReplicaId, WorkerId), load: Load) {
+    fn receive_change(&mut self, nth: usize, change: Change) {
+        self.feed_change(nth, &change);
         let slot = &mut self.slots[nth];
+        match (&mut slot.gateway, &mut slot.index) {
+            (Some(gateway), Some(index)) => {
+                gateway.host.changed(change.clone());
+                index.changed(change);
+            }
+            (Some(gateway), None) => gateway.host.changed(change),
+            (None, Some(index)) => index.changed(change),
+            (None, None) => {}
+        }
+    }
+
+    fn receive_load(&mut self, nth: usize, of: (ReplicaId, WorkerId), load: Option<Load>) {
+        let slot = &mut self.slots[nth];
+        if let Some(gateway) = &mut slot.gateway {
+            gateway.host.load(of.0, &of.1, load);
+        }
+        if self.watch.checks == Checks::Off {
+            return;
+        }
+        let load = load.unwrap_or_default();
         if let Some(index) = &mut slot.index {
             index.load(of.0, &of.1, load);
         }
@@ -180,6 +206,9 @@ impl World {
     )]
     fn record_event(&mut self, nth: usize, event: &MeshEvent) {
         self.trace_event(nth, event);
+        if self.watch.checks == Checks::Off {
+            return;
+        }
         self.check_event(nth, event);
         self.increment_counter(coverage_counters::of_event(event));
         let Some(node) = &self.slots[nth].node else {

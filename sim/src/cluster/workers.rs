@@ -27,6 +27,8 @@ pub(super) struct Engine {
     pub(super) capacity_tokens: u64,
     /// Whether two engines answer at present.
     pub(super) flaps: bool,
+    /// Whether its process was killed and has not started again.
+    pub(super) is_down: bool,
     /// Whether discovery does not list it at present.
     pub(super) is_removed: bool,
     /// Whether two engines have answered, or it was removed. Its incarnation is then not checked.
@@ -44,6 +46,7 @@ impl Engine {
             boot_ids,
             capacity_tokens,
             flaps: false,
+            is_down: false,
             is_removed: false,
             is_disturbed: false,
             raised: 0,
@@ -129,6 +132,9 @@ impl World {
 
     /// Reports whether the configuration of a gateway contains a worker.
     pub(super) fn list(&mut self, slot: usize, worker: WorkerId, is_listed: bool) {
+        if let Some(gateway) = &mut self.slots[slot].gateway {
+            gateway.list(&worker, is_listed);
+        }
         self.handle(slot, Input::Local(Local::Listed { worker, is_listed }));
     }
 
@@ -187,14 +193,16 @@ impl World {
             return;
         };
         let engine = &self.engines[worker];
-        if engine.is_removed || !engine.is_listed_by(slot) {
+        if engine.is_down || engine.is_removed || !engine.is_listed_by(slot) {
             return;
         }
         let mut boot_id = engine.boot_id();
         if engine.flaps && self.random.probes.chance(0.5) {
             boot_id = boot_id.wrapping_add(1_000);
         }
-        let capacity_tokens = engine.capacity_tokens;
+        // As for real engines, placements are cut to the size of the larger tier.
+        let host_tokens = self.service.as_ref().map_or(0, |it| it.host_tokens());
+        let capacity_tokens = engine.capacity_tokens.max(host_tokens);
         let boot_id = self.traffic.boot_id(worker, boot_id);
         let Some(node) = &self.slots[slot].node else {
             return;
@@ -268,6 +276,28 @@ impl World {
         self.slots[slot].own_loads.insert(worker.clone(), load);
         self.change_pending(slot, worker.clone());
         self.handle(slot, Input::Local(Local::Load { worker, load }));
+    }
+
+    /// Starts a new process of an engine, which has a new boot ID.
+    pub(super) fn restart_worker(&mut self, worker: usize) {
+        let boot_ids = &mut self.engines[worker].boot_ids;
+        let new = boot_ids.iter().max().map_or(0, |most| most + 1);
+        boot_ids.push(new);
+        self.restart_engine(worker);
+    }
+
+    pub(super) fn kill_worker(&mut self, worker: usize, for_ms: u64) {
+        self.increment_counter("worker-killed");
+        self.engines[worker].is_down = true;
+        self.stop_server(worker);
+        self.follow_up(for_ms * 1_000, FollowUp::WorkerUp { worker });
+    }
+
+    /// Starts an engine again if it was killed.
+    pub(super) fn revive_worker(&mut self, worker: usize) {
+        if self.engines[worker].is_down {
+            self.restart_worker(worker);
+        }
     }
 
     pub(super) fn remove_worker(&mut self, worker: usize, for_ms: u64) {

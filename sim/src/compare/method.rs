@@ -3,7 +3,10 @@
 use std::fmt;
 
 use clap::ValueEnum;
+use covey::Policy;
 use serde::{Deserialize, Serialize};
+
+use super::rules::Rule;
 
 /// A way to route requests.
 #[derive(
@@ -45,6 +48,42 @@ impl Method {
     #[must_use]
     pub const fn has_mesh(self) -> bool {
         matches!(self, Self::Mesh | Self::MeshEvents | Self::LeastLoad)
+    }
+
+    /// Returns the policy of Covey's routers; `None` for a rival.
+    #[must_use]
+    pub const fn policy(self) -> Option<Policy> {
+        match self {
+            Self::Mesh | Self::MeshEvents | Self::NoMesh => Some(Policy::CacheAware),
+            Self::Sticky => Some(Policy::Sticky),
+            Self::LeastLoad => Some(Policy::LeastLoad),
+            Self::RoundRobin => Some(Policy::RoundRobin),
+            Self::Lmetric
+            | Self::Smetric
+            | Self::LlmD
+            | Self::LlmDSyncer
+            | Self::Dynamo
+            | Self::Smg
+            | Self::Dualmap => None,
+        }
+    }
+
+    /// Returns the rule of a rival.
+    pub(super) const fn rule(self) -> Option<Rule> {
+        match self {
+            Self::Lmetric => Some(Rule::LMetric),
+            Self::Smetric => Some(Rule::SMetric),
+            Self::LlmD | Self::LlmDSyncer => Some(Rule::LlmD),
+            Self::Dynamo => Some(Rule::Dynamo),
+            Self::Smg => Some(Rule::Smg),
+            Self::Dualmap => Some(Rule::DualMap),
+            Self::Mesh
+            | Self::MeshEvents
+            | Self::NoMesh
+            | Self::Sticky
+            | Self::LeastLoad
+            | Self::RoundRobin => None,
+        }
     }
 }
 

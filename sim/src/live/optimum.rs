@@ -6,9 +6,9 @@ use super::client::{Chat, Form};
 use super::load::Load;
 use super::report::{Run, percent};
 use super::{MODEL, Options};
+use crate::compare::PrefixLru;
 use crate::engine::BLOCK_TOKENS;
 use crate::engine::http::chat_job;
-use crate::eval::Lru;
 
 /// The mesh must reach this share of the optimum.
 const REACHED_MIN: f64 = 0.9;
@@ -44,7 +44,8 @@ pub(super) fn add(runs: &mut Vec<Run>, load: &Load, options: &Options) -> Result
 
 fn compute(load: &Load, order: &[(usize, usize)], cache_tokens: u64) -> Result<Run, String> {
     let block = u64::from(BLOCK_TOKENS);
-    let mut cache = Lru::new(usize::try_from(cache_tokens / block).map_err(|why| why.to_string())?);
+    let mut cache =
+        PrefixLru::new(usize::try_from(cache_tokens / block).map_err(|why| why.to_string())?);
     // Prompt tokens and cached tokens: of first requests and of the others.
     let (mut prompts, mut cached) = ([0; 2], [0; 2]);
     for &(session, turn) in order {

@@ -214,7 +214,28 @@ impl Default for CachePlan {
     }
 }
 
+impl FeedPlan {
+    /// Events of engines that serve requests, over a network without faults.
+    pub const RELIABLE: Self = Self {
+        batch_ms: 1,
+        copies: 1,
+        kept: 100,
+        delay_ms: 1,
+        jitter_ms: 0,
+        loss: 0.0,
+        duplicate: 0.0,
+        replay_cut: 0.0,
+        replay_lost: 0.0,
+    };
+}
+
 impl Plan {
+    /// Returns whether the gateways connect to each other.
+    #[must_use]
+    pub fn has_mesh(&self) -> bool {
+        self.nodes > 1 && self.serving.as_ref().is_none_or(|it| it.method.has_mesh())
+    }
+
     /// Returns the defect that a gateway keeps after the faults, if any.
     #[must_use]
     pub fn defect(&self, node: usize) -> Option<Defect> {

@@ -4,8 +4,8 @@
 #![expect(clippy::unwrap_used, reason = "tests")]
 
 mod converge;
-mod eval;
 mod regressions;
+mod routing;
 mod scenarios;
 mod swarm;
 mod trace;

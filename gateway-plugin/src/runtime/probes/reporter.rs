@@ -16,17 +16,10 @@ use super::describer::Describer;
 use super::engine::{Engine, FetchError};
 use super::metrics::{Metrics, UNTRACKED};
 use crate::fleet::{Report, Worker};
-use crate::router::REGISTERS_SETTLE;
+use crate::router::{REGISTERS_SETTLE, URGENT_PAUSE_MAX};
 
 /// Timeout for reading the metrics. Busy engines are slow.
 const METRICS_TIMEOUT: Duration = Duration::from_secs(5);
-/// Maximum pause between two reads while health checks time out, or while at least
-/// [`UNREACHABLE_SHARE_MIN`] of the other gateways are unreachable.
-const URGENT_PAUSE_MAX: Duration = Duration::from_secs(1);
-const UNREACHABLE_SHARE_MIN: f64 = 0.5;
-/// Minimum pause between two requested reports, multiplied by the number of gateways. Together, all
-/// gateways request at most five reports per second from a worker.
-const REPORT_PAUSE: Duration = Duration::from_millis(200);
 /// Maximum duration of a read. If it takes longer, the reported number of requests is out of date.
 const CURRENT_MAX: Duration = Duration::from_millis(200);
 
@@ -59,7 +52,7 @@ impl<'a> Reporter<'a> {
         let engine = self.engine;
         loop {
             let requested = async {
-                sleep(REPORT_PAUSE * engine.router().link().view().gateways()).await;
+                sleep(engine.router().probes().report_pauses().1).await;
                 engine.raised(|worker| &worker.report_wanted).await;
             };
             tokio::select! {
@@ -75,15 +68,11 @@ impl<'a> Reporter<'a> {
     }
 
     fn pause(&self) -> Duration {
-        let router = self.engine.router();
-        let config = router.config();
-        // Only the workers report the requests of unreachable gateways.
-        let lacks_load = router.link().view().unreachable_share() >= UNREACHABLE_SHARE_MIN
-            && config.policy.uses_others_load();
-        if lacks_load || self.engine.is_slow() {
-            config.probe_interval.min(URGENT_PAUSE_MAX)
+        let (regular, _) = self.engine.router().probes().report_pauses();
+        if self.engine.is_slow() {
+            regular.min(URGENT_PAUSE_MAX)
         } else {
-            config.probe_interval
+            regular
         }
     }
 

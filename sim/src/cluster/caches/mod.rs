@@ -193,6 +193,12 @@ impl Cache {
         };
         let (events, blocks) =
             changed.unwrap_or_else(|| (Vec::new(), self.states[seq as usize].clone()));
+        self.push(events, blocks)
+    }
+
+    /// Adds a batch of events with the blocks after it. Returns the number and the events of the batch.
+    pub fn push(&mut self, events: Vec<Event>, blocks: Vec<LaneBlock>) -> (u64, Arc<Vec<Event>>) {
+        let seq = self.position();
         self.states.push(blocks);
         if events.contains(&Event::Cleared) {
             self.resets.push(seq);

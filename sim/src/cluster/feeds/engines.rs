@@ -34,15 +34,30 @@ impl World {
         };
         let gap_us = feeds.plan.batch_ms * 1_000;
         let gap_us = gap_us / 2 + feeds.engine_steps.below(gap_us + 1);
-        let processes = feeds
-            .processes
-            .get_mut(&id)
-            .expect("every worker has an engine");
-        let process = processes.len() as u64;
-        let (seq, events) = processes
-            .last_mut()
-            .expect("a process")
+        let cache = feeds.processes.get_mut(&id).and_then(|all| all.last_mut());
+        let (seq, events) = cache
+            .expect("every worker has an engine")
             .step(&mut feeds.engine_steps);
+        self.send_batch(worker, seq, &events);
+        self.after(gap_us, Event::Engine { worker });
+    }
+
+    /// An engine that serves requests publishes a batch of events.
+    pub(in crate::cluster) fn publish_events(&mut self, worker: usize, events: Vec<KvEvent>) {
+        let id = self.traffic.worker(worker);
+        let Some(feeds) = &mut self.feeds else { return };
+        let cache = feeds.processes.get_mut(&id).and_then(|all| all.last_mut());
+        let (seq, events) = cache
+            .expect("every worker has an engine")
+            .push(events, Vec::new());
+        self.send_batch(worker, seq, &events);
+    }
+
+    /// Sends a batch of the present process of an engine to its subscribers.
+    fn send_batch(&mut self, worker: usize, seq: u64, events: &[KvEvent]) {
+        let id = self.traffic.worker(worker);
+        let Some(feeds) = &mut self.feeds else { return };
+        let process = feeds.processes[&id].len() as u64;
         feeds.batches_us.entry(id).or_default().push(self.now_us);
         let subscribers = feeds.subscribers.get(&worker).into_iter().flatten();
         let subscribers: Vec<usize> = subscribers
@@ -57,17 +72,18 @@ impl World {
             let copies = 1 + u64::from(feeds.delivery.chance(feeds.plan.duplicate));
             for _ in 0..copies {
                 let at_us = feeds.arrival_us(self.now_us, node, worker);
-                deliveries.push((node, at_us, Signal::Message(batch(seq, process, &events))));
+                deliveries.push((node, at_us, Signal::Message(batch(seq, process, events))));
             }
         }
         for (node, at_us, signal) in deliveries {
             self.signal(at_us, node, worker, signal);
         }
-        self.after(gap_us, Event::Engine { worker });
     }
 
     /// Starts an engine process with an empty cache.
     pub(in crate::cluster) fn start_engine(&mut self, worker: usize, boot_id: u64) {
+        self.engines[worker].is_down = false;
+        self.start_server(worker);
         let id = self.traffic.worker(worker);
         let Some(feeds) = &mut self.feeds else { return };
         feeds.batches_us.remove(&id);
@@ -103,9 +119,9 @@ impl World {
 
     /// Starts the engine of a worker that has replaced `old`.
     pub(in crate::cluster) fn replace_engine(&mut self, worker: usize, old: &WorkerId) {
+        self.start_engine(worker, self.engines[worker].boot_id());
         let Some(feeds) = &mut self.feeds else { return };
         feeds.subscribers.remove(&worker);
-        self.start_engine(worker, self.engines[worker].boot_id());
         for node in 0..self.slots.len() {
             self.handle(
                 node,

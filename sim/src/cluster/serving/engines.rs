@@ -1,0 +1,118 @@
+//! The engines of the workers: their processes, steps, replies and KV events.
+
+use covey::Failure;
+use covey::kv_events::decode;
+use covey_mesh::input::MonoTime;
+
+use super::super::World;
+use super::Signal;
+use super::requests::Reply;
+use crate::engine::http::payload;
+use crate::engine::{Engine, Event, Job, Reject, RequestId};
+
+/// The machine of a worker.
+#[derive(Debug, Default)]
+pub(super) struct Server {
+    /// `None` while no process runs.
+    pub(super) engine: Option<Engine>,
+    /// Time of the scheduled end of its step.
+    step_us: Option<u64>,
+}
+
+impl World {
+    /// Starts the engine of a worker with an empty cache, in place of the one that runs.
+    pub(in crate::cluster) fn start_server(&mut self, worker: usize) {
+        self.stop_server(worker);
+        let Some(service) = &mut self.service else {
+            return;
+        };
+        let process = &self.engines[worker];
+        let hash_seed = (worker as u64 + 1) << 32 | process.boot_ids.len() as u64;
+        let block_tokens = service.clients.block_tokens();
+        let mut config = service
+            .engine
+            .config(process.capacity_tokens, block_tokens, hash_seed);
+        config.has_events = self.feeds.is_some();
+        service.servers[worker].engine = Some(Engine::new(config));
+    }
+
+    /// Kills the engine of a worker. Its requests fail.
+    pub(in crate::cluster) fn stop_server(&mut self, worker: usize) {
+        if let Some(service) = &mut self.service {
+            service.servers[worker] = Server::default();
+            self.break_requests_at(worker);
+        }
+    }
+
+    /// Sends a request to an engine.
+    pub(super) fn submit_job(
+        &mut self,
+        nth: usize,
+        worker: usize,
+        job: Job,
+    ) -> Result<(), Failure> {
+        let now = MonoTime { us: self.now_us };
+        let engine = self.service().servers[worker].engine.as_mut();
+        let submitted = engine
+            .ok_or(Failure::Unreachable)?
+            .submit(now, RequestId(nth as u64), job);
+        // The engine can have completed a step. Its replies are handled in an event of their own.
+        self.schedule_step(worker, self.now_us);
+        submitted.map_err(|reject| match reject {
+            Reject::TooLong { .. } => Failure::Status(400),
+            Reject::Busy { .. } => Failure::Status(503),
+        })
+    }
+
+    pub(super) fn cancel_job(&mut self, nth: usize, worker: usize) {
+        let now = MonoTime { us: self.now_us };
+        if let Some(engine) = &mut self.service().servers[worker].engine {
+            engine.cancel(now, RequestId(nth as u64));
+            self.schedule_step(worker, self.now_us);
+        }
+    }
+
+    fn schedule_step(&mut self, worker: usize, at_us: u64) {
+        let step_us = &mut self.service().servers[worker].step_us;
+        if step_us.is_none_or(|step_us| step_us > at_us) {
+            *step_us = Some(at_us);
+            self.signal_at(at_us, Signal::Step { worker });
+        }
+    }
+
+    /// Completes the steps of an engine that have ended, and passes on their results.
+    pub(super) fn step_engine(&mut self, worker: usize) {
+        let now_us = self.now_us;
+        let service = self.service();
+        let (block_tokens, server) = (service.clients.block_tokens(), &mut service.servers[worker]);
+        let is_due = server
+            .step_us
+            .take_if(|step_us| *step_us == now_us)
+            .is_some();
+        let Some(engine) = server.engine.as_mut().filter(|_| is_due) else {
+            return;
+        };
+        engine.step(MonoTime { us: now_us });
+        let deadline = engine.next_deadline();
+        let batches: Vec<_> = std::iter::from_fn(|| engine.poll_kv()).collect();
+        let events: Vec<_> = std::iter::from_fn(|| engine.poll_event()).collect();
+        if let Some(deadline) = deadline {
+            self.schedule_step(worker, deadline.us);
+        }
+        for batch in batches {
+            // As between real programs, the events pass through the engine's encoder and the gateway's decoder.
+            let events = decode(&payload::vllm(block_tokens, &batch.events)).events;
+            self.publish_events(worker, events);
+        }
+        for event in events {
+            match event {
+                Event::Admitted { id, cached_tokens } => {
+                    self.record_cached(id.0 as usize, cached_tokens)
+                }
+                Event::Token { id, emitted: 1 } => self.reply(id.0 as usize, Reply::FirstToken),
+                Event::Finished { id } => self.reply(id.0 as usize, Reply::Completed),
+                Event::Token { .. } | Event::Preempted { .. } => {}
+            }
+        }
+    }
+}

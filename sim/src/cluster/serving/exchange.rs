@@ -1,0 +1,134 @@
+//! [`Exchange`]: one request at a real router. It makes the same calls as the proxy.
+
+use std::fmt::Write as _;
+use std::sync::{Arc, Mutex, PoisonError};
+use std::task::{Context, Poll, Wake, Waker};
+
+use covey::kv_events::Scope;
+use covey::request::RequestKey;
+use covey::{Api, Client, Dispatch, End, Failure, Lease, Rejection, Router, WorkerId};
+use covey_crdt::hash::{BlockHash, HashKey};
+use covey_crdt::keyspace::Keyspace;
+
+use crate::engine::Job;
+use crate::workload::Request;
+
+/// Indexes of the waiting requests that their routers have woken.
+pub(super) type Woken = Arc<Mutex<Vec<usize>>>;
+
+/// A request between its arrival at a router and its end. Dropping it is a client that disconnects.
+pub(super) struct Exchange {
+    dispatch: Dispatch,
+    lease: Option<Lease>,
+    waker: Waker,
+    key: RequestKey,
+    /// Token IDs of the response.
+    output: Vec<u32>,
+}
+
+struct Waiter {
+    nth: usize,
+    woken: Woken,
+}
+
+impl Wake for Waiter {
+    fn wake(self: Arc<Self>) {
+        let mut woken = self.woken.lock().unwrap_or_else(PoisonError::into_inner);
+        woken.push(self.nth);
+    }
+}
+
+impl Exchange {
+    /// Passes a completion whose prompt consists of token IDs to a router.
+    pub(super) fn new(
+        router: &Arc<Router>,
+        keyspace: &Arc<Keyspace>,
+        (nth, request): (usize, &Request),
+        job: &Job,
+        woken: &Woken,
+    ) -> Self {
+        let tokens = job.token_ids();
+        let (prompt, output) = tokens.split_at(job.prompt_tokens() as usize);
+        let key = RequestKey::of_tokens(keyspace, &HashKey::ZERO, Scope::default(), prompt);
+        let mut routed = covey::Request::hashed(key.clone());
+        routed.api = Some(Api::Completions);
+        routed.session = request.session;
+        routed.client = Client {
+            id: request.client,
+            ..Client::ANONYMOUS
+        };
+        let woken = Arc::clone(woken);
+        Self {
+            dispatch: router.dispatch(routed),
+            lease: None,
+            waker: Waker::from(Arc::new(Waiter { nth, woken })),
+            key,
+            output: output.to_vec(),
+        }
+    }
+
+    /// Returns whether the request has no worker.
+    pub(super) const fn is_waiting(&self) -> bool {
+        self.lease.is_none()
+    }
+
+    /// Returns the selected worker, unless the request waits.
+    pub(super) fn select(&mut self) -> Poll<Result<WorkerId, Rejection>> {
+        let polled = self
+            .dispatch
+            .poll_lease(&mut Context::from_waker(&self.waker));
+        polled.map_ok(|lease| self.lease.insert(lease).worker().id().clone())
+    }
+
+    /// Records that the worker did not take the request. Returns whether it goes to another one.
+    pub(super) fn retry(&mut self, failure: Failure) -> bool {
+        match (self.lease.take(), failure) {
+            (Some(mut lease), Failure::Status(status)) => {
+                lease.responded(status);
+                lease.finish(End::Failed);
+            }
+            (Some(lease), Failure::Unreachable | Failure::Transfer { .. }) => lease.unreachable(),
+            (None, _) => {}
+        }
+        self.dispatch.retry(failure)
+    }
+
+    /// Returns the blocks of the prompt and the response.
+    pub(super) fn chain(&self) -> Arc<[BlockHash]> {
+        self.key.extended_by(&self.output)
+    }
+
+    pub(super) fn first_token(&mut self) {
+        if let Some(lease) = &mut self.lease {
+            lease.responded(200);
+            lease.first_token();
+        }
+    }
+
+    /// Passes the end of the response to the router: the generated tokens and the usage.
+    pub(super) fn complete(mut self, cached_tokens: u32) {
+        let Some(mut lease) = self.lease.take() else {
+            return;
+        };
+        let mut body = String::from(r#"{"choices":[{"index":0,"token_ids":["#);
+        for id in &self.output {
+            let _ = write!(body, "{id},");
+        }
+        body.pop();
+        let _ = write!(
+            body,
+            r#"]}}],"usage":{{"prompt_tokens":{},"completion_tokens":{},"prompt_tokens_details":{{"cached_tokens":{cached_tokens}}}}}}}"#,
+            self.key.prompt_tokens(),
+            self.output.len(),
+        );
+        lease.read(body.as_bytes(), true);
+        lease.finish(End::Completed);
+    }
+
+    /// Records that the connection to the worker has broken.
+    pub(super) fn fail(mut self) {
+        if let Some(lease) = self.lease.take() {
+            lease.finish(End::Failed);
+        }
+    }
+}

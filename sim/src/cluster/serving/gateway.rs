@@ -1,0 +1,155 @@
+//! [`Gateway`]: the real router of one simulated gateway, with the product's default settings, and its connection to the node.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, PoisonError};
+
+use covey::router::{MeshHost, Sink};
+use covey::{Clock, Config, Router, WorkerSpec};
+use covey_crdt::id::{ReplicaId, WorkerId};
+use covey_mesh::input::{Load, Local, PendingHashes};
+
+/// Shortest time between two samples of the load in microseconds, as in the driver of real gateways.
+const SAMPLE_US: u64 = 10_000;
+
+/// A router between the start and the end of its process.
+pub(in crate::cluster) struct Gateway {
+    pub(super) router: Arc<Router>,
+    /// Receives the outputs of the node.
+    pub(in crate::cluster) host: MeshHost,
+    inbox: Arc<Inbox>,
+    /// The workers that discovery reports, and whether the router has other ones.
+    listed: BTreeSet<WorkerId>,
+    is_list_changed: bool,
+    /// The last sample: the registers that are not zero, and the pending prompts.
+    loads: BTreeMap<WorkerId, Load>,
+    pending: Vec<(WorkerId, PendingHashes)>,
+    /// Time of the last sample, or of the next one if it is scheduled.
+    sample_us: u64,
+    is_sample_scheduled: bool,
+    /// Time of the last read of each worker's metrics.
+    pub(super) reports_us: BTreeMap<usize, u64>,
+}
+
+/// What the router has passed to the mesh thread.
+#[derive(Default)]
+struct Inbox {
+    ops: Mutex<Vec<Local>>,
+    is_load_changed: AtomicBool,
+    is_joining: AtomicBool,
+}
+
+struct InboxSink(Arc<Inbox>);
+
+impl Sink for InboxSink {
+    fn submit(&self, op: Local) -> bool {
+        let mut ops = self.0.ops.lock().unwrap_or_else(PoisonError::into_inner);
+        ops.push(op);
+        true
+    }
+
+    fn load_changed(&self) {
+        self.0.is_load_changed.store(true, Ordering::Relaxed);
+    }
+
+    fn is_joining(&self) -> bool {
+        self.0.is_joining.load(Ordering::Relaxed)
+    }
+}
+
+impl Gateway {
+    /// Creates a gateway without workers.
+    pub(super) fn new(config: Config, seed: u64, clock: Clock, replica_id: ReplicaId) -> Self {
+        let router = Router::new(config, seed, clock).expect("valid settings");
+        let inbox = Arc::new(Inbox::default());
+        router.link().connect(InboxSink(Arc::clone(&inbox)));
+        Self {
+            host: router.mesh_host(replica_id, None),
+            router,
+            inbox,
+            listed: BTreeSet::new(),
+            is_list_changed: false,
+            loads: BTreeMap::new(),
+            pending: Vec::new(),
+            sample_us: 0,
+            is_sample_scheduled: false,
+            reports_us: BTreeMap::new(),
+        }
+    }
+
+    /// Adds a worker to the configuration or removes it, from the next [`Self::refresh`] on.
+    pub(in crate::cluster) fn list(&mut self, worker: &WorkerId, is_listed: bool) {
+        self.is_list_changed |= if is_listed {
+            self.listed.insert(worker.clone())
+        } else {
+            self.listed.remove(worker)
+        };
+    }
+
+    /// Makes the changes of the node and of discovery visible to the router.
+    pub(super) fn refresh(&mut self, is_joining: bool) {
+        if std::mem::take(&mut self.is_list_changed) {
+            let mut config = Config::clone(&self.router.config());
+            let spec = |id: &WorkerId| WorkerSpec {
+                // Workers with equal URLs would be the ranks of one engine.
+                url: format!("http://{id}"),
+                models: config.models.clone(),
+                ..WorkerSpec::new(id.clone())
+            };
+            config.workers = self.listed.iter().map(spec).collect();
+            self.router.configure(config).expect("the IDs differ");
+        }
+        self.inbox.is_joining.store(is_joining, Ordering::Relaxed);
+        let _no_concurrent_reader = self.host.publish();
+    }
+
+    /// Returns the ops that the router has submitted since the last call.
+    pub(super) fn take_ops(&self) -> Vec<Local> {
+        let mut ops = self
+            .inbox
+            .ops
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner);
+        std::mem::take(&mut ops)
+    }
+
+    /// Returns the time of the next sample, if the load has changed and none is scheduled.
+    pub(super) fn schedule_sample(&mut self, now_us: u64) -> Option<u64> {
+        if self.is_sample_scheduled || !self.inbox.is_load_changed.load(Ordering::Relaxed) {
+            return None;
+        }
+        self.is_sample_scheduled = true;
+        self.sample_us = now_us.max(self.sample_us + SAMPLE_US);
+        Some(self.sample_us)
+    }
+
+    /// Forgets the scheduled sample, because the process is suspended.
+    pub(super) const fn skip_sample(&mut self) {
+        self.is_sample_scheduled = false;
+    }
+
+    /// Returns the changes of the load and of the pending prompts since the last sample.
+    pub(super) fn sample(&mut self) -> Vec<Local> {
+        self.is_sample_scheduled = false;
+        self.inbox.is_load_changed.store(false, Ordering::Relaxed);
+        let (mut sampled, mut changed) = (Vec::new(), Vec::new());
+        self.host.sample_load(&mut sampled);
+        for (worker, load) in sampled {
+            if self.loads.get(&worker).copied().unwrap_or_default() == load {
+                continue;
+            }
+            if load == Load::default() {
+                self.loads.remove(&worker);
+            } else {
+                self.loads.insert(worker.clone(), load);
+            }
+            changed.push(Local::Load { worker, load });
+        }
+        let pending = self.host.sample_pending();
+        if pending != self.pending {
+            self.pending.clone_from(&pending);
+            changed.push(Local::Pending(pending));
+        }
+        changed
+    }
+}

@@ -1,0 +1,230 @@
+//! What a real gateway does for its router besides requests: ticks, samples of the load, health checks and reads of metrics.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::task::{Context, Waker};
+
+use covey::fleet::{Check, Report, Requests, Signal as Wanted};
+use covey::router::{REGISTERS_SETTLE, TICK};
+use covey::{Clock, Config, Router, Worker};
+use covey_crdt::id::ReplicaId;
+use covey_mesh::input::{Input, Local};
+use covey_mesh::status::Phase;
+
+use super::super::{Checks, World};
+use super::{Gateway, Signal};
+
+/// Ticks between two updates of the state of the peers.
+const PEERS_TICKS: u64 = 12;
+const TICK_US: u64 = TICK.as_micros() as u64;
+/// Time after the last arrival at which a run that only measures ends, although requests are in flight.
+const DRAIN_US_MAX: u64 = 300_000_000;
+
+impl World {
+    /// Starts the router of a gateway, unless the plan has no requests or the method is that of a rival.
+    pub(in crate::cluster) fn start_router(&mut self, node: usize, replica_id: ReplicaId) {
+        let Some(service) = &self.service else { return };
+        let Some(policy) = service.method.policy() else {
+            return;
+        };
+        let config = Config {
+            policy,
+            models: vec![service.keyspace.model.clone()],
+            has_several_clients: service.clients.has_several_keys(),
+            ..Config::new(Vec::new())
+        };
+        let time = Arc::clone(&service.clock);
+        let clock = Clock::new(move || time.load(Ordering::Relaxed));
+        // The low bits of a replica ID are random.
+        let seed = replica_id.0 as u64;
+        self.slots[node].gateway = Some(Gateway::new(config, seed, clock, replica_id));
+    }
+
+    /// Returns the router of a gateway that runs at present.
+    fn router(&self, node: usize) -> Option<Arc<Router>> {
+        let slot = &self.slots[node];
+        let gateway = slot.gateway.as_ref().filter(|_| !slot.is_paused())?;
+        Some(Arc::clone(&gateway.router))
+    }
+
+    /// Makes the changes of a node visible to its router.
+    pub(super) fn refresh_router(&mut self, node: usize) {
+        let slot = &mut self.slots[node];
+        if let (Some(gateway), Some(node)) = (&mut slot.gateway, &slot.node) {
+            gateway.refresh(node.phase() == Phase::Joining);
+        }
+    }
+
+    /// Passes the ops of a router to its node, and schedules a sample if its load has changed.
+    pub(super) fn flush_router(&mut self, node: usize) {
+        let Some(gateway) = &mut self.slots[node].gateway else {
+            return;
+        };
+        let ops = gateway.take_ops();
+        if let Some(at_us) = gateway.schedule_sample(self.now_us) {
+            self.signal_at(at_us, Signal::Sample { node });
+        }
+        for op in ops {
+            self.handle(node, Input::Local(op));
+        }
+    }
+
+    pub(super) fn sample_load(&mut self, node: usize) {
+        let is_paused = self.slots[node].is_paused();
+        let Some(gateway) = &mut self.slots[node].gateway else {
+            return;
+        };
+        if is_paused {
+            return gateway.skip_sample();
+        }
+        for local in gateway.sample() {
+            if let Local::Load { worker, load } = &local
+                && self.watch.checks > Checks::Off
+            {
+                self.slots[node].own_loads.insert(worker.clone(), *load);
+            }
+            self.handle(node, Input::Local(local));
+        }
+    }
+
+    pub(super) fn tick_routers(&mut self) {
+        let now_us = self.now_us;
+        self.signal_at(now_us + TICK_US, Signal::Tick);
+        for node in 0..self.slots.len() {
+            let Some(router) = self.router(node) else {
+                continue;
+            };
+            self.refresh_router(node);
+            if let Some(mesh) = &self.slots[node].node
+                && (now_us / TICK_US).is_multiple_of(PEERS_TICKS)
+            {
+                router.probes().record_peers(&mesh.status(self.mono(node)));
+            }
+            router.tick();
+            self.flush_router(node);
+        }
+        for (nth, reply) in std::mem::take(&mut self.service().postponed) {
+            self.reply(nth, reply);
+        }
+        let arrivals_end_us = self.plan.faults_ms * 1_000;
+        let service = self.service();
+        // Each request holds its router.
+        service
+            .departed
+            .retain(|router| Arc::strong_count(router) > 1);
+        service.departed.iter().for_each(|router| _ = router.tick());
+        let has_waited = service.is_idle() || now_us > arrivals_end_us + DRAIN_US_MAX;
+        if let Some(rival) = self.service.as_mut().and_then(|it| it.rival.as_mut()) {
+            rival.synchronize(|from, to| self.network.passes_both(from, to));
+        }
+        self.is_done |= self.watch.checks == Checks::Off && now_us > arrivals_end_us && has_waited;
+    }
+
+    /// Schedules the first health check of each worker by each gateway.
+    pub(super) fn schedule_checks(&mut self) {
+        if self.service().rival.is_some() {
+            return;
+        }
+        let interval_us = Config::HEALTH_INTERVAL.as_micros() as u64;
+        for node in 0..self.plan.nodes {
+            for worker in 0..self.plan.workers {
+                let at_us = self.service().checks.below(interval_us);
+                let next = Signal::Check { node, worker };
+                self.signal_at(at_us, next);
+            }
+        }
+    }
+
+    pub(super) fn check_worker(&mut self, node: usize, worker: usize) {
+        let interval_us = Config::HEALTH_INTERVAL.as_micros() as u64;
+        let again_us = self
+            .service()
+            .checks
+            .between(interval_us * 9 / 10, interval_us * 11 / 10);
+        self.signal_at(self.now_us + again_us, Signal::Check { node, worker });
+        let Some(router) = self.router(node) else {
+            return;
+        };
+        let listed = router.worker(&self.traffic.worker(worker));
+        let Some(listed) = listed.filter(|it| router.roster().is_listed(it.no())) else {
+            return;
+        };
+        if self.engines[worker].is_down {
+            return router.probes().record_check(&listed, Check::Failed);
+        }
+        router.probes().record_check(&listed, Check::Passed);
+        let gateway = self.slots[node].gateway.as_mut().expect("it has a router");
+        let since_us = gateway
+            .reports_us
+            .get(&worker)
+            .map(|at_us| self.now_us - at_us);
+        // Metrics are read only together with a check, so the one that is nearest to their time reads them.
+        if since_us
+            .is_none_or(|since_us| is_report_due(&router, &listed, since_us + interval_us / 2))
+        {
+            gateway.reports_us.insert(worker, self.now_us);
+            self.read_metrics(node, worker, (&router, &listed));
+        }
+    }
+
+    fn read_metrics(&mut self, node: usize, worker: usize, (router, listed): (&Router, &Worker)) {
+        let boot_id = self.traffic.boot_id(worker, self.engines[worker].boot_id());
+        let (now_us, capacity_tokens) = (self.now_us, self.engines[worker].capacity_tokens);
+        let service = self.service();
+        let Some(stats) = service.servers[worker].engine.as_ref().map(|it| it.stats()) else {
+            return;
+        };
+        let requests = Requests {
+            running: stats.running as u32,
+            waiting: stats.waiting as u32,
+        };
+        let report = Report {
+            boot_id: boot_id.as_str().to_owned(),
+            capacity_tokens: Some(capacity_tokens),
+            block_tokens: Some(service.clients.block_tokens()),
+            requests: Some(requests),
+            is_asleep: false,
+            progress: Some(stats.prefilled_tokens + stats.generated_tokens),
+        };
+        let (probes, link) = (router.probes(), router.link());
+        probes.record_report(listed, &report, &link.incarnation(listed.id()));
+        probes.record_probe_end(listed, now_us);
+        let total = Signal::Total {
+            node,
+            worker,
+            requests: requests.all(),
+            accounted: link.accounted(listed).requests,
+        };
+        self.signal_at(now_us + REGISTERS_SETTLE.as_micros() as u64, total);
+        // The boot ID takes the same way as in plans without requests, on which it can be late or come from another engine.
+        self.probe_one(node, worker);
+    }
+
+    pub(super) fn record_total(
+        &mut self,
+        node: usize,
+        worker: usize,
+        (requests, accounted): (u32, u32),
+    ) {
+        let Some(router) = self.router(node) else {
+            return;
+        };
+        if let Some(listed) = router.worker(&self.traffic.worker(worker)) {
+            self.refresh_router(node);
+            router.probes().record_total(&listed, requests, accounted);
+        }
+    }
+}
+
+/// Returns whether a gateway reads the metrics of a worker that it has read `since_us` ago.
+fn is_report_due(router: &Router, worker: &Worker, since_us: u64) -> bool {
+    let take = |wanted: &Wanted| {
+        wanted
+            .poll_take(&mut Context::from_waker(Waker::noop()))
+            .is_ready()
+    };
+    let (regular, requested) = router.probes().report_pauses();
+    take(&worker.probe_wanted)
+        || (u128::from(since_us) >= requested.as_micros() && take(&worker.report_wanted))
+        || u128::from(since_us) >= regular.as_micros()
+}

@@ -1,0 +1,216 @@
+//! The routing rules of other projects, restated from their publications and sources with their default parameters.
+//!
+//! A rule is a pure function of the request and the state of all workers. Where a source leaves a choice between equal workers, the
+//! one with the lower load is selected.
+
+use std::cmp::Reverse;
+
+use xxhash_rust::xxh3::xxh3_64_with_seed;
+
+use crate::engine::Backlog;
+use crate::scenario::EnginePlan;
+
+/// A rule.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Rule {
+    /// The lowest product of the tokens to compute and the requests.
+    LMetric,
+    /// The least load for a first turn. Later turns go to the deepest holder, unless it would miss the limit for the first token.
+    SMetric,
+    /// The fewest tokens in flight among the workers that have most of the prompt.
+    LlmD,
+    /// The lowest sum of the tokens to compute and the context of all requests.
+    Dynamo,
+    /// The deepest holder if it has enough of the prompt and is not overloaded.
+    Smg,
+    /// One of the two workers that the prefix names.
+    DualMap,
+}
+
+/// A request.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Query<'a> {
+    pub(super) prompt_tokens: u64,
+    /// `None` if the workload has no sessions.
+    pub(super) is_followup: Option<bool>,
+    /// Identifies a prefix that few requests share.
+    pub(super) prefix_key: u64,
+    pub(super) engine: &'a EnginePlan,
+}
+
+/// What a worker has of a prompt, and its load.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct WorkerState {
+    pub(super) worker: usize,
+    pub(super) device_tokens: u64,
+    pub(super) host_tokens: u64,
+    pub(super) backlog: Backlog,
+}
+
+impl WorkerState {
+    const fn cached_tokens(&self) -> u64 {
+        self.device_tokens + self.host_tokens
+    }
+
+    /// Returns the tokens that the worker computes until the first token of a request.
+    const fn tokens_until(&self, query: &Query<'_>) -> u64 {
+        self.backlog.queued_tokens + query.prompt_tokens.saturating_sub(self.cached_tokens())
+    }
+
+    const fn load(&self) -> (u32, u64) {
+        (self.backlog.requests, self.backlog.queued_tokens)
+    }
+}
+
+impl Query<'_> {
+    /// Returns the time in which an engine computes tokens of prompts like this one, in seconds.
+    fn seconds(&self, tokens: u64) -> f64 {
+        let attention = match self.engine.attention_tokens {
+            0 => 0.0,
+            doubling => self.prompt_tokens as f64 / 2.0 / f64::from(doubling),
+        };
+        tokens as f64 * (1.0 + attention) / f64::from(self.engine.prefill_tokens_per_s)
+    }
+}
+
+impl Rule {
+    /// Returns the number of the selected worker; `None` if there is none.
+    pub(super) fn select(self, query: &Query<'_>, workers: &[WorkerState]) -> Option<usize> {
+        let selected = match self {
+            Self::LMetric => workers
+                .iter()
+                .min_by_key(|it| it.tokens_until(query) * (u64::from(it.backlog.requests) + 1)),
+            Self::SMetric => smetric(query, workers),
+            Self::LlmD => llm_d(query, workers),
+            Self::Dynamo => workers.iter().min_by_key(|it| {
+                // A token in host memory counts as three quarters of a cached one.
+                it.tokens_until(query) + it.host_tokens / 4 + it.backlog.context_tokens
+            }),
+            Self::Smg => smg(query, workers),
+            Self::DualMap => dual_map(query, workers),
+        };
+        selected.map(|state| state.worker)
+    }
+}
+
+fn deepest(workers: &[WorkerState]) -> Option<&WorkerState> {
+    workers
+        .iter()
+        .min_by_key(|it| (Reverse(it.cached_tokens()), it.load()))
+}
+
+fn smetric<'a>(query: &Query<'_>, workers: &'a [WorkerState]) -> Option<&'a WorkerState> {
+    let holder = deepest(workers)?;
+    // SMetric reads the turn from the messages. Without sessions, a prefix that most workers lack stands for a later turn.
+    let is_followup = query.is_followup.unwrap_or_else(|| {
+        let equal = workers
+            .iter()
+            .filter(|it| it.cached_tokens() == holder.cached_tokens());
+        2 * equal.count() < workers.len()
+    });
+    let limit_s = 1.0 + 0.0625 * query.prompt_tokens as f64 / 1_000.0;
+    if is_followup && query.seconds(holder.tokens_until(query)) <= limit_s {
+        return Some(holder);
+    }
+    workers
+        .iter()
+        .min_by_key(|it| it.backlog.queued_tokens + it.backlog.context_tokens)
+}
+
+fn llm_d<'a>(query: &Query<'_>, workers: &'a [WorkerState]) -> Option<&'a WorkerState> {
+    // The tokens in flight are the uncached ones of waiting prompts, with those of this request.
+    let in_flight = |it: &&WorkerState| (it.tokens_until(query), it.backlog.requests);
+    let shortest_queue = workers.iter().map(|it| it.backlog.queued_tokens).min()?;
+    let holders = workers
+        .iter()
+        .filter(|it| 5 * it.cached_tokens() >= 4 * query.prompt_tokens);
+    holders
+        .min_by_key(in_flight)
+        .filter(|holder| query.seconds(holder.backlog.queued_tokens - shortest_queue) <= 18.0)
+        .or_else(|| workers.iter().min_by_key(in_flight))
+}
+
+fn smg<'a>(query: &Query<'_>, workers: &'a [WorkerState]) -> Option<&'a WorkerState> {
+    let holder = deepest(workers)?;
+    let requests = workers.iter().map(|it| f64::from(it.backlog.requests));
+    let mean = requests.sum::<f64>() / workers.len() as f64;
+    let is_overloaded = f64::from(holder.backlog.requests) > (1.5 * mean).max(mean + 64.0);
+    if 10 * holder.cached_tokens() > 3 * query.prompt_tokens && !is_overloaded {
+        return Some(holder);
+    }
+    workers.iter().min_by_key(|it| it.load())
+}
+
+fn dual_map<'a>(query: &Query<'_>, workers: &'a [WorkerState]) -> Option<&'a WorkerState> {
+    // Rendezvous hashing stands for DualMap's two rings. With both, a prefix keeps its workers when others stop.
+    let mut by_hash: Vec<_> = workers.iter().collect();
+    by_hash.sort_by_cached_key(|it| {
+        xxh3_64_with_seed(&(it.worker as u64).to_le_bytes(), query.prefix_key)
+    });
+    let pair = by_hash.iter().take(2).copied();
+    let holder = pair.clone().min_by_key(|it| {
+        (
+            Reverse(it.cached_tokens()),
+            it.backlog.queued_tokens,
+            it.backlog.requests,
+        )
+    })?;
+    if query.seconds(holder.tokens_until(query)) <= 5.0 {
+        return Some(holder);
+    }
+    pair.min_by_key(|it| it.tokens_until(query))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Selects among workers with cached tokens, queued tokens and requests, for a later turn with 10,000 tokens. An engine
+    /// computes 1,000 tokens per second, and each request has a context of 1,000 tokens.
+    fn selected(rule: Rule, workers: &[(u64, u64, u32)]) -> usize {
+        let engine = EnginePlan {
+            prefill_tokens_per_s: 1_000,
+            attention_tokens: 0,
+            ..EnginePlan::default()
+        };
+        let query = Query {
+            prompt_tokens: 10_000,
+            is_followup: Some(true),
+            prefix_key: 1,
+            engine: &engine,
+        };
+        let state = |(worker, &(device_tokens, queued_tokens, requests))| WorkerState {
+            worker,
+            device_tokens,
+            host_tokens: 0,
+            backlog: Backlog {
+                queued_tokens,
+                context_tokens: 1_000 * u64::from(requests),
+                requests,
+            },
+        };
+        let workers: Vec<_> = workers.iter().enumerate().map(state).collect();
+        rule.select(&query, &workers).expect("there are workers")
+    }
+
+    #[test]
+    fn each_rule_leaves_a_holder_at_its_published_threshold() {
+        let idle = (0, 0, 0);
+        let cases = [
+            (Rule::LMetric, (9_000, 0, 8), (9_000, 0, 10)),
+            (Rule::SMetric, (9_000, 600, 1), (9_000, 700, 1)),
+            (Rule::LlmD, (8_000, 18_000, 1), (8_000, 18_100, 1)),
+            (Rule::LlmD, (8_000, 9_000, 1), (7_900, 9_000, 1)),
+            (Rule::Dynamo, (9_000, 0, 8), (9_000, 0, 10)),
+            (Rule::Smg, (3_100, 0, 5), (3_000, 0, 5)),
+            (Rule::Smg, (9_000, 0, 128), (9_000, 0, 130)),
+        ];
+        for (rule, stays, leaves) in cases {
+            assert_eq!(selected(rule, &[stays, idle]), 0, "{rule:?} {stays:?}");
+            assert_eq!(selected(rule, &[leaves, idle]), 1, "{rule:?} {leaves:?}");
+        }
+        let other = (8_000, 0, 0);
+        assert_eq!(selected(Rule::DualMap, &[(9_000, 4_000, 1), other]), 0);
+        assert_eq!(selected(Rule::DualMap, &[(9_000, 4_100, 1), other]), 1);
+    }
+}
