@@ -1,62 +1,26 @@
 //! Continuous batching in virtual time. In each step, every decoding request gets one token. Prefills share the rate of the engine in the order
 //! of their arrival, in chunks.
 //!
-//! Not here: a clock. Upholds: equal calls give equal events. All steps have the same length, and an idle engine computes none.
+//! Not here: a clock, the length of a step (`timing`). Upholds: equal calls give equal events, and an idle engine computes no step.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::VecDeque;
 use std::sync::Arc;
 
 use covey_crdt::lane::Tier;
 use covey_mesh::input::MonoTime;
 
-use super::config::{EngineConfig, MICRO};
-use super::content::{BlockContent, Job};
+use super::config::EngineConfig;
+use super::content::BlockContent;
 use super::event::{Event, Reject};
+use super::hit::Hit;
+use super::job::{Chain, Job};
 use super::kv::{self, KvBatch, KvLog, KvTruth};
 use super::offload::HostPool;
 use super::pool::BlockPool;
 use super::request::{Request, RequestId};
-
-/// Counters and gauges, with the meaning of vLLM's metrics.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Stats {
-    /// Number of running requests.
-    pub running: usize,
-    /// Number of waiting requests.
-    pub waiting: usize,
-    /// Number of blocks.
-    pub blocks: u32,
-    /// Number of referenced blocks.
-    pub blocks_used: u32,
-    /// Prompt tokens of requests with a complete prefill.
-    pub prompt_tokens: u64,
-    /// Number of generated tokens.
-    pub generated_tokens: u64,
-    /// Prompt tokens that were looked up in the cache. Counts only the first admission of a request.
-    pub queried_tokens: u64,
-    /// Looked up tokens that were cached on the device.
-    pub hit_tokens: u64,
-    /// Prompt tokens that were looked up in host memory, because they were not on the device.
-    pub host_queried_tokens: u64,
-    /// Looked up tokens that were loaded from host memory.
-    pub host_hit_tokens: u64,
-    /// Computed prompt tokens, including those of preempted requests.
-    pub prefilled_tokens: u64,
-    /// Number of preemptions.
-    pub preempted: u64,
-    /// Number of completed requests.
-    pub finished: u64,
-    /// Number of cancelled requests.
-    pub cancelled: u64,
-}
-
-/// The current step.
-#[derive(Clone, Debug)]
-struct Step {
-    ends: MonoTime,
-    /// Requests in the order of their admission, each with its number of tokens.
-    work: Vec<(RequestId, u32)>,
-}
+use super::stats::{Backlog, Stats};
+use super::timing::StepTimer;
+use super::upcoming::Upcoming;
 
 /// An engine. Call [`step`](Self::step) at [`next_deadline`](Self::next_deadline). After each call, read all events with
 /// [`poll_event`](Self::poll_event) and [`poll_kv`](Self::poll_kv).
@@ -65,12 +29,18 @@ pub struct Engine {
     config: EngineConfig,
     pool: BlockPool,
     host: HostPool,
-    requests: BTreeMap<RequestId, Request>,
-    running: Vec<RequestId>,
-    waiting: VecDeque<RequestId>,
-    step: Option<Step>,
-    /// Remaining prefill budget below one token, in micro-tokens.
-    credit: u64,
+    /// Most computed tokens of a request that fit into the cache.
+    tokens_max: u64,
+    /// Requests in the order of their admission.
+    running: Vec<Request>,
+    waiting: VecDeque<Request>,
+    upcoming: Upcoming,
+    /// The [`BlockPool::relief`] below which the first waiting request does not fit. This saves a lookup of its prompt in each step.
+    relief_wanted: u64,
+    /// End of the current step.
+    step_ends: Option<MonoTime>,
+    timer: StepTimer,
+    backlog: Backlog,
     events: VecDeque<Event>,
     kv: KvLog,
     batches: VecDeque<KvBatch>,
@@ -84,7 +54,13 @@ impl Engine {
     /// Creates an idle engine with an empty cache.
     #[must_use]
     pub fn new(config: EngineConfig) -> Self {
+        let is_serial = config.decodes_instantly();
         let config = EngineConfig {
+            running_max: if is_serial {
+                1
+            } else {
+                config.running_max.max(1)
+            },
             block_tokens: config.block_tokens.max(1),
             ..config
         };
@@ -94,13 +70,16 @@ impl Engine {
             BlockPool::new(config.blocks())
         };
         Self {
-            pool,
+            pool: pool.recording(config.has_events),
             host: HostPool::new((config.host_tokens / u64::from(config.block_tokens)) as usize),
-            requests: BTreeMap::new(),
+            tokens_max: config.request_tokens_max(),
             running: Vec::new(),
             waiting: VecDeque::new(),
-            step: None,
-            credit: 0,
+            upcoming: Upcoming::default(),
+            relief_wanted: 0,
+            step_ends: None,
+            timer: StepTimer::default(),
+            backlog: Backlog::default(),
             events: VecDeque::new(),
             kv: KvLog::new(&config),
             batches: VecDeque::new(),
@@ -136,10 +115,44 @@ impl Engine {
         }
     }
 
+    /// Returns the work that remains, in constant time.
+    #[must_use]
+    pub const fn backlog(&self) -> Backlog {
+        self.backlog
+    }
+
+    /// Returns the prefix that a job would reuse if it were submitted now and nothing were evicted. Blocks that earlier requests are
+    /// going to compute count as blocks on the device.
+    #[must_use]
+    pub fn hit(&self, job: &Job) -> Hit {
+        self.expected_hit(&job.blocks(self.config.block_tokens), job.prompt_tokens())
+    }
+
+    fn expected_hit(&self, chain: &Chain, prompt_tokens: u32) -> Hit {
+        let holds = |tier, group, index: u32| {
+            let key = chain.key(index as usize);
+            match tier {
+                Tier::Device => {
+                    self.pool.find(group, key).is_some() || self.upcoming.contains(group, key)
+                }
+                Tier::Host => self.host.contains(group, key),
+                Tier::Storage => false,
+            }
+        };
+        let block_tokens = self.config.block_tokens;
+        if self.config.is_hybrid() || self.host.is_enabled() {
+            Hit::find(&self.config.groups, block_tokens, prompt_tokens, &holds)
+        } else {
+            Hit::find_plain(block_tokens, prompt_tokens, |index| {
+                holds(Tier::Device, 0, index)
+            })
+        }
+    }
+
     /// Returns the end of the current step; `None` if the engine is idle.
     #[must_use]
-    pub fn next_deadline(&self) -> Option<MonoTime> {
-        self.step.as_ref().map(|step| step.ends)
+    pub const fn next_deadline(&self) -> Option<MonoTime> {
+        self.step_ends
     }
 
     /// Returns the next event of a request, oldest first.
@@ -167,22 +180,20 @@ impl Engine {
     /// changes and the result is `false`.
     pub fn reset_cache(&mut self, now: MonoTime) -> bool {
         self.step(now);
-        self.step.is_none() && self.kv.reset(&mut self.pool, &self.host)
+        self.step_ends.is_none() && self.kv.reset(&mut self.pool, &self.host)
     }
 
     /// Adds a request to the queue. An idle engine starts a step immediately. A busy one continues its current step first.
     ///
     /// # Errors
-    /// If the request does not fit into the cache or too many requests are waiting.
-    ///
-    /// # Panics
-    /// If the engine has a request with this ID.
+    /// If too many requests are waiting, or if the request does not fit into the cache and the engine rejects such requests.
     pub fn submit(&mut self, now: MonoTime, id: RequestId, job: Job) -> Result<(), Reject> {
         self.step(now);
-        let tokens = u64::from(job.prompt_tokens()) + u64::from(job.output_tokens());
-        let tokens_max = self.config.request_tokens_max();
+        let (prompt_tokens, output_tokens) = (job.prompt_tokens(), job.output_tokens());
+        let tokens = u64::from(prompt_tokens) + u64::from(output_tokens);
+        let tokens_max = self.tokens_max;
         // The last generated token is never computed, so it needs no space.
-        if tokens - 1 > tokens_max {
+        if tokens - 1 > tokens_max && self.config.rejects_long_requests {
             return Err(Reject::TooLong { tokens, tokens_max });
         }
         if self.waiting.len() >= self.config.waiting_max {
@@ -190,10 +201,18 @@ impl Engine {
                 waiting: self.waiting.len(),
             });
         }
-        let before = self.requests.insert(id, Request::new(job, &self.config));
-        assert!(before.is_none(), "request {} exists", id.0);
-        self.waiting.push_back(id);
-        if self.step.is_none() {
+        let mut request = Request::new(id, job, &self.config, tokens_max);
+        let hit = self.expected_hit(request.chain(), prompt_tokens);
+        // Without time for decoding, later requests also find the response.
+        let is_instant = self.config.decodes_instantly();
+        let stored_tokens = prompt_tokens + if is_instant { output_tokens - 1 } else { 0 };
+        request.announce(&mut self.upcoming, hit.device_tokens..stored_tokens);
+        self.backlog
+            .requeue(&mut request.queued, prompt_tokens - hit.tokens());
+        self.backlog.context_tokens += u64::from(prompt_tokens);
+        self.backlog.requests += 1;
+        self.waiting.push_back(request);
+        if self.step_ends.is_none() {
             self.start_step(now);
         }
         Ok(())
@@ -202,17 +221,19 @@ impl Engine {
     /// Cancels a request and releases its blocks. Returns whether the request existed.
     pub fn cancel(&mut self, now: MonoTime, id: RequestId) -> bool {
         self.step(now);
-        let Some(mut request) = self.requests.remove(&id) else {
+        let is_it = |request: &Request| request.id == id;
+        let request = if let Some(index) = self.running.iter().position(is_it) {
+            Some(self.running.remove(index))
+        } else {
+            let index = self.waiting.iter().position(is_it);
+            index.and_then(|index| self.waiting.remove(index))
+        };
+        let Some(request) = request else {
             return false;
         };
-        request.release(&mut self.pool, &mut self.host);
-        self.running.retain(|&running| running != id);
-        self.waiting.retain(|&waiting| waiting != id);
-        if let Some(step) = &mut self.step {
-            step.work.retain(|&(worker, _)| worker != id);
-        }
+        self.retire(request);
         if !(self.has_work() || self.pool.has_changes() || self.host.has_changes()) {
-            self.step = None;
+            self.step_ends = None;
         }
         self.stats.cancelled += 1;
         true
@@ -225,11 +246,9 @@ impl Engine {
 
     /// As [`step`](Self::step). `observe` receives the engine after each batch, before the next step changes the cache.
     pub fn step_observed(&mut self, now: MonoTime, mut observe: impl FnMut(&Self)) {
-        while let Some(step) = self.step.take_if(|step| step.ends <= now) {
-            step.work
-                .iter()
-                .for_each(|&(id, tokens)| self.complete(id, tokens));
-            if let Some(batch) = self.kv.batch(step.ends, &mut self.pool, &mut self.host) {
+        while let Some(ends) = self.step_ends.take_if(|ends| *ends <= now) {
+            self.complete_step();
+            if let Some(batch) = self.kv.batch(ends, &mut self.pool, &mut self.host) {
                 self.batches.push_back(batch);
                 observe(self);
             }
@@ -237,145 +256,175 @@ impl Engine {
                 self.want_truth();
             }
             if self.has_work() {
-                self.start_step(step.ends);
+                self.start_step(ends);
             }
         }
     }
 
-    fn has_work(&self) -> bool {
-        !self.requests.is_empty() || self.host.has_transfers()
+    const fn has_work(&self) -> bool {
+        self.backlog.requests > 0 || self.host.has_transfers()
     }
 
-    fn complete(&mut self, id: RequestId, tokens: u32) {
-        let request = self
-            .requests
-            .get_mut(&id)
-            .expect("cancelled requests are removed from the step");
-        self.stats.prefilled_tokens += u64::from(if request.decodes() { 0 } else { tokens });
-        request.computed += tokens;
-        if request.missing() > 0 {
-            return;
+    fn complete_step(&mut self) {
+        let mut index = 0;
+        while let Some(request) = self.running.get_mut(index) {
+            let tokens = std::mem::take(&mut request.scheduled);
+            let is_prefill = !request.decodes();
+            request.computed += tokens;
+            let missing = request.missing();
+            if is_prefill {
+                self.stats.prefilled_tokens += u64::from(tokens);
+                self.backlog.requeue(&mut request.queued, missing);
+            }
+            if missing == 0 && self.emit(index) {
+                let request = self.running.remove(index);
+                self.events.push_back(Event::Finished { id: request.id });
+                self.stats.finished += 1;
+                self.retire(request);
+            } else {
+                index += 1;
+            }
         }
-        if request.emitted == 0 {
-            self.stats.prompt_tokens += u64::from(request.job.prompt_tokens());
-        }
+    }
+
+    /// Generates the next token of a running request. Returns whether its response is complete.
+    fn emit(&mut self, index: usize) -> bool {
+        let request = &mut self.running[index];
+        let (id, before) = (request.id, request.emitted);
         request.emitted += 1;
-        self.stats.generated_tokens += 1;
-        self.events.push_back(Event::Token {
-            id,
-            emitted: request.emitted,
-        });
-        if request.emitted == request.job.output_tokens() {
-            request.release(&mut self.pool, &mut self.host);
-            self.requests.remove(&id);
-            self.running.retain(|&running| running != id);
-            self.stats.finished += 1;
-            self.events.push_back(Event::Finished { id });
+        if before == 0 {
+            self.stats.prompt_tokens += u64::from(request.job.prompt_tokens());
+            request.withdraw(&mut self.upcoming);
+            if self.config.decodes_instantly() {
+                request.decode_rest(&mut self.pool, &mut self.host);
+            }
         }
+        if self.config.reports_each_token {
+            let tokens = (before + 1..=request.emitted).map(|emitted| Event::Token { id, emitted });
+            self.events.extend(tokens);
+        } else if before == 0 {
+            self.events.push_back(Event::Token { id, emitted: 1 });
+        }
+        let generated = u64::from(request.emitted - before);
+        self.stats.generated_tokens += generated;
+        self.backlog.context_tokens += generated;
+        request.emitted == request.job.output_tokens()
+    }
+
+    /// Releases everything that a finished or cancelled request holds.
+    fn retire(&mut self, mut request: Request) {
+        request.release(&mut self.pool, &mut self.host);
+        request.withdraw(&mut self.upcoming);
+        self.backlog.requeue(&mut request.queued, 0);
+        self.backlog.context_tokens -= u64::from(request.tokens());
+        self.backlog.requests -= 1;
+        self.relief_wanted = 0;
     }
 
     fn start_step(&mut self, start: MonoTime) {
-        let step_us = self.config.decode_step_us.max(1);
-        let credit = self.credit + self.config.step_credit();
-        self.credit = credit % MICRO;
-        let mut budget = u32::try_from(credit / MICRO).unwrap_or(u32::MAX);
+        self.timer.start(&self.config);
         self.host.complete_transfers();
-        let mut work = Vec::with_capacity(self.running.len());
-        let preempted = self.continue_running(&mut budget, &mut work);
-        if !preempted {
-            self.admit_waiting(&mut budget, &mut work);
+        let preempted_before = self.stats.preempted;
+        self.continue_running();
+        if self.stats.preempted == preempted_before {
+            self.admit_waiting();
         }
-        self.step = Some(Step {
-            ends: MonoTime {
-                us: start.us.saturating_add(step_us),
-            },
-            work,
-        });
+        let us = start.us.saturating_add(self.timer.finish(&self.config));
+        self.step_ends = Some(MonoTime { us });
     }
 
-    /// Schedules the running requests. Returns whether one of them was preempted. Then no waiting request is admitted.
-    fn continue_running(&mut self, budget: &mut u32, work: &mut Vec<(RequestId, u32)>) -> bool {
-        let preempted_before = self.stats.preempted;
+    fn continue_running(&mut self) {
         let mut index = 0;
-        while let Some(&id) = self.running.get(index) {
-            let request = &self.requests[&id];
-            let decodes = request.decodes();
-            let tokens = if decodes { 1 } else { request.chunk(*budget) };
-            if tokens > 0 && self.grow(id, tokens) {
-                *budget -= if decodes { 0 } else { tokens };
-                self.plan(id, tokens, work);
+        while let Some(request) = self.running.get_mut(index) {
+            if request.is_quiet() {
+                request.scheduled = 1;
+                self.timer.decode(request.tokens());
+            } else if request.decodes() {
+                let context_tokens = request.tokens();
+                if self.schedule(index, 1) {
+                    self.timer.decode(context_tokens);
+                }
+            } else {
+                let (position, tokens) = (request.computed, request.chunk(self.timer.budget()));
+                if tokens > 0 && self.schedule(index, tokens) {
+                    self.timer.prefill(&self.config, position, tokens);
+                }
             }
             index += 1;
         }
-        self.stats.preempted > preempted_before
     }
 
-    /// Allocates the blocks for the next `tokens` tokens. If none are free, the latest requests are preempted. Returns `false` if this
-    /// affects the request itself.
-    fn grow(&mut self, id: RequestId, tokens: u32) -> bool {
-        loop {
-            let request = self.requests.get_mut(&id).expect("a running request");
+    /// Allocates and fills the blocks for the next `tokens` tokens of a running request. If none are free, the latest requests are
+    /// preempted. Returns `false` if this affects the request itself.
+    fn schedule(&mut self, index: usize, tokens: u32) -> bool {
+        while let Some(request) = self.running.get_mut(index) {
             if request.grow(&mut self.pool, tokens) {
+                request.fill(&mut self.pool, &mut self.host, tokens);
+                request.scheduled = tokens;
                 return true;
             }
-            let latest = self.running.pop().expect("the request itself is running");
-            self.requests
-                .get_mut(&latest)
-                .expect("a running request")
-                .release(&mut self.pool, &mut self.host);
+            let mut latest = self.running.pop().expect("the request itself is running");
+            latest.release(&mut self.pool, &mut self.host);
+            self.events.push_back(Event::Preempted { id: latest.id });
             self.waiting.push_front(latest);
             self.stats.preempted += 1;
-            self.events.push_back(Event::Preempted { id: latest });
-            if latest == id {
-                return false;
-            }
+            self.relief_wanted = 0;
         }
+        false
     }
 
-    fn admit_waiting(&mut self, budget: &mut u32, work: &mut Vec<(RequestId, u32)>) {
-        while *budget > 0 && self.running.len() < self.config.running_max.max(1) {
-            let Some(&id) = self.waiting.front() else {
+    fn admit_waiting(&mut self) {
+        while self.timer.budget() > 0 && self.running.len() < self.config.running_max {
+            let Some(request) = self.waiting.front_mut() else {
                 break;
             };
-            let request = self.requests.get_mut(&id).expect("a waiting request");
-            let Some(tokens) = request.admit(&mut self.pool, &self.host, *budget) else {
+            if self.pool.relief() < self.relief_wanted {
                 break;
-            };
-            if !request.admitted {
-                request.admitted = true;
-                let (hit, prompt_tokens) = (request.hit, request.job.prompt_tokens());
-                // Blocks from another engine count like those on the device.
-                let cached_tokens = hit.tokens().max(request.computed);
-                self.stats.queried_tokens += u64::from(prompt_tokens);
-                self.stats.hit_tokens += u64::from(cached_tokens - hit.host_tokens);
-                if self.host.is_enabled() {
-                    self.stats.host_queried_tokens += u64::from(prompt_tokens - hit.device_tokens);
-                    self.stats.host_hit_tokens += u64::from(hit.host_tokens);
+            }
+            match request.admit(&mut self.pool, &self.host, self.timer.budget()) {
+                Ok(tokens) => self.run_first_waiting(tokens),
+                Err(shortage) => {
+                    self.relief_wanted = self.pool.relief() + u64::from(shortage);
+                    break;
                 }
-                self.events.push_back(Event::Admitted { id, cached_tokens });
             }
-            *budget -= tokens;
-            self.waiting.pop_front();
-            self.running.push(id);
-            self.plan(id, tokens, work);
         }
     }
 
-    fn plan(&mut self, id: RequestId, tokens: u32, work: &mut Vec<(RequestId, u32)>) {
-        self.requests.get_mut(&id).expect("a running request").fill(
-            &mut self.pool,
-            &mut self.host,
-            tokens,
-        );
-        work.push((id, tokens));
+    /// Moves the first waiting request, which has its blocks, to the running ones. The step computes `tokens` of it.
+    fn run_first_waiting(&mut self, tokens: u32) {
+        let mut request = self.waiting.pop_front().expect("an admitted request");
+        let (id, hit, prompt_tokens) = (request.id, request.hit, request.job.prompt_tokens());
+        if !request.admitted {
+            request.admitted = true;
+            // Blocks from another engine count like those on the device.
+            let cached_tokens = hit.tokens().max(request.computed);
+            self.stats.queried_tokens += u64::from(prompt_tokens);
+            self.stats.hit_tokens += u64::from(cached_tokens - hit.host_tokens);
+            if self.host.is_enabled() {
+                self.stats.host_queried_tokens += u64::from(prompt_tokens - hit.device_tokens);
+                self.stats.host_hit_tokens += u64::from(hit.host_tokens);
+            }
+            self.events.push_back(Event::Admitted { id, cached_tokens });
+        }
+        let queued = if request.decodes() {
+            0
+        } else {
+            request.missing()
+        };
+        self.backlog.requeue(&mut request.queued, queued);
+        self.timer.load(&self.config, hit.host_tokens);
+        self.timer.prefill(&self.config, request.computed, tokens);
+        request.fill(&mut self.pool, &mut self.host, tokens);
+        request.scheduled = tokens;
+        self.running.push(request);
+        self.relief_wanted = 0;
     }
 
     /// Returns the blocks of all requests.
     #[cfg(test)]
     pub(super) fn held_blocks(&self) -> Vec<Vec<super::BlockId>> {
-        self.requests
-            .values()
-            .map(|request| request.blocks().collect())
-            .collect()
+        let requests = self.running.iter().chain(&self.waiting);
+        requests.map(|request| request.blocks().collect()).collect()
     }
 }

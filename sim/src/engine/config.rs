@@ -19,16 +19,30 @@ pub struct EngineConfig {
     pub host_tokens: u64,
     /// Whether events of the host tier contain the tokens of blocks, as with vLLM's `self_describing_kv_events`.
     pub has_self_describing_events: bool,
-    /// Prompt tokens that the engine computes per second, at least 1.
+    /// Time to load a token from host memory, in percent of the time to compute one at the start of a prompt.
+    pub host_cost_percent: u32,
+    /// Prompt tokens that the engine computes per second at the start of a prompt, at least 1.
     pub prefill_tokens_per_s: u32,
-    /// Length of a step in microseconds, at least 1.
+    /// Length of the context at which a prompt token takes twice as long, in tokens; 0 for a constant rate.
+    pub attention_tokens: u32,
+    /// Most prompt tokens in one step; 0 for as many as the rate allows in the shortest step.
+    pub chunk_tokens: u32,
+    /// Shortest step in microseconds. If it is 0, the engine computes one prompt at a time, and decoding takes no time.
     pub decode_step_us: u64,
+    /// Tokens of context that decoding requests read per second; 0 if that takes no time.
+    pub decode_read_tokens_per_s: u64,
     /// Maximum number of running requests, at least 1.
     pub running_max: usize,
     /// Maximum number of waiting requests. Further ones are rejected.
     pub waiting_max: usize,
     /// Seed of the hashes of blocks.
     pub hash_seed: u64,
+    /// Whether a request that is longer than the cache is rejected. Otherwise only its start gets blocks, and the rest only takes time.
+    pub rejects_long_requests: bool,
+    /// Whether the engine publishes KV events.
+    pub has_events: bool,
+    /// Whether each token has an event. Otherwise only the first one of a response has.
+    pub reports_each_token: bool,
 }
 
 impl Default for EngineConfig {
@@ -39,11 +53,18 @@ impl Default for EngineConfig {
             groups: vec![Group::Full],
             host_tokens: 0,
             has_self_describing_events: false,
+            host_cost_percent: 0,
             prefill_tokens_per_s: 8_000,
+            attention_tokens: 0,
+            chunk_tokens: 0,
             decode_step_us: 12_000,
+            decode_read_tokens_per_s: 0,
             running_max: 256,
             waiting_max: 1_024,
             hash_seed: 0,
+            rejects_long_requests: true,
+            has_events: true,
+            reports_each_token: true,
         }
     }
 }
@@ -92,8 +113,17 @@ impl EngineConfig {
         tokens(fits)
     }
 
+    /// Returns whether a response is complete at the time of its first token.
+    pub(super) const fn decodes_instantly(&self) -> bool {
+        self.decode_step_us == 0
+    }
+
     /// Returns the prefill budget of a step in micro-tokens.
     pub(super) fn step_credit(&self) -> u64 {
-        u64::from(self.prefill_tokens_per_s.max(1)) * self.decode_step_us.max(1)
+        match (self.chunk_tokens, self.decode_step_us) {
+            (0, 0) => u64::from(u32::MAX) * MICRO,
+            (0, step_us) => u64::from(self.prefill_tokens_per_s.max(1)) * step_us,
+            (chunk_tokens, _) => u64::from(chunk_tokens) * MICRO,
+        }
     }
 }

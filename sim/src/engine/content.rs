@@ -1,8 +1,7 @@
-//! Requests as the cache processes them: token IDs and chained blocks.
+//! The content of a cache: token IDs in chained blocks.
 //!
-//! Without a tokenizer, four bytes of UTF-8 are one token (R12). Therefore sizes in tokens are equal here and at a gateway. Prompt and
-//! response are one sequence, because the next prompt of a conversation contains the response. Not here: cached blocks (`pool`), hashes in
-//! events (`kv`).
+//! Without a tokenizer, four bytes of UTF-8 are one token (R12). Therefore sizes in tokens are equal here and at a gateway. Not here:
+//! cached blocks (`pool`), hashes in events (`kv`).
 
 use std::sync::Arc;
 
@@ -26,9 +25,45 @@ pub struct BlockContent {
     /// The previous block; `None` at the start of a prompt.
     pub parent: Option<BlockKey>,
     /// Token IDs.
-    pub tokens: Box<[u32]>,
+    pub tokens: BlockTokens,
     /// Cache salt of the prompt.
     pub salt: Option<Arc<str>>,
+}
+
+/// The tokens of a block.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum BlockTokens {
+    /// The tokens of a real prompt.
+    Listed(Box<[u32]>),
+    /// A block of a workload without text. Its first two tokens are the halves of its ID, and the others are 0.
+    OfId {
+        /// ID of the block in the workload.
+        id: u64,
+        /// Number of tokens.
+        count: u32,
+    },
+}
+
+impl BlockTokens {
+    /// Appends the token IDs to a list.
+    pub fn append_to(&self, list: &mut Vec<u32>) {
+        match self {
+            Self::Listed(tokens) => list.extend_from_slice(tokens),
+            Self::OfId { id, count } => {
+                let end = list.len() + *count as usize;
+                list.extend([*id as u32, (id >> 32) as u32]);
+                list.resize(end, 0);
+            }
+        }
+    }
+
+    /// Returns the token IDs.
+    #[must_use]
+    pub fn to_vec(&self) -> Vec<u32> {
+        let mut list = Vec::new();
+        self.append_to(&mut list);
+        list
+    }
 }
 
 /// Returns the number of tokens of a text.
@@ -70,115 +105,11 @@ pub fn chain(salt: &str, tokens: &[u32], block_tokens: u32) -> Vec<Arc<BlockCont
             Arc::new(BlockContent {
                 key,
                 parent,
-                tokens: block.into(),
+                tokens: BlockTokens::Listed(block.into()),
                 salt: salt.clone(),
             })
         })
         .collect()
-}
-
-/// The tokens of a request. The response is known before; the engine only simulates its timing.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Job {
-    /// Token IDs of the prompt and the response.
-    tokens: Arc<[u32]>,
-    prompt_tokens: u32,
-    /// Whether another engine has computed the prompt.
-    is_received: bool,
-    salt: Arc<str>,
-}
-
-impl Job {
-    /// Creates a job from token IDs. An empty prompt or response is replaced by one token with the ID 0.
-    ///
-    /// # Panics
-    /// If there are more than `u32::MAX` tokens.
-    #[must_use]
-    pub fn new(salt: &str, prompt: &[u32], answer: &[u32]) -> Self {
-        let or_one = |tokens: &[u32]| {
-            if tokens.is_empty() {
-                vec![0]
-            } else {
-                tokens.to_vec()
-            }
-        };
-        let (mut tokens, answer) = (or_one(prompt), or_one(answer));
-        let prompt_tokens = u32::try_from(tokens.len()).expect("fewer than 4 billion tokens");
-        tokens.extend(answer);
-        u32::try_from(tokens.len()).expect("fewer than 4 billion tokens");
-        Self {
-            tokens: tokens.into(),
-            prompt_tokens,
-            is_received: false,
-            salt: salt.into(),
-        }
-    }
-
-    /// Creates a job from texts with four bytes per token. The response has at least one token.
-    #[must_use]
-    pub fn text(salt: &str, prompt: &str, answer: &str) -> Self {
-        let all = text_tokens(&[prompt.as_bytes(), answer.as_bytes()].concat());
-        let (prompt, answer) = all.split_at(tokens_in(prompt.len()) as usize);
-        Self::new(salt, prompt, answer)
-    }
-
-    /// Returns the job of an engine that receives the KV blocks of the prompt from another engine.
-    #[must_use]
-    pub fn received(self) -> Self {
-        Self {
-            is_received: true,
-            ..self
-        }
-    }
-
-    /// Returns the job with an additional salt, so that it shares no blocks with the original.
-    #[must_use]
-    pub fn salted(self, salt: &str) -> Self {
-        Self {
-            salt: format!("{salt}/{}", self.salt).into(),
-            ..self
-        }
-    }
-
-    /// Returns the number of received prompt tokens. The last one is always computed, because its output is needed.
-    #[must_use]
-    pub const fn received_tokens(&self) -> u32 {
-        if self.is_received {
-            self.prompt_tokens - 1
-        } else {
-            0
-        }
-    }
-
-    /// Returns the number of prompt tokens, at least 1.
-    #[must_use]
-    pub const fn prompt_tokens(&self) -> u32 {
-        self.prompt_tokens
-    }
-
-    /// Returns the token IDs of the prompt.
-    #[must_use]
-    pub fn prompt(&self) -> &[u32] {
-        &self.tokens[..self.prompt_tokens as usize]
-    }
-
-    /// Returns the number of generated tokens, at least 1.
-    #[must_use]
-    pub fn output_tokens(&self) -> u32 {
-        self.answer().len() as u32
-    }
-
-    /// Returns the token IDs of the response.
-    #[must_use]
-    pub fn answer(&self) -> &[u32] {
-        &self.tokens[self.prompt_tokens as usize..]
-    }
-
-    /// Returns the full blocks of prompt and response, root first.
-    #[must_use]
-    pub fn chain(&self, block_tokens: u32) -> Vec<Arc<BlockContent>> {
-        chain(&self.salt, &self.tokens, block_tokens)
-    }
 }
 
 #[cfg(test)]
@@ -197,7 +128,10 @@ mod tests {
         assert_eq!(text_tokens(b"abcde"), [0x6463_6261, 0x65]);
         let chain = chain("s", &[1, 2, 3, 4, 5], 2);
         assert_eq!(
-            chain.iter().map(|block| &*block.tokens).collect::<Vec<_>>(),
+            chain
+                .iter()
+                .map(|block| block.tokens.to_vec())
+                .collect::<Vec<_>>(),
             [[1, 2], [3, 4]]
         );
         assert_eq!(
@@ -228,20 +162,5 @@ mod tests {
     fn prompts_with_different_salts_have_no_common_blocks() {
         let text = "c".repeat(128);
         assert_ne!(keys("", &text)[0], keys("tenant", &text)[0]);
-    }
-
-    #[test]
-    fn a_prompt_and_its_response_are_a_prefix_of_the_next_prompt() {
-        let (prompt, answer) = ("p".repeat(101), "q".repeat(37));
-        let first = Job::text("", &prompt, &answer);
-        let next = Job::text("", &format!("{prompt}{answer} and then"), "done");
-        assert!(next.chain(16).starts_with(&first.chain(16)));
-        assert_eq!((first.prompt_tokens(), first.output_tokens()), (26, 9));
-    }
-
-    #[test]
-    fn a_response_has_at_least_one_token() {
-        assert_eq!(Job::text("", "abcde", "xy").output_tokens(), 1);
-        assert_eq!(Job::text("", "", "").prompt_tokens(), 1);
     }
 }

@@ -54,6 +54,29 @@ impl Hit {
         }
     }
 
+    /// As [`find`](Self::find) for one group with full attention and no host memory. Such a cache evicts no block before its
+    /// successors, so a binary search is enough.
+    pub(super) fn find_plain(
+        block_tokens: u32,
+        prompt_tokens: u32,
+        holds: impl Fn(u32) -> bool,
+    ) -> Self {
+        let (mut cached, mut cached_max) = (0, (prompt_tokens - 1) / block_tokens);
+        while cached < cached_max {
+            let middle = cached.midpoint(cached_max);
+            if holds(middle) {
+                cached = middle + 1;
+            } else {
+                cached_max = middle;
+            }
+        }
+        Self {
+            device_tokens: cached * block_tokens,
+            host_tokens: 0,
+            shared_tokens: cached * block_tokens,
+        }
+    }
+
     /// Returns the tokens that a response reports as cached.
     #[must_use]
     pub const fn tokens(self) -> u32 {

@@ -123,6 +123,7 @@ pub struct KvTruth {
 pub(super) struct KvLog {
     seed: u64,
     groups: Vec<Group>,
+    is_enabled: bool,
     is_self_describing: bool,
     next_seq: u64,
     /// Content before a reset that no batch has reported yet.
@@ -134,6 +135,7 @@ impl KvLog {
         Self {
             seed: config.hash_seed,
             groups: config.groups.clone(),
+            is_enabled: config.has_events,
             is_self_describing: config.has_self_describing_events,
             next_seq: 0,
             before_reset: None,
@@ -151,6 +153,10 @@ impl KvLog {
         pool: &mut BlockPool,
         host: &mut HostPool,
     ) -> Option<KvBatch> {
+        if !self.is_enabled {
+            host.take_changes();
+            return None;
+        }
         let mut events: Vec<_> = pool
             .take_changes()
             .iter()
@@ -180,13 +186,14 @@ impl KvLog {
             } => {
                 let first = &filled[0];
                 let has_root = first.parent.is_none() && retained.first() == Some(&first.key);
+                let mut tokens = Vec::new();
+                for content in filled {
+                    content.tokens.append_to(&mut tokens);
+                }
                 KvEvent::Stored(KvStored {
                     hashes: retained.iter().map(|key| self.hash(*key)).collect(),
                     parent: first.parent.map(|key| self.hash(key)),
-                    tokens: filled
-                        .iter()
-                        .flat_map(|content| content.tokens.iter().copied())
-                        .collect(),
+                    tokens,
                     salt: first.salt.clone().filter(|_| has_root),
                     group: *group,
                     kind: self.groups[*group as usize],
@@ -241,7 +248,7 @@ impl KvLog {
     pub(super) fn reset(&mut self, pool: &mut BlockPool, host: &HostPool) -> bool {
         let before = self.truth(pool, host);
         let is_cleared = pool.clear();
-        if is_cleared {
+        if is_cleared && self.is_enabled {
             self.before_reset = before;
         }
         is_cleared

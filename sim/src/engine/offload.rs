@@ -5,10 +5,10 @@
 //!
 //! [`CPUOffloadingManager`]: https://github.com/vllm-project/vllm/blob/v0.32.0/vllm/v1/kv_offload/cpu/manager.py
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use super::content::{BlockContent, BlockKey};
+use super::hasher::FastMap;
 use super::recency::Recency;
 
 /// The number of a group and the content of one of its blocks.
@@ -29,7 +29,7 @@ pub(super) struct HostPool {
     /// 0 if the engine does not offload.
     blocks_max: usize,
     /// Blocks whose transfer is complete.
-    ready: BTreeMap<(u32, BlockKey), Arc<BlockContent>>,
+    ready: FastMap<(u32, BlockKey), Arc<BlockContent>>,
     /// Transfers of the current step, one for each request.
     transfers: Vec<Vec<GroupBlock>>,
     /// All blocks, including those of transfers.
@@ -41,7 +41,7 @@ impl HostPool {
     pub(super) fn new(blocks_max: usize) -> Self {
         Self {
             blocks_max,
-            ready: BTreeMap::new(),
+            ready: FastMap::default(),
             transfers: Vec::new(),
             order: Recency::default(),
             changes: Vec::new(),
@@ -56,7 +56,7 @@ impl HostPool {
         self.ready.contains_key(&(group, key))
     }
 
-    /// Returns the group and the content of each block that can be used.
+    /// Returns the group and the content of each block that can be used, in no particular order.
     pub(super) fn contents(&self) -> impl Iterator<Item = (u32, &Arc<BlockContent>)> {
         self.ready
             .iter()
@@ -83,7 +83,7 @@ impl HostPool {
         if missing.is_empty() {
             return true;
         }
-        let present: BTreeMap<_, _> = present.into_iter().map(keyed).collect();
+        let present: FastMap<_, _> = present.into_iter().map(keyed).collect();
         let excess = (self.order.len() + missing.len()).saturating_sub(self.blocks_max);
         let evictable = |key: &_| self.ready.contains_key(key) && !present.contains_key(key);
         let victims: Vec<_> = self.order.iter().filter(evictable).take(excess).collect();

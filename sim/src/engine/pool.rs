@@ -4,12 +4,13 @@
 //! block is never evicted, every block is either free or referenced, and cancelled requests release blocks in the same order as completed
 //! ones. Not here: the allocation of blocks to requests (`batch`).
 
-use std::collections::HashMap;
+use std::collections::hash_map::Entry;
 use std::sync::Arc;
 
 use super::content::{BlockContent, BlockKey};
+use super::free_queue::FreeQueue;
+use super::hasher::FastMap;
 use super::offload::GroupBlock;
-use super::recency::Recency;
 
 /// Number of a physical block.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -37,6 +38,8 @@ pub enum Change {
 struct Block {
     refs: u32,
     content: Option<GroupBlock>,
+    /// The copy of the content that was stored next.
+    next_copy: Option<BlockId>,
 }
 
 /// A fixed number of blocks with their content.
@@ -44,11 +47,13 @@ struct Block {
 pub struct BlockPool {
     blocks: Vec<Block>,
     /// Blocks without references. The oldest one is evicted first.
-    free: Recency<BlockId>,
-    /// Physical copies of each content in each group, in the order in which they were stored.
-    cached: HashMap<(u32, BlockKey), Vec<BlockId>>,
+    free: FreeQueue,
+    /// The oldest physical copy of each content in each group.
+    cached: FastMap<(u32, BlockKey), BlockId>,
     /// Whether a released block without content is used before all others.
     prefers_empty: bool,
+    records_changes: bool,
+    stored: u64,
     evicted: u64,
     /// Changes since the last call of `take_changes`.
     changes: Vec<Change>,
@@ -58,14 +63,13 @@ impl BlockPool {
     /// Creates a pool of empty, free blocks.
     #[must_use]
     pub fn new(blocks: u32) -> Self {
-        let mut free = Recency::default();
-        (0..blocks).for_each(|block| _ = free.touch(BlockId(block)));
-        let blocks = vec![Block::default(); blocks as usize];
         Self {
-            blocks,
-            free,
-            cached: HashMap::new(),
+            blocks: vec![Block::default(); blocks as usize],
+            free: FreeQueue::new(blocks),
+            cached: FastMap::default(),
             prefers_empty: false,
+            records_changes: true,
+            stored: 0,
             evicted: 0,
             changes: Vec::new(),
         }
@@ -81,6 +85,14 @@ impl BlockPool {
         }
     }
 
+    /// Returns the pool, which records its changes only if `records_changes` is set.
+    pub(super) fn recording(self, records_changes: bool) -> Self {
+        Self {
+            records_changes,
+            ..self
+        }
+    }
+
     /// Returns the number of blocks.
     #[must_use]
     pub fn size(&self) -> u32 {
@@ -89,8 +101,13 @@ impl BlockPool {
 
     /// Returns the number of blocks without references. Their content can still be used.
     #[must_use]
-    pub fn free_blocks(&self) -> u32 {
-        self.free.len() as u32
+    pub const fn free_blocks(&self) -> u32 {
+        self.free.len()
+    }
+
+    /// Returns a number that grows by one if a block becomes free or stores a content. Each of these can save a request one free block.
+    pub(super) fn relief(&self) -> u64 {
+        self.stored + u64::from(self.free.len())
     }
 
     /// Returns the number of evictions since the start.
@@ -132,7 +149,7 @@ impl BlockPool {
         }
         self.blocks.fill(Block::default());
         self.cached.clear();
-        self.changes.push(Change::Cleared);
+        self.record(Change::Cleared);
         true
     }
 
@@ -145,47 +162,53 @@ impl BlockPool {
     /// Returns the oldest copy of a content in a group.
     #[must_use]
     pub fn find(&self, group: u32, key: BlockKey) -> Option<BlockId> {
-        self.cached.get(&(group, key)).map(|copies| copies[0])
+        self.cached.get(&(group, key)).copied()
+    }
+
+    /// Returns the number of free blocks that [`acquire`](Self::acquire) lacks.
+    pub(super) fn shortage(&self, hits: &[BlockId], fresh: u32) -> u32 {
+        let free_hits = hits.iter().filter(|hit| self.refs(**hit) == 0).count();
+        (fresh + free_hits as u32).saturating_sub(self.free.len())
     }
 
     /// Adds a reference to each of `hits` and to `fresh` new blocks, for which the oldest free blocks are evicted. Returns all of them in
     /// this order. If not enough blocks are free, nothing changes and the result is `None`.
     #[must_use]
     pub fn acquire(&mut self, hits: &[BlockId], fresh: u32) -> Option<Vec<BlockId>> {
-        let free_hits = hits.iter().filter(|hit| self.refs(**hit) == 0).count();
-        if fresh as usize + free_hits > self.free.len() {
+        if self.shortage(hits, fresh) > 0 {
             return None;
         }
-        hits.iter().for_each(|hit| _ = self.free.remove(hit));
-        let evicted = (0..fresh).map(|_| self.evict_oldest());
-        let taken: Vec<_> = hits.iter().copied().chain(evicted).collect();
-        taken
-            .iter()
-            .for_each(|block| self.blocks[block.0 as usize].refs += 1);
-        Some(taken)
+        for &hit in hits {
+            if self.refs(hit) == 0 {
+                self.free.remove(hit);
+            }
+            self.blocks[hit.0 as usize].refs += 1;
+        }
+        let evicted = (0..fresh).map(|_| self.take_oldest());
+        Some(hits.iter().copied().chain(evicted).collect())
     }
 
     /// Stores the contents of referenced blocks of a group. A content without a block is not retained. If a content is cached already, the
     /// block is another copy of it.
-    pub fn cache(&mut self, group: u32, blocks: &[Option<BlockId>], filled: &[Arc<BlockContent>]) {
-        assert_eq!(blocks.len(), filled.len(), "each block has one content");
-        let mut retained = Vec::new();
-        for (block, content) in blocks.iter().zip(filled) {
-            let Some(block) = *block else { continue };
-            let slot = &mut self.blocks[block.0 as usize];
-            assert!(
-                slot.refs > 0 && slot.content.is_none(),
-                "only a new block of a request can be filled"
-            );
-            slot.content = Some((group, Arc::clone(content)));
-            let copies = self.cached.entry((group, content.key)).or_default();
-            copies.push(block);
-            retained.push(content.key);
+    pub fn cache(
+        &mut self,
+        group: u32,
+        blocks: impl IntoIterator<Item = (Option<BlockId>, Arc<BlockContent>)>,
+    ) {
+        let (mut filled, mut retained) = (Vec::new(), Vec::new());
+        for (block, content) in blocks {
+            if self.records_changes {
+                filled.push(Arc::clone(&content));
+                retained.extend(block.map(|_| content.key));
+            }
+            if let Some(block) = block {
+                self.store(group, block, content);
+            }
         }
         if !filled.is_empty() {
-            self.changes.push(Change::Stored {
+            self.record(Change::Stored {
                 group,
-                filled: filled.to_vec(),
+                filled,
                 retained,
             });
         }
@@ -203,29 +226,68 @@ impl BlockPool {
             if self.prefers_empty && slot.content.is_none() {
                 self.free.push_oldest(block);
             } else {
-                self.free.touch(block);
+                self.free.push_newest(block);
             }
         }
     }
 
-    /// Removes the oldest free block from the queue and clears it. Other copies of its content remain.
-    fn evict_oldest(&mut self) -> BlockId {
+    fn store(&mut self, group: u32, block: BlockId, content: Arc<BlockContent>) {
+        let oldest = *self.cached.entry((group, content.key)).or_insert(block);
+        if oldest != block {
+            let newest = self.copy_before(oldest, None);
+            self.blocks[newest.0 as usize].next_copy = Some(block);
+        }
+        let slot = &mut self.blocks[block.0 as usize];
+        assert!(
+            slot.refs > 0 && slot.content.is_none(),
+            "only a new block of a request can be filled"
+        );
+        slot.content = Some((group, content));
+        self.stored += 1;
+    }
+
+    /// Clears the oldest free block and adds a reference to it. Other copies of its content remain.
+    fn take_oldest(&mut self) -> BlockId {
         let block = self
             .free
             .pop_oldest()
             .expect("the caller has checked the number of free blocks");
-        if let Some((group, content)) = self.blocks[block.0 as usize].content.take() {
-            self.evicted += 1;
-            let copies = self
-                .cached
-                .get_mut(&(group, content.key))
-                .expect("cached contents have a copy");
-            copies.retain(|copy| *copy != block);
-            if copies.is_empty() {
-                self.cached.remove(&(group, content.key));
-            }
-            self.changes.push(Change::Evicted(group, content.key));
+        let before = std::mem::take(&mut self.blocks[block.0 as usize]);
+        self.blocks[block.0 as usize].refs = 1;
+        let Some((group, content)) = before.content else {
+            return block;
+        };
+        let Entry::Occupied(mut entry) = self.cached.entry((group, content.key)) else {
+            unreachable!("cached contents have a copy");
+        };
+        let oldest = *entry.get();
+        if oldest != block {
+            let previous = self.copy_before(oldest, Some(block));
+            self.blocks[previous.0 as usize].next_copy = before.next_copy;
+        } else if let Some(next) = before.next_copy {
+            entry.insert(next);
+        } else {
+            entry.remove();
         }
+        self.evicted += 1;
+        self.record(Change::Evicted(group, content.key));
         block
+    }
+
+    /// Returns the copy, from `copy` on, whose next one is `next`.
+    fn copy_before(&self, mut copy: BlockId, next: Option<BlockId>) -> BlockId {
+        loop {
+            let following = self.blocks[copy.0 as usize].next_copy;
+            if following == next {
+                return copy;
+            }
+            copy = following.expect("each copy is in the list of its content");
+        }
+    }
+
+    fn record(&mut self, change: Change) {
+        if self.records_changes {
+            self.changes.push(change);
+        }
     }
 }

@@ -1,13 +1,15 @@
 //! A set whose items are ordered by their last use.
 
-use std::collections::{HashMap, VecDeque};
+use std::collections::VecDeque;
 use std::hash::Hash;
+
+use super::hasher::FastMap;
 
 /// The set. All operations take constant time on average.
 #[derive(Clone, Debug)]
 pub(crate) struct Recency<T> {
     /// Number of the last use of each item.
-    last: HashMap<T, u64>,
+    last: FastMap<T, u64>,
     /// Uses, the least recent first. An entry is outdated if the item was removed or used again.
     uses: VecDeque<(u64, T)>,
     count: u64,
@@ -16,7 +18,7 @@ pub(crate) struct Recency<T> {
 impl<T> Default for Recency<T> {
     fn default() -> Self {
         Self {
-            last: HashMap::new(),
+            last: FastMap::default(),
             uses: VecDeque::new(),
             count: 0,
         }
@@ -44,16 +46,15 @@ impl<T: Copy + Eq + Hash> Recency<T> {
         is_new
     }
 
-    /// Adds an item as the least recent one.
-    pub(crate) fn push_oldest(&mut self, item: T) {
-        self.count += 1;
-        self.last.insert(item, self.count);
-        self.uses.push_front((self.count, item));
-    }
-
     /// Removes an item. Returns whether it was in the set.
     pub(crate) fn remove(&mut self, item: &T) -> bool {
-        self.last.remove(item).is_some()
+        let was_present = self.last.remove(item).is_some();
+        // Otherwise each iteration would start with all items that were removed before.
+        let is_outdated = |(use_number, item): &(u64, T)| self.last.get(item) != Some(use_number);
+        while self.uses.front().is_some_and(is_outdated) {
+            self.uses.pop_front();
+        }
+        was_present
     }
 
     pub(crate) fn pop_oldest(&mut self) -> Option<T> {

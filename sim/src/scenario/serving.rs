@@ -1,9 +1,11 @@
 //! [`Serving`]: the clients and the engines of a scenario, and the method that routes between them.
 
+use covey::index::ReuseSettings;
 use serde::{Deserialize, Serialize};
 
 use super::CachePlan;
 use crate::compare::Method;
+use crate::engine::EngineConfig;
 use crate::workload::Source;
 
 /// Clients send requests to the gateways, whose routers select engines.
@@ -42,6 +44,33 @@ pub struct EnginePlan {
     pub waiting_max: usize,
     /// Attention groups and host memory.
     pub cache: CachePlan,
+}
+
+impl EnginePlan {
+    /// Returns the configuration of an engine with this size of its cache and of its blocks.
+    #[must_use]
+    pub fn config(&self, cache_tokens: u64, block_tokens: u32, hash_seed: u64) -> EngineConfig {
+        EngineConfig {
+            cache_tokens,
+            block_tokens,
+            groups: self.cache.groups.clone(),
+            host_tokens: self.cache.host_blocks * u64::from(block_tokens),
+            has_self_describing_events: self.cache.has_self_describing_events,
+            host_cost_percent: (ReuseSettings::default().host_cost * 100.0).round() as u32,
+            prefill_tokens_per_s: self.prefill_tokens_per_s,
+            attention_tokens: self.attention_tokens,
+            chunk_tokens: self.chunk_tokens,
+            decode_step_us: self.decode_step_us,
+            decode_read_tokens_per_s: self.decode_read_tokens_per_s,
+            running_max: self.running_max,
+            waiting_max: self.waiting_max,
+            hash_seed,
+            // Traces come from fleets with other caches.
+            rejects_long_requests: false,
+            has_events: true,
+            reports_each_token: false,
+        }
+    }
 }
 
 impl Default for EnginePlan {

@@ -99,10 +99,19 @@ pub struct WorkerArgs {
     /// Tokens per block of the KV cache
     #[arg(long, default_value_t = crate::engine::BLOCK_TOKENS, value_parser = clap::value_parser!(u32).range(1..=4_096))]
     pub block_tokens: u32,
-    /// Prompt tokens that the engine computes per second
+    /// Prompt tokens that the engine computes per second at the start of a prompt
     #[arg(long, default_value_t = 8_000, value_parser = clap::value_parser!(u32).range(1..))]
     pub prefill_tokens_per_s: u32,
-    /// Length of a step in milliseconds. Each decoding request gets one token per step
+    /// Length of the context at which a prompt token takes twice as long. 0: the rate is constant
+    #[arg(long, default_value_t = 0)]
+    pub attention_tokens: u32,
+    /// Most prompt tokens in one step. 0: as many as the rate allows in the shortest step
+    #[arg(long, default_value_t = 0)]
+    pub chunk_tokens: u32,
+    /// Tokens of context that decoding requests read per second. 0: this takes no time
+    #[arg(long, default_value_t = 0)]
+    pub decode_read_tokens_per_s: u64,
+    /// Shortest step in milliseconds. Each decoding request gets one token per step
     #[arg(long, default_value_t = 12, value_parser = clap::value_parser!(u64).range(1..=60_000))]
     pub decode_step_ms: u64,
     /// Maximum number of running requests
@@ -165,6 +174,9 @@ impl Worker {
             cache_tokens: args.cache_tokens,
             block_tokens: args.block_tokens,
             prefill_tokens_per_s: args.prefill_tokens_per_s,
+            attention_tokens: args.attention_tokens,
+            chunk_tokens: args.chunk_tokens,
+            decode_read_tokens_per_s: args.decode_read_tokens_per_s,
             decode_step_us: args.decode_step_ms * 1_000,
             running_max: args.running_max as usize,
             ..args.cache.engine().map_err(io::Error::other)?
@@ -456,7 +468,7 @@ async fn truth(
     let (truth, started_unix_s) = host.truth().await;
     let block = |block: &KvBlock| {
         json!({
-            "hash": block.hash, "parent": block.parent, "tokens": block.content.tokens, "copies": block.copies,
+            "hash": block.hash, "parent": block.parent, "tokens": block.content.tokens.to_vec(), "copies": block.copies,
             "group": block.group, "medium": payload::medium(block.tier),
         })
     };

@@ -172,7 +172,7 @@ impl View {
         let tokens: Vec<_> = blocks
             .iter()
             .rev()
-            .flat_map(|block| block.content.tokens.iter().copied())
+            .flat_map(|block| block.content.tokens.to_vec())
             .collect();
         *self
             .reader
