@@ -150,6 +150,9 @@ pub(crate) struct PoolState {
     pub(crate) turns: AtomicU64,
     /// Mean time for which a request occupies a slot of an engine; 0 if none has ended yet.
     service_us: AtomicU64,
+    /// Mean time of a stream before its first token, and mean duration of a stream.
+    first_token_us: AtomicU64,
+    stream_us: AtomicU64,
 }
 
 impl PoolState {
@@ -158,6 +161,25 @@ impl PoolState {
         match self.service_us.load(Ordering::Relaxed) {
             0 => SERVICE_FIRST_US,
             us => us,
+        }
+    }
+
+    /// Returns the share of the requests in flight that are decoding; 1 before the first stream. By Little's law, it is the share of
+    /// their time that follows the first token.
+    pub(crate) fn decoding_share(&self) -> f64 {
+        let mean = |us: &AtomicU64| us.load(Ordering::Relaxed) as f64;
+        (1.0 - mean(&self.first_token_us) / mean(&self.stream_us).max(1.0)).max(0.0)
+    }
+
+    /// Records the times from the selection of a stream's worker to its first token and to its end.
+    pub(crate) fn record_stream(&self, first_token_us: u64, end_us: u64) {
+        for (mean, us) in [
+            (&self.first_token_us, first_token_us),
+            (&self.stream_us, end_us),
+        ] {
+            // The mean is that of about the last 64 streams.
+            let before = mean.load(Ordering::Relaxed);
+            mean.store(before - before / 64 + us / 64, Ordering::Relaxed);
         }
     }
 

@@ -89,7 +89,10 @@ impl Progress {
     /// Returns the part of `queued_tokens` that is computed by now.
     pub(crate) fn computed_of(&self, queued_tokens: u64, pool: &Pace, now_us: u64) -> u64 {
         let since_us = now_us.saturating_sub(self.moved_us.load(Ordering::Relaxed));
-        self.tokens_in(since_us, pool).min(queued_tokens)
+        let (queued, possible) = (queued_tokens as f64, self.tokens_in(since_us, pool) as f64);
+        // A prompt that takes longer than expected is not complete: it has missed the cache, or its context is long. So the result
+        // starts at the worker's speed, and only approaches the whole queue.
+        (possible / (1.0 + possible / queued.max(1.0))).min(queued) as u64
     }
 
     /// Returns the number of tokens that the worker computes in this time.
@@ -123,12 +126,12 @@ mod tests {
         progress.began(1_000_000);
         assert_eq!(
             progress.computed_of(50_000, &pool, 2_000_000),
-            4_000,
-            "the assumed speed"
+            3_703,
+            "nearly the assumed speed"
         );
         progress.done(20_000, &pool, 3_000_000);
-        assert_eq!(progress.computed_of(50_000, &pool, 5_000_000), 20_000);
-        assert_eq!(progress.computed_of(5_000, &pool, 5_000_000), 5_000);
+        assert_eq!(progress.computed_of(50_000, &pool, 5_000_000), 14_285);
+        assert_eq!(progress.computed_of(5_000, &pool, 5_000_000), 4_000);
         assert_eq!(
             progress.computed_of(50_000, &pool, 0),
             0,

@@ -244,12 +244,12 @@ impl Workers for Candidates<'_> {
         }
     }
 
-    fn last_used_us(&self, worker: WorkerNo) -> u64 {
-        self.worker(worker).load.progress.moved_us()
+    fn decoding_share(&self) -> f64 {
+        self.model.pool().state.decoding_share()
     }
 
-    fn id_hash(&self, worker: WorkerNo) -> u64 {
-        self.worker(worker).id_hash()
+    fn ring(&self) -> &[(u64, WorkerNo)] {
+        &self.model.ring
     }
 }
 

@@ -58,7 +58,7 @@ pub struct Lease {
     is_placed: bool,
     /// Whether the driver has passed any part of the response body.
     has_read: bool,
-    has_first_token: bool,
+    first_token_us: Option<u64>,
     is_websocket: bool,
     /// How the request ends when the lease is dropped.
     end: End,
@@ -111,7 +111,7 @@ impl Lease {
             pending: None,
             is_placed: false,
             has_read: false,
-            has_first_token: false,
+            first_token_us: None,
             is_websocket: false,
             end: End::Aborted,
         }
@@ -156,7 +156,7 @@ impl Lease {
     /// Returns whether the engine has computed the prompt.
     #[must_use]
     pub const fn has_first_token(&self) -> bool {
-        self.has_first_token
+        self.first_token_us.is_some()
     }
 
     /// Records the status of the response.
@@ -282,8 +282,12 @@ impl Lease {
     }
 
     fn prompt_computed(&mut self) {
-        if !std::mem::replace(&mut self.has_first_token, true) && self.sequences > 0 {
-            let (tokens, now_us) = (self.queued_tokens, self.router.clock.now_us());
+        if self.has_first_token() {
+            return;
+        }
+        let (tokens, now_us) = (self.queued_tokens, self.router.clock.now_us());
+        self.first_token_us = Some(now_us);
+        if self.sequences > 0 {
             self.worker
                 .load
                 .progress
@@ -330,7 +334,7 @@ impl Lease {
         // A stream can end without an error and without a token, if the engine fails after its first events.
         let is_empty_stream = self.request.is_stream
             && self.has_read
-            && !self.has_first_token
+            && !self.has_first_token()
             && !self.output.is_partial();
         match end {
             End::Completed => !is_empty_stream,
@@ -483,9 +487,14 @@ impl Drop for Lease {
         });
         // After a release, the duration depends on the client.
         if end == End::Completed && self.sequences > 0 {
-            self.pool
-                .state
-                .record_service(now_us.saturating_sub(self.started_us), self.excess);
+            let (state, since) = (&self.pool.state, |us: u64| {
+                us.saturating_sub(self.started_us)
+            });
+            state.record_service(since(now_us), self.excess);
+            // The first token of another response arrives only with its end.
+            if let Some(first_token_us) = self.first_token_us.filter(|_| self.request.is_stream) {
+                state.record_stream(since(first_token_us), since(now_us));
+            }
         }
         if self.is_websocket {
             self.worker.load.websockets.fetch_sub(1, Ordering::Relaxed);

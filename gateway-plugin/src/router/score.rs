@@ -1,53 +1,53 @@
-//! Selects a worker: compares the two deepest useful holders of each source with two to four sampled other workers.
+//! Selects a worker: compares the two deepest useful holders of each source with sampled other workers, by the work that each choice causes.
 //!
-//! Not all workers are compared, because load is some milliseconds old and many gateways would select the same worker. The session's worker
-//! is compared, too, and wins ties. While some gateways are unreachable, so is the prompt's fallback worker.
+//! ```text
+//! score = queued + 2 × uncached + 4 × evicted + delay + busy
+//! ```
 //!
-//! Not here: the sources of the numbers. The selection is pure: equal arguments give equal choices.
+//! [`Terms`] explains the terms. Not all workers are compared, because load is some milliseconds old and many gateways would select the
+//! same worker. The session's worker is compared, too, and wins ties. While some gateways are unreachable, so is the prompt's fallback worker.
+//!
+//! The selection is pure: equal arguments give equal choices.
 
 use covey_mesh::input::Load;
 
 use super::decision::{Prediction, Reason, Terms};
 use super::sources::{Source, Sources, Trust};
-use crate::fleet::WorkerNo;
+use crate::fleet::{WorkerNo, sum};
 use crate::index::Step;
 use crate::policy::Policy;
 use crate::random::mix;
 
-// The following values result from simulations (`docs/policy-sweeps.md`). To try another one, change it here and run `covey-sim eval`.
+// The following values result from simulations (`docs/policy.md`).
 /// Number of compared workers that have the most of the prompt.
-const HOLDERS: usize = 2;
+pub(super) const HOLDERS: usize = 2;
 /// Bounds of the number of compared workers that are sampled.
-const SAMPLES_MIN: usize = 2;
-const SAMPLES_MAX: usize = 4;
-/// Workers for each sample. If a large part of a pool is compared, gateways select the same worker, and never a slow one.
-const WORKERS_PER_SAMPLE: usize = 8;
+const SAMPLES_MIN: usize = 4;
+const SAMPLES_MAX: usize = 32;
+/// Tokens at stake for each sample. Long prompts gain most from a good worker. They are also too rare to meet at one worker before the
+/// load has reached the other gateways: an engine computes only a few hundred tokens in that time.
+const TOKENS_PER_SAMPLE: u64 = 1_024;
+/// Number of other compared workers that a decision keeps.
+const RUNNERS_UP_MAX: usize = 5;
 /// Smallest share of the prompt that makes a holder useful.
 const USEFUL_SHARE: f64 = 0.1;
-/// Weight of an uncached token compared with a queued one, if only few workers have the prompt. Computing tokens again delays all later
-/// requests, while a queue does not.
-const UNCACHED_WEIGHT: f64 = 1.5;
-/// Weight of an evicted token that was just used, compared with a queued one.
-const EVICTED_WEIGHT: f64 = 2.0;
-/// Weight of a running request in tokens: small compared with a prompt, but enough to distribute decoding.
+/// Weight of an uncached token compared with a queued one. Computing it also delays later requests, while waiting does not.
+const UNCACHED_WEIGHT: f64 = 2.0;
+/// Weight of an evicted token that was just used. It becomes an uncached token, and then evicts another one.
+const EVICTED_WEIGHT: f64 = 4.0;
+/// Weight of a running request in tokens: small compared with a prompt, but enough to distribute requests whose prompts are cached.
 const REQUEST_TOKENS: u64 = 128;
 /// Part of the prompt that its fallback worker is expected to have, divided by the share of requests that arrive at unreachable gateways.
 const FALLBACK_FACTOR: f64 = 2.0;
 
-/// Recent requests with the same prefix above which the prefix counts as shared, such as a system prompt.
-const SHARING: u32 = 3;
-/// Size of a shared prefix up to which it is ignored, in tokens: another worker has it after one request.
-const SHORT_TOKENS: u64 = 512;
-/// Maximum number of holders of a prompt that counts as part of a single conversation.
-pub(super) const HOLDERS_FEW: usize = 2;
+/// Workers among which a key selects one in a large pool.
+const RING_WORKERS: usize = 64;
 
 /// Properties of a request that affect the choice.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Query<'a> {
     /// Length and holders of the prompt. There are no holders if coverage is ignored.
     pub(super) sources: Sources<'a>,
-    /// Number of recent requests with the same cached prefix, including this one.
-    pub(super) uses: u32,
     /// Hash of the session.
     pub(super) session: Option<u64>,
     /// Worker that unreachable gateways would select; `None` if no gateway is unreachable.
@@ -85,12 +85,12 @@ pub(super) trait Workers {
     fn waiting_tokens(&self, worker: WorkerNo, requests: u32) -> u64;
     /// Returns the sum of `exp(−age / τ)` over the cached tokens that `tokens` new ones evict, if `after_tokens` other new ones arrive first.
     fn evicted(&self, worker: WorkerNo, after_tokens: u64, tokens: u64) -> f64;
+    /// Returns the share of the requests in flight that have their first token, 0 to 1.
+    fn decoding_share(&self) -> f64;
     /// Returns the worker's time for a token divided by the fleet's; 1 if it is similar or unknown.
     fn slowness(&self, worker: WorkerNo) -> f64;
-    /// Returns the time at which the worker last computed a prompt of any gateway, in microseconds.
-    fn last_used_us(&self, worker: WorkerNo) -> u64;
-    /// Returns a hash of the worker's ID that is the same on every gateway.
-    fn id_hash(&self, worker: WorkerNo) -> u64;
+    /// Returns all workers with the hashes of their IDs, in ascending order of these. They are the same on every gateway.
+    fn ring(&self) -> &[(u64, WorkerNo)];
 }
 
 /// A compared worker.
@@ -115,7 +115,7 @@ pub(super) struct Ranking {
     pub(super) chosen: Scored,
     /// Reason for the choice.
     pub(super) reason: Reason,
-    /// The other compared workers.
+    /// The best of the other compared workers.
     pub(super) runners_up: Vec<Scored>,
 }
 
@@ -130,8 +130,7 @@ pub(super) fn rank(
         query,
         fleet,
         fallback: None,
-        uncached_weight: uncached_weight(query),
-        shared_tokens: short_shared_prefix(query),
+        decoding_share: fleet.decoding_share(),
     };
     scorer.fallback = query
         .fallback
@@ -144,23 +143,10 @@ pub(super) fn rank(
         (Policy::RoundRobin, _) => {
             scorer.alone(scorer.eligible_where(query.turn, |_| true)?, Reason::Turn)
         }
-        (Policy::Sticky, Some(session)) => scorer.alone(scorer.highest(session)?, Reason::Session),
+        (Policy::Sticky, Some(session)) => {
+            scorer.alone(scorer.highest(session, usize::MAX)?, Reason::Session)
+        }
     }
-}
-
-/// Returns the weight of uncached tokens. It is higher if only few workers have the prompt: moving a conversation computes it twice,
-/// while another copy of a shared prefix is useful.
-fn uncached_weight(query: &Query<'_>) -> f64 {
-    let (tokens, holders) = query.sources.deepest();
-    let is_rare = is_useful(query, tokens) && holders as usize <= HOLDERS_FEW;
-    let is_rare = is_rare && short_shared_prefix(query).is_none();
-    if is_rare { UNCACHED_WEIGHT } else { 1.0 }
-}
-
-/// Returns the tokens that workers have of the prompt, if they are only a short prefix that many requests share.
-fn short_shared_prefix(query: &Query<'_>) -> Option<u64> {
-    let shared = (query.uses > SHARING).then(|| query.sources.deepest().0);
-    shared.filter(|tokens| *tokens <= SHORT_TOKENS)
 }
 
 fn is_useful(query: &Query<'_>, saved_tokens: u64) -> bool {
@@ -172,29 +158,21 @@ struct Scorer<'a, F> {
     fleet: &'a F,
     /// The prompt's fallback worker, and the number of tokens that it is expected to have.
     fallback: Option<(WorkerNo, u64)>,
-    /// Weight of an uncached token compared with a queued one.
-    uncached_weight: f64,
-    /// Result of [`short_shared_prefix`].
-    shared_tokens: Option<u64>,
+    decoding_share: f64,
 }
 
 impl<F: Workers> Scorer<'_, F> {
     fn deepest_or_lighter(&self, rng: &mut Rng) -> Option<Ranking> {
-        let mut compared: Vec<Scored> = Vec::with_capacity(HOLDERS + SAMPLES_MAX + 2);
+        let mut compared: Vec<Scored> = Vec::with_capacity(HOLDERS + SAMPLES_MIN + 2);
         for source in self.query.sources.all() {
             self.add_holders(source, &mut compared, rng);
         }
         let holders = compared.len();
-        let samples = self.fleet.all().len() / WORKERS_PER_SAMPLE;
-        for _ in 0..samples.clamp(SAMPLES_MIN, SAMPLES_MAX) {
-            let start = rng.next();
-            let new = |worker: &WorkerNo| compared.iter().all(|other| other.worker != *worker);
-            let Some(worker) = self.eligible_where(start, new) else {
-                break;
-            };
-            compared.push(self.scored(worker));
-        }
-        let of_session = self.query.session.and_then(|key| self.highest(key));
+        self.add_samples(&mut compared, rng);
+        let of_session = self
+            .query
+            .session
+            .and_then(|key| self.highest(key, RING_WORKERS));
         for worker in self
             .fallback
             .map(|(worker, _)| worker)
@@ -205,7 +183,27 @@ impl<F: Workers> Scorer<'_, F> {
                 compared.push(self.scored(worker));
             }
         }
-        self.best(compared, holders, of_session, rng)
+        self.best(compared, holders, of_session)
+    }
+
+    /// Adds random workers to the holders: the more, the higher the cost at the best holder is.
+    fn add_samples(&self, compared: &mut Vec<Scored>, rng: &mut Rng) {
+        let at_stake = compared.iter().map(|holder| holder.score).min();
+        let at_stake = at_stake.unwrap_or(self.query.sources.length().tokens());
+        let workers = self.fleet.all().len();
+        let samples = usize::try_from(at_stake / TOKENS_PER_SAMPLE).unwrap_or(SAMPLES_MAX);
+        let samples = samples.clamp(SAMPLES_MIN, SAMPLES_MAX).min(workers);
+        compared.reserve(samples + 2);
+        let first = rng.below(workers);
+        for nth in 0..samples {
+            // Each sample is from another part of the pool, so that they are rarely equal.
+            let start = first + (nth * workers + rng.below(workers)) / samples;
+            let is_new = |worker: &WorkerNo| compared.iter().all(|other| other.worker != *worker);
+            let Some(worker) = self.eligible_where(start as u64, is_new) else {
+                return;
+            };
+            compared.push(self.scored(worker));
+        }
     }
 
     /// Adds the deepest useful holders of one source. Those that an earlier source has added count, too.
@@ -231,47 +229,41 @@ impl<F: Workers> Scorer<'_, F> {
         }
     }
 
-    /// Returns the worker with the lowest score. The session's worker wins ties, then holders, then the worker that
-    /// was used least recently.
+    /// Returns the worker with the lowest score. The session's worker wins ties, then holders.
     fn best(
         &self,
         mut compared: Vec<Scored>,
         holders: usize,
-        fallback: Option<WorkerNo>,
-        rng: &mut Rng,
+        of_session: Option<WorkerNo>,
     ) -> Option<Ranking> {
-        let lowest = compared.iter().map(|scored| scored.score).min()?;
-        let equals = compared
+        let order = |at: &usize| {
+            (
+                compared[*at].score,
+                Some(compared[*at].worker) != of_session,
+            )
+        };
+        let at = (0..compared.len()).min_by_key(order)?;
+        let is_tied = compared
             .iter()
-            .filter(|scored| scored.score == lowest)
-            .count();
-        // Workers that have a shared prefix must not get every request because of it.
-        let nth = if equals > 1 && self.shared_tokens.is_some() {
-            rng.below(equals)
-        } else {
-            0
-        };
-        let tied = (0..compared.len()).filter(|at| compared[*at].score == lowest);
-        let any = match tied.clone().nth(nth)? {
-            // The prompt evicts blocks. Those of a worker that has long been idle are the least likely to be used again.
-            first if first >= holders && self.shared_tokens.is_none() => {
-                tied.min_by_key(|at| self.fleet.last_used_us(compared[*at].worker))?
-            }
-            first => first,
-        };
-        let is_fallback =
-            |scored: &Scored| scored.score == lowest && Some(scored.worker) == fallback;
-        let tied_fallback = compared.iter().position(is_fallback).filter(|_| equals > 1);
-        let at = tied_fallback.unwrap_or(any);
+            .filter(|it| it.score == compared[at].score)
+            .count()
+            > 1;
         let reason = match holders {
-            _ if tied_fallback.is_some() => Reason::Session,
+            _ if is_tied && Some(compared[at].worker) == of_session => Reason::Session,
             _ if at >= holders && self.is_chosen_as_fallback(&compared[at]) => Reason::Fallback,
             0 => Reason::Load,
             _ if at < holders => Reason::Holder,
             _ => Reason::Lighter,
         };
+        let chosen = compared.swap_remove(at);
+        if compared.len() > RUNNERS_UP_MAX {
+            // Holders stay in the decision, because operators ask why they were not selected.
+            let order = |it: &Scored| (!is_useful(self.query, it.cached.tokens), it.score);
+            compared.select_nth_unstable_by_key(RUNNERS_UP_MAX, order);
+            compared.truncate(RUNNERS_UP_MAX);
+        }
         Some(Ranking {
-            chosen: compared.swap_remove(at),
+            chosen,
             reason,
             runners_up: compared,
         })
@@ -293,16 +285,21 @@ impl<F: Workers> Scorer<'_, F> {
     }
 
     /// Returns the eligible worker whose ID has the highest hash together with `key` (rendezvous hashing). The result changes only if this
-    /// worker cannot be used.
-    fn highest(&self, key: u64) -> Option<WorkerNo> {
-        let eligible = self
-            .fleet
-            .all()
-            .iter()
-            .filter(|worker| self.fleet.is_eligible(**worker));
-        eligible
-            .max_by_key(|worker| mix(key ^ self.fleet.id_hash(**worker)))
-            .copied()
+    /// worker cannot be used. Only the `workers` that follow the key on the ring are compared, so that the cost does not grow with the pool.
+    fn highest(&self, key: u64, workers: usize) -> Option<WorkerNo> {
+        let ring = self.fleet.ring();
+        let (before, after) = ring.split_at(ring.partition_point(|(hash, _)| *hash < mix(key)));
+        let mut best = None;
+        for (nth, (hash, worker)) in after.iter().chain(before).enumerate() {
+            if nth >= workers && best.is_some() {
+                break;
+            }
+            let ranked = Some((mix(key ^ hash), *worker));
+            if ranked > best && self.fleet.is_eligible(*worker) {
+                best = ranked;
+            }
+        }
+        best.map(|(_, worker)| worker)
     }
 
     fn alone(&self, worker: WorkerNo, reason: Reason) -> Option<Ranking> {
@@ -320,7 +317,7 @@ impl<F: Workers> Scorer<'_, F> {
             return None;
         }
         let all = self.query.sources.length().reusable_tokens(u32::MAX);
-        self.highest(fallback.key)
+        self.highest(fallback.key, RING_WORKERS)
             .map(|worker| (worker, (all as f64 * share) as u64))
     }
 
@@ -333,34 +330,26 @@ impl<F: Workers> Scorer<'_, F> {
 
     fn scored(&self, worker: WorkerNo) -> Scored {
         let cached = self.query.sources.at(worker, self.fleet.trust(worker));
-        let own = self.fleet.own_load(worker);
-        let others = self.fleet.others_load(worker);
-        let expected = self
-            .fallback
-            .filter(|(fallback, _)| *fallback == worker)
-            .map_or(0, |(_, tokens)| tokens);
-        let uncached = self.uncached_tokens(cached.scored_tokens.max(expected));
-        let queued = own.queued_tokens.saturating_add(others.queued_tokens);
-        let external_load = self.fleet.external_load(worker, queued);
-        let requests = u64::from(own.requests)
-            + u64::from(others.requests)
-            + u64::from(external_load.requests);
-        let queued = queued - self.fleet.computed_of(worker, queued).min(queued);
-        let queued = queued.saturating_add(external_load.queued_tokens);
+        let fallback = self.fallback.filter(|(fallback, _)| *fallback == worker);
+        let expected = fallback.map_or(0, |(_, tokens)| tokens);
+        let prompt_tokens = self.query.sources.length().tokens();
+        let uncached = prompt_tokens.saturating_sub(cached.scored_tokens.max(expected));
+        let (requests, queued) = self.load(worker);
+        let slowness = self.fleet.slowness(worker);
+        let queued_cost = queued as f64 * slowness;
+        let uncached_cost = uncached as f64 * (slowness + UNCACHED_WEIGHT - 1.0);
+        // Each step of a prefill is also a step of all streams of its worker. The queue counts because these streams are late
+        // already. LMetric multiplies the same tokens by the number of requests.
+        let streams = f64::from(requests) * self.decoding_share;
+        let delay = (streams * (queued_cost + uncached_cost)) as u64;
         let waiting = self
             .fleet
-            .waiting_tokens(worker, u32::try_from(requests + 1).unwrap_or(u32::MAX));
-        // A pending prefix is computed once for all requests that share it, so waiting for it adds no work.
-        let shared = cached
-            .scored_tokens
-            .min(cached.claimed_tokens)
-            .saturating_sub(cached.settled_tokens);
-        let (ahead, slowness) = (queued.saturating_sub(shared), self.fleet.slowness(worker));
+            .waiting_tokens(worker, requests.saturating_add(1));
         let terms = Terms {
-            queued: (ahead as f64 * slowness) as u64,
-            uncached: (uncached as f64 * (slowness + self.uncached_weight - 1.0)) as u64,
+            queued: queued_cost as u64,
+            uncached: uncached_cost as u64,
             evicted: (EVICTED_WEIGHT * self.fleet.evicted(worker, queued, uncached)) as u64,
-            delay: requests * REQUEST_TOKENS,
+            delay: delay.saturating_add(u64::from(requests) * REQUEST_TOKENS),
             // The worker computes the queue while requests wait for a slot.
             busy: waiting.saturating_sub(queued),
         };
@@ -373,10 +362,16 @@ impl<F: Workers> Scorer<'_, F> {
         }
     }
 
-    /// Returns the tokens of the prompt that a worker has to compute, without a short shared prefix.
-    fn uncached_tokens(&self, cached_tokens: u64) -> u64 {
-        let free = cached_tokens.max(self.shared_tokens.unwrap_or_default());
-        self.query.sources.length().tokens().saturating_sub(free)
+    /// Returns the requests of all gateways at a worker, and the queued tokens that it has not computed yet.
+    fn load(&self, worker: WorkerNo) -> (u32, u64) {
+        let accounted = sum(self.fleet.own_load(worker), self.fleet.others_load(worker));
+        let external = self.fleet.external_load(worker, accounted.queued_tokens);
+        let computed = self.fleet.computed_of(worker, accounted.queued_tokens);
+        let queued = accounted.queued_tokens.saturating_sub(computed);
+        (
+            accounted.requests.saturating_add(external.requests),
+            queued.saturating_add(external.queued_tokens),
+        )
     }
 
     /// Returns a random eligible worker of the step that was not compared yet.
@@ -384,11 +379,8 @@ impl<F: Workers> Scorer<'_, F> {
         let free = |worker: &WorkerNo| {
             self.fleet.is_eligible(*worker) && taken.iter().all(|other| other.worker != *worker)
         };
-        let start = (start % u64::from(step.len().max(1))) as usize;
-        step.iter()
-            .skip(start)
-            .find(free)
-            .or_else(|| step.iter().take(start).find(free))
+        let start = (start % u64::from(step.len().max(1))) as u32;
+        step.iter_from(start).chain(step.iter()).find(free)
     }
 
     /// Returns the first eligible worker for which `also` holds, from a position on, with wraparound.

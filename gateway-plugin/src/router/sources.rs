@@ -7,7 +7,7 @@ use covey_crdt::change::Coverage;
 
 use super::decision::Prediction;
 use super::pending::Table;
-use super::score::HOLDERS_FEW;
+use super::score::HOLDERS;
 use crate::fleet::{Correction, Pool, WorkerNo};
 use crate::index::{Overlap, Reading, Reuse, ReuseLookup, ReuseSettings, Step};
 use crate::request::{Prompt, PromptLength};
@@ -51,8 +51,7 @@ impl<'a> Lookups<'a> {
     /// Finds the best holders among the eligible workers that have several groups or tiers.
     pub(super) fn find_holders(&mut self, is_eligible: impl Fn(WorkerNo) -> bool, random: u64) {
         if let Some(stored) = &mut self.stored {
-            // One more than few, because the score depends on whether only few workers have the prompt.
-            stored.find_holders(HOLDERS_FEW + 1, is_eligible, random);
+            stored.find_holders(HOLDERS, is_eligible, random);
         }
     }
 
@@ -77,10 +76,11 @@ impl Source<'_> {
         step.map_or(0, |step| self.length.reusable_tokens(step.depth))
     }
 
-    /// Returns the tokens and the number of the deepest holders.
-    pub(super) fn deepest(&self) -> (u64, u32) {
-        let of = |step: &Step| (self.length.reusable_tokens(step.depth), step.len());
-        self.steps.first().map_or((0, 0), of)
+    /// Returns the tokens of the deepest holders.
+    fn deepest_tokens(&self) -> u64 {
+        self.steps
+            .first()
+            .map_or(0, |step| self.length.reusable_tokens(step.depth))
     }
 }
 
@@ -151,12 +151,6 @@ impl<'a> Sources<'a> {
         [self.placed, self.stored, self.pending]
     }
 
-    /// Returns the tokens and the number of the deepest holders of any source.
-    pub(super) fn deepest(&self) -> (u64, u32) {
-        let deepest = self.all().map(|source| source.deepest());
-        deepest.into_iter().max().unwrap_or_default()
-    }
-
     /// Combines the sources for one worker.
     pub(super) fn at(&self, worker: WorkerNo, trust: Trust) -> Prediction {
         let [placed, pending] = [self.placed, self.pending].map(|source| source.tokens_at(worker));
@@ -177,7 +171,7 @@ impl<'a> Sources<'a> {
         // Events of another length can exceed the estimate of the whole prompt.
         let claimed = claimed.min(self.length().tokens() - 1);
         // If another worker has more by its events, the tokens are right that far, and this one has evicted them.
-        let is_evicted = stored < self.stored.deepest().0;
+        let is_evicted = stored < self.stored.deepest_tokens();
         let doubted = claimed.max(if is_evicted { 0 } else { placed });
         // Reports correct only what events do not show.
         let known = if events_overrule {

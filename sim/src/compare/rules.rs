@@ -109,8 +109,11 @@ fn smetric<'a>(query: &Query<'_>, workers: &'a [WorkerState]) -> Option<&'a Work
         2 * equal.count() < workers.len()
     });
     let limit_s = 1.0 + 0.0625 * query.prompt_tokens as f64 / 1_000.0;
-    if is_followup && query.seconds(holder.tokens_until(query)) <= limit_s {
-        return Some(holder);
+    if is_followup {
+        let is_in_time = query.seconds(holder.tokens_until(query)) <= limit_s;
+        // A late turn goes to the worker that is fastest. The least load could be slower than the holder.
+        let fastest = workers.iter().min_by_key(|it| it.tokens_until(query));
+        return if is_in_time { Some(holder) } else { fastest };
     }
     workers
         .iter()
@@ -198,7 +201,7 @@ mod tests {
         let idle = (0, 0, 0);
         let cases = [
             (Rule::LMetric, (9_000, 0, 8), (9_000, 0, 10)),
-            (Rule::SMetric, (9_000, 600, 1), (9_000, 700, 1)),
+            (Rule::SMetric, (9_000, 8_900, 1), (9_000, 9_100, 1)),
             (Rule::LlmD, (8_000, 18_000, 1), (8_000, 18_100, 1)),
             (Rule::LlmD, (8_000, 9_000, 1), (7_900, 9_000, 1)),
             (Rule::Dynamo, (9_000, 0, 8), (9_000, 0, 10)),

@@ -13,6 +13,7 @@ use crate::request::PromptLength;
 
 mod guards;
 mod partitioned;
+mod terms;
 
 const POLICIES: [Policy; 4] = [
     Policy::CacheAware,
@@ -32,7 +33,10 @@ struct Numbers {
     /// Load that workers report beyond that.
     external_load: Vec<Load>,
     slowness: Vec<f64>,
-    last_used_us: Vec<u64>,
+    /// Cost of each new token by the tokens that it evicts.
+    eviction: Vec<f64>,
+    decoding_share: f64,
+    ring: Vec<(u64, WorkerNo)>,
     /// Number of requests that each worker runs at the same time.
     slots: u32,
 }
@@ -40,6 +44,10 @@ struct Numbers {
 impl Numbers {
     fn idle(count: u32) -> Self {
         let idle = vec![Load::default(); count as usize];
+        let mut ring: Vec<_> = (0..count)
+            .map(|no| (mix(u64::from(no) + 1_000), WorkerNo(no)))
+            .collect();
+        ring.sort_unstable();
         Self {
             workers: (0..count).map(WorkerNo).collect(),
             down: Vec::new(),
@@ -48,7 +56,9 @@ impl Numbers {
             computed: Vec::new(),
             external_load: Vec::new(),
             slowness: vec![1.0; count as usize],
-            last_used_us: Vec::new(),
+            eviction: Vec::new(),
+            decoding_share: 0.0,
+            ring,
             slots: u32::MAX,
         }
     }
@@ -96,23 +106,22 @@ impl Workers for Numbers {
         u64::from(requests.saturating_sub(self.slots)) * 5_000
     }
 
-    fn evicted(&self, _: WorkerNo, _: u64, _: u64) -> f64 {
-        0.0
+    fn evicted(&self, worker: WorkerNo, _: u64, tokens: u64) -> f64 {
+        self.eviction
+            .get(worker.0 as usize)
+            .map_or(0.0, |cost| cost * tokens as f64)
     }
 
     fn slowness(&self, worker: WorkerNo) -> f64 {
         self.slowness[worker.0 as usize]
     }
 
-    fn last_used_us(&self, worker: WorkerNo) -> u64 {
-        self.last_used_us
-            .get(worker.0 as usize)
-            .copied()
-            .unwrap_or_default()
+    fn decoding_share(&self) -> f64 {
+        self.decoding_share
     }
 
-    fn id_hash(&self, worker: WorkerNo) -> u64 {
-        mix(u64::from(worker.0) + 1_000)
+    fn ring(&self) -> &[(u64, WorkerNo)] {
+        &self.ring
     }
 }
 
@@ -138,7 +147,6 @@ fn depth(scored: &Scored) -> u32 {
 fn query(overlap: Option<&Overlap>) -> Query<'_> {
     Query {
         sources: placed(overlap, 100),
-        uses: 1,
         session: None,
         fallback: None,
         turn: 0,
@@ -149,18 +157,6 @@ fn queued(queued_tokens: u64) -> Load {
     Load {
         requests: 1,
         queued_tokens,
-    }
-}
-
-#[test]
-fn of_equal_workers_without_the_prompt_the_least_recently_used_one_is_selected() {
-    let fleet = Numbers {
-        last_used_us: vec![9, 5],
-        ..Numbers::idle(2)
-    };
-    for random in 0..20 {
-        let ranking = rank(Policy::CacheAware, &query(None), &fleet, random);
-        assert_eq!(ranking.expect("a worker").chosen.worker, WorkerNo(1));
     }
 }
 
@@ -177,10 +173,10 @@ fn the_deepest_holder_is_selected_unless_its_queue_exceeds_the_saved_tokens() {
         );
         assert_eq!(
             (choice.chosen.score, choice.runners_up.len()),
-            (10 * 64 * 3 / 2, 3)
+            (10 * 64 * 2, 5)
         );
     }
-    fleet.others[3] = queued(90 * 64);
+    fleet.others[3] = queued(110 * 64);
     for random in 0..200 {
         let choice = rank(Policy::CacheAware, &query(Some(&overlap)), &fleet, random)
             .expect("all are eligible");
@@ -222,33 +218,6 @@ fn requests_spill_over_from_a_worker_without_free_slots() {
     }
     let requests = [fleet.own[0].requests, fleet.own[3].requests];
     assert!(requests[1] >= 8 && requests[0] >= 6, "{requests:?}");
-}
-
-#[test]
-fn a_restarted_worker_gets_requests_with_a_common_prefix() {
-    let overlap = Overlap::of(&[(8, &[3])]);
-    let mut fleet = Numbers::idle(4);
-    fleet.others[3] = Load {
-        requests: 2,
-        queued_tokens: 0,
-    };
-    let worker = |uses| {
-        let query = Query {
-            uses,
-            sources: placed(Some(&overlap), 10),
-            ..query(Some(&overlap))
-        };
-        rank(Policy::CacheAware, &query, &fleet, 1)
-            .expect("all are up")
-            .chosen
-            .worker
-    };
-    assert_eq!(worker(3), WorkerNo(3), "a conversation stays");
-    assert_ne!(
-        worker(100),
-        WorkerNo(3),
-        "each worker computes a system prompt once"
-    );
 }
 
 #[test]

@@ -52,6 +52,7 @@ impl Exchange {
         let key = RequestKey::of_tokens(keyspace, &HashKey::ZERO, Scope::default(), prompt);
         let mut routed = covey::Request::hashed(key.clone());
         routed.api = Some(Api::Completions);
+        routed.is_stream = true;
         routed.session = request.session;
         routed.client = Client {
             id: request.client,

@@ -268,27 +268,3 @@ fn a_slow_worker_gets_fewer_tokens() {
     );
     assert!(waiting < 60_000, "{waiting} tokens are queued at the end");
 }
-
-/// Moving a conversation computes its tokens twice, while another copy of a common prefix is useful.
-#[test]
-fn prompts_of_few_workers_move_later_than_common_ones() {
-    let mut fleet = Numbers::idle(12);
-    let many: Vec<u32> = (0..3).collect();
-    let chosen = |fleet: &Numbers, holders: &[u32]| {
-        let overlap = Overlap::of(&[(60, holders)]);
-        rank(Policy::CacheAware, &query(Some(&overlap)), fleet, 5)
-            .expect("all are eligible")
-            .chosen
-    };
-    let uncached = 40 * 64;
-    assert_eq!(
-        (
-            chosen(&fleet, &many).score,
-            chosen(&fleet, &many[..2]).score
-        ),
-        (uncached, uncached * 3 / 2)
-    );
-    // Each queue exceeds the saved tokens, but not their weighted number.
-    (0..3).for_each(|holder| fleet.others[holder] = queued(75 * 64));
-    assert!(depth(&chosen(&fleet, &many[..2])) == 60 && depth(&chosen(&fleet, &many)) == 0);
-}
