@@ -1,23 +1,28 @@
-//! Commands of the simulator: run one plan, run many seeds, shrink a failing plan, run the scenarios.
+//! Commands of the simulator: run a scenario, play a recording, run many seeds, shrink a failure, run the built-in scenarios.
 //!
-//! Exit codes: 0 no violation, 1 a violation or an unusable file. Not here: the execution (`world`, `swarm`, `shrink`, `scenarios`).
+//! Results go to standard output, and `--json` replaces their text. Progress and hints go to standard error.
 
+mod checked;
 mod failure;
 pub mod history;
-mod plan_args;
+mod play;
+mod progress;
 mod run;
+mod scenario_args;
 mod scenarios;
-pub mod serve;
 mod shrink;
 mod swarm;
+mod timeline;
 mod units;
 
 use std::io::{self, Write as _};
 use std::path::Path;
+use std::process::ExitCode;
 
 use covey_crdt::mutant::{COMPILED_IN, Mutant};
+use serde::Serialize;
 
-pub use plan_args::{HistoryArgs, PlanArgs, Regression};
+pub use play::{PlayArgs, play};
 pub use run::{RunArgs, run};
 pub use scenarios::{ScenariosArgs, scenarios};
 pub use shrink::{ShrinkArgs, shrink};
@@ -26,6 +31,23 @@ pub use swarm::{SwarmArgs, swarm};
 /// Prints a text. A closed pipe is not an error.
 fn print(text: &str) {
     let _ = io::stdout().write_all(text.as_bytes());
+}
+
+fn print_json(results: &impl Serialize) {
+    print(&(serde_json::to_string_pretty(results).expect("plain fields can be encoded") + "\n"));
+}
+
+/// Prints a line that is not a result.
+fn hint(line: &str) {
+    let _ = writeln!(io::stderr(), "{line}");
+}
+
+const fn exit_code(is_good: bool) -> ExitCode {
+    if is_good {
+        ExitCode::SUCCESS
+    } else {
+        ExitCode::FAILURE
+    }
 }
 
 /// Writes a text file. The error names the file.

@@ -1,92 +1,148 @@
-//! `covey-sim run`: runs one plan and prints its result. After a violation, it also prints the causes.
+//! `covey-sim run`: compares routing methods in a scenario, or checks the invariants in one.
 //!
-//! Not here: the text of a failure (`failure`).
+//! Standard output depends only on the scenario. Progress and hints go to standard error.
 
-use std::fmt::Write as _;
 use std::path::PathBuf;
 use std::process::ExitCode;
 
 use clap::Args;
+use parking_lot::Mutex;
+use serde_json::json;
 
-use super::plan_args::PlanArgs;
-use super::units::moment_us;
-use super::{failure, print, with_mutant, write};
-use crate::check::trace::plan_hash;
-use crate::cluster::Outcome;
+use super::checked::{self, CheckArgs};
+use super::history::{HistoryArgs, Recorder, record_history};
+use super::play::{ListenArgs, Recording, serve};
+use super::progress::Progress;
+use super::scenario_args::{ScenarioArgs, Selected};
+use super::{exit_code, hint, print, print_json, with_mutant};
+use crate::compare::{Comparison, compare, report};
 use crate::scenario::Plan;
+use crate::scenario::file::{EXAMPLE, Overrides, START_MS, Scenario};
 
 /// Arguments of `covey-sim run`.
 #[derive(Args, Debug)]
+#[command(
+    after_help = "Without a file, a small example runs. To start your own: covey-sim run --example > fleet.toml\n\n\
+    Exit codes: 0 all expectations are met, 1 one is missed, 2 the file is invalid"
+)]
 pub struct RunArgs {
-    #[command(flatten)]
-    plan: PlanArgs,
-    /// Write the last 400,000 events, one per line, in the form of the causes of a violation
-    #[arg(long, value_name = "FILE")]
+    /// Print the file of the example, as a starting point
+    #[arg(long, exclusive = true)]
+    example: bool,
+    /// Replace the workload by recorded requests, from `covey trace` or in Mooncake's format
+    #[arg(long, value_name = "FILE", conflicts_with_all = ["seed", "scenario"])]
     trace: Option<PathBuf>,
-    /// Stop at this virtual time, for example 41.2s [default: run until all replicas are clean and equal]
-    #[arg(long, value_name = "TIME", value_parser = moment_us)]
-    until: Option<u64>,
+    /// Scale the workers and their load down, and run only the first seed
+    #[arg(long, conflicts_with_all = ["seed", "scenario"])]
+    quick: bool,
+    /// Print all results as JSON
+    #[arg(long, conflicts_with = "watch")]
+    json: bool,
+    /// Afterwards, play the run of the first method on the dashboard
+    #[arg(long)]
+    watch: bool,
+    #[command(flatten, next_help_heading = "With --watch")]
+    listen: ListenArgs,
+    #[command(flatten)]
+    history: HistoryArgs,
+    #[command(flatten, next_help_heading = None)]
+    scenario: ScenarioArgs,
+    #[command(flatten)]
+    checks: CheckArgs,
 }
 
-/// Runs a plan and prints it with its result.
+/// Runs a scenario and prints its results.
 ///
 /// # Errors
-/// If the plan cannot be read or is invalid, or the trace cannot be written.
-pub fn run(args: &RunArgs) -> Result<ExitCode, String> {
-    with_mutant(args.plan.mutant.as_deref(), || run_with_mutant(args))
-}
-
-fn run_with_mutant(args: &RunArgs) -> Result<ExitCode, String> {
-    let plan = args.plan.plan()?;
-    let (world, steps) = failure::run_traced(&plan, args.until);
-    if let Some(file) = &args.trace {
-        write(
-            file,
-            &steps
-                .0
-                .iter()
-                .map(|step| format!("{step}\n"))
-                .collect::<String>(),
-        )?;
+/// If the scenario is invalid, a file cannot be written, or the address of the dashboard cannot be used.
+pub async fn run(args: &RunArgs) -> Result<ExitCode, String> {
+    if args.example {
+        print(EXAMPLE);
+        return Ok(ExitCode::SUCCESS);
     }
-    let failure = (!world.outcome().violations.is_empty())
-        .then(|| failure::text(&world, &steps, &args.plan.as_text()));
-    print(&summary(&plan, &world.finish()));
-    print(failure.as_deref().unwrap_or_default());
-    Ok(if failure.is_none() {
-        ExitCode::SUCCESS
+    let selected = args.scenario.select(Overrides {
+        trace: args.trace.as_deref(),
+        is_quick: args.quick,
+    })?;
+    // An address in use is reported before a long run.
+    let listener = if args.watch {
+        Some(args.listen.bind().await?)
     } else {
-        ExitCode::FAILURE
-    })
+        None
+    };
+    let mut recording = Recording::new(args.scenario.title());
+    let is_good = with_mutant(args.scenario.mutant.as_deref(), || match &selected {
+        Selected::Compared(scenario) => run_compared(args, scenario, &mut recording),
+        Selected::Checked(plan) => run_checked(args, plan, &mut recording),
+    })?;
+    if let Some(listener) = listener {
+        serve(listener, recording).await?;
+    }
+    Ok(exit_code(is_good))
 }
 
-fn summary(plan: &Plan, outcome: &Outcome) -> String {
-    let json = serde_json::to_string_pretty(plan).expect("plain fields can be encoded");
-    let mut text = format!(
-        "{json}\n\nplan {}, trace {:016x}: ",
-        plan_hash(plan),
-        outcome.trace
-    );
-    let _ = writeln!(
-        text,
-        "{} events, {} core events, {} ops, {} frames with {} bytes",
-        outcome.events, outcome.core_events, outcome.ops, outcome.frames, outcome.bytes
-    );
-    for (counter, count) in &outcome.coverage_counters {
-        let _ = writeln!(text, "  {counter:<24} {count}");
+/// Returns whether the invariants hold.
+fn run_checked(args: &RunArgs, plan: &Plan, recording: &mut Recording) -> Result<bool, String> {
+    let (every_ms, viewer) = args.history.check(plan)?;
+    let is_sound = checked::run(plan, &args.scenario, &args.checks, args.json)?;
+    if args.watch {
+        record_history(plan, every_ms, viewer, |snapshot| recording.add(snapshot));
     }
-    match outcome.converged_ms {
-        Some(ms) => {
-            text +=
-                &format!("all replicas are clean and equal {ms} virtual ms after the last fault\n")
-        }
-        None if outcome.violations.is_empty() => {
-            text += &format!(
-                "no violation until {:.6} s, where the run was stopped\n",
-                outcome.ended_us as f64 / 1e6
-            );
-        }
-        None => {}
+    Ok(is_sound)
+}
+
+/// Returns whether all expectations are met.
+fn run_compared(
+    args: &RunArgs,
+    scenario: &Scenario,
+    recording: &mut Recording,
+) -> Result<bool, String> {
+    if args.checks.is_any_set() || args.scenario.mutant.is_some() {
+        return Err(
+            "--save, --event-log, --until and --mutant need --seed, --scenario, or a file with `check = true`".to_owned(),
+        );
     }
-    text
+    let (every_ms, viewer) = args.history.check(&scenario.plan)?;
+    let runs = scenario.methods.len() * scenario.seeds as usize;
+    let progress = Progress::new(runs, scenario.plan.faults_ms);
+    let recorder = Mutex::new((Recorder::new(&scenario.plan, every_ms, viewer), recording));
+    let comparison = compare(scenario, &|run, world| {
+        progress.advance(run, world.now_us() / 1_000);
+        if args.watch && run == 0 {
+            let (recorder, recording) = &mut *recorder.lock();
+            recorder.observe(world, |snapshot| recording.add(snapshot));
+        }
+    })?;
+    drop(progress);
+    if args.json {
+        print_json(&to_json(scenario, &comparison));
+    } else {
+        print(&report(scenario, &comparison));
+    }
+    if args.scenario.is_example() && !args.json {
+        hint(
+            "\nThis was the example. To change it: covey-sim run --example > fleet.toml, then covey-sim run fleet.toml",
+        );
+    }
+    Ok(comparison.expectations.iter().all(|verdict| verdict.is_met))
+}
+
+fn to_json(scenario: &Scenario, comparison: &Comparison) -> serde_json::Value {
+    let seconds = |plan_ms: u64| (plan_ms - START_MS) as f64 / 1e3;
+    let faults = scenario.faults.iter().map(|fault| {
+        json!({
+            "name": fault.name,
+            "from_s": seconds(fault.during_ms.start),
+            "to_s": seconds(fault.during_ms.end),
+        })
+    });
+    json!({
+        "gateways": scenario.plan.nodes,
+        "workers": scenario.plan.workers,
+        "duration_s": seconds(scenario.measured_ms.end),
+        "warmup_s": seconds(scenario.measured_ms.start),
+        "faults": faults.collect::<Vec<_>>(),
+        "methods": comparison.methods,
+        "expectations": comparison.expectations,
+    })
 }

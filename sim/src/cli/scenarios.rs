@@ -9,7 +9,7 @@ use clap::Args;
 use indicatif::{ProgressBar, ProgressStyle};
 use rustix::time::{ClockId, clock_gettime};
 
-use super::print;
+use super::{exit_code, print, print_json};
 use crate::scenario::presets::{Results, SCENARIOS, SMALL, Scenario, find, run};
 
 /// Arguments of `covey-sim scenarios`.
@@ -21,6 +21,9 @@ pub struct ScenariosArgs {
     /// Run all scenarios at a reduced size
     #[arg(long, conflicts_with = "only")]
     small: bool,
+    /// Print the results as JSON
+    #[arg(long)]
+    json: bool,
 }
 
 /// Resources that a scenario used. They depend on the machine.
@@ -35,7 +38,7 @@ struct Resources {
 /// If a scenario does not exist.
 pub fn scenarios(args: &ScenariosArgs) -> Result<ExitCode, String> {
     let scenarios = selected(args)?;
-    let mut is_sound = true;
+    let (mut is_sound, mut all) = (true, Vec::new());
     for scenario in scenarios {
         let before_s = cpu_s();
         let bar = ProgressBar::new((scenario.plan)().faults_ms / 1_000).with_message(scenario.name);
@@ -50,13 +53,15 @@ pub fn scenarios(args: &ScenariosArgs) -> Result<ExitCode, String> {
             memory_mib: peak_memory_mib(),
         };
         is_sound &= results.missed(&scenario.limits).is_empty();
-        print(&text(scenario, &results, &resources));
+        if !args.json {
+            print(&text(scenario, &results, &resources));
+        }
+        all.push(results);
     }
-    Ok(if is_sound {
-        ExitCode::SUCCESS
-    } else {
-        ExitCode::FAILURE
-    })
+    if args.json {
+        print_json(&all);
+    }
+    Ok(exit_code(is_sound))
 }
 
 fn selected(args: &ScenariosArgs) -> Result<Vec<&'static Scenario>, String> {

@@ -8,20 +8,22 @@ use std::process::ExitCode;
 use clap::Args;
 use indicatif::{ProgressBar, ProgressStyle};
 
-use super::plan_args::{PlanArgs, Regression};
+use super::scenario_args::{ScenarioArgs, Selected};
 use super::{failure, print, with_mutant, write};
+use crate::check::invariants::Violation;
 use crate::check::shrink::{self as search, Progress};
 use crate::check::swarm::without_panic_messages;
 use crate::scenario::Plan;
+use crate::scenario::file::{Overrides, to_toml};
 
 /// Arguments of `covey-sim shrink`.
 #[derive(Args, Debug)]
 pub struct ShrinkArgs {
     #[command(flatten)]
-    plan: PlanArgs,
-    /// Write the smaller plan and its violation; the tests run all files in sim/regressions
+    scenario: ScenarioArgs,
+    /// Write the smaller scenario and its violation as a file; the tests run all files in sim/regressions
     #[arg(long, value_name = "FILE")]
-    out: Option<PathBuf>,
+    save: Option<PathBuf>,
     /// Largest number of runs
     #[arg(long, default_value_t = 2_000, value_parser = clap::value_parser!(u64).range(1..))]
     runs: u64,
@@ -32,11 +34,13 @@ pub struct ShrinkArgs {
 /// # Errors
 /// If the plan cannot be read or has no violation, or the result cannot be written.
 pub fn shrink(args: &ShrinkArgs) -> Result<ExitCode, String> {
-    with_mutant(args.plan.mutant.as_deref(), || shrink_with_mutant(args))
+    with_mutant(args.scenario.mutant.as_deref(), || shrink_with_mutant(args))
 }
 
 fn shrink_with_mutant(args: &ShrinkArgs) -> Result<ExitCode, String> {
-    let plan = args.plan.plan()?;
+    let Selected::Checked(plan) = args.scenario.select(Overrides::default())? else {
+        return Err("shrink needs --seed, --scenario, or a file with `check = true`".to_owned());
+    };
     let bar = ProgressBar::new(args.runs);
     bar.set_style(
         ProgressStyle::with_template("{bar:30} {pos}/{len} runs, {msg}").expect("a valid template"),
@@ -54,45 +58,32 @@ fn shrink_with_mutant(args: &ShrinkArgs) -> Result<ExitCode, String> {
     // A panic that is the violation would be printed in every run.
     let shrunk = without_panic_messages(|| search::shrink(&plan, args.runs, &mut each));
     bar.finish_and_clear();
-    let same = args.plan.as_text();
+    let same = args.scenario.as_text();
     let Some(shrunk) = shrunk else {
         return Err(format!(
             "the plan has no violation to shrink: see covey-sim run {same}"
         ));
     };
-    let json = serde_json::to_string_pretty(&shrunk.plan).expect("plain fields can be encoded");
+    let mutant = args.scenario.mutant.as_ref();
+    let under = mutant.map(|name| format!("with mutant {name}, "));
+    let Violation { invariant, what } = &shrunk.violation;
+    let why = format!("{}{invariant}: {what}", under.unwrap_or_default());
+    let toml = to_toml(&shrunk.plan, &why);
     let limit = if shrunk.is_limited {
         "; more --runs may find a smaller plan"
     } else {
         ""
     };
     print(&format!(
-        "{json}\n\n{} -> {} in {} runs{limit}\n",
+        "{toml}\n{} -> {} in {} runs{limit}\n",
         size(&plan),
         size(&shrunk.plan),
         shrunk.runs
     ));
-    let selection = match &args.out {
+    let selection = match &args.save {
         Some(file) => {
-            let mutant = args.plan.mutant.as_ref();
-            let under = mutant
-                .map(|name| format!("with mutant {name}, "))
-                .unwrap_or_default();
-            let why = format!(
-                "{under}{}: {}",
-                shrunk.violation.invariant, shrunk.violation.what
-            );
-            let regression = Regression {
-                why,
-                plan: shrunk.plan.clone(),
-            };
-            let json =
-                serde_json::to_string_pretty(&regression).expect("plain fields can be encoded");
-            write(file, &(json + "\n"))?;
-            let mutant = mutant
-                .map(|name| format!(" --mutant {name}"))
-                .unwrap_or_default();
-            format!("--plan {}{mutant}", file.display())
+            write(file, &toml)?;
+            format!("{}{}", file.display(), args.scenario.mutant_text())
         }
         None => same,
     };

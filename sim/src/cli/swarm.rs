@@ -1,10 +1,9 @@
-//! `covey-sim swarm`: runs many seeds and prints the result as text and JSON.
+//! `covey-sim swarm`: runs many seeds and prints the result as text or JSON.
 //!
 //! Not here: the execution (`swarm`).
 
 use std::fmt::Write as _;
 use std::ops::Range;
-use std::path::PathBuf;
 use std::process::ExitCode;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
@@ -13,11 +12,12 @@ use clap::Args;
 use indicatif::{ProgressBar, ProgressStyle};
 use serde::Serialize;
 
-use super::units::{duration, seeds};
-use super::{mutants, print, write};
+use super::units::seeds;
+use super::{exit_code, mutants, print, print_json};
 use crate::check::invariants::Violation;
 use crate::check::mutant_search::{HEADER, MutantSearch, search_all};
 use crate::check::swarm::{Batch, Report, TWICE_EVERY, run_traced, swarm_by};
+use crate::scenario::file::quantity::duration;
 
 /// Smallest batch that must contain every required coverage counter.
 const COVERAGE_FROM_SEEDS: u64 = 300;
@@ -34,10 +34,10 @@ pub struct SwarmArgs {
     /// Start no seed after this real time, for example 60s [default: run all]
     #[arg(long, value_name = "TIME", value_parser = duration)]
     time: Option<Duration>,
-    /// Write the result as JSON
-    #[arg(long, value_name = "FILE")]
-    json: Option<PathBuf>,
-    /// Mutant a bug (or `all`, one after the other) and count the seeds until it is found; needs a build with
+    /// Print the result as JSON
+    #[arg(long)]
+    json: bool,
+    /// Add a known bug (or `all`, one after the other) and count the seeds until it is found; needs a build with
     /// `--features mutants`
     #[arg(long, value_name = "NAME")]
     mutant: Option<String>,
@@ -62,18 +62,19 @@ struct FailureJson<'a> {
 /// Runs many seeds and prints the result.
 ///
 /// # Errors
-/// If the JSON file cannot be written, or the build has no mutants.
+/// If the build has no mutants.
 pub fn swarm(args: &SwarmArgs) -> Result<ExitCode, String> {
-    if let Some(file) = &args.json {
-        // An unusable path is reported before the run.
-        write(file, "")?;
-    }
+    let print_text = |text: &str| {
+        if !args.json {
+            print(text);
+        }
+    };
     let mutants = match &args.mutant {
         Some(name) => {
             let mutants = mutants(name)?;
-            print(HEADER);
+            print_text(HEADER);
             search_all(mutants, usize::from(args.jobs), |search| {
-                print(&format!("{search}\n"))
+                print_text(&format!("{search}\n"))
             })
         }
         None => Vec::new(),
@@ -90,22 +91,16 @@ pub fn swarm(args: &SwarmArgs) -> Result<ExitCode, String> {
         Vec::new()
     };
     if requested > 0 {
-        print(&text(&report, requested, &missing));
+        print_text(&text(&report, requested, &missing));
     }
-    if let Some(file) = &args.json {
-        let json = serde_json::to_string_pretty(&json(&report, &missing, &mutants))
-            .expect("plain fields can be encoded");
-        write(file, &(json + "\n"))?;
+    if args.json {
+        print_json(&json(&report, &missing, &mutants));
     }
     let needs_coverage = report.seeds >= COVERAGE_FROM_SEEDS && report.seeds == requested;
     let is_sound = report.failures.is_empty()
         && (missing.is_empty() || !needs_coverage)
         && mutants.iter().all(|search| search.invariant.is_some());
-    Ok(if is_sound {
-        ExitCode::SUCCESS
-    } else {
-        ExitCode::FAILURE
-    })
+    Ok(exit_code(is_sound))
 }
 
 fn run_with_bar(args: &SwarmArgs, seeds: Range<u64>) -> Report {

@@ -1,10 +1,19 @@
 //! Comparisons: one scenario with several routing methods, their results and the report.
 
+mod convergence;
+mod measure;
 mod method;
 mod prefix_lru;
+mod report;
+mod results;
 mod rival;
 mod rules;
+mod run;
 
+pub use measure::OpenRequests;
 pub use method::Method;
 pub(crate) use prefix_lru::PrefixLru;
+pub use report::{report, time};
+pub use results::{FaultResults, GatewayCost, Period, Results};
 pub(crate) use rival::Rival;
+pub use run::{Comparison, MethodResults, SeedResults, Verdict, compare};

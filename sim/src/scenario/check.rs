@@ -2,7 +2,7 @@
 //!
 //! Fields are named by their path in the plan's JSON, for example `events[3].fault.step.node`.
 //!
-//! Not here: reading plans from files (`commands`).
+//! Not here: reading plans from files ([`super::file`]).
 
 use std::fmt;
 
@@ -55,7 +55,9 @@ impl Plan {
     }
 
     fn check_sizes(&self) -> Checked {
-        within("nodes", self.nodes as u64, 2, 64)?;
+        // One gateway can serve requests, but generated ops need a peer.
+        let nodes_min = if self.serving.is_some() { 1 } else { 2 };
+        within("nodes", self.nodes as u64, nodes_min, 64)?;
         within("workers", self.workers as u64, 1, 4_096)?;
         within("capacity_tokens", self.capacity_tokens, 1, 1 << 40)?;
         within("sessions", self.sessions, 1, 1 << 20)?;

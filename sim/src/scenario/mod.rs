@@ -8,6 +8,7 @@
 mod check;
 mod draw;
 mod fault;
+pub mod file;
 mod links;
 pub mod presets;
 mod serving;

@@ -1,19 +1,55 @@
 //! Converts a run to the snapshots that the dashboard shows, at a fixed interval. The snapshots contain the reports of all gateways,
 //! or the view of one of them.
 //!
-//! Not here: the content of a snapshot (`covey_gateway::status`), the page (`serve`). Recording does not change a run.
+//! Not here: the content of a snapshot (`covey_gateway::status`), the page (`play`). Recording does not change a run.
 
 use std::collections::BTreeMap;
 
+use clap::Args;
 use covey_gateway::status::{FaultView, MeshSnapshot, Scene, SnapshotBuilder, Source, Viewer};
 use covey_mesh::summary::GatewayReport;
 
+use super::units::moment_us;
 use crate::check::trace::node_name;
 use crate::cluster::{Outcome, Watch, World, WorldSnapshot};
 use crate::scenario::Plan;
 
 /// Largest number of snapshots. The rest of a longer run is not recorded.
 pub const SNAPSHOTS_MAX: usize = 20_000;
+/// Default time between two snapshots in milliseconds.
+const EVERY_MS: u64 = 250;
+/// By default, a longer run has about this number of snapshots, so that the page loads quickly.
+const SNAPSHOTS_GOAL: u64 = 600;
+
+/// Arguments for the recording of snapshots.
+#[derive(Args, Clone, Debug)]
+pub(super) struct HistoryArgs {
+    /// Virtual time between two snapshots; at least 10ms [default: 250ms, and more in long runs]
+    #[arg(long, value_name = "TIME", value_parser = moment_us, requires = "watch")]
+    every: Option<u64>,
+    /// Show the view of this gateway, for example gw-2 [default: the reports of all gateways]
+    #[arg(long = "as", value_name = "NAME", requires = "watch")]
+    viewer: Option<String>,
+}
+
+impl HistoryArgs {
+    /// Returns the milliseconds between snapshots and the number of the viewer.
+    pub(super) fn check(&self, plan: &Plan) -> Result<(u64, Option<usize>), String> {
+        let default_ms = plan.faults_ms.div_ceil(SNAPSHOTS_GOAL * EVERY_MS) * EVERY_MS;
+        let every_ms = self.every.map_or(default_ms, |us| us / 1_000);
+        if every_ms < 10 {
+            return Err("--every must be at least 10ms".to_owned());
+        }
+        let Some(name) = &self.viewer else {
+            return Ok((every_ms, None));
+        };
+        let found = (0..plan.nodes).find(|node| node_name(*node) == *name);
+        let last = node_name(plan.nodes - 1);
+        found
+            .map(|node| (every_ms, Some(node)))
+            .ok_or(format!("--as {name}: the scenario has gw-0 to {last}"))
+    }
+}
 
 /// Converts states of a run to snapshots.
 pub struct SnapshotRecorder {
@@ -98,6 +134,36 @@ impl SnapshotRecorder {
     }
 }
 
+/// Takes a snapshot of a run at a fixed interval.
+pub(super) struct Recorder {
+    snapshots: SnapshotRecorder,
+    every_us: u64,
+    due_us: u64,
+    is_stopped: bool,
+}
+
+impl Recorder {
+    pub(super) fn new(plan: &Plan, every_ms: u64, viewer: Option<usize>) -> Self {
+        Self {
+            snapshots: SnapshotRecorder::new(plan.seed, viewer),
+            every_us: every_ms * 1_000,
+            due_us: 0,
+            is_stopped: false,
+        }
+    }
+
+    /// Passes a snapshot to `take` if one is due. `take` returns whether to continue recording.
+    pub(super) fn observe(&mut self, world: &World, take: impl FnOnce(MeshSnapshot) -> bool) {
+        if world.now_us() < self.due_us || self.is_stopped {
+            return;
+        }
+        self.due_us = (world.now_us() / self.every_us + 1) * self.every_us;
+        if let Some(state) = world.snapshot(self.snapshots.viewer) {
+            self.is_stopped = !take(self.snapshots.snapshot(state));
+        }
+    }
+}
+
 /// Runs a plan and records a snapshot every `every_ms` of virtual time. `take` receives each snapshot and returns whether to
 /// continue recording.
 ///
@@ -110,22 +176,13 @@ pub fn record_history(
     mut take: impl FnMut(MeshSnapshot) -> bool,
 ) -> Outcome {
     let mut world = World::new(plan.clone(), Watch::default());
-    let mut recorder = SnapshotRecorder::new(plan.seed, viewer);
-    let (mut due_us, mut snapshots) = (0, 0);
-    let mut continues = true;
+    let mut recorder = Recorder::new(plan, every_ms, viewer);
     while world.step() {
-        if world.now_us() < due_us || !continues || snapshots >= SNAPSHOTS_MAX {
-            continue;
-        }
-        due_us = world.now_us() - world.now_us() % (every_ms * 1_000) + every_ms * 1_000;
-        if let Some(state) = world.snapshot(viewer) {
-            snapshots += 1;
-            continues = take(recorder.snapshot(state));
-        }
+        recorder.observe(&world, &mut take);
     }
-    if let Some(state) = world.snapshot(viewer).filter(|_| continues) {
-        take(recorder.snapshot(state));
-    }
+    // The last snapshot shows the end of the run.
+    recorder.due_us = 0;
+    recorder.observe(&world, take);
     world.finish()
 }
 

@@ -1,0 +1,263 @@
+//! [`Results`]: what the clients saw in one run, and the means of several runs.
+
+use serde::Serialize;
+
+use crate::cluster::Served;
+use crate::scenario::file::{GoodputLimits, Metric, Unit};
+
+/// Results of one method.
+#[derive(Clone, Debug, PartialEq, Serialize)]
+pub struct Results {
+    /// All requests after the warm-up.
+    pub whole: Period,
+    /// The time without faults.
+    pub calm: Period,
+    /// The faults in the order of the file.
+    pub faults: Vec<FaultResults>,
+    /// Costs of the mesh; `None` for methods without it.
+    pub gateway: Option<GatewayCost>,
+}
+
+impl Results {
+    /// Returns the means of at least one run of the same scenario.
+    pub(super) fn mean(runs: &[&Self]) -> Self {
+        let period = |of: &dyn Fn(&Self) -> Period| {
+            Period::mean(&runs.iter().map(|run| of(run)).collect::<Vec<_>>())
+        };
+        let fault = |(nth, first): (usize, &FaultResults)| FaultResults {
+            name: first.name.clone(),
+            converge_s: mean_of_all(runs, |run| run.faults[nth].converge_s),
+            during: period(&|run| run.faults[nth].during),
+        };
+        let sent = mean_of_all(runs, |run| Some(run.gateway?.sent_bytes_per_s));
+        let memory = mean_of_all(runs, |run| Some(run.gateway?.memory_estimate_bytes));
+        Self {
+            whole: period(&|run| run.whole),
+            calm: period(&|run| run.calm),
+            faults: runs[0].faults.iter().enumerate().map(fault).collect(),
+            gateway: sent
+                .zip(memory)
+                .map(|(sent_bytes_per_s, memory_estimate_bytes)| GatewayCost {
+                    sent_bytes_per_s,
+                    memory_estimate_bytes,
+                }),
+        }
+    }
+
+    /// Returns the longest time to converge in seconds: 0 without faults, and `None` if the mesh did not converge after one.
+    #[must_use]
+    pub fn converge_s_max(&self) -> Option<f64> {
+        let mut times = self.faults.iter().map(|fault| fault.converge_s);
+        times.try_fold(0.0, |most: f64, time| Some(most.max(time?)))
+    }
+
+    /// Returns a result of the whole run in a unit; `None` if nothing was measured.
+    pub(super) fn value(&self, metric: Metric, unit: Unit) -> Option<f64> {
+        let whole = &self.whole;
+        let lost = whole.errors + whole.unfinished;
+        match (metric, unit) {
+            (Metric::Cached, _) => whole.cached,
+            (Metric::CachedFollowups, _) => whole.cached_followups,
+            (Metric::TtftMedian, _) => whole.ttft_median_s,
+            (Metric::TtftMean, _) => whole.ttft_mean_s,
+            (Metric::TtftP99, _) => whole.ttft_p99_s,
+            (Metric::Errors, Unit::Share) => ratio(lost, whole.requests),
+            (Metric::Errors, _) => Some(lost),
+            (Metric::Converge, _) => self.converge_s_max(),
+            (Metric::Goodput, Unit::Share) => whole.goodput_share,
+            (Metric::Goodput, _) => whole.goodput_per_s,
+            (Metric::Balance, _) => whole.balance_requests,
+        }
+    }
+}
+
+/// Results of one fault.
+#[derive(Clone, Debug, PartialEq, Serialize)]
+pub struct FaultResults {
+    /// Its kind and targets.
+    pub name: String,
+    /// Seconds from its end until the mesh has converged; `None` without a mesh, or if the run ended first.
+    pub converge_s: Option<f64>,
+    /// The requests during the fault.
+    #[serde(flatten)]
+    pub during: Period,
+}
+
+/// Costs of the mesh for one gateway.
+#[derive(Clone, Copy, Debug, PartialEq, Serialize)]
+pub struct GatewayCost {
+    /// Mean traffic to all peers, without the headers of QUIC.
+    pub sent_bytes_per_s: f64,
+    /// Largest resident memory, estimated from the sizes of the replica and the logs. Requests in flight are not included.
+    pub memory_estimate_bytes: f64,
+}
+
+/// The requests of a period.
+pub(super) struct Sample<'a> {
+    pub(super) requests: Vec<&'a Served>,
+    pub(super) errors: usize,
+    /// Length of the period.
+    pub(super) seconds: f64,
+    /// End of the run in virtual microseconds.
+    pub(super) end_us: u64,
+}
+
+/// Results of a part of a run. Counts are fractional in means. A value is `None` if no request contributes to it.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Serialize)]
+pub struct Period {
+    /// Requests that arrived.
+    pub requests: f64,
+    /// Requests whose clients received an error.
+    pub errors: f64,
+    /// Requests that still waited or ran at the end of the run.
+    pub unfinished: f64,
+    /// Share of the prompt tokens that engines found in their caches.
+    pub cached: Option<f64>,
+    /// The same without the first request of each session.
+    pub cached_followups: Option<f64>,
+    /// Mean time to first token. An unfinished request without a token counts with its wait until the end of the run.
+    pub ttft_mean_s: Option<f64>,
+    /// Median time to first token.
+    pub ttft_median_s: Option<f64>,
+    /// 99th percentile of the time to first token.
+    pub ttft_p99_s: Option<f64>,
+    /// Median over responses of the mean time between their tokens.
+    pub time_per_output_token_median_s: Option<f64>,
+    /// 99th percentile of the same.
+    pub time_per_output_token_p99_s: Option<f64>,
+    /// Requests per second that completed within the limits.
+    pub goodput_per_s: Option<f64>,
+    /// The same as a share of all requests.
+    pub goodput_share: Option<f64>,
+    /// Requests of the busiest worker, divided by the mean of all workers.
+    pub balance_requests: Option<f64>,
+    /// The same for the prompt tokens that workers computed.
+    pub balance_computed_tokens: Option<f64>,
+}
+
+impl Period {
+    pub(super) fn new(sample: &Sample<'_>, limits: &GoodputLimits, workers: usize) -> Self {
+        let all = || sample.requests.iter().copied();
+        let answered = || all().filter(|request| request.first_token_us.is_some());
+        let is_unfinished =
+            |request: &Served| !request.has_failed && request.completed_us.is_none();
+        let ttfts_s = sorted_s(all().filter_map(|request| {
+            let waited_us = is_unfinished(request).then(|| sample.end_us - request.arrived_us);
+            request.first_token_us.or(waited_us)
+        }));
+        let per_token_s = sorted_s(all().filter_map(time_per_output_token_us));
+        let good = all().filter(|request| is_good(request, limits)).count() as f64;
+        let requests = sample.requests.len() as f64;
+        let computed =
+            |request: &Served| request.prompt_tokens.saturating_sub(request.cached_tokens);
+        Self {
+            requests,
+            errors: sample.errors as f64,
+            unfinished: all().filter(|request| is_unfinished(request)).count() as f64,
+            cached: cached_share(answered()),
+            cached_followups: cached_share(answered().filter(|request| request.is_followup)),
+            ttft_mean_s: ratio(ttfts_s.iter().sum(), ttfts_s.len() as f64),
+            ttft_median_s: percentile(&ttfts_s, 50),
+            ttft_p99_s: percentile(&ttfts_s, 99),
+            time_per_output_token_median_s: percentile(&per_token_s, 50),
+            time_per_output_token_p99_s: percentile(&per_token_s, 99),
+            goodput_per_s: ratio(good, sample.seconds),
+            goodput_share: ratio(good, requests),
+            balance_requests: balance(all(), workers, |_| 1),
+            balance_computed_tokens: balance(answered(), workers, computed),
+        }
+    }
+
+    fn mean(runs: &[Self]) -> Self {
+        let mean = |of: fn(&Self) -> Option<f64>| {
+            let values: Vec<f64> = runs.iter().filter_map(of).collect();
+            ratio(values.iter().sum(), values.len() as f64)
+        };
+        let count = |of: fn(&Self) -> f64| runs.iter().map(of).sum::<f64>() / runs.len() as f64;
+        Self {
+            requests: count(|run| run.requests),
+            errors: count(|run| run.errors),
+            unfinished: count(|run| run.unfinished),
+            cached: mean(|run| run.cached),
+            cached_followups: mean(|run| run.cached_followups),
+            ttft_mean_s: mean(|run| run.ttft_mean_s),
+            ttft_median_s: mean(|run| run.ttft_median_s),
+            ttft_p99_s: mean(|run| run.ttft_p99_s),
+            time_per_output_token_median_s: mean(|run| run.time_per_output_token_median_s),
+            time_per_output_token_p99_s: mean(|run| run.time_per_output_token_p99_s),
+            goodput_per_s: mean(|run| run.goodput_per_s),
+            goodput_share: mean(|run| run.goodput_share),
+            balance_requests: mean(|run| run.balance_requests),
+            balance_computed_tokens: mean(|run| run.balance_computed_tokens),
+        }
+    }
+}
+
+/// Returns whether a request has completed within the limits.
+fn is_good(request: &Served, limits: &GoodputLimits) -> bool {
+    let for_prompt_us = limits
+        .ttft_per_1000_tokens
+        .us
+        .saturating_mul(u64::from(request.prompt_tokens))
+        / 1_000;
+    request.completed_us.is_some()
+        && request
+            .first_token_us
+            .is_some_and(|us| us <= limits.ttft.us + for_prompt_us)
+        && time_per_output_token_us(request).is_none_or(|us| us <= limits.time_per_output_token.us)
+}
+
+/// Returns the mean time between the tokens of a complete response that has at least two.
+fn time_per_output_token_us(request: &Served) -> Option<u64> {
+    let decoding_us = request
+        .completed_us?
+        .saturating_sub(request.first_token_us?);
+    decoding_us.checked_div(u64::from(request.output_tokens.saturating_sub(1)))
+}
+
+fn cached_share<'a>(requests: impl Iterator<Item = &'a Served>) -> Option<f64> {
+    let (mut cached, mut all) = (0.0, 0.0);
+    for request in requests {
+        cached += f64::from(request.cached_tokens);
+        all += f64::from(request.prompt_tokens);
+    }
+    ratio(cached, all)
+}
+
+/// Returns the load of the busiest worker, divided by the mean load.
+fn balance<'a>(
+    requests: impl Iterator<Item = &'a Served>,
+    workers: usize,
+    load: impl Fn(&Served) -> u32,
+) -> Option<f64> {
+    let mut loads = vec![0.0; workers];
+    for request in requests {
+        if let Some(sum) = request.worker.and_then(|worker| loads.get_mut(worker)) {
+            *sum += f64::from(load(request));
+        }
+    }
+    let most = loads.iter().copied().fold(0.0, f64::max);
+    ratio(most * workers as f64, loads.iter().sum())
+}
+
+fn sorted_s(times_us: impl Iterator<Item = u64>) -> Vec<f64> {
+    let mut times_us: Vec<u64> = times_us.collect();
+    times_us.sort_unstable();
+    times_us.into_iter().map(|us| us as f64 / 1e6).collect()
+}
+
+/// Returns a percentile by the nearest rank.
+fn percentile(sorted: &[f64], percent: usize) -> Option<f64> {
+    let rank = (sorted.len() * percent).div_ceil(100);
+    sorted.get(rank.checked_sub(1)?).copied()
+}
+
+fn ratio(part: f64, whole: f64) -> Option<f64> {
+    (whole > 0.0).then(|| part / whole)
+}
+
+/// Returns the mean of a value, or `None` if one run does not have it.
+fn mean_of_all(runs: &[&Results], of: impl Fn(&Results) -> Option<f64>) -> Option<f64> {
+    let sum: Option<f64> = runs.iter().map(|run| of(run)).sum();
+    ratio(sum?, runs.len() as f64)
+}

@@ -1,0 +1,172 @@
+//! [`Expectation`]: a condition in the table `[expect]`, such as `cached = ">= 75%"`.
+
+use std::cmp::Ordering;
+
+use serde::Deserialize;
+use serde_json::Value;
+
+use super::error::Invalid;
+use super::quantity::{duration, number, rate_per_s, text_of};
+
+/// Each operator with the orders of result and bound that satisfy it. Longer operators come first, because `<` is a prefix of `<=`.
+const OPERATORS: [(&str, &[Ordering]); 5] = [
+    (">=", &[Ordering::Greater, Ordering::Equal]),
+    ("<=", &[Ordering::Less, Ordering::Equal]),
+    ("==", &[Ordering::Equal]),
+    (">", &[Ordering::Greater]),
+    ("<", &[Ordering::Less]),
+];
+
+/// The table `[expect]`.
+#[derive(Debug, Default, Deserialize)]
+#[serde(deny_unknown_fields, expecting = "a table: [expect]")]
+pub(super) struct ExpectKeys {
+    cached: Option<Value>,
+    cached_followups: Option<Value>,
+    ttft: Option<Value>,
+    ttft_mean: Option<Value>,
+    ttft_p99: Option<Value>,
+    errors: Option<Value>,
+    converge: Option<Value>,
+    goodput: Option<Value>,
+    balance: Option<Value>,
+}
+
+impl ExpectKeys {
+    /// Parses the conditions. Rates are multiplied by `scale`, the share of the load that runs.
+    pub(super) fn parse(&self, scale: f64) -> Result<Vec<Expectation>, Invalid> {
+        let keys = [
+            ("cached", Metric::Cached, &self.cached),
+            (
+                "cached_followups",
+                Metric::CachedFollowups,
+                &self.cached_followups,
+            ),
+            ("ttft", Metric::TtftMedian, &self.ttft),
+            ("ttft_mean", Metric::TtftMean, &self.ttft_mean),
+            ("ttft_p99", Metric::TtftP99, &self.ttft_p99),
+            ("errors", Metric::Errors, &self.errors),
+            ("converge", Metric::Converge, &self.converge),
+            ("goodput", Metric::Goodput, &self.goodput),
+            ("balance", Metric::Balance, &self.balance),
+        ];
+        let parse = |(key, metric, value): (&'static str, Metric, &Option<Value>)| {
+            let parsed = Expectation::parse(key, metric, &text_of(value.as_ref()?), scale);
+            Some(parsed.map_err(|problem| Invalid::new(&format!("expect.{key}"), problem)))
+        };
+        keys.into_iter().filter_map(parse).collect()
+    }
+}
+
+/// A result of the whole run.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Metric {
+    /// Cached share of the prompt tokens.
+    Cached,
+    /// The same without the first request of each session.
+    CachedFollowups,
+    /// Median time to first token.
+    TtftMedian,
+    /// Mean time to first token.
+    TtftMean,
+    /// 99th percentile of the time to first token.
+    TtftP99,
+    /// Requests that failed or never finished, as a number or a share.
+    Errors,
+    /// Longest time to converge after a fault.
+    Converge,
+    /// Requests within the limits, as a share or a rate.
+    Goodput,
+    /// Requests of the busiest worker, divided by the mean.
+    Balance,
+}
+
+impl Metric {
+    /// Returns the valid units of a bound, and an example of a condition.
+    const fn units(self) -> (&'static [Unit], &'static str) {
+        match self {
+            Self::Cached | Self::CachedFollowups => (&[Unit::Share], "\">= 75%\""),
+            Self::TtftMedian | Self::TtftMean | Self::TtftP99 | Self::Converge => {
+                (&[Unit::Seconds], "\"<= 2s\"")
+            }
+            Self::Errors => (&[Unit::Number, Unit::Share], "\"== 0\" or \"<= 0.1%\""),
+            Self::Goodput => (
+                &[Unit::Share, Unit::PerSecond],
+                "\">= 99%\" or \">= 500/s\"",
+            ),
+            Self::Balance => (&[Unit::Number], "\"<= 1.2\""),
+        }
+    }
+}
+
+/// The unit of a bound.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Unit {
+    /// A share from 0 to 1. A file has it in percent.
+    Share,
+    /// A time in seconds.
+    Seconds,
+    /// A number per second.
+    PerSecond,
+    /// A count or a ratio.
+    Number,
+}
+
+impl Unit {
+    fn parse(self, text: &str) -> Option<f64> {
+        match self {
+            Self::Share => Some(number(text.strip_suffix('%')?)? / 100.0),
+            Self::Seconds => duration(text).ok().map(|time| time.as_secs_f64()),
+            Self::PerSecond => rate_per_s(text).ok(),
+            Self::Number => number(text),
+        }
+    }
+}
+
+/// A condition on a result.
+#[derive(Clone, Debug, PartialEq)]
+pub struct Expectation {
+    /// The key and the condition as they were written, such as `cached >= 75%`.
+    pub text: String,
+    /// The result.
+    pub metric: Metric,
+    /// The unit in which the result is compared.
+    pub unit: Unit,
+    orders: &'static [Ordering],
+    bound: f64,
+}
+
+impl Expectation {
+    fn parse(key: &str, metric: Metric, text: &str, scale: f64) -> Result<Self, String> {
+        let (units, example) = metric.units();
+        let split = |(sign, orders): (&str, _)| Some((text.strip_prefix(sign)?.trim(), orders));
+        let (bound, orders) = OPERATORS.into_iter().find_map(split).ok_or_else(|| {
+            format!("{text:?} needs one of >=, <=, >, < and ==; write for example {example}")
+        })?;
+        let parsed = units
+            .iter()
+            .find_map(|unit| Some((*unit, unit.parse(bound)?)));
+        let (unit, bound) = parsed.ok_or_else(|| {
+            format!("{text:?} needs a number with its unit; write for example {example}")
+        })?;
+        let mut expectation = Self {
+            text: format!("{key} {text}"),
+            metric,
+            unit,
+            orders,
+            bound,
+        };
+        if unit == Unit::PerSecond && scale < 1.0 {
+            expectation.bound *= scale;
+            expectation.text += &format!(" (scaled to {:.1}/s)", expectation.bound);
+        }
+        Ok(expectation)
+    }
+
+    /// Returns whether a result in the expectation's unit satisfies it.
+    #[must_use]
+    pub fn is_met_by(&self, result: f64) -> bool {
+        let order = result.partial_cmp(&self.bound);
+        order.is_some_and(|order| self.orders.contains(&order))
+    }
+}

@@ -1,0 +1,160 @@
+//! [`Keys`]: the keys of a scenario file with their defaults. A key whose default depends on other keys is an `Option`.
+
+use std::path::PathBuf;
+
+use serde::Deserialize;
+use serde_json::{Map, Value};
+
+use super::expect::ExpectKeys;
+use super::quantity::{Offset, Rate, Time};
+use crate::compare::Method;
+use crate::engine::Group;
+use crate::scenario::EnginePlan;
+use crate::workload::generate::Kind;
+
+/// The top level of a file.
+#[derive(Debug, Deserialize)]
+#[serde(deny_unknown_fields, default, expecting = "a table")]
+pub(super) struct Keys {
+    pub(super) gateways: usize,
+    pub(super) workers: usize,
+    pub(super) workload: Option<WorkloadKeys>,
+    pub(super) compare: Vec<Method>,
+    pub(super) duration: Option<Time>,
+    pub(super) warmup: Option<Time>,
+    pub(super) seed: u64,
+    pub(super) seeds: u64,
+    pub(super) engine: EngineKeys,
+    pub(super) network: NetworkKeys,
+    pub(super) goodput: GoodputLimits,
+    pub(super) fault: Vec<FaultKeys>,
+    pub(super) expect: ExpectKeys,
+    pub(super) check: bool,
+    pub(super) advanced: Map<String, Value>,
+}
+
+impl Default for Keys {
+    fn default() -> Self {
+        Self {
+            gateways: 4,
+            workers: 12,
+            workload: None,
+            compare: vec![Method::Mesh, Method::NoMesh],
+            duration: None,
+            warmup: None,
+            seed: 1,
+            seeds: 1,
+            engine: EngineKeys::default(),
+            network: NetworkKeys::default(),
+            goodput: GoodputLimits::default(),
+            fault: Vec::new(),
+            expect: ExpectKeys::default(),
+            check: false,
+            advanced: Map::new(),
+        }
+    }
+}
+
+/// Generated sessions, or a trace.
+#[derive(Clone, Debug, Default, Deserialize)]
+#[serde(
+    deny_unknown_fields,
+    expecting = "a table such as { kind = \"agents\", sessions = \"20/s\" }"
+)]
+pub(super) struct WorkloadKeys {
+    pub(super) kind: Option<Kind>,
+    pub(super) sessions: Option<Rate>,
+    pub(super) trace: Option<PathBuf>,
+    pub(super) copies: Option<u64>,
+    pub(super) speed: Option<f64>,
+}
+
+/// The engine of each worker. [`EnginePlan`] explains the fields.
+#[derive(Debug, Deserialize)]
+#[serde(deny_unknown_fields, default, expecting = "a table: [engine]")]
+pub(super) struct EngineKeys {
+    pub(super) cache_tokens: u64,
+    pub(super) prefill_tokens_per_s: u32,
+    pub(super) attention_tokens: u32,
+    pub(super) chunk_tokens: u32,
+    pub(super) decode_step: Time,
+    pub(super) decode_read_tokens_per_s: u64,
+    pub(super) slots: usize,
+    pub(super) queue: usize,
+    pub(super) groups: Vec<Group>,
+    pub(super) host_tokens: u64,
+    pub(super) self_describing_events: bool,
+}
+
+impl Default for EngineKeys {
+    fn default() -> Self {
+        let plan = EnginePlan::default();
+        Self {
+            cache_tokens: 400_000,
+            prefill_tokens_per_s: plan.prefill_tokens_per_s,
+            attention_tokens: plan.attention_tokens,
+            chunk_tokens: plan.chunk_tokens,
+            decode_step: Time {
+                us: plan.decode_step_us,
+            },
+            decode_read_tokens_per_s: plan.decode_read_tokens_per_s,
+            slots: plan.running_max,
+            queue: plan.waiting_max,
+            groups: plan.cache.groups,
+            host_tokens: 0,
+            self_describing_events: false,
+        }
+    }
+}
+
+/// The network between gateways.
+#[derive(Debug, Deserialize)]
+#[serde(deny_unknown_fields, default, expecting = "a table: [network]")]
+pub(super) struct NetworkKeys {
+    pub(super) delay: Time,
+}
+
+impl Default for NetworkKeys {
+    fn default() -> Self {
+        Self {
+            delay: Time::from_ms(1),
+        }
+    }
+}
+
+/// Limits within which a request counts as goodput.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize)]
+#[serde(deny_unknown_fields, default, expecting = "a table: [goodput]")]
+pub struct GoodputLimits {
+    /// Longest time to first token for an empty prompt.
+    pub ttft: Time,
+    /// Additional time to first token for each 1,000 prompt tokens.
+    pub ttft_per_1000_tokens: Time,
+    /// Longest mean time between the tokens of a response.
+    pub time_per_output_token: Time,
+}
+
+impl Default for GoodputLimits {
+    fn default() -> Self {
+        Self {
+            ttft: Time::from_ms(1_000),
+            ttft_per_1000_tokens: Time { us: 62_500 },
+            time_per_output_token: Time::from_ms(50),
+        }
+    }
+}
+
+/// One fault. Exactly one of the first five keys names its gateways or workers.
+#[derive(Debug, Deserialize)]
+#[serde(deny_unknown_fields, expecting = "a table: [[fault]]")]
+pub(super) struct FaultKeys {
+    pub(super) partition: Option<Value>,
+    pub(super) restart: Option<Value>,
+    pub(super) kill: Option<Value>,
+    pub(super) pause: Option<Value>,
+    pub(super) clock: Option<Value>,
+    pub(super) by: Option<Offset>,
+    pub(super) at: Option<Time>,
+    #[serde(rename = "for")]
+    pub(super) length: Option<Time>,
+}
