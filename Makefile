@@ -7,7 +7,7 @@ SHELL := /bin/bash
   lint-metrics check-prometheus check-otel vllm sglang check-vllm check-sglang check-envoy pyzmq check-zmq check-costs
 
 CARGO ?= cargo
-# Passed on to what a target runs: make demo ARGS='--gateways 4 --json out.json'
+# Passed on to what a target runs: make demo ARGS='--gateways 4 --json'
 ARGS ?=
 
 # Where `make mutants` writes its results, if anywhere.
@@ -78,7 +78,7 @@ BUILD_RELEASE = $(CARGO) build --release -p covey-gateway --bin covey -p covey-s
 
 race: cargo routers ## Compare Covey, vllm-router and sglang-router under the same load (ARGS='--gateways 1 …'; needs pip)
 	@$(BUILD_RELEASE)
-	@exec "$${CARGO_TARGET_DIR:-target}/release/covey-sim" race --routers "$(RACE_VENV)/bin" $(ARGS)
+	@exec "$${CARGO_TARGET_DIR:-target}/release/covey-sim" live race --routers "$(RACE_VENV)/bin" $(ARGS)
 
 # If the installation fails, `race` and `cpu` measure the others.
 routers:
@@ -94,7 +94,7 @@ routers:
 
 cpu: cargo routers nginx ## Measure the CPU time per request of Covey, nginx and other routers (ARGS='--requests 20000 …')
 	@$(BUILD_RELEASE)
-	@exec "$${CARGO_TARGET_DIR:-target}/release/covey-sim" cpu --routers "$(RACE_VENV)/bin" $(ARGS)
+	@exec "$${CARGO_TARGET_DIR:-target}/release/covey-sim" live cpu --routers "$(RACE_VENV)/bin" $(ARGS)
 
 .PHONY: fuzz soak
 fuzz: cargo ## Fuzz each decoder of outside input (MINUTES=5 for each; ARGS='mesh zmtp' selects targets; needs a C++ compiler)
@@ -108,7 +108,7 @@ fuzz: cargo ## Fuzz each decoder of outside input (MINUTES=5 for each; ARGS='mes
 
 soak: cargo ## Run gateways under load with evictions and restarts; print memory, open files and errors (MINUTES=90)
 	@$(BUILD_RELEASE)
-	@exec "$${CARGO_TARGET_DIR:-target}/release/covey-sim" soak --minutes $(or $(MINUTES),90) $(ARGS)
+	@exec "$${CARGO_TARGET_DIR:-target}/release/covey-sim" live soak --minutes $(or $(MINUTES),90) $(ARGS)
 
 # Debian's package starts a server, which is stopped.
 nginx:
@@ -201,7 +201,7 @@ check-envoy: cargo ## Send requests through the real Envoy with three pickers (d
 	COVEY_ENVOY="$(ENVOY_VENV)/bin/real/envoy" $(TEST) --test envoy -- --nocapture
 	@if [ -x "$(ENVOY_VENV)/bin/real/envoy" ]; then \
 	  $(CARGO) build --profile demo -p covey-gateway --bin covey -p covey-sim --bin covey-sim && \
-	  "$${CARGO_TARGET_DIR:-target}/demo/covey-sim" envoy --envoy "$(ENVOY_VENV)/bin/real/envoy" $(ARGS); fi
+	  "$${CARGO_TARGET_DIR:-target}/demo/covey-sim" live envoy --envoy "$(ENVOY_VENV)/bin/real/envoy" $(ARGS); fi
 
 .PHONY: check-attacks
 check-attacks: cargo ## One API key attacks an optimized gateway for two minutes; prints the latency of another key, and the memory
@@ -225,10 +225,10 @@ check-agents: cargo ## Run the real Codex and Claude Code through two gateways, 
 	  fi; fi; \
 	COVEY_AGENTS="$(AGENTS_DIR)/node_modules" $(TEST) --test agents -- --nocapture
 
-mutants: cargo ## Search for every mutant and print the table (JSON=FILE also writes it there)
+mutants: cargo ## Search for every mutant and print the table (ARGS=--json prints JSON)
 	@# In a directory of its own: no binary that people run is built with mutants.
 	@$(CARGO) build --release --quiet -p covey-sim --bin covey-sim --features mutants --target-dir "$(MUTANTS_DIR)"
-	@"$(MUTANTS_DIR)/release/covey-sim" swarm --mutant all $(if $(JSON),--json "$(JSON)") $(ARGS)
+	@"$(MUTANTS_DIR)/release/covey-sim" swarm --mutant all $(ARGS)
 
 lint: cargo ## Check formatting and clippy's lints, with the features of the tests; changes nothing
 	$(CARGO) fmt --all --check

@@ -1,4 +1,4 @@
-// Tests of the page with a recording of `covey-sim serve`.
+// Tests of the page with a recording of `covey-sim run --watch`.
 import assert from 'node:assert/strict';
 import { after, before, test } from 'node:test';
 
@@ -12,7 +12,7 @@ let url;
 
 before(async () => {
   const [port] = await freePorts(1);
-  served = new Process('covey-sim serve', binary('covey-sim'), ['serve', '--seed', SEED, '--listen', `127.0.0.1:${port}`]);
+  served = new Process('covey-sim run --watch', binary('covey-sim'), ['run', '--watch', '--seed', SEED, '--listen', `127.0.0.1:${port}`]);
   url = `http://127.0.0.1:${port}/`;
   // A debug build simulates slowly.
   for (const end = Date.now() + 240_000; ; ) {

@@ -1,4 +1,4 @@
-// Serves generated snapshots like a gateway, or with `--playback` like `covey-sim serve`. Options: `--gateways N`, `--workers N`, `--port N`,
+// Serves generated snapshots like a gateway, or with `--playback` like `covey-sim play`. Options: `--gateways N`, `--workers N`, `--port N`,
 // `--seed N`.
 import { readFileSync, existsSync } from 'node:fs';
 import { createServer } from 'node:http';

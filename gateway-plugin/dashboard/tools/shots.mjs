@@ -37,7 +37,7 @@ try {
   await shot(browser, admin, 'dark', { scheme: 'dark' });
   await shot(browser, admin, 'narrow', { width: 390, height: 844, full: false, scale: 2 });
   const [port] = await freePorts(1);
-  const served = new Process('covey-sim serve', binary('covey-sim'), ['serve', '--seed', '42', '--listen', `127.0.0.1:${port}`]);
+  const served = new Process('covey-sim run --watch', binary('covey-sim'), ['run', '--watch', '--seed', '42', '--listen', `127.0.0.1:${port}`]);
   const url = `http://127.0.0.1:${port}/`;
   while (!(await fetch(url).then((answer) => answer.ok, () => false))) await pause(200);
   await shot(browser, url, 'playback', { hash: '#t=4.25', full: false, height: 1000 });

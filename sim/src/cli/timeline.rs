@@ -31,7 +31,7 @@ pub(super) fn timeline(plan: &Plan, ended_ms: u64) -> String {
     events.sort_by_key(|event| event.at_ms);
     let mut line =
         |at_ms: u64, what: &str| _ = writeln!(text, "{:>8.1} s  {what}", at_ms as f64 / 1e3);
-    line(0, "the gateways begin to start");
+    line(0, "the gateways start");
     for event in events.iter().take(FAULTS_MAX) {
         line(event.at_ms, &fault(event.fault));
     }

@@ -2,9 +2,11 @@
 //!
 //! Not here: conversion to frames (`history`). Reading the data does not change the run.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use covey_gateway::status::FaultView;
+use covey_crdt::id::WorkerId;
+use covey_gateway::status::{FaultView, WorkerFacts};
 use covey_mesh::status::Status;
 use covey_mesh::summary::{GatewayReport, MeshView};
 
@@ -29,6 +31,8 @@ pub struct WorldSnapshot {
     pub stopped: Vec<(String, String)>,
     /// Names of suspended gateways. They send no reports.
     pub paused: Vec<String>,
+    /// Health and capacity of the workers, as a router knows them. Empty in a plan without requests.
+    pub workers: BTreeMap<WorkerId, WorkerFacts>,
     /// Present faults, without their start times.
     pub faults: Vec<FaultView>,
 }
@@ -39,6 +43,7 @@ impl World {
     pub fn snapshot(&self, viewer: Option<usize>) -> Option<WorldSnapshot> {
         let mut snapshot = WorldSnapshot {
             t_ms: self.now_us / 1_000,
+            workers: self.worker_facts(viewer),
             faults: self.faults(),
             ..WorldSnapshot::default()
         };
@@ -115,6 +120,11 @@ impl World {
             if slot.is_newer {
                 add("version", format!("{name} uses a newer wire version"));
             }
+        }
+        let down = self.engines.iter().filter(|engine| engine.is_down).count();
+        if down > 0 {
+            let text = format!("{down} of {} workers do not run", self.engines.len());
+            faults.push(fault("down", Vec::new(), text));
         }
         faults
     }

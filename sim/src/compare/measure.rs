@@ -1,8 +1,9 @@
 //! Runs one plan of a comparison, and divides its requests into the calm time and the faults.
 //!
-//! A request belongs to the period in which it arrives. Its error belongs to the period in which it fails, because a fault also ends
-//! requests that arrived before it. The [`CALM_MS`] after a fault are not calm time, and their errors count for the fault.
+//! A request belongs to the period in which it arrives. A failed request belongs to the period in which it fails, because a fault also
+//! ends requests that arrived before it. The [`CALM_MS`] after a fault are not calm time, and their failures count for the fault.
 
+use std::collections::BTreeMap;
 use std::ops::Range;
 
 use covey_mesh::node::Node;
@@ -17,44 +18,25 @@ use crate::scenario::file::{CALM_MS, FaultWindow, Scenario};
 const TICK_US: u64 = 10_000;
 /// Virtual time between two searches for failed requests, in microseconds.
 const FAILURE_TICK_US: u64 = 100_000;
-/// Resident memory of a gateway without coverage, in bytes.
-const BASE_BYTES: u64 = 30 << 20;
+/// Resident memory of a busy gateway without coverage, in bytes.
+///
+/// This and [`BYTES_PER_LOG_BYTE`] are fitted to two real gateways. With 70,000 to 200,000 blocks and 0.7 to 2.5 MB of retained ops, they
+/// had 40 to 53 MiB, and the estimate was within 2 MiB of that.
+const BASE_BYTES: u64 = 35 << 20;
 /// Bytes of the replica and the index for each block of each worker (`bytes_per_pair_churned` in `docs/index.md`).
 const BYTES_PER_BLOCK: u64 = 12;
 /// Memory of retained ops for each of their encoded bytes.
-const BYTES_PER_LOG_BYTE: u64 = 3;
-
-/// The requests of a run that have not ended.
-#[derive(Debug, Default)]
-pub struct OpenRequests {
-    /// Number of requests at the last update.
-    seen: usize,
-    open: Vec<usize>,
-}
-
-impl OpenRequests {
-    /// Calls `on_end` with each request that has completed or failed since the last update.
-    pub fn update(&mut self, served: &[Served], mut on_end: impl FnMut(&Served)) {
-        self.open.extend(self.seen..served.len());
-        self.seen = served.len();
-        self.open.retain(|nth| {
-            let request = &served[*nth];
-            let has_ended = request.has_failed || request.completed_us.is_some();
-            if has_ended {
-                on_end(request);
-            }
-            !has_ended
-        });
-    }
-}
+const BYTES_PER_LOG_BYTE: u64 = 6;
 
 /// Values that cannot be read from the world at its end.
 struct Observer {
     measured_us: Range<u64>,
-    open: OpenRequests,
+    /// Number of requests at the last search for failures, and the indexes of those that had not ended.
+    seen: usize,
+    open: Vec<usize>,
     next_search_us: u64,
-    /// Time of each error of a request that arrived after the warm-up.
-    failures_us: Vec<u64>,
+    /// Time of each failure, by the index of its request.
+    failures_us: BTreeMap<usize, u64>,
     convergences: Vec<Convergence>,
     /// Bytes of all frames at the end of the warm-up, and at the last arrival.
     bytes: Range<u64>,
@@ -66,9 +48,10 @@ impl Observer {
         let convergence = |fault: &FaultWindow| Convergence::new(fault.during_ms.end * 1_000);
         Self {
             measured_us: to_us(&scenario.measured_ms),
-            open: OpenRequests::default(),
+            seen: 0,
+            open: Vec::new(),
             next_search_us: 0,
-            failures_us: Vec::new(),
+            failures_us: BTreeMap::new(),
             convergences: scenario.faults.iter().map(convergence).collect(),
             bytes: 0..0,
             memory_bytes: 0,
@@ -95,10 +78,15 @@ impl Observer {
     }
 
     fn find_failures(&mut self, world: &World) {
-        self.open.update(world.served(), |request| {
-            if request.has_failed && request.arrived_us >= self.measured_us.start {
-                self.failures_us.push(world.now_us());
+        let served = world.served();
+        self.open.extend(self.seen..served.len());
+        self.seen = served.len();
+        self.open.retain(|nth| {
+            let request = &served[*nth];
+            if request.has_failed {
+                self.failures_us.insert(*nth, world.now_us());
             }
+            !request.has_failed && request.completed_us.is_none()
         });
     }
 }
@@ -137,19 +125,17 @@ pub(super) fn measure(
 
 fn results(scenario: &Scenario, world: &World, observer: &Observer) -> Results {
     let (plan, measured_us) = (world.plan(), &observer.measured_us);
-    let period = |arrivals_us: &[Range<u64>], errors_us: &[Range<u64>]| {
-        let served = world.served().iter();
-        let requests = served.filter(|request| contains(arrivals_us, request.arrived_us));
-        let errors = observer
-            .failures_us
-            .iter()
-            .filter(|at_us| contains(errors_us, **at_us));
+    let period = |arrivals_us: &[Range<u64>], failures_us: &[Range<u64>]| {
+        let belongs = |(nth, request): &(usize, &Served)| match observer.failures_us.get(nth) {
+            Some(at_us) => request.arrived_us >= measured_us.start && contains(failures_us, *at_us),
+            None => contains(arrivals_us, request.arrived_us),
+        };
+        let requests = world.served().iter().enumerate().filter(belongs);
         let ends = arrivals_us
             .iter()
             .map(|range| range.end.min(measured_us.end) - range.start);
         let sample = Sample {
-            requests: requests.collect(),
-            errors: errors.count(),
+            requests: requests.map(|(_, request)| request).collect(),
             seconds: ends.sum::<u64>() as f64 / 1e6,
             end_us: world.now_us(),
         };

@@ -10,7 +10,6 @@ mod rival;
 mod rules;
 mod run;
 
-pub use measure::OpenRequests;
 pub use method::Method;
 pub(crate) use prefix_lru::PrefixLru;
 pub use report::{report, time};

@@ -20,7 +20,7 @@ pub fn report(scenario: &Scenario, comparison: &Comparison) -> String {
     conclusion.extend(expectations(scenario, comparison));
     let mut notes: Vec<String> = comparison.methods.iter().filter_map(cost).collect();
     notes.extend(comparison.methods.iter().filter_map(unfinished));
-    notes.push(legend(scenario));
+    notes.extend(legend(scenario));
     let parts = [
         wrap(&conclusion),
         wrap(&setting(scenario)),
@@ -291,16 +291,18 @@ fn unfinished(method: &MethodResults) -> Option<String> {
     })
 }
 
-fn legend(scenario: &Scenario) -> String {
+fn legend(scenario: &Scenario) -> [String; 2] {
     let ms = |us: u64| us as f64 / 1e3;
     let limits = scenario.limits;
-    format!(
-        "TTFT is the time to first token. Goodput is the share of requests with a TTFT within {} ms + {} ms per 1,000 prompt \
-         tokens, and at most {} ms per output token.",
-        ms(limits.ttft.us),
-        ms(limits.ttft_per_1000_tokens.us),
-        ms(limits.time_per_output_token.us),
-    )
+    [
+        "TTFT is the time to first token. Goodput is the share of requests that complete within limits:".to_owned(),
+        format!(
+            "a TTFT of {} ms + {} ms per 1,000 prompt tokens, and {} ms per output token.",
+            ms(limits.ttft.us),
+            ms(limits.ttft_per_1000_tokens.us),
+            ms(limits.time_per_output_token.us),
+        ),
+    ]
 }
 
 /// Puts each sentence on its own lines of at most [`COLUMNS`] characters.

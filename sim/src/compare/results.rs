@@ -95,7 +95,6 @@ pub struct GatewayCost {
 /// The requests of a period.
 pub(super) struct Sample<'a> {
     pub(super) requests: Vec<&'a Served>,
-    pub(super) errors: usize,
     /// Length of the period.
     pub(super) seconds: f64,
     /// End of the run in virtual microseconds.
@@ -105,7 +104,7 @@ pub(super) struct Sample<'a> {
 /// Results of a part of a run. Counts are fractional in means. A value is `None` if no request contributes to it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Serialize)]
 pub struct Period {
-    /// Requests that arrived.
+    /// Requests that arrived, or that failed in this time.
     pub requests: f64,
     /// Requests whose clients received an error.
     pub errors: f64,
@@ -152,7 +151,7 @@ impl Period {
             |request: &Served| request.prompt_tokens.saturating_sub(request.cached_tokens);
         Self {
             requests,
-            errors: sample.errors as f64,
+            errors: all().filter(|request| request.has_failed).count() as f64,
             unfinished: all().filter(|request| is_unfinished(request)).count() as f64,
             cached: cached_share(answered()),
             cached_followups: cached_share(answered().filter(|request| request.is_followup)),
@@ -260,4 +259,56 @@ fn ratio(part: f64, whole: f64) -> Option<f64> {
 fn mean_of_all(runs: &[&Results], of: impl Fn(&Results) -> Option<f64>) -> Option<f64> {
     let sum: Option<f64> = runs.iter().map(|run| of(run)).sum();
     ratio(sum?, runs.len() as f64)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// A request with 2,000 prompt tokens and 11 output tokens. Its limits are 1,125 ms and 500 ms more.
+    fn request(first_token_ms: Option<u64>, completed_ms: Option<u64>, worker: usize) -> Served {
+        Served {
+            first_token_us: first_token_ms.map(|ms| ms * 1_000),
+            completed_us: completed_ms.map(|ms| ms * 1_000),
+            worker: Some(worker),
+            prompt_tokens: 2_000,
+            cached_tokens: 500,
+            output_tokens: 11,
+            ..Served::default()
+        }
+    }
+
+    #[test]
+    fn slow_failed_and_unfinished_requests_are_no_goodput() {
+        let failed = Served {
+            has_failed: true,
+            ..request(None, None, 0)
+        };
+        let requests = [
+            request(Some(1_125), Some(1_625), 0),
+            request(Some(1_126), Some(1_200), 0),
+            request(Some(100), Some(601), 1),
+            request(None, None, 0),
+            failed,
+        ];
+        let sample = Sample {
+            requests: requests.iter().collect(),
+            seconds: 2.0,
+            end_us: 9_000_000,
+        };
+        let period = Period::new(&sample, &GoodputLimits::default(), 5);
+        assert_eq!(
+            (period.goodput_per_s, period.goodput_share),
+            (Some(0.5), Some(0.2))
+        );
+        assert_eq!((period.unfinished, period.cached), (1.0, Some(0.25)));
+        assert_eq!(
+            (period.ttft_median_s, period.ttft_p99_s),
+            (Some(1.125), Some(9.0))
+        );
+        assert_eq!(
+            (period.balance_requests, period.cached_followups),
+            (Some(4.0), None)
+        );
+    }
 }

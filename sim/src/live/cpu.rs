@@ -1,4 +1,4 @@
-//! `covey-sim cpu`: CPU time per request of Covey, nginx and other routers.
+//! `covey-sim live cpu`: CPU time per request of Covey, nginx and other routers.
 //!
 //! Each gateway runs on the first core. Clients and engines run in one thread on another core. This thread never sleeps: waking it would
 //! take the gateway longer than the rest of a request, and faster gateways would have to do it less often.
@@ -43,7 +43,7 @@ const CONVERSATIONS: [(usize, usize); 2] = [(50, 1), (400, 4)];
 /// Size of each engine's cache for conversations: 20 of the longest.
 const CONVERSATION_CACHE_TOKENS: u64 = 2_000_000;
 
-/// Arguments of `covey-sim cpu`.
+/// Arguments of `covey-sim live cpu`.
 #[derive(Args, Clone, Debug)]
 #[command(
     mut_arg("gateways", |arg| arg.default_value("1")),
@@ -101,7 +101,7 @@ pub async fn run(args: &CpuArgs) -> Result<ExitCode, String> {
         text.push_str(&format!("\nRequests of {title}\n{}", table(&runs)));
         all.extend(runs);
     }
-    finish(&text, &all, args.options.json.as_deref())
+    finish(&text, &all, args.options.json)
 }
 
 /// Returns the title and the runs of each table.

@@ -70,7 +70,8 @@ pub async fn run(args: &DemoArgs) -> Result<ExitCode, String> {
     let started = Instant::now();
     if args.fault.is_some_and(Fault::needs_events) {
         return Err(
-            "this fault needs engines with KV events: use `covey-sim events --faults`".to_owned(),
+            "this fault needs engines with KV events: use `covey-sim live events --faults`"
+                .to_owned(),
         );
     }
     if args.fault.is_some() && args.options.gateways < 2 {
@@ -103,8 +104,8 @@ pub async fn run(args: &DemoArgs) -> Result<ExitCode, String> {
         summary(&runs),
         duration(started.elapsed())
     );
-    let code = finish(&text, &runs, args.options.json.as_deref())?;
-    if args.stay || stdout().is_terminal() {
+    let code = finish(&text, &runs, args.options.json)?;
+    if args.stay || (stdout().is_terminal() && !args.options.json) {
         // Ctrl-C ends the demo as intended.
         let _ = interruptible(stay(args, &mut load)).await;
     }
@@ -202,10 +203,13 @@ fn duration(elapsed: Duration) -> String {
 async fn stay(args: &DemoArgs, load: &mut Load) -> Result<(), String> {
     let client = Client::new()?;
     let fleet = Fleet::start(&Setup::new(&args.options, Arm::Mesh), &client).await?;
-    print(&format!(
-        "\nThe gateways continue with light load. Dashboard: {}/ (Ctrl-C ends the demo)\n",
-        fleet.admin(0)
-    ))?;
+    print(
+        &format!(
+            "\nThe gateways continue with light load. Dashboard: {}/ (Ctrl-C ends the demo)\n",
+            fleet.admin(0)
+        ),
+        args.options.json,
+    )?;
     load.pace = Pace::Closed {
         live: STAY_LIVE,
         ramp: RAMP,

@@ -1,4 +1,4 @@
-//! `covey-sim envoy`: the real Envoy with Covey's pickers, compared with Covey's gateways.
+//! `covey-sim live envoy`: the real Envoy with Covey's pickers, compared with Covey's gateways.
 //!
 //! Not here: measuring (`run`), installing Envoy (`make check-envoy`).
 
@@ -34,7 +34,7 @@ const SHORT: Shape = Shape {
 /// Smallest share of the cached tokens of gateways that pickers must find.
 const SHARE_MIN: f64 = 0.98;
 
-/// Arguments of `covey-sim envoy`.
+/// Arguments of `covey-sim live envoy`.
 #[derive(Args, Clone, Debug)]
 #[command(mut_arg("gateways", |arg| arg.default_value("3").help("Number of pickers")))]
 pub struct EnvoyArgs {
@@ -115,5 +115,5 @@ pub async fn run(args: &EnvoyArgs) -> Result<ExitCode, String> {
         options.workers,
         table(&runs)
     );
-    finish(&text, &runs, options.json.as_deref())
+    finish(&text, &runs, options.json)
 }

@@ -1,4 +1,4 @@
-//! `covey-sim events`: gateways that read the engines' KV events, while caches are full and while processes fail.
+//! `covey-sim live events`: gateways that read the engines' KV events, while caches are full and while processes fail.
 //!
 //! It compares the cached tokens that gateways predict with those that engines report, and the states that gateways show with the
 //! engines' caches.
@@ -23,7 +23,7 @@ use crate::workload::{Shape, Workload, WorkloadConfig};
 /// Time between the starts of the first conversations.
 const RAMP: Duration = Duration::from_millis(50);
 
-/// Arguments of `covey-sim events`.
+/// Arguments of `covey-sim live events`.
 #[derive(Args, Clone, Debug)]
 #[command(
     mut_arg("gateways", |arg| arg.default_value("4")),
@@ -98,9 +98,5 @@ pub async fn run(args: &EventsArgs) -> Result<ExitCode, String> {
         Ok(runs)
     });
     let runs = runs.await?;
-    finish(
-        &format!("\n{}", table(&runs)),
-        &runs,
-        args.options.json.as_deref(),
-    )
+    finish(&format!("\n{}", table(&runs)), &runs, args.options.json)
 }

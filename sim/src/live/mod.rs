@@ -67,9 +67,9 @@ struct Options {
     /// Determines prompts, responses, pauses and the gateway of each request
     #[arg(long, default_value_t = 1)]
     seed: u64,
-    /// Also write the results to this file, as JSON
-    #[arg(long, value_name = "FILE")]
-    json: Option<PathBuf>,
+    /// Print the results as JSON; their text then goes to standard error
+    #[arg(long)]
+    json: bool,
     /// Binary of the gateway [default: `covey` next to this program]
     #[arg(long, value_name = "FILE")]
     covey: Option<PathBuf>,

@@ -1,4 +1,4 @@
-//! `covey-sim race`: Covey and other routers under the same load, in an open loop.
+//! `covey-sim live race`: Covey and other routers under the same load, in an open loop.
 //!
 //! Not here: measuring (`run`), installing the routers (`make race`).
 
@@ -24,7 +24,7 @@ enum Kind {
     Chat,
 }
 
-/// Arguments of `covey-sim race`.
+/// Arguments of `covey-sim live race`.
 #[derive(Args, Clone, Debug)]
 #[command(mut_arg("gateways", |arg| arg.default_value("3")), mut_arg("cache_tokens", |arg| arg.default_value("240000")))]
 pub struct RaceArgs {
@@ -109,7 +109,7 @@ pub async fn run(args: &RaceArgs) -> Result<ExitCode, String> {
         table(&runs),
         summary(&runs)
     );
-    finish(&text, &runs, args.options.json.as_deref())
+    finish(&text, &runs, args.options.json)
 }
 
 /// Compares Covey with the best of the others.

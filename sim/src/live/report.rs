@@ -3,8 +3,7 @@
 //! Not here: measuring (`run`). Upholds: unknown values are a dash in the table and null in JSON, never 0.
 
 use std::fmt::Write as _;
-use std::io::{self, Write as _};
-use std::path::Path;
+use std::io;
 use std::process::ExitCode;
 
 use serde::Serialize;
@@ -145,22 +144,20 @@ pub(super) fn table(runs: &[Run]) -> String {
     text
 }
 
-/// Prints a text and then the problems of all runs. Writes the runs to a JSON file. The command fails if there are problems.
+/// Prints a text and then the problems of all runs. With `is_json`, also prints the runs as JSON. The command fails if there are problems.
 ///
 /// # Errors
 /// If a result cannot be written.
-pub(super) fn finish(text: &str, runs: &[Run], file: Option<&Path>) -> Result<ExitCode, String> {
+pub(super) fn finish(text: &str, runs: &[Run], is_json: bool) -> Result<ExitCode, String> {
     let problems = runs.iter().flat_map(|run| {
         run.problems
             .iter()
             .map(|why| format!("FAILED: {}: {why}\n", run.title))
     });
     let problems: String = problems.collect();
-    print(&format!("{text}{problems}"))?;
-    if let Some(file) = file {
-        let json = format!("{:#}\n", json!({ "runs": runs }));
-        std::fs::write(file, json)
-            .map_err(|why| format!("{} cannot be written: {why}", file.display()))?;
+    print(&format!("{text}{problems}"), is_json)?;
+    if is_json {
+        print_json(&json!({ "runs": runs }))?;
     }
     Ok(if problems.is_empty() {
         ExitCode::SUCCESS
@@ -169,9 +166,20 @@ pub(super) fn finish(text: &str, runs: &[Run], file: Option<&Path>) -> Result<Ex
     })
 }
 
-/// Prints to standard output.
-pub(super) fn print(text: &str) -> Result<(), String> {
-    let mut out = io::stdout();
+/// Prints a text to standard output, or to standard error if the results are printed as JSON.
+pub(super) fn print(text: &str, is_json: bool) -> Result<(), String> {
+    if is_json {
+        write(io::stderr(), text)
+    } else {
+        write(io::stdout(), text)
+    }
+}
+
+pub(super) fn print_json(results: &serde_json::Value) -> Result<(), String> {
+    write(io::stdout(), &format!("{results:#}\n"))
+}
+
+fn write(mut out: impl io::Write, text: &str) -> Result<(), String> {
     let printed = out.write_all(text.as_bytes()).and_then(|()| out.flush());
     printed.map_err(|why| format!("results cannot be printed: {why}"))
 }

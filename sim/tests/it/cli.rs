@@ -5,7 +5,6 @@ use std::net::TcpListener;
 use std::process::{Command, Output, Stdio};
 use std::time::{Duration, Instant};
 
-use covey_sim::scenario::Plan;
 use serde_json::Value;
 
 fn covey_sim(args: &[&str]) -> Command {
@@ -51,10 +50,7 @@ fn invalid_arguments_are_reported_with_the_valid_form() {
     for (args, word) in [
         (vec!["run", "--seed", "many"], "--seed"),
         (vec!["run", "--until", "41.2"], "needs a unit"),
-        (
-            vec!["run", "--seed", "1", "--plan", "x.json"],
-            "cannot be used with",
-        ),
+        (vec!["run", "--seed", "1", "x.toml"], "cannot be used with"),
         (vec!["swarm", "--seeds", "9..9"], "FROM must be below TO"),
         (vec!["swarm", "--seeds", "9"], "FROM..TO"),
         (vec!["swarm", "--jobs", "0"], "--jobs"),
@@ -67,104 +63,69 @@ fn invalid_arguments_are_reported_with_the_valid_form() {
 }
 
 #[test]
-fn invalid_plans_are_rejected_with_the_invalid_field() {
+fn a_scenario_that_cannot_run_has_the_exit_code_2() {
     let folder = tempfile::tempdir().unwrap();
-    let valid = serde_json::to_value(Plan::from_seed(1)).unwrap();
-    let write = |name: &str, change: &dyn Fn(&mut Value)| {
-        let mut plan = valid.clone();
-        change(&mut plan);
-        let file = folder.path().join(name);
-        std::fs::write(&file, serde_json::to_string_pretty(&plan).unwrap()).unwrap();
-        file.to_str().unwrap().to_owned()
-    };
-    let crash =
-        |node: u64| serde_json::json!([{ "at_ms": 5, "fault": { "crash": { "node": node } } }]);
-    type Change<'a> = &'a dyn Fn(&mut Value);
-    let bad: [(&str, Change, &str); 6] = [
-        (
-            "extra.json",
-            &|plan| plan["gateways"] = 3.into(),
-            "unknown field `gateways`",
-        ),
-        ("type.json", &|plan| plan["nodes"] = "three".into(), "line "),
-        (
-            "size.json",
-            &|plan| plan["nodes"] = 1_000_000_000.into(),
-            "nodes",
-        ),
-        (
-            "chance.json",
-            &|plan| plan["network"]["break_chance"] = 1.5.into(),
-            "network.break_chance",
-        ),
-        (
-            "event.json",
-            &|plan| plan["events"] = crash(64),
-            "events[0]",
-        ),
-        (
-            "fault.json",
-            &|plan| plan["events"] = serde_json::json!([{ "at_ms": 1, "fault": "melt" }]),
-            "melt",
-        ),
-    ];
-    for (name, change, word) in bad {
-        let file = write(name, change);
-        for command in ["run", "shrink"] {
-            let text = fails(&[command, "--plan", &file], 1);
-            assert!(
-                text.contains(name) && text.contains(word),
-                "{command} {name}: {text}"
-            );
-        }
-    }
-    let text = fails(&["run", "--plan", "/nonexistent/plan.json"], 1);
-    assert!(
-        text.contains("/nonexistent/plan.json cannot be read"),
-        "{text}"
-    );
-    let good = write("good.json", &|_| {});
+    let file = folder.path().join("fleet.toml");
+    std::fs::write(&file, "gateways = 2\nworker = 3\n").unwrap();
+    let file = file.to_str().unwrap();
+    let typo = "fleet.toml, line 2: worker: unknown key; did you mean `workers`?";
     for (args, word) in [
+        (vec!["run", file], typo),
+        (vec!["shrink", file], typo),
         (
-            vec!["run", "--plan", &good, "--trace", "/nonexistent/trace"],
-            "/nonexistent/trace cannot be written",
+            vec!["run", "/nonexistent/a.toml"],
+            "/nonexistent/a.toml cannot be read",
         ),
         (
-            vec!["swarm", "--json", "/nonexistent/s.json"],
-            "/nonexistent/s.json cannot be written",
+            vec!["run", "--trace", "/nonexistent/t.jsonl"],
+            "/nonexistent/t.jsonl",
         ),
-        (vec!["shrink", "--plan", &good], "no violation to shrink"),
-        (vec!["swarm", "--mutant", "all"], "make mutants"),
         (
-            vec!["run", "--mutant", "adopts-v-end"],
-            "--features mutants",
+            vec!["run", "--seed", "1", "--save", "/nonexistent/s"],
+            "/nonexistent/s cannot be written",
+        ),
+        (vec!["run", "--until", "1s"], "need --seed"),
+        (
+            vec!["run", "--watch", "--listen", "127.0.0.1:0", "--as", "gw-9"],
+            "gw-0 to gw-3",
         ),
         (vec!["run", "--scenario", "earthquake"], "long-partition"),
+        (vec!["shrink"], "shrink needs --seed"),
+        (vec!["shrink", "--seed", "1"], "no violation to shrink"),
     ] {
-        // `make test` builds the mutants.
-        if cfg!(feature = "mutants") && args.contains(&"--mutant") {
-            continue;
-        }
-        let text = fails(&args, 1);
+        let text = fails(&args, 2);
         assert!(text.contains(word), "{args:?}: {text}");
     }
 }
 
 #[test]
-fn the_json_of_a_batch_has_the_documented_fields() {
-    let file = tempfile::NamedTempFile::new().unwrap();
-    let args = [
-        "swarm",
-        "--seeds",
-        "0..4",
-        "--json",
-        file.path().to_str().unwrap(),
-    ];
+#[cfg(not(feature = "mutants"))]
+fn mutants_need_their_build() {
+    assert!(fails(&["swarm", "--mutant", "all"], 1).contains("make mutants"));
     assert!(
-        covey_sim(&args).output().unwrap().status.success(),
+        fails(&["run", "--seed", "1", "--mutant", "adopts-v-end"], 2)
+            .contains("--features mutants")
+    );
+}
+
+#[test]
+fn the_help_lists_at_most_eight_commands() {
+    let help = String::from_utf8(covey_sim(&["--help"]).output().unwrap().stdout).unwrap();
+    let commands = help.lines().skip_while(|line| *line != "Commands:").skip(1);
+    let count = commands.take_while(|line| !line.is_empty()).count();
+    assert!((1..=8).contains(&count), "{help}");
+}
+
+#[test]
+fn the_json_of_a_batch_has_the_documented_fields() {
+    let output = covey_sim(&["swarm", "--seeds", "0..4", "--json"])
+        .output()
+        .unwrap();
+    assert!(
+        output.status.success(),
         "coverage counters are not required for four seeds"
     );
-    let json: Value = serde_json::from_slice(&std::fs::read(file.path()).unwrap()).unwrap();
+    let json: Value = serde_json::from_slice(&output.stdout).unwrap();
     let keys: Vec<_> = json
         .as_object()
         .unwrap()
@@ -215,9 +176,9 @@ fn invalid_arguments_of_the_demo_are_reported_before_a_process_starts() {
         (
             vec!["demo", "--fault", "restart-engine"],
             1,
-            "covey-sim events",
+            "covey-sim live events",
         ),
-        (vec!["race", "--rate", "0"], 1, "--rate"),
+        (vec!["live", "race", "--rate", "0"], 1, "--rate"),
     ] {
         let text = fails(&args, code);
         assert!(text.contains(word), "{text}");

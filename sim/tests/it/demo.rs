@@ -28,26 +28,20 @@ pub(crate) fn covey() -> Option<PathBuf> {
     None
 }
 
-/// Runs a scenario with fast engines. Returns the exit code, the output, and the runs of the JSON file.
+/// Runs a scenario with fast engines. Returns the exit code, the text, and the runs of the JSON.
 pub(crate) fn play(scenario: &str, covey: &Path, args: &[&str]) -> (Option<i32>, String, Value) {
-    let files = tempfile::tempdir().unwrap();
-    let json = files.path().join("runs.json");
     let mut command = Command::new(env!("CARGO_BIN_EXE_covey-sim"));
     command
-        .arg(scenario)
+        .args(scenario.split(' '))
         .args(FAST)
         .args(args)
         .arg("--covey")
         .arg(covey)
         .arg("--json")
-        .arg(&json)
         .stdin(Stdio::null());
     let output = command.output().unwrap();
-    let text = [output.stdout, output.stderr]
-        .map(|bytes| String::from_utf8(bytes).unwrap())
-        .concat();
-    let json: Value =
-        std::fs::read(json).map_or(Value::Null, |bytes| serde_json::from_slice(&bytes).unwrap());
+    let text = String::from_utf8(output.stderr).unwrap();
+    let json: Value = serde_json::from_slice(&output.stdout).unwrap_or_default();
     (output.status.code(), text, json["runs"].clone())
 }
 

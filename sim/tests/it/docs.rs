@@ -2,7 +2,7 @@
 //!
 //! - Blocks marked `sh` are commands. All blocks of a page run in one shell, in an empty directory.
 //! - Other blocks are files if their first line is a comment with a file name, for example `# covey.toml`.
-//! - Blocks marked `toml` must be valid configurations, or become valid after [`BASE`].
+//! - Blocks marked `toml` must be valid configurations, or become valid after [`BASE`]. The file [`SCENARIO`] must be a valid scenario.
 //! - Addresses `10.0.0.*` become loopback addresses. Numbers from 5000 to 9999 are ports, which are replaced by free ones.
 //! - Blocks in HTML comments are for the test only.
 //!
@@ -15,12 +15,16 @@ use std::os::unix::process::CommandExt as _;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
+use covey_sim::scenario::file::{Overrides, Scenario};
+
 use crate::demo::covey;
 
 const START: &str = include_str!("docs.sh");
 /// Settings that every configuration needs.
 const BASE: &str = "models = ['Qwen/Qwen3-8B']\n";
 const BASE_WORKERS: &str = "workers = [{ id = 'w0', url = 'http://10.0.0.10:8000' }]\n";
+/// Name of the scenario file of a page.
+const SCENARIO: &str = "fleet.toml";
 /// Time limit of a page.
 const SECONDS_MAX: &str = "180";
 
@@ -66,7 +70,9 @@ fn script(page: &str) -> String {
             (_, None) => Ok(()),
         };
         result.unwrap();
-        if let ("toml", Some(name)) = (language, name) {
+        if name == Some(SCENARIO) {
+            Scenario::parse(text, Path::new(SCENARIO), Overrides::default()).unwrap();
+        } else if let ("toml", Some(name)) = (language, name) {
             writeln!(script, "covey gateway --check {name}").unwrap();
         }
     }

@@ -21,8 +21,8 @@ curl() {
 
 # Simulations and benchmarks take minutes. Only their options are checked.
 covey-sim() {
-  case $1 in
-    worker | run | serve) command covey-sim "$@" ;;
+  case "$*" in
+    worker* | play* | "run --example" | "run --seed"* | "run seed-"*) command covey-sim "$@" ;;
     *) command covey-sim "$@" --help > /dev/null ;;
   esac
 }

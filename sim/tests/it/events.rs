@@ -1,5 +1,5 @@
 //! Gateways that read KV events while gateways and engines fail, with real processes. The states of gateways must be correct whatever the
-//! load of the machine. Recovery may take longer than the limits of `covey-sim events`.
+//! load of the machine. Recovery may take longer than the limits of `covey-sim live events`.
 
 use serde_json::Value;
 
@@ -22,7 +22,7 @@ fn with_fault(fault: &str, args: &[&str]) -> Option<(Value, String)> {
         "--faults",
         fault,
     ];
-    let (_, text, runs) = play("events", &covey, &[&few, args].concat());
+    let (_, text, runs) = play("live events", &covey, &[&few, args].concat());
     let run = runs[0].clone();
     assert_eq!(
         (run["errors"].as_u64(), &run["recovery"]["fault"]),

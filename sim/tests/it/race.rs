@@ -18,7 +18,7 @@ fn covey_is_nearer_to_the_optimum_than_round_robin_under_the_same_load() {
         "3",
     ];
     let rate = ["--rate", "4", "--seconds", "3", "--turn-ms", "300"];
-    let (_, text, runs) = play("race", &covey, &[&args[..], &rate].concat());
+    let (_, text, runs) = play("live race", &covey, &[&args[..], &rate].concat());
     assert!(text.contains("SKIPPED: sglang-router"), "{text}");
     let runs = runs.as_array().unwrap();
     assert_eq!(

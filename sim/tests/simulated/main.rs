@@ -6,6 +6,7 @@
 mod converge;
 mod regressions;
 mod routing;
+mod scenario_files;
 mod scenarios;
 mod swarm;
 mod trace;

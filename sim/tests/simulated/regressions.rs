@@ -2,11 +2,12 @@
 
 use std::path::Path;
 
-use covey_sim::cli::Regression;
 use covey_sim::cluster::run;
 use covey_sim::scenario::Plan;
+use covey_sim::scenario::file::{Overrides, Scenario};
 
-fn all() -> Vec<(String, Regression)> {
+/// Returns the name, the past violation and the plan of each file.
+fn all() -> Vec<(String, String, Plan)> {
     let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("regressions");
     let mut files: Vec<_> = std::fs::read_dir(folder)
         .unwrap()
@@ -16,27 +17,19 @@ fn all() -> Vec<(String, Regression)> {
     let read = |file: &Path| {
         let name = file.file_name().unwrap().to_str().unwrap().to_owned();
         let text = std::fs::read_to_string(file).unwrap();
-        let regression = serde_json::from_str(&text)
-            .unwrap_or_else(|error| panic!("{name} does not parse: {error}"));
-        (name, regression)
+        let scenario = Scenario::parse(&text, file, Overrides::default()).unwrap();
+        let why = text.lines().next().and_then(|line| line.strip_prefix("# "));
+        let why = why.unwrap_or_else(|| panic!("the first line of {name} describes the violation"));
+        (name, why.to_owned(), scenario.plan)
     };
-    files
-        .iter()
-        .filter(|file| file.extension().is_some_and(|end| end == "json"))
-        .map(|file| read(file))
-        .collect()
+    files.iter().map(|file| read(file)).collect()
 }
 
 #[test]
 fn plans_with_past_violations_have_none() {
     let all = all();
     assert!(all.len() >= 3, "the files are found");
-    for (name, Regression { why, plan }) in all {
-        plan.check().unwrap_or_else(|bad| panic!("{name}: {bad}"));
-        assert!(
-            !why.is_empty() && why.lines().count() == 1,
-            "{name} describes the violation in one line"
-        );
+    for (name, why, plan) in all {
         let complete = Plan {
             end_us: None,
             ..plan.clone()

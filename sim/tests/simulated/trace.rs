@@ -79,7 +79,7 @@ fn a_seed_has_the_same_trace_in_every_process() {
             .unwrap();
         assert!(out.status.success());
         let text = String::from_utf8(out.stdout).unwrap();
-        let at = text.find("trace ").unwrap() + 6;
+        let at = text.find("trace hash ").unwrap() + 11;
         text[at..at + 16].to_owned()
     };
     for seed in [3, 5] {

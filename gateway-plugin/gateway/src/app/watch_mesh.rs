@@ -3,13 +3,10 @@
 //!
 //! Not here: the content of a snapshot (`snapshot`), its routes (`dashboard`).
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use covey::router::Outcome;
-use covey::{Role, Router, Worker};
-use covey_crdt::id::WorkerId;
 use covey_mesh::input::{Local, RoutingStats};
 use covey_mesh::status::{Phase, Status};
 use strum::VariantArray as _;
@@ -56,7 +53,7 @@ pub(crate) async fn record(gateway: Arc<Gateway>, history: Arc<History>) {
             }),
             view: &gateway.mesh().view(),
             gone: &[],
-            workers: &facts(gateway.router()),
+            workers: &WorkerFacts::of_all(gateway.router()),
             faults: Vec::new(),
         }));
     }
@@ -108,34 +105,6 @@ fn routing_stats(gateway: &Gateway) -> RoutingStats {
             .map(|of| (of.name().to_owned(), counters.outcome_count(*of)))
             .collect(),
     }
-}
-
-fn facts(router: &Router) -> BTreeMap<WorkerId, WorkerFacts> {
-    let (configured, now_us) = (
-        router.config().worker_capacity_tokens,
-        router.clock().now_us(),
-    );
-    let of = |worker: &Arc<Worker>| {
-        let (spec, health) = (worker.spec(), worker.health());
-        let probed = worker
-            .last_report()
-            .and_then(|report| report.capacity_tokens);
-        let facts = WorkerFacts {
-            url: Some(spec.url.clone()),
-            up: health.is_up(),
-            is_stalled: health.is_stalled(),
-            is_disputed: worker.is_disputed(now_us),
-            // The caches of the other roles do not affect the selection.
-            has_events: matches!(spec.role, Role::Both | Role::Prefill)
-                && worker.description().events.is_some(),
-            capacity_tokens: configured.or(probed),
-            capacity_source: configured
-                .map(|_| "configured")
-                .or(probed.map(|_| "probed")),
-        };
-        (worker.id().clone(), facts)
-    };
-    router.roster().workers().map(of).collect()
 }
 
 #[cfg(test)]

@@ -3,7 +3,9 @@
 //! Not here: the state of feeds (`feeds`).
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
+use covey::{Role, Router, Worker};
 use covey_crdt::id::WorkerId;
 use covey_mesh::feed::FeedHealth;
 use covey_mesh::summary::{GatewayReport, MeshView};
@@ -32,6 +34,38 @@ pub struct WorkerFacts {
     pub capacity_tokens: Option<u64>,
     /// `configured` or `probed`.
     pub capacity_source: Option<&'static str>,
+}
+
+impl WorkerFacts {
+    /// Returns the data of all workers of a router.
+    #[must_use]
+    pub fn of_all(router: &Router) -> BTreeMap<WorkerId, Self> {
+        let (configured, now_us) = (
+            router.config().worker_capacity_tokens,
+            router.clock().now_us(),
+        );
+        let of = |worker: &Arc<Worker>| {
+            let (spec, health) = (worker.spec(), worker.health());
+            let probed = worker
+                .last_report()
+                .and_then(|report| report.capacity_tokens);
+            let facts = Self {
+                url: Some(spec.url.clone()),
+                up: health.is_up(),
+                is_stalled: health.is_stalled(),
+                is_disputed: worker.is_disputed(now_us),
+                // The caches of the other roles do not affect the selection.
+                has_events: matches!(spec.role, Role::Both | Role::Prefill)
+                    && worker.description().events.is_some(),
+                capacity_tokens: configured.or(probed),
+                capacity_source: configured
+                    .map(|_| "configured")
+                    .or(probed.map(|_| "probed")),
+            };
+            (worker.id().clone(), facts)
+        };
+        router.roster().workers().map(of).collect()
+    }
 }
 
 /// Rows of workers.

@@ -1,7 +1,7 @@
 //! The real Envoy with a picker, in both modes of the request body: `make check-envoy`. Not part of a plain `cargo test`, because it needs
 //! the binary of Envoy.
 //!
-//! Not here: load and killed pickers (`covey-sim envoy`).
+//! Not here: load and killed pickers (`covey-sim live envoy`).
 
 #[path = "../it/fake.rs"]
 #[expect(dead_code, reason = "shared with the `it` tests, which use all of it")]

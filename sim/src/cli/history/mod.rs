@@ -109,7 +109,7 @@ impl SnapshotRecorder {
             }),
             view: &state.view,
             gone: &state.stopped,
-            workers: &BTreeMap::new(),
+            workers: &state.workers,
             faults,
         })
     }

@@ -6,7 +6,7 @@ use std::task::{Context, Poll, Wake, Waker};
 
 use covey::kv_events::Scope;
 use covey::request::RequestKey;
-use covey::{Api, Client, Dispatch, End, Failure, Lease, Rejection, Router, WorkerId};
+use covey::{Api, Client, Decision, Dispatch, End, Failure, Lease, Rejection, Router, WorkerId};
 use covey_crdt::hash::{BlockHash, HashKey};
 use covey_crdt::keyspace::Keyspace;
 
@@ -70,6 +70,11 @@ impl Exchange {
     /// Returns whether the request has no worker.
     pub(super) const fn is_waiting(&self) -> bool {
         self.lease.is_none()
+    }
+
+    /// Returns the decision for its present worker.
+    pub(super) fn decision(&self) -> Option<&Decision> {
+        self.lease.as_ref().map(|lease| &**lease.decision())
     }
 
     /// Returns the selected worker, unless the request waits.

@@ -7,7 +7,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use covey::router::{MeshHost, Sink};
 use covey::{Clock, Config, Router, WorkerSpec};
 use covey_crdt::id::{ReplicaId, WorkerId};
-use covey_mesh::input::{Load, Local, PendingHashes};
+use covey_mesh::input::{Load, Local, PendingHashes, RoutingStats};
 
 /// Shortest time between two samples of the load in microseconds, as in the driver of real gateways.
 const SAMPLE_US: u64 = 10_000;
@@ -17,6 +17,7 @@ pub(in crate::cluster) struct Gateway {
     pub(super) router: Arc<Router>,
     /// Receives the outputs of the node.
     pub(in crate::cluster) host: MeshHost,
+    pub(super) stats: RoutingStats,
     inbox: Arc<Inbox>,
     /// The workers that discovery reports, and whether the router has other ones.
     listed: BTreeSet<WorkerId>,
@@ -66,6 +67,7 @@ impl Gateway {
         Self {
             host: router.mesh_host(replica_id, None),
             router,
+            stats: RoutingStats::default(),
             inbox,
             listed: BTreeSet::new(),
             is_list_changed: false,

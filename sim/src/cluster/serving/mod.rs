@@ -17,6 +17,7 @@ mod exchange;
 mod gateway;
 mod requests;
 mod routers;
+mod stats;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

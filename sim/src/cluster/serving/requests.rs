@@ -6,8 +6,8 @@ use std::task::Poll;
 use covey::Failure;
 
 use super::super::{Checks, World};
-use super::Signal;
 use super::exchange::Exchange;
+use super::{Signal, stats};
 use crate::engine::Job;
 
 /// A request that has arrived and has not ended.
@@ -202,13 +202,20 @@ impl World {
     /// Ends a request. Its session continues also after an error.
     fn end_request(&mut self, nth: usize, reply: Reply) {
         let now_us = self.now_us;
-        let service = self.service();
+        let service = self.service.as_mut().expect("a plan with requests");
         let Some(request) = service.in_flight.remove(&nth) else {
             return;
         };
         let served = &mut service.clients.served[request.served];
         served.has_failed = !matches!(reply, Reply::Completed);
         served.completed_us = (!served.has_failed).then(|| now_us - served.arrived_us);
+        let gateway = request
+            .node
+            .and_then(|node| self.slots[node].gateway.as_mut());
+        let decision = request.exchange.as_ref().and_then(Exchange::decision);
+        if let Some((gateway, decision)) = gateway.zip(decision) {
+            stats::count(&mut gateway.stats, decision, served);
+        }
         match request.exchange {
             Some(exchange) if served.has_failed => exchange.fail(),
             Some(exchange) => exchange.complete(served.cached_tokens),
@@ -229,6 +236,15 @@ impl World {
         all.filter(|(_, request)| holds(request))
             .map(|(nth, _)| *nth)
             .collect()
+    }
+
+    /// Returns the number of requests in flight at a gateway.
+    pub(super) fn requests_at(&self, node: usize) -> usize {
+        let all = self
+            .service
+            .iter()
+            .flat_map(|service| service.in_flight.values());
+        all.filter(|request| request.node == Some(node)).count()
     }
 
     /// Breaks the connections to an engine that has stopped.

@@ -16,6 +16,8 @@ use super::{Gateway, Signal};
 
 /// Ticks between two updates of the state of the peers.
 const PEERS_TICKS: u64 = 12;
+/// Ticks between two reports of the results of routing.
+const STATS_TICKS: u64 = 1_000_000 / TICK_US;
 const TICK_US: u64 = TICK.as_micros() as u64;
 /// Time after the last arrival at which a run that only measures ends, although requests are in flight.
 const DRAIN_US_MAX: u64 = 300_000_000;
@@ -41,7 +43,7 @@ impl World {
     }
 
     /// Returns the router of a gateway that runs at present.
-    fn router(&self, node: usize) -> Option<Arc<Router>> {
+    pub(super) fn router(&self, node: usize) -> Option<Arc<Router>> {
         let slot = &self.slots[node];
         let gateway = slot.gateway.as_ref().filter(|_| !slot.is_paused())?;
         Some(Arc::clone(&gateway.router))
@@ -99,6 +101,11 @@ impl World {
                 && (now_us / TICK_US).is_multiple_of(PEERS_TICKS)
             {
                 router.probes().record_peers(&mesh.status(self.mono(node)));
+            }
+            if (now_us / TICK_US).is_multiple_of(STATS_TICKS)
+                && let Some(stats) = self.routing_stats(node)
+            {
+                self.handle(node, Input::Local(Local::RoutingStats(Box::new(stats))));
             }
             router.tick();
             self.flush_router(node);

@@ -1,4 +1,4 @@
-//! `covey-sim soak`: a long run with full caches, changing workers and restarts. It finds leaks of memory and of open files.
+//! `covey-sim live soak`: a long run with full caches, changing workers and restarts. It finds leaks of memory and of open files.
 //!
 //! The first gateway is never restarted, so it is the one that is measured. Upholds: the memory of this program does not depend on
 //! the number of requests.
@@ -22,7 +22,7 @@ use super::arm::Arm;
 use super::client::{Client, Form};
 use super::load::{Load, Pace, Player, Targets, arrivals};
 use super::progress::Progress;
-use super::report::{percent, print};
+use super::report::{percent, print, print_json};
 use super::setup::Setup;
 use super::{Options, interruptible, up_to};
 use crate::workload::{Shape, Workload, WorkloadConfig};
@@ -53,7 +53,7 @@ const REPLAY_STEPS: u32 = 1_000;
 /// Errors of requests that are printed.
 const ERRORS_QUOTED: usize = 20;
 
-/// Arguments of `covey-sim soak`.
+/// Arguments of `covey-sim live soak`.
 #[derive(Args, Clone, Debug)]
 #[command(
     mut_arg("gateways", |arg| arg.default_value("3")),
@@ -93,17 +93,19 @@ pub async fn run(args: &SoakArgs) -> Result<ExitCode, String> {
     let Totals {
         requests, errors, ..
     } = totals.into_inner();
-    if let Some(file) = &args.options.json {
-        let json = serde_json::json!({"requests": requests, "errors": errors, "usage": usages});
-        std::fs::write(file, json.to_string())
-            .map_err(|why| format!("{} cannot be written: {why}", file.display()))?;
+    let is_json = args.options.json;
+    if is_json {
+        print_json(&serde_json::json!({"requests": requests, "errors": errors, "usage": usages}))?;
     }
     let growth = Growth::in_last_third(&usages);
     let mut problems = growth.problems();
     problems.extend((errors > 0).then(|| format!("{errors} requests have failed")));
-    print(&format!("\n{requests} requests, {errors} errors\n{growth}"))?;
+    print(
+        &format!("\n{requests} requests, {errors} errors\n{growth}"),
+        is_json,
+    )?;
     for problem in &problems {
-        print(&format!("FAILED: {problem}\n"))?;
+        print(&format!("FAILED: {problem}\n"), is_json)?;
     }
     Ok(ExitCode::from(u8::from(!problems.is_empty())))
 }
@@ -123,17 +125,21 @@ async fn soak(args: &SoakArgs, totals: &RefCell<Totals>) -> Result<Vec<Usage>, S
         churn.fleet.targets.clone(),
         churn.fleet.proc_directory(MEASURED)?,
     );
-    print(&format!(
-        "Gateway g{MEASURED} is measured and never restarted. Its dashboard: {}/\n\n",
-        churn.fleet.admin(MEASURED)
-    ))?;
+    print(
+        &format!(
+            "Gateway g{MEASURED} is measured and never restarted. Its dashboard: {}/\n\n",
+            churn.fleet.admin(MEASURED)
+        ),
+        args.options.json,
+    )?;
     let (started, rounds) = (Instant::now(), args.minutes * ROUNDS_PER_MINUTE);
+    let measuring = measure(&process, started, rounds, totals, args.options.json);
     let playing = stream::iter(0..rounds).for_each_concurrent(ROUNDS_LIVE_MAX, async |round| {
         sleep_until(started + ROUND * round as u32).await;
         play(&load(args, round), &client, &targets, totals).await;
     });
     tokio::select! {
-        (usages, ()) = async { tokio::join!(measure(&process, started, rounds, totals), playing) } => usages,
+        (usages, ()) = async { tokio::join!(measuring, playing) } => usages,
         why = churn.run() => Err(why),
     }
 }
@@ -187,8 +193,12 @@ async fn measure(
     started: Instant,
     rounds: usize,
     totals: &RefCell<Totals>,
+    is_json: bool,
 ) -> Result<Vec<Usage>, String> {
-    print("minute  resident MiB  open files  requests  errors  cached tokens\n")?;
+    print(
+        "minute  resident MiB  open files  requests  errors  cached tokens\n",
+        is_json,
+    )?;
     let (mut usages, mut before) = (Vec::new(), Totals::default());
     for round in 1..=rounds {
         sleep_until(started + ROUND * round as u32).await;
@@ -198,15 +208,18 @@ async fn measure(
             let now = *totals.borrow();
             let cached_share = (now.cached_tokens - before.cached_tokens) as f64
                 / (now.prompt_tokens - before.prompt_tokens).max(1) as f64;
-            print(&format!(
-                "{:>6}  {:>12.1}  {:>10}  {:>8}  {:>6}  {:>13}\n",
-                round / ROUNDS_PER_MINUTE,
-                usage.resident_mib,
-                usage.open_files,
-                now.requests - before.requests,
-                now.errors - before.errors,
-                percent(cached_share),
-            ))?;
+            print(
+                &format!(
+                    "{:>6}  {:>12.1}  {:>10}  {:>8}  {:>6}  {:>13}\n",
+                    round / ROUNDS_PER_MINUTE,
+                    usage.resident_mib,
+                    usage.open_files,
+                    now.requests - before.requests,
+                    now.errors - before.errors,
+                    percent(cached_share),
+                ),
+                is_json,
+            )?;
             before = now;
         }
     }

@@ -1,1 +1,268 @@
-//! Tests.
+//! Tests of scenario files: defaults, the timeline, errors, and the documentation of all keys.
+
+use std::collections::BTreeSet;
+
+use super::error::keys_of;
+use super::expect::ExpectKeys;
+use super::keys::{EngineKeys, FaultKeys, NetworkKeys, WorkloadKeys};
+use super::*;
+use crate::scenario::{Cut, Fault, presets};
+use crate::workload::Source;
+
+const FLEET: &str = include_str!("../../../examples/fleet.toml");
+const PAGE: &str = include_str!("../../../../gateway-plugin/docs/simulator.md");
+const QUICK: Overrides<'_> = Overrides {
+    trace: None,
+    is_quick: true,
+};
+
+fn parse(text: &str) -> Result<Scenario, FileError> {
+    Scenario::parse(text, Path::new("f.toml"), Overrides::default())
+}
+
+/// Returns the name, start and end of each fault, in seconds since the first request.
+fn windows(scenario: &Scenario) -> Vec<(&str, u64, u64)> {
+    let seconds = |ms: u64| (ms - START_MS) / 1_000;
+    let faults = scenario.faults.iter();
+    faults
+        .map(|it| {
+            (
+                it.name.as_str(),
+                seconds(it.during_ms.start),
+                seconds(it.during_ms.end),
+            )
+        })
+        .collect()
+}
+
+fn faults(text: &str) -> Vec<(u64, Fault)> {
+    let events = parse(text).unwrap().plan.events.into_iter();
+    events
+        .map(|event| (event.at_ms - START_MS, event.fault))
+        .collect()
+}
+
+#[test]
+fn faults_without_times_follow_each_other() {
+    let scenario = parse(FLEET).unwrap();
+    assert_eq!(
+        windows(&scenario),
+        [
+            ("partition gw-0..3", 25, 85),
+            ("restart gw-0..7", 90, 105),
+            ("kill w40..79", 110, 125)
+        ]
+    );
+    assert_eq!(scenario.measured_ms, START_MS + 15_000..START_MS + 130_000);
+    let faults = faults(FLEET);
+    let cut = Cut::Split { side: 0b1111 };
+    assert_eq!(
+        faults[0],
+        (
+            25_000,
+            Fault::Cut {
+                cut,
+                for_ms: 60_000
+            }
+        )
+    );
+    assert_eq!(faults[1], (90_000, Fault::Leave { node: 0 }));
+    assert_eq!(faults[16], (105_000, Fault::Restart { node: 7 }));
+    let (worker, count, for_ms) = (40, 40, 15_000);
+    assert_eq!(
+        faults[17..],
+        [(
+            110_000,
+            Fault::WorkersDown {
+                worker,
+                count,
+                for_ms
+            }
+        )]
+    );
+    assert!(parse(EXAMPLE).is_ok() && PAGE.contains(FLEET));
+}
+
+#[test]
+fn each_fault_ends_and_affects_only_its_targets() {
+    let of = |keys: &str| faults(&format!("[[fault]]\nat = '20s'\nfor = '3s'\n{keys}"));
+    let down = |worker, count, for_ms| Fault::WorkersDown {
+        worker,
+        count,
+        for_ms,
+    };
+    let node = 1;
+    assert_eq!(
+        of("kill = ['w1', 'w2, w5']"),
+        [(20_000, down(1, 2, 3_000)), (20_000, down(5, 1, 3_000))]
+    );
+    assert_eq!(
+        of("restart = 'w3..4'"),
+        [(20_000, down(3, 1, 1_000)), (22_000, down(4, 1, 1_000))]
+    );
+    assert_eq!(
+        of("kill = 'gw-1'"),
+        [
+            (20_000, Fault::Crash { node }),
+            (23_000, Fault::Restart { node })
+        ]
+    );
+    assert_eq!(
+        of("pause = 'gw-1'"),
+        [(
+            20_000,
+            Fault::Pause {
+                node,
+                for_ms: 3_000
+            }
+        )]
+    );
+    let step = |ms| Fault::Step { node, ms };
+    assert_eq!(
+        of("clock = 'gw-1'\nby = '-2m'"),
+        [(20_000, step(-120_000)), (23_000, step(120_000))]
+    );
+}
+
+#[test]
+fn a_quick_run_keeps_the_load_of_each_worker_and_the_share_that_fails() {
+    let scenario = Scenario::parse(FLEET, Path::new(""), QUICK).unwrap();
+    assert_eq!((scenario.plan.nodes, scenario.plan.workers), (8, 24));
+    assert_eq!(windows(&scenario)[2], ("kill w4..7", 110, 125));
+    let workload = scenario.plan.serving.unwrap().workload;
+    assert!(matches!(workload, Source::Sessions { per_s: 60.0, .. }));
+    let rate = Scenario::parse(
+        "workers = 240\nexpect.goodput = '>= 500/s'",
+        Path::new(""),
+        QUICK,
+    );
+    let rate = &rate.unwrap().expectations[0];
+    assert!(rate.is_met_by(50.0) && !rate.is_met_by(49.0));
+}
+
+#[test]
+fn a_trace_is_found_next_to_its_scenario_and_runs_to_its_end() {
+    let folder = tempfile::tempdir().unwrap();
+    let line = |ms| format!("{{\"timestamp\":{ms},\"input_length\":600,\"hash_ids\":[1,2]}}\n");
+    let trace = folder.path().join("t.jsonl");
+    std::fs::write(&trace, line(0) + &line(7_999)).unwrap();
+    let text = "workload = { trace = 't.jsonl', speed = 2 }\nengine.host_tokens = 5120";
+    let scenario =
+        Scenario::parse(text, &folder.path().join("f.toml"), Overrides::default()).unwrap();
+    assert_eq!(scenario.measured_ms, START_MS..START_MS + 4_000);
+    assert_eq!(scenario.plan.serving.unwrap().engine.cache.host_blocks, 10);
+    let overrides = Overrides {
+        trace: Some(&trace),
+        is_quick: false,
+    };
+    let replaced =
+        Scenario::parse("workload.kind = 'chat'", Path::new("f.toml"), overrides).unwrap();
+    assert!(matches!(
+        replaced.plan.serving.unwrap().workload,
+        Source::Trace { .. }
+    ));
+}
+
+/// Each case is a file, `=>`, and the start of its error after the name of the file.
+const ERRORS: &str = r#"
+seed = 1 ; gatways = 8 => line 2: gatways: unknown key; did you mean `gateways`?
+gateways = 65 => line 1: gateways: 65 is out of range; write 1 to 64
+workers = "8" => line 1: workers: invalid type: string "8", expected a whole number
+compare = [ ; "mesh", ; "nomesh"] => line 3: compare[1]: unknown value `nomesh`; did you mean `no-mesh`?
+compare = ["mesh", "mesh"] => line 1: compare: `mesh` is in the list twice
+workload.kind = "agent" => line 1: workload.kind: unknown value `agent`; did you mean `agents`?
+workload = { sessions = 600 } => line 1: workload.sessions: 600 needs a unit: write for example "600/s"
+workload = { trace = "absent.jsonl" } => line 1: workload.trace:
+workload = { copies = 2 } => line 1: workload: `copies` and `speed` need a `trace`
+duration = 60s => line 1: `duration = 60s` is not valid TOML
+duration = "10s" => line 1: duration: 10 s leave no time after the warm-up of 15 s
+[engine] ; cache = 5 => line 2: engine.cache: unknown key; did you mean `cache_tokens`?
+[engine] ; seeds = 5 => line 2: engine.seeds: unknown key in this table
+[engine] ; groups = ["recurrent"] => line 2: engine.groups: write at most
+[fault] ; kill = "w1" => line 1: fault: expected a list
+[[fault]] ; kill = "w1" ; [[fault]] ; kill = "w2" ; for = 60 => line 5: fault[1].for: 60 needs a unit
+[[fault]] ; kil = "w1" => line 2: fault[0].kil: unknown key; did you mean `kill`?
+[[fault]] ; kill = "w8..12" => line 2: fault[0].kill: `w8..12` is not a range within the workers w0 to w11; did you mean `w8..11`?
+[[fault]] ; pause = "gw2" => line 2: fault[0].pause: unknown name `gw2`; did you mean `gw-2`?
+[[fault]] ; pause = "w2" => line 2: fault[0].pause: this fault is for gateways
+[[fault]] ; partition = "gw-*" => line 2: fault[0].partition: a partition separates
+[[fault]] ; kill = "w1" ; pause = "gw-1" => line 3: fault[0].pause: this fault already has `kill`
+[[fault]] ; kill = "w1" ; at = "5s" => line 3: fault[0].at: 5 s is within the warm-up
+duration = "30s" ; [[fault]] ; kill = "w1" => line 2: fault[0]: it lasts from 25 s to 40 s
+[expect] ; cached = ">= 0.75" => line 2: expect.cached: ">= 0.75" needs a number with its unit
+[expect] ; ttft = "2s" => line 2: expect.ttft: "2s" needs one of >=
+compare = ["sticky"] ; expect.converge = "< 1s" => line 2: expect.converge: expectations apply to the first method
+[advanced] ; network.jiter_ms = 1 => line 2: advanced.network.jiter_ms: unknown key; did you mean `jitter_ms`?
+[advanced] ; events = [ ; { at_ms = 5, fault.crash.node = 9 }] => line 3: advanced.events[0].fault.crash.node: it is 9
+"#;
+
+#[test]
+fn an_error_names_the_line_the_key_and_the_nearest_match() {
+    for case in ERRORS.trim().lines() {
+        let (text, expected) = case.split_once(" => ").unwrap();
+        let error = parse(&text.replace(" ; ", "\n")).unwrap_err().to_string();
+        assert!(
+            error.starts_with(&format!("f.toml, {expected}")),
+            "{case}\n{error}"
+        );
+    }
+}
+
+#[test]
+fn each_plan_is_the_same_after_it_was_written_and_read() {
+    let presets = presets::SCENARIOS.iter().chain(presets::SMALL);
+    let plans = (0..200).chain([u64::MAX]).map(Plan::from_seed);
+    for plan in plans.chain(presets.map(|preset| (preset.plan)())) {
+        let text = to_toml(&plan, "two\nlines");
+        let scenario = parse(&text).unwrap_or_else(|error| panic!("{error}\n{text}"));
+        assert!(scenario.is_checked);
+        assert_eq!(scenario.plan, plan, "{text}");
+    }
+}
+
+#[test]
+fn the_documentation_has_each_key_with_its_default() {
+    let section = PAGE
+        .split("\n## ")
+        .find(|it| it.starts_with("Keys"))
+        .unwrap();
+    let rows = section
+        .lines()
+        .filter_map(|row| row.strip_prefix("| `")?.split_once("` | "));
+    let mut documented = BTreeSet::new();
+    for (key, rest) in rows {
+        documented.insert(key.to_owned());
+        if let Some((default, _)) = rest.strip_prefix('`').and_then(|it| it.split_once('`')) {
+            assert_eq!(parse(&format!("{key} = {default}")), parse(""), "{key}");
+        }
+    }
+    let tables = [
+        ("workload", keys_of::<WorkloadKeys>()),
+        ("engine", keys_of::<EngineKeys>()),
+        ("network", keys_of::<NetworkKeys>()),
+        ("goodput", keys_of::<GoodputLimits>()),
+        ("fault", keys_of::<FaultKeys>()),
+        ("expect", keys_of::<ExpectKeys>()),
+    ];
+    let mut known: BTreeSet<String> = keys_of::<Keys>().into_iter().collect();
+    for (table, keys) in tables {
+        assert!(known.remove(table));
+        known.extend(keys.iter().map(|key| format!("{table}.{key}")));
+    }
+    assert_eq!(documented, known);
+    for method in <Method as clap::ValueEnum>::value_variants() {
+        let names = [format!(" {method} "), format!(" {method},")];
+        assert!(names.iter().any(|name| section.contains(name)), "{method}");
+    }
+}
+#[test]
+fn tmp_convert() {
+    for e in std::fs::read_dir("/tmp/w/cli-reg").unwrap() {
+        let p = e.unwrap().path();
+        let v: Value = serde_json::from_str(&std::fs::read_to_string(&p).unwrap()).unwrap();
+        let plan: Plan = serde_json::from_value(v["plan"].clone()).unwrap();
+        let t = Path::new("regressions").join(p.with_extension("toml").file_name().unwrap());
+        std::fs::write(&t, to_toml(&plan, v["why"].as_str().unwrap())).unwrap();
+        assert_eq!(Scenario::read(&t, Overrides::default()).unwrap().plan, plan);
+    }
+}
