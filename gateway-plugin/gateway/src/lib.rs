@@ -5,8 +5,9 @@
 //! - `proxy`, [`picker`] and [`indexer`]: three front ends of the router in the library [`covey`].
 //! - [`admin`] and [`cli`]: the admin server; the command line and the clients of that server.
 //! - [`status`], [`dashboard`] and [`telemetry`]: snapshots of the mesh; their pages; metrics, traces and logs.
+//! - [`traffic`]: recordings of requests for the simulator.
 //!
-//! The simulator uses the dashboard alone (feature `dashboard`).
+//! The simulator uses only the dashboard (feature `dashboard`) and the format of recordings.
 
 #[cfg(feature = "server")]
 pub mod admin;
@@ -33,3 +34,4 @@ mod proxy;
 pub mod status;
 #[cfg(feature = "server")]
 pub mod telemetry;
+pub mod traffic;

@@ -1,5 +1,5 @@
-//! The `covey` binary: `covey gateway`, `covey picker`, `covey indexer`, and the commands for operators: `status`, `diff`, `doctor`, `explain` and
-//! `workers`.
+//! The `covey` binary: `covey gateway`, `covey picker`, `covey indexer`, and the commands for operators: `status`, `diff`, `doctor`, `explain`,
+//! `trace` and `workers`.
 //!
 //! Exit codes of the gateway: 0 if it was stopped by a signal, 1 if it cannot run (for example, because a port is in use), 2 if its
 //! configuration is invalid. The help describes the exit codes of the other commands.
@@ -44,13 +44,6 @@ fn main() -> ExitCode {
     let cli = match Cli::try_parse() {
         Ok(cli) => cli,
         Err(error) => return print_usage(&error),
-    };
-    let json_error = |is_json: bool, error: &str| {
-        if is_json {
-            format!("{}\n", json!({"error": error}))
-        } else {
-            String::new()
-        }
     };
     match cli.command {
         Command::Gateway(args) => {
@@ -99,10 +92,26 @@ fn main() -> ExitCode {
             let explain = async { cli::explain::explain(&args).await.map(|text| (0, text)) };
             query("explain", explain, |error| json_error(args.json, error))
         }
+        Command::Trace(args) => {
+            let trace = async {
+                let (is_complete, text) = cli::trace::trace(&args).await?;
+                Ok::<_, cli::ToolError>((u8::from(!is_complete), text))
+            };
+            query("trace", trace, |_| String::new())
+        }
         Command::Workers(args) => {
             let workers = async { cli::workers::workers(&args).await.map(|text| (0, text)) };
             query("workers", workers, |_| String::new())
         }
+    }
+}
+
+/// Returns the output of a command that has failed.
+fn json_error(is_json: bool, error: &str) -> String {
+    if is_json {
+        format!("{}\n", json!({"error": error}))
+    } else {
+        String::new()
     }
 }
 

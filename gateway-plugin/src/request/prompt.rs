@@ -235,6 +235,12 @@ impl Prompt {
         self.key.prompt_tokens()
     }
 
+    /// Returns the hashes of its own content.
+    #[must_use]
+    pub const fn key(&self) -> &RequestKey {
+        &self.key
+    }
+
     /// Returns whether the client has sent text. Token IDs can be hashed as bytes, too.
     pub(crate) const fn is_text(&self) -> bool {
         matches!(self.form, Form::Text(_))
@@ -277,6 +283,15 @@ impl Prompt {
             Form::Ids(_) => self.key.extended_by(output.computed_ids()),
             Form::InexactIds => Arc::clone(self.key.chain()),
         }
+    }
+
+    /// Returns the blocks of the prompt and its output, or of the prompt alone if the output takes long to hash.
+    #[must_use]
+    pub fn blocks_with(&self, output: &Answer) -> Arc<[BlockHash]> {
+        if self.is_slow_to_extend(output) {
+            return Arc::clone(self.key.chain());
+        }
+        self.extended(output)
     }
 
     /// Returns whether extending the prompt would delay other requests.

@@ -278,6 +278,12 @@ impl Output {
         self.output_events
     }
 
+    /// Returns the text that was read, without the part of a native stream that can still change.
+    #[must_use]
+    pub const fn answer(&self) -> &Answer {
+        &self.answer
+    }
+
     /// Returns the text that was read.
     #[must_use]
     pub fn into_answer(mut self) -> Answer {

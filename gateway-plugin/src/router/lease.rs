@@ -141,6 +141,12 @@ impl Lease {
         &self.worker
     }
 
+    /// Returns the request.
+    #[must_use]
+    pub fn request(&self) -> &Request {
+        &self.request
+    }
+
     /// Returns why this worker was selected.
     #[must_use]
     pub const fn decision(&self) -> &Arc<Decision> {

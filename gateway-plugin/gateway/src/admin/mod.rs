@@ -1,6 +1,6 @@
 //! The admin port (`/metrics`, `/mesh`, `/doctor`, `/decisions`, `/healthz`, `/readyz`, the dashboard). Its clients are in [`crate::cli`].
 //!
-//! Only `/reload`, `/workers/…` and `/test/…` change the gateway. The last one exists only with the flag `--test-hooks`.
+//! Only `/reload`, `/trace`, `/workers/…` and `/test/…` change the gateway. The last one exists only with the flag `--test-hooks`.
 
 pub(crate) mod decisions;
 pub(crate) mod doctor;
@@ -10,6 +10,7 @@ pub(crate) mod printable;
 pub(crate) mod report;
 pub(crate) mod server;
 mod state;
+mod traffic;
 mod workers;
 
 use std::sync::Arc;
@@ -64,6 +65,8 @@ pub(crate) fn router(
         .route("/workers/drain", post(workers::serve_drain))
         .route("/workers/remove", post(workers::serve_remove))
         .route("/workers/forget", post(workers::serve_forget))
+        .route("/trace", post(traffic::serve_start))
+        .route("/trace/stop", post(traffic::serve_stop))
         .route("/reload", post(reload))
         .route("/mesh/state", get(state::serve_state))
         .route("/mesh/state/stored", get(state::serve_stored))

@@ -29,6 +29,7 @@ use crate::status::warnings;
 use crate::telemetry::counters::Counters;
 use crate::telemetry::decisions::Decisions;
 use crate::telemetry::record::Record;
+use crate::traffic::recorders::Recorders;
 
 /// Time limit for requesting the current status from the mesh thread.
 const STATUS_TIMEOUT: Duration = Duration::from_millis(100);
@@ -87,6 +88,7 @@ pub struct Gateway {
     pub(crate) found_changed: Notify,
     pub(crate) keys: ArcSwap<Keys>,
     pub(crate) budgets: Budgets,
+    pub(crate) recorders: Arc<Recorders>,
     covey: Arc<Covey>,
     counters: Arc<Counters>,
     upstream: Upstream,
@@ -114,6 +116,7 @@ impl Gateway {
             covey,
             keys: ArcSwap::from_pointee(Keys::new(&config.keys, &Keys::default())),
             budgets: Budgets::new(&config),
+            recorders: Arc::default(),
             readers: Readers::default(),
             decisions: Decisions::new(config.decisions),
             request_ids: RequestIds::new(seed),

@@ -257,6 +257,7 @@ impl Running {
             self.clients.abort();
             let _ = (&mut self.clients).await;
         }
+        self.gateway.recorders.stop_all();
         self.watchers.shutdown().await;
         let covey = Arc::clone(self.gateway.covey());
         if !spawn_blocking(move || covey.leave()).await.unwrap_or(false) {

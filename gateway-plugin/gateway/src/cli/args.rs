@@ -5,7 +5,8 @@ mod tools;
 use clap::{Parser, Subcommand};
 
 pub use self::tools::{
-    DiffArgs, DoctorArgs, ExplainArgs, RecordArgs, StatusArgs, WorkersArgs, WorkersCommand,
+    DiffArgs, DoctorArgs, ExplainArgs, RecordArgs, StatusArgs, TraceArgs, WorkersArgs,
+    WorkersCommand,
 };
 use super::gateway::GatewayArgs;
 use super::indexer::IndexerArgs;
@@ -41,6 +42,9 @@ pub enum Command {
     Doctor(DoctorArgs),
     /// Show why a request was sent to its worker. Exit code 0: shown, 3: no gateway has the request.
     Explain(ExplainArgs),
+    /// Record the requests of gateways for the simulator: times, lengths and keyed hashes, and no text. Exit code 0: recorded, 1:
+    /// requests were dropped or a gateway was lost, 3: a gateway or the file cannot be used.
+    Trace(TraceArgs),
     /// List the workers, or add, drain and remove one on all gateways while they run. Exit code 0: done, 3: nothing has changed.
     Workers(WorkersArgs),
 }

@@ -2,10 +2,11 @@
 //!
 //! Any process may listen at an address, so responses are bounded in size and time, and texts in errors are printable.
 
+use std::path::Path;
 use std::time::Duration;
 
 use covey::runtime::{check_ca_bundle, http_client};
-use reqwest::StatusCode;
+use reqwest::{RequestBuilder, Response, StatusCode};
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 
@@ -16,6 +17,8 @@ use crate::admin::printable::printable;
 const JSON_BYTES_MAX: usize = 64 << 20;
 /// Largest part in bytes that is read of a response without success.
 const REASON_BYTES_MAX: usize = 64 << 10;
+/// Time limit of a stream. A request can only replace the limit of its client, and not remove it.
+const STREAM_TIMEOUT: Duration = Duration::from_secs(365 * 24 * 3_600);
 
 /// Reason why a command for operators has no result. The text contains the address and the action for the operator.
 #[derive(Debug, thiserror::Error)]
@@ -29,6 +32,7 @@ pub(crate) struct AdminClient {
     pub(crate) admin: String,
     base: String,
     http: reqwest::Client,
+    timeout: Duration,
 }
 
 impl AdminClient {
@@ -48,6 +52,7 @@ impl AdminClient {
             admin: admin.to_owned(),
             base,
             http,
+            timeout,
         })
     }
 
@@ -58,27 +63,53 @@ impl AdminClient {
         token: Option<&str>,
         body: &Value,
     ) -> Result<String, ToolError> {
-        let failed = |error: reqwest::Error| no_response(&self.admin, &error);
-        let mut request = self.http.post(format!("{}{path}", self.base)).json(body);
-        if let Some(token) = token {
-            request = request.bearer_auth(token);
+        let response = self.send(self.posting(path, token, body)).await?;
+        self.text(response).await
+    }
+
+    /// Does the same for a response without an end. Only its head has a time limit.
+    pub(crate) async fn stream(
+        &self,
+        path: &str,
+        token: Option<&str>,
+        body: &Value,
+    ) -> Result<Response, ToolError> {
+        let request = self.posting(path, token, body).timeout(STREAM_TIMEOUT);
+        let response = tokio::time::timeout(self.timeout, self.send(request)).await;
+        response.map_err(|error| no_response(&self.admin, &error))?
+    }
+
+    fn posting(&self, path: &str, token: Option<&str>, body: &Value) -> RequestBuilder {
+        let request = self.http.post(format!("{}{path}", self.base)).json(body);
+        match token {
+            Some(token) => request.bearer_auth(token),
+            None => request,
         }
-        let mut response = request.send().await.map_err(failed)?;
+    }
+
+    /// Returns a successful response.
+    async fn send(&self, request: RequestBuilder) -> Result<Response, ToolError> {
+        let response = request.send().await;
+        let response = response.map_err(|error| no_response(&self.admin, &error))?;
+        if response.status().is_success() {
+            return Ok(response);
+        }
+        let (admin, status) = (&self.admin, response.status().as_u16());
+        let text = self.text(response).await?;
+        Err(ToolError(format!(
+            "the gateway at {admin} replied with {status}: {text}"
+        )))
+    }
+
+    async fn text(&self, mut response: Response) -> Result<String, ToolError> {
+        let failed = |error: reqwest::Error| no_response(&self.admin, &error);
         let mut text = Vec::new();
         while text.len() <= REASON_BYTES_MAX
             && let Some(chunk) = response.chunk().await.map_err(failed)?
         {
             text.extend_from_slice(&chunk);
         }
-        let text = printable(&String::from_utf8_lossy(&text));
-        if response.status().is_success() {
-            return Ok(text);
-        }
-        Err(ToolError(format!(
-            "the gateway at {} replied with {}: {text}",
-            self.admin,
-            response.status().as_u16()
-        )))
+        Ok(printable(&String::from_utf8_lossy(&text)))
     }
 
     /// Returns the JSON response to a GET of `path`.
@@ -134,9 +165,21 @@ impl AdminClient {
     }
 }
 
+/// Returns the admin token in the file of `--token-file`.
+pub(crate) fn read_token(path: Option<&Path>) -> Result<Option<String>, ToolError> {
+    let read = |path: &Path| match std::fs::read_to_string(path) {
+        Ok(text) => Ok(text.trim().to_owned()),
+        Err(error) => Err(ToolError(format!(
+            "--token-file: {} cannot be read: {error}",
+            path.display()
+        ))),
+    };
+    path.map(read).transpose()
+}
+
 /// The innermost cause is the most specific one.
-fn no_response(admin: &str, error: &reqwest::Error) -> ToolError {
-    let mut cause: &dyn std::error::Error = error;
+fn no_response(admin: &str, error: &dyn std::error::Error) -> ToolError {
+    let mut cause = error;
     while let Some(source) = cause.source() {
         cause = source;
     }

@@ -10,6 +10,7 @@ pub mod gateway;
 pub mod indexer;
 pub mod picker;
 pub mod status;
+pub mod trace;
 pub mod workers;
 
 pub use client::ToolError;

@@ -3,7 +3,7 @@
 use serde_json::json;
 
 use super::args::{WorkersArgs, WorkersCommand};
-use super::client::{AdminClient, ToolError};
+use super::client::{AdminClient, ToolError, read_token};
 use super::fleet::worker_table;
 use crate::admin::MeshReport;
 use crate::admin::printable::{json_line, printable_report};
@@ -27,19 +27,7 @@ pub async fn workers(args: &WorkersArgs) -> Result<String, ToolError> {
         WorkersCommand::Drain { worker } => ("drain", worker),
         WorkersCommand::Remove { worker } => ("remove", worker),
     };
-    let read = |path: &std::path::PathBuf| {
-        let text = std::fs::read_to_string(path);
-        text.map_err(|error| {
-            ToolError(format!(
-                "--token-file: {} cannot be read: {error}",
-                path.display()
-            ))
-        })
-    };
-    let token = args.token_file.as_ref().map(read).transpose()?;
+    let token = read_token(args.token_file.as_deref())?;
     let (path, body) = (format!("/workers/{action}"), json!({"worker": worker}));
-    Ok(client
-        .post(&path, token.as_deref().map(str::trim), &body)
-        .await?
-        + "\n")
+    Ok(client.post(&path, token.as_deref(), &body).await? + "\n")
 }

@@ -201,7 +201,7 @@ async fn answer(
     };
     context
         .request_record
-        .requested(router.roster().models(), &request);
+        .requested(router.roster().models(), &gateway.recorders, &request);
     if matches!(outgoing.body, Upload::Streamed(_)) && !is_routable_unread(&request, config, router)
     {
         return context.refuse(Fault::Overloaded);

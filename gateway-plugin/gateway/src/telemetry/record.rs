@@ -1,7 +1,7 @@
 //! [`Record`]: what operators count about one request, over all its attempts.
 //!
 //! When its last clone is dropped, it becomes one line of the access log and is added to the metrics
-//! by model and by API key. So each request counts exactly once, however it ends. The record never
+//! by model and by API key, and to running traces. So each request counts exactly once, however it ends. The record never
 //! contains a prompt, a response, or a name of a model that only the client has used.
 
 use std::sync::Arc;
@@ -20,12 +20,12 @@ use super::tokens::Tokens;
 use crate::http::fault::Fault;
 use crate::http::keys::KeyUsage;
 use crate::http::request_id::RequestId;
+use crate::traffic::CLIENT_CLOSED;
+use crate::traffic::recorders::Recorders;
+use crate::traffic::sample::Sample;
 
 /// Target of the lines of the access log.
 pub const ACCESS_TARGET: &str = "covey::access";
-
-/// Status of a request whose client has disconnected, as in nginx.
-const CLIENT_CLOSED: u16 = 499;
 
 /// The record of one request. Clones share it.
 #[derive(Clone)]
@@ -54,6 +54,7 @@ impl Record {
             fault: None,
             attempt: None,
             prefill: None,
+            sample: None,
         })))
     }
 
@@ -63,11 +64,11 @@ impl Record {
     }
 
     /// Records the model that the request names, if it exists, and whether it asks for a stream.
-    pub(crate) fn requested(&self, models: &Models, request: &Request) {
+    pub(crate) fn requested(&self, models: &Models, recorders: &Recorders, request: &Request) {
         let mut facts = self.0.lock();
-        facts.model = models
-            .find(request.model.as_deref())
-            .map(|model| model.card().id());
+        let card = (models.find(request.model.as_deref())).map(|model| model.card());
+        facts.model = card.map(ModelCard::id);
+        facts.sample = Sample::start(recorders, card, request);
         facts.is_stream = request.is_stream;
     }
 
@@ -97,6 +98,9 @@ impl Record {
         let mut facts = self.0.lock();
         if lease.decision().role.generates() {
             facts.finished = Some(Instant::now());
+            if let Some(sample) = &mut facts.sample {
+                sample.ended(lease);
+            }
         }
         if let Some(attempt) = facts.attempt_of(lease) {
             attempt.read(lease, b"");
@@ -138,6 +142,8 @@ struct Facts {
     /// The last attempt at a worker that generates responses.
     attempt: Option<Attempt>,
     prefill: Option<Attempt>,
+    /// `None` unless a trace records the request.
+    sample: Option<Box<Sample>>,
 }
 
 impl Facts {
@@ -198,6 +204,9 @@ impl Drop for Facts {
                     .into_iter()
                     .for_each(|time| counts.per_output_token.record(time));
             });
+        if let Some(sample) = self.sample.take() {
+            sample.send(self.arrived, status, tokens, first_token);
+        }
         if let Some(key) = &self.key {
             key.tokens.lock().add(tokens);
         }

@@ -131,6 +131,7 @@ async fn start_with(Arguments { dir, flags }: Arguments) -> TestGateway {
         | Command::Diff(_)
         | Command::Doctor(_)
         | Command::Explain(_)
+        | Command::Trace(_)
         | Command::Workers(_) => {
             panic!("not a gateway")
         }

@@ -49,5 +49,6 @@ mod settings;
 mod sources;
 mod streaming;
 mod tokens;
+mod trace;
 mod websocket;
 mod workers;

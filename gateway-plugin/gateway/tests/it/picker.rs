@@ -13,6 +13,7 @@ use crate::client::chat;
 use crate::engine::{FakeEngine, urls};
 use crate::fake::{FakeWorker, chat_json};
 use crate::gateway::{NO_MODELS, TestGateway, chat_body, picker_at};
+use crate::trace::Recording;
 
 async fn workers(count: usize) -> Vec<FakeWorker> {
     let mut workers = Vec::new();
@@ -125,6 +126,22 @@ async fn follow_ups_go_to_the_endpoint_that_served_the_conversation() {
         );
         envoy.respond("200", None).await;
     }
+}
+
+#[tokio::test]
+async fn a_trace_has_the_requests_of_a_picker() {
+    let workers = workers(1).await;
+    let picker = picker(&workers, &[]).await;
+    let recording = Recording::start(&[&picker.running.admin_listen().to_string()], &[]).await;
+    let mut envoy = Envoy::new(&picker).await;
+    let body = long_chat("traced");
+    envoy.request(&body, None).await.expect("workers");
+    envoy.respond("200", None).await;
+    drop(envoy);
+    recording.interrupt();
+    let requests = recording.finish().await.requests;
+    assert_eq!((requests.len(), requests[0].status), (1, 200));
+    assert!(requests[0].blocks.len() > 20 && requests[0].ttft_us.is_some());
 }
 
 #[tokio::test]

@@ -140,6 +140,35 @@ pub struct ExplainArgs {
     pub timeout: Duration,
 }
 
+/// Flags of `covey trace`.
+#[derive(Debug, Args)]
+pub struct TraceArgs {
+    /// The file to create. It gets one JSON line for each request.
+    #[arg(default_value = "trace.jsonl", value_name = "FILE")]
+    pub file: PathBuf,
+    /// Admin addresses of all gateways (repeatable or comma-separated). A host name stands for all its addresses.
+    #[arg(
+        long,
+        env = "COVEY_ADMIN",
+        value_delimiter = ',',
+        default_value = "127.0.0.1:9080",
+        value_name = "ADDR:PORT"
+    )]
+    pub admin: Vec<String>,
+    /// Length of the recording (seconds, or with a unit: ms, s, m, h). Default: until Ctrl-C.
+    #[arg(long = "for", value_parser = parse_duration, value_name = "TIME")]
+    pub duration: Option<Duration>,
+    /// Record only this base model, with its adapters. Default: all models.
+    #[arg(long, value_name = "NAME")]
+    pub model: Option<String>,
+    /// File with the gateways' admin token (setting `admin.token_file`). Default: none, which is enough at a loopback address.
+    #[arg(long, env = "COVEY_ADMIN_TOKEN_FILE", value_name = "FILE")]
+    pub token_file: Option<PathBuf>,
+    /// Time limit for the first response of each gateway (seconds, or with a unit: ms, s, m, h).
+    #[arg(long, default_value = "3s", value_parser = parse_duration, value_name = "TIME")]
+    pub timeout: Duration,
+}
+
 /// Flags of `covey workers`.
 #[derive(Debug, Args)]
 pub struct WorkersArgs {

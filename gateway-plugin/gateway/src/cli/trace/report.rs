@@ -1,0 +1,94 @@
+//! The text that `covey trace` prints at its end: what the file has, what it lacks, and the next command.
+
+use std::fmt::Write as _;
+use std::path::Path;
+use std::time::Duration;
+
+use bytesize::ByteSize;
+
+use super::file::Totals;
+use super::stream::Stream;
+use crate::admin::printable::printable;
+use crate::traffic::Summary;
+
+/// Returns the requests that the file lacks.
+pub(super) fn summary(streams: &[Stream]) -> Summary {
+    let sum = |count: fn(&Stream) -> u64| streams.iter().map(count).fold(0, u64::saturating_add);
+    let lost = streams.iter().filter(|stream| stream.lost.is_some());
+    Summary {
+        dropped: sum(|stream| stream.progress.dropped),
+        unfinished: sum(|stream| stream.progress.in_flight),
+        lost: lost.map(|stream| stream.name.clone()).collect(),
+    }
+}
+
+pub(super) fn text(path: &Path, duration: Duration, totals: &Totals, streams: &[Stream]) -> String {
+    let (name, summary) = (path.display(), summary(streams));
+    let mut text = format!(
+        "recorded {} of {} in {:.0} s; {} dropped\n{name} has {}: times, lengths and keyed hashes, and no text\n",
+        counted(totals.requests, "request"),
+        counted(streams.len() as u64, "gateway"),
+        duration.as_secs_f64(),
+        summary.dropped,
+        ByteSize(totals.bytes).display().si(),
+    );
+    if totals.measured_tokens > 0.0 {
+        let percent = 100.0 * totals.cached_tokens / totals.measured_tokens;
+        let _ = writeln!(
+            text,
+            "workers reported {percent:.1}% of the prompt tokens as cached"
+        );
+    }
+    for warning in warnings(totals, &summary, streams) {
+        let _ = writeln!(text, "warning: {warning}");
+    }
+    let _ = match totals.requests {
+        0 => writeln!(
+            text,
+            "warning: no request for generated text arrived; check --admin and --model"
+        ),
+        _ => writeln!(text, "next: covey-sim run --trace {name}"),
+    };
+    text
+}
+
+fn warnings(totals: &Totals, summary: &Summary, streams: &[Stream]) -> Vec<String> {
+    let counts = [
+        (
+            summary.dropped,
+            "dropped, because the network or the disk was too slow",
+        ),
+        (summary.unfinished, "still in flight, and not in the file"),
+        (totals.failed, "failed; the simulator skips these"),
+        (
+            totals.estimated,
+            "with estimated lengths, because workers reported no usage (stream_options.include_usage)",
+        ),
+    ];
+    let mut warnings: Vec<_> = (counts.iter().filter(|(count, _)| *count > 0))
+        .map(|(count, what)| format!("{} {what}", counted(*count, "request")))
+        .collect();
+    warnings.extend(streams.iter().filter_map(|stream| {
+        let (after, reason) = stream.lost.as_ref()?;
+        let (name, seconds) = (&stream.name, after.as_secs_f64());
+        Some(format!(
+            "the requests of {name} end after {seconds:.0} s: {reason}"
+        ))
+    }));
+    let models = &totals.requests_by_model;
+    if let Some((model, _)) = models.iter().max_by_key(|(_, requests)| **requests)
+        && models.len() > 1
+    {
+        warnings.push(format!(
+            "the file has {} models, and the simulator replays the busiest one, {}; --model records another one",
+            models.len(),
+            printable(model)
+        ));
+    }
+    warnings
+}
+
+/// Returns a number with its noun.
+pub(super) fn counted(count: u64, noun: &str) -> String {
+    format!("{count} {noun}{}", if count == 1 { "" } else { "s" })
+}
