@@ -24,17 +24,14 @@ use super::report::{Run, finish, table};
 use super::setup::Setup;
 use super::{MODEL, Options, interruptible, up_to};
 use crate::engine::http::fixed;
-use crate::workload::{AgentRequests, Shape, Workload, WorkloadConfig};
+use crate::workload::{AgentRequests, Shape, Workload};
 
 /// Requests of 5 kB, half of which all have in common.
 const SHAPE: Shape = Shape {
-    systems: Some((1, 600)),
-    turns_min: 1,
-    turns_max: 1,
-    turns_more_tenths: 1,
-    first: (600, 600),
-    quoted: (1, 1),
-    answer: (20, 20),
+    shared: 498,
+    first: (643, 643),
+    output: (20, 20),
+    ..Shape::SINGLE
 };
 
 /// Sizes of conversations in kB, each with the divisor of its number of requests.
@@ -107,18 +104,12 @@ pub async fn run(args: &CpuArgs) -> Result<ExitCode, String> {
 /// Returns the title and the runs of each table.
 async fn measure_all(args: &CpuArgs) -> Result<Vec<(String, Vec<Run>)>, String> {
     let seed = args.options.seed;
-    let config = WorkloadConfig {
-        seed,
-        sessions: args.requests,
-        think_mean: Duration::ZERO,
-        shape: SHAPE,
-    };
     let pace = Pace::Closed {
         live: args.clients,
         ramp: Duration::ZERO,
     };
     let mut load = Load {
-        workload: Workload::new(&config),
+        workload: Workload::new(&SHAPE, args.requests, seed),
         pace,
         form: Form::Whole,
         seed,

@@ -2,7 +2,6 @@
 //!
 //! Not here: measuring (`run`).
 
-use std::cmp::Reverse;
 use std::io::{IsTerminal as _, stdout};
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
@@ -20,15 +19,14 @@ use super::progress::Progress;
 use super::report::{Run, finish, percent, print, table};
 use super::setup::Setup;
 use super::{Options, interruptible, optimum, up_to};
-use crate::workload::{Recording, RecordingConfig, Shape, Workload, WorkloadConfig};
+use crate::workload::generate::RAMP;
+use crate::workload::{Kind, Recording, RecordingConfig, Workload};
 
 /// How recorded conversations are played: longer pauses and responses are shortened.
 const RECORDING: RecordingConfig = RecordingConfig {
     gap_max: Duration::from_millis(500),
     answer_tokens_max: 512,
 };
-/// Time between the starts of the first conversations.
-const RAMP: Duration = Duration::from_millis(100);
 /// Conversations at the same time while the dashboard stays open.
 const STAY_LIVE: usize = 6;
 /// Time at which `make demo` was started, in seconds since 1970.
@@ -131,22 +129,9 @@ async fn measure(args: &DemoArgs, load: &Load) -> Result<Vec<Run>, String> {
 }
 
 fn generated(args: &DemoArgs) -> Workload {
-    let mut workload = Workload::new(&WorkloadConfig {
-        seed: args.options.seed,
-        sessions: args.sessions,
-        think_mean: Duration::from_millis(args.think_ms),
-        shape: Shape::AGENTIC,
-    });
-    // The longest conversations start first. Otherwise, the last one would run alone for a long time.
-    workload
-        .sessions
-        .sort_by_key(|session| Reverse(session.turns.len()));
-    workload
-        .sessions
-        .iter_mut()
-        .enumerate()
-        .for_each(|(index, session)| session.index = index);
-    workload
+    let think_s = args.think_ms as f64 / 1e3;
+    let shape = Kind::CodingAgents.shape().with_think_s(think_s);
+    Workload::longest_first(&shape, args.sessions, args.options.seed)
 }
 
 fn recorded(file: &Path) -> Result<Workload, String> {

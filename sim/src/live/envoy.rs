@@ -17,19 +17,17 @@ use super::load::{Load, Pace};
 use super::report::{finish, table};
 use super::setup::Setup;
 use super::{Options, interruptible, up_to};
-use crate::workload::{Shape, Workload, WorkloadConfig};
+use crate::workload::{Kind, Shape, Workload};
 
 /// Time between the starts of the first conversations.
 const RAMP: Duration = Duration::from_millis(100);
 /// Short requests.
 const SHORT: Shape = Shape {
-    systems: Some((8, 100)),
-    turns_min: 1,
-    turns_max: 1,
-    turns_more_tenths: 1,
-    first: (60, 200),
-    quoted: (1, 1),
-    answer: (5, 10),
+    prefixes: 8,
+    shared: 108,
+    first: (103, 243),
+    output: (5, 10),
+    ..Shape::SINGLE
 };
 /// Smallest share of the cached tokens of gateways that pickers must find.
 const SHARE_MIN: f64 = 0.98;
@@ -60,23 +58,17 @@ pub async fn run(args: &EnvoyArgs) -> Result<ExitCode, String> {
     if options.gateways < 2 {
         return Err("--gateways must be at least 2, because one is killed".to_owned());
     }
-    let load = |sessions, shape, think_mean, live| {
-        let config = WorkloadConfig {
-            seed: options.seed,
-            sessions,
-            think_mean,
-            shape,
-        };
+    let load = |sessions, shape, live| {
         let pace = Pace::Closed { live, ramp: RAMP };
         Load {
-            workload: Workload::new(&config),
+            workload: Workload::new(&shape, sessions, options.seed),
             pace,
             form: Form::Streamed,
             seed: options.seed,
         }
     };
-    let agents = load(32, Shape::AGENTIC, Duration::from_millis(300), 24);
-    let short = load(args.requests, SHORT, Duration::ZERO, 64);
+    let agents = load(32, Kind::CodingAgents.shape(), 24);
+    let short = load(args.requests, SHORT, 64);
     let envoys = Some(Envoys {
         program: &args.envoy,
         count: args.envoys,

@@ -18,7 +18,7 @@ pub use super::reader::Reader;
 use super::report::{finish, table};
 use super::setup::Setup;
 use super::{Options, interruptible, up_to};
-use crate::workload::{Shape, Workload, WorkloadConfig};
+use crate::workload::{Kind, Workload};
 
 /// Time between the starts of the first conversations.
 const RAMP: Duration = Duration::from_millis(50);
@@ -61,14 +61,9 @@ pub struct EventsArgs {
 /// If a process cannot start or the gateways do not recover from a fault.
 pub async fn run(args: &EventsArgs) -> Result<ExitCode, String> {
     let seed = args.options.seed;
-    let config = WorkloadConfig {
-        seed,
-        sessions: args.sessions,
-        think_mean: Duration::from_secs(1),
-        shape: Shape::CHAT,
-    };
+    let shape = Kind::ShortChat.shape().with_think_s(1.0);
     let (workload, pace) = (
-        Workload::new(&config),
+        Workload::new(&shape, args.sessions, seed),
         Pace::Closed {
             live: args.live,
             ramp: RAMP,

@@ -12,7 +12,8 @@ use tokio::time::{Instant, sleep_until};
 use super::MODEL;
 use super::client::{Chat, Client, Form, Reply};
 use super::progress::Progress;
-use crate::workload::{SeededRng, Session, Workload};
+use crate::kernel::Random;
+use crate::workload::{Session, Workload};
 
 /// How often a client repeats a request that a fault has broken.
 const RETRIES: usize = 5;
@@ -147,13 +148,9 @@ impl Player<'_> {
             messages: &messages,
             answer: &session.turns[turn].answer,
         };
-        let number = if self.is_sticky { 0 } else { turn as u64 };
-        let mut rng = SeededRng::new(
-            self.load.seed,
-            "gateway",
-            ((session.index as u64) << 16) | number,
-        );
-        let mut gateway = rng.below(self.targets.urls.len());
+        let number = if self.is_sticky { 0 } else { turn };
+        let concern = format!("gateway {} {number}", session.index);
+        let mut gateway = Random::new(self.load.seed, &concern).index(self.targets.urls.len());
         let mut retries = 0;
         loop {
             gateway = self.targets.running(gateway);
@@ -192,9 +189,9 @@ impl Player<'_> {
 
 /// Draws the starts of conversations from a Poisson process.
 pub(super) fn arrivals(seed: u64, per_s: f64, within: Duration) -> Vec<Duration> {
-    let (mut rng, mut at_s) = (SeededRng::new(seed, "arrivals", 0), 0.0);
+    let (mut random, mut at_s) = (Random::new(seed, "arrivals"), 0.0);
     let starts = std::iter::from_fn(|| {
-        at_s += rng.exponential(1.0 / per_s);
+        at_s += random.exponential(1.0 / per_s);
         (at_s < within.as_secs_f64()).then(|| Duration::from_secs_f64(at_s))
     });
     starts.collect()

@@ -88,16 +88,10 @@ mod tests {
 
     use super::super::load::Pace;
     use super::*;
-    use crate::workload::{Shape, Workload, WorkloadConfig};
+    use crate::workload::{Kind, Workload};
 
     fn followups(order: &[(usize, usize)], cache_tokens: u64) -> f64 {
-        let config = WorkloadConfig {
-            seed: 1,
-            sessions: 3,
-            think_mean: Duration::ZERO,
-            shape: Shape::AGENTIC,
-        };
-        let workload = Workload::new(&config);
+        let workload = Workload::new(&Kind::CodingAgents.shape(), 3, 1);
         let load = Load {
             workload,
             pace: Pace::Closed {

@@ -13,7 +13,7 @@ use super::load::{Load, Pace, arrivals};
 use super::report::{Run, finish, percent, table};
 use super::setup::Setup;
 use super::{Options, interruptible, optimum};
-use crate::workload::{Shape, Workload, WorkloadConfig};
+use crate::workload::{self, Workload};
 
 /// Kind of the conversations.
 #[derive(Clone, Copy, Debug, ValueEnum)]
@@ -65,22 +65,17 @@ pub async fn run(args: &RaceArgs) -> Result<ExitCode, String> {
     }
     let seed = args.options.seed;
     let starts = arrivals(seed, args.rate, Duration::from_secs(args.seconds));
-    let shape = match args.workload {
-        Kind::Agentic => Shape::AGENTIC,
-        Kind::Chat => Shape::CHAT,
+    let kind = match args.workload {
+        Kind::Agentic => workload::Kind::CodingAgents,
+        Kind::Chat => workload::Kind::ShortChat,
     };
-    let config = WorkloadConfig {
-        seed,
-        sessions: starts.len(),
-        think_mean: Duration::from_millis(1_500),
-        shape,
-    };
+    let workload = Workload::new(&kind.shape().with_think_s(1.5), starts.len(), seed);
     let pace = Pace::Open {
         starts,
         turn_min: Duration::from_millis(args.turn_ms),
     };
     let load = Load {
-        workload: Workload::new(&config),
+        workload,
         pace,
         form: Form::Streamed,
         seed,

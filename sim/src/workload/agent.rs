@@ -5,7 +5,8 @@
 use covey::Api;
 use serde_json::{Value, json};
 
-use super::{FILES, SYSTEM_PROMPT, SeededRng};
+use super::{FILES, SYSTEM_PROMPT};
+use crate::kernel::Random;
 
 /// Number of tools. Codex and Claude Code declare between 10 and 30.
 const TOOLS: usize = 12;
@@ -17,7 +18,7 @@ const QUESTION: &str = "@question@";
 pub struct AgentRequests {
     before: String,
     after: String,
-    rng: SeededRng,
+    random: Random,
     count: usize,
 }
 
@@ -28,14 +29,17 @@ impl AgentRequests {
     /// If `api` has no conversations.
     #[must_use]
     pub fn new(api: Api, model: &str, bytes: usize, (seed, index): (u64, u64)) -> Self {
-        let mut rng = SeededRng::new(seed, "tools", 0);
-        let tools: Value = (0..TOOLS).map(|nth| tool(api, nth, &mut rng)).collect();
-        let mut rng = SeededRng::new(seed, "agent", index);
-        let task = format!("Task {index}: explain this code.\n{}", quote(&mut rng, 500));
+        let mut random = Random::new(seed, "tools");
+        let tools: Value = (0..TOOLS).map(|nth| tool(api, nth, &mut random)).collect();
+        let mut random = Random::new(seed, &format!("agent {index}"));
+        let task = format!(
+            "Task {index}: explain this code.\n{}",
+            quote(&mut random, 500)
+        );
         let mut messages = vec![json!({"role": "user", "content": task})];
         let mut size = tools.to_string().len() + SYSTEM_PROMPT.len();
         while size < bytes {
-            let step = step(api, messages.len(), &mut rng);
+            let step = step(api, messages.len(), &mut random);
             size += step
                 .iter()
                 .map(|item| item.to_string().len())
@@ -59,7 +63,7 @@ impl AgentRequests {
         Self {
             before: before.to_owned(),
             after: after.to_owned(),
-            rng,
+            random,
             count: 0,
         }
     }
@@ -67,29 +71,33 @@ impl AgentRequests {
     /// Returns the body of the next request.
     pub fn next_body(&mut self) -> String {
         self.count += 1;
-        let question = format!("Question {}:\n{}", self.count, quote(&mut self.rng, 1_000));
+        let question = format!(
+            "Question {}:\n{}",
+            self.count,
+            quote(&mut self.random, 1_000)
+        );
         let quoted = Value::String(question).to_string();
         [&self.before, &quoted[1..quoted.len() - 1], &self.after].concat()
     }
 }
 
 /// Returns about `bytes` bytes of source code.
-fn quote(rng: &mut SeededRng, bytes: usize) -> &'static str {
-    let (_, text) = FILES[rng.below(FILES.len())];
-    let start = text.floor_char_boundary(rng.below(text.len().saturating_sub(bytes) + 1));
+fn quote(random: &mut Random, bytes: usize) -> &'static str {
+    let (_, text) = FILES[random.index(FILES.len())];
+    let start = text.floor_char_boundary(random.index(text.len().saturating_sub(bytes) + 1));
     &text[start..text.floor_char_boundary(start + bytes)]
 }
 
-fn tool(api: Api, nth: usize, rng: &mut SeededRng) -> Value {
+fn tool(api: Api, nth: usize, random: &mut Random) -> Value {
     let property = |nth| {
         (
             format!("argument_{nth}"),
-            json!({"type": "string", "description": quote(rng, 80)}),
+            json!({"type": "string", "description": quote(random, 80)}),
         )
     };
     let properties: Value = (0..4).map(property).collect();
     let schema = json!({"type": "object", "properties": properties, "required": ["argument_0"], "additionalProperties": false});
-    let (name, description) = (format!("tool_{nth}"), quote(rng, 600));
+    let (name, description) = (format!("tool_{nth}"), quote(random, 600));
     if api == Api::Messages {
         json!({"name": name, "description": description, "input_schema": schema})
     } else if api == Api::Responses {
@@ -100,11 +108,14 @@ fn tool(api: Api, nth: usize, rng: &mut SeededRng) -> Value {
 }
 
 /// Returns a response with a tool call, and the result of the tool.
-fn step(api: Api, nth: usize, rng: &mut SeededRng) -> Vec<Value> {
+fn step(api: Api, nth: usize, random: &mut Random) -> Vec<Value> {
     let (id, name) = (format!("call_{nth:024}"), "tool_1");
-    let (text, input) = (quote(rng, 150), json!({"argument_0": quote(rng, 100)}));
-    let result_bytes = rng.between(100, 6_000);
-    let result = quote(rng, result_bytes);
+    let (text, input) = (
+        quote(random, 150),
+        json!({"argument_0": quote(random, 100)}),
+    );
+    let result_bytes = random.between(100, 6_000) as usize;
+    let result = quote(random, result_bytes);
     if api == Api::Messages {
         let call = json!({"type": "tool_use", "id": id, "name": name, "input": input});
         vec![

@@ -1,10 +1,8 @@
-//! Reads JSON lines, plain or compressed with Zstandard.
-//!
-//! Not here: the meaning of the values (`eval`, `workload`).
+//! [`Lines`]: a file of JSON lines, plain or compressed with Zstandard.
 
 use std::fmt::Display;
 use std::fs::File;
-use std::io::{self, BufRead as _, BufReader, Read as _};
+use std::io::{self, BufRead, BufReader, Cursor, Read as _};
 use std::path::Path;
 
 use serde::de::DeserializeOwned;
@@ -12,18 +10,87 @@ use serde::de::DeserializeOwned;
 /// First bytes of files compressed with Zstandard.
 const ZSTD_MAGIC: [u8; 4] = [0x28, 0xb5, 0x2f, 0xfd];
 
+/// Reads one line at a time, and skips empty ones. The text of each error names the file.
+pub(crate) struct Lines<'a> {
+    path: &'a Path,
+    reader: Box<dyn BufRead>,
+    line: Vec<u8>,
+    /// Number of the current line, from 1.
+    number: usize,
+    /// Whether the file ends within its last line, because its writer was killed. That line is skipped.
+    pub(super) is_truncated: bool,
+}
+
+impl<'a> Lines<'a> {
+    pub(super) fn open(path: &'a Path) -> Result<Self, String> {
+        Ok(Self {
+            path,
+            reader: reader(path).map_err(|why| unreadable(path, &why))?,
+            line: Vec::new(),
+            number: 0,
+            is_truncated: false,
+        })
+    }
+
+    /// Returns the value of the next line; `None` at the end.
+    pub(super) fn read<T: DeserializeOwned>(&mut self) -> Result<Option<T>, String> {
+        self.line.clear();
+        while self.line.trim_ascii().is_empty() {
+            self.line.clear();
+            self.number += 1;
+            let read = self.reader.read_until(b'\n', &mut self.line);
+            if read.map_err(|why| unreadable(self.path, &why))? == 0 {
+                return Ok(None);
+            }
+        }
+        match serde_json::from_slice(self.line.trim_ascii_end()) {
+            Ok(value) => Ok(Some(value)),
+            Err(why) if why.is_eof() && !self.line.ends_with(b"\n") => {
+                self.is_truncated = true;
+                Ok(None)
+            }
+            Err(why) => {
+                // The parser counts every line as line 1.
+                let text = why.to_string();
+                let what = text
+                    .rsplit_once(" at line ")
+                    .map_or(&*text, |(what, _)| what);
+                Err(self.invalid(&format!("{what} (column {})", why.column())))
+            }
+        }
+    }
+
+    /// Returns the value of the next line, which the next call of [`Self::read`] returns again.
+    pub(super) fn peek<T: DeserializeOwned>(&mut self) -> Result<Option<T>, String> {
+        let value = self.read()?;
+        let rest = std::mem::replace(&mut self.reader, Box::new(io::empty()));
+        self.reader = Box::new(Cursor::new(std::mem::take(&mut self.line)).chain(rest));
+        self.number -= 1;
+        Ok(value)
+    }
+
+    /// Returns the values of all further lines.
+    pub(super) fn rest<T: DeserializeOwned>(&mut self) -> Result<Vec<T>, String> {
+        std::iter::from_fn(|| self.read().transpose()).collect()
+    }
+
+    /// Returns the error text for a problem of the current line.
+    pub(super) fn invalid(&self, why: &dyn Display) -> String {
+        self.unreadable(&format!("line {}: {why}", self.number))
+    }
+
+    /// Returns the error text for a problem of the whole file.
+    pub(super) fn unreadable(&self, why: &dyn Display) -> String {
+        unreadable(self.path, why)
+    }
+}
+
 /// Reads all lines.
 ///
 /// # Errors
 /// If the file cannot be read or a line is not a `T`. The text names the file and the line.
 pub(crate) fn read<T: DeserializeOwned>(path: &Path) -> Result<Vec<T>, String> {
-    let text = text(path).map_err(|why| unreadable(path, &why))?;
-    let lines = text.lines().zip(1..);
-    lines
-        .map(|(line, nth)| {
-            value(line).map_err(|why| unreadable(path, &format!("line {nth}: {why}")))
-        })
-        .collect()
+    Lines::open(path)?.rest()
 }
 
 /// Returns the error text for a file that is not a trace.
@@ -31,26 +98,12 @@ pub(crate) fn unreadable(path: &Path, why: &dyn Display) -> String {
     format!("{} cannot be read as a trace: {why}", path.display())
 }
 
-fn text(path: &Path) -> io::Result<String> {
+fn reader(path: &Path) -> io::Result<Box<dyn BufRead>> {
     let mut file = BufReader::new(File::open(path)?);
-    let mut text = String::new();
     if file.fill_buf()?.starts_with(&ZSTD_MAGIC) {
-        zstd::Decoder::with_buffer(file)?.read_to_string(&mut text)?;
-    } else {
-        file.read_to_string(&mut text)?;
+        return Ok(Box::new(BufReader::new(zstd::Decoder::with_buffer(file)?)));
     }
-    Ok(text)
-}
-
-/// Parses a line. The error contains the column only, because the parser counts every line as line 1.
-fn value<T: DeserializeOwned>(line: &str) -> Result<T, String> {
-    serde_json::from_str(line).map_err(|why| {
-        let words = why.to_string();
-        let what = words
-            .rsplit_once(" at line ")
-            .map_or(words.as_str(), |(what, _)| what);
-        format!("{what} (column {})", why.column())
-    })
+    Ok(Box::new(file))
 }
 
 #[cfg(test)]

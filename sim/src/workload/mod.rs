@@ -1,10 +1,10 @@
-//! Workloads of text: generated sessions that quote this repository, and recorded ones.
+//! The requests of clients: generated sessions and recorded traces.
 //!
-//! An agent session starts with a system prompt of about 500 tokens, which all sessions have, and a long first message. Each later turn
-//! contains the previous response, the result of a tool and a question. Chats ([`Shape::CHAT`]) are shorter. All responses are given, so that
-//! every arm of a comparison computes the same tokens.
+//! The simulated world takes [`Requests`], which have lengths and block IDs. Real processes take a [`Workload`], which renders
+//! the same sessions as text that quotes this repository. Its responses are given, so that every compared method computes
+//! the same tokens.
 //!
-//! Not here: sending requests (`demo`, `race`). Upholds: equal seeds and sources give equal texts.
+//! Upholds: equal seeds and sources give equal requests.
 
 mod agent;
 pub mod conversation;
@@ -21,10 +21,11 @@ pub mod traffic;
 
 pub use agent::AgentRequests;
 pub use corpus::{FILES, SYSTEM_PROMPT};
+pub use generate::{Kind, Shape};
 pub use recording::{Recording, RecordingConfig};
 pub use request::{Request, Requests};
 pub use rng::SeededRng;
-pub use session::{Message, Prompts, Session, Shape, Turn, Workload, WorkloadConfig};
+pub use session::{Message, Prompts, Session, Turn, Workload};
 pub use source::Source;
 
 #[cfg(test)]

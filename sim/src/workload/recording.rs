@@ -38,12 +38,12 @@ pub struct Recording {
 }
 
 #[derive(Deserialize)]
-struct Line {
+pub(super) struct Line {
     /// Time of the request in microseconds. Only differences are used.
-    timestamp: f64,
-    input: String,
-    output: String,
-    session_id: String,
+    pub(super) timestamp: f64,
+    pub(super) input: String,
+    pub(super) output: String,
+    pub(super) session_id: String,
 }
 
 impl Recording {

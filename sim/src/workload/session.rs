@@ -1,74 +1,19 @@
-//! Sessions with their turns, texts and pauses.
+//! [`Workload`]: sessions as text, for real processes.
 //!
-//! Not here: the quoted text (`corpus`).
+//! Upholds: with the chat template of the engine model, a generated prompt has the length that [`super::generate`] has drawn.
 
-use std::borrow::Cow;
 use std::fmt::Write as _;
 use std::time::Duration;
 
 use serde::Serialize;
 
 use super::corpus::{FILES, SYSTEM_PROMPT};
-use super::rng::SeededRng;
+use super::generate::{Outline, Shape, TurnOutline};
 use crate::engine::TOKEN_BYTES;
+use crate::kernel::Random;
 
-/// Longest pause divided by the mean.
-const THINK_MAX: f64 = 5.0;
-
-/// Properties of sessions. Ranges include both ends. Sizes are in tokens of four bytes.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Shape {
-    /// Number of different system prompts and their length; `None` if all sessions have [`SYSTEM_PROMPT`].
-    pub systems: Option<(usize, usize)>,
-    /// Minimum number of turns.
-    pub turns_min: usize,
-    /// Maximum number of turns.
-    pub turns_max: usize,
-    /// Mean number of additional turns in tenths, before the limit is applied. The distribution is geometric.
-    pub turns_more_tenths: u32,
-    /// Length of the first message.
-    pub first: (usize, usize),
-    /// Length of the quoted text in later turns.
-    pub quoted: (usize, usize),
-    /// Length of a response.
-    pub answer: (usize, usize),
-}
-
-impl Shape {
-    /// Agents: one system prompt, a long first message, and about 8 turns with the result of a tool.
-    pub const AGENTIC: Self = Self {
-        systems: None,
-        turns_min: 4,
-        turns_max: 14,
-        turns_more_tenths: 46,
-        first: (6_700, 8_300),
-        quoted: (380, 660),
-        answer: (100, 150),
-    };
-    /// Chats: eight short system prompts, short messages and few turns.
-    pub const CHAT: Self = Self {
-        systems: Some((8, 256)),
-        turns_min: 2,
-        turns_max: 6,
-        turns_more_tenths: 20,
-        first: (200, 900),
-        quoted: (50, 300),
-        answer: (60, 120),
-    };
-}
-
-/// Configuration of a generated workload.
-#[derive(Clone, Copy, Debug, PartialEq)]
-pub struct WorkloadConfig {
-    /// Seed of all random numbers.
-    pub seed: u64,
-    /// Number of sessions.
-    pub sessions: usize,
-    /// Mean pause between a response and the next request.
-    pub think_mean: Duration,
-    /// Properties of the sessions.
-    pub shape: Shape,
-}
+/// Bytes that the chat template of the engine model adds to a message, without its role.
+const TEMPLATE_BYTES: usize = "<|im_start|>\n<|im_end|>\n".len();
 
 /// The sessions of a run.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -94,7 +39,7 @@ pub enum Prompts {
     /// A system prompt, all previous turns with their responses, and the messages of the turn.
     Grown {
         /// The system prompt, which other sessions have, too.
-        system: Cow<'static, str>,
+        system: String,
     },
     /// Only the messages of the turn. Recorded prompts contain the previous turns.
     Whole,
@@ -121,13 +66,22 @@ pub struct Message {
 }
 
 impl Workload {
-    /// Generates the sessions.
+    /// Generates sessions.
     #[must_use]
-    pub fn new(config: &WorkloadConfig) -> Self {
+    pub fn new(shape: &Shape, sessions: usize, seed: u64) -> Self {
+        Self::render(&shape.outlines(sessions, seed), shape, seed)
+    }
+
+    /// Generates the sessions of [`super::generate::closed_loop`].
+    #[must_use]
+    pub fn longest_first(shape: &Shape, sessions: usize, seed: u64) -> Self {
+        Self::render(&shape.longest_first(sessions, seed), shape, seed)
+    }
+
+    fn render(outlines: &[Outline], shape: &Shape, seed: u64) -> Self {
+        let session = |(index, outline)| Session::new(index, outline, shape, seed);
         Self {
-            sessions: (0..config.sessions)
-                .map(|index| Session::new(config, index))
-                .collect(),
+            sessions: outlines.iter().enumerate().map(session).collect(),
         }
     }
 
@@ -142,28 +96,18 @@ impl Workload {
 }
 
 impl Session {
-    fn new(config: &WorkloadConfig, index: usize) -> Self {
-        let mut rng = SeededRng::new(config.seed, "session", index as u64);
-        let shape = config.shape;
-        let more = rng.exponential(1.0) / (1.0 + 10.0 / f64::from(shape.turns_more_tenths)).ln();
-        let turns = (shape.turns_min + more as usize).min(shape.turns_max);
-        let system = match shape.systems {
-            None => Cow::Borrowed(SYSTEM_PROMPT),
-            Some((many, tokens)) => Cow::Owned(system(rng.below(many), tokens * TOKEN_BYTES)),
-        };
+    fn new(index: usize, outline: &Outline, shape: &Shape, seed: u64) -> Self {
         let mut writer = Writer {
-            rng,
-            shape,
+            random: Random::new(seed, &format!("text {index}")),
             session: index,
             line: 0,
         };
-        let turns = (0..turns)
-            .map(|turn| writer.turn(turn, config.think_mean))
-            .collect();
+        let system = system(outline.prefix, content_bytes(shape.shared, &["system"]));
+        let turns = outline.turns.iter().enumerate();
         Self {
             index,
             prompts: Prompts::Grown { system },
-            turns,
+            turns: turns.map(|(nth, turn)| writer.turn(nth, turn)).collect(),
         }
     }
 
@@ -171,7 +115,7 @@ impl Session {
     #[must_use]
     pub fn messages(&self, turn: usize) -> Vec<Message> {
         let system = match &self.prompts {
-            Prompts::Grown { system } => system.clone().into_owned(),
+            Prompts::Grown { system } => system.clone(),
             Prompts::Whole => return self.turns[turn].messages.clone(),
         };
         let mut messages = vec![Message {
@@ -191,78 +135,73 @@ impl Session {
     }
 }
 
-/// Returns the system prompt of a group of sessions. Only its prefix is different.
-fn system(group: usize, bytes: usize) -> String {
-    let mut text = format!("You are assistant {group}.\n{SYSTEM_PROMPT}");
+/// Returns the bytes that are left for text, if messages with these roles have `tokens` tokens together.
+fn content_bytes(tokens: u64, roles: &[&str]) -> usize {
+    let template = roles.iter().map(|role| TEMPLATE_BYTES + role.len());
+    (tokens as usize * TOKEN_BYTES).saturating_sub(template.sum())
+}
+
+/// Returns the system prompt of a group of sessions. Only its start is different.
+fn system(group: u64, bytes: usize) -> String {
+    let rules = SYSTEM_PROMPT.repeat(bytes.div_ceil(SYSTEM_PROMPT.len()));
+    let mut text = format!("You are assistant {group}.\n{rules}");
     text.truncate(text.floor_char_boundary(bytes));
     text
 }
 
+fn user(content: String) -> Message {
+    Message {
+        role: "user",
+        content,
+    }
+}
+
 /// Generates the text of a session.
 struct Writer {
-    rng: SeededRng,
-    shape: Shape,
+    random: Random,
     session: usize,
     /// Number of quoted lines. Each line has its number, so that repeated quotes are different.
     line: usize,
 }
 
 impl Writer {
-    fn turn(&mut self, turn: usize, think_mean: Duration) -> Turn {
-        let think_s = self
-            .rng
-            .exponential(think_mean.as_secs_f64())
-            .min(THINK_MAX * think_mean.as_secs_f64());
-        let messages = if turn == 0 {
-            vec![self.task()]
+    fn turn(&mut self, nth: usize, outline: &TurnOutline) -> Turn {
+        let messages = if nth == 0 {
+            self.task(outline.message_tokens)
         } else {
-            self.tool_result(turn)
+            self.tool_result(nth, outline.message_tokens)
         };
-        let tokens = self.rng.between(self.shape.answer.0, self.shape.answer.1);
         Turn {
-            think: Duration::from_secs_f64(think_s),
+            think: Duration::from_secs_f64(outline.pause_s),
             messages,
-            answer: self.answer(turn, tokens * TOKEN_BYTES),
+            answer: self.answer(nth, outline.output_tokens as usize * TOKEN_BYTES),
         }
     }
 
-    fn task(&mut self) -> Message {
-        let ticket = self.rng.below(1 << 20);
-        let mut content = format!(
+    fn task(&mut self, tokens: u64) -> Vec<Message> {
+        let ticket = self.random.below(1 << 20);
+        let title = format!(
             "Task {}-{ticket}: find out how the parts below work together, then propose the smallest change.\n",
             self.session
         );
-        let bytes = self.rng.between(self.shape.first.0, self.shape.first.1) * TOKEN_BYTES;
-        self.quote(&mut content, bytes);
-        Message {
-            role: "user",
-            content,
-        }
+        let bytes = content_bytes(tokens, &["user", "assistant"]);
+        vec![user(self.quote(title, bytes))]
     }
 
-    fn tool_result(&mut self, turn: usize) -> Vec<Message> {
-        let mut result = format!("Result of call {turn} in session {}:\n", self.session);
-        let bytes = self.rng.between(self.shape.quoted.0, self.shape.quoted.1) * TOKEN_BYTES;
-        self.quote(&mut result, bytes);
+    fn tool_result(&mut self, turn: usize, tokens: u64) -> Vec<Message> {
+        let title = format!("Result of call {turn} in session {}:\n", self.session);
         let (path, _) = self.pick_file();
         let question = format!("What does this mean for {path}, and what do you look at next?");
-        vec![
-            Message {
-                role: "user",
-                content: result,
-            },
-            Message {
-                role: "user",
-                content: question,
-            },
-        ]
+        let bytes = content_bytes(tokens, &["user", "user", "assistant"]);
+        let result = self.quote(title, bytes.saturating_sub(question.len()));
+        vec![user(result), user(question)]
     }
 
     fn answer(&mut self, turn: usize, bytes: usize) -> String {
         let mut text = format!("Finding {turn}.");
         while text.len() < bytes {
             let (path, lines) = self.pick_file();
-            let line = self.rng.below(lines.lines().count());
+            let line = self.random.index(lines.lines().count());
             let words = lines.lines().nth(line).expect("a line of the file").trim();
             let _ = write!(text, " {path}:{line} says `{words}`.");
         }
@@ -270,25 +209,24 @@ impl Writer {
         text
     }
 
-    /// Appends numbered lines of the sources with a total length of about `bytes`.
-    fn quote(&mut self, content: &mut String, bytes: usize) {
-        let end = content.len() + bytes;
+    /// Appends numbered lines of the sources to a title, up to a length of `bytes`. The title is never cut.
+    fn quote(&mut self, title: String, bytes: usize) -> String {
+        let (end, mut content) = (bytes.max(title.len()), title);
         while content.len() < end {
             let (path, text) = self.pick_file();
-            let lines = text.lines().count();
-            let (first, many) = (self.rng.below(lines), self.rng.between(20, 80));
+            let first = self.random.index(text.lines().count());
+            let many = self.random.between(20, 80) as usize;
             let _ = writeln!(content, "--- {path}, from line {first}");
             for line in text.lines().skip(first).take(many) {
                 self.line += 1;
                 let _ = writeln!(content, "{}|{line}", self.line);
-                if content.len() >= end {
-                    break;
-                }
             }
         }
+        content.truncate(content.floor_char_boundary(end));
+        content
     }
 
     fn pick_file(&mut self) -> (&'static str, &'static str) {
-        FILES[self.rng.below(FILES.len())]
+        FILES[self.random.index(FILES.len())]
     }
 }

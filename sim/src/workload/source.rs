@@ -3,7 +3,7 @@
 use serde::{Deserialize, Serialize};
 
 use super::Requests;
-use super::generate::{Kind, sessions};
+use super::generate::{Kind, closed_loop, sessions};
 use super::trace::Trace;
 
 /// Where the requests of a run come from.
@@ -16,6 +16,15 @@ pub enum Source {
         kind: Kind,
         /// Sessions that start per second.
         per_s: f64,
+    },
+    /// Generated sessions in a closed loop: a client starts its next session when the previous one has ended.
+    ClosedLoop {
+        /// Their lengths and pauses.
+        kind: Kind,
+        /// Number of all sessions.
+        sessions: usize,
+        /// Number of sessions at the same time, at least 1.
+        clients: usize,
     },
     /// Recorded requests.
     Trace {
@@ -34,6 +43,11 @@ impl Source {
     pub fn requests(&self, seed: u64, for_ms: u64) -> Requests {
         match self {
             Self::Sessions { kind, per_s } => sessions(*kind, *per_s, for_ms, seed),
+            Self::ClosedLoop {
+                kind,
+                sessions,
+                clients,
+            } => closed_loop(*kind, *sessions, *clients, for_ms, seed),
             Self::Trace {
                 trace,
                 copies,

@@ -1,17 +1,13 @@
 //! Hazards of generated workloads: results that depend on more than the seed, wrong sizes.
 
-use std::time::Duration;
-
 use super::*;
+use crate::engine::http::chat_job;
 use crate::engine::tokens_in;
+use crate::live::client::{Chat, Form};
 
 fn workload(seed: u64, sessions: usize) -> Workload {
-    Workload::new(&WorkloadConfig {
-        seed,
-        sessions,
-        think_mean: Duration::from_millis(800),
-        shape: Shape::AGENTIC,
-    })
+    let shape = Kind::CodingAgents.shape().with_think_s(0.8);
+    Workload::new(&shape, sessions, seed)
 }
 
 /// Returns the number of tokens of a prompt without the chat template.
@@ -96,13 +92,7 @@ fn sessions_share_only_the_system_prompt() {
 
 #[test]
 fn chats_are_short_and_have_one_of_eight_system_prompts() {
-    let shape = Shape::CHAT;
-    let chats = Workload::new(&WorkloadConfig {
-        seed: 1,
-        sessions: 400,
-        think_mean: Duration::from_secs(1),
-        shape,
-    });
+    let chats = Workload::new(&Kind::ShortChat.shape(), 400, 1);
     let turns = mean(
         chats
             .sessions
@@ -123,7 +113,7 @@ fn chats_are_short_and_have_one_of_eight_system_prompts() {
     assert!(
         prompts
             .iter()
-            .all(|system| (250..=256).contains(&tokens_in(system.len())))
+            .all(|system| (250..=257).contains(&tokens_in(system.len())))
     );
 }
 
@@ -133,6 +123,25 @@ fn a_prompt_starts_with_the_previous_one_and_its_response() {
     let (before, after) = (session.messages(1), session.messages(2));
     assert_eq!(after[..before.len()], before[..]);
     assert_eq!(after[before.len()].content, session.turns[1].answer);
+}
+
+#[test]
+fn texts_have_the_lengths_of_the_simulated_requests() {
+    let requests = generate::closed_loop(Kind::CodingAgents, 3, 2, 60_000, 5).list;
+    let sessions = Workload::longest_first(&Kind::CodingAgents.shape(), 3, 5).sessions;
+    let turns = (sessions.iter()).flat_map(|one| (0..one.turns.len()).map(move |nth| (one, nth)));
+    assert_eq!(turns.clone().count(), requests.len());
+    for ((session, nth), request) in turns.zip(&requests) {
+        let chat = Chat {
+            model: "m",
+            messages: &session.messages(nth),
+            answer: &session.turns[nth].answer,
+        };
+        let body = chat.body(Form::Streamed).expect("a body").to_string();
+        let job = chat_job(body.as_bytes()).expect("a valid request");
+        assert!(job.prompt_tokens().abs_diff(request.prompt_tokens) <= 4);
+        assert_eq!(job.output_tokens(), request.output_tokens);
+    }
 }
 
 #[test]

@@ -1,18 +1,23 @@
-//! [`Trace`]: recorded requests in Mooncake's format, one JSON object per line.
+//! [`Trace`]: recorded requests, one JSON object per line. The first line determines the format.
+//!
+//! Requests arrive at their recorded times, also if the previous response of their session is late.
 
-use std::collections::HashSet;
+mod covey;
+mod mooncake;
+#[cfg(test)]
+mod tests;
+mod text;
+
+use std::collections::{HashMap, HashSet};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
-use xxhash_rust::xxh3::xxh3_64;
 
-use super::{Request, Requests, lines};
+use super::lines::Lines;
+use super::{Request, Requests};
 use crate::kernel::Random;
-
-/// Tokens in a block of Mooncake's traces.
-const BLOCK_TOKENS: u32 = 512;
 
 /// A file of recorded requests. A scenario contains its path, and reading the scenario reads the file.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -20,58 +25,53 @@ const BLOCK_TOKENS: u32 = 512;
 pub struct Trace {
     path: PathBuf,
     requests: Arc<Requests>,
-}
-
-#[derive(Deserialize)]
-struct Line {
-    timestamp: f64,
-    input_length: u32,
-    #[serde(default)]
-    output_length: u32,
-    hash_ids: Vec<u64>,
-    #[serde(default)]
-    session: Option<Value>,
+    notes: Vec<String>,
+    /// Whether the times have a resolution of microseconds.
+    is_precise: bool,
 }
 
 impl Trace {
-    /// Reads a file, plain or compressed with zstd.
+    /// Reads a file of `covey trace`, one in Mooncake's format, or recorded texts. It can be compressed with zstd.
     ///
     /// # Errors
     /// If the file cannot be read or a line has another format. The text names the line.
     pub fn read(path: &Path) -> Result<Self, String> {
-        let mut lines = lines::read::<Line>(path)?;
-        let at_us = |line: &Line| (line.timestamp.max(0.0) * 1_000.0) as u64;
-        lines.sort_by_key(at_us);
-        let Some(start_us) = lines.first().map(at_us) else {
-            return Err(lines::unreadable(path, &"it has no requests"));
+        let (mut lines, mut notes) = (Lines::open(path)?, Vec::new());
+        let Some(first) = lines.peek::<Value>()? else {
+            return Err(lines.unreadable(&"it is empty"));
         };
-        let mut sessions = HashSet::new();
-        let list = lines.into_iter().map(|mut line| {
-            let session = line
-                .session
-                .as_ref()
-                .map(|name| xxh3_64(name.to_string().as_bytes()));
-            // The last ID can be that of an incomplete block.
-            line.hash_ids
-                .truncate((line.input_length / BLOCK_TOKENS) as usize);
-            Request {
-                at_us: at_us(&line) - start_us,
-                session,
-                is_followup: session.is_some_and(|session| !sessions.insert(session)),
-                blocks: line.hash_ids.into(),
-                prompt_tokens: line.input_length.max(1),
-                output_tokens: line.output_length.max(1),
-                ..Request::default()
-            }
-        });
-        let requests = Requests {
-            block_tokens: BLOCK_TOKENS,
-            list: list.collect(),
+        let has = |key| first.get(key).is_some();
+        let mut requests = if has("covey_trace") {
+            covey::read(&mut lines, &mut notes)?
+        } else if has("hash_ids") {
+            mooncake::read(&mut lines, &mut notes)?
+        } else if has("input") {
+            text::read(&mut lines, &mut notes)?
+        } else {
+            return Err(lines.unreadable(
+                &"line 1 is neither the header that `covey trace` writes, nor a request in Mooncake's format with \
+                  `timestamp` (ms), `input_length`, `output_length` and `hash_ids`",
+            ));
         };
+        if requests.list.is_empty() {
+            return Err(lines.unreadable(&"it has no successful requests"));
+        }
+        if lines.is_truncated {
+            notes.push("its last line is incomplete, and is skipped".to_owned());
+        }
+        order(&mut requests.list);
         Ok(Self {
             path: path.to_owned(),
             requests: Arc::new(requests),
+            notes,
+            is_precise: !has("hash_ids"),
         })
+    }
+
+    /// Returns what the user should know about the file: the requests that it lacks, those that are skipped, and assumptions.
+    #[must_use]
+    pub fn notes(&self) -> &[String] {
+        &self.notes
     }
 
     /// Returns the path of the file.
@@ -105,14 +105,25 @@ impl Trace {
                     block ^ mask
                 }
             };
-            list.extend(recorded.iter().map(|request| Request {
-                blocks: request.blocks.iter().map(id).collect(),
-                session: request.session.map(|session| session ^ mask),
-                ..request.clone()
-            }));
+            // Requests that share a list of blocks also share its copy.
+            let mut copied = HashMap::new();
+            for request in recorded {
+                let blocks =
+                    (copied.entry(Arc::as_ptr(&request.blocks))).or_insert_with(|| match copy {
+                        0 => Arc::clone(&request.blocks),
+                        _ => request.blocks.iter().map(id).collect(),
+                    });
+                list.push(Request {
+                    blocks: Arc::clone(blocks),
+                    session: request.session.map(|session| session ^ mask),
+                    ..request.clone()
+                });
+            }
         }
         list.sort_by_key(|request| request.at_us);
-        spread(&mut list, seed);
+        if copies > 1 || !self.is_precise {
+            spread(&mut list, seed);
+        }
         for request in &mut list {
             request.at_us = (request.at_us as f64 / speed) as u64;
         }
@@ -134,6 +145,17 @@ impl TryFrom<PathBuf> for Trace {
 impl From<Trace> for PathBuf {
     fn from(trace: Trace) -> Self {
         trace.path
+    }
+}
+
+/// Sorts the requests by their times, moves the first one to time 0, and marks follow-ups.
+fn order(list: &mut [Request]) {
+    list.sort_by_key(|request| request.at_us);
+    let start_us = list.first().map_or(0, |first| first.at_us);
+    let mut sessions = HashSet::new();
+    for request in list {
+        request.at_us -= start_us;
+        request.is_followup |= request.session.is_some_and(|one| !sessions.insert(one));
     }
 }
 

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use covey_sim::engine::http::{CacheArgs, KvArgs, Worker, WorkerArgs};
 use covey_sim::live::client::{Chat, Client, Failure};
-use covey_sim::workload::{Message, Shape, Workload, WorkloadConfig};
+use covey_sim::workload::{Kind, Message, Workload};
 use serde_json::{Value, json};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
@@ -196,12 +196,7 @@ pub(crate) async fn until(mut check: impl AsyncFnMut() -> bool) {
 #[tokio::test]
 async fn the_second_turn_reuses_the_first_one_and_its_response() {
     let served = Served::start(|_| {}).await;
-    let workload = Workload::new(&WorkloadConfig {
-        seed: 1,
-        sessions: 1,
-        think_mean: Duration::ZERO,
-        shape: Shape::AGENTIC,
-    });
+    let workload = Workload::new(&Kind::CodingAgents.shape(), 1, 1);
     let session = &workload.sessions[0];
     let client = Client::new().unwrap();
     let mut replies = Vec::new();

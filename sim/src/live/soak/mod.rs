@@ -25,7 +25,7 @@ use super::progress::Progress;
 use super::report::{percent, print};
 use super::setup::Setup;
 use super::{Options, interruptible, up_to};
-use crate::workload::{Shape, Workload, WorkloadConfig};
+use crate::workload::{Kind, Shape, Workload};
 
 /// The gateway that is measured.
 const MEASURED: usize = 0;
@@ -40,13 +40,13 @@ const FORMS: [Form; 3] = [Form::Streamed, Form::TokenIds, Form::Whole];
 const TURNS: usize = 4;
 /// Short conversations: leaks depend on the number of requests, and CPU time on their size.
 const SHAPE: Shape = Shape {
-    turns_min: TURNS,
-    turns_max: TURNS,
-    first: (100, 300),
-    quoted: (30, 90),
-    answer: (3, 6),
-    systems: Some((8, 64)),
-    ..Shape::CHAT
+    shared: 72,
+    first: (143, 343),
+    next: (87, 147),
+    output: (3, 6),
+    turns: (TURNS as u64, TURNS as u64),
+    think_s: 1.0,
+    ..Kind::ShortChat.shape()
 };
 /// Batches of KV events that engines keep for replays.
 const REPLAY_STEPS: u32 = 1_000;
@@ -143,12 +143,7 @@ fn load(args: &SoakArgs, round: usize) -> Load {
     let seed = (args.options.seed << 32) ^ round as u64;
     let starts = arrivals(seed, args.rate as f64 / TURNS as f64, ROUND);
     Load {
-        workload: Workload::new(&WorkloadConfig {
-            seed,
-            sessions: starts.len(),
-            think_mean: Duration::from_secs(1),
-            shape: SHAPE,
-        }),
+        workload: Workload::new(&SHAPE, starts.len(), seed),
         pace: Pace::Open {
             starts,
             turn_min: Duration::ZERO,

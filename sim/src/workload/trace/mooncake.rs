@@ -1,0 +1,77 @@
+//! Traces in the format of [Mooncake](https://github.com/kvcache-ai/Mooncake/tree/main/FAST25-release/traces), with an optional
+//! field `session`. The format does not state its block size.
+
+use serde::Deserialize;
+use serde_json::Value;
+use xxhash_rust::xxh3::xxh3_64;
+
+use crate::workload::lines::Lines;
+use crate::workload::{Request, Requests};
+
+/// Tokens in a block of Mooncake's own traces.
+const BLOCK_TOKENS: u32 = 512;
+/// Smallest share of the lines that must fit the block size.
+const FITTING_MIN: f64 = 0.9;
+
+#[derive(Deserialize)]
+struct Line {
+    /// Arrival in milliseconds.
+    timestamp: f64,
+    input_length: u32,
+    #[serde(default)]
+    output_length: u32,
+    hash_ids: Vec<u64>,
+    #[serde(default)]
+    session: Option<Value>,
+}
+
+pub(super) fn read(file: &mut Lines<'_>, notes: &mut Vec<String>) -> Result<Requests, String> {
+    let lines = file.rest::<Line>()?;
+    let Some(block_tokens) = block_tokens(&lines) else {
+        return Err(file.unreadable(
+            &"no block size fits: `hash_ids` must have one ID for each block of `input_length` tokens",
+        ));
+    };
+    if block_tokens != BLOCK_TOKENS {
+        notes.push(format!(
+            "its blocks have {block_tokens} tokens, by the numbers of IDs"
+        ));
+    }
+    let list = lines.into_iter().map(|mut line| {
+        // The last ID can be that of an incomplete block.
+        line.hash_ids
+            .truncate((line.input_length / block_tokens) as usize);
+        Request {
+            at_us: (line.timestamp * 1_000.0) as u64,
+            session: (line.session).map(|name| xxh3_64(name.to_string().as_bytes())),
+            blocks: line.hash_ids.into(),
+            prompt_tokens: line.input_length.max(1),
+            output_tokens: line.output_length.max(1),
+            ..Request::default()
+        }
+    });
+    Ok(Requests {
+        block_tokens,
+        list: list.collect(),
+    })
+}
+
+/// Returns the block size that explains the most numbers of IDs. Some traces have an ID for an incomplete block, and some do not.
+fn block_tokens(lines: &[Line]) -> Option<u32> {
+    let fitting = |size: u32| {
+        let fits = |line: &&Line| {
+            let blocks = line.input_length / size..=line.input_length.div_ceil(size);
+            blocks.contains(&(line.hash_ids.len() as u32))
+        };
+        lines.iter().filter(fits).count()
+    };
+    // Hybrid models have sizes such as 528. The longest prompt limits them to a narrow range.
+    let longest = lines.iter().max_by_key(|line| line.hash_ids.len())?;
+    let (tokens, ids) = (longest.input_length, longest.hash_ids.len() as u32);
+    let others = (tokens / (ids + 1)..=tokens / ids.saturating_sub(1).max(1)).take(1_000);
+    // Of equally good sizes, the last one wins.
+    let sizes = others.chain((1..=16).map(|bits| 1 << bits));
+    let sizes = sizes.chain([BLOCK_TOKENS]).filter(|size| *size >= 2);
+    let best = sizes.max_by_key(|size| fitting(*size))?;
+    (fitting(best) as f64 >= FITTING_MIN * lines.len() as f64).then_some(best)
+}

@@ -1,0 +1,220 @@
+//! Hazards of traces: lost sharing, wrong lengths, and files that are misread without a word.
+
+use std::ops::Range;
+
+use covey_gateway::traffic::{Header, Line, Summary, TracedRequest, VERSION};
+use covey_mesh::inspection::Hex64;
+
+use super::*;
+use crate::workload::lines::tests::written;
+
+const MOONCAKE: &str = r#"{"timestamp": 2000, "input_length": 700, "output_length": 5, "hash_ids": [0, 1], "session": "b"}
+{"timestamp": 1000, "input_length": 1100, "output_length": 5, "hash_ids": [0, 2, 3], "session": "b", "agent": "x"}
+{"timestamp": 1500, "input_length": 3, "output_length": 5, "hash_ids": [], "session": "c"}
+"#;
+
+fn read(text: &str) -> Result<Trace, String> {
+    Trace::read(written(text.as_bytes()).path())
+}
+
+/// Returns a successful request whose prompt has `blocks` blocks and `tokens` tokens.
+fn traced(parent: Option<u64>, new: Range<u64>, (blocks, tokens): (f64, u64)) -> TracedRequest {
+    TracedRequest {
+        model: Some("m".to_owned()),
+        status: 200,
+        prompt_tokens: tokens,
+        output_tokens: Some(100),
+        prompt_blocks: blocks,
+        parent: parent.map(Hex64),
+        blocks: new.map(Hex64).collect(),
+        ..TracedRequest::default()
+    }
+}
+
+fn file(requests: impl IntoIterator<Item = TracedRequest>) -> String {
+    let header = Line::CoveyTrace(Header {
+        version: VERSION,
+        ..Header::default()
+    });
+    let lines = std::iter::once(header)
+        .chain(requests.into_iter().map(Line::Request))
+        .chain([Line::Summary(Summary::default())]);
+    lines
+        .map(|line| serde_json::to_string(&line).expect("JSON") + "\n")
+        .collect()
+}
+
+/// Returns the tokens of the second prompt that the first request leaves in a cache.
+fn shared_tokens(one: &Request, other: &Request) -> usize {
+    let cached = ((one.prompt_tokens + one.output_tokens) / 64) as usize;
+    let pairs = one.blocks.iter().zip(other.blocks.iter());
+    let pairs = pairs.take(cached.min(other.prompt_tokens as usize / 64));
+    64 * pairs.take_while(|(one, other)| one == other).count()
+}
+
+#[test]
+fn requests_are_read_in_order_of_time() {
+    let trace = read(MOONCAKE).expect("a trace");
+    let seen: Vec<_> = (trace.requests.list.iter())
+        .map(|one| {
+            (
+                one.at_us,
+                one.prompt_tokens,
+                one.blocks.len(),
+                one.is_followup,
+            )
+        })
+        .collect();
+    let expected = [
+        (0, 1_100, 2, false),
+        (500_000, 3, 0, false),
+        (1_000_000, 700, 1, true),
+    ];
+    assert_eq!(seen, expected);
+    assert_eq!((trace.requests.block_tokens, trace.notes()), (512, &[][..]));
+}
+
+#[test]
+fn the_block_size_follows_from_the_numbers_of_ids() {
+    let with = |ids: &dyn Fn(u32) -> u32| {
+        let line = |tokens: u32| {
+            let ids: Vec<_> = (0..ids(tokens)).collect();
+            format!("{{\"timestamp\":0,\"input_length\":{tokens},\"hash_ids\":{ids:?}}}\n")
+        };
+        let text: String = (1..200).map(|nth| line(nth * 97)).collect();
+        read(&text).map(|trace| trace.requests.block_tokens)
+    };
+    for size in [16, 64, 512, 528] {
+        assert_eq!(with(&|tokens| tokens / size), Ok(size));
+        assert_eq!(with(&|tokens| tokens.div_ceil(size)), Ok(size));
+    }
+    let why = with(&|tokens| tokens % 7).expect_err("no size");
+    assert!(why.contains("no block size fits"), "{why}");
+}
+
+#[test]
+fn errors_name_the_line_and_the_cause() {
+    let valid = file([traced(None, 1..3, (2.0, 128))]);
+    for (text, expected) in [
+        ("", "it is empty"),
+        ("{\"timestamp\": 1}\n", "line 1 is neither"),
+        ("a,b\n", "line 1: expected value"),
+        (&format!("{MOONCAKE}{{}}\n"), "line 4: missing field"),
+        (
+            &valid.replace("\"version\":1", "\"version\":2"),
+            "version 2",
+        ),
+        (&valid.repeat(2), "line 4: a second recording"),
+        (
+            &file([traced(Some(9), 1..2, (2.0, 9))]),
+            "line 2: no earlier",
+        ),
+        (&file([]), "no successful requests"),
+    ] {
+        let why = read(text).expect_err(expected);
+        assert!(why.contains(expected), "{why}");
+    }
+}
+
+#[test]
+fn a_file_of_a_killed_recorder_is_read_up_to_its_last_whole_line() {
+    let text = file([1..3, 3..5].map(|new| traced(None, new, (2.0, 128))));
+    let cut = text.find("0000000000000004").expect("a hash");
+    let trace = read(&text[..cut]).expect("a trace");
+    assert_eq!(trace.requests.list.len(), 1);
+    assert!(trace.notes().concat().contains("last line is incomplete"));
+}
+
+#[test]
+fn prompts_keep_their_lengths_and_their_shared_parts_at_any_density_of_tokens() {
+    // 100 tokens in each block, then a turn with 30, then another session with the first 10 blocks.
+    let text = file([
+        traced(None, 1..102, (100.0, 10_000)),
+        traced(Some(101), 102..203, (201.0, 13_100)),
+        traced(Some(10), 300..390, (100.0, 3_000)),
+    ]);
+    let trace = read(&text).expect("a trace");
+    let [first, second, other] = &trace.requests.list[..] else {
+        panic!("three requests");
+    };
+    assert_eq!(
+        (first.prompt_tokens, second.prompt_tokens),
+        (10_000, 13_100)
+    );
+    assert!(shared_tokens(first, second).abs_diff(10_100) <= 64);
+    assert!(shared_tokens(second, other).abs_diff(1_000) <= 64);
+    assert!(Arc::ptr_eq(&first.blocks, &second.blocks));
+    assert!(second.is_followup && !other.is_followup);
+}
+
+#[test]
+fn a_response_that_the_next_prompt_does_not_quote_is_not_shared() {
+    let reasoning = TracedRequest {
+        output_tokens: Some(5_000),
+        ..traced(None, 1..11, (10.0, 640))
+    };
+    let trace = read(&file([reasoning, traced(Some(10), 11..91, (90.0, 5_760))]));
+    let list = &trace.expect("a trace").requests.list;
+    assert_eq!(shared_tokens(&list[0], &list[1]), 640);
+}
+
+#[test]
+fn failed_requests_and_other_models_are_skipped_with_a_note() {
+    let line = |model: &str, status, new| TracedRequest {
+        model: Some(model.to_owned()),
+        status,
+        ..traced(None, new, (1.0, 64))
+    };
+    let trace = read(&file([
+        line("small", 200, 1..2),
+        line("large", 503, 2..3),
+        line("large", 200, 2..3),
+        line("large", 499, 3..4),
+    ]));
+    let trace = trace.expect("a trace");
+    assert_eq!(trace.requests.list.len(), 2);
+    let notes = trace.notes().concat();
+    assert!(notes.contains("skipped: 1 of 4") && notes.contains("only \"large\""));
+}
+
+#[test]
+fn recorded_texts_share_their_common_prefix() {
+    let line = |at: u64, input: String| {
+        format!(
+            "{{\"timestamp\":{at},\"input\":\"{input}\",\"output\":\"\",\"session_id\":\"s\"}}\n"
+        )
+    };
+    let text = line(5, "a".repeat(600)) + &line(1 << 40, "a".repeat(300) + &"b".repeat(300));
+    let trace = read(&text).expect("a trace");
+    let list = &trace.requests.list;
+    assert_eq!(shared_tokens(&list[0], &list[1]), 64);
+    assert_eq!((list[1].at_us, list[1].prompt_tokens), (10_000_000, 150));
+}
+
+#[test]
+fn copies_share_only_the_first_block() {
+    let list = read(MOONCAKE).expect("a trace").replay(2, 1.0, 1).list;
+    let longest: Vec<_> = list.iter().filter(|one| one.blocks.len() == 2).collect();
+    assert_eq!((list.len(), longest.len()), (6, 2));
+    assert_eq!(longest[0].blocks[0], longest[1].blocks[0]);
+    assert_ne!(longest[0].blocks[1], longest[1].blocks[1]);
+    assert_ne!(longest[0].session, longest[1].session);
+}
+
+#[test]
+fn equal_times_are_spread_until_the_next_recorded_time() {
+    let spread_by = |seed| {
+        let request = |nth: u64| Request {
+            at_us: nth / 10 * 3_000_000,
+            client: nth,
+            ..Request::default()
+        };
+        let mut list: Vec<_> = (0..101).map(request).collect();
+        spread(&mut list, seed);
+        list
+    };
+    let once = spread_by(1);
+    assert!(once == spread_by(1) && once != spread_by(2));
+    assert!((once.iter()).all(|request| request.at_us / 3_000_000 == request.client / 10));
+    assert!(once.windows(2).all(|pair| pair[0].at_us < pair[1].at_us));
+}
