@@ -13,7 +13,6 @@ pub mod generate;
 pub(crate) mod lines;
 mod recording;
 mod request;
-mod rng;
 mod session;
 mod source;
 pub mod trace;
@@ -24,7 +23,6 @@ pub use corpus::{FILES, SYSTEM_PROMPT};
 pub use generate::{Kind, Shape};
 pub use recording::{Recording, RecordingConfig};
 pub use request::{Request, Requests};
-pub use rng::SeededRng;
 pub use session::{Message, Prompts, Session, Turn, Workload};
 pub use source::Source;
 
