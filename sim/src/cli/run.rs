@@ -121,7 +121,7 @@ fn run_compared(
     }
     if args.scenario.is_example() && !args.json {
         hint(
-            "\nThis was the example. To change it: covey-sim run --example > fleet.toml, then covey-sim run fleet.toml",
+            "\nThis was an example fleet. To describe yours: covey-sim run --example > fleet.toml",
         );
     }
     Ok(comparison.expectations.iter().all(|verdict| verdict.is_met))

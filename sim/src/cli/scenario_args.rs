@@ -36,7 +36,7 @@ pub(super) enum Selected {
 }
 
 impl ScenarioArgs {
-    /// Returns the scenario. Without arguments, it is the example.
+    /// Returns the scenario. Without arguments, it is the example, or the default fleet for a trace.
     pub(super) fn select(&self, overrides: Overrides<'_>) -> Result<Selected, String> {
         let read = match (&self.file, &self.scenario, self.seed) {
             (Some(file), ..) => Scenario::read(file, overrides),
@@ -45,6 +45,10 @@ impl ScenarioArgs {
             }
             (None, None, Some(seed)) => {
                 return Ok(Selected::Checked(Box::new(Plan::from_seed(seed))));
+            }
+            // The faults and expectations of the example would not fit another workload.
+            (None, None, None) if overrides.trace.is_some() => {
+                Scenario::parse("", Path::new("the default scenario"), overrides)
             }
             (None, None, None) => Scenario::parse(EXAMPLE, Path::new("the example"), overrides),
         };
@@ -64,7 +68,7 @@ impl ScenarioArgs {
     /// Returns a title for the scenario.
     pub(super) fn title(&self) -> String {
         if self.is_example() {
-            return "the example".to_owned();
+            return "covey-sim run".to_owned();
         }
         self.selection().trim_start_matches('-').to_owned()
     }

@@ -150,7 +150,8 @@ fn expectations(scenario: &Scenario, comparison: &Comparison) -> Vec<String> {
 /// Describes the fleet and its workload.
 fn setting(scenario: &Scenario) -> Vec<String> {
     let plan = &scenario.plan;
-    let workload = match plan.serving.as_ref().map(|serving| &serving.workload) {
+    let source = plan.serving.as_ref().map(|serving| &serving.workload);
+    let workload = match source {
         Some(Source::Sessions { kind, per_s }) => {
             let kind = serde_json::to_value(kind).expect("a name can be encoded");
             let per_s = (per_s * 1e3).round() / 1e3;
@@ -187,6 +188,14 @@ fn setting(scenario: &Scenario) -> Vec<String> {
         seconds(scenario.measured_ms.end),
         seconds(scenario.measured_ms.start),
     )];
+    if let Some(Source::Trace { trace, .. }) = source {
+        lines.extend(
+            trace
+                .notes()
+                .iter()
+                .map(|note| format!("About the trace: {note}.")),
+        );
+    }
     if plan.workers < scenario.workers_in_file {
         lines.push(format!(
             "--quick has scaled the load and the faults down from {} workers.",

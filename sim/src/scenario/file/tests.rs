@@ -250,9 +250,13 @@ fn the_documentation_has_each_key_with_its_default() {
         known.extend(keys.iter().map(|key| format!("{table}.{key}")));
     }
     assert_eq!(documented, known);
-    for method in <Method as clap::ValueEnum>::value_variants() {
-        let names = [format!(" {method} "), format!(" {method},")];
-        assert!(names.iter().any(|name| section.contains(name)), "{method}");
+    // The error for a value without a near match lists all valid ones.
+    for text in ["compare = ['?']", "workload.kind = '?'"] {
+        let error = parse(text).unwrap_err().to_string();
+        for value in error.split_once("one of: ").unwrap().1.split(", ") {
+            let cells = [format!(" {value} |"), format!(" {value},")];
+            assert!(cells.iter().any(|cell| section.contains(cell)), "{value}");
+        }
     }
 }
 #[test]
