@@ -1,4 +1,4 @@
-//! `covey-sim cpu`: CPU time per request of Covey, nginx and other routers.
+//! `covey-sim live cpu`: CPU time per request of Covey, nginx and other routers.
 //!
 //! Each gateway runs on the first core. Clients and engines run in one thread on another core. This thread never sleeps: waking it would
 //! take the gateway longer than the rest of a request, and faster gateways would have to do it less often.
@@ -24,17 +24,14 @@ use super::report::{Run, finish, table};
 use super::setup::Setup;
 use super::{MODEL, Options, interruptible, up_to};
 use crate::engine::http::fixed;
-use crate::workload::{AgentRequests, Shape, Workload, WorkloadConfig};
+use crate::workload::{AgentRequests, Shape, Workload};
 
 /// Requests of 5 kB, half of which all have in common.
 const SHAPE: Shape = Shape {
-    systems: Some((1, 600)),
-    turns_min: 1,
-    turns_max: 1,
-    turns_more_tenths: 1,
-    first: (600, 600),
-    quoted: (1, 1),
-    answer: (20, 20),
+    shared: 498,
+    first: (643, 643),
+    output: (20, 20),
+    ..Shape::SINGLE
 };
 
 /// Sizes of conversations in kB, each with the divisor of its number of requests.
@@ -43,7 +40,7 @@ const CONVERSATIONS: [(usize, usize); 2] = [(50, 1), (400, 4)];
 /// Size of each engine's cache for conversations: 20 of the longest.
 const CONVERSATION_CACHE_TOKENS: u64 = 2_000_000;
 
-/// Arguments of `covey-sim cpu`.
+/// Arguments of `covey-sim live cpu`.
 #[derive(Args, Clone, Debug)]
 #[command(
     mut_arg("gateways", |arg| arg.default_value("1")),
@@ -101,24 +98,18 @@ pub async fn run(args: &CpuArgs) -> Result<ExitCode, String> {
         text.push_str(&format!("\nRequests of {title}\n{}", table(&runs)));
         all.extend(runs);
     }
-    finish(&text, &all, args.options.json.as_deref())
+    finish(&text, &all, args.options.json)
 }
 
 /// Returns the title and the runs of each table.
 async fn measure_all(args: &CpuArgs) -> Result<Vec<(String, Vec<Run>)>, String> {
     let seed = args.options.seed;
-    let config = WorkloadConfig {
-        seed,
-        sessions: args.requests,
-        think_mean: Duration::ZERO,
-        shape: SHAPE,
-    };
     let pace = Pace::Closed {
         live: args.clients,
         ramp: Duration::ZERO,
     };
     let mut load = Load {
-        workload: Workload::new(&config),
+        workload: Workload::new(&SHAPE, args.requests, seed),
         pace,
         form: Form::Whole,
         seed,

@@ -1,4 +1,4 @@
-//! `covey-sim events`: gateways that read the engines' KV events, while caches are full and while processes fail.
+//! `covey-sim live events`: gateways that read the engines' KV events, while caches are full and while processes fail.
 //!
 //! It compares the cached tokens that gateways predict with those that engines report, and the states that gateways show with the
 //! engines' caches.
@@ -18,12 +18,12 @@ pub use super::reader::Reader;
 use super::report::{finish, table};
 use super::setup::Setup;
 use super::{Options, interruptible, up_to};
-use crate::workload::{Shape, Workload, WorkloadConfig};
+use crate::workload::{Kind, Workload};
 
 /// Time between the starts of the first conversations.
 const RAMP: Duration = Duration::from_millis(50);
 
-/// Arguments of `covey-sim events`.
+/// Arguments of `covey-sim live events`.
 #[derive(Args, Clone, Debug)]
 #[command(
     mut_arg("gateways", |arg| arg.default_value("4")),
@@ -61,14 +61,9 @@ pub struct EventsArgs {
 /// If a process cannot start or the gateways do not recover from a fault.
 pub async fn run(args: &EventsArgs) -> Result<ExitCode, String> {
     let seed = args.options.seed;
-    let config = WorkloadConfig {
-        seed,
-        sessions: args.sessions,
-        think_mean: Duration::from_secs(1),
-        shape: Shape::CHAT,
-    };
+    let shape = Kind::ShortChat.shape().with_think_s(1.0);
     let (workload, pace) = (
-        Workload::new(&config),
+        Workload::new(&shape, args.sessions, seed),
         Pace::Closed {
             live: args.live,
             ramp: RAMP,
@@ -98,9 +93,5 @@ pub async fn run(args: &EventsArgs) -> Result<ExitCode, String> {
         Ok(runs)
     });
     let runs = runs.await?;
-    finish(
-        &format!("\n{}", table(&runs)),
-        &runs,
-        args.options.json.as_deref(),
-    )
+    finish(&format!("\n{}", table(&runs)), &runs, args.options.json)
 }
