@@ -76,6 +76,11 @@ demo: cargo ## Compare gateways with and without the mesh on this machine (ARGS=
 
 BUILD_RELEASE = $(CARGO) build --release -p covey-gateway --bin covey -p covey-sim --bin covey-sim
 
+.PHONY: check-simulator
+check-simulator: cargo ## Compare the simulator with the real processes of the demo, also through `covey trace` (needs an idle machine)
+	@$(BUILD_RELEASE)
+	@exec "$${CARGO_TARGET_DIR:-target}/release/covey-sim" demo --arms mesh --simulate $(ARGS)
+
 race: cargo routers ## Compare Covey, vllm-router and sglang-router under the same load (ARGS='--gateways 1 …'; needs pip)
 	@$(BUILD_RELEASE)
 	@exec "$${CARGO_TARGET_DIR:-target}/release/covey-sim" live race --routers "$(RACE_VENV)/bin" $(ARGS)

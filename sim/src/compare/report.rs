@@ -160,6 +160,15 @@ fn setting(scenario: &Scenario) -> Vec<String> {
                 kind.as_str().unwrap_or_default()
             )
         }
+        Some(Source::ClosedLoop {
+            kind,
+            sessions,
+            clients,
+        }) => {
+            let kind = serde_json::to_value(kind).expect("a name can be encoded");
+            let kind = kind.as_str().unwrap_or_default();
+            format!("{sessions} sessions of {kind}, {clients} at a time")
+        }
         Some(Source::Trace {
             trace,
             copies,

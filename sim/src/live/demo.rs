@@ -8,6 +8,7 @@ use std::process::ExitCode;
 use std::time::{Duration, SystemTime};
 
 use clap::Args;
+use tempfile::TempDir;
 use tokio::time::Instant;
 
 use super::arm::{Arm, installed};
@@ -18,7 +19,7 @@ use super::load::{Load, Pace, Player};
 use super::progress::Progress;
 use super::report::{Run, finish, percent, print, table};
 use super::setup::Setup;
-use super::{Options, interruptible, optimum, up_to};
+use super::{Options, interruptible, optimum, simulated, up_to};
 use crate::workload::generate::RAMP;
 use crate::workload::{Kind, Recording, RecordingConfig, Workload};
 
@@ -53,6 +54,12 @@ pub struct DemoArgs {
     /// Use recorded conversations: JSON lines {"timestamp": µs, "input": text, "output": text, "session_id": text}, plain or .zst
     #[arg(long, value_name = "FILE")]
     trace: Option<PathBuf>,
+    /// Record the run with the mesh to this new file with `covey trace`, for `covey-sim run --trace`
+    #[arg(long, value_name = "FILE", conflicts_with = "fault")]
+    record: Option<PathBuf>,
+    /// Repeat the run with the mesh in the simulator, from its conversations and from its recording, and compare the results
+    #[arg(long, conflicts_with_all = ["fault", "trace", "think_ms", "stay"])]
+    simulate: bool,
     /// Continue with light load until Ctrl-C, with the dashboard. This is the default on a terminal
     #[arg(long)]
     stay: bool,
@@ -74,6 +81,9 @@ pub async fn run(args: &DemoArgs) -> Result<ExitCode, String> {
     }
     if args.fault.is_some() && args.options.gateways < 2 {
         return Err("--fault needs at least two gateways".to_owned());
+    }
+    if (args.simulate || args.record.is_some()) && !args.arms.contains(&Arm::Mesh) {
+        return Err("--simulate and --record need `mesh` in --arms".to_owned());
     }
     let workload = match &args.trace {
         Some(file) => recorded(file)?,
@@ -103,7 +113,7 @@ pub async fn run(args: &DemoArgs) -> Result<ExitCode, String> {
         duration(started.elapsed())
     );
     let code = finish(&text, &runs, args.options.json)?;
-    if args.stay || (stdout().is_terminal() && !args.options.json) {
+    if args.stay || (stdout().is_terminal() && !args.simulate && !args.options.json) {
         // Ctrl-C ends the demo as intended.
         let _ = interruptible(stay(args, &mut load)).await;
     }
@@ -113,17 +123,24 @@ pub async fn run(args: &DemoArgs) -> Result<ExitCode, String> {
 const NEXT: &str = "Next: README.md shows how to enable the mesh on your gateways. `make demo ARGS='--fault kill'` kills a gateway.";
 
 async fn measure(args: &DemoArgs, load: &Load) -> Result<Vec<Run>, String> {
+    let files = TempDir::new().map_err(|why| format!("no temporary directory: {why}"))?;
+    let temporary = args.simulate.then(|| files.path().join("trace.jsonl"));
+    let trace_file = args.record.as_deref().or(temporary.as_deref());
     let mut runs = Vec::new();
     for arm in installed(&args.arms, &args.options) {
-        let fault = args.fault.filter(|_| arm == Arm::Mesh);
-        runs.push(
-            Setup {
-                fault,
-                ..Setup::new(&args.options, arm)
-            }
-            .measure(load)
-            .await?,
-        );
+        let is_mesh = arm == Arm::Mesh;
+        let setup = Setup {
+            fault: args.fault.filter(|_| is_mesh),
+            trace_file: trace_file.filter(|_| is_mesh),
+            ..Setup::new(&args.options, arm)
+        };
+        let real = setup.measure(load).await?;
+        runs.push(real.clone());
+        if is_mesh && args.simulate {
+            let scenario = simulated::scenario(&args.options, args.live, args.sessions);
+            runs.push(simulated::run(&scenario, None, &real)?);
+            runs.push(simulated::run(&scenario, trace_file, &real)?);
+        }
     }
     optimum::add(&mut runs, load, &args.options)?;
     Ok(runs)
@@ -211,5 +228,27 @@ async fn stay(args: &DemoArgs, load: &mut Load) -> Result<(), String> {
         .play()
         .await;
         load.seed = load.seed.wrapping_add(1);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use clap::FromArgMatches as _;
+
+    use super::*;
+    use crate::scenario::file::{Overrides, Scenario};
+
+    #[test]
+    fn the_example_file_has_the_defaults_of_the_demo() {
+        let matches = DemoArgs::augment_args(clap::Command::new("demo")).get_matches_from(["demo"]);
+        let args = DemoArgs::from_arg_matches(&matches).expect("the defaults are valid");
+        let plan = |text: &str| {
+            let scenario = Scenario::parse(text, Path::new("demo"), Overrides::default());
+            scenario.expect("a valid file").plan
+        };
+        let own = simulated::scenario(&args.options, args.live, args.sessions);
+        assert_eq!(plan(include_str!("../../examples/demo.toml")), plan(&own));
+        let think_s = Kind::CodingAgents.shape().think_s;
+        assert_eq!(args.think_ms as f64 / 1e3, think_s);
     }
 }

@@ -26,9 +26,11 @@ mod recovery;
 mod report;
 mod run;
 mod setup;
+mod simulated;
 pub mod soak;
 mod states;
 mod switch;
+mod tracer;
 
 use std::path::PathBuf;
 use std::time::Duration;

@@ -8,6 +8,7 @@ use std::path::{Path, PathBuf};
 use std::process::Stdio;
 use std::sync::atomic::{AtomicU32, Ordering};
 
+use rustix::process::{Pid, Signal, kill_process};
 use tokio::process::{Child, Command};
 
 /// Lines of a process's output in an error.
@@ -79,6 +80,18 @@ impl Process {
             .kill()
             .await
             .map_err(|why| format!("{} cannot be killed: {why}", self.name))
+    }
+
+    /// Sends SIGINT and waits until the process has ended. Returns an error with the last output unless its exit code is 0.
+    pub(super) async fn interrupt(&mut self) -> Result<(), String> {
+        if let Some(pid) = self.child.id().and_then(|id| Pid::from_raw(id as i32)) {
+            // This fails only if it has ended already.
+            let _ = kill_process(pid, Signal::INT);
+        }
+        match self.child.wait().await {
+            Ok(status) if status.success() => Ok(()),
+            Ok(_) | Err(_) => self.check(),
+        }
     }
 
     /// Returns the last lines of output.

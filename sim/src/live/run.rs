@@ -14,6 +14,7 @@ use super::recovery::inject;
 use super::report::{Quantiles, Run, cached_share, quantiles};
 use super::setup::Setup;
 use super::states::Recorder;
+use super::tracer::Tracer;
 use super::{POLL, until};
 
 /// Errors of requests in the report.
@@ -25,19 +26,29 @@ impl Setup<'_> {
     /// # Errors
     /// If a process cannot start or ends, or if the fleet does not recover from the fault.
     pub(super) async fn measure(&self, load: &Load) -> Result<Run, String> {
-        let title = self.fault.map_or_else(|| self.arm.title(), Fault::title);
-        let progress = Progress::new(title, load.workload.requests());
         let client = Client::new()?;
         let mut fleet = Fleet::start(self, &client).await?;
+        let Some(file) = self.trace_file else {
+            return self.play(load, &mut fleet, &client).await;
+        };
+        let tracer = Tracer::start(self, &fleet, file).await?;
+        let run = self.play(load, &mut fleet, &client).await?;
+        tracer.finish().await?;
+        Ok(run)
+    }
+
+    async fn play(&self, load: &Load, fleet: &mut Fleet, client: &Client) -> Result<Run, String> {
+        let title = self.fault.map_or_else(|| self.arm.title(), Fault::title);
+        let progress = Progress::new(title, load.workload.requests());
         if self.arm == Arm::Mesh && !self.is_pinned {
             progress.print(&format!("Dashboard during this run: {}/", fleet.admin(0)));
         }
-        let recorder = self.replay_steps.map(|_| Recorder::start(&fleet));
+        let recorder = self.replay_steps.map(|_| Recorder::start(fleet));
         let (cpu_s, started, targets) = (fleet.cpu_s()?, Instant::now(), fleet.targets.clone());
         let is_sticky = self.arm == Arm::Sticky;
         let player = Player {
             load,
-            client: &client,
+            client,
             targets: &targets,
             is_sticky,
             progress: &progress,
@@ -55,7 +66,7 @@ impl Setup<'_> {
                 started.elapsed().as_secs_f64(),
                 fault.title()
             ));
-            inject(fault, &mut fleet).await.map(Some)
+            inject(fault, fleet).await.map(Some)
         };
         let (((samples, errors), seconds), recovery) = tokio::try_join!(playing, breaking)?;
         fleet.check()?;
@@ -89,11 +100,11 @@ impl Setup<'_> {
                 .extend(errors.iter().take(ERRORS_QUOTED).cloned());
         }
         if self.arm == Arm::Mesh {
-            run.add_mesh(&fleet).await?;
+            run.add_mesh(fleet).await?;
         }
         if let Some(recorder) = recorder {
             run.exact_share = exact_share(&samples);
-            let states = recorder.finish(&fleet).await;
+            let states = recorder.finish(fleet).await;
             run.problems.extend(states.wrong.first().cloned());
             run.states = Some(states);
         }

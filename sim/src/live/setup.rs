@@ -1,5 +1,7 @@
 //! Settings of a run: the fleet and its fault.
 
+use std::path::Path;
+
 use super::Options;
 use super::arm::Arm;
 use super::envoy_command::Envoys;
@@ -22,6 +24,8 @@ pub(super) struct Setup<'a> {
     pub(super) is_pinned: bool,
     /// Whether workers respond without reading the prompt.
     pub(super) has_fixed_responses: bool,
+    /// New file to which `covey trace` records the requests.
+    pub(super) trace_file: Option<&'a Path>,
     /// More keys and values for the configuration files of Covey's gateways.
     pub(super) settings: &'a [(&'static str, &'a str)],
 }
@@ -37,6 +41,7 @@ impl<'a> Setup<'a> {
             has_cpu_time: false,
             is_pinned: false,
             has_fixed_responses: false,
+            trace_file: None,
             settings: &[],
         }
     }

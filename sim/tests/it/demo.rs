@@ -84,6 +84,20 @@ fn gateways_with_the_mesh_find_nearly_all_that_is_cached_and_agree_at_the_end() 
     assert!(mesh["lookup_us"]["p99"].as_f64().unwrap() > 0.0);
 }
 
+/// The times of real processes depend on the machine. `make check-simulator` compares them.
+#[test]
+fn the_simulator_finds_the_cached_share_of_real_processes_also_from_their_trace() {
+    let Some(covey) = covey() else { return };
+    let (_, text, runs) = demo(&covey, &["--arms", "mesh", "--simulate"]);
+    let share = |run: &Value| run["cached_share"].as_f64().expect(&text);
+    for (nth, name) in [(1, "simulated"), (2, "replayed")] {
+        let (real, run) = (&runs[0], &runs[nth]);
+        assert_eq!(run["name"], name, "{text}");
+        assert_eq!(run["requests"], real["requests"], "{text}");
+        assert!((share(run) - share(real)).abs() <= 0.02, "{text}");
+    }
+}
+
 /// Runs the mesh with a fault. No request may fail, and all gateways must have the same state at the end.
 fn recovery(fault: &str, think_ms: &str) -> Option<(Value, String)> {
     let covey = covey()?;

@@ -64,6 +64,8 @@ impl Default for Keys {
 pub(super) struct WorkloadKeys {
     pub(super) kind: Option<Kind>,
     pub(super) sessions: Option<Rate>,
+    pub(super) clients: Option<usize>,
+    pub(super) total_sessions: Option<usize>,
     pub(super) trace: Option<PathBuf>,
     pub(super) copies: Option<u64>,
     pub(super) speed: Option<f64>,

@@ -51,10 +51,10 @@ pub(super) fn scenario(
     } else {
         (size.workers, within("seeds", keys.seeds, 1, 1_000)?)
     };
-    let is_trace = matches!(workload, Source::Trace { .. });
+    let is_finite = matches!(workload, Source::Trace { .. } | Source::ClosedLoop { .. });
     let warmup_ms = keys
         .warmup
-        .map_or(if is_trace { 0 } else { WARMUP_MS }, Time::ms);
+        .map_or(if is_finite { 0 } else { WARMUP_MS }, Time::ms);
     let from_ms = START_MS + warmup_ms;
     let timeline = Timeline::new(&keys.fault, size, workers, from_ms + BASELINE_MS)?;
     let to_ms = match keys.duration {
@@ -110,12 +110,16 @@ fn workload(keys: &Keys, folder: &Path, trace: Option<&Path>) -> Result<Source, 
     let WorkloadKeys {
         kind,
         sessions,
+        clients,
+        total_sessions,
         trace: in_file,
         copies,
         speed,
     } = keys.workload.clone().unwrap_or_default();
-    if in_file.is_some() && (kind.is_some() || sessions.is_some()) {
-        let problem = "a trace replaces `kind` and `sessions`; remove them, or remove the trace";
+    let is_closed = clients.is_some() || total_sessions.is_some();
+    if in_file.is_some() && (kind.is_some() || sessions.is_some() || is_closed) {
+        let problem =
+            "a trace replaces `kind` and `sessions` or `clients`; remove them, or remove the trace";
         return Err(Invalid::new("workload.trace", problem));
     }
     let (key, path) = match (trace, in_file) {
@@ -125,6 +129,19 @@ fn workload(keys: &Keys, folder: &Path, trace: Option<&Path>) -> Result<Source, 
             let problem =
                 "`copies` and `speed` need a `trace`; without one, `sessions` sets the load";
             return Err(Invalid::new("workload", problem));
+        }
+        (None, None) if is_closed => {
+            let (Some(clients), None) = (clients, sessions) else {
+                let problem =
+                    "write either the rate `sessions`, or `clients` with `total_sessions`";
+                return Err(Invalid::new("workload", problem));
+            };
+            let total = total_sessions.unwrap_or(clients);
+            return Ok(Source::ClosedLoop {
+                kind: kind.unwrap_or(Kind::Agents),
+                clients: within("workload.clients", clients, 1, 1_000_000)?,
+                sessions: within("workload.total_sessions", total, 1, SESSIONS_MAX as usize)?,
+            });
         }
         (None, None) => {
             let default = SESSIONS_PER_S_PER_WORKER * keys.workers as f64;
@@ -150,6 +167,13 @@ fn scale_down(workload: &mut Source, workers: usize) -> usize {
             *per_s = *per_s * fewer as f64 / workers as f64;
             fewer
         }
+        Source::ClosedLoop {
+            sessions, clients, ..
+        } => {
+            *sessions = (*sessions * fewer).div_ceil(workers);
+            *clients = (*clients * fewer).div_ceil(workers);
+            fewer
+        }
         Source::Trace { copies, .. } => {
             let all = *copies as usize;
             *copies = (all * fewer / workers).max(1) as u64;
@@ -162,6 +186,12 @@ fn default_end_ms(workload: &Source, from_ms: u64, timeline: &Timeline, is_quick
     let after_faults_ms = timeline.end_ms().map(|end_ms| end_ms + CALM_MS);
     match workload {
         Source::Sessions { .. } => after_faults_ms.unwrap_or(from_ms + MEASURED_MS),
+        Source::ClosedLoop {
+            sessions, clients, ..
+        } => {
+            let end_ms = from_ms + MEASURED_MS * sessions.div_ceil(*clients) as u64;
+            after_faults_ms.unwrap_or(end_ms)
+        }
         Source::Trace { trace, speed, .. } => {
             let end_ms = START_MS + (trace.duration_ms() as f64 / speed).ceil() as u64;
             if is_quick {

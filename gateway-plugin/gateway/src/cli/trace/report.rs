@@ -70,9 +70,9 @@ fn warnings(totals: &Totals, summary: &Summary, streams: &[Stream]) -> Vec<Strin
         .collect();
     warnings.extend(streams.iter().filter_map(|stream| {
         let (after, reason) = stream.lost.as_ref()?;
-        let (name, seconds) = (&stream.name, after.as_secs_f64());
+        let (name, admin, seconds) = (&stream.name, &stream.admin, after.as_secs_f64());
         Some(format!(
-            "the requests of {name} end after {seconds:.0} s: {reason}"
+            "the requests of {name} at {admin} end after {seconds:.0} s: {reason}"
         ))
     }));
     let models = &totals.requests_by_model;

@@ -22,6 +22,8 @@ const LINE_BYTES_MAX: usize = 20 * CHAIN_BLOCKS_MAX as usize;
 /// The recording of one gateway.
 pub(super) struct Stream {
     pub(super) name: String,
+    /// Gateways without a mesh can have equal names.
+    pub(super) admin: String,
     /// The last numbers that the gateway has sent.
     pub(super) progress: Progress,
     /// When and why the stream has ended early.
@@ -53,6 +55,7 @@ impl Stream {
         };
         Ok(Self {
             name: gateway.name.clone(),
+            admin: client.admin.clone(),
             progress: Progress::default(),
             lost: None,
             index,
@@ -101,7 +104,8 @@ impl Stream {
                 Err(reason) => break reason,
             }
         };
-        eprintln!("warning: lost the gateway {}: {reason}", self.name);
+        let (name, admin) = (&self.name, &self.admin);
+        eprintln!("warning: lost the gateway {name} at {admin}: {reason}");
         self.lost = Some((self.started.elapsed(), reason));
         Ok(())
     }
