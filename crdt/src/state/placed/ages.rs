@@ -50,6 +50,13 @@ pub(super) struct Unprofiled {
 }
 
 impl Unprofiled {
+    /// Returns the changes of a new holder, whose first profile is due at once.
+    pub(super) fn all() -> Self {
+        let mut all = Self::default();
+        all.invalidate();
+        all
+    }
+
     /// Counts blocks that were added, raised or removed.
     pub(super) const fn count_blocks(&mut self, blocks: u32) {
         self.blocks = self.blocks.saturating_add(blocks as u64);

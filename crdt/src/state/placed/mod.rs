@@ -81,7 +81,7 @@ impl Placed {
             segments: BTreeMap::new(),
             marks: Table::default(),
             segment_digest: Digest(0),
-            unprofiled: Unprofiled::default(),
+            unprofiled: Unprofiled::all(),
         }
     }
 

@@ -112,14 +112,16 @@ fn the_cost_is_near_the_sum_over_all_evicted_blocks() {
         rig.place(0, chain(round / 4 * 40 + place, blocks), now_ms);
         rig.advance_to(now_ms);
         for (after, blocks) in [(0, 50), (0, 800), (700, 300), (2_000, 1_000), (3_000, 900)] {
-            let weights = rig.weights(now_ms, 60_000.0);
-            let exact: f64 = weights.skip(after).take(blocks).sum();
+            let exact = |shift: usize| -> f64 {
+                let weights = std::iter::repeat_n(0.0, 200).chain(rig.weights(now_ms, 60_000.0));
+                weights.skip(after + shift).take(blocks).sum()
+            };
+            // The profile is up to 100 blocks behind, and a block is up to 100 from the middle of its slice.
+            let (least, most) = (exact(0), exact(400));
             let found = rig.evicted(after as u64, blocks as u64);
-            // The profile is up to 100 blocks behind, and a slice has 200.
-            let tolerance = (0.1 * exact).max(if turn < 150 { 100.0 } else { 5.0 });
             assert!(
-                (found - exact).abs() <= tolerance,
-                "turn {turn}, {blocks} blocks after {after}: {found} instead of {exact}"
+                (least - 1e-6..=most + 1e-6).contains(&found),
+                "turn {turn}, {blocks} blocks after {after}: {found} is not in {least}..{most}"
             );
         }
     }
