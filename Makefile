@@ -51,6 +51,9 @@ ENVOY_VENV := $(CURDIR)/target/envoy-venv
 AGENTS_PINS := @openai/codex@0.177.3 @anthropic-ai/claude-code@2.1.358
 AGENTS_DIR := $(CURDIR)/target/agents
 
+PLOT_PINS := matplotlib==3.11.2
+PLOT_VENV := $(CURDIR)/target/plot-venv
+
 ZMQ_PINS := pyzmq==27.3.0
 ZMQ_VENV := $(CURDIR)/target/zmq-venv
 
@@ -123,10 +126,18 @@ nginx:
 	    nginx-light; } > /dev/null 2>&1 || true; \
 	  ! command -v systemctl > /dev/null || systemctl disable --now nginx > /dev/null 2>&1 || true; fi
 
-suite: cargo ## The published comparison in virtual time, whole: 240 workers, a hundred scenarios (a quarter of an hour; ARGS='--quick')
-	@echo "building covey-sim (release; the first time takes up to 20 minutes on two cores)"
-	@$(CARGO) build --release --quiet -p covey-sim --bin covey-sim
-	@exec "$${CARGO_TARGET_DIR:-target}/release/covey-sim" eval --suite published $(ARGS)
+suite: cargo ## Simulate the published comparison with 240 workers, and 64 gateways at 5,000 requests per second (ARGS='--quick')
+	@$(BUILD_RELEASE)
+	@for name in published herding; do "$${CARGO_TARGET_DIR:-target}/release/covey-sim" run "sim/benchmarks/$$name.toml" $(ARGS); done
+
+.PHONY: goodput
+goodput: cargo ## Compare goodput with six other routing rules, and draw the plot (TRACES=FOLDER; installs matplotlib from PyPI once)
+	@$(BUILD_RELEASE)
+	@if [ "$$(cat "$(PLOT_VENV)/pins" 2> /dev/null)" != "$(PLOT_PINS)" ]; then \
+	  python3 -m venv --clear "$(PLOT_VENV)" && "$(PLOT_VENV)/bin/pip" install --quiet --disable-pip-version-check $(PLOT_PINS) && \
+	  echo "$(PLOT_PINS)" > "$(PLOT_VENV)/pins"; fi
+	@"$(PLOT_VENV)/bin/python" sim/benchmarks/goodput/report.py "$${CARGO_TARGET_DIR:-target}/release/covey-sim" \
+	  "$(or $(TRACES),.)" "$(or $(PLOT),target/goodput.svg)"
 
 # One build for all tests: with the mutants (off unless a test asks for one) and traces over OTLP. Other features, or `-p`
 # instead of `--workspace`, would build a hundred libraries again.

@@ -4,6 +4,7 @@
 //! covey-sim/mutants --test mutants`.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::path::Path;
 use std::sync::Arc;
 
 use covey_crdt::digest::Digest;
@@ -13,7 +14,8 @@ use covey_mesh::node::Node;
 use covey_mesh::status::Phase;
 use covey_sim::check::mutant_search::search_all;
 use covey_sim::cluster::{Checks, Watch, World};
-use covey_sim::eval::{Arm, FleetConfig, Results, Setting, Shape, play, sessions};
+use covey_sim::compare::{Period, measure};
+use covey_sim::scenario::file::{Overrides, Scenario};
 use covey_sim::scenario::presets;
 use covey_sim::scenario::{Cut, Event, Fault, Plan};
 
@@ -140,25 +142,22 @@ fn cloned_gateways_keep_one_replica_id_if_they_ignore_each_other() {
 }
 
 /// Plays sessions with equal prefixes at a rate that keeps the workers busy, so that missing load information has an effect.
-fn hot(mutant: Option<Mutant>) -> Results {
-    let config = FleetConfig {
-        workers: 12,
-        cache_tokens: 120_000,
-        prefill_tokens_per_s: 10_000,
-        block_tokens: 64,
-    };
+fn hot(mutant: Option<Mutant>) -> Period {
+    let text = r#"
+        gateways = 8
+        workers = 12
+        workload = { kind = "hot-prefix", sessions = "95/s" }
+        warmup = "0s"
+        duration = "12s"
+        engine = { prefill_tokens_per_s = 10_000, attention_tokens = 0, decode_step = "0s", decode_read_tokens_per_s = 0 }
+    "#;
+    let scenario =
+        Scenario::parse(text, Path::new("hot.toml"), Overrides::default()).expect("a valid file");
+    // A mutant is active only on this thread.
     let run = || {
-        let trace = sessions(&Shape::HOT, 95.0, 20.0, 64, 1);
-        play(
-            Arm::Covey,
-            &trace,
-            config,
-            &Setting {
-                seed: 1,
-                gateways: 8,
-                ..Setting::default()
-            },
-        )
+        measure(&scenario, scenario.plan.clone(), |_| {})
+            .expect("no panic")
+            .whole
     };
     mutant.map_or_else(run, |mutant| mutant.with(run))
 }
@@ -167,11 +166,9 @@ fn hot(mutant: Option<Mutant>) -> Results {
 #[test]
 fn gateways_overload_workers_only_without_load_registers() {
     let (sound, is_active) = (hot(None), hot(Some(Mutant::LoadsDropped)));
-    assert!(sound.max_over_mean_work < 1.4, "{sound:?}");
+    assert!(sound.balance_computed_tokens < Some(1.4), "{sound:?}");
     assert!(
-        is_active.ttft_mean_s > 1.1 * sound.ttft_mean_s,
-        "{} and {}",
-        is_active.ttft_mean_s,
-        sound.ttft_mean_s
+        is_active.ttft_mean_s > sound.ttft_mean_s.map(|mean| 1.1 * mean),
+        "{is_active:?} and {sound:?}"
     );
 }

@@ -95,7 +95,7 @@ impl Observer {
 ///
 /// # Errors
 /// If the run has ended early because of a bug in Covey or in the simulator.
-pub(super) fn measure(
+pub fn measure(
     scenario: &Scenario,
     plan: Plan,
     mut on_tick: impl FnMut(&World),

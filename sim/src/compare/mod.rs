@@ -10,6 +10,7 @@ mod rival;
 mod rules;
 mod run;
 
+pub use measure::measure;
 pub use method::Method;
 pub(crate) use prefix_lru::PrefixLru;
 pub use report::{report, time};

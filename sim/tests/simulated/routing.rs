@@ -1,242 +1,229 @@
-//! Comparison of routing methods: Covey has nearly the results of exact knowledge and better ones than the others.
+//! Routing in the simulated world: what the mesh gains, how the policy compares with other rules, and what faults do to requests.
 
-use covey_sim::eval::{
-    Arm, Fault, FaultKind, FleetConfig, Request, Results, Setting, Shape, play, sessions,
-};
+use std::path::Path;
 
-const FLEET: FleetConfig = FleetConfig {
-    workers: 12,
-    cache_tokens: 120_000,
-    prefill_tokens_per_s: 10_000,
-    block_tokens: 64,
-};
+use covey_sim::cluster::{Checks, Served, Watch, World};
+use covey_sim::compare::{Results, compare};
+use covey_sim::scenario::file::{Overrides, START_MS, Scenario};
 
-fn played(arm: Arm, trace: &[Request], gateways: usize) -> Results {
-    play(
-        arm,
-        trace,
-        FLEET,
-        &Setting {
-            seed: 7,
-            gateways,
-            ..Setting::default()
-        },
-    )
+const NO_DECODING: &str = r#"
+[engine]
+prefill_tokens_per_s = 10_000
+attention_tokens = 0
+decode_step = "0s"
+decode_read_tokens_per_s = 0
+"#;
+const AGENTS: &str = r#"
+workers = 12
+workload = { kind = "agents", sessions = "20/s" }
+warmup = "4s"
+"#;
+
+fn scenario(parts: &[&str]) -> Scenario {
+    let parsed = Scenario::parse(
+        &parts.join("\n"),
+        Path::new("test.toml"),
+        Overrides::default(),
+    );
+    parsed.unwrap_or_else(|error| panic!("{error}"))
+}
+
+/// Returns the results of the methods of a file, which is given in parts.
+fn results<const METHODS: usize>(parts: &[&str]) -> [Results; METHODS] {
+    let methods = compare(&scenario(parts), &|_, _| {}).unwrap().methods;
+    let means: Vec<_> = methods.into_iter().map(|method| method.mean).collect();
+    means.try_into().unwrap()
+}
+
+fn followups(results: &Results) -> f64 {
+    results.whole.cached_followups.unwrap()
 }
 
 #[test]
-fn eight_gateways_have_nearly_the_results_of_exact_knowledge() {
-    let trace = sessions(&Shape::AGENTIC, 20.0, 30.0, 64, 7);
-    let exact = played(Arm::ExactP2c, &trace, 8);
-    for arm in [Arm::Covey, Arm::CoveyEvents] {
-        let covey = played(arm, &trace, 8);
+fn eight_gateways_have_the_results_of_one_and_of_exact_state() {
+    let methods = "compare = ['mesh', 'mesh-events', 'no-mesh', 'llm-d', 'llm-d-syncer']";
+    let [mesh, events, no_mesh, exact, syncer] = results(&[
+        AGENTS,
+        "gateways = 8\nduration = '16s'",
+        methods,
+        NO_DECODING,
+    ]);
+    let [alone] = results(&[
+        AGENTS,
+        "gateways = 1\nduration = '16s'\ncompare = ['mesh']",
+        NO_DECODING,
+    ]);
+    for covey in [&mesh, &events] {
         assert!(
-            covey.hit >= 0.985 * exact.hit,
-            "{arm:?}: {} and {}",
-            covey.hit,
-            exact.hit
+            (followups(covey) - followups(&alone)).abs() < 0.01,
+            "{covey:?} and {alone:?}"
         );
         assert!(
-            covey.ttft_mean_s <= 1.15 * exact.ttft_mean_s,
-            "{arm:?}: {covey:?}"
+            followups(covey) >= 0.985 * followups(&exact),
+            "{covey:?} and {exact:?}"
         );
-        let mesh = covey.mesh.clone().expect("results of a mesh");
-        assert_eq!((covey.degraded, mesh.diverged_holders), (0, 0), "{arm:?}");
+        let ratio = covey.whole.ttft_mean_s.unwrap() / exact.whole.ttft_mean_s.unwrap();
         assert!(
-            mesh.propagation_p99_ms <= 10 && mesh.bytes_per_gateway_per_s > 0.0,
-            "{mesh:?}"
-        );
-        let alone = played(arm, &trace, 1);
-        assert!(
-            (covey.followup_cached_share - alone.followup_cached_share).abs() < 0.01,
-            "{arm:?}: the number of gateways matters"
+            ratio <= 1.15 && covey.whole.errors == 0.0,
+            "{covey:?} and {exact:?}"
         );
     }
-    let own = played(Arm::PerGateway, &trace, 8);
+    assert!(followups(&no_mesh) < followups(&mesh) - 0.1, "{no_mesh:?}");
     assert!(
-        own.followup_cached_share < exact.followup_cached_share - 0.1,
-        "the mesh has an effect: {own:?}"
+        (followups(&syncer) - followups(&exact)).abs() < 0.02,
+        "the syncer has no disadvantage: {syncer:?}"
     );
-    assert_eq!(
-        played(Arm::Covey, &trace, 8),
-        played(Arm::Covey, &trace, 8),
-        "equal seeds give equal results"
+    let sent = |results: &Results| results.gateway.unwrap().sent_bytes_per_s;
+    assert!(
+        sent(&events) > 1.1 * sent(&mesh),
+        "the events are replicated"
     );
 }
 
-/// The indexes of these pickers contain blocks that the workers have evicted.
+/// Without the cost of delayed streams, long prefills land on the workers with the most streams.
 #[test]
-fn pickers_that_send_placements_at_intervals_find_less_than_covey_in_full_caches() {
-    let trace = sessions(&Shape::AGENTIC, 14.4, 30.0, 64, 7);
-    let fleet = FleetConfig {
-        cache_tokens: 15_000,
-        ..FLEET
-    };
-    let [covey, syncer, own] = [Arm::Covey, Arm::PeerSyncer, Arm::PerGateway].map(|arm| {
-        let share = |seed| {
-            let setting = Setting {
-                seed,
-                gateways: 8,
-                ..Setting::default()
-            };
-            play(arm, &trace, fleet, &setting).followup_cached_share
-        };
-        // Seeds differ by as much as the two methods.
-        (7..11).map(share).sum::<f64>() / 4.0
-    });
-    assert!(syncer > own + 0.1, "the updates arrive: {syncer} and {own}");
-    assert!(covey > syncer + 0.01, "{covey} and {syncer}");
+fn goodput_near_saturation_is_that_of_the_best_rival() {
+    let fleet = r#"
+        gateways = 2
+        workers = 4
+        workload = { kind = "hot-prefix", sessions = "36/s" }
+        warmup = "10s"
+        duration = "24s"
+        compare = ["mesh", "lmetric", "smetric", "llm-d", "dynamo", "smg", "dualmap"]
+    "#;
+    let [covey, rivals @ ..] = results::<7>(&[fleet]).map(|it| it.whole.goodput_per_s.unwrap());
+    let best = rivals.into_iter().fold(0.0, f64::max);
+    assert!(covey >= 0.98 * best, "{covey} and {rivals:?}");
+    assert!(
+        rivals.iter().any(|rival| *rival < 0.8 * best),
+        "the load separates the rules: {rivals:?}"
+    );
 }
 
-/// In Mooncake's conversations, all requests have the first block. A router that selects the longest match would send all of them to one worker.
+/// In Mooncake's conversations, all requests have the first block. A router that selects the longest match would send all of them to one
+/// worker.
 #[test]
 fn a_block_that_all_requests_have_does_not_attract_them() {
-    let request = |nth: u64| {
-        let own = (1..20).map(|block| ((nth + 1) << 20) | block);
-        let blocks = std::iter::once(0).chain(own).collect();
-        Request {
-            at_us: nth * 15_000,
-            blocks,
-            input_tokens: 20 * 64,
-            ..Request::default()
-        }
+    let line = |nth: u64| {
+        let (timestamp, own) = (nth * 15, 10 * nth + 1..10 * nth + 3);
+        let ids: Vec<_> = std::iter::once(0).chain(own).collect();
+        format!("{{\"timestamp\": {timestamp}, \"input_length\": 1536, \"hash_ids\": {ids:?}}}\n")
     };
-    let trace: Vec<_> = (0..2_000).map(request).collect();
-    let covey = played(Arm::Covey, &trace, 8);
-    assert!(covey.max_over_mean_work < 1.15, "{covey:?}");
+    let file = tempfile::NamedTempFile::new().unwrap();
+    std::fs::write(&file, (0..1_000).map(line).collect::<String>()).unwrap();
+    let workload = format!("workload.trace = '{}'", file.path().display());
+    let fleet = "gateways = 8\nworkers = 8\nwarmup = '0s'\ncompare = ['mesh', 'lmetric']";
+    let [covey, exact] = results(&[fleet, &workload, NO_DECODING]).map(|it| it.whole);
+    assert!(covey.balance_requests.unwrap() < 1.15, "{covey:?}");
     assert!(
-        covey.ttft_mean_s <= 1.25 * played(Arm::ExactP2c, &trace, 8).ttft_mean_s,
-        "{covey:?}"
+        covey.ttft_mean_s.unwrap() <= 1.25 * exact.ttft_mean_s.unwrap(),
+        "{covey:?} and {exact:?}"
     );
 }
 
 #[test]
-fn replicas_are_equal_after_an_isolation() {
-    let trace = sessions(&Shape::AGENTIC, 20.0, 40.0, 64, 3);
-    let setting = Setting {
-        seed: 3,
-        gateways: 4,
-        fault: Some(Fault {
-            kind: FaultKind::Isolated,
-            from_us: 10_000_000,
-            to_us: 25_000_000,
-        }),
-    };
-    for arm in [Arm::Covey, Arm::CoveyEvents] {
-        let results = play(arm, &trace, FLEET, &setting);
-        assert_eq!(
-            results.mesh.expect("results of a mesh").diverged_holders,
-            0,
-            "{arm:?}"
-        );
-        assert_eq!(
-            results.degraded, 0,
-            "an isolated gateway uses its own replica"
-        );
-    }
-}
-
-#[test]
-fn isolated_gateways_have_better_results_than_gateways_without_a_mesh() {
-    let trace = sessions(&Shape::AGENTIC, 22.0, 60.0, 64, 5);
-    let alone = played(Arm::PerGateway, &trace, 8);
-    let partitioned = played(Arm::CoveyIsolated, &trace, 8);
+fn partitioned_gateways_fail_no_request_and_do_better_than_gateways_without_a_mesh() {
+    let fleet = r#"
+        gateways = 4
+        compare = ["mesh", "no-mesh"]
+        fault = [{ partition = "gw-0..1", at = "8s", for = "12s" }]
+    "#;
+    let [mesh, no_mesh] = results(&[AGENTS, fleet, NO_DECODING]);
+    let [during, without] = [&mesh, &no_mesh].map(|it| it.faults[0].during);
     assert!(
-        partitioned.followup_cached_share > alone.followup_cached_share + 0.05,
-        "{partitioned:?} and {alone:?}"
+        during.cached_followups.unwrap() > without.cached_followups.unwrap() + 0.05,
+        "{during:?} and {without:?}"
     );
     assert!(
-        partitioned.ttft_mean_s <= alone.ttft_mean_s,
-        "{partitioned:?} and {alone:?}"
+        during.ttft_mean_s <= without.ttft_mean_s,
+        "{during:?} and {without:?}"
+    );
+    assert!(
+        during.cached < mesh.calm.cached,
+        "the partition has an effect"
+    );
+    assert!(
+        mesh.whole.errors == 0.0 && mesh.faults[0].converge_s.unwrap() < 3.0,
+        "{mesh:?}"
     );
 }
 
-#[test]
-fn a_replaced_gateway_has_the_results_of_the_others_from_its_first_requests() {
-    let trace = sessions(&Shape::AGENTIC, 20.0, 40.0, 64, 3);
-    let fault = Fault {
-        kind: FaultKind::Replaced,
-        from_us: 15_000_000,
-        to_us: 35_000_000,
+/// Runs the first method of a file. Returns the requests that arrived from a second on.
+fn served_from(parts: &[&str], from_s: u64) -> Vec<Served> {
+    let watch = Watch {
+        checks: Checks::Off,
+        ..Watch::default()
     };
-    let setting = Setting {
-        seed: 3,
-        gateways: 4,
-        fault: Some(fault),
-    };
-    for arm in [Arm::Covey, Arm::CoveyEvents] {
-        let results = play(arm, &trace, FLEET, &setting);
-        let shares = results.during_fault.expect("a fault");
-        assert!(
-            shares.affected > shares.others - 0.03,
-            "{arm:?}: {shares:?}"
-        );
-        assert!(
-            shares.affected_at_start > shares.others - 0.1,
-            "{arm:?}: {shares:?}"
-        );
-        assert_eq!(
-            (
-                results.degraded,
-                results.mesh.expect("results of a mesh").diverged_holders
-            ),
-            (0, 0),
-            "{arm:?}"
-        );
-        assert_eq!(results.requests, trace.len());
-    }
-    let own = play(Arm::PerGateway, &trace, FLEET, &setting)
-        .during_fault
-        .expect("a fault");
-    assert!(
-        own.affected_at_start < own.others - 0.1,
-        "a gateway without a mesh starts with an empty index: {own:?}"
-    );
+    let mut world = World::new(scenario(parts).plan, watch);
+    while world.step() {}
+    let from_us = (START_MS + from_s * 1_000) * 1_000;
+    let served = world.served().iter().filter(|it| it.arrived_us >= from_us);
+    served.copied().collect()
 }
 
 #[test]
-fn the_quick_suite_is_within_its_limits() {
-    let directory = tempfile::TempDir::new().expect("a directory");
-    let file = directory.path().join("suite.json");
-    let mut command = std::process::Command::new(env!("CARGO_BIN_EXE_covey-sim"));
-    let output = command
-        .args(["eval", "--suite", "published", "--quick", "--json"])
-        .arg(&file)
-        .output()
-        .expect("the command runs");
-    let text = String::from_utf8_lossy(&output.stdout);
-    assert!(
-        output.status.success() && !text.contains("missed:"),
-        "{text}"
-    );
-    let json: serde_json::Value =
-        serde_json::from_slice(&std::fs::read(file).expect("the file exists")).expect("JSON");
-    let scenarios = json["scenarios"].as_array().expect("scenarios");
-    let share = |arm: &str, gateways: u64| {
-        let scenario = scenarios.iter().find(|scenario| {
-            scenario["arm"] == arm
-                && scenario["gateways"] == gateways
-                && scenario["trace"] == "agentic 611/s"
+fn a_restarted_gateway_has_the_hits_of_the_others_from_its_first_requests() {
+    let fleet = "gateways = 4\nfault = [{ restart = 'gw-0', at = '8s' }]\nduration = '12s'";
+    let loss = |method: &str| {
+        let served = served_from(&[AGENTS, fleet, method, NO_DECODING], 8);
+        assert!(served.iter().all(|it| it.completed_us.is_some()));
+        let [restarted, others] = [true, false].map(|is_restarted| {
+            let selected = served
+                .iter()
+                .filter(|it| it.is_followup && (it.gateway == 0) == is_restarted);
+            let (cached, all) = selected.fold((0, 0), |sum, it| {
+                (sum.0 + it.cached_tokens, sum.1 + it.prompt_tokens)
+            });
+            f64::from(cached) / f64::from(all)
         });
-        scenario
-            .and_then(|scenario| scenario["followup_cached_share"].as_f64())
-            .unwrap_or_else(|| panic!("no {arm} at {gateways}"))
+        others - restarted
     };
+    assert!(loss("compare = ['mesh']") < 0.03);
+    assert!(loss("compare = ['mesh-events']") < 0.03);
     assert!(
-        (share("covey", 8) - share("covey", 1)).abs() <= 0.005
-            && share("covey", 8) >= share("shared-tier", 8)
+        loss("compare = ['no-mesh']") > 0.05,
+        "it starts with an empty index"
     );
+}
+
+#[test]
+fn killed_workers_fail_only_the_requests_that_they_have_and_get_new_ones_after_their_start() {
+    let fleet =
+        "gateways = 2\nfault = [{ kill = 'w0..3', at = '6s', for = '4s' }]\nduration = '16s'";
+    let served = served_from(&[AGENTS, fleet], 0);
+    let at_us = |seconds: u64| (START_MS + seconds * 1_000) * 1_000;
+    let failed: Vec<_> = served.iter().filter(|it| it.has_failed).collect();
+    assert!(!failed.is_empty());
     assert!(
-        share("per-gateway", 8) < share("covey", 8) - 0.2,
-        "the suite would detect a mesh without effect"
-    );
-    let names = ["agentic 611/s isolated", "agentic 611/s replaced"];
-    assert_eq!(
-        names.map(|name| scenarios
+        failed
             .iter()
-            .filter(|scenario| scenario["trace"] == name)
-            .count()),
-        [2, 4],
-        "{text}"
+            .all(|it| it.arrived_us < at_us(6) && it.worker < Some(4)),
+        "{failed:?}"
     );
+    let late = served.iter().filter(|it| it.arrived_us > at_us(12));
+    let (all, at_restarted) = (
+        late.clone().count(),
+        late.filter(|it| it.worker < Some(4)).count(),
+    );
+    assert!(
+        5 * at_restarted > all,
+        "a third of the workers got {at_restarted} of {all} requests"
+    );
+}
+
+/// The engines run two requests at a time, so that the gateways learn their slots and queue the rest.
+#[test]
+fn requests_that_wait_in_a_gateway_are_all_served() {
+    let fleet = r#"
+        gateways = 2
+        workers = 2
+        workload = { kind = "uniform", sessions = "8/s" }
+        warmup = "0s"
+        duration = "20s"
+        engine.slots = 2
+    "#;
+    let served = served_from(&[fleet], 0);
+    assert!(served.iter().all(|it| it.completed_us.is_some()));
+    let longest_us = served.iter().filter_map(|it| it.first_token_us).max();
+    assert!(longest_us > Some(5_000_000), "the fleet is overloaded");
 }
