@@ -109,6 +109,16 @@ mutants! {
         "hazard 6: a lane without coverage counts as no constraint, so too many tokens are predicted";
     CheckpointIsSpan, "checkpoint-is-span", 60,
         "hazard 8: a recurrent checkpoint also counts for the positions before it";
+    KeyTakesAllPlaces, "key-takes-all-places", 120,
+        "I14: one API key can take all places in the queue of a gateway";
+    ShareCountsAllKeys, "share-counts-all-keys", 120,
+        "I14: the places of all API keys count against the share of each, so a flood excludes a modest key";
+    RejectedIsPlaced, "rejected-is-placed", 60,
+        "I14: the router publishes a placement for a request that its worker has rejected";
+    RejectedStaysPending, "rejected-stays-pending", 60,
+        "I14: the prompt of a rejected request stays pending like that of an aborted one";
+    StaleViewRejects, "stale-view-rejects", 60,
+        "I11: a router whose view of the mesh is stale rejects requests instead of routing them by load";
 }
 
 thread_local! {

@@ -13,9 +13,11 @@ use covey_mesh::node::Node;
 use covey_mesh::status::Phase;
 use covey_sim::check::mutant_search::search_all;
 use covey_sim::cluster::{Checks, Watch, World};
-use covey_sim::eval::{Arm, FleetConfig, Results, Setting, Shape, play, sessions};
+use covey_sim::compare::Method;
 use covey_sim::scenario::presets;
-use covey_sim::scenario::{Cut, Event, Fault, Plan};
+use covey_sim::scenario::{Cut, EnginePlan, Event, Fault, Plan, Serving};
+use covey_sim::workload::Source;
+use covey_sim::workload::generate::Kind;
 
 #[test]
 fn every_mutant_is_found_by_a_seed_that_is_sound_without_it() {
@@ -139,39 +141,49 @@ fn cloned_gateways_keep_one_replica_id_if_they_ignore_each_other() {
     );
 }
 
-/// Plays sessions with equal prefixes at a rate that keeps the workers busy, so that missing load information has an effect.
-fn hot(mutant: Option<Mutant>) -> Results {
-    let config = FleetConfig {
-        workers: 12,
-        cache_tokens: 120_000,
-        prefill_tokens_per_s: 10_000,
-        block_tokens: 64,
+/// Plays sessions with equal prefixes at a rate that keeps the workers busy, so that missing load information has an effect. Returns the
+/// mean time to first token in seconds, and the computed tokens of the busiest worker divided by the mean.
+fn hot() -> (f64, f64) {
+    let mut plan = (presets::find("partition").expect("a scenario").plan)();
+    (plan.workers, plan.capacity_tokens, plan.faults_ms) = (12, 120_000, 23_000);
+    plan.network.delay_ms = 1;
+    plan.events.clear();
+    plan.serving = Some(Serving {
+        workload: Source::Sessions {
+            kind: Kind::HotPrefix,
+            per_s: 95.0,
+        },
+        from_ms: 3_000,
+        engine: EnginePlan {
+            prefill_tokens_per_s: 10_000,
+            attention_tokens: 0,
+            decode_step_us: 0,
+            ..EnginePlan::default()
+        },
+        method: Method::Mesh,
+        gateway_waiting_max: None,
+    });
+    let watch = Watch {
+        checks: Checks::Off,
+        ..Watch::default()
     };
-    let run = || {
-        let trace = sessions(&Shape::HOT, 95.0, 20.0, 64, 1);
-        play(
-            Arm::Covey,
-            &trace,
-            config,
-            &Setting {
-                seed: 1,
-                gateways: 8,
-                ..Setting::default()
-            },
-        )
-    };
-    mutant.map_or_else(run, |mutant| mutant.with(run))
+    let mut world = World::new(plan, watch);
+    world.run_to_end();
+    let (mut work, mut waited_us) = ([0.0; 12], 0);
+    for served in world.served() {
+        let computed_tokens = served.prompt_tokens - served.cached_tokens;
+        work[served.worker.expect("a worker")] += f64::from(computed_tokens);
+        waited_us += served.first_token_us.expect("a response");
+    }
+    let mean_work = work.iter().sum::<f64>() / work.len() as f64;
+    let mean_s = waited_us as f64 / 1e6 / world.served().len() as f64;
+    (mean_s, work.into_iter().fold(0.0, f64::max) / mean_work)
 }
 
 /// With the load registers of the others, gateways distribute requests for a popular prefix.
 #[test]
 fn gateways_overload_workers_only_without_load_registers() {
-    let (sound, is_active) = (hot(None), hot(Some(Mutant::LoadsDropped)));
-    assert!(sound.max_over_mean_work < 1.4, "{sound:?}");
-    assert!(
-        is_active.ttft_mean_s > 1.1 * sound.ttft_mean_s,
-        "{} and {}",
-        is_active.ttft_mean_s,
-        sound.ttft_mean_s
-    );
+    let ((sound_s, imbalance), (mutated_s, _)) = (hot(), Mutant::LoadsDropped.with(hot));
+    assert!(imbalance < 1.4, "{imbalance}");
+    assert!(mutated_s > 1.1 * sound_s, "{mutated_s} and {sound_s}");
 }

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use covey_crdt::id::Incarnation;
+use covey_crdt::mutant::{Mutant, is_active};
 
 use super::Router;
 use super::candidates::has_exact_feed;
@@ -335,7 +336,7 @@ impl Lease {
         match end {
             End::Completed => !is_empty_stream,
             End::Aborted => self.is_placed || self.output.output_events() > 0,
-            End::Failed => false,
+            End::Failed => is_active(Mutant::RejectedIsPlaced),
         }
     }
 
@@ -476,11 +477,8 @@ impl Drop for Lease {
             self.place(usage, (self.decision.role == Role::Both).then_some(output));
             self.start_check(usage, now_us);
         }
-        self.end_pending(if end == End::Aborted {
-            AFTER_ABORT_US
-        } else {
-            0
-        });
+        let may_return = end == End::Aborted || is_active(Mutant::RejectedStaysPending);
+        self.end_pending(if may_return { AFTER_ABORT_US } else { 0 });
         // After a release, the duration depends on the client.
         if end == End::Completed && self.sequences > 0 {
             self.pool

@@ -123,6 +123,12 @@ fn has_conditions(mutant: Mutant, plan: &Plan) -> bool {
             let mut groups = plan.caches.iter().flat_map(|cache| &cache.groups);
             groups.any(|group| *group == Group::Recurrent)
         }
+        Mutant::KeyTakesAllPlaces
+        | Mutant::ShareCountsAllKeys
+        | Mutant::RejectedIsPlaced
+        | Mutant::RejectedStaysPending
+        | Mutant::StaleViewRejects => plan.serving.is_some(),
+        Mutant::PendingUnbounded | Mutant::PublishesAtSelection => plan.serving.is_none(),
         Mutant::HeldOpsUnbounded => sizes.held_bytes < usual.held_bytes,
         Mutant::VectorCutLocally => sizes.replica_ids < usual.replica_ids,
         Mutant::TombstonesUncut => sizes.tombstones < usual.tombstones,

@@ -19,9 +19,12 @@ use crate::check::invariants::{self, NodeState, Violation};
 /// Gateways ignore further boot IDs of an engine that had more than this within a minute.
 pub(super) const INCARNATIONS_MAX: usize = 4;
 
+/// Time between two cheap checks in microseconds.
+pub(super) const CHECK_US: u64 = 250_000;
+
 impl World {
     pub(super) fn check(&mut self, is_full: bool) {
-        let period = if is_full { 1_000_000 } else { 250_000 };
+        let period = if is_full { 1_000_000 } else { CHECK_US };
         self.after(period, Event::Check { is_full });
         if is_full {
             self.check_boot_ids();
@@ -257,6 +260,7 @@ impl World {
     /// Checks I8 for expanded nodes.
     fn check_lookups(&mut self, nodes: &[usize], states: &[NodeState]) {
         let mut queries = self.truth.queries();
+        queries.extend(self.recent_queries());
         if let Some(feeds) = &mut self.feeds {
             queries
                 .extend((0..4).map(|_| (crate::cluster::caches::keyspace(), feeds.lookup_chain())));

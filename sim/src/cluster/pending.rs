@@ -6,12 +6,12 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 
 use covey_crdt::id::{ReplicaId, WorkerId};
-use covey_mesh::input::{Input, Local, PendingHashes};
+use covey_mesh::input::{Input, Load, Local, PendingHashes};
 use covey_mesh::limits::{PENDING_HASHES_MAX, PENDING_HASHES_PER_WORKER_MAX};
 
-use super::World;
 use super::slot::Slot;
-use crate::check::invariants::{OwnPending, PENDING_NUMBERS, pending_hash};
+use super::{Checks, World};
+use crate::check::invariants::{OwnPending, PENDING_NUMBERS, PendingSet};
 use crate::kernel::Random;
 use crate::scenario::Defect;
 
@@ -21,7 +21,7 @@ const BURST_CHANCE: f64 = 0.2;
 const BURST_WORKERS: usize = PENDING_HASHES_MAX / PENDING_HASHES_PER_WORKER_MAX + 16;
 
 /// All sets that each replica ID has announced for each worker.
-pub(super) type Announced = BTreeMap<(ReplicaId, WorkerId), Vec<Range<u64>>>;
+pub(super) type Announced = BTreeMap<(ReplicaId, WorkerId), Vec<PendingSet>>;
 
 impl World {
     /// Changes the pending prompts of a gateway at a worker. Plans with oversized sets also have bursts at many workers.
@@ -50,8 +50,16 @@ impl World {
         let sets = self.slots[slot]
             .own_pending
             .iter()
-            .map(|(worker, numbers)| (worker.clone(), numbers.clone().map(pending_hash).collect()));
+            .map(|(worker, set)| (worker.clone(), set.hashes()));
         self.handle(slot, Input::Local(Local::Pending(sets.collect())));
+    }
+
+    /// Records the sets that the router of a gateway announces from now on.
+    pub(super) fn record_routed(&mut self, slot: usize, sets: &[(WorkerId, PendingHashes)]) {
+        let routed = |hashes: &PendingHashes| PendingSet::Routed(hashes.iter().copied().collect());
+        let sets = sets.iter().map(|(at, hashes)| (at.clone(), routed(hashes)));
+        self.slots[slot].own_pending = sets.collect();
+        self.record_pending(slot);
     }
 
     /// Records the present sets of a gateway as announced by its present replica ID.
@@ -59,13 +67,13 @@ impl World {
         let Some(replica_id) = self.replica_ids[slot] else {
             return;
         };
-        for (worker, numbers) in &self.slots[slot].own_pending {
+        for (worker, set) in &self.slots[slot].own_pending {
             let all = self
                 .announced
                 .entry((replica_id, worker.clone()))
                 .or_default();
-            if all.last() != Some(numbers) {
-                all.push(numbers.clone());
+            if all.last() != Some(set) {
+                all.push(set.clone());
             }
         }
     }
@@ -81,8 +89,7 @@ impl World {
         if let Some(gateway) = &mut slot.gateway {
             gateway.host.pending(of.0, &of.1, hashes.clone());
         }
-        // The following checks know only generated sets.
-        if self.service.is_some() {
+        if self.watch.checks == Checks::Off {
             return;
         }
         if let Some(index) = &mut slot.index {
@@ -107,6 +114,11 @@ impl World {
     /// Compares the sets at a healthy gateway with those that were written, by the rules for load registers. Returns a description
     /// of a difference, or an empty text.
     pub(super) fn wrong_pending(&self, slot: &Slot, own: ReplicaId) -> String {
+        // All requests have ended by now, so a router withdraws everything.
+        let has_load = slot.own_loads.values().any(|it| *it != Load::default());
+        if slot.gateway.is_some() && (has_load || !slot.own_pending.is_empty()) {
+            return format!("{} announces requests that have ended", slot.name);
+        }
         let none = OwnPending::new();
         let mut expected: BTreeMap<_, _> =
             slot.peer_pending.peers().map(|it| (it, &none)).collect();
@@ -129,13 +141,15 @@ impl World {
 }
 
 /// Draws a set with a size in `sizes`, or an empty one. It often overlaps with the previous set, so that a difference is sent.
-fn draw(random: &mut Random, before: Option<&Range<u64>>, sizes: Range<u64>) -> Range<u64> {
+fn draw(random: &mut Random, before: Option<&PendingSet>, sizes: Range<u64>) -> PendingSet {
     let size = sizes.start + random.below(sizes.end - sizes.start);
     let first = match before {
-        _ if random.chance(0.1) => return 0..0,
-        Some(before) if random.chance(0.7) => before.start + random.below(size / 4 + 2),
+        _ if random.chance(0.1) => return PendingSet::Generated(0..0),
+        Some(PendingSet::Generated(before)) if random.chance(0.7) => {
+            before.start + random.below(size / 4 + 2)
+        }
         _ => random.below(sizes.end),
     };
     let first = first.min(PENDING_NUMBERS - size);
-    first..first + size
+    PendingSet::Generated(first..first + size)
 }

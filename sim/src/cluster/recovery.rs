@@ -4,6 +4,7 @@
 
 use covey_mesh::input::{Input, Member};
 
+use super::checks::CHECK_US;
 use super::event::Event;
 use super::{World, bound};
 use crate::scenario::{Broken, Cut, Defect};
@@ -151,6 +152,11 @@ impl World {
 
     /// Checks whether the mesh has converged in time, and whether it stays converged.
     pub(super) fn check_recovery(&mut self) {
+        if self.is_draining() {
+            // The last placements and events follow the last request, so the time to converge starts there.
+            self.outcome.bound_ms += CHECK_US / 1_000;
+            return;
+        }
         let difference = self.difference();
         if self.quiet.is_some() {
             return self.check_quiet(&difference);

@@ -17,6 +17,14 @@ pub const BLOCK_TOKENS: u32 = 16;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct BlockKey(pub u128);
 
+impl BlockKey {
+    /// Returns the key of a block of a workload. Its ID identifies the whole prefix already.
+    #[must_use]
+    pub const fn of_id(id: u64) -> Self {
+        Self(id as u128)
+    }
+}
+
 /// Content of a full block.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct BlockContent {

@@ -211,8 +211,7 @@ impl Chain {
     pub(super) fn key(&self, index: usize) -> BlockKey {
         match self {
             Self::Contents(contents) => contents[index].key,
-            // An ID identifies the whole prefix already.
-            Self::Ids(ids) => BlockKey(ids.id(index).into()),
+            Self::Ids(ids) => BlockKey::of_id(ids.id(index)),
         }
     }
 

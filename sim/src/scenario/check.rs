@@ -8,9 +8,10 @@ use std::fmt;
 
 use serde_json::Value;
 
-use super::{Defect, Plan};
+use super::{CachePlan, Defect, Plan, Serving};
 use crate::check::invariants::PENDING_NUMBERS;
 use crate::engine::Group;
+use crate::workload::Source;
 
 /// Longest fault phase in virtual milliseconds: 31 days.
 const FAULTS_MS_MAX: u64 = 31 * 24 * 3_600_000;
@@ -41,6 +42,9 @@ impl Plan {
         self.check_lists()?;
         self.check_links()?;
         self.check_broken()?;
+        if let Some(serving) = &self.serving {
+            self.check_serving(serving)?;
+        }
         for (nth, event) in self.events.iter().enumerate() {
             if event.at_ms > self.faults_ms {
                 return invalid(format!(
@@ -71,21 +75,7 @@ impl Plan {
             within("feeds.jitter_ms", feeds.jitter_ms, 0, 10_000)?;
         }
         for cache in &self.caches {
-            let groups = cache.groups.len() as u64;
-            within(
-                "caches.groups",
-                groups,
-                1,
-                covey_crdt::limits::LANES_MAX as u64,
-            )?;
-            // Only the events of full attention contain the positions of their blocks.
-            let full = cache.groups.iter().filter(|group| **group == Group::Full);
-            within(
-                "caches.groups that are full",
-                full.count() as u64,
-                1,
-                groups,
-            )?;
+            check_cache("caches", cache)?;
             within("caches.host_blocks", cache.host_blocks, 0, 100_000)?;
         }
         within("hash_bits", u64::from(self.hash_bits), 1, 64)?;
@@ -105,6 +95,44 @@ impl Plan {
         within("member_delay_ms", self.member_delay_ms, 0, FAULTS_MS_MAX)?;
         within("probe_delay_ms", self.probe_delay_ms, 0, FAULTS_MS_MAX)?;
         within("turn_blocks", self.turn_blocks, 0, self.depth_max)
+    }
+
+    fn check_serving(&self, serving: &Serving) -> Checked {
+        within("serving.from_ms", serving.from_ms, 0, self.faults_ms)?;
+        if let Source::Short { per_s } = &serving.workload {
+            let sum = per_s.iter().fold(0, |sum, rate| rate.saturating_add(sum));
+            within("the sum of serving.workload.short.per_s", sum, 0, 100_000)?;
+        }
+        if let Source::Sessions { per_s, .. } = serving.workload
+            && per_s <= 0.0
+        {
+            return invalid(format!(
+                "serving.workload.sessions.per_s is {per_s}: set more than 0"
+            ));
+        }
+        let engine = &serving.engine;
+        let positive = [
+            (
+                "engine.prefill_tokens_per_s",
+                engine.prefill_tokens_per_s as usize,
+            ),
+            ("engine.running_max", engine.running_max),
+            ("engine.waiting_max", engine.waiting_max),
+            (
+                "gateway_waiting_max",
+                serving.gateway_waiting_max.unwrap_or(1),
+            ),
+        ];
+        for (name, value) in positive {
+            within(&format!("serving.{name}"), value as u64, 1, u32::MAX.into())?;
+        }
+        within(
+            "serving.engine.decode_step_us",
+            engine.decode_step_us,
+            0,
+            60_000_000,
+        )?;
+        check_cache("serving.engine.cache", &engine.cache)
     }
 
     fn check_lists(&self) -> Checked {
@@ -268,6 +296,16 @@ impl Plan {
             self.nodes - 1
         ))
     }
+}
+
+fn check_cache(place: &str, cache: &CachePlan) -> Checked {
+    let groups = cache.groups.len() as u64;
+    let groups_max = covey_crdt::limits::LANES_MAX as u64;
+    within(&format!("{place}.groups"), groups, 1, groups_max)?;
+    // Only the events of full attention contain the positions of their blocks.
+    let full = cache.groups.iter().filter(|group| **group == Group::Full);
+    let place = format!("{place}.groups that are full");
+    within(&place, full.count() as u64, 1, groups)
 }
 
 fn invalid(what: String) -> Checked {

@@ -3,10 +3,13 @@
 //! Some classes are rarer, because a run is less informative while they act: cloned and restored gateways (0.15 each),
 //! equal names, newer versions and frozen clocks (0.25), clocks decades ahead (0.1), long runs (0.05).
 //!
+//! Every third seed has clients, real routers and engines (`serving`). In the others, the nodes receive generated ops.
+//!
 //! Not here: the effects of faults (`world`).
 
 mod links;
 mod nodes;
+mod serving;
 mod workers;
 
 use covey_mesh::limits::Sizes;
@@ -24,6 +27,7 @@ impl Plan {
     #[must_use]
     pub fn from_seed(seed: u64) -> Self {
         let mut plan = Self::sized(seed);
+        plan.draw_serving();
         plan.draw_network();
         plan.draw_send_queues();
         plan.draw_partitions();
@@ -43,6 +47,7 @@ impl Plan {
         plan.draw_feeds();
         plan.draw_lists();
         plan.draw_pending();
+        plan.draw_serving_faults();
         plan.events.sort_by_key(|event| event.at_ms);
         plan
     }

@@ -22,6 +22,9 @@ pub struct Serving {
     /// How the gateways route.
     #[serde(default)]
     pub method: Method,
+    /// Most requests that wait in a gateway; `None` for the product's default.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub gateway_waiting_max: Option<usize>,
 }
 
 /// Speed and kind of an engine. The defaults resemble a model with 8 billion parameters on one H100.

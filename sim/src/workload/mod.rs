@@ -15,6 +15,7 @@ mod recording;
 mod request;
 mod rng;
 mod session;
+pub mod short;
 mod source;
 pub mod trace;
 pub mod traffic;

@@ -2,9 +2,9 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::Requests;
 use super::generate::{Kind, sessions};
 use super::trace::Trace;
+use super::{Requests, short};
 
 /// Where the requests of a run come from.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -26,6 +26,11 @@ pub enum Source {
         /// Factor by which the requests arrive faster than recorded.
         speed: f64,
     },
+    /// Short requests with blocks of a few tokens, for the swarm.
+    Short {
+        /// Requests per second of each API key.
+        per_s: Vec<u64>,
+    },
 }
 
 impl Source {
@@ -45,6 +50,7 @@ impl Source {
                     .retain(|request| request.at_us < for_ms * 1_000);
                 requests
             }
+            Self::Short { per_s } => short::requests(per_s, for_ms, seed),
         }
     }
 }

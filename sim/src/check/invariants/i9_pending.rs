@@ -15,22 +15,49 @@ use covey_mesh::limits::{PENDING_HASHES_MAX, PENDING_HASHES_PER_WORKER_MAX};
 
 use super::Violation;
 
-/// Number of different hashes. They are few, so gateways and workers share them, and a check can look up all.
+/// Number of different generated hashes. They are few, so gateways and workers share them, and a check can look up all.
 pub const PENDING_NUMBERS: u64 = 512;
 
-/// The sets that a gateway announces, each as a range of numbers below [`PENDING_NUMBERS`].
-pub type OwnPending = BTreeMap<WorkerId, Range<u64>>;
+/// The sets that a gateway announces.
+pub type OwnPending = BTreeMap<WorkerId, PendingSet>;
 
-/// Returns the hash with a number. The hashes of consecutive numbers are not sorted.
-#[must_use]
-pub const fn pending_hash(number: u64) -> BlockHash {
-    BlockHash(number.reverse_bits())
+/// The pending prompts of a gateway at a worker.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum PendingSet {
+    /// The hashes of a range of numbers below [`PENDING_NUMBERS`].
+    Generated(Range<u64>),
+    /// The hashes of a router.
+    Routed(BTreeSet<BlockHash>),
 }
 
-fn is_within(hashes: &[BlockHash], numbers: &Range<u64>) -> bool {
-    hashes
-        .iter()
-        .all(|it| numbers.contains(&it.0.reverse_bits()))
+impl PendingSet {
+    /// Returns the hashes.
+    #[must_use]
+    pub fn hashes(&self) -> PendingHashes {
+        match self {
+            Self::Generated(numbers) => numbers.clone().map(pending_hash).collect(),
+            Self::Routed(hashes) => hashes.iter().copied().collect(),
+        }
+    }
+
+    fn len(&self) -> usize {
+        match self {
+            Self::Generated(numbers) => numbers.clone().count(),
+            Self::Routed(hashes) => hashes.len(),
+        }
+    }
+
+    fn includes(&self, hashes: &[BlockHash]) -> bool {
+        hashes.iter().all(|hash| match self {
+            Self::Generated(numbers) => numbers.contains(&hash.0.reverse_bits()),
+            Self::Routed(hashes) => hashes.contains(hash),
+        })
+    }
+}
+
+/// Returns the hash with a number. The hashes of consecutive numbers are not sorted.
+const fn pending_hash(number: u64) -> BlockHash {
+    BlockHash(number.reverse_bits())
 }
 
 /// The sets of peers as a host received them. Empty sets are left out.
@@ -44,7 +71,7 @@ impl PeerPending {
         name: &str,
         (peer, worker): (ReplicaId, WorkerId),
         hashes: PendingHashes,
-        announced: &[Range<u64>],
+        announced: &[PendingSet],
     ) -> Option<Violation> {
         let sets = self.0.entry(peer).or_default();
         if hashes.is_empty() {
@@ -53,7 +80,7 @@ impl PeerPending {
             return None;
         }
         // A mixture of two sets shows that a difference was applied to the wrong one.
-        let is_announced = announced.iter().rev().any(|it| is_within(&hashes, it));
+        let is_announced = announced.iter().rev().any(|it| it.includes(&hashes));
         let count = hashes.len();
         sets.insert(worker.clone(), hashes);
         let total: usize = sets.values().map(|hashes| hashes.len()).sum();
@@ -76,10 +103,10 @@ impl PeerPending {
         let sets = || self.0.get(&peer).into_iter().flatten();
         let fitting = written
             .values()
-            .map(|numbers| numbers.clone().count().min(PENDING_HASHES_PER_WORKER_MAX));
+            .map(|set| set.len().min(PENDING_HASHES_PER_WORKER_MAX));
         let total: usize = sets().map(|(_, hashes)| hashes.len()).sum();
         total == fitting.sum::<usize>().min(PENDING_HASHES_MAX)
-            && sets().all(|(at, hashes)| written.get(at).is_some_and(|it| is_within(hashes, it)))
+            && sets().all(|(at, hashes)| written.get(at).is_some_and(|it| it.includes(hashes)))
     }
 
     /// Compares the workers of every hash with those in a read index.
@@ -102,7 +129,10 @@ impl PeerPending {
             found.iter().eq(expected.get(&hash).into_iter().flatten())
         };
         let is_right = reading.has_pending() != expected.is_empty()
-            && (0..PENDING_NUMBERS).map(pending_hash).all(is_right);
+            && (0..PENDING_NUMBERS)
+                .map(pending_hash)
+                .chain(expected.keys().copied())
+                .all(is_right);
         let what = || format!("{name}: the index has other pending prompts than the host");
         (!is_right).then(|| Violation::new("I8", what()))
     }
@@ -123,7 +153,8 @@ mod tests {
 
     fn set(seen: &mut PeerPending, nth: usize, numbers: Range<u64>) -> Option<&'static str> {
         let id = WorkerId::new(&format!("w{nth}"), 0).expect("a name");
-        let found = seen.set("gw-0", (PEER, id), sorted(numbers), &[0..300, 300..310]);
+        let announced = [0..300, 300..310].map(PendingSet::Generated);
+        let found = seen.set("gw-0", (PEER, id), sorted(numbers), &announced);
         found.map(|violation| violation.invariant)
     }
 
@@ -140,7 +171,10 @@ mod tests {
     fn outdated_sets_are_found_in_the_host_and_in_the_index() {
         let (mut seen, mut index) = (PeerPending::default(), ReadIndex::new(ReplicaId(1)));
         let _unannounced = seen.set("gw-0", (PEER, worker(0)), sorted(2..5), &[]);
-        let is_current = |numbers| seen.is_current(PEER, &OwnPending::from([(worker(0), numbers)]));
+        let is_current = |numbers| {
+            let set = PendingSet::Generated(numbers);
+            seen.is_current(PEER, &OwnPending::from([(worker(0), set)]))
+        };
         assert_eq!([2..5, 2..6, 3..6].map(is_current), [true, false, false]);
         for (numbers, is_right) in [(2..4, false), (2..6, false), (2..5, true)] {
             index.pending(PEER, &worker(0), sorted(numbers));

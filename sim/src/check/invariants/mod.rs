@@ -1,12 +1,14 @@
 //! The invariants, one file each. Each check is a function of a snapshot and returns the violations.
 //!
 //! The tests of each file show that the check finds a violation. Not here: the time of the checks (`world`), I10
-//! (convergence, `world`), I11 (tests of the gateway).
+//! (convergence, `world`).
 
 #[cfg(test)]
 mod fixture;
+mod i11_requests;
 mod i12_status;
 mod i12_summaries;
+mod i14_shares;
 mod i1_equal_vectors_equal_state;
 mod i2_bounds;
 mod i2_top_k;
@@ -36,9 +38,11 @@ pub use i7_stored::{EngineStates, ExactClaim, check_claims};
 pub use i8_lookup::{Loads, Query, ReadIndex};
 pub use i8_reuse::IndexedFeed;
 pub use i9_bounded::{Bounds, check_node as check_bounds, check_turn};
-pub use i9_pending::{OwnPending, PENDING_NUMBERS, PeerPending, pending_hash};
+pub use i9_pending::{OwnPending, PENDING_NUMBERS, PeerPending, PendingSet};
+pub use i11_requests::{Unrouted, check as check_unrouted};
 pub use i12_status::{PeerTruth, ReplicaMoment, StatusTruth, check as check_status};
 pub use i12_summaries::{MeshTruth, WorkerTruth, check as check_mesh_view};
+pub use i14_shares::{Places, Published};
 
 /// A violation of an invariant.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -7,7 +7,8 @@ use serde::Serialize;
 use serde_json::Value;
 
 use super::Shrinker;
-use crate::scenario::Plan;
+use crate::compare::Method;
+use crate::scenario::{CachePlan, EnginePlan, Plan};
 
 /// Fields with smaller values that are not simpler.
 const EXCLUDED: &[&str] = &[
@@ -21,6 +22,8 @@ const EXCLUDED: &[&str] = &[
     "links",
     "sizes",
 ];
+/// A slower engine is not simpler either.
+const ENGINE: &str = "/serving/engine";
 /// Largest number of bisection steps for one number.
 const HALVINGS: u32 = 12;
 /// Smallest relevant difference between probabilities.
@@ -34,13 +37,19 @@ pub(super) fn from_json(json: Value) -> Option<Plan> {
     serde_json::from_value(json).ok()
 }
 
-/// Restores the defaults of sizes, idle times, hashes and links.
+/// Restores the defaults of sizes, idle times, hashes, links, engines and the method.
 pub(super) fn restore_defaults(shrinker: &mut Shrinker<'_>) {
     let mut proposals: Vec<(&str, Value)> = vec![
         ("/sizes", to_json(&covey_mesh::limits::Sizes::default())),
         ("/idle_ms", 3_600_000.into()),
         ("/hash_bits", 64.into()),
         ("/links", to_json(&crate::scenario::LinkPlan::default())),
+        ("/serving/method", to_json(&Method::Mesh)),
+        (ENGINE, to_json(&EnginePlan::default())),
+        ("/serving/engine/cache", to_json(&CachePlan::default())),
+        ("/serving/engine/attention_tokens", 0.into()),
+        ("/serving/engine/decode_step_us", 0.into()),
+        ("/serving/engine/decode_read_tokens_per_s", 0.into()),
     ];
     let sizes = to_json(&covey_mesh::limits::Sizes::default());
     let names: Vec<String> = sizes
@@ -79,6 +88,7 @@ pub(super) fn lower(shrinker: &mut Shrinker<'_>) {
             collect(value, format!("/{name}"), rank, &mut paths);
         }
     }
+    paths.retain(|(_, path)| !path.starts_with(ENGINE));
     paths.sort_by_key(|(rank, _)| *rank);
     for (_, path) in paths {
         if shrinker.is_limited() {

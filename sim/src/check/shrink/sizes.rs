@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 
 use super::Shrinker;
 use super::numbers::to_json;
-use crate::scenario::{Event, Plan};
+use crate::scenario::{Event, Fault, Plan};
 
 /// Removes the last gateways, and everything that refers to them.
 pub(super) fn nodes(shrinker: &mut Shrinker<'_>) {
@@ -88,12 +88,20 @@ fn with_nodes(plan: &Plan, nodes: usize) -> Plan {
     fitting(plan)
 }
 
-/// Returns the plan without invalid events.
+/// Returns the plan without invalid events. An outage keeps the workers that remain.
 fn fitting(mut plan: Plan) -> Plan {
     plan.starts_ms
         .iter_mut()
         .for_each(|ms| *ms = plan.faults_ms.min(*ms));
-    let events = std::mem::take(&mut plan.events);
+    if let Some(serving) = &mut plan.serving {
+        serving.from_ms = serving.from_ms.min(plan.faults_ms);
+    }
+    let mut events = std::mem::take(&mut plan.events);
+    for event in &mut events {
+        if let Fault::WorkersDown { worker, count, .. } = &mut event.fault {
+            *count = plan.workers.saturating_sub(*worker).min(*count);
+        }
+    }
     let fits = |event: &Event| {
         Plan {
             events: vec![*event],

@@ -2,7 +2,8 @@
 //! a function, so that the smallest plan can be computed.
 
 use super::*;
-use crate::scenario::{Cut, Event, Fault, SendQueuePlan, Slow};
+use crate::scenario::{Cut, EnginePlan, Event, Fault, SendQueuePlan, Slow};
+use crate::workload::Source;
 
 const CRASH: Fault = Fault::Crash { node: 3 };
 
@@ -118,4 +119,33 @@ fn a_plan_without_violation_is_not_shrunk() {
         ..large()
     };
     assert!(shrink_by(&plan, 100, &mut fake_run, &mut |_| {}).is_none());
+}
+
+#[test]
+fn clients_and_outages_are_reduced_and_engines_get_their_defaults() {
+    let outage = |count, for_ms| Fault::WorkersDown {
+        worker: 0,
+        count,
+        for_ms,
+    };
+    let mut plan = Plan::from_seed(2);
+    plan.workers = 4;
+    plan.events = vec![Event {
+        at_ms: 0,
+        fault: outage(4, 900),
+    }];
+    let mut run = |plan: &Plan| {
+        let is_violated = plan.serving.is_some() && !plan.events.is_empty();
+        let found = is_violated.then(|| Violation::new("I14", "fake".to_owned()));
+        Outcome {
+            violations: found.into_iter().collect(),
+            ..Outcome::default()
+        }
+    };
+    let shrunk = shrink_by(&plan, 2_000, &mut run, &mut |_| {}).expect("a violation");
+    assert_eq!(shrunk.plan.workers, 1);
+    assert_eq!(shrunk.plan.events[0].fault, outage(1, 0));
+    let serving = shrunk.plan.serving.expect("it is needed");
+    assert_eq!(serving.engine, EnginePlan::default());
+    assert_eq!(serving.workload, Source::Short { per_s: Vec::new() });
 }

@@ -2,10 +2,9 @@
 //!
 //! The caches are small and change often. Not here: time and subscriptions (`world::feeds`), the rules of groups and tiers (`engine`).
 
-mod grouped;
-mod plain;
+mod turns;
 
-use std::collections::{BTreeSet, VecDeque};
+use std::collections::{BTreeSet, HashMap, VecDeque};
 use std::sync::Arc;
 
 use covey::kv_events::Event;
@@ -14,17 +13,13 @@ use covey_crdt::id::ModelName;
 use covey_crdt::keyspace::{HashKeyId, Keyspace, Unit};
 use covey_crdt::lane::{LaneId, Tier};
 
-use crate::engine::{Group, Hit};
+use crate::engine::{BlockKey, BlockTokens, Engine, Group, Hit};
 use crate::kernel::Random;
 use crate::scenario::CachePlan;
-use grouped::Grouped;
-use plain::Plain;
+use crate::workload::short::{self, DEPTH_MAX, SESSIONS};
+use turns::Turns;
 
-/// Tokens in a block.
-pub const BLOCK_TOKENS: u32 = 4;
-/// Number of conversations of an engine, and their largest length in blocks.
-const SESSIONS: u64 = 6;
-const DEPTH_MAX: u64 = 12;
+pub use short::BLOCK_TOKENS;
 
 /// A block in a lane.
 pub type LaneBlock = (LaneId, BlockHash);
@@ -38,27 +33,25 @@ pub fn keyspace() -> Arc<Keyspace> {
     )
 }
 
-/// Returns the tokens of a block. Conversations share prefixes.
-fn block_tokens(session: u64, at: u64) -> [u32; BLOCK_TOKENS as usize] {
-    let branch = session % 4 + 1;
-    let of = if session > 0 && at < branch {
-        session / 2
-    } else {
-        session
-    };
-    if of != session {
-        return block_tokens(of, at);
-    }
-    [of as u32, at as u32, 7, 9]
-}
-
 /// Returns the chain of a conversation in the block hashes of the mesh.
 #[must_use]
 pub fn chain(session: u64, depth: u64) -> Vec<BlockHash> {
     let mut hasher = BlockHasher::new(&keyspace(), &HashKey::ZERO, b"");
     let mut chain = Vec::new();
-    (0..depth).for_each(|at| hasher.tokens(&block_tokens(session, at), &mut chain));
+    for &id in &*short::conversation(session, depth) {
+        let count = BLOCK_TOKENS;
+        hasher.tokens(&BlockTokens::OfId { id, count }.to_vec(), &mut chain);
+    }
     chain
+}
+
+/// Returns the blocks of all lanes of an engine, including copies. `names` has the mesh hash of each block.
+pub(super) fn blocks_of(engine: &Engine, names: &HashMap<BlockKey, BlockHash>) -> Vec<LaneBlock> {
+    let named = engine.contents().map(|(tier, group, content)| {
+        let lane = LaneId::of(group as u8, tier).expect("plans have few groups");
+        (lane, names[&content.key])
+    });
+    named.collect()
 }
 
 /// Returns a chain that an engine may hold.
@@ -92,7 +85,8 @@ pub struct Cache {
     /// Number of the process's token.
     pub token: u64,
     groups: Vec<Group>,
-    source: Source,
+    /// `None` if the engine serves clients.
+    turns: Option<Box<Turns>>,
     /// The last batches, for replays.
     kept: VecDeque<(u64, Arc<Vec<Event>>)>,
     kept_max: usize,
@@ -102,14 +96,9 @@ pub struct Cache {
     resets: Vec<u64>,
 }
 
-#[derive(Clone, Debug)]
-enum Source {
-    Plain(Plain),
-    Grouped(Box<Grouped>),
-}
-
 impl Cache {
-    /// Creates an empty cache. `seed` is that of the engine's own block hashes.
+    /// Creates the empty cache of an engine that computes random turns of the conversations. `seed` is that of the engine's own block
+    /// hashes.
     #[must_use]
     pub fn new(
         token: u64,
@@ -118,15 +107,19 @@ impl Cache {
         copies_max: usize,
         kept_max: usize,
     ) -> Self {
-        let source = if plan.is_plain() {
-            Source::Plain(Plain::new(seed, copies_max))
-        } else {
-            Source::Grouped(Box::new(Grouped::new(plan, seed, copies_max)))
-        };
+        Self {
+            turns: Some(Box::new(Turns::new(plan, seed, copies_max))),
+            ..Self::recording(token, &plan.groups, kept_max)
+        }
+    }
+
+    /// Creates the empty cache of an engine that serves clients. Its batches come from [`Self::push`].
+    #[must_use]
+    pub fn recording(token: u64, groups: &[Group], kept_max: usize) -> Self {
         Self {
             token,
-            groups: plan.groups.clone(),
-            source,
+            groups: groups.to_vec(),
+            turns: None,
             kept: VecDeque::new(),
             kept_max,
             states: vec![Vec::new()],
@@ -187,10 +180,7 @@ impl Cache {
     /// Stores and removes blocks. Returns the number and the events of the batch.
     pub fn step(&mut self, random: &mut Random) -> (u64, Arc<Vec<Event>>) {
         let seq = self.position();
-        let changed = match &mut self.source {
-            Source::Plain(plain) => Some(plain.step(random)),
-            Source::Grouped(grouped) => grouped.step(random),
-        };
+        let changed = self.turns.as_mut().and_then(|turns| turns.step(random));
         let (events, blocks) =
             changed.unwrap_or_else(|| (Vec::new(), self.states[seq as usize].clone()));
         self.push(events, blocks)

@@ -10,7 +10,7 @@ use covey_mesh::input::{Input, Local};
 use super::super::World;
 use super::super::event::Event;
 use super::Signal;
-use crate::cluster::caches::Cache;
+use crate::cluster::caches::{Cache, LaneBlock};
 use crate::kernel::Random;
 use crate::scenario::CachePlan;
 
@@ -42,14 +42,19 @@ impl World {
         self.after(gap_us, Event::Engine { worker });
     }
 
-    /// An engine that serves requests publishes a batch of events.
-    pub(in crate::cluster) fn publish_events(&mut self, worker: usize, events: Vec<KvEvent>) {
+    /// An engine that serves requests publishes a batch of events, after which it has these blocks.
+    pub(in crate::cluster) fn publish_events(
+        &mut self,
+        worker: usize,
+        events: Vec<KvEvent>,
+        blocks: Vec<LaneBlock>,
+    ) {
         let id = self.traffic.worker(worker);
         let Some(feeds) = &mut self.feeds else { return };
         let cache = feeds.processes.get_mut(&id).and_then(|all| all.last_mut());
         let (seq, events) = cache
             .expect("every worker has an engine")
-            .push(events, Vec::new());
+            .push(events, blocks);
         self.send_batch(worker, seq, &events);
     }
 
@@ -88,6 +93,10 @@ impl World {
         let Some(feeds) = &mut self.feeds else { return };
         feeds.batches_us.remove(&id);
         let processes = feeds.processes.entry(id).or_default();
+        if let Some(serving) = &self.plan.serving {
+            let (groups, kept) = (&serving.engine.cache.groups, feeds.plan.kept as usize);
+            return processes.push(Cache::recording(boot_id, groups, kept));
+        }
         let seed = (worker as u64 + 1) << 32 | boot_id << 16 | processes.len() as u64;
         let kind = (worker + processes.len()).checked_rem(self.plan.caches.len());
         let kind = kind.map_or_else(CachePlan::default, |nth| self.plan.caches[nth].clone());

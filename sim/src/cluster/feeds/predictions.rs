@@ -1,4 +1,4 @@
-//! The moments at which the predictions of gateways are compared with the hits of hybrid and offloading engines.
+//! The moments at which the predictions of gateways are compared with the hits of engines.
 //!
 //! Not here: the comparison (`invariants::i8_reuse`).
 
@@ -6,6 +6,7 @@ use super::super::World;
 use super::super::outcome::Checks;
 use crate::check::invariants::{EngineStates, IndexedFeed};
 use crate::cluster::caches::any_prompt;
+use crate::workload::Source;
 
 /// Number of prompts that a check looks up at each worker.
 const PROMPTS: usize = 8;
@@ -35,7 +36,9 @@ impl World {
         else {
             return;
         };
-        if self.plan.caches.is_empty() {
+        // Other workloads do not contain the prompts that are looked up.
+        let workload = self.plan.serving.as_ref().map(|serving| &serving.workload);
+        if workload.is_some_and(|it| !matches!(it, Source::Short { .. })) {
             return;
         }
         let prompts = [(); PROMPTS].map(|()| any_prompt(&mut feeds.lookups));

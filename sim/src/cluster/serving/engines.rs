@@ -1,10 +1,13 @@
 //! The engines of the workers: their processes, steps, replies and KV events.
 
+use std::collections::VecDeque;
+
 use covey::Failure;
 use covey::kv_events::decode;
 use covey_mesh::input::MonoTime;
 
-use super::super::World;
+use super::super::caches::{self, LaneBlock};
+use super::super::{Checks, World};
 use super::Signal;
 use super::requests::Reply;
 use crate::engine::http::payload;
@@ -17,6 +20,8 @@ pub(super) struct Server {
     pub(super) engine: Option<Engine>,
     /// Time of the scheduled end of its step.
     step_us: Option<u64>,
+    /// The cached blocks after each batch of events that is not published yet. Empty if they are not checked.
+    states: VecDeque<Vec<LaneBlock>>,
 }
 
 impl World {
@@ -51,7 +56,7 @@ impl World {
         worker: usize,
         job: Job,
     ) -> Result<(), Failure> {
-        let now = MonoTime { us: self.now_us };
+        let now = self.advance(worker);
         let engine = self.service().servers[worker].engine.as_mut();
         let submitted = engine
             .ok_or(Failure::Unreachable)?
@@ -65,11 +70,29 @@ impl World {
     }
 
     pub(super) fn cancel_job(&mut self, nth: usize, worker: usize) {
-        let now = MonoTime { us: self.now_us };
+        let now = self.advance(worker);
         if let Some(engine) = &mut self.service().servers[worker].engine {
             engine.cancel(now, RequestId(nth as u64));
             self.schedule_step(worker, self.now_us);
         }
+    }
+
+    /// Completes the steps of an engine that have ended. Returns the present time.
+    fn advance(&mut self, worker: usize) -> MonoTime {
+        let (now, is_checked) = (
+            MonoTime { us: self.now_us },
+            self.watch.checks > Checks::Off,
+        );
+        let service = self.service();
+        let (server, names) = (&mut service.servers[worker], &service.audit.names);
+        if let Some(engine) = &mut server.engine {
+            engine.step_observed(now, |engine| {
+                if is_checked {
+                    server.states.push_back(caches::blocks_of(engine, names));
+                }
+            });
+        }
+        now
     }
 
     fn schedule_step(&mut self, worker: usize, at_us: u64) {
@@ -82,7 +105,7 @@ impl World {
 
     /// Completes the steps of an engine that have ended, and passes on their results.
     pub(super) fn step_engine(&mut self, worker: usize) {
-        let now_us = self.now_us;
+        let now_us = self.advance(worker).us;
         let service = self.service();
         let (block_tokens, server) = (service.clients.block_tokens(), &mut service.servers[worker]);
         let is_due = server
@@ -92,7 +115,6 @@ impl World {
         let Some(engine) = server.engine.as_mut().filter(|_| is_due) else {
             return;
         };
-        engine.step(MonoTime { us: now_us });
         let deadline = engine.next_deadline();
         let batches: Vec<_> = std::iter::from_fn(|| engine.poll_kv()).collect();
         let events: Vec<_> = std::iter::from_fn(|| engine.poll_event()).collect();
@@ -102,16 +124,24 @@ impl World {
         for batch in batches {
             // As between real programs, the events pass through the engine's encoder and the gateway's decoder.
             let events = decode(&payload::vllm(block_tokens, &batch.events)).events;
-            self.publish_events(worker, events);
+            let blocks = self.service().servers[worker].states.pop_front();
+            self.publish_events(worker, events, blocks.unwrap_or_default());
         }
         for event in events {
             match event {
                 Event::Admitted { id, cached_tokens } => {
                     self.record_cached(id.0 as usize, cached_tokens)
                 }
-                Event::Token { id, emitted: 1 } => self.reply(id.0 as usize, Reply::FirstToken),
-                Event::Finished { id } => self.reply(id.0 as usize, Reply::Completed),
-                Event::Token { .. } | Event::Preempted { .. } => {}
+                Event::Token { id, emitted: 1 } => {
+                    self.audit_computed(id.0 as usize, false);
+                    self.reply(id.0 as usize, Reply::FirstToken);
+                }
+                Event::Finished { id } => {
+                    self.audit_computed(id.0 as usize, true);
+                    self.reply(id.0 as usize, Reply::Completed);
+                }
+                Event::Preempted { .. } => self.increment_counter("request-preempted"),
+                Event::Token { .. } => {}
             }
         }
     }

@@ -1,6 +1,7 @@
 //! [`Exchange`]: one request at a real router. It makes the same calls as the proxy.
 
 use std::fmt::Write as _;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::task::{Context, Poll, Wake, Waker};
 
@@ -20,7 +21,8 @@ pub(super) type Woken = Arc<Mutex<Vec<usize>>>;
 pub(super) struct Exchange {
     dispatch: Dispatch,
     lease: Option<Lease>,
-    waker: Waker,
+    waiter: Arc<Waiter>,
+    is_first_attempt: bool,
     key: RequestKey,
     /// Token IDs of the response.
     output: Vec<u32>,
@@ -29,12 +31,15 @@ pub(super) struct Exchange {
 struct Waiter {
     nth: usize,
     woken: Woken,
+    /// Whether the request was woken since it was last polled.
+    is_woken: AtomicBool,
 }
 
 impl Wake for Waiter {
     fn wake(self: Arc<Self>) {
         let mut woken = self.woken.lock().unwrap_or_else(PoisonError::into_inner);
         woken.push(self.nth);
+        self.is_woken.store(true, Ordering::Relaxed);
     }
 }
 
@@ -57,11 +62,16 @@ impl Exchange {
             id: request.client,
             ..Client::ANONYMOUS
         };
-        let woken = Arc::clone(woken);
+        let waiter = Waiter {
+            nth,
+            woken: Arc::clone(woken),
+            is_woken: AtomicBool::new(false),
+        };
         Self {
             dispatch: router.dispatch(routed),
             lease: None,
-            waker: Waker::from(Arc::new(Waiter { nth, woken })),
+            waiter: Arc::new(waiter),
+            is_first_attempt: true,
             key,
             output: output.to_vec(),
         }
@@ -72,11 +82,21 @@ impl Exchange {
         self.lease.is_none()
     }
 
+    /// Returns whether the router has ended the wait of the request, which has not continued yet.
+    pub(super) fn is_woken(&self) -> bool {
+        self.waiter.is_woken.load(Ordering::Relaxed)
+    }
+
+    /// Returns whether no worker has failed the request.
+    pub(super) const fn is_first_attempt(&self) -> bool {
+        self.is_first_attempt
+    }
+
     /// Returns the selected worker, unless the request waits.
     pub(super) fn select(&mut self) -> Poll<Result<WorkerId, Rejection>> {
-        let polled = self
-            .dispatch
-            .poll_lease(&mut Context::from_waker(&self.waker));
+        self.waiter.is_woken.store(false, Ordering::Relaxed);
+        let waker = Waker::from(Arc::clone(&self.waiter));
+        let polled = self.dispatch.poll_lease(&mut Context::from_waker(&waker));
         polled.map_ok(|lease| self.lease.insert(lease).worker().id().clone())
     }
 
@@ -90,6 +110,7 @@ impl Exchange {
             (Some(lease), Failure::Unreachable | Failure::Transfer { .. }) => lease.unreachable(),
             (None, _) => {}
         }
+        self.is_first_attempt = false;
         self.dispatch.retry(failure)
     }
 

@@ -10,7 +10,9 @@
 //! | What happens to one? | `requests`; its calls of the router are in `exchange` |
 //! | How does a router learn about the mesh and the workers? | `routers`, `gateway` |
 //! | What do the engines do? | `engines` |
+//! | What do the checks know about it? | `audit` |
 
+mod audit;
 mod clients;
 mod engines;
 mod exchange;
@@ -31,6 +33,7 @@ use super::{Served, World, caches};
 use crate::compare::{Method, Rival};
 use crate::kernel::Random;
 use crate::scenario::{EnginePlan, Plan, Serving};
+use audit::Audit;
 use clients::Clients;
 use engines::Server;
 use exchange::Woken;
@@ -98,6 +101,7 @@ pub(super) struct Service {
     clock: Arc<AtomicU64>,
     balancer: Random,
     checks: Random,
+    audit: Audit,
 }
 
 impl Service {
@@ -122,6 +126,7 @@ impl Service {
             clock: Arc::default(),
             balancer: Random::new(plan.seed, "load balancer"),
             checks: Random::new(plan.seed, "health checks"),
+            audit: Audit::default(),
         }
     }
 

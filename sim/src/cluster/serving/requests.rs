@@ -5,7 +5,7 @@ use std::task::Poll;
 
 use covey::Failure;
 
-use super::super::{Checks, World};
+use super::super::World;
 use super::Signal;
 use super::exchange::Exchange;
 use crate::engine::Job;
@@ -15,12 +15,12 @@ pub(super) struct InFlight {
     /// Its index among the served requests.
     served: usize,
     /// Its gateway; `None` if that has left and only completes its requests.
-    node: Option<usize>,
-    job: Job,
+    pub(super) node: Option<usize>,
+    pub(super) job: Job,
     /// The worker whose engine has it.
     worker: Option<usize>,
     /// `None` with the method of a rival.
-    exchange: Option<Exchange>,
+    pub(super) exchange: Option<Exchange>,
 }
 
 /// What a gateway receives from a worker.
@@ -108,6 +108,8 @@ impl World {
     /// Sends a request to the workers that its router selects, until one takes it or the request has to wait.
     fn route(&mut self, nth: usize) {
         loop {
+            let node = self.service().in_flight.get(&nth).and_then(|it| it.node);
+            let published = self.published(node);
             let service = self.service.as_mut().expect("a plan with requests");
             let Some(request) = service.in_flight.get_mut(&nth) else {
                 return;
@@ -115,10 +117,13 @@ impl World {
             let Some(exchange) = request.exchange.as_mut().filter(|it| it.is_waiting()) else {
                 return;
             };
-            let (node, job) = (request.node, request.job.clone());
+            let job = request.job.clone();
             let id = match exchange.select() {
-                Poll::Pending => return,
-                Poll::Ready(Err(_)) => return self.end_request(nth, Reply::Broken),
+                Poll::Pending => return self.audit_waiting(nth, node),
+                Poll::Ready(Err(why)) => {
+                    self.audit_unrouted(nth, node, &why);
+                    return self.end_request(nth, Reply::Broken);
+                }
                 Poll::Ready(Ok(id)) => id,
             };
             // A worker that a deployment has replaced has no number.
@@ -129,6 +134,9 @@ impl World {
             let in_flight = self.service().in_flight.get_mut(&nth);
             let exchange = in_flight.and_then(|request| request.exchange.as_mut());
             let is_retried = failure.zip(exchange).map(|(failure, it)| it.retry(failure));
+            if is_retried.is_some() {
+                self.audit_rejected(nth, node, published);
+            }
             node.into_iter().for_each(|node| self.flush_router(node));
             match is_retried {
                 None => return,
@@ -157,16 +165,8 @@ impl World {
         let request = service.in_flight.get_mut(&nth).expect("it was just sent");
         request.worker = Some(worker);
         service.clients.served[request.served].worker = Some(worker);
-        let gateway = request
-            .node
-            .and_then(|node| self.slots[node].gateway.as_ref());
-        if let (Some(gateway), Some(exchange)) = (gateway, &request.exchange)
-            && self.watch.checks > Checks::Off
-        {
-            let id = self.traffic.worker(worker);
-            let incarnation = gateway.router.link().incarnation(&id);
-            self.oracle.accept(&id, &incarnation, &exchange.chain());
-        }
+        let node = request.node;
+        self.audit_sent(nth, node, worker);
         Ok(())
     }
 
@@ -206,6 +206,7 @@ impl World {
         let Some(request) = service.in_flight.remove(&nth) else {
             return;
         };
+        service.audit.end(nth);
         let served = &mut service.clients.served[request.served];
         served.has_failed = !matches!(reply, Reply::Completed);
         served.completed_us = (!served.has_failed).then(|| now_us - served.arrived_us);

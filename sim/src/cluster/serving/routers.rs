@@ -27,11 +27,18 @@ impl World {
         let Some(policy) = service.method.policy() else {
             return;
         };
+        let defaults = Config::new(Vec::new());
+        let waiting_max = self
+            .plan
+            .serving
+            .as_ref()
+            .and_then(|it| it.gateway_waiting_max);
         let config = Config {
             policy,
+            waiting_max: waiting_max.unwrap_or(defaults.waiting_max),
             models: vec![service.keyspace.model.clone()],
             has_several_clients: service.clients.has_several_keys(),
-            ..Config::new(Vec::new())
+            ..defaults
         };
         let time = Arc::clone(&service.clock);
         let clock = Clock::new(move || time.load(Ordering::Relaxed));
@@ -82,6 +89,11 @@ impl World {
                 && self.watch.checks > Checks::Off
             {
                 self.slots[node].own_loads.insert(worker.clone(), *load);
+            }
+            if let Local::Pending(sets) = &local
+                && self.watch.checks > Checks::Off
+            {
+                self.record_routed(node, sets);
             }
             self.handle(node, Input::Local(local));
         }

@@ -238,3 +238,22 @@ fn an_unknown_field_is_rejected() {
         .to_string();
     assert!(text.contains("networks"), "{text}");
 }
+
+#[test]
+fn invalid_clients_and_engines_are_reported_with_their_field() {
+    let serving = Plan::from_seed(2).serving.expect("every third seed");
+    let with =
+        |change: fn(&mut Serving)| error(|plan| change(plan.serving.insert(serving.clone())));
+    assert!(with(|it| it.from_ms = 8_001).contains("serving.from_ms is 8001"));
+    assert!(with(|it| it.engine.running_max = 0).contains("serving.engine.running_max is 0"));
+    assert!(with(|it| it.engine.cache.groups.clear()).contains("serving.engine.cache.groups"));
+    let text = error(event(Fault::WorkersDown {
+        worker: 1,
+        count: 3,
+        for_ms: 1,
+    }));
+    assert!(
+        text.contains("workers-down.worker + count - 1 is 3"),
+        "{text}"
+    );
+}

@@ -179,7 +179,7 @@ impl Plan {
 }
 
 /// Draws up to four groups in any order. At least one has full attention, as in the models that gateways score by events.
-fn draw_cache(random: &mut Random) -> CachePlan {
+pub(super) fn draw_cache(random: &mut Random) -> CachePlan {
     let mut groups = vec![Group::Full];
     for _ in 0..random.below(4) {
         groups.push(match random.below(8) {

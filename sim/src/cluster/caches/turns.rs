@@ -1,40 +1,45 @@
-//! The engine model as a source of events, for caches with several groups or a host tier.
+//! [`Turns`]: an engine without clients, as a source of events.
 //!
 //! Its events pass through the worker's encoder and the gateway's decoder. Not here: the states after each batch (the parent module).
 
-use std::collections::BTreeMap;
+use std::collections::HashMap;
+use std::sync::LazyLock;
 
 use covey::kv_events::{Event, decode};
 use covey_crdt::hash::BlockHash;
-use covey_crdt::lane::LaneId;
 use covey_mesh::input::MonoTime;
 
-use super::{BLOCK_TOKENS, DEPTH_MAX, LaneBlock, SESSIONS, block_tokens, chain};
+use super::{LaneBlock, blocks_of, chain};
 use crate::engine::http::payload;
-use crate::engine::{self, BlockKey, Engine, EngineConfig, Job, RequestId};
+use crate::engine::{BlockKey, Engine, EngineConfig, Job, RequestId};
 use crate::kernel::Random;
 use crate::scenario::CachePlan;
+use crate::workload::short::{self, BLOCK_TOKENS, BLOCKS_MAX, SESSIONS};
 
-/// Most generated tokens of a request.
-const OUTPUT_TOKENS_MAX: u64 = 6;
-/// Largest length of a conversation in blocks, with the last response.
-const BLOCKS_MAX: u64 = DEPTH_MAX + OUTPUT_TOKENS_MAX.div_ceil(BLOCK_TOKENS as u64);
 /// Additional blocks for each group, so that short requests fit into the smallest caches.
 const GROUP_BLOCKS: u64 = 4;
 /// Prompt tokens per step. Longer prompts take several steps, between which only full attention has all their blocks.
 const STEP_TOKENS: u32 = 22;
 
+/// Mesh hash of each block of the conversations.
+static NAMES: LazyLock<HashMap<BlockKey, BlockHash>> = LazyLock::new(|| {
+    let names = (0..SESSIONS).flat_map(|session| {
+        let ids = short::conversation(session, BLOCKS_MAX).to_vec();
+        let keys = ids.into_iter().map(BlockKey::of_id);
+        keys.zip(chain(session, BLOCKS_MAX))
+    });
+    names.collect()
+});
+
 /// An engine that computes random turns of the conversations.
 #[derive(Clone, Debug)]
-pub(super) struct Grouped {
+pub(super) struct Turns {
     engine: Engine,
     now: MonoTime,
     requests: u64,
-    /// Mesh hash of each block of the conversations.
-    names: BTreeMap<BlockKey, BlockHash>,
 }
 
-impl Grouped {
+impl Turns {
     pub(super) fn new(plan: &CachePlan, seed: u64, copies_max: usize) -> Self {
         let blocks = copies_max as u64 + GROUP_BLOCKS * plan.groups.len() as u64;
         let engine = Engine::new(EngineConfig {
@@ -48,16 +53,10 @@ impl Grouped {
             hash_seed: seed,
             ..EngineConfig::default()
         });
-        let names = (0..SESSIONS).flat_map(|session| {
-            let contents = engine::chain("", &tokens(session), BLOCK_TOKENS);
-            let keys = contents.into_iter().map(|content| content.key);
-            keys.zip(chain(session, BLOCKS_MAX))
-        });
         Self {
             engine,
             now: MonoTime::default(),
             requests: 0,
-            names: names.collect(),
         }
     }
 
@@ -75,14 +74,8 @@ impl Grouped {
         let mut blocks = None;
         while blocks.is_none() {
             self.now = self.engine.next_deadline()?;
-            let names = &self.names;
-            self.engine.step_observed(self.now, |engine| {
-                let named = engine.contents().map(|(tier, group, content)| {
-                    let lane = LaneId::of(group as u8, tier).expect("plans have few groups");
-                    (lane, names[&content.key])
-                });
-                blocks = Some(named.collect());
-            });
+            self.engine
+                .step_observed(self.now, |engine| blocks = Some(blocks_of(engine, &NAMES)));
             while self.engine.poll_event().is_some() {}
         }
         let batch = self.engine.poll_kv().expect("a batch was observed");
@@ -92,20 +85,9 @@ impl Grouped {
     }
 
     fn submit(&mut self, random: &mut Random) {
-        let tokens = tokens(random.below(SESSIONS));
-        let prompt_tokens = random.between(1, DEPTH_MAX * u64::from(BLOCK_TOKENS));
-        let (prompt, rest) = tokens.split_at(prompt_tokens as usize);
-        let answer = &rest[..random.between(1, OUTPUT_TOKENS_MAX) as usize];
         self.requests += 1;
-        let (id, job) = (RequestId(self.requests), Job::new("", prompt, answer));
+        let job = Job::of_request(&short::turn(random), self.requests, BLOCK_TOKENS);
         // Small caches reject long requests.
-        let _ = self.engine.submit(self.now, id, job);
+        let _ = self.engine.submit(self.now, RequestId(self.requests), job);
     }
-}
-
-/// Returns all tokens of a conversation.
-fn tokens(session: u64) -> Vec<u32> {
-    (0..BLOCKS_MAX)
-        .flat_map(|at| block_tokens(session, at))
-        .collect()
 }

@@ -1,0 +1,86 @@
+//! Draws clients and engines. They are small, so that engines reject requests and gateways queue them within seconds.
+
+use super::workers::draw_cache;
+use crate::compare::Method;
+use crate::kernel::Random;
+use crate::scenario::{CachePlan, EnginePlan, Fault, Plan, Serving};
+use crate::workload::Source;
+
+impl Plan {
+    /// Gives every third seed clients and engines instead of generated ops. This changes the size of the plan, so it precedes all faults.
+    pub(super) fn draw_serving(&mut self) {
+        if self.seed % 3 != 2 {
+            return;
+        }
+        let mut random = self.random("serving");
+        self.nodes = self.nodes.min(5);
+        self.workers = random.magnitude(1, 6) as usize;
+        self.capacity_tokens = random.magnitude(64, 800);
+        // A gateway needs three reports of a full engine before it queues requests.
+        self.faults_ms = random.between(6_000, 12_000);
+        let keys = random.between(1, 4);
+        let mut per_s: Vec<_> = (0..keys).map(|_| random.magnitude(2, 60)).collect();
+        let mut engine = draw_engine(&mut random);
+        if random.chance(0.5) {
+            per_s.push(random.magnitude(100, 400));
+            // The flood must exceed the slots of the engines, and not their caches.
+            self.workers = self.workers.min(3);
+            self.capacity_tokens = self.capacity_tokens.max(200) * engine.cache.groups.len() as u64;
+            engine.running_max = random.between(2, 4) as usize;
+            engine.decode_step_us = random.between(20_000, 50_000);
+        }
+        self.serving = Some(Serving {
+            workload: Source::Short { per_s },
+            from_ms: random.below(1_000),
+            engine,
+            method: Method::Mesh,
+            gateway_waiting_max: Some(random.magnitude(1, 24) as usize),
+        });
+    }
+
+    /// Draws outages of engines, and adapts the plan to the faults that were drawn for all plans.
+    pub(super) fn draw_serving_faults(&mut self) {
+        let Some(serving) = &mut self.serving else {
+            return;
+        };
+        if self.feeds.is_some() {
+            serving.method = Method::MeshEvents;
+        }
+        // The engines and the routers replace these generators.
+        self.caches.clear();
+        self.pending_hashes_max = 0;
+        if let Some(mut random) = self.random_if("outages", 0.5) {
+            for _ in 0..random.between(1, 3) {
+                let (at_ms, worker) = (self.moment(&mut random), random.index(self.workers));
+                let fault = Fault::WorkersDown {
+                    worker,
+                    count: random.between(1, (self.workers - worker) as u64) as usize,
+                    for_ms: random.magnitude(50, 6_000),
+                };
+                self.event(at_ms, fault);
+            }
+        }
+    }
+}
+
+fn draw_engine(random: &mut Random) -> EnginePlan {
+    // Each of these costs is absent in some plans.
+    let mut optional = |least, most| u64::from(random.chance(0.7)) * random.magnitude(least, most);
+    let attention_tokens = optional(30, 1_000) as u32;
+    let decode_step_us = optional(5_000, 50_000);
+    let decode_read_tokens_per_s = optional(20_000, 1_000_000);
+    EnginePlan {
+        prefill_tokens_per_s: random.magnitude(1_000, 20_000) as u32,
+        attention_tokens,
+        chunk_tokens: random.magnitude(16, 128) as u32,
+        decode_step_us,
+        decode_read_tokens_per_s,
+        running_max: random.magnitude(1, 16) as usize,
+        waiting_max: random.magnitude(1, 64) as usize,
+        cache: if random.chance(0.5) {
+            draw_cache(random)
+        } else {
+            CachePlan::default()
+        },
+    }
+}

@@ -1,0 +1,77 @@
+//! The workload of the swarm: short requests of several API keys, of which one can flood the gateways.
+//!
+//! The prompts are prefixes of a few conversations with tiny blocks, so that small caches change often and checks can compare them
+//! block by block.
+
+use std::sync::Arc;
+
+use super::{Request, Requests};
+use crate::kernel::Random;
+
+/// Tokens in a block.
+pub const BLOCK_TOKENS: u32 = 4;
+/// Number of conversations.
+pub const SESSIONS: u64 = 6;
+/// Largest length of a prompt in blocks.
+pub const DEPTH_MAX: u64 = 12;
+/// Most generated tokens of a request.
+const OUTPUT_TOKENS_MAX: u64 = 6;
+/// Largest length of a conversation in blocks, with the last response.
+pub const BLOCKS_MAX: u64 = DEPTH_MAX + OUTPUT_TOKENS_MAX.div_ceil(BLOCK_TOKENS as u64);
+/// Probability that a request of a client leaves its conversation. Otherwise, caches would soon contain all prompts.
+const BRANCH_CHANCE: f64 = 0.6;
+
+/// Returns the IDs of the first blocks of a conversation. Conversations share prefixes.
+#[must_use]
+pub fn conversation(session: u64, blocks: u64) -> Arc<[u64]> {
+    (0..blocks).map(|at| block_id(session, at)).collect()
+}
+
+fn block_id(session: u64, at: u64) -> u64 {
+    let shared_blocks = session % 4 + 1;
+    if session > 0 && at < shared_blocks {
+        block_id(session / 2, at)
+    } else {
+        at << 32 | session
+    }
+}
+
+/// Returns a request whose prompt and response are a prefix of a random conversation.
+#[must_use]
+pub fn turn(random: &mut Random) -> Request {
+    let session = random.below(SESSIONS);
+    Request {
+        session: Some(session),
+        blocks: conversation(session, BLOCKS_MAX),
+        prompt_tokens: random.between(1, DEPTH_MAX * u64::from(BLOCK_TOKENS)) as u32,
+        output_tokens: random.between(1, OUTPUT_TOKENS_MAX) as u32,
+        ..Request::default()
+    }
+}
+
+/// Generates the requests of `for_ms` milliseconds. The key with the number `n` sends `per_s[n]` requests per second.
+pub(super) fn requests(per_s: &[u64], for_ms: u64, seed: u64) -> Requests {
+    let mut list = Vec::new();
+    for (client, per_s) in (0..).zip(per_s).filter(|(_, per_s)| **per_s > 0) {
+        // Each key has its own random numbers, so that the shrinker can remove it.
+        let mut random = Random::new(seed, &format!("requests of key {client}"));
+        let mut at_us = 0;
+        loop {
+            at_us += random.exponential(1e6 / *per_s as f64) as u64;
+            if at_us >= for_ms * 1_000 {
+                break;
+            }
+            let mut request = turn(&mut random);
+            if random.chance(BRANCH_CHANCE) {
+                request.blocks = request.blocks[..random.below(DEPTH_MAX) as usize].into();
+                request.session = None;
+            }
+            (request.at_us, request.client) = (at_us, client);
+            list.push(request);
+        }
+    }
+    Requests {
+        block_tokens: BLOCK_TOKENS,
+        list,
+    }
+}
