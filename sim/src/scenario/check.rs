@@ -2,7 +2,7 @@
 //!
 //! Fields are named by their path in the plan's JSON, for example `events[3].fault.step.node`.
 //!
-//! Not here: reading plans from files (`commands`).
+//! Not here: reading plans from files ([`super::file`]).
 
 use std::fmt;
 
@@ -59,7 +59,9 @@ impl Plan {
     }
 
     fn check_sizes(&self) -> Checked {
-        within("nodes", self.nodes as u64, 2, 64)?;
+        // One gateway can serve requests, but generated ops need a peer.
+        let nodes_min = if self.serving.is_some() { 1 } else { 2 };
+        within("nodes", self.nodes as u64, nodes_min, 64)?;
         within("workers", self.workers as u64, 1, 4_096)?;
         within("capacity_tokens", self.capacity_tokens, 1, 1 << 40)?;
         within("sessions", self.sessions, 1, 1 << 20)?;
@@ -100,8 +102,8 @@ impl Plan {
     fn check_serving(&self, serving: &Serving) -> Checked {
         within("serving.from_ms", serving.from_ms, 0, self.faults_ms)?;
         if let Source::Short { per_s } = &serving.workload {
-            let sum = per_s.iter().fold(0, |sum, rate| rate.saturating_add(sum));
-            within("the sum of serving.workload.short.per_s", sum, 0, 100_000)?;
+            let most = per_s.iter().copied().max().unwrap_or(0);
+            within("serving.workload.short.per_s", most, 0, 100_000)?;
         }
         if let Source::Sessions { per_s, .. } = serving.workload
             && per_s <= 0.0

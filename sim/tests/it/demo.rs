@@ -28,26 +28,20 @@ pub(crate) fn covey() -> Option<PathBuf> {
     None
 }
 
-/// Runs a scenario with fast engines. Returns the exit code, the output, and the runs of the JSON file.
+/// Runs a scenario with fast engines. Returns the exit code, the text, and the runs of the JSON.
 pub(crate) fn play(scenario: &str, covey: &Path, args: &[&str]) -> (Option<i32>, String, Value) {
-    let files = tempfile::tempdir().unwrap();
-    let json = files.path().join("runs.json");
     let mut command = Command::new(env!("CARGO_BIN_EXE_covey-sim"));
     command
-        .arg(scenario)
+        .args(scenario.split(' '))
         .args(FAST)
         .args(args)
         .arg("--covey")
         .arg(covey)
         .arg("--json")
-        .arg(&json)
         .stdin(Stdio::null());
     let output = command.output().unwrap();
-    let text = [output.stdout, output.stderr]
-        .map(|bytes| String::from_utf8(bytes).unwrap())
-        .concat();
-    let json: Value =
-        std::fs::read(json).map_or(Value::Null, |bytes| serde_json::from_slice(&bytes).unwrap());
+    let text = String::from_utf8(output.stderr).unwrap();
+    let json: Value = serde_json::from_slice(&output.stdout).unwrap_or_default();
     (output.status.code(), text, json["runs"].clone())
 }
 
@@ -88,6 +82,20 @@ fn gateways_with_the_mesh_find_nearly_all_that_is_cached_and_agree_at_the_end() 
     );
     assert!(mesh["propagation_ms"]["p50"].is_number() && off["propagation_ms"].is_null());
     assert!(mesh["lookup_us"]["p99"].as_f64().unwrap() > 0.0);
+}
+
+/// The times of real processes depend on the machine. `make check-simulator` compares them.
+#[test]
+fn the_simulator_finds_the_cached_share_of_real_processes_also_from_their_trace() {
+    let Some(covey) = covey() else { return };
+    let (_, text, runs) = demo(&covey, &["--arms", "mesh", "--simulate"]);
+    let share = |run: &Value| run["cached_share"].as_f64().expect(&text);
+    for (nth, name) in [(1, "simulated"), (2, "replayed")] {
+        let (real, run) = (&runs[0], &runs[nth]);
+        assert_eq!(run["name"], name, "{text}");
+        assert_eq!(run["requests"], real["requests"], "{text}");
+        assert!((share(run) - share(real)).abs() <= 0.02, "{text}");
+    }
 }
 
 /// Runs the mesh with a fault. No request may fail, and all gateways must have the same state at the end.

@@ -7,7 +7,7 @@ use std::task::{Context, Poll, Wake, Waker};
 
 use covey::kv_events::Scope;
 use covey::request::RequestKey;
-use covey::{Api, Client, Dispatch, End, Failure, Lease, Rejection, Router, WorkerId};
+use covey::{Api, Client, Decision, Dispatch, End, Failure, Lease, Rejection, Router, WorkerId};
 use covey_crdt::hash::{BlockHash, HashKey};
 use covey_crdt::keyspace::Keyspace;
 
@@ -57,6 +57,7 @@ impl Exchange {
         let key = RequestKey::of_tokens(keyspace, &HashKey::ZERO, Scope::default(), prompt);
         let mut routed = covey::Request::hashed(key.clone());
         routed.api = Some(Api::Completions);
+        routed.is_stream = true;
         routed.session = request.session;
         routed.client = Client {
             id: request.client,
@@ -90,6 +91,11 @@ impl Exchange {
     /// Returns whether no worker has failed the request.
     pub(super) const fn is_first_attempt(&self) -> bool {
         self.is_first_attempt
+    }
+
+    /// Returns the decision for its present worker.
+    pub(super) fn decision(&self) -> Option<&Decision> {
+        self.lease.as_ref().map(|lease| &**lease.decision())
     }
 
     /// Returns the selected worker, unless the request waits.
