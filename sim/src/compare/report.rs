@@ -181,6 +181,7 @@ fn setting(scenario: &Scenario) -> Vec<String> {
                 .to_string_lossy();
             format!("{copies} × {name} at speed {speed}")
         }
+        Some(Source::Short { per_s }) => format!("{} short requests/s", per_s.iter().sum::<u64>()),
         None => "no requests".to_owned(),
     };
     let seeds = match scenario.seeds {

@@ -14,6 +14,7 @@ pub(crate) mod lines;
 mod recording;
 mod request;
 mod session;
+pub mod short;
 mod source;
 pub mod trace;
 pub mod traffic;
