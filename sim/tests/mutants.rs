@@ -4,6 +4,7 @@
 //! covey-sim/mutants --test mutants`.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::path::Path;
 use std::sync::Arc;
 
 use covey_crdt::digest::Digest;
@@ -13,11 +14,10 @@ use covey_mesh::node::Node;
 use covey_mesh::status::Phase;
 use covey_sim::check::mutant_search::search_all;
 use covey_sim::cluster::{Checks, Watch, World};
-use covey_sim::compare::Method;
+use covey_sim::compare::{Period, measure};
+use covey_sim::scenario::file::{Overrides, Scenario};
 use covey_sim::scenario::presets;
-use covey_sim::scenario::{Cut, EnginePlan, Event, Fault, Plan, Serving};
-use covey_sim::workload::Source;
-use covey_sim::workload::generate::Kind;
+use covey_sim::scenario::{Cut, Event, Fault, Plan};
 
 #[test]
 fn every_mutant_is_found_by_a_seed_that_is_sound_without_it() {
@@ -141,49 +141,34 @@ fn cloned_gateways_keep_one_replica_id_if_they_ignore_each_other() {
     );
 }
 
-/// Plays sessions with equal prefixes at a rate that keeps the workers busy, so that missing load information has an effect. Returns the
-/// mean time to first token in seconds, and the computed tokens of the busiest worker divided by the mean.
-fn hot() -> (f64, f64) {
-    let mut plan = (presets::find("partition").expect("a scenario").plan)();
-    (plan.workers, plan.capacity_tokens, plan.faults_ms) = (12, 120_000, 23_000);
-    plan.network.delay_ms = 1;
-    plan.events.clear();
-    plan.serving = Some(Serving {
-        workload: Source::Sessions {
-            kind: Kind::HotPrefix,
-            per_s: 95.0,
-        },
-        from_ms: 3_000,
-        engine: EnginePlan {
-            prefill_tokens_per_s: 10_000,
-            attention_tokens: 0,
-            decode_step_us: 0,
-            ..EnginePlan::default()
-        },
-        method: Method::Mesh,
-        gateway_waiting_max: None,
-    });
-    let watch = Watch {
-        checks: Checks::Off,
-        ..Watch::default()
+/// Plays sessions with equal prefixes at a rate that keeps the workers busy, so that missing load information has an effect.
+fn hot(mutant: Option<Mutant>) -> Period {
+    let text = r#"
+        gateways = 8
+        workers = 12
+        workload = { kind = "hot-prefix", sessions = "95/s" }
+        warmup = "0s"
+        duration = "12s"
+        engine = { prefill_tokens_per_s = 10_000, attention_tokens = 0, decode_step = "0s", decode_read_tokens_per_s = 0 }
+    "#;
+    let scenario =
+        Scenario::parse(text, Path::new("hot.toml"), Overrides::default()).expect("a valid file");
+    // A mutant is active only on this thread.
+    let run = || {
+        measure(&scenario, scenario.plan.clone(), |_| {})
+            .expect("no panic")
+            .whole
     };
-    let mut world = World::new(plan, watch);
-    world.run_to_end();
-    let (mut work, mut waited_us) = ([0.0; 12], 0);
-    for served in world.served() {
-        let computed_tokens = served.prompt_tokens - served.cached_tokens;
-        work[served.worker.expect("a worker")] += f64::from(computed_tokens);
-        waited_us += served.first_token_us.expect("a response");
-    }
-    let mean_work = work.iter().sum::<f64>() / work.len() as f64;
-    let mean_s = waited_us as f64 / 1e6 / world.served().len() as f64;
-    (mean_s, work.into_iter().fold(0.0, f64::max) / mean_work)
+    mutant.map_or_else(run, |mutant| mutant.with(run))
 }
 
 /// With the load registers of the others, gateways distribute requests for a popular prefix.
 #[test]
 fn gateways_overload_workers_only_without_load_registers() {
-    let ((sound_s, imbalance), (mutated_s, _)) = (hot(), Mutant::LoadsDropped.with(hot));
-    assert!(imbalance < 1.4, "{imbalance}");
-    assert!(mutated_s > 1.1 * sound_s, "{mutated_s} and {sound_s}");
+    let (sound, is_active) = (hot(None), hot(Some(Mutant::LoadsDropped)));
+    assert!(sound.balance_computed_tokens < Some(1.4), "{sound:?}");
+    assert!(
+        is_active.ttft_mean_s > sound.ttft_mean_s.map(|mean| 1.1 * mean),
+        "{is_active:?} and {sound:?}"
+    );
 }
