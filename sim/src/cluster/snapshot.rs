@@ -10,7 +10,7 @@ use covey_gateway::status::{FaultView, WorkerFacts};
 use covey_mesh::status::Status;
 use covey_mesh::summary::{GatewayReport, MeshView};
 
-use super::World;
+use super::{Checks, World};
 use crate::check::trace::node_name;
 use crate::kernel::clock::EPOCH_MS;
 use crate::scenario::Cut;
@@ -39,10 +39,18 @@ pub struct WorldSnapshot {
 
 impl World {
     /// Returns the view of a gateway, or the reports of all gateways for `None`. Returns `None` if the gateway does not run.
+    ///
+    /// A run that only measures starts with its first request, as the times in its scenario file do. It has no snapshot before that.
     #[must_use]
     pub fn snapshot(&self, viewer: Option<usize>) -> Option<WorldSnapshot> {
+        let serving = self
+            .plan
+            .serving
+            .as_ref()
+            .filter(|_| self.watch.checks == Checks::Off);
+        let start_ms = serving.map_or(0, |serving| serving.from_ms);
         let mut snapshot = WorldSnapshot {
-            t_ms: self.now_us / 1_000,
+            t_ms: (self.now_us / 1_000).checked_sub(start_ms)?,
             workers: self.worker_facts(viewer),
             faults: self.faults(),
             ..WorldSnapshot::default()
@@ -79,7 +87,7 @@ impl World {
             .view
             .gateways
             .iter_mut()
-            .for_each(set_times_since_start);
+            .for_each(|report| set_times_since_start(report, start_ms));
         Some(snapshot)
     }
 
@@ -161,8 +169,8 @@ impl World {
 }
 
 /// Converts the wall clock times of a report to times since the start of the run.
-fn set_times_since_start(report: &mut GatewayReport) {
-    let since_start = |ms: Option<u64>| ms.map(|ms| ms.saturating_sub(EPOCH_MS));
+fn set_times_since_start(report: &mut GatewayReport, start_ms: u64) {
+    let since_start = |ms: Option<u64>| ms.map(|ms| ms.saturating_sub(EPOCH_MS + start_ms));
     for seen in report.workers.values_mut() {
         let worker = Arc::make_mut(&mut seen.value);
         (worker.watermark_ms, worker.newest_ms) = (

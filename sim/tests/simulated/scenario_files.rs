@@ -114,6 +114,13 @@ async fn the_playback_shows_requests_and_killed_workers_and_can_be_played_again(
         .lines()
         .map(|line| serde_json::from_str(line).unwrap());
     let snapshots: Vec<MeshSnapshot> = snapshots.collect();
+    let killed = snapshots
+        .iter()
+        .find(|it| it.faults.iter().any(|fault| fault.kind == "down"));
+    assert!(
+        (16_000..=16_250).contains(&killed.unwrap().t_ms),
+        "times are those of the file"
+    );
     let last = snapshots.last().unwrap();
     let effects = last
         .gateways
