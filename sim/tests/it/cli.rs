@@ -54,7 +54,7 @@ fn invalid_arguments_are_reported_with_the_valid_form() {
         (vec!["swarm", "--seeds", "9..9"], "FROM must be below TO"),
         (vec!["swarm", "--seeds", "9"], "FROM..TO"),
         (vec!["swarm", "--jobs", "0"], "--jobs"),
-        (vec!["swarm", "--time", "soon"], "needs a unit"),
+        (vec!["swarm", "--time", "soon"], "not a time with a unit"),
         (vec!["shrink", "--runs", "0"], "--runs"),
     ] {
         let text = fails(&args, 2);

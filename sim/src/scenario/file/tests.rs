@@ -259,14 +259,3 @@ fn the_documentation_has_each_key_with_its_default() {
         }
     }
 }
-#[test]
-fn tmp_convert() {
-    for e in std::fs::read_dir("/tmp/w/cli-reg").unwrap() {
-        let p = e.unwrap().path();
-        let v: Value = serde_json::from_str(&std::fs::read_to_string(&p).unwrap()).unwrap();
-        let plan: Plan = serde_json::from_value(v["plan"].clone()).unwrap();
-        let t = Path::new("regressions").join(p.with_extension("toml").file_name().unwrap());
-        std::fs::write(&t, to_toml(&plan, v["why"].as_str().unwrap())).unwrap();
-        assert_eq!(Scenario::read(&t, Overrides::default()).unwrap().plan, plan);
-    }
-}
