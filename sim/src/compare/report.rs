@@ -34,7 +34,7 @@ pub fn report(scenario: &Scenario, comparison: &Comparison) -> String {
 fn gain(methods: &[MethodResults]) -> Vec<String> {
     let (first, whole) = (methods[0].method, &methods[0].mean.whole);
     if whole.cached.is_none() {
-        return vec![format!("With {first}, no request received a token.")];
+        return vec![format!("With {first}, no request was answered.")];
     }
     let others = |show: &dyn Fn(&Period) -> String| {
         let each = |other: &MethodResults| format!("{}: {}", other.method, show(&other.mean.whole));

@@ -137,10 +137,12 @@ pub struct Period {
 impl Period {
     pub(super) fn new(sample: &Sample<'_>, limits: &GoodputLimits, workers: usize) -> Self {
         let all = || sample.requests.iter().copied();
-        let answered = || all().filter(|request| request.first_token_us.is_some());
+        // A failed request can have received its first token before this period.
+        let unfailed = || all().filter(|request| !request.has_failed);
+        let answered = || unfailed().filter(|request| request.first_token_us.is_some());
         let is_unfinished =
             |request: &Served| !request.has_failed && request.completed_us.is_none();
-        let ttfts_s = sorted_s(all().filter_map(|request| {
+        let ttfts_s = sorted_s(unfailed().filter_map(|request| {
             let waited_us = is_unfinished(request).then(|| sample.end_us - request.arrived_us);
             request.first_token_us.or(waited_us)
         }));
@@ -282,7 +284,7 @@ mod tests {
     fn slow_failed_and_unfinished_requests_are_no_goodput() {
         let failed = Served {
             has_failed: true,
-            ..request(None, None, 0)
+            ..request(Some(1), None, 0)
         };
         let requests = [
             request(Some(1_125), Some(1_625), 0),
