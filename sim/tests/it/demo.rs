@@ -88,7 +88,9 @@ fn gateways_with_the_mesh_find_nearly_all_that_is_cached_and_agree_at_the_end() 
 #[test]
 fn the_simulator_finds_the_cached_share_of_real_processes_also_from_their_trace() {
     let Some(covey) = covey() else { return };
-    let (_, text, runs) = demo(&covey, &["--arms", "mesh", "--simulate"]);
+    // With a worker for each conversation, no queue moves one, however slow the machine is.
+    let args = "--gateways 3 --workers 8 --sessions 8 --live 8 --arms mesh --simulate";
+    let (_, text, runs) = play("demo", &covey, &args.split(' ').collect::<Vec<_>>());
     let share = |run: &Value| run["cached_share"].as_f64().expect(&text);
     for (nth, name) in [(1, "simulated"), (2, "replayed")] {
         let (real, run) = (&runs[0], &runs[nth]);
