@@ -58,12 +58,21 @@ pub(super) fn read(file: &mut Lines<'_>, notes: &mut Vec<String>) -> Result<Requ
 
 /// Returns the block size that explains the most numbers of IDs. Some traces have an ID for an incomplete block, and some do not.
 fn block_tokens(lines: &[Line]) -> Option<u32> {
+    // A short file fits many sizes, so the usual one needs no evidence.
+    let allows_usual = |line: &Line| {
+        let blocks = line.input_length / BLOCK_TOKENS..=line.input_length.div_ceil(BLOCK_TOKENS);
+        blocks.contains(&(line.hash_ids.len() as u32))
+    };
+    if lines.iter().all(allows_usual) {
+        return Some(BLOCK_TOKENS);
+    }
     let fitting = |size: u32| {
-        let fits = |line: &&Line| {
-            let blocks = line.input_length / size..=line.input_length.div_ceil(size);
-            blocks.contains(&(line.hash_ids.len() as u32))
+        let count = |blocks: fn(u32, u32) -> u32| {
+            let fits = |line: &&Line| blocks(line.input_length, size) == line.hash_ids.len() as u32;
+            lines.iter().filter(fits).count()
         };
-        lines.iter().filter(fits).count()
+        // With a mix of both rules, sizes next to the right one would fit all lines, too.
+        count(|tokens, size| tokens / size).max(count(u32::div_ceil))
     };
     // Hybrid models have sizes such as 528. The longest prompt limits them to a narrow range.
     let longest = lines.iter().max_by_key(|line| line.hash_ids.len())?;
