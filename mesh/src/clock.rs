@@ -36,9 +36,9 @@ impl Reading {
         }
     }
 
-    /// Returns the peer's wall clock in milliseconds; `None` if the reading is too old.
-    fn wall_ms(&self, now: MonoTime) -> Option<i128> {
-        (now.since_ms(self.at) <= READING_MS).then(|| (self.ahead_us + i128::from(now.us)) / 1_000)
+    /// Returns the peer's wall clock in microseconds; `None` if the reading is too old.
+    fn wall_us(&self, now: MonoTime) -> Option<i128> {
+        (now.since_ms(self.at) <= READING_MS).then(|| self.ahead_us + i128::from(now.us))
     }
 }
 
@@ -94,7 +94,7 @@ impl Clock {
 
     /// Returns the milliseconds by which a peer's clock is ahead of the local one.
     pub(crate) fn offset_ms(&self, now: MonoTime, wall_ms: i128, peer: ReplicaId) -> Option<i64> {
-        let peer_ms = self.readings.get(&peer)?.wall_ms(now)?;
+        let peer_ms = self.readings.get(&peer)?.wall_us(now)? / 1_000;
         i64::try_from(peer_ms - wall_ms).ok()
     }
 }
@@ -104,16 +104,16 @@ fn median_ahead_ms(
     wall: WallMs,
     others: impl Iterator<Item = Reading>,
 ) -> Option<i64> {
-    let mut walls: Vec<i128> = others.filter_map(|reading| reading.wall_ms(now)).collect();
+    let mut walls: Vec<i128> = others.filter_map(|reading| reading.wall_us(now)).collect();
     if walls.is_empty() {
         return None;
     }
     let own = i128::from(wall.0);
     if !is_active(Mutant::MedianWithoutSelf) {
-        walls.push(own);
+        walls.push(own * 1_000);
     }
     let middle = (walls.len() - 1) / 2;
-    let median = *walls.select_nth_unstable(middle).1;
+    let median = *walls.select_nth_unstable(middle).1 / 1_000;
     Some(i64::try_from(own - median).unwrap_or(if own > median { i64::MAX } else { i64::MIN }))
 }
 

@@ -66,12 +66,13 @@ impl Node {
             (peer.sent.own_feeds, peer.sent.feeds_at) =
                 (version, self.ctx.now.plus_ms(periods * OTHER_FEEDS_MS));
         }
-        let row = |(worker, key)| FeedRow::new(worker, Some(key), self.logs.feed_digest(worker));
+        let row = |(worker, key, digest)| FeedRow::new(worker, Some(key), digest);
         let feeds = feeds.into_iter().map(row).collect();
         peer.sent.replica_ids = replica_ids_sent;
+        let last = peer.last;
         if replica_ids_sent < version || feeds_sent < version {
             // The rest of a long vector follows at once.
-            peer.exchange_at = self.ctx.now;
+            self.members.schedule_exchange(to, self.ctx.now);
         }
         let exchange = Exchange {
             name: self.config.name.to_string(),
@@ -79,10 +80,8 @@ impl Node {
             block_bytes: self.config.block_bytes,
             wall_ms: self.ctx.wall.0,
             mono_us: self.ctx.now.us.max(1),
-            echo_us: peer.last.map_or(0, |last| last.mono_us),
-            held_us: peer
-                .last
-                .map_or(0, |last| self.ctx.now.us.saturating_sub(last.at.us)),
+            echo_us: last.map_or(0, |last| last.mono_us),
+            held_us: last.map_or(0, |last| self.ctx.now.us.saturating_sub(last.at.us)),
             phase: reported as u8,
             digest: ByteBuf::from(if reported == Phase::Clean {
                 digest.to_vec()
@@ -196,7 +195,7 @@ impl Node {
             return false;
         }
         peer.name = Some(name.clone());
-        peer.exchange_at = self.ctx.now;
+        self.members.schedule_exchange(from, self.ctx.now);
         self.members.has_met = true;
         self.members.refused = None;
         if name == self.config.name {

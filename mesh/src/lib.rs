@@ -26,6 +26,7 @@ mod exchange;
 mod idle_placements;
 pub mod input;
 pub mod limits;
+mod listings;
 mod load;
 mod log;
 mod members;

@@ -20,6 +20,7 @@ use covey_crdt::table::Table;
 use crate::context::Context;
 use crate::input::{Load, PendingHashes};
 use crate::limits::LOADS_PER_FRAME;
+use crate::listings::{Listing, Listings};
 use crate::output::Output;
 use crate::pending::PendingSets;
 use crate::wire::{LoadRow, PendingRow};
@@ -28,14 +29,7 @@ use crate::wire::{LoadRow, PendingRow};
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 struct Register {
     load: Load,
-    is_listed: bool,
-    can_read_events: bool,
-}
-
-impl Register {
-    const fn can_own_feed(&self) -> bool {
-        self.is_listed && self.can_read_events
-    }
+    listing: Listing,
 }
 
 /// Registers of this gateway.
@@ -71,12 +65,12 @@ impl OwnLoads {
 
     /// Records whether this gateway lists a worker. Returns whether it changed.
     pub(crate) fn set_listed(&mut self, worker: WorkerId, is_listed: bool) -> bool {
-        self.update(worker, |register| register.is_listed = is_listed)
+        self.update(worker, |register| register.listing.is_listed = is_listed)
     }
 
     /// Records whether this gateway can read the events of a worker. Returns whether it changed.
     pub(crate) fn set_can_read_events(&mut self, worker: WorkerId, can: bool) -> bool {
-        self.update(worker, |register| register.can_read_events = can)
+        self.update(worker, |register| register.listing.can_read_events = can)
     }
 
     fn update(&mut self, worker: WorkerId, change: impl FnOnce(&mut Register)) -> bool {
@@ -121,14 +115,14 @@ impl OwnLoads {
     pub(crate) fn is_listed(&self, worker: &WorkerId) -> bool {
         self.registers
             .get(worker)
-            .is_some_and(|(register, _)| register.is_listed)
+            .is_some_and(|(register, _)| register.listing.is_listed)
     }
 
     /// Returns whether this gateway lists a worker and can read its events.
     pub(crate) fn can_own_feed(&self, worker: &WorkerId) -> bool {
         self.registers
             .get(worker)
-            .is_some_and(|(register, _)| register.can_own_feed())
+            .is_some_and(|(register, _)| register.listing.can_own_feed())
     }
 
     /// Returns registers that changed after version `since`, at most one frame of them, and the version that they reach.
@@ -156,8 +150,8 @@ fn row(worker: &WorkerId, register: Register) -> LoadRow {
         rank: worker.rank(),
         requests: register.load.requests,
         queued_tokens: register.load.queued_tokens,
-        is_listed: register.is_listed,
-        can_read_events: register.can_read_events,
+        is_listed: register.listing.is_listed,
+        can_read_events: register.listing.can_read_events,
     }
 }
 
@@ -165,7 +159,9 @@ fn row(worker: &WorkerId, register: Register) -> LoadRow {
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Loads {
     pub(crate) own: OwnLoads,
-    peers: BTreeMap<ReplicaId, Table<WorkerId, Register>>,
+    /// The loads of peers that are not zero.
+    peers: BTreeMap<ReplicaId, Table<WorkerId, Load>>,
+    listings: Listings,
     pending: BTreeMap<ReplicaId, PendingSets>,
 }
 
@@ -181,7 +177,8 @@ impl Loads {
         if rows.is_empty() {
             return;
         }
-        let registers = self.peers.entry(from).or_default();
+        let loads = self.peers.entry(from).or_default();
+        let mut listings = Vec::with_capacity(rows.len());
         for row in rows {
             let Ok(worker) = WorkerId::new(&row.worker, row.rank) else {
                 continue;
@@ -190,26 +187,20 @@ impl Loads {
                 requests: row.requests,
                 queued_tokens: row.queued_tokens,
             };
-            let register = Register {
-                load,
-                is_listed: row.is_listed,
-                can_read_events: row.can_read_events,
-            };
-            let before = registers.remove(&worker);
-            if before.is_none() && registers.len() >= WORKERS_MAX {
-                continue;
-            }
-            if register != Register::default() {
-                registers.insert(worker.clone(), register);
-            }
-            if is_live && before.unwrap_or_default().load != load {
+            if set_load(loads, &worker, load) && is_live {
                 ctx.output(Output::Load {
                     replica_id: from,
-                    worker,
+                    worker: worker.clone(),
                     load: Some(load),
                 });
             }
+            let listing = Listing {
+                is_listed: row.is_listed,
+                can_read_events: row.can_read_events,
+            };
+            listings.push((worker, listing));
         }
+        self.listings.set(from, listings.into_iter());
     }
 
     /// Applies changes of a peer's pending prompts. The host receives those of live peers only. Returns `false` at the first row
@@ -285,34 +276,25 @@ impl Loads {
     /// Discards the registers of a peer without a link.
     pub(crate) fn forget_peer(&mut self, peer: ReplicaId) {
         self.peers.remove(&peer);
+        self.listings.forget_peer(peer);
         self.pending.remove(&peer);
     }
 
     /// Returns the load of a peer at the workers at which it has any.
     fn non_zero(&self, peer: ReplicaId) -> BTreeMap<&WorkerId, Load> {
-        let loads = self
-            .peers
-            .get(&peer)
-            .into_iter()
-            .flatten()
-            .map(|(worker, register)| (worker, register.load));
-        loads.filter(|(_, load)| *load != Load::default()).collect()
+        let loads = self.peers.get(&peer).into_iter().flatten();
+        loads.map(|(worker, load)| (worker, *load)).collect()
     }
 
     /// Returns whether this gateway or one of these peers lists a worker.
     pub(crate) fn is_listed(&self, worker: &WorkerId, live: &[ReplicaId]) -> bool {
-        let mut theirs = live.iter().filter_map(|peer| self.register(worker, *peer));
-        self.own.is_listed(worker) || theirs.any(|register| register.is_listed)
+        let lists = |peer: &ReplicaId| self.listings.of(worker, *peer).is_listed;
+        self.own.is_listed(worker) || live.iter().any(lists)
     }
 
     /// Returns whether a peer lists a worker and can read its events.
     pub(crate) fn can_own_feed(&self, worker: &WorkerId, peer: ReplicaId) -> bool {
-        self.register(worker, peer)
-            .is_some_and(Register::can_own_feed)
-    }
-
-    fn register(&self, worker: &WorkerId, peer: ReplicaId) -> Option<&Register> {
-        self.peers.get(&peer)?.get(worker)
+        self.listings.of(worker, peer).can_own_feed()
     }
 
     /// Returns the load per worker, summed over this gateway and these peers.
@@ -331,6 +313,15 @@ impl Loads {
         }
         total
     }
+}
+
+/// Stores the load of a peer at a worker, if there is room. Returns whether it changed.
+fn set_load(loads: &mut Table<WorkerId, Load>, worker: &WorkerId, load: Load) -> bool {
+    if load == Load::default() {
+        return loads.remove(worker).is_some();
+    }
+    let has_room = loads.len() < WORKERS_MAX || loads.contains_key(worker);
+    has_room && loads.insert(worker.clone(), load) != Some(load)
 }
 
 #[cfg(test)]

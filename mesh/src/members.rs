@@ -5,7 +5,7 @@
 //!
 //! Not here: creating and handling exchanges (`exchange`), gateways without a link (`observe::directory`).
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use covey_crdt::digest::Digest;
 use covey_crdt::id::{GatewayName, ReplicaId};
@@ -33,7 +33,7 @@ pub(crate) struct Peer {
     pub(crate) avoid_until: Option<MonoTime>,
     /// Digest of a state of the peer that a repair session has merged completely.
     pub(crate) merged: Option<Digest>,
-    pub(crate) exchange_at: MonoTime,
+    exchange_at: MonoTime,
     /// Whether the peer has accepted this gateway. Before, it ignores all requests.
     pub(crate) has_accepted: bool,
     /// The part of the own vector that was sent on this link.
@@ -96,6 +96,8 @@ impl Peer {
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Members {
     pub(crate) peers: BTreeMap<ReplicaId, Peer>,
+    /// The peers by the time of their next exchange. Every turn looks at the first.
+    exchanges: BTreeSet<(MonoTime, ReplicaId)>,
     /// Cluster name of a peer that refused this gateway, until a peer accepts it.
     pub(crate) refused: Option<String>,
     /// Whether a peer was accepted under this replica ID.
@@ -103,6 +105,27 @@ pub(crate) struct Members {
 }
 
 impl Members {
+    /// Adds a peer that is not linked yet. Its first exchange is due at once.
+    pub(crate) fn add(&mut self, replica_id: ReplicaId, now: MonoTime) {
+        self.peers.insert(replica_id, Peer::default());
+        self.schedule_exchange(replica_id, now);
+    }
+
+    pub(crate) fn remove(&mut self, replica_id: ReplicaId) {
+        if let Some(peer) = self.peers.remove(&replica_id) {
+            self.exchanges.remove(&(peer.exchange_at, replica_id));
+        }
+    }
+
+    /// Sets the time of the next exchange with a peer.
+    pub(crate) fn schedule_exchange(&mut self, replica_id: ReplicaId, at: MonoTime) {
+        if let Some(peer) = self.peers.get_mut(&replica_id) {
+            self.exchanges.remove(&(peer.exchange_at, replica_id));
+            self.exchanges.insert((at, replica_id));
+            peer.exchange_at = at;
+        }
+    }
+
     /// Returns the number of groups of peers, at least 1. Periods of traffic that grows with the square of the mesh are multiplied by it.
     pub(crate) fn groups(&self) -> u64 {
         self.peers.len().div_ceil(GROUP_PEERS).max(1) as u64
@@ -173,19 +196,16 @@ impl Members {
 
     /// Returns the time of the next exchange.
     pub(crate) fn next_exchange(&self) -> Option<MonoTime> {
-        self.peers.values().map(|peer| peer.exchange_at).min()
+        self.exchanges.first().map(|(at, _)| *at)
     }
 
     /// Returns the peers with a due exchange, and schedules the next exchanges.
     pub(crate) fn due_exchanges(&mut self, ctx: &mut Context) -> Vec<ReplicaId> {
-        let (mut due, now) = (Vec::new(), ctx.now);
-        for (replica_id, peer) in self
-            .peers
-            .iter_mut()
-            .filter(|(_, peer)| peer.exchange_at <= now)
-        {
-            peer.exchange_at = ctx.jittered(EXCHANGE_MS);
-            due.push(*replica_id);
+        let due = self.exchanges.iter().take_while(|(at, _)| *at <= ctx.now);
+        let mut due: Vec<_> = due.map(|(_, replica_id)| *replica_id).collect();
+        due.sort_unstable();
+        for replica_id in &due {
+            self.schedule_exchange(*replica_id, ctx.jittered(EXCHANGE_MS));
         }
         due
     }

@@ -18,7 +18,7 @@ use crate::input::{Input, Link, Local, Member, MonoTime};
 use crate::limits::{EPS_MS, EXPIRY_MS, MAINTENANCE_MS, PEERS_MAX, Sizes};
 use crate::load::Loads;
 use crate::log::Logs;
-use crate::members::{Members, Peer};
+use crate::members::Members;
 pub use crate::node_config::NodeConfig;
 use crate::observe::gossip::Observer;
 use crate::observe::mesh_event::{ClockState, MeshEvent};
@@ -258,13 +258,7 @@ impl Node {
         match link {
             Link::Up(_) if self.members.peers.len() < PEERS_MAX => {
                 self.link_down(replica_id);
-                self.members.peers.insert(
-                    replica_id,
-                    Peer {
-                        exchange_at: self.ctx.now,
-                        ..Peer::default()
-                    },
-                );
+                self.members.add(replica_id, self.ctx.now);
                 self.observer.has_news = true;
             }
             Link::Up(_) => self.ctx.output(Output::Close { peer: replica_id }),
@@ -292,7 +286,7 @@ impl Node {
         self.events
             .on_link_down(&mut self.ctx, &mut self.logs, replica_id);
         self.logs.forget_peer(replica_id);
-        self.members.peers.remove(&replica_id);
+        self.members.remove(replica_id);
     }
 
     fn on_member(&mut self, member: Member) {

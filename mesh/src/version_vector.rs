@@ -5,14 +5,12 @@
 //!
 //! Not here: the ops (`log`). Upholds I4 (positions never regress) and I9.
 
-use std::collections::{BTreeMap, BTreeSet};
-
 use covey_crdt::digest::Digest;
 use covey_crdt::id::{ReplicaId, WorkerId};
 use covey_crdt::limits::WORKERS_MAX;
 use covey_crdt::mutant::{Mutant, is_active};
 use covey_crdt::stored::{FeedState, StoredKey};
-use covey_crdt::table::SortedTable;
+use covey_crdt::table::{SortedTable, Table};
 
 use crate::limits::{REPLICA_IDS_MAX, SEQ_MAX};
 use crate::wire::{Row, rows};
@@ -21,12 +19,15 @@ use crate::wire::{Row, rows};
 #[derive(Clone, Debug, Default)]
 pub struct VersionVector {
     /// Number of ops applied from the log of each replica ID.
-    replica_ids: BTreeMap<ReplicaId, Entry<u64>>,
-    feeds: SortedTable<WorkerId, Entry<StoredKey>>,
-    /// The replica IDs by the versions of their last changes. Those that still change are at the end, so an op moves few of them.
-    changed_replica_ids: Vec<(u64, ReplicaId)>,
-    /// Feeds that this gateway reads.
-    own_feeds: BTreeSet<WorkerId>,
+    replica_ids: SortedTable<ReplicaId, Entry<u64>>,
+    /// The key of each feed, and the low 64 bits of its digest.
+    feeds: SortedTable<WorkerId, Entry<(StoredKey, u64)>>,
+    /// The replica IDs and their positions by the versions of their last changes. Those that still change are at the end, so an op moves few of them.
+    changed_replica_ids: Vec<(u64, (ReplicaId, u64))>,
+    /// The changes of feeds by version. Ops are frequent, so outdated changes are removed only when they are the majority.
+    changed_feeds: Vec<(u64, WorkerId)>,
+    /// Feeds that this gateway reads, with the versions of their last changes.
+    own_feeds: Table<WorkerId, u64>,
     /// Entries at or below the watermark are neither stored nor compared.
     watermark: ReplicaId,
     version: u64,
@@ -63,7 +64,7 @@ impl VersionVector {
     pub fn feeds(&self) -> impl ExactSizeIterator<Item = (&WorkerId, &StoredKey)> {
         self.feeds
             .iter()
-            .map(|(worker, entry)| (worker, &entry.position))
+            .map(|(worker, entry)| (worker, &entry.position.0))
     }
 
     /// Returns the watermark: replica IDs at or below it are not counted.
@@ -99,11 +100,12 @@ impl VersionVector {
                 let before = std::mem::replace(known, entry);
                 self.unlist(&before);
             }
-            None => _ = self.replica_ids.insert(replica_id, entry),
+            None => self.replica_ids.insert(replica_id, entry),
         }
         self.version = entry.version;
         self.hash.add(entry.element);
-        self.changed_replica_ids.push((entry.version, replica_id));
+        self.changed_replica_ids
+            .push((entry.version, (replica_id, seq)));
     }
 
     /// Raises the watermark and returns the replica IDs that were removed.
@@ -128,7 +130,7 @@ impl VersionVector {
 
     /// Returns the oldest replica ID if a vector of `most` replica IDs has no space for `replica_id`, because all others are newer.
     pub(crate) fn exceeded_by(&self, replica_id: ReplicaId, most: usize) -> Option<ReplicaId> {
-        if self.replica_ids.len() < most.min(REPLICA_IDS_MAX) {
+        if self.replica_ids.keys().len() < most.min(REPLICA_IDS_MAX) {
             return None;
         }
         self.replica_ids
@@ -142,6 +144,7 @@ impl VersionVector {
     pub(crate) fn cut(&mut self, most: usize) -> Vec<ReplicaId> {
         let excess = self
             .replica_ids
+            .keys()
             .len()
             .saturating_sub(most.min(REPLICA_IDS_MAX));
         if excess == 0 {
@@ -151,7 +154,7 @@ impl VersionVector {
             let least = self
                 .changed_replica_ids
                 .first()
-                .map(|(_, replica_id)| *replica_id);
+                .map(|(_, (replica_id, _))| *replica_id);
             least
                 .into_iter()
                 .for_each(|replica_id| self.remove(replica_id));
@@ -186,7 +189,7 @@ impl VersionVector {
     pub(crate) fn set_feed(&mut self, worker: &WorkerId, state: Option<&FeedState>) {
         let (version, is_full) = (self.version + 1, self.feeds.keys().len() >= WORKERS_MAX);
         let entry = state.map(|state| Entry {
-            position: state.key.clone(),
+            position: (state.key.clone(), state.digest().0 as u64),
             version,
             element: state.key_digest(),
         });
@@ -209,12 +212,24 @@ impl VersionVector {
         self.version = version;
         self.hash.remove(before);
         self.hash.add(after);
+        if let Some(known) = self.own_feeds.get_mut(worker) {
+            *known = version;
+        }
+        self.changed_feeds.push((version, worker.clone()));
+        if self.changed_feeds.len() > 2 * self.feeds.keys().len() {
+            self.changed_feeds.retain(|(version, worker)| {
+                self.feeds
+                    .get(worker)
+                    .is_some_and(|entry| entry.version == *version)
+            });
+        }
     }
 
     /// Records whether this gateway reads a feed. Exchanges contain every change of such feeds.
     pub(crate) fn set_own_feed(&mut self, worker: &WorkerId, is_own: bool) {
         if is_own {
-            self.own_feeds.insert(worker.clone());
+            let version = self.feeds.get(worker).map_or(0, |entry| entry.version);
+            self.own_feeds.insert(worker.clone(), version);
         } else {
             self.own_feeds.remove(worker);
         }
@@ -236,42 +251,49 @@ impl VersionVector {
         } else {
             some.last().map_or(since, |(version, _)| *version)
         };
-        (
-            some.iter()
-                .map(|(_, replica_id)| (*replica_id, self.seq(*replica_id)))
-                .collect(),
-            last,
-        )
+        (some.iter().map(|(_, entry)| *entry).collect(), last)
     }
 
-    /// Returns up to `most` entries of feeds that changed after version `since`, and the version up to which they are
+    /// Returns up to `most` entries of feeds that changed after version `since` with their digests, and the version up to which they are
     /// complete. With `own`, only feeds that this gateway reads.
     pub(crate) fn feeds_since(
         &self,
         since: u64,
         most: usize,
         own: bool,
-    ) -> (Vec<(&WorkerId, &StoredKey)>, u64) {
-        // Ops are far more frequent than exchanges, so the entries are sorted here.
-        let entry = |worker| self.feeds.get(worker).map(|entry| (worker, entry));
-        let mut changed: Vec<_> = if own {
-            self.own_feeds.iter().filter_map(entry).collect()
+    ) -> (Vec<(&WorkerId, &StoredKey, u64)>, u64) {
+        let (mut owned, mut all) = (Vec::new(), &self.changed_feeds[..0]);
+        if own {
+            let changed = self
+                .own_feeds
+                .iter()
+                .filter(|(_, version)| **version > since);
+            owned.extend(changed.map(|(worker, version)| (*version, worker)));
+            owned.sort_unstable_by_key(|(version, _)| *version);
         } else {
-            self.feeds.iter().collect()
-        };
-        changed.retain(|(_, entry)| entry.version > since);
-        changed.sort_unstable_by_key(|(_, entry)| entry.version);
-        let last = changed
-            .get(most)
-            .map_or(self.version, |(_, next)| next.version - 1);
-        (
-            changed
-                .into_iter()
-                .take(most)
-                .map(|(worker, entry)| (worker, &entry.position))
-                .collect(),
-            last,
-        )
+            let first = self
+                .changed_feeds
+                .partition_point(|(version, _)| *version <= since);
+            all = &self.changed_feeds[first..];
+        }
+        let all = all.iter().map(|(version, worker)| (*version, worker));
+        let mut changed = owned
+            .into_iter()
+            .chain(all)
+            .filter_map(|(version, worker)| {
+                let entry = self
+                    .feeds
+                    .get(worker)
+                    .filter(|entry| entry.version == version)?;
+                Some((version, (worker, &entry.position.0, entry.position.1)))
+            });
+        let entries = changed
+            .by_ref()
+            .take(most)
+            .map(|(_, entry)| entry)
+            .collect();
+        let last = changed.next().map_or(self.version, |(next, _)| next - 1);
+        (entries, last)
     }
 }
 

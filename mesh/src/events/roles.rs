@@ -32,6 +32,9 @@ use crate::phase::Phase;
 /// Roles are assigned again at least this often, in milliseconds. They follow changes of the worker lists within this time.
 const ASSIGN_MS: u64 = 1_000;
 
+/// A gateway that can own feeds: the hash of its name, its name and its replica ID.
+type Fit<'a> = (u64, &'a GatewayName, ReplicaId);
+
 impl Events {
     /// Records whether this gateway can read a worker's events.
     pub(crate) fn set_readable(
@@ -80,7 +83,7 @@ impl Events {
         self.fit_since = is_fit.then(|| self.fit_since.unwrap_or(now));
     }
 
-    /// Returns the gateways that can own feeds.
+    /// Returns the gateways that can own feeds, this one first.
     fn fit_gateways(
         &self,
         ctx: &Context,
@@ -124,8 +127,12 @@ impl Events {
         // A subscriber without a state requests a replay from its engine, so only a few start at a time.
         let mut starts = self.fetches.subscriber_states();
         let mut roles = Vec::new();
+        let ranked: Vec<_> = fit
+            .iter()
+            .map(|(name, id)| (name_hash(name), name, *id))
+            .collect();
         for worker in &self.readable {
-            let next = self.next_role(ctx, logs, loads, worker, &fit);
+            let next = self.next_role(ctx, logs, loads, worker, &ranked);
             if next == self.role(worker) {
                 continue;
             }
@@ -150,7 +157,7 @@ impl Events {
         logs: &Logs,
         loads: &Loads,
         worker: &WorkerId,
-        fit: &[(GatewayName, ReplicaId)],
+        fit: &[Fit<'_>],
     ) -> Role {
         let can_own = |gateway| {
             if gateway == ctx.replica_id {
@@ -159,18 +166,14 @@ impl Events {
                 loads.can_own_feed(worker, gateway)
             }
         };
-        let (first, second) = first_two(worker, fit, can_own);
-        let wanted = if first == Some(ctx.replica_id) {
-            Role::Publisher
-        } else if second == Some(ctx.replica_id) {
-            Role::Standby
-        } else {
-            Role::Off
-        };
+        let wanted = wanted_role(worker, ctx.replica_id, fit, can_own);
         let (role, since) = self
             .feeds
             .get(worker)
             .map_or((Role::Off, ctx.now), |feed| (feed.role, feed.role_since));
+        if (role, wanted) == (Role::Off, Role::Off) {
+            return Role::Off;
+        }
         let is_removed = logs
             .replica
             .record(worker)
@@ -219,10 +222,17 @@ impl Events {
     }
 }
 
+fn worker_hash(worker: &WorkerId) -> u64 {
+    xxh3_64_with_seed(worker.name().as_bytes(), u64::from(worker.rank()))
+}
+
+fn name_hash(name: &GatewayName) -> u64 {
+    xxh3_64(name.as_str().as_bytes())
+}
+
 /// Returns the rank of a gateway for a worker. The highest rank is the first owner.
-fn rank(worker: &WorkerId, name: &GatewayName) -> u64 {
-    let seed = xxh3_64_with_seed(worker.name().as_bytes(), u64::from(worker.rank()));
-    xxh3_64_with_seed(&xxh3_64(name.as_str().as_bytes()).to_le_bytes(), seed)
+fn rank(worker_hash: u64, name_hash: u64) -> u64 {
+    xxh3_64_with_seed(&name_hash.to_le_bytes(), worker_hash)
 }
 
 /// Returns the first owner of a worker.
@@ -230,7 +240,8 @@ fn owner<'a>(
     worker: &WorkerId,
     names: impl Iterator<Item = &'a GatewayName>,
 ) -> Option<&'a GatewayName> {
-    names.max_by_key(|name| (rank(worker, name), (*name).clone()))
+    let seed = worker_hash(worker);
+    names.max_by_key(|name| (rank(seed, name_hash(name)), *name))
 }
 
 /// Returns whether this gateway is the first owner of a worker.
@@ -238,34 +249,36 @@ pub(crate) fn is_owner(config: &NodeConfig, members: &Members, worker: &WorkerId
     owner(worker, members.live_names().chain([&config.name])) == Some(&config.name)
 }
 
-/// Returns the first and the second owner of a worker's feed among the gateways that can own it. Of two replica IDs with one name, the newer one counts.
-fn first_two(
+/// Returns the role of the gateway `own` for a worker's feed, by its rank among the gateways that can own it. `fit` starts with `own` if
+/// it contains it. Of two replica IDs with one name, the newer one counts.
+fn wanted_role(
     worker: &WorkerId,
-    fit: &[(GatewayName, ReplicaId)],
+    own: ReplicaId,
+    fit: &[Fit<'_>],
     can_own: impl Fn(ReplicaId) -> bool,
-) -> (Option<ReplicaId>, Option<ReplicaId>) {
-    let (mut first, mut second) = (None, None);
-    for (name, replica_id) in fit {
-        let next = Some((rank(worker, name), name, *replica_id));
-        // The rank is compared first: if all of 64 gateways list the worker, only about 9 registers are read.
-        if next <= second || !can_own(*replica_id) {
+) -> Role {
+    let Some((&(own_hash, own_name, _), peers)) =
+        fit.split_first().filter(|(first, _)| first.2 == own)
+    else {
+        return Role::Off;
+    };
+    let seed = worker_hash(worker);
+    let (own_rank, mut above) = ((rank(seed, own_hash), own_name, own), None);
+    // The search ends at the second name with a higher rank, so it visits about 8 of 64 gateways.
+    for &(hash, name, peer) in peers {
+        if (rank(seed, hash), name, peer) < own_rank || !can_own(peer) {
             continue;
         }
-        let has_name = |owner: Option<(u64, &GatewayName, ReplicaId)>| {
-            owner.is_some_and(|(_, known, _)| known == name)
-        };
-        if has_name(first) {
-            first = first.max(next);
-        } else if next > first {
-            (first, second) = (next, first);
-        } else {
-            second = next;
+        if name == own_name || above.is_some_and(|above| above != name) {
+            return Role::Off;
         }
+        above = Some(name);
     }
-    (
-        first.map(|(_, _, replica_id)| replica_id),
-        second.map(|(_, _, replica_id)| replica_id),
-    )
+    match above {
+        _ if !can_own(own) => Role::Off,
+        None => Role::Publisher,
+        Some(_) => Role::Standby,
+    }
 }
 
 #[cfg(test)]

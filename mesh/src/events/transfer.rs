@@ -12,6 +12,7 @@ use bytes::Bytes;
 use covey_crdt::codec::{decode_feed, encode_stored};
 use covey_crdt::id::{ReplicaId, WorkerId};
 use covey_crdt::lattice::Merged;
+use covey_crdt::table::Set;
 use serde_bytes::ByteBuf;
 
 use super::Events;
@@ -28,7 +29,7 @@ use crate::repair::Budget;
 use crate::wire::{Message, TransferChunk, TransferRequest};
 
 /// Content of a transfer.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 enum Kind {
     /// Replicated state of a feed.
     Feed,
@@ -74,6 +75,8 @@ struct Fetch {
 pub(super) struct Fetches {
     open: BTreeMap<Key, Fetch>,
     waiting: VecDeque<(Key, ReplicaId)>,
+    /// The keys in `waiting`. A gateway that joins waits for thousands of feeds.
+    waiting_keys: Set<Key>,
 }
 
 impl Fetches {
@@ -87,11 +90,23 @@ impl Fetches {
     }
 
     fn contains(&self, key: &Key) -> bool {
-        self.open.contains_key(key) || self.waiting.iter().any(|(waiting, _)| waiting == key)
+        self.open.contains_key(key) || self.waiting_keys.contains(key)
     }
 
     fn has_room(&self, kind: Kind) -> bool {
         self.open.keys().filter(|(open, _)| *open == kind).count() < TRANSFERS_MAX / 2
+    }
+
+    /// Removes and returns the first waiting fetch that can start.
+    fn take_next(&mut self) -> Option<(Key, ReplicaId)> {
+        let has_room = [Kind::Feed, Kind::Subscriber].map(|kind| self.has_room(kind));
+        let nth = self
+            .waiting
+            .iter()
+            .position(|((kind, _), _)| has_room[*kind as usize])?;
+        let (key, from) = self.waiting.remove(nth)?;
+        self.waiting_keys.remove(&key);
+        Some((key, from))
     }
 }
 
@@ -126,21 +141,14 @@ impl Events {
 
     fn fetch(&mut self, ctx: &mut Context, key: Key, from: ReplicaId) {
         if !self.fetches.contains(&key) {
+            self.fetches.waiting_keys.insert(key.clone());
             self.fetches.waiting.push_back((key, from));
             self.start_fetches(ctx);
         }
     }
 
     fn start_fetches(&mut self, ctx: &mut Context) {
-        while let Some(nth) = self
-            .fetches
-            .waiting
-            .iter()
-            .position(|((kind, _), _)| self.fetches.has_room(*kind))
-        {
-            let Some((key, from)) = self.fetches.waiting.remove(nth) else {
-                return;
-            };
+        while let Some((key, from)) = self.fetches.take_next() {
             let id = ctx.random();
             request(ctx, &key, from, id, 0);
             self.fetches.open.insert(
@@ -360,6 +368,7 @@ impl Events {
         let waiting = std::mem::take(&mut self.fetches.waiting);
         let (lost, kept): (VecDeque<_>, VecDeque<_>) =
             waiting.into_iter().partition(|(_, from)| *from == peer);
+        self.fetches.waiting_keys = kept.iter().map(|(key, _)| key.clone()).collect();
         self.fetches.waiting = kept;
         let open = self
             .fetches

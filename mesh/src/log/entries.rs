@@ -51,6 +51,10 @@ struct Log<P, T> {
 }
 
 impl<P: Ord, T> Log<P, T> {
+    fn is_empty(&self) -> bool {
+        self.retained.is_empty() && self.held.is_empty() && self.ahead.is_empty()
+    }
+
     /// Records progress up to `head`. Returns whether this has removed the last claim of a peer.
     fn advance(&mut self, head: Option<&P>, now: MonoTime) -> bool {
         (self.pulled_at, self.progress_at) = (None, now);
@@ -77,6 +81,8 @@ pub(crate) struct LogSet<Id, P, T> {
     held_ops: u64,
     /// Logs of which some peer has more.
     behind: BTreeSet<Id>,
+    /// Whether a log can have become empty since the last trim, which then visits all logs.
+    may_have_empty: bool,
 }
 
 impl<Id, P, T> Default for LogSet<Id, P, T> {
@@ -89,6 +95,7 @@ impl<Id, P, T> Default for LogSet<Id, P, T> {
             held_bytes: 0,
             held_ops: 0,
             behind: BTreeSet::new(),
+            may_have_empty: false,
         }
     }
 }
@@ -131,6 +138,7 @@ impl<Id: Clone + Hash + Ord, P: Ord + Clone, T> LogSet<Id, P, T> {
             .is_some_and(|log| log.advance(head, now))
         {
             self.behind.remove(id);
+            self.may_have_empty = true;
         }
     }
 
@@ -208,6 +216,7 @@ impl<Id: Clone + Hash + Ord, P: Ord + Clone, T> LogSet<Id, P, T> {
         };
         let ops = std::mem::take(&mut log.retained);
         log.base = None;
+        self.may_have_empty |= log.is_empty();
         self.retained_bytes -= ops.iter().map(|(_, op)| op.bytes.len()).sum::<usize>();
     }
 
@@ -252,6 +261,7 @@ impl<Id: Clone + Hash + Ord, P: Ord + Clone, T> LogSet<Id, P, T> {
             };
             self.held_bytes -= bytes;
             self.held_ops -= 1;
+            self.may_have_empty = true;
             dropped += 1;
         }
         dropped
@@ -291,6 +301,7 @@ impl<Id: Clone + Hash + Ord, P: Ord + Clone, T> LogSet<Id, P, T> {
         {
             self.held_bytes -= bytes;
             self.held_ops -= 1;
+            self.may_have_empty = true;
         }
     }
 
@@ -306,6 +317,7 @@ impl<Id: Clone + Hash + Ord, P: Ord + Clone, T> LogSet<Id, P, T> {
             self.held_bytes -= entry.remove().1;
             self.held_ops -= 1;
         }
+        self.may_have_empty |= log.is_empty();
     }
 
     /// Records that a peer has a log up to `position`, which is more than this node has.
@@ -323,6 +335,12 @@ impl<Id: Clone + Hash + Ord, P: Ord + Clone, T> LogSet<Id, P, T> {
     /// Returns the position that a peer has reported, if this node has less.
     pub(crate) fn claimed(&self, peer: ReplicaId, id: &Id) -> Option<&P> {
         self.logs.get(id)?.ahead.get(&peer)
+    }
+
+    /// Returns the peers that have more of a log than this node, with the positions that they have reported.
+    pub(crate) fn claims(&self, id: &Id) -> impl Iterator<Item = (ReplicaId, &P)> {
+        let claims = self.logs.get(id).into_iter().flat_map(|log| &log.ahead);
+        claims.map(|(peer, position)| (*peer, position))
     }
 
     /// Discards the positions that a peer has reported: its link is down, or it cannot send the ops.
@@ -344,15 +362,16 @@ impl<Id: Clone + Hash + Ord, P: Ord + Clone, T> LogSet<Id, P, T> {
         log.ahead.remove(&peer);
         if log.ahead.is_empty() {
             log.missing_since = None;
+            self.may_have_empty |= log.is_empty();
             self.behind.remove(id);
         }
     }
 
-    /// Returns the logs to pull now, each with the peers that have more. An unanswered pull is repeated after `retry_ms`.
-    pub(crate) fn due(&mut self, now: MonoTime, retry_ms: u64) -> Vec<(Id, Vec<ReplicaId>)> {
+    /// Returns the logs to pull now. An unanswered pull is repeated after `retry_ms`.
+    pub(crate) fn due(&self, now: MonoTime, retry_ms: u64) -> Vec<Id> {
         let mut due = Vec::new();
         for id in &self.behind {
-            let Some(log) = self.logs.get_mut(id) else {
+            let Some(log) = self.logs.get(id) else {
                 continue;
             };
             let is_new = log
@@ -361,7 +380,7 @@ impl<Id: Clone + Hash + Ord, P: Ord + Clone, T> LogSet<Id, P, T> {
             if is_new || log.pulled_at.is_some_and(|at| now.since_ms(at) < retry_ms) {
                 continue;
             }
-            due.push((id.clone(), log.ahead.keys().copied().collect()));
+            due.push(id.clone());
         }
         due
     }
@@ -387,6 +406,9 @@ impl<Id: Clone + Hash + Ord, P: Ord + Clone, T> LogSet<Id, P, T> {
                 self.retained_bytes -= op.bytes.len();
                 log.base = Some(op.position.clone());
                 log.retained.pop_front();
+                if log.is_empty() {
+                    self.logs.remove(id);
+                }
             }
             self.order.pop_front();
         }
@@ -397,9 +419,9 @@ impl<Id: Clone + Hash + Ord, P: Ord + Clone, T> LogSet<Id, P, T> {
         if self.held_bytes > 0 {
             self.drop_stale_held(now);
         }
-        self.logs.retain(|_, log| {
-            !(log.retained.is_empty() && log.held.is_empty() && log.ahead.is_empty())
-        });
+        if std::mem::take(&mut self.may_have_empty) {
+            self.logs.retain(|_, log| !log.is_empty());
+        }
     }
 
     fn drop_stale_held(&mut self, now: MonoTime) {

@@ -11,6 +11,7 @@ use bytes::Bytes;
 use covey_crdt::codec::{DecodeError, decode_stored, encode_stored};
 use covey_crdt::id::{ReplicaId, WorkerId};
 use covey_crdt::lattice::Merged;
+use covey_crdt::replica::Replica;
 use covey_crdt::stored::{FeedGap, Generation, StoredKey, StoredOp};
 
 use super::Logs;
@@ -154,7 +155,7 @@ impl Logs {
         key: StoredKey,
         digest: u64,
     ) {
-        if self.is_newer_feed(worker, &key) {
+        if is_newer_feed(&self.replica, worker)(&key) {
             return self.feeds.claim(ctx.now, from, worker, key);
         }
         self.feeds.forget_claim(from, worker);
@@ -175,19 +176,6 @@ impl Logs {
             .map_or(0, |state| state.digest().0 as u64)
     }
 
-    /// Returns whether a state is newer than the replicated one.
-    pub(crate) fn is_newer_feed(&self, worker: &WorkerId, key: &StoredKey) -> bool {
-        let is_newer = self
-            .replica
-            .feed(worker)
-            .is_none_or(|state| state.key < *key);
-        is_newer
-            && self
-                .replica
-                .record(worker)
-                .is_none_or(|record| record.incarnation <= key.incarnation)
-    }
-
     /// Adopts the complete state of a feed, which `op` begins.
     pub(crate) fn install_feed(&mut self, ctx: &mut Context, op: &StoredOp) -> Merged {
         let worker = &op.worker;
@@ -200,5 +188,14 @@ impl Logs {
             self.drain_feed(ctx, worker);
         }
         merged
+    }
+}
+
+/// Returns a test of whether a state of a worker's feed is newer than the replicated one.
+pub(super) fn is_newer_feed(replica: &Replica, worker: &WorkerId) -> impl Fn(&StoredKey) -> bool {
+    let (state, record) = (replica.feed(worker), replica.record(worker));
+    move |key| {
+        state.is_none_or(|state| state.key < *key)
+            && record.is_none_or(|record| record.incarnation <= key.incarnation)
     }
 }

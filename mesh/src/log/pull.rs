@@ -19,6 +19,7 @@ use serde_bytes::ByteBuf;
 
 use super::Logs;
 use super::entries::Retained;
+use super::feeds::is_newer_feed;
 use crate::class::Class;
 use crate::context::Context;
 use crate::limits::{PULL_BYTES_MAX, PULL_LOGS_MAX};
@@ -45,12 +46,17 @@ impl Logs {
         is_fetched: impl Fn(&WorkerId) -> bool,
     ) {
         let mut pulls: BTreeMap<ReplicaId, Requested> = BTreeMap::new();
-        for (replica_id, having) in self.gateways.due(ctx.now, retry_ms) {
+        for replica_id in self.gateways.due(ctx.now, retry_ms) {
             let head = self.vector.seq(replica_id);
             // An op that waits for the clock or for content is here already.
             if self.gateways.holds(&replica_id, &(head + 1)) {
                 continue;
             }
+            let having: Vec<_> = self
+                .gateways
+                .claims(&replica_id)
+                .map(|(peer, _)| peer)
+                .collect();
             let peer = if having.contains(&replica_id) {
                 Some(replica_id)
             } else {
@@ -62,8 +68,8 @@ impl Logs {
                 self.gateways.pulled(ctx.now, &replica_id);
             }
         }
-        for (worker, having) in self.feeds.due(ctx.now, retry_ms) {
-            let having = self.valid_claims(&worker, having);
+        for worker in self.feeds.due(ctx.now, retry_ms) {
+            let having = self.valid_claims(&worker);
             let rows = ctx
                 .pick(&having)
                 .map(|peer| &mut pulls.entry(peer).or_default().1);
@@ -91,17 +97,20 @@ impl Logs {
     }
 
     /// Discards claims that are obsolete because the worker has a new incarnation. Returns the peers of the others.
-    fn valid_claims(&mut self, worker: &WorkerId, having: Vec<ReplicaId>) -> Vec<ReplicaId> {
-        let is_valid = |peer: &ReplicaId| {
-            self.feeds
-                .claimed(*peer, worker)
-                .is_some_and(|key| self.is_newer_feed(worker, key))
-        };
-        let (valid, obsolete): (Vec<ReplicaId>, Vec<ReplicaId>) =
-            having.into_iter().partition(is_valid);
-        obsolete
-            .into_iter()
-            .for_each(|peer| self.feeds.forget_claim(peer, worker));
+    fn valid_claims(&mut self, worker: &WorkerId) -> Vec<ReplicaId> {
+        let (mut valid, mut obsolete) = (Vec::new(), Vec::new());
+        let is_newer = is_newer_feed(&self.replica, worker);
+        for (peer, key) in self.feeds.claims(worker) {
+            if is_newer(key) {
+                &mut valid
+            } else {
+                &mut obsolete
+            }
+            .push(peer);
+        }
+        for peer in obsolete {
+            self.feeds.forget_claim(peer, worker);
+        }
         valid
     }
 

@@ -18,6 +18,7 @@ use crate::input::{MonoTime, RoutingStats};
 use crate::limits::{FEED_SEEN_MS, MAINTENANCE_MS, SUMMARY_FEEDS, SUMMARY_MS, SUMMARY_WORKERS};
 use crate::log::Logs;
 use crate::observe::directory::Directory;
+use crate::observe::rows::Rows;
 use crate::observe::summary::{FeedSeen, Summary, WorkerSeen};
 use crate::wire::Message;
 
@@ -26,8 +27,8 @@ use crate::wire::Message;
 pub(crate) struct Received {
     pub(crate) at: MonoTime,
     pub(crate) summary: Arc<Summary>,
-    pub(crate) workers: BTreeMap<WorkerId, (MonoTime, Arc<WorkerSeen>)>,
-    pub(crate) feeds: BTreeMap<WorkerId, (MonoTime, Arc<FeedSeen>)>,
+    pub(crate) workers: Rows<WorkerSeen>,
+    pub(crate) feeds: Rows<FeedSeen>,
 }
 
 /// Summaries of a node and its peers.
@@ -49,10 +50,10 @@ pub(crate) struct Observer {
 }
 
 impl Observer {
-    /// Returns whether a summary is due. In large meshes, more changes are sent together.
+    /// Returns whether a summary is due. News in a mesh and their recipients both grow with its size, so large meshes send more of them together.
     pub(crate) fn is_due(&self, now: MonoTime, groups: u64) -> bool {
         self.summary_at <= now
-            || (self.has_news && now >= self.last_at.plus_ms(MAINTENANCE_MS * groups))
+            || (self.has_news && now >= self.last_at.plus_ms(MAINTENANCE_MS * groups * groups))
     }
 
     /// Sends the summary, in several frames if there are many feeds.
@@ -146,18 +147,20 @@ impl Observer {
             .unwrap_or_default();
         // Summaries cover all workers in turn. The peer no longer has a worker that two rounds do not mention.
         let round_ms = SUMMARY_MS * (summary.replica.workers / SUMMARY_WORKERS as u64 + 2);
-        workers.retain(|_, (at, _)| last_at.since_ms(*at) <= 2 * round_ms);
+        workers.expire(last_at, 2 * round_ms);
         if summary.feeds.len() < SUMMARY_FEEDS {
             feeds.clear();
         } else {
-            feeds.retain(|_, (at, _)| now.since_ms(*at) <= FEED_SEEN_MS);
+            feeds.expire(now, FEED_SEEN_MS);
         }
-        for row in std::mem::take(&mut summary.feeds) {
-            insert(&mut feeds, worker_id(&row.worker, row.rank), now, row);
-        }
-        for row in std::mem::take(&mut summary.workers) {
-            insert(&mut workers, worker_id(&row.worker, row.rank), now, row);
-        }
+        let rows = std::mem::take(&mut summary.feeds).into_iter();
+        let rows = rows.map(|row| (worker_id(&row.worker, row.rank), row));
+        feeds.extend(now, rows, WORKERS_MAX + SUMMARY_FEEDS);
+        // The rows of one round replace all earlier ones.
+        let round = (summary.replica.workers as usize).min(WORKERS_MAX) + SUMMARY_WORKERS;
+        let rows = std::mem::take(&mut summary.workers).into_iter();
+        let rows = rows.map(|row| (worker_id(&row.worker, row.rank), row));
+        workers.extend(now, rows, round);
         self.received.insert(
             from,
             Received {
@@ -183,12 +186,7 @@ impl Observer {
         worker: &WorkerId,
         fits: impl Fn(&FeedSeen) -> bool,
     ) -> Vec<ReplicaId> {
-        let reads = |received: &Received| {
-            received
-                .feeds
-                .get(worker)
-                .is_some_and(|(_, seen)| fits(seen))
-        };
+        let reads = |received: &Received| received.feeds.last_of(worker).is_some_and(&fits);
         self.received
             .iter()
             .filter(|(_, received)| reads(received))
@@ -199,17 +197,6 @@ impl Observer {
 
 fn worker_id(name: &str, rank: u16) -> WorkerId {
     WorkerId::new(name, rank).expect("a valid summary contains valid names")
-}
-
-fn insert<T>(
-    rows: &mut BTreeMap<WorkerId, (MonoTime, Arc<T>)>,
-    worker: WorkerId,
-    now: MonoTime,
-    row: T,
-) {
-    if rows.len() < WORKERS_MAX || rows.contains_key(&worker) {
-        rows.insert(worker, (now, Arc::new(row)));
-    }
 }
 
 /// Returns the coverage of a worker in this replica.
@@ -253,7 +240,10 @@ mod tests {
                 ..Summary::default()
             };
             assert!(observer.on_summary(MonoTime::from_ms(second * 1_000), ReplicaId(1), summary));
-            observer.received[&ReplicaId(1)].workers.len()
+            observer.received[&ReplicaId(1)]
+                .workers
+                .by_worker(MonoTime::default())
+                .len()
         };
         assert_eq!((0..4).map(|second| count(second, "old")).max(), Some(4));
         assert!(

@@ -8,5 +8,6 @@ pub mod inspection;
 pub mod mesh_event;
 mod pages;
 pub(crate) mod report;
+mod rows;
 pub mod status;
 pub mod summary;

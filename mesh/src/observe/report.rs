@@ -189,16 +189,8 @@ impl Node {
                 name: name.clone(),
                 summary: Arc::clone(&received.summary),
                 age_ms: now.since_ms(received.at),
-                workers: received
-                    .workers
-                    .iter()
-                    .map(|(worker, row)| (worker.clone(), aged(now, row)))
-                    .collect(),
-                feeds: received
-                    .feeds
-                    .iter()
-                    .map(|(worker, row)| (worker.clone(), aged(now, row)))
-                    .collect(),
+                workers: received.workers.by_worker(now),
+                feeds: received.feeds.by_worker(now),
             });
         }
         let capacities = self
@@ -249,12 +241,5 @@ impl Node {
             feeds: feeds.collect(),
             summary: Arc::new(summary),
         }
-    }
-}
-
-fn aged<T>(now: MonoTime, (at, value): &(MonoTime, Arc<T>)) -> Aged<Arc<T>> {
-    Aged {
-        value: Arc::clone(value),
-        age_ms: now.since_ms(*at),
     }
 }
