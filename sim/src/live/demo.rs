@@ -2,13 +2,13 @@
 //!
 //! Not here: measuring (`run`).
 
-use std::cmp::Reverse;
 use std::io::{IsTerminal as _, stdout};
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::time::{Duration, SystemTime};
 
 use clap::Args;
+use tempfile::TempDir;
 use tokio::time::Instant;
 
 use super::arm::{Arm, installed};
@@ -19,16 +19,15 @@ use super::load::{Load, Pace, Player};
 use super::progress::Progress;
 use super::report::{Run, finish, percent, print, table};
 use super::setup::Setup;
-use super::{Options, interruptible, optimum, up_to};
-use crate::workload::{Recording, RecordingConfig, Shape, Workload, WorkloadConfig};
+use super::{Options, interruptible, optimum, simulated, up_to};
+use crate::workload::generate::RAMP;
+use crate::workload::{Kind, Recording, RecordingConfig, Workload};
 
 /// How recorded conversations are played: longer pauses and responses are shortened.
 const RECORDING: RecordingConfig = RecordingConfig {
     gap_max: Duration::from_millis(500),
     answer_tokens_max: 512,
 };
-/// Time between the starts of the first conversations.
-const RAMP: Duration = Duration::from_millis(100);
 /// Conversations at the same time while the dashboard stays open.
 const STAY_LIVE: usize = 6;
 /// Time at which `make demo` was started, in seconds since 1970.
@@ -55,6 +54,12 @@ pub struct DemoArgs {
     /// Use recorded conversations: JSON lines {"timestamp": µs, "input": text, "output": text, "session_id": text}, plain or .zst
     #[arg(long, value_name = "FILE")]
     trace: Option<PathBuf>,
+    /// Record the run with the mesh to this new file with `covey trace`, for `covey-sim run --trace`
+    #[arg(long, value_name = "FILE", conflicts_with = "fault")]
+    record: Option<PathBuf>,
+    /// Repeat the run with the mesh in the simulator, from its conversations and from its recording, and compare the results
+    #[arg(long, conflicts_with_all = ["fault", "trace", "think_ms", "stay"])]
+    simulate: bool,
     /// Continue with light load until Ctrl-C, with the dashboard. This is the default on a terminal
     #[arg(long)]
     stay: bool,
@@ -70,11 +75,15 @@ pub async fn run(args: &DemoArgs) -> Result<ExitCode, String> {
     let started = Instant::now();
     if args.fault.is_some_and(Fault::needs_events) {
         return Err(
-            "this fault needs engines with KV events: use `covey-sim events --faults`".to_owned(),
+            "this fault needs engines with KV events: use `covey-sim live events --faults`"
+                .to_owned(),
         );
     }
     if args.fault.is_some() && args.options.gateways < 2 {
         return Err("--fault needs at least two gateways".to_owned());
+    }
+    if (args.simulate || args.record.is_some()) && !args.arms.contains(&Arm::Mesh) {
+        return Err("--simulate and --record need `mesh` in --arms".to_owned());
     }
     let workload = match &args.trace {
         Some(file) => recorded(file)?,
@@ -103,8 +112,8 @@ pub async fn run(args: &DemoArgs) -> Result<ExitCode, String> {
         summary(&runs),
         duration(started.elapsed())
     );
-    let code = finish(&text, &runs, args.options.json.as_deref())?;
-    if args.stay || stdout().is_terminal() {
+    let code = finish(&text, &runs, args.options.json)?;
+    if args.stay || (stdout().is_terminal() && !args.simulate && !args.options.json) {
         // Ctrl-C ends the demo as intended.
         let _ = interruptible(stay(args, &mut load)).await;
     }
@@ -114,39 +123,33 @@ pub async fn run(args: &DemoArgs) -> Result<ExitCode, String> {
 const NEXT: &str = "Next: README.md shows how to enable the mesh on your gateways. `make demo ARGS='--fault kill'` kills a gateway.";
 
 async fn measure(args: &DemoArgs, load: &Load) -> Result<Vec<Run>, String> {
+    let files = TempDir::new().map_err(|why| format!("no temporary directory: {why}"))?;
+    let temporary = args.simulate.then(|| files.path().join("trace.jsonl"));
+    let trace_file = args.record.as_deref().or(temporary.as_deref());
     let mut runs = Vec::new();
     for arm in installed(&args.arms, &args.options) {
-        let fault = args.fault.filter(|_| arm == Arm::Mesh);
-        runs.push(
-            Setup {
-                fault,
-                ..Setup::new(&args.options, arm)
-            }
-            .measure(load)
-            .await?,
-        );
+        let is_mesh = arm == Arm::Mesh;
+        let setup = Setup {
+            fault: args.fault.filter(|_| is_mesh),
+            trace_file: trace_file.filter(|_| is_mesh),
+            ..Setup::new(&args.options, arm)
+        };
+        let real = setup.measure(load).await?;
+        runs.push(real.clone());
+        if is_mesh && args.simulate {
+            let scenario = simulated::scenario(&args.options, args.live, args.sessions);
+            runs.push(simulated::run(&scenario, None, &real)?);
+            runs.push(simulated::run(&scenario, trace_file, &real)?);
+        }
     }
     optimum::add(&mut runs, load, &args.options)?;
     Ok(runs)
 }
 
 fn generated(args: &DemoArgs) -> Workload {
-    let mut workload = Workload::new(&WorkloadConfig {
-        seed: args.options.seed,
-        sessions: args.sessions,
-        think_mean: Duration::from_millis(args.think_ms),
-        shape: Shape::AGENTIC,
-    });
-    // The longest conversations start first. Otherwise, the last one would run alone for a long time.
-    workload
-        .sessions
-        .sort_by_key(|session| Reverse(session.turns.len()));
-    workload
-        .sessions
-        .iter_mut()
-        .enumerate()
-        .for_each(|(index, session)| session.index = index);
-    workload
+    let think_s = args.think_ms as f64 / 1e3;
+    let shape = Kind::CodingAgents.shape().with_think_s(think_s);
+    Workload::longest_first(&shape, args.sessions, args.options.seed)
 }
 
 fn recorded(file: &Path) -> Result<Workload, String> {
@@ -202,10 +205,13 @@ fn duration(elapsed: Duration) -> String {
 async fn stay(args: &DemoArgs, load: &mut Load) -> Result<(), String> {
     let client = Client::new()?;
     let fleet = Fleet::start(&Setup::new(&args.options, Arm::Mesh), &client).await?;
-    print(&format!(
-        "\nThe gateways continue with light load. Dashboard: {}/ (Ctrl-C ends the demo)\n",
-        fleet.admin(0)
-    ))?;
+    print(
+        &format!(
+            "\nThe gateways continue with light load. Dashboard: {}/ (Ctrl-C ends the demo)\n",
+            fleet.admin(0)
+        ),
+        args.options.json,
+    )?;
     load.pace = Pace::Closed {
         live: STAY_LIVE,
         ramp: RAMP,
@@ -222,5 +228,27 @@ async fn stay(args: &DemoArgs, load: &mut Load) -> Result<(), String> {
         .play()
         .await;
         load.seed = load.seed.wrapping_add(1);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use clap::FromArgMatches as _;
+
+    use super::*;
+    use crate::scenario::file::{Overrides, Scenario};
+
+    #[test]
+    fn the_example_file_has_the_defaults_of_the_demo() {
+        let matches = DemoArgs::augment_args(clap::Command::new("demo")).get_matches_from(["demo"]);
+        let args = DemoArgs::from_arg_matches(&matches).expect("the defaults are valid");
+        let plan = |text: &str| {
+            let scenario = Scenario::parse(text, Path::new("demo"), Overrides::default());
+            scenario.expect("a valid file").plan
+        };
+        let own = simulated::scenario(&args.options, args.live, args.sessions);
+        assert_eq!(plan(include_str!("../../examples/demo.toml")), plan(&own));
+        let think_s = Kind::CodingAgents.shape().think_s;
+        assert_eq!(args.think_ms as f64 / 1e3, think_s);
     }
 }
