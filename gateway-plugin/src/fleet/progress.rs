@@ -163,10 +163,10 @@ mod tests {
         known.began(0);
         known.done(30_000, &pool, 1_000_000);
         new.began(0);
-        assert_eq!(new.computed_of(u64::MAX, &pool, 1_000_000), 30_000);
+        assert_eq!(new.tokens_in(1_000_000, &pool), 30_000);
         new.done(5_000, &pool, 1_000_000);
         assert_eq!(
-            new.computed_of(u64::MAX, &pool, 2_000_000),
+            new.tokens_in(1_000_000, &pool),
             5_000,
             "its own speed is used after its first response"
         );

@@ -90,10 +90,15 @@ impl RequestKey {
 
     /// Returns a hash that identifies the first 2, 8, 32, 128, … blocks, as many as the prompt has. Later turns of the
     /// conversation have the same hash, and few other prompts do. `None` if the prompt has less than two blocks.
+    ///
+    /// If these blocks lie within the first `shared_blocks`, which many conversations have, it returns the hash of the block after
+    /// those. Otherwise, all conversations with one system prompt would have one key.
     #[must_use]
-    pub fn affinity_key(&self) -> Option<u64> {
+    pub fn affinity_key(&self, shared_blocks: usize) -> Option<u64> {
         let blocks = self.chain.len().checked_ilog2()?.checked_sub(1)? / 2;
-        self.chain.get((2 << (2 * blocks)) - 1).map(|block| block.0)
+        self.chain
+            .get(shared_blocks.max((2 << (2 * blocks)) - 1))
+            .map(|block| block.0)
     }
 
     /// Returns the length of the prompt.
@@ -213,7 +218,7 @@ mod tests {
         let (keyspace, key) = (keyspace(Unit::Bytes, 16), HashKey::ZERO);
         let text: Vec<u8> = (0..16 * 200_u32).map(|n| (n * n / 7) as u8).collect();
         let of = |blocks: usize| RequestKey::of_bytes(&keyspace, &key, b"", &text[..16 * blocks]);
-        let named = |blocks: usize| of(blocks).affinity_key();
+        let named = |blocks: usize| of(blocks).affinity_key(0);
         assert_eq!([0, 1].map(named), [None, None]);
         for (blocks, affinity_key) in [
             (2, 2),

@@ -73,7 +73,7 @@ pub struct Terms {
     pub uncached: u64,
     /// Cached tokens that the request evicts, each weighted by how recently it was used.
     pub evicted: u64,
-    /// Delay of the worker's running requests: the two first terms for each one that decodes, and 128 tokens for each request.
+    /// Delay of the worker's running requests: half of the two first terms for each one that decodes, and 128 tokens for each request.
     pub delay: u64,
     /// Tokens that an average worker could compute while the request waits for a slot.
     pub busy: u64,

@@ -22,8 +22,12 @@ use crate::random::mix;
 /// Number of compared workers that have the most of the prompt.
 pub(super) const HOLDERS: usize = 2;
 /// Bounds of the number of compared workers that are sampled.
-const SAMPLES_MIN: usize = 4;
+const SAMPLES_MIN: usize = 2;
 const SAMPLES_MAX: usize = 32;
+/// Samples for a short prompt, and workers for each of them. If a large part of a pool is compared, gateways select the same worker,
+/// and never a slow one.
+const SHORT_SAMPLES_MAX: usize = 4;
+const WORKERS_PER_SAMPLE: usize = 4;
 /// Tokens at stake for each sample. Long prompts gain most from a good worker. They are also too rare to meet at one worker before the
 /// load has reached the other gateways: an engine computes only a few hundred tokens in that time.
 const TOKENS_PER_SAMPLE: u64 = 1_024;
@@ -35,6 +39,8 @@ const USEFUL_SHARE: f64 = 0.1;
 const UNCACHED_WEIGHT: f64 = 2.0;
 /// Weight of an evicted token that was just used. It becomes an uncached token, and then evicts another one.
 const EVICTED_WEIGHT: f64 = 4.0;
+/// Weight of the delay of one stream, compared with that of the request itself. With 1, conversations leave lightly loaded holders.
+const STREAM_WEIGHT: f64 = 0.5;
 /// Weight of a running request in tokens: small compared with a prompt, but enough to distribute requests whose prompts are cached.
 const REQUEST_TOKENS: u64 = 128;
 /// Part of the prompt that its fallback worker is expected to have, divided by the share of requests that arrive at unreachable gateways.
@@ -163,7 +169,7 @@ struct Scorer<'a, F> {
 
 impl<F: Workers> Scorer<'_, F> {
     fn deepest_or_lighter(&self, rng: &mut Rng) -> Option<Ranking> {
-        let mut compared: Vec<Scored> = Vec::with_capacity(HOLDERS + SAMPLES_MIN + 2);
+        let mut compared: Vec<Scored> = Vec::with_capacity(HOLDERS + SHORT_SAMPLES_MAX + 2);
         for source in self.query.sources.all() {
             self.add_holders(source, &mut compared, rng);
         }
@@ -188,11 +194,13 @@ impl<F: Workers> Scorer<'_, F> {
 
     /// Adds random workers to the holders: the more, the higher the cost at the best holder is.
     fn add_samples(&self, compared: &mut Vec<Scored>, rng: &mut Rng) {
-        let at_stake = compared.iter().map(|holder| holder.score).min();
-        let at_stake = at_stake.unwrap_or(self.query.sources.length().tokens());
+        // A long queue does not raise the number beyond that of the prompt. Otherwise, all gateways would find the same idle worker.
+        let scores = compared.iter().map(|holder| holder.score);
+        let at_stake = scores.fold(self.query.sources.length().tokens(), u64::min);
         let workers = self.fleet.all().len();
+        let least = (workers / WORKERS_PER_SAMPLE).clamp(SAMPLES_MIN, SHORT_SAMPLES_MAX);
         let samples = usize::try_from(at_stake / TOKENS_PER_SAMPLE).unwrap_or(SAMPLES_MAX);
-        let samples = samples.clamp(SAMPLES_MIN, SAMPLES_MAX).min(workers);
+        let samples = samples.clamp(least, SAMPLES_MAX).min(workers);
         compared.reserve(samples + 2);
         let first = rng.below(workers);
         for nth in 0..samples {
@@ -336,11 +344,14 @@ impl<F: Workers> Scorer<'_, F> {
         let uncached = prompt_tokens.saturating_sub(cached.scored_tokens.max(expected));
         let (requests, queued) = self.load(worker);
         let slowness = self.fleet.slowness(worker);
-        let queued_cost = queued as f64 * slowness;
+        // A pending prefix is computed once for all requests that share it, so waiting for it adds no work.
+        let shared = cached.scored_tokens.min(cached.claimed_tokens);
+        let shared = shared.saturating_sub(cached.settled_tokens);
+        let queued_cost = queued.saturating_sub(shared) as f64 * slowness;
         let uncached_cost = uncached as f64 * (slowness + UNCACHED_WEIGHT - 1.0);
         // Each step of a prefill is also a step of all streams of its worker. The queue counts because these streams are late
         // already. LMetric multiplies the same tokens by the number of requests.
-        let streams = f64::from(requests) * self.decoding_share;
+        let streams = STREAM_WEIGHT * f64::from(requests) * self.decoding_share;
         let delay = (streams * (queued_cost + uncached_cost)) as u64;
         let waiting = self
             .fleet

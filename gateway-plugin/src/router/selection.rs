@@ -225,7 +225,10 @@ fn query<'a>(
     let is_checked = workers.check == Some(CheckState::Passed);
     let sources = Sources::new(&request.prompt, lookups, workers.model.pool(), is_checked);
     let external_share = workers.model.pool().state.averages.external_share();
-    let affinity_key = key.affinity_key().filter(|_| workers.counts_external);
+    let affinity_key = workers
+        .counts_external
+        .then(|| key.affinity_key(sources.placed.shared_blocks()))
+        .flatten();
     Query {
         sources,
         // `user` can be the same for all requests of an application, so it counts only if the operator asks for it.

@@ -19,6 +19,9 @@ const DOUBTED_SHARE: f64 = 0.25;
 const ESTIMATE_ERROR_SHARE: f64 = 0.125;
 const ESTIMATE_ERROR_TOKENS: u64 = 128;
 
+/// Most workers that have the blocks of a single conversation.
+const CONVERSATION_HOLDERS_MAX: u32 = 3;
+
 /// The results of the lookups of one prompt.
 #[derive(Debug)]
 pub(super) struct Lookups<'a> {
@@ -74,6 +77,16 @@ impl Source<'_> {
     fn tokens_at(&self, worker: WorkerNo) -> u64 {
         let step = self.steps.iter().find(|step| step.contains(worker));
         step.map_or(0, |step| self.length.reusable_tokens(step.depth))
+    }
+
+    /// Returns the blocks of the prompt that so many workers have that they are a shared prefix, and not one conversation.
+    pub(super) fn shared_blocks(&self) -> usize {
+        let mut holders = 0;
+        let shared = self.steps.iter().find(|step| {
+            holders += step.len();
+            holders > CONVERSATION_HOLDERS_MAX
+        });
+        shared.map_or(0, |step| step.depth as usize)
     }
 
     /// Returns the tokens of the deepest holders.

@@ -227,3 +227,23 @@ fn requests_that_wait_in_a_gateway_are_all_served() {
     let longest_us = served.iter().filter_map(|it| it.first_token_us).max();
     assert!(longest_us > Some(5_000_000), "the fleet is overloaded");
 }
+
+/// All conversations have the same first 32 blocks, whose hash was their affinity key. So one worker was the fallback of all of them.
+#[test]
+fn a_shared_prefix_does_not_attract_requests_to_one_worker_in_a_partition() {
+    let fleet = r#"
+        gateways = 2
+        workers = 24
+        workload = { kind = "hot-prefix", sessions = "100/s" }
+        warmup = "4s"
+        compare = ["mesh"]
+        fault = [{ partition = "gw-0", at = "6s", for = "10s" }]
+        duration = "17s"
+    "#;
+    let [mesh] = results(&[fleet]);
+    let during = mesh.faults[0].during;
+    assert!(
+        during.balance_requests < Some(1.5) && during.goodput_share > Some(0.99),
+        "{during:?}"
+    );
+}

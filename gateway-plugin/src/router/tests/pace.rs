@@ -97,7 +97,7 @@ fn queues_of_other_gateways_become_shorter_with_time() {
     );
     assert_eq!(host.publish(), None);
     assert_eq!(chosen(), (id("b"), 0));
-    now_us.store(6_000_001, Ordering::Relaxed);
+    now_us.store(30_000_001, Ordering::Relaxed);
     host.load(
         ReplicaId(9),
         &id("b"),
@@ -150,12 +150,12 @@ fn the_queue_of_a_stopped_gateway_does_not_affect_the_speed() {
     };
     assert_eq!(
         queued_later(None),
-        96_000,
+        96_154,
         "a careful guess of 4,000 tokens a second, as before"
     );
     assert_eq!(
         queued_later(Some(Load::default())),
-        0,
+        10_000,
         "computed in a second, it is a fast one"
     );
 }

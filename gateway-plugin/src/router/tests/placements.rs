@@ -157,7 +157,7 @@ fn a_new_prompt_goes_to_the_worker_with_the_older_blocks() {
     let decision = rig.decide(&hashed(&key(&prompt(3))));
     let (chosen, other) = (&decision.chosen, &decision.runners_up[0]);
     assert_eq!(&chosen.worker, older.id());
-    // 2 × 400 tokens at the ages τ and 0.
-    assert_eq!((chosen.terms.evicted, other.terms.evicted), (294, 800));
-    assert_eq!((chosen.score, other.score), (400 + 294, 400 + 800));
+    // 4 × 400 tokens at the ages τ and 0.
+    assert_eq!((chosen.terms.evicted, other.terms.evicted), (588, 1_600));
+    assert_eq!((chosen.score, other.score), (800 + 588, 800 + 1_600));
 }

@@ -30,7 +30,7 @@ fn isolated_gateways_select_the_same_worker_for_a_prompt() {
         );
         assert_eq!(
             choice.chosen.score,
-            6_400 - 6_399 / 2,
+            2 * (6_400 - 6_399 / 2),
             "half of the reusable tokens are expected"
         );
     }
@@ -59,10 +59,10 @@ fn the_fallback_is_selected_if_it_is_expected_to_have_more_than_the_holders() {
     );
     assert_eq!(
         choice(&fleet, None, 9.0, 3).chosen.score,
-        1,
+        2,
         "at most the whole prompt is expected"
     );
-    fleet.others[fallback.0 as usize] = queued(50 * 64);
+    fleet.others[fallback.0 as usize] = queued(70 * 64);
     assert_eq!(
         choice(&fleet, Some(&overlap), 0.9, 3).chosen.worker,
         holder,

@@ -31,7 +31,7 @@ fn a_prefill_avoids_the_worker_with_more_streams() {
     fleet.decoding_share = 1.0;
     let scored = chosen(&fleet, &query(None), 1);
     assert_eq!(scored.worker, WorkerNo(1));
-    assert_eq!(scored.terms.delay, 2_000 + 2 * 6_400 + REQUEST_TOKENS);
+    assert_eq!(scored.terms.delay, (2_000 + 2 * 6_400) / 2 + REQUEST_TOKENS);
 }
 
 #[test]
@@ -50,7 +50,7 @@ fn a_restarted_worker_gets_requests_with_a_shared_prefix() {
         WorkerNo(3),
         "an idle holder is the fastest"
     );
-    fleet.others[3].requests = 3;
+    fleet.others[3].requests = 5;
     assert_ne!(chosen(&fleet, &query, 1).worker, WorkerNo(3));
 }
 
