@@ -1,6 +1,6 @@
 """Runs the five goodput scenarios at three loads. Prints a table for the load in the files, and plots all three.
 
-Usage: report.py COVEY_SIM TRACES_FOLDER PLOT_FILE
+Usage: report.py TRACES_FOLDER PLOT_FILE COVEY_SIM
 """
 
 import json
@@ -66,7 +66,7 @@ def plot(results, path):
 
 
 def main():
-    program, traces, path = sys.argv[1:]
+    traces, path, program = sys.argv[1:]
     results = {name: {load: run(program, Path(traces), name, load) for load in LOADS} for name in WORKLOADS}
     results = {name: by_load for name, by_load in results.items() if by_load[1]}
     print_table(results)

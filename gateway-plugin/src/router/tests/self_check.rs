@@ -209,9 +209,13 @@ impl Fleet {
 
     /// Returns a request at the worker that costs more than a doubted placement saves, and less than a real one.
     fn occupy(&self, nth: usize) -> Lease {
+        self.occupy_with(nth, 3)
+    }
+
+    fn occupy_with(&self, nth: usize, sequences: u32) -> Lease {
         let only = Some(worker(&self.rig.router, WORKERS[nth]).no());
         let mut request = Request::hashed(key(b""));
-        request.sequences = 3;
+        request.sequences = sequences;
         let attempt = Attempt {
             only,
             ..Attempt::default()
@@ -302,7 +306,8 @@ fn the_turn_with_the_first_image_finds_the_text_before_it() {
         let holder = index_of(&fleet.serve(&conversation(nth, 2)).decision);
         let mut messages = conversation(nth, 3);
         messages[4]["content"] = json!([{"type": "image_url", "image_url": {"url": "data:,x"}}]);
-        let _busy = fleet.occupy(holder);
+        // The prefill of the image would delay each stream, so three of them outweigh the text.
+        let _busy = fleet.occupy_with(holder, 1);
         let next = fleet.rig.decide(&fleet.request(&messages));
         assert_eq!(
             (next.outcome, index_of(&next), next.check),
