@@ -34,7 +34,7 @@ pub fn report(scenario: &Scenario, comparison: &Comparison) -> String {
 fn gain(methods: &[MethodResults]) -> Vec<String> {
     let (first, whole) = (methods[0].method, &methods[0].mean.whole);
     if whole.cached.is_none() {
-        return vec![format!("With {first}, no request received a token.")];
+        return vec![format!("With {first}, no request was answered.")];
     }
     let others = |show: &dyn Fn(&Period) -> String| {
         let each = |other: &MethodResults| format!("{}: {}", other.method, show(&other.mean.whole));
@@ -181,6 +181,7 @@ fn setting(scenario: &Scenario) -> Vec<String> {
                 .to_string_lossy();
             format!("{copies} × {name} at speed {speed}")
         }
+        Some(Source::Short { per_s }) => format!("{} short requests/s", per_s.iter().sum::<u64>()),
         None => "no requests".to_owned(),
     };
     let seeds = match scenario.seeds {

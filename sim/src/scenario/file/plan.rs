@@ -71,6 +71,7 @@ pub(super) fn scenario(
             workload,
             from_ms: START_MS,
             method: keys.compare[0],
+            gateway_waiting_max: None,
         });
     }
     let scenario = Scenario {
@@ -179,13 +180,16 @@ fn scale_down(workload: &mut Source, workers: usize) -> usize {
             *copies = (all * fewer / workers).max(1) as u64;
             (workers * *copies as usize).div_ceil(all)
         }
+        Source::Short { .. } => workers,
     }
 }
 
 fn default_end_ms(workload: &Source, from_ms: u64, timeline: &Timeline, is_quick: bool) -> u64 {
     let after_faults_ms = timeline.end_ms().map(|end_ms| end_ms + CALM_MS);
     match workload {
-        Source::Sessions { .. } => after_faults_ms.unwrap_or(from_ms + MEASURED_MS),
+        Source::Sessions { .. } | Source::Short { .. } => {
+            after_faults_ms.unwrap_or(from_ms + MEASURED_MS)
+        }
         Source::ClosedLoop {
             sessions, clients, ..
         } => {
