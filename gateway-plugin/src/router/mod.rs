@@ -35,6 +35,7 @@ mod retry;
 mod score;
 mod selection;
 mod self_checks;
+mod shared_prefixes;
 mod sink;
 mod sources;
 mod subscriptions;
@@ -73,6 +74,7 @@ pub use self::probes::{Probes, REGISTERS_SETTLE};
 pub use self::rejection::Rejection;
 pub use self::retry::Failure;
 use self::self_checks::SelfChecks;
+use self::shared_prefixes::SharedPrefixes;
 pub use self::sink::Sink;
 pub use self::subscriptions::Subscriptions;
 pub use self::view::{VIEW_AGE_MAX, View};
@@ -107,6 +109,7 @@ pub struct Router {
     link: Arc<MeshLink>,
     waitlist: Arc<Waitlist>,
     responses: Arc<Keyspace>,
+    shared_prefixes: SharedPrefixes,
     pending: PendingPrompts,
     self_checks: SelfChecks,
     /// Earliest time at which a request can cause the next round of probes.
@@ -146,6 +149,7 @@ impl Router {
             fleet,
             waitlist: Arc::default(),
             responses: Arc::new(responses.expect("a valid size")),
+            shared_prefixes: SharedPrefixes::default(),
             pending: PendingPrompts::default(),
             self_checks: SelfChecks::default(),
             next_round_us: AtomicU64::new(0),

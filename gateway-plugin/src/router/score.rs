@@ -46,6 +46,10 @@ const REQUEST_TOKENS: u64 = 128;
 /// Part of the prompt that its fallback worker is expected to have, divided by the share of requests that arrive at unreachable gateways.
 const FALLBACK_FACTOR: f64 = 2.0;
 
+/// Recent requests with the same prefix above which the prefix counts as shared, such as a system prompt.
+const SHARING: u32 = 3;
+/// A shared prefix with fewer tokens is ignored: another worker has it after one request.
+const SHORT_TOKENS: u64 = 512;
 /// Workers among which a key selects one in a large pool.
 const RING_WORKERS: usize = 64;
 
@@ -54,6 +58,8 @@ const RING_WORKERS: usize = 64;
 pub(super) struct Query<'a> {
     /// Length and holders of the prompt. There are no holders if coverage is ignored.
     pub(super) sources: Sources<'a>,
+    /// Number of recent requests with the same cached prefix, including this one.
+    pub(super) uses: u32,
     /// Hash of the session.
     pub(super) session: Option<u64>,
     /// Worker that unreachable gateways would select; `None` if no gateway is unreachable.
@@ -137,6 +143,7 @@ pub(super) fn rank(
         fleet,
         fallback: None,
         decoding_share: fleet.decoding_share(),
+        shared_tokens: short_shared_prefix(query),
     };
     scorer.fallback = query
         .fallback
@@ -155,6 +162,13 @@ pub(super) fn rank(
     }
 }
 
+/// Returns the tokens that workers have of the prompt, if they are only a short prefix that many requests share; otherwise 0.
+fn short_shared_prefix(query: &Query<'_>) -> u64 {
+    let deepest = || query.sources.all().iter().map(Source::deepest_tokens).max();
+    let shared = (query.uses > SHARING).then(deepest).flatten();
+    shared.filter(|tokens| *tokens < SHORT_TOKENS).unwrap_or(0)
+}
+
 fn is_useful(query: &Query<'_>, saved_tokens: u64) -> bool {
     saved_tokens > 0 && saved_tokens as f64 >= USEFUL_SHARE * query.sources.length().tokens() as f64
 }
@@ -165,6 +179,8 @@ struct Scorer<'a, F> {
     /// The prompt's fallback worker, and the number of tokens that it is expected to have.
     fallback: Option<(WorkerNo, u64)>,
     decoding_share: f64,
+    /// Result of [`short_shared_prefix`].
+    shared_tokens: u64,
 }
 
 impl<F: Workers> Scorer<'_, F> {
@@ -245,9 +261,12 @@ impl<F: Workers> Scorer<'_, F> {
         of_session: Option<WorkerNo>,
     ) -> Option<Ranking> {
         let order = |at: &usize| {
+            // The holders of a shared prefix must not get every request because of it.
+            let yields = self.shared_tokens > 0 && *at < holders;
             (
                 compared[*at].score,
                 Some(compared[*at].worker) != of_session,
+                yields,
             )
         };
         let at = (0..compared.len()).min_by_key(order)?;
@@ -339,7 +358,9 @@ impl<F: Workers> Scorer<'_, F> {
     fn scored(&self, worker: WorkerNo) -> Scored {
         let cached = self.query.sources.at(worker, self.fleet.trust(worker));
         let fallback = self.fallback.filter(|(fallback, _)| *fallback == worker);
-        let expected = fallback.map_or(0, |(_, tokens)| tokens);
+        let expected = fallback
+            .map_or(0, |(_, tokens)| tokens)
+            .max(self.shared_tokens);
         let prompt_tokens = self.query.sources.length().tokens();
         let uncached = prompt_tokens.saturating_sub(cached.scored_tokens.max(expected));
         let (requests, queued) = self.load(worker);

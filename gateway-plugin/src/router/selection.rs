@@ -224,6 +224,10 @@ fn query<'a>(
     let key = &request.prompt.key;
     let is_checked = workers.check == Some(CheckState::Passed);
     let sources = Sources::new(&request.prompt, lookups, workers.model.pool(), is_checked);
+    // Samples of one prompt arrive together. They continue its prefix, and do not make it a shared one.
+    let is_pending = sources.pending.deepest_tokens() > sources.placed.deepest_tokens();
+    let deepest = sources.placed.steps.first().filter(|_| !is_pending);
+    let last_cached = deepest.and_then(|step| key.chain().get(step.depth as usize - 1));
     let external_share = workers.model.pool().state.averages.external_share();
     let affinity_key = workers
         .counts_external
@@ -231,6 +235,9 @@ fn query<'a>(
         .flatten();
     Query {
         sources,
+        uses: last_cached.map_or(1, |block| {
+            router.shared_prefixes.count(*block, workers.needs.now_us)
+        }),
         // `user` can be the same for all requests of an application, so it counts only if the operator asks for it.
         session: request
             .session
@@ -265,6 +272,7 @@ fn rank_in_mode(
             policy,
             &Query {
                 sources: Sources::empty(query.sources.length()),
+                uses: 1,
                 fallback: None,
                 ..*query
             },

@@ -90,7 +90,7 @@ impl Source<'_> {
     }
 
     /// Returns the tokens of the deepest holders.
-    fn deepest_tokens(&self) -> u64 {
+    pub(super) fn deepest_tokens(&self) -> u64 {
         self.steps
             .first()
             .map_or(0, |step| self.length.reusable_tokens(step.depth))

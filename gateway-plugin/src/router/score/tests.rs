@@ -147,6 +147,7 @@ fn depth(scored: &Scored) -> u32 {
 fn query(overlap: Option<&Overlap>) -> Query<'_> {
     Query {
         sources: placed(overlap, 100),
+        uses: 1,
         session: None,
         fallback: None,
         turn: 0,

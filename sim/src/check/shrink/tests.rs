@@ -146,6 +146,13 @@ fn clients_and_outages_are_reduced_and_engines_get_their_defaults() {
     assert_eq!(shrunk.plan.workers, 1);
     assert_eq!(shrunk.plan.events[0].fault, outage(1, 0));
     let serving = shrunk.plan.serving.expect("it is needed");
-    assert_eq!(serving.engine, EnginePlan::default());
+    // Times that the violation does not need become 0.
+    let simplest = EnginePlan {
+        attention_tokens: 0,
+        decode_step_us: 0,
+        decode_read_tokens_per_s: 0,
+        ..EnginePlan::default()
+    };
+    assert_eq!(serving.engine, simplest);
     assert_eq!(serving.workload, Source::Short { per_s: Vec::new() });
 }

@@ -36,7 +36,7 @@ fn windows(scenario: &Scenario) -> Vec<(&str, u64, u64)> {
 }
 
 fn faults(text: &str) -> Vec<(u64, Fault)> {
-    let events = parse(text).unwrap().plan.events.into_iter();
+    let events = parse(text).expect("a valid test").plan.events.into_iter();
     events
         .map(|event| (event.at_ms - START_MS, event.fault))
         .collect()
@@ -44,7 +44,7 @@ fn faults(text: &str) -> Vec<(u64, Fault)> {
 
 #[test]
 fn faults_without_times_follow_each_other() {
-    let scenario = parse(FLEET).unwrap();
+    let scenario = parse(FLEET).expect("a valid test");
     assert_eq!(
         windows(&scenario),
         [
@@ -126,39 +126,48 @@ fn each_fault_ends_and_affects_only_its_targets() {
 
 #[test]
 fn a_quick_run_keeps_the_load_of_each_worker_and_the_share_that_fails() {
-    let scenario = Scenario::parse(FLEET, Path::new(""), QUICK).unwrap();
+    let scenario = Scenario::parse(FLEET, Path::new(""), QUICK).expect("a valid test");
     assert_eq!((scenario.plan.nodes, scenario.plan.workers), (8, 24));
     assert_eq!(windows(&scenario)[2], ("kill w4..7", 110, 125));
-    let workload = scenario.plan.serving.unwrap().workload;
+    let workload = scenario.plan.serving.expect("a valid test").workload;
     assert!(matches!(workload, Source::Sessions { per_s: 60.0, .. }));
     let rate = Scenario::parse(
         "workers = 240\nexpect.goodput = '>= 500/s'",
         Path::new(""),
         QUICK,
     );
-    let rate = &rate.unwrap().expectations[0];
+    let rate = &rate.expect("a valid test").expectations[0];
     assert!(rate.is_met_by(50.0) && !rate.is_met_by(49.0));
 }
 
 #[test]
 fn a_trace_is_found_next_to_its_scenario_and_runs_to_its_end() {
-    let folder = tempfile::tempdir().unwrap();
+    let folder = tempfile::tempdir().expect("a valid test");
     let line = |ms| format!("{{\"timestamp\":{ms},\"input_length\":600,\"hash_ids\":[1,2]}}\n");
     let trace = folder.path().join("t.jsonl");
-    std::fs::write(&trace, line(0) + &line(7_999)).unwrap();
+    std::fs::write(&trace, line(0) + &line(7_999)).expect("a valid test");
     let text = "workload = { trace = 't.jsonl', speed = 2 }\nengine.host_tokens = 5120";
-    let scenario =
-        Scenario::parse(text, &folder.path().join("f.toml"), Overrides::default()).unwrap();
+    let scenario = Scenario::parse(text, &folder.path().join("f.toml"), Overrides::default())
+        .expect("a valid test");
     assert_eq!(scenario.measured_ms, START_MS..START_MS + 4_000);
-    assert_eq!(scenario.plan.serving.unwrap().engine.cache.host_blocks, 10);
+    assert_eq!(
+        scenario
+            .plan
+            .serving
+            .expect("a valid test")
+            .engine
+            .cache
+            .host_blocks,
+        10
+    );
     let overrides = Overrides {
         trace: Some(&trace),
         is_quick: false,
     };
-    let replaced =
-        Scenario::parse("workload.kind = 'chat'", Path::new("f.toml"), overrides).unwrap();
+    let replaced = Scenario::parse("workload.kind = 'chat'", Path::new("f.toml"), overrides)
+        .expect("a valid test");
     assert!(matches!(
-        replaced.plan.serving.unwrap().workload,
+        replaced.plan.serving.expect("a valid test").workload,
         Source::Trace { .. }
     ));
 }
@@ -199,8 +208,10 @@ compare = ["sticky"] ; expect.converge = "< 1s" => line 2: expect.converge: expe
 #[test]
 fn an_error_names_the_line_the_key_and_the_nearest_match() {
     for case in ERRORS.trim().lines() {
-        let (text, expected) = case.split_once(" => ").unwrap();
-        let error = parse(&text.replace(" ; ", "\n")).unwrap_err().to_string();
+        let (text, expected) = case.split_once(" => ").expect("a valid test");
+        let error = parse(&text.replace(" ; ", "\n"))
+            .expect_err("an invalid file")
+            .to_string();
         assert!(
             error.starts_with(&format!("f.toml, {expected}")),
             "{case}\n{error}"
@@ -225,7 +236,7 @@ fn the_documentation_has_each_key_with_its_default() {
     let section = PAGE
         .split("\n## ")
         .find(|it| it.starts_with("Keys"))
-        .unwrap();
+        .expect("a valid test");
     let rows = section
         .lines()
         .filter_map(|row| row.strip_prefix("| `")?.split_once("` | "));
@@ -252,8 +263,13 @@ fn the_documentation_has_each_key_with_its_default() {
     assert_eq!(documented, known);
     // The error for a value without a near match lists all valid ones.
     for text in ["compare = ['?']", "workload.kind = '?'"] {
-        let error = parse(text).unwrap_err().to_string();
-        for value in error.split_once("one of: ").unwrap().1.split(", ") {
+        let error = parse(text).expect_err("an invalid file").to_string();
+        for value in error
+            .split_once("one of: ")
+            .expect("a valid test")
+            .1
+            .split(", ")
+        {
             let cells = [format!(" {value} |"), format!(" {value},")];
             assert!(cells.iter().any(|cell| section.contains(cell)), "{value}");
         }

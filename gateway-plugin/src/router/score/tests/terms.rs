@@ -50,6 +50,17 @@ fn a_restarted_worker_gets_requests_with_a_shared_prefix() {
         WorkerNo(3),
         "an idle holder is the fastest"
     );
+    let system_prompt = Overlap::of(&[(7, &[3])]);
+    let shared = Query {
+        sources: placed(Some(&system_prompt), 10),
+        uses: 100,
+        ..query
+    };
+    assert_ne!(
+        chosen(&fleet, &shared, 1).worker,
+        WorkerNo(3),
+        "each worker computes a short system prompt once"
+    );
     fleet.others[3].requests = 5;
     assert_ne!(chosen(&fleet, &query, 1).worker, WorkerNo(3));
 }
