@@ -299,7 +299,7 @@ WITH_ZMQ = if [ -f "$(ZMQ_VENV)/pins" ]; then export COVEY_ZMQ_PYTHON="$(ZMQ_VEN
 check-zmq: cargo pyzmq ## The subscriber of KV events against the real libzmq (downloads pyzmq from PyPI once)
 	@$(WITH_ZMQ) $(TEST) --lib $(ARGS) the_real_library
 
-bench: cargo ## Measure time and memory of the index (ARGS='lookups writes requests peers memory fleet' selects groups)
+bench: cargo ## Measure time and memory of the index (ARGS='lookups writes requests decisions peers memory fleet' selects groups)
 	@$(CARGO) run --release -p covey-benches -- $(ARGS)
 
 RIVALS := --release --manifest-path benches/rivals/Cargo.toml --target-dir target/rivals
