@@ -2,7 +2,7 @@
 //!
 //! Seeds are tried in order from 0. A seed that also fails without the mutant does not count. A run that does not end is aborted.
 //!
-//! Not here: the mutants (`covey_crdt::mutant`), a single run (`world`).
+//! Not here: the mutants (`covey_crdt::mutant`), a single run (`cluster`).
 
 use std::collections::BTreeMap;
 use std::fmt;

@@ -2,7 +2,7 @@
 //!
 //! A run without a [`Tracer`] builds no descriptions.
 //!
-//! Not here: the effects of events (`world`).
+//! Not here: the effects of events (`cluster`).
 
 use std::collections::{BTreeSet, VecDeque};
 use std::fmt;

@@ -13,7 +13,7 @@
 //! computes the state that a version vector stands for. Coverage counters count rare events; a long
 //! swarm fails if a required one stays at zero.
 //!
-//! Not here: the contents of a plan (`plan`), the invariants (`invariants`), the generation of requests (`traffic`).
+//! Not here: the contents of a plan (`scenario`), the invariants (`invariants`), the generation of requests (`traffic`).
 
 mod access;
 mod bound;

@@ -1,6 +1,6 @@
 //! Options and result of a run.
 //!
-//! Not here: the run itself (`world`).
+//! Not here: the run itself (`cluster`).
 
 use std::collections::BTreeMap;
 

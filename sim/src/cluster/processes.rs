@@ -1,6 +1,6 @@
 //! Processes and replica IDs: start, stop, suspension, new replica IDs, and copies of machines.
 //!
-//! Not here: the times of these events (`plan`).
+//! Not here: the times of these events (`scenario`).
 
 use covey_crdt::id::ReplicaId;
 use covey_crdt::keyspace::HashKeyId;

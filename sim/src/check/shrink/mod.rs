@@ -5,7 +5,7 @@
 //! none finds a smaller plan or the limit of runs is reached. Equal plans and limits have equal results, because a run is
 //! deterministic and the removal of one fault does not change the random numbers of the others.
 //!
-//! Not here: the command line (`commands`), running plans (`world`).
+//! Not here: the command line (`cli`), running plans (`cluster`).
 
 mod numbers;
 mod sizes;

@@ -4,7 +4,7 @@
 //! A partition stops delivery. If it is shorter than the idle timeout of connections, the frames arrive late. Otherwise the
 //! link breaks (`world::links`).
 //!
-//! Not here: the content of frames, the time at which each side notices a broken link (`world`).
+//! Not here: the content of frames, the time at which each side notices a broken link (`cluster`).
 
 mod queues;
 mod stream;

@@ -4,7 +4,7 @@
 //! `Writable` when it has drained to one quarter. An overflow breaks the link. A frame larger than the queue is accepted if
 //! the queue is empty.
 //!
-//! Not here: which gateways have small queues (`plan`).
+//! Not here: which gateways have small queues (`scenario`).
 
 use covey_mesh::class::Class;
 
