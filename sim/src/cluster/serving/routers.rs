@@ -162,6 +162,10 @@ impl World {
             .between(interval_us * 9 / 10, interval_us * 11 / 10);
         self.signal_at(self.now_us + again_us, Signal::Check { node, worker });
         let Some(router) = self.router(node) else {
+            // A gateway that continues from a copy has no router. The mesh converges only if it still reports boot IDs.
+            if self.is_recovering {
+                self.probe_one(node, worker);
+            }
             return;
         };
         let listed = router.worker(&self.traffic.worker(worker));
