@@ -126,6 +126,15 @@ impl Decisions {
         decisions
     }
 
+    /// Replaces the requests by first turns of the same length. No worker has more than their system prompt, so the most workers are sampled.
+    fn with_first_turns(mut self) -> Self {
+        let keyspace = keyspace(0);
+        let request = |prompt| Arc::new(Request::hashed(key(&keyspace, prompt)));
+        let prompts = prompts(3, self.requests.len(), LONG);
+        self.requests = prompts.iter().map(request).collect();
+        self
+    }
+
     pub(crate) fn route(&self, nth: usize) -> Lease {
         self.router
             .route(&self.requests[nth])
@@ -133,16 +142,20 @@ impl Decisions {
     }
 }
 
-/// Measures the time of a decision among 2,000 workers, in one pool and in 50.
+/// Measures the time of a decision among 2,000 workers, in one pool and in 50, and for prompts without a holder.
 pub(crate) fn measure(report: &mut Report) {
     const REQUESTS: usize = 2_000;
-    let mut fleets =
-        [(1, 2_000), (50, 40)].map(|(pools, size)| Decisions::new(pools, size, REQUESTS));
+    let mut fleets = [
+        Decisions::new(1, 2_000, REQUESTS),
+        Decisions::new(50, 40, REQUESTS),
+        Decisions::new(1, 2_000, REQUESTS).with_first_turns(),
+    ];
     let ns = alternate(&mut fleets, |fleet| {
         [median((0..REQUESTS).map(|nth| timed(|| fleet.route(nth))))]
     });
     report.add("decision_2000", "ns", ns[0][0], None);
     report.add("decision_2000_in_50", "ns", ns[1][0], None);
+    report.add("decision_2000_first_turn", "ns", ns[2][0], None);
 }
 
 /// The feeds of workers, in a replica of their own.

@@ -90,7 +90,7 @@ impl Bits {
     /// Returns the number of elements.
     #[must_use]
     pub fn len(&self) -> u32 {
-        self.words().iter().map(|word| word.count_ones()).sum()
+        self.used_words().map(|(_, word)| word.count_ones()).sum()
     }
 
     /// Returns the elements in ascending order.
@@ -101,20 +101,22 @@ impl Bits {
             .flat_map(|(at, word)| elements(at, *word))
     }
 
-    /// Removes and returns the element that `random` selects. All are equally likely.
-    pub(crate) fn take_any(&mut self, random: u64) -> Option<u32> {
-        let mut nth = random.checked_rem(self.len().into())? as u32;
-        for (at, word) in self.words_mut().iter_mut().enumerate() {
+    /// Returns the element at a position of the ascending order.
+    pub(crate) fn nth(&self, mut nth: u32) -> Option<u32> {
+        for (at, word) in self.used_words() {
             match nth.checked_sub(word.count_ones()) {
                 Some(rest) => nth = rest,
-                None => {
-                    let number = elements(at, *word).nth(nth as usize)?;
-                    *word &= !(1 << (number % 64));
-                    return Some(number);
-                }
+                None => return elements(at, word).nth(nth as usize),
             }
         }
         None
+    }
+
+    /// Removes and returns the element that `random` selects. All are equally likely.
+    pub(crate) fn take_any(&mut self, random: u64) -> Option<u32> {
+        let number = self.nth(random.checked_rem(self.len().into())? as u32)?;
+        self.remove(number);
+        Some(number)
     }
 
     /// Removes all elements that are not in `other`.
@@ -140,6 +142,12 @@ impl Bits {
             .iter()
             .enumerate()
             .all(|(at, word)| word & !other.get(at).copied().unwrap_or(0) == 0)
+    }
+
+    /// Returns the words that are not 0, with their positions. Counting bits takes 20 instructions on the oldest x86-64.
+    fn used_words(&self) -> impl Iterator<Item = (usize, u64)> + '_ {
+        let words = self.words().iter().copied().enumerate();
+        words.filter(|(_, word)| *word != 0)
     }
 
     pub(crate) fn words(&self) -> &[u64] {

@@ -83,17 +83,18 @@ pub(crate) fn eligibility(
             .is_some_and(|serving| !serving.contains(worker.no().0)),
         Ineligible::OtherModel,
     )?;
-    let spec = worker.peek_spec();
     let has_role = |role| {
         if role == Role::Both {
-            spec.role.generates()
+            worker.role().generates()
         } else {
-            spec.role == role
+            worker.role() == role
         }
     };
     reject_if(!needs.role.is_none_or(has_role), Ineligible::OtherRole)?;
     reject_if(
-        needs.subset.is_some_and(|subset| !subset.allows(&spec.url)),
+        needs
+            .subset
+            .is_some_and(|subset| !subset.allows(&worker.peek_spec().url)),
         Ineligible::OutsideSubset,
     )?;
     reject_if(
@@ -101,7 +102,7 @@ pub(crate) fn eligibility(
         Ineligible::Removed,
     )?;
     // A drain waits for the conversations that only this worker can continue.
-    let is_drained = spec.is_drained || record.is_some_and(is_labelled_drained);
+    let is_drained = worker.is_drained() || record.is_some_and(is_labelled_drained);
     reject_if(
         is_drained && needs.only != Some(worker.no()),
         Ineligible::Drained,

@@ -3,11 +3,12 @@
 //! Whether it can get a request is decided in [`super::eligibility`].
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use arc_swap::{ArcSwap, Guard};
 use covey_crdt::id::{Incarnation, WorkerId};
 use covey_mesh::input::Load;
+use crossbeam::atomic::AtomicCell;
 use parking_lot::{Mutex, MutexGuard};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
@@ -22,7 +23,7 @@ use super::progress::Pace;
 use super::report::Report;
 use super::signal::Signal;
 use crate::config::Config;
-use crate::worker_spec::WorkerSpec;
+use crate::worker_spec::{Role, WorkerSpec};
 
 /// Reports that differ from the mesh's record after which an ID counts as used twice. A restart can cause one.
 const DISPUTES: u32 = 2;
@@ -41,6 +42,10 @@ pub struct Worker {
     no: WorkerNo,
     id_hash: u64,
     spec: ArcSwap<WorkerSpec>,
+    /// Those of `spec`, which each decision reads for many workers. A load of `spec` is a memory fence, which would make these
+    /// reads wait for each other.
+    role: AtomicCell<Role>,
+    is_drained: AtomicBool,
     description: ArcSwap<Description>,
     /// That of `description`, which each decision reads; the largest number if it is unknown.
     context_tokens: AtomicU64,
@@ -82,6 +87,8 @@ impl Worker {
         Self {
             id_hash,
             spec: ArcSwap::from_pointee(WorkerSpec::new(id.clone())),
+            role: AtomicCell::default(),
+            is_drained: AtomicBool::new(false),
             id,
             no,
             description: ArcSwap::default(),
@@ -122,6 +129,16 @@ impl Worker {
     #[must_use]
     pub fn spec(&self) -> Arc<WorkerSpec> {
         self.spec.load_full()
+    }
+
+    /// Returns the role in its settings.
+    pub(crate) fn role(&self) -> Role {
+        self.role.load()
+    }
+
+    /// Returns whether its settings drain it.
+    pub(crate) fn is_drained(&self) -> bool {
+        self.is_drained.load(Ordering::Relaxed)
     }
 
     /// Returns its settings without counting a reference, for the duration of one check.
@@ -223,6 +240,8 @@ impl Worker {
     /// Replaces the settings. If they name another engine, everything that the old one reported is forgotten.
     pub(super) fn configure(&self, spec: &WorkerSpec, was_listed: bool) {
         let old = self.spec.swap(Arc::new(spec.clone()));
+        self.role.store(spec.role);
+        self.is_drained.store(spec.is_drained, Ordering::Relaxed);
         if !was_listed || old.url != spec.url {
             self.health.reset();
             self.ejection.reset();

@@ -130,23 +130,23 @@ impl Step {
 
     /// Returns the workers. Their order is ascending in fleets of up to 256 workers.
     pub fn iter(&self) -> impl Iterator<Item = WorkerNo> + '_ {
-        self.iter_from(0)
+        self.words()
+            .flat_map(|(word, bits)| elements(word, bits))
+            .map(|seat| self.worker_in(seat))
     }
 
-    /// Returns the workers after the first `skipped` ones. It skips 64 seats at a time.
-    pub(crate) fn iter_from(&self, mut skipped: u32) -> impl Iterator<Item = WorkerNo> + '_ {
+    /// Returns the worker at a position of [`Self::iter`]. It skips 64 seats at a time.
+    pub(crate) fn nth(&self, nth: u32) -> Option<WorkerNo> {
+        let seat = match &self.workers {
+            StepWorkers::One(one) => (nth == 0).then_some(one.0),
+            StepWorkers::Many(many) => many.nth(nth),
+        };
+        seat.map(|seat| self.worker_in(seat))
+    }
+
+    fn worker_in(&self, seat: u32) -> WorkerNo {
         let seats = self.seats.as_deref();
-        self.words()
-            .flat_map(move |(word, mut bits)| {
-                if skipped >= bits.count_ones() {
-                    skipped -= std::mem::take(&mut bits).count_ones();
-                }
-                while bits != 0 && skipped > 0 {
-                    (bits, skipped) = (bits & (bits - 1), skipped - 1);
-                }
-                elements(word, bits)
-            })
-            .map(move |seat| seats.map_or(WorkerNo(seat), |seats| seats.worker(Seat(seat))))
+        seats.map_or(WorkerNo(seat), |seats| seats.worker(Seat(seat)))
     }
 }
 

@@ -228,7 +228,7 @@ impl Dispatch {
         model.is_some_and(|model| {
             roster
                 .of(model.workers())
-                .any(|worker| worker.peek_spec().role == Role::Encode)
+                .any(|worker| worker.role() == Role::Encode)
         })
     }
 

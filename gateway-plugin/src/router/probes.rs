@@ -71,8 +71,7 @@ impl Probes<'_> {
         let has_sent = worker.own_load().requests > websockets
             || router.link.accounted(worker).queued_tokens > 0;
         // The requests of a decode worker can still be at their prefill workers.
-        let is_loaded =
-            reported > websockets || (has_sent && worker.peek_spec().role != Role::Decode);
+        let is_loaded = reported > websockets || (has_sent && worker.role() != Role::Decode);
         let timeout_us = micros(router.config.load().stall_timeout());
         self.apply(
             worker,

@@ -170,7 +170,13 @@ fn short_shared_prefix(query: &Query<'_>) -> u64 {
 }
 
 fn is_useful(query: &Query<'_>, saved_tokens: u64) -> bool {
-    saved_tokens > 0 && saved_tokens as f64 >= USEFUL_SHARE * query.sources.length().tokens() as f64
+    saved_tokens > 0 && saved_tokens as f64 >= USEFUL_SHARE * query.sources.tokens() as f64
+}
+
+/// Returns the worker of a part of the ring whose hash together with `key` is the highest, with this hash.
+fn highest_of(key: u64, ring: &[(u64, WorkerNo)]) -> Option<(u64, WorkerNo)> {
+    let ranked = ring.iter().map(|(hash, worker)| (mix(key ^ hash), *worker));
+    ranked.max_by_key(|(hash, _)| *hash)
 }
 
 struct Scorer<'a, F> {
@@ -212,7 +218,7 @@ impl<F: Workers> Scorer<'_, F> {
     fn add_samples(&self, compared: &mut Vec<Scored>, rng: &mut Rng) {
         // A long queue does not raise the number beyond that of the prompt. Otherwise, all gateways would find the same idle worker.
         let scores = compared.iter().map(|holder| holder.score);
-        let at_stake = scores.fold(self.query.sources.length().tokens(), u64::min);
+        let at_stake = scores.fold(self.query.sources.tokens(), u64::min);
         let workers = self.fleet.all().len();
         let least = (workers / WORKERS_PER_SAMPLE).clamp(SAMPLES_MIN, SHORT_SAMPLES_MAX);
         let samples = usize::try_from(at_stake / TOKENS_PER_SAMPLE).unwrap_or(SAMPLES_MAX);
@@ -316,6 +322,13 @@ impl<F: Workers> Scorer<'_, F> {
     fn highest(&self, key: u64, workers: usize) -> Option<WorkerNo> {
         let ring = self.fleet.ring();
         let (before, after) = ring.split_at(ring.partition_point(|(hash, _)| *hash < mix(key)));
+        // The highest worker is nearly always eligible. Checking only it saves reading the state of several others.
+        let after_len = after.len().min(workers);
+        let wrapped = &before[..before.len().min(workers - after_len)];
+        let (_, first) = highest_of(key, &after[..after_len]).max(highest_of(key, wrapped))?;
+        if self.fleet.is_eligible(first) {
+            return Some(first);
+        }
         let mut best = None;
         for (nth, (hash, worker)) in after.iter().chain(before).enumerate() {
             if nth >= workers && best.is_some() {
@@ -361,7 +374,7 @@ impl<F: Workers> Scorer<'_, F> {
         let expected = fallback
             .map_or(0, |(_, tokens)| tokens)
             .max(self.shared_tokens);
-        let prompt_tokens = self.query.sources.length().tokens();
+        let prompt_tokens = self.query.sources.tokens();
         let uncached = prompt_tokens.saturating_sub(cached.scored_tokens.max(expected));
         let (requests, queued) = self.load(worker);
         let slowness = self.fleet.slowness(worker);
@@ -411,8 +424,16 @@ impl<F: Workers> Scorer<'_, F> {
         let free = |worker: &WorkerNo| {
             self.fleet.is_eligible(*worker) && taken.iter().all(|other| other.worker != *worker)
         };
-        let start = (start % u64::from(step.len().max(1))) as u32;
-        step.iter_from(start).chain(step.iter()).find(free)
+        let len = step.len();
+        if taken.iter().filter(|it| step.contains(it.worker)).count() >= len as usize {
+            return None;
+        }
+        let start = (start % u64::from(len)) as u32;
+        // The first choice is nearly always free, and `nth` finds it without visiting the workers before it.
+        step.nth(start).filter(free).or_else(|| {
+            let later = step.iter().skip(start as usize + 1);
+            later.chain(step.iter().take(start as usize)).find(free)
+        })
     }
 
     /// Returns the first eligible worker for which `also` holds, from a position on, with wraparound.

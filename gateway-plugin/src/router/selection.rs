@@ -120,7 +120,7 @@ fn decide(
     let took_us = router.clock.now_us().saturating_sub(workers.needs.now_us);
     let decision = Decision {
         chosen: workers.candidate(&chosen),
-        role: workers.worker(chosen.worker).peek_spec().role,
+        role: workers.worker(chosen.worker).role(),
         model: workers.model.card().name.clone(),
         runners_up: runners_up.iter().map(|it| workers.candidate(it)).collect(),
         policy: router.policy,
@@ -130,7 +130,7 @@ fn decide(
         } else {
             Outcome::Off
         },
-        prompt_tokens: query.sources.length().tokens(),
+        prompt_tokens: query.sources.tokens(),
         prediction: chosen.cached,
         kind: request.prompt.kind,
         check: workers.check,

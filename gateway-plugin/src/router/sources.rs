@@ -112,17 +112,20 @@ pub(super) struct Sources<'a> {
     pub(super) pending: Source<'a>,
     pub(super) stored: Source<'a>,
     reuse: Option<&'a ReuseLookup<'a>>,
+    /// Those of the length, which each compared worker needs.
+    tokens: u64,
 }
 
 impl<'a> Sources<'a> {
     /// Returns the sources of a prompt without holders.
-    pub(super) const fn empty(length: PromptLength) -> Self {
+    pub(super) fn empty(length: PromptLength) -> Self {
         let none = Source { steps: &[], length };
         Self {
             placed: none,
             pending: none,
             stored: none,
             reuse: None,
+            tokens: length.tokens(),
         }
     }
 
@@ -160,6 +163,11 @@ impl<'a> Sources<'a> {
         self.placed.length
     }
 
+    /// Returns the tokens of the prompt.
+    pub(super) const fn tokens(&self) -> u64 {
+        self.tokens
+    }
+
     pub(super) const fn all(&self) -> [Source<'a>; 3] {
         [self.placed, self.stored, self.pending]
     }
@@ -182,7 +190,7 @@ impl<'a> Sources<'a> {
         let is_pending = pending > settled + error;
         let claimed = if is_pending { pending } else { settled };
         // Events of another length can exceed the estimate of the whole prompt.
-        let claimed = claimed.min(self.length().tokens() - 1);
+        let claimed = claimed.min(self.tokens - 1);
         // If another worker has more by its events, the tokens are right that far, and this one has evicted them.
         let is_evicted = stored < self.stored.deepest_tokens();
         let doubted = claimed.max(if is_evicted { 0 } else { placed });

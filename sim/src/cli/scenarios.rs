@@ -1,14 +1,14 @@
 //! `covey-sim scenarios`: runs the scenarios and prints their results.
 //!
-//! Not here: the scenarios (`scenarios`).
+//! The scenarios are in [`crate::scenario::presets`].
 
 use std::fmt::Write as _;
 use std::process::ExitCode;
 
 use clap::Args;
-use indicatif::{ProgressBar, ProgressStyle};
 use rustix::time::{ClockId, clock_gettime};
 
+use super::progress::Progress;
 use super::{exit_code, print, print_json};
 use crate::scenario::presets::{Results, SCENARIOS, SMALL, Scenario, find, run};
 
@@ -41,13 +41,9 @@ pub fn scenarios(args: &ScenariosArgs) -> Result<ExitCode, String> {
     let (mut is_sound, mut all) = (true, Vec::new());
     for scenario in scenarios {
         let before_s = cpu_s();
-        let bar = ProgressBar::new((scenario.plan)().faults_ms / 1_000).with_message(scenario.name);
-        bar.set_style(
-            ProgressStyle::with_template("{bar:30} {msg}: {pos}/{len} virtual s, {eta} left")
-                .expect("a valid template"),
-        );
-        let results = run(scenario, |second| bar.set_position(second));
-        bar.finish_and_clear();
+        let progress = Progress::new(1, (scenario.plan)().faults_ms);
+        let results = run(scenario, |second| progress.advance(0, second * 1_000));
+        drop(progress);
         let resources = Resources {
             cpu_s: cpu_s() - before_s,
             memory_mib: peak_memory_mib(),
