@@ -18,14 +18,14 @@ pub fn report(scenario: &Scenario, comparison: &Comparison) -> String {
     let mut conclusion = gain(&comparison.methods);
     conclusion.extend(faults(&comparison.methods[0]));
     conclusion.extend(expectations(scenario, comparison));
-    let mut notes: Vec<String> = comparison.methods.iter().filter_map(cost).collect();
-    notes.extend(comparison.methods.iter().filter_map(unfinished));
-    notes.extend(legend(scenario));
+    let mut remarks: Vec<String> = comparison.methods.iter().filter_map(cost).collect();
+    remarks.extend(comparison.methods.iter().filter_map(unfinished));
+    remarks.extend(legend(scenario));
     let parts = [
         wrap(&conclusion),
         wrap(&setting(scenario)),
         table(scenario, &comparison.methods),
-        wrap(&notes),
+        wrap(&remarks),
     ];
     parts.join("\n")
 }
@@ -201,9 +201,9 @@ fn setting(scenario: &Scenario) -> Vec<String> {
     if let Some(Source::Trace { trace, .. }) = source {
         lines.extend(
             trace
-                .notes()
+                .warnings()
                 .iter()
-                .map(|note| format!("About the trace: {note}.")),
+                .map(|warning| format!("About the trace: {warning}.")),
         );
     }
     if plan.workers < scenario.workers_in_file {

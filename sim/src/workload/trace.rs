@@ -25,7 +25,7 @@ use crate::kernel::Random;
 pub struct Trace {
     path: PathBuf,
     requests: Arc<Requests>,
-    notes: Vec<String>,
+    warnings: Vec<String>,
     /// Whether the times have a resolution of microseconds.
     is_precise: bool,
 }
@@ -36,17 +36,17 @@ impl Trace {
     /// # Errors
     /// If the file cannot be read or a line has another format. The text names the line.
     pub fn read(path: &Path) -> Result<Self, String> {
-        let (mut lines, mut notes) = (Lines::open(path)?, Vec::new());
+        let (mut lines, mut warnings) = (Lines::open(path)?, Vec::new());
         let Some(first) = lines.peek::<Value>()? else {
             return Err(lines.unreadable(&"it is empty"));
         };
         let has = |key| first.get(key).is_some();
         let mut requests = if has("covey_trace") {
-            covey::read(&mut lines, &mut notes)?
+            covey::read(&mut lines, &mut warnings)?
         } else if has("hash_ids") {
-            mooncake::read(&mut lines, &mut notes)?
+            mooncake::read(&mut lines, &mut warnings)?
         } else if has("input") {
-            text::read(&mut lines, &mut notes)?
+            text::read(&mut lines, &mut warnings)?
         } else {
             return Err(lines.unreadable(
                 &"line 1 is neither the header that `covey trace` writes, nor a request in Mooncake's format with \
@@ -57,21 +57,21 @@ impl Trace {
             return Err(lines.unreadable(&"it has no successful requests"));
         }
         if lines.is_truncated {
-            notes.push("its last line is incomplete, and is skipped".to_owned());
+            warnings.push("its last line is incomplete, and is skipped".to_owned());
         }
         order(&mut requests.list);
         Ok(Self {
             path: path.to_owned(),
             requests: Arc::new(requests),
-            notes,
+            warnings,
             is_precise: !has("hash_ids"),
         })
     }
 
     /// Returns what the user should know about the file: the requests that it lacks, those that are skipped, and assumptions.
     #[must_use]
-    pub fn notes(&self) -> &[String] {
-        &self.notes
+    pub fn warnings(&self) -> &[String] {
+        &self.warnings
     }
 
     /// Returns the path of the file.

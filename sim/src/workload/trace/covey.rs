@@ -20,7 +20,7 @@ const TOKENS_MAX: u64 = 1 << 24;
 /// Length of responses if the file has none, as behind an Envoy that does not pass them on.
 const OUTPUT_TOKENS_DEFAULT: u64 = 200;
 
-pub(super) fn read(file: &mut Lines<'_>, notes: &mut Vec<String>) -> Result<Requests, String> {
+pub(super) fn read(file: &mut Lines<'_>, warnings: &mut Vec<String>) -> Result<Requests, String> {
     let (mut tree, mut recorded, mut summary) = (Tree::default(), Vec::new(), None);
     let mut headers = 0;
     while let Some(line) = file.read::<Line>()? {
@@ -46,39 +46,39 @@ pub(super) fn read(file: &mut Lines<'_>, notes: &mut Vec<String>) -> Result<Requ
             Line::Summary(last) => summary = Some(last),
         }
     }
-    notes.extend(missing(summary));
-    select(&mut recorded, notes);
+    warnings.extend(missing(summary));
+    select(&mut recorded, warnings);
     Ok(Requests {
         block_tokens: BLOCK_TOKENS,
-        list: requests(&recorded, &tree, notes),
+        list: requests(&recorded, &tree, warnings),
     })
 }
 
 /// A line, with the index of its last block in the tree.
 type Recorded = (TracedRequest, Option<usize>);
 
-/// Returns the notes about requests that the file lacks.
+/// Returns the warnings about requests that the file lacks.
 fn missing(summary: Option<Summary>) -> Vec<String> {
     let Some(summary) = summary else {
         return vec!["its recorder has not finished it, so requests can be missing".to_owned()];
     };
     let count = summary.dropped.saturating_add(summary.unfinished);
     let lost = summary.lost.join(", ").escape_debug().to_string();
-    let notes = [
+    let warnings = [
         (count > 0).then(|| format!("requests that were dropped or had not ended: {count}")),
         (!lost.is_empty()).then(|| format!("it lacks the later requests of {lost}")),
     ];
-    notes.into_iter().flatten().collect()
+    warnings.into_iter().flatten().collect()
 }
 
 /// Keeps the successful requests for the model that has the most. The simulated fleet is one pool.
-fn select(recorded: &mut Vec<Recorded>, notes: &mut Vec<String>) {
+fn select(recorded: &mut Vec<Recorded>, warnings: &mut Vec<String>) {
     let all = recorded.len();
     // Clients repeat them, and the length of their responses is unknown.
     recorded.retain(|(line, _)| !line.has_failed());
     if recorded.len() < all {
         let failed = all - recorded.len();
-        notes.push(format!("failed requests are skipped: {failed} of {all}"));
+        warnings.push(format!("failed requests are skipped: {failed} of {all}"));
     }
     let mut models = BTreeMap::<String, usize>::new();
     for model in recorded.iter().filter_map(|(line, _)| line.model.clone()) {
@@ -87,7 +87,7 @@ fn select(recorded: &mut Vec<Recorded>, notes: &mut Vec<String>) {
     if let Some((model, count)) = models.iter().max_by_key(|(_, count)| **count)
         && models.len() > 1
     {
-        notes.push(format!(
+        warnings.push(format!(
             "it has {} models: only {model:?} is replayed, with {count} of {} requests; `covey trace --model` records another one",
             models.len(),
             recorded.len()
@@ -96,14 +96,14 @@ fn select(recorded: &mut Vec<Recorded>, notes: &mut Vec<String>) {
     }
 }
 
-fn requests(recorded: &[Recorded], tree: &Tree, notes: &mut Vec<String>) -> Vec<Request> {
+fn requests(recorded: &[Recorded], tree: &Tree, warnings: &mut Vec<String>) -> Vec<Request> {
     let lines = || recorded.iter().map(|(line, _)| line);
     let mut outputs: Vec<_> = lines().filter_map(|line| line.output_tokens).collect();
     outputs.sort_unstable();
     let median = *(outputs.get(outputs.len() / 2)).unwrap_or(&OUTPUT_TOKENS_DEFAULT);
     if outputs.len() < recorded.len() {
         let unknown = recorded.len() - outputs.len();
-        notes.push(format!(
+        warnings.push(format!(
             "responses of unknown length get {median} tokens: {unknown} of {}",
             recorded.len()
         ));

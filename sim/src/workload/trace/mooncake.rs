@@ -25,7 +25,7 @@ struct Line {
     session: Option<Value>,
 }
 
-pub(super) fn read(file: &mut Lines<'_>, notes: &mut Vec<String>) -> Result<Requests, String> {
+pub(super) fn read(file: &mut Lines<'_>, warnings: &mut Vec<String>) -> Result<Requests, String> {
     let lines = file.rest::<Line>()?;
     let Some(block_tokens) = block_tokens(&lines) else {
         return Err(file.unreadable(
@@ -33,7 +33,7 @@ pub(super) fn read(file: &mut Lines<'_>, notes: &mut Vec<String>) -> Result<Requ
         ));
     };
     if block_tokens != BLOCK_TOKENS {
-        notes.push(format!(
+        warnings.push(format!(
             "its blocks have {block_tokens} tokens, by the numbers of IDs"
         ));
     }

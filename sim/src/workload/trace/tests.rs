@@ -71,7 +71,10 @@ fn requests_are_read_in_order_of_time() {
         (1_000_000, 700, 1, true),
     ];
     assert_eq!(seen, expected);
-    assert_eq!((trace.requests.block_tokens, trace.notes()), (512, &[][..]));
+    assert_eq!(
+        (trace.requests.block_tokens, trace.warnings()),
+        (512, &[][..])
+    );
 }
 
 #[test]
@@ -122,7 +125,12 @@ fn a_file_of_a_killed_recorder_is_read_up_to_its_last_whole_line() {
     let cut = text.find("0000000000000004").expect("a hash");
     let trace = read(&text[..cut]).expect("a trace");
     assert_eq!(trace.requests.list.len(), 1);
-    assert!(trace.notes().concat().contains("last line is incomplete"));
+    assert!(
+        trace
+            .warnings()
+            .concat()
+            .contains("last line is incomplete")
+    );
 }
 
 #[test]
@@ -159,7 +167,7 @@ fn a_response_that_the_next_prompt_does_not_quote_is_not_shared() {
 }
 
 #[test]
-fn failed_requests_and_other_models_are_skipped_with_a_note() {
+fn failed_requests_and_other_models_are_skipped_with_a_warning() {
     let line = |model: &str, status, new| TracedRequest {
         model: Some(model.to_owned()),
         status,
@@ -173,8 +181,8 @@ fn failed_requests_and_other_models_are_skipped_with_a_note() {
     ]));
     let trace = trace.expect("a trace");
     assert_eq!(trace.requests.list.len(), 2);
-    let notes = trace.notes().concat();
-    assert!(notes.contains("skipped: 1 of 4") && notes.contains("only \"large\""));
+    let warnings = trace.warnings().concat();
+    assert!(warnings.contains("skipped: 1 of 4") && warnings.contains("only \"large\""));
 }
 
 #[test]

@@ -11,7 +11,7 @@ const BLOCK_TOKENS: u32 = 64;
 /// Longest time without a request. Such files join sessions of different days.
 const IDLE_US_MAX: u64 = 10_000_000;
 
-pub(super) fn read(file: &mut Lines<'_>, notes: &mut Vec<String>) -> Result<Requests, String> {
+pub(super) fn read(file: &mut Lines<'_>, warnings: &mut Vec<String>) -> Result<Requests, String> {
     let mut list = Vec::new();
     while let Some(line) = file.read::<Line>()? {
         list.extend((!line.input.is_empty()).then(|| request(&line)));
@@ -27,7 +27,7 @@ pub(super) fn read(file: &mut Lines<'_>, notes: &mut Vec<String>) -> Result<Requ
     }
     if removed_us > 0 {
         let seconds = IDLE_US_MAX / 1_000_000;
-        notes.push(format!("times without requests are cut to {seconds} s"));
+        warnings.push(format!("times without requests are cut to {seconds} s"));
     }
     Ok(Requests {
         block_tokens: BLOCK_TOKENS,
