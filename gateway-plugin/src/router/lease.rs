@@ -12,10 +12,11 @@ use covey_crdt::mutant::{Mutant, is_active};
 use super::Router;
 use super::candidates::has_exact_feed;
 use super::decision::Decision;
+use super::feedback::Feedback;
 use super::pending::{AFTER_ABORT_US, AFTER_PLACEMENT_US, PendingId, Table};
 use super::placement::Placement;
 use super::self_checks::SelfCheck;
-use crate::fleet::{ALL_CLIENTS, Comparison, Observation, Pool, Worker};
+use crate::fleet::{ALL_CLIENTS, Pool, Worker};
 use crate::request::{Answer, Request, RequestKey, Work};
 use crate::response::{Output, Usage};
 use crate::worker_spec::Role;
@@ -373,68 +374,21 @@ impl Lease {
         }
     }
 
-    /// Compares the usage that the worker reported with the estimated length and the predicted cached tokens.
+    /// Passes the usage that the worker reported to the estimators and counters.
     fn record_usage(&self, usage: Usage, end: End) {
-        let (prompt, cached) = (&self.request.prompt, &self.decision.prediction);
-        // The usage also counts the other prompts of a batch, a stored response, and media.
-        let is_alone = self.request.sequences == 1 && self.request.stored_response.is_none();
-        if prompt.is_text() && prompt.media_bytes == 0 && is_alone {
-            self.pool
-                .state
-                .density
-                .record(prompt.key.prompt_tokens(), usage.prompt_tokens);
-        }
+        let feedback = Feedback {
+            request: &self.request,
+            decision: &self.decision,
+            worker: &self.worker,
+            pool: &self.pool,
+            had_exact_events: self.had_exact_events,
+            usage,
+        };
+        feedback.record_length();
         // Some streams contain the cached tokens only at their end.
-        if !prompt.is_scorable || (usage.cached_tokens.is_none() && end != End::Completed) {
-            return;
+        if usage.cached_tokens.is_some() || end == End::Completed {
+            feedback.record_cached(&self.router.predictions);
         }
-        let block_tokens = prompt
-            .engine_key()
-            .map_or(0, |key| key.keyspace().block_units);
-        let reported_tokens = self
-            .worker
-            .detector()
-            .reported(prompt.kind, usage.cached_tokens);
-        // If the whole prompt was overestimated, as with large images, a full hit must not look like a miss.
-        let (estimated, real) = (self.decision.prompt_tokens, usage.prompt_tokens);
-        let predicted_tokens = if cached.is_estimate && (1..estimated).contains(&real) {
-            cached.claimed_tokens.saturating_mul(real) / estimated
-        } else {
-            cached.claimed_tokens
-        };
-        let observation = Observation {
-            prompt_tokens: prompt.token_count().unwrap_or_default(),
-            reported_prompt_tokens: usage.prompt_tokens,
-            predicted_tokens,
-            is_estimate: cached.is_estimate || !self.decision.outcome.is_of_lookup(),
-            reported_tokens,
-            block_tokens,
-            kind: prompt.kind,
-        };
-        self.router.predictions.record(&self.worker, observation);
-        reported_tokens.inspect(|reported| self.correct(predicted_tokens, *reported));
-        if let Some(reported) = reported_tokens.filter(|_| self.had_exact_events) {
-            // The last blocks of the previous response can be in transit, and pending prompts have no events yet.
-            let expected = cached.stored.tokens.max(cached.pending_tokens);
-            let is_excess =
-                reported > expected + self.decision.prompt_tokens / 4 + u64::from(block_tokens);
-            self.pool
-                .state
-                .checks
-                .reported(self.pool.name(), prompt.kind, is_excess);
-        }
-    }
-
-    /// Corrects later estimates by a report. Tokens that events have shown are no estimate.
-    fn correct(&self, predicted_tokens: u64, reported_tokens: u64) {
-        let known_tokens = self.decision.prediction.known_tokens;
-        let comparison = Comparison {
-            estimated_tokens: predicted_tokens.saturating_sub(known_tokens),
-            reported_tokens: reported_tokens.saturating_sub(known_tokens),
-        };
-        let block_tokens = self.worker.reported_block_tokens().unwrap_or_default();
-        let corrections = &self.worker.corrections;
-        corrections.record(self.request.client.id, comparison, block_tokens);
     }
 
     /// Starts the self-check, if the feed of the worker lacked the last full block of the prompt.

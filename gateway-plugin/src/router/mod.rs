@@ -12,6 +12,7 @@
 //! | When is it sent again? | `retry` |
 //! | Who computes its prompt? | `prefill` |
 //! | How does its response become load and coverage? | `lease`, `placement` |
+//! | How does reported usage correct the estimates? | `feedback`, `predictions` |
 //! | How do health checks and metrics change a worker? | `probes` |
 //! | How does the router talk to the mesh? | `mesh_link`, `sink`, `mesh_host`, `view` |
 //!
@@ -21,6 +22,7 @@ mod admission;
 mod candidates;
 mod decision;
 mod dispatch;
+mod feedback;
 mod lease;
 mod mesh_events;
 mod mesh_host;

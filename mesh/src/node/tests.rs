@@ -9,6 +9,7 @@ mod clock;
 mod content;
 mod donors;
 mod feed_faults;
+mod feed_fixtures;
 mod feed_scale;
 mod feeds;
 mod frames;

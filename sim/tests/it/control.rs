@@ -3,7 +3,7 @@
 
 use serde_json::{Value, json};
 
-use crate::worker::Served;
+use crate::served::Served;
 
 const COMPLETIONS: &str = "/v1/completions";
 

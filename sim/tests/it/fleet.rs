@@ -13,7 +13,7 @@ use serde_json::{Value, json};
 use crate::demo::covey;
 use crate::gateway::{Gateway, worker};
 use crate::lockstep::Lockstep;
-use crate::worker::Served;
+use crate::served::Served;
 
 const GATEWAYS: usize = 8;
 const WORKERS: usize = 6;

@@ -9,7 +9,7 @@ use covey_sim::live::client::Client;
 use covey_sim::live::gateway::{Addresses, Gateway as Setup, Worker};
 use serde_json::{Value, json};
 
-use crate::worker::Served;
+use crate::served::Served;
 
 const TIMEOUT: Duration = Duration::from_secs(30);
 

@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 
 use crate::demo::covey;
 use crate::gateway::{Gateway, worker};
-use crate::worker::Served;
+use crate::served::Served;
 
 /// Tokens of the prompts that the engine has computed: 12 blocks and a half.
 const PROMPT_TOKENS: u32 = 200;

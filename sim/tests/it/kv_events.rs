@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 use tokio::time::timeout;
 use zeromq::{DealerSocket, Socket, SocketRecv, SocketSend, SubSocket, ZmqMessage};
 
-use crate::worker::{Served, until};
+use crate::served::{Served, until};
 
 const TIMEOUT: Duration = Duration::from_secs(10);
 

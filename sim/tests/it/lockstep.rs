@@ -8,7 +8,7 @@ use covey_sim::engine::http::{ManualClock, WorkerArgs};
 use futures_util::future::join_all;
 use tokio::time::sleep;
 
-use crate::worker::Served;
+use crate::served::Served;
 
 /// Requests that must wait in each engine while gateways hold others. They fill a free slot before a gateway can react.
 const WAITING_MIN: usize = 2;

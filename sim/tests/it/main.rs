@@ -20,5 +20,6 @@ mod race;
 mod ranks;
 mod recording;
 mod saturation;
+mod served;
 mod tokenizer;
 mod worker;

@@ -11,7 +11,7 @@ use tokio::process::{Child, Command};
 
 use crate::demo::covey;
 use crate::gateway::{Gateway, worker};
-use crate::worker::Served;
+use crate::served::Served;
 
 /// A prompt of 250 blocks that no other number has in common.
 fn prompt(number: u32, turns: usize) -> Value {

@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 
 use crate::demo::covey;
 use crate::gateway::{Answered, Gateway, worker};
-use crate::worker::Served;
+use crate::served::Served;
 
 /// Starts a worker with two ranks that publish events.
 async fn start() -> Served {

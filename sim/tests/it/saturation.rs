@@ -10,7 +10,7 @@ use covey_sim::workload::Message;
 use crate::demo::covey;
 use crate::gateway::{Gateway, worker};
 use crate::lockstep::{Burst, Lockstep};
-use crate::worker::Served;
+use crate::served::Served;
 
 /// Twenty tokens, which take 0.2 s.
 const ANSWER: &str =

@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 
 use crate::demo::covey;
 use crate::gateway::{Gateway, worker};
-use crate::worker::Served;
+use crate::served::Served;
 
 /// Creates the directory of a model from the fixture of the gateway's tests.
 fn shipped(name: &str) -> tempfile::TempDir {

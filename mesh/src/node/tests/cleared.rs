@@ -2,7 +2,7 @@
 
 use covey_crdt::keyspace::RESPONSES_MODEL;
 
-use super::feeds::{ingest, mesh, op, read, removal, report, with};
+use super::feed_fixtures::{ingest, mesh, op, read, removal, report, with};
 use super::*;
 use crate::events::feed::{FeedHealth, Role};
 use crate::observe::mesh_event::ClockState;

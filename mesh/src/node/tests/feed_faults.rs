@@ -6,7 +6,9 @@ use covey_crdt::limits::KEYSPACES_PER_WORKER_MAX;
 use covey_crdt::stored::{Generation, StoredOp};
 use serde_bytes::ByteBuf;
 
-use super::feeds::{begun, ingest, mesh, op, position, prompt, read, removal, restarts, with};
+use super::feed_fixtures::{
+    begun, ingest, mesh, op, position, prompt, read, removal, restarts, with,
+};
 use super::*;
 use crate::events::feed::{FeedHealth, FeedReport, Role};
 use crate::limits::{HELD_AGE_MS, SEQ_MAX, SETTLE_MS};

@@ -4,7 +4,7 @@ use covey_crdt::limits::WORKERS_MAX;
 use covey_crdt::stored::Generation;
 
 use super::feed_faults::{named, ops};
-use super::feeds::begun;
+use super::feed_fixtures::begun;
 use super::*;
 use crate::events::feed::{FeedHealth, FeedReport, Role};
 use crate::limits::SUMMARY_FEEDS;

@@ -48,7 +48,7 @@ fn frames() -> Vec<Bytes> {
     net.input(0, Input::Local(Local::Reset { worker: worker() }));
     net.link(0, 1);
     net.run(3_000);
-    feeds::play(&mut net);
+    feed_fixtures::play(&mut net);
     net.place(0, 0..20_000);
     net.run(100);
     let tip = net.nodes[0]

@@ -1,7 +1,7 @@
 //! Hazards of gateways that list different workers: feeds without a subscriber, roles that outlast a change of the lists.
 
 use super::feed_faults::named;
-use super::feeds::with;
+use super::feed_fixtures::with;
 use super::*;
 use crate::events::feed::Role;
 use crate::limits::{LINGER_MS, SETTLE_MS};

@@ -4,7 +4,7 @@
 use covey_crdt::stored::StoredLane;
 use serde_bytes::ByteBuf;
 
-use super::feeds::{begun, ingest, mesh, op, position, prompt, read, with};
+use super::feed_fixtures::{begun, ingest, mesh, op, position, prompt, read, with};
 use super::*;
 use crate::events::feed::{FeedHealth, FeedReport, Role};
 use crate::limits::TRANSFER_CHUNK_BYTES;

@@ -8,39 +8,40 @@ use covey_mesh::class::Class;
 use covey_mesh::net::{ByClass, NetSnapshot, Quantiles};
 
 use super::page::{Page, seconds};
-use crate::telemetry::metrics::names::{self, Named};
+use crate::telemetry::metrics::mesh_names;
+use crate::telemetry::metrics::names::Named;
 
 pub(super) fn write(page: &mut Page<'_>, net: &NetSnapshot) -> Result<(), Error> {
     quantiles(
         page,
-        names::PROPAGATION_QUANTILES,
+        mesh_names::PROPAGATION_QUANTILES,
         &net.propagation_ms,
         |ms| ms as f64 / 1e3,
     )?;
-    quantiles(page, names::QUIC_RTT, &net.quic_rtt_us, seconds)?;
+    quantiles(page, mesh_names::QUIC_RTT, &net.quic_rtt_us, seconds)?;
     let restarts = [
         ("panicked", net.restarts_panicked),
         ("stalled", net.restarts_stalled),
         ("new_replica_id", net.new_replica_ids),
         ("failed", net.restarts_failed),
     ];
-    page.counters(names::RESTARTS, "reason", restarts)?;
+    page.counters(mesh_names::RESTARTS, "reason", restarts)?;
     let dropped = Class::ALL.map(|class| (class.name(), net.frames_dropped.get(class)));
     page.counters(
-        names::QUEUE_DROPS,
+        mesh_names::QUEUE_DROPS,
         "queue",
         dropped
             .into_iter()
             .chain([("commands", net.commands_dropped)]),
     )?;
-    by_class(page, names::FRAMES_OUT, &net.frames_out)?;
-    by_class(page, names::BYTES_OUT, &net.bytes_out)?;
-    by_class(page, names::FRAMES_IN, &net.frames_in)?;
-    by_class(page, names::BYTES_IN, &net.bytes_in)?;
-    page.counter(names::FRAMES_MALFORMED, net.frames_malformed)?;
-    page.counter(names::DIALS, net.dials)?;
+    by_class(page, mesh_names::FRAMES_OUT, &net.frames_out)?;
+    by_class(page, mesh_names::BYTES_OUT, &net.bytes_out)?;
+    by_class(page, mesh_names::FRAMES_IN, &net.frames_in)?;
+    by_class(page, mesh_names::BYTES_IN, &net.bytes_in)?;
+    page.counter(mesh_names::FRAMES_MALFORMED, net.frames_malformed)?;
+    page.counter(mesh_names::DIALS, net.dials)?;
     page.counters(
-        names::DIALS_FAILED,
+        mesh_names::DIALS_FAILED,
         "reason",
         net.dials_failed
             .iter()
@@ -50,21 +51,21 @@ pub(super) fn write(page: &mut Page<'_>, net: &NetSnapshot) -> Result<(), Error>
         .handshakes_refused
         .iter()
         .map(|(reason, n)| (reason.name(), *n));
-    page.counters(names::HANDSHAKES_REFUSED, "reason", refused)?;
-    page.counter(names::HANDSHAKES_IGNORED, net.handshakes_ignored)?;
+    page.counters(mesh_names::HANDSHAKES_REFUSED, "reason", refused)?;
+    page.counter(mesh_names::HANDSHAKES_IGNORED, net.handshakes_ignored)?;
     membership(page, net)
 }
 
 fn membership(page: &mut Page<'_>, net: &NetSnapshot) -> Result<(), Error> {
-    page.gauge(names::MEMBERS_LIVE, net.members_live as f64)?;
-    page.counter(names::MEMBERSHIP_RESTARTS, net.membership_restarts)?;
+    page.gauge(mesh_names::MEMBERS_LIVE, net.members_live as f64)?;
+    page.counter(mesh_names::MEMBERSHIP_RESTARTS, net.membership_restarts)?;
     let messages = [
         ("sent", net.membership_messages_out),
         ("received", net.membership_messages_in),
     ];
-    page.counters(names::MEMBERSHIP_MESSAGES, "direction", messages)?;
-    page.counter(names::MEMBERSHIP_BYTES, net.membership_bytes_out)?;
-    page.counter(names::MEMBERSHIP_REFUSED, net.membership_refused)
+    page.counters(mesh_names::MEMBERSHIP_MESSAGES, "direction", messages)?;
+    page.counter(mesh_names::MEMBERSHIP_BYTES, net.membership_bytes_out)?;
+    page.counter(mesh_names::MEMBERSHIP_REFUSED, net.membership_refused)
 }
 
 fn by_class(page: &mut Page<'_>, named: Named, counts: &ByClass) -> Result<(), Error> {

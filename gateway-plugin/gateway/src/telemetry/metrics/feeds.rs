@@ -8,7 +8,7 @@ use std::fmt::Error;
 use covey_mesh::feed::{FeedHealth, FeedReport, Role};
 
 use super::page::Page;
-use crate::telemetry::metrics::names;
+use crate::telemetry::metrics::mesh_names;
 
 const ROLES: [Role; 2] = [Role::Publisher, Role::Standby];
 const STATES: [FeedHealth; 4] = [
@@ -29,7 +29,7 @@ pub(super) fn write(page: &mut Page<'_>, feeds: &[(Role, FeedReport)]) -> Result
         .iter()
         .flat_map(|role| STATES.iter().map(|state| (*role, *state)));
     let states = states.map(|(role, state)| (role.name(), state.name(), count(role, state)));
-    page.gauges_by_two(names::FEED_STATE, ["role", "state"], states)?;
+    page.gauges_by_two(mesh_names::FEED_STATE, ["role", "state"], states)?;
     let lags = ROLES.iter().filter_map(|role| {
         let current = feeds
             .iter()
@@ -39,7 +39,7 @@ pub(super) fn write(page: &mut Page<'_>, feeds: &[(Role, FeedReport)]) -> Result
             current.filter_map(|(_, report)| report.lag_ms).max()? as f64 / 1e3,
         ))
     });
-    page.gauges(names::FEED_LAG, "role", lags)
+    page.gauges(mesh_names::FEED_LAG, "role", lags)
 }
 
 #[cfg(test)]

@@ -9,23 +9,24 @@ use covey_mesh::status::{Phase, Status};
 
 use super::page::{Page, flag};
 use crate::status::{MeshSnapshot, SILENT_MS_MAX, Verdict, phase_name, verdict};
-use crate::telemetry::metrics::names::{self, Named};
+use crate::telemetry::metrics::mesh_names;
+use crate::telemetry::metrics::names::Named;
 use covey::router::{DELAY_BOUNDS_MS, MeshEventCounts};
 
 /// Kinds of mesh events that have a counter without labels.
 const COUNTED: [(Named, &str); 12] = [
-    (names::PEERS_REFUSED, "other_cluster"),
-    (names::MISMATCHES, "digest_mismatch"),
-    (names::PULLED_LOGS, "pulled_logs"),
-    (names::REPAIRS_DEFERRED, "repair_deferred"),
-    (names::REPAIR_REPLIES, "repair_replies"),
-    (names::FEED_OPS, "feed_ops"),
-    (names::FEED_HASHES, "feed_hashes"),
-    (names::FEED_GENERATIONS, "generations"),
-    (names::FEED_CONFLICTS, "feed_conflicts"),
-    (names::FEED_TAKEN_OVER, "taken_over"),
-    (names::FEED_OPS_DROPPED, "feed_ops_dropped"),
-    (names::FEED_FETCHED, "fetched_feed_bytes"),
+    (mesh_names::PEERS_REFUSED, "other_cluster"),
+    (mesh_names::MISMATCHES, "digest_mismatch"),
+    (mesh_names::PULLED_LOGS, "pulled_logs"),
+    (mesh_names::REPAIRS_DEFERRED, "repair_deferred"),
+    (mesh_names::REPAIR_REPLIES, "repair_replies"),
+    (mesh_names::FEED_OPS, "feed_ops"),
+    (mesh_names::FEED_HASHES, "feed_hashes"),
+    (mesh_names::FEED_GENERATIONS, "generations"),
+    (mesh_names::FEED_CONFLICTS, "feed_conflicts"),
+    (mesh_names::FEED_TAKEN_OVER, "taken_over"),
+    (mesh_names::FEED_OPS_DROPPED, "feed_ops_dropped"),
+    (mesh_names::FEED_FETCHED, "fetched_feed_bytes"),
 ];
 
 /// Kinds of mesh events that are values of labels below, or that the driver counts. All other kinds are values of one counter.
@@ -67,15 +68,15 @@ pub(super) fn write(
         None => verdict(status, silent_ms).0,
     };
     page.one_of(
-        names::VERDICT,
+        mesh_names::VERDICT,
         "word",
         Verdict::ALL.map(|each| (each.name(), each == verdict)),
     )?;
     if verdict != Verdict::Unknown {
-        page.gauge(names::CONVERGED, flag(verdict == Verdict::Converged))?;
+        page.gauge(mesh_names::CONVERGED, flag(verdict == Verdict::Converged))?;
     }
     if let Some(ms) = snapshot.and_then(|snapshot| snapshot.verdict.converged_ms) {
-        page.gauge(names::LAST_CONVERGED, ms as f64 / 1e3)?;
+        page.gauge(mesh_names::LAST_CONVERGED, ms as f64 / 1e3)?;
     }
     let groups = snapshot.and_then(|snapshot| {
         snapshot
@@ -85,42 +86,42 @@ pub(super) fn write(
             .max()
     });
     if let Some(last) = groups.filter(|_| verdict != Verdict::Unknown) {
-        page.gauge(names::STATE_GROUPS, f64::from(last) + 1.0)?;
+        page.gauge(mesh_names::STATE_GROUPS, f64::from(last) + 1.0)?;
     }
-    page.gauge(names::SILENT, silent.as_secs_f64())?;
+    page.gauge(mesh_names::SILENT, silent.as_secs_f64())?;
     let phases = [Phase::Joining, Phase::Clean, Phase::Dirty];
     page.one_of(
-        names::PHASE,
+        mesh_names::PHASE,
         "phase",
         phases.map(|phase| (phase_name(phase), status.phase == phase)),
     )?;
     if !status.clock.is_empty() {
         page.one_of(
-            names::CLOCK_STATE,
+            mesh_names::CLOCK_STATE,
             "state",
             ["good", "ahead", "behind"].map(|word| (word, status.clock == word)),
         )?;
     }
     if let Some(ms) = status.clock_ahead_ms {
-        page.gauge(names::CLOCK_AHEAD, ms as f64 / 1e3)?;
+        page.gauge(mesh_names::CLOCK_AHEAD, ms as f64 / 1e3)?;
     }
     replica(page, status)
 }
 
 fn replica(page: &mut Page<'_>, status: &Status) -> Result<(), Error> {
     for (named, value) in [
-        (names::WORKERS, status.workers),
-        (names::HOLDERS, status.holders),
-        (names::BLOCKS, status.blocks),
-        (names::OPS_HELD, status.ops_held),
-        (names::LOG_BYTES, status.log_bytes),
-        (names::REPLICA_IDS, status.replica_ids),
-        (names::NAME_SHARED, u64::from(status.shares_name)),
-        (names::REPAIRING, u64::from(status.repairing)),
+        (mesh_names::WORKERS, status.workers),
+        (mesh_names::HOLDERS, status.holders),
+        (mesh_names::BLOCKS, status.blocks),
+        (mesh_names::OPS_HELD, status.ops_held),
+        (mesh_names::LOG_BYTES, status.log_bytes),
+        (mesh_names::REPLICA_IDS, status.replica_ids),
+        (mesh_names::NAME_SHARED, u64::from(status.shares_name)),
+        (mesh_names::REPAIRING, u64::from(status.repairing)),
     ] {
         page.gauge(named, value as f64)?;
     }
-    page.counter(names::OPS_APPLIED, status.ops_applied)
+    page.counter(mesh_names::OPS_APPLIED, status.ops_applied)
 }
 
 /// Writes the counters of events since the process started.
@@ -137,28 +138,28 @@ pub(super) fn events(page: &mut Page<'_>, mesh_events: &MeshEventCounts) -> Resu
         page.counter(named, of(kind))?;
     }
     page.counters(
-        names::OPS_RECEIVED,
+        mesh_names::OPS_RECEIVED,
         "use",
         [
             ("applied", of("applied")),
             ("duplicate", of("duplicate_ops")),
         ],
     )?;
-    page.counters(names::OPS_UNPUBLISHED, "reason", by_reason("dropped"))?;
+    page.counters(mesh_names::OPS_UNPUBLISHED, "reason", by_reason("dropped"))?;
     page.counters(
-        names::REPAIRS_STARTED,
+        mesh_names::REPAIRS_STARTED,
         "reason",
         by_reason("repair_started"),
     )?;
     let done = [("done", of("repair_done"))];
     page.counters(
-        names::REPAIRS_ENDED,
+        mesh_names::REPAIRS_ENDED,
         "outcome",
         done.into_iter().chain(by_reason("repair_aborted")),
     )?;
     let (all, new) = (of("repair_segments"), of("repair_segments_new"));
     page.counters(
-        names::REPAIR_SEGMENTS,
+        mesh_names::REPAIR_SEGMENTS,
         "use",
         [("new", new), ("known", all.saturating_sub(new))],
     )?;
@@ -168,7 +169,7 @@ pub(super) fn events(page: &mut Page<'_>, mesh_events: &MeshEventCounts) -> Resu
         ("content", "repair_content_bytes"),
     ];
     page.counters(
-        names::REPAIR_BYTES,
+        mesh_names::REPAIR_BYTES,
         "part",
         parts.map(|(part, kind)| (part, of(kind))),
     )?;
@@ -179,14 +180,14 @@ pub(super) fn events(page: &mut Page<'_>, mesh_events: &MeshEventCounts) -> Resu
         .iter()
         .filter(|(kind, ..)| is_other(kind))
         .copied();
-    page.counters_by_two(names::MESH_EVENTS, ["what", "why"], others)?;
+    page.counters_by_two(mesh_names::MESH_EVENTS, ["what", "why"], others)?;
     let bounds = DELAY_BOUNDS_MS
         .iter()
         .map(|ms| *ms as f64 / 1e3)
         .chain([f64::INFINITY]);
     let buckets: Vec<(f64, u64)> = bounds.zip(mesh_events.delays).collect();
     page.histogram(
-        names::PROPAGATION,
+        mesh_names::PROPAGATION,
         mesh_events.delay_ms_sum as f64 / 1e3,
         mesh_events.delays.iter().sum(),
         &buckets,

@@ -1,11 +1,12 @@
 //! All metrics of a gateway as text. Unknown values are absent, not 0 (I12).
 //!
-//! Not here: names and descriptions (`names`).
+//! Not here: names and descriptions (`names`, `mesh_names`).
 
 mod driver;
 mod feeds;
 mod gateway;
 mod mesh;
+mod mesh_names;
 mod models;
 mod names;
 mod page;
@@ -36,7 +37,7 @@ pub(crate) fn text(
         models::keys(page, &gateway.keys())?;
         predictions::write(page, &gateway)?;
         page.gauge(
-            names::ENABLED,
+            mesh_names::ENABLED,
             page::flag(gateway.router().config().mesh.net.is_some()),
         )?;
         mesh::write(page, &status, silent, snapshot.as_deref())?;

@@ -11,7 +11,8 @@ use covey_mesh::status::{PeerStatus, Status};
 
 use super::page::{Page, flag, seconds};
 use crate::status::SILENT_MS_MAX;
-use crate::telemetry::metrics::names::{self, Named};
+use crate::telemetry::metrics::mesh_names;
+use crate::telemetry::metrics::names::Named;
 
 struct Peers<'a> {
     /// Peers that have not left.
@@ -38,7 +39,7 @@ pub(super) fn write(
         ("unlinked", count(|peer| !peer.linked && !peer.left)),
         ("left", count(|peer| peer.left)),
     ];
-    page.gauges(names::PEERS, "state", states)?;
+    page.gauges(mesh_names::PEERS, "state", states)?;
     let now = SystemTime::now()
         .duration_since(UNIX_EPOCH)
         .unwrap_or_default();
@@ -75,49 +76,55 @@ impl Peers<'_> {
     }
 
     fn times(&self, page: &mut Page<'_>) -> Result<(), Error> {
-        self.each(page, names::EXCHANGE_TIME, |peer| {
+        self.each(page, mesh_names::EXCHANGE_TIME, |peer| {
             Some(self.at - ms(peer.last_seen_ms?))
         })?;
-        self.each(page, names::REPLICATED, |peer| {
+        self.each(page, mesh_names::REPLICATED, |peer| {
             Some(self.at - ms(peer.lag_ms?))
         })
     }
 
     fn gauges(&self, page: &mut Page<'_>) -> Result<(), Error> {
-        self.each(page, names::LINKED, |peer| Some(flag(peer.linked)))?;
-        self.each(page, names::EXCHANGE_AGE, |peer| peer.last_seen_ms.map(ms))?;
-        self.each(page, names::LAG, |peer| peer.lag_ops.map(|ops| ops as f64))?;
-        self.each(page, names::LAG_SECONDS, |peer| peer.lag_ms.map(ms))?;
-        self.each(page, names::PEER_LAG, |peer| {
+        self.each(page, mesh_names::LINKED, |peer| Some(flag(peer.linked)))?;
+        self.each(page, mesh_names::EXCHANGE_AGE, |peer| {
+            peer.last_seen_ms.map(ms)
+        })?;
+        self.each(page, mesh_names::LAG, |peer| {
+            peer.lag_ops.map(|ops| ops as f64)
+        })?;
+        self.each(page, mesh_names::LAG_SECONDS, |peer| peer.lag_ms.map(ms))?;
+        self.each(page, mesh_names::PEER_LAG, |peer| {
             peer.their_lag_ops.map(|ops| ops as f64)
         })?;
-        self.each(page, names::PEER_LAG_SECONDS, |peer| {
+        self.each(page, mesh_names::PEER_LAG_SECONDS, |peer| {
             peer.their_lag_ms.map(ms)
         })?;
-        self.each(page, names::EXCHANGE_RTT, |peer| peer.rtt_us.map(seconds))?;
-        self.each(page, names::CLOCK_OFFSET, |peer| {
+        self.each(page, mesh_names::EXCHANGE_RTT, |peer| {
+            peer.rtt_us.map(seconds)
+        })?;
+        self.each(page, mesh_names::CLOCK_OFFSET, |peer| {
             peer.offset_ms.map(|ms| ms as f64 / 1e3)
         })
     }
 
     fn connections(&self, page: &mut Page<'_>) -> Result<(), Error> {
-        self.each(page, names::LINK_RTT, |peer| {
+        self.each(page, mesh_names::LINK_RTT, |peer| {
             Some(seconds(self.link(peer)?.rtt_us))
         })?;
-        self.each(page, names::LINK_WINDOW, |peer| {
+        self.each(page, mesh_names::LINK_WINDOW, |peer| {
             Some(self.link(peer)?.congestion_window_bytes as f64)
         })?;
-        self.each(page, names::LINK_QUEUED, |peer| {
+        self.each(page, mesh_names::LINK_QUEUED, |peer| {
             Some(self.link(peer)?.queued_bytes as f64)
         })?;
-        self.each(page, names::LINK_AGE, |peer| {
+        self.each(page, mesh_names::LINK_AGE, |peer| {
             Some(ms(self.link(peer)?.up_ms))
         })?;
         let lost = self
             .present
             .iter()
             .filter_map(|peer| Some((peer.name.as_str(), self.link(peer)?.packets_lost)));
-        page.counters(names::LINK_LOST, "peer", lost)
+        page.counters(mesh_names::LINK_LOST, "peer", lost)
     }
 
     /// Returns the connection of the present replica ID. An older replica ID with the same name can be connected for a moment.
