@@ -28,6 +28,7 @@ pub mod input;
 pub mod limits;
 mod listings;
 mod load;
+pub mod load_sample;
 mod log;
 mod members;
 #[cfg(feature = "net")]

@@ -3,13 +3,13 @@
 //!
 //! Not here: the registers (the host), sending them to peers (`node`).
 
-use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering, fence};
 
 use covey_crdt::id::WorkerId;
 
 use super::host::Host;
-use crate::input::{Load, Local, MonoTime, PendingHashes};
+use crate::input::{Load, Local, MonoTime};
+use crate::load_sample::LoadSample;
 
 /// Smallest interval between two samples.
 const ACTIVE_MS: u64 = 10;
@@ -94,20 +94,16 @@ impl Schedule {
 #[derive(Debug)]
 pub(super) struct LoadSampler {
     schedule: Schedule,
-    /// Registers that are not zero, as of the last sample.
-    registers: BTreeMap<WorkerId, Load>,
+    last: LoadSample,
     buffer: Vec<(WorkerId, Load)>,
-    /// Pending prompts as of the last sample.
-    pending: Vec<(WorkerId, PendingHashes)>,
 }
 
 impl LoadSampler {
-    pub(super) const fn new(now: MonoTime) -> Self {
+    pub(super) fn new(now: MonoTime) -> Self {
         Self {
             schedule: Schedule::new(now),
-            registers: BTreeMap::new(),
+            last: LoadSample::default(),
             buffer: Vec::new(),
-            pending: Vec::new(),
         }
     }
 
@@ -118,13 +114,7 @@ impl LoadSampler {
 
     /// Returns the last sample: the registers that are not zero, and the pending prompts.
     pub(super) fn last(&self) -> Vec<Local> {
-        let loads = self.registers.iter().map(|(worker, load)| Local::Load {
-            worker: worker.clone(),
-            load: *load,
-        });
-        loads
-            .chain([Local::Pending(self.pending.clone())])
-            .collect()
+        self.last.inputs()
     }
 
     /// Takes a sample if one is due. Returns the changes since the last one.
@@ -138,23 +128,8 @@ impl LoadSampler {
             return Vec::new();
         }
         host.sample_load(&mut self.buffer);
-        let mut changed = Vec::new();
-        for (worker, load) in self.buffer.drain(..) {
-            if self.registers.get(&worker).copied().unwrap_or_default() == load {
-                continue;
-            }
-            if load == Load::default() {
-                self.registers.remove(&worker);
-            } else {
-                self.registers.insert(worker.clone(), load);
-            }
-            changed.push(Local::Load { worker, load });
-        }
         let pending = host.sample_pending();
-        if pending != self.pending {
-            self.pending.clone_from(&pending);
-            changed.push(Local::Pending(pending));
-        }
+        let changed = self.last.update(self.buffer.drain(..), pending);
         self.schedule.end(now, !changed.is_empty(), signal);
         changed
     }

@@ -12,9 +12,7 @@ mod nodes;
 mod serving;
 mod workers;
 
-use covey_mesh::limits::Sizes;
-
-use super::{Event, Fault, LinkPlan, NetworkPlan, Plan};
+use super::{Event, Fault, NetworkPlan, Plan};
 use crate::kernel::Random;
 
 /// Numbers of gateways. Each entry has the same probability.
@@ -79,31 +77,16 @@ impl Plan {
             faults_ms,
             quiet_ms: 2_000,
             hash_bits: if size.chance(0.2) { 6 } else { 64 },
-            pending_hashes_max: 0,
-            sizes: Sizes::default(),
             idle_ms: if size.chance(0.3) {
                 size.between(1_500, 6_000)
             } else {
                 3_600_000
             },
-            starts_ms: Vec::new(),
-            offsets_ms: Vec::new(),
-            drifts_ppm: Vec::new(),
             network: NetworkPlan {
                 delay_ms: 1,
                 ..NetworkPlan::default()
             },
-            slow: Vec::new(),
-            member_delay_ms: 0,
-            probe_delay_ms: 0,
-            broken: Vec::new(),
-            events: Vec::new(),
-            links: LinkPlan::default(),
-            feeds: None,
-            caches: Vec::new(),
-            turn_blocks: 0,
-            serving: None,
-            end_us: None,
+            ..Self::default()
         }
     }
 

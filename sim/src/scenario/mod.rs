@@ -230,6 +230,43 @@ impl FeedPlan {
     };
 }
 
+impl Default for Plan {
+    /// Returns a small fleet without faults, with the product's settings and the fewest generated ops.
+    fn default() -> Self {
+        Self {
+            seed: 0,
+            nodes: 2,
+            workers: 1,
+            capacity_tokens: 100_000,
+            sessions: 1,
+            depth_max: 1,
+            ops_per_min: 1,
+            faults_ms: 10_000,
+            quiet_ms: 0,
+            hash_bits: 64,
+            pending_hashes_max: 0,
+            sizes: Sizes::default(),
+            // The default of the gateway.
+            idle_ms: 3_600_000,
+            starts_ms: Vec::new(),
+            offsets_ms: Vec::new(),
+            drifts_ppm: Vec::new(),
+            network: NetworkPlan::default(),
+            slow: Vec::new(),
+            member_delay_ms: 0,
+            probe_delay_ms: 0,
+            broken: Vec::new(),
+            events: Vec::new(),
+            links: LinkPlan::default(),
+            feeds: None,
+            caches: Vec::new(),
+            turn_blocks: 0,
+            serving: None,
+            end_us: None,
+        }
+    }
+}
+
 impl Plan {
     /// Returns whether the gateways connect to each other.
     #[must_use]

@@ -7,7 +7,8 @@ use std::sync::{Arc, Mutex, PoisonError};
 use covey::router::{MeshHost, Sink};
 use covey::{Clock, Config, Router, WorkerSpec};
 use covey_crdt::id::{ReplicaId, WorkerId};
-use covey_mesh::input::{Load, Local, PendingHashes, RoutingStats};
+use covey_mesh::input::{Local, RoutingStats};
+use covey_mesh::load_sample::LoadSample;
 
 /// Shortest time between two samples of the load in microseconds, as in the driver of real gateways.
 const SAMPLE_US: u64 = 10_000;
@@ -22,9 +23,7 @@ pub(in crate::cluster) struct Gateway {
     /// The workers that discovery reports, and whether the router has other ones.
     listed: BTreeSet<WorkerId>,
     is_list_changed: bool,
-    /// The last sample: the registers that are not zero, and the pending prompts.
-    loads: BTreeMap<WorkerId, Load>,
-    pending: Vec<(WorkerId, PendingHashes)>,
+    last_sample: LoadSample,
     /// Time of the last sample, or of the next one if it is scheduled.
     sample_us: u64,
     is_sample_scheduled: bool,
@@ -71,8 +70,7 @@ impl Gateway {
             inbox,
             listed: BTreeSet::new(),
             is_list_changed: false,
-            loads: BTreeMap::new(),
-            pending: Vec::new(),
+            last_sample: LoadSample::default(),
             sample_us: 0,
             is_sample_scheduled: false,
             reports_us: BTreeMap::new(),
@@ -134,24 +132,8 @@ impl Gateway {
     pub(super) fn sample(&mut self) -> Vec<Local> {
         self.is_sample_scheduled = false;
         self.inbox.is_load_changed.store(false, Ordering::Relaxed);
-        let (mut sampled, mut changed) = (Vec::new(), Vec::new());
-        self.host.sample_load(&mut sampled);
-        for (worker, load) in sampled {
-            if self.loads.get(&worker).copied().unwrap_or_default() == load {
-                continue;
-            }
-            if load == Load::default() {
-                self.loads.remove(&worker);
-            } else {
-                self.loads.insert(worker.clone(), load);
-            }
-            changed.push(Local::Load { worker, load });
-        }
-        let pending = self.host.sample_pending();
-        if pending != self.pending {
-            self.pending.clone_from(&pending);
-            changed.push(Local::Pending(pending));
-        }
-        changed
+        let mut loads = Vec::new();
+        self.host.sample_load(&mut loads);
+        self.last_sample.update(loads, self.host.sample_pending())
     }
 }

@@ -3,7 +3,6 @@
 use std::path::Path;
 
 use covey_crdt::limits::LANES_MAX;
-use covey_mesh::limits::Sizes;
 
 use super::error::{Invalid, within};
 use super::expect::Metric;
@@ -13,7 +12,7 @@ use super::quantity::Time;
 use super::targets::FleetSize;
 use super::{Overrides, START_MS, Scenario, advanced};
 use crate::engine::Group;
-use crate::scenario::{CachePlan, EnginePlan, LinkPlan, NetworkPlan, Plan, Serving};
+use crate::scenario::{CachePlan, EnginePlan, NetworkPlan, Plan, Serving};
 use crate::workload::Source;
 use crate::workload::generate::Kind;
 use crate::workload::trace::Trace;
@@ -32,8 +31,6 @@ const QUICK_WORKERS: usize = 24;
 const QUICK_TRACE_MS: u64 = 300_000;
 /// Most generated sessions. All requests of a run are in memory.
 const SESSIONS_MAX: f64 = 20e6;
-/// The product's default for the idle time after which placements expire, in milliseconds.
-const IDLE_MS: u64 = 3_600_000;
 
 pub(super) fn scenario(
     keys: &Keys,
@@ -276,34 +273,12 @@ fn fleet(keys: &Keys, workers: usize, faults_ms: u64) -> Result<Plan, Invalid> {
             1_024,
             1 << 32,
         )?,
-        // These describe generated ops, which a plan with clients does not have.
-        sessions: 1,
-        depth_max: 1,
-        ops_per_min: 1,
-        turn_blocks: 0,
-        pending_hashes_max: 0,
         faults_ms,
-        quiet_ms: 0,
-        hash_bits: 64,
-        sizes: Sizes::default(),
-        idle_ms: IDLE_MS,
-        starts_ms: Vec::new(),
-        offsets_ms: Vec::new(),
-        drifts_ppm: Vec::new(),
         network: NetworkPlan {
             delay_ms,
             ..NetworkPlan::default()
         },
-        slow: Vec::new(),
-        member_delay_ms: 0,
-        probe_delay_ms: 0,
-        broken: Vec::new(),
-        events: Vec::new(),
-        links: LinkPlan::default(),
-        feeds: None,
-        caches: Vec::new(),
-        serving: None,
-        end_us: None,
+        ..Plan::default()
     })
 }
 

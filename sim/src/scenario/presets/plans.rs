@@ -1,9 +1,7 @@
 //! The plans of the scenarios. Connections behave as with the real driver.
 //!
 //! Most scenarios have eight gateways, 120 workers, links of 50 ms and 500 placements per second. The fleet scenarios have up to 64
-//! gateways and 2,000 workers. Not here: plans that are drawn from seeds (`scenario`).
-
-use covey_mesh::limits::Sizes;
+//! gateways and 2,000 workers. Not here: plans that are drawn from seeds (`scenario::draw`).
 
 use super::Limits;
 use crate::cluster::Checks;
@@ -252,7 +250,6 @@ const HOUR_MS: u64 = 3_600_000;
 pub(super) const WARM_MS: u64 = 10_000;
 fn base(load: Load, faults_ms: u64, events: Vec<Event>) -> Plan {
     Plan {
-        seed: 0,
         nodes: 8,
         workers: 120,
         capacity_tokens: 100_000,
@@ -260,32 +257,17 @@ fn base(load: Load, faults_ms: u64, events: Vec<Event>) -> Plan {
         depth_max: 400,
         ops_per_min: load.ops_per_s * 60,
         faults_ms,
-        quiet_ms: 0,
-        hash_bits: 64,
-        pending_hashes_max: 0,
-        sizes: Sizes::default(),
-        idle_ms: HOUR_MS,
-        starts_ms: Vec::new(),
-        offsets_ms: Vec::new(),
-        drifts_ppm: Vec::new(),
         network: NetworkPlan {
             delay_ms: 50,
             ..NetworkPlan::default()
         },
-        slow: Vec::new(),
-        member_delay_ms: 0,
-        probe_delay_ms: 0,
-        broken: Vec::new(),
         events,
         links: LinkPlan {
             redial_ms: (500, 500),
             ..LinkPlan::default()
         },
-        feeds: None,
-        caches: Vec::new(),
         turn_blocks: 16,
-        serving: None,
-        end_us: None,
+        ..Plan::default()
     }
 }
 
@@ -381,13 +363,7 @@ fn with_feeds(mut plan: Plan, batches_per_s: u64) -> Plan {
     plan.feeds = Some(FeedPlan {
         batch_ms,
         copies: 100,
-        kept: 100,
-        delay_ms: 1,
-        jitter_ms: 0,
-        loss: 0.0,
-        duplicate: 0.0,
-        replay_cut: 0.0,
-        replay_lost: 0.0,
+        ..FeedPlan::RELIABLE
     });
     plan
 }

@@ -12,14 +12,19 @@ use covey::kv_events::Endpoint;
 
 use crate::config::quantity::parse_duration;
 
+/// Environment variable with the admin address, for all commands.
+const ADMIN_VARIABLE: &str = "COVEY_ADMIN";
+/// Admin address of a local gateway with the default settings.
+const ADMIN_DEFAULT: &str = "127.0.0.1:9080";
+
 /// Flags of `covey status`.
 #[derive(Debug, Args)]
 pub struct StatusArgs {
     /// Admin address of the gateway.
     #[arg(
         long,
-        env = "COVEY_ADMIN",
-        default_value = "127.0.0.1:9080",
+        env = ADMIN_VARIABLE,
+        default_value = ADMIN_DEFAULT,
         value_name = "ADDR:PORT"
     )]
     pub admin: String,
@@ -57,8 +62,8 @@ pub struct DiffArgs {
 pub struct DoctorArgs {
     /// Admin address of the gateway.
     #[arg(
-        env = "COVEY_ADMIN",
-        default_value = "127.0.0.1:9080",
+        env = ADMIN_VARIABLE,
+        default_value = ADMIN_DEFAULT,
         value_name = "ADDR:PORT"
     )]
     pub admin: String,
@@ -126,9 +131,9 @@ pub struct ExplainArgs {
     /// Admin addresses of the gateways that may have handled the request (repeatable or comma-separated).
     #[arg(
         long,
-        env = "COVEY_ADMIN",
+        env = ADMIN_VARIABLE,
         value_delimiter = ',',
-        default_value = "127.0.0.1:9080",
+        default_value = ADMIN_DEFAULT,
         value_name = "ADDR:PORT"
     )]
     pub admin: Vec<String>,
@@ -149,9 +154,9 @@ pub struct TraceArgs {
     /// Admin addresses of all gateways (repeatable or comma-separated). A host name stands for all its addresses.
     #[arg(
         long,
-        env = "COVEY_ADMIN",
+        env = ADMIN_VARIABLE,
         value_delimiter = ',',
-        default_value = "127.0.0.1:9080",
+        default_value = ADMIN_DEFAULT,
         value_name = "ADDR:PORT"
     )]
     pub admin: Vec<String>,
@@ -179,8 +184,8 @@ pub struct WorkersArgs {
     #[arg(
         long,
         global = true,
-        env = "COVEY_ADMIN",
-        default_value = "127.0.0.1:9080",
+        env = ADMIN_VARIABLE,
+        default_value = ADMIN_DEFAULT,
         value_name = "ADDR:PORT"
     )]
     pub admin: String,
