@@ -1,6 +1,6 @@
 //! `covey-sim scenarios`: runs the scenarios and prints their results.
 //!
-//! Not here: the scenarios (`scenarios`).
+//! Not here: the scenarios (`scenario::presets`).
 
 use std::fmt::Write as _;
 use std::process::ExitCode;

@@ -229,14 +229,14 @@ impl World {
             .enumerate()
             .filter(|(_, engine)| !engine.is_disturbed)
         {
-            let id = self.traffic.worker(worker);
+            let id = self.worker_ids.get(worker);
             if self.oracle.may_be_forgotten(&id) {
                 continue;
             }
             let boot_ids: Vec<_> = engine
                 .boot_ids
                 .iter()
-                .map(|boot_id| self.traffic.boot_id(worker, *boot_id))
+                .map(|boot_id| self.worker_ids.boot_id(worker, *boot_id))
                 .collect();
             for (_, slot, node) in self.nodes() {
                 let Some(record) = node.replica().record(&id) else {

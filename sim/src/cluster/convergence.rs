@@ -83,12 +83,12 @@ impl World {
             if engine.is_disturbed || engine.incarnations() > INCARNATIONS_MAX {
                 continue;
             }
-            let id = self.traffic.worker(worker);
+            let id = self.worker_ids.get(worker);
             let boot_id = node
                 .replica()
                 .record(&id)
                 .map(|record| &record.incarnation.boot_id);
-            if boot_id != Some(&self.traffic.boot_id(worker, engine.boot_id())) {
+            if boot_id != Some(&self.worker_ids.boot_id(worker, engine.boot_id())) {
                 return format!("{} has the boot ID {boot_id:?} for {id}", slot.name);
             }
         }

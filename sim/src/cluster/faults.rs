@@ -128,7 +128,7 @@ impl World {
             }
             Fault::Raise { node, worker } => {
                 self.engines[worker].raised += 1;
-                let worker = self.traffic.worker(worker);
+                let worker = self.worker_ids.get(worker);
                 self.handle(node, Input::Local(Local::RaiseIncarnation { worker }));
             }
             Fault::Label {
@@ -141,11 +141,11 @@ impl World {
                 } else {
                     Vec::new()
                 };
-                let worker = self.traffic.worker(worker);
+                let worker = self.worker_ids.get(worker);
                 self.handle(node, Input::Local(Local::Labelled { worker, labels }));
             }
             Fault::Reset { node, worker } => {
-                let worker = self.traffic.worker(worker);
+                let worker = self.worker_ids.get(worker);
                 self.handle(
                     node,
                     Input::Local(Local::Reset {

@@ -1,7 +1,7 @@
 //! The simulated mesh: real nodes in virtual time, one event at a time.
 //!
 //! Gateways get their work in one of two ways. If the plan has clients, real routers send their requests to engines (`serving`).
-//! Otherwise, the nodes receive generated ops (`traffic`), including ones that no router would write.
+//! Otherwise, the nodes receive generated ops (`random_ops`), including ones that no router would write.
 //!
 //! A run has three phases. In the fault phase, the plan's faults and requests occur. Then everything except a defective
 //! minority recovers, and the replicas must converge within a bound that depends on the plan (I10). In the quiet phase, the
@@ -13,7 +13,7 @@
 //! computes the state that a version vector stands for. Coverage counters count rare events; a long
 //! swarm fails if a required one stays at zero.
 //!
-//! Not here: the contents of a plan (`scenario`), the invariants (`invariants`), the generation of requests (`traffic`).
+//! Not here: the contents of a plan (`scenario`), the invariants (`invariants`), the generation of requests (`workload`).
 
 mod access;
 mod bound;
@@ -24,10 +24,12 @@ mod event;
 mod faults;
 mod feeds;
 mod links;
+mod open_sessions;
 mod outcome;
 mod pending;
 mod processes;
 mod quiet;
+mod random_ops;
 mod recovery;
 mod rules;
 mod serving;
@@ -37,6 +39,7 @@ mod traced;
 mod transport;
 mod truth;
 mod turn;
+mod worker_ids;
 mod workers;
 
 use std::collections::BTreeMap;
@@ -52,14 +55,15 @@ use crate::kernel::Random;
 use crate::kernel::network::Network;
 use crate::kernel::{Clock, EventQueue};
 use crate::scenario::{FeedPlan, Plan};
-use crate::workload::traffic::Traffic;
 use event::{Event, FollowUp};
 use feeds::Feeds;
 use pending::Announced;
 use quiet::Quiet;
+use random_ops::RandomOps;
 use serving::Service;
 use slot::Slot;
 use truth::Truth;
+use worker_ids::WorkerIds;
 use workers::Engine;
 
 pub use bound::CONVERGE_MS;
@@ -110,7 +114,8 @@ pub struct World {
     replica_ids: Vec<Option<ReplicaId>>,
     network: Network,
     oracle: Oracle,
-    traffic: Traffic,
+    worker_ids: WorkerIds,
+    random_ops: RandomOps,
     announced: Announced,
     random: Randoms,
     /// Gateways that have not noticed yet that their link with a replica ID is down, with the number of the pending report.
@@ -160,7 +165,8 @@ impl World {
             replica_ids: vec![None; plan.nodes],
             network: Network::new(seed, plan.nodes, plan.network.clone()),
             oracle: Oracle::new(cuts_tombstones),
-            traffic: Traffic::new(&plan),
+            worker_ids: WorkerIds::new(plan.workers, seed),
+            random_ops: RandomOps::new(&plan),
             announced: Announced::new(),
             random: Randoms::new(seed),
             half_open: BTreeMap::new(),

@@ -12,9 +12,9 @@ use covey_mesh::status::Status;
 use covey_mesh::summary::MeshView;
 
 use super::World;
+use super::random_ops::RandomOps;
 use crate::check::invariants::{MeshTruth, PeerTruth, Query, ReplicaMoment, StatusTruth};
 use crate::scenario::Plan;
-use crate::workload::traffic::Traffic;
 
 /// Values are kept for this time in microseconds. Reports about earlier moments are not checked.
 const KEPT_US: u64 = 10_000_000;
@@ -32,7 +32,7 @@ pub(super) struct Truth {
     summaries: Arrivals,
     /// End of the last suspension of each gateway.
     resumed: BTreeMap<usize, u64>,
-    lookups: Traffic,
+    lookups: RandomOps,
 }
 
 impl Truth {
@@ -42,7 +42,7 @@ impl Truth {
             exchanges: BTreeMap::new(),
             summaries: BTreeMap::new(),
             resumed: BTreeMap::new(),
-            lookups: Traffic::for_lookups(plan),
+            lookups: RandomOps::for_lookups(plan),
         }
     }
 
@@ -148,16 +148,16 @@ impl Truth {
             .collect()
     }
 
-    /// Returns chains to look up: those of requests, some of them with an additional unknown block.
+    /// Returns chains to look up: those of placements, some of them with an additional unknown block.
     pub(super) fn queries(&mut self) -> Vec<Query> {
         let query = |nth: usize| {
-            let request = self.lookups.request();
-            let mut chain = request.chain.to_vec();
+            let placement = self.lookups.placement();
+            let mut chain = placement.chain.to_vec();
             if nth % 2 == 1 {
                 chain.push(BlockHash(nth as u64));
             }
             chain.truncate(self.lookups.before_alias(&chain));
-            (request.keyspace, chain)
+            (placement.keyspace, chain)
         };
         (0..QUERIES).map(query).collect()
     }

@@ -1,6 +1,6 @@
 //! Workers and their gateways: requests, probes, load registers, deployments.
 //!
-//! Not here: the generation of requests (`traffic`), engine events (`feeds`).
+//! Not here: the generation of ops (`random_ops`), engine events (`feeds`).
 
 use covey_crdt::id::{Incarnation, WorkerId};
 use covey_crdt::mutant::{Mutant, is_active};
@@ -73,25 +73,25 @@ impl World {
         if self.is_recovering {
             return;
         }
-        let gap = self.traffic.gap_us();
+        let gap = self.random_ops.gap_us();
         self.after(gap, Event::Request);
-        let mut request = self.traffic.request();
+        let mut placement = self.random_ops.placement();
         if let Some(feeds) = self
             .feeds
             .as_mut()
-            .filter(|_| request.chain.len().is_multiple_of(3))
+            .filter(|_| placement.chain.len().is_multiple_of(3))
         {
-            (request.keyspace, request.chain) =
+            (placement.keyspace, placement.chain) =
                 (crate::cluster::caches::keyspace(), feeds.any_chain().into());
         }
-        let slot = request.node;
+        let slot = placement.node;
         if self.slots[slot].is_paused() {
             return;
         }
         let Some(node) = &self.slots[slot].node else {
             return;
         };
-        let worker = self.traffic.worker(request.worker);
+        let worker = self.worker_ids.get(placement.worker);
         let Some(record) = node
             .replica()
             .record(&worker)
@@ -102,15 +102,15 @@ impl World {
         let incarnation = record.incarnation.clone();
         // The cache of a worker that rejects the request does not contain its blocks (I6).
         if !self.random.refusals.chance(REFUSAL_CHANCE) {
-            self.oracle.accept(&worker, &incarnation, &request.chain);
+            self.oracle.accept(&worker, &incarnation, &placement.chain);
         } else if !is_active(Mutant::PublishesAtSelection) {
             return;
         }
         let place = Local::Place {
             worker,
-            keyspace: request.keyspace,
+            keyspace: placement.keyspace,
             incarnation,
-            chain: request.chain,
+            chain: placement.chain,
         };
         self.handle(slot, Input::Local(place));
     }
@@ -149,7 +149,7 @@ impl World {
     pub(super) fn report_listing(&mut self, slot: usize, worker: usize) {
         let engine = &self.engines[worker];
         if !engine.is_removed {
-            self.list(slot, self.traffic.worker(worker), engine.is_listed_by(slot));
+            self.list(slot, self.worker_ids.get(worker), engine.is_listed_by(slot));
         }
     }
 
@@ -167,7 +167,7 @@ impl World {
 
     /// Accepts that a gateway has removed a running worker, if it had no stable link with any gateway that lists it (R5).
     pub(super) fn removed_as_unlisted(&mut self, slot: usize, worker: &WorkerId) {
-        let Some(worker) = self.traffic.number(worker) else {
+        let Some(worker) = self.worker_ids.number(worker) else {
             return;
         };
         let is_stable = |other: usize| {
@@ -203,11 +203,11 @@ impl World {
         // As for real engines, placements are cut to the size of the larger tier.
         let host_tokens = self.service.as_ref().map_or(0, |it| it.host_tokens());
         let capacity_tokens = engine.capacity_tokens.max(host_tokens);
-        let boot_id = self.traffic.boot_id(worker, boot_id);
+        let boot_id = self.worker_ids.boot_id(worker, boot_id);
         let Some(node) = &self.slots[slot].node else {
             return;
         };
-        let record = node.replica().record(&self.traffic.worker(worker));
+        let record = node.replica().record(&self.worker_ids.get(worker));
         let started_at =
             record.map_or_else(Incarnation::unknown, |record| record.incarnation.clone());
         let delay_ms = if self.is_recovering {
@@ -223,7 +223,7 @@ impl World {
             .probes
             .between(1_000, 400_000)
             .max(additional_us);
-        let worker = self.traffic.worker(worker);
+        let worker = self.worker_ids.get(worker);
         let reply = ProbeReply {
             node: slot,
             replica_id,
@@ -237,7 +237,7 @@ impl World {
 
     pub(super) fn probe_reply(&mut self, reply: ProbeReply) {
         // A gateway cancels the probes of a worker that it no longer lists.
-        let worker = self.traffic.number(&reply.worker);
+        let worker = self.worker_ids.number(&reply.worker);
         let is_cancelled =
             worker.is_some_and(|worker| !self.engines[worker].is_listed_by(reply.node));
         if is_cancelled || self.replica_ids[reply.node] != Some(reply.replica_id) {
@@ -272,7 +272,8 @@ impl World {
         if self.slots[slot].is_paused() || self.replica_ids[slot].is_none() {
             return;
         }
-        let (worker, load) = self.traffic.load();
+        let (worker, load) = self.random_ops.load();
+        let worker = self.worker_ids.get(worker);
         self.slots[slot].own_loads.insert(worker.clone(), load);
         self.change_pending(slot, worker.clone());
         self.handle(slot, Input::Local(Local::Load { worker, load }));
@@ -310,7 +311,7 @@ impl World {
     fn report_removal(&mut self, worker: usize) {
         for node in 0..self.slots.len() {
             let us = self.random.faults.below(REMOVAL_US);
-            let worker = self.traffic.worker(worker);
+            let worker = self.worker_ids.get(worker);
             self.follow_up(us, FollowUp::Removed { node, worker });
         }
     }
@@ -322,7 +323,7 @@ impl World {
             if is_reported {
                 self.report_removal(worker);
             }
-            let old = self.traffic.replace(worker);
+            let old = self.worker_ids.replace(worker);
             let (boot_id, capacity_tokens) = (
                 self.engines[worker].boot_id() + 1,
                 self.plan.capacity_tokens,
@@ -331,7 +332,7 @@ impl World {
             self.replace_engine(worker, &old);
             for slot in 0..self.slots.len() {
                 self.list(slot, old.clone(), false);
-                self.list(slot, self.traffic.worker(worker), true);
+                self.list(slot, self.worker_ids.get(worker), true);
             }
         }
         for slot in 0..self.slots.len() {

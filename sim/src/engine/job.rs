@@ -191,7 +191,7 @@ impl Job {
 
 impl BlockIds {
     fn id(&self, index: usize) -> u64 {
-        // Generators also hash small numbers. The seed keeps these IDs apart from theirs.
+        // Generators also hash small numbers. The seed makes these IDs differ from theirs.
         const SEED: u64 = u64::from_le_bytes(*b"unlisted");
         self.listed.get(index).copied().unwrap_or_else(|| {
             let place = u128::from(self.nth) << 64 | index as u128;

@@ -4,7 +4,7 @@
 //! for all scenarios: [`demo`], [`race`], [`cpu`], [`events`] and [`envoy`]. The engine models are tasks of this process.
 //! [`soak`] uses the same fleet and load for a long run, with engine models as processes.
 //!
-//! Not here: the engine model (`worker`), the conversations (`workload`). Upholds: dropping a fleet ends all its processes.
+//! Not here: the engine model (`engine`), the conversations (`workload`). Upholds: dropping a fleet ends all its processes.
 
 mod arm;
 pub mod client;

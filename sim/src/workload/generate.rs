@@ -13,7 +13,7 @@ use super::{Request, Requests};
 use crate::kernel::Random;
 
 /// Tokens in a block. A gateway's default block of text has the same size.
-const BLOCK_TOKENS: u32 = 64;
+pub const BLOCK_TOKENS: u32 = 64;
 /// Time between the starts of the first sessions of a closed loop.
 pub const RAMP: Duration = Duration::from_millis(100);
 /// Assumed time from a request to the end of its response, in seconds.
@@ -169,6 +169,15 @@ impl Shape {
     #[must_use]
     pub const fn with_think_s(self, think_s: f64) -> Self {
         Self { think_s, ..self }
+    }
+
+    /// Draws the requests of one session. Sessions with different numbers share at most a prefix.
+    #[must_use]
+    pub fn session(&self, number: u64, random: &mut Random) -> Vec<Request> {
+        let mut list = Vec::new();
+        let outline = self.outline(0.0, random);
+        outline.append(&mut list, self, number, None);
+        list
     }
 
     /// Draws sessions that start with a pause. More sessions do not change the first ones.

@@ -7,7 +7,6 @@
 //! Upholds: equal seeds and sources give equal requests.
 
 mod agent;
-pub mod conversation;
 mod corpus;
 pub mod generate;
 pub(crate) mod lines;
@@ -17,7 +16,6 @@ mod session;
 pub mod short;
 mod source;
 pub mod trace;
-pub mod traffic;
 
 pub use agent::AgentRequests;
 pub use corpus::{FILES, SYSTEM_PROMPT};

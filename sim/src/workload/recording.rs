@@ -1,6 +1,6 @@
 //! Recorded sessions of agents: JSON lines `{"timestamp": µs, "input": text, "output": text, "session_id": text}`.
 //!
-//! Upholds: prompts are sent exactly as they were recorded. Not here: files and lines (`lines`), sending requests (`demo`).
+//! Upholds: prompts are sent exactly as they were recorded. Not here: files and lines (`lines`), sending requests (`live`).
 
 use std::collections::BTreeMap;
 use std::path::Path;

@@ -229,6 +229,6 @@ async fn two_hundred_streams_at_once_end_cleanly() {
         gateway.running.gateway().counters().in_flight() == 0
     })
     .await;
-    // A stream that arrives in one piece needs only one placement.
+    // A stream that arrives in a single chunk needs only one placement.
     assert!((200..=400).contains(&gateway.placements()));
 }

@@ -2,7 +2,7 @@
 //! replica and every subscriber that reports an exact state.
 //!
 //! Feeds without the complete cache can miss blocks but must not contain others. Not here: the progress of feeds
-//! (`world::feeds`).
+//! (`cluster::feeds`).
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -27,14 +27,14 @@ impl World {
 
     pub(in crate::cluster) fn register_feed(&mut self, node: usize, worker: usize) {
         let can = self.engines[worker].is_listed_by(node);
-        let worker = self.traffic.worker(worker);
+        let worker = self.worker_ids.get(worker);
         self.handle(node, Input::Local(Local::CanReadEvents { worker, can }));
     }
 
     /// Starts the subscribers of a copied node. It has their roles already.
     pub(in crate::cluster) fn start_subscribers(&mut self, node: usize) {
         for number in 0..self.engines.len() {
-            let worker = self.traffic.worker(number);
+            let worker = self.worker_ids.get(number);
             let role = self.slots[node]
                 .node
                 .as_ref()
@@ -121,7 +121,7 @@ impl World {
             Task::Incarnation(worker, incarnation) => (worker, In::Incarnation(incarnation)),
         };
         let mono = self.mono(node);
-        let Some(number) = self.traffic.number(&worker) else {
+        let Some(number) = self.worker_ids.number(&worker) else {
             return;
         };
         if let Some(subscriber) = self
@@ -135,7 +135,7 @@ impl World {
     }
 
     fn export(&mut self, node: usize, to: ReplicaId, worker: WorkerId) {
-        let Some(number) = self.traffic.number(&worker) else {
+        let Some(number) = self.worker_ids.number(&worker) else {
             return;
         };
         let subscriber = self
@@ -154,7 +154,7 @@ impl World {
     /// Starts or stops reading the events of a worker.
     fn set_role(&mut self, node: usize, worker: &WorkerId, role: Role) {
         let (Some(number), Some(replica_id)) =
-            (self.traffic.number(worker), self.replica_ids[node])
+            (self.worker_ids.number(worker), self.replica_ids[node])
         else {
             return;
         };

@@ -28,7 +28,7 @@ fn batch(seq: u64, process: u64, events: &[KvEvent]) -> Box<Batch> {
 impl World {
     /// An engine changes its cache and publishes a batch of events.
     pub(in crate::cluster) fn engine_step(&mut self, worker: usize) {
-        let id = self.traffic.worker(worker);
+        let id = self.worker_ids.get(worker);
         let Some(feeds) = self.feeds.as_mut().filter(|_| !self.is_recovering) else {
             return;
         };
@@ -49,7 +49,7 @@ impl World {
         events: Vec<KvEvent>,
         blocks: Vec<LaneBlock>,
     ) {
-        let id = self.traffic.worker(worker);
+        let id = self.worker_ids.get(worker);
         let Some(feeds) = &mut self.feeds else { return };
         let cache = feeds.processes.get_mut(&id).and_then(|all| all.last_mut());
         let (seq, events) = cache
@@ -60,7 +60,7 @@ impl World {
 
     /// Sends a batch of the present process of an engine to its subscribers.
     fn send_batch(&mut self, worker: usize, seq: u64, events: &[KvEvent]) {
-        let id = self.traffic.worker(worker);
+        let id = self.worker_ids.get(worker);
         let Some(feeds) = &mut self.feeds else { return };
         let process = feeds.processes[&id].len() as u64;
         feeds.batches_us.entry(id).or_default().push(self.now_us);
@@ -89,7 +89,7 @@ impl World {
     pub(in crate::cluster) fn start_engine(&mut self, worker: usize, boot_id: u64) {
         self.engines[worker].is_down = false;
         self.start_server(worker);
-        let id = self.traffic.worker(worker);
+        let id = self.worker_ids.get(worker);
         let Some(feeds) = &mut self.feeds else { return };
         feeds.batches_us.remove(&id);
         let processes = feeds.processes.entry(id).or_default();
@@ -150,7 +150,7 @@ impl World {
 
     /// Replies to a replay request: completely, in part, or not at all.
     pub(super) fn replay(&mut self, node: usize, worker: usize, ask: u64, from: u64) {
-        let (id, is_recovering) = (self.traffic.worker(worker), self.is_recovering);
+        let (id, is_recovering) = (self.worker_ids.get(worker), self.is_recovering);
         let Some(feeds) = &mut self.feeds else { return };
         let fails = |chance: f64, random: &mut Random| !is_recovering && random.chance(chance);
         if fails(feeds.plan.replay_lost, &mut feeds.delivery) {

@@ -33,7 +33,7 @@ impl World {
             let name = self.slots[*node].name.to_string();
             Some(ExactClaim {
                 name,
-                worker: self.traffic.worker(worker),
+                worker: self.worker_ids.get(worker),
                 key,
                 blocks,
             })
@@ -47,7 +47,7 @@ impl World {
 
     /// Describes the subscribers of a worker.
     fn describe_subscribers(&self, worker: usize) -> Vec<String> {
-        let id = self.traffic.worker(worker);
+        let id = self.worker_ids.get(worker);
         let subscribers = self
             .feeds
             .iter()
@@ -78,7 +78,7 @@ impl World {
             if engine.is_disturbed || engine.incarnations() > INCARNATIONS_MAX {
                 continue;
             }
-            let id = self.traffic.worker(worker);
+            let id = self.worker_ids.get(worker);
             let cache = feeds.cache(&id).expect("every worker has an engine");
             let held = cache.at(cache.position()).expect("the present state");
             for (_, slot, node) in self.nodes().filter(|(nth, _, _)| self.is_healthy(*nth)) {

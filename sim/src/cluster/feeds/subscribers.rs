@@ -125,7 +125,7 @@ impl World {
             lag_ms: None,
             position: subscriber.inner.key().map_or(0, |key| key.position),
         };
-        let worker = self.traffic.worker(worker);
+        let worker = self.worker_ids.get(worker);
         self.handle(node, Input::Local(Local::FeedReport { worker, report }));
     }
 
@@ -142,7 +142,7 @@ impl World {
             let Some(output) = subscriber.inner.poll_output() else {
                 break;
             };
-            let id = self.traffic.worker(worker);
+            let id = self.worker_ids.get(worker);
             match output {
                 Out::Ask { ask, from } => self.replay(node, worker, ask, from),
                 Out::AskHandOff => {

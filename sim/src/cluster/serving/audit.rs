@@ -140,7 +140,7 @@ impl World {
         if self.watch.checks == Checks::Off {
             return;
         }
-        let worker = self.traffic.worker(worker);
+        let worker = self.worker_ids.get(worker);
         let router = self.audited(node).map(|(_, router)| router);
         let incarnation = router.map(|router| router.link().incarnation(&worker));
         let has_events = self.feeds.is_some();
@@ -232,7 +232,7 @@ impl World {
 
     /// Returns whether no operator has removed, replaced or drained a worker so far. A gateway may learn late that this has ended.
     fn is_usable(&self, worker: &Worker) -> bool {
-        let Some(number) = self.traffic.number(worker.id()) else {
+        let Some(number) = self.worker_ids.number(worker.id()) else {
             return false;
         };
         let mut events = self.plan.events.iter();

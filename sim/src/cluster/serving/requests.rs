@@ -127,7 +127,7 @@ impl World {
                 Poll::Ready(Ok(id)) => id,
             };
             // A worker that a deployment has replaced has no number.
-            let worker = self.traffic.number(&id).ok_or(Failure::Unreachable);
+            let worker = self.worker_ids.number(&id).ok_or(Failure::Unreachable);
             let failure = worker
                 .and_then(|worker| self.send_request(nth, worker, job))
                 .err();

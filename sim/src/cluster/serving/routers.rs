@@ -168,7 +168,7 @@ impl World {
             }
             return;
         };
-        let listed = router.worker(&self.traffic.worker(worker));
+        let listed = router.worker(&self.worker_ids.get(worker));
         let Some(listed) = listed.filter(|it| router.roster().is_listed(it.no())) else {
             return;
         };
@@ -191,7 +191,9 @@ impl World {
     }
 
     fn read_metrics(&mut self, node: usize, worker: usize, (router, listed): (&Router, &Worker)) {
-        let boot_id = self.traffic.boot_id(worker, self.engines[worker].boot_id());
+        let boot_id = self
+            .worker_ids
+            .boot_id(worker, self.engines[worker].boot_id());
         let (now_us, capacity_tokens) = (self.now_us, self.engines[worker].capacity_tokens);
         let service = self.service();
         let Some(stats) = service.servers[worker].engine.as_ref().map(|it| it.stats()) else {
@@ -232,7 +234,7 @@ impl World {
         let Some(router) = self.router(node) else {
             return;
         };
-        if let Some(listed) = router.worker(&self.traffic.worker(worker)) {
+        if let Some(listed) = router.worker(&self.worker_ids.get(worker)) {
             self.refresh_router(node);
             router.probes().record_total(&listed, requests, accounted);
         }

@@ -1,6 +1,6 @@
 //! The results of a scenario and their limits.
 //!
-//! Not here: measuring them (`observer`, `scenarios`).
+//! Not here: measuring them (`observer` and the parent module).
 
 use serde::{Deserialize, Serialize};
 

@@ -1,36 +1,33 @@
-//! Requests and workers of the simulated mesh. Gateways send conversations with shared prefixes to workers.
+//! [`RandomOps`]: placements and loads that nodes receive directly, in plans without routers.
 //!
-//! Not here: boot-id-level workloads for real processes (`workload`).
+//! They test the protocol, and include ops that no router would write: chains of any length on any worker, and truncated hashes.
+//! If the plan sets `turn_blocks`, the chains are those of generated sessions instead ([`OpenSessions`]).
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use covey_crdt::hash::BlockHash;
-use covey_crdt::id::{BootId, ModelName, WorkerId};
+use covey_crdt::id::ModelName;
 use covey_crdt::keyspace::{HashKeyId, Keyspace, Unit};
 use covey_mesh::input::Load;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
+use super::open_sessions::OpenSessions;
 use crate::kernel::Random;
 use crate::scenario::Plan;
-use crate::workload::conversation::Conversations;
 
-/// A request.
-#[derive(Clone, Debug)]
-pub struct Request {
-    /// The gateway that routes it.
-    pub node: usize,
-    /// The selected worker.
-    pub worker: usize,
-    /// Keyspace of its blocks.
-    pub keyspace: Arc<Keyspace>,
-    /// Its blocks.
-    pub chain: Arc<[BlockHash]>,
+/// A chain that a gateway places on a worker.
+#[derive(Debug)]
+pub(super) struct Placement {
+    pub(super) node: usize,
+    pub(super) worker: usize,
+    pub(super) keyspace: Arc<Keyspace>,
+    pub(super) chain: Arc<[BlockHash]>,
 }
 
-/// Generates requests, loads and the names of workers.
-#[derive(Clone, Debug)]
-pub struct Traffic {
+/// Draws placements and loads.
+#[derive(Debug)]
+pub(super) struct RandomOps {
     random: Random,
     nodes: u64,
     workers: u64,
@@ -40,28 +37,20 @@ pub struct Traffic {
     mask: u64,
     keyspaces: [Arc<Keyspace>; 2],
     seed: u64,
-    ids: Vec<WorkerId>,
-    numbers: BTreeMap<WorkerId, usize>,
-    replaced: u64,
     /// Complete chains of the sessions that were used.
     chains: BTreeMap<u64, Arc<[BlockHash]>>,
     loads: Random,
-    conversations: Option<Conversations>,
+    open_sessions: Option<OpenSessions>,
 }
 
-impl Traffic {
-    /// Creates the traffic of a plan.
-    #[must_use]
-    pub fn new(plan: &Plan) -> Self {
+impl RandomOps {
+    pub(super) fn new(plan: &Plan) -> Self {
         let keyspace = |model: &str| {
             let model = ModelName::new(model).expect("a valid name");
             Arc::new(
                 Keyspace::new(model, Unit::Bytes, 256, HashKeyId(0)).expect("a valid block size"),
             )
         };
-        let ids: Vec<WorkerId> = (0..plan.workers)
-            .map(|nth| worker_id(&format!("worker-{nth}")))
-            .collect();
         Self {
             random: Random::new(plan.seed, "traffic"),
             nodes: plan.nodes as u64,
@@ -76,39 +65,35 @@ impl Traffic {
             },
             keyspaces: [keyspace("large"), keyspace("small")],
             seed: plan.seed,
-            numbers: ids.iter().cloned().zip(0..).collect(),
-            ids,
-            replaced: 0,
             chains: BTreeMap::new(),
             loads: Random::new(plan.seed, "loads"),
-            conversations: Conversations::of(plan),
+            open_sessions: OpenSessions::of(plan),
         }
     }
 
-    /// Creates the traffic for lookups. It does not change the sequence of requests.
-    #[must_use]
-    pub fn for_lookups(plan: &Plan) -> Self {
+    /// Creates a second sequence of the same chains, so that lookups do not change the placements.
+    pub(super) fn for_lookups(plan: &Plan) -> Self {
         Self {
             random: Random::new(plan.seed, "lookups"),
             ..Self::new(plan)
         }
     }
 
-    /// Returns the time until the next request in microseconds, exponentially distributed.
-    pub fn gap_us(&mut self) -> u64 {
-        (-self.gap_us * (1.0 - self.random.unit()).ln()) as u64 + 1
+    /// Returns the time until the next placement in microseconds, exponentially distributed.
+    pub(super) fn gap_us(&mut self) -> u64 {
+        self.random.exponential(self.gap_us) as u64 + 1
     }
 
-    /// Returns the next request.
-    pub fn request(&mut self) -> Request {
-        if let Some(conversations) = &mut self.conversations {
-            let (worker, chain) = conversations.turn();
+    /// Returns the next placement.
+    pub(super) fn placement(&mut self) -> Placement {
+        if let Some(sessions) = &mut self.open_sessions {
+            let (worker, chain) = sessions.turn();
             let node = self.random.below(self.nodes) as usize;
-            return Request {
+            return Placement {
                 node,
                 worker,
                 keyspace: Arc::clone(&self.keyspaces[0]),
-                chain: chain.into(),
+                chain,
             };
         }
         let session = self.random.below(self.sessions);
@@ -117,7 +102,7 @@ impl Traffic {
         let node = self.random.below(self.nodes) as usize;
         let worker = self.random.below(self.workers) as usize;
         let chain = Arc::from(&self.session(session)[..depth as usize]);
-        Request {
+        Placement {
             node,
             worker,
             keyspace,
@@ -127,7 +112,7 @@ impl Traffic {
 
     /// Returns the number of blocks of a chain before the first one that another chain has at the same depth. Only truncated hashes have such
     /// aliases. The read index can confuse them, the replica must not (P2).
-    pub fn before_alias(&mut self, chain: &[BlockHash]) -> usize {
+    pub(super) fn before_alias(&mut self, chain: &[BlockHash]) -> usize {
         let sessions = if self.mask == u64::MAX {
             0
         } else {
@@ -172,46 +157,13 @@ impl Traffic {
         BlockHash(xxh3_64_with_seed(&bytes, self.seed) & self.mask)
     }
 
-    /// Returns the present id of a worker.
-    #[must_use]
-    pub fn worker(&self, nth: usize) -> WorkerId {
-        self.ids[nth].clone()
-    }
-
-    /// Returns the number of a worker, or `None` if it was replaced.
-    #[must_use]
-    pub fn number(&self, worker: &WorkerId) -> Option<usize> {
-        self.numbers.get(worker).copied()
-    }
-
-    /// Replaces a worker by one with a new address. Returns the id of the old one.
-    pub fn replace(&mut self, nth: usize) -> WorkerId {
-        self.replaced += 1;
-        let new = worker_id(&format!("worker-{nth}-{}", self.replaced));
-        let old = std::mem::replace(&mut self.ids[nth], new.clone());
-        self.numbers.remove(&old);
-        self.numbers.insert(new, nth);
-        old
-    }
-
-    /// Returns the boot ID of an engine process. The order of tokens has no meaning.
-    #[must_use]
-    pub fn boot_id(&self, worker: usize, process: u64) -> BootId {
-        let word = xxh3_64_with_seed(&(worker as u64).to_le_bytes(), self.seed ^ process);
-        BootId::new(&format!("{word:x}")).expect("a valid boot ID")
-    }
-
-    /// Returns a random worker and load.
-    pub fn load(&mut self) -> (WorkerId, Load) {
-        let worker = self.loads.index(self.ids.len());
+    /// Returns the number of a random worker, and a load.
+    pub(super) fn load(&mut self) -> (usize, Load) {
+        let worker = self.loads.below(self.workers) as usize;
         let load = Load {
             requests: self.loads.below(4) as u32,
             queued_tokens: self.loads.below(3) * 1_000,
         };
-        (self.worker(worker), load)
+        (worker, load)
     }
-}
-
-fn worker_id(name: &str) -> WorkerId {
-    WorkerId::new(name, 0).expect("a valid name")
 }
