@@ -60,7 +60,7 @@ impl Pace {
 /// Progress of one worker.
 #[derive(Debug, Default)]
 pub(crate) struct Progress {
-    /// Time at which the queue last became shorter, or was no longer empty.
+    /// Time at which the queue last became shorter, or was no longer empty. [`Self::grew`] advances it.
     moved_us: AtomicU64,
     own: Pace,
 }
@@ -69,6 +69,24 @@ impl Progress {
     /// Records that the worker starts to compute after it was idle.
     pub(crate) fn began(&self, now_us: u64) {
         self.moved_us.store(now_us, Ordering::Relaxed);
+    }
+
+    /// Records that tokens were added to a queue of `before_tokens`.
+    ///
+    /// The prompt of a non-streaming request stays in the queue long after it was computed. That time must not count for the new
+    /// tokens. So if the queue is overdue, its start advances until the part that is not computed has grown by exactly these tokens.
+    pub(crate) fn grew(&self, before_tokens: u64, added_tokens: u64, pool: &Pace, now_us: u64) {
+        let since_us = now_us.saturating_sub(self.moved_us());
+        let possible = self.tokens_in(since_us, pool);
+        if possible <= before_tokens || added_tokens == 0 {
+            return;
+        }
+        let (before, added) = (before_tokens as f64, added_tokens as f64);
+        // By `computed_of`, this share of a queue is left. The next line solves that formula for the time.
+        let left = before / (before + possible as f64);
+        let kept_us = since_us as f64 * left * (before + added) / (left * before + added);
+        let moved_us = now_us.saturating_sub(kept_us as u64);
+        self.moved_us.fetch_max(moved_us, Ordering::Relaxed);
     }
 
     /// Returns the time at which the worker last began or finished a prompt; 0 if it never has.

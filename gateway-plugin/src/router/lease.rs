@@ -8,6 +8,7 @@ use std::sync::atomic::Ordering;
 
 use covey_crdt::id::Incarnation;
 use covey_crdt::mutant::{Mutant, is_active};
+use covey_mesh::input::Load;
 
 use super::Router;
 use super::candidates::has_exact_feed;
@@ -16,7 +17,7 @@ use super::feedback::Feedback;
 use super::pending::{AFTER_ABORT_US, AFTER_PLACEMENT_US, PendingId, Table};
 use super::placement::Placement;
 use super::self_checks::SelfCheck;
-use crate::fleet::{ALL_CLIENTS, Pool, Worker};
+use crate::fleet::{ALL_CLIENTS, Pool, Worker, sum};
 use crate::request::{Answer, Request, RequestKey, Work};
 use crate::response::{Output, Usage};
 use crate::worker_spec::Role;
@@ -67,28 +68,28 @@ pub struct Lease {
 }
 
 impl Lease {
-    /// Adds the request to the load of the worker, at which other gateways have `others` requests.
+    /// Adds the request to the load of the worker, at which other gateways have the load `others`.
     pub(super) fn new(
         router: &Arc<Router>,
         request: &Arc<Request>,
         (worker, incarnation): (&Arc<Worker>, Incarnation),
         pool: &Arc<Pool>,
         decision: Decision,
-        others: u32,
+        others: Load,
     ) -> Self {
         let (load, started_us) = (&worker.load, router.clock.now_us());
         let sequences = sequences(request, decision.role);
-        let requests = load
-            .own()
-            .requests
-            .saturating_add(others)
-            .saturating_add(sequences);
-        if decision.chosen.queued_tokens == 0 && sequences > 0 {
-            load.progress.began(started_us);
-        }
+        let before = sum(load.own(), others);
+        let requests = before.requests.saturating_add(sequences);
         let cached = &decision.prediction;
         let uncached = decision.prompt_tokens - cached.scored_tokens.min(cached.claimed_tokens);
         let queued_tokens = if sequences > 0 { uncached } else { 0 };
+        let (progress, pace) = (&load.progress, &pool.state.pace);
+        if decision.chosen.queued_tokens == 0 && sequences > 0 {
+            progress.began(started_us);
+        } else {
+            progress.grew(before.queued_tokens, queued_tokens, pace, started_us);
+        }
         load.add_request(sequences, queued_tokens);
         if load.slots.is_unsure(requests) {
             worker.report_wanted.raise();

@@ -102,12 +102,12 @@ impl MeshHost {
         self.writer.pending(replica_id, worker, hashes);
     }
 
-    /// Records the progress of a worker when the queue of another gateway becomes shorter.
+    /// Records the progress of a worker when the queue of another gateway changes.
     fn record_queue(&mut self, replica_id: ReplicaId, id: &WorkerId, load: Option<Load>) {
         // If the gateway is not live, its requests were not computed.
         let (is_live, load) = (load.is_some(), load.unwrap_or_default());
         let by_gateway = self.queued.entry(id.clone()).or_default();
-        let was_empty = by_gateway.is_empty();
+        let others_before = by_gateway.values().copied().fold(0, u64::saturating_add);
         let before = by_gateway
             .insert(replica_id, load.queued_tokens)
             .unwrap_or(0);
@@ -126,8 +126,11 @@ impl MeshHost {
             worker
                 .feed_lag
                 .computed(before - load.queued_tokens, now_us);
-        } else if was_empty && load.queued_tokens > 0 && worker.own_load().queued_tokens == 0 {
-            progress.began(now_us);
+        } else if load.queued_tokens > before {
+            match others_before.saturating_add(worker.own_load().queued_tokens) {
+                0 => progress.began(now_us),
+                all => progress.grew(all, load.queued_tokens - before, &worker.pace(), now_us),
+            }
         }
     }
 

@@ -430,10 +430,12 @@ impl Router {
         }
     }
 
-    /// Returns the number of earlier decisions in a pool, and a random number for this one.
+    /// Returns the position of a decision in the round robin of its pool, and a random number for it.
     fn next_turn(&self, pool: &Pool) -> (u64, u64) {
         let turn = pool.state.turns.fetch_add(1, Ordering::Relaxed);
-        (turn, mix(self.seed ^ mix(turn)))
+        // If all gateways started at the same worker, those with equal rates would select the same workers at the same time.
+        let start = mix(self.seed) >> 32;
+        (start + turn, mix(self.seed ^ mix(turn)))
     }
 
     /// Returns the key of the record that a client has created a stored response. Other clients cannot find it.

@@ -87,7 +87,7 @@ pub(super) fn select(
         (workers.worker(chosen), incarnation),
         model.pool(),
         decision,
-        reading.others(chosen).requests,
+        reading.others(chosen),
     );
     lease.announce(
         &mut pending,

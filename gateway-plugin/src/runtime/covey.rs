@@ -1,5 +1,6 @@
 //! [`Covey`]: a router, its member of the mesh, and the tasks that drive both.
 
+use std::hash::{BuildHasher as _, RandomState};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -13,7 +14,6 @@ use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::{MissedTickBehavior, interval};
-use xxhash_rust::xxh3::xxh3_64;
 
 use super::mesh_adapter::{self, MeshSink};
 use super::registry::{self, Registry};
@@ -65,7 +65,8 @@ impl Covey {
     ) -> Result<Self, StartError> {
         config.workers.iter().try_for_each(registry::check_url)?;
         let client = client::new(config.connect_timeout).map_err(StartError::Client)?;
-        let seed = xxh3_64(format!("{}{}", config.mesh.name, std::process::id()).as_bytes());
+        // Gateways with equal seeds sample the same workers. Without a mesh, those in containers can have equal names and process IDs.
+        let seed = RandomState::new().hash_one(config.mesh.name.as_str());
         let router = Router::new(config.clone(), seed, Clock::default())?;
         let inbox = Arc::new(Inbox::default());
         let make_host = mesh_adapter::make_host(&router, Arc::<Inbox>::clone(&inbox));

@@ -198,6 +198,8 @@ async fn each_request_has_exactly_one_line_in_the_access_log_however_it_ends() {
     };
     let path = "/v1/chat/completions";
     for (id, path, model) in [
+        // Round robin starts at a random worker. After any response of w1, it is the turn of w0.
+        ("first", path, "a"),
         ("retried", path, "a"),
         ("failed", path, "broken"),
         ("no-model", path, "secret"),
@@ -216,7 +218,7 @@ async fn each_request_has_exactly_one_line_in_the_access_log_however_it_ends() {
         .lines()
         .filter_map(|line| serde_json::from_str::<Value>(line).ok());
     let mut lines: Vec<_> = lines
-        .filter(|line| line["target"] == "covey::access")
+        .filter(|line| line["target"] == "covey::access" && line["fields"]["id"] != "first")
         .map(|line| {
             [
                 "id",

@@ -176,11 +176,11 @@ async fn a_rejection_and_the_retry_are_two_decisions_about_one_request() {
             .await;
     let good = FakeWorker::start(|_| vec![sse_head(), Step::Send(delta("one").into_bytes())]).await;
     let gateway = gateway(&[&busy, &good], &["policy = 'round-robin'"]).await;
-    chat_with_id(&gateway, "r", &chat_body("x", true))
-        .await
-        .bytes()
-        .await
-        .expect("a body");
+    // Round robin starts at a random worker. After any response of w1, it is the turn of w0.
+    for id in ["first", "r"] {
+        let response = chat_with_id(&gateway, id, &chat_body("x", true)).await;
+        response.bytes().await.expect("a body");
+    }
     let both = decisions(&gateway, "/decisions/r").await;
     let of = |one: &Value| {
         (

@@ -1,4 +1,4 @@
-//! Workers of different speeds.
+//! The distribution of requests over time: workers of different speeds, queues, and round robin.
 
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -157,5 +157,60 @@ fn the_queue_of_a_stopped_gateway_does_not_affect_the_speed() {
         queued_later(Some(Load::default())),
         10_000,
         "computed in a second, it is a fast one"
+    );
+}
+
+/// Hazard: the prompt of a non-streaming request counts as queued until its response ends. If that time counted for later prompts,
+/// the worker would seem idle however many it gets.
+#[test]
+fn the_time_of_a_long_non_streaming_request_does_not_count_for_later_prompts() {
+    let (router, now_us) = on_a_clock(config(&["a"]));
+    let mut host = router.mesh_host(ReplicaId(1), None);
+    let queued = |lease: &Lease| lease.decision().chosen.queued_tokens;
+    let _generating = route(&router, &long_prompt(1));
+    now_us.fetch_add(15_000_000, Ordering::Relaxed);
+    let second = route(&router, &long_prompt(2));
+    assert!(queued(&second) < 100, "the first prompt is computed");
+    let third = route(&router, &long_prompt(3));
+    assert!(
+        (2_000..2_100).contains(&queued(&third)),
+        "{}",
+        queued(&third)
+    );
+
+    now_us.fetch_add(15_000_000, Ordering::Relaxed);
+    let load = Load {
+        requests: 1,
+        queued_tokens: 50_000,
+    };
+    host.load(ReplicaId(9), &id("a"), Some(load));
+    assert_eq!(host.publish(), None);
+    let last = route(&router, &long_prompt(4));
+    assert!(
+        (50_000..51_000).contains(&queued(&last)),
+        "{}",
+        queued(&last)
+    );
+}
+
+/// Hazard: gateways with equal rates that start at the same worker select the same workers at the same time.
+#[test]
+fn gateways_start_round_robin_at_different_workers() {
+    let names = ["a", "b", "c", "d", "e", "f", "g", "h"];
+    let mut first = [0; 8];
+    for seed in 0..64 {
+        let config = Config {
+            policy: Policy::RoundRobin,
+            ..config(&names)
+        };
+        let router = Router::new(config, seed, Clock::new(|| 1)).expect("valid settings");
+        let mut round = names.map(|_| route(&router, &key(b"")).worker().id().name().as_bytes()[0]);
+        first[usize::from(round[0] - b'a')] += 1;
+        round.sort_unstable();
+        assert_eq!(&round, b"abcdefgh", "each worker has one turn");
+    }
+    assert!(
+        first.iter().all(|count| (1..=20).contains(count)),
+        "{first:?}"
     );
 }
