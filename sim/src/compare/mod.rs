@@ -1,5 +1,6 @@
 //! Comparisons: one scenario with several routing methods, their results and the report.
 
+mod active_blocks;
 mod convergence;
 mod measure;
 mod method;

@@ -6,6 +6,7 @@
 use std::collections::HashMap;
 use std::sync::Arc;
 
+use super::active_blocks::ActiveBlocks;
 use super::rules::{Query, Rule, WorkerState};
 use super::{Method, PrefixLru};
 use crate::engine::{Engine, Job};
@@ -23,10 +24,17 @@ pub(crate) struct Rival {
     engine: EnginePlan,
     block_tokens: u32,
     syncer: Option<Syncer>,
-    /// Number of requests, in all and with each hot block or the block after it.
-    requests: u64,
-    uses: HashMap<u64, u64>,
+    /// By worker. It is empty unless the rule is Dynamo's.
+    active: Vec<ActiveBlocks>,
+    uses: Uses,
     ties: Random,
+}
+
+/// The number of requests, in all and with each block.
+#[derive(Debug, Default)]
+struct Uses {
+    requests: u64,
+    by_block: HashMap<u64, u64>,
 }
 
 /// llm-d's peer syncer. Each picker records the prompts that it routes, and sends them to the others at each tick of 20 ms.
@@ -47,13 +55,19 @@ impl Rival {
             indexes: vec![vec![PrefixLru::new(blocks as usize); plan.workers]; plan.nodes],
             unsent: Vec::new(),
         });
+        let rule = serving.method.rule()?;
+        let counted = if rule == Rule::Dynamo {
+            plan.workers
+        } else {
+            0
+        };
         Some(Self {
-            rule: serving.method.rule()?,
+            rule,
             engine: serving.engine.clone(),
             block_tokens,
             syncer,
-            requests: 0,
-            uses: HashMap::new(),
+            active: vec![ActiveBlocks::default(); counted],
+            uses: Uses::default(),
             ties: Random::new(plan.seed, "rival"),
         })
     }
@@ -66,11 +80,7 @@ impl Rival {
         job: &Job,
         engines: impl Iterator<Item = (usize, &'a Engine)>,
     ) -> Option<usize> {
-        let blocks = request
-            .blocks
-            .len()
-            .min((request.prompt_tokens / self.block_tokens) as usize);
-        let blocks = &request.blocks[..blocks];
+        let blocks = prompt_blocks(request, self.block_tokens);
         let state = |(worker, engine): (usize, &Engine)| {
             let (device_tokens, host_tokens) = match &self.syncer {
                 Some(syncer) => (
@@ -82,10 +92,12 @@ impl Rival {
                     (hit.device_tokens, hit.host_tokens)
                 }
             };
+            let active = self.active.get(worker).map_or(0, |it| it.len_with(blocks));
             WorkerState {
                 worker,
                 device_tokens: device_tokens.into(),
                 host_tokens: host_tokens.into(),
+                active_tokens: active as u64 * u64::from(self.block_tokens),
                 backlog: engine.backlog(),
             }
         };
@@ -94,7 +106,10 @@ impl Rival {
         let start = self.ties.index(workers.len());
         workers.rotate_left(start);
         let prefix_key = match self.rule {
-            Rule::DualMap => self.prefix_key(blocks, workers.len()),
+            Rule::DualMap => {
+                let cold = self.uses.first_cold(blocks, workers.len());
+                cold.unwrap_or_else(|| self.ties.word())
+            }
             Rule::LMetric | Rule::SMetric | Rule::LlmD | Rule::Dynamo | Rule::Smg => 0,
         };
         let query = Query {
@@ -111,18 +126,18 @@ impl Rival {
         Some(worker)
     }
 
-    /// Returns the ID of the shortest prefix that is not hot. For DualMap, a prefix is hot if it has more requests than two workers
-    /// should get.
-    fn prefix_key(&mut self, blocks: &[u64], workers: usize) -> u64 {
-        self.requests += 1;
-        let uses_max = 2 * self.requests.max(REQUESTS_MIN) / workers.max(1) as u64;
-        let is_cold = |block: &&u64| {
-            let uses = self.uses.entry(**block).or_default();
-            *uses += 1;
-            *uses <= uses_max
-        };
-        let key = blocks.iter().find(is_cold).copied();
-        key.unwrap_or_else(|| self.ties.word())
+    /// Records that a worker has accepted a request.
+    pub(crate) fn record_start(&mut self, worker: usize, request: &Request) {
+        if let Some(active) = self.active.get_mut(worker) {
+            active.add(prompt_blocks(request, self.block_tokens));
+        }
+    }
+
+    /// Records the end of a request that a worker has accepted.
+    pub(crate) fn record_end(&mut self, worker: usize, request: &Request) {
+        if let Some(active) = self.active.get_mut(worker) {
+            active.remove(prompt_blocks(request, self.block_tokens));
+        }
     }
 
     /// Sends the new prompts of each gateway to the gateways that it reaches.
@@ -143,6 +158,43 @@ impl Rival {
             syncer.indexes[gateway]
                 .iter_mut()
                 .for_each(PrefixLru::clear);
+        }
+    }
+}
+
+impl Uses {
+    /// Counts a prompt, and returns the ID of its shortest prefix that is not hot. For DualMap, a prefix is hot if it has more
+    /// requests than two workers should get.
+    fn first_cold(&mut self, blocks: &[u64], workers: usize) -> Option<u64> {
+        self.requests += 1;
+        let uses_max = 2 * self.requests.max(REQUESTS_MIN) / workers.max(1) as u64;
+        // All blocks count, so that those of a shared prefix become hot together, and not one after the other.
+        for block in blocks {
+            *self.by_block.entry(*block).or_default() += 1;
+        }
+        let is_cold = |block: &u64| self.by_block[block] <= uses_max;
+        blocks.iter().copied().find(is_cold)
+    }
+}
+
+/// Returns the IDs of the whole blocks of a prompt.
+fn prompt_blocks(request: &Request, block_tokens: u32) -> &[u64] {
+    let whole = (request.prompt_tokens / block_tokens) as usize;
+    &request.blocks[..whole.min(request.blocks.len())]
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_long_shared_prefix_does_not_give_all_requests_the_same_two_workers() {
+        let mut uses = Uses::default();
+        for own in 1_000..1_100 {
+            let blocks: Vec<u64> = (0..256).chain([own]).collect();
+            // With 16 workers, a prefix is hot after 25 requests.
+            let expected = if own < 1_025 { 0 } else { own };
+            assert_eq!(uses.first_cold(&blocks, 16), Some(expected));
         }
     }
 }

@@ -19,7 +19,7 @@ pub(super) enum Rule {
     SMetric,
     /// The fewest tokens in flight among the workers that have most of the prompt.
     LlmD,
-    /// The lowest sum of the tokens to compute and the context of all requests.
+    /// The lowest sum of the tokens to compute and the distinct blocks of all requests.
     Dynamo,
     /// The deepest holder if it has enough of the prompt and is not overloaded.
     Smg,
@@ -44,6 +44,8 @@ pub(super) struct WorkerState {
     pub(super) worker: usize,
     pub(super) device_tokens: u64,
     pub(super) host_tokens: u64,
+    /// Tokens in the distinct blocks of its prompts and of this one. Only Dynamo counts them.
+    pub(super) active_tokens: u64,
     pub(super) backlog: Backlog,
 }
 
@@ -84,7 +86,7 @@ impl Rule {
             Self::LlmD => llm_d(query, workers),
             Self::Dynamo => workers.iter().min_by_key(|it| {
                 // A token in host memory counts as three quarters of a cached one.
-                it.tokens_until(query) + it.host_tokens / 4 + it.backlog.context_tokens
+                it.tokens_until(query) + it.host_tokens / 4 + it.active_tokens
             }),
             Self::Smg => smg(query, workers),
             Self::DualMap => dual_map(query, workers),
@@ -186,6 +188,7 @@ mod tests {
             worker,
             device_tokens,
             host_tokens: 0,
+            active_tokens: 10_000 + 1_000 * u64::from(requests),
             backlog: Backlog {
                 queued_tokens,
                 context_tokens: 1_000 * u64::from(requests),

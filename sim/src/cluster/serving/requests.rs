@@ -165,6 +165,9 @@ impl World {
         let request = service.in_flight.get_mut(&nth).expect("it was just sent");
         request.worker = Some(worker);
         service.clients.served[request.served].worker = Some(worker);
+        if let Some(rival) = &mut service.rival {
+            rival.record_start(worker, service.clients.request(nth));
+        }
         let node = request.node;
         self.audit_sent(nth, node, worker);
         Ok(())
@@ -207,6 +210,9 @@ impl World {
             return;
         };
         service.audit.end(nth);
+        if let Some((rival, worker)) = service.rival.as_mut().zip(request.worker) {
+            rival.record_end(worker, service.clients.request(nth));
+        }
         let served = &mut service.clients.served[request.served];
         served.has_failed = !matches!(reply, Reply::Completed);
         served.completed_us = (!served.has_failed).then(|| now_us - served.arrived_us);
