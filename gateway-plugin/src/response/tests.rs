@@ -22,7 +22,7 @@ const WHOLE: &str = r#"{"choices":[{"index":0,"message":{"role":"assistant","con
         "function":{"name":"f","arguments":"{\"a\":1}"}}]},"finish_reason":"tool_calls"}],"usage":{"prompt_tokens":9}}"#;
 
 #[test]
-fn a_stream_and_a_response_in_one_piece_have_the_same_text() {
+fn a_stream_and_a_non_streaming_response_have_the_same_text() {
     let streamed = read(&[
         r#"{"choices":[{"index":0,"delta":{"role":"assistant","content":""}}]}"#,
         r#"{"choices":[{"index":1,"delta":{"content":"other"}},{"index":0,"delta":{"content":"Hel"}}]}"#,

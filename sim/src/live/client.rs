@@ -385,7 +385,7 @@ mod tests {
     }
 
     #[test]
-    fn a_response_in_one_piece_is_read() {
+    fn a_non_streaming_response_is_read() {
         let text = format!("{{\"choices\":[{{\"message\":{{\"content\":\"grün\"}}}}],{USAGE}}}");
         assert_eq!(
             read(&text, 1_000)
