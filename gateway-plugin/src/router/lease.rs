@@ -8,14 +8,16 @@ use std::sync::atomic::Ordering;
 
 use covey_crdt::id::Incarnation;
 use covey_crdt::mutant::{Mutant, is_active};
+use covey_mesh::input::Load;
 
 use super::Router;
 use super::candidates::has_exact_feed;
 use super::decision::Decision;
+use super::feedback::Feedback;
 use super::pending::{AFTER_ABORT_US, AFTER_PLACEMENT_US, PendingId, Table};
 use super::placement::Placement;
 use super::self_checks::SelfCheck;
-use crate::fleet::{ALL_CLIENTS, Comparison, Observation, Pool, Worker};
+use crate::fleet::{ALL_CLIENTS, Pool, Worker, sum};
 use crate::request::{Answer, Request, RequestKey, Work};
 use crate::response::{Output, Usage};
 use crate::worker_spec::Role;
@@ -66,28 +68,28 @@ pub struct Lease {
 }
 
 impl Lease {
-    /// Adds the request to the load of the worker, at which other gateways have `others` requests.
+    /// Adds the request to the load of the worker, at which other gateways have the load `others`.
     pub(super) fn new(
         router: &Arc<Router>,
         request: &Arc<Request>,
         (worker, incarnation): (&Arc<Worker>, Incarnation),
         pool: &Arc<Pool>,
         decision: Decision,
-        others: u32,
+        others: Load,
     ) -> Self {
         let (load, started_us) = (&worker.load, router.clock.now_us());
         let sequences = sequences(request, decision.role);
-        let requests = load
-            .own()
-            .requests
-            .saturating_add(others)
-            .saturating_add(sequences);
-        if decision.chosen.queued_tokens == 0 && sequences > 0 {
-            load.progress.began(started_us);
-        }
+        let before = sum(load.own(), others);
+        let requests = before.requests.saturating_add(sequences);
         let cached = &decision.prediction;
         let uncached = decision.prompt_tokens - cached.scored_tokens.min(cached.claimed_tokens);
         let queued_tokens = if sequences > 0 { uncached } else { 0 };
+        let (progress, pace) = (&load.progress, &pool.state.pace);
+        if decision.chosen.queued_tokens == 0 && sequences > 0 {
+            progress.began(started_us);
+        } else {
+            progress.grew(before.queued_tokens, queued_tokens, pace, started_us);
+        }
         load.add_request(sequences, queued_tokens);
         if load.slots.is_unsure(requests) {
             worker.report_wanted.raise();
@@ -373,68 +375,21 @@ impl Lease {
         }
     }
 
-    /// Compares the usage that the worker reported with the estimated length and the predicted cached tokens.
+    /// Passes the usage that the worker reported to the estimators and counters.
     fn record_usage(&self, usage: Usage, end: End) {
-        let (prompt, cached) = (&self.request.prompt, &self.decision.prediction);
-        // The usage also counts the other prompts of a batch, a stored response, and media.
-        let is_alone = self.request.sequences == 1 && self.request.stored_response.is_none();
-        if prompt.is_text() && prompt.media_bytes == 0 && is_alone {
-            self.pool
-                .state
-                .density
-                .record(prompt.key.prompt_tokens(), usage.prompt_tokens);
-        }
+        let feedback = Feedback {
+            request: &self.request,
+            decision: &self.decision,
+            worker: &self.worker,
+            pool: &self.pool,
+            had_exact_events: self.had_exact_events,
+            usage,
+        };
+        feedback.record_length();
         // Some streams contain the cached tokens only at their end.
-        if !prompt.is_scorable || (usage.cached_tokens.is_none() && end != End::Completed) {
-            return;
+        if usage.cached_tokens.is_some() || end == End::Completed {
+            feedback.record_cached(&self.router.predictions);
         }
-        let block_tokens = prompt
-            .engine_key()
-            .map_or(0, |key| key.keyspace().block_units);
-        let reported_tokens = self
-            .worker
-            .detector()
-            .reported(prompt.kind, usage.cached_tokens);
-        // If the whole prompt was overestimated, as with large images, a full hit must not look like a miss.
-        let (estimated, real) = (self.decision.prompt_tokens, usage.prompt_tokens);
-        let predicted_tokens = if cached.is_estimate && (1..estimated).contains(&real) {
-            cached.claimed_tokens.saturating_mul(real) / estimated
-        } else {
-            cached.claimed_tokens
-        };
-        let observation = Observation {
-            prompt_tokens: prompt.token_count().unwrap_or_default(),
-            reported_prompt_tokens: usage.prompt_tokens,
-            predicted_tokens,
-            is_estimate: cached.is_estimate || !self.decision.outcome.is_of_lookup(),
-            reported_tokens,
-            block_tokens,
-            kind: prompt.kind,
-        };
-        self.router.predictions.record(&self.worker, observation);
-        reported_tokens.inspect(|reported| self.correct(predicted_tokens, *reported));
-        if let Some(reported) = reported_tokens.filter(|_| self.had_exact_events) {
-            // The last blocks of the previous response can be in transit, and pending prompts have no events yet.
-            let expected = cached.stored.tokens.max(cached.pending_tokens);
-            let is_excess =
-                reported > expected + self.decision.prompt_tokens / 4 + u64::from(block_tokens);
-            self.pool
-                .state
-                .checks
-                .reported(self.pool.name(), prompt.kind, is_excess);
-        }
-    }
-
-    /// Corrects later estimates by a report. Tokens that events have shown are no estimate.
-    fn correct(&self, predicted_tokens: u64, reported_tokens: u64) {
-        let known_tokens = self.decision.prediction.known_tokens;
-        let comparison = Comparison {
-            estimated_tokens: predicted_tokens.saturating_sub(known_tokens),
-            reported_tokens: reported_tokens.saturating_sub(known_tokens),
-        };
-        let block_tokens = self.worker.reported_block_tokens().unwrap_or_default();
-        let corrections = &self.worker.corrections;
-        corrections.record(self.request.client.id, comparison, block_tokens);
     }
 
     /// Starts the self-check, if the feed of the worker lacked the last full block of the prompt.

@@ -64,7 +64,7 @@ pub(super) struct Query<'a> {
     pub(super) session: Option<u64>,
     /// Worker that unreachable gateways would select; `None` if no gateway is unreachable.
     pub(super) fallback: Option<Fallback>,
-    /// Number of requests that this gateway has routed before.
+    /// Position of the request in the round robin of this gateway.
     pub(super) turn: u64,
 }
 

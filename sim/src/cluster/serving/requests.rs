@@ -127,7 +127,7 @@ impl World {
                 Poll::Ready(Ok(id)) => id,
             };
             // A worker that a deployment has replaced has no number.
-            let worker = self.traffic.number(&id).ok_or(Failure::Unreachable);
+            let worker = self.worker_ids.number(&id).ok_or(Failure::Unreachable);
             let failure = worker
                 .and_then(|worker| self.send_request(nth, worker, job))
                 .err();
@@ -165,6 +165,9 @@ impl World {
         let request = service.in_flight.get_mut(&nth).expect("it was just sent");
         request.worker = Some(worker);
         service.clients.served[request.served].worker = Some(worker);
+        if let Some(rival) = &mut service.rival {
+            rival.record_start(worker, service.clients.request(nth));
+        }
         let node = request.node;
         self.audit_sent(nth, node, worker);
         Ok(())
@@ -207,6 +210,9 @@ impl World {
             return;
         };
         service.audit.end(nth);
+        if let Some((rival, worker)) = service.rival.as_mut().zip(request.worker) {
+            rival.record_end(worker, service.clients.request(nth));
+        }
         let served = &mut service.clients.served[request.served];
         served.has_failed = !matches!(reply, Reply::Completed);
         served.completed_us = (!served.has_failed).then(|| now_us - served.arrived_us);
