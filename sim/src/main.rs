@@ -2,6 +2,7 @@
 //!
 //! Exit codes: 0 success, 1 a failure or a missed expectation, 2 wrong usage or an invalid scenario.
 
+use std::io::Write as _;
 use std::process::ExitCode;
 
 use clap::{Parser, Subcommand};
@@ -92,7 +93,8 @@ fn main() -> ExitCode {
         }
     });
     ended.unwrap_or_else(|why| {
-        eprintln!("covey-sim: {why}");
+        // `eprintln!` would panic if the reader has closed the pipe.
+        let _ = writeln!(std::io::stderr(), "covey-sim: {why}");
         ExitCode::from(if reads_scenario { 2 } else { 1 })
     })
 }

@@ -28,9 +28,15 @@ pub use scenarios::{ScenariosArgs, scenarios};
 pub use shrink::{ShrinkArgs, shrink};
 pub use swarm::{SwarmArgs, swarm};
 
-/// Prints a text. A closed pipe is not an error.
+/// Prints a text. A closed pipe is not an error. Any other error, such as a full disk, ends the process with exit code 2, so that a
+/// script does not continue with half of the results.
 fn print(text: &str) {
-    let _ = io::stdout().write_all(text.as_bytes());
+    if let Err(error) = io::stdout().write_all(text.as_bytes())
+        && error.kind() != io::ErrorKind::BrokenPipe
+    {
+        hint(&format!("covey-sim: the output cannot be written: {error}"));
+        std::process::exit(2);
+    }
 }
 
 fn print_json(results: &impl Serialize) {

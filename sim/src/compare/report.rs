@@ -11,6 +11,8 @@ use crate::workload::Source;
 const COLUMNS: usize = 100;
 /// Longest name of a period in the table. A longer one has its own line.
 const LABEL_COLUMNS: usize = 22;
+/// If every fault has a cached share that is this much above that of calm time, calm time is no valid baseline.
+const COLD_MARGIN: f64 = 0.02;
 
 /// Returns the report as text.
 #[must_use]
@@ -33,6 +35,11 @@ pub fn report(scenario: &Scenario, comparison: &Comparison) -> String {
 /// States the main results of the first method, and those of the others.
 fn gain(methods: &[MethodResults]) -> Vec<String> {
     let (first, whole) = (methods[0].method, &methods[0].mean.whole);
+    if whole.requests == 0.0 {
+        return vec![
+            "No request arrived after the warm-up; raise the load or `duration`.".to_owned(),
+        ];
+    }
     if whole.cached.is_none() {
         return vec![format!("With {first}, no request was answered.")];
     }
@@ -72,6 +79,10 @@ fn gain(methods: &[MethodResults]) -> Vec<String> {
 
 fn errors(results: &Results) -> String {
     let (errors, requests) = (results.whole.errors, count(results.whole.requests.round()));
+    if errors == 0.0 && results.whole.unfinished > 0.0 {
+        let unfinished = count(results.whole.unfinished);
+        return format!("{unfinished} of {requests} requests never finished.");
+    }
     if errors == 0.0 {
         return format!("None of the {requests} requests failed.");
     }
@@ -102,7 +113,19 @@ fn faults(method: &MethodResults) -> Vec<String> {
             percent(share),
             calm.unwrap_or_default()
         ));
+        if results
+            .calm
+            .cached
+            .is_some_and(|calm| calm + COLD_MARGIN < share)
+        {
+            sentences.push(
+                "The caches were probably still filling in calm time; a longer `warmup` excludes that."
+                    .to_owned(),
+            );
+        }
     }
+    let idle = results.faults.iter().filter(|it| it.during.requests == 0.0);
+    sentences.extend(idle.map(|fault| format!("No request arrived during `{}`.", fault.name)));
     if method.method.has_mesh() && !results.faults.is_empty() {
         sentences.push(match results.converge_s_max() {
             Some(most) => format!("After each fault, the gateways converged within {}.", time(most)),
@@ -167,7 +190,8 @@ fn setting(scenario: &Scenario) -> Vec<String> {
         }) => {
             let kind = serde_json::to_value(kind).expect("a name can be encoded");
             let kind = kind.as_str().unwrap_or_default();
-            format!("{sessions} sessions of {kind}, {clients} at a time")
+            // The end of the run can prevent the last ones.
+            format!("up to {sessions} sessions of {kind}, {clients} at a time")
         }
         Some(Source::Trace {
             trace,

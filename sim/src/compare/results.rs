@@ -62,7 +62,8 @@ impl Results {
             (Metric::TtftMean, _) => whole.ttft_mean_s,
             (Metric::TtftP99, _) => whole.ttft_p99_s,
             (Metric::Errors, Unit::Share) => ratio(lost, whole.requests),
-            (Metric::Errors, _) => Some(lost),
+            // A run without requests must not meet `errors = "== 0"`.
+            (Metric::Errors, _) => (whole.requests > 0.0).then_some(lost),
             (Metric::Converge, _) => self.converge_s_max(),
             (Metric::Goodput, Unit::Share) => whole.goodput_share,
             (Metric::Goodput, _) => whole.goodput_per_s,

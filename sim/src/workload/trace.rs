@@ -19,6 +19,12 @@ use super::lines::Lines;
 use super::{Request, Requests};
 use crate::kernel::Random;
 
+/// Longest prompt or response. The simulator holds the tokens of a request in memory.
+const TOKENS_MAX: u64 = 1 << 24;
+/// The formats, for a file that has none of them.
+const FORMATS: &str = "a trace has one JSON object on each line, plain or compressed with zstd: the lines of `covey trace`, or \
+    requests in Mooncake's format with `timestamp` (ms), `input_length`, `output_length` and `hash_ids`";
+
 /// A file of recorded requests. A scenario contains its path, and reading the scenario reads the file.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(try_from = "PathBuf", into = "PathBuf")]
@@ -37,8 +43,9 @@ impl Trace {
     /// If the file cannot be read or a line has another format. The text names the line.
     pub fn read(path: &Path) -> Result<Self, String> {
         let (mut lines, mut warnings) = (Lines::open(path)?, Vec::new());
-        let Some(first) = lines.peek::<Value>()? else {
-            return Err(lines.unreadable(&"it is empty"));
+        let first = lines.peek::<Value>();
+        let Some(first) = first.map_err(|why| format!("{why}; {FORMATS}"))? else {
+            return Err(lines.unreadable(&"it is empty, or ends within its first line"));
         };
         let has = |key| first.get(key).is_some();
         let mut requests = if has("covey_trace") {
@@ -48,10 +55,7 @@ impl Trace {
         } else if has("input") {
             text::read(&mut lines, &mut warnings)?
         } else {
-            return Err(lines.unreadable(
-                &"line 1 is neither the header that `covey trace` writes, nor a request in Mooncake's format with \
-                  `timestamp` (ms), `input_length`, `output_length` and `hash_ids`",
-            ));
+            return Err(lines.unreadable(&format!("line 1 has an unknown format; {FORMATS}")));
         };
         if requests.list.is_empty() {
             return Err(lines.unreadable(&"it has no successful requests"));

@@ -86,6 +86,44 @@ fn the_json_has_each_seed_and_blames_errors_on_their_fault() {
 }
 
 #[test]
+fn a_run_without_answers_does_not_pass_for_a_good_one() {
+    let fleet = "gateways = 1\nworkers = 2\ncompare = ['mesh']\nexpect.errors = '== 0'\n";
+    for (keys, exit_code, conclusion) in [
+        (
+            "workload.sessions = '0.001/s'",
+            1,
+            "No request arrived after the warm-up",
+        ),
+        (
+            "workload.sessions = '2/s'\nwarmup = '0s'\nengine.chunk_tokens = 1",
+            1,
+            "requests never finished.\n",
+        ),
+        (
+            "workload.clients = 1\nfault = [{ kill = 'w*', at = '100s' }]",
+            0,
+            "No request arrived during `kill w0..1`",
+        ),
+    ] {
+        let (code, report) = run(&format!("{fleet}{keys}"), &[]);
+        assert!(
+            code == Some(exit_code) && report.contains(conclusion),
+            "{report}"
+        );
+    }
+}
+
+#[cfg(target_os = "linux")]
+#[test]
+fn results_that_cannot_be_written_are_an_error() {
+    let full = std::fs::File::create("/dev/full").unwrap();
+    let output = covey_sim(Path::new("."), &["run", "--example"])
+        .stdout(full)
+        .output();
+    assert_eq!(output.unwrap().status.code(), Some(2));
+}
+
+#[test]
 fn a_saved_seed_repeats_its_run() {
     let folder = tempfile::tempdir().unwrap();
     let stdout = |args: &[&str]| {

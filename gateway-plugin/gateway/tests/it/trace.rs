@@ -211,3 +211,16 @@ async fn recording_needs_the_admin_token() {
     let recording = Recording::start(&[&admin], &["--token-file", path, "--for", "1ms"]).await;
     assert_eq!(recording.finish().await.code, Some(0));
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_closed_standard_error_does_not_end_a_recording() {
+    let worker = FakeWorker::start(|_| vec![chat_json_for(10, "answer")]).await;
+    let process = Process::start(&worker, &[]);
+    let directory = tempfile::tempdir().expect("a directory");
+    let (reader, writer) = std::io::pipe().expect("a pipe");
+    drop(reader);
+    let mut command = covey(&["trace", "--admin", &process.admin, "--for", "10ms"]);
+    command.arg(directory.path().join("trace.jsonl"));
+    let output = command.stderr(writer).output().expect("it runs");
+    assert_eq!(output.status.code(), Some(0));
+}

@@ -12,6 +12,14 @@ use super::keys::Keys;
 
 /// Similarity from which a known word is suggested for an unknown one, 0 to 1.
 const SIMILAR: f64 = 0.7;
+/// Most characters of an invalid line that an error quotes.
+const QUOTED_CHARS_MAX: usize = 60;
+/// The keys whose value is one table.
+const TABLES: [&str; 5] = ["workload", "engine", "network", "goodput", "expect"];
+/// Advice for a file that looks like a trace.
+const TRACE_ADVICE: &str = "if this is a trace, write `--trace` before its name";
+/// The key of errors in the trace of the command line.
+pub(super) const TRACE_OPTION: &str = "--trace";
 
 /// Reason for rejecting a scenario file. Fault: its author. Nothing has run.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -19,12 +27,21 @@ pub struct FileError(String);
 
 impl FileError {
     pub(super) fn io(path: &Path, error: &std::io::Error) -> Self {
-        Self(format!("{} cannot be read: {error}", path.display()))
+        let path = path.display();
+        if error.kind() == std::io::ErrorKind::InvalidData {
+            return Self(format!("{path} is not text; {TRACE_ADVICE}"));
+        }
+        Self(format!("{path} cannot be read: {error}"))
     }
 
     pub(super) fn syntax(path: &Path, text: &str, error: &toml::de::Error) -> Self {
+        if text.starts_with('{') {
+            let path = path.display();
+            return Self(format!("{path} is JSON, not TOML; {TRACE_ADVICE}"));
+        }
         let line = line_at(text, error.span().map_or(0, |span| span.start));
         let source = text.lines().nth(line - 1).unwrap_or_default().trim();
+        let source: String = source.chars().take(QUOTED_CHARS_MAX).collect();
         let problem = error.message().trim_end().replace('\n', ", ");
         Self(format!(
             "{}, line {line}: `{source}` is not valid TOML: {problem}",
@@ -58,6 +75,10 @@ impl Invalid {
     }
 
     pub(super) fn in_file(self, path: &Path, text: &str) -> FileError {
+        // The problem names the trace, and the scenario has no part in it.
+        if self.key == TRACE_OPTION {
+            return FileError(self.problem);
+        }
         let line =
             line_of(text, &self.key).map_or_else(String::new, |line| format!(", line {line}"));
         let (path, Self { key, problem }) = (path.display(), self);
@@ -75,6 +96,18 @@ where
     }
     let problem = format!("{value} is out of range; write {least} to {most}");
     Err(Invalid::new(key, problem))
+}
+
+/// Rejects the values that serde would misread. It takes a list as the fields of a table in their order, and `nan` or `inf` as absent.
+pub(super) fn check_values(file: &Value) -> Result<(), Invalid> {
+    if let Some(key) = TABLES.iter().find(|key| file[**key].is_array()) {
+        let problem = format!("expected one table, not a list; write its header as [{key}]");
+        return Err(Invalid::new(key, problem));
+    }
+    if file.pointer("/workload/speed").is_some_and(Value::is_null) {
+        return Err(Invalid::new("workload.speed", "write a finite number"));
+    }
+    Ok(())
 }
 
 /// Converts a parsed file or table to its type.
@@ -102,6 +135,9 @@ fn explain(message: &str) -> String {
     let mut words = quoted(message);
     let (word, known) = (words.next().unwrap_or_default(), words.collect::<Vec<_>>());
     if message.starts_with("unknown field") {
+        if word == "duration" && known.contains(&"for") {
+            return "unknown key; did you mean `for`?".to_owned();
+        }
         // In TOML, a key belongs to the last table header above it.
         if keys_of::<Keys>().iter().any(|key| key == word) {
             let known = known.join(", ");
@@ -115,6 +151,12 @@ fn explain(message: &str) -> String {
         return format!("unknown value `{word}`; {}", suggest(word, &known));
     }
     match message.rsplit_once(", expected ") {
+        Some((found, kind @ ("u32" | "u64" | "usize"))) if found.starts_with("invalid value") => {
+            match kind {
+                "u32" => format!("{word} is out of range; write 0 to {}", u32::MAX),
+                _ => format!("{word} is out of range; write a number that is not negative"),
+            }
+        }
         Some((found, "u32" | "u64" | "usize")) => {
             format!("{found}, expected a whole number without quotes, such as 8 or 400_000")
         }

@@ -6,6 +6,7 @@ use serde_json::Value;
 
 use super::error::Invalid;
 use super::keys::FaultKeys;
+use super::outages::{Outage, Outages};
 use super::targets::{FleetSize, Role, Targets};
 use super::{START_MS, quantity::Time};
 use crate::scenario::{Cut, Event, Fault};
@@ -52,7 +53,7 @@ impl Timeline {
         workers: usize,
         first_ms: u64,
     ) -> Result<Self, Invalid> {
-        let mut timeline = Self::default();
+        let (mut timeline, mut outages) = (Self::default(), Outages::default());
         for (nth, keys) in faults.iter().enumerate() {
             let table = format!("fault[{nth}]");
             let (kind, key, value) = kind_of(keys, &table)?;
@@ -73,9 +74,11 @@ impl Timeline {
             timeline
                 .events
                 .extend(events(kind, &targets, &during_ms, by_ms));
+            add_outages(&mut outages, kind, &targets, &during_ms);
             let name = format!("{key} {targets}");
             timeline.windows.push(FaultWindow { name, during_ms });
         }
+        timeline.events.extend(outages.into_events());
         timeline.events.sort_by_key(|event| event.at_ms);
         Ok(timeline)
     }
@@ -147,53 +150,43 @@ fn restart_steps(targets: &Targets) -> u64 {
     2 * targets.numbers.len() as u64 - 1
 }
 
+/// Adds the times in which a fault keeps its targets down.
+fn add_outages(outages: &mut Outages, kind: Kind, targets: &Targets, fault_ms: &Range<u64>) {
+    let for_ms = fault_ms.end - fault_ms.start;
+    let step_ms = |step: u64| fault_ms.start + for_ms * step / restart_steps(targets);
+    for (nth, number) in (0..).zip(&targets.numbers) {
+        let during_ms = match kind {
+            Kind::Restart => step_ms(2 * nth)..step_ms(2 * nth + 1),
+            Kind::Kill => fault_ms.clone(),
+            Kind::Partition | Kind::Pause | Kind::Clock => return,
+        };
+        let outage = Outage {
+            during_ms,
+            is_graceful: kind == Kind::Restart,
+        };
+        outages.add(targets.role, *number, outage);
+    }
+}
+
+/// Returns the events of a fault that stops no process.
 fn events(kind: Kind, targets: &Targets, during_ms: &Range<u64>, by_ms: i64) -> Vec<Event> {
     let (from_ms, to_ms) = (during_ms.start, during_ms.end);
     let for_ms = to_ms - from_ms;
-    let step_ms = |step: u64| from_ms + for_ms * step / restart_steps(targets);
     let mut events = Vec::new();
     let mut add = |at_ms: u64, fault: Fault| events.push(Event { at_ms, fault });
     let numbers = targets.numbers.iter().copied();
-    match (kind, targets.role) {
-        (Kind::Partition, _) => {
+    match kind {
+        Kind::Partition => {
             let side = numbers.map(|node| 1 << node).sum();
             let cut = Cut::Split { side };
             add(from_ms, Fault::Cut { cut, for_ms });
         }
-        (Kind::Restart, Role::Gateway) => (0..).zip(numbers).for_each(|(nth, node)| {
-            add(step_ms(2 * nth), Fault::Leave { node });
-            add(step_ms(2 * nth + 1), Fault::Restart { node });
-        }),
-        (Kind::Restart, Role::Worker) => (0..).zip(numbers).for_each(|(nth, worker)| {
-            let (count, for_ms) = (1, step_ms(2 * nth + 1) - step_ms(2 * nth));
-            add(
-                step_ms(2 * nth),
-                Fault::WorkersDown {
-                    worker,
-                    count,
-                    for_ms,
-                },
-            );
-        }),
-        (Kind::Kill, Role::Gateway) => numbers.for_each(|node| {
-            add(from_ms, Fault::Crash { node });
-            add(to_ms, Fault::Restart { node });
-        }),
-        (Kind::Kill, Role::Worker) => targets.runs().into_iter().for_each(|(worker, count)| {
-            add(
-                from_ms,
-                Fault::WorkersDown {
-                    worker,
-                    count,
-                    for_ms,
-                },
-            );
-        }),
-        (Kind::Pause, _) => numbers.for_each(|node| add(from_ms, Fault::Pause { node, for_ms })),
-        (Kind::Clock, _) => numbers.for_each(|node| {
+        Kind::Pause => numbers.for_each(|node| add(from_ms, Fault::Pause { node, for_ms })),
+        Kind::Clock => numbers.for_each(|node| {
             add(from_ms, Fault::Step { node, ms: by_ms });
             add(to_ms, Fault::Step { node, ms: -by_ms });
         }),
+        Kind::Restart | Kind::Kill => {}
     }
     events
 }

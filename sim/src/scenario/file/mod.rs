@@ -8,6 +8,7 @@ mod error;
 mod expect;
 mod faults;
 mod keys;
+mod outages;
 mod plan;
 pub mod quantity;
 mod targets;
@@ -83,7 +84,8 @@ impl Scenario {
         let value: Value =
             toml::from_str(text).map_err(|error| FileError::syntax(path, text, &error))?;
         let folder = path.parent().unwrap_or(Path::new(""));
-        error::deserialize::<Keys>(value)
+        error::check_values(&value)
+            .and_then(|()| error::deserialize::<Keys>(value))
             .and_then(|keys| plan::scenario(&keys, folder, overrides))
             .map_err(|invalid: Invalid| invalid.in_file(path, text))
     }

@@ -4,7 +4,7 @@ use std::path::Path;
 
 use covey_crdt::limits::LANES_MAX;
 
-use super::error::{Invalid, within};
+use super::error::{Invalid, TRACE_OPTION, within};
 use super::expect::Metric;
 use super::faults::{CALM_MS, Timeline};
 use super::keys::{EngineKeys, Keys, WorkloadKeys};
@@ -31,6 +31,10 @@ const QUICK_WORKERS: usize = 24;
 const QUICK_TRACE_MS: u64 = 300_000;
 /// Most generated sessions. All requests of a run are in memory.
 const SESSIONS_MAX: f64 = 20e6;
+/// Longest run in days. With the start of the gateways, it is within the limit of [`Plan::check`].
+const DAYS_MAX: u64 = 30;
+/// Most tokens in the caches of all workers. Engines allocate all their blocks at the start, which then takes about 5 GB.
+const FLEET_CACHE_TOKENS_MAX: u64 = 8_000_000_000;
 
 pub(super) fn scenario(
     keys: &Keys,
@@ -43,10 +47,11 @@ pub(super) fn scenario(
     };
     check_methods(keys)?;
     let mut workload = workload(keys, folder, overrides.trace)?;
+    let seeds = within("seeds", keys.seeds, 1, 1_000)?;
     let (workers, seeds) = if overrides.is_quick {
         (scale_down(&mut workload, size.workers), 1)
     } else {
-        (size.workers, within("seeds", keys.seeds, 1, 1_000)?)
+        (size.workers, seeds)
     };
     let is_finite = matches!(workload, Source::Trace { .. } | Source::ClosedLoop { .. });
     let warmup_ms = keys
@@ -58,6 +63,7 @@ pub(super) fn scenario(
         Some(duration) => START_MS + duration.ms(),
         None => default_end_ms(&workload, from_ms, &timeline, overrides.is_quick),
     };
+    check_length(to_ms, keys, &workload)?;
     check_times(from_ms, to_ms, &timeline, &workload)?;
     let mut plan = fleet(keys, workers, to_ms)?;
     plan.events = timeline.events;
@@ -70,6 +76,9 @@ pub(super) fn scenario(
             method: keys.compare[0],
             gateway_waiting_max: None,
         });
+    } else {
+        // Each fault meets some hundred ops, and a checked minute takes about a second.
+        (plan.sessions, plan.depth_max, plan.ops_per_min) = (200, 32, 1_200);
     }
     let scenario = Scenario {
         plan: advanced::apply(plan, &keys.advanced)?,
@@ -121,7 +130,7 @@ fn workload(keys: &Keys, folder: &Path, trace: Option<&Path>) -> Result<Source, 
         return Err(Invalid::new("workload.trace", problem));
     }
     let (key, path) = match (trace, in_file) {
-        (Some(path), _) => ("--trace", path.to_owned()),
+        (Some(path), _) => (TRACE_OPTION, path.to_owned()),
         (None, Some(path)) => ("workload.trace", folder.join(path)),
         (None, None) if copies.is_some() || speed.is_some() => {
             let problem =
@@ -194,7 +203,7 @@ fn default_end_ms(workload: &Source, from_ms: u64, timeline: &Timeline, is_quick
             after_faults_ms.unwrap_or(end_ms)
         }
         Source::Trace { trace, speed, .. } => {
-            let end_ms = START_MS + (trace.duration_ms() as f64 / speed).ceil() as u64;
+            let end_ms = trace_end_ms(trace, *speed);
             if is_quick {
                 end_ms.min(after_faults_ms.unwrap_or(0).max(from_ms + QUICK_TRACE_MS))
             } else {
@@ -202,6 +211,24 @@ fn default_end_ms(workload: &Source, from_ms: u64, timeline: &Timeline, is_quick
             }
         }
     }
+}
+
+fn trace_end_ms(trace: &Trace, speed: f64) -> u64 {
+    START_MS.saturating_add((trace.duration_ms() as f64 / speed).ceil() as u64)
+}
+
+fn check_length(to_ms: u64, keys: &Keys, workload: &Source) -> Result<(), Invalid> {
+    let days = (to_ms - START_MS).div_ceil(24 * 3_600_000);
+    if days <= DAYS_MAX {
+        return Ok(());
+    }
+    let advice = match (keys.duration, workload) {
+        (Some(_), _) => "shorten it",
+        (None, Source::Trace { .. }) => "check the unit of the trace's times, or set `duration`",
+        (None, _) => "set `duration`, or shorten the warm-up, the faults or the workload",
+    };
+    let problem = format!("the run would last {days} days, and the limit is {DAYS_MAX}; {advice}");
+    Err(Invalid::new("duration", problem))
 }
 
 fn check_times(
@@ -223,6 +250,16 @@ fn check_times(
         if end_s > duration_s {
             let problem = format!(
                 "it lasts from {start_s} s to {end_s} s, but the requests end at {duration_s} s; change `at`, `for` or `duration`"
+            );
+            return Err(Invalid::new(&format!("fault[{nth}]"), problem));
+        }
+        // Such a fault would meet every expectation of errors.
+        if let Source::Trace { trace, speed, .. } = workload
+            && fault.during_ms.start >= trace_end_ms(trace, *speed)
+        {
+            let trace_s = seconds(trace_end_ms(trace, *speed));
+            let problem = format!(
+                "it starts at {start_s} s, but the trace ends at {trace_s} s; set an earlier `at`"
             );
             return Err(Invalid::new(&format!("fault[{nth}]"), problem));
         }
@@ -271,7 +308,7 @@ fn fleet(keys: &Keys, workers: usize, faults_ms: u64) -> Result<Plan, Invalid> {
             "engine.cache_tokens",
             keys.engine.cache_tokens,
             1_024,
-            1 << 32,
+            (FLEET_CACHE_TOKENS_MAX / workers as u64).min(1 << 32),
         )?,
         faults_ms,
         network: NetworkPlan {
@@ -287,6 +324,9 @@ fn engine(keys: &EngineKeys, workload: &Source) -> Result<EnginePlan, Invalid> {
         let problem =
             format!("write at most {LANES_MAX} groups, of which at least one is \"full\"");
         return Err(Invalid::new("engine.groups", problem));
+    }
+    if keys.decode_step.ms() > 60_000 {
+        return Err(Invalid::new("engine.decode_step", "write at most \"60s\""));
     }
     let host_blocks = match within("engine.host_tokens", keys.host_tokens, 0, 1 << 34)? {
         0 => 0,

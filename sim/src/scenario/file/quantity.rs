@@ -53,7 +53,7 @@ impl TryFrom<Value> for Offset {
     }
 }
 
-/// A number per time: `"600/s"`, `"90/min"`, `"1000/h"`.
+/// A number per time: `"600/s"`, `"90/min"`, `"5/10s"`.
 #[derive(Clone, Copy, Debug, Deserialize)]
 #[serde(try_from = "Value")]
 pub(super) struct Rate {
@@ -89,8 +89,11 @@ pub(super) fn rate_per_s(text: &str) -> Result<f64, String> {
         ));
     }
     let parsed = text.split_once('/').and_then(|(count, unit)| {
-        let unit = humantime::parse_duration(&format!("1{}", unit.trim())).ok()?;
-        Some(number(count)? / unit.as_secs_f64())
+        let unit = unit.trim();
+        let has_number = unit.starts_with(|c: char| c.is_ascii_digit());
+        let one = if has_number { "" } else { "1" };
+        let per = duration(&format!("{one}{unit}")).ok()?;
+        Some(number(count)? / per.as_secs_f64()).filter(|per_s| per_s.is_finite())
     });
     parsed.ok_or_else(|| format!("{text:?} is not a rate, such as \"20/s\" or \"90/min\""))
 }
@@ -103,7 +106,8 @@ pub(super) fn number(text: &str) -> Option<f64> {
 
 /// Returns a string without its quotes, and any other value as text. An error can then ask for the unit of a number.
 pub(super) fn text_of(value: &Value) -> String {
-    value
-        .as_str()
+    // The parser wraps TOML's dates and times of day in a table.
+    let text = value.get("$__toml_private_datetime").unwrap_or(value);
+    text.as_str()
         .map_or_else(|| value.to_string(), |text| text.trim().to_owned())
 }

@@ -8,7 +8,7 @@ use serde_json::Value;
 use super::quantity::text_of;
 
 /// The kind of process that a fault affects.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Role {
     Gateway,
     Worker,
@@ -95,16 +95,20 @@ impl Targets {
         Ok(nearest)
     }
 
-    /// Returns the same share of a fleet that has `to` workers instead of `from`.
+    /// Returns the same share of a fleet that has `to` workers instead of `from`: at least one, and all only if these are all.
     pub(super) fn scaled(mut self, from: usize, to: usize) -> Self {
         if self.role == Role::Worker {
-            self.numbers = self.numbers.iter().map(|nth| nth * to / from).collect();
+            let named = self.numbers.len();
+            let most = if named == from { to } else { to - 1 };
+            let count = ((named * to + from / 2) / from).min(most).max(1);
+            let numbers: BTreeSet<_> = self.numbers.iter().map(|nth| nth * to / from).collect();
+            self.numbers = numbers.into_iter().take(count).collect();
         }
         self
     }
 
     /// Returns the first number and the length of each run of consecutive numbers.
-    pub(super) fn runs(&self) -> Vec<(usize, usize)> {
+    fn runs(&self) -> Vec<(usize, usize)> {
         let numbers: Vec<usize> = self.numbers.iter().copied().collect();
         let runs = numbers.chunk_by(|one, next| one + 1 == *next);
         runs.map(|run| (run[0], run.len())).collect()

@@ -125,6 +125,74 @@ fn each_fault_ends_and_affects_only_its_targets() {
 }
 
 #[test]
+fn a_short_fault_does_not_start_a_process_that_a_longer_one_keeps_down() {
+    let of = |name: &str| {
+        faults(&format!(
+            "fault = [{{ kill = '{name}', at = '20s', for = '9s' }}, {{ restart = '{name}', at = '22s', for = '1s' }}]"
+        ))
+    };
+    let (node, worker, count, for_ms) = (1, 1, 1, 9_000);
+    assert_eq!(
+        of("gw-1"),
+        [
+            (20_000, Fault::Crash { node }),
+            (29_000, Fault::Restart { node })
+        ]
+    );
+    assert_eq!(
+        of("w1"),
+        [(
+            20_000,
+            Fault::WorkersDown {
+                worker,
+                count,
+                for_ms
+            }
+        )]
+    );
+}
+
+#[test]
+fn a_rate_can_have_any_time_as_its_unit() {
+    for (text, per_s) in [("5/s", 5.0), ("5/10s", 0.5), ("90/min", 1.5)] {
+        assert_eq!(quantity::rate_per_s(text), Ok(per_s), "{text}");
+    }
+}
+
+#[test]
+fn a_quick_run_does_not_enlarge_a_fault() {
+    for (all, fewer) in [("w5..14", "w0"), ("w0..238", "w0..22"), ("w*", "w0..23")] {
+        let text = format!("workers = 240\nfault = [{{ kill = '{all}' }}]");
+        let scenario = Scenario::parse(&text, Path::new(""), QUICK).expect("a valid test");
+        assert_eq!(scenario.faults[0].name, format!("kill {fewer}"));
+    }
+}
+
+#[test]
+fn a_trace_that_does_not_fit_its_scenario_is_rejected_with_advice() {
+    let folder = tempfile::tempdir().expect("a valid test");
+    let trace = folder.path().join("t.jsonl");
+    let line = |ms| format!("{{\"timestamp\":{ms},\"input_length\":600,\"hash_ids\":[1]}}\n");
+    for (last_ms, text, advice) in [
+        ("1e300", "workload.speed = 0.001", "check the unit"),
+        (
+            "999",
+            "duration = '60s'\nfault = [{ kill = 'w1' }]",
+            "the trace ends at 1 s",
+        ),
+        ("999", "{\"timestamp\": 0}", "write `--trace`"),
+    ] {
+        std::fs::write(&trace, line("0") + &line(last_ms)).expect("a valid test");
+        let overrides = Overrides {
+            trace: Some(&trace),
+            is_quick: false,
+        };
+        let error = Scenario::parse(text, Path::new(""), overrides).expect_err("an invalid file");
+        assert!(error.to_string().contains(advice), "{error}");
+    }
+}
+
+#[test]
 fn a_quick_run_keeps_the_load_of_each_worker_and_the_share_that_fails() {
     let scenario = Scenario::parse(FLEET, Path::new(""), QUICK).expect("a valid test");
     assert_eq!((scenario.plan.nodes, scenario.plan.workers), (8, 24));
@@ -185,6 +253,15 @@ workload = { trace = "absent.jsonl" } => line 1: workload.trace:
 workload = { copies = 2 } => line 1: workload: `copies` and `speed` need a `trace`
 duration = 60s => line 1: `duration = 60s` is not valid TOML
 duration = "10s" => line 1: duration: 10 s leave no time after the warm-up of 15 s
+duration = "100days" => line 1: duration: the run would last 100 days
+duration = 12:00:00 => line 1: duration: "12:00:00" is not a time
+workers = -1 => line 1: workers: -1 is out of range
+workload.sessions = "5/0s" => line 1: workload.sessions: "5/0s" is not a rate
+workload.speed = nan => line 1: workload.speed: write a finite number
+engine = [2000] => line 1: engine: expected one table
+engine.decode_step = "1h" => line 1: engine.decode_step: write at most
+engine.cache_tokens = 4_000_000_000 => line 1: engine.cache_tokens: 4000000000 is out of range
+[[fault]] ; duration = "5s" => line 2: fault[0].duration: unknown key; did you mean `for`?
 [engine] ; cache = 5 => line 2: engine.cache: unknown key; did you mean `cache_tokens`?
 [engine] ; seeds = 5 => line 2: engine.seeds: unknown key in this table
 [engine] ; groups = ["recurrent"] => line 2: engine.groups: write at most

@@ -10,13 +10,12 @@ use std::sync::Arc;
 use covey_gateway::traffic::{Line, Summary, TracedRequest, VERSION};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
+use super::TOKENS_MAX;
 use crate::workload::lines::Lines;
 use crate::workload::{Request, Requests};
 
 /// Tokens in a simulated block. A gateway's default block of text has about this size.
 const BLOCK_TOKENS: u32 = 64;
-/// Longest prompt or response. A worker can report any number.
-const TOKENS_MAX: u64 = 1 << 24;
 /// Length of responses if the file has none, as behind an Envoy that does not pass them on.
 const OUTPUT_TOKENS_DEFAULT: u64 = 200;
 
@@ -38,6 +37,7 @@ pub(super) fn read(file: &mut Lines<'_>, warnings: &mut Vec<String>) -> Result<R
             }
             Line::CoveyTrace(_) => headers += 1,
             Line::Request(mut line) => {
+                // A worker can report any number.
                 line.prompt_tokens = line.prompt_tokens.clamp(1, TOKENS_MAX);
                 let tip = tree.add(&line).map_err(|why| file.invalid(&why))?;
                 line.blocks = Vec::new();

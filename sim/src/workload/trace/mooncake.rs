@@ -1,10 +1,12 @@
 //! Traces in the format of [Mooncake](https://github.com/kvcache-ai/Mooncake/tree/main/FAST25-release/traces), with an optional
 //! field `session`. The format does not state its block size.
 
+use covey_crdt::limits::BLOCK_UNITS_MAX;
 use serde::Deserialize;
 use serde_json::Value;
 use xxhash_rust::xxh3::xxh3_64;
 
+use super::TOKENS_MAX;
 use crate::workload::lines::Lines;
 use crate::workload::{Request, Requests};
 
@@ -12,6 +14,8 @@ use crate::workload::{Request, Requests};
 const BLOCK_TOKENS: u32 = 512;
 /// Smallest share of the lines that must fit the block size.
 const FITTING_MIN: f64 = 0.9;
+/// Usual mean times between requests in milliseconds. Outside this range, the timestamps can have another unit.
+const USUAL_GAP_MS: std::ops::Range<f64> = 2.0..60_000.0;
 
 #[derive(Deserialize)]
 struct Line {
@@ -26,7 +30,7 @@ struct Line {
 }
 
 pub(super) fn read(file: &mut Lines<'_>, warnings: &mut Vec<String>) -> Result<Requests, String> {
-    let lines = file.rest::<Line>()?;
+    let lines = read_lines(file)?;
     let Some(block_tokens) = block_tokens(&lines) else {
         return Err(file.unreadable(
             &"no block size fits: `hash_ids` must have one ID for each block of `input_length` tokens",
@@ -37,12 +41,23 @@ pub(super) fn read(file: &mut Lines<'_>, warnings: &mut Vec<String>) -> Result<R
             "its blocks have {block_tokens} tokens, by the numbers of IDs"
         ));
     }
+    let times_ms = || lines.iter().map(|line| line.timestamp);
+    let span_ms = times_ms().fold(f64::MIN, f64::max) - times_ms().fold(f64::MAX, f64::min);
+    let gap_ms = span_ms / lines.len() as f64;
+    if span_ms > 0.0 && !USUAL_GAP_MS.contains(&gap_ms) {
+        warnings.push(format!(
+            "it has {:.3} requests/s, if `timestamp` is in milliseconds as the format requires",
+            1e3 / gap_ms
+        ));
+    }
+    // Times can count from any moment, also from a later one.
+    let origin_ms = times_ms().fold(0.0, f64::min);
     let list = lines.into_iter().map(|mut line| {
         // The last ID can be that of an incomplete block.
         line.hash_ids
             .truncate((line.input_length / block_tokens) as usize);
         Request {
-            at_us: (line.timestamp * 1_000.0) as u64,
+            at_us: ((line.timestamp - origin_ms) * 1_000.0) as u64,
             session: (line.session).map(|name| xxh3_64(name.to_string().as_bytes())),
             blocks: line.hash_ids.into(),
             prompt_tokens: line.input_length.max(1),
@@ -54,6 +69,19 @@ pub(super) fn read(file: &mut Lines<'_>, warnings: &mut Vec<String>) -> Result<R
         block_tokens,
         list: list.collect(),
     })
+}
+
+fn read_lines(file: &mut Lines<'_>) -> Result<Vec<Line>, String> {
+    let mut lines = Vec::new();
+    while let Some(line) = file.read::<Line>()? {
+        if u64::from(line.input_length.max(line.output_length)) > TOKENS_MAX {
+            return Err(file.invalid(&format!(
+                "`input_length` and `output_length` must be at most {TOKENS_MAX} tokens"
+            )));
+        }
+        lines.push(line);
+    }
+    Ok(lines)
 }
 
 /// Returns the block size that explains the most numbers of IDs. Some traces have an ID for an incomplete block, and some do not.
@@ -77,10 +105,16 @@ fn block_tokens(lines: &[Line]) -> Option<u32> {
     // Hybrid models have sizes such as 528. The longest prompt limits them to a narrow range.
     let longest = lines.iter().max_by_key(|line| line.hash_ids.len())?;
     let (tokens, ids) = (longest.input_length, longest.hash_ids.len() as u32);
+    // Without any IDs, every size above the longest prompt would fit.
+    if ids == 0 {
+        return None;
+    }
     let others = (tokens / (ids + 1)..=tokens / ids.saturating_sub(1).max(1)).take(1_000);
     // Of equally good sizes, the last one wins.
     let sizes = others.chain((1..=16).map(|bits| 1 << bits));
-    let sizes = sizes.chain([BLOCK_TOKENS]).filter(|size| *size >= 2);
+    let sizes = sizes
+        .chain([BLOCK_TOKENS])
+        .filter(|size| (2..=BLOCK_UNITS_MAX).contains(size));
     let best = sizes.max_by_key(|size| fitting(*size))?;
     (fitting(best) as f64 >= FITTING_MIN * lines.len() as f64).then_some(best)
 }

@@ -17,6 +17,10 @@ fn read(text: &str) -> Result<Trace, String> {
     Trace::read(written(text.as_bytes()).path())
 }
 
+fn mooncake(at_ms: f64, tokens: u32, ids: &str) -> String {
+    format!("{{\"timestamp\":{at_ms},\"input_length\":{tokens},\"hash_ids\":[{ids}]}}\n")
+}
+
 /// Returns a successful request whose prompt has `blocks` blocks and `tokens` tokens.
 fn traced(parent: Option<u64>, new: Range<u64>, (blocks, tokens): (f64, u64)) -> TracedRequest {
     TracedRequest {
@@ -78,6 +82,15 @@ fn requests_are_read_in_order_of_time() {
 }
 
 #[test]
+fn times_before_zero_keep_their_distance_and_a_wrong_unit_has_a_warning() {
+    let of = |times_ms: [f64; 2]| {
+        read(&times_ms.map(|ms| mooncake(ms, 512, "1")).concat()).expect("a trace")
+    };
+    assert_eq!(of([-5_000.0, -1_000.0]).duration_ms(), 4_001);
+    assert!(of([7.0, 7.5]).warnings().concat().contains("milliseconds"));
+}
+
+#[test]
 fn the_block_size_follows_from_the_numbers_of_ids() {
     let with = |ids: &dyn Fn(u32) -> u32| {
         let line = |tokens: u32| {
@@ -100,7 +113,7 @@ fn errors_name_the_line_and_the_cause() {
     let valid = file([traced(None, 1..3, (2.0, 128))]);
     for (text, expected) in [
         ("", "it is empty"),
-        ("{\"timestamp\": 1}\n", "line 1 is neither"),
+        ("{\"timestamp\": 1}\n", "line 1 has an unknown format"),
         ("a,b\n", "line 1: expected value"),
         (&format!("{MOONCAKE}{{}}\n"), "line 4: missing field"),
         (
@@ -113,6 +126,10 @@ fn errors_name_the_line_and_the_cause() {
             "line 2: no earlier",
         ),
         (&file([]), "no successful requests"),
+        ("a,b\n", "one JSON object on each line"),
+        (&mooncake(0.0, 4_000_000_000, "1"), "line 1: `input_length`"),
+        (&mooncake(0.0, 1_000_000, "1"), "no block size fits"),
+        (&mooncake(0.0, 1_000, ""), "no block size fits"),
     ] {
         let why = read(text).expect_err(expected);
         assert!(why.contains(expected), "{why}");

@@ -72,8 +72,17 @@ impl TraceFile {
             .map_err(|_| ToolError("the system provides no random numbers".to_owned()))?;
         let mut options = OpenOptions::new();
         let file = options.write(true).create_new(true).mode(0o600).open(path);
-        let file = file
-            .map_err(|error| ToolError(format!("{} cannot be created: {error}", path.display())))?;
+        let file = file.map_err(|error| {
+            let advice = if error.kind() == io::ErrorKind::AlreadyExists {
+                "; a recording overwrites nothing, so name another file"
+            } else {
+                ""
+            };
+            ToolError(format!(
+                "{} cannot be created: {error}{advice}",
+                path.display()
+            ))
+        })?;
         let mut file = Self {
             path: path.to_owned(),
             out: BufWriter::new(file),

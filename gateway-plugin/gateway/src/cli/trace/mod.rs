@@ -9,6 +9,7 @@ mod stream;
 
 use std::cell::{Cell, RefCell};
 use std::future::pending;
+use std::io::Write as _;
 use std::time::{Duration, Instant};
 
 use futures_util::future::{join_all, try_join_all};
@@ -53,7 +54,7 @@ pub async fn trace(args: &TraceArgs) -> Result<(bool, String), ToolError> {
     let stopping = async {
         signals.wait(args.duration).await;
         stopped_after.set(Some(started.elapsed()));
-        eprintln!("waiting for the requests in flight; Ctrl-C skips them");
+        hint("waiting for the requests in flight; Ctrl-C skips them");
         let stop = |(gateway, id)| Stream::stop(gateway, id, token.as_deref());
         let stops = join_all(gateways.list.iter().zip(ids).map(stop));
         tokio::join!(stops, signals.wait(Some(IN_FLIGHT_WAIT)));
@@ -73,18 +74,24 @@ pub async fn trace(args: &TraceArgs) -> Result<(bool, String), ToolError> {
 
 fn announce(args: &TraceArgs, gateways: &gateways::Gateways) {
     if !gateways.missing.is_empty() {
-        eprintln!(
+        hint(&format!(
             "warning: these gateways of the mesh are not recorded: {}. Add their addresses to --admin, or the trace lacks turns \
              of most conversations",
             printable(&gateways.missing.join(", "))
-        );
+        ));
     }
     let end = args.duration.map_or_else(
         || "until Ctrl-C".to_owned(),
         |duration| format!("for {}", humantime::format_duration(duration)),
     );
     let gateways = report::counted(gateways.list.len() as u64, "gateway");
-    eprintln!("recording {gateways} to {} {end}", args.file.display());
+    let file = args.file.display();
+    hint(&format!("recording {gateways} to {file} {end}"));
+}
+
+/// Prints a line to standard error. If its reader has gone, `eprintln!` would end the recording with a panic.
+fn hint(line: &str) {
+    let _ = writeln!(std::io::stderr(), "{line}");
 }
 
 /// SIGINT and SIGTERM.

@@ -105,7 +105,9 @@ impl Stream {
             }
         };
         let (name, admin) = (&self.name, &self.admin);
-        eprintln!("warning: lost the gateway {name} at {admin}: {reason}");
+        super::hint(&format!(
+            "warning: lost the gateway {name} at {admin}: {reason}"
+        ));
         self.lost = Some((self.started.elapsed(), reason));
         Ok(())
     }
