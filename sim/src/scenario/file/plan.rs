@@ -102,6 +102,12 @@ fn check_methods(keys: &Keys) -> Result<(), Invalid> {
             "name at least one method, such as \"mesh\"",
         ));
     }
+    // Gateways without a mesh never converge, which the checks would report as a violation.
+    if keys.check && !keys.compare[0].has_mesh() {
+        let first = keys.compare[0];
+        let problem = format!("`check = true` runs the first method, and `{first}` has no mesh");
+        return Err(Invalid::new("compare", problem));
+    }
     let mut methods = keys.compare.iter().enumerate();
     match methods.find(|(nth, method)| keys.compare[..*nth].contains(method)) {
         Some((_, method)) => Err(Invalid::new(

@@ -255,6 +255,7 @@ duration = 60s => line 1: `duration = 60s` is not valid TOML
 duration = "10s" => line 1: duration: 10 s leave no time after the warm-up of 15 s
 duration = "100days" => line 1: duration: the run would last 100 days
 duration = 12:00:00 => line 1: duration: "12:00:00" is not a time
+check = true ; compare = ["sticky"] => line 2: compare: `check = true` runs the first method
 workers = -1 => line 1: workers: -1 is out of range
 workload.sessions = "5/0s" => line 1: workload.sessions: "5/0s" is not a rate
 workload.speed = nan => line 1: workload.speed: write a finite number
