@@ -146,7 +146,7 @@ impl OwnLoads {
 
 fn row(worker: &WorkerId, register: Register) -> LoadRow {
     LoadRow {
-        worker: worker.name().to_owned(),
+        worker: worker.name().into(),
         rank: worker.rank(),
         requests: register.load.requests,
         queued_tokens: register.load.queued_tokens,

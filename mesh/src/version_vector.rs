@@ -67,6 +67,11 @@ impl VersionVector {
             .map(|(worker, entry)| (worker, &entry.position.0))
     }
 
+    /// Returns the key of a feed, and the low 64 bits of its digest.
+    pub(crate) fn feed(&self, worker: &WorkerId) -> Option<&(StoredKey, u64)> {
+        self.feeds.get(worker).map(|entry| &entry.position)
+    }
+
     /// Returns the watermark: replica IDs at or below it are not counted.
     #[must_use]
     pub const fn watermark(&self) -> ReplicaId {

@@ -9,6 +9,7 @@ use covey_crdt::stored::{Generation, StoredKey};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use serde_bytes::ByteBuf;
+use smol_str::SmolStr;
 
 use crate::limits::{FRAME_BYTES_MAX, WIRE_VERSION};
 use crate::observe::summary::Summary;
@@ -90,10 +91,10 @@ pub(crate) struct OtherCluster {
 /// Position of a feed (R2), with the low 64 bits of the state's digest. An empty boot ID stands for "no state".
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct FeedRow {
-    pub worker: String,
+    pub worker: SmolStr,
     pub rank: u16,
     pub counter: u64,
-    pub boot_id: String,
+    pub boot_id: SmolStr,
     pub generation: u32,
     pub replica_id: Id,
     pub position: u64,
@@ -104,12 +105,12 @@ pub(crate) struct FeedRow {
 impl FeedRow {
     pub(crate) fn new(worker: &WorkerId, key: Option<&StoredKey>, digest: u64) -> Self {
         Self {
-            worker: worker.name().to_owned(),
+            worker: worker.name().into(),
             rank: worker.rank(),
             counter: key.map_or(0, |key| key.incarnation.counter),
-            boot_id: key.map_or_else(String::new, |key| {
-                key.incarnation.boot_id.as_str().to_owned()
-            }),
+            boot_id: key
+                .map_or("", |key| key.incarnation.boot_id.as_str())
+                .into(),
             generation: key.map_or(0, |key| key.generation.counter),
             replica_id: ReplicaId(key.map_or(0, |key| key.generation.replica_id)).into(),
             position: key.map_or(0, |key| key.position),
@@ -178,7 +179,7 @@ pub(crate) struct Content {
 /// A load register of the sender.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub(crate) struct LoadRow {
-    pub worker: String,
+    pub worker: SmolStr,
     pub rank: u16,
     pub requests: u32,
     pub queued_tokens: u64,

@@ -282,7 +282,7 @@ impl Events {
             .collect();
         read.sort_by_key(|(worker, feed)| (std::cmp::Reverse(feed.version), *worker));
         let seen = |(worker, feed): (&WorkerId, &Feed)| FeedSeen {
-            worker: worker.name().to_owned(),
+            worker: worker.name().into(),
             rank: worker.rank(),
             role: feed.role,
             report: aged(feed, now),

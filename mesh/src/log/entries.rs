@@ -9,13 +9,13 @@
 //! Not here: applying ops (`log`), sending them (`log::push`, `log::pull`). Upholds I9: retained ops are bounded in bytes and
 //! age, held ops in bytes.
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeMap, VecDeque};
 use std::hash::Hash;
 
 use bytes::Bytes;
 use covey_crdt::id::ReplicaId;
 use covey_crdt::mutant::{Mutant, is_active};
-use covey_crdt::table::Table;
+use covey_crdt::table::{SortedTable, Table};
 
 use crate::input::MonoTime;
 use crate::limits::{HELD_AGE_MS, LOGS_MAX, PULL_GRACE_MS};
@@ -80,7 +80,7 @@ pub(crate) struct LogSet<Id, P, T> {
     held_bytes: usize,
     held_ops: u64,
     /// Logs of which some peer has more.
-    behind: BTreeSet<Id>,
+    behind: SortedTable<Id, ()>,
     /// Whether a log can have become empty since the last trim, which then visits all logs.
     may_have_empty: bool,
 }
@@ -94,7 +94,7 @@ impl<Id, P, T> Default for LogSet<Id, P, T> {
             retained_bytes: 0,
             held_bytes: 0,
             held_ops: 0,
-            behind: BTreeSet::new(),
+            behind: SortedTable::default(),
             may_have_empty: false,
         }
     }
@@ -326,10 +326,13 @@ impl<Id: Clone + Hash + Ord, P: Ord + Clone, T> LogSet<Id, P, T> {
             return;
         }
         let log = self.log(id, now);
+        let is_first = log.ahead.is_empty();
         log.missing_since.get_or_insert(now);
         let claim = log.ahead.entry(peer).or_insert_with(|| position.clone());
         *claim = position.max(claim.clone());
-        self.behind.insert(id.clone());
+        if is_first {
+            self.behind.insert(id.clone(), ());
+        }
     }
 
     /// Returns the position that a peer has reported, if this node has less.
@@ -345,7 +348,8 @@ impl<Id: Clone + Hash + Ord, P: Ord + Clone, T> LogSet<Id, P, T> {
 
     /// Discards the positions that a peer has reported: its link is down, or it cannot send the ops.
     pub(crate) fn forget_peer(&mut self, peer: ReplicaId) {
-        for id in self.behind.clone() {
+        let behind: Vec<Id> = self.behind.keys().cloned().collect();
+        for id in behind {
             self.forget_claim(peer, &id);
         }
     }
@@ -353,7 +357,7 @@ impl<Id: Clone + Hash + Ord, P: Ord + Clone, T> LogSet<Id, P, T> {
     /// Discards the position that a peer has reported for one log.
     pub(crate) fn forget_claim(&mut self, peer: ReplicaId, id: &Id) {
         // Only logs that are behind have claims.
-        if !self.behind.contains(id) {
+        if self.behind.get(id).is_none() {
             return;
         }
         let Some(log) = self.logs.get_mut(id) else {
@@ -370,7 +374,7 @@ impl<Id: Clone + Hash + Ord, P: Ord + Clone, T> LogSet<Id, P, T> {
     /// Returns the logs to pull now. An unanswered pull is repeated after `retry_ms`.
     pub(crate) fn due(&self, now: MonoTime, retry_ms: u64) -> Vec<Id> {
         let mut due = Vec::new();
-        for id in &self.behind {
+        for id in self.behind.keys() {
             let Some(log) = self.logs.get(id) else {
                 continue;
             };
@@ -455,7 +459,7 @@ impl<Id: Clone + Hash + Ord, P: Ord + Clone, T> LogSet<Id, P, T> {
         now: MonoTime,
         peer: ReplicaId,
     ) -> impl Iterator<Item = (&Id, &P, u64)> {
-        self.behind.iter().filter_map(move |id| {
+        self.behind.keys().filter_map(move |id| {
             let log = self.logs.get(id)?;
             Some((
                 id,

@@ -155,6 +155,13 @@ impl Logs {
         key: StoredKey,
         digest: u64,
     ) {
+        // After a restart, each peer reports all feeds. Nearly all are known, which the vector shows with fewer cache misses.
+        let is_known = |(own, own_digest): &(StoredKey, u64)| {
+            key < *own || (key == *own && digest == *own_digest)
+        };
+        if self.vector.feed(worker).is_some_and(is_known) {
+            return self.feeds.forget_claim(from, worker);
+        }
         if is_newer_feed(&self.replica, worker)(&key) {
             return self.feeds.claim(ctx.now, from, worker, key);
         }

@@ -153,14 +153,11 @@ impl Observer {
         } else {
             feeds.expire(now, FEED_SEEN_MS);
         }
-        let rows = std::mem::take(&mut summary.feeds).into_iter();
-        let rows = rows.map(|row| (worker_id(&row.worker, row.rank), row));
-        feeds.extend(now, rows, WORKERS_MAX + SUMMARY_FEEDS);
+        let page = std::mem::take(&mut summary.feeds);
+        feeds.push(now, page, WORKERS_MAX + SUMMARY_FEEDS);
         // The rows of one round replace all earlier ones.
         let round = (summary.replica.workers as usize).min(WORKERS_MAX) + SUMMARY_WORKERS;
-        let rows = std::mem::take(&mut summary.workers).into_iter();
-        let rows = rows.map(|row| (worker_id(&row.worker, row.rank), row));
-        workers.extend(now, rows, round);
+        workers.push(now, std::mem::take(&mut summary.workers), round);
         self.received.insert(
             from,
             Received {
@@ -195,16 +192,12 @@ impl Observer {
     }
 }
 
-fn worker_id(name: &str, rank: u16) -> WorkerId {
-    WorkerId::new(name, rank).expect("a valid summary contains valid names")
-}
-
 /// Returns the coverage of a worker in this replica.
 pub(crate) fn worker_seen(logs: &Logs, worker: &WorkerId) -> Option<WorkerSeen> {
     let (record, totals) = (logs.replica.record(worker)?, logs.replica.totals(worker)?);
     let feed = logs.replica.feed(worker);
     Some(WorkerSeen {
-        worker: worker.name().to_owned(),
+        worker: worker.name().into(),
         rank: worker.rank(),
         incarnation: record.incarnation.counter,
         blocks: totals.blocks,
@@ -227,7 +220,7 @@ mod tests {
         let mut observer = Observer::default();
         let mut count = |second: u64, name: &str| {
             let seen = WorkerSeen {
-                worker: format!("{name}-{}", second % 50),
+                worker: format!("{name}-{}", second % 50).into(),
                 ..WorkerSeen::default()
             };
             let replica = ReplicaCounts {

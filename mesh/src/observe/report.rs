@@ -12,6 +12,7 @@ use crate::members::Peer;
 use crate::node::Node;
 use crate::observe::directory::Entry;
 use crate::observe::gossip::{Received, worker_seen};
+use crate::observe::rows::Row;
 use crate::observe::status::{PeerStatus, Status};
 use crate::observe::summary::{Aged, GatewayReport, MeshView, PeerSeen, ReplicaCounts, Summary};
 use crate::phase::Phase;
@@ -207,39 +208,20 @@ impl Node {
 
     fn own_report(&self, now: MonoTime) -> GatewayReport {
         let mut summary = self.summary(now);
-        let workers = self
-            .logs
-            .replica
-            .records()
-            .filter_map(|(id, _)| Some((id.clone(), worker_seen(&self.logs, id)?)));
-        let feeds = std::mem::take(&mut summary.feeds).into_iter().map(|seen| {
-            let worker =
-                WorkerId::new(&seen.worker, seen.rank).expect("the name of a worker is valid");
-            (
-                worker,
-                Aged {
-                    value: Arc::new(seen),
-                    age_ms: 0,
-                },
-            )
-        });
+        let ids = self.logs.replica.records().map(|(id, _)| id);
+        let workers = ids.filter_map(|id| worker_seen(&self.logs, id));
         GatewayReport {
             replica_id: self.ctx.replica_id,
             name: self.config.name.clone(),
             age_ms: 0,
-            workers: workers
-                .map(|(id, seen)| {
-                    (
-                        id,
-                        Aged {
-                            value: Arc::new(seen),
-                            age_ms: 0,
-                        },
-                    )
-                })
-                .collect(),
-            feeds: feeds.collect(),
+            workers: workers.map(current).collect(),
+            feeds: summary.feeds.drain(..).map(current).collect(),
             summary: Arc::new(summary),
         }
     }
+}
+
+/// Returns a row of the node itself with its worker.
+fn current<T: Row>(value: T) -> (WorkerId, Aged<T>) {
+    (value.worker_id(), Aged { value, age_ms: 0 })
 }

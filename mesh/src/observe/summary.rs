@@ -8,6 +8,7 @@ use std::sync::Arc;
 
 use covey_crdt::id::{GatewayName, ReplicaId, WorkerId, is_name};
 use serde::{Deserialize, Serialize};
+use smol_str::SmolStr;
 
 use crate::events::feed::{FeedReport, Role};
 use crate::input::{Load, RoutingStats};
@@ -57,7 +58,7 @@ pub struct Summary {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FeedSeen {
     /// Name of the worker.
-    pub worker: String,
+    pub worker: SmolStr,
     /// Data-parallel rank of the worker.
     pub rank: u16,
     /// Role of the gateway.
@@ -156,7 +157,7 @@ impl Counters {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PeerSeen {
     /// Name of the peer.
-    pub name: String,
+    pub name: SmolStr,
     /// Whether the link is up and the peer was accepted.
     pub linked: bool,
     /// Whether the peer shut down gracefully.
@@ -176,7 +177,7 @@ pub struct PeerSeen {
 impl From<PeerStatus> for PeerSeen {
     fn from(peer: PeerStatus) -> Self {
         Self {
-            name: peer.name,
+            name: peer.name.into(),
             linked: peer.linked,
             left: peer.left,
             last_seen_ms: peer.last_seen_ms,
@@ -192,7 +193,7 @@ impl From<PeerStatus> for PeerSeen {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct WorkerSeen {
     /// Name of the worker.
-    pub worker: String,
+    pub worker: SmolStr,
     /// Data-parallel rank of the worker.
     pub rank: u16,
     /// Counter of its incarnation.
@@ -354,9 +355,9 @@ pub struct GatewayReport {
     /// Milliseconds since the summary was received; 0 for the node itself.
     pub age_ms: u64,
     /// All workers that it reported under this replica ID.
-    pub workers: BTreeMap<WorkerId, Aged<Arc<WorkerSeen>>>,
+    pub workers: BTreeMap<WorkerId, Aged<WorkerSeen>>,
     /// All feeds that it reads.
-    pub feeds: BTreeMap<WorkerId, Aged<Arc<FeedSeen>>>,
+    pub feeds: BTreeMap<WorkerId, Aged<FeedSeen>>,
 }
 
 /// All data that a node has about the mesh, for display.

@@ -22,10 +22,10 @@ fn buf(bytes: &[u8]) -> ByteBuf {
 fn messages() -> Vec<(&'static str, Message)> {
     let id = Id(*b"0123456789abcdef");
     let feed = FeedRow {
-        worker: "http://10.0.0.1:8000".to_owned(),
+        worker: "http://10.0.0.1:8000".into(),
         rank: 1,
         counter: 2,
-        boot_id: "boot".to_owned(),
+        boot_id: "boot".into(),
         generation: 3,
         replica_id: id,
         position: 4,
@@ -53,7 +53,7 @@ fn messages() -> Vec<(&'static str, Message)> {
         leaves: false,
     };
     let load = LoadRow {
-        worker: "w".to_owned(),
+        worker: "w".into(),
         rank: 0,
         requests: 3,
         queued_tokens: 4_000,
@@ -154,7 +154,7 @@ fn messages() -> Vec<(&'static str, Message)> {
 
 fn summary() -> Summary {
     let peer = PeerSeen {
-        name: "gw-b".to_owned(),
+        name: "gw-b".into(),
         linked: true,
         left: false,
         last_seen_ms: Some(90),
@@ -164,7 +164,7 @@ fn summary() -> Summary {
         offset_ms: Some(-3),
     };
     let worker = WorkerSeen {
-        worker: "w0".to_owned(),
+        worker: "w0".into(),
         rank: 1,
         incarnation: 2,
         blocks: 300,
@@ -182,7 +182,7 @@ fn summary() -> Summary {
         position: 9,
     };
     let feed = FeedSeen {
-        worker: "w0".to_owned(),
+        worker: "w0".into(),
         rank: 1,
         role: Role::Standby,
         report,

@@ -3,7 +3,6 @@
 //! Not here: conversion to frames (`history`). Reading the data does not change the run.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
 
 use covey_crdt::id::WorkerId;
 use covey_gateway::status::{FaultView, WorkerFacts};
@@ -172,7 +171,7 @@ impl World {
 fn set_times_since_start(report: &mut GatewayReport, start_ms: u64) {
     let since_start = |ms: Option<u64>| ms.map(|ms| ms.saturating_sub(EPOCH_MS + start_ms));
     for seen in report.workers.values_mut() {
-        let worker = Arc::make_mut(&mut seen.value);
+        let worker = &mut seen.value;
         (worker.watermark_ms, worker.newest_ms) = (
             since_start(worker.watermark_ms),
             since_start(worker.newest_ms),

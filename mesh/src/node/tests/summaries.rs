@@ -177,12 +177,12 @@ fn a_summary_beyond_its_limits_closes_the_link_and_is_not_stored() {
     net.run(1_300);
     let good = view(&net, 0);
     let peer = |name: &str, last_seen_ms| PeerSeen {
-        name: name.to_owned(),
+        name: name.into(),
         last_seen_ms,
         ..PeerSeen::default()
     };
     let row = WorkerSeen {
-        worker: "w".to_owned(),
+        worker: "w".into(),
         ..WorkerSeen::default()
     };
     let outcomes = vec![("a b".to_owned(), 1)];

@@ -261,7 +261,7 @@ mod tests {
         assert!(is_found(any, |_, _, truth| truth.sent[0] = (1, 9)));
         assert!(is_found(any, |_, view, _| {
             let rows = view.gateways[0].workers.values_mut();
-            rows.for_each(|seen| Arc::make_mut(&mut seen.value).watermark_ms = Some(3));
+            rows.for_each(|seen| seen.value.watermark_ms = Some(3));
         }));
         assert!(is_found(any, |_, view, _| view.gateways[0].workers.clear()));
         assert!(is_found(any, |_, view, _| {

@@ -24,18 +24,12 @@ fn report(name: &str, feed: Option<(Role, FeedHealth)>, age_ms: u64) -> GatewayR
             position: 9,
         };
         let of = FeedSeen {
-            worker: "w".to_owned(),
+            worker: "w".into(),
             rank: 0,
             role,
             report,
         };
-        (
-            id(),
-            Aged {
-                value: Arc::new(of),
-                age_ms,
-            },
-        )
+        (id(), Aged { value: of, age_ms })
     };
     GatewayReport {
         replica_id: ReplicaId(1),
@@ -49,18 +43,12 @@ fn report(name: &str, feed: Option<(Role, FeedHealth)>, age_ms: u64) -> GatewayR
 
 fn stores(report: &mut GatewayReport, stored: Option<u64>, is_complete: bool, age_ms: u64) {
     let of = WorkerSeen {
-        worker: "w".to_owned(),
+        worker: "w".into(),
         stored,
         is_complete,
         ..WorkerSeen::default()
     };
-    report.workers.insert(
-        id(),
-        Aged {
-            value: Arc::new(of),
-            age_ms,
-        },
-    );
+    report.workers.insert(id(), Aged { value: of, age_ms });
 }
 
 fn rows(reports: &[GatewayReport]) -> Vec<GatewayView> {

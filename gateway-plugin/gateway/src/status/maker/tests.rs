@@ -18,7 +18,7 @@ fn worker(name: &str) -> WorkerId {
 /// Returns the report of a clean gateway that is connected to `others` and has three blocks of one worker.
 fn report(name: &str, replica_id: u128, others: &[&str]) -> GatewayReport {
     let peer = |name: &&str| PeerSeen {
-        name: (*name).to_owned(),
+        name: (*name).into(),
         linked: true,
         last_seen_ms: Some(100),
         lag_ops: Some(0),
@@ -27,7 +27,7 @@ fn report(name: &str, replica_id: u128, others: &[&str]) -> GatewayReport {
         ..PeerSeen::default()
     };
     let seen = WorkerSeen {
-        worker: "w".to_owned(),
+        worker: "w".into(),
         incarnation: 1,
         blocks: 3,
         digest: 5,
@@ -48,7 +48,7 @@ fn report(name: &str, replica_id: u128, others: &[&str]) -> GatewayReport {
         workers: BTreeMap::from([(
             worker("w"),
             Aged {
-                value: Arc::new(seen),
+                value: seen,
                 age_ms: 0,
             },
         )]),
@@ -252,12 +252,12 @@ fn equal_ops_with_another_digest_are_diverged_and_the_worker_is_marked() {
             ..Counters::default()
         };
     });
-    let mut row = (*view.gateways[1].workers[&worker("w")].value).clone();
+    let mut row = view.gateways[1].workers[&worker("w")].value.clone();
     row.digest = 6;
     view.gateways[1].workers.insert(
         worker("w"),
         Aged {
-            value: Arc::new(row),
+            value: row,
             age_ms: 0,
         },
     );
@@ -343,14 +343,14 @@ fn the_list_of_workers_is_bounded_and_starts_with_differences() {
         for (which, report) in view.gateways.iter_mut().enumerate() {
             let digest = u64::from(which == 1 && nth == WORKERS_TOO_MANY - 1);
             let seen = WorkerSeen {
-                worker: id.name().to_owned(),
+                worker: id.name().into(),
                 digest,
                 ..WorkerSeen::default()
             };
             report.workers.insert(
                 id.clone(),
                 Aged {
-                    value: Arc::new(seen),
+                    value: seen,
                     age_ms: 0,
                 },
             );
