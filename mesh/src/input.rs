@@ -9,9 +9,12 @@ use covey_crdt::hash::BlockHash;
 use covey_crdt::id::{BootId, Incarnation, ReplicaId, WorkerId};
 use covey_crdt::keyspace::Keyspace;
 use covey_crdt::stored::StoredOp;
-use serde::{Deserialize, Serialize};
 
 use crate::events::feed::FeedReport;
+
+pub use crate::observe::routing_stats::{
+    FIRST_TOKEN_BOUNDS_MS, ModelStats, Problem, RoutingStats, short_text,
+};
 
 /// Monotonic time since the start of the host process, for timers. Never compared between hosts.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -181,23 +184,6 @@ pub struct Load {
 
 /// The pending prompts of one gateway at one worker: some of the chained block hashes of each prompt.
 pub type PendingHashes = Arc<[BlockHash]>;
-
-/// Routing statistics of a gateway, counted by its host.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct RoutingStats {
-    /// Requests for which the worker reported cached tokens. The boot ID sums cover these requests.
-    pub measured: u64,
-    /// Prompt tokens.
-    pub prompt_tokens: u64,
-    /// Prompt tokens that were predicted to be cached.
-    pub predicted_tokens: u64,
-    /// Prompt tokens that the workers reported as cached.
-    pub cached_tokens: u64,
-    /// Requests in flight.
-    pub in_flight: u64,
-    /// Routing decisions by outcome, at most [`SUMMARY_OUTCOMES_MAX`](crate::limits::SUMMARY_OUTCOMES_MAX) outcomes.
-    pub outcomes: Vec<(String, u64)>,
-}
 
 /// A change of the link with a peer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -184,6 +184,16 @@ pub const SUMMARY_WORKERS: usize = 32;
 pub const SUMMARY_PEERS_MAX: usize = 128;
 /// Routing outcomes in one summary.
 pub const SUMMARY_OUTCOMES_MAX: usize = 32;
+/// Pools with their own results in one summary.
+pub const SUMMARY_MODELS_MAX: usize = 32;
+/// Settings in one summary.
+pub const SUMMARY_SETTINGS_MAX: usize = 16;
+/// Problems in one summary.
+pub const SUMMARY_PROBLEMS_MAX: usize = 16;
+/// Workers or addresses that one problem names.
+pub const SUMMARY_NAMES_MAX: usize = 4;
+/// Longest text of a model, setting or problem in a summary, in bytes.
+pub const SUMMARY_TEXT_BYTES_MAX: usize = 256;
 /// Feeds in one summary.
 pub const SUMMARY_FEEDS: usize = 128;
 /// If a gateway reads more feeds than fit a summary, a feed without a report for this time is dropped from the view, in

@@ -63,7 +63,7 @@ fn main() -> ExitCode {
             let status = async {
                 cli::status::status(&args)
                     .await
-                    .map(|(verdict, text)| (verdict.exit_code(), text))
+                    .map(|(verdict, text)| (u8::from(verdict != Verdict::Converged), text))
             };
             query("status", status, |error| match args.json {
                 true => format!("{}\n", json!({"verdict": "unknown", "error": error})),
@@ -125,7 +125,7 @@ fn print_usage(error: &clap::Error) -> ExitCode {
         .is_some_and(|command| command == "status" || command == "diff");
     match (error.use_stderr(), has_verdict) {
         (false, _) => ExitCode::SUCCESS,
-        (true, true) => ExitCode::from(Verdict::Unknown.exit_code()),
+        (true, true) => ExitCode::from(2),
         (true, false) => ExitCode::from(2),
     }
 }
@@ -152,7 +152,7 @@ fn query<E: Display>(
         Err(error) => {
             print(&on_error(&error));
             eprintln!("covey {name}: {error}");
-            ExitCode::from(Verdict::Unknown.exit_code())
+            ExitCode::from(2)
         }
     }
 }

@@ -12,9 +12,7 @@ use smol_str::SmolStr;
 
 use crate::events::feed::{FeedReport, Role};
 use crate::input::{Load, RoutingStats};
-use crate::limits::{
-    SEQ_MAX, SUMMARY_FEEDS, SUMMARY_OUTCOMES_MAX, SUMMARY_PEERS_MAX, SUMMARY_WORKERS,
-};
+use crate::limits::{SEQ_MAX, SUMMARY_FEEDS, SUMMARY_PEERS_MAX, SUMMARY_WORKERS};
 use crate::observe::mesh_event::{ClockState, MeshEvent};
 use crate::observe::status::PeerStatus;
 use crate::phase::Phase;
@@ -217,9 +215,6 @@ impl Summary {
     pub(crate) fn is_valid(&self) -> bool {
         let hex =
             |text: &String| text.len() == 32 && text.bytes().all(|byte| byte.is_ascii_hexdigit());
-        let outcome = |(name, _): &(String, u64)| {
-            name.len() <= 32 && name.bytes().all(|byte| byte.is_ascii_graphic())
-        };
         self.numbers().all(|number| number <= SEQ_MAX)
             && self.digest.iter().all(hex)
             && self.peers.len() <= SUMMARY_PEERS_MAX
@@ -228,13 +223,10 @@ impl Summary {
             && self.workers.iter().all(|seen| is_name(&seen.worker))
             && self.feeds.len() <= SUMMARY_FEEDS
             && self.feeds.iter().all(|seen| is_name(&seen.worker))
-            && self.routing.iter().all(|routing| {
-                routing.outcomes.len() <= SUMMARY_OUTCOMES_MAX
-                    && routing.outcomes.iter().all(outcome)
-            })
+            && self.routing.iter().all(RoutingStats::is_valid)
     }
 
-    /// Returns all numbers except hashes. Each is bounded, so that readers can add them up without overflow.
+    /// Returns all numbers except hashes and those of the host. Each is bounded, so that readers can add them up without overflow.
     fn numbers(&self) -> impl Iterator<Item = u64> + '_ {
         let ReplicaCounts {
             ops_applied,
@@ -276,18 +268,6 @@ impl Summary {
             .chain(&counters.frames)
             .chain(&counters.bytes)
             .copied();
-        let routing = self.routing.iter().flat_map(|routing| {
-            let tokens = [
-                routing.prompt_tokens,
-                routing.predicted_tokens,
-                routing.cached_tokens,
-            ];
-            let outcomes = routing.outcomes.iter().map(|(_, count)| *count);
-            tokens
-                .into_iter()
-                .chain([routing.measured, routing.in_flight])
-                .chain(outcomes)
-        });
         let peers = self.peers.iter().flat_map(|peer| {
             let offset = peer.offset_ms.map(i64::unsigned_abs);
             [
@@ -327,7 +307,6 @@ impl Summary {
             .flatten()
             .chain(segments)
             .chain(sums)
-            .chain(routing)
             .chain(peers)
             .chain(workers)
             .chain(feeds)

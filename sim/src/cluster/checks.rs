@@ -5,7 +5,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use covey_gateway::status::verdict;
+use covey_gateway::status::difference;
 use covey_mesh::limits::EPS_MS;
 use covey_mesh::node::Node;
 use covey_mesh::status::Phase;
@@ -294,11 +294,11 @@ impl World {
         let now = self.mono(nth);
         let (status, view) = (node.status(now), node.view(now));
         let mut found = invariants::check_status(&status, &self.status_truth(nth, node, &status));
-        let word = verdict(&status, 0).0;
+        let is_converged = difference(&status).is_none();
         found.extend(invariants::check_mesh_view(
             &status,
             &view,
-            word,
+            is_converged,
             &self.mesh_truth(nth, node, &view),
         ));
         self.outcome.violations.extend(found);

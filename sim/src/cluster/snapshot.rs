@@ -5,7 +5,7 @@
 use std::collections::BTreeMap;
 
 use covey_crdt::id::WorkerId;
-use covey_gateway::status::{FaultView, WorkerFacts};
+use covey_gateway::status::{FaultView, ModelView, WorkerFacts};
 use covey_mesh::status::Status;
 use covey_mesh::summary::{GatewayReport, MeshView};
 
@@ -32,6 +32,8 @@ pub struct WorldSnapshot {
     pub paused: Vec<String>,
     /// Health and capacity of the workers, as a router knows them. Empty in a plan without requests.
     pub workers: BTreeMap<WorkerId, WorkerFacts>,
+    /// The pools of the same router.
+    pub pools: Vec<ModelView>,
     /// Present faults, without their start times.
     pub faults: Vec<FaultView>,
 }
@@ -48,9 +50,12 @@ impl World {
             .as_ref()
             .filter(|_| self.watch.checks == Checks::Off);
         let start_ms = serving.map_or(0, |serving| serving.from_ms);
+        let router = self.router_of(viewer);
+        let router = router.as_deref();
         let mut snapshot = WorldSnapshot {
             t_ms: (self.now_us / 1_000).checked_sub(start_ms)?,
-            workers: self.worker_facts(viewer),
+            workers: router.map(WorkerFacts::of_all).unwrap_or_default(),
+            pools: router.map(ModelView::of_all).unwrap_or_default(),
             faults: self.faults(),
             ..WorldSnapshot::default()
         };

@@ -12,8 +12,8 @@ use covey_mesh::status::Status;
 use serde::{Deserialize, Serialize};
 
 use crate::app::Gateway;
+use crate::app::gateway::warnings;
 use crate::config::Config;
-use crate::status::warnings;
 
 /// Tokenizer and block size of a pool.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

@@ -29,7 +29,7 @@ pub use doctor::{CheckDoctor, DoctorReport, ModelDoctor, WorkerDoctor};
 pub use fleet::{PoolReport, WorkerReport};
 pub use report::{MeshReport, Quantiles};
 
-pub use crate::status::{Verdict, verdict};
+pub use crate::status::Verdict;
 
 use crate::app::{Gateway, MeshFault, Readiness, TestHooks};
 use crate::dashboard::{self, History};

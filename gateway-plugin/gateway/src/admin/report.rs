@@ -161,7 +161,7 @@ impl MeshReport {
             ready_reason: readiness.reason(),
             status: status.clone(),
             snapshot: snapshot.map(|snapshot| SnapshotReport {
-                verdict: snapshot.verdict.word.clone(),
+                verdict: snapshot.verdict.word.name().to_owned(),
                 why: snapshot.verdict.why.clone(),
                 feeds: snapshot.feeds,
             }),

@@ -25,7 +25,6 @@ use crate::http::request_id::{RequestId, RequestIds};
 use crate::http::routes::Route;
 use crate::proxy::readers::Readers;
 use crate::proxy::upstream::Upstream;
-use crate::status::warnings;
 use crate::telemetry::counters::Counters;
 use crate::telemetry::decisions::Decisions;
 use crate::telemetry::record::Record;
@@ -301,4 +300,21 @@ fn accepts_requests(router: &Router) -> bool {
     };
     // Requests that wait for a cold start are the signal for the autoscaler.
     !router.config().cold_start_timeout.is_zero() || router.roster().workers().any(is_usable)
+}
+
+/// Returns configuration errors that do not stop the gateway.
+pub(crate) fn warnings(status: &Status) -> Vec<String> {
+    let shared = status.shares_name.then(|| {
+        format!(
+            "another live gateway is also called {}: give each gateway its own --mesh-name",
+            status.name
+        )
+    });
+    let refused = status.refused.as_ref().map(|cluster| {
+        format!("gateways of cluster {cluster:?} refuse this one: set the same mesh.cluster on all gateways")
+    });
+    let alone = (status.has_met_no_peer && status.refused.is_none()).then(|| {
+        "no other gateway has replied: check --mesh-seeds and --mesh-secret-file".to_owned()
+    });
+    shared.into_iter().chain(refused).chain(alone).collect()
 }

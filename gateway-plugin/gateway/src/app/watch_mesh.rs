@@ -15,7 +15,9 @@ use tokio::time::{MissedTickBehavior, interval};
 use super::Gateway;
 use super::clock::unix_ms;
 use crate::dashboard::History;
-use crate::status::{LAST_SEEN_MS_MAX, Scene, SnapshotBuilder, Source, Viewer, WorkerFacts};
+use crate::status::{
+    LAST_SEEN_MS_MAX, ModelView, Scene, SnapshotBuilder, Source, Viewer, WorkerFacts,
+};
 
 /// Pause between two checks for changes.
 const CHECK_PAUSE: Duration = Duration::from_millis(250);
@@ -37,11 +39,12 @@ pub(crate) async fn record(gateway: Arc<Gateway>, history: Arc<History>) {
         if since < CHECKS_PER_SNAPSHOT && current == recorded {
             continue;
         }
+        let stats = routing_stats(&gateway);
         if since >= CHECKS_PER_SNAPSHOT {
             // If the queue is full, the numbers are not sent. The next ones include them.
             let _ = gateway
                 .mesh()
-                .submit(Local::RoutingStats(Box::new(routing_stats(&gateway))));
+                .submit(Local::RoutingStats(Box::new(stats.clone())));
         }
         (recorded, since) = (current, 0);
         history.push(maker.snapshot(Scene {
@@ -50,10 +53,12 @@ pub(crate) async fn record(gateway: Arc<Gateway>, history: Arc<History>) {
             viewer: Some(Viewer {
                 status: &status,
                 silent_ms,
+                stats: Some(&stats),
             }),
             view: &gateway.mesh().view(),
             gone: &[],
             workers: &WorkerFacts::of_all(gateway.router()),
+            pools: &ModelView::of_all(gateway.router()),
             faults: Vec::new(),
         }));
     }
@@ -104,6 +109,7 @@ fn routing_stats(gateway: &Gateway) -> RoutingStats {
             .iter()
             .map(|of| (of.name().to_owned(), counters.outcome_count(*of)))
             .collect(),
+        ..RoutingStats::default()
     }
 }
 

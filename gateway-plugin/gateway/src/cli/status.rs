@@ -12,7 +12,7 @@ use super::fleet::{pool_line, worker_table};
 use crate::admin::printable::{json_line, printable_report};
 use crate::admin::report::MeshReport;
 use crate::cli::args::StatusArgs;
-use crate::status::{FeedCounts, Verdict, phase_name, verdict, warnings};
+use crate::status::{FeedCounts, Verdict, phase_name};
 
 #[derive(Serialize)]
 struct StatusReport<'a> {
@@ -46,16 +46,12 @@ pub async fn status(args: &StatusArgs) -> Result<(Verdict, String), ToolError> {
     Ok((verdict, render(&report, verdict, &why)))
 }
 
-/// Returns the verdict of the gateway's status. If the dashboard's verdict is `degraded`, problems of other gateways or of workers are
-/// included.
 fn overall_verdict(report: &MeshReport) -> (Verdict, String) {
-    let own = verdict(&report.status, report.silent_ms);
-    let is_good = matches!(own.0, Verdict::Converged | Verdict::Converging);
-    let worse = report
+    let why = report
         .snapshot
         .as_ref()
-        .filter(|snapshot| is_good && snapshot.verdict == Verdict::Degraded.name());
-    worse.map_or(own, |snapshot| (Verdict::Degraded, snapshot.why.clone()))
+        .map(|snapshot| snapshot.why.clone());
+    (Verdict::Unknown, why.unwrap_or_default())
 }
 
 /// One line for each gateway, this one first; then feeds, workers, pools, warnings and the verdict.
@@ -125,9 +121,6 @@ fn render(report: &MeshReport, word: Verdict, why: &str) -> String {
     }
     for (model, routing_mode) in &report.config.routing_mode {
         let _ = writeln!(out, "routing mode of {model}: {routing_mode}");
-    }
-    for warning in warnings(status) {
-        let _ = writeln!(out, "warning: {warning}");
     }
     let mesh = if report.config.mesh {
         ""

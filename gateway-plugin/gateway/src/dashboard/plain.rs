@@ -10,7 +10,7 @@ pub(super) const STYLE: &str = include_str!("plain.css");
 
 /// Returns the page for a snapshot, or a placeholder.
 pub(super) fn render(label: &str, snapshot: Option<&MeshSnapshot>) -> String {
-    let word = snapshot.map_or("unknown", |snapshot| snapshot.verdict.word.as_str());
+    let word = snapshot.map_or("unknown", |snapshot| snapshot.verdict.word.name());
     let mut html = format!(
         "<!doctype html><html lang=\"en\"><head><meta charset=\"utf-8\">\
          <meta name=\"viewport\" content=\"width=device-width,initial-scale=1\"><meta http-equiv=\"refresh\" content=\"2\">\
@@ -211,7 +211,7 @@ mod tests {
         };
         let snapshot = MeshSnapshot {
             verdict: VerdictView {
-                word: "degraded".to_owned(),
+                word: crate::status::Verdict::Degraded,
                 why: "<b>gw</b> & co".to_owned(),
                 ..VerdictView::default()
             },

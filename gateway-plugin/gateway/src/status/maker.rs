@@ -5,17 +5,18 @@
 use std::collections::{BTreeMap, VecDeque};
 
 use covey_crdt::id::WorkerId;
+use covey_mesh::input::RoutingStats;
 use covey_mesh::status::Status;
 use covey_mesh::summary::{DELAY_BOUNDS_MS, MeshView};
 
-use super::LAST_SEEN_MS_MAX;
+use super::assessor::{Assessor, Evidence};
+use super::findings::Reporter;
+use super::findings::links::Links;
 use super::groups::{self, Pair};
-use super::overall::{self, REPORT_MS_MAX};
-use super::verdict::{Assessment, Verdict, verdict};
 use super::workers::WorkerFacts;
 use super::{
-    Cell, FaultView, GatewayView, MeshSnapshot, SCHEMA, Source, VERSION, VerdictView, news, rows,
-    workers,
+    Cell, FaultView, GatewayView, LAST_SEEN_MS_MAX, MeshSnapshot, ModelView, REPORT_MS_MAX, SCHEMA,
+    ServingView, Source, VERSION, Verdict, VerdictView, models, news, rows, workers,
 };
 
 /// Period in milliseconds over which the decrease of the lag is measured.
@@ -28,6 +29,8 @@ pub struct Viewer<'a> {
     pub status: &'a Status,
     /// Its age in milliseconds.
     pub silent_ms: u64,
+    /// Its present results and problems. They replace those in its own report, which are older.
+    pub stats: Option<&'a RoutingStats>,
 }
 
 /// Input of a snapshot.
@@ -45,6 +48,8 @@ pub struct Scene<'a> {
     pub gone: &'a [(String, String)],
     /// Local data about workers.
     pub workers: &'a BTreeMap<WorkerId, WorkerFacts>,
+    /// Local data about pools.
+    pub pools: &'a [ModelView],
     /// Present faults (simulator only).
     pub faults: Vec<FaultView>,
 }
@@ -53,12 +58,8 @@ pub struct Scene<'a> {
 #[derive(Debug, Default)]
 pub struct SnapshotBuilder {
     last: Option<MeshSnapshot>,
-    since_ms: u64,
+    assessor: Assessor,
     converged_ms: Option<u64>,
-    /// Start times of lost links between other gateways.
-    lost: BTreeMap<(String, String), u64>,
-    /// Start times at which events of workers were not read.
-    unread: BTreeMap<String, u64>,
     /// Times and values of the largest lag in ops.
     trend: VecDeque<(u64, u64)>,
 }
@@ -76,35 +77,49 @@ impl SnapshotBuilder {
         let known = gateways.clone();
         let compare = |one: usize, other: usize| compare(&known, one, other, status);
         let diverged = groups::set_groups(&mut gateways, &recent, compare);
-        let mesh = match scene.viewer {
-            Some(viewer) => {
-                let own = verdict(viewer.status, viewer.silent_ms);
-                let lost = std::mem::take(&mut self.lost);
-                overall::add_peer_reports(own, &gateways, |one, other| {
-                    let link = (one.to_owned(), other.to_owned());
-                    let since = lost.get(&link).copied().unwrap_or(scene.t_ms);
-                    self.lost.insert(link, since);
-                    scene.t_ms.saturating_sub(since)
-                })
-            }
-            None => overall::observer_verdict(&gateways, diverged),
-        };
         let silent_ms = scene.viewer.map_or(0, |viewer| viewer.silent_ms);
         let workers = workers::rows(scene.view, &gateways, scene.workers, silent_ms);
-        let unread = std::mem::take(&mut self.unread);
-        let assessment = workers::add_workers(mesh, scene.workers, &workers.shown, |worker| {
-            let since = unread.get(worker).copied().unwrap_or(scene.t_ms);
-            self.unread.insert(worker.to_owned(), since);
-            scene.t_ms.saturating_sub(since)
-        });
-        let verdict = self.verdict(&scene, assessment, &gateways, &recent);
+        let has_report = |row: &GatewayView| {
+            !row.left && row.age_ms.is_some_and(|ms| ms + silent_ms <= REPORT_MS_MAX)
+        };
+        let reports: Vec<bool> = gateways.iter().map(has_report).collect();
+        let links = Links::new(&gateways, &reports);
+        let last_ms = self.last.as_ref().map_or(scene.t_ms, |last| last.t_ms);
+        self.assessor.update(
+            scene.t_ms.saturating_sub(last_ms),
+            &Evidence {
+                viewer: scene.viewer,
+                gateways: &gateways,
+                reports: &reports,
+                links: &links,
+                reporters: &reporters(&scene, &gateways, &reports),
+                diverged,
+                pools: scene.pools,
+                unread: &workers.unread,
+            },
+        );
+        let verdict = self.verdict(&scene, &gateways, &recent, links.counts());
+        let Assessor {
+            now_ms,
+            results,
+            serving,
+            ..
+        } = &self.assessor;
         let mut snapshot = MeshSnapshot {
             schema: SCHEMA.to_owned(),
             version: VERSION,
             seq: self.last.as_ref().map_or(1, |last| last.seq + 1),
             t_ms: scene.t_ms,
             source: scene.source,
+            serving: ServingView {
+                word: serving.word,
+                why: serving.why.clone(),
+                since_ms: scene.t_ms.saturating_sub(serving.for_ms),
+            },
             verdict,
+            incidents: self.assessor.incidents(scene.t_ms),
+            results: results.view(*now_ms, None),
+            models: models::rows(scene.pools, results, *now_ms),
             gateways,
             workers: workers.shown,
             workers_hidden: workers.hidden,
@@ -123,18 +138,11 @@ impl SnapshotBuilder {
     fn verdict(
         &mut self,
         scene: &Scene<'_>,
-        (word, why): Assessment,
         gateways: &[GatewayView],
         recent: &[bool],
+        (seen, missing): (usize, usize),
     ) -> VerdictView {
-        let now = scene.t_ms;
-        if self
-            .last
-            .as_ref()
-            .is_none_or(|last| last.verdict.word != word.name())
-        {
-            self.since_ms = now;
-        }
+        let (now, word) = (scene.t_ms, self.assessor.mesh.word);
         if word == Verdict::Converged {
             self.converged_ms = Some(now);
         }
@@ -143,18 +151,16 @@ impl SnapshotBuilder {
         let eta_ms = self
             .eta(now, worst_lag_ops)
             .filter(|_| word == Verdict::Converging);
-        let present = gateways.iter().zip(recent).filter(|(row, _)| !row.left);
-        let seen = present.clone().filter(|(_, recent)| **recent).count() as u64;
         VerdictView {
-            word: word.name().to_owned(),
-            why,
-            since_ms: self.since_ms,
+            word,
+            why: self.assessor.mesh.why.clone(),
+            since_ms: now.saturating_sub(self.assessor.mesh.for_ms),
             converged_ms: self.converged_ms,
             worst_lag_ops,
             worst_lag_ms,
             eta_ms,
-            seen,
-            missing: present.count() as u64 - seen,
+            seen: seen as u64,
+            missing: missing as u64,
         }
     }
 
@@ -173,6 +179,25 @@ impl SnapshotBuilder {
         let (decrease, elapsed) = (before.checked_sub(lag)?, now.checked_sub(at)?);
         (decrease > 0 && elapsed > 0).then(|| lag.saturating_mul(elapsed) / decrease)
     }
+}
+
+/// Returns the results and problems of the gateways whose reports are recent.
+fn reporters<'a>(
+    scene: &Scene<'a>,
+    rows: &'a [GatewayView],
+    reports: &[bool],
+) -> Vec<Reporter<'a>> {
+    let of = |(row, is_recent): (&'a GatewayView, &bool)| {
+        let own = scene.viewer.filter(|_| row.me).and_then(|it| it.stats);
+        let mut all = scene.view.gateways.iter().filter(|_| *is_recent);
+        let report = all.find(|report| report.name.as_str() == row.name);
+        let stats = own.or_else(|| report?.summary.routing.as_ref())?;
+        Some(Reporter {
+            name: &row.name,
+            stats,
+        })
+    };
+    rows.iter().zip(reports).filter_map(of).collect()
 }
 
 /// Returns whether the state of a gateway is up to date.

@@ -4,22 +4,31 @@
 //! JSON objects in the order of `seq`. Unknown values are `null` (I12). Times are milliseconds since 1970, or since the start of a
 //! simulation.
 //!
-//! `maker` builds snapshots from rows of gateways (`rows`) and workers (`workers`, `feeds`). `groups` finds equal replicas, `verdict`
-//! and `overall` determine the verdict, `news` the events. Not here: serving snapshots (`dashboard`).
+//! `maker` builds snapshots from rows of gateways (`rows`), workers (`workers`, `feeds`) and pools (`models`). `groups` finds equal
+//! replicas, `assessor` determines incidents and verdicts, `news` the events. They are served by [`crate::dashboard`].
 
+mod assessor;
 mod feeds;
+mod findings;
 mod groups;
+mod incident;
 mod maker;
+mod models;
 mod news;
-mod overall;
+mod results;
 mod rows;
+pub(crate) mod text;
+mod tracker;
 mod verdict;
 mod workers;
 
 pub use covey_mesh::status::LAST_SEEN_MS_MAX;
+pub use incident::{Incident, IncidentKind, Severity};
 pub use maker::{Scene, SnapshotBuilder, Viewer};
-pub(crate) use verdict::phase_name;
-pub use verdict::{Assessment, LAG_MS_MAX, SILENT_MS_MAX, Verdict, verdict, warnings};
+pub use models::{CurveView, ModelView};
+pub use results::ResultsView;
+pub(crate) use text::phase_name;
+pub use verdict::{LAG_MS_MAX, SILENT_MS_MAX, Serving, ServingView, Verdict, difference};
 pub use workers::WorkerFacts;
 
 use std::collections::BTreeMap;
@@ -34,9 +43,11 @@ use serde::{Deserialize, Serialize};
 /// Name of the schema in each snapshot.
 pub const SCHEMA: &str = "covey-mesh-snapshot";
 /// Version of the schema. It increases if a field is removed or changes its meaning, but not for new fields.
-pub const VERSION: u32 = 2;
+pub const VERSION: u32 = 3;
 /// Largest number of workers in a snapshot.
 pub const WORKERS_MAX: usize = 64;
+/// Largest age of a usable report in milliseconds. Gateways send one each second.
+const REPORT_MS_MAX: u64 = 2_500;
 
 /// State of the mesh at one moment.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
@@ -51,8 +62,16 @@ pub struct MeshSnapshot {
     pub t_ms: u64,
     /// Origin of the snapshot.
     pub source: Source,
-    /// State of the mesh in one word.
+    /// Whether requests are served.
+    pub serving: ServingView,
+    /// Whether the replicas have converged.
     pub verdict: VerdictView,
+    /// All current problems, the worst first.
+    pub incidents: Vec<Incident>,
+    /// Recent results of all requests.
+    pub results: ResultsView,
+    /// Pools in the order of their names.
+    pub models: Vec<ModelView>,
     /// Gateways in the order of their names.
     pub gateways: Vec<GatewayView>,
     /// Up to [`WORKERS_MAX`] workers: first those that cannot be reached or on which replicas differ.
@@ -88,8 +107,8 @@ pub struct Source {
 /// Verdict about the mesh.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct VerdictView {
-    /// `converged`, `converging`, `degraded`, `diverged`, `partitioned` or `unknown`.
-    pub word: String,
+    /// The verdict.
+    pub word: Verdict,
     /// Its reason, as a sentence.
     pub why: String,
     /// Time of the last change of `word`.
@@ -102,9 +121,9 @@ pub struct VerdictView {
     pub worst_lag_ms: Option<u64>,
     /// While converging: estimated milliseconds until no ops are missing; `None` if the lag does not decrease.
     pub eta_ms: Option<u64>,
-    /// Number of gateways with a recent exchange, including this one.
+    /// Number of gateways that this one reaches over any links, including itself. For the simulator: the largest such group.
     pub seen: u64,
-    /// Number of gateways without one, except those that have left.
+    /// Number of other gateways, except those that have left.
     pub missing: u64,
 }
 
@@ -379,7 +398,7 @@ pub struct EventView {
     pub t_ms: u64,
     /// The gateway; `None` for the whole mesh.
     pub gateway: Option<String>,
-    /// `verdict`, `link`, `phase`, `repair`, `clock`, `replica_id`, `mismatch`, `worker`, `feed` or `fault`.
+    /// `verdict`, `incident`, `link`, `phase`, `repair`, `clock`, `replica_id`, `mismatch`, `worker`, `feed` or `fault`.
     pub kind: String,
     /// `info`, `warn` or `bad`.
     pub level: String,

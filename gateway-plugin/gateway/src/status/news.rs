@@ -5,8 +5,11 @@
 use covey_mesh::feed::FeedHealth;
 use covey_mesh::status::Phase;
 
-use super::verdict::phase_name;
-use super::{Cell, EventView, FeedView, GatewayView, LAST_SEEN_MS_MAX, MeshSnapshot};
+use super::text::phase_name;
+use super::{
+    Cell, EventView, FeedView, GatewayView, Incident, LAST_SEEN_MS_MAX, MeshSnapshot, Serving,
+    Severity, Verdict,
+};
 
 /// Largest number of events about feeds in one snapshot. Another event has the number of the others.
 const FEED_EVENTS_MAX: usize = 8;
@@ -71,20 +74,61 @@ pub(super) fn between(before: &MeshSnapshot, now: &MeshSnapshot) -> Vec<EventVie
         feeds(&mut news, before, now);
     }
     faults(&mut news, before, now);
-    if before.verdict.word != now.verdict.word {
-        let level = match now.verdict.word.as_str() {
-            "converged" => "info",
-            "diverged" | "partitioned" => "bad",
-            _ => "warn",
+    incidents(&mut news, before, now);
+    verdicts(&mut news, before, now);
+    news.events
+}
+
+fn incidents(news: &mut News, before: &MeshSnapshot, now: &MeshSnapshot) {
+    // The text of an incident changes with its numbers.
+    let is_in = |snapshot: &MeshSnapshot, incident: &Incident| {
+        (snapshot.incidents.iter()).any(|other| other.kind == incident.kind)
+    };
+    for new in now.incidents.iter().filter(|it| !is_in(before, it)) {
+        let level = match new.severity {
+            Severity::Critical => "bad",
+            Severity::Warning => "warn",
+        };
+        news.add(
+            None,
+            "incident",
+            level,
+            format!("{} ({})", new.what, new.location),
+        );
+    }
+    for old in before.incidents.iter().filter(|it| !is_in(now, it)) {
+        news.add(None, "incident", "info", format!("ended: {}", old.what));
+    }
+}
+
+fn verdicts(news: &mut News, before: &MeshSnapshot, now: &MeshSnapshot) {
+    let (mesh, serving) = (&now.verdict, &now.serving);
+    if before.verdict.word != mesh.word {
+        let level = match mesh.word {
+            Verdict::Converged => "info",
+            Verdict::Converging | Verdict::Degraded | Verdict::Unknown => "warn",
+            Verdict::Partitioned | Verdict::Diverged => "bad",
         };
         news.add(
             None,
             "verdict",
             level,
-            format!("{}: {}", now.verdict.word, now.verdict.why),
+            format!("{}: {}", mesh.word.name(), mesh.why),
         );
     }
-    news.events
+    if before.serving.word != serving.word {
+        let level = match serving.word {
+            Serving::Served => "info",
+            Serving::Waiting | Serving::Unknown => "warn",
+            Serving::Failing | Serving::Outage => "bad",
+        };
+        news.add(
+            None,
+            "verdict",
+            level,
+            format!("{}: {}", serving.word.name(), serving.why),
+        );
+    }
 }
 
 fn gateway(news: &mut News, old: &GatewayView, row: &GatewayView) {

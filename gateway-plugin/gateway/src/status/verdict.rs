@@ -1,278 +1,196 @@
-//! Verdict of a gateway about the mesh, from its own status. The most serious certain problem decides.
+//! The two verdicts: whether requests are served, and whether the replicas have converged.
 //!
-//! Not here: reports of other gateways (`overall`). Upholds I12: if the state cannot be determined, the verdict is `unknown`.
+//! Both follow the incidents, which have hysteresis. [`Held`] also skips the states in between, so that one fault changes a verdict
+//! twice. Upholds I12: a verdict becomes `converged` only with recent exchanges from all peers, and is `unknown` without data.
 
 use covey_crdt::mutant::{Mutant, is_active};
 use covey_mesh::status::{LAST_SEEN_MS_MAX, PeerStatus, Phase, Status};
 use serde::{Deserialize, Serialize};
 
-/// Largest age of a usable status in milliseconds.
+use super::GatewayView;
+use super::text::{duration, phase_name};
+
+/// Largest age of a usable status or snapshot in milliseconds.
 pub const SILENT_MS_MAX: u64 = 3_000;
 /// Replicas count as equal if no op has been missing for this many milliseconds: traffic is always in flight.
 pub const LAG_MS_MAX: u64 = 1_000;
+/// Milliseconds for which a state in between must last before it is shown. After a partition, gateways reconnect within this time.
+const BETWEEN_MS: u64 = 8_000;
+/// Milliseconds for which some requests must fail before this is the verdict. If all workers have died, that is known by then.
+const FAILING_MS: u64 = 3_000;
 
-/// State of the mesh.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+/// Whether the replicas have converged, the best first.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-#[derive(strum::EnumString, strum::IntoStaticStr)]
+#[derive(strum::IntoStaticStr, strum::VariantArray)]
 #[strum(serialize_all = "lowercase")]
 pub enum Verdict {
     /// All gateways are connected and clean, and their replicas are equal except for ops in flight.
     Converged,
     /// All gateways are connected, but one is joining, being repaired, or missing ops.
     Converging,
-    /// The mesh works, but a minority of gateways is missing, a clock is wrong, or workers need attention.
+    /// The mesh works, but a gateway is missing or refused, a clock is wrong, or settings differ.
     Degraded,
+    /// Gateways cannot reach each other.
+    Partitioned,
     /// Two clean replicas have applied the same ops and differ. This is a defect.
     Diverged,
-    /// At least half of the gateways are missing, or a live gateway cannot be reached.
-    Partitioned,
     /// The state cannot be determined.
+    #[default]
+    #[serde(other)]
     Unknown,
 }
 
 impl Verdict {
-    /// All verdicts.
-    pub const ALL: [Self; 6] = [
-        Self::Converged,
-        Self::Converging,
-        Self::Degraded,
-        Self::Diverged,
-        Self::Partitioned,
-        Self::Unknown,
-    ];
-
     /// Returns the name used in snapshots, metrics and texts.
     #[must_use]
     pub fn name(self) -> &'static str {
         self.into()
     }
+}
 
-    /// Returns the verdict with this name. Names of newer versions are `Unknown`.
+/// Whether requests are served, the best first.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+#[derive(strum::IntoStaticStr, strum::VariantArray)]
+#[strum(serialize_all = "lowercase")]
+pub enum Serving {
+    /// Workers are available, and fewer than 5 % of the requests fail.
+    Served,
+    /// No worker is available and none has failed: they start, are drained or sleep.
+    Waiting,
+    /// Some requests fail, or some models have no worker.
+    Failing,
+    /// All requests fail.
+    Outage,
+    /// No gateway reports its requests.
+    #[default]
+    #[serde(other)]
+    Unknown,
+}
+
+impl Serving {
+    /// Returns the name used in snapshots, metrics and texts.
     #[must_use]
-    pub fn of_name(name: &str) -> Self {
-        name.parse().unwrap_or(Self::Unknown)
+    pub fn name(self) -> &'static str {
+        self.into()
     }
+}
 
-    /// Returns the exit code of `covey status`.
-    #[must_use]
-    pub const fn exit_code(self) -> u8 {
-        match self {
-            Self::Converged => 0,
-            Self::Converging | Self::Degraded => 1,
-            Self::Diverged | Self::Partitioned => 2,
-            Self::Unknown => 3,
+/// The verdict about requests.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ServingView {
+    /// The verdict.
+    pub word: Serving,
+    /// Its reason, as a sentence.
+    pub why: String,
+    /// Time of the last change of `word`.
+    pub since_ms: u64,
+}
+
+/// A verdict with rules for its changes.
+pub(super) trait Word: Copy + Default + Ord {
+    /// Returns the milliseconds for which the state must differ from `self` before `next` is shown.
+    fn delay_ms(self, next: Self) -> u64;
+}
+
+impl Word for Verdict {
+    fn delay_ms(self, next: Self) -> u64 {
+        match (self, next) {
+            (Self::Unknown, _) | (_, Self::Converged) => 0,
+            (_, Self::Converging) => BETWEEN_MS,
+            _ if next < self => BETWEEN_MS,
+            _ => 0,
         }
     }
 }
 
-/// A verdict and its reason, as a sentence.
-pub type Assessment = (Verdict, String);
-
-pub(crate) const fn phase_name(phase: Phase) -> &'static str {
-    match phase {
-        Phase::Joining => "joining",
-        Phase::Clean => "clean",
-        Phase::Dirty => "dirty",
+impl Word for Serving {
+    fn delay_ms(self, next: Self) -> u64 {
+        match (self, next) {
+            (Self::Outage, Self::Failing | Self::Waiting) | (Self::Served, Self::Waiting) => {
+                BETWEEN_MS
+            }
+            (Self::Served, Self::Failing) => FAILING_MS,
+            _ => 0,
+        }
     }
 }
 
-/// Assesses a status of the age `silent_ms`.
+/// The verdict that is shown.
+#[derive(Debug, Default)]
+pub(super) struct Held<W> {
+    pub(super) word: W,
+    pub(super) why: String,
+    /// Milliseconds since the last change of `word`.
+    pub(super) for_ms: u64,
+    /// Milliseconds for which the state has differed from `word`; `None` if it does not.
+    differs_ms: Option<u64>,
+}
+
+impl<W: Word> Held<W> {
+    /// Records the present state, `elapsed_ms` after the previous one.
+    pub(super) fn update(&mut self, elapsed_ms: u64, word: W, why: String) {
+        self.for_ms += elapsed_ms;
+        let differs_ms = self.differs_ms.map_or(0, |ms| ms + elapsed_ms);
+        if word != self.word && differs_ms < self.word.delay_ms(word) {
+            self.differs_ms = Some(differs_ms);
+            return;
+        }
+        if word != self.word {
+            self.for_ms = 0;
+        }
+        (self.word, self.why, self.differs_ms) = (word, why, None);
+    }
+}
+
+/// Returns why the replica of a gateway and those of its peers are not known to be equal now; `None` if they are.
 #[must_use]
-pub fn verdict(status: &Status, silent_ms: u64) -> Assessment {
-    if status.replica_id.is_empty() || silent_ms > SILENT_MS_MAX {
-        return (
-            Verdict::Unknown,
-            format!(
-                "the mesh thread of this gateway has not responded for {}",
-                age(silent_ms)
-            ),
-        );
-    }
-    let present: Vec<&PeerStatus> = status.peers.iter().filter(|peer| !peer.left).collect();
-    if let Some(peer) = present.iter().find(|peer| is_diverged(status, peer)) {
-        let why = format!(
-            "{} and {} have applied the same ops, but their replicas differ",
-            peer.name, status.name
-        );
-        return (Verdict::Diverged, why);
-    }
-    if let Some(assessment) = partition(&present) {
-        return assessment;
-    }
-    if let Some(peer) = present.iter().find(|peer| is_silent(peer)) {
-        let ms = peer.last_seen_ms.unwrap_or(0);
-        return (
-            Verdict::Unknown,
-            format!(
-                "{} is connected, but has not replied for {}",
-                peer.name,
-                age(ms)
-            ),
-        );
-    }
-    if let Some(peer) = present.iter().find(|peer| is_missing(peer)) {
-        return (
-            Verdict::Degraded,
-            format!("{} cannot be reached", peer.name),
-        );
-    }
-    if let Some(assessment) = wrong_clock(&status.name, &status.clock) {
-        return assessment;
-    }
-    if let Some(cluster) = &status.refused {
-        return (Verdict::Degraded, refused_by(cluster));
-    }
-    if status.has_met_no_peer && status.phase == Phase::Clean && present.is_empty() {
-        let why =
-            "no seed has replied: this gateway is alone (if that is intended, remove --mesh-seeds)";
-        return (Verdict::Degraded, why.to_owned());
-    }
-    convergence(status, &present)
-}
-
-/// Returns configuration errors that do not stop the gateway.
-#[must_use]
-pub fn warnings(status: &Status) -> Vec<String> {
-    let shared = status.shares_name.then(|| {
-        format!(
-            "another live gateway is also called {}: give each gateway its own --mesh-name",
-            status.name
-        )
-    });
-    let alone = (status.has_met_no_peer && status.refused.is_none()).then(|| {
-        "no other gateway has replied: check --mesh-seeds and --mesh-secret-file".to_owned()
-    });
-    shared
-        .into_iter()
-        .chain(status.refused.as_deref().map(refused_by))
-        .chain(alone)
-        .collect()
-}
-
-fn refused_by(cluster: &str) -> String {
-    format!(
-        "gateways of cluster {cluster:?} refuse this one: set the same mesh.cluster on all gateways"
-    )
-}
-
-/// Returns an assessment if the clock is `ahead` or `behind`.
-pub(super) fn wrong_clock(name: &str, clock: &str) -> Option<Assessment> {
-    let is_wrong = !clock.is_empty() && clock != "good";
-    is_wrong.then(|| {
-        (
-            Verdict::Degraded,
-            format!(
-                "the clock of {name} is {clock} compared with the others: check its time service"
-            ),
-        )
-    })
-}
-
-fn partition(present: &[&PeerStatus]) -> Option<Assessment> {
-    let missing: Vec<&str> = present
-        .iter()
-        .filter(|peer| is_missing(peer))
-        .map(|peer| peer.name.as_str())
-        .collect();
-    if let Some(alive) = present
-        .iter()
-        .find(|peer| is_missing(peer) && peer.member == Some(true))
-    {
-        return Some((
-            Verdict::Partitioned,
-            format!("{} is running, but cannot be reached", alive.name),
-        ));
-    }
-    // This gateway counts, too.
-    (missing.len() * 2 > present.len()).then(|| {
-        let why = format!(
-            "{} of {} gateways cannot be reached: {}",
-            missing.len(),
-            present.len() + 1,
-            list(&missing)
-        );
-        (Verdict::Partitioned, why)
-    })
-}
-
-fn convergence(status: &Status, present: &[&PeerStatus]) -> Assessment {
+pub fn difference(status: &Status) -> Option<String> {
     if status.phase != Phase::Clean {
-        return (
-            Verdict::Converging,
-            format!("{} is {}", status.name, phase_name(status.phase)),
-        );
+        return Some(format!("{} is {}", status.name, phase_name(status.phase)));
     }
-    match present.iter().find(|peer| !is_equal(status, peer)) {
-        Some(peer) => (
-            Verdict::Converging,
-            format!("{} {}", peer.name, difference(peer)),
-        ),
-        None if present.is_empty() => (Verdict::Converged, "this gateway is alone".to_owned()),
-        None => (
-            Verdict::Converged,
-            format!("{} gateways agree", present.len() + 1),
-        ),
+    let mut present = status.peers.iter().filter(|peer| !peer.left);
+    let peer = present.find(|peer| is_silent(peer) || !is_equal(status, peer))?;
+    Some(format!("{} {}", peer.name, reason(peer)))
+}
+
+/// Returns the same for the simulator, which has the reports of all gateways.
+pub(super) fn difference_of_all(gateways: &[GatewayView]) -> Option<String> {
+    let present = || gateways.iter().filter(|row| !row.left);
+    if let Some(row) = present().find(|row| row.phase != Some(Phase::Clean)) {
+        let phase = row.phase.map_or("not running", phase_name);
+        return Some(format!("{} is {phase}", row.name));
     }
+    let row = present().find(|row| row.group != Some(0))?;
+    Some(format!(
+        "the replica of {} differs from most others",
+        row.name
+    ))
 }
 
 /// Returns the reason why a peer is not equal.
-fn difference(peer: &PeerStatus) -> String {
+fn reason(peer: &PeerStatus) -> String {
     match (peer.linked, peer.phase) {
-        (false, _) => "is being connected".to_owned(),
+        (false, _) => "is not connected".to_owned(),
+        _ if is_silent(peer) => {
+            let ms = peer.last_seen_ms.unwrap_or(0);
+            format!("has not replied for {}", duration(ms))
+        }
         (true, Some(phase @ (Phase::Joining | Phase::Dirty))) => {
             format!("is {}", phase_name(phase))
         }
         (true, _) => match (peer.their_lag_ops, peer.lag_ops) {
-            (Some(ops), _) if ops > 0 => format!("is missing {ops} ops"),
-            (_, Some(ops)) if ops > 0 => format!("has {ops} ops that this gateway is missing"),
+            (Some(ops), _) if ops > 0 => format!("is missing {ops} updates"),
+            (_, Some(ops)) if ops > 0 => format!("has {ops} updates that this gateway is missing"),
             _ => "has not reported its state yet".to_owned(),
         },
     }
 }
 
-/// Lists up to three names and the number of the others.
-pub(super) fn list(names: &[&str]) -> String {
-    match names {
-        [a, b, c, rest @ ..] if !rest.is_empty() => {
-            format!("{a}, {b}, {c} and {} more", rest.len())
-        }
-        few => few.join(", "),
-    }
-}
-
-/// Formats a duration.
-pub(super) fn age(ms: u64) -> String {
-    match ms {
-        0..1_000 => format!("{ms} ms"),
-        1_000..10_000 => format!("{:.1} s", ms as f64 / 1e3),
-        10_000..600_000 => format!("{} s", ms / 1_000),
-        _ => format!("{} min", ms / 60_000),
-    }
-}
-
-fn is_diverged(status: &Status, peer: &PeerStatus) -> bool {
-    let both_clean = status.phase == Phase::Clean && peer.phase == Some(Phase::Clean);
-    let same_ops = peer.vector.as_deref() == Some(status.vector.as_str());
-    both_clean
-        && same_ops
-        && status.digest.is_some()
-        && peer.digest.is_some()
-        && status.digest != peer.digest
-}
-
 fn is_silent(peer: &PeerStatus) -> bool {
-    let unreachable = peer.linked && peer.last_seen_ms.is_some_and(|ms| ms > LAST_SEEN_MS_MAX);
-    unreachable && !is_active(Mutant::VerdictIgnoresSilence)
-}
-
-/// A peer without any exchange is still connecting, unless membership has declared it dead. A peer with a recent exchange may only
-/// have restarted.
-fn is_missing(peer: &PeerStatus) -> bool {
-    !peer.linked
-        && peer
-            .last_seen_ms
-            .map_or(peer.member == Some(false), |ms| ms > LAST_SEEN_MS_MAX)
+    let is_late = peer.last_seen_ms.is_some_and(|ms| ms > LAST_SEEN_MS_MAX);
+    is_late && !is_active(Mutant::VerdictIgnoresSilence)
 }
 
 /// Returns whether the peer is clean and equal, except for ops in flight.

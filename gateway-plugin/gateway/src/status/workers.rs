@@ -1,4 +1,4 @@
-//! Builds the rows of workers from the reports of all gateways, and adds workers to the verdict.
+//! Builds the rows of workers from the reports of all gateways.
 //!
 //! Not here: the state of feeds (`feeds`).
 
@@ -11,11 +11,7 @@ use covey_mesh::feed::FeedHealth;
 use covey_mesh::summary::{GatewayReport, MeshView};
 
 use super::rows::natural;
-use super::verdict::{Assessment, Verdict};
 use super::{CoverageView, FeedCounts, GatewayView, WORKERS_MAX, WorkerView, feeds};
-
-/// Milliseconds after which unread events are reported. Gateways need some seconds to start, and to take over a feed.
-const UNREAD_MS: u64 = 10_000;
 
 /// Local data of the viewer about a worker.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -24,10 +20,6 @@ pub struct WorkerFacts {
     pub url: Option<String>,
     /// Whether it can be reached; `None` before the first check.
     pub up: Option<bool>,
-    /// Whether it has requests and computes nothing.
-    pub is_stalled: bool,
-    /// Whether other gateways use its name for another worker.
-    pub is_disputed: bool,
     /// Whether the viewer knows the endpoint of its events.
     pub has_events: bool,
     /// Its capacity in tokens.
@@ -40,10 +32,7 @@ impl WorkerFacts {
     /// Returns the data of all workers of a router.
     #[must_use]
     pub fn of_all(router: &Router) -> BTreeMap<WorkerId, Self> {
-        let (configured, now_us) = (
-            router.config().worker_capacity_tokens,
-            router.clock().now_us(),
-        );
+        let configured = router.config().worker_capacity_tokens;
         let of = |worker: &Arc<Worker>| {
             let (spec, health) = (worker.spec(), worker.health());
             let probed = worker
@@ -52,8 +41,6 @@ impl WorkerFacts {
             let facts = Self {
                 url: Some(spec.url.clone()),
                 up: health.is_up(),
-                is_stalled: health.is_stalled(),
-                is_disputed: worker.is_disputed(now_us),
                 // The caches of the other roles do not affect the selection.
                 has_events: matches!(spec.role, Role::Both | Role::Prefill)
                     && worker.description().events.is_some(),
@@ -77,6 +64,8 @@ pub(super) struct Rows {
     pub(super) hidden: u64,
     /// Feeds of all workers.
     pub(super) feeds: FeedCounts,
+    /// All workers that are up and publish events that no gateway receives.
+    pub(super) unread: Vec<String>,
 }
 
 /// Returns the rows. `silent_ms` is the age of the view.
@@ -104,7 +93,14 @@ pub(super) fn rows(
         feed: feeds::feed(id, gateways, &reports, silent_ms),
         ..row(id, view, gateways, &reports, facts.get(id))
     };
-    let mut shown: Vec<WorkerView> = ids.into_iter().map(row).collect();
+    let mut shown: Vec<WorkerView> = ids.iter().copied().map(row).collect();
+    let is_unread = |(id, row): &(&WorkerId, &WorkerView)| {
+        let publishes = |facts: &WorkerFacts| facts.has_events && facts.up == Some(true);
+        facts.get(id).is_some_and(publishes)
+            && (row.feed.as_ref()).is_none_or(|feed| feed.state == FeedHealth::Stale)
+    };
+    let unread = ids.into_iter().zip(&shown).filter(is_unread);
+    let unread = unread.map(|(_, row)| row.id.clone()).collect();
     let mut feeds = FeedCounts::default();
     shown.iter().for_each(|row| feeds.add(row.feed.as_ref()));
     shown.sort_by_cached_key(|row| (row.up != Some(false), !row.differs, natural(&row.id)));
@@ -114,64 +110,8 @@ pub(super) fn rows(
         shown,
         hidden,
         feeds,
+        unread,
     }
-}
-
-/// Changes a good verdict if workers need attention. `unread_ms` returns for how long no gateway has read the events of a worker.
-pub(super) fn add_workers(
-    own: Assessment,
-    facts: &BTreeMap<WorkerId, WorkerFacts>,
-    shown: &[WorkerView],
-    mut unread_ms: impl FnMut(&str) -> u64,
-) -> Assessment {
-    if !matches!(own.0, Verdict::Converged | Verdict::Converging) {
-        return own;
-    }
-    let named = |wanted: fn(&WorkerFacts) -> bool| -> Vec<String> {
-        facts
-            .iter()
-            .filter(|(_, facts)| wanted(facts))
-            .map(|(id, _)| id.to_string())
-            .collect()
-    };
-    let reads = named(|facts| facts.has_events && facts.up != Some(false));
-    let is_read = |row: &WorkerView| {
-        row.feed
-            .as_ref()
-            .is_some_and(|feed| feed.state != FeedHealth::Stale)
-    };
-    let unread = shown
-        .iter()
-        .filter(|row| reads.contains(&row.id) && !is_read(row) && unread_ms(&row.id) >= UNREAD_MS);
-    let problems = [
-        (named(|facts| facts.up == Some(false)), "cannot be reached"),
-        (
-            named(|facts| facts.is_stalled),
-            "has requests and computes nothing",
-        ),
-        (
-            named(|facts| facts.is_disputed),
-            "is another worker for other gateways (--worker)",
-        ),
-        (
-            unread.map(|row| row.id.clone()).collect(),
-            "publishes KV events that no gateway reads (setting events of the worker)",
-        ),
-    ];
-    let first = problems
-        .into_iter()
-        .find(|(workers, _)| !workers.is_empty());
-    first.map_or(own, |(workers, what)| {
-        let more = if workers.len() > 1 {
-            format!(" (and {} more)", workers.len() - 1)
-        } else {
-            String::new()
-        };
-        (
-            Verdict::Degraded,
-            format!("worker {}{more} {what}", workers[0]),
-        )
-    })
 }
 
 fn row(

@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 use covey_crdt::id::{ReplicaId, WorkerId};
 use covey_crdt::replica::Expanded;
 use covey_crdt::timestamp::Watermark;
-use covey_gateway::status::{LAST_SEEN_MS_MAX, Verdict};
+use covey_gateway::status::LAST_SEEN_MS_MAX;
 use covey_mesh::input::Load;
 use covey_mesh::status::Status;
 use covey_mesh::summary::{GatewayReport, MeshView, Summary};
@@ -78,7 +78,7 @@ impl MeshTruth {
 pub fn check(
     status: &Status,
     view: &MeshView,
-    verdict: Verdict,
+    is_converged: bool,
     truth: &MeshTruth,
 ) -> Vec<Violation> {
     let mut found = Vec::new();
@@ -133,7 +133,7 @@ pub fn check(
             ));
         }
         let is_silent = arrived_ms.is_none_or(|ms| ms > LAST_SEEN_MS_MAX + 2);
-        if verdict == Verdict::Converged && is_silent {
+        if is_converged && is_silent {
             wrong(format!(
                 "the verdict is converged, but {} has been silent for {arrived_ms:?} ms",
                 peer.name
@@ -236,18 +236,18 @@ mod tests {
     }
 
     fn is_found(
-        verdict: Verdict,
+        is_converged: bool,
         change: impl Fn(&mut Status, &mut MeshView, &mut MeshTruth),
     ) -> bool {
         let (mut status, mut view, mut truth) = sound();
-        assert_eq!(check(&status, &view, Verdict::Converged, &truth), []);
+        assert_eq!(check(&status, &view, true, &truth), []);
         change(&mut status, &mut view, &mut truth);
-        !check(&status, &view, verdict, &truth).is_empty()
+        !check(&status, &view, is_converged, &truth).is_empty()
     }
 
     #[test]
     fn wrong_numbers_about_the_node_are_found() {
-        let any = Verdict::Unknown;
+        let any = false;
         assert!(is_found(any, |_, view, _| Arc::make_mut(
             &mut view.gateways[0].summary
         )
@@ -278,7 +278,7 @@ mod tests {
 
     #[test]
     fn a_summary_that_was_never_true_and_an_ignored_silence_are_found() {
-        let any = Verdict::Unknown;
+        let any = false;
         assert!(is_found(any, |_, view, _| Arc::make_mut(
             &mut view.gateways[1].summary
         )
@@ -291,11 +291,11 @@ mod tests {
             |truth: &mut MeshTruth, ms| truth.arrived_ms.values_mut().for_each(|at| *at = ms);
         assert!(is_found(any, |_, _, truth| arrived(truth, Some(2_000))));
         assert!(is_found(any, |_, _, truth| arrived(truth, None)));
-        assert!(is_found(Verdict::Converged, |status, _, truth| {
+        assert!(is_found(true, |status, _, truth| {
             status.peers[0].last_seen_ms = Some(2_000);
             arrived(truth, Some(2_000));
         }));
-        assert!(!is_found(Verdict::Unknown, |status, _, truth| {
+        assert!(!is_found(false, |status, _, truth| {
             status.peers[0].last_seen_ms = Some(2_000);
             arrived(truth, Some(2_000));
         }));

@@ -106,10 +106,12 @@ impl SnapshotRecorder {
             viewer: state.status.as_ref().map(|status| Viewer {
                 status,
                 silent_ms: 0,
+                stats: None,
             }),
             view: &state.view,
             gone: &state.stopped,
             workers: &state.workers,
+            pools: &state.pools,
             faults,
         })
     }

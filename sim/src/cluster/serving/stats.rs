@@ -1,10 +1,8 @@
 //! The results of routing that each gateway counts and sends to its peers. The dashboard shows them.
 
-use std::collections::BTreeMap;
+use std::sync::Arc;
 
-use covey::Decision;
-use covey_crdt::id::WorkerId;
-use covey_gateway::status::WorkerFacts;
+use covey::{Decision, Router};
 use covey_mesh::input::RoutingStats;
 
 use super::super::{Served, World};
@@ -34,16 +32,10 @@ impl World {
         })
     }
 
-    /// Returns what the router of a gateway knows about the workers; for `None`, that of the first gateway that is not suspended.
-    pub(in crate::cluster) fn worker_facts(
-        &self,
-        viewer: Option<usize>,
-    ) -> BTreeMap<WorkerId, WorkerFacts> {
+    /// Returns the router of a gateway; for `None`, that of the first gateway that is not suspended.
+    pub(in crate::cluster) fn router_of(&self, viewer: Option<usize>) -> Option<Arc<Router>> {
         let mut nodes =
             (0..self.slots.len()).filter(|node| viewer.is_none_or(|viewer| viewer == *node));
-        let router = nodes.find_map(|node| self.router(node));
-        router
-            .map(|router| WorkerFacts::of_all(&router))
-            .unwrap_or_default()
+        nodes.find_map(|node| self.router(node))
     }
 }

@@ -3,11 +3,12 @@
 use std::sync::Arc;
 
 use covey_crdt::id::{GatewayName, ReplicaId};
-use covey_mesh::input::RoutingStats;
 use covey_mesh::status::{PeerStatus, Phase};
 use covey_mesh::summary::{Aged, Counters, GatewayReport, PeerSeen, Summary, WorkerSeen};
 
 use super::*;
+
+mod incidents;
 
 const DIGEST: &str = "0123456789abcdef0123456789abcdef";
 
@@ -114,10 +115,12 @@ fn scene<'a>(
         viewer: status.map(|status| Viewer {
             status,
             silent_ms: 0,
+            stats: None,
         }),
         view,
         gone: &[],
         workers: none,
+        pools: &[],
         faults: Vec::new(),
     }
 }
@@ -152,10 +155,7 @@ fn a_gateway_and_the_simulator_have_equal_snapshots_of_a_quiet_mesh() {
     let all = SnapshotBuilder::default().snapshot(scene(5, &view, None, &none));
     for snapshot in [&live, &all] {
         assert_eq!(
-            (
-                snapshot.verdict.word.as_str(),
-                snapshot.verdict.why.as_str()
-            ),
+            (snapshot.verdict.word.name(), snapshot.verdict.why.as_str()),
             ("converged", "3 gateways agree")
         );
         assert_eq!(
@@ -189,13 +189,13 @@ fn a_gateway_and_the_simulator_have_equal_snapshots_of_a_quiet_mesh() {
 }
 
 #[test]
-fn an_unreachable_peer_has_no_group_and_the_verdict_is_unknown() {
+fn an_unreachable_peer_has_no_group_before_it_changes_the_verdict() {
     let (view, mut status, none) = (mesh(), status(), BTreeMap::new());
     let mut maker = SnapshotBuilder::default();
     maker.snapshot(scene(0, &view, Some(&status), &none));
     status.peers[0].last_seen_ms = Some(LAST_SEEN_MS_MAX + 1);
     let snapshot = maker.snapshot(scene(1_000, &view, Some(&status), &none));
-    assert_eq!(snapshot.verdict.word, "unknown");
+    assert_eq!(snapshot.verdict.word, Verdict::Converged);
     assert_eq!(
         (
             snapshot.gateways[2].name.as_str(),
@@ -203,41 +203,12 @@ fn an_unreachable_peer_has_no_group_and_the_verdict_is_unknown() {
         ),
         ("gw-10", None)
     );
-    assert_eq!(
-        (
-            snapshot.verdict.missing,
-            snapshot.verdict.since_ms,
-            snapshot.verdict.converged_ms
-        ),
-        (1, 1_000, Some(0))
-    );
     let kinds: Vec<&str> = snapshot
         .events
         .iter()
         .map(|event| event.kind.as_str())
         .collect();
-    assert_eq!(kinds, ["link", "verdict"]);
-}
-
-#[test]
-fn a_lost_link_between_other_gateways_is_found_in_their_reports() {
-    let (mut view, status, none) = (mesh(), status(), BTreeMap::new());
-    change(&mut view, 1, |summary| summary.peers[1].linked = false);
-    let mut maker = SnapshotBuilder::default();
-    assert_eq!(
-        maker
-            .snapshot(scene(5, &view, Some(&status), &none))
-            .verdict
-            .word,
-        "converged",
-        "the gateway may have been suspended"
-    );
-    let snapshot = maker.snapshot(scene(1_005, &view, Some(&status), &none));
-    assert_eq!(snapshot.verdict.word, "degraded");
-    assert_eq!(
-        snapshot.verdict.why,
-        "gw-9 has not received anything from gw-10 for 100 ms"
-    );
+    assert_eq!(kinds, ["link"]);
 }
 
 #[test]
@@ -265,7 +236,8 @@ fn equal_ops_with_another_digest_are_diverged_and_the_worker_is_marked() {
         let mut maker = SnapshotBuilder::default();
         maker.snapshot(scene(0, &mesh(), None, &none));
         let snapshot = maker.snapshot(scene(5, &view, viewer, &none));
-        assert_eq!(snapshot.verdict.word, "diverged");
+        let later = maker.snapshot(scene(2_005, &view, viewer, &none));
+        assert_eq!(later.verdict.word, Verdict::Diverged);
         assert_eq!(
             snapshot
                 .gateways
@@ -286,7 +258,7 @@ fn equal_ops_with_another_digest_are_diverged_and_the_worker_is_marked() {
 
 #[test]
 fn only_a_decreasing_lag_has_an_estimated_end() {
-    let (mut view, mut status, none) = (mesh(), status(), BTreeMap::new());
+    let (view, mut status, none) = (mesh(), status(), BTreeMap::new());
     let mut maker = SnapshotBuilder::default();
     let mut behind = |t_ms, ops| {
         status.vector = "another".to_owned();
@@ -300,14 +272,11 @@ fn only_a_decreasing_lag_has_an_estimated_end() {
     assert_eq!(behind(0, 900).eta_ms, None);
     let later = behind(1_000, 600);
     assert_eq!(
-        (later.word.as_str(), later.worst_lag_ops, later.eta_ms),
+        (later.word.name(), later.worst_lag_ops, later.eta_ms),
         ("converging", Some(600), Some(2_000))
     );
-    assert_eq!(later.why, "gw-10 is missing 600 ops");
+    assert_eq!(later.why, "gw-10 is missing 600 updates");
     assert_eq!(behind(2_000, 950).eta_ms, None);
-    change(&mut view, 0, |summary| {
-        summary.routing = Some(RoutingStats::default())
-    });
 }
 
 #[test]

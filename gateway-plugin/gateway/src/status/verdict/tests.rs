@@ -1,10 +1,6 @@
-//! Verdicts for given states of peers.
+//! Differences for given states of peers, and the changes of verdicts.
 
 use super::*;
-
-fn verdict(status: &Status, silent_ms: u64) -> Verdict {
-    super::verdict(status, silent_ms).0
-}
 
 fn peer(name: &str) -> PeerStatus {
     PeerStatus {
@@ -33,249 +29,111 @@ fn status(peers: Vec<PeerStatus>) -> Status {
     }
 }
 
-fn gone(name: &str) -> PeerStatus {
-    PeerStatus {
-        linked: false,
-        member: Some(false),
-        last_seen_ms: Some(60_000),
-        ..peer(name)
-    }
+fn difference_to(peer: PeerStatus) -> Option<String> {
+    difference(&status(vec![peer]))
 }
 
 #[test]
-fn equal_clean_replicas_and_a_single_gateway_are_converged() {
-    assert_eq!(
-        verdict(&status(vec![peer("a"), peer("b")]), 0),
-        Verdict::Converged
-    );
-    assert_eq!(verdict(&status(vec![]), 0), Verdict::Converged);
-}
-
-#[test]
-fn ops_in_flight_do_not_change_the_verdict() {
+fn equal_replicas_ops_in_flight_and_gateways_that_left_are_no_difference() {
+    assert_eq!(difference(&status(vec![])), None);
+    assert_eq!(difference(&status(vec![peer("a"), peer("b")])), None);
     let busy = PeerStatus {
         vector: Some("u".to_owned()),
         lag_ms: Some(5),
         their_lag_ms: Some(240),
         ..peer("a")
     };
-    assert_eq!(verdict(&status(vec![busy.clone()]), 0), Verdict::Converged);
-    let late = PeerStatus {
-        their_lag_ms: Some(1_500),
-        ..busy
-    };
-    assert_eq!(verdict(&status(vec![late]), 0), Verdict::Converging);
-}
-
-#[test]
-fn a_gateway_that_left_is_not_missing() {
+    assert_eq!(difference_to(busy), None);
     let left = PeerStatus {
         left: true,
-        digest: Some("old".to_owned()),
-        ..gone("a")
-    };
-    assert_eq!(
-        verdict(&status(vec![left, peer("b")]), 0),
-        Verdict::Converged
-    );
-}
-
-#[test]
-fn a_gateway_that_is_behind_dirty_joining_or_connecting_is_converging() {
-    let behind = PeerStatus {
-        vector: Some("u".to_owned()),
-        digest: Some("e".to_owned()),
-        ..peer("a")
-    };
-    assert_eq!(verdict(&status(vec![behind]), 0), Verdict::Converging);
-    let joining = PeerStatus {
-        phase: Some(Phase::Joining),
-        digest: None,
-        ..peer("a")
-    };
-    assert_eq!(verdict(&status(vec![joining]), 0), Verdict::Converging);
-    let connecting = PeerStatus {
-        name: "a".to_owned(),
-        member: Some(true),
-        ..PeerStatus::default()
-    };
-    assert_eq!(verdict(&status(vec![connecting]), 0), Verdict::Converging);
-    let mut me = status(vec![peer("a")]);
-    me.phase = Phase::Dirty;
-    me.digest = None;
-    assert_eq!(verdict(&me, 0), Verdict::Converging);
-    assert_eq!(
-        verdict(
-            &Status {
-                phase: Phase::Joining,
-                ..status(vec![])
-            },
-            0
-        ),
-        Verdict::Converging
-    );
-}
-
-#[test]
-fn a_missing_minority_or_a_wrong_clock_is_degraded() {
-    assert_eq!(
-        verdict(&status(vec![gone("a"), peer("b")]), 0),
-        Verdict::Degraded
-    );
-    assert_eq!(
-        verdict(
-            &Status {
-                clock: "behind".to_owned(),
-                ..status(vec![peer("a")])
-            },
-            0
-        ),
-        Verdict::Degraded
-    );
-}
-
-#[test]
-fn a_missing_half_or_an_unreachable_member_is_a_partition() {
-    assert_eq!(verdict(&status(vec![gone("a")]), 0), Verdict::Partitioned);
-    assert_eq!(
-        verdict(&status(vec![gone("a"), gone("b"), peer("c")]), 0),
-        Verdict::Partitioned
-    );
-    let alive = PeerStatus {
-        member: Some(true),
-        ..gone("a")
-    };
-    assert_eq!(
-        verdict(&status(vec![alive, peer("b"), peer("c"), peer("d")]), 0),
-        Verdict::Partitioned
-    );
-}
-
-#[test]
-fn equal_vectors_with_different_digests_are_diverged_also_with_other_problems() {
-    let other = PeerStatus {
-        digest: Some("e".to_owned()),
-        ..peer("a")
-    };
-    assert_eq!(
-        verdict(&status(vec![other.clone(), gone("b"), gone("c")]), 0),
-        Verdict::Diverged
-    );
-    let dirty = PeerStatus {
-        phase: Some(Phase::Dirty),
-        ..other
-    };
-    assert_eq!(
-        verdict(&status(vec![dirty]), 0),
-        Verdict::Converging,
-        "the vector of a dirty replica does not describe its state"
-    );
-}
-
-#[test]
-fn a_restart_is_no_partition_but_a_lasting_absence_is() {
-    let lost = |ms| PeerStatus {
         linked: false,
-        member: Some(true),
-        last_seen_ms: Some(ms),
+        digest: Some("old".to_owned()),
         ..peer("a")
     };
-    assert_eq!(
-        verdict(&status(vec![lost(300), peer("b")]), 0),
-        Verdict::Converging
-    );
-    assert_eq!(
-        verdict(&status(vec![lost(LAST_SEEN_MS_MAX + 1), peer("b")]), 0),
-        Verdict::Partitioned
-    );
+    assert_eq!(difference_to(left), None);
 }
 
 #[test]
-fn a_lonely_gateway_with_seeds_or_refusals_is_not_converged() {
-    let lonely = Status {
-        has_met_no_peer: true,
-        ..status(vec![])
-    };
-    assert_eq!(verdict(&lonely, 0), Verdict::Degraded);
-    assert_eq!(
-        verdict(
-            &Status {
-                phase: Phase::Joining,
-                digest: None,
-                ..lonely.clone()
-            },
-            0
-        ),
-        Verdict::Converging
-    );
-    let refused = Status {
-        phase: Phase::Joining,
-        refused: Some("prod".to_owned()),
-        ..lonely
-    };
-    let (word, why) = super::verdict(&refused, 0);
-    assert!(word == Verdict::Degraded && why.contains("\"prod\""));
-}
-
-#[test]
-fn a_shared_name_is_only_a_warning() {
-    let shared = Status {
-        shares_name: true,
-        ..status(vec![peer("a")])
-    };
-    assert_eq!(verdict(&shared, 0), Verdict::Converged);
-    assert!(warnings(&shared)[0].contains("--mesh-name"));
-    assert!(warnings(&status(vec![peer("a")])).is_empty());
-}
-
-#[test]
-fn an_old_status_or_an_unreachable_peer_is_unknown() {
-    assert_eq!(verdict(&status(vec![peer("a")]), 10_000), Verdict::Unknown);
-    assert_eq!(verdict(&Status::default(), 0), Verdict::Unknown);
-    let unreachable = PeerStatus {
-        last_seen_ms: Some(2_000),
-        ..peer("a")
-    };
-    assert_eq!(verdict(&status(vec![unreachable]), 0), Verdict::Unknown);
-}
-
-#[test]
-fn the_reason_names_the_gateway() {
-    let why = |peers| super::verdict(&status(peers), 0).1;
-    assert_eq!(why(vec![peer("a"), peer("b")]), "3 gateways agree");
-    assert_eq!(why(vec![gone("a"), peer("b")]), "a cannot be reached");
-    assert_eq!(
-        why(vec![gone("a"), gone("b"), gone("c"), gone("d")]),
-        "4 of 5 gateways cannot be reached: a, b, c and 1 more"
-    );
-    let behind = PeerStatus {
+fn a_difference_names_the_gateway_and_the_reason() {
+    let late = PeerStatus {
         vector: Some("u".to_owned()),
+        lag_ms: Some(5),
+        their_lag_ms: Some(1_500),
         their_lag_ops: Some(12),
         ..peer("a")
     };
-    assert_eq!(why(vec![behind]), "a is missing 12 ops");
-    let unreachable = PeerStatus {
+    let joining = PeerStatus {
+        phase: Some(Phase::Joining),
+        ..peer("a")
+    };
+    let lost = PeerStatus {
+        linked: false,
+        ..peer("a")
+    };
+    let silent = PeerStatus {
         last_seen_ms: Some(2_000),
         ..peer("a")
     };
-    assert_eq!(
-        why(vec![unreachable]),
-        "a is connected, but has not replied for 2.0 s"
-    );
+    for (peer, expected) in [
+        (late, "a is missing 12 updates"),
+        (joining, "a is joining"),
+        (lost, "a is not connected"),
+        (silent, "a has not replied for 2.0 s"),
+    ] {
+        assert_eq!(difference_to(peer).as_deref(), Some(expected));
+    }
+    let dirty = Status {
+        phase: Phase::Dirty,
+        ..status(vec![peer("a")])
+    };
+    assert_eq!(difference(&dirty).as_deref(), Some("me is dirty"));
+}
+
+/// Returns the verdicts that are shown for states that each last some seconds.
+fn shown<W: Word>(states: &[(W, u64)]) -> Vec<W> {
+    let (mut held, mut shown) = (Held::default(), Vec::new());
+    for (word, seconds) in states {
+        for _ in 0..*seconds {
+            held.update(1_000, *word, String::new());
+            shown.push(held.word);
+        }
+    }
+    shown.dedup();
+    shown
 }
 
 #[test]
-fn exit_codes_are_as_documented() {
-    let all = [
-        (Verdict::Converged, 0),
-        (Verdict::Converging, 1),
-        (Verdict::Degraded, 1),
-        (Verdict::Diverged, 2),
-        (Verdict::Partitioned, 2),
-        (Verdict::Unknown, 3),
+fn short_states_in_between_are_skipped_and_lasting_ones_are_shown() {
+    use Verdict::{Converged, Converging, Degraded, Partitioned};
+    let partition = [
+        (Converged, 1),
+        (Converging, 3),
+        (Partitioned, 20),
+        (Degraded, 2),
+        (Converging, 4),
+        (Converged, 1),
     ];
-    assert!(
-        all.iter()
-            .all(|(verdict, code)| verdict.exit_code() == *code)
+    assert_eq!(shown(&partition), [Converged, Partitioned, Converged]);
+    let lasting = [
+        (Converged, 1),
+        (Converging, 10),
+        (Partitioned, 1),
+        (Degraded, 10),
+    ];
+    assert_eq!(
+        shown(&lasting),
+        [Converged, Converging, Partitioned, Degraded]
     );
+
+    use Serving::{Failing, Outage, Served, Waiting};
+    let outage = [
+        (Served, 1),
+        (Waiting, 1),
+        (Failing, 1),
+        (Outage, 20),
+        (Failing, 3),
+        (Served, 1),
+    ];
+    assert_eq!(shown(&outage), [Served, Outage, Served]);
+    assert_eq!(shown(&[(Served, 1), (Failing, 5)]), [Served, Failing]);
 }

@@ -6,9 +6,10 @@ use std::fmt::Error;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use covey_mesh::status::{Phase, Status};
+use strum::VariantArray as _;
 
 use super::page::{Page, flag};
-use crate::status::{MeshSnapshot, SILENT_MS_MAX, Verdict, phase_name, verdict};
+use crate::status::{MeshSnapshot, SILENT_MS_MAX, Verdict, phase_name};
 use crate::telemetry::metrics::mesh_names;
 use crate::telemetry::metrics::names::Named;
 use covey::router::{DELAY_BOUNDS_MS, MeshEventCounts};
@@ -47,7 +48,7 @@ const LABELLED: [&str; 13] = [
 ];
 
 /// Writes verdict and replica. `silent` is the age of the status. The verdict is that of the dashboard, which includes reports of
-/// other gateways. Before the first snapshot, it is that of the status.
+/// other gateways. Before the first snapshot, it is unknown.
 pub(super) fn write(
     page: &mut Page<'_>,
     status: &Status,
@@ -64,13 +65,15 @@ pub(super) fn write(
     };
     let verdict = match snapshot {
         Some(snapshot) if silent_ms > SILENT_MS_MAX || is_old(snapshot) => Verdict::Unknown,
-        Some(snapshot) => Verdict::of_name(&snapshot.verdict.word),
-        None => verdict(status, silent_ms).0,
+        Some(snapshot) => snapshot.verdict.word,
+        None => Verdict::Unknown,
     };
     page.one_of(
         mesh_names::VERDICT,
         "word",
-        Verdict::ALL.map(|each| (each.name(), each == verdict)),
+        Verdict::VARIANTS
+            .iter()
+            .map(|each| (each.name(), *each == verdict)),
     )?;
     if verdict != Verdict::Unknown {
         page.gauge(mesh_names::CONVERGED, flag(verdict == Verdict::Converged))?;

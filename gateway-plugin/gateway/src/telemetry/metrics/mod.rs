@@ -139,7 +139,7 @@ mod tests {
             .expect("after 1970")
             .as_millis();
         let verdict = VerdictView {
-            word: "degraded".to_owned(),
+            word: crate::status::Verdict::Degraded,
             converged_ms: Some(5_500),
             ..VerdictView::default()
         };

@@ -153,16 +153,18 @@ impl Page<'_> {
     }
 
     /// Writes one gauge for each value of a label: 1 for the present value, 0 for the others.
-    pub(super) fn one_of<const N: usize>(
+    pub(super) fn one_of(
         &mut self,
         named: Named,
         label: &str,
-        values: [(&str, bool); N],
+        values: impl IntoIterator<Item = (&'static str, bool)>,
     ) -> Result<(), Error> {
         self.gauges(
             named,
             label,
-            values.map(|(value, is_present)| (value, flag(is_present))),
+            values
+                .into_iter()
+                .map(|(value, is_present)| (value, flag(is_present))),
         )
     }
 

@@ -1,0 +1,188 @@
+//! [`Assessor`]: determines the incidents, the two verdicts and the recent results from successive snapshots of the gateways.
+
+use std::collections::BTreeMap;
+
+use super::findings::links::Links;
+use super::findings::{Finding, Reporter, replicas, reported, settings};
+use super::incident::{Incident, IncidentKind};
+use super::models::ModelView;
+use super::results::Results;
+use super::text::{duration, plural};
+use super::tracker::Tracker;
+use super::verdict::{Held, SILENT_MS_MAX, Serving, Verdict, difference, difference_of_all};
+use super::{GatewayView, Viewer};
+
+/// Milliseconds without a successful request after which failures are an outage. Reports arrive once a second.
+const NO_SUCCESS_MS: u64 = 2_500;
+/// Milliseconds for which the failures of a pool without workers can still arrive in reports.
+const LATE_FAILURES_MS: u64 = 3_000;
+
+/// What is known at one moment.
+pub(super) struct Evidence<'a> {
+    pub(super) viewer: Option<Viewer<'a>>,
+    pub(super) gateways: &'a [GatewayView],
+    /// Whether the report of each gateway is recent.
+    pub(super) reports: &'a [bool],
+    pub(super) links: &'a Links<'a>,
+    pub(super) reporters: &'a [Reporter<'a>],
+    /// Two gateways that have applied the same ops and differ.
+    pub(super) diverged: Option<(usize, usize)>,
+    pub(super) pools: &'a [ModelView],
+    /// Workers whose events no gateway receives.
+    pub(super) unread: &'a [String],
+}
+
+/// The state between two snapshots.
+#[derive(Debug, Default)]
+pub(super) struct Assessor {
+    /// A clock that follows the times of the snapshots, but never goes back.
+    pub(super) now_ms: u64,
+    pub(super) results: Results,
+    pub(super) mesh: Held<Verdict>,
+    pub(super) serving: Held<Serving>,
+    tracker: Tracker,
+    /// Last time at which a pool had no worker, by model; the empty name stands for all.
+    without_workers_ms: BTreeMap<String, u64>,
+}
+
+impl Assessor {
+    /// Assesses the moment `elapsed_ms` after the previous one.
+    pub(super) fn update(&mut self, elapsed_ms: u64, evidence: &Evidence<'_>) {
+        self.now_ms += elapsed_ms;
+        self.results.update(self.now_ms, evidence.reporters);
+        let difference = match evidence.viewer {
+            Some(viewer) => difference(viewer.status),
+            None => difference_of_all(evidence.gateways),
+        };
+        let findings = self.findings(evidence, difference.as_deref());
+        // A problem that is not an incident yet still shows that the mesh has not converged.
+        let doubt = findings.iter().find(|it| it.kind.verdict().is_some());
+        let difference = difference.or_else(|| doubt.map(|it| it.text.what.clone()));
+        self.tracker.update(self.now_ms, findings);
+        // A cause replaces its consequences only once it is an incident, so that the list is not empty in between.
+        let incidents = self.tracker.incidents(self.now_ms);
+        let causes: Vec<Finding> = incidents.iter().map(|(it, _)| (*it).clone()).collect();
+        (self.tracker).remove(|finding| causes.iter().any(|cause| cause.explains(finding)));
+
+        let (word, why) = self.mesh_verdict(evidence, difference);
+        self.mesh.update(elapsed_ms, word, why);
+        let (word, why) = self.serving_verdict(evidence);
+        self.serving.update(elapsed_ms, word, why);
+    }
+
+    /// Returns the incidents, the worst first. `t_ms` is the time of the snapshot.
+    pub(super) fn incidents(&self, t_ms: u64) -> Vec<Incident> {
+        let incidents = self.tracker.incidents(self.now_ms).into_iter();
+        incidents
+            .map(|(finding, for_ms)| finding.incident(t_ms.saturating_sub(for_ms)))
+            .collect()
+    }
+
+    fn findings(&mut self, evidence: &Evidence<'_>, difference: Option<&str>) -> Vec<Finding> {
+        let (now_ms, rows) = (self.now_ms, evidence.gateways);
+        let mut findings = reported::findings(evidence.reporters);
+        for finding in findings
+            .iter()
+            .filter(|it| it.kind == IncidentKind::NoWorker)
+        {
+            (self.without_workers_ms).insert(finding.subject.clone(), now_ms);
+        }
+        // The window of the results is shorter than an hour.
+        (self.without_workers_ms).retain(|_, at_ms| now_ms - *at_ms < 3_600_000);
+        let failing = self.results.failing(now_ms, |model| {
+            let last = [model, ""].map(|name| self.without_workers_ms.get(name));
+            let last = last.into_iter().flatten().max();
+            last.map_or(0, |at_ms| at_ms + LATE_FAILURES_MS)
+        });
+        findings.extend(failing.iter().map(Finding::of_failing));
+        if let Some(viewer) = evidence.viewer.filter(|it| it.silent_ms > SILENT_MS_MAX) {
+            // All other data about the mesh is from this thread.
+            findings.push(replicas::silent_thread(
+                &viewer.status.name,
+                viewer.silent_ms,
+            ));
+            return findings;
+        }
+        let diverged =
+            |(one, other): (usize, usize)| replicas::diverged(&rows[one].name, &rows[other].name);
+        findings.extend(evidence.diverged.map(diverged));
+        findings.extend(evidence.links.findings());
+        findings.extend(replicas::wrong_clocks(rows, evidence.reports));
+        findings.extend(settings::findings(evidence.reporters));
+        findings.extend(Finding::of_unread(evidence.unread));
+        findings.extend(difference.map(replicas::lagging));
+        findings
+    }
+
+    fn mesh_verdict(
+        &self,
+        evidence: &Evidence<'_>,
+        difference: Option<String>,
+    ) -> (Verdict, String) {
+        let (reached, _) = evidence.links.counts();
+        let is_silent = |viewer: &Viewer<'_>| {
+            viewer.status.replica_id.is_empty() || viewer.silent_ms > SILENT_MS_MAX
+        };
+        if let Some(viewer) = evidence.viewer.filter(is_silent) {
+            let time = duration(viewer.silent_ms);
+            let why = format!("the mesh thread of this gateway has not responded for {time}");
+            return (Verdict::Unknown, why);
+        }
+        let incidents = self.tracker.incidents(self.now_ms).into_iter();
+        let verdicts = incidents.filter_map(|(it, _)| Some((it.kind.verdict()?, it)));
+        // Of equally bad incidents, `max_by_key` returns the last.
+        match (verdicts.rev().max_by_key(|(word, _)| *word), difference) {
+            (Some((word, finding)), _) => (word, finding.text.what.clone()),
+            _ if reached == 0 => (Verdict::Unknown, "no gateway is running".to_owned()),
+            (None, Some(why)) => (Verdict::Converging, why),
+            (None, None) if reached == 1 => {
+                (Verdict::Converged, "this gateway is alone".to_owned())
+            }
+            (None, None) => (Verdict::Converged, format!("{reached} gateways agree")),
+        }
+    }
+
+    fn serving_verdict(&self, evidence: &Evidence<'_>) -> (Serving, String) {
+        if evidence.reporters.is_empty() {
+            return (Serving::Unknown, "no gateway reports requests".to_owned());
+        }
+        let incidents = self.tracker.incidents(self.now_ms).into_iter();
+        let causes: Vec<&Finding> = incidents
+            .map(|(finding, _)| finding)
+            .filter(|finding| finding.kind <= IncidentKind::RequestsFailing)
+            .collect();
+        if let Some(worst) = causes.first() {
+            let is_affected = |pool: &ModelView| {
+                (causes.iter()).any(|it| it.subject.is_empty() || it.subject == pool.name)
+            };
+            // Other gateways can still reach the workers, and only some requests of a model can fail.
+            let window_ms = match worst.kind {
+                IncidentKind::NoWorker => NO_SUCCESS_MS,
+                _ => 4 * NO_SUCCESS_MS,
+            };
+            let recent = self.results.sum(self.now_ms, None, window_ms);
+            let is_total =
+                evidence.pools.iter().all(is_affected) && recent.failed == recent.requests;
+            let word = if is_total {
+                Serving::Outage
+            } else {
+                Serving::Failing
+            };
+            return (word, worst.text.what.clone());
+        }
+        let sum = |count: fn(&ModelView) -> usize| evidence.pools.iter().map(count).sum::<usize>();
+        match (sum(|pool| pool.eligible_workers), sum(|pool| pool.workers)) {
+            (0, _) => (
+                Serving::Waiting,
+                "no worker takes requests: they are starting, drained or asleep".to_owned(),
+            ),
+            (eligible, all) => {
+                let take = plural(all, "worker takes", "workers take");
+                (
+                    Serving::Served,
+                    format!("{eligible} of {all} {take} requests"),
+                )
+            }
+        }
+    }
+}

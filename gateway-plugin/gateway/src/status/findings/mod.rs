@@ -1,0 +1,143 @@
+//! [`Finding`]: a problem that one snapshot shows. [`super::tracker`] decides when it is an incident.
+//!
+//! [`links`] finds the problems of the network, [`replicas`] those of single gateways, [`settings`] differences between gateways,
+//! and [`reported`] merges what each gateway has found by itself.
+
+pub(super) mod links;
+pub(super) mod replicas;
+pub(super) mod reported;
+pub(super) mod settings;
+
+use covey_mesh::input::RoutingStats;
+
+use super::incident::{Incident, IncidentKind};
+use super::results::Failing;
+use super::text::{model, plural};
+
+/// Effect of every problem that separates replicas.
+const SEPARATE: &str =
+    "Requests are served. A conversation that moves between these gateways can miss its cache.";
+
+/// A gateway with a recent report.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Reporter<'a> {
+    pub(super) name: &'a str,
+    pub(super) stats: &'a RoutingStats,
+}
+
+/// A problem in one snapshot.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct Finding {
+    pub(super) kind: IncidentKind,
+    /// Findings with equal keys in successive snapshots are the same problem.
+    pub(super) key: String,
+    /// What it is about, such as a model; can be empty.
+    pub(super) subject: String,
+    pub(super) location: String,
+    /// Milliseconds for which it is known to have lasted.
+    pub(super) for_ms: u64,
+    pub(super) text: Text,
+}
+
+/// The sentences of an [`Incident`].
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct Text {
+    pub(super) what: String,
+    pub(super) effect: String,
+    pub(super) action: String,
+}
+
+impl Text {
+    fn new(what: impl Into<String>, effect: impl Into<String>, action: impl Into<String>) -> Self {
+        Self {
+            what: what.into(),
+            effect: effect.into(),
+            action: action.into(),
+        }
+    }
+}
+
+impl Finding {
+    fn new(kind: IncidentKind, subject: &str, location: String, text: Text) -> Self {
+        Self {
+            kind,
+            key: format!("{} {subject}", kind.name()),
+            subject: subject.to_owned(),
+            location,
+            for_ms: 0,
+            text,
+        }
+    }
+
+    const fn lasting(mut self, for_ms: u64) -> Self {
+        self.for_ms = for_ms;
+        self
+    }
+
+    /// Returns whether `other` is only a consequence of this finding.
+    pub(super) fn explains(&self, other: &Self) -> bool {
+        use IncidentKind::{
+            DiscoveryFailed, EventsUnread, Lagging, NoSeed, NoWorker, Refused, RequestsFailing,
+            WorkerDown, WorkerStalled,
+        };
+        let is_same_pool = self.subject == other.subject || self.subject.is_empty();
+        match (self.kind, other.kind) {
+            (NoWorker, RequestsFailing | WorkerDown | WorkerStalled) => is_same_pool,
+            // The text of a gateway without any worker names the failed lookup.
+            (NoWorker, DiscoveryFailed) => self.subject.is_empty(),
+            (Refused, NoSeed) => true,
+            // Replicas cannot become equal before the mesh works, and the subscribers of a feed can be on the other side.
+            (kind, Lagging | EventsUnread) => kind.verdict().is_some(),
+            _ => false,
+        }
+    }
+
+    /// Returns the incident.
+    pub(super) fn incident(&self, since_ms: u64) -> Incident {
+        let Text {
+            what,
+            effect,
+            action,
+        } = self.text.clone();
+        Incident {
+            kind: self.kind.name().to_owned(),
+            severity: self.kind.severity(),
+            what,
+            location: self.location.clone(),
+            since_ms,
+            effect,
+            action,
+        }
+    }
+
+    /// Describes requests that keep failing.
+    pub(super) fn of_failing(failing: &Failing) -> Self {
+        let (percent, error) = (100.0 * failing.share, &failing.last_error);
+        let text = Text::new(
+            format!("{percent:.0} % of the requests fail; the last error was `{error}`"),
+            "Their clients receive errors. Attempts that succeeded on another worker do not count.",
+            "Read the errors in the logs of the gateways and of the workers. `covey workers` shows which workers get requests.",
+        );
+        let location = model(&failing.model);
+        Self::new(
+            IncidentKind::RequestsFailing,
+            &failing.model,
+            location,
+            text,
+        )
+        .lasting(failing.for_ms)
+    }
+
+    /// Describes workers whose events no gateway receives; `None` if there are none.
+    pub(super) fn of_unread(workers: &[String]) -> Option<Self> {
+        let count = workers.len();
+        let publish = plural(count, "worker publishes", "workers publish");
+        let text = Text::new(
+            format!("{count} {publish} KV events that no gateway receives"),
+            "Requests are served. Evictions at these workers are only estimated.",
+            "Check the setting `events` of the workers, and whether the gateways can reach that port.",
+        );
+        let location = super::text::list(workers);
+        (count > 0).then(|| Self::new(IncidentKind::EventsUnread, "", location, text))
+    }
+}

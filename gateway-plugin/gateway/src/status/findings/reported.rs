@@ -1,0 +1,220 @@
+//! Merges the problems that gateways have found by themselves: one finding for each kind and subject, however many report it.
+
+use std::collections::BTreeMap;
+
+use covey_mesh::input::Problem;
+
+use super::{Finding, Reporter, SEPARATE, Text};
+use crate::status::incident::IncidentKind;
+use crate::status::text::{list, list_of, model, plural};
+
+/// The reports of one problem.
+#[derive(Debug, Default)]
+struct Merged<'a> {
+    subject: &'a str,
+    gateways: Vec<&'a str>,
+    names: Vec<&'a str>,
+    count: usize,
+    detail: &'a str,
+    for_ms: u64,
+}
+
+impl<'a> Merged<'a> {
+    fn add(&mut self, gateway: &'a str, problem: &'a Problem) {
+        self.gateways.push(gateway);
+        for name in &problem.names {
+            if !self.names.contains(&name.as_str()) {
+                self.names.push(name);
+            }
+        }
+        self.count = self.count.max(self.names.len()).max(problem.count as usize);
+        self.for_ms = self.for_ms.max(problem.for_ms);
+        (self.subject, self.detail) = (&problem.subject, &problem.detail);
+    }
+
+    fn names(&self) -> String {
+        list_of(&self.names, self.count)
+    }
+
+    /// Returns words such as "2 workers of model m".
+    fn workers(&self) -> String {
+        let workers = format!("{} {}", self.count, plural(self.count, "worker", "workers"));
+        match self.subject {
+            "" | "*" => workers,
+            name => format!("{workers} of {}", model(name)),
+        }
+    }
+}
+
+/// Returns the findings. Kinds that this version does not know are left to the gateways that report them.
+pub(in crate::status) fn findings(reporters: &[Reporter<'_>]) -> Vec<Finding> {
+    let mut merged: BTreeMap<(IncidentKind, &str), Merged<'_>> = BTreeMap::new();
+    for reporter in reporters {
+        for problem in &reporter.stats.problems {
+            if let Ok(kind) = problem.kind.parse() {
+                let reports = merged.entry((kind, &problem.subject)).or_default();
+                reports.add(reporter.name, problem);
+            }
+        }
+    }
+    let mut lookups = merged.iter();
+    let lookup = lookups.find(|((kind, _), _)| *kind == IncidentKind::DiscoveryFailed);
+    let lookup = lookup.map(|(_, reports)| reports);
+    let finding = |((kind, subject), reports): (&(IncidentKind, &str), &Merged<'_>)| {
+        let text = text(*kind, reports, lookup)?;
+        let location = location(*kind, reports, reporters.len());
+        Some(Finding::new(*kind, subject, location, text).lasting(reports.for_ms))
+    };
+    merged.iter().filter_map(finding).collect()
+}
+
+fn location(kind: IncidentKind, reports: &Merged<'_>, reporters: usize) -> String {
+    let gateways = if reports.gateways.len() == reporters && reporters > 1 {
+        format!("all {reporters} gateways")
+    } else {
+        list(&reports.gateways)
+    };
+    match kind {
+        IncidentKind::SelfCheckFailed => format!("{}, at {gateways}", model(reports.subject)),
+        _ if reports.names.is_empty() => gateways,
+        IncidentKind::Refused => format!("between {} and {gateways}", reports.names()),
+        _ => format!("{}, seen from {gateways}", reports.names()),
+    }
+}
+
+/// Returns `None` for the kinds that gateways do not report. `lookup` is a failed discovery.
+fn text(kind: IncidentKind, reports: &Merged<'_>, lookup: Option<&Merged<'_>>) -> Option<Text> {
+    let (count, detail) = (reports.count, reports.detail);
+    Some(match kind {
+        IncidentKind::NoWorker => no_worker(reports, lookup),
+        IncidentKind::Refused => refused(reports),
+        IncidentKind::DiscoveryFailed => discovery_failed(reports),
+        IncidentKind::NoSeed => Text::new(
+            "No other gateway has replied: this one is alone",
+            SEPARATE,
+            "Check `--mesh-seeds`, whether these gateways run, and whether their UDP ports can be reached.",
+        ),
+        IncidentKind::MeshThreadStalled => Text::new(
+            format!("The mesh thread of a gateway {detail} and was restarted"),
+            "No request failed. The gateway routed by load until it had fetched a new replica.",
+            "Check whether its machine lacked CPU time or was suspended. A panic is a defect: report it with the log.",
+        ),
+        IncidentKind::WorkerDown => Text::new(
+            format!("{} {} down", reports.workers(), plural(count, "is", "are")),
+            "Requests go to the other workers, which compute their prompts again.",
+            "Check the process and the log of the engine. If only some gateways see this, check their network.",
+        ),
+        IncidentKind::WorkerStalled => Text::new(
+            format!("{} stalled: requests make no progress", reports.workers()),
+            "Requests that are there hang. New ones go to the other workers.",
+            "Check the log of the engine and its GPU, and restart it.",
+        ),
+        IncidentKind::WorkerDisputed => Text::new(
+            "Gateways use the same ID for different workers",
+            "Requests are served, but the coverage of these workers is discarded again and again.",
+            "Give each ID in `--worker` the same address on all gateways.",
+        ),
+        IncidentKind::SelfCheckFailed => Text::new(
+            format!(
+                "The self-check has failed: the engines' KV events do not match the gateway's tokens (requests: {})",
+                reports.names()
+            ),
+            "Requests are served, and routed by placements. Evictions are not seen.",
+            with_doctor(detail),
+        ),
+        IncidentKind::PredictionsWrong => Text::new(
+            format!("Cache hits are predicted wrongly for {}", reports.workers()),
+            "Requests are served, but some go to workers that do not have their prompt.",
+            with_doctor(detail),
+        ),
+        IncidentKind::PlacementsLost => Text::new(
+            "A gateway has dropped placements of its own requests",
+            "No request fails, but no gateway knows that these prompts are cached.",
+            "Give the gateway more CPU. Its log shows if the replica has reached a limit instead.",
+        ),
+        IncidentKind::NameShared => Text::new(
+            "Two live gateways have the same name",
+            "Requests are served. The dashboard shows only one of the two.",
+            "Give each gateway its own `--mesh-name`.",
+        ),
+        IncidentKind::RequestsFailing
+        | IncidentKind::Diverged
+        | IncidentKind::Partition
+        | IncidentKind::GatewaySilent
+        | IncidentKind::PairCut
+        | IncidentKind::WrongClock
+        | IncidentKind::SettingsDiffer
+        | IncidentKind::EventsUnread
+        | IncidentKind::Lagging
+        | IncidentKind::VersionsDiffer => return None,
+    })
+}
+
+fn no_worker(reports: &Merged<'_>, lookup: Option<&Merged<'_>>) -> Text {
+    const ALL_FAIL: &str = "Every request fails.";
+    match (reports.subject, lookup) {
+        ("", Some(lookup)) => {
+            let Text { what, action, .. } = discovery_failed(lookup);
+            Text::new(format!("There is no worker. {what}"), ALL_FAIL, action)
+        }
+        ("", None) => Text::new(
+            "There is no worker: the pool is empty",
+            ALL_FAIL,
+            "Check the setting `workers`, and whether its services select any pods or addresses.",
+        ),
+        (name, _) => Text::new(
+            format!(
+                "No worker is left for {}: {} {} down or stalled",
+                model(name),
+                reports.count,
+                plural(reports.count, "is", "are")
+            ),
+            format!("Every request for {} fails.", model(name)),
+            "Start the engines again, and read their logs. If they run, check the network between gateways and workers.",
+        ),
+    }
+}
+
+fn discovery_failed(reports: &Merged<'_>) -> Text {
+    let (service, error) = (reports.subject, reports.detail);
+    Text::new(
+        format!("Discovery of the workers of {service} has failed: {error}"),
+        "The last known workers serve the requests. New workers get none.",
+        "Check the name of the service, the DNS or Kubernetes API server, and the permissions (RBAC) of the gateway.",
+    )
+}
+
+fn refused(reports: &Merged<'_>) -> Text {
+    let (cause, action) = match reports.subject {
+        "secret" => (
+            "their mesh secrets differ",
+            "Give all gateways the same `--mesh-secret-file`, and restart the one that differs.",
+        ),
+        "cluster" => (
+            "their cluster names differ",
+            "Set the same `mesh.cluster` on all gateways, and restart the one that differs.",
+        ),
+        "clock" => (
+            "the date of one machine is wrong",
+            "Correct the date and the time synchronization (NTP) of the machines.",
+        ),
+        _ => (
+            "their hash keys or wire versions differ",
+            "Give all gateways the same hash key and the same version of Covey.",
+        ),
+    };
+    let detail = match reports.detail {
+        "" => String::new(),
+        detail => format!(" ({detail})"),
+    };
+    let what = format!("Gateways refuse each other: {cause}{detail}");
+    Text::new(what, SEPARATE, action)
+}
+
+/// Turns a remedy into a sentence, and adds where the evidence is.
+fn with_doctor(remedy: &str) -> String {
+    let mut chars = remedy.trim_end_matches('.').chars();
+    let first = chars.next().into_iter().flat_map(char::to_uppercase);
+    let sentence: String = first.chain(chars).collect();
+    format!("{sentence}. `covey doctor` shows the evidence.")
+}

@@ -1,0 +1,66 @@
+//! Settings whose values differ between gateways.
+
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
+
+use super::{Finding, Reporter, SEPARATE, Text};
+use crate::status::incident::IncidentKind;
+use crate::status::text::{list, plural};
+
+/// Number of values that a finding spells out.
+const VALUES_MAX: usize = 3;
+
+/// Returns one finding for each setting with several values. Gateways that do not report a setting are not compared.
+pub(in crate::status) fn findings(reporters: &[Reporter<'_>]) -> Vec<Finding> {
+    let mut settings: BTreeMap<&str, BTreeMap<&str, Vec<&str>>> = BTreeMap::new();
+    for reporter in reporters {
+        for (setting, value) in &reporter.stats.settings {
+            let gateways = settings.entry(setting).or_default().entry(value);
+            gateways.or_default().push(reporter.name);
+        }
+    }
+    let differing = settings.into_iter().filter(|(_, values)| values.len() > 1);
+    differing
+        .map(|(setting, values)| finding(setting, values.into_iter().collect()))
+        .collect()
+}
+
+fn finding(setting: &str, mut values: Vec<(&str, Vec<&str>)>) -> Finding {
+    values.sort_by_key(|(_, gateways)| Reverse(gateways.len()));
+    let (common, rare) = values.split_first().expect("there are several values");
+    let has = |(value, gateways): &(&str, Vec<&str>)| {
+        let verb = plural(gateways.len(), "has", "have");
+        format!("{} {verb} {value}", list(gateways))
+    };
+    let shown = rare.iter().take(VALUES_MAX - 1).chain([common]);
+    let shown = shown.map(has).collect::<Vec<_>>().join("; ");
+    let odd: Vec<&str> = rare.iter().flat_map(|(_, names)| names.clone()).collect();
+    if setting == "version" {
+        let text = Text::new(
+            format!("Gateways run different versions of Covey: {shown}"),
+            "Requests are served. This is normal during an upgrade.",
+            "Complete the upgrade, or roll it back.",
+        );
+        return Finding::new(IncidentKind::VersionsDiffer, "", list(&odd), text);
+    }
+    let text = Text::new(
+        format!("The setting `{setting}` differs between gateways: {shown}"),
+        effect(setting),
+        format!(
+            "Set the same `{setting}` on all gateways, and reload or restart the changed ones."
+        ),
+    );
+    Finding::new(IncidentKind::SettingsDiffer, setting, list(&odd), text)
+}
+
+fn effect(setting: &str) -> &'static str {
+    match setting {
+        "block_bytes" => {
+            "Requests are served. Gateways with different block sizes do not find each other's prompts, so the cached share falls."
+        }
+        "workers" => {
+            "Requests are served. A gateway cannot continue a conversation at a worker that it does not list."
+        }
+        _ => SEPARATE,
+    }
+}

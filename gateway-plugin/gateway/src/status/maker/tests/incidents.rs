@@ -1,0 +1,347 @@
+//! Incidents, verdicts and results of a constructed mesh of five gateways, second by second.
+
+use covey_mesh::input::{ModelStats, Problem};
+
+use super::*;
+use crate::status::{IncidentKind, Serving};
+
+const NAMES: [&str; 5] = ["gw-0", "gw-1", "gw-2", "gw-3", "gw-4"];
+
+/// A mesh as `gw-0` sees it.
+#[derive(Default)]
+struct Rig {
+    builder: SnapshotBuilder,
+    snapshots: Vec<MeshSnapshot>,
+    stats: [RoutingStats; 5],
+    /// The second since which the packets between two gateways are lost.
+    cuts: BTreeMap<(usize, usize), u64>,
+    /// Requests and failed requests that each gateway has in a second.
+    traffic: (u64, u64),
+    left: Option<usize>,
+}
+
+impl Rig {
+    fn running() -> Self {
+        let mut rig = Self {
+            traffic: (10, 0),
+            ..Self::default()
+        };
+        rig.run(5);
+        rig
+    }
+
+    fn second(&self) -> u64 {
+        self.snapshots.len() as u64
+    }
+
+    fn cut(&mut self, one_side: &[usize], other_side: &[usize]) {
+        for (one, other) in one_side
+            .iter()
+            .flat_map(|a| other_side.iter().map(move |b| (*a, *b)))
+        {
+            self.cuts
+                .insert((one.min(other), one.max(other)), self.second());
+        }
+    }
+
+    fn silent_ms(&self, one: usize, other: usize) -> u64 {
+        let since = self.cuts.get(&(one.min(other), one.max(other)));
+        since.map_or(0, |second| (self.second() - second) * 1_000) + 100
+    }
+
+    fn status_of(&self, me: usize) -> Status {
+        let peer = |other: usize| PeerStatus {
+            name: NAMES[other].to_owned(),
+            replica_id: ReplicaId(other as u128).to_string(),
+            // The idle timeout of a connection.
+            linked: self.silent_ms(me, other) < 3_000,
+            left: self.left == Some(other),
+            last_seen_ms: Some(self.silent_ms(me, other)),
+            ..status().peers.remove(0)
+        };
+        Status {
+            name: NAMES[me].to_owned(),
+            replica_id: ReplicaId(me as u128).to_string(),
+            peers: (0..5).filter(|other| *other != me).map(peer).collect(),
+            ..status()
+        }
+    }
+
+    fn report_of(&self, nth: usize) -> GatewayReport {
+        let mut report = report(NAMES[nth], nth as u128, &[]);
+        let summary = Arc::make_mut(&mut report.summary);
+        summary.peers = self
+            .status_of(nth)
+            .peers
+            .into_iter()
+            .map(Into::into)
+            .collect();
+        summary.routing = Some(self.stats[nth].clone());
+        report.age_ms = self.silent_ms(0, nth);
+        report
+    }
+
+    fn count_requests(&mut self) {
+        let (requests, failed) = self.traffic;
+        let mut more = ModelStats {
+            requests,
+            failed,
+            last_error: "broken".into(),
+            prompt_tokens: 1_000 * requests,
+            cached_tokens: 800 * requests,
+            through_mesh_tokens: 600 * requests,
+            ..ModelStats::default()
+        };
+        more.first_token[6] = requests;
+        for stats in &mut self.stats {
+            stats.models.resize_with(1, ModelStats::default);
+            stats.models[0].model = "m".into();
+            stats.models[0].add(&more);
+        }
+    }
+
+    fn run(&mut self, seconds: u64) -> &MeshSnapshot {
+        let pools = [ModelView {
+            name: "m".to_owned(),
+            workers: 4,
+            eligible_workers: 4,
+            ..ModelView::default()
+        }];
+        for _ in 0..seconds {
+            self.count_requests();
+            let view = MeshView {
+                gateways: (0..5).map(|nth| self.report_of(nth)).collect(),
+                ..MeshView::default()
+            };
+            let (status, none) = (self.status_of(0), BTreeMap::new());
+            let scene = Scene {
+                pools: &pools,
+                ..scene(self.second() * 1_000, &view, Some(&status), &none)
+            };
+            self.snapshots.push(self.builder.snapshot(scene));
+        }
+        self.snapshots.last().expect("it has run")
+    }
+
+    fn report_problem(&mut self, gateways: &[usize], kind: &str, subject: &str, names: &[&str]) {
+        for nth in gateways {
+            self.stats[*nth].problems.push(Problem {
+                kind: kind.into(),
+                subject: subject.into(),
+                names: names.iter().map(|name| (*name).into()).collect(),
+                count: names.len() as u32,
+                detail: "no such name".to_owned(),
+                for_ms: 0,
+            });
+        }
+    }
+
+    /// Ends all faults. Returns the verdicts that were shown from the start until the incidents have ended.
+    fn heal(&mut self) -> (Vec<Serving>, Vec<Verdict>) {
+        self.cuts.clear();
+        self.traffic = (10, 0);
+        self.stats.iter_mut().for_each(|it| it.problems.clear());
+        assert_eq!(self.run(10).incidents, []);
+        let mut serving: Vec<_> = self.snapshots.iter().map(|it| it.serving.word).collect();
+        let mut mesh: Vec<_> = self.snapshots.iter().map(|it| it.verdict.word).collect();
+        serving.dedup();
+        mesh.dedup();
+        (serving, mesh)
+    }
+}
+
+fn listed(snapshot: &MeshSnapshot) -> Vec<(&str, &str)> {
+    let incidents = snapshot.incidents.iter();
+    incidents.map(|it| (&*it.kind, &*it.location)).collect()
+}
+
+#[test]
+fn a_partition_is_one_incident_with_both_sides_and_changes_the_verdict_twice() {
+    let mut rig = Rig::running();
+    rig.cut(&[0, 1, 2], &[3, 4]);
+    let snapshot = rig.run(6);
+    let sides = "gw-3, gw-4 on one side; gw-0, gw-1, gw-2 on the other";
+    assert_eq!(listed(snapshot), [("partition", sides)]);
+    assert_eq!(snapshot.incidents[0].since_ms, 4_900);
+    assert_eq!((snapshot.verdict.seen, snapshot.verdict.missing), (3, 2));
+    rig.run(60);
+    // One gateway reconnects before the other.
+    rig.cuts.retain(|(_, other), _| *other == 4);
+    assert_eq!(rig.run(2).incidents.len(), 1);
+    let converged_twice = [Verdict::Converged, Verdict::Partitioned, Verdict::Converged];
+    assert_eq!(
+        rig.heal(),
+        (vec![Serving::Served], converged_twice.to_vec())
+    );
+}
+
+#[test]
+fn a_cut_pair_is_named_by_its_own_gateways_and_by_the_others() {
+    for (one, other, pair) in [(0, 3, "gw-0 ↔ gw-3"), (1, 2, "gw-1 ↔ gw-2")] {
+        let mut rig = Rig::running();
+        rig.cut(&[one], &[other]);
+        assert_eq!(listed(rig.run(8)), [("pair_cut", pair)]);
+        assert_eq!(listed(rig.run(90)), [("pair_cut", pair)]);
+        let (_, mesh) = rig.heal();
+        assert_eq!(
+            mesh,
+            [Verdict::Converged, Verdict::Partitioned, Verdict::Converged]
+        );
+    }
+}
+
+#[test]
+fn with_a_dead_gateway_and_no_workers_the_outage_is_first() {
+    let mut rig = Rig::running();
+    rig.cut(&[0, 1, 2, 3], &[4]);
+    rig.traffic = (10, 10);
+    rig.report_problem(&[0, 1, 2, 3], "no_worker", "m", &["w0", "w1"]);
+    rig.report_problem(&[1], "worker_down", "m", &["w0"]);
+    let snapshot = rig.run(20);
+    let workers = "w0, w1, seen from all 4 gateways";
+    assert_eq!(
+        listed(snapshot),
+        [("no_worker", workers), ("gateway_silent", "gw-4")]
+    );
+    assert_eq!(snapshot.results.failed_share, Some(1.0));
+    let (serving, mesh) = rig.heal();
+    assert_eq!(serving, [Serving::Served, Serving::Outage, Serving::Served]);
+    assert_eq!(
+        mesh,
+        [Verdict::Converged, Verdict::Degraded, Verdict::Converged]
+    );
+}
+
+#[test]
+fn lasting_failures_are_an_incident_and_a_burst_is_not() {
+    let mut rig = Rig::running();
+    rig.traffic = (10, 10);
+    rig.run(2);
+    assert_eq!(rig.heal().0, [Serving::Served]);
+    rig.run(60);
+    rig.traffic = (10, 2);
+    let snapshot = rig.run(9);
+    assert_eq!(listed(snapshot), [("requests_failing", "model m")]);
+    let what = "20 % of the requests fail; the last error was `broken`";
+    assert_eq!(snapshot.serving.why, what);
+    assert_eq!(
+        rig.heal().0,
+        [Serving::Served, Serving::Failing, Serving::Served]
+    );
+}
+
+#[test]
+fn a_differing_setting_names_the_minority_and_both_values() {
+    let mut rig = Rig::running();
+    for (nth, stats) in rig.stats.iter_mut().enumerate() {
+        let value = if nth == 2 { "512" } else { "256" };
+        stats.settings = vec![("block_bytes".into(), value.into())];
+    }
+    let snapshot = rig.run(6);
+    assert_eq!(listed(snapshot), [("settings_differ", "gw-2")]);
+    let values = "gw-2 has 512; gw-0, gw-1, gw-3, gw-4 have 256";
+    assert!(snapshot.incidents[0].what.ends_with(values));
+    assert_eq!(snapshot.verdict.word, Verdict::Degraded);
+}
+
+#[test]
+fn an_empty_pool_names_the_failed_discovery_and_a_refusal_explains_a_lonely_gateway() {
+    let mut rig = Rig::running();
+    rig.report_problem(&[0, 1], "discovery_failed", "vllm.prod", &[]);
+    assert_eq!(listed(rig.run(6)), [("discovery_failed", "gw-0, gw-1")]);
+    rig.report_problem(&[0, 1], "no_worker", "", &[]);
+    rig.report_problem(&[0], "no_seed", "", &[]);
+    rig.report_problem(&[0], "refused", "secret", &["10.0.0.7:7946"]);
+    rig.report_problem(&[3], "of_a_newer_version", "", &[]);
+    let snapshot = rig.run(10);
+    let refused = ("refused", "between 10.0.0.7:7946 and gw-0");
+    assert_eq!(listed(snapshot), [("no_worker", "gw-0, gw-1"), refused]);
+    assert!(
+        snapshot.incidents[0]
+            .what
+            .contains("vllm.prod has failed: no such name")
+    );
+    assert_eq!(
+        snapshot.serving.word,
+        Serving::Failing,
+        "three gateways still serve requests"
+    );
+}
+
+#[test]
+fn a_rolling_restart_and_a_short_silence_cause_no_incident() {
+    let mut rig = Rig::running();
+    for nth in 1..5 {
+        rig.left = Some(nth);
+        rig.cut(&[0, 1, 2, 3, 4], &[nth]);
+        rig.cuts.remove(&(nth, nth));
+        rig.run(10);
+        (rig.left, rig.stats[nth]) = (None, RoutingStats::default());
+        rig.cuts.clear();
+        rig.run(2);
+    }
+    rig.cut(&[0, 1, 2, 3], &[4]);
+    rig.run(3);
+    assert_eq!(
+        rig.heal(),
+        (vec![Serving::Served], vec![Verdict::Converged])
+    );
+    assert!(rig.snapshots.iter().all(|it| it.incidents.is_empty()));
+    assert!(
+        rig.snapshots
+            .iter()
+            .all(|it| it.results.requests_per_s <= 50.0)
+    );
+}
+
+#[test]
+fn results_are_those_of_all_gateways() {
+    let mut rig = Rig::running();
+    let snapshot = rig.run(70);
+    let results = &snapshot.results;
+    assert_eq!(results, &snapshot.models[0].results);
+    assert_eq!(
+        (results.requests_per_s, results.failed_share),
+        (50.0, Some(0.0))
+    );
+    assert_eq!(
+        (results.cached_share, results.through_mesh_share),
+        (Some(0.8), Some(0.6))
+    );
+    assert_eq!(results.through_mesh_tokens_per_s, Some(30_000.0));
+    assert_eq!(
+        (results.first_token_p50_ms, results.shadow_mesh_share),
+        (Some(87.5), None)
+    );
+}
+
+#[test]
+fn each_reported_kind_has_all_its_sentences() {
+    use strum::VariantArray as _;
+    let mut found = 0;
+    for kind in IncidentKind::VARIANTS {
+        let mut rig = Rig::running();
+        rig.report_problem(&[1], kind.name(), "m", &["w0"]);
+        for incident in &rig.run(6).incidents {
+            let texts = [
+                &incident.what,
+                &incident.location,
+                &incident.effect,
+                &incident.action,
+            ];
+            assert!(texts.iter().all(|text| !text.is_empty()), "{incident:?}");
+            found += 1;
+        }
+    }
+    assert_eq!(found, 12);
+}
+
+#[test]
+fn without_a_running_gateway_nothing_is_known() {
+    let (view, none) = (MeshView::default(), BTreeMap::new());
+    let snapshot = SnapshotBuilder::default().snapshot(scene(0, &view, None, &none));
+    assert_eq!(
+        (snapshot.serving.word, snapshot.verdict.word),
+        (Serving::Unknown, Verdict::Unknown)
+    );
+}
