@@ -4,7 +4,7 @@
 import { amount, anyNumber, each, fields, later, list, maybe, row, text, whole, yesNo, type Check } from './check';
 
 export const SCHEMA = 'covey-mesh-snapshot';
-export const VERSION = 2;
+export const VERSION = 3;
 
 export type Word = 'converged' | 'converging' | 'degraded' | 'diverged' | 'partitioned' | 'unknown';
 export type Phase = 'joining' | 'clean' | 'dirty';
@@ -16,7 +16,11 @@ export interface MeshSnapshot {
   seq: number;
   t_ms: number;
   source: Source;
+  serving: ServingView;
   verdict: VerdictView;
+  incidents: Incident[];
+  results: ResultsView;
+  models: ModelView[];
   gateways: GatewayView[];
   workers: WorkerView[];
   workers_hidden: number;
@@ -31,6 +35,49 @@ export interface Source {
   cluster: string;
   package_version: string;
   seed: number | null;
+}
+
+export interface ServingView {
+  word: string;
+  why: string;
+  since_ms: number;
+}
+
+export interface Incident {
+  kind: string;
+  severity: string;
+  what: string;
+  where: string;
+  since_ms: number;
+  effect: string;
+  action: string;
+}
+
+export interface ResultsView {
+  requests_per_s: number;
+  failed_share: number | null;
+  first_token_p50_ms: number | null;
+  first_token_p99_ms: number | null;
+  cached_share: number | null;
+  through_mesh_share: number | null;
+  through_mesh_tokens_per_s: number | null;
+  shadow_selected_share: number | null;
+  shadow_mesh_share: number | null;
+}
+
+export interface ModelView {
+  name: string;
+  workers: number;
+  eligible_workers: number;
+  routing_mode: string;
+  results: ResultsView;
+  curve: CurveView | null;
+}
+
+export interface CurveView {
+  capacity_tokens: number;
+  points: [multiple: number, ratio: number][];
+  actual: number | null;
 }
 
 export interface VerdictView {
@@ -200,10 +247,24 @@ const WORKER = fields({
   feed: later(maybe(FEED)), by: list(maybe(COVERAGE)),
 });
 
+const INCIDENT = fields({ ...NAMED(['kind', 'severity', 'what', 'where', 'effect', 'action'], text), since_ms: whole });
+
+const RESULTS = fields({
+  requests_per_s: amount,
+  ...NAMED(['failed_share', 'first_token_p50_ms', 'first_token_p99_ms', 'cached_share'], maybe(amount)),
+  ...NAMED(['through_mesh_share', 'through_mesh_tokens_per_s', 'shadow_selected_share', 'shadow_mesh_share'], maybe(amount)),
+});
+
+const MODEL = fields({
+  name: text, workers: amount, eligible_workers: amount, routing_mode: text, results: RESULTS,
+  curve: maybe(fields({ capacity_tokens: amount, points: list(row(amount, amount)), actual: maybe(amount) })),
+});
+
 const SNAPSHOT = fields({
   seq: whole, t_ms: whole,
   source: fields({ kind: text, viewer: maybe(text), cluster: text, package_version: text, seed: maybe(anyNumber) }),
   verdict: fields({ word: text, why: text, since_ms: whole, converged_ms: maybe(whole), worst_lag_ops: maybe(amount), worst_lag_ms: maybe(amount), eta_ms: maybe(amount), seen: amount, missing: amount }),
+  serving: fields({ word: text, why: text, since_ms: whole }), incidents: list(INCIDENT), results: RESULTS, models: list(MODEL),
   gateways: list(GATEWAY), workers: list(WORKER), workers_hidden: amount,
   events: list(fields({ t_ms: whole, gateway: maybe(text), kind: text, level: text, text })),
   faults: list(fields({ kind: text, gateways: list(text), text, since_ms: whole })),

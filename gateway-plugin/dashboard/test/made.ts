@@ -1,5 +1,5 @@
 // Constructs snapshots for tests. Fields without a value are unknown.
-import type { Cell, CoverageView, EventView, FaultView, GatewayView, MeshSnapshot, WorkerView } from '../src/snapshot';
+import type { Cell, CoverageView, EventView, FaultView, GatewayView, MeshSnapshot, ResultsView, WorkerView } from '../src/snapshot';
 
 export function gateway(name: string, of: Partial<GatewayView> = {}): GatewayView {
   return {
@@ -20,10 +20,18 @@ export function cell(linked: boolean, lag: number | null = 0): Cell {
   return [linked, 100, lag, lag === null ? null : 0, 400, 0];
 }
 
+export function results(of: Partial<ResultsView> = {}): ResultsView {
+  return {
+    requests_per_s: 0, failed_share: null, first_token_p50_ms: null, first_token_p99_ms: null, cached_share: null,
+    through_mesh_share: null, through_mesh_tokens_per_s: null, shadow_selected_share: null, shadow_mesh_share: null, ...of,
+  };
+}
+
 export function snapshot(seq: number, t_ms: number, gateways: GatewayView[] = [gateway('a')], workers: WorkerView[] = [], more: { events?: EventView[]; faults?: FaultView[]; kind?: string } = {}): MeshSnapshot {
   return {
-    schema: 'covey-mesh-snapshot', version: 2, seq, t_ms,
+    schema: 'covey-mesh-snapshot', version: 3, seq, t_ms,
     source: { kind: more.kind ?? 'live', viewer: 'a', cluster: 'c', package_version: '0', seed: null },
+    serving: { word: 'served', why: '', since_ms: 0 }, incidents: [], results: results(), models: [],
     verdict: { word: 'converged', why: '', since_ms: 0, converged_ms: t_ms, worst_lag_ops: 0, worst_lag_ms: 0, eta_ms: null, seen: gateways.length, missing: 0 },
     gateways, workers, workers_hidden: 0, events: more.events ?? [], faults: more.faults ?? [], propagation_bounds_ms: [1, 10, 100],
   };

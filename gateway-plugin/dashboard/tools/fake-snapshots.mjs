@@ -1,5 +1,6 @@
 // Generates snapshots without a gateway, for development and tests: a partition from 20 to 40 s, a restart at 55 s, cuts from 12 s on, and a
-// different replica at 70 s.
+// different replica at 70 s. With `outage`, all workers of a model are down and further incidents last.
+import { answers } from './fake-answers.mjs';
 
 /** Seeded random numbers. */
 export function random(seed) {
@@ -18,7 +19,8 @@ const sent = () => ({ frames: 0, bytes: 0 });
 
 /** A simulated mesh. */
 export class FakeMesh {
-  constructor({ gateways = 4, workers = 6, seed = 7, simulated = false, start_ms = 0 } = {}) {
+  constructor({ gateways = 4, workers = 6, seed = 7, simulated = false, start_ms = 0, models = 1, shadow = false, outage = false } = {}) {
+    this.story = { models, shadow, outage };
     this.next = random(seed);
     this.seed = seed;
     this.simulated = simulated;
@@ -128,7 +130,7 @@ export class FakeMesh {
     const cut = this.pieces.some((_, at) => this.isCut(at));
     const joining = this.pieces.some(({ phase }) => phase !== 'clean');
     const word = cut ? 'partitioned' : joining ? 'degraded' : worst > 30 ? 'converging' : 'converged';
-    const why = { partitioned: `${this.pieces[this.lonely].name} cannot be reached by the others`, degraded: 'gw-2 is joining', converging: 'missing ops are being fetched', converged: 'all gateways agree' }[word];
+    const why = { partitioned: `${this.pieces[this.lonely].name} cannot be reached by the others`, degraded: 'gw-2 is joining', converging: 'missing updates are being fetched', converged: 'all gateways agree' }[word];
     if (word !== this.word) { this.since = this.t; this.say(null, 'verdict', word === 'converged' ? 'info' : word === 'partitioned' ? 'bad' : 'warn', `${word}: ${why}`); this.word = word; }
     if (word === 'converged') this.converged = this.t;
     return {
@@ -149,9 +151,9 @@ export class FakeMesh {
     if (this.simulated && this.t >= 30_000 && this.t < 52_000) faults.push({ kind: 'loss', gateways: [], text: 'loss 5 % everywhere', since_ms: 30_000 });
     if (this.simulated && this.t >= 55_000 && this.t < 58_000) faults.push({ kind: 'crash', gateways: ['gw-2'], text: 'crash: gw-2', since_ms: 55_000 });
     return {
-      schema: 'covey-mesh-snapshot', version: 2, seq: this.seq, t_ms,
+      schema: 'covey-mesh-snapshot', version: 3, seq: this.seq, t_ms,
       source: { kind: this.simulated ? 'simulated' : 'live', viewer, cluster: 'demo', package_version: '0.1.0', seed: this.simulated ? this.seed : null },
-      verdict, gateways, workers: this.workers.map((worker, at) => this.worker(worker, at)), workers_hidden: 0, events, faults, propagation_bounds_ms: BOUNDS,
+      ...answers(this), verdict, gateways, workers: this.workers.map((worker, at) => this.worker(worker, at)), workers_hidden: 0, events, faults, propagation_bounds_ms: BOUNDS,
     };
   }
 

@@ -1,5 +1,5 @@
 // Serves generated snapshots like a gateway, or with `--playback` like `covey-sim play`. Options: `--gateways N`, `--workers N`, `--port N`,
-// `--seed N`.
+// `--seed N`, `--models N`, `--shadow`, `--outage`.
 import { readFileSync, existsSync } from 'node:fs';
 import { createServer } from 'node:http';
 import { extname, join, normalize } from 'node:path';
@@ -20,10 +20,10 @@ function asset(path, answer) {
 }
 
 /** Starts the server. */
-export function serve({ playback = false, port = 0, gateways = 4, workers = 6, seed = 7, past = 60, every_ms = 1000, snapshots } = {}) {
+export function serve({ playback = false, port = 0, gateways = 4, workers = 6, seed = 7, past = 60, every_ms = 1000, snapshots, ...story } = {}) {
   const held = [];
   const listeners = new Set();
-  const mesh = new FakeMesh({ gateways, workers, seed, start_ms: Date.now() - past * 1000 });
+  const mesh = new FakeMesh({ gateways, workers, seed, start_ms: Date.now() - past * 1000, ...story });
   const beat = () => {
     mesh.step(1000);
     const snapshot = mesh.snapshot();
@@ -33,7 +33,7 @@ export function serve({ playback = false, port = 0, gateways = 4, workers = 6, s
   };
   if (!playback) for (let at = 0; at < past; at += 1) beat();
   const timer = playback ? undefined : setInterval(beat, every_ms);
-  const recording = playback ? (snapshots ?? recorded({ gateways, workers, seed })) : [];
+  const recording = playback ? (snapshots ?? recorded({ gateways, workers, seed, ...story })) : [];
   const json = (answer, value) => answer.writeHead(200, { 'content-type': 'application/json' }).end(JSON.stringify(value));
   const server = createServer((request, answer) => {
     const url = new URL(request.url, 'http://localhost');
@@ -56,7 +56,7 @@ export function serve({ playback = false, port = 0, gateways = 4, workers = 6, s
 }
 
 if (import.meta.url === pathToFileURL(process.argv[1]).href) {
-  const { values } = parseArgs({ options: { playback: { type: 'boolean' }, port: { type: 'string', default: '9099' }, gateways: { type: 'string', default: '4' }, workers: { type: 'string', default: '6' }, seed: { type: 'string', default: '7' } } });
-  const { url } = await serve({ playback: values.playback ?? false, port: Number(values.port), gateways: Number(values.gateways), workers: Number(values.workers), seed: Number(values.seed) });
+  const { values } = parseArgs({ options: { playback: { type: 'boolean' }, port: { type: 'string', default: '9099' }, gateways: { type: 'string', default: '4' }, workers: { type: 'string', default: '6' }, seed: { type: 'string', default: '7' }, models: { type: 'string', default: '1' }, shadow: { type: 'boolean' }, outage: { type: 'boolean' } } });
+  const { url } = await serve({ playback: values.playback ?? false, port: Number(values.port), gateways: Number(values.gateways), workers: Number(values.workers), seed: Number(values.seed), models: Number(values.models), shadow: values.shadow, outage: values.outage });
   console.log(`generated snapshots: ${url}`);
 }
