@@ -1,644 +1,514 @@
-# Tests of the alerts in covey.rules.yml, run by `make lint-metrics`. Gateway `a` has a problem, gateway `b` has none. The expected
-# alerts are complete: no other alert may fire.
+# Tests of the alerts in covey.rules.yml, run by `make lint-metrics`. The expected alerts are complete: no other alert may fire, and
+# each fires once. A series has one value per minute unless its test states another interval.
 rule_files: [covey.rules.yml]
-evaluation_interval: 15s
+evaluation_interval: 1m
+group_eval_order: [covey-recording, covey-incidents, covey-outside, covey-trends]
 tests:
-  - name: no alert fires in two hours without problems
-    interval: 15s
+  - name: a healthy mesh
+    interval: 1m
     input_series:
-      - {series: 'covey_mesh_verdict{job="covey", instance="a", word="converged"}', values: '1x480'}
-      - {series: 'covey_mesh_verdict{job="covey", instance="a", word="converging"}', values: '0x480'}
-      - {series: 'covey_mesh_verdict{job="covey", instance="a", word="degraded"}', values: '0x480'}
-      - {series: 'covey_mesh_verdict{job="covey", instance="a", word="diverged"}', values: '0x480'}
-      - {series: 'covey_mesh_verdict{job="covey", instance="a", word="partitioned"}', values: '0x480'}
-      - {series: 'covey_mesh_verdict{job="covey", instance="a", word="unknown"}', values: '0x480'}
-      - {series: 'covey_mesh_converged{job="covey", instance="a"}', values: '1x480'}
-      - {series: 'covey_mesh_enabled{job="covey", instance="a"}', values: '1x480'}
-      - {series: 'up{job="covey", instance="a"}', values: '1x480'}
-      - {series: 'covey_mesh_peers{job="covey", instance="a", state="linked"}', values: '1x480'}
-      - {series: 'covey_mesh_phase{job="covey", instance="a", phase="clean"}', values: '1x480'}
-      - {series: 'covey_mesh_phase{job="covey", instance="a", phase="joining"}', values: '0x480'}
-      - {series: 'covey_mesh_phase{job="covey", instance="a", phase="dirty"}', values: '0x480'}
-      - {series: 'covey_mesh_lag_seconds{job="covey", instance="a", peer="b"}', values: '0.005x480'}
-      - {series: 'covey_mesh_replicated_timestamp_seconds{job="covey", instance="a", peer="b"}', values: '0+15x480'}
-      - {series: 'covey_mesh_propagation_seconds_bucket{job="covey", instance="a", le="0.005"}', values: '0+99x480'}
-      - {series: 'covey_mesh_propagation_seconds_bucket{job="covey", instance="a", le="0.01"}', values: '0+100x480'}
-      - {series: 'covey_mesh_propagation_seconds_bucket{job="covey", instance="a", le="+Inf"}', values: '0+100x480'}
-      - {series: 'covey_mesh_sent_bytes_total{job="covey", instance="a", class="push"}', values: '0+100000x480'}
-      - {series: 'covey_mesh_sent_bytes_total{job="covey", instance="a", class="control"}', values: '0+50000x480'}
-      - {series: 'covey_mesh_sent_bytes_total{job="covey", instance="a", class="repair"}', values: '0x480'}
-      - {series: 'covey_mesh_queue_dropped_total{job="covey", instance="a", queue="push"}', values: '3x480'}
-      - {series: 'covey_router_ops_dropped_total{job="covey", instance="a"}', values: '0x480'}
-      - {series: 'covey_mesh_ops_unpublished_total{job="covey", instance="a", reason="limit"}', values: '0x480'}
-      - {series: 'covey_mesh_ops_unpublished_total{job="covey", instance="a", reason="incarnation"}', values: '0+1x480'}
-      - {series: 'covey_gateway_ready{job="covey", instance="a"}', values: '1x480'}
-      - {series: 'covey_mesh_silent_seconds{job="covey", instance="a"}', values: '0.01x480'}
-      - {series: 'covey_mesh_restarts_total{job="covey", instance="a", reason="stalled"}', values: '1x480'}
-      - {series: 'covey_mesh_peer_connection_age_seconds{job="covey", instance="a", peer="b"}', values: '0+15x480'}
-      - {series: 'covey_mesh_clock_state{job="covey", instance="a", state="good"}', values: '1x480'}
-      - {series: 'covey_mesh_clock_state{job="covey", instance="a", state="ahead"}', values: '0x480'}
-      - {series: 'covey_mesh_clock_state{job="covey", instance="a", state="behind"}', values: '0x480'}
-      - {series: 'covey_mesh_peers_refused_total{job="covey", instance="a"}', values: '0x480'}
-      - {series: 'covey_mesh_handshakes_refused_total{job="covey", instance="a", reason="secret"}', values: '5x480'}
-      - {series: 'covey_mesh_handshakes_refused_total{job="covey", instance="a", reason="duplicate"}', values: '0+1x480'}
-      - {series: 'covey_mesh_digest_mismatches_total{job="covey", instance="a"}', values: '0x480'}
-      - {series: 'covey_mesh_name_shared{job="covey", instance="a"}', values: '0x480'}
-      - {series: 'covey_gateway_errors_total{job="covey", instance="a", reason="connect"}', values: '0+1x480'}
-      - {series: 'covey_gateway_errors_total{job="covey", instance="a", reason="body_incomplete"}', values: '0+50x480'}
-      - {series: 'covey_gateway_decisions_total{job="covey", instance="a", outcome="hit"}', values: '0+100x480'}
-      - {series: 'covey_worker_up{job="covey", instance="a", worker="w0"}', values: '1x480'}
-      - {series: 'covey_cache_prompt_tokens_total{job="covey", instance="a"}', values: '0+1000x480'}
-      - {series: 'covey_cache_predicted_tokens_total{job="covey", instance="a"}', values: '0+850x480'}
-      - {series: 'covey_cache_reported_tokens_total{job="covey", instance="a"}', values: '0+840x480'}
-      - {series: 'covey_feed_state{job="covey", instance="a", role="publisher", state="exact"}', values: '3x480'}
-      - {series: 'covey_feed_state{job="covey", instance="a", role="publisher", state="gap"}', values: '0 1 0x478'}
-      - {series: 'covey_feed_state{job="covey", instance="a", role="publisher", state="stale"}', values: '0x480'}
-      - {series: 'covey_feed_state{job="covey", instance="a", role="standby", state="stale"}', values: '0x480'}
-      - {series: 'covey_feed_conflicts_total{job="covey", instance="a"}', values: '0x480'}
-      - {series: 'covey_feed_generations_total{job="covey", instance="a"}', values: '0+0.01x480'}
-      - {series: 'covey_mesh_verdict{job="covey", instance="b", word="converged"}', values: '1x480'}
-      - {series: 'covey_mesh_verdict{job="covey", instance="b", word="converging"}', values: '0x480'}
-      - {series: 'covey_mesh_verdict{job="covey", instance="b", word="degraded"}', values: '0x480'}
-      - {series: 'covey_mesh_verdict{job="covey", instance="b", word="diverged"}', values: '0x480'}
-      - {series: 'covey_mesh_verdict{job="covey", instance="b", word="partitioned"}', values: '0x480'}
-      - {series: 'covey_mesh_verdict{job="covey", instance="b", word="unknown"}', values: '0x480'}
-      - {series: 'covey_mesh_converged{job="covey", instance="b"}', values: '1x480'}
-      - {series: 'covey_mesh_enabled{job="covey", instance="b"}', values: '1x480'}
-      - {series: 'up{job="covey", instance="b"}', values: '1x480'}
-      - {series: 'covey_mesh_peers{job="covey", instance="b", state="linked"}', values: '1x480'}
-      - {series: 'covey_mesh_phase{job="covey", instance="b", phase="clean"}', values: '1x480'}
-      - {series: 'covey_mesh_phase{job="covey", instance="b", phase="joining"}', values: '0x480'}
-      - {series: 'covey_mesh_phase{job="covey", instance="b", phase="dirty"}', values: '0x480'}
-      - {series: 'covey_mesh_lag_seconds{job="covey", instance="b", peer="a"}', values: '0.005x480'}
-      - {series: 'covey_mesh_replicated_timestamp_seconds{job="covey", instance="b", peer="a"}', values: '0+15x480'}
-      - {series: 'covey_mesh_propagation_seconds_bucket{job="covey", instance="b", le="0.005"}', values: '0+99x480'}
-      - {series: 'covey_mesh_propagation_seconds_bucket{job="covey", instance="b", le="0.01"}', values: '0+100x480'}
-      - {series: 'covey_mesh_propagation_seconds_bucket{job="covey", instance="b", le="+Inf"}', values: '0+100x480'}
-      - {series: 'covey_mesh_sent_bytes_total{job="covey", instance="b", class="push"}', values: '0+100000x480'}
-      - {series: 'covey_mesh_sent_bytes_total{job="covey", instance="b", class="control"}', values: '0+50000x480'}
-      - {series: 'covey_mesh_sent_bytes_total{job="covey", instance="b", class="repair"}', values: '0x480'}
-      - {series: 'covey_mesh_queue_dropped_total{job="covey", instance="b", queue="push"}', values: '3x480'}
-      - {series: 'covey_router_ops_dropped_total{job="covey", instance="b"}', values: '0x480'}
-      - {series: 'covey_mesh_ops_unpublished_total{job="covey", instance="b", reason="limit"}', values: '0x480'}
-      - {series: 'covey_mesh_ops_unpublished_total{job="covey", instance="b", reason="incarnation"}', values: '0+1x480'}
-      - {series: 'covey_gateway_ready{job="covey", instance="b"}', values: '1x480'}
-      - {series: 'covey_mesh_silent_seconds{job="covey", instance="b"}', values: '0.01x480'}
-      - {series: 'covey_mesh_restarts_total{job="covey", instance="b", reason="stalled"}', values: '1x480'}
-      - {series: 'covey_mesh_peer_connection_age_seconds{job="covey", instance="b", peer="a"}', values: '0+15x480'}
-      - {series: 'covey_mesh_clock_state{job="covey", instance="b", state="good"}', values: '1x480'}
-      - {series: 'covey_mesh_clock_state{job="covey", instance="b", state="ahead"}', values: '0x480'}
-      - {series: 'covey_mesh_clock_state{job="covey", instance="b", state="behind"}', values: '0x480'}
-      - {series: 'covey_mesh_peers_refused_total{job="covey", instance="b"}', values: '0x480'}
-      - {series: 'covey_mesh_handshakes_refused_total{job="covey", instance="b", reason="secret"}', values: '5x480'}
-      - {series: 'covey_mesh_handshakes_refused_total{job="covey", instance="b", reason="duplicate"}', values: '0+1x480'}
-      - {series: 'covey_mesh_digest_mismatches_total{job="covey", instance="b"}', values: '0x480'}
-      - {series: 'covey_mesh_name_shared{job="covey", instance="b"}', values: '0x480'}
-      - {series: 'covey_gateway_errors_total{job="covey", instance="b", reason="connect"}', values: '0+1x480'}
-      - {series: 'covey_gateway_errors_total{job="covey", instance="b", reason="body_incomplete"}', values: '0+50x480'}
-      - {series: 'covey_gateway_decisions_total{job="covey", instance="b", outcome="hit"}', values: '0+100x480'}
-      - {series: 'covey_worker_up{job="covey", instance="b", worker="w0"}', values: '1x480'}
-      - {series: 'covey_cache_prompt_tokens_total{job="covey", instance="b"}', values: '0+1000x480'}
-      - {series: 'covey_cache_predicted_tokens_total{job="covey", instance="b"}', values: '0+850x480'}
-      - {series: 'covey_cache_reported_tokens_total{job="covey", instance="b"}', values: '0+840x480'}
-      - {series: 'covey_feed_state{job="covey", instance="b", role="publisher", state="exact"}', values: '3x480'}
-      - {series: 'covey_feed_state{job="covey", instance="b", role="publisher", state="gap"}', values: '0 1 0x478'}
-      - {series: 'covey_feed_state{job="covey", instance="b", role="publisher", state="stale"}', values: '0x480'}
-      - {series: 'covey_feed_state{job="covey", instance="b", role="standby", state="stale"}', values: '0x480'}
-      - {series: 'covey_feed_conflicts_total{job="covey", instance="b"}', values: '0x480'}
-      - {series: 'covey_feed_generations_total{job="covey", instance="b"}', values: '0+0.01x480'}
-    promql_expr_test:
-      - expr: count by (alertname, instance) (ALERTS{alertstate="firing"})
-        eval_time: 20m
-        exp_samples: []
-      - expr: count by (alertname, instance) (ALERTS{alertstate="firing"})
-        eval_time: 1h
-        exp_samples: []
-      - expr: count by (alertname, instance) (ALERTS{alertstate="firing"})
-        eval_time: 2h
-        exp_samples: []
-  - name: no alert fires if series are absent
-    interval: 15s
-    input_series:
-      - {series: 'up{job="other", instance="x"}', values: '0x480'}
-    promql_expr_test:
-      - expr: count by (alertname, instance) (ALERTS{alertstate="firing"})
-        eval_time: 10m
-        exp_samples: []
-      - expr: count by (alertname, instance) (ALERTS{alertstate="firing"})
-        eval_time: 2h
-        exp_samples: []
-  - name: diverged
-    interval: 15s
-    input_series:
-      - {series: 'covey_mesh_verdict{job="covey", instance="a", word="diverged"}', values: '0x3 1x20'}
-      - {series: 'covey_mesh_verdict{job="covey", instance="b", word="diverged"}', values: '0x40'}
-    promql_expr_test:
-      - expr: count by (alertname, instance) (ALERTS{alertstate="firing"})
-        eval_time: 1m
-        exp_samples: []
-      - expr: count by (alertname, instance) (ALERTS{alertstate="firing"})
-        eval_time: 2m
-        exp_samples:
-          - {labels: '{alertname="CoveyDiverged", instance="a"}', value: 1}
-  - name: one digest mismatch
-    interval: 15s
-    input_series:
-      - {series: 'covey_mesh_digest_mismatches_total{job="covey", instance="a"}', values: '0x8 1x200'}
-      - {series: 'covey_mesh_digest_mismatches_total{job="covey", instance="b"}', values: '7x200'}
-    promql_expr_test:
-      - expr: count by (alertname, instance) (ALERTS{alertstate="firing"})
-        eval_time: 2m
-        exp_samples: []
-      - expr: count by (alertname, instance) (ALERTS{alertstate="firing"})
-        eval_time: 3m
-        exp_samples:
-          - {labels: '{alertname="CoveyDigestMismatch", instance="a"}', value: 1}
-  - name: partitioned
-    interval: 15s
-    input_series:
-      - {series: 'covey_mesh_verdict{job="covey", instance="a", word="partitioned"}', values: '0x3 1x20'}
-      - {series: 'covey_mesh_verdict{job="covey", instance="b", word="partitioned"}', values: '0x40'}
-    promql_expr_test:
-      - expr: count by (alertname, instance) (ALERTS{alertstate="firing"})
-        eval_time: 1m
-        exp_samples: []
-      - expr: count by (alertname, instance) (ALERTS{alertstate="firing"})
-        eval_time: 2m
-        exp_samples:
-          - {labels: '{alertname="CoveyPartitioned", instance="a"}', value: 1}
-  - name: degraded
-    interval: 15s
-    input_series:
-      - {series: 'covey_mesh_verdict{job="covey", instance="a", word="degraded"}', values: '0x3 1x40'}
-      - {series: 'covey_mesh_verdict{job="covey", instance="b", word="degraded"}', values: '0x40'}
-    promql_expr_test:
-      - expr: count by (alertname, instance) (ALERTS{alertstate="firing"})
-        eval_time: 2m30s
-        exp_samples: []
-      - expr: count by (alertname, instance) (ALERTS{alertstate="firing"})
-        eval_time: 3m15s
-        exp_samples:
-          - {labels: '{alertname="CoveyDegraded", instance="a"}', value: 1}
-  - name: converging for too long
-    interval: 15s
-    input_series:
-      - {series: 'covey_mesh_converged{job="covey", instance="a"}', values: '1x3 0x40'}
-      - {series: 'covey_mesh_converged{job="covey", instance="b"}', values: '1x7 0 0 0 1x40'}
-    promql_expr_test:
-      - expr: count by (alertname, instance) (ALERTS{alertstate="firing"})
-        eval_time: 1m30s
-        exp_samples: []
-      - expr: count by (alertname, instance) (ALERTS{alertstate="firing"})
-        eval_time: 2m15s
-        exp_samples:
-          - {labels: '{alertname="CoveyNotConverged", instance="a"}', value: 1}
-  - name: not converged for a reason with another alert
-    interval: 15s
-    input_series:
-      - {series: 'covey_mesh_converged{job="covey", instance="a"}', values: '0x40'}
-      - {series: 'covey_mesh_verdict{job="covey", instance="a", word="degraded"}', values: '1x40'}
-      - {series: 'covey_mesh_verdict{job="covey", instance="a", word="converging"}', values: '0x40'}
-    promql_expr_test:
-      - expr: count by (alertname, instance) (ALERTS{alertstate="firing"})
-        eval_time: 1m30s
-        exp_samples: []
-      - expr: count by (alertname, instance) (ALERTS{alertstate="firing"})
-        eval_time: 3m
-        exp_samples:
-          - {labels: '{alertname="CoveyDegraded", instance="a"}', value: 1}
-  - name: an unknown verdict
-    interval: 15s
-    input_series:
-      - {series: 'covey_mesh_verdict{job="covey", instance="a", word="unknown"}', values: '0x3 1x40'}
-      - {series: 'covey_mesh_verdict{job="covey", instance="b", word="unknown"}', values: '0x40'}
-      - {series: 'covey_mesh_converged{job="covey", instance="a"}', values: '1x3 _x40'}
-    promql_expr_test:
-      - expr: count by (alertname, instance) (ALERTS{alertstate="firing"})
-        eval_time: 1m30s
-        exp_samples: []
-      - expr: count by (alertname, instance) (ALERTS{alertstate="firing"})
-        eval_time: 2m15s
-        exp_samples:
-          - {labels: '{alertname="CoveyVerdictUnknown", instance="a"}', value: 1}
-  - name: two separate meshes
-    interval: 15s
-    input_series:
-      - {series: 'up{job="covey", instance="a"}', values: '1x40'}
-      - {series: 'up{job="covey", instance="b"}', values: '1x40'}
-      - {series: 'up{job="covey", instance="c"}', values: '1x40'}
-      - {series: 'up{job="covey", instance="d"}', values: '1x40'}
-      - {series: 'covey_mesh_enabled{job="covey", instance="a"}', values: '1x40'}
-      - {series: 'covey_mesh_enabled{job="covey", instance="b"}', values: '1x40'}
-      - {series: 'covey_mesh_enabled{job="covey", instance="c"}', values: '1x40'}
-      - {series: 'covey_mesh_enabled{job="covey", instance="d"}', values: '1x40'}
-      - {series: 'covey_mesh_peers{job="covey", instance="a", state="linked"}', values: '3x3 1x40'}
-      - {series: 'covey_mesh_peers{job="covey", instance="b", state="linked"}', values: '3x3 1x40'}
-      - {series: 'covey_mesh_peers{job="covey", instance="c", state="linked"}', values: '3x3 1x40'}
-      - {series: 'covey_mesh_peers{job="covey", instance="d", state="linked"}', values: '3x3 1x40'}
-    promql_expr_test:
-      - expr: count by (alertname, instance) (ALERTS{alertstate="firing"})
-        eval_time: 2m
-        exp_samples: []
-      - expr: count by (alertname, instance) (ALERTS{alertstate="firing"})
-        eval_time: 3m15s
-        exp_samples:
-          - {labels: '{alertname="CoveyMeshSplit"}', value: 1}
-  - name: gateways without a mesh are not a split mesh
-    interval: 15s
-    input_series:
-      - {series: 'up{job="covey", instance="a"}', values: '1x40'}
-      - {series: 'up{job="covey", instance="b"}', values: '1x40'}
-      - {series: 'covey_mesh_enabled{job="covey", instance="a"}', values: '0x40'}
-      - {series: 'covey_mesh_enabled{job="covey", instance="b"}', values: '0x40'}
-      - {series: 'covey_mesh_peers{job="covey", instance="a", state="linked"}', values: '0x40'}
-      - {series: 'covey_mesh_peers{job="covey", instance="b", state="linked"}', values: '0x40'}
-    promql_expr_test:
-      - expr: count by (alertname, instance) (ALERTS{alertstate="firing"})
-        eval_time: 5m
-        exp_samples: []
-  - name: a gateway that does not finish joining
-    interval: 15s
-    input_series:
-      - {series: 'covey_mesh_phase{job="covey", instance="a", phase="joining"}', values: '1x40'}
-      - {series: 'covey_mesh_phase{job="covey", instance="b", phase="joining"}', values: '1x3 0x40'}
-    promql_expr_test:
-      - expr: count by (alertname, instance) (ALERTS{alertstate="firing"})
-        eval_time: 1m30s
-        exp_samples: []
-      - expr: count by (alertname, instance) (ALERTS{alertstate="firing"})
-        eval_time: 2m30s
-        exp_samples:
-          - {labels: '{alertname="CoveyJoinerStuck", instance="a"}', value: 1}
-  - name: dirty for too long
-    interval: 15s
-    input_series:
-      - {series: 'covey_mesh_phase{job="covey", instance="a", phase="dirty"}', values: '1x40'}
-      - {series: 'covey_mesh_phase{job="covey", instance="b", phase="dirty"}', values: '1x3 0x40'}
-    promql_expr_test:
-      - expr: count by (alertname, instance) (ALERTS{alertstate="firing"})
-        eval_time: 1m30s
-        exp_samples: []
-      - expr: count by (alertname, instance) (ALERTS{alertstate="firing"})
-        eval_time: 2m30s
-        exp_samples:
-          - {labels: '{alertname="CoveyJoinerStuck", instance="a"}', value: 1}
-  - name: lag
-    interval: 15s
-    input_series:
-      - {series: 'covey_mesh_lag_seconds{job="covey", instance="a", peer="b"}', values: '0x3 4x40'}
-      - {series: 'covey_mesh_lag_seconds{job="covey", instance="b", peer="a"}', values: '0x40'}
-    promql_expr_test:
-      - expr: count by (alertname, instance) (ALERTS{alertstate="firing"})
-        eval_time: 1m30s
-        exp_samples: []
-      - expr: count by (alertname, instance) (ALERTS{alertstate="firing"})
-        eval_time: 2m15s
-        exp_samples:
-          - {labels: '{alertname="CoveyLagHigh"}', value: 1}
-  - name: slow propagation
-    interval: 15s
-    input_series:
-      - {series: 'covey_mesh_propagation_seconds_bucket{job="covey", instance="a", le="0.2"}', values: '0+90x60'}
-      - {series: 'covey_mesh_propagation_seconds_bucket{job="covey", instance="a", le="0.5"}', values: '0+100x60'}
+      - {series: 'up{job="covey", instance="a"}', values: '1x60'}
+      - {series: 'covey_mesh_enabled{job="covey", instance="a"}', values: '1x60'}
+      - {series: 'covey_gateway_uptime_seconds{job="covey", instance="a"}', values: '9000+60x60'}
+      - {series: 'up{job="covey", instance="b"}', values: '1x60'}
+      - {series: 'covey_mesh_enabled{job="covey", instance="b"}', values: '1x60'}
+      - {series: 'covey_gateway_uptime_seconds{job="covey", instance="b"}', values: '9000+60x60'}
+      - {series: 'up{job="covey", instance="c"}', values: '1x60'}
+      - {series: 'covey_mesh_enabled{job="covey", instance="c"}', values: '1x60'}
+      - {series: 'covey_gateway_uptime_seconds{job="covey", instance="c"}', values: '9000+60x60'}
+      - {series: 'covey_mesh_peers{job="covey", instance="a", state="linked"}', values: '2x60'}
+      - {series: 'covey_incident_active{job="covey", instance="a", kind="no_worker", severity="critical"}', values: '0x60'}
+      - {series: 'covey_incident_active{job="covey", instance="a", kind="partition", severity="critical"}', values: '0x60'}
+      - {series: 'covey_gateway_ready{job="covey", instance="a"}', values: '1x60'}
+      - {series: 'covey_mesh_verdict{job="covey", instance="a", word="unknown"}', values: '0x60'}
+      - {series: 'covey_mesh_propagation_seconds_bucket{job="covey", instance="a", le="0.01"}', values: '0+100x60'}
       - {series: 'covey_mesh_propagation_seconds_bucket{job="covey", instance="a", le="+Inf"}', values: '0+100x60'}
+      - {series: 'covey_mesh_sent_bytes_total{job="covey", instance="a", class="push"}', values: '0+400000x60'}
+      - {series: 'covey_mesh_sent_bytes_total{job="covey", instance="a", class="repair"}', values: '0x60'}
+      - {series: 'covey_mesh_peer_connection_age_seconds{job="covey", instance="a", peer="b"}', values: '0+60x60'}
+      - {series: 'covey_mesh_digest_mismatches_total{job="covey", instance="a"}', values: '0x60'}
+      - {series: 'covey_feed_state{job="covey", instance="a", role="publisher", state="gap"}', values: '0 1 0x58'}
+      - {series: 'covey_feed_conflicts_total{job="covey", instance="a"}', values: '0x60'}
+      - {series: 'covey_feed_generations_total{job="covey", instance="a"}', values: '0+0.04x60'}
+      - {series: 'up{job="other", instance="x"}', values: '0x60'}
     promql_expr_test:
-      - expr: count by (alertname, instance) (ALERTS{alertstate="firing"})
-        eval_time: 4m
-        exp_samples: []
-      - expr: count by (alertname, instance) (ALERTS{alertstate="firing"})
-        eval_time: 6m
-        exp_samples:
-          - {labels: '{alertname="CoveyPropagationSlow"}', value: 1}
-  - name: permanent repair
-    interval: 15s
+      - {expr: 'count_over_time(ALERTS{alertstate="firing"}[1h])', eval_time: 1h, exp_samples: []}
+
+  # Planned changes.
+  - name: a rolling upgrade, during which one gateway is down and one is not ready all the time
+    interval: 1m
     input_series:
-      - {series: 'covey_mesh_sent_bytes_total{job="covey", instance="a", class="push"}', values: '0+300000x100'}
-      - {series: 'covey_mesh_sent_bytes_total{job="covey", instance="a", class="repair"}', values: '0+60000x100'}
+      - {series: 'up{job="covey", instance="a"}', values: '1 0x2 1x35'}
+      - {series: 'covey_gateway_uptime_seconds{job="covey", instance="a"}', values: '9000+60x0 stale _ _ 10+60x35'}
+      - {series: 'covey_gateway_ready{job="covey", instance="a"}', values: '1 stale _ _ 0x2 1x32'}
+      - {series: 'covey_mesh_enabled{job="covey", instance="a"}', values: '1 stale _ _ 1x35'}
+      - {series: 'covey_mesh_peers{job="covey", instance="a", state="linked"}', values: '4 stale _ _ 0 3x10 4x23'}
+      - {series: 'up{job="covey", instance="b"}', values: '1x3 0x2 1x32'}
+      - {series: 'covey_gateway_uptime_seconds{job="covey", instance="b"}', values: '9000+60x3 stale _ _ 10+60x32'}
+      - {series: 'covey_gateway_ready{job="covey", instance="b"}', values: '1x3 stale _ _ 0x2 1x29'}
+      - {series: 'covey_mesh_enabled{job="covey", instance="b"}', values: '1x3 stale _ _ 1x32'}
+      - {series: 'covey_mesh_peers{job="covey", instance="b", state="linked"}', values: '3x3 stale _ _ 0 3x7 4x23'}
+      - {series: 'up{job="covey", instance="c"}', values: '1x6 0x2 1x29'}
+      - {series: 'covey_gateway_uptime_seconds{job="covey", instance="c"}', values: '9000+60x6 stale _ _ 10+60x29'}
+      - {series: 'covey_gateway_ready{job="covey", instance="c"}', values: '1x6 stale _ _ 0x2 1x26'}
+      - {series: 'covey_mesh_enabled{job="covey", instance="c"}', values: '1x6 stale _ _ 1x29'}
+      - {series: 'covey_mesh_peers{job="covey", instance="c", state="linked"}', values: '3x6 stale _ _ 0 3x4 4x23'}
+      - {series: 'up{job="covey", instance="d"}', values: '1x9 0x2 1x26'}
+      - {series: 'covey_gateway_uptime_seconds{job="covey", instance="d"}', values: '9000+60x9 stale _ _ 10+60x26'}
+      - {series: 'covey_gateway_ready{job="covey", instance="d"}', values: '1x9 stale _ _ 0x2 1x23'}
+      - {series: 'covey_mesh_enabled{job="covey", instance="d"}', values: '1x9 stale _ _ 1x26'}
+      - {series: 'covey_mesh_peers{job="covey", instance="d", state="linked"}', values: '3x9 stale _ _ 0 3x1 4x23'}
+      - {series: 'up{job="covey", instance="e"}', values: '1x12 0x2 1x23'}
+      - {series: 'covey_gateway_uptime_seconds{job="covey", instance="e"}', values: '9000+60x12 stale _ _ 10+60x23'}
+      - {series: 'covey_gateway_ready{job="covey", instance="e"}', values: '1x12 stale _ _ 0x2 1x20'}
+      - {series: 'covey_mesh_enabled{job="covey", instance="e"}', values: '1x12 stale _ _ 1x23'}
+      - {series: 'covey_mesh_peers{job="covey", instance="e", state="linked"}', values: '3x12 stale _ _ 0 4x23'}
+      - {series: 'covey_incident_active{job="covey", instance="a", kind="versions_differ", severity="warning"}', values: '0 0 0 0 1x11 0x24'}
+      - {series: 'covey_incident_active{job="covey", instance="a", kind="settings_differ", severity="warning"}', values: '0 0 0 0 1x11 0x24'}
+      - {series: 'covey_incident_active{job="covey", instance="a", kind="no_seed", severity="warning"}', values: '0 0 0 0 1 0x35'}
+      - {series: 'covey_incident_active{job="covey", instance="a", kind="lagging", severity="warning"}', values: '0x7 1 0 0 1 0 0 1 0x25'}
+      - {series: 'covey_incident_active{job="covey", instance="e", kind="gateway_silent", severity="warning"}', values: '0 1 0 0 1 0 0 1 0x32'}
+      - {series: 'covey_mesh_sent_bytes_total{job="covey", instance="e", class="repair"}', values: '0+9000000x20 180000000x19'}
+      - {series: 'covey_mesh_sent_bytes_total{job="covey", instance="e", class="push"}', values: '0+400000x40'}
     promql_expr_test:
-      - expr: count by (alertname, instance) (ALERTS{alertstate="firing"})
-        eval_time: 8m
-        exp_samples: []
-      - expr: count by (alertname, instance) (ALERTS{alertstate="firing"})
-        eval_time: 12m
-        exp_samples:
-          - {labels: '{alertname="CoveyRepairHeavy"}', value: 1}
-  - name: the repair of one new gateway
-    interval: 15s
+      - {expr: 'count_over_time(ALERTS{alertstate="firing"}[39m])', eval_time: 39m, exp_samples: []}
+  - name: a rolling restart of pods, which are new targets
+    interval: 1m
     input_series:
-      - {series: 'covey_mesh_sent_bytes_total{job="covey", instance="a", class="push"}', values: '0+300000x100'}
-      - {series: 'covey_mesh_sent_bytes_total{job="covey", instance="a", class="repair"}', values: '0x4 9000000x96'}
+      - {series: 'up{job="covey", instance="a"}', values: '1 1 1 stale'}
+      - {series: 'up{job="covey", instance="b"}', values: '1x4 stale'}
+      - {series: 'up{job="covey", instance="c"}', values: '_ 0 0 1x12'}
+      - {series: 'up{job="covey", instance="d"}', values: '_ _ _ 0 0 1x10'}
     promql_expr_test:
-      - expr: count by (alertname, instance) (ALERTS{alertstate="firing"})
-        eval_time: 4m
-        exp_samples: []
-      - expr: count by (alertname, instance) (ALERTS{alertstate="firing"})
-        eval_time: 10m
-        exp_samples: []
-      - expr: count by (alertname, instance) (ALERTS{alertstate="firing"})
-        eval_time: 20m
-        exp_samples: []
-  - name: a queue that stays full
-    interval: 15s
+      - {expr: 'count_over_time(ALERTS{alertstate="firing"}[15m])', eval_time: 15m, exp_samples: []}
+  - name: a scale-up of workers, which gateways discover at different times
+    interval: 1m
     input_series:
-      - {series: 'covey_mesh_queue_dropped_total{job="covey", instance="a", queue="push"}', values: '0+3x100'}
-      - {series: 'covey_mesh_queue_dropped_total{job="covey", instance="b", queue="push"}', values: '0x4 5x96'}
+      - {series: 'up{job="covey", instance="a"}', values: '1x30'}
+      - {series: 'covey_mesh_enabled{job="covey", instance="a"}', values: '1x30'}
+      - {series: 'covey_gateway_uptime_seconds{job="covey", instance="a"}', values: '9000+60x30'}
+      - {series: 'up{job="covey", instance="b"}', values: '1x30'}
+      - {series: 'covey_mesh_enabled{job="covey", instance="b"}', values: '1x30'}
+      - {series: 'covey_gateway_uptime_seconds{job="covey", instance="b"}', values: '9000+60x30'}
+      - {series: 'up{job="covey", instance="c"}', values: '1x30'}
+      - {series: 'covey_mesh_enabled{job="covey", instance="c"}', values: '1x30'}
+      - {series: 'covey_gateway_uptime_seconds{job="covey", instance="c"}', values: '9000+60x30'}
+      - {series: 'covey_incident_active{job="covey", instance="a", kind="settings_differ", severity="warning"}', values: '0 1 1 0x27'}
+      - {series: 'covey_incident_active{job="covey", instance="a", kind="worker_down", severity="warning"}', values: '0x30'}
+      - {series: 'covey_incident_active{job="covey", instance="a", kind="events_unread", severity="warning"}', values: '0x10 1 0x18'}
+      - {series: 'covey_worker_up{job="covey", instance="a", worker="w9"}', values: '_ 0x9 1x19'}
+      - {series: 'covey_feed_state{job="covey", instance="a", role="publisher", state="stale"}', values: '0 1x9 0x19'}
     promql_expr_test:
-      - expr: count by (alertname, instance) (ALERTS{alertstate="firing"})
-        eval_time: 9m
-        exp_samples: []
-      - expr: count by (alertname, instance) (ALERTS{alertstate="firing"})
-        eval_time: 12m
-        exp_samples:
-          - {labels: '{alertname="CoveyQueueDrops", instance="a"}', value: 1}
-  - name: placements dropped at the queue
-    interval: 15s
+      - {expr: 'count_over_time(ALERTS{alertstate="firing"}[30m])', eval_time: 30m, exp_samples: []}
+  - name: the first workers take a quarter of an hour to start
+    interval: 1m
     input_series:
-      - {series: 'covey_router_ops_dropped_total{job="covey", instance="a"}', values: '0x8 3x40'}
-      - {series: 'covey_router_ops_dropped_total{job="covey", instance="b"}', values: '2x48'}
+      - {series: 'up{job="covey", instance="a"}', values: '1x20'}
+      - {series: 'covey_mesh_enabled{job="covey", instance="a"}', values: '1x20'}
+      - {series: 'covey_gateway_uptime_seconds{job="covey", instance="a"}', values: '9000+60x20'}
+      - {series: 'up{job="covey", instance="b"}', values: '1x20'}
+      - {series: 'covey_mesh_enabled{job="covey", instance="b"}', values: '1x20'}
+      - {series: 'covey_gateway_uptime_seconds{job="covey", instance="b"}', values: '9000+60x20'}
+      - {series: 'up{job="covey", instance="c"}', values: '1x20'}
+      - {series: 'covey_mesh_enabled{job="covey", instance="c"}', values: '1x20'}
+      - {series: 'covey_gateway_uptime_seconds{job="covey", instance="c"}', values: '9000+60x20'}
+      - {series: 'covey_gateway_ready{job="covey", instance="a"}', values: '0x15 1x4'}
+      - {series: 'covey_serving_verdict{job="covey", instance="a", word="waiting"}', values: '1x15 0x4'}
     promql_expr_test:
-      - expr: count by (alertname, instance) (ALERTS{alertstate="firing"})
-        eval_time: 2m
-        exp_samples: []
-      - expr: count by (alertname, instance) (ALERTS{alertstate="firing"})
-        eval_time: 3m
-        exp_samples:
-          - {labels: '{alertname="CoveyOpsDropped", instance="a"}', value: 1}
-  - name: placements dropped at a limit
-    interval: 15s
+      - {expr: 'count_over_time(ALERTS{alertstate="firing"}[20m])', eval_time: 20m, exp_samples: []}
+
+  # One cause that gateways see in different ways.
+  - name: a gateway is cut off, which the majority sees as a silent gateway
+    interval: 1m
     input_series:
-      - {series: 'covey_mesh_ops_unpublished_total{job="covey", instance="a", reason="limit"}', values: '0x8 3x40'}
-      - {series: 'covey_mesh_ops_unpublished_total{job="covey", instance="b", reason="unknown_worker"}', values: '0+1x48'}
+      - {series: 'up{job="covey", instance="a"}', values: '1x30'}
+      - {series: 'covey_mesh_enabled{job="covey", instance="a"}', values: '1x30'}
+      - {series: 'covey_gateway_uptime_seconds{job="covey", instance="a"}', values: '9000+60x30'}
+      - {series: 'up{job="covey", instance="b"}', values: '1x30'}
+      - {series: 'covey_mesh_enabled{job="covey", instance="b"}', values: '1x30'}
+      - {series: 'covey_gateway_uptime_seconds{job="covey", instance="b"}', values: '9000+60x30'}
+      - {series: 'up{job="covey", instance="c"}', values: '1x30'}
+      - {series: 'covey_mesh_enabled{job="covey", instance="c"}', values: '1x30'}
+      - {series: 'covey_gateway_uptime_seconds{job="covey", instance="c"}', values: '9000+60x30'}
+      - {series: 'covey_incident_active{job="covey", instance="a", kind="gateway_silent", severity="warning"}', values: '1x30'}
+      - {series: 'covey_incident_active{job="covey", instance="b", kind="gateway_silent", severity="warning"}', values: '1x30'}
+      - {series: 'covey_incident_active{job="covey", instance="c", kind="partition", severity="critical"}', values: '1x30'}
+      - {series: 'covey_incident_active{job="covey", instance="c", kind="lagging", severity="warning"}', values: '1x30'}
+      - {series: 'covey_incident_active{job="covey", instance="c", kind="events_unread", severity="warning"}', values: '1x30'}
+      - {series: 'covey_mesh_peers{job="covey", instance="c", state="linked"}', values: '0x30'}
     promql_expr_test:
-      - expr: count by (alertname, instance) (ALERTS{alertstate="firing"})
-        eval_time: 2m
-        exp_samples: []
-      - expr: count by (alertname, instance) (ALERTS{alertstate="firing"})
-        eval_time: 3m
-        exp_samples:
-          - {labels: '{alertname="CoveyOpsDropped", instance="a"}', value: 1}
-  - name: a stopped gateway
-    interval: 15s
+      - {expr: &firing 'count by (alertname, severity) (ALERTS{alertstate="firing"})', eval_time: 2m, exp_samples: [{labels: '{alertname="CoveyPartition", severity="critical"}', value: 1}]}
+      - {expr: *firing, eval_time: 30m, exp_samples: [{labels: '{alertname="CoveyPartition", severity="critical"}', value: 1}]}
+  - name: a dead gateway is also a dead target, and stays one after its peers have forgotten it
+    interval: 1m
     input_series:
-      - {series: 'up{job="covey", instance="a"}', values: '1x3 0x40'}
-      - {series: 'up{job="covey", instance="b"}', values: '1x40'}
+      - {series: 'up{job="covey", instance="a"}', values: '1x30'}
+      - {series: 'up{job="covey", instance="b"}', values: '1x30'}
+      - {series: 'up{job="covey", instance="c"}', values: '1 0x29'}
+      - {series: 'covey_incident_active{job="covey", instance="a", kind="gateway_silent", severity="warning"}', values: '0 1x14 0x14'}
+      - {series: 'covey_incident_active{job="covey", instance="b", kind="gateway_silent", severity="warning"}', values: '0 1x14 0x14'}
     promql_expr_test:
-      - expr: count by (alertname, instance) (ALERTS{alertstate="firing"})
-        eval_time: 1m30s
-        exp_samples: []
-      - expr: count by (alertname, instance) (ALERTS{alertstate="firing"})
-        eval_time: 2m15s
-        exp_samples:
-          - {labels: '{alertname="CoveyGatewayDown", instance="a"}', value: 1}
-  - name: a stopped target of another job
-    interval: 15s
+      - {expr: *firing, eval_time: 2m, exp_samples: []}
+      - {expr: *firing, eval_time: 3m, exp_samples: [{labels: '{alertname="CoveyGatewaySilent", severity="warning"}', value: 1}]}
+      - {expr: *firing, eval_time: 10m, exp_samples: [{labels: '{alertname="CoveyGatewaySilent", severity="warning"}', value: 1}]}
+      - {expr: *firing, eval_time: 16m, exp_samples: [{labels: '{alertname="CoveyGatewaySilent", severity="warning"}', value: 1}]}
+      - {expr: *firing, eval_time: 30m, exp_samples: [{labels: '{alertname="CoveyGatewaySilent", severity="warning"}', value: 1}]}
+  - name: a gateway has shut down and does not return
+    interval: 1m
     input_series:
-      - {series: 'up{job="node", instance="a"}', values: '0x40'}
+      - {series: 'up{job="covey", instance="a"}', values: '1x10'}
+      - {series: 'up{job="covey", instance="b"}', values: '1 0x9'}
     promql_expr_test:
-      - expr: count by (alertname, instance) (ALERTS{alertstate="firing"})
-        eval_time: 5m
-        exp_samples: []
+      - {expr: *firing, eval_time: 5m, exp_samples: []}
+      - {expr: *firing, eval_time: 6m, exp_samples: [{labels: '{alertname="CoveyGatewaySilent", severity="warning"}', value: 1}]}
+  - name: another secret is refused on both sides
+    interval: 1m
+    input_series:
+      - {series: 'up{job="covey", instance="a"}', values: '1x10'}
+      - {series: 'covey_mesh_enabled{job="covey", instance="a"}', values: '1x10'}
+      - {series: 'covey_gateway_uptime_seconds{job="covey", instance="a"}', values: '9000+60x10'}
+      - {series: 'up{job="covey", instance="b"}', values: '1x10'}
+      - {series: 'covey_mesh_enabled{job="covey", instance="b"}', values: '1x10'}
+      - {series: 'covey_gateway_uptime_seconds{job="covey", instance="b"}', values: '9000+60x10'}
+      - {series: 'up{job="covey", instance="c"}', values: '1x10'}
+      - {series: 'covey_mesh_enabled{job="covey", instance="c"}', values: '1x10'}
+      - {series: 'covey_gateway_uptime_seconds{job="covey", instance="c"}', values: '9000+60x10'}
+      - {series: 'covey_incident_active{job="covey", instance="a", kind="refused", severity="warning"}', values: '1x10'}
+      - {series: 'covey_incident_active{job="covey", instance="b", kind="refused", severity="warning"}', values: '1x10'}
+      - {series: 'covey_incident_active{job="covey", instance="c", kind="refused", severity="warning"}', values: '1x10'}
+      - {series: 'covey_incident_active{job="covey", instance="c", kind="no_seed", severity="warning"}', values: '1x10'}
+      - {series: 'covey_incident_active{job="covey", instance="a", kind="gateway_silent", severity="warning"}', values: '1x10'}
+      - {series: 'covey_mesh_peers{job="covey", instance="c", state="linked"}', values: '0x10'}
+    promql_expr_test:
+      - {expr: *firing, eval_time: 10m, exp_samples: [{labels: '{alertname="CoveyRefused", severity="warning"}', value: 1}]}
+  - name: one gateway has no worker while others still report workers that are down
+    interval: 1m
+    input_series:
+      - {series: 'up{job="covey", instance="a"}', values: '1x10'}
+      - {series: 'covey_mesh_enabled{job="covey", instance="a"}', values: '1x10'}
+      - {series: 'covey_gateway_uptime_seconds{job="covey", instance="a"}', values: '9000+60x10'}
+      - {series: 'up{job="covey", instance="b"}', values: '1x10'}
+      - {series: 'covey_mesh_enabled{job="covey", instance="b"}', values: '1x10'}
+      - {series: 'covey_gateway_uptime_seconds{job="covey", instance="b"}', values: '9000+60x10'}
+      - {series: 'up{job="covey", instance="c"}', values: '1x10'}
+      - {series: 'covey_mesh_enabled{job="covey", instance="c"}', values: '1x10'}
+      - {series: 'covey_gateway_uptime_seconds{job="covey", instance="c"}', values: '9000+60x10'}
+      - {series: 'covey_incident_active{job="covey", instance="a", kind="no_worker", severity="critical"}', values: '1x10'}
+      - {series: 'covey_incident_active{job="covey", instance="b", kind="worker_down", severity="warning"}', values: '1x10'}
+      - {series: 'covey_incident_active{job="covey", instance="c", kind="worker_down", severity="warning"}', values: '1x10'}
+      - {series: 'covey_incident_active{job="covey", instance="c", kind="requests_failing", severity="critical"}', values: '1x10'}
+      - {series: 'covey_gateway_ready{job="covey", instance="a"}', values: '0x10'}
+    promql_expr_test:
+      - {expr: *firing, eval_time: 10m, exp_samples: [{labels: '{alertname="CoveyNoWorker", severity="critical"}', value: 1}]}
+  - name: a stalled mesh thread is a silent gateway for the others
+    interval: 1m
+    input_series:
+      - {series: 'up{job="covey", instance="a"}', values: '1x10'}
+      - {series: 'covey_mesh_enabled{job="covey", instance="a"}', values: '1x10'}
+      - {series: 'covey_gateway_uptime_seconds{job="covey", instance="a"}', values: '9000+60x10'}
+      - {series: 'up{job="covey", instance="b"}', values: '1x10'}
+      - {series: 'covey_mesh_enabled{job="covey", instance="b"}', values: '1x10'}
+      - {series: 'covey_gateway_uptime_seconds{job="covey", instance="b"}', values: '9000+60x10'}
+      - {series: 'up{job="covey", instance="c"}', values: '1x10'}
+      - {series: 'covey_mesh_enabled{job="covey", instance="c"}', values: '1x10'}
+      - {series: 'covey_gateway_uptime_seconds{job="covey", instance="c"}', values: '9000+60x10'}
+      - {series: 'covey_incident_active{job="covey", instance="a", kind="mesh_thread_stalled", severity="warning"}', values: '1x10'}
+      - {series: 'covey_incident_active{job="covey", instance="a", kind="placements_lost", severity="warning"}', values: '1x10'}
+      - {series: 'covey_incident_active{job="covey", instance="b", kind="gateway_silent", severity="warning"}', values: '1x10'}
+      - {series: 'covey_mesh_verdict{job="covey", instance="a", word="unknown"}', values: '1x10'}
+    promql_expr_test:
+      - {expr: *firing, eval_time: 10m, exp_samples: [{labels: '{alertname="CoveyMeshThreadStalled", severity="warning"}', value: 1}]}
+  - name: two causes give two alerts
+    interval: 1m
+    input_series:
+      - {series: 'covey_incident_active{job="covey", instance="a", kind="wrong_clock", severity="warning"}', values: '1x5'}
+      - {series: 'covey_incident_active{job="covey", instance="a", kind="worker_down", severity="warning"}', values: '1x5'}
+    promql_expr_test:
+      - {expr: *firing, eval_time: 5m, exp_samples: [{labels: '{alertname="CoveyWorkerDown", severity="warning"}', value: 1}, {labels: '{alertname="CoveyWrongClock", severity="warning"}', value: 1}]}
+  - name: an incident of another mesh explains nothing
+    interval: 1m
+    input_series:
+      - {series: 'covey_incident_active{job="covey", instance="a", kind="worker_down", severity="warning"}', values: '1x5'}
+      - {series: 'covey_incident_active{job="covey-2", instance="x", kind="no_worker", severity="critical"}', values: '1x5'}
+    promql_expr_test:
+      - {expr: *firing, eval_time: 5m, exp_samples: [{labels: '{alertname="CoveyNoWorker", severity="critical"}', value: 1}, {labels: '{alertname="CoveyWorkerDown", severity="warning"}', value: 1}]}
+
+  # The other kinds of incidents. Two gateways report each, and its alert waits.
+  - name: requests_failing
+    interval: 1m
+    input_series:
+      - {series: 'covey_incident_active{job="covey", instance="a", kind="requests_failing", severity="critical"}', values: '1x2'}
+      - {series: 'covey_incident_active{job="covey", instance="b", kind="requests_failing", severity="critical"}', values: '1x2'}
+    promql_expr_test:
+      - {expr: *firing, eval_time: 1m, exp_samples: []}
+      - {expr: *firing, eval_time: 2m, exp_samples: [{labels: '{alertname="CoveyRequestsFailing", severity="critical"}', value: 1}]}
+  - name: pair_cut
+    interval: 1m
+    input_series:
+      - {series: 'covey_incident_active{job="covey", instance="a", kind="pair_cut", severity="warning"}', values: '1x2'}
+      - {series: 'covey_incident_active{job="covey", instance="b", kind="pair_cut", severity="warning"}', values: '1x2'}
+    promql_expr_test:
+      - {expr: *firing, eval_time: 1m, exp_samples: []}
+      - {expr: *firing, eval_time: 2m, exp_samples: [{labels: '{alertname="CoveyPairCut", severity="warning"}', value: 1}]}
+  - name: no_seed
+    interval: 1m
+    input_series:
+      - {series: 'covey_incident_active{job="covey", instance="a", kind="no_seed", severity="warning"}', values: '1x5'}
+      - {series: 'covey_incident_active{job="covey", instance="b", kind="no_seed", severity="warning"}', values: '1x5'}
+    promql_expr_test:
+      - {expr: *firing, eval_time: 4m, exp_samples: []}
+      - {expr: *firing, eval_time: 5m, exp_samples: [{labels: '{alertname="CoveyNoSeed", severity="warning"}', value: 1}]}
+  - name: discovery_failed
+    interval: 1m
+    input_series:
+      - {series: 'covey_incident_active{job="covey", instance="a", kind="discovery_failed", severity="warning"}', values: '1x5'}
+      - {series: 'covey_incident_active{job="covey", instance="b", kind="discovery_failed", severity="warning"}', values: '1x5'}
+    promql_expr_test:
+      - {expr: *firing, eval_time: 4m, exp_samples: []}
+      - {expr: *firing, eval_time: 5m, exp_samples: [{labels: '{alertname="CoveyDiscoveryFailed", severity="warning"}', value: 1}]}
+  - name: wrong_clock
+    interval: 1m
+    input_series:
+      - {series: 'covey_incident_active{job="covey", instance="a", kind="wrong_clock", severity="warning"}', values: '1x2'}
+      - {series: 'covey_incident_active{job="covey", instance="b", kind="wrong_clock", severity="warning"}', values: '1x2'}
+    promql_expr_test:
+      - {expr: *firing, eval_time: 1m, exp_samples: []}
+      - {expr: *firing, eval_time: 2m, exp_samples: [{labels: '{alertname="CoveyWrongClock", severity="warning"}', value: 1}]}
+  - name: settings_differ
+    interval: 1m
+    input_series:
+      - {series: 'covey_incident_active{job="covey", instance="a", kind="settings_differ", severity="warning"}', values: '1x30'}
+      - {series: 'covey_incident_active{job="covey", instance="b", kind="settings_differ", severity="warning"}', values: '1x30'}
+    promql_expr_test:
+      - {expr: *firing, eval_time: 29m, exp_samples: []}
+      - {expr: *firing, eval_time: 30m, exp_samples: [{labels: '{alertname="CoveySettingsDiffer", severity="warning"}', value: 1}]}
+  - name: worker_stalled
+    interval: 1m
+    input_series:
+      - {series: 'covey_incident_active{job="covey", instance="a", kind="worker_stalled", severity="warning"}', values: '1x2'}
+      - {series: 'covey_incident_active{job="covey", instance="b", kind="worker_stalled", severity="warning"}', values: '1x2'}
+    promql_expr_test:
+      - {expr: *firing, eval_time: 1m, exp_samples: []}
+      - {expr: *firing, eval_time: 2m, exp_samples: [{labels: '{alertname="CoveyWorkerStalled", severity="warning"}', value: 1}]}
+  - name: worker_disputed
+    interval: 1m
+    input_series:
+      - {series: 'covey_incident_active{job="covey", instance="a", kind="worker_disputed", severity="warning"}', values: '1x5'}
+      - {series: 'covey_incident_active{job="covey", instance="b", kind="worker_disputed", severity="warning"}', values: '1x5'}
+    promql_expr_test:
+      - {expr: *firing, eval_time: 4m, exp_samples: []}
+      - {expr: *firing, eval_time: 5m, exp_samples: [{labels: '{alertname="CoveyWorkerDisputed", severity="warning"}', value: 1}]}
+  - name: self_check_failed
+    interval: 1m
+    input_series:
+      - {series: 'covey_incident_active{job="covey", instance="a", kind="self_check_failed", severity="warning"}', values: '1x15'}
+      - {series: 'covey_incident_active{job="covey", instance="b", kind="self_check_failed", severity="warning"}', values: '1x15'}
+    promql_expr_test:
+      - {expr: *firing, eval_time: 14m, exp_samples: []}
+      - {expr: *firing, eval_time: 15m, exp_samples: [{labels: '{alertname="CoveySelfCheckFailed", severity="warning"}', value: 1}]}
+  - name: predictions_wrong
+    interval: 1m
+    input_series:
+      - {series: 'covey_incident_active{job="covey", instance="a", kind="predictions_wrong", severity="warning"}', values: '1x15'}
+      - {series: 'covey_incident_active{job="covey", instance="b", kind="predictions_wrong", severity="warning"}', values: '1x15'}
+    promql_expr_test:
+      - {expr: *firing, eval_time: 14m, exp_samples: []}
+      - {expr: *firing, eval_time: 15m, exp_samples: [{labels: '{alertname="CoveyPredictionsWrong", severity="warning"}', value: 1}]}
+  - name: events_unread
+    interval: 1m
+    input_series:
+      - {series: 'covey_incident_active{job="covey", instance="a", kind="events_unread", severity="warning"}', values: '1x15'}
+      - {series: 'covey_incident_active{job="covey", instance="b", kind="events_unread", severity="warning"}', values: '1x15'}
+    promql_expr_test:
+      - {expr: *firing, eval_time: 14m, exp_samples: []}
+      - {expr: *firing, eval_time: 15m, exp_samples: [{labels: '{alertname="CoveyEventsUnread", severity="warning"}', value: 1}]}
+  - name: placements_lost
+    interval: 1m
+    input_series:
+      - {series: 'covey_incident_active{job="covey", instance="a", kind="placements_lost", severity="warning"}', values: '1x1'}
+      - {series: 'covey_incident_active{job="covey", instance="b", kind="placements_lost", severity="warning"}', values: '1x1'}
+    promql_expr_test:
+      - {expr: *firing, eval_time: 0m, exp_samples: []}
+      - {expr: *firing, eval_time: 1m, exp_samples: [{labels: '{alertname="CoveyPlacementsLost", severity="warning"}', value: 1}]}
+  - name: lagging
+    interval: 1m
+    input_series:
+      - {series: 'covey_incident_active{job="covey", instance="a", kind="lagging", severity="warning"}', values: '1x5'}
+      - {series: 'covey_incident_active{job="covey", instance="b", kind="lagging", severity="warning"}', values: '1x5'}
+    promql_expr_test:
+      - {expr: *firing, eval_time: 4m, exp_samples: []}
+      - {expr: *firing, eval_time: 5m, exp_samples: [{labels: '{alertname="CoveyLagging", severity="warning"}', value: 1}]}
+  - name: name_shared
+    interval: 1m
+    input_series:
+      - {series: 'covey_incident_active{job="covey", instance="a", kind="name_shared", severity="warning"}', values: '1x5'}
+      - {series: 'covey_incident_active{job="covey", instance="b", kind="name_shared", severity="warning"}', values: '1x5'}
+    promql_expr_test:
+      - {expr: *firing, eval_time: 4m, exp_samples: []}
+      - {expr: *firing, eval_time: 5m, exp_samples: [{labels: '{alertname="CoveyNameShared", severity="warning"}', value: 1}]}
+  - name: versions_differ
+    interval: 1m
+    input_series:
+      - {series: 'covey_incident_active{job="covey", instance="a", kind="versions_differ", severity="warning"}', values: '1x360'}
+      - {series: 'covey_incident_active{job="covey", instance="b", kind="versions_differ", severity="warning"}', values: '1x360'}
+    promql_expr_test:
+      - {expr: *firing, eval_time: 359m, exp_samples: []}
+      - {expr: *firing, eval_time: 360m, exp_samples: [{labels: '{alertname="CoveyVersionsDiffer", severity="warning"}', value: 1}]}
+  - name: diverged, with its digest mismatches
+    interval: 1m
+    input_series:
+      - {series: 'covey_incident_active{job="covey", instance="a", kind="diverged", severity="critical"}', values: '0 1 0x20'}
+      - {series: 'covey_mesh_digest_mismatches_total{job="covey", instance="a"}', values: '0 1x20'}
+      - {series: 'covey_mesh_digest_mismatches_total{job="covey", instance="b"}', values: '0 1x20'}
+    promql_expr_test:
+      - {expr: *firing, eval_time: 1m, exp_samples: [{labels: '{alertname="CoveyDiverged", severity="critical"}', value: 1}]}
+      - {expr: *firing, eval_time: 5m, exp_samples: [{labels: '{alertname="CoveyDiverged", severity="critical"}', value: 1}]}
+      - {expr: *firing, eval_time: 20m, exp_samples: []}
+
+  # Problems that are no incidents.
+  - name: two meshes that have never met
+    interval: 1m
+    input_series:
+      - {series: 'up{job="covey", instance="a"}', values: '1x5'}
+      - {series: 'covey_mesh_enabled{job="covey", instance="a"}', values: '1x5'}
+      - {series: 'covey_gateway_uptime_seconds{job="covey", instance="a"}', values: '9000+60x5'}
+      - {series: 'up{job="covey", instance="b"}', values: '1x5'}
+      - {series: 'covey_mesh_enabled{job="covey", instance="b"}', values: '1x5'}
+      - {series: 'covey_gateway_uptime_seconds{job="covey", instance="b"}', values: '9000+60x5'}
+      - {series: 'up{job="covey", instance="c"}', values: '1x5'}
+      - {series: 'covey_mesh_enabled{job="covey", instance="c"}', values: '1x5'}
+      - {series: 'covey_gateway_uptime_seconds{job="covey", instance="c"}', values: '9000+60x5'}
+      - {series: 'covey_mesh_peers{job="covey", instance="a", state="linked"}', values: '1x5'}
+      - {series: 'covey_mesh_peers{job="covey", instance="b", state="linked"}', values: '1x5'}
+      - {series: 'covey_mesh_peers{job="covey", instance="c", state="linked"}', values: '0x5'}
+    promql_expr_test:
+      - {expr: *firing, eval_time: 1m, exp_samples: []}
+      - {expr: *firing, eval_time: 2m, exp_samples: [{labels: '{alertname="CoveyMeshSplit", severity="critical"}', value: 1}]}
+  - name: gateways without a mesh are not a split mesh
+    interval: 1m
+    input_series:
+      - {series: 'covey_mesh_enabled{job="covey", instance="a"}', values: '0x5'}
+      - {series: 'covey_gateway_uptime_seconds{job="covey", instance="a"}', values: '9000x5'}
+      - {series: 'covey_mesh_peers{job="covey", instance="a", state="linked"}', values: '0x5'}
+      - {series: 'covey_mesh_enabled{job="covey", instance="b"}', values: '0x5'}
+      - {series: 'covey_gateway_uptime_seconds{job="covey", instance="b"}', values: '9000x5'}
+      - {series: 'covey_mesh_peers{job="covey", instance="b", state="linked"}', values: '0x5'}
+    promql_expr_test:
+      - {expr: 'count_over_time(ALERTS{alertstate="firing"}[5m])', eval_time: 5m, exp_samples: []}
   - name: not ready
-    interval: 15s
+    interval: 1m
     input_series:
-      - {series: 'covey_gateway_ready{job="covey", instance="a"}', values: '0x40'}
-      - {series: 'covey_gateway_ready{job="covey", instance="b"}', values: '0x10 1x40'}
+      - {series: 'up{job="covey", instance="a"}', values: '1x10'}
+      - {series: 'covey_mesh_enabled{job="covey", instance="a"}', values: '1x10'}
+      - {series: 'covey_gateway_uptime_seconds{job="covey", instance="a"}', values: '9000+60x10'}
+      - {series: 'up{job="covey", instance="b"}', values: '1x10'}
+      - {series: 'covey_mesh_enabled{job="covey", instance="b"}', values: '1x10'}
+      - {series: 'covey_gateway_uptime_seconds{job="covey", instance="b"}', values: '9000+60x10'}
+      - {series: 'up{job="covey", instance="c"}', values: '1x10'}
+      - {series: 'covey_mesh_enabled{job="covey", instance="c"}', values: '1x10'}
+      - {series: 'covey_gateway_uptime_seconds{job="covey", instance="c"}', values: '9000+60x10'}
+      - {series: 'covey_gateway_ready{job="covey", instance="a"}', values: '1 0x9'}
+      - {series: 'covey_gateway_ready{job="covey", instance="b"}', values: '1 0x9'}
     promql_expr_test:
-      - expr: count by (alertname, instance) (ALERTS{alertstate="firing"})
-        eval_time: 4m30s
-        exp_samples: []
-      - expr: count by (alertname, instance) (ALERTS{alertstate="firing"})
-        eval_time: 5m30s
-        exp_samples:
-          - {labels: '{alertname="CoveyNotReady", instance="a"}', value: 1}
-  - name: a silent mesh thread
-    interval: 15s
+      - {expr: *firing, eval_time: 6m, exp_samples: []}
+      - {expr: *firing, eval_time: 10m, exp_samples: [{labels: '{alertname="CoveyNotReady", severity="warning"}', value: 1}]}
+  - name: an unknown verdict
+    interval: 1m
     input_series:
-      - {series: 'covey_mesh_silent_seconds{job="covey", instance="a"}', values: '0x3 5+15x40'}
-      - {series: 'covey_mesh_silent_seconds{job="covey", instance="b"}', values: '0.02x40'}
+      - {series: 'up{job="covey", instance="a"}', values: '1x5'}
+      - {series: 'covey_mesh_enabled{job="covey", instance="a"}', values: '1x5'}
+      - {series: 'covey_gateway_uptime_seconds{job="covey", instance="a"}', values: '9000+60x5'}
+      - {series: 'up{job="covey", instance="b"}', values: '1x5'}
+      - {series: 'covey_mesh_enabled{job="covey", instance="b"}', values: '1x5'}
+      - {series: 'covey_gateway_uptime_seconds{job="covey", instance="b"}', values: '9000+60x5'}
+      - {series: 'up{job="covey", instance="c"}', values: '1x5'}
+      - {series: 'covey_mesh_enabled{job="covey", instance="c"}', values: '1x5'}
+      - {series: 'covey_gateway_uptime_seconds{job="covey", instance="c"}', values: '9000+60x5'}
+      - {series: 'covey_mesh_verdict{job="covey", instance="a", word="unknown"}', values: '0 1x4'}
+      - {series: 'covey_mesh_verdict{job="covey", instance="b", word="unknown"}', values: '0 1x4'}
     promql_expr_test:
-      - expr: count by (alertname, instance) (ALERTS{alertstate="firing"})
-        eval_time: 1m
-        exp_samples: []
-      - expr: count by (alertname, instance) (ALERTS{alertstate="firing"})
-        eval_time: 2m
-        exp_samples:
-          - {labels: '{alertname="CoveyMeshThreadSilent", instance="a"}', value: 1}
-  - name: a mesh thread that panicked
-    interval: 15s
+      - {expr: *firing, eval_time: 2m, exp_samples: []}
+      - {expr: *firing, eval_time: 5m, exp_samples: [{labels: '{alertname="CoveyVerdictUnknown", severity="warning"}', value: 1}]}
+  - name: slow propagation
+    interval: 1m
     input_series:
-      - {series: 'covey_mesh_restarts_total{job="covey", instance="a", reason="panicked"}', values: '0x8 1x40'}
-      - {series: 'covey_mesh_restarts_total{job="covey", instance="b", reason="panicked"}', values: '4x48'}
+      - {series: 'covey_mesh_propagation_seconds_bucket{job="covey", instance="a", le="0.25"}', values: '0+50x15'}
+      - {series: 'covey_mesh_propagation_seconds_bucket{job="covey", instance="a", le="1"}', values: '0+100x15'}
+      - {series: 'covey_mesh_propagation_seconds_bucket{job="covey", instance="a", le="+Inf"}', values: '0+100x15'}
     promql_expr_test:
-      - expr: count by (alertname, instance) (ALERTS{alertstate="firing"})
-        eval_time: 2m
-        exp_samples: []
-      - expr: count by (alertname, instance) (ALERTS{alertstate="firing"})
-        eval_time: 3m
-        exp_samples:
-          - {labels: '{alertname="CoveyMeshThreadRestarted", instance="a"}', value: 1}
-  - name: a new replica ID without a fault
-    interval: 15s
+      - {expr: *firing, eval_time: 4m, exp_samples: []}
+      - {expr: *firing, eval_time: 10m, exp_samples: [{labels: '{alertname="CoveyPropagationSlow", severity="warning"}', value: 1}]}
+  - name: permanent repair
+    interval: 1m
     input_series:
-      - {series: 'covey_mesh_restarts_total{job="covey", instance="a", reason="stalled"}', values: '0x8 1x40'}
-      - {series: 'covey_mesh_restarts_total{job="covey", instance="b", reason="new_replica_id"}', values: '0x8 1x40'}
+      - {series: 'covey_mesh_sent_bytes_total{job="covey", instance="a", class="push"}', values: '0+400000x15'}
+      - {series: 'covey_mesh_sent_bytes_total{job="covey", instance="a", class="repair"}', values: '0+400000x15'}
     promql_expr_test:
-      - expr: count by (alertname, instance) (ALERTS{alertstate="firing"})
-        eval_time: 2m
-        exp_samples: []
-      - expr: count by (alertname, instance) (ALERTS{alertstate="firing"})
-        eval_time: 3m
-        exp_samples:
-          - {labels: '{alertname="CoveyMeshThreadRestarted", instance="a"}', value: 1}
+      - {expr: *firing, eval_time: 9m, exp_samples: []}
+      - {expr: *firing, eval_time: 15m, exp_samples: [{labels: '{alertname="CoveyRepairHeavy", severity="warning"}', value: 1}]}
   - name: an unstable connection
-    interval: 15s
+    interval: 1m
     input_series:
-      - {series: 'covey_mesh_peer_connection_age_seconds{job="covey", instance="a", peer="b"}', values: '15 30 45 60 15 30 45 60 15 30 45 60 15 30 45 60 15 30 45 60 15 30 45 60 15 30 45 60 15 30 45 60 15 30 45 60'}
-      - {series: 'covey_mesh_peer_connection_age_seconds{job="covey", instance="b", peer="a"}', values: '0+15x36'}
+      - {series: 'covey_mesh_peer_connection_age_seconds{job="covey", instance="a", peer="b"}', values: '60 0 60 0 60 0 60 0 60 0 60 0 60 0 60 0'}
+      - {series: 'covey_mesh_peer_connection_age_seconds{job="covey", instance="b", peer="a"}', values: '60 0 60 0 60 0 60 0 60 0 60 0 60 0 60 0'}
     promql_expr_test:
-      - expr: count by (alertname, instance) (ALERTS{alertstate="firing"})
-        eval_time: 1m30s
-        exp_samples: []
-      - expr: count by (alertname, instance) (ALERTS{alertstate="firing"})
-        eval_time: 9m
-        exp_samples:
-          - {labels: '{alertname="CoveyLinksFlapping", instance="a"}', value: 1}
-  - name: a clock ahead
-    interval: 15s
+      - {expr: *firing, eval_time: 10m, exp_samples: []}
+      - {expr: *firing, eval_time: 15m, exp_samples: [{labels: '{alertname="CoveyLinksFlapping", severity="warning"}', value: 1}]}
+  - name: an incident explains slow propagation, repair and unstable connections
+    interval: 1m
     input_series:
-      - {series: 'covey_mesh_clock_state{job="covey", instance="a", state="ahead"}', values: '0x3 1x40'}
-      - {series: 'covey_mesh_clock_state{job="covey", instance="b", state="ahead"}', values: '0x40'}
+      - {series: 'covey_mesh_propagation_seconds_bucket{job="covey", instance="a", le="0.25"}', values: '0+50x15'}
+      - {series: 'covey_mesh_propagation_seconds_bucket{job="covey", instance="a", le="1"}', values: '0+100x15'}
+      - {series: 'covey_mesh_propagation_seconds_bucket{job="covey", instance="a", le="+Inf"}', values: '0+100x15'}
+      - {series: 'covey_mesh_sent_bytes_total{job="covey", instance="a", class="push"}', values: '0+400000x15'}
+      - {series: 'covey_mesh_sent_bytes_total{job="covey", instance="a", class="repair"}', values: '0+400000x15'}
+      - {series: 'covey_mesh_peer_connection_age_seconds{job="covey", instance="a", peer="b"}', values: '60 0 60 0 60 0 60 0 60 0 60 0 60 0 60 0'}
+      - {series: 'covey_mesh_peer_connection_age_seconds{job="covey", instance="b", peer="a"}', values: '60 0 60 0 60 0 60 0 60 0 60 0 60 0 60 0'}
+      - {series: 'covey_incident_active{job="covey", instance="a", kind="pair_cut", severity="warning"}', values: '1x15'}
     promql_expr_test:
-      - expr: count by (alertname, instance) (ALERTS{alertstate="firing"})
-        eval_time: 1m30s
-        exp_samples: []
-      - expr: count by (alertname, instance) (ALERTS{alertstate="firing"})
-        eval_time: 2m15s
-        exp_samples:
-          - {labels: '{alertname="CoveyClockAhead", instance="a"}', value: 1}
-  - name: a clock behind
-    interval: 15s
+      - {expr: *firing, eval_time: 15m, exp_samples: [{labels: '{alertname="CoveyPairCut", severity="warning"}', value: 1}]}
+  - name: many new replica IDs, which also replace connections
+    interval: 1m
     input_series:
-      - {series: 'covey_mesh_clock_state{job="covey", instance="a", state="behind"}', values: '0x3 1x40'}
-      - {series: 'covey_mesh_clock_state{job="covey", instance="b", state="behind"}', values: '0x40'}
+      - {series: 'covey_mesh_peer_connection_age_seconds{job="covey", instance="a", peer="b"}', values: '60 0 60 0 60 0 60 0 60 0 60 0 60 0 60 0'}
+      - {series: 'covey_mesh_peer_connection_age_seconds{job="covey", instance="b", peer="a"}', values: '60 0 60 0 60 0 60 0 60 0 60 0 60 0 60 0'}
+      - {series: 'covey_mesh_restarts_total{job="covey", instance="a", reason="new_replica_id"}', values: '0+0.5x15'}
     promql_expr_test:
-      - expr: count by (alertname, instance) (ALERTS{alertstate="firing"})
-        eval_time: 1m30s
-        exp_samples: []
-      - expr: count by (alertname, instance) (ALERTS{alertstate="firing"})
-        eval_time: 2m15s
-        exp_samples:
-          - {labels: '{alertname="CoveyClockBehind", instance="a"}', value: 1}
-  - name: a gateway of another cluster
-    interval: 15s
+      - {expr: *firing, eval_time: 2m, exp_samples: []}
+      - {expr: *firing, eval_time: 15m, exp_samples: [{labels: '{alertname="CoveyNewReplicaIds", severity="warning"}', value: 1}]}
+  - name: a gap in a feed that stays
+    interval: 1m
     input_series:
-      - {series: 'covey_mesh_peers_refused_total{job="covey", instance="a"}', values: '0x4 1x40'}
-      - {series: 'covey_mesh_peers_refused_total{job="covey", instance="b"}', values: '3x44'}
+      - {series: 'up{job="covey", instance="a"}', values: '1x15'}
+      - {series: 'covey_mesh_enabled{job="covey", instance="a"}', values: '1x15'}
+      - {series: 'covey_gateway_uptime_seconds{job="covey", instance="a"}', values: '9000+60x15'}
+      - {series: 'up{job="covey", instance="b"}', values: '1x15'}
+      - {series: 'covey_mesh_enabled{job="covey", instance="b"}', values: '1x15'}
+      - {series: 'covey_gateway_uptime_seconds{job="covey", instance="b"}', values: '9000+60x15'}
+      - {series: 'up{job="covey", instance="c"}', values: '1x15'}
+      - {series: 'covey_mesh_enabled{job="covey", instance="c"}', values: '1x15'}
+      - {series: 'covey_gateway_uptime_seconds{job="covey", instance="c"}', values: '9000+60x15'}
+      - {series: 'covey_feed_state{job="covey", instance="a", role="publisher", state="gap"}', values: '0 1x14'}
+      - {series: 'covey_feed_state{job="covey", instance="b", role="publisher", state="gap"}', values: '0 1x14'}
     promql_expr_test:
-      - expr: count by (alertname, instance) (ALERTS{alertstate="firing"})
-        eval_time: 2m
-        exp_samples: []
-      - expr: count by (alertname, instance) (ALERTS{alertstate="firing"})
-        eval_time: 4m
-        exp_samples:
-          - {labels: '{alertname="CoveyPeerRefused", instance="a"}', value: 1}
-  - name: another secret
-    interval: 15s
-    input_series:
-      - {series: 'covey_mesh_handshakes_refused_total{job="covey", instance="a", reason="secret"}', values: '0+1x80'}
-      - {series: 'covey_mesh_handshakes_refused_total{job="covey", instance="b", reason="duplicate"}', values: '0+1x80'}
-    promql_expr_test:
-      - expr: count by (alertname, instance) (ALERTS{alertstate="firing"})
-        eval_time: 9m
-        exp_samples: []
-      - expr: count by (alertname, instance) (ALERTS{alertstate="firing"})
-        eval_time: 12m
-        exp_samples:
-          - {labels: '{alertname="CoveyHandshakesRefused", instance="a"}', value: 1}
-  - name: a gateway with many new replica IDs
-    interval: 15s
-    input_series:
-      - {series: 'covey_mesh_restarts_total{job="covey", instance="a", reason="new_replica_id"}', values: '0x8 4x40'}
-      - {series: 'covey_mesh_restarts_total{job="covey", instance="b", reason="new_replica_id"}', values: '0x8 1x40'}
-    promql_expr_test:
-      - expr: count by (alertname, instance) (ALERTS{alertstate="firing"})
-        eval_time: 2m
-        exp_samples: []
-      - expr: count by (alertname, instance) (ALERTS{alertstate="firing"})
-        eval_time: 3m
-        exp_samples:
-          - {labels: '{alertname="CoveyNewReplicaIds", instance="a"}', value: 1}
-  - name: two gateways with one name
-    interval: 15s
-    input_series:
-      - {series: 'covey_mesh_name_shared{job="covey", instance="a"}', values: '0x4 1x40'}
-      - {series: 'covey_mesh_name_shared{job="covey", instance="b"}', values: '0x44'}
-    promql_expr_test:
-      - expr: count by (alertname, instance) (ALERTS{alertstate="firing"})
-        eval_time: 5m
-        exp_samples: []
-      - expr: count by (alertname, instance) (ALERTS{alertstate="firing"})
-        eval_time: 7m
-        exp_samples:
-          - {labels: '{alertname="CoveyNameShared", instance="a"}', value: 1}
-  - name: errors that clients did not cause
-    interval: 15s
-    input_series:
-      - {series: 'covey_gateway_errors_total{job="covey", instance="a", reason="broken"}', values: '0+10x60'}
-      - {series: 'covey_gateway_decisions_total{job="covey", instance="a", outcome="hit"}', values: '0+100x60'}
-      - {series: 'covey_gateway_errors_total{job="covey", instance="b", reason="body_incomplete"}', values: '0+90x60'}
-      - {series: 'covey_gateway_errors_total{job="covey", instance="b", reason="connect"}', values: '0+10x60'}
-      - {series: 'covey_gateway_decisions_total{job="covey", instance="b", outcome="hit"}', values: '0+100x60'}
-    promql_expr_test:
-      - expr: count by (alertname, instance) (ALERTS{alertstate="firing"})
-        eval_time: 4m
-        exp_samples: []
-      - expr: count by (alertname, instance) (ALERTS{alertstate="firing"})
-        eval_time: 6m
-        exp_samples:
-          - {labels: '{alertname="CoveyErrors", instance="a"}', value: 1}
-  - name: an unreachable worker
-    interval: 15s
-    input_series:
-      - {series: 'covey_worker_up{job="covey", instance="a", worker="w0"}', values: '1x3 0x40'}
-      - {series: 'covey_worker_up{job="covey", instance="b", worker="w0"}', values: '0x6 1x40'}
-      - {series: 'covey_worker_up{job="covey", instance="b", worker="w1"}', values: '0x40'}
-      - {series: 'covey_worker_ineligible{job="covey", instance="b", worker="w1", reason="asleep"}', values: '1x40'}
-    promql_expr_test:
-      - expr: count by (alertname, instance) (ALERTS{alertstate="firing"})
-        eval_time: 2m30s
-        exp_samples: []
-      - expr: count by (alertname, instance) (ALERTS{alertstate="firing"})
-        eval_time: 3m15s
-        exp_samples:
-          - {labels: '{alertname="CoveyWorkerDown", instance="a"}', value: 1}
-  - name: wrong predictions
-    interval: 15s
-    input_series:
-      - {series: 'covey_cache_prompt_tokens_total{job="covey", instance="a"}', values: '0+1000x200'}
-      - {series: 'covey_cache_predicted_tokens_total{job="covey", instance="a"}', values: '0+800x200'}
-      - {series: 'covey_cache_reported_tokens_total{job="covey", instance="a"}', values: '0+400x200'}
-    promql_expr_test:
-      - expr: count by (alertname, instance) (ALERTS{alertstate="firing"})
-        eval_time: 25m
-        exp_samples: []
-      - expr: count by (alertname, instance) (ALERTS{alertstate="firing"})
-        eval_time: 32m
-        exp_samples:
-          - {labels: '{alertname="CoveyPredictionOff"}', value: 1}
-  - name: a worker with a prediction mismatch
-    interval: 15s
-    input_series:
-      - {series: 'covey_worker_prediction_mismatch{job="covey", instance="a", worker="w0", why="tokenization"}', values: '0x20 1x100'}
-      - {series: 'covey_worker_prediction_mismatch{job="covey", instance="a", worker="w0", why="block_size"}', values: '0x120'}
-    promql_expr_test:
-      - expr: count by (alertname, instance, worker, why) (ALERTS{alertstate="firing"})
-        eval_time: 15m
-        exp_samples: []
-      - expr: count by (alertname, instance, worker, why) (ALERTS{alertstate="firing"})
-        eval_time: 22m
-        exp_samples:
-          - {labels: '{alertname="CoveyPredictionMismatch", instance="a", worker="w0", why="tokenization"}', value: 1}
-  - name: a feed that is not exact
-    interval: 15s
-    input_series:
-      - {series: 'covey_feed_state{job="covey", instance="a", role="publisher", state="exact"}', values: '2x80'}
-      - {series: 'covey_feed_state{job="covey", instance="a", role="publisher", state="stale"}', values: '0x3 1x80'}
-      - {series: 'covey_feed_state{job="covey", instance="b", role="publisher", state="gap"}', values: '0x10 1x20 0x50'}
-      - {series: 'covey_feed_state{job="covey", instance="b", role="standby", state="stale"}', values: '1x80'}
-    promql_expr_test:
-      - expr: count by (alertname, instance, state) (ALERTS{alertstate="firing"})
-        eval_time: 10m
-        exp_samples: []
-      - expr: count by (alertname, instance, state) (ALERTS{alertstate="firing"})
-        eval_time: 12m
-        exp_samples:
-          - {labels: '{alertname="CoveyFeedNotExact", instance="a", state="stale"}', value: 1}
-  - name: a feed conflict
-    interval: 15s
-    input_series:
-      - {series: 'covey_feed_conflicts_total{job="covey", instance="a"}', values: '0x8 1x40'}
-      - {series: 'covey_feed_conflicts_total{job="covey", instance="b"}', values: '1x48'}
-    promql_expr_test:
-      - expr: count by (alertname, instance) (ALERTS{alertstate="firing"})
-        eval_time: 2m
-        exp_samples: []
-      - expr: count by (alertname, instance) (ALERTS{alertstate="firing"})
-        eval_time: 3m
-        exp_samples:
-          - {labels: '{alertname="CoveyFeedConflict", instance="a"}', value: 1}
+      - {expr: *firing, eval_time: 10m, exp_samples: []}
+      - {expr: *firing, eval_time: 15m, exp_samples: [{labels: '{alertname="CoveyFeedsUnstable", severity="warning"}', value: 1}]}
   - name: feeds with many generations
-    interval: 15s
+    interval: 1m
     input_series:
-      - {series: 'covey_feed_generations_total{job="covey", instance="a"}', values: '0x40 0+1x80'}
-      - {series: 'covey_feed_generations_total{job="covey", instance="b"}', values: '0x40 3x80'}
+      - {series: 'covey_feed_generations_total{job="covey", instance="a"}', values: '0+1x10'}
+      - {series: 'covey_feed_generations_total{job="covey", instance="b"}', values: '0+1x10'}
     promql_expr_test:
-      - expr: count by (alertname, instance) (ALERTS{alertstate="firing"})
-        eval_time: 10m
-        exp_samples: []
-      - expr: count by (alertname, instance) (ALERTS{alertstate="firing"})
-        eval_time: 15m
-        exp_samples:
-          - {labels: '{alertname="CoveyFeedGenerations", instance="a"}', value: 1}
+      - {expr: *firing, eval_time: 4m, exp_samples: []}
+      - {expr: *firing, eval_time: 10m, exp_samples: [{labels: '{alertname="CoveyFeedsUnstable", severity="warning"}', value: 1}]}
+  - name: a feed conflict
+    interval: 1m
+    input_series:
+      - {series: 'covey_feed_conflicts_total{job="covey", instance="a"}', values: '0 1x5'}
+      - {series: 'covey_feed_conflicts_total{job="covey", instance="b"}', values: '0 1x5'}
+    promql_expr_test:
+      - {expr: *firing, eval_time: 3m, exp_samples: [{labels: '{alertname="CoveyFeedConflict", severity="warning"}', value: 1}]}
+
   - name: results of the recording rules
     interval: 15s
     input_series:
@@ -663,16 +533,3 @@ tests:
       - expr: covey:useful_ops:ratio5m
         eval_time: 5m
         exp_samples: [{labels: 'covey:useful_ops:ratio5m{job="covey"}', value: 0.75}]
-  - name: texts contain the labels
-    interval: 15s
-    input_series:
-      - {series: 'covey_worker_up{job="covey", instance="a:9080", worker="w7"}', values: '0x40'}
-    alert_rule_test:
-      - alertname: CoveyWorkerDown
-        eval_time: 4m
-        exp_alerts:
-          - exp_labels: {job: covey, instance: "a:9080", worker: w7, severity: warning}
-            exp_annotations:
-              summary: "a:9080 cannot use worker w7"
-              description: "The worker cannot be reached, or it has requests and computes nothing. The gateway does not send requests to it."
-              action: "If all gateways report this, check the worker. If only one does, check the network of this gateway."

@@ -1,12 +1,14 @@
 # Recording and alert rules for a mesh of Covey gateways. Each mesh has one scrape job with all its gateways as targets.
 #
 #   scrape_configs:
-#     - job_name: covey
+#     - job_name: covey                                           # the name must start with `covey`
+#       scrape_interval: 10s
 #       static_configs: [{targets: ["gw-a:9080", "gw-b:9080"]}]   # --admin-listen of each gateway; names must be in admin.hosts
 #   rule_files: [covey.rules.yml]
 #
-# `make lint-metrics` checks this file with promtool and runs covey.rules.test.yml. `critical` alerts require immediate action,
-# `warning` alerts can wait for the next morning. The name of the job must start with `covey`.
+# One cause gives one alert for the whole job: no alert has the label `instance`. Gateways can see one cause as different kinds of
+# incidents, so each alert lists after `unless` the kinds that explain it. `critical` alerts require immediate action, `warning`
+# alerts can wait for the next morning. `make lint-metrics` checks this file with promtool and runs covey.rules.test.yml.
 groups:
   - name: covey-recording
     rules:
@@ -42,94 +44,345 @@ groups:
           / sum by (job) (rate(covey_mesh_ops_received_total[5m]))
       - record: covey:sent_bytes:rate5m
         expr: sum by (job, class) (rate(covey_mesh_sent_bytes_total[5m]))
-      # Share of requests that failed, without errors that the client caused.
-      - record: covey:errors:ratio5m
-        expr: >-
-          sum by (job, instance) (rate(covey_gateway_errors_total{reason!~"body_incomplete|busy|connect"}[5m]))
-          / sum by (job, instance) (rate(covey_gateway_decisions_total[5m]))
 
-  - name: covey-state
+  # One alert for each kind of incident. The dashboard and `covey status` show the same incidents with their details.
+  - name: covey-incidents
+    # An outage is reported after at most one scrape interval, this interval, and the `for` of its alert.
+    interval: 5s
     rules:
+      # The incidents that any gateway reports. It is in this group, so that the alerts see the value of the same evaluation.
+      - record: covey:incidents:max
+        expr: max by (job, kind) (covey_incident_active) > 0
+      # Incidents that separate replicas. They explain lag, repair traffic and wrong predictions.
+      - record: covey:mesh_incidents:max
+        expr: max by (job) (covey:incidents:max{kind=~"partition|refused|mesh_thread_stalled|gateway_silent|pair_cut|no_seed|wrong_clock|settings_differ"})
+      - alert: CoveyNoWorker
+        expr: covey:incidents:max{kind="no_worker"}
+        for: 15s
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.job }}: no worker is left for a model"
+          description: "Every request for this model fails."
+          action: "Start the engines again. If they run, check the network and the discovery of workers. `covey status` names the cause."
+          # An annotation, because a label would create another alert for each view. It is the view of most gateways.
+          where: &where >-
+            {{ with printf "topk(1, count by (where) (covey_incident_start_timestamp_seconds{job=%q, kind=%q}))" $labels.job $labels.kind | query -}}
+            {{ . | first | label "where" }}{{ end }}
+          since: &since >-
+            {{ with printf "min(covey_incident_start_timestamp_seconds{job=%q, kind=%q})" $labels.job $labels.kind | query -}}
+            {{ . | first | value | humanizeTimestamp }}{{ end }}
+      - alert: CoveyRequestsFailing
+        # Unless all requests fail, it waits for another minute.
+        expr: >-
+          covey:incidents:max{kind="requests_failing"}
+          and on (job) (covey_serving_verdict{word="outage"} == 1 or covey:incidents:max{kind="requests_failing"} offset 1m)
+          unless on (job) covey:incidents:max{kind="no_worker"}
+        for: 15s
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.job }}: requests fail"
+          description: "At least 5 % of the requests for a model end with an error that their clients did not cause."
+          action: "`covey status` shows the last error. Read the logs of the gateways and of the workers."
+          where: *where
+          since: *since
       - alert: CoveyDiverged
-        expr: covey_mesh_verdict{word="diverged"} == 1
-        for: 30s
+        # Repair can end the incident between two scrapes, but the counter remains.
+        expr: >-
+          covey:incidents:max{kind="diverged"}
+          or max by (job, kind) (label_replace(increase(covey_mesh_digest_mismatches_total[10m]) > 0, "kind", "diverged", "", ""))
         labels: {severity: critical}
         annotations:
-          summary: "{{ $labels.instance }}: clean replicas have applied the same ops, but differ"
-          description: "This is a defect. Requests are still answered, but gateways with different replicas select different workers."
-          action: "Run `covey diff` for two gateways, keep its output and the logs of both, and report the defect. Repair runs automatically. If the verdict stays, restart the gateways one after the other."
-      - alert: CoveyDigestMismatch
-        expr: increase(covey_mesh_digest_mismatches_total[10m]) > 0
+          summary: "{{ $labels.job }}: replicas have applied the same ops, but differ"
+          description: "Requests are served, but gateways can select different workers. Repair starts by itself."
+          action: "This is a defect: report it with the output of `covey diff` and both logs. If repair does not end it, restart one of the gateways."
+          where: *where
+          since: *since
+      - alert: CoveyPartition
+        expr: covey:incidents:max{kind="partition"}
+        for: 1m
         labels: {severity: critical}
         annotations:
-          summary: "{{ $labels.instance }} has found a peer with the same ops and another digest"
-          description: "This happened in the last ten minutes. A repair follows immediately, so the verdict may be converged again."
-          action: "This is a defect: keep the logs of both gateways and report it."
-      - alert: CoveyPartitioned
-        expr: covey_mesh_verdict{word="partitioned"} == 1
-        for: 30s
-        labels: {severity: critical}
-        annotations:
-          summary: "{{ $labels.instance }} cannot reach a running gateway, or at least half of all gateways"
-          description: "Each side continues with its own coverage. If a conversation changes sides, its prompt is computed again."
-          action: "Find the peers with covey_mesh_peer_linked 0. Check the network between the UDP addresses of --mesh-listen: firewall, security group, changed addresses. When the gateways reach each other, they converge automatically."
-      - alert: CoveyDegraded
-        expr: covey_mesh_verdict{word="degraded"} == 1
+          summary: "{{ $labels.job }}: the mesh is partitioned"
+          description: "Each side serves requests with its own coverage. Gateways that have stopped together look the same."
+          action: "Check whether all gateways run. Then check firewalls and routes between their mesh addresses (UDP)."
+          where: *where
+          since: *since
+      - alert: CoveyGatewaySilent
+        # Peers do not report a gateway that has shut down, and forget a dead one. Prometheus still has it as a target.
+        # Each target must be down for three minutes by itself: during a rolling restart, some target is down all the time.
+        expr: >-
+          (
+            covey:incidents:max{kind="gateway_silent"}
+            or max by (job, kind) (label_replace(
+              up{job=~"covey.*"} == 0 and up offset 3m == 0 and max_over_time(up[3m]) == 0,
+              "kind", "gateway_silent", "", ""
+            ))
+          )
+          and on (job) up == 1
+          unless on (job) covey:incidents:max{kind=~"partition|refused|mesh_thread_stalled"}
         for: 2m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }}: a gateway is missing, a clock is wrong, or a worker needs attention"
-          description: "The mesh works with reduced quality."
-          action: "`covey status --admin {{ $labels.instance }}` names the reason. If a gateway has stopped without SIGTERM, start it again. A gateway that does not return is removed from the list after 15 minutes."
-      - alert: CoveyNotConverged
+          summary: "{{ $labels.job }}: a gateway has stopped, is stalled, or is cut off"
+          description: "Requests that are sent there can hang or fail. The other gateways serve theirs."
+          action: "Check the process, its CPU and its network; `up` shows whether it responds to Prometheus. To remove a gateway, stop it with SIGTERM and delete it from the targets."
+          where: *where
+          since: *since
+      - alert: CoveyPairCut
         expr: >-
-          covey_mesh_converged == 0
-          unless on (job, instance) (covey_mesh_verdict{word=~"diverged|partitioned|degraded"} == 1)
-        for: 1m
+          covey:incidents:max{kind="pair_cut"}
+          unless on (job) covey:incidents:max{kind=~"partition|refused|mesh_thread_stalled|gateway_silent"}
+        for: 2m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }} has been converging for a minute"
-          description: "All gateways are connected, but one of them is joining or is missing ops."
-          action: "covey_mesh_lag_seconds and covey_mesh_peer_lag_seconds show which gateway is behind. covey_mesh_repairs_ended_total shows whether repairs fail, and the reason."
-      - alert: CoveyVerdictUnknown
-        expr: covey_mesh_verdict{word="unknown"} == 1
-        for: 1m
+          summary: "{{ $labels.job }}: two running gateways cannot reach each other"
+          description: "Requests are served. A conversation that moves between gateways can miss its cache."
+          action: "Check firewalls and routes between their mesh addresses (UDP)."
+          where: *where
+          since: *since
+      - alert: CoveyRefused
+        expr: >-
+          covey:incidents:max{kind="refused"}
+          unless on (job) covey:incidents:max{kind="partition"}
+        for: 2m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }} cannot determine the state of the mesh"
-          description: "Its mesh thread does not respond, or a connected peer does not reply."
-          action: "If covey_mesh_silent_seconds is high, see CoveyMeshThreadSilent. Otherwise, check CPU and log of the peer with the oldest covey_mesh_last_seen_timestamp_seconds."
+          summary: "{{ $labels.job }}: gateways refuse each other"
+          description: "Requests are served. A conversation that moves between gateways can miss its cache."
+          action: "`covey status` names the cause. Give all gateways the same mesh secret, cluster name, hash key and wire version, and the right date."
+          where: *where
+          since: *since
+      - alert: CoveyNoSeed
+        expr: >-
+          covey:incidents:max{kind="no_seed"}
+          unless on (job) covey:incidents:max{kind=~"partition|refused|gateway_silent|pair_cut"}
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.job }}: a gateway has found no other gateway"
+          description: "Requests are served. A conversation that moves between gateways can miss its cache."
+          action: "Check `--mesh-seeds`, whether these gateways run, and whether their UDP ports can be reached."
+          where: *where
+          since: *since
+      - alert: CoveyDiscoveryFailed
+        expr: >-
+          covey:incidents:max{kind="discovery_failed"}
+          unless on (job) covey:incidents:max{kind="no_worker"}
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.job }}: the discovery of workers fails"
+          description: "The last known workers serve the requests. New workers get none."
+          action: "Check the name of the service, the DNS or Kubernetes API server, and the permissions (RBAC) of the gateway."
+          where: *where
+          since: *since
+      - alert: CoveyWrongClock
+        expr: covey:incidents:max{kind="wrong_clock"}
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.job }}: the clock of a gateway is wrong"
+          description: "Requests are served. A conversation that moves between gateways can miss its cache."
+          action: "Correct the time synchronization (NTP) of the machine. Up to 0.25 s is allowed."
+          where: *where
+          since: *since
+      - alert: CoveySettingsDiffer
+        # A new value needs some time to reach all gateways.
+        expr: >-
+          covey:incidents:max{kind="settings_differ"}
+          unless on (job) covey:incidents:max{kind="discovery_failed"}
+        for: 30m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.job }}: a setting differs between gateways"
+          description: "Requests are served. A conversation that moves between gateways can miss its cache."
+          action: "`covey status` names the setting and its values. Set the same value on all gateways."
+          where: *where
+          since: *since
+      - alert: CoveyMeshThreadStalled
+        expr: covey:incidents:max{kind="mesh_thread_stalled"}
+        for: 15s
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.job }}: the mesh thread of a gateway does not respond, or was restarted"
+          description: "No request fails. The gateway routes by load until it has a replica again."
+          action: "Check whether its machine lacked CPU time or was suspended. A panic is a defect: report it with the log."
+          where: *where
+          since: *since
+      - alert: CoveyWorkerDown
+        expr: >-
+          covey:incidents:max{kind="worker_down"}
+          unless on (job) covey:incidents:max{kind=~"no_worker|requests_failing"}
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.job }}: workers are down"
+          description: "Requests go to the other workers, which compute their prompts again."
+          action: "Check the process and the log of the engine. If only some gateways see this, check their network."
+          where: *where
+          since: *since
+      - alert: CoveyWorkerStalled
+        expr: >-
+          covey:incidents:max{kind="worker_stalled"}
+          unless on (job) covey:incidents:max{kind=~"no_worker|requests_failing"}
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.job }}: workers have requests and compute nothing"
+          description: "Requests that are there hang. New ones go to the other workers."
+          action: "Check the log of the engine and its GPU, and restart it."
+          where: *where
+          since: *since
+      - alert: CoveyWorkerDisputed
+        expr: covey:incidents:max{kind="worker_disputed"}
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.job }}: gateways use the same ID for different workers"
+          description: "Requests are served, but the coverage of these workers is discarded again and again."
+          action: "Give each ID in `--worker` the same address on all gateways."
+          where: *where
+          since: *since
+      - alert: CoveySelfCheckFailed
+        expr: covey:incidents:max{kind="self_check_failed"}
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.job }}: KV events do not match the gateway's tokens"
+          description: "Requests are served, and routed by placements. Evictions are not seen."
+          action: "`covey doctor` shows the evidence and the setting to correct."
+          where: *where
+          since: *since
+      - alert: CoveyPredictionsWrong
+        expr: >-
+          covey:incidents:max{kind="predictions_wrong"}
+          unless on (job) (covey:mesh_incidents:max or covey:incidents:max{kind=~"self_check_failed|worker_disputed"})
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.job }}: cache hits are predicted wrongly"
+          description: "Requests are served, but some go to workers that do not have their prompt."
+          action: "`covey doctor` shows the evidence and the setting to correct."
+          where: *where
+          since: *since
+      - alert: CoveyEventsUnread
+        expr: >-
+          covey:incidents:max{kind="events_unread"}
+          unless on (job) (covey:mesh_incidents:max or covey:incidents:max{kind=~"no_worker|worker_down"})
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.job }}: no gateway receives the KV events of some workers"
+          description: "Requests are served. Evictions at these workers are only estimated."
+          action: "Check the setting `events` of the workers, and whether the gateways can reach that port."
+          where: *where
+          since: *since
+      - alert: CoveyPlacementsLost
+        expr: >-
+          covey:incidents:max{kind="placements_lost"}
+          unless on (job) covey:incidents:max{kind="mesh_thread_stalled"}
+        for: 30s
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.job }}: a gateway has dropped placements of its own requests"
+          description: "No request fails, but no gateway knows that these prompts are cached."
+          action: "Give the gateway more CPU. Its log shows if the replica has reached a limit instead."
+          where: *where
+          since: *since
+      - alert: CoveyLagging
+        expr: >-
+          covey:incidents:max{kind="lagging"}
+          unless on (job) covey:mesh_incidents:max
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.job }}: the replicas do not converge, although all gateways are connected"
+          description: "Requests are served. A conversation that moves between gateways can miss its cache."
+          action: "Check the CPU, the network and the log of the gateway. If there is no progress, restart it: it then fetches a new replica."
+          where: *where
+          since: *since
+      - alert: CoveyNameShared
+        expr: covey:incidents:max{kind="name_shared"}
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.job }}: two live gateways have the same name"
+          description: "Requests are served. The dashboard shows only one of the two."
+          action: "Give each gateway its own `--mesh-name`."
+          where: *where
+          since: *since
+      - alert: CoveyVersionsDiffer
+        expr: covey:incidents:max{kind="versions_differ"}
+        for: 6h
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.job }}: gateways have run different versions for six hours"
+          description: "Requests are served."
+          action: "Complete the upgrade, or roll it back."
+          where: *where
+          since: *since
+
+  # Problems that no gateway can report.
+  - name: covey-outside
+    interval: 5s
+    rules:
+      - alert: CoveyAllGatewaysDown
+        # Service discovery removes the targets of deleted pods, so earlier targets count, too.
+        expr: >-
+          count by (job) (last_over_time(up{job=~"covey.*"}[15m]))
+          unless on (job) up == 1
+        for: 15s
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.job }}: no gateway responds to Prometheus"
+          description: "If the gateways have stopped, every request fails."
+          action: "Start the gateways again. If they run, check the network between Prometheus and their admin ports."
+
+  # Problems that only show over minutes, or in a comparison of all targets. Their conditions hold for single gateways before they
+  # are aggregated, so that the restarts of successive gateways do not add up.
+  - name: covey-trends
+    rules:
+      - record: covey:gateways_started:count10m
+        expr: count by (job) (covey_gateway_uptime_seconds < 600)
       - alert: CoveyMeshSplit
         expr: >-
-          count by (job) (up{job=~"covey.*"} == 1 and on (job, instance) covey_mesh_enabled == 1)
-          > on (job) 1 + min by (job) (covey_mesh_peers{state="linked"})
+          count by (job) (covey_mesh_enabled == 1 and covey_gateway_uptime_seconds > 300)
+          > 1 + min by (job) (covey_mesh_peers{state="linked"} and on (job, instance) (covey_mesh_enabled == 1 and covey_gateway_uptime_seconds > 300))
+          unless on (job) covey:mesh_incidents:max
         for: 2m
         labels: {severity: critical}
         annotations:
-          summary: "{{ $labels.job }}: {{ $value }} gateways run, but some are not connected to all others"
-          description: "Groups of gateways without any connection each report that they have converged."
-          action: "Find the gateways with a low covey_mesh_peers{state=\"linked\"}. Compare their settings mesh.cluster, mesh.seeds and mesh.secret_file with the others. covey_mesh_peers_refused_total and covey_mesh_handshakes_refused_total show the reason."
-      - alert: CoveyJoinerStuck
-        expr: covey_mesh_phase{phase=~"joining|dirty"} == 1
+          summary: "{{ $labels.job }}: {{ $value }} gateways run, but they form separate meshes"
+          description: "The groups have never met, so each reports that it has converged."
+          action: "Find the gateways with a low covey_mesh_peers{state=\"linked\"}, and give them the same `--mesh-seeds` as the others."
+      - alert: CoveyNotReady
+        # Gateways are not ready while their first workers start.
+        expr: >-
+          count by (job) (max_over_time(covey_gateway_ready[5m]) == 0 and covey_gateway_uptime_seconds > 300)
+          unless on (job) (covey:mesh_incidents:max or covey:incidents:max{kind=~"no_worker|requests_failing|worker_down|discovery_failed|lagging"})
+          unless on (job) covey_serving_verdict{word="waiting"} == 1
         for: 2m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }} has been {{ $labels.phase }} for two minutes"
-          description: "Its replica is incomplete, so it routes by load, or by a part of the coverage."
-          action: "Its log has the aborted repair sessions, and covey_mesh_repairs_ended_total the reason. If there is no progress, restart the gateway: it then fetches a new replica."
-
-  - name: covey-speed
-    rules:
-      - alert: CoveyLagHigh
-        expr: covey:lag_seconds:p99 > 1
+          summary: "{{ $labels.job }}: {{ $value }} gateways have not been ready for five minutes"
+          description: "Load balancers that use /readyz do not send clients to them."
+          action: "covey_gateway_ready shows the gateways, and their /readyz the reason."
+      - alert: CoveyVerdictUnknown
+        expr: >-
+          count by (job) (
+            min_over_time(covey_mesh_verdict{word="unknown"}[2m]) == 1 and on (job, instance) covey_gateway_uptime_seconds > 300
+          )
+          unless on (job) covey:mesh_incidents:max
         for: 1m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.job }}: gateways are missing ops for {{ $value | humanizeDuration }}"
-          description: "This is the 99th percentile over all pairs of gateways. Most requests are still routed correctly."
-          action: "If one gateway is behind all others, it has too little CPU or network capacity (process_cpu_seconds_total, covey_mesh_peer_packets_lost_total). If all are behind, there are more ops than they can apply."
+          summary: "{{ $labels.job }}: {{ $value }} gateways cannot determine the state of the mesh"
+          description: "They report no incidents, so other alerts can be missing."
+          action: "covey_mesh_verdict shows the gateways. Check their CPU and their logs."
       - alert: CoveyPropagationSlow
-        expr: covey:propagation_seconds:p99 > 0.25
+        expr: >-
+          covey:propagation_seconds:p99 > 0.25
+          unless on (job) (max_over_time(covey:mesh_incidents:max[5m]) or covey:incidents:max{kind="lagging"} or covey:gateways_started:count10m)
         for: 5m
         labels: {severity: warning}
         annotations:
@@ -141,172 +394,51 @@ groups:
           sum by (job) (rate(covey_mesh_sent_bytes_total{class="repair"}[5m])) > 1000
           and sum by (job) (rate(covey_mesh_sent_bytes_total{class="repair"}[5m]))
           > 0.1 * sum by (job) (rate(covey_mesh_sent_bytes_total{class="push"}[5m]))
+          unless on (job) (max_over_time(covey:mesh_incidents:max[5m]) or covey:incidents:max{kind="lagging"} or covey:gateways_started:count10m)
         for: 10m
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.job }}: repair sends {{ $value | humanize }}B per second, more than a tenth of normal traffic"
-          description: "Repair is for new gateways and for lost connections. Permanent repair means that connections are lost again and again."
-          action: "covey_mesh_repairs_started_total shows the reason: trimmed means that ops were needed that logs do not contain any more, mismatch is a defect, bootstrap means that gateways restart repeatedly."
-      - alert: CoveyQueueDrops
-        expr: sum by (job, instance, queue) (rate(covey_mesh_queue_dropped_total[5m])) > 0
-        for: 10m
-        labels: {severity: warning}
-        annotations:
-          summary: "{{ $labels.instance }} has dropped messages from its queue {{ $labels.queue }} for ten minutes"
-          description: "Peers request the dropped ops later. This costs time, but nothing is lost."
-          action: "Find the peer with a high covey_mesh_peer_queued_bytes or an unstable connection. The queue `commands` is full if the mesh thread is too slow for the requests of this gateway."
-      - alert: CoveyOpsDropped
-        expr: >-
-          increase(covey_router_ops_dropped_total[5m]) > 0
-          or on (job, instance) increase(covey_mesh_ops_unpublished_total{reason="limit"}[5m]) > 0
-        labels: {severity: warning}
-        annotations:
-          summary: "{{ $labels.instance }} has lost placements of its own requests"
-          description: "No gateway will know that these prompts are cached. No request fails."
-          action: "The queue to the mesh thread was full because the machine has too little CPU, or the replica has reached a limit of workers or keyspaces."
-
-  - name: covey-health
-    rules:
-      - alert: CoveyGatewayDown
-        expr: up{job=~"covey.*"} == 0
-        for: 1m
-        labels: {severity: critical}
-        annotations:
-          summary: "{{ $labels.instance }} does not respond to Prometheus"
-          description: "The process has stopped, or its admin port cannot be reached."
-          action: "Start the gateway again. To remove a gateway permanently, stop it with SIGTERM and delete it from the targets."
-      - alert: CoveyNotReady
-        expr: covey_gateway_ready == 0
-        for: 5m
-        labels: {severity: warning}
-        annotations:
-          summary: "{{ $labels.instance }} has not been ready for five minutes"
-          description: "Load balancers that use /readyz do not send clients to it."
-          action: "`curl http://{{ $labels.instance }}/readyz` shows the reason."
-      - alert: CoveyMeshThreadSilent
-        expr: covey_mesh_silent_seconds > 3
-        for: 30s
-        labels: {severity: critical}
-        annotations:
-          summary: "{{ $labels.instance }}: the mesh thread has not responded for {{ $value | humanizeDuration }}"
-          description: "Requests are routed by load alone. The watchdog should have restarted the thread after two seconds."
-          action: "Check whether the process is suspended or has no CPU time. If not, this is a defect: keep the log, report it, and restart the gateway."
-      - alert: CoveyMeshThreadRestarted
-        expr: increase(covey_mesh_restarts_total{reason=~"panicked|stalled"}[15m]) > 0
-        labels: {severity: warning}
-        annotations:
-          summary: "{{ $labels.instance }}: the mesh thread {{ $labels.reason }} and was restarted"
-          description: "No request failed. The gateway has fetched a new replica from its peers."
-          action: "The log has the reason. A panic is a defect: report it. The thread stalls if the machine has no CPU time, or if the virtual machine was suspended."
+          description: "Repair is for new gateways and for lost connections. Permanent repair means that ops are lost again and again."
+          action: "covey_mesh_repairs_started_total shows the reason: trimmed means that ops were needed that logs do not contain any more."
       - alert: CoveyLinksFlapping
-        expr: resets(covey_mesh_peer_connection_age_seconds[1h]) > 6
+        expr: >-
+          max by (job) (resets(covey_mesh_peer_connection_age_seconds[1h])) > 6
+          unless on (job) (max_over_time(covey:mesh_incidents:max[1h]) or increase(covey_mesh_restarts_total{reason="new_replica_id"}[1h]) > 2)
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }}: the connection to {{ $labels.peer }} was replaced {{ $value }} times in an hour"
+          summary: "{{ $labels.job }}: a connection between gateways was replaced {{ $value }} times in an hour"
           description: "After each replacement, the gateways compare their complete state and repeat ops that were in flight."
-          action: "Check the path for packet loss (covey_mesh_peer_packets_lost_total) and for NAT devices that drop UDP flows. Check whether the peer restarts."
-      - alert: CoveyClockAhead
-        expr: covey_mesh_clock_state{state="ahead"} == 1
-        for: 1m
-        labels: {severity: critical}
-        annotations:
-          summary: "{{ $labels.instance }}: its clock is ahead of the mesh, so it publishes nothing"
-          description: "Other gateways do not receive its placements."
-          action: "Correct the time synchronization of the machine. covey_mesh_clock_ahead_seconds shows the offset; up to 0.25 s is allowed."
-      - alert: CoveyClockBehind
-        expr: covey_mesh_clock_state{state="behind"} == 1
-        for: 1m
-        labels: {severity: warning}
-        annotations:
-          summary: "{{ $labels.instance }}: its clock is behind the mesh"
-          description: "It applies ops of other gateways only when its clock has reached their time."
-          action: "Correct the time synchronization of the machine. covey_mesh_clock_ahead_seconds shows the offset; up to 0.25 s is allowed."
-      - alert: CoveyPeerRefused
-        expr: increase(covey_mesh_peers_refused_total[10m]) > 0
-        for: 2m
-        labels: {severity: warning}
-        annotations:
-          summary: "{{ $labels.instance }} refuses a gateway of another cluster"
-          description: "The other gateway has the secret of this mesh, but another setting mesh.cluster. It works without this mesh."
-          action: "The log has the name of the gateway. Set the same mesh.cluster on all gateways of a mesh."
-      - alert: CoveyHandshakesRefused
-        expr: sum by (job, instance, reason) (rate(covey_mesh_handshakes_refused_total{reason=~"secret|clock|mismatch|protocol"}[5m])) > 0
-        for: 10m
-        labels: {severity: warning}
-        annotations:
-          summary: "{{ $labels.instance }} has refused handshakes for ten minutes: {{ $labels.reason }}"
-          description: "A client of the mesh port is not accepted."
-          action: "The log has its address. secret: it has another secret file or does not belong to the mesh. clock: the date of a machine is wrong. mismatch: it has another hash key or version."
+          action: "covey_mesh_peer_connection_age_seconds shows the pair. Check whether one of them restarts, and the path for packet loss and for NAT devices that drop UDP flows."
       - alert: CoveyNewReplicaIds
-        expr: increase(covey_mesh_restarts_total{reason="new_replica_id"}[1h]) > 2
+        expr: >-
+          max by (job) (increase(covey_mesh_restarts_total{reason="new_replica_id"}[1h])) > 2
+          unless on (job) max_over_time(covey:incidents:max{kind="wrong_clock"}[1h])
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }} took a new replica ID {{ $value | humanize }} times in an hour"
+          summary: "{{ $labels.job }}: a gateway took a new replica ID {{ $value | humanize }} times in an hour"
           description: "The gateway keeps its replica and its requests. Each time, all connections are established again."
-          action: "The log has the reason: the clock was set back, or the virtual machine was cloned or restored from a snapshot while the gateway ran."
-      - alert: CoveyNameShared
-        expr: covey_mesh_name_shared == 1
-        for: 5m
-        labels: {severity: warning}
-        annotations:
-          summary: "{{ $labels.instance }}: another live gateway has the same name"
-          description: "Both work, but dashboards, logs and metrics do not distinguish them."
-          action: "Give each gateway its own --mesh-name. The default is the host name."
-      - alert: CoveyErrors
-        expr: covey:errors:ratio5m > 0.05
-        for: 5m
-        labels: {severity: critical}
-        annotations:
-          summary: "{{ $labels.instance }}: {{ $value | humanizePercentage }} of requests fail"
-          description: "These are errors that clients received and did not cause. Requests that succeeded on another worker do not count."
-          action: "The label reason of covey_gateway_errors_total shows the cause. broken and silent: a worker failed. no_worker: no worker can be reached. overloaded and resources: a limit of the gateway is reached."
-      - alert: CoveyWorkerDown
-        # An engine that was put to sleep needs no attention.
-        expr: covey_worker_up == 0 unless ignoring (reason) covey_worker_ineligible{reason="asleep"}
+          action: "covey_mesh_restarts_total shows the gateway. Its log has the reason: the clock was set back, or the virtual machine was cloned or restored."
+      - alert: CoveyFeedsUnstable
+        expr: >-
+          count by (job) (
+            min_over_time(covey_feed_state{role="publisher", state="gap"}[10m]) > 0 and on (job, instance) covey_gateway_uptime_seconds > 600
+            or increase(covey_feed_generations_total[30m]) > 5
+          )
+          unless on (job) max_over_time(covey:incidents:max{kind=~"no_worker|worker_down|worker_disputed|events_unread"}[30m])
         for: 2m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }} cannot use worker {{ $labels.worker }}"
-          description: "The worker cannot be reached, or it has requests and computes nothing. The gateway does not send requests to it."
-          action: "If all gateways report this, check the worker. If only one does, check the network of this gateway."
-      - alert: CoveyPredictionOff
-        expr: abs(covey:predicted_share:ratio5m - covey:reported_share:ratio5m) > 0.15
-        for: 30m
-        labels: {severity: warning}
-        annotations:
-          summary: "{{ $labels.job }}: the predicted and reported shares of cached tokens differ by {{ $value | humanizePercentage }}"
-          description: "Workers cache fewer or more prompts than the mesh assumes, so requests are sent to the wrong ones."
-          action: "Check whether the setting engines.capacity_tokens is equal to the capacity of the engines, whether prefix caching is on, and whether other clients use the workers directly."
-      - alert: CoveyPredictionMismatch
-        expr: covey_worker_prediction_mismatch == 1
-        for: 15m
-        labels: {severity: warning}
-        annotations:
-          summary: "{{ $labels.instance }}: predictions for worker {{ $labels.worker }} are wrong: {{ $labels.why }}"
-          description: "This is the probable cause, from the last requests of the worker."
-          action: "`covey doctor HOST:9080` shows the evidence and the setting to correct."
-
-  - name: covey-feeds
-    rules:
-      - alert: CoveyFeedNotExact
-        expr: covey_feed_state{role="publisher", state!="exact"} > 0
-        for: 10m
-        labels: {severity: warning}
-        annotations:
-          summary: "{{ $labels.instance }}: the caches of {{ $value }} workers have not been known exactly for ten minutes: {{ $labels.state }}"
-          description: "Requests are answered. For these workers, predictions also use placements."
-          action: "`curl http://{{ $labels.instance }}/feeds` lists the workers. stale: check the event port and whether the engine publishes events. gap: check the replay port. bootstrapping: the engine had blocks before its events were read; this ends when its cache is cleared."
+          summary: "{{ $labels.job }}: KV events of engines are lost repeatedly, or cannot be fetched again"
+          description: "Requests are served. For these workers, predictions also use placements."
+          action: "/feeds on the admin port lists the workers. Check their replay port. Increase the replay buffer and the high-water mark of the engine."
       - alert: CoveyFeedConflict
-        expr: increase(covey_feed_conflicts_total[1h]) > 0
+        expr: >-
+          count by (job) (increase(covey_feed_conflicts_total[1h]) > 0)
+          unless on (job) max_over_time(covey:incidents:max{kind=~"versions_differ|settings_differ|worker_disputed"}[1h])
+        for: 1m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }}: a peer has another state for the same position of a feed"
-          description: "Two gateways derived different ops from the same events. The publisher starts a new generation."
-          action: "This is a defect unless the gateways run different versions of Covey: keep the logs of both gateways that read the worker, and report it."
-      - alert: CoveyFeedGenerations
-        expr: increase(covey_feed_generations_total[30m]) > 5
-        labels: {severity: warning}
-        annotations:
-          summary: "{{ $labels.instance }}: feeds were restarted {{ $value | humanize }} times in half an hour"
-          description: "Events of engines are lost repeatedly. After each loss, the blocks of the worker are unknown at first."
-          action: "The log has the names of the workers. Increase the replay buffer and the high-water mark of the engine, or check for packet loss and lack of CPU between engine and gateway."
+          summary: "{{ $labels.job }}: two gateways derived different ops from the same KV events"
+          description: "The publisher starts a new generation of the feed."
+          action: "This is a defect: keep the logs of the gateways that read the worker (covey_feed_conflicts_total), and report it."

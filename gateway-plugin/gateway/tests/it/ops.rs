@@ -1,23 +1,28 @@
 //! Compares the files in `ops/` (alert rules, their tests, the Grafana dashboard) with the metrics of a real gateway, and checks them
 //! with promtool.
 //!
-//! Not here: firing alerts (`ops/covey.rules.test.yml`, run by promtool), a real Prometheus (`make check-prometheus`).
+//! Not here: firing alerts (`ops/*.test.yml`, run by promtool), a real Prometheus (`make check-prometheus`).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::Write;
 use std::process::{Command, Stdio};
 
+use covey_gateway::status::IncidentKind;
 use serde_json::Value;
+use strum::VariantArray as _;
 
 use crate::fake::{FakeWorker, chat_json_for};
 use crate::gateway::{TestGateway, chat_body, gateway, secret};
 
 const RULES: &str = include_str!("../../../ops/covey.rules.yml");
-const RULE_TESTS: &str = include_str!("../../../ops/covey.rules.test.yml");
+const RULE_TESTS: &str = concat!(
+    include_str!("../../../ops/covey.rules.test.yml"),
+    include_str!("../../../ops/covey.outage.test.yml")
+);
 const DASHBOARD: &str = include_str!("../../../ops/covey.grafana.json");
 
 /// Names of labels. Their values are closed enums, or names of peers, workers and known models.
-const LABELS: [&str; 23] = [
+const LABELS: &[&str] = &[
     "at",
     "class",
     "direction",
@@ -32,12 +37,15 @@ const LABELS: [&str; 23] = [
     "queue",
     "reason",
     "role",
+    "severity",
+    "size",
     "source",
     "state",
     "status",
     "use",
     "version",
     "what",
+    "where",
     "why",
     "word",
     "worker",
@@ -90,6 +98,7 @@ async fn mesh_metrics() -> String {
     let start = std::time::Instant::now();
     let awaited = [
         "covey_mesh_converged 1",
+        "covey_incident_active{",
         "covey_mesh_propagation_quantile_seconds{",
         "covey_mesh_peer_quic_rtt_seconds{",
         "covey_mesh_peer_clock_offset_seconds{",
@@ -132,8 +141,13 @@ fn served(metrics: &str) -> BTreeSet<&str> {
         .collect()
 }
 
-/// Metrics without a sample in this test.
-const WITHOUT_SAMPLE: [&str; 2] = ["covey_feed_lag_seconds", "covey_worker_ineligible"];
+/// Metrics that can be without a sample in this test.
+const WITHOUT_SAMPLE: [&str; 4] = [
+    "covey_feed_lag_seconds",
+    "covey_incident_start_timestamp_seconds",
+    "covey_pool_cache_curve_hit_ratio",
+    "covey_pool_hit_ratio",
+];
 
 /// Returns the metrics that occur in queries or descriptions.
 fn named(text: &str) -> BTreeSet<&str> {
@@ -157,14 +171,12 @@ async fn all_metrics_in_rules_and_dashboard_exist() {
     let metrics = mesh_metrics().await;
     let mut served = served(&metrics);
     for name in WITHOUT_SAMPLE {
-        assert!(
-            metrics.contains(&format!("# TYPE {name} ")) && served.insert(name),
-            "{name}"
-        );
+        assert!(metrics.contains(&format!("# TYPE {name} ")), "{name}");
+        served.insert(name);
     }
     for (file, text, least) in [
         ("rules", RULES, 25),
-        ("rule tests", RULE_TESTS, 25),
+        ("rule tests", RULE_TESTS, 18),
         ("dashboard", DASHBOARD, 60),
     ] {
         let named = named(text);
@@ -196,49 +208,124 @@ async fn series_are_unique_and_have_bounded_labels() {
         }
     }
     assert!(
-        seen.len() > 250 && seen.len() < 550,
+        seen.len() > 250 && seen.len() < 590,
         "{} series with one peer and one worker",
         seen.len()
     );
 }
 
+/// Returns the top level of the dashboard: the rows, and the panels of open rows.
+fn top_panels() -> Vec<Value> {
+    let dashboard: Value = serde_json::from_str(DASHBOARD).expect("JSON");
+    dashboard["panels"].as_array().expect("panels").clone()
+}
+
+/// Returns the panels of a collapsed row.
+fn inner_panels(row: &Value) -> Vec<Value> {
+    row["panels"].as_array().cloned().unwrap_or_default()
+}
+
+fn queries(panel: &Value) -> Vec<&str> {
+    let targets = panel["targets"].as_array().into_iter().flatten();
+    targets
+        .map(|target| target["expr"].as_str().expect("PromQL"))
+        .collect()
+}
+
 #[test]
 fn panels_do_not_overlap_and_all_have_queries() {
-    let dashboard: Value = serde_json::from_str(DASHBOARD).expect("JSON");
-    let panels = dashboard["panels"].as_array().expect("panels");
-    let mut taken: BTreeMap<(u64, u64), &str> = BTreeMap::new();
+    let top = top_panels();
     let mut ids = BTreeSet::new();
-    for panel in panels {
-        let title = panel["title"].as_str().expect("a title");
-        assert!(
-            ids.insert(panel["id"].as_u64()),
-            "an id is used twice: {title}"
-        );
-        let place = |side: &str| panel["gridPos"][side].as_u64().expect("a number");
-        let (x, y, w, h) = (place("x"), place("y"), place("w"), place("h"));
-        assert!(x + w <= 24, "{title} is too far right");
-        for cell in (x..x + w).flat_map(|x| (y..y + h).map(move |y| (x, y))) {
-            assert_eq!(
-                taken.insert(cell, title),
-                None,
-                "{title} overlaps another panel"
+    // Grafana moves the later rows down when a row is opened.
+    for panels in top.iter().map(inner_panels).chain([top.clone()]) {
+        let mut taken: BTreeMap<(u64, u64), &str> = BTreeMap::new();
+        for panel in &panels {
+            let title = panel["title"].as_str().expect("a title");
+            assert!(
+                ids.insert(panel["id"].as_u64()),
+                "an id is used twice: {title}"
             );
+            let place = |side: &str| panel["gridPos"][side].as_u64().expect("a number");
+            let (x, y, w, h) = (place("x"), place("y"), place("w"), place("h"));
+            assert!(x + w <= 24, "{title} is too far right");
+            for cell in (x..x + w).flat_map(|x| (y..y + h).map(move |y| (x, y))) {
+                assert_eq!(taken.insert(cell, title), None, "{title} overlaps");
+            }
+            let queries = queries(panel);
+            assert_eq!(queries.is_empty(), panel["type"] == "row", "{title}");
+            assert!(queries.iter().all(|it| it.contains("$job")), "{title}");
         }
-        if panel["type"] == "row" {
+    }
+    assert!(ids.len() > 50);
+}
+
+#[test]
+fn the_first_row_has_the_answers_and_all_other_rows_are_collapsed() {
+    let top = top_panels();
+    assert!(top[0]["type"] == "row" && top[0]["collapsed"] == false);
+    let count = top[1..].iter().take_while(|it| it["type"] != "row").count();
+    let (first, later) = top[1..].split_at(count);
+    assert!(later.iter().all(|row| row["collapsed"] == true));
+    assert!(first.len() <= 16, "{count} panels do not fit on a screen");
+    for panel in first {
+        assert_ne!(panel["description"], "", "{}", panel["title"]);
+    }
+    let all = first.iter().flat_map(queries).collect::<Vec<_>>().join(" ");
+    for metric in [
+        "covey_serving_verdict",
+        "covey_mesh_verdict",
+        "covey_incident_start_timestamp_seconds",
+        "covey_model_requests_total",
+        "covey_model_time_to_first_token_seconds_bucket",
+        "covey_model_cached_tokens_total",
+        "covey_model_through_mesh_tokens_total",
+        "covey_gateway_shadow_tokens_total",
+        "covey_pool_cache_curve_hit_ratio",
+        "covey_pool_hit_ratio",
+    ] {
+        assert!(named(&all).contains(metric), "{metric} is missing");
+    }
+}
+
+/// Reads the queries. `make check-prometheus` checks their results.
+#[tokio::test(flavor = "multi_thread")]
+async fn no_query_has_a_series_for_each_gateway_and_peer_or_worker() {
+    let metrics = mesh_metrics().await;
+    let is_wide = |line: &&str| line.contains("peer=\"") || line.contains("worker=\"");
+    let wide = metrics.lines().filter(is_wide).collect::<Vec<_>>();
+    let wide = wide.join("\n");
+    let wide = served(&wide);
+    let top = top_panels();
+    let inner: Vec<Value> = top.iter().flat_map(inner_panels).collect();
+    let mut checked = 0;
+    for query in top.iter().chain(&inner).flat_map(queries) {
+        if named(query).is_disjoint(&wide) {
             continue;
         }
-        let targets = panel["targets"].as_array().expect("queries");
-        let has_job = |target: &Value| {
-            target["expr"]
-                .as_str()
-                .is_some_and(|expr| expr.contains("$job"))
-        };
+        let groups = query.split(" by (").skip(1);
+        let groups: Vec<_> = groups.filter_map(|it| it.split(')').next()).collect();
         assert!(
-            !targets.is_empty() && targets.iter().all(has_job),
-            "{title} has no query, or one without a job"
+            matches!(groups[..], ["instance" | "peer" | "worker"]),
+            "not aggregated by one label: {query}"
+        );
+        checked += 1;
+    }
+    assert!(checked >= 5, "only {checked} queries were checked");
+}
+
+#[test]
+fn each_kind_of_incident_has_an_alert_with_its_severity() {
+    for kind in IncidentKind::VARIANTS {
+        let (name, severity) = (kind.name(), kind.severity().name());
+        let alert = format!("Covey{kind:?}\n");
+        let mut rules = RULES.split("- alert: ");
+        let rule = rules.find(|rule| rule.starts_with(&alert)).expect(&alert);
+        assert!(rule.contains(&format!("{{kind=\"{name}\"}}")), "{rule}");
+        assert!(
+            rule.contains(&format!("{{severity: {severity}}}")),
+            "{rule}"
         );
     }
-    assert!(panels.len() > 50);
 }
 
 #[test]
@@ -319,9 +406,11 @@ async fn promtool_accepts_metrics_and_rules() {
         &["check", "rules", &format!("{folder}covey.rules.yml")],
         "",
     );
-    passes(
-        &promtool,
-        &["test", "rules", &format!("{folder}covey.rules.test.yml")],
-        "",
-    );
+    for file in ["covey.rules.test.yml", "covey.outage.test.yml"] {
+        passes(
+            &promtool,
+            &["test", "rules", &format!("{folder}{file}")],
+            "",
+        );
+    }
 }

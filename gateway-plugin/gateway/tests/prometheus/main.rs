@@ -1,7 +1,7 @@
 //! A real Prometheus with the rules of `ops/` scrapes three real gateways: `make check-prometheus`. Not part of `cargo test`, because
 //! it needs the binary `prometheus`.
 //!
-//! Each `for:` of the rules is reduced to two seconds. Not here: tests of single alerts (`ops/covey.rules.test.yml`).
+//! Each `for:` of the rules is reduced to two seconds, and each `interval:` to one. Not here: tests of single alerts (`ops/covey.rules.test.yml`).
 
 #[path = "../it/fake.rs"]
 #[expect(dead_code, reason = "shared with the `it` tests, which use all of it")]
@@ -14,7 +14,6 @@ mod gateway;
 mod process;
 mod server;
 
-use std::collections::BTreeSet;
 use std::sync::Mutex;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
@@ -29,15 +28,16 @@ use crate::server::{Prometheus, Sample};
 const RULES: &str = include_str!("../../../ops/covey.rules.yml");
 const DASHBOARD: &str = include_str!("../../../ops/covey.grafana.json");
 
-/// Returns the rules with `for: 2s`.
+/// Panels that have no data in a healthy mesh that routes by its coverage.
+const INCIDENTS: &str = "Incidents";
+const SHADOW_GAIN: &str = "Shadow gain";
+
+/// Returns the rules with `for: 2s` and `interval: 1s`.
 fn fast_rules() -> String {
-    let fast = |line: &str| {
-        let waits = line.trim_start().starts_with("for: ");
-        if waits {
-            "        for: 2s".to_owned()
-        } else {
-            line.to_owned()
-        }
+    let fast = |line: &'static str| match line.trim_start().split_once(": ") {
+        Some(("for", _)) => "        for: 2s",
+        Some(("interval", _)) => "    interval: 1s",
+        _ => line,
     };
     RULES.lines().map(fast).collect::<Vec<_>>().join("\n") + "\n"
 }
@@ -150,20 +150,12 @@ async fn traffic(gateways: &[Process]) {
     }
 }
 
-fn firing(alerts: &[Sample]) -> BTreeSet<(String, String)> {
-    let label =
-        |alert: &Sample, name: &str| alert.labels[name].as_str().unwrap_or_default().to_owned();
-    alerts
-        .iter()
-        .map(|alert| (label(alert, "alertname"), label(alert, "instance")))
-        .collect()
-}
-
 /// Returns titles and queries of all panels.
 fn panel_queries() -> Vec<(String, String)> {
     let dashboard: Value = serde_json::from_str(DASHBOARD).expect("JSON");
-    let panels = dashboard["panels"].as_array().expect("panels").clone();
-    let queries = panels.into_iter().flat_map(|panel| {
+    let top = dashboard["panels"].as_array().expect("panels");
+    let inner = top.iter().filter_map(|row| row["panels"].as_array());
+    let queries = top.iter().chain(inner.flatten()).flat_map(|panel| {
         let title = panel["title"].as_str().expect("a title").to_owned();
         let targets = panel["targets"].as_array().cloned().unwrap_or_default();
         targets.into_iter().map(move |target| {
@@ -200,7 +192,15 @@ async fn all_rules_are_healthy(prometheus: &Prometheus) {
 async fn every_panel_has_data(prometheus: &Prometheus) {
     let queries = panel_queries();
     for (title, expr) in &queries {
+        if [INCIDENTS, SHADOW_GAIN].contains(&title.as_str()) {
+            assert!(prometheus.query(expr).await.is_empty(), "{title}");
+            continue;
+        }
         prometheus.until_some(title, expr).await;
+        for Sample { labels, .. } in prometheus.query(expr).await {
+            let wide = ["instance", "peer", "worker"].map(|name| labels.get(name));
+            assert!(wide.iter().flatten().count() <= 1, "{title}: {labels}");
+        }
     }
     eprintln!(
         "{} queries of the dashboard answered with data",
@@ -270,49 +270,27 @@ async fn a_real_prometheus_reports_convergence_and_a_killed_gateway() {
 
     all_rules_are_healthy(&prometheus).await;
     every_panel_has_data(&prometheus).await;
-    let alerts = firing(&prometheus.query("ALERTS").await);
+    let alerts = prometheus.query("ALERTS").await;
     assert!(alerts.is_empty(), "alerts in a healthy mesh: {alerts:?}");
 
     gateways[2].signal("KILL");
-    let (dead, alive) = (&gateways[2].admin, [&gateways[0].admin, &gateways[1].admin]);
-    let down = format!(
-        "ALERTS{{alertname=\"CoveyGatewayDown\", instance=\"{dead}\", alertstate=\"firing\"}}"
-    );
-    let took = prometheus
-        .until("the killed gateway is reported", &down, 1)
-        .await;
-    eprintln!("CoveyGatewayDown fires {took:?} after kill -9");
-    let worse = "ALERTS{alertname=~\"CoveyDegraded|CoveyPartitioned\", alertstate=\"firing\"}";
-    let took = prometheus
-        .until(
-            "its peers report it, too",
-            &format!("count by (instance) ({worse})"),
-            2,
-        )
-        .await;
-    let alerts = firing(&prometheus.query("ALERTS{alertstate=\"firing\"}").await);
-    eprintln!("another {took:?} later these fire: {alerts:?}");
-    for gateway in alive {
-        assert!(
-            alerts.iter().any(|(_, instance)| instance == gateway),
-            "{gateway} has no alert"
-        );
-        assert!(
-            !alerts.contains(&("CoveyGatewayDown".to_owned(), gateway.clone())),
-            "{gateway} is running"
-        );
-    }
-    let wrong = [
-        "CoveyDiverged",
-        "CoveyDigestMismatch",
-        "CoveyMeshThreadSilent",
-        "CoveyMeshSplit",
-        "CoveyErrors",
-    ];
-    assert!(
-        !alerts
-            .iter()
-            .any(|(name, _)| wrong.contains(&name.as_str())),
-        "{alerts:?}"
-    );
+    one_alert_names_the_killed_gateway(&prometheus).await;
+}
+
+async fn one_alert_names_the_killed_gateway(prometheus: &Prometheus) {
+    let reports = "covey_incident_active{kind=\"gateway_silent\"} == 1";
+    let took = prometheus.until("both peers report it", reports, 2).await;
+    eprintln!("both peers report the incident {took:?} after kill -9");
+    let alerts = "ALERTS{alertstate=\"firing\"}";
+    prometheus.until_some("an alert fires", alerts).await;
+    let alerts = prometheus.api("alerts", &[]).await;
+    let [alert] = &alerts["alerts"].as_array().expect("alerts")[..] else {
+        panic!("one cause must give one alert: {alerts}");
+    };
+    assert_eq!(alert["labels"]["alertname"], "CoveyGatewaySilent");
+    assert_eq!(alert["annotations"]["where"], "gw-c");
+    let queries = panel_queries();
+    let panel = queries.iter().find(|(title, _)| title == INCIDENTS);
+    let (title, expr) = panel.expect("the panel exists");
+    prometheus.until(title, expr, 1).await;
 }

@@ -8,6 +8,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use covey_mesh::status::{Phase, Status};
 use strum::VariantArray as _;
 
+use super::incidents;
 use super::page::{Page, flag};
 use crate::status::{MeshSnapshot, SILENT_MS_MAX, Verdict, phase_name};
 use crate::telemetry::metrics::mesh_names;
@@ -47,7 +48,7 @@ const LABELLED: [&str; 13] = [
     "sent_bytes",
 ];
 
-/// Writes verdict and replica. `silent` is the age of the status. The verdict is that of the dashboard, which includes reports of
+/// Writes verdicts, incidents and replica. `silent` is the age of the status. The verdict is that of the dashboard, which includes reports of
 /// other gateways. Before the first snapshot, it is unknown.
 pub(super) fn write(
     page: &mut Page<'_>,
@@ -56,18 +57,12 @@ pub(super) fn write(
     snapshot: Option<&MeshSnapshot>,
 ) -> Result<(), Error> {
     let silent_ms = u64::try_from(silent.as_millis()).unwrap_or(u64::MAX);
-    let now_ms = SystemTime::now()
-        .duration_since(UNIX_EPOCH)
-        .unwrap_or_default()
-        .as_millis();
-    let is_old = |snapshot: &MeshSnapshot| {
-        now_ms.saturating_sub(u128::from(snapshot.t_ms)) > u128::from(SILENT_MS_MAX)
-    };
-    let verdict = match snapshot {
-        Some(snapshot) if silent_ms > SILENT_MS_MAX || is_old(snapshot) => Verdict::Unknown,
-        Some(snapshot) => snapshot.verdict.word,
-        None => Verdict::Unknown,
-    };
+    let recent = snapshot.filter(|snapshot| is_recent(snapshot));
+    // The incidents do not need the mesh thread: its silence is one of them.
+    incidents::write(page, recent)?;
+    let verdict = recent
+        .filter(|_| silent_ms <= SILENT_MS_MAX)
+        .map_or(Verdict::Unknown, |snapshot| snapshot.verdict.word);
     page.one_of(
         mesh_names::VERDICT,
         "word",
@@ -109,6 +104,12 @@ pub(super) fn write(
         page.gauge(mesh_names::CLOCK_AHEAD, ms as f64 / 1e3)?;
     }
     replica(page, status)
+}
+
+fn is_recent(snapshot: &MeshSnapshot) -> bool {
+    let now = SystemTime::now().duration_since(UNIX_EPOCH);
+    let now_ms = now.unwrap_or_default().as_millis();
+    now_ms.saturating_sub(u128::from(snapshot.t_ms)) <= u128::from(SILENT_MS_MAX)
 }
 
 fn replica(page: &mut Page<'_>, status: &Status) -> Result<(), Error> {

@@ -5,6 +5,7 @@
 mod driver;
 mod feeds;
 mod gateway;
+mod incidents;
 mod mesh;
 mod mesh_names;
 mod models;
@@ -163,6 +164,7 @@ mod tests {
             "covey_mesh_converged 0",
             "covey_mesh_verdict{word=\"degraded\"} 1",
             "covey_mesh_state_groups 2",
+            "covey_incident_active{kind=\"partition\",severity=\"critical\"} 0",
             "covey_mesh_last_converged_timestamp_seconds 5.5",
         ] {
             assert!(has(&fresh, sample), "{sample} is not in {fresh}");
@@ -177,7 +179,9 @@ mod tests {
             has(&old, "covey_mesh_last_converged_timestamp_seconds 5.5")
                 && !has(&old, "covey_mesh_state_groups")
         );
+        assert!(!has(&old, "covey_incident_"), "{old}");
         let silent = text(&two_equal(), Duration::from_secs(10), Some(snapshot(0)));
+        assert!(has(&silent, "covey_incident_active{"), "{silent}");
         assert!(
             has(&silent, "covey_mesh_verdict{word=\"unknown\"} 1"),
             "{silent}"

@@ -1,7 +1,8 @@
 //! Names and descriptions of metrics: `covey_<subsystem>_<noun>_<unit>`. The encoder adds `_total` to counters.
 //! Those of the mesh and its feeds are in [`super::mesh_names`].
 //!
-//! Unknown values are absent. Labels are closed enums, or names of peers, workers, keys and known models.
+//! Unknown values are absent. Labels are closed enums, or names of peers, workers, keys and known models. The location of
+//! an incident is a short list of such names.
 
 /// Name and description of a metric.
 pub(super) type Named = (&'static str, &'static str);
@@ -15,6 +16,18 @@ pub(super) const UPTIME: Named = (
     "Seconds since the process started",
 );
 pub(super) const READY: Named = ("covey_gateway_ready", "1 if the gateway accepts clients");
+pub(super) const SERVING: Named = (
+    "covey_serving_verdict",
+    "1 for the verdict about the requests of the whole mesh",
+);
+pub(super) const INCIDENTS: Named = (
+    "covey_incident_active",
+    "Current incidents of the whole mesh, as this gateway sees them; absent if they are unknown",
+);
+pub(super) const INCIDENT_START: Named = (
+    "covey_incident_start_timestamp_seconds",
+    "Start and location of the oldest current incident of a kind",
+);
 pub(super) const DECISIONS: Named = (
     "covey_gateway_decisions",
     "Routing decisions by outcome; a retried request has several",
@@ -111,6 +124,10 @@ pub(super) const MODEL_TOKENS: [Named; 3] = [
         "Output tokens by model: reported by workers, or estimated",
     ),
 ];
+pub(super) const MODEL_THROUGH_MESH: Named = (
+    "covey_model_through_mesh_tokens",
+    "Cached tokens that this gateway knew of only through other gateways, by model",
+);
 pub(super) const MODEL_COLD_START: Named = (
     "covey_model_cold_start_requests",
     "Requests that wait because their model has no healthy worker",
@@ -166,6 +183,14 @@ pub(super) const PENDING_DROPPED: Named = (
 pub(super) const MODEL_TOKEN_SIZE: Named = (
     "covey_model_token_size_bytes",
     "Mean size of a token in the texts of the pool, learned from reports",
+);
+pub(super) const POOL_HIT_RATIO: Named = (
+    "covey_pool_hit_ratio",
+    "Share of the recent prompts of all gateways that their workers had, by the placements",
+);
+pub(super) const POOL_CACHE_CURVE: Named = (
+    "covey_pool_cache_curve_hit_ratio",
+    "Hit ratio of the same prompts with one pooled LRU cache; the size is a multiple of the pool's capacity",
 );
 pub(super) const MODEL_SELF_CHECK: Named = (
     "covey_model_self_check_passed",

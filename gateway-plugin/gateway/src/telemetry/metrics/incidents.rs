@@ -1,0 +1,109 @@
+//! Metrics of the incidents, and of the verdict about requests. The alert rules in `ops/` are built on them.
+//!
+//! Upholds I12: without a recent snapshot, the verdict is unknown and the incidents are absent, not 0.
+
+use std::fmt::Error;
+
+use strum::VariantArray as _;
+
+use super::names;
+use super::page::Page;
+use crate::status::{Incident, IncidentKind, MeshSnapshot, Serving};
+
+/// Largest number of characters in the label `where`.
+const WHERE_CHARS_MAX: usize = 200;
+
+/// Writes the verdict and the incidents of a recent snapshot.
+pub(super) fn write(page: &mut Page<'_>, recent: Option<&MeshSnapshot>) -> Result<(), Error> {
+    let serving = recent.map_or(Serving::Unknown, |snapshot| snapshot.serving.word);
+    let words = Serving::VARIANTS.iter();
+    page.one_of(
+        names::SERVING,
+        "word",
+        words.map(|each| (each.name(), *each == serving)),
+    )?;
+    let Some(snapshot) = recent else {
+        return Ok(());
+    };
+    let (mut counts, mut oldest) = (Vec::new(), Vec::new());
+    for kind in IncidentKind::VARIANTS {
+        let of_kind = (snapshot.incidents.iter()).filter(|incident| incident.kind == kind.name());
+        let count = of_kind.clone().count();
+        counts.push((kind.name(), kind.severity().name(), count as f64));
+        // One series for each kind bounds the number of series that have a text as label.
+        if let Some(incident) = of_kind.min_by_key(|incident| incident.since_ms) {
+            oldest.push((kind.name(), location(*kind, incident), incident.since_ms));
+        }
+    }
+    page.gauges_by_two(names::INCIDENTS, ["kind", "severity"], counts)?;
+    let starts = oldest
+        .iter()
+        .map(|(kind, location, ms)| (*kind, location.as_str(), *ms as f64 / 1e3));
+    page.gauges_by_two(names::INCIDENT_START, ["kind", "where"], starts)
+}
+
+/// Returns the location as the value of a label.
+fn location(kind: IncidentKind, incident: &Incident) -> String {
+    let text = match incident.location.split_once(' ') {
+        // The name of the gateway is followed by a number of ops, which would create a series with each scrape.
+        Some((gateway, _)) if kind == IncidentKind::Lagging => gateway,
+        _ => incident.location.as_str(),
+    };
+    // Peers supply parts of the text, and these characters would end the label or the line.
+    text.chars()
+        .filter(|c| !c.is_control() && !matches!(c, '"' | '\\'))
+        .take(WHERE_CHARS_MAX)
+        .collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::telemetry::metrics::page;
+
+    fn samples(snapshot: Option<MeshSnapshot>) -> Vec<String> {
+        let text = page::written(move |page| write(page, snapshot.as_ref()));
+        let samples = text.lines().filter(|line| !line.starts_with('#'));
+        samples
+            .map(|line| line.trim_end_matches(".0").to_owned())
+            .collect()
+    }
+
+    #[test]
+    fn incidents_are_counted_and_the_oldest_of_each_kind_has_a_location() {
+        let incident = |kind: IncidentKind, location: &str, since_ms| Incident {
+            kind: kind.name().to_owned(),
+            location: location.to_owned(),
+            since_ms,
+            ..Incident::default()
+        };
+        let mut snapshot = MeshSnapshot {
+            incidents: vec![
+                incident(IncidentKind::NoWorker, "w1", 9_000),
+                incident(IncidentKind::NoWorker, "w\"0\\\n", 1_500),
+                incident(IncidentKind::Lagging, "b is missing 7 updates", 2_500),
+            ],
+            ..MeshSnapshot::default()
+        };
+        snapshot.serving.word = Serving::Outage;
+        let mut samples = samples(Some(snapshot));
+        let all = Serving::VARIANTS.len() + IncidentKind::VARIANTS.len() + 2;
+        assert_eq!(samples.len(), all);
+        samples.retain(|sample| !sample.ends_with(" 0"));
+        let expected = [
+            r#"covey_serving_verdict{word="outage"} 1"#,
+            r#"covey_incident_active{kind="no_worker",severity="critical"} 2"#,
+            r#"covey_incident_active{kind="lagging",severity="warning"} 1"#,
+            r#"covey_incident_start_timestamp_seconds{kind="no_worker",where="w0"} 1.5"#,
+            r#"covey_incident_start_timestamp_seconds{kind="lagging",where="b"} 2.5"#,
+        ];
+        assert_eq!(samples, expected);
+    }
+
+    #[test]
+    fn without_a_recent_snapshot_incidents_are_unknown_and_not_zero() {
+        let samples = samples(None);
+        assert_eq!(samples.len(), Serving::VARIANTS.len());
+        assert!(samples.contains(&r#"covey_serving_verdict{word="unknown"} 1"#.to_owned()));
+    }
+}
