@@ -15,6 +15,8 @@ pub mod admin;
 pub mod app;
 #[cfg(feature = "server")]
 pub mod cli;
+#[cfg(feature = "command-line")]
+pub mod command_line;
 #[cfg(feature = "server")]
 pub mod config;
 #[cfg(feature = "dashboard")]

@@ -1,17 +1,15 @@
 //! The `covey` binary: `covey gateway`, `covey picker`, `covey indexer`, and the commands for operators: `status`, `diff`, `doctor`, `explain`,
 //! `trace` and `workers`.
 //!
-//! Exit codes of the gateway: 0 if it was stopped by a signal, 1 if it cannot run (for example, because a port is in use), 2 if its
-//! configuration is invalid. The help describes the exit codes of the other commands.
+//! Exit codes follow [`command_line`]. A gateway that is stopped by a signal exits with 0.
 
 use std::fmt::Display;
 use std::io::Write;
 use std::path::PathBuf;
 use std::process::ExitCode;
 
-use clap::Parser;
-use covey_gateway::admin::Verdict;
-use covey_gateway::cli::args::{Cli, Command};
+use covey_gateway::cli::args::{Cli, Command, WorkersCommand};
+use covey_gateway::command_line::{self, COULD_NOT_RUN, exit_code};
 use covey_gateway::config::{Config, LogFormat};
 use covey_gateway::telemetry::ACCESS_TARGET;
 #[cfg(feature = "otel")]
@@ -41,11 +39,7 @@ fn main() -> ExitCode {
     if std::env::var_os("MIMALLOC_ALLOW_THP").is_none() {
         let _ = rustix::thread::disable_transparent_huge_pages(true);
     }
-    let cli = match Cli::try_parse() {
-        Ok(cli) => cli,
-        Err(error) => return print_usage(&error),
-    };
-    match cli.command {
+    match command_line::parse::<Cli>().command {
         Command::Gateway(args) => {
             serve("gateway", args.check.clone(), Box::new(move || args.load()))
         }
@@ -59,49 +53,33 @@ fn main() -> ExitCode {
             args.gateway.check.clone(),
             Box::new(move || args.load()),
         ),
-        Command::Status(args) => {
-            let status = async {
-                cli::status::status(&args)
-                    .await
-                    .map(|(verdict, text)| (u8::from(verdict != Verdict::Converged), text))
-            };
-            query("status", status, |error| match args.json {
+        Command::Status(args) => query("status", cli::status::status(&args), |error| {
+            match args.json {
                 true => format!("{}\n", json!({"verdict": "unknown", "error": error})),
                 false => "unknown\n".to_owned(),
-            })
-        }
+            }
+        }),
         Command::Diff(args) => {
             let diff = async {
                 cli::diff::diff(&args)
                     .await
-                    .map(|(report, text)| (report.exit_code(), text))
+                    .map(|(report, text)| (report.is_equal(), text))
             };
             query("diff", diff, |error| json_error(args.json, error))
         }
         Command::Doctor(args) => {
-            let doctor = async {
-                cli::doctor::doctor(&args)
-                    .await
-                    .map(|(is_ok, text)| (u8::from(!is_ok), text))
-            };
-            query("doctor", doctor, |error| {
-                json_error(args.json == Some(None), error)
-            })
+            let doctor = cli::doctor::doctor(&args);
+            query("doctor", doctor, |error| json_error(args.json, error))
         }
         Command::Explain(args) => {
-            let explain = async { cli::explain::explain(&args).await.map(|text| (0, text)) };
+            let explain = async { cli::explain::explain(&args).await.map(|text| (true, text)) };
             query("explain", explain, |error| json_error(args.json, error))
         }
-        Command::Trace(args) => {
-            let trace = async {
-                let (is_complete, text) = cli::trace::trace(&args).await?;
-                Ok::<_, cli::ToolError>((u8::from(!is_complete), text))
-            };
-            query("trace", trace, |_| String::new())
-        }
+        Command::Trace(args) => query("trace", cli::trace::trace(&args), |_| String::new()),
         Command::Workers(args) => {
-            let workers = async { cli::workers::workers(&args).await.map(|text| (0, text)) };
-            query("workers", workers, |_| String::new())
+            let is_json = matches!(args.command, WorkersCommand::List { json: true });
+            let workers = async { cli::workers::workers(&args).await.map(|text| (true, text)) };
+            query("workers", workers, |error| json_error(is_json, error))
         }
     }
 }
@@ -115,26 +93,11 @@ fn json_error(is_json: bool, error: &str) -> String {
     }
 }
 
-/// Prints the help, or the error in the command line. For `status` and `diff`, exit code 2 means a problem of the mesh. An invalid flag
-/// must not cause such an alert, so these commands return the code for an unknown state.
-fn print_usage(error: &clap::Error) -> ExitCode {
-    // Fails if the reader has closed the pipe.
-    let _ = error.print();
-    let has_verdict = std::env::args()
-        .nth(1)
-        .is_some_and(|command| command == "status" || command == "diff");
-    match (error.use_stderr(), has_verdict) {
-        (false, _) => ExitCode::SUCCESS,
-        (true, true) => ExitCode::from(2),
-        (true, false) => ExitCode::from(2),
-    }
-}
-
-/// Runs a command that queries gateways: prints the text that it returns, and exits with its code. If it fails, this prints the error and
-/// the output that `on_error` returns, and exits with the code for an unknown state.
+/// Runs a command that queries gateways. It returns whether all is fine, and the text to print. If it fails, this prints the error and
+/// the output that `on_error` returns.
 fn query<E: Display>(
     name: &str,
-    command: impl Future<Output = Result<(u8, String), E>>,
+    command: impl Future<Output = Result<(bool, String), E>>,
     on_error: impl FnOnce(&str) -> String,
 ) -> ExitCode {
     let result = match tokio::runtime::Builder::new_current_thread()
@@ -145,27 +108,27 @@ fn query<E: Display>(
         Err(error) => Err(format!("cannot create a runtime: {error}")),
     };
     match result {
-        Ok((code, text)) => {
+        Ok((is_fine, text)) => {
             print(&text);
-            ExitCode::from(code)
+            exit_code(is_fine)
         }
         Err(error) => {
             print(&on_error(&error));
             eprintln!("covey {name}: {error}");
-            ExitCode::from(2)
+            ExitCode::from(COULD_NOT_RUN)
         }
     }
 }
 
 /// Runs a gateway or a picker with the configuration that `load` returns. If `checked` is set, this only checks the configuration.
 fn serve(name: &str, checked: Option<PathBuf>, load: app::ConfigSource) -> ExitCode {
-    let fail = |error: &dyn Display, code: u8| {
+    let fail = |error: &dyn Display| {
         eprintln!("covey {name}: {error}");
-        ExitCode::from(code)
+        ExitCode::from(COULD_NOT_RUN)
     };
     let config = match load() {
         Ok(config) => config,
-        Err(error) => return fail(&error, 2),
+        Err(error) => return fail(&error),
     };
     if let Some(path) = checked {
         for warning in config.warnings() {
@@ -180,7 +143,7 @@ fn serve(name: &str, checked: Option<PathBuf>, load: app::ConfigSource) -> ExitC
     }
     let _guards = match start_logging(&config) {
         Ok(guards) => guards,
-        Err(error) => return fail(&error, 1),
+        Err(error) => return fail(&error),
     };
     let result = tokio::runtime::Runtime::new()
         .map_err(app::RunError::System)
@@ -191,7 +154,7 @@ fn serve(name: &str, checked: Option<PathBuf>, load: app::ConfigSource) -> ExitC
         });
     match result {
         Ok(()) => ExitCode::SUCCESS,
-        Err(error) => fail(&error, 1),
+        Err(error) => fail(&error),
     }
 }
 

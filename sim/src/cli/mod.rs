@@ -2,6 +2,7 @@
 //!
 //! Results go to standard output, and `--json` replaces their text. Progress and hints go to standard error.
 
+mod args;
 mod checked;
 mod failure;
 pub mod history;
@@ -17,11 +18,12 @@ mod units;
 
 use std::io::{self, Write as _};
 use std::path::Path;
-use std::process::ExitCode;
 
 use covey_crdt::mutant::{COMPILED_IN, Mutant};
+use covey_gateway::command_line::{COULD_NOT_RUN, exit_code};
 use serde::Serialize;
 
+pub use args::{Cli, Command, Live};
 pub use play::{PlayArgs, play};
 pub use run::{RunArgs, run};
 pub use scenarios::{ScenariosArgs, scenarios};
@@ -35,7 +37,7 @@ fn print(text: &str) {
         && error.kind() != io::ErrorKind::BrokenPipe
     {
         hint(&format!("covey-sim: the output cannot be written: {error}"));
-        std::process::exit(2);
+        std::process::exit(COULD_NOT_RUN.into());
     }
 }
 
@@ -46,14 +48,6 @@ fn print_json(results: &impl Serialize) {
 /// Prints a line that is not a result.
 fn hint(line: &str) {
     let _ = writeln!(io::stderr(), "{line}");
-}
-
-const fn exit_code(is_good: bool) -> ExitCode {
-    if is_good {
-        ExitCode::SUCCESS
-    } else {
-        ExitCode::FAILURE
-    }
 }
 
 /// Writes a text file. The error names the file.

@@ -22,8 +22,7 @@ use crate::scenario::file::{EXAMPLE, Overrides, START_MS, Scenario};
 /// Arguments of `covey-sim run`.
 #[derive(Args, Debug)]
 #[command(
-    after_help = "Without a file, a small example runs. To start your own: covey-sim run --example > fleet.toml\n\n\
-    Exit codes: 0 all expectations are met, 1 one is missed, 2 the file is invalid"
+    after_help = "Without a file, a small example runs. To start your own: covey-sim run --example > fleet.toml"
 )]
 pub struct RunArgs {
     /// Print the file of the example, as a starting point

@@ -43,22 +43,22 @@ pub struct DemoArgs {
     #[arg(long, value_enum)]
     fault: Option<Fault>,
     /// Number of conversations
-    #[arg(long, default_value_t = 32, value_parser = up_to(100_000), conflicts_with = "trace")]
+    #[arg(long, default_value_t = 32, value_parser = up_to(100_000), conflicts_with = "conversations")]
     sessions: usize,
     /// Conversations at the same time
     #[arg(long, default_value_t = 24, value_parser = up_to(10_000))]
     live: usize,
     /// Mean pause between a response and the next request, in milliseconds
-    #[arg(long, default_value_t = 300, conflicts_with = "trace")]
+    #[arg(long, default_value_t = 300, conflicts_with = "conversations")]
     think_ms: u64,
     /// Use recorded conversations: JSON lines {"timestamp": µs, "input": text, "output": text, "session_id": text}, plain or .zst
     #[arg(long, value_name = "FILE")]
-    trace: Option<PathBuf>,
+    conversations: Option<PathBuf>,
     /// Record the run with the mesh to this new file with `covey trace`, for `covey-sim run --trace`
     #[arg(long, value_name = "FILE", conflicts_with = "fault")]
     record: Option<PathBuf>,
     /// Repeat the run with the mesh in the simulator, from its conversations and from its recording, and compare the results
-    #[arg(long, conflicts_with_all = ["fault", "trace", "think_ms", "stay"])]
+    #[arg(long, conflicts_with_all = ["fault", "conversations", "think_ms", "stay"])]
     simulate: bool,
     /// Continue with light load until Ctrl-C, with the dashboard. This is the default on a terminal
     #[arg(long)]
@@ -70,7 +70,7 @@ pub struct DemoArgs {
 /// Runs the demo and prints its results. Exit code 1 if a check has failed.
 ///
 /// # Errors
-/// If a process cannot start, or the trace cannot be read.
+/// If a process cannot start, or the conversations cannot be read.
 pub async fn run(args: &DemoArgs) -> Result<ExitCode, String> {
     let started = Instant::now();
     if args.fault.is_some_and(Fault::needs_events) {
@@ -85,7 +85,7 @@ pub async fn run(args: &DemoArgs) -> Result<ExitCode, String> {
     if (args.simulate || args.record.is_some()) && !args.arms.contains(&Arm::Mesh) {
         return Err("--simulate and --record need `mesh` in --arms".to_owned());
     }
-    let workload = match &args.trace {
+    let workload = match &args.conversations {
         Some(file) => recorded(file)?,
         None => generated(args),
     };

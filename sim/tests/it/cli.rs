@@ -29,7 +29,7 @@ fn fails(args: &[&str], code: i32) -> String {
 fn a_busy_port_is_named() {
     let held = TcpListener::bind("127.0.0.1:0").unwrap();
     let address = held.local_addr().unwrap().to_string();
-    let text = fails(&["worker", "--listen", &address], 1);
+    let text = fails(&["worker", "--listen", &address], 2);
     assert!(text.contains(&address) && text.contains("in use"), "{text}");
 }
 
@@ -101,7 +101,7 @@ fn a_scenario_that_cannot_run_has_the_exit_code_2() {
 #[test]
 #[cfg(not(feature = "mutants"))]
 fn mutants_need_their_build() {
-    assert!(fails(&["swarm", "--mutant", "all"], 1).contains("make mutants"));
+    assert!(fails(&["swarm", "--mutant", "all"], 2).contains("make mutants"));
     assert!(
         fails(&["run", "--seed", "1", "--mutant", "adopts-v-end"], 2)
             .contains("--features mutants")
@@ -114,6 +114,15 @@ fn the_help_lists_at_most_eight_commands() {
     let commands = help.lines().skip_while(|line| *line != "Commands:").skip(1);
     let count = commands.take_while(|line| !line.is_empty()).count();
     assert!((1..=8).contains(&count), "{help}");
+}
+
+#[test]
+fn completions_contain_the_commands_and_their_flags() {
+    for shell in ["bash", "zsh", "fish"] {
+        let output = covey_sim(&["--completions", shell]).output().unwrap();
+        let script = String::from_utf8(output.stdout).unwrap();
+        assert!(output.status.success() && script.contains("soak") && script.contains("event-log"));
+    }
 }
 
 #[test]
@@ -156,7 +165,7 @@ fn the_json_of_a_batch_has_the_documented_fields() {
 
 #[test]
 fn a_missing_gateway_binary_is_reported_with_the_build_command() {
-    let text = fails(&["demo", "--covey", "/nonexistent/covey"], 1);
+    let text = fails(&["demo", "--covey", "/nonexistent/covey"], 2);
     assert!(
         text.contains("/nonexistent/covey is missing") && text.contains("cargo build"),
         "{text}"
@@ -165,22 +174,20 @@ fn a_missing_gateway_binary_is_reported_with_the_build_command() {
 
 #[test]
 fn invalid_arguments_of_the_demo_are_reported_before_a_process_starts() {
-    for (args, code, word) in [
-        (vec!["demo", "--gateways", "0"], 2, "--gateways"),
-        (vec!["demo", "--sessions", "0"], 2, "--sessions"),
+    for (args, word) in [
+        (vec!["demo", "--gateways", "0"], "--gateways"),
+        (vec!["demo", "--sessions", "0"], "--sessions"),
         (
             vec!["demo", "--fault", "kill", "--gateways", "1"],
-            1,
             "two gateways",
         ),
         (
             vec!["demo", "--fault", "restart-engine"],
-            1,
             "covey-sim live events",
         ),
-        (vec!["live", "race", "--rate", "0"], 1, "--rate"),
+        (vec!["live", "race", "--rate", "0"], "--rate"),
     ] {
-        let text = fails(&args, code);
+        let text = fails(&args, 2);
         assert!(text.contains(word), "{text}");
     }
 }
@@ -198,7 +205,7 @@ fn the_output_of_a_gateway_that_cannot_start_is_reported() {
             "--arms",
             "one",
         ],
-        1,
+        2,
     );
     assert!(
         text.contains("g0 has ended") && text.contains("unrecognized subcommand 'gateway'"),

@@ -218,7 +218,7 @@ fn an_interrupted_demo_leaves_no_process_behind() {
         gateways.len() == 2
     });
     interrupt(running.id());
-    assert_eq!(running.wait().unwrap().code(), Some(1));
+    assert_eq!(running.wait().unwrap().code(), Some(2));
     until("the gateways have ended", || {
         gateways
             .iter()

@@ -52,7 +52,7 @@ fn recorded_prompts_are_found_through_both_gateways() {
     let (_, text, runs) = play(
         "demo",
         &covey,
-        &[&FEW[..], &["--trace", trace.to_str().unwrap()]].concat(),
+        &[&FEW[..], &["--conversations", trace.to_str().unwrap()]].concat(),
     );
     let played = "small.jsonl.zst: 36 requests of 6 conversations; 6 with an empty prompt skipped, 6 responses cut";
     assert!(text.contains(played), "{text}");
@@ -86,8 +86,8 @@ fn an_invalid_line_is_reported_before_a_process_starts() {
     )
     .unwrap();
     let name = trace.path().display().to_string();
-    let (code, text, _) = play("demo", trace.path(), &["--trace", &name]);
-    assert_eq!(code, Some(1), "{text}");
+    let (code, text, _) = play("demo", trace.path(), &["--conversations", &name]);
+    assert_eq!(code, Some(2), "{text}");
     assert!(
         text.contains(&format!(
             "{name} cannot be read as a trace: line 2: missing field `input`"

@@ -8,12 +8,14 @@ use axum::Json;
 use axum::extract::State;
 use covey::fleet::{Diagnosis, FeedState, Mismatch, ModelCard, Models, Pool};
 use covey::{ANY_MODEL, Router, Worker};
-use covey_mesh::status::Status;
 use serde::{Deserialize, Serialize};
 
+use super::Assessment;
 use crate::app::Gateway;
-use crate::app::gateway::warnings;
+use crate::app::clock::unix_ms;
 use crate::config::Config;
+use crate::dashboard::History;
+use crate::status::Incident;
 
 /// Tokenizer and block size of a pool.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -121,6 +123,12 @@ pub struct WorkerDoctor {
 /// Predictions of a gateway.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DoctorReport {
+    /// Incidents of the whole mesh, the worst first.
+    #[serde(default)]
+    pub incidents: Vec<Incident>,
+    /// Time of the incidents in milliseconds since 1970.
+    #[serde(default)]
+    pub t_ms: u64,
     /// Configuration errors.
     #[serde(default)]
     pub warnings: Vec<String>,
@@ -139,7 +147,7 @@ pub struct DoctorReport {
 }
 
 impl DoctorReport {
-    fn of(gateway: &Gateway, status: &Status) -> Self {
+    fn of(gateway: &Gateway, assessment: Assessment) -> Self {
         let (router, config) = (gateway.router(), gateway.config());
         let roster = router.roster();
         let model = |pool: &Arc<Pool>| ModelDoctor {
@@ -155,16 +163,11 @@ impl DoctorReport {
             bytes_per_100_tokens: (pool.bytes_per_token() * 100.0).round() as u64,
         };
         let untokenized = router.untokenized().filter(|(_, count)| *count > 0);
-        let other_blocks = (router.mesh_events().of("other_block_size", "") > 0).then(|| {
-"another gateway has a different setting block_bytes, so their coverage of text cannot be shared".to_owned()
-});
+        let warnings = config.warnings().into_iter();
         Self {
-            warnings: warnings(status)
-                .into_iter()
-                .chain(other_blocks)
-                .chain(config.warnings())
-                .chain(gateway.refused_workers())
-                .collect(),
+            incidents: assessment.incidents,
+            t_ms: assessment.t_ms,
+            warnings: warnings.chain(gateway.refused_workers()).collect(),
             models_without_workers: without_workers(&config, roster.models()),
             models: roster.models().pools().map(model).collect(),
             checks: roster.models().pools().flat_map(CheckDoctor::all).collect(),
@@ -181,7 +184,8 @@ impl DoctorReport {
     /// Returns whether an operator has to act. A model without workers does not count, because it
     /// may be scaled to zero.
     pub(crate) fn needs_attention(&self) -> bool {
-        self.checks.iter().any(|check| check.cause.is_some())
+        !self.incidents.is_empty()
+            || self.checks.iter().any(|check| check.cause.is_some())
             || self.workers.iter().any(|worker| {
                 worker.up == Some(false)
                     || worker.is_stalled
@@ -260,7 +264,9 @@ impl WorkerDoctor {
     }
 }
 
-pub(super) async fn serve(State(gateway): State<Arc<Gateway>>) -> Json<DoctorReport> {
-    let status = gateway.status().await;
-    Json(DoctorReport::of(&gateway, &status))
+pub(super) async fn serve(
+    State((gateway, history)): State<(Arc<Gateway>, Arc<History>)>,
+) -> Json<DoctorReport> {
+    let assessment = Assessment::of(history.latest().as_deref(), unix_ms());
+    Json(DoctorReport::of(&gateway, assessment))
 }

@@ -2,6 +2,7 @@
 //!
 //! Only `/reload`, `/trace`, `/workers/…` and `/test/…` change the gateway. The last one exists only with the flag `--test-hooks`.
 
+mod assessment;
 pub(crate) mod decisions;
 pub(crate) mod doctor;
 pub(crate) mod fleet;
@@ -24,12 +25,11 @@ use axum::response::{IntoResponse, Response};
 use axum::routing::{get, post};
 use tokio::task::spawn_blocking;
 
+pub use assessment::Assessment;
 pub use decisions::DecisionsReport;
 pub use doctor::{CheckDoctor, DoctorReport, ModelDoctor, WorkerDoctor};
 pub use fleet::{PoolReport, WorkerReport};
 pub use report::{MeshReport, Quantiles};
-
-pub use crate::status::Verdict;
 
 use crate::app::{Gateway, MeshFault, Readiness, TestHooks};
 use crate::dashboard::{self, History};
@@ -57,7 +57,10 @@ pub(crate) fn router(
             "/mesh",
             get(serve_mesh).with_state((Arc::clone(&gateway), Arc::clone(history))),
         )
-        .route("/doctor", get(doctor::serve))
+        .route(
+            "/doctor",
+            get(doctor::serve).with_state((Arc::clone(&gateway), Arc::clone(history))),
+        )
         .route("/decisions", get(decisions::serve_last))
         .route("/decisions/{*id}", get(decisions::serve_one))
         .route("/feeds", get(serve_feeds))

@@ -1,6 +1,4 @@
 //! `/mesh`: state and counters of a gateway as JSON, for `covey status` and scripts. Unknown values are `null`.
-//!
-//! Not here: the verdict (`snapshot`).
 
 use std::collections::BTreeMap;
 
@@ -10,10 +8,12 @@ use covey_mesh::status::Status;
 use serde::{Deserialize, Serialize};
 use strum::VariantArray as _;
 
+use super::Assessment;
 use super::fleet::{PoolReport, WorkerReport};
+use crate::app::clock::unix_ms;
 use crate::app::{Gateway, Readiness};
 use crate::http::Fault;
-use crate::status::{FeedCounts, MeshSnapshot};
+use crate::status::MeshSnapshot;
 use crate::telemetry::Latency;
 
 /// Summary of a histogram.
@@ -52,18 +52,6 @@ impl From<covey_mesh::net::Quantiles> for Quantiles {
     }
 }
 
-/// Verdict of the dashboard. It includes reports of other gateways, so it can be worse than the gateway's own status.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct SnapshotReport {
-    /// The verdict.
-    pub verdict: String,
-    /// Its reason.
-    pub why: String,
-    /// Workers by the state of their feeds.
-    #[serde(default)]
-    pub feeds: FeedCounts,
-}
-
 /// Configuration, without secrets.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ConfigReport {
@@ -99,9 +87,9 @@ pub struct MeshReport {
     pub ready_reason: String,
     /// Status of the replica and its peers.
     pub status: Status,
-    /// Verdict of the last snapshot of the dashboard.
-    #[serde(default)]
-    pub snapshot: Option<SnapshotReport>,
+    /// Verdicts, incidents and results of the whole mesh.
+    #[serde(flatten)]
+    pub assessment: Assessment,
     /// Milliseconds since the mesh thread last responded.
     pub silent_ms: u64,
     /// Configuration.
@@ -160,11 +148,7 @@ impl MeshReport {
             ready: readiness == Readiness::Ready,
             ready_reason: readiness.reason(),
             status: status.clone(),
-            snapshot: snapshot.map(|snapshot| SnapshotReport {
-                verdict: snapshot.verdict.word.name().to_owned(),
-                why: snapshot.verdict.why.clone(),
-                feeds: snapshot.feeds,
-            }),
+            assessment: Assessment::of(snapshot, unix_ms()),
             silent_ms: u64::try_from(gateway.mesh().silent_for().as_millis()).unwrap_or(u64::MAX),
             config: config(gateway),
             pools: PoolReport::all(gateway.router()),

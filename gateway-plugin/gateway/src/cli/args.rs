@@ -5,7 +5,7 @@ mod tools;
 use clap::{Parser, Subcommand};
 
 pub use self::tools::{
-    DiffArgs, DoctorArgs, ExplainArgs, RecordArgs, StatusArgs, TraceArgs, WorkersArgs,
+    AdminArgs, DiffArgs, DoctorArgs, ExplainArgs, RecordArgs, StatusArgs, TraceArgs, WorkersArgs,
     WorkersCommand,
 };
 use super::gateway::GatewayArgs;
@@ -30,21 +30,47 @@ pub enum Command {
     Picker(Box<PickerArgs>),
     /// Run a prefix index for SGLang's router, next to it. It has the settings of a gateway, and a separate mesh.
     Indexer(Box<IndexerArgs>),
-    /// Show the state of the mesh. Exit code 0: converged, 1: converging or degraded, 2: diverged or partitioned, 3:
-    /// unknown.
+    /// Show whether requests are served and the mesh has converged, all incidents, and what the mesh gains.
     Status(StatusArgs),
-    /// Compare the coverage of two gateways. Exit code 0: equal, 1: the differences have a known cause, 2: coverage is lost,
-    /// 3: a gateway did not respond.
+    /// Compare the coverage of two gateways, and explain the differences. Name both with --admin.
     Diff(DiffArgs),
     /// Compare predicted with reported cached tokens of each worker, and name the cause of differences. It can also
-    /// record a capture of one worker, and replay it. Exit code 0: no problem, 1: there are problems, 3: the gateway, the worker
-    /// or a file cannot be read.
+    /// record a capture of one worker, and replay it.
     Doctor(DoctorArgs),
-    /// Show why a request was sent to its worker. Exit code 0: shown, 3: no gateway has the request.
+    /// Show why a request was sent to its worker. Name all gateways that may have handled it with --admin.
     Explain(ExplainArgs),
-    /// Record the requests of gateways for the simulator: times, lengths and keyed hashes, and no text. Exit code 0: recorded, 1:
-    /// requests were dropped or a gateway was lost, 3: a gateway or the file cannot be used.
+    /// Record the requests of gateways for the simulator: times, lengths and keyed hashes, and no text. Name all gateways with
+    /// --admin; a host name stands for all its addresses.
     Trace(TraceArgs),
-    /// List the workers, or add, drain and remove one on all gateways while they run. Exit code 0: done, 3: nothing has changed.
+    /// List the workers, or add, drain and remove one on all gateways while they run.
     Workers(WorkersArgs),
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::command_line::{command, violations};
+
+    #[test]
+    fn all_commands_follow_the_convention() {
+        let covey = command::<Cli>();
+        assert_eq!(violations(&covey, &[]), [""; 0]);
+        let servers = ["gateway", "picker", "indexer"];
+        for tool in covey.get_subcommands() {
+            let has_admin = tool.get_arguments().any(|it| it.get_id() == "admin");
+            assert_ne!(has_admin, servers.contains(&tool.get_name()), "{tool}");
+        }
+        covey.debug_assert();
+    }
+
+    #[test]
+    fn the_admin_flag_can_precede_or_follow_a_command_of_workers() {
+        for flags in [["--admin=a:1,b:2", "list"], ["list", "--admin=a:1,b:2"]] {
+            let cli = Cli::parse_from([["covey", "workers"], flags].concat());
+            let Command::Workers(args) = cli.command else {
+                panic!("another command");
+            };
+            assert_eq!(args.gateways.admin, ["a:1", "b:2"]);
+        }
+    }
 }

@@ -1,4 +1,4 @@
-//! `covey doctor`: prints the problems of a gateway's models and workers, with the remedies.
+//! `covey doctor`: prints the incidents, and the problems of a gateway's models and workers, with the remedies.
 
 mod capture;
 mod record;
@@ -12,6 +12,7 @@ use self::capture::Replayed;
 use super::args::DoctorArgs;
 use super::client::{AdminClient, ToolError};
 use super::fleet::models;
+use super::incidents;
 use crate::admin::printable::{json_line, printable_report};
 use crate::admin::{CheckDoctor, DoctorReport, ModelDoctor, WorkerDoctor};
 
@@ -26,35 +27,23 @@ pub async fn doctor(args: &DoctorArgs) -> Result<(bool, String), ToolError> {
     }
     if let Some(path) = &args.capture {
         let replayed = Replayed::new(path, args.requests.as_deref(), args.chunk_tokens)?;
-        return Ok((replayed.is_ok(), output(args, &replayed, replayed.text())?));
+        return Ok((replayed.is_ok(), output(args, &replayed, replayed.text())));
     }
-    let report: DoctorReport = AdminClient::new(&args.admin, args.timeout)?
+    let admin = args.address.as_deref().unwrap_or(args.gateways.first());
+    let report: DoctorReport = AdminClient::new(admin, args.timeout)?
         .json("/doctor")
         .await?;
     let text = text(&printable_report(&report));
-    Ok((!report.needs_attention(), output(args, &report, text)?))
+    Ok((!report.needs_attention(), output(args, &report, text)))
 }
 
-/// Returns what is printed, and writes the file of `--json`.
-fn output(args: &DoctorArgs, report: &impl Serialize, text: String) -> Result<String, ToolError> {
-    match &args.json {
-        None => Ok(text),
-        Some(None) => Ok(json_line(report)),
-        Some(Some(path)) => {
-            let json = serde_json::to_string_pretty(report).expect("plain data serializes") + "\n";
-            let failed = |error| {
-                ToolError(format!(
-                    "--json: {} cannot be written: {error}",
-                    path.display()
-                ))
-            };
-            std::fs::write(path, json).map(|()| text).map_err(failed)
-        }
-    }
+/// Returns what is printed.
+fn output(args: &DoctorArgs, report: &impl Serialize, text: String) -> String {
+    if args.json { json_line(report) } else { text }
 }
 
 fn text(report: &DoctorReport) -> String {
-    let mut text = String::new();
+    let mut text = incidents::text(&report.incidents, report.t_ms);
     for warning in &report.warnings {
         let _ = writeln!(text, "warning: {warning}");
     }

@@ -42,6 +42,7 @@ fn indented(reasons: &[ToolError]) -> String {
 pub async fn explain(args: &ExplainArgs) -> Result<String, ExplainError> {
     let mut reasons = Vec::new();
     for admin in args
+        .gateways
         .admin
         .iter()
         .map(|admin| admin.trim())

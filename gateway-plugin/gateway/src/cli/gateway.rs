@@ -14,7 +14,7 @@ pub struct GatewayArgs {
     /// Configuration file (TOML). SIGHUP reloads it. Default: none.
     #[arg(long, env = "COVEY_CONFIG", value_name = "FILE")]
     pub config: Option<PathBuf>,
-    /// Check a configuration file, and exit. Exit code 0: valid, 2: invalid.
+    /// Check a configuration file, and exit.
     #[arg(long, value_name = "FILE", conflicts_with = "config")]
     pub check: Option<PathBuf>,
     /// TCP address for clients. Default: 127.0.0.1:8080.

@@ -7,6 +7,7 @@ pub mod doctor;
 pub mod explain;
 mod fleet;
 pub mod gateway;
+mod incidents;
 pub mod indexer;
 pub mod picker;
 pub mod status;

@@ -1,159 +1,154 @@
-//! `covey status`: tables of the gateways and workers, the pools, and the verdict with its reason.
+//! `covey status`: the two verdicts, the incidents and the results of the mesh; then its gateways and workers.
 //!
-//! Not here: the verdict (`snapshot`).
+//! Each list has a bounded length, and starts with the unusual entries. The verdicts are determined in [`crate::status`].
 
 use std::fmt::Write as _;
 
-use covey_mesh::status::PeerStatus;
-use serde::Serialize;
+use covey_mesh::status::{PeerStatus, Phase};
 
 use super::client::{AdminClient, ToolError};
 use super::fleet::{pool_line, worker_table};
+use super::incidents;
 use crate::admin::printable::{json_line, printable_report};
-use crate::admin::report::MeshReport;
+use crate::admin::{Assessment, MeshReport};
 use crate::cli::args::StatusArgs;
-use crate::status::{FeedCounts, Verdict, phase_name};
+use crate::dashboard::results_text;
+use crate::status::text::duration;
+use crate::status::{FeedCounts, Verdict, difference, phase_name};
 
-#[derive(Serialize)]
-struct StatusReport<'a> {
-    verdict: Verdict,
-    why: &'a str,
-    #[serde(flatten)]
-    report: &'a MeshReport,
-}
+/// Largest number of entries of a list.
+const ROWS_MAX: usize = 10;
 
-/// Requests the status of a gateway. Returns the verdict and the text to print.
+/// Requests the status of a gateway. Returns whether the mesh is fine, and the text to print.
 ///
 /// # Errors
 /// [`ToolError`] if the gateway does not reply.
-pub async fn status(args: &StatusArgs) -> Result<(Verdict, String), ToolError> {
-    let report: MeshReport = AdminClient::new(&args.admin, args.timeout)?
-        .json("/mesh")
-        .await?;
-    if args.json {
-        let (verdict, why) = overall_verdict(&report);
-        return Ok((
-            verdict,
-            json_line(&StatusReport {
-                verdict,
-                why: &why,
-                report: &report,
-            }),
-        ));
-    }
-    let report = printable_report(&report);
-    let (verdict, why) = overall_verdict(&report);
-    Ok((verdict, render(&report, verdict, &why)))
-}
-
-fn overall_verdict(report: &MeshReport) -> (Verdict, String) {
-    let why = report
-        .snapshot
-        .as_ref()
-        .map(|snapshot| snapshot.why.clone());
-    (Verdict::Unknown, why.unwrap_or_default())
-}
-
-/// One line for each gateway, this one first; then feeds, workers, pools, warnings and the verdict.
-fn render(report: &MeshReport, word: Verdict, why: &str) -> String {
-    let status = &report.status;
-    let names = status
-        .peers
-        .iter()
-        .map(|peer| &peer.name)
-        .chain([&status.name]);
-    let width = names
-        .map(|name| name.chars().count())
-        .max()
-        .unwrap_or(4)
-        .max(4);
-    let mut out = String::new();
-    let mut row = |[name, state, digest, lag, rtt, seen]: [&str; 6]| {
-        let _ = writeln!(
-            out,
-            "{name:<width$}  {state:<11}  {digest:<10}  {lag:>8}  {rtt:>9}  {seen:>8}"
-        );
+pub async fn status(args: &StatusArgs) -> Result<(bool, String), ToolError> {
+    let client = AdminClient::new(args.gateways.first(), args.timeout)?;
+    let report: MeshReport = client.json("/mesh").await?;
+    let text = if args.json {
+        json_line(&report)
+    } else {
+        render(&printable_report(&report))
     };
-    row(["NAME", "STATE", "DIGEST", "LAG", "RTT", "SEEN"]);
+    Ok((report.assessment.is_fine(), text))
+}
+
+fn render(report: &MeshReport) -> String {
+    let assessment = &report.assessment;
+    let sections = [
+        verdicts(report),
+        incidents::text(&assessment.incidents, assessment.t_ms),
+        results(assessment),
+        gateways(report),
+        workers(report),
+    ];
+    let sections = sections.iter().map(|section| section.trim_end());
+    let sections: Vec<&str> = sections.filter(|section| !section.is_empty()).collect();
+    sections.join("\n\n") + "\n"
+}
+
+fn verdicts(report: &MeshReport) -> String {
+    let (mesh, serving) = (&report.assessment, &report.assessment.serving);
+    let row = |subject: &str, word: &str, why: &str, since_ms: u64| {
+        let why = match since_ms {
+            0 => why.to_owned(),
+            _ => format!(
+                "{why} (for {})",
+                duration(mesh.t_ms.saturating_sub(since_ms))
+            ),
+        };
+        [subject.to_owned(), word.to_owned(), why]
+    };
+    let word = serving.word.name();
+    let mut rows = [
+        row("requests:", word, &serving.why, serving.since_ms),
+        row("mesh:", mesh.verdict.name(), &mesh.why, mesh.since_ms),
+    ];
+    if !report.config.mesh {
+        rows[1][2].push_str(" (mesh off)");
+    }
+    let mut text = table(&rows);
+    // The verdict has hysteresis, and the table of the gateways has none.
+    if let Some(now) = difference(&report.status).filter(|_| mesh.verdict == Verdict::Converged) {
+        let _ = writeln!(
+            text,
+            "At this moment, {now}. The verdict changes if this lasts."
+        );
+    }
+    text
+}
+
+fn results(assessment: &Assessment) -> String {
+    let (shown, hidden) = split(&assessment.models);
+    if shown.is_empty() {
+        return String::new();
+    }
+    let mut rows = results_text::rows(&assessment.results, shown);
+    rows.insert(0, results_text::HEAD.map(str::to_uppercase));
+    let mut text = table(&rows);
+    if !hidden.is_empty() {
+        let _ = writeln!(text, "and {} more models; --json shows all", hidden.len());
+    }
+    let _ = writeln!(text, "{}", results_text::LEGEND);
+    for note in shown.iter().flat_map(results_text::notes) {
+        let _ = writeln!(text, "{note}");
+    }
+    text
+}
+
+fn gateways(report: &MeshReport) -> String {
+    let status = &report.status;
     let own_state = match status.clock.as_str() {
         "good" | "" => phase_name(status.phase).to_owned(),
-        clock => format!("{}/{clock}", phase_name(status.phase)),
+        clock => format!("{}, clock {clock}", phase_name(status.phase)),
     };
-    row([
-        &status.name,
-        &own_state,
-        short(status.digest.as_deref()),
-        "-",
-        "-",
-        "self",
-    ]);
-    for peer in &status.peers {
-        let lag = or_dash(peer.lag_ops, |ops| format!("{ops} ops"));
-        let rtt = or_dash(peer.rtt_us, |us| format!("{:.2} ms", us as f64 / 1e3));
-        let seen = or_dash(peer.last_seen_ms, |ms| {
-            if ms < 10_000 {
-                format!("{ms} ms")
-            } else {
-                format!("{} s", ms / 1_000)
-            }
-        });
-        row([
-            &peer.name,
-            peer_state(peer),
-            short(peer.digest.as_deref()),
-            &lag,
-            &rtt,
-            &seen,
-        ]);
+    let head = ["GATEWAY", "STATE", "REPLICA", "ROUND TRIP", "LAST REPLY"];
+    let own = [&status.name, &own_state, "this one", "-", "-"];
+    let mut rows = vec![head.map(str::to_owned), own.map(str::to_owned)];
+    let is_equal = |peer: &PeerStatus| replica(report, peer) == "equal";
+    let mut peers: Vec<&PeerStatus> = status.peers.iter().collect();
+    peers.sort_by_key(|peer| (peer.left, is_equal(peer)));
+    let (shown, hidden) = split(&peers);
+    rows.extend(shown.iter().map(|peer| {
+        [
+            peer.name.clone(),
+            peer_state(peer).to_owned(),
+            replica(report, peer).to_owned(),
+            or_dash(peer.rtt_us, |us| format!("{:.2} ms", us as f64 / 1e3)),
+            or_dash(peer.last_seen_ms, |ms| duration(ms) + " ago"),
+        ]
+    }));
+    let mut text = table(&rows);
+    if !hidden.is_empty() {
+        let equal = hidden.iter().filter(|peer| is_equal(peer)).count();
+        let more = hidden.len();
+        let _ = writeln!(
+            text,
+            "and {more} more gateways, {equal} of them equal; --json shows all"
+        );
     }
-    if let Some(line) = report
-        .snapshot
-        .as_ref()
-        .and_then(|snapshot| feeds(&snapshot.feeds))
-    {
-        let _ = writeln!(out, "{line}");
-    }
-    if !report.workers.is_empty() {
-        let _ = write!(out, "\n{}\n", worker_table(&report.workers));
-    }
-    for pool in &report.pools {
-        let _ = writeln!(out, "{}", pool_line(pool));
-    }
-    for (model, routing_mode) in &report.config.routing_mode {
-        let _ = writeln!(out, "routing mode of {model}: {routing_mode}");
-    }
-    let mesh = if report.config.mesh {
-        ""
-    } else {
-        " (mesh off: this gateway is alone)"
-    };
-    let _ = writeln!(out, "{}  {why}{mesh}", word.name());
-    out
+    text
 }
 
-/// Number of workers by the state of their feeds; `None` if no KV events are read.
-fn feeds(counts: &FeedCounts) -> Option<String> {
-    let FeedCounts {
-        exact,
-        gap,
-        bootstrapping,
-        stale,
-        unread,
-    } = *counts;
-    let unread = if unread > 0 {
-        format!(", {unread} without events")
-    } else {
-        String::new()
+/// Compares the replica of a peer with that of the gateway. It uses state groups, because digests differ while ops are in flight.
+fn replica(report: &MeshReport, peer: &PeerStatus) -> &'static str {
+    let group = |name: &str| report.assessment.groups.get(name);
+    let is_present = !peer.left && peer.is_reachable();
+    let (true, Some(own), Some(its)) = (is_present, group(&report.status.name), group(&peer.name))
+    else {
+        return "-";
     };
-    (exact + gap + bootstrapping + stale > 0).then(|| {
-        format!(
-            "feeds: {exact} exact, {gap} gap, {bootstrapping} bootstrapping, {stale} stale{unread}"
-        )
-    })
+    match (peer.their_lag_ops, peer.lag_ops) {
+        _ if own == its && peer.phase == Some(Phase::Clean) => "equal",
+        (Some(1..), _) => "behind",
+        (_, Some(1..)) => "ahead",
+        _ => "different",
+    }
 }
 
 fn peer_state(peer: &PeerStatus) -> &'static str {
-    match (peer.left, peer.linked, peer.phase) {
+    match (peer.left, peer.is_reachable(), peer.phase) {
         (true, _, _) => "left",
         (false, true, Some(phase)) => phase_name(phase),
         (false, false, _) if peer.last_seen_ms.is_some() => "unreachable",
@@ -161,8 +156,71 @@ fn peer_state(peer: &PeerStatus) -> &'static str {
     }
 }
 
-fn short(digest: Option<&str>) -> &str {
-    digest.map_or("-", |digest| digest.get(..10).unwrap_or(digest))
+fn workers(report: &MeshReport) -> String {
+    let mut workers = report.workers.clone();
+    workers.sort_by_key(|worker| worker.ineligible.is_none());
+    let (shown, hidden) = split(&workers);
+    let mut text = match shown {
+        [] => String::new(),
+        _ => worker_table(shown),
+    };
+    if !hidden.is_empty() {
+        let eligible = hidden.iter().filter(|it| it.ineligible.is_none()).count();
+        let more = hidden.len();
+        let _ = writeln!(
+            text,
+            "and {more} more workers, {eligible} of them eligible; `covey workers list` shows all"
+        );
+    }
+    let (pools, hidden) = split(&report.pools);
+    for pool in pools {
+        let _ = writeln!(text, "{}", pool_line(pool));
+    }
+    if !hidden.is_empty() {
+        let _ = writeln!(text, "and {} more pools; --json shows all", hidden.len());
+    }
+    for (model, routing_mode) in &report.config.routing_mode {
+        let _ = writeln!(text, "routing mode of {model}: {routing_mode}");
+    }
+    text + &feeds(report.assessment.feeds).unwrap_or_default()
+}
+
+/// Returns the number of workers by the state of their feeds; `None` if no KV events are read.
+fn feeds(counts: FeedCounts) -> Option<String> {
+    let FeedCounts {
+        exact,
+        gap,
+        bootstrapping,
+        stale,
+        unread,
+    } = counts;
+    let unread = match unread {
+        0 => String::new(),
+        _ => format!(", {unread} without events"),
+    };
+    ([exact, gap, bootstrapping, stale] != [0; 4]).then(|| {
+        format!(
+            "feeds: {exact} exact, {gap} gap, {bootstrapping} bootstrapping, {stale} stale{unread}"
+        )
+    })
+}
+
+/// Returns the entries of a list that are shown, and the others.
+fn split<T>(list: &[T]) -> (&[T], &[T]) {
+    list.split_at(list.len().min(ROWS_MAX))
+}
+
+/// Returns the rows as lines with aligned columns.
+fn table<const N: usize>(rows: &[[String; N]]) -> String {
+    let width = |nth: usize| rows.iter().map(|row| row[nth].chars().count()).max();
+    let widths: [usize; N] = std::array::from_fn(|nth| width(nth).unwrap_or(0));
+    let mut text = String::new();
+    for row in rows {
+        let cells = row.iter().zip(widths);
+        let cells = cells.map(|(cell, width)| format!("{cell:<width$}"));
+        let _ = writeln!(text, "{}", cells.collect::<Vec<_>>().join("  ").trim_end());
+    }
+    text
 }
 
 fn or_dash(value: Option<u64>, text: impl FnOnce(u64) -> String) -> String {
@@ -170,157 +228,4 @@ fn or_dash(value: Option<u64>, text: impl FnOnce(u64) -> String) -> String {
 }
 
 #[cfg(test)]
-mod tests {
-    use covey_mesh::status::{Phase, Status};
-
-    use super::*;
-    use crate::admin::report::SnapshotReport;
-
-    #[test]
-    fn the_dashboards_verdict_can_only_worsen_the_result() {
-        let snapshot = |word: &str| {
-            let why = "b has lost c".to_owned();
-            Some(SnapshotReport {
-                verdict: word.to_owned(),
-                why,
-                ..SnapshotReport::default()
-            })
-        };
-        let status = Status {
-            name: "a".to_owned(),
-            replica_id: "1".to_owned(),
-            phase: Phase::Clean,
-            ..Status::default()
-        };
-        let report = MeshReport {
-            status,
-            snapshot: snapshot("degraded"),
-            ..MeshReport::default()
-        };
-        assert_eq!(
-            overall_verdict(&report),
-            (Verdict::Degraded, "b has lost c".to_owned())
-        );
-        assert_eq!(
-            overall_verdict(&MeshReport {
-                snapshot: snapshot("converged"),
-                ..report.clone()
-            })
-            .0,
-            Verdict::Converged
-        );
-        let lost = PeerStatus {
-            last_seen_ms: Some(9_000),
-            member: Some(true),
-            ..PeerStatus::default()
-        };
-        let cut = Status {
-            peers: vec![lost],
-            ..report.status.clone()
-        };
-        assert_eq!(
-            overall_verdict(&MeshReport {
-                status: cut,
-                ..report
-            })
-            .0,
-            Verdict::Partitioned,
-            "the status itself is worse"
-        );
-    }
-
-    #[test]
-    fn feeds_have_a_line_if_events_are_read() {
-        let text = |feeds| {
-            let snapshot = Some(SnapshotReport {
-                feeds,
-                ..SnapshotReport::default()
-            });
-            render(
-                &MeshReport {
-                    snapshot,
-                    ..MeshReport::default()
-                },
-                Verdict::Converged,
-                "all are equal",
-            )
-        };
-        let some = text(FeedCounts {
-            exact: 3,
-            stale: 1,
-            unread: 2,
-            ..FeedCounts::default()
-        });
-        let line =
-            "\nfeeds: 3 exact, 0 gap, 0 bootstrapping, 1 stale, 2 without events\nconverged  ";
-        assert!(some.contains(line), "{some}");
-        assert!(
-            !text(FeedCounts {
-                unread: 2,
-                ..FeedCounts::default()
-            })
-            .contains("feeds")
-        );
-    }
-
-    #[test]
-    fn each_gateway_has_a_line_and_the_verdict_is_last() {
-        let peer = |name: &str| PeerStatus {
-            name: name.to_owned(),
-            ..PeerStatus::default()
-        };
-        let report = MeshReport {
-            status: Status {
-                name: "gw-0".to_owned(),
-                phase: Phase::Clean,
-                digest: Some("0123456789abcdef".to_owned()),
-                clock: "ahead".to_owned(),
-                peers: vec![
-                    PeerStatus {
-                        left: true,
-                        linked: false,
-                        last_seen_ms: Some(90_000),
-                        ..peer("gw-1")
-                    },
-                    PeerStatus {
-                        linked: false,
-                        last_seen_ms: Some(500),
-                        ..peer("gateway-2")
-                    },
-                    PeerStatus {
-                        linked: true,
-                        phase: Some(Phase::Clean),
-                        rtt_us: Some(420),
-                        lag_ops: Some(3),
-                        ..peer("gw-3")
-                    },
-                    peer("gw-4"),
-                ],
-                ..Status::default()
-            },
-            ..MeshReport::default()
-        };
-        let text = render(&report, Verdict::Degraded, "gw-4 cannot be reached");
-        let lines: Vec<Vec<&str>> = text
-            .lines()
-            .map(|line| line.split_whitespace().collect())
-            .collect();
-        assert_eq!(
-            lines[1],
-            ["gw-0", "clean/ahead", "0123456789", "-", "-", "self"]
-        );
-        assert_eq!(lines[2], ["gw-1", "left", "-", "-", "-", "90", "s"]);
-        assert_eq!(lines[3][..2], ["gateway-2", "unreachable"]);
-        assert_eq!(
-            lines[4],
-            ["gw-3", "clean", "-", "3", "ops", "0.42", "ms", "-"]
-        );
-        assert_eq!(lines[5][1], "connecting");
-        assert!(
-            lines[6]
-                .join(" ")
-                .starts_with("degraded gw-4 cannot be reached"),
-            "{text}"
-        );
-    }
-}
+mod tests;

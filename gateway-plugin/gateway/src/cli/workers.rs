@@ -13,7 +13,7 @@ use crate::admin::printable::{json_line, printable_report};
 /// # Errors
 /// [`ToolError`] if the gateway does not reply, or refuses the change.
 pub async fn workers(args: &WorkersArgs) -> Result<String, ToolError> {
-    let client = AdminClient::new(&args.admin, args.timeout)?;
+    let client = AdminClient::new(args.gateways.first(), args.timeout)?;
     let (action, worker) = match &args.command {
         WorkersCommand::List { json } => {
             let report: MeshReport = client.json("/mesh").await?;

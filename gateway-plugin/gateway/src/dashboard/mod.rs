@@ -3,9 +3,11 @@
 //!
 //! Not here: the content of snapshots (`snapshot`), the source of the page (`gateway-plugin/dashboard`, embedded by `build.rs`).
 
+mod archive;
 mod assets;
 mod history;
 mod plain;
+pub(crate) mod results_text;
 mod routes;
 
 pub use assets::is_built;

@@ -3,24 +3,37 @@
 
 use std::fmt::Write as _;
 
-use super::assets;
-use crate::status::{GatewayView, LAST_SEEN_MS_MAX, MeshSnapshot, phase_name};
+use super::{assets, results_text};
+use crate::status::text::duration;
+use crate::status::{GatewayView, LAST_SEEN_MS_MAX, MeshSnapshot, SILENT_MS_MAX, phase_name};
 
 pub(super) const STYLE: &str = include_str!("plain.css");
 
-/// Returns the page for a snapshot, or a placeholder.
-pub(super) fn render(label: &str, snapshot: Option<&MeshSnapshot>) -> String {
-    let word = snapshot.map_or("unknown", |snapshot| snapshot.verdict.word.name());
+/// Returns the page for a snapshot. It is a placeholder if there is none, or if it is stale at `now_ms`. A recording has no such time.
+pub(super) fn render(label: &str, snapshot: Option<&MeshSnapshot>, now_ms: Option<u64>) -> String {
+    let age_ms = |snapshot: &MeshSnapshot| now_ms.map_or(0, |ms| ms.saturating_sub(snapshot.t_ms));
+    let recent = snapshot.filter(|snapshot| age_ms(snapshot) <= SILENT_MS_MAX);
+    let (serving, mesh) = recent.map_or(("unknown", "unknown"), |snapshot| {
+        (snapshot.serving.word.name(), snapshot.verdict.word.name())
+    });
     let mut html = format!(
         "<!doctype html><html lang=\"en\"><head><meta charset=\"utf-8\">\
          <meta name=\"viewport\" content=\"width=device-width,initial-scale=1\"><meta http-equiv=\"refresh\" content=\"2\">\
-         <link rel=\"stylesheet\" href=\"/plain.css\"><title>{0} · {1}</title></head><body><h1 class=\"{0}\">{0}</h1>",
-        escape(word),
+         <link rel=\"stylesheet\" href=\"/plain.css\"><title>{serving} · {mesh} · {}</title></head><body>",
         escape(label)
     );
-    match snapshot {
-        None => html.push_str("<p>The first snapshot is created within a second.</p>"),
-        Some(snapshot) => body(&mut html, label, snapshot),
+    if let Some(snapshot) = recent {
+        verdicts(&mut html, label, snapshot);
+        incidents(&mut html, snapshot);
+        results(&mut html, snapshot);
+        members(&mut html, snapshot);
+        events(&mut html, snapshot);
+    } else {
+        let why = match snapshot.map(age_ms) {
+            Some(ms) => format!("The last snapshot is {} old.", duration(ms)),
+            None => "The first snapshot is created within a second.".to_owned(),
+        };
+        let _ = write!(html, "<h1 class=\"unknown\">unknown</h1><p>{why}</p>");
     }
     html.push_str(if assets::is_built() {
         "<p><a href=\"/\">Dashboard</a></p>"
@@ -31,15 +44,57 @@ pub(super) fn render(label: &str, snapshot: Option<&MeshSnapshot>) -> String {
     html + "</body></html>"
 }
 
-fn body(html: &mut String, label: &str, snapshot: &MeshSnapshot) {
-    let verdict = &snapshot.verdict;
-    let since = duration(snapshot.t_ms.saturating_sub(verdict.since_ms));
-    let _ = write!(
-        html,
-        "<p>{} <small>({}, for {since})</small></p>",
-        escape(&verdict.why),
-        escape(label)
-    );
+fn verdicts(html: &mut String, label: &str, snapshot: &MeshSnapshot) {
+    let (serving, mesh) = (&snapshot.serving, &snapshot.verdict);
+    for (subject, word, why, since_ms) in [
+        (
+            "Requests",
+            serving.word.name(),
+            &serving.why,
+            serving.since_ms,
+        ),
+        ("Mesh", mesh.word.name(), &mesh.why, mesh.since_ms),
+    ] {
+        let since = duration(snapshot.t_ms.saturating_sub(since_ms));
+        let _ = write!(
+            html,
+            "<h1 class=\"{word}\">{subject}: {word}</h1><p>{} <small>(for {since}, seen from {})</small></p>",
+            escape(why),
+            escape(label)
+        );
+    }
+}
+
+fn incidents(html: &mut String, snapshot: &MeshSnapshot) {
+    for incident in &snapshot.incidents {
+        let severity = incident.severity.name();
+        let since = duration(snapshot.t_ms.saturating_sub(incident.since_ms));
+        let _ = write!(
+            html,
+            "<h2 class=\"{severity}\">{severity}: {}</h2>\
+             <dl><dt>Where<dd>{}<dt>Since<dd>{since} ago<dt>Effect<dd>{}<dt>To do<dd>{}</dl>",
+            escape(&incident.what),
+            escape(&incident.location),
+            escape(&incident.effect),
+            escape(&incident.action)
+        );
+    }
+}
+
+fn results(html: &mut String, snapshot: &MeshSnapshot) {
+    if snapshot.models.is_empty() {
+        return;
+    }
+    let rows = results_text::rows(&snapshot.results, &snapshot.models);
+    table(html, "Results", results_text::HEAD, rows.into_iter());
+    let _ = write!(html, "<p>{}</p>", results_text::LEGEND);
+    for note in snapshot.models.iter().flat_map(results_text::notes) {
+        let _ = write!(html, "<p>{}</p>", escape(&note));
+    }
+}
+
+/// Writes the gateways and the workers.
+fn members(html: &mut String, snapshot: &MeshSnapshot) {
     let gateways = snapshot
         .gateways
         .iter()
@@ -47,10 +102,10 @@ fn body(html: &mut String, label: &str, snapshot: &MeshSnapshot) {
     let head = [
         "gateway",
         "state",
-        "group",
+        "group of equal replicas",
         "clock",
         "blocks",
-        "missing ops",
+        "missing updates",
         "not connected to",
         "report",
     ];
@@ -91,6 +146,12 @@ fn body(html: &mut String, label: &str, snapshot: &MeshSnapshot) {
             "<p>{} more workers are not shown.</p>",
             snapshot.workers_hidden
         );
+    }
+}
+
+fn events(html: &mut String, snapshot: &MeshSnapshot) {
+    if snapshot.events.is_empty() {
+        return;
     }
     html.push_str("<h2>Events</h2><ul>");
     for event in &snapshot.events {
@@ -161,15 +222,6 @@ fn table<const N: usize>(
     html.push_str("</table>");
 }
 
-fn duration(ms: u64) -> String {
-    match ms {
-        0..1_000 => format!("{ms} ms"),
-        1_000..120_000 => format!("{} s", ms / 1_000),
-        120_000..7_200_000 => format!("{} min", ms / 60_000),
-        _ => format!("{} h", ms / 3_600_000),
-    }
-}
-
 fn escape(text: &str) -> String {
     let text = text
         .replace('&', "&amp;")
@@ -184,7 +236,9 @@ mod tests {
     use covey_mesh::status::Phase;
 
     use super::*;
-    use crate::status::{Cell, EventView, FeedView, VerdictView, WorkerView};
+    use crate::status::{
+        Cell, EventView, FeedView, Incident, ModelView, Serving, Verdict, VerdictView, WorkerView,
+    };
 
     #[test]
     fn the_page_contains_the_snapshot_and_no_markup_from_names() {
@@ -211,7 +265,7 @@ mod tests {
         };
         let snapshot = MeshSnapshot {
             verdict: VerdictView {
-                word: crate::status::Verdict::Degraded,
+                word: Verdict::Degraded,
                 why: "<b>gw</b> & co".to_owned(),
                 ..VerdictView::default()
             },
@@ -238,9 +292,9 @@ mod tests {
             }],
             ..MeshSnapshot::default()
         };
-        let html = render("gw-0", Some(&snapshot));
+        let html = render("gw-0", Some(&snapshot), None);
         for text in [
-            "<h1 class=\"degraded\">degraded</h1>",
+            "<h1 class=\"degraded\">Mesh: degraded</h1>",
             "&lt;b&gt;gw&lt;/b&gt; &amp; co",
             "<td>gw-0<td>clean<td>1<td>unknown<td>unknown<td>17<td><td>none",
             "<td>&lt;script&gt;<td>clean<td>1<td>unknown<td>unknown<td>17<td>gw-0<td>none",
@@ -258,12 +312,34 @@ mod tests {
     }
 
     #[test]
-    fn without_a_snapshot_the_verdict_is_unknown() {
-        let html = render("gw-0", None);
-        assert!(
-            html.contains("first snapshot")
-                && html.contains("class=\"unknown\"")
-                && !html.contains("converged")
-        );
+    fn an_outage_and_its_incident_come_first_without_markup_from_peers() {
+        let mut snapshot = MeshSnapshot::default();
+        snapshot.serving.word = Serving::Outage;
+        snapshot.incidents.push(Incident {
+            what: "<i>1".to_owned(),
+            location: "<i>2".to_owned(),
+            effect: "<i>3".to_owned(),
+            action: "<i>4".to_owned(),
+            ..Incident::default()
+        });
+        snapshot.models.push(ModelView {
+            name: "<i>5".to_owned(),
+            ..ModelView::default()
+        });
+        let html = render("gw-0", Some(&snapshot), Some(0));
+        let parts = ["Requests: outage", ";1", ";2", ";3", ";4", ";5", "Gateways"];
+        let places = parts.map(|part| html.find(part).expect(part));
+        assert!(places.is_sorted() && !html.contains("<i>"), "{html}");
+    }
+
+    #[test]
+    fn without_a_recent_snapshot_the_verdict_is_unknown() {
+        let mut stale = MeshSnapshot::default();
+        stale.verdict.word = Verdict::Converged;
+        for (snapshot, why) in [(None, "first snapshot"), (Some(&stale), "60 s old")] {
+            let html = render("gw-0", snapshot, Some(60_000));
+            assert!(html.contains(why) && html.contains("class=\"unknown\""));
+            assert!(!html.contains("converged"), "{html}");
+        }
     }
 }

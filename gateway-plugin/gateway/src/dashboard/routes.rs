@@ -2,7 +2,9 @@
 //!
 //! Not here: authentication; the admin port is private.
 
+use std::convert::Infallible;
 use std::sync::Arc;
+use std::time::{SystemTime, UNIX_EPOCH};
 
 use axum::Router;
 use axum::body::Body;
@@ -14,7 +16,9 @@ use axum::http::{HeaderMap, HeaderValue, StatusCode};
 use axum::response::{IntoResponse, Redirect, Response};
 use axum::routing::get;
 use bytes::Bytes;
+use futures_util::stream;
 use serde::{Deserialize, Serialize};
+use tokio::task::spawn_blocking;
 
 use super::history::{CLIENTS_MAX, History};
 use super::{assets, plain};
@@ -54,6 +58,7 @@ pub fn router(info: Info, history: Arc<History>, recording: Option<Recording>) -
         .route("/api/info", get(api_info))
         .route("/api/snapshot", get(api_snapshot))
         .route("/api/snapshots", get(api_snapshots))
+        .route("/api/workers", get(api_workers))
         .route("/api/recording", get(api_recording))
         .layer(axum::middleware::map_response(guard))
         .with_state(Served {
@@ -88,7 +93,14 @@ async fn asset(Path(name): Path<String>, headers: HeaderMap) -> Response {
 }
 
 async fn plain_page(State(served): State<Served>) -> Response {
-    let html = plain::render(&served.info.label, served.history.latest().as_deref());
+    let now = SystemTime::now().duration_since(UNIX_EPOCH).ok();
+    let now_ms = now.filter(|_| served.recording.is_none());
+    let now_ms = now_ms.and_then(|now| u64::try_from(now.as_millis()).ok());
+    let html = plain::render(
+        &served.info.label,
+        served.history.latest().as_deref(),
+        now_ms,
+    );
     ([(CONTENT_TYPE, "text/html; charset=utf-8")], html).into_response()
 }
 
@@ -140,9 +152,32 @@ async fn api_snapshots(
     }
 }
 
+#[derive(Deserialize)]
+struct Search {
+    #[serde(default)]
+    search: String,
+}
+
+async fn api_workers(State(served): State<Served>, Query(query): Query<Search>) -> Response {
+    // A search reads the reports of all gateways about all workers.
+    match spawn_blocking(move || served.history.search(&query.search)).await {
+        Ok(Some(found)) => axum::Json(found).into_response(),
+        Ok(None) | Err(_) => (
+            StatusCode::SERVICE_UNAVAILABLE,
+            "there is no snapshot of a running gateway\n",
+        )
+            .into_response(),
+    }
+}
+
 async fn api_recording(State(served): State<Served>) -> Response {
-    let lines = served
-        .recording
-        .unwrap_or_else(|| served.history.recording());
+    let lines = served.recording.map_or_else(
+        || {
+            Body::from_stream(stream::iter(
+                served.history.recording().map(Ok::<_, Infallible>),
+            ))
+        },
+        Body::from,
+    );
     ([(CONTENT_TYPE, "application/x-ndjson")], lines).into_response()
 }

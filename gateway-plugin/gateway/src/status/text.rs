@@ -20,7 +20,7 @@ pub(super) fn list(names: &[impl AsRef<str>]) -> String {
 }
 
 /// Returns the words for one thing, or those for several.
-pub(super) const fn plural<'a>(count: usize, one: &'a str, several: &'a str) -> &'a str {
+pub(crate) const fn plural<'a>(count: usize, one: &'a str, several: &'a str) -> &'a str {
     if count == 1 { one } else { several }
 }
 

@@ -120,11 +120,12 @@ struct Doctor {
 
 impl Doctor {
     fn run(gateway: &Process) -> Self {
-        let file = gateway.dir.path().join("doctor.json");
-        let mut command = covey(&["doctor", &gateway.admin, "--timeout=60s", "--json"]);
-        let output = command.arg(&file).output().expect("it runs");
-        let json = std::fs::read(file).expect("a report");
-        let report: Value = serde_json::from_slice(&json).expect("JSON");
+        let run = |flags: &[&str]| {
+            let mut command = covey(&["doctor", "--admin", &gateway.admin, "--timeout=60s"]);
+            command.args(flags).output().expect("it runs")
+        };
+        let output = run(&[]);
+        let report: Value = serde_json::from_slice(&run(&["--json"]).stdout).expect("JSON");
         Self {
             text: String::from_utf8_lossy(&output.stdout).into_owned(),
             checks: report["checks"].as_array().cloned().unwrap_or_default(),

@@ -1,10 +1,11 @@
 //! Hazards of wrong or missing status, and requests that only one worker can answer, with real processes in one mesh.
 
+use covey_gateway::status::IncidentKind;
 use serde_json::{Value, json};
 
 use crate::fake::{FakeWorker, chat_json, reply, until};
 use crate::gateway::{MODEL, client, secret};
-use crate::process::{Process, covey, status};
+use crate::process::{Process, covey, has_converged, has_incident, report, status};
 
 /// Starts a gateway of a mesh.
 fn member(workers: &[&FakeWorker], secret: &str, name: &str, seed: Option<&Process>) -> Process {
@@ -39,8 +40,8 @@ fn verdict(gateway: &Process) -> (Option<i32>, String) {
     )
 }
 
-async fn doctor(gateway: &Process) -> (Option<i32>, String) {
-    let output = covey(&["doctor", &gateway.admin])
+fn doctor(gateway: &Process) -> (Option<i32>, String) {
+    let output = covey(&["doctor", "--admin", &gateway.admin])
         .output()
         .expect("it runs");
     (
@@ -53,7 +54,7 @@ async fn converged(gateways: &[&Process]) {
     for gateway in gateways {
         gateway.wait_started();
         until("the gateways have converged", || {
-            verdict(gateway).0 == Some(0)
+            has_converged(gateway, gateways.len() - 1)
         })
         .await;
     }
@@ -67,16 +68,25 @@ async fn a_dead_worker_shows_in_status_doctor_and_readiness() {
     );
     let gateway = Process::for_workers(&[&one, &two], &["limits.health_interval = '50ms'"]);
     converged(&[&gateway]).await;
+    until("both workers are up", || {
+        let workers = report(&gateway).1.workers;
+        workers.iter().all(|worker| worker.up == Some(true))
+    })
+    .await;
     drop(two);
-    until("status reports it", || verdict(&gateway).0 == Some(1)).await;
+    until("status reports it", || {
+        has_incident(&gateway, IncidentKind::WorkerDown)
+    })
+    .await;
+    let names_incident = |text: &str| text.contains(" is down\n  where:  w1, ");
     let (_, text) = verdict(&gateway);
     assert!(
-        text.contains("degraded  worker w1 cannot be reached"),
+        names_incident(&text) && text.contains(" served ") && text.contains(" converged "),
         "{text}"
     );
-    let (code, text) = doctor(&gateway).await;
+    let (code, text) = doctor(&gateway);
     assert!(
-        code == Some(1) && text.contains("worker w1: cannot be reached"),
+        code == Some(1) && names_incident(&text) && text.contains("worker w1: cannot be reached"),
         "{code:?} {text}"
     );
     let ready = client()
@@ -107,16 +117,15 @@ async fn swapped_worker_names_are_reported() {
     let two = member(&[&b, &a], path, "two", Some(&one));
     for gateway in [&one, &two] {
         until("status reports it", || {
-            verdict(gateway)
-                .1
-                .contains("is another worker for other gateways")
+            has_incident(gateway, IncidentKind::WorkerDisputed)
         })
         .await;
-        let (code, text) = doctor(gateway).await;
-        assert!(
-            code == Some(1) && text.contains("give each worker the same name on every gateway"),
-            "{text}"
-        );
+        // The incident can come from the other gateway, before this one has its own evidence.
+        until("doctor reports it", || {
+            let (code, text) = doctor(gateway);
+            code == Some(1) && text.contains("give each worker the same name on every gateway")
+        })
+        .await;
     }
 }
 

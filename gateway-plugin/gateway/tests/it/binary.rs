@@ -117,7 +117,7 @@ fn https_without_a_ca_bundle_is_reported_with_its_solution() {
     fails(
         &["status", "--admin", "https://127.0.0.1:1"],
         &NO_CA_BUNDLE,
-        3,
+        2,
         &words,
     );
     for settings in [
@@ -149,9 +149,18 @@ fn a_used_port_is_reported_with_its_flag() {
     ];
     let free = "127.0.0.1:0";
     let args = [&base[..], &["--listen", &address, "--admin-listen", free]].concat();
-    fails(&args, &[], 1, &["--listen", &address, "in use"]);
+    fails(&args, &[], 2, &["--listen", &address, "in use"]);
     let args = [&base[..], &["--listen", free, "--admin-listen", &address]].concat();
-    fails(&args, &[], 1, &["--admin-listen", &address, "in use"]);
+    fails(&args, &[], 2, &["--admin-listen", &address, "in use"]);
+}
+
+#[test]
+fn completions_contain_the_commands_and_their_flags() {
+    for shell in ["bash", "zsh", "fish"] {
+        let output = covey(&["--completions", shell]).output().expect("it runs");
+        let script = String::from_utf8_lossy(&output.stdout);
+        assert!(output.status.success() && script.contains("drain") && script.contains("settle"));
+    }
 }
 
 #[test]
@@ -159,7 +168,7 @@ fn the_status_of_a_missing_gateway_is_unknown() {
     let output = covey(&["status", "--admin", "127.0.0.1:1", "--timeout", "2s"])
         .output()
         .expect("it runs");
-    assert_eq!(output.status.code(), Some(3));
+    assert_eq!(output.status.code(), Some(2));
     assert_eq!(String::from_utf8_lossy(&output.stdout), "unknown\n");
     assert!(String::from_utf8_lossy(&output.stderr).contains("--admin-listen"));
     let output = covey(&["status", "--admin", "127.0.0.1:1", "--json"])
@@ -168,7 +177,7 @@ fn the_status_of_a_missing_gateway_is_unknown() {
     let json: serde_json::Value = serde_json::from_slice(&output.stdout).expect("JSON");
     assert_eq!(
         (output.status.code(), json["verdict"].as_str()),
-        (Some(3), Some("unknown"))
+        (Some(2), Some("unknown"))
     );
 }
 
@@ -184,12 +193,14 @@ async fn a_single_gateway_is_converged_and_stops_after_a_signal() {
         .await;
         let text = String::from_utf8_lossy(&status(&admin, &[]).stdout).into_owned();
         assert!(
-            text.contains("\nconverged ") && text.contains("(mesh off"),
+            text.contains(" converged  this gateway is alone") && text.contains("(mesh off"),
             "{text}"
         );
         let json: serde_json::Value =
             serde_json::from_slice(&status(&admin, &["--json"]).stdout).expect("JSON");
         assert_eq!(json["verdict"], "converged");
+        assert!(json["serving"]["word"].is_string() && json["results"].is_object());
+        assert!(json["incidents"].is_array() && json["models"].is_array());
         process.signal(signal);
         let (code, log) = process.finish();
         assert_eq!(code, Some(0), "{log}");

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use covey_gateway::dashboard;
-use covey_gateway::status::{EventView, MeshSnapshot};
+use covey_gateway::status::{EventView, MeshSnapshot, Verdict};
 use serde_json::Value;
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, timeout};
@@ -124,11 +124,14 @@ async fn a_snapshot_contains_the_reports_of_other_gateways() {
         );
     }
     let is_complete = |snapshot: &MeshSnapshot| {
-        snapshot.verdict.word == "converged"
+        snapshot.verdict.word == Verdict::Converged
             && snapshot.gateways.iter().all(|row| {
-                row.replica
-                    .as_ref()
-                    .is_some_and(|replica| replica.blocks > 0)
+                row.group == Some(0)
+                    && row.digest == snapshot.gateways[0].digest
+                    && row
+                        .replica
+                        .as_ref()
+                        .is_some_and(|replica| replica.blocks > 0)
             })
             && snapshot
                 .workers
@@ -146,12 +149,6 @@ async fn a_snapshot_contains_the_reports_of_other_gateways() {
         .map(|row| (row.name.as_str(), row.me))
         .collect();
     assert_eq!(names, [("one", false), ("two", true)]);
-    assert!(
-        snapshot
-            .gateways
-            .iter()
-            .all(|row| row.group == Some(0) && row.digest == snapshot.gateways[0].digest)
-    );
     let worker = &snapshot.workers[0];
     assert_eq!(
         worker.by[0].as_ref().map(|by| &by.digest),
@@ -179,7 +176,7 @@ async fn a_shutdown_is_in_the_stream_at_once_and_the_stream_ends_with_its_gatewa
         _secret,
     } = pair().await;
     until(&one, Duration::from_secs(10), |snapshot| {
-        snapshot.verdict.word == "converged" && snapshot.verdict.seen == 2
+        snapshot.verdict.word == Verdict::Converged && snapshot.verdict.seen == 2
     })
     .await;
     let mut stream = one
@@ -233,7 +230,7 @@ async fn a_shutdown_is_in_the_stream_at_once_and_the_stream_ends_with_its_gatewa
     assert_eq!(snapshots[0].seq, 1);
     let last = &snapshots.last().expect("one").verdict;
     assert_eq!(
-        (last.word.as_str(), last.missing),
+        (last.word.name(), last.missing),
         ("converged", 0),
         "a gateway that shut down is not missing"
     );
@@ -250,7 +247,7 @@ async fn a_page_can_only_load_files_from_this_port() {
     let worker = FakeWorker::start(|_| vec![chat_json("hi")]).await;
     let alone = gateway(&[&worker], &[]).await;
     until(&alone, Duration::from_secs(5), |snapshot| {
-        snapshot.verdict.word == "converged"
+        snapshot.verdict.word == Verdict::Converged
     })
     .await;
     for path in [

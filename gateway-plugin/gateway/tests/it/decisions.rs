@@ -319,7 +319,7 @@ async fn explain_queries_all_gateways_and_exits_with_3_if_none_has_the_request()
     let log = words(&unknown.stderr);
     assert_eq!(
         (unknown.status.code(), unknown.stdout.len()),
-        (Some(3), 0),
+        (Some(2), 0),
         "{log}"
     );
     let none = format!(
@@ -338,7 +338,7 @@ async fn explain_queries_all_gateways_and_exits_with_3_if_none_has_the_request()
     let unknown = explain(&["r/2", "--admin", &one.admin, "--json"]);
     let report: Value = serde_json::from_slice(&unknown.stdout).expect("JSON");
     assert!(
-        unknown.status.code() == Some(3) && report["error"].is_string(),
+        unknown.status.code() == Some(2) && report["error"].is_string(),
         "{report}"
     );
 }

@@ -1,15 +1,16 @@
 //! What `covey status`, `covey workers`, `covey doctor` and `/readyz` show about pools and workers.
 
-use crate::client::{gateway_for, until_metric};
+use crate::client::{chat, gateway_for, until_metric, worker_of};
 use crate::engine::FakeEngine;
-use crate::gateway::{TestGateway, gateway_at};
+use crate::fake::{FakeWorker, chat_json};
+use crate::gateway::{MODEL, TestGateway, gateway_at};
 use crate::process::covey;
 
-/// Runs a command with the admin address as its last argument. Returns its exit code, and its lines
+/// Runs a command for a gateway. Returns its exit code, and its lines
 /// with single spaces.
 async fn run(gateway: &TestGateway, args: &[&str]) -> (Option<i32>, String) {
     let mut command = covey(args);
-    command.arg(gateway.running.admin_listen().to_string());
+    command.arg(format!("--admin={}", gateway.running.admin_listen()));
     let output = tokio::task::spawn_blocking(move || command.output()).await;
     let output = output.expect("no panic").expect("it runs");
     let text = String::from_utf8_lossy(&output.stdout);
@@ -41,11 +42,8 @@ async fn commands_show_models_and_context_lengths_and_why_a_worker_is_not_eligib
         "w0 up 0 120000 32768 a,sql\n",
         "w1 asleep 0 120000 4096 a\n",
     ];
-    contains(
-        &run(&gateway, &["workers", "list", "--admin"]).await.1,
-        &rows,
-    );
-    let (_, status) = run(&gateway, &["status", "--admin"]).await;
+    contains(&run(&gateway, &["workers", "list"]).await.1, &rows);
+    let (_, status) = run(&gateway, &["status"]).await;
     contains(&status, &rows);
     contains(
         &status,
@@ -96,6 +94,30 @@ async fn doctor_names_workers_that_report_no_model() {
     contains(
         &run(&gateway, &["doctor"]).await.1,
         &["model *: 1 workers", "it reports no model"],
+    );
+}
+
+/// Hazard: only requests with token IDs count, so a gateway without a tokenizer seems to have had none.
+#[tokio::test]
+async fn doctor_compares_predictions_without_a_tokenizer() {
+    let worker = FakeWorker::start(|_| vec![chat_json("hi")]).await;
+    let gateway = crate::gateway::gateway(&[&worker], &[]).await;
+    gateway.ready().await;
+    for _ in 0..30 {
+        worker_of(&gateway, &chat(MODEL, 1, 100)).await;
+    }
+    let (_, doctor) = run(&gateway, &["doctor"]).await;
+    contains(
+        &doctor,
+        &[
+            "no --tokenizer",
+            " with reported cached tokens, ",
+            " tokens predicted, ",
+        ],
+    );
+    assert!(
+        !doctor.contains("no requests yet") && !doctor.contains("by the setting"),
+        "{doctor}"
     );
 }
 

@@ -56,7 +56,7 @@ async fn endless_bodies_are_read_within_bounds() {
     ];
     for (command, path) in commands {
         let (code, _, log) = run(command);
-        assert!(code == Some(3) && log.contains(&admin), "{log}");
+        assert!(code == Some(2) && log.contains(&admin), "{log}");
         assert!(
             log.contains(&format!("the response to {path} has more than 64 MiB")),
             "{log}"
@@ -66,7 +66,7 @@ async fn endless_bodies_are_read_within_bounds() {
     server.answer(move |_| vec![Step::Send(head.into()), Step::Forever(b"not yet ".to_vec())]);
     let (code, _, log) = run(&["status", "--admin", &admin, "--timeout", "20s"]);
     assert!(
-        code == Some(3) && log.contains("replied: not yet not yet") && log.len() < 650,
+        code == Some(2) && log.contains("replied: not yet not yet") && log.len() < 650,
         "{log}"
     );
 }
@@ -86,7 +86,7 @@ async fn endless_pages_are_read_within_bounds() {
     let (code, _, log) = run(&["diff", &admin, &admin, "--timeout", "2s"]);
     let is_named =
         log.contains("more than 1024 pages") || log.contains("did not send its state within 2 s");
-    assert!(code == Some(3) && is_named && log.contains(&admin), "{log}");
+    assert!(code == Some(2) && is_named && log.contains(&admin), "{log}");
     assert!(started.elapsed() < Duration::from_secs(30));
 }
 
@@ -105,10 +105,7 @@ async fn extreme_numbers_are_compared() {
         for extra in [&[][..], &["--json"]] {
             let (code, text, log) =
                 run(&[&["diff", &one, &other, "--settle", "1ms"], extra].concat());
-            assert!(
-                matches!(code, Some(1 | 2)) && log.is_empty(),
-                "{code:?} {text}{log}"
-            );
+            assert!(code == Some(1) && log.is_empty(), "{code:?} {text}{log}");
             assert!(text.contains("18446744073709551615"), "{text}");
         }
     }
@@ -132,7 +129,7 @@ async fn escape_sequences_of_a_server_do_not_reach_the_terminal() {
     ] {
         let (code, text, log) = run(command);
         assert!(
-            code == Some(3) && log.contains("replied: ]0;owned[2Jbusy 31m  for now"),
+            code == Some(2) && log.contains("replied: ]0;owned[2Jbusy 31m  for now"),
             "{log:?}"
         );
         assert!(
@@ -161,7 +158,7 @@ async fn escape_sequences_of_a_server_do_not_reach_the_terminal() {
         "{text:?}"
     );
     assert!(
-        is_plain(&text) && text.lines().count() == 3 && text.len() < 3_000,
+        is_plain(&text) && text.lines().count() == 5 && text.len() < 3_000,
         "{text:?}"
     );
     let (_, json, _) = run(&["status", "--admin", &admin, "--json"]);
@@ -179,7 +176,7 @@ async fn escape_sequences_of_a_server_do_not_reach_the_terminal() {
         "1ms",
     ]);
     assert!(
-        matches!(code, Some(1 | 2)) && text.contains("]0;owned[2Jbusy 31m  for now"),
+        code == Some(1) && text.contains("]0;owned[2Jbusy 31m  for now"),
         "{code:?} {text:?}{log}"
     );
     assert!(is_plain(&text) && text.len() < 10_000, "{text:?}");

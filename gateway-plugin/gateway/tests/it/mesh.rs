@@ -3,11 +3,12 @@
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
+use covey_gateway::status::{IncidentKind, difference};
 use serde_json::Value;
 
 use crate::fake::{FakeWorker, chat_json, until};
 use crate::gateway::{chat_body, client, secret, secret_of};
-use crate::process::{Process, status};
+use crate::process::{Process, has_converged, has_incident, report, status};
 
 fn start(worker: &FakeWorker, secret: &str, name: &str, seed: Option<&str>) -> Process {
     start_with(worker, secret, name, seed, &[])
@@ -97,21 +98,13 @@ async fn status_distinguishes_gateways_that_shut_down_from_killed_ones() {
     let two = start(&worker, path, "two", Some(&seed));
     let three = start(&worker, path, "three", Some(&seed));
     for process in [&one, &two, &three] {
-        until("the three are converged", || {
-            let (code, report) = verdict(process);
-            code == Some(0)
-                && report["status"]["peers"]
-                    .as_array()
-                    .is_some_and(|peers| peers.len() == 2)
-        })
-        .await;
+        until("the three are converged", || has_converged(process, 2)).await;
     }
     two.signal("TERM");
     let (code, log) = two.finish();
     assert_eq!(code, Some(0), "{log}");
     until("two has shut down, and no gateway is missing", || {
-        let (code, report) = verdict(&one);
-        code == Some(0) && report["verdict"] == "converged"
+        has_converged(&one, 1)
     })
     .await;
     let lines = text(&one);
@@ -130,7 +123,10 @@ async fn status_distinguishes_gateways_that_shut_down_from_killed_ones() {
     );
     assert_eq!(reason(&one, "a").await, "load", "no gateway is unreachable");
     three.signal("KILL");
-    until("three is missing", || verdict(&one).0 == Some(2)).await;
+    until("three is missing", || {
+        has_incident(&one, IncidentKind::Partition)
+    })
+    .await;
     assert_eq!(
         reason(&one, "b").await,
         "load",
@@ -189,7 +185,7 @@ async fn a_used_mesh_port_and_a_wildcard_address_are_reported_with_their_flags()
         )
     };
     let (code, text) = run(&["--mesh-listen", &address]);
-    assert_eq!(code, Some(1), "{text}");
+    assert_eq!(code, Some(2), "{text}");
     assert!(
         text.contains("--mesh-listen") && text.contains(&address) && text.contains("in use"),
         "{text}"
@@ -263,7 +259,10 @@ async fn two_gateways_with_one_name_both_work_and_both_warn() {
     })
     .await;
     for process in [&one, &two] {
-        until("its status is good", || verdict(process).0 == Some(0)).await;
+        until("status names it", || {
+            has_incident(process, IncidentKind::NameShared)
+        })
+        .await;
         let (status, reason) = readyz(process).await;
         assert!(
             status == 200
@@ -271,11 +270,7 @@ async fn two_gateways_with_one_name_both_work_and_both_warn() {
                 && reason.contains("--mesh-name"),
             "{reason}"
         );
-        let warning = "warning: another live gateway is also called twin";
-        until("its table has the warning", || {
-            text(process).contains(warning)
-        })
-        .await;
+        assert!(text(process).contains("warning: Two live gateways have the same name"));
     }
     for process in [two, one] {
         assert_eq!(
@@ -314,13 +309,11 @@ async fn a_gateway_of_another_cluster_is_refused_and_works_alone_and_another_blo
     })
     .await;
     until(
-        "the gateway of the other cluster is alone and reports the reason",
+        "the gateway of the other cluster reports the reason",
         || {
-            let (code, report) = verdict(&other);
-            let has_reason = report["why"]
-                .as_str()
-                .is_some_and(|why| why.contains("mesh.cluster"));
-            code == Some(1) && has_reason && report["ready"] == true
+            has_incident(&other, IncidentKind::Refused)
+                && text(&other).contains("mesh.cluster")
+                && report(&other).1.ready
         },
     )
     .await;
@@ -329,12 +322,13 @@ async fn a_gateway_of_another_cluster_is_refused_and_works_alone_and_another_blo
         (200, 200),
         "all are ready"
     );
-    until("the other two are converged", || {
-        [&one, &blocks]
-            .iter()
-            .all(|process| verdict(process).0 == Some(0))
-    })
-    .await;
+    for process in [&one, &blocks] {
+        until("the other two are equal, and name the setting", || {
+            has_incident(process, IncidentKind::SettingsDiffer)
+                && difference(&report(process).1.status).is_none()
+        })
+        .await;
+    }
     let lines = lines_about(other, "mesh.cluster");
     assert!(
         !lines.is_empty() && lines[0].contains("\"covey\""),
@@ -409,13 +403,7 @@ async fn a_killed_gateway_is_admitted_again_under_its_name_and_ready_within_thre
     let seed = udp(&one);
     let two = start(&worker, path, "two", Some(&seed));
     until("the two are converged", || {
-        [&one, &two].iter().all(|process| {
-            let (code, report) = verdict(process);
-            code == Some(0)
-                && report["status"]["peers"]
-                    .as_array()
-                    .is_some_and(|peers| peers.len() == 1)
-        })
+        has_converged(&one, 1) && has_converged(&two, 1)
     })
     .await;
     place(&one).await;

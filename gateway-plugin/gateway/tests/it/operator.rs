@@ -3,11 +3,12 @@
 use std::process::Output;
 use std::time::{Duration, Instant};
 
+use covey_gateway::status::{IncidentKind, Verdict};
 use serde_json::Value;
 
 use crate::fake::{FakeWorker, chat_json, until};
 use crate::gateway::{chat_body, client, secret};
-use crate::process::{Process, covey, status};
+use crate::process::{Process, covey, has_converged, has_incident, status};
 
 fn start(worker: &FakeWorker, secret: &str, name: &str, extra: &[&str]) -> Process {
     let flags = [
@@ -27,9 +28,15 @@ fn udp(process: &Process) -> String {
 }
 
 fn diff(one: &Process, other: &Process, extra: &[&str]) -> Output {
-    covey(&[&["diff", &one.admin, &other.admin], extra].concat())
-        .output()
-        .expect("it runs")
+    covey(
+        &[
+            &["diff", "--admin", &one.admin, "--admin", &other.admin],
+            extra,
+        ]
+        .concat(),
+    )
+    .output()
+    .expect("it runs")
 }
 
 fn result(output: &Output) -> (Option<i32>, String) {
@@ -53,12 +60,6 @@ fn is(process: &Process, code: i32, expected: &str) -> bool {
     verdict(process) == (Some(code), expected.to_owned())
 }
 
-fn peers(process: &Process) -> usize {
-    let (_, text) = result(&status(&process.admin, &["--json"]));
-    let report: Value = serde_json::from_str(&text).expect("JSON");
-    report["status"]["peers"].as_array().map_or(0, Vec::len)
-}
-
 async fn place(process: &Process, prompt: &str) {
     let url = format!("http://{}/v1/chat/completions", process.listen);
     let sent = client()
@@ -73,7 +74,7 @@ async fn converged(processes: &[&Process]) {
     until("they are converged", || {
         processes
             .iter()
-            .all(|one| is(one, 0, "converged") && peers(one) == processes.len() - 1)
+            .all(|one| has_converged(one, processes.len() - 1))
     })
     .await;
 }
@@ -110,13 +111,13 @@ async fn a_replica_that_lost_an_update_is_diverged_and_the_diff_names_the_holder
     );
     place(&one, "y").await;
     until("both report it", || {
-        is(&one, 2, "diverged") && is(&two, 2, "diverged")
+        is(&one, 1, "diverged") && is(&two, 1, "diverged")
     })
     .await;
     until("the reason is in the text", || {
         result(&status(&one.admin, &[]))
             .1
-            .contains("diverged  two and one have applied the same ops")
+            .contains("diverged  Replicas have applied the same ops")
     })
     .await;
     // The gateways repair their replicas repeatedly. In between, they are clean, and the difference is certain.
@@ -130,7 +131,7 @@ async fn a_replica_that_lost_an_update_is_diverged_and_the_diff_names_the_holder
     until("the JSON has it, too", || {
         let (code, text) = result(&diff(&two, &one, &["--settle", "200ms", "--json"]));
         (report, json) = (serde_json::from_str(&text).expect("JSON"), text);
-        code == Some(2) && report["parts"][0]["class"] == "lost"
+        code == Some(1) && report["parts"][0]["class"] == "lost"
     })
     .await;
     let blocks = |nth: usize| report["parts"][0]["blocks"][nth].as_u64();
@@ -139,7 +140,7 @@ async fn a_replica_that_lost_an_update_is_diverged_and_the_diff_names_the_holder
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_diff_without_a_response_names_the_address_and_exits_with_3() {
+async fn a_diff_without_a_response_names_the_address_and_exits_with_2() {
     let worker = FakeWorker::start(|_| vec![chat_json("hi")]).await;
     let one = Process::start(&worker, &["--test-hooks"]);
     until("it is ready", || is(&one, 0, "converged")).await;
@@ -159,7 +160,7 @@ async fn a_diff_without_a_response_names_the_address_and_exits_with_3() {
             .output()
             .expect("it runs");
         let error = String::from_utf8_lossy(&output.stderr).into_owned();
-        assert_eq!(output.status.code(), Some(3), "{error}");
+        assert_eq!(output.status.code(), Some(2), "{error}");
         assert!(
             error.contains(words) && error.contains(other) && error.contains("--admin-listen"),
             "{error}"
@@ -177,7 +178,7 @@ async fn a_diff_without_a_response_names_the_address_and_exits_with_3() {
         &["status", "--nonsense"],
     ] {
         let code = covey(misused).output().expect("it runs").status.code();
-        assert_eq!(code, Some(3), "2 means lost or diverged: {misused:?}");
+        assert_eq!(code, Some(2), "it could not run: {misused:?}");
     }
     assert_eq!(
         covey(&["diff", "--help"])
@@ -247,7 +248,7 @@ async fn invalid_queries_of_pages_are_rejected() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn after_kills_the_verdict_is_unknown_then_degraded_then_partitioned() {
+async fn after_kills_the_verdict_is_degraded_and_then_partitioned() {
     let secret = secret();
     let path = secret.path.to_str().expect("a path");
     let worker = FakeWorker::start(|_| vec![chat_json("hi")]).await;
@@ -271,14 +272,8 @@ async fn after_kills_the_verdict_is_unknown_then_degraded_then_partitioned() {
         .map(|(code, word)| (code.unwrap_or(-1), word.as_str()))
         .collect();
     assert!(
-        words.contains(&(3, "unknown")),
-        "between converged and degraded the state is unknown: {words:?}"
-    );
-    assert!(
-        words
-            .iter()
-            .all(|word| [(0, "converged"), (3, "unknown"), (1, "degraded")].contains(word)),
-        "{words:?}"
+        [(0, "converged"), (1, "degraded")].starts_with(&words) || words == [(1, "degraded")],
+        "the verdict changes once: {words:?}"
     );
     let text = result(&status(&one.admin, &[])).1;
     assert!(
@@ -292,7 +287,7 @@ async fn after_kills_the_verdict_is_unknown_then_degraded_then_partitioned() {
         "the others are equal: {text}"
     );
     two.signal("KILL");
-    until("one is alone", || is(&one, 2, "partitioned")).await;
+    until("one is alone", || is(&one, 1, "partitioned")).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -320,9 +315,9 @@ async fn a_gateway_returns_its_latest_snapshots_as_a_recording() {
             .map(|line| serde_json::from_str(line).expect("one snapshot per line"))
             .collect();
         if snapshots.len() >= 3
-            && snapshots
-                .last()
-                .is_some_and(|snapshot| snapshot.verdict.word == "converged")
+            && snapshots.last().is_some_and(|snapshot| {
+                snapshot.verdict.word == Verdict::Converged && snapshot.verdict.seen == 2
+            })
         {
             break snapshots;
         }
@@ -336,7 +331,7 @@ async fn a_gateway_returns_its_latest_snapshots_as_a_recording() {
     assert!(snapshots.windows(2).all(|pair| pair[0].seq < pair[1].seq));
     let last = snapshots.last().expect("some");
     assert_eq!(
-        (last.verdict.word.as_str(), last.gateways.len()),
+        (last.verdict.word.name(), last.gateways.len()),
         ("converged", 2)
     );
 }
@@ -356,38 +351,27 @@ async fn a_refused_or_lonely_gateway_is_converging_and_then_degraded() {
     );
     // Nothing listens at this address. The gateway is joining until it starts alone.
     let lonely = start(&worker, path, "three", &["--mesh-seeds", "127.0.0.1:1"]);
-    assert_eq!(verdict(&lonely), (Some(1), "converging".to_owned()));
-    let began = Instant::now();
-    while began.elapsed() < Duration::from_secs(5) {
+    // Before its first snapshot, the verdict of a gateway is unknown.
+    let (code, word) = verdict(&lonely);
+    assert!(code == Some(1) && word != "converged", "{word}");
+    until("the refusal is an incident", || {
         let (code, word) = verdict(&refused);
-        assert!(
-            code == Some(1) && (word == "converging" || word == "degraded"),
-            "{word}"
-        );
-        assert_eq!(
-            verdict(&one),
-            (Some(0), "converged".to_owned()),
-            "the mesh is not affected"
-        );
-        tokio::time::sleep(Duration::from_millis(100)).await;
+        assert!(code == Some(1) && word != "converged", "{word}");
+        word == "degraded"
+    })
+    .await;
+    for side in [&refused, &one] {
+        until("both sides name the reason", || {
+            has_incident(side, IncidentKind::Refused)
+                && result(&status(&side.admin, &[])).1.contains("mesh.cluster")
+        })
+        .await;
     }
-    assert_eq!(verdict(&refused), (Some(1), "degraded".to_owned()));
-    assert!(
-        result(&status(&refused.admin, &[]))
-            .1
-            .contains("mesh.cluster"),
-        "the reason is in the text"
-    );
-    assert_eq!(
-        verdict(&lonely),
-        (Some(1), "degraded".to_owned()),
-        "it is alone, but has seeds"
-    );
-    assert!(
-        result(&status(&lonely.admin, &[]))
-            .1
-            .contains("no seed has replied")
-    );
+    until("it is alone, but has seeds", || {
+        has_incident(&lonely, IncidentKind::NoSeed)
+    })
+    .await;
+    assert_eq!(verdict(&lonely), (Some(1), "degraded".to_owned()));
     let (code, text) = result(&diff(&one, &lonely, &["--settle", "50ms"]));
     assert!(
         code == Some(1) && text.contains("ops of one") && text.contains("ops of three"),

@@ -5,6 +5,9 @@ use std::net::TcpStream;
 use std::process::{Child, Command, Output, Stdio};
 use std::time::{Duration, Instant};
 
+use covey_gateway::admin::MeshReport;
+use covey_gateway::status::{IncidentKind, difference};
+
 use crate::fake::FakeWorker;
 use crate::gateway::Arguments;
 
@@ -233,4 +236,26 @@ pub(crate) fn status(admin: &str, extra: &[&str]) -> Output {
     covey(&[&["status", "--admin", admin], extra].concat())
         .output()
         .expect("it runs")
+}
+
+/// Returns whether `covey status` finds nothing wrong, and the replica is equal to those of `peers` other gateways at this moment. The
+/// verdict alone does not show this, because it has hysteresis.
+pub(crate) fn has_converged(gateway: &Process, peers: usize) -> bool {
+    let (code, report) = report(gateway);
+    let present = report.status.peers.iter().filter(|peer| !peer.left);
+    code == Some(0) && present.count() == peers && difference(&report.status).is_none()
+}
+
+/// Returns the exit code and the report of `covey status`.
+pub(crate) fn report(gateway: &Process) -> (Option<i32>, MeshReport) {
+    let output = status(&gateway.admin, &["--json"]);
+    let report = serde_json::from_slice(&output.stdout).expect("a report");
+    (output.status.code(), report)
+}
+
+/// Returns whether `covey status` names an incident of this kind, and exits with 1.
+pub(crate) fn has_incident(gateway: &Process, kind: IncidentKind) -> bool {
+    let (code, report) = report(gateway);
+    let mut incidents = report.assessment.incidents.iter();
+    code == Some(1) && incidents.any(|incident| incident.kind == kind.name())
 }

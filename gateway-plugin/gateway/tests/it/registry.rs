@@ -143,7 +143,7 @@ async fn a_worker_is_added_drained_and_removed_on_all_gateways() {
     assert!(all(&[&one, &two, &three], None), "it returned");
     let refused = |args: &[&str], reason: &str| {
         let (code, text) = workers(&one, args);
-        assert!(code == Some(3) && text.contains(reason), "{args:?}: {text}");
+        assert!(code == Some(2) && text.contains(reason), "{args:?}: {text}");
     };
     refused(&["remove", "w0"], "is in the configuration of this gateway");
     refused(&["drain", "new"], "there is no worker \"new\"");

@@ -299,14 +299,13 @@ async fn a_worker_with_another_template_is_reported_in_metrics_and_by_the_doctor
     .await;
     ready(&gateway).await;
     let address = gateway.running.admin_listen().to_string();
-    let run = |json: &Path| {
-        covey(&["doctor", &address, "--json"])
-            .arg(json)
+    let run = |flags: &[&str]| {
+        covey(&["doctor", "--admin", &address])
+            .args(flags)
             .output()
             .expect("it runs")
     };
-    let json = tempfile::NamedTempFile::new().expect("a file");
-    let fine = run(json.path());
+    let fine = run(&[]);
     let text = String::from_utf8_lossy(&fine.stdout).into_owned();
     assert_eq!(fine.status.code(), Some(0), "{text}");
     assert!(
@@ -340,18 +339,17 @@ async fn a_worker_with_another_template_is_reported_in_metrics_and_by_the_doctor
             "{sample} is not in {metrics}"
         );
     }
-    let named = run(json.path());
+    let named = run(&[]);
     let text = String::from_utf8_lossy(&named.stdout).into_owned();
     assert_eq!(named.status.code(), Some(1), "{text}");
     assert!(
         text.contains("worker w0: tokenization") && text.contains("to do: give --tokenizer"),
         "{text}"
     );
-    let written: Value =
-        serde_json::from_slice(&std::fs::read(json.path()).expect("written")).expect("JSON");
+    let written: Value = serde_json::from_slice(&run(&["--json"]).stdout).expect("JSON");
     assert_eq!(written["workers"][0]["mismatch"], "tokenization");
     let missing = covey(&["doctor", "127.0.0.1:1"]).output().expect("it runs");
-    assert_eq!(missing.status.code(), Some(3));
+    assert_eq!(missing.status.code(), Some(2));
 }
 
 #[tokio::test]

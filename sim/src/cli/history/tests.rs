@@ -19,7 +19,7 @@ fn cut_off() -> Plan {
     let plan = Plan {
         nodes: 3,
         workers: 2,
-        faults_ms: 11_000,
+        faults_ms: 17_000,
         sizes: Sizes::default(),
         idle_ms: 3_600_000,
         starts_ms: Vec::new(),
@@ -49,7 +49,7 @@ fn record(plan: &Plan, viewer: Option<usize>) -> Vec<MeshSnapshot> {
 }
 
 #[test]
-fn a_partition_and_its_end_are_visible_within_two_seconds_for_every_viewer() {
+fn a_partition_and_its_end_are_visible_within_seconds_for_every_viewer() {
     for viewer in [None, Some(0), Some(2)] {
         let snapshots = record(&cut_off(), viewer);
         let at = |ms: u64| {
@@ -57,12 +57,13 @@ fn a_partition_and_its_end_are_visible_within_two_seconds_for_every_viewer() {
                 .iter()
                 .find(|snapshot| snapshot.t_ms >= ms)
                 .expect("recorded to the end");
-            (snapshot.verdict.word.as_str(), snapshot)
+            (snapshot.verdict.word.name(), snapshot)
         };
         assert_eq!(at(3_900).0, "converged", "{viewer:?}");
-        let (during, snapshot) = at(6_000);
+        // A gateway is silent after 1.2 s, and this is an incident 2 s later.
+        let (during, snapshot) = at(8_000);
         assert!(
-            matches!(during, "partitioned" | "unknown" | "degraded"),
+            matches!(during, "partitioned" | "degraded"),
             "{viewer:?}: {during}"
         );
         assert!(
@@ -71,7 +72,8 @@ fn a_partition_and_its_end_are_visible_within_two_seconds_for_every_viewer() {
                 .iter()
                 .any(|fault| fault.kind == "partition" && fault.since_ms.abs_diff(4_000) <= 250)
         );
-        let (after, snapshot) = at(12_500);
+        // The gateways reconnect within 2.5 s, and the incident ends 3 s later.
+        let (after, snapshot) = at(16_000);
         assert!(
             matches!(after, "converged" | "converging"),
             "{viewer:?}: {after}"
@@ -83,7 +85,7 @@ fn a_partition_and_its_end_are_visible_within_two_seconds_for_every_viewer() {
                 .all(|fault| fault.kind != "partition")
         );
         assert_eq!(
-            snapshots.last().expect("snapshots").verdict.word,
+            snapshots.last().expect("snapshots").verdict.word.name(),
             "converged",
             "{viewer:?}"
         );
@@ -143,9 +145,10 @@ fn a_suspended_gateway_has_an_old_report_and_a_stopped_one_has_none() {
     let paused = &at(5_500).gateways[1];
     assert!(paused.age_ms.is_some_and(|ms| ms > 1_000), "{paused:?}");
     assert_eq!(at(3_000).gateways[1].age_ms, Some(0));
-    let crashed = at(7_600);
+    assert_eq!(at(7_600).gateways[2].age_ms, None);
+    let crashed = at(11_000);
     assert!(
-        crashed.gateways[2].age_ms.is_none() && crashed.verdict.word == "degraded",
+        crashed.gateways[2].age_ms.is_none() && crashed.verdict.word.name() == "degraded",
         "{:?}",
         crashed.verdict
     );

@@ -10,24 +10,38 @@ use clap::builder::NonEmptyStringValueParser;
 use clap::{Args, Subcommand};
 use covey::kv_events::Endpoint;
 
+use crate::command_line::{ADMIN_DEFAULT, ADMIN_VARIABLE};
 use crate::config::quantity::parse_duration;
 
-/// Environment variable with the admin address, for all commands.
-const ADMIN_VARIABLE: &str = "COVEY_ADMIN";
-/// Admin address of a local gateway with the default settings.
-const ADMIN_DEFAULT: &str = "127.0.0.1:9080";
+/// The flag `--admin` of all commands that ask gateways.
+#[derive(Debug, Args)]
+pub struct AdminArgs {
+    /// Admin addresses of gateways (repeatable or comma-separated). A command that needs one gateway asks the first.
+    #[arg(
+        long,
+        global = true,
+        env = ADMIN_VARIABLE,
+        value_delimiter = ',',
+        default_value = ADMIN_DEFAULT,
+        value_name = "ADDR:PORT"
+    )]
+    pub admin: Vec<String>,
+}
+
+impl AdminArgs {
+    /// Returns the first address.
+    #[must_use]
+    pub fn first(&self) -> &str {
+        self.admin.first().map_or(ADMIN_DEFAULT, String::as_str)
+    }
+}
 
 /// Flags of `covey status`.
 #[derive(Debug, Args)]
 pub struct StatusArgs {
     /// Admin address of the gateway.
-    #[arg(
-        long,
-        env = ADMIN_VARIABLE,
-        default_value = ADMIN_DEFAULT,
-        value_name = "ADDR:PORT"
-    )]
-    pub admin: String,
+    #[command(flatten)]
+    pub gateways: AdminArgs,
     /// Print one JSON object instead of text.
     #[arg(long)]
     pub json: bool,
@@ -39,12 +53,12 @@ pub struct StatusArgs {
 /// Flags of `covey diff`.
 #[derive(Debug, Args)]
 pub struct DiffArgs {
-    /// Admin address of the first gateway.
-    #[arg(value_name = "ADDR:PORT")]
-    pub one: String,
-    /// Admin address of the second gateway.
-    #[arg(value_name = "ADDR:PORT")]
-    pub other: String,
+    /// The two gateways.
+    #[command(flatten)]
+    pub gateways: AdminArgs,
+    /// Short form of --admin.
+    #[arg(hide = true, value_name = "ADDR:PORT")]
+    pub addresses: Vec<String>,
     /// Print one JSON object instead of text.
     #[arg(long)]
     pub json: bool,
@@ -60,19 +74,18 @@ pub struct DiffArgs {
 /// Flags of `covey doctor`.
 #[derive(Debug, Args)]
 pub struct DoctorArgs {
+    /// Short form of --admin.
+    #[arg(hide = true, value_name = "ADDR:PORT")]
+    pub address: Option<String>,
     /// Admin address of the gateway.
-    #[arg(
-        env = ADMIN_VARIABLE,
-        default_value = ADMIN_DEFAULT,
-        value_name = "ADDR:PORT"
-    )]
-    pub admin: String,
+    #[command(flatten)]
+    pub gateways: AdminArgs,
     /// Time limit for the response (seconds, or with a unit: ms, s, m, h).
     #[arg(long, default_value = "3s", value_parser = parse_duration, value_name = "TIME")]
     pub timeout: Duration,
-    /// Print one JSON object instead of text. With a file, write it there and print the text.
-    #[arg(long, value_name = "FILE")]
-    pub json: Option<Option<PathBuf>>,
+    /// Print one JSON object instead of text.
+    #[arg(long)]
+    pub json: bool,
     /// Replay the KV events and requests in this file, without a gateway or an engine. It can be compressed with gzip.
     #[arg(long, help_heading = "Replay a capture", value_name = "FILE")]
     pub capture: Option<PathBuf>,
@@ -129,14 +142,8 @@ pub struct ExplainArgs {
     #[arg(value_name = "ID", value_parser = NonEmptyStringValueParser::new())]
     pub id: String,
     /// Admin addresses of the gateways that may have handled the request (repeatable or comma-separated).
-    #[arg(
-        long,
-        env = ADMIN_VARIABLE,
-        value_delimiter = ',',
-        default_value = ADMIN_DEFAULT,
-        value_name = "ADDR:PORT"
-    )]
-    pub admin: Vec<String>,
+    #[command(flatten)]
+    pub gateways: AdminArgs,
     /// Print one JSON object instead of text.
     #[arg(long)]
     pub json: bool,
@@ -152,14 +159,8 @@ pub struct TraceArgs {
     #[arg(default_value = "trace.jsonl", value_name = "FILE")]
     pub file: PathBuf,
     /// Admin addresses of all gateways (repeatable or comma-separated). A host name stands for all its addresses.
-    #[arg(
-        long,
-        env = ADMIN_VARIABLE,
-        value_delimiter = ',',
-        default_value = ADMIN_DEFAULT,
-        value_name = "ADDR:PORT"
-    )]
-    pub admin: Vec<String>,
+    #[command(flatten)]
+    pub gateways: AdminArgs,
     /// Length of the recording (seconds, or with a unit: ms, s, m, h). Default: until Ctrl-C.
     #[arg(long = "for", value_parser = parse_duration, value_name = "TIME")]
     pub duration: Option<Duration>,
@@ -181,14 +182,8 @@ pub struct WorkersArgs {
     #[command(subcommand)]
     pub command: WorkersCommand,
     /// Admin address of one of the gateways.
-    #[arg(
-        long,
-        global = true,
-        env = ADMIN_VARIABLE,
-        default_value = ADMIN_DEFAULT,
-        value_name = "ADDR:PORT"
-    )]
-    pub admin: String,
+    #[command(flatten)]
+    pub gateways: AdminArgs,
     /// File with the gateway's admin token (setting `admin.token_file`). Default: none, which is enough at a loopback address.
     #[arg(
         long,

@@ -1,4 +1,4 @@
-//! `covey diff A B`: compares the replicas of two running gateways, and explains their differences.
+//! `covey diff`: compares the replicas of two running gateways, and explains their differences.
 //!
 //! Traffic changes both replicas, and two gateways are never read at the same moment. They are therefore read several times,
 //! until the difference is explained.
@@ -26,9 +26,17 @@ const READINGS_MAX: usize = 5;
 /// # Errors
 /// [`ToolError`] if one of them does not reply, or is not a gateway.
 pub async fn diff(args: &DiffArgs) -> Result<(DiffReport, String), ToolError> {
+    let addresses = match args.addresses.as_slice() {
+        [] => args.gateways.admin.as_slice(),
+        addresses => addresses,
+    };
+    let [one, other] = addresses else {
+        let problem = "name two gateways: --admin ADDR:PORT,ADDR:PORT";
+        return Err(ToolError(problem.to_owned()));
+    };
     let clients = [
-        AdminClient::new(&args.one, args.timeout)?,
-        AdminClient::new(&args.other, args.timeout)?,
+        AdminClient::new(one, args.timeout)?,
+        AdminClient::new(other, args.timeout)?,
     ];
     let read = async || -> Result<[Reading; 2], ToolError> {
         let (one, other) = tokio::try_join!(

@@ -76,7 +76,7 @@ pub struct DiffReport {
 
 impl DiffReport {
     /// Returns the most serious explanation; `None` if the gateways are equal.
-    fn class(&self) -> Option<Difference> {
+    pub(super) fn class(&self) -> Option<Difference> {
         self.logs
             .iter()
             .map(|log| log.class)
@@ -84,14 +84,10 @@ impl DiffReport {
             .max()
     }
 
-    /// Returns the exit code: 0 for equal, 1 for explained differences, 2 for lost updates.
+    /// Returns whether the gateways have the same coverage.
     #[must_use]
-    pub fn exit_code(&self) -> u8 {
-        match self.class() {
-            None => 0,
-            Some(Difference::Lost) => 2,
-            Some(Difference::Lag | Difference::Held | Difference::Dirty | Difference::Cut) => 1,
-        }
+    pub fn is_equal(&self) -> bool {
+        self.class().is_none()
     }
 
     /// Returns whether another reading would not change the result.

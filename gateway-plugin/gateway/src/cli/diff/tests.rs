@@ -142,6 +142,7 @@ impl Two {
                 keyspace,
                 incarnation,
                 chain,
+                prompt_blocks: 0,
             }),
         );
     }
@@ -186,11 +187,11 @@ fn classes(report: &DiffReport) -> Vec<(Option<&str>, Difference)> {
 fn ops_in_flight_are_no_difference() {
     let mut two = Two::new();
     let report = two.diff(100);
-    assert!(report.exit_code() == 0 && report.is_final(), "{report:?}");
+    assert!(report.is_equal() && report.is_final(), "{report:?}");
     two.place("m", 1, 40);
     let report = two.diff(100);
     assert!(
-        report.exit_code() == 0 && report.text().ends_with("\nequal\n"),
+        report.is_equal() && report.text().ends_with("\nequal\n"),
         "{report:?}"
     );
     // The second readings show an op that has not arrived yet. The first ones do not have it.
@@ -198,8 +199,8 @@ fn ops_in_flight_are_no_difference() {
     two.place("m", 2, 4);
     let report = compare::compare(&before, &two.readings());
     assert_eq!(
-        (report.exit_code(), report.changing, report.is_final()),
-        (0, 1, false),
+        (report.is_equal(), report.changing, report.is_final()),
+        (true, 1, false),
         "{report:?}"
     );
 }
@@ -211,8 +212,8 @@ fn ops_that_do_not_arrive_are_lag_or_held() {
     two.place("m", 1, 3_000);
     let report = two.diff(500);
     assert_eq!(
-        (report.exit_code(), classes(&report)),
-        (1, vec![(Some("m"), Difference::Lag)])
+        (report.is_equal(), classes(&report)),
+        (false, vec![(Some("m"), Difference::Lag)])
     );
     assert_eq!(report.parts[0].blocks, [3_000, 0]);
     let log = &report.logs[0];
@@ -259,9 +260,9 @@ fn a_difference_after_the_same_ops_is_lost_unless_a_replica_is_dirty() {
         );
         assert_eq!(
             report.text().contains("LOST  holder w m: 9 and 0 blocks"),
-            report.exit_code() == 2
+            report.class() == Some(Difference::Lost)
         );
-        lost += u32::from(report.exit_code() == 2);
+        lost += u32::from(report.class() == Some(Difference::Lost));
     }
     assert!(lost >= 25, "the replica is clean most of the time: {lost}");
 }
@@ -277,7 +278,7 @@ fn a_lost_update_is_found_while_other_holders_change() {
         two.run(500);
         two.place("n", chain, 4);
         let report = compare::compare(&before, &two.readings());
-        report.exit_code() == 2 && report.changing == 1
+        report.class() == Some(Difference::Lost) && report.changing == 1
     });
     assert!(is_found);
 }
@@ -291,8 +292,8 @@ fn a_watermark_that_only_one_gateway_has_is_a_cut() {
     two.feed(0, Input::Local(Local::Reset { worker: worker() }));
     let report = two.diff(500);
     assert_eq!(
-        (report.exit_code(), classes(&report)),
-        (1, vec![(Some("m"), Difference::Cut)]),
+        (report.is_equal(), classes(&report)),
+        (false, vec![(Some("m"), Difference::Cut)]),
         "{report:?}"
     );
 }
@@ -305,7 +306,7 @@ fn a_new_incarnation_that_has_not_arrived_is_lag() {
     two.is_cut = true;
     two.probe(0, "again");
     let report = two.diff(500);
-    assert_eq!(report.exit_code(), 1);
+    assert!(report.class().is_some_and(|it| it != Difference::Lost));
     assert!(
         classes(&report).contains(&(None, Difference::Lag)),
         "{report:?}"

@@ -35,7 +35,7 @@ const IN_FLIGHT_WAIT: Duration = Duration::from_secs(60);
 pub async fn trace(args: &TraceArgs) -> Result<(bool, String), ToolError> {
     let token = read_token(args.token_file.as_deref())?;
     let mut signals = Signals::new()?;
-    let gateways = gateways::find(&args.admin, args.timeout).await?;
+    let gateways = gateways::find(&args.gateways.admin, args.timeout).await?;
     let header = Header {
         version: VERSION,
         block_bytes: gateways.block_bytes,

@@ -116,7 +116,7 @@ impl Finding {
         let text = Text::new(
             format!("{percent:.0} % of the requests fail; the last error was `{error}`"),
             "Their clients receive errors. Attempts that succeeded on another worker do not count.",
-            "Read the errors in the logs of the gateways and of the workers. `covey workers` shows which workers get requests.",
+            "Read the errors in the logs of the gateways and of the workers. `covey workers list` shows which workers get requests.",
         );
         let location = model(&failing.model);
         Self::new(

@@ -115,7 +115,7 @@ fn files_that_cannot_be_replayed_are_explained() {
     ] {
         let (code, text) = doctor(&["--capture", capture, "--json"]);
         assert!(
-            code == Some(3) && text.starts_with("{\"error\":") && text.contains(reason),
+            code == Some(2) && text.starts_with("{\"error\":") && text.contains(reason),
             "{text}"
         );
     }

@@ -169,7 +169,7 @@ async fn a_recording_has_earlier_and_lost_batches_and_replays_exactly() {
     );
     let (code, text) = record(&file, &flags).await.expect("it ends");
     assert!(
-        code == Some(3) && text.contains("cannot be created"),
+        code == Some(2) && text.contains("cannot be created"),
         "{text}"
     );
 }
@@ -184,7 +184,7 @@ async fn the_worker_names_its_endpoint_and_live_events_are_recorded() {
     );
     let (code, text) = record(&file, &[&worker]).await.expect("it ends");
     assert!(
-        code == Some(3) && text.contains("--events") && !file.exists(),
+        code == Some(2) && text.contains("--events") && !file.exists(),
         "{text}"
     );
 

@@ -1,0 +1,185 @@
+//! The convention for the command lines of `covey` and `covey-sim`: exit codes, shared flags and shell completions.
+//!
+//! Both programs start with [`parse`], and the tests of both check their commands with [`violations`].
+
+use std::io::Write as _;
+use std::process::ExitCode;
+
+use clap::{Arg, ArgAction, Command, Parser, value_parser};
+use clap_complete::Shell;
+
+/// Environment variable of `--admin`.
+pub const ADMIN_VARIABLE: &str = "COVEY_ADMIN";
+/// Default of `--admin`: a local gateway with the default settings.
+pub const ADMIN_DEFAULT: &str = "127.0.0.1:9080";
+/// Exit code of a command that could not run.
+pub const COULD_NOT_RUN: u8 = 2;
+
+/// Last line of the help of each command.
+const EXIT_CODES: &str =
+    "Exit codes: 0 fine, 1 the command ran and found a problem, 2 it could not run";
+
+/// Returns the exit code of a command that has run.
+#[must_use]
+pub const fn exit_code(is_fine: bool) -> ExitCode {
+    if is_fine {
+        ExitCode::SUCCESS
+    } else {
+        ExitCode::FAILURE
+    }
+}
+
+/// Returns the commands of a program, with `--completions` and with the exit codes in each help.
+#[must_use]
+pub fn command<C: Parser>() -> Command {
+    let completions = Arg::new("completions")
+        .long("completions")
+        .value_name("SHELL")
+        .value_parser(value_parser!(Shell))
+        .help("Print the script that completes commands and flags in this shell");
+    let program = C::command().arg(completions).subcommand_required(false);
+    with_exit_codes(program)
+}
+
+/// Parses the arguments of the process. It exits after the help, the completions or an error.
+#[must_use]
+pub fn parse<C: Parser>() -> C {
+    let mut program = command::<C>();
+    let matches = program.get_matches_mut();
+    if let Some(shell) = matches.get_one::<Shell>("completions") {
+        // The generator panics if the reader has closed the pipe, so it writes to memory.
+        let (name, mut script) = (program.get_name().to_owned(), Vec::new());
+        clap_complete::generate(*shell, &mut command::<C>(), name, &mut script);
+        let _ = std::io::stdout().write_all(&script);
+        std::process::exit(0);
+    }
+    C::from_arg_matches(&matches).unwrap_or_else(|error| error.format(&mut program).exit())
+}
+
+fn with_exit_codes(command: Command) -> Command {
+    let text = match command.get_after_help() {
+        Some(text) => format!("{text}\n\n{EXIT_CODES}"),
+        None => EXIT_CODES.to_owned(),
+    };
+    command.after_help(text).mut_subcommands(with_exit_codes)
+}
+
+/// Returns where the commands of a program break the convention. Its help may also name the flags in `foreign`, which are those of
+/// other programs.
+#[must_use]
+pub fn violations(program: &Command, foreign: &[&str]) -> Vec<String> {
+    let (commands, mut found) = (with_subcommands(program), Vec::new());
+    let is_known =
+        |flag: &str| foreign.contains(&flag) || commands.iter().any(|it| has_flag(it, flag));
+    for command in &commands {
+        let mut problems: Vec<String> = command.get_arguments().filter_map(of_argument).collect();
+        let help = help(command);
+        if help.to_lowercase().matches("exit code").count() != 1 {
+            problems.push("the help must state the common exit codes, and no others".to_owned());
+        }
+        for quoted in help.split(['`', '\n']) {
+            let named = named_command(program, quoted);
+            let exists = |flag: &str| named.map_or_else(|| is_known(flag), |it| has_flag(it, flag));
+            let missing = flags(quoted).filter(|flag| !exists(flag));
+            problems.extend(missing.map(|flag| format!("the help names the unknown --{flag}")));
+        }
+        let name = command.get_name();
+        found.extend(problems.iter().map(|problem| format!("{name}: {problem}")));
+    }
+    found
+}
+
+fn of_argument(argument: &Arg) -> Option<String> {
+    let has_value = |name: &str| argument.get_value_names().is_some_and(|it| it[0] == name);
+    let is_list = matches!(argument.get_action(), ArgAction::Append);
+    let is_admin = argument.get_env().is_some_and(|it| it == ADMIN_VARIABLE);
+    let help = argument.get_help().map(ToString::to_string);
+    let (is_valid, rule) = match argument.get_long() {
+        Some("admin") => (
+            is_admin && is_list && argument.get_default_values() == [ADMIN_DEFAULT],
+            "--admin is a list with the common variable and default",
+        ),
+        Some("json") => (
+            matches!(argument.get_action(), ArgAction::SetTrue),
+            "--json is a switch",
+        ),
+        Some("trace") => (
+            has_value("FILE") && help.is_some_and(|help| help.contains("`covey trace`")),
+            "--trace reads a file of `covey trace`",
+        ),
+        Some(_) => (!is_admin, "only --admin names a gateway"),
+        None => (
+            !is_admin && (argument.is_hide_set() || !has_value("ADDR:PORT")),
+            "only --admin names a gateway",
+        ),
+    };
+    (!is_valid).then(|| rule.to_owned())
+}
+
+fn with_subcommands(command: &Command) -> Vec<&Command> {
+    let below = command.get_subcommands().flat_map(with_subcommands);
+    std::iter::once(command).chain(below).collect()
+}
+
+fn has_flag(command: &Command, flag: &str) -> bool {
+    let mut arguments = command.get_arguments();
+    flag == "help" || arguments.any(|argument| argument.get_long() == Some(flag))
+}
+
+/// Returns the texts of a command and its arguments, one in each line.
+fn help(command: &Command) -> String {
+    let arguments = command.get_arguments();
+    let arguments = arguments.map(|it| it.get_long_help().or_else(|| it.get_help()));
+    let about = command.get_long_about().or_else(|| command.get_about());
+    let texts = arguments.chain([about, command.get_after_help()]).flatten();
+    let texts: Vec<String> = texts.map(ToString::to_string).collect();
+    texts.join("\n")
+}
+
+/// Returns the command with which a text such as "covey-sim run --seed 1" starts.
+fn named_command<'a>(program: &'a Command, text: &str) -> Option<&'a Command> {
+    let mut words = text
+        .strip_prefix(program.get_name())?
+        .strip_prefix(' ')?
+        .split(' ');
+    let mut command = program;
+    while let Some(next) = words.next().and_then(|word| command.find_subcommand(word)) {
+        command = next;
+    }
+    Some(command)
+}
+
+/// Returns the names of the flags in a text.
+fn flags(text: &str) -> impl Iterator<Item = &str> {
+    let words = text.split(|c: char| !c.is_ascii_alphanumeric() && c != '-');
+    words.filter_map(|word| word.strip_prefix("--").filter(|name| !name.is_empty()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_rule_of_the_convention_is_checked() {
+        let flag = |name: &'static str| Arg::new(name).long(name);
+        let run = Command::new("run")
+            .about("Needs --gone, or `tool run --fast`. Exit code 3: unknown")
+            .args([flag("admin"), flag("json"), flag("trace")])
+            .arg(Arg::new("gateway").value_name("ADDR:PORT"));
+        let program = Command::new("tool").arg(flag("fast")).subcommand(run);
+        let found = violations(&with_exit_codes(program), &[]);
+        let rules = [
+            "--admin is",
+            "--json is",
+            "--trace reads",
+            "only --admin",
+            "exit codes",
+            "--gone",
+            "--fast",
+        ];
+        assert_eq!(found.len(), rules.len(), "{found:?}");
+        for (problem, rule) in found.iter().zip(rules) {
+            assert!(problem.contains(rule), "{found:?}");
+        }
+    }
+}
