@@ -8,6 +8,7 @@ use covey_crdt::change::Coverage;
 use covey_crdt::keyspace::Unit;
 use serde_json::{Map, Value, json};
 
+use crate::curve::Pool;
 use crate::decisions::Decisions;
 use crate::gateway::Gateway;
 use crate::peers::Pair;
@@ -36,7 +37,7 @@ const RATIOS_MAX: [(&str, &str, f64); 4] = [
     (SIX_LANES, ONE_LANE, 2.0),
     (SIX_LANES, SIX_LANES_SHORT, 1.1),
 ];
-const CASES: [&str; 19] = [
+const CASES: [&str; 20] = [
     "lookup_none",
     "lookup_128",
     "lookup_1250",
@@ -50,6 +51,7 @@ const CASES: [&str; 19] = [
     "ingest_store_64",
     "push_and_apply_op",
     "request_20k",
+    "curve_1250",
     FEW_WORKERS,
     MANY_WORKERS,
     LARGE_POOL,
@@ -67,6 +69,17 @@ fn counted(work: &mut dyn FnMut()) {
 
 fn count_each<T>(mut call: impl FnMut(usize) -> T) {
     counted(&mut || (0..CALLS).for_each(|nth| drop(std::hint::black_box(call(nth)))));
+}
+
+/// Counts placements in a cache curve that knows their conversations.
+fn count_curve() {
+    let (mut pool, mut changes) = (Pool::new(32), Vec::new());
+    pool.converse(6 * CALLS as u64, |_, change| changes.push(change));
+    let mut last = changes.split_off(5 * CALLS).into_iter();
+    for change in changes {
+        pool.host.changed(change);
+    }
+    count_each(|_| pool.host.changed(last.next().expect("one for each call")));
 }
 
 /// Runs the operations of a case. The timers of the node count, too.
@@ -121,6 +134,7 @@ pub(crate) fn run(case: &str) -> Result<(), String> {
             let (mut pair, all) = Pair::with_conversations(CALLS);
             counted(&mut || _ = pair.next_turns(&all));
         }
+        "curve_1250" => count_curve(),
         "request_20k" => {
             let (requests, tokens) = (
                 Requests::new(&workload, Unit::Tokens, BLOCK_TOKENS),

@@ -258,6 +258,7 @@ impl Mesh {
             keyspace: Arc::clone(key.keyspace()),
             incarnation: Incarnation::unknown().next(self.boot_id.clone()),
             chain: Arc::clone(key.chain()),
+            prompt_blocks: 0,
         });
     }
 

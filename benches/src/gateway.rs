@@ -30,6 +30,11 @@ use crate::workload::{PAIRS, WORKERS, Workload};
 /// Wall clock at the start in milliseconds.
 const WALL_MS: u64 = 1_700_000_000_000;
 
+/// Returns the wall clock at a time since the start.
+pub(crate) const fn wall(now_ms: u64) -> WallMs {
+    WallMs(WALL_MS + now_ms)
+}
+
 /// Returns a keyspace of the model.
 pub(crate) fn keyspace(unit: Unit, block_units: usize) -> Arc<Keyspace> {
     let model = ModelName::new("bench").expect("a name");
@@ -130,7 +135,7 @@ impl Gateway {
                 replica_id,
                 1,
                 MonoTime::from_ms(now_ms),
-                WallMs(WALL_MS + now_ms),
+                wall(now_ms),
             ),
             host: router.mesh_host(replica_id, None),
             router,
@@ -148,11 +153,8 @@ impl Gateway {
     /// Passes an input to the node and publishes its changes. Returns the time in nanoseconds.
     pub(crate) fn handle(&mut self, input: Input) -> f64 {
         timed(|| {
-            self.node.handle(
-                MonoTime::from_ms(self.now_ms),
-                WallMs(WALL_MS + self.now_ms),
-                input,
-            );
+            self.node
+                .handle(MonoTime::from_ms(self.now_ms), wall(self.now_ms), input);
             while let Some(output) = self.node.poll_output() {
                 match output {
                     Output::Changed(change) => self.host.changed(change),
@@ -204,6 +206,7 @@ impl Gateway {
             keyspace,
             incarnation: self.incarnation.clone(),
             chain: chain.into(),
+            prompt_blocks: chain.len() as u32,
         })
     }
 
@@ -219,6 +222,7 @@ impl Gateway {
             keyspace,
             incarnation: self.incarnation.clone(),
             tip: Tip::of(chain),
+            prompt_blocks: 0,
             timestamp,
         })
     }

@@ -6,6 +6,7 @@
 #![expect(clippy::print_stdout, reason = "the results are the output")]
 
 mod costs;
+mod curve;
 mod decisions;
 pub mod gateway;
 mod lookups;
@@ -30,12 +31,13 @@ static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 type Group = fn(&mut Report, Option<Rival>);
 
-const GROUPS: [(&str, Group); 7] = [
+const GROUPS: [(&str, Group); 8] = [
     ("lookups", lookups::measure),
     ("writes", writes::measure),
     ("requests", |report, _| requests::measure(report)),
     ("decisions", |report, _| decisions::measure(report)),
     ("peers", |report, _| peers::measure(report)),
+    ("curve", |report, _| curve::measure(report)),
     ("memory", memory::measure),
     ("fleet", |report, _| memory::measure_fleet(report)),
 ];
@@ -47,6 +49,7 @@ pub fn main(rival: Option<Rival>) -> ExitCode {
     let result = match args.iter().map(String::as_str).collect::<Vec<_>>()[..] {
         ["costs"] => costs::check(),
         ["costs", "--write"] => costs::write(),
+        ["curve", "--trace", path] => curve::compare(path),
         // The program starts itself for measurements that need a separate process.
         ["--count", case] => costs::run(case),
         ["--resident", case] => memory::run(case, rival),

@@ -13,6 +13,7 @@ use crate::lane::{LaneId, Layout};
 pub use crate::state::address::{BlockRef, RunId};
 pub use crate::state::feed::FeedView;
 pub use crate::state::placed::ages::{AgeProfile, Reuses};
+pub use crate::state::touched::Touched;
 
 /// A local number for one holder. It is reused after [`Change::HolderFreed`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -116,6 +117,8 @@ pub enum Change {
         /// Its ages now.
         profile: Arc<AgeProfile>,
     },
+    /// A placement of a log was applied. Lookups need only the other changes that it has caused.
+    Touched(Box<Touched>),
     /// A lane of a worker with a [`Layout`] gains or loses blocks of a run. Blocks behind a gap count, because a window or a
     /// checkpoint needs no earlier block, and another tier can fill the gap.
     Span {

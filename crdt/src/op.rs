@@ -34,6 +34,9 @@ pub struct Touch {
     pub incarnation: Incarnation,
     /// End of the chain.
     pub tip: Tip,
+    /// Number of leading blocks that a request has looked up, at most the depth of the tip. It excludes output, and is 0 if the
+    /// prompt of the request was placed before. Only statistics use it: it is not part of the state.
+    pub prompt_blocks: u32,
     /// Time of the placement.
     pub timestamp: Timestamp,
 }

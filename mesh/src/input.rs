@@ -83,6 +83,8 @@ pub enum Local {
         incarnation: Incarnation,
         /// All blocks of the chain, from the root.
         chain: Arc<[BlockHash]>,
+        /// Number of leading blocks that are the prompt; 0 if the prompt of this request was placed before.
+        prompt_blocks: u32,
     },
     /// A worker answered a probe. The gateway lists the worker from now on.
     Probed {

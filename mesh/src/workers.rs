@@ -96,8 +96,10 @@ impl Workers {
                 keyspace,
                 incarnation,
                 chain,
+                prompt_blocks,
             } => {
-                place(ctx, logs, worker, &keyspace, incarnation, &chain);
+                let blocks = (&chain[..], prompt_blocks);
+                place(ctx, logs, worker, &keyspace, incarnation, blocks);
             }
             Local::Probed {
                 worker,
@@ -291,7 +293,7 @@ fn place(
     worker: WorkerId,
     keyspace: &Arc<Keyspace>,
     incarnation: Incarnation,
-    chain: &[BlockHash],
+    (chain, prompt_blocks): (&[BlockHash], u32),
 ) {
     if chain.is_empty() {
         return;
@@ -325,6 +327,7 @@ fn place(
             keyspace: Arc::clone(keyspace),
             incarnation,
             tip,
+            prompt_blocks: prompt_blocks.min(tip.depth),
             timestamp,
         }),
     );

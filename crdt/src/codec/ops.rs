@@ -12,6 +12,8 @@ use crate::op::{Op, Touch, WatermarkRaise, WorkerUpdate};
 const TOUCH: u8 = 1;
 const WATERMARK: u8 = 2;
 const WORKER: u8 = 3;
+/// A placement with a number of prompt blocks above 0.
+const PROMPT_TOUCH: u8 = 4;
 
 /// Size of a placement or a watermark without the texts of its names.
 const FIXED_BYTES: usize = 83;
@@ -20,11 +22,18 @@ const FIXED_BYTES: usize = 83;
 #[must_use]
 pub fn encode_op(op: &Op) -> Vec<u8> {
     // Logs retain the allocation, so it has the exact size.
-    let mut rows = Writer::with_capacity(FIXED_BYTES + text_bytes(op));
+    let has_prompt = matches!(op, Op::Touch(touch) if touch.prompt_blocks > 0);
+    let prompt_bytes = usize::from(has_prompt) * size_of::<u32>();
+    let mut rows = Writer::with_capacity(FIXED_BYTES + prompt_bytes + text_bytes(op));
     rows.timestamp(op.timestamp());
     match op {
         Op::Touch(touch) => {
-            rows.u8(TOUCH);
+            if touch.prompt_blocks == 0 {
+                rows.u8(TOUCH);
+            } else {
+                rows.u8(PROMPT_TOUCH);
+                rows.u32(touch.prompt_blocks);
+            }
             rows.holder(&touch.worker, &touch.incarnation, &touch.keyspace);
             rows.tip(touch.tip);
         }
@@ -78,13 +87,19 @@ pub fn decode_op(bytes: &[u8], replica_id: ReplicaId) -> Result<Op, DecodeError>
 fn read_op(rows: &mut Reader<'_>) -> Decoded<Op> {
     let (timestamp, at) = (rows.timestamp()?, rows.error());
     Ok(match rows.u8()? {
-        TOUCH => {
+        kind @ (TOUCH | PROMPT_TOUCH) => {
+            let prompt_blocks = if kind == TOUCH { 0 } else { rows.u32()? };
             let (worker, incarnation, keyspace) = rows.holder()?;
+            let tip = rows.placed_tip()?;
+            if kind == PROMPT_TOUCH && !(1..=tip.depth).contains(&prompt_blocks) {
+                return Err(at);
+            }
             Op::Touch(Touch {
                 worker,
                 keyspace,
                 incarnation,
-                tip: rows.placed_tip()?,
+                tip,
+                prompt_blocks,
                 timestamp,
             })
         }

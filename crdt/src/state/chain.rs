@@ -233,6 +233,11 @@ impl Chains {
         self.run(run).slices(depths).flatten().copied()
     }
 
+    /// Returns all hashes of a run, without copying them.
+    pub(crate) fn share(&self, run: RunId) -> Hashes {
+        self.run(run).hashes.clone()
+    }
+
     /// Returns the hashes of a chain that are deeper than `after`.
     #[must_use]
     pub fn since(&self, after: u32, end: BlockRef) -> Vec<BlockHash> {

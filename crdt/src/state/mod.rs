@@ -18,4 +18,5 @@ pub(crate) mod shared;
 pub mod stored;
 mod stored_set;
 mod tombstones;
+pub(crate) mod touched;
 pub(crate) mod worker;

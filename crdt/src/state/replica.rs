@@ -14,6 +14,7 @@ use super::placed::Placed;
 use super::record::WorkerRecord;
 use super::shared::{Counts, Shared};
 use super::tombstones::Tombstones;
+use super::touched::Touched;
 use super::worker::{Totals, Worker};
 use crate::change::Change;
 use crate::digest::Digest;
@@ -22,7 +23,7 @@ use crate::id::{Incarnation, WorkerId};
 use crate::keyspace::Keyspace;
 use crate::lattice::Merged;
 use crate::limits::WORKERS_MAX;
-use crate::op::Op;
+use crate::op::{Op, Touch};
 use crate::table::SortedTable;
 use crate::timestamp::{Timestamp, Watermark};
 
@@ -51,13 +52,7 @@ impl Replica {
     pub fn apply(&mut self, op: &Op) -> Result<Merged, ApplyError> {
         Ok(match op {
             Op::Touch(touch) => match self.shared.chains.resolve(touch.tip) {
-                Some(end) => self.place(
-                    &touch.worker,
-                    &touch.keyspace,
-                    &touch.incarnation,
-                    end,
-                    touch.timestamp,
-                ),
+                Some(end) => self.touch(touch, end),
                 // An op of an older incarnation has no effect (R1), so its chain is not needed.
                 None if self.is_replaced(&touch.worker, &touch.incarnation) => Merged::Unchanged,
                 // The chain was evicted, so peers may not have it either.
@@ -86,6 +81,20 @@ impl Replica {
                 self.merge_record(&update.worker, &record)
             }
         })
+    }
+
+    /// Applies a placement of a log, and reports it if it has an effect.
+    fn touch(&mut self, touch: &Touch, end: BlockRef) -> Merged {
+        let act = |placed: &mut Placed, shared: &mut Shared| {
+            let held = placed.held(&shared.chains, end);
+            let merged = placed.touch(shared, end, touch.timestamp);
+            if merged == Merged::Changed {
+                let touched = Touched::new(touch, &shared.chains, end, held);
+                shared.changes.push(Change::Touched(Box::new(touched)));
+            }
+            merged
+        };
+        self.change_placed(&touch.worker, &touch.keyspace, &touch.incarnation, act)
     }
 
     /// Raises all blocks of a stored chain to `timestamp` in a worker's coverage.

@@ -296,6 +296,7 @@ fn golden_ops() -> Vec<Op> {
         keyspace: Arc::clone(&keyspace),
         incarnation: incarnation.clone(),
         tip,
+        prompt_blocks: 0,
         timestamp: at,
     };
     let raise = WatermarkRaise {
@@ -328,6 +329,21 @@ fn golden_ops() -> Vec<Op> {
         Op::Worker(update),
         Op::Worker(removal),
     ]
+}
+
+#[test]
+fn a_placement_keeps_its_prompt_blocks_unless_they_exceed_its_chain() {
+    let Op::Touch(touch) = golden_ops().remove(0) else {
+        panic!("the first op is a placement");
+    };
+    for (prompt_blocks, is_valid) in [(touch.tip.depth, true), (touch.tip.depth + 1, false)] {
+        let op = Op::Touch(Touch {
+            prompt_blocks,
+            ..touch.clone()
+        });
+        let decoded = decode_op(&encode_op(&op), touch.timestamp.replica_id);
+        assert_eq!(decoded.ok(), is_valid.then_some(op));
+    }
 }
 
 fn golden_chunks() -> Vec<ChainChunk> {

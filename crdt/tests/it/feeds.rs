@@ -263,6 +263,7 @@ impl Mirror {
             }
             Change::Worker(_)
             | Change::Ages { .. }
+            | Change::Touched(_)
             | Change::Span { .. }
             | Change::Layout { .. }
             | Change::Unused { .. }

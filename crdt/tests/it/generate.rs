@@ -396,6 +396,7 @@ impl Building {
             keyspace: keyspace(action.keyspace),
             incarnation: incarnation(action.incarnation),
             tip: tip(&chain),
+            prompt_blocks: 0,
             timestamp,
         });
         self.touched.push((timestamp, letters));

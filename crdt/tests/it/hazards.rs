@@ -18,6 +18,7 @@ pub(crate) fn touch_of(incarnation_nth: usize, blocks: &[u64], at: Timestamp) ->
         keyspace: keyspace(0),
         incarnation: incarnation(incarnation_nth),
         tip: tip(&chain),
+        prompt_blocks: 0,
         timestamp: at,
     });
     Entry { op, chain }

@@ -11,12 +11,14 @@
 //! | Why are predictions wrong for it, and how far are they lowered? | `detector`, `correction` |
 //! | Do its KV events count? | `check_results`, `feed_lag` |
 //! | How many tokens does a text have? | `density` |
+//! | Would a pooled or a larger cache have more hits? | `curve` |
 //!
 //! Requests load an immutable [`Roster`] without a lock. Changes copy it under a lock. A worker's number is reused only
 //! if nothing refers to the worker, so that the numbers stay small (I9).
 
 mod check_results;
 mod correction;
+mod curve;
 mod density;
 mod description;
 mod detector;
@@ -52,6 +54,7 @@ use tracing::{info, warn};
 pub use self::check_results::{CheckResult, CheckState};
 pub(crate) use self::correction::Comparison;
 pub use self::correction::Correction;
+pub use self::curve::{CURVE_SIZES, Curve};
 pub use self::description::{Description, ModelCard};
 pub use self::detector::{Detector, Diagnosis, FeedState, Mismatch, Observation};
 pub(crate) use self::ejection::ALL_CLIENTS;

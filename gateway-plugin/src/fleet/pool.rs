@@ -10,8 +10,10 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use covey_crdt::id::ModelName;
 use covey_crdt::keyspace::{Keyspace, Unit};
 use covey_crdt::limits::BYTES_PER_TOKEN;
+use parking_lot::Mutex;
 
 use super::check_results::{CheckResult, CheckResults};
+use super::curve::{CacheCurve, Curve};
 use super::density::Density;
 use super::external_load::Averages;
 use super::progress::Pace;
@@ -130,6 +132,13 @@ impl Pool {
         BYTES_PER_TOKEN as f64 / self.state.density.mean()
     }
 
+    /// Returns its cache curve at a time of the router's clock; `None` if its capacity is unknown, or there were too few recent
+    /// requests.
+    #[must_use]
+    pub fn curve(&self, now_us: u64) -> Option<Curve> {
+        self.state.curve.lock().curve(now_us)
+    }
+
     /// Returns the number of requests that wait because all its engines are full.
     #[must_use]
     pub fn waiting(&self) -> usize {
@@ -146,6 +155,7 @@ pub(crate) struct PoolState {
     pub(crate) averages: Averages,
     pub(crate) density: Density,
     pub(crate) checks: CheckResults,
+    pub(crate) curve: Mutex<CacheCurve>,
     /// Number of decisions, for round robin. With one counter for all pools, alternating models would skip workers.
     pub(crate) turns: AtomicU64,
     /// Mean time for which a request occupies a slot of an engine; 0 if none has ended yet.

@@ -84,7 +84,7 @@ impl Op {
     /// Converts a change of the replica. `None`: it does not affect lookups.
     pub(super) fn of(change: Change, workers: &Fleet) -> Option<Self> {
         Some(match change {
-            Change::Unused { .. } | Change::RunMerged { .. } => return None,
+            Change::Unused { .. } | Change::RunMerged { .. } | Change::Touched(_) => return None,
             Change::Run { run, start, hashes } => Self::Run { run, start, hashes },
             Change::RunFreed { run } => Self::RunFreed { run },
             Change::Holder {

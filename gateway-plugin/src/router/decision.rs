@@ -31,6 +31,9 @@ pub struct Decision {
     pub prompt_tokens: u64,
     /// How the cached tokens of the selected worker were predicted.
     pub prediction: Prediction,
+    /// The part of the predicted tokens that this gateway knows of only through other gateways: from their placements,
+    /// their pending prompts, or KV events that they read. It is 0 with a single gateway.
+    pub through_mesh_tokens: u64,
     /// Class of the request.
     pub kind: RequestKind,
     /// Result of the self-check for this class; `None` if the engine's tokens of this request are unknown.

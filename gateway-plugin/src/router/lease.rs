@@ -188,7 +188,13 @@ impl Lease {
             // Every gateway finds the worker of a stored response by this placement.
             let key = self.router.response_key(self.request.client, &id);
             let (link, chain) = (&self.router.link, Arc::clone(key.chain()));
-            link.place(self.worker.id(), &self.incarnation, key.keyspace(), chain);
+            link.place(
+                self.worker.id(),
+                &self.incarnation,
+                key.keyspace(),
+                chain,
+                0,
+            );
         }
         let is_generating =
             self.output.has_begun() && !self.output.has_error() && !self.is_rejected();
@@ -314,10 +320,10 @@ impl Lease {
 
     fn place(&mut self, usage: Option<Usage>, output: Option<Answer>) {
         if self.is_holder() {
-            self.is_placed = true;
             let placement = Placement {
+                is_repeated: std::mem::replace(&mut self.is_placed, true),
                 request: Arc::clone(&self.request),
-                worker: self.worker.id().clone(),
+                worker: Arc::clone(&self.worker),
                 incarnation: self.incarnation.clone(),
                 reported_tokens: usage.unwrap_or_default().prompt_tokens,
                 context_tokens: self.worker.context_tokens(),

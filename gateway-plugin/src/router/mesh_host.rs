@@ -6,6 +6,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use covey_crdt::change::Change;
@@ -15,18 +16,19 @@ use covey_mesh::input::{Load, PendingHashes};
 use covey_mesh::mesh_event::MeshEvent;
 use covey_mesh::output::FeedCommand;
 
-use super::Router;
 use super::mesh_events::MeshEventCounters;
 use super::pending::AFTER_PLACEMENT_US;
 use super::subscriptions::Subscriptions;
 use super::view::View;
+use super::{Router, curves};
 use crate::clock::Clock;
 use crate::fleet::Fleet;
-use crate::index::Writer;
+use crate::index::{Index, Writer};
 
 /// The host of one mesh node. It holds parts of the router and not the router, whose sink holds the mesh.
 pub struct MeshHost {
     writer: Writer,
+    index: Arc<Index>,
     fleet: Arc<Fleet>,
     view: Arc<View>,
     events: Arc<MeshEventCounters>,
@@ -51,8 +53,13 @@ impl MeshHost {
         if let Some(subscriptions) = &subscriptions {
             subscriptions.started(replica_id);
         }
+        // A new node has no roles.
+        for worker in router.fleet.peek().all() {
+            worker.reads_events.store(false, Ordering::Relaxed);
+        }
         Self {
             writer,
+            index: Arc::clone(&router.link.index),
             fleet: Arc::clone(&router.fleet),
             view: Arc::clone(&router.link.view),
             events: Arc::clone(&router.mesh_events),
@@ -66,6 +73,14 @@ impl MeshHost {
 
     /// Applies a change of the replica.
     pub fn changed(&mut self, change: Change) {
+        if let Change::Touched(touched) = &change {
+            return curves::record(
+                touched,
+                &self.fleet.peek(),
+                &self.index,
+                self.clock.now_us(),
+            );
+        }
         if let Change::Feed { worker, .. } = &change
             && let Some(worker) = self.fleet.find(worker)
         {
@@ -147,6 +162,11 @@ impl MeshHost {
 
     /// Passes a command to the subscribers of KV events.
     pub fn command(&self, command: FeedCommand) {
+        if let FeedCommand::Role { worker, role } = &command
+            && let Some(worker) = self.fleet.find(worker)
+        {
+            worker.reads_events.store(role.ingests(), Ordering::Relaxed);
+        }
         if let Some(subscriptions) = &self.subscriptions {
             subscriptions.command(command);
         }

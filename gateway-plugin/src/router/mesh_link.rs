@@ -13,6 +13,7 @@ use covey_crdt::id::{Incarnation, WorkerId};
 use covey_crdt::keyspace::Keyspace;
 use covey_mesh::input::{Load, Local};
 
+use super::own_placements::OwnPlacements;
 use super::sink::Sink;
 use super::view::{VIEW_AGE_MAX, View};
 use crate::fleet::{Fleet, Worker, sum};
@@ -23,6 +24,7 @@ pub struct MeshLink {
     fleet: Arc<Fleet>,
     pub(super) index: Arc<Index>,
     pub(super) view: Arc<View>,
+    pub(super) own: OwnPlacements,
     sink: OnceLock<Box<dyn Sink>>,
     placements: AtomicU64,
     dropped: AtomicU64,
@@ -34,6 +36,7 @@ impl MeshLink {
             fleet: Arc::clone(fleet),
             index: Arc::new(Index::new(Arc::clone(fleet))),
             view: Arc::default(),
+            own: OwnPlacements::default(),
             sink: OnceLock::new(),
             placements: AtomicU64::new(0),
             dropped: AtomicU64::new(0),
@@ -165,13 +168,14 @@ impl MeshLink {
         self.dropped.load(Ordering::Relaxed)
     }
 
-    /// Publishes that a worker has a chain.
+    /// Publishes that a worker has a chain, of which a request has looked up the first `prompt_blocks` blocks.
     pub(super) fn place(
         &self,
         worker: &WorkerId,
         incarnation: &Incarnation,
         keyspace: &Arc<Keyspace>,
         chain: Arc<[BlockHash]>,
+        prompt_blocks: u32,
     ) {
         if chain.is_empty() {
             return;
@@ -183,6 +187,7 @@ impl MeshLink {
             keyspace,
             incarnation,
             chain,
+            prompt_blocks,
         }) {
             self.placements.fetch_add(1, Ordering::Relaxed);
         }

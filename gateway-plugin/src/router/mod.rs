@@ -14,12 +14,14 @@
 //! | How does its response become load and coverage? | `lease`, `placement` |
 //! | How does reported usage correct the estimates? | `feedback`, `predictions` |
 //! | How do health checks and metrics change a worker? | `probes` |
+//! | What does the mesh gain, and what would a pooled cache? | `own_placements`, `curves` |
 //! | How does the router talk to the mesh? | `mesh_link`, `sink`, `mesh_host`, `view` |
 //!
 //! Upholds I11: no call waits for the mesh or fails because of it.
 
 mod admission;
 mod candidates;
+mod curves;
 mod decision;
 mod dispatch;
 mod feedback;
@@ -27,6 +29,7 @@ mod lease;
 mod mesh_events;
 mod mesh_host;
 mod mesh_link;
+mod own_placements;
 mod pending;
 mod placement;
 mod predictions;
@@ -75,6 +78,7 @@ pub(crate) use self::probes::URGENT_PAUSE_MAX;
 pub use self::probes::{Probes, REGISTERS_SETTLE};
 pub use self::rejection::Rejection;
 pub use self::retry::Failure;
+pub use self::selection::ENGINE_START_MAX;
 use self::self_checks::SelfChecks;
 use self::shared_prefixes::SharedPrefixes;
 pub use self::sink::Sink;

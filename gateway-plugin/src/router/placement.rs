@@ -6,10 +6,11 @@
 use std::sync::Arc;
 
 use covey_crdt::hash::BlockHash;
-use covey_crdt::id::{Incarnation, WorkerId};
+use covey_crdt::id::Incarnation;
 use covey_crdt::limits::BYTES_PER_TOKEN;
 
 use super::mesh_link::MeshLink;
+use crate::fleet::Worker;
 use crate::request::{Answer, Prompt, Request};
 
 /// Highest plausible mean size of a token. Indented code has 6 bytes.
@@ -21,11 +22,13 @@ const MEDIA_BYTES_PER_TOKEN_MAX: u64 = 16 * BYTES_PER_TOKEN;
 /// A request at a worker that has computed its prompt.
 pub(super) struct Placement {
     pub(super) request: Arc<Request>,
-    pub(super) worker: WorkerId,
+    pub(super) worker: Arc<Worker>,
     pub(super) incarnation: Incarnation,
     /// Length of the prompt by the worker; 0 if it has reported none.
     pub(super) reported_tokens: u64,
     pub(super) context_tokens: u64,
+    /// Whether the prompt was placed before, at the first token. It must not count as another request.
+    pub(super) is_repeated: bool,
 }
 
 impl Placement {
@@ -49,7 +52,19 @@ impl Placement {
             Some(output) => prompt.extended(output),
             None => Arc::clone(chain),
         };
-        link.place(&self.worker, &self.incarnation, keyspace, chain);
+        let prompt_blocks = if self.is_repeated {
+            0
+        } else {
+            prompt.key.chain().len().min(chain.len()) as u32
+        };
+        link.own.record(self.worker.id_hash(), &chain);
+        link.place(
+            self.worker.id(),
+            &self.incarnation,
+            keyspace,
+            chain,
+            prompt_blocks,
+        );
     }
 
     /// Returns the largest length of the prompt that the engine can have computed, in the unit of its keyspace.

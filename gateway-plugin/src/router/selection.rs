@@ -16,6 +16,7 @@ use super::Router;
 use super::candidates::{Attempt, Candidates};
 use super::decision::{Decision, Outcome, Shadow};
 use super::lease::Lease;
+use super::own_placements::through_mesh_tokens;
 use super::pending::Table;
 use super::rejection::Rejection;
 use super::score::{Fallback, Query, Ranking, Scored, Workers, rank};
@@ -26,7 +27,7 @@ use crate::policy::{Policy, RoutingMode};
 use crate::request::Request;
 
 /// Time after which a worker that has never answered counts as dead, and no longer as starting.
-const ENGINE_START_MAX: Duration = Duration::from_secs(15 * 60);
+pub const ENGINE_START_MAX: Duration = Duration::from_secs(15 * 60);
 
 /// Selects a worker of the model that the request names, and counts the request as its load.
 pub(super) fn select(
@@ -74,7 +75,7 @@ pub(super) fn select(
     pending.expire(now_us);
     let looked_up = look_up(router, request, &workers, &pending);
     workers.keyspace = looked_up.is_ok().then(|| request.prompt.key.keyspace());
-    let (chosen, mut decision) = decide(router, request, &looked_up, &workers, turn)?;
+    let (chosen, mut decision) = decide(router, request, &looked_up, (&workers, &pending), turn)?;
     (decision.attempt, decision.waited) = (attempt.number, attempt.waited);
     if let Some(unknown) = decision.prediction.stored.unknown {
         router.predictions.count_unknown(unknown);
@@ -101,7 +102,7 @@ fn decide(
     router: &Router,
     request: &Request,
     looked_up: &Result<Lookups<'_>, Outcome>,
-    workers: &Candidates<'_>,
+    (workers, pending): (&Candidates<'_>, &Table),
     turn: u64,
 ) -> Result<(WorkerNo, Decision), Rejection> {
     let query = query(router, request, looked_up.as_ref().ok(), workers, turn);
@@ -117,10 +118,14 @@ fn decide(
         reason,
         runners_up,
     } = ranking.ok_or_else(|| workers.rejection())?;
+    let worker = workers.worker(chosen.worker);
+    let prompt = (&request.prompt.key.chain()[..], query.sources.length());
+    let through_mesh_tokens =
+        through_mesh_tokens(&router.link, pending, prompt, worker, &chosen.cached);
     let took_us = router.clock.now_us().saturating_sub(workers.needs.now_us);
     let decision = Decision {
         chosen: workers.candidate(&chosen),
-        role: workers.worker(chosen.worker).role(),
+        role: worker.role(),
         model: workers.model.card().name.clone(),
         runners_up: runners_up.iter().map(|it| workers.candidate(it)).collect(),
         policy: router.policy,
@@ -132,6 +137,7 @@ fn decide(
         },
         prompt_tokens: query.sources.tokens(),
         prediction: chosen.cached,
+        through_mesh_tokens,
         kind: request.prompt.kind,
         check: workers.check,
         shadow: shadow.map(|shadow| Shadow {

@@ -180,10 +180,7 @@ impl<'a> Sources<'a> {
         let events_overrule = trust.events_overrule && reuse.unknown.is_none();
         let is_text = self.length().is_text();
         let (settled, error) = match (events_overrule, is_text) {
-            (true, true) => {
-                let error = share(pending, ESTIMATE_ERROR_SHARE) + ESTIMATE_ERROR_TOKENS;
-                (stored, error)
-            }
+            (true, true) => (stored, estimate_error(pending)),
             (true, false) => (stored, 0),
             (false, _) => (placed.max(stored), 0),
         };
@@ -221,6 +218,11 @@ impl<'a> Sources<'a> {
             scored_tokens: believed.min(saved).max(share(doubted, DOUBTED_SHARE)),
         }
     }
+}
+
+/// Returns the error of a number of tokens that is estimated from text.
+pub(super) fn estimate_error(tokens: u64) -> u64 {
+    share(tokens, ESTIMATE_ERROR_SHARE) + ESTIMATE_ERROR_TOKENS
 }
 
 fn share(tokens: u64, share: f64) -> u64 {

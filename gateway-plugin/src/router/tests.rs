@@ -21,6 +21,7 @@ use crate::worker_spec::WorkerSpec;
 
 mod block_sizes;
 mod corrections;
+mod curve;
 mod external_load;
 mod leases;
 mod pace;
@@ -31,6 +32,7 @@ mod rig;
 mod routing_mode;
 #[cfg(feature = "tokens")]
 mod self_check;
+mod through_mesh;
 
 use self::rig::Rig;
 
@@ -278,6 +280,7 @@ fn workers_of_other_gateways_are_not_selected() {
         keyspace,
         incarnation,
         chain,
+        prompt_blocks: 0,
     };
     rig.submitted.lock().expect("no test panicked").push(place);
     rig.pump();

@@ -311,6 +311,7 @@ impl ContentRecord {
             | Change::HolderFreed { .. }
             | Change::Reach { .. }
             | Change::Ages { .. }
+            | Change::Touched(_)
             | Change::Span { .. }
             | Change::Layout { .. }
             | Change::Feed { .. }

@@ -391,6 +391,7 @@ impl Net {
             keyspace: keyspace(),
             incarnation,
             chain: chain.into(),
+            prompt_blocks: 0,
         };
         self.input(nth, Input::Local(place));
     }

@@ -49,6 +49,7 @@ fn place(gateway: &Gateway, first: u64, blocks: u64) {
         keyspace: Arc::new(keyspace),
         incarnation: Incarnation::unknown().next(boot_id()),
         chain: chain.into(),
+        prompt_blocks: 0,
     };
     assert!(gateway.mesh.submit(local));
 }

@@ -111,6 +111,7 @@ impl World {
             keyspace: placement.keyspace,
             incarnation,
             chain: placement.chain,
+            prompt_blocks: 0,
         };
         self.handle(slot, Input::Local(place));
     }

@@ -200,6 +200,7 @@ pub(crate) fn inputs(node: &Node, action: Action, oracle: &mut Oracle) -> Vec<(u
                 keyspace: keyspace(),
                 incarnation,
                 chain,
+                prompt_blocks: 0,
             }
         }
         Action::Restart(nth, boot_id) => Local::Probed {

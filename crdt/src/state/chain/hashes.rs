@@ -63,6 +63,19 @@ impl Hashes {
         })
     }
 
+    /// Returns the same slices from the last to the first, each with the position of its first hash.
+    pub(crate) fn slices_backwards(
+        &self,
+        range: Range<usize>,
+    ) -> impl Iterator<Item = (usize, &[BlockHash])> {
+        let mut end = range.end;
+        std::iter::from_fn(move || {
+            let last = end.checked_sub(1).filter(|last| *last >= range.start)?;
+            end = range.start.max(last - last % PAGE);
+            Some((end, &self.page(last / PAGE)[end % PAGE..=last % PAGE]))
+        })
+    }
+
     /// Returns the number of hashes from position `from` on that equal the start of `other`.
     pub(super) fn common(&self, from: usize, other: &[BlockHash]) -> usize {
         let mut same = 0;

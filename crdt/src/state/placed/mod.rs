@@ -186,6 +186,12 @@ impl Placed {
         Some(newer)
     }
 
+    /// Returns the number of covered blocks of the chain that ends at `end`.
+    pub(crate) fn held(&self, chains: &Chains, end: BlockRef) -> u32 {
+        let covered = |at: BlockRef| Some(self.marks.get(&at.run)?.last()?.end.min(at.depth));
+        chains.ascend(end).find_map(covered).unwrap_or(0)
+    }
+
     /// Changes the depth up to which a run is covered.
     fn cover(&mut self, shared: &mut Shared, run: RunId, before: u32, after: u32) {
         self.blocks = self.blocks + after - before;

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use covey::Router;
-use covey::fleet::{ModelCard, Pool};
+use covey::fleet::{CURVE_SIZES, Curve, ModelCard, Pool};
 use serde::{Deserialize, Serialize};
 
 use super::results::{Results, ResultsView};
@@ -37,6 +37,16 @@ pub struct CurveView {
     pub actual: Option<f64>,
 }
 
+impl From<Curve> for CurveView {
+    fn from(curve: Curve) -> Self {
+        Self {
+            capacity_tokens: curve.capacity_tokens,
+            points: CURVE_SIZES.into_iter().zip(curve.hit_ratios).collect(),
+            actual: Some(curve.actual),
+        }
+    }
+}
+
 impl ModelView {
     /// Returns the pools of a router, without results.
     #[must_use]
@@ -52,7 +62,7 @@ impl ModelView {
                 eligible_workers: eligible.count(),
                 routing_mode: base.map_or_else(String::new, |it| it.routing_mode().to_string()),
                 results: ResultsView::default(),
-                curve: None,
+                curve: pool.curve(router.clock().now_us()).map(CurveView::from),
             }
         };
         roster.models().pools().map(of).collect()

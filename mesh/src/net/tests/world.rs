@@ -356,5 +356,6 @@ fn place(worker: WorkerId, first: u64, blocks: u64) -> Local {
         keyspace: Arc::new(keyspace),
         incarnation: Incarnation::unknown().next(boot_id()),
         chain: chain.into(),
+        prompt_blocks: 0,
     }
 }

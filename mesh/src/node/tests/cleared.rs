@@ -36,6 +36,7 @@ fn place_in(net: &mut Net, model: &str) {
         keyspace,
         incarnation: net.incarnation(0),
         chain: Arc::from([BlockHash(9)]),
+        prompt_blocks: 0,
     };
     net.input(0, Input::Local(place));
 }

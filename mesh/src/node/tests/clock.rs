@@ -79,6 +79,7 @@ fn indexed(net: &Net, nth: usize) -> (usize, usize, usize) {
             Change::WorkerFreed { worker } => assert!(workers.remove(worker)),
             Change::Reach { .. }
             | Change::Ages { .. }
+            | Change::Touched(_)
             | Change::Span { .. }
             | Change::Layout { .. }
             | Change::Unused { .. }

@@ -119,6 +119,7 @@ fn events_of_the_host_between_two_replica_ids_take_effect_in_the_next_one() {
         keyspace: keyspace(),
         incarnation,
         chain: [BlockHash(1)].into(),
+        prompt_blocks: 0,
     };
     for local in [
         Local::Load {
@@ -177,6 +178,7 @@ fn waiting_placements_are_published_in_the_next_replica_id_if_the_vector_is_cut_
             keyspace: keyspace(),
             incarnation: incarnation.clone(),
             chain,
+            prompt_blocks: 0,
         };
         net.input(0, Input::Local(place));
     }

@@ -126,6 +126,7 @@ impl Fixture {
             keyspace: keyspace(),
             incarnation,
             chain: chain.into(),
+            prompt_blocks: 0,
         };
         self.input(Input::Local(place));
     }

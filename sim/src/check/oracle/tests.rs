@@ -102,6 +102,7 @@ fn generate(seed: u64) -> Generated {
                     keyspace: keyspace(),
                     incarnation,
                     tip,
+                    prompt_blocks: 0,
                     timestamp,
                 })
             }

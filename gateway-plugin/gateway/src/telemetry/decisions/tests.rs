@@ -49,6 +49,7 @@ fn store(ring: &Decisions, id: &str, to: &str) -> Option<Arc<Entry>> {
         model: ModelName::new("m").expect("a name"),
         attempt: 1,
         prediction: covey::router::Prediction::default(),
+        through_mesh_tokens: 0,
         kind: covey::request::RequestKind::Chat,
         check: None,
         policy: Policy::CacheAware,

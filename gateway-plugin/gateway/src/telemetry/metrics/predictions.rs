@@ -5,7 +5,8 @@
 use std::fmt::Error;
 use std::sync::Arc;
 
-use covey::fleet::{Mismatch, ModelCard, Pool, Roster};
+use covey::Router;
+use covey::fleet::{CURVE_SIZES, Mismatch, ModelCard, Pool, Roster};
 use covey::index::UnknownRule;
 use covey::router::ERROR_BUCKETS_TOKENS;
 use strum::VariantArray as _;
@@ -34,6 +35,7 @@ pub(super) fn write(page: &mut Page<'_>, gateway: &Gateway) -> Result<(), Error>
     let pending = gateway.router().pending_prompts();
     page.gauge(names::PENDING, pending.current as f64)?;
     page.counter(names::PENDING_DROPPED, pending.dropped)?;
+    write_curves(page, gateway.router())?;
     write_pools(page, &gateway.router().roster())?;
     let outcomes = gateway.router().predictions();
     let missing = UnknownRule::VARIANTS.iter().map(|unknown| unknown.name());
@@ -103,4 +105,21 @@ fn write_pools(page: &mut Page<'_>, roster: &Roster) -> Result<(), Error> {
         })
     });
     page.gauges_by(names::MODEL_SELF_CHECK, ["model", "kind", "why"], checks)
+}
+
+/// Writes the cache curves that are known.
+fn write_curves(page: &mut Page<'_>, router: &Router) -> Result<(), Error> {
+    let (roster, now_us) = (router.roster(), router.clock().now_us());
+    let named = |pool: &Arc<Pool>| Some((ModelCard::base(pool.name()).id(), pool.curve(now_us)?));
+    let curves: Vec<_> = roster.models().pools().filter_map(named).collect();
+    let actual = curves
+        .iter()
+        .map(|(model, curve)| (model.as_str(), curve.actual));
+    page.gauges(names::POOL_HIT_RATIO, "model", actual)?;
+    let sizes = CURVE_SIZES.map(|size| size.to_string());
+    let points = curves.iter().flat_map(|(model, curve)| {
+        let points = sizes.iter().zip(curve.hit_ratios);
+        points.map(move |(size, ratio)| (model.as_str(), size.as_str(), ratio))
+    });
+    page.gauges_by_two(names::POOL_CACHE_CURVE, ["model", "size"], points)
 }

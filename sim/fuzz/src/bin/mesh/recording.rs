@@ -126,6 +126,7 @@ impl Run {
             keyspace: keyspace(),
             incarnation: incarnation.clone(),
             chain: chain.clone(),
+            prompt_blocks: 0,
         };
         let load = Load {
             requests: 1,
