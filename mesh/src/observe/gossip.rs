@@ -235,7 +235,8 @@ mod tests {
             assert!(observer.on_summary(MonoTime::from_ms(second * 1_000), ReplicaId(1), summary));
             observer.received[&ReplicaId(1)]
                 .workers
-                .by_worker(MonoTime::default())
+                .share(MonoTime::default())
+                .values()
                 .len()
         };
         assert_eq!((0..4).map(|second| count(second, "old")).max(), Some(4));

@@ -8,6 +8,7 @@ pub mod inspection;
 pub mod mesh_event;
 mod pages;
 pub(crate) mod report;
+mod reported;
 pub(crate) mod routing_stats;
 mod rows;
 pub mod status;

@@ -4,7 +4,7 @@
 
 use std::sync::Arc;
 
-use covey_crdt::id::{GatewayName, ReplicaId, WorkerId};
+use covey_crdt::id::{GatewayName, ReplicaId};
 
 use crate::input::MonoTime;
 use crate::limits::SUMMARY_PEERS_MAX;
@@ -12,9 +12,9 @@ use crate::members::Peer;
 use crate::node::Node;
 use crate::observe::directory::Entry;
 use crate::observe::gossip::{Received, worker_seen};
-use crate::observe::rows::Row;
+use crate::observe::reported::Reported;
 use crate::observe::status::{PeerStatus, Status};
-use crate::observe::summary::{Aged, GatewayReport, MeshView, PeerSeen, ReplicaCounts, Summary};
+use crate::observe::summary::{GatewayReport, MeshView, PeerSeen, ReplicaCounts, Summary};
 use crate::phase::Phase;
 
 impl Node {
@@ -190,8 +190,8 @@ impl Node {
                 name: name.clone(),
                 summary: Arc::clone(&received.summary),
                 age_ms: now.since_ms(received.at),
-                workers: received.workers.by_worker(now),
-                feeds: received.feeds.by_worker(now),
+                workers: received.workers.share(now),
+                feeds: received.feeds.share(now),
             });
         }
         let capacities = self
@@ -214,14 +214,9 @@ impl Node {
             replica_id: self.ctx.replica_id,
             name: self.config.name.clone(),
             age_ms: 0,
-            workers: workers.map(current).collect(),
-            feeds: summary.feeds.drain(..).map(current).collect(),
+            workers: Reported::new(workers.collect(), 0),
+            feeds: Reported::new(std::mem::take(&mut summary.feeds), 0),
             summary: Arc::new(summary),
         }
     }
-}
-
-/// Returns a row of the node itself with its worker.
-fn current<T: Row>(value: T) -> (WorkerId, Aged<T>) {
-    (value.worker_id(), Aged { value, age_ms: 0 })
 }

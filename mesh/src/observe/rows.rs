@@ -3,17 +3,19 @@
 //! Summaries arrive from every peer each second, and are read far less often. So rows stay in the pages in which they arrive, and the reader
 //! finds the last one of each worker. Upholds I9 and I12: rows are bounded, and have their ages.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::VecDeque;
+use std::sync::Arc;
 
 use covey_crdt::id::WorkerId;
 
 use crate::input::MonoTime;
-use crate::observe::summary::{Aged, FeedSeen, WorkerSeen};
+use crate::observe::reported::{self, Page, Reported, Row};
+use crate::observe::summary::Aged;
 
 /// Pages of rows with the times of their arrival, oldest first.
 #[derive(Clone, Debug)]
 pub(crate) struct Rows<T> {
-    pages: VecDeque<(MonoTime, Vec<T>)>,
+    pages: VecDeque<(MonoTime, Page<T>)>,
     /// Number of rows in all pages.
     len: usize,
 }
@@ -32,7 +34,7 @@ impl<T: Row> Rows<T> {
     pub(super) fn push(&mut self, now: MonoTime, page: Vec<T>, most: usize) {
         if !page.is_empty() {
             self.len += page.len();
-            self.pages.push_back((now, page));
+            self.pages.push_back((now, reported::page(page)));
         }
         self.remove_while(|_, later_rows| later_rows >= most);
     }
@@ -57,42 +59,18 @@ impl<T: Row> Rows<T> {
 
     /// Returns the last row of a worker. Costs O(rows).
     pub(super) fn last_of(&self, worker: &WorkerId) -> Option<&T> {
-        let mut rows = self.pages.iter().flat_map(|(_, page)| page);
+        let mut rows = self.pages.iter().flat_map(|(_, page)| page.iter());
         rows.rfind(|row| row.worker() == (worker.name(), worker.rank()))
     }
 
-    /// Returns the last row of each worker.
-    pub(super) fn by_worker(&self, now: MonoTime) -> BTreeMap<WorkerId, Aged<T>> {
-        let rows = self.pages.iter().flat_map(|(at, page)| {
-            let age_ms = now.since_ms(*at);
-            page.iter().map(move |row| {
-                let value = row.clone();
-                (row.worker_id(), Aged { value, age_ms })
-            })
+    /// Returns the rows with their ages. Costs O(pages).
+    pub(super) fn share(&self, now: MonoTime) -> Reported<T> {
+        let pages = self.pages.iter().map(|(at, page)| Aged {
+            value: Arc::clone(page),
+            age_ms: now.since_ms(*at),
         });
-        rows.collect()
-    }
-}
-
-/// A row of a valid summary.
-pub(crate) trait Row: Clone {
-    /// Returns the name and the rank of its worker.
-    fn worker(&self) -> (&str, u16);
-
-    fn worker_id(&self) -> WorkerId {
-        let (name, rank) = self.worker();
-        WorkerId::new(name, rank).expect("a valid summary contains valid names")
-    }
-}
-
-impl Row for WorkerSeen {
-    fn worker(&self) -> (&str, u16) {
-        (&self.worker, self.rank)
-    }
-}
-
-impl Row for FeedSeen {
-    fn worker(&self) -> (&str, u16) {
-        (&self.worker, self.rank)
+        Reported {
+            pages: pages.collect(),
+        }
     }
 }

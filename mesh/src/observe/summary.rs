@@ -17,6 +17,8 @@ use crate::observe::mesh_event::{ClockState, MeshEvent};
 use crate::observe::status::PeerStatus;
 use crate::phase::Phase;
 
+pub use crate::observe::reported::{Reported, Row};
+
 /// Upper bounds of the histogram buckets for the age of applied ops, in milliseconds. One more bucket counts the rest.
 pub const DELAY_BOUNDS_MS: [u64; 20] = [
     0, 1, 2, 3, 4, 5, 6, 8, 10, 15, 20, 30, 50, 75, 100, 200, 500, 1_000, 2_000, 5_000,
@@ -314,7 +316,7 @@ impl Summary {
 }
 
 /// A value and its age.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Aged<T> {
     /// The value.
     pub value: T,
@@ -334,9 +336,9 @@ pub struct GatewayReport {
     /// Milliseconds since the summary was received; 0 for the node itself.
     pub age_ms: u64,
     /// All workers that it reported under this replica ID.
-    pub workers: BTreeMap<WorkerId, Aged<WorkerSeen>>,
+    pub workers: Reported<WorkerSeen>,
     /// All feeds that it reads.
-    pub feeds: BTreeMap<WorkerId, Aged<FeedSeen>>,
+    pub feeds: Reported<FeedSeen>,
 }
 
 /// All data that a node has about the mesh, for display.

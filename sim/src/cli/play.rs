@@ -115,7 +115,7 @@ pub(super) async fn serve(listener: TcpListener, recording: Recording) -> Result
     }
     let history = Arc::new(History::default());
     if let Some(last) = recording.last {
-        history.push(last);
+        history.push(last, None);
     }
     let info = Info {
         mode: "playback".to_owned(),

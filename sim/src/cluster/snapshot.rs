@@ -175,8 +175,7 @@ impl World {
 /// Converts the wall clock times of a report to times since the start of the run.
 fn set_times_since_start(report: &mut GatewayReport, start_ms: u64) {
     let since_start = |ms: Option<u64>| ms.map(|ms| ms.saturating_sub(EPOCH_MS + start_ms));
-    for seen in report.workers.values_mut() {
-        let worker = &mut seen.value;
+    for worker in report.workers.rows_mut() {
         (worker.watermark_ms, worker.newest_ms) = (
             since_start(worker.watermark_ms),
             since_start(worker.newest_ms),

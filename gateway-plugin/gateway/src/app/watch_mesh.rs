@@ -6,17 +6,19 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use covey::router::Outcome;
-use covey_mesh::input::{Local, RoutingStats};
+use covey::WorkerId;
+use covey_mesh::input::Local;
 use covey_mesh::status::{Phase, Status};
-use strum::VariantArray as _;
+use tokio::task::{JoinError, spawn_blocking};
 use tokio::time::{MissedTickBehavior, interval};
 
 use super::Gateway;
 use super::clock::unix_ms;
+use super::own_report::OwnReport;
 use crate::dashboard::History;
 use crate::status::{
-    LAST_SEEN_MS_MAX, ModelView, Scene, SnapshotBuilder, Source, Viewer, WorkerFacts,
+    LAST_SEEN_MS_MAX, ModelView, Scene, SnapshotBuilder, Source, Viewer, WorkerFacts, WorkerIndex,
+    WorkerState,
 };
 
 /// Pause between two checks for changes.
@@ -27,6 +29,7 @@ const CHECKS_PER_SNAPSHOT: u32 = 4;
 /// Records snapshots until the task is aborted.
 pub(crate) async fn record(gateway: Arc<Gateway>, history: Arc<History>) {
     let mut maker = SnapshotBuilder::default();
+    let mut report = OwnReport::default();
     let mut checks = interval(CHECK_PAUSE);
     checks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let (mut recorded, mut since) = (Vec::new(), CHECKS_PER_SNAPSHOT);
@@ -39,7 +42,7 @@ pub(crate) async fn record(gateway: Arc<Gateway>, history: Arc<History>) {
         if since < CHECKS_PER_SNAPSHOT && current == recorded {
             continue;
         }
-        let stats = routing_stats(&gateway);
+        let stats = report.stats(&gateway, &status);
         if since >= CHECKS_PER_SNAPSHOT {
             // If the queue is full, the numbers are not sent. The next ones include them.
             let _ = gateway
@@ -47,21 +50,57 @@ pub(crate) async fn record(gateway: Arc<Gateway>, history: Arc<History>) {
                 .submit(Local::RoutingStats(Box::new(stats.clone())));
         }
         (recorded, since) = (current, 0);
-        history.push(maker.snapshot(Scene {
-            t_ms: unix_ms(),
-            source: source(&gateway),
-            viewer: Some(Viewer {
+        let overdue = report.problems.overdue_workers(gateway.router());
+        let (gateway, history) = (Arc::clone(&gateway), Arc::clone(&history));
+        // In a large fleet, a snapshot takes milliseconds, for which requests must not wait.
+        let task = spawn_blocking(move || {
+            let viewer = Viewer {
                 status: &status,
                 silent_ms,
                 stats: Some(&stats),
-            }),
-            view: &gateway.mesh().view(),
-            gone: &[],
-            workers: &WorkerFacts::of_all(gateway.router()),
-            pools: &ModelView::of_all(gateway.router()),
-            faults: Vec::new(),
-        }));
+            };
+            record_one(&gateway, &history, &mut maker, viewer, &overdue);
+            maker
+        });
+        maker = match task.await.map_err(JoinError::try_into_panic) {
+            Ok(maker) => maker,
+            Err(Ok(panic)) => std::panic::resume_unwind(panic),
+            // The runtime shuts down.
+            Err(Err(_)) => return,
+        };
     }
+}
+
+fn record_one(
+    gateway: &Gateway,
+    history: &History,
+    maker: &mut SnapshotBuilder,
+    viewer: Viewer<'_>,
+    overdue: &[WorkerId],
+) {
+    let mut facts = WorkerFacts::of_all(gateway.router());
+    // A worker that has not started in time is an incident, and its row must agree.
+    for id in overdue {
+        if let Some(facts) = facts.get_mut(id) {
+            facts.state = Some(WorkerState::Down);
+        }
+    }
+    let workers = WorkerIndex {
+        view: gateway.mesh().view(),
+        facts,
+        silent_ms: viewer.silent_ms,
+    };
+    let snapshot = maker.snapshot(Scene {
+        t_ms: unix_ms(),
+        source: source(gateway),
+        viewer: Some(viewer),
+        view: &workers.view,
+        gone: &[],
+        workers: &workers.facts,
+        pools: &ModelView::of_all(gateway.router()),
+        faults: Vec::new(),
+    });
+    history.push(snapshot, Some(workers));
 }
 
 /// Returns the state that causes a snapshot immediately when it changes: for each gateway its replica ID, its phase, and whether it is connected,
@@ -94,22 +133,6 @@ fn source(gateway: &Gateway) -> Source {
         cluster: gateway.router().config().mesh.cluster.clone(),
         package_version: env!("CARGO_PKG_VERSION").to_owned(),
         seed: None,
-    }
-}
-
-fn routing_stats(gateway: &Gateway) -> RoutingStats {
-    let (counters, sums) = (gateway.counters(), gateway.counters().token_sums());
-    RoutingStats {
-        measured: sums.requests,
-        prompt_tokens: sums.prompt,
-        predicted_tokens: sums.predicted,
-        cached_tokens: sums.cached,
-        in_flight: counters.in_flight(),
-        outcomes: Outcome::VARIANTS
-            .iter()
-            .map(|of| (of.name().to_owned(), counters.outcome_count(*of)))
-            .collect(),
-        ..RoutingStats::default()
     }
 }
 

@@ -1,8 +1,7 @@
 //! Stores the last snapshots of a source and sends them to readers. Each snapshot is converted to JSON once.
 //!
-//! Not here: building snapshots. Bytes, snapshots and readers are bounded.
+//! The number of readers is bounded. [`super::archive`] decides which snapshots are stored.
 
-use std::collections::VecDeque;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
@@ -14,33 +13,22 @@ use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::watch;
 use tokio::time::timeout;
 
-use crate::status::MeshSnapshot;
+use super::archive::{Archive, Encoded};
+use crate::status::{FoundWorkers, MeshSnapshot, WorkerIndex};
 
 /// Largest number of concurrent readers. Others are refused.
 pub const CLIENTS_MAX: usize = 64;
-/// Largest number of snapshots: one hour of a quiet mesh.
-const SNAPSHOTS_MAX: usize = 3_600;
-/// Largest size of the snapshots in bytes.
-const BYTES_MAX: usize = 16 * 1024 * 1024;
 /// Interval of comments on a stream without snapshots. They show that the connection works.
 const KEEP_ALIVE: Duration = Duration::from_secs(15);
 /// Snapshot number that ends all streams.
 const CLOSED: u64 = u64::MAX;
 
-/// An encoded snapshot.
-#[derive(Clone, Debug)]
-struct Encoded {
-    seq: u64,
-    /// The server-sent event, and the position of the JSON in it.
-    event: Bytes,
-    json: std::ops::Range<usize>,
-}
-
 #[derive(Debug, Default)]
 struct Snapshots {
-    last: VecDeque<Encoded>,
-    bytes: usize,
+    archive: Archive,
     latest: Option<Arc<MeshSnapshot>>,
+    /// All workers at the time of `latest`; `None` for a recording.
+    workers: Option<Arc<WorkerIndex>>,
 }
 
 /// The last snapshots of a source.
@@ -66,30 +54,31 @@ impl History {
         self.snapshots.lock()
     }
 
-    /// Adds a snapshot and wakes the readers.
-    pub fn push(&self, snapshot: MeshSnapshot) {
-        let seq = snapshot.seq;
-        let json = serde_json::to_string(&snapshot).expect("plain data serializes");
-        let head = format!("event: snapshot\nid: {seq}\ndata: ");
-        let json_at = head.len()..head.len() + json.len();
-        let encoded = Encoded {
-            seq,
-            // `concat` allocates the exact size. Appending would double the capacity, which `BYTES_MAX` does not count.
-            event: Bytes::from([&head, &json, "\n\n"].concat()),
-            json: json_at,
-        };
+    /// Adds a snapshot with the data about all its workers, and wakes the readers.
+    pub fn push(&self, mut snapshot: MeshSnapshot, workers: Option<WorkerIndex>) {
+        let (seq, encoded) = (snapshot.seq, Encoded::new(&mut snapshot));
         let mut snapshots = self.lock();
-        snapshots.bytes += encoded.event.len();
-        snapshots.last.push_back(encoded);
-        while snapshots.last.len() > 1
-            && (snapshots.bytes > BYTES_MAX || snapshots.last.len() > SNAPSHOTS_MAX)
-        {
-            let oldest = snapshots.last.pop_front().expect("there is more than one");
-            snapshots.bytes -= oldest.event.len();
-        }
+        snapshots.archive.push(encoded);
         snapshots.latest = Some(Arc::new(snapshot));
+        snapshots.workers = workers.map(Arc::new);
         drop(snapshots);
         self.newest.send_replace(seq);
+    }
+
+    /// Returns the bytes of the stored snapshots, and the time that they cover.
+    #[must_use]
+    pub fn size(&self) -> (usize, Duration) {
+        let archive = &self.lock().archive;
+        (archive.bytes(), Duration::from_millis(archive.covered_ms()))
+    }
+
+    /// Searches all workers at the time of the last snapshot. Returns `None` without a snapshot, and for a recording.
+    #[must_use]
+    pub fn search(&self, text: &str) -> Option<FoundWorkers> {
+        let snapshots = self.lock();
+        let (latest, workers) = (snapshots.latest.clone()?, snapshots.workers.clone()?);
+        drop(snapshots);
+        Some(workers.search(&latest.gateways, text))
     }
 
     /// Returns the last snapshot.
@@ -101,31 +90,19 @@ impl History {
     /// Returns the last snapshot as JSON.
     #[must_use]
     pub fn latest_json(&self) -> Option<Bytes> {
-        self.lock()
-            .last
-            .back()
-            .map(|snapshot| snapshot.event.slice(snapshot.json.clone()))
+        let last = self.lock().archive.last().cloned()?;
+        Some(last.json("", ""))
     }
 
-    /// Returns all stored snapshots as JSON lines.
-    #[must_use]
-    pub fn recording(&self) -> Bytes {
-        let snapshots = self.lock();
-        let mut lines = Vec::with_capacity(snapshots.bytes);
-        for snapshot in &snapshots.last {
-            lines.extend_from_slice(&snapshot.event[snapshot.json.clone()]);
-            lines.push(b'\n');
-        }
-        lines.into()
+    /// Returns all stored snapshots as JSON lines. Each is decompressed when it is read.
+    pub fn recording(&self) -> impl Iterator<Item = Bytes> + use<> {
+        let all: Vec<_> = self.lock().archive.all().cloned().collect();
+        all.into_iter().map(|snapshot| snapshot.json("", "\n"))
     }
 
     /// Returns the oldest stored snapshot after `seq`.
-    fn after(&self, seq: u64) -> Option<Encoded> {
-        let snapshots = self.lock();
-        let first = snapshots
-            .last
-            .partition_point(|snapshot| snapshot.seq <= seq);
-        snapshots.last.get(first).cloned()
+    fn after(&self, seq: u64) -> Option<Arc<Encoded>> {
+        self.lock().archive.after(seq).cloned()
     }
 
     /// Returns a stream of server-sent events: the stored snapshots after `seq`, then new ones. Without `seq`, it starts with the last
@@ -137,7 +114,11 @@ impl History {
     ) -> Option<impl Stream<Item = Result<Bytes, std::convert::Infallible>> + Send + 'static> {
         let client = Client::admit(self)?;
         let newest = self.newest.subscribe();
-        let newest_seq = self.lock().last.back().map_or(0, |snapshot| snapshot.seq);
+        let newest_seq = self
+            .lock()
+            .archive
+            .last()
+            .map_or(0, |snapshot| snapshot.seq);
         // A larger number is from before a restart of the source. The reader does not have any of the present snapshots.
         let last = seq.map_or(newest_seq.saturating_sub(1), |seq| {
             if seq > newest_seq { 0 } else { seq }
@@ -148,7 +129,9 @@ impl History {
                 loop {
                     let is_closed = *newest.borrow_and_update() == CLOSED;
                     if let Some(snapshot) = client.0.after(last) {
-                        return Some((Ok(snapshot.event), (client, newest, snapshot.seq)));
+                        let head = format!("event: snapshot\nid: {}\ndata: ", snapshot.seq);
+                        let event = snapshot.json(&head, "\n\n");
+                        return Some((Ok(event), (client, newest, snapshot.seq)));
                     }
                     if is_closed {
                         return None;
@@ -206,6 +189,7 @@ mod tests {
     use futures_util::StreamExt as _;
 
     use super::*;
+    use crate::dashboard::archive::{AGE_MS_MAX, BYTES_MAX};
 
     fn snapshot(seq: u64) -> MeshSnapshot {
         MeshSnapshot {
@@ -234,7 +218,7 @@ mod tests {
     #[tokio::test]
     async fn a_reader_gets_each_stored_and_new_snapshot_once() {
         let history = Arc::new(History::default());
-        (1..=3).for_each(|seq| history.push(snapshot(seq)));
+        (1..=3).for_each(|seq| history.push(snapshot(seq), None));
         let mut all = Box::pin(history.events(Some(0)).expect("room"));
         let mut latest = Box::pin(history.events(None).expect("room"));
         let mut resumed = Box::pin(history.events(Some(3)).expect("room"));
@@ -250,7 +234,7 @@ mod tests {
         let pushing = Arc::clone(&history);
         let later = tokio::spawn(async move {
             tokio::task::yield_now().await;
-            pushing.push(snapshot(4));
+            pushing.push(snapshot(4), None);
         });
         let got = tokio::join!(next(&mut all), next(&mut latest), next(&mut resumed));
         assert_eq!(got, (Some(4), Some(4), Some(4)));
@@ -263,7 +247,16 @@ mod tests {
     async fn storage_is_bounded_and_a_slow_reader_continues_with_the_oldest_snapshot() {
         let history = Arc::new(History::default());
         let mut slow = Box::pin(history.events(Some(0)).expect("room"));
-        (1..=SNAPSHOTS_MAX as u64 + 10).for_each(|seq| history.push(snapshot(seq)));
+        for seq in 1..=AGE_MS_MAX / 10_000 + 11 {
+            let t_ms = seq * 10_000;
+            history.push(
+                MeshSnapshot {
+                    t_ms,
+                    ..snapshot(seq)
+                },
+                None,
+            );
+        }
         assert_eq!(next(&mut slow).await, Some(11));
         let text = "x".repeat(BYTES_MAX / 4);
         for seq in 0..6 {
@@ -271,19 +264,22 @@ mod tests {
                 cluster: text.clone(),
                 ..Default::default()
             };
-            history.push(MeshSnapshot {
-                seq: 10_000 + seq,
-                source,
-                ..MeshSnapshot::default()
-            });
+            history.push(
+                MeshSnapshot {
+                    seq: 10_000 + seq,
+                    source,
+                    ..MeshSnapshot::default()
+                },
+                None,
+            );
         }
-        assert!(history.lock().bytes <= BYTES_MAX && history.lock().last.len() <= 4);
+        assert!(history.size().0 <= BYTES_MAX);
     }
 
     #[tokio::test]
     async fn a_reader_from_before_a_restart_gets_all_snapshots() {
         let history = Arc::new(History::default());
-        (1..=2).for_each(|seq| history.push(snapshot(seq)));
+        (1..=2).for_each(|seq| history.push(snapshot(seq), None));
         let mut from_before_a_restart = Box::pin(history.events(Some(500)).expect("room"));
         assert_eq!(
             [

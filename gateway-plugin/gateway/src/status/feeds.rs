@@ -2,11 +2,11 @@
 //!
 //! Not here: assigning feeds to gateways (`covey_mesh::feed`). Upholds I12: old reports are `stale`, and missing values are `None`.
 
-use covey_crdt::id::WorkerId;
 use covey_mesh::feed::{FeedHealth, Role};
-use covey_mesh::summary::{FeedSeen, GatewayReport};
+use covey_mesh::summary::{Aged, FeedSeen};
 
 use super::rows::natural;
+use super::worker_reports::WorkerReports;
 use super::{FeedCounts, FeedView, GatewayView};
 
 /// Largest age of a usable report in milliseconds. Gateways send one each second.
@@ -25,24 +25,17 @@ impl Subscriber<'_> {
     }
 }
 
-/// Returns the feed of a worker; `None` if there are no events of it. `reports` has the order of `gateways`. The reports are older
-/// by `silent_ms` than their ages.
+/// Returns the feed of a worker; `None` if there are no events of it. The reports are older by `silent_ms` than their ages.
 pub(super) fn feed(
-    id: &WorkerId,
+    worker: &WorkerReports<'_>,
     gateways: &[GatewayView],
-    reports: &[Option<&GatewayReport>],
     silent_ms: u64,
 ) -> Option<FeedView> {
-    let present: Vec<(&GatewayView, &GatewayReport)> = gateways
+    let stored = stored(worker, gateways);
+    let mut subscribers: Vec<Subscriber<'_>> = worker
+        .feeds
         .iter()
-        .zip(reports)
-        .filter_map(|(row, report)| Some((row, (*report)?)))
-        .filter(|(row, _)| !row.left)
-        .collect();
-    let stored = stored(id, &present);
-    let mut subscribers: Vec<Subscriber<'_>> = present
-        .iter()
-        .filter_map(|(gateway, report)| subscriber(id, gateway, report, silent_ms))
+        .filter_map(|(nth, feed)| subscriber(&gateways[*nth], *feed, silent_ms))
         .collect();
     if subscribers.is_empty() && stored.is_none() {
         return None;
@@ -86,33 +79,32 @@ pub(super) fn feed(
 }
 
 fn subscriber<'a>(
-    id: &WorkerId,
     gateway: &'a GatewayView,
-    report: &'a GatewayReport,
+    feed: Aged<&'a FeedSeen>,
     silent_ms: u64,
 ) -> Option<Subscriber<'a>> {
-    let feed = report
-        .feeds
-        .get(id)
-        .filter(|feed| matches!(feed.value.role, Role::Publisher | Role::Standby))?;
-    let age_ms = feed.age_ms.max(report.age_ms).saturating_add(silent_ms);
-    Some(Subscriber {
+    let is_reading = !gateway.left && matches!(feed.value.role, Role::Publisher | Role::Standby);
+    is_reading.then_some(Subscriber {
         gateway: &gateway.name,
-        feed: &feed.value,
-        age_ms,
+        feed: feed.value,
+        age_ms: feed.age_ms.saturating_add(silent_ms),
     })
 }
 
 /// Returns the number of blocks by the worker's events, and whether these are all blocks. Prefers the replica of this gateway, then the
 /// most recent report.
-fn stored(id: &WorkerId, reports: &[(&GatewayView, &GatewayReport)]) -> Option<(u64, bool)> {
-    let known = reports.iter().filter_map(|(gateway, report)| {
-        let worker = report.workers.get(id)?;
-        Some((
-            (!gateway.me, worker.age_ms),
-            (worker.value.stored?, worker.value.is_complete),
-        ))
-    });
+fn stored(worker: &WorkerReports<'_>, gateways: &[GatewayView]) -> Option<(u64, bool)> {
+    let known = worker
+        .coverage
+        .iter()
+        .zip(gateways)
+        .filter_map(|(row, gateway)| {
+            let worker = row.filter(|_| !gateway.left)?;
+            Some((
+                (!gateway.me, worker.age_ms),
+                (worker.value.stored?, worker.value.is_complete),
+            ))
+        });
     known
         .min_by_key(|(order, _)| *order)
         .map(|(_, stored)| stored)

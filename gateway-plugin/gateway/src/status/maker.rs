@@ -235,7 +235,9 @@ fn compare(rows: &[GatewayView], one: usize, other: usize, status: Option<&Statu
         let lag_ms = if own { peer.lag_ms } else { peer.their_lag_ms };
         Some(Cell {
             lag_ms,
-            ..rows::cell(&peer.clone().into())
+            linked: peer.linked,
+            last_seen_ms: peer.last_seen_ms,
+            ..Cell::default()
         })
     };
     let cell =

@@ -15,11 +15,13 @@ mod incident;
 mod maker;
 mod models;
 mod news;
+pub mod own;
 mod results;
 mod rows;
 pub(crate) mod text;
 mod tracker;
 mod verdict;
+mod worker_reports;
 mod workers;
 
 pub use covey_mesh::status::LAST_SEEN_MS_MAX;
@@ -29,7 +31,7 @@ pub use models::{CurveView, ModelView};
 pub use results::ResultsView;
 pub(crate) use text::phase_name;
 pub use verdict::{LAG_MS_MAX, SILENT_MS_MAX, Serving, ServingView, Verdict, difference};
-pub use workers::WorkerFacts;
+pub use workers::{FoundWorkers, WorkerFacts, WorkerIndex, WorkerState};
 
 use std::collections::BTreeMap;
 
@@ -74,7 +76,7 @@ pub struct MeshSnapshot {
     pub models: Vec<ModelView>,
     /// Gateways in the order of their names.
     pub gateways: Vec<GatewayView>,
-    /// Up to [`WORKERS_MAX`] workers: first those that cannot be reached or on which replicas differ.
+    /// Up to [`WORKERS_MAX`] workers: first those that fail, then those on which replicas differ, then those that get no requests.
     pub workers: Vec<WorkerView>,
     /// Number of other workers.
     pub workers_hidden: u64,
@@ -291,6 +293,9 @@ pub struct WorkerView {
     pub url: Option<String>,
     /// Whether this gateway can reach it.
     pub up: Option<bool>,
+    /// Whether it gets requests from this gateway, or why not; `None` if this gateway is not configured with the worker.
+    #[serde(default)]
+    pub state: Option<WorkerState>,
     /// Its capacity in tokens.
     pub capacity_tokens: Option<u64>,
     /// Source of the capacity: `configured`, `probed` or `mesh`.

@@ -7,12 +7,14 @@ use covey_mesh::status::Phase;
 
 use super::text::phase_name;
 use super::{
-    Cell, EventView, FeedView, GatewayView, Incident, LAST_SEEN_MS_MAX, MeshSnapshot, Serving,
-    Severity, Verdict,
+    EventView, FeedView, GatewayView, Incident, LAST_SEEN_MS_MAX, MeshSnapshot, Serving, Severity,
+    Verdict,
 };
 
 /// Largest number of events about feeds in one snapshot. Another event has the number of the others.
 const FEED_EVENTS_MAX: usize = 8;
+/// Largest number of events about links in one snapshot. A partition of 64 gateways changes 2,048 links.
+const LINK_EVENTS_MAX: usize = 32;
 
 /// Events of one snapshot.
 struct News {
@@ -49,8 +51,8 @@ pub(super) fn between(before: &MeshSnapshot, now: &MeshSnapshot) -> Vec<EventVie
             ),
             Some(old) => gateway(&mut news, old, row),
         }
-        links(&mut news, before, now, row);
     }
+    links(&mut news, before, now);
     // After a new replica ID of the viewer, its list of gateways is empty. They have not left.
     let me = |snapshot: &MeshSnapshot| {
         snapshot
@@ -227,41 +229,39 @@ fn repair(news: &mut News, old: &GatewayView, row: &GatewayView) {
 }
 
 /// Adds lost and restored links between gateways that are in both snapshots.
-fn links(news: &mut News, before: &MeshSnapshot, now: &MeshSnapshot, row: &GatewayView) {
-    let Some(old) = before
-        .gateways
-        .iter()
-        .find(|old| old.name == row.name && old.replica_id == row.replica_id)
-    else {
-        return;
+fn links(news: &mut News, before: &MeshSnapshot, now: &MeshSnapshot) {
+    let position = |row: &GatewayView| {
+        let mut rows = before.gateways.iter();
+        rows.position(|old| old.name == row.name && old.replica_id == row.replica_id)
     };
-    for (nth, other) in now.gateways.iter().enumerate() {
-        let was = before
-            .gateways
-            .iter()
-            .position(|known| known.name == other.name && known.replica_id == other.replica_id);
-        let was = was.and_then(|nth| old.sees.get(nth).copied().flatten());
-        let is = row.sees.get(nth).copied().flatten();
-        let (Some(was), Some(is)) = (was, is) else {
-            continue;
-        };
-        let well =
-            |cell: Cell| cell.linked && cell.last_seen_ms.is_some_and(|ms| ms <= LAST_SEEN_MS_MAX);
-        if well(was) && !well(is) && !other.left {
-            news.add(
-                Some(&row.name),
-                "link",
-                "warn",
-                format!("{} lost the connection to {}", row.name, other.name),
-            );
-        } else if !well(was) && well(is) {
-            news.add(
-                Some(&row.name),
-                "link",
-                "info",
-                format!("{} is connected to {}", row.name, other.name),
-            );
+    let rows = now.gateways.iter().enumerate();
+    let both: Vec<(usize, usize)> = rows
+        .filter_map(|(nth, row)| Some((position(row)?, nth)))
+        .collect();
+    let is_up = |row: &GatewayView, to: usize| {
+        let cell = (*row.sees.get(to)?)?;
+        Some(cell.linked && cell.last_seen_ms.is_some_and(|ms| ms <= LAST_SEEN_MS_MAX))
+    };
+    let mut changes = 0_usize;
+    for (old_from, from) in &both {
+        let (old, row) = (&before.gateways[*old_from], &now.gateways[*from]);
+        for (old_to, to) in &both {
+            let other = &now.gateways[*to];
+            let (level, verb) = match (is_up(old, *old_to), is_up(row, *to)) {
+                (Some(true), Some(false)) if !other.left => ("warn", "lost the connection to"),
+                (Some(false), Some(true)) => ("info", "is connected to"),
+                _ => continue,
+            };
+            changes += 1;
+            if changes <= LINK_EVENTS_MAX {
+                let text = format!("{} {verb} {}", row.name, other.name);
+                news.add(Some(&row.name), "link", level, text);
+            }
         }
+    }
+    if changes > LINK_EVENTS_MAX {
+        let text = format!("{} other changes of links", changes - LINK_EVENTS_MAX);
+        news.add(None, "link", "warn", text);
     }
 }
 

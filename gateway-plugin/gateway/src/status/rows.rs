@@ -127,7 +127,8 @@ fn apply_status(row: &mut GatewayView, status: &Status) {
 
 /// Sets the links between the gateways.
 pub(super) fn set_links(rows: &mut [GatewayView], view: &MeshView, viewer: Option<&Status>) {
-    let names: Vec<String> = rows.iter().map(|row| row.name.clone()).collect();
+    let names = rows.iter().map(|row| row.name.clone());
+    let positions: BTreeMap<String, usize> = names.zip(0..).collect();
     for row in rows {
         let report = view
             .gateways
@@ -136,10 +137,13 @@ pub(super) fn set_links(rows: &mut [GatewayView], view: &MeshView, viewer: Optio
         // Reports of an older replica ID do not describe this one.
         let report = report.filter(|report| report.replica_id.to_string() == row.replica_id);
         let links = |peers: &[PeerSeen]| -> Vec<Option<Cell>> {
-            names
-                .iter()
-                .map(|name| peers.iter().find(|peer| peer.name == *name).map(cell))
-                .collect()
+            let mut cells = vec![None; positions.len()];
+            for peer in peers.iter().rev() {
+                if let Some(position) = positions.get(peer.name.as_str()) {
+                    cells[*position] = Some(cell(peer));
+                }
+            }
+            cells
         };
         row.sees = match viewer.filter(|status| status.name == row.name) {
             Some(status) => links(
@@ -154,7 +158,7 @@ pub(super) fn set_links(rows: &mut [GatewayView], view: &MeshView, viewer: Optio
     }
 }
 
-pub(super) fn cell(peer: &PeerSeen) -> Cell {
+fn cell(peer: &PeerSeen) -> Cell {
     Cell {
         linked: peer.linked,
         last_seen_ms: peer.last_seen_ms,

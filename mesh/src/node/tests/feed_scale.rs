@@ -78,7 +78,7 @@ fn a_gateway_that_reads_hundreds_of_feeds_reports_each_every_second_i12() {
     }
     let view = net.nodes[1].view(net.now());
     let seen = &reports(&view, net.replica_id(0)).feeds;
-    assert_eq!(seen.len(), feeds);
+    assert_eq!(seen.values().len(), feeds);
     assert!(
         seen.values()
             .all(|feed| feed.age_ms <= 1_500 && feed.value.report.health == FeedHealth::Exact)
@@ -87,7 +87,7 @@ fn a_gateway_that_reads_hundreds_of_feeds_reports_each_every_second_i12() {
     net.run(5_000);
     let view = net.nodes[1].view(net.now());
     assert_eq!(
-        reports(&view, net.replica_id(0)).feeds.len(),
+        reports(&view, net.replica_id(0)).feeds.values().len(),
         feeds - 1,
         "a feed that it no longer reads is removed"
     );

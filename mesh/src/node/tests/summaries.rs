@@ -48,7 +48,8 @@ fn every_gateway_can_report_the_state_of_all_others() {
             report.name
         );
         assert!(
-            report.age_ms < 1_300 && report.workers[&worker()].value.blocks == 3,
+            report.age_ms < 1_300
+                && report.workers.get(&worker()).expect("a row").value.blocks == 3,
             "{}",
             report.name
         );
@@ -56,7 +57,7 @@ fn every_gateway_can_report_the_state_of_all_others() {
     let digests = seen
         .gateways
         .iter()
-        .map(|report| report.workers[&worker()].value.digest);
+        .map(|report| report.workers.get(&worker()).expect("a row").value.digest);
     assert_eq!(
         digests.collect::<std::collections::BTreeSet<_>>().len(),
         1,
@@ -163,7 +164,7 @@ fn more_workers_than_fit_a_summary_are_reported_in_turn() {
         net.input(0, Input::Local(probed));
     }
     net.run(100);
-    let reported = |net: &Net| report(&view(net, 1), "a").workers.len();
+    let reported = |net: &Net| report(&view(net, 1), "a").workers.values().len();
     let before = reported(&net);
     net.run(1_300);
     assert!(reported(&net) > before && reported(&net) < workers);

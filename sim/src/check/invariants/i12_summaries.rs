@@ -188,6 +188,7 @@ mod tests {
     use covey_crdt::id::GatewayName;
     use covey_mesh::input::MonoTime;
     use covey_mesh::status::{PeerStatus, Phase};
+    use covey_mesh::summary::Reported;
 
     use super::*;
     use crate::check::invariants::fixture;
@@ -209,8 +210,8 @@ mod tests {
             name: GatewayName::new("gw-1").expect("a valid name"),
             summary: Arc::new(summary),
             age_ms: 400,
-            workers: BTreeMap::new(),
-            feeds: BTreeMap::new(),
+            workers: Reported::default(),
+            feeds: Reported::default(),
         });
         let replica_id = peer.to_string();
         status.peers.push(PeerStatus {
@@ -260,10 +261,12 @@ mod tests {
         .bytes[1] += 1));
         assert!(is_found(any, |_, _, truth| truth.sent[0] = (1, 9)));
         assert!(is_found(any, |_, view, _| {
-            let rows = view.gateways[0].workers.values_mut();
-            rows.for_each(|seen| seen.value.watermark_ms = Some(3));
+            let rows = view.gateways[0].workers.rows_mut();
+            rows.for_each(|seen| seen.watermark_ms = Some(3));
         }));
-        assert!(is_found(any, |_, view, _| view.gateways[0].workers.clear()));
+        assert!(is_found(any, |_, view, _| {
+            view.gateways[0].workers = Reported::default();
+        }));
         assert!(is_found(any, |_, view, _| {
             view.loads.insert(
                 fixture::worker(0),

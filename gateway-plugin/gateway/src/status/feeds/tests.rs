@@ -1,13 +1,23 @@
 //! The feed of a worker by the reports of several gateways.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use covey_crdt::id::{GatewayName, ReplicaId};
+use covey_crdt::id::{GatewayName, ReplicaId, WorkerId};
 use covey_mesh::feed::FeedReport;
-use covey_mesh::summary::{Aged, Summary, WorkerSeen};
+use covey_mesh::summary::{GatewayReport, Reported, Summary, WorkerSeen};
 
 use super::*;
+use crate::status::worker_reports;
+
+fn feed_in(
+    id: &WorkerId,
+    gateways: &[GatewayView],
+    reports: &[Option<&GatewayReport>],
+    silent_ms: u64,
+) -> Option<FeedView> {
+    let workers = worker_reports::collect([id].into_iter(), reports);
+    feed(&workers[0], gateways, silent_ms)
+}
 
 fn id() -> WorkerId {
     WorkerId::new("w", 0).expect("a name")
@@ -15,7 +25,7 @@ fn id() -> WorkerId {
 
 /// Returns the report of a gateway about the feed.
 fn report(name: &str, feed: Option<(Role, FeedHealth)>, age_ms: u64) -> GatewayReport {
-    let aged = |(role, state)| {
+    let row = |(role, state)| {
         let report = FeedReport {
             health: state,
             since_ms: 70,
@@ -23,21 +33,20 @@ fn report(name: &str, feed: Option<(Role, FeedHealth)>, age_ms: u64) -> GatewayR
             lag_ms: Some(3),
             position: 9,
         };
-        let of = FeedSeen {
+        FeedSeen {
             worker: "w".into(),
             rank: 0,
             role,
             report,
-        };
-        (id(), Aged { value: of, age_ms })
+        }
     };
     GatewayReport {
         replica_id: ReplicaId(1),
         name: GatewayName::new(name).expect("a name"),
         summary: Arc::new(Summary::default()),
         age_ms: 0,
-        workers: BTreeMap::new(),
-        feeds: feed.map(aged).into_iter().collect(),
+        workers: Reported::default(),
+        feeds: Reported::new(feed.map(row).into_iter().collect(), age_ms),
     }
 }
 
@@ -48,7 +57,7 @@ fn stores(report: &mut GatewayReport, stored: Option<u64>, is_complete: bool, ag
         is_complete,
         ..WorkerSeen::default()
     };
-    report.workers.insert(id(), Aged { value: of, age_ms });
+    report.workers.push(vec![of], age_ms);
 }
 
 fn rows(reports: &[GatewayReport]) -> Vec<GatewayView> {
@@ -62,7 +71,7 @@ fn rows(reports: &[GatewayReport]) -> Vec<GatewayView> {
 }
 
 fn of(reports: &[GatewayReport]) -> Option<FeedView> {
-    feed(
+    feed_in(
         &id(),
         &rows(reports),
         &reports.iter().map(Some).collect::<Vec<_>>(),
@@ -115,7 +124,7 @@ fn an_old_report_is_stale() {
     // A silent gateway and a silent mesh thread of the viewer have the same effect.
     let mut reports = [report("b", Some((Role::Publisher, FeedHealth::Exact)), 0)];
     let silent = |reports: &[GatewayReport; 1], ms| {
-        feed(&id(), &rows(reports), &[Some(&reports[0])], ms).expect("it is read")
+        feed_in(&id(), &rows(reports), &[Some(&reports[0])], ms).expect("it is read")
     };
     assert_eq!(silent(&reports, FEED_MS_MAX + 1).state, FeedHealth::Stale);
     reports[0].age_ms = FEED_MS_MAX;
@@ -174,7 +183,7 @@ fn a_worker_without_subscribers_has_no_feed_or_a_stale_one() {
     let mut gateways = rows(&reports);
     gateways[0].me = true;
     let both = [Some(&reports[0]), Some(&reports[1])];
-    let own = super::feed(&id(), &gateways, &both, 0).expect("events are known");
+    let own = feed_in(&id(), &gateways, &both, 0).expect("events are known");
     assert_eq!(
         (own.stored_blocks, own.is_complete),
         (Some(7), Some(true)),
@@ -183,7 +192,7 @@ fn a_worker_without_subscribers_has_no_feed_or_a_stale_one() {
     gateways[1].left = true;
     gateways[0].left = true;
     assert_eq!(
-        super::feed(&id(), &gateways, &both, 0),
+        feed_in(&id(), &gateways, &both, 0),
         None,
         "reports of gateways that left are ignored"
     );

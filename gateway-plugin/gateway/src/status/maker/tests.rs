@@ -4,9 +4,10 @@ use std::sync::Arc;
 
 use covey_crdt::id::{GatewayName, ReplicaId};
 use covey_mesh::status::{PeerStatus, Phase};
-use covey_mesh::summary::{Aged, Counters, GatewayReport, PeerSeen, Summary, WorkerSeen};
+use covey_mesh::summary::{Counters, GatewayReport, PeerSeen, Reported, Summary, WorkerSeen};
 
 use super::*;
+use crate::status::{WorkerIndex, WorkerState};
 
 mod incidents;
 
@@ -46,14 +47,8 @@ fn report(name: &str, replica_id: u128, others: &[&str]) -> GatewayReport {
         name: GatewayName::new(name).expect("a name"),
         summary: Arc::new(summary),
         age_ms: 0,
-        workers: BTreeMap::from([(
-            worker("w"),
-            Aged {
-                value: seen,
-                age_ms: 0,
-            },
-        )]),
-        feeds: BTreeMap::new(),
+        workers: Reported::new(vec![seen], 0),
+        feeds: Reported::default(),
     }
 }
 
@@ -223,15 +218,9 @@ fn equal_ops_with_another_digest_are_diverged_and_the_worker_is_marked() {
             ..Counters::default()
         };
     });
-    let mut row = view.gateways[1].workers[&worker("w")].value.clone();
-    row.digest = 6;
-    view.gateways[1].workers.insert(
-        worker("w"),
-        Aged {
-            value: row,
-            age_ms: 0,
-        },
-    );
+    for row in view.gateways[1].workers.rows_mut() {
+        row.digest = 6;
+    }
     for viewer in [Some(&status), None] {
         let mut maker = SnapshotBuilder::default();
         maker.snapshot(scene(0, &mesh(), None, &none));
@@ -316,13 +305,7 @@ fn the_list_of_workers_is_bounded_and_starts_with_differences() {
                 digest,
                 ..WorkerSeen::default()
             };
-            report.workers.insert(
-                id.clone(),
-                Aged {
-                    value: seen,
-                    age_ms: 0,
-                },
-            );
+            report.workers.push(vec![seen], 0);
         }
     }
     change(&mut view, 1, |summary| {
@@ -342,6 +325,41 @@ fn the_list_of_workers_is_bounded_and_starts_with_differences() {
         snapshot.workers[0].id,
         worker(&format!("x{}", WORKERS_TOO_MANY - 1)).to_string()
     );
+}
+
+#[test]
+fn a_search_finds_a_worker_that_the_snapshot_does_not_list() {
+    let facts = |nth: usize| {
+        let facts = WorkerFacts {
+            url: Some(format!("http://host-{nth}:8000")),
+            state: (nth == 1_500).then_some(WorkerState::Stalled),
+            ..WorkerFacts::default()
+        };
+        (worker(&format!("a{nth}")), facts)
+    };
+    let (view, facts) = (Arc::new(mesh()), (0..2_000).map(facts).collect());
+    let snapshot = SnapshotBuilder::default().snapshot(scene(0, &view, None, &facts));
+    assert_eq!(snapshot.workers[0].id, "a1500", "problems are first");
+    assert!(snapshot.workers.iter().all(|row| row.id != "w"));
+    let index = WorkerIndex {
+        view,
+        facts,
+        silent_ms: 0,
+    };
+    let search = |text| {
+        let found = index.search(&snapshot.gateways, text);
+        (found.workers[0].clone(), found.matches)
+    };
+    for (text, id, matches) in [
+        ("A1999", "a1999", 1),
+        ("host-1234:", "a1234", 1),
+        ("stalled", "a1500", 1),
+        ("a15", "a15", 111),
+    ] {
+        let (first, count) = search(text);
+        assert_eq!((first.id.as_str(), count), (id, matches));
+    }
+    assert_eq!(search("w").0.by.iter().flatten().count(), 3);
 }
 
 const WORKERS_TOO_MANY: usize = super::super::WORKERS_MAX + 6;

@@ -170,7 +170,7 @@ fn coverage(
 ) -> Result<(), Error> {
     let view = gateway.mesh().view();
     let mine = view.gateways.first().map(|own| &own.workers);
-    let summary = |worker: &Worker| Some(&mine?.get(worker.id())?.value);
+    let summary = |worker: &Worker| Some(mine?.get(worker.id())?.value);
     let each = |value: fn(&WorkerSeen) -> Option<u64>| {
         named
             .iter()

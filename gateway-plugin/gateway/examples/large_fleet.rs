@@ -1,0 +1,211 @@
+//! Measures the cost of the dashboard for a gateway in a mesh of 64 gateways and 2,000 workers.
+//!
+//! `cargo run --release -p covey-gateway --example large_fleet` builds the snapshots of 25 minutes, with one reader and one search each
+//! second. The report of the gateway itself comes from a real node. Those of its peers are generated, with differences in flight, and the
+//! mesh is partitioned for one minute of every five. Sockets are not included.
+
+#![expect(clippy::print_stdout, reason = "the output is the result")]
+
+use std::collections::BTreeMap;
+use std::hint::black_box;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use covey_crdt::hash::HashKey;
+use covey_crdt::id::{BootId, GatewayName, Incarnation, ReplicaId, WorkerId};
+use covey_crdt::timestamp::WallMs;
+use covey_gateway::dashboard::History;
+use covey_gateway::status::{Scene, SnapshotBuilder, Source, WorkerFacts, WorkerIndex};
+use covey_mesh::feed::Role;
+use covey_mesh::input::{Input, Local, MonoTime};
+use covey_mesh::limits::SUMMARY_WORKERS;
+use covey_mesh::node::{Node, NodeConfig};
+use covey_mesh::status::Phase;
+use covey_mesh::summary::{FeedSeen, GatewayReport, PeerSeen, Reported, Summary, WorkerSeen};
+use xxhash_rust::xxh3::xxh3_64;
+
+const GATEWAYS: u64 = 64;
+const WORKERS: u64 = 2_000;
+const SECONDS: u64 = 25 * 60;
+const START_MS: u64 = 1_800_000_000_000;
+
+fn main() {
+    let (node, history) = (node(), History::default());
+    let mut builder = SnapshotBuilder::default();
+    let mut reports: Vec<GatewayReport> = (0..GATEWAYS).map(report).collect();
+    let mut times = [Duration::ZERO; 5];
+    for second in 0..SECONDS {
+        for (nth, report) in (0..).zip(&mut reports) {
+            report.summary = Arc::new(summary(nth, second));
+        }
+        let (view, facts) = timed(&mut times[0], || {
+            let mut view = node.view(MonoTime::from_ms(0));
+            black_box(&view);
+            view.gateways.clone_from(&reports);
+            let facts = (0..WORKERS).map(|nth| (worker(nth), facts(nth)));
+            (Arc::new(view), facts.collect::<BTreeMap<_, _>>())
+        });
+        let scene = Scene {
+            t_ms: START_MS + second * 1_000,
+            source: Source::default(),
+            viewer: None,
+            view: &view,
+            gone: &[],
+            workers: &facts,
+            pools: &[],
+            faults: Vec::new(),
+        };
+        let snapshot = timed(&mut times[1], || builder.snapshot(scene));
+        let workers = WorkerIndex {
+            view,
+            facts,
+            silent_ms: 0,
+        };
+        timed(&mut times[2], || history.push(snapshot, Some(workers)));
+        timed(&mut times[3], || history.latest_json());
+        timed(&mut times[4], || {
+            serde_json::to_vec(&history.search("worker-1")).expect("plain data serializes")
+        });
+    }
+    print(&times, &history);
+}
+
+fn print(times: &[Duration; 5], history: &History) {
+    let ms_per_s = |time: &Duration| time.as_secs_f64() * 1e3 / SECONDS as f64;
+    let names = ["view", "snapshot", "history", "reader", "search"];
+    for (name, time) in names.iter().zip(times) {
+        println!("{name:10}{:6.2} ms per second", ms_per_s(time));
+    }
+    let percent = ms_per_s(&times.iter().sum()) / 10.0;
+    println!("{:10}{percent:6.2} % of a core", "total");
+    let (bytes, covered) = history.size();
+    println!(
+        "the history has {:.1} MB and covers {:.1} minutes",
+        bytes as f64 / 1e6,
+        covered.as_secs_f64() / 60.0
+    );
+    let mut time = Duration::ZERO;
+    let sizes: Vec<usize> = timed(&mut time, || {
+        history.recording().map(|line| line.len()).collect()
+    });
+    println!(
+        "a page that opens reads {} snapshots with {:.1} MB in {} ms",
+        sizes.len(),
+        sizes.iter().sum::<usize>() as f64 / 1e6,
+        time.as_millis()
+    );
+}
+
+fn timed<T>(total: &mut Duration, work: impl FnOnce() -> T) -> T {
+    let start = Instant::now();
+    let result = black_box(work());
+    *total += start.elapsed();
+    result
+}
+
+fn random(numbers: [u64; 3]) -> u64 {
+    xxh3_64(numbers.map(u64::to_le_bytes).as_flattened())
+}
+
+fn worker(nth: u64) -> WorkerId {
+    WorkerId::new(&format!("worker-{nth:04}"), 0).expect("a name")
+}
+
+fn gateway(nth: u64) -> GatewayName {
+    GatewayName::new(&format!("gw-{nth}")).expect("a name")
+}
+
+fn facts(nth: u64) -> WorkerFacts {
+    WorkerFacts {
+        url: Some(format!("http://10.0.{}.{}:8000", nth / 250, nth % 250)),
+        up: Some(true),
+        ..WorkerFacts::default()
+    }
+}
+
+/// Returns a node whose replica has all workers.
+fn node() -> Node {
+    let config = NodeConfig {
+        name: gateway(0),
+        cluster: "bench".into(),
+        key_id: HashKey::ZERO.id(),
+        block_bytes: 256,
+        placement_ttl_ms: 900_000,
+        expect_peers: false,
+    };
+    let (now, wall) = (MonoTime::from_ms(0), WallMs(START_MS));
+    let mut node = Node::new(config, ReplicaId::new(START_MS, 1), 1, now, wall);
+    for nth in 0..WORKERS {
+        let probed = Local::Probed {
+            worker: worker(nth),
+            started_at: Incarnation::unknown(),
+            boot_id: BootId::new("1764400000.5").expect("a boot ID"),
+            capacity_tokens: Some(1_000_000),
+        };
+        node.handle(now, wall, Input::Local(probed));
+        while node.poll_output().is_some() {}
+    }
+    assert_eq!(node.summary(now).replica.workers, WORKERS);
+    node
+}
+
+/// Returns the rows of a gateway, in the pages in which they arrive.
+fn report(nth: u64) -> GatewayReport {
+    let seen = |of: u64| WorkerSeen {
+        worker: worker(of).name().into(),
+        incarnation: 1,
+        blocks: 60_000 + random([nth, of, 0]) % 999,
+        stored: Some(60_000),
+        digest: random([nth, of, 1]),
+        watermark_ms: Some(START_MS - random([nth, of, 2]) % 60_000),
+        newest_ms: Some(START_MS - random([nth, of, 3]) % 60_000),
+        ..WorkerSeen::default()
+    };
+    let mut workers = Reported::default();
+    let all: Vec<WorkerSeen> = (0..WORKERS).map(seen).collect();
+    for (second, page) in (0..).zip(all.chunks(SUMMARY_WORKERS)) {
+        workers.push(page.to_vec(), 63_000 - second * 1_000);
+    }
+    let feed = |of: u64| {
+        let roles = [Role::Publisher, Role::Standby];
+        Some(FeedSeen {
+            role: *roles.get(((of + nth) % GATEWAYS) as usize)?,
+            worker: worker(of).name().into(),
+            ..FeedSeen::default()
+        })
+    };
+    GatewayReport {
+        replica_id: ReplicaId::new(START_MS, nth.into()),
+        name: gateway(nth),
+        summary: Arc::default(),
+        age_ms: 0,
+        workers,
+        feeds: Reported::new((0..WORKERS).filter_map(feed).collect(), 0),
+    }
+}
+
+fn summary(nth: u64, second: u64) -> Summary {
+    let is_partitioned = second / 60 % 5 == 4;
+    let peer = |other: u64| {
+        let random = random([nth, other, second]);
+        PeerSeen {
+            name: gateway(other).as_str().into(),
+            linked: !is_partitioned || nth % 2 == other % 2,
+            left: false,
+            last_seen_ms: Some(random % 250),
+            lag_ops: Some(random % 7),
+            lag_ms: Some(random % 23),
+            rtt_us: Some(random % 1_999),
+            offset_ms: Some(0),
+        }
+    };
+    let others = (0..GATEWAYS).filter(|other| *other != nth);
+    let vector = random([nth, nth, second]);
+    Summary {
+        phase: Phase::Clean,
+        digest: Some(format!("{vector:032x}")),
+        vector,
+        peers: others.map(peer).collect(),
+        ..Summary::default()
+    }
+}
