@@ -14,6 +14,8 @@ export interface MeshSnapshot {
   schema: string;
   version: number;
   seq: number;
+  /** Number of snapshots before this one that the gateway has removed from its history. This one has their events. */
+  merged?: number;
   t_ms: number;
   source: Source;
   serving: ServingView;
@@ -169,6 +171,8 @@ export interface WorkerView {
   id: string;
   url: string | null;
   up: boolean | null;
+  /** `up`, `starting`, `drained`, `asleep`, `down`, `stalled` or `ejected`. */
+  state?: string | null;
   capacity_tokens: number | null;
   capacity_source: string | null;
   requests: number;
@@ -244,7 +248,7 @@ const FEED = fields({
 
 const WORKER = fields({
   id: text, url: maybe(text), up: maybe(yesNo), capacity_tokens: maybe(amount), capacity_source: maybe(text), requests: amount, queued_tokens: amount, differs: yesNo,
-  feed: later(maybe(FEED)), by: list(maybe(COVERAGE)),
+  state: later(maybe(text)), feed: later(maybe(FEED)), by: list(maybe(COVERAGE)),
 });
 
 const INCIDENT = fields({ ...NAMED(['kind', 'severity', 'what', 'where', 'effect', 'action'], text), since_ms: whole });
@@ -261,7 +265,7 @@ const MODEL = fields({
 });
 
 const SNAPSHOT = fields({
-  seq: whole, t_ms: whole,
+  seq: whole, merged: later(whole), t_ms: whole,
   source: fields({ kind: text, viewer: maybe(text), cluster: text, package_version: text, seed: maybe(anyNumber) }),
   verdict: fields({ word: text, why: text, since_ms: whole, converged_ms: maybe(whole), worst_lag_ops: maybe(amount), worst_lag_ms: maybe(amount), eta_ms: maybe(amount), seen: amount, missing: amount }),
   serving: fields({ word: text, why: text, since_ms: whole }), incidents: list(INCIDENT), results: RESULTS, models: list(MODEL),
@@ -307,6 +311,20 @@ export function parseRecording(all: string): MeshSnapshot[] | string {
     return `line ${at + 1}: ${snapshot}`;
   }
   return snapshots.length > 0 ? snapshots : 'it has no snapshots';
+}
+
+/** Response of `/api/workers`. `by` has the order of its `gateways`. */
+export interface FoundWorkers {
+  gateways: string[];
+  workers: WorkerView[];
+  matches: number;
+}
+
+const FOUND = fields({ gateways: list(text), workers: list(WORKER), matches: whole });
+
+/** Returns `null` if the response of `/api/workers` is invalid. */
+export function parseFoundWorkers(value: unknown): FoundWorkers | null {
+  return FOUND(value) === null ? (value as FoundWorkers) : null;
 }
 
 /** Parses the response of `/api/info`. */

@@ -3,7 +3,7 @@
 // Each snapshot has a displayed time, which never decreases. It is the time of the snapshot until the clock of the viewer is set back. After
 // that, it is later by the size of this step, and an event describes the step.
 //
-// In large meshes, older snapshots lose their tables, so that memory is bounded. The data for the ribbon and the lines remains.
+// In large meshes, most older snapshots lose their tables, so that memory is bounded. The data for the ribbon and the lines remains.
 import { reason } from './connection';
 import { Deriver, type Derived } from './derive';
 import type { EventView, MeshSnapshot } from './snapshot';
@@ -11,6 +11,11 @@ import type { EventView, MeshSnapshot } from './snapshot';
 export const SNAPSHOTS_MAX = 3600;
 /** Largest number of cells and coverage rows over all snapshots. Each takes about 70 bytes. */
 export const ROWS_MAX = 2_000_000;
+/** Period for which tables are stored, in seconds. If they do not fit, older snapshots keep theirs only every `SPARED_MS`. */
+const PERIOD_S = 1200;
+export const SPARED_MS = 10_000;
+/** Share of the rows for these older snapshots. */
+const SPARED_SHARE = 0.6;
 /** A larger distance between live snapshots is a gap. */
 export const GAP_MS = 3500;
 
@@ -37,6 +42,8 @@ export class Store {
   dropped = 0;
   private rows = 0;
   private thinned = 0;
+  /** The entries before `thinned` that have their tables. */
+  private spared: Entry[] = [];
   private deriver = new Deriver();
   private keys = new Set<string>();
   /** Difference between displayed time and the clock of the viewer. */
@@ -57,7 +64,7 @@ export class Store {
     const news = ownEvents(of, pushed === 'restarted', back_ms);
     const snapshot = news.length > 0 ? { ...of, events: [...news, ...of.events] } : of;
     const t_ms = of.t_ms + ahead_ms;
-    const gap = pushed === 'restarted' || (before !== undefined && t_ms - before.t_ms > GAP_MS && snapshot.source.kind !== 'simulated');
+    const gap = pushed === 'restarted' || (before !== undefined && t_ms - before.t_ms > GAP_MS * (1 + (of.merged ?? 0)) && snapshot.source.kind !== 'simulated');
     const rows = snapshot.gateways.length ** 2 + snapshot.workers.length * snapshot.gateways.length;
     const derived = this.deriver.next(snapshot, t_ms);
     this.ahead_ms = ahead_ms;
@@ -81,6 +88,7 @@ export class Store {
     this.entries = other.entries;
     this.rows = other.rows;
     this.thinned = other.thinned;
+    this.spared = other.spared;
     this.dropped = other.dropped;
     this.deriver = other.deriver;
     this.keys = other.keys;
@@ -127,18 +135,26 @@ export class Store {
     while (this.entries.length > this.snapshotsMax) {
       const gone = this.entries.shift();
       this.rows -= gone && !gone.thin ? gone.rows : 0;
+      if (gone === this.spared[0]) this.spared.shift();
       if (gone) this.keys.delete(gone.key);
       this.thinned = Math.max(0, this.thinned - 1);
       this.dropped += 1;
     }
     while (this.rows > this.rowsMax && this.thinned < this.entries.length - 1) {
       const entry = this.entries[this.thinned];
-      if (entry) {
-        this.rows -= entry.rows;
-        thin(entry);
-      }
       this.thinned += 1;
+      if (!entry) continue;
+      const last = this.spared[this.spared.length - 1];
+      if (entry.rows * PERIOD_S > ROWS_MAX && (!last || entry.t_ms - last.t_ms >= SPARED_MS)) this.spared.push(entry);
+      else this.thin(entry);
+      while (this.spared.length * entry.rows > this.rowsMax * SPARED_SHARE) this.thin(this.spared.shift());
     }
+  }
+
+  private thin(entry: Entry | undefined): void {
+    if (!entry) return;
+    this.rows -= entry.rows;
+    removeTables(entry);
   }
 }
 
@@ -155,7 +171,7 @@ function ownEvents({ t_ms, source: { viewer } }: MeshSnapshot, restarted: boolea
   return events;
 }
 
-function thin(entry: Entry): void {
+function removeTables(entry: Entry): void {
   entry.thin = true;
   entry.snapshot.workers = [];
   for (const gateway of entry.snapshot.gateways) {

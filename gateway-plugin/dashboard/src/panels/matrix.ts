@@ -1,11 +1,14 @@
-// The divergence matrix. The colour shows how many ops of the column the row is missing. Gateways of a state group are adjacent, so
+// The divergence matrix. The colour shows how many updates of the column the row is missing. Gateways of a state group are adjacent, so
 // that a partition appears as blocks.
 import { font, fit, groupFill, hatch, surface, type Surface } from '../canvas';
 import { TextTable, el, setText, svg } from '../dom';
 import { count, duration, signed, tiny } from '../format';
+import { explain } from '../glossary';
+import { LINES_MAX, groupLines, lineName, worstPair, type Line } from '../lines';
 import type { Cell, MeshSnapshot } from '../snapshot';
 import { STALE_MS, isCurrent, isUnreachable, link } from '../order';
 import { Panel, type Scene } from '../panel';
+import { TOO_OLD, withTables } from '../tables';
 import { groupColour, groupLetter, lackColour, theme } from '../theme';
 
 const LINKS: Record<string, string> = {
@@ -16,6 +19,8 @@ const LINKS: Record<string, string> = {
 interface Layout {
   left: number;
   top: number;
+  /** Whether the names of the columns are horizontal. */
+  isWide: boolean;
   cell: number;
   /** Offset of each row and column, including gaps between groups. */
   at: number[];
@@ -28,16 +33,25 @@ export class Matrix extends Panel {
   private readonly table = new TextTable('Matrix as a table', () => this.text());
   private readonly scaleBar = el('canvas', { class: 'scale', 'aria-hidden': 'true' });
   private readonly stage = el('div', { class: 'stage' }, this.canvas);
+  private readonly expand = el('button', { type: 'button', 'aria-pressed': 'false' }, 'Show each gateway');
+  private readonly grouping = el('p', { class: 'quiet', hidden: true }, this.expand, ' Otherwise, gateways with the same state and links share a row, and a cell shows their worst link.');
+  private isExpanded = false;
+  private lines: Line[] = [];
   private scene: Scene | null = null;
-  private layout: Layout = { left: 0, top: 0, cell: 1, at: [], side: 0 };
+  private layout: Layout = { left: 0, top: 0, isWide: false, cell: 1, at: [], side: 0 };
   /** Selected row and column. */
   private chosen: [number, number] | null = null;
   private pinned = false;
 
   constructor() {
-    super('matrix', 'Divergence', 'The colour shows how many ops of the column the gateway of the row is missing.');
-    this.legend.append(el('span', {}, 'missing ops'), this.scaleBar, key('hatched', 'no data'), key('oneway', 'one way'), key('unlinked', 'not connected'), key('unreachable', 'unreachable'));
-    this.body.append(this.stage, this.detail, this.table.root);
+    super('matrix', 'Divergence', 'The colour shows how many updates of the column the gateway of the row is missing.');
+    this.legend.append(explain('update', 'missing updates'), this.scaleBar, key('hatched', 'no data'), key('oneway', 'one way'), key('unlinked', 'not connected'), key('unreachable', 'unreachable'));
+    this.body.append(this.stage, this.detail, this.grouping, this.table.root);
+    this.expand.addEventListener('click', () => {
+      this.isExpanded = !this.isExpanded;
+      this.expand.setAttribute('aria-pressed', String(this.isExpanded));
+      if (this.scene) this.paint(this.scene);
+    });
     this.canvas.addEventListener('pointermove', (event) => this.look(this.under(event)));
     this.canvas.addEventListener('pointerleave', () => { if (!this.pinned) this.look(null); });
     this.canvas.addEventListener('pointerdown', (event) => this.look(this.under(event)));
@@ -52,7 +66,7 @@ export class Matrix extends Panel {
     if (!by) return;
     event.preventDefault();
     event.stopPropagation();
-    const last = (this.scene?.order.length ?? 1) - 1;
+    const last = Math.max(0, this.lines.length - 1);
     const [row, column] = this.chosen ?? [0, 0];
     this.pinned = true;
     this.look([Math.min(last, Math.max(0, row + by[0])), Math.min(last, Math.max(0, column + by[1]))]);
@@ -72,13 +86,17 @@ export class Matrix extends Panel {
     if (this.scene) this.paint(this.scene);
   }
 
-  protected paint(scene: Scene): string | null {
-    this.scene = scene;
-    const { snapshot, entry } = scene;
+  protected paint(atCursor: Scene): string | null {
+    const scene = withTables(atCursor);
+    if (!scene) return TOO_OLD;
+    this.scene = atCursor;
+    const { snapshot, order } = scene;
     if (snapshot.gateways.length === 0) return 'There are no gateways yet.';
-    if (entry.thin) return 'This snapshot is too old: its tables are not stored any more.';
     const width = this.body.clientWidth;
     if (width === 0) return null;
+    this.lines = this.isExpanded ? order.map((at) => [at]) : groupLines(snapshot, order);
+    if (this.chosen?.some((place) => place >= this.lines.length)) this.chosen = null;
+    this.grouping.hidden = order.length <= LINES_MAX;
     this.layout = this.measure(scene, width);
     const { left, top, side } = this.layout;
     const on = surface(this.canvas, Math.min(width, left + side + 2), top + side + 2);
@@ -86,25 +104,25 @@ export class Matrix extends Panel {
     this.labels(on, scene);
     this.outline(on);
     this.bar(worst(snapshot));
-    setText(this.detail, this.chosen ? this.describe(snapshot, scene.order, this.chosen) : summary(snapshot));
+    setText(this.detail, scene.note + (this.chosen ? this.describeCell(snapshot, this.chosen) : summary(snapshot)));
     this.canvas.setAttribute('aria-label', `Divergence matrix of ${snapshot.gateways.length} gateways. ${summary(snapshot)}`);
     this.table.draw();
     return null;
   }
 
-  private measure(scene: Scene, width: number): Layout {
-    const { snapshot, order } = scene;
+  private measure({ snapshot }: Scene, width: number): Layout {
+    const order = this.lines.map(([first]) => first ?? 0);
     const n = order.length;
     const context = this.canvas.getContext('2d');
     let longest = 30;
     if (context) {
-      context.font = font(12);
-      for (const { name } of snapshot.gateways) longest = Math.max(longest, context.measureText(name).width);
+      context.font = font(12, 700);
+      for (const line of this.lines) longest = Math.max(longest, context.measureText(lineName(snapshot, line)).width + 4);
     }
     const left = Math.min(longest + 14, width * 0.3, 130);
     const breaks = order.filter((at, place) => place > 0 && snapshot.gateways[at]?.group !== snapshot.gateways[order[place - 1] ?? at]?.group).length;
-    const gap = n > 24 ? 3 : 6;
-    const cell = Math.max(4, Math.min(width > 700 ? 88 : n > 4 ? Math.max(20, Math.min(54, 400 / n)) : 64, Math.floor((width - left - breaks * gap - 2) / n)));
+    const gap = breaks > 12 ? 1 : n > 8 ? 3 : 6;
+    const cell = Math.max(2, Math.min(width > 700 ? 88 : n > 4 ? Math.max(20, Math.min(54, 400 / n)) : 72, Math.floor((width - left - breaks * gap - 2) / n)));
     const at: number[] = [];
     let offset = 0;
     order.forEach((gateway, place) => {
@@ -112,14 +130,15 @@ export class Matrix extends Panel {
       at.push(offset);
       offset += cell;
     });
-    return { left, top: cell >= 46 ? 24 : Math.min(longest + 10, 90), cell, at, side: offset };
+    return { left, isWide: cell >= Math.min(longest, 88), top: cell >= Math.min(longest, 88) ? 24 : Math.min(longest + 10, 90), cell, at, side: offset };
   }
 
-  private cells({ context }: Surface, { snapshot, order }: Scene): void {
+  private cells({ context }: Surface, { snapshot }: Scene): void {
     const { left, top, cell, at } = this.layout;
     const most = worst(snapshot);
     const inset = cell >= 12 ? 1 : 0.5;
-    order.forEach((row, y) => order.forEach((column, x) => {
+    this.lines.forEach((rows, y) => this.lines.forEach((columns, x) => {
+      const [row, column] = worstPair(snapshot, rows, columns);
       const [px, py, size] = [left + (at[x] ?? 0) + inset, top + (at[y] ?? 0) + inset, cell - 2 * inset];
       if (row === column) this.own(context, snapshot, row, px, py, size);
       else this.cell(context, snapshot, row, column, px, py, size, most);
@@ -194,12 +213,12 @@ export class Matrix extends Panel {
     }
   }
 
-  private labels({ context }: Surface, { snapshot, order }: Scene): void {
+  private labels({ context }: Surface, { snapshot }: Scene): void {
     const { left, top, cell, at } = this.layout;
     const colours = theme();
     const every = Math.max(1, Math.ceil(11 / cell));
-    order.forEach((gateway, place) => {
-      const view = snapshot.gateways[gateway];
+    this.lines.forEach((line, place) => {
+      const [view, name] = [snapshot.gateways[line[0] ?? 0], lineName(snapshot, line)];
       const isLooked = this.chosen !== null && (this.chosen[0] === place || this.chosen[1] === place);
       if (!view || (place % every !== 0 && !isLooked)) return;
       const middle = (at[place] ?? 0) + cell / 2;
@@ -207,16 +226,16 @@ export class Matrix extends Panel {
       context.font = font(Math.min(12, Math.max(9, cell * every * 0.85)), weight);
       context.fillStyle = view.left || view.age_ms === null || view.age_ms > STALE_MS ? colours.muted : colours.ink;
       context.textAlign = 'right';
-      if (this.chosen === null || this.chosen[0] === place || place % every === 0) context.fillText(fit(context, view.name, left - 10), left - 7, top + middle);
+      if (this.chosen === null || this.chosen[0] === place || place % every === 0) context.fillText(fit(context, name, left - 10), left - 7, top + middle);
       context.save();
-      if (cell >= 46) {
+      if (this.layout.isWide) {
         context.textAlign = 'center';
-        context.fillText(fit(context, view.name, cell - 2), left + middle, top - 11);
+        context.fillText(fit(context, name, cell - 2), left + middle, top - 11);
       } else {
         context.translate(left + middle, top - 6);
         context.rotate(-Math.PI / 2);
         context.textAlign = 'left';
-        context.fillText(fit(context, view.name, top - 8), 0, 0);
+        context.fillText(fit(context, name, top - 8), 0, 0);
       }
       context.restore();
     });
@@ -252,8 +271,15 @@ export class Matrix extends Panel {
     context.fillText(label, room + 16, height / 2 + 0.5);
   }
 
-  private describe(snapshot: MeshSnapshot, order: number[], [y, x]: [number, number]): string {
-    const [row, column] = [order[y] ?? 0, order[x] ?? 0];
+  private describeCell(snapshot: MeshSnapshot, [y, x]: [number, number]): string {
+    const [rows, columns] = [this.lines[y] ?? [], this.lines[x] ?? []];
+    const [row, column] = worstPair(snapshot, rows, columns);
+    if (rows.length * columns.length === 1) return this.describe(snapshot, row, column);
+    if (row === column) return `${rows.length} gateways in the same condition: ${rows.map((at) => snapshot.gateways[at]?.name).join(', ')}`;
+    return `The worst link is ${this.describe(snapshot, row, column)}`;
+  }
+
+  private describe(snapshot: MeshSnapshot, row: number, column: number): string {
     const [one, other] = [snapshot.gateways[row], snapshot.gateways[column]];
     if (!one || !other) return '';
     if (row === column) {
@@ -266,13 +292,14 @@ export class Matrix extends Panel {
     const [, last_seen, ops, lag, rtt, offset] = cell;
     const old = (one.age_ms ?? 0) > STALE_MS ? ` (reported ${duration(one.age_ms)} ago)` : '';
     const isLinked = link(snapshot, row, column) === 'unknown' && cell[0] === false ? 'not connected' : (LINKS[link(snapshot, row, column)] ?? '');
-    const missing = ops === null ? 'lag unknown' : `missing ${ops === 0 ? 'no ops' : `${count(ops)} op${ops === 1 ? '' : 's'}`}${ops === 0 || lag === null ? '' : ` for ${duration(lag)}`}${isCurrent(one, cell) ? '' : ' at the last exchange'}`;
+    const missing = ops === null ? 'lag unknown' : `missing ${ops === 0 ? 'no updates' : `${count(ops)} update${ops === 1 ? '' : 's'}`}${ops === 0 || lag === null ? '' : ` for ${duration(lag)}`}${isCurrent(one, cell) ? '' : ' at the last exchange'}`;
     return `${one.name} → ${other.name}${old}: ${missing}, ${isLinked}, last exchange ${last_seen === null ? 'never' : `${duration(last_seen)} ago`}, round trip ${rtt === null ? 'unknown' : duration(rtt / 1000)}, clock ${offset === null ? 'unknown' : signed(offset)}`;
   }
 
   private text(): { head: string[]; rows: string[][] } {
-    if (!this.scene) return { head: [], rows: [] };
-    const { snapshot, order } = this.scene;
+    const scene = this.scene && withTables(this.scene);
+    if (!scene) return { head: [], rows: [] };
+    const { snapshot, order } = scene;
     const rows = order.map((row) => [snapshot.gateways[row]?.name ?? '', ...order.map((column) => {
       const gateway = snapshot.gateways[row];
       if (row === column) return gateway?.left ? 'left' : gateway?.group == null ? 'unknown' : `group ${groupLetter(gateway.group)}`;
@@ -282,7 +309,7 @@ export class Matrix extends Panel {
       const old = ops !== null && (gateway?.age_ms ?? 0) > STALE_MS ? `, ${duration(gateway?.age_ms ?? 0)} old` : '';
       return `${ops === null ? 'no data' : `${isCurrent(gateway, gateway?.sees[column]) ? 'missing' : 'was missing'} ${count(ops)}`}${linked}${old}`;
     })]);
-    return { head: ['missing ops of', ...order.map((at) => snapshot.gateways[at]?.name ?? '')], rows };
+    return { head: ['missing updates of', ...order.map((at) => snapshot.gateways[at]?.name ?? '')], rows };
   }
 }
 

@@ -1,13 +1,42 @@
-// Workers with their coverage in each replica, as small bars. Workers on which replicas differ are first.
+// Workers with their state and their coverage in each replica, a search for any worker, and the details of one.
+import './workers.css';
+
 import { hatch, surface } from '../canvas';
 import { attr, el, setText } from '../dom';
 import { feedWords } from '../feeds';
 import { count, duration } from '../format';
+import { explain, explained } from '../glossary';
 import type { CoverageView, MeshSnapshot, WorkerView } from '../snapshot';
 import { Panel, type Scene } from '../panel';
+import { LiveSearch, searchSnapshot, stateOf, type Found } from '../search';
 import type { Entry } from '../store';
+import { TOO_OLD, withTables } from '../tables';
 import { theme } from '../theme';
 import { key } from './matrix';
+import { WorkerDetails } from './worker-details';
+
+/** The name and explanation of each value. */
+const LABELS = {
+  address: () => 'Address',
+  state: () => explained('State', 'Up: it gets requests. Starting, drained and asleep are intended. Down: health checks fail. Stalled: it has requests and computes nothing. Ejected: it has failed several requests in a row.'),
+  blocks: () => explain('block', 'Blocks'),
+  replicas: () => explain('replica', 'Replicas'),
+  lag: () => explained('Lag', 'Time between the newest blocks of this worker in the replicas, as last reported.'),
+  feed: () => explain('feed', 'KV events'),
+  about: () => 'Last report of events',
+  owner: () => explain('owner', 'Read by'),
+  standby: () => explain('standby', 'Standby'),
+  feedlag: () => explained('Event delay', 'Time between the creation of a KV event and its reading.'),
+  incarnation: () => explain('incarnation', 'Incarnation'),
+  watermark: () => explain('watermark', 'Cut after'),
+  cut: () => explain('cut', 'Last cut'),
+  capacity: () => explain('capacity', 'Capacity'),
+  requests: () => explain('in flight', 'Requests'),
+  queued: () => explain('queued', 'Queued'),
+};
+/** The values in the table. The details have all. */
+const CELLS = ['state', 'blocks', 'replicas', 'feed', 'owner', 'feedlag', 'cut', 'capacity', 'requests', 'queued'] as const;
+const FAILING = ['down', 'stalled', 'ejected'];
 
 interface Row {
   root: HTMLElement;
@@ -16,58 +45,104 @@ interface Row {
   cells: Record<(typeof CELLS)[number], HTMLElement>;
 }
 
-const CELLS = ['blocks', 'state', 'lag', 'feed', 'owner', 'standby', 'feedlag', 'incarnation', 'watermark', 'cut', 'capacity', 'requests', 'queued'] as const;
-const HEADS: Record<(typeof CELLS)[number], [string, string]> = {
-  blocks: ['Blocks', 'Largest number of blocks in a replica'],
-  state: ['Replicas', 'Number of equal replicas'],
-  lag: ['Lag', 'Time between the newest placements in the replicas'],
-  feed: ['Feed', 'State of its KV events'],
-  owner: ['Owner', 'Gateway that reads and publishes its events'],
-  standby: ['Standby', 'Gateway that takes over if the owner fails'],
-  feedlag: ['Feed lag', 'Delay between the creation of an event and its reading'],
-  incarnation: ['Inc.', 'Incarnation of its cache'],
-  watermark: ['Watermark age', 'Blocks that have not been used for this time are cut'],
-  cut: ['Last cut', 'Time since the last cut in the stored snapshots'],
-  capacity: ['Capacity', 'Tokens, with the source of the value'],
-  requests: ['Requests', 'Requests in flight, over all live gateways'],
-  queued: ['Queued', 'Queued prompt tokens, over all live gateways'],
-};
-
 export class Workers extends Panel {
   private readonly rows = new Map<string, Row>();
-  private readonly hidden = el('p', { class: 'quiet' });
+  private readonly input = el('input', { type: 'search', placeholder: 'Search by ID, address or state', 'aria-label': 'Search for a worker; Enter opens the first one' });
+  private readonly note = el('span', { class: 'quiet', role: 'status' });
   private readonly table = el('div', { class: 'workers', role: 'table', 'aria-label': 'Workers', tabindex: 0 });
   private readonly rowGroup = el('div', { role: 'rowgroup' });
+  private readonly details = new WorkerDetails(new Map(Object.entries(LABELS).map(([name, label]) => [name, label()])), () => this.close());
+  private readonly search = new LiveSearch(() => this.repaint());
+  private scene: Scene | null = null;
+  /** ID of the worker whose details are open. */
+  private chosen: string | null = null;
+  /** Enter was pressed, and the first result is opened when it is known. */
+  private opensFirst = false;
   private lastCut = new Map<string, number>();
   private cutVersion = -1;
 
   constructor() {
-    super('workers', 'Workers', 'Coverage by gateway; workers on which replicas differ come first');
+    super('workers', 'Workers', 'Failing workers come first, then those on which replicas differ. Select a worker to see its details.');
     this.legend.append(key('bar', 'blocks by gateway'), key('bar-differs', 'differs'), key('hatched', 'unknown'));
-    const head = el('div', { class: 'worker head', role: 'row' }, el('span', { role: 'columnheader', class: 'name' }, 'Worker'), el('span', { role: 'columnheader', class: 'bars' }, 'Coverage by gateway'),
-      ...CELLS.map((name) => el('span', { role: 'columnheader', class: `c-${name}`, title: HEADS[name][1] }, HEADS[name][0])));
+    const head = el('div', { class: 'worker head', role: 'row' }, el('span', { role: 'columnheader', class: 'name' }, 'Worker'), el('span', { role: 'columnheader', class: 'bars' }, explain('coverage', 'Coverage')),
+      ...CELLS.map((name) => el('span', { role: 'columnheader', class: `c-${name}` }, LABELS[name]())));
     this.table.append(el('div', { role: 'rowgroup' }, head), this.rowGroup);
-    this.body.append(this.table, this.hidden);
+    this.body.append(el('div', { class: 'worker-search' }, this.input, this.note), this.details.root, this.table);
+    this.input.addEventListener('input', () => {
+      [this.chosen, this.opensFirst] = [null, false];
+      this.repaint();
+    });
+    this.input.addEventListener('keydown', (event) => {
+      if (event.key !== 'Enter') return;
+      this.opensFirst = true;
+      this.repaint();
+    });
   }
 
-  protected paint(scene: Scene): string | null {
+  protected paint(atCursor: Scene): string | null {
+    this.scene = atCursor;
+    const scene = withTables(atCursor);
+    if (!scene) return TOO_OLD;
     const { snapshot, entry, order } = scene;
-    if (entry.thin) return 'This snapshot is too old: its tables are not stored any more.';
     if (snapshot.workers.length === 0) return 'There are no workers.';
     if (this.body.clientWidth === 0) return null;
     this.recentCuts(scene);
-    const sorted = [...snapshot.workers].sort((a, b) => Number(b.differs) - Number(a.differs));
-    const rows = sorted.map((worker) => this.row(worker.id));
+    const text = this.input.value.trim();
+    const found = this.find(scene, text);
+    const { workers } = found;
+    attr(this.table, 'data-feeds', workers.some(({ feed }) => feed) ? 'true' : null);
+    attr(this.table, 'data-cuts', workers.some(({ id }) => this.lastCut.has(id)) ? 'true' : null);
+    this.table.hidden = workers.length === 0;
+    this.arrange(workers);
+    // All bars have the same room. Measuring it in each row would lay out the page again each time.
+    const room = this.table.querySelector('.bars')?.clientWidth ?? 120;
+    for (const worker of workers) this.fill(this.row(worker.id), worker, entry, order, room);
+    setText(this.note, scene.note + describe(found, text));
+    this.showDetails(workers, entry);
+    return null;
+  }
+
+  private repaint(): void {
+    if (this.scene) this.paint(this.scene);
+  }
+
+  /** The gateway has all workers, but only of the present. */
+  private find({ snapshot, entry, store, connection }: Scene, text: string): Found {
+    const asks = text !== '' && snapshot.workers_hidden > 0 && connection.kind === 'live' && entry === store.last();
+    return asks ? this.search.find(snapshot, text) : searchSnapshot(snapshot, text);
+  }
+
+  /** Puts the rows into the order of the workers. */
+  private arrange(workers: WorkerView[]): void {
+    const focused = document.activeElement;
     for (const [id, row] of this.rows) {
-      if (snapshot.workers.some((worker) => worker.id === id)) continue;
+      if (workers.some((worker) => worker.id === id)) continue;
       row.root.remove();
       this.rows.delete(id);
     }
-    rows.forEach((row, at) => { if (this.rowGroup.children[at] !== row.root) this.rowGroup.insertBefore(row.root, this.rowGroup.children[at] ?? null); });
-    sorted.forEach((worker, at) => { const row = rows[at]; if (row) this.fill(row, worker, entry, order); });
-    this.hidden.hidden = snapshot.workers_hidden === 0;
-    setText(this.hidden, `${count(snapshot.workers_hidden)} other workers are not shown.`);
-    return null;
+    workers.forEach(({ id }, at) => {
+      const { root } = this.row(id);
+      if (this.rowGroup.children[at] !== root) this.rowGroup.insertBefore(root, this.rowGroup.children[at] ?? null);
+    });
+    // Moving a row takes the focus from it.
+    if (focused instanceof HTMLElement && focused !== document.activeElement) focused.focus({ preventScroll: true });
+  }
+
+  private showDetails(workers: WorkerView[], entry: Entry): void {
+    const opened = this.opensFirst && !this.search.isWaitingFor(this.input.value.trim()) ? workers[0] : undefined;
+    if (opened) [this.chosen, this.opensFirst] = [opened.id, false];
+    const worker = workers.find(({ id }) => id === this.chosen);
+    if (worker) this.details.show(worker, entry.snapshot, this.values(worker, entry));
+    else if (this.chosen !== null) this.details.showMissing(this.chosen);
+    else this.details.root.hidden = true;
+    if (opened) this.details.root.focus();
+  }
+
+  private close(): void {
+    const from = this.input.value === '' ? this.rows.get(this.chosen ?? '')?.name : undefined;
+    (from ?? this.input).focus();
+    this.chosen = null;
+    this.repaint();
   }
 
   /** Finds the last cut of each worker before the cursor. */
@@ -82,51 +157,57 @@ export class Workers extends Panel {
   private row(id: string): Row {
     const known = this.rows.get(id);
     if (known) return known;
-    const name = el('span', { role: 'rowheader', class: 'name' });
+    const name = el('button', { type: 'button' }, id);
+    name.addEventListener('click', () => {
+      this.chosen = id;
+      this.repaint();
+      this.details.root.focus();
+    });
     const bars = el('canvas', { role: 'img' });
-    const cells = Object.fromEntries(CELLS.map((cell) => [cell, el('span', { role: 'cell', class: `c-${cell}`, 'data-label': HEADS[cell][0] })])) as Row['cells'];
-    const root = el('div', { class: 'worker', role: 'row' }, name, el('span', { role: 'cell', class: 'bars' }, bars), ...CELLS.map((cell) => cells[cell]));
+    const cells = Object.fromEntries(CELLS.map((cell) => [cell, el('span', { role: 'cell', class: `c-${cell}` })])) as Row['cells'];
+    const root = el('div', { class: 'worker', role: 'row' }, el('span', { role: 'rowheader', class: 'name' }, name), el('span', { role: 'cell', class: 'bars' }, bars), ...CELLS.map((cell) => cells[cell]));
     const made = { root, name, bars, cells };
     this.rows.set(id, made);
     return made;
   }
 
-  private fill(row: Row, worker: WorkerView, { snapshot, t_ms }: Entry, order: number[]): void {
-    const known = worker.by.filter((coverage, at): coverage is CoverageView => coverage !== null && !snapshot.gateways[at]?.left);
-    const common = mostCommon(known.map(([, , digest]) => digest));
+  private fill(row: Row, worker: WorkerView, entry: Entry, order: number[], room: number): void {
+    const values = this.values(worker, entry);
+    for (const name of CELLS) setText(row.cells[name], values[name] ?? '–');
     attr(row.root, 'data-differs', worker.differs ? 'true' : null);
-    setText(row.name, worker.up === false ? `${worker.id} (down)` : worker.id);
-    attr(row.name, 'title', worker.url ?? 'not configured on this gateway');
-    attr(row.root, 'data-down', worker.up === false ? 'true' : null);
-    const blocks = Math.max(0, ...known.map(([, of]) => of));
+    attr(row.root, 'data-failing', FAILING.includes(stateOf(worker)) ? 'true' : null);
+    attr(row.cells.feed, 'data-feed', feedWords(worker.feed).mark);
+    this.bars(row.bars, worker, entry.snapshot, order, room);
+  }
+
+  /** Returns the values of a worker as text; `null` for those that do not apply to it. */
+  private values(worker: WorkerView, { snapshot, t_ms }: Entry): Record<keyof typeof LABELS, string | null> {
+    const { known, common, most } = replicas(worker, snapshot);
     const watermarks = known.flatMap(([, , , watermark]) => watermark ?? []);
     const newest = known.flatMap(([, , , , at]) => at ?? []);
     const incarnations = [...new Set(known.map(([incarnation]) => incarnation))].sort((a, b) => b - a);
-    const { cells } = row;
     const cutAt = this.lastCut.get(worker.id);
-    setText(cells.blocks, known.length === 0 ? '–' : count(blocks));
-    setText(cells.state, agreement(known, common, worker.differs));
-    setText(cells.lag, newest.length < 2 ? '–' : spread(newest));
-    const feed = feedWords(worker.feed);
-    setText(cells.feed, feed.state);
-    attr(cells.feed, 'data-feed', feed.mark);
-    attr(cells.feed, 'title', feed.about);
-    setText(cells.owner, feed.owner);
-    setText(cells.standby, feed.standby);
-    setText(cells.feedlag, feed.lag);
-    setText(cells.incarnation, incarnations.length === 0 ? '–' : incarnations.join(' / '));
-    setText(cells.watermark, watermarks.length === 0 ? 'not cut' : duration(Math.max(0, snapshot.t_ms - Math.max(...watermarks))));
-    setText(cells.cut, cutAt === undefined || watermarks.length === 0 ? '–' : `${duration(Math.max(0, t_ms - cutAt))} ago`);
-    setText(cells.capacity, worker.capacity_tokens === null ? 'unknown' : `${count(worker.capacity_tokens)} ${worker.capacity_source ?? ''}`.trim());
-    setText(cells.requests, count(worker.requests));
-    setText(cells.queued, count(worker.queued_tokens));
-    this.bars(row.bars, worker, snapshot, order, blocks, common);
+    const feed = worker.feed ? feedWords(worker.feed) : null;
+    return {
+      address: worker.url ?? 'not configured on this gateway',
+      state: stateOf(worker),
+      blocks: known.length === 0 ? '–' : count(most),
+      replicas: agreement(known, common, worker.differs),
+      lag: newest.length < 2 ? null : spread(newest),
+      feed: feed?.state ?? null, about: feed?.about ?? null, owner: feed?.owner ?? null, standby: feed?.standby ?? null, feedlag: feed?.lag ?? null,
+      incarnation: incarnations.length === 0 ? null : incarnations.join(' / '),
+      watermark: watermarks.length === 0 ? null : `${duration(Math.max(0, snapshot.t_ms - Math.max(...watermarks)))} without use`,
+      cut: cutAt === undefined || watermarks.length === 0 ? null : `${duration(Math.max(0, t_ms - cutAt))} ago`,
+      capacity: worker.capacity_tokens === null ? 'unknown' : `${count(worker.capacity_tokens)} ${worker.capacity_source ?? ''}`.trim(),
+      requests: count(worker.requests),
+      queued: count(worker.queued_tokens),
+    };
   }
 
-  private bars(canvas: HTMLCanvasElement, worker: WorkerView, snapshot: MeshSnapshot, order: number[], most: number, common: string | null): void {
+  private bars(canvas: HTMLCanvasElement, worker: WorkerView, snapshot: MeshSnapshot, order: number[], room: number): void {
     const shown = order.filter((at) => !snapshot.gateways[at]?.left);
-    const room = Math.max(60, Math.min(220, canvas.parentElement?.clientWidth ?? 120));
-    const wide = Math.max(1.5, Math.min(18, room / Math.max(1, shown.length)));
+    const { common, most } = replicas(worker, snapshot);
+    const wide = Math.max(0.5, Math.min(18, room / Math.max(1, shown.length)));
     const [width, height] = [Math.ceil(wide * shown.length), 24];
     const { context } = surface(canvas, width, height);
     const colours = theme();
@@ -148,6 +229,18 @@ export class Workers extends Panel {
     attr(canvas, 'aria-label', shown.map((at) => `${snapshot.gateways[at]?.name}: ${worker.by[at] ? `${worker.by[at]?.[1]} blocks` : 'unknown'}`).join(', '));
     attr(canvas, 'title', canvas.getAttribute('aria-label'));
   }
+}
+
+function describe({ workers, matches, unsearched }: Found, text: string): string {
+  if (text === '') return unsearched === 0 ? '' : `${workers.length} of ${count(workers.length + unsearched)} workers are listed, those with problems first.`;
+  const found = `${count(matches)} found${matches > workers.length ? `, ${workers.length} listed` : ''}.`;
+  return unsearched === 0 ? found : `${found} This snapshot does not contain ${count(unsearched)} other workers; they can only be searched live.`;
+}
+
+/** Returns the coverage of a worker at the gateways that have not left, its most common digest, and its largest number of blocks. */
+function replicas(worker: WorkerView, snapshot: MeshSnapshot): { known: CoverageView[]; common: string | null; most: number } {
+  const known = worker.by.filter((coverage, at): coverage is CoverageView => coverage !== null && !snapshot.gateways[at]?.left);
+  return { known, common: mostCommon(known.map(([, , digest]) => digest)), most: Math.max(0, ...known.map(([, blocks]) => blocks)) };
 }
 
 function mostCommon(digests: string[]): string | null {

@@ -1,0 +1,71 @@
+// A large fleet: the grouped matrix, the search for workers, and 20 minutes in the store.
+import { describe, expect, test } from 'vitest';
+
+import { LINES_MAX, groupLines, lineName, worstPair } from '../src/lines';
+import { order } from '../src/order';
+import { aligned, searchSnapshot } from '../src/search';
+import type { MeshSnapshot } from '../src/snapshot';
+import { ROWS_MAX, SPARED_MS, Store } from '../src/store';
+import { cell, coverage, gateway, snapshot, worker } from './made';
+
+const ALL = Array.from({ length: 64 }, (_, at) => at);
+
+function mesh(isLinked: (from: number, to: number) => boolean, group: (at: number) => number = () => 0): MeshSnapshot {
+  return snapshot(1, 0, ALL.map((at) => gateway(`gw-${at}`, { group: group(at), sees: ALL.map((to) => (to === at ? null : cell(isLinked(at, to), at === 9 && to === 7 ? 5 : 0))) })));
+}
+
+const linesOf = (of: MeshSnapshot): number[][] => groupLines(of, order(of.gateways));
+const names = (of: MeshSnapshot): string[] => linesOf(of).map((line) => lineName(of, line));
+
+describe('the matrix of 64 gateways', () => {
+  test('has one line for healthy gateways, and one for each side of a partition', () => {
+    expect(names(mesh(() => true))).toEqual(['gw-0 +63']);
+    expect(names(mesh((from, to) => from < 40 === to < 40, (at) => Number(at >= 40)))).toEqual(['gw-0 +39', 'gw-40 +23']);
+  });
+
+  test('shows both gateways of a cut pair, and the worst link of a cell', () => {
+    const cut = mesh((from, to) => from * to !== 7 * 61);
+    expect(names(cut)).toEqual(['gw-0 +61', 'gw-7', 'gw-61']);
+    const [rest = [], seven = []] = linesOf(cut);
+    expect([worstPair(cut, rest, seven), worstPair(cut, rest, rest)]).toEqual([[9, 7], [0, 0]]);
+  });
+
+  test('is bounded and hides no broken link if all gateways differ', () => {
+    const apart = mesh(() => false, (at) => at);
+    const lines = linesOf(apart);
+    expect([lines.length, lines.flat().length]).toEqual([LINES_MAX, 64]);
+    const last = lines[LINES_MAX - 1] ?? [];
+    expect(new Set(worstPair(apart, last, last)).size).toBe(2);
+  });
+});
+
+describe('the search', () => {
+  const of = { ...snapshot(1, 0, [gateway('a'), gateway('b')], [worker('w10', [], { state: 'asleep' }), worker('w1', [], { url: 'http://Host:1' })]), workers_hidden: 7 };
+
+  test('finds IDs, addresses and states, and counts the workers that a snapshot lacks', () => {
+    const ids = (text: string): string[] => searchSnapshot(of, text).workers.map(({ id }) => id);
+    expect([ids('w1'), ids('host'), ids('ASLEEP'), ids('x')]).toEqual([['w1', 'w10'], ['w1'], ['w10'], []]);
+    expect(searchSnapshot(of, 'x').unsearched).toBe(7);
+  });
+
+  test('assigns the coverage in a response by the names of the gateways', () => {
+    expect(aligned({ gateways: ['b'], workers: [worker('w', [coverage()])], matches: 1 }, of).workers[0]?.by).toEqual([null, coverage()]);
+  });
+});
+
+describe('the store', () => {
+  test('has no gap where the gateway has thinned its history', () => {
+    const store = new Store();
+    for (const of of [snapshot(1, 0), { ...snapshot(21, 20_000), merged: 19 }, snapshot(41, 40_000)]) store.push(of);
+    expect(store.entries.map(({ gap }) => gap)).toEqual([false, false, true]);
+  });
+
+  test('keeps tables over 20 minutes of a large fleet', () => {
+    const store = new Store();
+    for (let second = 1; second <= 1500; second += 1) store.push(snapshot(second, second * 1000, ALL.map((at) => gateway(`gw-${at}`, { phase: null })), ALL.map((at) => worker(`w${at}`, []))));
+    const whole = store.entries.filter(({ thin }) => !thin);
+    expect(whole.reduce((sum, { rows }) => sum + rows, 0)).toBeLessThanOrEqual(ROWS_MAX);
+    expect(whole[0]?.t_ms).toBeLessThanOrEqual(300_000);
+    expect(Math.max(...whole.slice(1).map(({ t_ms }, at) => t_ms - (whole[at]?.t_ms ?? 0)))).toBe(SPARED_MS);
+  }, 60_000);
+});
