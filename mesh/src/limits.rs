@@ -291,10 +291,15 @@ const _: () = assert!(LOGS_MAX >= 2 * REPLICA_IDS_MAX && LOGS_MAX >= 2 * WORKERS
 const _: () = assert!(
     24 * REPLICA_IDS_PER_FRAME + FEEDS_PER_FRAME * (2 * NAME_BYTES_MAX + 96) < FRAME_BYTES_MAX / 2
 );
-const _: () = assert!(
-    (SUMMARY_PEERS_MAX + SUMMARY_WORKERS + SUMMARY_FEEDS) * (NAME_BYTES_MAX + 96) + 8_192
-        < FRAME_BYTES_MAX
-);
+// The largest summary fits a frame.
+const _: () = {
+    let rows = (SUMMARY_PEERS_MAX + SUMMARY_WORKERS + SUMMARY_FEEDS) * (NAME_BYTES_MAX + 96);
+    let text = SUMMARY_TEXT_BYTES_MAX + 3;
+    let models = SUMMARY_MODELS_MAX * (2 * text + 320);
+    let settings = SUMMARY_SETTINGS_MAX * (2 * text + 1);
+    let problems = SUMMARY_PROBLEMS_MAX * ((3 + SUMMARY_NAMES_MAX) * text + 32);
+    assert!(rows + models + settings + problems + 8_192 < FRAME_BYTES_MAX);
+};
 // The state of a subscriber has 51 bytes per block.
 const _: () = assert!(
     51 * STORED_BLOCKS_MAX < TRANSFER_BYTES_MAX && TRANSFER_CHUNK_BYTES + 2_048 < FRAME_BYTES_MAX

@@ -265,6 +265,12 @@ impl Detector {
         })
     }
 
+    /// Returns the cause of differences as of the last request, without the work of [`Self::diagnose`].
+    #[must_use]
+    pub const fn mismatch(&self) -> Option<Mismatch> {
+        self.named
+    }
+
     /// Returns the result for the last requests.
     #[must_use]
     pub fn diagnose(&self) -> Diagnosis {

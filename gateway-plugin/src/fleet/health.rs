@@ -74,6 +74,12 @@ impl Health {
         }
     }
 
+    /// Returns whether a health check has ever passed. Until then, a worker that is down can still be starting.
+    #[must_use]
+    pub fn was_up(&self) -> bool {
+        self.history.lock().was_up
+    }
+
     /// Returns whether a health check has ended.
     #[must_use]
     pub fn is_checked(&self) -> bool {

@@ -8,6 +8,12 @@ use crate::EngineKind;
 pub enum Tokenizer {}
 
 impl Tokenizer {
+    /// Returns a hash of its files.
+    #[must_use]
+    pub const fn fingerprint(&self) -> u64 {
+        match *self {}
+    }
+
     pub(super) const fn token_ids(
         &self,
         _: EngineKind,

@@ -16,6 +16,7 @@ use super::context::Context;
 use super::handshake::{Failed, establish};
 use super::identity::SERVER_NAME;
 use super::metrics::LinkFailure;
+use super::refusals::RefusalCause;
 use super::transport::{
     HANDSHAKE_TIMEOUT, HANDSHAKES_MAX, HANDSHAKES_UNPROVEN_MAX, canonical, failure, reachable,
 };
@@ -97,6 +98,7 @@ async fn dial(
     };
     if let Err(why) = result {
         context.counters().dials_failed.add(why);
+        record_refusal(&context, address, why, replica_id);
         log_failure(&context, address, why, true);
     }
     if context
@@ -183,7 +185,21 @@ async fn accept(context: &Arc<Context>, incoming: Incoming) {
     };
     if let Err(failed) = accepted {
         context.counters().handshakes_refused.add(failed.why);
+        record_refusal(context, address, failed.why, failed.replica_id);
         log_failure(context, address, failed.why, false);
+    }
+}
+
+/// Records a failed connection attempt if it is a refusal. `peer` is known if it has the mesh secret.
+fn record_refusal(
+    context: &Context,
+    address: SocketAddr,
+    why: LinkFailure,
+    peer: Option<ReplicaId>,
+) {
+    if let Some(cause) = RefusalCause::of(why, peer.is_some()) {
+        let refusals = &context.shared.refusals;
+        refusals.record(address, cause, context.now());
     }
 }
 

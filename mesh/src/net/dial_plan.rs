@@ -16,7 +16,7 @@ use super::transport::HANDSHAKE_TIMEOUT;
 use crate::input::MonoTime;
 
 const BACKOFF_MS_MIN: u64 = 1_000;
-const BACKOFF_MS_MAX: u64 = 5_000;
+pub(super) const BACKOFF_MS_MAX: u64 = 5_000;
 /// Age at which a link is stable. The peer is dialled immediately after the loss of a stable link.
 const STABLE_LINK_MS: u64 = 5_000;
 /// Time after the loss of a stable link in which its address is redialled quickly. Replicas must agree within two

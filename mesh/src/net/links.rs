@@ -16,6 +16,7 @@ use super::link::{Link, LinkId, Preferred};
 use super::membership::MemberChange;
 use super::metrics::{LinkFailure, LinkSnapshot};
 use super::queue::Queued;
+use super::refusals::RefusalCause;
 use super::transport::CloseCode;
 use crate::class::Class;
 use crate::input::{Input, Link as LinkInput, Member, MonoTime};
@@ -107,6 +108,15 @@ impl Links {
             }
         };
         self.inputs.push_back(Input::Member(member));
+    }
+
+    /// Records that a linked peer belongs to the cluster `theirs`. The node closes the link next.
+    pub(super) fn on_other_cluster(&self, peer: ReplicaId, theirs: &str) {
+        if let Some(link) = self.links.get(&peer) {
+            let cause = RefusalCause::Cluster(theirs.to_owned());
+            let refusals = &self.context.shared.refusals;
+            refusals.record(link.remote(), cause, self.context.now());
+        }
     }
 
     fn is_current(&self, replica_id: ReplicaId, id: LinkId) -> bool {

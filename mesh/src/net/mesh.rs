@@ -13,6 +13,7 @@ use tokio::time::timeout;
 use super::metrics::NetSnapshot;
 use super::on_request::OnRequest;
 use super::queries::{QUERY_TIMEOUT, QueryError};
+use super::refusals::RefusalCause;
 use super::shared::{Condition, RunState, Shared, Stop};
 use crate::input::{Local, MonoTime};
 use crate::observe::inspection::{Page, Query};
@@ -180,6 +181,14 @@ impl Mesh {
         shared
             .counters
             .snapshot(shared.current.load().links.load().to_vec())
+    }
+
+    /// Returns the addresses of the gateways that keep refusing this one, or that it keeps refusing, each with the cause.
+    #[must_use]
+    pub fn refusals(&self) -> Vec<(SocketAddr, RefusalCause)> {
+        let shared = self.shared();
+        let links = shared.current.load().links.load_full();
+        shared.refusals.current(&links, shared.platform.mono())
     }
 
     /// Returns the bound UDP address, or `None` if the mesh is off.

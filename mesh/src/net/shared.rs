@@ -18,6 +18,7 @@ use super::metrics::LinkSnapshot;
 use super::on_request::OnRequest;
 use super::platform::Platform;
 use super::queries::Queries;
+use super::refusals::Refusals;
 use super::sampling::LoadSignal;
 use crate::input::{Local, MonoTime};
 use crate::observe::mesh_event::ClockState;
@@ -129,6 +130,7 @@ pub(super) struct Shared {
     pub(super) load_signal: LoadSignal,
     pub(super) current: ArcSwap<RunState>,
     pub(super) counters: Counters,
+    pub(super) refusals: Refusals,
     pub(super) watchdog: OnceLock<Thread>,
     stop: AtomicU8,
     has_stopped: Mutex<bool>,
@@ -145,6 +147,7 @@ impl Shared {
             load_signal: LoadSignal::default(),
             current: ArcSwap::new(first),
             counters: Counters::default(),
+            refusals: Refusals::default(),
             watchdog: OnceLock::new(),
             stop: AtomicU8::new(Stop::No as u8),
             has_stopped: Mutex::new(false),

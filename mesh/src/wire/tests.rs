@@ -6,8 +6,11 @@ use proptest::prelude::*;
 
 use super::*;
 use crate::events::feed::{FeedHealth, FeedReport, Role};
-use crate::input::RoutingStats;
-use crate::limits::SUMMARY_WORKERS;
+use crate::input::{ModelStats, Problem, RoutingStats, short_text};
+use crate::limits::{
+    SEQ_MAX, SUMMARY_FEEDS, SUMMARY_MODELS_MAX, SUMMARY_NAMES_MAX, SUMMARY_OUTCOMES_MAX,
+    SUMMARY_PEERS_MAX, SUMMARY_PROBLEMS_MAX, SUMMARY_SETTINGS_MAX, SUMMARY_WORKERS,
+};
 use crate::observe::mesh_event::ClockState;
 use crate::observe::summary::{Counters, FeedSeen, PeerSeen, ReplicaCounts, WorkerSeen};
 use crate::phase::Phase;
@@ -187,7 +190,6 @@ fn summary() -> Summary {
         role: Role::Standby,
         report,
     };
-    let outcomes = vec![("hit".to_owned(), 1)];
     Summary {
         wall_ms: 1_764_000_000_000,
         phase: Phase::Clean,
@@ -203,15 +205,41 @@ fn summary() -> Summary {
             duplicate_ops: 5,
             ..Counters::default()
         },
-        routing: Some(RoutingStats {
-            measured: 1,
-            prompt_tokens: 900,
-            outcomes,
-            ..RoutingStats::default()
-        }),
+        routing: Some(routing_stats()),
         peers: vec![peer],
         workers: vec![worker],
         feeds: vec![feed],
+    }
+}
+
+fn routing_stats() -> RoutingStats {
+    let mut model = ModelStats {
+        model: "m".into(),
+        last_error: "broken".into(),
+        ..ModelStats::default()
+    };
+    // Counters that change places change the bytes.
+    for (counter, value) in model.counters_mut().zip(1..) {
+        *counter = value;
+    }
+    let problem = Problem {
+        kind: "worker_down".into(),
+        subject: "m".into(),
+        names: vec!["w0".into()],
+        count: 2,
+        detail: "why".to_owned(),
+        for_ms: 3_000,
+    };
+    RoutingStats {
+        measured: 1,
+        prompt_tokens: 900,
+        predicted_tokens: 600,
+        cached_tokens: 500,
+        in_flight: 2,
+        outcomes: vec![("hit".to_owned(), 1)],
+        models: vec![model],
+        settings: vec![("block_bytes".into(), "256".into())],
+        problems: vec![problem],
     }
 }
 
@@ -291,6 +319,44 @@ fn a_summary_of_64_gateways_stays_small() {
         (1_500..2_500).contains(&bytes),
         "{bytes} bytes per second and peer: observe::gossip states about 2 kB"
     );
+}
+
+#[test]
+fn the_largest_summary_fits_a_frame() {
+    let text = short_text(&"x".repeat(FRAME_BYTES_MAX));
+    let mut model = ModelStats {
+        model: text.clone(),
+        last_error: text.clone(),
+        ..ModelStats::default()
+    };
+    model.counters_mut().for_each(|counter| *counter = SEQ_MAX);
+    let problem = Problem {
+        kind: text.clone(),
+        subject: text.clone(),
+        names: vec![text.clone(); SUMMARY_NAMES_MAX],
+        count: u32::MAX,
+        detail: text.to_string(),
+        for_ms: SEQ_MAX,
+    };
+    let routing = RoutingStats {
+        outcomes: vec![("x".repeat(32), SEQ_MAX); SUMMARY_OUTCOMES_MAX],
+        models: vec![model; SUMMARY_MODELS_MAX],
+        settings: vec![(text.clone(), text); SUMMARY_SETTINGS_MAX],
+        problems: vec![problem; SUMMARY_PROBLEMS_MAX],
+        ..routing_stats()
+    };
+    assert!(routing.is_valid());
+    let name = "x".repeat(covey_crdt::limits::NAME_BYTES_MAX);
+    let mut summary = summary();
+    summary.routing = Some(routing);
+    summary.peers[0].name = name.as_str().into();
+    summary.workers[0].worker = name.as_str().into();
+    summary.feeds[0].worker = name.as_str().into();
+    summary.peers = vec![summary.peers[0].clone(); SUMMARY_PEERS_MAX];
+    summary.workers = vec![summary.workers[0].clone(); SUMMARY_WORKERS];
+    summary.feeds = vec![summary.feeds[0].clone(); SUMMARY_FEEDS];
+    let message = Message::Summary(Box::new(summary));
+    assert_eq!(Message::decode(&message.encode()), Ok(message));
 }
 
 #[test]

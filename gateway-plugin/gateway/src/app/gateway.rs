@@ -19,6 +19,7 @@ use tokio::time::timeout;
 
 use super::clock::unix_ms;
 use crate::config::{Config, ConfigError, Found};
+use crate::discovery::FailedLookups;
 use crate::http::budgets::Budgets;
 use crate::http::keys::{KeyUsage, Keys};
 use crate::http::request_id::{RequestId, RequestIds};
@@ -27,7 +28,7 @@ use crate::proxy::readers::Readers;
 use crate::proxy::upstream::Upstream;
 use crate::telemetry::counters::Counters;
 use crate::telemetry::decisions::Decisions;
-use crate::telemetry::record::Record;
+use crate::telemetry::record::{OTHER_ROUTE, Record};
 use crate::traffic::recorders::Recorders;
 
 /// Time limit for requesting the current status from the mesh thread.
@@ -85,6 +86,7 @@ pub struct Gateway {
     pub(crate) found: Mutex<Found>,
     /// Notified when they have changed.
     pub(crate) found_changed: Notify,
+    pub(crate) failed_lookups: Arc<FailedLookups>,
     pub(crate) keys: ArcSwap<Keys>,
     pub(crate) budgets: Budgets,
     pub(crate) recorders: Arc<Recorders>,
@@ -128,6 +130,7 @@ impl Gateway {
             reloaded: Notify::new(),
             found: Mutex::default(),
             found_changed: Notify::new(),
+            failed_lookups: Arc::default(),
             was_ready: AtomicBool::new(false),
         }
     }
@@ -186,7 +189,7 @@ impl Gateway {
             &self.counters,
             self.config.load().log.access,
             id,
-            route.api().map_or("other", Api::path),
+            route.api().map_or(OTHER_ROUTE, Api::path),
             key,
         )
     }

@@ -2,6 +2,7 @@
 
 pub(crate) mod clock;
 pub(crate) mod gateway;
+mod own_report;
 mod reload;
 mod run;
 mod test_hooks;

@@ -95,6 +95,18 @@ impl WorkerList {
         self.services.iter().map(|(service, _)| service)
     }
 
+    /// Returns the names of the listed workers and the services in sorted order, for a comparison between gateways.
+    pub(crate) fn names(&self) -> Vec<&str> {
+        let listed = (self.listed.iter()).map(|worker| worker.id.as_ref().unwrap_or(&worker.url));
+        let services = self.services.iter().map(|(_, worker)| &worker.url);
+        let names = listed
+            .chain(services)
+            .map(|name| name.trim_end_matches('/'));
+        let mut names: Vec<&str> = names.collect();
+        names.sort_unstable();
+        names
+    }
+
     /// Returns the models of the services. They exist while a service has no worker.
     pub(super) fn expected_models(&self) -> Result<Vec<ModelName>, ConfigError> {
         let mut models = Vec::new();

@@ -24,6 +24,7 @@ const LOOKUP_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Looks up the service until the task is aborted. A response without addresses is ignored, because servers have temporary gaps.
 pub(super) async fn watch(gateway: Arc<Gateway>, service: Service) {
+    let lookup = gateway.failed_lookups.start(&service);
     let mut has_failed = false;
     loop {
         let pause = match timeout(
@@ -34,20 +35,27 @@ pub(super) async fn watch(gateway: Arc<Gateway>, service: Service) {
         {
             Ok(Ok((addresses, valid_until))) if !addresses.is_empty() => {
                 gateway.found(&service, addresses);
+                lookup.succeed();
                 has_failed = false;
                 valid_until.saturating_duration_since(Instant::now())
             }
             result => {
+                let (why, is_empty) = match result {
+                    Ok(Err(error)) if !error.is_no_records_found() => (error.to_string(), false),
+                    Ok(_) => ("it has no addresses in DNS".to_owned(), true),
+                    Err(_) => (format!("no response within {LOOKUP_TIMEOUT:?}"), false),
+                };
                 if !has_failed {
-                    let why = match result {
-                        Ok(Ok(_)) => "it has no addresses".to_owned(),
-                        Ok(Err(error)) => error.to_string(),
-                        Err(_) => format!("no response within {LOOKUP_TIMEOUT:?}"),
-                    };
                     warn!(
                         service.name,
                         "the workers cannot be looked up, the last ones stay: {why}"
                     );
+                }
+                // With cold starts, a service can be scaled to zero.
+                if is_empty && !gateway.config().covey.cold_start_timeout.is_zero() {
+                    lookup.succeed();
+                } else {
+                    lookup.fail(why);
                 }
                 has_failed = true;
                 PAUSE.0

@@ -11,7 +11,7 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::StreamExt as _;
+use futures_util::{Stream, StreamExt as _};
 use k8s_openapi::api::core::v1::Pod;
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 use kube::api::{Api, ApiResource, DynamicObject, GroupVersionKind};
@@ -21,9 +21,10 @@ use kube::{Client, Resource, ResourceExt as _};
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use tokio::task::JoinSet;
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep, timeout};
 use tracing::{debug, info, warn};
 
+use super::lookup::Lookup;
 use crate::app::gateway::Gateway;
 use crate::config::{AddressState, Addresses, Discovery, Service};
 
@@ -34,6 +35,8 @@ const WATCH_S: u32 = 30;
 const READ_TIMEOUT: Duration = Duration::from_secs(45);
 /// Shortest and longest pause after a failure.
 const RETRY_PAUSE: (Duration, Duration) = (Duration::from_millis(500), Duration::from_secs(8));
+/// Time by which a request can take longer than the previous one to fail.
+const FAILURE_MARGIN: Duration = Duration::from_secs(2);
 /// Pause before the configuration of the client is read again.
 const CONFIG_PAUSE: Duration = Duration::from_secs(5);
 /// Status of the API server if a watch is too old to continue. The next list follows.
@@ -44,16 +47,20 @@ const ACTIVE_PORTS: &str = "inference.networking.k8s.io/active-ports";
 
 /// Watches the service until the task is aborted.
 pub(super) async fn watch(gateway: Arc<Gateway>, service: Service) {
+    let lookup = gateway.failed_lookups.start(&service);
     let client = loop {
         match client(gateway.config().kubeconfig.as_deref()).await {
             Ok(client) => break client,
-            Err(error) => warn!(
-                service.name,
-                "there is no access to Kubernetes (setting `kubeconfig`): {error}"
-            ),
+            Err(error) => {
+                let why =
+                    format!("there is no access to Kubernetes (setting `kubeconfig`): {error}");
+                warn!(service.name, "{why}");
+                lookup.fail(why);
+            }
         }
         sleep(CONFIG_PAUSE).await;
     };
+    lookup.succeed();
     let mut names = service.name.split('.');
     let name = names.next().unwrap_or_default();
     let namespace = names
@@ -67,6 +74,7 @@ pub(super) async fn watch(gateway: Arc<Gateway>, service: Service) {
     let selector = watcher::Config::default().labels(&format!("kubernetes.io/service-name={name}"));
     let port = service.http_port();
     follow(
+        lookup,
         slices,
         selector,
         |slice| of_slice(slice, port),
@@ -95,6 +103,7 @@ async fn client(kubeconfig: Option<&Path>) -> Result<Client, kube::Error> {
 
 /// Watches objects. After each complete change, calls `changed` with the converted objects by name.
 async fn follow<K, T>(
+    lookup: Lookup,
     objects: Api<K>,
     selector: watcher::Config,
     read: impl Fn(K) -> T,
@@ -106,8 +115,9 @@ async fn follow<K, T>(
     let start = || watcher(objects.clone(), selector.clone().timeout(WATCH_S));
     let mut events = pin!(start());
     let (mut all, mut listed) = (BTreeMap::new(), BTreeMap::new());
-    let (mut has_failed, mut pause) = (false, RETRY_PAUSE.0);
-    while let Some(event) = events.next().await {
+    let mut health = WatchHealth::new(lookup, &url);
+    let mut pause = RETRY_PAUSE.0;
+    while let Some(event) = health.next(&mut events).await {
         match event {
             Ok(event) => {
                 match event {
@@ -127,9 +137,7 @@ async fn follow<K, T>(
                 }
                 // `Init` precedes each list request, so it is no sign of success.
                 pause = RETRY_PAUSE.0;
-                if std::mem::take(&mut has_failed) {
-                    info!(url, "the Kubernetes API responds again");
-                }
+                health.succeed();
                 changed(&all);
             }
             Err(watcher::Error::WatchError(status)) if status.code == EXPIRED => {
@@ -144,16 +152,65 @@ async fn follow<K, T>(
                 events.set(start());
             }
             Err(error) => {
-                if !std::mem::replace(&mut has_failed, true) {
-                    warn!(
-                        url,
-                        "the Kubernetes API cannot be read, the last workers stay: {error}"
-                    );
-                }
+                health.fail(&error);
                 // The watch continues with the next poll.
                 sleep(pause).await;
                 pause = (2 * pause).min(RETRY_PAUSE.1);
             }
+        }
+    }
+}
+
+/// Determines whether a watch fails.
+struct WatchHealth<'a> {
+    lookup: Lookup,
+    url: &'a str,
+    /// Start of the wait for the last event.
+    polled: Instant,
+    /// The time that the last request took to fail; `None` while the watch works.
+    failed_after: Option<Duration>,
+}
+
+impl<'a> WatchHealth<'a> {
+    fn new(lookup: Lookup, url: &'a str) -> Self {
+        Self {
+            lookup,
+            url,
+            polled: Instant::now(),
+            failed_after: None,
+        }
+    }
+
+    /// Returns the next event of the watch.
+    async fn next<S: Stream + Unpin>(&mut self, events: &mut S) -> Option<S::Item> {
+        self.polled = Instant::now();
+        if let Some(time) = self.failed_after {
+            // A watch that continues has no event until an object changes. Only the lack of another error shows that it works.
+            match timeout(time + FAILURE_MARGIN, events.next()).await {
+                Ok(event) => return event,
+                Err(_) => self.succeed(),
+            }
+        }
+        events.next().await
+    }
+
+    fn succeed(&mut self) {
+        if self.failed_after.take().is_some() {
+            info!(url = self.url, "the Kubernetes API responds again");
+            self.lookup.succeed();
+        }
+    }
+
+    fn fail(&mut self, error: &watcher::Error) {
+        let time = self.polled.elapsed().min(READ_TIMEOUT);
+        if self.failed_after.replace(time).is_some() {
+            self.lookup.fail(error.to_string());
+        } else {
+            // A single lost connection is normal, so it is no incident.
+            warn!(
+                url = self.url,
+                "the Kubernetes API cannot be read, the last workers stay: {error}"
+            );
         }
     }
 }
@@ -227,7 +284,9 @@ async fn watch_pool(
     };
     let mut pods = JoinSet::new();
     let mut known: Option<Option<Pool>> = None;
-    follow(pools, selector, read, |pools| {
+    let start = || gateway.failed_lookups.start(service);
+    let existence = start();
+    follow(start(), pools, selector, read, |pools| {
         let pool = pools.values().next().cloned().flatten();
         if known.as_ref() == Some(&pool) {
             return;
@@ -243,10 +302,14 @@ async fn watch_pool(
             )),
             None => {
                 warn!(name, namespace, "there is no InferencePool with this name");
+                existence.fail(format!(
+                    "namespace {namespace} has no valid InferencePool {name}"
+                ));
                 gateway.found(service, Addresses::new());
                 return known = Some(None);
             }
         };
+        existence.succeed();
         known = Some(pool);
     })
     .await;
@@ -278,6 +341,7 @@ async fn watch_pods(
     let selector = watcher::Config::default().labels(&labels.join(","));
     let pods = Api::<Pod>::namespaced(client, &namespace);
     follow(
+        gateway.failed_lookups.start(&service),
         pods,
         selector,
         |pod| of_pod(&pod, &ports),

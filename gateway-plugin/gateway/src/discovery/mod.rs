@@ -12,6 +12,9 @@
 mod dns;
 #[cfg(feature = "kubernetes")]
 mod kubernetes;
+mod lookup;
+
+pub(crate) use lookup::FailedLookups;
 
 use std::sync::Arc;
 use std::time::Duration;

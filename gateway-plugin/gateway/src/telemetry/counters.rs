@@ -16,6 +16,7 @@ use crate::config::ApiKey;
 use crate::http::budget::{Budget, Share};
 use crate::http::fault::Fault;
 use crate::http::keys::KeyGuard;
+use crate::status::own::PoolCounters;
 
 /// Sums of predicted and reported tokens. Only requests with a report of cached tokens are included.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -110,6 +111,8 @@ pub struct Counters {
     pub waited: Latency,
     /// Requests, tokens and latencies by model.
     pub(crate) models: ModelCounters,
+    /// Results by pool, for the dashboards of all gateways.
+    pub(crate) pools: Mutex<PoolCounters>,
 }
 
 fn add(counter: &AtomicU64, n: u64) {

@@ -58,6 +58,8 @@ pub(crate) struct ModelCounts {
     /// Number of requests by status code, of which fewer than 1,000 exist.
     pub(crate) requests: BTreeMap<u16, u64>,
     pub(crate) tokens: TokenCounts,
+    /// The cached tokens that this gateway knew of only through other gateways.
+    pub(crate) through_mesh_tokens: u64,
     pub(crate) first_token: Buckets,
     pub(crate) per_output_token: Buckets,
     updated: Instant,
@@ -68,6 +70,7 @@ impl Default for ModelCounts {
         Self {
             requests: BTreeMap::new(),
             tokens: TokenCounts::default(),
+            through_mesh_tokens: 0,
             first_token: Buckets::new(&FIRST_TOKEN_BOUNDS),
             per_output_token: Buckets::new(&PER_TOKEN_BOUNDS),
             updated: Instant::now(),

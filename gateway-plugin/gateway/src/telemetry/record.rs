@@ -1,15 +1,16 @@
 //! [`Record`]: what operators count about one request, over all its attempts.
 //!
 //! When its last clone is dropped, it becomes one line of the access log and is added to the metrics
-//! by model and by API key, and to running traces. So each request counts exactly once, however it ends. The record never
+//! by model and by API key, to the results of its pool, and to running traces. So each request counts exactly once, however it ends. The record never
 //! contains a prompt, a response, or a name of a model that only the client has used.
 
+use std::borrow::Cow;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use covey::fleet::{ModelCard, Models};
 use covey::response::TrailingUsage;
-use covey::{Decision, End, Lease, Request, Role};
+use covey::{Decision, End, Lease, ModelName, Request, Role, Work};
 use parking_lot::Mutex;
 
 use tracing::info;
@@ -20,12 +21,16 @@ use super::tokens::Tokens;
 use crate::http::fault::Fault;
 use crate::http::keys::KeyUsage;
 use crate::http::request_id::RequestId;
+use crate::status::own::Ended;
 use crate::traffic::CLIENT_CLOSED;
 use crate::traffic::recorders::Recorders;
 use crate::traffic::sample::Sample;
 
 /// Target of the lines of the access log.
 pub const ACCESS_TARGET: &str = "covey::access";
+
+/// The route of all paths that are no API for generation.
+pub(crate) const OTHER_ROUTE: &str = "other";
 
 /// The record of one request. Clones share it.
 #[derive(Clone)]
@@ -49,6 +54,7 @@ impl Record {
             arrived: Instant::now(),
             finished: None,
             model: None,
+            target: Target::Unread,
             is_stream: false,
             status: None,
             fault: None,
@@ -68,6 +74,12 @@ impl Record {
         let mut facts = self.0.lock();
         let card = (models.find(request.model.as_deref())).map(|model| model.card());
         facts.model = card.map(ModelCard::id);
+        facts.target = match card {
+            _ if matches!(request.work, Work::Information | Work::Administration) => Target::NoWork,
+            Some(card) => Target::Pool(card.base.clone()),
+            None if models.pools().next().is_none() => Target::NoPools,
+            None => Target::UnknownModel,
+        };
         facts.sample = Sample::start(recorders, card, request);
         facts.is_stream = request.is_stream;
     }
@@ -79,6 +91,9 @@ impl Record {
         facts
             .model
             .get_or_insert_with(|| ModelCard::base(&decision.model).id());
+        if matches!(facts.target, Target::NoPools | Target::UnknownModel) {
+            facts.target = Target::Pool(decision.model.clone());
+        }
         match decision.role {
             Role::Both | Role::Decode => facts.attempt = Some(Attempt::new(decision)),
             Role::Prefill => facts.prefill = Some(Attempt::new(decision)),
@@ -126,6 +141,20 @@ impl Record {
     }
 }
 
+/// The results for which a request counts.
+enum Target {
+    /// The request has not been read.
+    Unread,
+    /// The pool of this base model.
+    Pool(ModelName),
+    /// The gateway has no pool, so the name of the model is not the cause of a failure.
+    NoPools,
+    /// None, because clients must not be able to cause an incident.
+    UnknownModel,
+    /// None, because the request makes no engine compute.
+    NoWork,
+}
+
 struct Facts {
     counters: Arc<Counters>,
     is_logged: bool,
@@ -136,6 +165,7 @@ struct Facts {
     /// End of the response. A prefill worker can keep the record alive for longer.
     finished: Option<Instant>,
     model: Option<String>,
+    target: Target,
     is_stream: bool,
     status: Option<u16>,
     fault: Option<Fault>,
@@ -178,6 +208,31 @@ impl Facts {
         }
         tokens
     }
+
+    /// Adds the request to the metrics of its model and to the results of its pool.
+    fn count(&self, status: u16, tokens: Tokens, ended: &Ended<'_>, per_token: Option<Duration>) {
+        let model = self.model.as_deref().unwrap_or(UNKNOWN);
+        self.counters.models.update(model, |counts| {
+            *counts.requests.entry(status).or_default() += 1;
+            counts.tokens.add(tokens);
+            counts.through_mesh_tokens += ended.through_mesh_tokens();
+            if let Some(time) = ended.first_token {
+                counts.first_token.record(time);
+            }
+            if let Some(time) = per_token {
+                counts.per_output_token.record(time);
+            }
+        });
+        let pools = &self.counters.pools;
+        match &self.target {
+            Target::Pool(model) => pools.lock().count(Some(model), ended),
+            Target::NoPools => pools.lock().count(None, ended),
+            Target::Unread if ended.error.is_some() && self.route != OTHER_ROUTE => {
+                pools.lock().count_unread(ended);
+            }
+            Target::Unread | Target::UnknownModel | Target::NoWork => {}
+        }
+    }
 }
 
 impl Drop for Facts {
@@ -192,18 +247,16 @@ impl Drop for Facts {
         let first_token = times.map(|(first, _)| first - self.arrived);
         let per_token =
             times.and_then(|(first, last)| per_output_token(last - first, tokens.output?));
-        self.counters
-            .models
-            .update(self.model.as_deref().unwrap_or(UNKNOWN), |counts| {
-                *counts.requests.entry(status).or_default() += 1;
-                counts.tokens.add(tokens);
-                first_token
-                    .into_iter()
-                    .for_each(|time| counts.first_token.record(time));
-                per_token
-                    .into_iter()
-                    .for_each(|time| counts.per_output_token.record(time));
-            });
+        let error = gateway_error(status, fault);
+        let computed = self.prefill.as_ref().or(self.attempt.as_ref());
+        let ended = Ended {
+            decision: computed.map(|attempt| &*attempt.decision),
+            error: error.as_deref(),
+            first_token,
+            prompt_tokens: tokens.prompt,
+            cached_tokens: tokens.cached,
+        };
+        self.count(status, tokens, &ended, per_token);
         if let Some(sample) = self.sample.take() {
             sample.send(self.arrived, status, tokens, first_token);
         }
@@ -306,6 +359,18 @@ impl Attempt {
             output: reported.output.or(Some(self.output_events)),
             is_estimated: reported.prompt.is_none() || reported.output.is_none(),
         }
+    }
+}
+
+/// Returns the cause if a request has failed without a fault of its client.
+fn gateway_error(status: u16, fault: Option<Fault>) -> Option<Cow<'static, str>> {
+    match (status, fault) {
+        // The other responses with 429 are about the quota of a key.
+        (429, Some(fault @ (Fault::Overloaded | Fault::QueueTimeout))) | (500.., Some(fault)) => {
+            Some(fault.name().into())
+        }
+        (500.., None) => Some(format!("status {status}").into()),
+        _ => None,
     }
 }
 

@@ -8,6 +8,7 @@ use tokio::net::UdpSocket;
 
 use crate::fake::{FakeWorker, chat_json, until};
 use crate::gateway::{TestGateway, chat_body, gateway_at};
+use crate::incidents::{only_incident, until_no_incident};
 
 const A: u16 = 1;
 const SRV: u16 = 33;
@@ -164,6 +165,24 @@ async fn workers_follow_dns_and_stay_while_it_does_not_respond() {
     until("DNS responds again", || urls(&gateway) == of(&[a])).await;
     assert!(!sending.is_finished(), "a request failed");
     sending.abort();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_failed_lookup_is_an_incident_until_one_succeeds() {
+    let worker = FakeWorker::start(|_| vec![chat_json("hi")]).await;
+    let dns = Dns::start(&[&worker]).await;
+    let server = format!("dns_server = '{}'", dns.address);
+    let service = "workers = [{ url = 'http://_http._tcp.engines.test', discover = 'srv' }]";
+    let gateway = gateway_at(&[], &[&server, service]).await;
+    gateway.ready().await;
+    dns.set(Some(&[]));
+    let what = only_incident(&gateway, "discovery_failed").await.what;
+    assert!(
+        what.contains("engines.test") && what.contains("no addresses"),
+        "{what}"
+    );
+    dns.set(Some(&[&worker]));
+    until_no_incident(&gateway).await;
 }
 
 /// Hazard: after a reload, the gateway has no workers until the first lookup of a new service ends.

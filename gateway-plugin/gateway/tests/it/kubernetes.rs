@@ -1,6 +1,7 @@
 //! Workers that are found in Kubernetes. A scripted API server sends lists and watches.
 
 mod cluster;
+mod incidents;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -24,6 +24,7 @@ mod hostile;
 mod hostile_servers;
 mod http2;
 mod identical;
+mod incidents;
 mod indexer;
 #[cfg(feature = "kubernetes")]
 mod kubernetes;

@@ -31,6 +31,7 @@ use std::hash::{BuildHasher, RandomState};
 use std::path::Path;
 
 use serde_json::Value;
+use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
 use self::dialect::Dialect;
 use self::fields::{flag, non_empty};
@@ -72,6 +73,7 @@ pub struct Tokenizer {
     sglang: Dialect,
     segments: Option<Segments>,
     warnings: Vec<String>,
+    fingerprint: u64,
 }
 
 impl fmt::Debug for Tokenizer {
@@ -111,6 +113,10 @@ impl Tokenizer {
             );
         }
         let templates = compile(&files.templates, &mut warnings);
+        let fingerprint = xxh3_64_with_seed(
+            format!("{:?}", files.templates).as_bytes(),
+            xxh3_64(&files.tokenizer),
+        );
         let renderer = Renderer::new(
             templates,
             files.named_tokens,
@@ -124,7 +130,14 @@ impl Tokenizer {
             renderer,
             segments: cuts.map(|cuts| Segments::new(cuts, options.cache_bytes, seed)),
             warnings,
+            fingerprint,
         })
+    }
+
+    /// Returns a hash of its `tokenizer.json` and its chat templates. It does not depend on their paths.
+    #[must_use]
+    pub const fn fingerprint(&self) -> u64 {
+        self.fingerprint
     }
 
     /// Returns warnings about the files for operators.

@@ -128,6 +128,12 @@ impl Driver<'_> {
                 if let MeshEvent::Applied { delay_ms } = event {
                     self.setup.shared.counters.propagation_ms.record(delay_ms);
                 }
+                if let MeshEvent::OtherCluster { peer, theirs, .. }
+                | MeshEvent::RefusedBy { peer, theirs } = &event
+                    && let Some((_, links)) = &self.network
+                {
+                    links.on_other_cluster(*peer, theirs);
+                }
                 self.host.record_event(&event);
             }
             Output::NewReplicaId { why, after_ms } => {

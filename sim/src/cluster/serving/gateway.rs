@@ -7,8 +7,10 @@ use std::sync::{Arc, Mutex, PoisonError};
 use covey::router::{MeshHost, Sink};
 use covey::{Clock, Config, Router, WorkerSpec};
 use covey_crdt::id::{ReplicaId, WorkerId};
-use covey_mesh::input::{Local, RoutingStats};
+use covey_mesh::input::Local;
 use covey_mesh::load_sample::LoadSample;
+
+use super::stats::Stats;
 
 /// Shortest time between two samples of the load in microseconds, as in the driver of real gateways.
 const SAMPLE_US: u64 = 10_000;
@@ -18,7 +20,7 @@ pub(in crate::cluster) struct Gateway {
     pub(super) router: Arc<Router>,
     /// Receives the outputs of the node.
     pub(in crate::cluster) host: MeshHost,
-    pub(super) stats: RoutingStats,
+    pub(super) stats: Stats,
     inbox: Arc<Inbox>,
     /// The workers that discovery reports, and whether the router has other ones.
     listed: BTreeSet<WorkerId>,
@@ -66,7 +68,7 @@ impl Gateway {
         Self {
             host: router.mesh_host(replica_id, None),
             router,
-            stats: RoutingStats::default(),
+            stats: Stats::default(),
             inbox,
             listed: BTreeSet::new(),
             is_list_changed: false,

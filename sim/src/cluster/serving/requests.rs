@@ -6,8 +6,8 @@ use std::task::Poll;
 use covey::Failure;
 
 use super::super::World;
+use super::Signal;
 use super::exchange::Exchange;
-use super::{Signal, stats};
 use crate::engine::Job;
 
 /// A request that has arrived and has not ended.
@@ -220,8 +220,8 @@ impl World {
             .node
             .and_then(|node| self.slots[node].gateway.as_mut());
         let decision = request.exchange.as_ref().and_then(Exchange::decision);
-        if let Some((gateway, decision)) = gateway.zip(decision) {
-            stats::count(&mut gateway.stats, decision, served);
+        if let Some(gateway) = gateway {
+            gateway.stats.count(&gateway.router, decision, served);
         }
         match request.exchange {
             Some(exchange) if served.has_failed => exchange.fail(),

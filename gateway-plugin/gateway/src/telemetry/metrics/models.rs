@@ -61,6 +61,8 @@ pub(super) fn requests(
     )?;
     let per_token = served().map(|(model, counts)| (model, &counts.per_output_token));
     page.histograms(names::MODEL_PER_OUTPUT_TOKEN, "model", per_token)?;
+    let through_mesh = served().map(|(model, counts)| (model, counts.through_mesh_tokens));
+    page.counters(names::MODEL_THROUGH_MESH, "model", through_mesh)?;
     let sums: Vec<_> = served()
         .map(|(model, counts)| (model, counts.tokens))
         .collect();

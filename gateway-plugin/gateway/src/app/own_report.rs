@@ -1,0 +1,133 @@
+//! [`OwnReport`]: builds the [`RoutingStats`] that this gateway sends to the others.
+//!
+//! It adds the settings and problems of the process to those of its router ([`crate::status::own`]): discovery, refusals and the mesh thread.
+
+use std::collections::BTreeMap;
+
+use covey::router::Outcome;
+use covey_mesh::input::{Problem, RoutingStats, short_text};
+use covey_mesh::limits::SEQ_MAX;
+use covey_mesh::net::{LinkFailure, NetSnapshot, RefusalCause};
+use covey_mesh::status::Status;
+use strum::VariantArray as _;
+
+use super::Gateway;
+use crate::config::{ClientProtocol, Service};
+use crate::status::IncidentKind;
+use crate::status::own::{OwnProblems, RecentIncrease, problem, shared_settings, short_hash};
+use crate::status::text::plural;
+
+/// The state between two reports.
+#[derive(Debug, Default)]
+pub(super) struct OwnReport {
+    pub(super) problems: OwnProblems,
+    stalls: RecentIncrease,
+    panics: RecentIncrease,
+}
+
+impl OwnReport {
+    /// Returns the present results, settings and problems.
+    pub(super) fn stats(&mut self, gateway: &Gateway, status: &Status) -> RoutingStats {
+        let (counters, sums) = (gateway.counters(), gateway.counters().token_sums());
+        let net = gateway.mesh().metrics();
+        let mut others = links(gateway, status, &net);
+        others.extend(self.restart(&net, gateway.router().clock().now_us()));
+        let failed = gateway.failed_lookups.current();
+        for (service, error) in &failed {
+            let kind = IncidentKind::DiscoveryFailed;
+            others.push(problem(kind, &service.name, &[], error));
+        }
+        let expects_workers = expects_workers(gateway, &failed);
+        let setting = |(name, value): (&str, String)| (name.into(), short_text(&value));
+        let models = counters.pools.lock().stats();
+        RoutingStats {
+            measured: sums.requests,
+            // Workers can report any number.
+            prompt_tokens: sums.prompt.min(SEQ_MAX),
+            predicted_tokens: sums.predicted.min(SEQ_MAX),
+            cached_tokens: sums.cached.min(SEQ_MAX),
+            in_flight: counters.in_flight(),
+            outcomes: Outcome::VARIANTS
+                .iter()
+                .map(|of| (of.name().to_owned(), counters.outcome_count(*of)))
+                .collect(),
+            models,
+            settings: settings(gateway).into_iter().map(setting).collect(),
+            problems: (self.problems).report(gateway.router(), expects_workers, others),
+        }
+    }
+
+    fn restart(&mut self, net: &NetSnapshot, now_us: u64) -> Option<Problem> {
+        let has_stalled = self.stalls.update(net.restarts_stalled, now_us);
+        let has_panicked = self.panics.update(net.restarts_panicked, now_us);
+        let how = if has_panicked { "panicked" } else { "stalled" };
+        (has_stalled || has_panicked)
+            .then(|| problem(IncidentKind::MeshThreadStalled, "", &[], how))
+    }
+}
+
+fn settings(gateway: &Gateway) -> Vec<(&'static str, String)> {
+    let mut settings = shared_settings(&gateway.router().config());
+    // Discovered addresses are left out, because gateways learn of them at different times.
+    let config = gateway.config();
+    let names = config.workers.names();
+    let services = config.workers.services().count();
+    let counts = [
+        (names.len() - services, "worker", "workers"),
+        (services, "service", "services"),
+    ];
+    let counts = counts.into_iter().filter(|(count, ..)| *count > 0);
+    let counts: Vec<String> = counts
+        .map(|(count, one, many)| format!("{count} {}", plural(count, one, many)))
+        .collect();
+    let hash = short_hash(&names.join("\n"));
+    settings.push(("workers", format!("{} ({hash})", counts.join(" and "))));
+    settings.push(("version", env!("CARGO_PKG_VERSION").to_owned()));
+    settings
+}
+
+/// Returns whether a lack of workers is a problem. It is none while the first lookups run, or for an indexer, which serves no requests.
+fn expects_workers(gateway: &Gateway, failed: &BTreeMap<Service, String>) -> bool {
+    let (config, found) = (gateway.config(), gateway.found.lock());
+    let has_none = |service: &Service| {
+        failed.contains_key(service) || found.get(service).is_some_and(BTreeMap::is_empty)
+    };
+    config.protocol != ClientProtocol::Indexer && config.workers.services().all(has_none)
+}
+
+/// Returns the problems between this gateway and the others.
+fn links(gateway: &Gateway, status: &Status, net: &NetSnapshot) -> Vec<Problem> {
+    let mut problems = refusals(gateway);
+    // The seeds of a deployment with one replica name only that replica.
+    let has_only_itself =
+        net.dials > 0 && (net.dials_failed).contains(&(LinkFailure::OwnAddress, net.dials));
+    if status.has_met_no_peer && problems.is_empty() && !has_only_itself {
+        problems.push(problem(IncidentKind::NoSeed, "", &[], ""));
+    }
+    if status.shares_name {
+        problems.push(problem(IncidentKind::NameShared, &status.name, &[], ""));
+    }
+    problems
+}
+
+/// Returns one problem for each cause of refusals.
+fn refusals(gateway: &Gateway) -> Vec<Problem> {
+    let mut by_cause: BTreeMap<&str, (Vec<String>, String)> = BTreeMap::new();
+    for (address, cause) in gateway.mesh().refusals() {
+        let (subject, detail) = match cause {
+            RefusalCause::Secret => ("secret", String::new()),
+            RefusalCause::Clock => ("clock", String::new()),
+            RefusalCause::Mismatch => ("mismatch", String::new()),
+            RefusalCause::Cluster(theirs) => {
+                let config = gateway.router().config();
+                ("cluster", format!("{} and {theirs}", config.mesh.cluster))
+            }
+        };
+        let (addresses, _) = by_cause.entry(subject).or_insert((Vec::new(), detail));
+        addresses.push(address.to_string());
+    }
+    let of = |(subject, (addresses, detail)): (&str, (Vec<String>, String))| {
+        problem(IncidentKind::Refused, subject, &addresses, &detail)
+    };
+    by_cause.into_iter().map(of).collect()
+}

@@ -1,0 +1,13 @@
+//! What a gateway reports about itself to the others: the results of its pools, its settings, and the problems that it has found.
+//!
+//! Everything here needs only a router, so the simulator uses it too. All values respect the limits of
+//! [`RoutingStats`](covey_mesh::input::RoutingStats). Not here: problems of the process, its links and its discovery (`app::own_report`).
+
+mod pool_counters;
+mod problems;
+mod settings;
+mod workers;
+
+pub use pool_counters::{Ended, PoolCounters};
+pub use problems::{OwnProblems, RecentIncrease, problem};
+pub use settings::{shared_settings, short_hash};

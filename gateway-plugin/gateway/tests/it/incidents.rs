@@ -1,0 +1,212 @@
+//! Incidents and results in the snapshots of real gateways.
+
+use std::sync::atomic::Ordering;
+use std::time::{Duration, Instant};
+
+use covey_gateway::status::{Incident, MeshSnapshot, Serving};
+use serde_json::json;
+
+use crate::client::until_metric;
+use crate::fake::{FakeWorker, chat_json, chat_json_for, reply, until};
+use crate::gateway::{MODEL, Secret, TestGateway, chat_body, gateway, secret, secret_of};
+
+/// Waits for a snapshot for which a condition holds, for at most 30 seconds.
+pub(crate) async fn until_snapshot(
+    gateway: &TestGateway,
+    what: &str,
+    holds: impl Fn(&MeshSnapshot) -> bool,
+) -> MeshSnapshot {
+    let start = Instant::now();
+    loop {
+        let request = gateway.client.get(gateway.admin_url("/api/snapshot"));
+        let body = request.send().await.expect("answered").bytes().await;
+        // Before the first snapshot, the response is a text.
+        let snapshot = serde_json::from_slice::<MeshSnapshot>(&body.expect("a body")).ok();
+        match snapshot {
+            Some(snapshot) if holds(&snapshot) => return snapshot,
+            last => assert!(
+                start.elapsed() < Duration::from_secs(30),
+                "timed out: {what}; the incidents are {:#?}",
+                last.map(|snapshot| snapshot.incidents)
+            ),
+        }
+        tokio::time::sleep(Duration::from_millis(100)).await;
+    }
+}
+
+/// Waits until the only incident has this kind.
+pub(crate) async fn only_incident(gateway: &TestGateway, kind: &str) -> Incident {
+    let is_only = |it: &MeshSnapshot| matches!(&it.incidents[..], [only] if only.kind == kind);
+    let mut snapshot = until_snapshot(gateway, kind, is_only).await;
+    snapshot.incidents.remove(0)
+}
+
+/// Waits until there is no incident.
+pub(crate) async fn until_no_incident(gateway: &TestGateway) {
+    until_snapshot(gateway, "no incident", |it| it.incidents.is_empty()).await;
+}
+
+async fn worker() -> FakeWorker {
+    FakeWorker::start(|_| vec![chat_json("hi")]).await
+}
+
+fn mesh_address(gateway: &TestGateway) -> String {
+    let address = gateway.running.gateway().mesh().bound_address();
+    address.expect("the mesh is on").to_string()
+}
+
+async fn member(worker: &FakeWorker, name: &str, secret: &Secret, extra: &[&str]) -> TestGateway {
+    let flags = [
+        "--mesh-name",
+        name,
+        "--mesh-listen",
+        "127.0.0.1:0",
+        "--mesh-secret-file",
+        secret.path.to_str().expect("a path"),
+    ];
+    gateway(&[worker], &[&flags[..], extra].concat()).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn another_block_size_is_named_on_both_gateways() {
+    let (worker, secret) = (worker().await, secret());
+    let one = member(&worker, "one", &secret, &[]).await;
+    let extra = ["--mesh-seeds", &mesh_address(&one), "block_bytes = 512"];
+    let two = member(&worker, "two", &secret, &extra).await;
+    for gateway in [&one, &two] {
+        let what = only_incident(gateway, "settings_differ").await.what;
+        let parts = ["`block_bytes`", "one has 256", "two has 512"];
+        assert!(parts.iter().all(|part| what.contains(part)), "{what}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_wrong_secret_and_another_cluster_are_named_on_both_sides() {
+    let (worker, secret, wrong) = (worker().await, secret(), secret_of(b'w'));
+    let mut pairs = Vec::new();
+    for (its_secret, setting, cause) in [
+        (&wrong, &[][..], "mesh secrets differ"),
+        (&secret, &["mesh.cluster = 'other'"], "cluster names differ"),
+    ] {
+        let one = member(&worker, "one", &secret, &[]).await;
+        let seed = mesh_address(&one);
+        let extra = [&["--mesh-seeds", &seed][..], setting].concat();
+        let two = member(&worker, "two", its_secret, &extra).await;
+        pairs.push((one, two, cause));
+    }
+    for (one, two, cause) in &pairs {
+        for (viewer, other) in [(one, two), (two, one)] {
+            let incident = only_incident(viewer, "refused").await;
+            assert!(
+                incident.what.contains(cause)
+                    && incident.location.contains(&mesh_address(other))
+                    && !incident.action.contains("--mesh-seeds"),
+                "{incident:?}"
+            );
+        }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn dead_workers_are_one_outage_that_ends_when_they_return() {
+    let workers = [worker().await, worker().await];
+    let set_health = |is_healthy| {
+        for worker in &workers {
+            worker.healthy.store(is_healthy, Ordering::SeqCst);
+        }
+    };
+    let gateway = gateway(&[&workers[0], &workers[1]], &[]).await;
+    gateway.ready().await;
+    set_health(false);
+    let incident = only_incident(&gateway, "no_worker").await;
+    assert!(
+        incident.what.contains(MODEL) && incident.location.contains("w1"),
+        "{incident:?}"
+    );
+    until_snapshot(&gateway, "outage", |it| it.serving.word == Serving::Outage).await;
+    set_health(true);
+    until_no_incident(&gateway).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_dead_worker_is_an_incident_and_a_starting_or_drained_one_is_none() {
+    let workers = [
+        worker().await,
+        worker().await,
+        worker().await,
+        worker().await,
+    ];
+    let [_, starting, drained, dying] = &workers;
+    starting.healthy.store(false, Ordering::SeqCst);
+    let gateway = gateway(&workers.each_ref(), &[]).await;
+    gateway.ready().await;
+    let mut config = covey::Config::clone(&gateway.router().config());
+    config.workers[2].is_drained = true;
+    let covey = gateway.running.gateway().covey();
+    covey.reconfigure(config).expect("valid");
+    drained.healthy.store(false, Ordering::SeqCst);
+    until("both are down", || {
+        (gateway.workers()[1..3].iter()).all(|worker| worker.health().is_down())
+    })
+    .await;
+    // The two others have been down for longer, so they would be part of this incident.
+    dying.healthy.store(false, Ordering::SeqCst);
+    let incident = only_incident(&gateway, "worker_down").await;
+    assert!(
+        incident.what.starts_with("1 worker ") && incident.location.starts_with("w3"),
+        "{incident:?}"
+    );
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn cached_tokens_that_another_gateway_has_placed_count_as_found_through_the_mesh() {
+    let worker = FakeWorker::start(|_| vec![chat_json_for(640, "hi")]).await;
+    let secret = secret();
+    let one = member(&worker, "one", &secret, &[]).await;
+    let extra = ["--mesh-seeds", &mesh_address(&one)];
+    let two = member(&worker, "two", &secret, &extra).await;
+    one.ready().await;
+    two.ready().await;
+    // Results are the increases since the first snapshot.
+    until_no_incident(&two).await;
+    let body = chat_body(&"x".repeat(2_560), false);
+    one.chat(&body).await.bytes().await.expect("a body");
+    let mesh = two.running.gateway().mesh();
+    until("the placement has arrived", || mesh.status().blocks > 0).await;
+    two.until_placed().await;
+    two.chat(&body).await.bytes().await.expect("a body");
+    // The worker reports 64 cached tokens, which is less than the prediction.
+    let (name, labels) = ("covey_model_through_mesh_tokens_total", [("model", MODEL)]);
+    until_metric(&two, name, &labels, 64.0).await;
+    until_metric(&one, "covey_model_cached_tokens_total", &labels, 64.0).await;
+    until_metric(&one, name, &labels, 0.0).await;
+    let is_found = |it: &MeshSnapshot| it.results.through_mesh_share > Some(0.0);
+    let snapshot = until_snapshot(&two, "tokens are found through the mesh", is_found).await;
+    let [model] = &snapshot.models[..] else {
+        panic!("{:?}", snapshot.models)
+    };
+    assert_eq!(
+        (&*model.name, model.results.cached_share),
+        (MODEL, Some(0.1))
+    );
+}
+
+/// Hazard: a client causes an incident with requests that are its own fault.
+#[tokio::test(flavor = "multi_thread")]
+async fn only_errors_of_the_fleet_count_as_failed_requests() {
+    let worker = FakeWorker::start(|_| vec![reply("400 Bad Request", "text/plain", "no")]).await;
+    let gateway = gateway(&[&worker], &[]).await;
+    gateway.ready().await;
+    until_no_incident(&gateway).await;
+    let unknown = json!({"model": "unknown", "messages": []});
+    assert_eq!(gateway.chat(&unknown).await.status(), 404);
+    assert_eq!(gateway.chat(&chat_body("a", false)).await.status(), 400);
+    worker.answer(|_| vec![reply("500 Internal Server Error", "text/plain", "no")]);
+    let information = gateway.client.post(gateway.url("/tokenize"));
+    let information = information.body(json!({"model": MODEL, "prompt": "a"}).to_string());
+    information.send().await.expect("answered");
+    assert_eq!(gateway.chat(&chat_body("b", false)).await.status(), 500);
+    let is_half = |it: &MeshSnapshot| it.results.failed_share == Some(0.5);
+    let snapshot = until_snapshot(&gateway, "one of two requests has failed", is_half).await;
+    assert_eq!(snapshot.models.len(), 1);
+}
