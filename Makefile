@@ -299,7 +299,7 @@ WITH_ZMQ = if [ -f "$(ZMQ_VENV)/pins" ]; then export COVEY_ZMQ_PYTHON="$(ZMQ_VEN
 check-zmq: cargo pyzmq ## The subscriber of KV events against the real libzmq (downloads pyzmq from PyPI once)
 	@$(WITH_ZMQ) $(TEST) --lib $(ARGS) the_real_library
 
-bench: cargo ## Measure time and memory of the index (ARGS='lookups writes requests decisions peers memory fleet' selects groups)
+bench: cargo ## Measure time and memory of the index (ARGS='lookups writes requests decisions peers curve memory fleet' selects groups)
 	@$(CARGO) run --release -p covey-benches -- $(ARGS)
 
 RIVALS := --release --manifest-path benches/rivals/Cargo.toml --target-dir target/rivals
@@ -333,6 +333,9 @@ check-dashboard: cargo dashboard ## Test the page: its parts, then in a real Chr
 	@if ! [ -x "$${CHROMIUM:-/usr/bin/chromium}" ] && [ "$$(id -u)" = 0 ] && command -v apt-get > /dev/null; then \
 	  echo "installing chromium"; \
 	  { apt-get update && apt-get install -y chromium; } > /dev/null 2>&1 || true; fi
+	@if ! ls /usr/lib/*/faketime > /dev/null 2>&1 && [ "$$(id -u)" = 0 ] && command -v apt-get > /dev/null; then \
+	  echo "installing libfaketime"; \
+	  { apt-get update && apt-get install -y libfaketime; } > /dev/null 2>&1 || true; fi
 	@if ! [ -x "$${CHROMIUM:-/usr/bin/chromium}" ]; then \
 	  echo "SKIPPED: tests in a browser (no Chromium; install it, or set CHROMIUM to one)"; $(FAIL_IN_CI); \
 	else \

@@ -75,6 +75,7 @@ test('no snapshots are lost if the clock of the viewer is set back', async () =>
   await on({ every_ms: 300, past: 60 }, null, async (page, fake) => {
     const held = await snapshots(page);
     assert.ok(held >= 60);
+    await page.locator('#events').scrollIntoViewIfNeeded();
     fake.mesh.start_ms -= 600_000;
     await page.waitForFunction(() => /stepped back by 59\d s/.test(document.querySelector('#events').textContent), null, { timeout: 4000 });
     assert.ok((await snapshots(page)) > held);
@@ -102,6 +103,7 @@ test('recordings with extreme values do not stop the page', async () => {
       assert.equal(await page.getAttribute('#app', 'data-connection'), 'playback', name);
     }
     await page.locator('.timebar select').last().selectOption('all');
-    assert.match(await text(page, '#events'), /stepped back by 9.5 s[\s\S]*restarted/);
+    await page.locator('#events').scrollIntoViewIfNeeded();
+    await page.waitForFunction(() => /stepped back by 9.5 s[\s\S]*restarted/.test(document.querySelector('#events').textContent), null, { timeout: 4000 });
   });
 });

@@ -11,8 +11,8 @@ export async function launch() {
 }
 
 /** Opens a page and collects its errors. */
-export async function open(browser, url, { width = 1440, height = 900, scheme = 'light', scale = 1, settle = true } = {}) {
-  const context = await browser.newContext({ viewport: { width, height }, colorScheme: scheme, deviceScaleFactor: scale, reducedMotion: 'reduce' });
+export async function open(browser, url, { width = 1440, height = 900, scheme = 'light', scale = 1, settle = true, touch = false } = {}) {
+  const context = await browser.newContext({ viewport: { width, height }, colorScheme: scheme, deviceScaleFactor: scale, reducedMotion: 'reduce', hasTouch: touch });
   const page = await context.newPage();
   const wrong = [];
   const origin = new URL(url).origin;
@@ -21,8 +21,11 @@ export async function open(browser, url, { width = 1440, height = 900, scheme = 
   page.on('pageerror', (error) => wrong.push(`error: ${error.stack ?? error.message}`));
   page.on('request', (request) => { if (!request.url().startsWith(`${origin}/`) && !request.url().startsWith('data:') && !request.url().startsWith('blob:')) wrong.push(`request to ${request.url()}`); });
   await page.goto(url);
-  if (settle) await page.waitForSelector('#ribbon[data-state="ok"]', { timeout: 15_000 });
+  if (settle) await page.waitForSelector('#incidents[data-count]', { state: 'attached', timeout: 15_000 });
   return { page, wrong, close: () => context.close() };
 }
+
+/** Opens the protocol details. */
+export const details = (page) => page.locator('#details > summary').click();
 
 export const word = (page) => page.getAttribute('#verdict', 'data-word');

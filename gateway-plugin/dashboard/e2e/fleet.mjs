@@ -1,10 +1,10 @@
 // Starts workers and gateways, connected by a switch, and sends conversations.
 import { spawn } from 'node:child_process';
 import { randomBytes } from 'node:crypto';
-import { existsSync, mkdtempSync, rmSync, writeFileSync } from 'node:fs';
+import { existsSync, mkdirSync, mkdtempSync, renameSync, rmSync, writeFileSync } from 'node:fs';
 import { createServer } from 'node:net';
 import { tmpdir } from 'node:os';
-import { join } from 'node:path';
+import { dirname, join } from 'node:path';
 
 import { Switch } from './switch.mjs';
 
@@ -14,7 +14,7 @@ export const binary = (name) => {
   if (!existsSync(path)) throw new Error(`no ${path}: cargo build -p covey-gateway -p covey-sim`);
   return path;
 };
-const pause = (ms) => new Promise((resolve) => { setTimeout(resolve, ms); });
+export const pause = (ms) => new Promise((resolve) => { setTimeout(resolve, ms); });
 
 export async function freePorts(count) {
   const servers = await Promise.all(Array.from({ length: count }, () => new Promise((resolve) => {
@@ -28,10 +28,10 @@ export async function freePorts(count) {
 
 /** A process and its output. */
 export class Process {
-  constructor(name, command, args) {
+  constructor(name, command, args, env = {}) {
     this.name = name;
     this.said = '';
-    this.child = spawn(command, args, { stdio: ['pipe', 'pipe', 'pipe'] });
+    this.child = spawn(command, args, { stdio: ['pipe', 'pipe', 'pipe'], env: { ...process.env, ...env } });
     for (const stream of [this.child.stdout, this.child.stderr]) stream.on('data', (data) => { this.said = (this.said + data).slice(-20_000); });
   }
 
@@ -45,11 +45,12 @@ export class Process {
     throw new Error(`${this.name} did not print "${text}"; its output:\n${this.said}`);
   }
 
-  kill() {
+  /** Sends a signal, and waits for the end of the process. */
+  kill(signal = 'SIGKILL') {
     return new Promise((resolve) => {
       if (this.child.exitCode !== null || this.child.signalCode !== null) resolve();
       this.child.once('exit', resolve);
-      this.child.kill('SIGKILL');
+      this.child.kill(signal);
     });
   }
 }
@@ -58,20 +59,26 @@ export class Fleet {
   #files = mkdtempSync(join(tmpdir(), 'covey-page-'));
   #talking = true;
   #talks = [];
+  #engine;
   gateways = [];
   workers = [];
   answered = 0;
   failed = 0;
+  /** Lines in the configuration of all gateways. */
+  settings = [];
 
-  static async start({ gateways = 3, workers = 3, cache_tokens = 2500 } = {}) {
+  /** `events`: workers publish KV events. `prepare` can change the fleet before its processes start. */
+  static async start({ gateways = 3, workers = 3, prepare, ...engine } = {}) {
     const fleet = new Fleet();
+    fleet.#engine = engine;
     try {
-      for (let at = 0; at < workers; at += 1) {
-        fleet.workers.push(new Process(`w${at}`, binary('covey-sim'), ['worker', '--exit-with-stdin', '--listen', '127.0.0.1:0', '--model', 'demo', '--id', `w${at}`, '--cache-tokens', String(cache_tokens), '--prefill-tokens-per-s', '6000', '--decode-step-ms', '8']));
-      }
-      const urls = await Promise.all(fleet.workers.map((worker) => worker.after('worker listens on http://')));
-      await fleet.#gateways(gateways, urls);
-      await Promise.all(fleet.gateways.map((gateway) => fleet.ready(gateway)));
+      // Ports are selected together, so that they differ.
+      const ports = await freePorts(3 * gateways + 2 * workers);
+      for (let at = 0; at < workers; at += 1) await fleet.addWorker(ports.splice(0, 2));
+      await fleet.#addGateways(gateways, ports);
+      await prepare?.(fleet);
+      await Promise.all(fleet.workers.map((worker) => fleet.startWorker(worker)));
+      await Promise.all(fleet.gateways.map((gateway) => fleet.startGateway(gateway)));
       return fleet;
     } catch (error) {
       await fleet.stop();
@@ -79,33 +86,80 @@ export class Fleet {
     }
   }
 
-  async #gateways(count, urls) {
-    const secret = join(this.#files, 'secret');
-    writeFileSync(secret, randomBytes(32).toString('base64'), { mode: 0o600 });
-    const ports = await freePorts(3 * count);
+  /** Writes a file atomically, because processes may read it. Returns its path. */
+  file(name, text) {
+    const path = join(this.#files, name);
+    mkdirSync(dirname(path), { recursive: true });
+    writeFileSync(`${path}.new`, text, { mode: 0o600 });
+    renameSync(`${path}.new`, path);
+    return path;
+  }
+
+  /** Adds a worker to the configuration, without starting it. */
+  async addWorker(ports) {
+    const [port, eventsPort] = ports ?? await freePorts(2);
+    const { cache_tokens = 2500, decode_step_ms = 8, events = false } = this.#engine;
+    const [name, endpoint] = [`w${this.workers.length}`, `tcp://127.0.0.1:${eventsPort}`];
+    const args = [
+      'worker', '--exit-with-stdin', '--listen', `127.0.0.1:${port}`, '--model', 'demo', '--id', name, '--cache-tokens', String(cache_tokens),
+      '--prefill-tokens-per-s', '6000', '--decode-step-ms', String(decode_step_ms), ...(events ? ['--kv-events', endpoint] : []),
+    ];
+    const worker = { name, port, args, entry: `{ id = "${name}", url = "http://127.0.0.1:${port}"${events ? `, events = "${endpoint}"` : ''} }` };
+    this.workers.push(worker);
+    return worker;
+  }
+
+  async startWorker(worker) {
+    worker.process = new Process(worker.name, binary('covey-sim'), worker.args);
+    await worker.process.after('worker listens on http://');
+  }
+
+  async #addGateways(count, ports) {
+    this.secret = this.file('secret', randomBytes(32).toString('base64'));
     this.switch = await Switch.start(ports.slice(2 * count));
     for (let at = 0; at < count; at += 1) {
-      const [listen, admin, mesh] = [ports[at], ports[count + at], ports[2 * count + at]];
+      const [name, listen, admin, mesh] = [`gw-${at + 1}`, ports[at], ports[count + at], ports[2 * count + at]];
       const seeds = this.switch.faces.filter((_, other) => other !== at).map((port) => `127.0.0.1:${port}`).join(',');
       const args = [
-        'gateway', '--listen', `127.0.0.1:${listen}`, '--admin-listen', `127.0.0.1:${admin}`, '--model', 'demo', ...urls.flatMap((url, number) => ['--worker', `w${number}=http://${url}`]),
-        '--mesh-name', `gw-${at + 1}`, '--mesh-listen', `127.0.0.1:${mesh}`, '--mesh-advertise', `127.0.0.1:${this.switch.faces[at]}`, '--mesh-seeds', seeds, '--mesh-secret-file', secret,
+        'gateway', '--listen', `127.0.0.1:${listen}`, '--admin-listen', `127.0.0.1:${admin}`, '--model', 'demo',
+        '--mesh-name', name, '--mesh-listen', `127.0.0.1:${mesh}`, '--mesh-advertise', `127.0.0.1:${this.switch.faces[at]}`, '--mesh-seeds', seeds,
       ];
-      this.gateways.push({ name: `gw-${at + 1}`, base: `http://127.0.0.1:${listen}/`, admin: `http://127.0.0.1:${admin}/`, args, process: new Process(`gw-${at + 1}`, binary('covey'), args) });
+      this.gateways.push({ name, base: `http://127.0.0.1:${listen}/`, admin: `http://127.0.0.1:${admin}/`, args, secret: this.secret, settings: [], env: {}, isReady: false });
     }
   }
 
-  async ready(gateway, within_ms = 30_000) {
-    for (const end = Date.now() + within_ms; Date.now() < end; await pause(50)) {
-      const answer = await fetch(`${gateway.admin}readyz`).catch(() => null);
-      if (answer?.ok) return;
-      if (gateway.process.child.exitCode !== null) break;
+  /** Writes the configuration of a gateway, and returns its path. */
+  #configure({ name, settings }) {
+    const workers = `workers = [${this.workers.map(({ entry }) => entry).join(', ')}]`;
+    return this.file(`${name}.toml`, [workers, 'limits.drain_delay = "200ms"', ...this.settings, ...settings].join('\n'));
+  }
+
+  /** Starts a gateway, and waits until it is ready. */
+  async startGateway(gateway, within_ms = 30_000) {
+    gateway.process = new Process(gateway.name, binary('covey'), [...gateway.args, '--config', this.#configure(gateway), '--mesh-secret-file', gateway.secret], gateway.env);
+    gateway.started_ms = Date.now();
+    for (const end = Date.now() + within_ms; Date.now() < end && gateway.process.child.exitCode === null; await pause(50)) {
+      gateway.isReady = await fetch(`${gateway.admin}readyz`).then(({ ok }) => ok, () => false);
+      if (gateway.isReady) return;
     }
     throw new Error(`${gateway.name} is not ready; its output:\n${gateway.process.said}`);
   }
 
-  restart(gateway) {
-    gateway.process = new Process(gateway.name, binary('covey'), gateway.args);
+  /** Replaces a gateway as a rollout does: it gets no requests until its successor is ready. `changes` can have `secret` and `settings`. */
+  async restart(gateway, changes = {}) {
+    gateway.isReady = false;
+    await gateway.process.kill('SIGTERM');
+    await this.startGateway(Object.assign(gateway, changes));
+  }
+
+  /** Applies the present workers and these settings to all gateways. */
+  async reload(settings = this.settings) {
+    this.settings = settings;
+    await Promise.all(this.gateways.map(async (gateway) => {
+      this.#configure(gateway);
+      const response = await fetch(`${gateway.admin}reload`, { method: 'POST' });
+      if (!response.ok) throw new Error(`${gateway.name} rejects its configuration: ${await response.text()}`);
+    }));
   }
 
   /** Sends conversations to alternating gateways until the fleet stops. */
@@ -119,7 +173,8 @@ export class Fleet {
       for (let turn = 0; turn < 6 && this.#talking; turn += 1) {
         const answer = `Answer ${turn} of ${number}-${round}: ${'so it goes on and on. '.repeat(10)}`;
         messages.push({ role: 'user', content: `Question ${turn} of ${number}-${round}: ${'what then, and why? '.repeat(14)}` });
-        await this.#ask(this.gateways[(number + turn + round) % this.gateways.length], messages, answer);
+        const ready = this.gateways.filter(({ isReady }) => isReady);
+        await this.#ask(ready[(number + turn + round) % ready.length], messages, answer);
         messages.push({ role: 'assistant', content: answer });
         await pause(think_ms * (0.5 + Math.random()));
       }
@@ -139,10 +194,12 @@ export class Fleet {
   }
 
   async stop() {
+    if (!this.#talking) return;
     this.#talking = false;
-    await Promise.all([...this.gateways.map(({ process }) => process), ...this.workers].map((process) => process.kill()));
+    await Promise.all([...this.gateways, ...this.workers].map(({ process }) => process?.kill()));
     await Promise.all(this.#talks);
     this.switch?.close();
+    this.dns?.close();
     rmSync(this.#files, { recursive: true, force: true });
   }
 }

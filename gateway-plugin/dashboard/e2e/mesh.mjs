@@ -5,11 +5,13 @@ import assert from 'node:assert/strict';
 import { mkdirSync } from 'node:fs';
 import { after, before, test } from 'node:test';
 
-import { launch, open, word } from './browser.mjs';
-import { Fleet } from './fleet.mjs';
+import { details, launch, open, word } from './browser.mjs';
+import { Fleet, pause } from './fleet.mjs';
 
 const PANELS = ['matrix', 'ribbon', 'propagation', 'workers', 'cuts', 'traffic', 'clocks', 'effect', 'events'];
 const SEEN_MS = 2000;
+/** Verdicts have hysteresis: an incident must last for 2 s, and snapshots have a distance of 1 s. */
+const VERDICT_MS = SEEN_MS + 3000;
 const HEALED_MS = 15_000;
 const shots = process.env.SHOTS;
 let browser;
@@ -26,8 +28,6 @@ after(async () => {
   await fleet?.stop();
 });
 
-const pause = (ms) => new Promise((resolve) => { setTimeout(resolve, ms); });
-
 /** Returns the verdict, the last state of a gateway in the ribbon, and its row of the matrix. */
 const shown = (page, name) => page.evaluate((gateway) => {
   const rows = (panel) => [...document.querySelectorAll(`#${panel} tbody tr`)].map((row) => [...row.children].map((cell) => cell.textContent));
@@ -40,8 +40,8 @@ const shown = (page, name) => page.evaluate((gateway) => {
 
 async function tables(page) {
   for (const panel of ['matrix', 'ribbon']) {
-    const details = page.locator(`#${panel} details`);
-    if (!(await details.evaluate((of) => of.open))) await details.locator('summary').click();
+    const table = page.locator(`#${panel} details`);
+    if (!(await table.evaluate((of) => of.open))) await table.locator('summary').click();
   }
 }
 
@@ -63,13 +63,17 @@ test('every panel has data, and the mesh is converged', async () => {
   const { page, wrong, close } = await open(browser, fleet.gateways[0].admin);
   try {
     await page.waitForFunction(() => document.querySelector('#verdict').dataset.word === 'converged', undefined, { timeout: 20_000 });
+    await details(page);
     for (const panel of PANELS) {
+      await page.waitForSelector(`#${panel}`, { timeout: 40_000 });
       await page.locator(`#${panel}`).scrollIntoViewIfNeeded();
       await page.waitForSelector(`#${panel}[data-state="ok"]`, { timeout: 40_000 }).catch(async () => assert.fail(`${panel} has no data: ${await page.locator(`#${panel}`).innerText()}`));
     }
     await page.waitForFunction(() => /hit \d/.test(document.querySelector('#effect').textContent), undefined, { timeout: 30_000 });
     await page.waitForFunction(() => [...document.querySelectorAll('#workers .c-blocks')].slice(1).every((cell) => Number.parseInt(cell.textContent, 10) > 0), undefined, { timeout: 30_000 });
     await page.waitForFunction(() => [...document.querySelectorAll('#workers .c-cut')].some((cell) => /ago/.test(cell.textContent)), undefined, { timeout: 60_000 });
+    assert.match(await page.locator('#gain .word').innerText(), /^[1-9]\d*\s% of tokens/);
+    assert.equal(await page.getAttribute('#serving', 'data-word'), 'served');
     assert.ok(fleet.answered > 10, `${fleet.answered} requests were answered`);
     assert.deepEqual(wrong, []);
     await shot(page, 'converged');
@@ -78,7 +82,7 @@ test('every panel has data, and the mesh is converged', async () => {
   }
 });
 
-test('a partition is visible within two seconds on both sides, and disappears afterwards', async () => {
+test('a partition is visible within two seconds, changes the verdict on both sides, and disappears afterwards', async () => {
   const lonely = fleet.gateways[2];
   const views = await Promise.all([open(browser, fleet.gateways[0].admin), open(browser, lonely.admin)]);
   const [{ page }, { page: inside }] = views;
@@ -98,7 +102,7 @@ test('a partition is visible within two seconds on both sides, and disappears af
       watch('verdict from inside', inside, fleet.gateways[0].name, ({ word: of }) => of !== 'converged' && of !== 'converging'),
     ]);
     console.log(`    cut off: ${JSON.stringify(took)} ms`);
-    for (const [what, ms] of Object.entries(took)) assert.ok(ms <= SEEN_MS, `${what} took ${ms} ms`);
+    for (const [what, ms] of Object.entries(took)) assert.ok(ms <= (what.startsWith('verdict') ? VERDICT_MS : SEEN_MS), `${what} took ${ms} ms`);
     await pause(4000);
     await shot(page, 'partitioned');
     fleet.switch.heal();
@@ -122,8 +126,7 @@ test('the page detects that its gateway was killed, and connects again', async (
     assert.equal(await word(page), 'unknown');
     assert.match(await page.locator('.banner').innerText(), /^Disconnected/);
     await pause(1000);
-    fleet.restart(viewer);
-    await fleet.ready(viewer);
+    await fleet.startGateway(viewer);
     await page.waitForSelector('#app[data-connection="live"]', { timeout: 10_000 });
     await page.waitForFunction(() => document.querySelector('#verdict').dataset.word === 'converged', undefined, { timeout: 20_000 });
     assert.deepEqual(wrong.filter((line) => !/ERR_CONNECTION|ERR_INCOMPLETE|ERR_EMPTY/.test(line)), []);

@@ -5,7 +5,7 @@ import { after, before, test } from 'node:test';
 
 import { recorded } from '../tools/fake-snapshots.mjs';
 import { serve } from '../tools/fake.mjs';
-import { launch, open, word } from './browser.mjs';
+import { details, launch, open, word } from './browser.mjs';
 
 const PANELS = ['matrix', 'ribbon', 'propagation', 'workers', 'cuts', 'traffic', 'clocks', 'effect', 'events'];
 let browser;
@@ -38,6 +38,7 @@ const painted = (page, selector) => page.locator(selector).first().evaluate((can
 test('every panel has data, at 2, 8 and 64 gateways, without scrolling sideways', async () => {
   for (const [gateways, width] of [[2, 1440], [8, 390], [64, 1440], [64, 390]]) {
     await on({ gateways, workers: 10 }, { width }, async (page) => {
+      await details(page);
       for (const panel of PANELS) {
         await page.locator(`#${panel}`).scrollIntoViewIfNeeded();
         await page.waitForSelector(`#${panel}[data-state="ok"]`, { timeout: 5000 });
@@ -123,17 +124,33 @@ test('the page can be used with the keyboard', async () => {
     const paused = (await cursor(page))[0];
     await page.waitForTimeout(700);
     assert.equal((await cursor(page))[0], paused);
+    await page.keyboard.press('End');
+    await page.locator('#details > summary').press('Enter');
     const reached = new Set();
-    for (let step = 0; step < 80; step += 1) {
+    for (let step = 0; step < 120; step += 1) {
       await page.keyboard.press('Tab');
       reached.add(await page.evaluate(() => {
         const on = document.activeElement;
         const outlined = getComputedStyle(on).outlineStyle !== 'none' || on.id === 'open-file' || on === document.body;
-        return `${on.closest('.panel')?.id ?? on.closest('nav, header')?.className ?? ''}${outlined ? '' : ' WITHOUT A VISIBLE FOCUS'}`;
+        return `${on.closest('.panel, .card, #models')?.id ?? on.closest('nav, header')?.className ?? ''}${outlined ? '' : ' WITHOUT A VISIBLE FOCUS'}`;
       }));
     }
-    for (const place of ['top', 'timebar', 'matrix', 'ribbon', 'clocks', 'events', 'workers']) assert.ok(reached.has(place), `${place} is reached by Tab: ${[...reached]}`);
+    for (const place of ['top', 'serving', 'verdict', 'gain', 'models', 'timebar', 'matrix', 'ribbon', 'clocks', 'events', 'workers']) assert.ok(reached.has(place), `${place} is reached by Tab: ${[...reached]}`);
     assert.deepEqual([...reached].filter((place) => place.includes('WITHOUT')), []);
+  });
+});
+
+test('one of 2,000 workers is found and opened with keys, on a phone', async () => {
+  await on({ gateways: 64, workers: 2000, past: 3 }, { width: 390 }, async (page) => {
+    await page.locator('#workers').scrollIntoViewIfNeeded();
+    await page.locator('#workers input').focus();
+    await page.keyboard.type('w1999');
+    await page.keyboard.press('Enter');
+    await page.locator('.worker-details:focus').waitFor();
+    assert.match(await text(page, '.worker-details'), /^w1999[\s\S]*Address[\s\S]*State/);
+    assert.ok(await page.evaluate(() => document.documentElement.scrollWidth <= innerWidth));
+    await page.keyboard.press('Escape');
+    await page.locator('#workers input:focus').waitFor();
   });
 });
 
@@ -145,7 +162,7 @@ test('the matrix can be read with keys and as a table', async () => {
     await page.keyboard.press('ArrowRight');
     await page.keyboard.press('ArrowRight');
     await page.keyboard.press('ArrowRight');
-    assert.match(await text(page, '#matrix-detail'), /^gw-1 → gw-4: missing \d+ ops for .* at the last exchange, not connected.*round trip/);
+    assert.match(await text(page, '#matrix-detail'), /^gw-1 → gw-4: missing \d+ updates for .* at the last exchange, not connected.*round trip/);
     assert.equal(await page.locator('input[type=range]').evaluate((slider) => slider.value), '65', 'the cursor stays');
     await page.locator('#matrix summary').click();
     assert.match(await text(page, '#matrix table'), /gw-1[\s\S]*group A[\s\S]*was missing \d+, not connected/);
@@ -156,14 +173,16 @@ test('the matrix can be read with keys and as a table', async () => {
 
 test('a click on the ribbon or an event moves the cursor', async () => {
   await on({ playback: true }, {}, async (page) => {
+    await page.locator('#ribbon').scrollIntoViewIfNeeded();
     const box = await page.locator('#ribbon canvas[role=img]').boundingBox();
     await page.mouse.click(box.x + box.width * 0.5, box.y + 10);
     await page.waitForFunction(() => Number(document.querySelector('input[type=range]').value) > 60);
-    await page.locator('#events button', { hasText: 'connected again' }).click();
+    await page.locator('#events').scrollIntoViewIfNeeded();
+    await page.locator('#events li button', { hasText: 'connected again' }).click();
     await page.waitForFunction(() => document.querySelector('.cursor-time').textContent.startsWith('40.00'));
     assert.equal(new URL(page.url()).hash, '#t=40');
     await page.locator('#events input').fill('gw-2 replica ID');
-    assert.equal(await page.locator('#events button').count(), 1);
+    assert.equal(await page.locator('#events li button').count(), 1);
   });
 });
 
@@ -223,19 +242,26 @@ test('a mismatch is shown in red and in words', async () => {
   const snapshots = recorded({ seconds: 20 });
   snapshots.slice(20).forEach((snapshot) => { snapshot.gateways[0].repair.mismatches = 1; });
   await on({ playback: true, snapshots }, { hash: '#t=15' }, async (page) => {
+    await details(page);
     await page.locator('#cuts').scrollIntoViewIfNeeded();
+    await page.waitForSelector('#cuts .alarm');
+    await page.locator('#traffic').scrollIntoViewIfNeeded();
+    await page.waitForSelector('#traffic .fact[data-alarm="true"]');
     assert.match(await text(page, '#cuts .alarm'), /1 mismatch in this window. This is a defect/);
     assert.equal(await page.locator('#traffic .fact[data-alarm="true"]').count(), 1);
   });
 });
 
-test('missing routing results are reported', async () => {
-  const snapshots = recorded({ seconds: 10 });
+test('a panel without data is hidden until it has some', async () => {
+  const snapshots = recorded({ seconds: 20 });
   snapshots.forEach((snapshot) => snapshot.gateways.forEach((gateway) => { gateway.effect = null; }));
+  snapshots.slice(0, -1).forEach((snapshot) => { snapshot.workers = []; });
   await on({ playback: true, snapshots }, {}, async (page) => {
-    await page.locator('#effect').scrollIntoViewIfNeeded();
-    await page.waitForSelector('#effect[data-state="empty"]');
-    assert.match(await text(page, '#effect .empty'), /^There are no routing results/);
+    await details(page);
+    for (const panel of ['effect', 'workers']) await page.waitForSelector(`#${panel}[data-state="empty"]`, { state: 'attached' });
+    assert.equal(await page.locator('#effect:visible, #workers:visible').count(), 0);
+    await page.keyboard.press('End');
+    await page.waitForSelector('#workers[data-state="ok"]');
   });
 });
 

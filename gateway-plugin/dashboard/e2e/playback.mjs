@@ -2,7 +2,7 @@
 import assert from 'node:assert/strict';
 import { after, before, test } from 'node:test';
 
-import { launch, open } from './browser.mjs';
+import { details, launch, open } from './browser.mjs';
 import { Process, binary, freePorts } from './fleet.mjs';
 
 const SEED = '42';
@@ -46,13 +46,14 @@ test('each panel has data or a reason', async () => {
     assert.match(await page.locator('.top .label').innerText(), new RegExp(SEED));
     const snapshots = await recorded();
     assert.equal(await page.locator('input[type=range]').evaluate((slider) => Number(slider.max)), Math.min(3600, snapshots.length) - 1);
+    assert.doesNotMatch(await page.locator('#verdict').innerText(), /Unknown|\b0 gateways/);
+    await details(page);
     await page.keyboard.press('End');
     for (const panel of ['matrix', 'ribbon', 'propagation', 'workers', 'traffic', 'events']) {
       await page.locator(`#${panel}`).scrollIntoViewIfNeeded();
       await page.waitForSelector(`#${panel}[data-state="ok"]`, { timeout: 5000 }).catch(async () => assert.fail(`${panel} has no data: ${await page.locator(`#${panel}`).innerText()}`));
     }
-    await page.locator('#effect').scrollIntoViewIfNeeded();
-    await page.waitForSelector('#effect:not([data-state="waiting"])');
+    await page.waitForSelector('#effect:not([data-state="waiting"])', { state: 'attached' });
   });
 });
 

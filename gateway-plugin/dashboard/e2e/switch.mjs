@@ -27,11 +27,16 @@ export class Switch {
     this.#sockets[from].send(bytes, this.#homes[to], '127.0.0.1', () => {});
   }
 
-  /** Interrupts all links of a gateway. */
-  isolate(gateway) {
+  /** Interrupts all links between these gateways and the others. */
+  isolate(...gateways) {
     for (const other of this.#homes.keys()) {
-      if (other !== gateway) this.#cut.add(`${gateway} ${other}`).add(`${other} ${gateway}`);
+      if (!gateways.includes(other)) gateways.forEach((gateway) => this.cut(gateway, other));
     }
+  }
+
+  /** Interrupts the link of one pair. */
+  cut(one, other) {
+    this.#cut.add(`${one} ${other}`).add(`${other} ${one}`);
   }
 
   heal() {

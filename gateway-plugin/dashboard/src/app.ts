@@ -5,6 +5,7 @@ import { attr, el, setText } from './dom';
 import type { Info, MeshSnapshot } from './snapshot';
 import { moment } from './format';
 import { order } from './order';
+import { Overview } from './overview/overview';
 import type { Panel, Scene } from './panel';
 import { Clocks } from './panels/clocks';
 import { Cuts } from './panels/cuts';
@@ -14,7 +15,6 @@ import { Matrix } from './panels/matrix';
 import { Propagation } from './panels/propagation';
 import { Ribbon } from './panels/ribbon';
 import { Traffic } from './panels/traffic';
-import { Verdict } from './panels/verdict';
 import { Workers } from './panels/workers';
 import { Live, file, info, recording } from './source';
 import { Store, hold, lost } from './store';
@@ -33,13 +33,17 @@ export function start(root: HTMLElement): void {
   app.begin();
 }
 
+/** Returns the verdict about requests if they fail, and else that about the mesh. */
+function worstWord({ serving, verdict }: MeshSnapshot): string {
+  return serving.word === 'failing' || serving.word === 'outage' ? serving.word : verdict.word;
+}
+
 class App {
   private readonly store = new Store();
   private readonly cursor = new Cursor(this.store);
   private readonly window = new Window();
-  private readonly verdict = new Verdict();
+  private readonly overview = new Overview();
   private readonly seek = (t_ms: number): void => this.act(() => { this.cursor.playing = false; this.cursor.seek(t_ms); });
-  private readonly ribbon = new Ribbon(this.seek);
   private readonly panels: Panel[] = [];
   private readonly bar: TimeBar;
   private readonly title = el('span', { class: 'label' });
@@ -76,10 +80,6 @@ class App {
   }
 
   private layout(): void {
-    const moments = [new Matrix(), new Clocks(), new Effect(this.seek), new Events(this.seek)];
-    const times = [this.ribbon, new Propagation(this.seek), new Cuts(this.seek), new Traffic(this.seek)];
-    const workers = new Workers();
-    this.panels.push(...moments, ...times, workers);
     const theme = el('select', { 'aria-label': 'Colours: auto, light or dark', title: 'Colours', class: 'theme' }, ...(['auto', 'light', 'dark'] as Choice[]).map((name) => el('option', { value: name, selected: name === choice() }, name)));
     theme.addEventListener('change', () => { choose(theme.value as Choice); this.again(); });
     apply(choice());
@@ -89,13 +89,23 @@ class App {
     this.back.addEventListener('click', () => location.reload());
     const brand = el('h1', {}, 'Covey', el('span', { class: 'sr' }, ': state of the mesh'));
     const header = el('header', { class: 'top' }, brand, this.title, this.nowChip, el('span', { class: 'grow' }), this.status, this.back, el('label', { class: 'open', for: 'open-file' }, 'open recording'), open, theme, el('a', { href: 'plain', class: 'plain' }, 'plain page'));
-    const column = (name: string, list: Panel[]): HTMLElement => el('div', { class: `column ${name}` }, ...list.map((panel) => panel.root));
-    const [first, ...rest] = times;
     this.root.append(
-      el('a', { class: 'skip', href: '#verdict' }, 'skip to the verdict'), header, this.banner, this.verdict.root, this.bar.root,
-      el('main', {}, column('moment', moments), el('div', { class: 'column time' }, first?.root, el('div', { class: 'more' }, ...rest.map((panel) => panel.root))), workers.root),
+      el('a', { class: 'skip', href: '#overview' }, 'skip to the verdicts'), header, this.banner, el('main', {}, this.overview.root, this.bar.root, ...this.sections()),
       el('footer', {}, 'Keys: ← → snapshot, shift ← → event, Home, End, space play, [ ] speed, L live. To show a recording, drop it onto the page. To create one: curl HOST:9080/api/recording > FILE'));
     this.watchSight();
+  }
+
+  /** Returns the panels about convergence, and the details, which are closed at first. */
+  private sections(): HTMLElement[] {
+    const add = (panel: Panel): HTMLElement => { this.panels.push(panel); return panel.root; };
+    const column = (name: string, ...panels: Panel[]): HTMLElement => el('div', { class: `column ${name}` }, ...panels.map(add));
+    const convergence = el('div', { class: 'panels' },
+      column('moment', new Matrix()), column('time', new Ribbon(this.seek), new Propagation(this.seek)), add(new Workers()), add(new Events(this.seek)));
+    const details = el('details', { id: 'details' },
+      el('summary', {}, 'Protocol details', el('span', {}, 'predictions, clocks, evictions, repair and traffic')),
+      el('div', { class: 'panels' }, column('moment', new Effect(this.seek), new Clocks()), column('time', new Cuts(this.seek), new Traffic(this.seek))));
+    details.addEventListener('toggle', () => this.again());
+    return [convergence, details];
   }
 
   /** Panels are drawn when they become visible. */
@@ -178,7 +188,7 @@ class App {
     this.nowChip.hidden = true;
     this.back.hidden = false;
     setText(this.back, 'reload');
-    this.verdict.failed(why);
+    this.overview.failed(why);
     this.bar.failed();
     for (const panel of this.panels) panel.mark(this.standing.connection, 0);
   }
@@ -205,7 +215,9 @@ class App {
     this.window.span_ms = null;
     this.bar.showSpan(null);
     this.cursor.live = false;
-    this.cursor.home();
+    this.cursor.start();
+    // A recording is used through its controls, so they come first.
+    this.overview.root.before(this.bar.root);
     this.restoreLink();
     this.request();
   }
@@ -302,8 +314,8 @@ class App {
     if (document.hidden) return;
     const scene = this.scene();
     if (!scene) return;
-    this.verdict.tick(scene);
     if (scene.connection.kind === 'broken') {
+      this.overview.draw(scene);
       this.head(scene);
       for (const panel of this.panels) panel.mark(scene.connection, scene.quiet_ms);
     }
@@ -339,7 +351,7 @@ class App {
     attr(this.root, 'data-connection', connection.kind);
     if (!scene) {
       const why = connection.kind === 'waiting' ? connection.why : 'Waiting for the first snapshot.';
-      this.verdict.waiting(why);
+      this.overview.waiting(why);
       setText(this.status, 'waiting');
       this.panels.forEach((panel) => panel.waiting(why));
       return;
@@ -348,11 +360,12 @@ class App {
     const isNew = made !== this.drawn;
     this.drawn = made;
     this.head(scene);
-    this.verdict.draw(scene);
+    this.overview.draw(scene);
     this.bar.draw(scene);
     for (const panel of this.panels) {
       if (isNew) panel.due = true;
-      if (panel.due && panel.visible) panel.draw(scene);
+      // A hidden panel never becomes visible by scrolling, so it must look for new data.
+      if (panel.due && (panel.visible || panel.root.hidden)) panel.draw(scene);
       else if (panel.visible) panel.move(scene);
       if (isNew && !panel.visible) panel.mark(scene.connection, scene.quiet_ms);
     }
@@ -371,7 +384,7 @@ class App {
     const { source } = snapshot;
     const label = this.info?.label ?? source.viewer ?? '';
     setText(this.title, connection.kind === 'playback' ? `playback of ${label}${source.cluster && !simulated ? `, cluster ${source.cluster}` : ''}` : `cluster ${source.cluster}, reported by ${source.viewer ?? 'all gateways'}`);
-    document.title = `${connection.kind === 'broken' ? 'disconnected' : snapshot.verdict.word} · Covey · ${label}`;
+    document.title = `${connection.kind === 'broken' ? 'disconnected' : worstWord(snapshot)} · Covey · ${label}`;
     const broken = connection.kind === 'broken';
     setText(this.status, broken ? 'disconnected' : connection.kind === 'playback' ? 'playback' : 'live');
     attr(this.status, 'data-kind', connection.kind);
@@ -381,7 +394,7 @@ class App {
     const isPast = !cursor.live && connection.kind !== 'playback' && last !== undefined;
     this.nowChip.hidden = !isPast;
     if (!isPast) return;
-    attr(this.nowChip, 'data-word', broken ? 'unknown' : wordClass(last.verdict.word));
-    setText(this.nowChip, broken ? 'now: unknown' : `now: ${last.verdict.word} · the cursor is at ${moment(cursor.t_ms() - (entry.t_ms - snapshot.t_ms), simulated)}`);
+    attr(this.nowChip, 'data-word', broken ? 'unknown' : wordClass(worstWord(last)));
+    setText(this.nowChip, broken ? 'now: unknown' : `now: ${worstWord(last)} · the cursor is at ${moment(cursor.t_ms() - (entry.t_ms - snapshot.t_ms), simulated)}`);
   }
 }

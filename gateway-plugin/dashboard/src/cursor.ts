@@ -73,6 +73,13 @@ export class Cursor {
     }
   }
 
+  /** Moves to the first snapshot with a verdict. A recording can begin before any gateway runs. */
+  start(): void {
+    this.home();
+    const first = this.store.entries.find(({ snapshot }) => snapshot.verdict.word !== 'unknown');
+    if (first) this.seek(first.t_ms);
+  }
+
   home(): void {
     this.playing = false;
     this.seek(this.ends()[0]);

@@ -55,13 +55,17 @@ export interface Derived {
   queued_balance: number | null;
 }
 
+interface Sample {
+  /** Time of the report, in displayed time. */
+  at_ms: number;
+  traffic: TrafficView;
+}
+
 /** Last report of a gateway, for differences. */
 interface Known {
   replica_id: string;
-  /** Time of its report, in displayed time. */
-  at_ms: number;
-  traffic: TrafficView | null;
-  rates: Record<Class, Rate> | null;
+  /** Its traffic counters of the last `RATE_MS`, oldest first. */
+  traffic: Sample[];
   repair: RepairView | null;
   propagation: number[] | null;
   effect: EffectView | null;
@@ -71,6 +75,9 @@ interface Known {
 const STAYS_MS = 5000;
 /** Reports with a smaller distance are the same report. */
 const SAME_SUMMARY_MS = 100;
+/** Period of the rates of traffic. Counters can be a second older than their report, so rates of single seconds jump between 0 and twice the rate. */
+const RATE_MS = 10_000;
+const NO_TRAFFIC: TrafficView = { push: { frames: 0, bytes: 0 }, control: { frames: 0, bytes: 0 }, repair: { frames: 0, bytes: 0 } };
 
 /** Returns the increase of a counter, or its value after a restart. */
 export function grown(before: number, now: number, sameReplicaId: boolean): number {
@@ -116,33 +123,18 @@ export class Deriver {
     if (gateway.age_ms === null) return;
     const before = this.known.get(gateway.name);
     const sameReplicaId = before?.replica_id === gateway.replica_id;
-    const at_ms = t_ms - gateway.age_ms;
     const now: Known = {
-      replica_id: gateway.replica_id, at_ms, rates: before?.rates ?? null,
-      traffic: gateway.traffic ?? before?.traffic ?? null, repair: gateway.repair ?? before?.repair ?? null,
+      replica_id: gateway.replica_id, traffic: before?.traffic ?? [], repair: gateway.repair ?? before?.repair ?? null,
       propagation: gateway.propagation ?? before?.propagation ?? null, effect: gateway.effect ?? before?.effect ?? null,
     };
-    if (before) {
-      const elapsed = at_ms - before.at_ms;
-      if (elapsed < SAME_SUMMARY_MS && sameReplicaId) now.at_ms = before.at_ms;
-      if (gateway.traffic && before.traffic) this.traffic(before, now, gateway.traffic, elapsed, sameReplicaId);
-      this.differences(gateway, before, sameReplicaId, out);
+    if (before) this.differences(gateway, before, sameReplicaId, out);
+    if (gateway.traffic) {
+      now.traffic = withSample(now.traffic, { at_ms: t_ms - gateway.age_ms, traffic: gateway.traffic }, sameReplicaId);
+      // The last rate of a silent gateway is not its present one.
+      const found = gateway.age_ms < RATE_MS ? rates(now.traffic) : null;
+      if (found) out.traffic = plus(out.traffic, found);
     }
-    if (now.rates && gateway.traffic) out.traffic = plus(out.traffic, now.rates);
     this.known.set(gateway.name, now);
-  }
-
-  private traffic(before: Known, now: Known, traffic: TrafficView, elapsed: number, sameReplicaId: boolean): void {
-    if (elapsed < SAME_SUMMARY_MS && sameReplicaId) {
-      now.traffic = before.traffic;
-      return;
-    }
-    const seconds = Math.max(elapsed, SAME_SUMMARY_MS) / 1000;
-    const rate = (name: Class): Rate => ({
-      bytes: grown(before.traffic?.[name].bytes ?? 0, traffic[name].bytes, sameReplicaId) / seconds,
-      frames: grown(before.traffic?.[name].frames ?? 0, traffic[name].frames, sameReplicaId) / seconds,
-    });
-    now.rates = { push: rate('push'), control: rate('control'), repair: rate('repair') };
   }
 
   private differences(gateway: GatewayView, before: Known, sameReplicaId: boolean, out: Derived): void {
@@ -245,6 +237,30 @@ function balances(snapshot: MeshSnapshot): Pick<Derived, 'requests_balance' | 'q
     requests_balance: balance(up.map((worker) => worker.requests)),
     queued_balance: balance(up.map((worker) => worker.queued_tokens)),
   };
+}
+
+/** Adds a sample, unless it repeats the last one, and removes those that the period of the rates does not need. */
+function withSample(samples: Sample[], next: Sample, sameReplicaId: boolean): Sample[] {
+  const last = samples[samples.length - 1];
+  if (!last) return [next];
+  // A new replica ID has counted from 0, at some time after the last report.
+  if (!sameReplicaId) return [{ at_ms: last.at_ms, traffic: NO_TRAFFIC }, next];
+  const elapsed_ms = next.at_ms - last.at_ms;
+  const isUnchanged = CLASSES.every((name) => next.traffic[name].bytes === last.traffic[name].bytes);
+  if (elapsed_ms < SAME_SUMMARY_MS || (isUnchanged && elapsed_ms < RATE_MS / 2)) return samples;
+  const all = [...samples, next];
+  return all.slice(Math.max(0, all.findIndex(({ at_ms }) => at_ms > next.at_ms - RATE_MS) - 1));
+}
+
+function rates(samples: Sample[]): Record<Class, Rate> | null {
+  const [first, last] = [samples[0], samples[samples.length - 1]];
+  if (!first || !last || first === last) return null;
+  const seconds = Math.max(last.at_ms - first.at_ms, SAME_SUMMARY_MS) / 1000;
+  const rate = (name: Class): Rate => ({
+    bytes: grown(first.traffic[name].bytes, last.traffic[name].bytes, true) / seconds,
+    frames: grown(first.traffic[name].frames, last.traffic[name].frames, true) / seconds,
+  });
+  return { push: rate('push'), control: rate('control'), repair: rate('repair') };
 }
 
 function plus(sum: Record<Class, Rate> | null, more: Record<Class, Rate>): Record<Class, Rate> {

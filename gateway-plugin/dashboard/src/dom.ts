@@ -29,6 +29,12 @@ export function setText(element: Element, text: string): void {
   if (element.textContent !== text) element.textContent = text;
 }
 
+/** Sets a text whose parts in `backticks` are code. */
+export function setRich(element: Element, text: string): void {
+  const parts = text.split(/`([^`]+)`/);
+  if (element.textContent !== parts.join('')) element.replaceChildren(...parts.map((part, at) => (at % 2 === 1 ? el('code', {}, part) : part)));
+}
+
 export function attr(element: Element, name: string, value: string | null): void {
   if (value === null) element.removeAttribute(name);
   else if (element.getAttribute(name) !== value) element.setAttribute(name, value);
@@ -40,9 +46,15 @@ export interface Fact {
 }
 
 /** Returns a name with a value. */
-export function fact(name: string, title?: string): Fact {
+export function fact(name: string | Node): Fact {
   const value = el('dd', {}, '–');
-  return { root: el('div', { class: 'fact', title }, el('dt', {}, name), value), value };
+  return { root: el('div', { class: 'fact' }, el('dt', {}, name), value), value };
+}
+
+/** Sets a value, and a note in small type after it. */
+export function setFact({ value }: Fact, text: string, note = ''): void {
+  if (note === '') setText(value, text);
+  else if (value.textContent !== `${text} ${note}`) value.replaceChildren(`${text} `, el('small', {}, note));
 }
 
 /** A table of text. It is only updated while it is open. */

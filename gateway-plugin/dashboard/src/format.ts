@@ -53,6 +53,10 @@ export function percent(ratio: number | null): string {
   return ratio === null ? '–' : `${(ratio * 100).toFixed(ratio > 0.0005 && ratio < 0.9995 ? 1 : 0)}${THIN}%`;
 }
 
+export function wholePercent(ratio: number | null): string {
+  return ratio === null ? '–' : `${Math.round(ratio * 100)}${THIN}%`;
+}
+
 /** Formats a value with its sign and its error. */
 export function signed(ms: number, half_ms: number | null = null): string {
   const size = Math.abs(ms);

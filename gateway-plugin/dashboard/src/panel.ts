@@ -2,6 +2,7 @@
 import type { Connection } from './connection';
 import type { Cursor, Window } from './cursor';
 import { attr, el, setText } from './dom';
+import { explained } from './glossary';
 import type { MeshSnapshot } from './snapshot';
 import type { Entry, Store } from './store';
 
@@ -33,12 +34,12 @@ export abstract class Panel {
   due = true;
 
   constructor(readonly id: string, title: string, hint: string) {
-    this.head = el('header', {}, el('h2', { id: `${id}-title`, title: hint }, title), this.badge, this.legend);
+    this.head = el('header', {}, el('h2', { id: `${id}-title` }, explained(title, hint)), this.badge, this.legend);
     this.root = el('section', { class: 'panel', id, 'aria-labelledby': `${id}-title`, 'data-state': 'waiting' }, this.head, this.empty, this.body);
     this.body.hidden = true;
   }
 
-  /** Draws the panel. Returns a sentence if there is no data. */
+  /** Draws the panel. Returns a sentence if there is no data; the panel is then hidden. */
   protected abstract paint(scene: Scene): string | null;
 
   /** Updates the position of the cursor. */
@@ -47,8 +48,10 @@ export abstract class Panel {
   draw(scene: Scene): void {
     this.due = false;
     // The width of the body is only available if it is visible.
-    this.body.hidden = false;
+    this.root.hidden = this.body.hidden = false;
     const nothing = this.paint(scene);
+    // A panel stays while it is in use, and while the cursor is at a snapshot whose tables were removed, so that the page does not jump.
+    this.root.hidden = nothing !== null && !scene.entry.thin && !this.root.contains(document.activeElement);
     this.body.hidden = nothing !== null;
     this.empty.hidden = nothing === null;
     if (nothing !== null) setText(this.empty, nothing);

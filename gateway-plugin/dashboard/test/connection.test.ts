@@ -2,7 +2,7 @@ import { afterEach, beforeEach, describe, expect, it, vi } from 'vitest';
 
 import { QUIET_MS, Standing, guard, reason } from '../src/connection';
 import type { MeshSnapshot } from '../src/snapshot';
-import { standing } from '../src/panels/verdict';
+import { standing } from '../src/overview/verdicts';
 import { Live } from '../src/source';
 import { Store, hold, lost } from '../src/store';
 import { snapshot } from './made';

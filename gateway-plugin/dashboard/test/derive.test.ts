@@ -38,7 +38,20 @@ describe('rates', () => {
     const same = deriver.next(snapshot(3, 2250, [gateway('a', { age_ms: 250, traffic: bytes(2000) })]));
     expect(same.traffic?.push.bytes).toBe(1000);
     const next = deriver.next(snapshot(4, 3000, [gateway('a', { age_ms: 0, traffic: bytes(2500) })]));
-    expect(next.traffic?.push.bytes).toBe(500);
+    expect(next.traffic?.push.bytes).toBe(750);
+  });
+  it('do not jump if a snapshot repeats the counters of the previous one', () => {
+    const deriver = new Deriver();
+    const rates = Array.from({ length: 40 }, (_, second) => {
+      const counted = second % 3 === 1 ? second - 1 : second;
+      return deriver.next(snapshot(second + 1, second * 1000, [gateway('a', { traffic: bytes(counted * 1000) })])).traffic?.push.bytes;
+    });
+    expect(new Set(rates.slice(2))).toEqual(new Set([1000]));
+  });
+  it('fall to 0 if nothing is sent any more', () => {
+    const deriver = new Deriver();
+    const rates = Array.from({ length: 30 }, (_, second) => deriver.next(snapshot(second + 1, second * 1000, [gateway('a', { traffic: bytes(Math.min(second, 5) * 1000) })])));
+    expect(rates.at(-1)?.traffic?.push.bytes).toBe(0);
   });
   it('of a restarted gateway start at 0', () => {
     const deriver = new Deriver();

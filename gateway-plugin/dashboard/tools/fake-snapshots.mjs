@@ -153,7 +153,7 @@ export class FakeMesh {
     return {
       schema: 'covey-mesh-snapshot', version: 3, seq: this.seq, t_ms,
       source: { kind: this.simulated ? 'simulated' : 'live', viewer, cluster: 'demo', package_version: '0.1.0', seed: this.simulated ? this.seed : null },
-      ...answers(this), verdict, gateways, workers: this.workers.map((worker, at) => this.worker(worker, at)), workers_hidden: 0, events, faults, propagation_bounds_ms: BOUNDS,
+      ...answers(this), verdict, gateways, workers: this.workers.slice(0, 64).map((worker, at) => this.worker(worker, at)), workers_hidden: Math.max(0, this.workers.length - 64), events, faults, propagation_bounds_ms: BOUNDS,
     };
   }
 

@@ -40,6 +40,10 @@ export function serve({ playback = false, port = 0, gateways = 4, workers = 6, s
     if (url.pathname === '/api/info') return json(answer, { mode: playback ? 'playback' : 'live', label: playback ? `seed ${seed}` : 'gw-1', package_version: '0.1.0' });
     if (url.pathname === '/api/snapshot') return json(answer, playback ? recording.at(-1) : held.at(-1));
     if (url.pathname === '/api/recording') return answer.writeHead(200, { 'content-type': 'application/jsonl' }).end(recording.map((snapshot) => JSON.stringify(snapshot)).join('\n'));
+    if (url.pathname === '/api/workers') {
+      const found = mesh.workers.filter(({ id }) => id.includes(url.searchParams.get('search')));
+      return json(answer, { gateways: mesh.pieces.map(({ name }) => name), workers: found.slice(0, 64).map((worker) => mesh.worker(worker, mesh.workers.indexOf(worker))), matches: found.length });
+    }
     if (url.pathname !== '/api/snapshots') return asset(url.pathname, answer);
     answer.writeHead(200, { 'content-type': 'text/event-stream', 'cache-control': 'no-store' });
     const send = (snapshot) => answer.write(`event: snapshot\nid: ${snapshot.seq}\ndata: ${JSON.stringify(snapshot)}\n\n`);

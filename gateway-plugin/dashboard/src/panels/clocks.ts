@@ -12,6 +12,9 @@ export const AHEAD_MS = 250;
 
 /** Largest number of rows. */
 const SHOWN_MAX = 12;
+const ROW_PX = 24;
+/** Largest number of bars that fit into a row. */
+const BARS_MAX = 8;
 
 export interface Estimate {
   from: string;
@@ -46,7 +49,7 @@ export class Clocks extends Panel {
     const own = shown.map((at) => snapshot.gateways[at]?.clock_ahead_ms ?? null);
     if (all.every((list) => list.length === 0) && own.every((ms) => ms === null)) return 'There are no measurements yet.';
     const reach = niceReach(Math.max(...all.flat().map(({ ms, half_ms }) => Math.abs(ms) + half_ms), ...own.map((ms) => Math.abs(ms ?? 0)), 0.5));
-    const row = shown.length <= 12 ? 24 : shown.length <= 24 ? 16 : 11;
+    const row = ROW_PX;
     const on = surface(this.canvas, width, shown.length * row + 26);
     const [left, right] = [width < 420 ? 66 : 96, width - (width < 420 ? 120 : 152)];
     const x = (ms: number): number => left + ((ms / reach + 1) / 2) * (right - left);
@@ -84,10 +87,11 @@ export class Clocks extends Panel {
     if (!gateway) return;
     const clock = gateway.clock;
     const colour = clock === 'ahead' ? colours.bad : clock === 'behind' ? colours.warn : colours.accent;
-    const tall = Math.max(2, Math.min(4, (row - 8) / Math.max(1, list.length)));
-    list.forEach(({ ms, half_ms }, place) => {
+    const drawn = bars(list);
+    const tall = Math.min(4, (row - 8) / Math.max(1, drawn.length));
+    drawn.forEach(({ ms, half_ms }, place) => {
       const [x0, x1] = [x(ms - half_ms), x(ms + half_ms)];
-      const top = y - (tall * list.length) / 2 + place * tall;
+      const top = y - (tall * drawn.length) / 2 + place * tall;
       context.fillStyle = colours.muted;
       context.globalAlpha = 0.55;
       context.fillRect(x0, top, Math.max(1.5, x1 - x0), Math.max(1, tall - 1));
@@ -102,12 +106,12 @@ export class Clocks extends Panel {
       dot(context, x(gateway.clock_ahead_ms), y, 4);
       context.globalAlpha = 1;
     }
-    context.font = font(row >= 16 ? 12 : 10, gateway.me ? 700 : 400);
+    context.font = font(12, gateway.me ? 700 : 400);
     context.textAlign = 'right';
     context.fillStyle = isOld ? colours.muted : colours.ink;
     context.fillText(fit(context, gateway.name, left - 14), left - 12, y);
     context.textAlign = 'left';
-    context.font = font(row >= 16 ? 12 : 10);
+    context.font = font(12);
     context.fillStyle = clock === null || clock === 'good' ? colours.muted : colour;
     const half = halfOf(list);
     const value = gateway.clock_ahead_ms === null ? '–' : signed(gateway.clock_ahead_ms, half);
@@ -138,6 +142,14 @@ export function estimates(snapshot: MeshSnapshot, of: number): Estimate[] {
     if (!cell || cell[5] === null || from.clock_ahead_ms === null) return [];
     return [{ from: from.name, ms: cell[5] + from.clock_ahead_ms, half_ms: (cell[4] ?? 0) / 2000 }];
   });
+}
+
+/** Returns the bars of a row: the measurements, or one bar over their range if they do not fit. */
+export function bars(list: Estimate[]): Omit<Estimate, 'from'>[] {
+  if (list.length <= BARS_MAX) return list;
+  const low = Math.min(...list.map(({ ms, half_ms }) => ms - half_ms));
+  const high = Math.max(...list.map(({ ms, half_ms }) => ms + half_ms));
+  return [{ ms: (low + high) / 2, half_ms: (high - low) / 2 }];
 }
 
 function halfOf(list: Estimate[]): number | null {

@@ -2,6 +2,7 @@
 import { el, fact, setText } from '../dom';
 import { count, percent } from '../format';
 import { LinePlot } from '../lineplot';
+import { explain } from '../glossary';
 import type { Scene } from '../panel';
 import { pick, points, trailing, trailingRatio } from '../series';
 import type { Entry } from '../store';
@@ -21,19 +22,19 @@ export class Effect extends TimePanel {
     lines: [{ label: 'requests', colour: 0 }, { label: 'queued tokens', colour: 1, dash: [4, 3] }], height: 60, axis: true, least: 2, value: (value) => (value === 0 ? '' : `${count(value)}×`),
   });
   private readonly facts = {
-    predicted: fact('predicted'), cached: fact('reported'), ratio: fact('of predicted', 'Reported cached tokens divided by predicted ones'), tokens: fact('prompt tokens'), flight: fact('in flight'),
-    requests: fact('requests', 'Largest value of a worker divided by the mean'), queued: fact('queued tokens', 'Largest value of a worker divided by the mean'),
+    predicted: fact(explain('predicted')), cached: fact(explain('cached share', 'reported')), ratio: fact(explain('accuracy')), tokens: fact('prompt tokens'), flight: fact(explain('in flight')),
+    requests: fact(explain('imbalance', 'most requests')), queued: fact(explain('imbalance', 'longest queue')),
   };
   private readonly outcomes = el('div', { class: 'outcomes', role: 'img' });
   private readonly words = el('ul', { class: 'outcome-words' });
 
   constructor(seek: Seek) {
-    super('effect', 'Routing results', 'For requests whose worker reported cached tokens. Shares refer to the last 20 s', seek);
+    super('effect', 'Predictions and load', 'The cached tokens that gateways predicted and that workers reported, over the last 20 s, and how evenly the workers are loaded.', seek);
     this.legend.append(key('series-3', 'reported as cached'), key('series-1-dashed', 'predicted'));
     const part = (name: string, plot: LinePlot): HTMLElement => el('div', { class: 'part' }, el('h3', {}, name), plot.root);
     this.body.prepend(el('dl', { class: 'facts small' }, ...Object.values(this.facts).map(({ root }) => root)));
     this.plot.prepend(part('share of prompt tokens', this.share), part('load: largest value divided by mean', this.balance));
-    this.body.append(el('div', { class: 'outcome-row' }, this.outcomes, this.words));
+    this.body.append(el('div', { class: 'outcome-row' }, el('h3', {}, explain('outcome', 'outcomes of the lookups')), this.outcomes, this.words));
   }
 
   protected paint(scene: Scene): string | null {

@@ -9,7 +9,7 @@ const SHOWN_MAX = 250;
 const LEVELS = ['all', 'warn', 'bad'] as const;
 
 export class Events extends Panel {
-  private readonly words = el('input', { type: 'search', placeholder: 'filter: words, gateway, kind', 'aria-label': 'Filter events' });
+  private readonly words = el('input', { type: 'search', placeholder: 'Filter events', 'aria-label': 'Filter events' });
   private readonly level = el('select', { 'aria-label': 'Minimum level' }, ...LEVELS.map((level) => el('option', { value: level }, level === 'all' ? 'all levels' : level === 'warn' ? 'warnings and worse' : 'bad only')));
   private readonly list = el('ol', { class: 'event-list', tabindex: 0, 'aria-label': 'Events, latest first' });
   private readonly more = el('p', { class: 'quiet' });

@@ -3,6 +3,7 @@ import { addCounts, quantile, type Quantile } from '../buckets';
 import { font, surface } from '../canvas';
 import { el, fact, setText } from '../dom';
 import { count, duration } from '../format';
+import { explain } from '../glossary';
 import type { Scene } from '../panel';
 import { trailing } from '../series';
 import type { Entry } from '../store';
@@ -24,13 +25,13 @@ interface Column {
 
 export class Propagation extends TimePanel {
   private readonly canvas = el('canvas', { role: 'img', 'aria-label': 'Propagation over time' });
-  private readonly facts = { p50: fact(''), p99: fact(''), ops: fact('ops') };
+  private readonly facts = { p50: fact(''), p99: fact(''), ops: fact(explain('update', 'updates')) };
 
   constructor(seek: Seek) {
-    super('propagation', 'Propagation', 'Age of ops when other gateways applied them, over all gateways', seek);
-    this.facts.p50.root.firstElementChild?.append(key('series-4', 'p50'));
+    super('propagation', 'Propagation', 'The time that updates need to reach the other gateways. The colour shows their number. The median and the 99th percentile (p99) in the heading refer to the 10 s before the cursor.', seek);
+    this.facts.p50.root.firstElementChild?.append(key('series-4', 'median'));
     this.facts.p99.root.firstElementChild?.append(key('series-5-dashed', 'p99'));
-    this.legend.append(el('dl', { class: 'inline-facts', title: '10 s before the cursor' }, ...Object.values(this.facts).map(({ root }) => root)));
+    this.legend.append(el('dl', { class: 'inline-facts' }, ...Object.values(this.facts).map(({ root }) => root)));
     this.plot.prepend(this.canvas);
   }
 
@@ -41,7 +42,7 @@ export class Propagation extends TimePanel {
     const [first, end] = store.range(window.from_ms, window.to_ms);
     const entries = store.entries.slice(first, end + 1);
     const bounds = snapshot.propagation_bounds_ms;
-    if (!entries.some(({ derived }) => (derived.propagation ?? []).some((ops) => ops > 0))) return 'No ops of other gateways were applied in this period.';
+    if (!entries.some(({ derived }) => (derived.propagation ?? []).some((ops) => ops > 0))) return 'No updates of other gateways were applied in this period.';
     const at = scale(scene, width);
     const { context } = surface(this.canvas, width, HEIGHT + AXIS);
     const columns = this.columns(entries, at);

@@ -6,6 +6,7 @@ import { TextTable, el } from '../dom';
 import { stretches } from '../faults';
 import { count, moment } from '../format';
 import { order } from '../order';
+import { explain } from '../glossary';
 import type { Scene } from '../panel';
 import type { Entry } from '../store';
 import { groupLetter, theme } from '../theme';
@@ -25,12 +26,12 @@ const FAULT_PX = 18;
 export class Ribbon extends TimePanel {
   private readonly canvas = el('canvas', { role: 'img', 'aria-label': 'Digest ribbon' });
   private readonly groups = el('span', { class: 'groups' });
-  private readonly table = new TextTable('Ribbon as a table', () => this.text());
+  private readonly table = new TextTable('States as a table', () => this.text());
   private scene: Scene | null = null;
 
   constructor(seek: Seek) {
-    super('ribbon', 'State over time', 'One lane per gateway. The same colour and letter mean the same state.', seek);
-    this.legend.append(this.groups, key('lag', 'missing ops'), key('dirty', 'not clean'), key('hatched', 'unknown'));
+    super('ribbon', 'State over time', 'One lane per gateway. The same colour and letter mean equal replicas.', seek);
+    this.legend.append(this.groups, key('lag', 'missing updates'), key('dirty', 'joining or in repair'), key('hatched', 'unknown'));
     this.plot.prepend(this.canvas);
     this.body.append(this.table.root);
   }
@@ -167,7 +168,7 @@ export class Ribbon extends TimePanel {
       context.fillStyle = groupFill(group);
       context.fillRect(0, 0, 26, 14);
       plate(context, groupLetter(group), 13, 7, 10, group);
-      return el('span', { class: 'key' }, canvas, group === 0 ? 'largest group' : '');
+      return el('span', { class: 'key' }, canvas, group === 0 ? explain('state group', 'largest group') : '');
     }));
   }
 
@@ -188,7 +189,7 @@ export class Ribbon extends TimePanel {
         rows.push({ t: from_ms, cells: [name, moment(from_ms, simulated), moment(to_ms, simulated), state, lane?.phase ?? '–', count(lag)] });
       }
     }
-    return { head: ['gateway', 'from', 'to', 'state', 'phase', 'missing ops at the start'], rows: rows.sort((a, b) => b.t - a.t).slice(0, 400).map(({ cells }) => cells) };
+    return { head: ['gateway', 'from', 'to', 'state', 'phase', 'missing updates at the start'], rows: rows.sort((a, b) => b.t - a.t).slice(0, 400).map(({ cells }) => cells) };
   }
 }
 

@@ -4,6 +4,7 @@ import { el, fact, setText } from '../dom';
 import { bytes, count, percent } from '../format';
 import type { RepairView } from '../snapshot';
 import { LinePlot, type LineSpec } from '../lineplot';
+import { explain } from '../glossary';
 import type { Scene } from '../panel';
 import { pick, points, trailingRatio } from '../series';
 import { TimePanel, type Seek } from '../timepanel';
@@ -17,19 +18,19 @@ export class Traffic extends TimePanel {
   private readonly byFrames = new LinePlot({ lines: LINES, height: 70, axis: false, least: 10, value: (value) => `${count(value)}${value === 0 ? '' : '/s'}` });
   private readonly ratio = new LinePlot({ lines: [{ label: 'useful', colour: 3, fill: true }], height: 58, axis: false, max: 1.02, value: (value) => (value === 0 || value === 0.5 || value === 1 ? percent(value) : '') });
   private readonly held = new LinePlot({ lines: [{ label: 'held', colour: 4, fill: true }], height: 50, axis: true, least: 5, value: (value) => (Number.isInteger(value) ? count(value) : '') });
-  private readonly now = { push: fact('push'), control: fact('control'), repair: fact('repair'), useful: fact('useful'), held: fact('waiting ops') };
+  private readonly now = {
+    push: fact(explain('push')), control: fact(explain('control')), repair: fact(explain('repair')), useful: fact(explain('useful', 'new updates')), held: fact(explain('waiting', 'waiting updates')),
+  };
   private readonly sessions = {
-    started: fact('sessions started'), done: fact('completed'), aborted: fact('aborted'), deferred: fact('donor busy'),
-    segments: fact('new segments', 'Received segments that changed the replica'), pulled: fact('logs requested'), mismatches: fact('mismatches'),
+    started: fact(explain('repair', 'repairs started')), done: fact('completed'), aborted: fact('aborted'), deferred: fact(explain('postponed')),
+    segments: fact(explain('segment', 'new segments')), pulled: fact(explain('refetched')), mismatches: fact(explain('mismatch', 'mismatches')),
   };
 
   constructor(seek: Seek) {
-    super('traffic', 'Repair and traffic', 'Sum over all gateways with reports', seek);
+    super('traffic', 'Repair and traffic', 'What the gateways send to each other: the sum over all gateways with reports, as a mean over 10 s.', seek);
     this.legend.append(key('series-1', 'push'), key('series-2-dashed', 'control'), key('series-3-dashed', 'repair'));
-    const part = (name: string, plot: LinePlot, title: string): HTMLElement => el('div', { class: 'part', title }, el('h3', {}, name), plot.root);
-    this.plot.prepend(
-      part('bytes sent', this.byBytes, 'Bytes per second by class'), part('frames sent', this.byFrames, 'Frames per second by class'),
-      part('share of received ops that were new', this.ratio, 'Applied ops divided by received ops, over 10 s'), part('waiting ops', this.held, 'Received, but waiting for earlier ops, chain content or the clock'));
+    const part = (name: string, plot: LinePlot): HTMLElement => el('div', { class: 'part' }, el('h3', {}, name), plot.root);
+    this.plot.prepend(part('bytes sent', this.byBytes), part('messages sent', this.byFrames), part('share of received updates that were new', this.ratio), part('waiting updates', this.held));
     this.body.prepend(el('dl', { class: 'facts small' }, ...Object.values(this.now).map(({ root }) => root)));
     this.body.append(el('dl', { class: 'facts small', 'aria-label': 'Repair since the start of the gateways' }, ...Object.values(this.sessions).map(({ root }) => root)));
   }
