@@ -77,8 +77,8 @@ impl Finding {
     /// Returns whether `other` is only a consequence of this finding.
     pub(super) fn explains(&self, other: &Self) -> bool {
         use IncidentKind::{
-            DiscoveryFailed, EventsUnread, Lagging, NoSeed, NoWorker, Refused, RequestsFailing,
-            WorkerDown, WorkerStalled,
+            DiscoveryFailed, EventsUnread, Lagging, NoSeed, NoWorker, PredictionsWrong, Refused,
+            RequestsFailing, SelfCheckFailed, WorkerDown, WorkerStalled,
         };
         let is_same_pool = self.subject == other.subject || self.subject.is_empty();
         match (self.kind, other.kind) {
@@ -86,6 +86,8 @@ impl Finding {
             // The text of a gateway without any worker names the failed lookup.
             (NoWorker, DiscoveryFailed) => self.subject.is_empty(),
             (Refused, NoSeed) => true,
+            // A gateway can notice wrong predictions before its own check has failed.
+            (SelfCheckFailed, PredictionsWrong) => self.subject == other.subject,
             // Replicas cannot become equal before the mesh works, and the subscribers of a feed can be on the other side.
             (kind, Lagging | EventsUnread) => kind.verdict().is_some(),
             _ => false,
