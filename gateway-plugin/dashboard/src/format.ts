@@ -44,11 +44,6 @@ export function duration(ms: number | null): string {
   return hours < 48 ? `${hours}${THIN}h ${minutes % 60}${THIN}min` : `${days}${THIN}d ${hours % 24}${THIN}h`;
 }
 
-/** Formats an age that is updated every second. */
-export function age(ms: number): string {
-  return ms < 60_000 ? `${Math.max(0, ms / 1000).toFixed(ms < 10_000 ? 1 : 0)}${THIN}s` : duration(ms);
-}
-
 export function percent(ratio: number | null): string {
   return ratio === null ? '–' : `${(ratio * 100).toFixed(ratio > 0.0005 && ratio < 0.9995 ? 1 : 0)}${THIN}%`;
 }

@@ -1,7 +1,7 @@
 import { describe, expect, it } from 'vitest';
 
 import { quantile } from '../src/buckets';
-import { age, bytes, count, duration, moment, percent, signed, ticks, tiny, TICKS_MAX } from '../src/format';
+import { bytes, count, duration, moment, percent, signed, ticks, tiny, TICKS_MAX } from '../src/format';
 import { feedWords } from '../src/feeds';
 import { parseSnapshot, parseInfo, parseRecording, type FeedView, type MeshSnapshot } from '../src/snapshot';
 import { isCurrent, isUnreachable, link, order } from '../src/order';
@@ -176,7 +176,6 @@ describe('text', () => {
     expect([percent(null), plain(percent(0.5)), plain(percent(1))]).toEqual(['–', '50.0 %', '100 %']);
     expect([signed(3), signed(-1.25), signed(0)].map(plain)).toEqual(['+3 ms', '−1.3 ms', '±0 ms']);
     expect([signed(420, 0.345), signed(0, 0.5), signed(-12_500, 3)].map(plain)).toEqual(['+420 ± 0.35 ms', '0 ± 0.5 ms', '−12.5 ± 0.01 s']);
-    expect([age(400), age(65_000)].map(plain)).toEqual(['0.4 s', '1 min 5 s']);
     expect(plain(moment(12_500, true))).toBe('12.50 s');
   });
   it('has ticks at round times', () => {
