@@ -93,7 +93,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "{{ $labels.job }}: replicas have applied the same ops, but differ"
-          description: "Requests are served, but gateways can select different workers. Repair starts by itself."
+          description: "This fails no request, but gateways can select different workers. Repair starts by itself."
           action: "This is a defect: report it with the output of `covey diff` and both logs. If repair does not end it, restart one of the gateways."
           where: *where
           since: *since
@@ -124,7 +124,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.job }}: a gateway has stopped, is stalled, or is cut off"
-          description: "Requests that are sent there can hang or fail. The other gateways serve theirs."
+          description: "Requests that are sent there can hang or fail. Those of the other gateways are not affected."
           action: "Check the process, its CPU and its network; `up` shows whether it responds to Prometheus. To remove a gateway, stop it with SIGTERM and delete it from the targets."
           where: *where
           since: *since
@@ -136,7 +136,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.job }}: two running gateways cannot reach each other"
-          description: "Requests are served. A conversation that moves between gateways can miss its cache."
+          description: "This fails no request. A conversation that moves between gateways can miss its cache."
           action: "Check firewalls and routes between their mesh addresses (UDP)."
           where: *where
           since: *since
@@ -148,7 +148,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.job }}: gateways refuse each other"
-          description: "Requests are served. A conversation that moves between gateways can miss its cache."
+          description: "This fails no request. A conversation that moves between gateways can miss its cache."
           action: "`covey status` names the cause. Give all gateways the same mesh secret, cluster name, hash key and wire version, and the right date."
           where: *where
           since: *since
@@ -160,7 +160,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.job }}: a gateway has found no other gateway"
-          description: "Requests are served. A conversation that moves between gateways can miss its cache."
+          description: "This fails no request. A conversation that moves between gateways can miss its cache."
           action: "Check `--mesh-seeds`, whether these gateways run, and whether their UDP ports can be reached."
           where: *where
           since: *since
@@ -182,7 +182,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.job }}: the clock of a gateway is wrong"
-          description: "Requests are served. A conversation that moves between gateways can miss its cache."
+          description: "This fails no request. A conversation that moves between gateways can miss its cache."
           action: "Correct the time synchronization (NTP) of the machine. Up to 0.25 s is allowed."
           where: *where
           since: *since
@@ -195,7 +195,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.job }}: a setting differs between gateways"
-          description: "Requests are served. A conversation that moves between gateways can miss its cache."
+          description: "This fails no request. A conversation that moves between gateways can miss its cache."
           action: "`covey status` names the setting and its values. Set the same value on all gateways."
           where: *where
           since: *since
@@ -239,7 +239,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.job }}: gateways use the same ID for different workers"
-          description: "Requests are served, but the coverage of these workers is discarded again and again."
+          description: "This fails no request, but the coverage of these workers is discarded again and again."
           action: "Give each ID in `--worker` the same address on all gateways."
           where: *where
           since: *since
@@ -249,7 +249,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.job }}: KV events do not match the gateway's tokens"
-          description: "Requests are served, and routed by placements. Evictions are not seen."
+          description: "This fails no request. Routing uses placements. Evictions are not seen."
           action: "`covey doctor` shows the evidence and the setting to correct."
           where: *where
           since: *since
@@ -261,7 +261,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.job }}: cache hits are predicted wrongly"
-          description: "Requests are served, but some go to workers that do not have their prompt."
+          description: "This fails no request, but some go to workers that do not have their prompt."
           action: "`covey doctor` shows the evidence and the setting to correct."
           where: *where
           since: *since
@@ -273,7 +273,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.job }}: no gateway receives the KV events of some workers"
-          description: "Requests are served. Evictions at these workers are only estimated."
+          description: "This fails no request. Evictions at these workers are only estimated."
           action: "Check the setting `events` of the workers, and whether the gateways can reach that port."
           where: *where
           since: *since
@@ -297,7 +297,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.job }}: the replicas do not converge, although all gateways are connected"
-          description: "Requests are served. A conversation that moves between gateways can miss its cache."
+          description: "This fails no request. A conversation that moves between gateways can miss its cache."
           action: "Check the CPU, the network and the log of the gateway. If there is no progress, restart it: it then fetches a new replica."
           where: *where
           since: *since
@@ -307,7 +307,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.job }}: two live gateways have the same name"
-          description: "Requests are served. The dashboard shows only one of the two."
+          description: "This fails no request. The dashboard shows only one of the two."
           action: "Give each gateway its own `--mesh-name`."
           where: *where
           since: *since
@@ -317,7 +317,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.job }}: gateways have run different versions for six hours"
-          description: "Requests are served."
+          description: "This fails no request."
           action: "Complete the upgrade, or roll it back."
           where: *where
           since: *since
@@ -430,7 +430,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.job }}: KV events of engines are lost repeatedly, or cannot be fetched again"
-          description: "Requests are served. For these workers, predictions also use placements."
+          description: "This fails no request. For these workers, predictions also use placements."
           action: "/feeds on the admin port lists the workers. Check their replay port. Increase the replay buffer and the high-water mark of the engine."
       - alert: CoveyFeedConflict
         expr: >-

@@ -4,7 +4,7 @@ const NAMES = ['qwen3-32b', 'meta-llama/Llama-3.3-70B-Instruct', 'gpt-oss-120b']
 const MULTIPLES = [0.25, 0.5, 1, 2, 4];
 /** Hit ratios and the actual one, of pools that are limited by capacity, by routing, and by neither. */
 const CURVES = [[[0.41, 0.6, 0.76, 0.87, 0.9], 0.74], [[0.55, 0.72, 0.84, 0.85, 0.85], 0.66], [[0.7, 0.86, 0.91, 0.91, 0.92], 0.9]];
-const SEPARATE = 'Requests are served. A conversation that moves between these gateways can miss its cache.';
+const SEPARATE = 'This fails no request. A conversation that moves between these gateways can miss its cache.';
 
 /** Returns these parts for the present state of a `FakeMesh`. */
 export function answers(mesh) {

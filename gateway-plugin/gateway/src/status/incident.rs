@@ -131,11 +131,12 @@ impl IncidentKind {
     /// Returns the milliseconds for which the problem must last before it is an incident.
     pub(super) const fn delay_ms(self) -> u64 {
         match self {
+            // One observation is proof, and the repair that follows hides it for a while.
+            Self::Diverged => 0,
             // Health checks, the window of failures and the watchdog have already waited.
             Self::NoWorker | Self::RequestsFailing | Self::MeshThreadStalled => 1_000,
             // Reports of a common cause arrive within this time, so the first text is the right one.
-            Self::Diverged
-            | Self::Partition
+            Self::Partition
             | Self::GatewaySilent
             | Self::Refused
             | Self::WrongClock

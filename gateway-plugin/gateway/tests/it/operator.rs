@@ -117,7 +117,7 @@ async fn a_replica_that_lost_an_update_is_diverged_and_the_diff_names_the_holder
     until("the reason is in the text", || {
         result(&status(&one.admin, &[]))
             .1
-            .contains("diverged  Replicas have applied the same ops")
+            .contains("diverged  Replicas have applied the same updates")
     })
     .await;
     // The gateways repair their replicas repeatedly. In between, they are clean, and the difference is certain.

@@ -139,7 +139,7 @@ impl<'a> Links<'a> {
                 "{names} {} not answer any gateway: the process is stalled, has stopped, or is cut off",
                 plural(far.len(), "does", "do")
             ),
-            "Requests that are sent there can hang or fail. The other gateways serve theirs.",
+            "Requests that are sent there can hang or fail. Those of the other gateways are not affected.",
             "Check the process, its CPU and its network, and restart it if necessary. A gateway that does not return is forgotten after 15 minutes.",
         );
         Finding::new(IncidentKind::GatewaySilent, "", names, text)

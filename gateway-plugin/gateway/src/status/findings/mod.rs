@@ -16,7 +16,7 @@ use super::text::{model, plural};
 
 /// Effect of every problem that separates replicas.
 const SEPARATE: &str =
-    "Requests are served. A conversation that moves between these gateways can miss its cache.";
+    "This fails no request. A conversation that moves between these gateways can miss its cache.";
 
 /// A gateway with a recent report.
 #[derive(Clone, Copy, Debug)]
@@ -136,7 +136,7 @@ impl Finding {
         let publish = plural(count, "worker publishes", "workers publish");
         let text = Text::new(
             format!("{count} {publish} KV events that no gateway receives"),
-            "Requests are served. Evictions at these workers are only estimated.",
+            "This fails no request. Evictions at these workers are only estimated.",
             "Check the setting `events` of the workers, and whether the gateways can reach that port.",
         );
         let location = super::text::list(workers);

@@ -27,7 +27,7 @@ pub(in crate::status) fn wrong_clocks(rows: &[GatewayView], reports: &[bool]) ->
             first.name,
             offset.unwrap_or_default()
         ),
-        format!("Requests are served. {effect}, so conversations can miss their cache."),
+        format!("This fails no request. {effect}, so conversations can miss their cache."),
         "Correct the time synchronization (NTP) of the machine. Up to 0.25 s is allowed.",
     );
     let names: Vec<&str> = wrong.iter().map(|row| row.name.as_str()).collect();
@@ -39,7 +39,7 @@ pub(in crate::status) fn wrong_clocks(rows: &[GatewayView], reports: &[bool]) ->
 pub(in crate::status) fn diverged(one: &str, other: &str) -> Finding {
     let text = Text::new(
         "Replicas have applied the same updates, but differ",
-        "Requests are served, but these gateways can select different workers for a prompt.",
+        "This fails no request, but these gateways can select different workers for a prompt.",
         "This is a defect: report it with the output of `covey diff` and both logs. If repair does not end it, restart one of the gateways.",
     );
     Finding::new(IncidentKind::Diverged, "", format!("{one}, {other}"), text)

@@ -111,7 +111,7 @@ fn text(kind: IncidentKind, reports: &Merged<'_>, lookup: Option<&Merged<'_>>) -
         ),
         IncidentKind::WorkerDisputed => Text::new(
             "Gateways use the same ID for different workers",
-            "Requests are served, but the coverage of these workers is discarded again and again.",
+            "This fails no request, but the coverage of these workers is discarded again and again.",
             "Give each ID in `--worker` the same address on all gateways.",
         ),
         IncidentKind::SelfCheckFailed => Text::new(
@@ -119,12 +119,12 @@ fn text(kind: IncidentKind, reports: &Merged<'_>, lookup: Option<&Merged<'_>>) -
                 "The self-check has failed: the engines' KV events do not match the gateway's tokens (requests: {})",
                 reports.names()
             ),
-            "Requests are served, and routed by placements. Evictions are not seen.",
+            "This fails no request. Routing uses placements. Evictions are not seen.",
             with_doctor(detail),
         ),
         IncidentKind::PredictionsWrong => Text::new(
             format!("Cache hits are predicted wrongly for {}", reports.workers()),
-            "Requests are served, but some go to workers that do not have their prompt.",
+            "This fails no request, but some go to workers that do not have their prompt.",
             with_doctor(detail),
         ),
         IncidentKind::PlacementsLost => Text::new(
@@ -134,7 +134,7 @@ fn text(kind: IncidentKind, reports: &Merged<'_>, lookup: Option<&Merged<'_>>) -
         ),
         IncidentKind::NameShared => Text::new(
             "Two live gateways have the same name",
-            "Requests are served. The dashboard shows only one of the two.",
+            "This fails no request. The dashboard shows only one of the two.",
             "Give each gateway its own `--mesh-name`.",
         ),
         IncidentKind::RequestsFailing

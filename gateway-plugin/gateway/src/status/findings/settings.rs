@@ -38,7 +38,7 @@ fn finding(setting: &str, mut values: Vec<(&str, Vec<&str>)>) -> Finding {
     if setting == "version" {
         let text = Text::new(
             format!("Gateways run different versions of Covey: {shown}"),
-            "Requests are served. This is normal during an upgrade.",
+            "This fails no request. This is normal during an upgrade.",
             "Complete the upgrade, or roll it back.",
         );
         return Finding::new(IncidentKind::VersionsDiffer, "", list(&odd), text);
@@ -56,10 +56,10 @@ fn finding(setting: &str, mut values: Vec<(&str, Vec<&str>)>) -> Finding {
 fn effect(setting: &str) -> &'static str {
     match setting {
         "block_bytes" => {
-            "Requests are served. Gateways with different block sizes do not find each other's prompts, so the cached share falls."
+            "This fails no request. Gateways with different block sizes do not find each other's prompts, so the cached share falls."
         }
         "workers" => {
-            "Requests are served. A gateway cannot continue a conversation at a worker that it does not list."
+            "This fails no request. A gateway cannot continue a conversation at a worker that it does not list."
         }
         _ => SEPARATE,
     }

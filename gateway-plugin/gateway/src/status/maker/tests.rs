@@ -225,8 +225,7 @@ fn equal_ops_with_another_digest_are_diverged_and_the_worker_is_marked() {
         let mut maker = SnapshotBuilder::default();
         maker.snapshot(scene(0, &mesh(), None, &none));
         let snapshot = maker.snapshot(scene(5, &view, viewer, &none));
-        let later = maker.snapshot(scene(2_005, &view, viewer, &none));
-        assert_eq!(later.verdict.word, Verdict::Diverged);
+        assert_eq!(snapshot.verdict.word, Verdict::Diverged);
         assert_eq!(
             snapshot
                 .gateways

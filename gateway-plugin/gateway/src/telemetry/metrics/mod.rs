@@ -191,7 +191,9 @@ mod tests {
     #[test]
     fn unknown_values_are_absent_and_times_do_not_advance_with_the_clock() {
         let status = two_equal();
-        let now = text(&status, Duration::ZERO, None);
+        let mut converged = snapshot(0);
+        converged.verdict.word = crate::status::Verdict::Converged;
+        let now = text(&status, Duration::ZERO, Some(converged));
         for sample in [
             "covey_mesh_converged 1",
             "covey_mesh_verdict{word=\"converged\"} 1",
