@@ -73,8 +73,8 @@ export class Fleet {
     fleet.#engine = engine;
     try {
       // Ports are selected together, so that they differ.
-      const ports = await freePorts(3 * gateways + 2 * workers);
-      for (let at = 0; at < workers; at += 1) await fleet.addWorker(ports.splice(0, 2));
+      const ports = await freePorts(3 * gateways + 3 * workers);
+      for (let at = 0; at < workers; at += 1) await fleet.addWorker(ports.splice(0, 3));
       await fleet.#addGateways(gateways, ports);
       await prepare?.(fleet);
       await Promise.all(fleet.workers.map((worker) => fleet.startWorker(worker)));
@@ -97,14 +97,15 @@ export class Fleet {
 
   /** Adds a worker to the configuration, without starting it. */
   async addWorker(ports) {
-    const [port, eventsPort] = ports ?? await freePorts(2);
+    const [port, eventsPort, replayPort] = ports ?? await freePorts(3);
     const { cache_tokens = 2500, decode_step_ms = 8, events = false } = this.#engine;
-    const [name, endpoint] = [`w${this.workers.length}`, `tcp://127.0.0.1:${eventsPort}`];
+    // Without replays, the first events are lost, and no self-check can fail with an incomplete feed.
+    const [name, endpoint, replay] = [`w${this.workers.length}`, `tcp://127.0.0.1:${eventsPort}`, `tcp://127.0.0.1:${replayPort}`];
     const args = [
       'worker', '--exit-with-stdin', '--listen', `127.0.0.1:${port}`, '--model', 'demo', '--id', name, '--cache-tokens', String(cache_tokens),
-      '--prefill-tokens-per-s', '6000', '--decode-step-ms', String(decode_step_ms), ...(events ? ['--kv-events', endpoint] : []),
+      '--prefill-tokens-per-s', '6000', '--decode-step-ms', String(decode_step_ms), ...(events ? ['--kv-events', endpoint, '--replay', replay] : []),
     ];
-    const worker = { name, port, args, entry: `{ id = "${name}", url = "http://127.0.0.1:${port}"${events ? `, events = "${endpoint}"` : ''} }` };
+    const worker = { name, port, args, entry: `{ id = "${name}", url = "http://127.0.0.1:${port}"${events ? `, events = "${endpoint}", replay = "${replay}"` : ''} }` };
     this.workers.push(worker);
     return worker;
   }
