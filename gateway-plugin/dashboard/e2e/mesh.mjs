@@ -10,8 +10,8 @@ import { Fleet, pause } from './fleet.mjs';
 
 const PANELS = ['matrix', 'ribbon', 'propagation', 'workers', 'cuts', 'traffic', 'clocks', 'effect', 'events'];
 const SEEN_MS = 2000;
-/** Verdicts have hysteresis: an incident must last for 2 s, and snapshots have a distance of 1 s. */
-const VERDICT_MS = SEEN_MS + 3000;
+/** Verdicts have hysteresis: the other gateways must confirm the loss, and it must last for 2 s. The limit is that of all incidents. */
+const VERDICT_MS = 10_000;
 const HEALED_MS = 15_000;
 const shots = process.env.SHOTS;
 let browser;

@@ -57,6 +57,8 @@ pub struct Scene<'a> {
 /// Builds the snapshots of one source.
 #[derive(Debug, Default)]
 pub struct SnapshotBuilder {
+    /// Number of the last snapshot.
+    seq: u64,
     last: Option<MeshSnapshot>,
     assessor: Assessor,
     converged_ms: Option<u64>,
@@ -65,6 +67,15 @@ pub struct SnapshotBuilder {
 }
 
 impl SnapshotBuilder {
+    /// Creates a builder whose snapshots follow the one with the number `seq`.
+    #[must_use]
+    pub fn after(seq: u64) -> Self {
+        Self {
+            seq,
+            ..Self::default()
+        }
+    }
+
     /// Returns the next snapshot.
     pub fn snapshot(&mut self, scene: Scene<'_>) -> MeshSnapshot {
         let status = scene.viewer.map(|viewer| viewer.status);
@@ -105,10 +116,11 @@ impl SnapshotBuilder {
             serving,
             ..
         } = &self.assessor;
+        self.seq += 1;
         let mut snapshot = MeshSnapshot {
             schema: SCHEMA.to_owned(),
             version: VERSION,
-            seq: self.last.as_ref().map_or(1, |last| last.seq + 1),
+            seq: self.seq,
             t_ms: scene.t_ms,
             source: scene.source,
             serving: ServingView {
@@ -143,7 +155,7 @@ impl SnapshotBuilder {
         (seen, missing): (usize, usize),
     ) -> VerdictView {
         let (now, word) = (scene.t_ms, self.assessor.mesh.word);
-        if word == Verdict::Converged {
+        if word == Verdict::Converged && self.assessor.mesh.is_current() {
             self.converged_ms = Some(now);
         }
         let (worst_lag_ops, worst_lag_ms) =

@@ -115,7 +115,7 @@ pub struct VerdictView {
     pub why: String,
     /// Time of the last change of `word`.
     pub since_ms: u64,
-    /// Time of the last verdict `converged`; `None` before the first one.
+    /// Last time at which the replicas were known to be equal; `None` before the first one.
     pub converged_ms: Option<u64>,
     /// Largest number of ops that a gateway is missing from another one; `None` if unknown.
     pub worst_lag_ops: Option<u64>,

@@ -129,6 +129,11 @@ pub(super) struct Held<W> {
 }
 
 impl<W: Word> Held<W> {
+    /// Returns whether `word` is the present state, and not only held.
+    pub(super) const fn is_current(&self) -> bool {
+        self.differs_ms.is_none()
+    }
+
     /// Records the present state, `elapsed_ms` after the previous one.
     pub(super) fn update(&mut self, elapsed_ms: u64, word: W, why: String) {
         self.for_ms += elapsed_ms;

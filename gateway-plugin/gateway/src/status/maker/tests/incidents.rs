@@ -163,6 +163,7 @@ fn a_partition_is_one_incident_with_both_sides_and_changes_the_verdict_twice() {
     let sides = "gw-3, gw-4 on one side; gw-0, gw-1, gw-2 on the other";
     assert_eq!(listed(snapshot), [("partition", sides)]);
     assert_eq!(snapshot.incidents[0].since_ms, 4_900);
+    assert_eq!(snapshot.verdict.converged_ms, Some(6_000));
     assert_eq!((snapshot.verdict.seen, snapshot.verdict.missing), (3, 2));
     rig.run(60);
     // One gateway reconnects before the other.
@@ -344,4 +345,60 @@ fn without_a_running_gateway_nothing_is_known() {
         (snapshot.serving.word, snapshot.verdict.word),
         (Serving::Unknown, Verdict::Unknown)
     );
+}
+
+#[test]
+fn one_gateway_without_workers_is_no_outage_of_an_idle_mesh() {
+    let mut rig = Rig::running();
+    rig.traffic = (0, 0);
+    rig.run(5);
+    rig.report_problem(&[1], "no_worker", "m", &["w0"]);
+    let snapshot = rig.run(10);
+    assert_eq!(snapshot.serving.word, Serving::Failing);
+    assert!(snapshot.incidents[0].effect.ends_with("fails at gw-1."));
+    rig.report_problem(&[0, 2, 3, 4], "no_worker", "m", &["w0"]);
+    assert_eq!(rig.run(1).serving.word, Serving::Outage);
+}
+
+/// Runs one second in which `gw-1` has these requests and failed requests. Returns whether there is an incident.
+fn has_incident_after(rig: &mut Rig, requests: u64, failed: u64) -> bool {
+    rig.traffic = (0, 0);
+    rig.stats[1].models[0].add(&ModelStats {
+        requests,
+        failed,
+        ..ModelStats::default()
+    });
+    !rig.run(1).incidents.is_empty()
+}
+
+#[test]
+fn failures_under_light_traffic_or_near_the_threshold_do_not_flap() {
+    let light = |second: u64| (1, u64::from(second % 15 < 5));
+    let near_threshold = |second: u64| (100, if second % 40 < 20 { 6 } else { 4 });
+    for traffic in [light as fn(u64) -> (u64, u64), near_threshold] {
+        let mut rig = Rig::running();
+        let of = |second| {
+            let (requests, failed) = traffic(second);
+            has_incident_after(&mut rig, requests, failed)
+        };
+        let mut shown: Vec<bool> = (0..150).map(of).collect();
+        shown.dedup();
+        assert_eq!(shown, [false, true]);
+        rig.heal();
+    }
+}
+
+#[test]
+fn a_peer_that_keeps_inventing_models_causes_a_bounded_number_of_rows() {
+    let mut rig = Rig::running();
+    for second in 0..20 {
+        let invented = |nth: u64| ModelStats {
+            model: format!("{second}-{nth}").into(),
+            requests: 1,
+            ..ModelStats::default()
+        };
+        rig.stats[1].models.truncate(1);
+        rig.stats[1].models.extend((1..32).map(invented));
+        assert!(rig.run(1).models.len() <= 257);
+    }
 }
