@@ -2,14 +2,17 @@
 
 use std::collections::BTreeMap;
 
+use covey::WorkerId;
+
 use super::findings::links::Links;
 use super::findings::{Finding, Reporter, replicas, reported, settings};
 use super::incident::{Incident, IncidentKind};
 use super::models::ModelView;
-use super::results::Results;
+use super::results::{Results, SHARE_MS};
 use super::text::{duration, plural};
 use super::tracker::Tracker;
 use super::verdict::{Held, SILENT_MS_MAX, Serving, Verdict, difference, difference_of_all};
+use super::workers::{WorkerFacts, WorkerState};
 use super::{GatewayView, Viewer};
 
 /// Milliseconds without a successful request after which failures are an outage. Reports arrive once a second.
@@ -30,6 +33,15 @@ pub(super) struct Evidence<'a> {
     pub(super) pools: &'a [ModelView],
     /// Workers whose events no gateway receives.
     pub(super) unread: &'a [String],
+    /// The workers of the viewer, including those without a pool.
+    pub(super) workers: &'a BTreeMap<WorkerId, WorkerFacts>,
+}
+
+impl Evidence<'_> {
+    fn workers_in(&self, state: WorkerState) -> impl Iterator<Item = &WorkerId> {
+        let workers = self.workers.iter();
+        workers.filter_map(move |(id, facts)| (facts.state == Some(state)).then_some(id))
+    }
 }
 
 /// The state between two snapshots.
@@ -89,12 +101,20 @@ impl Assessor {
         }
         // The window of the results is shorter than an hour.
         (self.without_workers_ms).retain(|_, at_ms| now_ms - *at_ms < 3_600_000);
-        let failing = self.results.failing(now_ms, |model| {
+        let explained_ms = |model: &str| {
             let last = [model, ""].map(|name| self.without_workers_ms.get(name));
             let last = last.into_iter().flatten().max();
             last.map_or(0, |at_ms| at_ms + LATE_FAILURES_MS)
-        });
-        findings.extend(failing.iter().map(Finding::of_failing));
+        };
+        let incidents = self.tracker.incidents(now_ms);
+        let is_incident = |model: &str| {
+            (incidents.iter())
+                .any(|(it, _)| it.kind == IncidentKind::RequestsFailing && it.subject == model)
+        };
+        let failing = self.results.failing(now_ms, explained_ms, is_incident);
+        let ejected = evidence.workers_in(WorkerState::Ejected);
+        let ejected: Vec<String> = ejected.map(ToString::to_string).collect();
+        findings.extend(failing.iter().map(|it| Finding::of_failing(it, &ejected)));
         if let Some(viewer) = evidence.viewer.filter(|it| it.silent_ms > SILENT_MS_MAX) {
             // All other data about the mesh is from this thread.
             findings.push(replicas::silent_thread(
@@ -135,11 +155,36 @@ impl Assessor {
             (Some((word, finding)), _) => (word, finding.text.what.clone()),
             _ if reached == 0 => (Verdict::Unknown, "no gateway is running".to_owned()),
             (None, Some(why)) => (Verdict::Converging, why),
+            // Gateways with the same name share one row, and count as one.
+            (None, None)
+                if reached == 1 && evidence.viewer.is_some_and(|it| it.status.shares_name) =>
+            {
+                (
+                    Verdict::Converged,
+                    "all other gateways have the name of this one".to_owned(),
+                )
+            }
             (None, None) if reached == 1 => {
                 (Verdict::Converged, "this gateway is alone".to_owned())
             }
             (None, None) => (Verdict::Converged, format!("{reached} gateways agree")),
         }
+    }
+
+    /// Returns whether no gateway serves requests. Others can still reach the workers, and only some requests of a model can fail.
+    fn all_requests_fail(&self, cause: IncidentKind, reporters: &[Reporter<'_>]) -> bool {
+        let have_failed = |window_ms: u64| {
+            let recent = self.results.sum(self.now_ms, None, window_ms);
+            (recent.requests > 0).then_some(recent.failed == recent.requests)
+        };
+        if cause != IncidentKind::NoWorker {
+            return have_failed(4 * NO_SUCCESS_MS).or_else(|| have_failed(SHARE_MS)) == Some(true);
+        }
+        // Without recent requests, only the reports show how many gateways are affected.
+        let has_no_worker = |reporter: &Reporter<'_>| {
+            (reporter.stats.problems.iter()).any(|problem| problem.kind == cause.name())
+        };
+        have_failed(NO_SUCCESS_MS).unwrap_or_else(|| reporters.iter().all(has_no_worker))
     }
 
     fn serving_verdict(&self, evidence: &Evidence<'_>) -> (Serving, String) {
@@ -155,14 +200,8 @@ impl Assessor {
             let is_affected = |pool: &ModelView| {
                 (causes.iter()).any(|it| it.subject.is_empty() || it.subject == pool.name)
             };
-            // Other gateways can still reach the workers, and only some requests of a model can fail.
-            let window_ms = match worst.kind {
-                IncidentKind::NoWorker => NO_SUCCESS_MS,
-                _ => 4 * NO_SUCCESS_MS,
-            };
-            let recent = self.results.sum(self.now_ms, None, window_ms);
-            let is_total =
-                evidence.pools.iter().all(is_affected) && recent.failed == recent.requests;
+            let is_total = evidence.pools.iter().all(is_affected)
+                && self.all_requests_fail(worst.kind, evidence.reporters);
             let word = if is_total {
                 Serving::Outage
             } else {
@@ -171,16 +210,24 @@ impl Assessor {
             return (word, worst.text.what.clone());
         }
         let sum = |count: fn(&ModelView) -> usize| evidence.pools.iter().map(count).sum::<usize>();
+        // These are no incident while they can be starting, and most have no pool yet. A wrong address must still be visible.
+        let starting = match evidence.workers_in(WorkerState::Starting).count() {
+            0 => String::new(),
+            count => format!(
+                "; {count} {} not answered yet",
+                plural(count, "has", "have")
+            ),
+        };
         match (sum(|pool| pool.eligible_workers), sum(|pool| pool.workers)) {
             (0, _) => (
                 Serving::Waiting,
-                "no worker takes requests: they are starting, drained or asleep".to_owned(),
+                format!("no worker takes requests: they are starting, drained or asleep{starting}"),
             ),
             (eligible, all) => {
                 let take = plural(all, "worker takes", "workers take");
                 (
                     Serving::Served,
-                    format!("{eligible} of {all} {take} requests"),
+                    format!("{eligible} of {all} {take} requests{starting}"),
                 )
             }
         }

@@ -107,6 +107,7 @@ impl SnapshotBuilder {
                 diverged,
                 pools: scene.pools,
                 unread: &workers.unread,
+                workers: scene.workers,
             },
         );
         let verdict = self.verdict(&scene, &gateways, &recent, links.counts());

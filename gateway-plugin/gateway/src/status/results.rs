@@ -12,13 +12,19 @@ use super::findings::Reporter;
 /// Window for the rate of requests and errors in milliseconds. It is short, so that an outage shows at once.
 const RATE_MS: u64 = 10_000;
 /// Window for latencies and cache hits in milliseconds. It is long enough for light traffic.
-const SHARE_MS: u64 = 60_000;
-/// Share of failed requests that is an incident.
+pub(super) const SHARE_MS: u64 = 60_000;
+/// Share of failed requests that starts an incident. It ends below half of this, so that a steady share does not flap.
 const FAILED_SHARE_MIN: f64 = 0.05;
 /// Milliseconds over which failures must be spread. The streams that break with one worker are no lasting problem.
 const FAILING_MS_MIN: u64 = 3_000;
 /// Milliseconds with successes and without failures after which requests no longer count as failing.
 const RECOVERED_MS: u64 = 5_000;
+/// Failures that the successes must have avoided, at the earlier share. By chance, this happens with a probability of e⁻⁵, below 1 %.
+const AVOIDED_FAILURES_MIN: f64 = 5.0;
+/// Number of models with their own results. Peers supply the names.
+const MODELS_MAX: usize = 256;
+/// Name of the sum of the models beyond a limit.
+pub(super) const OTHER_MODELS: &str = "(other)";
 
 /// Recent results of requests. A value is `None` if there were no requests to measure it.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
@@ -89,8 +95,14 @@ impl Results {
         if increase.requests == 0 {
             return;
         }
-        let of_model = self.increases.entry(increase.model.to_string());
-        let increases = of_model.or_default();
+        let has_room =
+            self.increases.len() < MODELS_MAX || self.increases.contains_key(&*increase.model);
+        let name = if has_room {
+            &*increase.model
+        } else {
+            OTHER_MODELS
+        };
+        let increases = self.increases.entry(name.to_owned()).or_default();
         match increases.back_mut().filter(|(at_ms, _)| *at_ms == now_ms) {
             Some((_, sum)) => sum.add(&increase),
             None => increases.push_back((now_ms, increase)),
@@ -137,20 +149,30 @@ impl Results {
     }
 
     /// Returns the models whose requests keep failing. Failures before `explained_ms` of a model belong to another incident.
-    pub(super) fn failing(&self, now_ms: u64, explained_ms: impl Fn(&str) -> u64) -> Vec<Failing> {
+    /// `is_incident` tells whether the failures of a model are an incident already.
+    pub(super) fn failing(
+        &self,
+        now_ms: u64,
+        explained_ms: impl Fn(&str) -> u64,
+        is_incident: impl Fn(&str) -> bool,
+    ) -> Vec<Failing> {
         let of = |(model, increases): (&String, &VecDeque<(u64, ModelStats)>)| {
             let from_ms = explained_ms(model);
             let failures = increases.iter().filter(|(_, it)| it.failed > 0);
             let mut times = failures.map(|(ms, _)| *ms).filter(|ms| *ms >= from_ms);
             let (first_ms, last_ms) = (times.next()?, times.next_back()?);
             let later = self.sum(now_ms, Some(model), now_ms - last_ms);
-            let has_recovered = now_ms - last_ms >= RECOVERED_MS && later.requests > 0;
             // Under light traffic, the short window can be empty.
             let window_ms = (now_ms - first_ms + 1).min(RATE_MS + now_ms - last_ms);
             let sum = self.sum(now_ms, Some(model), window_ms);
+            // Under light traffic, a few successes in a row are chance.
+            let earlier = share(sum.failed, sum.requests.saturating_sub(later.requests))?;
+            let has_recovered = now_ms - last_ms >= RECOVERED_MS
+                && later.requests as f64 * earlier >= AVOIDED_FAILURES_MIN;
             let share = share(sum.failed, sum.requests)?;
+            let share_min = FAILED_SHARE_MIN / if is_incident(model) { 2.0 } else { 1.0 };
             let is_lasting = last_ms - first_ms >= FAILING_MS_MIN && !has_recovered;
-            (is_lasting && share >= FAILED_SHARE_MIN).then(|| Failing {
+            (is_lasting && share >= share_min).then(|| Failing {
                 model: model.clone(),
                 share,
                 last_error: sum.last_error.to_string(),

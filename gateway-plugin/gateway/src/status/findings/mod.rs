@@ -12,7 +12,8 @@ use covey_mesh::input::RoutingStats;
 
 use super::incident::{Incident, IncidentKind};
 use super::results::Failing;
-use super::text::{model, plural};
+use super::text::{list, model, plural};
+use crate::http::Fault;
 
 /// Effect of every problem that separates replicas.
 const SEPARATE: &str =
@@ -78,7 +79,7 @@ impl Finding {
     pub(super) fn explains(&self, other: &Self) -> bool {
         use IncidentKind::{
             DiscoveryFailed, EventsUnread, Lagging, NoSeed, NoWorker, PredictionsWrong, Refused,
-            RequestsFailing, SelfCheckFailed, WorkerDown, WorkerStalled,
+            RequestsFailing, SelfCheckFailed, SettingsDiffer, WorkerDown, WorkerStalled,
         };
         let is_same_pool = self.subject == other.subject || self.subject.is_empty();
         match (self.kind, other.kind) {
@@ -88,6 +89,8 @@ impl Finding {
             (Refused, NoSeed) => true,
             // A gateway can notice wrong predictions before its own check has failed.
             (SelfCheckFailed, PredictionsWrong) => self.subject == other.subject,
+            // These can last for days, while the linked gateways replicate and read events as usual.
+            (SettingsDiffer, _) | (Refused, EventsUnread) => false,
             // Replicas cannot become equal before the mesh works, and the subscribers of a feed can be on the other side.
             (kind, Lagging | EventsUnread) => kind.verdict().is_some(),
             _ => false,
@@ -112,13 +115,25 @@ impl Finding {
         }
     }
 
-    /// Describes requests that keep failing.
-    pub(super) fn of_failing(failing: &Failing) -> Self {
+    /// Describes requests that keep failing. `ejected` are the workers that the viewer has ejected.
+    pub(super) fn of_failing(failing: &Failing, ejected: &[String]) -> Self {
         let (percent, error) = (100.0 * failing.share, &failing.last_error);
+        let action = if error == Fault::NoWorker.name() {
+            // A worker that has failed is another incident.
+            "No worker takes these requests: `covey workers list` shows why. If one has never answered, check its address and whether it still starts. Add or wake those that are drained or asleep.".to_owned()
+        } else if ejected.is_empty() {
+            "Read the errors in the logs of the gateways and of the workers. `covey workers list` shows which workers get requests.".to_owned()
+        } else {
+            let has = plural(ejected.len(), "it has", "they have");
+            format!(
+                "Read the errors in the logs of {}: {has} failed several requests in a row. `covey workers drain` stops further attempts.",
+                list(ejected)
+            )
+        };
         let text = Text::new(
             format!("{percent:.0} % of the requests fail; the last error was `{error}`"),
             "Their clients receive errors. Attempts that succeeded on another worker do not count.",
-            "Read the errors in the logs of the gateways and of the workers. `covey workers list` shows which workers get requests.",
+            action,
         );
         let location = model(&failing.model);
         Self::new(
@@ -139,7 +154,22 @@ impl Finding {
             "This fails no request. Evictions at these workers are only estimated.",
             "Check the setting `events` of the workers, and whether the gateways can reach that port.",
         );
-        let location = super::text::list(workers);
+        let location = list(workers);
         (count > 0).then(|| Self::new(IncidentKind::EventsUnread, "", location, text))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn differing_settings_and_refused_strangers_do_not_hide_unread_events() {
+        let of = |kind| Finding::new(kind, "", String::new(), Text::new("", "", ""));
+        let unread = of(IncidentKind::EventsUnread);
+        assert!(of(IncidentKind::Partition).explains(&unread));
+        assert!(!of(IncidentKind::Refused).explains(&unread));
+        assert!(!of(IncidentKind::SettingsDiffer).explains(&unread));
+        assert!(!of(IncidentKind::SettingsDiffer).explains(&of(IncidentKind::Lagging)));
     }
 }

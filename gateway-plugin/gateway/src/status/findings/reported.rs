@@ -61,7 +61,12 @@ pub(in crate::status) fn findings(reporters: &[Reporter<'_>]) -> Vec<Finding> {
     let lookup = lookups.find(|((kind, _), _)| *kind == IncidentKind::DiscoveryFailed);
     let lookup = lookup.map(|(_, reports)| reports);
     let finding = |((kind, subject), reports): (&(IncidentKind, &str), &Merged<'_>)| {
-        let text = text(*kind, reports, lookup)?;
+        let mut text = text(*kind, reports, lookup)?;
+        // The other gateways can still have workers.
+        if *kind == IncidentKind::NoWorker && reports.gateways.len() < reporters.len() {
+            let effect = text.effect.trim_end_matches('.');
+            text.effect = format!("{effect} at {}.", list(&reports.gateways));
+        }
         let location = location(*kind, reports, reporters.len());
         Some(Finding::new(*kind, subject, location, text).lasting(reports.for_ms))
     };
@@ -69,15 +74,20 @@ pub(in crate::status) fn findings(reporters: &[Reporter<'_>]) -> Vec<Finding> {
 }
 
 fn location(kind: IncidentKind, reports: &Merged<'_>, reporters: usize) -> String {
-    let gateways = if reports.gateways.len() == reporters && reporters > 1 {
-        format!("all {reporters} gateways")
-    } else {
-        list(&reports.gateways)
+    let gateways = match reports.gateways.len() {
+        2 if reporters == 2 => "both gateways".to_owned(),
+        count @ 3.. if count == reporters => format!("all {count} gateways"),
+        _ => list(&reports.gateways),
     };
     match kind {
         IncidentKind::SelfCheckFailed => format!("{}, at {gateways}", model(reports.subject)),
         _ if reports.names.is_empty() => gateways,
-        IncidentKind::Refused => format!("between {} and {gateways}", reports.names()),
+        IncidentKind::Refused => {
+            // Refused gateways are known only by their addresses. They do not report, so "all gateways" would be wrong.
+            let far = plural(reports.count, "the gateway", "the gateways");
+            let (addresses, near) = (reports.names(), list(&reports.gateways));
+            format!("{far} at {addresses} on one side; {near} on the other")
+        }
         _ => format!("{}, seen from {gateways}", reports.names()),
     }
 }
@@ -101,8 +111,8 @@ fn text(kind: IncidentKind, reports: &Merged<'_>, lookup: Option<&Merged<'_>>) -
         ),
         IncidentKind::WorkerDown => Text::new(
             format!("{} {} down", reports.workers(), plural(count, "is", "are")),
-            "Requests go to the other workers, which compute their prompts again.",
-            "Check the process and the log of the engine. If only some gateways see this, check their network.",
+            "Requests that were there can hang or fail. New ones go to the other workers, which compute their prompts again.",
+            "Check the process, the log and the address of the engine. If only some gateways see this, check their network.",
         ),
         IncidentKind::WorkerStalled => Text::new(
             format!("{} stalled: requests make no progress", reports.workers()),

@@ -10,8 +10,8 @@ use covey::{ANY_MODEL, Decision, ModelName};
 use covey_mesh::input::{FIRST_TOKEN_BOUNDS_MS, ModelStats, short_text};
 use covey_mesh::limits::SUMMARY_MODELS_MAX;
 
-/// Name of the sum of the pools beyond the limit.
-const OTHER: &str = "(other)";
+use crate::status::results::OTHER_MODELS;
+
 /// Largest length of a prompt. A worker that reports any number must not saturate the sums.
 const PROMPT_TOKENS_MAX: u64 = 1 << 30;
 
@@ -100,12 +100,18 @@ impl PoolCounters {
     fn insert(&mut self, pool: Option<&ModelName>) -> usize {
         if self.pools.len() < SUMMARY_MODELS_MAX {
             let name = match pool {
-                _ if self.pools.len() + 1 == SUMMARY_MODELS_MAX => OTHER.to_owned(),
+                _ if self.pools.len() + 1 == SUMMARY_MODELS_MAX => OTHER_MODELS.to_owned(),
                 Some(pool) => ModelCard::base(pool).id(),
                 None => ANY_MODEL.to_owned(),
             };
+            let model = short_text(&name);
+            // Readers find the earlier counters by name. A gateway without pools and the pool of any model have the same one.
+            if let Some(nth) = self.pools.iter().position(|(_, it)| it.model == model) {
+                self.pools[nth].0 = pool.cloned();
+                return nth;
+            }
             let stats = ModelStats {
-                model: short_text(&name),
+                model,
                 ..ModelStats::default()
             };
             self.pools.push((pool.cloned(), stats));
@@ -143,7 +149,19 @@ mod tests {
         assert!(named.iter().all(|pool| pool.requests == 2));
         assert_eq!(
             (other.model.as_str(), other.requests),
-            (OTHER, 2 * (100 - named.len() as u64))
+            (OTHER_MODELS, 2 * (100 - named.len() as u64))
         );
+    }
+
+    /// Hazard: readers subtract the counters of two equal names, and count old failures again each second.
+    #[test]
+    fn requests_before_and_after_the_pool_of_any_model_exists_have_one_name() {
+        let mut counters = PoolCounters::default();
+        let any = ModelCard::name_of(ANY_MODEL).expect("a name");
+        for pool in [None, Some(&any), None, Some(&any)] {
+            counters.count(pool, &Ended::default());
+        }
+        let stats = counters.stats();
+        assert_eq!((stats.len(), stats[0].requests), (1, 4));
     }
 }

@@ -3,6 +3,7 @@
 use covey_mesh::input::{ModelStats, Problem};
 
 use super::*;
+use crate::status::workers::WorkerState;
 use crate::status::{IncidentKind, Serving};
 
 const NAMES: [&str; 5] = ["gw-0", "gw-1", "gw-2", "gw-3", "gw-4"];
@@ -18,6 +19,7 @@ struct Rig {
     /// Requests and failed requests that each gateway has in a second.
     traffic: (u64, u64),
     left: Option<usize>,
+    workers: BTreeMap<WorkerId, WorkerFacts>,
 }
 
 impl Rig {
@@ -94,7 +96,9 @@ impl Rig {
         };
         more.first_token[6] = requests;
         for stats in &mut self.stats {
-            stats.models.resize_with(1, ModelStats::default);
+            if stats.models.is_empty() {
+                stats.models.push(ModelStats::default());
+            }
             stats.models[0].model = "m".into();
             stats.models[0].add(&more);
         }
@@ -116,11 +120,20 @@ impl Rig {
             let (status, none) = (self.status_of(0), BTreeMap::new());
             let scene = Scene {
                 pools: &pools,
+                workers: &self.workers,
                 ..scene(self.second() * 1_000, &view, Some(&status), &none)
             };
             self.snapshots.push(self.builder.snapshot(scene));
         }
         self.snapshots.last().expect("it has run")
+    }
+
+    fn set_worker(&mut self, id: &str, state: WorkerState) {
+        let facts = WorkerFacts {
+            state: Some(state),
+            ..WorkerFacts::default()
+        };
+        self.workers.insert(worker(id), facts);
     }
 
     fn report_problem(&mut self, gateways: &[usize], kind: &str, subject: &str, names: &[&str]) {
@@ -232,6 +245,63 @@ fn lasting_failures_are_an_incident_and_a_burst_is_not() {
 }
 
 #[test]
+fn failing_requests_name_the_ejected_worker() {
+    let mut rig = Rig::running();
+    rig.traffic = (10, 2);
+    rig.set_worker("w0", WorkerState::Up);
+    rig.set_worker("w1", WorkerState::Ejected);
+    let action = &rig.run(9).incidents[0].action;
+    assert!(action.contains("logs of w1: it has failed"), "{action}");
+}
+
+#[test]
+fn requests_without_a_worker_are_not_blamed_on_the_logs() {
+    use crate::status::{findings::Finding, results::Failing};
+    let failing = Failing {
+        model: "m".to_owned(),
+        share: 1.0,
+        last_error: "no_worker".to_owned(),
+        for_ms: 0,
+    };
+    let action = Finding::of_failing(&failing, &[]).text.action;
+    assert!(action.contains("check its address"), "{action}");
+}
+
+#[test]
+fn a_worker_that_has_never_answered_is_visible_but_no_incident() {
+    let mut rig = Rig::running();
+    rig.set_worker("typo", WorkerState::Starting);
+    let snapshot = rig.run(9);
+    assert_eq!(snapshot.incidents, []);
+    let why = "4 of 4 workers take requests; 1 has not answered yet";
+    assert_eq!(snapshot.serving.why, why);
+}
+
+#[test]
+fn a_refusal_names_the_gateways_of_both_sides() {
+    let mut rig = Rig::running();
+    rig.report_problem(&[0, 1, 2, 3, 4], "refused", "secret", &["a:1", "b:1"]);
+    let sides =
+        "the gateways at a:1, b:1 on one side; gw-0, gw-1, gw-2, gw-3 and 1 more on the other";
+    assert_eq!(listed(rig.run(6)), [("refused", sides)]);
+}
+
+#[test]
+fn the_loss_of_the_only_peer_can_be_a_crash() {
+    use crate::status::findings::links::Links;
+    let mut rig = Rig::running();
+    rig.cut(&[0], &[1]);
+    let mut rows = rig.run(8).gateways.clone();
+    rows.truncate(2);
+    let links = Links::new(&rows, &[true, false]);
+    let texts: Vec<_> = links.findings().map(|it| it.text.what).collect();
+    assert_eq!(
+        texts,
+        ["gw-1 cannot be reached: it has stopped, or the mesh is partitioned"]
+    );
+}
+
+#[test]
 fn a_differing_setting_names_the_minority_and_both_values() {
     let mut rig = Rig::running();
     for (nth, stats) in rig.stats.iter_mut().enumerate() {
@@ -255,7 +325,10 @@ fn an_empty_pool_names_the_failed_discovery_and_a_refusal_explains_a_lonely_gate
     rig.report_problem(&[0], "refused", "secret", &["10.0.0.7:7946"]);
     rig.report_problem(&[3], "of_a_newer_version", "", &[]);
     let snapshot = rig.run(10);
-    let refused = ("refused", "between 10.0.0.7:7946 and gw-0");
+    let refused = (
+        "refused",
+        "the gateway at 10.0.0.7:7946 on one side; gw-0 on the other",
+    );
     assert_eq!(listed(snapshot), [("no_worker", "gw-0, gw-1"), refused]);
     assert!(
         snapshot.incidents[0]
@@ -373,14 +446,11 @@ fn has_incident_after(rig: &mut Rig, requests: u64, failed: u64) -> bool {
 
 #[test]
 fn failures_under_light_traffic_or_near_the_threshold_do_not_flap() {
-    let light = |second: u64| (1, u64::from(second % 15 < 5));
-    let near_threshold = |second: u64| (100, if second % 40 < 20 { 6 } else { 4 });
-    for traffic in [light as fn(u64) -> (u64, u64), near_threshold] {
+    let light: fn(u64) -> u64 = |second| u64::from(matches!(second % 15, 0 | 3 | 6));
+    let near_threshold: fn(u64) -> u64 = |second| if second % 40 < 20 { 6 } else { 4 };
+    for (requests, failed) in [(1, light), (100, near_threshold)] {
         let mut rig = Rig::running();
-        let of = |second| {
-            let (requests, failed) = traffic(second);
-            has_incident_after(&mut rig, requests, failed)
-        };
+        let of = |second| has_incident_after(&mut rig, requests, failed(second));
         let mut shown: Vec<bool> = (0..150).map(of).collect();
         shown.dedup();
         assert_eq!(shown, [false, true]);
@@ -399,6 +469,7 @@ fn a_peer_that_keeps_inventing_models_causes_a_bounded_number_of_rows() {
         };
         rig.stats[1].models.truncate(1);
         rig.stats[1].models.extend((1..32).map(invented));
-        assert!(rig.run(1).models.len() <= 257);
+        rig.run(1);
     }
+    assert_eq!(rig.run(1).models.len(), 257);
 }
