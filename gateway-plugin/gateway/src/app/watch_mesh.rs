@@ -3,14 +3,17 @@
 //!
 //! Not here: the content of a snapshot (`snapshot`), its routes (`dashboard`).
 
+use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
 use std::time::Duration;
 
 use covey::WorkerId;
 use covey_mesh::input::Local;
 use covey_mesh::status::{Phase, Status};
+use futures_util::FutureExt as _;
 use tokio::task::{JoinError, spawn_blocking};
-use tokio::time::{MissedTickBehavior, interval};
+use tokio::time::{MissedTickBehavior, interval, sleep};
+use tracing::error;
 
 use super::Gateway;
 use super::clock::unix_ms;
@@ -25,10 +28,24 @@ use crate::status::{
 const CHECK_PAUSE: Duration = Duration::from_millis(250);
 /// Number of checks after which a snapshot is recorded even without a change.
 const CHECKS_PER_SNAPSHOT: u32 = 4;
+/// Pause after a panic. It limits the log if the panic repeats.
+const RESTART_PAUSE: Duration = Duration::from_secs(1);
 
 /// Records snapshots until the task is aborted.
 pub(crate) async fn record(gateway: Arc<Gateway>, history: Arc<History>) {
-    let mut maker = SnapshotBuilder::default();
+    restart_on_panic(|| record_until_panic(&gateway, &history)).await;
+}
+
+/// Runs a task until it returns. Without this one, the gateway would have no verdicts, and would send its last problems forever.
+async fn restart_on_panic<F: Future<Output = ()>>(mut start: impl FnMut() -> F) {
+    while AssertUnwindSafe(start()).catch_unwind().await.is_err() {
+        error!("building a snapshot has panicked and starts again; this is a defect");
+        sleep(RESTART_PAUSE).await;
+    }
+}
+
+async fn record_until_panic(gateway: &Arc<Gateway>, history: &Arc<History>) {
+    let mut maker = SnapshotBuilder::after(history.latest().map_or(0, |last| last.seq));
     let mut report = OwnReport::default();
     let mut checks = interval(CHECK_PAUSE);
     checks.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -42,7 +59,7 @@ pub(crate) async fn record(gateway: Arc<Gateway>, history: Arc<History>) {
         if since < CHECKS_PER_SNAPSHOT && current == recorded {
             continue;
         }
-        let stats = report.stats(&gateway, &status);
+        let stats = report.stats(gateway, &status);
         if since >= CHECKS_PER_SNAPSHOT {
             // If the queue is full, the numbers are not sent. The next ones include them.
             let _ = gateway
@@ -51,7 +68,7 @@ pub(crate) async fn record(gateway: Arc<Gateway>, history: Arc<History>) {
         }
         (recorded, since) = (current, 0);
         let overdue = report.problems.overdue_workers(gateway.router());
-        let (gateway, history) = (Arc::clone(&gateway), Arc::clone(&history));
+        let (gateway, history) = (Arc::clone(gateway), Arc::clone(history));
         // In a large fleet, a snapshot takes milliseconds, for which requests must not wait.
         let task = spawn_blocking(move || {
             let viewer = Viewer {
@@ -176,5 +193,17 @@ mod tests {
             unchanged,
             "the mesh thread is silent"
         );
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_panic_does_not_end_the_snapshots() {
+        let mut starts = 0;
+        restart_on_panic(|| {
+            starts += 1;
+            let is_broken = starts < 3;
+            async move { assert!(!is_broken, "a defect") }
+        })
+        .await;
+        assert_eq!(starts, 3);
     }
 }
