@@ -18,6 +18,7 @@ use axum::routing::get;
 use bytes::Bytes;
 use futures_util::stream;
 use serde::{Deserialize, Serialize};
+use tokio::sync::Mutex;
 use tokio::task::spawn_blocking;
 
 use super::history::{CLIENTS_MAX, History};
@@ -26,6 +27,9 @@ use super::{assets, plain};
 /// The pages can only load files from this port.
 const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self' data:; connect-src 'self'; \
                       base-uri 'none'; frame-ancestors 'none'; form-action 'none'";
+
+/// Longest text of a search for workers, in bytes. It is compared with each worker.
+const SEARCH_BYTES_MAX: usize = 1_024;
 
 /// Response of `/api/info`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -46,6 +50,8 @@ struct Served {
     info: Info,
     history: Arc<History>,
     recording: Option<Recording>,
+    /// Held while a search runs.
+    search: Arc<Mutex<()>>,
 }
 
 /// Returns the routes. The page shows the recording if there is one, and the snapshots of `history` otherwise.
@@ -65,6 +71,7 @@ pub fn router(info: Info, history: Arc<History>, recording: Option<Recording>) -
             info,
             history,
             recording,
+            search: Arc::default(),
         })
 }
 
@@ -159,8 +166,17 @@ struct Search {
 }
 
 async fn api_workers(State(served): State<Served>, Query(query): Query<Search>) -> Response {
-    // A search reads the reports of all gateways about all workers.
-    match spawn_blocking(move || served.history.search(&query.search)).await {
+    if query.search.len() > SEARCH_BYTES_MAX {
+        return (StatusCode::URI_TOO_LONG, "the search text is too long\n").into_response();
+    }
+    // A search reads the reports of all gateways about all workers, so only one runs at a time. The thread holds the lock, because it
+    // continues if the client disconnects.
+    let running = served.search.lock_owned().await;
+    let search = move || {
+        let _running = running;
+        served.history.search(&query.search)
+    };
+    match spawn_blocking(search).await {
         Ok(Some(found)) => axum::Json(found).into_response(),
         Ok(None) | Err(_) => (
             StatusCode::SERVICE_UNAVAILABLE,

@@ -243,6 +243,20 @@ async fn a_shutdown_is_in_the_stream_at_once_and_the_stream_ends_with_its_gatewa
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn concurrent_searches_are_answered_and_a_huge_text_is_refused() {
+    let worker = FakeWorker::start(|_| vec![chat_json("hi")]).await;
+    let alone = gateway(&[&worker], &[]).await;
+    until(&alone, Duration::from_secs(5), |_| true).await;
+    let search = async |bytes: usize| {
+        let url = alone.admin_url(&format!("/api/workers?search={}", "w".repeat(bytes)));
+        let response = alone.client.get(url).send().await;
+        response.expect("answered").status().as_u16()
+    };
+    let statuses = tokio::join!(search(1), search(2), search(2_000));
+    assert_eq!(statuses, (200, 200, 414));
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_page_can_only_load_files_from_this_port() {
     let worker = FakeWorker::start(|_| vec![chat_json("hi")]).await;
     let alone = gateway(&[&worker], &[]).await;
