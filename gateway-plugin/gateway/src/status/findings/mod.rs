@@ -13,7 +13,6 @@ use covey_mesh::input::RoutingStats;
 use super::incident::{Incident, IncidentKind};
 use super::results::Failing;
 use super::text::{list, model, plural};
-use crate::http::Fault;
 
 /// Effect of every problem that separates replicas.
 const SEPARATE: &str =
@@ -118,7 +117,8 @@ impl Finding {
     /// Describes requests that keep failing. `ejected` are the workers that the viewer has ejected.
     pub(super) fn of_failing(failing: &Failing, ejected: &[String]) -> Self {
         let (percent, error) = (100.0 * failing.share, &failing.last_error);
-        let action = if error == Fault::NoWorker.name() {
+        // The name of a fault. Their list needs the feature `server`, which the simulator lacks.
+        let action = if error == "no_worker" {
             // A worker that has failed is another incident.
             "No worker takes these requests: `covey workers list` shows why. If one has never answered, check its address and whether it still starts. Add or wake those that are drained or asleep.".to_owned()
         } else if ejected.is_empty() {
