@@ -101,7 +101,8 @@ fn model_text(model: &ModelDoctor) -> String {
         }
     };
     let (workers, bytes) = (model.workers, model.bytes_per_100_tokens as f64 / 100.0);
-    format!("{workers} workers; {tokenizer}; {blocks}; {bytes:.1} bytes per token")
+    let noun = if workers == 1 { "worker" } else { "workers" };
+    format!("{workers} {noun}; {tokenizer}; {blocks}; {bytes:.1} bytes per token")
 }
 
 fn check_text(text: &mut String, check: &CheckDoctor) {

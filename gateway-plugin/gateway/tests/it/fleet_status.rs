@@ -93,7 +93,7 @@ async fn doctor_names_workers_that_report_no_model() {
     let gateway = gateway_for(&engines, &[]).await;
     contains(
         &run(&gateway, &["doctor"]).await.1,
-        &["model *: 1 workers", "it reports no model"],
+        &["model *: 1 worker;", "it reports no model"],
     );
 }
 

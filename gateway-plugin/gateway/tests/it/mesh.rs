@@ -271,6 +271,10 @@ async fn two_gateways_with_one_name_both_work_and_both_warn() {
             "{reason}"
         );
         assert!(text(process).contains("warning: Two live gateways have the same name"));
+        until("it does not claim to be alone", || {
+            !text(process).contains("is alone")
+        })
+        .await;
     }
     for process in [two, one] {
         assert_eq!(

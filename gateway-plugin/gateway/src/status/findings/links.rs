@@ -118,16 +118,26 @@ impl<'a> Links<'a> {
 
     fn partition(&self, far: &[usize]) -> Finding {
         let (count, all) = (far.len(), far.len() + self.near.len());
-        let text = Text::new(
-            format!("The mesh is partitioned: {count} of {all} gateways cannot be reached"),
-            "Each side serves requests with its own coverage. A conversation that changes sides can miss its cache.",
-            format!(
-                "{CHECK_NETWORK} If {} stopped, start {} again.",
-                plural(count, "that gateway has", "these gateways have"),
-                plural(count, "it", "them")
-            ),
-        );
+        let is_running = far.iter().any(|nth| self.reports[*nth]);
         let (far, near) = (self.names(far), self.names(&self.near));
+        // In a mesh of two, no third gateway can tell a crash from a partition, and the crash is more likely.
+        let text = if all == 2 && !is_running {
+            Text::new(
+                format!("{far} cannot be reached: it has stopped, or the mesh is partitioned"),
+                "If it has stopped, requests that are sent there fail. Otherwise, a conversation that changes sides can miss its cache.",
+                format!("If {far} has stopped, start it again. {CHECK_NETWORK}"),
+            )
+        } else {
+            Text::new(
+                format!("The mesh is partitioned: {count} of {all} gateways cannot be reached"),
+                "Each side serves requests with its own coverage. A conversation that changes sides can miss its cache.",
+                format!(
+                    "{CHECK_NETWORK} If {} stopped, start {} again.",
+                    plural(count, "that gateway has", "these gateways have"),
+                    plural(count, "it", "them")
+                ),
+            )
+        };
         let location = format!("{far} on one side; {near} on the other");
         Finding::new(IncidentKind::Partition, "", location, text)
     }
