@@ -79,16 +79,17 @@ fn location(kind: IncidentKind, reports: &Merged<'_>, reporters: usize) -> Strin
         count @ 3.. if count == reporters => format!("all {count} gateways"),
         _ => list(&reports.gateways),
     };
-    match kind {
-        IncidentKind::SelfCheckFailed => format!("{}, at {gateways}", model(reports.subject)),
-        _ if reports.names.is_empty() => gateways,
-        IncidentKind::Refused => {
-            // Refused gateways are known only by their addresses. They do not report, so "all gateways" would be wrong.
-            let far = plural(reports.count, "the gateway", "the gateways");
-            let (addresses, near) = (reports.names(), list(&reports.gateways));
-            format!("{far} at {addresses} on one side; {near} on the other")
-        }
-        _ => format!("{}, seen from {gateways}", reports.names()),
+    if kind == IncidentKind::SelfCheckFailed {
+        format!("{}, at {gateways}", model(reports.subject))
+    } else if reports.names.is_empty() {
+        gateways
+    } else if kind == IncidentKind::Refused {
+        // Refused gateways are known only by their addresses. They do not report, so "all gateways" would be wrong.
+        let far = plural(reports.count, "the gateway", "the gateways");
+        let (addresses, near) = (reports.names(), list(&reports.gateways));
+        format!("{far} at {addresses} on one side; {near} on the other")
+    } else {
+        format!("{}, seen from {gateways}", reports.names())
     }
 }
 
