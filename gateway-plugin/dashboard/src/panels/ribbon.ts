@@ -87,7 +87,7 @@ export class Ribbon extends TimePanel {
       context.fillRect(x0, top, width, tall);
       context.fillStyle = group === null ? hatch() : groupFill(group);
       context.fillRect(x0, top, width, tall);
-      if (phase !== 'clean' || repairing) notClean(context, x0, x1, top + tall - 3);
+      if ((phase !== null && phase !== 'clean') || repairing) notClean(context, x0, x1, top + tall - 3);
       // The letter is only drawn after a change.
       const isSame = shown !== null && shown.group === group && shown.to_ms >= run.from_ms;
       if (width > 22 && height >= 12 && !isSame) plates.push(() => plate(context, group === null ? '?' : groupLetter(group), x0 + 11, y + height / 2, Math.min(12, height - 6), group));

@@ -168,6 +168,22 @@ async fn a_snapshot_contains_the_reports_of_other_gateways() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_search_returns_only_the_matching_workers() {
+    let worker = FakeWorker::start(|_| vec![chat_json("hi")]).await;
+    let gateway = gateway(&[&worker], &[]).await;
+    let has_worker = |snapshot: &MeshSnapshot| !snapshot.workers.is_empty();
+    until(&gateway, Duration::from_secs(10), has_worker).await;
+    for (search, count) in [("w0", 1), ("nowhere", 0)] {
+        let url = gateway.admin_url(&format!("/api/workers?search={search}"));
+        let response = gateway.client.get(url).send().await.expect("answered");
+        let body = response.bytes().await.expect("a body");
+        let found: serde_json::Value = serde_json::from_slice(&body).expect("JSON");
+        let workers = found["workers"].as_array().map(Vec::len);
+        assert_eq!(workers, Some(count), "{found}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_shutdown_is_in_the_stream_at_once_and_the_stream_ends_with_its_gateway() {
     let Pair {
         one,
