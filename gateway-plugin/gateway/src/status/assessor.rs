@@ -180,11 +180,11 @@ impl Assessor {
         if cause != IncidentKind::NoWorker {
             return have_failed(4 * NO_SUCCESS_MS).or_else(|| have_failed(SHARE_MS)) == Some(true);
         }
-        // Without recent requests, only the reports show how many gateways are affected.
+        // The last successes are reported late, so they count only while some gateway still has a worker.
         let has_no_worker = |reporter: &Reporter<'_>| {
             (reporter.stats.problems.iter()).any(|problem| problem.kind == cause.name())
         };
-        have_failed(NO_SUCCESS_MS).unwrap_or_else(|| reporters.iter().all(has_no_worker))
+        reporters.iter().all(has_no_worker) || have_failed(NO_SUCCESS_MS) == Some(true)
     }
 
     fn serving_verdict(&self, evidence: &Evidence<'_>) -> (Serving, String) {

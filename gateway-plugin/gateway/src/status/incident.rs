@@ -148,11 +148,12 @@ impl IncidentKind {
             | Self::PlacementsLost => 2_000,
             // These also occur for a moment while gateways start, or reload their settings.
             Self::PairCut
-            | Self::NoSeed
             | Self::DiscoveryFailed
             | Self::SettingsDiffer
             | Self::NameShared
             | Self::VersionsDiffer => 4_000,
+            // The first gateway of a new mesh is alone until the second one has started.
+            Self::NoSeed => 15_000,
             // Gateways need some seconds to take over a feed.
             Self::EventsUnread => 10_000,
             // A new gateway of a large mesh needs some seconds for its replica.

@@ -396,7 +396,7 @@ fn each_reported_kind_has_all_its_sentences() {
     for kind in IncidentKind::VARIANTS {
         let mut rig = Rig::running();
         rig.report_problem(&[1], kind.name(), "m", &["w0"]);
-        for incident in &rig.run(6).incidents {
+        for incident in &rig.run(17).incidents {
             let texts = [
                 &incident.what,
                 &incident.location,
@@ -431,6 +431,13 @@ fn one_gateway_without_workers_is_no_outage_of_an_idle_mesh() {
     assert!(snapshot.incidents[0].effect.ends_with("fails at gw-1."));
     rig.report_problem(&[0, 2, 3, 4], "no_worker", "m", &["w0"]);
     assert_eq!(rig.run(1).serving.word, Serving::Outage);
+}
+
+#[test]
+fn successes_that_are_reported_late_do_not_delay_an_outage() {
+    let mut rig = Rig::running();
+    rig.report_problem(&[0, 1, 2, 3, 4], "no_worker", "m", &["w0"]);
+    assert_eq!(rig.run(2).serving.word, Serving::Outage);
 }
 
 /// Runs one second in which `gw-1` has these requests and failed requests. Returns whether there is an incident.
