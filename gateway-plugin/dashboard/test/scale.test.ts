@@ -31,11 +31,11 @@ describe('the matrix of 64 gateways', () => {
   });
 
   test('is bounded and hides no broken link if all gateways differ', () => {
-    const apart = mesh(() => false, (at) => at);
-    const lines = linesOf(apart);
+    const separated = mesh(() => false, (at) => at);
+    const lines = linesOf(separated);
     expect([lines.length, lines.flat().length]).toEqual([LINES_MAX, 64]);
     const last = lines[LINES_MAX - 1] ?? [];
-    expect(new Set(worstPair(apart, last, last)).size).toBe(2);
+    expect(new Set(worstPair(separated, last, last)).size).toBe(2);
   });
 });
 

@@ -4,18 +4,18 @@
 //! <https://www.usenix.org/conference/fast15/technical-sessions/presentation/waldspurger>.
 //!
 //! The samples form a tree, like their chains. Therefore, a placement reads only the hashes after the deepest block that is known.
-//! A sample is never older than its descendants. Sizes are in bytes of prompts, so that keyspaces can be mixed.
+//! A tick is the number of a placement. A sample is never older than its descendants. Sizes are in bytes of prompts, so that keyspaces can be mixed.
 
 use covey_crdt::change::Touched;
 use covey_crdt::hash::BlockHash;
 use covey_crdt::table::Table;
 use smallvec::SmallVec;
 
-/// Number of samples and of stamps at which the oldest samples are removed and the stamps are renumbered.
+/// Number of samples and of ticks at which the oldest samples are removed and the ticks are renumbered.
 pub(super) const SAMPLES_MAX: usize = 56_000;
-const STAMPS_MAX: usize = 16_384;
-/// Samples that share a stamp after the renumbering.
-const SAMPLES_PER_STAMP: u64 = 8;
+const TICKS_MAX: usize = 16_384;
+/// Samples that share a tick after the renumbering.
+const SAMPLES_PER_TICK: u64 = 8;
 /// Number of remembered ends of chains.
 const ENDS: usize = 1 << 16;
 /// Index of the root in the samples. It stands for no block.
@@ -27,7 +27,7 @@ struct Sample {
     parent: u32,
     depth: u32,
     /// Number of the last placement that has used it; 0 for a new one.
-    stamp: u32,
+    tick: u32,
     /// The bytes that it stands for.
     bytes: u32,
 }
@@ -53,9 +53,9 @@ pub(super) struct Stack {
     by_tag: Table<u32, u32>,
     /// For the last blocks of recent chains: the tag, then the deepest sample. The next turn continues such a block.
     ends: Vec<u64>,
-    /// Fenwick tree of the bytes of each stamp.
+    /// Fenwick tree of the bytes of each tick.
     sums: Vec<u64>,
-    stamp: u32,
+    tick: u32,
     bytes: u64,
 }
 
@@ -66,8 +66,8 @@ impl Stack {
             samples: vec![Sample::default()],
             by_tag: Table::default(),
             ends: vec![0; ENDS],
-            sums: vec![0; STAMPS_MAX + 1],
-            stamp: 0,
+            sums: vec![0; TICKS_MAX + 1],
+            tick: 0,
             bytes: 0,
         }
     }
@@ -96,36 +96,36 @@ impl Stack {
         bytes_max: u64,
         mut report: impl FnMut(Reuse),
     ) {
-        if self.samples.len() >= SAMPLES_MAX || self.stamp as usize == STAMPS_MAX {
+        if self.samples.len() >= SAMPLES_MAX || self.tick as usize == TICKS_MAX {
             self.compact(bytes_max);
         }
         let blocks = u64::from(touched.blocks()).min(bytes_max / u64::from(block_bytes));
         let mut at = self.insert(touched, blocks as u32, block_bytes);
-        self.stamp += u32::from(at != ROOT);
+        self.tick += u32::from(at != ROOT);
         let held_blocks = touched.held_blocks.min(touched.prompt_blocks);
         let mut moved = 0;
         // Older samples come first, so their removal does not change the distances of the others.
         while at != ROOT {
-            let stamp = self.samples[at as usize].stamp;
+            let tick = self.samples[at as usize].tick;
             let (mut reuse, mut bytes) = (Reuse::default(), 0);
-            while at != ROOT && self.samples[at as usize].stamp == stamp {
+            while at != ROOT && self.samples[at as usize].tick == tick {
                 let sample = &mut self.samples[at as usize];
                 let up_to = |depth: u32| u64::from(sample.depth <= depth) * u64::from(sample.bytes);
                 reuse.prompt_bytes += up_to(touched.prompt_blocks);
                 reuse.held_bytes += up_to(held_blocks);
                 bytes += u64::from(sample.bytes);
-                (sample.stamp, at) = (self.stamp, sample.parent);
+                (sample.tick, at) = (self.tick, sample.parent);
             }
-            if stamp != 0 {
+            if tick != 0 {
                 // On average, half of these samples are above each of them.
-                reuse.distance_bytes = Some(self.bytes_after(stamp) + bytes / 2);
-                self.add(stamp, bytes.wrapping_neg());
+                reuse.distance_bytes = Some(self.bytes_after(tick) + bytes / 2);
+                self.add(tick, bytes.wrapping_neg());
             }
             moved += bytes;
             report(reuse);
         }
         if moved > 0 {
-            self.add(self.stamp, moved);
+            self.add(self.tick, moved);
         }
     }
 
@@ -152,7 +152,7 @@ impl Stack {
             self.samples.push(Sample {
                 parent,
                 depth,
-                stamp: 0,
+                tick: 0,
                 bytes,
             });
             parent = self.samples.len() as u32 - 1;
@@ -170,19 +170,19 @@ impl Stack {
         (entry >> 32 == u64::from(tag(hash))).then_some(entry as u32)
     }
 
-    /// Adds bytes to a stamp. The sums wrap, so this also subtracts.
-    fn add(&mut self, stamp: u32, bytes: u64) {
+    /// Adds bytes to a tick. The sums wrap, so this also subtracts.
+    fn add(&mut self, tick: u32, bytes: u64) {
         self.bytes = self.bytes.wrapping_add(bytes);
-        let mut at = stamp as usize;
+        let mut at = tick as usize;
         while let Some(sum) = self.sums.get_mut(at) {
             *sum = sum.wrapping_add(bytes);
             at += at & at.wrapping_neg();
         }
     }
 
-    /// Returns the bytes of all newer stamps.
-    fn bytes_after(&self, stamp: u32) -> u64 {
-        let (mut at, mut bytes) = (stamp as usize, self.bytes);
+    /// Returns the bytes of all newer ticks.
+    fn bytes_after(&self, tick: u32) -> u64 {
+        let (mut at, mut bytes) = (tick as usize, self.bytes);
         while at > 0 {
             bytes -= self.sums[at];
             at &= at - 1;
@@ -190,34 +190,34 @@ impl Stack {
         bytes
     }
 
-    /// Removes the samples below `bytes_max`, and gives the others fewer stamps in the same order.
+    /// Removes the samples below `bytes_max`, and gives the others fewer ticks in the same order.
     fn compact(&mut self, bytes_max: u64) {
-        let mut sizes = vec![0; STAMPS_MAX + 1];
+        let mut sizes = vec![0; TICKS_MAX + 1];
         for sample in &self.samples {
-            sizes[sample.stamp as usize] += u64::from(sample.bytes);
+            sizes[sample.tick as usize] += u64::from(sample.bytes);
         }
-        let step = SAMPLES_PER_STAMP * self.gap_bytes();
-        let (mut stamps, mut above) = (vec![0; STAMPS_MAX + 1], 0);
-        for stamp in (1..=STAMPS_MAX).rev() {
-            if above + sizes[stamp] > bytes_max {
+        let step = SAMPLES_PER_TICK * self.gap_bytes();
+        let (mut ticks, mut above) = (vec![0; TICKS_MAX + 1], 0);
+        for tick in (1..=TICKS_MAX).rev() {
+            if above + sizes[tick] > bytes_max {
                 break;
             }
-            stamps[stamp] = (1 + (bytes_max - above) / step) as u32;
-            above += sizes[stamp];
+            ticks[tick] = (1 + (bytes_max - above) / step) as u32;
+            above += sizes[tick];
         }
-        self.stamp = (1 + bytes_max / step) as u32;
-        (self.sums, self.bytes) = (vec![0; STAMPS_MAX + 1], 0);
+        self.tick = (1 + bytes_max / step) as u32;
+        (self.sums, self.bytes) = (vec![0; TICKS_MAX + 1], 0);
         let (mut indexes, mut kept) = (vec![ROOT; self.samples.len()], 1);
         for index in 1..self.samples.len() {
             let sample = self.samples[index];
-            let stamp = stamps[sample.stamp as usize];
-            if stamp != 0 {
+            let tick = ticks[sample.tick as usize];
+            if tick != 0 {
                 self.samples[kept] = Sample {
                     parent: indexes[sample.parent as usize],
-                    stamp,
+                    tick,
                     ..sample
                 };
-                self.add(stamp, u64::from(sample.bytes));
+                self.add(tick, u64::from(sample.bytes));
                 indexes[index] = kept as u32;
                 kept += 1;
             }
