@@ -52,6 +52,8 @@ pub(crate) struct Repair {
     started_at: MonoTime,
     all_joining_since: Option<MonoTime>,
     session: Option<Session>,
+    /// Overdue time after which a slow donor is given up, in milliseconds.
+    overdue_ms_max: u64,
     /// Positions that the vector must reach before the replica is clean.
     targets: BTreeMap<ReplicaId, u64>,
     progress_at: MonoTime,
@@ -67,6 +69,7 @@ impl Repair {
             started_at: now,
             all_joining_since: None,
             session: None,
+            overdue_ms_max: SESSION_MS,
             targets: BTreeMap::new(),
             progress_at: now,
             periodic_at: None,
@@ -249,6 +252,7 @@ impl Repair {
         let Some(session) = self.session.take() else {
             return;
         };
+        self.overdue_ms_max = SESSION_MS;
         let adopted = if is_active(Mutant::AdoptsVEnd) {
             &session.donor_vector
         } else {
@@ -373,7 +377,9 @@ impl Repair {
     }
 
     fn check_session(&mut self, ctx: &mut Context, logs: &Logs, members: &mut Members) {
-        let Some(session) = &self.session else { return };
+        let Some(session) = &mut self.session else {
+            return;
+        };
         let Some(peer) = members.get(session.donor).filter(|peer| peer.is_accepted()) else {
             return self.abort(ctx, None, AbortReason::LinkDown);
         };
@@ -383,7 +389,14 @@ impl Repair {
             None if ctx.now.since_ms(session.progress_at()) >= peer.timeout_ms(SESSION_MS, 8) => {
                 self.abort(ctx, Some(members), AbortReason::Timeout);
             }
-            None => {}
+            None => {
+                session.count_overdue(ctx.now, members);
+                if session.overdue_ms >= self.overdue_ms_max {
+                    // The limit doubles, so that a session also ends if all donors are slow, or only this one has the state.
+                    self.overdue_ms_max = self.overdue_ms_max.saturating_mul(2);
+                    self.abort(ctx, Some(members), AbortReason::Timeout);
+                }
+            }
         }
     }
 

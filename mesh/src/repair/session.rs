@@ -10,7 +10,8 @@ use covey_crdt::repair::{MergedReply, Walk, WalkSizes};
 
 use crate::context::Context;
 use crate::input::MonoTime;
-use crate::limits::{REPLIES_PER_REQUEST, REQUEST_BYTES_MIN};
+use crate::limits::{MAINTENANCE_MS, REPLIES_PER_REQUEST, REQUEST_BYTES_MIN, RETRY_MS};
+use crate::members::Members;
 use crate::observe::mesh_event::RepairCost;
 use crate::wire::RepairReply;
 
@@ -31,6 +32,8 @@ pub(super) struct Session {
     /// Whether state was merged. The replica is dirty from then on (P4).
     pub(super) has_merged: bool,
     pub(super) cost: RepairCost,
+    /// Time spent waiting for replies that another donor would have sent already, in milliseconds.
+    pub(super) overdue_ms: u64,
     progress_at: MonoTime,
     /// Time at which the donor accepts the next request.
     retry_at: Option<MonoTime>,
@@ -58,6 +61,7 @@ impl Session {
             donor_vector: BTreeMap::new(),
             has_merged: false,
             cost: RepairCost::default(),
+            overdue_ms: 0,
             progress_at: ctx.now,
             retry_at: None,
             skips: false,
@@ -82,6 +86,19 @@ impl Session {
         self.cost.segments += u64::from(merged.segments);
         self.cost.segments_new += u64::from(merged.new_segments);
         self.progress_at = now;
+    }
+
+    /// Adds one maintenance period to the overdue time if another donor would have replied by now. A donor that stalls most
+    /// of the time can answer each request within the timeout, and still delay the session by minutes (I10).
+    pub(super) fn count_overdue(&mut self, now: MonoTime, members: &Members) {
+        let waited_ms = now.since_ms(self.progress_at);
+        let donors = members.donors(now).into_iter();
+        let mut others = donors
+            .filter(|donor| *donor != self.donor)
+            .filter_map(|donor| members.get(donor));
+        if others.any(|peer| waited_ms >= peer.timeout_ms(RETRY_MS, 2)) {
+            self.overdue_ms += MAINTENANCE_MS;
+        }
     }
 
     /// Waits until the donor accepts the next request.
