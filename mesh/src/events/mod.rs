@@ -59,6 +59,8 @@ struct Feed {
     version: u64,
     /// Ops of the local subscriber that are not replicated yet, with the time of their creation.
     unpublished: VecDeque<(StoredOp, MonoTime)>,
+    /// Time since which the local subscriber is ahead of the replicated state, although no ops wait.
+    ahead_since: Option<MonoTime>,
     /// Number of blocks that were there before the current batch and are still there.
     retained: usize,
     /// Last position at which a new generation was requested, its time, and the number of requests in this incarnation.
@@ -234,6 +236,38 @@ impl Events {
                 feed.unpublished.clear();
                 ctx.output(Output::Feed(FeedCommand::OpenGeneration { worker }));
             }
+        }
+    }
+
+    /// Opens a generation for each published feed that stays behind its subscriber. The ops in between were lost with a replica.
+    /// The next op would show the gap, but an idle engine causes none (I10).
+    fn republish_lost(&mut self, ctx: &mut Context, logs: &Logs) {
+        let published = self
+            .feeds
+            .iter_mut()
+            .filter(|(_, feed)| feed.role == Role::Publisher);
+        let mut stuck = BTreeSet::new();
+        for (worker, feed) in published {
+            let report = aged(feed, ctx.now);
+            let replicated = logs
+                .replica
+                .feed(worker)
+                .map_or(0, |state| state.key.position);
+            let is_ahead = report.health != feed::FeedHealth::Stale
+                && report.position > replicated
+                && feed.unpublished.is_empty()
+                && !self.fetches.has_feed(worker);
+            feed.ahead_since = is_ahead.then(|| feed.ahead_since.unwrap_or(ctx.now));
+            if feed
+                .ahead_since
+                .take_if(|since| ctx.now.since_ms(*since) >= FEED_STUCK_MS)
+                .is_some()
+            {
+                stuck.insert(worker.clone());
+            }
+        }
+        for worker in stuck {
+            ctx.output(Output::Feed(FeedCommand::OpenGeneration { worker }));
         }
     }
 

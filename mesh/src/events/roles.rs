@@ -69,6 +69,7 @@ impl Events {
         self.update_fitness(ctx.now, members, is_ready);
         self.assign(ctx, logs, members, loads, config);
         self.take_over(ctx, logs);
+        self.republish_lost(ctx, logs);
         self.maintain_transfers(ctx, logs, members);
     }
 

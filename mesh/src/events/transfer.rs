@@ -89,6 +89,10 @@ impl Fetches {
         keys.filter(|(kind, _)| *kind == Kind::Subscriber).count()
     }
 
+    pub(super) fn has_feed(&self, worker: &WorkerId) -> bool {
+        self.contains(&(Kind::Feed, worker.clone()))
+    }
+
     fn contains(&self, key: &Key) -> bool {
         self.open.contains_key(key) || self.waiting_keys.contains(key)
     }
@@ -113,7 +117,7 @@ impl Fetches {
 impl Events {
     /// Returns whether the state of a feed is being fetched or will be.
     pub(crate) fn is_fetching(&self, worker: &WorkerId) -> bool {
-        self.fetches.contains(&(Kind::Feed, worker.clone()))
+        self.fetches.has_feed(worker)
     }
 
     /// Fetches the state of a feed from a peer.
