@@ -70,7 +70,8 @@ impl<'a> EngineStates<'a> {
             None => format!("process {nth} is at {}", cache.position()),
             Some(held) => {
                 let (missing, extra) = (held.difference(blocks).count(), blocks.difference(&held).count());
-                format!("compared with process {nth}, {missing} blocks are missing and {extra} are additional")
+                let lanes: BTreeSet<_> = blocks.difference(&held).map(|(lane, _)| lane).collect();
+                format!("compared with process {nth}, {missing} blocks are missing and {extra} are additional, in the lanes {lanes:?}")
             }
         });
         each.collect::<Vec<_>>().join(", ")

@@ -79,6 +79,25 @@ fn smaller_blocks_of_a_window_precede_the_one_that_full_attention_has() {
 }
 
 #[test]
+fn an_orphan_does_not_get_the_position_before_the_next_window() {
+    let mut cache = cache();
+    cache.apply(&[full(&[10, 11, 12, 13])]);
+    cache.apply(&[removed(10), removed(11)]);
+    cache.remove_copies();
+    // Block 10 was stored again during the gap, so block 11 has no parent. Blocks 12 and 13 have kept their names.
+    let after_gap = |group, kind, hashes: &[u64]| {
+        let mut event = in_group(group, kind, BLOCK, hashes, &PROMPT[2..]);
+        if let Event::Stored(stored) = &mut event {
+            stored.parent = Some(10);
+        }
+        event
+    };
+    let window = after_gap(1, LaneKind::SlidingWindow, &[11, 13]);
+    cache.apply(&[after_gap(0, LaneKind::Full, &[11, 12, 13]), window]);
+    assert_eq!(ends(&cache, LaneId(1)), [8]);
+}
+
+#[test]
 fn without_full_attention_a_sparse_store_makes_the_state_incomplete() {
     let mut cache = cache();
     cache.apply(&[in_group(
