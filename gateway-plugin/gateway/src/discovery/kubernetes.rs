@@ -72,12 +72,11 @@ pub(super) async fn watch(gateway: Arc<Gateway>, service: Service) {
     }
     let slices = Api::<EndpointSlice>::namespaced(client, &namespace);
     let selector = watcher::Config::default().labels(&format!("kubernetes.io/service-name={name}"));
-    let port = service.http_port();
     follow(
         lookup,
         slices,
         selector,
-        |slice| of_slice(slice, port),
+        |slice| of_slice(slice, &service),
         |slices| gateway.found(&service, union(slices)),
     )
     .await;
@@ -227,8 +226,24 @@ fn union(parts: &BTreeMap<String, Addresses>) -> Addresses {
     all
 }
 
+/// Returns the port of the pods for a URL without one: 80, or the port named `http`, or the first.
+fn default_port(slice: &EndpointSlice) -> Option<u16> {
+    let ports = slice.ports.as_deref()?;
+    // A parsed URL does not show whether it contained `:80`.
+    let port = (ports.iter().find(|port| port.port == Some(80)))
+        .or_else(|| {
+            ports
+                .iter()
+                .find(|port| port.name.as_deref() == Some("http"))
+        })
+        .or(ports.first())?;
+    u16::try_from(port.port?).ok()
+}
+
 /// Returns the endpoints of a slice.
-fn of_slice(slice: EndpointSlice, port: u16) -> Addresses {
+fn of_slice(slice: EndpointSlice, service: &Service) -> Addresses {
+    let port = service.port.or_else(|| default_port(&slice));
+    let port = port.unwrap_or(service.http_port());
     let endpoints = slice.endpoints.into_iter().filter_map(|endpoint| {
         let ip: IpAddr = endpoint.addresses.first()?.parse().ok()?;
         let conditions = endpoint.conditions.unwrap_or_default();

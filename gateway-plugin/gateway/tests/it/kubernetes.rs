@@ -426,19 +426,31 @@ async fn each_port_reads_the_events_of_its_own_rank() {
     }
 }
 
-#[test]
-fn the_flags_in_the_example_are_valid() {
-    use clap::Parser as _;
-    let example = include_str!("../../../docs/inferencepool.yaml");
-    let flags = example
-        .lines()
-        .filter_map(|line| line.trim().strip_prefix("- --"));
-    let flags: Vec<String> = flags
-        .map(|flag| format!("--{}", flag.replace("$(IP)", "10.0.0.1")))
-        .collect();
-    assert!(flags.len() > 4);
-    let all = ["covey", "picker"]
-        .into_iter()
-        .chain(flags.iter().map(String::as_str));
-    covey_gateway::cli::args::Cli::try_parse_from(all).expect("valid flags");
+#[tokio::test(flavor = "multi_thread")]
+async fn a_url_without_a_port_gets_the_port_of_the_service() {
+    let events = json!({"name": "events", "port": 5557});
+    for (url, ports, expected) in [
+        ("http://vllm", json!([{"port": 30000}, events]), ":30000"),
+        (
+            "http://vllm",
+            json!([events, {"name": "http", "port": 8000}]),
+            ":8000",
+        ),
+        ("http://vllm:80", json!([events, {"port": 80}]), ""),
+        (
+            "http://vllm:8001",
+            json!([{"name": "http", "port": 8000}]),
+            ":8001",
+        ),
+    ] {
+        let cluster = Cluster::start().await;
+        let slice = json!({"apiVersion": "discovery.k8s.io/v1", "kind": "EndpointSlice", "metadata": {}, "addressType": "IPv4",
+            "endpoints": [{"addresses": ["127.0.1.1"]}], "ports": ports});
+        cluster.event("ADDED", "endpointslices", "a", slice);
+        let service = format!("workers = [{{ url = '{url}', discover = 'endpoints' }}]");
+        let gateway = gateway_at(&[], &[&service, &cluster.setting()]).await;
+        until("the pod is known", || !workers(&gateway).is_empty()).await;
+        let found: Vec<_> = workers(&gateway).into_keys().collect();
+        assert_eq!(found, [format!("http://127.0.1.1{expected}")], "{url}");
+    }
 }

@@ -1,0 +1,38 @@
+{{/* Name of the objects. The limit leaves room for the suffixes that a StatefulSet adds to labels. */}}
+{{- define "covey.name" -}}
+{{- $name := ternary .Release.Name (printf "%s-covey" .Release.Name) (contains "covey" .Release.Name) | replace "." "-" -}}
+{{- if gt (len $name) 52 -}}
+{{- $name = printf "%s-%s" (trunc 43 $name) (sha256sum $name | trunc 8) -}}
+{{- end -}}
+{{- $name -}}
+{{- end -}}
+
+{{- define "covey.selector" -}}
+app.kubernetes.io/name: covey
+app.kubernetes.io/instance: {{ quote .Release.Name }}
+{{- end -}}
+
+{{- define "covey.labels" -}}
+{{ include "covey.selector" . }}
+app.kubernetes.io/component: {{ .Values.mode }}
+app.kubernetes.io/version: {{ quote .Chart.AppVersion }}
+app.kubernetes.io/managed-by: {{ .Release.Service }}
+helm.sh/chart: {{ printf "%s-%s" .Chart.Name .Chart.Version | replace "+" "_" }}
+{{- end -}}
+
+{{/* Name, namespace and labels of an object. The labels are last, so that the caller can add more. */}}
+{{- define "covey.metadata" -}}
+name: {{ include "covey.name" . }}
+namespace: {{ quote .Release.Namespace }}
+labels:
+  {{- include "covey.labels" . | nindent 2 }}
+{{- end -}}
+
+{{- define "covey.serviceAccount" -}}
+{{ .Values.serviceAccount.existing | default (include "covey.name" .) }}
+{{- end -}}
+
+{{/* The port of the pods for clients, or for Envoy. */}}
+{{- define "covey.port" -}}
+{{ ternary 9002 8080 (eq .Values.mode "picker") }}
+{{- end -}}
