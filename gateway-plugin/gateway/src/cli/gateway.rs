@@ -11,7 +11,7 @@ use crate::config::{Config, ConfigError, Settings, WorkerSettings};
 /// Flags of `covey gateway`. They have precedence over the configuration file.
 #[derive(Clone, Debug, Default, Args)]
 pub struct GatewayArgs {
-    /// Configuration file (TOML). SIGHUP reloads it. Default: none.
+    /// Configuration file (TOML). Its paths are relative to it. SIGHUP reloads it. Default: none.
     #[arg(long, env = "COVEY_CONFIG", value_name = "FILE")]
     pub config: Option<PathBuf>,
     /// Check a configuration file, and exit.

@@ -10,7 +10,9 @@ mod discovery;
 mod error;
 mod mesh;
 mod models;
+mod paths;
 pub(crate) mod quantity;
+mod secret_files;
 mod secrets;
 mod settings;
 #[cfg(test)]
@@ -35,6 +37,8 @@ use tracing_subscriber::EnvFilter;
 pub use self::discovery::{AddressState, Addresses, Found, Service, WorkerList};
 pub use self::error::ConfigError;
 pub(crate) use self::error::flag_of;
+pub(crate) use self::secret_files::MeshKeys;
+pub use self::secret_files::SecretFiles;
 pub use self::secrets::{ApiKey, Secret};
 pub use self::settings::{
     Discovery, LimitSettings, LogFormat, LogSettings, Settings, WorkerSettings,
@@ -54,6 +58,8 @@ pub struct Config {
     pub admin_listen: SocketAddr,
     /// The library: workers, models, mesh and policy.
     pub covey: covey::Config,
+    /// Files with the secrets and the hash key of the mesh; `None` if the mesh is off.
+    pub secret_files: Option<SecretFiles>,
     /// Workers, and services that stand for workers. `covey` contains those that were found.
     pub workers: WorkerList,
     /// DNS server for these services; `None` for those of the system.
@@ -88,6 +94,8 @@ pub struct Config {
     pub traces: Option<Traces>,
     /// Protocol of the port for clients.
     pub protocol: ClientProtocol,
+    /// Maximum number of addresses in a picker's response, at least 1.
+    pub endpoints_max: usize,
     /// Whether operators can break the mesh thread. For tests.
     pub test_hooks: bool,
     /// Whether the clients of a picker can use any path and select their workers. For the extension's conformance tests.
@@ -153,6 +161,7 @@ impl Config {
             admin_listen: settings.admin_listen,
             aliases: models::aliases(&settings.aliases, &covey)?,
             covey,
+            secret_files: SecretFiles::of(&settings.mesh),
             workers: list,
             dns_server: settings.dns_server,
             kubeconfig: settings.kubeconfig.clone(),
@@ -186,6 +195,7 @@ impl Config {
             log: settings.log.clone(),
             traces: Traces::parse(&settings.traces)?,
             protocol: ClientProtocol::Gateway,
+            endpoints_max: endpoints_max(settings)?,
             test_hooks: false,
             conformance_testing: false,
         })
@@ -310,25 +320,20 @@ impl Config {
     pub fn fixed_differences(&self, new: &Self) -> Vec<&'static str> {
         let mesh = |config: &Self| {
             let mesh = &config.covey.mesh;
-            let net = mesh.net.as_ref().map(|net| {
-                (
-                    net.listen,
-                    net.advertise,
-                    net.seeds.clone(),
-                    net.secret.clone(),
-                )
-            });
-            (
-                mesh.name.clone(),
-                mesh.cluster.clone(),
-                mesh.hash_key.id(),
-                net,
-            )
+            let net = mesh
+                .net
+                .as_ref()
+                .map(|net| (net.listen, net.advertise, net.seeds.clone()));
+            (mesh.name.clone(), mesh.cluster.clone(), net)
         };
         let differences = [
             ("listen", self.listen != new.listen),
             ("admin_listen", self.admin_listen != new.admin_listen),
             ("mesh", mesh(self) != mesh(new)),
+            (
+                "mesh.hash_key_file",
+                self.covey.mesh.hash_key != new.covey.mesh.hash_key,
+            ),
             ("policy", self.covey.policy != new.covey.policy),
             (
                 "block_bytes",
@@ -403,6 +408,16 @@ fn library(settings: &Settings, list: &WorkerList) -> Result<covey::Config, Conf
         probe_interval: limits.probe_interval,
         ..covey::Config::new(list.with(&Found::new())?)
     })
+}
+
+fn endpoints_max(settings: &Settings) -> Result<usize, ConfigError> {
+    match settings.picker.endpoints_max {
+        0 => Err(ConfigError::new(
+            "picker.endpoints_max",
+            "must be at least 1; the default is 4, and agentgateway needs 1",
+        )),
+        count => Ok(count),
+    }
 }
 
 fn session_header(settings: &Settings) -> Result<Option<HeaderName>, ConfigError> {

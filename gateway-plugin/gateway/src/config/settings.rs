@@ -12,6 +12,7 @@ use covey::{Policy, Role, Transfer};
 use serde::{Deserialize, Deserializer};
 
 use super::error::ConfigError;
+use super::paths;
 use super::quantity::{bytes, duration, duration_or_zero, optional_duration};
 
 /// All settings of a gateway.
@@ -66,6 +67,8 @@ pub struct Settings {
     pub cors_origins: Vec<String>,
     /// The admin port.
     pub admin: AdminSettings,
+    /// Settings of `covey picker`.
+    pub picker: PickerSettings,
     /// Limits of resources and time.
     pub limits: LimitSettings,
     /// Log lines.
@@ -100,6 +103,7 @@ impl Default for Settings {
             tls: None,
             cors_origins: Vec::new(),
             admin: AdminSettings::default(),
+            picker: PickerSettings::default(),
             limits: LimitSettings::default(),
             log: LogSettings::default(),
             traces: TraceSettings::default(),
@@ -261,6 +265,8 @@ pub struct MeshSettings {
     pub seeds: Vec<String>,
     /// File with the secret that all gateways of the mesh share.
     pub secret_file: Option<PathBuf>,
+    /// Files with secrets that other gateways can present instead, during a rotation.
+    pub accepted_secret_files: Vec<PathBuf>,
     /// Name of the mesh.
     pub cluster: String,
     /// File with the key of block hashes. Default: the key is derived from the secret.
@@ -275,6 +281,7 @@ impl Default for MeshSettings {
             advertise: None,
             seeds: Vec::new(),
             secret_file: None,
+            accepted_secret_files: Vec::new(),
             cluster: "covey".to_owned(),
             hash_key_file: None,
         }
@@ -319,6 +326,20 @@ pub struct AdminSettings {
     pub token_file: Option<PathBuf>,
     /// Host names under which operators reach the port.
     pub hosts: Vec<String>,
+}
+
+/// Settings of `covey picker`.
+#[derive(Clone, Debug, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub struct PickerSettings {
+    /// Maximum number of addresses in a response: the selected worker and its fallbacks.
+    pub endpoints_max: usize,
+}
+
+impl Default for PickerSettings {
+    fn default() -> Self {
+        Self { endpoints_max: 4 }
+    }
 }
 
 /// Limits of resources and time.
@@ -437,7 +458,7 @@ impl Default for TraceSettings {
 }
 
 impl Settings {
-    /// Reads a file.
+    /// Reads a file. Its paths are relative to the directory in which `path` names it.
     ///
     /// # Errors
     /// [`ConfigError`] with the line and the key.
@@ -446,7 +467,8 @@ impl Settings {
         let text = text.map_err(|error| {
             ConfigError::new("--config", format!("cannot read {path:?}: {error}"))
         })?;
-        Self::parse(&text).map_err(|error| error.in_file(path))
+        let directory = path.parent().unwrap_or(Path::new(""));
+        paths::parse(&text, directory).map_err(|error| error.in_file(path))
     }
 
     /// Returns whether a file sets a top-level key.
@@ -456,12 +478,12 @@ impl Settings {
         toml::from_str::<toml::Table>(&text).is_ok_and(|table| table.contains_key(key))
     }
 
-    /// Reads the text of a file.
+    /// Reads the text of a file in the working directory.
     ///
     /// # Errors
     /// [`ConfigError`] with the line and the key.
     pub fn parse(text: &str) -> Result<Self, ConfigError> {
-        toml::from_str(text).map_err(|error| ConfigError::syntax(text, &error))
+        paths::parse(text, Path::new(""))
     }
 }
 

@@ -103,7 +103,8 @@ impl Process {
         Arguments::new(urls, extra, &["limits.drain_delay = '10ms'"])
     }
 
-    fn spawn(mut command: Command, dir: tempfile::TempDir) -> Self {
+    /// Starts a command that has its files in `dir`.
+    pub(crate) fn spawn(mut command: Command, dir: tempfile::TempDir) -> Self {
         let has_seeds = command
             .get_args()
             .any(|arg| arg.to_string_lossy().starts_with("--mesh-seeds"));

@@ -1,0 +1,151 @@
+//! Makes the paths in a configuration file relative to that file.
+//!
+//! A setting is a path by its name: it ends with `file`, `files` or `dir`. The rule applies to the document before it becomes
+//! [`Settings`](super::Settings), so it covers new settings, and never flags or the environment. A test compares it with the types of all settings.
+
+use std::path::Path;
+
+use serde::de::DeserializeOwned;
+use toml::de::{DeTable, DeValue, Deserializer};
+
+use super::error::ConfigError;
+
+/// Settings that are paths, or tables of paths, although their names do not show it.
+const OTHER_PATHS: [&str; 2] = ["kubeconfig", "tokenizers"];
+/// Tables whose keys are names of models. A model can have any name.
+const BY_MODEL: [&str; 3] = ["aliases", "routing_mode", "attention_chunks"];
+
+/// Reads a document whose relative paths start at `directory`.
+///
+/// Symbolic links are not resolved. Kubernetes mounts a file as a link into a directory that it deletes at the next update.
+///
+/// # Errors
+/// [`ConfigError`] with the line and the key.
+pub(super) fn parse<T: DeserializeOwned>(text: &str, directory: &Path) -> Result<T, ConfigError> {
+    let syntax = |error| ConfigError::syntax(text, &error);
+    let mut document = DeTable::parse(text).map_err(syntax)?;
+    resolve_table(document.get_mut(), None, directory)?;
+    T::deserialize(Deserializer::from(document)).map_err(syntax)
+}
+
+fn is_path(key: &str) -> bool {
+    matches!(key.rsplit('_').next(), Some("file" | "files" | "dir")) || OTHER_PATHS.contains(&key)
+}
+
+/// `setting` is the name of the path setting that contains the table, if any.
+fn resolve_table(
+    table: &mut DeTable<'_>,
+    setting: Option<&str>,
+    directory: &Path,
+) -> Result<(), ConfigError> {
+    for (key, value) in table.iter_mut() {
+        let key: &str = key.get_ref();
+        if setting.is_some() || !BY_MODEL.contains(&key) {
+            let setting = setting.or(is_path(key).then_some(key));
+            resolve(value.get_mut(), setting, directory)?;
+        }
+    }
+    Ok(())
+}
+
+fn resolve(
+    value: &mut DeValue<'_>,
+    setting: Option<&str>,
+    directory: &Path,
+) -> Result<(), ConfigError> {
+    match (value, setting) {
+        (DeValue::Table(table), _) => resolve_table(table, setting, directory),
+        (DeValue::Array(items), _) => items
+            .iter_mut()
+            .try_for_each(|item| resolve(item.get_mut(), setting, directory)),
+        // An empty path stays empty, so that it does not silently name the directory.
+        (DeValue::String(path), Some(setting)) if !path.is_empty() => {
+            let joined = directory.join(&**path).into_os_string().into_string();
+            let joined = joined.map_err(|joined| {
+                let problem = format!("{joined:?} is not valid UTF-8; rename the directory");
+                ConfigError::new(setting, problem)
+            })?;
+            *path = joined.into();
+            Ok(())
+        }
+        _ => Ok(()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::config::Settings;
+
+    fn read(text: &str) -> Result<Settings, ConfigError> {
+        parse(text, Path::new("etc/covey"))
+    }
+
+    /// Returns the names and types of the fields of all structs that are read from a configuration file.
+    fn fields() -> Vec<(String, String)> {
+        let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("src/config");
+        let files = std::fs::read_dir(folder).expect("a directory");
+        let text: String = files
+            .filter_map(|file| std::fs::read_to_string(file.ok()?.path()).ok())
+            .collect();
+        let items = text.split("\n#[derive(").skip(1);
+        items
+            .filter(|item| item.lines().take(1).any(|it| it.contains("Deserialize")))
+            .flat_map(|item| item.lines().take_while(|line| *line != "}"))
+            .filter_map(|line| line.trim().strip_prefix("pub ")?.split_once(": "))
+            .map(|(name, kind)| (name.to_owned(), kind.to_owned()))
+            .collect()
+    }
+
+    #[test]
+    fn the_rule_finds_exactly_the_settings_that_are_paths() {
+        let fields = fields();
+        assert!(fields.iter().filter(|(name, _)| is_path(name)).count() >= 9);
+        for (name, kind) in fields {
+            assert_eq!(
+                is_path(&name),
+                kind.contains("Path"),
+                "{name}: {kind} the name of a path, and only of a path, ends with file, files or dir"
+            );
+            assert_eq!(
+                BY_MODEL.contains(&name.as_str()),
+                kind.contains("Map<") && !is_path(&name),
+                "{name}: {kind} BY_MODEL lists the tables whose keys the operator chooses"
+            );
+        }
+    }
+
+    #[test]
+    fn relative_paths_start_at_the_file_in_every_form_of_toml() {
+        let settings = read(
+            "kubeconfig = '../kube'\nkeys = [{ name = 'a', file = 'a.key' }]\nadmin.token_file = '/run/token'\n\
+             [tokens.tokenizers]\n'*' = 'all'\naliases = 'one'\n[tls]\ncert_file = 'c'\nkey_file = ''",
+        )
+        .expect("valid");
+        let tls = settings.tls.expect("set");
+        for (path, expected) in [
+            (&settings.kubeconfig.expect("set"), "etc/covey/../kube"),
+            (&settings.keys[0].file, "etc/covey/a.key"),
+            (&settings.admin.token_file.expect("set"), "/run/token"),
+            (&settings.tokens.tokenizers["*"], "etc/covey/all"),
+            (&settings.tokens.tokenizers["aliases"], "etc/covey/one"),
+            (&tls.cert_file, "etc/covey/c"),
+            (&tls.key_file, ""),
+        ] {
+            assert_eq!(path, Path::new(expected));
+        }
+    }
+
+    #[test]
+    fn a_model_that_is_named_like_a_path_is_not_changed() {
+        let settings = read("aliases.my_file = 'm'\nrouting_mode.dir = 'off'").expect("valid");
+        assert_eq!(settings.aliases["my_file"], "m");
+        assert_eq!(settings.routing_mode["dir"], "off");
+    }
+
+    #[test]
+    fn errors_after_a_path_keep_their_line() {
+        let error = read("kubeconfig = 'k'\n\nadmin.token_file = 3").expect_err("no path");
+        assert!(error.to_string().starts_with("line 3: "), "{error}");
+    }
+}
