@@ -30,6 +30,7 @@ tests:
               summary: "covey: no worker is left for a model"
               description: "Every request for this model fails."
               action: "Start the engines again. If they run, check the network and the discovery of workers. `covey status` names the cause."
+              runbook: "gateway-plugin/docs/runbook.md#no_worker"
               where: "w0, w1"
               since: "1970-01-01 00:00:11 +0000 UTC"
   - name: healthy workers fail all requests

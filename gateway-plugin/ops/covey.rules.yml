@@ -64,6 +64,7 @@ groups:
           summary: "{{ $labels.job }}: no worker is left for a model"
           description: "Every request for this model fails."
           action: "Start the engines again. If they run, check the network and the discovery of workers. `covey status` names the cause."
+          runbook: "gateway-plugin/docs/runbook.md#no_worker"
           # An annotation, because a label would create another alert for each view. It is the view of most gateways.
           where: &where >-
             {{ with printf "topk(1, count by (where) (covey_incident_start_timestamp_seconds{job=%q, kind=%q}))" $labels.job $labels.kind | query -}}
@@ -83,6 +84,7 @@ groups:
           summary: "{{ $labels.job }}: requests fail"
           description: "At least 5 % of the requests for a model end with an error that their clients did not cause."
           action: "`covey status` shows the last error. Read the logs of the gateways and of the workers."
+          runbook: "gateway-plugin/docs/runbook.md#requests_failing"
           where: *where
           since: *since
       - alert: CoveyDiverged
@@ -95,6 +97,7 @@ groups:
           summary: "{{ $labels.job }}: replicas have applied the same ops, but differ"
           description: "This fails no request, but gateways can select different workers. Repair starts by itself."
           action: "This is a defect: report it with the output of `covey diff` and both logs. If repair does not end it, restart one of the gateways."
+          runbook: "gateway-plugin/docs/runbook.md#diverged"
           where: *where
           since: *since
       - alert: CoveyPartition
@@ -105,6 +108,7 @@ groups:
           summary: "{{ $labels.job }}: the mesh is partitioned"
           description: "Each side serves requests with its own coverage. Gateways that have stopped together look the same."
           action: "Check whether all gateways run. Then check firewalls and routes between their mesh addresses (UDP)."
+          runbook: "gateway-plugin/docs/runbook.md#partition"
           where: *where
           since: *since
       - alert: CoveyGatewaySilent
@@ -126,6 +130,7 @@ groups:
           summary: "{{ $labels.job }}: a gateway has stopped, is stalled, or is cut off"
           description: "Requests that are sent there can hang or fail. Those of the other gateways are not affected."
           action: "Check the process, its CPU and its network; `up` shows whether it responds to Prometheus. To remove a gateway, stop it with SIGTERM and delete it from the targets."
+          runbook: "gateway-plugin/docs/runbook.md#gateway_silent"
           where: *where
           since: *since
       - alert: CoveyPairCut
@@ -138,6 +143,7 @@ groups:
           summary: "{{ $labels.job }}: two running gateways cannot reach each other"
           description: "This fails no request. A conversation that moves between gateways can miss its cache."
           action: "Check firewalls and routes between their mesh addresses (UDP)."
+          runbook: "gateway-plugin/docs/runbook.md#pair_cut"
           where: *where
           since: *since
       - alert: CoveyRefused
@@ -149,7 +155,8 @@ groups:
         annotations:
           summary: "{{ $labels.job }}: gateways refuse each other"
           description: "This fails no request. A conversation that moves between gateways can miss its cache."
-          action: "`covey status` names the cause. Give all gateways the same mesh secret, cluster name, hash key and wire version, and the right date."
+          action: "`covey status` names the cause. Give all gateways the same mesh secret, cluster name and hash key, a common wire version, and the right date."
+          runbook: "gateway-plugin/docs/runbook.md#refused"
           where: *where
           since: *since
       - alert: CoveyNoSeed
@@ -162,6 +169,7 @@ groups:
           summary: "{{ $labels.job }}: a gateway has found no other gateway"
           description: "This fails no request. A conversation that moves between gateways can miss its cache."
           action: "Check `--mesh-seeds`, whether these gateways run, and whether their UDP ports can be reached."
+          runbook: "gateway-plugin/docs/runbook.md#no_seed"
           where: *where
           since: *since
       - alert: CoveyDiscoveryFailed
@@ -174,6 +182,7 @@ groups:
           summary: "{{ $labels.job }}: the discovery of workers fails"
           description: "The last known workers serve the requests. New workers get none."
           action: "Check the name of the service, the DNS or Kubernetes API server, and the permissions (RBAC) of the gateway."
+          runbook: "gateway-plugin/docs/runbook.md#discovery_failed"
           where: *where
           since: *since
       - alert: CoveyWrongClock
@@ -184,6 +193,7 @@ groups:
           summary: "{{ $labels.job }}: the clock of a gateway is wrong"
           description: "This fails no request. A conversation that moves between gateways can miss its cache."
           action: "Correct the time synchronization (NTP) of the machine. Up to 0.25 s is allowed."
+          runbook: "gateway-plugin/docs/runbook.md#wrong_clock"
           where: *where
           since: *since
       - alert: CoveySettingsDiffer
@@ -197,6 +207,7 @@ groups:
           summary: "{{ $labels.job }}: a setting differs between gateways"
           description: "This fails no request. A conversation that moves between gateways can miss its cache."
           action: "`covey status` names the setting and its values. Set the same value on all gateways."
+          runbook: "gateway-plugin/docs/runbook.md#settings_differ"
           where: *where
           since: *since
       - alert: CoveyMeshThreadStalled
@@ -207,6 +218,7 @@ groups:
           summary: "{{ $labels.job }}: the mesh thread of a gateway does not respond, or was restarted"
           description: "No request fails. The gateway routes by load until it has a replica again."
           action: "Check whether its machine lacked CPU time or was suspended. A panic is a defect: report it with the log."
+          runbook: "gateway-plugin/docs/runbook.md#mesh_thread_stalled"
           where: *where
           since: *since
       - alert: CoveyWorkerDown
@@ -219,6 +231,7 @@ groups:
           summary: "{{ $labels.job }}: workers are down"
           description: "Requests go to the other workers, which compute their prompts again."
           action: "Check the process and the log of the engine. If only some gateways see this, check their network."
+          runbook: "gateway-plugin/docs/runbook.md#worker_down"
           where: *where
           since: *since
       - alert: CoveyWorkerStalled
@@ -231,6 +244,7 @@ groups:
           summary: "{{ $labels.job }}: workers have requests and compute nothing"
           description: "Requests that are there hang. New ones go to the other workers."
           action: "Check the log of the engine and its GPU, and restart it."
+          runbook: "gateway-plugin/docs/runbook.md#worker_stalled"
           where: *where
           since: *since
       - alert: CoveyWorkerDisputed
@@ -241,6 +255,7 @@ groups:
           summary: "{{ $labels.job }}: gateways use the same ID for different workers"
           description: "This fails no request, but the coverage of these workers is discarded again and again."
           action: "Give each ID in `--worker` the same address on all gateways."
+          runbook: "gateway-plugin/docs/runbook.md#worker_disputed"
           where: *where
           since: *since
       - alert: CoveySelfCheckFailed
@@ -251,6 +266,7 @@ groups:
           summary: "{{ $labels.job }}: KV events do not match the gateway's tokens"
           description: "This fails no request. Routing uses placements. Evictions are not seen."
           action: "`covey doctor` shows the evidence and the setting to correct."
+          runbook: "gateway-plugin/docs/runbook.md#self_check_failed"
           where: *where
           since: *since
       - alert: CoveyPredictionsWrong
@@ -263,6 +279,7 @@ groups:
           summary: "{{ $labels.job }}: cache hits are predicted wrongly"
           description: "This fails no request, but some go to workers that do not have their prompt."
           action: "`covey doctor` shows the evidence and the setting to correct."
+          runbook: "gateway-plugin/docs/runbook.md#predictions_wrong"
           where: *where
           since: *since
       - alert: CoveyEventsUnread
@@ -275,6 +292,7 @@ groups:
           summary: "{{ $labels.job }}: no gateway receives the KV events of some workers"
           description: "This fails no request. Evictions at these workers are only estimated."
           action: "Check the setting `events` of the workers, and whether the gateways can reach that port."
+          runbook: "gateway-plugin/docs/runbook.md#events_unread"
           where: *where
           since: *since
       - alert: CoveyPlacementsLost
@@ -287,6 +305,7 @@ groups:
           summary: "{{ $labels.job }}: a gateway has dropped placements of its own requests"
           description: "No request fails, but no gateway knows that these prompts are cached."
           action: "Give the gateway more CPU. Its log shows if the replica has reached a limit instead."
+          runbook: "gateway-plugin/docs/runbook.md#placements_lost"
           where: *where
           since: *since
       - alert: CoveyLagging
@@ -299,6 +318,18 @@ groups:
           summary: "{{ $labels.job }}: the replicas do not converge, although all gateways are connected"
           description: "This fails no request. A conversation that moves between gateways can miss its cache."
           action: "Check the CPU, the network and the log of the gateway. If there is no progress, restart it: it then fetches a new replica."
+          runbook: "gateway-plugin/docs/runbook.md#lagging"
+          where: *where
+          since: *since
+      - alert: CoveySecretFiles
+        expr: covey:incidents:max{kind="secret_files"}
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.job }}: a file with a mesh secret or the hash key needs attention"
+          description: "This fails no request. A gateway that restarts may not start, or may be refused by the others."
+          action: "`covey status` names the problem and its remedy. Do not restart gateways before it is corrected."
+          runbook: "gateway-plugin/docs/runbook.md#secret_files"
           where: *where
           since: *since
       - alert: CoveyNameShared
@@ -309,6 +340,7 @@ groups:
           summary: "{{ $labels.job }}: two live gateways have the same name"
           description: "This fails no request. The dashboard shows only one of the two."
           action: "Give each gateway its own `--mesh-name`."
+          runbook: "gateway-plugin/docs/runbook.md#name_shared"
           where: *where
           since: *since
       - alert: CoveyVersionsDiffer
@@ -319,6 +351,7 @@ groups:
           summary: "{{ $labels.job }}: gateways have run different versions for six hours"
           description: "This fails no request."
           action: "Complete the upgrade, or roll it back."
+          runbook: "gateway-plugin/docs/runbook.md#versions_differ"
           where: *where
           since: *since
 
@@ -337,6 +370,7 @@ groups:
           summary: "{{ $labels.job }}: no gateway responds to Prometheus"
           description: "If the gateways have stopped, every request fails."
           action: "Start the gateways again. If they run, check the network between Prometheus and their admin ports."
+          runbook: "gateway-plugin/docs/runbook.md#coveyallgatewaysdown"
 
   # Problems that only show over minutes, or in a comparison of all targets. Their conditions hold for single gateways before they
   # are aggregated, so that the restarts of successive gateways do not add up.
@@ -355,6 +389,7 @@ groups:
           summary: "{{ $labels.job }}: {{ $value }} gateways run, but they form separate meshes"
           description: "The groups have never met, so each reports that it has converged."
           action: "Find the gateways with a low covey_mesh_peers{state=\"linked\"}, and give them the same `--mesh-seeds` as the others."
+          runbook: "gateway-plugin/docs/runbook.md#coveymeshsplit"
       - alert: CoveyNotReady
         # Gateways are not ready while their first workers start.
         expr: >-
@@ -367,6 +402,7 @@ groups:
           summary: "{{ $labels.job }}: {{ $value }} gateways have not been ready for five minutes"
           description: "Load balancers that use /readyz do not send clients to them."
           action: "covey_gateway_ready shows the gateways, and their /readyz the reason."
+          runbook: "gateway-plugin/docs/runbook.md#coveynotready"
       - alert: CoveyVerdictUnknown
         expr: >-
           count by (job) (
@@ -379,6 +415,7 @@ groups:
           summary: "{{ $labels.job }}: {{ $value }} gateways cannot determine the state of the mesh"
           description: "They report no incidents, so other alerts can be missing."
           action: "covey_mesh_verdict shows the gateways. Check their CPU and their logs."
+          runbook: "gateway-plugin/docs/runbook.md#coveyverdictunknown"
       - alert: CoveyPropagationSlow
         expr: >-
           covey:propagation_seconds:p99 > 0.25
@@ -389,6 +426,7 @@ groups:
           summary: "{{ $labels.job }}: a placement takes {{ $value | humanizeDuration }} to reach the other gateways (p99)"
           description: "Within one site, a few milliseconds are normal."
           action: "If covey_mesh_peer_quic_rtt_seconds is high, too, the network is slow. Otherwise, the gateways have too little CPU, or frames wait in queues (covey_mesh_peer_queued_bytes)."
+          runbook: "gateway-plugin/docs/runbook.md#coveypropagationslow"
       - alert: CoveyRepairHeavy
         expr: >-
           sum by (job) (rate(covey_mesh_sent_bytes_total{class="repair"}[5m])) > 1000
@@ -401,6 +439,7 @@ groups:
           summary: "{{ $labels.job }}: repair sends {{ $value | humanize }}B per second, more than a tenth of normal traffic"
           description: "Repair is for new gateways and for lost connections. Permanent repair means that ops are lost again and again."
           action: "covey_mesh_repairs_started_total shows the reason: trimmed means that ops were needed that logs do not contain any more."
+          runbook: "gateway-plugin/docs/runbook.md#coveyrepairheavy"
       - alert: CoveyLinksFlapping
         expr: >-
           max by (job) (resets(covey_mesh_peer_connection_age_seconds[1h])) > 6
@@ -410,6 +449,7 @@ groups:
           summary: "{{ $labels.job }}: a connection between gateways was replaced {{ $value }} times in an hour"
           description: "After each replacement, the gateways compare their complete state and repeat ops that were in flight."
           action: "covey_mesh_peer_connection_age_seconds shows the pair. Check whether one of them restarts, and the path for packet loss and for NAT devices that drop UDP flows."
+          runbook: "gateway-plugin/docs/runbook.md#coveylinksflapping"
       - alert: CoveyNewReplicaIds
         expr: >-
           max by (job) (increase(covey_mesh_restarts_total{reason="new_replica_id"}[1h])) > 2
@@ -419,6 +459,7 @@ groups:
           summary: "{{ $labels.job }}: a gateway took a new replica ID {{ $value | humanize }} times in an hour"
           description: "The gateway keeps its replica and its requests. Each time, all connections are established again."
           action: "covey_mesh_restarts_total shows the gateway. Its log has the reason: the clock was set back, or the virtual machine was cloned or restored."
+          runbook: "gateway-plugin/docs/runbook.md#coveynewreplicaids"
       - alert: CoveyFeedsUnstable
         expr: >-
           count by (job) (
@@ -432,6 +473,7 @@ groups:
           summary: "{{ $labels.job }}: KV events of engines are lost repeatedly, or cannot be fetched again"
           description: "This fails no request. For these workers, predictions also use placements."
           action: "/feeds on the admin port lists the workers. Check their replay port. Increase the replay buffer and the high-water mark of the engine."
+          runbook: "gateway-plugin/docs/runbook.md#coveyfeedsunstable"
       - alert: CoveyFeedConflict
         expr: >-
           count by (job) (increase(covey_feed_conflicts_total[1h]) > 0)
@@ -442,3 +484,4 @@ groups:
           summary: "{{ $labels.job }}: two gateways derived different ops from the same KV events"
           description: "The publisher starts a new generation of the feed."
           action: "This is a defect: keep the logs of the gateways that read the worker (covey_feed_conflicts_total), and report it."
+          runbook: "gateway-plugin/docs/runbook.md#coveyfeedconflict"

@@ -1,5 +1,5 @@
 # Start of the script of each page: replaces programs that are missing on test machines or take minutes.
-# REPOSITORY is the directory of the workspace.
+# REPOSITORY is the directory of the workspace, and PAGE the file of the page.
 
 set -E
 trap 'echo "FAILED: $BASH_COMMAND" >&2' ERR
@@ -19,12 +19,19 @@ curl() {
   command curl --silent --show-error --fail-with-body --retry 30 --retry-delay 1 --retry-all-errors --max-time 60 "$@"
 }
 
-# Simulations and benchmarks take minutes. Only their options are checked.
+# Simulations and benchmarks take minutes. Only their options are checked, unless `make check-guides` provides an optimized simulator.
 covey-sim() {
   case "$*" in
     worker* | play* | "run --example" | "run --seed"* | "run seed-"*) command covey-sim "$@" ;;
+    "run fleet.toml"*) if [[ -v COVEY_SIMULATOR ]]; then simulate "$@"; else command covey-sim "$@" --help > /dev/null; fi ;;
     *) command covey-sim "$@" --help > /dev/null ;;
   esac
+}
+
+# Runs a simulation, and checks that it prints the lines of the page's text blocks that report a result.
+simulate() {
+  "$COVEY_SIMULATOR" "$@" | tee report.txt
+  ! grep '^With [a-z-]*, ' "$PAGE" | grep --invert-match --line-regexp --fixed-strings --file report.txt
 }
 
 # Checks that the target exists, and the options of the benchmark that it starts.

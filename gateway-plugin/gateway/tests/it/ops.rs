@@ -19,6 +19,7 @@ const RULE_TESTS: &str = concat!(
     include_str!("../../../ops/covey.rules.test.yml"),
     include_str!("../../../ops/covey.outage.test.yml")
 );
+const RUNBOOK: &str = include_str!("../../../docs/runbook.md");
 const DASHBOARD: &str = include_str!("../../../ops/covey.grafana.json");
 
 /// Names of labels. Their values are closed enums, or names of peers, workers and known models.
@@ -325,6 +326,56 @@ fn each_kind_of_incident_has_an_alert_with_its_severity() {
             rule.contains(&format!("{{severity: {severity}}}")),
             "{rule}"
         );
+    }
+}
+
+/// Returns the titles and texts of the entries in a section of the runbook.
+fn entries(section: &str) -> Vec<(&'static str, &'static str)> {
+    let mut sections = RUNBOOK.split("\n## ");
+    let text = sections.find(|it| it.starts_with(section)).expect(section);
+    let entries = text.split("\n### ").skip(1);
+    entries.filter_map(|it| it.split_once('\n')).collect()
+}
+
+#[test]
+fn the_runbook_has_one_complete_entry_for_each_kind_of_incident() {
+    let entries = entries("Incidents");
+    let titles: Vec<_> = entries.iter().map(|(title, _)| *title).collect();
+    let kinds: Vec<_> = IncidentKind::VARIANTS.iter().map(|it| it.name()).collect();
+    assert_eq!(titles, kinds);
+    for (kind, (title, text)) in IncidentKind::VARIANTS.iter().zip(entries) {
+        let alert = format!("`Covey{kind:?}` ({}", kind.severity().name());
+        for part in ["**Meaning.**", "**Effect.**", "**Confirm.**", "**Action.**"] {
+            assert!(text.contains(part), "{title} has no {part}");
+        }
+        assert!(text.contains(&alert), "{title} has no {alert}");
+    }
+}
+
+#[test]
+fn each_alert_links_to_the_entry_of_the_runbook_that_names_it() {
+    let entries = [entries("Incidents"), entries("Other alerts")].concat();
+    assert_eq!(entries.len(), alerts(RULES).len());
+    for rule in RULES.split("- alert: ").skip(1) {
+        let (alert, rule) = rule.split_once('\n').expect("a name");
+        let mut entries = entries.iter();
+        let entry =
+            entries.find(|(it, text)| *it == alert || text.contains(&format!("`{alert}` (")));
+        let anchor = entry.expect(alert).0.to_lowercase();
+        let link = format!("runbook: \"gateway-plugin/docs/runbook.md#{anchor}\"");
+        assert!(rule.contains(&link), "{alert} has no {link}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn all_metrics_in_the_runbook_exist() {
+    let metrics = mesh_metrics().await;
+    let served = served(&metrics);
+    let named = named(RUNBOOK);
+    assert!(named.len() >= 10, "only {named:?}");
+    for name in named {
+        let is_known = served.contains(name) || metrics.contains(&format!("# TYPE {name} "));
+        assert!(is_known, "{name} does not exist");
     }
 }
 
