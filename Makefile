@@ -251,6 +251,13 @@ check-attacks: cargo ## One API key attacks an optimized gateway for two minutes
 	@COVEY_ATTACK_SECONDS=120 COVEY_BINARY="$$(realpath "$${CARGO_TARGET_DIR:-target}/release/covey")" \
 	  $(TEST) --test it -- --nocapture another_key_is_served_while_one_runs_all_attacks
 
+.PHONY: check-restart
+check-restart: cargo ## Kill and restart all gateways; measure requests while an optimized gateway saves 60 M pairs (needs 8 GB of memory)
+	@$(BUILD_RELEASE)
+	@$(TEST) --test it -- --nocapture survive_the_death_of_all_gateways
+	@COVEY_SAVED_WORKERS=2000 COVEY_BINARY="$$(realpath "$${CARGO_TARGET_DIR:-target}/release/covey")" \
+	  $(TEST) --test it -- --nocapture while_a_large_replica_is_saved
+
 .PHONY: check-agents
 check-agents: cargo ## Run the real Codex and Claude Code through two gateways, without a network (downloads them from npm once: 700 MB on disk)
 	@if ! { unshare --net ip link set lo up || unshare --net --map-root-user ip link set lo up; } 2> /dev/null; then \

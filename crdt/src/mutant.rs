@@ -71,6 +71,8 @@ mutants! {
         "rule (c) off: repair accepts timestamps and watermarks from beyond the tolerance of the clock";
     AdoptsVEnd, "adopts-v-end", 30,
         "a session adopts the vector that the donor has at its end, so ops that the donor applied during the session are lost";
+    RestoresLastVector, "restores-last-vector", 200,
+        "a warm restart adopts the vector of the last section, so ops that were applied during the save are lost";
     AdvertisesWhileDirty, "advertises-while-dirty", 20,
         "a dirty replica reports that it is clean and advertises its digest";
     LoadsDropped, "loads-dropped", 20,

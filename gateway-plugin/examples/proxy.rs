@@ -48,6 +48,7 @@ pub(crate) async fn run(args: &[String]) -> Result<(), Box<dyn Error>> {
                 advertise: None,
                 seeds,
                 secret,
+                accepted_secrets: Vec::new(),
             },
         )?;
     }

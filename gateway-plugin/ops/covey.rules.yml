@@ -332,6 +332,17 @@ groups:
           runbook: "gateway-plugin/docs/runbook.md#secret_files"
           where: *where
           since: *since
+      - alert: CoveyStateUnusable
+        expr: covey:incidents:max{kind="state_unusable"}
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.job }}: a gateway cannot save its replica, or has ignored the saved one"
+          description: "No request fails. A restart of all gateways loses coverage and drains."
+          action: "Check the free space and the permissions of state_dir."
+          runbook: "gateway-plugin/docs/runbook.md#state_unusable"
+          where: *where
+          since: *since
       - alert: CoveyNameShared
         expr: covey:incidents:max{kind="name_shared"}
         for: 5m

@@ -9,7 +9,7 @@ use covey_crdt::hash::HashKey;
 use covey_crdt::id::{GatewayName, ModelName, WorkerId};
 use covey_crdt::limits::BLOCK_UNITS_MAX;
 #[cfg(feature = "net")]
-use covey_mesh::net::{NetConfig, derive_hash_key};
+use covey_mesh::net::{NetConfig, StateConfig, derive_hash_key};
 use http::HeaderValue;
 use ipnet::IpNet;
 use serde::Deserialize;
@@ -191,6 +191,9 @@ pub struct MeshSettings {
     /// Addresses and secret. `None`: the gateway is alone.
     #[cfg(feature = "net")]
     pub net: Option<NetConfig>,
+    /// Where the replica is saved for the next start. `None`: it is not saved.
+    #[cfg(feature = "net")]
+    pub state: Option<StateConfig>,
 }
 
 #[cfg(feature = "net")]
@@ -217,6 +220,8 @@ impl Default for MeshSettings {
             hash_key: HashKey::ZERO,
             #[cfg(feature = "net")]
             net: None,
+            #[cfg(feature = "net")]
+            state: None,
         }
     }
 }

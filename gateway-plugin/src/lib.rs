@@ -18,6 +18,7 @@
 //!     advertise: None,
 //!     seeds: vec!["gateway-1:7080".to_owned()],
 //!     secret: std::fs::read("mesh.secret")?.into(),
+//!     accepted_secrets: Vec::new(),
 //! };
 //! config.mesh = MeshSettings::new("gateway-2", net)?;
 //! let covey = Covey::start(config)?;
@@ -72,7 +73,7 @@ mod worker_spec;
 
 pub use covey_crdt::id::{ModelName, WorkerId};
 #[cfg(feature = "net")]
-pub use covey_mesh::net::{NetConfig, load_secret};
+pub use covey_mesh::net::{NetConfig, Secrets, load_secret};
 pub use ipnet::IpNet;
 
 pub use self::clock::Clock;

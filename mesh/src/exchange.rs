@@ -95,6 +95,8 @@ impl Node {
             content: self.logs.content.to_confirm(to),
             reads_events: self.events.can_read_any(),
             leaves: self.workers.has_left,
+            #[cfg(feature = "next-wire")]
+            added: crate::wire::added(),
         };
         self.ctx
             .send(to, Class::Control, &Message::Exchange(Box::new(exchange)));

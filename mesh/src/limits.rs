@@ -8,8 +8,14 @@ use covey_crdt::limits::{
 
 // --- Frames -----------------------------------------------------------------------------------------------------------
 
-/// Wire version. Frames of a newer version are counted and ignored.
-pub const WIRE_VERSION: u16 = 6;
+/// Newest wire version of this build. A link uses the highest version that both of its gateways have.
+pub const WIRE_VERSION: u16 = 6 + cfg!(feature = "next-wire") as u16;
+/// Oldest wire version of this build: the one of the previous release, if there is one.
+pub const WIRE_VERSION_MIN: u16 = 6;
+const _: () = assert!(
+    cfg!(debug_assertions) || !cfg!(feature = "next-wire"),
+    "only tests run the next wire version (feature `next-wire`)"
+);
 /// Bytes in one frame.
 pub const FRAME_BYTES_MAX: usize = 256 * 1024;
 /// Bytes of ops or chain content after which a frame is closed.

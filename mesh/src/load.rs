@@ -152,6 +152,8 @@ fn row(worker: &WorkerId, register: Register) -> LoadRow {
         queued_tokens: register.load.queued_tokens,
         is_listed: register.listing.is_listed,
         can_read_events: register.listing.can_read_events,
+        #[cfg(feature = "next-wire")]
+        added: crate::wire::added(),
     }
 }
 

@@ -25,6 +25,7 @@ use crate::observe::mesh_event::{ClockState, MeshEvent};
 use crate::output::{NewReplicaId, Output};
 use crate::phase::Phase;
 use crate::repair::Repair;
+pub use crate::repair::{Restore, RestoreError, Save};
 use crate::workers::Workers;
 
 /// A mesh member.

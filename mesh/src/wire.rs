@@ -1,7 +1,9 @@
 //! Frames between gateways: a version, then a small typed rmp-serde envelope with packed columns in `bin`.
 //!
 //! Not here: the columns of ops, chain content and repair (`covey_crdt::codec`), framing and encryption (`net`). Golden bytes
-//! fix the layout of each version.
+//! fix the layout of each version. A version can only append fields: CONTRIBUTING.md has the rules.
+
+mod extensible;
 
 use bytes::Bytes;
 use covey_crdt::id::{BootId, Incarnation, ReplicaId, WorkerId};
@@ -11,13 +13,15 @@ use serde::{Deserialize, Serialize};
 use serde_bytes::ByteBuf;
 use smol_str::SmolStr;
 
-use crate::limits::{FRAME_BYTES_MAX, WIRE_VERSION};
+use self::extensible::Extensible;
+use crate::limits::{FRAME_BYTES_MAX, WIRE_VERSION, WIRE_VERSION_MIN};
 use crate::observe::summary::Summary;
 
 /// Reason for rejecting a frame. Replicated state is unchanged in every case.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum RefuseFrame {
-    /// The peer runs a newer version. Fault: rollout skew. Keep the link and count the frame.
+    /// The frame has a version above [`WIRE_VERSION`]. Fault: the peer, which must send the version of the link. Keep the
+    /// link and count the frame.
     NewerVersion {
         /// The frame's version.
         got: u16,
@@ -79,6 +83,10 @@ pub(crate) struct Exchange {
     pub reads_events: bool,
     /// Whether the sender shuts down gracefully.
     pub leaves: bool,
+    /// The field that the test build of the next wire version adds.
+    #[cfg(feature = "next-wire")]
+    #[serde(default)]
+    pub added: Vec<(String, u64)>,
 }
 
 /// Refusal of a peer that belongs to another cluster.
@@ -187,6 +195,10 @@ pub(crate) struct LoadRow {
     pub is_listed: bool,
     /// Whether the sender has the event endpoint of the worker.
     pub can_read_events: bool,
+    /// The field that the test build of the next wire version adds.
+    #[cfg(feature = "next-wire")]
+    #[serde(default)]
+    pub added: Vec<(String, u64)>,
 }
 
 /// A change of the sender's pending prompts at a worker. Each hash has 8 bytes, little-endian.
@@ -303,7 +315,8 @@ impl From<Id> for ReplicaId {
 }
 
 impl Message {
-    /// Encodes the message as a frame: version (2 bytes, little-endian), then the envelope.
+    /// Encodes the message as a frame: version (2 bytes, little-endian), then the envelope. A link with an older peer
+    /// replaces the version with its own, so one encoding serves all peers.
     pub(crate) fn encode(&self) -> Bytes {
         let mut bytes = Vec::with_capacity(192);
         bytes.extend_from_slice(&WIRE_VERSION.to_le_bytes());
@@ -330,11 +343,17 @@ impl Message {
         if version > WIRE_VERSION {
             return Err(RefuseFrame::NewerVersion { got: version });
         }
-        if version != WIRE_VERSION {
+        if version < WIRE_VERSION_MIN {
             return Err(RefuseFrame::Malformed { offset: 0 });
         }
         envelope(body)
     }
+}
+
+/// Returns a value of the added fields that differs from their default.
+#[cfg(feature = "next-wire")]
+pub(crate) fn added() -> Vec<(String, u64)> {
+    vec![("added".to_owned(), u64::MAX)]
 }
 
 /// Returns the name of the message in a frame, for traces.
@@ -349,7 +368,8 @@ pub fn frame_kind(frame: &[u8]) -> Option<&str> {
 fn envelope<T: DeserializeOwned>(body: &[u8]) -> Result<T, RefuseFrame> {
     let mut reader = rmp_serde::Deserializer::from_read_ref(body);
     reader.set_max_depth(16);
-    let value = T::deserialize(&mut reader).map_err(|_| RefuseFrame::Malformed { offset: 2 })?;
+    let value = T::deserialize(Extensible(&mut reader))
+        .map_err(|_| RefuseFrame::Malformed { offset: 2 })?;
     // This reader copies no bytes twice, but does not report its position. Only at the end of the body, it finds no further marker.
     let is_at_end = matches!(
         <()>::deserialize(&mut reader),

@@ -43,6 +43,8 @@ pub(crate) struct Workers {
     boot_id_changes: BTreeMap<WorkerId, VecDeque<MonoTime>>,
     /// Time since which no live gateway lists a worker.
     unlisted_since: BTreeMap<WorkerId, MonoTime>,
+    /// Incarnations from the saved replica, until the first probe of their workers.
+    restored: BTreeMap<WorkerId, Incarnation>,
     /// Whether the gateway has shut down and no longer issues ops.
     pub(crate) has_left: bool,
 }
@@ -64,6 +66,16 @@ impl Workers {
         } else {
             drop_op(ctx, DropReason::Limit);
         }
+    }
+
+    /// Records incarnations that an earlier process has adopted.
+    pub(crate) fn record_restored<'a>(
+        &mut self,
+        incarnations: impl Iterator<Item = (&'a WorkerId, &'a Incarnation)>,
+    ) {
+        let present = incarnations.filter(|(_, incarnation)| !incarnation.is_removed());
+        self.restored
+            .extend(present.map(|(worker, incarnation)| (worker.clone(), incarnation.clone())));
     }
 
     pub(crate) fn has_waiting(&self) -> bool {
@@ -139,7 +151,10 @@ impl Workers {
         let record = logs.replica.record(&worker);
         let current = record.map_or(&unknown, |record| &record.incarnation);
         // P12: a probe that started before the incarnation was adopted may return the boot ID of the previous engine.
-        if current != started_at && !is_active(Mutant::LateProbeBelieved) {
+        // Each probe of this process is later than a restored incarnation. So the first one already removes the saved coverage
+        // of an engine that has restarted.
+        let is_restored = self.restored.remove(&worker).as_ref() == Some(current);
+        if current != started_at && !is_restored && !is_active(Mutant::LateProbeBelieved) {
             return drop_op(ctx, DropReason::Incarnation);
         }
         if current.boot_id != boot_id || current.counter == 0 {

@@ -6,7 +6,7 @@ use std::process::ExitCode;
 use covey_gateway::command_line::{self, COULD_NOT_RUN};
 use covey_sim::cli::{self, Cli, Command, Live};
 use covey_sim::engine::http;
-use covey_sim::live::{cpu, demo, envoy, events, race, soak};
+use covey_sim::live::{cpu, demo, envoy, events, external, race, soak};
 
 fn main() -> ExitCode {
     let command = command_line::parse::<Cli>().command;
@@ -30,6 +30,7 @@ fn main() -> ExitCode {
             Command::Live(Live::Cpu(args)) => cpu::run(&args).await,
             Command::Live(Live::Events(args)) => events::run(&args).await,
             Command::Live(Live::Envoy(args)) => envoy::run(&args).await,
+            Command::Live(Live::Send(args)) => external::run(&args).await,
             Command::Live(Live::Soak(args)) => soak::run(&args).await,
             Command::Swarm(args) => cli::swarm(&args),
             Command::Shrink(args) => cli::shrink(&args),

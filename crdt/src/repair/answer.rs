@@ -85,7 +85,7 @@ pub(super) struct Draft<'a> {
     sizes: ReplySizes,
     known: &'a dyn Fn(RunId) -> u32,
     theirs: ReceiverWorkers<'a>,
-    chunks: Vec<(BlockRef, ChainChunk)>,
+    pub(super) chunks: Vec<(BlockRef, ChainChunk)>,
     /// Depth up to which the chunks contain each run.
     sent: Table<RunId, u32>,
     left: usize,
@@ -93,7 +93,35 @@ pub(super) struct Draft<'a> {
     pub(super) has_progress: bool,
 }
 
-impl Draft<'_> {
+impl<'a> Draft<'a> {
+    pub(super) fn new(
+        replica: &'a Replica,
+        request: &'a Request,
+        sizes: ReplySizes,
+        known: &'a dyn Fn(RunId) -> u32,
+    ) -> Self {
+        Self {
+            replica,
+            salt: request.salt,
+            reply: Reply {
+                tombstone_watermark: replica.tombstone_watermark(),
+                ..Reply::default()
+            },
+            sizes,
+            known,
+            theirs: ReceiverWorkers::new(&request.window),
+            chunks: Vec::new(),
+            sent: Table::default(),
+            left: sizes.bytes.max(1),
+            has_progress: false,
+        }
+    }
+
+    /// Returns the bytes of the reply so far, up to the budget.
+    pub(super) const fn spent(&self) -> usize {
+        self.sizes.bytes.saturating_sub(self.left)
+    }
+
     pub(super) fn spend(&mut self, bytes: usize) {
         self.left = self.left.saturating_sub(bytes);
     }
@@ -204,7 +232,7 @@ impl Draft<'_> {
     }
 
     /// Adds the holders of a worker, from a position inside one of them.
-    fn holders(
+    pub(super) fn holders(
         &mut self,
         id: &WorkerId,
         worker: &Worker,
@@ -368,21 +396,7 @@ impl Replica {
         sizes: ReplySizes,
         known: &dyn Fn(RunId) -> u32,
     ) -> Answer {
-        let mut draft = Draft {
-            replica: self,
-            salt: request.salt,
-            reply: Reply {
-                tombstone_watermark: self.tombstone_watermark(),
-                ..Reply::default()
-            },
-            sizes,
-            known,
-            theirs: ReceiverWorkers::new(&request.window),
-            chunks: Vec::new(),
-            sent: Table::default(),
-            left: sizes.bytes.max(1),
-            has_progress: false,
-        };
+        let mut draft = Draft::new(self, request, sizes, known);
         draft.answer_questions(&request.questions);
         if let Some(cursor) = &request.cursor {
             // The draft records where the walk ended.

@@ -10,7 +10,7 @@
 //!   block that leaves a bucket before the comparison appears in a later bucket.
 //!
 //! Modules of the receiver: `walk`, `question`, `merge`. Modules of the donor: `answer`, `compare`, `outline`. Both use the
-//! messages (`request`, `reply`) and their hashes (`fingerprint`).
+//! messages (`request`, `reply`) and their hashes (`fingerprint`). A saved replica consists of replies, too (`section`).
 //!
 //! Not here: sessions, timeouts and vectors (`covey-mesh`), bytes (`codec`), feeds, which are transferred whole.
 
@@ -22,9 +22,11 @@ mod outline;
 mod question;
 pub(crate) mod reply;
 pub(crate) mod request;
+mod section;
 mod walk;
 
 pub use answer::{Answer, ReplySizes};
 pub use reply::Reply;
 pub use request::Request;
+pub use section::{IncompleteSection, Section};
 pub use walk::{MergeError, MergedReply, Walk, WalkSizes};

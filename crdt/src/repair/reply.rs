@@ -87,6 +87,13 @@ impl Reply {
             .filter(|newest| *newest > Timestamp::ZERO)
     }
 
+    /// Returns the incarnation of each worker whose record the reply contains.
+    pub fn incarnations(&self) -> impl Iterator<Item = (&WorkerId, &Incarnation)> {
+        self.workers
+            .iter()
+            .map(|(worker, record)| (worker, &record.incarnation))
+    }
+
     /// Returns whether the reply contains no state, only comparisons.
     #[must_use]
     pub fn is_empty(&self) -> bool {

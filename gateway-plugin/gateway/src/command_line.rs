@@ -4,9 +4,11 @@
 
 use std::io::Write as _;
 use std::process::ExitCode;
+use std::sync::LazyLock;
 
 use clap::{Arg, ArgAction, Command, Parser, value_parser};
 use clap_complete::Shell;
+use covey_mesh::limits::{WIRE_VERSION, WIRE_VERSION_MIN};
 
 /// Environment variable of `--admin`.
 pub const ADMIN_VARIABLE: &str = "COVEY_ADMIN";
@@ -19,6 +21,12 @@ pub const COULD_NOT_RUN: u8 = 2;
 const EXIT_CODES: &str =
     "Exit codes: 0 fine, 1 the command ran and found a problem, 2 it could not run";
 
+/// Output of `--version` after the name of the program.
+static VERSION: LazyLock<String> = LazyLock::new(|| {
+    let (package, commit) = (env!("CARGO_PKG_VERSION"), env!("COVEY_BUILT_COMMIT"));
+    format!("{package} (commit {commit}, wire versions {WIRE_VERSION_MIN} to {WIRE_VERSION})")
+});
+
 /// Returns the exit code of a command that has run.
 #[must_use]
 pub const fn exit_code(is_fine: bool) -> ExitCode {
@@ -29,7 +37,7 @@ pub const fn exit_code(is_fine: bool) -> ExitCode {
     }
 }
 
-/// Returns the commands of a program, with `--completions` and with the exit codes in each help.
+/// Returns the commands of a program, with `--version` and `--completions`, and with the exit codes in each help.
 #[must_use]
 pub fn command<C: Parser>() -> Command {
     let completions = Arg::new("completions")
@@ -38,7 +46,7 @@ pub fn command<C: Parser>() -> Command {
         .value_parser(value_parser!(Shell))
         .help("Print the script that completes commands and flags in this shell");
     let program = C::command().arg(completions).subcommand_required(false);
-    with_exit_codes(program)
+    with_exit_codes(program.version(VERSION.as_str()))
 }
 
 /// Parses the arguments of the process. It exits after the help, the completions or an error.

@@ -1,5 +1,5 @@
 //! The `covey` binary: `covey gateway`, `covey picker`, `covey indexer`, and the commands for operators: `status`, `diff`, `doctor`, `explain`,
-//! `trace` and `workers`.
+//! `trace`, `workers` and `hash-key`.
 //!
 //! Exit codes follow [`command_line`]. A gateway that is stopped by a signal exits with 0.
 
@@ -15,6 +15,7 @@ use covey_gateway::telemetry::ACCESS_TARGET;
 #[cfg(feature = "otel")]
 use covey_gateway::telemetry::otel;
 use covey_gateway::{app, cli};
+use covey_mesh::net::{hash_key_text, load_secret};
 use mimalloc::MiMalloc;
 use serde_json::json;
 use tracing_appender::non_blocking::{NonBlocking, WorkerGuard};
@@ -32,7 +33,7 @@ const _: () = assert!(
     "only tests run a gateway with mutants (feature `mutants`)"
 );
 
-fn main() -> ExitCode {
+pub(crate) fn main() -> ExitCode {
     // With huge pages, one live byte keeps 2 MiB resident, and the kernel refills pages that the allocator has returned. The
     // resident memory was then twice as large, and kept growing. They save CPU time with large bodies, so operators can ask for them.
     #[cfg(target_os = "linux")]
@@ -80,6 +81,10 @@ fn main() -> ExitCode {
             let is_json = matches!(args.command, WorkersCommand::List { json: true });
             let workers = async { cli::workers::workers(&args).await.map(|text| (true, text)) };
             query("workers", workers, |error| json_error(is_json, error))
+        }
+        Command::HashKey { secret_file } => {
+            let key = load_secret(&secret_file).map(|secret| (true, hash_key_text(&secret) + "\n"));
+            query("hash-key", async { key }, |_| String::new())
         }
     }
 }

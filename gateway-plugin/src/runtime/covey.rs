@@ -27,6 +27,8 @@ use crate::worker_spec::WorkerSpec;
 
 /// Timeout for leaving the mesh.
 const LEAVE_TIMEOUT: Duration = Duration::from_secs(2);
+/// The same if the replica is saved.
+const SAVE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A running gateway without its HTTP server. All methods except [`Self::leave`] return
 /// immediately.
@@ -71,7 +73,10 @@ impl Covey {
         let inbox = Arc::new(Inbox::default());
         let make_host = mesh_adapter::make_host(&router, Arc::<Inbox>::clone(&inbox));
         let make_host = wrap(mesh_event_log::logging(make_host));
-        let mesh = MeshConfig::new(node(&config), config.mesh.net.clone(), make_host);
+        let mesh = MeshConfig {
+            state: config.mesh.state.clone(),
+            ..MeshConfig::new(node(&config), config.mesh.net.clone(), make_host)
+        };
         let mesh = covey_mesh::net::start(mesh).map_err(StartError::Mesh)?;
         router.link().connect(MeshSink::new(mesh.clone()));
 
@@ -143,11 +148,13 @@ impl Covey {
         has_joined
     }
 
-    /// Leaves the mesh, and stops the probes and subscribers. Blocks for about two seconds at most.
-    /// Returns whether the peers were notified.
+    /// Leaves the mesh, and stops the probes and subscribers. Blocks for about two seconds at most, or
+    /// for 30 seconds if the replica is saved. Returns whether it was complete in this time.
     pub fn leave(&self) -> bool {
         self.tasks.lock().abort_all();
-        self.mesh.leave(LEAVE_TIMEOUT)
+        let saves = self.router.config().mesh.state.is_some();
+        self.mesh
+            .leave(if saves { SAVE_TIMEOUT } else { LEAVE_TIMEOUT })
     }
 
     /// Adds a worker on all gateways of the mesh. The others use it when this gateway has read its

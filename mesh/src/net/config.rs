@@ -3,6 +3,7 @@
 //! Not here: checking it (`start`), configuration files (the gateway).
 
 use std::net::SocketAddr;
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -22,6 +23,9 @@ pub struct NetConfig {
     /// Shared secret of the mesh, at least [`SECRET_BYTES_MIN`](super::SECRET_BYTES_MIN) random bytes. Every process
     /// that has it can join.
     pub secret: Arc<[u8]>,
+    /// Secrets that peers can present instead of `secret`, during a rotation. [`Mesh::set_secrets`](super::Mesh::set_secrets)
+    /// replaces both while the mesh runs.
+    pub accepted_secrets: Vec<Arc<[u8]>>,
 }
 
 impl std::fmt::Debug for NetConfig {
@@ -34,6 +38,26 @@ impl std::fmt::Debug for NetConfig {
     }
 }
 
+/// Where and how often a member saves its replica.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct StateConfig {
+    /// Directory of the file. It is created if it is missing.
+    pub dir: PathBuf,
+    /// Time between the starts of two saves.
+    pub interval: Duration,
+}
+
+impl StateConfig {
+    /// Default of [`Self::interval`].
+    pub const INTERVAL: Duration = Duration::from_secs(30);
+
+    pub(super) fn interval_ms(&self) -> u64 {
+        u32::try_from(self.interval.as_millis())
+            .unwrap_or(u32::MAX)
+            .into()
+    }
+}
+
 /// Configuration of a mesh member.
 #[derive(Clone)]
 pub struct MeshConfig {
@@ -41,6 +65,8 @@ pub struct MeshConfig {
     pub node: NodeConfig,
     /// Configuration of the network. `None` turns the mesh off: the gateway is the only replica.
     pub net: Option<NetConfig>,
+    /// Where the replica is saved for the next process. `None`: it is not saved.
+    pub state: Option<StateConfig>,
     /// Creates the host.
     pub make_host: MakeHost,
     /// If the mesh thread does not finish a turn within this time, another thread replaces it.
@@ -51,12 +77,13 @@ impl MeshConfig {
     /// Default of [`Self::stall_after`].
     pub const STALL_AFTER: Duration = Duration::from_secs(2);
 
-    /// Creates a configuration with the default stall limit.
+    /// Creates a configuration with the default stall limit, and without a saved replica.
     #[must_use]
     pub fn new(node: NodeConfig, net: Option<NetConfig>, make_host: MakeHost) -> Self {
         Self {
             node,
             net,
+            state: None,
             make_host,
             stall_after: Self::STALL_AFTER,
         }

@@ -98,7 +98,7 @@ async fn dial(
     };
     if let Err(why) = result {
         context.counters().dials_failed.add(why);
-        record_refusal(&context, address, why, replica_id);
+        record_refusal(&context, address, why);
         log_failure(&context, address, why, true);
     }
     if context
@@ -185,19 +185,14 @@ async fn accept(context: &Arc<Context>, incoming: Incoming) {
     };
     if let Err(failed) = accepted {
         context.counters().handshakes_refused.add(failed.why);
-        record_refusal(context, address, failed.why, failed.replica_id);
+        record_refusal(context, address, failed.why);
         log_failure(context, address, failed.why, false);
     }
 }
 
-/// Records a failed connection attempt if it is a refusal. `peer` is known if it has the mesh secret.
-fn record_refusal(
-    context: &Context,
-    address: SocketAddr,
-    why: LinkFailure,
-    peer: Option<ReplicaId>,
-) {
-    if let Some(cause) = RefusalCause::of(why, peer.is_some()) {
+/// Records a failed connection attempt if it is a refusal.
+fn record_refusal(context: &Context, address: SocketAddr, why: LinkFailure) {
+    if let Some(cause) = RefusalCause::of(why) {
         let refusals = &context.shared.refusals;
         refusals.record(address, cause, context.now());
     }
@@ -215,7 +210,7 @@ fn log_failure(context: &Context, address: SocketAddr, why: LinkFailure, dialled
     match why {
         LinkFailure::Secret => warn!(
             %address, dialled,
-            "the peer at {address} has another mesh secret; use the same secret file on every gateway"
+            "the peer at {address} has another mesh secret; use the same secret file on every gateway, or list its secret in the accepted ones during a rotation"
         ),
         LinkFailure::Clock => warn!(
             %address, dialled,

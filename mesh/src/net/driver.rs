@@ -6,6 +6,7 @@ mod turn;
 
 use std::future::pending;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use tokio::sync::mpsc;
@@ -19,10 +20,12 @@ use super::membership::MemberChange;
 use super::network::{Base, Network};
 use super::platform::{new_replica_id, random_seed};
 use super::sampling::LoadSampler;
+use super::saver::{Saver, restore};
 use super::shared::{RunState, Shared, Stop};
 use super::transport::CloseCode;
 use crate::input::{Input, MonoTime};
 use crate::node::Node;
+use crate::output::Output;
 
 /// Smallest interval between two openings of the network.
 const REOPEN_MS: u64 = 1_000;
@@ -57,6 +60,7 @@ pub(super) struct Setup {
 /// tasks and sockets of the replica ID. The error is for the log.
 pub(super) fn run(setup: &Setup) -> Result<(), String> {
     let mut driver = Driver::new(setup);
+    driver.restore();
     loop {
         let runtime = tokio::runtime::Builder::new_current_thread()
             .enable_all()
@@ -66,7 +70,11 @@ pub(super) fn run(setup: &Setup) -> Result<(), String> {
         // A name resolution that hangs must not block the thread.
         runtime.shutdown_timeout(Duration::from_millis(50));
         match end {
-            End::Stopped | End::Replaced => return Ok(()),
+            End::Stopped => {
+                driver.save_at_shutdown();
+                return Ok(());
+            }
+            End::Replaced => return Ok(()),
             End::NewReplicaId { .. } => {}
         }
     }
@@ -79,6 +87,7 @@ pub(super) struct Driver<'a> {
     host: Box<dyn Host>,
     network: Option<(Network, Links)>,
     sampler: LoadSampler,
+    saver: Option<Saver>,
     tick_at: MonoTime,
     /// Commands wait until this time.
     commands_at: MonoTime,
@@ -115,11 +124,58 @@ impl<'a> Driver<'a> {
             host,
             network: None,
             sampler: LoadSampler::new(now),
+            saver: None,
             tick_at: now,
             commands_at: now,
             publish_at: None,
             open_at: now,
             end: None,
+        }
+    }
+
+    /// Merges the saved replica before the network is opened, and starts to save.
+    fn restore(&mut self) {
+        let Setup {
+            config,
+            shared,
+            state,
+            ..
+        } = self.setup;
+        let Some(config) = &config.state else { return };
+        let saver = self
+            .saver
+            .insert(Saver::new(config.clone(), Arc::clone(shared)));
+        if !shared.has_restored.swap(true, Ordering::AcqRel) {
+            let mut others = Vec::new();
+            restore(config, shared, &mut self.node, |node| {
+                while let Some(output) = node.poll_output().filter(|_| !state.is_replaced()) {
+                    if let Output::Changed(change) = output {
+                        saver.record_change(&change);
+                        self.host.changed(change);
+                    } else {
+                        others.push(output);
+                    }
+                }
+                // Otherwise, the changes of the whole replica would wait for the second copy of the index.
+                if !state.is_replaced() {
+                    self.host.publish();
+                }
+                state.beat(shared.platform.mono());
+                !state.is_replaced() && shared.stop() != Stop::Now
+            });
+            others.into_iter().for_each(|output| self.carry_out(output));
+            self.carry_out_outputs();
+        }
+    }
+
+    fn save_at_shutdown(&mut self) {
+        let Setup { shared, state, .. } = self.setup;
+        let is_graceful = || {
+            state.beat(shared.platform.mono());
+            shared.stop() == Stop::Graceful && !state.is_replaced()
+        };
+        if let Some(saver) = self.saver.as_mut().filter(|_| is_graceful()) {
+            saver.finish(&self.node, is_graceful);
         }
     }
 
@@ -221,6 +277,7 @@ impl<'a> Driver<'a> {
         let timers = [
             self.node.next_deadline(),
             self.publish_at,
+            self.saver.as_ref().map(Saver::next_at),
             decide_at,
             Some(sample_at),
         ];

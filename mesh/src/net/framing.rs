@@ -10,8 +10,7 @@ use bytes::Bytes;
 use covey_crdt::id::ReplicaId;
 use quinn::{ConnectionError, ReadError, ReadExactError, RecvStream, WriteError};
 
-use crate::class::Class;
-use crate::limits::FRAME_BYTES_MAX;
+use crate::limits::{FRAME_BYTES_MAX, WIRE_VERSION};
 
 const HELLO_BYTES_MAX: u32 = 128;
 const _: () = assert!(FRAME_BYTES_MAX <= u32::MAX as usize);
@@ -71,11 +70,11 @@ impl From<ConnectionError> for FrameError {
     }
 }
 
-/// Reads the first byte of a stream. Returns `None` if it does not name a class.
-pub(super) async fn read_class(stream: &mut RecvStream) -> Result<Option<Class>, FrameError> {
+/// Reads the first byte of a stream. It is the number of a traffic class, or marks the proofs of `reauthentication`.
+pub(super) async fn read_kind(stream: &mut RecvStream) -> Result<u8, FrameError> {
     let mut byte = [0];
     stream.read_exact(&mut byte).await?;
-    Ok(Class::ALL.get(usize::from(byte[0])).copied())
+    Ok(byte[0])
 }
 
 /// Reads a frame of the node.
@@ -109,7 +108,16 @@ pub(super) fn prefix(frame: &[u8]) -> Bytes {
     Bytes::copy_from_slice(&bytes.to_le_bytes())
 }
 
-/// The first frame of the control stream.
+/// Returns the bytes to write for a frame of the node, on a link with this wire version. The first two bytes of a frame are its version.
+pub(super) fn with_header(frame: Bytes, version: u16) -> [Bytes; 2] {
+    if version == WIRE_VERSION {
+        return [prefix(&frame), frame];
+    }
+    let header = [&prefix(&frame)[..], &version.to_le_bytes()].concat();
+    [header.into(), frame.slice(2..)]
+}
+
+/// The first frame of the control stream. A later version can append a zero byte and more fields.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Hello {
     /// Replica ID of the sender. It must equal the replica ID in its certificate.
@@ -132,7 +140,8 @@ impl Hello {
     fn decode(bytes: &[u8]) -> Option<Self> {
         let rest = bytes.strip_prefix(HELLO_MAGIC)?;
         let (replica_id, rest) = rest.split_first_chunk::<16>()?;
-        let (dial, address) = rest.split_first_chunk::<8>()?;
+        let (dial, rest) = rest.split_first_chunk::<8>()?;
+        let address = rest.split(|byte| *byte == 0).next()?;
         Some(Self {
             replica_id: ReplicaId(u128::from_le_bytes(*replica_id)),
             dial: u64::from_le_bytes(*dial),
@@ -151,6 +160,15 @@ mod tests {
     use super::*;
 
     #[test]
+    fn a_frame_has_the_version_of_its_link() {
+        let frame = Bytes::from([&WIRE_VERSION.to_le_bytes()[..], b"abc"].concat());
+        for version in [WIRE_VERSION, WIRE_VERSION - 1] {
+            let expected = [&[5, 0, 0, 0], &version.to_le_bytes()[..], b"abc"].concat();
+            assert_eq!(with_header(frame.clone(), version).concat(), expected);
+        }
+    }
+
+    #[test]
     fn a_hello_round_trips_and_a_truncated_one_does_not_parse() {
         for advertised in ["10.1.2.3:7946", "[2001:db8::1]:65535"] {
             let hello = Hello {
@@ -160,7 +178,9 @@ mod tests {
             };
             let bytes = hello.encode();
             assert!(bytes.len() <= HELLO_BYTES_MAX as usize);
-            assert_eq!(Hello::decode(&bytes), Some(hello));
+            assert_eq!(Hello::decode(&bytes), Some(hello.clone()));
+            let later = [&bytes[..], b"\0\xffadded"].concat();
+            assert_eq!(Hello::decode(&later), Some(hello));
             for cut in 0..bytes.len() - 5 {
                 assert_eq!(Hello::decode(&bytes[..cut]), None, "cut at {cut}");
             }

@@ -7,22 +7,23 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use covey_crdt::id::ReplicaId;
-use quinn::{Connection, ConnectionError};
+use quinn::Connection;
 use tokio::sync::oneshot;
 use tokio::time::timeout;
 use tracing::warn;
 
 use super::context::{Context, Event};
-use super::framing::{FrameError, Hello, prefix, read_class};
+use super::framing::{FrameError, Hello, prefix, read_kind};
 use super::identity::Identity;
 use super::link::{Link, LinkId, Queues};
 use super::metrics::LinkFailure;
+use super::refusals::RefusalCause;
 use super::streams::{Greeted, close_for_breach, priority, serve};
-use super::tls::{peer_identity, uses_protocol};
+use super::tls::{peer_identity, wire_version};
 use super::transport::{CloseCode, HANDSHAKE_TIMEOUT, canonical, failure};
 use crate::class::Class;
 
-/// Time for which a dialler waits for the peer's protocol name after a mismatch.
+/// Time for which a dialler waits for the peer to close the connection after a mismatch.
 const MISMATCH_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// A failed connection attempt.
@@ -40,7 +41,7 @@ pub(super) async fn establish(
     connection: Connection,
     dial: Option<u64>,
 ) -> Result<ReplicaId, Failed> {
-    let peer = identify(context, &connection).await?;
+    let (peer, version) = identify(context, &connection).await?;
     let replica_id = peer.replica_id;
     let failed = |why| Failed {
         why,
@@ -50,7 +51,12 @@ pub(super) async fn establish(
         connection.close(CloseCode::Duplicate.code(), b"");
         return Err(failed(LinkFailure::Duplicate));
     }
-    let greeted = match timeout(HANDSHAKE_TIMEOUT, greet(context, &connection, peer, dial)).await {
+    let greeted = match timeout(
+        HANDSHAKE_TIMEOUT,
+        greet(context, &connection, peer, version, dial),
+    )
+    .await
+    {
         Ok(greeted) => greeted.map_err(failed)?,
         Err(_) => {
             connection.close(CloseCode::Protocol.code(), b"no hello");
@@ -93,9 +99,8 @@ pub(super) async fn establish(
     Ok(replica_id)
 }
 
-/// Returns the peer's identity if both sides use the same protocol.
-async fn identify(context: &Context, connection: &Connection) -> Result<Identity, Failed> {
-    let address = canonical(connection.remote_address());
+/// Returns the peer's identity and the wire version of the link.
+async fn identify(context: &Context, connection: &Connection) -> Result<(Identity, u16), Failed> {
     let Some(peer) = peer_identity(connection) else {
         connection.close(
             CloseCode::Protocol.code(),
@@ -113,46 +118,40 @@ async fn identify(context: &Context, connection: &Connection) -> Result<Identity
             replica_id: Some(peer.replica_id),
         });
     }
-    let protocol = &context.local.protocol;
-    if uses_protocol(connection, protocol) {
-        return Ok(peer);
+    if let Some(version) = wire_version(connection, &context.local) {
+        return Ok((peer, version));
     }
-    // The dialler waits for the peer's close reason, so that at least one log contains both names.
-    let theirs = if connection.side().is_client() {
-        timeout(MISMATCH_TIMEOUT, connection.closed())
-            .await
-            .ok()
-            .and_then(|error| mismatched_protocol(&error))
-    } else {
-        None
-    };
-    connection.close(CloseCode::Mismatch.code(), protocol.as_bytes());
-    if context.may_log(address, LinkFailure::Mismatch) {
-        warn!(
-            peer = %peer.name, %address, ours = protocol, theirs = theirs.as_deref().unwrap_or("unknown"),
-            "the peer has the same mesh secret but another hash key or wire version; \
-             use the same hash key file on every gateway, or complete the upgrade"
-        );
-    }
+    refuse_mismatch(context, connection, &peer).await;
     Err(Failed {
         why: LinkFailure::Mismatch,
         replica_id: Some(peer.replica_id),
     })
 }
 
-/// Returns the peer's protocol name from its close reason.
-fn mismatched_protocol(error: &ConnectionError) -> Option<String> {
-    if let ConnectionError::ApplicationClosed(close) = error
-        && close.error_code == CloseCode::Mismatch.code()
-        && close.reason.len() <= 64
-    {
-        return Some(
-            String::from_utf8_lossy(&close.reason)
-                .escape_debug()
-                .to_string(),
-        );
+/// Closes a connection without a common protocol, and reports whether wire versions or hash keys are the cause.
+async fn refuse_mismatch(context: &Context, connection: &Connection, peer: &Identity) {
+    let address = canonical(connection.remote_address());
+    // If the dialler closed first, the peer might never complete its handshake, and could not report the cause.
+    if connection.side().is_client() {
+        let _ = timeout(MISMATCH_TIMEOUT, connection.closed()).await;
     }
-    None
+    connection.close(CloseCode::Mismatch.code(), b"");
+    let (name, ours, theirs) = (&peer.name, context.local.identity.versions, peer.versions);
+    let (cause, problem) = if ours.overlaps(theirs) {
+        let problem = "has an accepted mesh secret but another hash key; use the same hash key file on every gateway";
+        (RefusalCause::HashKey, problem.to_owned())
+    } else {
+        let age = if theirs.max < ours.min { "old" } else { "new" };
+        let problem = format!(
+            "is too {age}: it has {theirs}, and this gateway has {ours}; upgrade the older one, and skip no wire version"
+        );
+        (RefusalCause::Version(theirs), problem)
+    };
+    let refusals = &context.shared.refusals;
+    refusals.record(address, cause, context.now());
+    if context.may_log(address, LinkFailure::Mismatch) {
+        warn!(peer = %name, %address, "the peer {problem}");
+    }
 }
 
 /// Opens the control streams and exchanges hellos.
@@ -160,6 +159,7 @@ async fn greet(
     context: &Context,
     connection: &Connection,
     peer: Identity,
+    version: u16,
     dial: Option<u64>,
 ) -> Result<Greeted, LinkFailure> {
     let local = &context.local;
@@ -191,14 +191,16 @@ async fn greet(
         .accept_uni()
         .await
         .map_err(|error| failure(&error))?;
-    let class = read_class(&mut control_in).await.map_err(ended)?;
-    let hello = match class {
-        Some(Class::Control) => Hello::read(&mut control_in).await,
-        Some(Class::Push | Class::Repair) | None => Ok(None),
+    let kind = read_kind(&mut control_in).await.map_err(ended)?;
+    let hello = if kind == Class::Control as u8 {
+        Hello::read(&mut control_in).await
+    } else {
+        Ok(None)
     };
     match hello {
         Ok(Some(hello)) if hello.replica_id == peer.replica_id => Ok(Greeted {
             peer,
+            version,
             hello,
             is_dialler: dial.is_some(),
             control_out,

@@ -8,15 +8,18 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use covey_crdt::id::{GatewayName, ReplicaId};
+use covey_crdt::keyspace::HashKeyId;
 use covey_crdt::timestamp::WallMs;
 use rcgen::{
     BasicConstraints, CertificateParams, DistinguishedName, DnType, ExtendedKeyUsagePurpose, IsCa,
     Issuer, KeyPair, KeyUsagePurpose, PKCS_ED25519, SanType, SerialNumber, date_time_ymd,
 };
+use ring::signature::{ED25519, UnparsedPublicKey};
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, PrivatePkcs8KeyDer};
 use x509_parser::prelude::{FromDer, GeneralName, ParsedExtension, X509Certificate};
 
 use super::secret::derive;
+use super::wire_versions::WireVersions;
 
 /// DNS name in all certificates. The URI identifies the gateway.
 pub(super) const SERVER_NAME: &str = "covey.mesh";
@@ -33,11 +36,12 @@ const PKCS8_ED25519: [u8; 16] = [
     0x30, 0x2e, 0x02, 0x01, 0x00, 0x30, 0x05, 0x06, 0x03, 0x2b, 0x65, 0x70, 0x04, 0x22, 0x04, 0x20,
 ];
 
-/// Name and replica ID of a gateway, as stated in its certificate.
+/// Name, replica ID and wire versions of a gateway, as stated in its certificate.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Identity {
     pub(super) name: GatewayName,
     pub(super) replica_id: ReplicaId,
+    pub(super) versions: WireVersions,
 }
 
 /// This gateway as its peers see it.
@@ -48,8 +52,7 @@ pub(super) struct LocalPeer {
     pub(super) bound: SocketAddr,
     /// Address that peers dial.
     pub(super) advertised: SocketAddr,
-    /// Name of the application protocol: wire version and hash key.
-    pub(super) protocol: String,
+    pub(super) key_id: HashKeyId,
 }
 
 impl Identity {
@@ -66,7 +69,7 @@ impl Identity {
         uri
     }
 
-    fn from_uri(uri: &str) -> Option<Self> {
+    fn from_uri(uri: &str, versions: WireVersions) -> Option<Self> {
         let (name, replica_id) = uri.strip_prefix(URI_PREFIX)?.split_once('/')?;
         if replica_id.len() != 32
             || !replica_id
@@ -79,6 +82,7 @@ impl Identity {
         Some(Self {
             name: GatewayName::new(&name).ok()?,
             replica_id: ReplicaId(u128::from_str_radix(replica_id, 16).ok()?),
+            versions,
         })
     }
 
@@ -92,13 +96,16 @@ impl Identity {
                 None
             }
         })?;
-        names.iter().find_map(|name| {
+        let mut uris = names.iter().filter_map(|name| {
             if let GeneralName::URI(uri) = name {
-                Self::from_uri(uri)
+                Some(*uri)
             } else {
                 None
             }
-        })
+        });
+        let versions = uris.clone().find_map(WireVersions::from_uri);
+        let versions = versions.unwrap_or(WireVersions::UNRELEASED);
+        uris.find_map(|uri| Self::from_uri(uri, versions))
     }
 }
 
@@ -160,6 +167,15 @@ impl MeshCa {
         self.certificate.clone()
     }
 
+    /// Returns whether this authority has signed a certificate. Its dates are not checked, because a link can outlive it.
+    pub(super) fn has_signed(&self, leaf: &CertificateDer<'_>) -> bool {
+        let key = UnparsedPublicKey::new(&ED25519, self.issuer.key().public_key_raw());
+        X509Certificate::from_der(leaf).is_ok_and(|(_, leaf)| {
+            key.verify(leaf.tbs_certificate.as_ref(), &leaf.signature_value.data)
+                .is_ok()
+        })
+    }
+
     /// Issues a certificate for `identity`, valid from one hour before `now` until one day after.
     pub(super) fn issue(
         &self,
@@ -169,9 +185,10 @@ impl MeshCa {
     ) -> Result<Leaf, rcgen::Error> {
         let key = key_pair(&key_seed)?;
         let mut params = CertificateParams::new([SERVER_NAME.to_owned()])?;
-        params
-            .subject_alt_names
-            .push(SanType::URI(identity.uri().as_str().try_into()?));
+        for uri in [identity.uri(), identity.versions.uri()] {
+            let name = SanType::URI(uri.as_str().try_into()?);
+            params.subject_alt_names.push(name);
+        }
         params.distinguished_name = DistinguishedName::new();
         params
             .distinguished_name
@@ -210,6 +227,7 @@ mod tests {
         Identity {
             name: GatewayName::new(name).expect("a name"),
             replica_id: ReplicaId(0xabc << 96 | 7),
+            versions: WireVersions { min: 6, max: 7 },
         }
     }
 
@@ -255,7 +273,11 @@ mod tests {
             format!("{URI_PREFIX}g%0A/{replica_id}"),
             format!("{URI_PREFIX}g/{replica_id}/x"),
         ] {
-            assert_eq!(Identity::from_uri(&bad), None, "{bad}");
+            assert_eq!(
+                Identity::from_uri(&bad, WireVersions::local()),
+                None,
+                "{bad}"
+            );
         }
         let ca = MeshCa::derive(&[1; 32]).expect("derives");
         assert_eq!(Identity::from_certificate(&ca.certificate()), None);

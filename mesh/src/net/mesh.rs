@@ -14,6 +14,8 @@ use super::metrics::NetSnapshot;
 use super::on_request::OnRequest;
 use super::queries::{QUERY_TIMEOUT, QueryError};
 use super::refusals::RefusalCause;
+use super::saver::SavedState;
+use super::secrets::Secrets;
 use super::shared::{Condition, RunState, Shared, Stop};
 use crate::input::{Local, MonoTime};
 use crate::observe::inspection::{Page, Query};
@@ -191,6 +193,18 @@ impl Mesh {
         shared.refusals.current(&links, shared.platform.mono())
     }
 
+    /// Replaces the secrets. New connections use them within 250 ms. A link stays up if its peer presents one of them, and ends
+    /// otherwise. The hash key does not change.
+    pub fn set_secrets(&self, secrets: Secrets) {
+        self.shared().secrets.send_replace(Some(secrets));
+    }
+
+    /// Returns the results of reading and writing the saved replica.
+    #[must_use]
+    pub fn saved_state(&self) -> Arc<SavedState> {
+        self.shared().saved.load_full()
+    }
+
     /// Returns the bound UDP address, or `None` if the mesh is off.
     #[must_use]
     pub fn bound_address(&self) -> Option<SocketAddr> {
@@ -203,8 +217,8 @@ impl Mesh {
         self.owner.advertised
     }
 
-    /// Announces the shutdown to the peers, sends queued frames, closes all links and stops the threads. Blocks for at
-    /// most `timeout` plus half a second. Returns `false` if the shutdown was not complete within `timeout`.
+    /// Announces the shutdown to the peers, sends queued frames, closes all links, saves the replica and stops the threads.
+    /// Blocks for at most `timeout` plus half a second. Returns `false` if the shutdown was not complete within `timeout`.
     #[must_use]
     pub fn leave(&self, timeout: Duration) -> bool {
         self.shared().request_stop(Stop::Graceful);

@@ -25,11 +25,15 @@ mod on_request;
 mod platform;
 mod queries;
 mod queue;
+mod reauthentication;
 mod refusals;
 mod sampling;
+mod saver;
 mod secret;
+mod secrets;
 mod shared;
 mod start;
+mod state_file;
 mod streams;
 #[cfg(test)]
 mod tests;
@@ -38,13 +42,19 @@ mod tls;
 mod transport;
 mod udp_port;
 mod watchdog;
+mod wire_versions;
 
-pub use config::{MeshConfig, NetConfig};
+pub use config::{MeshConfig, NetConfig, StateConfig};
 pub use host::{Host, MakeHost};
 pub use mesh::Mesh;
 pub use metrics::{ByClass, LinkFailure, LinkSnapshot, NetSnapshot, Quantiles};
 pub use queries::{QUERY_TIMEOUT, QueryError};
 pub use refusals::RefusalCause;
-pub use secret::{SECRET_BYTES_MAX, SECRET_BYTES_MIN, SecretError, derive_hash_key, load_secret};
+pub use saver::SavedState;
+pub use secret::{
+    SECRET_BYTES_MAX, SECRET_BYTES_MIN, SecretError, derive_hash_key, hash_key_text, load_secret,
+};
+pub use secrets::{ACCEPTED_SECRETS_MAX, Secrets};
 pub use shared::{COMMANDS_MAX, Condition};
 pub use start::{StartError, start};
+pub use wire_versions::WireVersions;

@@ -9,7 +9,7 @@ use std::time::Duration;
 use covey_crdt::id::ReplicaId;
 use covey_crdt::timestamp::WallMs;
 use quinn::Endpoint;
-use tokio::sync::mpsc;
+use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 use tracing::{info, warn};
@@ -18,13 +18,15 @@ use super::config::NetConfig;
 use super::context::{Context, EVENTS_MAX, Event};
 use super::dial;
 use super::dial_plan::Plan;
-use super::identity::{Identity, LocalPeer, MeshCa, REISSUE_AFTER};
+use super::identity::{Identity, LocalPeer, REISSUE_AFTER};
 use super::membership::{CHANGES_MAX, MakeMembership, MemberChange, MembershipConfig};
-use super::platform::{Platform, random, random_seed};
+use super::platform::{Platform, random_seed};
+use super::secrets::Secrets;
 use super::shared::Shared;
-use super::tls::{Tls, protocol};
+use super::tls::Tls;
 use super::transport::{CloseCode, client_config, endpoint, server_config};
 use super::udp_port::Port;
+use super::wire_versions::WireVersions;
 use crate::input::MonoTime;
 use crate::node_config::NodeConfig;
 
@@ -35,7 +37,8 @@ const CLOCK_STEP_MS: u64 = 600_000;
 pub(super) struct Base {
     pub(super) config: NetConfig,
     pub(super) port: Box<dyn Port>,
-    pub(super) ca: MeshCa,
+    /// The secrets at the start of the process.
+    pub(super) secrets: Secrets,
     pub(super) bound: SocketAddr,
     pub(super) advertised: SocketAddr,
     pub(super) make_membership: MakeMembership,
@@ -50,6 +53,7 @@ pub(super) struct Network {
     endpoint: Endpoint,
     tasks: JoinSet<&'static str>,
     issued_at: (MonoTime, WallMs),
+    secrets: watch::Receiver<Option<Secrets>>,
 }
 
 impl Network {
@@ -66,13 +70,15 @@ impl Network {
             identity: Identity {
                 name: node.name.clone(),
                 replica_id,
+                versions: WireVersions::local(),
             },
             bound: base.bound,
             advertised: base.advertised,
-            protocol: protocol(node.key_id),
+            key_id: node.key_id,
         });
         let issued_at = (platform.mono(), platform.wall());
-        let tls = issue_tls(base, &shared.platform, &local, issued_at.1)?;
+        let mut secrets = shared.secrets.subscribe();
+        let tls = issue_tls(base, &shared.platform, &mut secrets, &local, issued_at.1)?;
         let socket = base.port.open().map_err(|error| error.to_string())?;
         let endpoint = endpoint(
             socket,
@@ -103,17 +109,7 @@ impl Network {
             client_config(&tls),
             plan,
         ));
-        let mut tasks = JoinSet::new();
-        let (dialler, acceptor) = (Arc::clone(&context), Arc::clone(&context));
-        let (dialling, accepting) = (endpoint.clone(), endpoint.clone());
-        tasks.spawn(async move {
-            dial::dial_all(dialler, dialling).await;
-            "dialling"
-        });
-        tasks.spawn(async move {
-            dial::accept_all(acceptor, accepting).await;
-            "accepting"
-        });
+        let mut tasks = dial_and_accept(&context, &endpoint);
         tasks.spawn(async move {
             membership.run(change_sender).await;
             "membership"
@@ -126,6 +122,7 @@ impl Network {
             endpoint,
             tasks,
             issued_at,
+            secrets,
         })
     }
 
@@ -140,11 +137,14 @@ impl Network {
         let (issued_mono, issued_wall) = self.issued_at;
         let elapsed_ms = now.since_ms(issued_mono);
         let stepped_ms = wall.0.abs_diff(issued_wall.0.saturating_add(elapsed_ms));
-        if Duration::from_millis(elapsed_ms) >= REISSUE_AFTER || stepped_ms > CLOCK_STEP_MS {
+        let is_stale =
+            Duration::from_millis(elapsed_ms) >= REISSUE_AFTER || stepped_ms > CLOCK_STEP_MS;
+        if is_stale || self.secrets.has_changed().unwrap_or(false) {
             self.issued_at = (now, wall);
             match issue_tls(
                 &self.base,
                 &self.context.shared.platform,
+                &mut self.secrets,
                 &self.context.local,
                 wall,
             ) {
@@ -173,15 +173,29 @@ impl Drop for Network {
     }
 }
 
+fn dial_and_accept(context: &Arc<Context>, endpoint: &Endpoint) -> JoinSet<&'static str> {
+    let mut tasks = JoinSet::new();
+    let (dialler, acceptor) = (Arc::clone(context), Arc::clone(context));
+    let (dialling, accepting) = (endpoint.clone(), endpoint.clone());
+    tasks.spawn(async move {
+        dial::dial_all(dialler, dialling).await;
+        "dialling"
+    });
+    tasks.spawn(async move {
+        dial::accept_all(acceptor, accepting).await;
+        "accepting"
+    });
+    tasks
+}
+
 fn issue_tls(
     base: &Base,
     platform: &Arc<dyn Platform>,
+    secrets: &mut watch::Receiver<Option<Secrets>>,
     local: &LocalPeer,
     wall: WallMs,
 ) -> Result<Tls, String> {
-    let leaf = base
-        .ca
-        .issue(&local.identity, wall, random(&**platform))
-        .map_err(|error| error.to_string())?;
-    Tls::new(&base.ca, leaf, &local.protocol, platform)
+    let replaced = secrets.borrow_and_update().clone();
+    let secrets = replaced.as_ref().unwrap_or(&base.secrets);
+    Tls::new(secrets, &local.identity, local.key_id, wall, platform)
 }

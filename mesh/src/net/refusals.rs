@@ -8,6 +8,7 @@ use std::sync::{Mutex, PoisonError};
 
 use super::dial_plan::BACKOFF_MS_MAX;
 use super::metrics::{LinkFailure, LinkSnapshot};
+use super::wire_versions::WireVersions;
 use crate::input::MonoTime;
 
 /// Time for which a refusal is kept: the longest pause between two dials with its jitter, and time for a handshake.
@@ -23,20 +24,21 @@ pub enum RefusalCause {
     Secret,
     /// A certificate is expired or not valid yet, so one of their dates is wrong.
     Clock,
-    /// Their hash keys or wire versions differ.
-    Mismatch,
+    /// Their hash keys differ.
+    HashKey,
+    /// The peer has these wire versions, and this gateway has none of them.
+    Version(WireVersions),
     /// The peer has this other cluster name.
     Cluster(String),
 }
 
 impl RefusalCause {
-    /// Returns the cause that a failed handshake shows, if any. `is_identified` tells whether the peer has proven the mesh secret.
-    pub(super) const fn of(why: LinkFailure, is_identified: bool) -> Option<Self> {
+    /// Returns the cause that a failed handshake shows, if any. The causes of a mismatch need the peer's certificate.
+    pub(super) const fn of(why: LinkFailure) -> Option<Self> {
         match why {
             LinkFailure::Secret => Some(Self::Secret),
             LinkFailure::Clock => Some(Self::Clock),
             // The QUIC client of a port scanner also has no protocol in common with a gateway.
-            LinkFailure::Mismatch if is_identified => Some(Self::Mismatch),
             LinkFailure::Mismatch
             | LinkFailure::Resolve
             | LinkFailure::Unreachable
@@ -121,8 +123,8 @@ mod tests {
 
     #[test]
     fn scanners_are_no_refusals_and_strangers_cause_a_bounded_number() {
-        assert_eq!(RefusalCause::of(LinkFailure::Protocol, false), None);
-        assert_eq!(RefusalCause::of(LinkFailure::Mismatch, false), None);
+        assert_eq!(RefusalCause::of(LinkFailure::Protocol), None);
+        assert_eq!(RefusalCause::of(LinkFailure::Mismatch), None);
         let refusals = Refusals::default();
         for port in 0..1_000 {
             refusals.record(address(port), RefusalCause::Secret, at(0));

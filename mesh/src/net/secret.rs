@@ -16,9 +16,10 @@ pub const SECRET_BYTES_MIN: usize = 32;
 /// Largest size of a secret file. A larger file is probably a different one.
 pub const SECRET_BYTES_MAX: usize = 4_096;
 
+const HASH_KEY_PURPOSE: &[u8] = b"covey/hash-key/v1";
 const MAKE_ONE: &str = "create one with: (umask 077; head -c 32 /dev/urandom | base64 > FILE)";
 
-/// Reason for rejecting a secret file. Fault: operator. Nothing was started.
+/// Reason for rejecting a secret file. Fault: operator. Nothing has changed.
 #[derive(Debug)]
 pub enum SecretError {
     /// The file cannot be read.
@@ -164,7 +165,14 @@ fn check_exposed(_: &Path, _: &File) -> Result<(), SecretError> {
 /// the key.
 #[must_use]
 pub fn derive_hash_key(secret: &[u8]) -> HashKey {
-    HashKey::new(derive(secret, b"covey/hash-key/v1", &[]))
+    HashKey::new(derive(secret, HASH_KEY_PURPOSE, &[]))
+}
+
+/// Returns the key of [`derive_hash_key`] as 64 hex digits. With them in a key file, the secret can change and the key stays.
+#[must_use]
+pub fn hash_key_text(secret: &[u8]) -> String {
+    let key = derive(secret, HASH_KEY_PURPOSE, &[]);
+    key.iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
 /// Derives 32 bytes from the secret for one purpose (HKDF-SHA256 with the purpose as salt).

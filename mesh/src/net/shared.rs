@@ -11,7 +11,7 @@ use std::time::Duration;
 use arc_swap::ArcSwap;
 use covey_crdt::id::ReplicaId;
 use crossbeam::queue::ArrayQueue;
-use tokio::sync::Notify;
+use tokio::sync::{Notify, watch};
 
 use super::counters::Counters;
 use super::metrics::LinkSnapshot;
@@ -20,6 +20,8 @@ use super::platform::Platform;
 use super::queries::Queries;
 use super::refusals::Refusals;
 use super::sampling::LoadSignal;
+use super::saver::SavedState;
+use super::secrets::Secrets;
 use crate::input::{Local, MonoTime};
 use crate::observe::mesh_event::ClockState;
 use crate::observe::status::Status;
@@ -131,6 +133,11 @@ pub(super) struct Shared {
     pub(super) current: ArcSwap<RunState>,
     pub(super) counters: Counters,
     pub(super) refusals: Refusals,
+    /// The secrets that have replaced those of the start, if any.
+    pub(super) secrets: watch::Sender<Option<Secrets>>,
+    pub(super) saved: ArcSwap<SavedState>,
+    /// Whether a mesh thread has started to merge the saved replica.
+    pub(super) has_restored: AtomicBool,
     pub(super) watchdog: OnceLock<Thread>,
     stop: AtomicU8,
     has_stopped: Mutex<bool>,
@@ -148,6 +155,9 @@ impl Shared {
             current: ArcSwap::new(first),
             counters: Counters::default(),
             refusals: Refusals::default(),
+            secrets: watch::Sender::new(None),
+            saved: ArcSwap::default(),
+            has_restored: AtomicBool::new(false),
             watchdog: OnceLock::new(),
             stop: AtomicU8::new(Stop::No as u8),
             has_stopped: Mutex::new(false),

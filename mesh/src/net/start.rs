@@ -5,16 +5,18 @@
 use std::fmt;
 use std::io;
 use std::net::SocketAddr;
+use std::path::PathBuf;
 use std::sync::Arc;
 
-use super::config::{MeshConfig, NetConfig};
-use super::identity::MeshCa;
+use super::config::{MeshConfig, NetConfig, StateConfig};
 use super::membership::{MakeMembership, chitchat};
 use super::mesh::Mesh;
 use super::network::Base;
 use super::platform::{Platform, System, new_replica_id};
 use super::secret::SECRET_BYTES_MIN;
+use super::secrets::{ACCEPTED_SECRETS_MAX, Secrets};
 use super::shared::{RunState, Shared};
+use super::state_file::lock_file;
 use super::transport::canonical;
 use super::watchdog::Watchdog;
 
@@ -25,6 +27,11 @@ pub enum StartError {
     SecretTooShort {
         /// Its size.
         bytes: usize,
+    },
+    /// There are more than [`ACCEPTED_SECRETS_MAX`] accepted secrets. Fault: configuration.
+    TooManySecrets {
+        /// Their number.
+        count: usize,
     },
     /// The advertised address is a wildcard, which peers cannot dial. Fault: configuration.
     AdvertiseWildcard {
@@ -50,6 +57,13 @@ pub enum StartError {
         /// Error of the certificate library.
         error: String,
     },
+    /// The directory for the saved replica cannot be written. Fault: configuration.
+    StateDir {
+        /// The directory.
+        dir: PathBuf,
+        /// Error of the operating system.
+        error: io::Error,
+    },
     /// A thread could not be started.
     Thread {
         /// Error of the operating system.
@@ -64,6 +78,10 @@ impl fmt::Display for StartError {
                 f,
                 "the mesh secret has {bytes} bytes; at least {SECRET_BYTES_MIN} random bytes are required; \
                  create one with: (umask 077; head -c 32 /dev/urandom | base64 > FILE)"
+            ),
+            Self::TooManySecrets { count } => write!(
+                f,
+                "there are {count} accepted secrets; at most {ACCEPTED_SECRETS_MAX} are allowed; remove those of finished rotations"
             ),
             Self::AdvertiseWildcard {
                 address,
@@ -99,6 +117,11 @@ impl fmt::Display for StartError {
             Self::Identity { error } => {
                 write!(f, "cannot create the certificate authority: {error}")
             }
+            Self::StateDir { dir, error } => write!(
+                f,
+                "cannot write to state_dir {}: {error}; give this user access to it, or set another directory",
+                dir.display()
+            ),
             Self::Thread { error } => write!(f, "cannot start a thread: {error}"),
         }
     }
@@ -111,6 +134,9 @@ impl std::error::Error for StartError {}
 /// # Errors
 /// [`StartError`] if the configuration is invalid or the port is in use.
 pub fn start(config: MeshConfig) -> Result<Mesh, StartError> {
+    if let Some(StateConfig { dir, .. }) = config.state.clone() {
+        lock_file(&dir).map_err(|error| StartError::StateDir { dir, error })?;
+    }
     let platform: Arc<dyn Platform> = Arc::new(System::new());
     let open = |net| open_base(&*platform, net, Box::new(chitchat));
     let base = config.net.as_ref().map(open).transpose()?.map(Arc::new);
@@ -141,10 +167,8 @@ pub(super) fn open_base(
     net: &NetConfig,
     make_membership: MakeMembership,
 ) -> Result<Base, StartError> {
+    let secrets = Secrets::new(&net.secret, &net.accepted_secrets)?;
     check(net)?;
-    let ca = MeshCa::derive(&net.secret).map_err(|error| StartError::Identity {
-        error: error.to_string(),
-    })?;
     let failed = |error| StartError::Listen {
         address: net.listen,
         error,
@@ -159,7 +183,7 @@ pub(super) fn open_base(
     Ok(Base {
         config: net.clone(),
         port,
-        ca,
+        secrets,
         bound,
         advertised,
         make_membership,
@@ -167,11 +191,6 @@ pub(super) fn open_base(
 }
 
 fn check(net: &NetConfig) -> Result<(), StartError> {
-    if net.secret.len() < SECRET_BYTES_MIN {
-        return Err(StartError::SecretTooShort {
-            bytes: net.secret.len(),
-        });
-    }
     let (address, is_configured) = net
         .advertise
         .map_or((net.listen, false), |address| (address, true));

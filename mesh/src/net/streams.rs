@@ -1,4 +1,4 @@
-//! The streams of a link: one per traffic class and direction, and the membership stream.
+//! The streams of a link: one per traffic class and direction, the proofs of secrets, and the membership stream.
 //!
 //! Not here: hellos (`handshake`), the format of streams (`framing`), the content of frames (`node`). A stream that
 //! fails closes the whole link, so no frame is lost silently.
@@ -6,23 +6,27 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU8, Ordering};
 
+use bytes::Bytes;
 use covey_crdt::id::ReplicaId;
 use quinn::{Connection, ConnectionError, RecvStream, SendStream};
-use tokio::sync::oneshot;
+use tokio::sync::{oneshot, watch};
 use tokio::task::JoinSet;
 use tracing::{info, warn};
 
 use super::context::{Context, Event};
-use super::framing::{FrameError, Hello, prefix, read_class, read_frame};
+use super::framing::{FrameError, Hello, read_frame, read_kind, with_header};
 use super::identity::Identity;
 use super::link::{LinkId, Queues};
 use super::metrics::LinkFailure;
+use super::reauthentication::{PROOF_STREAM, enforce, read_proofs, send_proofs};
 use super::transport::{CloseCode, canonical, failure};
 use crate::class::Class;
 
 /// A connection on which both sides have sent their hello.
 pub(super) struct Greeted {
     pub(super) peer: Identity,
+    /// Wire version of the link.
+    pub(super) version: u16,
     pub(super) hello: Hello,
     /// Whether this side dialled.
     pub(super) is_dialler: bool,
@@ -68,13 +72,19 @@ pub(super) async fn serve(
         connection,
         queues,
         replica_id,
+        version: greeted.version,
+        proof: watch::Sender::default(),
         received: AtomicU8::new(0),
     });
     let mut tasks = JoinSet::new();
+    let (context, connection) = (&streams.context, &streams.connection);
+    let proof = streams.proof.subscribe();
+    tasks.spawn(enforce(Arc::clone(context), connection.clone(), proof));
+    tasks.spawn(send_proofs(Arc::clone(context), connection.clone()));
     tasks.spawn(Arc::clone(&streams).write(Class::Control, Some(greeted.control_out)));
     tasks.spawn(Arc::clone(&streams).write(Class::Push, None));
     tasks.spawn(Arc::clone(&streams).write(Class::Repair, None));
-    streams.is_first(Class::Control);
+    streams.is_first(1 << Class::Control as u8);
     tasks.spawn(Arc::clone(&streams).read(Class::Control, greeted.control_in));
     let membership = Arc::clone(&streams.context.membership);
     let peer = canonical(greeted.hello.advertised);
@@ -109,7 +119,10 @@ struct Streams {
     connection: Connection,
     queues: Arc<Queues>,
     replica_id: ReplicaId,
-    /// Classes with an incoming stream, one bit each.
+    version: u16,
+    /// The last proof of a secret that the peer has sent.
+    proof: watch::Sender<Bytes>,
+    /// The incoming streams: one bit for each class, and [`PROOF_STREAM`].
     received: AtomicU8,
 }
 
@@ -138,15 +151,18 @@ impl Streams {
         }
     }
 
-    /// Records an incoming stream. Returns whether it is the first one of its class.
-    fn is_first(&self, class: Class) -> bool {
-        let bit = 1 << class as u8;
+    /// Records an incoming stream. Returns whether it is the first one with this bit.
+    fn is_first(&self, bit: u8) -> bool {
         self.received.fetch_or(bit, Ordering::Relaxed) & bit == 0
     }
 
     async fn read_new(self: Arc<Self>, mut stream: RecvStream) -> Result<(), FrameError> {
-        match read_class(&mut stream).await? {
-            Some(class) if self.is_first(class) => self.read(class, stream).await,
+        let kind = read_kind(&mut stream).await?;
+        match Class::ALL.get(usize::from(kind)) {
+            Some(class) if self.is_first(1 << kind) => self.read(*class, stream).await,
+            None if kind == PROOF_STREAM && self.is_first(PROOF_STREAM) => {
+                read_proofs(stream, &self.proof).await
+            }
             Some(_) | None => {
                 close_for_breach(
                     &self.context,
@@ -201,7 +217,7 @@ impl Streams {
             let mut chunks: Vec<_> = batch
                 .frames
                 .into_iter()
-                .flat_map(|frame| [prefix(&frame), frame])
+                .flat_map(|frame| with_header(frame, self.version))
                 .collect();
             stream.write_all_chunks(&mut chunks).await?;
             if batch.is_writable && class == Class::Push {

@@ -1,32 +1,32 @@
 //! TLS settings: version 1.3 only, certificates of the mesh's authority on both sides, no resumption, no early data.
 //! The cryptography provider is set explicitly, independent of the process default.
 //!
-//! Two application protocols are offered. The first names wire version and hash key, and only it carries frames. With
-//! the second, two members that differ in these can complete the handshake and report the difference. Otherwise, the
-//! failure would look like a wrong secret. Not here: QUIC settings (`transport`), identities (`identity`).
+//! The application protocols (ALPN) are one for each wire version, newest first, each with the ID of the hash key. TLS thus selects
+//! the highest common version. With a last protocol, two members without a common one can complete the handshake and report the
+//! difference. Otherwise, the failure would look like a wrong secret. Not here: QUIC settings (`transport`), identities (`identity`).
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use covey_crdt::keyspace::HashKeyId;
+use covey_crdt::timestamp::WallMs;
 use quinn::crypto::rustls::{HandshakeData, QuicClientConfig, QuicServerConfig};
 use rustls::client::Resumption;
-use rustls::pki_types::UnixTime;
+use rustls::pki_types::{CertificateDer, UnixTime};
 use rustls::server::WebPkiClientVerifier;
 use rustls::time_provider::TimeProvider;
 use rustls::{ClientConfig, RootCertStore, ServerConfig};
 
-use super::identity::{Identity, Leaf, MeshCa};
-use super::platform::Platform;
+use super::identity::{Identity, LocalPeer};
+use super::platform::{Platform, random};
+use super::secrets::Secrets;
 
-/// Version of streams, framing, hello and membership messages. It also rises if frames of older versions cannot be read.
-const LINK_VERSION: u32 = 2;
 /// Protocol of two members that differ in wire version or hash key.
 const DIFFERS: &[u8] = b"covey/differs";
 
-/// Returns the name of the protocol that carries frames: wire version and hash-key id.
-pub(super) fn protocol(key_id: HashKeyId) -> String {
-    format!("covey/{LINK_VERSION}/{:016x}", key_id.0)
+/// Returns the name of a protocol that carries frames.
+fn protocol(version: u16, key_id: HashKeyId) -> Vec<u8> {
+    format!("covey/{version}/{:016x}", key_id.0).into_bytes()
 }
 
 /// Clock for the validity of certificates: the one that the driver reads.
@@ -48,17 +48,24 @@ pub(super) struct Tls {
 }
 
 impl Tls {
-    /// Creates the settings. An error indicates a bug or a limit of the TLS library; its text is for the log.
+    /// Issues a certificate at the time `now`, and creates the settings. An error indicates a bug or a limit of the TLS library; its text is for the log.
     pub(super) fn new(
-        ca: &MeshCa,
-        leaf: Leaf,
-        protocol: &str,
+        secrets: &Secrets,
+        identity: &Identity,
+        key_id: HashKeyId,
+        now: WallMs,
         platform: &Arc<dyn Platform>,
     ) -> Result<Self, String> {
+        let leaf = (secrets.presented().ca)
+            .issue(identity, now, random(&**platform))
+            .map_err(|e| e.to_string())?;
         let wall = Arc::new(Wall(Arc::clone(platform)));
         let provider = Arc::new(rustls::crypto::ring::default_provider());
         let mut roots = RootCertStore::empty();
-        roots.add(ca.certificate()).map_err(|e| e.to_string())?;
+        for secret in secrets.accepted() {
+            let root = secret.ca.certificate();
+            roots.add(root).map_err(|e| e.to_string())?;
+        }
         let roots = Arc::new(roots);
         let verifier =
             WebPkiClientVerifier::builder_with_provider(Arc::clone(&roots), Arc::clone(&provider))
@@ -82,7 +89,11 @@ impl Tls {
             .map_err(|e| e.to_string())?;
         server.send_tls13_tickets = 0;
         client.resumption = Resumption::disabled();
-        let protocols = vec![protocol.as_bytes().to_vec(), DIFFERS.to_vec()];
+        let protocols: Vec<Vec<u8>> = (identity.versions.min..=identity.versions.max)
+            .rev()
+            .map(|version| protocol(version, key_id))
+            .chain([DIFFERS.to_vec()])
+            .collect();
         server.alpn_protocols.clone_from(&protocols);
         client.alpn_protocols = protocols;
         Ok(Self {
@@ -92,18 +103,21 @@ impl Tls {
     }
 }
 
-/// Returns the identity of the peer after the handshake, or `None` if its certificate identifies no gateway.
-pub(super) fn peer_identity(connection: &quinn::Connection) -> Option<Identity> {
+/// Returns the certificate of the peer after the handshake.
+pub(super) fn peer_certificate(connection: &quinn::Connection) -> Option<CertificateDer<'static>> {
     let chain = connection.peer_identity()?;
-    let chain = chain.downcast_ref::<Vec<rustls::pki_types::CertificateDer<'static>>>()?;
-    Identity::from_certificate(chain.first()?)
+    let chain = chain.downcast::<Vec<CertificateDer<'static>>>().ok()?;
+    chain.into_iter().next()
 }
 
-/// Returns whether the connection uses `protocol`. Otherwise, the two sides differ in wire version or hash key.
-pub(super) fn uses_protocol(connection: &quinn::Connection, protocol: &str) -> bool {
-    let data = connection
-        .handshake_data()
-        .and_then(|data| data.downcast::<HandshakeData>().ok());
-    data.and_then(|data| data.protocol)
-        .is_some_and(|name| name == protocol.as_bytes())
+/// Returns the identity of the peer after the handshake, or `None` if its certificate identifies no gateway.
+pub(super) fn peer_identity(connection: &quinn::Connection) -> Option<Identity> {
+    Identity::from_certificate(&peer_certificate(connection)?)
+}
+
+/// Returns the wire version of the connection, or `None` if the two sides differ in their versions or hash keys.
+pub(super) fn wire_version(connection: &quinn::Connection, local: &LocalPeer) -> Option<u16> {
+    let data = connection.handshake_data()?.downcast::<HandshakeData>();
+    let (selected, versions) = (data.ok()?.protocol?, local.identity.versions);
+    (versions.min..=versions.max).find(|version| selected == protocol(*version, local.key_id))
 }

@@ -34,8 +34,8 @@ pub(super) const HANDSHAKES_UNPROVEN_MAX: usize = 16;
 const IDLE: Duration = Duration::from_secs(3);
 const KEEP_ALIVE: Duration = Duration::from_secs(1);
 const INITIAL_RTT: Duration = Duration::from_millis(10);
-/// One stream per class, and one more, so that a second stream of a class is received and rejected.
-const UNI_STREAMS: u32 = 4;
+/// One stream per class, one for proofs of secrets, and one more, so that a second stream of a class is received and rejected.
+const UNI_STREAMS: u32 = 5;
 /// The membership stream.
 const BI_STREAMS: u32 = 1;
 const STREAM_WINDOW_BYTES: u32 = 1 << 20;
@@ -60,7 +60,7 @@ pub(super) enum CloseCode {
     Duplicate = 2,
     /// Both ends are the same gateway.
     OwnAddress = 3,
-    /// Hash key or wire version differ. The reason contains the sender's protocol name.
+    /// Hash key or wire version differ.
     Mismatch = 4,
     /// The peer broke the rules for framing, hello or streams.
     Protocol = 5,
@@ -72,6 +72,8 @@ pub(super) enum CloseCode {
     Overloaded = 8,
     /// Another running process uses the peer's replica ID (P16).
     ReplicaIdTaken = 9,
+    /// The peer has shown no secret that is still accepted.
+    Revoked = 10,
 }
 
 impl CloseCode {
@@ -174,6 +176,7 @@ pub(super) fn failure(error: &ConnectionError) -> LinkFailure {
             5 => LinkFailure::Protocol,
             8 => LinkFailure::Overloaded,
             9 => LinkFailure::ReplicaIdTaken,
+            10 => LinkFailure::Secret,
             _ => LinkFailure::Closed,
         },
         ConnectionError::TimedOut => LinkFailure::TimedOut,

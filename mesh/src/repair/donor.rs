@@ -205,7 +205,7 @@ impl Repair {
     }
 
     /// Returns the positions that this replica waits for itself (P5).
-    fn own_targets(&self) -> Vec<(ReplicaId, u64)> {
+    pub(super) fn own_targets(&self) -> Vec<(ReplicaId, u64)> {
         if is_active(Mutant::PieceWithoutTarget) {
             return Vec::new();
         }

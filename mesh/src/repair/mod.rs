@@ -12,9 +12,10 @@
 //! peer (anti-entropy, P13). After a session, the donor's next exchange repeats the positions of
 //! all feeds, because the receiver ignored those of workers that it considered removed.
 //!
-//! Not here: the donor's side (`donor`), comparing state (`covey_crdt::repair`).
+//! Not here: the donor's side (`donor`), warm restarts (`saved`), comparing state (`covey_crdt::repair`).
 
 mod donor;
+mod saved;
 mod session;
 mod trimmed;
 
@@ -28,6 +29,7 @@ use serde_bytes::ByteBuf;
 
 pub(crate) use self::donor::Budget;
 use self::donor::Donor;
+pub use self::saved::{Restore, RestoreError, Save};
 use self::session::Session;
 use crate::class::Class;
 use crate::context::Context;
@@ -224,11 +226,18 @@ impl Repair {
             return;
         }
         session.has_merged = true;
-        let vector = session
-            .donor_vector
-            .iter()
-            .map(|(replica_id, seq)| (*replica_id, *seq));
-        for (replica_id, seq) in vector.chain(targets) {
+        let vector = session.donor_vector.iter().map(|(id, seq)| (*id, *seq));
+        let positions: Vec<_> = vector.chain(targets).collect();
+        self.raise_targets(now, logs, positions.into_iter());
+    }
+
+    fn raise_targets(
+        &mut self,
+        now: MonoTime,
+        logs: &Logs,
+        positions: impl Iterator<Item = (ReplicaId, u64)>,
+    ) {
+        for (replica_id, seq) in positions {
             if seq > logs.vector.seq(replica_id) && replica_id > logs.vector.watermark() {
                 let target = self.targets.entry(replica_id).or_default();
                 if seq > *target {

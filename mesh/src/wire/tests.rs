@@ -1,5 +1,7 @@
 //! The layout of every kind of frame, fixed by bytes that a test never writes, and damaged frames.
 
+mod versions;
+
 use std::collections::BTreeMap;
 
 use proptest::prelude::*;
@@ -54,6 +56,8 @@ fn messages() -> Vec<(&'static str, Message)> {
         content: [10, 11, 12],
         reads_events: true,
         leaves: false,
+        #[cfg(feature = "next-wire")]
+        added: crate::wire::added(),
     };
     let load = LoadRow {
         worker: "w".into(),
@@ -62,6 +66,8 @@ fn messages() -> Vec<(&'static str, Message)> {
         queued_tokens: 4_000,
         is_listed: true,
         can_read_events: false,
+        #[cfg(feature = "next-wire")]
+        added: crate::wire::added(),
     };
     let pending = |removed| PendingRow {
         worker: "w".to_owned(),
@@ -392,7 +398,7 @@ fn frames_of_other_versions_are_distinguished() {
         })
     );
     assert_eq!(
-        Message::decode(&of(WIRE_VERSION - 1)),
+        Message::decode(&of(WIRE_VERSION_MIN - 1)),
         Err(RefuseFrame::Malformed { offset: 0 })
     );
 }

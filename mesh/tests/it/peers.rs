@@ -98,6 +98,9 @@ fn another_hash_key_is_not_reported_as_another_secret() {
             && refused(&a.mesh.metrics(), LinkFailure::Mismatch) >= 1
     });
     assert_eq!(dials_failed(&b.metrics(), LinkFailure::Secret), 0);
+    for mesh in [&a.mesh, &b] {
+        assert_eq!(mesh.refusals()[0].1, covey_mesh::net::RefusalCause::HashKey);
+    }
     assert!(a.linked().is_empty());
 }
 

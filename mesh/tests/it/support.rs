@@ -140,6 +140,7 @@ pub(crate) fn net(seeds: &[SocketAddr]) -> NetConfig {
         advertise: None,
         seeds: seeds.iter().map(ToString::to_string).collect(),
         secret: Arc::from(SECRET),
+        accepted_secrets: Vec::new(),
     }
 }
 

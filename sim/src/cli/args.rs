@@ -8,6 +8,7 @@ use crate::live::cpu::CpuArgs;
 use crate::live::demo::DemoArgs;
 use crate::live::envoy::EnvoyArgs;
 use crate::live::events::EventsArgs;
+use crate::live::external::SendArgs;
 use crate::live::race::RaceArgs;
 use crate::live::soak::SoakArgs;
 
@@ -15,7 +16,6 @@ use crate::live::soak::SoakArgs;
 #[derive(Parser)]
 #[command(
     name = "covey-sim",
-    version,
     disable_help_subcommand = true,
     after_help = "Start with: covey-sim run"
 )]
@@ -58,6 +58,8 @@ pub enum Live {
     Events(Box<EventsArgs>),
     /// Send requests through the real Envoy with Covey's pickers, and kill one of them
     Envoy(Box<EnvoyArgs>),
+    /// Send conversations of agents to running gateways of any kind, in front of `covey-sim worker`
+    Send(Box<SendArgs>),
     /// Run for a long time with evictions and restarts, and check that a gateway does not leak
     Soak(Box<SoakArgs>),
 }

@@ -77,6 +77,12 @@ fn conditions(plan: &Plan) -> Vec<String> {
     if plan.feeds.is_some() {
         all.push("The gateways read the KV events of the engines".to_owned());
     }
+    if let Some(saves) = plan.saves {
+        all.push(format!(
+            "The gateways save their replicas every {}",
+            ms(saves.interval_ms)
+        ));
+    }
     if let Some(queues) = &network.queues {
         let names: Vec<String> = queues.nodes.iter().copied().map(gw).collect();
         all.push(format!("Send queues are small at {}", names.join(", ")));
@@ -164,6 +170,14 @@ fn gateway_fault(fault: Fault) -> Option<String> {
         Fault::Restart { node } => format!("{} starts, if it is down", gw(node)),
         Fault::Leave { node } => format!("{} shuts down gracefully", gw(node)),
         Fault::Pause { node, for_ms } => format!("{} is suspended for {}", gw(node), ms(for_ms)),
+        Fault::RollingRestart {
+            gap_ms: 0, leave, ..
+        } => {
+            format!(
+                "all gateways {} at once, and restart",
+                if leave { "shut down" } else { "are killed" }
+            )
+        }
         Fault::RollingRestart { gap_ms, leave, .. } => {
             let how = if leave { "gracefully" } else { "after a kill" };
             format!("all gateways restart {how}, one every {}", ms(gap_ms))

@@ -102,6 +102,10 @@ pub(super) enum Event {
     Resume {
         node: usize,
     },
+    /// A gateway writes the next section of its replica.
+    Save {
+        node: usize,
+    },
     /// A node receives a generated placement.
     Request,
     Serving(Signal),

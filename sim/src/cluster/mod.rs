@@ -20,6 +20,7 @@ mod bound;
 pub mod caches;
 mod checks;
 mod convergence;
+mod disks;
 mod event;
 mod faults;
 mod feeds;
@@ -236,6 +237,7 @@ impl World {
         let early = self.random.starts.below(START_MS * 1_000);
         let at = self.plan.starts_ms.get(nth).map_or(early, |ms| ms * 1_000);
         self.at(at, Event::Start { node: nth });
+        self.schedule_saves(nth);
         let peers = if self.plan.has_mesh() { nth } else { 0 };
         for other in 0..peers {
             let at = self.random.links.between(20_000, 200_000);
@@ -368,6 +370,7 @@ impl World {
             Event::CheckBlocked { node, to } => self.check_blocked(node, to),
             Event::Stall { broken } => self.stall(broken),
             Event::Resume { node } => self.resume(node),
+            Event::Save { node } => self.continue_save(node),
             Event::Request => self.request(),
             Event::Serving(signal) => self.serve(signal),
             Event::Engine { worker } => self.engine_step(worker),

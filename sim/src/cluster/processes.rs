@@ -91,6 +91,7 @@ impl World {
         node.set_sizes(self.plan.sizes);
         state.node = Some(node);
         self.replica_ids[slot] = Some(replica_id);
+        self.restore_from_disk(slot);
         self.start_router(slot, replica_id);
         self.list_all(slot);
         self.register_feeds(slot);
@@ -129,6 +130,7 @@ impl World {
     pub(super) fn leave(&mut self, slot: usize) {
         self.dismiss_router(slot);
         self.handle(slot, Input::Local(Local::Leave));
+        self.save_at_shutdown(slot);
         self.stop(slot);
     }
 

@@ -9,6 +9,7 @@ use covey_mesh::input::{Input, Load, Local, MonoTime};
 use covey_mesh::mesh_event::ClockState;
 use covey_mesh::node::Node;
 
+use super::disks::Disk;
 use super::serving::Gateway;
 use crate::check::invariants::{HighWater, OwnPending, PeerPending, ReadIndex, ReplicaMoment};
 use crate::kernel::Clock;
@@ -84,6 +85,7 @@ pub(super) struct Slot {
     /// Inputs that arrived during the suspension.
     pub(super) postponed: VecDeque<Input>,
     pub(super) copy: Option<Box<MachineCopy>>,
+    pub(super) disk: Disk,
     /// Peers to which the node must not push.
     pub(super) blocked: BTreeSet<ReplicaId>,
     /// Whether its frames have a newer wire version.
@@ -124,6 +126,7 @@ impl Slot {
             paused_until_us: None,
             postponed: VecDeque::new(),
             copy: None,
+            disk: Disk::default(),
             blocked: BTreeSet::new(),
             is_newer: false,
             high_water: HighWater::default(),

@@ -73,6 +73,7 @@ impl World {
             | Event::Member { node, .. }
             | Event::CheckBlocked { node, .. }
             | Event::Resume { node }
+            | Event::Save { node }
             | Event::Probe { node }
             | Event::Load { node } => Some(*node),
             Event::Stall { broken } => Some(self.plan.broken[*broken].node),

@@ -4,7 +4,7 @@
 //! gateway that corrupts responses cannot go unnoticed.
 
 use std::fmt;
-use std::sync::Once;
+use std::sync::{Arc, Once};
 use std::time::{Duration, Instant};
 
 use reqwest::header::{CONTENT_TYPE, HeaderMap};
@@ -41,6 +41,8 @@ pub enum Form {
     Whole,
     /// The token ids of the chat, with a streamed response.
     TokenIds,
+    /// Like `Streamed`, with a copy of the script outside `metadata`, which LiteLLM does not forward.
+    ForAnyProxy,
 }
 
 impl Chat<'_> {
@@ -55,6 +57,9 @@ impl Chat<'_> {
         if form == Form::TokenIds {
             let job = chat_job(body.to_string().as_bytes())?;
             body = json!({"model": self.model, "prompt": job.prompt(), "metadata": metadata});
+        }
+        if form == Form::ForAnyProxy {
+            body["covey_script"] = json!({"answer": self.answer});
         }
         if form != Form::Whole {
             body["stream"] = json!(true);
@@ -118,6 +123,8 @@ impl std::error::Error for Failure {}
 #[derive(Clone, Debug)]
 pub struct Client {
     http: reqwest::Client,
+    /// API key of chats.
+    key: Option<Arc<str>>,
 }
 
 impl Client {
@@ -141,7 +148,15 @@ impl Client {
             .build();
         Ok(Self {
             http: client.map_err(|why| format!("no HTTP client: {why}"))?,
+            key: None,
         })
+    }
+
+    /// Returns a client that sends an API key with each chat.
+    #[must_use]
+    pub fn with_key(self, key: Option<&str>) -> Self {
+        let key = key.map(Arc::from);
+        Self { key, ..self }
     }
 
     /// Sends a chat to `base` (`http://host:port`) and reads the streamed response.
@@ -162,10 +177,13 @@ impl Client {
         } else {
             "chat/completions"
         };
-        let request = self
+        let mut request = self
             .http
             .post(format!("{base}/v1/{path}"))
             .json(&chat.body(form).map_err(Failure::Wrong)?);
+        if let Some(key) = &self.key {
+            request = request.bearer_auth(key);
+        }
         let sent = Instant::now();
         let mut response = open(request).await?;
         let mut reading = Reading::default();

@@ -62,6 +62,8 @@ pub(super) struct Sample {
 pub(super) struct Targets {
     /// `http://host:port` of each gateway.
     pub(super) urls: Vec<String>,
+    /// Model name in requests.
+    pub(super) model: String,
     /// Gateways that a fault has stopped. Clients do not use them, like clients behind a load balancer that checks readiness.
     pub(super) stopped: Vec<AtomicBool>,
     /// Counts the starts and ends of restarts of an engine. Clients repeat the requests that a restart breaks off.
@@ -73,6 +75,7 @@ impl Targets {
         let stopped = urls.iter().map(|_| AtomicBool::new(false)).collect();
         Self {
             urls,
+            model: MODEL.to_owned(),
             stopped,
             restart_steps: AtomicU32::new(0),
         }
@@ -144,7 +147,7 @@ impl Player<'_> {
     async fn request(&self, session: &Session, turn: usize) -> Result<Sample, String> {
         let messages = session.messages(turn);
         let chat = Chat {
-            model: MODEL,
+            model: &self.targets.model,
             messages: &messages,
             answer: &session.turns[turn].answer,
         };

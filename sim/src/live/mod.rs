@@ -2,7 +2,7 @@
 //!
 //! `run` measures one fleet (`fleet`) under one load (`load`), with at most one fault (`fault`). `report` prints the same table
 //! for all scenarios: [`demo`], [`race`], [`cpu`], [`events`] and [`envoy`]. The engine models are tasks of this process.
-//! [`soak`] uses the same fleet and load for a long run, with engine models as processes.
+//! [`soak`] uses the same fleet and load for a long run, with engine models as processes. [`external`] sends such a load to gateways that run already.
 //!
 //! Not here: the engine model (`engine`), the conversations (`workload`). Upholds: dropping a fleet ends all its processes.
 
@@ -13,6 +13,7 @@ pub mod demo;
 pub mod envoy;
 mod envoy_command;
 pub mod events;
+pub mod external;
 mod fault;
 mod fleet;
 pub mod gateway;

@@ -18,7 +18,7 @@ use super::tracer::Tracer;
 use super::{POLL, until};
 
 /// Errors of requests in the report.
-const ERRORS_QUOTED: usize = 3;
+pub(super) const ERRORS_QUOTED: usize = 3;
 
 impl Setup<'_> {
     /// Starts the fleet, plays the load and returns the results.
@@ -74,23 +74,8 @@ impl Setup<'_> {
         let mut run = Run {
             title: title.to_owned(),
             name: self.arm.name(),
-            requests: Some(requests),
-            errors: Some(errors.len()),
-            seconds: Some(seconds),
-            cached_share: cached_share(samples.iter()),
-            followup_cached_share: cached_share(samples.iter().filter(|sample| sample.turn > 0)),
-            ttft_ms: quantiles(
-                samples
-                    .iter()
-                    .map(|sample| sample.reply.ttft.as_secs_f64() * 1_000.0),
-            ),
-            lookup_us: quantiles(samples.iter().filter_map(|sample| sample.reply.lookup_us)),
             recovery,
-            order: samples
-                .iter()
-                .map(|sample| (sample.session, sample.turn))
-                .collect(),
-            ..Run::default()
+            ..Run::of(&samples, errors.len(), seconds)
         };
         if self.has_cpu_time {
             run.cpu_us = Some((fleet.cpu_s()? - cpu_s) * 1e6 / requests.max(1) as f64);
@@ -117,6 +102,28 @@ impl Setup<'_> {
 }
 
 impl Run {
+    /// Returns the results that clients can measure.
+    pub(super) fn of(samples: &[Sample], errors: usize, seconds: f64) -> Self {
+        Self {
+            requests: Some(samples.len() + errors),
+            errors: Some(errors),
+            seconds: Some(seconds),
+            cached_share: cached_share(samples.iter()),
+            followup_cached_share: cached_share(samples.iter().filter(|sample| sample.turn > 0)),
+            ttft_ms: quantiles(
+                samples
+                    .iter()
+                    .map(|sample| sample.reply.ttft.as_secs_f64() * 1_000.0),
+            ),
+            lookup_us: quantiles(samples.iter().filter_map(|sample| sample.reply.lookup_us)),
+            order: samples
+                .iter()
+                .map(|sample| (sample.session, sample.turn))
+                .collect(),
+            ..Self::default()
+        }
+    }
+
     /// Waits until all gateways have the same state, and adds the measurements of the mesh.
     async fn add_mesh(&mut self, fleet: &Fleet) -> Result<(), String> {
         let equal = until("equal state on all gateways", async || {

@@ -96,6 +96,10 @@ impl Plan {
         within("idle_ms", self.idle_ms, 1, 1 << 40)?;
         within("member_delay_ms", self.member_delay_ms, 0, FAULTS_MS_MAX)?;
         within("probe_delay_ms", self.probe_delay_ms, 0, FAULTS_MS_MAX)?;
+        if let Some(saves) = self.saves {
+            within("saves.interval_ms", saves.interval_ms, 100, 86_400_000)?;
+            within("saves.section_ms", saves.section_ms, 1, 60_000)?;
+        }
         within("turn_blocks", self.turn_blocks, 0, self.depth_max)
     }
 

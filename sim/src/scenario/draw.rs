@@ -33,6 +33,7 @@ impl Plan {
         plan.draw_crashes();
         plan.draw_pauses();
         plan.draw_restarts();
+        plan.draw_saves();
         plan.draw_copies();
         plan.draw_names_and_versions();
         plan.draw_membership();

@@ -145,12 +145,28 @@ pub struct Plan {
     /// Blocks that each turn adds to a conversation; 0 for chains of random length.
     #[serde(default)]
     pub turn_blocks: u64,
+    /// Warm restarts; `None` if gateways do not save their replicas.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub saves: Option<SavePlan>,
     /// Clients and engines; `None` if gateways write generated ops instead of routing requests.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub serving: Option<Serving>,
     /// End of the run in virtual microseconds; `None` if it ends after convergence. Shrinking sets it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub end_us: Option<u64>,
+}
+
+/// How gateways save their replicas.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct SavePlan {
+    /// Time between two saves in milliseconds.
+    pub interval_ms: u64,
+    /// Time between two sections of a save in milliseconds.
+    pub section_ms: u64,
+    /// Bit set of the gateways that lose their disks when they restart.
+    #[serde(default)]
+    pub lost_disks: u64,
 }
 
 /// Engine events and the faults of their delivery.
@@ -261,6 +277,7 @@ impl Default for Plan {
             feeds: None,
             caches: Vec::new(),
             turn_blocks: 0,
+            saves: None,
             serving: None,
             end_us: None,
         }

@@ -19,6 +19,7 @@ mod processes;
 mod race;
 mod ranks;
 mod recording;
+mod restart;
 mod saturation;
 mod served;
 mod tokenizer;

@@ -46,7 +46,7 @@ shutdown:
 # The saved replica. Without persistence, it is in an emptyDir, and survives only a restart of the container.
 persistence:
   enabled: false         # true: a StatefulSet with one volume for each pod
-  size: 2Gi              # 16 bytes for each cached block of each worker
+  size: 2Gi              # enough for 2,000 workers; see docs/sizing.md
   storageClass: ""       # default: that of the cluster
 
 resources:               # no CPU limit, because throttling delays streams

@@ -9,6 +9,7 @@ pub(crate) mod fleet;
 mod guard;
 pub(crate) mod printable;
 pub(crate) mod report;
+mod rollout;
 pub(crate) mod server;
 mod state;
 mod traffic;
@@ -30,6 +31,7 @@ pub use decisions::DecisionsReport;
 pub use doctor::{CheckDoctor, DoctorReport, ModelDoctor, WorkerDoctor};
 pub use fleet::{PoolReport, WorkerReport};
 pub use report::{MeshReport, Quantiles};
+pub use rollout::Rollout;
 
 use crate::app::{Gateway, MeshFault, Readiness, TestHooks};
 use crate::dashboard::{self, History};

@@ -8,8 +8,8 @@ use covey_mesh::status::Status;
 use serde::{Deserialize, Serialize};
 use strum::VariantArray as _;
 
-use super::Assessment;
 use super::fleet::{PoolReport, WorkerReport};
+use super::{Assessment, Rollout};
 use crate::app::clock::unix_ms;
 use crate::app::{Gateway, Readiness};
 use crate::http::Fault;
@@ -94,6 +94,9 @@ pub struct MeshReport {
     pub silent_ms: u64,
     /// Configuration.
     pub config: ConfigReport,
+    /// Versions and secrets of all gateways.
+    #[serde(default)]
+    pub rollout: Rollout,
     /// Pools, sorted by name.
     #[serde(default)]
     pub pools: Vec<PoolReport>,
@@ -151,6 +154,7 @@ impl MeshReport {
             assessment: Assessment::of(snapshot, unix_ms()),
             silent_ms: u64::try_from(gateway.mesh().silent_for().as_millis()).unwrap_or(u64::MAX),
             config: config(gateway),
+            rollout: Rollout::of(status, &gateway.mesh().view()),
             pools: PoolReport::all(gateway.router()),
             workers: WorkerReport::all(gateway.router()),
             outcomes: Outcome::VARIANTS

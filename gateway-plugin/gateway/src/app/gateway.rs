@@ -18,6 +18,7 @@ use tokio::sync::Notify;
 use tokio::time::timeout;
 
 use super::clock::unix_ms;
+use super::rotation::Rotation;
 use crate::config::{Config, ConfigError, Found};
 use crate::discovery::FailedLookups;
 use crate::http::budgets::Budgets;
@@ -80,6 +81,7 @@ pub struct Gateway {
     pub(crate) config: ArcSwap<Config>,
     pub(crate) source: ConfigSource,
     pub(crate) reloading: Mutex<()>,
+    pub(super) rotation: Mutex<Rotation>,
     /// Notified after a reload, so that the new services are looked up.
     pub(crate) reloaded: Notify,
     /// Addresses of services, as they were last found.
@@ -124,6 +126,7 @@ impl Gateway {
             draining: AtomicBool::new(false),
             started: Instant::now(),
             started_unix: unix_ms() / 1_000,
+            rotation: Mutex::new(Rotation::new(&config)),
             config: ArcSwap::from_pointee(config),
             source,
             reloading: Mutex::new(()),

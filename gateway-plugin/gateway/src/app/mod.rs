@@ -4,6 +4,7 @@ pub(crate) mod clock;
 pub(crate) mod gateway;
 mod own_report;
 mod reload;
+mod rotation;
 mod run;
 mod test_hooks;
 mod watch_mesh;

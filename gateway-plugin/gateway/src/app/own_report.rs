@@ -7,15 +7,15 @@ use std::collections::BTreeMap;
 use covey::router::Outcome;
 use covey_mesh::input::{Problem, RoutingStats, short_text};
 use covey_mesh::limits::SEQ_MAX;
-use covey_mesh::net::{LinkFailure, NetSnapshot, RefusalCause};
+use covey_mesh::net::{LinkFailure, NetSnapshot, RefusalCause, SavedState, WireVersions};
 use covey_mesh::status::Status;
 use strum::VariantArray as _;
 
 use super::Gateway;
 use crate::config::{ClientProtocol, Service};
-use crate::status::IncidentKind;
 use crate::status::own::{OwnProblems, RecentIncrease, problem, shared_settings, short_hash};
 use crate::status::text::plural;
+use crate::status::{IncidentKind, SECRETS_SETTING, VERSION_SETTING};
 
 /// The state between two reports.
 #[derive(Debug, Default)]
@@ -32,6 +32,8 @@ impl OwnReport {
         let net = gateway.mesh().metrics();
         let mut others = links(gateway, status, &net);
         others.extend(self.restart(&net, gateway.router().clock().now_us()));
+        others.extend(gateway.rotation.lock().problem());
+        others.extend(state(&gateway.mesh().saved_state()));
         let failed = gateway.failed_lookups.current();
         for (service, error) in &failed {
             let kind = IncidentKind::DiscoveryFailed;
@@ -66,6 +68,14 @@ impl OwnReport {
     }
 }
 
+/// Returns the problem of the saved replica. That of an ignored file ends when a save has replaced it.
+fn state(saved: &SavedState) -> Option<Problem> {
+    let ignored = saved.ignored.as_ref().filter(|_| saved.saves == 0);
+    let failed = saved.error.as_ref().map(|error| ("save", error));
+    let (subject, detail) = failed.or(ignored.map(|why| ("restore", why)))?;
+    Some(problem(IncidentKind::StateUnusable, subject, &[], detail))
+}
+
 fn settings(gateway: &Gateway) -> Vec<(&'static str, String)> {
     let mut settings = shared_settings(&gateway.router().config());
     // Discovered addresses are left out, because gateways learn of them at different times.
@@ -82,7 +92,10 @@ fn settings(gateway: &Gateway) -> Vec<(&'static str, String)> {
         .collect();
     let hash = short_hash(&names.join("\n"));
     settings.push(("workers", format!("{} ({hash})", counts.join(" and "))));
-    settings.push(("version", env!("CARGO_PKG_VERSION").to_owned()));
+    let version = format!("{} ({})", env!("CARGO_PKG_VERSION"), WireVersions::local());
+    settings.push((VERSION_SETTING, version));
+    let secrets = gateway.rotation.lock().fingerprints();
+    settings.extend(secrets.map(|fingerprints| (SECRETS_SETTING, fingerprints)));
     settings
 }
 
@@ -117,7 +130,14 @@ fn refusals(gateway: &Gateway) -> Vec<Problem> {
         let (subject, detail) = match cause {
             RefusalCause::Secret => ("secret", String::new()),
             RefusalCause::Clock => ("clock", String::new()),
-            RefusalCause::Mismatch => ("mismatch", String::new()),
+            RefusalCause::HashKey => ("hash_key", String::new()),
+            RefusalCause::Version(theirs) => {
+                let ours = WireVersions::local();
+                (
+                    "version",
+                    format!("{theirs} at {address}, {ours} on the other side"),
+                )
+            }
             RefusalCause::Cluster(theirs) => {
                 let config = gateway.router().config();
                 ("cluster", format!("{} and {theirs}", config.mesh.cluster))

@@ -18,6 +18,8 @@ impl Gateway {
     pub fn reload(&self) -> Result<Vec<&'static str>, ConfigError> {
         let _lock = self.reloading.lock();
         let result = (self.source)().and_then(|new| self.apply(new));
+        // Also after an error in another setting, because a revocation must not wait.
+        self.reload_secrets();
         match &result {
             Ok(fixed) if fixed.is_empty() => info!("configuration reloaded"),
             Ok(fixed) => warn!(

@@ -118,7 +118,7 @@ pub async fn start(config: Config, source: ConfigSource) -> Result<Running, RunE
     }
     let gateway = Arc::new(Gateway::new(config, source, Arc::new(covey)));
     let mut watchers = JoinSet::new();
-
+    watchers.spawn(super::rotation::watch(Arc::clone(&gateway)));
     watchers.spawn(discovery::watch(Arc::clone(&gateway)));
     let history = Arc::new(History::default());
     watchers.spawn(watch_mesh::record(

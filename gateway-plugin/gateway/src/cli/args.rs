@@ -2,6 +2,8 @@
 
 mod tools;
 
+use std::path::PathBuf;
+
 use clap::{Parser, Subcommand};
 
 pub use self::tools::{
@@ -14,7 +16,7 @@ use super::picker::PickerArgs;
 
 /// Covey: a coverage mesh for LLM gateways.
 #[derive(Debug, Parser)]
-#[command(name = "covey", version, max_term_width = 110)]
+#[command(name = "covey", max_term_width = 110)]
 pub struct Cli {
     /// The command.
     #[command(subcommand)]
@@ -44,6 +46,13 @@ pub enum Command {
     Trace(TraceArgs),
     /// List the workers, or add, drain and remove one on all gateways while they run.
     Workers(WorkersArgs),
+    /// Print the hash key that gateways derive from a mesh secret. With it in `mesh.hash_key_file`, the secret can be rotated
+    /// without a loss of coverage.
+    HashKey {
+        /// File with the secret with which the gateways were started.
+        #[arg(value_name = "FILE")]
+        secret_file: PathBuf,
+    },
 }
 
 #[cfg(test)]
@@ -55,10 +64,14 @@ mod tests {
     fn all_commands_follow_the_convention() {
         let covey = command::<Cli>();
         assert_eq!(violations(&covey, &[]), [""; 0]);
-        let servers = ["gateway", "picker", "indexer"];
+        let ask_no_gateway = ["gateway", "picker", "indexer", "hash-key"];
         for tool in covey.get_subcommands() {
             let has_admin = tool.get_arguments().any(|it| it.get_id() == "admin");
-            assert_ne!(has_admin, servers.contains(&tool.get_name()), "{tool}");
+            assert_ne!(
+                has_admin,
+                ask_no_gateway.contains(&tool.get_name()),
+                "{tool}"
+            );
         }
         covey.debug_assert();
     }

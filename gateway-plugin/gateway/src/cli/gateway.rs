@@ -44,6 +44,9 @@ pub struct GatewayArgs {
         value_name = "[MODEL=]PATH"
     )]
     pub tokenizer: Vec<String>,
+    /// Directory in which the replica is saved, so that coverage and drains survive a restart of all gateways. Default: none.
+    #[arg(long, env = "COVEY_STATE_DIR", value_name = "DIR")]
+    pub state_dir: Option<PathBuf>,
     /// Name of this gateway, unique in the mesh. Default: the host's name.
     #[arg(
         long,
@@ -161,6 +164,7 @@ impl GatewayArgs {
                 .tokenizers
                 .insert(model.to_owned(), path.into());
         }
+        settings.state_dir = self.state_dir.clone().or(settings.state_dir.take());
         let mesh = &mut settings.mesh;
         mesh.name = self.mesh_name.clone().or_else(|| mesh.name.take());
         set(&mut mesh.listen, self.mesh_listen.as_ref());

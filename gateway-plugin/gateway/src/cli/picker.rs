@@ -17,6 +17,9 @@ pub struct PickerArgs {
     /// The settings that a picker shares with a gateway.
     #[command(flatten)]
     pub gateway: GatewayArgs,
+    /// Maximum number of addresses in a response: the selected worker and its fallbacks. agentgateway needs 1. Default: 4.
+    #[arg(long, env = "COVEY_ENDPOINTS_MAX", value_name = "N")]
+    pub endpoints_max: Option<usize>,
     /// TCP port for Envoy. Default: that of --listen.
     #[arg(long, help_heading = "Extension", value_name = "PORT")]
     pub grpc_port: Option<u16>,
@@ -96,6 +99,9 @@ impl PickerArgs {
             9090,
             self.metrics_port,
         );
+        if let Some(count) = self.endpoints_max {
+            settings.picker.endpoints_max = count;
+        }
         match self.zap_encoder.as_deref() {
             Some("json") => settings.log.format = LogFormat::Json,
             Some(_) => settings.log.format = LogFormat::Text,

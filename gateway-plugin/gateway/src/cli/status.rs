@@ -10,10 +10,10 @@ use super::client::{AdminClient, ToolError};
 use super::fleet::{pool_line, worker_table};
 use super::incidents;
 use crate::admin::printable::{json_line, printable_report};
-use crate::admin::{Assessment, MeshReport};
+use crate::admin::{Assessment, MeshReport, Rollout};
 use crate::cli::args::StatusArgs;
 use crate::dashboard::results_text;
-use crate::status::text::duration;
+use crate::status::text::{duration, list};
 use crate::status::{FeedCounts, Verdict, difference, phase_name};
 
 /// Largest number of entries of a list.
@@ -127,6 +127,28 @@ fn gateways(report: &MeshReport) -> String {
             text,
             "and {more} more gateways, {equal} of them equal; --json shows all"
         );
+    }
+    if report.config.mesh {
+        text.push_str(&rollout(&report.rollout));
+    }
+    text
+}
+
+/// Returns one line for each version and for each set of secrets, with the gateways that have it.
+fn rollout(rollout: &Rollout) -> String {
+    let mut text = String::new();
+    for (subject, groups) in [("version", &rollout.versions), ("secret", &rollout.secrets)] {
+        for (value, names) in groups.iter().take(ROWS_MAX) {
+            let value = match value.split_once(' ').filter(|_| subject == "secret") {
+                Some((presented, others)) => format!("{presented}, also accepted {others}"),
+                None => value.clone(),
+            };
+            let names = match names.len() {
+                count @ 2.. if groups.len() == 1 => format!("all {count} gateways"),
+                _ => list(names),
+            };
+            let _ = writeln!(text, "{subject} {value}: {names}");
+        }
     }
     text
 }

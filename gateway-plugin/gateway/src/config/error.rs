@@ -7,12 +7,13 @@ use std::path::Path;
 const SIMILAR: f64 = 0.7;
 
 /// Settings that are also flags. Their errors name both.
-const FLAGS: [&str; 10] = [
+const FLAGS: [&str; 11] = [
     "listen",
     "admin_listen",
     "models",
     "workers",
     "tokens.tokenizers",
+    "picker.endpoints_max",
     "mesh.name",
     "mesh.listen",
     "mesh.advertise",
@@ -68,6 +69,7 @@ pub(crate) fn flag_of(setting: &str) -> String {
         "models" => "model".to_owned(),
         "workers" => "worker".to_owned(),
         "tokens.tokenizers" => "tokenizer".to_owned(),
+        "picker.endpoints_max" => "endpoints-max".to_owned(),
         other => other.replace(['.', '_'], "-"),
     }
 }

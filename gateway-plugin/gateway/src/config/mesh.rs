@@ -3,16 +3,15 @@
 //! Not here: binding and dialling (`covey-mesh`).
 
 use std::net::{IpAddr, SocketAddr};
-use std::path::Path;
-use std::sync::Arc;
 
 use covey::MeshSettings as Mesh;
 use covey::is_localhost;
 use covey_crdt::hash::HashKey;
 use covey_crdt::id::GatewayName;
-use covey_mesh::net::{NetConfig, derive_hash_key, load_secret};
+use covey_mesh::net::NetConfig;
 
 use super::error::ConfigError;
+use super::secret_files::SecretFiles;
 use super::settings::MeshSettings;
 
 /// Checks the settings and reads the files that they name. Also returns whether a peer may be on another host.
@@ -21,7 +20,7 @@ use super::settings::MeshSettings;
 /// [`ConfigError`] if a setting is wrong, or a file cannot be used.
 pub(super) fn parse(settings: &MeshSettings) -> Result<(Mesh, bool), ConfigError> {
     let cluster = settings.cluster.clone();
-    let Some(path) = settings.secret_file.as_deref() else {
+    let Some(files) = SecretFiles::of(settings) else {
         if !settings.seeds.is_empty() {
             let problem = "a mesh needs a secret that all gateways share: head -c 32 /dev/urandom | base64 > mesh.secret";
             return Err(ConfigError::new("mesh.secret_file", problem));
@@ -32,17 +31,13 @@ pub(super) fn parse(settings: &MeshSettings) -> Result<(Mesh, bool), ConfigError
                 cluster,
                 hash_key: HashKey::ZERO,
                 net: None,
+                state: None,
             },
             false,
         ));
     };
     GatewayName::new(&cluster).map_err(|error| ConfigError::new("mesh.cluster", error))?;
-    let secret: Arc<[u8]> =
-        load_secret(path).map_err(|error| ConfigError::new("mesh.secret_file", error))?;
-    let hash_key = match &settings.hash_key_file {
-        Some(path) => read_hash_key(path)?,
-        None => derive_hash_key(&secret),
-    };
+    let keys = files.read()?;
     if let Some(seed) = settings
         .seeds
         .iter()
@@ -61,14 +56,16 @@ pub(super) fn parse(settings: &MeshSettings) -> Result<(Mesh, bool), ConfigError
         listen: settings.listen,
         advertise: settings.advertise,
         seeds,
-        secret,
+        secret: keys.secret,
+        accepted_secrets: keys.accepted,
     };
     Ok((
         Mesh {
             name: name(settings)?,
             cluster,
-            hash_key,
+            hash_key: keys.hash_key,
             net: Some(net),
+            state: None,
         },
         has_remote_peers,
     ))
@@ -119,30 +116,4 @@ fn is_remote(seed: &str) -> bool {
         Ok(ip) => !ip.is_loopback(),
         Err(_) => !is_localhost(host),
     })
-}
-
-fn read_hash_key(path: &Path) -> Result<HashKey, ConfigError> {
-    let error = |problem: String| ConfigError::new("mesh.hash_key_file", problem);
-    let bytes =
-        std::fs::read(path).map_err(|cause| error(format!("cannot read {path:?}: {cause}")))?;
-    let key = <[u8; 32]>::try_from(bytes.as_slice())
-        .ok()
-        .or_else(|| from_hex(bytes.trim_ascii()));
-    let key = key.map(HashKey::new).filter(|key| *key != HashKey::ZERO);
-    key.ok_or_else(|| {
-        error(format!(
-            "{path:?} must contain 64 hexadecimal digits or 32 bytes, not all zero"
-        ))
-    })
-}
-
-fn from_hex(digits: &[u8]) -> Option<[u8; 32]> {
-    if digits.len() != 64 {
-        return None;
-    }
-    let mut key = [0; 32];
-    for (byte, pair) in key.iter_mut().zip(digits.chunks_exact(2)) {
-        *byte = u8::from_str_radix(std::str::from_utf8(pair).ok()?, 16).ok()?;
-    }
-    Some(key)
 }

@@ -25,12 +25,14 @@ use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 use std::sync::Arc;
+use std::time::Duration;
 
 use axum::http::{HeaderName, HeaderValue};
 use covey::{IpNet, Transfer};
 use covey_crdt::hash::HashKey;
 use covey_crdt::id::ModelName;
 use covey_crdt::limits::BLOCK_UNITS_MAX;
+use covey_mesh::net::StateConfig;
 use rustls::ServerConfig;
 use tracing_subscriber::EnvFilter;
 
@@ -153,7 +155,10 @@ impl Config {
         let (mesh, has_remote_peers) = mesh::parse(&settings.mesh)?;
         let list = WorkerList::new(settings, has_remote_peers)?;
         let covey = covey::Config {
-            mesh,
+            mesh: covey::MeshSettings {
+                state: state(settings)?,
+                ..mesh
+            },
             ..library(settings, &list)?
         };
         Ok(Self {
@@ -334,6 +339,10 @@ impl Config {
                 "mesh.hash_key_file",
                 self.covey.mesh.hash_key != new.covey.mesh.hash_key,
             ),
+            (
+                "state_dir and save_interval",
+                self.covey.mesh.state != new.covey.mesh.state,
+            ),
             ("policy", self.covey.policy != new.covey.policy),
             (
                 "block_bytes",
@@ -430,6 +439,22 @@ fn session_header(settings: &Settings) -> Result<Option<HeaderName>, ConfigError
             )
         }),
     }
+}
+
+fn state(settings: &Settings) -> Result<Option<StateConfig>, ConfigError> {
+    let interval = settings.save_interval;
+    // Gateways ignore a file that is older than a day.
+    if !(Duration::from_secs(1)..=Duration::from_secs(12 * 3_600)).contains(&interval) {
+        return Err(ConfigError::new(
+            "save_interval",
+            "must be 1s to 12h; the default is 30s",
+        ));
+    }
+    let dir = settings
+        .state_dir
+        .clone()
+        .filter(|dir| !dir.as_os_str().is_empty());
+    Ok(dir.map(|dir| StateConfig { dir, interval }))
 }
 
 fn network(text: &str) -> Result<IpNet, ConfigError> {

@@ -55,6 +55,11 @@ pub struct Settings {
     /// Time after which an unused placement expires.
     #[serde(deserialize_with = "duration")]
     pub placement_ttl: Duration,
+    /// Directory in which the replica is saved for the next start.
+    pub state_dir: Option<PathBuf>,
+    /// Time between two saves of the replica.
+    #[serde(deserialize_with = "duration")]
+    pub save_interval: Duration,
     /// Token ids of prompts.
     pub tokens: TokenSettings,
     /// The mesh. Without a secret, the gateway is alone.
@@ -97,6 +102,8 @@ impl Default for Settings {
             decisions: 4_096,
             block_bytes: 256,
             placement_ttl: Duration::from_secs(3_600),
+            state_dir: None,
+            save_interval: covey_mesh::net::StateConfig::INTERVAL,
             tokens: TokenSettings::default(),
             mesh: MeshSettings::default(),
             keys: Vec::new(),

@@ -27,8 +27,6 @@ use crate::telemetry::trace::{self, Trace};
 /// Header with endpoints that are allowed, for tests of the extension. It applies if the operator enables it and the
 /// metadata contain none.
 const TEST_SUBSET: &str = "test-epp-endpoint-selection";
-/// Maximum number of endpoints that Envoy tries.
-const ENDPOINTS_MAX: usize = 4;
 /// Types of content for which a request needs an encode worker.
 const MEDIA: [&str; 4] = [
     "\"image_url\"",
@@ -98,7 +96,7 @@ pub(super) async fn pick(
     let address =
         |lease: &Option<Lease>| Some(endpoint(&lease.as_ref()?.worker().spec().url)?.to_string());
     let selected = Selected {
-        endpoints: endpoint_list(router, &lease, dispatch.is_bound()),
+        endpoints: endpoint_list(router, &lease, dispatch.is_bound(), config.endpoints_max),
         rank: lease.worker().spec().rank(),
         prefiller: address(&before[0]),
         encoder: address(&before[1]),
@@ -262,7 +260,7 @@ async fn own_response(
 }
 
 /// Returns the endpoint of the selected worker, followed by those that Envoy can try instead.
-fn endpoint_list(router: &Router, lease: &Lease, is_bound: bool) -> String {
+fn endpoint_list(router: &Router, lease: &Lease, is_bound: bool, count_max: usize) -> String {
     let mut specs = vec![lease.worker().spec()];
     // The header with the rank is the same for all endpoints.
     if specs[0].rank().is_none() && !is_bound {
@@ -276,7 +274,7 @@ fn endpoint_list(router: &Router, lease: &Lease, is_bound: bool) -> String {
     let list = specs
         .iter()
         .filter_map(|spec| endpoint(&spec.url))
-        .take(ENDPOINTS_MAX);
+        .take(count_max);
     list.map(|address| address.to_string())
         .collect::<Vec<_>>()
         .join(",")

@@ -77,7 +77,7 @@ pub enum IncidentKind {
     GatewaySilent,
     /// Two running gateways cannot reach each other.
     PairCut,
-    /// Gateways refuse each other. Subject: `secret`, `cluster`, `clock` or `mismatch`. Names and count: the other side.
+    /// Gateways refuse each other. Subject: `secret`, `cluster`, `clock`, `hash_key` or `version`. Names and count: the other side.
     Refused,
     /// A gateway has seeds, has met no peer, and was not refused.
     NoSeed,
@@ -105,6 +105,10 @@ pub enum IncidentKind {
     PlacementsLost,
     /// A connected gateway has been joining or behind for a long time.
     Lagging,
+    /// The secret files of a gateway need attention. Subject: a [`SecretProblem`](super::SecretProblem). Detail: the error.
+    SecretFiles,
+    /// A gateway cannot save its replica, or has ignored the saved one. Subject: `save` or `restore`. Detail: the error.
+    StateUnusable,
     /// Two live gateways have the same name.
     NameShared,
     /// Gateways run different versions of Covey.
@@ -150,6 +154,8 @@ impl IncidentKind {
             Self::PairCut
             | Self::DiscoveryFailed
             | Self::SettingsDiffer
+            | Self::SecretFiles
+            | Self::StateUnusable
             | Self::NameShared
             | Self::VersionsDiffer => 4_000,
             // The first gateway of a new mesh is alone until the second one has started.
@@ -183,6 +189,8 @@ impl IncidentKind {
             | Self::EventsUnread
             | Self::PlacementsLost
             | Self::Lagging
+            | Self::SecretFiles
+            | Self::StateUnusable
             | Self::NameShared
             | Self::VersionsDiffer => None,
         }

@@ -15,7 +15,7 @@ pub(super) fn list_of(names: &[impl AsRef<str>], count: usize) -> String {
 }
 
 /// Lists the first names, and the number of the others.
-pub(super) fn list(names: &[impl AsRef<str>]) -> String {
+pub(crate) fn list(names: &[impl AsRef<str>]) -> String {
     list_of(names, names.len())
 }
 

@@ -132,6 +132,7 @@ async fn start_with(Arguments { dir, flags }: Arguments) -> TestGateway {
         | Command::Doctor(_)
         | Command::Explain(_)
         | Command::Trace(_)
+        | Command::HashKey { .. }
         | Command::Workers(_) => {
             panic!("not a gateway")
         }

@@ -48,6 +48,7 @@ mod registry;
 mod reload;
 mod rotation;
 mod routing;
+mod saved_replica;
 mod settings;
 mod sources;
 mod streaming;

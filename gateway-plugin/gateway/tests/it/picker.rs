@@ -1,5 +1,6 @@
 //! Endpoint pickers, called as Envoy calls them. Some cases are those of the hermetic tests of llm-d's picker, with their numbers.
 
+mod endpoints_max;
 mod envoy;
 mod hostile;
 mod prefill;

@@ -26,6 +26,7 @@ async fn dropping_the_gateway_stops_everything_although_a_lease_exists() {
         advertise: None,
         seeds: Vec::new(),
         secret: vec![7; 32].into(),
+        accepted_secrets: Vec::new(),
     };
     let mesh = MeshSettings::new("g", net).expect("a name");
     let runtime = tokio::runtime::Handle::current().metrics();

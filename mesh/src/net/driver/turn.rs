@@ -57,6 +57,10 @@ impl Driver<'_> {
         self.tick();
         self.check_stop();
         self.publish();
+        let may_save = self.end.is_none() && !self.is_replaced();
+        if let Some(saver) = self.saver.as_mut().filter(|_| may_save) {
+            saver.poll(&self.node);
+        }
     }
 
     /// Applies a change to the links and handles the resulting inputs.
@@ -100,7 +104,7 @@ impl Driver<'_> {
         }
     }
 
-    fn carry_out(&mut self, output: Output) {
+    pub(super) fn carry_out(&mut self, output: Output) {
         match output {
             Output::Send { to, class, bytes } => {
                 if let Some((_, links)) = &mut self.network {
@@ -112,7 +116,12 @@ impl Driver<'_> {
                     links.close(peer);
                 }
             }
-            Output::Changed(change) => self.host.changed(change),
+            Output::Changed(change) => {
+                self.saver
+                    .iter_mut()
+                    .for_each(|saver| saver.record_change(&change));
+                self.host.changed(change);
+            }
             Output::Load {
                 replica_id,
                 worker,

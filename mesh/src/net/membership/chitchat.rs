@@ -106,10 +106,12 @@ impl Service {
                 .0
                 .max(last_generation + 1);
             last_generation = generation;
-            let keys = vec![(
-                REPLICA_ID_KEY.to_owned(),
-                self.config.local.identity.replica_id.to_string(),
-            )];
+            let replica_id = self.config.local.identity.replica_id;
+            let keys = vec![
+                (REPLICA_ID_KEY.to_owned(), replica_id.to_string()),
+                #[cfg(feature = "next-wire")]
+                ("added".to_owned(), "ignored by older versions".to_owned()),
+            ];
             match spawn_chitchat(self.chitchat_config(generation), keys, &self.tunnel).await {
                 Ok(handle) => {
                     let ended = self.watch(&handle, &mut members, settled_at, changes).await;

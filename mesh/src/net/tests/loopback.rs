@@ -12,6 +12,7 @@ use covey_crdt::change::Change;
 use covey_crdt::id::{GatewayName, ReplicaId, WorkerId};
 use covey_crdt::keyspace::HashKeyId;
 use covey_crdt::timestamp::WallMs;
+use quinn::crypto::rustls::HandshakeData;
 use quinn::{Connection, ConnectionError, Endpoint, SendStream};
 use tokio::time::timeout;
 
@@ -19,13 +20,14 @@ use crate::class::Class;
 use crate::input::{Load, PendingHashes};
 use crate::net::clock::Clock;
 use crate::net::framing::{Hello, prefix};
-use crate::net::identity::{Identity, MeshCa, SERVER_NAME};
+use crate::net::identity::{Identity, SERVER_NAME};
 use crate::net::metrics::{LinkFailure, NetSnapshot};
 use crate::net::platform::{Platform, System};
-use crate::net::tls::{Tls, protocol};
+use crate::net::tls::{Tls, peer_identity};
 use crate::net::transport::{CloseCode, client_config, endpoint, failure};
 use crate::net::udp_port::Port;
 use crate::net::{Host, Mesh, MeshConfig, NetConfig, start};
+use crate::net::{RefusalCause, Secrets, WireVersions};
 use crate::node_config::NodeConfig;
 use crate::observe::mesh_event::MeshEvent;
 use crate::output::FeedCommand;
@@ -83,6 +85,7 @@ fn victim_that_panics(panic: &Arc<AtomicBool>) -> Mesh {
         advertise: None,
         seeds: Vec::new(),
         secret: Arc::from(SECRET),
+        accepted_secrets: Vec::new(),
     };
     let make_host = move |_| {
         Box::new(NoHost {
@@ -102,14 +105,22 @@ fn run(test: impl Future<Output = ()>) {
 
 /// Dials the gateway with a certificate that was issued at `wall`.
 async fn dial(victim: &Mesh, wall: WallMs) -> (Endpoint, Result<Connection, ConnectionError>) {
-    let ca = MeshCa::derive(&SECRET).expect("derives");
+    dial_with(victim, wall, WireVersions::local()).await
+}
+
+async fn dial_with(
+    victim: &Mesh,
+    wall: WallMs,
+    versions: WireVersions,
+) -> (Endpoint, Result<Connection, ConnectionError>) {
+    let secrets = Secrets::new(&SECRET, &[]).expect("derives");
     let me = Identity {
         name: GatewayName::new("bad").expect("a name"),
         replica_id: REPLICA_ID,
+        versions,
     };
-    let leaf = ca.issue(&me, wall, [5; 32]).expect("issues");
     let platform: Arc<dyn Platform> = Arc::new(System::new());
-    let tls = Tls::new(&ca, leaf, &protocol(KEY), &platform).expect("configures");
+    let tls = Tls::new(&secrets, &me, KEY, wall, &platform).expect("configures");
     let socket = UdpSocket::bind("127.0.0.1:0").expect("a port");
     socket.set_nonblocking(true).expect("sets");
     let socket = socket.open().expect("a socket");
@@ -190,6 +201,37 @@ fn a_frame_of_four_gigabytes_closes_the_link_without_allocation() {
             .await
             .expect("writes");
         closed_for_protocol(&victim, &bad.connection).await;
+    });
+}
+
+#[test]
+fn a_link_has_the_highest_common_wire_version_and_other_peers_are_refused_with_theirs() {
+    run(async {
+        let local = WireVersions::local();
+        let (oldest, newest) = (local.min, local.max);
+        for (min, max, common) in [
+            (newest, newest + 1, Some(newest)),
+            (oldest - 1, oldest, Some(oldest)),
+            (newest + 1, newest + 2, None),
+            (oldest - 2, oldest - 1, None),
+        ] {
+            let (victim, theirs) = (victim(), WireVersions { min, max });
+            let (_endpoint, connection) = dial_with(&victim, Clock::start().wall(), theirs).await;
+            let connection = connection.expect("connects");
+            let data = connection.handshake_data().expect("a handshake");
+            let data = data.downcast::<HandshakeData>().expect("of rustls");
+            let selected = String::from_utf8(data.protocol.expect("a protocol")).expect("a text");
+            if let Some(version) = common {
+                assert_eq!(selected, format!("covey/{version}/000000000000004d"));
+                continue;
+            }
+            assert_eq!(
+                peer_identity(&connection).map(|peer| peer.versions),
+                Some(local)
+            );
+            reached(&victim, |_| !victim.refusals().is_empty()).await;
+            assert_eq!(victim.refusals()[0].1, RefusalCause::Version(theirs));
+        }
     });
 }
 

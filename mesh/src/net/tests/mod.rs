@@ -20,6 +20,7 @@ mod process;
 mod repeats;
 mod rng;
 mod rogue;
+mod rotation;
 mod script;
 mod socket;
 mod streams;

@@ -258,6 +258,7 @@ fn mesh_config(config: &ProcessConfig, lossy: &LossyReplicaIds) -> MeshConfig {
         advertise: None,
         seeds: config.seeds.iter().map(ToString::to_string).collect(),
         secret: Arc::from(config.secret),
+        accepted_secrets: Vec::new(),
     };
     MeshConfig::new(node, Some(net), Arc::new(make_host))
 }

@@ -13,12 +13,12 @@ use super::process::SECRET;
 use super::rng::SeededRng;
 use super::world::World;
 use crate::class::Class;
-use crate::net::derive_hash_key;
-use crate::net::framing::{Hello, prefix, read_class};
-use crate::net::identity::{Identity, MeshCa, SERVER_NAME};
+use crate::net::framing::{Hello, prefix, read_kind};
+use crate::net::identity::{Identity, SERVER_NAME};
 use crate::net::platform::Platform;
-use crate::net::tls::{Tls, protocol};
+use crate::net::tls::Tls;
 use crate::net::transport::{client_config, endpoint};
+use crate::net::{Secrets, WireVersions, derive_hash_key};
 
 pub(super) const REPLICA_ID: ReplicaId = ReplicaId(0xbad);
 
@@ -45,19 +45,14 @@ impl Rogue {
             rng: Mutex::new(SeededRng::new(world.simulation.seed, "rogue")),
         });
         let platform: Arc<dyn Platform> = platform;
-        let ca = MeshCa::derive(&SECRET).expect("derives");
+        let secrets = Secrets::new(&SECRET, &[]).expect("derives");
         let me = Identity {
             name: GatewayName::new("rogue").expect("a name"),
             replica_id: REPLICA_ID,
+            versions: WireVersions::local(),
         };
-        let leaf = ca.issue(&me, platform.wall(), [5; 32]).expect("issues");
-        let tls = Tls::new(
-            &ca,
-            leaf,
-            &protocol(derive_hash_key(&SECRET).id()),
-            &platform,
-        )
-        .expect("configures");
+        let key_id = derive_hash_key(&SECRET).id();
+        let tls = Tls::new(&secrets, &me, key_id, platform.wall(), &platform).expect("configures");
         let socket = platform
             .bind(own)
             .and_then(|port| port.open())
@@ -80,7 +75,7 @@ impl Rogue {
             .accept_uni()
             .await
             .expect("the peer's control stream");
-        assert_eq!(read_class(&mut control_in).await, Ok(Some(Class::Control)));
+        assert_eq!(read_kind(&mut control_in).await, Ok(Class::Control as u8));
         assert!(Hello::read(&mut control_in).await.expect("reads").is_some());
         Self {
             _endpoint: endpoint,

@@ -2,7 +2,7 @@
 //! minority that stays defective.
 
 use crate::kernel::Random;
-use crate::scenario::{Broken, Defect, Fault, Plan, Slow};
+use crate::scenario::{Broken, Defect, Fault, Plan, SavePlan, Slow};
 
 /// Jumps of decades in milliseconds: to the year 2106, and by half of the range of a timestamp.
 const FAR_MS: [i64; 2] = [4_294_967_296_000 - 1_764_000_000_000, 1 << 47];
@@ -119,6 +119,31 @@ impl Plan {
                 at_ms,
                 Fault::RollingRestart {
                     gap_ms,
+                    down_ms,
+                    leave,
+                },
+            );
+        }
+    }
+
+    /// Gateways save their replicas. In half of these plans, all of them also stop at once.
+    pub(super) fn draw_saves(&mut self) {
+        let Some(mut random) = self.random_if("saves", 0.3) else {
+            return;
+        };
+        self.saves = Some(SavePlan {
+            interval_ms: random.magnitude(500, 5_000) * (1 + self.faults_ms / 30_000),
+            section_ms: random.magnitude(2, 200),
+            lost_disks: random.below(1 << self.nodes) & random.below(1 << self.nodes),
+        });
+        if random.chance(0.5) {
+            // Gateways need some seconds to join and to save.
+            let at_ms = random.between(self.faults_ms / 2, self.faults_ms);
+            let (down_ms, leave) = (random.magnitude(1, 2_000), random.chance(0.3));
+            self.event(
+                at_ms,
+                Fault::RollingRestart {
+                    gap_ms: 0,
                     down_ms,
                     leave,
                 },

@@ -12,7 +12,7 @@ use super::quantity::Time;
 use super::targets::FleetSize;
 use super::{Overrides, START_MS, Scenario, advanced};
 use crate::engine::Group;
-use crate::scenario::{CachePlan, EnginePlan, NetworkPlan, Plan, Serving};
+use crate::scenario::{CachePlan, EnginePlan, NetworkPlan, Plan, SavePlan, Serving};
 use crate::workload::Source;
 use crate::workload::generate::Kind;
 use crate::workload::trace::Trace;
@@ -67,6 +67,20 @@ pub(super) fn scenario(
     check_times(from_ms, to_ms, &timeline, &workload)?;
     let mut plan = fleet(keys, workers, to_ms)?;
     plan.events = timeline.events;
+    if let Some(interval) = keys.save_interval {
+        if !(100..=86_400_000).contains(&interval.ms()) {
+            return Err(Invalid::new(
+                "save_interval",
+                "it must be between 100ms and 24h",
+            ));
+        }
+        // Real gateways pause for this time between two sections.
+        plan.saves = Some(SavePlan {
+            interval_ms: interval.ms(),
+            section_ms: 5,
+            lost_disks: 0,
+        });
+    }
     // Without clients, the gateways of a checked plan write generated ops.
     if !keys.check || keys.workload.is_some() || overrides.trace.is_some() {
         plan.serving = Some(Serving {

@@ -48,6 +48,39 @@ fn the_hash_key_comes_from_the_secret_or_a_file() {
 }
 
 #[test]
+fn accepted_secrets_can_be_missing_or_empty_but_not_invalid() {
+    let (secret, next) = (File::secret(), File::new(&[b'n'; 32], 0o600));
+    let accepted = |paths: &[&str]| {
+        let text = format!(
+            "[mesh]\nsecret_file = '{}'\naccepted_secret_files = {paths:?}",
+            secret.path()
+        );
+        parse(&text).map(|config| {
+            config
+                .covey
+                .mesh
+                .net
+                .expect("a mesh")
+                .accepted_secrets
+                .len()
+        })
+    };
+    let (empty, touched) = (File::new(b"\n", 0o600), File::new(b"", 0o644));
+    assert_eq!(
+        accepted(&["/no/file", &empty.path(), &touched.path(), &next.path()]),
+        Ok(1)
+    );
+    for bad in [File::new(b"short", 0o600), File::new(&[b'n'; 32], 0o644)] {
+        let error = accepted(&[&bad.path()]).expect_err("rejected");
+        contains(&error, &["mesh.accepted_secret_files", &bad.path()]);
+    }
+    contains(
+        &accepted(&["/no/file"; 5]).expect_err("rejected"),
+        &["at most 4"],
+    );
+}
+
+#[test]
 fn an_address_that_other_gateways_cannot_reach_is_rejected() {
     let secret = File::secret();
     let with = |extra: &str| {

@@ -6,6 +6,7 @@ use covey_mesh::input::Problem;
 
 use super::{Finding, Reporter, SEPARATE, Text};
 use crate::status::incident::IncidentKind;
+use crate::status::secret_problem::SecretProblem;
 use crate::status::text::{list, list_of, model, plural};
 
 /// The reports of one problem.
@@ -100,6 +101,8 @@ fn text(kind: IncidentKind, reports: &Merged<'_>, lookup: Option<&Merged<'_>>) -
         IncidentKind::NoWorker => no_worker(reports, lookup),
         IncidentKind::Refused => refused(reports),
         IncidentKind::DiscoveryFailed => discovery_failed(reports),
+        IncidentKind::SecretFiles => secret_files(reports),
+        IncidentKind::StateUnusable => state_unusable(reports),
         IncidentKind::NoSeed => Text::new(
             "No other gateway has replied: this one is alone",
             SEPARATE,
@@ -195,11 +198,38 @@ fn discovery_failed(reports: &Merged<'_>) -> Text {
     )
 }
 
+fn state_unusable(reports: &Merged<'_>) -> Text {
+    let detail = reports.detail;
+    if reports.subject == "save" {
+        Text::new(
+            format!("A gateway cannot save its replica: {detail}"),
+            "This fails no request. If all gateways restart, the coverage and the drains since the last save are lost.",
+            "Check the free space and the permissions of `state_dir`.",
+        )
+    } else {
+        Text::new(
+            format!("A gateway has ignored its saved replica: {detail}"),
+            "This fails no request. If no other gateway had the replica, conversations miss their cache once, and drains are lost.",
+            "Check the drains and the added workers with `covey workers list`. The next save replaces the file.",
+        )
+    }
+}
+
+fn secret_files(reports: &Merged<'_>) -> Text {
+    // A later version can report other subjects.
+    let problem = reports.subject.parse().unwrap_or(SecretProblem::Unusable);
+    Text::new(
+        problem.what(reports.detail),
+        problem.effect(),
+        problem.action(),
+    )
+}
+
 fn refused(reports: &Merged<'_>) -> Text {
     let (cause, action) = match reports.subject {
         "secret" => (
             "their mesh secrets differ",
-            "Give all gateways the same `--mesh-secret-file`, and restart the one that differs.",
+            "Give all gateways the same `--mesh-secret-file`; they read it again by themselves. In a rotation, go back one step.",
         ),
         "cluster" => (
             "their cluster names differ",
@@ -209,9 +239,17 @@ fn refused(reports: &Merged<'_>) -> Text {
             "the date of one machine is wrong",
             "Correct the date and the time synchronization (NTP) of the machines.",
         ),
+        "hash_key" => (
+            "their hash keys differ",
+            "Give all gateways the same `mesh.hash_key_file`, and restart the one that differs. Without this setting, the key is derived from the secret at the start.",
+        ),
+        "version" => (
+            "they have no wire version in common",
+            "Upgrade the older gateways, or roll back the newer ones. An upgrade must not skip a wire version.",
+        ),
         _ => (
-            "their hash keys or wire versions differ",
-            "Give all gateways the same hash key and the same version of Covey.",
+            "the cause is unknown to this version",
+            "Read the logs of the gateways.",
         ),
     };
     let detail = match reports.detail {

@@ -7,6 +7,11 @@ use super::{Finding, Reporter, SEPARATE, Text};
 use crate::status::incident::IncidentKind;
 use crate::status::text::{list, plural};
 
+/// Name under which a gateway reports its version of Covey and its wire versions.
+pub const VERSION_SETTING: &str = "version";
+/// Name under which a gateway reports the fingerprints of its secrets, the presented one first, separated by spaces.
+pub const SECRETS_SETTING: &str = "secrets";
+
 /// Number of values that a finding spells out.
 const VALUES_MAX: usize = 3;
 
@@ -19,6 +24,8 @@ pub(in crate::status) fn findings(reporters: &[Reporter<'_>]) -> Vec<Finding> {
             gateways.or_default().push(reporter.name);
         }
     }
+    // Secrets differ in each step of a rotation. If no secret is accepted on both sides, the gateways refuse each other.
+    settings.remove(SECRETS_SETTING);
     let differing = settings.into_iter().filter(|(_, values)| values.len() > 1);
     differing
         .map(|(setting, values)| finding(setting, values.into_iter().collect()))
@@ -35,7 +42,7 @@ fn finding(setting: &str, mut values: Vec<(&str, Vec<&str>)>) -> Finding {
     let shown = rare.iter().take(VALUES_MAX - 1).chain([common]);
     let shown = shown.map(has).collect::<Vec<_>>().join("; ");
     let odd: Vec<&str> = rare.iter().flat_map(|(_, names)| names.clone()).collect();
-    if setting == "version" {
+    if setting == VERSION_SETTING {
         let text = Text::new(
             format!("Gateways run different versions of Covey: {shown}"),
             "This fails no request. This is normal during an upgrade.",

@@ -5,7 +5,7 @@
 use std::fmt::Error;
 
 use covey_mesh::class::Class;
-use covey_mesh::net::{ByClass, NetSnapshot, Quantiles};
+use covey_mesh::net::{ByClass, NetSnapshot, Quantiles, SavedState};
 
 use super::page::{Page, seconds};
 use crate::telemetry::metrics::mesh_names;
@@ -54,6 +54,12 @@ pub(super) fn write(page: &mut Page<'_>, net: &NetSnapshot) -> Result<(), Error>
     page.counters(mesh_names::HANDSHAKES_REFUSED, "reason", refused)?;
     page.counter(mesh_names::HANDSHAKES_IGNORED, net.handshakes_ignored)?;
     membership(page, net)
+}
+
+pub(super) fn saved_state(page: &mut Page<'_>, saved: &SavedState) -> Result<(), Error> {
+    let saves = [("ok", saved.saves), ("failed", saved.failures)];
+    page.counters(mesh_names::STATE_SAVES, "result", saves)?;
+    page.gauge(mesh_names::STATE_BYTES, saved.bytes as f64)
 }
 
 fn membership(page: &mut Page<'_>, net: &NetSnapshot) -> Result<(), Error> {

@@ -65,6 +65,11 @@ pub(super) const RESTARTS: Named = (
     "covey_mesh_restarts",
     "New replica IDs; the reasons panicked and stalled are faults of the mesh thread",
 );
+pub(super) const STATE_SAVES: Named = ("covey_state_saves", "Saves of the replica in state_dir");
+pub(super) const STATE_BYTES: Named = (
+    "covey_state_file_bytes",
+    "Size of the saved replica that was last read or written",
+);
 pub(super) const QUEUE_DROPS: Named = (
     "covey_mesh_queue_dropped",
     "Frames and commands dropped because a queue was full",

@@ -56,6 +56,9 @@ pub(crate) fn text(
                 .collect::<Vec<_>>(),
         )?;
         mesh::events(page, &gateway.router().mesh_events())?;
+        if gateway.router().config().mesh.state.is_some() {
+            driver::saved_state(page, &gateway.mesh().saved_state())?;
+        }
         driver::write(page, &net)
     })
 }

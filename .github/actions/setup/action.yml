@@ -1,0 +1,17 @@
+name: Set up
+description: Installs the toolchains. The targets of the Makefile install their other tools.
+runs:
+  using: composite
+  steps:
+    # The minimum version of the workspace, because lints and instruction counts depend on the compiler.
+    - shell: bash
+      run: |
+        version=$(sed -n 's/^rust-version = "\(.*\)"$/\1/p' Cargo.toml)
+        rustup toolchain install "$version" --profile minimal --component clippy,rustfmt
+        rustup default "$version"
+    - uses: actions/setup-node@v4
+      with:
+        node-version: 22
+    - uses: actions/setup-python@v5
+      with:
+        python-version: "3.11"

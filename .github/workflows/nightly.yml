@@ -1,0 +1,46 @@
+name: Nightly
+
+on:
+  schedule:
+    - cron: "17 2 * * *"
+  workflow_dispatch:
+
+permissions:
+  contents: read
+
+jobs:
+  swarm:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 120
+    steps:
+      - uses: actions/checkout@v4
+      - uses: ./.github/actions/setup
+      - uses: Swatinem/rust-cache@v2
+      # Each run has new seeds. The output names those that fail.
+      - run: |
+          first=$((GITHUB_RUN_NUMBER * 1000000))
+          cargo run --locked --release -p covey-sim -- swarm --seeds "$first..$((first + 1000000))" --jobs "$(nproc)" --time 3600s
+
+  fuzz:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 120
+    steps:
+      - uses: actions/checkout@v4
+      - uses: ./.github/actions/setup
+      # A cache entry cannot change, so each run saves a new one and starts with the latest.
+      - uses: actions/cache@v4
+        with:
+          path: target/fuzz/corpus
+          key: corpus-${{ github.run_id }}
+          restore-keys: corpus-
+      - run: make fuzz MINUTES=5
+      - if: failure()
+        uses: actions/upload-artifact@v4
+        with:
+          name: failed-inputs
+          path: |
+            target/fuzz/failed
+            target/fuzz/*.log
+
+  packages:
+    uses: ./.github/workflows/packages.yml

@@ -1,0 +1,73 @@
+#!/usr/bin/env bash
+# `make dist`: builds the static programs once, and writes the archive, the wheel and their checksums to target/dist.
+# shellcheck source-path=SCRIPTDIR
+source "$(dirname "$0")/common.sh"
+
+MATURIN=maturin==1.17.0
+FEATURES=covey-gateway/default,covey-gateway/kubernetes,covey-gateway/otel
+target=$(rustc --print host-tuple)
+venv=$root/target/maturin-venv
+
+[[ $target = *-linux-gnu ]] || fail "packages are built on Linux with glibc, not on $target; see \"From source\" in gateway-plugin/docs/install.md"
+
+# With an explicit target, build scripts and macros do not get the flags. They cannot be static.
+options=(--locked --profile dist --target "$target" --target-dir "$root/target/dist-build" --features "$FEATURES")
+flags=(-Ctarget-feature=+crt-static "-Clink-arg=$here/nss.c" "--remap-path-prefix=${CARGO_HOME:-$HOME/.cargo}=/cargo")
+CARGO_ENCODED_RUSTFLAGS=$(IFS=$'\x1f'; echo "${flags[*]}")
+export CARGO_ENCODED_RUSTFLAGS
+if [ -e .git ]; then
+  export COVEY_COMMIT=${COVEY_COMMIT:-$(git describe --always --abbrev=12 --exclude '*' --dirty)}
+  export SOURCE_DATE_EPOCH=${SOURCE_DATE_EPOCH:-$(git log -1 --format=%ct)}
+fi
+
+install_maturin() {
+  [ "$(cat "$venv/pins" 2> /dev/null)" != "$MATURIN" ] || return 0
+  echo "installing $MATURIN from PyPI into target/maturin-venv (once)"
+  { python3 -m venv --clear "$venv" && "$venv/bin/pip" install --quiet --disable-pip-version-check --only-binary :all: "$MATURIN"; } ||
+    fail "maturin cannot be installed: it needs Python 3 with venv and pip, and PyPI (Debian: apt-get install python3-venv)"
+  echo "$MATURIN" > "$venv/pins"
+}
+
+# A new build of the same page would compile both programs again.
+is_dashboard_current() (
+  cd gateway-plugin/dashboard
+  [ -f dist/index.html.gz ] && [ -d node_modules ] && [ -z "$(find src tools ./*.{html,json,ts} -newer dist/index.html.gz)" ]
+)
+
+# The files keep their paths in the repository, so that the links and commands of the guides work in both places.
+write_archive() {
+  mkdir "$out/$name"
+  cp -r "$out/bin" "$out/THIRD-PARTY-LICENSES.txt" "$out/$name"
+  tar -c ./*.md LICENSE sim/examples gateway-plugin/{docs,ops,examples,dashboard/docs} \
+    gateway-plugin/deploy/{Containerfile,helm,systemd/covey.service} | tar -x -C "$out/$name"
+  # The user of the image must be able to run the program, whatever the umask was.
+  chmod -R u=rwX,go=rX "$out/$name"
+  tar -c -C "$out" --sort=name --owner=0 --group=0 --numeric-owner --mtime="@${SOURCE_DATE_EPOCH:-$(date +%s)}" "$name" |
+    gzip -n > "$out/$name.tar.gz"
+}
+
+# Maturin builds one package. With the same options, it finds covey-sim already built. `covey` is added as a script.
+write_wheel() (
+  mkdir -p "$out/wheel/data/scripts"
+  cp "$here/pyproject.toml" LICENSE "$out/THIRD-PARTY-LICENSES.txt" "$out/wheel"
+  cp "$here/wheel.md" "$out/wheel/README.md"
+  cp "$out/bin/covey" "$out/wheel/data/scripts"
+  cd "$out/wheel"
+  "$venv/bin/maturin" build "${options[@]}" --out "$out" --compatibility manylinux_2_17 musllinux_1_1
+  rm -r "$out/wheel"
+)
+
+install_maturin
+is_dashboard_current || make --no-print-directory dashboard
+cargo build "${options[@]}" -p covey-gateway -p covey-sim --bins
+
+rm -rf "$out"
+mkdir -p "$out/bin"
+cp "target/dist-build/$target/dist/"{covey,covey-sim} "$out/bin"
+python3 "$here/licenses.py" "$target" "$FEATURES" > "$out/THIRD-PARTY-LICENSES.txt"
+write_archive
+write_wheel
+(cd "$out" && sha256sum -- *.tar.gz *.whl > SHA256SUMS)
+
+"$out/bin/covey" --version
+du -h target/dist/{*.tar.gz,*.whl,SHA256SUMS}

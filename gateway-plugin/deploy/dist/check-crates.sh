@@ -1,0 +1,25 @@
+#!/usr/bin/env bash
+# Part of `make check-dist`: packages the library crates, and builds each from its package alone.
+# shellcheck source-path=SCRIPTDIR
+source "$(dirname "$0")/common.sh"
+
+CRATE_BYTES_MAX=1000000
+target=${CARGO_TARGET_DIR:-target}
+
+# Cargo passes these crates through a temporary registry, and assumes that a version in a registry never changes. It would verify
+# against the sources and libraries of the previous run.
+rm -rf "${CARGO_HOME:-$HOME/.cargo}"/registry/src/-*/covey-{crdt,mesh}-"$version"
+for sources in "$target"/debug/deps/covey_{crdt,mesh}-*.d; do
+  if grep -qs /registry/src/- "$sources"; then rm -f "$target/debug/deps/lib$(basename "$sources" .d)".{rlib,rmeta}; fi
+done
+
+cargo package --locked --allow-dirty -p covey-crdt -p covey-mesh -p covey
+for crate in covey-crdt covey-mesh covey; do
+  file=$target/package/$crate-$version.crate
+  for needed in README.md LICENSE; do
+    [ -n "$(tar -xzOf "$file" "$crate-$version/$needed")" ] || fail "$file has no $needed"
+  done
+  bytes=$(stat -c %s "$file")
+  ((bytes <= CRATE_BYTES_MAX)) || fail "$file has $bytes bytes; check \`include\` in its Cargo.toml"
+  echo "ok: $crate, $((bytes / 1000)) kB"
+done

@@ -1,0 +1,61 @@
+//! [`SecretProblem`]: what can be wrong with the secret files of a running gateway, in the words of its log and of the incident.
+
+/// Subject of the incident [`SecretFiles`](super::IncidentKind::SecretFiles).
+#[derive(Clone, Copy, Debug, PartialEq, Eq, strum::EnumString, strum::IntoStaticStr)]
+#[strum(serialize_all = "snake_case")]
+pub enum SecretProblem {
+    /// A file cannot be read, or its content is invalid.
+    Unusable,
+    /// A rotation has begun, and the hash key is derived from the secret.
+    DerivedKey,
+    /// The secret from which the hash key was derived has been replaced.
+    DerivedKeyChanged,
+    /// The hash key file contains another key than the one in use.
+    KeyFileChanged,
+}
+
+impl SecretProblem {
+    /// Returns the problem as a sentence. `error` describes an unusable file.
+    #[must_use]
+    pub fn what(self, error: &str) -> String {
+        match self {
+            Self::Unusable => format!("A secret file cannot be used: {error}"),
+            Self::DerivedKey => "A rotation has begun, but the hash key is derived from the mesh secret".to_owned(),
+            Self::DerivedKeyChanged => "The mesh secret has changed, and the hash key in use is derived from an earlier one".to_owned(),
+            Self::KeyFileChanged => "The hash key file differs from the key in use".to_owned(),
+        }
+    }
+
+    /// Returns its effect.
+    #[must_use]
+    pub const fn effect(self) -> &'static str {
+        match self {
+            Self::Unusable => {
+                "This fails no request. The gateway keeps its earlier secrets, but it could not start again."
+            }
+            Self::DerivedKey => {
+                "This fails no request. A gateway that restarts with the next secret gets another hash key, and the others refuse it."
+            }
+            Self::DerivedKeyChanged | Self::KeyFileChanged => {
+                "This fails no request. After a restart, the gateway has another hash key and no coverage, and the others refuse it."
+            }
+        }
+    }
+
+    /// Returns what the operator should do.
+    #[must_use]
+    pub const fn action(self) -> &'static str {
+        match self {
+            Self::Unusable => "Correct the file. The gateway reads it again by itself.",
+            Self::DerivedKey => {
+                "Before the next step, write the output of `covey hash-key SECRET_FILE` to a file. Set it as `mesh.hash_key_file` on all gateways, and reload them."
+            }
+            Self::DerivedKeyChanged => {
+                "Do not restart. Write the output of `covey hash-key EARLIER_SECRET_FILE` to a file. Set it as `mesh.hash_key_file` on all gateways, and reload them."
+            }
+            Self::KeyFileChanged => {
+                "Restore the file. To change the key, restart all gateways with the new one; the coverage is then lost."
+            }
+        }
+    }
+}

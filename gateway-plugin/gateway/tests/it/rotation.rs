@@ -1,0 +1,168 @@
+//! Secret files that change while gateway processes run. `make check-upgrade` does the same under load.
+
+use std::io::Write as _;
+use std::path::Path;
+
+use covey_gateway::status::IncidentKind;
+
+use crate::fake::{FakeWorker, chat_json, until};
+use crate::mesh::udp;
+use crate::process::{Process, covey, has_converged, has_incident, report, status};
+
+const OLD: &str = "the old secret, which has at least 32 bytes";
+const NEW: &str = "the new secret, which has at least 32 bytes";
+
+/// A gateway with its own secret files.
+struct Member {
+    process: Process,
+    files: tempfile::TempDir,
+}
+
+/// Replaces a file in one step. Only its owner can read it.
+fn write(path: &Path, text: &str) {
+    let file = tempfile::NamedTempFile::new_in(path.parent().expect("a directory"));
+    let mut file = file.expect("a file");
+    file.write_all(text.as_bytes()).expect("written");
+    file.persist(path).expect("renamed");
+}
+
+impl Member {
+    fn start(worker: &FakeWorker, name: &str, seed: Option<&Self>, hash_key: Option<&str>) -> Self {
+        let files = tempfile::tempdir().expect("a directory");
+        let path = |name: &str| files.path().join(name);
+        write(&path("secret"), OLD);
+        let mut extra = vec![
+            format!("--mesh-name={name}"),
+            "--mesh-listen=127.0.0.1:0".to_owned(),
+            format!("mesh.secret_file = {:?}", path("secret")),
+            format!(
+                "mesh.accepted_secret_files = {:?}",
+                ["next", "previous"].map(path)
+            ),
+        ];
+        extra.extend(seed.map(|seed| format!("--mesh-seeds={}", udp(&seed.process))));
+        if let Some(key) = hash_key {
+            write(&path("key"), key);
+            extra.push(format!("mesh.hash_key_file = {:?}", path("key")));
+        }
+        let extra: Vec<&str> = extra.iter().map(String::as_str).collect();
+        let process = Process::start(worker, &extra);
+        Self { process, files }
+    }
+
+    fn write(&self, name: &str, text: &str) {
+        write(&self.files.path().join(name), text);
+    }
+
+    /// Returns the number of secrets and the number of gateways for each group that `covey status` shows.
+    fn groups(&self) -> Vec<(usize, usize)> {
+        let groups = report(&self.process).1.rollout.secrets;
+        let sizes =
+            |(secrets, names): (String, Vec<String>)| (secrets.split(' ').count(), names.len());
+        groups.into_iter().map(sizes).collect()
+    }
+
+    fn text(&self) -> String {
+        String::from_utf8_lossy(&status(&self.process.admin, &[]).stdout).into_owned()
+    }
+
+    fn log(self) -> String {
+        self.process.signal("TERM");
+        self.process.finish().1
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_rotation_closes_no_link_and_a_revocation_does() {
+    let worker = FakeWorker::start(|_| vec![chat_json("hi")]).await;
+    let key = "ab".repeat(32);
+    let one = Member::start(&worker, "one", None, Some(&key));
+    let two = Member::start(&worker, "two", Some(&one), Some(&key));
+    let leaked = Member::start(&worker, "leaked", Some(&one), Some(&key));
+    until("all have the old secret", || one.groups() == [(1, 3)]).await;
+    assert!(one.text().contains(": all 3 gateways"), "{}", one.text());
+    for member in [&one, &two, &leaked] {
+        member.write("next", NEW);
+    }
+    until("all accept the new one", || one.groups() == [(2, 3)]).await;
+    for member in [&one, &two] {
+        member.write("previous", OLD);
+        member.write("secret", NEW);
+    }
+    let is_split = || {
+        [[(2, 2), (2, 1)], [(2, 1), (2, 2)]]
+            .iter()
+            .any(|it| one.groups() == it)
+    };
+    until("two present it", is_split).await;
+    let text = one.text();
+    assert!(
+        text.contains(", also accepted ") && text.contains(": one, two\n"),
+        "{text}"
+    );
+    until("there is no incident", || has_converged(&one.process, 2)).await;
+    for member in [&one, &two] {
+        member.write("previous", "");
+    }
+    until("the old secret is refused", || {
+        has_incident(&one.process, IncidentKind::Refused)
+    })
+    .await;
+    let peers = report(&one.process).1.status.peers;
+    assert!(
+        peers.iter().all(|peer| peer.linked == (peer.name == "two")),
+        "{peers:?}"
+    );
+    let log = one.log();
+    let is_lost = |line: &str| {
+        line.contains("link down") && line.contains("two") && !line.contains("duplicate")
+    };
+    assert!(
+        log.contains("no secret that is still accepted") && !log.lines().any(is_lost),
+        "{log}"
+    );
+    assert!(!log.contains(OLD) && !log.contains(NEW));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_bad_file_is_an_incident_and_the_secrets_stay() {
+    let worker = FakeWorker::start(|_| vec![chat_json("hi")]).await;
+    let one = Member::start(&worker, "one", None, None);
+    one.write("secret", "short");
+    until("it is reported", || {
+        has_incident(&one.process, IncidentKind::SecretFiles)
+    })
+    .await;
+    assert!(one.text().contains("has 5 bytes"), "{}", one.text());
+    let two = Member::start(&worker, "two", Some(&one), None);
+    until("the old secret still admits a gateway", || {
+        two.groups() == [(1, 2)]
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_rotation_with_a_derived_hash_key_keeps_the_key_and_names_the_remedy() {
+    let worker = FakeWorker::start(|_| vec![chat_json("hi")]).await;
+    let one = Member::start(&worker, "one", None, None);
+    let secret = one.files.path().join("secret");
+    let key = covey(&["hash-key", secret.to_str().expect("a path")]).output();
+    let key = String::from_utf8(key.expect("it runs").stdout).expect("a text");
+    one.write("previous", OLD);
+    one.write("secret", NEW);
+    until("the remedy is named", || {
+        one.text().contains("Do not restart")
+    })
+    .await;
+    assert!(one.text().contains("`covey hash-key "), "{}", one.text());
+    let two = Member::start(&worker, "two", Some(&one), Some(&key));
+    let is_linked = || {
+        report(&two.process)
+            .1
+            .status
+            .peers
+            .iter()
+            .any(|peer| peer.linked)
+    };
+    until("the printed key is the one in use", is_linked).await;
+}

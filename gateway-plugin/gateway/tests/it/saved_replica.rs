@@ -1,0 +1,268 @@
+//! `state_dir` of one gateway process: shutdown, unusable files and directories, and requests during a large save.
+//!
+//! Not here: the restart of a whole mesh with engines (the simulator's tests).
+
+use std::path::Path;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use covey_crdt::hash::{BlockHash, HashKey};
+use covey_crdt::id::{BootId, GatewayName, Incarnation, ModelName, ReplicaId, WorkerId};
+use covey_crdt::keyspace::{Keyspace, Unit};
+use covey_gateway::status::IncidentKind;
+use covey_mesh::input::{Load, Local, PendingHashes};
+use covey_mesh::net::{Host, MeshConfig, StateConfig};
+use covey_mesh::node::NodeConfig;
+use xxhash_rust::xxh3::xxh3_64;
+
+use crate::fake::{FakeWorker, chat_json, until};
+use crate::gateway::{chat_body, client, header};
+use crate::process::{Process, covey, has_incident};
+
+fn start(worker: &FakeWorker, dir: &Path, extra: &[&str]) -> Process {
+    let flags = ["--state-dir", dir.to_str().expect("a path")];
+    Process::start(worker, &[&flags, extra].concat())
+}
+
+/// Sends a prompt. Returns the result of its lookup.
+async fn outcome(http: &reqwest::Client, gateway: &Process) -> String {
+    let url = format!("http://{}/v1/chat/completions", gateway.listen);
+    let body = chat_body(&"x".repeat(3_000), false).to_string();
+    let response = http.post(url).body(body).send().await.expect("a response");
+    assert_eq!(response.status(), 200);
+    let outcome = header(&response, "x-covey-outcome").to_owned();
+    response.bytes().await.expect("a body");
+    outcome
+}
+
+async fn until_hit(gateway: &Process) {
+    let (http, start) = (client(), Instant::now());
+    while outcome(&http, gateway).await != "hit" {
+        assert!(start.elapsed() < Duration::from_secs(30), "no placement");
+    }
+}
+
+fn stop(gateway: Process) -> String {
+    gateway.signal("TERM");
+    let (code, log) = gateway.finish();
+    assert_eq!(code, Some(0), "{log}");
+    log
+}
+
+fn saves(gateway: &Process) -> u64 {
+    let page = gateway.page("/metrics");
+    let value = page
+        .lines()
+        .find_map(|line| line.strip_prefix("covey_state_saves_total{result=\"ok\"} "));
+    value.expect("the metric").parse().expect("a number")
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_shutdown_saves_the_replica_and_a_foreign_one_is_ignored() {
+    let (dir, hourly) = (
+        tempfile::tempdir().expect("a directory"),
+        "save_interval = '1h'",
+    );
+    let worker = FakeWorker::start(|_| vec![chat_json("hi")]).await;
+    let first = start(&worker, dir.path(), &[hourly]);
+    until_hit(&first).await;
+    stop(first);
+
+    let second = start(&worker, dir.path(), &[hourly]);
+    assert_eq!(outcome(&client(), &second).await, "hit");
+    stop(second);
+
+    let other = start(&worker, dir.path(), &[hourly, "mesh.cluster = 'other'"]);
+    assert_eq!(outcome(&client(), &other).await, "none");
+    until("it is named", || {
+        has_incident(&other, IncidentKind::StateUnusable)
+    })
+    .await;
+    let log = stop(other);
+    assert!(
+        log.contains("the saved replica is ignored: it belongs to the mesh \"covey\""),
+        "{log}"
+    );
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_drain_is_saved_before_the_interval_has_passed() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let worker = FakeWorker::start(|_| vec![chat_json("hi")]).await;
+    let gateway = start(&worker, dir.path(), &["save_interval = '1h'"]);
+    let drained = covey(&["workers", "drain", "w0", "--admin", &gateway.admin]).output();
+    assert!(drained.expect("it runs").status.success());
+    until("it is saved", || saves(&gateway) == 1).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_failing_disk_is_an_incident_and_fails_no_request() {
+    let dir = tempfile::tempdir().expect("a directory");
+    // Permissions do not stop root, but a directory cannot be opened as a file.
+    std::fs::create_dir(dir.path().join("replica.new")).expect("a directory");
+    let worker = FakeWorker::start(|_| vec![chat_json("hi")]).await;
+    let gateway = start(&worker, dir.path(), &["save_interval = '1s'"]);
+    until("it is named", || {
+        has_incident(&gateway, IncidentKind::StateUnusable)
+    })
+    .await;
+    until_hit(&gateway).await;
+    std::fs::remove_dir(dir.path().join("replica.new")).expect("an empty directory");
+    until("it is saved", || saves(&gateway) > 0).await;
+}
+
+#[test]
+fn a_state_dir_that_cannot_be_created_stops_the_start() {
+    let free = ["--listen=127.0.0.1:0", "--admin-listen=127.0.0.1:0"];
+    let mut command = covey(&[
+        "gateway",
+        "--worker=http://127.0.0.1:1",
+        "--state-dir=/dev/null/state",
+    ]);
+    let output = command.args(free).output().expect("it runs");
+    let text = String::from_utf8_lossy(&output.stderr);
+    assert!(
+        !output.status.success() && text.contains("cannot write to state_dir /dev/null/state"),
+        "{text}"
+    );
+}
+
+struct NoHost;
+
+impl Host for NoHost {
+    fn changed(&mut self, _: covey_crdt::change::Change) {}
+    fn load(&mut self, _: ReplicaId, _: &WorkerId, _: Option<Load>) {}
+    fn pending(&mut self, _: ReplicaId, _: &WorkerId, _: PendingHashes) {}
+    fn record_event(&mut self, _: &covey_mesh::mesh_event::MeshEvent) {}
+    fn feed(&mut self, _: covey_mesh::output::FeedCommand) {}
+    fn publish(&mut self) -> Option<Duration> {
+        None
+    }
+    fn sample_load(&mut self, _: &mut Vec<(WorkerId, Load)>) {}
+    fn sample_pending(&mut self) -> Vec<(WorkerId, PendingHashes)> {
+        Vec::new()
+    }
+    fn replica_id_changed(&mut self, _: ReplicaId) {}
+}
+
+/// Blocks of each worker in a large replica, and of each of its prompts. No block is shared, which gives the largest file.
+const WORKER_BLOCKS: u64 = 30_000;
+const PROMPT_BLOCKS: u64 = 250;
+
+/// Writes the replica of a fleet.
+fn write_replica(dir: &Path, workers: u64) {
+    let key_id = HashKey::ZERO.id();
+    let node = NodeConfig {
+        name: GatewayName::new("writer").expect("a name"),
+        cluster: "covey".to_owned(),
+        key_id,
+        block_bytes: 256,
+        placement_ttl_ms: 3_600_000,
+        expect_peers: false,
+    };
+    let mut config = MeshConfig::new(node, None, Arc::new(|_| Box::new(NoHost)));
+    config.state = Some(StateConfig {
+        dir: dir.to_owned(),
+        interval: Duration::from_secs(3_600),
+    });
+    config.stall_after = Duration::from_secs(600);
+    let mesh = covey_mesh::net::start(config).expect("it starts");
+    let model = ModelName::new("large").expect("a name");
+    let keyspace = Arc::new(Keyspace::new(model, Unit::Tokens, 16, key_id).expect("a keyspace"));
+    let boot_id = BootId::new("boot").expect("a boot ID");
+    for nth in 0..workers {
+        let worker = WorkerId::new(&format!("large-{nth}"), 0).expect("a name");
+        assert!(mesh.submit(Local::Probed {
+            worker: worker.clone(),
+            started_at: Incarnation::unknown(),
+            boot_id: boot_id.clone(),
+            capacity_tokens: Some(16 * WORKER_BLOCKS),
+        }));
+        for first in
+            (nth * WORKER_BLOCKS..(nth + 1) * WORKER_BLOCKS).step_by(PROMPT_BLOCKS as usize)
+        {
+            let blocks = (first..first + PROMPT_BLOCKS)
+                .map(|block| BlockHash(xxh3_64(&block.to_le_bytes())));
+            assert!(mesh.submit(Local::Place {
+                worker: worker.clone(),
+                keyspace: Arc::clone(&keyspace),
+                incarnation: Incarnation::unknown().next(boot_id.clone()),
+                chain: blocks.collect(),
+                prompt_blocks: 0,
+            }));
+        }
+        while mesh.queued() > if nth + 1 < workers { 1_000 } else { 0 } {
+            std::thread::sleep(Duration::from_millis(1));
+        }
+    }
+    assert!(mesh.leave(Duration::from_secs(600)));
+    assert!(mesh.saved_state().bytes > 8 * workers * WORKER_BLOCKS);
+}
+
+/// Sends requests until `is_done`, and prints their times. Returns the number of those that did not use the coverage.
+async fn measure(title: &str, gateway: &Process, mut is_done: impl FnMut() -> bool) -> usize {
+    let (http, mut times, mut others) = (client(), Vec::new(), 0);
+    while !is_done() {
+        for _ in 0..50 {
+            let start = Instant::now();
+            others += usize::from(outcome(&http, gateway).await != "hit");
+            times.push(start.elapsed());
+            tokio::time::sleep(Duration::from_millis(2)).await;
+        }
+    }
+    times.sort();
+    let [p50, p99, max] = [50, 99, 100].map(|percent| times[(times.len() - 1) * percent / 100]);
+    eprintln!(
+        "{title}: {} requests, {others} routed without coverage; median {p50:.2?}, 99th percentile {p99:.2?}, longest {max:.2?}",
+        times.len()
+    );
+    others
+}
+
+/// `make check-restart` runs it with 2,000 workers and an optimized gateway.
+#[tokio::test(flavor = "multi_thread")]
+async fn requests_use_the_coverage_while_a_large_replica_is_saved() {
+    let workers =
+        std::env::var("COVEY_SAVED_WORKERS").map_or(10, |text| text.parse().expect("a number"));
+    let dir = tempfile::tempdir().expect("a directory");
+    write_replica(dir.path(), workers);
+    let worker = FakeWorker::start(|_| vec![chat_json("hi")]).await;
+    let start_time = Instant::now();
+    let saving = start(&worker, dir.path(), &["save_interval = '1s'"]);
+    let bytes = std::fs::metadata(dir.path().join("replica"))
+        .expect("the file")
+        .len();
+    eprintln!(
+        "{} pairs, {} MB; ready after {:.1?}",
+        workers * WORKER_BLOCKS,
+        bytes / 1_000_000,
+        start_time.elapsed()
+    );
+    until_hit(&saving).await;
+    let (before, start_time) = (saves(&saving), Instant::now());
+    let during = measure("saving without a pause", &saving, || {
+        saves(&saving) >= before + 2
+    })
+    .await;
+    let duration = start_time.elapsed();
+    let saved = std::fs::metadata(dir.path().join("replica"))
+        .expect("the file")
+        .len();
+    assert!(saved >= bytes, "the gateway has saved all that it has read");
+    drop(saving);
+
+    let idle = start(&worker, dir.path(), &["save_interval = '1h'"]);
+    until_hit(&idle).await;
+    let start_time = Instant::now();
+    measure("not saving", &idle, || {
+        saves(&idle) > 0 || start_time.elapsed() > duration
+    })
+    .await;
+    assert_eq!(during, 0, "requests were routed by load");
+    let start_time = Instant::now();
+    stop(idle);
+    eprintln!(
+        "the shutdown with its save took {:.1?}",
+        start_time.elapsed()
+    );
+}

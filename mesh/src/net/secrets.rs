@@ -1,0 +1,115 @@
+//! [`Secrets`]: the secret that a gateway presents, and those that it also accepts during a rotation.
+//!
+//! Not here: files (`secret`), the effect of a change on established links (`reauthentication`).
+
+use std::sync::Arc;
+
+use ring::hmac;
+
+use super::identity::MeshCa;
+use super::secret::{SECRET_BYTES_MIN, derive};
+use super::start::StartError;
+
+/// Largest number of secrets that a gateway accepts in addition to its own. Each costs a signature check in a handshake.
+pub const ACCEPTED_SECRETS_MAX: usize = 4;
+
+/// The secrets of a gateway. `Debug` shows only their fingerprints.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Secrets {
+    /// The presented secret, then the other accepted ones in the order of their fingerprints.
+    all: Arc<[Authority]>,
+}
+
+/// The keys that are derived from one secret.
+pub(super) struct Authority {
+    pub(super) ca: MeshCa,
+    /// Signs the proofs of `reauthentication`.
+    pub(super) proof_key: hmac::Key,
+    fingerprint: String,
+}
+
+impl Secrets {
+    /// Derives the keys. Duplicates are ignored.
+    ///
+    /// # Errors
+    /// [`StartError`] if a secret is too short, or there are more than [`ACCEPTED_SECRETS_MAX`] accepted ones.
+    pub fn new(presented: &[u8], accepted: &[Arc<[u8]>]) -> Result<Self, StartError> {
+        if accepted.len() > ACCEPTED_SECRETS_MAX {
+            let count = accepted.len();
+            return Err(StartError::TooManySecrets { count });
+        }
+        let presented = Authority::derive(presented)?;
+        let accepted = accepted.iter().map(|secret| Authority::derive(secret));
+        let mut all = accepted.collect::<Result<Vec<_>, _>>()?;
+        all.retain(|other| *other != presented);
+        all.sort_by(|one, other| one.fingerprint.cmp(&other.fingerprint));
+        all.dedup();
+        all.insert(0, presented);
+        Ok(Self { all: all.into() })
+    }
+
+    /// Returns 8 hex digits for each secret, the presented one first. A secret cannot be computed from them.
+    pub fn fingerprints(&self) -> impl Iterator<Item = &str> {
+        self.all.iter().map(|one| one.fingerprint.as_str())
+    }
+
+    pub(super) fn presented(&self) -> &Authority {
+        &self.all[0]
+    }
+
+    /// Returns all secrets, including the presented one.
+    pub(super) fn accepted(&self) -> &[Authority] {
+        &self.all
+    }
+}
+
+impl Authority {
+    fn derive(secret: &[u8]) -> Result<Self, StartError> {
+        if secret.len() < SECRET_BYTES_MIN {
+            let bytes = secret.len();
+            return Err(StartError::SecretTooShort { bytes });
+        }
+        let ca = MeshCa::derive(secret).map_err(|error| StartError::Identity {
+            error: error.to_string(),
+        })?;
+        let [a, b, c, d, ..] = derive(secret, b"covey/fingerprint/v1", &[]);
+        Ok(Self {
+            ca,
+            proof_key: hmac::Key::new(hmac::HMAC_SHA256, &derive(secret, b"covey/proof/v1", &[])),
+            fingerprint: format!("{:08x}", u32::from_be_bytes([a, b, c, d])),
+        })
+    }
+}
+
+impl PartialEq for Authority {
+    fn eq(&self, other: &Self) -> bool {
+        self.ca.certificate() == other.ca.certificate()
+    }
+}
+
+impl Eq for Authority {}
+
+impl std::fmt::Debug for Authority {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str(&self.fingerprint)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn secrets(presented: u8, accepted: &[u8]) -> Result<Secrets, StartError> {
+        let accepted: Vec<Arc<[u8]>> = accepted.iter().map(|byte| [*byte; 32].into()).collect();
+        Secrets::new(&[presented; 32], &accepted)
+    }
+
+    #[test]
+    fn order_and_duplicates_of_accepted_secrets_do_not_matter() {
+        let of = |presented, accepted: &[u8]| secrets(presented, accepted).expect("valid");
+        assert_eq!(of(1, &[3, 1, 2, 3]), of(1, &[2, 3]));
+        assert_ne!(of(1, &[2]), of(2, &[1]));
+        assert_eq!(of(1, &[1]).fingerprints().count(), 1);
+        assert!(secrets(1, &[2; ACCEPTED_SECRETS_MAX + 1]).is_err());
+    }
+}

@@ -1,0 +1,77 @@
+"""Sends the same conversations through each kind of gateways. Each run has new engine models, with empty caches."""
+
+import asyncio
+import json
+import subprocess
+from dataclasses import replace
+
+from fleet import HOSTS, LITELLM, MODEL, NGINX, NGINX_COMMAND, NGINX_MAIN, SMG, Fleet, documented, expect
+
+WORKERS = [f"http://10.0.0.{10 + number}:8000" for number in range(6)]
+# The engines of `make race`.
+ENGINE = f"covey-sim worker --model {MODEL} --cache-tokens 240000 --prefill-tokens-per-s 16000 --decode-step-ms 10"
+
+
+async def covey(fleet):
+    return await fleet.start_gateways()
+
+
+async def smg(fleet, has_mesh=False):
+    for host in HOSTS:
+        command = (f"smg launch --host 10.0.0.{host} --port {SMG.port} --prometheus-host 127.0.0.{host} --policy cache_aware "
+                   f"--disable-tokenizer-autoload --worker-startup-check-interval 1 --worker-urls {' '.join(WORKERS)}")
+        if has_mesh:
+            command += f" --enable-mesh --mesh-server-name smg-{host} --mesh-host 10.0.0.{host} --mesh-peer-urls 10.0.0.{3 - host}:39527"
+        fleet.start(SMG.name, host, command)
+    return await ready(fleet, SMG)
+
+
+async def smg_with_mesh(fleet):
+    return await smg(fleet, has_mesh=True)
+
+
+async def litellm(fleet):
+    models = [{"model_name": MODEL, "litellm_params": {"model": f"hosted_vllm/{MODEL}", "api_base": f"{url}/v1"}} for url in WORKERS]
+    settings = {"model_list": models, "router_settings": {"optional_pre_call_checks": ["prompt_caching"]}}
+    for host in HOSTS:
+        fleet.start(LITELLM.name, host, documented(LITELLM, host)[0], {"litellm.yaml": json.dumps(settings)})
+    return await ready(fleet, LITELLM)
+
+
+async def nginx(fleet):
+    servers = "".join(f"server {url.removeprefix('http://')};" for url in WORKERS)
+    for host in HOSTS:
+        settings = documented(NGINX, host)[1]["covey.conf"].replace(f"server 127.0.0.{host}:8080 max_fails=0;", servers)
+        fleet.start(NGINX.name, host, NGINX_COMMAND, {"nginx.conf": NGINX_MAIN, "covey.conf": settings})
+    return await ready(fleet, replace(NGINX, ready_path="/health"))
+
+
+# The proxies without sidecars, with their routing.
+ALONE = {
+    SMG: {"cache_aware": smg, "cache_aware and its own mesh": smg_with_mesh},
+    LITELLM: {"prompt_caching": litellm},
+    NGINX: {"round robin": nginx},
+}
+
+
+async def ready(fleet, proxy):
+    urls = [f"http://10.0.0.{host}:{proxy.port}" for host in HOSTS]
+    for url in urls:
+        await fleet.serving(proxy, url, len(WORKERS))
+    return urls
+
+
+async def measure(start, directory, arguments):
+    """Returns the results of `covey-sim live send`. `start` starts the gateways of a fleet and returns their URLs."""
+    with Fleet(directory, WORKERS) as fleet:
+        for number, url in enumerate(WORKERS):
+            fleet.start(f"w{number}", 1, f"{ENGINE} --id w{number} --listen {url.removeprefix('http://')}")
+        for url in WORKERS:
+            await fleet.ready(f"{url}/health")
+        gateways = [f"--gateway={url}" for url in await start(fleet)]
+        client = await asyncio.create_subprocess_exec("covey-sim", "live", "send", "--json", f"--model={MODEL}", f"--api-key={fleet.key}",
+                                                      *gateways, *arguments, stdout=subprocess.PIPE, stderr=subprocess.PIPE)
+        results, text = await client.communicate()
+        expect(results, f"covey-sim has no results: {text.decode()}")
+        fleet.check()
+        return json.loads(results)["runs"][0]
