@@ -17,7 +17,8 @@ CARGO_ENCODED_RUSTFLAGS=$(IFS=$'\x1f'; echo "${flags[*]}")
 export CARGO_ENCODED_RUSTFLAGS
 if [ -e .git ]; then
   export COVEY_COMMIT=${COVEY_COMMIT:-$(git describe --always --abbrev=12 --exclude '*' --dirty)}
-  export SOURCE_DATE_EPOCH=${SOURCE_DATE_EPOCH:-$(git log -1 --format=%ct)}
+  # Not exported as SOURCE_DATE_EPOCH: each commit would then rebuild the C libraries and all crates that use them.
+  committed=$(git log -1 --format=%ct)
 fi
 
 install_maturin() {
@@ -42,7 +43,7 @@ write_archive() {
     gateway-plugin/deploy/{Containerfile,helm,systemd/covey.service} | tar -x -C "$out/$name"
   # The user of the image must be able to run the program, whatever the umask was.
   chmod -R u=rwX,go=rX "$out/$name"
-  tar -c -C "$out" --sort=name --owner=0 --group=0 --numeric-owner --mtime="@${SOURCE_DATE_EPOCH:-$(date +%s)}" "$name" |
+  tar -c -C "$out" --sort=name --owner=0 --group=0 --numeric-owner --mtime="@${committed:-$(date +%s)}" "$name" |
     gzip -n > "$out/$name.tar.gz"
 }
 
