@@ -1,6 +1,6 @@
 """A Kubernetes cluster with one node: control plane, kubelet, containerd, kube-proxy and CoreDNS.
 
-It must run in the namespaces that run.sh creates. It changes no setting of the host's kernel. Nothing enforces network policies
+It must run in the namespaces that run.sh creates. The kubelet cannot change the host's kernel settings. Nothing enforces network policies
 or the limits of resources.
 """
 

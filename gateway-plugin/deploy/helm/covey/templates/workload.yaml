@@ -46,8 +46,8 @@ spec:
       automountServiceAccountToken: {{ not (empty (include "covey.watched" . | fromJson)) }}
       # Services would add variables that start with COVEY_.
       enableServiceLinks: false
-      # The margin is for saving the replica and leaving the mesh.
-      terminationGracePeriodSeconds: {{ add .Values.shutdown.delaySeconds .Values.shutdown.timeoutSeconds 30 }}
+      # The margin is for saving the replica, which takes up to 30 s, and leaving the mesh.
+      terminationGracePeriodSeconds: {{ add .Values.shutdown.delaySeconds .Values.shutdown.timeoutSeconds 60 }}
       securityContext:
         {{- toYaml .Values.podSecurityContext | nindent 8 }}
       {{- range $key := list "imagePullSecrets" "nodeSelector" "tolerations" "affinity" "priorityClassName" }}
