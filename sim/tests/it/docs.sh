@@ -7,7 +7,12 @@ export COVEY_ADMIN=127.0.0.1:9080
 
 # Gateways need a moment until they are ready. Readers need one, too, for the next command.
 covey() {
-  [[ $1 != gateway && $1 != picker && $1 != indexer ]] || { command covey "$@"; return; }
+  if [[ $1 = gateway || $1 = picker || $1 = indexer ]]; then
+    # In the background, `$!` must be the gateway, so that a page can send it a signal.
+    [[ $BASHPID = "$$" ]] || exec covey "$@"
+    command covey "$@"
+    return
+  fi
   for _ in {1..60}; do
     command covey "$@" && return
     sleep 0.5

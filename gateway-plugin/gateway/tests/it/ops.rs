@@ -64,6 +64,7 @@ async fn mesh_metrics() -> String {
         "w0.events = 'tcp://127.0.0.1:1'",
         "engines.capacity_tokens = 640",
         "tokens.block_tokens = 16",
+        "state_dir = 'state'",
         "--mesh-listen",
         "127.0.0.1:0",
         "--mesh-secret-file",
