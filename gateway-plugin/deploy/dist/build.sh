@@ -54,7 +54,7 @@ write_wheel() (
   cp "$here/wheel.md" "$out/wheel/README.md"
   cp "$out/bin/covey" "$out/wheel/data/scripts"
   cd "$out/wheel"
-  "$venv/bin/maturin" build "${options[@]}" --out "$out" --compatibility manylinux_2_17 musllinux_1_1
+  "$venv/bin/maturin" build "${options[@]}" --out "$out" --compatibility manylinux_2_17
   rm -r "$out/wheel"
 )
 
