@@ -157,7 +157,8 @@ mesh = { secret_file = "/etc/covey/mesh.secret", seeds = ["seed:7080"] }
 traces = { endpoint = "http://collector.covey.test:4318" }
 EOF
   printf 'workers = [{ url = "http://vllm:8000", discover = "endpoints" }]\n' > names/kubernetes.toml
-  chmod -R a+rX names
+  chmod 600 names/mesh.secret
+  chown 65532 names/mesh.secret
   python3 "$root/$here/dns.py" &
   for n in 1 2; do covey/bin/covey-sim worker --model "m$n" --listen "127.0.0.1:800$n" > "w$n.log" 2>&1 & done
   start_gateway 0
