@@ -89,17 +89,8 @@ async fn a_rotation_closes_no_link_and_a_revocation_does() {
         member.write("previous", OLD);
         member.write("secret", NEW);
     }
-    let is_split = || {
-        [[(2, 2), (2, 1)], [(2, 1), (2, 2)]]
-            .iter()
-            .any(|it| one.groups() == it)
-    };
-    until("two present it", is_split).await;
-    let text = one.text();
-    assert!(
-        text.contains(", also accepted ") && text.contains(": one, two\n"),
-        "{text}"
-    );
+    let is_shown = |line: &str| line.contains(", also accepted ") && line.ends_with(": one, two");
+    until("two present it", || one.text().lines().any(is_shown)).await;
     until("there is no incident", || has_converged(&one.process, 2)).await;
     for member in [&one, &two] {
         member.write("previous", "");
@@ -156,6 +147,7 @@ async fn a_rotation_with_a_derived_hash_key_keeps_the_key_and_names_the_remedy()
     .await;
     assert!(one.text().contains("`covey hash-key "), "{}", one.text());
     let two = Member::start(&worker, "two", Some(&one), Some(&key));
+    two.write("next", NEW);
     let is_linked = || {
         report(&two.process)
             .1

@@ -407,7 +407,7 @@ fn each_reported_kind_has_all_its_sentences() {
             found += 1;
         }
     }
-    assert_eq!(found, 13);
+    assert_eq!(found, 14);
 }
 
 #[test]
