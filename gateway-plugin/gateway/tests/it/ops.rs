@@ -37,6 +37,7 @@ const LABELS: &[&str] = &[
     "phase",
     "queue",
     "reason",
+    "result",
     "role",
     "severity",
     "size",
