@@ -65,9 +65,10 @@ async def compare(args):
     runs = {}
 
     async def measure(title, start):
-        print(f"measuring {title}")
+        print(f"{title}: ", end="")
         directory = args.logs / title.lower().replace(",", "").replace(" ", "-")
         runs[title] = await comparison.measure(start, directory, [f"--sessions={args.sessions}", f"--seed={args.seed}"])
+        print(f"{points(runs[title]):.1f} %, {runs[title]['errors']} failed")
         return runs[title]
 
     own = await measure("Covey", comparison.covey)

@@ -8,6 +8,8 @@ use crate::process::covey;
 #[tokio::test]
 async fn a_response_has_at_most_the_configured_number_of_addresses() {
     let workers = workers(5).await;
+    // Fallbacks are the workers that were compared. For a prompt of this length, these are all five.
+    let body = long_chat(&"count".repeat(8));
     let cases: [(&[&str], usize); 4] = [
         (&[], 4),
         (&["--endpoints-max=1"], 1),
@@ -17,7 +19,7 @@ async fn a_response_has_at_most_the_configured_number_of_addresses() {
     for (settings, count) in cases {
         let picker = picker(&workers, settings).await;
         let mut envoy = Envoy::new(&picker).await;
-        let endpoints = envoy.request(&long_chat("count"), None).await;
+        let endpoints = envoy.request(&body, None).await;
         assert_eq!(endpoints.expect("workers").len(), count, "{settings:?}");
     }
 }
