@@ -141,6 +141,8 @@ pub const FLAPS_MAX: usize = 4;
 pub const FLAP_MS: u64 = 60_000;
 /// A worker that no live gateway has listed for this time is removed, in milliseconds (R5).
 pub const UNLISTED_MS: u64 = 60_000;
+/// The same for a worker of the saved replica that has not answered a probe since the start, in milliseconds.
+pub const RESTORED_UNLISTED_MS: u64 = 3_600_000;
 /// Load registers in one frame.
 pub const LOADS_PER_FRAME: usize = 256;
 /// Hashes of the pending prompts of one gateway at one worker.

@@ -27,7 +27,7 @@ use crate::context::Context;
 use crate::events::raise_watermark;
 use crate::events::roles::is_owner;
 use crate::input::{Local, MonoTime};
-use crate::limits::{FLAP_MS, FLAPS_MAX, UNLISTED_MS, WAITING_MAX};
+use crate::limits::{FLAP_MS, FLAPS_MAX, RESTORED_UNLISTED_MS, UNLISTED_MS, WAITING_MAX};
 use crate::load::Loads;
 use crate::log::Logs;
 use crate::members::Members;
@@ -187,7 +187,14 @@ impl Workers {
             .retain(|worker, _| unlisted.binary_search(worker).is_ok());
         for worker in unlisted {
             let since = *self.unlisted_since.entry(worker.clone()).or_insert(ctx.now);
-            if ctx.now.since_ms(since) >= UNLISTED_MS && is_owner(config, members, &worker) {
+            // After the restart of a whole cluster, discovery can fail for a long time.
+            let is_restored = self.restored.contains_key(&worker);
+            let wait_ms = if is_restored {
+                RESTORED_UNLISTED_MS
+            } else {
+                UNLISTED_MS
+            };
+            if ctx.now.since_ms(since) >= wait_ms && is_owner(config, members, &worker) {
                 self.remove(ctx, logs, worker.clone());
                 ctx.record_event(MeshEvent::RemovedAgain { worker });
             }

@@ -143,6 +143,8 @@ impl Covey {
         }
         let has_joined = self.mesh.condition().phase == Phase::Clean;
         if has_joined {
+            // Otherwise, a ready gateway would reject the models of added workers for a moment.
+            self.registry.use_added();
             self.has_joined.store(true, Ordering::Release);
         }
         has_joined

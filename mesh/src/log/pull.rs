@@ -149,6 +149,8 @@ impl Logs {
         }
         for (worker, after) in feeds {
             let Some(key) = self.replica.feed(&worker).map(|state| state.key.clone()) else {
+                // The feed was removed with its worker. Exchanges do not report this, so the peer would ask without end.
+                trimmed.feeds.push(FeedRow::new(&worker, None, 0));
                 continue;
             };
             if after.as_ref().is_some_and(|after| *after >= key) {
@@ -263,6 +265,9 @@ impl Logs {
             .iter()
             .map(FeedRow::read)
             .collect::<Option<_>>()?;
+        for (worker, _) in feeds.iter().filter(|(_, key)| key.is_none()) {
+            self.feeds.forget_claim(from, worker);
+        }
         let replica_ids = replica_ids
             .into_iter()
             .filter(|(replica_id, seq)| *seq > self.vector.seq(*replica_id))

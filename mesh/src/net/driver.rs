@@ -31,6 +31,8 @@ use crate::output::Output;
 const REOPEN_MS: u64 = 1_000;
 /// Longest time for sending queued frames at a graceful shutdown.
 const FLUSH_MS: u64 = 1_000;
+/// Number of threads in a row that merge the same file. If all of them fail, the file may be the cause.
+const RESTORES_MAX: u64 = 3;
 const FLUSH_POLL: Duration = Duration::from_millis(2);
 const CLOSE_WAIT: Duration = Duration::from_millis(200);
 
@@ -145,7 +147,7 @@ impl<'a> Driver<'a> {
         let saver = self
             .saver
             .insert(Saver::new(config.clone(), Arc::clone(shared)));
-        if !shared.has_restored.swap(true, Ordering::AcqRel) {
+        if shared.restores.fetch_add(1, Ordering::AcqRel) < RESTORES_MAX {
             let mut others = Vec::new();
             restore(config, shared, &mut self.node, |node| {
                 while let Some(output) = node.poll_output().filter(|_| !state.is_replaced()) {

@@ -8,6 +8,7 @@ use std::collections::BTreeMap;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::thread::{self, JoinHandle};
 use std::time::Duration;
 
@@ -31,6 +32,8 @@ const PAUSE_MS: u64 = 5;
 const URGENT_MS: u64 = 1_000;
 /// A file is ignored if the disk returns nothing for this time, in milliseconds.
 const READ_MS_MAX: u64 = 10_000;
+/// A save counts as failed while the disk accepts nothing for this time, in milliseconds.
+const WRITE_MS_MAX: u64 = 60_000;
 /// Longest wait of the mesh thread between two heartbeats.
 const POLL: Duration = Duration::from_millis(100);
 
@@ -66,6 +69,8 @@ pub(super) struct Saver {
     shared: Arc<Shared>,
     /// Start of the last save.
     started_at: MonoTime,
+    /// Time at which the writer last had room for a section.
+    progress_at: MonoTime,
     /// Nothing is encoded before this time.
     paused_until: MonoTime,
     /// The workers that have labels.
@@ -83,6 +88,7 @@ impl Saver {
             config,
             shared,
             started_at: now,
+            progress_at: now,
             paused_until: now,
             labels: BTreeMap::new(),
             is_urgent: false,
@@ -121,13 +127,23 @@ impl Saver {
             return;
         }
         let is_open = self.open.is_some() || (!self.is_writing() && self.start(node));
-        self.send_section(node);
+        let is_sent = self.send_section(node);
+        let now = self.shared.platform.mono();
+        if is_sent || !self.is_writing() {
+            self.progress_at = now;
+        } else if now.since_ms(self.progress_at) >= WRITE_MS_MAX {
+            self.progress_at = now;
+            let error = io::Error::other(
+                "the disk, or the gateway that has locked the directory, does not respond",
+            );
+            report(&self.shared, &self.config.dir, Err(error));
+        }
         let pause_ms = if is_open {
             PAUSE_MS
         } else {
             POLL.as_millis() as u64
         };
-        self.paused_until = self.shared.platform.mono().plus_ms(pause_ms);
+        self.paused_until = now.plus_ms(pause_ms);
     }
 
     /// Saves the replica without pauses, and waits for the disk while `proceeds` returns `true`.
@@ -140,6 +156,10 @@ impl Saver {
                 continue;
             }
             if self.is_writing() {
+                #[expect(
+                    clippy::disallowed_methods,
+                    reason = "the network is closed, and only a real disk is waited for"
+                )]
                 thread::sleep(Duration::from_millis(1));
             } else if std::mem::replace(&mut has_started, true) || !self.start(node) {
                 return;
@@ -206,6 +226,7 @@ fn report(shared: &Shared, dir: &Path, result: io::Result<Option<u64>>) {
     match result {
         Ok(None) => {}
         Ok(Some(bytes)) => {
+            shared.restores.store(0, Ordering::Release);
             debug!(%dir, bytes, "the replica was saved");
             record(shared, |state| {
                 (state.saves, state.bytes, state.error) = (state.saves + 1, bytes, None)

@@ -136,8 +136,8 @@ pub(super) struct Shared {
     /// The secrets that have replaced those of the start, if any.
     pub(super) secrets: watch::Sender<Option<Secrets>>,
     pub(super) saved: ArcSwap<SavedState>,
-    /// Whether a mesh thread has started to merge the saved replica.
-    pub(super) has_restored: AtomicBool,
+    /// Number of mesh threads that have started since the last save.
+    pub(super) restores: AtomicU64,
     pub(super) watchdog: OnceLock<Thread>,
     stop: AtomicU8,
     has_stopped: Mutex<bool>,
@@ -157,7 +157,7 @@ impl Shared {
             refusals: Refusals::default(),
             secrets: watch::Sender::new(None),
             saved: ArcSwap::default(),
-            has_restored: AtomicBool::new(false),
+            restores: AtomicU64::new(0),
             watchdog: OnceLock::new(),
             stop: AtomicU8::new(Stop::No as u8),
             has_stopped: Mutex::new(false),

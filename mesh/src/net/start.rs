@@ -16,7 +16,7 @@ use super::platform::{Platform, System, new_replica_id};
 use super::secret::SECRET_BYTES_MIN;
 use super::secrets::{ACCEPTED_SECRETS_MAX, Secrets};
 use super::shared::{RunState, Shared};
-use super::state_file::lock_file;
+use super::state_file::check_dir;
 use super::transport::canonical;
 use super::watchdog::Watchdog;
 
@@ -135,7 +135,7 @@ impl std::error::Error for StartError {}
 /// [`StartError`] if the configuration is invalid or the port is in use.
 pub fn start(config: MeshConfig) -> Result<Mesh, StartError> {
     if let Some(StateConfig { dir, .. }) = config.state.clone() {
-        lock_file(&dir).map_err(|error| StartError::StateDir { dir, error })?;
+        check_dir(&dir).map_err(|error| StartError::StateDir { dir, error })?;
     }
     let platform: Arc<dyn Platform> = Arc::new(System::new());
     let open = |net| open_base(&*platform, net, Box::new(chitchat));

@@ -75,7 +75,8 @@ pub(super) struct Writer {
 
 impl Writer {
     pub(super) fn create(dir: &Path, header: &Header) -> io::Result<Self> {
-        let lock = lock_file(dir)?;
+        fs::create_dir_all(dir)?;
+        let lock = private().open(dir.join("lock"))?;
         // Some network file systems have no locks. The checksum then detects a file that two gateways wrote.
         let _ = lock.lock();
         let mut writer = Self {
@@ -198,10 +199,14 @@ impl Reader {
     }
 }
 
-/// Creates the directory if it is missing, and returns its lock file. An error shows that the directory cannot be written.
-pub(super) fn lock_file(dir: &Path) -> io::Result<File> {
+/// Creates the directory if it is missing, and checks that files can be created in it.
+pub(super) fn check_dir(dir: &Path) -> io::Result<()> {
     fs::create_dir_all(dir)?;
-    private().open(dir.join("lock"))
+    let probe = dir.join("probe");
+    private().open(&probe)?;
+    // Another gateway may have removed it.
+    let _ = fs::remove_file(probe);
+    Ok(())
 }
 
 /// Returns the options for a file that only its owner can read: it has the addresses of workers and the hashes of prompts.

@@ -1,5 +1,5 @@
 //! The watchdog thread. It starts the mesh thread and replaces it after a panic or a stall. The new thread starts with
-//! a new replica ID, an empty replica and a new host. It does not read the saved replica, which could be the cause.
+//! a new replica ID, the saved replica or an empty one, and a new host.
 //!
 //! Not here: the loop of the mesh thread (`driver`). Upholds I11: a stalled thread is never waited for. It detects that
 //! it was replaced and ends without publishing anything.

@@ -47,8 +47,8 @@ impl Fleet {
         self.dir.path().join(format!("state-{gateway}"))
     }
 
-    /// Starts all gateways at once, and waits until they are ready and use `workers` workers.
-    async fn start(&self, workers: usize) -> Vec<Process> {
+    /// Starts all gateways at once, and waits until they are ready.
+    async fn start(&self) -> Vec<Process> {
         let start = |(nth, own): (usize, &Addresses)| {
             let mut command = Command::new(&self.covey);
             command
@@ -64,7 +64,6 @@ impl Fleet {
         };
         let processes = self.addresses.iter().enumerate().map(start).collect();
         self.until_all("/readyz", |_| true).await;
-        self.until_workers(workers).await;
         processes
     }
 
@@ -151,7 +150,7 @@ async fn coverage_drains_and_added_workers_survive_the_death_of_all_gateways() {
     let Some(covey) = covey() else { return };
     let mut workers: Vec<_> = (0..6).map(|_| Worker::start(FAST)).collect();
     let fleet = Fleet::new(covey, &workers[..5]);
-    let gateways = fleet.start(5).await;
+    let gateways = fleet.start().await;
     fleet.operate(&["drain", "w0"]);
     fleet.operate(&["add", &format!("w5={}", workers[5].url)]);
     fleet.until_workers(6).await;
@@ -174,7 +173,8 @@ async fn coverage_drains_and_added_workers_survive_the_death_of_all_gateways() {
     let _restarted = Worker::start(&format!("{FAST} --listen={address}"));
     // This gateway must get its replica from the others.
     damage(&fleet.state_dir(1).join("replica"));
-    let _gateways = fleet.start(6).await;
+    let _gateways = fleet.start().await;
+    fleet.until_workers(6).await;
     fleet.until_saved().await;
 
     let mut hits = 0;

@@ -96,6 +96,48 @@ async fn a_drain_is_saved_before_the_interval_has_passed() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_ready_gateway_uses_the_saved_added_workers() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let worker = FakeWorker::start(|_| vec![chat_json("hi")]).await;
+    let added = FakeWorker::start(|_| vec![chat_json("hi")]).await;
+    let allowed = ["engines.allowed_networks = ['127.0.0.0/8']"];
+    let first = start(&worker, dir.path(), &allowed);
+    let spec = format!("added={}", added.url());
+    let output = covey(&["workers", "add", &spec, "--admin", &first.admin]).output();
+    assert!(output.expect("it runs").status.success());
+    until("it is saved", || saves(&first) > 0).await;
+    drop(first);
+    let page = start(&worker, dir.path(), &allowed).page("/metrics");
+    let up = page
+        .lines()
+        .filter(|line| line.starts_with("covey_worker_up{") && line.ends_with(" 1"));
+    assert_eq!(up.count(), 2, "{page}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_new_mesh_thread_merges_the_saved_replica() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let worker = FakeWorker::start(|_| vec![chat_json("hi")]).await;
+    let gateway = start(
+        &worker,
+        dir.path(),
+        &["save_interval = '1s'", "--test-hooks"],
+    );
+    until_hit(&gateway).await;
+    let before = saves(&gateway);
+    until("it is saved", || saves(&gateway) >= before + 2).await;
+    let hook = format!("http://{}/test/mesh/panic", gateway.admin);
+    client().post(hook).send().await.expect("a response");
+    until("the thread is replaced", || {
+        has_incident(&gateway, IncidentKind::MeshThreadStalled)
+    })
+    .await;
+    let before = saves(&gateway);
+    until("the new thread runs", || saves(&gateway) > before).await;
+    assert_eq!(outcome(&client(), &gateway).await, "hit");
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_failing_disk_is_an_incident_and_fails_no_request() {
     let dir = tempfile::tempdir().expect("a directory");
     // Permissions do not stop root, but a directory cannot be opened as a file.

@@ -152,20 +152,25 @@ impl Registry {
     pub(super) async fn watch(self: Arc<Self>) {
         loop {
             sleep(PAUSE).await;
-            let mut state = self.state.lock();
-            let mut has_changed = false;
-            for record in self.router.link().records() {
-                if self.compare(&mut state.added, &record) {
-                    has_changed = true;
-                    let entry = state.added.get(&record.worker);
-                    if entry.is_some_and(|entry| !is_allowed(&state.given, &entry.spec)) {
-                        warn!(worker = %record.worker, "a worker that was added on another gateway is not used: {NOT_ALLOWED}");
-                    }
+            self.use_added();
+        }
+    }
+
+    /// Applies the additions and removals in the records.
+    pub(super) fn use_added(&self) {
+        let mut state = self.state.lock();
+        let mut has_changed = false;
+        for record in self.router.link().records() {
+            if self.compare(&mut state.added, &record) {
+                has_changed = true;
+                let entry = state.added.get(&record.worker);
+                if entry.is_some_and(|entry| !is_allowed(&state.given, &entry.spec)) {
+                    warn!(worker = %record.worker, "a worker that was added on another gateway is not used: {NOT_ALLOWED}");
                 }
             }
-            if has_changed && let Err(error) = self.configure(&state.given, &state.added) {
-                warn!("a worker that was added on another gateway cannot be used: {error}");
-            }
+        }
+        if has_changed && let Err(error) = self.configure(&state.given, &state.added) {
+            warn!("a worker that was added on another gateway cannot be used: {error}");
         }
     }
 

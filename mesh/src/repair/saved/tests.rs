@@ -157,6 +157,17 @@ fn a_probe_that_started_before_the_merge_removes_the_coverage_of_a_restarted_eng
 }
 
 #[test]
+fn saved_workers_outlast_a_long_failure_of_discovery() {
+    let mut restored = node(2, false);
+    assert_eq!(restore(&mut restored, 0, &sections(&saved_node())), Ok(()));
+    let mut workers_after = |minutes: std::ops::Range<u64>| {
+        minutes.for_each(|minute| handle(&mut restored, minute * 60_000, Input::Elapsed));
+        restored.replica().counts().workers
+    };
+    assert_eq!((workers_after(0..50), workers_after(50..70)), (2, 0));
+}
+
+#[test]
 fn a_long_merge_does_not_use_up_the_time_for_finding_peers() {
     let mut restored = node(2, true);
     assert_eq!(

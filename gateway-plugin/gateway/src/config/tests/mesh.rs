@@ -67,12 +67,12 @@ fn accepted_secrets_can_be_missing_or_empty_but_not_invalid() {
     };
     let (empty, touched) = (File::new(b"\n", 0o600), File::new(b"", 0o644));
     assert_eq!(
-        accepted(&["/no/file", &empty.path(), &touched.path(), &next.path()]),
+        accepted(&["/no/file", empty.path(), touched.path(), next.path()]),
         Ok(1)
     );
     for bad in [File::new(b"short", 0o600), File::new(&[b'n'; 32], 0o644)] {
-        let error = accepted(&[&bad.path()]).expect_err("rejected");
-        contains(&error, &["mesh.accepted_secret_files", &bad.path()]);
+        let error = accepted(&[bad.path()]).expect_err("rejected");
+        contains(&error, &["mesh.accepted_secret_files", bad.path()]);
     }
     contains(
         &accepted(&["/no/file"; 5]).expect_err("rejected"),
