@@ -47,17 +47,17 @@ echo 'root:x:0:0::/root:/bin/bash' > "$root/etc/passwd"
 echo 'root:x:0:' > "$root/etc/group"
 # With an ID, this is not a first boot, which would enable all services of the host.
 systemd-id128 new > "$root/etc/machine-id"
-cp "$here"/{covey.service,container.sh} "$root/work/"
-cp "$docs/gateways.md" "$root/work/"
+cp "$here"/{covey.service,container.sh} "$root/check/"
+cp "$docs/gateways.md" "$root/check/"
 cat > "$root/etc/systemd/system/check.service" << 'END'
 [Unit]
 SuccessAction=exit-force
 FailureAction=exit-force
 [Service]
 Type=oneshot
-WorkingDirectory=/work
+WorkingDirectory=/check
 ExecStart=bash container.sh
-StandardOutput=file:/work/output
+StandardOutput=file:/check/output
 END
 
 options=(--quiet --register=no --private-network --console=read-only --directory "$root" --bind-ro /usr --bind-ro "$programs:/usr/local/bin")
@@ -72,5 +72,5 @@ fi
   for group in "${cgroups[@]}"; do mkdir "$group" && echo "$BASHPID" > "$group/cgroup.procs"; done
   exec timeout --kill-after 20 300 systemd-nspawn "${options[@]}" --boot systemd.unit=check.service
 ) > "$work/console" 2>&1 < /dev/null || true
-cat "$root/work/output" || cat "$work/console"
-[[ -f $root/work/passed ]] || fail "the unit does not work"
+cat "$root/check/output" || cat "$work/console"
+[[ -f $root/check/passed ]] || fail "the unit does not work"

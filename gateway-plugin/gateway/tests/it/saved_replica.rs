@@ -110,7 +110,7 @@ async fn a_ready_gateway_uses_the_saved_added_workers() {
     let page = start(&worker, dir.path(), &allowed).page("/metrics");
     let up = page
         .lines()
-        .filter(|line| line.starts_with("covey_worker_up{") && line.ends_with(" 1"));
+        .filter(|line| line.starts_with("covey_worker_up{") && line.ends_with(" 1.0"));
     assert_eq!(up.count(), 2, "{page}");
 }
 
