@@ -40,7 +40,7 @@ if [[ $(id -u) != 0 ]] || ! type systemd-nspawn ip curl > /dev/null 2>&1; then
 fi
 
 root=$work/root
-mkdir -p "$root"/{usr,etc/systemd/system,work}
+mkdir -p "$root"/{usr,etc/systemd/system,check}
 for name in bin sbin lib lib64; do ln -s "usr/$name" "$root/$name"; done
 cp -L /etc/os-release "$root/etc/"
 echo 'root:x:0:0::/root:/bin/bash' > "$root/etc/passwd"

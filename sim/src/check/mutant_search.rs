@@ -132,6 +132,7 @@ fn has_conditions(mutant: Mutant, plan: &Plan) -> bool {
         Mutant::HeldOpsUnbounded => sizes.held_bytes < usual.held_bytes,
         Mutant::VectorCutLocally => sizes.replica_ids < usual.replica_ids,
         Mutant::TombstonesUncut => sizes.tombstones < usual.tombstones,
+        Mutant::RestoresLastVector => plan.saves.is_some(),
         _ => true,
     }
 }
