@@ -40,7 +40,7 @@ impl Rotation {
         let net = mesh.net.as_ref();
         Self {
             secrets: net.and_then(|net| Secrets::new(&net.secret, &net.accepted_secrets).ok()),
-            hash_key: (config.protocol != ClientProtocol::Indexer).then(|| mesh.hash_key),
+            hash_key: (config.protocol != ClientProtocol::Indexer).then_some(mesh.hash_key),
             last_read: None,
             is_last_read_applied: false,
             problem: None,

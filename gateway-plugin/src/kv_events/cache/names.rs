@@ -98,17 +98,20 @@ impl EngineCache {
     pub(super) fn place_sparse(&mut self, stored: &Stored) {
         let units = stored.block_tokens / self.block_tokens().unwrap_or(1);
         let is_window = stored.kind == Some(LaneKind::SlidingWindow) && units > 0;
+        let full = self.roster.full_attention();
+        let full_units = full.map(|full| full.block_tokens / self.block_tokens().unwrap_or(1));
         let mut next: Option<NodeId> = None;
         for &hash in stored.hashes.iter().rev() {
             let before_next =
                 next.and_then(|next| self.blocks.tree.ascend(next).nth(units as usize));
-            // An event can contain several windows. After a gap, the last block of one can be an orphan, and must not get the
-            // position before the next window (I7).
-            let is_adjacent = is_window && !self.orphans.contains(hash);
-            next = self
-                .blocks
-                .name(hash)
-                .or(before_next.filter(|_| is_adjacent));
+            // An event can contain several windows. After a gap, the last block of one can lack its name, and must not get the
+            // position before the next window. So only full attention names the ends of its blocks (I7).
+            let is_inner = |node: &NodeId| {
+                let depth = self.blocks.tree[*node].depth();
+                full_units.is_none_or(|units| !depth.is_multiple_of(units))
+            };
+            let inferred = before_next.filter(|node| is_window && is_inner(node));
+            next = self.blocks.name(hash).or(inferred);
             let unnamed = self.blocks.get(hash).filter(|block| block.name.is_none());
             match (unnamed, next) {
                 (Some(block), Some(name)) => {
@@ -122,7 +125,7 @@ impl EngineCache {
                     self.name_orphans(hash, name);
                 }
                 // Without full attention, no event will ever show the position.
-                (Some(_), None) => self.is_complete &= self.roster.full_attention().is_some(),
+                (Some(_), None) => self.is_complete &= full.is_some(),
                 (None, _) => {}
             }
         }

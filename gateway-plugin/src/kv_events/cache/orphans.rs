@@ -39,10 +39,6 @@ impl Orphans {
         self.by_hash.is_empty()
     }
 
-    pub(super) fn contains(&self, hash: u64) -> bool {
-        self.by_hash.contains_key(&hash)
-    }
-
     /// Stores an orphan. Returns `false` if there is no room.
     pub(super) fn insert(&mut self, hash: u64, orphan: Orphan) -> bool {
         self.remove(hash);
