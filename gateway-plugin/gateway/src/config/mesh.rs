@@ -3,16 +3,54 @@
 //! Not here: binding and dialling (`covey-mesh`).
 
 use std::net::{IpAddr, SocketAddr};
+use std::path::PathBuf;
 
 use covey::MeshSettings as Mesh;
 use covey::is_localhost;
 use covey_crdt::hash::HashKey;
 use covey_crdt::id::GatewayName;
 use covey_mesh::net::NetConfig;
+use serde::Deserialize;
 
 use super::error::ConfigError;
 use super::secret_files::SecretFiles;
-use super::settings::MeshSettings;
+
+/// The mesh.
+#[derive(Clone, Debug, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub struct MeshSettings {
+    /// Name of this gateway, unique in the mesh. Default: the host's name.
+    pub name: Option<String>,
+    /// UDP address for the other gateways.
+    pub listen: SocketAddr,
+    /// Address under which the other gateways reach this one. Default: `listen`.
+    pub advertise: Option<SocketAddr>,
+    /// Addresses of other gateways.
+    pub seeds: Vec<String>,
+    /// File with the secret that all gateways of the mesh share.
+    pub secret_file: Option<PathBuf>,
+    /// Files with secrets that other gateways can present instead, during a rotation.
+    pub accepted_secret_files: Vec<PathBuf>,
+    /// Name of the mesh.
+    pub cluster: String,
+    /// File with the key of block hashes. Default: the key is derived from the secret.
+    pub hash_key_file: Option<PathBuf>,
+}
+
+impl Default for MeshSettings {
+    fn default() -> Self {
+        Self {
+            name: None,
+            listen: SocketAddr::from(([127, 0, 0, 1], 7080)),
+            advertise: None,
+            seeds: Vec::new(),
+            secret_file: None,
+            accepted_secret_files: Vec::new(),
+            cluster: "covey".to_owned(),
+            hash_key_file: None,
+        }
+    }
+}
 
 /// Checks the settings and reads the files that they name. Also returns whether a peer may be on another host.
 ///

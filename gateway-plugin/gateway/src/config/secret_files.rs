@@ -10,7 +10,7 @@ use covey_crdt::hash::HashKey;
 use covey_mesh::net::{ACCEPTED_SECRETS_MAX, SecretError, derive_hash_key, load_secret};
 
 use super::error::ConfigError;
-use super::settings::MeshSettings;
+use super::mesh::MeshSettings;
 
 const ACCEPTED: &str = "mesh.accepted_secret_files";
 

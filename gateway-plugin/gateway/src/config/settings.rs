@@ -12,6 +12,7 @@ use covey::{Policy, Role, Transfer};
 use serde::{Deserialize, Deserializer};
 
 use super::error::ConfigError;
+use super::mesh::MeshSettings;
 use super::paths;
 use super::quantity::{bytes, duration, duration_or_zero, optional_duration};
 
@@ -254,43 +255,6 @@ impl Default for TokenSettings {
             attention_chunks: BTreeMap::new(),
             cache: 64 << 20,
             trust_request_chat_template: false,
-        }
-    }
-}
-
-/// The mesh.
-#[derive(Clone, Debug, Deserialize)]
-#[serde(default, deny_unknown_fields)]
-pub struct MeshSettings {
-    /// Name of this gateway, unique in the mesh. Default: the host's name.
-    pub name: Option<String>,
-    /// UDP address for the other gateways.
-    pub listen: SocketAddr,
-    /// Address under which the other gateways reach this one. Default: `listen`.
-    pub advertise: Option<SocketAddr>,
-    /// Addresses of other gateways.
-    pub seeds: Vec<String>,
-    /// File with the secret that all gateways of the mesh share.
-    pub secret_file: Option<PathBuf>,
-    /// Files with secrets that other gateways can present instead, during a rotation.
-    pub accepted_secret_files: Vec<PathBuf>,
-    /// Name of the mesh.
-    pub cluster: String,
-    /// File with the key of block hashes. Default: the key is derived from the secret.
-    pub hash_key_file: Option<PathBuf>,
-}
-
-impl Default for MeshSettings {
-    fn default() -> Self {
-        Self {
-            name: None,
-            listen: SocketAddr::from(([127, 0, 0, 1], 7080)),
-            advertise: None,
-            seeds: Vec::new(),
-            secret_file: None,
-            accepted_secret_files: Vec::new(),
-            cluster: "covey".to_owned(),
-            hash_key_file: None,
         }
     }
 }
