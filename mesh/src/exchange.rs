@@ -20,7 +20,7 @@ use serde_bytes::ByteBuf;
 use crate::class::Class;
 use crate::input::MonoTime;
 use crate::limits::{FEEDS_PER_FRAME, OTHER_FEEDS_MS, REPLICA_IDS_PER_FRAME};
-use crate::members::{LastExchange, Peer};
+use crate::members::LastExchange;
 use crate::node::Node;
 use crate::observe::mesh_event::MeshEvent;
 use crate::output::{NewReplicaId, Output};
@@ -265,12 +265,7 @@ impl Node {
 
     /// Equal clean vectors must have equal digests (I1). Otherwise an op was lost with its writer, or there is a bug.
     fn compare_digests(&mut self, from: ReplicaId) {
-        let Some(
-            peer @ Peer {
-                last: Some(last), ..
-            },
-        ) = self.members.get(from)
-        else {
+        let Some(last) = self.members.get(from).and_then(|peer| peer.last) else {
             return;
         };
         let is_comparable = self.repair.phase() == Phase::Clean
@@ -280,7 +275,7 @@ impl Node {
             self.ctx
                 .record_event(MeshEvent::DigestMismatch { peer: from });
             self.repair
-                .on_mismatch(&mut self.ctx, &self.logs, from, peer);
+                .on_mismatch(&mut self.ctx, &self.logs, &self.members, from);
         }
     }
 }

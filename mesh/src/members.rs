@@ -177,6 +177,14 @@ impl Members {
         }
     }
 
+    /// Returns the digest of an available peer, unless a repair session has merged a state with this digest.
+    pub(crate) fn unmerged(&self, donor: ReplicaId, now: MonoTime) -> Option<Digest> {
+        let donor = self.get(donor).filter(|peer| peer.is_available(now))?;
+        let digest = donor.last?.digest?;
+        let is_merged = self.peers.values().any(|peer| peer.merged == Some(digest));
+        (!is_merged).then_some(digest)
+    }
+
     /// Returns the names of the live gateways without this one.
     pub(crate) fn live_names(&self) -> impl Iterator<Item = &GatewayName> {
         self.peers

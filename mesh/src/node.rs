@@ -104,6 +104,12 @@ impl Node {
         }
         let has_maintained = !self.ctx.is_halted && self.on_timers();
         self.finish_turn();
+        // Exchanges and summaries follow the complete turn, so that they describe a state that the host has seen (I12).
+        if !self.ctx.is_halted {
+            for peer in self.members.due_exchanges(&mut self.ctx) {
+                self.send_exchange(peer);
+            }
+        }
         if has_maintained {
             self.send_summary();
         }
@@ -307,14 +313,11 @@ impl Node {
         }
     }
 
-    /// Runs what is due. Returns whether this included maintenance.
+    /// Pushes ops and runs maintenance, if they are due. Returns whether maintenance ran.
     fn on_timers(&mut self) -> bool {
         if self.logs.push_at().is_some_and(|at| at <= self.ctx.now) {
             self.logs
                 .push(&mut self.ctx, &self.members.open(), &self.loads.own);
-        }
-        for peer in self.members.due_exchanges(&mut self.ctx) {
-            self.send_exchange(peer);
         }
         let is_due = self.maintenance_at <= self.ctx.now;
         if is_due {
@@ -351,7 +354,7 @@ impl Node {
         }
     }
 
-    /// Sends the summary if it is due. The turn is complete, so the summary describes a state that the host has seen.
+    /// Sends the summary if it is due.
     fn send_summary(&mut self) {
         self.observer.has_news |= std::mem::take(&mut self.events.has_news);
         if self.observer.is_due(self.ctx.now, self.members.groups()) {

@@ -8,7 +8,7 @@
 //! that differed was sent, and both only grow.
 //!
 //! A session starts if ops are no longer retained, if digests differ at equal vectors (once for
-//! each digest of the peer), if chain content cannot be fetched, and once a minute with a random
+//! each digest), if chain content cannot be fetched, and once a minute with a random
 //! peer (anti-entropy, P13). After a session, the donor's next exchange repeats the positions of
 //! all feeds, because the receiver ignored those of workers that it considered removed.
 //!
@@ -36,7 +36,7 @@ use crate::context::Context;
 use crate::input::MonoTime;
 use crate::limits::{ALL_JOINING_MS, ALONE_MS, RETRY_AFTER_MS_MAX, SESSION_MS, STUCK_MS};
 use crate::log::Logs;
-use crate::members::{Members, Peer};
+use crate::members::Members;
 use crate::observe::mesh_event::{AbortReason, MeshEvent, RepairReason};
 use crate::phase::Phase;
 use crate::version_vector::decode_replica_ids;
@@ -110,21 +110,23 @@ impl Repair {
         }
     }
 
-    /// Starts a session with a peer that has another digest. A state that was merged is not fetched again: the peer is the one that misses
-    /// something, and it may be unable to fetch it for a while.
+    /// Starts a session with a peer that has another digest. A state that was merged is not fetched again, from any peer: that
+    /// peer is the one that misses something, and it may be unable to fetch it for a while.
     pub(crate) fn on_mismatch(
         &mut self,
         ctx: &mut Context,
         logs: &Logs,
+        members: &Members,
         donor: ReplicaId,
-        peer: &Peer,
     ) {
-        let digest = peer.last.and_then(|last| last.digest);
-        if self.session.is_none() && peer.is_available(ctx.now) && peer.merged != digest {
+        if let Some(digest) = members
+            .unmerged(donor, ctx.now)
+            .filter(|_| !self.is_running())
+        {
             self.start(ctx, logs, donor, RepairReason::Mismatch);
             self.session
                 .iter_mut()
-                .for_each(|session| session.cause = digest);
+                .for_each(|session| session.cause = Some(digest));
         }
     }
 

@@ -195,13 +195,14 @@ fn a_lost_op_is_repaired_although_vectors_are_never_equal_p13() {
     assert_eq!(net.count(1, started(RepairReason::Mismatch)), 0);
 }
 
-/// Hazard: while a peer cannot fetch what it misses, its digest causes a session with each exchange.
+/// Hazard: while peers cannot fetch what they miss, their digest causes a session with each exchange, or with each of them.
 #[test]
-fn an_unchanged_state_of_a_peer_is_fetched_once() {
-    let mut net = Net::mesh(&["a", "b"]);
+fn an_unchanged_state_of_peers_is_fetched_once() {
+    let mut net = Net::mesh(&["a", "b", "c"]);
     net.probe(0, "t");
     net.run(50);
     net.nodes[1].lose_placements();
+    net.nodes[2].lose_placements();
     let sessions = |net: &Net| {
         net.count(0, |event| {
             matches!(
