@@ -40,10 +40,19 @@ pub(super) fn of_plan(plan: &Plan) -> u64 {
     CONVERGE_MS + slow.max().unwrap_or(0) + if plan.feeds.is_some() { FEEDS_MS } else { 0 }
 }
 
-/// Returns the time of repair sessions over a state of this size: one that is aborted and one that is completed, twice.
-pub(super) fn of_repair(bytes: u64, records: u64, sizes: &Sizes, round_trip_ms: u64) -> u64 {
+/// Repair sessions that can follow each other: one that is aborted and one that is completed, twice.
+pub(super) const SESSIONS: u64 = 4;
+
+/// Returns the further sessions that spread the effects of lost ops, which no log has. Each gateway can hold different ones and runs
+/// one session at a time, so a round of sessions at most doubles the gateways whose state it has.
+pub(super) fn spreading_sessions(gateways: usize) -> u64 {
+    gateways.next_power_of_two().ilog2().into()
+}
+
+/// Returns the time of one repair session over a state of this size.
+pub(super) fn of_session(bytes: u64, records: u64, sizes: &Sizes, round_trip_ms: u64) -> u64 {
     let sizes = sizes.bounded();
     let (reply_bytes, window) = (sizes.reply_bytes.max(1) as u64, sizes.window_workers as u64);
     let trips = bytes / reply_bytes + records / window + 2;
-    4 * (trips * round_trip_ms + bytes * 1_000 / sizes.repair_bytes_per_s)
+    trips * round_trip_ms + bytes * 1_000 / sizes.repair_bytes_per_s
 }

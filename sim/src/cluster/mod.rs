@@ -130,6 +130,8 @@ pub struct World {
     quiet: Option<Quiet>,
     /// Number of commands for subscribers of engine events. Roles change for some time after convergence.
     feed_commands: u64,
+    /// Whether the bound includes the time to spread the effects of lost ops.
+    is_spreading: bool,
     is_done: bool,
     outcome: Outcome,
     watch: Watch,
@@ -178,6 +180,7 @@ impl World {
             is_recovering: false,
             quiet: None,
             feed_commands: 0,
+            is_spreading: false,
             is_done: false,
             outcome: Outcome {
                 bound_ms: bound::of_plan(&plan),

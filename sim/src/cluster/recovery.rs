@@ -127,8 +127,13 @@ impl World {
         self.after(every_ms * 1_000, Event::Stall { broken });
     }
 
-    /// Returns the time that repair sessions over the largest replica take with the sizes of this plan.
+    /// Returns the time of the repair sessions that can follow each other.
     pub(super) fn repair_ms(&self) -> u64 {
+        bound::SESSIONS * self.session_ms()
+    }
+
+    /// Returns the time that a repair session over the largest replica takes with the sizes of this plan.
+    fn session_ms(&self) -> u64 {
         let sizes = self.nodes().map(|(_, _, node)| {
             let replica = node.replica();
             let segments: usize = replica
@@ -142,12 +147,21 @@ impl World {
             )
         });
         let (bytes, records) = sizes.max().unwrap_or_default();
-        bound::of_repair(
+        bound::of_session(
             bytes,
             records,
             &self.plan.sizes,
             self.network.recovered_round_trip_ms(),
         )
+    }
+
+    /// Extends the bound once, when replicas with equal vectors differ after the faults because ops were lost.
+    pub(super) fn allow_spreading(&mut self) {
+        if self.is_recovering && !self.oracle.is_exact() && !self.is_spreading {
+            self.is_spreading = true;
+            self.outcome.bound_ms +=
+                bound::spreading_sessions(self.slots.len()) * self.session_ms();
+        }
     }
 
     /// Checks whether the mesh has converged in time, and whether it stays converged.

@@ -226,6 +226,7 @@ impl World {
                     "two clean replicas with equal vectors have different digests".to_owned(),
                 );
             }
+            MeshEvent::DigestMismatch { .. } => self.allow_spreading(),
             MeshEvent::RemovedAgain { worker } => self.removed_as_unlisted(nth, worker),
             MeshEvent::Malformed { .. } => {
                 self.violation(
