@@ -8,7 +8,7 @@ use covey_crdt::change::Change;
 use covey_crdt::id::{ReplicaId, WorkerId};
 use covey_mesh::input::{Load, Local, PendingHashes};
 use covey_mesh::mesh_event::MeshEvent;
-use covey_mesh::net::{Host, MakeHost, Mesh};
+use covey_mesh::net::{Host, MakeHost, Mesh, NoHost};
 use covey_mesh::output::FeedCommand;
 use covey_mesh::status::Phase;
 use tokio::runtime::Handle;
@@ -71,6 +71,7 @@ pub(super) fn make_host(router: &Arc<Router>, subscriptions: Arc<dyn Subscriptio
     let router = Arc::downgrade(router);
     Arc::new(move |replica_id| match router.upgrade() {
         Some(router) => Box::new(router.mesh_host(replica_id, Some(Arc::clone(&subscriptions)))),
+        // The router was dropped, so the thread is about to stop.
         None => Box::new(NoHost),
     })
 }
@@ -111,31 +112,4 @@ impl Host for MeshHost {
     fn replica_id_changed(&mut self, replica_id: ReplicaId) {
         Self::replica_id_changed(self, replica_id);
     }
-}
-
-/// Host of a mesh thread that starts after the router was dropped. The thread is about to stop.
-struct NoHost;
-
-impl Host for NoHost {
-    fn changed(&mut self, _: Change) {}
-
-    fn load(&mut self, _: ReplicaId, _: &WorkerId, _: Option<Load>) {}
-
-    fn pending(&mut self, _: ReplicaId, _: &WorkerId, _: PendingHashes) {}
-
-    fn record_event(&mut self, _: &MeshEvent) {}
-
-    fn feed(&mut self, _: FeedCommand) {}
-
-    fn publish(&mut self) -> Option<Duration> {
-        None
-    }
-
-    fn sample_load(&mut self, _: &mut Vec<(WorkerId, Load)>) {}
-
-    fn sample_pending(&mut self) -> Vec<(WorkerId, PendingHashes)> {
-        Vec::new()
-    }
-
-    fn replica_id_changed(&mut self, _: ReplicaId) {}
 }

@@ -40,3 +40,31 @@ pub trait Host {
 /// Creates the host for a mesh thread. The node starts with the given replica ID. It is called on that thread. The host of
 /// the previous thread must not publish after this call.
 pub type MakeHost = Arc<dyn Fn(ReplicaId) -> Box<dyn Host> + Send + Sync>;
+
+/// A host that ignores all outputs and has no load, for a replica that nothing reads.
+#[derive(Clone, Copy, Debug)]
+pub struct NoHost;
+
+impl Host for NoHost {
+    fn changed(&mut self, _: Change) {}
+
+    fn load(&mut self, _: ReplicaId, _: &WorkerId, _: Option<Load>) {}
+
+    fn pending(&mut self, _: ReplicaId, _: &WorkerId, _: PendingHashes) {}
+
+    fn record_event(&mut self, _: &MeshEvent) {}
+
+    fn feed(&mut self, _: FeedCommand) {}
+
+    fn publish(&mut self) -> Option<Duration> {
+        None
+    }
+
+    fn sample_load(&mut self, _: &mut Vec<(WorkerId, Load)>) {}
+
+    fn sample_pending(&mut self) -> Vec<(WorkerId, PendingHashes)> {
+        Vec::new()
+    }
+
+    fn replica_id_changed(&mut self, _: ReplicaId) {}
+}

@@ -45,7 +45,7 @@ mod watchdog;
 mod wire_versions;
 
 pub use config::{MeshConfig, NetConfig, StateConfig};
-pub use host::{Host, MakeHost};
+pub use host::{Host, MakeHost, NoHost};
 pub use mesh::Mesh;
 pub use metrics::{ByClass, LinkFailure, LinkSnapshot, NetSnapshot, Quantiles};
 pub use queries::{QUERY_TIMEOUT, QueryError};

@@ -257,6 +257,17 @@ mod tests {
     }
 
     #[test]
+    fn a_directory_is_usable_only_if_a_file_can_be_created_in_it() {
+        let parent = tempfile::tempdir().expect("a directory");
+        let dir = parent.path().join("new/state");
+        check_dir(&dir).expect("it is created");
+        assert_eq!(fs::read_dir(&dir).expect("a directory").count(), 0);
+        // Permissions do not stop root, but a directory cannot be opened as a file.
+        fs::create_dir(dir.join("probe")).expect("a directory");
+        assert!(check_dir(&dir).is_err());
+    }
+
+    #[test]
     fn an_unfinished_save_leaves_the_previous_file() {
         let dir = tempfile::tempdir().expect("a directory");
         save(dir.path(), &[b"one", b"two"]).finish().expect("room");

@@ -7,11 +7,11 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use covey_crdt::hash::{BlockHash, HashKey};
-use covey_crdt::id::{BootId, GatewayName, Incarnation, ModelName, ReplicaId, WorkerId};
+use covey_crdt::id::{BootId, GatewayName, Incarnation, ModelName, WorkerId};
 use covey_crdt::keyspace::{Keyspace, Unit};
 use covey_gateway::status::IncidentKind;
-use covey_mesh::input::{Load, Local, PendingHashes};
-use covey_mesh::net::{Host, MeshConfig, StateConfig};
+use covey_mesh::input::Local;
+use covey_mesh::net::{MeshConfig, NoHost, StateConfig};
 use covey_mesh::node::NodeConfig;
 use xxhash_rust::xxh3::xxh3_64;
 
@@ -167,24 +167,6 @@ fn a_state_dir_that_cannot_be_created_stops_the_start() {
         !output.status.success() && text.contains("cannot write to state_dir /dev/null/state"),
         "{text}"
     );
-}
-
-struct NoHost;
-
-impl Host for NoHost {
-    fn changed(&mut self, _: covey_crdt::change::Change) {}
-    fn load(&mut self, _: ReplicaId, _: &WorkerId, _: Option<Load>) {}
-    fn pending(&mut self, _: ReplicaId, _: &WorkerId, _: PendingHashes) {}
-    fn record_event(&mut self, _: &covey_mesh::mesh_event::MeshEvent) {}
-    fn feed(&mut self, _: covey_mesh::output::FeedCommand) {}
-    fn publish(&mut self) -> Option<Duration> {
-        None
-    }
-    fn sample_load(&mut self, _: &mut Vec<(WorkerId, Load)>) {}
-    fn sample_pending(&mut self) -> Vec<(WorkerId, PendingHashes)> {
-        Vec::new()
-    }
-    fn replica_id_changed(&mut self, _: ReplicaId) {}
 }
 
 /// Blocks of each worker in a large replica, and of each of its prompts. No block is shared, which gives the largest file.

@@ -38,11 +38,11 @@ const REPLICA_ID: ReplicaId = ReplicaId(0xbad);
 const BOUND: Duration = Duration::from_secs(10);
 
 #[derive(Default)]
-struct NoHost {
+struct PanickingHost {
     panic: Arc<AtomicBool>,
 }
 
-impl Host for NoHost {
+impl Host for PanickingHost {
     fn changed(&mut self, _: Change) {}
     fn load(&mut self, _: ReplicaId, _: &WorkerId, _: Option<Load>) {}
 
@@ -88,7 +88,7 @@ fn victim_that_panics(panic: &Arc<AtomicBool>) -> Mesh {
         accepted_secrets: Vec::new(),
     };
     let make_host = move |_| {
-        Box::new(NoHost {
+        Box::new(PanickingHost {
             panic: Arc::clone(&panic),
         }) as Box<dyn Host>
     };

@@ -11,6 +11,7 @@
 
 mod cloned;
 mod contract;
+mod hanging_disk;
 mod hazards;
 mod loopback;
 mod network;

@@ -1,0 +1,71 @@
+//! A save whose disk does not respond, with real files and in virtual time.
+//!
+//! Not here: saves of a whole gateway (the gateway's integration tests).
+
+use std::fs::File;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use covey_crdt::hash::HashKey;
+use covey_crdt::id::{GatewayName, ReplicaId};
+
+use super::network::{Network, Paths};
+use super::platform::{Directory, ReportQuality, VirtualPlatform};
+use super::rng::SeededRng;
+use super::{now, run};
+use crate::net::StateConfig;
+use crate::net::saver::Saver;
+use crate::net::shared::{RunState, Shared};
+use crate::node::{Node, NodeConfig};
+
+fn lone_gateway() -> (Arc<Shared>, Node) {
+    let platform = Arc::new(VirtualPlatform {
+        network: Network::new(0, Paths::calm(), now()),
+        directory: Directory::default(),
+        address: ([127, 0, 0, 1], 7080).into(),
+        wall_offset_ms: 0,
+        report_quality: Mutex::new(ReportQuality::good()),
+        gates: Mutex::default(),
+        start: now(),
+        rng: Mutex::new(SeededRng::new(0, "a")),
+    });
+    let state = RunState::new(ReplicaId(1), "a", Default::default());
+    let shared = Arc::new(Shared::new(platform, Arc::new(state)));
+    let config = NodeConfig {
+        name: GatewayName::new("a").expect("a name"),
+        cluster: "simulated".into(),
+        key_id: HashKey::ZERO.id(),
+        block_bytes: 256,
+        placement_ttl_ms: 3_600_000,
+        expect_peers: false,
+    };
+    let (mono, wall) = (shared.platform.mono(), shared.platform.wall());
+    (shared, Node::new(config, ReplicaId(1), 0, mono, wall))
+}
+
+#[test]
+fn a_save_that_hangs_is_reported_after_a_minute_and_until_one_succeeds() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let lock = File::create(dir.path().join("lock")).expect("a file");
+    lock.lock().expect("a file system with locks");
+    run(async {
+        let (shared, node) = lone_gateway();
+        let config = StateConfig {
+            dir: dir.path().to_owned(),
+            interval: Duration::from_secs(1),
+        };
+        let mut saver = Saver::new(config, Arc::clone(&shared));
+        for second in 1..=70 {
+            tokio::time::sleep(Duration::from_secs(1)).await;
+            saver.poll(&node);
+            if second == 55 {
+                assert_eq!(shared.saved.load().error, None);
+            }
+        }
+        let error = shared.saved.load().error.clone().expect("a report");
+        assert!(error.ends_with("does not respond"), "{error}");
+        drop(lock);
+        saver.finish(&node, || true);
+        assert_eq!(shared.saved.load().error, None);
+    });
+}
