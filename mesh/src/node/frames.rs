@@ -25,11 +25,9 @@ impl Node {
         };
         if let Message::Exchange(exchange) = message {
             self.on_exchange(from, &exchange);
-            if let Some(name) = self.members.get(from).and_then(|peer| peer.name.as_ref()) {
-                self.observer
-                    .directory
-                    .on_exchange(self.ctx.now, name, from, exchange.leaves);
-            }
+            self.observer
+                .directory
+                .on_exchange(self.ctx.now, &self.members, from);
         } else if let Message::OtherCluster(message) = message {
             self.on_refusal(from, &message);
         } else if self.members.is_accepted(from) {

@@ -8,6 +8,7 @@ use covey_crdt::id::{GatewayName, ReplicaId};
 
 use crate::input::MonoTime;
 use crate::limits::{GONE_MAX, GONE_MS};
+use crate::members::Members;
 use crate::observe::summary::PeerSeen;
 
 /// Reports with a smaller difference between their times describe the same sign of replica ID, in milliseconds. Each report adds the delay of its link, and
@@ -17,7 +18,7 @@ const SAME_MS: u64 = 500;
 /// A gateway.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Entry {
-    /// Its last replica ID; `None` if only other gateways reported it.
+    /// Its current replica ID; `None` if only other gateways reported it.
     pub(crate) replica_id: Option<ReplicaId>,
     /// Time of its last sign of replica ID, received directly or by another gateway.
     pub(crate) reported_at: MonoTime,
@@ -32,27 +33,24 @@ pub(crate) struct Directory {
 }
 
 impl Directory {
-    /// Records an exchange.
-    pub(crate) fn on_exchange(
-        &mut self,
-        now: MonoTime,
-        name: &GatewayName,
-        replica_id: ReplicaId,
-        leaves: bool,
-    ) {
-        let known = self
-            .entries
-            .get(name)
-            .is_some_and(|entry| entry.replica_id > Some(replica_id));
-        if !known {
-            self.insert(
-                name.clone(),
-                Entry {
-                    replica_id: Some(replica_id),
-                    reported_at: now,
-                    left: leaves,
-                },
-            );
+    /// Records an exchange that `members` has seen. A name stands for its newest replica ID that stays in the mesh. That can be an
+    /// earlier one: two gateways shared the name, or the gateway restarted with an earlier clock.
+    pub(crate) fn on_exchange(&mut self, now: MonoTime, members: &Members, from: ReplicaId) {
+        let Some(name) = members.get(from).and_then(|peer| peer.name.as_ref()) else {
+            return;
+        };
+        let stays = |replica_id| {
+            let last = members.get(replica_id).and_then(|peer| peer.last);
+            last.is_some_and(|last| !last.leaves)
+        };
+        let known = self.entries.get(name).and_then(|entry| entry.replica_id);
+        if known.is_none_or(|known| (stays(from), from) >= (stays(known), known)) {
+            let entry = Entry {
+                replica_id: Some(from),
+                reported_at: now,
+                left: !stays(from),
+            };
+            self.insert(name.clone(), entry);
         }
     }
 

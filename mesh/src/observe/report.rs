@@ -63,7 +63,7 @@ impl Node {
         (self.logs.gateways.retained_bytes() + self.logs.feeds.retained_bytes()) as u64
     }
 
-    /// Returns one entry per name: the newest replica ID.
+    /// Returns one entry per name.
     fn peers(&self, now: MonoTime) -> Vec<PeerStatus> {
         let others = self
             .observer

@@ -41,6 +41,34 @@ fn two_live_gateways_with_one_name_are_reported_and_both_continue_to_work_r9() {
     );
 }
 
+/// Hazard: the name stays with a replica ID that is gone, so the link to the remaining gateway is reported as cut.
+#[test]
+fn a_shared_name_returns_to_the_older_gateway_if_the_newer_one_ends() {
+    for is_graceful in [true, false] {
+        let mut net = Net::mesh(&["a", "b"]);
+        let twin = net.join("b");
+        net.link(0, twin);
+        net.link(1, twin);
+        net.run(2_000);
+        let reported = |net: &Net| {
+            let peer = net.nodes[0].status(net.now()).peers.remove(0);
+            (peer.replica_id, peer.linked, peer.left)
+        };
+        let running = |net: &Net, nth| (net.replica_id(nth).to_string(), true, false);
+        assert_eq!(reported(&net), running(&net, twin));
+        if is_graceful {
+            net.input(twin, Input::Local(Local::Leave));
+            net.run(1_000);
+            assert_eq!(reported(&net), running(&net, 1), "while it drains");
+        }
+        net.cut(0, twin);
+        net.cut(1, twin);
+        net.run(1_000);
+        assert_eq!(reported(&net), running(&net, 1));
+        assert_eq!(net.nodes[0].view(net.now()).gateways.len(), 2);
+    }
+}
+
 #[test]
 fn a_restarted_gateway_takes_part_within_a_second_although_its_old_link_is_still_up() {
     let mut net = Net::mesh(&["a", "b"]);
