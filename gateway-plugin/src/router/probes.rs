@@ -249,7 +249,7 @@ impl Probes<'_> {
                 info!(worker = %id, url, "worker is up");
             }
             Transition::Down => {
-                warn!(worker = %id, url, "worker is down: this gateway does not send requests to it")
+                warn!(worker = %id, url, "worker is down: it cannot be reached or fails its health checks, so this gateway does not send requests to it")
             }
             Transition::Asleep => {
                 info!(worker = %id, url, "worker sleeps: it gets no requests until it is woken")

@@ -6,7 +6,11 @@ use std::path::{Path, PathBuf};
 use clap::Args;
 use covey::ANY_MODEL;
 
-use crate::config::{Config, ConfigError, Settings, WorkerSettings};
+use crate::config::{Config, ConfigError, NO_ADDRESS, Settings, WorkerSettings};
+
+fn address(text: &str) -> Result<SocketAddr, &'static str> {
+    text.parse().map_err(|_| NO_ADDRESS)
+}
 
 /// Flags of `covey gateway`. They have precedence over the configuration file.
 #[derive(Clone, Debug, Default, Args)]
@@ -18,10 +22,10 @@ pub struct GatewayArgs {
     #[arg(long, value_name = "FILE", conflicts_with = "config")]
     pub check: Option<PathBuf>,
     /// TCP address for clients. Default: 127.0.0.1:8080.
-    #[arg(long, env = "COVEY_LISTEN", value_name = "ADDR:PORT")]
+    #[arg(long, env = "COVEY_LISTEN", value_name = "ADDR:PORT", value_parser = address)]
     pub listen: Option<SocketAddr>,
     /// TCP address for operators: dashboard, metrics, health. Default: 127.0.0.1:9080.
-    #[arg(long, env = "COVEY_ADMIN_LISTEN", value_name = "ADDR:PORT")]
+    #[arg(long, env = "COVEY_ADMIN_LISTEN", value_name = "ADDR:PORT", value_parser = address)]
     pub admin_listen: Option<SocketAddr>,
     /// Inference worker (repeatable; comma-separated in the environment). Needed here or in the file. Default ID: the URL.
     #[arg(
@@ -60,7 +64,8 @@ pub struct GatewayArgs {
         long,
         env = "COVEY_MESH_LISTEN",
         help_heading = "Mesh",
-        value_name = "ADDR:PORT"
+        value_name = "ADDR:PORT",
+        value_parser = address
     )]
     pub mesh_listen: Option<SocketAddr>,
     /// Address under which the other gateways reach this one. Default: the address of --mesh-listen.
@@ -68,7 +73,8 @@ pub struct GatewayArgs {
         long,
         env = "COVEY_MESH_ADVERTISE",
         help_heading = "Mesh",
-        value_name = "ADDR:PORT"
+        value_name = "ADDR:PORT",
+        value_parser = address
     )]
     pub mesh_advertise: Option<SocketAddr>,
     /// Addresses of other gateways (repeatable or comma-separated). Names are resolved at each attempt. Default: none, this is

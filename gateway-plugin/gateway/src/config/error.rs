@@ -6,6 +6,10 @@ use std::path::Path;
 /// Similarity from which a known key is suggested for an unknown one, 0 to 1.
 const SIMILAR: f64 = 0.7;
 
+/// The problem of a value that is not a socket address.
+pub(crate) const NO_ADDRESS: &str =
+    "expected an IP address and a port, such as 127.0.0.1:8080 or [::]:8080, and no host name";
+
 /// Settings that are also flags. Their errors name both.
 const FLAGS: [&str; 11] = [
     "listen",
@@ -44,14 +48,20 @@ impl ConfigError {
     }
 
     /// Creates the error of a text that is not valid TOML, or has an unknown key or a value of the wrong type.
-    pub(super) fn syntax(text: &str, error: &toml::de::Error) -> Self {
+    /// `is_top_level` returns whether a key is valid outside of tables.
+    pub(super) fn syntax(
+        text: &str,
+        error: &toml::de::Error,
+        is_top_level: impl Fn(&str) -> bool,
+    ) -> Self {
         let before = error
             .span()
             .and_then(|span| text.get(..span.start))
             .unwrap_or_default();
         let place = format!("line {}", before.matches('\n').count() + 1);
-        let problem = unknown_key(error.message())
-            .unwrap_or_else(|| error.message().trim_end().replace('\n', ", "));
+        let message = error.message().trim_end().replace('\n', ", ");
+        let problem = unknown_key(&message, is_top_level)
+            .unwrap_or_else(|| message.replace("invalid socket address syntax", NO_ADDRESS));
         Self { place, problem }
     }
 
@@ -75,7 +85,7 @@ pub(crate) fn flag_of(setting: &str) -> String {
 }
 
 /// Explains serde's message for an unknown key, which lists the known ones, all in backticks.
-fn unknown_key(message: &str) -> Option<String> {
+fn unknown_key(message: &str, is_top_level: impl Fn(&str) -> bool) -> Option<String> {
     let mut words = message.strip_prefix("unknown field `")?.split('`');
     let unknown = words.next()?;
     let known: Vec<&str> = words.skip(1).step_by(2).collect();
@@ -84,13 +94,14 @@ fn unknown_key(message: &str) -> Option<String> {
         .iter()
         .copied()
         .max_by(|one, other| similarity(one).total_cmp(&similarity(other)));
-    Some(
-        match nearest.filter(|nearest| similarity(nearest) >= SIMILAR) {
-            Some(nearest) => format!("unknown key `{unknown}`; did you mean `{nearest}`?"),
-            None => format!(
-                "unknown key `{unknown}`; the keys here are: {}",
-                known.join(", ")
-            ),
-        },
-    )
+    let moved = if is_top_level(unknown) {
+        " in this table (for the top-level setting, move it above the first [table])"
+    } else {
+        ""
+    };
+    let advice = match nearest.filter(|nearest| similarity(nearest) >= SIMILAR) {
+        Some(nearest) => format!("did you mean `{nearest}`?"),
+        None => format!("the keys here are: {}", known.join(", ")),
+    };
+    Some(format!("unknown key `{unknown}`{moved}; {advice}"))
 }

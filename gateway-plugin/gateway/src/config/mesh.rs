@@ -60,7 +60,7 @@ pub(super) fn parse(settings: &MeshSettings) -> Result<(Mesh, bool), ConfigError
     let cluster = settings.cluster.clone();
     let Some(files) = SecretFiles::of(settings) else {
         if !settings.seeds.is_empty() {
-            let problem = "a mesh needs a secret that all gateways share: head -c 32 /dev/urandom | base64 > mesh.secret";
+            let problem = "a mesh needs a secret that all gateways share: (umask 077; head -c 32 /dev/urandom | base64 > mesh.secret)";
             return Err(ConfigError::new("mesh.secret_file", problem));
         }
         return Ok((

@@ -38,7 +38,7 @@ use tracing_subscriber::EnvFilter;
 
 pub use self::discovery::{AddressState, Addresses, Found, Service, WorkerList};
 pub use self::error::ConfigError;
-pub(crate) use self::error::flag_of;
+pub(crate) use self::error::{NO_ADDRESS, flag_of};
 pub(crate) use self::secret_files::MeshKeys;
 pub use self::secret_files::SecretFiles;
 pub use self::secrets::{ApiKey, Secret};

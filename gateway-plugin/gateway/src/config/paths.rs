@@ -22,7 +22,11 @@ const BY_MODEL: [&str; 3] = ["aliases", "routing_mode", "attention_chunks"];
 /// # Errors
 /// [`ConfigError`] with the line and the key.
 pub(super) fn parse<T: DeserializeOwned>(text: &str, directory: &Path) -> Result<T, ConfigError> {
-    let syntax = |error| ConfigError::syntax(text, &error);
+    let is_top_level = |key: &str| {
+        let error = toml::from_str::<T>(&format!("{key:?} = 0")).err();
+        error.is_none_or(|error| !error.message().starts_with("unknown field"))
+    };
+    let syntax = |error| ConfigError::syntax(text, &error, is_top_level);
     let mut document = DeTable::parse(text).map_err(syntax)?;
     resolve_table(document.get_mut(), None, directory)?;
     T::deserialize(Deserializer::from(document)).map_err(syntax)

@@ -83,7 +83,10 @@ fn read_accepted(path: &Path) -> Result<Option<Arc<[u8]>>, ConfigError> {
 }
 
 fn read_hash_key(path: &Path) -> Result<HashKey, ConfigError> {
-    let error = |problem: String| ConfigError::new("mesh.hash_key_file", problem);
+    let error = |problem: String| {
+        let advice = "copy the key of the other gateways, or create the first one: (umask 077; head -c 32 /dev/urandom > FILE)";
+        ConfigError::new("mesh.hash_key_file", format!("{problem}; {advice}"))
+    };
     let bytes =
         std::fs::read(path).map_err(|cause| error(format!("cannot read {path:?}: {cause}")))?;
     let key = <[u8; 32]>::try_from(bytes.as_slice())

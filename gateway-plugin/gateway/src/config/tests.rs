@@ -124,7 +124,11 @@ fn without_a_secret_the_gateway_is_alone() {
     );
     rejected(
         "mesh.seeds = ['a:1']",
-        &["mesh.secret_file (--mesh-secret-file)", "urandom"],
+        &[
+            "mesh.secret_file (--mesh-secret-file)",
+            "umask 077",
+            "urandom",
+        ],
     );
 }
 
@@ -146,6 +150,13 @@ fn an_unknown_key_is_rejected_with_its_line_and_the_nearest_key() {
         &parse_only("workers = [{ url = 'http://h:1', events_port = 1 }]").expect_err("rejected"),
         &["line 1", "`events_port`", "`events`"],
     );
+    for key in ["state_dir", "save_interval", "block_bytes"] {
+        rejected(
+            &format!("[mesh]\n{key} = 'x'"),
+            &["line 4", key, "move it above"],
+        );
+    }
+    rejected("listen = 'localhost:1'", &["line 3", "no host name"]);
     rejected("block_bytes = 'x'", &["line 3", "invalid type"]);
     rejected("limits.drain_delay = 'soon'", &["line 3", "500ms"]);
     rejected("listen = ", &["line 3"]);
