@@ -1,6 +1,8 @@
 {{/* Name of the objects. The limit leaves room for the suffixes that a StatefulSet adds to labels. */}}
 {{- define "covey.name" -}}
 {{- $name := ternary .Release.Name (printf "%s-covey" .Release.Name) (contains "covey" .Release.Name) | replace "." "-" -}}
+{{- /* The name of a Service must start with a letter. */ -}}
+{{- if regexMatch "^[0-9]" $name }}{{ $name = printf "covey-%s" $name }}{{ end -}}
 {{- if gt (len $name) 52 -}}
 {{- $name = printf "%s-%s" (trunc 43 $name) (sha256sum $name | trunc 8) -}}
 {{- end -}}
@@ -29,7 +31,7 @@ labels:
 {{- end -}}
 
 {{- define "covey.serviceAccount" -}}
-{{ .Values.serviceAccount.existing | default (include "covey.name" .) }}
+{{ .Values.serviceAccount.existing | default (include "covey.name" .) | quote }}
 {{- end -}}
 
 {{/* The port of the pods for clients, or for Envoy. */}}
