@@ -78,7 +78,7 @@ pub struct FeedReport {
     pub health: FeedHealth,
     /// Milliseconds since `health` last changed.
     pub since_ms: u64,
-    /// Milliseconds since the last sign of replica ID on the event stream; `None` before the first.
+    /// Milliseconds since the last message on the event stream; `None` before the first.
     pub proven_ms: Option<u64>,
     /// Milliseconds between the creation of an event and its ingestion, by the two clocks.
     pub lag_ms: Option<u64>,

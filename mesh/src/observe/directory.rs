@@ -11,19 +11,31 @@ use crate::limits::{GONE_MAX, GONE_MS};
 use crate::members::Members;
 use crate::observe::summary::PeerSeen;
 
-/// Reports with a smaller difference between their times describe the same sign of replica ID, in milliseconds. Each report adds the delay of its link, and
+/// Reports with a smaller difference between their times describe the same exchange, in milliseconds. Each report adds the delay of its link, and
 /// reports circulate, so a gateway that is gone would otherwise never grow old.
-const SAME_MS: u64 = 500;
+const SAME_MS: i64 = 500;
 
 /// A gateway.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Entry {
     /// Its current replica ID; `None` if only other gateways reported it.
     pub(crate) replica_id: Option<ReplicaId>,
-    /// Time of its last sign of replica ID, received directly or by another gateway.
-    pub(crate) reported_at: MonoTime,
+    /// Monotonic time of its last exchange, received directly or by another gateway, in milliseconds. It is negative if that was
+    /// before this process started.
+    seen_ms: i64,
     /// Whether it shut down gracefully.
     pub(crate) left: bool,
+}
+
+impl Entry {
+    /// Returns the milliseconds since its last exchange.
+    pub(crate) fn age_ms(&self, now: MonoTime) -> u64 {
+        u64::try_from(signed_ms(now) - self.seen_ms).unwrap_or(0)
+    }
+}
+
+const fn signed_ms(time: MonoTime) -> i64 {
+    (time.us / 1_000).cast_signed()
 }
 
 /// All gateways without this one.
@@ -47,7 +59,7 @@ impl Directory {
         if known.is_none_or(|known| (stays(from), from) >= (stays(known), known)) {
             let entry = Entry {
                 replica_id: Some(from),
-                reported_at: now,
+                seen_ms: signed_ms(now),
                 left: !stays(from),
             };
             self.insert(name.clone(), entry);
@@ -56,32 +68,27 @@ impl Directory {
 
     /// Records what a peer reports about another gateway.
     pub(crate) fn on_report(&mut self, now: MonoTime, seen: &PeerSeen) {
-        let Some(last_seen_ms) = seen.last_seen_ms else {
+        let Some(age_ms) = seen.last_seen_ms.filter(|ms| *ms < GONE_MS) else {
             return;
         };
-        let reported_at = MonoTime {
-            us: now.us.saturating_sub(last_seen_ms.saturating_mul(1_000)),
-        };
+        let seen_ms = signed_ms(now) - age_ms.cast_signed();
         match self.entries.get_mut(seen.name.as_str()) {
-            Some(entry) if reported_at > entry.reported_at.plus_ms(SAME_MS) => {
-                (entry.reported_at, entry.left) = (reported_at, seen.left)
+            Some(entry) if seen_ms > entry.seen_ms + SAME_MS => {
+                (entry.seen_ms, entry.left) = (seen_ms, seen.left)
             }
-            Some(entry) => {
-                entry.left |= seen.left && reported_at.plus_ms(SAME_MS) > entry.reported_at
-            }
-            None if last_seen_ms < GONE_MS => {
+            Some(entry) => entry.left |= seen.left && seen_ms + SAME_MS > entry.seen_ms,
+            None => {
                 let name =
                     GatewayName::new(&seen.name).expect("a valid summary contains valid names");
                 self.insert(
                     name,
                     Entry {
                         replica_id: None,
-                        reported_at,
+                        seen_ms,
                         left: seen.left,
                     },
                 );
             }
-            None => {}
         }
     }
 
@@ -93,8 +100,7 @@ impl Directory {
 
     /// Removes gateways after some time without reports.
     pub(crate) fn trim(&mut self, now: MonoTime) {
-        self.entries
-            .retain(|_, entry| now.since_ms(entry.reported_at) < GONE_MS);
+        self.entries.retain(|_, entry| entry.age_ms(now) < GONE_MS);
     }
 
     pub(crate) fn iter(&self) -> impl Iterator<Item = (&GatewayName, &Entry)> {
@@ -106,5 +112,30 @@ impl Directory {
         self.entries
             .iter()
             .find(|(_, entry)| entry.replica_id == Some(replica_id))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::observe::status::PeerStatus;
+
+    /// Hazard: each new gateway reports all dead ones as seen at its start. They then seem to have died together, and are never forgotten.
+    #[test]
+    fn an_exchange_from_before_the_start_keeps_its_age() {
+        let seen = PeerSeen::from(PeerStatus {
+            name: "dead".to_owned(),
+            last_seen_ms: Some(GONE_MS - 3_000),
+            ..PeerStatus::default()
+        });
+        let mut directory = Directory::default();
+        directory.on_report(MonoTime::from_ms(1_000), &seen);
+        let mut age_at = |ms| {
+            let now = MonoTime::from_ms(ms);
+            directory.trim(now);
+            directory.iter().next().map(|(_, entry)| entry.age_ms(now))
+        };
+        assert_eq!(age_at(2_000), Some(GONE_MS - 2_000));
+        assert_eq!(age_at(4_000), None);
     }
 }

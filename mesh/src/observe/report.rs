@@ -82,7 +82,7 @@ impl Node {
                 .replica_id
                 .map_or_else(String::new, |replica_id| replica_id.to_string()),
             left: entry.left,
-            last_seen_ms: Some(now.since_ms(entry.reported_at)),
+            last_seen_ms: Some(entry.age_ms(now)),
             ..PeerStatus::default()
         };
         let linked = entry
