@@ -30,6 +30,8 @@ const QUEUED_MAX: usize = 4;
 const PAUSE_MS: u64 = 5;
 /// After an operator has changed a worker, the next save starts this long after the previous one, in milliseconds.
 const URGENT_MS: u64 = 1_000;
+/// A save that has failed is repeated this long after its start, in milliseconds. It may have contained a drain.
+const RETRY_MS: u64 = 5_000;
 /// A file is ignored if the disk returns nothing for this time, in milliseconds.
 const READ_MS_MAX: u64 = 10_000;
 /// A save counts as failed while the disk accepts nothing for this time, in milliseconds.
@@ -116,6 +118,9 @@ impl Saver {
         let interval_ms = match self.open {
             Some(_) => 0,
             None if self.is_urgent => URGENT_MS.min(self.config.interval_ms()),
+            None if self.shared.saved.load().error.is_some() => {
+                RETRY_MS.min(self.config.interval_ms())
+            }
             None => self.config.interval_ms(),
         };
         self.paused_until.max(self.started_at.plus_ms(interval_ms))

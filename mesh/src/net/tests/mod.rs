@@ -11,7 +11,7 @@
 
 mod cloned;
 mod contract;
-mod hanging_disk;
+mod failing_disk;
 mod hazards;
 mod loopback;
 mod network;

@@ -1,4 +1,4 @@
-//! A save whose disk does not respond, with real files and in virtual time.
+//! Saves whose disk fails or does not respond, with real files and in virtual time.
 //!
 //! Not here: saves of a whole gateway (the gateway's integration tests).
 
@@ -67,5 +67,27 @@ fn a_save_that_hangs_is_reported_after_a_minute_and_until_one_succeeds() {
         drop(lock);
         saver.finish(&node, || true);
         assert_eq!(shared.saved.load().error, None);
+    });
+}
+
+#[test]
+fn a_failed_save_is_repeated_before_the_next_interval() {
+    let dir = tempfile::tempdir().expect("a directory");
+    // Permissions do not stop root, but a directory cannot be opened as a file.
+    std::fs::create_dir(dir.path().join("replica.new")).expect("a directory");
+    run(async {
+        let (shared, node) = lone_gateway();
+        let config = StateConfig {
+            dir: dir.path().to_owned(),
+            interval: Duration::from_secs(3_600),
+        };
+        let mut saver = Saver::new(config, Arc::clone(&shared));
+        let mut next_in_s = || {
+            saver.finish(&node, || true);
+            saver.next_at().since_ms(shared.platform.mono()) / 1_000
+        };
+        assert_eq!(next_in_s(), 5);
+        std::fs::remove_dir(dir.path().join("replica.new")).expect("an empty directory");
+        assert_eq!(next_in_s(), 3_600);
     });
 }
