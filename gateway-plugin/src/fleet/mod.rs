@@ -160,7 +160,7 @@ impl Fleet {
         &self,
         worker: &Worker,
         report: &Report,
-        in_mesh: &Incarnation,
+        in_mesh: Option<&Incarnation>,
         now_us: u64,
     ) {
         self.mark(worker.record_report(report, in_mesh, now_us));

@@ -298,12 +298,12 @@ impl Worker {
             != block_tokens
     }
 
-    /// Stores the metrics. `in_mesh` is the worker's incarnation before they were requested. Returns whether the block
-    /// size has changed.
+    /// Stores the metrics. `in_mesh` is the worker's incarnation before they were requested, if the replica is current.
+    /// Returns whether the block size has changed.
     pub(super) fn record_report(
         &self,
         report: &Report,
-        in_mesh: &Incarnation,
+        in_mesh: Option<&Incarnation>,
         now_us: u64,
     ) -> bool {
         let mut reported = self.reported.lock();
@@ -312,9 +312,10 @@ impl Worker {
             .as_ref()
             .is_some_and(|before| before.boot_id == report.boot_id);
         // If the engine here stays the same and the mesh has another one, other gateways use the ID for that one.
-        let is_recorded = in_mesh.counter > 0 && !in_mesh.is_removed();
-        let is_disputed =
-            is_same_engine && is_recorded && in_mesh.boot_id.as_str() != report.boot_id;
+        let is_disputed = is_same_engine
+            && in_mesh.is_some_and(|known| {
+                known.counter > 0 && !known.is_removed() && known.boot_id.as_str() != report.boot_id
+            });
         reported.disputes = if is_disputed {
             reported.disputes + 1
         } else {

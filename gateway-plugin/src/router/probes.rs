@@ -53,9 +53,9 @@ impl Probes<'_> {
     pub fn record_report(self, worker: &Worker, report: &Report, started_at: &Incarnation) {
         let (router, health, now_us) = (self.0, worker.health(), self.0.clock.now_us());
         health.record_seen(now_us);
-        router
-            .fleet
-            .record_report(worker, report, started_at, now_us);
+        // Until the mesh handles probes, it has the engine of a saved replica, and that disputes nothing.
+        let in_mesh = Some(started_at).filter(|_| !router.link.is_stale());
+        router.fleet.record_report(worker, report, in_mesh, now_us);
         if let Some(requests) = report.requests {
             worker
                 .load

@@ -48,13 +48,13 @@ impl SecretProblem {
         match self {
             Self::Unusable => "Correct the file. The gateway reads it again by itself.",
             Self::DerivedKey => {
-                "Before the next step, write the output of `covey hash-key SECRET_FILE` to a file. Set it as `mesh.hash_key_file` on all gateways, and reload them."
+                "Before the next step, write the output of `covey hash-key SECRET_FILE` to a file, for the secret with which the mesh started. Set it as `mesh.hash_key_file` on all gateways, and reload them."
             }
             Self::DerivedKeyChanged => {
-                "Do not restart. Write the output of `covey hash-key EARLIER_SECRET_FILE` to a file. Set it as `mesh.hash_key_file` on all gateways, and reload them."
+                "Do not restart, unless the other gateways already refuse this one. Write the output of `covey hash-key EARLIER_SECRET_FILE` to a file. Set it as `mesh.hash_key_file` on all gateways, and reload them."
             }
             Self::KeyFileChanged => {
-                "Restore the file. To change the key, restart all gateways with the new one; the coverage is then lost."
+                "If the other gateways already refuse this one, restart it. Otherwise, restore the file. To change the key, restart all gateways with the new one; the coverage is then lost."
             }
         }
     }

@@ -1,6 +1,9 @@
 //! Decisions while the view of the mesh is stale or incomplete.
 
+use covey_crdt::id::{BootId, Incarnation};
+
 use super::*;
+use crate::fleet::Report;
 
 #[test]
 fn a_stale_view_is_not_used() {
@@ -87,4 +90,23 @@ fn a_view_is_clean_only_after_publication() {
     drop(held);
     assert_eq!(last.publish(), None);
     assert!(!rig.router.link().is_stale());
+}
+
+/// Hazard: a saved replica has the previous engine, and the probes that replace it wait until the gateway has joined.
+#[test]
+fn a_stale_view_disputes_no_worker() {
+    let (router, _) = on_a_clock(config(&["a"]));
+    let saved = Incarnation::unknown().next(BootId::new("earlier").expect("a boot ID"));
+    let report = Report {
+        boot_id: "later".to_owned(),
+        ..Report::default()
+    };
+    let is_disputed = || {
+        let worker = worker(&router, "a");
+        (0..5).for_each(|_| router.probes().record_report(&worker, &report, &saved));
+        worker.is_disputed(router.clock().now_us())
+    };
+    assert!(!is_disputed());
+    Rig::over(Arc::clone(&router), Arc::default(), ReplicaId(1)).pump();
+    assert!(is_disputed());
 }

@@ -14,6 +14,9 @@ use super::incident::{Incident, IncidentKind};
 use super::results::Failing;
 use super::text::{list, model, plural};
 
+/// Time after which the other gateways read the KV events that a silent one has read, in milliseconds.
+const TAKEN_OVER_MS: u64 = 30_000;
+
 /// Effect of every problem that separates replicas.
 const SEPARATE: &str =
     "This fails no request. A conversation that moves between these gateways can miss its cache.";
@@ -77,8 +80,9 @@ impl Finding {
     /// Returns whether `other` is only a consequence of this finding.
     pub(super) fn explains(&self, other: &Self) -> bool {
         use IncidentKind::{
-            DiscoveryFailed, EventsUnread, Lagging, NoSeed, NoWorker, PredictionsWrong, Refused,
-            RequestsFailing, SelfCheckFailed, SettingsDiffer, WorkerDown, WorkerStalled,
+            DiscoveryFailed, EventsUnread, GatewaySilent, Lagging, NoSeed, NoWorker,
+            PredictionsWrong, Refused, RequestsFailing, SelfCheckFailed, SettingsDiffer,
+            WorkerDown, WorkerStalled,
         };
         let is_same_pool = self.subject == other.subject || self.subject.is_empty();
         match (self.kind, other.kind) {
@@ -90,6 +94,7 @@ impl Finding {
             (SelfCheckFailed, PredictionsWrong) => self.subject == other.subject,
             // These can last for days, while the linked gateways replicate and read events as usual.
             (SettingsDiffer, _) | (Refused, EventsUnread) => false,
+            (GatewaySilent, EventsUnread) => self.for_ms < TAKEN_OVER_MS,
             // Replicas cannot become equal before the mesh works, and the subscribers of a feed can be on the other side.
             (kind, Lagging | EventsUnread) => kind.verdict().is_some(),
             _ => false,
@@ -164,11 +169,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn differing_settings_and_refused_strangers_do_not_hide_unread_events() {
+    fn lasting_problems_of_the_mesh_do_not_hide_unread_events() {
         let of = |kind| Finding::new(kind, "", String::new(), Text::new("", "", ""));
         let unread = of(IncidentKind::EventsUnread);
         assert!(of(IncidentKind::Partition).explains(&unread));
         assert!(!of(IncidentKind::Refused).explains(&unread));
+        let silent = |ms| of(IncidentKind::GatewaySilent).lasting(ms);
+        assert!(silent(5_000).explains(&unread) && !silent(60_000).explains(&unread));
         assert!(!of(IncidentKind::SettingsDiffer).explains(&unread));
         assert!(!of(IncidentKind::SettingsDiffer).explains(&of(IncidentKind::Lagging)));
     }

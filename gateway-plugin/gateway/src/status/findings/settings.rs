@@ -24,12 +24,34 @@ pub(in crate::status) fn findings(reporters: &[Reporter<'_>]) -> Vec<Finding> {
             gateways.or_default().push(reporter.name);
         }
     }
-    // Secrets differ in each step of a rotation. If no secret is accepted on both sides, the gateways refuse each other.
-    settings.remove(SECRETS_SETTING);
+    let secrets = settings.remove(SECRETS_SETTING).unwrap_or_default();
     let differing = settings.into_iter().filter(|(_, values)| values.len() > 1);
     differing
         .map(|(setting, values)| finding(setting, values.into_iter().collect()))
+        .chain(unaccepted_secret(&secrets))
         .collect()
+}
+
+/// Secrets differ in each step of a rotation, but all gateways accept each presented one. `secrets` has the gateways by their fingerprints.
+fn unaccepted_secret(secrets: &BTreeMap<&str, Vec<&str>>) -> Option<Finding> {
+    secrets.iter().find_map(|(own, presenting)| {
+        let presented = own.split(' ').next()?;
+        let lacks = |theirs: &str| theirs.split(' ').all(|known| known != presented);
+        let refusing: Vec<&str> = secrets
+            .iter()
+            .filter(|(theirs, _)| lacks(theirs))
+            .flat_map(|(_, gateways)| gateways.iter().copied())
+            .collect();
+        (!refusing.is_empty()).then(|| {
+            let (presenting, refusing) = (list(presenting), list(&refusing));
+            let text = Text::new(
+                format!("The secret {presented} of {presenting} is not accepted by {refusing}"),
+                "This fails no request. After a restart or a broken link, these gateways refuse each other.",
+                "Do not restart gateways. Put this secret into one of the `mesh.accepted_secret_files` of all gateways.",
+            );
+            Finding::new(IncidentKind::SettingsDiffer, SECRETS_SETTING, refusing, text)
+        })
+    })
 }
 
 fn finding(setting: &str, mut values: Vec<(&str, Vec<&str>)>) -> Finding {
@@ -69,5 +91,21 @@ fn effect(setting: &str) -> &'static str {
             "This fails no request. A gateway cannot continue a conversation at a worker that it does not list."
         }
         _ => SEPARATE,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_skipped_step_of_a_rotation_is_a_finding() {
+        let of = |a, b| unaccepted_secret(&BTreeMap::from([(a, vec!["a"]), (b, vec!["b"])]));
+        let steps = ["old", "old new", "new old", "new"];
+        for (nth, one) in steps.into_iter().enumerate() {
+            for (distance, other) in steps[nth..].iter().enumerate() {
+                assert_eq!(of(one, other).is_some(), distance > 1, "{one}, {other}");
+            }
+        }
     }
 }
