@@ -12,9 +12,10 @@
 //! peer (anti-entropy, P13). After a session, the donor's next exchange repeats the positions of
 //! all feeds, because the receiver ignored those of workers that it considered removed.
 //!
-//! Not here: the donor's side (`donor`), warm restarts (`saved`), comparing state (`covey_crdt::repair`).
+//! Not here: the donor's side (`donor`), deferrals and timeouts (`interruptions`), warm restarts (`saved`), comparing state (`covey_crdt::repair`).
 
 mod donor;
+mod interruptions;
 mod saved;
 mod session;
 mod trimmed;
@@ -34,18 +35,13 @@ use self::session::Session;
 use crate::class::Class;
 use crate::context::Context;
 use crate::input::MonoTime;
-use crate::limits::{ALL_JOINING_MS, ALONE_MS, RETRY_AFTER_MS_MAX, SESSION_MS, STUCK_MS};
+use crate::limits::{ALL_JOINING_MS, ALONE_MS, SESSION_MS, STUCK_MS};
 use crate::log::Logs;
 use crate::members::Members;
 use crate::observe::mesh_event::{AbortReason, MeshEvent, RepairReason};
 use crate::phase::Phase;
 use crate::version_vector::decode_replica_ids;
-use crate::wire::{Message, RepairDeferred, RepairEnd, RepairReply, RepairRequest};
-
-/// Time for which a donor that failed is avoided, in milliseconds.
-const AVOID_MS: u64 = 1_000;
-/// The same if its timestamps are ahead of the local clock, in milliseconds.
-const AVOID_FUTURE_MS: u64 = 5_000;
+use crate::wire::{Message, RepairEnd, RepairReply, RepairRequest};
 
 /// Repair sessions of a node, as receiver and as donor.
 #[derive(Clone, Debug)]
@@ -310,41 +306,6 @@ impl Repair {
         }
     }
 
-    /// Handles a donor that does not reply now. Another donor can take over until state was merged.
-    pub(crate) fn on_deferred(
-        &mut self,
-        ctx: &mut Context,
-        logs: &Logs,
-        members: &mut Members,
-        from: ReplicaId,
-        message: &RepairDeferred,
-    ) {
-        let Some(session) = &mut self.session else {
-            return;
-        };
-        if session.donor != from || session.id != message.session {
-            return;
-        }
-        if message.retry_after_ms == 0 {
-            return self.abort(ctx, Some(members), AbortReason::Refused);
-        }
-        let retry_after_ms = message.retry_after_ms.min(RETRY_AFTER_MS_MAX);
-        let until = ctx.now.plus_ms(retry_after_ms);
-        ctx.record_event(MeshEvent::RepairDeferred {
-            donor: from,
-            retry_after_ms,
-        });
-        if session.has_merged || message.has_permit {
-            return session.deferred(until);
-        }
-        let trimmed = std::mem::take(&mut session.trimmed);
-        self.session = None;
-        if let Some(peer) = members.peers.get_mut(&from) {
-            peer.avoid_until = Some(until);
-        }
-        self.retry_trimmed(ctx, logs, members, trimmed);
-    }
-
     /// Counts chain content that the donor sent.
     pub(crate) fn on_content(&mut self, from: ReplicaId, bytes: usize) {
         if let Some(session) = self
@@ -356,59 +317,12 @@ impl Repair {
         }
     }
 
-    fn abort(&mut self, ctx: &mut Context, members: Option<&mut Members>, why: AbortReason) {
-        let Some(session) = self.session.take() else {
-            return;
-        };
-        let avoid_ms = if why == AbortReason::FutureTimestamp {
-            // The receiver tries again until its clock has caught up. If it kept its permit, others would wait as long (I10).
-            let end = RepairEnd {
-                session: session.id,
-            };
-            ctx.send(session.donor, Class::Control, &Message::RepairEnd(end));
-            AVOID_FUTURE_MS
-        } else {
-            AVOID_MS
-        };
-        if let Some(peer) = members.and_then(|members| members.peers.get_mut(&session.donor)) {
-            peer.avoid_until = Some(ctx.now.plus_ms(avoid_ms));
-        }
-        ctx.record_event(MeshEvent::RepairAborted {
-            donor: session.donor,
-            why,
-        });
-    }
-
     /// Runs maintenance: timeouts, joining, lost ops and the periodic session.
     pub(crate) fn maintain(&mut self, ctx: &mut Context, logs: &Logs, members: &mut Members) {
         self.check_session(ctx, logs, members);
         self.try_to_join(ctx, logs, members);
         self.drop_lost_targets(ctx);
         self.start_periodic(ctx, logs, members);
-    }
-
-    fn check_session(&mut self, ctx: &mut Context, logs: &Logs, members: &mut Members) {
-        let Some(session) = &mut self.session else {
-            return;
-        };
-        let Some(peer) = members.get(session.donor).filter(|peer| peer.is_accepted()) else {
-            return self.abort(ctx, None, AbortReason::LinkDown);
-        };
-        match session.retry_at() {
-            Some(at) if at <= ctx.now => self.request(ctx, logs, false),
-            Some(_) => {}
-            None if ctx.now.since_ms(session.progress_at()) >= peer.timeout_ms(SESSION_MS, 8) => {
-                self.abort(ctx, Some(members), AbortReason::Timeout);
-            }
-            None => {
-                session.count_overdue(ctx.now, members);
-                if session.overdue_ms >= self.overdue_ms_max {
-                    // The limit doubles, so that a session also ends if all donors are slow, or only this one has the state.
-                    self.overdue_ms_max = self.overdue_ms_max.saturating_mul(2);
-                    self.abort(ctx, Some(members), AbortReason::Timeout);
-                }
-            }
-        }
     }
 
     /// A joining gateway fetches the state of a ready peer. Without one, it is ready after a while (R7).
@@ -465,18 +379,6 @@ impl Repair {
         let donors = members.donors(ctx.now);
         if let Some(donor) = ctx.pick(&donors) {
             self.start(ctx, logs, donor, RepairReason::Periodic);
-        }
-    }
-
-    /// Ends the session with a peer after its link went down.
-    pub(crate) fn on_link_down(&mut self, ctx: &mut Context, peer: ReplicaId) {
-        self.donor.forget_peer(peer);
-        if self
-            .session
-            .as_ref()
-            .is_some_and(|session| session.donor == peer)
-        {
-            self.abort(ctx, None, AbortReason::LinkDown);
         }
     }
 

@@ -8,9 +8,11 @@ use covey_crdt::digest::Digest;
 use covey_crdt::id::ReplicaId;
 use covey_crdt::repair::{MergedReply, Walk, WalkSizes};
 
+use super::trimmed::missing_ops;
 use crate::context::Context;
 use crate::input::MonoTime;
 use crate::limits::{MAINTENANCE_MS, REPLIES_PER_REQUEST, REQUEST_BYTES_MIN, RETRY_MS};
+use crate::log::Logs;
 use crate::members::Members;
 use crate::observe::mesh_event::RepairCost;
 use crate::wire::RepairReply;
@@ -90,11 +92,13 @@ impl Session {
 
     /// Adds one maintenance period to the overdue time if another donor would have replied by now. A donor that stalls most
     /// of the time can answer each request within the timeout, and still delay the session by minutes (I10).
-    pub(super) fn count_overdue(&mut self, now: MonoTime, members: &Members) {
+    pub(super) fn count_overdue(&mut self, now: MonoTime, logs: &Logs, members: &Members) {
         let waited_ms = now.since_ms(self.progress_at);
         let donors = members.donors(now).into_iter();
         let mut others = donors
             .filter(|donor| *donor != self.donor)
+            // If no other peer has the trimmed ops, a new session would only start again with this donor.
+            .filter(|donor| self.trimmed.is_empty() || missing_ops(logs, *donor, &self.trimmed) > 0)
             .filter_map(|donor| members.get(donor));
         if others.any(|peer| waited_ms >= peer.timeout_ms(RETRY_MS, 2)) {
             self.overdue_ms += MAINTENANCE_MS;

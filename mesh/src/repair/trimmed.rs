@@ -65,6 +65,15 @@ impl Repair {
     }
 }
 
+/// Returns the number of ops of these logs that a peer has and this replica does not.
+pub(super) fn missing_ops(logs: &Logs, peer: ReplicaId, writers: &[ReplicaId]) -> u64 {
+    let lead = |writer: &ReplicaId| {
+        let claimed = logs.gateways.claimed(peer, writer)?;
+        Some(claimed.saturating_sub(logs.vector.seq(*writer)))
+    };
+    writers.iter().filter_map(lead).fold(0, u64::saturating_add)
+}
+
 /// Returns a random one of the available peers that have the most missing ops of these logs, or
 /// `None` if none has any.
 fn donor_of(
@@ -73,22 +82,12 @@ fn donor_of(
     members: &Members,
     writers: &[ReplicaId],
 ) -> Option<ReplicaId> {
-    let missing_ops = |peer: ReplicaId| {
-        let lead = |writer: &ReplicaId| {
-            Some(
-                logs.gateways
-                    .claimed(peer, writer)?
-                    .saturating_sub(logs.vector.seq(*writer)),
-            )
-        };
-        writers.iter().filter_map(lead).fold(0, u64::saturating_add)
-    };
     let available = members
         .peers
         .iter()
         .filter(|(_, peer)| peer.is_available(ctx.now) && peer.phase() != Some(Phase::Joining));
     let offers: Vec<_> = available
-        .map(|(peer, _)| (*peer, missing_ops(*peer)))
+        .map(|(peer, _)| (*peer, missing_ops(logs, *peer, writers)))
         .collect();
     let most = offers
         .iter()

@@ -132,6 +132,8 @@ pub struct World {
     feed_commands: u64,
     /// Whether the bound includes the time to spread the effects of lost ops.
     is_spreading: bool,
+    /// Whether the bound includes a session with a gateway that stays slow.
+    needs_slow_donor: bool,
     is_done: bool,
     outcome: Outcome,
     watch: Watch,
@@ -181,6 +183,7 @@ impl World {
             quiet: None,
             feed_commands: 0,
             is_spreading: false,
+            needs_slow_donor: false,
             is_done: false,
             outcome: Outcome {
                 bound_ms: bound::of_plan(&plan),

@@ -2,6 +2,7 @@
 //!
 //! Not here: the definition of convergence (`convergence`), the time limit (`bound`), the quiet phase (`quiet`).
 
+use covey_crdt::id::ReplicaId;
 use covey_mesh::input::{Input, Member};
 
 use super::checks::CHECK_US;
@@ -129,11 +130,11 @@ impl World {
 
     /// Returns the time of the repair sessions that can follow each other.
     pub(super) fn repair_ms(&self) -> u64 {
-        bound::SESSIONS * self.session_ms()
+        bound::SESSIONS * self.session_ms(0)
     }
 
-    /// Returns the time that a repair session over the largest replica takes with the sizes of this plan.
-    fn session_ms(&self) -> u64 {
+    /// Returns the time that a repair session over the largest replica takes with the sizes of this plan, if each reply is late by `stall_ms`.
+    fn session_ms(&self, stall_ms: u64) -> u64 {
         let sizes = self.nodes().map(|(_, _, node)| {
             let replica = node.replica();
             let segments: usize = replica
@@ -151,7 +152,7 @@ impl World {
             bytes,
             records,
             &self.plan.sizes,
-            self.network.recovered_round_trip_ms(),
+            self.network.recovered_round_trip_ms() + stall_ms,
         )
     }
 
@@ -160,7 +161,29 @@ impl World {
         if self.is_recovering && !self.oracle.is_exact() && !self.is_spreading {
             self.is_spreading = true;
             self.outcome.bound_ms +=
-                bound::spreading_sessions(self.slots.len()) * self.session_ms();
+                bound::spreading_sessions(self.slots.len()) * self.session_ms(0);
+        }
+    }
+
+    /// Extends the bound once, when a repair session needs a gateway that stays slow, because no healthy one has all its ops.
+    pub(super) fn allow_slow_donor(&mut self, donor: ReplicaId) {
+        if !self.is_recovering || self.needs_slow_donor {
+            return;
+        }
+        let Some((nth, _, node)) = self.nodes().find(|(_, _, node)| node.replica_id() == donor)
+        else {
+            return;
+        };
+        let Some(Defect::Slow { for_ms, .. }) = self.plan.defect(nth) else {
+            return;
+        };
+        let is_unique = |(writer, seq)| {
+            let mut healthy = self.nodes().filter(|(nth, ..)| self.is_healthy(*nth));
+            healthy.all(|(_, _, other)| other.vector().seq(writer) < seq)
+        };
+        if node.vector().replica_ids().any(is_unique) {
+            self.needs_slow_donor = true;
+            self.outcome.bound_ms += self.session_ms(for_ms);
         }
     }
 

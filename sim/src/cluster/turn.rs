@@ -6,7 +6,7 @@ use covey_crdt::change::Change;
 use covey_crdt::id::{ReplicaId, WorkerId};
 use covey_mesh::class::Class;
 use covey_mesh::input::{Input, Link, Load, Member};
-use covey_mesh::mesh_event::MeshEvent;
+use covey_mesh::mesh_event::{MeshEvent, RepairReason};
 use covey_mesh::node::Node;
 use covey_mesh::output::{NewReplicaId, Output};
 
@@ -227,6 +227,10 @@ impl World {
                 );
             }
             MeshEvent::DigestMismatch { .. } => self.allow_spreading(),
+            MeshEvent::RepairStarted {
+                donor,
+                why: RepairReason::Trimmed,
+            } => self.allow_slow_donor(*donor),
             MeshEvent::RemovedAgain { worker } => self.removed_as_unlisted(nth, worker),
             MeshEvent::Malformed { .. } => {
                 self.violation(

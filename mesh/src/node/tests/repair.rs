@@ -224,3 +224,56 @@ fn an_unchanged_state_of_peers_is_fetched_once() {
     net.run(3_000);
     assert_eq!(sessions(&net), 2, "another state of the peer is fetched");
 }
+
+/// `a` has seen all workers restart, and retains no ops. `b` needs one slow round trip for each worker. Returns the donors of its sessions.
+fn donors_next_to_a_slow_writer(has_other_holder: bool) -> Vec<usize> {
+    let sizes = Sizes {
+        log_bytes: 1,
+        window_workers: 1,
+        ..Sizes::default()
+    };
+    let mut net = Net::mesh_of(&["a", "b", "c"], sizes);
+    let probe_all = |net: &mut Net, started_at: Incarnation, boot| {
+        for nth in 0..30 {
+            let probed = Local::Probed {
+                worker: WorkerId::new(&format!("w{nth}"), 0).expect("a name"),
+                started_at: started_at.clone(),
+                boot_id: boot_id(boot),
+                capacity_tokens: None,
+            };
+            net.input(0, Input::Local(probed));
+        }
+        net.run(1_500);
+    };
+    probe_all(&mut net, Incarnation::unknown(), "t");
+    net.cut(0, 1);
+    net.cut(1, 2);
+    if !has_other_holder {
+        net.cut(0, 2);
+    }
+    probe_all(
+        &mut net,
+        Incarnation::unknown().next(boot_id("t")),
+        "restarted",
+    );
+    let before = net.mesh_events[1].len();
+    net.slow_ms.insert((1, 0, Class::Control), 800);
+    net.link(0, 1);
+    net.run_until(10_000, |net| net.nodes[1].phase() == Phase::Dirty);
+    net.link(1, 2);
+    net.run_until(40_000, |net| net.is_equal(0, 1));
+    let a = net.replica_id(0);
+    let mut donors = Vec::new();
+    for event in &net.mesh_events[1][before..] {
+        if let MeshEvent::RepairStarted { donor, .. } = event {
+            donors.push(if *donor == a { 0 } else { 2 });
+        }
+    }
+    donors
+}
+
+#[test]
+fn a_slow_donor_is_given_up_only_if_another_peer_has_its_ops_i10() {
+    assert_eq!(donors_next_to_a_slow_writer(false), [0]);
+    assert_eq!(donors_next_to_a_slow_writer(true), [0, 2]);
+}
