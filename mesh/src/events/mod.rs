@@ -13,7 +13,8 @@
 //!
 //! Two engine processes with one boot ID have different ops at the same positions. A gateway whose
 //! subscriber differs from the replicated feed therefore publishes none of its ops until the
-//! subscriber opens a generation or receives the state of another one.
+//! subscriber opens a generation or receives the state of another one. The same applies if the subscriber has read the
+//! events from their start, and no replicated op was retained for a comparison.
 //!
 //! Here: state and publishing. In submodules: assigning roles (`roles`), cleared caches (`cleared`),
 //! transfers of whole states (`transfer`). Not here: reading events (the gateway), logs of feeds (`log::feeds`).
@@ -65,9 +66,19 @@ struct Feed {
     retained: usize,
     /// Last position at which a new generation was requested, its time, and the number of requests in this incarnation.
     conflict: Option<(StoredKey, MonoTime, u32)>,
-    /// Whether the local subscriber has created other ops than the replicated ones. Then its next ops do not follow the
-    /// replicated state. They are dropped until it starts a new generation or receives the state of another subscriber.
-    differs: bool,
+    agreement: Agreement,
+}
+
+/// Whether the local subscriber has the state that the replicated ops describe.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+enum Agreement {
+    /// Its ops follow the replicated state.
+    #[default]
+    Same,
+    /// It has repeated the replicated generation, and none of these ops was retained. It may have read another engine process.
+    Unknown,
+    /// Its ops are dropped until it starts a new generation or receives the state of another subscriber.
+    Differs,
 }
 
 impl Feed {
@@ -84,14 +95,31 @@ impl Feed {
 
     /// Compares an op of the local subscriber with the replicated one at its position.
     fn compare(&mut self, ctx: &mut Context, logs: &Logs, op: &StoredOp) {
-        if !self.differs && logs.contradicts(op, &encode_stored(op)) {
-            self.differs = true;
-            self.unpublished.clear();
-            ctx.record_event(MeshEvent::FeedConflict {
-                worker: op.worker.clone(),
-                peer: ctx.replica_id,
-            });
+        if self.differs() {
+            return;
         }
+        match logs.is_replicated(op, &encode_stored(op)) {
+            Some(true) => self.agreement = Agreement::Same,
+            Some(false) => {
+                self.drop_ops();
+                ctx.record_event(MeshEvent::FeedConflict {
+                    worker: op.worker.clone(),
+                    peer: ctx.replica_id,
+                });
+            }
+            None if op.begins => self.agreement = Agreement::Unknown,
+            None => {}
+        }
+    }
+
+    fn differs(&self) -> bool {
+        self.agreement == Agreement::Differs
+    }
+
+    /// Drops the ops of the local subscriber, because they do not follow the replicated state.
+    fn drop_ops(&mut self) {
+        self.agreement = Agreement::Differs;
+        self.unpublished.clear();
     }
 }
 
@@ -147,7 +175,9 @@ impl Events {
         else {
             return ctx.record_event(MeshEvent::FeedOpDropped);
         };
-        feed.differs &= !op.begins;
+        if op.begins {
+            feed.agreement = Agreement::Same;
+        }
         if logs
             .replica
             .feed(&worker)
@@ -155,7 +185,7 @@ impl Events {
         {
             return feed.compare(ctx, logs, &op);
         }
-        if feed.differs {
+        if feed.differs() {
             return ctx.record_event(MeshEvent::FeedOpDropped);
         }
         if feed.unpublished.len() >= UNPUBLISHED_MAX {
@@ -175,6 +205,9 @@ impl Events {
         let Some(feed) = self.feeds.get_mut(worker) else {
             return false;
         };
+        if feed.agreement == Agreement::Unknown && !feed.unpublished.is_empty() {
+            feed.drop_ops();
+        }
         let (mut has_published, mut is_cleared) = (false, false);
         while let Some((op, at)) = feed.unpublished.pop_front() {
             let blocks_before = logs.replica.feed(worker).map_or(0, FeedState::blocks);
@@ -203,7 +236,7 @@ impl Events {
         let waiting = self
             .feeds
             .iter_mut()
-            .filter(|(_, feed)| !feed.unpublished.is_empty() || feed.differs);
+            .filter(|(_, feed)| !feed.unpublished.is_empty() || feed.differs());
         for (worker, feed) in waiting.collect::<BTreeMap<_, _>>() {
             let replicated = logs.replica.feed(worker).map(|state| &state.key);
             while let Some((op, at)) = feed.unpublished.pop_front() {
@@ -215,7 +248,7 @@ impl Events {
             }
             differing.extend(
                 replicated
-                    .filter(|_| feed.differs)
+                    .filter(|_| feed.differs())
                     .map(|key| (worker.clone(), key.clone())),
             );
             let since = feed
@@ -297,13 +330,13 @@ impl Events {
             let wait_ms = CONFLICT_MS << (*before).min(CONFLICT_DOUBLINGS);
             let is_known =
                 known.incarnation > key.incarnation || known.generation >= key.generation;
-            if (is_known && !feed.differs) || ctx.now.since_ms(*at) < wait_ms {
+            if (is_known && !feed.differs()) || ctx.now.since_ms(*at) < wait_ms {
                 return false;
             }
             times = before + 1;
         }
         feed.conflict = Some((key, ctx.now, times));
-        if feed.role == Role::Publisher || feed.differs {
+        if feed.role == Role::Publisher || feed.differs() {
             ctx.output(Output::Feed(FeedCommand::OpenGeneration {
                 worker: worker.clone(),
             }));

@@ -15,8 +15,8 @@ use covey_crdt::lattice::Merged;
 use covey_crdt::table::Set;
 use serde_bytes::ByteBuf;
 
-use super::Events;
 use super::feed::FeedHealth;
+use super::{Agreement, Events};
 use crate::class::Class;
 use crate::context::Context;
 use crate::input::MonoTime;
@@ -312,7 +312,7 @@ impl Events {
         match (kind, bytes) {
             (Kind::Subscriber, state) => {
                 if let Some(feed) = self.feeds.get_mut(&worker).filter(|_| state.is_some()) {
-                    feed.differs = false;
+                    feed.agreement = Agreement::Same;
                 }
                 ctx.output(Output::Feed(FeedCommand::HandedOff {
                     worker,

@@ -84,7 +84,7 @@ impl Logs {
             .feed(&op.worker)
             .is_some_and(|state| op.key <= state.key)
         {
-            if self.contradicts(&op, &bytes) {
+            if self.is_replicated(&op, &bytes) == Some(false) {
                 self.conflicts
                     .push_back((op.worker.clone(), op.key.clone(), from));
             }
@@ -139,11 +139,11 @@ impl Logs {
         }
     }
 
-    /// Returns whether the replicated op at the position of `op` is another one. Then two subscribers disagree.
-    pub(crate) fn contradicts(&self, op: &StoredOp, bytes: &[u8]) -> bool {
+    /// Returns whether `op` is the replicated op at its position; `None` if that one is not retained.
+    pub(crate) fn is_replicated(&self, op: &StoredOp, bytes: &[u8]) -> Option<bool> {
         self.feeds
             .at(&op.worker, &op.key)
-            .is_some_and(|known| known.bytes != bytes)
+            .map(|known| known.bytes == bytes)
     }
 
     /// Handles the position that a peer reports for a feed, with the low 64 bits of its digest.

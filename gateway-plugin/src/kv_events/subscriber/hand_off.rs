@@ -203,6 +203,7 @@ impl Subscriber {
 
     fn adopt(&mut self, now: MonoTime, state: Imported) {
         self.counters.hand_offs += 1;
+        let lacks_batches = self.has_state && state.position < self.position;
         (self.generation, self.position, self.cache) =
             (state.generation, state.position, state.cache);
         (self.prints, self.needs_history) = (state.prints, state.needs_history);
@@ -215,7 +216,11 @@ impl Subscriber {
             .push_back(Output::SubscriberEvent(SubscriberEvent::HandedOff {
                 position: self.position,
             }));
-        self.delay_check(now);
+        if lacks_batches {
+            self.hurry_check(now);
+        } else {
+            self.delay_check(now);
+        }
         self.apply_buffered(now);
     }
 

@@ -334,3 +334,28 @@ fn clocks_that_stand_still_or_jump_lose_no_ops_and_cause_no_conflict() {
         0
     );
 }
+
+/// Hazard: a subscriber replays the events of a new engine process before a probe has found the restart. Its next op is added to
+/// the blocks of the old process.
+#[test]
+fn a_replay_that_cannot_be_compared_with_the_feed_starts_a_generation() {
+    let after_replay = |log_age_ms| {
+        let mut net = mesh(&["a", "b"]);
+        let publisher = with(&net, Role::Publisher)[0];
+        let sizes = Sizes {
+            log_age_ms,
+            ..Sizes::default()
+        };
+        net.nodes[publisher].set_sizes(sizes);
+        for last in [3, 4] {
+            for position in 0..=last {
+                let op = op(&net, position);
+                ingest(&mut net, publisher, op);
+            }
+            net.run(500);
+        }
+        (position(&net, 1 - publisher), restarts(&net, publisher))
+    };
+    assert_eq!(after_replay(60_000), (Some(4), 0));
+    assert_eq!(after_replay(1), (Some(3), 1));
+}

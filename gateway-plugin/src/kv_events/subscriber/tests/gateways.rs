@@ -172,6 +172,38 @@ fn overtaken_gateways_do_not_overtake_each_other_without_end() {
 }
 
 #[test]
+fn a_batch_that_the_adopted_state_lacks_is_requested_soon() {
+    let mut giver = begun(false);
+    giver.handle(MonoTime::from_ms(2), batch(0));
+    giver.handle(MonoTime::from_ms(3), Input::Restart);
+    let (ask, how) = (1, ReplayEnd::Marked);
+    let view = FeedView {
+        key: giver.key().expect("open"),
+        is_last: true,
+        is_complete: true,
+        blocks: 0,
+        keyspace: None,
+        layout: None,
+        contents: Digest::default(),
+    };
+    let mut taker = begun(true);
+    for input in [
+        Input::ReplayEnded { ask, how },
+        batch(0),
+        batch(1),
+        Input::Feed(Some(view)),
+        Input::HandedOff(giver.export().map(Bytes::from)),
+    ] {
+        taker.handle(MonoTime::from_ms(4), input);
+    }
+    assert_eq!(taker.key(), giver.key());
+    let _before = outputs(&mut taker);
+    taker.handle(MonoTime::from_ms(500), Input::Elapsed);
+    let is_request = |output: &Output| matches!(output, Output::Ask { .. });
+    assert!(outputs(&mut taker).iter().any(is_request));
+}
+
+#[test]
 fn incomplete_states_of_gateways_are_rejected() {
     let mut giver = begun(false);
     giver.handle(MonoTime::from_ms(2), batch(0));
