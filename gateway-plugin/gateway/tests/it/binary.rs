@@ -65,7 +65,7 @@ async fn plain_http_needs_no_ca_bundle() {
     } else {
         &[]
     };
-    let process = Process::with_env(&worker, traces, &NO_CA_BUNDLE);
+    let process = Process::with_env(&[&worker], traces, &NO_CA_BUNDLE);
     let run = |args: &[&str]| {
         covey(args)
             .args(["--admin", &process.admin])

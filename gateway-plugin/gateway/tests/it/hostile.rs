@@ -38,10 +38,23 @@ impl Tenants {
 
     /// Starts a gateway whose keys have further settings, such as `, isolate = true`.
     fn with_keys(workers: &[&FakeWorker], settings: [&str; 2], extra: &[&str]) -> Self {
+        Self::with_env(workers, settings, extra, &[])
+    }
+
+    fn with_env(
+        workers: &[&FakeWorker],
+        settings: [&str; 2],
+        extra: &[&str],
+        env: &[(&str, &str)],
+    ) -> Self {
         let (dir, keys) = keys(settings);
-        let extra = [&[&*keys, "limits.probe_interval = '50ms'"], extra].concat();
+        let common = [
+            &*keys,
+            "expose_decisions = true",
+            "limits.probe_interval = '50ms'",
+        ];
         Self {
-            process: Process::for_workers(workers, &extra),
+            process: Process::with_env(workers, &[&common, extra].concat(), env),
             client: client(),
             _keys: dir,
         }

@@ -91,8 +91,9 @@ impl Process {
     }
 
     /// Starts a gateway with these environment variables.
-    pub(crate) fn with_env(worker: &FakeWorker, extra: &[&str], env: &[(&str, &str)]) -> Self {
-        let Arguments { dir, flags } = Self::arguments(&[worker.url()], extra);
+    pub(crate) fn with_env(workers: &[&FakeWorker], extra: &[&str], env: &[(&str, &str)]) -> Self {
+        let urls: Vec<String> = workers.iter().map(|worker| worker.url()).collect();
+        let Arguments { dir, flags } = Self::arguments(&urls, extra);
         let mut command = covey(&[]);
         command.args(flags).envs(env.iter().copied());
         Self::spawn(command, dir)

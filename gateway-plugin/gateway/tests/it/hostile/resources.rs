@@ -27,7 +27,9 @@ async fn no_body_takes_much_more_memory_than_its_size() {
         "w0.role = 'prefill'",
         "w1.role = 'decode'",
     ];
-    let gateway = Tenants::start(&[&prefill, &decode], &extra);
+    // Otherwise the allocator keeps freed memory for a second, and the peak depends on the speed of the machine.
+    let env = [("MIMALLOC_PURGE_DELAY", "0")];
+    let gateway = Tenants::with_env(&[&prefill, &decode], ["", ""], &extra, &env);
     assert_eq!(status(gateway.chat(A, "first")).await, 200);
     let idle_kib = gateway.process.memory_kib("VmRSS");
     for (path, body) in expensive_bodies(4 << 20) {
@@ -43,7 +45,7 @@ async fn no_body_takes_much_more_memory_than_its_size() {
     }
     let peak_kib = gateway.process.memory_kib("VmHWM");
     assert!(
-        peak_kib < idle_kib + 80 * 1_024,
+        peak_kib < idle_kib + 56 * 1_024,
         "{idle_kib} KiB, then {peak_kib} KiB"
     );
     gateway.until_metric(MEMORY, 0).await;
