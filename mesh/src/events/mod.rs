@@ -275,8 +275,8 @@ impl Events {
     /// Opens a generation for each published feed that stays behind its subscriber. The ops in between were lost with a replica.
     /// The next op would show the gap, but an idle engine causes none (I10).
     fn republish_lost(&mut self, ctx: &mut Context, logs: &Logs) {
-        // This would also end an overtaken generation, only 2 s later than P15 does.
-        if is_active(Mutant::OvertakenFeedContinues) {
+        // This would hide both mutants: it opens the same generations as P15 and R11, only 2 s later.
+        if is_active(Mutant::OvertakenFeedContinues) || is_active(Mutant::RaisedContinues) {
             return;
         }
         let published = self
