@@ -15,24 +15,27 @@ pub struct LoadSample {
 }
 
 impl LoadSample {
-    /// Records a new sample and returns its changes. Workers that `loads` does not contain keep their registers.
+    /// Records a new sample and returns its changes. Workers that `loads` does not contain have no load:
+    /// the host can forget a removed worker between the end of its last request and the next sample.
     pub fn update(
         &mut self,
         loads: impl IntoIterator<Item = (WorkerId, Load)>,
         pending: Vec<(WorkerId, PendingHashes)>,
     ) -> Vec<Local> {
+        let has_load = |(_, load): &(WorkerId, Load)| *load != Load::default();
+        let mut before = std::mem::take(&mut self.registers);
         let mut changed = Vec::new();
-        for (worker, load) in loads {
-            if self.registers.get(&worker).copied().unwrap_or_default() == load {
-                continue;
+        for (worker, load) in loads.into_iter().filter(has_load) {
+            if before.remove(&worker) != Some(load) {
+                let worker = worker.clone();
+                changed.push(Local::Load { worker, load });
             }
-            if load == Load::default() {
-                self.registers.remove(&worker);
-            } else {
-                self.registers.insert(worker.clone(), load);
-            }
-            changed.push(Local::Load { worker, load });
+            self.registers.insert(worker, load);
         }
+        changed.extend(before.into_keys().map(|worker| Local::Load {
+            worker,
+            load: Load::default(),
+        }));
         if pending != self.pending {
             self.pending.clone_from(&pending);
             changed.push(Local::Pending(pending));
@@ -50,5 +53,35 @@ impl LoadSample {
         loads
             .chain([Local::Pending(self.pending.clone())])
             .collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_register_of_a_forgotten_worker_is_cleared_once() {
+        let worker = WorkerId::new("w", 0).expect("a name");
+        let load = Load {
+            requests: 1,
+            queued_tokens: 20,
+        };
+        let mut sample = LoadSample::default();
+        let mut changes = |loads: &[Load]| -> Vec<Load> {
+            let loads = loads.iter().map(|load| (worker.clone(), *load));
+            let changed = sample.update(loads, Vec::new()).into_iter();
+            let load_of = |local| {
+                let Local::Load { load, .. } = local else {
+                    return None;
+                };
+                Some(load)
+            };
+            changed.filter_map(load_of).collect()
+        };
+        assert_eq!(changes(&[load]), [load]);
+        assert_eq!(changes(&[load]), []);
+        assert_eq!(changes(&[]), [Load::default()]);
+        assert_eq!(changes(&[Load::default()]), []);
     }
 }

@@ -29,7 +29,7 @@ pub trait Host {
     /// Publishes the changes of this turn to readers. Returns the delay after which it must be called again even if
     /// nothing changes, or `None`.
     fn publish(&mut self) -> Option<Duration>;
-    /// Appends this gateway's load per worker to `out`: all workers, or at least those with a changed load.
+    /// Appends this gateway's load per worker to `out`: at least all workers with a load that is not zero.
     fn sample_load(&mut self, out: &mut Vec<(WorkerId, Load)>);
     /// Returns this gateway's pending prompts at all workers that have any. It is called together with [`Self::sample_load`].
     fn sample_pending(&mut self) -> Vec<(WorkerId, PendingHashes)>;

@@ -115,9 +115,13 @@ impl World {
     /// of a difference, or an empty text.
     pub(super) fn wrong_pending(&self, slot: &Slot, own: ReplicaId) -> String {
         // All requests have ended by now, so a router withdraws everything.
-        let has_load = slot.own_loads.values().any(|it| *it != Load::default());
-        if slot.gateway.is_some() && (has_load || !slot.own_pending.is_empty()) {
-            return format!("{} announces requests that have ended", slot.name);
+        let load = slot
+            .own_loads
+            .iter()
+            .find(|(_, it)| **it != Load::default());
+        if slot.gateway.is_some() && (load.is_some() || !slot.own_pending.is_empty()) {
+            let (name, pending) = (&slot.name, &slot.own_pending);
+            return format!("{name} announces requests that have ended: {load:?}, {pending:?}");
         }
         let none = OwnPending::new();
         let mut expected: BTreeMap<_, _> =
