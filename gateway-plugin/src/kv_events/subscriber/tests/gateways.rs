@@ -2,6 +2,19 @@
 
 use super::*;
 
+/// Returns a replicated feed that is complete and has no blocks.
+fn complete_feed(key: StoredKey) -> FeedView {
+    FeedView {
+        key,
+        is_last: true,
+        is_complete: true,
+        blocks: 0,
+        keyspace: None,
+        layout: None,
+        contents: Digest::default(),
+    }
+}
+
 #[test]
 fn a_generation_of_an_isolated_gateway_does_not_replace_a_complete_feed() {
     let overtaken = |role| {
@@ -80,16 +93,7 @@ fn a_standby_that_is_behind_waits_for_the_state_of_the_publisher() {
             position: 8,
             ..standby.key().expect("open")
         };
-        let (is_last, is_complete, blocks, keyspace) = (true, true, 0, None);
-        let view = FeedView {
-            key,
-            is_last,
-            is_complete,
-            blocks,
-            keyspace,
-            layout: None,
-            contents: Digest::default(),
-        };
+        let view = complete_feed(key);
         standby.handle(MonoTime::from_ms(4), Input::Feed(Some(view)));
         let mut requests = 0;
         for second in 1..=10 {
@@ -151,19 +155,11 @@ fn overtaken_gateways_do_not_overtake_each_other_without_end() {
             counter: at_ms as u32,
             replica_id: 9,
         };
-        let view = FeedView {
-            key: StoredKey {
-                generation,
-                position: at_ms % 3,
-                ..key.clone()
-            },
-            is_last: true,
-            is_complete: true,
-            blocks: 0,
-            keyspace: None,
-            layout: None,
-            contents: Digest::default(),
-        };
+        let view = complete_feed(StoredKey {
+            generation,
+            position: at_ms % 3,
+            ..key.clone()
+        });
         publisher.handle(MonoTime::from_ms(at_ms), Input::Feed(Some(view)));
         publisher.handle(MonoTime::from_ms(at_ms), Input::HandedOff(None));
     }
@@ -177,15 +173,7 @@ fn a_batch_that_the_adopted_state_lacks_is_requested_soon() {
     giver.handle(MonoTime::from_ms(2), batch(0));
     giver.handle(MonoTime::from_ms(3), Input::Restart);
     let (ask, how) = (1, ReplayEnd::Marked);
-    let view = FeedView {
-        key: giver.key().expect("open"),
-        is_last: true,
-        is_complete: true,
-        blocks: 0,
-        keyspace: None,
-        layout: None,
-        contents: Digest::default(),
-    };
+    let view = complete_feed(giver.key().expect("open"));
     let mut taker = begun(true);
     for input in [
         Input::ReplayEnded { ask, how },
