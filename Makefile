@@ -128,8 +128,8 @@ nginx:
 
 suite: cargo ## Simulate the published comparison with 240 workers, and 64 gateways at 5,000 requests per second (ARGS='--quick')
 	@$(BUILD_RELEASE)
-	@"$${CARGO_TARGET_DIR:-target}/release/covey-sim" run sim/benchmarks/published.toml $(ARGS)
-	@"$${CARGO_TARGET_DIR:-target}/release/covey-sim" run sim/benchmarks/herding.toml $(ARGS)
+	@"$${CARGO_TARGET_DIR:-target}/release/covey-sim" run sim/scenarios/benchmarks/published.toml $(ARGS)
+	@"$${CARGO_TARGET_DIR:-target}/release/covey-sim" run sim/scenarios/benchmarks/herding.toml $(ARGS)
 
 .PHONY: goodput
 goodput: cargo ## Compare goodput with six other routing rules, and draw the plot (TRACES=FOLDER; installs matplotlib from PyPI once)
@@ -137,7 +137,7 @@ goodput: cargo ## Compare goodput with six other routing rules, and draw the plo
 	@if [ "$$(cat "$(PLOT_VENV)/pins" 2> /dev/null)" != "$(PLOT_PINS)" ]; then \
 	  python3 -m venv --clear "$(PLOT_VENV)" && "$(PLOT_VENV)/bin/pip" install --quiet --disable-pip-version-check $(PLOT_PINS) && \
 	  echo "$(PLOT_PINS)" > "$(PLOT_VENV)/pins"; fi
-	@"$(PLOT_VENV)/bin/python" sim/benchmarks/goodput/report.py "$(or $(TRACES),.)" "$(or $(PLOT),target/goodput.svg)" \
+	@"$(PLOT_VENV)/bin/python" sim/scenarios/benchmarks/goodput/report.py "$(or $(TRACES),.)" "$(or $(PLOT),target/goodput.svg)" \
 	  "$${CARGO_TARGET_DIR:-target}/release/covey-sim"
 
 # One build for all tests: with the mutants (off unless a test asks for one) and traces over OTLP. Other features, or `-p`

@@ -1,6 +1,6 @@
 //! The simulator: one world in virtual time, and measurements with real processes.
 //!
-//! A [`scenario`] describes a fleet, its [`workload`] and its faults. The [`cluster`] runs it with the real node and the real router of
+//! A [`scenario`] describes a fleet, its [`workload`] and its faults. The [`world`] runs it with the real node and the real router of
 //! each gateway, on the clock and the network of the [`kernel`], in front of models of an [`engine`]. [`check`] draws scenarios from
 //! seeds and checks the invariants. [`compare`] runs one scenario with several routing methods. [`live`] starts real processes.
 //!
@@ -14,10 +14,10 @@ static ALLOCATOR: MiMalloc = MiMalloc;
 
 pub mod check;
 pub mod cli;
-pub mod cluster;
 pub mod compare;
 pub mod engine;
 pub mod kernel;
 pub mod live;
 pub mod scenario;
 pub mod workload;
+pub mod world;

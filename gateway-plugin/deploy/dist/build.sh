@@ -39,7 +39,7 @@ is_dashboard_current() (
 write_archive() {
   mkdir "$out/$name"
   cp -r "$out/bin" "$out/THIRD-PARTY-LICENSES.txt" "$out/$name"
-  tar -c ./*.md LICENSE sim/examples gateway-plugin/{docs,ops,examples,dashboard/docs} \
+  tar -c ./*.md LICENSE sim/scenarios/examples gateway-plugin/{docs,ops,examples,dashboard/docs} \
     gateway-plugin/deploy/{Containerfile,helm,systemd/covey.service} | tar -x -C "$out/$name"
   # The user of the image must be able to run the program, whatever the umask was.
   chmod -R u=rwX,go=rX "$out/$name"

@@ -2,7 +2,7 @@
 //!
 //! Seeds are tried in order from 0. A seed that also fails without the mutant does not count. A run that does not end is aborted.
 //!
-//! Not here: the mutants (`covey_crdt::mutant`), a single run (`cluster`).
+//! Not here: the mutants (`covey_crdt::mutant`), a single run (`world`).
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -15,9 +15,9 @@ use covey_mesh::limits::Sizes;
 use serde::Serialize;
 
 use crate::check::swarm::without_panic_messages;
-use crate::cluster::{Watch, World};
 use crate::engine::Group;
 use crate::scenario::{Fault, Plan};
+use crate::world::{Watch, World};
 
 /// A run with more events does not end. The largest runs without a mutant have a tenth of this.
 const EVENTS_MAX: u64 = 5_000_000;

@@ -1,7 +1,7 @@
 //! Runs many seeds on several threads. A panic or a different second run is a failure of the seed, and the
 //! others continue.
 //!
-//! Not here: a single run (`cluster`), printing (`cli`).
+//! Not here: a single run (`world`), printing (`cli`).
 
 use std::any::Any;
 use std::cell::Cell;
@@ -17,8 +17,8 @@ use rustix::time::{ClockId, clock_gettime};
 use crate::check::coverage_counters;
 use crate::check::invariants::Violation;
 use crate::check::trace::{Collector, Tracer, first_difference};
-use crate::cluster::{Outcome, Watch, World};
 use crate::scenario::Plan;
+use crate::world::{Outcome, Watch, World};
 
 /// One of this many seeds runs twice: 2 %.
 pub const TWICE_EVERY: u64 = 50;

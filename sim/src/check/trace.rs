@@ -2,7 +2,7 @@
 //!
 //! A run without a [`Tracer`] builds no descriptions.
 //!
-//! Not here: the effects of events (`cluster`).
+//! Not here: the effects of events (`world`).
 
 use std::collections::{BTreeSet, VecDeque};
 use std::fmt;

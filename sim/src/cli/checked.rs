@@ -11,10 +11,10 @@ use super::timeline::timeline;
 use super::units::moment_us;
 use super::{failure, print, print_json, write};
 use crate::check::trace::plan_hash;
-use crate::cluster::Outcome;
 use crate::compare::time;
 use crate::scenario::Plan;
 use crate::scenario::file::to_toml;
+use crate::world::Outcome;
 
 /// Arguments of `covey-sim run` for checked plans.
 #[derive(Args, Debug)]

@@ -11,8 +11,8 @@ use covey_mesh::input::MonoTime;
 use covey_mesh::node::Node;
 
 use crate::check::trace::{Collected, Collector, node_name, plan_hash};
-use crate::cluster::{Watch, World};
 use crate::scenario::Plan;
+use crate::world::{Watch, World};
 
 /// Largest number of events.
 const EVENTS: usize = 30;

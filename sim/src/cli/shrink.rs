@@ -21,7 +21,7 @@ use crate::scenario::file::{Overrides, to_toml};
 pub struct ShrinkArgs {
     #[command(flatten)]
     scenario: ScenarioArgs,
-    /// Write the smaller scenario and its violation as a file; the tests run all files in sim/regressions
+    /// Write the smaller scenario and its violation as a file; the tests run all files in sim/scenarios/regressions
     #[arg(long, value_name = "FILE")]
     save: Option<PathBuf>,
     /// Largest number of runs

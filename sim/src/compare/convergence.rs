@@ -10,7 +10,7 @@ use covey_crdt::stored::StoredKey;
 use covey_mesh::node::Node;
 use covey_mesh::status::Phase;
 
-use crate::cluster::World;
+use crate::world::World;
 
 /// The measurement for one fault.
 #[derive(Debug)]

@@ -10,9 +10,9 @@ use covey_mesh::node::Node;
 
 use super::convergence::Convergence;
 use super::results::{FaultResults, GatewayCost, Period, Results, Sample};
-use crate::cluster::{Checks, Served, Watch, World};
 use crate::scenario::Plan;
 use crate::scenario::file::{CALM_MS, FaultWindow, Scenario};
+use crate::world::{Checks, Served, Watch, World};
 
 /// Virtual time between two observations of the gateways, in microseconds. It is the resolution of the time to converge.
 const TICK_US: u64 = 10_000;

@@ -2,8 +2,8 @@
 
 use serde::Serialize;
 
-use crate::cluster::Served;
 use crate::scenario::file::{GoodputLimits, Metric, Unit};
+use crate::world::Served;
 
 /// Results of one method.
 #[derive(Clone, Debug, PartialEq, Serialize)]

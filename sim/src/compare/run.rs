@@ -9,8 +9,8 @@ use serde::Serialize;
 use super::Method;
 use super::measure::measure;
 use super::results::Results;
-use crate::cluster::World;
 use crate::scenario::file::Scenario;
+use crate::world::World;
 
 /// All results of a scenario.
 #[derive(Clone, Debug, PartialEq, Serialize)]

@@ -1,7 +1,7 @@
 //! Scheduled events in order of time. Events with equal times have a random order, so that no result depends on the order of
 //! insertion.
 //!
-//! Not here: the events (`cluster::event`).
+//! Not here: the events (`world::event`).
 
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;

@@ -247,7 +247,10 @@ mod tests {
             scenario.expect("a valid file").plan
         };
         let own = simulated::scenario(&args.options, args.live, args.sessions);
-        assert_eq!(plan(include_str!("../../examples/demo.toml")), plan(&own));
+        assert_eq!(
+            plan(include_str!("../../scenarios/examples/demo.toml")),
+            plan(&own)
+        );
         let think_s = Kind::CodingAgents.shape().think_s;
         assert_eq!(args.think_ms as f64 / 1e3, think_s);
     }

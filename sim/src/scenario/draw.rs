@@ -5,7 +5,7 @@
 //!
 //! Every third seed has clients, real routers and engines (`serving`). In the others, the nodes receive generated ops.
 //!
-//! Not here: the effects of faults (`cluster`).
+//! Not here: the effects of faults (`world`).
 
 mod links;
 mod nodes;

@@ -1,6 +1,6 @@
 //! Faults and the time at which they occur.
 //!
-//! Not here: their effects (`cluster`), the choice of times (`draw`).
+//! Not here: their effects (`world`), the choice of times (`draw`).
 
 use serde::{Deserialize, Serialize};
 

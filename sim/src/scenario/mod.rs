@@ -3,7 +3,7 @@
 //! Each class of fault is a separate field or kind of event. It is off if it is absent, empty or zero. Each class uses its
 //! own random numbers, so that the removal of one class does not change the others. Shrinking depends on this.
 //!
-//! Here: the fields of a plan. Not here: drawing a plan (`draw`), validation (`check`), execution (`cluster`).
+//! Here: the fields of a plan. Not here: drawing a plan (`draw`), validation (`check`), execution (`world`).
 
 mod check;
 mod draw;

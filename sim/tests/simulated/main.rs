@@ -4,6 +4,8 @@
 #![expect(clippy::unwrap_used, reason = "tests")]
 
 mod converge;
+mod model;
+mod mutants;
 mod regressions;
 mod routing;
 mod scenario_files;

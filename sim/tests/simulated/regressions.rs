@@ -2,13 +2,13 @@
 
 use std::path::Path;
 
-use covey_sim::cluster::run;
 use covey_sim::scenario::Plan;
 use covey_sim::scenario::file::{Overrides, Scenario};
+use covey_sim::world::run;
 
 /// Returns the name, the past violation and the plan of each file.
 fn all() -> Vec<(String, String, Plan)> {
-    let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("regressions");
+    let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("scenarios/regressions");
     let mut files: Vec<_> = std::fs::read_dir(folder)
         .unwrap()
         .map(|entry| entry.unwrap().path())

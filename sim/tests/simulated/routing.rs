@@ -2,9 +2,9 @@
 
 use std::path::Path;
 
-use covey_sim::cluster::{Checks, Served, Watch, World};
 use covey_sim::compare::{Results, compare};
 use covey_sim::scenario::file::{Overrides, START_MS, Scenario};
+use covey_sim::world::{Checks, Served, Watch, World};
 
 const NO_DECODING: &str = r#"
 [engine]

@@ -4,8 +4,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use covey_sim::check::swarm::{Batch, run_traced, swarm, swarm_by};
-use covey_sim::cluster::run;
 use covey_sim::scenario::Plan;
+use covey_sim::world::run;
 
 #[test]
 fn five_hundred_seeds_have_no_violation_and_take_every_rare_path() {

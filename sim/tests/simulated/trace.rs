@@ -5,8 +5,8 @@ use std::collections::BTreeSet;
 use std::process::Command;
 
 use covey_sim::check::trace::{Collected, Collector, first_difference};
-use covey_sim::cluster::{Outcome, Watch, World, run};
 use covey_sim::scenario::Plan;
+use covey_sim::world::{Outcome, Watch, World, run};
 
 /// Runs a small plan with several kinds of faults. Returns its events, too.
 fn traced() -> (Outcome, Collected) {

@@ -1,7 +1,7 @@
 //! I12: the status of a node agrees with the simulator within one exchange interval, and unknown values are `None`. Values
 //! about the node itself must be true now. Values about a peer must have been true when the peer sent its last exchange.
 //!
-//! Not here: collecting the true values (`cluster::truth`), the clock state after the faults (`cluster::convergence`).
+//! Not here: collecting the true values (`world::truth`), the clock state after the faults (`world::convergence`).
 
 use std::collections::BTreeMap;
 

@@ -2,7 +2,7 @@
 //! node can determine. A summary must have been true when it was sent. The verdict `converged` requires recent exchanges
 //! from all peers.
 //!
-//! Not here: the status of a node (`i12_status`), collecting the true values (`cluster::truth`).
+//! Not here: the status of a node (`i12_status`), collecting the true values (`world::truth`).
 
 use std::collections::BTreeMap;
 

@@ -1,6 +1,6 @@
 //! I1: equal clean vectors imply equal states and digests.
 //!
-//! Not here: the comparison of incremental digests with recomputed ones (`cluster::checks`).
+//! Not here: the comparison of incremental digests with recomputed ones (`world::checks`).
 
 use std::collections::BTreeMap;
 

@@ -2,7 +2,7 @@
 //! replica and every subscriber that reports an exact state.
 //!
 //! Feeds without the complete cache can miss blocks but must not contain others. Not here: the progress of feeds
-//! (`cluster::feeds`).
+//! (`world::feeds`).
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -11,7 +11,7 @@ use covey_crdt::replica::ExpandedFeed;
 use covey_crdt::stored::{Generation, StoredKey};
 
 use super::{NodeState, Violation};
-use crate::cluster::caches::{Cache, LaneBlock};
+use crate::world::caches::{Cache, LaneBlock};
 
 /// State of a subscriber that reports it as exact.
 #[derive(Clone, Debug)]
@@ -151,9 +151,9 @@ mod tests {
 
     use super::*;
     use crate::check::invariants::fixture;
-    use crate::cluster::caches::keyspace;
     use crate::kernel::Random;
     use crate::scenario::CachePlan;
+    use crate::world::caches::keyspace;
 
     fn engine() -> Cache {
         let mut cache = Cache::new(0, 1, &CachePlan::default(), 30, 100);

@@ -5,14 +5,14 @@
 //! none finds a smaller plan or the limit of runs is reached. Equal plans and limits have equal results, because a run is
 //! deterministic and the removal of one fault does not change the random numbers of the others.
 //!
-//! Not here: the command line (`cli`), running plans (`cluster`).
+//! Not here: the command line (`cli`), running plans (`world`).
 
 mod numbers;
 mod sizes;
 
 use crate::check::invariants::Violation;
-use crate::cluster::{Outcome, run};
 use crate::scenario::Plan;
+use crate::world::{Outcome, run};
 
 /// The search for a smaller plan.
 pub struct Shrinker<'a> {

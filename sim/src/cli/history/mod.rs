@@ -11,8 +11,8 @@ use covey_mesh::summary::GatewayReport;
 
 use super::units::moment_us;
 use crate::check::trace::node_name;
-use crate::cluster::{Outcome, Watch, World, WorldSnapshot};
 use crate::scenario::Plan;
+use crate::world::{Outcome, Watch, World, WorldSnapshot};
 
 /// Largest number of snapshots. The rest of a longer run is not recorded.
 pub const SNAPSHOTS_MAX: usize = 20_000;

@@ -104,7 +104,7 @@ fn a_partition_and_its_end_are_visible_within_seconds_for_every_viewer() {
 fn recording_does_not_change_a_run_and_equal_seeds_have_equal_snapshots() {
     for seed in [3, 11] {
         let plan = Plan::from_seed(seed);
-        let run = crate::cluster::run(&plan);
+        let run = crate::world::run(&plan);
         let lines = || {
             let mut lines = Vec::new();
             let outcome = record_history(&plan, 500, None, |snapshot| {

@@ -2,9 +2,9 @@
 //! duplicated, damaged or reordered while a link is up. A link that breaks loses all frames in transit.
 //!
 //! A partition stops delivery. If it is shorter than the idle timeout of connections, the frames arrive late. Otherwise the
-//! link breaks (`cluster::links`).
+//! link breaks (`world::links`).
 //!
-//! Not here: the content of frames, the time at which each side notices a broken link (`cluster`).
+//! Not here: the content of frames, the time at which each side notices a broken link (`world`).
 
 mod queues;
 mod stream;

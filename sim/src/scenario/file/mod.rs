@@ -30,7 +30,7 @@ pub use faults::{CALM_MS, FaultWindow};
 pub use keys::GoodputLimits;
 
 /// The scenario that runs without a file.
-pub const EXAMPLE: &str = include_str!("../../../examples/small.toml");
+pub const EXAMPLE: &str = include_str!("../../../scenarios/examples/small.toml");
 /// Time in which the gateways start and connect before the first request, in milliseconds.
 pub const START_MS: u64 = 10_000;
 

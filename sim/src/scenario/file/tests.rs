@@ -9,7 +9,7 @@ use super::*;
 use crate::scenario::{Cut, Fault, presets};
 use crate::workload::Source;
 
-const FLEET: &str = include_str!("../../../examples/fleet.toml");
+const FLEET: &str = include_str!("../../../scenarios/examples/fleet.toml");
 const PAGE: &str = include_str!("../../../../gateway-plugin/docs/simulator.md");
 const QUICK: Overrides<'_> = Overrides {
     trace: None,

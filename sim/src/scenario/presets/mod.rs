@@ -15,7 +15,7 @@ use covey_crdt::timestamp::Watermark;
 use covey_mesh::node::Node;
 use covey_mesh::status::Phase;
 
-use crate::cluster::{Watch, World};
+use crate::world::{Watch, World};
 
 use observer::Observer;
 use plans::WARM_MS;

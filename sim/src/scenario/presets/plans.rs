@@ -4,8 +4,8 @@
 //! gateways and 2,000 workers. Not here: plans that are drawn from seeds (`scenario::draw`).
 
 use super::Limits;
-use crate::cluster::Checks;
 use crate::scenario::{Broken, Cut, Defect, Event, Fault, FeedPlan, LinkPlan, NetworkPlan, Plan};
+use crate::world::Checks;
 
 /// A scenario.
 #[derive(Clone, Copy, Debug)]

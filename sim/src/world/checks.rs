@@ -263,7 +263,7 @@ impl World {
         queries.extend(self.recent_queries());
         if let Some(feeds) = &mut self.feeds {
             queries
-                .extend((0..4).map(|_| (crate::cluster::caches::keyspace(), feeds.lookup_chain())));
+                .extend((0..4).map(|_| (crate::world::caches::keyspace(), feeds.lookup_chain())));
         }
         for (nth, state) in nodes.iter().zip(states) {
             let slot = &mut self.slots[*nth];

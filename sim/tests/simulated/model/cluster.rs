@@ -24,7 +24,7 @@ pub(crate) const NODES: usize = 3;
 /// Duration of a round in milliseconds: longer than the periods of exchanges and maintenance.
 const ROUND_MS: u64 = 300;
 /// Rounds within which the nodes must converge: the bound of the simulator (I10).
-const ROUNDS_MAX: u64 = covey_sim::cluster::CONVERGE_MS / ROUND_MS;
+const ROUNDS_MAX: u64 = covey_sim::world::CONVERGE_MS / ROUND_MS;
 /// Wall time when monotonic time is 0, milliseconds since 1970.
 const EPOCH_MS: u64 = 1_764_000_000_000;
 

@@ -16,10 +16,10 @@ use super::stats::Stats;
 const SAMPLE_US: u64 = 10_000;
 
 /// A router between the start and the end of its process.
-pub(in crate::cluster) struct Gateway {
+pub(in crate::world) struct Gateway {
     pub(super) router: Arc<Router>,
     /// Receives the outputs of the node.
-    pub(in crate::cluster) host: MeshHost,
+    pub(in crate::world) host: MeshHost,
     pub(super) stats: Stats,
     inbox: Arc<Inbox>,
     /// The workers that discovery reports, and whether the router has other ones.
@@ -80,7 +80,7 @@ impl Gateway {
     }
 
     /// Adds a worker to the configuration or removes it, from the next [`Self::refresh`] on.
-    pub(in crate::cluster) fn list(&mut self, worker: &WorkerId, is_listed: bool) {
+    pub(in crate::world) fn list(&mut self, worker: &WorkerId, is_listed: bool) {
         self.is_list_changed |= if is_listed {
             self.listed.insert(worker.clone())
         } else {

@@ -5,22 +5,22 @@
 use super::super::World;
 use super::super::outcome::Checks;
 use crate::check::invariants::{EngineStates, IndexedFeed};
-use crate::cluster::caches::any_prompt;
 use crate::workload::Source;
+use crate::world::caches::any_prompt;
 
 /// Number of prompts that a check looks up at each worker.
 const PROMPTS: usize = 8;
 
 impl World {
     /// Records that a gateway has received state by repair. The next periodic check includes it.
-    pub(in crate::cluster) fn mark_repaired(&mut self, node: usize) {
+    pub(in crate::world) fn mark_repaired(&mut self, node: usize) {
         if let Some(feeds) = &mut self.feeds {
             feeds.repaired.insert(node);
         }
     }
 
     /// Checks the gateways that have joined or were repaired since the last call, before further ops can hide a missing layout.
-    pub(in crate::cluster) fn check_repaired(&mut self) {
+    pub(in crate::world) fn check_repaired(&mut self) {
         let Some(feeds) = &mut self.feeds else { return };
         for node in std::mem::take(&mut feeds.repaired) {
             if self.watch.checks == Checks::Full {
@@ -30,7 +30,7 @@ impl World {
     }
 
     /// Checks I7 and I8 for all feeds of a gateway.
-    pub(in crate::cluster) fn check_predictions(&mut self, node: usize) {
+    pub(in crate::world) fn check_predictions(&mut self, node: usize) {
         let slot = &mut self.slots[node];
         let (Some(feeds), Some(node), Some(index)) = (&mut self.feeds, &slot.node, &mut slot.index)
         else {

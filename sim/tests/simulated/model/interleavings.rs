@@ -18,9 +18,9 @@ use covey_sim::check::invariants::Violation;
 use covey_sim::check::oracle::Oracle;
 use stateright::{Model, Property};
 
-use crate::cluster::{Cluster, NODES};
-use crate::scenario::Scenario;
-use crate::turns::{Event, Snapshot, Turns};
+use super::cluster::{Cluster, NODES};
+use super::scenario::Scenario;
+use super::turns::{Event, Snapshot, Turns};
 
 /// A node and its clock.
 #[derive(Clone, Debug)]

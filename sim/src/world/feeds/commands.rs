@@ -19,20 +19,20 @@ const CONNECT_US: (u64, u64) = (2_000, 400_000);
 
 impl World {
     /// Reports to a node that it can read the events of the workers that it lists.
-    pub(in crate::cluster) fn register_feeds(&mut self, node: usize) {
+    pub(in crate::world) fn register_feeds(&mut self, node: usize) {
         if self.feeds.is_some() {
             (0..self.engines.len()).for_each(|worker| self.register_feed(node, worker));
         }
     }
 
-    pub(in crate::cluster) fn register_feed(&mut self, node: usize, worker: usize) {
+    pub(in crate::world) fn register_feed(&mut self, node: usize, worker: usize) {
         let can = self.engines[worker].is_listed_by(node);
         let worker = self.worker_ids.get(worker);
         self.handle(node, Input::Local(Local::CanReadEvents { worker, can }));
     }
 
     /// Starts the subscribers of a copied node. It has their roles already.
-    pub(in crate::cluster) fn start_subscribers(&mut self, node: usize) {
+    pub(in crate::world) fn start_subscribers(&mut self, node: usize) {
         for number in 0..self.engines.len() {
             let worker = self.worker_ids.get(number);
             let role = self.slots[node]
@@ -46,7 +46,7 @@ impl World {
     }
 
     /// Reports the new replica ID of a gateway to its subscribers.
-    pub(in crate::cluster) fn change_subscriber_replica_id(
+    pub(in crate::world) fn change_subscriber_replica_id(
         &mut self,
         node: usize,
         replica_id: ReplicaId,
@@ -60,7 +60,7 @@ impl World {
         subscribers.for_each(|subscriber| subscriber.inner.handle(mono, In::ReplicaId(replica_id)));
     }
 
-    pub(in crate::cluster) fn feed_change(&mut self, node: usize, change: &Change) {
+    pub(in crate::world) fn feed_change(&mut self, node: usize, change: &Change) {
         let Some(feeds) = &mut self.feeds else { return };
         if let (
             Change::Feed {
@@ -87,7 +87,7 @@ impl World {
         }
     }
 
-    pub(in crate::cluster) fn feed_command(&mut self, node: usize, command: FeedCommand) {
+    pub(in crate::world) fn feed_command(&mut self, node: usize, command: FeedCommand) {
         self.feed_commands += 1;
         if let Some(feeds) = &mut self.feeds {
             feeds.tasks.push_back((node, Task::Command(command)));
@@ -95,7 +95,7 @@ impl World {
     }
 
     /// Executes the outputs of nodes that were stored during the present event.
-    pub(in crate::cluster) fn run_feed_tasks(&mut self) {
+    pub(in crate::world) fn run_feed_tasks(&mut self) {
         while let Some((node, task)) = self
             .feeds
             .as_mut()

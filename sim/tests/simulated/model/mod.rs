@@ -4,10 +4,10 @@
 //! It fails with a short history that violates a property, if the scenario has become trivial, or if an expected event never
 //! occurs. Not covered: different clocks, different choices of the random generator (see `turns`), loads and engine events.
 //!
-//! `cargo test -p covey-sim --test model -- --nocapture` prints the number of states.
+//! `cargo test -p covey-sim model:: -- --nocapture` prints the number of states.
 
 mod cluster;
-mod model;
+mod interleavings;
 mod returned;
 mod scenario;
 mod turns;
@@ -16,7 +16,7 @@ use std::time::Instant;
 
 use stateright::{Checker, Expectation, HasDiscoveries, Model};
 
-use model::Interleavings;
+use interleavings::Interleavings;
 use scenario::{ABORTED, LOG, PUSHES, RELAY, SESSION, Scenario};
 
 #[expect(

@@ -20,9 +20,9 @@ use covey_crdt::hash::BlockHash;
 use covey_crdt::id::{Incarnation, WorkerId};
 use covey_mesh::output::FeedCommand;
 
-use crate::cluster::caches::{Cache, any_chain};
 use crate::kernel::Random;
 use crate::scenario::FeedPlan;
+use crate::world::caches::{Cache, any_chain};
 
 /// The subscriber of a gateway for one worker.
 pub(super) struct SimSubscriber {

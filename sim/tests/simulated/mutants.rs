@@ -1,7 +1,4 @@
 //! Every mutant is found within its number of seeds, and these seeds have no violation without it.
-//!
-//! This is a separate target, because the core must be built with the feature `mutants`: `cargo test --workspace --features
-//! covey-sim/mutants --test mutants`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
@@ -13,11 +10,11 @@ use covey_crdt::mutant::Mutant;
 use covey_mesh::node::Node;
 use covey_mesh::status::Phase;
 use covey_sim::check::mutant_search::search_all;
-use covey_sim::cluster::{Checks, Watch, World};
 use covey_sim::compare::{Period, measure};
 use covey_sim::scenario::file::{Overrides, Scenario};
 use covey_sim::scenario::presets;
 use covey_sim::scenario::{Cut, Event, Fault, Plan};
+use covey_sim::world::{Checks, Watch, World};
 
 #[test]
 fn every_mutant_is_found_by_a_seed_that_is_sound_without_it() {

@@ -1,6 +1,6 @@
 //! Options and result of a run.
 //!
-//! Not here: the run itself (`cluster`).
+//! Not here: the run itself (`world`).
 
 use std::collections::BTreeMap;
 

@@ -1,6 +1,6 @@
 //! Caches of simulated engines: the blocks of all lanes after each batch, and the events of each batch.
 //!
-//! The caches are small and change often. Not here: time and subscriptions (`cluster::feeds`), the rules of groups and tiers (`engine`).
+//! The caches are small and change often. Not here: time and subscriptions (`world::feeds`), the rules of groups and tiers (`engine`).
 
 mod turns;
 

@@ -11,7 +11,7 @@ use crate::check::invariants::{EngineStates, ExactClaim};
 
 impl World {
     /// Returns the subscribers that report an exact state, and the caches of all engines.
-    pub(in crate::cluster) fn claims_and_engines(&self) -> (Vec<ExactClaim>, EngineStates<'_>) {
+    pub(in crate::world) fn claims_and_engines(&self) -> (Vec<ExactClaim>, EngineStates<'_>) {
         let Some(feeds) = &self.feeds else {
             return (Vec::new(), EngineStates::default());
         };
@@ -69,7 +69,7 @@ impl World {
     }
 
     /// Returns a description of a feed that is not up to date after the faults, or an empty text.
-    pub(in crate::cluster) fn outdated_feed(&self) -> String {
+    pub(in crate::world) fn outdated_feed(&self) -> String {
         let Some(feeds) = &self.feeds else {
             return String::new();
         };

@@ -26,7 +26,7 @@ pub(super) struct Server {
 
 impl World {
     /// Starts the engine of a worker with an empty cache, in place of the one that runs.
-    pub(in crate::cluster) fn start_server(&mut self, worker: usize) {
+    pub(in crate::world) fn start_server(&mut self, worker: usize) {
         self.stop_server(worker);
         let Some(service) = &mut self.service else {
             return;
@@ -42,7 +42,7 @@ impl World {
     }
 
     /// Kills the engine of a worker. Its requests fail.
-    pub(in crate::cluster) fn stop_server(&mut self, worker: usize) {
+    pub(in crate::world) fn stop_server(&mut self, worker: usize) {
         if let Some(service) = &mut self.service {
             service.servers[worker] = Server::default();
             self.break_requests_at(worker);

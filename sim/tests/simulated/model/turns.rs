@@ -21,9 +21,9 @@ use covey_sim::check::invariants::{self, EngineStates, HighWater, NodeState, Vio
 use covey_sim::check::oracle::Oracle;
 use xxhash_rust::xxh3::Xxh3Default;
 
-use crate::cluster::{Frame, Outputs, replica_id, turn};
-use crate::returned;
-use crate::scenario::{Action, inputs};
+use super::cluster::{Frame, Outputs, replica_id, turn};
+use super::returned;
+use super::scenario::{Action, inputs};
 
 /// A state of a node.
 #[derive(Debug)]

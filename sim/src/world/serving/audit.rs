@@ -244,7 +244,7 @@ impl World {
     }
 
     /// Returns the chains of recent requests.
-    pub(in crate::cluster) fn recent_queries(&self) -> Vec<Query> {
+    pub(in crate::world) fn recent_queries(&self) -> Vec<Query> {
         let Some(service) = &self.service else {
             return Vec::new();
         };
@@ -253,7 +253,7 @@ impl World {
     }
 
     /// Returns whether requests are still in flight after the faults, and checks that they make progress.
-    pub(in crate::cluster) fn is_draining(&mut self) -> bool {
+    pub(in crate::world) fn is_draining(&mut self) -> bool {
         let Some(service) = self.service.as_mut().filter(|it| !it.is_idle()) else {
             return false;
         };

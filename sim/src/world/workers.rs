@@ -82,7 +82,7 @@ impl World {
             .filter(|_| placement.chain.len().is_multiple_of(3))
         {
             (placement.keyspace, placement.chain) =
-                (crate::cluster::caches::keyspace(), feeds.any_chain().into());
+                (crate::world::caches::keyspace(), feeds.any_chain().into());
         }
         let slot = placement.node;
         if self.slots[slot].is_paused() {

@@ -68,7 +68,7 @@ impl World {
     }
 
     /// Returns the router of a gateway; for `None`, that of the first gateway that is not suspended.
-    pub(in crate::cluster) fn router_of(&self, viewer: Option<usize>) -> Option<Arc<Router>> {
+    pub(in crate::world) fn router_of(&self, viewer: Option<usize>) -> Option<Arc<Router>> {
         let mut nodes =
             (0..self.slots.len()).filter(|node| viewer.is_none_or(|viewer| viewer == *node));
         nodes.find_map(|node| self.router(node))

@@ -262,7 +262,7 @@ impl World {
     }
 
     /// Ends the router of a gateway that is killed. Its requests fail, and their engines cancel them.
-    pub(in crate::cluster) fn kill_router(&mut self, node: usize) {
+    pub(in crate::world) fn kill_router(&mut self, node: usize) {
         self.slots[node].gateway = None;
         for nth in self.requests_where(|request| request.node == Some(node)) {
             let worker = self.service().in_flight[&nth].worker;
@@ -277,7 +277,7 @@ impl World {
     }
 
     /// Lets the router of a gateway that shuts down gracefully complete its requests.
-    pub(in crate::cluster) fn dismiss_router(&mut self, node: usize) {
+    pub(in crate::world) fn dismiss_router(&mut self, node: usize) {
         let Some(service) = &mut self.service else {
             return;
         };

@@ -10,9 +10,9 @@ use covey_mesh::input::{Input, Local};
 use super::super::World;
 use super::super::event::Event;
 use super::Signal;
-use crate::cluster::caches::{Cache, LaneBlock};
 use crate::kernel::Random;
 use crate::scenario::CachePlan;
+use crate::world::caches::{Cache, LaneBlock};
 
 fn batch(seq: u64, process: u64, events: &[KvEvent]) -> Box<Batch> {
     let print = xxhash_rust::xxh3::xxh3_64_with_seed(&seq.to_le_bytes(), process);
@@ -27,7 +27,7 @@ fn batch(seq: u64, process: u64, events: &[KvEvent]) -> Box<Batch> {
 
 impl World {
     /// An engine changes its cache and publishes a batch of events.
-    pub(in crate::cluster) fn engine_step(&mut self, worker: usize) {
+    pub(in crate::world) fn engine_step(&mut self, worker: usize) {
         let id = self.worker_ids.get(worker);
         let Some(feeds) = self.feeds.as_mut().filter(|_| !self.is_recovering) else {
             return;
@@ -43,7 +43,7 @@ impl World {
     }
 
     /// An engine that serves requests publishes a batch of events, after which it has these blocks.
-    pub(in crate::cluster) fn publish_events(
+    pub(in crate::world) fn publish_events(
         &mut self,
         worker: usize,
         events: Vec<KvEvent>,
@@ -86,7 +86,7 @@ impl World {
     }
 
     /// Starts an engine process with an empty cache.
-    pub(in crate::cluster) fn start_engine(&mut self, worker: usize, boot_id: u64) {
+    pub(in crate::world) fn start_engine(&mut self, worker: usize, boot_id: u64) {
         self.engines[worker].is_down = false;
         self.start_server(worker);
         let id = self.worker_ids.get(worker);
@@ -110,7 +110,7 @@ impl World {
     }
 
     /// Restarts the engine of a worker. Its subscriptions break.
-    pub(in crate::cluster) fn restart_engine(&mut self, worker: usize) {
+    pub(in crate::world) fn restart_engine(&mut self, worker: usize) {
         self.start_engine(worker, self.engines[worker].boot_id());
         let Some(feeds) = &self.feeds else { return };
         let subscribers: Vec<usize> = feeds
@@ -127,7 +127,7 @@ impl World {
     }
 
     /// Starts the engine of a worker that has replaced `old`.
-    pub(in crate::cluster) fn replace_engine(&mut self, worker: usize, old: &WorkerId) {
+    pub(in crate::world) fn replace_engine(&mut self, worker: usize, old: &WorkerId) {
         self.start_engine(worker, self.engines[worker].boot_id());
         let Some(feeds) = &mut self.feeds else { return };
         feeds.subscribers.remove(&worker);
@@ -144,7 +144,7 @@ impl World {
     }
 
     /// Breaks the subscription of a gateway.
-    pub(in crate::cluster) fn unsubscribe(&mut self, node: usize, worker: usize) {
+    pub(in crate::world) fn unsubscribe(&mut self, node: usize, worker: usize) {
         self.signal(self.now_us + 1, node, worker, Signal::ConnectionLost);
     }
 

@@ -39,7 +39,7 @@ impl World {
         self.at(at_us, Event::Subscriber(Box::new(event)));
     }
 
-    pub(in crate::cluster) fn subscriber_event(&mut self, event: SubscriberSignal) {
+    pub(in crate::world) fn subscriber_event(&mut self, event: SubscriberSignal) {
         if self.slots[event.node].mono_zero_us != event.start {
             return;
         }
@@ -177,7 +177,7 @@ impl World {
     }
 
     /// Removes the subscribers of a gateway that has stopped.
-    pub(in crate::cluster) fn drop_subscribers(&mut self, node: usize) {
+    pub(in crate::world) fn drop_subscribers(&mut self, node: usize) {
         if let Some(feeds) = &mut self.feeds {
             feeds
                 .subscribers

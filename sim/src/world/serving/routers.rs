@@ -24,7 +24,7 @@ const DRAIN_US_MAX: u64 = 300_000_000;
 
 impl World {
     /// Starts the router of a gateway, unless the plan has no requests or the method is that of a rival.
-    pub(in crate::cluster) fn start_router(&mut self, node: usize, replica_id: ReplicaId) {
+    pub(in crate::world) fn start_router(&mut self, node: usize, replica_id: ReplicaId) {
         let Some(service) = &self.service else { return };
         let Some(policy) = service.method.policy() else {
             return;

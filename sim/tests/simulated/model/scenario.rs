@@ -12,7 +12,7 @@ use covey_mesh::limits::{PUSH_DELAY_MS, SESSION_MS, Sizes};
 use covey_mesh::node::Node;
 use covey_sim::check::oracle::Oracle;
 
-use crate::cluster::{Cluster, Frame, NODES, start};
+use super::cluster::{Cluster, Frame, NODES, start};
 
 /// Number of blocks with 64 tokens that fit into a worker.
 const CAPACITY_BLOCKS: u64 = 4;
