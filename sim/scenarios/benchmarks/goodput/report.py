@@ -1,4 +1,4 @@
-"""Runs the five goodput scenarios at three loads. Prints a table for the load in the files, and plots all three.
+"""Runs four goodput scenarios at three loads. Prints a table for the load in the files, and plots all three.
 
 Usage: report.py TRACES_FOLDER PLOT_FILE COVEY_SIM
 """
@@ -12,7 +12,7 @@ from pathlib import Path
 
 import matplotlib.pyplot as plt
 
-WORKLOADS = ["claude", "conversations", "tool-agents", "hot-prefix", "hybrid"]
+WORKLOADS = ["claude", "conversations", "tool-agents", "hybrid"]
 # Multiples of the load in a file.
 LOADS = [0.85, 1, 1.15]
 COVEY = ["mesh", "mesh-events"]
