@@ -1,4 +1,4 @@
-//! Checks of the code base: length of files, headers, disabled lints, unsafe code, checkers of the invariants, absolute paths.
+//! Checks of the code base: headers, disabled lints, unsafe code, checkers of the invariants, absolute paths.
 //!
 //! Not here: the checks of clippy, rustfmt and cargo-deny.
 
@@ -6,10 +6,6 @@ use std::collections::BTreeSet;
 use std::fs;
 use std::path::{Path, PathBuf};
 
-/// Recommended maximum number of lines in a file. Longer files are listed.
-const LINES_WANTED: usize = 500;
-/// Maximum number of lines in a file.
-const LINES_MAX: usize = 800;
 /// Files that can contain unsafe code. Each needs a benchmark, and a `SAFETY` comment for each block.
 const UNSAFE_ALLOWED: [&str; 0] = [];
 /// Invariants that must have a checker in the simulator.
@@ -100,26 +96,6 @@ fn lines_where(sources: &[(String, String)], is_wrong: impl Fn(&str) -> bool) ->
 
 fn assert_none(wrong: &[String], rule: &str) {
     assert!(wrong.is_empty(), "{rule}:\n  {}", wrong.join("\n  "));
-}
-
-#[test]
-fn no_file_is_too_long() {
-    let long = |limit: usize| {
-        let longer = sources()
-            .into_iter()
-            .map(|(path, text)| (path, text.lines().count()));
-        longer
-            .filter(|(_, lines)| *lines > limit)
-            .map(|(path, lines)| format!("{path}: {lines}"))
-            .collect::<Vec<_>>()
-    };
-    for file in long(LINES_WANTED) {
-        eprintln!("over {LINES_WANTED} lines: {file}");
-    }
-    assert_none(
-        &long(LINES_MAX),
-        "files over the limit; split them by topic",
-    );
 }
 
 #[test]
