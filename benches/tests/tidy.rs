@@ -12,7 +12,7 @@ const UNSAFE_ALLOWED: [&str; 0] = [];
 const INVARIANTS: [u32; 8] = [1, 2, 3, 4, 5, 6, 9, 10];
 const PACKAGES: [&str; 5] = ["crdt", "mesh", "gateway-plugin", "sim", "benches"];
 /// Packages inside other packages.
-const INNER_PACKAGES: [&str; 1] = ["gateway-plugin/gateway"];
+const INNER_PACKAGES: [&str; 2] = ["gateway-plugin/gateway", "gateway-plugin/status"];
 
 fn root() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR"))

@@ -1,4 +1,4 @@
-// Types and checks of the mesh snapshot. `gateway-plugin/gateway/src/status/mod.rs` documents the fields. Unknown values are `null`.
+// Types and checks of the mesh snapshot. `gateway-plugin/status/src/lib.rs` documents the fields. Unknown values are `null`.
 //
 // Not here: values that are computed from snapshots (`derive`).
 import { amount, anyNumber, each, fields, later, list, maybe, row, text, whole, yesNo, type Check } from './check';

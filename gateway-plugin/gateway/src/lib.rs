@@ -33,7 +33,7 @@ pub mod indexer;
 pub mod picker;
 #[cfg(feature = "server")]
 mod proxy;
-pub mod status;
+pub use covey_status as status;
 #[cfg(feature = "server")]
 pub mod telemetry;
 pub mod traffic;

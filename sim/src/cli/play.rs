@@ -9,7 +9,7 @@ use std::sync::Arc;
 
 use clap::Args;
 use covey_gateway::dashboard::{History, Info, is_built, router};
-use covey_gateway::status::{MeshSnapshot, SCHEMA, VERSION};
+use covey_status::{MeshSnapshot, SCHEMA, VERSION};
 use tokio::net::TcpListener;
 
 use super::history::SNAPSHOTS_MAX;

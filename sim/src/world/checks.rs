@@ -5,10 +5,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use covey_gateway::status::difference;
 use covey_mesh::limits::EPS_MS;
 use covey_mesh::node::Node;
 use covey_mesh::status::Phase;
+use covey_status::difference;
 
 use super::World;
 use super::event::Event;

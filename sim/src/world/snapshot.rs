@@ -5,9 +5,9 @@
 use std::collections::BTreeMap;
 
 use covey_crdt::id::WorkerId;
-use covey_gateway::status::{FaultView, ModelView, WorkerFacts};
 use covey_mesh::status::Status;
 use covey_mesh::summary::{GatewayReport, MeshView};
+use covey_status::{FaultView, ModelView, WorkerFacts};
 
 use super::{Checks, World};
 use crate::check::trace::node_name;

@@ -4,7 +4,7 @@ use std::io::{BufRead as _, BufReader};
 use std::path::Path;
 use std::process::{Command, Stdio};
 
-use covey_gateway::status::MeshSnapshot;
+use covey_status::MeshSnapshot;
 use serde_json::Value;
 
 const FLEET: &str = r#"

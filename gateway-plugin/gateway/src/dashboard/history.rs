@@ -1,6 +1,6 @@
 //! Stores the last snapshots of a source and sends them to readers. Each snapshot is converted to JSON once.
 //!
-//! The number of readers is bounded. [`super::archive`] decides which snapshots are stored.
+//! The number of readers is bounded. [`covey_status::archive`] decides which snapshots are stored.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -13,8 +13,8 @@ use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::watch;
 use tokio::time::timeout;
 
-use super::archive::{Archive, Encoded};
 use crate::status::{FoundWorkers, MeshSnapshot, WorkerIndex};
+use covey_status::archive::{Archive, Encoded};
 
 /// Largest number of concurrent readers. Others are refused.
 pub const CLIENTS_MAX: usize = 64;
@@ -189,7 +189,7 @@ mod tests {
     use futures_util::StreamExt as _;
 
     use super::*;
-    use crate::dashboard::archive::{AGE_MS_MAX, BYTES_MAX};
+    use covey_status::archive::{AGE_MS_MAX, BYTES_MAX};
 
     fn snapshot(seq: u64) -> MeshSnapshot {
         MeshSnapshot {

@@ -3,7 +3,6 @@
 //!
 //! Not here: the content of snapshots (`snapshot`), the source of the page (`gateway-plugin/dashboard`, embedded by `build.rs`).
 
-mod archive;
 mod assets;
 mod history;
 mod plain;

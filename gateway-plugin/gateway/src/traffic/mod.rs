@@ -5,12 +5,11 @@
 
 #[cfg(feature = "server")]
 pub(crate) mod known_blocks;
-mod line;
 #[cfg(feature = "server")]
 pub(crate) mod recorders;
 #[cfg(feature = "server")]
 pub(crate) mod sample;
 
 #[cfg(feature = "server")]
-pub(crate) use line::CLIENT_CLOSED;
-pub use line::{Header, Line, Summary, TracedRequest, VERSION};
+pub(crate) use covey_status::trace::CLIENT_CLOSED;
+pub use covey_status::trace::{Header, Line, Summary, TracedRequest, VERSION};

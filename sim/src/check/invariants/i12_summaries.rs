@@ -9,10 +9,10 @@ use std::collections::BTreeMap;
 use covey_crdt::id::{ReplicaId, WorkerId};
 use covey_crdt::replica::Expanded;
 use covey_crdt::timestamp::Watermark;
-use covey_gateway::status::LAST_SEEN_MS_MAX;
 use covey_mesh::input::Load;
 use covey_mesh::status::Status;
 use covey_mesh::summary::{GatewayReport, MeshView, Summary};
+use covey_status::LAST_SEEN_MS_MAX;
 
 use super::{ReplicaMoment, Violation};
 

@@ -1,13 +1,13 @@
 //! Converts a run to the snapshots that the dashboard shows, at a fixed interval. The snapshots contain the reports of all gateways,
 //! or the view of one of them.
 //!
-//! Not here: the content of a snapshot (`covey_gateway::status`), the page (`play`). Recording does not change a run.
+//! Not here: the content of a snapshot (`covey_status`), the page (`play`). Recording does not change a run.
 
 use std::collections::BTreeMap;
 
 use clap::Args;
-use covey_gateway::status::{FaultView, MeshSnapshot, Scene, SnapshotBuilder, Source, Viewer};
 use covey_mesh::summary::GatewayReport;
+use covey_status::{FaultView, MeshSnapshot, Scene, SnapshotBuilder, Source, Viewer};
 
 use super::units::moment_us;
 use crate::check::trace::node_name;

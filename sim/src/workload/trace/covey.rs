@@ -7,7 +7,7 @@
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 
-use covey_gateway::traffic::{Line, Summary, TracedRequest, VERSION};
+use covey_status::trace::{Line, Summary, TracedRequest, VERSION};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use super::TOKENS_MAX;

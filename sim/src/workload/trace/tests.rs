@@ -2,8 +2,8 @@
 
 use std::ops::Range;
 
-use covey_gateway::traffic::{Header, Line, Summary, TracedRequest, VERSION};
 use covey_mesh::inspection::Hex64;
+use covey_status::trace::{Header, Line, Summary, TracedRequest, VERSION};
 
 use super::*;
 use crate::workload::lines::tests::written;

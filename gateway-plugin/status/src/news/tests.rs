@@ -1,7 +1,7 @@
 //! Events about feeds.
 
 use super::*;
-use crate::status::WorkerView;
+use crate::WorkerView;
 
 fn feed(publishers: &[&str], state: FeedHealth) -> Option<FeedView> {
     let publishers = publishers.iter().map(|name| (*name).to_owned()).collect();

@@ -10,7 +10,7 @@ use covey::{ANY_MODEL, Decision, ModelName};
 use covey_mesh::input::{FIRST_TOKEN_BOUNDS_MS, ModelStats, short_text};
 use covey_mesh::limits::SUMMARY_MODELS_MAX;
 
-use crate::status::results::OTHER_MODELS;
+use crate::results::OTHER_MODELS;
 
 /// Largest length of a prompt. A worker that reports any number must not saturate the sums.
 const PROMPT_TOKENS_MAX: u64 = 1 << 30;

@@ -5,9 +5,9 @@ use std::collections::BTreeMap;
 use covey_mesh::input::Problem;
 
 use super::{Finding, Reporter, SEPARATE, Text};
-use crate::status::incident::IncidentKind;
-use crate::status::secret_problem::SecretProblem;
-use crate::status::text::{list, list_of, model, plural};
+use crate::incident::IncidentKind;
+use crate::secret_problem::SecretProblem;
+use crate::text::{list, list_of, model, plural};
 
 /// The reports of one problem.
 #[derive(Debug, Default)]
@@ -48,7 +48,7 @@ impl<'a> Merged<'a> {
 }
 
 /// Returns the findings. Kinds that this version does not know are left to the gateways that report them.
-pub(in crate::status) fn findings(reporters: &[Reporter<'_>]) -> Vec<Finding> {
+pub(crate) fn findings(reporters: &[Reporter<'_>]) -> Vec<Finding> {
     let mut merged: BTreeMap<(IncidentKind, &str), Merged<'_>> = BTreeMap::new();
     for reporter in reporters {
         for problem in &reporter.stats.problems {

@@ -4,8 +4,8 @@ use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
 use super::{Finding, Reporter, SEPARATE, Text};
-use crate::status::incident::IncidentKind;
-use crate::status::text::{list, plural};
+use crate::incident::IncidentKind;
+use crate::text::{list, plural};
 
 /// Name under which a gateway reports its version of Covey and its wire versions.
 pub const VERSION_SETTING: &str = "version";
@@ -16,7 +16,7 @@ pub const SECRETS_SETTING: &str = "secrets";
 const VALUES_MAX: usize = 3;
 
 /// Returns one finding for each setting with several values. Gateways that do not report a setting are not compared.
-pub(in crate::status) fn findings(reporters: &[Reporter<'_>]) -> Vec<Finding> {
+pub(crate) fn findings(reporters: &[Reporter<'_>]) -> Vec<Finding> {
     let mut settings: BTreeMap<&str, BTreeMap<&str, Vec<&str>>> = BTreeMap::new();
     for reporter in reporters {
         for (setting, value) in &reporter.stats.settings {

@@ -11,7 +11,7 @@ use covey::{ANY_MODEL, Router, Worker, WorkerId};
 use covey_mesh::input::Problem;
 
 use super::problems::problem;
-use crate::status::IncidentKind;
+use crate::IncidentKind;
 
 /// The state between two reports.
 #[derive(Debug, Default)]

@@ -3,8 +3,8 @@
 use covey_mesh::input::{ModelStats, Problem};
 
 use super::*;
-use crate::status::workers::WorkerState;
-use crate::status::{IncidentKind, Serving};
+use crate::workers::WorkerState;
+use crate::{IncidentKind, Serving};
 
 const NAMES: [&str; 5] = ["gw-0", "gw-1", "gw-2", "gw-3", "gw-4"];
 
@@ -256,7 +256,7 @@ fn failing_requests_name_the_ejected_worker() {
 
 #[test]
 fn requests_without_a_worker_are_not_blamed_on_the_logs() {
-    use crate::status::{findings::Finding, results::Failing};
+    use crate::{findings::Finding, results::Failing};
     let failing = Failing {
         model: "m".to_owned(),
         share: 1.0,
@@ -288,7 +288,7 @@ fn a_refusal_names_the_gateways_of_both_sides() {
 
 #[test]
 fn the_loss_of_the_only_peer_can_be_a_crash() {
-    use crate::status::findings::links::Links;
+    use crate::findings::links::Links;
     let mut rig = Rig::running();
     rig.cut(&[0], &[1]);
     let mut rows = rig.run(8).gateways.clone();

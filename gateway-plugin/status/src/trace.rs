@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 pub const VERSION: u32 = 1;
 
 /// Status of a request whose client has disconnected, as in nginx.
-pub(crate) const CLIENT_CLOSED: u16 = 499;
+pub const CLIENT_CLOSED: u16 = 499;
 
 /// A line of a trace file: a JSON object with one key.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]

@@ -13,12 +13,12 @@ use flate2::Compression;
 use flate2::read::DeflateDecoder;
 use flate2::write::DeflateEncoder;
 
-use crate::status::{EventView, MeshSnapshot};
+use crate::{EventView, MeshSnapshot};
 
 /// Period that the snapshots cover, in milliseconds.
-pub(super) const AGE_MS_MAX: u64 = 20 * 60 * 1_000;
+pub const AGE_MS_MAX: u64 = 20 * 60 * 1_000;
 /// Largest size of all snapshots in bytes.
-pub(super) const BYTES_MAX: usize = 16_000_000;
+pub const BYTES_MAX: usize = 16_000_000;
 /// Largest age and size of the recent snapshots.
 const RECENT_MS_MAX: u64 = 30_000;
 const RECENT_BYTES_MAX: usize = 3_000_000;
@@ -41,8 +41,9 @@ const _: () = assert!(REGULAR.total() + CHANGES.total() + RECENT_BYTES_MAX + 900
 
 /// An encoded snapshot.
 #[derive(Clone, Debug)]
-pub(super) struct Encoded {
-    pub(super) seq: u64,
+pub struct Encoded {
+    /// Number of the snapshot.
+    pub seq: u64,
     t_ms: u64,
     /// Its JSON with an empty list of events.
     body: Bytes,
@@ -58,7 +59,7 @@ pub(super) struct Encoded {
 
 impl Encoded {
     /// Encodes a snapshot, which is unchanged afterwards.
-    pub(super) fn new(snapshot: &mut MeshSnapshot) -> Self {
+    pub fn new(snapshot: &mut MeshSnapshot) -> Self {
         let events = std::mem::take(&mut snapshot.events);
         let json = serde_json::to_string(snapshot).expect("plain data serializes");
         snapshot.events.clone_from(&events);
@@ -76,7 +77,7 @@ impl Encoded {
     }
 
     /// Returns its JSON between two texts.
-    pub(super) fn json(&self, before: &str, after: &str) -> Bytes {
+    pub fn json(&self, before: &str, after: &str) -> Bytes {
         let mut inflated = Vec::new();
         let body: &[u8] = if self.is_compressed {
             let read = DeflateDecoder::new(&self.body[..]).read_to_end(&mut inflated);
@@ -185,7 +186,7 @@ impl Budget {
 
 /// The stored snapshots, in the order of `seq`.
 #[derive(Debug)]
-pub(super) struct Archive {
+pub struct Archive {
     /// Snapshots with their times on the clock `now_ms`.
     older: VecDeque<(u64, Arc<Encoded>)>,
     recent: VecDeque<(u64, Arc<Encoded>)>,
@@ -210,7 +211,8 @@ impl Default for Archive {
 }
 
 impl Archive {
-    pub(super) fn push(&mut self, snapshot: Encoded) {
+    /// Adds the newest snapshot, and thins or removes older ones.
+    pub fn push(&mut self, snapshot: Encoded) {
         let last_ms = self.last().map_or(snapshot.t_ms, |last| last.t_ms);
         self.now_ms += snapshot.t_ms.saturating_sub(last_ms).min(STEP_MS_MAX);
         self.recent.push_back((self.now_ms, Arc::new(snapshot)));
@@ -253,26 +255,29 @@ impl Archive {
         self.recent.iter().map(|(_, it)| it.bytes()).sum()
     }
 
-    pub(super) fn bytes(&self) -> usize {
+    /// Returns the size of all snapshots.
+    pub fn bytes(&self) -> usize {
         self.older_bytes + self.recent_bytes()
     }
 
     /// Returns the milliseconds between the first and the last snapshot.
-    pub(super) fn covered_ms(&self) -> u64 {
+    pub fn covered_ms(&self) -> u64 {
         let first = self.older.front().or(self.recent.front());
         first.map_or(0, |(at_ms, _)| self.now_ms - at_ms)
     }
 
-    pub(super) fn all(&self) -> impl Iterator<Item = &Arc<Encoded>> {
+    /// Returns all snapshots, oldest first.
+    pub fn all(&self) -> impl Iterator<Item = &Arc<Encoded>> {
         self.older.iter().chain(&self.recent).map(|(_, it)| it)
     }
 
-    pub(super) fn last(&self) -> Option<&Arc<Encoded>> {
+    /// Returns the newest snapshot.
+    pub fn last(&self) -> Option<&Arc<Encoded>> {
         self.recent.back().map(|(_, last)| last)
     }
 
     /// Returns the oldest snapshot after `seq`.
-    pub(super) fn after(&self, seq: u64) -> Option<&Arc<Encoded>> {
+    pub fn after(&self, seq: u64) -> Option<&Arc<Encoded>> {
         [&self.older, &self.recent].into_iter().find_map(|part| {
             let first = part.partition_point(|(_, it)| it.seq <= seq);
             part.get(first).map(|(_, it)| it)
@@ -285,7 +290,7 @@ mod tests {
     use xxhash_rust::xxh3::xxh3_64;
 
     use super::*;
-    use crate::status::{Cell, CoverageView, GatewayView, WORKERS_MAX, WorkerView};
+    use crate::{Cell, CoverageView, GatewayView, WORKERS_MAX, WorkerView};
 
     /// Returns a snapshot with random digests and times, which compress badly.
     fn encoded(gateways: u64) -> Encoded {

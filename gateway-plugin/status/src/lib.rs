@@ -5,8 +5,9 @@
 //! simulation.
 //!
 //! `maker` builds snapshots from rows of gateways (`rows`), workers (`workers`, `feeds`) and pools (`models`). `groups` finds equal
-//! replicas, `assessor` determines incidents and verdicts, `news` the events. They are served by [`crate::dashboard`].
+//! replicas, `assessor` determines incidents and verdicts, `news` the events.
 
+pub mod archive;
 mod assessor;
 mod feeds;
 mod findings;
@@ -19,7 +20,8 @@ pub mod own;
 mod results;
 mod rows;
 mod secret_problem;
-pub(crate) mod text;
+pub mod text;
+pub mod trace;
 mod tracker;
 mod verdict;
 mod worker_reports;
@@ -32,7 +34,7 @@ pub use maker::{Scene, SnapshotBuilder, Viewer};
 pub use models::{CurveView, ModelView};
 pub use results::ResultsView;
 pub use secret_problem::SecretProblem;
-pub(crate) use text::phase_name;
+pub use text::phase_name;
 pub use verdict::{LAG_MS_MAX, SILENT_MS_MAX, Serving, ServingView, Verdict, difference};
 pub use workers::{FoundWorkers, WorkerFacts, WorkerIndex, WorkerState};
 

@@ -1,12 +1,12 @@
 //! Problems of single replicas: clocks, divergence, lag, and a mesh thread that does not respond.
 
 use super::{Finding, SEPARATE, Text};
-use crate::status::GatewayView;
-use crate::status::incident::IncidentKind;
-use crate::status::text::{duration, list};
+use crate::GatewayView;
+use crate::incident::IncidentKind;
+use crate::text::{duration, list};
 
 /// Returns the finding about the gateways with a recent report whose clocks are wrong.
-pub(in crate::status) fn wrong_clocks(rows: &[GatewayView], reports: &[bool]) -> Option<Finding> {
+pub(crate) fn wrong_clocks(rows: &[GatewayView], reports: &[bool]) -> Option<Finding> {
     let is_wrong = |row: &&GatewayView| matches!(row.clock.as_deref(), Some("ahead" | "behind"));
     let recent = rows
         .iter()
@@ -36,7 +36,7 @@ pub(in crate::status) fn wrong_clocks(rows: &[GatewayView], reports: &[bool]) ->
 }
 
 /// Describes two gateways that have applied the same ops and differ.
-pub(in crate::status) fn diverged(one: &str, other: &str) -> Finding {
+pub(crate) fn diverged(one: &str, other: &str) -> Finding {
     let text = Text::new(
         "Replicas have applied the same updates, but differ",
         "This fails no request, but these gateways can select different workers for a prompt.",
@@ -46,7 +46,7 @@ pub(in crate::status) fn diverged(one: &str, other: &str) -> Finding {
 }
 
 /// Describes replicas that are not equal. `difference` is the reason.
-pub(in crate::status) fn lagging(difference: &str) -> Finding {
+pub(crate) fn lagging(difference: &str) -> Finding {
     let text = Text::new(
         "The replicas do not converge, although all gateways are connected",
         SEPARATE,
@@ -56,7 +56,7 @@ pub(in crate::status) fn lagging(difference: &str) -> Finding {
 }
 
 /// Describes the viewer if its mesh thread does not respond.
-pub(in crate::status) fn silent_thread(name: &str, silent_ms: u64) -> Finding {
+pub(crate) fn silent_thread(name: &str, silent_ms: u64) -> Finding {
     let text = Text::new(
         "The gateway is stalled: its mesh thread does not respond",
         "It routes requests by load alone, so they miss their cache.",

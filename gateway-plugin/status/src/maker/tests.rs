@@ -7,7 +7,7 @@ use covey_mesh::status::{PeerStatus, Phase};
 use covey_mesh::summary::{Counters, GatewayReport, PeerSeen, Reported, Summary, WorkerSeen};
 
 use super::*;
-use crate::status::{WorkerIndex, WorkerState};
+use crate::{WorkerIndex, WorkerState};
 
 mod incidents;
 

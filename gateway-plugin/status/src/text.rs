@@ -15,12 +15,12 @@ pub(super) fn list_of(names: &[impl AsRef<str>], count: usize) -> String {
 }
 
 /// Lists the first names, and the number of the others.
-pub(crate) fn list(names: &[impl AsRef<str>]) -> String {
+pub fn list(names: &[impl AsRef<str>]) -> String {
     list_of(names, names.len())
 }
 
 /// Returns the words for one thing, or those for several.
-pub(crate) const fn plural<'a>(count: usize, one: &'a str, several: &'a str) -> &'a str {
+pub const fn plural<'a>(count: usize, one: &'a str, several: &'a str) -> &'a str {
     if count == 1 { one } else { several }
 }
 
@@ -33,7 +33,7 @@ pub(super) fn model(name: &str) -> String {
 }
 
 /// Formats a duration.
-pub(crate) fn duration(ms: u64) -> String {
+pub fn duration(ms: u64) -> String {
     match ms {
         0..1_000 => format!("{ms} ms"),
         1_000..10_000 => format!("{:.1} s", ms as f64 / 1e3),
@@ -43,7 +43,8 @@ pub(crate) fn duration(ms: u64) -> String {
     }
 }
 
-pub(crate) const fn phase_name(phase: Phase) -> &'static str {
+/// Returns the name of a phase.
+pub const fn phase_name(phase: Phase) -> &'static str {
     match phase {
         Phase::Joining => "joining",
         Phase::Clean => "clean",

@@ -9,7 +9,7 @@ use covey_mesh::input::{Problem, short_text};
 use covey_mesh::limits::{SUMMARY_NAMES_MAX, SUMMARY_PROBLEMS_MAX, SUMMARY_TEXT_BYTES_MAX};
 
 use super::workers::WorkerProblems;
-use crate::status::IncidentKind;
+use crate::IncidentKind;
 
 /// Time for which an event that leaves no state behind is a problem, in microseconds.
 const RECENT_US: u64 = 60_000_000;

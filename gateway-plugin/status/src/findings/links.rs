@@ -3,9 +3,9 @@
 use std::collections::BTreeSet;
 
 use super::{Finding, SEPARATE, Text};
-use crate::status::incident::IncidentKind;
-use crate::status::text::{list, plural};
-use crate::status::{Cell, GatewayView, LAST_SEEN_MS_MAX, REPORT_MS_MAX};
+use crate::incident::IncidentKind;
+use crate::text::{list, plural};
+use crate::{Cell, GatewayView, LAST_SEEN_MS_MAX, REPORT_MS_MAX};
 
 /// Gateways that fall silent within this many milliseconds have a common cause.
 const TOGETHER_MS: u64 = 2_000;
@@ -13,7 +13,7 @@ const TOGETHER_MS: u64 = 2_000;
 const CHECK_NETWORK: &str = "Check firewalls and routes between their mesh addresses (UDP). The replicas converge by themselves afterwards.";
 
 /// The links between the gateways that have not left.
-pub(in crate::status) struct Links<'a> {
+pub(crate) struct Links<'a> {
     rows: &'a [GatewayView],
     /// Whether the report of each gateway is recent.
     reports: &'a [bool],
@@ -22,7 +22,7 @@ pub(in crate::status) struct Links<'a> {
 }
 
 impl<'a> Links<'a> {
-    pub(in crate::status) fn new(rows: &'a [GatewayView], reports: &'a [bool]) -> Self {
+    pub(crate) fn new(rows: &'a [GatewayView], reports: &'a [bool]) -> Self {
         let mut links = Self {
             rows,
             reports,
@@ -41,11 +41,11 @@ impl<'a> Links<'a> {
     }
 
     /// Returns the numbers of the gateways that are reached, and of the others.
-    pub(in crate::status) fn counts(&self) -> (usize, usize) {
+    pub(crate) fn counts(&self) -> (usize, usize) {
         (self.near.len(), self.far().len())
     }
 
-    pub(in crate::status) fn findings(&self) -> impl Iterator<Item = Finding> {
+    pub(crate) fn findings(&self) -> impl Iterator<Item = Finding> {
         self.unreachable().into_iter().chain(self.cut_pairs())
     }
 
