@@ -219,6 +219,21 @@ impl fmt::Display for Layout {
     }
 }
 
+/// Returns the greatest common divisor. That of 0 and a number is the number.
+#[must_use]
+pub const fn gcd(mut one: u32, mut other: u32) -> u32 {
+    while other > 0 {
+        (one, other) = (other, one % other);
+    }
+    one
+}
+
+/// Returns the least common multiple of two positive numbers, at most [`u32::MAX`].
+#[must_use]
+pub const fn lcm(one: u32, other: u32) -> u32 {
+    (one / gcd(one, other)).saturating_mul(other)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

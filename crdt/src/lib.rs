@@ -21,6 +21,7 @@ pub mod limits;
 pub mod mutant;
 pub mod op;
 pub mod repair;
+pub mod scope;
 mod state;
 pub mod table;
 pub mod timestamp;

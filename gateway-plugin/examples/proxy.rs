@@ -41,6 +41,7 @@ pub(crate) async fn run(args: &[String]) -> Result<(), Box<dyn Error>> {
     if let [name, listen, seeds, secret] = mesh {
         let seeds = seeds.split(',').map(str::to_owned).collect();
         let secret = covey::load_secret(secret.as_ref())?;
+        let hash_key = covey::derive_hash_key(&secret);
         config.mesh = MeshSettings::new(
             name,
             NetConfig {
@@ -50,6 +51,7 @@ pub(crate) async fn run(args: &[String]) -> Result<(), Box<dyn Error>> {
                 secret,
                 accepted_secrets: Vec::new(),
             },
+            hash_key,
         )?;
     }
     let client = covey::runtime::http_client(|builder| builder)?;

@@ -20,7 +20,8 @@
 //!     secret: std::fs::read("mesh.secret")?.into(),
 //!     accepted_secrets: Vec::new(),
 //! };
-//! config.mesh = MeshSettings::new("gateway-2", net)?;
+//! let hash_key = covey::derive_hash_key(&net.secret);
+//! config.mesh = MeshSettings::new("gateway-2", net, hash_key)?;
 //! let covey = Covey::start(config)?;
 //!
 //! // For each request.
@@ -52,38 +53,24 @@
 //! The library contains no web framework and no command line. Only the module `runtime` (feature `net`) has sockets and
 //! tasks. The simulator drives the [`Router`] without it.
 
-mod arithmetic;
-pub mod bits;
 pub mod capture;
-mod clock;
-mod config;
-mod engine_kind;
-pub mod fleet;
-pub mod index;
-pub mod kv_events;
-mod policy;
-mod random;
-pub mod request;
-pub mod response;
-pub mod router;
 #[cfg(feature = "net")]
 pub mod runtime;
-mod shares;
-mod worker_spec;
+
+/// KV events of engines.
+pub mod kv_events {
+    pub use covey_crdt::scope::Scope;
+    pub use covey_events::*;
+    pub use covey_router::{Endpoint, EndpointError, Source};
+}
 
 pub use covey_crdt::id::{ModelName, WorkerId};
 #[cfg(feature = "net")]
-pub use covey_mesh::net::{NetConfig, Secrets, load_secret};
+pub use covey_mesh::net::{NetConfig, Secrets, derive_hash_key, load_secret};
+pub use covey_prompt::{self as request, self as response, Api, Client, EngineKind, Request, Work};
+pub use covey_router::fleet::Worker;
+pub use covey_router::{self as router, *};
 pub use ipnet::IpNet;
 
-pub use self::clock::Clock;
-pub use self::config::{ANY_MODEL, Config, InvalidConfig, MeshSettings, TokenSettings, Transfer};
-pub use self::engine_kind::EngineKind;
-pub use self::fleet::Worker;
-pub use self::policy::{Policy, RoutingMode, UnknownName};
-pub use self::request::{Api, Client, Request, Work};
-pub use self::router::{Decision, Dispatch, End, Failure, Lease, Rejection, Router};
 #[cfg(feature = "net")]
 pub use self::runtime::{Covey, StartError};
-pub use self::shares::{Limit, Shares};
-pub use self::worker_spec::{InvalidWorker, Role, WorkerSpec, is_localhost};

@@ -40,6 +40,7 @@ pub mod output;
 mod pending;
 mod phase;
 mod repair;
+pub mod settings;
 pub mod version_vector;
 mod wire;
 mod workers;

@@ -16,7 +16,7 @@ use serde::Deserialize;
 use serde_json::Value;
 use serde_json::value::RawValue;
 
-use crate::kv_events::subscriber::Batch;
+use covey_events::subscriber::Batch;
 
 /// Reason why a line cannot be used. Fault: the program that wrote it.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]

@@ -13,11 +13,11 @@ use covey_mesh::input::MonoTime;
 
 use super::line::{Entry, Request};
 use super::report::{Cause, LaneReport, Mismatch, Report};
-use crate::fleet::{Fleet, Worker};
-use crate::index::{Index, Reuse, ReuseSettings, UnknownRule, Writer};
-use crate::kv_events::subscriber::{Batch, Input, Output, Subscriber, SubscriberConfig};
 use crate::kv_events::{Event, Scope};
-use crate::request::RequestKey;
+use covey_events::subscriber::{Batch, Input, Output, Subscriber, SubscriberConfig};
+use covey_prompt::RequestKey;
+use covey_router::fleet::{Fleet, Worker};
+use covey_router::index::{Index, Reuse, ReuseSettings, UnknownRule, Writer};
 
 const REPLICA_ID: ReplicaId = ReplicaId(1);
 const KEY: HashKey = HashKey::ZERO;

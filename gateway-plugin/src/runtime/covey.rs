@@ -20,10 +20,10 @@ use super::registry::{self, Registry};
 use super::start_error::StartError;
 use super::subscribers::{self, FeedBoard, FeedShown, Inbox};
 use super::{client, mesh_event_log, peers, probes};
-use crate::clock::Clock;
-use crate::config::Config;
-use crate::router::{Router, TICK};
-use crate::worker_spec::WorkerSpec;
+use covey_router::Clock;
+use covey_router::Config;
+use covey_router::WorkerSpec;
+use covey_router::{Router, TICK};
 
 /// Timeout for leaving the mesh.
 const LEAVE_TIMEOUT: Duration = Duration::from_secs(2);

@@ -14,7 +14,7 @@ use covey_mesh::status::Phase;
 use tokio::runtime::Handle;
 use tokio::sync::Semaphore;
 
-use crate::router::{MeshHost, Router, Sink, Subscriptions};
+use covey_router::{MeshHost, Router, Sink, Subscriptions};
 
 /// Maximum number of offloaded jobs that run or wait. Each holds a prompt and occupies a thread.
 const OFFLOADED_MAX: usize = 64;
@@ -70,46 +70,50 @@ pub(super) fn make_host(router: &Arc<Router>, subscriptions: Arc<dyn Subscriptio
     // The router's sink holds the mesh, which holds this function.
     let router = Arc::downgrade(router);
     Arc::new(move |replica_id| match router.upgrade() {
-        Some(router) => Box::new(router.mesh_host(replica_id, Some(Arc::clone(&subscriptions)))),
+        Some(router) => Box::new(RouterHost(
+            router.mesh_host(replica_id, Some(Arc::clone(&subscriptions))),
+        )),
         // The router was dropped, so the thread is about to stop.
         None => Box::new(NoHost),
     })
 }
 
-impl Host for MeshHost {
+struct RouterHost(MeshHost);
+
+impl Host for RouterHost {
     fn changed(&mut self, change: Change) {
-        Self::changed(self, change);
+        self.0.changed(change);
     }
 
     fn load(&mut self, replica_id: ReplicaId, worker: &WorkerId, load: Option<Load>) {
-        Self::load(self, replica_id, worker, load);
+        self.0.load(replica_id, worker, load);
     }
 
     fn pending(&mut self, replica_id: ReplicaId, worker: &WorkerId, hashes: PendingHashes) {
-        Self::pending(self, replica_id, worker, hashes);
+        self.0.pending(replica_id, worker, hashes);
     }
 
     fn record_event(&mut self, event: &MeshEvent) {
-        Self::record_event(self, event);
+        self.0.record_event(event);
     }
 
     fn feed(&mut self, command: FeedCommand) {
-        self.command(command);
+        self.0.command(command);
     }
 
     fn publish(&mut self) -> Option<Duration> {
-        Self::publish(self)
+        self.0.publish()
     }
 
     fn sample_load(&mut self, out: &mut Vec<(WorkerId, Load)>) {
-        Self::sample_load(self, out);
+        self.0.sample_load(out);
     }
 
     fn sample_pending(&mut self) -> Vec<(WorkerId, PendingHashes)> {
-        Self::sample_pending(self)
+        self.0.sample_pending()
     }
 
     fn replica_id_changed(&mut self, replica_id: ReplicaId) {
-        Self::replica_id_changed(self, replica_id);
+        self.0.replica_id_changed(replica_id);
     }
 }

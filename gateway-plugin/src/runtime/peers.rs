@@ -6,7 +6,7 @@ use std::time::Duration;
 use covey_mesh::net::Mesh;
 use tokio::time::{MissedTickBehavior, interval};
 
-use crate::router::Router;
+use covey_router::Router;
 
 /// Pause between two updates.
 const UPDATE_PAUSE: Duration = Duration::from_millis(250);

@@ -19,7 +19,7 @@ use super::probes::{ModelList, ServerInfo};
 use crate::WorkerSpec;
 use crate::capture::FILE_BYTES_MAX;
 use crate::capture::line::cached_tokens;
-use crate::kv_events::Source;
+use covey_router::Source;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// Time limit of a request. An engine without a GPU needs long for a prompt.
@@ -43,7 +43,7 @@ pub enum RecordError {
     NoEndpoint,
     /// The subscription has failed or ended.
     #[error("no KV events from {0}: {1}")]
-    Events(crate::kv_events::Endpoint, io::Error),
+    Events(covey_router::Endpoint, io::Error),
     /// The file cannot be written, or has reached its limit.
     #[error("the capture cannot be written: {0}")]
     Write(io::Error),

@@ -2,7 +2,7 @@
 
 use covey_crdt::id::WorkerId;
 
-use crate::config::InvalidConfig;
+use covey_router::InvalidConfig;
 
 /// Reason why a start or a change of the configuration failed. Nothing has changed.
 #[derive(Debug, thiserror::Error)]

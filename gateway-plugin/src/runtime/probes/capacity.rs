@@ -2,7 +2,7 @@
 //!
 //! The result is rather too large. A capacity that is too small cuts placements that the engine still has, which costs
 //! cache hits, and it cannot grow within an incarnation (I4). One that is too large only makes estimates too high, and
-//! each gateway [corrects](crate::fleet::Correction) these.
+//! each gateway [corrects](covey_router::fleet::Correction) these.
 
 /// Size of an offloading tier that the engine does not report, in caches of its device. A host with eight GPUs has up to
 /// 2 or 3 TB of memory, and their weights leave 300 to 800 GB for the cache.

@@ -13,7 +13,7 @@ use tracing::{info, warn};
 use super::engine::{Engine, FetchError};
 use super::model_list::ModelList;
 use super::server_info::ServerInfo;
-use crate::fleet::{Check, Description};
+use covey_router::fleet::{Check, Description};
 
 /// Failed reads of the models after which a healthy engine is used without them.
 pub(super) const FAILURES_MAX: u32 = 3;

@@ -14,9 +14,9 @@ use tokio::sync::{Notify, watch};
 use tokio::time::timeout;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
-use crate::fleet::{Check, Signal, Worker};
-use crate::router::Router;
 use crate::runtime::registry::Registry;
+use covey_router::Router;
+use covey_router::fleet::{Check, Signal, Worker};
 
 /// Maximum size of a response.
 const BODY_BYTES_MAX: usize = 16 << 20;
@@ -98,7 +98,7 @@ impl Engine {
         // If a worker gets another URL, this task runs until the next tick.
         self.ranks
             .iter()
-            .filter(|worker| worker.peek_spec().url == self.url)
+            .filter(|worker| worker.spec().url == self.url)
     }
 
     pub(super) fn is_down(&self) -> bool {

@@ -1,4 +1,4 @@
-//! The loop that checks the health of an engine. [`crate::fleet::Health`] decides what the results
+//! The loop that checks the health of an engine. [`covey_router::fleet::Health`] decides what the results
 //! mean.
 //!
 //! An engine that was down can return with another model. So it is described before it counts as up.
@@ -11,8 +11,8 @@ use tokio::time::{sleep, timeout};
 use super::describer::{Describer, FAILURES_MAX};
 use super::engine::Engine;
 use super::reporter::Reporter;
-use crate::fleet::Check;
 use crate::runtime::client::is_local;
+use covey_router::fleet::Check;
 
 /// Timeout of a health check.
 const HEALTH_TIMEOUT: Duration = Duration::from_secs(2);

@@ -12,7 +12,7 @@ use covey_crdt::id::BootId;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use super::capacity::{Offload, usable_tokens};
-use crate::fleet::{Report, Requests};
+use covey_router::fleet::{Report, Requests};
 
 /// Boot ID of engines that do not report a start time.
 pub(super) const UNTRACKED: &str = "untracked";

@@ -1,5 +1,5 @@
 //! Asks the workers for their health, models, metrics and event endpoints, and passes the results
-//! to [`Probes`](crate::router::Probes).
+//! to [`Probes`](covey_router::Probes).
 //!
 //! Each engine has one task with four loops. They are separate because a busy engine answers some
 //! routes slowly, and these must not delay the others.
@@ -34,7 +34,7 @@ use self::engine::Engine;
 pub(super) use self::model_list::ModelList;
 use self::reporter::Reporter;
 pub(super) use self::server_info::ServerInfo;
-use crate::fleet::Worker;
+use covey_router::fleet::Worker;
 
 /// Starts the probes of new URLs and stops those of removed ones, until the task is aborted.
 pub(super) async fn run(context: Context, mut changes: watch::Receiver<()>) {

@@ -13,8 +13,8 @@ use covey_crdt::id::ModelName;
 use serde_json::Value;
 
 use crate::EngineKind;
-use crate::config::ANY_MODEL;
-use crate::fleet::ModelCard;
+use covey_router::ANY_MODEL;
+use covey_router::fleet::ModelCard;
 
 /// Maximum number of base models with their second names, and of adapters. Further ones are ignored.
 const BASES_MAX: usize = 256;

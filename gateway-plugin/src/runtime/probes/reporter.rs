@@ -15,8 +15,8 @@ use super::capacity::{Capacity, Offload};
 use super::describer::Describer;
 use super::engine::{Engine, FetchError};
 use super::metrics::{Metrics, UNTRACKED};
-use crate::fleet::{Report, Worker};
-use crate::router::{REGISTERS_SETTLE, URGENT_PAUSE_MAX};
+use covey_router::fleet::{Report, Worker};
+use covey_router::{REGISTERS_SETTLE, URGENT_PAUSE_MAX};
 
 /// Timeout for reading the metrics. Busy engines are slow.
 const METRICS_TIMEOUT: Duration = Duration::from_secs(5);
@@ -124,7 +124,7 @@ impl<'a> Reporter<'a> {
             }
         }
         for (worker, started_at) in ranks {
-            if worker.peek_spec().url == engine.url {
+            if worker.spec().url == engine.url {
                 self.record(worker, &metrics, started_at);
             }
         }

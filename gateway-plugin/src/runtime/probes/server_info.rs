@@ -12,7 +12,7 @@ use url::Url;
 
 use super::capacity::Offload;
 use crate::EngineKind;
-use crate::kv_events::{Endpoint, Source};
+use covey_router::{Endpoint, Source};
 
 /// Maximum number of data-parallel ranks.
 const RANKS_MAX: u16 = 1_024;

@@ -13,7 +13,7 @@ use tokio::time::timeout;
 
 use super::super::subscribers::{ZmtpSocket, numbered};
 use super::{Lines, RecordError};
-use crate::kv_events::{Endpoint, Source};
+use covey_router::{Endpoint, Source};
 
 /// Maximum number of queued messages.
 const MESSAGES_MAX: usize = 16;
@@ -33,7 +33,8 @@ pub(super) struct Events {
 
 impl Events {
     pub(super) async fn subscribe(source: Source) -> Result<Self, RecordError> {
-        let socket = ZmtpSocket::subscribe(&source.events, source.topic.as_bytes()).await;
+        let socket =
+            ZmtpSocket::subscribe(source.events.authority(), source.topic.as_bytes()).await;
         let mut socket =
             socket.map_err(|error| RecordError::Events(source.events.clone(), error))?;
         let ((sender, messages), mut reader) = (mpsc::channel(MESSAGES_MAX), JoinSet::new());
@@ -98,10 +99,11 @@ impl Events {
         lines: &mut Lines<'_>,
     ) -> Result<io::Result<()>, RecordError> {
         let from = self.next;
-        let mut socket = match ZmtpSocket::request(endpoint, &[b"", &from.to_be_bytes()]).await {
-            Ok(socket) => socket,
-            Err(error) => return Ok(Err(error)),
-        };
+        let mut socket =
+            match ZmtpSocket::request(endpoint.authority(), &[b"", &from.to_be_bytes()]).await {
+                Ok(socket) => socket,
+                Err(error) => return Ok(Err(error)),
+            };
         loop {
             let received = timeout(SILENCE_MAX, socket.receive()).await;
             let frames = match received.unwrap_or_else(|elapsed| Err(elapsed.into())) {

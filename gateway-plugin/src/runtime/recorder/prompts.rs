@@ -1,6 +1,6 @@
 //! The prompts of a recording. They are random token IDs, so they need no tokenizer and contain nothing private.
 
-use crate::random::mix;
+use covey_router::mix;
 
 /// Length of the longest prompt. Hybrid models have blocks of some hundred tokens, and most windows are shorter.
 const PROMPT_TOKENS_MAX: u64 = 4_096;

@@ -6,8 +6,8 @@ use covey_crdt::change::WorkerView;
 use covey_crdt::id::ModelName;
 use covey_crdt::limits::NAME_BYTES_MAX;
 
-use crate::kv_events::{Endpoint, Source};
-use crate::worker_spec::{Role, WorkerSpec};
+use covey_router::{Endpoint, Source};
+use covey_router::{Role, WorkerSpec};
 
 /// Keys of the labels that describe an added worker.
 const KEYS: [&str; 11] = [
@@ -122,7 +122,7 @@ mod tests {
     use covey_crdt::id::Incarnation;
 
     use super::*;
-    use crate::fleet::DRAINED;
+    use covey_router::fleet::DRAINED;
 
     #[test]
     fn the_labels_of_a_record_contain_the_worker_and_its_overrides() {

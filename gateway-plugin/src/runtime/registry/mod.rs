@@ -24,10 +24,10 @@ use tracing::{info, warn};
 
 use super::client::check_ca_bundle;
 use super::start_error::StartError;
-use crate::config::{Config, InvalidConfig};
-use crate::fleet::DRAINED;
-use crate::router::Router;
-use crate::worker_spec::WorkerSpec;
+use covey_router::Router;
+use covey_router::WorkerSpec;
+use covey_router::fleet::DRAINED;
+use covey_router::{Config, InvalidConfig};
 
 /// Pause between two comparisons of the records with the workers of this gateway.
 const PAUSE: Duration = Duration::from_millis(250);

@@ -10,7 +10,7 @@ use parking_lot::Mutex;
 use serde::Serialize;
 
 use super::runner::RunnerReport;
-use crate::router::Router;
+use covey_router::Router;
 
 /// A feed as `/feeds` shows it.
 #[derive(Clone, Debug, Default, Serialize)]

@@ -15,9 +15,9 @@ use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
 use tokio::time::sleep;
 
-use super::zmtp::ZmtpSocket;
-use crate::kv_events::subscriber::{Batch, Input, ReplayEnd};
-use crate::kv_events::{Endpoint, Source};
+use covey_events::subscriber::{Batch, Input, ReplayEnd};
+use covey_events::zmtp::ZmtpSocket;
+use covey_router::{Endpoint, Source};
 
 /// Maximum number of queued messages.
 const MESSAGES_MAX: usize = 16;
@@ -87,29 +87,30 @@ async fn send(signals: &mpsc::Sender<Signal>, input: Input) {
 async fn subscribe(source: Source, signals: mpsc::Sender<Signal>) {
     let mut failures = 0;
     loop {
-        let error = match ZmtpSocket::subscribe(&source.events, source.topic.as_bytes()).await {
-            Err(error) => error,
-            Ok(mut socket) => {
-                let connected = Instant::now();
-                let _ = signals.send(Signal::Trouble(None)).await;
-                send(&signals, Input::Connected).await;
-                let error = loop {
-                    match socket.receive().await {
-                        Err(error) => break error,
-                        Ok(frames) => {
-                            if let Some(batch) = read(&frames) {
-                                send(&signals, Input::Message(batch)).await;
+        let error =
+            match ZmtpSocket::subscribe(source.events.authority(), source.topic.as_bytes()).await {
+                Err(error) => error,
+                Ok(mut socket) => {
+                    let connected = Instant::now();
+                    let _ = signals.send(Signal::Trouble(None)).await;
+                    send(&signals, Input::Connected).await;
+                    let error = loop {
+                        match socket.receive().await {
+                            Err(error) => break error,
+                            Ok(frames) => {
+                                if let Some(batch) = read(&frames) {
+                                    send(&signals, Input::Message(batch)).await;
+                                }
                             }
                         }
+                    };
+                    send(&signals, Input::Lost).await;
+                    if connected.elapsed() >= STABLE {
+                        failures = 0;
                     }
-                };
-                send(&signals, Input::Lost).await;
-                if connected.elapsed() >= STABLE {
-                    failures = 0;
+                    error
                 }
-                error
-            }
-        };
+            };
         let is_closed = error.kind() == io::ErrorKind::UnexpectedEof;
         let why = if is_closed {
             "the engine closed the connection".to_owned()
@@ -134,7 +135,7 @@ async fn replay(
     signals: &mpsc::Sender<Signal>,
 ) -> io::Result<()> {
     // The empty frame is the delimiter that a REQ socket would add. The engine expects it.
-    let mut socket = ZmtpSocket::request(endpoint, &[b"", &from.to_be_bytes()]).await?;
+    let mut socket = ZmtpSocket::request(endpoint.authority(), &[b"", &from.to_be_bytes()]).await?;
     loop {
         let frames = socket.receive().await?;
         if frames.last().is_some_and(Bytes::is_empty) {

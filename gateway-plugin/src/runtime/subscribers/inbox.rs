@@ -14,8 +14,8 @@ use covey_mesh::output::FeedCommand;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
-use crate::kv_events::Source;
-use crate::router::Subscriptions;
+use covey_router::Source;
+use covey_router::Subscriptions;
 
 /// Maximum number of peers that wait for the state of one subscriber. Others ask another gateway
 /// after their timeout.
@@ -196,7 +196,7 @@ impl Subscriptions for Inbox {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::kv_events::Endpoint;
+    use covey_router::Endpoint;
 
     fn inbox_of(worker: &WorkerId) -> (Inbox, BTreeMap<WorkerId, Target>) {
         let events = Endpoint::parse("tcp://h:1").expect("an endpoint");

@@ -16,7 +16,6 @@ mod inbox;
 mod outbox;
 mod runner;
 mod subscription;
-mod zmtp;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -31,10 +30,10 @@ pub(super) use self::inbox::Inbox;
 use self::inbox::Target;
 pub(super) use self::subscription::Context;
 use self::subscription::Subscription;
-pub(super) use self::zmtp::ZmtpSocket;
+pub(super) use covey_events::zmtp::ZmtpSocket;
 #[cfg(feature = "fuzzing")]
-pub use self::zmtp::read_zmtp;
-use crate::fleet::Worker;
+pub use covey_events::zmtp::read_zmtp;
+use covey_router::fleet::Worker;
 
 /// Keeps the subscriptions in line with the workers' descriptions, until the task is aborted.
 pub(super) async fn run(context: Context, mut changes: watch::Receiver<()>) {

@@ -9,11 +9,11 @@ use covey_mesh::input::MonoTime;
 use tokio::time::sleep_until;
 
 use super::connection::{Connection, Signal};
-use crate::clock::micros;
-use crate::kv_events::Source;
-use crate::kv_events::subscriber::{
+use covey_events::subscriber::{
     Counters, Input, Output, Subscriber, SubscriberConfig, SubscriberState,
 };
+use covey_router::Source;
+use covey_router::micros;
 
 /// Time between two reports.
 const REPORT_INTERVAL: Duration = Duration::from_secs(1);

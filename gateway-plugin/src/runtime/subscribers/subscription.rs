@@ -16,9 +16,9 @@ use super::board::FeedBoard;
 use super::inbox::{Inbox, Target, Unread};
 use super::outbox::Outbox;
 use super::runner::{Runner, RunnerReport};
-use crate::fleet::FeedState;
-use crate::kv_events::subscriber::{Input, Output, SubscriberConfig, SubscriberEvent, Why};
-use crate::router::Router;
+use covey_events::subscriber::{Input, Output, SubscriberConfig, SubscriberEvent, Why};
+use covey_router::Router;
+use covey_router::fleet::FeedState;
 
 /// What all subscriptions share.
 pub(in crate::runtime) struct Context {

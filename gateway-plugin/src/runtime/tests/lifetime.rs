@@ -8,8 +8,8 @@ use tokio::io::AsyncReadExt as _;
 use tokio::net::TcpListener;
 
 use super::*;
-use crate::config::MeshSettings;
-use crate::request::Api;
+use covey_prompt::Api;
+use covey_router::MeshSettings;
 
 #[tokio::test]
 async fn dropping_the_gateway_stops_everything_although_a_lease_exists() {
@@ -28,7 +28,7 @@ async fn dropping_the_gateway_stops_everything_although_a_lease_exists() {
         secret: vec![7; 32].into(),
         accepted_secrets: Vec::new(),
     };
-    let mesh = MeshSettings::new("g", net).expect("a name");
+    let mesh = MeshSettings::new("g", net, covey_crdt::hash::HashKey::ZERO).expect("a name");
     let runtime = tokio::runtime::Handle::current().metrics();
     let tasks_before = runtime.num_alive_tasks();
     let (covey, _) = start(Config {

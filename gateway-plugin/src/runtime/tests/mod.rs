@@ -13,9 +13,9 @@ use tokio::time::{sleep, timeout};
 
 use self::engine::FakeEngine;
 use super::Covey;
-use crate::config::Config;
-use crate::fleet::Worker;
-use crate::worker_spec::WorkerSpec;
+use covey_router::Config;
+use covey_router::WorkerSpec;
+use covey_router::fleet::Worker;
 
 /// Returns a configuration with the engine's URL and short intervals.
 fn config(engine: &FakeEngine) -> Config {

@@ -5,8 +5,8 @@ use serde_json::json;
 
 use super::engine::HANGS;
 use super::*;
-use crate::request::Api;
-use crate::router::End;
+use covey_prompt::Api;
+use covey_router::End;
 
 const NEVER: Duration = Duration::from_secs(3_600);
 

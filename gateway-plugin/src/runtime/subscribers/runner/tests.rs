@@ -8,8 +8,8 @@ use tokio::time::timeout;
 use zeromq::{RouterSocket, Socket as _, SocketRecv as _, SocketSend as _, XPubSocket, ZmqMessage};
 
 use super::*;
-use crate::kv_events::Endpoint;
-use crate::kv_events::subscriber::FeedHealth;
+use covey_events::subscriber::FeedHealth;
+use covey_router::Endpoint;
 
 const TIMEOUT: Duration = Duration::from_secs(20);
 

@@ -1,0 +1,254 @@
+//! [`Request`]: what routing needs to know about a request. The body itself is forwarded unchanged.
+//!
+//! | question | module |
+//! |---|---|
+//! | Which fields does a body have? | `body` for generation, `model_name` for all other APIs; both use `json` |
+//! | What is its text view, and how does the response continue it? | `view`, `answer` |
+//! | What are its token IDs? | `tokenizer` (feature `tokens`) |
+//! | How is a body edited? | `object` |
+//! | How is a prompt hashed? | `prompt`, `key` |
+//!
+//! Without a tokenizer, reading a body builds no JSON tree and copies no text. It allocates bitmaps and hashes.
+
+mod answer;
+mod api;
+mod body;
+pub(crate) mod json;
+mod key;
+mod kind;
+mod length;
+mod model_name;
+mod object;
+mod prompt;
+#[cfg(test)]
+mod tests;
+#[cfg_attr(not(feature = "tokens"), path = "no_tokenizer.rs")]
+mod tokenizer;
+mod unscorable;
+mod view;
+
+use std::borrow::Cow;
+use std::fmt;
+
+use covey_crdt::limits::BYTES_PER_TOKEN;
+use xxhash_rust::xxh3::xxh3_64;
+
+pub use self::answer::{ANSWER_BYTES_MAX, Answer, AnswerForm, ToolCallDelta};
+pub use self::api::Api;
+use self::body::Body;
+use self::json::Document;
+pub use self::key::RequestKey;
+pub use self::kind::RequestKind;
+pub use self::length::PromptLength;
+pub use self::model_name::model_name;
+pub use self::object::{Edit, Object};
+pub use self::prompt::Prompt;
+pub use self::prompt::PromptFormat;
+pub use self::tokenizer::Tokenizer;
+#[cfg(feature = "tokens")]
+pub use self::tokenizer::{LoadTokenizer, TokenizerOptions};
+pub use self::unscorable::Unscorable;
+use self::view::Prompts;
+
+/// Tokens that a chat template adds to the estimated length of a prompt.
+const TEMPLATE_TOKENS: u64 = 64;
+/// Margin on an estimated length. An underestimate fails the request, and an overestimate only excludes small workers.
+const ESTIMATE_MARGIN: f64 = 1.1;
+
+/// The properties of a request that affect its routing. `Router::read` takes them from the body.
+/// The driver adds those of the path and the headers.
+#[derive(Debug)]
+pub struct Request {
+    /// Its API; `None` if the response is not generated text.
+    pub api: Option<Api>,
+    /// The model that it names; `None` for the default model.
+    pub model: Option<String>,
+    /// Its prompt.
+    pub prompt: Prompt,
+    /// Whether the client requested a stream.
+    pub is_stream: bool,
+    /// Hash of the session. It selects the worker with the policy `sticky`, and breaks ties with `cache-aware`.
+    pub session: Option<u64>,
+    /// Requests with lower numbers leave the queue first.
+    pub priority: i32,
+    /// Its sender.
+    pub client: Client,
+    /// ID of a stored response that it continues or reads. Only one worker has it.
+    pub stored_response: Option<String>,
+    /// What it makes an engine do.
+    pub work: Work,
+    /// The workers that the driver can use; `None` for all.
+    pub subset: Option<Subset>,
+    /// Number of sequences that the engine generates: `n` times the prompts of a batch. At least 1.
+    pub sequences: u32,
+    /// Whether the engine may store its response.
+    pub is_stored: bool,
+    /// Hash of the field `user`.
+    pub user: Option<u64>,
+    /// Estimated tokens of a prompt that could not be read.
+    unread_tokens: u64,
+    /// Maximum number of output tokens; 0 if the client sets none.
+    output_tokens: u64,
+    /// Length to which the engine shortens the prompt; `None` if it rejects a prompt that is too long.
+    pub truncated_tokens: Option<u64>,
+}
+
+impl Request {
+    /// Creates a request for the default model whose prompt is already hashed.
+    #[must_use]
+    pub fn hashed(key: RequestKey) -> Self {
+        Self::new(None, None, Prompt::hashed(key))
+    }
+
+    const fn new(api: Option<Api>, model: Option<String>, prompt: Prompt) -> Self {
+        Self {
+            api,
+            model,
+            prompt,
+            is_stream: false,
+            session: None,
+            priority: 0,
+            client: Client::ANONYMOUS,
+            stored_response: None,
+            work: Work::Generation,
+            is_stored: true,
+            subset: None,
+            sequences: 1,
+            user: None,
+            unread_tokens: 0,
+            output_tokens: 0,
+            truncated_tokens: None,
+        }
+    }
+
+    /// Reads a body. It cannot fail. `format_of` returns the format of the model that the body names.
+    pub fn read<'f>(
+        api: Option<Api>,
+        body: &[u8],
+        format_of: impl Fn(Option<&str>) -> Cow<'f, PromptFormat>,
+        now_us: &dyn Fn() -> u64,
+    ) -> Self {
+        let mut request = match api {
+            Some(api) => Self::read_generation(api, body, format_of, now_us),
+            None => {
+                let model = model_name(body);
+                let prompt = Prompt::unread(&format_of(model.as_deref()));
+                Self::new(None, model, prompt)
+            }
+        };
+        if !request.prompt.is_scorable {
+            request.unread_tokens = body.len() as u64 / BYTES_PER_TOKEN;
+        }
+        request
+    }
+
+    fn read_generation<'f>(
+        api: Api,
+        bytes: &[u8],
+        format_of: impl Fn(Option<&str>) -> Cow<'f, PromptFormat>,
+        now_us: &dyn Fn() -> u64,
+    ) -> Self {
+        let document = Document::of(bytes);
+        let body = Body::of(api, document.root());
+        // SGLang's native API names no model, but only some workers may have its adapter.
+        let model = body.model.string().or_else(|| {
+            let adapter = body.lora_path.string();
+            adapter.filter(|name| format_of(Some(name)).adapter.is_some())
+        });
+        let format = format_of(model.as_deref());
+        let (prompts, stored_response) = (Prompts::of(api, &body), body.previous_response(api));
+        // Only the engine that has sent the previous response has the start of the conversation.
+        let prompt = if stored_response.is_some() || body.content(api).is_empty() {
+            Prompt::unread(&format)
+        } else {
+            Prompt::read((api, bytes), &body, prompts, &format, now_us)
+        };
+        let hash = |name: Cow<'_, str>| xxh3_64(name.as_bytes());
+        Self {
+            is_stream: body.stream.flag() == Some(true),
+            session: body.prompt_cache_key.string().map(hash),
+            is_stored: body.store.flag() != Some(false),
+            user: body.user(api).map(hash),
+            priority: body.priority.number().unwrap_or_default() as i32,
+            stored_response: stored_response.map(Cow::into_owned),
+            sequences: body.sequences(prompts.map_or(1, |prompts| prompts.count)),
+            output_tokens: body.output_tokens(),
+            // A negative number stands for the context length.
+            truncated_tokens: (!body.truncate_prompt_tokens.is_missing()).then(|| {
+                let tokens = body.truncate_prompt_tokens.number().filter(|n| *n > 0.0);
+                tokens.map_or(u64::MAX, |tokens| tokens as u64)
+            }),
+            ..Self::new(Some(api), model.map(Cow::into_owned), prompt)
+        }
+    }
+
+    /// Returns the context length that the request needs, in tokens. `density` is the factor by which the texts of its
+    /// pool exceed their estimates.
+    pub fn context_tokens(&self, density: f64) -> u64 {
+        let prompt_tokens = self.prompt.token_count().unwrap_or_else(|| {
+            let estimate = self.prompt.tokens().max(self.unread_tokens);
+            (estimate as f64 * density * ESTIMATE_MARGIN) as u64 + TEMPLATE_TOKENS
+        });
+        // vLLM and SGLang reject a request if its prompt and its maximum output together exceed the context.
+        prompt_tokens.saturating_add(self.output_tokens)
+    }
+
+    /// Returns the length of the prompt if every engine with a shorter context rejects it.
+    pub fn exact_tokens(&self) -> Option<u64> {
+        self.prompt
+            .token_count()
+            .filter(|_| self.prompt.is_exact() && self.truncated_tokens.is_none())
+    }
+}
+
+/// The sender of a request: an API key.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Client {
+    /// Differs between clients, and is equal on all gateways. Each client has a share of the queues, and its own stored
+    /// responses.
+    pub id: u64,
+    /// The most urgent priority that its requests can claim.
+    pub priority_min: i32,
+}
+
+impl Client {
+    /// The sender of all requests at a gateway without API keys.
+    pub const ANONYMOUS: Self = Self {
+        id: 0,
+        priority_min: i32::MIN,
+    };
+}
+
+/// What a request makes an engine do.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Work {
+    /// It generates tokens. Only such requests wait while all engines of their pool are full.
+    Generation,
+    /// It needs a model, but generates nothing, such as an embedding. It can wait for a cold start.
+    Computation,
+    /// It reads or cancels something, and never waits.
+    Information,
+    /// It administers the engine. Only such requests go to sleeping engines.
+    Administration,
+}
+
+/// The workers that a driver can use for a request, by their URLs.
+pub struct Subset(Box<dyn Fn(&str) -> bool + Send + Sync>);
+
+impl Subset {
+    /// Creates the subset of the workers for whose URL `allows` returns `true`.
+    pub fn new(allows: impl Fn(&str) -> bool + Send + Sync + 'static) -> Self {
+        Self(Box::new(allows))
+    }
+
+    /// Returns whether the worker at `url` is in the subset.
+    pub fn allows(&self, url: &str) -> bool {
+        (self.0)(url)
+    }
+}
+
+impl fmt::Debug for Subset {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("Subset")
+    }
+}

@@ -1,0 +1,218 @@
+//! [`Pool`]: the workers that serve one base model, with their block size, tokenizer, queue and speed.
+//!
+//! A pool is immutable, and is built again when a worker changes. Its [`PoolState`] is kept. The names that lead to a
+//! pool are in [`super::models`].
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use covey_crdt::id::ModelName;
+use covey_crdt::keyspace::{Keyspace, Unit};
+use covey_crdt::limits::BYTES_PER_TOKEN;
+use parking_lot::Mutex;
+
+use super::check_results::{CheckResult, CheckResults};
+use super::curve::{CacheCurve, Curve};
+use super::density::Density;
+use super::external_load::Averages;
+use super::progress::Pace;
+use super::queue::Queue;
+use super::retry_budget::RetryBudget;
+use super::worker::{Worker, WorkerNo};
+use crate::config::{Config, any_model};
+use crate::index::ReuseSettings;
+use covey_prompt::EngineKind;
+use covey_prompt::{RequestKind, Tokenizer};
+
+/// Time for which a request occupies a slot of an engine, before one has ended.
+const SERVICE_FIRST_US: u64 = 2_000_000;
+/// Weight of the newest request in the EWMA of that time.
+const SERVICE_WEIGHT: f64 = 0.05;
+
+/// The workers that serve one base model.
+#[derive(Debug)]
+pub struct Pool {
+    name: ModelName,
+    workers: Vec<WorkerNo>,
+    engine: EngineKind,
+    tokenizer: Option<Arc<Tokenizer>>,
+    token_keyspace: Option<Arc<Keyspace>>,
+    reuse_settings: ReuseSettings,
+    pub(crate) state: Arc<PoolState>,
+}
+
+impl Pool {
+    /// Creates a pool of `workers`, which are in ascending order.
+    pub(super) fn new(
+        name: &ModelName,
+        workers: &[&Worker],
+        state: Arc<PoolState>,
+        config: &Config,
+    ) -> Self {
+        // Events contain the size of the blocks that the engine hashes. Its metrics can show another one.
+        let block_tokens = most_common(
+            workers
+                .iter()
+                .filter_map(|worker| worker.event_block_tokens()),
+        )
+        .or(config.tokens.block_tokens)
+        .or_else(|| {
+            most_common(
+                workers
+                    .iter()
+                    .filter_map(|worker| worker.reported_block_tokens()),
+            )
+        });
+        let keyspace =
+            |size| Keyspace::new(name.clone(), Unit::Tokens, size, config.mesh.hash_key.id());
+        let engines = workers
+            .iter()
+            .filter_map(|worker| worker.description().engine);
+        let tokenizers = &config.tokens.tokenizers;
+        Self {
+            name: name.clone(),
+            workers: workers.iter().map(|worker| worker.no()).collect(),
+            engine: most_common(engines).unwrap_or_default(),
+            tokenizer: tokenizers
+                .get(name)
+                .or_else(|| tokenizers.get(&any_model()))
+                .cloned(),
+            token_keyspace: block_tokens.and_then(keyspace).map(Arc::new),
+            reuse_settings: config.reuse_settings(name),
+            state,
+        }
+    }
+
+    /// Returns the name of its base model.
+    #[must_use]
+    pub const fn name(&self) -> &ModelName {
+        &self.name
+    }
+
+    /// Returns its workers in ascending order.
+    #[must_use]
+    pub fn workers(&self) -> &[WorkerNo] {
+        &self.workers
+    }
+
+    /// Returns the engine of most of its workers. A request is converted to tokens once, as this engine does it.
+    #[must_use]
+    pub const fn engine(&self) -> EngineKind {
+        self.engine
+    }
+
+    /// Returns its tokenizer.
+    #[must_use]
+    pub const fn tokenizer(&self) -> Option<&Arc<Tokenizer>> {
+        self.tokenizer.as_ref()
+    }
+
+    /// Returns the keyspace of its token IDs; `None` while the block size is unknown. If its workers have different
+    /// block sizes, it has the most common one, and the others are found by their placements.
+    #[must_use]
+    pub const fn token_keyspace(&self) -> Option<&Arc<Keyspace>> {
+        self.token_keyspace.as_ref()
+    }
+
+    /// Returns what the events of its workers do not contain.
+    #[must_use]
+    pub const fn reuse_settings(&self) -> &ReuseSettings {
+        &self.reuse_settings
+    }
+
+    /// Returns the results of the self-check of KV events, for each kind of request that was checked.
+    pub fn checks(&self) -> impl Iterator<Item = (RequestKind, CheckResult)> {
+        self.state.checks.all()
+    }
+
+    /// Returns the mean size of a token in its texts, as learned from the reported usage; 4 before the first report.
+    #[must_use]
+    pub fn bytes_per_token(&self) -> f64 {
+        BYTES_PER_TOKEN as f64 / self.state.density.mean()
+    }
+
+    /// Returns its cache curve at a time of the router's clock; `None` if its capacity is unknown, or there were too few recent
+    /// requests.
+    #[must_use]
+    pub fn curve(&self, now_us: u64) -> Option<Curve> {
+        self.state.curve.lock().curve(now_us)
+    }
+
+    /// Returns the number of requests that wait because all its engines are full.
+    #[must_use]
+    pub fn waiting(&self) -> usize {
+        self.state.queue.len()
+    }
+}
+
+/// The queue and the measurements of a pool. If two threads update a mean at the same time, one update may be lost.
+#[derive(Debug, Default)]
+pub(crate) struct PoolState {
+    pub(crate) queue: Arc<Queue>,
+    pub(crate) retries: RetryBudget,
+    pub(crate) pace: Arc<Pace>,
+    pub(crate) averages: Averages,
+    pub(crate) density: Density,
+    pub(crate) checks: CheckResults,
+    pub(crate) curve: Mutex<CacheCurve>,
+    /// Number of decisions, for round robin. With one counter for all pools, alternating models would skip workers.
+    pub(crate) turns: AtomicU64,
+    /// Mean time for which a request occupies a slot of an engine; 0 if none has ended yet.
+    service_us: AtomicU64,
+    /// Mean time of a stream before its first token, and mean duration of a stream.
+    first_token_us: AtomicU64,
+    stream_us: AtomicU64,
+}
+
+impl PoolState {
+    /// Returns the mean time for which a request occupies a slot, in microseconds.
+    pub(crate) fn service_us(&self) -> u64 {
+        match self.service_us.load(Ordering::Relaxed) {
+            0 => SERVICE_FIRST_US,
+            us => us,
+        }
+    }
+
+    /// Returns the share of the requests in flight that are decoding; 1 before the first stream. By Little's law, it is the share of
+    /// their time that follows the first token.
+    pub(crate) fn decoding_share(&self) -> f64 {
+        let mean = |us: &AtomicU64| us.load(Ordering::Relaxed) as f64;
+        (1.0 - mean(&self.first_token_us) / mean(&self.stream_us).max(1.0)).max(0.0)
+    }
+
+    /// Records the times from the selection of a stream's worker to its first token and to its end.
+    pub(crate) fn record_stream(&self, first_token_us: u64, end_us: u64) {
+        for (mean, us) in [
+            (&self.first_token_us, first_token_us),
+            (&self.stream_us, end_us),
+        ] {
+            // The mean is that of about the last 64 streams.
+            let before = mean.load(Ordering::Relaxed);
+            mean.store(before - before / 64 + us / 64, Ordering::Relaxed);
+        }
+    }
+
+    /// Records the duration of a request. `excess` is the part of its worker's slots by which the requests exceeded
+    /// them when it was sent.
+    pub(crate) fn record_service(&self, us: u64, excess: f64) {
+        // The request also waited for the others.
+        let new = us as f64 / (1.0 + excess);
+        let old = self.service_us() as f64;
+        self.service_us.store(
+            (old + (new - old) * SERVICE_WEIGHT) as u64,
+            Ordering::Relaxed,
+        );
+    }
+}
+
+/// Returns the most common value; the smallest one if there are several.
+fn most_common<T: Ord>(values: impl Iterator<Item = T>) -> Option<T> {
+    let mut counts: BTreeMap<T, usize> = BTreeMap::new();
+    values.for_each(|value| *counts.entry(value).or_default() += 1);
+    counts
+        .into_iter()
+        .rev()
+        .max_by_key(|(_, count)| *count)
+        .map(|(value, _)| value)
+}

@@ -1,0 +1,486 @@
+//! [`Dispatch`]: the course of one request, from its arrival to its last attempt.
+//!
+//! ```text
+//! wait for its model ─▶ wait in its pool's queue ─▶ select ─▶ Lease ─▶ failure? ─▶ select again
+//!     (waitlist)              (admission)         (selection)            (retry)
+//! ```
+
+use std::future::poll_fn;
+use std::sync::Arc;
+use std::task::{Context, Poll, ready};
+use std::time::Duration;
+
+use super::candidates::{Attempt, Candidates};
+use super::lease::Lease;
+use super::prefill::PrefillPlan;
+use super::rejection::Rejection;
+use super::retry::{Failure, Retries};
+use super::selection::select;
+use super::waitlist::{Demand, Timer};
+use super::{Router, admission};
+use crate::clock::micros;
+use crate::fleet::{Model, ModelCard, Place, Pool, Roster, Worker};
+use crate::worker_spec::Role;
+use covey_prompt::{Client, Request, Work};
+
+/// Time for which a request waits for the placement of its stored response. Another gateway may have received the
+/// response a moment ago.
+const STORED_RESPONSE_WAIT_US: u64 = 200_000;
+/// Time for which a request without workers waits for new descriptions. Its adapter may have been loaded a moment ago.
+const DESCRIPTIONS_WAIT_US: u64 = 2_000_000;
+/// Bounds of the pause between two tries of a waiting request. It grows with the time that the request has waited.
+const PAUSE_US_MIN: u64 = 10_000;
+const PAUSE_US_MAX: u64 = 250_000;
+
+/// The course of one request. A driver takes a [`Lease`], sends the request to its worker, and reports a failure to
+/// [`Self::retry`]. Dropping it removes the request from all queues.
+pub struct Dispatch {
+    router: Arc<Router>,
+    request: Arc<Request>,
+    arrived_us: u64,
+    waiting: Option<Waiting>,
+    /// Time from the arrival to the end of the last wait.
+    waited: Duration,
+    demand: Option<Demand>,
+    /// The pool that has admitted the request.
+    pool: Option<Arc<Pool>>,
+    /// The worker that has the request's stored response.
+    holder: Option<Arc<Worker>>,
+    /// The worker of the current attempt, and the time of the first attempt.
+    current: Option<Arc<Worker>>,
+    first_attempt_us: Option<u64>,
+    retries: Retries,
+    prefill: PrefillPlan,
+}
+
+enum Waiting {
+    Timer(Timer),
+    Queue(Place),
+}
+
+impl Dispatch {
+    pub(super) fn new(router: &Arc<Router>, request: Request) -> Self {
+        Self {
+            arrived_us: router.clock.now_us(),
+            router: Arc::clone(router),
+            request: Arc::new(request),
+            waiting: None,
+            waited: Duration::ZERO,
+            demand: None,
+            pool: None,
+            holder: None,
+            current: None,
+            first_attempt_us: None,
+            retries: Retries::default(),
+            prefill: PrefillPlan::default(),
+        }
+    }
+
+    /// Returns the request.
+    #[must_use]
+    pub fn request(&self) -> &Request {
+        &self.request
+    }
+
+    /// Returns whether only one worker can answer the request, because it has its stored response.
+    #[must_use]
+    pub const fn is_bound(&self) -> bool {
+        self.holder.is_some()
+    }
+
+    /// Waits until a worker can take the request, and selects it. It needs no runtime, but [`Router::tick`].
+    ///
+    /// # Errors
+    /// [`Rejection`] if the request gets no worker. After [`Self::retry`], the client should get the last response of a
+    /// worker instead, if there is one.
+    pub async fn lease(&mut self) -> Result<Lease, Rejection> {
+        poll_fn(|cx| self.poll_lease(cx)).await
+    }
+
+    /// Does the same for drivers without `async`.
+    ///
+    /// # Errors
+    /// [`Rejection`], as for [`Self::lease`].
+    pub fn poll_lease(&mut self, cx: &mut Context<'_>) -> Poll<Result<Lease, Rejection>> {
+        loop {
+            match &self.waiting {
+                Some(Waiting::Timer(timer)) => ready!(timer.poll(cx)),
+                Some(Waiting::Queue(place)) => ready!(place.poll(cx)),
+                None => {}
+            }
+            // Its place in the queue is kept until the request counts as load.
+            let ended = self.waiting.take();
+            if let Some(waiting) = &ended {
+                self.waited = self.router.clock.since(self.arrived_us);
+                if let Waiting::Queue(place) = waiting
+                    && place.deadline_us <= self.router.clock.now_us()
+                {
+                    return Poll::Ready(Err(Rejection::QueueTimeout));
+                }
+            }
+            self.waiting = self.next_wait()?;
+            if self.waiting.is_none() {
+                let lease = self.select();
+                drop(ended);
+                // Also after a rejection, so that the requests behind this one do not wait for the next tick.
+                self.pool.iter().for_each(|pool| self.router.admit(pool));
+                return Poll::Ready(lease);
+            }
+        }
+    }
+
+    /// Records why the current attempt has failed. Returns whether the driver should take another lease. Call it only
+    /// if the request can be sent again.
+    pub fn retry(&mut self, failure: Failure) -> bool {
+        let Some(worker) = self
+            .current
+            .clone()
+            .filter(|_| self.retries.has_attempts_left())
+        else {
+            return false;
+        };
+        let roster = self.router.fleet.roster();
+        let Some(model) = roster.models().find(self.model_name().as_deref()) else {
+            return false;
+        };
+        match failure {
+            Failure::Unreachable => self.retries.exclude_engine(&worker, &roster),
+            Failure::Status(status) => {
+                return self.retries.after_status(
+                    status,
+                    (&self.request, &worker),
+                    model,
+                    self.router.clock.now_us(),
+                );
+            }
+            Failure::Transfer {
+                is_prefill_at_fault,
+            } => {
+                self.exclude_transfer(&worker, is_prefill_at_fault, &roster, model);
+            }
+        }
+        true
+    }
+
+    /// Returns the time that is left until the first token must have arrived; `None` without such a limit.
+    #[must_use]
+    pub fn first_token_timeout(&self) -> Option<Duration> {
+        let timeout = self
+            .router
+            .config
+            .load()
+            .first_token_timeout
+            .filter(|_| self.request.api.is_some())?;
+        Some(
+            timeout.saturating_sub(
+                self.first_attempt_us
+                    .map_or(Duration::ZERO, |us| self.router.clock.since(us)),
+            ),
+        )
+    }
+
+    /// Returns whether the worker of `decode` cannot serve the request without a prefill worker.
+    #[must_use]
+    pub fn requires_prefill(&self, decode: &Lease) -> bool {
+        decode.decision().role == Role::Decode
+            && PrefillPlan::is_required(&self.request, &self.router.config.load())
+    }
+
+    /// Selects the worker that computes the prompt for the worker of `decode`. Returns `None` if that worker computes
+    /// it itself: it is no decode worker, the prompt is short, or no prefill worker works.
+    ///
+    /// # Errors
+    /// [`Rejection`] if the decode worker needs a prefill worker, and there is none.
+    pub fn prefill(&mut self, decode: &mut Lease) -> Result<Option<Lease>, Rejection> {
+        if decode.decision().role != Role::Decode
+            || !self
+                .prefill
+                .is_wanted(&self.request, &self.router.config.load())
+        {
+            return Ok(None);
+        }
+        let is_required = self.requires_prefill(decode);
+        let attempt = Attempt {
+            role: Role::Prefill,
+            tried: self.prefill.failed(),
+            ..self.current_attempt()
+        };
+        let lease = match self.select_for(&attempt) {
+            Ok(lease) if is_required || !lease.worker().health().is_down() => lease,
+            Err(rejection) if is_required => return Err(rejection),
+            Ok(_) | Err(_) => return Ok(None),
+        };
+        self.prefill.start(lease.worker().no());
+        decode.unqueue();
+        Ok(Some(lease))
+    }
+
+    /// Records that the worker from [`Self::prefill`] has failed before the decode worker got the request.
+    pub fn prefill_failed(&mut self) {
+        self.prefill.exclude_current();
+    }
+
+    /// Returns whether the request's model has workers that encode media.
+    #[must_use]
+    pub fn has_encoders(&self) -> bool {
+        let roster = self.router.fleet.peek();
+        let model = roster.models().find(self.model_name().as_deref());
+        model.is_some_and(|model| {
+            roster
+                .of(model.workers())
+                .any(|worker| worker.role() == Role::Encode)
+        })
+    }
+
+    /// Selects the worker that encodes the request's media.
+    #[must_use]
+    pub fn encode(&self) -> Option<Lease> {
+        self.select_for(&Attempt {
+            role: Role::Encode,
+            tried: &[],
+            ..self.current_attempt()
+        })
+        .ok()
+    }
+
+    /// Returns a lease for the worker to which the driver has sent the request instead of the selected one, as Envoy
+    /// does when it retries. `None` if that worker is not eligible.
+    pub fn redirected(&mut self, worker: &Worker) -> Option<Lease> {
+        let lease = self
+            .select_for(&Attempt {
+                only: Some(worker.no()),
+                ..self.retries.next()
+            })
+            .ok()?;
+        self.retries.count_attempt();
+        Some(lease)
+    }
+
+    /// Returns the name by which the request's workers are found.
+    fn model_name(&self) -> Option<std::borrow::Cow<'_, str>> {
+        // Requests that read or cancel a stored response name no model.
+        let of_holder = || {
+            Some(
+                self.holder
+                    .as_ref()?
+                    .description()
+                    .models
+                    .first()?
+                    .id()
+                    .into(),
+            )
+        };
+        self.request
+            .model
+            .as_deref()
+            .map(Into::into)
+            .or_else(of_holder)
+    }
+
+    fn current_attempt(&self) -> Attempt<'_> {
+        Attempt {
+            number: self.retries.attempts(),
+            waited: self.waited,
+            ..self.retries.next()
+        }
+    }
+
+    fn select_for(&self, attempt: &Attempt<'_>) -> Result<Lease, Rejection> {
+        select(
+            &self.router,
+            &self.request,
+            self.model_name().as_deref(),
+            attempt,
+        )
+    }
+
+    fn select(&mut self) -> Result<Lease, Rejection> {
+        self.demand = None;
+        let attempt = Attempt {
+            waited: self.waited,
+            ..self.retries.next()
+        };
+        let only = self.holder.as_ref().map(|holder| holder.no());
+        let at_holder = only.and_then(|_| self.select_for(&Attempt { only, ..attempt }).ok());
+        // Without the worker that has the response, another one reports that it does not exist.
+        let lease = at_holder.map_or_else(|| self.select_for(&attempt), Ok)?;
+        self.retries.count_attempt();
+        self.current = Some(Arc::clone(lease.worker()));
+        self.first_attempt_us
+            .get_or_insert_with(|| self.router.clock.now_us());
+        Ok(lease)
+    }
+
+    /// Returns what the request has to wait for before a worker is selected.
+    fn next_wait(&mut self) -> Result<Option<Waiting>, Rejection> {
+        let (router, now_us) = (Arc::clone(&self.router), self.router.clock.now_us());
+        // Before the roster is loaded, so that it contains what the workers have reported.
+        let is_current = router.fleet.is_current();
+        let roster = router.fleet.peek();
+        let is_searching = self.awaits_holder(now_us)?;
+        let model = roster.models().find(self.model_name().as_deref());
+        let has_workers = model.is_some_and(|model| !model.workers().is_empty());
+        let is_starting = model.is_some_and(|model| self.has_only_unknown_left(&roster, model));
+        let awaits_descriptions = (!has_workers || is_starting)
+            && now_us < self.arrived_us + DESCRIPTIONS_WAIT_US
+            && !(router.probes().describe_since(self.arrived_us)
+                && is_current
+                && router.fleet.is_current());
+        let awaits_cold_start = self.awaits_cold_start(&roster, model.map(Arc::as_ref), now_us);
+        let config = router.config.load();
+        let (client, places) = (self.request.client, admission::places(&roster, &config));
+        if is_searching || awaits_descriptions || awaits_cold_start {
+            let pause_us =
+                (now_us.saturating_sub(self.arrived_us) / 8).clamp(PAUSE_US_MIN, PAUSE_US_MAX);
+            let timer = router
+                .waitlist
+                .timer(client, now_us + pause_us, places)
+                .ok_or(Rejection::QueueFull)?;
+            return Ok(Some(Waiting::Timer(timer)));
+        }
+        let Some(pool) = model
+            .map(|model| model.pool())
+            .filter(|_| self.pool.is_none())
+        else {
+            return Ok(None);
+        };
+        self.pool = Some(Arc::clone(pool));
+        pool.state.retries.deposit(now_us);
+        if self.request.work != Work::Generation
+            || !admission::must_wait(pool, &roster, &router.link, now_us)
+        {
+            return Ok(None);
+        }
+        self.demand = None;
+        let deadline_us = now_us.saturating_add(micros(config.queue_timeout));
+        let place = pool
+            .state
+            .queue
+            .join((client, self.request.priority), deadline_us, places);
+        Ok(Some(Waiting::Queue(place.ok_or(Rejection::QueueFull)?)))
+    }
+
+    /// Returns whether the known workers of the model were unreachable, while others may serve it
+    /// that have not described themselves yet.
+    fn has_only_unknown_left(&self, roster: &Roster, model: &Model) -> bool {
+        self.retries.attempts() > 0
+            && !self.retries.was_rejected()
+            && !self.has_healthy(roster, model, &self.retries.next())
+            && roster
+                .workers()
+                .any(|worker| worker.description().base().is_none())
+    }
+
+    /// Looks for the worker that has the request's stored response. Returns whether the request waits for it.
+    fn awaits_holder(&mut self, now_us: u64) -> Result<bool, Rejection> {
+        let (Some(id), None) = (&self.request.stored_response, &self.holder) else {
+            return Ok(false);
+        };
+        self.holder = self.router.holder_of_response(self.request.client, id);
+        if self.holder.is_some() || now_us < self.arrived_us + STORED_RESPONSE_WAIT_US {
+            Ok(self.holder.is_none())
+        } else if self.request.client.id == Client::ANONYMOUS.id {
+            // Any worker can try it: there are no other clients whose responses it could return.
+            Ok(false)
+        } else if self.router.link.is_stale() {
+            // The record may exist, and clients do not retry after 404.
+            Err(Rejection::NoWorker(Default::default()))
+        } else {
+            Err(Rejection::UnknownResponse)
+        }
+    }
+
+    /// Returns whether the request waits for a healthy worker of its model, and counts it as demand if so.
+    fn awaits_cold_start(&mut self, roster: &Roster, model: Option<&Model>, now_us: u64) -> bool {
+        let timeout_us = micros(self.router.config.load().cold_start_timeout);
+        let needs_model = matches!(self.request.work, Work::Generation | Work::Computation);
+        let may_wait = needs_model && self.holder.is_none() && !self.retries.was_rejected();
+        if !may_wait || now_us >= self.arrived_us.saturating_add(timeout_us) {
+            return false;
+        }
+        let name = match model {
+            Some(model) if self.has_healthy(roster, model, &Attempt::default()) => return false,
+            Some(model) => Some(model.card().name.clone()),
+            // If all workers have described themselves, the name is wrong, and waiting does not help.
+            None if roster.workers().next().is_some()
+                && roster
+                    .workers()
+                    .all(|worker| worker.description().base().is_some()) =>
+            {
+                None
+            }
+            None => ModelCard::name_of(
+                self.request
+                    .model
+                    .as_deref()
+                    .unwrap_or(crate::config::ANY_MODEL),
+            ),
+        };
+        if self.demand.is_none() {
+            let client = (
+                self.request.client,
+                self.router.config.load().has_several_clients,
+            );
+            self.demand =
+                name.and_then(|name| self.router.waitlist.demand(name, model.is_some(), client));
+        } else if name.is_none() {
+            self.demand = None;
+        }
+        if self.demand.is_some() {
+            self.retries.forget_unreachable();
+            // The time for the first token starts again at the worker that comes up.
+            self.first_attempt_us = None;
+        }
+        self.demand.is_some()
+    }
+
+    fn has_healthy(&self, roster: &Roster, model: &Model, attempt: &Attempt<'_>) -> bool {
+        let (reading, now_us) = (self.router.link.reading(), self.router.clock.now_us());
+        Candidates::new(
+            (roster, &reading),
+            model,
+            &self.request,
+            attempt,
+            (now_us, now_us),
+        )
+        .any()
+    }
+
+    /// Excludes the workers that can be the cause of a failed transfer. If the cause is unknown, each of the two is
+    /// excluded if another worker can replace it.
+    fn exclude_transfer(
+        &mut self,
+        decode: &Worker,
+        is_prefill_at_fault: bool,
+        roster: &Roster,
+        model: &Model,
+    ) {
+        self.prefill.record_failed_transfer();
+        if is_prefill_at_fault {
+            return self.prefill.exclude_current();
+        }
+        let has_other = |role, tried: &[_]| {
+            self.has_healthy(
+                roster,
+                model,
+                &Attempt {
+                    role,
+                    tried,
+                    ..Attempt::default()
+                },
+            )
+        };
+        let has_prefill = has_other(Role::Prefill, &self.prefill.used());
+        let has_decode = has_other(
+            Role::Both,
+            &[self.retries.next().tried, &[decode.no()]].concat(),
+        );
+        if has_prefill {
+            self.prefill.exclude_current();
+        }
+        // The same pair is not tried again.
+        if has_decode || !has_prefill {
+            self.retries.exclude(decode);
+        }
+    }
+}

@@ -1,0 +1,97 @@
+//! [`Feedback`]: compares the usage that a worker reported for a request with the router's estimates, and corrects later ones.
+
+use super::decision::Decision;
+use super::predictions::Predictions;
+use crate::fleet::{Comparison, Observation, Pool, Worker};
+use covey_prompt::Request;
+use covey_prompt::Usage;
+
+/// The usage of a request that has ended, and the decision that it is compared with.
+pub(super) struct Feedback<'a> {
+    pub(super) request: &'a Request,
+    pub(super) decision: &'a Decision,
+    pub(super) worker: &'a Worker,
+    pub(super) pool: &'a Pool,
+    /// Whether the prompt was looked up in events that showed the worker's whole cache.
+    pub(super) had_exact_events: bool,
+    pub(super) usage: Usage,
+}
+
+impl Feedback<'_> {
+    /// Compares the reported length of the prompt with the estimated one.
+    pub(super) fn record_length(&self) {
+        let prompt = &self.request.prompt;
+        // The usage also counts the other prompts of a batch, a stored response, and media.
+        let is_alone = self.request.sequences == 1 && self.request.stored_response.is_none();
+        if prompt.is_text() && prompt.media_bytes == 0 && is_alone {
+            let density = &self.pool.state.density;
+            density.record(prompt.key.prompt_tokens(), self.usage.prompt_tokens);
+        }
+    }
+
+    /// Compares the reported cached tokens with the predicted ones.
+    pub(super) fn record_cached(&self, predictions: &Predictions) {
+        let (prompt, cached) = (&self.request.prompt, &self.decision.prediction);
+        if !prompt.is_scorable {
+            return;
+        }
+        let block_tokens = prompt
+            .engine_key()
+            .map_or(0, |key| key.keyspace().block_units);
+        let reported_tokens = self
+            .worker
+            .detector()
+            .reported(prompt.kind, self.usage.cached_tokens);
+        let observation = Observation {
+            prompt_tokens: prompt.token_count().unwrap_or_default(),
+            reported_prompt_tokens: self.usage.prompt_tokens,
+            predicted_tokens: self.predicted_tokens(),
+            is_estimate: cached.is_estimate || !self.decision.outcome.is_of_lookup(),
+            reported_tokens,
+            block_tokens,
+            kind: prompt.kind,
+        };
+        predictions.record(self.worker, observation);
+        if let Some(reported_tokens) = reported_tokens {
+            self.correct(reported_tokens);
+            if self.had_exact_events {
+                self.check_events(reported_tokens, block_tokens);
+            }
+        }
+    }
+
+    /// Returns the tokens that were predicted to be cached.
+    fn predicted_tokens(&self) -> u64 {
+        let cached = &self.decision.prediction;
+        // If the whole prompt was overestimated, as with large images, a full hit must not look like a miss.
+        let (estimated, real) = (self.decision.prompt_tokens, self.usage.prompt_tokens);
+        if cached.is_estimate && (1..estimated).contains(&real) {
+            cached.claimed_tokens.saturating_mul(real) / estimated
+        } else {
+            cached.claimed_tokens
+        }
+    }
+
+    /// Corrects later estimates by a report. Tokens that events have shown are no estimate.
+    fn correct(&self, reported_tokens: u64) {
+        let known_tokens = self.decision.prediction.known_tokens;
+        let comparison = Comparison {
+            estimated_tokens: self.predicted_tokens().saturating_sub(known_tokens),
+            reported_tokens: reported_tokens.saturating_sub(known_tokens),
+        };
+        let block_tokens = self.worker.reported_block_tokens().unwrap_or_default();
+        let corrections = &self.worker.corrections;
+        corrections.record(self.request.client.id, comparison, block_tokens);
+    }
+
+    /// Reports to the checks of the pool whether the worker had more of the prompt than its events showed.
+    fn check_events(&self, reported_tokens: u64, block_tokens: u32) {
+        let cached = &self.decision.prediction;
+        // The last blocks of the previous response can be in transit, and pending prompts have no events yet.
+        let expected = cached.stored.tokens.max(cached.pending_tokens);
+        let margin = self.decision.prompt_tokens / 4 + u64::from(block_tokens);
+        let is_excess = reported_tokens > expected + margin;
+        let checks = &self.pool.state.checks;
+        checks.reported(self.pool.name(), self.request.prompt.kind, is_excess);
+    }
+}

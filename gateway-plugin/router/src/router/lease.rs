@@ -1,0 +1,469 @@
+//! [`Lease`]: a request at its worker, from the selection to the end of the response.
+//!
+//! Upholds I6 and I14: a placement is recorded at the first generated token or with a complete successful response, and
+//! is extended only by output that was read. Until then, the prompt is pending. Decode workers are never holders.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+use covey_crdt::id::Incarnation;
+use covey_crdt::mutant::{Mutant, is_active};
+use covey_mesh::input::Load;
+
+use super::Router;
+use super::candidates::has_exact_feed;
+use super::decision::Decision;
+use super::feedback::Feedback;
+use super::pending::{AFTER_ABORT_US, AFTER_PLACEMENT_US, PendingId, Table};
+use super::placement::Placement;
+use super::self_checks::SelfCheck;
+use crate::fleet::{ALL_CLIENTS, Pool, Worker, sum};
+use crate::worker_spec::Role;
+use covey_prompt::{Answer, Request, RequestKey, Work};
+use covey_prompt::{Output, Usage};
+
+/// End of a request.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub enum End {
+    /// The response is complete.
+    Completed,
+    /// The client disconnected. The worker has cached the output until then.
+    Aborted,
+    /// The worker rejected the request, or the connection broke. Nothing is added to the coverage.
+    Failed,
+}
+
+/// Counts a request as load of its worker until it ends. The driver reports the progress of the request to it.
+///
+/// If the client disconnects, drop it: the output that was read becomes coverage.
+#[must_use = "the request counts as load of its worker only as long as the lease exists"]
+pub struct Lease {
+    router: Arc<Router>,
+    request: Arc<Request>,
+    worker: Arc<Worker>,
+    /// That of the worker at the selection, so that a late placement does not count for a restarted engine.
+    incarnation: Incarnation,
+    pool: Arc<Pool>,
+    decision: Arc<Decision>,
+    output: Output,
+    /// The sequences that count as load of the worker.
+    sequences: u32,
+    /// The tokens that count as queued at the worker, until the first token.
+    queued_tokens: u64,
+    started_us: u64,
+    /// The part of the worker's slots by which its requests exceeded them at the selection.
+    excess: f64,
+    /// Whether the prompt was looked up in events that showed the worker's whole cache.
+    had_exact_events: bool,
+    status: Option<u16>,
+    /// `None` once the end of the pending prompt is set.
+    pending: Option<PendingId>,
+    is_placed: bool,
+    /// Whether the driver has passed any part of the response body.
+    has_read: bool,
+    first_token_us: Option<u64>,
+    is_websocket: bool,
+    /// How the request ends when the lease is dropped.
+    end: End,
+}
+
+impl Lease {
+    /// Adds the request to the load of the worker, at which other gateways have the load `others`.
+    pub(super) fn new(
+        router: &Arc<Router>,
+        request: &Arc<Request>,
+        (worker, incarnation): (&Arc<Worker>, Incarnation),
+        pool: &Arc<Pool>,
+        decision: Decision,
+        others: Load,
+    ) -> Self {
+        let (load, started_us) = (&worker.load, router.clock.now_us());
+        let sequences = sequences(request, decision.role);
+        let before = sum(load.own(), others);
+        let requests = before.requests.saturating_add(sequences);
+        let cached = &decision.prediction;
+        let uncached = decision.prompt_tokens - cached.scored_tokens.min(cached.claimed_tokens);
+        let queued_tokens = if sequences > 0 { uncached } else { 0 };
+        let (progress, pace) = (&load.progress, &pool.state.pace);
+        if decision.chosen.queued_tokens == 0 && sequences > 0 {
+            progress.began(started_us);
+        } else {
+            progress.grew(before.queued_tokens, queued_tokens, pace, started_us);
+        }
+        load.add_request(sequences, queued_tokens);
+        if load.slots.is_unsure(requests) {
+            worker.report_wanted.raise();
+        }
+        Self {
+            had_exact_events: decision.check.is_some()
+                && decision.outcome.is_of_lookup()
+                && decision.prediction.stored.unknown.is_none()
+                && has_exact_feed(worker, pool, &router.link.reading()),
+            router: Arc::clone(router),
+            request: Arc::clone(request),
+            worker: Arc::clone(worker),
+            incarnation,
+            pool: Arc::clone(pool),
+            decision: Arc::new(decision),
+            output: request.api.map_or_else(Output::ignored, Output::of),
+            sequences,
+            queued_tokens,
+            started_us,
+            excess: load.slots.excess(requests),
+            status: None,
+            pending: None,
+            is_placed: false,
+            has_read: false,
+            first_token_us: None,
+            is_websocket: false,
+            end: End::Aborted,
+        }
+    }
+
+    /// Tells all gateways about the request: its load, and the part of its prompt that the worker does not have yet.
+    pub(super) fn announce(&mut self, pending: &mut Table, capacity_tokens: Option<u64>) {
+        if self.is_holder() && self.router.policy.uses_coverage() {
+            let (key, decision) = (&self.request.prompt.key, &self.decision);
+            let length = key.length().with_tokens(decision.prompt_tokens);
+            let is_new = |depth| length.reusable_tokens(depth) > decision.prediction.settled_tokens;
+            // As with a placement, the worker keeps only the start of a prompt that exceeds its cache.
+            let blocks_max = key.keyspace().capacity_blocks(capacity_tokens) as usize;
+            self.pending = pending.add(
+                (&self.worker, &self.incarnation),
+                self.request.client.id,
+                &key.chain()[..key.chain().len().min(blocks_max)],
+                is_new,
+            );
+        }
+        self.router.link.load_changed();
+    }
+
+    /// Returns the worker to send the request to.
+    #[must_use]
+    pub const fn worker(&self) -> &Arc<Worker> {
+        &self.worker
+    }
+
+    /// Returns the request.
+    #[must_use]
+    pub fn request(&self) -> &Request {
+        &self.request
+    }
+
+    /// Returns why this worker was selected.
+    #[must_use]
+    pub const fn decision(&self) -> &Arc<Decision> {
+        &self.decision
+    }
+
+    /// Returns the output that was read so far.
+    #[must_use]
+    pub const fn output(&self) -> &Output {
+        &self.output
+    }
+
+    /// Returns whether the engine has computed the prompt.
+    #[must_use]
+    pub const fn has_first_token(&self) -> bool {
+        self.first_token_us.is_some()
+    }
+
+    /// Records the status of the response.
+    pub fn responded(&mut self, status: u16) {
+        self.status = Some(status);
+        self.worker.health().record_seen(self.router.clock.now_us());
+    }
+
+    /// Reads a part of the response body. Set `is_last` if the body certainly ends with it. Content that cannot be read
+    /// has no effect.
+    pub fn read(&mut self, data: &[u8], is_last: bool) {
+        if !data.is_empty() {
+            self.has_read = true;
+            self.output.read(data, is_last);
+        }
+        if is_last {
+            self.output.end();
+        }
+        if let Some(id) = self.output.take_id().filter(|_| self.request.is_stored) {
+            // Every gateway finds the worker of a stored response by this placement.
+            let key = self.router.response_key(self.request.client, &id);
+            let (link, chain) = (&self.router.link, Arc::clone(key.chain()));
+            link.place(
+                self.worker.id(),
+                &self.incarnation,
+                key.keyspace(),
+                chain,
+                0,
+            );
+        }
+        let is_generating =
+            self.output.has_begun() && !self.output.has_error() && !self.is_rejected();
+        if is_generating {
+            self.prompt_computed();
+        }
+        // At the end of the response, one placement for the prompt and the output is sufficient.
+        if is_generating && self.output.output_events() > 0 && !is_last && !self.output.is_done() {
+            self.place_prompt();
+        }
+        let (health, now_us) = (self.worker.health(), self.router.clock.now_us());
+        // The HTTP server of a stalled engine still answers the other APIs.
+        if is_generating && self.request.api.is_some() {
+            health.record_progress(now_us)
+        } else {
+            health.record_seen(now_us)
+        }
+    }
+
+    /// Excludes the response body from reading, because it is compressed.
+    pub fn ignore_output(&mut self) {
+        self.output = Output::ignored();
+    }
+
+    /// Stops reading the response body, because there is no memory for it. The output so far becomes coverage.
+    pub fn give_up_output(&mut self) {
+        self.output.give_up();
+    }
+
+    /// Stops counting the request as load, because its engine has finished it. The response can still be read.
+    pub fn release(&mut self) {
+        if self.sequences > 0 {
+            self.worker
+                .load
+                .remove_request(std::mem::take(&mut self.sequences));
+            self.unqueue();
+            self.router.admit(&self.pool);
+        }
+    }
+
+    /// Records the first generated token, for drivers that do not have the response body. The prompt becomes coverage.
+    /// Only the first call has an effect.
+    pub fn first_token(&mut self) {
+        self.prompt_computed();
+        self.place_prompt();
+    }
+
+    /// Records the end of the request. The output that was read becomes coverage, because the engine has cached it. A
+    /// worker that fails several requests in a row is ejected for some seconds.
+    pub fn finish(mut self, end: End) {
+        if end == End::Completed {
+            self.read(b"", true);
+        }
+        self.end = end;
+    }
+
+    /// Records that the worker has accepted a WebSocket session. Drop the lease when the session
+    /// closes, and do not finish it: its duration is not the service time of a request.
+    pub fn upgraded(&mut self) {
+        if !std::mem::replace(&mut self.is_websocket, true) {
+            self.worker.load.websockets.fetch_add(1, Ordering::Relaxed);
+        }
+        self.responded(200);
+        self.first_token();
+        self.worker.ejection.succeeded(self.router.clock.now_us());
+    }
+
+    /// Records that no connection to the worker can be established. Its engine is not used until a health check
+    /// passes.
+    pub fn unreachable(mut self) {
+        self.end_pending(0);
+        self.router.probes().record_unreachable(&self.worker);
+    }
+
+    /// Removes the prompt from the worker's queued tokens, because it is computed, or another worker computes it.
+    pub(super) fn unqueue(&mut self) {
+        self.worker
+            .load
+            .remove_tokens(std::mem::take(&mut self.queued_tokens));
+        self.router.link.load_changed();
+    }
+
+    fn is_accepted(&self) -> bool {
+        self.status
+            .is_some_and(|status| (200..300).contains(&status))
+    }
+
+    fn is_rejected(&self) -> bool {
+        self.status.is_some() && !self.is_accepted()
+    }
+
+    /// Returns whether the worker computes the prompt. With a decode worker, a prefill worker computes the next one, too.
+    fn is_holder(&self) -> bool {
+        self.decision.role != Role::Decode
+    }
+
+    /// Returns the reported usage. That of a decode worker counts received blocks as cached.
+    fn usage(&self) -> Option<Usage> {
+        self.output.usage().filter(|_| self.is_holder())
+    }
+
+    fn prompt_computed(&mut self) {
+        if self.has_first_token() {
+            return;
+        }
+        let (tokens, now_us) = (self.queued_tokens, self.router.clock.now_us());
+        self.first_token_us = Some(now_us);
+        if self.sequences > 0 {
+            self.worker
+                .load
+                .progress
+                .done(tokens, &self.pool.state.pace, now_us);
+            self.worker.feed_lag.computed(tokens, now_us);
+            self.unqueue();
+        }
+    }
+
+    fn place_prompt(&mut self) {
+        if !self.is_placed {
+            self.place(self.usage(), None);
+        }
+    }
+
+    fn place(&mut self, usage: Option<Usage>, output: Option<Answer>) {
+        if self.is_holder() {
+            let placement = Placement {
+                is_repeated: std::mem::replace(&mut self.is_placed, true),
+                request: Arc::clone(&self.request),
+                worker: Arc::clone(&self.worker),
+                incarnation: self.incarnation.clone(),
+                reported_tokens: usage.unwrap_or_default().prompt_tokens,
+                context_tokens: self.worker.context_tokens(),
+            };
+            placement.publish(&self.router.link, output);
+            self.end_pending(AFTER_PLACEMENT_US);
+        }
+    }
+
+    fn end_pending(&mut self, after_us: u64) {
+        let Some(id) = self.pending.take() else {
+            return;
+        };
+        let (mut pending, worker) = (self.router.pending.lock(), self.worker.no());
+        match after_us {
+            0 => pending.remove(worker, id),
+            _ => pending.end_at(worker, id, self.router.clock.now_us() + after_us),
+        }
+    }
+
+    /// Returns whether the worker has certainly computed the prompt of a request that has ended.
+    fn is_computed(&self, end: End) -> bool {
+        // A stream can end without an error and without a token, if the engine fails after its first events.
+        let is_empty_stream = self.request.is_stream
+            && self.has_read
+            && !self.has_first_token()
+            && !self.output.is_partial();
+        match end {
+            End::Completed => !is_empty_stream,
+            End::Aborted => self.is_placed || self.output.output_events() > 0,
+            End::Failed => is_active(Mutant::RejectedIsPlaced),
+        }
+    }
+
+    /// Counts the request for or against its worker. This waits for the end, because a stream can fail after its head.
+    fn record_result(&self, end: End, now_us: u64) {
+        let is_failure = match (self.status, end) {
+            (Some(status), _) if self.is_rejected() => status >= 500,
+            (_, End::Aborted) => return,
+            (_, End::Completed | End::Failed) => end == End::Failed,
+        };
+        let is_shared = self.router.config.load().has_several_clients;
+        let client = if is_shared {
+            self.request.client.id
+        } else {
+            ALL_CLIENTS
+        };
+        if !is_failure {
+            self.worker.ejection.succeeded(now_us);
+        } else if let Some(scope) = self.worker.ejection.failed(client, now_us) {
+            let why = "failed several requests in a row";
+            self.router
+                .probes()
+                .eject(&self.worker, &self.pool, scope, why);
+        }
+    }
+
+    /// Passes the usage that the worker reported to the estimators and counters.
+    fn record_usage(&self, usage: Usage, end: End) {
+        let feedback = Feedback {
+            request: &self.request,
+            decision: &self.decision,
+            worker: &self.worker,
+            pool: &self.pool,
+            had_exact_events: self.had_exact_events,
+            usage,
+        };
+        feedback.record_length();
+        // Some streams contain the cached tokens only at their end.
+        if usage.cached_tokens.is_some() || end == End::Completed {
+            feedback.record_cached(&self.router.predictions);
+        }
+    }
+
+    /// Starts the self-check, if the feed of the worker lacked the last full block of the prompt.
+    fn start_check(&self, usage: Option<Usage>, now_us: u64) {
+        let prompt = &self.request.prompt;
+        let was_stored = self.decision.prediction.stored.is_whole;
+        let is_new = |key: &&RequestKey| key.reusable_tokens(u32::MAX) > 0 && !was_stored;
+        if let Some(key) = prompt
+            .engine_key()
+            .filter(|key| self.is_holder() && is_new(key))
+        {
+            let check = SelfCheck {
+                pool: Arc::clone(&self.pool),
+                worker: Arc::clone(&self.worker),
+                kind: prompt.kind,
+                key: key.clone(),
+                reported_tokens: usage.unwrap_or_default().prompt_tokens,
+                started_us: self.started_us,
+                ended_us: now_us,
+            };
+            self.router.self_checks.start(check, &self.router.link);
+        }
+    }
+}
+
+/// Returns the number of sequences that a worker runs for a request. Prefill and encode workers run the prompt once.
+const fn sequences(request: &Request, role: Role) -> u32 {
+    match role {
+        // It takes no slot, and must not make an idle engine look stalled.
+        _ if matches!(request.work, Work::Information) => 0,
+        Role::Both | Role::Decode => request.sequences,
+        Role::Prefill | Role::Encode => 1,
+    }
+}
+
+impl Drop for Lease {
+    fn drop(&mut self) {
+        let end = if self.is_rejected() || self.output.has_error() {
+            End::Failed
+        } else {
+            self.end
+        };
+        let now_us = self.router.clock.now_us();
+        self.record_result(end, now_us);
+        let usage = self.usage();
+        usage.inspect(|usage| self.record_usage(*usage, end));
+        if self.is_computed(end) {
+            let output = std::mem::take(&mut self.output).into_answer();
+            // The output of a prefill worker is not part of the conversation.
+            self.place(usage, (self.decision.role == Role::Both).then_some(output));
+            self.start_check(usage, now_us);
+        }
+        let may_return = end == End::Aborted || is_active(Mutant::RejectedStaysPending);
+        self.end_pending(if may_return { AFTER_ABORT_US } else { 0 });
+        // After a release, the duration depends on the client.
+        if end == End::Completed && self.sequences > 0 {
+            let (state, since) = (&self.pool.state, |us: u64| {
+                us.saturating_sub(self.started_us)
+            });
+            state.record_service(since(now_us), self.excess);
+            // The first token of another response arrives only with its end.
+            if let Some(first_token_us) = self.first_token_us.filter(|_| self.request.is_stream) {
+                state.record_stream(since(first_token_us), since(now_us));
+            }
+        }
+        if self.is_websocket {
+            self.worker.load.websockets.fetch_sub(1, Ordering::Relaxed);
+        }
+        self.release();
+    }
+}

@@ -1,0 +1,465 @@
+//! [`Router`]: the pools, the workers, and the whole course of a request, without I/O.
+//!
+//! The proxy, the picker, an embedding gateway and the simulator only drive it, so all of them run the same rules.
+//!
+//! | question | module |
+//! |---|---|
+//! | What happens to a request, and in which order? | `dispatch` |
+//! | When does it wait? | `admission` for full engines, `waitlist` for a cold start |
+//! | Which worker gets it? | `selection`, `candidates`, `score`; the result is a `decision` or a `rejection` |
+//! | Which workers have its prompt? | `sources`, `pending` |
+//! | When do KV events overrule placements? | `self_checks` |
+//! | When is it sent again? | `retry` |
+//! | Who computes its prompt? | `prefill` |
+//! | How does its response become load and coverage? | `lease`, `placement` |
+//! | How does reported usage correct the estimates? | `feedback`, `predictions` |
+//! | How do health checks and metrics change a worker? | `probes` |
+//! | What does the mesh gain, and what would a pooled cache? | `own_placements`, `curves` |
+//! | How does the router talk to the mesh? | `mesh_link`, `sink`, `mesh_host`, `view` |
+//!
+//! Upholds I11: no call waits for the mesh or fails because of it.
+
+mod admission;
+mod candidates;
+mod curves;
+mod decision;
+mod dispatch;
+mod feedback;
+mod lease;
+mod mesh_events;
+mod mesh_host;
+mod mesh_link;
+mod own_placements;
+mod pending;
+mod placement;
+mod predictions;
+mod prefill;
+mod probes;
+mod rejection;
+mod retry;
+mod score;
+mod selection;
+mod self_checks;
+mod shared_prefixes;
+mod sink;
+mod sources;
+mod subscriptions;
+#[cfg(test)]
+mod tests;
+mod view;
+mod waitlist;
+
+use std::borrow::Cow;
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+use arc_swap::ArcSwap;
+use covey_crdt::id::{ModelName, ReplicaId};
+use covey_crdt::keyspace::{Keyspace, RESPONSES_MODEL, Unit};
+use covey_mesh::input::{Load, Local};
+use parking_lot::Mutex;
+use strum::{EnumCount as _, VariantArray as _};
+use xxhash_rust::xxh3::xxh3_128;
+
+use self::candidates::Attempt;
+pub use self::decision::{Candidate, Decision, Outcome, Prediction, Reason, Shadow, Terms};
+pub use self::dispatch::Dispatch;
+pub use self::lease::{End, Lease};
+pub use self::mesh_events::{DELAY_BOUNDS_MS, MeshEventCounters, MeshEventCounts};
+pub use self::mesh_host::MeshHost;
+pub use self::mesh_link::MeshLink;
+pub use self::pending::PendingCounts;
+use self::pending::PendingPrompts;
+pub use self::predictions::{ERROR_BUCKETS_TOKENS, Outcomes, Predictions};
+pub use self::probes::{Probes, REGISTERS_SETTLE, URGENT_PAUSE_MAX};
+pub use self::rejection::Rejection;
+pub use self::retry::Failure;
+pub use self::selection::ENGINE_START_MAX;
+use self::self_checks::SelfChecks;
+use self::shared_prefixes::SharedPrefixes;
+pub use self::sink::Sink;
+pub use self::subscriptions::Subscriptions;
+pub use self::view::{VIEW_AGE_MAX, View};
+use self::waitlist::Waitlist;
+use crate::clock::Clock;
+use crate::config::{Config, InvalidConfig, any_model};
+use crate::fleet::{Fleet, Ineligible, ModelCard, Needs, Pool, Roster, Worker, eligibility};
+use crate::policy::Policy;
+use crate::random::mix;
+use covey_prompt::{Api, Client, PromptFormat, Request, RequestKey, Unscorable};
+
+/// Time between two calls of [`Router::tick`].
+pub const TICK: Duration = Duration::from_millis(20);
+
+/// Block size in the keyspace of stored responses. The hash of an ID, in hexadecimal digits, is one block.
+const RESPONSE_BYTES: u32 = 32;
+/// Maximum size of a body that is encoded without delaying other requests: 8 KiB of new text take about 2 ms.
+const SHORT_BYTES_MAX: usize = 8 << 10;
+/// Maximum size of a body that is read without a tokenizer on a thread that forwards requests. A conversation of this
+/// size takes 0.2 ms. Below it, changing threads would be a large part of the work.
+const UNTOKENIZED_BYTES_MAX: usize = 512 << 10;
+
+/// Selects the workers of requests.
+pub struct Router {
+    config: ArcSwap<Config>,
+    /// Held while the configuration and the pools are replaced, so that both belong together.
+    configuring: Mutex<()>,
+    policy: Policy,
+    clock: Clock,
+    seed: u64,
+    fleet: Arc<Fleet>,
+    link: Arc<MeshLink>,
+    waitlist: Arc<Waitlist>,
+    responses: Arc<Keyspace>,
+    shared_prefixes: SharedPrefixes,
+    pending: PendingPrompts,
+    self_checks: SelfChecks,
+    /// Earliest time at which a request can cause the next round of probes.
+    next_round_us: AtomicU64,
+    /// Time of the last configuration with workers that had not described themselves.
+    listed_us: AtomicU64,
+    mesh_events: Arc<MeshEventCounters>,
+    predictions: Predictions,
+    untokenized: [AtomicU64; Unscorable::COUNT],
+}
+
+impl Router {
+    /// Creates a router. Equal seeds, times and calls give equal decisions. Workers without models in their settings
+    /// get requests when they have described themselves: see [`Self::probes`].
+    ///
+    /// # Errors
+    /// [`InvalidConfig`] if the settings contradict each other.
+    pub fn new(config: Config, seed: u64, clock: Clock) -> Result<Arc<Self>, InvalidConfig> {
+        config.check()?;
+        let fleet = Arc::new(Fleet::default());
+        fleet.configure(&config);
+        let responses = ModelName::new(RESPONSES_MODEL).expect("a valid name");
+        let responses = Keyspace::new(
+            responses,
+            Unit::Bytes,
+            RESPONSE_BYTES,
+            config.mesh.hash_key.id(),
+        );
+        Ok(Arc::new(Self {
+            policy: config.policy,
+            config: ArcSwap::from_pointee(config),
+            configuring: Mutex::default(),
+            listed_us: AtomicU64::new(clock.now_us()),
+            clock,
+            seed,
+            link: Arc::new(MeshLink::new(&fleet)),
+            fleet,
+            waitlist: Arc::default(),
+            responses: Arc::new(responses.expect("a valid size")),
+            shared_prefixes: SharedPrefixes::default(),
+            pending: PendingPrompts::default(),
+            self_checks: SelfChecks::default(),
+            next_round_us: AtomicU64::new(0),
+            mesh_events: Arc::default(),
+            predictions: Predictions::default(),
+            untokenized: Default::default(),
+        }))
+    }
+
+    /// Replaces the configuration. Workers that stay keep their state, and requests in flight continue. The mesh, the
+    /// policy, the block sizes, `placement_ttl` and `connect_timeout` keep their values.
+    ///
+    /// # Errors
+    /// [`InvalidConfig`] if the settings contradict each other. Nothing has changed then.
+    pub fn configure(&self, mut config: Config) -> Result<(), InvalidConfig> {
+        let _configuring = self.configuring.lock();
+        let (old, before) = (self.config(), self.roster());
+        config.mesh = old.mesh.clone();
+        (config.policy, config.block_bytes) = (old.policy, old.block_bytes);
+        (config.placement_ttl, config.connect_timeout) = (old.placement_ttl, old.connect_timeout);
+        config.tokens.block_tokens = old.tokens.block_tokens;
+        config.check()?;
+        self.fleet.configure(&config);
+        self.config.store(Arc::new(config));
+        // If no gateway lists a worker for a minute, it is removed from the mesh.
+        let after = self.roster();
+        if after
+            .workers()
+            .any(|worker| worker.description().base().is_none())
+        {
+            self.listed_us.store(self.clock.now_us(), Ordering::Relaxed);
+        }
+        for (roster, other, is_listed) in [(&before, &after, false), (&after, &before, true)] {
+            for worker in roster
+                .workers()
+                .filter(|worker| !other.is_listed(worker.no()))
+            {
+                self.link.submit(Local::Listed {
+                    worker: worker.id().clone(),
+                    is_listed,
+                });
+            }
+        }
+        Ok(())
+    }
+
+    /// Reads the body of a request. It cannot fail: other APIs (`None`), and prompts that cannot be read, are routed by
+    /// their model and by load. The body can be incomplete.
+    ///
+    /// If [`Self::is_slow_to_read`] returns `true`, call this on a thread that may block.
+    #[must_use]
+    pub fn read(&self, api: Option<Api>, body: &[u8]) -> Request {
+        let roster = self.roster();
+        let format_of = |name: Option<&str>| match roster.models().find(name) {
+            Some(model) => Cow::Borrowed(&model.format),
+            None => {
+                // The model can appear while the request waits.
+                let (config, name) = (self.config.load(), name.and_then(ModelCard::name_of));
+                Cow::Owned(PromptFormat::text(
+                    name.unwrap_or_else(any_model),
+                    config.block_bytes,
+                    config.mesh.hash_key,
+                ))
+            }
+        };
+        let request = Request::read(api, body, format_of, &|| self.clock.now_us());
+        if let Some(why) = request.prompt.untokenized {
+            self.untokenized[why as usize].fetch_add(1, Ordering::Relaxed);
+        }
+        request
+    }
+
+    /// Returns whether reading a body of this size can delay other requests.
+    #[must_use]
+    pub fn is_slow_to_read(&self, api: Option<Api>, body_bytes: usize) -> bool {
+        let is_tokenized = || api.is_some() && !self.config.load().tokens.tokenizers.is_empty();
+        body_bytes > UNTOKENIZED_BYTES_MAX || (body_bytes > SHORT_BYTES_MAX && is_tokenized())
+    }
+
+    /// Starts the course of a request, with waiting and retries.
+    #[must_use]
+    pub fn dispatch(self: &Arc<Self>, request: Request) -> Dispatch {
+        Dispatch::new(self, request)
+    }
+
+    /// Selects a worker now, for drivers that neither wait nor retry.
+    ///
+    /// # Errors
+    /// [`Rejection`] if no worker is eligible.
+    pub fn route(self: &Arc<Self>, request: &Arc<Request>) -> Result<Lease, Rejection> {
+        selection::select(
+            self,
+            request,
+            request.model.as_deref(),
+            &Attempt {
+                number: 1,
+                ..Attempt::default()
+            },
+        )
+    }
+
+    /// Applies the workers' new descriptions, wakes waiting requests, ends pending prompts and runs self-checks. Call it
+    /// every [`TICK`]. Returns whether the pools have changed.
+    pub fn tick(&self) -> bool {
+        let has_changed = self.fleet.is_outdated() && {
+            let _configuring = self.configuring.lock();
+            self.fleet.refresh(&self.config.load())
+        };
+        let now_us = self.clock.now_us();
+        self.waitlist.wake_due(now_us);
+        if self.pending.lock().expire(now_us) {
+            self.link.load_changed();
+        }
+        self.self_checks.poll(&self.link, now_us);
+        let roster = self.roster();
+        // The router is not notified when requests of other gateways end.
+        for pool in roster.models().pools().filter(|pool| pool.waiting() > 0) {
+            roster
+                .of(pool.workers())
+                .for_each(|worker| worker.report_wanted.raise());
+            pool.state.queue.expire(now_us);
+            // Otherwise, two requests could be admitted to one free slot.
+            if !pool.state.queue.is_admitting() {
+                self.admit(pool);
+            }
+        }
+        has_changed
+    }
+
+    /// Returns the inputs for health checks, descriptions and metrics of workers.
+    #[must_use]
+    pub const fn probes(&self) -> Probes<'_> {
+        Probes(self)
+    }
+
+    /// Returns the receiver of the outputs of a new mesh node. The index is empty and stale until that node is clean.
+    /// Earlier hosts have no effect from now on.
+    #[must_use]
+    pub fn mesh_host(
+        &self,
+        replica_id: ReplicaId,
+        subscriptions: Option<Arc<dyn Subscriptions>>,
+    ) -> MeshHost {
+        MeshHost::new(self, replica_id, subscriptions)
+    }
+
+    /// Returns the router's side of the mesh.
+    #[must_use]
+    pub fn link(&self) -> &MeshLink {
+        &self.link
+    }
+
+    /// Returns the current configuration.
+    #[must_use]
+    pub fn config(&self) -> Arc<Config> {
+        self.config.load_full()
+    }
+
+    /// Returns the clock.
+    #[must_use]
+    pub const fn clock(&self) -> &Clock {
+        &self.clock
+    }
+
+    /// Returns the current workers, models and pools.
+    #[must_use]
+    pub fn roster(&self) -> Arc<Roster> {
+        self.fleet.roster()
+    }
+
+    /// Returns a worker, also if only other gateways list it.
+    #[must_use]
+    pub fn worker(&self, id: &covey_crdt::id::WorkerId) -> Option<Arc<Worker>> {
+        self.fleet.find(id)
+    }
+
+    /// Returns all workers of the pool to which a model belongs, whatever their state; all listed workers for `None`.
+    ///
+    /// # Errors
+    /// [`Rejection`] if the model is unknown, or there are no such workers.
+    pub fn workers_of_pool(&self, model: Option<&str>) -> Result<Vec<Arc<Worker>>, Rejection> {
+        let roster = self.roster();
+        let workers: Vec<_> = match model.map(|name| roster.models().find(Some(name))) {
+            None => roster.workers().cloned().collect(),
+            Some(Some(model)) => roster.of(model.pool().workers()).cloned().collect(),
+            Some(None) => return Err(selection::unknown_model(self, &roster, model)),
+        };
+        if workers.is_empty() {
+            Err(Rejection::NoWorker(BTreeMap::new()))
+        } else {
+            Ok(workers)
+        }
+    }
+
+    /// Returns whether a worker could get a request for one of its models now.
+    ///
+    /// # Errors
+    /// The reason why not. A worker that is being readmitted after an ejection is eligible.
+    pub fn eligibility(&self, worker: &Worker) -> Result<(), Ineligible> {
+        let needs = Needs {
+            now_us: self.clock.now_us(),
+            ..Needs::default()
+        };
+        eligibility(worker, self.link.reading().worker(worker.no()), &needs)
+    }
+
+    /// Returns the number of listed workers whose first health check and probe have not been applied yet.
+    #[must_use]
+    pub fn unchecked_workers(&self) -> usize {
+        let unchecked = self
+            .roster()
+            .workers()
+            .filter(|worker| !worker.is_known())
+            .count();
+        unchecked.max(usize::from(self.fleet.is_outdated()))
+    }
+
+    /// Returns the time since the worker has sent anything: a part of a response, or the response to a probe.
+    #[must_use]
+    pub fn last_seen(&self, worker: &Worker) -> Duration {
+        self.clock.since(worker.health().last_seen_us())
+    }
+
+    /// Returns the load that the worker reports beyond that of all connected gateways.
+    #[must_use]
+    pub fn external_load(&self, worker: &Worker) -> Load {
+        worker.load.external(
+            self.link.accounted(worker).queued_tokens,
+            &worker.pace(),
+            self.clock.now_us(),
+        )
+    }
+
+    /// Returns the number of requests that wait for a cold start, by model. Models without such requests are missing.
+    #[must_use]
+    pub fn cold_start_demand(&self) -> BTreeMap<ModelName, usize> {
+        self.waitlist.demands()
+    }
+
+    /// Returns the counts of the mesh node's events, over all its replica IDs.
+    #[must_use]
+    pub fn mesh_events(&self) -> MeshEventCounts {
+        self.mesh_events.snapshot()
+    }
+
+    /// Returns the comparison of predicted and reported cached tokens.
+    #[must_use]
+    pub fn predictions(&self) -> Outcomes {
+        self.predictions.snapshot()
+    }
+
+    /// Returns the numbers of this gateway's pending prompts.
+    #[must_use]
+    pub fn pending_prompts(&self) -> PendingCounts {
+        self.pending.lock().counts()
+    }
+
+    /// Returns the number of prompts that were read as text although the block size in tokens is known, by reason.
+    pub fn untokenized(&self) -> impl Iterator<Item = (&'static str, u64)> {
+        let counts = self
+            .untokenized
+            .iter()
+            .map(|count| count.load(Ordering::Relaxed));
+        Unscorable::VARIANTS
+            .iter()
+            .map(|why| why.name())
+            .zip(counts)
+    }
+
+    fn admit(&self, pool: &Pool) {
+        if pool.waiting() > 0 {
+            let roster = self.fleet.peek();
+            // A lease can be older than the current workers of its pool.
+            let pool = roster.models().pool(pool.name()).map_or(pool, Arc::as_ref);
+            admission::admit(pool, &roster, &self.link, self.clock.now_us());
+        }
+    }
+
+    /// Returns the position of a decision in the round robin of its pool, and a random number for it.
+    fn next_turn(&self, pool: &Pool) -> (u64, u64) {
+        let turn = pool.state.turns.fetch_add(1, Ordering::Relaxed);
+        // If all gateways started at the same worker, those with equal rates would select the same workers at the same time.
+        let start = mix(self.seed) >> 32;
+        (start + turn, mix(self.seed ^ mix(turn)))
+    }
+
+    /// Returns the key of the record that a client has created a stored response. Other clients cannot find it.
+    fn response_key(&self, client: Client, id: &str) -> RequestKey {
+        let block = format!("{:032x}", xxh3_128(id.as_bytes()));
+        RequestKey::of_bytes(
+            &self.responses,
+            &self.config.load().mesh.hash_key,
+            &client.id.to_le_bytes(),
+            block.as_bytes(),
+        )
+    }
+
+    /// Returns the worker that has a stored response, also if the view is stale.
+    fn holder_of_response(&self, client: Client, id: &str) -> Option<Arc<Worker>> {
+        let (key, reading) = (self.response_key(client, id), self.link.reading());
+        let holder = reading
+            .lookup(key.keyspace(), key.chain())
+            .steps()
+            .first()?
+            .iter()
+            .next()?;
+        self.fleet.peek().worker(holder).cloned()
+    }
+}

@@ -1,9 +1,0 @@
-//! Seeded random numbers. Equal seeds give equal decisions, so that the simulator can repeat a run.
-
-/// Returns a hash in which each bit of `value` affects all bits: the last step of
-/// [SplitMix64](https://prng.di.unimi.it/splitmix64.c).
-pub(crate) const fn mix(value: u64) -> u64 {
-    let value = (value ^ value >> 30).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-    let value = (value ^ value >> 27).wrapping_mul(0x94d0_49bb_1331_11eb);
-    value ^ value >> 31
-}
