@@ -19,7 +19,7 @@ jobs:
       # Each run has new seeds. The output names those that fail.
       - run: |
           first=$((GITHUB_RUN_NUMBER * 1000000))
-          cargo run --locked --release -p covey-sim -- swarm --seeds "$first..$((first + 1000000))" --jobs "$(nproc)" --time 3600s
+          cargo run --locked --release -p covey-lab -- swarm --seeds "$first..$((first + 1000000))" --jobs "$(nproc)" --time 3600s
 
   fuzz:
     runs-on: ubuntu-24.04

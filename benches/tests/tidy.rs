@@ -12,7 +12,12 @@ const UNSAFE_ALLOWED: [&str; 0] = [];
 const INVARIANTS: [u32; 8] = [1, 2, 3, 4, 5, 6, 9, 10];
 const PACKAGES: [&str; 5] = ["crdt", "mesh", "gateway-plugin", "sim", "benches"];
 /// Packages inside other packages.
-const INNER_PACKAGES: [&str; 2] = ["gateway-plugin/gateway", "gateway-plugin/status"];
+const INNER_PACKAGES: [&str; 4] = [
+    "gateway-plugin/gateway",
+    "gateway-plugin/status",
+    "sim/engine",
+    "sim/lab",
+];
 
 fn root() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR"))

@@ -1,10 +1,8 @@
-//! The simulator: one world in virtual time, and measurements with real processes.
+//! The simulator: one world in virtual time.
 //!
 //! A [`scenario`] describes a fleet, its [`workload`] and its faults. The [`world`] runs it with the real node and the real router of
-//! each gateway, on the clock and the network of the [`kernel`], in front of models of an [`engine`]. [`check`] draws scenarios from
-//! seeds and checks the invariants. [`compare`] runs one scenario with several routing methods. [`live`] starts real processes.
-//!
-//! Nothing depends on this crate.
+//! each gateway, on the clock and the network of the [`kernel`], in front of models of an [engine](covey_engine). [`check`] draws scenarios from
+//! seeds and checks the invariants. [`compare`] runs one scenario with several routing methods.
 
 use mimalloc::MiMalloc;
 
@@ -13,11 +11,8 @@ use mimalloc::MiMalloc;
 static ALLOCATOR: MiMalloc = MiMalloc;
 
 pub mod check;
-pub mod cli;
 pub mod compare;
-pub mod engine;
 pub mod kernel;
-pub mod live;
 pub mod scenario;
 pub mod workload;
 pub mod world;

@@ -11,7 +11,7 @@ import { Switch } from './switch.mjs';
 const TARGET = process.env.CARGO_TARGET_DIR ?? new URL('../../../target', import.meta.url).pathname;
 export const binary = (name) => {
   const path = join(TARGET, process.env.PROFILE_DIR ?? 'debug', name);
-  if (!existsSync(path)) throw new Error(`no ${path}: cargo build -p covey-gateway -p covey-sim`);
+  if (!existsSync(path)) throw new Error(`no ${path}: cargo build -p covey-gateway -p covey-lab`);
   return path;
 };
 export const pause = (ms) => new Promise((resolve) => { setTimeout(resolve, ms); });

@@ -60,7 +60,7 @@ write_wheel() (
 
 install_maturin
 is_dashboard_current || make --no-print-directory dashboard
-cargo build "${options[@]}" -p covey-gateway -p covey-sim --bins
+cargo build "${options[@]}" -p covey-gateway -p covey-lab --bins
 
 rm -rf "$out"
 mkdir -p "$out/bin"

@@ -39,7 +39,7 @@ def license_files(folder):
 def crates(target, features):
     # `cargo metadata` alone would include the dependencies of tests and of unused features.
     selection = ["--locked", "--features", features]
-    tree = run("cargo", "tree", *selection, "--target", target, "-p", "covey-gateway", "-p", "covey-sim",
+    tree = run("cargo", "tree", *selection, "--target", target, "-p", "covey-gateway", "-p", "covey-lab",
                "--edges", "normal,no-proc-macro", "--prefix", "none")
     linked = set(re.findall(r"^(\S+) v(\S+)", tree, re.MULTILINE))
     metadata = run("cargo", "metadata", *selection, "--filter-platform", target, "--format-version", "1")

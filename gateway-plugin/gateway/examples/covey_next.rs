@@ -1,10 +1,7 @@
-//! `covey` with the next wire version and added fields, for `make check-upgrade`.
+//! `covey` with the next wire version and added fields, for the test of upgrades.
 //!
-//! It is an example, because a build of the binary with the feature `next-wire` would replace the `covey` that other tests run.
-
-#[path = "../src/main.rs"]
-mod program;
+//! It is an example, because a build of the binary with the feature `next-wire` would replace the real `covey`.
 
 fn main() -> std::process::ExitCode {
-    program::main()
+    covey_gateway::program::main()
 }

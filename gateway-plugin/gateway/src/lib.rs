@@ -32,6 +32,8 @@ pub mod indexer;
 #[cfg(feature = "server")]
 pub mod picker;
 #[cfg(feature = "server")]
+pub mod program;
+#[cfg(feature = "server")]
 mod proxy;
 pub use covey_status as status;
 #[cfg(feature = "server")]

@@ -15,9 +15,9 @@ use covey_mesh::limits::Sizes;
 use serde::Serialize;
 
 use crate::check::swarm::without_panic_messages;
-use crate::engine::Group;
 use crate::scenario::{Fault, Plan};
 use crate::world::{Watch, World};
+use covey_engine::Group;
 
 /// A run with more events does not end. The largest runs without a mutant have a tenth of this.
 const EVENTS_MAX: u64 = 5_000_000;

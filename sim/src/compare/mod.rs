@@ -13,7 +13,7 @@ mod run;
 
 pub use measure::measure;
 pub use method::Method;
-pub(crate) use prefix_lru::PrefixLru;
+pub use prefix_lru::PrefixLru;
 pub use report::{report, time};
 pub use results::{FaultResults, GatewayCost, Period, Results};
 pub(crate) use rival::Rival;

@@ -1,16 +1,17 @@
 //! [`PrefixLru`]: the most recent blocks of prompts, up to a capacity. It is the index of llm-d and the demo's upper bound, and no engine.
 
-use crate::engine::Recency;
+use covey_engine::Recency;
 
 /// A set of block IDs. The end of a chain is evicted before its start, so the set contains every prefix of its chains.
 #[derive(Clone, Debug)]
-pub(crate) struct PrefixLru {
+pub struct PrefixLru {
     blocks_max: usize,
     blocks: Recency<u64>,
 }
 
 impl PrefixLru {
-    pub(crate) fn new(blocks_max: usize) -> Self {
+    /// Creates an empty set.
+    pub fn new(blocks_max: usize) -> Self {
         Self {
             blocks_max,
             blocks: Recency::default(),
@@ -18,12 +19,12 @@ impl PrefixLru {
     }
 
     /// Returns the number of blocks that it has from the root of a chain on.
-    pub(crate) fn depth(&self, chain: &[u64]) -> usize {
+    pub fn depth(&self, chain: &[u64]) -> usize {
         chain.partition_point(|block| self.blocks.contains(block))
     }
 
     /// Makes the blocks of a chain the most recent ones.
-    pub(crate) fn touch(&mut self, chain: &[u64]) {
+    pub fn touch(&mut self, chain: &[u64]) {
         chain
             .iter()
             .rev()

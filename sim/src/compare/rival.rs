@@ -9,10 +9,10 @@ use std::sync::Arc;
 use super::active_blocks::ActiveBlocks;
 use super::rules::{Query, Rule, WorkerState};
 use super::{Method, PrefixLru};
-use crate::engine::{Engine, Job};
 use crate::kernel::Random;
 use crate::scenario::{EnginePlan, Plan, Serving};
 use crate::workload::Request;
+use covey_engine::{Engine, Job};
 
 /// Number of requests that DualMap assumes at least, so that the first prefixes do not count as hot.
 const REQUESTS_MIN: u64 = 200;

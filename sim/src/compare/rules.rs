@@ -7,8 +7,8 @@ use std::cmp::Reverse;
 
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
-use crate::engine::Backlog;
 use crate::scenario::EnginePlan;
+use covey_engine::Backlog;
 
 /// A rule.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

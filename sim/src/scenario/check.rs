@@ -10,8 +10,8 @@ use serde_json::Value;
 
 use super::{CachePlan, Defect, Plan, Serving};
 use crate::check::invariants::PENDING_NUMBERS;
-use crate::engine::Group;
 use crate::workload::Source;
+use covey_engine::Group;
 
 /// Longest fault phase in virtual milliseconds: 31 days.
 const FAULTS_MS_MAX: u64 = 31 * 24 * 3_600_000;

@@ -16,7 +16,7 @@ mod serving;
 use covey_mesh::limits::Sizes;
 use serde::{Deserialize, Serialize};
 
-use crate::engine::Group;
+use covey_engine::Group;
 
 pub use check::InvalidPlan;
 pub use fault::{Cut, Event, Fault};

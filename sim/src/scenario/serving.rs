@@ -5,8 +5,8 @@ use serde::{Deserialize, Serialize};
 
 use super::CachePlan;
 use crate::compare::Method;
-use crate::engine::EngineConfig;
 use crate::workload::Source;
+use covey_engine::EngineConfig;
 
 /// Clients send requests to the gateways, whose routers select engines.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]

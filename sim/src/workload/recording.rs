@@ -9,8 +9,8 @@ use std::time::Duration;
 use serde::Deserialize;
 
 use super::session::{Message, Prompts, Session, Turn, Workload};
-use crate::engine::TOKEN_BYTES;
 use crate::workload::lines;
+use covey_engine::TOKEN_BYTES;
 
 /// Replaces empty responses, because engines generate at least one token. Recordings do not contain the text of tool calls.
 const NO_TEXT: &str = "call";

@@ -2,6 +2,8 @@
 
 use std::sync::Arc;
 
+use covey_engine::{BlockIds, Job};
+
 /// The requests of a run.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Requests {
@@ -31,4 +33,17 @@ pub struct Request {
     pub prompt_tokens: u32,
     /// Length of the response, at least 1.
     pub output_tokens: u32,
+}
+
+impl Request {
+    /// Returns the job of an engine for this request, which is the `nth` of its workload.
+    #[must_use]
+    pub fn job(&self, nth: u64, block_tokens: u32) -> Job {
+        let ids = BlockIds {
+            listed: Arc::clone(&self.blocks),
+            nth,
+            block_tokens,
+        };
+        Job::of_blocks(ids, self.prompt_tokens, self.output_tokens)
+    }
 }

@@ -9,8 +9,8 @@ use serde::Serialize;
 
 use super::corpus::{FILES, SYSTEM_PROMPT};
 use super::generate::{Outline, Shape, TurnOutline};
-use crate::engine::TOKEN_BYTES;
 use crate::kernel::Random;
+use covey_engine::TOKEN_BYTES;
 
 /// Bytes that the chat template of the engine model adds to a message, without its role.
 const TEMPLATE_BYTES: usize = "<|im_start|>\n<|im_end|>\n".len();

@@ -1,9 +1,7 @@
 //! Hazards of generated workloads: results that depend on more than the seed, wrong sizes.
 
 use super::*;
-use crate::engine::http::chat_job;
-use crate::engine::tokens_in;
-use crate::live::client::{Chat, Form};
+use covey_engine::tokens_in;
 
 fn workload(seed: u64, sessions: usize) -> Workload {
     let shape = Kind::CodingAgents.shape().with_think_s(0.8);
@@ -123,25 +121,6 @@ fn a_prompt_starts_with_the_previous_one_and_its_response() {
     let (before, after) = (session.messages(1), session.messages(2));
     assert_eq!(after[..before.len()], before[..]);
     assert_eq!(after[before.len()].content, session.turns[1].answer);
-}
-
-#[test]
-fn texts_have_the_lengths_of_the_simulated_requests() {
-    let requests = generate::closed_loop(Kind::CodingAgents, 3, 2, 60_000, 5).list;
-    let sessions = Workload::longest_first(&Kind::CodingAgents.shape(), 3, 5).sessions;
-    let turns = (sessions.iter()).flat_map(|one| (0..one.turns.len()).map(move |nth| (one, nth)));
-    assert_eq!(turns.clone().count(), requests.len());
-    for ((session, nth), request) in turns.zip(&requests) {
-        let chat = Chat {
-            model: "m",
-            messages: &session.messages(nth),
-            answer: &session.turns[nth].answer,
-        };
-        let body = chat.body(Form::Streamed).expect("a body").to_string();
-        let job = chat_job(body.as_bytes()).expect("a valid request");
-        assert!(job.prompt_tokens().abs_diff(request.prompt_tokens) <= 4);
-        assert_eq!(job.output_tokens(), request.output_tokens);
-    }
 }
 
 #[test]

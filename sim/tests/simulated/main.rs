@@ -8,7 +8,6 @@ mod model;
 mod mutants;
 mod regressions;
 mod routing;
-mod scenario_files;
 mod scenarios;
 mod swarm;
 mod trace;

@@ -1,8 +1,6 @@
-//! Hazards of traces: a cause that is not in the trace, a run that changes because of its tracer, a run that differs between
-//! processes.
+//! Hazards of traces: a cause that is not in the trace, a run that changes because of its tracer.
 
 use std::collections::BTreeSet;
-use std::process::Command;
 
 use covey_sim::check::trace::{Collected, Collector, first_difference};
 use covey_sim::scenario::Plan;
@@ -68,27 +66,4 @@ fn a_tracer_does_not_change_a_run() {
     assert_eq!(first_difference(&a, &b), None);
     b.0[700].digest = Some(covey_crdt::digest::Digest(7));
     assert!(first_difference(&a, &b).is_some());
-}
-
-#[test]
-fn a_seed_has_the_same_trace_in_every_process() {
-    let trace = |seed: &str| {
-        let out = Command::new(env!("CARGO_BIN_EXE_covey-sim"))
-            .args(["run", "--seed", seed])
-            .output()
-            .unwrap();
-        assert!(out.status.success());
-        let text = String::from_utf8(out.stdout).unwrap();
-        let at = text.find("trace hash ").unwrap() + 11;
-        text[at..at + 16].to_owned()
-    };
-    for seed in [3, 5] {
-        let here = format!("{:016x}", run(&Plan::from_seed(seed)).trace);
-        assert_eq!(
-            [trace(&seed.to_string()), trace(&seed.to_string())],
-            [here.clone(), here],
-            "seed {seed}"
-        );
-    }
-    assert_ne!(trace("3"), trace("5"));
 }

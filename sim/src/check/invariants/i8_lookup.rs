@@ -17,8 +17,8 @@ use covey_crdt::replica::Expanded;
 use covey_mesh::input::{Load, PendingHashes};
 
 use super::{EngineStates, IndexedFeed, PeerPending, Violation, i8_reuse};
-use crate::engine::Hit;
 use crate::world::caches::Prompt;
+use covey_engine::Hit;
 
 /// A chain to look up.
 pub type Query = (Arc<Keyspace>, Vec<BlockHash>);

@@ -13,8 +13,8 @@ use covey_crdt::replica::ExpandedFeed;
 
 use super::Violation;
 use super::i7_stored::{self, EngineStates};
-use crate::engine::Hit;
 use crate::world::caches::{BLOCK_TOKENS, Cache, LaneBlock, Prompt, keyspace};
+use covey_engine::Hit;
 
 /// A worker in the index of a gateway, and its feed in the replica of this gateway.
 #[derive(Clone, Copy, Debug)]
@@ -105,10 +105,10 @@ mod tests {
 
     use super::*;
     use crate::check::invariants::{ReadIndex, fixture};
-    use crate::engine::Group;
     use crate::kernel::Random;
     use crate::scenario::CachePlan;
     use crate::world::caches::any_prompt;
+    use covey_engine::Group;
 
     fn feed(position: u64, blocks: &BTreeSet<LaneBlock>) -> ExpandedFeed {
         let mut lanes: BTreeMap<_, BTreeSet<_>> = BTreeMap::new();

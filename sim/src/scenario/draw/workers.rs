@@ -3,9 +3,9 @@
 
 use covey_mesh::limits::PENDING_HASHES_PER_WORKER_MAX;
 
-use crate::engine::Group;
 use crate::kernel::Random;
 use crate::scenario::{CachePlan, Fault, FeedPlan, Plan};
+use covey_engine::Group;
 
 /// Runs with more workers or a longer fault phase have no engine events, because they would take too long.
 const FEED_WORKERS_MAX: usize = 12;

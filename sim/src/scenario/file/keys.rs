@@ -8,9 +8,9 @@ use serde_json::{Map, Value};
 use super::expect::ExpectKeys;
 use super::quantity::{Offset, Rate, Time};
 use crate::compare::Method;
-use crate::engine::Group;
 use crate::scenario::EnginePlan;
 use crate::workload::generate::Kind;
+use covey_engine::Group;
 
 /// The top level of a file.
 #[derive(Debug, Deserialize)]

@@ -11,11 +11,11 @@ use super::keys::{EngineKeys, Keys, WorkloadKeys};
 use super::quantity::Time;
 use super::targets::FleetSize;
 use super::{Overrides, START_MS, Scenario, advanced};
-use crate::engine::Group;
 use crate::scenario::{CachePlan, EnginePlan, NetworkPlan, Plan, SavePlan, Serving};
 use crate::workload::Source;
 use crate::workload::generate::Kind;
 use crate::workload::trace::Trace;
+use covey_engine::Group;
 
 /// Default warm-up of generated sessions in milliseconds. After it, turns arrive at their full rate.
 const WARMUP_MS: u64 = 15_000;

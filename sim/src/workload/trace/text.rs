@@ -2,10 +2,10 @@
 
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
-use crate::engine::{TOKEN_BYTES, tokens_in};
 use crate::workload::lines::Lines;
 use crate::workload::recording::Line;
 use crate::workload::{Request, Requests};
+use covey_engine::{TOKEN_BYTES, tokens_in};
 
 const BLOCK_TOKENS: u32 = 64;
 /// Longest time without a request. Such files join sessions of different days.

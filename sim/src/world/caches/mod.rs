@@ -13,10 +13,10 @@ use covey_crdt::id::ModelName;
 use covey_crdt::keyspace::{HashKeyId, Keyspace, Unit};
 use covey_crdt::lane::{LaneId, Tier};
 
-use crate::engine::{BlockKey, BlockTokens, Engine, Group, Hit};
 use crate::kernel::Random;
 use crate::scenario::CachePlan;
 use crate::workload::short::{self, DEPTH_MAX, SESSIONS};
+use covey_engine::{BlockKey, BlockTokens, Engine, Group, Hit};
 use turns::Turns;
 
 pub use short::BLOCK_TOKENS;

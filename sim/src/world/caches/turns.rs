@@ -10,11 +10,11 @@ use covey_crdt::hash::BlockHash;
 use covey_mesh::input::MonoTime;
 
 use super::{LaneBlock, blocks_of, chain};
-use crate::engine::http::payload;
-use crate::engine::{BlockKey, Engine, EngineConfig, Job, RequestId};
 use crate::kernel::Random;
 use crate::scenario::CachePlan;
 use crate::workload::short::{self, BLOCK_TOKENS, BLOCKS_MAX, SESSIONS};
+use covey_engine::http::payload;
+use covey_engine::{BlockKey, Engine, EngineConfig, RequestId};
 
 /// Additional blocks for each group, so that short requests fit into the smallest caches.
 const GROUP_BLOCKS: u64 = 4;
@@ -86,7 +86,7 @@ impl Turns {
 
     fn submit(&mut self, random: &mut Random) {
         self.requests += 1;
-        let job = Job::of_request(&short::turn(random), self.requests, BLOCK_TOKENS);
+        let job = short::turn(random).job(self.requests, BLOCK_TOKENS);
         // Small caches reject long requests.
         let _ = self.engine.submit(self.now, RequestId(self.requests), job);
     }

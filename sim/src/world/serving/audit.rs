@@ -12,8 +12,8 @@ use covey_crdt::id::{Incarnation, WorkerId};
 use super::super::{Checks, World};
 use super::exchange::Exchange;
 use crate::check::invariants::{Places, Published, Query, Unrouted, check_unrouted};
-use crate::engine::BlockKey;
 use crate::scenario::Fault;
+use covey_engine::BlockKey;
 
 /// Number of recent requests whose chains the checks look up.
 const QUERIES: usize = 4;

@@ -10,8 +10,8 @@ use super::super::caches::{self, LaneBlock};
 use super::super::{Checks, World};
 use super::Signal;
 use super::requests::Reply;
-use crate::engine::http::payload;
-use crate::engine::{Engine, Event, Job, Reject, RequestId};
+use covey_engine::http::payload;
+use covey_engine::{Engine, Event, Job, Reject, RequestId};
 
 /// The machine of a worker.
 #[derive(Debug, Default)]

@@ -11,8 +11,8 @@ use covey::{Api, Client, Decision, Dispatch, End, Failure, Lease, Rejection, Rou
 use covey_crdt::hash::{BlockHash, HashKey};
 use covey_crdt::keyspace::Keyspace;
 
-use crate::engine::Job;
 use crate::workload::Request;
+use covey_engine::Job;
 
 /// Indexes of the waiting requests that their routers have woken.
 pub(super) type Woken = Arc<Mutex<Vec<usize>>>;

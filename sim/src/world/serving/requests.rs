@@ -8,7 +8,7 @@ use covey::Failure;
 use super::super::World;
 use super::Signal;
 use super::exchange::Exchange;
-use crate::engine::Job;
+use covey_engine::Job;
 
 /// A request that has arrived and has not ended.
 pub(super) struct InFlight {
@@ -72,7 +72,7 @@ impl World {
         let service = self.service.as_mut().expect("a plan with requests");
         let served = service.clients.arrive(nth, node.unwrap_or(0), self.now_us);
         let request = service.clients.request(nth);
-        let job = Job::of_request(request, nth as u64, service.clients.block_tokens());
+        let job = request.job(nth as u64, service.clients.block_tokens());
         let gateway = node.and_then(|node| self.slots[node].gateway.as_ref());
         let exchange = gateway.map(|gateway| {
             let (router, keyspace) = (&gateway.router, &service.keyspace);

@@ -1,0 +1,224 @@
+//! The `covey` binary: `covey gateway`, `covey picker`, `covey indexer`, and the commands for operators: `status`, `diff`, `doctor`, `explain`,
+//! `trace`, `workers` and `hash-key`.
+//!
+//! Exit codes follow [`command_line`]. A gateway that is stopped by a signal exits with 0.
+
+use std::fmt::Display;
+use std::io::Write;
+use std::path::PathBuf;
+use std::process::ExitCode;
+
+use crate::cli::args::{Cli, Command, WorkersCommand};
+use crate::command_line::{self, COULD_NOT_RUN, exit_code};
+use crate::config::{Config, LogFormat};
+use crate::telemetry::ACCESS_TARGET;
+#[cfg(feature = "otel")]
+use crate::telemetry::otel;
+use crate::{app, cli};
+use covey_mesh::net::{hash_key_text, load_secret};
+use serde_json::json;
+use tracing_appender::non_blocking::{NonBlocking, WorkerGuard};
+use tracing_subscriber::fmt::format::FmtSpan;
+use tracing_subscriber::layer::SubscriberExt as _;
+use tracing_subscriber::util::SubscriberInitExt as _;
+use tracing_subscriber::{EnvFilter, Layer, Registry};
+
+const _: () = assert!(
+    cfg!(debug_assertions) || !covey_crdt::mutant::COMPILED_IN,
+    "only tests run a gateway with mutants (feature `mutants`)"
+);
+
+/// Runs the command of the command line, and returns its exit code.
+#[must_use]
+pub fn main() -> ExitCode {
+    // With huge pages, one live byte keeps 2 MiB resident, and the kernel refills pages that the allocator has returned. The
+    // resident memory was then twice as large, and kept growing. They save CPU time with large bodies, so operators can ask for them.
+    #[cfg(target_os = "linux")]
+    if std::env::var_os("MIMALLOC_ALLOW_THP").is_none() {
+        let _ = rustix::thread::disable_transparent_huge_pages(true);
+    }
+    match command_line::parse::<Cli>().command {
+        Command::Gateway(args) => {
+            serve("gateway", args.check.clone(), Box::new(move || args.load()))
+        }
+        Command::Picker(args) => serve(
+            "picker",
+            args.gateway.check.clone(),
+            Box::new(move || args.load()),
+        ),
+        Command::Indexer(args) => serve(
+            "indexer",
+            args.gateway.check.clone(),
+            Box::new(move || args.load()),
+        ),
+        Command::Status(args) => query("status", cli::status::status(&args), |error| {
+            match args.json {
+                true => format!("{}\n", json!({"verdict": "unknown", "error": error})),
+                false => "unknown\n".to_owned(),
+            }
+        }),
+        Command::Diff(args) => {
+            let diff = async {
+                cli::diff::diff(&args)
+                    .await
+                    .map(|(report, text)| (report.is_equal(), text))
+            };
+            query("diff", diff, |error| json_error(args.json, error))
+        }
+        Command::Doctor(args) => {
+            let doctor = cli::doctor::doctor(&args);
+            query("doctor", doctor, |error| json_error(args.json, error))
+        }
+        Command::Explain(args) => {
+            let explain = async { cli::explain::explain(&args).await.map(|text| (true, text)) };
+            query("explain", explain, |error| json_error(args.json, error))
+        }
+        Command::Trace(args) => query("trace", cli::trace::trace(&args), |_| String::new()),
+        Command::Workers(args) => {
+            let is_json = matches!(args.command, WorkersCommand::List { json: true });
+            let workers = async { cli::workers::workers(&args).await.map(|text| (true, text)) };
+            query("workers", workers, |error| json_error(is_json, error))
+        }
+        Command::HashKey { secret_file } => {
+            let key = load_secret(&secret_file).map(|secret| (true, hash_key_text(&secret) + "\n"));
+            query("hash-key", async { key }, |_| String::new())
+        }
+    }
+}
+
+/// Returns the output of a command that has failed.
+fn json_error(is_json: bool, error: &str) -> String {
+    if is_json {
+        format!("{}\n", json!({"error": error}))
+    } else {
+        String::new()
+    }
+}
+
+/// Runs a command that queries gateways. It returns whether all is fine, and the text to print. If it fails, this prints the error and
+/// the output that `on_error` returns.
+fn query<E: Display>(
+    name: &str,
+    command: impl Future<Output = Result<(bool, String), E>>,
+    on_error: impl FnOnce(&str) -> String,
+) -> ExitCode {
+    let result = match tokio::runtime::Builder::new_current_thread()
+        .enable_all()
+        .build()
+    {
+        Ok(runtime) => runtime.block_on(command).map_err(|error| error.to_string()),
+        Err(error) => Err(format!("cannot create a runtime: {error}")),
+    };
+    match result {
+        Ok((is_fine, text)) => {
+            print(&text);
+            exit_code(is_fine)
+        }
+        Err(error) => {
+            print(&on_error(&error));
+            eprintln!("covey {name}: {error}");
+            ExitCode::from(COULD_NOT_RUN)
+        }
+    }
+}
+
+/// Runs a gateway or a picker with the configuration that `load` returns. If `checked` is set, this only checks the configuration.
+fn serve(name: &str, checked: Option<PathBuf>, load: app::ConfigSource) -> ExitCode {
+    let fail = |error: &dyn Display| {
+        eprintln!("covey {name}: {error}");
+        ExitCode::from(COULD_NOT_RUN)
+    };
+    let config = match load() {
+        Ok(config) => config,
+        Err(error) => return fail(&error),
+    };
+    if let Some(path) = checked {
+        for warning in config.warnings() {
+            eprintln!("covey {name}: warning: {warning}");
+        }
+        print(&format!(
+            "{} is valid: {}\n",
+            path.display(),
+            config.summary()
+        ));
+        return ExitCode::SUCCESS;
+    }
+    let _guards = match start_logging(&config) {
+        Ok(guards) => guards,
+        Err(error) => return fail(&error),
+    };
+    let result = tokio::runtime::Runtime::new()
+        .map_err(app::RunError::System)
+        .and_then(|runtime| {
+            runtime.block_on(app::run(config, load, |banner| {
+                print(&format!("{banner}\n"))
+            }))
+        });
+    match result {
+        Ok(()) => ExitCode::SUCCESS,
+        Err(error) => fail(&error),
+    }
+}
+
+/// Receives log events and spans.
+type LogLayer = Box<dyn Layer<Registry> + Send + Sync>;
+
+/// Returns the layer that writes log lines to standard error. A separate thread writes them: if standard error is blocked, lines are
+/// dropped, and requests do not wait. A span is a line when it ends.
+fn log_lines(config: &Config, writer: NonBlocking) -> LogLayer {
+    let filter =
+        EnvFilter::try_new(&config.log.filter).expect("the filter of a configuration is valid");
+    // The setting `log.access` alone determines whether requests have lines.
+    let access = format!("{ACCESS_TARGET}=info").parse();
+    let filter = filter.add_directive(access.expect("a valid directive"));
+    let lines = tracing_subscriber::fmt::layer()
+        .with_writer(writer)
+        .with_span_events(FmtSpan::CLOSE);
+    match config.log.format {
+        LogFormat::Text => lines
+            .with_ansi(std::io::IsTerminal::is_terminal(&std::io::stderr()))
+            .with_filter(filter)
+            .boxed(),
+        LogFormat::Json => lines.json().with_filter(filter).boxed(),
+    }
+}
+
+/// Logging ends when this is dropped.
+struct LogGuards {
+    _lines: WorkerGuard,
+    #[cfg(feature = "otel")]
+    _traces: Option<otel::Exporting>,
+}
+
+/// Starts to write log lines and, if there is an endpoint, to send traces.
+#[cfg(feature = "otel")]
+fn start_logging(config: &Config) -> Result<LogGuards, otel::StartError> {
+    let (writer, guard) = tracing_appender::non_blocking(std::io::stderr());
+    let mut layers: Vec<LogLayer> = vec![log_lines(config, writer)];
+    let mut guards = LogGuards {
+        _lines: guard,
+        _traces: None,
+    };
+    if let Some(traces) = &config.traces {
+        let (layer, exporting) = otel::start(config, traces)?;
+        layers.push(layer.boxed());
+        guards._traces = Some(exporting);
+    }
+    tracing_subscriber::registry().with(layers).init();
+    Ok(guards)
+}
+
+#[cfg(not(feature = "otel"))]
+fn start_logging(config: &Config) -> Result<LogGuards, std::convert::Infallible> {
+    let (writer, guard) = tracing_appender::non_blocking(std::io::stderr());
+    tracing_subscriber::registry()
+        .with(log_lines(config, writer))
+        .init();
+    Ok(LogGuards { _lines: guard })
+}
+
+/// Writes to standard output. Ignores errors, because the reader can close the pipe at any time.
+fn print(text: &str) {
+    let mut out = std::io::stdout();
+    let _ = out.write_all(text.as_bytes()).and_then(|()| out.flush());
+}

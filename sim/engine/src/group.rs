@@ -1,0 +1,113 @@
+//! Attention groups: layers of a model with one kind of cache, and the blocks that each kind needs and retains.
+//!
+//! The rules are those of vLLM's [cache managers] with their defaults: sparse retention (`prefix_cache_retention_interval = 0`), and
+//! recurrent states in the mode `align`. Not here: the prefix that all groups accept (`hit`).
+//!
+//! [cache managers]: https://github.com/vllm-project/vllm/blob/v0.32.0/vllm/v1/core/single_type_kv_cache_manager.py
+
+use std::fmt;
+use std::str::FromStr;
+
+use serde::{Deserialize, Serialize};
+
+/// The kind of an attention group. Its text is `full`, `sliding:TOKENS` or `recurrent`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(try_from = "String", into = "String")]
+pub enum Group {
+    /// Full attention needs every block of a prefix.
+    Full,
+    /// A sliding window needs the last blocks of a prefix.
+    Sliding {
+        /// Size of the window, including the token that is computed. At least 2.
+        window_tokens: u32,
+    },
+    /// A recurrent layer needs its state at the end of a prefix. A block contains one state.
+    Recurrent,
+}
+
+impl Group {
+    /// Returns the number of blocks at the start of a request that the group no longer needs after `computed_tokens`.
+    pub(crate) const fn skipped_blocks(self, computed_tokens: u32, block_tokens: u32) -> u32 {
+        let skipped_tokens = match self {
+            Self::Full => 0,
+            Self::Sliding { window_tokens } => computed_tokens.saturating_sub(window_tokens - 1),
+            Self::Recurrent => computed_tokens.saturating_sub(1),
+        };
+        skipped_tokens / block_tokens
+    }
+
+    /// Returns whether a prefix of `prefix_blocks` can be reused only with block number `index`.
+    pub(crate) const fn needs(self, index: u32, prefix_blocks: u32, block_tokens: u32) -> bool {
+        index < prefix_blocks
+            && index >= self.skipped_blocks(prefix_blocks * block_tokens, block_tokens)
+    }
+
+    /// Returns the most blocks that a request of `blocks` holds at one time, if a step computes at most `chunk_tokens` of it.
+    pub(crate) fn blocks_max(self, blocks: u64, chunk_tokens: u64, block_tokens: u32) -> u64 {
+        match self {
+            Self::Full => blocks,
+            Self::Sliding { window_tokens } => {
+                let tokens = u64::from(window_tokens - 1) + chunk_tokens;
+                // The window can start in the middle of a block.
+                blocks.min(tokens.div_ceil(u64::from(block_tokens)) + 1)
+            }
+            // The state before a step and the state after it.
+            Self::Recurrent => blocks.min(2),
+        }
+    }
+}
+
+impl FromStr for Group {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Self, String> {
+        let window = text.strip_prefix("sliding:").map(str::parse);
+        match (text, window) {
+            ("full", _) => Ok(Self::Full),
+            ("recurrent", _) => Ok(Self::Recurrent),
+            (_, Some(Ok(window_tokens @ 2..))) => Ok(Self::Sliding { window_tokens }),
+            _ => Err(format!(
+                "{text:?} is not a group: use full, recurrent, or sliding:TOKENS with a window of at least 2 tokens"
+            )),
+        }
+    }
+}
+
+impl fmt::Display for Group {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Full => f.write_str("full"),
+            Self::Sliding { window_tokens } => write!(f, "sliding:{window_tokens}"),
+            Self::Recurrent => f.write_str("recurrent"),
+        }
+    }
+}
+
+impl TryFrom<String> for Group {
+    type Error = String;
+
+    fn try_from(text: String) -> Result<Self, String> {
+        text.parse()
+    }
+}
+
+impl From<Group> for String {
+    fn from(group: Group) -> Self {
+        group.to_string()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn groups_are_parsed_as_they_are_printed() {
+        for text in ["full", "sliding:64", "recurrent"] {
+            assert_eq!(text.parse::<Group>().map(String::from).as_deref(), Ok(text));
+        }
+        for text in ["", "sliding", "sliding:1", "sliding:-4", "full:64"] {
+            assert!(text.parse::<Group>().is_err(), "{text}");
+        }
+    }
+}

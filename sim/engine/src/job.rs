@@ -1,0 +1,262 @@
+//! [`Job`]: a request as the engine receives it, with token IDs or with the block IDs of a workload.
+//!
+//! Prompt and response are one sequence, because the next prompt of a conversation contains the response.
+
+use std::borrow::Cow;
+use std::ops::Range;
+use std::sync::Arc;
+
+use xxhash_rust::xxh3::xxh3_64_with_seed;
+
+use super::content::{BlockContent, BlockKey, BlockTokens, chain, text_tokens, tokens_in};
+
+/// The tokens of a request. The response is known before; the engine only simulates its timing. A clone takes constant time.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Job {
+    content: Content,
+    prompt_tokens: u32,
+    output_tokens: u32,
+    /// Whether another engine has computed the prompt.
+    is_received: bool,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+enum Content {
+    Tokens { tokens: Arc<[u32]>, salt: Arc<str> },
+    Ids(BlockIds),
+}
+
+/// The blocks of a request of a workload.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct BlockIds {
+    /// IDs of the first blocks. No other request has the blocks after them.
+    pub listed: Arc<[u64]>,
+    /// Number of the request. It determines the IDs after the listed ones.
+    pub nth: u64,
+    /// At least 2, and equal to that of the engine.
+    pub block_tokens: u32,
+}
+
+/// The full blocks of a job. The content of a block with an ID is only created when the cache stores it.
+#[derive(Clone, Debug)]
+pub(crate) enum Chain {
+    Contents(Vec<Arc<BlockContent>>),
+    Ids(BlockIds),
+}
+
+impl Job {
+    /// Creates a job from token IDs. An empty prompt or response is replaced by one token with the ID 0.
+    ///
+    /// # Panics
+    /// If there are more than `u32::MAX` tokens.
+    #[must_use]
+    pub fn new(salt: &str, prompt: &[u32], answer: &[u32]) -> Self {
+        let [prompt, answer] =
+            [prompt, answer].map(|part| if part.is_empty() { &[0] } else { part });
+        let tokens: Arc<[u32]> = [prompt, answer].concat().into();
+        u32::try_from(tokens.len()).expect("fewer than 4 billion tokens");
+        let salt = salt.into();
+        Self {
+            content: Content::Tokens { tokens, salt },
+            prompt_tokens: prompt.len() as u32,
+            output_tokens: answer.len() as u32,
+            is_received: false,
+        }
+    }
+
+    /// Creates a job from texts with four bytes per token. The response has at least one token.
+    #[must_use]
+    pub fn text(salt: &str, prompt: &str, answer: &str) -> Self {
+        let all = text_tokens(&[prompt.as_bytes(), answer.as_bytes()].concat());
+        let (prompt, answer) = all.split_at(tokens_in(prompt.len()) as usize);
+        Self::new(salt, prompt, answer)
+    }
+
+    /// Creates the job of a request of a workload, in constant time.
+    #[must_use]
+    pub fn of_blocks(ids: BlockIds, prompt_tokens: u32, output_tokens: u32) -> Self {
+        Self {
+            content: Content::Ids(ids),
+            prompt_tokens: prompt_tokens.max(1),
+            output_tokens: output_tokens.max(1),
+            is_received: false,
+        }
+    }
+
+    /// Returns the job of an engine that receives the KV blocks of the prompt from another engine.
+    #[must_use]
+    pub fn received(self) -> Self {
+        Self {
+            is_received: true,
+            ..self
+        }
+    }
+
+    /// Returns the job with an additional salt, so that it shares no blocks with the original.
+    #[must_use]
+    pub fn salted(self, added: &str) -> Self {
+        let (tokens, salt) = match &self.content {
+            Content::Tokens { tokens, salt } => (Arc::clone(tokens), &**salt),
+            Content::Ids(_) => (self.token_ids().into(), ""),
+        };
+        let salt = format!("{added}/{salt}").into();
+        Self {
+            content: Content::Tokens { tokens, salt },
+            ..self
+        }
+    }
+
+    /// Returns the number of received prompt tokens. The last one is always computed, because its output is needed.
+    #[must_use]
+    pub const fn received_tokens(&self) -> u32 {
+        if self.is_received {
+            self.prompt_tokens - 1
+        } else {
+            0
+        }
+    }
+
+    /// Returns the number of prompt tokens, at least 1.
+    #[must_use]
+    pub const fn prompt_tokens(&self) -> u32 {
+        self.prompt_tokens
+    }
+
+    /// Returns the number of generated tokens, at least 1.
+    #[must_use]
+    pub const fn output_tokens(&self) -> u32 {
+        self.output_tokens
+    }
+
+    /// Returns the token IDs of the prompt.
+    #[must_use]
+    pub fn prompt(&self) -> Cow<'_, [u32]> {
+        self.part(0..self.prompt_tokens as usize)
+    }
+
+    /// Returns the token IDs of the response.
+    #[must_use]
+    pub fn answer(&self) -> Cow<'_, [u32]> {
+        self.part(self.prompt_tokens as usize..self.tokens())
+    }
+
+    /// Returns the token IDs of the prompt and the response. KV events contain the same IDs.
+    #[must_use]
+    pub fn token_ids(&self) -> Vec<u32> {
+        self.part(0..self.tokens()).into_owned()
+    }
+
+    /// Returns the full blocks of prompt and response, root first.
+    #[must_use]
+    pub fn chain(&self, block_tokens: u32) -> Vec<Arc<BlockContent>> {
+        let chain = self.blocks(block_tokens);
+        let blocks = 0..self.tokens() / block_tokens.max(1) as usize;
+        blocks.map(|index| chain.content(index)).collect()
+    }
+
+    pub(crate) fn blocks(&self, block_tokens: u32) -> Chain {
+        match &self.content {
+            Content::Tokens { tokens, salt } => Chain::Contents(chain(salt, tokens, block_tokens)),
+            Content::Ids(ids) => {
+                assert_eq!(ids.block_tokens, block_tokens, "tokens per block");
+                Chain::Ids(ids.clone())
+            }
+        }
+    }
+
+    const fn tokens(&self) -> usize {
+        self.prompt_tokens as usize + self.output_tokens as usize
+    }
+
+    fn part(&self, range: Range<usize>) -> Cow<'_, [u32]> {
+        match &self.content {
+            Content::Tokens { tokens, .. } => Cow::Borrowed(&tokens[range]),
+            Content::Ids(ids) => {
+                let blocks = range.end.div_ceil(ids.block_tokens as usize);
+                let mut tokens = Vec::with_capacity(blocks * ids.block_tokens as usize);
+                for index in 0..blocks {
+                    ids.tokens(index).append_to(&mut tokens);
+                }
+                tokens.truncate(range.end);
+                tokens.drain(..range.start);
+                Cow::Owned(tokens)
+            }
+        }
+    }
+}
+
+impl BlockIds {
+    fn id(&self, index: usize) -> u64 {
+        // Generators also hash small numbers. The seed makes these IDs differ from theirs.
+        const SEED: u64 = u64::from_le_bytes(*b"unlisted");
+        self.listed.get(index).copied().unwrap_or_else(|| {
+            let place = u128::from(self.nth) << 64 | index as u128;
+            xxh3_64_with_seed(&place.to_le_bytes(), SEED)
+        })
+    }
+
+    fn tokens(&self, index: usize) -> BlockTokens {
+        BlockTokens::OfId {
+            id: self.id(index),
+            count: self.block_tokens,
+        }
+    }
+}
+
+impl Chain {
+    pub(crate) fn key(&self, index: usize) -> BlockKey {
+        match self {
+            Self::Contents(contents) => contents[index].key,
+            Self::Ids(ids) => BlockKey::of_id(ids.id(index)),
+        }
+    }
+
+    pub(crate) fn content(&self, index: usize) -> Arc<BlockContent> {
+        match self {
+            Self::Contents(contents) => Arc::clone(&contents[index]),
+            Self::Ids(ids) => Arc::new(BlockContent {
+                key: self.key(index),
+                parent: index.checked_sub(1).map(|parent| self.key(parent)),
+                tokens: ids.tokens(index),
+                salt: None,
+            }),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_tokens_of_a_workload_are_those_of_its_blocks() {
+        let ids = |nth| BlockIds {
+            listed: [7 << 32 | 5].into(),
+            nth,
+            block_tokens: 4,
+        };
+        let [one, other] = [1, 2].map(|nth| Job::of_blocks(ids(nth), 6, 3));
+        let tokens = one.token_ids();
+        assert_eq!((&tokens[..4], tokens.len()), (&[5, 7, 0, 0][..], 9));
+        assert_eq!([one.prompt(), one.answer()].concat(), tokens);
+        assert_ne!(tokens[4..6], other.token_ids()[4..6]);
+        let blocks = one.chain(4).into_iter();
+        let stored: Vec<_> = blocks.flat_map(|block| block.tokens.to_vec()).collect();
+        assert_eq!(stored, tokens[..8]);
+    }
+
+    #[test]
+    fn a_prompt_and_its_response_are_a_prefix_of_the_next_prompt() {
+        let (prompt, answer) = ("p".repeat(101), "q".repeat(37));
+        let first = Job::text("", &prompt, &answer);
+        let next = Job::text("", &format!("{prompt}{answer} and then"), "done");
+        assert!(next.chain(16).starts_with(&first.chain(16)));
+        assert_eq!((first.prompt_tokens(), first.output_tokens()), (26, 9));
+    }
+
+    #[test]
+    fn a_response_has_at_least_one_token() {
+        assert_eq!(Job::text("", "abcde", "xy").output_tokens(), 1);
+        assert_eq!(Job::text("", "", "").prompt_tokens(), 1);
+    }
+}

@@ -1,0 +1,34 @@
+//! [`Upcoming`]: the blocks that waiting and prefilling requests are going to store on the device.
+//!
+//! Prefills run in the order of their arrival, so a new request finds these blocks in the cache unless they are evicted before.
+
+use std::collections::hash_map::Entry;
+
+use super::content::BlockKey;
+use super::hasher::FastMap;
+
+/// The number of requests for each group and key.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Upcoming(FastMap<(u32, BlockKey), u32>);
+
+impl Upcoming {
+    pub(crate) fn contains(&self, group: u32, key: BlockKey) -> bool {
+        self.0.contains_key(&(group, key))
+    }
+
+    pub(crate) fn add(&mut self, blocks: impl Iterator<Item = (u32, BlockKey)>) {
+        for block in blocks {
+            *self.0.entry(block).or_default() += 1;
+        }
+    }
+
+    pub(crate) fn remove(&mut self, blocks: impl Iterator<Item = (u32, BlockKey)>) {
+        for block in blocks {
+            match self.0.entry(block) {
+                Entry::Occupied(entry) if *entry.get() == 1 => _ = entry.remove(),
+                Entry::Occupied(mut entry) => *entry.get_mut() -= 1,
+                Entry::Vacant(_) => unreachable!("a request removes the blocks that it has added"),
+            }
+        }
+    }
+}

@@ -1,0 +1,95 @@
+//! [`ScenarioArgs`]: the arguments that select a scenario: a file, a seed of the swarm, or a built-in one.
+
+use std::path::{Path, PathBuf};
+
+use clap::Args;
+
+use covey_sim::scenario::file::{EXAMPLE, Overrides, Scenario};
+use covey_sim::scenario::{Plan, presets};
+
+/// Arguments that select a scenario.
+#[derive(Args, Clone, Debug)]
+pub(super) struct ScenarioArgs {
+    /// Scenario file in TOML
+    #[arg(value_name = "FILE")]
+    file: Option<PathBuf>,
+    /// Instead of a file, use the random faults that `swarm` draws from this seed
+    #[arg(long, value_name = "N", conflicts_with = "file", help_heading = CHECKS)]
+    seed: Option<u64>,
+    /// Instead of a file, use a built-in scenario of `covey-sim scenarios`
+    #[arg(long, value_name = "NAME", conflicts_with_all = ["seed", "file"], help_heading = CHECKS)]
+    scenario: Option<String>,
+    /// Add a known bug; needs a build with `--features mutants`
+    #[arg(long, value_name = "NAME", help_heading = CHECKS)]
+    pub(super) mutant: Option<String>,
+}
+
+/// Heading of the options for runs that check the invariants.
+pub(super) const CHECKS: &str = "Checks of the protocol";
+
+/// The kind of run that the arguments select.
+pub(super) enum Selected {
+    /// A comparison of methods.
+    Compared(Box<Scenario>),
+    /// One run that checks the invariants.
+    Checked(Box<Plan>),
+}
+
+impl ScenarioArgs {
+    /// Returns the scenario. Without arguments, it is the example, or the default fleet for a trace.
+    pub(super) fn select(&self, overrides: Overrides<'_>) -> Result<Selected, String> {
+        let read = match (&self.file, &self.scenario, self.seed) {
+            (Some(file), ..) => Scenario::read(file, overrides),
+            (None, Some(name), _) => {
+                return Ok(Selected::Checked(Box::new((presets::find(name)?.plan)())));
+            }
+            (None, None, Some(seed)) => {
+                return Ok(Selected::Checked(Box::new(Plan::from_seed(seed))));
+            }
+            // The faults and expectations of the example would not fit another workload.
+            (None, None, None) if overrides.trace.is_some() => {
+                Scenario::parse("", Path::new("the default scenario"), overrides)
+            }
+            (None, None, None) => Scenario::parse(EXAMPLE, Path::new("the example"), overrides),
+        };
+        let scenario = read.map_err(|error| error.to_string())?;
+        Ok(if scenario.is_checked {
+            Selected::Checked(Box::new(scenario.plan))
+        } else {
+            Selected::Compared(Box::new(scenario))
+        })
+    }
+
+    /// Returns whether no argument selects a scenario.
+    pub(super) const fn is_example(&self) -> bool {
+        self.file.is_none() && self.seed.is_none() && self.scenario.is_none()
+    }
+
+    /// Returns a title for the scenario.
+    pub(super) fn title(&self) -> String {
+        if self.is_example() {
+            return "covey-sim run".to_owned();
+        }
+        self.selection().trim_start_matches('-').to_owned()
+    }
+
+    /// Returns the arguments that select the same run.
+    pub(super) fn as_text(&self) -> String {
+        self.selection() + &self.mutant_text()
+    }
+
+    /// Returns the argument that selects the same mutant, after a space.
+    pub(super) fn mutant_text(&self) -> String {
+        let text = self.mutant.as_ref().map(|name| format!(" --mutant {name}"));
+        text.unwrap_or_default()
+    }
+
+    fn selection(&self) -> String {
+        match (&self.file, &self.scenario, self.seed) {
+            (Some(file), ..) => file.display().to_string(),
+            (None, Some(name), _) => format!("--scenario {name}"),
+            (None, None, Some(seed)) => format!("--seed {seed}"),
+            (None, None, None) => String::new(),
+        }
+    }
+}

@@ -1,0 +1,95 @@
+//! `covey-sim live send`: conversations of agents for gateways that the caller has started.
+//!
+//! The workers must be engine models, because each response is compared with its script. `make check-sidecars` uses this command.
+
+use std::process::ExitCode;
+use std::time::Duration;
+
+use clap::Args;
+use tokio::time::Instant;
+
+use super::client::{Client, Form};
+use super::load::{Load, Pace, Player, Targets};
+use super::progress::Progress;
+use super::report::{Run, finish, table};
+use super::run::ERRORS_QUOTED;
+use super::{MODEL, interruptible, up_to};
+use covey_sim::workload::{Kind, Workload};
+
+/// Time between the starts of the first conversations.
+const RAMP: Duration = Duration::from_millis(200);
+/// Heading and name of the results.
+const TITLE: &str = "gateways";
+
+/// Arguments of `covey-sim live send`.
+#[derive(Args, Clone, Debug)]
+pub struct SendArgs {
+    /// Gateway, such as `http://127.0.0.1:8080` (repeatable). Each request goes to a random one
+    #[arg(long, required = true, value_name = "URL")]
+    gateway: Vec<String>,
+    /// Model name
+    #[arg(long, default_value = MODEL, value_name = "NAME")]
+    model: String,
+    /// API key of the requests. Default: none
+    #[arg(
+        long,
+        env = "COVEY_SIM_API_KEY",
+        hide_env_values = true,
+        value_name = "KEY"
+    )]
+    api_key: Option<String>,
+    /// Number of conversations
+    #[arg(long, default_value_t = 64, value_parser = up_to(100_000))]
+    sessions: usize,
+    /// Number of conversations at the same time
+    #[arg(long, default_value_t = 16, value_parser = up_to(10_000))]
+    live: usize,
+    /// Milliseconds between a response and the next request of its conversation, on average
+    #[arg(long, default_value_t = 500, value_parser = up_to(3_600_000))]
+    think_ms: usize,
+    /// Determines prompts, responses, pauses and the gateway of each request
+    #[arg(long, default_value_t = 1)]
+    seed: u64,
+    /// Print the results as JSON; their text then goes to standard error
+    #[arg(long)]
+    json: bool,
+}
+
+/// Sends the conversations and prints the results. Exit code 1 if a request has failed.
+///
+/// # Errors
+/// If the command is interrupted, or cannot print.
+pub async fn run(args: &SendArgs) -> Result<ExitCode, String> {
+    let think_s = args.think_ms as f64 / 1_000.0;
+    let shape = Kind::CodingAgents.shape().with_think_s(think_s);
+    let load = Load {
+        workload: Workload::new(&shape, args.sessions, args.seed),
+        pace: Pace::Closed {
+            live: args.live,
+            ramp: RAMP,
+        },
+        form: Form::ForAnyProxy,
+        seed: args.seed,
+    };
+    let urls = args.gateway.iter();
+    let urls = urls.map(|url| url.trim_end_matches('/').to_owned());
+    let player = Player {
+        load: &load,
+        client: &Client::new()?.with_key(args.api_key.as_deref()),
+        targets: &Targets {
+            model: args.model.clone(),
+            ..Targets::new(urls.collect())
+        },
+        is_sticky: false,
+        progress: &Progress::new(TITLE, load.workload.requests()),
+    };
+    let started = Instant::now();
+    let (samples, errors) = interruptible(async { Ok(player.play().await) }).await?;
+    let runs = [Run {
+        title: TITLE.to_owned(),
+        name: TITLE.to_owned(),
+        problems: errors.iter().take(ERRORS_QUOTED).cloned().collect(),
+        ..Run::of(&samples, errors.len(), started.elapsed().as_secs_f64())
+    }];
+    finish(&table(&runs), &runs, args.json)
+}

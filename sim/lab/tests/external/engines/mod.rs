@@ -1,0 +1,110 @@
+//! Real engines on the CPU behind the gateways of one mesh: `make check-vllm` and `make check-sglang`. Not part of a plain
+//! `cargo test`, because it needs an installation of the engine.
+//!
+//! `ARGS` selects [`Part`]s. Not here: speed, because a tiny model on a CPU is not representative.
+
+mod comparison;
+mod conversations;
+mod engine;
+mod eviction;
+mod faults;
+mod features;
+mod fleet;
+mod hybrid;
+mod installation;
+mod model;
+mod pools;
+mod prefill;
+mod relay;
+mod report;
+mod rounds;
+mod shape;
+mod three_engines;
+mod token_ids;
+
+use self::engine::Engine;
+use self::hybrid::Cache;
+use self::installation::{Installation, Kind, Options};
+use self::model::Model;
+use self::report::Report;
+use crate::gateway::MODEL;
+
+#[derive(Clone, Copy, PartialEq, Eq, strum::Display)]
+#[strum(serialize_all = "lowercase")]
+enum Part {
+    /// [`comparison`] of gateways with and without events, for requests with text.
+    Shapes,
+    /// [`eviction`]: predictions for the same requests if the caches are too small.
+    Eviction,
+    /// [`comparison`] for requests with images.
+    Images,
+    /// [`prefill`] and decode at separate engines.
+    Prefill,
+    /// [`three_engines`]: clients, token ids, two models and faults.
+    Fleet,
+    /// [`hybrid`]: a model with sliding windows.
+    Window,
+    /// [`hybrid`]: a model with recurrent states.
+    Recurrent,
+    /// [`hybrid`]: engines that offload blocks to host memory.
+    Host,
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn gateways_and_real_engines_agree() {
+    let installation = Installation::from_env();
+    let parts = selected_parts(installation.kind);
+    let mut report = Report::new();
+    let log = installation.dir.join("w0.log");
+    report.progress(&format!("the first engine logs to {}", log.display()));
+
+    // These two parts share their engines, because a start takes a minute.
+    if parts.contains(&Part::Shapes) || parts.contains(&Part::Eviction) {
+        let model = Model::text(MODEL, 1);
+        let engines = Engine::start_all(&installation, &[Options::new(&model); 2]).await;
+        if parts.contains(&Part::Shapes) {
+            comparison::check_text(&mut report, &engines, &model).await;
+        }
+        if parts.contains(&Part::Eviction) {
+            eviction::check(&mut report, &engines, &model).await;
+        }
+    }
+    if parts.contains(&Part::Images) {
+        let model = Model::vision();
+        let engines = Engine::start_all(&installation, &[Options::new(&model); 2]).await;
+        comparison::check_images(&mut report, &engines, &model).await;
+    }
+    if parts.contains(&Part::Prefill) {
+        prefill::check(&mut report, &installation).await;
+    }
+    if parts.contains(&Part::Fleet) {
+        three_engines::check(&mut report, &installation).await;
+    }
+    for (part, cache) in [
+        (Part::Window, Cache::Window),
+        (Part::Recurrent, Cache::Recurrent),
+        (Part::Host, Cache::Host),
+    ] {
+        if parts.contains(&part) {
+            hybrid::check(&mut report, &installation, cache).await;
+        }
+    }
+    assert!(report.finish(), "a target is missed: see the table");
+}
+
+/// Returns the parts that `ARGS` names, or all parts of the engine.
+fn selected_parts(kind: Kind) -> Vec<Part> {
+    let mut all = vec![Part::Shapes, Part::Eviction, Part::Images];
+    if kind == Kind::Vllm {
+        all.extend([Part::Prefill, Part::Fleet]);
+        all.extend([Part::Window, Part::Recurrent, Part::Host]);
+    }
+    let names: Vec<String> = all.iter().map(Part::to_string).collect();
+    let find = |name: &str| match names.iter().position(|known| known == name) {
+        Some(at) => all[at],
+        None => panic!("there is no part `{name}`: select from {names:?}"),
+    };
+    let args = std::env::var("COVEY_ENGINE_PARTS").unwrap_or_default();
+    let selected: Vec<Part> = args.split_whitespace().map(find).collect();
+    if selected.is_empty() { all } else { selected }
+}

@@ -1,0 +1,128 @@
+//! Three vLLM engines with two models behind three gateways.
+//!
+//! - [`features`] compares what the clients of OpenAI and Anthropic receive directly and through the gateways. Between both is
+//!   a [`Relay`] that keeps the engine's bytes.
+//! - [`token_ids`] compares the gateway's token ids with the engine's.
+//! - [`super::conversations`] compares predicted and reported cached tokens, with the engine's own replies and short pauses.
+//! - [`pools`] sends requests for both models. No setting names a model.
+//! - [`faults`] resets the caches, and kills an engine.
+
+use super::conversations::{Plan, run};
+use super::engine::Engine;
+use super::faults::mismatches;
+use super::fleet::{Endpoints, Fleet, Setup};
+use super::installation::{BLOCK_TOKENS, Installation, Options};
+use super::model::{Model, OTHER_MODEL};
+use super::relay::Relay;
+use super::report::Report;
+use super::{faults, features, pools, token_ids};
+use crate::gateway::MODEL;
+
+pub(crate) async fn check(report: &mut Report, installation: &Installation) {
+    let (model, other) = (Model::text(MODEL, 1), Model::text(OTHER_MODEL, 2));
+    let options = [&model, &model, &other].map(|model| Options {
+        cache_blocks: 1_024,
+        ..Options::new(model)
+    });
+    let mut engines = Engine::start_all(installation, &options).await;
+    report.progress("all engines are ready");
+    token_ids::compare(report, &engines[0], &model).await;
+
+    let block_tokens = format!("tokens.block_tokens = {BLOCK_TOKENS}");
+    let setup = Setup {
+        gateways: 3,
+        tokenizer: Some(&model),
+        endpoints: Endpoints::Reported,
+        extra: &["tokens.trust_request_chat_template = true", &block_tokens],
+    };
+    compare_features(report, installation, &engines, setup).await;
+
+    let fleet = Fleet::start(&engines, setup).await;
+    pass_self_checks(&fleet).await;
+    pools::check(report, &fleet).await;
+    compare_predictions(report, &fleet).await;
+    faults::reset(report, &engines, &fleet).await;
+    faults::restart(report, &mut engines, &fleet).await;
+}
+
+/// Uses the clients directly at the first engine, and then through gateways and relays.
+async fn compare_features(
+    report: &mut Report,
+    installation: &Installation,
+    engines: &[Engine],
+    mut setup: Setup<'_>,
+) {
+    let python = installation.python();
+    let direct = features::run(&python, &[engines[0].url()]).await;
+    engines[0].reset().await;
+    let mut relays = Vec::new();
+    for engine in engines {
+        relays.push(Relay::start(&engine.url()).await);
+    }
+    let urls: Vec<String> = relays.iter().map(Relay::url).collect();
+    setup.endpoints = Endpoints::Configured;
+    let fleet = Fleet::start_at(engines, &urls, setup).await;
+    let proxied = features::run(&python, &fleet.urls()).await;
+    features::compare(report, &direct, &proxied, &relays);
+}
+
+/// Sends a first chat for each model to each gateway. Until its self-check has passed, a gateway only estimates cached tokens.
+async fn pass_self_checks(fleet: &Fleet) {
+    for model in [MODEL, OTHER_MODEL] {
+        let plan = Plan {
+            name: "first",
+            model,
+            first: 0,
+            conversations: fleet.gateways.len(),
+            turns: 1,
+            words: 40,
+            parallel: 1,
+        };
+        assert!(run(&fleet.urls(), plan).await.iter().all(Result::is_ok));
+    }
+    tokio::time::sleep(super::rounds::PAUSE).await;
+}
+
+async fn compare_predictions(report: &mut Report, fleet: &Fleet) {
+    let room = Plan {
+        name: "room",
+        model: MODEL,
+        first: 0,
+        conversations: 30,
+        turns: 6,
+        words: 20,
+        parallel: 4,
+    };
+    let turns = run(&fleet.urls(), room).await;
+    report.add(
+        "exact predictions with room in the cache",
+        0.99,
+        turns.len(),
+        &mismatches(&turns),
+    );
+    let eviction = Plan {
+        name: "eviction",
+        model: MODEL,
+        first: 0,
+        conversations: 60,
+        turns: 4,
+        words: 150,
+        parallel: 14,
+    };
+    let turns = run(&fleet.urls(), eviction).await;
+    let evicted = turns
+        .iter()
+        .flatten()
+        .filter(|turn| turn.is_evicted)
+        .count();
+    report.progress(&format!(
+        "{evicted} of {} requests had lost a part of their cached prompt",
+        turns.len()
+    ));
+    report.add(
+        "exact predictions under heavy eviction",
+        0.95,
+        turns.len(),
+        &mismatches(&turns),
+    );
+}

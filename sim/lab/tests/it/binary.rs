@@ -1,0 +1,346 @@
+//! The real binary: exit codes, messages, draining, `covey status`.
+
+use std::time::{Duration, Instant};
+
+use crate::fake::{DONE, FakeWorker, Step, chat_json, delta, sse_head, until};
+use crate::gateway::{chat_body, client};
+use crate::process::{Process, covey, status};
+
+fn fails(args: &[&str], env: &[(&str, &str)], code: i32, words: &[&str]) {
+    let output = covey(args)
+        .envs(env.iter().copied())
+        .output()
+        .expect("it runs");
+    let text = String::from_utf8_lossy(&output.stderr).into_owned();
+    assert_eq!(output.status.code(), Some(code), "{text}");
+    for word in words {
+        assert!(text.contains(word), "{text:?} does not contain {word:?}");
+    }
+    assert!(!text.contains("panicked"), "{text}");
+}
+
+#[test]
+fn an_invalid_configuration_is_reported_with_its_flag_and_exit_code_2() {
+    let base = [
+        "gateway",
+        "--model",
+        "m",
+        "--worker",
+        "w=http://127.0.0.1:1",
+    ];
+    let with = |extra: &[&'static str]| [&base[..], extra].concat();
+    fails(&["gateway"], &[], 2, &["--worker http://"]);
+    fails(
+        &with(&["--mesh-seeds", "a:1"]),
+        &[],
+        2,
+        &["--mesh-secret-file"],
+    );
+    fails(&with(&["--nonsense"]), &[], 2, &["--nonsense"]);
+    fails(
+        &with(&[]),
+        &[("COVEY_LISTEN", "nowhere")],
+        2,
+        &["nowhere", "--listen"],
+    );
+    let duplicate = [
+        ("COVEY_WORKER", "a=http://h:1,a=http://h:2"),
+        ("COVEY_MODEL", "m"),
+    ];
+    fails(&["gateway"], &duplicate, 2, &["worker a", "two workers"]);
+    fails(&["frobnicate"], &[], 2, &["frobnicate"]);
+}
+
+/// Environment of a host without CA certificates.
+const NO_CA_BUNDLE: [(&str, &str); 2] = [
+    ("SSL_CERT_FILE", "/dev/null"),
+    ("SSL_CERT_DIR", "/nonexistent"),
+];
+
+#[tokio::test(flavor = "multi_thread")]
+async fn plain_http_needs_no_ca_bundle() {
+    let worker = FakeWorker::start(|_| vec![chat_json("hi")]).await;
+    let traces = &["traces.endpoint = 'http://127.0.0.1:1'"];
+    let process = Process::with_env(&[&worker], traces, &NO_CA_BUNDLE);
+    let run = |args: &[&str]| {
+        covey(args)
+            .args(["--admin", &process.admin])
+            .envs(NO_CA_BUNDLE)
+            .output()
+            .expect("it runs")
+    };
+    until("it is converged", || run(&["status"]).status.success()).await;
+    let request = client().post(format!("http://{}/v1/chat/completions", process.listen));
+    assert_eq!(
+        request
+            .body(chat_body("x", false).to_string())
+            .send()
+            .await
+            .expect("answered")
+            .status(),
+        200
+    );
+    let add = client().post(format!("http://{}/workers/add", process.admin));
+    let added = add
+        .json(&serde_json::json!({"worker": "s=https://127.0.0.1:1"}))
+        .send()
+        .await
+        .expect("answered");
+    assert!(
+        added
+            .text()
+            .await
+            .expect("a reason")
+            .contains("CA certificates")
+    );
+}
+
+#[test]
+fn https_without_a_ca_bundle_is_reported_with_its_solution() {
+    let words = ["CA certificates", "SSL_CERT_FILE"];
+    fails(
+        &[
+            "gateway",
+            "--model",
+            "m",
+            "--worker",
+            "w=https://127.0.0.1:1",
+        ],
+        &NO_CA_BUNDLE,
+        2,
+        &words,
+    );
+    fails(
+        &["status", "--admin", "https://127.0.0.1:1"],
+        &NO_CA_BUNDLE,
+        2,
+        &words,
+    );
+    for settings in [
+        "[[workers]]\nurl = 'https://h:1'",
+        "[[workers]]\nurl = 'https://h:1'\ndiscover = 'dns'",
+        "traces.endpoint = 'https://h:1'\n[[workers]]\nurl = 'http://h:1'",
+    ] {
+        let file = tempfile::NamedTempFile::new().expect("a file");
+        std::fs::write(file.path(), format!("models = ['m']\n{settings}")).expect("written");
+        fails(
+            &["gateway", "--check", file.path().to_str().expect("a path")],
+            &NO_CA_BUNDLE,
+            2,
+            &words,
+        );
+    }
+}
+
+#[test]
+fn a_used_port_is_reported_with_its_flag() {
+    let taken = std::net::TcpListener::bind("127.0.0.1:0").expect("a port");
+    let address = taken.local_addr().expect("an address").to_string();
+    let base = [
+        "gateway",
+        "--model",
+        "m",
+        "--worker",
+        "w=http://127.0.0.1:1",
+    ];
+    let free = "127.0.0.1:0";
+    let args = [&base[..], &["--listen", &address, "--admin-listen", free]].concat();
+    fails(&args, &[], 2, &["--listen", &address, "in use"]);
+    let args = [&base[..], &["--listen", free, "--admin-listen", &address]].concat();
+    fails(&args, &[], 2, &["--admin-listen", &address, "in use"]);
+}
+
+#[test]
+fn completions_contain_the_commands_and_their_flags() {
+    for shell in ["bash", "zsh", "fish"] {
+        let output = covey(&["--completions", shell]).output().expect("it runs");
+        let script = String::from_utf8_lossy(&output.stdout);
+        assert!(output.status.success() && script.contains("drain") && script.contains("settle"));
+    }
+}
+
+#[test]
+fn the_status_of_a_missing_gateway_is_unknown() {
+    let output = covey(&["status", "--admin", "127.0.0.1:1", "--timeout", "2s"])
+        .output()
+        .expect("it runs");
+    assert_eq!(output.status.code(), Some(2));
+    assert_eq!(String::from_utf8_lossy(&output.stdout), "unknown\n");
+    assert!(String::from_utf8_lossy(&output.stderr).contains("--admin-listen"));
+    let output = covey(&["status", "--admin", "127.0.0.1:1", "--json"])
+        .output()
+        .expect("it runs");
+    let json: serde_json::Value = serde_json::from_slice(&output.stdout).expect("JSON");
+    assert_eq!(
+        (output.status.code(), json["verdict"].as_str()),
+        (Some(2), Some("unknown"))
+    );
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_single_gateway_is_converged_and_stops_after_a_signal() {
+    let worker = FakeWorker::start(|_| vec![chat_json("hi")]).await;
+    for signal in ["TERM", "INT"] {
+        let process = Process::start(&worker, &["log.format = 'json'"]);
+        let admin = process.admin.clone();
+        until("it is converged", || {
+            status(&admin, &[]).status.code() == Some(0)
+        })
+        .await;
+        let text = String::from_utf8_lossy(&status(&admin, &[]).stdout).into_owned();
+        assert!(
+            text.contains(" converged  this gateway is alone") && text.contains("(mesh off"),
+            "{text}"
+        );
+        let json: serde_json::Value =
+            serde_json::from_slice(&status(&admin, &["--json"]).stdout).expect("JSON");
+        assert_eq!(json["verdict"], "converged");
+        assert!(json["serving"]["word"].is_string() && json["results"].is_object());
+        assert!(json["incidents"].is_array() && json["models"].is_array());
+        process.signal(signal);
+        let (code, log) = process.finish();
+        assert_eq!(code, Some(0), "{log}");
+        for line in log.lines() {
+            assert!(
+                serde_json::from_str::<serde_json::Value>(line).is_ok(),
+                "not JSON: {line}"
+            );
+        }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn requests_in_flight_are_completed_before_the_gateway_stops() {
+    let steps = || {
+        vec![
+            sse_head(),
+            Step::Send(delta("one").into_bytes()),
+            Step::Await,
+            Step::Send(DONE.into()),
+        ]
+    };
+    let worker = FakeWorker::start(move |_| steps()).await;
+    let process = Process::start(&worker, &[]);
+    let http = client();
+    let url = format!("http://{}/v1/chat/completions", process.listen);
+    let mut response = http
+        .post(&url)
+        .body(chat_body("x", true).to_string())
+        .send()
+        .await
+        .expect("answered");
+    let mut seen = response
+        .chunk()
+        .await
+        .expect("bytes")
+        .expect("a piece")
+        .to_vec();
+    process.signal("TERM");
+    let admin = format!("http://{}/readyz", process.admin);
+    let start = Instant::now();
+    loop {
+        let ready = http
+            .get(&admin)
+            .send()
+            .await
+            .expect("the admin port still answers");
+        if ready.status() == 503
+            && ready
+                .text()
+                .await
+                .expect("a reason")
+                .contains("shutting down")
+        {
+            break;
+        }
+        assert!(
+            start.elapsed() < Duration::from_secs(10),
+            "it does not report the shutdown"
+        );
+    }
+    let refused = client();
+    let start = Instant::now();
+    while refused.post(&url).body("{}").send().await.is_ok() {
+        assert!(
+            start.elapsed() < Duration::from_secs(10),
+            "it still accepts connections"
+        );
+    }
+    worker.release(1);
+    while let Some(piece) = response.chunk().await.expect("bytes") {
+        seen.extend(piece);
+    }
+    assert!(
+        String::from_utf8_lossy(&seen).ends_with(DONE),
+        "the request in flight is completed"
+    );
+    let (code, log) = process.finish();
+    assert_eq!(code, Some(0), "{log}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn requests_are_cut_off_after_the_drain_timeout() {
+    let worker = FakeWorker::start(|_| {
+        vec![
+            sse_head(),
+            Step::Send(delta("one").into_bytes()),
+            Step::Await,
+        ]
+    })
+    .await;
+    let process = Process::start(&worker, &["limits.drain_timeout = '300ms'"]);
+    let http = client();
+    let url = format!("http://{}/v1/chat/completions", process.listen);
+    let mut response = http
+        .post(&url)
+        .body(chat_body("x", true).to_string())
+        .send()
+        .await
+        .expect("answered");
+    response.chunk().await.expect("bytes").expect("a piece");
+    process.signal("TERM");
+    let (code, log) = process.finish();
+    assert_eq!(code, Some(0), "{log}");
+    assert!(log.contains("the drain timeout has passed"), "{log}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn spans_of_a_decision_are_log_lines_if_the_filter_selects_them() {
+    let worker = FakeWorker::start(|_| vec![chat_json("hi")]).await;
+    for (filter, wanted) in [("info", 0), ("info,covey::decision=debug", 8)] {
+        let process = Process::start(
+            &worker,
+            &["log.format = 'json'", &format!("log.filter = '{filter}'")],
+        );
+        let url = format!("http://{}/v1/chat/completions", process.listen);
+        let parent = "00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-01";
+        let request = client().post(&url).header("traceparent", parent);
+        let request = request.body(chat_body(&"x".repeat(3_000), false).to_string());
+        assert_eq!(request.send().await.expect("answered").status(), 200);
+        process.signal("TERM");
+        let (code, log) = process.finish();
+        assert_eq!(code, Some(0), "{log}");
+        let lines = log
+            .lines()
+            .filter_map(|line| serde_json::from_str::<serde_json::Value>(line).ok());
+        let spans: Vec<_> = lines
+            .filter(|line| line["target"] == "covey::decision")
+            .collect();
+        assert_eq!(spans.len(), wanted, "{log}");
+        let Some(request) = spans.iter().find(|line| line["span"]["name"] == "request") else {
+            continue;
+        };
+        let field = |key: &str| request["span"][key].clone();
+        assert_eq!(
+            (field("covey.worker"), field("http.response.status_code")),
+            ("w0".into(), 200.into()),
+            "{log}"
+        );
+
+        assert_eq!(
+            (field("covey.reported_tokens"), field("covey.end")),
+            (64.into(), "completed".into()),
+            "{log}"
+        );
+    }
+}

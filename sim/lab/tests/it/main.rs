@@ -1,0 +1,62 @@
+//! End-to-end tests of the gateway with scripted workers on loopback. They are named after hazards.
+
+#![expect(clippy::unwrap_used, reason = "tests")]
+
+mod access;
+mod accounting;
+mod attention;
+mod binary;
+mod captures;
+mod client;
+mod dashboard;
+mod decisions;
+mod discovery;
+mod embedded;
+mod engine;
+mod event_sources;
+mod event_tokens;
+mod failures;
+mod fake;
+mod feeds;
+mod fleet_status;
+mod gateway;
+mod health;
+mod hooks;
+mod hostile;
+mod hostile_servers;
+mod http2;
+mod identical;
+mod incidents;
+mod indexer;
+mod kubernetes;
+mod mesh;
+mod operator;
+mod ops;
+mod otel;
+mod pass_through;
+mod paths;
+mod picker;
+mod pools;
+mod prefill;
+mod process;
+#[path = "../../../../gateway-plugin/examples/proxy.rs"]
+#[expect(dead_code, reason = "the test calls `run` instead of `main`")]
+mod proxy;
+mod proxying;
+mod publisher;
+mod ranks;
+mod refusals;
+mod registry;
+mod reload;
+mod rotation;
+mod routing;
+mod saved_replica;
+mod settings;
+mod sim;
+mod slow;
+mod sources;
+mod streaming;
+mod tokens;
+mod trace;
+mod websocket;
+mod workers;

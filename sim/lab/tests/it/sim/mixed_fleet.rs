@@ -1,0 +1,216 @@
+//! 2,000 requests for twelve workers with three models and two context lengths. One worker loads an
+//! adapter during the run.
+
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::Duration;
+
+use covey_lab::live::client::{Chat, Client, Failure, Form};
+use covey_sim::workload::Message;
+use futures_util::future::join_all;
+use serde_json::json;
+use tokio::sync::OnceCell;
+
+use super::processes::{TIMEOUT, Worker};
+
+const MODELS: [&str; 3] = ["llama", "qwen", "gemma"];
+const ADAPTER: &str = "sql";
+const SMALL_TOKENS: u64 = 2_048;
+const LARGE_TOKENS: u64 = 32_768;
+const CONVERSATIONS: usize = 100;
+const TURNS: usize = 20;
+const PARALLEL: usize = 12;
+/// Time between a response and the next turn.
+const THINK_TIME: Duration = Duration::from_millis(20);
+/// The same after the first response, whose placement must reach the other gateways also on a busy
+/// machine. Later follow-ups find the placements of earlier turns.
+const FIRST_THINK_TIME: Duration = Duration::from_millis(400);
+/// Time between the starts of two users.
+const START_INTERVAL: Duration = Duration::from_millis(80);
+
+/// Counts of a run.
+#[derive(Debug, Default)]
+struct Counts {
+    requests: usize,
+    failures: Vec<Failure>,
+    for_adapter: usize,
+    above_small_context: usize,
+    follow_ups: usize,
+    stayed: usize,
+    /// Follow-ups that left a small worker because they had nearly filled its context.
+    forced_moves: usize,
+}
+
+/// A request and its result.
+struct Turn {
+    model: &'static str,
+    /// The name of the worker and the tokens of the prompt.
+    result: Result<(String, u64), Failure>,
+}
+
+/// Starts two small and two large workers for each model. The last one is large.
+pub(crate) fn workers() -> Vec<Worker> {
+    let start = |nth: usize| {
+        let (size, tokens) = if nth % 4 < 2 {
+            ("small", SMALL_TOKENS)
+        } else {
+            ("large", LARGE_TOKENS)
+        };
+        let model = MODELS[nth / 4];
+        let speed = "--decode-step-ms=2 --prefill-tokens-per-s=50000";
+        Worker::start(&format!(
+            "--id={size}-{nth} --model={model} --max-model-len={tokens} {speed}"
+        ))
+    };
+    (0..12).map(start).collect()
+}
+
+/// Sends all requests to `urls` in round robin, prints the results, and checks them.
+pub(crate) async fn check(title: &str, workers: &[Worker], urls: &[String]) {
+    let client = Client::new().unwrap();
+    let (next, loaded) = (AtomicUsize::new(0), OnceCell::new());
+    let user = async |nth: usize| {
+        // A burst of new prompts would make follow-ups move for good reason.
+        tokio::time::sleep(START_INTERVAL * nth as u32).await;
+        let mut conversations = Vec::new();
+        while let number @ ..CONVERSATIONS = next.fetch_add(1, Ordering::Relaxed) {
+            let model = if number >= CONVERSATIONS / 4 && number % 8 == 0 {
+                loaded
+                    .get_or_init(|| load_adapter(&client, &workers[11], urls))
+                    .await;
+                ADAPTER
+            } else {
+                MODELS[number % MODELS.len()]
+            };
+            conversations.push(converse(&client, urls, model, number).await);
+        }
+        conversations
+    };
+    let mut counts = Counts::default();
+    for turns in join_all((0..PARALLEL).map(user)).await.iter().flatten() {
+        counts.add(turns);
+    }
+    let Counts {
+        requests,
+        failures,
+        for_adapter,
+        above_small_context,
+        follow_ups,
+        stayed,
+        forced_moves,
+    } = counts;
+    let share = stayed as f64 / follow_ups as f64;
+    eprintln!(
+        "{title}: {} of {requests} requests failed ({for_adapter} for the adapter, {above_small_context} above the small context)\n\
+         {title}: {stayed} of {follow_ups} follow-ups reached their worker ({:.1} %); {forced_moves} outgrew its context, {} moved otherwise",
+        failures.len(),
+        100.0 * share,
+        follow_ups - stayed - forced_moves,
+    );
+    assert_eq!((requests, failures.first()), (CONVERSATIONS * TURNS, None));
+    assert!(forced_moves > 0, "no conversation outgrew its worker");
+    assert!(share >= 0.98, "{stayed} of {follow_ups}");
+}
+
+/// Loads the adapter, and waits until all gateways list it, as a deployment would.
+async fn load_adapter(client: &Client, worker: &Worker, urls: &[String]) {
+    let http = reqwest::Client::builder().no_proxy().build().unwrap();
+    let request = http.post(format!("{}/v1/load_lora_adapter", worker.url));
+    let response = request
+        .json(&json!({"lora_name": ADAPTER, "lora_path": ADAPTER}))
+        .send()
+        .await;
+    assert_eq!(response.unwrap().status(), 200);
+    let lists_it = async |url: &String| {
+        let page = client.page(&format!("{url}/v1/models"), TIMEOUT).await;
+        page.unwrap().contains(&format!("\"{ADAPTER}\""))
+    };
+    let listed = async {
+        // One Envoy uses all pickers, so a single response is not enough.
+        let mut in_a_row = 0;
+        for url in urls.iter().cycle() {
+            in_a_row = if lists_it(url).await { in_a_row + 1 } else { 0 };
+            match in_a_row {
+                0 => tokio::time::sleep(Duration::from_millis(50)).await,
+                30 => break,
+                _ => {}
+            }
+        }
+    };
+    tokio::time::timeout(TIMEOUT, listed)
+        .await
+        .expect("all gateways list the adapter");
+}
+
+/// Plays a conversation that starts with 800 tokens. One in five grows to 3,300 tokens, and the
+/// others to 1,400.
+async fn converse(
+    client: &Client,
+    urls: &[String],
+    model: &'static str,
+    number: usize,
+) -> Vec<Turn> {
+    let message = |role, content| Message { role, content };
+    let mut messages = vec![message(
+        "system",
+        format!("You are agent {number:04}. ").repeat(160),
+    )];
+    let words = if number.is_multiple_of(5) { 100 } else { 4 };
+    let (mut turns, answer) = (Vec::new(), "It is done, sir.");
+    for turn in 0..TURNS {
+        messages.push(message(
+            "user",
+            format!("Step {turn}: {}", "yes ".repeat(words)),
+        ));
+        let form = if number.is_multiple_of(2) {
+            Form::Streamed
+        } else {
+            Form::Whole
+        };
+        let chat = Chat {
+            model,
+            messages: &messages,
+            answer,
+        };
+        let reply = client
+            .send(&urls[(number + turn) % urls.len()], chat, form)
+            .await;
+        turns.push(Turn {
+            model,
+            result: reply.map(|reply| (reply.engine, reply.prompt_tokens)),
+        });
+        messages.push(message("assistant", answer.to_owned()));
+        tokio::time::sleep(if turn == 0 {
+            FIRST_THINK_TIME
+        } else {
+            THINK_TIME
+        })
+        .await;
+    }
+    turns
+}
+
+impl Counts {
+    fn add(&mut self, turns: &[Turn]) {
+        let mut last: Option<&String> = None;
+        for turn in turns {
+            self.requests += 1;
+            self.for_adapter += usize::from(turn.model == ADAPTER);
+            let (worker, tokens) = match &turn.result {
+                Ok((worker, tokens)) => (worker, *tokens),
+                Err(failure) => {
+                    self.failures.push(failure.clone());
+                    continue;
+                }
+            };
+            self.above_small_context += usize::from(tokens > SMALL_TOKENS);
+            let Some(last) = last.replace(worker) else {
+                continue;
+            };
+            self.follow_ups += 1;
+            self.stayed += usize::from(last == worker);
+            // Without a tokenizer, gateways estimate the length with a margin.
+            let is_nearly_full = last.starts_with("small") && tokens > SMALL_TOKENS * 4 / 5;
+            self.forced_moves += usize::from(is_nearly_full && worker.starts_with("large"));
+        }
+    }
+}

@@ -1,0 +1,136 @@
+//! Several models behind three gateway processes that know only the URLs of their workers.
+//!
+//! `cargo test -p covey-lab --test it sim::pools:: -- --nocapture` prints the measurements.
+
+use std::time::Duration;
+
+use covey_lab::live::client::{Chat, Client};
+use covey_sim::workload::Message;
+use serde_json::Value;
+use tokio::task::JoinSet;
+
+use super::mixed_fleet;
+use super::processes::{Gateways, TIMEOUT, Worker, until_page};
+use crate::process::binary;
+
+/// Each worker computes a prompt in 0.1 s, and four responses at once in 0.2 s. Two of them
+/// complete 13 requests per second.
+const WORKER: &str = "--prefill-tokens-per-s=4000 --decode-step-ms=10 --running-max=4";
+/// Time between two requests of five times this load.
+const OVERLOAD_INTERVAL: Duration = Duration::from_millis(15);
+/// Requests for each median.
+const SAMPLES: usize = 25;
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_mixed_fleet_fails_no_request_and_keeps_its_conversations() {
+    let covey = binary();
+    let workers = mixed_fleet::workers();
+    let gateways = Gateways::start(&covey, &["gateway"], &workers).await;
+    mixed_fleet::check("gateways", &workers, &gateways.urls()).await;
+}
+
+/// Sends a new prompt of 400 tokens. Returns the time to first token.
+async fn ask(
+    client: &Client,
+    urls: &[String],
+    model: &str,
+    number: usize,
+    answer_tokens: usize,
+) -> Duration {
+    let messages = [Message {
+        role: "user",
+        content: format!("{number:07} ").repeat(195),
+    }];
+    let chat = Chat {
+        model,
+        messages: &messages,
+        answer: &"yes ".repeat(answer_tokens),
+    };
+    client
+        .chat(&urls[number % urls.len()], chat)
+        .await
+        .unwrap()
+        .ttft
+}
+
+/// Returns the median time to first token of the pools `b` and `c`, in milliseconds.
+async fn medians_ms(client: &Client, urls: &[String], first: usize) -> [f64; 2] {
+    let median_ms = async |model| {
+        let mut times = Vec::new();
+        for number in first..first + SAMPLES {
+            times.push(ask(client, urls, model, number, 2).await);
+        }
+        times.sort();
+        1_000.0 * times[SAMPLES / 2].as_secs_f64()
+    };
+    tokio::join!(median_ms("b"), median_ms("c")).into()
+}
+
+/// Sends requests to the pool `a` at a fixed rate, until the task is dropped.
+async fn overload(client: Client, urls: Vec<String>) {
+    let (mut requests, mut ticks) = (JoinSet::new(), tokio::time::interval(OVERLOAD_INTERVAL));
+    for number in 0.. {
+        ticks.tick().await;
+        let (client, urls) = (client.clone(), urls.clone());
+        requests.spawn(async move { ask(&client, &urls, "a", number, 20).await });
+    }
+}
+
+/// Returns the number of requests for `model` that wait in a gateway.
+fn waiting(metrics: &str, model: &str) -> f64 {
+    let series = format!("covey_model_waiting_requests{{model=\"{model}\"}} ");
+    let value = metrics.lines().find_map(|line| line.strip_prefix(&series));
+    value.map_or(0.0, |value| value.parse().unwrap())
+}
+
+/// The medians depend on the machine, so only counts are checked. The target is a growth of at most
+/// 10 %.
+#[tokio::test(flavor = "multi_thread")]
+async fn an_overloaded_pool_makes_no_request_of_other_pools_wait() {
+    let covey = binary();
+    let workers = ["a", "a", "b", "b", "c", "c"]
+        .map(|model| Worker::start(&format!("--model={model} {WORKER}")));
+    let gateways = Gateways::start(&covey, &["gateway"], &workers).await;
+    let (client, urls) = (Client::new().unwrap(), gateways.urls());
+    let before = medians_ms(&client, &urls, 0).await;
+    let load = tokio::spawn(overload(client.clone(), urls.clone()));
+    for own in &gateways.addresses {
+        until_page(&format!("http://{}/metrics", own.admin), |page| {
+            waiting(page, "a") > 0.0
+        })
+        .await;
+    }
+    // In a shared queue, each request would wait longer than the previous one.
+    let during = tokio::time::timeout(TIMEOUT, medians_ms(&client, &urls, SAMPLES)).await;
+    let during = during.expect("requests of other pools do not wait");
+
+    let (mut backlog, mut waited_ms) = (0.0, Vec::new());
+    for own in &gateways.addresses {
+        let page = async |path| {
+            client
+                .page(&format!("http://{}{path}", own.admin), TIMEOUT)
+                .await
+                .unwrap()
+        };
+        backlog += waiting(&page("/metrics").await, "a");
+        let report: Value = serde_json::from_str(&page("/decisions?last=1000").await).unwrap();
+        for decision in report["decisions"].as_array().unwrap() {
+            if workers[2..]
+                .iter()
+                .any(|worker| decision["chosen"]["worker"] == *worker.url)
+            {
+                waited_ms.push(decision["waited_ms"].as_u64().unwrap_or_default());
+            }
+        }
+    }
+    load.abort();
+    for (model, (before, during)) in ["b", "c"].into_iter().zip(before.into_iter().zip(during)) {
+        let growth = 100.0 * (during / before - 1.0);
+        eprintln!(
+            "pool {model}: median time to first token {before:.1} ms, with pool a overloaded {during:.1} ms ({growth:+.1} %)"
+        );
+    }
+    eprintln!("pool a: {backlog} requests wait in the gateways");
+    assert!(backlog > 0.0, "the pool is not overloaded");
+    assert_eq!(waited_ms, [0; 4 * SAMPLES]);
+}

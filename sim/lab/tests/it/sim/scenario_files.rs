@@ -1,0 +1,230 @@
+//! `covey-sim run FILE`, as operators use it: the report, the JSON, the exit code, and the playback.
+
+use std::io::{BufRead as _, BufReader};
+use std::path::Path;
+use std::process::{Command, Stdio};
+
+use covey_sim::scenario::Plan;
+use covey_status::MeshSnapshot;
+use serde_json::Value;
+
+const FLEET: &str = r#"
+gateways = 3
+workers = 4
+workload = { sessions = "4/s" }
+warmup = "2s"
+fault = [{ partition = "gw-0", at = "6s", for = "4s" }, { kill = "w0..2", at = "16s", for = "2s" }]
+"#;
+
+fn covey_sim(folder: &Path, args: &[&str]) -> Command {
+    let mut command = Command::new(env!("CARGO_BIN_EXE_covey-sim"));
+    command.args(args).current_dir(folder).stdin(Stdio::null());
+    command
+}
+
+/// Runs a file. Returns the exit code and standard output.
+fn run(text: &str, options: &[&str]) -> (Option<i32>, String) {
+    let folder = tempfile::tempdir().unwrap();
+    std::fs::write(folder.path().join("f.toml"), text).unwrap();
+    let output = covey_sim(folder.path(), &["run", "f.toml"])
+        .args(options)
+        .output()
+        .unwrap();
+    (
+        output.status.code(),
+        String::from_utf8(output.stdout).unwrap(),
+    )
+}
+
+#[test]
+fn the_report_starts_with_a_conclusion_fits_a_screen_and_repeats_exactly() {
+    let text = format!("{FLEET}expect = {{ cached = '>= 10%', errors = '== 0' }}");
+    let (code, report) = run(&text, &[]);
+    assert_eq!(code, Some(1), "{report}");
+    assert!(report.starts_with("With mesh, "), "{report}");
+    for part in [
+        "failed, all in `kill w0..2`",
+        "MISSED: errors == 0, but it is",
+        "are met: cached >= 10%",
+    ] {
+        assert!(report.contains(part), "{part}\n{report}");
+    }
+    assert!(report.lines().count() <= 40 && report.lines().all(|line| line.chars().count() <= 100));
+    assert_eq!(run(&text, &[]), (code, report));
+}
+
+#[test]
+fn the_json_has_each_seed_and_blames_errors_on_their_fault() {
+    let (code, text) = run(
+        &format!("{FLEET}seeds = 2\nexpect.converge = '<= 5s'"),
+        &["--json"],
+    );
+    assert_eq!(code, Some(0), "{text}");
+    let json: Value = serde_json::from_str(&text).unwrap();
+    let number = |path: &str| {
+        json.pointer(&format!("/methods/{path}"))
+            .and_then(Value::as_f64)
+    };
+    let cached = |of: &str| number(&format!("{of}/whole/cached")).unwrap();
+    assert_ne!(cached("0/runs/0"), cached("0/runs/1"));
+    assert_eq!(
+        cached("0/mean"),
+        (cached("0/runs/0") + cached("0/runs/1")) / 2.0
+    );
+    assert!(cached("0/mean") > cached("1/mean"), "the mesh gains");
+    // The killed requests have arrived before the fault, in calm time.
+    let errors = |of: &str| number(&format!("0/mean/{of}/errors")).unwrap();
+    assert_eq!([errors("calm"), errors("faults/0")], [0.0, 0.0]);
+    assert!(errors("whole") > 0.0 && errors("faults/1") == errors("whole"));
+    // Only the partition leaves something to repair.
+    let converge_s = |of: &str| number(&format!("{of}/converge_s"));
+    assert!(
+        converge_s("0/mean/faults/0") > converge_s("0/mean/faults/1").map(|s| s + 0.1),
+        "{text}"
+    );
+    assert_eq!(converge_s("1/mean/faults/0"), None);
+    assert!(number("0/mean/gateway/sent_bytes_per_s") > Some(0.0));
+}
+
+#[test]
+fn a_run_without_answers_does_not_pass_for_a_good_one() {
+    let fleet = "gateways = 1\nworkers = 2\ncompare = ['mesh']\nexpect.errors = '== 0'\n";
+    for (keys, exit_code, conclusion) in [
+        (
+            "workload.sessions = '0.001/s'",
+            1,
+            "No request arrived after the warm-up",
+        ),
+        (
+            "workload.sessions = '2/s'\nwarmup = '0s'\nengine.chunk_tokens = 1",
+            1,
+            "requests never finished.\n",
+        ),
+        (
+            "workload.clients = 1\nfault = [{ kill = 'w*', at = '100s' }]",
+            0,
+            "No request arrived during `kill w0..1`",
+        ),
+    ] {
+        let (code, report) = run(&format!("{fleet}{keys}"), &[]);
+        assert!(
+            code == Some(exit_code) && report.contains(conclusion),
+            "{report}"
+        );
+    }
+}
+
+#[cfg(target_os = "linux")]
+#[test]
+fn results_that_cannot_be_written_are_an_error() {
+    let full = std::fs::File::create("/dev/full").unwrap();
+    let output = covey_sim(Path::new("."), &["run", "--example"])
+        .stdout(full)
+        .output();
+    assert_eq!(output.unwrap().status.code(), Some(2));
+}
+
+#[test]
+fn a_saved_seed_repeats_its_run() {
+    let folder = tempfile::tempdir().unwrap();
+    let stdout = |args: &[&str]| {
+        let output = covey_sim(folder.path(), args).output().unwrap();
+        String::from_utf8(output.stdout).unwrap()
+    };
+    let drawn = stdout(&["run", "--seed", "3", "--save", "3.toml"]);
+    let timeline = drawn.find("all faults end");
+    assert!(
+        timeline.is_some() && timeline < drawn.find("trace hash"),
+        "{drawn}"
+    );
+    assert_eq!(stdout(&["run", "3.toml"]), drawn);
+}
+
+#[tokio::test]
+async fn the_playback_shows_requests_and_killed_workers_and_can_be_played_again() {
+    let folder = tempfile::tempdir().unwrap();
+    std::fs::write(
+        folder.path().join("f.toml"),
+        format!("{FLEET}compare = ['mesh']"),
+    )
+    .unwrap();
+    let recording = recording_of(folder.path(), &["run", "f.toml", "--watch"]).await;
+    let snapshots = recording
+        .lines()
+        .map(|line| serde_json::from_str(line).unwrap());
+    let snapshots: Vec<MeshSnapshot> = snapshots.collect();
+    let killed = snapshots
+        .iter()
+        .find(|it| it.faults.iter().any(|fault| fault.kind == "down"));
+    assert!(
+        (16_000..=16_250).contains(&killed.unwrap().t_ms),
+        "times are those of the file"
+    );
+    let last = snapshots.last().unwrap();
+    let effects = last
+        .gateways
+        .iter()
+        .map(|gateway| gateway.effect.as_ref().unwrap());
+    assert!(
+        effects
+            .map(|it| it.cached_tokens.min(it.predicted_tokens))
+            .all(|tokens| tokens > 0)
+    );
+    let workers = || snapshots.iter().flat_map(|snapshot| &snapshot.workers);
+    assert!(workers().any(|worker| worker.requests > 0));
+    assert!(workers().any(|worker| worker.up == Some(false)));
+    std::fs::write(folder.path().join("r.jsonl"), &recording).unwrap();
+    assert!(recording_of(folder.path(), &["play", "r.jsonl"]).await == recording);
+}
+
+/// Starts a command that serves the dashboard, and returns its snapshots.
+async fn recording_of(folder: &Path, args: &[&str]) -> String {
+    let mut command = covey_sim(folder, args);
+    command
+        .args(["--listen", "127.0.0.1:0"])
+        .stdout(Stdio::piped());
+    let mut child = command.spawn().unwrap();
+    let mut lines = BufReader::new(child.stdout.take().unwrap())
+        .lines()
+        .map(Result::unwrap);
+    let url = lines.find_map(|line| {
+        line.split(' ')
+            .find(|word| word.starts_with("http://"))
+            .map(str::to_owned)
+    });
+    let _ = rustls::crypto::ring::default_provider().install_default();
+    let response = reqwest::get(url.unwrap_or_default() + "api/recording").await;
+    let text = match response {
+        Ok(response) => response.text().await,
+        Err(error) => Err(error),
+    };
+    child.kill().unwrap();
+    child.wait().unwrap();
+    text.unwrap()
+}
+
+#[test]
+fn a_seed_has_the_same_trace_in_every_process() {
+    let trace = |seed: &str| {
+        let out = Command::new(env!("CARGO_BIN_EXE_covey-sim"))
+            .args(["run", "--seed", seed])
+            .output()
+            .unwrap();
+        assert!(out.status.success());
+        let text = String::from_utf8(out.stdout).unwrap();
+        let at = text.find("trace hash ").unwrap() + 11;
+        text[at..at + 16].to_owned()
+    };
+    for seed in [3, 5] {
+        let here = format!(
+            "{:016x}",
+            covey_sim::world::run(&Plan::from_seed(seed)).trace
+        );
+        assert_eq!(
+            [trace(&seed.to_string()), trace(&seed.to_string())],
+            [here.clone(), here],
+            "seed {seed}"
+        );
+    }
+    assert_ne!(trace("3"), trace("5"));
+}

@@ -1,0 +1,4 @@
+//! Tests that take long or need other tools. `make test` skips them, and `make check` runs them.
+
+mod docs;
+mod prometheus;
