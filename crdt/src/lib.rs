@@ -18,6 +18,8 @@ pub mod keyspace;
 pub mod lane;
 pub mod lattice;
 pub mod limits;
+// Not part of the API: the other crates of the protocol have switches, too.
+#[doc(hidden)]
 pub mod mutant;
 pub mod op;
 pub mod repair;

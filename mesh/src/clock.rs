@@ -12,7 +12,7 @@
 use std::collections::BTreeMap;
 
 use covey_crdt::id::ReplicaId;
-use covey_crdt::mutant::{Mutant, is_active};
+use covey_crdt::mutant;
 use covey_crdt::timestamp::WallMs;
 
 use crate::context::Context;
@@ -56,7 +56,7 @@ impl Clock {
 
     /// Returns whether the gateway may issue timestamps (rule a).
     pub(crate) fn allows_ops(&self) -> bool {
-        self.state != ClockState::Ahead || is_active(Mutant::AheadPublishes)
+        self.state != ClockState::Ahead || mutant::is_active("ahead-publishes")
     }
 
     /// Records the wall clock of a peer, `rtt_us` / 2 ago.
@@ -109,7 +109,7 @@ fn median_ahead_ms(
         return None;
     }
     let own = i128::from(wall.0);
-    if !is_active(Mutant::MedianWithoutSelf) {
+    if !mutant::is_active("median-without-self") {
         walls.push(own * 1_000);
     }
     let middle = (walls.len() - 1) / 2;

@@ -13,7 +13,7 @@
 
 use covey_crdt::digest::Digest;
 use covey_crdt::id::{GatewayName, ReplicaId};
-use covey_crdt::mutant::{Mutant, is_active};
+use covey_crdt::mutant;
 use covey_crdt::timestamp::WallMs;
 use serde_bytes::ByteBuf;
 
@@ -32,7 +32,7 @@ impl Node {
     /// Sends an exchange.
     pub(crate) fn send_exchange(&mut self, to: ReplicaId) {
         let phase = self.repair.phase();
-        let reported = if is_active(Mutant::AdvertisesWhileDirty) && phase == Phase::Dirty {
+        let reported = if mutant::is_active("advertises-while-dirty") && phase == Phase::Dirty {
             Phase::Clean
         } else {
             phase

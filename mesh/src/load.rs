@@ -14,7 +14,7 @@ use std::sync::Arc;
 
 use covey_crdt::id::{ReplicaId, WorkerId};
 use covey_crdt::limits::WORKERS_MAX;
-use covey_crdt::mutant::{Mutant, is_active};
+use covey_crdt::mutant;
 use covey_crdt::table::Table;
 
 use crate::context::Context;
@@ -127,7 +127,7 @@ impl OwnLoads {
 
     /// Returns registers that changed after version `since`, at most one frame of them, and the version that they reach.
     pub(crate) fn rows_since(&self, since: u64) -> (Vec<LoadRow>, u64) {
-        if is_active(Mutant::LoadsDropped) {
+        if mutant::is_active("loads-dropped") {
             return (Vec::new(), self.version);
         }
         let mut changed = self.changed.range((Excluded(since), Unbounded));
@@ -251,7 +251,7 @@ impl Loads {
 
     /// Withdraws the registers of a peer that is no longer live. They are kept until the link is down.
     pub(crate) fn clear_peer_load(&self, ctx: &mut Context, peer: ReplicaId) {
-        if !is_active(Mutant::PendingKept) {
+        if !mutant::is_active("pending-kept") {
             self.output_pending(ctx, peer, false);
         }
         for (worker, _) in self.non_zero(peer) {

@@ -7,7 +7,7 @@
 //! Not here: received frames (`frames`), sockets, threads, clocks, logging.
 
 use covey_crdt::id::ReplicaId;
-use covey_crdt::mutant::{Mutant, is_active};
+use covey_crdt::mutant;
 use covey_crdt::timestamp::WallMs;
 
 use crate::clock::Clock;
@@ -130,7 +130,7 @@ impl Node {
             Input::Received { from, bytes } => self.on_received(from, &bytes),
             Input::Link(link) => self.on_link(link),
             Input::Member(member) => self.on_member(member),
-            Input::ReplicaIdTaken if is_active(Mutant::ClonedReplicaIdContinues) => {}
+            Input::ReplicaIdTaken if mutant::is_active("cloned-replica-id-continues") => {}
             Input::ReplicaIdTaken => self.ctx.request_replica_id(NewReplicaId::Cloned, 0),
             Input::Elapsed => {}
         }
@@ -183,7 +183,7 @@ impl Node {
         }
         self.clock
             .compare(&mut self.ctx, |peer| self.members.is_live(peer));
-        let has_stepped_back = wall.0 < expected_ms && !is_active(Mutant::StepBackIgnored);
+        let has_stepped_back = wall.0 < expected_ms && !mutant::is_active("step-back-ignored");
         if has_stepped_back && self.logs.clock().ms() > wall.0 + EPS_MS / 2 {
             self.ctx.request_replica_id(NewReplicaId::ClockStepped, 0);
         }

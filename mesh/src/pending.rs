@@ -12,7 +12,7 @@ use std::sync::Arc;
 
 use covey_crdt::hash::BlockHash;
 use covey_crdt::id::WorkerId;
-use covey_crdt::mutant::{Mutant, is_active};
+use covey_crdt::mutant;
 use serde_bytes::ByteBuf;
 
 use crate::input::PendingHashes;
@@ -108,7 +108,7 @@ impl PendingSets {
 
     /// Returns the largest size that the set of a worker can have.
     fn room(&self, worker: &WorkerId) -> usize {
-        if is_active(Mutant::PendingUnbounded) {
+        if mutant::is_active("pending-unbounded") {
             return PENDING_HASHES_PER_WORKER_MAX;
         }
         let others = self.hashes - self.of(worker).len();

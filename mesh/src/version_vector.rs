@@ -8,7 +8,7 @@
 use covey_crdt::digest::Digest;
 use covey_crdt::id::{ReplicaId, WorkerId};
 use covey_crdt::limits::WORKERS_MAX;
-use covey_crdt::mutant::{Mutant, is_active};
+use covey_crdt::mutant;
 use covey_crdt::stored::{FeedState, StoredKey};
 use covey_crdt::table::{SortedTable, Table};
 
@@ -100,7 +100,9 @@ impl VersionVector {
             element: replica_id_element(replica_id, seq),
         };
         match self.replica_ids.get_mut(&replica_id) {
-            Some(known) if known.position >= seq && !is_active(Mutant::VectorJumpsBack) => return,
+            Some(known) if known.position >= seq && !mutant::is_active("vector-jumps-back") => {
+                return;
+            }
             Some(known) => {
                 let before = std::mem::replace(known, entry);
                 self.unlist(&before);
@@ -155,7 +157,7 @@ impl VersionVector {
         if excess == 0 {
             return Vec::new();
         }
-        if is_active(Mutant::VectorCutLocally) {
+        if mutant::is_active("vector-cut-locally") {
             let least = self
                 .changed_replica_ids
                 .first()

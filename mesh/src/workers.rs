@@ -19,7 +19,7 @@ use covey_crdt::hash::BlockHash;
 use covey_crdt::id::{BootId, Incarnation, WorkerId};
 use covey_crdt::keyspace::Keyspace;
 use covey_crdt::limits::{KEYSPACES_PER_WORKER_MAX, WORKERS_MAX};
-use covey_crdt::mutant::{Mutant, is_active};
+use covey_crdt::mutant;
 use covey_crdt::op::{Op, Touch, WorkerUpdate};
 use covey_crdt::worker::{WorkerMeta, WorkerRecord};
 
@@ -59,7 +59,7 @@ impl Workers {
         has_joined: bool,
         allows_ops: bool,
     ) {
-        if (has_joined && logs.can_publish(ctx)) || is_active(Mutant::TimestampsBeforeJoining) {
+        if (has_joined && logs.can_publish(ctx)) || mutant::is_active("timestamps-before-joining") {
             self.handle(ctx, logs, local, allows_ops);
         } else if self.waiting.len() < WAITING_MAX {
             self.waiting.push_back(local);
@@ -154,7 +154,7 @@ impl Workers {
         // Each probe of this process is later than a restored incarnation. So the first one already removes the saved coverage
         // of an engine that has restarted.
         let is_restored = self.restored.remove(&worker).as_ref() == Some(current);
-        if current != started_at && !is_restored && !is_active(Mutant::LateProbeBelieved) {
+        if current != started_at && !is_restored && !mutant::is_active("late-probe-believed") {
             return drop_op(ctx, DropReason::Incarnation);
         }
         if current.boot_id != boot_id || current.counter == 0 {

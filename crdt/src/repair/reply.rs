@@ -101,6 +101,7 @@ impl Reply {
     }
 
     /// Removes the segments of all holders. For tests that need an incomplete donor.
+    #[cfg(feature = "mutants")]
     pub fn drop_coverage(&mut self) {
         self.holders
             .iter_mut()

@@ -29,7 +29,7 @@ use super::address::{BlockRef, RunId};
 use crate::change::{Change, HolderSlot};
 use crate::hash::BlockHash;
 use crate::limits::{CHAIN_BLOCKS_MAX, RUN_BLOCKS_MAX};
-use crate::mutant::{Mutant, is_active};
+use crate::mutant;
 
 /// The chain would have more than [`CHAIN_BLOCKS_MAX`] blocks. Fault: the sender. Nothing was stored.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -111,7 +111,7 @@ impl Chains {
 
     /// Returns the run that continues `at` with the hash `next`.
     fn child(&self, at: BlockRef, next: BlockHash) -> Option<RunId> {
-        if is_active(Mutant::PathsByAlias) {
+        if mutant::is_active("paths-by-alias") {
             let alias = self
                 .runs
                 .iter()

@@ -16,7 +16,7 @@ use crate::id::WorkerId;
 use crate::keyspace::Keyspace;
 use crate::lane::Layout;
 use crate::limits::{KEYSPACES_PER_WORKER_MAX, STORED_BLOCKS_MAX};
-use crate::mutant::{Mutant, is_active};
+use crate::mutant;
 use crate::table::Table;
 
 /// The state of one worker's feed. Its blocks are in the chain store of the replica.
@@ -206,7 +206,7 @@ impl FeedState {
             layout: self
                 .layout
                 .clone()
-                .filter(|_| !is_active(Mutant::LayoutNotRepaired)),
+                .filter(|_| !mutant::is_active("layout-not-repaired")),
             lanes,
         }
     }

@@ -6,7 +6,7 @@ use super::replica::Replica;
 use super::stored::{FeedGap, FeedState, StoredOp};
 use crate::id::WorkerId;
 use crate::lattice::Merged;
-use crate::mutant::{Mutant, is_active};
+use crate::mutant;
 
 impl Replica {
     /// Applies one op of a worker's feed. An op of an older incarnation or generation, or of a state that is already
@@ -26,7 +26,8 @@ impl Replica {
         match state.filter(|state| state.key.incarnation == op.key.incarnation) {
             Some(state) if op.key <= state.key => Ok(Merged::Unchanged),
             Some(state)
-                if !op.begins && (state.precedes(&op.key) || is_active(Mutant::FeedGapApplied)) =>
+                if !op.begins
+                    && (state.precedes(&op.key) || mutant::is_active("feed-gap-applied")) =>
             {
                 state.apply(&mut self.shared, op);
                 Ok(Merged::Changed)

@@ -11,7 +11,7 @@ use super::names::{push_text, worker_bytes};
 use crate::digest::Digest;
 use crate::id::{Incarnation, WorkerId};
 use crate::lattice::{Lattice, Merged, raise};
-use crate::mutant::{Mutant, is_active};
+use crate::mutant;
 use crate::timestamp::Timestamp;
 
 /// The labels of a worker. Within an incarnation, the last timestamp wins.
@@ -90,7 +90,7 @@ impl WorkerRecord {
         let replaces = match (self.capacity_tokens, other.capacity_tokens) {
             (None, Some(_)) => true,
             (Some(mine), Some(theirs)) => {
-                theirs < mine || (theirs > mine && is_active(Mutant::CapacityGrows))
+                theirs < mine || (theirs > mine && mutant::is_active("capacity-grows"))
             }
             (_, None) => false,
         };

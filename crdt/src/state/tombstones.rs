@@ -10,7 +10,7 @@ use std::collections::BTreeSet;
 use crate::digest::Digest;
 use crate::id::WorkerId;
 use crate::limits::TOMBSTONES_MAX;
-use crate::mutant::{Mutant, is_active};
+use crate::mutant;
 use crate::timestamp::Timestamp;
 
 /// Removal timestamps above the watermark.
@@ -69,7 +69,7 @@ impl Tombstones {
     /// Returns the watermark at which the removals fit: the timestamp of the newest one that does not.
     pub(crate) fn required_watermark(&self) -> Timestamp {
         let excess = self.removals.len().saturating_sub(self.max);
-        if excess == 0 || is_active(Mutant::TombstonesUncut) {
+        if excess == 0 || mutant::is_active("tombstones-uncut") {
             return self.watermark;
         }
         self.removals

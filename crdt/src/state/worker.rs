@@ -21,7 +21,7 @@ use crate::keyspace::Keyspace;
 use crate::lane::LaneId;
 use crate::lattice::{Lattice, Merged};
 use crate::limits::KEYSPACES_PER_WORKER_MAX;
-use crate::mutant::{Mutant, is_active};
+use crate::mutant;
 use crate::op::Touch;
 use crate::timestamp::{Timestamp, Watermark};
 
@@ -169,7 +169,7 @@ impl Worker {
         }
         for (key, mut holder) in self.holders.take() {
             holder.change(shared, Placed::clear);
-            if is_active(Mutant::WatermarkOutlivesIncarnation) {
+            if mutant::is_active("watermark-outlives-incarnation") {
                 self.holders.insert(key, holder);
             } else {
                 shared.free_slot(holder.placed.slot());
@@ -209,7 +209,7 @@ impl Worker {
 
     /// Returns whether the worker has a newer incarnation than this one.
     pub(crate) fn has_replaced(&self, incarnation: &Incarnation) -> bool {
-        self.record.incarnation > *incarnation && !is_active(Mutant::DeadIncarnationApplied)
+        self.record.incarnation > *incarnation && !mutant::is_active("dead-incarnation-applied")
     }
 
     /// Returns whether a watermark makes a touch ineffective, whatever its chain is.

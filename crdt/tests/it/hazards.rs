@@ -297,7 +297,7 @@ fn p16_blocks_with_one_timestamp_and_depth_are_cut_together() {
 fn p16_without_the_rule_the_state_depends_on_the_order() {
     let at = timestamp(10, 0, 0);
     let all = [touch(&[1, 2, 3], at), touch(&[1, 4], at)];
-    let with_mutant = || covey_crdt::mutant::Mutant::TimestampsKeyedAlone.with(|| agree(&all));
+    let with_mutant = || covey_crdt::mutant::with("timestamps-keyed-alone", || agree(&all));
     assert!(std::panic::catch_unwind(with_mutant).is_err());
 }
 

@@ -6,7 +6,6 @@
 //!
 //! Upholds I14.
 
-use covey_crdt::mutant::{Mutant, is_active};
 use covey_crdt::table::Table;
 
 /// The bound of a resource, in its unit.
@@ -43,13 +42,8 @@ impl Shares {
             return false;
         };
         let own = self.by_client.get(&client).copied().unwrap_or_default() + amount;
-        let counted = if is_active(Mutant::ShareCountsAllKeys) {
-            self.total + amount
-        } else {
-            own
-        };
         // Rounded up, so that a resource with one unit can be used.
-        if limit.is_shared && counted - 1 > free {
+        if limit.is_shared && own - 1 > free {
             return false;
         }
         self.by_client.insert(client, own);

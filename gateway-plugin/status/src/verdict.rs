@@ -3,7 +3,6 @@
 //! Both follow the incidents, which have hysteresis. [`Held`] also skips the states in between, so that one fault changes a verdict
 //! twice. Upholds I12: a verdict becomes `converged` only with recent exchanges from all peers, and is `unknown` without data.
 
-use covey_crdt::mutant::{Mutant, is_active};
 use covey_mesh::status::{LAST_SEEN_MS_MAX, PeerStatus, Phase, Status};
 use serde::{Deserialize, Serialize};
 
@@ -194,8 +193,7 @@ fn reason(peer: &PeerStatus) -> String {
 }
 
 fn is_silent(peer: &PeerStatus) -> bool {
-    let is_late = peer.last_seen_ms.is_some_and(|ms| ms > LAST_SEEN_MS_MAX);
-    is_late && !is_active(Mutant::VerdictIgnoresSilence)
+    peer.last_seen_ms.is_some_and(|ms| ms > LAST_SEEN_MS_MAX)
 }
 
 /// Returns whether the peer is clean and equal, except for ops in flight.

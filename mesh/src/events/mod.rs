@@ -30,7 +30,7 @@ use covey_crdt::codec::encode_stored;
 use covey_crdt::id::{ReplicaId, WorkerId};
 use covey_crdt::lattice::Merged;
 use covey_crdt::limits::WORKERS_MAX;
-use covey_crdt::mutant::{Mutant, is_active};
+use covey_crdt::mutant;
 use covey_crdt::stored::{Added, FeedGap, FeedState, StoredKey, StoredOp};
 use covey_crdt::table::Table;
 
@@ -275,10 +275,6 @@ impl Events {
     /// Opens a generation for each published feed that stays behind its subscriber. The ops in between were lost with a replica.
     /// The next op would show the gap, but an idle engine causes none (I10).
     fn republish_lost(&mut self, ctx: &mut Context, logs: &Logs) {
-        // This would hide both mutants: it opens the same generations as P15 and R11, only 2 s later.
-        if is_active(Mutant::OvertakenFeedContinues) || is_active(Mutant::RaisedContinues) {
-            return;
-        }
         let published = self
             .feeds
             .iter_mut()
@@ -376,9 +372,9 @@ fn aged(feed: &Feed, now: MonoTime) -> FeedReport {
     report
 }
 
-/// [`Mutant::FeedOpImpure`]: the op depends on the gateway that created it.
+/// The mutant `feed-op-impure`: the op depends on the gateway that created it.
 fn mutant_impurity(mut op: StoredOp, replica_id: ReplicaId) -> StoredOp {
-    if is_active(Mutant::FeedOpImpure) {
+    if mutant::is_active("feed-op-impure") {
         let extra = covey_crdt::hash::BlockHash((replica_id.0 >> 64) as u64);
         if let Some(lane) = op.lanes.first_mut() {
             lane.added.push(Added::of(&[extra], 0));

@@ -14,7 +14,7 @@ use std::hash::Hash;
 
 use bytes::Bytes;
 use covey_crdt::id::ReplicaId;
-use covey_crdt::mutant::{Mutant, is_active};
+use covey_crdt::mutant;
 use covey_crdt::table::{SortedTable, Table};
 
 use crate::input::MonoTime;
@@ -253,7 +253,7 @@ impl<Id: Clone + Hash + Ord, P: Ord + Clone, T> LogSet<Id, P, T> {
         self.held_ops += u64::from(before.is_none());
         self.held_bytes = self.held_bytes + bytes - before.unwrap_or(0);
         let mut dropped = 0;
-        while self.held_bytes > bytes_max && !is_active(Mutant::HeldOpsUnbounded) {
+        while self.held_bytes > bytes_max && !mutant::is_active("held-ops-unbounded") {
             // The next op of a log is applied at once, so the log that grows is the one with a gap.
             let Some((_, (_, bytes))) = self.logs.get_mut(id).and_then(|log| log.held.pop_last())
             else {

@@ -22,7 +22,7 @@ use covey_crdt::change::BlockRef;
 use covey_crdt::codec::{DecodeError, decode_op, encode_op};
 use covey_crdt::id::{ReplicaId, WorkerId};
 use covey_crdt::lattice::Merged;
-use covey_crdt::mutant::{Mutant, is_active};
+use covey_crdt::mutant;
 use covey_crdt::op::Op;
 use covey_crdt::replica::{ApplyError, Replica};
 use covey_crdt::stored::{StoredKey, StoredOp};
@@ -112,7 +112,7 @@ impl Logs {
     }
 
     fn apply(&mut self, op: &Op) -> Result<Merged, ApplyError> {
-        let is_lost = self.loses_placements && matches!(op, Op::Touch(_));
+        let is_lost = mutant::COMPILED_IN && self.loses_placements && matches!(op, Op::Touch(_));
         let merged = if is_lost {
             Ok(Merged::Unchanged)
         } else {
@@ -259,7 +259,7 @@ impl Logs {
         op: &Op,
         sender: Option<ReplicaId>,
     ) -> bool {
-        if ctx.is_future(op.timestamp()) && !is_active(Mutant::HeldCounted) {
+        if ctx.is_future(op.timestamp()) && !mutant::is_active("held-counted") {
             return false;
         }
         if let Err(ApplyError::Unresolved(tip)) = self.apply(op) {
@@ -297,7 +297,7 @@ impl Logs {
 
     /// Moves a log to the position of merged state (the end of a repair session).
     pub(crate) fn jump(&mut self, ctx: &mut Context, replica_id: ReplicaId, seq: u64) {
-        let is_ahead = seq > self.vector.seq(replica_id) || is_active(Mutant::VectorJumpsBack);
+        let is_ahead = seq > self.vector.seq(replica_id) || mutant::is_active("vector-jumps-back");
         if replica_id == ctx.replica_id || replica_id <= self.vector.watermark() || !is_ahead {
             return;
         }

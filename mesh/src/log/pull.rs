@@ -13,7 +13,7 @@ use std::collections::BTreeMap;
 use covey_crdt::change::BlockRef;
 use covey_crdt::codec::decode_op;
 use covey_crdt::id::{ReplicaId, WorkerId};
-use covey_crdt::mutant::{Mutant, is_active};
+use covey_crdt::mutant;
 use covey_crdt::stored::StoredKey;
 use serde_bytes::ByteBuf;
 
@@ -143,7 +143,7 @@ impl Logs {
                         left,
                     ))
                 }
-                None if is_active(Mutant::TrimmedUnsaid) => {}
+                None if mutant::is_active("trimmed-unsaid") => {}
                 None => gone.push((replica_id, seq)),
             }
         }

@@ -155,6 +155,7 @@ impl Mesh {
     ///
     /// # Errors
     /// [`QueryError::Busy`] if the queue is full.
+    #[cfg(feature = "mutants")]
     pub fn lose_placements(&self) -> Result<(), QueryError> {
         self.shared().queries.lose_placements()?;
         self.shared().wake.notify_one();

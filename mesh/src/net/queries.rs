@@ -48,6 +48,7 @@ impl std::error::Error for QueryError {}
 #[derive(Debug)]
 enum Entry {
     Query(Query, oneshot::Sender<Page>),
+    #[cfg(feature = "mutants")]
     LosePlacements,
 }
 
@@ -76,6 +77,7 @@ impl Queries {
     }
 
     /// Makes the node lose all placements (a test hook).
+    #[cfg(feature = "mutants")]
     pub(super) fn lose_placements(&self) -> Result<(), QueryError> {
         self.0
             .push(Entry::LosePlacements)
@@ -86,6 +88,7 @@ impl Queries {
     pub(super) fn answer_one(&self, node: &mut Node) {
         while let Some(entry) = self.0.pop() {
             match entry {
+                #[cfg(feature = "mutants")]
                 Entry::LosePlacements => node.lose_placements(),
                 Entry::Query(_, reply) if reply.is_closed() => {}
                 Entry::Query(query, reply) => {

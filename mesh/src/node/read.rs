@@ -51,6 +51,7 @@ impl Node {
     }
 
     /// Test hook for real processes: from now on, placements are counted as applied but not applied. Repair does not correct this.
+    #[cfg(feature = "mutants")]
     pub const fn lose_placements(&mut self) {
         self.logs.loses_placements = true;
     }

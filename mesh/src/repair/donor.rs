@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 
 use covey_crdt::codec::{decode_request, encode_reply};
 use covey_crdt::id::ReplicaId;
-use covey_crdt::mutant::{Mutant, is_active};
+use covey_crdt::mutant;
 use covey_crdt::repair::{ReplySizes, Request};
 use serde_bytes::ByteBuf;
 
@@ -206,7 +206,7 @@ impl Repair {
 
     /// Returns the positions that this replica waits for itself (P5).
     pub(super) fn own_targets(&self) -> Vec<(ReplicaId, u64)> {
-        if is_active(Mutant::PieceWithoutTarget) {
+        if mutant::is_active("piece-without-target") {
             return Vec::new();
         }
         self.targets

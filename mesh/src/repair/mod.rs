@@ -24,7 +24,7 @@ use std::collections::BTreeMap;
 
 use covey_crdt::codec::{decode_reply, encode_request};
 use covey_crdt::id::ReplicaId;
-use covey_crdt::mutant::{Mutant, is_active};
+use covey_crdt::mutant;
 use covey_crdt::repair::MergeError;
 use serde_bytes::ByteBuf;
 
@@ -170,10 +170,11 @@ impl Repair {
         if reply
             .newest()
             .is_some_and(|timestamp| ctx.is_future(timestamp))
-            && !is_active(Mutant::FutureSliceAccepted)
+            && !mutant::is_active("future-slice-accepted")
         {
             return self.abort(ctx, Some(members), AbortReason::FutureTimestamp);
         }
+        #[cfg(feature = "mutants")]
         if logs.loses_placements {
             reply.drop_coverage();
         }
@@ -220,7 +221,7 @@ impl Repair {
         let Some(session) = &mut self.session else {
             return;
         };
-        if is_active(Mutant::DirtyAtSessionEnd) && (more || !session.walk.is_done()) {
+        if mutant::is_active("dirty-at-session-end") && (more || !session.walk.is_done()) {
             return;
         }
         session.has_merged = true;
@@ -260,7 +261,7 @@ impl Repair {
             return;
         };
         self.overdue_ms_max = SESSION_MS;
-        let adopted = if is_active(Mutant::AdoptsVEnd) {
+        let adopted = if mutant::is_active("adopts-v-end") {
             &session.donor_vector
         } else {
             &session.start
@@ -359,7 +360,7 @@ impl Repair {
         let is_stuck = !self.targets.is_empty()
             && self.session.is_none()
             && ctx.now.since_ms(self.progress_at) >= STUCK_MS;
-        if is_stuck && !is_active(Mutant::TargetsKept) {
+        if is_stuck && !mutant::is_active("targets-kept") {
             ctx.record_event(MeshEvent::TargetsDropped {
                 replica_ids: u32::try_from(self.targets.len()).unwrap_or(u32::MAX),
             });
@@ -372,7 +373,7 @@ impl Repair {
         let due = *self
             .periodic_at
             .get_or_insert_with(|| ctx.jittered(ctx.sizes.periodic_repair_ms));
-        if due > ctx.now || !self.has_joined || is_active(Mutant::NoPeriodicRepair) {
+        if due > ctx.now || !self.has_joined || mutant::is_active("no-periodic-repair") {
             return;
         }
         self.periodic_at = Some(ctx.jittered(ctx.sizes.periodic_repair_ms));

@@ -12,7 +12,7 @@ use std::collections::BTreeMap;
 
 use covey_crdt::codec::{decode_chunks, decode_reply, encode_chunks, encode_reply};
 use covey_crdt::id::{ReplicaId, WorkerId};
-use covey_crdt::mutant::{Mutant, is_active};
+use covey_crdt::mutant;
 use covey_crdt::repair::Section;
 use covey_crdt::timestamp::WallMs;
 use serde::{Deserialize, Serialize};
@@ -142,7 +142,7 @@ impl Node {
         let start = restore
             .start
             .get_or_insert_with(|| vector.iter().copied().collect());
-        if is_active(Mutant::RestoresLastVector) {
+        if mutant::is_active("restores-last-vector") {
             start.extend(vector.iter().copied());
         }
         self.repair

@@ -2,6 +2,7 @@
 
 pub mod coverage_counters;
 pub mod invariants;
+pub mod mutant;
 pub mod mutant_search;
 pub mod oracle;
 pub mod shrink;

@@ -20,6 +20,8 @@ use crate::check::trace::{Collector, Tracer, first_difference};
 use crate::scenario::Plan;
 use crate::world::{Outcome, Watch, World};
 
+/// The seeds that `make check` runs.
+pub const CHECKED_SEEDS: Range<u64> = 0..500;
 /// One of this many seeds runs twice: 2 %.
 pub const TWICE_EVERY: u64 = 50;
 /// Number of slow seeds in a report.
@@ -157,6 +159,12 @@ pub fn swarm_by(
         }
     });
     report.into_inner().unwrap_or_else(PoisonError::into_inner)
+}
+
+/// Runs `work` so that its parallel iterators use `jobs` threads; 0 means one for each core.
+pub fn on_threads<T: Send>(jobs: usize, work: impl FnOnce() -> T + Send) -> T {
+    let pool = rayon::ThreadPoolBuilder::new().num_threads(jobs).build();
+    pool.expect("threads can be started").install(work)
 }
 
 /// Runs a plan with an optional tracer.

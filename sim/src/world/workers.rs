@@ -3,7 +3,6 @@
 //! Not here: the generation of ops (`random_ops`), engine events (`feeds`).
 
 use covey_crdt::id::{Incarnation, WorkerId};
-use covey_crdt::mutant::{Mutant, is_active};
 use covey_mesh::input::{Input, Local};
 use covey_mesh::limits::UNLISTED_MS;
 
@@ -101,11 +100,10 @@ impl World {
         };
         let incarnation = record.incarnation.clone();
         // The cache of a worker that rejects the request does not contain its blocks (I6).
-        if !self.random.refusals.chance(REFUSAL_CHANCE) {
-            self.oracle.accept(&worker, &incarnation, &placement.chain);
-        } else if !is_active(Mutant::PublishesAtSelection) {
+        if self.random.refusals.chance(REFUSAL_CHANCE) {
             return;
         }
+        self.oracle.accept(&worker, &incarnation, &placement.chain);
         let place = Local::Place {
             worker,
             keyspace: placement.keyspace,

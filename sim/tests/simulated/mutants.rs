@@ -6,9 +6,10 @@ use std::sync::Arc;
 
 use covey_crdt::digest::Digest;
 use covey_crdt::id::WorkerId;
-use covey_crdt::mutant::Mutant;
+use covey_crdt::mutant;
 use covey_mesh::node::Node;
 use covey_mesh::status::Phase;
+use covey_sim::check::mutant::MUTANTS;
 use covey_sim::check::mutant_search::search_all;
 use covey_sim::compare::{Period, measure};
 use covey_sim::scenario::file::{Overrides, Scenario};
@@ -19,7 +20,7 @@ use covey_sim::world::{Checks, Watch, World};
 #[test]
 fn every_mutant_is_found_by_a_seed_that_is_sound_without_it() {
     let jobs = std::thread::available_parallelism().map_or(2, std::num::NonZero::get);
-    let mut searches = search_all(Mutant::ALL, jobs, |_| {});
+    let mut searches = search_all(MUTANTS, jobs, |_| {});
     assert!(searches.len() > 25, "most mutants are found by seeds");
     searches.retain(|search| search.invariant.is_none());
     assert_eq!(searches, [], "not found");
@@ -27,7 +28,7 @@ fn every_mutant_is_found_by_a_seed_that_is_sound_without_it() {
 
 /// Runs a plan with 8 gateways under load until a moment, and measures the mesh.
 fn under_load<T>(
-    mutant: Option<Mutant>,
+    mutant: Option<&'static str>,
     change: impl Fn(&mut Plan),
     until_s: u64,
     measure: impl Fn(&World) -> T,
@@ -44,7 +45,7 @@ fn under_load<T>(
         world.run_to_end();
         measure(&world)
     };
-    mutant.map_or_else(run, |mutant| mutant.with(run))
+    mutant.map_or_else(run, |name| mutant::with(name, run))
 }
 
 /// Counts the holders that differ between two clean gateways, although both have applied the same ops about the worker.
@@ -106,7 +107,7 @@ fn lost_ops_remain_lost_in_a_busy_mesh_without_periodic_repair() {
             .collect();
     };
     assert_eq!(under_load(None, clone, 20, lost), 0);
-    assert!(under_load(Some(Mutant::NoPeriodicRepair), clone, 20, lost) > 5);
+    assert!(under_load(Some("no-periodic-repair"), clone, 20, lost) > 5);
 }
 
 /// P16: of two processes with one replica ID, one takes a new replica ID.
@@ -128,18 +129,13 @@ fn cloned_gateways_keep_one_replica_id_if_they_ignore_each_other() {
     };
     assert_eq!(under_load(None, clone, 12, replica_ids), 3);
     assert_eq!(
-        under_load(
-            Some(Mutant::ClonedReplicaIdContinues),
-            clone,
-            12,
-            replica_ids
-        ),
+        under_load(Some("cloned-replica-id-continues"), clone, 12, replica_ids),
         2
     );
 }
 
 /// Plays sessions with equal prefixes at a rate that keeps the workers busy, so that missing load information has an effect.
-fn hot(mutant: Option<Mutant>) -> Period {
+fn hot(mutant: Option<&'static str>) -> Period {
     let text = r#"
         gateways = 8
         workers = 12
@@ -156,13 +152,13 @@ fn hot(mutant: Option<Mutant>) -> Period {
             .expect("no panic")
             .whole
     };
-    mutant.map_or_else(run, |mutant| mutant.with(run))
+    mutant.map_or_else(run, |name| mutant::with(name, run))
 }
 
 /// With the load registers of the others, gateways distribute requests for a popular prefix.
 #[test]
 fn gateways_overload_workers_only_without_load_registers() {
-    let (sound, is_active) = (hot(None), hot(Some(Mutant::LoadsDropped)));
+    let (sound, is_active) = (hot(None), hot(Some("loads-dropped")));
     assert!(sound.balance_computed_tokens < Some(1.4), "{sound:?}");
     assert!(
         is_active.ttft_mean_s > sound.ttft_mean_s.map(|mean| 1.1 * mean),

@@ -6,7 +6,7 @@
 
 use super::{Mark, Placed, Segment, Segments, segment};
 use crate::lattice::Merged;
-use crate::mutant::{Mutant, is_active};
+use crate::mutant;
 use crate::state::address::{RunId, Tip};
 use crate::state::shared::Shared;
 use crate::timestamp::{Rank, Timestamp, Watermark};
@@ -34,7 +34,7 @@ impl Placed {
 
     /// Sets the capacity to `capacity` blocks if that is less than now.
     pub(crate) fn shrink(&mut self, shared: &mut Shared, capacity: u32) -> Merged {
-        if capacity >= self.capacity && !is_active(Mutant::CapacityGrows) {
+        if capacity >= self.capacity && !mutant::is_active("capacity-grows") {
             return Merged::Unchanged;
         }
         self.capacity = capacity;

@@ -28,7 +28,7 @@ use crate::change::{Change, HolderSlot};
 use crate::digest::Digest;
 use crate::hash::PathId;
 use crate::lattice::Merged;
-use crate::mutant::{Mutant, is_active};
+use crate::mutant;
 use crate::state::address::{BlockRef, RunId, Tags, Tip};
 use crate::state::chain::Chains;
 pub use crate::state::segment::Segment;
@@ -93,14 +93,16 @@ impl Placed {
         timestamp: Timestamp,
     ) -> Merged {
         let end = match timestamp.cmp(&self.watermark.timestamp) {
-            _ if is_active(Mutant::TouchIgnoresWatermark) => end,
+            _ if mutant::is_active("touch-ignores-watermark") => end,
             Ordering::Less => return Merged::Unchanged,
             Ordering::Equal => shared
                 .chains
                 .ancestor(end, self.watermark.depth.saturating_sub(1)),
             Ordering::Greater => end,
         };
-        if is_active(Mutant::TimestampsKeyedAlone) && self.segments_of(timestamp).next().is_some() {
+        if mutant::is_active("timestamps-keyed-alone")
+            && self.segments_of(timestamp).next().is_some()
+        {
             return Merged::Unchanged;
         }
         let (mut shortened, mut start, mut at) = (Shortened::new(), None, end);
@@ -342,7 +344,7 @@ impl Placed {
         }
         let watermark = self.watermark;
         *self = Self::new(self.slot, self.capacity);
-        if is_active(Mutant::WatermarkOutlivesIncarnation) {
+        if mutant::is_active("watermark-outlives-incarnation") {
             self.watermark = watermark;
         }
     }

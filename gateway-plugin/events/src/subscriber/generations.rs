@@ -6,7 +6,7 @@
 //! Not here: requesting batches and states (`replay`, `hand_off`).
 
 use covey_crdt::id::ReplicaId;
-use covey_crdt::mutant::{Mutant, is_active};
+use covey_crdt::mutant;
 use covey_crdt::stored::{Generation, StoredKey};
 use covey_mesh::feed::Role;
 use covey_mesh::input::MonoTime;
@@ -105,7 +105,7 @@ impl Subscriber {
     pub(super) fn check_generation(&mut self, now: MonoTime) {
         if !self.has_state
             || self.highest() <= self.generation
-            || is_active(Mutant::OvertakenFeedContinues)
+            || mutant::is_active("overtaken-feed-continues")
         {
             return;
         }

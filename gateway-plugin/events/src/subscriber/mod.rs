@@ -21,7 +21,7 @@ mod timing;
 use std::collections::VecDeque;
 
 use covey_crdt::id::Incarnation;
-use covey_crdt::mutant::{Mutant, is_active};
+use covey_crdt::mutant;
 use covey_crdt::stored::{Generation, StoredKey, StoredOp};
 use covey_mesh::feed::Role;
 use covey_mesh::input::MonoTime;
@@ -353,7 +353,7 @@ impl Subscriber {
         self.incarnation = Some(incarnation);
         if is_same_engine {
             // An operator has discarded the coverage. The cache is unchanged, so it is published again.
-            if self.has_state && !is_active(Mutant::RaisedContinues) {
+            if self.has_state && !mutant::is_active("raised-continues") {
                 self.start_generation(Why::Raised);
             }
             return;

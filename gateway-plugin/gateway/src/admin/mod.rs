@@ -43,6 +43,7 @@ pub(crate) fn router(
     history: &Arc<History>,
     hooks: Option<TestHooks>,
 ) -> Router {
+    #[cfg(feature = "mutants")]
     let tested = Arc::clone(&gateway);
     let guard = from_fn_with_state(Arc::clone(&gateway), guard::protect);
     let info = dashboard::Info {
@@ -79,11 +80,15 @@ pub(crate) fn router(
         .route("/readyz", get(readyz))
         .with_state(gateway)
         .merge(dashboard::router(info, Arc::clone(history), None));
+    #[cfg(feature = "mutants")]
+    let router = match hooks {
+        Some(_) => router.route("/test/mesh/lose", post(lose_placements).with_state(tested)),
+        None => router,
+    };
     let router = match hooks {
         Some(hooks) => router
             .route("/test/mesh/panic", inject(&hooks, MeshFault::Panic))
-            .route("/test/mesh/stall", inject(&hooks, MeshFault::Stall))
-            .route("/test/mesh/lose", post(lose_placements).with_state(tested)),
+            .route("/test/mesh/stall", inject(&hooks, MeshFault::Stall)),
         None => router,
     };
     router.layer(guard)
@@ -116,6 +121,7 @@ async fn readyz(State(gateway): State<Arc<Gateway>>) -> Response {
     (status, text).into_response()
 }
 
+#[cfg(feature = "mutants")]
 async fn lose_placements(State(gateway): State<Arc<Gateway>>) -> StatusCode {
     match gateway.mesh().lose_placements() {
         Ok(()) => StatusCode::ACCEPTED,

@@ -9,7 +9,6 @@ use covey_crdt::chain::Hashes;
 use covey_crdt::change::RunId;
 use covey_crdt::hash::BlockHash;
 use covey_crdt::limits::RUN_BLOCKS_MAX;
-use covey_crdt::mutant::{Mutant, is_active};
 use covey_crdt::table::mix;
 use hashbrown::HashTable;
 use smallvec::SmallVec;
@@ -66,9 +65,6 @@ impl Run {
 
     /// Changes the number of blocks that a worker has.
     pub(super) fn set_reach(&mut self, space: SpaceNo, seat: Seat, before: u32, after: u32) {
-        if is_active(Mutant::IndexKeepsCut) && (1..before).contains(&after) {
-            return;
-        }
         let (word, bit) = (
             u16::try_from(seat.0 / 64).expect("workers are bounded"),
             1 << (seat.0 % 64),

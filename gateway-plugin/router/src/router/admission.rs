@@ -6,8 +6,6 @@
 
 use std::sync::Arc;
 
-use covey_crdt::mutant::{Mutant, is_active};
-
 use super::mesh_link::MeshLink;
 use crate::config::Config;
 use crate::fleet::{Needs, Pool, Roster, Worker, eligibility, sum};
@@ -34,7 +32,7 @@ pub(super) fn places(roster: &Roster, config: &Config) -> Limit {
     let parts = roster.models().pools().len().clamp(1, 2);
     Limit {
         amount: config.waiting_max.div_ceil(parts) as u64,
-        is_shared: config.has_several_clients && !is_active(Mutant::KeyTakesAllPlaces),
+        is_shared: config.has_several_clients,
     }
 }
 

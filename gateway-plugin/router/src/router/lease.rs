@@ -7,7 +7,6 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use covey_crdt::id::Incarnation;
-use covey_crdt::mutant::{Mutant, is_active};
 use covey_mesh::input::Load;
 
 use super::Router;
@@ -354,7 +353,7 @@ impl Lease {
         match end {
             End::Completed => !is_empty_stream,
             End::Aborted => self.is_placed || self.output.output_events() > 0,
-            End::Failed => is_active(Mutant::RejectedIsPlaced),
+            End::Failed => false,
         }
     }
 
@@ -448,7 +447,7 @@ impl Drop for Lease {
             self.place(usage, (self.decision.role == Role::Both).then_some(output));
             self.start_check(usage, now_us);
         }
-        let may_return = end == End::Aborted || is_active(Mutant::RejectedStaysPending);
+        let may_return = end == End::Aborted;
         self.end_pending(if may_return { AFTER_ABORT_US } else { 0 });
         // After a release, the duration depends on the client.
         if end == End::Completed && self.sequences > 0 {

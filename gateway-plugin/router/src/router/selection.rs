@@ -9,7 +9,6 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use covey_crdt::id::Incarnation;
-use covey_crdt::mutant::{Mutant, is_active};
 use tracing::debug_span;
 
 use super::Router;
@@ -36,9 +35,6 @@ pub(super) fn select(
     model: Option<&str>,
     attempt: &Attempt<'_>,
 ) -> Result<Lease, Rejection> {
-    if is_active(Mutant::StaleViewRejects) && router.link.is_stale() {
-        return Err(Rejection::NoWorker(Default::default()));
-    }
     let now_us = router.clock.now_us();
     // The index is loaded before the roster, so that the numbers of its workers are not reused.
     let (reading, roster) = (router.link.reading(), router.fleet.peek());

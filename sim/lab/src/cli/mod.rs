@@ -19,8 +19,8 @@ mod units;
 use std::io::{self, Write as _};
 use std::path::Path;
 
-use covey_crdt::mutant::{COMPILED_IN, Mutant};
 use covey_gateway::command_line::{COULD_NOT_RUN, exit_code};
+use covey_sim::check::mutant::{COMPILED_IN, MUTANTS, Mutant};
 use serde::Serialize;
 
 pub use args::{Cli, Command, Live};
@@ -65,12 +65,12 @@ fn mutants(name: &str) -> Result<&'static [Mutant], String> {
                 .to_owned(),
         );
     }
-    let nth = Mutant::ALL.iter().position(|mutant| mutant.name() == name);
+    let nth = MUTANTS.iter().position(|mutant| mutant.name == name);
     match nth {
-        Some(nth) => Ok(&Mutant::ALL[nth..=nth]),
-        None if name == "all" => Ok(Mutant::ALL),
+        Some(nth) => Ok(&MUTANTS[nth..=nth]),
+        None if name == "all" => Ok(MUTANTS),
         None => {
-            let names: Vec<_> = Mutant::ALL.iter().map(|mutant| mutant.name()).collect();
+            let names: Vec<_> = MUTANTS.iter().map(|mutant| mutant.name).collect();
             Err(format!(
                 "--mutant {name:?} is unknown: use one of {}",
                 names.join(", ")

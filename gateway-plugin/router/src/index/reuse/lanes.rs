@@ -5,7 +5,6 @@ use std::sync::Arc;
 
 use covey_crdt::change::RunId;
 use covey_crdt::lane::{LaneId, LaneKind, Layout, Tier};
-use covey_crdt::mutant::{Mutant, is_active};
 use covey_crdt::table::Table;
 
 use super::marks::{Marks, Positions};
@@ -52,7 +51,7 @@ impl Lanes {
         &mut self,
         (worker, lane): (WorkerNo, LaneId),
         (run, run_start): (RunId, u32),
-        mut depths: Range<u32>,
+        depths: Range<u32>,
         is_held: bool,
     ) {
         let Some(WorkerLanes { layout, rule, runs }) = self.workers.get_mut(&worker) else {
@@ -63,9 +62,6 @@ impl Lanes {
             return;
         };
         let (group, kind) = (Group::of(layout, nth), layout.lanes()[nth].kind);
-        if kind == LaneKind::Recurrent && is_held && is_active(Mutant::CheckpointIsSpan) {
-            depths.start = run_start;
-        }
         let blocks = depths.start / group.stride..depths.end / group.stride;
         let spans = runs.entry(run).or_default();
         let has_partial = depths.len() > blocks.len() || !is_held;

@@ -10,7 +10,6 @@
 use std::ops::Range;
 
 use covey_crdt::lane::{LaneId, LaneKind, LaneMeta, Layout, Tier};
-use covey_crdt::mutant::{Mutant, is_active};
 
 use super::ReuseSettings;
 use super::spans::{OnPath, Track};
@@ -195,9 +194,6 @@ impl Stage {
     fn find(&self, group: &Group, search: Search<'_>, limit: u32) -> u32 {
         let (Search { held, from, chunk }, stride) = (search, group.stride);
         let aligned = |position: u32| position - position % self.alignment;
-        if is_active(Mutant::AbsentLaneAccepts) && group.last(held, limit / stride) == 0 {
-            return aligned(limit);
-        }
         match group.kind {
             LaneKind::Full => {
                 let whole = group.extent(held, from / stride..limit / stride) * stride;

@@ -1,0 +1,216 @@
+//! The mutants: deliberate bugs in the protocol, which show that the checks notice the absence of each rule.
+//!
+//! Each has a switch with its name at the place of the bug. A switch disables one rule and none of its fallbacks.
+
+/// Whether this build can activate mutants.
+pub const COMPILED_IN: bool = cfg!(feature = "mutants");
+
+/// A deliberate bug that a test can activate.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Mutant {
+    /// Name of its switch.
+    pub name: &'static str,
+    /// A seed that violates an invariant with this bug; `None` if it has a test of its own instead.
+    pub seed: Option<u64>,
+    /// The bug and its effect.
+    pub description: &'static str,
+}
+
+impl Mutant {
+    /// Runs `then` with this bug active in the current thread, if mutants are [`COMPILED_IN`].
+    pub fn with<T>(self, then: impl FnOnce() -> T) -> T {
+        #[cfg(feature = "mutants")]
+        let then = || covey_crdt::mutant::with(self.name, then);
+        then()
+    }
+}
+
+/// All mutants.
+pub const MUTANTS: &[Mutant] = &[
+    Mutant {
+        name: "watermark-outlives-incarnation",
+        seed: Some(0),
+        description: "P1 off: the watermark of a holder survives a higher incarnation, so the state depends on \
+            the order of ops",
+    },
+    Mutant {
+        name: "paths-by-alias",
+        seed: Some(0),
+        description: "P2 off: a run is found by its first 64-bit hash, independent of the path before it, so two \
+            chains are merged into one",
+    },
+    Mutant {
+        name: "dirty-at-session-end",
+        seed: Some(0),
+        description: "P4 off: a replica is marked dirty when a session ends, not from its first merged piece",
+    },
+    Mutant {
+        name: "piece-without-target",
+        seed: Some(0),
+        description: "P5 off: the pieces of a dirty donor contain its vector but not its target, so the receiver \
+            is marked clean too early",
+    },
+    Mutant {
+        name: "targets-kept",
+        seed: Some(0),
+        description: "P6 off: a dirty replica waits without limit for ops that were lost with their writer",
+    },
+    Mutant {
+        name: "median-without-self",
+        seed: Some(0),
+        description: "P11 off: the clock median excludes the gateway itself, so one slow gateway silences two \
+            healthy ones",
+    },
+    Mutant {
+        name: "late-probe-believed",
+        seed: Some(0),
+        description: "P12 off: a probe that started before the incarnation was adopted can raise it with the old \
+            boot ID",
+    },
+    Mutant {
+        name: "no-periodic-repair",
+        seed: None,
+        description: "P13 off: a gateway starts repair sessions only if vectors or digests give a reason",
+    },
+    Mutant {
+        name: "vector-cut-locally",
+        seed: Some(0),
+        description: "P14 off: gateways drop different vector entries, fetch them again and drop them again",
+    },
+    Mutant {
+        name: "overtaken-feed-continues",
+        seed: None,
+        description: "P15 off: a publisher continues its generation although the replicated feed has a higher \
+            one",
+    },
+    Mutant {
+        name: "cloned-replica-id-continues",
+        seed: None,
+        description: "P16 off: two processes with one replica ID both continue to use it",
+    },
+    Mutant {
+        name: "timestamps-keyed-alone",
+        seed: None,
+        description: "P16 off: of two paths with one timestamp, only the first to arrive is stored",
+    },
+    Mutant {
+        name: "tombstones-uncut",
+        seed: Some(0),
+        description: "R5 off: tombstones of removed workers are never cut",
+    },
+    Mutant {
+        name: "raised-continues",
+        seed: None,
+        description: "R11 off: a subscriber continues its generation after the incarnation was raised by force, \
+            so the blocks are not published again",
+    },
+    Mutant {
+        name: "held-ops-unbounded",
+        seed: Some(0),
+        description: "I9: the buffer for ops from beyond the tolerance of the clock has no bound",
+    },
+    Mutant {
+        name: "capacity-grows",
+        seed: Some(0),
+        description: "capacity can grow within an incarnation: the last published value applies, not the \
+            smallest",
+    },
+    Mutant {
+        name: "held-counted",
+        seed: Some(0),
+        description: "the vector counts held ops, so they are considered applied and never are",
+    },
+    Mutant {
+        name: "future-slice-accepted",
+        seed: Some(0),
+        description: "rule (c) off: repair accepts timestamps and watermarks from beyond the tolerance of the \
+            clock",
+    },
+    Mutant {
+        name: "adopts-v-end",
+        seed: Some(0),
+        description: "a session adopts the vector that the donor has at its end, so ops that the donor applied \
+            during the session are lost",
+    },
+    Mutant {
+        name: "restores-last-vector",
+        seed: Some(0),
+        description: "a warm restart adopts the vector of the last section, so ops that were applied during the \
+            save are lost",
+    },
+    Mutant {
+        name: "advertises-while-dirty",
+        seed: Some(0),
+        description: "a dirty replica reports that it is clean and advertises its digest",
+    },
+    Mutant {
+        name: "loads-dropped",
+        seed: Some(0),
+        description: "load registers are never sent, so each gateway balances only its own requests",
+    },
+    Mutant {
+        name: "pending-kept",
+        seed: Some(0),
+        description: "the pending prompts of a peer are not withdrawn when it is lost, so they attract requests \
+            permanently",
+    },
+    Mutant {
+        name: "pending-unbounded",
+        seed: Some(0),
+        description: "I9: the pending prompts of a gateway are bounded for each worker, but not in total",
+    },
+    Mutant {
+        name: "trimmed-unsaid",
+        seed: Some(0),
+        description: "a pull for ops that are no longer retained is not answered, so no session starts",
+    },
+    Mutant {
+        name: "step-back-ignored",
+        seed: Some(0),
+        description: "rule (d) off: after its clock stepped back, a gateway still issues timestamps from the old, \
+            faster clock",
+    },
+    Mutant {
+        name: "ahead-publishes",
+        seed: Some(0),
+        description: "rule (a) off: a gateway whose clock is ahead of the mesh still publishes",
+    },
+    Mutant {
+        name: "timestamps-before-joining",
+        seed: Some(0),
+        description: "rule (e) off: a joining gateway publishes before it has merged the clock reading of a peer",
+    },
+    Mutant {
+        name: "dead-incarnation-applied",
+        seed: Some(0),
+        description: "an op of an older incarnation is applied to the present one",
+    },
+    Mutant {
+        name: "touch-ignores-watermark",
+        seed: Some(0),
+        description: "a late touch restores blocks at or below the watermark",
+    },
+    Mutant {
+        name: "vector-jumps-back",
+        seed: Some(0),
+        description: "the vector adopted after a session replaces the own one even where that is further ahead",
+    },
+    Mutant {
+        name: "feed-gap-applied",
+        seed: Some(0),
+        description: "an op of a feed is applied although the previous one is missing, so the state never existed \
+            in the engine",
+    },
+    Mutant {
+        name: "feed-op-impure",
+        seed: Some(0),
+        description: "P3 off: the content of a feed op depends on its publisher, so two publishers create \
+            different ops for one position",
+    },
+    Mutant {
+        name: "layout-not-repaired",
+        seed: Some(0),
+        description: "the whole state of a feed lacks the layout, so a gateway that joins cannot score hybrid \
+            workers",
+    },
+];
