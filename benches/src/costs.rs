@@ -2,12 +2,14 @@
 //!
 //! Not here: bytes, messages and virtual time of the protocol (`sim/tests/simulated/scenarios.rs`).
 
+mod baseline;
+
 use std::process::Command;
 
 use covey_crdt::change::Coverage;
 use covey_crdt::keyspace::Unit;
-use serde_json::{Map, Value, json};
 
+use self::baseline::{Baseline, Counts, percent};
 use crate::curve::Pool;
 use crate::decisions::Decisions;
 use crate::gateway::Gateway;
@@ -19,7 +21,6 @@ use crate::workload::{EVENT, LONG, WORKERS, Workload, prompts};
 use crate::writes::{FIRST, engine_cache};
 
 const BASELINE: &str = "benches/costs.json";
-const TOLERANCE_PERCENT: f64 = 3.0;
 /// Operations of each case.
 const CALLS: usize = 400;
 /// Decisions among 40 workers in one pool, and among 2,000 workers in 50 pools and in one.
@@ -212,14 +213,9 @@ fn platform() -> String {
 
 /// Checks that the cost of a decision does not depend on the workers of other pools or on the length of the prompt,
 /// and little on the lanes.
-fn check_decisions(counts: &Value) -> Result<(), String> {
-    let of = |case: &str| {
-        counts[case]
-            .as_f64()
-            .ok_or(format!("{case} was not counted"))
-    };
+fn check_decisions(counts: &Counts) -> Result<(), String> {
     for (case, other, ratio_max) in RATIOS_MAX {
-        let ratio = of(case)? / of(other)?;
+        let ratio = counts[case] as f64 / counts[other] as f64;
         println!("{case} / {other} = {ratio:.3} (at most {ratio_max})");
         if ratio > ratio_max {
             return Err(format!(
@@ -230,49 +226,36 @@ fn check_decisions(counts: &Value) -> Result<(), String> {
     Ok(())
 }
 
-pub(crate) fn write() -> Result<(), String> {
-    let counts = CASES
-        .into_iter()
-        .map(|case| Ok((case.to_owned(), count(case)?.into())));
-    let baseline = json!({"platform": platform(), "instructions": counts.collect::<Result<Map<_, _>, String>>()?});
-    println!("{baseline:#}");
-    check_decisions(&baseline["instructions"])?;
+/// Counts all cases, prints them next to the baseline, and checks their ratios.
+fn measure() -> Result<(Baseline, Counts), String> {
+    let text = std::fs::read_to_string(BASELINE)
+        .map_err(|error| format!("cannot read {BASELINE}: {error}"))?;
+    let baseline: Baseline =
+        serde_json::from_str(&text).map_err(|error| format!("cannot read {BASELINE}: {error}"))?;
+    println!(
+        "{:<26} {:>9} {:>12} {:>12}",
+        "instructions", "now", "to baseline", "to lowest"
+    );
+    let mut counts = Counts::new();
+    for case in CASES {
+        let now = count(case)?;
+        let change = percent(now, baseline.instructions.get(case));
+        let growth = percent(now, baseline.lowest.get(case));
+        println!("{case:<26} {now:>9} {change:>+10.1} % {growth:>+10.1} %");
+        counts.insert(case.to_owned(), now);
+    }
+    check_decisions(&counts)?;
+    Ok((baseline, counts))
+}
+
+pub(crate) fn write(reason: &str) -> Result<(), String> {
+    let (baseline, counts) = measure()?;
+    let baseline = serde_json::json!(baseline.updated(&platform(), &counts, reason)?);
     std::fs::write(BASELINE, format!("{baseline:#}\n"))
         .map_err(|error| format!("cannot write {BASELINE}: {error}"))
 }
 
 pub(crate) fn check() -> Result<(), String> {
-    let text = std::fs::read_to_string(BASELINE)
-        .map_err(|error| format!("cannot read {BASELINE}: {error}"))?;
-    let baseline: Value =
-        serde_json::from_str(&text).map_err(|error| format!("cannot read {BASELINE}: {error}"))?;
-    if baseline["platform"] != platform() {
-        println!(
-            "SKIPPED: check-costs ({BASELINE} is for {}, this is {:?})",
-            baseline["platform"],
-            platform()
-        );
-        return Ok(());
-    }
-    println!("{:<26} {:>9} {:>9}", "instructions", "now", "baseline");
-    let (mut changed, mut counts) = (Vec::new(), json!({}));
-    for case in CASES {
-        let (now, before) = (
-            count(case)? as f64,
-            baseline["instructions"][case].as_f64().unwrap_or_default(),
-        );
-        let percent = 100.0 * (now / before - 1.0);
-        println!("{case:<26} {now:>9} {before:>9} {percent:>+7.1} %");
-        counts[case] = now.into();
-        changed.extend((percent.abs() > TOLERANCE_PERCENT).then_some(case));
-    }
-    check_decisions(&counts)?;
-    if changed.is_empty() {
-        return Ok(());
-    }
-    let advice = "if this is intended, run `make check-costs ARGS=--write`";
-    Err(format!(
-        "{} changed by more than {TOLERANCE_PERCENT} %: {advice}",
-        changed.join(", ")
-    ))
+    let (baseline, counts) = measure()?;
+    baseline.check(&platform(), &counts)
 }

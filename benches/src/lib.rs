@@ -48,7 +48,7 @@ pub fn main(rival: Option<Rival>) -> ExitCode {
     let args: Vec<String> = std::env::args().skip(1).collect();
     let result = match args.iter().map(String::as_str).collect::<Vec<_>>()[..] {
         ["costs"] => costs::check(),
-        ["costs", "--write"] => costs::write(),
+        ["costs", "--write", ref reason @ ..] => costs::write(&reason.join(" ")),
         ["curve", "--trace", path] => curve::compare(path),
         // The program starts itself for measurements that need a separate process.
         ["--count", case] => costs::run(case),
