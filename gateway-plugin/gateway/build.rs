@@ -1,5 +1,5 @@
-//! Embeds the files of the dashboard (`dashboard/dist`, built by `make dashboard`). Without them, the gateway serves the plain
-//! page. Also finds the commit that `--version` shows.
+//! Embeds the files of the dashboard (`dashboard/dist`, built by `make dashboard`) in an optimized build. Without them,
+//! the gateway serves the plain page. Also finds the commit that `--version` shows.
 
 use std::fmt::Write as _;
 use std::path::{Path, PathBuf};
@@ -59,7 +59,11 @@ fn embed_dashboard() -> io::Result<()> {
         PathBuf::from(env::var("CARGO_MANIFEST_DIR").expect("cargo sets it")).join("../dashboard");
     let dist = root.join("dist");
     let mut files = Vec::new();
-    if dist.join("index.html").is_file() {
+    if env::var("PROFILE").is_ok_and(|profile| profile != "release") {
+        // A debug build reads the files at run time. Otherwise, each build of the page would rebuild the tests.
+        println!("cargo::rustc-env=BUILT_DASHBOARD_DIR={}", dist.display());
+        println!("cargo::rerun-if-changed=build.rs");
+    } else if dist.join("index.html").is_file() {
         collect(&dist, &dist, &mut files)?;
         println!("cargo::rerun-if-changed=../dashboard/dist");
     } else {

@@ -1,18 +1,45 @@
-//! The embedded files of the dashboard.
+//! The files of the dashboard. An optimized build contains them, and a debug build reads them once from the checkout.
 //!
 //! Not here: routes.
+
+use std::fs;
+use std::path::Path;
+use std::sync::LazyLock;
 
 use axum::http::header::{ACCEPT_ENCODING, CACHE_CONTROL, CONTENT_ENCODING, CONTENT_TYPE, VARY};
 use axum::http::{HeaderMap, HeaderValue, StatusCode};
 use axum::response::{IntoResponse, Response};
 
-/// Names and contents. `X.gz` is the compressed form of `X`.
-static ASSETS: &[(&str, &[u8])] = include!(concat!(env!("OUT_DIR"), "/dashboard_assets.rs"));
+/// Name and content of a file. `X.gz` is the compressed form of `X`.
+type Asset = (&'static str, &'static [u8]);
 
-/// Returns whether this binary contains the dashboard.
+static EMBEDDED: &[Asset] = include!(concat!(env!("OUT_DIR"), "/dashboard_assets.rs"));
+static ASSETS: LazyLock<Vec<Asset>> = LazyLock::new(|| {
+    option_env!("BUILT_DASHBOARD_DIR").map_or_else(|| EMBEDDED.to_vec(), |dir| read(Path::new(dir)))
+});
+
+/// Returns the files of a built page; none if the directory is missing.
+fn read(dir: &Path) -> Vec<Asset> {
+    let mut files: Vec<Asset> = Vec::new();
+    for prefix in ["", "assets/"] {
+        for entry in fs::read_dir(dir.join(prefix))
+            .into_iter()
+            .flatten()
+            .flatten()
+        {
+            if let Ok(content) = fs::read(entry.path()) {
+                let name = format!("{prefix}{}", entry.file_name().display());
+                files.push((name.leak(), content.leak()));
+            }
+        }
+    }
+    files
+}
+
+/// Returns whether the files of the dashboard are available.
 #[must_use]
 pub fn is_built() -> bool {
-    !ASSETS.is_empty()
+    find("index.html").is_some()
 }
 
 fn find(name: &str) -> Option<&'static [u8]> {
