@@ -95,12 +95,14 @@ fn limits(config: &Config, files: u64) -> [Limit; 4] {
 
 /// Returns the limit that applies afterwards.
 fn raise_open_files() -> u64 {
-    let Rlimit { maximum, .. } = getrlimit(Resource::Nofile);
+    let Rlimit { current, maximum } = getrlimit(Resource::Nofile);
+    // macOS reports no hard limit, but can refuse more than its `OPEN_MAX`, which would leave the default of 256.
+    let wanted = maximum.or(current.map(|files| files.max(10_240)));
     // If the system refuses, the old limit is returned.
     let _ = setrlimit(
         Resource::Nofile,
         Rlimit {
-            current: maximum,
+            current: wanted,
             maximum,
         },
     );
