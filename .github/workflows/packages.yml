@@ -19,6 +19,7 @@ jobs:
       - uses: actions/checkout@v4
       - uses: ./.github/actions/setup
       - uses: mamba-org/setup-micromamba@v2
+      - run: sudo apt-get update && sudo apt-get install -y --no-install-recommends buildah podman runc
       - run: make dist
       # The containers need root.
       - run: sudo env "PATH=$PATH" "HOME=$HOME" CI=true make check-dist

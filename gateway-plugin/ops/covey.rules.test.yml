@@ -1,4 +1,4 @@
-# Tests of the alerts in covey.rules.yml, run by `make lint-metrics`. The expected alerts are complete: no other alert may fire, and
+# Tests of the alerts in covey.rules.yml, run by `make check`. The expected alerts are complete: no other alert may fire, and
 # each fires once. A series has one value per minute unless its test states another interval.
 rule_files: [covey.rules.yml]
 evaluation_interval: 1m

@@ -8,7 +8,7 @@
 #
 # One cause gives one alert for the whole job: no alert has the label `instance`. Gateways can see one cause as different kinds of
 # incidents, so each alert lists after `unless` the kinds that explain it. `critical` alerts require immediate action, `warning`
-# alerts can wait for the next morning. `make lint-metrics` checks this file with promtool and runs covey.rules.test.yml.
+# alerts can wait for the next morning. `make check` checks this file with promtool and runs covey.rules.test.yml.
 groups:
   - name: covey-recording
     rules:

@@ -6,7 +6,7 @@ runs:
     # The minimum version of the workspace, because lints and instruction counts depend on the compiler.
     - shell: bash
       run: |
-        version=$(sed -n 's/^rust-version = "\(.*\)"$/\1/p' Cargo.toml)
+        version=$(sed -n 's/^rust-version = "\(.*\)"$/\1/p' Cargo.toml).0
         rustup toolchain install "$version" --profile minimal --component clippy,rustfmt
         rustup default "$version"
     - uses: actions/setup-node@v4

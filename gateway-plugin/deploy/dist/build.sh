@@ -3,10 +3,8 @@
 # shellcheck source-path=SCRIPTDIR
 source "$(dirname "$0")/common.sh"
 
-MATURIN=maturin==1.17.0
 FEATURES=covey-gateway/default,covey-gateway/kubernetes,covey-gateway/otel
 target=$(rustc --print host-tuple)
-venv=$root/target/maturin-venv
 
 [[ $target = *-linux-gnu ]] || fail "packages are built on Linux with glibc, not on $target; see \"From source\" in gateway-plugin/docs/install.md"
 
@@ -20,20 +18,6 @@ if [ -e .git ]; then
   # Not exported as SOURCE_DATE_EPOCH: each commit would then rebuild the C libraries and all crates that use them.
   committed=$(git log -1 --format=%ct)
 fi
-
-install_maturin() {
-  [ "$(cat "$venv/pins" 2> /dev/null)" != "$MATURIN" ] || return 0
-  echo "installing $MATURIN from PyPI into target/maturin-venv (once)"
-  { python3 -m venv --clear "$venv" && "$venv/bin/pip" install --quiet --disable-pip-version-check --only-binary :all: "$MATURIN"; } ||
-    fail "maturin cannot be installed: it needs Python 3 with venv and pip, and PyPI (Debian: apt-get install python3-venv)"
-  echo "$MATURIN" > "$venv/pins"
-}
-
-# A new build of the same page would compile both programs again.
-is_dashboard_current() (
-  cd gateway-plugin/dashboard
-  [ -f dist/index.html.gz ] && [ -d node_modules ] && [ -z "$(find src tools ./*.{html,json,ts} -newer dist/index.html.gz)" ]
-)
 
 # The files keep their paths in the repository, so that the links and commands of the guides work in both places.
 write_archive() {
@@ -54,12 +38,11 @@ write_wheel() (
   cp "$here/wheel.md" "$out/wheel/README.md"
   cp "$out/bin/covey" "$out/wheel/data/scripts"
   cd "$out/wheel"
-  "$venv/bin/maturin" build "${options[@]}" --out "$out" --compatibility manylinux_2_17
+  "$root/target/tools/maturin/bin/maturin" build "${options[@]}" --out "$out" --compatibility manylinux_2_17
   rm -r "$out/wheel"
 )
 
-install_maturin
-is_dashboard_current || make --no-print-directory dashboard
+.ci/install maturin
 cargo build "${options[@]}" -p covey-gateway -p covey-lab --bins
 
 rm -rf "$out"

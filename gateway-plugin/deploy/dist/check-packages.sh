@@ -9,8 +9,8 @@ image=localhost/covey:$version
 
 if [ "${1:-}" != --isolated ]; then
   { [ "$(id -u)" = 0 ] && unshare --net ip link set lo up; } 2> /dev/null ||
-    skip "the archive, the wheel and the image (they run in containers: this needs root, unshare and ip)"
-  has_programs buildah podman runc curl || skip "the archive, the wheel and the image (install buildah, podman, runc and curl)"
+    fail "the packages run in containers, which needs root, unshare and ip"
+  hash buildah podman runc curl || fail "install buildah, podman, runc and curl"
   exec unshare --net "$here/check-packages.sh" --isolated
 fi
 ip link set lo up

@@ -13,18 +13,3 @@ fail() {
   echo "FAILED: $*" >&2
   exit 1
 }
-
-skip() {
-  echo "SKIPPED: $*"
-  [ -z "${CI:-}" ] || fail "CI is set, so a missing tool is a failure"
-  exit 0
-}
-
-# Installs the Debian packages of the same names as missing programs, if this user may. Returns whether all programs exist.
-has_programs() {
-  if ! hash "$@" 2> /dev/null && [ "$(id -u)" = 0 ] && hash apt-get 2> /dev/null; then
-    echo "installing Debian's $* (once)"
-    { apt-get update -qq && DEBIAN_FRONTEND=noninteractive apt-get install -y -qq --no-install-recommends "$@"; } > /dev/null 2>&1 || true
-  fi
-  hash "$@" 2> /dev/null
-}

@@ -3,7 +3,7 @@
 # shellcheck source-path=SCRIPTDIR
 source "$(dirname "$0")/common.sh"
 
-has_programs buildah || fail "the image is built with buildah, which is not on the PATH; install it, or see gateway-plugin/docs/install.md for Docker"
+hash buildah || fail "the image is built with buildah, which is not on the PATH; install it, or see gateway-plugin/docs/install.md for Docker"
 # Nothing runs during the build, so it needs no container runtime.
 buildah build --quiet --isolation chroot --file gateway-plugin/deploy/Containerfile \
   --label "org.opencontainers.image.version=$version" --tag "localhost/covey:$version" "$out/$name" > /dev/null

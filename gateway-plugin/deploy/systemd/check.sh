@@ -15,17 +15,11 @@ fail() {
   exit 1
 }
 
-skip() {
-  echo "SKIPPED: $*"
-  [[ -z ${CI:-} ]] || fail "CI is set, so a missing tool is a failure"
-  exit 0
-}
-
 unit() { sed -n "s/^$1=//p" "$here/covey.service"; }
 default() { sed -nE "s/^$1 = \"?([^\" ]*).*/\1/p" "$docs/covey.toml"; }
 microseconds() { LC_ALL=C systemd-analyze timespan "$1" | sed -nE 's/.*s: ([0-9]+)$/\1/p'; }
 
-command -v systemd-analyze > /dev/null || skip "check-systemd (install Debian's package systemd)"
+command -v systemd-analyze > /dev/null || fail "systemd-analyze is missing"
 # `verify` needs an existing program, and only warns about unknown keys.
 sed "s|=covey gateway|=$programs/covey gateway|" "$here/covey.service" > "$work/covey.service"
 if ! problems=$(systemd-analyze verify "$work/covey.service" 2>&1) || [[ $problems = *covey.service* ]]; then fail "$problems"; fi
@@ -36,7 +30,7 @@ systemd-analyze security --offline=true --threshold=20 "$work/covey.service" | t
   fail "LimitNOFILE is below limits.connections + limits.requests"
 
 if [[ $(id -u) != 0 ]] || ! type systemd-nspawn ip curl > /dev/null 2>&1; then
-  skip "running the unit (it needs root, and Debian's packages systemd-container, iproute2 and curl)"
+  fail "running the unit (it needs root, and Debian's packages systemd-container, iproute2 and curl)"
 fi
 
 root=$work/root

@@ -1,6 +1,6 @@
 """Writes captures of vLLM's own scheduler, KV cache manager and offloading connector, run without a model.
 
-Usage, after `make vllm`: target/vllm-venv/bin/python make_streams.py FOLDER [LAYOUT...]
+Usage: .ci/install vllm -- python3 make_streams.py FOLDER [LAYOUT...]
 
 A capture has one JSON object per line: the configuration, then each request with the tokens that the engine reused, the batches
 of KV events that followed, and resets of the cache. `covey doctor --capture` reads it. Written for vLLM 0.32.0.

@@ -1,6 +1,6 @@
 """The socket side of an engine over the real libzmq, as vLLM has it: PUB with a topic, ROUTER that replays.
 
-Used by `make check-zmq` alone. Prints its two ports, has published 300 batches before anybody listens, answers replays,
+Used by `make check` alone. Prints its two ports, has published 300 batches before anybody listens, answers replays,
 and publishes 5,000 more once the first replay was answered.
 """
 

@@ -1,5 +1,5 @@
 //! The small scenarios are within their limits and have the committed results: every change of the protocol's cost is visible.
-//! `COVEY_REGENERATE=1 cargo test -p covey-sim --test simulated scenarios` writes the results.
+//! `COVEY_WRITE_GOLDEN=1 cargo test -p covey-sim --test simulated scenarios` writes the results.
 
 use std::path::Path;
 
@@ -26,7 +26,7 @@ fn small_scenarios_are_within_their_limits_and_have_the_committed_results() {
     }
     let file = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/golden/scenarios.json");
     let now = serde_json::to_string_pretty(&all).unwrap() + "\n";
-    if std::env::var_os("COVEY_REGENERATE").is_some() {
+    if std::env::var_os("COVEY_WRITE_GOLDEN").is_some() {
         std::fs::write(&file, &now).unwrap();
     }
     let committed = std::fs::read_to_string(&file).unwrap();

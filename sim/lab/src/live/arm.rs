@@ -11,8 +11,8 @@ use clap::ValueEnum;
 use super::Options;
 use super::gateway::{Addresses, Worker};
 
-/// Paths of nginx. They are often missing in the PATH of ordinary users.
-const NGINX: [&str; 3] = ["/usr/sbin/nginx", "/usr/local/sbin/nginx", "/usr/bin/nginx"];
+/// Directories of nginx that are often not on the `PATH`.
+const NGINX_DIRS: [&str; 2] = ["/usr/sbin", "/usr/local/sbin"];
 
 /// A kind of gateways.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
@@ -80,11 +80,11 @@ impl Arm {
             }
             Self::SglangRouter => router("sglang-router")
                 .ok_or("sglang-router is not installed; `make race` installs it"),
-            Self::Nginx => NGINX
-                .iter()
-                .map(PathBuf::from)
+            Self::Nginx => std::env::split_paths(&std::env::var_os("PATH").unwrap_or_default())
+                .chain(NGINX_DIRS.map(PathBuf::from))
+                .map(|dir| dir.join("nginx"))
                 .find(installed)
-                .ok_or("nginx is not installed (Debian: apt-get install nginx-light)"),
+                .ok_or("nginx is not installed; `make cpu` installs it"),
             Self::Mesh | Self::Off | Self::One | Self::Sticky | Self::RoundRobin => {
                 return covey(options);
             }

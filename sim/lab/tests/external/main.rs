@@ -21,3 +21,9 @@ mod process;
 #[path = "../it/sim/processes.rs"]
 #[expect(dead_code, reason = "shared with the `it` tests, which use all of it")]
 mod processes;
+
+/// Returns the directory into which `.ci/install` has put a tool.
+fn tool(name: &str) -> std::path::PathBuf {
+    let dir = format!("{}/../../target/tools/{name}", env!("CARGO_MANIFEST_DIR"));
+    std::fs::canonicalize(dir).unwrap_or_else(|_| panic!("run `make check-{name}`"))
+}

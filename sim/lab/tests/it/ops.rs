@@ -1,7 +1,7 @@
 //! Compares the files in `ops/` (alert rules, their tests, the Grafana dashboard) with the metrics of a real gateway, and checks them
 //! with promtool.
 //!
-//! Not here: firing alerts (`ops/*.test.yml`, run by promtool), a real Prometheus (`make check-prometheus`).
+//! Not here: firing alerts (`ops/*.test.yml`, run by promtool), a real Prometheus (`make check`).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::Write;
@@ -290,7 +290,7 @@ fn the_first_row_has_the_answers_and_all_other_rows_are_collapsed() {
     }
 }
 
-/// Reads the queries. `make check-prometheus` checks their results.
+/// Reads the queries. `make check` checks their results.
 #[tokio::test(flavor = "multi_thread")]
 async fn no_query_has_a_series_for_each_gateway_and_peer_or_worker() {
     let metrics = mesh_metrics().await;
@@ -413,57 +413,37 @@ fn each_alert_has_a_test_and_an_action() {
     assert_eq!(tested, alerts);
 }
 
-/// Returns the path of promtool; `None` if it is not installed.
-fn promtool() -> Option<String> {
-    if let Ok(path) = std::env::var("COVEY_PROMTOOL") {
-        return Some(path);
-    }
-    let found = Command::new("promtool").arg("--version").output().is_ok();
-    if !found {
-        assert!(std::env::var_os("CI").is_none(), "CI needs promtool");
-        eprintln!(
-            "SKIPPED: promtool is not installed (Debian package `prometheus`); `make lint-metrics` installs it"
-        );
-    }
-    found.then(|| "promtool".to_owned())
-}
+mod slow {
+    use super::*;
 
-fn passes(promtool: &str, args: &[&str], input: &str) {
-    let mut child = Command::new(promtool)
-        .args(args)
-        .stdin(Stdio::piped())
-        .stdout(Stdio::piped())
-        .stderr(Stdio::piped())
-        .spawn()
-        .expect("promtool runs");
-    child
-        .stdin
-        .take()
-        .expect("piped")
-        .write_all(input.as_bytes())
-        .expect("it reads");
-    let output = child.wait_with_output().expect("it ends");
-    let log = [output.stdout, output.stderr]
-        .map(|text| String::from_utf8_lossy(&text).into_owned())
-        .concat();
-    assert!(output.status.success(), "promtool {args:?}: {log}");
-}
+    fn passes(args: &[&str], input: &str) {
+        let mut child = Command::new("promtool")
+            .args(args)
+            .stdin(Stdio::piped())
+            .stdout(Stdio::piped())
+            .stderr(Stdio::piped())
+            .spawn()
+            .expect("promtool is on the PATH: run `make check`");
+        child
+            .stdin
+            .take()
+            .expect("piped")
+            .write_all(input.as_bytes())
+            .expect("it reads");
+        let output = child.wait_with_output().expect("it ends");
+        let log = [output.stdout, output.stderr]
+            .map(|text| String::from_utf8_lossy(&text).into_owned())
+            .concat();
+        assert!(output.status.success(), "promtool {args:?}: {log}");
+    }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn promtool_accepts_metrics_and_rules() {
-    let Some(promtool) = promtool() else { return };
-    let folder = concat!(env!("CARGO_MANIFEST_DIR"), "/../../gateway-plugin/ops/");
-    passes(&promtool, &["check", "metrics"], &mesh_metrics().await);
-    passes(
-        &promtool,
-        &["check", "rules", &format!("{folder}covey.rules.yml")],
-        "",
-    );
-    for file in ["covey.rules.test.yml", "covey.outage.test.yml"] {
-        passes(
-            &promtool,
-            &["test", "rules", &format!("{folder}{file}")],
-            "",
-        );
+    #[tokio::test(flavor = "multi_thread")]
+    async fn promtool_accepts_metrics_and_rules() {
+        let folder = concat!(env!("CARGO_MANIFEST_DIR"), "/../../gateway-plugin/ops/");
+        passes(&["check", "metrics"], &mesh_metrics().await);
+        passes(&["check", "rules", &format!("{folder}covey.rules.yml")], "");
+        for file in ["covey.rules.test.yml", "covey.outage.test.yml"] {
+            passes(&["test", "rules", &format!("{folder}{file}")], "");
+        }
     }
 }

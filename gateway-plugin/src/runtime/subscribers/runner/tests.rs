@@ -162,36 +162,36 @@ async fn a_feed_starts_with_a_replay_and_continues_with_published_batches() {
     );
 }
 
-/// Uses libzmq if `make check-zmq` has found its Python binding.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_real_library_is_supported() {
-    let Some(python) = std::env::var_os("COVEY_ZMQ_PYTHON") else {
-        let is_ci = std::env::var_os("CI").is_some();
-        assert!(!is_ci, "COVEY_ZMQ_PYTHON is not set: run `make test`");
-        return;
-    };
-    let script = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/zmq/engine.py");
-    let mut engine = tokio::process::Command::new(python);
-    let engine = engine
-        .arg(script)
-        .stdout(std::process::Stdio::piped())
-        .kill_on_drop(true);
-    let mut engine = engine.spawn().expect("Python runs");
-    let mut lines = tokio::io::AsyncBufReadExt::lines(tokio::io::BufReader::new(
-        engine.stdout.take().expect("piped"),
-    ));
-    let ports = lines
-        .next_line()
-        .await
-        .expect("readable")
-        .expect("two ports");
-    let (events, replay) = ports.split_once(' ').expect("two ports");
-    let at = |port: &str| Endpoint::parse(&format!("tcp://127.0.0.1:{port}")).expect("an endpoint");
-    let mut rig = Rig::start(at(events), at(replay));
-    rig.run_until(5_300).await;
-    assert_eq!(
-        rig.positions,
-        (0..=5_300).collect::<Vec<u64>>(),
-        "every batch once, in order"
-    );
+mod slow {
+    use super::*;
+
+    /// Uses libzmq through pyzmq, which `make check` installs.
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn the_real_library_is_supported() {
+        let script = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/zmq/engine.py");
+        let mut engine = tokio::process::Command::new("python3");
+        let engine = engine
+            .arg(script)
+            .stdout(std::process::Stdio::piped())
+            .kill_on_drop(true);
+        let mut engine = engine.spawn().expect("Python runs");
+        let mut lines = tokio::io::AsyncBufReadExt::lines(tokio::io::BufReader::new(
+            engine.stdout.take().expect("piped"),
+        ));
+        let ports = lines
+            .next_line()
+            .await
+            .expect("readable")
+            .expect("python3 has pyzmq: run `make check`");
+        let (events, replay) = ports.split_once(' ').expect("two ports");
+        let at =
+            |port: &str| Endpoint::parse(&format!("tcp://127.0.0.1:{port}")).expect("an endpoint");
+        let mut rig = Rig::start(at(events), at(replay));
+        rig.run_until(5_300).await;
+        assert_eq!(
+            rig.positions,
+            (0..=5_300).collect::<Vec<u64>>(),
+            "every batch once, in order"
+        );
+    }
 }

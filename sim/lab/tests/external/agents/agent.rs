@@ -83,8 +83,8 @@ impl Project {
     }
 
     fn command(&self, resumes: bool) -> Command {
-        let modules = std::env::var_os("COVEY_AGENTS").expect("run `make check-agents`");
-        let mut command = Command::new(self.program(Path::new(&modules)));
+        let modules = crate::tool("agents").join("node_modules");
+        let mut command = Command::new(self.program(&modules));
         command
             .env_clear()
             // Codex's launcher needs `node`.

@@ -63,11 +63,10 @@ pub(crate) struct Installation {
 }
 
 impl Installation {
-    pub(crate) fn from_env() -> Self {
-        let read = |name| std::env::var(name).expect("set by `make check-vllm` or `check-sglang`");
+    pub(crate) fn of(engine: &str) -> Self {
         Self {
-            kind: read("COVEY_ENGINE").parse().expect("`vllm` or `sglang`"),
-            dir: read("COVEY_ENGINE_VENV").into(),
+            kind: engine.parse().expect("`vllm` or `sglang`"),
+            dir: crate::tool(engine),
         }
     }
 

@@ -52,8 +52,10 @@ enum Part {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn gateways_and_real_engines_agree() {
-    let installation = Installation::from_env();
-    let parts = selected_parts(installation.kind);
+    let selection = std::env::var("COVEY_ENGINE").expect("set by `make check-vllm`");
+    let (engine, args) = selection.split_once(' ').unwrap_or((&selection, ""));
+    let installation = Installation::of(engine);
+    let parts = selected_parts(installation.kind, args);
     let mut report = Report::new();
     let log = installation.dir.join("w0.log");
     report.progress(&format!("the first engine logs to {}", log.display()));
@@ -92,8 +94,8 @@ async fn gateways_and_real_engines_agree() {
     assert!(report.finish(), "a target is missed: see the table");
 }
 
-/// Returns the parts that `ARGS` names, or all parts of the engine.
-fn selected_parts(kind: Kind) -> Vec<Part> {
+/// Returns the parts that `args` names, or all parts of the engine.
+fn selected_parts(kind: Kind, args: &str) -> Vec<Part> {
     let mut all = vec![Part::Shapes, Part::Eviction, Part::Images];
     if kind == Kind::Vllm {
         all.extend([Part::Prefill, Part::Fleet]);
@@ -104,7 +106,6 @@ fn selected_parts(kind: Kind) -> Vec<Part> {
         Some(at) => all[at],
         None => panic!("there is no part `{name}`: select from {names:?}"),
     };
-    let args = std::env::var("COVEY_ENGINE_PARTS").unwrap_or_default();
     let selected: Vec<Part> = args.split_whitespace().map(find).collect();
     if selected.is_empty() { all } else { selected }
 }

@@ -23,8 +23,7 @@ async fn a_mixed_fleet_behind_envoy_fails_no_request_and_keeps_its_conversations
     let dir = tempfile::tempdir().unwrap();
     let file = dir.path().join("envoy.yaml");
     std::fs::write(&file, configuration(clients, &endpoints, &pickers)).unwrap();
-    let mut envoy =
-        Command::new(std::env::var_os("COVEY_ENVOY").expect("set by `make check-envoy`"));
+    let mut envoy = Command::new("envoy");
     let _envoy =
         Process::start(
             envoy

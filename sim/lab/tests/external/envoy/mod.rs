@@ -64,7 +64,7 @@ impl Envoy {
         let dir = tempfile::tempdir().expect("a directory");
         let file = dir.path().join("envoy.yaml");
         std::fs::write(&file, text).expect("written");
-        let program = std::env::var_os("COVEY_ENVOY").expect("set by `make check-envoy`");
+        let program = "envoy";
         let process = Command::new(program)
             .arg("-c")
             .arg(&file)
