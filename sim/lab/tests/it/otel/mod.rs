@@ -1,4 +1,4 @@
-//! Traces of decisions with a real collector: `make check-otel` (feature `otel-check`).
+//! Traces of decisions with a real collector.
 //!
 //! Not here: spans as log lines (`tests/it/binary.rs`).
 

@@ -1,28 +1,39 @@
 //! Runs the commands in the documents at the top level and in `gateway-plugin/docs`, and checks their configurations and links.
 //!
-//! - Blocks marked `sh` are commands. All blocks of a page run in one shell, in an empty directory.
+//! - Blocks marked `sh` are commands. All blocks of a page run once, in one shell and in an empty directory.
+//! - A block marked `text` directly after commands is their output: they must print each of its lines. A line
+//!   `<!-- varies: REGEX -->` before it excludes values such as times. Examples from other runs follow a sentence.
 //! - Other blocks are files if their first line is a comment with a file name, for example `# covey.toml`.
-//! - Blocks marked `toml` must be valid configurations, or become valid after [`BASE`]. The file [`SCENARIO`] must be a valid scenario.
-//! - Addresses `10.0.0.*` become loopback addresses. Numbers from 5000 to 9999 are ports, which are replaced by free ones.
-//! - Blocks in HTML comments are for the test only.
-//! - A line `<!-- run by: make TARGET, FILE -->` leaves the following blocks to another check, whose FILE reads them from the page.
-//!   `<!-- run by: make test -->` ends this.
+//! - Blocks marked `toml` must be valid configurations, or become valid after [`BASE`]. The file [`SCENARIO`] must be a
+//!   valid scenario.
+//! - Wildcard addresses and `10.0.0.*` become loopback addresses. Numbers from 5000 to 9999 are ports, which are
+//!   replaced by free ones.
+//! - Blocks in HTML comments, and lines `<!-- test: COMMAND -->`, are for the test only. They wait where a reader would.
+//! - A line `<!-- run by: make check-NAME, FILE -->` leaves the following blocks to that check, whose FILE reads them
+//!   from the page. `<!-- run by: make check -->` ends this.
 //!
-//! `docs.sh` replaces programs that are missing on test machines. Needs the `covey` binary, as `demo` does.
-//! `COVEY_PAGES=sizing.md,README.md` runs only these pages.
+//! `docs.sh` has the functions for waiting, and replaces programs that are missing on test machines.
 
+use std::collections::BTreeSet;
 use std::fmt::Write as _;
 use std::fs::{self, File};
 use std::net::{TcpListener, UdpSocket};
 use std::os::unix::process::CommandExt as _;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
+use std::sync::mpsc;
+use std::thread;
+use std::time::Duration;
 
 use covey_sim::scenario::file::{Overrides, Scenario};
+use parking_lot::Mutex;
+use rustix::process::{Pid, Signal, kill_process_group};
 
 use crate::process::binary;
 
 const START: &str = include_str!("docs.sh");
+/// Time after which a page counts as stuck. The simulations of `make check-guides` take minutes.
+const TIMEOUT: Duration = Duration::from_secs(900);
 /// Settings that every configuration needs.
 const BASE: &str = "models = ['Qwen/Qwen3-8B']\n";
 const BASE_WORKERS: &str = "workers = [{ id = 'w0', url = 'http://10.0.0.10:8000' }]\n";
@@ -32,12 +43,16 @@ const SCENARIO: &str = "fleet.toml";
 const LANGUAGES: [&str; 8] = ["sh", "toml", "text", "yaml", "json", "ini", "nginx", "rust"];
 
 /// A fenced block of a page.
-#[derive(Debug, PartialEq)]
+#[derive(Debug, Default)]
 struct Block {
     language: String,
     text: String,
     /// The other check that runs it, as `TARGET, FILE`.
     check: Option<String>,
+    /// The output that the page shows for these commands.
+    output: Option<String>,
+    /// Matches the parts of the output that differ between runs.
+    varies: String,
 }
 
 fn repository() -> &'static Path {
@@ -66,27 +81,43 @@ fn name_of(path: &Path) -> &str {
 
 /// Splits a page into its blocks, also the indented ones in lists, and its other lines.
 fn parse(page: &str) -> (Vec<Block>, Vec<&str>) {
-    let (mut blocks, mut prose, mut check) = (Vec::new(), Vec::new(), None);
+    let (mut blocks, mut prose) = (Vec::<Block>::new(), Vec::new());
+    let (mut check, mut follows_commands) = (None, false);
     let mut lines = page.lines();
     while let Some(line) = lines.next() {
-        if let Some(rest) = line.trim().strip_prefix("<!-- run by: make ") {
-            check = Some(rest.trim_end_matches(" -->")).filter(|check| *check != "test");
-        }
-        let Some(language) = line.trim().strip_prefix("```") else {
-            prose.push(line);
+        let comment = |start| line.trim().strip_prefix(start)?.strip_suffix(" -->");
+        let (language, text) = if let Some(command) = comment("<!-- test: ") {
+            ("sh", command.to_owned())
+        } else if let Some(language) = line.trim().strip_prefix("```") {
+            let indent = &line[..line.len() - line.trim_start().len()];
+            let text: Vec<_> = lines
+                .by_ref()
+                .take_while(|line| line.trim() != "```")
+                .map(|line| line.strip_prefix(indent).unwrap_or(line))
+                .collect();
+            (language, text.join("\n"))
+        } else {
+            if let Some(target) = comment("<!-- run by: make ") {
+                check = (target != "check").then_some(target);
+            } else if let Some(pattern) = comment("<!-- varies: ") {
+                blocks.last_mut().unwrap().varies = pattern.to_owned();
+            } else if !line.is_empty() {
+                follows_commands = false;
+                prose.push(line);
+            }
             continue;
         };
-        let indent = &line[..line.len() - line.trim_start().len()];
-        let text: Vec<_> = lines
-            .by_ref()
-            .take_while(|line| line.trim() != "```")
-            .map(|line| line.strip_prefix(indent).unwrap_or(line))
-            .collect();
-        blocks.push(Block {
-            language: language.to_owned(),
-            text: text.join("\n"),
-            check: check.map(str::to_owned),
-        });
+        if language == "text" && follows_commands {
+            blocks.last_mut().unwrap().output = Some(text);
+        } else {
+            blocks.push(Block {
+                language: language.to_owned(),
+                text,
+                check: check.map(str::to_owned),
+                ..Block::default()
+            });
+        }
+        follows_commands = language == "sh";
     }
     (blocks, prose)
 }
@@ -101,7 +132,14 @@ fn script(page: &str) -> String {
         let comment = text.lines().next().and_then(|line| line.strip_prefix("# "));
         let name = comment.filter(|name| name.contains('.') && !name.contains([' ', '/']));
         let result = match (language, name) {
-            ("sh", _) => writeln!(script, "{text}"),
+            ("sh", _) => match &block.output {
+                None => writeln!(script, "{text}"),
+                Some(shown) => writeln!(
+                    script,
+                    "{{\n{text}\n}} > printed.txt\ncompare '{}' <<'EOF'\n{shown}\nEOF",
+                    block.varies
+                ),
+            },
             ("toml", None) => {
                 let workers = if text.contains("[[workers]]") {
                     ""
@@ -129,22 +167,32 @@ fn script(page: &str) -> String {
 
 /// Replaces the ports by free ones. All of them change by the same number, so that consecutive ports stay consecutive.
 fn with_free_ports(script: &str) -> String {
+    /// Ports of the other pages, which run at the same time.
+    static TAKEN: Mutex<BTreeSet<u16>> = Mutex::new(BTreeSet::new());
     let is_separator = |c: char| !c.is_ascii_alphanumeric();
     let port = |word: &str| {
         word.parse::<u16>()
             .ok()
             .filter(|port| (5_000..10_000).contains(port))
     };
-    let ports: Vec<u16> = script.split(is_separator).filter_map(port).collect();
+    // The second rank of an engine uses the next port.
+    let ports: BTreeSet<u16> = script
+        .split(is_separator)
+        .filter_map(port)
+        .flat_map(|port| [port, port + 1])
+        .collect();
+    let mut taken = TAKEN.lock();
     let is_free = |port: u16| {
-        TcpListener::bind(("0.0.0.0", port)).is_ok() && UdpSocket::bind(("0.0.0.0", port)).is_ok()
+        !taken.contains(&port)
+            && TcpListener::bind(("127.0.0.1", port)).is_ok()
+            && UdpSocket::bind(("127.0.0.1", port)).is_ok()
     };
     // Below the ports that the system selects for port 0.
-    let mut shifts =
-        (0..130).map(|step| 10_000 + (step + std::process::id() as u16 % 130) % 130 * 100);
+    let mut shifts = (0..5_000).map(|step| 5_000 + ((std::process::id() + step) % 5_000) as u16);
     let shift = shifts
         .find(|shift| ports.iter().all(|port| is_free(port + shift)))
         .expect("free ports");
+    taken.extend(ports.iter().map(|port| port + shift));
     let shifted = |part: &str| {
         let word = part.trim_end_matches(is_separator);
         port(word).map_or_else(
@@ -155,88 +203,100 @@ fn with_free_ports(script: &str) -> String {
     script.split_inclusive(is_separator).map(shifted).collect()
 }
 
-/// Runs a page. Returns its output if a command failed.
-fn run(page: &Path, covey: &Path) -> Result<(), String> {
+/// Runs the text of a page. Returns its output if a command failed.
+fn run(page: &str) -> Result<(), String> {
     let folder = tempfile::tempdir().unwrap();
     let [file, output, work] =
         ["page.sh", "output.txt", "work"].map(|name| folder.path().join(name));
     fs::create_dir(&work).unwrap();
-    fs::write(
-        &file,
-        with_free_ports(&script(&fs::read_to_string(page).unwrap())).replace("10.0.0.", "127.0.0."),
-    )
-    .unwrap();
+    let script = with_free_ports(&script(page))
+        .replace("10.0.0.", "127.0.0.")
+        .replace("0.0.0.0", "127.0.0.1")
+        .replace("tcp://*", "tcp://127.0.0.1");
+    fs::write(&file, script).unwrap();
     let log = File::create(&output).unwrap();
     let path = format!(
         "{}:{}",
-        covey.parent().unwrap().display(),
+        binary().parent().unwrap().display(),
         std::env::var("PATH").unwrap_or_default()
     );
-    // `make check-guides` runs the simulations, which take minutes.
-    let is_long = std::env::var_os("COVEY_SIMULATOR").is_some();
-    let seconds_max = if is_long { "3600" } else { "180" };
-    let mut shell = Command::new("timeout");
-    shell
-        .args([seconds_max, "bash", "-euo", "pipefail"])
+    let mut shell = Command::new("bash")
         .arg(&file)
         .current_dir(&work)
-        .process_group(0);
-    shell
         .env("PATH", path)
-        .env("COVEY_BINARY", binary())
         .env("REPOSITORY", repository())
-        .env("PAGE", page);
-    let mut shell = shell
+        .process_group(0)
         .stdin(Stdio::null())
         .stdout(log.try_clone().unwrap())
         .stderr(log)
         .spawn()
         .unwrap();
-    let status = shell.wait().unwrap();
+    let (group, (sender, ended)) = (Pid::from_child(&shell), mpsc::channel());
+    thread::spawn(move || sender.send(shell.wait().unwrap()));
+    let status = ended.recv_timeout(TIMEOUT);
     // Processes in the background belong to the same group.
-    let _ = Command::new("kill")
-        .args(["-KILL", "--", &format!("-{}", shell.id())])
-        .stderr(Stdio::null())
-        .status();
-    let output = String::from_utf8_lossy(&fs::read(output).unwrap()).into_owned();
-    if status.success() {
-        Ok(())
-    } else {
-        Err(format!("{status}\n{output}"))
+    let _ = kill_process_group(group, Signal::KILL);
+    if status.is_ok_and(|status| status.success()) {
+        return Ok(());
     }
+    Err(format!(
+        "{status:?}\n{}",
+        String::from_utf8_lossy(&fs::read(output).unwrap())
+    ))
+}
+
+/// Runs the pages whose names, in lower case and without `.md`, are selected.
+fn run_pages(is_selected: impl Fn(&str) -> bool) {
+    let mut pages = pages();
+    pages.retain(|path| is_selected(name_of(path).to_lowercase().trim_end_matches(".md")));
+    assert!(!pages.is_empty(), "there is no such page");
+    for path in pages {
+        if let Err(output) = run(&fs::read_to_string(&path).unwrap()) {
+            panic!("{}: {output}", path.display());
+        }
+    }
+}
+
+/// Defines a test for each page that starts processes, so that they run at the same time, and one for all other pages.
+macro_rules! pages {
+    ($($page:ident)*) => {
+        $(#[test]
+        fn $page() {
+            run_pages(|name| name == stringify!($page));
+        })*
+
+        #[test]
+        fn other_pages() {
+            run_pages(|name| ![$(stringify!($page)),*].contains(&name));
+        }
+    };
+}
+
+pages!(readme embedding engines envoy gateways models operations restart runbook simulator sizing upgrade);
+
+#[test]
+fn a_command_that_fails_is_not_repeated() {
+    let output = run("```sh\ncovey status\n```").unwrap_err();
+    assert_eq!(output.matches("covey status: ").count(), 1, "{output}");
 }
 
 #[test]
-fn every_command_and_configuration_in_the_documentation_works() {
-    let covey = binary();
-    let mut pages = pages();
-    if let Ok(names) = std::env::var("COVEY_PAGES") {
-        let names: Vec<_> = names.split(',').collect();
-        pages.retain(|path| names.contains(&name_of(path)));
-        assert_eq!(pages.len(), names.len(), "{names:?} are not all pages");
-    }
-    let failed: Vec<String> = pages
-        .iter()
-        .filter_map(|path| {
-            let error = run(path, &covey).err()?;
-            Some(format!("{}: {error}", path.display()))
-        })
-        .collect();
-    assert!(failed.is_empty(), "{}", failed.join("\n\n"));
+fn the_output_on_a_page_is_compared() {
+    let page = "```sh\necho 960 tokens in 3 ms\n```\n\n<!-- varies: [0-9]+ ms -->\n```text\n";
+    assert_eq!(run(&format!("{page}960 tokens in 12 ms\n```")), Ok(()));
+    assert!(run(&format!("{page}961 tokens in 3 ms\n```")).is_err());
 }
 
-/// Checks that the recipe of the target starts the file, or another one in its directory, and that the file names the page.
+/// Checks that the check starts the file, or another one in its directory, and that the file names the page.
 fn verify(check: &str, page: &str) -> Result<(), String> {
     let (target, file) = check.split_once(", ").ok_or("write `make TARGET, FILE`")?;
-    let makefile = fs::read_to_string(repository().join("Makefile")).unwrap();
-    let (_, rule) = makefile
-        .split_once(&format!("\n{target}:"))
-        .ok_or("the Makefile has no such target")?;
-    let recipe = rule.split("\n\n").next().unwrap();
-    let folder = Path::new(file).parent().unwrap();
-    let test = format!("--test {}", name_of(folder));
-    if !recipe.contains(folder.to_str().unwrap()) && !recipe.contains(&test) {
-        return Err(format!("the target does not run {file}"));
+    let checks = fs::read_to_string(repository().join(".ci/check")).unwrap();
+    let (_, rest) = checks
+        .split_once(&format!("\n{}()", target.replace('-', "_")))
+        .ok_or("there is no such check")?;
+    let function = rest.split("\n}").next().unwrap();
+    if !function.contains(Path::new(file).parent().unwrap().to_str().unwrap()) {
+        return Err(format!("the check does not run {file}"));
     }
     match fs::read_to_string(repository().join(file)) {
         Ok(text) if text.contains(page) => Ok(()),
@@ -261,12 +321,15 @@ fn no_block_of_commands_escapes_the_checks() {
 #[test]
 fn blocks_in_lists_are_run_and_those_of_other_checks_are_not() {
     let page = "- a\n  ```sh\n  one\n  ```\n<!-- run by: make check-x, x/y -->\n```sh\ntwo\n```\n\
-                <!-- run by: make test -->\n```sh\nthree\n```\n";
+                <!-- run by: make check -->\n```sh\nthree\n```\n";
     assert_eq!(script(page), format!("{START}one\nthree\nfinish\n"));
-    assert!(verify("check-x, sim/fuzz/run.sh", "cargo").is_err());
-    assert!(verify("lint, sim/fuzz/run.sh", "cargo").is_err());
-    assert!(verify("fuzz, sim/fuzz/run.sh", "README.md").is_err());
-    assert_eq!(verify("fuzz, sim/fuzz/run.sh", "cargo"), Ok(()));
+    assert!(verify("check-x, sim/sidecars/page.py", "sidecar.md").is_err());
+    assert!(verify("check-dist, sim/sidecars/page.py", "sidecar.md").is_err());
+    assert!(verify("check-sidecars, sim/sidecars/page.py", "README.md").is_err());
+    assert_eq!(
+        verify("check-sidecars, sim/sidecars/page.py", "sidecar.md"),
+        Ok(())
+    );
 }
 
 /// Returns the anchors of the headings, by GitHub's rule.

@@ -1,48 +1,61 @@
-# Start of the script of each page: replaces programs that are missing on test machines or take minutes.
-# REPOSITORY is the directory of the workspace, and PAGE the file of the page.
+# Start of the script of each page. It replaces programs that are missing on test machines or take minutes.
+# REPOSITORY is the directory of the workspace. This file works with bash 3.2.
 
-set -E
-trap 'echo "FAILED: $BASH_COMMAND" >&2' ERR
+set -Eeuo pipefail
+trap 'echo "FAILED: $BASH_COMMAND" >&2; [ ! -f printed.txt ] || cat printed.txt >&2' ERR
 export COVEY_ADMIN=127.0.0.1:9080
 
-# Gateways need a moment until they are ready. Readers need one, too, for the next command.
-covey() {
-  if [[ $1 = gateway || $1 = picker || $1 = indexer ]]; then
-    # In the background, `$!` must be the gateway, so that a page can send it a signal.
-    [[ $BASHPID = "$$" ]] || exec covey "$@"
-    command covey "$@"
-    return
-  fi
-  for _ in {1..60}; do
-    command covey "$@" && return
-    sleep 0.5
+# Waits until a query succeeds and prints a line that matches: REGEX COMMAND...
+await() {
+  local deadline=$((SECONDS + 120))
+  until "${@:2}" > awaited.txt 2>&1 && grep -qE "$1" awaited.txt; do
+    ((SECONDS < deadline)) || { cat awaited.txt; echo "still waiting for: $*"; return 1; } >&2
+    sleep 0.25
   done
-  return 1
 }
 
+# Waits until a gateway knows of a placed block: ADMIN_ADDRESS.
+await_placement() {
+  await '^covey_mesh_blocks [1-9]' curl "http://$1/metrics"
+}
+
+# Checks that printed.txt has each line of the input. Ignores the widths of columns, and the matches of a REGEX.
+compare() {
+  local normal="s/ +/ /g; s/ $//; s#${1:-^$}##g; /^$/d"
+  cat printed.txt
+  if ! grep -q '^NOT RUN: ' printed.txt; then
+    sed -E "$normal" printed.txt > normal.txt
+    if sed -E "$normal" | grep -vxFf normal.txt | sed 's/^/NOT PRINTED: /'; then exit 1; fi
+  fi
+  rm printed.txt
+}
+
+# An error status is a failure. Only if the page itself waits with `--retry`, it gets more time than a reader needs.
 curl() {
-  command curl --silent --show-error --fail-with-body --retry 30 --retry-delay 1 --retry-all-errors --max-time 60 "$@"
+  if [[ $1 = --retry ]]; then set -- "$@" --retry 120 --retry-delay 1; fi
+  command curl --silent --show-error --fail-with-body "$@"
 }
 
-# Simulations and benchmarks take minutes. Only their options are checked, unless `make check-guides` provides an optimized simulator.
+# Simulations and benchmarks take minutes, so only their options are checked. `make check-guides` runs the scenarios.
 covey-sim() {
   case "$*" in
-    worker* | play* | "run --example" | "run --seed"* | "run seed-"*) command covey-sim "$@" ;;
-    "run fleet.toml"*) if [[ -v COVEY_SIMULATOR ]]; then simulate "$@"; else command covey-sim "$@" --help > /dev/null; fi ;;
-    *) command covey-sim "$@" --help > /dev/null ;;
+    --completions* | worker* | play* | "run --example" | "run --seed"* | "run seed-"*) command covey-sim "$@" ;;
+    *)
+      if [[ -n ${COVEY_FULL:-} && $* = "run fleet.toml"* ]]; then
+        command covey-sim "$@"
+      else
+        command covey-sim "$@" --help > /dev/null
+        echo "NOT RUN: covey-sim $*"
+      fi
+      ;;
   esac
-}
-
-# Runs a simulation, and checks that it prints the lines of the page's text blocks that report a result.
-simulate() {
-  "$COVEY_SIMULATOR" "$@" | tee report.txt
-  ! grep '^With [a-z-]*, ' "$PAGE" | grep --invert-match --line-regexp --fixed-strings --file report.txt
 }
 
 # Checks that the target exists, and the options of the benchmark that it starts.
 make() {
   local recipe arguments
   recipe=$(env -u ARGS -u MAKEFLAGS -u MAKELEVEL make --dry-run --directory "$REPOSITORY" "$@")
+  [[ $recipe != *".ci/check "* ]] || grep -q "^${1//-/_}()" "$REPOSITORY/.ci/check"
   while read -r arguments; do
     eval "covey-sim $arguments"
   done < <(sed -n 's/.*covey-sim" //p' <<< "$recipe")
@@ -58,17 +71,17 @@ cargo() {
 }
 
 proxy() {
-  command covey gateway --listen "$1" --admin-listen 127.0.0.1:0 --worker "$2"
+  covey gateway --listen "$1" --admin-listen 127.0.0.1:0 --worker "$2"
 }
 
 vllm() {
-  [[ $1 = serve ]]
+  [ "$1" = serve ]
   engine 8000 "--port --served-model-name --enable-prompt-tokens-details --kv-events-config --data-parallel-size --enable-lora
     --lora-modules --kv-transfer-config" "${@:2}"
 }
 
 python3() {
-  [[ "$1 $2 $3" = "-m sglang.launch_server --model-path" ]]
+  [ "$1 $2 $3" = "-m sglang.launch_server --model-path" ]
   engine 9999 "--host --port --enable-cache-report --enable-metrics --kv-events-config" "${@:4}"
 }
 
@@ -78,7 +91,7 @@ trtllm-serve() {
 
 # Starts the engine model with the options of an engine: default port, supported options, model, options.
 engine() {
-  local port=$1 supported=$2 arguments=(--model "$3") events
+  local port=$1 supported=$2 arguments=(--model "$3") events hosts host
   shift 3
   while (($#)); do
     [[ " ${supported//$'\n'/ } " = *" $1 "* ]] || { echo "unknown option of the engine: $1" >&2; return 2; }
@@ -94,7 +107,12 @@ engine() {
     esac
     shift 2
   done
-  command covey-sim worker --listen "0.0.0.0:$port" "${arguments[@]}"
+  # A reader runs the command on each host that the page names with this port.
+  hosts=$(grep -oE "http://127\.0\.0\.[0-9]+:$port" "$0" | tr -d / | cut -d : -f 2 | sort -u || echo 127.0.0.1)
+  for host in $hosts; do
+    command covey-sim worker --listen "$host:$port" "${arguments[@]/127.0.0.1/$host}" &
+  done
+  wait $!
 }
 
 # Returns the value of a key in JSON or YAML.
@@ -104,7 +122,7 @@ endpoint() {
 
 # Creates a tokenizer with one token instead of downloading one.
 hf() {
-  [[ $1 = download ]]
+  [ "$1" = download ]
   mkdir -p "${*: -1}"
   echo '{"version": "1.0", "added_tokens": [], "model": {"type": "WordLevel", "vocab": {"a": 0}, "unk_token": "a"}}' \
     > "${*: -1}/tokenizer.json"
