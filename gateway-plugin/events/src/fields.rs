@@ -4,6 +4,7 @@
 //! allocated.
 
 use bytes::{Buf as _, BufMut as _};
+use covey_crdt::lane::LaneId;
 
 use super::Malformed;
 
@@ -58,4 +59,11 @@ pub(super) fn take_option(from: &mut &[u8]) -> Result<Option<u64>, Malformed> {
     } else {
         Ok(None)
     }
+}
+
+pub(super) fn take_lane(from: &mut &[u8]) -> Result<LaneId, Malformed> {
+    let lane = LaneId(from.try_get_u8()?);
+    LaneId::of(lane.group(), lane.tier())
+        .filter(|valid| *valid == lane)
+        .ok_or(Malformed)
 }

@@ -46,7 +46,7 @@ pub enum InvalidLine {
 
 /// A prompt, and the cached tokens that the engine has reported for it.
 #[derive(Debug)]
-pub(super) struct Request {
+pub(super) struct CapturedRequest {
     pub(super) tokens: Vec<u32>,
     pub(super) salt: Option<String>,
     pub(super) adapter: Option<String>,
@@ -55,9 +55,9 @@ pub(super) struct Request {
 
 /// The content of a line.
 #[derive(Debug)]
-pub(super) enum Entry {
+pub(super) enum Captured {
     Batch(Box<Batch>),
-    Request(Box<Request>),
+    Request(Box<CapturedRequest>),
     /// A request whose token IDs are unknown.
     OtherRequest,
     Reset,
@@ -68,7 +68,7 @@ pub(super) enum Entry {
 
 pub(super) struct Line {
     pub(super) time: Option<f64>,
-    pub(super) entry: Entry,
+    pub(super) entry: Captured,
 }
 
 #[derive(Deserialize)]
@@ -120,7 +120,7 @@ pub(super) fn parse(text: &[u8]) -> Result<Option<Line>, InvalidLine> {
 }
 
 impl Fields<'_> {
-    fn entry(self) -> Result<Option<Entry>, InvalidLine> {
+    fn entry(self) -> Result<Option<Captured>, InvalidLine> {
         if self.payload_hex.is_some() || self.frames_hex.is_some() {
             return self.batch();
         }
@@ -130,10 +130,10 @@ impl Fields<'_> {
         match (self.op.as_deref(), self.tokens) {
             (Some("config"), _) => {
                 let chunk_tokens = self.groups.iter().flatten().find_map(|group| group.chunk);
-                Ok(Some(Entry::Settings { chunk_tokens }))
+                Ok(Some(Captured::Settings { chunk_tokens }))
             }
-            (Some("reset"), _) => Ok((self.ok != Some(false)).then_some(Entry::Reset)),
-            (_, Some(tokens)) => Ok(Some(Entry::Request(Box::new(Request {
+            (Some("reset"), _) => Ok((self.ok != Some(false)).then_some(Captured::Reset)),
+            (_, Some(tokens)) => Ok(Some(Captured::Request(Box::new(CapturedRequest {
                 tokens,
                 salt: self.cache_salt,
                 adapter: self.lora_name,
@@ -143,7 +143,7 @@ impl Fields<'_> {
         }
     }
 
-    fn batch(&self) -> Result<Option<Entry>, InvalidLine> {
+    fn batch(&self) -> Result<Option<Captured>, InvalidLine> {
         let (seq, payload) = match (&self.payload_hex, self.frames_hex.as_deref()) {
             // The request for a replay, and the end of its response.
             _ if self.dir.as_deref() == Some("request") => return Ok(None),
@@ -158,15 +158,17 @@ impl Fields<'_> {
         // The subscriber counts on from this number.
         let seq = seq.filter(|seq| *seq < u64::MAX);
         let (seq, payload) = seq.zip(from_hex(payload)).ok_or(InvalidLine::Batch)?;
-        Ok(Some(Entry::Batch(Box::new(Batch::decode(seq, &payload)))))
+        Ok(Some(Captured::Batch(Box::new(Batch::decode(
+            seq, &payload,
+        )))))
     }
 
-    fn exchange(&self, path: &str) -> Option<Entry> {
+    fn exchange(&self, path: &str) -> Option<Captured> {
         if self.status.is_some_and(|status| status != 200) {
             return None;
         }
         if path.contains("/reset_prefix_cache") || path.contains("/flush_cache") {
-            return Some(Entry::Reset);
+            return Some(Captured::Reset);
         }
         let [request, response] = [self.request, self.response].map(|body| {
             let body = body.and_then(|body| serde_json::from_str::<Value>(body.get()).ok());
@@ -183,8 +185,8 @@ impl Fields<'_> {
         let tokens = places
             .into_iter()
             .find_map(|ids| Vec::<u32>::deserialize(ids).ok());
-        Some(tokens.map_or(Entry::OtherRequest, |tokens| {
-            Entry::Request(Box::new(Request {
+        Some(tokens.map_or(Captured::OtherRequest, |tokens| {
+            Captured::Request(Box::new(CapturedRequest {
                 tokens,
                 salt: request["cache_salt"].as_str().map(str::to_owned),
                 adapter: self.lora_name.clone(),

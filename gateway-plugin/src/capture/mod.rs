@@ -11,7 +11,7 @@ mod report;
 use std::num::NonZeroU32;
 
 pub use self::line::InvalidLine;
-use self::line::{Entry, Line};
+use self::line::{Captured, Line};
 use self::replay::Replay;
 pub use self::report::{Cause, LaneReport, Mismatch, Report};
 
@@ -33,7 +33,7 @@ pub enum Part {
 #[derive(Debug, Default)]
 pub struct Capture {
     /// Time in seconds, number of the line, and content.
-    entries: Vec<(f64, usize, Entry)>,
+    entries: Vec<(f64, usize, Captured)>,
     /// Time of the last line, and of the last batch.
     time: f64,
     batch_time: f64,
@@ -49,14 +49,19 @@ impl Capture {
             return Ok(());
         };
         self.time = match (&entry, time) {
-            (Entry::Batch(batch), _) => {
+            (Captured::Batch(batch), _) => {
                 // A step of the clock must not change the order of batches.
                 self.batch_time = self.batch_time.max(time.unwrap_or(batch.ts));
                 self.batch_time
             }
-            (Entry::Request(_), None) if part == Part::Requests => return Err(InvalidLine::NoTime),
+            (Captured::Request(_), None) if part == Part::Requests => {
+                return Err(InvalidLine::NoTime);
+            }
             (
-                Entry::Request(_) | Entry::OtherRequest | Entry::Reset | Entry::Settings { .. },
+                Captured::Request(_)
+                | Captured::OtherRequest
+                | Captured::Reset
+                | Captured::Settings { .. },
                 _,
             ) => time.unwrap_or(self.time),
         };
@@ -69,7 +74,7 @@ impl Capture {
     pub fn has_events(&self) -> bool {
         self.entries
             .iter()
-            .any(|(_, _, entry)| matches!(entry, Entry::Batch(_)))
+            .any(|(_, _, entry)| matches!(entry, Captured::Batch(_)))
     }
 
     /// Replays the lines in the order of their times. `chunk_tokens` is the chunk size of chunked local attention, which

@@ -11,7 +11,7 @@ use covey_crdt::stored::FeedState;
 use covey_mesh::feed::Role;
 use covey_mesh::input::MonoTime;
 
-use super::line::{Entry, Request};
+use super::line::{Captured, CapturedRequest};
 use super::report::{Cause, LaneReport, Mismatch, Report};
 use crate::kv_events::{Event, Scope};
 use covey_events::subscriber::{Batch, Input, Output, Subscriber, SubscriberConfig};
@@ -74,13 +74,13 @@ impl Replay {
         replay
     }
 
-    pub(super) fn handle(&mut self, line: usize, entry: Entry) {
+    pub(super) fn handle(&mut self, line: usize, entry: Captured) {
         match entry {
-            Entry::Batch(batch) => self.apply(batch),
-            Entry::Request(request) => self.compare(line, &request),
-            Entry::OtherRequest => self.report.skipped_requests += 1,
-            Entry::Reset => self.is_reset = true,
-            Entry::Settings { chunk_tokens } => {
+            Captured::Batch(batch) => self.apply(batch),
+            Captured::Request(request) => self.compare(line, &request),
+            Captured::OtherRequest => self.report.skipped_requests += 1,
+            Captured::Reset => self.is_reset = true,
+            Captured::Settings { chunk_tokens } => {
                 self.chunk_tokens = self.chunk_tokens.or(chunk_tokens)
             }
         }
@@ -134,7 +134,7 @@ impl Replay {
         self.earlier_mismatches = self.report.mismatches.len();
     }
 
-    fn predict(&self, request: &Request) -> Reuse {
+    fn predict(&self, request: &CapturedRequest) -> Reuse {
         // Before the first store, the block size is unknown, and nothing is cached.
         let Some(keyspace) = self.subscriber.cache().keyspace() else {
             return Reuse::default();
@@ -154,7 +154,7 @@ impl Replay {
             .at(self.worker.no())
     }
 
-    fn compare(&mut self, line: usize, request: &Request) {
+    fn compare(&mut self, line: usize, request: &CapturedRequest) {
         let reuse = self.predict(request);
         self.report.requests += 1;
         self.report.predicted_tokens += reuse.tokens;
@@ -178,7 +178,7 @@ impl Replay {
         }
     }
 
-    fn cause(&self, request: &Request, reuse: &Reuse) -> Option<Cause> {
+    fn cause(&self, request: &CapturedRequest, reuse: &Reuse) -> Option<Cause> {
         let is_high = reuse.tokens > request.reported_tokens;
         let is_salted = request.salt.as_ref().is_some_and(|salt| !salt.is_empty());
         let causes = [
@@ -211,7 +211,7 @@ impl Replay {
     }
 
     /// Returns whether a worker with several tiers has reported the whole prompt, and all blocks before the last were predicted.
-    fn lacks_only_last_block(&self, request: &Request, reuse: &Reuse) -> bool {
+    fn lacks_only_last_block(&self, request: &CapturedRequest, reuse: &Reuse) -> bool {
         let layout = self.feed().and_then(|feed| feed.layout.as_ref());
         let is_last = |meta: &LaneMeta| {
             meta.lane.tier() != Tier::Device

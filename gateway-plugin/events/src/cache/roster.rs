@@ -1,4 +1,4 @@
-//! [`Roster`]: the lanes of an engine, learned from its events.
+//! [`ObservedLanes`]: the lanes of an engine, learned from its events.
 //!
 //! vLLM reports a store for every group at the same time, even an empty one, so the first batch lists all groups. What is
 //! learned stays when the cache is cleared. It depends on the events only (P3).
@@ -33,9 +33,9 @@ struct Observed {
 
 /// The lanes of an engine.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(super) struct Roster(BTreeMap<LaneId, Observed>);
+pub(super) struct ObservedLanes(BTreeMap<LaneId, Observed>);
 
-impl Roster {
+impl ObservedLanes {
     /// Records a store in a lane, unless there are too many lanes.
     pub(super) fn observe(&mut self, lane: LaneId, stored: &Stored) {
         let is_device = lane.tier() == Tier::Device;
@@ -158,7 +158,7 @@ impl Roster {
     pub(super) fn import(from: &mut &[u8]) -> Result<Self, Malformed> {
         let mut roster = Self::default();
         for _ in 0..take_count(from, LANES_MAX, LANE_BYTES_MIN)? {
-            let (lane, has_kind) = (super::export::take_lane(from)?, take_bool(from)?);
+            let (lane, has_kind) = (crate::fields::take_lane(from)?, take_bool(from)?);
             let kind = has_kind.then(|| from.try_get_u8()).transpose()?;
             let observed = Observed {
                 kind: kind.map(LaneKind::from_byte),

@@ -161,7 +161,7 @@ impl Request {
         let prompt = if stored_response.is_some() || body.content(api).is_empty() {
             Prompt::unread(&format)
         } else {
-            Prompt::read((api, bytes), &body, prompts, &format, now_us)
+            Prompt::read(api, bytes, &body, prompts, &format, now_us)
         };
         let hash = |name: Cow<'_, str>| xxh3_64(name.as_bytes());
         Self {

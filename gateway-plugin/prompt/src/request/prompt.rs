@@ -110,7 +110,8 @@ impl Prompt {
 
     /// Reads the prompt of a request. `body` has the fields of `bytes`.
     pub(super) fn read(
-        (api, bytes): (Api, &[u8]),
+        api: Api,
+        bytes: &[u8],
         body: &Body<'_>,
         prompts: Option<Prompts<'_>>,
         format: &PromptFormat,
@@ -147,7 +148,7 @@ impl Prompt {
             prompt.kind = RequestKind::Salted;
         }
         if matches!(prompt.form, Form::Text(_)) {
-            prompt.tokenize((api, bytes), scope, format, now_us);
+            prompt.tokenize(api, bytes, scope, format, now_us);
         }
         prompt
     }
@@ -191,7 +192,8 @@ impl Prompt {
     /// Adds the hashes of the engine's tokens, or the reason why they are unknown.
     fn tokenize(
         &mut self,
-        (api, body): (Api, &[u8]),
+        api: Api,
+        body: &[u8],
         scope: Scope<'_>,
         format: &PromptFormat,
         now_us: &dyn Fn() -> u64,

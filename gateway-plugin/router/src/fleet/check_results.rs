@@ -97,7 +97,8 @@ impl CheckResults {
         &self,
         model: &ModelName,
         kind: RequestKind,
-        (cause, evidence): (Mismatch, String),
+        cause: Mismatch,
+        evidence: String,
     ) {
         let mut result = self.0[kind as usize].lock();
         let is_new = result.state.cause().is_none();
@@ -128,7 +129,7 @@ impl CheckResults {
         if is_excess && count >= EXCESS_REPORTS_MIN && is_unexplained {
             let seen =
                 format!("{count} of the last 8 requests had more cached tokens than the events");
-            self.failed(model, kind, (Mismatch::Unreported, seen));
+            self.failed(model, kind, Mismatch::Unreported, seen);
         }
     }
 }

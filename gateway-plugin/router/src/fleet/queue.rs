@@ -26,7 +26,7 @@ pub(crate) struct Queue {
 #[derive(Debug, Default)]
 struct Order {
     /// By arrival, so the first one has the earliest deadline.
-    waiting: BTreeMap<u64, Entry>,
+    waiting: BTreeMap<u64, Waiter>,
     /// By client. Lines are never empty.
     lines: BTreeMap<u64, Line>,
     shares: Shares,
@@ -35,7 +35,7 @@ struct Order {
 }
 
 #[derive(Debug)]
-struct Entry {
+struct Waiter {
     client: u64,
     priority: i32,
     deadline_us: u64,
@@ -73,7 +73,8 @@ impl Queue {
     /// Adds a request, unless its client has used its share of the places.
     pub(crate) fn join(
         self: &Arc<Self>,
-        (client, priority): (Client, i32),
+        client: Client,
+        priority: i32,
         deadline_us: u64,
         places: Limit,
     ) -> Option<Place> {
@@ -131,7 +132,7 @@ impl Order {
             requests: BTreeSet::new(),
         });
         line.requests.insert((priority, arrival));
-        let entry = Entry {
+        let entry = Waiter {
             client: client.id,
             priority,
             deadline_us,
@@ -212,7 +213,8 @@ mod tests {
     /// Returns the indexes of the requests in the order of their admission.
     fn admitted(requests: &[(Client, i32)]) -> Vec<usize> {
         let queue = Arc::new(Queue::default());
-        let join = |request: &_| queue.join(*request, 1, places(99)).expect("room");
+        let join =
+            |&(client, priority): &_| queue.join(client, priority, 1, places(99)).expect("room");
         let mut waiting: Vec<_> = requests.iter().map(join).enumerate().collect();
         let next = || {
             queue.admit_first();
@@ -239,7 +241,7 @@ mod tests {
     #[test]
     fn a_client_gets_its_share_of_the_places_until_its_deadlines() {
         let queue = Arc::new(Queue::default());
-        let join = |client, deadline_us| queue.join((client, 0), deadline_us, places(4));
+        let join = |client, deadline_us| queue.join(client, 0, deadline_us, places(4));
         let [first, second] = [10, 20].map(|deadline_us| join(A, deadline_us).expect("room"));
         assert!(join(A, 30).is_none() && join(B, 30).is_some());
         queue.expire(10);
@@ -251,7 +253,7 @@ mod tests {
     #[test]
     fn an_admitted_request_is_noticed_until_it_gives_up_its_place() {
         let queue = Arc::new(Queue::default());
-        let [first, _second] = [A, B].map(|client| queue.join((client, 0), 1, places(99)));
+        let [first, _second] = [A, B].map(|client| queue.join(client, 0, 1, places(99)));
         assert!(!queue.is_admitting());
         queue.admit_first();
         assert!(queue.is_admitting());

@@ -3,19 +3,19 @@
 //! It is derived from the changes of the replica, the load registers and the pending prompts. Readers ([`Index::load`]) take no
 //! lock. Each replica ID of the node has one [`Writer`]. Not here: coverage (`covey-crdt`), the selection of a worker (`router`).
 
-mod eviction;
-mod model;
 mod op;
 mod overlap;
 mod pending;
 mod publish;
 mod reuse;
+mod reuse_ages;
 mod runs;
 mod seats;
+mod tables;
 #[cfg(test)]
 mod tests;
 mod walk;
 
 pub use overlap::{Overlap, Step, Version};
 pub use publish::{Index, LOG_OPS_MAX, PUBLISH_RETRY, Reading, Writer};
-pub use reuse::{Limit, Reuse, ReuseLookup, ReuseSettings, UnknownRule, with_commas};
+pub use reuse::{Reuse, ReuseLimit, ReuseLookup, ReuseSettings, UnknownRule, with_commas};

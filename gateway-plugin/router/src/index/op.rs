@@ -1,7 +1,7 @@
 //! Changes of the index: those of the replica with the numbers of workers, load registers and pending prompts.
 //!
 //! Each op is applied to both copies of the index, so its effect depends on the copy only. Not here: applying ops
-//! (`model`), the time of doing so (`publish`).
+//! (`tables`), the time of doing so (`publish`).
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -28,7 +28,7 @@ pub(super) enum Op {
     },
     Holder {
         slot: HolderSlot,
-        cell: Arc<Worker>,
+        worker: Arc<Worker>,
         keyspace: Arc<Keyspace>,
         lane: LaneId,
         coverage: Coverage,
@@ -54,28 +54,28 @@ pub(super) enum Op {
         is_held: bool,
     },
     Layout {
-        cell: Arc<Worker>,
+        worker: Arc<Worker>,
         layout: Option<Arc<Layout>>,
     },
     Feed {
-        cell: Arc<Worker>,
+        worker: Arc<Worker>,
         feed: Option<Arc<FeedView>>,
     },
     Worker {
-        cell: Arc<Worker>,
+        worker: Arc<Worker>,
         view: Arc<WorkerView>,
     },
     WorkerFreed {
-        cell: Arc<Worker>,
+        worker: Arc<Worker>,
     },
     Load {
         replica_id: ReplicaId,
-        cell: Arc<Worker>,
+        worker: Arc<Worker>,
         load: Load,
     },
     Pending {
         replica_id: ReplicaId,
-        cell: Arc<Worker>,
+        worker: Arc<Worker>,
         hashes: PendingHashes,
     },
 }
@@ -92,10 +92,10 @@ impl Op {
                 key,
                 coverage,
             } => {
-                let cell = workers.intern(&key.worker);
+                let worker = workers.intern(&key.worker);
                 Self::Holder {
                     slot,
-                    cell,
+                    worker,
                     keyspace: key.keyspace,
                     lane: key.lane,
                     coverage,
@@ -128,18 +128,18 @@ impl Op {
                 is_held,
             },
             Change::Layout { worker, layout } => Self::Layout {
-                cell: workers.intern(&worker),
+                worker: workers.intern(&worker),
                 layout,
             },
             Change::Worker(view) => Self::Worker {
-                cell: workers.intern(&view.worker),
+                worker: workers.intern(&view.worker),
                 view,
             },
             Change::WorkerFreed { worker } => Self::WorkerFreed {
-                cell: workers.intern(&worker),
+                worker: workers.intern(&worker),
             },
             Change::Feed { worker, feed } => Self::Feed {
-                cell: workers.intern(&worker),
+                worker: workers.intern(&worker),
                 feed,
             },
         })

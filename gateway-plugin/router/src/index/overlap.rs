@@ -1,7 +1,7 @@
 //! [`Overlap`]: the result of a lookup.
 //!
-//! Its size depends on the number of different depths, not on the number of workers (hazard 1). Not here: the lookup
-//! (`model`).
+//! Its size depends on the number of different depths, not on the number of workers. Not here: the lookup
+//! (`tables`).
 
 use std::sync::Arc;
 

@@ -15,7 +15,7 @@ use crate::fleet::{Worker, WorkerNo};
 /// The pending prompts of the other live gateways.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Pending {
-    /// Sorted sets that are not empty. The cell keeps the number of the worker valid.
+    /// Sorted sets that are not empty. The reference keeps the number of the worker valid.
     sets: Table<(ReplicaId, WorkerNo), (Arc<Worker>, PendingHashes)>,
     /// The workers of each hash, with the number of gateways that announce it there.
     workers: Table<BlockHash, SmallVec<[(WorkerNo, u32); 2]>>,
@@ -33,14 +33,19 @@ impl Pending {
     }
 
     /// Replaces the set of a gateway at a worker. `hashes` is sorted and has no duplicates.
-    pub(super) fn set(&mut self, replica_id: ReplicaId, cell: Arc<Worker>, hashes: PendingHashes) {
-        let worker = cell.no();
-        let before = self.sets.remove(&(replica_id, worker));
+    pub(super) fn set(
+        &mut self,
+        replica_id: ReplicaId,
+        worker: Arc<Worker>,
+        hashes: PendingHashes,
+    ) {
+        let no = worker.no();
+        let before = self.sets.remove(&(replica_id, no));
         let before = before.as_ref().map_or(&[][..], |(_, hashes)| hashes);
-        without(before, &hashes).for_each(|hash| self.remove(hash, worker));
-        without(&hashes, before).for_each(|hash| self.add(hash, worker));
+        without(before, &hashes).for_each(|hash| self.remove(hash, no));
+        without(&hashes, before).for_each(|hash| self.add(hash, no));
         if !hashes.is_empty() {
-            self.sets.insert((replica_id, worker), (cell, hashes));
+            self.sets.insert((replica_id, no), (worker, hashes));
         }
     }
 

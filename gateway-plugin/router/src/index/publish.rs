@@ -5,10 +5,12 @@
 //! reader sees one version (I8). If a reader keeps its copy for long, the writer creates a third one, so the queue is
 //! bounded (I9).
 //!
-//! Not here: the contents of a copy (`model`).
+//! Not here: the contents of a copy (`tables`).
 
-use std::ops::Range;
-use std::sync::{Arc, Mutex, PoisonError};
+use super::reuse_ages::ReuseAges;
+use covey_crdt::change::AgeProfile;
+use parking_lot::Mutex;
+use std::sync::Arc;
 use std::time::Duration;
 
 use arc_swap::{ArcSwap, Guard};
@@ -18,10 +20,10 @@ use covey_crdt::id::{ReplicaId, WorkerId};
 use covey_crdt::keyspace::Keyspace;
 use covey_mesh::input::{Load, PendingHashes};
 
-use super::model::Model;
 use super::op::Op;
 use super::overlap::{Overlap, Version};
 use super::reuse::{ReuseLookup, ReuseSettings};
+use super::tables::Tables;
 use crate::fleet::{Fleet, WorkerNo};
 
 /// Delay before publishing is tried again, if readers use the old copy.
@@ -32,7 +34,7 @@ pub const LOG_OPS_MAX: usize = 1 << 18;
 /// The index.
 #[derive(Debug)]
 pub struct Index {
-    published: ArcSwap<Model>,
+    published: ArcSwap<Tables>,
     workers: Arc<Fleet>,
     /// Number of the replica ID that can publish. Only writers lock it.
     replica_id: Mutex<u64>,
@@ -59,15 +61,12 @@ impl Index {
     #[must_use]
     pub fn writer(self: &Arc<Self>, replica_id: ReplicaId) -> Writer {
         let number = {
-            let mut current = self
-                .replica_id
-                .lock()
-                .unwrap_or_else(PoisonError::into_inner);
+            let mut current = self.replica_id.lock();
             *current += 1;
-            self.published.store(Arc::new(Model::new(*current)));
+            self.published.store(Arc::new(Tables::new(*current)));
             *current
         };
-        let spare = Some(Arc::new(Model::new(number)));
+        let spare = Some(Arc::new(Tables::new(number)));
         Writer {
             index: Arc::clone(self),
             replica_id,
@@ -80,7 +79,7 @@ impl Index {
 }
 
 /// A version of the index.
-pub struct Reading(Guard<Arc<Model>>);
+pub struct Reading(Guard<Arc<Tables>>);
 
 impl Reading {
     /// Returns the version.
@@ -148,11 +147,13 @@ impl Reading {
         self.0.others(worker)
     }
 
-    /// Returns the cost in tokens of the evictions that new tokens cause at a worker: the sum of `exp(−age / τ)` over the evicted tokens.
-    /// `tokens` counts new tokens from now on, so those before its start arrive first. If the capacity is unknown, the cost is 0.
-    #[must_use]
-    pub fn evicted(&self, worker: WorkerNo, keyspace: &Arc<Keyspace>, tokens: Range<u64>) -> f64 {
-        self.0.evicted(worker, keyspace, tokens).unwrap_or_default()
+    /// Returns the ages of a worker's blocks, and those at which blocks are reused; `None` if its capacity is unknown.
+    pub(crate) fn ages(
+        &self,
+        worker: WorkerNo,
+        keyspace: &Arc<Keyspace>,
+    ) -> Option<(&AgeProfile, &ReuseAges)> {
+        self.0.ages(worker, keyspace)
     }
 
     /// Returns the workers at which other live gateways have a pending prompt with this hash, each once.
@@ -180,7 +181,7 @@ pub struct Writer {
     replica_id: ReplicaId,
     number: u64,
     /// The copy of the writer. If it was published before, readers may still use it. `None`: a later replica ID has started.
-    spare: Option<Arc<Model>>,
+    spare: Option<Arc<Tables>>,
     /// Ops that only the published copy has.
     published: Vec<Op>,
     /// Ops that neither copy has.
@@ -200,7 +201,7 @@ impl Writer {
         if replica_id != self.replica_id {
             self.waiting.push(Op::Load {
                 replica_id,
-                cell: self.index.workers.intern(worker),
+                worker: self.index.workers.intern(worker),
                 load,
             });
         }
@@ -214,7 +215,7 @@ impl Writer {
         assert!(hashes.is_sorted_by(|one, next| one < next), "a sorted set");
         self.waiting.push(Op::Pending {
             replica_id,
-            cell: self.index.workers.intern(worker),
+            worker: self.index.workers.intern(worker),
             hashes,
         });
     }
@@ -237,32 +238,28 @@ impl Writer {
         {
             let current = self.index.published.load();
             self.spare = (current.version().replica_id == self.number)
-                .then(|| Arc::new(Model::clone(&current)));
+                .then(|| Arc::new(Tables::clone(&current)));
             self.published.clear();
         }
         let Some(spare) = &mut self.spare else {
             (self.published, self.waiting) = (Vec::new(), Vec::new());
             return None;
         };
-        let Some(model) = Arc::get_mut(spare) else {
+        let Some(tables) = Arc::get_mut(spare) else {
             return Some(PUBLISH_RETRY);
         };
-        self.published.drain(..).for_each(|op| model.apply(op));
-        self.waiting.iter().for_each(|op| model.apply(op.clone()));
+        self.published.drain(..).for_each(|op| tables.apply(op));
+        self.waiting.iter().for_each(|op| tables.apply(op.clone()));
         std::mem::swap(&mut self.published, &mut self.waiting);
-        let (model, mut retired) = (self.spare.take()?, None);
-        self.if_current(|| retired = Some(self.index.published.swap(model)));
+        let (tables, mut retired) = (self.spare.take()?, None);
+        self.if_current(|| retired = Some(self.index.published.swap(tables)));
         self.spare = retired;
         None
     }
 
     /// Runs `then` if no later replica ID has started, and prevents one from starting during this. `then` must not block.
     pub fn if_current(&self, then: impl FnOnce()) -> bool {
-        let current = self
-            .index
-            .replica_id
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner);
+        let current = self.index.replica_id.lock();
         let is_current = *current == self.number;
         if is_current {
             then();

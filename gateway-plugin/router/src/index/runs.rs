@@ -3,7 +3,7 @@
 //! A chained hash identifies all blocks before it. A run is therefore found without its parent, and compared by one hash. If two chains have
 //! the same 64-bit hash at the same depth, a lookup can confuse them. The replica never does (P2).
 //!
-//! Not here: the workers (`model`), lookups (`walk`).
+//! Not here: the workers (`tables`), lookups (`walk`).
 
 use covey_crdt::chain::Hashes;
 use covey_crdt::change::RunId;

@@ -1,7 +1,7 @@
 //! [`Seats`]: small numbers for the workers of one keyspace.
 //!
 //! The bitsets of the index contain seats, so the cost of a lookup depends on the workers of its keyspace and not on the
-//! fleet. Not here: the time for which a worker has a seat (`model`).
+//! fleet. Not here: the time for which a worker has a seat (`tables`).
 
 use covey_crdt::table::Table;
 

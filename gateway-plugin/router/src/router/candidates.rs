@@ -8,6 +8,7 @@ use covey_crdt::keyspace::Keyspace;
 use covey_mesh::input::Load;
 
 use super::decision::Candidate;
+use super::eviction::eviction_cost;
 use super::rejection::Rejection;
 use super::score::{Scored, Workers};
 use super::sources::Trust;
@@ -33,6 +34,13 @@ pub(super) struct Attempt<'a> {
     pub(super) waited: Duration,
 }
 
+/// The inputs of a decision that differ between two equal requests.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Moment {
+    pub(super) now_us: u64,
+    pub(super) random: u64,
+}
+
 /// The workers of one model as a decision sees them.
 #[derive(Clone, Copy)]
 pub(super) struct Candidates<'a> {
@@ -53,11 +61,12 @@ pub(super) struct Candidates<'a> {
 impl<'a> Candidates<'a> {
     /// Returns the candidates of an attempt, with the strictest needs that the model's workers could meet.
     pub(super) fn new(
-        (roster, reading): (&'a Roster, &'a Reading),
+        roster: &'a Roster,
+        reading: &'a Reading,
         model: &'a Model,
         request: &'a Request,
         attempt: &Attempt<'a>,
-        (now_us, random): (u64, u64),
+        moment: Moment,
     ) -> Self {
         // The length can be an estimate, so a request that seems to fit nowhere goes to the longest context.
         let wanted = request.context_tokens(model.pool().state.density.peak());
@@ -76,8 +85,8 @@ impl<'a> Candidates<'a> {
             is_administrative: request.work == Work::Administration,
             client: request.client.id,
             ignores_health: false,
-            now_us,
-            random,
+            now_us: moment.now_us,
+            random: moment.random,
         };
         let (prompt, checks) = (&request.prompt, &model.pool().state.checks);
         Self {
@@ -227,7 +236,7 @@ impl Workers for Candidates<'_> {
     fn evicted(&self, worker: WorkerNo, after_tokens: u64, tokens: u64) -> f64 {
         let tokens = after_tokens..after_tokens.saturating_add(tokens);
         self.keyspace.map_or(0.0, |keyspace| {
-            self.reading.evicted(worker, keyspace, tokens)
+            eviction_cost(self.reading, worker, keyspace, tokens)
         })
     }
 

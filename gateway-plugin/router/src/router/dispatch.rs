@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
-use super::candidates::{Attempt, Candidates};
+use super::candidates::{Attempt, Candidates, Moment};
 use super::lease::Lease;
 use super::prefill::PrefillPlan;
 use super::rejection::Rejection;
@@ -148,7 +148,8 @@ impl Dispatch {
             Failure::Status(status) => {
                 return self.retries.after_status(
                     status,
-                    (&self.request, &worker),
+                    &self.request,
+                    &worker,
                     model,
                     self.router.clock.now_us(),
                 );
@@ -356,7 +357,7 @@ impl Dispatch {
         let place = pool
             .state
             .queue
-            .join((client, self.request.priority), deadline_us, places);
+            .join(client, self.request.priority, deadline_us, places);
         Ok(Some(Waiting::Queue(place.ok_or(Rejection::QueueFull)?)))
     }
 
@@ -437,11 +438,15 @@ impl Dispatch {
     fn has_healthy(&self, roster: &Roster, model: &Model, attempt: &Attempt<'_>) -> bool {
         let (reading, now_us) = (self.router.link.reading(), self.router.clock.now_us());
         Candidates::new(
-            (roster, &reading),
+            roster,
+            &reading,
             model,
             &self.request,
             attempt,
-            (now_us, now_us),
+            Moment {
+                now_us,
+                random: now_us,
+            },
         )
         .any()
     }

@@ -11,10 +11,10 @@ use covey_mesh::input::Load;
 
 use super::Router;
 use super::candidates::has_exact_feed;
+use super::computed_prompt::ComputedPrompt;
 use super::decision::Decision;
 use super::feedback::Feedback;
 use super::pending::{AFTER_ABORT_US, AFTER_PLACEMENT_US, PendingId, Table};
-use super::placement::Placement;
 use super::self_checks::SelfCheck;
 use crate::fleet::{ALL_CLIENTS, Pool, Worker, sum};
 use crate::worker_spec::Role;
@@ -71,7 +71,8 @@ impl Lease {
     pub(super) fn new(
         router: &Arc<Router>,
         request: &Arc<Request>,
-        (worker, incarnation): (&Arc<Worker>, Incarnation),
+        worker: &Arc<Worker>,
+        incarnation: Incarnation,
         pool: &Arc<Pool>,
         decision: Decision,
         others: Load,
@@ -128,7 +129,8 @@ impl Lease {
             // As with a placement, the worker keeps only the start of a prompt that exceeds its cache.
             let blocks_max = key.keyspace().capacity_blocks(capacity_tokens) as usize;
             self.pending = pending.add(
-                (&self.worker, &self.incarnation),
+                &self.worker,
+                &self.incarnation,
                 self.request.client.id,
                 &key.chain()[..key.chain().len().min(blocks_max)],
                 is_new,
@@ -319,7 +321,7 @@ impl Lease {
 
     fn place(&mut self, usage: Option<Usage>, output: Option<Answer>) {
         if self.is_holder() {
-            let placement = Placement {
+            let computed = ComputedPrompt {
                 is_repeated: std::mem::replace(&mut self.is_placed, true),
                 request: Arc::clone(&self.request),
                 worker: Arc::clone(&self.worker),
@@ -327,7 +329,7 @@ impl Lease {
                 reported_tokens: usage.unwrap_or_default().prompt_tokens,
                 context_tokens: self.worker.context_tokens(),
             };
-            placement.publish(&self.router.link, output);
+            computed.publish(&self.router.link, output);
             self.end_pending(AFTER_PLACEMENT_US);
         }
     }

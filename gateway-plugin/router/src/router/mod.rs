@@ -11,7 +11,7 @@
 //! | When do KV events overrule placements? | `self_checks` |
 //! | When is it sent again? | `retry` |
 //! | Who computes its prompt? | `prefill` |
-//! | How does its response become load and coverage? | `lease`, `placement` |
+//! | How does its response become load and coverage? | `lease` decides when, `computed_prompt` how much |
 //! | How does reported usage correct the estimates? | `feedback`, `predictions` |
 //! | How do health checks and metrics change a worker? | `probes` |
 //! | What does the mesh gain, and what would a pooled cache? | `own_placements`, `curves` |
@@ -21,9 +21,11 @@
 
 mod admission;
 mod candidates;
+mod computed_prompt;
 mod curves;
 mod decision;
 mod dispatch;
+mod eviction;
 mod feedback;
 mod lease;
 mod mesh_events;
@@ -31,7 +33,6 @@ mod mesh_host;
 mod mesh_link;
 mod own_placements;
 mod pending;
-mod placement;
 mod predictions;
 mod prefill;
 mod probes;
@@ -66,6 +67,7 @@ use xxhash_rust::xxh3::xxh3_128;
 use self::candidates::Attempt;
 pub use self::decision::{Candidate, Decision, Outcome, Prediction, Reason, Shadow, Terms};
 pub use self::dispatch::Dispatch;
+pub use self::eviction::eviction_cost;
 pub use self::lease::{End, Lease};
 pub use self::mesh_events::{DELAY_BOUNDS_MS, MeshEventCounters, MeshEventCounts};
 pub use self::mesh_host::MeshHost;

@@ -68,7 +68,8 @@ impl OwnPlacements {
 pub(super) fn through_mesh_tokens(
     link: &MeshLink,
     pending: &Table,
-    (chain, length): (&[BlockHash], PromptLength),
+    chain: &[BlockHash],
+    length: PromptLength,
     worker: &Worker,
     cached: &Prediction,
 ) -> u64 {

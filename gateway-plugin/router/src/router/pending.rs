@@ -42,7 +42,7 @@ pub(super) type PendingPrompts = Mutex<Table>;
 pub(super) struct PendingId(u64);
 
 #[derive(Debug)]
-struct Entry {
+struct PendingPrompt {
     id: PendingId,
     client: u64,
     hashes: SmallVec<[BlockHash; POINTS]>,
@@ -56,7 +56,7 @@ struct AtWorker {
     worker: Arc<Worker>,
     /// Counter of the incarnation to which they were sent.
     incarnation: u64,
-    entries: Vec<Entry>,
+    entries: Vec<PendingPrompt>,
 }
 
 /// Numbers of pending prompts, for metrics.
@@ -124,7 +124,8 @@ impl Table {
     /// `None` if there are none, or if the client has used its share.
     pub(super) fn add(
         &mut self,
-        (worker, incarnation): (&Arc<Worker>, &Incarnation),
+        worker: &Arc<Worker>,
+        incarnation: &Incarnation,
         client: u64,
         chain: &[BlockHash],
         is_new: impl Fn(u32) -> bool,
@@ -156,7 +157,7 @@ impl Table {
                 incarnation: incarnation.counter,
                 entries: Vec::new(),
             });
-        at.entries.push(Entry {
+        at.entries.push(PendingPrompt {
             id,
             client,
             hashes,

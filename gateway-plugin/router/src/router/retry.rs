@@ -84,7 +84,8 @@ impl Retries {
     pub(super) fn after_status(
         &mut self,
         status: u16,
-        (request, worker): (&Request, &Worker),
+        request: &Request,
+        worker: &Worker,
         model: &Model,
         now_us: u64,
     ) -> bool {

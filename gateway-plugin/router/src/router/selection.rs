@@ -12,7 +12,7 @@ use covey_crdt::id::Incarnation;
 use tracing::debug_span;
 
 use super::Router;
-use super::candidates::{Attempt, Candidates};
+use super::candidates::{Attempt, Candidates, Moment};
 use super::decision::{Decision, Outcome, Shadow};
 use super::lease::Lease;
 use super::own_placements::through_mesh_tokens;
@@ -54,11 +54,12 @@ pub(super) fn select(
     }
     let (turn, random) = router.next_turn(model.pool());
     let mut workers = Candidates::new(
-        (&roster, &reading),
+        &roster,
+        &reading,
         model,
         request,
         attempt,
-        (now_us, random),
+        Moment { now_us, random },
     )
     .relaxed(
         exact_tokens.max(attempt.context_tokens_min),
@@ -71,7 +72,7 @@ pub(super) fn select(
     pending.expire(now_us);
     let looked_up = look_up(router, request, &workers, &pending);
     workers.keyspace = looked_up.is_ok().then(|| request.prompt.key.keyspace());
-    let (chosen, mut decision) = decide(router, request, &looked_up, (&workers, &pending), turn)?;
+    let (chosen, mut decision) = decide(router, request, &looked_up, &workers, &pending, turn)?;
     (decision.attempt, decision.waited) = (attempt.number, attempt.waited);
     if let Some(unknown) = decision.prediction.stored.unknown {
         router.predictions.count_unknown(unknown);
@@ -81,7 +82,8 @@ pub(super) fn select(
     let mut lease = Lease::new(
         router,
         request,
-        (workers.worker(chosen), incarnation),
+        workers.worker(chosen),
+        incarnation,
         model.pool(),
         decision,
         reading.others(chosen),
@@ -98,7 +100,8 @@ fn decide(
     router: &Router,
     request: &Request,
     looked_up: &Result<Lookups<'_>, Outcome>,
-    (workers, pending): (&Candidates<'_>, &Table),
+    workers: &Candidates<'_>,
+    pending: &Table,
     turn: u64,
 ) -> Result<(WorkerNo, Decision), Rejection> {
     let query = query(router, request, looked_up.as_ref().ok(), workers, turn);
@@ -115,9 +118,9 @@ fn decide(
         runners_up,
     } = ranking.ok_or_else(|| workers.rejection())?;
     let worker = workers.worker(chosen.worker);
-    let prompt = (&request.prompt.key.chain()[..], query.sources.length());
+    let (chain, length) = (request.prompt.key.chain(), query.sources.length());
     let through_mesh_tokens =
-        through_mesh_tokens(&router.link, pending, prompt, worker, &chosen.cached);
+        through_mesh_tokens(&router.link, pending, chain, length, worker, &chosen.cached);
     let took_us = router.clock.now_us().saturating_sub(workers.needs.now_us);
     let decision = Decision {
         chosen: workers.candidate(&chosen),
@@ -210,8 +213,8 @@ fn look_up<'a>(
             .worker(no)
             .is_some_and(|worker| worker.has_just_restarted(now_us))
     };
-    let index = (workers.reading, workers.model.pool().reuse_settings());
-    let mut lookups = Lookups::new(prompt, index, pending, has_restarted);
+    let settings = workers.model.pool().reuse_settings();
+    let mut lookups = Lookups::new(prompt, workers.reading, settings, pending, has_restarted);
     lookups.find_holders(|no| workers.is_eligible(no), workers.needs.random);
     Ok(lookups)
 }

@@ -84,7 +84,8 @@ impl SelfCheck {
         let is_due = now_us >= self.ended_us + EVENTS_WAIT_US;
         // An incomplete feed can lack the first blocks of a correct chain.
         if is_due && feed.is_complete {
-            results.failed(self.pool.name(), self.kind, self.cause());
+            let (cause, evidence) = self.cause();
+            results.failed(self.pool.name(), self.kind, cause, evidence);
         }
         is_due
     }

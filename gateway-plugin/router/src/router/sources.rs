@@ -36,7 +36,8 @@ impl<'a> Lookups<'a> {
     /// incarnation, so they do not count at workers that have just restarted.
     pub(super) fn new(
         prompt: &Prompt,
-        (reading, settings): (&'a Reading, &ReuseSettings),
+        reading: &'a Reading,
+        settings: &ReuseSettings,
         own: &Table,
         has_restarted: impl Fn(WorkerNo) -> bool,
     ) -> Self {

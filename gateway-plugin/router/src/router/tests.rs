@@ -108,7 +108,7 @@ fn prompt(seed: u32) -> Vec<u8> {
         .collect()
 }
 
-/// Hazard 13: a gateway without a mesh has a replica, too.
+/// A gateway without a mesh has a replica, too.
 #[test]
 fn a_single_gateway_routes_the_next_turn_to_the_same_worker() {
     const ANSWER: &str = "the answer as the next turn will carry it, some forty bytes";
@@ -161,7 +161,7 @@ fn the_last_token_of_a_cached_prompt_is_computed() {
     assert_eq!(again.worker().own_load().queued_tokens, 1);
 }
 
-/// Hazard 11: a placement needs a worker that accepted the request.
+/// A placement needs a worker that accepted the request.
 #[test]
 fn a_rejected_request_is_not_placed() {
     let rig = Rig::with_workers(Policy::CacheAware, &["a", "b"]);
@@ -200,7 +200,7 @@ fn a_rejected_request_is_not_placed() {
     assert_eq!(rig.router.link().placements(), 1);
 }
 
-/// Hazard 4: the label describes the selected worker.
+/// The label describes the selected worker.
 #[test]
 fn outcomes_describe_the_selected_worker() {
     let mut rig = Rig::with_workers(Policy::CacheAware, &["a", "b", "c"]);
@@ -294,7 +294,7 @@ fn workers_of_other_gateways_are_not_selected() {
     assert_eq!(chosen(&rig), (id("far"), Outcome::Hit));
 }
 
-/// Hazard 14: keyspaces with different block sizes are separate.
+/// Keyspaces with different block sizes are separate.
 #[test]
 fn block_sizes_have_separate_keyspaces() {
     let mut rig = Rig::with_workers(Policy::CacheAware, &["a", "b"]);

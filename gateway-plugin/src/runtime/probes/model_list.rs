@@ -38,7 +38,7 @@ pub(in crate::runtime) struct ModelList {
     pub(super) engine: Option<EngineKind>,
 }
 
-struct Entry<'a> {
+struct ListedModel<'a> {
     value: &'a Value,
     name: ModelName,
     /// Path or repository of the weights.
@@ -57,7 +57,7 @@ impl ModelList {
         let mut seen = BTreeSet::new();
         let entries = list
             .iter()
-            .filter_map(Entry::parse)
+            .filter_map(ListedModel::parse)
             .filter(|entry| seen.insert(entry.name.clone()));
         let (mut adapters, mut bases): (Vec<_>, Vec<_>) =
             entries.partition(|entry| entry.parent.is_some());
@@ -91,16 +91,17 @@ impl ModelList {
             });
         }
         // A worker has one length. The longest never rejects a request that one of its models accepts.
-        let longest = |longest: u64, entry: &Entry<'_>| Some(longest.max(entry.context_tokens?));
+        let longest =
+            |longest: u64, entry: &ListedModel<'_>| Some(longest.max(entry.context_tokens?));
         Some(Self {
             cards,
             context_tokens: bases.iter().try_fold(0, longest),
-            engine: bases.iter().find_map(Entry::engine),
+            engine: bases.iter().find_map(ListedModel::engine),
         })
     }
 }
 
-impl<'a> Entry<'a> {
+impl<'a> ListedModel<'a> {
     /// Returns the entry for the gateway's own list, unless it is large or has another format.
     fn kept(&self) -> Option<Arc<Value>> {
         let is_kept =

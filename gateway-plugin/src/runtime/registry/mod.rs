@@ -45,11 +45,11 @@ pub(super) struct Registry {
 struct State {
     /// The caller's configuration.
     given: Config,
-    added: BTreeMap<WorkerId, Entry>,
+    added: BTreeMap<WorkerId, Addition>,
 }
 
 /// An added worker.
-struct Entry {
+struct Addition {
     spec: WorkerSpec,
     /// Whether it was added here, and has no record yet. Only then, an earlier removal does not
     /// apply to it.
@@ -97,7 +97,7 @@ impl Registry {
         }
         state.added.insert(
             spec.id.clone(),
-            Entry {
+            Addition {
                 spec,
                 is_new: true,
                 counter: 0,
@@ -177,7 +177,7 @@ impl Registry {
     fn configure(
         &self,
         given: &Config,
-        added: &BTreeMap<WorkerId, Entry>,
+        added: &BTreeMap<WorkerId, Addition>,
     ) -> Result<(), InvalidConfig> {
         let mut config = given.clone();
         // The configuration wins over an addition.
@@ -191,10 +191,10 @@ impl Registry {
     }
 
     /// Compares the added workers with a record. Returns whether they have changed.
-    fn compare(&self, added: &mut BTreeMap<WorkerId, Entry>, record: &WorkerView) -> bool {
+    fn compare(&self, added: &mut BTreeMap<WorkerId, Addition>, record: &WorkerView) -> bool {
         let (id, is_removed) = (&record.worker, record.incarnation.is_removed());
         let Some(entry) = added.get_mut(id) else {
-            let Some(entry) = Entry::of(record).filter(|_| !is_removed) else {
+            let Some(entry) = Addition::of(record).filter(|_| !is_removed) else {
                 return false;
             };
             info!(worker = %id, url = entry.spec.url, "the worker was added on another gateway");
@@ -212,7 +212,7 @@ impl Registry {
         if std::mem::take(&mut entry.is_new) {
             entry.counter = record.incarnation.counter;
         }
-        match Entry::of(record) {
+        match Addition::of(record) {
             Some(published) if published.order() == entry.order() => false,
             Some(published) if published.order() > entry.order() => {
                 info!(worker = %id, url = published.spec.url, "the worker was added again on another gateway");
@@ -233,7 +233,7 @@ impl Registry {
     }
 }
 
-impl Entry {
+impl Addition {
     /// Returns the entry of a record; `None` if no operator added the worker.
     fn of(record: &WorkerView) -> Option<Self> {
         let counter = labels::values(record, "added").find_map(|counter| counter.parse().ok());

@@ -9,19 +9,19 @@ use super::*;
 
 #[derive(Deserialize)]
 struct Fixture {
-    requests: Vec<Request>,
-    models: Vec<Model>,
+    requests: Vec<RenderedCase>,
+    models: Vec<TemplateCases>,
 }
 
 #[derive(Deserialize)]
-struct Request {
+struct RenderedCase {
     api: String,
     name: String,
     body: Value,
 }
 
 #[derive(Deserialize)]
-struct Model {
+struct TemplateCases {
     name: String,
     tokenizer: String,
     config: Value,
@@ -43,7 +43,7 @@ fn load(tokenizer: &str, config: &Value) -> Tokenizer {
 fn prompt(
     tokenizer: &Tokenizer,
     engine: EngineKind,
-    request: &Request,
+    request: &RenderedCase,
 ) -> Result<Prompt, Unscorable> {
     let api = match request.api.as_str() {
         "completions" => Api::Completions,

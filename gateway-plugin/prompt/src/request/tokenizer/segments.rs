@@ -8,8 +8,9 @@
 //!
 //! Not here: rendering. The size of the cache is bounded.
 
+use parking_lot::Mutex;
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 use aho_corasick::{AhoCorasick, MatchKind};
 use tokenizers::AddedToken;
@@ -156,17 +157,14 @@ impl Segments {
             }
             let key = xxh3_128_with_seed(part.as_bytes(), self.seed);
             let shard = &self.shards[(key as usize) % SHARDS];
-            let cached = shard
-                .lock()
-                .unwrap_or_else(PoisonError::into_inner)
-                .get(key, self.shard_bytes_max);
+            let cached = shard.lock().get(key, self.shard_bytes_max);
             if let Some(ids_of_part) = cached {
                 ids.extend_from_slice(&ids_of_part);
                 continue;
             }
             let new = encode(part)?;
             ids.extend_from_slice(&new);
-            let mut shard = shard.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut shard = shard.lock();
             shard.insert(key, new.into(), self.shard_bytes_max);
         }
         ids.extend(encode(last)?);
@@ -176,7 +174,7 @@ impl Segments {
     /// Returns the size of the cache in bytes.
     pub(super) fn bytes(&self) -> usize {
         let of = |shard: &Mutex<Shard>| {
-            let shard = shard.lock().unwrap_or_else(PoisonError::into_inner);
+            let shard = shard.lock();
             shard.young_bytes + shard.elder_bytes
         };
         self.shards.iter().map(of).sum()

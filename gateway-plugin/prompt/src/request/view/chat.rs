@@ -5,12 +5,12 @@
 
 use super::content;
 use super::frame::{ANSWERS, NAME};
-use super::writer::{ASSISTANT, Writer};
+use super::writer::{ASSISTANT, ViewWriter};
 use crate::request::AnswerForm;
 use crate::request::body::Body;
 use crate::request::json::Json;
 
-pub(super) fn write(writer: &mut Writer<'_>, body: &Body<'_>) -> AnswerForm {
+pub(super) fn write(writer: &mut ViewWriter<'_>, body: &Body<'_>) -> AnswerForm {
     let messages = body.messages.records([
         "role",
         "content",
@@ -55,7 +55,7 @@ pub(super) fn write(writer: &mut Writer<'_>, body: &Body<'_>) -> AnswerForm {
     }
 }
 
-fn tool_calls(writer: &mut Writer<'_>, calls: Json<'_>) {
+fn tool_calls(writer: &mut ViewWriter<'_>, calls: Json<'_>) {
     for (whole, [id, function, custom]) in calls.records(["id", "function", "custom"]) {
         let called = function.or(custom);
         if called.is_object() {

@@ -2,9 +2,9 @@
 //!
 //! A string and a list with one text part have the same view.
 
-use super::canonical::Digest;
 use super::frame::PART;
-use super::writer::Writer;
+use super::writer::Digest;
+use super::writer::ViewWriter;
 use crate::request::json::Json;
 
 /// Types of parts with text.
@@ -13,7 +13,7 @@ const TEXTS: [&str; 4] = ["text", "input_text", "output_text", "refusal"];
 const MEDIA: [&[u8]; 4] = [b"image", b"audio", b"video", b"file"];
 
 /// Writes a string or a list of parts.
-pub(super) fn write(writer: &mut Writer<'_>, content: Json<'_>) {
+pub(super) fn write(writer: &mut ViewWriter<'_>, content: Json<'_>) {
     if let Some(text) = content.text() {
         return writer.text(text);
     }
@@ -28,7 +28,7 @@ pub(super) fn write(writer: &mut Writer<'_>, content: Json<'_>) {
 }
 
 /// Writes a part whose members `type` and `text` are known.
-pub(super) fn part(writer: &mut Writer<'_>, whole: Json<'_>, kind: Json<'_>, text: Json<'_>) {
+pub(super) fn part(writer: &mut ViewWriter<'_>, whole: Json<'_>, kind: Json<'_>, text: Json<'_>) {
     let is_text = kind.is_missing() || kind.is_any(&TEXTS);
     if let Some(text) = whole.text().or_else(|| text.text().filter(|_| is_text)) {
         writer.text(text);

@@ -5,7 +5,7 @@
 
 use super::content;
 use super::frame::{ANSWERS, PART};
-use super::writer::{ASSISTANT, SYSTEM, Writer};
+use super::writer::{ASSISTANT, SYSTEM, ViewWriter};
 use crate::request::AnswerForm;
 use crate::request::body::Body;
 use crate::request::json::{Json, Text};
@@ -13,7 +13,7 @@ use crate::request::json::{Json, Text};
 /// Start of a system block that Claude Code adds, with a hash that can change in each request.
 const BILLING_HEADER: &[u8] = b"x-anthropic-billing-header";
 
-pub(super) fn write(writer: &mut Writer<'_>, body: &Body<'_>) -> AnswerForm {
+pub(super) fn write(writer: &mut ViewWriter<'_>, body: &Body<'_>) -> AnswerForm {
     system(writer, body.system);
     for (whole, [role, content]) in body.messages.records(["role", "content"]) {
         if role.is_any(&["system"]) {
@@ -32,7 +32,7 @@ pub(super) fn write(writer: &mut Writer<'_>, body: &Body<'_>) -> AnswerForm {
 }
 
 /// Writes a system message, unless it is empty.
-fn system(writer: &mut Writer<'_>, content: Json<'_>) {
+fn system(writer: &mut ViewWriter<'_>, content: Json<'_>) {
     let is_dropped = |text: Text<'_>| {
         text.is_empty() || text.start(&mut [0; BILLING_HEADER.len()]) == BILLING_HEADER
     };
@@ -49,7 +49,7 @@ fn system(writer: &mut Writer<'_>, content: Json<'_>) {
 }
 
 /// Writes the content of a message.
-pub(super) fn blocks(writer: &mut Writer<'_>, content: Json<'_>) {
+pub(super) fn blocks(writer: &mut ViewWriter<'_>, content: Json<'_>) {
     if let Some(text) = content.text() {
         return writer.text(text);
     }
@@ -64,7 +64,7 @@ pub(super) fn blocks(writer: &mut Writer<'_>, content: Json<'_>) {
         "thinking",
     ]);
     let mut has_part = false;
-    let mut separate = |writer: &mut Writer<'_>| {
+    let mut separate = |writer: &mut ViewWriter<'_>| {
         if std::mem::replace(&mut has_part, true) {
             writer.byte(PART);
         }

@@ -9,21 +9,19 @@
 //! The view is written once, from start to end, into the hasher. Keys can come in any order, so the members of the body,
 //! of a message and of a part are located before they are written.
 
-mod canonical;
 mod chat;
 mod content;
 mod frame;
-mod media;
 mod messages;
 mod output;
 mod prompts;
 mod responses;
 mod writer;
 
-use self::canonical::Digest;
 pub(super) use self::output::render;
 pub(super) use self::prompts::Prompts;
-use self::writer::Writer;
+use self::writer::Digest;
+use self::writer::ViewWriter;
 use super::body::Body;
 use super::json::Json;
 use super::{AnswerForm, Api};
@@ -43,7 +41,7 @@ pub(super) fn write(
     prompts: Option<Prompts<'_>>,
     out: &mut dyn FnMut(&[u8]),
 ) -> Written {
-    Writer::with(out, |writer| {
+    ViewWriter::with(out, |writer| {
         let form = match prompts {
             Some(prompts) => prompts.write(writer, body),
             None => conversation(writer, api, body),
@@ -60,7 +58,7 @@ pub(super) fn write(
     })
 }
 
-fn conversation(writer: &mut Writer<'_>, api: Api, body: &Body<'_>) -> AnswerForm {
+fn conversation(writer: &mut ViewWriter<'_>, api: Api, body: &Body<'_>) -> AnswerForm {
     let options = [
         body.chat_template,
         body.chat_template_kwargs,

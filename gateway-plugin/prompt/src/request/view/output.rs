@@ -4,7 +4,7 @@
 //! engine's cache.
 
 use super::frame::{ARGUMENTS, CALL, CALL_ID};
-use super::writer::Writer;
+use super::writer::ViewWriter;
 use super::{messages, responses};
 use crate::request::json::Document;
 use crate::request::{Answer, AnswerForm};
@@ -13,7 +13,7 @@ use crate::request::{Answer, AnswerForm};
 pub(in crate::request) fn render(answer: &Answer, form: AnswerForm) -> Vec<u8> {
     let mut view = Vec::new();
     let mut out = |piece: &[u8]| view.extend_from_slice(piece);
-    Writer::with(&mut out, |writer| match form {
+    ViewWriter::with(&mut out, |writer| match form {
         AnswerForm::Opaque => {}
         AnswerForm::Text => writer.value(Document::of(&quoted(&answer.content)).root()),
         AnswerForm::Continuation if !answer.reasoning.is_empty() => {}
@@ -31,7 +31,7 @@ pub(in crate::request) fn render(answer: &Answer, form: AnswerForm) -> Vec<u8> {
     view
 }
 
-fn message(writer: &mut Writer<'_>, answer: &Answer) {
+fn message(writer: &mut ViewWriter<'_>, answer: &Answer) {
     writer.reasoning(Document::of(&quoted(&answer.reasoning)).root());
     writer.value(Document::of(&quoted(&answer.content)).root());
     for (index, call) in answer.calls.iter().enumerate() {
@@ -44,7 +44,7 @@ fn message(writer: &mut Writer<'_>, answer: &Answer) {
     }
 }
 
-fn end(writer: &mut Writer<'_>, is_whole: bool) {
+fn end(writer: &mut ViewWriter<'_>, is_whole: bool) {
     if is_whole {
         writer.resume_message();
         writer.end_message();

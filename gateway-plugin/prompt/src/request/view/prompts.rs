@@ -5,9 +5,9 @@
 
 use memchr::memchr_iter;
 
-use super::canonical::Digest;
 use super::frame::PART;
-use super::writer::Writer;
+use super::writer::Digest;
+use super::writer::ViewWriter;
 use crate::request::body::Body;
 use crate::request::json::{Json, Text};
 use crate::request::{AnswerForm, Api};
@@ -70,7 +70,7 @@ impl<'a> Prompts<'a> {
         list.items().chain(one)
     }
 
-    pub(super) fn write(self, writer: &mut Writer<'_>, body: &Body<'_>) -> AnswerForm {
+    pub(super) fn write(self, writer: &mut ViewWriter<'_>, body: &Body<'_>) -> AnswerForm {
         let lists = [body.image_data, body.video_data, body.audio_data];
         let mut media = lists.into_iter().flat_map(Json::items).peekable();
         for (index, prompt) in self.each().enumerate() {
@@ -102,7 +102,7 @@ impl<'a> Prompts<'a> {
 
 /// Writes each number of a list as four little-endian bytes, from which blocks of tokens are hashed, too. Engines
 /// reject lists with other content, so its meaning does not matter.
-fn write_ids(writer: &mut Writer<'_>, list: Json<'_>) {
+fn write_ids(writer: &mut ViewWriter<'_>, list: Json<'_>) {
     let (mut id, mut has_digits) = (0_u32, false);
     for byte in list.bytes() {
         if byte.is_ascii_digit() {
@@ -116,7 +116,7 @@ fn write_ids(writer: &mut Writer<'_>, list: Json<'_>) {
 
 /// Writes a text with one medium after each placeholder, where the engine inserts its tokens.
 fn with_media<'a>(
-    writer: &mut Writer<'_>,
+    writer: &mut ViewWriter<'_>,
     text: Text<'_>,
     media: &mut impl Iterator<Item = Json<'a>>,
 ) {

@@ -4,10 +4,10 @@
 //! [vLLM](https://github.com/vllm-project/vllm/blob/v0.32.0/vllm/entrypoints/openai/responses/utils.py). That message
 //! stays open, because the next item can be the model's, too.
 
-use super::canonical::Digest;
 use super::content;
 use super::frame::{ANSWERS, BODY, REASONING};
-use super::writer::{ASSISTANT, SYSTEM, Writer};
+use super::writer::Digest;
+use super::writer::{ASSISTANT, SYSTEM, ViewWriter};
 use crate::request::AnswerForm;
 use crate::request::body::Body;
 use crate::request::json::{Document, Json};
@@ -17,7 +17,7 @@ static TOOL: Document<'static> = Document::literal("\"tool\"");
 /// Members of unknown items that engines do not render, and that clients omit in the next turn.
 const IGNORED: [&str; 2] = ["id", "status"];
 
-pub(super) fn write(writer: &mut Writer<'_>, body: &Body<'_>) -> AnswerForm {
+pub(super) fn write(writer: &mut ViewWriter<'_>, body: &Body<'_>) -> AnswerForm {
     if !body.instructions.is_empty() {
         writer.start_message(SYSTEM.root());
         content::write(writer, body.instructions);
@@ -29,19 +29,19 @@ pub(super) fn write(writer: &mut Writer<'_>, body: &Body<'_>) -> AnswerForm {
 }
 
 /// Writes the items of a response.
-pub(super) fn output(writer: &mut Writer<'_>, items: Json<'_>) {
+pub(super) fn output(writer: &mut ViewWriter<'_>, items: Json<'_>) {
     writer.resume_message();
     Items::new(writer, true).write(items);
 }
 
 struct Items<'w, 'o> {
-    writer: &'w mut Writer<'o>,
+    writer: &'w mut ViewWriter<'o>,
     /// Whether the open message is the model's.
     is_model: bool,
 }
 
 impl<'w, 'o> Items<'w, 'o> {
-    const fn new(writer: &'w mut Writer<'o>, is_model: bool) -> Self {
+    const fn new(writer: &'w mut ViewWriter<'o>, is_model: bool) -> Self {
         Self { writer, is_model }
     }
 
@@ -83,14 +83,14 @@ impl<'w, 'o> Items<'w, 'o> {
         }
     }
 
-    fn start_model(&mut self) -> &mut Writer<'o> {
+    fn start_model(&mut self) -> &mut ViewWriter<'o> {
         if !std::mem::replace(&mut self.is_model, true) {
             self.writer.start_message(ASSISTANT.root());
         }
         self.writer
     }
 
-    fn start_client(&mut self, role: Json<'_>) -> &mut Writer<'o> {
+    fn start_client(&mut self, role: Json<'_>) -> &mut ViewWriter<'o> {
         self.is_model = false;
         self.writer.start_message(role);
         self.writer
@@ -98,7 +98,7 @@ impl<'w, 'o> Items<'w, 'o> {
 }
 
 /// Writes the text of reasoning, or else its summary, or else the hash of its encrypted form.
-fn reasoning<'a>(writer: &mut Writer<'_>, whole: Json<'a>, mut parts: Json<'a>) {
+fn reasoning<'a>(writer: &mut ViewWriter<'_>, whole: Json<'a>, mut parts: Json<'a>) {
     if parts.is_empty() {
         let [summary, encrypted] = whole.fields(["summary", "encrypted_content"]);
         if summary.is_empty() && !encrypted.is_empty() {

@@ -49,8 +49,10 @@ impl Lanes {
     /// Adds or removes the blocks of a lane that end at `depths`. Their run starts after `run_start` positions.
     pub(in crate::index) fn set(
         &mut self,
-        (worker, lane): (WorkerNo, LaneId),
-        (run, run_start): (RunId, u32),
+        worker: WorkerNo,
+        lane: LaneId,
+        run: RunId,
+        run_start: u32,
         depths: Range<u32>,
         is_held: bool,
     ) {
@@ -71,7 +73,7 @@ impl Lanes {
         spans.set(group.track, blocks, is_held, |span, is_held| {
             let is_sparsest = rule.sparsest == Some(lane.group());
             let positions =
-                is_sparsest.then(|| positions(rule, (&group, lane.tier()), span, run_start));
+                is_sparsest.then(|| positions(rule, &group, lane.tier(), span, run_start));
             if let Some(positions) = positions.filter(|it| it.first <= it.last) {
                 self.marks.set(run, worker, positions, is_held);
             }
@@ -83,7 +85,7 @@ impl Lanes {
 }
 
 /// Returns the positions in an interval at which its group can accept a prefix.
-fn positions(rule: &Rule, (group, tier): (&Group, Tier), span: Span, run_start: u32) -> Positions {
+fn positions(rule: &Rule, group: &Group, tier: Tier, span: Span, run_start: u32) -> Positions {
     // Otherwise, the start of a window can be in the run before this one, or in a faster tier.
     let is_after_gap = tier == Tier::Device && span.start() > run_start / group.stride;
     let needed = if is_after_gap { group.window } else { 1 };

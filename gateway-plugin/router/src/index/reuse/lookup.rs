@@ -1,5 +1,6 @@
 //! [`ReuseLookup`]: one prompt in the stored coverage of all workers.
 
+use covey_crdt::keyspace::Keyspace;
 use covey_crdt::lane::Tier;
 use smallvec::SmallVec;
 
@@ -13,7 +14,7 @@ use crate::fleet::WorkerNo;
 use crate::index::Overlap;
 use crate::random::mix;
 
-/// Maximum number of evaluations of the rule in a search: of workers with equal bounds, and of all (hazard 2). A holder
+/// Maximum number of evaluations of the rule in a search: of workers with equal bounds, and of all. A holder
 /// is missed only behind this many workers whose sparsest group promises as much, and whose other groups do not have it.
 const EQUAL_PROBES_MAX: usize = 32;
 const PROBES_MAX: usize = 2 * EQUAL_PROBES_MAX;
@@ -47,10 +48,13 @@ impl<'a> ReuseLookup<'a> {
     /// Creates a lookup. `path` returns the runs of the prompt. It is not called in a fleet without layouts.
     pub(in crate::index) fn new(
         lanes: &'a Lanes,
-        (holders, path): (Overlap, impl FnOnce() -> Path),
-        (unit_tokens, prompt_tokens): (u32, u64),
+        holders: Overlap,
+        path: impl FnOnce() -> Path,
+        keyspace: &Keyspace,
+        prompt_tokens: u64,
         settings: &ReuseSettings,
     ) -> Self {
+        let unit_tokens = keyspace.block_units;
         let limit = prompt_tokens.saturating_sub(1) / u64::from(unit_tokens);
         Self {
             lanes,

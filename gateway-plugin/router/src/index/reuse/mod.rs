@@ -124,8 +124,8 @@ pub struct Reuse {
 
 impl Reuse {
     /// Returns the lanes and tiers that have less of the prompt than the worker as a whole.
-    pub fn limits(&self) -> impl Iterator<Item = Limit> + use<> {
-        let lane = self.limited_by.map(|kind| Limit {
+    pub fn limits(&self) -> impl Iterator<Item = ReuseLimit> + use<> {
+        let lane = self.limited_by.map(|kind| ReuseLimit {
             name: kind.name(),
             tokens: self.tokens,
             of_tokens: self.prefix_tokens,
@@ -139,24 +139,27 @@ impl Reuse {
         let is_shown = move |(tier, tokens): &(Tier, u64)| {
             on_device < of_tokens && (*tier == Tier::Device || *tokens > 0)
         };
-        lane.into_iter()
-            .chain(tiers.filter(is_shown).map(move |(tier, tokens)| Limit {
-                name: tier.name(),
-                tokens,
-                of_tokens,
-            }))
+        lane.into_iter().chain(
+            tiers
+                .filter(is_shown)
+                .map(move |(tier, tokens)| ReuseLimit {
+                    name: tier.name(),
+                    tokens,
+                    of_tokens,
+                }),
+        )
     }
 }
 
 /// The part of a prefix that a lane accepts or a tier has. It is shown as `sliding window: 1,024 of 8,192 tokens`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Limit {
+pub struct ReuseLimit {
     name: &'static str,
     tokens: u64,
     of_tokens: u64,
 }
 
-impl fmt::Display for Limit {
+impl fmt::Display for ReuseLimit {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let [tokens, of_tokens] = [self.tokens, self.of_tokens].map(with_commas);
         write!(f, "{}: {tokens} of {of_tokens} tokens", self.name)

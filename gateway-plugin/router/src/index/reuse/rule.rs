@@ -33,7 +33,7 @@ impl Group {
     pub(super) fn of(layout: &Layout, nth: usize) -> Self {
         let meta = layout.lanes()[nth];
         let (stride, window) = match meta.kind {
-            // A checkpoint is a position, whatever the size of the block that contains it (hazard 8).
+            // A checkpoint is a position, whatever the size of the block that contains it.
             LaneKind::Recurrent => (1, 1),
             LaneKind::SlidingWindow => {
                 // The window includes the token that is computed next. Only the lookup on the device leaves it out.
@@ -108,7 +108,7 @@ pub(super) struct Hit {
 }
 
 impl Stage {
-    /// Returns `None` if a group has no lane in the tier: it then accepts nothing more (hazard 6).
+    /// Returns `None` if a group has no lane in the tier: it then accepts nothing more.
     fn new(layout: &Layout, tier: Tier) -> Option<Self> {
         let lanes = layout.lanes();
         let find = |device: &LaneMeta, tier| {
@@ -157,7 +157,7 @@ impl Stage {
     /// Returns the hit, which is at least `search.from` and otherwise at most `limit`.
     pub(super) fn hit(&self, search: Search<'_>, limit: u32) -> Hit {
         let (full, others) = self.groups.split_at(self.full);
-        // Full attention accepts every position before its hit, so it is asked only once (hazard 2).
+        // Full attention accepts every position before its hit, so it is asked only once.
         let prefix = full
             .chunk_by(|one, next| one.stride == next.stride)
             .fold(limit, |limit, equal| self.settle(equal, search, limit).0);

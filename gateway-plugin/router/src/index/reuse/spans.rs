@@ -1,6 +1,6 @@
 //! [`Spans`]: the blocks of one worker in one run, as intervals. [`OnPath`] reads them along a prompt.
 //!
-//! All lanes of a worker are adjacent (hazard 3). Blocks are counted in the block size of their lane, so that blocks which
+//! All lanes of a worker are adjacent. Blocks are counted in the block size of their lane, so that blocks which
 //! follow each other form one interval, however many positions lie between their ends.
 
 use std::ops::Range;

@@ -79,7 +79,8 @@ impl Rig {
     /// Returns the cost at worker 0. All numbers are blocks.
     fn evicted(&self, after: u64, blocks: u64) -> f64 {
         let tokens = after * BLOCK_TOKENS..(after + blocks) * BLOCK_TOKENS;
-        self.index.load().evicted(WorkerNo(0), &keyspace(0), tokens) / BLOCK_TOKENS as f64
+        crate::eviction_cost(&self.index.load(), WorkerNo(0), &keyspace(0), tokens)
+            / BLOCK_TOKENS as f64
     }
 
     /// Returns the weight of each position of worker 0 in the order of eviction: free room, then blocks, then new blocks.
@@ -134,10 +135,7 @@ fn capacities_watermarks_and_restarts_change_the_cost_at_once() {
     assert_eq!(rig.evicted(0, 1 << 30), 0.0, "the capacity is unknown");
     rig.set_capacity(0, Some(130));
     assert_eq!([rig.evicted(0, 30), rig.evicted(20, 30)], [0.0, 20.0]);
-    let other = rig
-        .index
-        .load()
-        .evicted(WorkerNo(0), &keyspace(1), 0..1 << 20);
+    let other = crate::eviction_cost(&rig.index.load(), WorkerNo(0), &keyspace(1), 0..1 << 20);
     assert_eq!(other, 0.0, "another keyspace");
 
     let (id, all) = (worker(0), Rank::whole(at(0)));

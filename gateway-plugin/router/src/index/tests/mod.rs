@@ -129,7 +129,7 @@ fn thousands_of_workers_are_distinguished() {
     }
 }
 
-/// Hazard 1: the size of a result depends on the number of different depths.
+/// The size of a result depends on the number of different depths.
 #[test]
 fn workers_with_equal_coverage_are_in_one_step() {
     let (index, mut writer) = index();

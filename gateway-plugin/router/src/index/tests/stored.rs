@@ -268,7 +268,7 @@ proptest! {
                 let query = path(last);
                 let overlap = reading.lookup(&keyspace(0), &hashes(query.iter().copied()));
                 for (no, has) in rig.has.iter().enumerate() {
-                    let found = workers.find(&worker(no as u64)).map_or(0, |cell| overlap.depth_of(cell.no()));
+                    let found = workers.find(&worker(no as u64)).map_or(0, |worker| overlap.depth_of(worker.no()));
                     prop_assert_eq!(found, has.depth(&query), "worker {}, {:?}", no, query);
                 }
             }

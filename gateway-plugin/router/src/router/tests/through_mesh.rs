@@ -66,11 +66,11 @@ fn only_events_that_other_gateways_read_count_and_a_single_gateway_has_none() {
             worker: id("a"),
             role,
         });
-        let prompt = (&key.chain()[..], key.length());
         through_mesh_tokens(
             router.link(),
             &router.pending.lock(),
-            prompt,
+            key.chain(),
+            key.length(),
             &worker,
             &cached,
         )

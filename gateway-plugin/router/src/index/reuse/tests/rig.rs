@@ -53,7 +53,7 @@ pub(super) struct Rig {
     writer: Writer,
     fleet: Arc<Fleet>,
     /// They keep the numbers of the workers valid.
-    cells: BTreeMap<u32, Arc<Worker>>,
+    workers: BTreeMap<u32, Arc<Worker>>,
     keyspace: Arc<Keyspace>,
     positions: BTreeMap<u32, u64>,
 }
@@ -69,7 +69,7 @@ impl Rig {
             writer: index.writer(ReplicaId(1)),
             index,
             fleet,
-            cells: BTreeMap::new(),
+            workers: BTreeMap::new(),
             keyspace: Arc::new(
                 Keyspace::new(model, Unit::Tokens, unit, HashKeyId(0)).expect("a size"),
             ),
@@ -82,8 +82,8 @@ impl Rig {
     }
 
     pub(super) fn no(&mut self, worker: u32) -> WorkerNo {
-        let cell = self.fleet.intern(&Self::id(worker));
-        self.cells.entry(worker).or_insert(cell).no()
+        let interned = self.fleet.intern(&Self::id(worker));
+        self.workers.entry(worker).or_insert(interned).no()
     }
 
     pub(super) fn apply(

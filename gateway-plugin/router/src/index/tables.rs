@@ -1,4 +1,4 @@
-//! [`Model`]: one version of the index.
+//! [`Tables`]: one version of the index.
 //!
 //! Placed and stored coverage are looked up together or separately. Workers with several groups or tiers have their stored
 //! coverage in `reuse` instead. Not here: the two copies of the
@@ -7,7 +7,6 @@
 mod entries;
 
 use std::collections::BTreeMap;
-use std::ops::Range;
 use std::sync::Arc;
 
 use covey_crdt::change::{AgeProfile, Coverage, FeedView, HolderSlot, WorkerView};
@@ -19,11 +18,11 @@ use covey_mesh::input::Load;
 use smallvec::SmallVec;
 
 use self::entries::{Ages, Holder, Known, Members, Space};
-use super::eviction::ReuseAges;
 use super::op::Op;
 use super::overlap::{Overlap, Version};
 use super::pending::Pending;
 use super::reuse::{Lanes, ReuseLookup, ReuseSettings};
+use super::reuse_ages::ReuseAges;
 use super::runs::{Run, Runs, SpaceNo};
 use super::walk::{keep_deepest, walk};
 use crate::bits::Bits;
@@ -31,7 +30,7 @@ use crate::fleet::{Worker, WorkerNo};
 
 /// A version of the index.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Model {
+pub(super) struct Tables {
     version: Version,
     runs: Runs,
     members: Vec<Option<Members>>,
@@ -42,7 +41,7 @@ pub(super) struct Model {
     pub(super) pending: Pending,
 }
 
-impl Model {
+impl Tables {
     /// Creates an empty version for a new replica ID.
     pub(super) fn new(replica_id: u64) -> Self {
         Self {
@@ -83,11 +82,12 @@ impl Model {
         settings: &ReuseSettings,
     ) -> ReuseLookup<'_> {
         let holders = self.lookup(Some(Coverage::Stored), keyspace, chain);
-        let length = (keyspace.block_units, prompt_tokens);
         ReuseLookup::new(
             &self.lanes,
-            (holders, || self.runs.path(chain)),
-            length,
+            holders,
+            || self.runs.path(chain),
+            keyspace,
+            prompt_tokens,
             settings,
         )
     }
@@ -156,7 +156,7 @@ impl Model {
 
     /// Returns the ID of a worker.
     pub(super) fn id(&self, worker: WorkerNo) -> Option<&WorkerId> {
-        self.known(worker).map(|known| known.cell.id())
+        self.known(worker).map(|known| known.worker.id())
     }
 
     /// Returns all records, also tombstones.
@@ -178,17 +178,14 @@ impl Model {
             .map_or_else(Load::default, |known| known.others)
     }
 
-    /// Returns the cost of the evictions that new tokens cause at a worker; `None` if it has no profile in the keyspace.
-    pub(super) fn evicted(
+    pub(super) fn ages(
         &self,
         worker: WorkerNo,
         keyspace: &Arc<Keyspace>,
-        tokens: Range<u64>,
-    ) -> Option<f64> {
+    ) -> Option<(&AgeProfile, &ReuseAges)> {
         self.known(worker)?.ages.iter().find_map(|ages| {
             let members = self.members[ages.members].as_ref()?;
-            (members.keyspace == *keyspace)
-                .then(|| members.reuse_ages.evicted(&ages.profile, keyspace, &tokens))
+            (members.keyspace == *keyspace).then(|| (&*ages.profile, &members.reuse_ages))
         })
     }
 
@@ -204,16 +201,16 @@ impl Model {
             Op::RunFreed { run } => self.runs.free(run),
             Op::Holder {
                 slot,
-                cell,
+                worker,
                 keyspace,
                 lane,
                 coverage,
             } => {
-                self.holder(slot.0 as usize, &cell, (&keyspace, lane), coverage);
+                self.holder(slot.0 as usize, &worker, &keyspace, lane, coverage);
             }
-            Op::Feed { cell, feed } => {
-                self.known_mut(&cell).feed = feed;
-                self.forget_unused(cell.no());
+            Op::Feed { worker, feed } => {
+                self.known_mut(&worker).feed = feed;
+                self.forget_unused(worker.no());
             }
             Op::HolderFreed { slot } => {
                 self.set_ages(self.holder_in(slot), None);
@@ -240,28 +237,28 @@ impl Model {
             } => {
                 let Holder { worker, lane, .. } = self.holder_in(slot);
                 self.lanes
-                    .set((worker, lane), (run, run_start), depths, is_held);
+                    .set(worker, lane, run, run_start, depths, is_held);
             }
-            Op::Layout { cell, layout } => self.lanes.set_layout(cell.no(), layout),
-            Op::Worker { cell, view } => {
-                self.set_hidden(cell.no(), view.incarnation.is_removed());
-                self.known_mut(&cell).view = Some(view);
+            Op::Layout { worker, layout } => self.lanes.set_layout(worker.no(), layout),
+            Op::Worker { worker, view } => {
+                self.set_hidden(worker.no(), view.incarnation.is_removed());
+                self.known_mut(&worker).view = Some(view);
             }
-            Op::WorkerFreed { cell } => {
-                self.known_mut(&cell).view = None;
-                self.set_hidden(cell.no(), true);
-                self.forget_unused(cell.no());
+            Op::WorkerFreed { worker } => {
+                self.known_mut(&worker).view = None;
+                self.set_hidden(worker.no(), true);
+                self.forget_unused(worker.no());
             }
             Op::Load {
                 replica_id,
-                cell,
+                worker,
                 load,
-            } => self.load(replica_id, &cell, load),
+            } => self.load(replica_id, &worker, load),
             Op::Pending {
                 replica_id,
-                cell,
+                worker,
                 hashes,
-            } => self.pending.set(replica_id, cell, hashes),
+            } => self.pending.set(replica_id, worker, hashes),
         }
     }
 
@@ -273,12 +270,13 @@ impl Model {
     fn holder(
         &mut self,
         slot: usize,
-        cell: &Arc<Worker>,
-        (keyspace, lane): (&Arc<Keyspace>, LaneId),
+        worker: &Arc<Worker>,
+        keyspace: &Arc<Keyspace>,
+        lane: LaneId,
         coverage: Coverage,
     ) {
         let is_hidden = self
-            .view(cell.no())
+            .view(worker.no())
             .is_none_or(|view| view.incarnation.is_removed());
         let (members_at, members) = find_or_insert(
             &mut self.members,
@@ -290,7 +288,7 @@ impl Model {
                 reuse_ages: ReuseAges::NONE,
             },
         );
-        let seat = Arc::make_mut(&mut members.seats).take(cell.no());
+        let seat = Arc::make_mut(&mut members.seats).take(worker.no());
         if is_hidden {
             members.hidden.insert(seat.0);
         }
@@ -306,12 +304,12 @@ impl Model {
         );
         space.seats.insert(seat.0);
         let space = SpaceNo(u32::try_from(space_at).expect("keyspaces are bounded"));
-        self.known_mut(cell).holders += 1;
+        self.known_mut(worker).holders += 1;
         if slot >= self.holders.len() {
             self.holders.resize(slot + 1, None);
         }
         let before = self.holders[slot].replace(Holder {
-            worker: cell.no(),
+            worker: worker.no(),
             lane,
             seat,
             space,
@@ -361,8 +359,8 @@ impl Model {
         }
     }
 
-    fn load(&mut self, replica_id: ReplicaId, cell: &Arc<Worker>, load: Load) {
-        let known = self.known_mut(cell);
+    fn load(&mut self, replica_id: ReplicaId, worker: &Arc<Worker>, load: Load) {
+        let known = self.known_mut(worker);
         if load == Load::default() {
             known.registers.remove(&replica_id);
         } else {
@@ -375,7 +373,7 @@ impl Model {
                 requests: sum.requests.saturating_add(register.requests),
                 queued_tokens: sum.queued_tokens.saturating_add(register.queued_tokens),
             });
-        self.forget_unused(cell.no());
+        self.forget_unused(worker.no());
     }
 
     /// Frees the seat of a former holder, unless its worker has other coverage in the keyspace.
@@ -409,13 +407,13 @@ impl Model {
         self.workers.get(worker.0 as usize)?.as_ref()
     }
 
-    fn known_mut(&mut self, cell: &Arc<Worker>) -> &mut Known {
-        let at = cell.no().0 as usize;
+    fn known_mut(&mut self, worker: &Arc<Worker>) -> &mut Known {
+        let at = worker.no().0 as usize;
         if at >= self.workers.len() {
             self.workers.resize(at + 1, None);
         }
         self.workers[at].get_or_insert_with(|| Known {
-            cell: Arc::clone(cell),
+            worker: Arc::clone(worker),
             holders: 0,
             view: None,
             feed: None,

@@ -1,12 +1,8 @@
-//! The cost of evictions: each evicted block counts `exp(−age / τ)`, an estimate of the probability that it would be used again.
+//! [`ReuseAges`]: how long the blocks of a keyspace stay in demand.
 //!
 //! Ages are measured from the newest placement in the keyspace, so no clock is read.
 
-use std::ops::Range;
-
 use covey_crdt::change::AgeProfile;
-use covey_crdt::keyspace::{Keyspace, Unit};
-use covey_crdt::limits::BYTES_PER_TOKEN;
 
 /// τ before any block was reused, in milliseconds.
 const TAU_MS_PRIOR: f64 = 60_000.0;
@@ -24,7 +20,7 @@ const MEMORY_MS: f64 = 600_000.0;
 /// mean would be near 0, because a system prompt is reused all the time, and a request is placed again when it ends. With this
 /// weight, blocks count by the time for which they have occupied a cache, however often a client touches them.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct ReuseAges {
+pub(crate) struct ReuseAges {
     newest_ms: u64,
     ages_ms: f64,
     squared_ages: f64,
@@ -51,37 +47,9 @@ impl ReuseAges {
         self.tau_ms = (squared_ages / (self.ages_ms + PRIOR_AGES_MS)).clamp(TAU_MS_MIN, TAU_MS_MAX);
     }
 
-    /// Returns the cost in tokens of adding a range of new tokens to a holder. Its profile was recorded before.
-    pub(super) fn evicted(
-        &self,
-        profile: &AgeProfile,
-        keyspace: &Keyspace,
-        tokens: &Range<u64>,
-    ) -> f64 {
-        let block_tokens = match keyspace.unit {
-            Unit::Tokens => f64::from(keyspace.block_units),
-            Unit::Bytes => f64::from(keyspace.block_units) / BYTES_PER_TOKEN as f64,
-        };
-        let free = f64::from(profile.free_blocks) * block_tokens;
-        // Positions count from the least recent token.
-        let (mut at, end) = (
-            (tokens.start as f64 - free).max(0.0),
-            tokens.end as f64 - free,
-        );
-        let slice_tokens = f64::from(profile.blocks) * block_tokens / AgeProfile::SLICES as f64;
-        let mut cost = 0.0;
-        for (slice, used_ms) in (1..).zip(profile.used_ms) {
-            if at >= end {
-                return cost;
-            }
-            let until = end.min(f64::from(slice) * slice_tokens);
-            if until > at {
-                let age_ms = (self.newest_ms - used_ms) as f64;
-                cost += (until - at) * (-age_ms / self.tau_ms).exp();
-                at = until;
-            }
-        }
-        // Beyond the capacity, new blocks evict each other, at the age 0.
-        cost + (end - at)
+    /// Returns an estimate of the probability that a block is used again, by the time of its last use.
+    pub(crate) fn probability(&self, used_ms: u64) -> f64 {
+        let age_ms = (self.newest_ms - used_ms) as f64;
+        (-age_ms / self.tau_ms).exp()
     }
 }

@@ -1,4 +1,4 @@
-//! The entries of a [`Model`](super::Model) for keyspaces, holders and workers.
+//! The entries of a [`Tables`](super::Tables) for keyspaces, holders and workers.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -12,7 +12,7 @@ use smallvec::SmallVec;
 
 use crate::bits::Bits;
 use crate::fleet::{Worker, WorkerNo};
-use crate::index::eviction::ReuseAges;
+use crate::index::reuse_ages::ReuseAges;
 use crate::index::runs::SpaceNo;
 use crate::index::seats::{Seat, Seats};
 
@@ -64,10 +64,10 @@ pub(super) struct Ages {
     pub(super) profile: Arc<AgeProfile>,
 }
 
-/// A worker in this version. The cell keeps the number of the worker valid.
+/// A worker in this version. The reference keeps the number of the worker valid.
 #[derive(Clone, Debug)]
 pub(super) struct Known {
-    pub(super) cell: Arc<Worker>,
+    pub(super) worker: Arc<Worker>,
     pub(super) holders: u32,
     pub(super) view: Option<Arc<WorkerView>>,
     pub(super) feed: Option<Arc<FeedView>>,

@@ -1,4 +1,4 @@
-//! [`Placement`]: the blocks of a request that become coverage of its worker.
+//! [`ComputedPrompt`]: the blocks of a request that become coverage of its worker.
 //!
 //! Upholds I14: a placement is not much larger than what the engine has computed. A client can send fields that the
 //! engine ignores, or let it truncate the prompt, and must not displace the coverage of others by that.
@@ -20,7 +20,7 @@ const BYTES_PER_TOKEN_MAX: u64 = 2 * BYTES_PER_TOKEN;
 const MEDIA_BYTES_PER_TOKEN_MAX: u64 = 16 * BYTES_PER_TOKEN;
 
 /// A request at a worker that has computed its prompt.
-pub(super) struct Placement {
+pub(super) struct ComputedPrompt {
     pub(super) request: Arc<Request>,
     pub(super) worker: Arc<Worker>,
     pub(super) incarnation: Incarnation,
@@ -31,7 +31,7 @@ pub(super) struct Placement {
     pub(super) is_repeated: bool,
 }
 
-impl Placement {
+impl ComputedPrompt {
     /// Publishes the prompt, and the output if there is one.
     pub(super) fn publish(self, link: &Arc<MeshLink>, output: Option<Answer>) {
         match output {
