@@ -97,6 +97,9 @@ pub struct WorkerDoctor {
     /// Whether other gateways use its name for another worker.
     #[serde(default)]
     pub is_disputed: bool,
+    /// A sentence about each optional probe that fails.
+    #[serde(default)]
+    pub failing_probes: Vec<String>,
     /// Completeness of its KV events.
     pub feed: FeedState,
     /// Whether it has computed prompts for which no events have arrived.
@@ -251,6 +254,9 @@ impl WorkerDoctor {
                 .map(|reason| reason.to_string()),
             is_stalled: worker.health().is_stalled(),
             is_disputed: worker.is_disputed(router.clock().now_us()),
+            failing_probes: (worker.probe_failures().into_iter())
+                .filter_map(|(probe, it)| Some(probe.describe(&it.error?)))
+                .collect(),
             feed,
             is_feed_late: feed != FeedState::None && !worker.has_current_events(),
             lowered_percent: worker.lowered_percent().into(),

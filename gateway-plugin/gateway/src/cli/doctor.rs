@@ -207,6 +207,9 @@ fn service_text(text: &mut String, worker: &WorkerDoctor) {
     if let Some(reason) = &worker.ineligible {
         let _ = writeln!(text, "  not eligible: {reason}");
     }
+    for failure in &worker.failing_probes {
+        let _ = writeln!(text, "  {failure}");
+    }
     if worker.is_stalled {
         let _ = writeln!(
             text,

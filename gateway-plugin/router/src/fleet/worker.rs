@@ -2,6 +2,7 @@
 //!
 //! Whether it can get a request is decided in [`super::eligibility`].
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
@@ -19,6 +20,7 @@ use super::ejection::Ejection;
 use super::feed_lag::FeedLag;
 use super::health::Health;
 use super::load::WorkerLoad;
+use super::optional_probe::{OptionalProbe, ProbeFailures};
 use super::progress::Pace;
 use super::report::Report;
 use super::signal::Signal;
@@ -76,6 +78,7 @@ struct Reported {
     /// Start of the last probe that has ended, with or without success.
     probed_us: Option<u64>,
     metrics: Option<Report>,
+    failures: BTreeMap<OptionalProbe, ProbeFailures>,
     /// Block size in its replicated KV events.
     event_block_tokens: Option<u32>,
     /// Grows with each report after which the mesh has another engine under this ID, and shrinks with each other one.
@@ -176,6 +179,12 @@ impl Worker {
     #[must_use]
     pub fn last_report(&self) -> Option<Report> {
         self.reported.lock().metrics.clone()
+    }
+
+    /// Returns the failures of the optional probes that were sent to it.
+    #[must_use]
+    pub fn probe_failures(&self) -> BTreeMap<OptionalProbe, ProbeFailures> {
+        self.reported.lock().failures.clone()
     }
 
     /// Returns the block size in its KV events, in tokens.
@@ -290,6 +299,17 @@ impl Worker {
 
     pub(crate) fn record_probe_end(&self, started_us: u64) {
         self.reported.lock().probed_us = Some(started_us);
+    }
+
+    /// Stores the result of an optional probe. Returns whether it should be logged.
+    pub(crate) fn record_probe_result(
+        &self,
+        probe: OptionalProbe,
+        error: Option<&str>,
+        now_us: u64,
+    ) -> bool {
+        let failures = &mut self.reported.lock().failures;
+        failures.entry(probe).or_default().record(error, now_us)
     }
 
     /// Stores the block size of its events. Returns whether it has changed.

@@ -11,7 +11,9 @@ use tracing::{info, warn};
 use super::view::unreachable_share;
 use super::{Router, predictions};
 use crate::clock::micros;
-use crate::fleet::{ALL_CLIENTS, Check, Description, FeedState, Pool, Report, Transition, Worker};
+use crate::fleet::{
+    ALL_CLIENTS, Check, Description, FeedState, OptionalProbe, Pool, Report, Transition, Worker,
+};
 use crate::worker_spec::Role;
 
 /// Time after which the load registers of other gateways include the requests that a worker has just reported.
@@ -100,6 +102,13 @@ impl Probes<'_> {
     /// the router's clock.
     pub fn record_probe_end(self, worker: &Worker, started_us: u64) {
         worker.record_probe_end(started_us);
+    }
+
+    /// Records for operators why an optional probe has failed, or that it has succeeded. It does not affect routing.
+    pub fn record_result(self, worker: &Worker, probe: OptionalProbe, error: Option<&str>) {
+        if worker.record_probe_result(probe, error, self.0.clock.now_us()) {
+            warn!(worker = %worker.id(), "{}", probe.describe(error.unwrap_or_default()));
+        }
     }
 
     /// Records the number of requests that a worker reports, including waiting ones. `accounted_before` is the number

@@ -8,14 +8,14 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use tokio::time::timeout;
-use tracing::{info, warn};
+use tracing::info;
 
 use super::engine::{Engine, FetchError};
 use super::model_list::ModelList;
 use super::server_info::ServerInfo;
-use covey_router::fleet::{Check, Description};
+use covey_router::fleet::{Check, Description, OptionalProbe};
 
-/// Failed reads of the models after which a healthy engine is used without them.
+/// Failed reads in a row after which a healthy engine is used without its models or metrics.
 pub(super) const FAILURES_MAX: u32 = 3;
 
 const MODELS_TIMEOUT: Duration = Duration::from_secs(3);
@@ -78,21 +78,21 @@ impl<'a> Describer<'a> {
         let (engine, router) = (self.engine, self.engine.router());
         let started_us = router.clock().now_us();
         let body = engine.fetch("/v1/models", MODELS_TIMEOUT).await;
-        let is_current = !body.as_ref().is_err_and(|error| error.is_transient());
+        let models = body.and_then(|body| ModelList::parse(&body).ok_or(FetchError::Malformed));
+        let error = models.as_ref().err().copied();
+        let is_current = !error.is_some_and(FetchError::is_transient);
         let mut known = self.known.lock();
         // Other loops also call this. A late response can be from the engine's previous process.
         if started_us < known.started_us {
             return is_current && known.failures == 0;
         }
         known.started_us = started_us;
-        match body.as_deref().map(ModelList::parse) {
-            Ok(Some(models)) => known.models = Some(models),
-            Ok(None) => self.clear_models(&mut known, "the response lists no model"),
-            Err(error) if is_current => self.clear_models(&mut known, &error.to_string()),
-            Err(error) => self.count_failure(&mut known, *error),
-        }
+        let is_needed = engine.ranks().any(|worker| worker.spec().models.is_empty());
+        engine.record_result(OptionalProbe::Models, error.filter(|_| is_needed));
         if is_current {
-            known.failures = 0;
+            (known.models, known.failures) = (Some(models.unwrap_or_default()), 0);
+        } else {
+            self.count_failure(&mut known);
         }
         self.record(&known);
         engine
@@ -101,7 +101,7 @@ impl<'a> Describer<'a> {
         is_current
     }
 
-    fn count_failure(&self, known: &mut Known, error: FetchError) {
+    fn count_failure(&self, known: &mut Known) {
         // If the whole engine fails, its health says so.
         if !matches!(
             *self.engine.last_check.lock(),
@@ -113,29 +113,7 @@ impl<'a> Describer<'a> {
         if known.failures < FAILURES_MAX || self.engine.is_slow() && !self.engine.is_up() {
             return;
         }
-        if known.models.is_none() {
-            self.clear_models(known, &error.to_string());
-        } else if known.failures == FAILURES_MAX {
-            warn!(url = self.engine.url, %error, "/v1/models keeps failing: the worker keeps its last models");
-        }
-    }
-
-    /// Records that the engine reports no models, and warns if that is new.
-    fn clear_models(&self, known: &mut Known, why: &str) {
-        let is_new = known.models.replace(ModelList::default()) != Some(ModelList::default());
-        let is_overridden = self
-            .engine
-            .ranks()
-            .all(|worker| !worker.spec().models.is_empty());
-        if is_new && !is_overridden {
-            warn!(
-                url = self.engine.url,
-                why,
-                "the worker does not list its models at /v1/models: it gets the requests for the \
-                 setting `models`, or else those that no other worker serves; after status 401 or \
-                 403, give the gateway the workers' API key"
-            );
-        }
+        known.models.get_or_insert_default();
     }
 
     /// Reads the event endpoints after a start of the engine and periodically, until the task is
@@ -145,10 +123,11 @@ impl<'a> Describer<'a> {
         let mut failures = 0;
         loop {
             let retry = engine.router().config().probe_interval;
-            let can_respond = engine.is_up() || *engine.last_check.lock() == Some(Check::Passed);
+            let can_respond = engine.is_up() || engine.is_healthy();
             let pause = if !can_respond || !self.needs_server_info() {
+                engine.record_result(OptionalProbe::ServerInfo, None);
                 retry
-            } else if let Ok(server_info) = self.fetch_server_info().await {
+            } else if let Ok(server_info) = self.read_server_info().await {
                 self.set_server_info(server_info);
                 failures = 0;
                 SERVER_INFO_INTERVAL
@@ -180,6 +159,17 @@ impl<'a> Describer<'a> {
         self.needs_events() || !(is_configured || self.known.lock().has_capacity)
     }
 
+    /// Returns the server info, which is empty if the engine has none for this gateway. Fails if a retry can succeed.
+    async fn read_server_info(&self) -> Result<ServerInfo, FetchError> {
+        let result = self.fetch_server_info().await;
+        let error = result.as_ref().err().copied();
+        self.engine.record_result(OptionalProbe::ServerInfo, error);
+        match result {
+            Err(error) if !error.is_transient() => Ok(ServerInfo::default()),
+            result => result,
+        }
+    }
+
     /// Tries the routes of vLLM, of SGLang, and of SGLang's earlier versions.
     async fn fetch_server_info(&self) -> Result<ServerInfo, FetchError> {
         type Parse = fn(&[u8], &str) -> Option<ServerInfo>;
@@ -195,11 +185,17 @@ impl<'a> Describer<'a> {
                     if let Some(server_info) = parse(&body, &self.engine.url) {
                         return Ok(server_info);
                     }
+                    // Other JSON is no failure: vLLM has its own `/server_info`.
+                    if serde_json::from_slice::<serde_json::Value>(&body).is_err() {
+                        result = result.and(Err(FetchError::Malformed));
+                    }
                 }
                 // Each further route would add to the load of a busy engine.
                 Err(FetchError::NoResponse) => return Err(FetchError::NoResponse),
                 Err(error) if error.is_transient() => result = Err(error),
-                Err(_) => {}
+                // Most engines have none of these routes.
+                Err(error) if error.is_absent() => {}
+                Err(error) => result = result.and(Err(error)),
             }
         }
         result

@@ -16,7 +16,7 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use crate::runtime::registry::Registry;
 use covey_router::Router;
-use covey_router::fleet::{Check, Signal, Worker};
+use covey_router::fleet::{Check, OptionalProbe, Signal, Worker};
 
 /// Maximum size of a response.
 const BODY_BYTES_MAX: usize = 16 << 20;
@@ -39,6 +39,9 @@ pub(super) enum FetchError {
     /// The body exceeds the limit. A retry gets the same response.
     #[error("the response has more than {BODY_BYTES_MAX} bytes")]
     TooLarge,
+    /// The body is not the expected document. A retry gets the same response.
+    #[error("unexpected content")]
+    Malformed,
     /// The engine has failed or is overloaded.
     #[error("status {0}")]
     Failed(StatusCode),
@@ -51,6 +54,11 @@ impl FetchError {
     /// Returns whether a retry can succeed.
     pub(super) const fn is_transient(self) -> bool {
         matches!(self, Self::Failed(_) | Self::NoResponse)
+    }
+
+    /// Returns whether the engine states that it does not have the route.
+    pub(super) const fn is_absent(self) -> bool {
+        matches!(self, Self::Refused(status) if matches!(status.as_u16(), 404 | 405 | 501))
     }
 
     fn of(status: StatusCode) -> Self {
@@ -118,6 +126,23 @@ impl Engine {
     /// Returns whether the last health check timed out. The engine can be busy and working.
     pub(super) fn is_slow(&self) -> bool {
         matches!(*self.last_check.lock(), Some(Check::TimedOut { .. }))
+    }
+
+    /// Returns whether the last health check has passed.
+    pub(super) fn is_healthy(&self) -> bool {
+        *self.last_check.lock() == Some(Check::Passed)
+    }
+
+    /// Records the result of an optional probe for all ranks.
+    pub(super) fn record_result(&self, probe: OptionalProbe, error: Option<FetchError>) {
+        // If the whole engine fails, its health says so.
+        if error.is_some() && !self.is_healthy() {
+            return;
+        }
+        let (probes, error) = (self.router().probes(), error.map(|error| error.to_string()));
+        for worker in self.ranks() {
+            probes.record_result(worker, probe, error.as_deref());
+        }
     }
 
     /// Waits until the signal of any rank is raised, and lowers those of all ranks.

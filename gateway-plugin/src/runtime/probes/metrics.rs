@@ -55,6 +55,24 @@ struct Sample<'a> {
 }
 
 impl Metrics {
+    /// Reads a response. Returns `None` if it has content, but no series.
+    pub(super) fn of_body(body: &[u8]) -> Option<Self> {
+        let text = String::from_utf8_lossy(body);
+        let is_content = |line: &&str| !line.trim().is_empty() && !line.starts_with('#');
+        let is_name = |name: &str| {
+            !name.is_empty()
+                && name
+                    .chars()
+                    .all(|c| c.is_ascii_alphanumeric() || "_:".contains(c))
+        };
+        let mut lines = text.lines().filter(is_content).peekable();
+        let is_valid = lines.peek().is_none()
+            || lines
+                .filter_map(Sample::parse)
+                .any(|sample| is_name(sample.name));
+        is_valid.then(|| Self::parse(&text))
+    }
+
     /// Reads Prometheus text. Lines that cannot be read are skipped.
     pub(super) fn parse(text: &str) -> Self {
         let mut metrics = Self {

@@ -1,21 +1,22 @@
 //! [`Reporter`]: the loop that reads the metrics of an engine, and publishes its boot ID and cache
 //! size.
+//!
+//! The mesh accepts placements only for workers with a boot ID. So a healthy engine gets one even if its metrics fail.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use covey_crdt::id::{BootId, Incarnation, WorkerId};
-use http::StatusCode;
 use parking_lot::Mutex;
 use tokio::time::sleep;
 use tracing::warn;
 
 use super::capacity::{Capacity, Offload};
-use super::describer::Describer;
+use super::describer::{Describer, FAILURES_MAX};
 use super::engine::{Engine, FetchError};
 use super::metrics::{Metrics, UNTRACKED};
-use covey_router::fleet::{Report, Worker};
+use covey_router::fleet::{OptionalProbe, Report, Worker};
 use covey_router::{REGISTERS_SETTLE, URGENT_PAUSE_MAX};
 
 /// Timeout for reading the metrics. Busy engines are slow.
@@ -35,6 +36,8 @@ struct History {
     boot_id: Option<String>,
     /// Ranks whose cache is empty because they sleep.
     discarded: BTreeSet<WorkerId>,
+    /// Failed reads in a row while health checks pass.
+    failures: u32,
     has_warned: bool,
 }
 
@@ -108,12 +111,18 @@ impl<'a> Reporter<'a> {
         let with_incarnation =
             |worker| (worker, link.incarnation(Arc::<Worker>::as_ref(worker).id()));
         let ranks: Vec<_> = engine.ranks().map(with_incarnation).collect();
-        let metrics = match engine.fetch("/metrics", METRICS_TIMEOUT).await {
-            Ok(body) => Metrics::parse(&String::from_utf8_lossy(&body)),
-            // An engine without metrics still needs a record in the mesh.
-            Err(FetchError::Refused(StatusCode::NOT_FOUND)) => Metrics::parse(""),
-            Err(_) => return None,
+        let body = engine.fetch("/metrics", METRICS_TIMEOUT).await;
+        let result = body.and_then(|body| Metrics::of_body(&body).ok_or(FetchError::Malformed));
+        engine.record_result(OptionalProbe::Metrics, result.as_ref().err().copied());
+        let metrics = match result {
+            Ok(metrics) => metrics,
+            Err(error) if error.is_absent() => Metrics::parse(""),
+            Err(_) => {
+                self.record_failure();
+                return None;
+            }
         };
+        self.history.lock().failures = 0;
         let before = self.history.lock().boot_id.replace(metrics.boot_id.clone());
         if before.is_some_and(|before| before != metrics.boot_id) {
             engine.server_info_wanted.notify_one();
@@ -125,15 +134,63 @@ impl<'a> Reporter<'a> {
         }
         for (worker, started_at) in ranks {
             if worker.spec().url == engine.url {
-                self.record(worker, &metrics, started_at);
+                let report = metrics.report(worker.spec().rank());
+                self.record(worker, report, &metrics, started_at);
             }
         }
         Some(metrics)
     }
 
-    fn record(&self, worker: &Worker, metrics: &Metrics, started_at: Incarnation) {
+    /// Keeps the workers usable although their metrics cannot be read.
+    fn record_failure(&self) {
+        let (engine, router) = (self.engine, self.engine.router());
+        // The boot ID of a saved replica is not known yet. Another one would remove its coverage.
+        let is_restoring = router.link().is_stale() && router.config().mesh.state.is_some();
+        if !engine.is_healthy() || is_restoring {
+            return;
+        }
+        let (failures, has_read) = {
+            let mut history = self.history.lock();
+            history.failures = history.failures.saturating_add(1);
+            (history.failures, history.boot_id.is_some())
+        };
+        for worker in engine.ranks() {
+            let (current, last) = (router.link().incarnation(worker.id()), worker.last_report());
+            let has_record = current.counter > 0 && !current.is_removed();
+            // The last metrics stay valid for some time. After that, a sleep or a stall in them would never end.
+            if has_record && last.is_some() && failures < FAILURES_MAX {
+                continue;
+            }
+            // A failure is no restart, and other gateways may be able to read the boot ID.
+            let boot_id = if has_record {
+                current.boot_id.as_str()
+            } else {
+                UNTRACKED
+            };
+            let report = Report {
+                boot_id: boot_id.to_owned(),
+                requests: None,
+                is_asleep: false,
+                progress: None,
+                ..last.unwrap_or_default()
+            };
+            // Only the metrics show whether the engine offloads blocks, and a published capacity cannot grow again.
+            if !has_record || !has_read && boot_id == UNTRACKED {
+                self.record(worker, report, &Metrics::parse(""), current);
+            } else {
+                router.probes().record_report(worker, &report, &current);
+            }
+        }
+    }
+
+    fn record(
+        &self,
+        worker: &Worker,
+        mut report: Report,
+        metrics: &Metrics,
+        started_at: Incarnation,
+    ) {
         let (router, rank) = (self.engine.router(), worker.spec().rank());
-        let mut report = metrics.report(rank);
         let server_info = self.describer.complement(report.capacity_tokens.is_some());
         if let Some(server_info) = &server_info {
             report.capacity_tokens = report.capacity_tokens.or(server_info.capacity_tokens(rank));

@@ -7,6 +7,7 @@ use super::engine::HANGS;
 use super::*;
 use covey_prompt::Api;
 use covey_router::End;
+use covey_router::fleet::OptionalProbe;
 
 const NEVER: Duration = Duration::from_secs(3_600);
 
@@ -148,27 +149,78 @@ async fn slow_health_checks_mark_a_worker_down_only_without_progress() {
 async fn a_sleep_that_discards_the_cache_removes_the_placements() {
     let engine = FakeEngine::start().await;
     let (covey, worker) = start(config(&engine)).await;
+    let holders = place(&covey, &worker).await;
+    let asleep = "process_start_time_seconds 1\nvllm:engine_sleep_state{sleep_state=\"awake\"} 0\n\
+                  vllm:engine_sleep_state{sleep_state=\"weights_offloaded\"} 1\n";
+    engine.set("/metrics", 200, asleep);
+    until("the placement is removed", || holders() == Some(0)).await;
+    assert!(worker.health().is_asleep());
+}
+
+/// Completes a request, and waits for its placement. Returns a function that counts the holders of its prompt.
+async fn place(covey: &Covey, worker: &Worker) -> impl Fn() -> Option<usize> {
     let router = covey.router();
     until("a record", || {
         router.link().incarnation(worker.id()).counter > 0
     })
     .await;
+    until("a pool", || router.roster().pool_of(worker).is_some()).await;
     let body = json!({"model": "a", "prompt": "word ".repeat(500)}).to_string();
     let request = Arc::new(router.read(Some(Api::Completions), body.as_bytes()));
     let mut lease = router.route(&request).expect("a worker");
     lease.responded(200);
     lease.finish(End::Completed);
-    let key = &request.prompt.key;
-    let holders = || {
+    let holders = move || {
+        let key = &request.prompt.key;
         router
             .link()
             .holders(key.keyspace(), key.chain())
             .map(|holders| holders.len())
     };
     until("the placement", || holders() == Some(1)).await;
-    let asleep = "process_start_time_seconds 1\nvllm:engine_sleep_state{sleep_state=\"awake\"} 0\n\
-                  vllm:engine_sleep_state{sleep_state=\"weights_offloaded\"} 1\n";
-    engine.set("/metrics", 200, asleep);
-    until("the placement is removed", || holders() == Some(0)).await;
-    assert!(worker.health().is_asleep());
+    holders
+}
+
+fn error_of(worker: &Worker, probe: OptionalProbe) -> Option<String> {
+    worker.probe_failures().remove(&probe)?.error
+}
+
+#[tokio::test]
+async fn prompts_are_placed_however_an_optional_probe_fails() {
+    let probes = [
+        (OptionalProbe::Metrics, "/metrics"),
+        (OptionalProbe::Models, "/v1/models"),
+        (OptionalProbe::ServerInfo, "/server_info"),
+    ];
+    let check = async |probe, path, status| {
+        let engine = FakeEngine::start().await;
+        engine.set(path, status, "<p>error 7 </p>");
+        let (covey, worker) = start(config(&engine)).await;
+        let _ = place(&covey, &worker).await;
+        if (probe, status) != (OptionalProbe::ServerInfo, 501) {
+            until("the failure is known", || {
+                error_of(&worker, probe).is_some()
+            })
+            .await;
+        }
+    };
+    let all = probes
+        .map(|(probe, path)| [200, 401, 501, 503, HANGS].map(|status| check(probe, path, status)));
+    futures_util::future::join_all(all.into_iter().flatten()).await;
+}
+
+#[tokio::test]
+async fn failing_metrics_keep_the_placements_and_end_a_reported_sleep() {
+    let engine = FakeEngine::start().await;
+    let (covey, worker) = start(config(&engine)).await;
+    let holders = place(&covey, &worker).await;
+    let paused = "process_start_time_seconds 1\nvllm:engine_sleep_state{sleep_state=\"awake\"} 0\n";
+    for status in [200, 401, 503] {
+        engine.set("/metrics", 200, paused);
+        until("it sleeps", || worker.health().is_asleep()).await;
+        assert_eq!(error_of(&worker, OptionalProbe::Metrics), None);
+        engine.set("/metrics", status, "<html>");
+        until("it is used again", || !worker.health().is_asleep()).await;
+    }
+    assert_eq!(holders(), Some(1));
 }

@@ -93,8 +93,18 @@ async fn doctor_names_workers_that_report_no_model() {
     let gateway = gateway_for(&engines, &[]).await;
     contains(
         &run(&gateway, &["doctor"]).await.1,
-        &["model *: 1 worker;", "it reports no model"],
+        &[
+            "model *: 1 worker;",
+            "it reports no model",
+            "/v1/models of the worker cannot be read (status 404",
+        ],
     );
+    let failures = crate::client::metric(
+        &gateway,
+        "covey_worker_probe_failures_total",
+        &[("probe", "models")],
+    );
+    assert!(failures.await >= Some(1.0));
 }
 
 /// Hazard: only requests with token IDs count, so a gateway without a tokenizer seems to have had none.

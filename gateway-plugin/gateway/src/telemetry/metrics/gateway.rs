@@ -159,6 +159,14 @@ fn workers(page: &mut Page<'_>, gateway: &Gateway) -> Result<(), Error> {
         Some((*id, <&str>::from(router.eligibility(worker).err()?), 1.0))
     });
     page.gauges_by_two(names::WORKER_INELIGIBLE, ["worker", "reason"], reasons)?;
+    let failures = named.iter().flat_map(|(id, worker)| {
+        let failed = worker
+            .probe_failures()
+            .into_iter()
+            .filter(|(_, it)| it.count > 0);
+        failed.map(|(probe, it)| (*id, <&str>::from(probe), it.count))
+    });
+    page.counters_by_two(names::WORKER_PROBE_FAILURES, ["worker", "probe"], failures)?;
     coverage(page, gateway, &named)
 }
 

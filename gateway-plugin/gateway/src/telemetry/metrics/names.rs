@@ -220,6 +220,10 @@ pub(super) const WORKER_INELIGIBLE: Named = (
     "covey_worker_ineligible",
     "1 for the reason why the worker gets no requests",
 );
+pub(super) const WORKER_PROBE_FAILURES: Named = (
+    "covey_worker_probe_failures",
+    "Failed reads of the models, metrics or server info of a healthy worker",
+);
 pub(super) const WORKER_EXTERNAL_LOAD: Named = (
     "covey_worker_external_requests",
     "Requests on the worker that no connected gateway has sent",
