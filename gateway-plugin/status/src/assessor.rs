@@ -209,7 +209,6 @@ impl Assessor {
             };
             return (word, worst.text.what.clone());
         }
-        let sum = |count: fn(&ModelView) -> usize| evidence.pools.iter().map(count).sum::<usize>();
         // These are no incident while they can be starting, and most have no pool yet. A wrong address must still be visible.
         let starting = match evidence.workers_in(WorkerState::Starting).count() {
             0 => String::new(),
@@ -218,7 +217,10 @@ impl Assessor {
                 plural(count, "has", "have")
             ),
         };
-        match (sum(|pool| pool.eligible_workers), sum(|pool| pool.workers)) {
+        // Not the sums of the pools: a worker with several models is in several.
+        let described = evidence.workers.values().filter(|it| it.pool.is_some());
+        let eligible = described.clone().filter(|it| it.ineligible.is_none());
+        match (eligible.count(), described.count()) {
             (0, _) => (
                 Serving::Waiting,
                 format!("no worker takes requests: they are starting, drained or asleep{starting}"),

@@ -5,7 +5,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use covey::fleet::Ineligible;
+use covey::fleet::{Ineligible, ModelCard};
 use covey::{Role, Router, Worker};
 use covey_crdt::id::WorkerId;
 use covey_mesh::feed::FeedHealth;
@@ -68,6 +68,10 @@ pub struct WorkerFacts {
     pub up: Option<bool>,
     /// Whether it gets requests, or why not.
     pub state: Option<WorkerState>,
+    /// Its first base model; `None` until it has answered.
+    pub pool: Option<String>,
+    /// Why it gets no requests: the name of an [`Ineligible`]. `None` if it is eligible.
+    pub ineligible: Option<String>,
     /// Whether the viewer knows the endpoint of its events.
     pub has_events: bool,
     /// Its capacity in tokens.
@@ -90,6 +94,14 @@ impl WorkerFacts {
                 url: Some(spec.url.clone()),
                 up: health.is_up(),
                 state: Some(WorkerState::of(router, worker)),
+                pool: worker
+                    .description()
+                    .base()
+                    .map(|name| ModelCard::base(name).id()),
+                ineligible: router
+                    .eligibility(worker)
+                    .err()
+                    .map(|reason| reason.to_string()),
                 // The caches of the other roles do not affect the selection.
                 has_events: matches!(spec.role, Role::Both | Role::Prefill)
                     && worker.description().events.is_some(),

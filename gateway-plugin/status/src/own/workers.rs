@@ -33,16 +33,23 @@ impl WorkerProblems {
         let mut is_any_usable = false;
         for pool in roster.models().pools() {
             let model = ModelCard::base(pool.name()).id();
-            let group = self.group(router, roster.of(pool.workers()));
-            is_any_usable |= group.is_usable;
-            problems.extend(group.failures(&model, needs_workers));
+            let workers = roster.of(pool.workers());
+            let all = self.group(router, workers.clone());
+            is_any_usable |= all.is_usable;
+            problems.extend(all.outage(&model).filter(|_| needs_workers));
+            // A worker with several models is one problem, which belongs to its first pool.
+            let own = workers.filter(|worker| worker.description().base() == Some(pool.name()));
+            let group = self.group(router, own);
+            problems.extend(group.failures(&model));
             problems.extend(self_check(pool, &model).or_else(|| group.predictions(&model)));
         }
         // A worker that has never answered has no pool. It can belong to any, so it causes an outage only if no pool is usable.
         let unknown = (roster.workers()).filter(|worker| roster.pool_of(worker).is_none());
         let has_outage = (problems.iter()).any(|it| it.kind == IncidentKind::NoWorker.name());
         let is_needed = needs_workers && !is_any_usable && !has_outage;
-        problems.extend(self.group(router, unknown).failures(ANY_MODEL, is_needed));
+        let unknown = self.group(router, unknown);
+        problems.extend(unknown.outage(ANY_MODEL).filter(|_| is_needed));
+        problems.extend(unknown.failures(ANY_MODEL));
         let disputed = roster.workers().filter(|worker| worker.is_disputed(now_us));
         let disputed: Vec<String> = disputed.map(|worker| worker.id().to_string()).collect();
         problems.extend(of_workers(IncidentKind::WorkerDisputed, "", &disputed));
@@ -110,12 +117,14 @@ struct Group {
 }
 
 impl Group {
-    /// Returns the problems of failed workers. `is_needed` tells whether requests fail without a usable one.
-    fn failures(&self, model: &str, is_needed: bool) -> impl Iterator<Item = Problem> + use<> {
+    /// Returns the problem that no worker is usable because some have failed.
+    fn outage(&self, model: &str) -> Option<Problem> {
         let failed = [&self.down[..], &self.stalled[..]].concat();
-        let outage = of_workers(IncidentKind::NoWorker, model, &failed);
+        of_workers(IncidentKind::NoWorker, model, &failed).filter(|_| !self.is_usable)
+    }
+
+    fn failures(&self, model: &str) -> impl Iterator<Item = Problem> + use<> {
         let problems = [
-            outage.filter(|_| is_needed && !self.is_usable),
             of_workers(IncidentKind::WorkerDown, model, &self.down),
             of_workers(IncidentKind::WorkerStalled, model, &self.stalled),
         ];

@@ -1,8 +1,11 @@
 //! Incidents, verdicts and results of a constructed mesh of five gateways, second by second.
 
+use covey::fleet::Check;
+use covey::{Clock, Config, ModelName, Router, WorkerSpec};
 use covey_mesh::input::{ModelStats, Problem};
 
 use super::*;
+use crate::own::OwnProblems;
 use crate::workers::WorkerState;
 use crate::{IncidentKind, Serving};
 
@@ -28,6 +31,9 @@ impl Rig {
             traffic: (10, 0),
             ..Self::default()
         };
+        for id in ["w0", "w1", "w2", "w3"] {
+            rig.set_worker(id, WorkerState::Up);
+        }
         rig.run(5);
         rig
     }
@@ -131,6 +137,7 @@ impl Rig {
     fn set_worker(&mut self, id: &str, state: WorkerState) {
         let facts = WorkerFacts {
             state: Some(state),
+            pool: (state != WorkerState::Starting).then(|| "m".to_owned()),
             ..WorkerFacts::default()
         };
         self.workers.insert(worker(id), facts);
@@ -479,4 +486,38 @@ fn a_peer_that_keeps_inventing_models_causes_a_bounded_number_of_rows() {
         rig.run(1);
     }
     assert_eq!(rig.run(1).models.len(), 257);
+}
+
+#[test]
+fn a_worker_with_several_models_is_counted_once() {
+    let spec = |url| {
+        let mut spec = WorkerSpec::parse(url).expect("a URL");
+        spec.models = ["a", "b"]
+            .map(|name| ModelName::new(name).expect("a name"))
+            .into();
+        spec
+    };
+    let config = Config::new(vec![spec("http://w0:1"), spec("http://w1:1")]);
+    let router = Router::new(config, 1, Clock::new(|| 1)).expect("valid settings");
+    let workers: Vec<_> = router.roster().workers().cloned().collect();
+    for worker in &workers {
+        router.probes().record_check(worker, Check::Passed);
+    }
+    let (mut builder, mut view) = (SnapshotBuilder::default(), mesh());
+    let mut snapshot = |t_ms| {
+        let problems = OwnProblems::default().report(&router, true, Vec::new());
+        change(&mut view, 0, |summary| {
+            summary.routing.get_or_insert_default().problems = problems
+        });
+        builder.snapshot(Scene {
+            pools: &ModelView::of_all(&router),
+            ..scene(t_ms, &view, None, &WorkerFacts::of_all(&router))
+        })
+    };
+    assert_eq!(snapshot(0).serving.why, "2 of 2 workers take requests");
+    router.probes().record_unreachable(&workers[1]);
+    assert_eq!(snapshot(1_000).serving.why, "1 of 2 workers take requests");
+    let incidents = snapshot(9_000).incidents;
+    let texts: Vec<_> = incidents.iter().map(|it| &it.what).collect();
+    assert_eq!(texts, ["1 worker of model a is down"]);
 }
