@@ -5,9 +5,11 @@ use std::collections::BTreeMap;
 use covey::WorkerId;
 
 use super::findings::links::Links;
-use super::findings::{Finding, Reporter, replicas, reported, settings};
-use super::incident::{Incident, IncidentKind};
+use super::findings::{Finding, replicas, reported, settings};
+use super::incident::Incident;
+use super::incident_kind::IncidentKind;
 use super::models::ModelView;
+use super::reports::Reporter;
 use super::results::{Results, SHARE_MS};
 use super::text::{duration, plural};
 use super::tracker::Tracker;

@@ -10,9 +10,9 @@ use covey_mesh::status::Status;
 use covey_mesh::summary::{DELAY_BOUNDS_MS, MeshView};
 
 use super::assessor::{Assessor, Evidence};
-use super::findings::Reporter;
 use super::findings::links::Links;
 use super::groups::{self, Pair};
+use super::reports::Reporter;
 use super::workers::WorkerFacts;
 use super::{
     Cell, FaultView, GatewayView, LAST_SEEN_MS_MAX, MeshSnapshot, ModelView, REPORT_MS_MAX, SCHEMA,

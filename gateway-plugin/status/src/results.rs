@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, VecDeque};
 use covey_mesh::input::{FIRST_TOKEN_BOUNDS_MS, ModelStats};
 use serde::{Deserialize, Serialize};
 
-use super::findings::Reporter;
+use super::reports::Reporter;
 
 /// Window for the rate of requests and errors in milliseconds. It is short, so that an outage shows at once.
 const RATE_MS: u64 = 10_000;

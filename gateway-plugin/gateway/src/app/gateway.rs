@@ -57,11 +57,7 @@ impl Readiness {
         match self {
             Self::Ready => "ready".to_owned(),
             Self::Joining(phase) => {
-                let phase = match phase {
-                    Phase::Joining => "joining",
-                    Phase::Clean => "clean",
-                    Phase::Dirty => "dirty",
-                };
+                let phase = covey_status::phase_name(phase);
                 format!(
                     "the replica is {phase}: waiting until it has all coverage of the mesh, or is alone"
                 )
@@ -236,25 +232,8 @@ impl Gateway {
     /// Returns the readiness and the text of `/readyz`: the reason, and the warnings of the mesh.
     pub(crate) fn readiness_text(&self) -> (Readiness, String) {
         let readiness = self.readiness();
-        let (roster, now_us) = (self.router().roster(), self.router().clock().now_us());
-        let down = roster
-            .workers()
-            .filter(|worker| worker.health().is_down())
-            .count();
-        let down =
-            (down > 0).then(|| format!("{down} of {} workers are down", roster.workers().count()));
-        let disputed = roster.workers().filter(|worker| worker.is_disputed(now_us));
-        let disputed = disputed.map(|worker| {
-            format!(
-                "other gateways use the ID {} for another worker",
-                worker.id()
-            )
-        });
-        let warnings = down
-            .into_iter()
-            .chain(disputed)
-            .chain(self.refused_workers())
-            .chain(warnings(&self.mesh().status()));
+        let warnings = covey_status::own::warnings(self.router(), &self.mesh().status());
+        let warnings = warnings.into_iter().chain(self.refused_workers());
         let lines: String = warnings.map(|text| format!("warning: {text}\n")).collect();
         (readiness, format!("{}\n{lines}", readiness.reason()))
     }
@@ -306,21 +285,4 @@ fn accepts_requests(router: &Router) -> bool {
     };
     // Requests that wait for a cold start are the signal for the autoscaler.
     !router.config().cold_start_timeout.is_zero() || router.roster().workers().any(is_usable)
-}
-
-/// Returns configuration errors that do not stop the gateway.
-pub(crate) fn warnings(status: &Status) -> Vec<String> {
-    let shared = status.shares_name.then(|| {
-        format!(
-            "another live gateway is also called {}: give each gateway its own --mesh-name",
-            status.name
-        )
-    });
-    let refused = status.refused.as_ref().map(|cluster| {
-        format!("gateways of cluster {cluster:?} refuse this one: set the same mesh.cluster on all gateways")
-    });
-    let alone = (status.has_met_no_peer && status.refused.is_none()).then(|| {
-        "no other gateway has replied: check --mesh-seeds and --mesh-secret-file".to_owned()
-    });
-    shared.into_iter().chain(refused).chain(alone).collect()
 }

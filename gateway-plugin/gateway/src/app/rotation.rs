@@ -86,7 +86,7 @@ impl Rotation {
             Err(error) => Some((SecretProblem::Unusable, error)),
         };
         if let Some((new, error)) = problem.as_ref().filter(|_| problem != self.problem) {
-            warn!("{}. {} {}", new.what(error), new.effect(), new.action());
+            warn!("{}", new.text(error));
         }
         self.problem = problem;
         (self.last_read, self.is_last_read_applied) = (Some(read), true);

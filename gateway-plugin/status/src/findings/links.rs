@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use super::{Finding, SEPARATE, Text};
-use crate::incident::IncidentKind;
+use crate::incident_kind::IncidentKind;
 use crate::text::{list, plural};
 use crate::{Cell, GatewayView, LAST_SEEN_MS_MAX, REPORT_MS_MAX};
 

@@ -8,25 +8,14 @@ pub(super) mod replicas;
 pub(super) mod reported;
 pub(super) mod settings;
 
-use covey_mesh::input::RoutingStats;
-
-use super::incident::{Incident, IncidentKind};
+use super::incident::{Incident, SEPARATE, Text};
+use super::incident_kind::IncidentKind;
+use super::reports::Reporter;
 use super::results::Failing;
 use super::text::{list, model, plural};
 
 /// Time after which the other gateways read the KV events that a silent one has read, in milliseconds.
 const TAKEN_OVER_MS: u64 = 30_000;
-
-/// Effect of every problem that separates replicas.
-const SEPARATE: &str =
-    "This fails no request. A conversation that moves between these gateways can miss its cache.";
-
-/// A gateway with a recent report.
-#[derive(Clone, Copy, Debug)]
-pub(super) struct Reporter<'a> {
-    pub(super) name: &'a str,
-    pub(super) stats: &'a RoutingStats,
-}
 
 /// A problem in one snapshot.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -40,24 +29,6 @@ pub(super) struct Finding {
     /// Milliseconds for which it is known to have lasted.
     pub(super) for_ms: u64,
     pub(super) text: Text,
-}
-
-/// The sentences of an [`Incident`].
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Text {
-    pub(super) what: String,
-    pub(super) effect: String,
-    pub(super) action: String,
-}
-
-impl Text {
-    fn new(what: impl Into<String>, effect: impl Into<String>, action: impl Into<String>) -> Self {
-        Self {
-            what: what.into(),
-            effect: effect.into(),
-            action: action.into(),
-        }
-    }
 }
 
 impl Finding {
@@ -122,7 +93,7 @@ impl Finding {
     /// Describes requests that keep failing. `ejected` are the workers that the viewer has ejected.
     pub(super) fn of_failing(failing: &Failing, ejected: &[String]) -> Self {
         let (percent, error) = (100.0 * failing.share, &failing.last_error);
-        // The name of a fault. Their list needs the feature `server`, which the simulator lacks.
+        // The name of a fault. The gateway's crate defines their list.
         let action = if error == "no_worker" {
             // A worker that has failed is another incident.
             "No worker takes these requests: `covey workers list` shows why. If one has never answered, check its address and whether it still starts. Add or wake those that are drained or asleep.".to_owned()

@@ -2,7 +2,7 @@
 
 use super::{Finding, SEPARATE, Text};
 use crate::GatewayView;
-use crate::incident::IncidentKind;
+use crate::incident_kind::IncidentKind;
 use crate::text::{duration, list};
 
 /// Returns the finding about the gateways with a recent report whose clocks are wrong.

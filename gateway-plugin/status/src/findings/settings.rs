@@ -4,7 +4,7 @@ use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
 use super::{Finding, Reporter, SEPARATE, Text};
-use crate::incident::IncidentKind;
+use crate::incident_kind::IncidentKind;
 use crate::text::{list, plural};
 
 /// Name under which a gateway reports its version of Covey and its wire versions.

@@ -8,6 +8,7 @@ mod problems;
 mod settings;
 mod workers;
 
+pub use crate::incident_kind::problem;
 pub use pool_counters::{Ended, PoolCounters};
-pub use problems::{OwnProblems, RecentIncrease, problem};
+pub use problems::{OwnProblems, RecentIncrease, warnings};
 pub use settings::{shared_settings, short_hash};

@@ -5,11 +5,12 @@
 use std::collections::BTreeMap;
 
 use covey::{Router, WorkerId};
-use covey_mesh::input::{Problem, short_text};
-use covey_mesh::limits::{SUMMARY_NAMES_MAX, SUMMARY_PROBLEMS_MAX, SUMMARY_TEXT_BYTES_MAX};
+use covey_mesh::input::Problem;
+use covey_mesh::limits::SUMMARY_PROBLEMS_MAX;
+use covey_mesh::status::Status;
 
 use super::workers::WorkerProblems;
-use crate::IncidentKind;
+use crate::incident_kind::{IncidentKind, problem};
 
 /// Time for which an event that leaves no state behind is a problem, in microseconds.
 const RECENT_US: u64 = 60_000_000;
@@ -59,6 +60,41 @@ impl OwnProblems {
     }
 }
 
+/// Returns the warnings of `/readyz`. Unlike incidents, they have no delay, and concern only this gateway.
+#[must_use]
+pub fn warnings(router: &Router, status: &Status) -> Vec<String> {
+    let (roster, now_us) = (router.roster(), router.clock().now_us());
+    let mut warnings = Vec::new();
+    let down = roster.workers().filter(|it| it.health().is_down()).count();
+    if down > 0 {
+        warnings.push(format!(
+            "{down} of {} workers are down",
+            roster.workers().count()
+        ));
+    }
+    let mut add = |kind: IncidentKind, subject, location: &str| {
+        if let Some(text) = kind.describe(subject) {
+            warnings.push(format!("{} ({location}). {}", text.what, text.action));
+        }
+    };
+    for worker in roster.workers().filter(|it| it.is_disputed(now_us)) {
+        add(IncidentKind::WorkerDisputed, "", &worker.id().to_string());
+    }
+    if status.shares_name {
+        add(IncidentKind::NameShared, "", &status.name);
+    }
+    if let Some(cluster) = &status.refused {
+        add(
+            IncidentKind::Refused,
+            "cluster",
+            &format!("the other one is {cluster:?}"),
+        );
+    } else if status.has_met_no_peer {
+        add(IncidentKind::NoSeed, "", &status.name);
+    }
+    warnings
+}
+
 /// Detects whether a counter has increased in the last minute.
 #[derive(Debug, Default)]
 pub struct RecentIncrease {
@@ -74,25 +110,6 @@ impl RecentIncrease {
         }
         self.increased_us
             .is_some_and(|at_us| now_us.saturating_sub(at_us) < RECENT_US)
-    }
-}
-
-/// Returns a valid problem that has just started.
-#[must_use]
-pub fn problem(kind: IncidentKind, subject: &str, names: &[String], detail: &str) -> Problem {
-    let shown = names.iter().take(SUMMARY_NAMES_MAX);
-    let mut short = short_text(detail).to_string();
-    // A text that is too long ends with its last whole clause.
-    if detail.len() > SUMMARY_TEXT_BYTES_MAX {
-        short.truncate(short.rfind([',', ';']).unwrap_or(short.len()));
-    }
-    Problem {
-        kind: kind.name().into(),
-        subject: short_text(subject),
-        names: shown.map(|name| short_text(name)).collect(),
-        count: u32::try_from(names.len()).unwrap_or(u32::MAX),
-        detail: short,
-        for_ms: 0,
     }
 }
 

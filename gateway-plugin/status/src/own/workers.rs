@@ -10,8 +10,7 @@ use covey::router::ENGINE_START_MAX;
 use covey::{ANY_MODEL, Router, Worker, WorkerId};
 use covey_mesh::input::Problem;
 
-use super::problems::problem;
-use crate::IncidentKind;
+use crate::incident_kind::{IncidentKind, problem};
 
 /// The state between two reports.
 #[derive(Debug, Default)]

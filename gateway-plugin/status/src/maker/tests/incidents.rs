@@ -414,7 +414,11 @@ fn each_reported_kind_has_all_its_sentences() {
             found += 1;
         }
     }
-    assert_eq!(found, 14);
+    let reported = IncidentKind::VARIANTS
+        .iter()
+        .filter_map(|kind| kind.describe(""));
+    assert_eq!(found, reported.count());
+    assert!(found >= 14);
 }
 
 #[test]
