@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use covey::WorkerId;
 
+use super::convergence::{difference, difference_of_all};
 use super::findings::links::Links;
 use super::findings::{Finding, replicas, reported, settings};
 use super::incident::Incident;
@@ -13,7 +14,7 @@ use super::reports::Reporter;
 use super::results::{Results, SHARE_MS};
 use super::text::{duration, plural};
 use super::tracker::Tracker;
-use super::verdict::{Held, SILENT_MS_MAX, Serving, Verdict, difference, difference_of_all};
+use super::verdict::{SILENT_MS_MAX, Serving, StableVerdict, Verdict};
 use super::workers::{WorkerFacts, WorkerState};
 use super::{GatewayView, Viewer};
 
@@ -52,8 +53,8 @@ pub(super) struct Assessor {
     /// A clock that follows the times of the snapshots, but never goes back.
     pub(super) now_ms: u64,
     pub(super) results: Results,
-    pub(super) mesh: Held<Verdict>,
-    pub(super) serving: Held<Serving>,
+    pub(super) mesh: StableVerdict<Verdict>,
+    pub(super) serving: StableVerdict<Serving>,
     tracker: Tracker,
     /// Last time at which a pool had no worker, by model; the empty name stands for all.
     without_workers_ms: BTreeMap<String, u64>,
@@ -79,9 +80,9 @@ impl Assessor {
         (self.tracker).remove(|finding| causes.iter().any(|cause| cause.explains(finding)));
 
         let (word, why) = self.mesh_verdict(evidence, difference);
-        self.mesh.update(elapsed_ms, word, why);
+        self.mesh.update(self.now_ms, word, why);
         let (word, why) = self.serving_verdict(evidence);
-        self.serving.update(elapsed_ms, word, why);
+        self.serving.update(self.now_ms, word, why);
     }
 
     /// Returns the incidents, the worst first. `t_ms` is the time of the snapshot.

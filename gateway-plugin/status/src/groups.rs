@@ -4,7 +4,7 @@
 
 use covey_mesh::status::{LAST_SEEN_MS_MAX, Phase};
 
-use super::verdict::LAG_MS_MAX;
+use super::convergence::LAG_MS_MAX;
 use super::{Cell, GatewayView};
 
 /// Result of comparing two replicas.

@@ -9,9 +9,11 @@
 
 pub mod archive;
 mod assessor;
+mod convergence;
 mod feeds;
 mod findings;
 mod groups;
+mod hysteresis;
 mod incident;
 mod incident_kind;
 mod maker;
@@ -29,6 +31,7 @@ mod verdict;
 mod worker_reports;
 mod workers;
 
+pub use convergence::{LAG_MS_MAX, difference};
 pub use covey_mesh::status::LAST_SEEN_MS_MAX;
 pub use findings::settings::{SECRETS_SETTING, VERSION_SETTING};
 pub use incident::{Incident, Severity, Text};
@@ -38,7 +41,7 @@ pub use models::{CurveView, ModelView};
 pub use results::ResultsView;
 pub use secret_problem::SecretProblem;
 pub use text::phase_name;
-pub use verdict::{LAG_MS_MAX, SILENT_MS_MAX, Serving, ServingView, Verdict, difference};
+pub use verdict::{SILENT_MS_MAX, Serving, ServingView, Verdict};
 pub use workers::{FoundWorkers, WorkerFacts, WorkerIndex, WorkerState};
 
 use std::collections::BTreeMap;

@@ -110,7 +110,7 @@ impl SnapshotBuilder {
                 workers: scene.workers,
             },
         );
-        let verdict = self.verdict(&scene, &gateways, &recent, links.counts());
+        let verdict = self.verdict(&scene, &gateways, &recent, &links);
         let Assessor {
             now_ms,
             results,
@@ -125,9 +125,9 @@ impl SnapshotBuilder {
             t_ms: scene.t_ms,
             source: scene.source,
             serving: ServingView {
-                word: serving.word,
+                word: serving.word.value,
                 why: serving.why.clone(),
-                since_ms: scene.t_ms.saturating_sub(serving.for_ms),
+                since_ms: scene.t_ms.saturating_sub(now_ms - serving.word.changed_ms),
             },
             verdict,
             incidents: self.assessor.incidents(scene.t_ms),
@@ -153,10 +153,16 @@ impl SnapshotBuilder {
         scene: &Scene<'_>,
         gateways: &[GatewayView],
         recent: &[bool],
-        (seen, missing): (usize, usize),
+        links: &Links<'_>,
     ) -> VerdictView {
-        let (now, word) = (scene.t_ms, self.assessor.mesh.word);
-        if word == Verdict::Converged && self.assessor.mesh.is_current() {
+        let mesh = &self.assessor.mesh.word;
+        let (now, word, for_ms) = (
+            scene.t_ms,
+            mesh.value,
+            self.assessor.now_ms - mesh.changed_ms,
+        );
+        let (seen, missing) = links.counts();
+        if word == Verdict::Converged && mesh.is_current() {
             self.converged_ms = Some(now);
         }
         let (worst_lag_ops, worst_lag_ms) =
@@ -167,7 +173,7 @@ impl SnapshotBuilder {
         VerdictView {
             word,
             why: self.assessor.mesh.why.clone(),
-            since_ms: now.saturating_sub(self.assessor.mesh.for_ms),
+            since_ms: now.saturating_sub(for_ms),
             converged_ms: self.converged_ms,
             worst_lag_ops,
             worst_lag_ms,

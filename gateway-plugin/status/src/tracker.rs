@@ -5,6 +5,7 @@
 use std::collections::BTreeMap;
 
 use super::findings::Finding;
+use super::hysteresis::Hysteresis;
 
 /// Milliseconds for which a problem must be absent before its incident ends.
 const END_MS: u64 = 3_000;
@@ -21,29 +22,36 @@ struct Tracked {
     last_ms: u64,
     /// Milliseconds for which the problem had lasted before the first of them.
     earlier_ms: u64,
-    is_incident: bool,
+    is_incident: Hysteresis<bool>,
 }
 
 impl Tracker {
     /// Records the findings of a snapshot.
     pub(super) fn update(&mut self, now_ms: u64, findings: Vec<Finding>) {
         for finding in findings {
-            let known = self.0.remove(&finding.key);
-            let (first_ms, earlier_ms, was_incident) = known
-                .map_or((now_ms, finding.for_ms, false), |known| {
-                    (known.first_ms, known.earlier_ms, known.is_incident)
+            let tracked = self
+                .0
+                .entry(finding.key.clone())
+                .or_insert_with(|| Tracked {
+                    earlier_ms: finding.for_ms,
+                    finding: finding.clone(),
+                    first_ms: now_ms,
+                    last_ms: now_ms,
+                    is_incident: Hysteresis::default(),
                 });
-            let tracked = Tracked {
-                is_incident: was_incident || now_ms - first_ms >= finding.kind.delay_ms(),
-                finding,
-                first_ms,
-                last_ms: now_ms,
-                earlier_ms,
-            };
-            self.0.insert(tracked.finding.key.clone(), tracked);
+            tracked
+                .is_incident
+                .update(now_ms, true, finding.kind.delay_ms());
+            (tracked.finding, tracked.last_ms) = (finding, now_ms);
         }
         self.0.retain(|_, tracked| {
-            tracked.last_ms == now_ms || (tracked.is_incident && now_ms - tracked.last_ms < END_MS)
+            if tracked.last_ms == now_ms {
+                return true;
+            }
+            // The problem can have ended right after its last finding.
+            tracked.is_incident.update(tracked.last_ms, false, END_MS);
+            tracked.is_incident.update(now_ms, false, END_MS);
+            tracked.is_incident.value
         });
     }
 
@@ -54,7 +62,7 @@ impl Tracker {
 
     /// Returns the incidents with their durations in milliseconds, the worst first.
     pub(super) fn incidents(&self, now_ms: u64) -> Vec<(&Finding, u64)> {
-        let raised = self.0.values().filter(|tracked| tracked.is_incident);
+        let raised = self.0.values().filter(|tracked| tracked.is_incident.value);
         let mut incidents: Vec<_> = raised
             .map(|it| (&it.finding, now_ms - it.first_ms + it.earlier_ms))
             .collect();

@@ -1,18 +1,14 @@
 //! The two verdicts: whether requests are served, and whether the replicas have converged.
 //!
-//! Both follow the incidents, which have hysteresis. [`Held`] also skips the states in between, so that one fault changes a verdict
+//! Both follow the incidents, which have hysteresis. [`StableVerdict`] also skips the states in between, so that one fault changes a verdict
 //! twice. Upholds I12: a verdict becomes `converged` only with recent exchanges from all peers, and is `unknown` without data.
 
-use covey_mesh::status::{LAST_SEEN_MS_MAX, PeerStatus, Phase, Status};
 use serde::{Deserialize, Serialize};
 
-use super::GatewayView;
-use super::text::{duration, phase_name};
+use crate::hysteresis::Hysteresis;
 
 /// Largest age of a usable status or snapshot in milliseconds.
 pub const SILENT_MS_MAX: u64 = 3_000;
-/// Replicas count as equal if no op has been missing for this many milliseconds: traffic is always in flight.
-pub const LAG_MS_MAX: u64 = 1_000;
 /// Milliseconds for which a state in between must last before it is shown. After a partition, gateways reconnect within this time.
 const BETWEEN_MS: u64 = 8_000;
 /// Milliseconds for which some requests must fail before this is the verdict. If all workers have died, that is known by then.
@@ -88,12 +84,12 @@ pub struct ServingView {
 }
 
 /// A verdict with rules for its changes.
-pub(super) trait Word: Copy + Default + Ord {
+pub(super) trait Delayed: Copy + Default + Ord {
     /// Returns the milliseconds for which the state must differ from `self` before `next` is shown.
     fn delay_ms(self, next: Self) -> u64;
 }
 
-impl Word for Verdict {
+impl Delayed for Verdict {
     fn delay_ms(self, next: Self) -> u64 {
         match (self, next) {
             (Self::Unknown, _) | (_, Self::Converged) => 0,
@@ -104,7 +100,7 @@ impl Word for Verdict {
     }
 }
 
-impl Word for Serving {
+impl Delayed for Serving {
     fn delay_ms(self, next: Self) -> u64 {
         match (self, next) {
             (Self::Outage, Self::Failing | Self::Waiting) | (Self::Served, Self::Waiting) => {
@@ -116,94 +112,73 @@ impl Word for Serving {
     }
 }
 
-/// The verdict that is shown.
+/// A verdict after hysteresis, with the last reason that was given for it.
 #[derive(Debug, Default)]
-pub(super) struct Held<W> {
-    pub(super) word: W,
+pub(super) struct StableVerdict<W> {
+    pub(super) word: Hysteresis<W>,
     pub(super) why: String,
-    /// Milliseconds since the last change of `word`.
-    pub(super) for_ms: u64,
-    /// Milliseconds for which the state has differed from `word`; `None` if it does not.
-    differs_ms: Option<u64>,
 }
 
-impl<W: Word> Held<W> {
-    /// Returns whether `word` is the present state, and not only held.
-    pub(super) const fn is_current(&self) -> bool {
-        self.differs_ms.is_none()
-    }
-
-    /// Records the present state, `elapsed_ms` after the previous one.
-    pub(super) fn update(&mut self, elapsed_ms: u64, word: W, why: String) {
-        self.for_ms += elapsed_ms;
-        let differs_ms = self.differs_ms.map_or(0, |ms| ms + elapsed_ms);
-        if word != self.word && differs_ms < self.word.delay_ms(word) {
-            self.differs_ms = Some(differs_ms);
-            return;
+impl<W: Delayed> StableVerdict<W> {
+    pub(super) fn update(&mut self, now_ms: u64, word: W, why: String) {
+        self.word
+            .update(now_ms, word, self.word.value.delay_ms(word));
+        if self.word.is_current() {
+            self.why = why;
         }
-        if word != self.word {
-            self.for_ms = 0;
-        }
-        (self.word, self.why, self.differs_ms) = (word, why, None);
     }
-}
-
-/// Returns why the replica of a gateway and those of its peers are not known to be equal now; `None` if they are.
-#[must_use]
-pub fn difference(status: &Status) -> Option<String> {
-    if status.phase != Phase::Clean {
-        return Some(format!("{} is {}", status.name, phase_name(status.phase)));
-    }
-    let mut present = status.peers.iter().filter(|peer| !peer.left);
-    let peer = present.find(|peer| is_silent(peer) || !is_equal(status, peer))?;
-    Some(format!("{} {}", peer.name, reason(peer)))
-}
-
-/// Returns the same for the simulator, which has the reports of all gateways.
-pub(super) fn difference_of_all(gateways: &[GatewayView]) -> Option<String> {
-    let present = || gateways.iter().filter(|row| !row.left);
-    if let Some(row) = present().find(|row| row.phase != Some(Phase::Clean)) {
-        let phase = row.phase.map_or("not running", phase_name);
-        return Some(format!("{} is {phase}", row.name));
-    }
-    let row = present().find(|row| row.group != Some(0))?;
-    Some(format!(
-        "the replica of {} differs from most others",
-        row.name
-    ))
-}
-
-/// Returns the reason why a peer is not equal.
-fn reason(peer: &PeerStatus) -> String {
-    match (peer.linked, peer.phase) {
-        (false, _) => "is not connected".to_owned(),
-        _ if is_silent(peer) => {
-            let ms = peer.last_seen_ms.unwrap_or(0);
-            format!("has not replied for {}", duration(ms))
-        }
-        (true, Some(phase @ (Phase::Joining | Phase::Dirty))) => {
-            format!("is {}", phase_name(phase))
-        }
-        (true, _) => match (peer.their_lag_ops, peer.lag_ops) {
-            (Some(ops), _) if ops > 0 => format!("is missing {ops} updates"),
-            (_, Some(ops)) if ops > 0 => format!("has {ops} updates that this gateway is missing"),
-            _ => "has not reported its state yet".to_owned(),
-        },
-    }
-}
-
-fn is_silent(peer: &PeerStatus) -> bool {
-    peer.last_seen_ms.is_some_and(|ms| ms > LAST_SEEN_MS_MAX)
-}
-
-/// Returns whether the peer is clean and equal, except for ops in flight.
-fn is_equal(status: &Status, peer: &PeerStatus) -> bool {
-    let same_ops = peer.vector.as_deref() == Some(status.vector.as_str());
-    let same = same_ops && peer.digest.is_some() && peer.digest == status.digest;
-    let recent = |lag: Option<u64>| lag.is_some_and(|ms| ms < LAG_MS_MAX);
-    let close = !same_ops && recent(peer.lag_ms) && recent(peer.their_lag_ms);
-    peer.linked && peer.phase == Some(Phase::Clean) && (same || close)
 }
 
 #[cfg(test)]
-mod tests;
+mod tests {
+    use super::*;
+
+    /// Returns the verdicts that are shown for states that each last some seconds.
+    fn shown<W: Delayed>(states: &[(W, u64)]) -> Vec<W> {
+        let (mut verdict, mut shown) = (StableVerdict::default(), Vec::new());
+        for (word, seconds) in states {
+            for _ in 0..*seconds {
+                verdict.update(shown.len() as u64 * 1_000, *word, String::new());
+                shown.push(verdict.word.value);
+            }
+        }
+        shown.dedup();
+        shown
+    }
+
+    #[test]
+    fn short_states_in_between_are_skipped_and_lasting_ones_are_shown() {
+        use Verdict::{Converged, Converging, Degraded, Partitioned};
+        let partition = [
+            (Converged, 1),
+            (Converging, 3),
+            (Partitioned, 20),
+            (Degraded, 2),
+            (Converging, 4),
+            (Converged, 1),
+        ];
+        assert_eq!(shown(&partition), [Converged, Partitioned, Converged]);
+        let lasting = [
+            (Converged, 1),
+            (Converging, 10),
+            (Partitioned, 1),
+            (Degraded, 10),
+        ];
+        assert_eq!(
+            shown(&lasting),
+            [Converged, Converging, Partitioned, Degraded]
+        );
+
+        use Serving::{Failing, Outage, Served, Waiting};
+        let outage = [
+            (Served, 1),
+            (Waiting, 1),
+            (Failing, 1),
+            (Outage, 20),
+            (Failing, 3),
+            (Served, 1),
+        ];
+        assert_eq!(shown(&outage), [Served, Outage, Served]);
+        assert_eq!(shown(&[(Served, 1), (Failing, 5)]), [Served, Failing]);
+    }
+}

@@ -1,4 +1,4 @@
-//! Differences for given states of peers, and the changes of verdicts.
+//! Differences for given states of peers.
 
 use super::*;
 
@@ -87,53 +87,4 @@ fn a_difference_names_the_gateway_and_the_reason() {
         ..status(vec![peer("a")])
     };
     assert_eq!(difference(&dirty).as_deref(), Some("me is dirty"));
-}
-
-/// Returns the verdicts that are shown for states that each last some seconds.
-fn shown<W: Word>(states: &[(W, u64)]) -> Vec<W> {
-    let (mut held, mut shown) = (Held::default(), Vec::new());
-    for (word, seconds) in states {
-        for _ in 0..*seconds {
-            held.update(1_000, *word, String::new());
-            shown.push(held.word);
-        }
-    }
-    shown.dedup();
-    shown
-}
-
-#[test]
-fn short_states_in_between_are_skipped_and_lasting_ones_are_shown() {
-    use Verdict::{Converged, Converging, Degraded, Partitioned};
-    let partition = [
-        (Converged, 1),
-        (Converging, 3),
-        (Partitioned, 20),
-        (Degraded, 2),
-        (Converging, 4),
-        (Converged, 1),
-    ];
-    assert_eq!(shown(&partition), [Converged, Partitioned, Converged]);
-    let lasting = [
-        (Converged, 1),
-        (Converging, 10),
-        (Partitioned, 1),
-        (Degraded, 10),
-    ];
-    assert_eq!(
-        shown(&lasting),
-        [Converged, Converging, Partitioned, Degraded]
-    );
-
-    use Serving::{Failing, Outage, Served, Waiting};
-    let outage = [
-        (Served, 1),
-        (Waiting, 1),
-        (Failing, 1),
-        (Outage, 20),
-        (Failing, 3),
-        (Served, 1),
-    ];
-    assert_eq!(shown(&outage), [Served, Outage, Served]);
-    assert_eq!(shown(&[(Served, 1), (Failing, 5)]), [Served, Failing]);
 }
