@@ -15,7 +15,7 @@ use covey_crdt::hash::HashKey;
 use covey_crdt::id::{BootId, GatewayName, Incarnation, ReplicaId, WorkerId};
 use covey_crdt::timestamp::WallMs;
 use covey_gateway::dashboard::History;
-use covey_gateway::status::{Scene, SnapshotBuilder, Source, WorkerFacts, WorkerIndex};
+use covey_gateway::status::{Scene, SnapshotBuilder, Source, WorkerIndex, WorkerView};
 use covey_mesh::feed::Role;
 use covey_mesh::input::{Input, Local, MonoTime};
 use covey_mesh::limits::SUMMARY_WORKERS;
@@ -38,12 +38,12 @@ fn main() {
         for (nth, report) in (0..).zip(&mut reports) {
             report.summary = Arc::new(summary(nth, second));
         }
-        let (view, facts) = timed(&mut times[0], || {
+        let (view, local) = timed(&mut times[0], || {
             let mut view = node.view(MonoTime::from_ms(0));
             black_box(&view);
             view.gateways.clone_from(&reports);
-            let facts = (0..WORKERS).map(|nth| (worker(nth), facts(nth)));
-            (Arc::new(view), facts.collect::<BTreeMap<_, _>>())
+            let local = (0..WORKERS).map(|nth| (worker(nth), local(nth)));
+            (Arc::new(view), local.collect::<BTreeMap<_, _>>())
         });
         let scene = Scene {
             t_ms: START_MS + second * 1_000,
@@ -51,14 +51,15 @@ fn main() {
             viewer: None,
             view: &view,
             gone: &[],
-            workers: &facts,
+            workers: &local,
             pools: &[],
             faults: Vec::new(),
         };
         let snapshot = timed(&mut times[1], || builder.snapshot(scene));
         let workers = WorkerIndex {
             view,
-            facts,
+            local,
+            overdue: Vec::new(),
             silent_ms: 0,
         };
         timed(&mut times[2], || history.push(snapshot, Some(workers)));
@@ -115,11 +116,11 @@ fn gateway(nth: u64) -> GatewayName {
     GatewayName::new(&format!("gw-{nth}")).expect("a name")
 }
 
-fn facts(nth: u64) -> WorkerFacts {
-    WorkerFacts {
+fn local(nth: u64) -> WorkerView {
+    WorkerView {
         url: Some(format!("http://10.0.{}.{}:8000", nth / 250, nth % 250)),
         up: Some(true),
-        ..WorkerFacts::default()
+        ..WorkerView::default()
     }
 }
 

@@ -290,7 +290,7 @@ mod tests {
     use xxhash_rust::xxh3::xxh3_64;
 
     use super::*;
-    use crate::{Cell, CoverageView, GatewayView, WORKERS_MAX, WorkerView};
+    use crate::{Cell, CoverageView, GatewayView, ListedWorker, WORKERS_MAX};
 
     /// Returns a snapshot with random digests and times, which compress badly.
     fn encoded(gateways: u64) -> Encoded {
@@ -314,11 +314,11 @@ mod tests {
                 .collect(),
             ..GatewayView::default()
         };
-        let worker = |nth| WorkerView {
+        let worker = |nth| ListedWorker {
             by: (0..gateways)
                 .map(|of| Some(coverage(random(nth, of))))
                 .collect(),
-            ..WorkerView::default()
+            ..ListedWorker::default()
         };
         Encoded::new(&mut MeshSnapshot {
             gateways: (0..gateways).map(gateway).collect(),

@@ -15,7 +15,7 @@ use super::results::{Results, SHARE_MS};
 use super::text::{duration, plural};
 use super::tracker::Tracker;
 use super::verdict::{SILENT_MS_MAX, Serving, StableVerdict, Verdict};
-use super::workers::{WorkerFacts, WorkerState};
+use super::worker::{WorkerState, WorkerView};
 use super::{GatewayView, Viewer};
 
 /// Milliseconds without a successful request after which failures are an outage. Reports arrive once a second.
@@ -37,13 +37,13 @@ pub(super) struct Evidence<'a> {
     /// Workers whose events no gateway receives.
     pub(super) unread: &'a [String],
     /// The workers of the viewer, including those without a pool.
-    pub(super) workers: &'a BTreeMap<WorkerId, WorkerFacts>,
+    pub(super) workers: &'a BTreeMap<WorkerId, WorkerView>,
 }
 
 impl Evidence<'_> {
     fn workers_in(&self, state: WorkerState) -> impl Iterator<Item = &WorkerId> {
         let workers = self.workers.iter();
-        workers.filter_map(move |(id, facts)| (facts.state == Some(state)).then_some(id))
+        workers.filter_map(move |(id, worker)| (worker.state == Some(state)).then_some(id))
     }
 }
 

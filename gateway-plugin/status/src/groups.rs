@@ -2,7 +2,7 @@
 //!
 //! Not here: the verdict (`overall`).
 
-use covey_mesh::status::{LAST_SEEN_MS_MAX, Phase};
+use covey_mesh::status::Phase;
 
 use super::convergence::LAG_MS_MAX;
 use super::{Cell, GatewayView};
@@ -37,10 +37,8 @@ pub(super) fn compare(one: &GatewayView, other: &GatewayView, cells: [Option<&Ce
         return Pair::Diverged;
     }
     // During a partition, the last reported lag is outdated.
-    let is_linked =
-        |cell: &&Cell| cell.linked && cell.last_seen_ms.is_some_and(|ms| ms <= LAST_SEEN_MS_MAX);
     let recent = |cell: Option<&Cell>| {
-        cell.filter(is_linked)
+        cell.filter(|cell| cell.is_up())
             .and_then(|cell| cell.lag_ms)
             .is_some_and(|ms| ms < LAG_MS_MAX)
     };
@@ -104,6 +102,7 @@ pub(super) fn set_groups(
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::LAST_SEEN_MS_MAX;
 
     fn gateway(name: &str, digest: &str, vector: &str) -> GatewayView {
         let text = |text: &str| Some(text.to_owned());

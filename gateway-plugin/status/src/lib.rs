@@ -10,6 +10,7 @@
 pub mod archive;
 mod assessor;
 mod convergence;
+mod details;
 mod feeds;
 mod findings;
 mod groups;
@@ -28,11 +29,13 @@ pub mod text;
 pub mod trace;
 mod tracker;
 mod verdict;
+mod worker;
 mod worker_reports;
 mod workers;
 
 pub use convergence::{LAG_MS_MAX, difference};
 pub use covey_mesh::status::LAST_SEEN_MS_MAX;
+pub use details::{PoolDetails, SelfCheckView, WorkerDetails};
 pub use findings::settings::{SECRETS_SETTING, VERSION_SETTING};
 pub use incident::{Incident, Severity, Text};
 pub use incident_kind::IncidentKind;
@@ -42,7 +45,8 @@ pub use results::ResultsView;
 pub use secret_problem::SecretProblem;
 pub use text::phase_name;
 pub use verdict::{SILENT_MS_MAX, Serving, ServingView, Verdict};
-pub use workers::{FoundWorkers, WorkerFacts, WorkerIndex, WorkerState};
+pub use worker::{WorkerState, WorkerView};
+pub use workers::{FoundWorkers, WorkerIndex};
 
 use std::collections::BTreeMap;
 
@@ -88,7 +92,7 @@ pub struct MeshSnapshot {
     /// Gateways in the order of their names.
     pub gateways: Vec<GatewayView>,
     /// Up to [`WORKERS_MAX`] workers: first those that fail, then those on which replicas differ, then those that get no requests.
-    pub workers: Vec<WorkerView>,
+    pub workers: Vec<ListedWorker>,
     /// Number of other workers.
     pub workers_hidden: u64,
     /// Number of feeds by state, over all workers.
@@ -198,6 +202,14 @@ pub struct Cell {
     pub offset_ms: Option<i64>,
 }
 
+impl Cell {
+    /// Returns whether it is connected, and has had a recent exchange.
+    #[must_use]
+    pub fn is_up(&self) -> bool {
+        self.linked && self.last_seen_ms.is_some_and(|ms| ms <= LAST_SEEN_MS_MAX)
+    }
+}
+
 type CellRow = (
     bool,
     Option<u64>,
@@ -295,26 +307,12 @@ pub struct EffectView {
     pub outcomes: BTreeMap<String, u64>,
 }
 
-/// A worker.
+/// A worker with the reports of all gateways about it.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-pub struct WorkerView {
-    /// Its id.
-    pub id: String,
-    /// Its address; `None` if this gateway is not configured with the worker.
-    pub url: Option<String>,
-    /// Whether this gateway can reach it.
-    pub up: Option<bool>,
-    /// Whether it gets requests from this gateway, or why not; `None` if this gateway is not configured with the worker.
-    #[serde(default)]
-    pub state: Option<WorkerState>,
-    /// Its capacity in tokens.
-    pub capacity_tokens: Option<u64>,
-    /// Source of the capacity: `configured`, `probed` or `mesh`.
-    pub capacity_source: Option<String>,
-    /// Its requests in flight, over all live gateways.
-    pub requests: u64,
-    /// Its queued prompt tokens, over all live gateways.
-    pub queued_tokens: u64,
+pub struct ListedWorker {
+    /// Its state at this gateway.
+    #[serde(flatten)]
+    pub view: WorkerView,
     /// Whether replicas differ on it.
     pub differs: bool,
     /// Its feed; `None` if there are no events of it.

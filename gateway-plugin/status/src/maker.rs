@@ -13,7 +13,7 @@ use super::assessor::{Assessor, Evidence};
 use super::findings::links::Links;
 use super::groups::{self, Pair};
 use super::reports::Reporter;
-use super::workers::WorkerFacts;
+use super::worker::WorkerView;
 use super::{
     Cell, FaultView, GatewayView, LAST_SEEN_MS_MAX, MeshSnapshot, ModelView, REPORT_MS_MAX, SCHEMA,
     ServingView, Source, VERSION, Verdict, VerdictView, models, news, rows, workers,
@@ -47,7 +47,7 @@ pub struct Scene<'a> {
     /// Names and replica IDs of stopped gateways (simulator only).
     pub gone: &'a [(String, String)],
     /// Local data about workers.
-    pub workers: &'a BTreeMap<WorkerId, WorkerFacts>,
+    pub workers: &'a BTreeMap<WorkerId, WorkerView>,
     /// Local data about pools.
     pub pools: &'a [ModelView],
     /// Present faults (simulator only).

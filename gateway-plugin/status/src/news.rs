@@ -1,14 +1,12 @@
-//! Events: the differences between two snapshots, as text.
-//!
-//! Not here: log lines.
+//! Events: the differences between two snapshots, as text. They have no delay, unlike incidents.
 
 use covey_mesh::feed::FeedHealth;
 use covey_mesh::status::Phase;
 
-use super::text::phase_name;
-use super::{
-    EventView, FeedView, GatewayView, Incident, LAST_SEEN_MS_MAX, MeshSnapshot, Serving, Severity,
-    Verdict,
+use self::Level::{Bad, Info, Warn};
+use crate::text::phase_name;
+use crate::{
+    EventView, GatewayView, Incident, ListedWorker, MeshSnapshot, Serving, Severity, Verdict,
 };
 
 /// Largest number of events about feeds in one snapshot. Another event has the number of the others.
@@ -16,390 +14,251 @@ const FEED_EVENTS_MAX: usize = 8;
 /// Largest number of events about links in one snapshot. A partition of 64 gateways changes 2,048 links.
 const LINK_EVENTS_MAX: usize = 32;
 
-/// Events of one snapshot.
-struct News {
-    t_ms: u64,
+/// Returns the events between two snapshots.
+pub(super) fn between(before: &MeshSnapshot, now: &MeshSnapshot) -> Vec<EventView> {
+    let events = Vec::new();
+    let mut diff = Diff {
+        before,
+        now,
+        events,
+    };
+    for row in &now.gateways {
+        diff.gateway(row);
+    }
+    diff.bounded("link", LINK_EVENTS_MAX, Diff::links);
+    // After a new replica ID of the viewer, its lists are empty. The gateways and workers have not left.
+    let viewers = [before, now].map(|it| Some(&it.gateways.iter().find(|row| row.me)?.replica_id));
+    if viewers[0] == viewers[1] {
+        diff.unlisted_gateways();
+        diff.workers();
+        diff.bounded("feed", FEED_EVENTS_MAX, Diff::feeds);
+    }
+    diff.faults();
+    diff.incidents();
+    diff.verdicts();
+    diff.events
+}
+
+#[derive(Clone, Copy, strum::Display)]
+#[strum(serialize_all = "lowercase")]
+enum Level {
+    Info,
+    Warn,
+    Bad,
+}
+
+struct Diff<'a> {
+    before: &'a MeshSnapshot,
+    now: &'a MeshSnapshot,
     events: Vec<EventView>,
 }
 
-impl News {
-    fn add(&mut self, gateway: Option<&str>, kind: &str, level: &str, text: String) {
-        let gateway = gateway.map(str::to_owned);
+impl<'a> Diff<'a> {
+    fn add(&mut self, gateway: Option<&str>, kind: &str, level: Level, text: String) {
         self.events.push(EventView {
-            t_ms: self.t_ms,
-            gateway,
+            t_ms: self.now.t_ms,
+            gateway: gateway.map(str::to_owned),
             kind: kind.to_owned(),
-            level: level.to_owned(),
+            level: level.to_string(),
             text,
         });
     }
-}
 
-/// Returns the events between two snapshots.
-pub(super) fn between(before: &MeshSnapshot, now: &MeshSnapshot) -> Vec<EventView> {
-    let mut news = News {
-        t_ms: now.t_ms,
-        events: Vec::new(),
-    };
-    for row in &now.gateways {
-        match before.gateways.iter().find(|old| old.name == row.name) {
-            None => news.add(
-                Some(&row.name),
-                "replica_id",
-                "info",
-                format!("{} joined", row.name),
-            ),
-            Some(old) => gateway(&mut news, old, row),
+    /// Keeps the first events that `find` adds, and replaces the others by their number.
+    fn bounded(&mut self, kind: &str, count_max: usize, find: fn(&mut Self)) {
+        let end = self.events.len() + count_max;
+        find(self);
+        if self.events.len() > end {
+            let text = format!("{} other changes of {kind}s", self.events.len() - end);
+            self.events.truncate(end);
+            self.add(None, kind, Warn, text);
         }
     }
-    links(&mut news, before, now);
-    // After a new replica ID of the viewer, its list of gateways is empty. They have not left.
-    let me = |snapshot: &MeshSnapshot| {
-        snapshot
-            .gateways
-            .iter()
-            .find(|row| row.me)
-            .map(|row| row.replica_id.clone())
-    };
-    let is_same = me(before) == me(now);
-    let gone = |old: &&GatewayView| is_same && now.gateways.iter().all(|row| row.name != old.name);
-    for old in before.gateways.iter().filter(gone) {
-        news.add(
-            Some(&old.name),
-            "replica_id",
-            "info",
-            format!("{} is no longer listed", old.name),
-        );
-    }
-    if is_same {
-        workers(&mut news, before, now);
-        feeds(&mut news, before, now);
-    }
-    faults(&mut news, before, now);
-    incidents(&mut news, before, now);
-    verdicts(&mut news, before, now);
-    news.events
-}
 
-fn incidents(news: &mut News, before: &MeshSnapshot, now: &MeshSnapshot) {
-    // The text of an incident changes with its numbers.
-    let is_in = |snapshot: &MeshSnapshot, incident: &Incident| {
-        (snapshot.incidents.iter()).any(|other| other.kind == incident.kind)
-    };
-    for new in now.incidents.iter().filter(|it| !is_in(before, it)) {
-        let level = match new.severity {
-            Severity::Critical => "bad",
-            Severity::Warning => "warn",
+    fn gateway(&mut self, row: &GatewayView) {
+        let (name, before) = (row.name.as_str(), self.before);
+        let mut add = |kind, level, text| self.add(Some(name), kind, level, text);
+        let Some(old) = before.gateways.iter().find(|old| old.name == name) else {
+            return add("replica_id", Info, format!("{name} joined"));
         };
-        news.add(
-            None,
-            "incident",
-            level,
-            format!("{} ({})", new.what, new.location),
-        );
-    }
-    for old in before.incidents.iter().filter(|it| !is_in(now, it)) {
-        news.add(None, "incident", "info", format!("ended: {}", old.what));
-    }
-}
-
-fn verdicts(news: &mut News, before: &MeshSnapshot, now: &MeshSnapshot) {
-    let (mesh, serving) = (&now.verdict, &now.serving);
-    if before.verdict.word != mesh.word {
-        let level = match mesh.word {
-            Verdict::Converged => "info",
-            Verdict::Converging | Verdict::Degraded | Verdict::Unknown => "warn",
-            Verdict::Partitioned | Verdict::Diverged => "bad",
+        if old.replica_id != row.replica_id && !old.replica_id.is_empty() {
+            let text = format!("{name} took a new replica ID, {:.8}", row.replica_id);
+            return add("replica_id", Warn, text);
+        }
+        if row.left && !old.left {
+            add("replica_id", Info, format!("{name} shut down"));
+        }
+        if old.age_ms.is_some() && row.age_ms.is_none() {
+            add("replica_id", Warn, format!("{name} stopped"));
+        }
+        if let Some(phase) = row.phase.filter(|_| old.phase != row.phase) {
+            let level = if phase == Phase::Dirty { Warn } else { Info };
+            add("phase", level, format!("{name} is {}", phase_name(phase)));
+        }
+        if let (Some(was), Some(clock)) = (&old.clock, &row.clock)
+            && was != clock
+            && !was.is_empty()
+        {
+            let by = row.clock_ahead_ms.map(|ms| format!(" ({ms:+} ms)"));
+            let text = format!("the clock of {name} is {clock}{}", by.unwrap_or_default());
+            add("clock", if clock == "good" { Info } else { Bad }, text);
+        }
+        let (Some(was), Some(is)) = (&old.repair, &row.repair) else {
+            return;
         };
-        news.add(
-            None,
-            "verdict",
-            level,
-            format!("{}: {}", mesh.word.name(), mesh.why),
-        );
+        if is.mismatches > was.mismatches {
+            let text = format!("{name} found a replica with the same ops and another digest");
+            add("mismatch", Bad, text);
+        }
+        if is.started > was.started {
+            add("repair", Info, format!("{name} started a repair session"));
+        }
+        if is.done > was.done {
+            let segments = is.segments.saturating_sub(was.segments);
+            let text = format!("{name} completed a repair session with {segments} segments");
+            add("repair", Info, text);
+        }
+        if is.aborted > was.aborted {
+            add("repair", Warn, format!("{name} aborted a repair session"));
+        }
     }
-    if before.serving.word != serving.word {
-        let level = match serving.word {
-            Serving::Served => "info",
-            Serving::Waiting | Serving::Unknown => "warn",
-            Serving::Failing | Serving::Outage => "bad",
+
+    fn unlisted_gateways(&mut self) {
+        for old in &self.before.gateways {
+            if self.now.gateways.iter().all(|row| row.name != old.name) {
+                let text = format!("{} is no longer listed", old.name);
+                self.add(Some(&old.name), "replica_id", Info, text);
+            }
+        }
+    }
+
+    /// Adds lost and restored links between gateways that are in both snapshots.
+    fn links(&mut self) {
+        let (before, now) = (&self.before.gateways, &self.now.gateways);
+        let positions = |(nth, row): (usize, &GatewayView)| {
+            let is_same = |it: &GatewayView| it.name == row.name && it.replica_id == row.replica_id;
+            Some((before.iter().position(is_same)?, nth))
         };
-        news.add(
-            None,
-            "verdict",
-            level,
-            format!("{}: {}", serving.word.name(), serving.why),
-        );
+        let both: Vec<_> = now.iter().enumerate().filter_map(positions).collect();
+        let is_up = |row: &GatewayView, to: usize| Some((*row.sees.get(to)?)?.is_up());
+        for &(old_from, from) in &both {
+            for &(old_to, to) in &both {
+                let (row, other) = (&now[from], &now[to]);
+                let (level, verb) = match (is_up(&before[old_from], old_to), is_up(row, to)) {
+                    (Some(true), Some(false)) if !other.left => (Warn, "lost the connection to"),
+                    (Some(false), Some(true)) => (Info, "is connected to"),
+                    _ => continue,
+                };
+                let text = format!("{} {verb} {}", row.name, other.name);
+                self.add(Some(&row.name), "link", level, text);
+            }
+        }
     }
-}
 
-fn gateway(news: &mut News, old: &GatewayView, row: &GatewayView) {
-    let name = row.name.as_str();
-    if old.replica_id != row.replica_id && !old.replica_id.is_empty() {
-        return news.add(
-            Some(name),
-            "replica_id",
-            "warn",
-            format!(
-                "{name} took a new replica ID, {}",
-                row.replica_id.get(..8).unwrap_or_default()
-            ),
-        );
+    /// Returns the old and the new row of each worker that is in both snapshots.
+    fn worker_pairs(&self) -> impl Iterator<Item = [&'a ListedWorker; 2]> + use<'a> {
+        let (before, now) = (&self.before.workers, self.now.workers.iter());
+        now.filter_map(|row| Some([before.iter().find(|it| it.view.id == row.view.id)?, row]))
     }
-    if row.left && !old.left {
-        news.add(
-            Some(name),
-            "replica_id",
-            "info",
-            format!("{name} shut down"),
-        );
-    }
-    if old.age_ms.is_some() && row.age_ms.is_none() {
-        news.add(Some(name), "replica_id", "warn", format!("{name} stopped"));
-    }
-    if old.phase != row.phase
-        && let Some(phase) = row.phase
-    {
-        let level = if phase == Phase::Dirty {
-            "warn"
-        } else {
-            "info"
-        };
-        news.add(
-            Some(name),
-            "phase",
-            level,
-            format!("{name} is {}", phase_name(phase)),
-        );
-    }
-    if let (Some(was), Some(clock)) = (&old.clock, &row.clock)
-        && was != clock
-        && !was.is_empty()
-    {
-        let level = if clock == "good" { "info" } else { "bad" };
-        let by = row
-            .clock_ahead_ms
-            .map(|ms| format!(" ({ms:+} ms)"))
-            .unwrap_or_default();
-        news.add(
-            Some(name),
-            "clock",
-            level,
-            format!("the clock of {name} is {clock}{by}"),
-        );
-    }
-    repair(news, old, row);
-}
 
-fn repair(news: &mut News, old: &GatewayView, row: &GatewayView) {
-    let (Some(was), Some(is)) = (&old.repair, &row.repair) else {
-        return;
-    };
-    let name = row.name.as_str();
-    let rose = |was: u64, is: u64| is.checked_sub(was).filter(|more| *more > 0);
-    if rose(was.mismatches, is.mismatches).is_some() {
-        let text = format!("{name} found a replica with the same ops and another digest");
-        news.add(Some(name), "mismatch", "bad", text);
-    }
-    if rose(was.started, is.started).is_some() {
-        news.add(
-            Some(name),
-            "repair",
-            "info",
-            format!("{name} started a repair session"),
-        );
-    }
-    if rose(was.done, is.done).is_some() {
-        let segments = is.segments.saturating_sub(was.segments);
-        news.add(
-            Some(name),
-            "repair",
-            "info",
-            format!("{name} completed a repair session with {segments} segments"),
-        );
-    }
-    if rose(was.aborted, is.aborted).is_some() {
-        news.add(
-            Some(name),
-            "repair",
-            "warn",
-            format!("{name} aborted a repair session"),
-        );
-    }
-}
-
-/// Adds lost and restored links between gateways that are in both snapshots.
-fn links(news: &mut News, before: &MeshSnapshot, now: &MeshSnapshot) {
-    let position = |row: &GatewayView| {
-        let mut rows = before.gateways.iter();
-        rows.position(|old| old.name == row.name && old.replica_id == row.replica_id)
-    };
-    let rows = now.gateways.iter().enumerate();
-    let both: Vec<(usize, usize)> = rows
-        .filter_map(|(nth, row)| Some((position(row)?, nth)))
-        .collect();
-    let is_up = |row: &GatewayView, to: usize| {
-        let cell = (*row.sees.get(to)?)?;
-        Some(cell.linked && cell.last_seen_ms.is_some_and(|ms| ms <= LAST_SEEN_MS_MAX))
-    };
-    let mut changes = 0_usize;
-    for (old_from, from) in &both {
-        let (old, row) = (&before.gateways[*old_from], &now.gateways[*from]);
-        for (old_to, to) in &both {
-            let other = &now.gateways[*to];
-            let (level, verb) = match (is_up(old, *old_to), is_up(row, *to)) {
-                (Some(true), Some(false)) if !other.left => ("warn", "lost the connection to"),
-                (Some(false), Some(true)) => ("info", "is connected to"),
+    fn workers(&mut self) {
+        for [old, row] in self.worker_pairs() {
+            let (level, change) = match (old.view.up, row.view.up) {
+                (Some(true), Some(false)) => (Warn, "cannot be reached"),
+                (Some(false), Some(true)) => (Info, "can be reached again"),
                 _ => continue,
             };
-            changes += 1;
-            if changes <= LINK_EVENTS_MAX {
-                let text = format!("{} {verb} {}", row.name, other.name);
-                news.add(Some(&row.name), "link", level, text);
+            let text = format!("worker {} {change}", row.view.id);
+            self.add(None, "worker", level, text);
+        }
+    }
+
+    fn feeds(&mut self) {
+        for [old, row] in self.worker_pairs() {
+            let (id, was, is) = (&row.view.id, old.feed.as_ref(), row.feed.as_ref());
+            let publisher = is.and_then(|feed| single(&feed.publishers));
+            let mut add = |level, text| self.add(publisher, "feed", level, text);
+            match [was, is].map(|feed| feed.map(|feed| feed.state)) {
+                [was, is] if was == is => {}
+                [_, None] => add(Warn, format!("no gateway reads events of {id} now")),
+                [_, Some(FeedHealth::Exact)] => add(Info, format!("the feed of {id} is exact")),
+                [None, Some(is)] => add(Info, format!("the feed of {id} started: {}", is.name())),
+                [Some(was), Some(is)] => {
+                    let (was, is) = (was.name(), is.name());
+                    add(Warn, format!("the feed of {id} changed from {was} to {is}"));
+                }
+            }
+            let Some((was, is)) = was.zip(is) else {
+                continue;
+            };
+            match is.publishers.as_slice() {
+                same if same == was.publishers => {}
+                [] => add(Warn, format!("no gateway publishes the feed of {id}")),
+                [one] => add(Info, format!("{one} publishes the feed of {id}")),
+                all => add(
+                    Warn,
+                    format!(
+                        "{} publish the feed of {id} at the same time",
+                        all.join(", ")
+                    ),
+                ),
             }
         }
     }
-    if changes > LINK_EVENTS_MAX {
-        let text = format!("{} other changes of links", changes - LINK_EVENTS_MAX);
-        news.add(None, "link", "warn", text);
-    }
-}
 
-/// Adds workers that became unreachable or reachable.
-fn workers(news: &mut News, before: &MeshSnapshot, now: &MeshSnapshot) {
-    for row in &now.workers {
-        let was = before
-            .workers
-            .iter()
-            .find(|old| old.id == row.id)
-            .and_then(|old| old.up);
-        match (was, row.up) {
-            (Some(true), Some(false)) => {
-                news.add(
-                    None,
-                    "worker",
-                    "warn",
-                    format!("worker {} cannot be reached", row.id),
-                );
+    fn faults(&mut self) {
+        let (before, now) = (&self.before.faults, &self.now.faults);
+        for (faults, others, change) in [(now, before, "started"), (before, now, "ended")] {
+            for fault in faults.iter().filter(|fault| !others.contains(fault)) {
+                let text = format!("{} {change}: {}", fault.kind, fault.text);
+                self.add(single(&fault.gateways), "fault", Warn, text);
             }
-            (Some(false), Some(true)) => news.add(
-                None,
-                "worker",
-                "info",
-                format!("worker {} can be reached again", row.id),
-            ),
-            _ => {}
+        }
+    }
+
+    fn incidents(&mut self) {
+        let (before, now) = (&self.before.incidents, &self.now.incidents);
+        // The text of an incident changes with its numbers.
+        let lacks = |all: &[Incident], one: &Incident| all.iter().all(|it| it.kind != one.kind);
+        for new in now.iter().filter(|it| lacks(before, it)) {
+            let level = match new.severity {
+                Severity::Critical => Bad,
+                Severity::Warning => Warn,
+            };
+            let text = format!("{} ({})", new.what, new.location);
+            self.add(None, "incident", level, text);
+        }
+        for old in before.iter().filter(|it| lacks(now, it)) {
+            self.add(None, "incident", Info, format!("ended: {}", old.what));
+        }
+    }
+
+    fn verdicts(&mut self) {
+        let (mesh, serving) = (&self.now.verdict, &self.now.serving);
+        if self.before.verdict.word != mesh.word {
+            let level = match mesh.word {
+                Verdict::Converged => Info,
+                Verdict::Converging | Verdict::Degraded | Verdict::Unknown => Warn,
+                Verdict::Partitioned | Verdict::Diverged => Bad,
+            };
+            let text = format!("{}: {}", mesh.word.name(), mesh.why);
+            self.add(None, "verdict", level, text);
+        }
+        if self.before.serving.word != serving.word {
+            let level = match serving.word {
+                Serving::Served => Info,
+                Serving::Waiting | Serving::Unknown => Warn,
+                Serving::Failing | Serving::Outage => Bad,
+            };
+            let text = format!("{}: {}", serving.word.name(), serving.why);
+            self.add(None, "verdict", level, text);
         }
     }
 }
 
-/// Adds changes of the state or publisher of feeds, for workers that are in both snapshots.
-fn feeds(news: &mut News, before: &MeshSnapshot, now: &MeshSnapshot) {
-    let both = now.workers.iter().filter_map(|row| {
-        let old = before.workers.iter().find(|old| old.id == row.id)?;
-        Some((row.id.as_str(), old.feed.as_ref(), row.feed.as_ref()))
-    });
-    let changes: Vec<_> = both
-        .flat_map(|(id, was, is)| [state(id, was, is), owner(id, was, is)])
-        .flatten()
-        .collect();
-    let hidden = changes.len().saturating_sub(FEED_EVENTS_MAX);
-    for (gateway, level, text) in changes.into_iter().take(FEED_EVENTS_MAX) {
-        news.add(gateway, "feed", level, text);
-    }
-    if hidden > 0 {
-        news.add(
-            None,
-            "feed",
-            "warn",
-            format!("{hidden} other changes of feeds"),
-        );
-    }
-}
-
-/// Returns the publisher if there is exactly one.
-fn publisher(feed: Option<&FeedView>) -> Option<&str> {
-    match feed?.publishers.as_slice() {
-        [one] => Some(one),
-        _ => None,
-    }
-}
-
-type Change<'a> = (Option<&'a str>, &'static str, String);
-
-fn state<'a>(id: &str, was: Option<&FeedView>, is: Option<&'a FeedView>) -> Option<Change<'a>> {
-    let states = [was, is].map(|feed| feed.map(|feed| feed.state));
-    let (level, text) = match states {
-        [was, is] if was == is => return None,
-        [_, None] => ("warn", format!("no gateway reads events of {id} now")),
-        [_, Some(FeedHealth::Exact)] => ("info", format!("the feed of {id} is exact")),
-        [None, Some(state)] => (
-            "info",
-            format!("the feed of {id} started: {}", state.name()),
-        ),
-        [Some(was), Some(state)] => (
-            "warn",
-            format!(
-                "the feed of {id} changed from {} to {}",
-                was.name(),
-                state.name()
-            ),
-        ),
-    };
-    Some((publisher(is), level, text))
-}
-
-fn owner<'a>(id: &str, was: Option<&FeedView>, is: Option<&'a FeedView>) -> Option<Change<'a>> {
-    let (was, now) = (was?, is?);
-    if was.publishers == now.publishers {
-        return None;
-    }
-    Some(match now.publishers.as_slice() {
-        [] => (
-            None,
-            "warn",
-            format!("no gateway publishes the feed of {id}"),
-        ),
-        [one] => (
-            Some(one.as_str()),
-            "info",
-            format!("{one} publishes the feed of {id}"),
-        ),
-        all => (
-            None,
-            "warn",
-            format!(
-                "{} publish the feed of {id} at the same time",
-                all.join(", ")
-            ),
-        ),
-    })
-}
-
-fn faults(news: &mut News, before: &MeshSnapshot, now: &MeshSnapshot) {
-    let begins = now
-        .faults
-        .iter()
-        .filter(|fault| !before.faults.contains(fault));
-    let ends = before
-        .faults
-        .iter()
-        .filter(|fault| !now.faults.contains(fault));
-    for (fault, word) in begins
-        .map(|fault| (fault, "started"))
-        .chain(ends.map(|fault| (fault, "ended")))
-    {
-        let gateway = match fault.gateways.as_slice() {
-            [one] => Some(one.as_str()),
-            _ => None,
-        };
-        news.add(
-            gateway,
-            "fault",
-            "warn",
-            format!("{} {word}: {}", fault.kind, fault.text),
-        );
-    }
+/// Returns the name if there is exactly one.
+fn single(names: &[String]) -> Option<&str> {
+    (names.len() == 1).then(|| names[0].as_str())
 }
 
 #[cfg(test)]

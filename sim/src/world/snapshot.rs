@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use covey_crdt::id::WorkerId;
 use covey_mesh::status::Status;
 use covey_mesh::summary::{GatewayReport, MeshView};
-use covey_status::{FaultView, ModelView, WorkerFacts};
+use covey_status::{FaultView, ModelView, WorkerView};
 
 use super::{Checks, World};
 use crate::check::trace::node_name;
@@ -31,7 +31,7 @@ pub struct WorldSnapshot {
     /// Names of suspended gateways. They send no reports.
     pub paused: Vec<String>,
     /// Health and capacity of the workers, as a router knows them. Empty in a plan without requests.
-    pub workers: BTreeMap<WorkerId, WorkerFacts>,
+    pub workers: BTreeMap<WorkerId, WorkerView>,
     /// The pools of the same router.
     pub pools: Vec<ModelView>,
     /// Present faults, without their start times.
@@ -54,7 +54,9 @@ impl World {
         let router = router.as_deref();
         let mut snapshot = WorldSnapshot {
             t_ms: (self.now_us / 1_000).checked_sub(start_ms)?,
-            workers: router.map(WorkerFacts::of_all).unwrap_or_default(),
+            workers: router
+                .map(|it| WorkerView::of_all(it, &[]))
+                .unwrap_or_default(),
             pools: router.map(ModelView::of_all).unwrap_or_default(),
             faults: self.faults(),
             ..WorldSnapshot::default()

@@ -5,7 +5,6 @@
 mod assessment;
 pub(crate) mod decisions;
 pub(crate) mod doctor;
-pub(crate) mod fleet;
 mod guard;
 pub(crate) mod printable;
 pub(crate) mod report;
@@ -28,8 +27,7 @@ use tokio::task::spawn_blocking;
 
 pub use assessment::Assessment;
 pub use decisions::DecisionsReport;
-pub use doctor::{CheckDoctor, DoctorReport, ModelDoctor, WorkerDoctor};
-pub use fleet::{PoolReport, WorkerReport};
+pub use doctor::DoctorReport;
 pub use report::{MeshReport, Quantiles};
 pub use rollout::Rollout;
 
@@ -165,7 +163,7 @@ async fn serve_feeds(State(gateway): State<Arc<Gateway>>) -> Response {
 
 async fn serve_mesh(State((gateway, history)): State<(Arc<Gateway>, Arc<History>)>) -> Response {
     let status = gateway.status().await;
-    let report = MeshReport::of(&gateway, &status, history.latest().as_deref());
+    let report = MeshReport::of(&gateway, &status, &history);
     let body = serde_json::to_string(&report).expect("plain data serializes");
     ([(CONTENT_TYPE, "application/json")], body).into_response()
 }

@@ -8,12 +8,12 @@ use covey_mesh::status::Status;
 use serde::{Deserialize, Serialize};
 use strum::VariantArray as _;
 
-use super::fleet::{PoolReport, WorkerReport};
 use super::{Assessment, Rollout};
 use crate::app::clock::unix_ms;
 use crate::app::{Gateway, Readiness};
+use crate::dashboard::History;
 use crate::http::Fault;
-use crate::status::MeshSnapshot;
+use crate::status::{PoolDetails, WorkerDetails};
 use crate::telemetry::Latency;
 
 /// Summary of a histogram.
@@ -99,9 +99,9 @@ pub struct MeshReport {
     pub rollout: Rollout,
     /// Pools, sorted by name.
     #[serde(default)]
-    pub pools: Vec<PoolReport>,
+    pub pools: Vec<PoolDetails>,
     /// Workers, in the order of the configuration.
-    pub workers: Vec<WorkerReport>,
+    pub workers: Vec<WorkerDetails>,
     /// Routing decisions by outcome.
     pub outcomes: BTreeMap<String, u64>,
     /// Errors by reason.
@@ -138,7 +138,7 @@ pub struct MeshReport {
 
 impl MeshReport {
     /// Returns the current state.
-    pub(crate) fn of(gateway: &Gateway, status: &Status, snapshot: Option<&MeshSnapshot>) -> Self {
+    pub(crate) fn of(gateway: &Gateway, status: &Status, history: &History) -> Self {
         let (counters, link, net) = (
             gateway.counters(),
             gateway.router().link(),
@@ -151,12 +151,12 @@ impl MeshReport {
             ready: readiness == Readiness::Ready,
             ready_reason: readiness.reason(),
             status: status.clone(),
-            assessment: Assessment::of(snapshot, unix_ms()),
+            assessment: Assessment::of(history.latest().as_deref(), unix_ms()),
             silent_ms: u64::try_from(gateway.mesh().silent_for().as_millis()).unwrap_or(u64::MAX),
             config: config(gateway),
             rollout: Rollout::of(status, &gateway.mesh().view()),
-            pools: PoolReport::all(gateway.router()),
-            workers: WorkerReport::all(gateway.router()),
+            pools: PoolDetails::of_all(gateway.router()),
+            workers: WorkerDetails::of_all(gateway.router(), &history.overdue_workers()),
             outcomes: Outcome::VARIANTS
                 .iter()
                 .map(|o| (o.name().to_owned(), counters.outcome_count(*o)))

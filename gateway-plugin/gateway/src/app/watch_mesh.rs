@@ -20,8 +20,7 @@ use super::clock::unix_ms;
 use super::own_report::OwnReport;
 use crate::dashboard::History;
 use crate::status::{
-    LAST_SEEN_MS_MAX, ModelView, Scene, SnapshotBuilder, Source, Viewer, WorkerFacts, WorkerIndex,
-    WorkerState,
+    LAST_SEEN_MS_MAX, ModelView, Scene, SnapshotBuilder, Source, Viewer, WorkerIndex, WorkerView,
 };
 
 /// Pause between two checks for changes.
@@ -76,7 +75,7 @@ async fn record_until_panic(gateway: &Arc<Gateway>, history: &Arc<History>) {
                 silent_ms,
                 stats: Some(&stats),
             };
-            record_one(&gateway, &history, &mut maker, viewer, &overdue);
+            record_one(&gateway, &history, &mut maker, viewer, overdue);
             maker
         });
         maker = match task.await.map_err(JoinError::try_into_panic) {
@@ -93,18 +92,12 @@ fn record_one(
     history: &History,
     maker: &mut SnapshotBuilder,
     viewer: Viewer<'_>,
-    overdue: &[WorkerId],
+    overdue: Vec<WorkerId>,
 ) {
-    let mut facts = WorkerFacts::of_all(gateway.router());
-    // A worker that has not started in time is an incident, and its row must agree.
-    for id in overdue {
-        if let Some(facts) = facts.get_mut(id) {
-            facts.state = Some(WorkerState::Down);
-        }
-    }
     let workers = WorkerIndex {
         view: gateway.mesh().view(),
-        facts,
+        local: WorkerView::of_all(gateway.router(), &overdue),
+        overdue,
         silent_ms: viewer.silent_ms,
     };
     let snapshot = maker.snapshot(Scene {
@@ -113,7 +106,7 @@ fn record_one(
         viewer: Some(viewer),
         view: &workers.view,
         gone: &[],
-        workers: &workers.facts,
+        workers: &workers.local,
         pools: &ModelView::of_all(gateway.router()),
         faults: Vec::new(),
     });

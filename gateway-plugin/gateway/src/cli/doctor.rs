@@ -13,8 +13,9 @@ use super::args::DoctorArgs;
 use super::client::{AdminClient, ToolError};
 use super::fleet::models;
 use super::incidents;
+use crate::admin::DoctorReport;
 use crate::admin::printable::{json_line, printable_report};
-use crate::admin::{CheckDoctor, DoctorReport, ModelDoctor, WorkerDoctor};
+use crate::status::{PoolDetails, SelfCheckView, WorkerDetails};
 
 /// Requests the report of a gateway, or records or replays a capture. Returns whether nothing needs attention, and the text to print.
 ///
@@ -76,7 +77,7 @@ fn text(report: &DoctorReport) -> String {
     text
 }
 
-fn model_text(model: &ModelDoctor) -> String {
+fn model_text(model: &PoolDetails) -> String {
     let tokenizer = if model.tokenizer {
         "has a tokenizer"
     } else {
@@ -105,8 +106,8 @@ fn model_text(model: &ModelDoctor) -> String {
     format!("{workers} {noun}; {tokenizer}; {blocks}; {bytes:.1} bytes per token")
 }
 
-fn check_text(text: &mut String, check: &CheckDoctor) {
-    let CheckDoctor {
+fn check_text(text: &mut String, check: &SelfCheckView) {
+    let SelfCheckView {
         kind,
         passed,
         failed,
@@ -128,9 +129,9 @@ fn check_text(text: &mut String, check: &CheckDoctor) {
     };
 }
 
-fn worker_text(text: &mut String, worker: &WorkerDoctor) {
+fn worker_text(text: &mut String, worker: &WorkerDetails) {
     let diagnosis = &worker.diagnosis;
-    let state = match worker.up {
+    let state = match worker.view.up {
         Some(false) => "cannot be reached",
         Some(true) | None if diagnosis.requests == 0 => "nothing to judge: no requests yet",
         Some(true) | None => diagnosis.mismatch.map_or("ok", |mismatch| mismatch.name()),
@@ -145,7 +146,7 @@ fn worker_text(text: &mut String, worker: &WorkerDoctor) {
         .block_tokens
         .map(|tokens| format!(", blocks of {tokens} tokens"))
         .unwrap_or_default();
-    let _ = writeln!(text, "worker {}: {state}; {feed}{blocks}", worker.worker);
+    let _ = writeln!(text, "worker {}: {state}; {feed}{blocks}", worker.view.id);
     service_text(text, worker);
     if diagnosis.requests > 0 {
         let Diagnosis {
@@ -170,13 +171,6 @@ fn worker_text(text: &mut String, worker: &WorkerDoctor) {
             worker.lowered_percent
         );
     }
-    if worker.is_disputed {
-        let _ = writeln!(text, "  other gateways use its name for another worker");
-        let _ = writeln!(
-            text,
-            "  to do: give each worker the same name on every gateway (--worker NAME=URL)"
-        );
-    }
     if diagnosis.mismatch.is_some() {
         let _ = writeln!(text, "  {}\n  to do: {}", diagnosis.evidence, worker.remedy);
     }
@@ -189,7 +183,7 @@ fn worker_text(text: &mut String, worker: &WorkerDoctor) {
 }
 
 /// Writes what a worker serves, and why it gets no requests.
-fn service_text(text: &mut String, worker: &WorkerDoctor) {
+fn service_text(text: &mut String, worker: &WorkerDetails) {
     let context = worker
         .context_tokens
         .map_or_else(|| "unknown".to_owned(), |tokens| format!("{tokens} tokens"));
@@ -204,17 +198,14 @@ fn service_text(text: &mut String, worker: &WorkerDoctor) {
     if let Some(advice) = &worker.unknown_rule {
         let _ = writeln!(text, "  its KV events are not used, because {advice}");
     }
-    if let Some(reason) = &worker.ineligible {
+    if let Some(reason) = &worker.view.ineligible {
         let _ = writeln!(text, "  not eligible: {reason}");
     }
     for failure in &worker.failing_probes {
         let _ = writeln!(text, "  {failure}");
     }
-    if worker.is_stalled {
-        let _ = writeln!(
-            text,
-            "  it has requests and computes nothing\n  to do: restart its engine"
-        );
+    for it in worker.problems() {
+        let _ = writeln!(text, "  {}. {}\n  to do: {}", it.what, it.effect, it.action);
     }
     if worker.models == [covey::ANY_MODEL] {
         let _ = writeln!(

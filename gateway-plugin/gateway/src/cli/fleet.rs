@@ -2,10 +2,10 @@
 
 use std::fmt::Write as _;
 
-use crate::admin::{PoolReport, WorkerReport};
+use crate::status::{PoolDetails, WorkerDetails};
 
 /// Returns a table with one line for each worker.
-pub(super) fn worker_table(workers: &[WorkerReport]) -> String {
+pub(super) fn worker_table(workers: &[WorkerDetails]) -> String {
     let tokens =
         |tokens: Option<u64>| tokens.map_or_else(|| "unknown".to_owned(), |n| n.to_string());
     let head = [
@@ -17,19 +17,19 @@ pub(super) fn worker_table(workers: &[WorkerReport]) -> String {
         "MODELS",
     ]
     .map(str::to_owned);
-    let row = |worker: &WorkerReport| {
+    let row = |worker: &WorkerDetails| {
         [
-            worker.id.clone(),
+            worker.view.id.clone(),
             state(worker).to_owned(),
-            worker.requests.to_string(),
-            tokens(worker.capacity_tokens),
+            worker.view.requests.to_string(),
+            tokens(worker.view.capacity_tokens),
             tokens(worker.context_tokens),
             models(&worker.models),
         ]
     };
     let width = workers
         .iter()
-        .map(|worker| worker.id.chars().count())
+        .map(|worker| worker.view.id.chars().count())
         .fold(head[0].len(), usize::max);
     let mut out = String::new();
     for [id, state, requests, cache, context, models] in
@@ -52,8 +52,8 @@ pub(super) fn models(names: &[String]) -> String {
     }
 }
 
-fn state(worker: &WorkerReport) -> &str {
-    match (&worker.ineligible, worker.up) {
+fn state(worker: &WorkerDetails) -> &str {
+    match (&worker.view.ineligible, worker.view.up) {
         (Some(reason), _) => reason,
         (None, Some(_)) => "up",
         (None, None) => "not checked",
@@ -61,7 +61,7 @@ fn state(worker: &WorkerReport) -> &str {
 }
 
 /// Returns one line about a pool.
-pub(super) fn pool_line(pool: &PoolReport) -> String {
+pub(super) fn pool_line(pool: &PoolDetails) -> String {
     let mut line = format!(
         "pool {}: {} of {} workers eligible",
         pool.model, pool.eligible_workers, pool.workers
@@ -78,22 +78,25 @@ pub(super) fn pool_line(pool: &PoolReport) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::status::WorkerView;
 
     #[test]
     fn each_worker_has_a_line_with_its_models_and_the_reason_why_it_is_not_eligible() {
-        let worker = |id: &str, up, ineligible: Option<&str>| WorkerReport {
-            id: id.to_owned(),
-            up,
-            ineligible: ineligible.map(str::to_owned),
-            ..WorkerReport::default()
+        let worker = |id: &str, up, ineligible: Option<&str>| WorkerDetails {
+            view: WorkerView {
+                id: id.to_owned(),
+                up,
+                ineligible: ineligible.map(str::to_owned),
+                ..WorkerView::default()
+            },
+            ..WorkerDetails::default()
         };
-        let known = WorkerReport {
-            requests: 3,
-            capacity_tokens: Some(512_000),
+        let mut known = WorkerDetails {
             context_tokens: Some(8_192),
             models: vec!["llama".to_owned(), "sql".to_owned()],
             ..worker("w-long", Some(true), None)
         };
+        (known.view.requests, known.view.capacity_tokens) = (3, Some(512_000));
         let text = worker_table(&[
             known,
             worker("b", Some(true), Some("asleep")),

@@ -180,14 +180,17 @@ fn peer_state(peer: &PeerStatus) -> &'static str {
 
 fn workers(report: &MeshReport) -> String {
     let mut workers = report.workers.clone();
-    workers.sort_by_key(|worker| worker.ineligible.is_none());
+    workers.sort_by_key(|worker| worker.view.ineligible.is_none());
     let (shown, hidden) = split(&workers);
     let mut text = match shown {
         [] => String::new(),
         _ => worker_table(shown),
     };
     if !hidden.is_empty() {
-        let eligible = hidden.iter().filter(|it| it.ineligible.is_none()).count();
+        let eligible = hidden
+            .iter()
+            .filter(|it| it.view.ineligible.is_none())
+            .count();
         let more = hidden.len();
         let _ = writeln!(
             text,

@@ -81,6 +81,13 @@ impl History {
         Some(workers.search(&latest.gateways, text))
     }
 
+    /// Returns the workers that have not started in time, as of the last snapshot.
+    #[must_use]
+    pub fn overdue_workers(&self) -> Vec<covey_crdt::id::WorkerId> {
+        let workers = self.lock().workers.clone();
+        workers.map_or_else(Vec::new, |it| it.overdue.clone())
+    }
+
     /// Returns the last snapshot.
     #[must_use]
     pub fn latest(&self) -> Option<Arc<MeshSnapshot>> {

@@ -5,7 +5,7 @@ use std::fmt::Write as _;
 
 use super::{assets, results_text};
 use crate::status::text::duration;
-use crate::status::{GatewayView, LAST_SEEN_MS_MAX, MeshSnapshot, SILENT_MS_MAX, phase_name};
+use crate::status::{GatewayView, MeshSnapshot, SILENT_MS_MAX, phase_name};
 
 pub(super) const STYLE: &str = include_str!("plain.css");
 
@@ -112,13 +112,14 @@ fn members(html: &mut String, snapshot: &MeshSnapshot) {
     table(html, "Gateways", head, gateways);
     let workers = snapshot.workers.iter().map(|worker| {
         [
-            worker.id.clone(),
+            worker.view.id.clone(),
             worker
+                .view
                 .up
                 .map_or("unknown", |up| if up { "yes" } else { "no" })
                 .to_owned(),
-            worker.requests.to_string(),
-            worker.queued_tokens.to_string(),
+            worker.view.requests.to_string(),
+            worker.view.queued_tokens.to_string(),
             worker
                 .feed
                 .as_ref()
@@ -173,9 +174,7 @@ fn gateway_cells(row: &GatewayView, all: &[GatewayView]) -> [String; 8] {
             .zip(all)
             .filter_map(|(cell, other)| Some((cell.as_ref()?, other)))
     };
-    let lost = links().filter(|(cell, other)| {
-        !other.left && (!cell.linked || cell.last_seen_ms.is_none_or(|ms| ms > LAST_SEEN_MS_MAX))
-    });
+    let lost = links().filter(|(cell, other)| !other.left && !cell.is_up());
     [
         row.name.clone(),
         if row.left {
@@ -237,7 +236,8 @@ mod tests {
 
     use super::*;
     use crate::status::{
-        Cell, EventView, FeedView, Incident, ModelView, Serving, Verdict, VerdictView, WorkerView,
+        Cell, EventView, FeedView, Incident, ListedWorker, ModelView, Serving, Verdict,
+        VerdictView, WorkerView,
     };
 
     #[test]
@@ -274,14 +274,20 @@ mod tests {
                 row("<script>", vec![Some(unreachable), None]),
             ],
             workers: vec![
-                WorkerView {
-                    id: "w\"0".to_owned(),
-                    ..WorkerView::default()
+                ListedWorker {
+                    view: WorkerView {
+                        id: "w\"0".to_owned(),
+                        ..WorkerView::default()
+                    },
+                    ..ListedWorker::default()
                 },
-                WorkerView {
-                    id: "w1".to_owned(),
+                ListedWorker {
+                    view: WorkerView {
+                        id: "w1".to_owned(),
+                        ..WorkerView::default()
+                    },
                     feed: Some(feed),
-                    ..WorkerView::default()
+                    ..ListedWorker::default()
                 },
             ],
             workers_hidden: 3,

@@ -175,15 +175,16 @@ impl Observation {
 
 /// Result for a worker.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
 pub struct Diagnosis {
     /// Number of compared requests.
+    #[serde(rename = "compared_requests")]
     pub requests: u64,
     /// Number of requests with a report of cached tokens.
     pub reported: u64,
     /// Number of correct predictions.
     pub exact: u64,
     /// Number of predictions that differ by at most a quarter and two blocks of text.
-    #[serde(default)]
     pub close: u64,
     /// Predicted cached tokens of all requests with a report.
     pub predicted_tokens: u64,

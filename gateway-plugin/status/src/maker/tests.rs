@@ -102,7 +102,7 @@ fn scene<'a>(
     t_ms: u64,
     view: &'a MeshView,
     status: Option<&'a Status>,
-    none: &'a BTreeMap<WorkerId, WorkerFacts>,
+    none: &'a BTreeMap<WorkerId, WorkerView>,
 ) -> Scene<'a> {
     Scene {
         t_ms,
@@ -321,7 +321,7 @@ fn the_list_of_workers_is_bounded_and_starts_with_differences() {
         (super::super::WORKERS_MAX, 7)
     );
     assert_eq!(
-        snapshot.workers[0].id,
+        snapshot.workers[0].view.id,
         worker(&format!("x{}", WORKERS_TOO_MANY - 1)).to_string()
     );
 }
@@ -329,20 +329,21 @@ fn the_list_of_workers_is_bounded_and_starts_with_differences() {
 #[test]
 fn a_search_finds_a_worker_that_the_snapshot_does_not_list() {
     let facts = |nth: usize| {
-        let facts = WorkerFacts {
+        let facts = WorkerView {
             url: Some(format!("http://host-{nth}:8000")),
             state: (nth == 1_500).then_some(WorkerState::Stalled),
-            ..WorkerFacts::default()
+            ..WorkerView::default()
         };
         (worker(&format!("a{nth}")), facts)
     };
     let (view, facts) = (Arc::new(mesh()), (0..2_000).map(facts).collect());
     let snapshot = SnapshotBuilder::default().snapshot(scene(0, &view, None, &facts));
-    assert_eq!(snapshot.workers[0].id, "a1500", "problems are first");
-    assert!(snapshot.workers.iter().all(|row| row.id != "w"));
+    assert_eq!(snapshot.workers[0].view.id, "a1500", "problems are first");
+    assert!(snapshot.workers.iter().all(|row| row.view.id != "w"));
     let index = WorkerIndex {
         view,
-        facts,
+        local: facts,
+        overdue: Vec::new(),
         silent_ms: 0,
     };
     let search = |text| {
@@ -356,7 +357,7 @@ fn a_search_finds_a_worker_that_the_snapshot_does_not_list() {
         ("a15", "a15", 111),
     ] {
         let (first, count) = search(text);
-        assert_eq!((first.id.as_str(), count), (id, matches));
+        assert_eq!((first.view.id.as_str(), count), (id, matches));
     }
     assert_eq!(search("w").0.by.iter().flatten().count(), 3);
 }

@@ -1,7 +1,7 @@
 //! Events about feeds.
 
 use super::*;
-use crate::WorkerView;
+use crate::{FeedView, WorkerView};
 
 fn feed(publishers: &[&str], state: FeedHealth) -> Option<FeedView> {
     let publishers = publishers.iter().map(|name| (*name).to_owned()).collect();
@@ -13,10 +13,13 @@ fn feed(publishers: &[&str], state: FeedHealth) -> Option<FeedView> {
 }
 
 fn snapshot(feeds: &[Option<FeedView>]) -> MeshSnapshot {
-    let row = |(nth, feed): (usize, &Option<FeedView>)| WorkerView {
-        id: format!("w{nth}"),
+    let row = |(nth, feed): (usize, &Option<FeedView>)| ListedWorker {
+        view: WorkerView {
+            id: format!("w{nth}"),
+            ..WorkerView::default()
+        },
         feed: feed.clone(),
-        ..WorkerView::default()
+        ..ListedWorker::default()
     };
     MeshSnapshot {
         workers: feeds.iter().enumerate().map(row).collect(),

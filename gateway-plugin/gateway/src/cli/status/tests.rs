@@ -1,8 +1,9 @@
 //! The text of `covey status`: its order, its length for large fleets, and that its parts agree.
 
 use super::*;
-use crate::admin::WorkerReport;
-use crate::status::{CurveView, Incident, ModelView, ResultsView, Serving, Severity};
+use crate::status::{
+    CurveView, Incident, ModelView, ResultsView, Serving, Severity, WorkerDetails, WorkerView,
+};
 
 /// Returns the report of a converged mesh under load: ops are in flight, so all digests differ.
 fn mesh(gateways: usize, workers: usize) -> MeshReport {
@@ -23,10 +24,13 @@ fn mesh(gateways: usize, workers: usize) -> MeshReport {
         ..PeerStatus::default()
     };
     report.status.peers = (1..gateways).map(peer).collect();
-    let worker = |nth: usize| WorkerReport {
-        id: format!("w{nth}"),
-        up: Some(true),
-        ..WorkerReport::default()
+    let worker = |nth: usize| WorkerDetails {
+        view: WorkerView {
+            id: format!("w{nth}"),
+            up: Some(true),
+            ..WorkerView::default()
+        },
+        ..WorkerDetails::default()
     };
     report.workers = (0..workers).map(worker).collect();
     report.assessment = Assessment {
@@ -114,7 +118,7 @@ fn a_large_fleet_fits_on_a_screen_and_its_unusual_members_come_first() {
     report.status.peers[0].left = true;
     report.status.peers[50].linked = false;
     report.assessment.groups.insert("gw-60".to_owned(), 1);
-    report.workers[1_999].ineligible = Some("down".to_owned());
+    report.workers[1_999].view.ineligible = Some("down".to_owned());
     let text = text(&report);
     let parts = [
         "At this moment, gw-51 is not connected.",

@@ -6,7 +6,6 @@ use covey_mesh::input::{ModelStats, Problem};
 
 use super::*;
 use crate::own::OwnProblems;
-use crate::workers::WorkerState;
 use crate::{IncidentKind, Serving};
 
 const NAMES: [&str; 5] = ["gw-0", "gw-1", "gw-2", "gw-3", "gw-4"];
@@ -22,7 +21,7 @@ struct Rig {
     /// Requests and failed requests that each gateway has in a second.
     traffic: (u64, u64),
     left: Option<usize>,
-    workers: BTreeMap<WorkerId, WorkerFacts>,
+    workers: BTreeMap<WorkerId, WorkerView>,
 }
 
 impl Rig {
@@ -135,10 +134,10 @@ impl Rig {
     }
 
     fn set_worker(&mut self, id: &str, state: WorkerState) {
-        let facts = WorkerFacts {
+        let facts = WorkerView {
             state: Some(state),
             pool: (state != WorkerState::Starting).then(|| "m".to_owned()),
-            ..WorkerFacts::default()
+            ..WorkerView::default()
         };
         self.workers.insert(worker(id), facts);
     }
@@ -515,7 +514,7 @@ fn a_worker_with_several_models_is_counted_once() {
         });
         builder.snapshot(Scene {
             pools: &ModelView::of_all(&router),
-            ..scene(t_ms, &view, None, &WorkerFacts::of_all(&router))
+            ..scene(t_ms, &view, None, &WorkerView::of_all(&router, &[]))
         })
     };
     assert_eq!(snapshot(0).serving.why, "2 of 2 workers take requests");
