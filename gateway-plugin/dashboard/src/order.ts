@@ -1,5 +1,5 @@
 // Order of gateways, and state of their links.
-import type { Cell, GatewayView, MeshSnapshot } from './snapshot';
+import type { LinkView, GatewayView, MeshSnapshot } from './snapshot';
 
 const names = new Intl.Collator('en', { numeric: true });
 
@@ -33,17 +33,17 @@ export function link(snapshot: MeshSnapshot, row: number, column: number): Link 
 }
 
 /** Returns whether a gateway is connected without recent exchanges. */
-export function isUnreachable(cell: Cell | null | undefined): boolean {
+export function isUnreachable(cell: LinkView | null | undefined): boolean {
   return !!cell && cell[0] && (cell[1] ?? 0) > UNREACHABLE_MS;
 }
 
 /** Returns whether a cell is up to date. */
-export function isCurrent(row: GatewayView | undefined, cell: Cell | null | undefined): boolean {
+export function isCurrent(row: GatewayView | undefined, cell: LinkView | null | undefined): boolean {
   return !!row && !!cell && row.age_ms !== null && row.age_ms <= STALE_MS && cell[0] && !isUnreachable(cell);
 }
 
 function reaches(from: GatewayView | undefined, to: number): boolean | null {
-  const cell: Cell | null | undefined = from?.sees[to];
+  const cell: LinkView | null | undefined = from?.sees[to];
   if (!from || !cell || from.age_ms === null || from.age_ms > STALE_MS) return null;
   return cell[0];
 }

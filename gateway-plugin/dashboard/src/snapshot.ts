@@ -1,4 +1,4 @@
-// Types and checks of the mesh snapshot. `gateway-plugin/status/src/lib.rs` documents the fields. Unknown values are `null`.
+// Types and checks of the mesh snapshot. `gateway-plugin/status/src/snapshot.rs` documents the fields. Unknown values are `null`.
 //
 // Not here: values that are computed from snapshots (`derive`).
 import { amount, anyNumber, each, fields, later, list, maybe, row, text, whole, yesNo, type Check } from './check';
@@ -111,10 +111,10 @@ export interface GatewayView {
   repair: RepairView | null;
   propagation: number[] | null;
   effect: EffectView | null;
-  sees: (Cell | null)[];
+  sees: (LinkView | null)[];
 }
 
-export type Cell = [
+export type LinkView = [
   linked: boolean,
   last_seen_ms: number | null,
   lag_ops: number | null,

@@ -1,5 +1,5 @@
 // Constructs snapshots for tests. Fields without a value are unknown.
-import type { Cell, CoverageView, EventView, FaultView, GatewayView, MeshSnapshot, ResultsView, WorkerView } from '../src/snapshot';
+import type { LinkView, CoverageView, EventView, FaultView, GatewayView, MeshSnapshot, ResultsView, WorkerView } from '../src/snapshot';
 
 export function gateway(name: string, of: Partial<GatewayView> = {}): GatewayView {
   return {
@@ -16,7 +16,7 @@ export function coverage({ incarnation = 1, blocks = 10, digest = 'd', watermark
   return [incarnation, blocks, digest, watermark, newest, age];
 }
 
-export function cell(linked: boolean, lag: number | null = 0): Cell {
+export function cell(linked: boolean, lag: number | null = 0): LinkView {
   return [linked, 100, lag, lag === null ? null : 0, 400, 0];
 }
 

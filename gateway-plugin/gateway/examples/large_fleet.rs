@@ -15,7 +15,7 @@ use covey_crdt::hash::HashKey;
 use covey_crdt::id::{BootId, GatewayName, Incarnation, ReplicaId, WorkerId};
 use covey_crdt::timestamp::WallMs;
 use covey_gateway::dashboard::History;
-use covey_gateway::status::{Scene, SnapshotBuilder, Source, WorkerIndex, WorkerView};
+use covey_gateway::status::{SnapshotBuilder, SnapshotInput, Source, WorkerIndex, WorkerView};
 use covey_mesh::feed::Role;
 use covey_mesh::input::{Input, Local, MonoTime};
 use covey_mesh::limits::SUMMARY_WORKERS;
@@ -45,7 +45,7 @@ fn main() {
             let local = (0..WORKERS).map(|nth| (worker(nth), local(nth)));
             (Arc::new(view), local.collect::<BTreeMap<_, _>>())
         });
-        let scene = Scene {
+        let input = SnapshotInput {
             t_ms: START_MS + second * 1_000,
             source: Source::default(),
             viewer: None,
@@ -55,7 +55,7 @@ fn main() {
             pools: &[],
             faults: Vec::new(),
         };
-        let snapshot = timed(&mut times[1], || builder.snapshot(scene));
+        let snapshot = timed(&mut times[1], || builder.snapshot(input));
         let workers = WorkerIndex {
             view,
             local,

@@ -290,15 +290,15 @@ mod tests {
     use xxhash_rust::xxh3::xxh3_64;
 
     use super::*;
-    use crate::{Cell, CoverageView, GatewayView, ListedWorker, WORKERS_MAX};
+    use crate::{CoverageView, GatewayView, LinkView, ListedWorker, WORKERS_MAX};
 
     /// Returns a snapshot with random digests and times, which compress badly.
     fn encoded(gateways: u64) -> Encoded {
         let random = |one: u64, other: u64| xxh3_64(&(one * 1_000 + other).to_le_bytes());
-        let cell = |random: u64| Cell {
+        let link = |random: u64| LinkView {
             last_seen_ms: Some(random % 250),
             rtt_us: Some(random % 1_999),
-            ..Cell::default()
+            ..LinkView::default()
         };
         let coverage = |random: u64| CoverageView {
             blocks: random % 99_991,
@@ -310,7 +310,7 @@ mod tests {
         };
         let gateway = |nth| GatewayView {
             sees: (0..gateways)
-                .map(|to| Some(cell(random(nth, to))))
+                .map(|to| Some(link(random(nth, to))))
                 .collect(),
             ..GatewayView::default()
         };

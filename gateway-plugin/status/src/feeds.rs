@@ -5,9 +5,9 @@
 use covey_mesh::feed::{FeedHealth, Role};
 use covey_mesh::summary::{Aged, FeedSeen};
 
-use super::rows::natural;
+use super::gateways::natural;
 use super::worker_reports::WorkerReports;
-use super::{FeedCounts, FeedView, GatewayView};
+use super::{FeedView, GatewayView};
 
 /// Largest age of a usable report in milliseconds. Gateways send one each second.
 pub(super) const FEED_MS_MAX: u64 = 2_000;
@@ -108,22 +108,6 @@ fn stored(worker: &WorkerReports<'_>, gateways: &[GatewayView]) -> Option<(u64, 
     known
         .min_by_key(|(order, _)| *order)
         .map(|(_, stored)| stored)
-}
-
-impl FeedCounts {
-    /// Counts the feed of a worker.
-    pub(super) const fn add(&mut self, feed: Option<&FeedView>) {
-        let count = match feed {
-            None => &mut self.unread,
-            Some(feed) => match feed.state {
-                FeedHealth::Exact => &mut self.exact,
-                FeedHealth::Gap => &mut self.gap,
-                FeedHealth::Bootstrapping => &mut self.bootstrapping,
-                FeedHealth::Stale => &mut self.stale,
-            },
-        };
-        *count += 1;
-    }
 }
 
 #[cfg(test)]

@@ -5,7 +5,7 @@
 use covey_mesh::status::Phase;
 
 use super::convergence::LAG_MS_MAX;
-use super::{Cell, GatewayView};
+use super::{GatewayView, LinkView};
 
 /// Result of comparing two replicas.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -18,8 +18,12 @@ pub(super) enum Pair {
     Diverged,
 }
 
-/// Compares two gateways. `cells` are their links to each other.
-pub(super) fn compare(one: &GatewayView, other: &GatewayView, cells: [Option<&Cell>; 2]) -> Pair {
+/// Compares two gateways. `links` are their links to each other.
+pub(super) fn compare(
+    one: &GatewayView,
+    other: &GatewayView,
+    links: [Option<&LinkView>; 2],
+) -> Pair {
     let both_clean = [one, other]
         .iter()
         .all(|gateway| gateway.phase == Some(Phase::Clean));
@@ -37,12 +41,12 @@ pub(super) fn compare(one: &GatewayView, other: &GatewayView, cells: [Option<&Ce
         return Pair::Diverged;
     }
     // During a partition, the last reported lag is outdated.
-    let recent = |cell: Option<&Cell>| {
-        cell.filter(|cell| cell.is_up())
-            .and_then(|cell| cell.lag_ms)
+    let recent = |link: Option<&LinkView>| {
+        link.filter(|link| link.is_up())
+            .and_then(|link| link.lag_ms)
             .is_some_and(|ms| ms < LAG_MS_MAX)
     };
-    if cells.into_iter().all(recent) {
+    if links.into_iter().all(recent) {
         Pair::Same
     } else {
         Pair::Other
@@ -119,16 +123,16 @@ mod tests {
         gateways: &mut [GatewayView],
         lag_ms: Option<u64>,
     ) -> (Vec<Option<u32>>, Option<(usize, usize)>) {
-        let cell = Cell {
+        let link = LinkView {
             linked: true,
             last_seen_ms: Some(100),
             lag_ms,
-            ..Cell::default()
+            ..LinkView::default()
         };
         let known = gateways.to_vec();
         let recent = vec![true; known.len()];
         let diverged = set_groups(gateways, &recent, |one, other| {
-            compare(&known[one], &known[other], [Some(&cell), Some(&cell)])
+            compare(&known[one], &known[other], [Some(&link), Some(&link)])
         });
         (
             gateways.iter().map(|gateway| gateway.group).collect(),
@@ -161,13 +165,13 @@ mod tests {
     #[test]
     fn a_partition_separates_gateways_that_had_the_same_state_before() {
         let (one, other) = (gateway("a", "1", "1"), gateway("b", "2", "2"));
-        let cell = |last_seen_ms| Cell {
+        let link = |last_seen_ms| LinkView {
             linked: true,
             last_seen_ms: Some(last_seen_ms),
             lag_ms: Some(0),
-            ..Cell::default()
+            ..LinkView::default()
         };
-        let (near, far) = (cell(100), cell(LAST_SEEN_MS_MAX + 1));
+        let (near, far) = (link(100), link(LAST_SEEN_MS_MAX + 1));
         assert_eq!(
             compare(&one, &other, [Some(&near), Some(&near)]),
             Pair::Same

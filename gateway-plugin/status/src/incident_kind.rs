@@ -3,8 +3,8 @@
 //! The page, the commands, `/readyz` and the metrics follow this list. To add a kind:
 //! 1. Add an entry to the list below.
 //! 2. Detect the problem. If one gateway can, report it with [`problem`]: in [`crate::own`] if the router shows it,
-//!    or else in the gateway's `OwnReport`. If it takes the reports of several gateways, create a `Finding` with its
-//!    sentences in the module `findings`, and leave out `reported` here.
+//!    or else in `gateway/src/admin/own_report.rs`. If it takes the reports of several gateways, create a `Finding`
+//!    with its sentences in the module `findings`, and leave out `reported` here.
 //! 3. Add its alert and the alert's test in `gateway-plugin/ops`, and its entry in `gateway-plugin/docs/runbook.md`.
 
 use covey_mesh::input::{Problem, short_text};
@@ -145,8 +145,7 @@ incident_kinds! {
     // Delay: a new gateway of a large mesh needs some seconds for its replica.
     Lagging = warning(30_000);
 
-    /// The secret files of a gateway need attention. Subject: a [`SecretProblem`]. Detail: the
-    /// error.
+    /// The secret files of a gateway need attention. Subject: a [`SecretProblem`]. Detail: the error.
     SecretFiles = warning(TRANSIENT_MS).reported(secret_files);
 
     /// A gateway cannot save its replica, or has ignored the saved one. Subject: `save` or `restore`. Detail: the

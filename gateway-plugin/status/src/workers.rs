@@ -10,7 +10,7 @@ use covey_mesh::feed::FeedHealth;
 use covey_mesh::summary::{Aged, GatewayReport, MeshView, WorkerSeen};
 use serde::{Deserialize, Serialize};
 
-use super::rows::natural;
+use super::gateways::natural;
 use super::worker::{WorkerState, WorkerView};
 use super::worker_reports::{self, WorkerReports};
 use super::{CoverageView, FeedCounts, GatewayView, ListedWorker, WORKERS_MAX, feeds};

@@ -17,7 +17,7 @@ const SAME_MS: i64 = 500;
 
 /// A gateway.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Entry {
+pub(crate) struct KnownGateway {
     /// Its current replica ID; `None` if only other gateways reported it.
     pub(crate) replica_id: Option<ReplicaId>,
     /// Monotonic time of its last exchange, received directly or by another gateway, in milliseconds. It is negative if that was
@@ -27,7 +27,7 @@ pub(crate) struct Entry {
     pub(crate) left: bool,
 }
 
-impl Entry {
+impl KnownGateway {
     /// Returns the milliseconds since its last exchange.
     pub(crate) fn age_ms(&self, now: MonoTime) -> u64 {
         u64::try_from(signed_ms(now) - self.seen_ms).unwrap_or(0)
@@ -41,7 +41,7 @@ const fn signed_ms(time: MonoTime) -> i64 {
 /// All gateways without this one.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Directory {
-    entries: BTreeMap<GatewayName, Entry>,
+    entries: BTreeMap<GatewayName, KnownGateway>,
 }
 
 impl Directory {
@@ -57,7 +57,7 @@ impl Directory {
         };
         let known = self.entries.get(name).and_then(|entry| entry.replica_id);
         if known.is_none_or(|known| (stays(from), from) >= (stays(known), known)) {
-            let entry = Entry {
+            let entry = KnownGateway {
                 replica_id: Some(from),
                 seen_ms: signed_ms(now),
                 left: !stays(from),
@@ -82,7 +82,7 @@ impl Directory {
                     GatewayName::new(&seen.name).expect("a valid summary contains valid names");
                 self.insert(
                     name,
-                    Entry {
+                    KnownGateway {
                         replica_id: None,
                         seen_ms,
                         left: seen.left,
@@ -92,7 +92,7 @@ impl Directory {
         }
     }
 
-    fn insert(&mut self, name: GatewayName, entry: Entry) {
+    fn insert(&mut self, name: GatewayName, entry: KnownGateway) {
         if self.entries.len() < GONE_MAX || self.entries.contains_key(&name) {
             self.entries.insert(name, entry);
         }
@@ -103,12 +103,15 @@ impl Directory {
         self.entries.retain(|_, entry| entry.age_ms(now) < GONE_MS);
     }
 
-    pub(crate) fn iter(&self) -> impl Iterator<Item = (&GatewayName, &Entry)> {
+    pub(crate) fn iter(&self) -> impl Iterator<Item = (&GatewayName, &KnownGateway)> {
         self.entries.iter()
     }
 
     /// Returns the name and entry of a replica ID.
-    pub(crate) fn of_replica_id(&self, replica_id: ReplicaId) -> Option<(&GatewayName, &Entry)> {
+    pub(crate) fn of_replica_id(
+        &self,
+        replica_id: ReplicaId,
+    ) -> Option<(&GatewayName, &KnownGateway)> {
         self.entries
             .iter()
             .find(|(_, entry)| entry.replica_id == Some(replica_id))

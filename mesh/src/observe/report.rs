@@ -10,7 +10,7 @@ use crate::input::MonoTime;
 use crate::limits::SUMMARY_PEERS_MAX;
 use crate::members::Peer;
 use crate::node::Node;
-use crate::observe::directory::Entry;
+use crate::observe::directory::KnownGateway;
 use crate::observe::gossip::{Received, worker_seen};
 use crate::observe::reported::Reported;
 use crate::observe::status::{PeerStatus, Status};
@@ -75,7 +75,7 @@ impl Node {
             .collect()
     }
 
-    fn peer(&self, now: MonoTime, name: &GatewayName, entry: &Entry) -> PeerStatus {
+    fn peer(&self, now: MonoTime, name: &GatewayName, entry: &KnownGateway) -> PeerStatus {
         let mut status = PeerStatus {
             name: name.to_string(),
             replica_id: entry

@@ -8,24 +8,19 @@ use std::sync::Arc;
 
 use covey_crdt::id::WorkerId;
 
-use crate::observe::summary::{Aged, FeedSeen, WorkerSeen};
+/// A value and its age.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Aged<T> {
+    /// The value.
+    pub value: T,
+    /// Milliseconds since it was received; 0 for values of the node itself.
+    pub age_ms: u64,
+}
 
 /// A row about one worker.
 pub trait Row: Clone {
     /// Returns the name and the rank of its worker.
     fn worker(&self) -> (&str, u16);
-}
-
-impl Row for WorkerSeen {
-    fn worker(&self) -> (&str, u16) {
-        (&self.worker, self.rank)
-    }
-}
-
-impl Row for FeedSeen {
-    fn worker(&self) -> (&str, u16) {
-        (&self.worker, self.rank)
-    }
 }
 
 /// Rows in the order of their workers.
@@ -94,6 +89,7 @@ impl<T: Row> Reported<T> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::summary::WorkerSeen;
 
     #[test]
     fn a_later_row_replaces_only_the_earlier_row_of_its_worker() {

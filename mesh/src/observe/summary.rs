@@ -17,7 +17,7 @@ use crate::observe::mesh_event::{ClockState, MeshEvent};
 use crate::observe::status::PeerStatus;
 use crate::phase::Phase;
 
-pub use crate::observe::reported::{Reported, Row};
+pub use crate::observe::reported::{Aged, Reported, Row};
 
 /// Upper bounds of the histogram buckets for the age of applied ops, in milliseconds. One more bucket counts the rest.
 pub const DELAY_BOUNDS_MS: [u64; 20] = [
@@ -212,6 +212,18 @@ pub struct WorkerSeen {
     pub newest_ms: Option<u64>,
 }
 
+impl Row for WorkerSeen {
+    fn worker(&self) -> (&str, u16) {
+        (&self.worker, self.rank)
+    }
+}
+
+impl Row for FeedSeen {
+    fn worker(&self) -> (&str, u16) {
+        (&self.worker, self.rank)
+    }
+}
+
 impl Summary {
     /// Returns whether a summary received from a peer is valid: within limits, with valid names.
     pub(crate) fn is_valid(&self) -> bool {
@@ -313,15 +325,6 @@ impl Summary {
             .chain(workers)
             .chain(feeds)
     }
-}
-
-/// A value and its age.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Aged<T> {
-    /// The value.
-    pub value: T,
-    /// Milliseconds since it was received; 0 for values of the node itself.
-    pub age_ms: u64,
 }
 
 /// The last summary of one gateway, and reports from earlier ones.

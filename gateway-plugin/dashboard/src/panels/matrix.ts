@@ -5,7 +5,7 @@ import { TextTable, el, setText, svg } from '../dom';
 import { count, duration, signed, tiny } from '../format';
 import { explain } from '../glossary';
 import { LINES_MAX, groupLines, lineName, worstPair, type Line } from '../lines';
-import type { Cell, MeshSnapshot } from '../snapshot';
+import type { LinkView, MeshSnapshot } from '../snapshot';
 import { STALE_MS, isCurrent, isUnreachable, link } from '../order';
 import { Panel, type Scene } from '../panel';
 import { TOO_OLD, withTables } from '../tables';
@@ -184,7 +184,7 @@ export class Matrix extends Panel {
     this.linkMark(context, link(snapshot, row, column), cell, x, y, size, ink);
   }
 
-  private linkMark(context: CanvasRenderingContext2D, kind: string, cell: Cell | null, x: number, y: number, size: number, ink: string): void {
+  private linkMark(context: CanvasRenderingContext2D, kind: string, cell: LinkView | null, x: number, y: number, size: number, ink: string): void {
     const colours = theme();
     if (kind === 'out' || kind === 'in') {
       context.strokeStyle = colours.bad;

@@ -77,7 +77,7 @@ pub struct Gateway {
     pub(crate) config: ArcSwap<Config>,
     pub(crate) source: ConfigSource,
     pub(crate) reloading: Mutex<()>,
-    pub(super) rotation: Mutex<Rotation>,
+    pub(crate) rotation: Mutex<Rotation>,
     /// Notified after a reload, so that the new services are looked up.
     pub(crate) reloaded: Notify,
     /// Addresses of services, as they were last found.

@@ -2,12 +2,10 @@
 
 pub(crate) mod clock;
 pub(crate) mod gateway;
-mod own_report;
 mod reload;
 mod rotation;
 mod run;
 mod test_hooks;
-mod watch_mesh;
 
 pub use gateway::{ConfigSource, Gateway, Readiness};
 pub use run::{RunError, Running, run, start};

@@ -53,7 +53,7 @@ impl Rotation {
         Some(all.join(" "))
     }
 
-    pub(super) fn problem(&self) -> Option<Problem> {
+    pub(crate) fn problem(&self) -> Option<Problem> {
         let (subject, detail) = self.problem.as_ref()?;
         Some(problem(
             IncidentKind::SecretFiles,

@@ -17,7 +17,6 @@ use tracing::{info, warn};
 
 use super::gateway::{ConfigSource, Gateway};
 use super::test_hooks::TestHooks;
-use super::watch_mesh;
 use crate::admin;
 use crate::config::{ClientProtocol, Config, flag_of};
 use crate::dashboard::History;
@@ -121,7 +120,7 @@ pub async fn start(config: Config, source: ConfigSource) -> Result<Running, RunE
     watchers.spawn(super::rotation::watch(Arc::clone(&gateway)));
     watchers.spawn(discovery::watch(Arc::clone(&gateway)));
     let history = Arc::new(History::default());
-    watchers.spawn(watch_mesh::record(
+    watchers.spawn(admin::snapshots::record(
         Arc::clone(&gateway),
         Arc::clone(&history),
     ));

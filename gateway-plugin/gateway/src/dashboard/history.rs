@@ -119,7 +119,7 @@ impl History {
         self: &Arc<Self>,
         seq: Option<u64>,
     ) -> Option<impl Stream<Item = Result<Bytes, std::convert::Infallible>> + Send + 'static> {
-        let client = Client::admit(self)?;
+        let client = Reader::admit(self)?;
         let newest = self.newest.subscribe();
         let newest_seq = self
             .lock()
@@ -171,9 +171,9 @@ impl History {
 }
 
 /// A reader. It is counted until its stream is dropped.
-struct Client(Arc<History>);
+struct Reader(Arc<History>);
 
-impl Client {
+impl Reader {
     fn admit(history: &Arc<History>) -> Option<Self> {
         let admitted =
             history
@@ -185,7 +185,7 @@ impl Client {
     }
 }
 
-impl Drop for Client {
+impl Drop for Reader {
     fn drop(&mut self) {
         self.0.clients.fetch_sub(1, Ordering::Relaxed);
     }

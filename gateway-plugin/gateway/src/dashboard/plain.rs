@@ -236,19 +236,19 @@ mod tests {
 
     use super::*;
     use crate::status::{
-        Cell, EventView, FeedView, Incident, ListedWorker, ModelView, Serving, Verdict,
+        EventView, FeedView, Incident, LinkView, ListedWorker, ModelView, Serving, Verdict,
         VerdictView, WorkerView,
     };
 
     #[test]
     fn the_page_contains_the_snapshot_and_no_markup_from_names() {
-        let cell = Cell {
+        let cell = LinkView {
             linked: true,
             last_seen_ms: Some(90),
             lag_ops: Some(17),
-            ..Cell::default()
+            ..LinkView::default()
         };
-        let unreachable = Cell {
+        let unreachable = LinkView {
             last_seen_ms: Some(5_000),
             ..cell
         };

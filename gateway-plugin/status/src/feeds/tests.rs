@@ -7,7 +7,7 @@ use covey_mesh::feed::FeedReport;
 use covey_mesh::summary::{GatewayReport, Reported, Summary, WorkerSeen};
 
 use super::*;
-use crate::worker_reports;
+use crate::{FeedCounts, worker_reports};
 
 fn feed_in(
     id: &WorkerId,

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use super::{Finding, SEPARATE, Text};
 use crate::incident_kind::IncidentKind;
 use crate::text::{list, plural};
-use crate::{Cell, GatewayView, LAST_SEEN_MS_MAX, REPORT_MS_MAX};
+use crate::{GatewayView, LAST_SEEN_MS_MAX, LinkView, REPORT_MS_MAX};
 
 /// Gateways that fall silent within this many milliseconds have a common cause.
 const TOGETHER_MS: u64 = 2_000;
@@ -49,16 +49,16 @@ impl<'a> Links<'a> {
         self.unreachable().into_iter().chain(self.cut_pairs())
     }
 
-    fn cell(&self, from: usize, to: usize) -> Option<&Cell> {
+    fn link(&self, from: usize, to: usize) -> Option<&LinkView> {
         let is_known = self.reports[from] && from != to && !self.rows[to].left;
         self.rows[from].sees.get(to)?.as_ref().filter(|_| is_known)
     }
 
     /// Returns whether `from` has recently received something from `to`; `None` if it reports nothing about it.
     fn receives(&self, from: usize, to: usize) -> Option<bool> {
-        let cell = self.cell(from, to)?;
-        let (ms, age_ms) = (cell.last_seen_ms?, self.rows[from].age_ms.unwrap_or(0));
-        Some(cell.linked && ms <= LAST_SEEN_MS_MAX && ms + age_ms <= REPORT_MS_MAX)
+        let link = self.link(from, to)?;
+        let (ms, age_ms) = (link.last_seen_ms?, self.rows[from].age_ms.unwrap_or(0));
+        Some(link.linked && ms <= LAST_SEEN_MS_MAX && ms + age_ms <= REPORT_MS_MAX)
     }
 
     fn reached_from(&self, start: usize) -> BTreeSet<usize> {
@@ -86,7 +86,7 @@ impl<'a> Links<'a> {
     /// Returns the milliseconds since any reached gateway has received something from a gateway.
     fn silent_ms(&self, gateway: usize) -> Option<u64> {
         let at = |from: &usize| {
-            let ms = self.cell(*from, gateway)?.last_seen_ms?;
+            let ms = self.link(*from, gateway)?.last_seen_ms?;
             Some(ms + self.rows[*from].age_ms.unwrap_or(0))
         };
         self.near.iter().filter_map(at).min()
@@ -157,10 +157,10 @@ impl<'a> Links<'a> {
 
     fn cut_pairs(&self) -> Option<Finding> {
         let lost_ms = |from: usize, to: usize| {
-            let cell = self.cell(from, to)?;
+            let link = self.link(from, to)?;
             // Without a connection, the time is that of the last sign from any gateway.
-            let ms = cell.last_seen_ms.filter(|_| cell.linked);
-            (!cell.linked || ms? > LAST_SEEN_MS_MAX).then(|| ms.unwrap_or(0))
+            let ms = link.last_seen_ms.filter(|_| link.linked);
+            (!link.linked || ms? > LAST_SEEN_MS_MAX).then(|| ms.unwrap_or(0))
         };
         let (mut pairs, mut for_ms) = (Vec::new(), 0);
         for one in &self.near {

@@ -70,7 +70,7 @@ async fn a_dead_worker_shows_in_status_doctor_and_readiness() {
     converged(&[&gateway]).await;
     until("both workers are up", || {
         let workers = report(&gateway).1.workers;
-        workers.iter().all(|worker| worker.up == Some(true))
+        workers.iter().all(|worker| worker.view.up == Some(true))
     })
     .await;
     drop(two);

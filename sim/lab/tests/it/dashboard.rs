@@ -154,7 +154,7 @@ async fn a_snapshot_contains_the_reports_of_other_gateways() {
         worker.by[0].as_ref().map(|by| &by.digest),
         worker.by[1].as_ref().map(|by| &by.digest)
     );
-    assert!(worker.url.is_some() && worker.up == Some(true) && !worker.differs);
+    assert!(worker.view.url.is_some() && worker.view.up == Some(true) && !worker.differs);
     assert!(
         snapshot.gateways[0].sees[1].is_some_and(|cell| cell.linked)
             && snapshot.gateways[0].sees[0].is_none()

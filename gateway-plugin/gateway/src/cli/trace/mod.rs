@@ -44,7 +44,7 @@ pub async fn trace(args: &TraceArgs) -> Result<(bool, String), ToolError> {
     };
     let started = Instant::now();
     let opening = (gateways.list.iter().enumerate())
-        .map(|gateway| Stream::open(gateway, token.as_deref(), started));
+        .map(|(index, gateway)| Stream::open(index, gateway, token.as_deref(), started));
     let mut streams = try_join_all(opening).await?;
     let file = RefCell::new(TraceFile::create(&args.file, header, args.model.clone())?);
     announce(args, &gateways);

@@ -41,7 +41,8 @@ pub(super) struct Stream {
 impl Stream {
     /// Starts the recording at a gateway.
     pub(super) async fn open(
-        (index, gateway): (usize, &Gateway),
+        index: usize,
+        gateway: &Gateway,
         token: Option<&str>,
         started: Instant,
     ) -> Result<Self, ToolError> {

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 
 use clap::Args;
 use covey_mesh::summary::GatewayReport;
-use covey_status::{FaultView, MeshSnapshot, Scene, SnapshotBuilder, Source, Viewer};
+use covey_status::{FaultView, MeshSnapshot, SnapshotBuilder, SnapshotInput, Source, Viewer};
 
 use super::units::moment_us;
 use covey_sim::check::trace::node_name;
@@ -55,7 +55,7 @@ impl HistoryArgs {
 pub struct SnapshotRecorder {
     seed: u64,
     viewer: Option<usize>,
-    maker: SnapshotBuilder,
+    builder: SnapshotBuilder,
     /// Present faults with their start times.
     faults: Vec<FaultView>,
     /// Last report of each gateway, with its time in milliseconds.
@@ -69,7 +69,7 @@ impl SnapshotRecorder {
         Self {
             seed,
             viewer,
-            maker: SnapshotBuilder::default(),
+            builder: SnapshotBuilder::default(),
             faults: Vec::new(),
             reports: BTreeMap::new(),
         }
@@ -100,7 +100,7 @@ impl SnapshotRecorder {
             package_version: env!("CARGO_PKG_VERSION").to_owned(),
             seed: Some(self.seed),
         };
-        self.maker.snapshot(Scene {
+        self.builder.snapshot(SnapshotInput {
             t_ms: state.t_ms,
             source,
             viewer: state.status.as_ref().map(|status| Viewer {

@@ -171,8 +171,8 @@ async fn the_playback_shows_requests_and_killed_workers_and_can_be_played_again(
             .all(|tokens| tokens > 0)
     );
     let workers = || snapshots.iter().flat_map(|snapshot| &snapshot.workers);
-    assert!(workers().any(|worker| worker.requests > 0));
-    assert!(workers().any(|worker| worker.up == Some(false)));
+    assert!(workers().any(|worker| worker.view.requests > 0));
+    assert!(workers().any(|worker| worker.view.up == Some(false)));
     std::fs::write(folder.path().join("r.jsonl"), &recording).unwrap();
     assert!(recording_of(folder.path(), &["play", "r.jsonl"]).await == recording);
 }

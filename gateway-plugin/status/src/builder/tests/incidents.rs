@@ -123,23 +123,23 @@ impl Rig {
                 ..MeshView::default()
             };
             let (status, none) = (self.status_of(0), BTreeMap::new());
-            let scene = Scene {
+            let input = SnapshotInput {
                 pools: &pools,
                 workers: &self.workers,
-                ..scene(self.second() * 1_000, &view, Some(&status), &none)
+                ..input(self.second() * 1_000, &view, Some(&status), &none)
             };
-            self.snapshots.push(self.builder.snapshot(scene));
+            self.snapshots.push(self.builder.snapshot(input));
         }
         self.snapshots.last().expect("it has run")
     }
 
     fn set_worker(&mut self, id: &str, state: WorkerState) {
-        let facts = WorkerView {
+        let local = WorkerView {
             state: Some(state),
             pool: (state != WorkerState::Starting).then(|| "m".to_owned()),
             ..WorkerView::default()
         };
-        self.workers.insert(worker(id), facts);
+        self.workers.insert(worker(id), local);
     }
 
     fn report_problem(&mut self, gateways: &[usize], kind: &str, subject: &str, names: &[&str]) {
@@ -423,7 +423,7 @@ fn each_reported_kind_has_all_its_sentences() {
 #[test]
 fn without_a_running_gateway_nothing_is_known() {
     let (view, none) = (MeshView::default(), BTreeMap::new());
-    let snapshot = SnapshotBuilder::default().snapshot(scene(0, &view, None, &none));
+    let snapshot = SnapshotBuilder::default().snapshot(input(0, &view, None, &none));
     assert_eq!(
         (snapshot.serving.word, snapshot.verdict.word),
         (Serving::Unknown, Verdict::Unknown)
@@ -512,9 +512,9 @@ fn a_worker_with_several_models_is_counted_once() {
         change(&mut view, 0, |summary| {
             summary.routing.get_or_insert_default().problems = problems
         });
-        builder.snapshot(Scene {
+        builder.snapshot(SnapshotInput {
             pools: &ModelView::of_all(&router),
-            ..scene(t_ms, &view, None, &WorkerView::of_all(&router, &[]))
+            ..input(t_ms, &view, None, &WorkerView::of_all(&router, &[]))
         })
     };
     assert_eq!(snapshot(0).serving.why, "2 of 2 workers take requests");

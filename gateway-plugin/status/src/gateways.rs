@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use covey_mesh::status::{PeerStatus, Status};
 use covey_mesh::summary::{Counters, GatewayReport, MeshView, PeerSeen};
 
-use super::{Cell, EffectView, GatewayView, RepairView, ReplicaView, Sent, TrafficView};
+use super::{EffectView, GatewayView, LinkView, RepairView, ReplicaView, Sent, TrafficView};
 
 /// Returns a sort key that orders `gw-2` before `gw-10`.
 pub(super) fn natural(name: &str) -> (String, u64, String) {
@@ -136,14 +136,14 @@ pub(super) fn set_links(rows: &mut [GatewayView], view: &MeshView, viewer: Optio
             .find(|report| report.name.as_str() == row.name);
         // Reports of an older replica ID do not describe this one.
         let report = report.filter(|report| report.replica_id.to_string() == row.replica_id);
-        let links = |peers: &[PeerSeen]| -> Vec<Option<Cell>> {
-            let mut cells = vec![None; positions.len()];
+        let links = |peers: &[PeerSeen]| -> Vec<Option<LinkView>> {
+            let mut links = vec![None; positions.len()];
             for peer in peers.iter().rev() {
                 if let Some(position) = positions.get(peer.name.as_str()) {
-                    cells[*position] = Some(cell(peer));
+                    links[*position] = Some(link(peer));
                 }
             }
-            cells
+            links
         };
         row.sees = match viewer.filter(|status| status.name == row.name) {
             Some(status) => links(
@@ -158,8 +158,8 @@ pub(super) fn set_links(rows: &mut [GatewayView], view: &MeshView, viewer: Optio
     }
 }
 
-fn cell(peer: &PeerSeen) -> Cell {
-    Cell {
+fn link(peer: &PeerSeen) -> LinkView {
+    LinkView {
         linked: peer.linked,
         last_seen_ms: peer.last_seen_ms,
         lag_ops: peer.lag_ops,

@@ -11,7 +11,7 @@ use covey_mesh::net::{LinkFailure, NetSnapshot, RefusalCause, SavedState, WireVe
 use covey_mesh::status::Status;
 use strum::VariantArray as _;
 
-use super::Gateway;
+use crate::app::Gateway;
 use crate::config::{ClientProtocol, Service};
 use crate::status::own::{OwnProblems, RecentIncrease, problem, shared_settings, short_hash};
 use crate::status::text::plural;

@@ -15,8 +15,8 @@ use super::groups::{self, Pair};
 use super::reports::Reporter;
 use super::worker::WorkerView;
 use super::{
-    Cell, FaultView, GatewayView, LAST_SEEN_MS_MAX, MeshSnapshot, ModelView, REPORT_MS_MAX, SCHEMA,
-    ServingView, Source, VERSION, Verdict, VerdictView, models, news, rows, workers,
+    FaultView, GatewayView, LAST_SEEN_MS_MAX, LinkView, MeshSnapshot, ModelView, REPORT_MS_MAX,
+    SCHEMA, ServingView, Source, VERSION, Verdict, VerdictView, events, gateways, models, workers,
 };
 
 /// Period in milliseconds over which the decrease of the lag is measured.
@@ -35,7 +35,7 @@ pub struct Viewer<'a> {
 
 /// Input of a snapshot.
 #[derive(Debug)]
-pub struct Scene<'a> {
+pub struct SnapshotInput<'a> {
     /// Time of the snapshot.
     pub t_ms: u64,
     /// Origin of the snapshot.
@@ -77,40 +77,40 @@ impl SnapshotBuilder {
     }
 
     /// Returns the next snapshot.
-    pub fn snapshot(&mut self, scene: Scene<'_>) -> MeshSnapshot {
-        let status = scene.viewer.map(|viewer| viewer.status);
-        let mut gateways = rows::rows(scene.view, status, scene.gone);
-        rows::set_links(&mut gateways, scene.view, status);
+    pub fn snapshot(&mut self, input: SnapshotInput<'_>) -> MeshSnapshot {
+        let status = input.viewer.map(|viewer| viewer.status);
+        let mut gateways = gateways::rows(input.view, status, input.gone);
+        gateways::set_links(&mut gateways, input.view, status);
         let recent: Vec<bool> = gateways
             .iter()
-            .map(|row| is_recent(row, scene.viewer.as_ref()))
+            .map(|row| is_recent(row, input.viewer.as_ref()))
             .collect();
         let known = gateways.clone();
         let compare = |one: usize, other: usize| compare(&known, one, other, status);
         let diverged = groups::set_groups(&mut gateways, &recent, compare);
-        let silent_ms = scene.viewer.map_or(0, |viewer| viewer.silent_ms);
-        let workers = workers::rows(scene.view, &gateways, scene.workers, silent_ms);
+        let silent_ms = input.viewer.map_or(0, |viewer| viewer.silent_ms);
+        let workers = workers::rows(input.view, &gateways, input.workers, silent_ms);
         let has_report = |row: &GatewayView| {
             !row.left && row.age_ms.is_some_and(|ms| ms + silent_ms <= REPORT_MS_MAX)
         };
         let reports: Vec<bool> = gateways.iter().map(has_report).collect();
         let links = Links::new(&gateways, &reports);
-        let last_ms = self.last.as_ref().map_or(scene.t_ms, |last| last.t_ms);
+        let last_ms = self.last.as_ref().map_or(input.t_ms, |last| last.t_ms);
         self.assessor.update(
-            scene.t_ms.saturating_sub(last_ms),
+            input.t_ms.saturating_sub(last_ms),
             &Evidence {
-                viewer: scene.viewer,
+                viewer: input.viewer,
                 gateways: &gateways,
                 reports: &reports,
                 links: &links,
-                reporters: &reporters(&scene, &gateways, &reports),
+                reporters: &reporters(&input, &gateways, &reports),
                 diverged,
-                pools: scene.pools,
+                pools: input.pools,
                 unread: &workers.unread,
-                workers: scene.workers,
+                workers: input.workers,
             },
         );
-        let verdict = self.verdict(&scene, &gateways, &recent, &links);
+        let verdict = self.verdict(&input, &gateways, &recent, &links);
         let Assessor {
             now_ms,
             results,
@@ -122,27 +122,27 @@ impl SnapshotBuilder {
             schema: SCHEMA.to_owned(),
             version: VERSION,
             seq: self.seq,
-            t_ms: scene.t_ms,
-            source: scene.source,
+            t_ms: input.t_ms,
+            source: input.source,
             serving: ServingView {
                 word: serving.word.value,
                 why: serving.why.clone(),
-                since_ms: scene.t_ms.saturating_sub(now_ms - serving.word.changed_ms),
+                since_ms: input.t_ms.saturating_sub(now_ms - serving.word.changed_ms),
             },
             verdict,
-            incidents: self.assessor.incidents(scene.t_ms),
+            incidents: self.assessor.incidents(input.t_ms),
             results: results.view(*now_ms, None),
-            models: models::rows(scene.pools, results, *now_ms),
+            models: models::rows(input.pools, results, *now_ms),
             gateways,
             workers: workers.shown,
             workers_hidden: workers.hidden,
             feeds: workers.feeds,
             events: Vec::new(),
-            faults: scene.faults,
+            faults: input.faults,
             propagation_bounds_ms: DELAY_BOUNDS_MS.to_vec(),
         };
         if let Some(last) = &self.last {
-            snapshot.events = news::between(last, &snapshot);
+            snapshot.events = events::between(last, &snapshot);
         }
         self.last = Some(snapshot.clone());
         snapshot
@@ -150,14 +150,14 @@ impl SnapshotBuilder {
 
     fn verdict(
         &mut self,
-        scene: &Scene<'_>,
+        input: &SnapshotInput<'_>,
         gateways: &[GatewayView],
         recent: &[bool],
         links: &Links<'_>,
     ) -> VerdictView {
         let mesh = &self.assessor.mesh.word;
         let (now, word, for_ms) = (
-            scene.t_ms,
+            input.t_ms,
             mesh.value,
             self.assessor.now_ms - mesh.changed_ms,
         );
@@ -166,7 +166,7 @@ impl SnapshotBuilder {
             self.converged_ms = Some(now);
         }
         let (worst_lag_ops, worst_lag_ms) =
-            largest_lag(gateways, recent, scene.viewer.map(|viewer| viewer.status));
+            largest_lag(gateways, recent, input.viewer.map(|viewer| viewer.status));
         let eta_ms = self
             .eta(now, worst_lag_ops)
             .filter(|_| word == Verdict::Converging);
@@ -202,13 +202,13 @@ impl SnapshotBuilder {
 
 /// Returns the results and problems of the gateways whose reports are recent.
 fn reporters<'a>(
-    scene: &Scene<'a>,
+    input: &SnapshotInput<'a>,
     rows: &'a [GatewayView],
     reports: &[bool],
 ) -> Vec<Reporter<'a>> {
     let of = |(row, is_recent): (&'a GatewayView, &bool)| {
-        let own = scene.viewer.filter(|_| row.me).and_then(|it| it.stats);
-        let mut all = scene.view.gateways.iter().filter(|_| *is_recent);
+        let own = input.viewer.filter(|_| row.me).and_then(|it| it.stats);
+        let mut all = input.view.gateways.iter().filter(|_| *is_recent);
         let report = all.find(|report| report.name.as_str() == row.name);
         let stats = own.or_else(|| report?.summary.routing.as_ref())?;
         Some(Reporter {
@@ -239,7 +239,7 @@ fn is_recent(row: &GatewayView, viewer: Option<&Viewer<'_>>) -> bool {
 
 fn compare(rows: &[GatewayView], one: usize, other: usize, status: Option<&Status>) -> Pair {
     // For links of the viewer, its status is more recent than the report of the peer.
-    let of_viewer = |from: usize, to: usize| -> Option<Cell> {
+    let of_viewer = |from: usize, to: usize| -> Option<LinkView> {
         let (own, peer) = if rows[from].me {
             (true, to)
         } else {
@@ -252,16 +252,16 @@ fn compare(rows: &[GatewayView], one: usize, other: usize, status: Option<&Statu
             .iter()
             .find(|known| known.name == rows[peer].name)?;
         let lag_ms = if own { peer.lag_ms } else { peer.their_lag_ms };
-        Some(Cell {
+        Some(LinkView {
             lag_ms,
             linked: peer.linked,
             last_seen_ms: peer.last_seen_ms,
-            ..Cell::default()
+            ..LinkView::default()
         })
     };
-    let cell =
+    let link =
         |from: usize, to: usize| of_viewer(from, to).or(rows[from].sees.get(to).copied().flatten());
-    let (there, back) = (cell(one, other), cell(other, one));
+    let (there, back) = (link(one, other), link(other, one));
     groups::compare(&rows[one], &rows[other], [there.as_ref(), back.as_ref()])
 }
 
@@ -271,7 +271,7 @@ fn largest_lag(
     recent: &[bool],
     status: Option<&Status>,
 ) -> (Option<u64>, Option<u64>) {
-    let cells = rows
+    let links = rows
         .iter()
         .zip(recent)
         .filter(|(_, recent)| **recent)
@@ -280,12 +280,12 @@ fn largest_lag(
         .into_iter()
         .flat_map(|status| &status.peers)
         .filter(|peer| peer.linked && !peer.left);
-    let ops = cells
+    let ops = links
         .clone()
-        .map(|cell| cell.lag_ops)
+        .map(|link| link.lag_ops)
         .chain(theirs.clone().map(|peer| peer.their_lag_ops));
-    let ms = cells
-        .map(|cell| cell.lag_ms)
+    let ms = links
+        .map(|link| link.lag_ms)
         .chain(theirs.map(|peer| peer.their_lag_ms));
     let alone = (rows.len() == 1).then_some(0);
     (ops.flatten().max().or(alone), ms.flatten().max().or(alone))

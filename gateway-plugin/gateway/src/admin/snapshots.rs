@@ -15,12 +15,13 @@ use tokio::task::{JoinError, spawn_blocking};
 use tokio::time::{MissedTickBehavior, interval, sleep};
 use tracing::error;
 
-use super::Gateway;
-use super::clock::unix_ms;
 use super::own_report::OwnReport;
+use crate::app::Gateway;
+use crate::app::clock::unix_ms;
 use crate::dashboard::History;
 use crate::status::{
-    LAST_SEEN_MS_MAX, ModelView, Scene, SnapshotBuilder, Source, Viewer, WorkerIndex, WorkerView,
+    LAST_SEEN_MS_MAX, ModelView, SnapshotBuilder, SnapshotInput, Source, Viewer, WorkerIndex,
+    WorkerView,
 };
 
 /// Pause between two checks for changes.
@@ -44,7 +45,7 @@ async fn restart_on_panic<F: Future<Output = ()>>(mut start: impl FnMut() -> F) 
 }
 
 async fn record_until_panic(gateway: &Arc<Gateway>, history: &Arc<History>) {
-    let mut maker = SnapshotBuilder::after(history.latest().map_or(0, |last| last.seq));
+    let mut builder = SnapshotBuilder::after(history.latest().map_or(0, |last| last.seq));
     let mut report = OwnReport::default();
     let mut checks = interval(CHECK_PAUSE);
     checks.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -75,11 +76,11 @@ async fn record_until_panic(gateway: &Arc<Gateway>, history: &Arc<History>) {
                 silent_ms,
                 stats: Some(&stats),
             };
-            record_one(&gateway, &history, &mut maker, viewer, overdue);
-            maker
+            record_one(&gateway, &history, &mut builder, viewer, overdue);
+            builder
         });
-        maker = match task.await.map_err(JoinError::try_into_panic) {
-            Ok(maker) => maker,
+        builder = match task.await.map_err(JoinError::try_into_panic) {
+            Ok(builder) => builder,
             Err(Ok(panic)) => std::panic::resume_unwind(panic),
             // The runtime shuts down.
             Err(Err(_)) => return,
@@ -90,7 +91,7 @@ async fn record_until_panic(gateway: &Arc<Gateway>, history: &Arc<History>) {
 fn record_one(
     gateway: &Gateway,
     history: &History,
-    maker: &mut SnapshotBuilder,
+    builder: &mut SnapshotBuilder,
     viewer: Viewer<'_>,
     overdue: Vec<WorkerId>,
 ) {
@@ -100,7 +101,7 @@ fn record_one(
         overdue,
         silent_ms: viewer.silent_ms,
     };
-    let snapshot = maker.snapshot(Scene {
+    let snapshot = builder.snapshot(SnapshotInput {
         t_ms: unix_ms(),
         source: source(gateway),
         viewer: Some(viewer),

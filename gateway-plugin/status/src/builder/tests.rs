@@ -98,13 +98,13 @@ fn status() -> Status {
     }
 }
 
-fn scene<'a>(
+fn input<'a>(
     t_ms: u64,
     view: &'a MeshView,
     status: Option<&'a Status>,
     none: &'a BTreeMap<WorkerId, WorkerView>,
-) -> Scene<'a> {
-    Scene {
+) -> SnapshotInput<'a> {
+    SnapshotInput {
         t_ms,
         source: Source::default(),
         viewer: status.map(|status| Viewer {
@@ -131,7 +131,7 @@ fn names(snapshot: &MeshSnapshot) -> Vec<&str> {
 #[test]
 fn a_snapshot_survives_json_and_unknown_values_stay_unknown() {
     let (view, status, none) = (mesh(), status(), BTreeMap::new());
-    let snapshot = SnapshotBuilder::default().snapshot(scene(5, &view, Some(&status), &none));
+    let snapshot = SnapshotBuilder::default().snapshot(input(5, &view, Some(&status), &none));
     let json = serde_json::to_string(&snapshot).expect("plain data");
     assert_eq!(
         serde_json::from_str::<MeshSnapshot>(&json).expect("its own text"),
@@ -146,8 +146,8 @@ fn a_snapshot_survives_json_and_unknown_values_stay_unknown() {
 #[test]
 fn a_gateway_and_the_simulator_have_equal_snapshots_of_a_quiet_mesh() {
     let (view, status, none) = (mesh(), status(), BTreeMap::new());
-    let live = SnapshotBuilder::default().snapshot(scene(5, &view, Some(&status), &none));
-    let all = SnapshotBuilder::default().snapshot(scene(5, &view, None, &none));
+    let live = SnapshotBuilder::default().snapshot(input(5, &view, Some(&status), &none));
+    let all = SnapshotBuilder::default().snapshot(input(5, &view, None, &none));
     for snapshot in [&live, &all] {
         assert_eq!(
             (snapshot.verdict.word.name(), snapshot.verdict.why.as_str()),
@@ -171,12 +171,12 @@ fn a_gateway_and_the_simulator_have_equal_snapshots_of_a_quiet_mesh() {
         assert!(!worker.differs && worker.by.iter().flatten().count() == 3);
     }
     assert_eq!(
-        live.gateways[0].sees[2].and_then(|cell| cell.last_seen_ms),
+        live.gateways[0].sees[2].and_then(|link| link.last_seen_ms),
         Some(80),
         "the row of the viewer has its status"
     );
     assert_eq!(
-        live.gateways[1].sees[2].and_then(|cell| cell.last_seen_ms),
+        live.gateways[1].sees[2].and_then(|link| link.last_seen_ms),
         Some(100),
         "other rows have reports"
     );
@@ -186,10 +186,10 @@ fn a_gateway_and_the_simulator_have_equal_snapshots_of_a_quiet_mesh() {
 #[test]
 fn an_unreachable_peer_has_no_group_before_it_changes_the_verdict() {
     let (view, mut status, none) = (mesh(), status(), BTreeMap::new());
-    let mut maker = SnapshotBuilder::default();
-    maker.snapshot(scene(0, &view, Some(&status), &none));
+    let mut builder = SnapshotBuilder::default();
+    builder.snapshot(input(0, &view, Some(&status), &none));
     status.peers[0].last_seen_ms = Some(LAST_SEEN_MS_MAX + 1);
-    let snapshot = maker.snapshot(scene(1_000, &view, Some(&status), &none));
+    let snapshot = builder.snapshot(input(1_000, &view, Some(&status), &none));
     assert_eq!(snapshot.verdict.word, Verdict::Converged);
     assert_eq!(
         (
@@ -222,9 +222,9 @@ fn equal_ops_with_another_digest_are_diverged_and_the_worker_is_marked() {
         row.digest = 6;
     }
     for viewer in [Some(&status), None] {
-        let mut maker = SnapshotBuilder::default();
-        maker.snapshot(scene(0, &mesh(), None, &none));
-        let snapshot = maker.snapshot(scene(5, &view, viewer, &none));
+        let mut builder = SnapshotBuilder::default();
+        builder.snapshot(input(0, &mesh(), None, &none));
+        let snapshot = builder.snapshot(input(5, &view, viewer, &none));
         assert_eq!(snapshot.verdict.word, Verdict::Diverged);
         assert_eq!(
             snapshot
@@ -247,14 +247,14 @@ fn equal_ops_with_another_digest_are_diverged_and_the_worker_is_marked() {
 #[test]
 fn only_a_decreasing_lag_has_an_estimated_end() {
     let (view, mut status, none) = (mesh(), status(), BTreeMap::new());
-    let mut maker = SnapshotBuilder::default();
+    let mut builder = SnapshotBuilder::default();
     let mut behind = |t_ms, ops| {
         status.vector = "another".to_owned();
         status.digest = Some("e".repeat(32));
         status.peers[0].their_lag_ops = Some(ops);
         status.peers[0].their_lag_ms = Some(2_000);
-        maker
-            .snapshot(scene(t_ms, &view, Some(&status), &none))
+        builder
+            .snapshot(input(t_ms, &view, Some(&status), &none))
             .verdict
     };
     assert_eq!(behind(0, 900).eta_ms, None);
@@ -270,14 +270,14 @@ fn only_a_decreasing_lag_has_an_estimated_end() {
 #[test]
 fn reports_of_an_older_replica_id_are_ignored() {
     let (view, mut status, none) = (mesh(), status(), BTreeMap::new());
-    let mut maker = SnapshotBuilder::default();
-    maker.snapshot(scene(0, &view, Some(&status), &none));
+    let mut builder = SnapshotBuilder::default();
+    builder.snapshot(input(0, &view, Some(&status), &none));
     status.peers[1] = PeerStatus {
         name: "gw-9".to_owned(),
         replica_id: ReplicaId(99).to_string(),
         ..PeerStatus::default()
     };
-    let snapshot = maker.snapshot(scene(1_000, &view, Some(&status), &none));
+    let snapshot = builder.snapshot(input(1_000, &view, Some(&status), &none));
     let row = &snapshot.gateways[1];
     assert_eq!(
         (row.phase, &row.digest, row.age_ms, row.group),
@@ -315,7 +315,7 @@ fn the_list_of_workers_is_bounded_and_starts_with_differences() {
             .iter_mut()
             .for_each(|peer| peer.lag_ms = Some(5_000));
     });
-    let snapshot = SnapshotBuilder::default().snapshot(scene(0, &view, None, &none));
+    let snapshot = SnapshotBuilder::default().snapshot(input(0, &view, None, &none));
     assert_eq!(
         (snapshot.workers.len(), snapshot.workers_hidden),
         (super::super::WORKERS_MAX, 7)
@@ -328,21 +328,21 @@ fn the_list_of_workers_is_bounded_and_starts_with_differences() {
 
 #[test]
 fn a_search_finds_a_worker_that_the_snapshot_does_not_list() {
-    let facts = |nth: usize| {
-        let facts = WorkerView {
+    let local = |nth: usize| {
+        let local = WorkerView {
             url: Some(format!("http://host-{nth}:8000")),
             state: (nth == 1_500).then_some(WorkerState::Stalled),
             ..WorkerView::default()
         };
-        (worker(&format!("a{nth}")), facts)
+        (worker(&format!("a{nth}")), local)
     };
-    let (view, facts) = (Arc::new(mesh()), (0..2_000).map(facts).collect());
-    let snapshot = SnapshotBuilder::default().snapshot(scene(0, &view, None, &facts));
+    let (view, local) = (Arc::new(mesh()), (0..2_000).map(local).collect());
+    let snapshot = SnapshotBuilder::default().snapshot(input(0, &view, None, &local));
     assert_eq!(snapshot.workers[0].view.id, "a1500", "problems are first");
     assert!(snapshot.workers.iter().all(|row| row.view.id != "w"));
     let index = WorkerIndex {
         view,
-        local: facts,
+        local,
         overdue: Vec::new(),
         silent_ms: 0,
     };
