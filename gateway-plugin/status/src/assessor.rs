@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use covey::WorkerId;
+use covey_crdt::id::WorkerId;
 
 use super::convergence::{difference, difference_of_all};
 use super::findings::links::Links;

@@ -4,9 +4,9 @@
 
 use std::sync::Arc;
 
-use covey::fleet::{Diagnosis, FeedState, Ineligible, Mismatch, ModelCard, Pool};
-use covey::{Router, Worker};
 use covey_crdt::id::WorkerId;
+use covey_router::Router;
+use covey_router::fleet::{Diagnosis, FeedState, Ineligible, Mismatch, ModelCard, Pool, Worker};
 use serde::{Deserialize, Serialize};
 
 use crate::incident::Text;

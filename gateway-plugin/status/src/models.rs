@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use covey::Router;
-use covey::fleet::{CURVE_SIZES, Curve, ModelCard, Pool};
+use covey_router::Router;
+use covey_router::fleet::{CURVE_SIZES, Curve, ModelCard, Pool};
 use serde::{Deserialize, Serialize};
 
 use super::results::{Results, ResultsView};

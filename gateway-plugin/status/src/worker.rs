@@ -6,9 +6,9 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use covey::fleet::{Ineligible, ModelCard};
-use covey::{Role, Router, Worker};
 use covey_crdt::id::WorkerId;
+use covey_router::fleet::{Ineligible, ModelCard, Worker};
+use covey_router::{Role, Router};
 use serde::{Deserialize, Serialize};
 
 /// A worker, as one gateway sees it.

@@ -5,10 +5,11 @@
 
 use std::time::Duration;
 
-use covey::fleet::ModelCard;
-use covey::{ANY_MODEL, Decision, ModelName};
+use covey_crdt::id::ModelName;
 use covey_mesh::input::{FIRST_TOKEN_BOUNDS_MS, ModelStats, short_text};
 use covey_mesh::limits::SUMMARY_MODELS_MAX;
+use covey_router::fleet::ModelCard;
+use covey_router::{ANY_MODEL, Decision};
 
 use crate::results::OTHER_MODELS;
 

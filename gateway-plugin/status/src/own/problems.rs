@@ -4,10 +4,11 @@
 
 use std::collections::BTreeMap;
 
-use covey::{Router, WorkerId};
+use covey_crdt::id::WorkerId;
 use covey_mesh::input::Problem;
 use covey_mesh::limits::SUMMARY_PROBLEMS_MAX;
 use covey_mesh::status::Status;
+use covey_router::Router;
 
 use super::workers::WorkerProblems;
 use crate::incident_kind::{IncidentKind, problem};

@@ -1,7 +1,7 @@
 //! The settings of a router that all gateways should share, as short texts. They are shown as "gw-2 has VALUE".
 
-use covey::fleet::ModelCard;
-use covey::{ANY_MODEL, Config, RoutingMode};
+use covey_router::fleet::ModelCard;
+use covey_router::{ANY_MODEL, Config, RoutingMode};
 use xxhash_rust::xxh3::xxh3_64;
 
 /// Returns the names and values of the settings.

@@ -5,10 +5,11 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use covey::fleet::{Ineligible, Mismatch, ModelCard, Pool};
-use covey::router::ENGINE_START_MAX;
-use covey::{ANY_MODEL, Router, Worker, WorkerId};
+use covey_crdt::id::WorkerId;
 use covey_mesh::input::Problem;
+use covey_router::ENGINE_START_MAX;
+use covey_router::fleet::{Ineligible, Mismatch, ModelCard, Pool, Worker};
+use covey_router::{ANY_MODEL, Router};
 
 use crate::incident_kind::{IncidentKind, problem};
 

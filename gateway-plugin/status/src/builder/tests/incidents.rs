@@ -1,8 +1,9 @@
 //! Incidents, verdicts and results of a constructed mesh of five gateways, second by second.
 
-use covey::fleet::Check;
-use covey::{Clock, Config, ModelName, Router, WorkerSpec};
+use covey_crdt::id::ModelName;
 use covey_mesh::input::{ModelStats, Problem};
+use covey_router::fleet::Check;
+use covey_router::{Clock, Config, Router, WorkerSpec};
 
 use super::*;
 use crate::own::OwnProblems;
