@@ -2,13 +2,14 @@
 //!
 //! Not here: the secret of the mesh (`mesh`), checking requests (`server`).
 
+use std::collections::{HashMap, HashSet};
 use std::fmt;
 use std::path::Path;
 use std::sync::Arc;
 
 use axum::http::HeaderValue;
 use covey::Client;
-use ring::digest::{Digest, SHA256, digest};
+use ring::digest::{SHA256, SHA256_OUTPUT_LEN, digest};
 use ring::hmac;
 use rustls::ServerConfig;
 use rustls::pki_types::pem::PemObject as _;
@@ -22,24 +23,19 @@ use super::settings::{KeySettings, TlsSettings};
 const BYTES_MIN: usize = 16;
 
 /// A text that clients must know. Only its hash is kept, so that the time of a comparison reveals nothing.
-#[derive(Clone)]
-pub struct Secret(Digest);
+#[derive(Clone, PartialEq, Eq, Hash)]
+pub struct Secret([u8; SHA256_OUTPUT_LEN]);
 
 impl Secret {
     pub(crate) fn new(text: impl AsRef<[u8]>) -> Self {
-        Self(digest(&SHA256, text.as_ref()))
+        let hash = digest(&SHA256, text.as_ref());
+        Self(hash.as_ref().try_into().expect("the length of SHA-256"))
     }
 
     /// Returns whether the text is the secret.
     #[must_use]
     pub fn matches(&self, text: &[u8]) -> bool {
         *self == Self::new(text)
-    }
-}
-
-impl PartialEq for Secret {
-    fn eq(&self, other: &Self) -> bool {
-        self.0.as_ref() == other.0.as_ref()
     }
 }
 
@@ -104,13 +100,13 @@ fn read(setting: &str, path: &Path) -> Result<String, ConfigError> {
 }
 
 pub(super) fn api_keys(given: &[KeySettings]) -> Result<Vec<ApiKey>, ConfigError> {
-    let mut keys: Vec<ApiKey> = Vec::new();
+    let (mut keys, mut names, mut secrets) = (Vec::new(), HashSet::new(), HashMap::new());
     for key in given {
         let error = |problem: &str| ConfigError::new("keys", format!("{:?}: {problem}", key.name));
         if covey_crdt::id::GatewayName::new(&key.name).is_err() {
             return Err(error("the name must not be empty or contain white space"));
         }
-        if keys.iter().any(|other| other.name == key.name) {
+        if !names.insert(&key.name) {
             return Err(error("two keys have this name"));
         }
         if key.max_requests == Some(0) || key.requests_per_minute == Some(0) {
@@ -118,16 +114,13 @@ pub(super) fn api_keys(given: &[KeySettings]) -> Result<Vec<ApiKey>, ConfigError
                 "a limit must be at least 1; without it, there is none",
             ));
         }
-        let text = read("keys", &key.file)?;
-        if let Some(other) = keys
-            .iter()
-            .find(|other| other.secret.matches(text.as_bytes()))
-        {
-            return Err(error(&format!("it is the same key as {:?}", other.name)));
+        let secret = Secret::new(read("keys", &key.file)?);
+        if let Some(other) = secrets.insert(secret.clone(), &key.name) {
+            return Err(error(&format!("it is the same key as {other:?}")));
         }
         keys.push(ApiKey {
             name: key.name.clone(),
-            secret: Secret::new(&text),
+            secret,
             requests_max: key.max_requests.unwrap_or(u64::MAX),
             requests_per_minute: key.requests_per_minute,
             priority: key.priority,

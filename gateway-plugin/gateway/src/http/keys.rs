@@ -2,6 +2,7 @@
 //!
 //! Not here: reading keys (`config`), the queue in which keys take turns (`admission`).
 
+use std::collections::HashMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Instant;
@@ -61,24 +62,25 @@ impl Drop for KeyGuard {
 
 /// The keys of the configuration.
 #[derive(Debug, Default)]
-pub(crate) struct Keys(Vec<(Arc<ApiKey>, Arc<KeyUsage>)>);
+pub(crate) struct Keys(HashMap<Secret, (Arc<ApiKey>, Arc<KeyUsage>)>);
 
 impl Keys {
     /// Creates the keys of a configuration. Keys that existed before keep their counters.
     pub(crate) fn new(keys: &[ApiKey], previous: &Self) -> Self {
+        let known: HashMap<_, _> = previous.usage().map(|usage| (&usage.name, usage)).collect();
         let usage = |key: &ApiKey| {
-            let known = previous.0.iter().find(|(known, _)| known.name == key.name);
-            known.map_or_else(|| Arc::new(new_usage(key)), |(_, usage)| Arc::clone(usage))
+            let known = known.get(&key.name).copied();
+            known.map_or_else(|| Arc::new(new_usage(key)), Arc::clone)
         };
         Self(
             keys.iter()
-                .map(|key| (Arc::new(key.clone()), usage(key)))
+                .map(|key| (key.secret.clone(), (Arc::new(key.clone()), usage(key))))
                 .collect(),
         )
     }
 
     pub(crate) fn usage(&self) -> impl Iterator<Item = &Arc<KeyUsage>> {
-        self.0.iter().map(|(_, usage)| usage)
+        self.0.values().map(|(_, usage)| usage)
     }
 
     /// Returns the use of the key that a request has, also if one of its limits is reached.
@@ -87,8 +89,7 @@ impl Keys {
     }
 
     fn find(&self, headers: &HeaderMap) -> Option<&(Arc<ApiKey>, Arc<KeyUsage>)> {
-        let given = Secret::new(presented(headers)?);
-        self.0.iter().find(|(key, _)| key.secret == given)
+        self.0.get(&Secret::new(presented(headers)?))
     }
 
     /// Returns the guard of a request, or `None` if no key is configured.

@@ -406,3 +406,51 @@ async fn only_generation_waits_for_full_engines_and_only_until_its_timeout() {
         assert_eq!(status(gateway.post(B, path, "{}")).await, 200, "{path}");
     }
 }
+
+/// Compares the CPU time of two gateways, so the speed of the machine does not matter.
+#[tokio::test(flavor = "multi_thread")]
+async fn keys_cost_linear_time_for_a_reload_and_constant_time_for_a_request() {
+    let (worker, dir) = (
+        idle_worker().await,
+        tempfile::tempdir().expect("a directory"),
+    );
+    let secret = |nth: usize| format!("key-number-{nth:016}");
+    let costs = async |count: usize| {
+        let key = |nth| {
+            let file = dir.path().join(format!("k{nth}"));
+            std::fs::write(&file, secret(nth)).expect("written");
+            format!("{{ name = 'k{nth}', file = {file:?} }}")
+        };
+        let keys: Vec<_> = (0..count).map(key).collect();
+        let process = Process::start(&worker, &[&format!("keys = [{}]", keys.join(","))]);
+        let cpu_seconds = || {
+            let page = process.page("/metrics");
+            let value = page
+                .lines()
+                .find_map(|line| line.strip_prefix("process_cpu_seconds_total "));
+            value
+                .and_then(|value| value.parse::<f64>().ok())
+                .expect("a metric")
+        };
+        let (client, first, second) = (client(), cpu_seconds(), cpu_seconds());
+        assert_eq!(
+            status(client.post(format!("http://{}/reload", process.admin))).await,
+            200
+        );
+        let reloaded = cpu_seconds();
+        for _ in 0..1_000 {
+            let request = client.get(format!("http://{}/v1/models", process.listen));
+            assert_eq!(status(request.bearer_auth(secret(count - 1))).await, 200);
+        }
+        // The page of metrics also grows with the keys.
+        (
+            reloaded - second,
+            cpu_seconds() - reloaded - (second - first),
+        )
+    };
+    let (few, many) = (costs(500).await, costs(10_000).await);
+    assert!(
+        many.0 < 3.0 * 20.0 * few.0 && many.1 < 3.0 * few.1,
+        "{few:?} {many:?}"
+    );
+}
