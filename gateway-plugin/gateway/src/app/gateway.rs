@@ -85,7 +85,7 @@ pub struct Gateway {
     /// Notified when they have changed.
     pub(crate) found_changed: Notify,
     pub(crate) failed_lookups: Arc<FailedLookups>,
-    pub(crate) keys: ArcSwap<Keys>,
+    pub(crate) keys: Keys,
     pub(crate) budgets: Budgets,
     pub(crate) recorders: Arc<Recorders>,
     covey: Arc<Covey>,
@@ -109,11 +109,13 @@ impl Gateway {
             unix_ms()
         );
         let seed = xxhash_rust::xxh3::xxh3_64(start.as_bytes());
+        let keys = Keys::default();
+        keys.replace(&config.keys);
         Self {
             counters: Arc::default(),
             upstream: Upstream::new(config.covey.connect_timeout),
             covey,
-            keys: ArcSwap::from_pointee(Keys::new(&config.keys, &Keys::default())),
+            keys,
             budgets: Budgets::new(&config),
             recorders: Arc::default(),
             readers: Readers::default(),
@@ -143,7 +145,7 @@ impl Gateway {
     /// Returns the use of each API key.
     #[must_use]
     pub fn keys(&self) -> Vec<Arc<KeyUsage>> {
-        self.keys.load().usage().cloned().collect()
+        self.keys.usage()
     }
 
     /// Returns the routing library.
@@ -183,7 +185,7 @@ impl Gateway {
 
     /// Starts the record of a request that arrives now.
     pub(crate) fn record(&self, id: &RequestId, route: Route, headers: &HeaderMap) -> Record {
-        let key = self.keys.load().usage_of(headers).cloned();
+        let key = self.keys.usage_of(headers);
         Record::new(
             &self.counters,
             self.config.load().log.access,

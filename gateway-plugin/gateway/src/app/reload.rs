@@ -8,7 +8,6 @@ use tracing::{info, warn};
 
 use super::gateway::Gateway;
 use crate::config::{Config, ConfigError};
-use crate::http::keys::Keys;
 
 impl Gateway {
     /// Reads the configuration again and applies it. Returns the settings that differ and need a restart. This may read large files.
@@ -42,8 +41,7 @@ impl Gateway {
         };
         let reconfigured = self.covey().reconfigure(covey.clone());
         reconfigured.map_err(|error| ConfigError::new("configuration", error))?;
-        self.keys
-            .store(Arc::new(Keys::new(&new.keys, &self.keys.load())));
+        self.keys.replace(&new.keys);
         self.budgets.configure(&new);
         self.config.store(Arc::new(Config {
             listen: old.listen,

@@ -7,9 +7,11 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Instant;
 
+use arc_swap::ArcSwap;
 use axum::http::HeaderMap;
 use axum::http::header::AUTHORIZATION;
 use parking_lot::Mutex;
+use tokio::sync::Notify;
 
 use super::fault::Fault;
 use super::headers::API_KEY;
@@ -62,34 +64,77 @@ impl Drop for KeyGuard {
 
 /// The keys of the configuration.
 #[derive(Debug, Default)]
-pub(crate) struct Keys(HashMap<Secret, (Arc<ApiKey>, Arc<KeyUsage>)>);
+pub(crate) struct Keys {
+    by_secret: ArcSwap<HashMap<Secret, Key>>,
+    replaced: Notify,
+}
+
+/// A key and its use.
+#[derive(Clone, Debug)]
+struct Key {
+    settings: Arc<ApiKey>,
+    usage: Arc<KeyUsage>,
+}
 
 impl Keys {
-    /// Creates the keys of a configuration. Keys that existed before keep their counters.
-    pub(crate) fn new(keys: &[ApiKey], previous: &Self) -> Self {
-        let known: HashMap<_, _> = previous.usage().map(|usage| (&usage.name, usage)).collect();
-        let usage = |key: &ApiKey| {
-            let known = known.get(&key.name).copied();
-            known.map_or_else(|| Arc::new(new_usage(key)), Arc::clone)
+    /// Replaces all keys. Those whose names existed before keep their counters.
+    pub(crate) fn replace(&self, keys: &[ApiKey]) {
+        let previous = self.by_secret.load();
+        let known: HashMap<_, _> = previous
+            .values()
+            .map(|key| (&key.usage.name, &key.usage))
+            .collect();
+        let entry = |key: &ApiKey| {
+            let usage = known.get(&key.name).copied();
+            let usage = usage.map_or_else(|| Arc::new(new_usage(key)), Arc::clone);
+            let settings = Arc::new(key.clone());
+            (key.secret.clone(), Key { settings, usage })
         };
-        Self(
-            keys.iter()
-                .map(|key| (key.secret.clone(), (Arc::new(key.clone()), usage(key))))
-                .collect(),
-        )
+        self.by_secret
+            .store(Arc::new(keys.iter().map(entry).collect()));
+        self.replaced.notify_waiters();
     }
 
-    pub(crate) fn usage(&self) -> impl Iterator<Item = &Arc<KeyUsage>> {
-        self.0.values().map(|(_, usage)| usage)
+    /// Returns the use of all keys, ordered by name.
+    pub(crate) fn usage(&self) -> Vec<Arc<KeyUsage>> {
+        let keys = self.by_secret.load();
+        let mut all: Vec<_> = keys.values().map(|key| Arc::clone(&key.usage)).collect();
+        all.sort_unstable_by(|one, other| one.name.cmp(&other.name));
+        all
+    }
+
+    /// Completes when a WebSocket session that was opened with this key, or without one, would be refused.
+    pub(crate) async fn revoked(&self, opened_with: Option<&ApiKey>) {
+        let is_valid = || {
+            let keys = self.by_secret.load();
+            let is_usable = |old: &ApiKey| {
+                keys.get(&old.secret)
+                    .is_some_and(|key| !key.settings.is_isolated)
+            };
+            opened_with.map_or(keys.is_empty(), is_usable)
+        };
+        loop {
+            // Before the check, so that it misses no reload.
+            let replaced = self.replaced.notified();
+            if !is_valid() {
+                return;
+            }
+            replaced.await;
+        }
     }
 
     /// Returns the use of the key that a request has, also if one of its limits is reached.
-    pub(crate) fn usage_of(&self, headers: &HeaderMap) -> Option<&Arc<KeyUsage>> {
-        self.find(headers).map(|(_, usage)| usage)
+    pub(crate) fn usage_of(&self, headers: &HeaderMap) -> Option<Arc<KeyUsage>> {
+        self.find(headers).ok()?.map(|key| key.usage)
     }
 
-    fn find(&self, headers: &HeaderMap) -> Option<&(Arc<ApiKey>, Arc<KeyUsage>)> {
-        self.0.get(&Secret::new(presented(headers)?))
+    fn find(&self, headers: &HeaderMap) -> Result<Option<Key>, Fault> {
+        let keys = self.by_secret.load();
+        if keys.is_empty() {
+            return Ok(None);
+        }
+        let key = presented(headers).and_then(|text| keys.get(&Secret::new(text)));
+        key.cloned().map(Some).ok_or(Fault::InvalidKey)
     }
 
     /// Returns the guard of a request, or `None` if no key is configured.
@@ -97,10 +142,13 @@ impl Keys {
     /// # Errors
     /// [`Fault::InvalidKey`] if the request has no valid key, [`Fault::KeyLimit`] if a limit of the key is reached.
     pub(crate) fn enter(&self, headers: &HeaderMap) -> Result<Option<KeyGuard>, Fault> {
-        if self.0.is_empty() {
+        let Some(Key {
+            settings: key,
+            usage,
+        }) = &self.find(headers)?
+        else {
             return Ok(None);
-        }
-        let (key, usage) = self.find(headers).ok_or(Fault::InvalidKey)?;
+        };
         usage.in_flight.fetch_add(1, Ordering::Relaxed);
         let guard = KeyGuard {
             key: Arc::clone(key),

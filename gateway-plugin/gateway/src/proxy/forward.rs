@@ -104,7 +104,7 @@ async fn forward(
     let trace = Trace::new(route.api().map_or("other", Api::path), request.headers());
     let id = gateway.request_ids().of(request.headers());
     let record = gateway.record(&id, route, request.headers());
-    let key = gateway.keys.load().enter(request.headers());
+    let key = gateway.keys.enter(request.headers());
     let enter = |key: Option<KeyGuard>| {
         let client = key
             .as_ref()

@@ -233,6 +233,15 @@ impl Observer {
         self.response_started();
     }
 
+    /// Completes when a reload has revoked the access of a WebSocket session.
+    pub(super) fn revoked(&self) -> impl Future<Output = ()> + use<> {
+        let (gateway, key) = (
+            Arc::clone(&self.context.gateway),
+            self.context.in_flight.key().cloned(),
+        );
+        async move { gateway.keys.revoked(key.as_deref()).await }
+    }
+
     /// Observes bytes of a WebSocket session. They only show that the worker is alive.
     pub(crate) fn tunnel_data(&mut self, data: &[u8]) {
         if let Some(lease) = &mut self.lease {

@@ -2,7 +2,8 @@
 //! [handshake](super::websocket).
 //!
 //! Bytes are copied unchanged and frames are not parsed. A session can be silent for any time
-//! while its worker answers probes. It counts as a request in flight until it closes.
+//! while its worker answers probes. It counts as a request in flight until it closes, but takes no slot of
+//! its worker. It ends when its API key is revoked.
 
 use std::io;
 use std::pin::pin;
@@ -40,6 +41,7 @@ impl Tunnel {
         let (mut from_client, mut to_client) = split(TokioIo::new(client));
         let (mut from_worker, mut to_worker) = split(TokioIo::new(self.worker));
         {
+            let revoked = self.observer.revoked();
             // An error in one direction ends the session as the end of its bytes does.
             let mut upstream = pin!(async {
                 let _ = copy(&mut from_client, &mut to_worker).await;
@@ -53,6 +55,7 @@ impl Tunnel {
             let _ = tokio::select! {
                 () = &mut upstream => timeout(CLOSE_TIMEOUT, downstream).await,
                 () = &mut downstream => timeout(CLOSE_TIMEOUT, upstream).await,
+                () = revoked => Ok(()),
             };
         }
         self.observer.tunnel_closed();

@@ -18,7 +18,7 @@ pub(crate) struct WorkerLoad {
     requests: AtomicU32,
     queued_tokens: AtomicU64,
     pending: Mutex<PendingHashes>,
-    /// Number of the requests that are WebSocket sessions.
+    /// Number of open WebSocket sessions. They are not among the requests.
     pub(crate) websockets: AtomicU32,
     pub(crate) progress: Progress,
     pub(crate) slots: Slots,

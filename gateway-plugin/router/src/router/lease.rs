@@ -252,14 +252,16 @@ impl Lease {
         self.end = end;
     }
 
-    /// Records that the worker has accepted a WebSocket session. Drop the lease when the session
-    /// closes, and do not finish it: its duration is not the service time of a request.
+    /// Records that the worker has accepted a WebSocket session, which does not count as load from now on. Drop the
+    /// lease when the session closes, and do not finish it: its duration is not the service time of a request.
     pub fn upgraded(&mut self) {
         if !std::mem::replace(&mut self.is_websocket, true) {
             self.worker.load.websockets.fetch_add(1, Ordering::Relaxed);
         }
         self.responded(200);
         self.first_token();
+        // A session can be idle for hours. As load, it would make requests wait for an engine that has free slots.
+        self.release();
         self.worker.ejection.succeeded(self.router.clock.now_us());
     }
 

@@ -58,20 +58,18 @@ impl Probes<'_> {
         // Until the mesh handles probes, it has the engine of a saved replica, and that disputes nothing.
         let in_mesh = Some(started_at).filter(|_| !router.link.is_stale());
         router.fleet.record_report(worker, report, in_mesh, now_us);
+        // vLLM reports an idle WebSocket session as a waiting request. It shows neither work nor a lack of slots.
+        let websockets = worker.load.websockets.load(Ordering::Relaxed);
         if let Some(requests) = report.requests {
-            worker
-                .load
-                .slots
-                .reported(requests.running, requests.waiting);
+            let waiting = requests.waiting.saturating_sub(websockets);
+            worker.load.slots.reported(requests.running, waiting);
         }
         self.apply(worker, health.record_sleep(report.is_asleep));
-        // A WebSocket session can be idle, so it does not show that the engine has work.
-        let websockets = worker.load.websockets.load(Ordering::Relaxed);
         let reported = report.requests.map_or(0, |requests| requests.all());
         // The gauges of a stalled engine stand still, too, so the gateways' own requests also count. Those of other
-        // gateways differ from their sessions only by their queued tokens.
-        let has_sent = worker.own_load().requests > websockets
-            || router.link.accounted(worker).queued_tokens > 0;
+        // gateways count while they have queued tokens.
+        let has_sent =
+            worker.own_load().requests > 0 || router.link.accounted(worker).queued_tokens > 0;
         // The requests of a decode worker can still be at their prefill workers.
         let is_loaded = reported > websockets || (has_sent && worker.role() != Role::Decode);
         let timeout_us = micros(router.config.load().stall_timeout());

@@ -67,7 +67,7 @@ async fn assert_closed(mut stream: TcpStream) {
 }
 
 #[tokio::test]
-async fn a_session_passes_bytes_both_ways_and_is_load_until_it_closes() {
+async fn a_session_passes_bytes_both_ways_and_is_in_flight_until_it_closes() {
     let worker = FakeWorker::start(|_| echo()).await;
     let gateway = gateway(&[&worker], &["limits.requests = 1"]).await;
     let counters = gateway.running.gateway().counters();
@@ -83,12 +83,11 @@ async fn a_session_passes_bytes_both_ways_and_is_load_until_it_closes() {
         assert_eq!(sent.header("sec-websocket-key"), Some(KEY));
         assert_echoes(&mut stream, 1 << 20).await;
         let load = gateway.workers()[0].own_load();
-        assert_eq!((load.requests, load.queued_tokens), (1, 0));
+        assert_eq!((load.requests, load.queued_tokens), (0, 0));
         assert_eq!(gateway.chat(&chat_body("x", false)).await.status(), 429);
         drop(stream);
         until("the worker sees the end", || worker.hangups() == nth + 1).await;
         until("the session has ended", || counters.in_flight() == 0).await;
-        assert_eq!(gateway.workers()[0].own_load().requests, 0);
     }
     assert_eq!(counters.client_gone_count(), 0);
     assert_eq!(gateway.faults(Fault::Broken), 0);
@@ -211,4 +210,78 @@ async fn a_shutdown_waits_for_sessions_until_the_drain_timeout() {
     let (stream, _) = session(&hasty, "/v1/realtime", "").await;
     assert!(!hasty.running.stop(Duration::ZERO).await);
     assert_closed(stream).await;
+}
+
+#[tokio::test]
+async fn idle_sessions_are_spread_and_make_no_request_wait() {
+    // The queue in the report tells the gateway that an engine is full with a few requests.
+    let script = |request: &Recorded| match request.head.split(' ').nth(1) {
+        Some("/v1/realtime") => echo(),
+        Some("/v1/chat/completions") => vec![chat_json("hi")],
+        Some("/metrics" | "/health") => {
+            let report = "process_start_time_seconds 1\nvllm:num_requests_running 2\nvllm:num_requests_waiting 99\n";
+            vec![reply("200 OK", "text/plain", report)]
+        }
+        _ => vec![reply("404 Not Found", "text/plain", "")],
+    };
+    let workers = [
+        FakeWorker::for_all_paths(script).await,
+        FakeWorker::for_all_paths(script).await,
+    ];
+    let gateway = gateway(
+        &[&workers[0], &workers[1]],
+        &["limits.queue_timeout = '10s'"],
+    )
+    .await;
+    let mut sessions = Vec::new();
+    for _ in 0..64 {
+        sessions.push(session(&gateway, "/v1/realtime", "").await);
+    }
+    assert_eq!(gateway.chat(&chat_body("x", false)).await.status(), 200);
+    for worker in ["w0", "w1"] {
+        assert!(
+            sessions
+                .iter()
+                .any(|(_, head)| head.header("x-covey-worker") == Some(worker))
+        );
+    }
+}
+
+#[tokio::test]
+async fn a_reload_closes_exactly_the_sessions_that_it_would_refuse() {
+    let worker = FakeWorker::start(|_| echo()).await;
+    let gateway = gateway(&[&worker], &[]).await;
+    let path = |name: &str| gateway.dir.path().join(name);
+    let settings = std::fs::read_to_string(path("covey.toml")).expect("a file");
+    let reload = async |keys: &[(&str, &str, bool)]| {
+        let mut text = settings.clone();
+        for (name, secret, isolate) in keys {
+            std::fs::write(path(name), secret.repeat(16)).expect("written");
+            text += &format!("[[keys]]\nname = '{name}'\nfile = '{name}'\nisolate = {isolate}\n");
+        }
+        std::fs::write(path("covey.toml"), text).expect("written");
+        let response = gateway
+            .client
+            .post(gateway.admin_url("/reload"))
+            .send()
+            .await;
+        assert_eq!(response.expect("answered").status(), 200);
+    };
+    let with = async |secret: &str| {
+        let header = format!("x-api-key: {}\r\n", secret.repeat(16));
+        session(&gateway, "/v1/realtime", &header).await.0
+    };
+    let before_keys = with("x").await;
+    reload(&["a", "b", "c", "d"].map(|name| (name, name, false))).await;
+    assert_closed(before_keys).await;
+    let (mut kept, revoked) = (
+        with("a").await,
+        [with("b").await, with("c").await, with("d").await],
+    );
+    reload(&[("a", "a", false), ("b", "new", false), ("c", "c", true)]).await;
+    for stream in revoked {
+        assert_closed(stream).await;
+    }
+    until("the worker sees their ends", || worker.hangups() == 4).await;
+    assert_echoes(&mut kept, 10).await;
 }
