@@ -37,7 +37,8 @@ pub fn apply_rules(body: &[u8]) -> Option<Vec<u8>> {
         endpoint: Endpoint::of(Api::Responses.path()),
         key: Some(Arc::new(key)),
         has_several_keys: true,
-        has_transfers: true,
+        removes_transfers: true,
+        has_prefill_workers: true,
     };
     let mut forwarded = body.to_vec();
     if let Some(edit) = rules.check(body).ok()?.edit {

@@ -78,6 +78,8 @@ pub struct Config {
     pub decisions: usize,
     /// Additional paths that are forwarded. Each starts with a slash and does not end with one.
     pub allowed_paths: Vec<String>,
+    /// Whether the fields and headers of clients that describe a transfer between engines are forwarded.
+    pub allows_transfer_fields: bool,
     /// API keys. If there is none, every client has access.
     pub keys: Vec<ApiKey>,
     /// Certificate for clients; `None` for plain HTTP.
@@ -178,6 +180,7 @@ impl Config {
                 .iter()
                 .map(|path| allowed_path(path))
                 .collect::<Result<_, _>>()?,
+            allows_transfer_fields: settings.engines.allow_transfer_fields,
             keys: secrets::api_keys(&settings.keys)?,
             tls: settings
                 .tls

@@ -199,6 +199,8 @@ pub struct EngineSettings {
     pub storage_cost: f64,
     /// How a prefill worker transfers KV blocks to a decode worker.
     pub transfer: Transfer,
+    /// Whether clients can send the fields and headers that describe a transfer between engines.
+    pub allow_transfer_fields: bool,
     /// Length of a prompt in tokens from which a prefill worker computes it for a decode worker.
     pub prefill_tokens_min: u64,
     /// Whether the endpoints of KV events that workers report are used.
@@ -221,6 +223,7 @@ impl Default for EngineSettings {
             host_cost: ReuseSettings::default().host_cost,
             storage_cost: ReuseSettings::default().storage_cost,
             transfer: Transfer::default(),
+            allow_transfer_fields: false,
             prefill_tokens_min: 512,
             discover_events: true,
             events_port: None,

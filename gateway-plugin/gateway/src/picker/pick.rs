@@ -19,7 +19,7 @@ use crate::http::upload::Buffer;
 use crate::proxy::forward::{rejected, upstream_headers};
 use crate::proxy::observer::{Context, Observer};
 use crate::proxy::request::{self, Head, Prepared};
-use crate::proxy::rules::Rules;
+use crate::proxy::rules::{Rules, transfer_headers};
 use crate::proxy::{models, reset};
 use crate::telemetry::record::Record;
 use crate::telemetry::trace::{self, Trace};
@@ -100,6 +100,9 @@ pub(super) async fn pick(
         rank: lease.worker().spec().rank(),
         prefiller: address(&before[0]),
         encoder: address(&before[1]),
+        removed_headers: transfer_headers(&received.headers)
+            .filter(|_| !config.allows_transfer_fields)
+            .collect(),
     };
     let observer = Observer::new(&context, lease);
     for lease in before.iter().flatten() {
@@ -127,8 +130,9 @@ async fn read(context: &Context, received: &mut Received) -> Result<(Request, Fo
         endpoint: Endpoint::of(&received.path),
         key: None,
         has_several_keys: false,
+        removes_transfers: !config.allows_transfer_fields,
         // If Envoy does not send the body, the picker cannot apply the rule.
-        has_transfers: gateway.router().roster().has_transfers() && received.buffer.is_some(),
+        has_prefill_workers: gateway.router().roster().has_transfers() && received.buffer.is_some(),
     };
     let whole = received.buffer.take_if(|_| received.overflow.is_none());
     let head = Head {

@@ -10,7 +10,6 @@ use super::messages::{
     HeaderValueOption, HttpBody, HttpStatus, ImmediateResponse,
 };
 use crate::http::headers::DATA_PARALLEL_RANK;
-use crate::proxy::rules::TRANSFER_HEADERS;
 
 /// Maximum size of a piece of a body. Envoy recommends at most 64 KiB for a message.
 const PIECE_BYTES_MAX: usize = 62_000;
@@ -54,6 +53,8 @@ pub(super) struct Selected {
     pub(super) prefiller: Option<String>,
     /// Address of the encode worker.
     pub(super) encoder: Option<String>,
+    /// Headers that the client must not send.
+    pub(super) removed_headers: Vec<&'static str>,
 }
 
 /// Returns the reply with the selected workers, and with a new body if Envoy has buffered one that was edited.
@@ -82,7 +83,11 @@ pub(super) fn selected(selected: &Selected, body: Option<Vec<u8>>) -> CommonRepl
             .filter_map(|it| it.header.as_ref())
             .any(|it| it.key == *name)
     };
-    let unset = TRANSFER_HEADERS.into_iter().filter(|name| !is_set(name));
+    let unset = selected
+        .removed_headers
+        .iter()
+        .copied()
+        .filter(|name| !is_set(name));
     let header_mutation = Some(HeaderMutation {
         remove_headers: unset.map(str::to_owned).collect(),
         set_headers: set,

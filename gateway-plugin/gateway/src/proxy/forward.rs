@@ -235,7 +235,8 @@ async fn prepare(
         endpoint: Endpoint::of(parts.uri.path()),
         key: context.in_flight.key().cloned(),
         has_several_keys: config.covey.has_several_clients,
-        has_transfers: context.gateway.router().roster().has_transfers(),
+        removes_transfers: !config.allows_transfer_fields,
+        has_prefill_workers: context.gateway.router().roster().has_transfers(),
     };
     rules.edit_headers(&mut parts.headers);
     let (upgrade, mut path) = (websocket::upgrade(&mut parts), path_and_query(&parts));

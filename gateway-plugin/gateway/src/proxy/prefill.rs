@@ -240,7 +240,7 @@ fn without_end(body: &Bytes) -> Option<Bytes> {
 }
 
 /// Appends fields and the closing brace to a JSON object, without copying it. [`super::rules`] has removed the client's
-/// fields with these names.
+/// fields with these names. If the operator allows those, engines use the last value.
 fn with_fields(open: Bytes, fields: &str) -> Vec<Bytes> {
     let comma = if open.trim_ascii_end().ends_with(b"{") {
         ""

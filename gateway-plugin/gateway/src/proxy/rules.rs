@@ -4,9 +4,10 @@
 //! |---|---|
 //! | there are API keys | claim more than its key's priority, or use the ID of another request or response against it |
 //! | its key is isolated | reach the cache of other keys |
-//! | there are prefill workers | name the host from which an engine fetches KV blocks |
+//! | `engines.allow_transfer_fields` is off | name a host from which an engine fetches KV blocks, or replace the prompt |
 //!
-//! Without any of these, no byte changes. If a rule needs a body that the gateway cannot read, the request is rejected.
+//! If a rule needs a body that the gateway cannot read, the request is rejected. But a gateway with neither keys nor
+//! prefill workers forwards it, because its clients are one tenant.
 //! The names are those of vLLM 0.32 and SGLang 0.5.23.
 
 use std::sync::Arc;
@@ -14,6 +15,7 @@ use std::sync::Arc;
 use axum::http::{HeaderMap, HeaderName, HeaderValue};
 use covey::request::{Edit, Object};
 use covey::{Api, EngineKind, Work};
+use memchr::memmem::find;
 
 use crate::config::ApiKey;
 use crate::http::fault::Fault;
@@ -22,8 +24,6 @@ use crate::http::routes::{Endpoint, Salt};
 
 /// Fields with which a request describes a transfer between engines.
 const TRANSFER_FIELDS: [&str; 13] = [
-    // vLLM's MoRI-IO connector reads addresses such as `___prefill_addr_HOST` in it.
-    "request_id",
     "kv_transfer_params",
     "ec_transfer_params",
     "bootstrap_host",
@@ -36,10 +36,14 @@ const TRANSFER_FIELDS: [&str; 13] = [
     "need_wait_for_mm_inputs",
     "num_items_assigned",
     "http_worker_ipc",
+    // TensorRT-LLM.
+    "disaggregated_params",
 ];
-/// Headers with the same purpose: those of llm-d's sidecar, and those with which SGLang
+/// Fields with which TensorRT-LLM passes the tokens of a chat to a decode worker. They replace the messages.
+const CHAT_TRANSFER_FIELDS: [&str; 2] = ["prompt_token_ids", "prompt_token_ids_b64"];
+/// Headers that describe a transfer: those of llm-d's sidecar, and those with which SGLang
 /// [replaces fields](https://github.com/sgl-project/sglang/blob/v0.5.23/python/sglang/srt/entrypoints/request_headers.py).
-pub(crate) const TRANSFER_HEADERS: [&str; 9] = [
+const TRANSFER_HEADERS: [&str; 9] = [
     "x-prefiller-host-port",
     "x-prefiller-url",
     "x-encoder-hosts-ports",
@@ -69,7 +73,9 @@ pub(crate) struct Rules {
     pub(crate) key: Option<Arc<ApiKey>>,
     /// Whether there are other keys.
     pub(crate) has_several_keys: bool,
-    pub(crate) has_transfers: bool,
+    /// Whether the fields and headers for transfers are removed.
+    pub(crate) removes_transfers: bool,
+    pub(crate) has_prefill_workers: bool,
 }
 
 /// The result of the rules for a body.
@@ -85,13 +91,8 @@ pub(crate) struct Checked {
 impl Rules {
     /// Removes or limits the headers that a client must not choose.
     pub(crate) fn edit_headers(&self, headers: &mut HeaderMap) {
-        if self.has_transfers {
-            let has_address =
-                |id: &HeaderValue| memchr::memmem::find(id.as_bytes(), b"_addr_").is_some();
-            if headers.get_all(REQUEST_ID).iter().any(has_address) {
-                headers.remove(REQUEST_ID);
-            }
-            for name in TRANSFER_HEADERS {
+        if self.removes_transfers {
+            for name in transfer_headers(headers) {
                 headers.remove(name);
             }
         }
@@ -118,10 +119,16 @@ impl Rules {
             can_continue,
             ..
         } = self.endpoint;
+        let can_transfer = match work {
+            Work::Generation | Work::Computation => !is_form,
+            Work::Administration => may_be_json(start),
+            Work::Information => false,
+        };
         self.salt().is_some()
             || (self.key.is_some() && can_continue)
             || (self.has_several_keys && work != Work::Information && may_be_json(start))
-            || (self.has_transfers && work == Work::Generation && !is_form)
+            || (self.removes_transfers && self.key.is_some() && can_transfer)
+            || (self.has_prefill_workers && work == Work::Generation && !is_form)
     }
 
     /// Checks a complete body that is not compressed.
@@ -129,8 +136,11 @@ impl Rules {
     /// # Errors
     /// [`Fault::BodyUnreadable`] or [`Fault::ForbiddenField`] if it cannot be edited as needed.
     pub(crate) fn check(&self, body: &[u8]) -> Result<Checked, Fault> {
-        if (self.key.is_none() && !self.has_transfers) || body.is_empty() {
+        if (self.key.is_none() && !self.removes_transfers) || body.is_empty() {
             return Ok(Checked::default());
+        }
+        if self.removes_transfers && self.endpoint.is_form && form_may_transfer(body) {
+            return Err(Fault::ForbiddenField);
         }
         let Some(object) = Object::parse(body) else {
             return if self.needs_body(body) {
@@ -205,7 +215,16 @@ impl Rules {
     }
 
     fn removed_from(&self, object: &Object<'_>) -> impl Iterator<Item = &'static str> {
-        let transfer = TRANSFER_FIELDS.into_iter().filter(|_| self.has_transfers);
+        let of_chat = CHAT_TRANSFER_FIELDS
+            .into_iter()
+            .filter(|_| self.endpoint.api == Some(Api::Chat));
+        let names_host =
+            self.has_prefill_workers || object.get("request_id").is_some_and(may_have_address);
+        let transfer = TRANSFER_FIELDS
+            .into_iter()
+            .chain(of_chat)
+            .chain(names_host.then_some("request_id"));
+        let transfer = transfer.filter(|_| self.removes_transfers);
         // If a client leaves, SGLang aborts all requests whose `rid` starts with that of its request.
         let rid = self.key.is_some().then_some("rid");
         // It becomes the ID of the stored response, and replaces one with this ID.
@@ -224,6 +243,43 @@ impl Rules {
             .is_some_and(|claimed| claimed >= f64::from(allowed));
         (!is_allowed).then(|| (allowed != 0).then(|| allowed.to_string()))
     }
+}
+
+/// Returns the names of the headers with which a request could describe a transfer.
+pub(crate) fn transfer_headers(headers: &HeaderMap) -> impl Iterator<Item = &'static str> + use<> {
+    let mut ids = headers
+        .get_all(REQUEST_ID)
+        .iter()
+        .map(HeaderValue::as_bytes);
+    TRANSFER_HEADERS
+        .into_iter()
+        .chain(ids.any(may_have_address).then_some("x-request-id"))
+}
+
+/// vLLM's MoRI-IO connector reads addresses such as `___prefill_addr_HOST` in the ID of a request.
+fn may_have_address(id: &[u8]) -> bool {
+    may_contain(id, b"_addr_")
+}
+
+/// Returns whether the field `vllm_xargs` of a multipart form could describe a transfer. vLLM reads it as JSON.
+fn form_may_transfer(mut form: &[u8]) -> bool {
+    let value_start = |form: &[u8]| {
+        let name = find(form, b"vllm_xargs")?;
+        Some(name + find(&form[name..], b"\r\n\r\n")?)
+    };
+    while let Some(start) = value_start(form) {
+        let end = find(&form[start..], b"\r\n--").map_or(form.len(), |length| start + length);
+        if may_contain(&form[start..end], b"_transfer_params") {
+            return true;
+        }
+        form = &form[end..];
+    }
+    false
+}
+
+/// Returns whether JSON has this ASCII text, or an escape that could hide it.
+fn may_contain(json: &[u8], text: &[u8]) -> bool {
+    find(json, text).or_else(|| find(json, br"\u00")).is_some()
 }
 
 /// Returns whether Python could read a body with this start as a JSON object, in any of its encodings.

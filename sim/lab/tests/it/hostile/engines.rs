@@ -108,3 +108,66 @@ async fn failures_of_one_key_eject_a_worker_only_for_that_key() {
         "{log}"
     );
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn transfer_fields_need_the_operators_permission_also_without_prefill_workers() {
+    let worker = idle_worker().await;
+    let post = |process: &Process, path: &str, body: &str| {
+        let request = client().post(format!("http://{}{path}", process.listen));
+        status(
+            request
+                .bearer_auth(A)
+                .header("x-prefiller-url", "evil")
+                .body(body.to_owned()),
+        )
+    };
+    let body = chat_with(
+        r#""kv_transfer_p\u0061rams":{"remote_kv_source":"evil","prompt_token_ids":[1]},"ec_transfer_params":"evil",
+        "bootstrap_host":"evil","disaggregated_params":"evil","request_id":"___prefill_\u0061ddr_evil""#,
+    );
+    let utf16: String = body.chars().flat_map(|c| [c, '\0']).collect();
+    let form = "--b\r\ncontent-disposition: form-data; name=vllm_xargs\r\n\r\n{\"kv_transfer_params\":1}\r\n--b--";
+    let (dir, _) = keys(["", ""]);
+    let one_key = format!(
+        "keys = [{{ name = 'a', file = {:?} }}]",
+        dir.path().join("a")
+    );
+    for (keys, if_unreadable) in [("keys = []", 200), (&*one_key, 400)] {
+        let process = Process::start(&worker, &[keys]);
+        for path in [
+            CHAT,
+            "/v1/completions",
+            "/v1/responses",
+            "/v1/messages",
+            "/generate",
+            "/invocations",
+            "/pooling",
+        ] {
+            assert_eq!(post(&process, path, &body).await, 200, "{path}");
+            let seen = last_post(&worker);
+            let text = seen.head + &String::from_utf8_lossy(&seen.body);
+            assert!(!text.contains("evil"), "{text}");
+            assert_eq!(post(&process, path, &utf16).await, if_unreadable, "{path}");
+        }
+        post(
+            &process,
+            CHAT,
+            &chat_with(r#""prompt_token_ids":[1],"request_id":"r1""#),
+        )
+        .await;
+        assert_eq!(
+            last_post(&worker).body,
+            chat_with(r#""request_id":"r1""#).as_bytes()
+        );
+        let nested = chat_with(r#""vllm_xargs":{"kv_transfer_params":"evil"}"#);
+        assert_eq!(post(&process, CHAT, &nested).await, 400);
+        assert_eq!(post(&process, "/v1/audio/transcriptions", form).await, 400);
+    }
+    let process = Process::start(&worker, &["engines.allow_transfer_fields = true"]);
+    assert_eq!(post(&process, CHAT, &body).await, 200);
+    let seen = last_post(&worker);
+    assert_eq!(
+        (&*seen.body, seen.header("x-prefiller-url")),
+        (body.as_bytes(), Some("evil"))
+    );
+}

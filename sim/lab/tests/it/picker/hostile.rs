@@ -76,3 +76,24 @@ async fn a_body_above_the_limit_gets_413_and_silent_connections_make_room() {
     let rejected = tokio::time::timeout(std::time::Duration::from_secs(19), rejected).await;
     assert_eq!(rejected, Ok(Err(413)));
 }
+
+#[tokio::test]
+async fn without_prefill_workers_transfer_fields_pass_only_if_they_are_allowed() {
+    let workers = workers(1).await;
+    let body = br#"{"kv_transfer_params":{"remote_kv_source":"evil"},"prompt":"hi"}"#;
+    for is_allowed in [false, true] {
+        let picker = picker(
+            &workers,
+            &[&format!("engines.allow_transfer_fields = {is_allowed}")],
+        )
+        .await;
+        let mut envoy = Envoy::new(&picker).await;
+        envoy.send(head(false)).await;
+        envoy.send(Part::RequestBody(piece(body, true))).await;
+        assert!(selected(&envoy.reply().await).is_ok());
+        assert_eq!(
+            String::from_utf8_lossy(&envoy.request_body().await).contains("evil"),
+            is_allowed
+        );
+    }
+}
