@@ -16,6 +16,11 @@ const RESERVED_FILES_MAX: u64 = 8_192;
 /// Part of `limits.body_memory` that permits one more unread body. Its connection buffers at most a sixteenth of that.
 const BYTES_PER_UNREAD_BODY: u64 = 8 << 20;
 const UNREAD_BODIES_MIN: u64 = 16;
+/// Memory for the gateway's own responses. A connection with a short error on each of its streams needs 1 MiB.
+const OWN_RESPONSES: Limit = Limit {
+    amount: 16 << 20,
+    is_shared: true,
+};
 
 /// The bounded resources of a gateway.
 #[derive(Debug)]
@@ -28,6 +33,9 @@ pub(crate) struct Budgets {
     pub(crate) memory: Budget,
     /// Bodies that are forwarded while they arrive, because there is no memory for them.
     pub(crate) unread_bodies: Budget,
+    /// Bytes of the gateway's own responses that wait for HTTP/2 clients. They are no part of `memory`, because
+    /// strangers must not take that from the keys.
+    pub(crate) own_responses: Budget,
     /// The limit of open files of the process.
     files: u64,
 }
@@ -42,6 +50,7 @@ impl Budgets {
             requests,
             memory,
             unread_bodies,
+            own_responses: Budget::new(OWN_RESPONSES),
             files,
         }
     }

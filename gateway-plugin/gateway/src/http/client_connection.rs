@@ -12,23 +12,23 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use axum::http::header::CONNECTION;
-use axum::http::{HeaderValue, Method, Request, Version};
+use axum::http::{HeaderValue, Method, Request, Response, Version};
 use hyper::body::Incoming;
-use hyper::rt::Executor;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::server::conn::auto::Builder;
 use parking_lot::Mutex;
 use tokio::io::{AsyncRead, AsyncWrite};
-use tokio::sync::{Notify, watch};
-use tokio::time::timeout;
+use tokio::sync::Notify;
 use tracing::debug;
 
 use super::connections::Slot;
+use super::outbox::{Delivery, Kind, Outbox};
+use super::streams::Streams;
+use super::supervisor::supervised;
 use crate::app::gateway::Gateway;
-use crate::proxy::body::{ClientBody, Response};
+use crate::proxy::body::ClientBody;
 use crate::proxy::forward;
-use crate::proxy::relay::supervised;
 use crate::proxy::tunnel::Tunnel;
 
 /// Time in which a client must send the head of its next request. It is longer than the idle time
@@ -53,6 +53,7 @@ const SEND_BUFFER_BYTES: usize = 64 << 10;
 pub(super) struct ClientConnection {
     gateway: Arc<Gateway>,
     slot: Arc<Slot>,
+    outbox: Arc<Outbox>,
     streams: Streams,
     /// Notified if an HTTP/2 client should open its next connection to another gateway.
     go_away: Notify,
@@ -66,12 +67,14 @@ impl ClientConnection {
     pub(super) async fn serve(
         gateway: Arc<Gateway>,
         slot: Arc<Slot>,
+        outbox: Arc<Outbox>,
         stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
         stopped: impl Future<Output = ()>,
     ) {
         let this = Arc::new(Self {
             gateway,
             slot,
+            outbox,
             streams: Streams::default(),
             go_away: Notify::new(),
             tunnel: Mutex::new(None),
@@ -115,20 +118,32 @@ impl ClientConnection {
         }
     }
 
-    async fn respond(self: Arc<Self>, request: Request<Incoming>) -> Result<Response, Infallible> {
+    async fn respond(
+        self: Arc<Self>,
+        request: Request<Incoming>,
+    ) -> Result<Response<Delivery<ClientBody>>, Infallible> {
         let is_http2 = request.version() == Version::HTTP_2;
         let is_head = request.method() == Method::HEAD;
         if !is_http2 {
             self.streams.disable_timeout();
         }
-        let mut response = forward::handle(Arc::clone(&self.gateway), &self.slot, request).await;
+        // Boxed, so that a response that waits for its client does not keep the memory of this future.
+        let mut response = Box::pin(forward::handle(
+            Arc::clone(&self.gateway),
+            &self.slot,
+            request,
+        ))
+        .await;
         if is_http2 && is_head {
             // hyper omits the body only with HTTP/1.1.
             *response.body_mut() = ClientBody::Whole(None);
         }
-        if let ClientBody::Relay(relay) = response.body() {
+        let kind = if let ClientBody::Relay(relay) = response.body() {
             relay.start_sending();
-        }
+            Kind::Relayed
+        } else {
+            Kind::Own
+        };
         if let Some(tunnel) = response.body_mut().take_tunnel() {
             *self.tunnel.lock() = Some(tunnel);
         } else if self.gateway.is_draining() {
@@ -140,7 +155,11 @@ impl ClientConnection {
                 response.headers_mut().insert(CONNECTION, close);
             }
         }
-        Ok(response)
+        if !is_http2 {
+            return Ok(response.map(Delivery::direct));
+        }
+        let timeout = self.gateway.config.load().limits.send_timeout;
+        Ok(self.outbox.send(response, kind, timeout))
     }
 }
 
@@ -159,76 +178,4 @@ fn builder(streams: Streams) -> Builder<Streams> {
         .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
         .max_send_buf_size(SEND_BUFFER_BYTES);
     builder
-}
-
-/// Runs and counts the streams of an HTTP/2 connection. hyper has no idle timeout for HTTP/2, and
-/// none for the bytes that select the protocol.
-#[derive(Clone, Default)]
-struct Streams(watch::Sender<usize>);
-
-impl Streams {
-    /// Completes when no stream was open for this time.
-    async fn idle_for(&self, time: Duration) {
-        let mut open = self.0.subscribe();
-        loop {
-            // The channel cannot close, because `self` is a sender.
-            let _ = open.wait_for(|open| *open == 0).await;
-            if timeout(time, open.changed()).await.is_err() {
-                return;
-            }
-        }
-    }
-
-    /// Makes an HTTP/1.1 connection count as busy forever, because hyper applies its timeout.
-    fn disable_timeout(&self) {
-        self.0
-            .send_if_modified(|open| std::mem::replace(open, 1) == 0);
-    }
-}
-
-impl<F: Future<Output = ()> + Send + 'static> Executor<F> for Streams {
-    fn execute(&self, stream: F) {
-        self.0.send_modify(|open| *open += 1);
-        let guard = OpenStream(self.clone());
-        tokio::spawn(async move {
-            let _guard = guard;
-            supervised(stream).await;
-        });
-    }
-}
-
-/// Counts a stream until its response has ended or the client has reset it.
-struct OpenStream(Streams);
-
-impl Drop for OpenStream {
-    fn drop(&mut self) {
-        self.0.0.send_modify(|open| *open -= 1);
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use tokio::time::{Instant, sleep};
-
-    use super::*;
-
-    #[tokio::test(start_paused = true)]
-    async fn the_idle_time_starts_at_the_end_of_the_last_stream() {
-        let (streams, start) = (Streams::default(), Instant::now());
-        let late = async {
-            sleep(HEAD_TIMEOUT / 2).await;
-            streams.execute(sleep(HEAD_TIMEOUT * 10));
-            streams.execute(sleep(HEAD_TIMEOUT));
-        };
-        tokio::join!(streams.idle_for(HEAD_TIMEOUT), late);
-        assert_eq!(start.elapsed(), HEAD_TIMEOUT / 2 + HEAD_TIMEOUT * 11);
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn a_long_http1_response_is_not_idle() {
-        let streams = Streams::default();
-        let idle = timeout(HEAD_TIMEOUT * 100, streams.idle_for(HEAD_TIMEOUT));
-        let (idle, ()) = tokio::join!(biased; idle, async { streams.disable_timeout() });
-        assert!(idle.is_err());
-    }
 }

@@ -93,6 +93,11 @@ impl Connections {
 }
 
 impl Slot {
+    /// Returns a number that no other connection of the port has.
+    pub(crate) const fn number(&self) -> u64 {
+        self.number
+    }
+
     /// Records a valid request of a client.
     pub(crate) fn protect(&self, client: u64) {
         if self.protection.get().is_none()

@@ -13,7 +13,7 @@ use std::time::Duration;
 use covey::Client;
 use hyper::server::conn::http2;
 use hyper::service::service_fn;
-use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
+use hyper_util::rt::{TokioIo, TokioTimer};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::watch;
@@ -25,7 +25,10 @@ use tracing::{debug, warn};
 use super::budget::Budget;
 use super::client_connection::ClientConnection;
 use super::connections::{Connections, Slot};
+use super::fault::Fault;
+use super::outbox::{Delivery, Kind, Outbox};
 use super::port::Port;
+use super::streams::Streams;
 use crate::app::gateway::Gateway;
 use crate::telemetry::log_limit::LogLimit;
 use crate::{indexer, picker};
@@ -36,6 +39,8 @@ const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 const KEEP_ALIVE: Duration = Duration::from_secs(10);
 /// Bytes that a router can send before the indexer reads them. No call waits, so a larger window would only take memory.
 const ROUTER_WINDOW_BYTES: u32 = 2 << 20;
+/// Concurrent calls on a connection besides the requests in flight, such as health checks and rejected calls.
+const SPARE_STREAMS: u32 = 256;
 /// Pause after a failure to accept a connection, for example because there are no free file descriptors.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
 
@@ -111,13 +116,12 @@ async fn secure(
     stopped: watch::Receiver<bool>,
     port: Port,
 ) {
-    if port == Port::Clients {
-        // Later than the timeout of a response, which is counted.
-        set_send_timeout(
-            &stream,
-            gateway.config().limits.send_timeout.saturating_mul(2),
-        );
-    } else if timeout(HANDSHAKE_TIMEOUT, stream.readable()).await.is_err() {
+    // Later than the timeout of a response, which is counted.
+    set_send_timeout(
+        &stream,
+        gateway.config().limits.send_timeout.saturating_mul(2),
+    );
+    if port != Port::Clients && timeout(HANDSHAKE_TIMEOUT, stream.readable()).await.is_err() {
         return;
     }
     let Some(tls) = gateway
@@ -146,20 +150,42 @@ async fn connected(
     let stopped = async move {
         let _ = stopped.wait_for(|stopped| *stopped).await;
     };
-    if port == Port::Clients {
-        return ClientConnection::serve(gateway, slot, stream, stopped).await;
-    }
+    let (budget, counters) = (
+        gateway.budgets.own_responses.clone(),
+        Arc::clone(gateway.counters()),
+    );
+    let outbox = Outbox::new(budget, slot.number(), move || {
+        counters.fault(Fault::SlowClient)
+    });
+    let requests = match port {
+        Port::Clients => {
+            return ClientConnection::serve(gateway, slot, outbox, stream, stopped).await;
+        }
+        Port::Envoy | Port::Router => {
+            u32::try_from(gateway.config().limits.requests).unwrap_or(u32::MAX)
+        }
+        Port::Health => 0,
+    };
     let service = service_fn(move |request| {
         // These ports have no keys, so any call is valid.
         slot.protect(Client::ANONYMOUS.id);
-        let gateway = Arc::clone(&gateway);
+        let (gateway, outbox) = (Arc::clone(&gateway), Arc::clone(&outbox));
         async move {
-            match port {
-                Port::Router => indexer::call(gateway, request).await,
+            let timeout = gateway.config.load().limits.send_timeout;
+            let response = match port {
+                Port::Router => Box::pin(indexer::call(gateway, request)).await,
                 Port::Clients | Port::Envoy | Port::Health => {
-                    picker::call(gateway, request, port).await
+                    Box::pin(picker::call(gateway, request, port)).await
                 }
-            }
+            };
+            response.map(|response| {
+                // The head of a short error must end its stream. Flow control cannot stop it.
+                if response.headers().contains_key(tonic::Status::GRPC_STATUS) {
+                    return response.map(Delivery::direct);
+                }
+                let kind = response.extensions().get().copied().unwrap_or(Kind::Own);
+                outbox.send(response, kind, timeout)
+            })
         }
     });
     let window_bytes = match port {
@@ -167,14 +193,14 @@ async fn connected(
         Port::Clients | Port::Envoy | Port::Health => i32::MAX as u32,
     };
     // Envoy sends all requests over few connections.
-    let connection = http2::Builder::new(TokioExecutor::new())
+    let connection = http2::Builder::new(Streams::default())
         .timer(TokioTimer::new())
         // An Envoy that has disappeared does not close its requests.
         .keep_alive_interval(KEEP_ALIVE)
         // The connection's window is larger, so that a request that waits does not stop the others.
         .initial_stream_window_size(1 << 20)
         .initial_connection_window_size(window_bytes)
-        .max_concurrent_streams(None)
+        .max_concurrent_streams(requests.saturating_add(SPARE_STREAMS))
         .serve_connection(TokioIo::new(stream), service);
     let mut connection = pin!(connection);
     let result = tokio::select! {

@@ -8,9 +8,12 @@ pub(crate) mod fault;
 pub(crate) mod headers;
 pub(crate) mod keys;
 pub(crate) mod listener;
+pub(crate) mod outbox;
 pub(crate) mod port;
 pub(crate) mod request_id;
 pub(crate) mod routes;
+pub(crate) mod streams;
+pub(crate) mod supervisor;
 pub(crate) mod upload;
 
 pub use fault::Fault;

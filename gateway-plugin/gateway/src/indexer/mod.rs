@@ -86,10 +86,11 @@ pub(crate) async fn call(
                 .unwrap_or_else(Status::into_http),
             Some((SERVICE, method)) => {
                 let reason = "the coverage comes from the KV events of the engines, so only MatchExternalKvPrefix exists";
-                Status::unimplemented(format!("{method} is not supported: {reason}")).into_http()
+                Status::unimplemented(format!("{method:.200} is not supported: {reason}"))
+                    .into_http()
             }
             Some(_) | None => {
-                Status::unimplemented(format!("the indexer has no method {path}")).into_http()
+                Status::unimplemented(format!("the indexer has no method {path:.200}")).into_http()
             }
         },
     )

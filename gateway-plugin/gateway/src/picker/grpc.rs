@@ -5,10 +5,12 @@
 use std::convert::Infallible;
 use std::future::{Ready, ready};
 use std::sync::Arc;
+use std::time::Duration;
 
 use axum::http::{Request, Response};
 use hyper::body::Incoming;
 use tokio::sync::mpsc;
+use tokio::time::timeout;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::body::Body;
 use tonic::server::{Grpc, StreamingService, UnaryService};
@@ -20,6 +22,7 @@ use super::messages::{
 };
 use super::process::Exchange;
 use crate::app::gateway::{Gateway, Readiness};
+use crate::http::outbox::Kind;
 use crate::http::port::Port;
 
 /// Name of the service that Envoy calls.
@@ -33,6 +36,9 @@ const LIVENESS: &str = "liveness";
 const MESSAGE_BYTES_MAX: usize = 256 << 20;
 /// Replies that wait for Envoy to read them.
 const REPLIES_MAX: usize = 16;
+/// Maximum size of a health check, and the time in which it must arrive.
+const CHECK_BYTES_MAX: usize = 256;
+const CHECK_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Handles a call. The port for health checks has no TLS, so it serves nothing else.
 pub(crate) async fn call(
@@ -49,15 +55,20 @@ pub(crate) async fn call(
                 let grpc = grpc
                     .max_decoding_message_size(MESSAGE_BYTES_MAX)
                     .max_encoding_message_size(MESSAGE_BYTES_MAX);
-                { grpc }.streaming(Process(gateway), request).await
+                let mut response = { grpc }.streaming(Process(gateway), request).await;
+                response.extensions_mut().insert(Kind::Replies);
+                response
             }
             Some(("grpc.health.v1.Health", "Check")) => {
-                Grpc::new(ProstCodec::default())
-                    .unary(Check(gateway), request)
-                    .await
+                let mut grpc =
+                    Grpc::new(ProstCodec::default()).max_decoding_message_size(CHECK_BYTES_MAX);
+                let response = timeout(CHECK_TIMEOUT, grpc.unary(Check(gateway), request)).await;
+                response.unwrap_or_else(|_| {
+                    Status::deadline_exceeded("the message is incomplete").into_http()
+                })
             }
             Some(_) | None => {
-                Status::unimplemented(format!("this port of the picker has no method {path}"))
+                Status::unimplemented(format!("this port of the picker has no method {path:.200}"))
                     .into_http()
             }
         },

@@ -84,8 +84,9 @@ fn readyz(gateway: &Gateway) -> Response {
 
 /// Returns the response to a request for a path that is not forwarded.
 pub(crate) fn rejected<B: From<String>>(method: &Method, path: &str) -> axum::http::Response<B> {
+    let method = method.as_str();
     let message = format!(
-        "The gateway does not forward {method} {path}. Operators can allow it with the setting `allow_paths`."
+        "The gateway does not forward {method:.20} {path:.200}. Operators can allow it with the setting `allow_paths`."
     );
     error(
         StatusCode::NOT_FOUND,

@@ -3,14 +3,12 @@
 //! Dropping it (the client disconnected) closes the connection to the worker, and the engine stops generating.
 //!
 //! The server does not poll a body while its client does not read. Engines continue anyway, so the request would count
-//! as load after its end. Therefore, [`supervised`] drives the relay in that time, and ends it after a timeout (I14).
+//! as load after its end. Therefore, the [`supervisor`] drives the relay in that time, and ends it after a timeout (I14).
 
-use std::cell::RefCell;
 use std::collections::VecDeque;
-use std::future::poll_fn;
 use std::io;
-use std::pin::{Pin, pin};
-use std::sync::{Arc, Weak};
+use std::pin::Pin;
+use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
@@ -24,6 +22,7 @@ use super::observer::Observer;
 use super::silence::SilenceTimeout;
 use crate::http::budget::Share;
 use crate::http::fault::Fault;
+use crate::http::supervisor::{self, Supervised};
 
 /// Unit in which a response is buffered and its memory is counted. The first one is part of the cost of a request.
 const SEGMENT_BYTES: usize = 16 << 10;
@@ -31,25 +30,6 @@ const SEGMENT_BYTES: usize = 16 << 10;
 const TURN_BYTES_MAX: usize = 64 << 10;
 /// Time for which a stream can stay behind its worker without memory for the difference.
 const LAG_MAX: Duration = Duration::from_secs(5);
-
-tokio::task_local! {
-    /// The response that the task sends now.
-    static SENDING: RefCell<Weak<Mutex<State>>>;
-}
-
-/// Runs a task that sends one response at a time: an HTTP/1.1 connection or an HTTP/2 stream. It is dropped if its client
-/// does not read.
-pub(crate) async fn supervised(task: impl Future<Output = ()>) {
-    let mut task = pin!(task);
-    let supervisor = poll_fn(|cx| {
-        if task.as_mut().poll(cx).is_ready() {
-            return Poll::Ready(());
-        }
-        let sending = SENDING.with(|sending| sending.borrow().upgrade());
-        sending.map_or(Poll::Pending, |state| state.lock().poll_unread(cx))
-    });
-    SENDING.scope(RefCell::default(), supervisor).await;
-}
 
 /// The body of a worker's response.
 pub(crate) struct Relay(Arc<Mutex<State>>);
@@ -119,7 +99,7 @@ impl Relay {
 
     /// Records that the current task sends this body from now on. The response of a failed attempt is kept, but not sent.
     pub(crate) fn start_sending(&self) {
-        SENDING.with(|sending| sending.replace(Arc::downgrade(&self.0)));
+        supervisor::watch(&self.0);
     }
 
     pub(crate) fn poll_frame(
@@ -222,31 +202,6 @@ impl State {
         Poll::Ready(None)
     }
 
-    /// Continues the request if the server waits for the client. Completes if the client is too slow.
-    fn poll_unread(&mut self, cx: &mut Context<'_>) -> Poll<()> {
-        if self.is_awaited {
-            return Poll::Pending;
-        }
-        if self.incoming.size_hint().exact().is_some() {
-            // The engine knows the length, so it has finished. The rest can wait in the connection.
-            self.observer.release();
-        } else {
-            self.read_ahead(cx);
-        }
-        let unread =
-            *self.unread_since.get_or_insert_with(Instant::now) + self.observer.send_timeout();
-        let deadline = self
-            .lagging_since
-            .map_or(unread, |since| unread.min(since + LAG_MAX));
-        let timer = self
-            .timer
-            .get_or_insert_with(|| Box::pin(sleep_until(deadline)));
-        timer.as_mut().reset(deadline);
-        ready!(timer.as_mut().poll(cx));
-        self.observer.abandoned_by_client();
-        Poll::Ready(())
-    }
-
     /// Buffers all data that the worker has sent, as far as there is memory.
     fn read_ahead(&mut self, cx: &mut Context<'_>) {
         let pause_at = self.ahead_bytes + TURN_BYTES_MAX;
@@ -281,5 +236,32 @@ impl State {
     fn count_memory(&mut self) -> bool {
         let bytes = self.ahead_bytes + self.observer.output_bytes();
         self.memory.resize(bytes / SEGMENT_BYTES * SEGMENT_BYTES)
+    }
+}
+
+impl Supervised for State {
+    /// Continues the request if the server waits for the client. Completes if the client is too slow.
+    fn poll_unread(&mut self, cx: &mut Context<'_>) -> Poll<()> {
+        if self.is_awaited {
+            return Poll::Pending;
+        }
+        if self.incoming.size_hint().exact().is_some() {
+            // The engine knows the length, so it has finished. The rest can wait in the connection.
+            self.observer.release();
+        } else {
+            self.read_ahead(cx);
+        }
+        let unread =
+            *self.unread_since.get_or_insert_with(Instant::now) + self.observer.send_timeout();
+        let deadline = self
+            .lagging_since
+            .map_or(unread, |since| unread.min(since + LAG_MAX));
+        let timer = self
+            .timer
+            .get_or_insert_with(|| Box::pin(sleep_until(deadline)));
+        timer.as_mut().reset(deadline);
+        ready!(timer.as_mut().poll(cx));
+        self.observer.abandoned_by_client();
+        Poll::Ready(())
     }
 }

@@ -249,3 +249,86 @@ async fn during_the_drain_delay_a_response_is_followed_by_goaway() {
     assert!(text(response).await.contains("\"hi\""));
     until("the connection is closed", || sender.is_closed()).await;
 }
+
+/// Opens a connection on which the gateway can send only `window` bytes of each response.
+async fn stalled(address: std::net::SocketAddr, window: u32) -> SendRequest<Body> {
+    let stream = TcpStream::connect(address).await.expect("a connection");
+    let mut builder = hyper::client::conn::http2::Builder::new(TokioExecutor::new());
+    let handshake = builder
+        .initial_stream_window_size(window)
+        .handshake(TokioIo::new(stream));
+    let (sender, connection) = handshake.await.expect("a handshake");
+    tokio::spawn(connection);
+    sender
+}
+
+/// With a window of one byte, the server queues a whole response.
+#[tokio::test]
+async fn unread_responses_of_each_kind_are_reset_after_the_send_timeout() {
+    let worker = FakeWorker::start(|_| vec![chat_json("hi")]).await;
+    let gateway = gateway(&[&worker], &["limits.send_timeout = '1s'"]).await;
+    let mut responses = Vec::new();
+    for window in [0, 1] {
+        let sender = stalled(gateway.running.listen(), window).await;
+        let own = ["/", "/healthz", "/readyz", "/v1/models"].map(|path| empty(Method::GET, path));
+        for request in own.into_iter().chain([chat(false)]) {
+            responses.push(send(&sender, request).await);
+        }
+    }
+    until("all are reset", || gateway.faults(Fault::SlowClient) == 10).await;
+    for response in responses {
+        assert!(response.into_body().collect().await.is_err());
+    }
+}
+
+#[tokio::test]
+async fn unread_responses_at_the_grpc_ports_are_reset_after_the_send_timeout() {
+    let worker = FakeWorker::start(|_| Vec::new()).await;
+    let (urls, limit) = ([worker.url()], "limits.send_timeout = '1s'");
+    let picker = crate::gateway::picker_at(&urls, &[limit, "--secure-serving=false"]).await;
+    let indexer = crate::gateway::indexer_at(&urls, &[limit]).await;
+    let (check, mut responses) = ("grpc.health.v1.Health/Check", Vec::new());
+    for (address, method) in [
+        (picker.running.listen(), check),
+        (picker.running.health_listen().expect("a port"), check),
+        (
+            indexer.running.listen(),
+            "kv_indexer.v1.KVIndexer/MatchExternalKvPrefix",
+        ),
+    ] {
+        for window in [0, 1] {
+            let call = Request::post(format!("http://covey/{method}")).body(vec![0_u8; 5].into());
+            responses.push(send(&stalled(address, window).await, call.expect("a call")).await);
+        }
+    }
+    until("all are reset", || {
+        [&picker, &indexer].map(|it| it.faults(Fault::SlowClient)) == [4, 2]
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn own_responses_beyond_their_memory_are_reset_at_once_and_others_are_served() {
+    let worker = FakeWorker::start(|_| vec![chat_json("hi")]).await;
+    let gateway = gateway(&[&worker], &["limits.send_timeout = '1h'"]).await;
+    let mut held = Vec::new();
+    for window in (0..24).map(|nth| nth % 2) {
+        let mut sender = stalled(gateway.running.listen(), window).await;
+        held.push(join_all((0..256).map(|_| sender.send_request(empty(Method::GET, "/")))).await);
+    }
+    // At 4 KiB each, 4,096 fit into the budget, and 16 into each connection.
+    until("the others are reset", || {
+        gateway.faults(Fault::SlowClient) >= 24 * (256 - 16) - 4_096
+    })
+    .await;
+    let sender = connect(&gateway).await;
+    assert_eq!(
+        text(send(&sender, empty(Method::GET, "/healthz")).await).await,
+        "ok\n"
+    );
+    assert!(
+        text(send(&sender, chat(false)).await)
+            .await
+            .contains("\"hi\"")
+    );
+}
