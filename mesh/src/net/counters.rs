@@ -64,7 +64,10 @@ impl FailureCounter {
     }
 }
 
-/// A histogram with three significant digits.
+/// Largest value that a histogram distinguishes: 71 minutes in microseconds. It bounds the memory to 184 KiB.
+const VALUE_MAX: u64 = u32::MAX as u64;
+
+/// A histogram with three significant digits. It grows with its largest value.
 #[derive(Debug)]
 pub(super) struct Recorder(Mutex<Histogram<u64>>);
 
@@ -82,7 +85,9 @@ impl Recorder {
     }
 
     pub(super) fn record(&self, value: u64) {
-        self.lock().saturating_record(value);
+        // `saturating_record` would not grow the histogram, but clamp the value to its initial range.
+        let recorded = self.lock().record(value.min(VALUE_MAX));
+        recorded.expect("the histogram grows up to the largest value");
     }
 
     fn read(&self) -> Quantiles {
@@ -183,6 +188,21 @@ mod tests {
         );
         assert_eq!(snapshot.frames_in.get(Class::Repair), 3);
         assert!(snapshot.dials_failed.iter().all(|(_, n)| *n == 1));
+    }
+
+    #[test]
+    fn large_values_keep_three_digits() {
+        for (value, expected) in [(2_100, 2_100), (120_000, 120_000), (u64::MAX, VALUE_MAX)] {
+            let recorder = Recorder::default();
+            recorder.record(value);
+            let Quantiles { p50, p99, max, .. } = recorder.read();
+            for read in [p50, p99, max] {
+                assert!(
+                    read.abs_diff(expected) <= expected / 1_000,
+                    "{read} for {value}"
+                );
+            }
+        }
     }
 
     #[test]
