@@ -56,6 +56,7 @@ pub(super) struct Net {
     /// Frames in transit by time of arrival and number: sender, receiver, bytes.
     frames: BTreeMap<(u64, u64), (usize, usize, Bytes)>,
     frames_sent: u64,
+    paused: Option<usize>,
     /// Additional delay of a traffic class from one node to another, in milliseconds.
     pub(super) slow_ms: BTreeMap<(usize, usize, Class), u64>,
     pub(super) mesh_events: Vec<Vec<MeshEvent>>,
@@ -105,6 +106,7 @@ impl Net {
             links: Vec::new(),
             frames: BTreeMap::new(),
             frames_sent: 0,
+            paused: None,
             slow_ms: BTreeMap::new(),
             mesh_events: Vec::new(),
             sent: Vec::new(),
@@ -300,6 +302,13 @@ impl Net {
             .retain(|_, (from, to, _)| *from != nth && *to != nth);
     }
 
+    /// Runs while a node is suspended. It receives the waiting frames afterwards.
+    pub(super) fn pause(&mut self, nth: usize, ms: u64) {
+        self.paused = Some(nth);
+        self.run(ms);
+        self.paused = None;
+    }
+
     /// Runs until a condition holds.
     pub(super) fn run_until(&mut self, most_ms: u64, is_reached: impl Fn(&Self) -> bool) -> u64 {
         let start_ms = self.now_ms;
@@ -313,17 +322,18 @@ impl Net {
         self.now_ms - start_ms
     }
 
+    fn take_due_frame(&mut self) -> Option<(usize, usize, Bytes)> {
+        let mut due = self.frames.range(..(self.now_ms + 1, 0));
+        let (&key, _) = due.find(|(_, (_, to, _))| self.paused != Some(*to))?;
+        self.frames.remove(&key)
+    }
+
     pub(super) fn run(&mut self, ms: u64) {
         for _ in 0..ms {
             self.now_ms += 1;
             // A closing side still sends the frames that it queued before.
             let closed = std::mem::take(&mut self.closed);
-            while let Some(entry) = self
-                .frames
-                .first_entry()
-                .filter(|entry| entry.key().0 <= self.now_ms)
-            {
-                let (from, to, bytes) = entry.remove();
+            while let Some((from, to, bytes)) = self.take_due_frame() {
                 self.input(
                     to,
                     Input::Received {
@@ -333,9 +343,10 @@ impl Net {
                 );
             }
             for nth in 0..self.nodes.len() {
-                while self.nodes[nth]
-                    .next_deadline()
-                    .is_some_and(|due| due <= MonoTime::from_ms(self.now_ms))
+                while self.paused != Some(nth)
+                    && self.nodes[nth]
+                        .next_deadline()
+                        .is_some_and(|due| due <= MonoTime::from_ms(self.now_ms))
                 {
                     self.input(nth, Input::Elapsed);
                 }

@@ -9,6 +9,7 @@ use covey_mesh::status::Phase;
 
 use super::World;
 use crate::check::invariants::Violation;
+use crate::scenario::{Defect, Fault, Plan};
 
 /// Clock state and number of own ops before a turn.
 pub(super) struct Before {
@@ -47,6 +48,13 @@ impl World {
     pub(super) fn check_event(&mut self, slot: usize, event: &MeshEvent) {
         if let MeshEvent::Clock { state, .. } = event {
             self.slots[slot].reported_clock = *state;
+            if *state != ClockState::Good && has_right_clocks(&self.plan) {
+                let (name, state) = (&self.slots[slot].name, state.name());
+                self.violation(
+                    "P11",
+                    format!("{name} reports its clock as {state}, but all clocks are right"),
+                );
+            }
         }
         let is_silent = matches!(
             event,
@@ -87,4 +95,20 @@ impl World {
             self.violation("R4", what);
         }
     }
+}
+
+/// Returns whether all clocks show the true time during the whole run.
+fn has_right_clocks(plan: &Plan) -> bool {
+    // The monotonic clock of a restored or cloned machine continues at the time of its copy.
+    let moves_clock = |fault| {
+        matches!(
+            fault,
+            Fault::Step { .. } | Fault::Freeze { .. } | Fault::Restore { .. } | Fault::Clone { .. }
+        )
+    };
+    let is_wrong = |defect| matches!(defect, Defect::Clock { .. });
+    plan.offsets_ms.is_empty()
+        && plan.drifts_ppm.is_empty()
+        && !plan.events.iter().any(|event| moves_clock(event.fault))
+        && !plan.broken.iter().any(|broken| is_wrong(broken.defect))
 }

@@ -48,6 +48,32 @@ fn a_fast_gateway_publishes_nothing_until_its_clock_is_corrected_rule_a() {
 }
 
 #[test]
+fn a_pause_changes_the_clock_state_of_no_gateway() {
+    for (offset_ms, pause_ms, expected) in [
+        (0, 1_000, ClockState::Good),
+        (0, 8_000, ClockState::Good),
+        (400, 1_000, ClockState::Ahead),
+        (-400, 1_000, ClockState::Behind),
+    ] {
+        let mut net = Net::mesh(&["a", "b", "c"]);
+        net.offsets_ms[2] = offset_ms;
+        net.run(1_000);
+        net.mesh_events.iter_mut().for_each(Vec::clear);
+        for nth in 0..3 {
+            net.pause(nth, pause_ms);
+            net.run(1_000);
+        }
+        let changes =
+            [0, 1, 2].map(|nth| net.count(nth, |event| matches!(event, MeshEvent::Clock { .. })));
+        assert_eq!(
+            (changes, net.nodes[2].clock()),
+            ([0; 3], expected),
+            "{pause_ms} ms"
+        );
+    }
+}
+
+#[test]
 fn a_small_step_back_is_absorbed_and_a_large_one_ends_the_replica_id_r8() {
     for (step_ms, expected) in [(-200, &[][..]), (-300, &[NewReplicaId::ClockStepped])] {
         let mut net = Net::mesh(&["a", "b"]);
