@@ -3,12 +3,13 @@
 //! Not here: the loop (`driver`).
 
 use std::net::SocketAddr;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use arc_swap::ArcSwap;
 use bytes::Bytes;
 use covey_crdt::id::ReplicaId;
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{Notify, mpsc, oneshot};
 use tokio::task::{AbortHandle, JoinSet};
 
@@ -114,7 +115,7 @@ impl Context {
 
     /// Locks the plan. The lock must not be held across an await.
     pub(super) fn plan(&self) -> MutexGuard<'_, Plan> {
-        self.plan.lock().unwrap_or_else(PoisonError::into_inner)
+        self.plan.lock()
     }
 
     /// Returns whether to write a log line about a connection problem now.
@@ -124,17 +125,14 @@ impl Context {
 
     /// Starts a task that ends with this replica ID at the latest.
     pub(super) fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) -> AbortHandle {
-        let mut tasks = self.tasks.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut tasks = self.tasks.lock();
         while tasks.try_join_next().is_some() {}
         tasks.spawn(task)
     }
 
     /// Ends all tasks.
     pub(super) fn end_tasks(&self) {
-        self.tasks
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .abort_all();
+        self.tasks.lock().abort_all();
     }
 
     /// Returns a number for a dial or link, larger than all previous ones.

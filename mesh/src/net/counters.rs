@@ -3,9 +3,9 @@
 //! Not here: the snapshot of their values (`metrics`).
 
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use hdrhistogram::Histogram;
+use parking_lot::Mutex;
 
 use super::metrics::{ByClass, LinkFailure, LinkSnapshot, NetSnapshot, Quantiles};
 use crate::class::Class;
@@ -80,18 +80,14 @@ impl Default for Recorder {
 }
 
 impl Recorder {
-    fn lock(&self) -> MutexGuard<'_, Histogram<u64>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     pub(super) fn record(&self, value: u64) {
         // `saturating_record` would not grow the histogram, but clamp the value to its initial range.
-        let recorded = self.lock().record(value.min(VALUE_MAX));
+        let recorded = self.0.lock().record(value.min(VALUE_MAX));
         recorded.expect("the histogram grows up to the largest value");
     }
 
     fn read(&self) -> Quantiles {
-        let histogram = self.lock();
+        let histogram = self.0.lock();
         if histogram.is_empty() {
             return Quantiles::default();
         }

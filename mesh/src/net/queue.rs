@@ -3,9 +3,9 @@
 //! Not here: writing them (`streams`), closing the link if the queue is full (`links`). Upholds I9.
 
 use std::collections::VecDeque;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use bytes::Bytes;
+use parking_lot::Mutex;
 use tokio::sync::Notify;
 
 use crate::class::Class;
@@ -77,13 +77,9 @@ impl SendQueue {
         }
     }
 
-    fn lock(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Queues a frame.
     pub(super) fn push(&self, frame: Bytes) -> Queued {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         let bytes = state.bytes + frame.len() + FRAME_OVERHEAD_BYTES;
         if state.is_closed {
             return Queued::Closed;
@@ -112,7 +108,7 @@ impl SendQueue {
     }
 
     fn try_pop(&self) -> Option<Batch> {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         let mut frames = Vec::new();
         let mut taken = 0;
         while taken < BATCH_BYTES
@@ -132,21 +128,21 @@ impl SendQueue {
 
     /// Rejects further frames. The stream ends after the queued ones.
     pub(super) fn close(&self) {
-        self.lock().is_closed = true;
+        self.state.lock().is_closed = true;
         self.ready.notify_one();
     }
 
     /// Records that the peer has received all frames.
     pub(super) fn set_drained(&self) {
-        self.lock().is_drained = true;
+        self.state.lock().is_drained = true;
     }
 
     pub(super) fn is_drained(&self) -> bool {
-        self.lock().is_drained
+        self.state.lock().is_drained
     }
 
     pub(super) fn bytes(&self) -> usize {
-        self.lock().bytes
+        self.state.lock().bytes
     }
 }
 

@@ -4,7 +4,8 @@
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
-use std::sync::{Mutex, PoisonError};
+
+use parking_lot::Mutex;
 
 use super::dial_plan::BACKOFF_MS_MAX;
 use super::metrics::{LinkFailure, LinkSnapshot};
@@ -59,7 +60,7 @@ pub(super) struct Refusals(Mutex<BTreeMap<SocketAddr, (MonoTime, RefusalCause)>>
 
 impl Refusals {
     pub(super) fn record(&self, address: SocketAddr, cause: RefusalCause, now: MonoTime) {
-        let mut all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut all = self.0.lock();
         all.retain(|_, (at, _)| now.since_ms(*at) < KEPT_MS);
         if all.len() < REFUSALS_MAX || all.contains_key(&address) {
             all.insert(address, (now, cause));
@@ -72,7 +73,7 @@ impl Refusals {
         links: &[LinkSnapshot],
         now: MonoTime,
     ) -> Vec<(SocketAddr, RefusalCause)> {
-        let mut all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut all = self.0.lock();
         all.retain(|address, (at, _)| {
             let age_ms = now.since_ms(*at);
             let is_later = |link: &LinkSnapshot| {

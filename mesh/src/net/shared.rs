@@ -4,13 +4,14 @@
 //! [`Shared::wait_stopped`], and I9: the command queue is bounded.
 
 use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, Ordering};
-use std::sync::{Arc, Condvar, Mutex, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 use std::thread::Thread;
 use std::time::Duration;
 
 use arc_swap::ArcSwap;
 use covey_crdt::id::ReplicaId;
 use crossbeam::queue::ArrayQueue;
+use parking_lot::{Condvar, Mutex};
 use tokio::sync::{Notify, watch};
 
 use super::counters::Counters;
@@ -185,23 +186,15 @@ impl Shared {
 
     /// Records that all threads that can stop have stopped.
     pub(super) fn set_stopped(&self) {
-        *self
-            .has_stopped
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner) = true;
+        *self.has_stopped.lock() = true;
         self.stopped.notify_all();
     }
 
     /// Waits for [`Self::set_stopped`]. Returns `false` if it was not called within `timeout`.
     pub(super) fn wait_stopped(&self, timeout: Duration) -> bool {
-        let has_stopped = self
-            .has_stopped
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner);
-        let (has_stopped, _) = self
-            .stopped
-            .wait_timeout_while(has_stopped, timeout, |has_stopped| !*has_stopped)
-            .unwrap_or_else(PoisonError::into_inner);
+        let mut has_stopped = self.has_stopped.lock();
+        self.stopped
+            .wait_while_for(&mut has_stopped, |has_stopped| !*has_stopped, timeout);
         *has_stopped
     }
 }

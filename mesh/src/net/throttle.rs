@@ -4,7 +4,8 @@
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
-use std::sync::{Mutex, PoisonError};
+
+use parking_lot::Mutex;
 
 use super::metrics::LinkFailure;
 use crate::input::MonoTime;
@@ -20,7 +21,7 @@ pub(super) struct Throttle(Mutex<BTreeMap<(SocketAddr, LinkFailure), MonoTime>>)
 impl Throttle {
     /// Returns whether to write a log line now, and records it.
     pub(super) fn allows(&self, address: SocketAddr, why: LinkFailure, now: MonoTime) -> bool {
-        let mut logged = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut logged = self.0.lock();
         if logged
             .get(&(address, why))
             .is_some_and(|last| now.since_ms(*last) < INTERVAL_MS)

@@ -56,7 +56,7 @@ fn place(gateway: &Gateway, first: u64, blocks: u64) {
 
 /// Returns the number of blocks that a host has received as covered.
 fn reached(gateway: &Gateway) -> u64 {
-    let changes = gateway.seen.changes.lock().expect("no panic inside");
+    let changes = gateway.seen.changes.lock();
     let mut reach = std::collections::BTreeMap::new();
     for change in changes.iter() {
         if let Change::Reach {
@@ -139,14 +139,10 @@ fn load_registers_reach_the_peers_and_expire_with_their_gateway() {
         requests: 3,
         queued_tokens: 900,
     };
-    b.seen
-        .load
-        .lock()
-        .expect("no panic inside")
-        .push((worker(), load));
+    b.seen.load.lock().push((worker(), load));
     let replica_id = b.mesh.replica_id();
     let last = |seen: &Gateway| {
-        let loads = seen.seen.loads.lock().expect("no panic inside");
+        let loads = seen.seen.loads.lock();
         loads
             .iter()
             .rev()
@@ -154,9 +150,9 @@ fn load_registers_reach_the_peers_and_expire_with_their_gateway() {
             .map(|(_, _, load)| *load)
     };
     wait_for("the load is there", SOON, || last(&a) == Some(Some(load)));
-    *b.seen.pending.lock().expect("no panic inside") = vec![(worker(), [BlockHash(7)].into())];
+    *b.seen.pending.lock() = vec![(worker(), [BlockHash(7)].into())];
     let pending = || {
-        let sets = a.seen.peer_pending.lock().expect("no panic inside");
+        let sets = a.seen.peer_pending.lock();
         sets.get(&(replica_id, worker())).map(|hashes| hashes.len())
     };
     wait_for("the pending prompt is there", SOON, || pending() == Some(1));
@@ -207,7 +203,7 @@ fn after_a_panic_the_replica_is_complete_again() {
     place(&a, 0, 300);
     wait_for("covered", SOON, || reached(&b) == 300);
     let replica_id = b.mesh.replica_id();
-    b.seen.changes.lock().expect("no panic inside").clear();
+    b.seen.changes.lock().clear();
     b.seen
         .panic
         .store(true, std::sync::atomic::Ordering::SeqCst);
@@ -233,7 +229,7 @@ fn gateways_of_another_cluster_are_refused_and_do_not_merge() {
         seen,
     };
     let refused = |gateway: &Gateway| {
-        let mesh_events = gateway.seen.mesh_events.lock().expect("no panic inside");
+        let mesh_events = gateway.seen.mesh_events.lock();
         mesh_events.iter().any(|event| {
             matches!(
                 event,

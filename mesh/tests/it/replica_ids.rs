@@ -39,7 +39,7 @@ fn after_a_panic_the_next_thread_is_linked_again() {
     });
     assert!(took < Duration::from_secs(3), "took {took:?}");
     assert_eq!(b.mesh.metrics().restarts_panicked, 1);
-    assert_eq!(b.seen.replica_ids.lock().expect("no panic inside").len(), 2);
+    assert_eq!(b.seen.replica_ids.lock().len(), 2);
     assert!(b.mesh.submit(load("w")));
     // Packets for the old connection are answered with a reset, long before the idle timeout.
     wait_for("the peer has one link", Duration::from_secs(3), || {
@@ -78,7 +78,7 @@ fn a_stalled_thread_is_replaced_and_publishes_nothing_afterwards() {
     let second = b.mesh.replica_id();
     assert_ne!(second, first);
     assert_eq!(
-        *b.seen.publisher.lock().expect("no panic inside"),
+        *b.seen.publisher.lock(),
         Some(second),
         "the old host must not publish"
     );
@@ -183,10 +183,7 @@ fn a_host_that_always_panics_is_restarted_with_a_backoff() {
         seen.panic.store(true, Ordering::SeqCst);
         std::thread::sleep(Duration::from_millis(1));
     }
-    let replica_ids = seen.replica_ids.lock().map_or_else(
-        |poisoned| poisoned.into_inner().len(),
-        |replica_ids| replica_ids.len(),
-    );
+    let replica_ids = seen.replica_ids.lock().len();
     assert!(
         (3..=10).contains(&replica_ids),
         "{replica_ids} replica IDs in two seconds"

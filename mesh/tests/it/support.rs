@@ -2,8 +2,8 @@
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use covey_crdt::change::Change;
@@ -14,6 +14,7 @@ use covey_mesh::mesh_event::MeshEvent;
 use covey_mesh::net::{Host, Mesh, MeshConfig, NetConfig, derive_hash_key, start};
 use covey_mesh::node::NodeConfig;
 use covey_mesh::output::FeedCommand;
+use parking_lot::Mutex;
 
 pub(crate) const SECRET: [u8; 32] = [42; 32];
 
@@ -45,32 +46,23 @@ struct TestHost {
 
 impl Host for TestHost {
     fn changed(&mut self, change: Change) {
-        self.seen
-            .changes
-            .lock()
-            .expect("no panic inside")
-            .push(change);
+        self.seen.changes.lock().push(change);
     }
 
     fn load(&mut self, replica_id: ReplicaId, worker: &WorkerId, load: Option<Load>) {
         self.seen
             .loads
             .lock()
-            .expect("no panic inside")
             .push((replica_id, worker.clone(), load));
     }
 
     fn pending(&mut self, replica_id: ReplicaId, worker: &WorkerId, hashes: PendingHashes) {
-        let mut sets = self.seen.peer_pending.lock().expect("no panic inside");
+        let mut sets = self.seen.peer_pending.lock();
         sets.insert((replica_id, worker.clone()), hashes);
     }
 
     fn record_event(&mut self, event: &MeshEvent) {
-        self.seen
-            .mesh_events
-            .lock()
-            .expect("no panic inside")
-            .push(event.clone());
+        self.seen.mesh_events.lock().push(event.clone());
     }
 
     fn feed(&mut self, _: FeedCommand) {}
@@ -86,7 +78,7 @@ impl Host for TestHost {
             std::thread::sleep(Duration::from_millis(stall_ms));
         } else {
             self.seen.publishes.fetch_add(1, Ordering::SeqCst);
-            *self.seen.publisher.lock().expect("no panic inside") = Some(self.replica_id);
+            *self.seen.publisher.lock() = Some(self.replica_id);
         }
         None
     }
@@ -94,18 +86,11 @@ impl Host for TestHost {
     fn replica_id_changed(&mut self, _: ReplicaId) {}
 
     fn sample_load(&mut self, out: &mut Vec<(WorkerId, Load)>) {
-        out.extend(
-            self.seen
-                .load
-                .lock()
-                .expect("no panic inside")
-                .iter()
-                .cloned(),
-        );
+        out.extend(self.seen.load.lock().iter().cloned());
     }
 
     fn sample_pending(&mut self) -> Vec<(WorkerId, PendingHashes)> {
-        self.seen.pending.lock().expect("no panic inside").clone()
+        self.seen.pending.lock().clone()
     }
 }
 
@@ -156,11 +141,7 @@ pub(crate) fn config(name: &str, key: &HashKey, net: Option<NetConfig>) -> (Mesh
     };
     let hosts = Arc::clone(&seen);
     let make_host = move |replica_id| {
-        hosts
-            .replica_ids
-            .lock()
-            .expect("no panic inside")
-            .push(replica_id);
+        hosts.replica_ids.lock().push(replica_id);
         Box::new(TestHost {
             replica_id,
             seen: Arc::clone(&hosts),

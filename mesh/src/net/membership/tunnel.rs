@@ -7,13 +7,14 @@
 
 use std::collections::BTreeMap;
 use std::net::{Ipv4Addr, SocketAddr};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use async_trait::async_trait;
 use chitchat::ChitchatEnvelope;
 use chitchat::transport::{
     RecvOutcome, SendOutcome, Socket, Transport, UdpSocket as ChitchatSocket,
 };
+use parking_lot::Mutex;
 use quinn::{Connection, RecvStream, SendStream};
 use tokio::net::UdpSocket;
 use tokio::sync::watch;
@@ -48,17 +49,13 @@ impl Default for Tunnel {
 }
 
 impl Tunnel {
-    fn lock(&self) -> MutexGuard<'_, Routes> {
-        self.routes.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Returns the peers with a connection.
     pub(super) fn peers(&self) -> Vec<SocketAddr> {
-        self.lock().proxy_of_peer.keys().copied().collect()
+        self.routes.lock().proxy_of_peer.keys().copied().collect()
     }
 
     fn add_route(&self, peer: SocketAddr, proxy: SocketAddr) -> Route {
-        let mut routes = self.lock();
+        let mut routes = self.routes.lock();
         routes.proxy_of_peer.insert(peer, proxy);
         routes.peer_of_proxy.insert(proxy, peer);
         Route {
@@ -78,7 +75,7 @@ struct Route {
 
 impl Drop for Route {
     fn drop(&mut self) {
-        let mut routes = self.tunnel.lock();
+        let mut routes = self.tunnel.routes.lock();
         routes.peer_of_proxy.remove(&self.proxy);
         if routes.proxy_of_peer.get(&self.peer) == Some(&self.proxy) {
             routes.proxy_of_peer.remove(&self.peer);
@@ -115,7 +112,7 @@ impl Socket for Translated {
         to: SocketAddr,
         envelope: ChitchatEnvelope,
     ) -> anyhow::Result<SendOutcome> {
-        let proxy = self.tunnel.lock().proxy_of_peer.get(&to).copied();
+        let proxy = self.tunnel.routes.lock().proxy_of_peer.get(&to).copied();
         let Some(proxy) = proxy else {
             return Ok(SendOutcome { num_bytes_sent: 0 });
         };
@@ -132,6 +129,7 @@ impl Socket for Translated {
             let outcome = self.socket.recv().await?;
             let peer = self
                 .tunnel
+                .routes
                 .lock()
                 .peer_of_proxy
                 .get(&outcome.from_addr)

@@ -3,11 +3,12 @@
 //! Not here: saves of a whole gateway (the gateway's integration tests).
 
 use std::fs::File;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
 use covey_crdt::hash::HashKey;
 use covey_crdt::id::{GatewayName, ReplicaId};
+use parking_lot::Mutex;
 
 use super::network::{Network, Paths};
 use super::platform::{Directory, ReportQuality, VirtualPlatform};

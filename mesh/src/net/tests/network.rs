@@ -7,10 +7,11 @@
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, BinaryHeap, VecDeque};
 use std::net::SocketAddr;
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::Arc;
 use std::task::Waker;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep_until};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
@@ -125,14 +126,10 @@ impl Network {
         }
     }
 
-    fn lock(&self) -> MutexGuard<'_, State> {
-        self.state.lock().expect("no panic inside")
-    }
-
     /// Delivers datagrams. Never returns.
     pub(super) async fn carry(self) {
         loop {
-            let next = self.lock().due.peek().map(|Reverse((at, _))| *at);
+            let next = self.state.lock().due.peek().map(|Reverse((at, _))| *at);
             let Some(at) = next else {
                 self.changed.notified().await;
                 continue;
@@ -140,14 +137,14 @@ impl Network {
             tokio::select! {
                 biased;
                 () = self.changed.notified() => {}
-                () = sleep_until(at) => self.lock().deliver(at),
+                () = sleep_until(at) => self.state.lock().deliver(at),
             }
         }
     }
 
     /// Binds a port. Returns `None` if it is in use.
     pub(super) fn bind(&self, address: SocketAddr) -> Option<Binding> {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         if state.inboxes.contains_key(&address) {
             return None;
         }
@@ -166,46 +163,46 @@ impl Network {
 
     /// Releases a port. Datagrams from and to it are lost.
     pub(super) fn unbind(&self, address: SocketAddr) {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         state.inboxes.remove(&address);
         state.visible.remove(&address);
     }
 
     pub(super) fn set_paths(&self, paths: Paths) {
-        self.lock().paths = paths;
+        self.state.lock().paths = paths;
     }
 
     /// Drops all datagrams in one direction.
     pub(super) fn cut(&self, from: SocketAddr, to: SocketAddr) {
-        self.lock().cut.insert((from, to));
+        self.state.lock().cut.insert((from, to));
     }
 
     pub(super) fn restore(&self, from: SocketAddr, to: SocketAddr) {
-        self.lock().cut.remove(&(from, to));
+        self.state.lock().cut.remove(&(from, to));
     }
 
     pub(super) fn restore_all(&self) {
-        self.lock().cut.clear();
+        self.state.lock().cut.clear();
     }
 
     /// Returns whether datagrams can pass in both directions.
     pub(super) fn are_connected(&self, a: SocketAddr, b: SocketAddr) -> bool {
-        let state = self.lock();
+        let state = self.state.lock();
         !state.cut.contains(&(a, b)) && !state.cut.contains(&(b, a))
     }
 
     /// Changes the address by which other hosts see a port. Datagrams to its previous address are lost.
     pub(super) fn change_address(&self, own: SocketAddr, visible_at: SocketAddr) {
-        self.lock().visible.insert(own, visible_at);
+        self.state.lock().visible.insert(own, visible_at);
     }
 
     pub(super) fn counts(&self) -> Counts {
-        self.lock().counts
+        self.state.lock().counts
     }
 
     /// Returns a hash over time, addresses and size of all datagrams.
     pub(super) fn trace(&self) -> u64 {
-        self.lock().trace
+        self.state.lock().trace
     }
 
     /// Sends a datagram from the port at `own`.
@@ -218,7 +215,7 @@ impl Network {
         now: Instant,
     ) {
         let at_us = u64::try_from((now - self.start).as_micros()).expect("a short run");
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         if state
             .inboxes
             .get(&own)
@@ -239,7 +236,7 @@ impl Network {
         waker: &Waker,
         mut take: impl FnMut(Datagram) -> bool,
     ) -> bool {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         let Some(inbox) = state
             .inboxes
             .get_mut(&own)

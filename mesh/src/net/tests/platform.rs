@@ -8,11 +8,12 @@
 use std::collections::BTreeMap;
 use std::io;
 use std::net::SocketAddr;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
 use covey_crdt::id::ReplicaId;
 use covey_crdt::timestamp::WallMs;
+use parking_lot::Mutex;
 use quinn::{Connection, Runtime};
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep};
@@ -39,18 +40,15 @@ pub(super) struct Directory(Arc<Mutex<BTreeMap<SocketAddr, Arc<Shared>>>>);
 
 impl Directory {
     pub(super) fn add(&self, address: SocketAddr, shared: Arc<Shared>) {
-        self.0
-            .lock()
-            .expect("no panic inside")
-            .insert(address, shared);
+        self.0.lock().insert(address, shared);
     }
 
     pub(super) fn remove(&self, address: SocketAddr) {
-        self.0.lock().expect("no panic inside").remove(&address);
+        self.0.lock().remove(&address);
     }
 
     fn replica_ids(&self) -> Vec<(SocketAddr, ReplicaId)> {
-        let processes = self.0.lock().expect("no panic inside");
+        let processes = self.0.lock();
         processes
             .iter()
             .map(|(address, shared)| (*address, shared.current.load().replica_id()))
@@ -96,12 +94,12 @@ pub(super) struct VirtualPlatform {
 impl VirtualPlatform {
     /// Returns the gates of the latest replica ID.
     pub(super) fn gates(&self) -> Gates {
-        self.gates.lock().expect("no panic inside").clone()
+        self.gates.lock().clone()
     }
 
     /// Creates gates for a new replica ID.
     pub(super) fn renew_gates(&self) -> Gates {
-        *self.gates.lock().expect("no panic inside") = Gates::default();
+        *self.gates.lock() = Gates::default();
         self.gates()
     }
 }
@@ -123,7 +121,7 @@ impl Platform for VirtualPlatform {
     }
 
     fn fill(&self, bytes: &mut [u8]) {
-        self.rng.lock().expect("no panic inside").fill(bytes);
+        self.rng.lock().fill(bytes);
     }
 
     fn bind(&self, listen: SocketAddr) -> io::Result<Box<dyn Port>> {
@@ -211,11 +209,7 @@ impl VirtualMembership {
         rng: &mut SeededRng,
     ) -> Vec<MemberChange> {
         let (now, own) = (now(), self.platform.address);
-        let quality = *self
-            .platform
-            .report_quality
-            .lock()
-            .expect("no panic inside");
+        let quality = *self.platform.report_quality.lock();
         let running = self.platform.directory.replica_ids();
         let reachable: BTreeMap<ReplicaId, SocketAddr> = running
             .into_iter()

@@ -233,12 +233,7 @@ impl Player {
                 ..paths
             });
         for process in self.world.running() {
-            process
-                .platform
-                .report_quality
-                .lock()
-                .expect("no panic inside")
-                .wrong_permille = 0;
+            process.platform.report_quality.lock().wrong_permille = 0;
         }
         let down: Vec<usize> = self.world.down.keys().copied().collect();
         for index in down {

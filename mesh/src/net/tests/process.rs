@@ -4,11 +4,12 @@
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
 use covey_crdt::change::Change;
 use covey_crdt::id::{GatewayName, ReplicaId, WorkerId};
+use parking_lot::Mutex;
 use tokio::task::{JoinHandle, spawn_local};
 use tokio::time::{Instant, sleep, timeout};
 use tracing::{Instrument, info_span};
@@ -85,10 +86,7 @@ impl Host for TestHost {
     fn record_event(&mut self, event: &MeshEvent) {
         // A repeated probe loses nothing.
         if matches!(event, MeshEvent::Dropped { why } if *why != DropReason::Incarnation) {
-            self.lossy
-                .lock()
-                .expect("no panic inside")
-                .insert(self.replica_id);
+            self.lossy.lock().insert(self.replica_id);
         }
     }
     fn feed(&mut self, _: FeedCommand) {}

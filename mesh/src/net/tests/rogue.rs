@@ -3,9 +3,10 @@
 //! Not here: its faults (`streams`), the same over real sockets (`loopback`).
 
 use std::net::SocketAddr;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
 use covey_crdt::id::{GatewayName, ReplicaId};
+use parking_lot::Mutex;
 use quinn::{Connection, Endpoint, RecvStream, SendStream};
 
 use super::platform::{ReportQuality, VirtualPlatform};

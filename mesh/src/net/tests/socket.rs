@@ -7,9 +7,10 @@ use std::future::Future;
 use std::io::{self, IoSliceMut};
 use std::net::SocketAddr;
 use std::pin::Pin;
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
 
+use parking_lot::Mutex;
 use quinn::udp::{EcnCodepoint, RecvMeta, Transmit};
 use quinn::{AsyncTimer, AsyncUdpSocket, Runtime, UdpPoller};
 
@@ -122,33 +123,29 @@ struct GateState {
 pub(super) struct Gate(Arc<Mutex<GateState>>);
 
 impl Gate {
-    fn lock(&self) -> MutexGuard<'_, GateState> {
-        self.0.lock().expect("no panic inside")
-    }
-
     /// Stalls the tasks until [`Self::open`].
     pub(super) fn close(&self) {
-        self.lock().is_closed = true;
+        self.0.lock().is_closed = true;
     }
 
     pub(super) fn open(&self) {
-        let mut state = self.lock();
+        let mut state = self.0.lock();
         state.is_closed = false;
         state.waiting.drain(..).for_each(Waker::wake);
     }
 
     /// Ends all tasks that were started before this call.
     pub(super) fn end(&self) {
-        let mut state = self.lock();
+        let mut state = self.0.lock();
         state.ended += 1;
         state.waiting.drain(..).for_each(Waker::wake);
     }
 
     /// Waits for the next [`Self::end`].
     fn ended(&self) -> impl Future<Output = ()> + use<> {
-        let (gate, ended) = (self.clone(), self.lock().ended);
+        let (gate, ended) = (self.clone(), self.0.lock().ended);
         std::future::poll_fn(move |cx| {
-            let mut state = gate.lock();
+            let mut state = gate.0.lock();
             if state.ended != ended {
                 return Poll::Ready(());
             }
@@ -188,7 +185,7 @@ impl<F: Future> Future for Guarded<F> {
     type Output = F::Output;
 
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<F::Output> {
-        let mut state = self.gate.lock();
+        let mut state = self.gate.0.lock();
         if state.is_closed {
             state.waiting.push(cx.waker().clone());
             return Poll::Pending;

@@ -256,7 +256,7 @@ impl World {
     /// Returns whether all replicas contain the chains that were placed through current replica IDs without losses, all
     /// workers, and no other blocks.
     pub(super) fn has_placed(&self) -> bool {
-        let lossy = self.simulation.lossy.lock().expect("no panic inside");
+        let lossy = self.simulation.lossy.lock();
         let replica_ids = self
             .running()
             .map(|process| process.mesh.replica_id())
