@@ -15,41 +15,24 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 use crate::limits::NAME_BYTES_MAX;
 
 /// Reason why a text is not a valid name. Fault: the source of the text, to which the caller reports it.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum NameError {
     /// The text is empty.
+    #[error("a name must not be empty")]
     Empty,
     /// The text has more than [`NAME_BYTES_MAX`] bytes.
+    #[error("a name has at most {NAME_BYTES_MAX} bytes, this one has {bytes}")]
     TooLong {
         /// Number of bytes.
         bytes: usize,
     },
     /// The text has a control character or white space.
+    #[error("a name has no white space or control characters, found one at byte {at}")]
     Unprintable {
         /// Byte offset of the character.
         at: usize,
     },
 }
-
-impl fmt::Display for NameError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Empty => write!(f, "a name must not be empty"),
-            Self::TooLong { bytes } => write!(
-                f,
-                "a name has at most {NAME_BYTES_MAX} bytes, this one has {bytes}"
-            ),
-            Self::Unprintable { at } => {
-                write!(
-                    f,
-                    "a name has no white space or control characters, found one at byte {at}"
-                )
-            }
-        }
-    }
-}
-
-impl std::error::Error for NameError {}
 
 fn checked(text: SmolStr) -> Result<SmolStr, NameError> {
     check(&text).map(|()| text)

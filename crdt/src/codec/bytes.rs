@@ -8,19 +8,12 @@ use crate::state::address::{Tags, Tip};
 
 /// Bytes that do not parse, exceed a bound or contain an impossible value. Fault: the peer, or corruption. Nothing was
 /// changed. Close the link.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("cannot parse the bytes at offset {offset}")]
 pub struct DecodeError {
     /// Offset at which reading failed.
     pub offset: usize,
 }
-
-impl std::fmt::Display for DecodeError {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "cannot parse the bytes at offset {}", self.offset)
-    }
-}
-
-impl std::error::Error for DecodeError {}
 
 pub(super) type Decoded<T> = Result<T, DecodeError>;
 

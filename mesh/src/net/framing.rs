@@ -3,7 +3,6 @@
 //!
 //! Not here: the content of frames (`node`). Upholds I9: each length is checked before allocation.
 
-use std::fmt;
 use std::net::SocketAddr;
 
 use bytes::Bytes;
@@ -17,31 +16,24 @@ const _: () = assert!(FRAME_BYTES_MAX <= u32::MAX as usize);
 const HELLO_MAGIC: &[u8; 6] = b"covey\x01";
 
 /// Reason for the end of a stream.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub(super) enum FrameError {
     /// A length prefix exceeds the limit. Fault: peer. Close the link.
+    #[error("a frame of {bytes} bytes exceeds the limit")]
     TooLong {
         /// The length.
         bytes: u32,
     },
     /// The connection has ended.
+    #[error("the connection ended")]
     Ended,
     /// The stream ended within a frame, or was reset or refused, while the connection is still open. Its frames are
     /// lost. Fault: peer. Close the link.
+    #[error("a stream ended within a frame, or was reset or refused")]
     Cut,
     /// The sender finished the stream between two frames: it shuts down.
+    #[error("the stream ended")]
     Finished,
-}
-
-impl fmt::Display for FrameError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::TooLong { bytes } => write!(f, "a frame of {bytes} bytes exceeds the limit"),
-            Self::Ended => write!(f, "the connection ended"),
-            Self::Cut => write!(f, "a stream ended within a frame, or was reset or refused"),
-            Self::Finished => write!(f, "the stream ended"),
-        }
-    }
 }
 
 impl From<ReadExactError> for FrameError {

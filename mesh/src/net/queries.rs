@@ -3,7 +3,6 @@
 //!
 //! Not here: queries and pages (`observe`), their creation (`node`). Upholds I9: the queue is bounded.
 
-use std::fmt;
 use std::time::Duration;
 
 use crossbeam::queue::ArrayQueue;
@@ -18,32 +17,17 @@ pub const QUERY_TIMEOUT: Duration = Duration::from_secs(2);
 const WAITING_MAX: usize = 8;
 
 /// Reason for a query without a reply. The node is unchanged.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum QueryError {
     /// Too many queries are waiting. Retry after a moment.
+    #[error("{WAITING_MAX} queries are already waiting; retry after a moment")]
     Busy,
     /// The mesh thread did not reply within [`QUERY_TIMEOUT`]: it has stalled or is restarting. Check its status and
     /// retry.
+    #[error("the mesh thread did not reply within {} s: it has stalled or is restarting; see `covey status`",
+        QUERY_TIMEOUT.as_secs())]
     TimedOut,
 }
-
-impl fmt::Display for QueryError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Busy => write!(
-                f,
-                "{WAITING_MAX} queries are already waiting; retry after a moment"
-            ),
-            Self::TimedOut => write!(
-                f,
-                "the mesh thread did not reply within {} s: it has stalled or is restarting; see `covey status`",
-                QUERY_TIMEOUT.as_secs()
-            ),
-        }
-    }
-}
-
-impl std::error::Error for QueryError {}
 
 #[derive(Debug)]
 enum Entry {

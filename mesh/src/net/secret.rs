@@ -2,7 +2,6 @@
 //!
 //! Not here: certificates (`identity`). Keys are not stretched, so short secrets are rejected.
 
-use std::fmt;
 use std::fs::File;
 use std::io::{self, Read};
 use std::path::{Path, PathBuf};
@@ -17,24 +16,35 @@ pub const SECRET_BYTES_MIN: usize = 32;
 pub const SECRET_BYTES_MAX: usize = 4_096;
 
 const HASH_KEY_PURPOSE: &[u8] = b"covey/hash-key/v1";
-const MAKE_ONE: &str = "create one with: (umask 077; head -c 32 /dev/urandom | base64 > FILE)";
+pub(super) const MAKE_ONE: &str =
+    "create one with: (umask 077; head -c 32 /dev/urandom | base64 > FILE)";
 
 /// Reason for rejecting a secret file. Fault: operator. Nothing has changed.
-#[derive(Debug)]
+#[derive(Debug, thiserror::Error)]
 pub enum SecretError {
     /// The file cannot be read.
+    #[error("{}", if error.kind() == io::ErrorKind::NotFound {
+        format!("secret file {} does not exist; {MAKE_ONE}, and copy it to every gateway", path.display())
+    } else {
+        format!("cannot read secret file {}: {error}", path.display())
+    })]
     Unreadable {
         /// The file.
         path: PathBuf,
         /// Error of the operating system.
+        #[source]
         error: io::Error,
     },
     /// The file is empty or contains only white space.
+    #[error("secret file {path} is empty; {MAKE_ONE}")]
     Empty {
         /// The file.
         path: PathBuf,
     },
     /// The secret is shorter than [`SECRET_BYTES_MIN`].
+    #[error(
+        "the secret in {path} has {bytes} bytes; at least {SECRET_BYTES_MIN} random bytes are required; {MAKE_ONE}"
+    )]
     TooShort {
         /// The file.
         path: PathBuf,
@@ -42,64 +52,23 @@ pub enum SecretError {
         bytes: usize,
     },
     /// The file is larger than [`SECRET_BYTES_MAX`].
+    #[error(
+        "{path} has more than {SECRET_BYTES_MAX} bytes; check that it is the right file; {MAKE_ONE}"
+    )]
     TooLong {
         /// The file.
         path: PathBuf,
     },
     /// All users can read the file, or its group can write it.
+    #[error(
+        "secret file {path} is accessible to other users (mode {mode:03o}); run: chmod 600 {path}"
+    )]
     Exposed {
         /// The file.
         path: PathBuf,
         /// Its permission bits.
         mode: u32,
     },
-}
-
-impl fmt::Display for SecretError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Unreadable { path, error } if error.kind() == io::ErrorKind::NotFound => {
-                write!(
-                    f,
-                    "secret file {} does not exist; {MAKE_ONE}, and copy it to every gateway",
-                    path.display()
-                )
-            }
-            Self::Unreadable { path, error } => {
-                write!(f, "cannot read secret file {}: {error}", path.display())
-            }
-            Self::Empty { path } => {
-                write!(f, "secret file {} is empty; {MAKE_ONE}", path.display())
-            }
-            Self::TooShort { path, bytes } => write!(
-                f,
-                "the secret in {} has {bytes} bytes; at least {SECRET_BYTES_MIN} random bytes are required; {MAKE_ONE}",
-                path.display()
-            ),
-            Self::TooLong { path } => write!(
-                f,
-                "{} has more than {SECRET_BYTES_MAX} bytes; check that it is the right file; {MAKE_ONE}",
-                path.display()
-            ),
-            Self::Exposed { path, mode } => write!(
-                f,
-                "secret file {0} is accessible to other users (mode {mode:03o}); run: chmod 600 {0}",
-                path.display()
-            ),
-        }
-    }
-}
-
-impl std::error::Error for SecretError {
-    fn source(&self) -> Option<&(dyn std::error::Error + 'static)> {
-        match self {
-            Self::Unreadable { error, .. } => Some(error),
-            Self::Empty { .. }
-            | Self::TooShort { .. }
-            | Self::TooLong { .. }
-            | Self::Exposed { .. } => None,
-        }
-    }
 }
 
 /// Reads a secret file. It must have at least [`SECRET_BYTES_MIN`] bytes, and only its owner and group may have access.

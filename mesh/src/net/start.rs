@@ -2,7 +2,6 @@
 //!
 //! Not here: the threads (`watchdog`, `driver`).
 
-use std::fmt;
 use std::io;
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -13,7 +12,7 @@ use super::membership::{MakeMembership, chitchat};
 use super::mesh::Mesh;
 use super::network::Base;
 use super::platform::{Platform, System, new_replica_id};
-use super::secret::SECRET_BYTES_MIN;
+use super::secret::{MAKE_ONE, SECRET_BYTES_MIN};
 use super::secrets::{ACCEPTED_SECRETS_MAX, Secrets};
 use super::shared::{RunState, Shared};
 use super::state_file::check_dir;
@@ -21,19 +20,33 @@ use super::transport::canonical;
 use super::watchdog::Watchdog;
 
 /// Reason for a failed start. No thread is running.
-#[derive(Debug)]
+#[derive(Debug, thiserror::Error)]
 pub enum StartError {
     /// The secret is shorter than [`SECRET_BYTES_MIN`]. Fault: configuration.
+    #[error(
+        "the mesh secret has {bytes} bytes; at least {SECRET_BYTES_MIN} random bytes are required; {MAKE_ONE}"
+    )]
     SecretTooShort {
         /// Its size.
         bytes: usize,
     },
     /// There are more than [`ACCEPTED_SECRETS_MAX`] accepted secrets. Fault: configuration.
+    #[error(
+        "there are {count} accepted secrets; at most {ACCEPTED_SECRETS_MAX} are allowed; \
+         remove those of finished rotations"
+    )]
     TooManySecrets {
         /// Their number.
         count: usize,
     },
     /// The advertised address is a wildcard, which peers cannot dial. Fault: configuration.
+    #[error("{}", if *is_configured {
+        format!("cannot advertise {address}, because peers cannot dial a wildcard; \
+                 advertise an address of this host that peers can reach")
+    } else {
+        format!("peers cannot dial {address}, which is a wildcard; \
+                 listen on one address of this host, or configure the address to advertise")
+    })]
     AdvertiseWildcard {
         /// The address.
         address: SocketAddr,
@@ -41,11 +54,17 @@ pub enum StartError {
         is_configured: bool,
     },
     /// A seed is not `host:port`. Fault: configuration.
+    #[error("seed {seed:?} is not HOST:PORT (IPv6 addresses need brackets)")]
     Seed {
         /// The seed.
         seed: String,
     },
     /// The listening address cannot be bound.
+    #[error("{}", if error.kind() == io::ErrorKind::AddrInUse {
+        format!("UDP address {address} is in use; check for another gateway on this host")
+    } else {
+        format!("cannot listen on UDP address {address}: {error}")
+    })]
     Listen {
         /// The address.
         address: SocketAddr,
@@ -53,11 +72,15 @@ pub enum StartError {
         error: io::Error,
     },
     /// The certificate authority could not be derived from the secret. Fault: a bug in Covey.
+    #[error("cannot create the certificate authority: {error}")]
     Identity {
         /// Error of the certificate library.
         error: String,
     },
     /// The directory for the saved replica cannot be written. Fault: configuration.
+    #[error(
+        "cannot write to state_dir {dir}: {error}; give this user access to it, or set another directory"
+    )]
     StateDir {
         /// The directory.
         dir: PathBuf,
@@ -65,69 +88,12 @@ pub enum StartError {
         error: io::Error,
     },
     /// A thread could not be started.
+    #[error("cannot start a thread: {error}")]
     Thread {
         /// Error of the operating system.
         error: io::Error,
     },
 }
-
-impl fmt::Display for StartError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::SecretTooShort { bytes } => write!(
-                f,
-                "the mesh secret has {bytes} bytes; at least {SECRET_BYTES_MIN} random bytes are required; \
-                 create one with: (umask 077; head -c 32 /dev/urandom | base64 > FILE)"
-            ),
-            Self::TooManySecrets { count } => write!(
-                f,
-                "there are {count} accepted secrets; at most {ACCEPTED_SECRETS_MAX} are allowed; remove those of finished rotations"
-            ),
-            Self::AdvertiseWildcard {
-                address,
-                is_configured: true,
-            } => write!(
-                f,
-                "cannot advertise {address}, because peers cannot dial a wildcard; \
-                 advertise an address of this host that peers can reach"
-            ),
-            Self::AdvertiseWildcard {
-                address,
-                is_configured: false,
-            } => write!(
-                f,
-                "peers cannot dial {address}, which is a wildcard; \
-                 listen on one address of this host, or configure the address to advertise"
-            ),
-            Self::Seed { seed } => {
-                write!(
-                    f,
-                    "seed {seed:?} is not HOST:PORT (IPv6 addresses need brackets)"
-                )
-            }
-            Self::Listen { address, error } if error.kind() == io::ErrorKind::AddrInUse => {
-                write!(
-                    f,
-                    "UDP address {address} is in use; check for another gateway on this host"
-                )
-            }
-            Self::Listen { address, error } => {
-                write!(f, "cannot listen on UDP address {address}: {error}")
-            }
-            Self::Identity { error } => {
-                write!(f, "cannot create the certificate authority: {error}")
-            }
-            Self::StateDir { dir, error } => write!(
-                f,
-                "cannot write to state_dir {}: {error}; give this user access to it, or set another directory",
-                dir.display()
-            ),
-            Self::Thread { error } => write!(f, "cannot start a thread: {error}"),
-        }
-    }
-}
-
-impl std::error::Error for StartError {}
 
 /// Starts a mesh member and returns immediately. Its threads connect to the peers.
 ///

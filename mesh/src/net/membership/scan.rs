@@ -4,8 +4,6 @@
 //! Not here: the content of messages. Sources of the format: chitchat 0.13 `message_serialize.rs` and `serialize.rs`;
 //! zstd frame format, RFC 8878 sections 3.1.1.1 and 3.1.1.2.
 
-use std::fmt;
-
 /// Bytes of the largest datagram that chitchat sends.
 pub(super) const MESSAGE_BYTES_MAX: u32 = 65_507;
 /// Expanded size of all blocks of a message.
@@ -18,21 +16,14 @@ const VERSION: u8 = 1;
 const ZSTD_MAGIC: [u8; 4] = 0xfd2f_b528_u32.to_le_bytes();
 
 /// Reason for rejecting a message. Fault: peer. The message is dropped and counted.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub(super) enum RejectMessage {
     /// It is not a message of the supported version.
+    #[error("not a membership message")]
     Shape,
     /// It has too many blocks, its expanded size is too large, or a block does not state its size.
+    #[error("the expanded membership message is too large")]
     TooLarge,
-}
-
-impl fmt::Display for RejectMessage {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Shape => write!(f, "not a membership message"),
-            Self::TooLarge => write!(f, "the expanded membership message is too large"),
-        }
-    }
 }
 
 /// Checks a message.
