@@ -10,11 +10,10 @@ use std::time::Duration;
 use covey_crdt::id::ReplicaId;
 use tokio::time::timeout;
 
-use super::metrics::NetSnapshot;
+use super::metrics::{NetSnapshot, SavedState};
 use super::on_request::OnRequest;
 use super::queries::{QUERY_TIMEOUT, QueryError};
 use super::refusals::RefusalCause;
-use super::saver::SavedState;
 use super::secrets::Secrets;
 use super::shared::{Condition, RunState, Shared, Stop};
 use crate::input::{Local, MonoTime};

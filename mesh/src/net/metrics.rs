@@ -179,3 +179,18 @@ pub struct NetSnapshot {
     /// Current links.
     pub links: Vec<LinkSnapshot>,
 }
+
+/// What has happened to the saved replica since the start of the process.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct SavedState {
+    /// Number of files that were written.
+    pub saves: u64,
+    /// Number of files that could not be written.
+    pub failures: u64,
+    /// Size of the last file that was read or written, in bytes.
+    pub bytes: u64,
+    /// Error of the last save; `None` if it succeeded.
+    pub error: Option<String>,
+    /// Reason why the file was ignored at the start.
+    pub ignored: Option<String>,
+}

@@ -33,6 +33,7 @@ mod secret;
 mod secrets;
 mod shared;
 mod start;
+mod start_error;
 mod state_file;
 mod streams;
 #[cfg(test)]
@@ -47,14 +48,15 @@ mod wire_versions;
 pub use config::{MeshConfig, NetConfig, StateConfig};
 pub use host::{Host, MakeHost, NoHost};
 pub use mesh::Mesh;
-pub use metrics::{ByClass, LinkFailure, LinkSnapshot, NetSnapshot, Quantiles};
+pub use metrics::{ByClass, LinkFailure, LinkSnapshot, NetSnapshot, Quantiles, SavedState};
 pub use queries::{QUERY_TIMEOUT, QueryError};
 pub use refusals::RefusalCause;
-pub use saver::SavedState;
 pub use secret::{
-    SECRET_BYTES_MAX, SECRET_BYTES_MIN, SecretError, derive_hash_key, hash_key_text, load_secret,
+    ACCEPTED_SECRETS_MAX, SECRET_BYTES_MAX, SECRET_BYTES_MIN, SecretError, derive_hash_key,
+    hash_key_text, load_secret,
 };
-pub use secrets::{ACCEPTED_SECRETS_MAX, Secrets};
+pub use secrets::Secrets;
 pub use shared::{COMMANDS_MAX, Condition};
-pub use start::{StartError, start};
+pub use start::start;
+pub use start_error::StartError;
 pub use wire_versions::WireVersions;

@@ -18,6 +18,7 @@ use crossbeam::channel::{Receiver, RecvTimeoutError, Sender, bounded};
 use tracing::{debug, info, warn};
 
 use super::config::StateConfig;
+use super::metrics::SavedState;
 use super::shared::Shared;
 use super::state_file::{Header, NAME, Reader, Writer, damaged};
 use crate::input::MonoTime;
@@ -38,21 +39,6 @@ const READ_MS_MAX: u64 = 10_000;
 const WRITE_MS_MAX: u64 = 60_000;
 /// Longest wait of the mesh thread between two heartbeats.
 const POLL: Duration = Duration::from_millis(100);
-
-/// What has happened to the saved replica since the start of the process.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct SavedState {
-    /// Number of files that were written.
-    pub saves: u64,
-    /// Number of files that could not be written.
-    pub failures: u64,
-    /// Size of the last file that was read or written, in bytes.
-    pub bytes: u64,
-    /// Error of the last save; `None` if it succeeded.
-    pub error: Option<String>,
-    /// Reason why the file was ignored at the start.
-    pub ignored: Option<String>,
-}
 
 fn record(shared: &Shared, change: impl Fn(&mut SavedState)) {
     shared.saved.rcu(|before| {

@@ -14,6 +14,8 @@ use ring::hkdf::{HKDF_SHA256, Salt};
 pub const SECRET_BYTES_MIN: usize = 32;
 /// Largest size of a secret file. A larger file is probably a different one.
 pub const SECRET_BYTES_MAX: usize = 4_096;
+/// Largest number of secrets that a gateway accepts in addition to its own. Each costs a signature check in a handshake.
+pub const ACCEPTED_SECRETS_MAX: usize = 4;
 
 const HASH_KEY_PURPOSE: &[u8] = b"covey/hash-key/v1";
 pub(super) const MAKE_ONE: &str =

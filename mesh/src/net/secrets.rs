@@ -7,11 +7,8 @@ use std::sync::Arc;
 use ring::hmac;
 
 use super::identity::MeshCa;
-use super::secret::{SECRET_BYTES_MIN, derive};
-use super::start::StartError;
-
-/// Largest number of secrets that a gateway accepts in addition to its own. Each costs a signature check in a handshake.
-pub const ACCEPTED_SECRETS_MAX: usize = 4;
+use super::secret::{ACCEPTED_SECRETS_MAX, SECRET_BYTES_MIN, derive};
+use super::start_error::StartError;
 
 /// The secrets of a gateway. `Debug` shows only their fingerprints.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -15,13 +15,12 @@ use parking_lot::{Condvar, Mutex};
 use tokio::sync::{Notify, watch};
 
 use super::counters::Counters;
-use super::metrics::LinkSnapshot;
+use super::metrics::{LinkSnapshot, SavedState};
 use super::on_request::OnRequest;
 use super::platform::Platform;
 use super::queries::Queries;
 use super::refusals::Refusals;
 use super::sampling::LoadSignal;
-use super::saver::SavedState;
 use super::secrets::Secrets;
 use crate::input::{Local, MonoTime};
 use crate::observe::mesh_event::ClockState;

@@ -2,9 +2,7 @@
 //!
 //! Not here: the threads (`watchdog`, `driver`).
 
-use std::io;
 use std::net::SocketAddr;
-use std::path::PathBuf;
 use std::sync::Arc;
 
 use super::config::{MeshConfig, NetConfig, StateConfig};
@@ -12,88 +10,12 @@ use super::membership::{MakeMembership, chitchat};
 use super::mesh::Mesh;
 use super::network::Base;
 use super::platform::{Platform, System, new_replica_id};
-use super::secret::{MAKE_ONE, SECRET_BYTES_MIN};
-use super::secrets::{ACCEPTED_SECRETS_MAX, Secrets};
+use super::secrets::Secrets;
 use super::shared::{RunState, Shared};
+use super::start_error::StartError;
 use super::state_file::check_dir;
 use super::transport::canonical;
 use super::watchdog::Watchdog;
-
-/// Reason for a failed start. No thread is running.
-#[derive(Debug, thiserror::Error)]
-pub enum StartError {
-    /// The secret is shorter than [`SECRET_BYTES_MIN`]. Fault: configuration.
-    #[error(
-        "the mesh secret has {bytes} bytes; at least {SECRET_BYTES_MIN} random bytes are required; {MAKE_ONE}"
-    )]
-    SecretTooShort {
-        /// Its size.
-        bytes: usize,
-    },
-    /// There are more than [`ACCEPTED_SECRETS_MAX`] accepted secrets. Fault: configuration.
-    #[error(
-        "there are {count} accepted secrets; at most {ACCEPTED_SECRETS_MAX} are allowed; \
-         remove those of finished rotations"
-    )]
-    TooManySecrets {
-        /// Their number.
-        count: usize,
-    },
-    /// The advertised address is a wildcard, which peers cannot dial. Fault: configuration.
-    #[error("{}", if *is_configured {
-        format!("cannot advertise {address}, because peers cannot dial a wildcard; \
-                 advertise an address of this host that peers can reach")
-    } else {
-        format!("peers cannot dial {address}, which is a wildcard; \
-                 listen on one address of this host, or configure the address to advertise")
-    })]
-    AdvertiseWildcard {
-        /// The address.
-        address: SocketAddr,
-        /// Whether it was configured. Otherwise, it is the listening address.
-        is_configured: bool,
-    },
-    /// A seed is not `host:port`. Fault: configuration.
-    #[error("seed {seed:?} is not HOST:PORT (IPv6 addresses need brackets)")]
-    Seed {
-        /// The seed.
-        seed: String,
-    },
-    /// The listening address cannot be bound.
-    #[error("{}", if error.kind() == io::ErrorKind::AddrInUse {
-        format!("UDP address {address} is in use; check for another gateway on this host")
-    } else {
-        format!("cannot listen on UDP address {address}: {error}")
-    })]
-    Listen {
-        /// The address.
-        address: SocketAddr,
-        /// Error of the operating system.
-        error: io::Error,
-    },
-    /// The certificate authority could not be derived from the secret. Fault: a bug in Covey.
-    #[error("cannot create the certificate authority: {error}")]
-    Identity {
-        /// Error of the certificate library.
-        error: String,
-    },
-    /// The directory for the saved replica cannot be written. Fault: configuration.
-    #[error(
-        "cannot write to state_dir {dir}: {error}; give this user access to it, or set another directory"
-    )]
-    StateDir {
-        /// The directory.
-        dir: PathBuf,
-        /// Error of the operating system.
-        error: io::Error,
-    },
-    /// A thread could not be started.
-    #[error("cannot start a thread: {error}")]
-    Thread {
-        /// Error of the operating system.
-        error: io::Error,
-    },
-}
 
 /// Starts a mesh member and returns immediately. Its threads connect to the peers.
 ///
