@@ -8,6 +8,8 @@ use std::process::Command;
 
 use covey_crdt::change::Coverage;
 use covey_crdt::keyspace::Unit;
+use covey_mesh::host::Host;
+use covey_mesh::output::Output;
 
 use self::baseline::{Baseline, Counts, percent};
 use crate::curve::Pool;
@@ -78,9 +80,12 @@ fn count_curve() {
     pool.converse(6 * CALLS as u64, |_, change| changes.push(change));
     let mut last = changes.split_off(5 * CALLS).into_iter();
     for change in changes {
-        pool.host.changed(change);
+        pool.host.on(Output::Changed(change));
     }
-    count_each(|_| pool.host.changed(last.next().expect("one for each call")));
+    count_each(|_| {
+        pool.host
+            .on(Output::Changed(last.next().expect("one for each call")))
+    });
 }
 
 /// Runs the operations of a case. The timers of the node count, too.

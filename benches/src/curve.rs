@@ -13,6 +13,7 @@ use covey_crdt::change::Change;
 use covey_crdt::hash::BlockHash;
 use covey_crdt::id::{BootId, Incarnation, WorkerId};
 use covey_crdt::table::{Table, mix};
+use covey_mesh::host::Host;
 use covey_mesh::input::{Input, Local, MonoTime};
 use covey_mesh::output::Output;
 use serde_json::Value;
@@ -84,7 +85,7 @@ impl Pool {
                 if matches!(change, Change::Touched(_)) {
                     touched = Some(change);
                 } else {
-                    self.host.changed(change);
+                    self.host.on(Output::Changed(change));
                 }
             }
         }
@@ -143,7 +144,7 @@ pub(crate) fn measure(report: &mut Report) {
     for workers in [32, 2_000] {
         let (mut pool, mut ns) = (Pool::new(workers), Vec::new());
         pool.converse(40_000, |host, change| {
-            ns.push(timed(|| host.changed(change)))
+            ns.push(timed(|| host.on(Output::Changed(change))))
         });
         let name = |what| format!("curve_{workers}_workers_{what}");
         report.add(&name("mean"), "ns", mean(&ns), None);
@@ -177,7 +178,7 @@ pub(crate) fn compare(path: &str) -> Result<(), String> {
         for (at_ms, ids) in &requests {
             let chain: Vec<_> = ids.iter().flat_map(split).collect();
             let touched = pool.place(*at_ms, &chain);
-            ns.extend(touched.map(|change| timed(|| pool.host.changed(change))));
+            ns.extend(touched.map(|change| timed(|| pool.host.on(Output::Changed(change)))));
         }
         let curve = pool.curve().ok_or("the trace is too short")?;
         let exact = exact(

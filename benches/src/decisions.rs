@@ -18,6 +18,7 @@ use covey_crdt::replica::Replica;
 use covey_crdt::stored::{Added, Generation, StoredKey, StoredLane, StoredOp};
 use covey_crdt::table::mix;
 use covey_crdt::timestamp::WallMs;
+use covey_mesh::host::Host;
 use covey_mesh::input::{Input, Local, MonoTime};
 use covey_mesh::node::{Node, NodeConfig};
 use covey_mesh::output::Output;
@@ -105,7 +106,7 @@ impl Decisions {
         let prompts = prompts(2, requests, blocks);
         let requests = prompts.iter().enumerate().map(request).collect();
         for change in feeds.replica.take_changes() {
-            mesh.host.changed(change);
+            mesh.host.on(Output::Changed(change));
         }
         Self::checked(router, mesh, requests)
     }
@@ -265,11 +266,7 @@ impl Mesh {
     fn handle(&mut self, local: Local) {
         self.node.handle(NOW.0, NOW.1, Input::Local(local));
         while let Some(output) = self.node.poll_output() {
-            if let Output::Changed(change) = output {
-                self.host.changed(change);
-            } else if let Output::MeshEvent(event) = output {
-                self.host.record_event(&event);
-            }
+            self.host.on(output);
         }
     }
 }

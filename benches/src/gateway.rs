@@ -17,6 +17,7 @@ use covey_crdt::lane::LaneId;
 use covey_crdt::op::{Op, Touch};
 use covey_crdt::stored::{Added, Generation, Removed, StoredKey, StoredLane, StoredOp};
 use covey_crdt::timestamp::{Hlc, Timestamp, WallMs};
+use covey_mesh::host::Host;
 use covey_mesh::input::{Input, Local, MonoTime};
 use covey_mesh::limits::MAINTENANCE_MS;
 use covey_mesh::node::{Node, NodeConfig};
@@ -156,24 +157,11 @@ impl Gateway {
             self.node
                 .handle(MonoTime::from_ms(self.now_ms), wall(self.now_ms), input);
             while let Some(output) = self.node.poll_output() {
-                match output {
-                    Output::Changed(change) => self.host.changed(change),
-                    Output::Load {
-                        replica_id,
-                        worker,
-                        load,
-                    } => self.host.load(replica_id, &worker, load),
-                    Output::Pending {
-                        replica_id,
-                        worker,
-                        hashes,
-                    } => self.host.pending(replica_id, &worker, hashes),
-                    Output::MeshEvent(event) => self.host.record_event(&event),
-                    Output::Send { bytes, .. } => self.sent.push(Input::Received {
-                        from: self.node.replica_id(),
-                        bytes,
-                    }),
-                    Output::Close { .. } | Output::NewReplicaId { .. } | Output::Feed(_) => {}
+                if let Output::Send { bytes, .. } = output {
+                    let from = self.node.replica_id();
+                    self.sent.push(Input::Received { from, bytes });
+                } else {
+                    self.host.on(output);
                 }
             }
             self.is_published = self.host.publish().is_none();

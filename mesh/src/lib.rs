@@ -23,6 +23,7 @@ mod clock;
 mod context;
 mod events;
 mod exchange;
+pub mod host;
 mod idle_placements;
 pub mod input;
 pub mod limits;

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use covey_crdt::id::WorkerId;
 use covey_mesh::input::Local;
-use covey_mesh::net::{MakeHost, Mesh, MeshConfig};
+use covey_mesh::net::{Mesh, MeshConfig};
 use covey_mesh::node::NodeConfig;
 use covey_mesh::status::Phase;
 use parking_lot::Mutex;
@@ -19,7 +19,7 @@ use super::mesh_adapter::{self, MeshSink};
 use super::registry::{self, Registry};
 use super::start_error::StartError;
 use super::subscribers::{self, FeedBoard, FeedShown, Inbox};
-use super::{client, mesh_event_log, peers, probes};
+use super::{client, peers, probes};
 use covey_router::Clock;
 use covey_router::Config;
 use covey_router::WorkerSpec;
@@ -52,19 +52,6 @@ impl Covey {
     /// # Errors
     /// [`StartError`] if an address is in use or the configuration cannot be used.
     pub fn start(config: Config) -> Result<Self, StartError> {
-        Self::start_with(config, |make_host| make_host)
-    }
-
-    /// Does the same, but wraps the host of the mesh thread. For tests that cause faults in this
-    /// thread.
-    ///
-    /// # Errors
-    /// [`StartError`], as for [`Self::start`].
-    #[doc(hidden)]
-    pub fn start_with(
-        config: Config,
-        wrap: impl FnOnce(MakeHost) -> MakeHost,
-    ) -> Result<Self, StartError> {
         config.workers.iter().try_for_each(registry::check_url)?;
         let client = client::new(config.connect_timeout).map_err(StartError::Client)?;
         // Gateways with equal seeds sample the same workers. Without a mesh, those in containers can have equal names and process IDs.
@@ -72,7 +59,6 @@ impl Covey {
         let router = Router::new(config.clone(), seed, Clock::default())?;
         let inbox = Arc::new(Inbox::default());
         let make_host = mesh_adapter::make_host(&router, Arc::<Inbox>::clone(&inbox));
-        let make_host = wrap(mesh_event_log::logging(make_host));
         let mesh = MeshConfig {
             state: config.mesh.state.clone(),
             ..MeshConfig::new(node(&config), config.mesh.net.clone(), make_host)

@@ -1,20 +1,16 @@
-//! Connects a router to the mesh thread: [`MeshSink`] for its ops, and the driver's [`Host`] for
+//! Connects a router to the mesh thread: [`MeshSink`] for its ops, and a host for
 //! the outputs of the node.
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use covey_crdt::change::Change;
-use covey_crdt::id::{ReplicaId, WorkerId};
-use covey_mesh::input::{Load, Local, PendingHashes};
-use covey_mesh::mesh_event::MeshEvent;
-use covey_mesh::net::{Host, MakeHost, Mesh, NoHost};
-use covey_mesh::output::FeedCommand;
+use covey_mesh::input::Local;
+use covey_mesh::net::{MakeHost, Mesh, NoHost};
 use covey_mesh::status::Phase;
 use tokio::runtime::Handle;
 use tokio::sync::Semaphore;
 
-use covey_router::{MeshHost, Router, Sink, Subscriptions};
+use covey_router::{Router, Sink, Subscriptions};
 
 /// Maximum number of offloaded jobs that run or wait. Each holds a prompt and occupies a thread.
 const OFFLOADED_MAX: usize = 64;
@@ -70,50 +66,8 @@ pub(super) fn make_host(router: &Arc<Router>, subscriptions: Arc<dyn Subscriptio
     // The router's sink holds the mesh, which holds this function.
     let router = Arc::downgrade(router);
     Arc::new(move |replica_id| match router.upgrade() {
-        Some(router) => Box::new(RouterHost(
-            router.mesh_host(replica_id, Some(Arc::clone(&subscriptions))),
-        )),
+        Some(router) => Box::new(router.mesh_host(replica_id, Some(Arc::clone(&subscriptions)))),
         // The router was dropped, so the thread is about to stop.
         None => Box::new(NoHost),
     })
-}
-
-struct RouterHost(MeshHost);
-
-impl Host for RouterHost {
-    fn changed(&mut self, change: Change) {
-        self.0.changed(change);
-    }
-
-    fn load(&mut self, replica_id: ReplicaId, worker: &WorkerId, load: Option<Load>) {
-        self.0.load(replica_id, worker, load);
-    }
-
-    fn pending(&mut self, replica_id: ReplicaId, worker: &WorkerId, hashes: PendingHashes) {
-        self.0.pending(replica_id, worker, hashes);
-    }
-
-    fn record_event(&mut self, event: &MeshEvent) {
-        self.0.record_event(event);
-    }
-
-    fn feed(&mut self, command: FeedCommand) {
-        self.0.command(command);
-    }
-
-    fn publish(&mut self) -> Option<Duration> {
-        self.0.publish()
-    }
-
-    fn sample_load(&mut self, out: &mut Vec<(WorkerId, Load)>) {
-        self.0.sample_load(out);
-    }
-
-    fn sample_pending(&mut self) -> Vec<(WorkerId, PendingHashes)> {
-        self.0.sample_pending()
-    }
-
-    fn replica_id_changed(&mut self, replica_id: ReplicaId) {
-        self.0.replica_id_changed(replica_id);
-    }
 }

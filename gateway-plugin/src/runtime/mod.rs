@@ -14,7 +14,6 @@
 mod client;
 mod covey;
 mod mesh_adapter;
-mod mesh_event_log;
 mod peers;
 mod probes;
 mod recorder;

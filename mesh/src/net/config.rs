@@ -4,7 +4,7 @@
 
 use std::time::Duration;
 
-use super::host::MakeHost;
+use crate::host::MakeHost;
 use crate::node_config::NodeConfig;
 pub use crate::settings::{NetConfig, StateConfig};
 

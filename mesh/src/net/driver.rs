@@ -14,7 +14,7 @@ use tracing::{error, info, warn};
 
 use super::config::MeshConfig;
 use super::context::Event;
-use super::host::Host;
+use super::event_log::EventLog;
 use super::links::Links;
 use super::membership::MemberChange;
 use super::network::{Base, Network};
@@ -23,6 +23,7 @@ use super::sampling::LoadSampler;
 use super::saver::{Saver, restore};
 use super::shared::{RunState, Shared, Stop};
 use super::transport::CloseCode;
+use crate::host::Host;
 use crate::input::{Input, MonoTime};
 use crate::node::Node;
 use crate::output::Output;
@@ -87,6 +88,7 @@ pub(super) struct Driver<'a> {
     setup: &'a Setup,
     node: Node,
     host: Box<dyn Host>,
+    event_log: EventLog,
     network: Option<(Network, Links)>,
     sampler: LoadSampler,
     saver: Option<Saver>,
@@ -124,6 +126,7 @@ impl<'a> Driver<'a> {
             setup,
             node,
             host,
+            event_log: EventLog::default(),
             network: None,
             sampler: LoadSampler::new(now),
             saver: None,
@@ -151,9 +154,9 @@ impl<'a> Driver<'a> {
             let mut others = Vec::new();
             restore(config, shared, &mut self.node, |node| {
                 while let Some(output) = node.poll_output().filter(|_| !state.is_replaced()) {
-                    if let Output::Changed(change) = output {
-                        saver.record_change(&change);
-                        self.host.changed(change);
+                    if let Output::Changed(change) = &output {
+                        saver.record_change(change);
+                        self.host.on(output);
                     } else {
                         others.push(output);
                     }

@@ -17,6 +17,7 @@ use super::refusals::RefusalCause;
 use super::secrets::Secrets;
 use super::shared::{Condition, RunState, Shared, Stop};
 use crate::input::{Local, MonoTime};
+use crate::node::Node;
 use crate::observe::inspection::{Page, Query};
 use crate::observe::status::Status;
 use crate::observe::summary::MeshView;
@@ -150,13 +151,16 @@ impl Mesh {
             .ok_or(QueryError::TimedOut)
     }
 
-    /// Makes the node lose all placements from now on. This is a test hook for real processes.
+    /// Calls a function on the mesh thread, at the end of a turn. Tests use it to make this thread panic or stall.
     ///
     /// # Errors
     /// [`QueryError::Busy`] if the queue is full.
-    #[cfg(feature = "mutants")]
-    pub fn lose_placements(&self) -> Result<(), QueryError> {
-        self.shared().queries.lose_placements()?;
+    #[doc(hidden)]
+    pub fn run_on_thread(
+        &self,
+        hook: impl FnOnce(&mut Node) + Send + 'static,
+    ) -> Result<(), QueryError> {
+        self.shared().queries.submit_hook(Box::new(hook))?;
         self.shared().wake.notify_one();
         Ok(())
     }

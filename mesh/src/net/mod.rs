@@ -11,9 +11,9 @@ mod counters;
 mod dial;
 mod dial_plan;
 mod driver;
+mod event_log;
 mod framing;
 mod handshake;
-mod host;
 mod identity;
 mod link;
 mod links;
@@ -46,7 +46,6 @@ mod watchdog;
 mod wire_versions;
 
 pub use config::{MeshConfig, NetConfig, StateConfig};
-pub use host::{Host, MakeHost, NoHost};
 pub use mesh::Mesh;
 pub use metrics::{ByClass, LinkFailure, LinkSnapshot, NetSnapshot, Quantiles, SavedState};
 pub use queries::{QUERY_TIMEOUT, QueryError};
@@ -60,3 +59,5 @@ pub use shared::{COMMANDS_MAX, Condition};
 pub use start::start;
 pub use start_error::StartError;
 pub use wire_versions::WireVersions;
+
+pub use crate::host::{Host, MakeHost, NoHost};

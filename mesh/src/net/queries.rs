@@ -29,16 +29,14 @@ pub enum QueryError {
     TimedOut,
 }
 
-#[derive(Debug)]
-enum Entry {
+enum Job {
     Query(Query, oneshot::Sender<Page>),
-    #[cfg(feature = "mutants")]
-    LosePlacements,
+    TestHook(Box<dyn FnOnce(&mut Node) + Send>),
 }
 
 /// Queries for the mesh thread. If the thread is replaced, the next one answers the remaining queries.
 #[derive(Debug)]
-pub(super) struct Queries(ArrayQueue<Entry>);
+pub(super) struct Queries(ArrayQueue<Job>);
 
 impl Default for Queries {
     fn default() -> Self {
@@ -54,28 +52,28 @@ impl Queries {
     /// Queues a query. The receiver yields the reply.
     pub(super) fn submit(&self, query: Query) -> Result<oneshot::Receiver<Page>, QueryError> {
         let (reply, page) = oneshot::channel();
-        self.0
-            .push(Entry::Query(query, reply))
-            .map_err(|_| QueryError::Busy)?;
+        self.push(Job::Query(query, reply))?;
         Ok(page)
     }
 
-    /// Makes the node lose all placements (a test hook).
-    #[cfg(feature = "mutants")]
-    pub(super) fn lose_placements(&self) -> Result<(), QueryError> {
-        self.0
-            .push(Entry::LosePlacements)
-            .map_err(|_| QueryError::Busy)
+    pub(super) fn submit_hook(
+        &self,
+        hook: Box<dyn FnOnce(&mut Node) + Send>,
+    ) -> Result<(), QueryError> {
+        self.push(Job::TestHook(hook))
+    }
+
+    fn push(&self, job: Job) -> Result<(), QueryError> {
+        self.0.push(job).map_err(|_| QueryError::Busy)
     }
 
     /// Answers the next query that still has a waiting reader.
     pub(super) fn answer_one(&self, node: &mut Node) {
-        while let Some(entry) = self.0.pop() {
-            match entry {
-                #[cfg(feature = "mutants")]
-                Entry::LosePlacements => node.lose_placements(),
-                Entry::Query(_, reply) if reply.is_closed() => {}
-                Entry::Query(query, reply) => {
+        while let Some(job) = self.0.pop() {
+            match job {
+                Job::TestHook(hook) => return hook(node),
+                Job::Query(_, reply) if reply.is_closed() => {}
+                Job::Query(query, reply) => {
                     // This fails if the reader has stopped waiting.
                     let _ = reply.send(node.inspect(&query));
                     return;

@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicBool, Ordering, fence};
 
 use covey_crdt::id::WorkerId;
 
-use super::host::Host;
+use crate::host::Host;
 use crate::input::{Load, Local, MonoTime};
 use crate::load_sample::LoadSample;
 
@@ -122,7 +122,7 @@ impl LoadSampler {
         &mut self,
         now: MonoTime,
         signal: &LoadSignal,
-        host: &mut dyn Host,
+        host: &dyn Host,
     ) -> Vec<Local> {
         if !self.schedule.begin(now, signal) {
             return Vec::new();

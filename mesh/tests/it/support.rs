@@ -13,7 +13,7 @@ use covey_mesh::input::{Load, PendingHashes};
 use covey_mesh::mesh_event::MeshEvent;
 use covey_mesh::net::{Host, Mesh, MeshConfig, NetConfig, derive_hash_key, start};
 use covey_mesh::node::NodeConfig;
-use covey_mesh::output::FeedCommand;
+use covey_mesh::output::Output;
 use parking_lot::Mutex;
 
 pub(crate) const SECRET: [u8; 32] = [42; 32];
@@ -45,27 +45,33 @@ struct TestHost {
 }
 
 impl Host for TestHost {
-    fn changed(&mut self, change: Change) {
-        self.seen.changes.lock().push(change);
+    fn on(&mut self, output: Output) {
+        let seen = &self.seen;
+        match output {
+            Output::Changed(change) => seen.changes.lock().push(change),
+            Output::Load {
+                replica_id,
+                worker,
+                load,
+            } => seen.loads.lock().push((replica_id, worker, load)),
+            Output::Pending {
+                replica_id,
+                worker,
+                hashes,
+            } => {
+                _ = seen
+                    .peer_pending
+                    .lock()
+                    .insert((replica_id, worker), hashes)
+            }
+            Output::MeshEvent(event) => seen.mesh_events.lock().push(event),
+            Output::Feed(_)
+            | Output::Send { .. }
+            | Output::Close { .. }
+            | Output::NewReplicaId { .. } => {}
+        }
     }
 
-    fn load(&mut self, replica_id: ReplicaId, worker: &WorkerId, load: Option<Load>) {
-        self.seen
-            .loads
-            .lock()
-            .push((replica_id, worker.clone(), load));
-    }
-
-    fn pending(&mut self, replica_id: ReplicaId, worker: &WorkerId, hashes: PendingHashes) {
-        let mut sets = self.seen.peer_pending.lock();
-        sets.insert((replica_id, worker.clone()), hashes);
-    }
-
-    fn record_event(&mut self, event: &MeshEvent) {
-        self.seen.mesh_events.lock().push(event.clone());
-    }
-
-    fn feed(&mut self, _: FeedCommand) {}
     fn publish(&mut self) -> Option<Duration> {
         if self.seen.panic.swap(false, Ordering::SeqCst) {
             panic!("the test makes the host panic");
@@ -83,13 +89,11 @@ impl Host for TestHost {
         None
     }
 
-    fn replica_id_changed(&mut self, _: ReplicaId) {}
-
-    fn sample_load(&mut self, out: &mut Vec<(WorkerId, Load)>) {
+    fn sample_load(&self, out: &mut Vec<(WorkerId, Load)>) {
         out.extend(self.seen.load.lock().iter().cloned());
     }
 
-    fn sample_pending(&mut self) -> Vec<(WorkerId, PendingHashes)> {
+    fn sample_pending(&self) -> Vec<(WorkerId, PendingHashes)> {
         self.seen.pending.lock().clone()
     }
 }

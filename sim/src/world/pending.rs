@@ -78,7 +78,7 @@ impl World {
         }
     }
 
-    /// Passes the set of a peer to the host of a gateway.
+    /// Records and checks the set of a peer that a gateway has received.
     pub(super) fn receive_pending(
         &mut self,
         slot: usize,
@@ -86,9 +86,6 @@ impl World {
         hashes: PendingHashes,
     ) {
         let slot = &mut self.slots[slot];
-        if let Some(gateway) = &mut slot.gateway {
-            gateway.host.pending(of.0, &of.1, hashes.clone());
-        }
         if self.watch.checks == Checks::Off {
             return;
         }

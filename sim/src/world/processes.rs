@@ -4,6 +4,7 @@
 
 use covey_crdt::id::ReplicaId;
 use covey_crdt::keyspace::HashKeyId;
+use covey_mesh::host::Host;
 use covey_mesh::input::{Input, Link, Local, MonoTime};
 use covey_mesh::mesh_event::ClockState;
 use covey_mesh::node::{Node, NodeConfig};

@@ -5,6 +5,7 @@
 use covey_crdt::change::Change;
 use covey_crdt::id::{ReplicaId, WorkerId};
 use covey_mesh::class::Class;
+use covey_mesh::host::Host;
 use covey_mesh::input::{Input, Link, Load, Member};
 use covey_mesh::mesh_event::{MeshEvent, RepairReason};
 use covey_mesh::node::Node;
@@ -90,6 +91,12 @@ impl World {
             .and_then(|node| node.poll_output())
         {
             outputs += 1;
+            // The world runs the links and the subscribers itself.
+            if let Some(gateway) = &mut self.slots[nth].gateway
+                && !matches!(output, Output::Send { .. } | Output::Feed(_))
+            {
+                gateway.host.on(output.clone());
+            }
             match output {
                 Output::Send { to, class, bytes } => {
                     frames += 1;
@@ -114,9 +121,6 @@ impl World {
                 Output::MeshEvent(event) => {
                     if let MeshEvent::Malformed { peer, .. } = event {
                         malformed = Some(peer);
-                    }
-                    if let Some(gateway) = &mut self.slots[nth].gateway {
-                        gateway.host.record_event(&event);
                     }
                     self.record_event(nth, &event);
                 }
@@ -146,23 +150,13 @@ impl World {
 
     fn receive_change(&mut self, nth: usize, change: Change) {
         self.feed_change(nth, &change);
-        let slot = &mut self.slots[nth];
-        match (&mut slot.gateway, &mut slot.index) {
-            (Some(gateway), Some(index)) => {
-                gateway.host.changed(change.clone());
-                index.changed(change);
-            }
-            (Some(gateway), None) => gateway.host.changed(change),
-            (None, Some(index)) => index.changed(change),
-            (None, None) => {}
+        if let Some(index) = &mut self.slots[nth].index {
+            index.changed(change);
         }
     }
 
     fn receive_load(&mut self, nth: usize, of: (ReplicaId, WorkerId), load: Option<Load>) {
         let slot = &mut self.slots[nth];
-        if let Some(gateway) = &mut slot.gateway {
-            gateway.host.load(of.0, &of.1, load);
-        }
         if self.watch.checks == Checks::Off {
             return;
         }

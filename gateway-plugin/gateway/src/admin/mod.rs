@@ -13,6 +13,7 @@ mod rollout;
 pub(crate) mod server;
 pub(crate) mod snapshots;
 mod state;
+mod test_hooks;
 mod traffic;
 mod workers;
 
@@ -33,18 +34,13 @@ pub use doctor::DoctorReport;
 pub use report::{MeshReport, Quantiles};
 pub use rollout::Rollout;
 
-use crate::app::{Gateway, MeshFault, Readiness, TestHooks};
+use crate::app::{Gateway, Readiness};
 use crate::dashboard::{self, History};
 use crate::telemetry::metrics;
 
 /// Returns the router of the admin port.
-pub(crate) fn router(
-    gateway: Arc<Gateway>,
-    history: &Arc<History>,
-    hooks: Option<TestHooks>,
-) -> Router {
-    #[cfg(feature = "mutants")]
-    let tested = Arc::clone(&gateway);
+pub(crate) fn router(gateway: Arc<Gateway>, history: &Arc<History>) -> Router {
+    let tested = gateway.config().test_hooks.then(|| gateway.mesh().clone());
     let guard = from_fn_with_state(Arc::clone(&gateway), guard::protect);
     let info = dashboard::Info {
         mode: "live".to_owned(),
@@ -80,18 +76,8 @@ pub(crate) fn router(
         .route("/readyz", get(readyz))
         .with_state(gateway)
         .merge(dashboard::router(info, Arc::clone(history), None));
-    #[cfg(feature = "mutants")]
-    let router = match hooks {
-        Some(_) => router.route("/test/mesh/lose", post(lose_placements).with_state(tested)),
-        None => router,
-    };
-    let router = match hooks {
-        Some(hooks) => router
-            .route("/test/mesh/panic", inject(&hooks, MeshFault::Panic))
-            .route("/test/mesh/stall", inject(&hooks, MeshFault::Stall)),
-        None => router,
-    };
-    router.layer(guard)
+    let hooks = tested.map(test_hooks::router).unwrap_or_default();
+    router.merge(hooks).layer(guard)
 }
 
 /// Reads the configuration again. Returns the settings that need a restart, or 422 with the error.
@@ -103,14 +89,6 @@ async fn reload(State(gateway): State<Arc<Gateway>>) -> Response {
     }
 }
 
-fn inject(hooks: &TestHooks, fault: MeshFault) -> axum::routing::MethodRouter {
-    let hooks = hooks.clone();
-    post(move || {
-        hooks.inject(fault);
-        std::future::ready(StatusCode::ACCEPTED)
-    })
-}
-
 async fn readyz(State(gateway): State<Arc<Gateway>>) -> Response {
     let (readiness, text) = gateway.readiness_text();
     let status = if readiness == Readiness::Ready {
@@ -119,14 +97,6 @@ async fn readyz(State(gateway): State<Arc<Gateway>>) -> Response {
         StatusCode::SERVICE_UNAVAILABLE
     };
     (status, text).into_response()
-}
-
-#[cfg(feature = "mutants")]
-async fn lose_placements(State(gateway): State<Arc<Gateway>>) -> StatusCode {
-    match gateway.mesh().lose_placements() {
-        Ok(()) => StatusCode::ACCEPTED,
-        Err(_) => StatusCode::SERVICE_UNAVAILABLE,
-    }
 }
 
 /// Returns the metrics as OpenMetrics if the client accepts this format, as Prometheus does. Otherwise, returns the older text format.

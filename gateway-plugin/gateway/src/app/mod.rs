@@ -5,8 +5,6 @@ pub(crate) mod gateway;
 mod reload;
 mod rotation;
 mod run;
-mod test_hooks;
 
 pub use gateway::{ConfigSource, Gateway, Readiness};
 pub use run::{RunError, Running, run, start};
-pub(crate) use test_hooks::{MeshFault, TestHooks};

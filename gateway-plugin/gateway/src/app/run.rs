@@ -16,7 +16,6 @@ use tokio::time::{sleep, timeout};
 use tracing::{info, warn};
 
 use super::gateway::{ConfigSource, Gateway};
-use super::test_hooks::TestHooks;
 use crate::admin;
 use crate::config::{ClientProtocol, Config, flag_of};
 use crate::dashboard::History;
@@ -96,15 +95,7 @@ pub async fn start(config: Config, source: ConfigSource) -> Result<Running, RunE
         ClientProtocol::Gateway | ClientProtocol::Indexer => None,
     };
     let admin_listener = bind("admin_listen", config.admin_listen).await?;
-    let hooks = config.test_hooks.then(TestHooks::default);
-    if hooks.is_some() {
-        warn!("--test-hooks: the admin port can break the mesh thread");
-    }
-    let covey = Covey::start_with(config.covey.clone(), |make_host| match &hooks {
-        Some(hooks) => hooks.wrap(make_host),
-        None => make_host,
-    });
-    let covey = covey.map_err(RunError::Covey)?;
+    let covey = Covey::start(config.covey.clone()).map_err(RunError::Covey)?;
     let listen = clients.local_addr().map_err(RunError::System)?;
     let admin_listen = admin_listener.local_addr().map_err(RunError::System)?;
     let health_listen = health
@@ -147,7 +138,7 @@ pub async fn start(config: Config, source: ConfigSource) -> Result<Running, RunE
     let admin = tokio::spawn(admin::server::serve(
         admin_listener,
         gateway.budgets.operator_connections(),
-        admin::router(Arc::clone(&gateway), &history, hooks),
+        admin::router(Arc::clone(&gateway), &history),
         stop_admin.subscribe(),
     ));
     Ok(Running {

@@ -12,9 +12,10 @@ use std::time::Duration;
 use covey_crdt::change::Change;
 use covey_crdt::id::{ReplicaId, WorkerId};
 use covey_crdt::table::Table;
+use covey_mesh::host::Host;
 use covey_mesh::input::{Load, PendingHashes};
 use covey_mesh::mesh_event::MeshEvent;
-use covey_mesh::output::FeedCommand;
+use covey_mesh::output::{FeedCommand, Output};
 
 use super::mesh_events::MeshEventCounters;
 use super::pending::AFTER_PLACEMENT_US;
@@ -72,7 +73,7 @@ impl MeshHost {
     }
 
     /// Applies a change of the replica.
-    pub fn changed(&mut self, change: Change) {
+    fn changed(&mut self, change: Change) {
         if let Change::Touched(touched) = &change {
             return curves::record(
                 touched,
@@ -106,15 +107,10 @@ impl MeshHost {
     }
 
     /// Sets the load of a gateway at a worker; `None` if the gateway is not live.
-    pub fn load(&mut self, replica_id: ReplicaId, worker: &WorkerId, load: Option<Load>) {
+    pub(super) fn load(&mut self, replica_id: ReplicaId, worker: &WorkerId, load: Option<Load>) {
         self.record_queue(replica_id, worker, load);
         self.writer
             .load(replica_id, worker, load.unwrap_or_default());
-    }
-
-    /// Sets the pending prompts of a gateway at a worker. They are sorted and have no duplicates.
-    pub fn pending(&mut self, replica_id: ReplicaId, worker: &WorkerId, hashes: PendingHashes) {
-        self.writer.pending(replica_id, worker, hashes);
     }
 
     /// Records the progress of a worker when the queue of another gateway changes.
@@ -150,7 +146,7 @@ impl MeshHost {
     }
 
     /// Counts an event of the node.
-    pub fn record_event(&mut self, event: &MeshEvent) {
+    pub(super) fn record_event(&mut self, event: &MeshEvent) {
         self.events.count(event);
         if let MeshEvent::Clock { state, .. } = event {
             self.writer.if_current(|| self.view.set_clock(*state));
@@ -161,7 +157,7 @@ impl MeshHost {
     }
 
     /// Passes a command to the subscribers of KV events.
-    pub fn command(&self, command: FeedCommand) {
+    pub(super) fn command(&self, command: FeedCommand) {
         if let FeedCommand::Role { worker, role } = &command
             && let Some(worker) = self.fleet.find(worker)
         {
@@ -171,10 +167,31 @@ impl MeshHost {
             subscriptions.command(command);
         }
     }
+}
+
+impl Host for MeshHost {
+    fn on(&mut self, output: Output) {
+        match output {
+            Output::Changed(change) => self.changed(change),
+            Output::Load {
+                replica_id,
+                worker,
+                load,
+            } => self.load(replica_id, &worker, load),
+            Output::Pending {
+                replica_id,
+                worker,
+                hashes,
+            } => self.writer.pending(replica_id, &worker, hashes),
+            Output::MeshEvent(event) => self.record_event(&event),
+            Output::Feed(command) => self.command(command),
+            Output::Send { .. } | Output::Close { .. } | Output::NewReplicaId { .. } => {}
+        }
+    }
 
     /// Sets the replica ID after the node took a new one. The index is kept. If the node discarded its replica, the
     /// changes that empty the index follow.
-    pub fn replica_id_changed(&mut self, replica_id: ReplicaId) {
+    fn replica_id_changed(&mut self, replica_id: ReplicaId) {
         self.writer.set_replica_id(replica_id);
         if let Some(subscriptions) = &self.subscriptions {
             subscriptions.replica_id_changed(replica_id);
@@ -183,7 +200,7 @@ impl MeshHost {
 
     /// Publishes a new version of the index. If readers delay it, this returns the time after which it must be called
     /// again.
-    pub fn publish(&mut self) -> Option<Duration> {
+    fn publish(&mut self) -> Option<Duration> {
         let retry = self.writer.publish();
         if self.is_clean_unshown && retry.is_none() {
             self.is_clean_unshown = false;
@@ -193,8 +210,7 @@ impl MeshHost {
     }
 
     /// Returns the pending prompts of this gateway at all workers that have any.
-    #[must_use]
-    pub fn sample_pending(&self) -> Vec<(WorkerId, PendingHashes)> {
+    fn sample_pending(&self) -> Vec<(WorkerId, PendingHashes)> {
         let roster = self.fleet.peek();
         let sets = roster.all().filter_map(|worker| {
             let hashes = worker.load.pending()?;
@@ -204,7 +220,7 @@ impl MeshHost {
     }
 
     /// Appends the load of this gateway at all workers, also if it is zero.
-    pub fn sample_load(&self, out: &mut Vec<(WorkerId, Load)>) {
+    fn sample_load(&self, out: &mut Vec<(WorkerId, Load)>) {
         out.extend(
             self.fleet
                 .peek()

@@ -10,6 +10,7 @@ use covey_crdt::hash::HashKey;
 use covey_crdt::id::{BootId, GatewayName, ModelName, ReplicaId, WorkerId};
 use covey_crdt::keyspace::{Keyspace, Unit};
 use covey_crdt::timestamp::WallMs;
+use covey_mesh::host::Host;
 use covey_mesh::input::{Input, Load, Local, MonoTime};
 use covey_mesh::mesh_event::{ClockState, MeshEvent};
 use covey_mesh::node::{Node, NodeConfig};

@@ -1,14 +1,7 @@
 //! KV events, from the engine's socket to the replica.
 
-use std::sync::atomic::{AtomicBool, Ordering};
-
 use bytes::Bytes;
-use covey_crdt::change::Change;
-use covey_crdt::id::{ReplicaId, WorkerId};
-use covey_mesh::input::{Load, PendingHashes};
-use covey_mesh::mesh_event::MeshEvent;
-use covey_mesh::net::{COMMANDS_MAX, Host, MakeHost};
-use covey_mesh::output::FeedCommand;
+use covey_mesh::net::COMMANDS_MAX;
 use serde_json::json;
 use zeromq::{PubSocket, Socket as _, SocketSend as _, ZmqMessage};
 
@@ -80,73 +73,19 @@ async fn events_follow_the_model_and_the_endpoint_of_their_worker() {
     publisher.publish_until(&covey, &worker, "b").await;
 }
 
-/// A host that blocks the mesh thread while a flag is set.
-struct Pausing(Box<dyn Host>, Arc<AtomicBool>);
-
-impl Host for Pausing {
-    fn changed(&mut self, change: Change) {
-        while self.1.load(Ordering::Relaxed) {
-            std::thread::sleep(Duration::from_millis(1));
-        }
-        self.0.changed(change);
-    }
-
-    fn load(&mut self, replica_id: ReplicaId, worker: &WorkerId, load: Option<Load>) {
-        self.0.load(replica_id, worker, load);
-    }
-
-    fn pending(&mut self, replica_id: ReplicaId, worker: &WorkerId, hashes: PendingHashes) {
-        self.0.pending(replica_id, worker, hashes);
-    }
-
-    fn record_event(&mut self, event: &MeshEvent) {
-        self.0.record_event(event);
-    }
-
-    fn feed(&mut self, command: FeedCommand) {
-        self.0.feed(command);
-    }
-
-    fn publish(&mut self) -> Option<Duration> {
-        self.0.publish()
-    }
-
-    fn sample_load(&mut self, out: &mut Vec<(WorkerId, Load)>) {
-        self.0.sample_load(out);
-    }
-
-    fn sample_pending(&mut self) -> Vec<(WorkerId, PendingHashes)> {
-        self.0.sample_pending()
-    }
-
-    fn replica_id_changed(&mut self, replica_id: ReplicaId) {
-        self.0.replica_id_changed(replica_id);
-    }
-}
-
 #[tokio::test]
 async fn a_slow_mesh_thread_makes_the_subscriber_wait_and_no_op_is_lost() {
     let engine = FakeEngine::start().await;
     let mut publisher = Publisher::of(&engine).await;
-    let is_paused = Arc::new(AtomicBool::new(false));
-    let flag = Arc::clone(&is_paused);
-    let wrap = |inner: MakeHost| -> MakeHost {
-        Arc::new(move |replica_id| Box::new(Pausing(inner(replica_id), Arc::clone(&flag))))
-    };
-    let covey = Covey::start_with(config(&engine), wrap).expect("a gateway");
-    let worker = covey
-        .router()
-        .roster()
-        .workers()
-        .next()
-        .cloned()
-        .expect("a worker");
+    let (covey, worker) = start(config(&engine)).await;
     publisher.publish_until(&covey, &worker, "a").await;
     let feed = || covey.router().link().feed(worker.id()).expect("a feed");
     until("the first batches", || feed().key.position == publisher.seq).await;
     let before = feed();
 
-    is_paused.store(true, Ordering::Relaxed);
+    let (pause, resumed) = std::sync::mpsc::channel::<()>();
+    let paused = covey.mesh().run_on_thread(move |_| _ = resumed.recv());
+    paused.expect("room in the queue");
     while covey.mesh().queued() < COMMANDS_MAX / 2 {
         publisher.publish().await;
         tokio::task::yield_now().await;
@@ -160,7 +99,7 @@ async fn a_slow_mesh_thread_makes_the_subscriber_wait_and_no_op_is_lost() {
         covey.mesh().queued() < queued + 100,
         "the queue has room for placements"
     );
-    is_paused.store(false, Ordering::Relaxed);
+    drop(pause);
 
     until("all batches", || feed().key.position == publisher.seq).await;
     assert_eq!(feed().key.generation, before.key.generation);

@@ -116,35 +116,17 @@ impl Driver<'_> {
                     links.close(peer);
                 }
             }
-            Output::Changed(change) => {
-                self.saver
-                    .iter_mut()
-                    .for_each(|saver| saver.record_change(&change));
-                self.host.changed(change);
-            }
-            Output::Load {
-                replica_id,
-                worker,
-                load,
-            } => self.host.load(replica_id, &worker, load),
-            Output::Pending {
-                replica_id,
-                worker,
-                hashes,
-            } => self.host.pending(replica_id, &worker, hashes),
-            Output::Feed(command) => self.host.feed(command),
-            Output::MeshEvent(event) => {
-                if let MeshEvent::Applied { delay_ms } = event {
-                    self.setup.shared.counters.propagation_ms.record(delay_ms);
+            Output::Changed(ref change) => {
+                if let Some(saver) = &mut self.saver {
+                    saver.record_change(change);
                 }
-                if let MeshEvent::OtherCluster { peer, theirs, .. }
-                | MeshEvent::RefusedBy { peer, theirs } = &event
-                    && let Some((_, links)) = &self.network
-                {
-                    links.on_other_cluster(*peer, theirs);
-                }
-                self.host.record_event(&event);
+                self.host.on(output);
             }
+            Output::MeshEvent(ref event) => {
+                self.observe(event);
+                self.host.on(output);
+            }
+            Output::Load { .. } | Output::Pending { .. } | Output::Feed(_) => self.host.on(output),
             Output::NewReplicaId { why, after_ms } => {
                 self.setup.shared.counters.new_replica_ids.add(1);
                 info!(replica_id = %self.node.replica_id(), why = why.name(), "the gateway takes a new replica ID");
@@ -153,12 +135,26 @@ impl Driver<'_> {
         }
     }
 
+    fn observe(&mut self, event: &MeshEvent) {
+        let shared = &self.setup.shared;
+        self.event_log.write(event, || shared.platform.mono());
+        if let MeshEvent::Applied { delay_ms } = event {
+            shared.counters.propagation_ms.record(*delay_ms);
+        }
+        if let MeshEvent::OtherCluster { peer, theirs, .. } | MeshEvent::RefusedBy { peer, theirs } =
+            event
+            && let Some((_, links)) = &self.network
+        {
+            links.on_other_cluster(*peer, theirs);
+        }
+    }
+
     fn sample_load(&mut self) {
         if self.is_replaced() {
             return;
         }
         let (now, signal) = (self.now(), &self.setup.shared.load_signal);
-        for local in self.sampler.sample(now, signal, &mut *self.host) {
+        for local in self.sampler.sample(now, signal, &*self.host) {
             self.handle(Input::Local(local));
         }
     }

@@ -5,11 +5,9 @@
 
 use std::net::{SocketAddr, UdpSocket};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-use covey_crdt::change::Change;
-use covey_crdt::id::{GatewayName, ReplicaId, WorkerId};
+use covey_crdt::id::{GatewayName, ReplicaId};
 use covey_crdt::keyspace::HashKeyId;
 use covey_crdt::timestamp::WallMs;
 use quinn::crypto::rustls::HandshakeData;
@@ -17,7 +15,6 @@ use quinn::{Connection, ConnectionError, Endpoint, SendStream};
 use tokio::time::timeout;
 
 use crate::class::Class;
-use crate::input::{Load, PendingHashes};
 use crate::net::clock::Clock;
 use crate::net::framing::{Hello, prefix};
 use crate::net::identity::{Identity, SERVER_NAME};
@@ -26,51 +23,16 @@ use crate::net::platform::{Platform, System};
 use crate::net::tls::{Tls, peer_identity};
 use crate::net::transport::{CloseCode, client_config, endpoint, failure};
 use crate::net::udp_port::Port;
-use crate::net::{Host, Mesh, MeshConfig, NetConfig, start};
+use crate::net::{Mesh, MeshConfig, NetConfig, NoHost, start};
 use crate::net::{RefusalCause, Secrets, WireVersions};
 use crate::node_config::NodeConfig;
-use crate::observe::mesh_event::MeshEvent;
-use crate::output::FeedCommand;
 
 const SECRET: [u8; 32] = [3; 32];
 const KEY: HashKeyId = HashKeyId(77);
 const REPLICA_ID: ReplicaId = ReplicaId(0xbad);
 const BOUND: Duration = Duration::from_secs(10);
 
-#[derive(Default)]
-struct PanickingHost {
-    panic: Arc<AtomicBool>,
-}
-
-impl Host for PanickingHost {
-    fn changed(&mut self, _: Change) {}
-    fn load(&mut self, _: ReplicaId, _: &WorkerId, _: Option<Load>) {}
-
-    fn pending(&mut self, _: ReplicaId, _: &WorkerId, _: PendingHashes) {}
-    fn record_event(&mut self, _: &MeshEvent) {}
-    fn feed(&mut self, _: FeedCommand) {}
-    fn publish(&mut self) -> Option<Duration> {
-        assert!(
-            !self.panic.swap(false, Ordering::SeqCst),
-            "the test makes the host panic"
-        );
-        None
-    }
-    fn sample_load(&mut self, _: &mut Vec<(WorkerId, Load)>) {}
-
-    fn sample_pending(&mut self) -> Vec<(WorkerId, PendingHashes)> {
-        Vec::new()
-    }
-    fn replica_id_changed(&mut self, _: ReplicaId) {}
-}
-
 fn victim() -> Mesh {
-    victim_that_panics(&Arc::default())
-}
-
-/// Starts a gateway. Its mesh thread panics when the flag is set.
-fn victim_that_panics(panic: &Arc<AtomicBool>) -> Mesh {
-    let panic = Arc::clone(panic);
     let node = NodeConfig {
         name: GatewayName::new("victim").expect("a name"),
         cluster: "test".into(),
@@ -87,12 +49,12 @@ fn victim_that_panics(panic: &Arc<AtomicBool>) -> Mesh {
         secret: Arc::from(SECRET),
         accepted_secrets: Vec::new(),
     };
-    let make_host = move |_| {
-        Box::new(PanickingHost {
-            panic: Arc::clone(&panic),
-        }) as Box<dyn Host>
-    };
-    start(MeshConfig::new(node, Some(net), Arc::new(make_host))).expect("starts")
+    start(MeshConfig::new(
+        node,
+        Some(net),
+        Arc::new(|_| Box::new(NoHost)),
+    ))
+    .expect("starts")
 }
 
 fn run(test: impl Future<Output = ()>) {
@@ -343,10 +305,11 @@ fn the_newer_of_two_links_of_a_member_is_kept() {
 #[test]
 fn connections_of_a_panicked_thread_are_reset_by_its_successor() {
     run(async {
-        let panic = Arc::new(AtomicBool::new(false));
-        let victim = victim_that_panics(&panic);
+        let victim = victim();
         let mut bad = linked(&victim).await;
-        panic.store(true, Ordering::SeqCst);
+        victim
+            .run_on_thread(|_| panic!("requested by the test"))
+            .expect("room in the queue");
         reached(&victim, |metrics| {
             metrics.restarts_panicked == 1 && metrics.links.is_empty()
         })

@@ -7,8 +7,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use covey_crdt::change::Change;
-use covey_crdt::id::{GatewayName, ReplicaId, WorkerId};
+use covey_crdt::id::{GatewayName, ReplicaId};
 use parking_lot::Mutex;
 use tokio::task::{JoinHandle, spawn_local};
 use tokio::time::{Instant, sleep, timeout};
@@ -18,7 +17,6 @@ use super::network::Network;
 use super::platform::{Directory, ReportQuality, VirtualMembership, VirtualPlatform};
 use super::rng::SeededRng;
 use super::socket::Gates;
-use crate::input::{Load, PendingHashes};
 use crate::net::driver::{Driver, End, Setup};
 use crate::net::mesh::Mesh;
 use crate::net::platform::{Platform, new_replica_id};
@@ -28,7 +26,7 @@ use crate::net::{Host, MeshConfig, NetConfig, derive_hash_key};
 use crate::node_config::NodeConfig;
 use crate::observe::mesh_event::{DropReason, MeshEvent};
 use crate::observe::status::Status;
-use crate::output::FeedCommand;
+use crate::output::Output;
 
 pub(super) const SECRET: [u8; 32] = [42; 32];
 const POLL: Duration = Duration::from_millis(100);
@@ -79,25 +77,14 @@ struct TestHost {
 }
 
 impl Host for TestHost {
-    fn changed(&mut self, _: Change) {}
-    fn load(&mut self, _: ReplicaId, _: &WorkerId, _: Option<Load>) {}
-
-    fn pending(&mut self, _: ReplicaId, _: &WorkerId, _: PendingHashes) {}
-    fn record_event(&mut self, event: &MeshEvent) {
+    fn on(&mut self, output: Output) {
         // A repeated probe loses nothing.
-        if matches!(event, MeshEvent::Dropped { why } if *why != DropReason::Incarnation) {
+        if matches!(output, Output::MeshEvent(MeshEvent::Dropped { why }) if why != DropReason::Incarnation)
+        {
             self.lossy.lock().insert(self.replica_id);
         }
     }
-    fn feed(&mut self, _: FeedCommand) {}
-    fn publish(&mut self) -> Option<Duration> {
-        None
-    }
-    fn sample_load(&mut self, _: &mut Vec<(WorkerId, Load)>) {}
 
-    fn sample_pending(&mut self) -> Vec<(WorkerId, PendingHashes)> {
-        Vec::new()
-    }
     fn replica_id_changed(&mut self, replica_id: ReplicaId) {
         self.replica_id = replica_id;
     }

@@ -7,6 +7,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use covey::router::{MeshHost, Sink};
 use covey::{Clock, Config, Router, WorkerSpec};
 use covey_crdt::id::{ReplicaId, WorkerId};
+use covey_mesh::host::Host;
 use covey_mesh::input::Local;
 use covey_mesh::load_sample::LoadSample;
 

@@ -53,7 +53,11 @@ fn another_gateway_finds_the_worker_before_the_placement() {
         for (worker, hashes) in first.host.sample_pending() {
             let sorted: BTreeSet<_> = hashes.iter().copied().collect();
             let sorted = sorted.into_iter().collect();
-            other.host.pending(ReplicaId(2), &worker, sorted);
+            other.host.on(Output::Pending {
+                replica_id: ReplicaId(2),
+                worker,
+                hashes: sorted,
+            });
         }
         lease.finish(End::Completed);
         other.pump();

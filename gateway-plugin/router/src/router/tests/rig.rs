@@ -107,24 +107,7 @@ impl Rig {
             self.node
                 .handle(self.now, WallMs(1_000_000 + self.now.us / 1_000), input);
             while let Some(output) = self.node.poll_output() {
-                match output {
-                    Output::Changed(change) => self.host.changed(change),
-                    Output::Load {
-                        replica_id,
-                        worker,
-                        load,
-                    } => self.host.load(replica_id, &worker, load),
-                    Output::Pending {
-                        replica_id,
-                        worker,
-                        hashes,
-                    } => self.host.pending(replica_id, &worker, hashes),
-                    Output::MeshEvent(event) => self.host.record_event(&event),
-                    Output::Feed(command) => self.host.command(command),
-                    Output::Send { .. } | Output::Close { .. } | Output::NewReplicaId { .. } => {
-                        unreachable!("a mesh of one")
-                    }
-                }
+                self.host.on(output);
             }
         }
         assert_eq!(self.host.publish(), None);

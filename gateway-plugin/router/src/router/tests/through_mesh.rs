@@ -46,7 +46,11 @@ fn only_pending_prompts_of_other_gateways_count() {
     assert_eq!(tokens(&rig, &prompt(1)), (399, 0));
     let last = key(&prompt(2)).chain()[99];
     let hashes = [last].into_iter().collect();
-    rig.host.pending(ReplicaId(2), &id("a"), hashes);
+    rig.host.on(Output::Pending {
+        replica_id: ReplicaId(2),
+        worker: id("a"),
+        hashes,
+    });
     rig.pump();
     assert_eq!(tokens(&rig, &prompt(2)), (399, 399));
 }

@@ -1,57 +1,31 @@
 //! Log lines for the observations of the mesh node. A line is not repeated within ten seconds.
 //!
-//! The router counts them, and `covey-mesh` logs its connections. Observations that occur with every op are
-//! only counted.
+//! Observations that occur with every op have no line. The host counts all of them.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
-use std::time::{Duration, Instant};
 
-use covey_crdt::change::Change;
-use covey_crdt::id::{GatewayName, ReplicaId, WorkerId};
-use covey_mesh::input::{Load, PendingHashes};
-use covey_mesh::mesh_event::{ClockState, DropReason, MeshEvent, RepairCost, RepairReason};
-use covey_mesh::net::{Host, MakeHost};
-use covey_mesh::output::FeedCommand;
+use covey_crdt::id::{GatewayName, ReplicaId};
 use tracing::{debug, error, info, warn};
 
+use crate::input::MonoTime;
+use crate::observe::mesh_event::{ClockState, DropReason, MeshEvent, RepairCost, RepairReason};
+
 /// Time within which a line is not repeated.
-const QUIET: Duration = Duration::from_secs(10);
+const QUIET_MS: u64 = 10_000;
 /// Stored lines. If there are more, all may be repeated.
 const LINES_MAX: usize = 256;
 
-/// Wraps the router's hosts so that observations are also logged.
-pub(super) fn logging(inner: MakeHost) -> MakeHost {
-    Arc::new(move |replica_id| {
-        Box::new(LoggingHost {
-            inner: inner(replica_id),
-            logged: BTreeMap::new(),
-        })
-    })
+/// The recent lines with their times.
+#[derive(Debug, Default)]
+pub(super) struct EventLog {
+    logged: BTreeMap<String, MonoTime>,
 }
 
-struct LoggingHost {
-    inner: Box<dyn Host>,
-    logged: BTreeMap<String, Instant>,
-}
-
-impl Host for LoggingHost {
-    fn changed(&mut self, change: Change) {
-        self.inner.changed(change);
-    }
-
-    fn load(&mut self, replica_id: ReplicaId, worker: &WorkerId, load: Option<Load>) {
-        self.inner.load(replica_id, worker, load);
-    }
-
-    fn pending(&mut self, replica_id: ReplicaId, worker: &WorkerId, hashes: PendingHashes) {
-        self.inner.pending(replica_id, worker, hashes);
-    }
-
-    fn record_event(&mut self, event: &MeshEvent) {
-        self.inner.record_event(event);
+impl EventLog {
+    /// Logs an event. The clock is read only if the event has a line.
+    pub(super) fn write(&mut self, event: &MeshEvent, now: impl FnOnce() -> MonoTime) {
         if let Some((level, line)) = line(event)
-            && self.is_new(&line)
+            && self.is_new(&line, now())
         {
             match level {
                 Level::Error => error!("{line}"),
@@ -62,34 +36,11 @@ impl Host for LoggingHost {
         }
     }
 
-    fn feed(&mut self, command: FeedCommand) {
-        self.inner.feed(command);
-    }
-
-    fn publish(&mut self) -> Option<Duration> {
-        self.inner.publish()
-    }
-
-    fn sample_load(&mut self, out: &mut Vec<(WorkerId, Load)>) {
-        self.inner.sample_load(out);
-    }
-
-    fn sample_pending(&mut self) -> Vec<(WorkerId, PendingHashes)> {
-        self.inner.sample_pending()
-    }
-
-    fn replica_id_changed(&mut self, replica_id: ReplicaId) {
-        self.inner.replica_id_changed(replica_id);
-    }
-}
-
-impl LoggingHost {
-    fn is_new(&mut self, line: &str) -> bool {
-        let now = Instant::now();
+    fn is_new(&mut self, line: &str, now: MonoTime) -> bool {
         if self
             .logged
             .get(line)
-            .is_some_and(|at| now.duration_since(*at) < QUIET)
+            .is_some_and(|at| now.since_ms(*at) < QUIET_MS)
         {
             return false;
         }
@@ -224,36 +175,18 @@ fn clock(state: ClockState) -> (Level, String) {
 mod tests {
     use super::*;
 
-    struct Silent;
-
-    impl Host for Silent {
-        fn changed(&mut self, _: Change) {}
-        fn load(&mut self, _: ReplicaId, _: &WorkerId, _: Option<Load>) {}
-
-        fn pending(&mut self, _: ReplicaId, _: &WorkerId, _: PendingHashes) {}
-        fn record_event(&mut self, _: &MeshEvent) {}
-        fn feed(&mut self, _: FeedCommand) {}
-        fn publish(&mut self) -> Option<Duration> {
-            None
-        }
-        fn sample_load(&mut self, _: &mut Vec<(WorkerId, Load)>) {}
-
-        fn sample_pending(&mut self) -> Vec<(WorkerId, PendingHashes)> {
-            Vec::new()
-        }
-        fn replica_id_changed(&mut self, _: ReplicaId) {}
-    }
-
     #[test]
     fn a_repeated_line_is_logged_once() {
-        let mut host = LoggingHost {
-            inner: Box::new(Silent),
-            logged: BTreeMap::new(),
-        };
-        assert!(host.is_new("one") && !host.is_new("one") && host.is_new("two"));
+        let (mut log, at) = (EventLog::default(), MonoTime::from_ms);
+        assert!(
+            log.is_new("one", at(0))
+                && !log.is_new("one", at(9_999))
+                && log.is_new("two", at(9_999))
+        );
+        assert!(log.is_new("one", at(10_000)));
         for i in 0..10_000 {
-            host.is_new(&i.to_string());
-            assert!(host.logged.len() <= LINES_MAX);
+            log.is_new(&i.to_string(), at(10_000));
+            assert!(log.logged.len() <= LINES_MAX);
         }
     }
 
