@@ -229,12 +229,8 @@ struct Mesh {
 impl Mesh {
     fn new(router: &Router) -> Self {
         let config = NodeConfig {
-            name: GatewayName::new("first").expect("a name"),
-            cluster: "bench".into(),
-            key_id: HashKey::ZERO.id(),
-            block_bytes: 256,
             placement_ttl_ms: 900_000,
-            expect_peers: false,
+            ..NodeConfig::new(GatewayName::new("first").expect("a name"))
         };
         let replica_id = ReplicaId::new(NOW.1.0, 1);
         Self {

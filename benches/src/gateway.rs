@@ -119,12 +119,9 @@ impl Gateway {
     /// Creates a gateway without workers.
     pub(crate) fn start(name: &str, now_ms: u64, expect_peers: bool) -> Self {
         let config = NodeConfig {
-            name: GatewayName::new(name).expect("a name"),
-            cluster: "bench".into(),
-            key_id: HashKey::ZERO.id(),
-            block_bytes: 256,
             placement_ttl_ms: 900_000,
             expect_peers,
+            ..NodeConfig::new(GatewayName::new(name).expect("a name"))
         };
         let (replica_id, router) = (
             ReplicaId::new(WALL_MS + now_ms, 1),

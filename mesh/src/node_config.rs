@@ -21,3 +21,18 @@ pub struct NodeConfig {
     /// Whether peers are expected. If not, the node is ready at once.
     pub expect_peers: bool,
 }
+
+impl NodeConfig {
+    /// Returns the configuration of a node without peers, with blocks of 256 bytes and placements that last an hour.
+    #[must_use]
+    pub fn new(name: GatewayName) -> Self {
+        Self {
+            name,
+            cluster: "covey".to_owned(),
+            key_id: HashKeyId(0),
+            block_bytes: 256,
+            placement_ttl_ms: 3_600_000,
+            expect_peers: false,
+        }
+    }
+}

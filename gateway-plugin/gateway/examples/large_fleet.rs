@@ -11,7 +11,6 @@ use std::hint::black_box;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use covey_crdt::hash::HashKey;
 use covey_crdt::id::{BootId, GatewayName, Incarnation, ReplicaId, WorkerId};
 use covey_crdt::timestamp::WallMs;
 use covey_gateway::dashboard::History;
@@ -127,12 +126,8 @@ fn local(nth: u64) -> WorkerView {
 /// Returns a node whose replica has all workers.
 fn node() -> Node {
     let config = NodeConfig {
-        name: gateway(0),
-        cluster: "bench".into(),
-        key_id: HashKey::ZERO.id(),
-        block_bytes: 256,
         placement_ttl_ms: 900_000,
-        expect_peers: false,
+        ..NodeConfig::new(gateway(0))
     };
     let (now, wall) = (MonoTime::from_ms(0), WallMs(START_MS));
     let mut node = Node::new(config, ReplicaId::new(START_MS, 1), 1, now, wall);

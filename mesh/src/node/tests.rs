@@ -74,12 +74,9 @@ pub(super) struct Net {
 
 pub(super) fn config(name: &str) -> NodeConfig {
     NodeConfig {
-        name: GatewayName::new(name).expect("a name"),
         cluster: "test".to_owned(),
-        key_id: HashKeyId(0),
-        block_bytes: 256,
-        placement_ttl_ms: 3_600_000,
         expect_peers: true,
+        ..NodeConfig::new(GatewayName::new(name).expect("a name"))
     }
 }
 

@@ -136,12 +136,10 @@ pub(crate) fn net(seeds: &[SocketAddr]) -> NetConfig {
 pub(crate) fn config(name: &str, key: &HashKey, net: Option<NetConfig>) -> (MeshConfig, Arc<Seen>) {
     let seen = Arc::new(Seen::default());
     let node = NodeConfig {
-        name: GatewayName::new(name).expect("a name"),
         cluster: "test".into(),
         key_id: key.id(),
-        block_bytes: 256,
-        placement_ttl_ms: 3_600_000,
         expect_peers: net.as_ref().is_some_and(|net| !net.seeds.is_empty()),
+        ..NodeConfig::new(GatewayName::new(name).expect("a name"))
     };
     let hosts = Arc::clone(&seen);
     let make_host = move |replica_id| {

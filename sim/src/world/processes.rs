@@ -3,7 +3,6 @@
 //! Not here: the times of these events (`scenario`).
 
 use covey_crdt::id::ReplicaId;
-use covey_crdt::keyspace::HashKeyId;
 use covey_mesh::host::Host;
 use covey_mesh::input::{Input, Link, Local, MonoTime};
 use covey_mesh::mesh_event::ClockState;
@@ -71,12 +70,10 @@ impl World {
         let wall = self.wall(slot);
         let state = &mut self.slots[slot];
         let config = NodeConfig {
-            name: state.name.clone(),
             cluster: "sim".to_owned(),
-            key_id: HashKeyId(0),
-            block_bytes: 256,
             placement_ttl_ms: self.plan.idle_ms,
             expect_peers: self.plan.has_mesh(),
+            ..NodeConfig::new(state.name.clone())
         };
         state.process = 0;
         state.mono_zero_us = self.now_us;

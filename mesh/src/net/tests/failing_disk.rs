@@ -6,12 +6,10 @@ use std::fs::File;
 use std::sync::Arc;
 use std::time::Duration;
 
-use covey_crdt::hash::HashKey;
 use covey_crdt::id::{GatewayName, ReplicaId};
-use parking_lot::Mutex;
 
 use super::network::{Network, Paths};
-use super::platform::{Directory, ReportQuality, VirtualPlatform};
+use super::platform::VirtualPlatform;
 use super::rng::SeededRng;
 use super::{now, run};
 use crate::net::StateConfig;
@@ -20,26 +18,15 @@ use crate::net::shared::{RunState, Shared};
 use crate::node::{Node, NodeConfig};
 
 fn lone_gateway() -> (Arc<Shared>, Node) {
-    let platform = Arc::new(VirtualPlatform {
-        network: Network::new(0, Paths::calm(), now()),
-        directory: Directory::default(),
-        address: ([127, 0, 0, 1], 7080).into(),
-        wall_offset_ms: 0,
-        report_quality: Mutex::new(ReportQuality::good()),
-        gates: Mutex::default(),
-        start: now(),
-        rng: Mutex::new(SeededRng::new(0, "a")),
-    });
+    let platform = Arc::new(VirtualPlatform::new(
+        Network::new(0, Paths::calm(), now()),
+        ([127, 0, 0, 1], 7080).into(),
+        now(),
+        SeededRng::new(0, "a"),
+    ));
     let state = RunState::new(ReplicaId(1), "a", Default::default());
     let shared = Arc::new(Shared::new(platform, Arc::new(state)));
-    let config = NodeConfig {
-        name: GatewayName::new("a").expect("a name"),
-        cluster: "simulated".into(),
-        key_id: HashKey::ZERO.id(),
-        block_bytes: 256,
-        placement_ttl_ms: 3_600_000,
-        expect_peers: false,
-    };
+    let config = NodeConfig::new(GatewayName::new("a").expect("a name"));
     let (mono, wall) = (shared.platform.mono(), shared.platform.wall());
     (shared, Node::new(config, ReplicaId(1), 0, mono, wall))
 }

@@ -34,12 +34,9 @@ const BOUND: Duration = Duration::from_secs(10);
 
 fn victim() -> Mesh {
     let node = NodeConfig {
-        name: GatewayName::new("victim").expect("a name"),
         cluster: "test".into(),
         key_id: KEY,
-        block_bytes: 256,
-        placement_ttl_ms: 3_600_000,
-        expect_peers: false,
+        ..NodeConfig::new(GatewayName::new("victim").expect("a name"))
     };
     let listen = SocketAddr::from(([127, 0, 0, 1], 0));
     let net = NetConfig {

@@ -92,6 +92,25 @@ pub(super) struct VirtualPlatform {
 }
 
 impl VirtualPlatform {
+    /// Creates a platform with a right clock, whose membership service knows no process.
+    pub(super) fn new(
+        network: Network,
+        address: SocketAddr,
+        start: Instant,
+        rng: SeededRng,
+    ) -> Self {
+        Self {
+            network,
+            directory: Directory::default(),
+            address,
+            wall_offset_ms: 0,
+            report_quality: Mutex::new(ReportQuality::good()),
+            gates: Mutex::default(),
+            start,
+            rng: Mutex::new(rng),
+        }
+    }
+
     /// Returns the gates of the latest replica ID.
     pub(super) fn gates(&self) -> Gates {
         self.gates.lock().clone()

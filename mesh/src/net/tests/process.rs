@@ -231,12 +231,9 @@ fn mesh_config(config: &ProcessConfig, lossy: &LossyReplicaIds) -> MeshConfig {
         }) as Box<dyn Host>
     };
     let node = NodeConfig {
-        name: GatewayName::new(&config.name).expect("a name"),
-        cluster: "simulated".into(),
         key_id: derive_hash_key(&config.secret).id(),
-        block_bytes: 256,
-        placement_ttl_ms: 3_600_000,
         expect_peers: !config.seeds.is_empty(),
+        ..NodeConfig::new(GatewayName::new(&config.name).expect("a name"))
     };
     let net = NetConfig {
         listen: config.address,

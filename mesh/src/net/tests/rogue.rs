@@ -6,10 +6,9 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use covey_crdt::id::{GatewayName, ReplicaId};
-use parking_lot::Mutex;
 use quinn::{Connection, Endpoint, RecvStream, SendStream};
 
-use super::platform::{ReportQuality, VirtualPlatform};
+use super::platform::VirtualPlatform;
 use super::process::SECRET;
 use super::rng::SeededRng;
 use super::world::World;
@@ -35,16 +34,12 @@ impl Rogue {
     /// Connects to the gateway at `to`.
     pub(super) async fn link(world: &World, to: SocketAddr) -> Self {
         let own = SocketAddr::from(([10, 0, 9, 9], 9_999));
-        let platform = Arc::new(VirtualPlatform {
-            network: world.simulation.network.clone(),
-            directory: world.simulation.directory.clone(),
-            address: own,
-            wall_offset_ms: 0,
-            report_quality: Mutex::new(ReportQuality::good()),
-            gates: Mutex::default(),
-            start: world.simulation.start,
-            rng: Mutex::new(SeededRng::new(world.simulation.seed, "rogue")),
-        });
+        let platform = Arc::new(VirtualPlatform::new(
+            world.simulation.network.clone(),
+            own,
+            world.simulation.start,
+            SeededRng::new(world.simulation.seed, "rogue"),
+        ));
         let platform: Arc<dyn Platform> = platform;
         let secrets = Secrets::new(&SECRET, &[]).expect("derives");
         let me = Identity {

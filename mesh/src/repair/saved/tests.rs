@@ -17,12 +17,8 @@ const WALL_MS: u64 = 1_800_000_000_000;
 
 fn node(number: u128, expect_peers: bool) -> Node {
     let config = NodeConfig {
-        name: GatewayName::new("a").expect("a name"),
-        cluster: "covey".to_owned(),
-        key_id: HashKeyId(0),
-        block_bytes: 256,
-        placement_ttl_ms: 3_600_000,
         expect_peers,
+        ..NodeConfig::new(GatewayName::new("a").expect("a name"))
     };
     let mut node = Node::new(
         config,

@@ -177,12 +177,8 @@ const PROMPT_BLOCKS: u64 = 250;
 fn write_replica(dir: &Path, workers: u64) {
     let key_id = HashKey::ZERO.id();
     let node = NodeConfig {
-        name: GatewayName::new("writer").expect("a name"),
-        cluster: "covey".to_owned(),
         key_id,
-        block_bytes: 256,
-        placement_ttl_ms: 3_600_000,
-        expect_peers: false,
+        ..NodeConfig::new(GatewayName::new("writer").expect("a name"))
     };
     let mut config = MeshConfig::new(node, None, Arc::new(|_| Box::new(NoHost)));
     config.state = Some(StateConfig {

@@ -45,12 +45,8 @@ pub(crate) fn chain(nth: u64, blocks: u64) -> Vec<BlockHash> {
 /// Creates a node that has joined.
 pub(crate) fn empty() -> Fixture {
     let config = NodeConfig {
-        name: GatewayName::new("gw-0").expect("a valid name"),
         cluster: "sim".to_owned(),
-        key_id: HashKeyId(0),
-        block_bytes: 256,
-        placement_ttl_ms: 3_600_000,
-        expect_peers: false,
+        ..NodeConfig::new(GatewayName::new("gw-0").expect("a valid name"))
     };
     let node = Node::new(
         config,

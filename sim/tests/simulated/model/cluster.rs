@@ -7,7 +7,6 @@ use std::collections::VecDeque;
 
 use bytes::Bytes;
 use covey_crdt::id::{GatewayName, ReplicaId};
-use covey_crdt::keyspace::HashKeyId;
 use covey_crdt::timestamp::WallMs;
 use covey_mesh::class::Class;
 use covey_mesh::input::{Input, Link, MonoTime};
@@ -51,12 +50,8 @@ fn number(replica_id: ReplicaId) -> usize {
 /// Creates a node.
 pub(crate) fn start(nth: usize, sizes: Sizes, at_ms: u64) -> Node {
     let config = NodeConfig {
-        name: GatewayName::new(&format!("gw-{nth}")).expect("a valid name"),
-        cluster: "model".to_owned(),
-        key_id: HashKeyId(0),
-        block_bytes: 256,
-        placement_ttl_ms: 3_600_000,
         expect_peers: true,
+        ..NodeConfig::new(GatewayName::new(&format!("gw-{nth}")).expect("a valid name"))
     };
     let mut node = Node::new(
         config,

@@ -45,12 +45,9 @@ impl Rig {
         replica_id: ReplicaId,
     ) -> Self {
         let config = NodeConfig {
-            name: GatewayName::new("g").expect("a name"),
-            cluster: "c".into(),
-            key_id: HashKey::ZERO.id(),
             block_bytes: 16,
             placement_ttl_ms: 900_000,
-            expect_peers: false,
+            ..NodeConfig::new(GatewayName::new("g").expect("a name"))
         };
         let now = MonoTime::default();
         let node = Node::new(config, replica_id, 3, now, WallMs(1_000_000));
