@@ -1,7 +1,7 @@
 //! Replication over real links: all gateways receive all data, and their digests are equal.
 
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use covey_crdt::change::Change;
 use covey_crdt::hash::BlockHash;
@@ -11,7 +11,9 @@ use covey_mesh::input::{Load, Local};
 use covey_mesh::net::derive_hash_key;
 use covey_mesh::status::Phase;
 
-use crate::support::{Gateway, SECRET, SOON, gateway, gateway_with, net, wait_for};
+use crate::support::{
+    DEADLINE, Gateway, SECRET, free_address, gateway, gateway_with, net, try_gateway, wait_for,
+};
 
 fn worker() -> WorkerId {
     WorkerId::new("w1", 0).expect("a name")
@@ -90,26 +92,23 @@ fn placements_reach_all_gateways_and_their_digests_are_equal() {
     // b and c are linked because the membership service reports them to each other.
     let c = gateway("c", &[a.address()]);
     let all = [&a, &b, &c];
-    wait_for("all linked and clean", SOON, || {
+    wait_for("all linked and clean", || {
         all.iter().all(|g| g.linked().len() == 2) && agree(&all)
     });
     add_worker(&a);
-    wait_for("the worker is on all gateways", SOON, || {
+    wait_for("the worker is on all gateways", || {
         all.iter().all(|g| g.mesh.status().workers == 1)
     });
     for first in 0..50 {
         place(&a, first * 1_000, 40);
         place(&b, first * 1_000 + 500, 40);
     }
-    wait_for("all covered everywhere", SOON, || {
+    wait_for("all covered everywhere", || {
         all.iter().all(|g| reached(g) == 4_000)
     });
-    wait_for("digests agree", SOON, || agree(&all));
+    wait_for("digests agree", || agree(&all));
     let propagation = c.mesh.metrics().propagation_ms;
-    assert!(
-        propagation.count >= 100 && propagation.p50 < 100,
-        "{propagation:?}"
-    );
+    assert!(propagation.count >= 100, "{propagation:?}");
     let metrics = c.mesh.metrics();
     assert!(
         metrics.frames_in.push > 0
@@ -122,7 +121,7 @@ fn placements_reach_all_gateways_and_their_digests_are_equal() {
             .iter()
             .all(|peer| peer.linked && peer.rtt_us.is_some() && peer.member == Some(true))
     };
-    wait_for("all peers are linked, measured and live", SOON, || {
+    wait_for("all peers are linked, measured and live", || {
         all.iter().all(|g| is_complete(g))
     });
 }
@@ -131,7 +130,7 @@ fn placements_reach_all_gateways_and_their_digests_are_equal() {
 fn load_registers_reach_the_peers_and_expire_with_their_gateway() {
     let a = gateway("a", &[]);
     let b = gateway("b", &[a.address()]);
-    wait_for("linked and clean", SOON, || {
+    wait_for("linked and clean", || {
         a.linked() == ["b"] && agree(&[&a, &b])
     });
     add_worker(&b);
@@ -149,37 +148,35 @@ fn load_registers_reach_the_peers_and_expire_with_their_gateway() {
             .find(|(from, _, _)| *from == replica_id)
             .map(|(_, _, load)| *load)
     };
-    wait_for("the load is there", SOON, || last(&a) == Some(Some(load)));
+    wait_for("the load is there", || last(&a) == Some(Some(load)));
     *b.seen.pending.lock() = vec![(worker(), [BlockHash(7)].into())];
     let pending = || {
         let sets = a.seen.peer_pending.lock();
         sets.get(&(replica_id, worker())).map(|hashes| hashes.len())
     };
-    wait_for("the pending prompt is there", SOON, || pending() == Some(1));
+    wait_for("the pending prompt is there", || pending() == Some(1));
     b.mesh.shutdown();
-    wait_for("and gone", SOON, || {
+    wait_for("and gone", || {
         last(&a) == Some(None) && pending() == Some(0)
     });
 }
 
 #[test]
-fn a_restarted_gateway_is_clean_within_three_seconds() {
+fn a_restarted_gateway_has_the_whole_replica_again() {
     let a = gateway("a", &[]);
     let b = gateway("b", &[a.address()]);
     let mut c_net = net(&[a.address()]);
     let c = gateway_with("c", c_net.clone());
     c_net.listen = c.address();
-    wait_for("clean", SOON, || {
-        c.linked().len() == 2 && agree(&[&a, &b, &c])
-    });
+    wait_for("clean", || c.linked().len() == 2 && agree(&[&a, &b, &c]));
     add_worker(&a);
     place(&a, 0, 500);
-    wait_for("covered", SOON, || {
+    wait_for("covered", || {
         [&a, &b, &c].iter().all(|g| reached(g) == 500) && agree(&[&a, &b, &c])
     });
-    assert!(c.mesh.leave(Duration::from_secs(2)));
+    assert!(c.mesh.leave(DEADLINE));
     drop(c);
-    wait_for("it has left", SOON, || {
+    wait_for("it has left", || {
         a.mesh
             .status()
             .peers
@@ -188,46 +185,32 @@ fn a_restarted_gateway_is_clean_within_three_seconds() {
     });
     place(&b, 10_000, 100);
     let c = gateway_with("c", c_net);
-    let took = wait_for("clean again", Duration::from_secs(3), || {
-        agree(&[&a, &b, &c]) && reached(&c) == 600
-    });
-    eprintln!("clean again after {took:?}");
+    wait_for("clean again", || agree(&[&a, &b, &c]) && reached(&c) == 600);
 }
 
 #[test]
 fn after_a_panic_the_replica_is_complete_again() {
     let a = gateway("a", &[]);
     let b = gateway("b", &[a.address()]);
-    wait_for("clean", SOON, || a.linked() == ["b"] && agree(&[&a, &b]));
+    wait_for("clean", || a.linked() == ["b"] && agree(&[&a, &b]));
     add_worker(&a);
     place(&a, 0, 300);
-    wait_for("covered", SOON, || reached(&b) == 300);
-    let replica_id = b.mesh.replica_id();
+    wait_for("covered", || reached(&b) == 300);
     b.seen.changes.lock().clear();
-    b.seen
-        .panic
-        .store(true, std::sync::atomic::Ordering::SeqCst);
-    wait_for("a new replica ID", SOON, || {
-        b.mesh.replica_id() != replica_id
+    b.panic();
+    wait_for("clean again with everything", || {
+        agree(&[&a, &b]) && reached(&b) == 300
     });
-    let took = wait_for(
-        "clean again with everything",
-        Duration::from_secs(3),
-        || agree(&[&a, &b]) && reached(&b) == 300,
-    );
-    eprintln!("clean again after {took:?}");
 }
 
 #[test]
 fn gateways_of_another_cluster_are_refused_and_do_not_merge() {
     let a = gateway("a", &[]);
-    let (mut config, seen) =
-        crate::support::config("b", &derive_hash_key(&SECRET), Some(net(&[a.address()])));
-    config.node.cluster = "other".into();
-    let b = Gateway {
-        mesh: covey_mesh::net::start(config).expect("starts"),
-        seen,
-    };
+    let started = Instant::now();
+    let b = try_gateway("b", Some(net(&[a.address()])), |config| {
+        config.node.cluster = "other".into()
+    })
+    .expect("starts");
     let refused = |gateway: &Gateway| {
         let mesh_events = gateway.seen.mesh_events.lock();
         mesh_events.iter().any(|event| {
@@ -238,33 +221,34 @@ fn gateways_of_another_cluster_are_refused_and_do_not_merge() {
             )
         })
     };
-    wait_for("refused on both sides", SOON, || refused(&a) && refused(&b));
+    wait_for("refused on both sides", || refused(&a) && refused(&b));
     std::thread::sleep(Duration::from_secs(2));
     let dials = b.mesh.metrics().dials;
-    assert!(dials <= 3, "a refused gateway backs off: {dials} dials");
+    assert!(
+        dials <= 1 + started.elapsed().as_secs(),
+        "a refused gateway backs off: {dials} dials"
+    );
     assert_eq!(a.mesh.metrics().members_live, 0);
 }
 
 #[test]
 fn two_meshes_that_were_started_separately_merge_when_they_are_linked() {
-    let port = std::net::UdpSocket::bind("127.0.0.1:0")
-        .and_then(|socket| socket.local_addr())
-        .expect("a free port");
+    let port = free_address();
     let a = gateway("a", &[port]);
     let b = gateway("b", &[]);
     for (gateway, first) in [(&a, 0), (&b, 10_000)] {
-        wait_for("clean without peers", SOON, || {
+        wait_for("clean without peers", || {
             gateway.mesh.condition().phase == Phase::Clean
         });
         add_worker(gateway);
         place(gateway, first, 100);
-        wait_for("placed", SOON, || reached(gateway) == 100);
+        wait_for("placed", || reached(gateway) == 100);
     }
     let mut bridge = net(&[a.address(), b.address()]);
     bridge.listen = port;
     let c = gateway_with("c", bridge);
     let all = [&a, &b, &c];
-    wait_for("merged", SOON, || {
+    wait_for("merged", || {
         all.iter().all(|gateway| reached(gateway) == 200) && agree(&all)
     });
     assert_eq!(

@@ -2,11 +2,12 @@
 
 use std::net::SocketAddr;
 use std::process::{Child, Command, Stdio};
-use std::time::Duration;
 
 use covey_mesh::status::Phase;
 
-use crate::support::{Gateway, SOON, gateway, gateway_with, net, wait_for};
+use crate::support::{
+    DEADLINE, Gateway, SPAWNING, free_address, gateway, gateway_with, net, wait_for,
+};
 
 const LISTEN: &str = "COVEY_TEST_CHILD_LISTEN";
 const SEED: &str = "COVEY_TEST_CHILD_SEED";
@@ -20,7 +21,7 @@ fn child_process() {
     let mut net = net(&[seed.parse().expect("an address")]);
     net.listen = listen.parse().expect("an address");
     let _child = gateway_with("child", net);
-    std::thread::sleep(Duration::from_secs(60));
+    std::thread::sleep(2 * DEADLINE);
 }
 
 struct Killed(Child);
@@ -33,6 +34,7 @@ impl Drop for Killed {
 }
 
 fn spawn(listen: SocketAddr, seed: SocketAddr) -> Killed {
+    let _no_bind = SPAWNING.lock();
     let child = Command::new(std::env::current_exe().expect("this test"))
         .args(["--exact", "crash::child_process", "--nocapture"])
         .env(LISTEN, listen.to_string())
@@ -62,34 +64,23 @@ fn child_replica_id(gateway: &Gateway) -> Option<String> {
 }
 
 #[test]
-fn a_killed_process_is_a_clean_member_three_seconds_after_its_restart() {
-    let free = std::net::UdpSocket::bind("127.0.0.1:0")
-        .and_then(|socket| socket.local_addr())
-        .expect("a free port");
-    let a = gateway("a", &[]);
-    let first = spawn(free, a.address());
+fn a_killed_process_is_suspected_before_its_link_ends_and_is_a_clean_member_after_its_restart() {
+    let (a, listen) = (gateway("a", &[]), free_address());
     let mut before = None;
-    wait_for("the child is a clean member", SOON, || {
-        before = child_replica_id(&a);
-        before.is_some()
+    let mut start_and_kill = || {
+        let _child = spawn(listen, a.address());
+        let mut now = None;
+        wait_for("the child is a clean and live member", || {
+            now = child_replica_id(&a);
+            now.is_some() && now != before && a.mesh.metrics().members_live == 1
+        });
+        before = now;
+    };
+    start_and_kill();
+    // The failure detector adapts to late heartbeats, so a busy machine can need several attempts.
+    wait_for("a suspicion before the connection times out", || {
+        start_and_kill();
+        wait_for("suspected", || a.mesh.metrics().members_live == 0);
+        a.linked() == ["child"]
     });
-    drop(first);
-    let second = spawn(free, a.address());
-    let took = wait_for(
-        "and again after it was killed",
-        Duration::from_secs(3),
-        || child_replica_id(&a).is_some_and(|replica_id| Some(replica_id) != before),
-    );
-    eprintln!("a clean member again after {took:?}");
-    drop(second);
-    wait_for(
-        "the membership service detects the end of the process",
-        SOON,
-        || a.mesh.metrics().members_live == 0,
-    );
-    assert_eq!(
-        a.linked(),
-        ["child"],
-        "the connection has not timed out yet"
-    );
 }

@@ -1,4 +1,4 @@
-//! Tests of the driver with real sockets and clocks. All waits are bounded.
+//! Tests of the driver with real sockets and clocks. They wait for conditions, and set no upper bound on durations.
 #![cfg(feature = "net")]
 #![expect(
     clippy::disallowed_methods,

@@ -3,10 +3,9 @@
 use std::fs;
 use std::path::PathBuf;
 
-use covey_crdt::hash::HashKey;
-use covey_mesh::net::{SecretError, StartError, load_secret, start};
+use covey_mesh::net::{SecretError, StartError, load_secret};
 
-use crate::support::{config, net};
+use crate::support::{net, try_gateway};
 
 struct Dir(tempfile::TempDir);
 
@@ -96,9 +95,8 @@ fn a_secret_file_that_other_users_can_access_is_rejected() {
 fn a_short_secret_prevents_the_start() {
     let mut short = net(&[]);
     short.secret = std::sync::Arc::from(*b"too short");
-    let (config, _seen) = config("a", &HashKey::ZERO, Some(short));
     assert!(matches!(
-        start(config),
+        try_gateway("a", Some(short), |_| {}),
         Err(StartError::SecretTooShort { bytes: 9 })
     ));
 }

@@ -4,9 +4,7 @@ use std::net::{SocketAddr, UdpSocket};
 use std::sync::mpsc;
 use std::time::Duration;
 
-use covey_mesh::net::derive_hash_key;
-
-use crate::support::{Gateway, SECRET, SOON, config, gateway, net, wait_for};
+use crate::support::{DEADLINE, Gateway, gateway, wait_for};
 
 /// Pseudo-random numbers, equal in each run.
 struct Noise(u64);
@@ -25,11 +23,12 @@ impl Noise {
     }
 }
 
+#[cfg(target_os = "linux")]
 fn resident_kib() -> u64 {
-    let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
+    let status = std::fs::read_to_string("/proc/self/status").expect("procfs");
     let line = status.lines().find(|line| line.starts_with("VmRSS:"));
     line.and_then(|line| line.split_whitespace().nth(1)?.parse().ok())
-        .unwrap_or(0)
+        .expect("a size")
 }
 
 /// Links two gateways through a relay that copies their datagrams.
@@ -41,10 +40,8 @@ fn linked_pair() -> (Gateway, Gateway, Vec<Vec<u8>>) {
     let (copies, taken) = mpsc::channel();
     std::thread::spawn(move || relay_and_copy(&relay, target, &copies));
     let b = gateway("b", &[through]);
-    wait_for("linked", SOON, || {
-        a.linked() == ["b"] && b.linked() == ["a"]
-    });
-    wait_for("both are clean and equal", SOON, || {
+    wait_for("linked", || a.linked() == ["b"] && b.linked() == ["a"]);
+    wait_for("both are clean and equal", || {
         a.mesh.status().digest.is_some() && state(&a) == state(&b)
     });
     std::thread::sleep(Duration::from_millis(500));
@@ -65,9 +62,7 @@ fn state(of: &Gateway) -> (Option<String>, String, u64, u64) {
 fn relay_and_copy(relay: &UdpSocket, target: SocketAddr, copies: &mpsc::Sender<Vec<u8>>) {
     let mut other = None;
     let mut buffer = [0; 65_536];
-    relay
-        .set_read_timeout(Some(Duration::from_secs(20)))
-        .expect("a timeout");
+    relay.set_read_timeout(Some(DEADLINE)).expect("a timeout");
     while let Ok((bytes, from)) = relay.recv_from(&mut buffer) {
         let _ = copies.send(buffer[..bytes].to_vec());
         if from != target {
@@ -85,6 +80,7 @@ fn a_megabyte_of_random_datagrams_changes_nothing() {
     let (a, b, _) = linked_pair();
     let replica_ids = (a.mesh.replica_id(), b.mesh.replica_id());
     let held = (state(&a), state(&b));
+    #[cfg(target_os = "linux")]
     let before_kib = resident_kib();
     let stranger = UdpSocket::bind("127.0.0.1:0").expect("a socket");
     let mut noise = Noise(1);
@@ -100,8 +96,11 @@ fn a_megabyte_of_random_datagrams_changes_nothing() {
     }
     are_unaffected(&a, &b, replica_ids);
     assert_eq!((state(&a), state(&b)), held, "the replicas are unchanged");
-    let grown_kib = resident_kib().saturating_sub(before_kib);
-    assert!(grown_kib < 64 * 1024, "grew by {grown_kib} KiB");
+    #[cfg(target_os = "linux")]
+    {
+        let grown_kib = resident_kib().saturating_sub(before_kib);
+        assert!(grown_kib < 64 * 1024, "grew by {grown_kib} KiB");
+    }
 }
 
 #[test]
@@ -135,7 +134,7 @@ fn are_unaffected(
 ) {
     std::thread::sleep(Duration::from_millis(500));
     let before = a.mesh.metrics();
-    wait_for("membership messages arrive", SOON, || {
+    wait_for("membership messages arrive", || {
         a.mesh.metrics().membership_messages_in > before.membership_messages_in + 2
     });
     assert_eq!((a.mesh.replica_id(), b.mesh.replica_id()), replica_ids);
@@ -153,7 +152,8 @@ fn are_unaffected(
             ),
             (0, 0, 0)
         );
-        assert!(gateway.mesh.silent_for() < Duration::from_secs(1));
+        let turns = gateway.turns();
+        wait_for("the mesh thread runs", || gateway.turns() > turns);
     }
 }
 
@@ -169,12 +169,8 @@ fn many_half_open_handshakes_do_not_prevent_a_member_from_joining() {
         datagram[..6].copy_from_slice(&[0xc0, 0, 0, 0, (noise.next() % 2) as u8, 8]);
         let _ = stranger.send_to(&datagram, a.address());
     }
-    let (config, seen) = config("b", &derive_hash_key(&SECRET), Some(net(&[a.address()])));
-    let b = Gateway {
-        mesh: covey_mesh::net::start(config).expect("starts"),
-        seen,
-    };
-    wait_for("the member is linked", SOON, || {
+    let b = gateway("b", &[a.address()]);
+    wait_for("the member is linked", || {
         a.linked() == ["b"] && b.linked() == ["a"]
     });
 }

@@ -1,22 +1,25 @@
 //! Starts gateways on the loopback interface, and waits with a limit for conditions.
 
 use std::collections::BTreeMap;
-use std::net::SocketAddr;
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::net::{SocketAddr, UdpSocket};
+use std::sync::atomic::{AtomicBool, AtomicU16, Ordering};
+use std::sync::{Arc, mpsc};
 use std::time::{Duration, Instant};
 
 use covey_crdt::change::Change;
-use covey_crdt::hash::HashKey;
 use covey_crdt::id::{GatewayName, ReplicaId, WorkerId};
 use covey_mesh::input::{Load, PendingHashes};
 use covey_mesh::mesh_event::MeshEvent;
-use covey_mesh::net::{Host, Mesh, MeshConfig, NetConfig, derive_hash_key, start};
+use covey_mesh::net::{Host, Mesh, MeshConfig, NetConfig, StartError, derive_hash_key, start};
 use covey_mesh::node::NodeConfig;
 use covey_mesh::output::Output;
 use parking_lot::Mutex;
 
 pub(crate) const SECRET: [u8; 32] = [42; 32];
+/// Limit of each wait. It only ends a test that has failed. The tests on the simulated network check durations.
+pub(crate) const DEADLINE: Duration = Duration::from_secs(60);
+/// A child process has copies of all sockets until it has started. No port is bound during this time.
+pub(crate) static SPAWNING: Mutex<()> = Mutex::new(());
 
 /// Calls that a host has received, and faults that it must cause.
 #[derive(Default)]
@@ -25,23 +28,28 @@ pub(crate) struct Seen {
     pub(crate) changes: Mutex<Vec<Change>>,
     pub(crate) loads: Mutex<Vec<(ReplicaId, WorkerId, Option<Load>)>>,
     pub(crate) mesh_events: Mutex<Vec<MeshEvent>>,
-    pub(crate) publishes: AtomicU64,
     pub(crate) load: Mutex<Vec<(WorkerId, Load)>>,
     pub(crate) pending: Mutex<Vec<(WorkerId, PendingHashes)>>,
     pub(crate) peer_pending: Mutex<BTreeMap<(ReplicaId, WorkerId), PendingHashes>>,
-    /// The next publication panics.
-    pub(crate) panic: AtomicBool,
-    /// The next publication takes this many milliseconds.
-    pub(crate) stall_ms: AtomicU64,
-    /// Publications do not end while this is set.
-    pub(crate) is_blocked: AtomicBool,
-    /// The host that published last, by its first replica ID.
-    pub(crate) publisher: Mutex<Option<ReplicaId>>,
+    /// Publications panic while this is set.
+    pub(crate) panics: AtomicBool,
+    /// The host of each publication, by its first replica ID.
+    pub(crate) publishers: Mutex<Vec<ReplicaId>>,
+    /// The next publication blocks until the sender is dropped.
+    stall: Mutex<Option<mpsc::Receiver<()>>>,
+    /// Hosts whose thread has ended.
+    pub(crate) dropped: Mutex<Vec<ReplicaId>>,
 }
 
 struct TestHost {
     replica_id: ReplicaId,
     seen: Arc<Seen>,
+}
+
+impl Drop for TestHost {
+    fn drop(&mut self) {
+        self.seen.dropped.lock().push(self.replica_id);
+    }
 }
 
 impl Host for TestHost {
@@ -73,18 +81,14 @@ impl Host for TestHost {
     }
 
     fn publish(&mut self) -> Option<Duration> {
-        if self.seen.panic.swap(false, Ordering::SeqCst) {
-            panic!("the test makes the host panic");
-        }
-        while self.seen.is_blocked.load(Ordering::SeqCst) {
-            std::thread::sleep(Duration::from_millis(1));
-        }
-        let stall_ms = self.seen.stall_ms.swap(0, Ordering::SeqCst);
-        if stall_ms > 0 {
-            std::thread::sleep(Duration::from_millis(stall_ms));
-        } else {
-            self.seen.publishes.fetch_add(1, Ordering::SeqCst);
-            *self.seen.publisher.lock() = Some(self.replica_id);
+        assert!(
+            !self.seen.panics.load(Ordering::SeqCst),
+            "requested by the test"
+        );
+        self.seen.publishers.lock().push(self.replica_id);
+        let stall = self.seen.stall.lock().take();
+        if let Some(stall) = stall {
+            let _ = stall.recv();
         }
         None
     }
@@ -105,6 +109,26 @@ pub(crate) struct Gateway {
 }
 
 impl Gateway {
+    /// Makes the mesh thread panic, and waits for its successor.
+    pub(crate) fn panic(&self) {
+        let before = self.mesh.replica_id();
+        let queued = self.mesh.run_on_thread(|_| panic!("requested by the test"));
+        queued.expect("room in the queue");
+        wait_for("a new replica ID", || self.mesh.replica_id() != before);
+    }
+
+    /// Stalls the mesh thread in its host until the result is dropped.
+    pub(crate) fn stall(&self) -> mpsc::Sender<()> {
+        let (guard, end) = mpsc::channel();
+        *self.seen.stall.lock() = Some(end);
+        wait_for("stalled", || self.seen.stall.lock().is_none());
+        guard
+    }
+
+    pub(crate) fn turns(&self) -> usize {
+        self.seen.publishers.lock().len()
+    }
+
     pub(crate) fn address(&self) -> SocketAddr {
         self.mesh.bound_address().expect("the mesh is on")
     }
@@ -123,9 +147,26 @@ impl Gateway {
     }
 }
 
+/// Returns an address that no other test of this process gets.
+///
+/// Its port is below those that systems assign. So it stays free while its gateway is down, and the peers that still
+/// dial it do not reach the mesh of another test.
+pub(crate) fn free_address() -> SocketAddr {
+    static NEXT: AtomicU16 = AtomicU16::new(0);
+    let first = 20_000 + (std::process::id() % 50) as u16 * 200;
+    loop {
+        let address =
+            SocketAddr::from(([127, 0, 0, 1], first + NEXT.fetch_add(1, Ordering::Relaxed)));
+        let _no_child = SPAWNING.lock();
+        if UdpSocket::bind(address).is_ok() {
+            return address;
+        }
+    }
+}
+
 pub(crate) fn net(seeds: &[SocketAddr]) -> NetConfig {
     NetConfig {
-        listen: SocketAddr::from(([127, 0, 0, 1], 0)),
+        listen: free_address(),
         advertise: None,
         seeds: seeds.iter().map(ToString::to_string).collect(),
         secret: Arc::from(SECRET),
@@ -133,47 +174,53 @@ pub(crate) fn net(seeds: &[SocketAddr]) -> NetConfig {
     }
 }
 
-pub(crate) fn config(name: &str, key: &HashKey, net: Option<NetConfig>) -> (MeshConfig, Arc<Seen>) {
-    let seen = Arc::new(Seen::default());
+/// Starts a gateway after `change` has edited its configuration.
+pub(crate) fn try_gateway(
+    name: &str,
+    net: Option<NetConfig>,
+    change: impl FnOnce(&mut MeshConfig),
+) -> Result<Gateway, StartError> {
     let node = NodeConfig {
-        cluster: "test".into(),
-        key_id: key.id(),
+        key_id: derive_hash_key(net.as_ref().map_or(&SECRET[..], |net| &net.secret)).id(),
         expect_peers: net.as_ref().is_some_and(|net| !net.seeds.is_empty()),
         ..NodeConfig::new(GatewayName::new(name).expect("a name"))
     };
+    let seen = Arc::new(Seen::default());
     let hosts = Arc::clone(&seen);
     let make_host = move |replica_id| {
         hosts.replica_ids.lock().push(replica_id);
-        Box::new(TestHost {
-            replica_id,
-            seen: Arc::clone(&hosts),
-        }) as Box<dyn Host>
+        let seen = Arc::clone(&hosts);
+        Box::new(TestHost { replica_id, seen }) as Box<dyn Host>
     };
-    (MeshConfig::new(node, net, Arc::new(make_host)), seen)
+    let mut config = MeshConfig::new(node, net, Arc::new(make_host));
+    // A busy machine must not look like a stall.
+    config.stall_after = 10 * DEADLINE;
+    change(&mut config);
+    let _no_child = SPAWNING.lock();
+    start(config).map(|mesh| Gateway { mesh, seen })
 }
 
 pub(crate) fn gateway_with(name: &str, net: NetConfig) -> Gateway {
-    let key = derive_hash_key(&net.secret);
-    let (config, seen) = config(name, &key, Some(net));
-    Gateway {
-        mesh: start(config).expect("starts"),
-        seen,
-    }
+    try_gateway(name, Some(net), |_| {}).expect("starts")
 }
 
 pub(crate) fn gateway(name: &str, seeds: &[SocketAddr]) -> Gateway {
     gateway_with(name, net(seeds))
 }
 
-/// Waits until `reached` returns `true`, and panics after `bound`. Returns the elapsed time.
-#[track_caller]
-pub(crate) fn wait_for(what: &str, bound: Duration, mut reached: impl FnMut() -> bool) -> Duration {
-    let started = Instant::now();
-    while !reached() {
-        assert!(started.elapsed() < bound, "not within {bound:?}: {what}");
-        std::thread::sleep(Duration::from_millis(5));
-    }
-    started.elapsed()
+/// Starts the gateway `a` without a network, and waits until its first turn has ended.
+pub(crate) fn lone_gateway() -> Gateway {
+    let gateway = try_gateway("a", None, |_| {}).expect("starts");
+    wait_for("running", || gateway.turns() > 1);
+    gateway
 }
 
-pub(crate) const SOON: Duration = Duration::from_secs(10);
+/// Waits until `reached` returns `true`.
+#[track_caller]
+pub(crate) fn wait_for(what: &str, mut reached: impl FnMut() -> bool) {
+    let started = Instant::now();
+    while !reached() {
+        assert!(started.elapsed() < DEADLINE, "not reached: {what}");
+        std::thread::sleep(Duration::from_millis(5));
+    }
+}

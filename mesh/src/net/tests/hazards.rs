@@ -12,6 +12,7 @@ use super::process::ProcessConfig;
 use super::run;
 use super::world::{World, address, gateway};
 use crate::net::metrics::LinkFailure;
+use crate::observe::inspection::Query;
 
 const SOON: Duration = Duration::from_secs(10);
 /// Limit for convergence after a partition.
@@ -172,6 +173,65 @@ fn a_restarted_gateway_is_linked_while_the_connection_of_its_previous_replica_id
             eprintln!("a gateway restarted after {gap_ms} ms converged in {took:?}");
         });
     }
+}
+
+#[test]
+fn gateways_with_one_seed_are_linked_soon_also_after_one_has_left_and_returned() {
+    run(async {
+        let mut world = World::new(11, Paths::calm());
+        world.start(gateway(0, &[]));
+        world.start(gateway(1, &[0]));
+        world.start(gateway(2, &[0]));
+        world
+            .until("linked and clean", ms(5_000), World::agrees)
+            .await;
+        world.leave(2).await;
+        world.until("unlinked", ms(1_000), World::agrees).await;
+        assert!(world.place(1, 100));
+        world.restart(2);
+        world.until("whole again", ms(3_000), World::is_whole).await;
+    });
+}
+
+#[test]
+fn ops_take_the_delay_of_their_link_and_the_histograms_show_it() {
+    run(async {
+        let mut world = World::of(
+            12,
+            Paths {
+                delay_us: 60_000,
+                ..Paths::calm()
+            },
+            2,
+        );
+        world.until("linked and clean", SOON, World::agrees).await;
+        for _ in 0..100 {
+            assert!(world.place(0, 40));
+            world.pass(ms(20)).await;
+        }
+        let metrics = world.process(1).mesh.metrics();
+        assert!(
+            (60..70).contains(&metrics.propagation_ms.p50),
+            "{metrics:?}"
+        );
+        assert!(
+            (120_000..130_000).contains(&metrics.quic_rtt_us.p50),
+            "{metrics:?}"
+        );
+    });
+}
+
+#[test]
+fn queries_do_not_wait_for_a_timer() {
+    run(async {
+        let world = settled(13, 1).await;
+        for _ in 0..20 {
+            let asked = world.elapsed();
+            let page = world.process(0).mesh.inspect(Query::State { after: None });
+            page.await.expect("a page");
+            assert!(world.elapsed() - asked < ms(5));
+        }
+    });
 }
 
 #[test]

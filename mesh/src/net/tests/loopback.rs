@@ -30,7 +30,8 @@ use crate::node_config::NodeConfig;
 const SECRET: [u8; 32] = [3; 32];
 const KEY: HashKeyId = HashKeyId(77);
 const REPLICA_ID: ReplicaId = ReplicaId(0xbad);
-const BOUND: Duration = Duration::from_secs(10);
+/// Limit of a test. It only ends one that has failed.
+const DEADLINE: Duration = Duration::from_secs(120);
 
 fn victim() -> Mesh {
     let node = NodeConfig {
@@ -46,12 +47,10 @@ fn victim() -> Mesh {
         secret: Arc::from(SECRET),
         accepted_secrets: Vec::new(),
     };
-    start(MeshConfig::new(
-        node,
-        Some(net),
-        Arc::new(|_| Box::new(NoHost)),
-    ))
-    .expect("starts")
+    let mut config = MeshConfig::new(node, Some(net), Arc::new(|_| Box::new(NoHost)));
+    // A busy machine must not look like a stall.
+    config.stall_after = DEADLINE;
+    start(config).expect("starts")
 }
 
 fn run(test: impl Future<Output = ()>) {
@@ -59,7 +58,7 @@ fn run(test: impl Future<Output = ()>) {
         .enable_all()
         .build()
         .expect("a runtime");
-    runtime.block_on(async { timeout(BOUND, test).await.expect("within the bound") });
+    runtime.block_on(async { timeout(DEADLINE, test).await.expect("the test ends") });
 }
 
 /// Dials the gateway with a certificate that was issued at `wall`.
@@ -132,7 +131,7 @@ async fn reached(victim: &Mesh, condition: impl Fn(&NetSnapshot) -> bool) {
     let started = Instant::now();
     while !condition(&victim.metrics()) {
         assert!(
-            started.elapsed() < BOUND / 2,
+            started.elapsed() < DEADLINE / 2,
             "not reached: {:?}",
             victim.metrics()
         );
@@ -147,7 +146,7 @@ async fn closed_for_protocol(victim: &Mesh, connection: &Connection) {
         metrics.links.is_empty() && metrics.frames_malformed == 1
     })
     .await;
-    assert!(victim.silent_for() < Duration::from_secs(1));
+    reached(victim, |_| victim.silent_for() < Duration::from_millis(100)).await;
 }
 
 #[test]
@@ -237,12 +236,12 @@ fn a_member_without_hello_is_disconnected_after_the_timeout() {
         let error = connection.expect("connects").closed().await;
         assert_eq!(failure(&error), LinkFailure::Protocol, "{error}");
         assert!(victim.metrics().links.is_empty());
-        assert!(
-            victim
-                .metrics()
+        reached(&victim, |metrics| {
+            metrics
                 .handshakes_refused
                 .contains(&(LinkFailure::TimedOut, 1))
-        );
+        })
+        .await;
     });
 }
 
@@ -295,7 +294,7 @@ fn the_newer_of_two_links_of_a_member_is_kept() {
         let error = first.connection.closed().await;
         assert_eq!(failure(&error), LinkFailure::Duplicate, "{error}");
         assert!(second.close_reason().is_none());
-        assert_eq!(victim.metrics().links.len(), 1);
+        reached(&victim, |metrics| metrics.links.len() == 1).await;
     });
 }
 
