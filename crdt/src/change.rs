@@ -6,13 +6,14 @@
 use std::ops::Range;
 use std::sync::Arc;
 
-use crate::chain::Hashes;
+use crate::digest::Digest;
 use crate::id::{Incarnation, WorkerId};
 use crate::keyspace::Keyspace;
 use crate::lane::{LaneId, Layout};
 pub use crate::state::address::{BlockRef, RunId};
-pub use crate::state::feed::FeedView;
-pub use crate::state::placed::ages::{AgeProfile, Reuses};
+pub use crate::state::ages::{AgeProfile, Reuses};
+use crate::state::hashes::Hashes;
+use crate::state::stored::StoredKey;
 pub use crate::state::touched::Touched;
 
 /// A local number for one holder. It is reused after [`Change::HolderFreed`].
@@ -154,4 +155,23 @@ pub enum Change {
         /// The worker.
         worker: WorkerId,
     },
+}
+
+/// State of a worker's feed as readers see it.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct FeedView {
+    /// Position in the event stream.
+    pub key: StoredKey,
+    /// Whether the engine's cache was in this state. Between the ops of one batch it was not.
+    pub is_last: bool,
+    /// Whether it has all blocks of the cache.
+    pub is_complete: bool,
+    /// Number of blocks.
+    pub blocks: usize,
+    /// The first keyspace with blocks; `None` while there are none.
+    pub keyspace: Option<Arc<Keyspace>>,
+    /// The lanes of the worker; `None` if it has one cache.
+    pub layout: Option<Arc<Layout>>,
+    /// Digest of the sets and the layout: equal for equal sets, independent of the key.
+    pub contents: Digest,
 }

@@ -2,7 +2,7 @@
 //!
 //! Placements apply to the plain lane only. The other lanes exist only in token keyspaces.
 //!
-//! A lane holds positions: each of its blocks or checkpoints is the block of the chain at which it *ends* (hazard 8).
+//! A lane holds positions: each of its blocks or checkpoints is the block of the chain at which it *ends*.
 //! The gateway's `index::reuse` combines the lanes into one reusable prefix.
 
 use std::fmt;
@@ -147,7 +147,7 @@ pub struct LaneMeta {
 }
 
 /// All lanes of a worker that has more than one cache with full attention in device memory. It is part of the worker's
-/// feed, so a replica never has the blocks without it (hazard 5).
+/// feed, so a replica never has the blocks without it.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Layout {
     unit_tokens: u32,
@@ -178,7 +178,7 @@ impl Layout {
         self.unit_tokens
     }
 
-    /// Returns the lanes, ordered by tier and group. A lane without coverage is listed, too (hazard 6).
+    /// Returns the lanes, ordered by tier and group. A lane without coverage is listed, too.
     #[must_use]
     pub fn lanes(&self) -> &[LaneMeta] {
         &self.lanes

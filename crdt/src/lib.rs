@@ -28,13 +28,20 @@ mod state;
 pub mod table;
 pub mod timestamp;
 
-pub use state::{chain, placed, stored};
+pub use state::{chain, placed};
+
+pub mod stored {
+    //! Stored coverage: the contents of a worker's caches as its KV events report them.
+    pub use crate::state::feed::FeedState;
+    pub use crate::state::lanes::LaneKey;
+    pub use crate::state::stored::*;
+    pub use crate::state::stored_set::StoredSet;
+}
 
 pub mod replica {
     //! The replicated state of one gateway, and read-only views of it.
     pub use crate::state::expanded::{Blocks, Expanded, ExpandedFeed};
-    pub use crate::state::inspect::{HolderView, StoredPart};
-    pub use crate::state::replica::{ApplyError, Replica};
+    pub use crate::state::replica::{ApplyError, HolderView, Replica, StoredPart};
     pub use crate::state::shared::Counts;
 }
 

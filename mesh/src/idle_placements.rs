@@ -12,8 +12,8 @@ use covey_crdt::placed::Placed;
 use covey_crdt::timestamp::{Hlc, Timestamp};
 
 use crate::context::Context;
+use crate::events::is_owner;
 use crate::events::raise_watermark;
-use crate::events::roles::is_owner;
 use crate::log::Logs;
 use crate::members::Members;
 use crate::node_config::NodeConfig;

@@ -22,7 +22,6 @@ pub mod class;
 mod clock;
 mod context;
 mod events;
-mod exchange;
 pub mod host;
 mod idle_placements;
 pub mod input;

@@ -26,9 +26,9 @@ impl Listing {
 
 /// The listings of one worker: two bits for each peer.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-struct Row([u64; PEERS_MAX.div_ceil(32)]);
+struct ListingBits([u64; PEERS_MAX.div_ceil(32)]);
 
-impl Row {
+impl ListingBits {
     const fn get(&self, column: usize) -> Listing {
         let bits = self.0[column / 32] >> (column % 32 * 2);
         Listing {
@@ -54,7 +54,7 @@ struct Column {
 /// The listings of all linked peers.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Listings {
-    rows: Table<WorkerId, Row>,
+    rows: Table<WorkerId, ListingBits>,
     columns: BTreeMap<ReplicaId, Column>,
 }
 
@@ -87,7 +87,7 @@ impl Listings {
                     row.set(column.nth, listing);
                     column.workers = column.workers + usize::from(is_set) - usize::from(was_set);
                 }
-                if *row == Row::default() {
+                if *row == ListingBits::default() {
                     self.rows.remove(&worker);
                 }
             } else if is_set && has_room {
@@ -105,7 +105,7 @@ impl Listings {
         if let Some(column) = self.columns.remove(&peer) {
             self.rows.retain(|_, row| {
                 row.set(column.nth, Listing::default());
-                *row != Row::default()
+                *row != ListingBits::default()
             });
         }
     }

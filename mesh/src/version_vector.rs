@@ -19,9 +19,9 @@ use crate::wire::{Row, rows};
 #[derive(Clone, Debug, Default)]
 pub struct VersionVector {
     /// Number of ops applied from the log of each replica ID.
-    replica_ids: SortedTable<ReplicaId, Entry<u64>>,
+    replica_ids: SortedTable<ReplicaId, LogPosition<u64>>,
     /// The key of each feed, and the low 64 bits of its digest.
-    feeds: SortedTable<WorkerId, Entry<(StoredKey, u64)>>,
+    feeds: SortedTable<WorkerId, LogPosition<(StoredKey, u64)>>,
     /// The replica IDs and their positions by the versions of their last changes. Those that still change are at the end, so an op moves few of them.
     changed_replica_ids: Vec<(u64, (ReplicaId, u64))>,
     /// The changes of feeds by version. Ops are frequent, so outdated changes are removed only when they are the majority.
@@ -36,7 +36,7 @@ pub struct VersionVector {
 
 /// Position of one log.
 #[derive(Clone, Copy, Debug)]
-struct Entry<P> {
+struct LogPosition<P> {
     position: P,
     /// Version of the last change.
     version: u64,
@@ -94,7 +94,7 @@ impl VersionVector {
         if replica_id <= self.watermark {
             return;
         }
-        let entry = Entry {
+        let entry = LogPosition {
             position: seq,
             version: self.version + 1,
             element: replica_id_element(replica_id, seq),
@@ -183,7 +183,7 @@ impl VersionVector {
     }
 
     /// Removes the entry of a replica ID from the hash and from the list of changes.
-    fn unlist(&mut self, entry: &Entry<u64>) {
+    fn unlist(&mut self, entry: &LogPosition<u64>) {
         self.hash.remove(entry.element);
         let nth = self
             .changed_replica_ids
@@ -195,7 +195,7 @@ impl VersionVector {
     /// Sets the entry of a feed to the key of its replicated state. `None` removes it: the worker has a new incarnation.
     pub(crate) fn set_feed(&mut self, worker: &WorkerId, state: Option<&FeedState>) {
         let (version, is_full) = (self.version + 1, self.feeds.keys().len() >= WORKERS_MAX);
-        let entry = state.map(|state| Entry {
+        let entry = state.map(|state| LogPosition {
             position: (state.key.clone(), state.digest().0 as u64),
             version,
             element: state.key_digest(),

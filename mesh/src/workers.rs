@@ -24,8 +24,8 @@ use covey_crdt::op::{Op, Touch, WorkerUpdate};
 use covey_crdt::worker::{WorkerMeta, WorkerRecord};
 
 use crate::context::Context;
+use crate::events::is_owner;
 use crate::events::raise_watermark;
-use crate::events::roles::is_owner;
 use crate::input::{Local, MonoTime};
 use crate::limits::{FLAP_MS, FLAPS_MAX, RESTORED_UNLISTED_MS, UNLISTED_MS, WAITING_MAX};
 use crate::load::Loads;
@@ -110,8 +110,15 @@ impl Workers {
                 chain,
                 prompt_blocks,
             } => {
-                let blocks = (&chain[..], prompt_blocks);
-                place(ctx, logs, worker, &keyspace, incarnation, blocks);
+                place(
+                    ctx,
+                    logs,
+                    worker,
+                    &keyspace,
+                    incarnation,
+                    &chain,
+                    prompt_blocks,
+                );
             }
             Local::Probed {
                 worker,
@@ -315,7 +322,8 @@ fn place(
     worker: WorkerId,
     keyspace: &Arc<Keyspace>,
     incarnation: Incarnation,
-    (chain, prompt_blocks): (&[BlockHash], u32),
+    chain: &[BlockHash],
+    prompt_blocks: u32,
 ) {
     if chain.is_empty() {
         return;

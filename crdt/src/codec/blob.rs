@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 
 use smol_str::SmolStr;
 
-use super::bytes::{Decoded, Reader, Writer};
+use super::bytes::{ByteReader, ByteWriter, Decoded};
 use super::names::{ReadNames, WriteNames};
 use crate::id::ReplicaId;
 
@@ -17,12 +17,12 @@ const TEXTS_MAX: usize = 8_192;
 #[derive(Default)]
 struct Entries<T> {
     numbers: BTreeMap<T, u16>,
-    encoded: Writer,
+    encoded: ByteWriter,
 }
 
 impl<T: Ord> Entries<T> {
     /// Returns the number of an entry. A new entry is appended by `write`.
-    fn number(&mut self, entry: T, write: impl FnOnce(&mut Writer)) -> u16 {
+    fn number(&mut self, entry: T, write: impl FnOnce(&mut ByteWriter)) -> u16 {
         let next =
             u16::try_from(self.numbers.len()).expect("messages have far fewer than 65,536 names");
         *self.numbers.entry(entry).or_insert_with(|| {
@@ -31,7 +31,7 @@ impl<T: Ord> Entries<T> {
         })
     }
 
-    fn append_to(&self, blob: &mut Writer) {
+    fn append_to(&self, blob: &mut ByteWriter) {
         blob.count(self.numbers.len());
         blob.bytes.extend_from_slice(&self.encoded.bytes);
     }
@@ -40,7 +40,7 @@ impl<T: Ord> Entries<T> {
 /// A blob under construction.
 #[derive(Default)]
 pub(super) struct BlobWriter {
-    pub(super) rows: Writer,
+    pub(super) rows: ByteWriter,
     texts: Entries<SmolStr>,
     replica_ids: Entries<ReplicaId>,
 }
@@ -48,14 +48,14 @@ pub(super) struct BlobWriter {
 impl BlobWriter {
     pub(super) fn with_capacity(bytes: usize) -> Self {
         Self {
-            rows: Writer::with_capacity(bytes),
+            rows: ByteWriter::with_capacity(bytes),
             ..Self::default()
         }
     }
 
     /// Returns the tables, followed by the rows.
     pub(super) fn finish(&self) -> Vec<u8> {
-        let mut blob = Writer::default();
+        let mut blob = ByteWriter::default();
         self.texts.append_to(&mut blob);
         self.replica_ids.append_to(&mut blob);
         blob.bytes.extend_from_slice(&self.rows.bytes);
@@ -64,7 +64,7 @@ impl BlobWriter {
 }
 
 impl WriteNames for BlobWriter {
-    fn rows(&mut self) -> &mut Writer {
+    fn rows(&mut self) -> &mut ByteWriter {
         &mut self.rows
     }
 
@@ -83,14 +83,14 @@ impl WriteNames for BlobWriter {
 
 /// A blob after its tables were read. `rows` reads the rest.
 pub(super) struct BlobReader<'a> {
-    pub(super) rows: Reader<'a>,
+    pub(super) rows: ByteReader<'a>,
     texts: Vec<SmolStr>,
     replica_ids: Vec<ReplicaId>,
 }
 
 impl<'a> BlobReader<'a> {
     pub(super) fn new(bytes: &'a [u8]) -> Decoded<Self> {
-        let mut rows = Reader::new(bytes);
+        let mut rows = ByteReader::new(bytes);
         let (at, texts) = (rows.error(), rows.count(2)?);
         if texts > TEXTS_MAX {
             return Err(at);
@@ -108,7 +108,7 @@ impl<'a> BlobReader<'a> {
 }
 
 impl<'a> ReadNames<'a> for BlobReader<'a> {
-    fn rows(&mut self) -> &mut Reader<'a> {
+    fn rows(&mut self) -> &mut ByteReader<'a> {
         &mut self.rows
     }
 

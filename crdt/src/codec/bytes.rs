@@ -18,12 +18,12 @@ pub struct DecodeError {
 pub(super) type Decoded<T> = Result<T, DecodeError>;
 
 /// Reads values, and reports the offset of the first that is missing.
-pub(super) struct Reader<'a> {
+pub(super) struct ByteReader<'a> {
     bytes: &'a [u8],
     offset: usize,
 }
 
-impl<'a> Reader<'a> {
+impl<'a> ByteReader<'a> {
     pub(super) const fn new(bytes: &'a [u8]) -> Self {
         Self { bytes, offset: 0 }
     }
@@ -150,11 +150,11 @@ impl<'a> Reader<'a> {
 
 /// Writes values.
 #[derive(Default)]
-pub(super) struct Writer {
+pub(super) struct ByteWriter {
     pub(super) bytes: Vec<u8>,
 }
 
-impl Writer {
+impl ByteWriter {
     pub(super) fn with_capacity(bytes: usize) -> Self {
         Self {
             bytes: Vec::with_capacity(bytes),

@@ -2,14 +2,14 @@
 //!
 //! Not here: selection of the content (`chain`).
 
-use super::bytes::{DecodeError, Reader, Writer};
+use super::bytes::{ByteReader, ByteWriter, DecodeError};
 use crate::limits::CHAIN_BLOCKS_MAX;
 use crate::state::chain::ChainChunk;
 
 /// Encodes chunks. Each takes 30 bytes, and 8 bytes per hash.
 #[must_use]
 pub fn encode_chunks<'a>(chunks: impl IntoIterator<Item = &'a ChainChunk>) -> Vec<u8> {
-    let mut rows = Writer::default();
+    let mut rows = ByteWriter::default();
     for chunk in chunks {
         rows.bytes.reserve(chunk.bytes());
         rows.tip(chunk.base);
@@ -24,7 +24,7 @@ pub fn encode_chunks<'a>(chunks: impl IntoIterator<Item = &'a ChainChunk>) -> Ve
 /// # Errors
 /// [`DecodeError`] if the bytes are not whole chunks or a chain would exceed its bound.
 pub fn decode_chunks(bytes: &[u8]) -> Result<Vec<ChainChunk>, DecodeError> {
-    let mut rows = Reader::new(bytes);
+    let mut rows = ByteReader::new(bytes);
     let mut chunks = Vec::new();
     while !rows.is_at_end() {
         let at = rows.error();

@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use smol_str::SmolStr;
 
-use super::bytes::{Decoded, Reader, Writer};
+use super::bytes::{ByteReader, ByteWriter, Decoded};
 use crate::id::{BootId, Incarnation, ModelName, ReplicaId, WorkerId};
 use crate::keyspace::{HashKeyId, HashScheme, Keyspace, Unit};
 use crate::limits::BLOCK_UNITS_MAX;
@@ -16,7 +16,7 @@ use crate::timestamp::{Hlc, Rank, Timestamp};
 
 /// Writes values that contain texts or replica IDs.
 pub(super) trait WriteNames {
-    fn rows(&mut self) -> &mut Writer;
+    fn rows(&mut self) -> &mut ByteWriter;
     fn text(&mut self, text: &str);
     fn replica_id(&mut self, replica_id: ReplicaId);
 
@@ -65,7 +65,7 @@ pub(super) trait WriteNames {
 
 /// Reads the values of [`WriteNames`].
 pub(super) trait ReadNames<'a> {
-    fn rows(&mut self) -> &mut Reader<'a>;
+    fn rows(&mut self) -> &mut ByteReader<'a>;
     fn text(&mut self) -> Decoded<SmolStr>;
     fn replica_id(&mut self) -> Decoded<ReplicaId>;
 
@@ -129,8 +129,8 @@ pub(super) trait ReadNames<'a> {
     }
 }
 
-impl WriteNames for Writer {
-    fn rows(&mut self) -> &mut Writer {
+impl WriteNames for ByteWriter {
+    fn rows(&mut self) -> &mut ByteWriter {
         self
     }
 
@@ -144,7 +144,7 @@ impl WriteNames for Writer {
     }
 }
 
-impl<'a> ReadNames<'a> for Reader<'a> {
+impl<'a> ReadNames<'a> for ByteReader<'a> {
     fn rows(&mut self) -> &mut Self {
         self
     }

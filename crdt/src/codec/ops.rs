@@ -2,7 +2,7 @@
 //!
 //! Not here: sequence numbers (`covey-mesh`).
 
-use super::bytes::{DecodeError, Decoded, Reader, Writer};
+use super::bytes::{ByteReader, ByteWriter, DecodeError, Decoded};
 use super::names::{ReadNames, WriteNames};
 use super::record::{read_details, write_details};
 use crate::id::ReplicaId;
@@ -24,7 +24,7 @@ pub fn encode_op(op: &Op) -> Vec<u8> {
     // Logs retain the allocation, so it has the exact size.
     let has_prompt = matches!(op, Op::Touch(touch) if touch.prompt_blocks > 0);
     let prompt_bytes = usize::from(has_prompt) * size_of::<u32>();
-    let mut rows = Writer::with_capacity(FIXED_BYTES + prompt_bytes + text_bytes(op));
+    let mut rows = ByteWriter::with_capacity(FIXED_BYTES + prompt_bytes + text_bytes(op));
     rows.timestamp(op.timestamp());
     match op {
         Op::Touch(touch) => {
@@ -74,7 +74,7 @@ fn text_bytes(op: &Op) -> usize {
 /// # Errors
 /// [`DecodeError`] if the bytes are not one op, or the op is not valid in this log.
 pub fn decode_op(bytes: &[u8], replica_id: ReplicaId) -> Result<Op, DecodeError> {
-    let mut rows = Reader::new(bytes);
+    let mut rows = ByteReader::new(bytes);
     let op = read_op(&mut rows)?;
     rows.end()?;
     if op.belongs_to(replica_id) && bytes.len() <= OP_BYTES_MAX {
@@ -84,7 +84,7 @@ pub fn decode_op(bytes: &[u8], replica_id: ReplicaId) -> Result<Op, DecodeError>
     }
 }
 
-fn read_op(rows: &mut Reader<'_>) -> Decoded<Op> {
+fn read_op(rows: &mut ByteReader<'_>) -> Decoded<Op> {
     let (timestamp, at) = (rows.timestamp()?, rows.error());
     Ok(match rows.u8()? {
         kind @ (TOUCH | PROMPT_TOUCH) => {

@@ -2,7 +2,7 @@
 //!
 //! Not here: the rows that contain them (`ops`, `reply`).
 
-use super::bytes::{Decoded, Reader, Writer};
+use super::bytes::{ByteReader, ByteWriter, Decoded};
 use super::names::{ReadNames, WriteNames};
 use crate::state::record::WorkerMeta;
 
@@ -16,7 +16,7 @@ const HAS_META: u8 = 2;
 type Details = (Option<u64>, Option<WorkerMeta>);
 
 pub(super) fn write_details(
-    rows: &mut Writer,
+    rows: &mut ByteWriter,
     capacity_tokens: Option<u64>,
     meta: Option<&WorkerMeta>,
 ) {
@@ -36,7 +36,7 @@ pub(super) fn write_details(
     }
 }
 
-pub(super) fn read_details(rows: &mut Reader<'_>) -> Decoded<Details> {
+pub(super) fn read_details(rows: &mut ByteReader<'_>) -> Decoded<Details> {
     let at = rows.error();
     let flags = rows.u8()?;
     if flags & !(HAS_CAPACITY | HAS_META) != 0 {
@@ -55,7 +55,7 @@ pub(super) fn read_details(rows: &mut Reader<'_>) -> Decoded<Details> {
     Ok((capacity_tokens, meta))
 }
 
-fn read_meta(rows: &mut Reader<'_>) -> Decoded<WorkerMeta> {
+fn read_meta(rows: &mut ByteReader<'_>) -> Decoded<WorkerMeta> {
     let timestamp = rows.timestamp()?;
     let at = rows.error();
     let labels_len = usize::from(rows.u8()?);

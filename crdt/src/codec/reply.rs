@@ -8,13 +8,13 @@ use super::names::{ReadNames, WriteNames};
 use super::record::{read_details, write_details};
 use super::request::{read_cursor, write_cursor};
 use crate::id::WorkerId;
-use crate::repair::reply::{HolderSlice, Outline, Reply};
+use crate::repair::reply::{DiffReply, HolderSlice, Outline};
 use crate::state::record::WorkerRecord;
 use crate::timestamp::Timestamp;
 
 /// Encodes a repair reply.
 #[must_use]
-pub fn encode_reply(reply: &Reply) -> Vec<u8> {
+pub fn encode_reply(reply: &DiffReply) -> Vec<u8> {
     let segments = reply
         .holders
         .iter()
@@ -61,11 +61,11 @@ pub fn encode_reply(reply: &Reply) -> Vec<u8> {
 ///
 /// # Errors
 /// [`DecodeError`] if the bytes are not one reply.
-pub fn decode_reply(bytes: &[u8]) -> Result<Reply, DecodeError> {
+pub fn decode_reply(bytes: &[u8]) -> Result<DiffReply, DecodeError> {
     let mut blob = BlobReader::new(bytes)?;
-    let mut reply = Reply {
+    let mut reply = DiffReply {
         tombstone_watermark: blob.timestamp()?,
-        ..Reply::default()
+        ..DiffReply::default()
     };
     (reply.answered, reply.answered_to) = (blob.rows.u32()?, blob.optional_timestamp()?);
     reply.next = read_cursor(&mut blob)?;

@@ -6,7 +6,7 @@ use super::blob::{BlobReader, BlobWriter};
 use super::bytes::{DecodeError, Decoded};
 use super::names::{ReadNames, WriteNames};
 use crate::lane::LaneId;
-use crate::repair::request::{Cursor, Held, Question, Request, Window};
+use crate::repair::request::{Cursor, DiffRequest, Held, Question, Window};
 use crate::timestamp::Timestamp;
 
 const IS_LIST: u8 = 1;
@@ -14,7 +14,7 @@ const IS_OPEN: u8 = 2;
 
 /// Encodes a repair request.
 #[must_use]
-pub fn encode_request(request: &Request) -> Vec<u8> {
+pub fn encode_request(request: &DiffRequest) -> Vec<u8> {
     let mut blob = BlobWriter::with_capacity(64 + 12 * request.window.workers.len());
     blob.rows.u64(request.salt);
     write_cursor(&mut blob, request.cursor.as_ref());
@@ -38,7 +38,7 @@ pub fn encode_request(request: &Request) -> Vec<u8> {
 ///
 /// # Errors
 /// [`DecodeError`] if the bytes are not one request.
-pub fn decode_request(bytes: &[u8]) -> Result<Request, DecodeError> {
+pub fn decode_request(bytes: &[u8]) -> Result<DiffRequest, DecodeError> {
     let mut blob = BlobReader::new(bytes)?;
     let (salt, cursor) = (blob.rows.u64()?, read_cursor(&mut blob)?);
     let until = if blob.rows.flag()? {
@@ -56,7 +56,7 @@ pub fn decode_request(bytes: &[u8]) -> Result<Request, DecodeError> {
         questions.push(read_question(&mut blob)?);
     }
     blob.rows.end()?;
-    Ok(Request {
+    Ok(DiffRequest {
         salt,
         questions,
         cursor,
@@ -216,9 +216,9 @@ mod tests {
                 after,
                 buckets,
             };
-            decode_request(&encode_request(&Request {
+            decode_request(&encode_request(&DiffRequest {
                 questions: vec![question],
-                ..Request::default()
+                ..DiffRequest::default()
             }))
             .is_ok()
         };

@@ -5,7 +5,7 @@
 
 use std::sync::Arc;
 
-use super::bytes::{DecodeError, Decoded, Reader, Writer};
+use super::bytes::{ByteReader, ByteWriter, DecodeError, Decoded};
 use super::names::{ReadNames, WriteNames};
 use crate::hash::BlockHash;
 use crate::id::WorkerId;
@@ -43,7 +43,7 @@ pub fn encode_stored(op: &StoredOp) -> Vec<u8> {
         .layout
         .as_ref()
         .map_or(0, |it| 8 + LANE_META_BYTES * it.lanes().len());
-    let mut rows = Writer::with_capacity(head + layout + lanes + 8 * op.hashes());
+    let mut rows = ByteWriter::with_capacity(head + layout + lanes + 8 * op.hashes());
     let flags = u8::from(op.begins) | u8::from(op.is_last) << 1 | u8::from(op.is_complete) << 2;
     let flags = flags | if op.layout.is_some() { HAS_LAYOUT } else { 0 };
     write_head(&mut rows, &op.worker, &op.key, flags);
@@ -100,7 +100,7 @@ pub fn decode_feed(bytes: &[u8]) -> Result<StoredOp, DecodeError> {
     }
 }
 
-fn write_head(rows: &mut Writer, worker: &WorkerId, key: &StoredKey, flags: u8) {
+fn write_head(rows: &mut ByteWriter, worker: &WorkerId, key: &StoredKey, flags: u8) {
     rows.worker(worker);
     rows.incarnation(&key.incarnation);
     rows.u32(key.generation.counter);
@@ -111,7 +111,7 @@ fn write_head(rows: &mut Writer, worker: &WorkerId, key: &StoredKey, flags: u8) 
 }
 
 fn read(bytes: &[u8]) -> Decoded<StoredOp> {
-    let rows = &mut Reader::new(bytes);
+    let rows = &mut ByteReader::new(bytes);
     let (worker, incarnation) = (rows.worker()?, rows.incarnation()?);
     let generation = Generation {
         counter: rows.u32()?,
@@ -172,7 +172,7 @@ fn read(bytes: &[u8]) -> Decoded<StoredOp> {
     })
 }
 
-fn write_layout(rows: &mut Writer, layout: &Layout) {
+fn write_layout(rows: &mut ByteWriter, layout: &Layout) {
     rows.u32(layout.unit_tokens());
     rows.count(layout.lanes().len());
     for meta in layout.lanes() {
@@ -183,7 +183,7 @@ fn write_layout(rows: &mut Writer, layout: &Layout) {
     }
 }
 
-fn read_layout(rows: &mut Reader<'_>) -> Decoded<Arc<Layout>> {
+fn read_layout(rows: &mut ByteReader<'_>) -> Decoded<Arc<Layout>> {
     let (at, unit_tokens, count) = (rows.error(), rows.u32()?, rows.count(LANE_META_BYTES)?);
     let meta = |_| {
         Ok(LaneMeta {
@@ -197,13 +197,13 @@ fn read_layout(rows: &mut Reader<'_>) -> Decoded<Arc<Layout>> {
     Layout::new(unit_tokens, lanes).map(Arc::new).ok_or(at)
 }
 
-fn write_address(rows: &mut Writer, address: Address) {
+fn write_address(rows: &mut ByteWriter, address: Address) {
     rows.u32(address.depth);
     rows.u64(address.hash.0);
     rows.u32(address.anchor);
 }
 
-fn read_address(rows: &mut Reader<'_>) -> Decoded<Address> {
+fn read_address(rows: &mut ByteReader<'_>) -> Decoded<Address> {
     Ok(Address {
         depth: rows.u32()?,
         hash: BlockHash(rows.u64()?),
@@ -211,7 +211,7 @@ fn read_address(rows: &mut Reader<'_>) -> Decoded<Address> {
     })
 }
 
-fn read_added(rows: &mut Reader<'_>) -> Decoded<Added> {
+fn read_added(rows: &mut ByteReader<'_>) -> Decoded<Added> {
     let (at, after, skipped, count) = (
         rows.error(),
         read_address(rows)?,
@@ -231,7 +231,7 @@ fn read_added(rows: &mut Reader<'_>) -> Decoded<Added> {
     }
 }
 
-fn read_removed(rows: &mut Reader<'_>) -> Decoded<Removed> {
+fn read_removed(rows: &mut ByteReader<'_>) -> Decoded<Removed> {
     let (at, last, blocks) = (rows.error(), read_address(rows)?, rows.u32()?);
     let is_valid = (1..=last.depth).contains(&blocks) && last.depth <= CHAIN_BLOCKS_MAX;
     if is_valid {

@@ -5,14 +5,16 @@
 //!
 //! Not here: comparison of one holder (`compare`). Upholds I9.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::ControlFlow;
 use std::sync::Arc;
 
-use super::fingerprint::worker_fingerprint;
+use super::fingerprint::{
+    incarnation_hash, seed, segment_fingerprint, short, watermark_hash, worker_fingerprint,
+};
 use super::outline::outline;
-use super::reply::{HolderSlice, Reply};
-use super::request::{Cursor, Request, Window};
+use super::reply::{DiffReply, HolderSlice, ReplySizes};
+use super::request::{Cursor, DiffRequest, Held, Question, Window};
 use crate::id::WorkerId;
 use crate::state::address::{BlockRef, RunId};
 use crate::state::chain::ChainChunk;
@@ -21,31 +23,23 @@ use crate::state::names::worker_hash;
 use crate::state::placed::Placed;
 use crate::state::record::WorkerRecord;
 use crate::state::replica::Replica;
-use crate::state::worker::Worker;
+use crate::state::worker::{Holder, Worker};
 use crate::table::Table;
 use crate::timestamp::{Timestamp, Watermark};
 
-/// Sizes of replies.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct ReplySizes {
-    /// Smallest number of segments in one bucket of a holder's description.
-    pub bucket_segments: usize,
-    /// Largest number of buckets in one description.
-    pub buckets: usize,
-    /// Bytes of one reply with its chain content, approximately.
-    pub bytes: usize,
-}
+/// Encoded size of the answer to a question if nothing differs.
+const ANSWER_BYTES: usize = 4;
 
 /// An answer of a donor.
 #[derive(Clone, Debug, Default)]
 pub struct Answer {
     /// State for the receiver.
-    pub reply: Reply,
+    pub reply: DiffReply,
     /// Chain content that the receiver must store before it merges the reply, and the position at which each chunk ends.
     pub chunks: Vec<(BlockRef, ChainChunk)>,
     /// The unanswered part of the request. The donor answers it next without another request. `None`: the reply is complete,
     /// or the next part needs another request.
-    pub rest: Option<Request>,
+    pub rest: Option<DiffRequest>,
 }
 
 /// Approximate encoded sizes.
@@ -81,7 +75,7 @@ impl<'a> ReceiverWorkers<'a> {
 pub(super) struct Draft<'a> {
     pub(super) replica: &'a Replica,
     pub(super) salt: u64,
-    pub(super) reply: Reply,
+    pub(super) reply: DiffReply,
     sizes: ReplySizes,
     known: &'a dyn Fn(RunId) -> u32,
     theirs: ReceiverWorkers<'a>,
@@ -96,16 +90,16 @@ pub(super) struct Draft<'a> {
 impl<'a> Draft<'a> {
     pub(super) fn new(
         replica: &'a Replica,
-        request: &'a Request,
+        request: &'a DiffRequest,
         sizes: ReplySizes,
         known: &'a dyn Fn(RunId) -> u32,
     ) -> Self {
         Self {
             replica,
             salt: request.salt,
-            reply: Reply {
+            reply: DiffReply {
                 tombstone_watermark: replica.tombstone_watermark(),
-                ..Reply::default()
+                ..DiffReply::default()
             },
             sizes,
             known,
@@ -224,7 +218,10 @@ impl<'a> Draft<'a> {
                 &worker.record,
                 holder,
                 self.salt,
-                (self.sizes.bucket_segments, buckets),
+                ReplySizes {
+                    buckets,
+                    ..self.sizes
+                },
             );
             self.spend(OUTLINE_BYTES + BUCKET_BYTES * outline.buckets.len());
             self.reply.outlines.push(outline);
@@ -352,10 +349,129 @@ impl<'a> Draft<'a> {
     }
 }
 
-impl Request {
+/// A holder with its worker.
+#[derive(Clone, Copy)]
+pub(super) struct HolderRef<'a> {
+    pub(super) id: &'a WorkerId,
+    pub(super) worker: &'a Worker,
+    pub(super) key: &'a LaneKey,
+    pub(super) holder: &'a Holder,
+}
+
+/// Returns all holders by the hashes of their names.
+pub(super) fn holders_by_hash(replica: &Replica) -> BTreeMap<u64, HolderRef<'_>> {
+    let holders = replica.entries(None).flat_map(|(id, worker)| {
+        worker.holders.iter().map(move |(key, holder)| {
+            (
+                holder.hash,
+                HolderRef {
+                    id,
+                    worker,
+                    key,
+                    holder,
+                },
+            )
+        })
+    });
+    holders.collect()
+}
+
+/// The donor's side: answers questions about single holders.
+impl Draft<'_> {
+    /// Answers questions until the budget is spent.
+    pub(super) fn answer_questions(&mut self, questions: &[Question]) {
+        if questions.is_empty() {
+            return;
+        }
+        let holders = holders_by_hash(self.replica);
+        for question in questions {
+            if self.is_full() {
+                return;
+            }
+            self.spend(ANSWER_BYTES);
+            match holders.get(&question.holder) {
+                Some(own) => {
+                    if let ControlFlow::Break(after) = self.compare(own, question) {
+                        self.reply.answered_to = after;
+                        return;
+                    }
+                }
+                None => self.records_of(question.worker),
+            }
+            self.reply.answered += 1;
+            self.has_progress = true;
+        }
+    }
+
+    /// Sends the record of a worker if the holder no longer exists: the worker has another incarnation.
+    fn records_of(&mut self, hash: u32) {
+        let replica = self.replica;
+        for (id, worker) in replica
+            .entries(None)
+            .filter(|(id, _)| worker_hash(id) == hash)
+        {
+            self.record(id, &worker.record);
+        }
+    }
+
+    /// Sends the missing part of a holder. `Break`: the budget was spent after this timestamp.
+    fn compare(
+        &mut self,
+        own: &HolderRef<'_>,
+        question: &Question,
+    ) -> ControlFlow<Option<Timestamp>> {
+        let (record, placed) = (&own.worker.record, &own.holder.placed);
+        if incarnation_hash(&record.incarnation) != question.incarnation {
+            self.record(own.id, record);
+        }
+        let mut slice = None;
+        if placed.watermark() > Watermark::LOWEST
+            && watermark_hash(placed.watermark()) != question.watermark
+        {
+            slice = Some(self.holder_slice(own.id, record, own.key, placed));
+        }
+        let seed = seed(&record.incarnation, self.salt);
+        let mut segments = placed.segments(question.after).peekable();
+        let mut settled = None;
+        for (end, held) in &question.buckets {
+            let mut bucket: Vec<(Timestamp, u64)> = Vec::new();
+            while let Some(segment) =
+                segments.next_if(|segment| end.is_none_or(|end| segment.timestamp <= end))
+            {
+                bucket.push((segment.timestamp, segment_fingerprint(seed, &segment)));
+            }
+            match held {
+                Held::Sum(theirs) => {
+                    let ours = bucket
+                        .iter()
+                        .fold(0u64, |sum, (_, fingerprint)| sum.wrapping_add(*fingerprint));
+                    if ours == *theirs {
+                        bucket.clear();
+                    }
+                }
+                Held::List(list) => {
+                    let list: BTreeSet<u64> = list.iter().copied().collect();
+                    bucket.retain(|(_, fingerprint)| !list.contains(&short(*fingerprint)));
+                }
+            }
+            if !bucket.is_empty() {
+                let nth = *slice
+                    .get_or_insert_with(|| self.holder_slice(own.id, record, own.key, placed));
+                let timestamps = bucket.into_iter().map(|(timestamp, _)| timestamp);
+                if let ControlFlow::Break(last) = self.segments(nth, timestamps, placed) {
+                    return ControlFlow::Break(last.or(settled));
+                }
+            }
+            settled = *end;
+        }
+        ControlFlow::Continue(())
+    }
+}
+
+impl DiffRequest {
     /// Returns the part of the request that a reply left unanswered. `None`: nothing is left, or nothing before the
     /// receiver describes further workers.
-    fn rest(&self, reply: &Reply) -> Option<Self> {
+    fn rest(&self, reply: &DiffReply) -> Option<Self> {
         let until = self.window.until.as_ref();
         let ends =
             |next: &Cursor| until.is_some_and(|until| *next == Cursor::Worker(Some(until.clone())));
@@ -392,7 +508,7 @@ impl Replica {
     #[must_use]
     pub fn reply(
         &self,
-        request: &Request,
+        request: &DiffRequest,
         sizes: ReplySizes,
         known: &dyn Fn(RunId) -> u32,
     ) -> Answer {

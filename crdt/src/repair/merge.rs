@@ -2,7 +2,7 @@
 //!
 //! Not here: the position in the walk (`walk`). Upholds I3 and I5: watermarks are merged first, then touches.
 
-use super::reply::Reply;
+use super::reply::DiffReply;
 use crate::lattice::Merged;
 use crate::state::replica::{ApplyError, Replica};
 use crate::timestamp::Watermark;
@@ -11,7 +11,7 @@ use crate::timestamp::Watermark;
 ///
 /// # Errors
 /// [`ApplyError::Unresolved`]: a chain is not stored. Nothing was merged.
-pub(super) fn merge(replica: &mut Replica, reply: &Reply) -> Result<u32, ApplyError> {
+pub(super) fn merge(replica: &mut Replica, reply: &DiffReply) -> Result<u32, ApplyError> {
     let tips = reply
         .holders
         .iter()

@@ -1,6 +1,6 @@
 //! Repair: comparison of two replicas, and transfer of the state that one of them is missing.
 //!
-//! A receiver sends a [`Request`], the donor returns a [`Reply`], and so on until the [`Walk`] of the receiver is done.
+//! A receiver sends a [`DiffRequest`], the donor returns a [`DiffReply`], and so on until the [`Walk`] of the receiver is done.
 //! Comparison descends from workers to holders, buckets of segments and single segments, so the traffic depends on the
 //! difference. After the walk, the receiver has at least the state that the donor had at the start, even if both
 //! replicas changed in the meantime:
@@ -9,13 +9,12 @@
 //! - The buckets of a holder are compared in the order of their timestamps. A touch moves blocks to newer timestamps only, so a
 //!   block that leaves a bucket before the comparison appears in a later bucket.
 //!
-//! Modules of the receiver: `walk`, `question`, `merge`. Modules of the donor: `answer`, `compare`, `outline`. Both use the
+//! Modules of the receiver: `walk`, `question`, `merge`. Modules of the donor: `answer`, `outline`. Both use the
 //! messages (`request`, `reply`) and their hashes (`fingerprint`). A saved replica consists of replies, too (`section`).
 //!
 //! Not here: sessions, timeouts and vectors (`covey-mesh`), bytes (`codec`), feeds, which are transferred whole.
 
 mod answer;
-mod compare;
 mod fingerprint;
 mod merge;
 mod outline;
@@ -25,8 +24,8 @@ pub(crate) mod request;
 mod section;
 mod walk;
 
-pub use answer::{Answer, ReplySizes};
-pub use reply::Reply;
-pub use request::Request;
+pub use answer::Answer;
+pub use reply::{DiffReply, ReplySizes};
+pub use request::DiffRequest;
 pub use section::{IncompleteSection, Section};
 pub use walk::{MergeError, MergedReply, Walk, WalkSizes};

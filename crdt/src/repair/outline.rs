@@ -5,7 +5,7 @@
 //! Not here: what the receiver does with it (`question`).
 
 use super::fingerprint::{holder_fingerprint, seed, segment_fingerprint};
-use super::reply::Outline;
+use super::reply::{Outline, ReplySizes};
 use crate::id::WorkerId;
 use crate::state::names::worker_hash;
 use crate::state::record::WorkerRecord;
@@ -14,17 +14,17 @@ use crate::state::worker::Holder;
 /// The oldest buckets are at most two to the power of this times the size of the latest.
 const COARSER_MAX: usize = 3;
 
-/// Returns the description of a holder. `buckets`: smallest size and largest number of buckets.
+/// Returns the description of a holder.
 pub(super) fn outline(
     id: &WorkerId,
     record: &WorkerRecord,
     holder: &Holder,
     salt: u64,
-    (bucket_segments, buckets_max): (usize, usize),
+    limits: ReplySizes,
 ) -> Outline {
     let seed = seed(&record.incarnation, salt);
     let segments = holder.placed.segment_count();
-    let mut sizes = bucket_sizes(segments, bucket_segments, buckets_max).into_iter();
+    let mut sizes = bucket_sizes(segments, limits.bucket_segments, limits.buckets).into_iter();
     let (mut left, mut buckets) = (0, Vec::new());
     for segment in holder.placed.segments(None) {
         let fingerprint = segment_fingerprint(seed, &segment);

@@ -2,7 +2,7 @@
 //!
 //! Not here: the order of the questions (`walk`).
 
-use super::compare::{HolderRef, holders_by_hash};
+use super::answer::{HolderRef, holders_by_hash};
 use super::fingerprint::{
     holder_fingerprint, incarnation_hash, seed, segment_fingerprint, short, watermark_hash,
     worker_fingerprint,
@@ -24,14 +24,14 @@ pub(super) struct Comparison {
 
 /// The remaining size of a request.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Budget {
+pub(super) struct RequestBudget {
     /// Bytes of questions.
     pub(super) request_bytes: usize,
     /// Bytes of the answers if the receiver has none of the segments in question.
     pub(super) reply_bytes: usize,
 }
 
-impl Budget {
+impl RequestBudget {
     const fn spend(&mut self, request_bytes: usize, reply_bytes: usize) {
         self.request_bytes = self.request_bytes.saturating_sub(request_bytes);
         self.reply_bytes = self.reply_bytes.saturating_sub(reply_bytes);
@@ -102,7 +102,7 @@ pub(super) fn differing(replica: &Replica, outlines: Vec<Outline>, salt: u64) ->
 pub(super) fn questions<'a>(
     replica: &Replica,
     comparisons: impl IntoIterator<Item = &'a Comparison>,
-    mut budget: Budget,
+    mut budget: RequestBudget,
     salt: u64,
 ) -> Vec<Question> {
     let holders = holders_by_hash(replica);
@@ -124,7 +124,7 @@ pub(super) fn questions<'a>(
 fn question(
     own: Option<&HolderRef<'_>>,
     comparison: &Comparison,
-    budget: &mut Budget,
+    budget: &mut RequestBudget,
     salt: u64,
 ) -> Question {
     let outline = &comparison.outline;
@@ -206,7 +206,7 @@ fn push_list(
     end: Option<Timestamp>,
     held: &[(Timestamp, u64)],
     usual: usize,
-    budget: &mut Budget,
+    budget: &mut RequestBudget,
 ) -> bool {
     if end.is_some() && LISTED_BYTES * held.len() > usual {
         // The list would be larger than the segments of the donor.

@@ -44,7 +44,7 @@ pub(crate) struct Outline {
 
 /// The answer to a part of a request. [`Walk::merge`](super::Walk::merge) joins it into a replica.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Reply {
+pub struct DiffReply {
     /// Watermark of the donor's tombstones.
     pub(crate) tombstone_watermark: Timestamp,
     /// Worker records.
@@ -61,7 +61,7 @@ pub struct Reply {
     pub(crate) outlines: Vec<Outline>,
 }
 
-impl Reply {
+impl DiffReply {
     /// Returns the latest timestamp or watermark. A receiver must not merge a reply from beyond the tolerance of its clock.
     #[must_use]
     pub fn newest(&self) -> Option<Timestamp> {
@@ -107,4 +107,15 @@ impl Reply {
             .iter_mut()
             .for_each(|holder| holder.segments.clear());
     }
+}
+
+/// Sizes of replies.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct ReplySizes {
+    /// Smallest number of segments in one bucket of a holder's description.
+    pub bucket_segments: usize,
+    /// Largest number of buckets in one description.
+    pub buckets: usize,
+    /// Bytes of one reply with its chain content, approximately.
+    pub bytes: usize,
 }

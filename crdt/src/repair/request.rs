@@ -74,7 +74,7 @@ pub(crate) struct Question {
 
 /// A request for missing state. [`Walk::request`](super::Walk::request) creates it, `Replica::reply` answers it.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Request {
+pub struct DiffRequest {
     /// Number of the session, which seeds the fingerprints.
     pub(crate) salt: u64,
     /// Questions about holders that differ. They are answered first.

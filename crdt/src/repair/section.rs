@@ -4,10 +4,10 @@
 //!
 //! Not here: vectors and files (`covey-mesh`).
 
-use super::answer::{Draft, ReplySizes};
+use super::answer::Draft;
 use super::merge::merge;
-use super::reply::Reply;
-use super::request::Request;
+use super::reply::{DiffReply, ReplySizes};
+use super::request::DiffRequest;
 use crate::id::WorkerId;
 use crate::state::chain::ChainChunk;
 use crate::state::replica::Replica;
@@ -18,7 +18,7 @@ pub struct Section {
     /// Chain content. The base of each chunk is the root, or is in an earlier chunk.
     pub chunks: Vec<ChainChunk>,
     /// Records, watermarks and segments.
-    pub reply: Reply,
+    pub reply: DiffReply,
 }
 
 /// A section names chains that it does not contain. Fault: its writer. Records and coverage are unchanged.
@@ -31,7 +31,7 @@ impl Replica {
     #[must_use]
     pub fn section(&self, after: Option<&WorkerId>, bytes: usize) -> (Section, Option<WorkerId>) {
         let (request, sizes) = (
-            Request::default(),
+            DiffRequest::default(),
             ReplySizes {
                 bucket_segments: 1,
                 buckets: 1,

@@ -8,9 +8,9 @@
 use std::collections::VecDeque;
 
 use super::merge::merge;
-use super::question::{Budget, Comparison, differing, questions, window};
-use super::reply::Reply;
-use super::request::{Cursor, Request};
+use super::question::{Comparison, RequestBudget, differing, questions, window};
+use super::reply::DiffReply;
+use super::request::{Cursor, DiffRequest};
 use crate::state::address::Tip;
 use crate::state::replica::{ApplyError, Replica};
 use crate::timestamp::Timestamp;
@@ -87,10 +87,10 @@ impl Walk {
 
     /// Returns the next request. If the open request is not answered completely, returns its rest, built from the present
     /// state of the replica.
-    pub fn request(&mut self, replica: &Replica) -> Request {
-        let mut request = Request {
+    pub fn request(&mut self, replica: &Replica) -> DiffRequest {
+        let mut request = DiffRequest {
             salt: self.salt,
-            ..Request::default()
+            ..DiffRequest::default()
         };
         if !self.pending.is_empty() {
             let most = REPLIES_MAX * self.sizes.reply_bytes;
@@ -101,7 +101,7 @@ impl Walk {
                 self.reply_bytes * 2
             };
             self.reply_bytes = reply_bytes.clamp(1, most.max(1));
-            let budget = Budget {
+            let budget = RequestBudget {
                 request_bytes: self.sizes.request_bytes,
                 reply_bytes: self.reply_bytes,
             };
@@ -135,7 +135,7 @@ impl Walk {
     pub fn merge(
         &mut self,
         replica: &mut Replica,
-        reply: Reply,
+        reply: DiffReply,
     ) -> Result<MergedReply, MergeError> {
         let answered = reply.answered as usize;
         let is_beyond = answered > self.open_ends.len()

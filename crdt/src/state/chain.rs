@@ -7,29 +7,29 @@
 //! In submodules: finding blocks by tips and addresses (`resolve`), cutting and merging runs (`compact`), content for peers (`content`).
 //! Not here: coverage (`placed`, `stored_set`).
 
-mod compact;
-mod content;
 mod directory;
-mod hashes;
-mod resolve;
 mod run;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 use std::ops::Range;
 
 use smallvec::SmallVec;
 
-use self::compact::Compaction;
-pub use self::content::{ChainChunk, MissingContent};
 use self::directory::Directory;
-pub use self::hashes::Hashes;
 use self::run::Run;
 pub use super::address::{Address, Tags, Tip, anchor_depth, tag};
 use super::address::{BlockRef, RunId};
+pub use super::hashes::Hashes;
 use crate::change::{Change, HolderSlot};
-use crate::hash::BlockHash;
-use crate::limits::{CHAIN_BLOCKS_MAX, RUN_BLOCKS_MAX};
+use crate::hash::{BlockHash, PathId};
+use crate::limits::{ANCHOR_BLOCKS, CHAIN_BLOCKS_MAX, RUN_BLOCKS_MAX};
 use crate::mutant;
+
+/// The queue has room for this number of blocks, and for one more per [`BLOCKS_PER_UNUSED`] stored ones.
+const UNUSED_BLOCKS_MIN: u64 = 16_384;
+const BLOCKS_PER_UNUSED: u64 = 32;
+/// Number of holders and branches up to which a run is merged. Each of them has to be moved.
+const MOVED_USERS_MAX: usize = 64;
 
 /// The chain would have more than [`CHAIN_BLOCKS_MAX`] blocks. Fault: the sender. Nothing was stored.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -261,6 +261,440 @@ impl Chains {
     pub const fn runs(&self) -> usize {
         self.runs.len() - 1 - self.free.len()
     }
+}
+
+/// Conversion between blocks of the chain store and their tips and addresses.
+///
+/// A run stores the path ids of its anchors once a placement needs them. Any other path id is folded from the last anchor.
+impl Chains {
+    /// Returns the last block of a chain, if the chain is stored.
+    #[must_use]
+    pub fn resolve(&self, tip: Tip) -> Option<BlockRef> {
+        if self.prepared.1 == tip {
+            return Some(self.prepared.0);
+        }
+        self.find(tip.depth, tip.tags, |at| self.path(at) == tip.path)
+    }
+
+    /// Returns the block with an address, if it is in a run for which `is_searched` holds.
+    pub(crate) fn locate(
+        &self,
+        address: Address,
+        is_searched: impl Fn(RunId) -> bool,
+    ) -> Option<BlockRef> {
+        self.find(address.depth, address.tags(), |at| {
+            self.hash(at) == address.hash && is_searched(at.run)
+        })
+    }
+
+    fn find(
+        &self,
+        depth: u32,
+        tags: Tags,
+        is_right: impl Fn(BlockRef) -> bool,
+    ) -> Option<BlockRef> {
+        if depth == 0 {
+            return Some(BlockRef::ROOT).filter(|root| is_right(*root));
+        }
+        let has_block = |run| {
+            self.run(run).hash(depth).map(tag) == Some(tags.block)
+                && is_right(BlockRef { run, depth })
+        };
+        let with_anchor = self
+            .directory
+            .find(anchor_depth(depth), tags.anchor, has_block);
+        let run = with_anchor.or_else(|| self.directory.find(depth, tags.block, has_block))?;
+        Some(BlockRef { run, depth })
+    }
+
+    fn hash(&self, at: BlockRef) -> BlockHash {
+        self.run(at.run)
+            .hash(at.depth)
+            .unwrap_or(Address::ROOT.hash)
+    }
+
+    /// Returns the address of a block.
+    pub(crate) fn address(&self, at: BlockRef) -> Address {
+        let anchor = self.ancestor(at, anchor_depth(at.depth));
+        Address {
+            depth: at.depth,
+            hash: self.hash(at),
+            anchor: tag(self.hash(anchor)),
+        }
+    }
+
+    /// Returns the tip of the chain that ends with a block.
+    #[must_use]
+    pub fn tip(&self, at: BlockRef) -> Tip {
+        if self.prepared.0 == at {
+            return self.prepared.1;
+        }
+        Tip {
+            path: self.path(at),
+            depth: at.depth,
+            tags: self.address(at).tags(),
+        }
+    }
+
+    fn path(&self, at: BlockRef) -> PathId {
+        let (known, path) = self.last_path(at);
+        self.descend(known, at).fold(path, |path, (run, depths)| {
+            self.run(run).slices(depths).fold(path, PathId::extend)
+        })
+    }
+
+    /// Returns depth and path id of the deepest anchor of a chain that has one.
+    fn last_path(&self, end: BlockRef) -> (u32, PathId) {
+        self.ascend(end)
+            .find_map(|at| self.run(at.run).last_path(at.depth))
+            .unwrap_or((0, PathId::ROOT))
+    }
+
+    /// Prepares a chain for a placement: stores the path ids of its anchors. Returns its tip.
+    pub(crate) fn prepare(&mut self, end: BlockRef) -> Tip {
+        if self.prepared.0 == end {
+            return self.prepared.1;
+        }
+        let (mut depth, mut path) = self.last_path(end);
+        for (id, depths) in self.descend(depth, end) {
+            let run = self.run_mut(id);
+            let mut paths = std::mem::take(&mut run.paths);
+            paths.reserve_exact(run.anchors(depths.end).saturating_sub(paths.len()));
+            for mut hashes in run.slices(depths) {
+                while let Some(to_anchor) =
+                    hashes.split_off(..(ANCHOR_BLOCKS - depth % ANCHOR_BLOCKS) as usize)
+                {
+                    (depth, path) = (depth + to_anchor.len() as u32, path.extend(to_anchor));
+                    paths.push(path);
+                }
+                (depth, path) = (depth + hashes.len() as u32, path.extend(hashes));
+            }
+            run.paths = paths;
+        }
+        self.prepared = (
+            end,
+            Tip {
+                path,
+                depth: end.depth,
+                tags: self.address(end).tags(),
+            },
+        );
+        self.prepared.1
+    }
+}
+
+/// Hashes that continue a chain.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ChainChunk {
+    /// A chain that the receiver has.
+    pub base: Tip,
+    /// The hashes after it, from one run.
+    pub hashes: Vec<BlockHash>,
+}
+
+impl ChainChunk {
+    /// Returns the encoded size.
+    #[must_use]
+    pub const fn bytes(&self) -> usize {
+        Tip::BYTES + 2 + 8 * self.hashes.len()
+    }
+}
+
+/// Chain content that a peer needs to resolve a tip.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct MissingContent {
+    /// The chunks, shallowest first, each with its last block.
+    pub chunks: Vec<(BlockRef, ChainChunk)>,
+    /// Whether the peer has the whole chain once it has stored the chunks.
+    pub is_complete: bool,
+}
+
+/// Chain content for peers: the hashes that a peer needs before it can apply a placement.
+impl Chains {
+    /// Returns the last block of a chain that a peer has. `known` returns the depth up to which it has a run, or 0.
+    #[must_use]
+    pub fn last_known(&self, end: BlockRef, known: &dyn Fn(RunId) -> u32) -> BlockRef {
+        let mut shared = self.ascend(end).map(|at| BlockRef {
+            run: at.run,
+            depth: at.depth.min(known(at.run)),
+        });
+        shared
+            .find(|at| at.depth > self.start(at.run))
+            .unwrap_or(BlockRef::ROOT)
+    }
+
+    /// Returns the content of a chain that a peer does not have: up to about `bytes_max`, but at least one chunk if any is missing.
+    #[must_use]
+    pub fn missing(
+        &self,
+        end: BlockRef,
+        known: &dyn Fn(RunId) -> u32,
+        bytes_max: usize,
+    ) -> MissingContent {
+        let mut base = self.last_known(end, known);
+        let (mut chunks, mut left) = (Vec::new(), bytes_max);
+        for (run, depths) in self.descend(base.depth, end) {
+            let last = BlockRef {
+                run,
+                depth: depths.end,
+            };
+            let chunk = ChainChunk {
+                base: self.tip(base),
+                hashes: self.since(base.depth, last),
+            };
+            if chunk.bytes() > left && !chunks.is_empty() {
+                return MissingContent {
+                    chunks,
+                    is_complete: false,
+                };
+            }
+            left = left.saturating_sub(chunk.bytes());
+            chunks.push((last, chunk));
+            base = last;
+        }
+        MissingContent {
+            chunks,
+            is_complete: true,
+        }
+    }
+}
+
+/// Work that is due.
+#[derive(Clone, Debug, Default)]
+struct Compaction {
+    /// Runs that have changed.
+    due: Vec<RunId>,
+    /// Runs with unused blocks, oldest first. An entry can be obsolete. It then shortens the wait of its run.
+    queue: VecDeque<RunId>,
+    /// Unused blocks of the runs in the queue.
+    unused: u64,
+    unused_max: u64,
+    is_flushing: bool,
+}
+
+/// The blocks of `from` were appended to `into`. The holders must move their coverage, then `from` is freed.
+#[derive(Debug)]
+pub(crate) struct Merge {
+    pub(crate) from: RunId,
+    pub(crate) into: RunId,
+    pub(crate) holders: Vec<HolderSlot>,
+}
+
+/// Compaction: removing blocks that have no holder, and merging a run into the run that ends before it.
+///
+/// Unused blocks wait in a short queue before they are removed. An op that is in transit, or that a peer pulls a moment later, therefore
+/// still finds its chain. The queue has a small share of all blocks, however many ops are retained.
+///
+/// Compaction runs when the changes are taken. The queue has room for 16,384 blocks plus 3 % of
+/// all, a million at most. A run that continues the end of its parent is merged into it only if
+/// both have few holders and the run has few branches.
+///
+/// Upholds I9.
+impl Chains {
+    /// Sets an upper bound on the number of unused blocks that wait.
+    pub(crate) const fn set_unused_max(&mut self, blocks: u64) {
+        self.compaction.unused_max = blocks;
+    }
+
+    /// Makes the next compaction remove all unused blocks.
+    pub(crate) const fn flush(&mut self) {
+        self.compaction.is_flushing = true;
+    }
+
+    fn examine_later(&mut self, id: RunId) {
+        if id != RunId::ROOT && !std::mem::replace(&mut self.run_mut(id).is_due, true) {
+            self.compaction.due.push(id);
+        }
+    }
+
+    /// Compacts the runs that have changed, up to the next merge. The caller completes the merge and calls this again.
+    pub(crate) fn compact(&mut self, changes: &mut Vec<Change>) -> Option<Merge> {
+        loop {
+            while let Some(id) = self.compaction.due.pop() {
+                // A run that was freed in the meantime is not due.
+                if !std::mem::take(&mut self.run_mut(id).is_due) {
+                    continue;
+                }
+                if self.can_merge(id) {
+                    return Some(self.merge(id, changes));
+                }
+                self.count_unused(id, changes);
+            }
+            let Compaction {
+                queue,
+                unused,
+                unused_max,
+                is_flushing,
+                ..
+            } = &mut self.compaction;
+            let room = (UNUSED_BLOCKS_MIN + self.blocks / BLOCKS_PER_UNUSED).min(*unused_max);
+            *is_flushing &= !queue.is_empty();
+            if !*is_flushing && *unused <= room && queue.len() as u64 <= room {
+                return None;
+            }
+            let oldest = queue.pop_front()?;
+            self.set_unused(oldest, 0);
+            self.trim(oldest, changes);
+        }
+    }
+
+    fn count_unused(&mut self, id: RunId, changes: &mut Vec<Change>) {
+        let run = self.run_mut(id);
+        if std::mem::take(&mut run.has_lost) && run.covered() < run.end() {
+            changes.push(Change::Unused {
+                run: id,
+                after: run.covered(),
+            });
+        }
+        let unused = if run.pins > 0 {
+            0
+        } else {
+            run.end() - run.covered()
+        };
+        if unused > 0 && run.unused == 0 {
+            self.compaction.queue.push_back(id);
+        }
+        self.set_unused(id, unused);
+    }
+
+    fn set_unused(&mut self, id: RunId, blocks: u32) {
+        let before = std::mem::replace(&mut self.run_mut(id).unused, blocks);
+        self.compaction.unused = self.compaction.unused + u64::from(blocks) - u64::from(before);
+    }
+
+    /// Removes the blocks of a run that nothing needs, and those of its ancestors that only this run needed.
+    fn trim(&mut self, mut id: RunId, changes: &mut Vec<Change>) {
+        loop {
+            let run = self.run(id);
+            if run.pins > 0 || run.unused > 0 || needed(run) == run.end() {
+                return;
+            }
+            if needed(run) > run.start() {
+                return self.cut(id, needed(run), changes);
+            }
+            let parent = run.parent.run;
+            self.free(id, changes);
+            id = parent;
+        }
+    }
+
+    fn cut(&mut self, id: RunId, depth: u32, changes: &mut Vec<Change>) {
+        self.unlist(id, depth);
+        let run = self.run_mut(id);
+        run.hashes.truncate((depth - run.start()) as usize);
+        run.paths.truncate(run.anchors(depth));
+        run.paths.shrink_to(2 * run.paths.len());
+        changes.push(Change::Unused {
+            run: id,
+            after: run.covered(),
+        });
+        changes.push(Change::Run {
+            run: id,
+            start: run.start(),
+            hashes: run.hashes.clone(),
+        });
+        self.examine_last_child(id);
+    }
+
+    /// Frees a run that has no users.
+    pub(crate) fn free(&mut self, id: RunId, changes: &mut Vec<Change>) {
+        self.unlist(id, self.start(id));
+        self.set_unused(id, 0);
+        let Run {
+            parent,
+            holders,
+            children,
+            ..
+        } = std::mem::take(self.run_mut(id));
+        assert_eq!(
+            holders.len() + children.len(),
+            0,
+            "a freed run has no users"
+        );
+        self.run_mut(parent.run).children.remove(parent.depth, id);
+        self.free.push(id);
+        changes.push(Change::RunFreed { run: id });
+    }
+
+    /// Forgets the blocks of a run that are deeper than `after`.
+    fn unlist(&mut self, id: RunId, after: u32) {
+        let run = &self.runs[id.0 as usize];
+        self.directory.remove(id, run.listed(after));
+        self.blocks -= u64::from(run.end() - after);
+        self.prepared = (BlockRef::ROOT, Tip::ROOT);
+    }
+
+    /// A run has a new end, at which another one may start.
+    fn examine_last_child(&mut self, id: RunId) {
+        if let Some((_, child)) = self.run(id).children.deepest() {
+            self.examine_later(child);
+        }
+    }
+
+    fn can_merge(&self, id: RunId) -> bool {
+        let (run, parent) = (self.run(id), self.run(self.parent(id).run));
+        let fits = run.start() == parent.end() && run.hashes.len() <= parent.room();
+        fits && run.pins == 0
+            && run.holders.len() > 0
+            && run.holders.len() + run.children.len() <= MOVED_USERS_MAX
+    }
+
+    fn merge(&mut self, from: RunId, changes: &mut Vec<Change>) -> Merge {
+        let run = self.run(from);
+        let (into, hashes) = (
+            run.parent.run,
+            self.since(
+                run.start(),
+                BlockRef {
+                    run: from,
+                    depth: run.end(),
+                },
+            ),
+        );
+        self.grow(into, &hashes, changes);
+        changes.push(Change::RunMerged {
+            run: from,
+            after: self.parent(from),
+        });
+        self.run_mut(into).has_lost |= self.run(from).has_lost;
+        // If a run has path ids, all anchors before it have them, too.
+        let paths = std::mem::take(&mut self.run_mut(from).paths);
+        self.run_mut(into).paths.extend(paths);
+        for (depth, child) in std::mem::take(&mut self.run_mut(from).children).to_vec() {
+            self.run_mut(child).parent.run = into;
+            self.run_mut(into).children.insert(depth, child);
+        }
+        self.examine_last_child(into);
+        Merge {
+            from,
+            into,
+            holders: self
+                .run(from)
+                .holders
+                .to_vec()
+                .into_iter()
+                .map(|(_, slot)| slot)
+                .collect(),
+        }
+    }
+
+    /// Returns whether all counts are right and each block is needed or will be removed (I9). For tests and the simulator.
+    pub(crate) fn is_consistent(&self) -> bool {
+        let sum = |of: fn(&Run) -> usize| self.runs.iter().map(of).sum::<usize>() as u64;
+        self.runs
+            .iter()
+            .all(|run| run.is_due || run.pins > 0 || run.unused > 0 || needed(run) == run.end())
+            && sum(|run| run.hashes.len()) == self.blocks
+            && sum(|run| run.unused as usize) == self.compaction.unused
+            && sum(|run| run.children.len()) == self.runs() as u64
+            && sum(|run| run.listed(run.start()).count()) == self.directory.len() as u64
+    }
+}
+
+/// Returns the depth of the last block that a holder or another run needs.
+fn needed(run: &Run) -> u32 {
+    run.covered()
+        .max(run.children.deepest().map_or(0, |(depth, _)| depth))
 }
 
 #[cfg(test)]

@@ -6,10 +6,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use super::chain::Chains;
+use super::feed::FeedState;
+use super::lanes::LaneKey;
 use super::placed::Placed;
 use super::record::WorkerRecord;
 use super::replica::Replica;
-use super::stored::{FeedState, LaneKey, StoredKey};
+use super::stored::StoredKey;
 use crate::change::HolderKey;
 use crate::hash::{BlockHash, PathId};
 use crate::id::WorkerId;

@@ -10,10 +10,9 @@ use super::names::lane_hash;
 use super::shared::Shared;
 use super::stored::{StoredKey, StoredLane, StoredOp};
 use super::stored_set::StoredSet;
-use crate::change::{Change, Coverage, HolderKey};
+use crate::change::{Change, Coverage, FeedView, HolderKey};
 use crate::digest::{Digest, joined};
 use crate::id::WorkerId;
-use crate::keyspace::Keyspace;
 use crate::lane::Layout;
 use crate::limits::{KEYSPACES_PER_WORKER_MAX, STORED_BLOCKS_MAX};
 use crate::mutant;
@@ -271,25 +270,6 @@ impl FeedState {
             && self.blocks == self.lanes.values().map(StoredSet::count).sum()
             && self.digests == self.computed_digests(worker)
     }
-}
-
-/// State of a worker's feed as readers see it.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct FeedView {
-    /// Position in the event stream.
-    pub key: StoredKey,
-    /// Whether the engine's cache was in this state. Between the ops of one batch it was not.
-    pub is_last: bool,
-    /// Whether it has all blocks of the cache.
-    pub is_complete: bool,
-    /// Number of blocks.
-    pub blocks: usize,
-    /// The first keyspace with blocks; `None` while there are none.
-    pub keyspace: Option<Arc<Keyspace>>,
-    /// The lanes of the worker; `None` if it has one cache.
-    pub layout: Option<Arc<Layout>>,
-    /// Digest of the sets and the layout: equal for equal sets, independent of the key.
-    pub contents: Digest,
 }
 
 impl FeedView {

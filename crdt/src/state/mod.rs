@@ -3,11 +3,11 @@
 //! Not here: transfer of state between replicas (`repair`).
 
 pub(crate) mod address;
+pub(crate) mod ages;
 pub mod chain;
 pub(crate) mod expanded;
 pub(crate) mod feed;
-mod feeds;
-pub(crate) mod inspect;
+pub(crate) mod hashes;
 pub(crate) mod lanes;
 pub(crate) mod names;
 pub mod placed;
@@ -15,8 +15,8 @@ pub(crate) mod record;
 pub(crate) mod replica;
 mod segment;
 pub(crate) mod shared;
-pub mod stored;
-mod stored_set;
+pub(crate) mod stored;
+pub(crate) mod stored_set;
 mod tombstones;
 pub(crate) mod touched;
 pub(crate) mod worker;

@@ -10,9 +10,12 @@ use std::sync::Arc;
 
 use super::address::{BlockRef, Tip};
 use super::chain::{ChainChunk, Chains, TooDeep};
+use super::feed::FeedState;
+use super::names::holder_hash;
 use super::placed::Placed;
 use super::record::WorkerRecord;
 use super::shared::{Counts, Shared};
+use super::stored::{FeedGap, StoredOp};
 use super::tombstones::Tombstones;
 use super::touched::Touched;
 use super::worker::{Totals, Worker};
@@ -21,8 +24,10 @@ use crate::digest::Digest;
 use crate::hash::BlockHash;
 use crate::id::{Incarnation, WorkerId};
 use crate::keyspace::Keyspace;
+use crate::lane::LaneId;
 use crate::lattice::Merged;
 use crate::limits::WORKERS_MAX;
+use crate::mutant;
 use crate::op::{Op, Touch};
 use crate::table::SortedTable;
 use crate::timestamp::{Timestamp, Watermark};
@@ -89,7 +94,9 @@ impl Replica {
             let held = placed.held(&shared.chains, end);
             let merged = placed.touch(shared, end, touch.timestamp);
             if merged == Merged::Changed {
-                let touched = Touched::new(touch, &shared.chains, end, held);
+                let chains = &shared.chains;
+                let part = |at: BlockRef| (chains.start(at.run)..at.depth, chains.share(at.run));
+                let touched = Touched::new(touch, chains.ascend(end).map(part), held);
                 shared.changes.push(Change::Touched(Box::new(touched)));
             }
             merged
@@ -452,5 +459,182 @@ impl Replica {
                 .feeds()
                 .all(|(id, feed)| feed.is_consistent(id, self.chains()))
             && self.chains().is_consistent()
+    }
+}
+
+/// The feeds of a replica. A feed belongs to one incarnation of its worker: a higher one removes it (P1).
+impl Replica {
+    /// Applies one op of a worker's feed. An op of an older incarnation or generation, or of a state that is already
+    /// reached, has no effect (R1).
+    ///
+    /// # Errors
+    /// [`FeedGap`] if the op before it is missing. Nothing changed.
+    pub fn apply_feed(&mut self, op: &StoredOp) -> Result<Merged, FeedGap> {
+        let worker = self.workers.get_mut(&op.worker);
+        let is_replaced = worker
+            .as_ref()
+            .is_some_and(|worker| worker.has_replaced(&op.key.incarnation));
+        if is_replaced || op.key.incarnation.is_removed() {
+            return Ok(Merged::Unchanged);
+        }
+        let state = worker.and_then(|worker| worker.feed.as_mut());
+        match state.filter(|state| state.key.incarnation == op.key.incarnation) {
+            Some(state) if op.key <= state.key => Ok(Merged::Unchanged),
+            Some(state)
+                if !op.begins
+                    && (state.precedes(&op.key) || mutant::is_active("feed-gap-applied")) =>
+            {
+                state.apply(&mut self.shared, op);
+                Ok(Merged::Changed)
+            }
+            Some(state) if op.key.generation == state.key.generation => Err(FeedGap),
+            _ if op.begins => Ok(self.install_feed(op)),
+            _ => Err(FeedGap),
+        }
+    }
+
+    /// Joins the whole state of a feed, which `op` begins: the state with the larger key remains.
+    pub fn install_feed(&mut self, op: &StoredOp) -> Merged {
+        let StoredOp { worker, key, .. } = op;
+        if key.incarnation.is_removed() || self.is_replaced(worker, &key.incarnation) {
+            return Merged::Unchanged;
+        }
+        let adopted = self.adopt(worker, &key.incarnation);
+        let is_present = self
+            .record(worker)
+            .is_some_and(|record| record.incarnation == key.incarnation);
+        if !is_present || self.feed(worker).is_some_and(|present| present.key >= *key) {
+            return adopted;
+        }
+        let feed = &mut self
+            .workers
+            .get_mut(worker)
+            .expect("the worker is present")
+            .feed;
+        *feed = Some(FeedState::begin(feed.take(), &mut self.shared, op));
+        Merged::Changed
+    }
+
+    /// Returns a worker's feed, if its present incarnation has one.
+    #[must_use]
+    pub fn feed(&self, worker: &WorkerId) -> Option<&FeedState> {
+        self.worker(worker)?.feed.as_ref()
+    }
+
+    /// Returns an op that begins the present state of a worker's feed, for another replica.
+    #[must_use]
+    pub fn whole_feed(&self, worker: &WorkerId) -> Option<StoredOp> {
+        self.worker(worker)?
+            .feed
+            .as_ref()
+            .map(|feed| feed.whole(worker, self.chains()))
+    }
+
+    /// Returns all feeds, in canonical order.
+    pub fn feeds(&self) -> impl Iterator<Item = (&WorkerId, &FeedState)> {
+        self.entries(None)
+            .filter_map(|(id, worker)| Some((id, worker.feed.as_ref()?)))
+    }
+
+    /// Returns a feed that changed since it was last returned, with its state; `None` as its state if it has ended.
+    pub fn next_changed_feed(&mut self) -> Option<(WorkerId, Option<&FeedState>)> {
+        let id = self.shared.changed_feeds.pop_front()?;
+        let state = self.feed(&id);
+        Some((id, state))
+    }
+}
+
+/// A holder with placed coverage.
+#[derive(Clone, Copy, Debug)]
+pub struct HolderView<'a> {
+    /// Hash of the name of the holder.
+    pub id: u64,
+    /// Its keyspace.
+    pub keyspace: &'a Arc<Keyspace>,
+    /// One of the worker's caches.
+    pub lane: LaneId,
+    /// Its coverage.
+    pub placed: &'a Placed,
+}
+
+/// A page of the stored coverage of one holder.
+#[derive(Clone, Debug)]
+pub struct StoredPart<'a> {
+    /// Keyspace and lane of the holder.
+    pub holder: (&'a Arc<Keyspace>, LaneId),
+    /// Hash of the name of the holder.
+    pub id: u64,
+    /// Digest of the whole set.
+    pub digest: Digest,
+    /// Number of blocks in the whole set.
+    pub count: usize,
+    /// Blocks of this page, ascending.
+    pub blocks: Vec<BlockHash>,
+}
+
+fn views(worker: &Worker) -> impl Iterator<Item = HolderView<'_>> {
+    worker
+        .holders
+        .iter()
+        .map(|((keyspace, lane), holder)| HolderView {
+            id: holder.hash,
+            keyspace,
+            lane: *lane,
+            placed: &holder.placed,
+        })
+}
+
+/// Bounded views of a replica for operators: workers with their holders, and stored coverage.
+///
+/// All views are pages of bounded size, so the owner of the replica can serve them between two inputs. A page of stored coverage reads
+/// all blocks of its holders once.
+///
+/// Upholds I9.
+impl Replica {
+    /// Returns the present workers after `after` in canonical order, each with its record and holders.
+    pub fn workers_after(
+        &self,
+        after: Option<&WorkerId>,
+    ) -> impl Iterator<Item = (&WorkerId, &WorkerRecord, Vec<HolderView<'_>>)> {
+        let present = self
+            .entries(after)
+            .filter(|(_, worker)| !worker.record.incarnation.is_removed());
+        present.map(|(id, worker)| (id, &worker.record, views(worker).collect()))
+    }
+
+    /// Returns at most `most` blocks of a feed in canonical order, starting after `after` (id of a holder and a block).
+    #[must_use]
+    pub fn stored_parts<'a>(
+        &self,
+        worker: &WorkerId,
+        feed: &'a FeedState,
+        after: Option<(u64, BlockHash)>,
+        most: usize,
+    ) -> Vec<StoredPart<'a>> {
+        let (mut found, mut left, mut is_reached) = (Vec::new(), most, after.is_none());
+        for (key, set) in feed.lanes() {
+            let id = holder_hash(worker, key);
+            let continues = after.filter(|(last, _)| *last == id);
+            if !(is_reached || continues.is_some()) || left == 0 {
+                continue;
+            }
+            let is_next = |block: &BlockHash| continues.is_none_or(|(_, last)| *block > last);
+            let mut blocks: Vec<_> = set.blocks(self.chains()).filter(is_next).collect();
+            if blocks.len() > left {
+                blocks.select_nth_unstable(left);
+                blocks.truncate(left);
+            }
+            blocks.sort_unstable();
+            (left, is_reached) = (left - blocks.len(), true);
+            let (digest, count) = (set.digest(), set.count());
+            found.push(StoredPart {
+                holder: (&key.0, key.1),
+                id,
+                digest,
+                count,
+                blocks,
+            });
+        }
+        found
     }
 }

@@ -17,9 +17,6 @@ use std::sync::Arc;
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::address::Address;
-pub use super::feed::FeedState;
-pub use super::lanes::LaneKey;
-pub use super::stored_set::StoredSet;
 use crate::digest::{Digest, joined};
 use crate::hash::BlockHash;
 use crate::id::{Incarnation, ReplicaId, WorkerId};

@@ -7,8 +7,7 @@ use std::sync::Arc;
 
 use smallvec::SmallVec;
 
-use super::address::BlockRef;
-use super::chain::{Chains, Hashes};
+use super::hashes::Hashes;
 use crate::hash::BlockHash;
 use crate::keyspace::Keyspace;
 use crate::op::Touch;
@@ -27,13 +26,16 @@ pub struct Touched {
 }
 
 impl Touched {
-    pub(super) fn new(touch: &Touch, chains: &Chains, end: BlockRef, held_blocks: u32) -> Self {
-        let part = |at: BlockRef| (chains.start(at.run)..at.depth, chains.share(at.run));
+    pub(super) fn new(
+        touch: &Touch,
+        runs: impl Iterator<Item = (Range<u32>, Hashes)>,
+        held_blocks: u32,
+    ) -> Self {
         Self {
             keyspace: Arc::clone(&touch.keyspace),
             prompt_blocks: touch.prompt_blocks,
             held_blocks,
-            runs: chains.ascend(end).map(part).collect(),
+            runs: runs.collect(),
         }
     }
 

@@ -237,7 +237,7 @@ fn batches_rebuild_the_coverage(
     assert_eq!(
         (chains.runs(), chains.blocks()),
         (0, 0),
-        "a chain without references is stored (hazard 16)"
+        "a chain without references is stored"
     );
     assert!(subject.mirror.holders.is_empty());
     // Two workers with two keyspaces each exist at a time.

@@ -12,7 +12,7 @@ use covey_crdt::hash::{BlockHash, PathId};
 use covey_crdt::id::ReplicaId;
 use covey_crdt::limits::CHAIN_BLOCKS_MAX;
 use covey_crdt::op::{Op, Touch, WatermarkRaise, WorkerUpdate};
-use covey_crdt::repair::{ReplySizes, Request, Walk, WalkSizes};
+use covey_crdt::repair::{DiffRequest, ReplySizes, Walk, WalkSizes};
 use covey_crdt::replica::Replica;
 use covey_crdt::timestamp::{Rank, Timestamp};
 use proptest::prelude::*;
@@ -407,7 +407,7 @@ fn golden_repair() -> Vec<(String, Vec<u8>)> {
     }
     messages.push((
         "request-empty".to_owned(),
-        encode_request(&Request::default()),
+        encode_request(&DiffRequest::default()),
     ));
     messages
 }

@@ -312,7 +312,7 @@ impl Xorshift {
     }
 }
 
-/// Hazard 16: the memory of a replica does not grow while conversations start, grow and end.
+/// The memory of a replica does not grow while conversations start, grow and end.
 #[test]
 fn hazard_16_memory_stays_flat_over_a_long_soak() {
     const ROUNDS: u64 = 40_000;

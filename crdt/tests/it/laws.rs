@@ -60,7 +60,7 @@ fn any_order_gives_the_same_bits(history: &History, one: &Schedule, other: &Sche
 
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(1_000))]
-    /// Hazard 15: intermediate cuts do not change the result.
+    /// Intermediate cuts do not change the result.
     #[test]
     fn any_order_gives_the_same_bits_in_tight_caches(
         history in generate::history(TIGHT), one in schedule(), other in schedule(),

@@ -25,19 +25,19 @@ use crate::log::Logs;
 use crate::members::Members;
 use crate::observe::mesh_event::MeshEvent;
 use crate::output::{FeedCommand, Output};
-use crate::repair::Budget;
+use crate::repair::ByteBudget;
 use crate::wire::{Message, TransferChunk, TransferRequest};
 
 /// Content of a transfer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-enum Kind {
+enum TransferKind {
     /// Replicated state of a feed.
     Feed,
     /// State of a subscriber.
     Subscriber,
 }
 
-impl Kind {
+impl TransferKind {
     const fn from_byte(byte: u8) -> Option<Self> {
         match byte {
             0 => Some(Self::Feed),
@@ -47,7 +47,7 @@ impl Kind {
     }
 }
 
-type Key = (Kind, WorkerId);
+type Key = (TransferKind, WorkerId);
 
 /// A state that is sent to a peer. `bytes` is `None` while the host exports it.
 #[derive(Clone, Debug)]
@@ -86,24 +86,26 @@ impl Fetches {
             .open
             .keys()
             .chain(self.waiting.iter().map(|(key, _)| key));
-        keys.filter(|(kind, _)| *kind == Kind::Subscriber).count()
+        keys.filter(|(kind, _)| *kind == TransferKind::Subscriber)
+            .count()
     }
 
     pub(super) fn has_feed(&self, worker: &WorkerId) -> bool {
-        self.contains(&(Kind::Feed, worker.clone()))
+        self.contains(&(TransferKind::Feed, worker.clone()))
     }
 
     fn contains(&self, key: &Key) -> bool {
         self.open.contains_key(key) || self.waiting_keys.contains(key)
     }
 
-    fn has_room(&self, kind: Kind) -> bool {
+    fn has_room(&self, kind: TransferKind) -> bool {
         self.open.keys().filter(|(open, _)| *open == kind).count() < TRANSFERS_MAX / 2
     }
 
     /// Removes and returns the first waiting fetch that can start.
     fn take_next(&mut self) -> Option<(Key, ReplicaId)> {
-        let has_room = [Kind::Feed, Kind::Subscriber].map(|kind| self.has_room(kind));
+        let has_room =
+            [TransferKind::Feed, TransferKind::Subscriber].map(|kind| self.has_room(kind));
         let nth = self
             .waiting
             .iter()
@@ -122,7 +124,7 @@ impl Events {
 
     /// Fetches the state of a feed from a peer.
     pub(crate) fn fetch_feed(&mut self, ctx: &mut Context, worker: WorkerId, from: ReplicaId) {
-        self.fetch(ctx, (Kind::Feed, worker), from);
+        self.fetch(ctx, (TransferKind::Feed, worker), from);
     }
 
     /// Fetches the state of another gateway's subscriber for the local one.
@@ -132,7 +134,7 @@ impl Events {
         worker: WorkerId,
         givers: &[ReplicaId],
     ) {
-        let key = (Kind::Subscriber, worker.clone());
+        let key = (TransferKind::Subscriber, worker.clone());
         self.fetches.open.remove(&key);
         match ctx.pick(givers) {
             Some(giver) => self.fetch(ctx, key, giver),
@@ -172,12 +174,12 @@ impl Events {
         &mut self,
         ctx: &mut Context,
         logs: &Logs,
-        budget: &mut Budget,
+        budget: &mut ByteBudget,
         from: ReplicaId,
         message: &TransferRequest,
     ) {
         let (Some(kind), Ok(worker)) = (
-            Kind::from_byte(message.kind),
+            TransferKind::from_byte(message.kind),
             WorkerId::new(&message.worker, message.rank),
         ) else {
             return ctx.malformed(from, 0);
@@ -189,7 +191,7 @@ impl Events {
             .is_none_or(|export| export.id != message.id)
         {
             exports.remove(&key);
-            let is_readable = kind == Kind::Feed
+            let is_readable = kind == TransferKind::Feed
                 || self
                     .feeds
                     .get(&worker)
@@ -198,11 +200,11 @@ impl Events {
                 return send_chunk(ctx, from, message, &Bytes::new(), budget);
             }
             let bytes = match kind {
-                Kind::Feed => {
+                TransferKind::Feed => {
                     let state = logs.replica.whole_feed(&worker);
                     Some(state.map_or_else(Bytes::new, |state| Bytes::from(encode_stored(&state))))
                 }
-                Kind::Subscriber => {
+                TransferKind::Subscriber => {
                     ctx.output(Output::Feed(FeedCommand::Export { to: from, worker }));
                     None
                 }
@@ -234,13 +236,13 @@ impl Events {
         &mut self,
         ctx: &mut Context,
         logs: &mut Logs,
-        budget: &mut Budget,
+        budget: &mut ByteBudget,
         to: ReplicaId,
         worker: WorkerId,
         state: Option<Bytes>,
     ) {
         let _has_ops = self.publish(ctx, logs, &worker);
-        let key = (to, (Kind::Subscriber, worker));
+        let key = (to, (TransferKind::Subscriber, worker));
         let Some(export) = self
             .exports
             .0
@@ -255,7 +257,7 @@ impl Events {
         let (_, (_, worker)) = &key;
         let (name, rank) = (worker.name().to_owned(), worker.rank());
         let request = TransferRequest {
-            kind: Kind::Subscriber as u8,
+            kind: TransferKind::Subscriber as u8,
             worker: name,
             rank,
             id: export.id,
@@ -278,7 +280,7 @@ impl Events {
         message: &TransferChunk,
     ) {
         let (Some(kind), Ok(worker)) = (
-            Kind::from_byte(message.kind),
+            TransferKind::from_byte(message.kind),
             WorkerId::new(&message.worker, message.rank),
         ) else {
             return ctx.malformed(from, 0);
@@ -310,7 +312,7 @@ impl Events {
         let from = self.fetches.open.remove(&key).map(|fetch| fetch.from);
         let (kind, worker) = key;
         match (kind, bytes) {
-            (Kind::Subscriber, state) => {
+            (TransferKind::Subscriber, state) => {
                 if let Some(feed) = self.feeds.get_mut(&worker).filter(|_| state.is_some()) {
                     feed.agreement = Agreement::Same;
                 }
@@ -319,7 +321,7 @@ impl Events {
                     state: state.map(Bytes::from),
                 }));
             }
-            (Kind::Feed, Some(bytes)) => match decode_feed(&bytes) {
+            (TransferKind::Feed, Some(bytes)) => match decode_feed(&bytes) {
                 Ok(state) if state.worker == worker => {
                     if logs.install_feed(ctx, &state) == Merged::Changed {
                         ctx.record_event(MeshEvent::FeedFetched {
@@ -331,7 +333,7 @@ impl Events {
                 _ => from.into_iter().for_each(|from| ctx.malformed(from, 0)),
             },
             // The peer has no state: its claim was wrong or is obsolete.
-            (Kind::Feed, None) => from
+            (TransferKind::Feed, None) => from
                 .into_iter()
                 .for_each(|from| logs.feeds.forget_claim(from, &worker)),
         }
@@ -411,7 +413,7 @@ fn send_chunk(
     to: ReplicaId,
     request: &TransferRequest,
     state: &Bytes,
-    budget: &mut Budget,
+    budget: &mut ByteBudget,
 ) {
     let offset = usize::try_from(request.offset)
         .unwrap_or(usize::MAX)

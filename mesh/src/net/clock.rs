@@ -16,11 +16,11 @@ use crate::input::MonoTime;
 
 /// Monotonic clock that starts at its creation, and the wall clock. All threads of a process share one.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Clock {
+pub(super) struct SystemClock {
     start: Instant,
 }
 
-impl Clock {
+impl SystemClock {
     /// Creates a clock that starts now.
     pub(super) fn start() -> Self {
         Self {

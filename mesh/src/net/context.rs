@@ -13,7 +13,7 @@ use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{Notify, mpsc, oneshot};
 use tokio::task::{AbortHandle, JoinSet};
 
-use super::counters::Counters;
+use super::counters::NetCounters;
 use super::dial_plan::Plan;
 use super::identity::LocalPeer;
 use super::link::{Link, LinkId};
@@ -67,7 +67,7 @@ pub(super) enum Event {
 
 /// State shared by the tasks of one replica ID.
 #[derive(Debug)]
-pub(super) struct Context {
+pub(super) struct NetContext {
     pub(super) local: Arc<LocalPeer>,
     pub(super) shared: Arc<Shared>,
     pub(super) membership: Arc<dyn Membership>,
@@ -82,7 +82,7 @@ pub(super) struct Context {
     next_number: AtomicU64,
 }
 
-impl Context {
+impl NetContext {
     pub(super) fn new(
         local: Arc<LocalPeer>,
         shared: Arc<Shared>,
@@ -109,7 +109,7 @@ impl Context {
         self.shared.platform.mono()
     }
 
-    pub(super) fn counters(&self) -> &Counters {
+    pub(super) fn counters(&self) -> &NetCounters {
         &self.shared.counters
     }
 

@@ -102,7 +102,7 @@ impl Recorder {
 
 /// All counters. The fields are described in [`NetSnapshot`].
 #[derive(Debug, Default)]
-pub(super) struct Counters {
+pub(super) struct NetCounters {
     pub(super) frames_out: ClassCounter,
     pub(super) bytes_out: ClassCounter,
     pub(super) frames_in: ClassCounter,
@@ -128,7 +128,7 @@ pub(super) struct Counters {
     pub(super) quic_rtt_us: Recorder,
 }
 
-impl Counters {
+impl NetCounters {
     pub(super) fn snapshot(&self, links: Vec<LinkSnapshot>) -> NetSnapshot {
         NetSnapshot {
             frames_out: self.frames_out.read(),
@@ -165,7 +165,7 @@ mod tests {
 
     #[test]
     fn every_class_and_reason_has_its_own_slot() {
-        let counters = Counters::default();
+        let counters = NetCounters::default();
         for (i, class) in Class::ALL.into_iter().enumerate() {
             counters.frames_in.add(class, i as u64 + 1);
         }

@@ -12,7 +12,7 @@ use tokio::sync::Semaphore;
 use tokio::time::timeout;
 use tracing::{debug, info, warn};
 
-use super::context::Context;
+use super::context::NetContext;
 use super::handshake::{Failed, establish};
 use super::identity::SERVER_NAME;
 use super::metrics::LinkFailure;
@@ -28,7 +28,7 @@ const PLAN_MS_MAX: u64 = 1_000;
 const ADDRESSES_MAX: usize = 256;
 
 /// Carries out the dialling plan. Never returns.
-pub(super) async fn dial_all(context: Arc<Context>, endpoint: Endpoint) {
+pub(super) async fn dial_all(context: Arc<NetContext>, endpoint: Endpoint) {
     loop {
         let due = context.plan().due(context.now());
         for (index, seed) in due.seeds {
@@ -51,7 +51,7 @@ pub(super) async fn dial_all(context: Arc<Context>, endpoint: Endpoint) {
     }
 }
 
-async fn resolve(context: Arc<Context>, index: usize, seed: String) {
+async fn resolve(context: Arc<NetContext>, index: usize, seed: String) {
     let resolved = timeout(
         HANDSHAKE_TIMEOUT,
         context.shared.platform.resolve(seed.clone()),
@@ -86,7 +86,7 @@ async fn resolve(context: Arc<Context>, index: usize, seed: String) {
 }
 
 async fn dial(
-    context: Arc<Context>,
+    context: Arc<NetContext>,
     endpoint: Endpoint,
     address: SocketAddr,
     first_reply: Duration,
@@ -111,7 +111,7 @@ async fn dial(
 }
 
 async fn try_dial(
-    context: &Arc<Context>,
+    context: &Arc<NetContext>,
     endpoint: &Endpoint,
     address: SocketAddr,
     first_reply: Duration,
@@ -147,7 +147,7 @@ async fn finish_tls(connecting: Connecting) -> Result<quinn::Connection, LinkFai
 }
 
 /// Accepts connections of peers with a certificate of the mesh, until the endpoint closes.
-pub(super) async fn accept_all(context: Arc<Context>, endpoint: Endpoint) {
+pub(super) async fn accept_all(context: Arc<NetContext>, endpoint: Endpoint) {
     let permits = Arc::new(Semaphore::new(HANDSHAKES_MAX));
     while let Some(incoming) = endpoint.accept().await {
         let Ok(permit) = Arc::clone(&permits).try_acquire_owned() else {
@@ -168,7 +168,7 @@ pub(super) async fn accept_all(context: Arc<Context>, endpoint: Endpoint) {
     }
 }
 
-async fn accept(context: &Arc<Context>, incoming: Incoming) {
+async fn accept(context: &Arc<NetContext>, incoming: Incoming) {
     let address = canonical(incoming.remote_address());
     let accepted = match incoming.accept() {
         Ok(connecting) => match finish_tls(connecting).await {
@@ -191,7 +191,7 @@ async fn accept(context: &Arc<Context>, incoming: Incoming) {
 }
 
 /// Records a failed connection attempt if it is a refusal.
-fn record_refusal(context: &Context, address: SocketAddr, why: LinkFailure) {
+fn record_refusal(context: &NetContext, address: SocketAddr, why: LinkFailure) {
     if let Some(cause) = RefusalCause::of(why) {
         let refusals = &context.shared.refusals;
         refusals.record(address, cause, context.now());
@@ -199,7 +199,7 @@ fn record_refusal(context: &Context, address: SocketAddr, why: LinkFailure) {
 }
 
 /// Logs a failed connection attempt, at most once per minute, address and reason. Expected failures are not warnings.
-fn log_failure(context: &Context, address: SocketAddr, why: LinkFailure, dialled: bool) {
+fn log_failure(context: &NetContext, address: SocketAddr, why: LinkFailure, dialled: bool) {
     // A stranger can use another port for each attempt.
     let source = SocketAddr::new(address.ip(), if dialled { address.port() } else { 0 });
     if matches!(why, LinkFailure::OwnAddress | LinkFailure::Mismatch)

@@ -12,7 +12,7 @@ use tokio::sync::oneshot;
 use tokio::time::timeout;
 use tracing::warn;
 
-use super::context::{Context, Event};
+use super::context::{Event, NetContext};
 use super::framing::{FrameError, Hello, prefix, read_kind};
 use super::identity::Identity;
 use super::link::{Link, LinkId, Queues};
@@ -37,7 +37,7 @@ pub(super) struct Failed {
 /// Identifies the peer, exchanges hellos and passes the link to the loop. Returns the peer's replica ID. `dial` is the number
 /// of the connection if this side dialled.
 pub(super) async fn establish(
-    context: &Arc<Context>,
+    context: &Arc<NetContext>,
     connection: Connection,
     dial: Option<u64>,
 ) -> Result<ReplicaId, Failed> {
@@ -100,7 +100,10 @@ pub(super) async fn establish(
 }
 
 /// Returns the peer's identity and the wire version of the link.
-async fn identify(context: &Context, connection: &Connection) -> Result<(Identity, u16), Failed> {
+async fn identify(
+    context: &NetContext,
+    connection: &Connection,
+) -> Result<(Identity, u16), Failed> {
     let Some(peer) = peer_identity(connection) else {
         connection.close(
             CloseCode::Protocol.code(),
@@ -129,7 +132,7 @@ async fn identify(context: &Context, connection: &Connection) -> Result<(Identit
 }
 
 /// Closes a connection without a common protocol, and reports whether wire versions or hash keys are the cause.
-async fn refuse_mismatch(context: &Context, connection: &Connection, peer: &Identity) {
+async fn refuse_mismatch(context: &NetContext, connection: &Connection, peer: &Identity) {
     let address = canonical(connection.remote_address());
     // If the dialler closed first, the peer might never complete its handshake, and could not report the cause.
     if connection.side().is_client() {
@@ -156,7 +159,7 @@ async fn refuse_mismatch(context: &Context, connection: &Connection, peer: &Iden
 
 /// Opens the control streams and exchanges hellos.
 async fn greet(
-    context: &Context,
+    context: &NetContext,
     connection: &Connection,
     peer: Identity,
     version: u16,

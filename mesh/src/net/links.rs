@@ -11,7 +11,7 @@ use covey_crdt::id::ReplicaId;
 use tokio::sync::oneshot;
 use tracing::{info, warn};
 
-use super::context::{Context, Event};
+use super::context::{Event, NetContext};
 use super::link::{Link, LinkId, Preferred};
 use super::membership::MemberChange;
 use super::metrics::{LinkFailure, LinkSnapshot};
@@ -30,7 +30,7 @@ const DECISION_MS: u64 = 400;
 
 /// The links of one replica ID, and the inputs for the node that result from their events.
 pub(super) struct Links {
-    context: Arc<Context>,
+    context: Arc<NetContext>,
     links: BTreeMap<ReplicaId, Link>,
     undecided: BTreeMap<ReplicaId, Undecided>,
     /// Replica IDs that the membership service reports as live, for peers with a link that is established after the report.
@@ -49,7 +49,7 @@ struct Undecided {
 }
 
 impl Links {
-    pub(super) fn new(context: Arc<Context>) -> Self {
+    pub(super) fn new(context: Arc<NetContext>) -> Self {
         Self {
             context,
             links: BTreeMap::new(),

@@ -15,7 +15,7 @@ use tokio::time::timeout;
 use tracing::{info, warn};
 
 use super::config::NetConfig;
-use super::context::{Context, EVENTS_MAX, Event};
+use super::context::{EVENTS_MAX, Event, NetContext};
 use super::dial;
 use super::dial_plan::Plan;
 use super::identity::{Identity, LocalPeer, REISSUE_AFTER};
@@ -46,7 +46,7 @@ pub(super) struct Base {
 
 /// The network of one replica ID.
 pub(super) struct Network {
-    pub(super) context: Arc<Context>,
+    pub(super) context: Arc<NetContext>,
     pub(super) events: mpsc::Receiver<Event>,
     pub(super) members: mpsc::Receiver<MemberChange>,
     base: Arc<Base>,
@@ -101,7 +101,7 @@ impl Network {
             &base.config.seeds,
             random_seed(platform),
         );
-        let context = Arc::new(Context::new(
+        let context = Arc::new(NetContext::new(
             local,
             Arc::clone(shared),
             Arc::clone(&membership),
@@ -173,7 +173,7 @@ impl Drop for Network {
     }
 }
 
-fn dial_and_accept(context: &Arc<Context>, endpoint: &Endpoint) -> JoinSet<&'static str> {
+fn dial_and_accept(context: &Arc<NetContext>, endpoint: &Endpoint) -> JoinSet<&'static str> {
     let mut tasks = JoinSet::new();
     let (dialler, acceptor) = (Arc::clone(context), Arc::clone(context));
     let (dialling, accepting) = (endpoint.clone(), endpoint.clone());

@@ -13,7 +13,7 @@ use covey_crdt::id::ReplicaId;
 use covey_crdt::timestamp::WallMs;
 use quinn::{Runtime, TokioRuntime};
 
-use super::clock::{self, Clock};
+use super::clock::{self, SystemClock};
 use super::udp_port::{self, Port};
 use crate::input::MonoTime;
 
@@ -61,13 +61,13 @@ pub(super) fn random_seed(platform: &dyn Platform) -> u64 {
 /// The operating system and tokio.
 #[derive(Debug)]
 pub(super) struct System {
-    clock: Clock,
+    clock: SystemClock,
 }
 
 impl System {
     pub(super) fn new() -> Self {
         Self {
-            clock: Clock::start(),
+            clock: SystemClock::start(),
         }
     }
 }

@@ -12,7 +12,7 @@ use ring::hmac;
 use tokio::sync::watch;
 use tracing::warn;
 
-use super::context::Context;
+use super::context::NetContext;
 use super::framing::{FrameError, prefix, read_bounded};
 use super::secrets::Secrets;
 use super::tls::peer_certificate;
@@ -26,7 +26,7 @@ const EXPORTER_LABEL: &[u8] = b"EXPORTER-covey-proof-v1";
 /// Sends a proof after each change of the secrets. A link that starts after a change gets one at once, because its handshake
 /// may have used the earlier secrets.
 pub(super) async fn send_proofs(
-    context: Arc<Context>,
+    context: Arc<NetContext>,
     connection: Connection,
 ) -> Result<(), FrameError> {
     let mut changes = context.shared.secrets.subscribe();
@@ -64,7 +64,7 @@ pub(super) async fn read_proofs(
 
 /// Closes the connection when its peer has shown no accepted secret. `latest` is the peer's last proof, or empty.
 pub(super) async fn enforce(
-    context: Arc<Context>,
+    context: Arc<NetContext>,
     connection: Connection,
     mut latest: watch::Receiver<Bytes>,
 ) -> Result<(), FrameError> {

@@ -20,10 +20,9 @@ use tracing::{debug, info, warn};
 use super::config::StateConfig;
 use super::metrics::SavedState;
 use super::shared::Shared;
-use super::state_file::{Header, NAME, Reader, Writer, damaged};
+use super::state_file::{Header, NAME, SectionReader, SectionWriter, damaged};
 use crate::input::MonoTime;
-use crate::node::Node;
-use crate::repair::{Restore, RestoreError, Save};
+use crate::node::{Node, Restore, RestoreError, Save};
 
 /// Sections between the mesh thread and the disk.
 const QUEUED_MAX: usize = 4;
@@ -49,7 +48,7 @@ fn record(shared: &Shared, change: impl Fn(&mut SavedState)) {
 }
 
 /// An encoded section, and whether it is the last one.
-type Queued = (Vec<u8>, bool);
+type QueuedSection = (Vec<u8>, bool);
 
 /// Saves the replica of one mesh thread.
 pub(super) struct Saver {
@@ -65,7 +64,7 @@ pub(super) struct Saver {
     labels: BTreeMap<WorkerId, Vec<Arc<str>>>,
     /// Whether labels have changed since the last save started.
     is_urgent: bool,
-    open: Option<(Save, Sender<Queued>)>,
+    open: Option<(Save, Sender<QueuedSection>)>,
     writer: Option<JoinHandle<()>>,
 }
 
@@ -201,8 +200,12 @@ impl Saver {
 }
 
 /// Writes a file. Returns its size in bytes, or `None` if the mesh thread has abandoned it.
-fn write(dir: &Path, header: &Header, sections: &Receiver<Queued>) -> io::Result<Option<u64>> {
-    let mut writer = Writer::create(dir, header)?;
+fn write(
+    dir: &Path,
+    header: &Header,
+    sections: &Receiver<QueuedSection>,
+) -> io::Result<Option<u64>> {
+    let mut writer = SectionWriter::create(dir, header)?;
     for (section, is_last) in sections {
         writer.add(&section)?;
         if is_last {
@@ -309,7 +312,7 @@ fn merge(
 }
 
 fn read(path: &Path, own: &Header, sender: &Sender<Read>) -> io::Result<u64> {
-    let mut reader = Reader::open(path, own, || drop(sender.try_send(Read::Progress)))?;
+    let mut reader = SectionReader::open(path, own, || drop(sender.try_send(Read::Progress)))?;
     while let Some(section) = reader.next()? {
         if sender.send(Read::Section(section)).is_err() {
             break;

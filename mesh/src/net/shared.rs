@@ -14,7 +14,7 @@ use crossbeam::queue::ArrayQueue;
 use parking_lot::{Condvar, Mutex};
 use tokio::sync::{Notify, watch};
 
-use super::counters::Counters;
+use super::counters::NetCounters;
 use super::metrics::{LinkSnapshot, SavedState};
 use super::on_request::OnRequest;
 use super::platform::Platform;
@@ -131,7 +131,7 @@ pub(super) struct Shared {
     pub(super) wake: Notify,
     pub(super) load_signal: LoadSignal,
     pub(super) current: ArcSwap<RunState>,
-    pub(super) counters: Counters,
+    pub(super) counters: NetCounters,
     pub(super) refusals: Refusals,
     /// The secrets that have replaced those of the start, if any.
     pub(super) secrets: watch::Sender<Option<Secrets>>,
@@ -153,7 +153,7 @@ impl Shared {
             wake: Notify::new(),
             load_signal: LoadSignal::default(),
             current: ArcSwap::new(first),
-            counters: Counters::default(),
+            counters: NetCounters::default(),
             refusals: Refusals::default(),
             secrets: watch::Sender::new(None),
             saved: ArcSwap::default(),

@@ -63,7 +63,7 @@ impl Header {
 }
 
 /// A file that is being written. The previous one stays until [`Self::finish`].
-pub(super) struct Writer {
+pub(super) struct SectionWriter {
     dir: PathBuf,
     file: BufWriter<File>,
     checksum: Xxh3,
@@ -73,7 +73,7 @@ pub(super) struct Writer {
     _lock: File,
 }
 
-impl Writer {
+impl SectionWriter {
     pub(super) fn create(dir: &Path, header: &Header) -> io::Result<Self> {
         fs::create_dir_all(dir)?;
         let lock = private().open(dir.join("lock"))?;
@@ -125,7 +125,7 @@ impl Writer {
     }
 }
 
-impl Drop for Writer {
+impl Drop for SectionWriter {
     /// Frees the space of an incomplete file, which may have filled the disk.
     fn drop(&mut self) {
         let _ = fs::remove_file(temporary(&self.dir));
@@ -133,13 +133,13 @@ impl Drop for Writer {
 }
 
 /// The sections of a file that is intact and belongs to this mesh.
-pub(super) struct Reader {
+pub(super) struct SectionReader {
     file: BufReader<File>,
     /// Size of the file in bytes. It bounds the length of a record.
     pub(super) bytes: u64,
 }
 
-impl Reader {
+impl SectionReader {
     /// Opens a file and checks all of it, so that no part of a damaged file is used. `progress` is called for each record.
     ///
     /// # Errors
@@ -242,8 +242,8 @@ mod tests {
         }
     }
 
-    fn save(dir: &Path, sections: &[&[u8]]) -> Writer {
-        let mut writer = Writer::create(dir, &header("covey", 7, 0)).expect("a directory");
+    fn save(dir: &Path, sections: &[&[u8]]) -> SectionWriter {
+        let mut writer = SectionWriter::create(dir, &header("covey", 7, 0)).expect("a directory");
         for section in sections {
             writer.add(section).expect("room");
         }
@@ -252,7 +252,7 @@ mod tests {
 
     fn load(dir: &Path, own: &Header) -> Result<Vec<Vec<u8>>, String> {
         let mut reader =
-            Reader::open(&dir.join(NAME), own, || {}).map_err(|error| error.to_string())?;
+            SectionReader::open(&dir.join(NAME), own, || {}).map_err(|error| error.to_string())?;
         Ok(std::iter::from_fn(|| reader.next().expect("an intact file")).collect())
     }
 

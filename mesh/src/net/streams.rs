@@ -13,7 +13,7 @@ use tokio::sync::{oneshot, watch};
 use tokio::task::JoinSet;
 use tracing::{info, warn};
 
-use super::context::{Context, Event};
+use super::context::{Event, NetContext};
 use super::framing::{FrameError, Hello, read_frame, read_kind, with_header};
 use super::identity::Identity;
 use super::link::{LinkId, Queues};
@@ -44,7 +44,7 @@ pub(super) const fn priority(class: Class) -> i32 {
 }
 
 /// Closes a connection after its peer broke the framing rules.
-pub(super) fn close_for_breach(context: &Context, connection: &Connection, breach: &str) {
+pub(super) fn close_for_breach(context: &NetContext, connection: &Connection, breach: &str) {
     let address = canonical(connection.remote_address());
     context.counters().frames_malformed.add(1);
     if context.may_log(address, LinkFailure::Protocol) {
@@ -55,7 +55,7 @@ pub(super) fn close_for_breach(context: &Context, connection: &Connection, breac
 
 /// Serves a connection until it ends. `kept` yields whether the loop keeps the connection.
 pub(super) async fn serve(
-    context: Arc<Context>,
+    context: Arc<NetContext>,
     id: LinkId,
     connection: Connection,
     greeted: Greeted,
@@ -114,7 +114,7 @@ pub(super) async fn serve(
 
 /// The streams of one connection.
 struct Streams {
-    context: Arc<Context>,
+    context: Arc<NetContext>,
     id: LinkId,
     connection: Connection,
     queues: Arc<Queues>,

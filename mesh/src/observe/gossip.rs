@@ -38,10 +38,10 @@ pub(crate) struct Observer {
     pub(crate) received: BTreeMap<ReplicaId, Received>,
     /// Last routing statistics of the host.
     pub(crate) routing: Option<RoutingStats>,
-    /// Time of the next summary without news.
+    /// Time of the next summary without changes.
     summary_at: MonoTime,
     /// Whether links, the phase or feeds changed since the last summary, so that the next one is sent earlier.
-    pub(crate) has_news: bool,
+    pub(crate) has_changes: bool,
     last_at: MonoTime,
     /// The last worker of the previous summary.
     last_worker: Option<WorkerId>,
@@ -50,10 +50,10 @@ pub(crate) struct Observer {
 }
 
 impl Observer {
-    /// Returns whether a summary is due. News in a mesh and their recipients both grow with its size, so large meshes send more of them together.
+    /// Returns whether a summary is due. Changes in a mesh and their recipients both grow with its size, so large meshes send more of them together.
     pub(crate) fn is_due(&self, now: MonoTime, groups: u64) -> bool {
         self.summary_at <= now
-            || (self.has_news && now >= self.last_at.plus_ms(MAINTENANCE_MS * groups * groups))
+            || (self.has_changes && now >= self.last_at.plus_ms(MAINTENANCE_MS * groups * groups))
     }
 
     /// Sends the summary, in several frames if there are many feeds.
@@ -65,7 +65,7 @@ impl Observer {
         to: &[ReplicaId],
     ) {
         self.summary_at = ctx.jittered(SUMMARY_MS);
-        (self.last_at, self.has_news) = (ctx.now, false);
+        (self.last_at, self.has_changes) = (ctx.now, false);
         if to.is_empty() {
             return;
         }

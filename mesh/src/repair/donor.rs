@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 use covey_crdt::codec::{decode_request, encode_reply};
 use covey_crdt::id::ReplicaId;
 use covey_crdt::mutant;
-use covey_crdt::repair::{ReplySizes, Request};
+use covey_crdt::repair::{DiffRequest, ReplySizes};
 use serde_bytes::ByteBuf;
 
 use super::Repair;
@@ -35,14 +35,14 @@ struct Permit {
 #[derive(Clone, Debug)]
 pub(crate) struct Donor {
     permits: BTreeMap<ReplicaId, Permit>,
-    pub(crate) budget: Budget,
+    pub(crate) budget: ByteBudget,
 }
 
 impl Donor {
     pub(super) const fn new(now: MonoTime) -> Self {
         Self {
             permits: BTreeMap::new(),
-            budget: Budget::new(now),
+            budget: ByteBudget::new(now),
         }
     }
 
@@ -160,7 +160,7 @@ impl Repair {
         logs: &mut Logs,
         to: ReplicaId,
         session: u64,
-        request: Request,
+        request: DiffRequest,
     ) {
         let mut next = Some(request);
         for nth in 1..=REPLIES_PER_REQUEST {
@@ -205,7 +205,7 @@ impl Repair {
     }
 
     /// Returns the positions that this replica waits for itself (P5).
-    pub(super) fn own_targets(&self) -> Vec<(ReplicaId, u64)> {
+    pub(crate) fn own_targets(&self) -> Vec<(ReplicaId, u64)> {
         if mutant::is_active("piece-without-target") {
             return Vec::new();
         }
@@ -219,13 +219,13 @@ impl Repair {
 
 /// A budget of bytes per second. One reply can exceed it; the next one waits until the excess is compensated.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Budget {
+pub(crate) struct ByteBudget {
     /// Available bytes; negative after an excess.
     left: i64,
     at: MonoTime,
 }
 
-impl Budget {
+impl ByteBudget {
     const fn new(now: MonoTime) -> Self {
         Self {
             left: i64::MAX,
@@ -264,7 +264,7 @@ mod tests {
 
     #[test]
     fn an_excess_is_compensated_at_the_stated_rate() {
-        let mut budget = Budget::new(MonoTime::from_ms(0));
+        let mut budget = ByteBudget::new(MonoTime::from_ms(0));
         assert_eq!(budget.wait_ms(MonoTime::from_ms(0), 1_000), 0);
         budget.spend(3_000);
         let wait = budget.wait_ms(MonoTime::from_ms(0), 1_000);
@@ -283,7 +283,7 @@ mod tests {
 
     #[test]
     fn a_rate_below_a_byte_per_millisecond_is_not_lost_to_rounding() {
-        let mut budget = Budget::new(MonoTime::from_ms(0));
+        let mut budget = ByteBudget::new(MonoTime::from_ms(0));
         assert_eq!(budget.wait_ms(MonoTime::from_ms(0), 100), 0);
         budget.spend(110);
         let waits = (1..=200).find(|ms| budget.wait_ms(MonoTime::from_ms(*ms), 100) == 0);

@@ -15,10 +15,7 @@
 //! Not here: the donor's side (`donor`), deferrals and timeouts (`interruptions`), warm restarts (`saved`), comparing state (`covey_crdt::repair`).
 
 mod donor;
-mod interruptions;
-mod saved;
 mod session;
-mod trimmed;
 
 use std::collections::BTreeMap;
 
@@ -28,26 +25,32 @@ use covey_crdt::mutant;
 use covey_crdt::repair::MergeError;
 use serde_bytes::ByteBuf;
 
-pub(crate) use self::donor::Budget;
+pub(crate) use self::donor::ByteBudget;
 use self::donor::Donor;
-pub use self::saved::{Restore, RestoreError, Save};
 use self::session::Session;
 use crate::class::Class;
 use crate::context::Context;
 use crate::input::MonoTime;
-use crate::limits::{ALL_JOINING_MS, ALONE_MS, SESSION_MS, STUCK_MS};
+use crate::limits::{ALL_JOINING_MS, ALONE_MS, RETRY_AFTER_MS_MAX, SESSION_MS, STUCK_MS};
 use crate::log::Logs;
 use crate::members::Members;
 use crate::observe::mesh_event::{AbortReason, MeshEvent, RepairReason};
 use crate::phase::Phase;
 use crate::version_vector::decode_replica_ids;
-use crate::wire::{Message, RepairEnd, RepairReply, RepairRequest};
+use crate::wire::{Message, RepairDeferred, RepairEnd, RepairReply, RepairRequest};
+
+/// Time for which a donor that failed is avoided, in milliseconds.
+const AVOID_MS: u64 = 1_000;
+/// The same if another donor would have been faster, in milliseconds.
+const AVOID_SLOW_MS: u64 = 10_000;
+/// The same if its timestamps are ahead of the local clock, in milliseconds.
+const AVOID_FUTURE_MS: u64 = 5_000;
 
 /// Repair sessions of a node, as receiver and as donor.
 #[derive(Clone, Debug)]
 pub(crate) struct Repair {
     has_joined: bool,
-    started_at: MonoTime,
+    pub(crate) started_at: MonoTime,
     all_joining_since: Option<MonoTime>,
     session: Option<Session>,
     /// Overdue time after which a slow donor is given up, in milliseconds.
@@ -230,7 +233,7 @@ impl Repair {
         self.raise_targets(now, logs, positions.into_iter());
     }
 
-    fn raise_targets(
+    pub(crate) fn raise_targets(
         &mut self,
         now: MonoTime,
         logs: &Logs,
@@ -401,4 +404,201 @@ impl Repair {
             ..Self::new(now, expects_peers && !keeps)
         };
     }
+}
+
+/// Repair sessions that pause or end early: the donor defers, is slow, or loses its link. Upholds I10.
+impl Repair {
+    /// Handles a donor that does not reply now. Another donor can take over until state was merged.
+    pub(crate) fn on_deferred(
+        &mut self,
+        ctx: &mut Context,
+        logs: &Logs,
+        members: &mut Members,
+        from: ReplicaId,
+        message: &RepairDeferred,
+    ) {
+        let Some(session) = &mut self.session else {
+            return;
+        };
+        if session.donor != from || session.id != message.session {
+            return;
+        }
+        if message.retry_after_ms == 0 {
+            return self.abort(ctx, Some(members), AbortReason::Refused);
+        }
+        let retry_after_ms = message.retry_after_ms.min(RETRY_AFTER_MS_MAX);
+        let until = ctx.now.plus_ms(retry_after_ms);
+        ctx.record_event(MeshEvent::RepairDeferred {
+            donor: from,
+            retry_after_ms,
+        });
+        if session.has_merged || message.has_permit {
+            return session.deferred(until);
+        }
+        let trimmed = std::mem::take(&mut session.trimmed);
+        self.session = None;
+        if let Some(peer) = members.peers.get_mut(&from) {
+            peer.avoid_until = Some(until);
+        }
+        self.retry_trimmed(ctx, logs, members, trimmed);
+    }
+
+    /// Ends the session, and avoids its donor for a while if `members` is given.
+    fn abort(&mut self, ctx: &mut Context, members: Option<&mut Members>, why: AbortReason) {
+        let Some(session) = self.session.take() else {
+            return;
+        };
+        let avoid_ms = if why == AbortReason::FutureTimestamp {
+            // The receiver tries again until its clock has caught up. If it kept its permit, others would wait as long (I10).
+            let end = RepairEnd {
+                session: session.id,
+            };
+            ctx.send(session.donor, Class::Control, &Message::RepairEnd(end));
+            AVOID_FUTURE_MS
+        } else {
+            AVOID_MS
+        };
+        if let Some(peer) = members.and_then(|members| members.peers.get_mut(&session.donor)) {
+            peer.avoid_until = Some(ctx.now.plus_ms(avoid_ms));
+        }
+        ctx.record_event(MeshEvent::RepairAborted {
+            donor: session.donor,
+            why,
+        });
+    }
+
+    /// Repeats a deferred request, or gives up a donor that is gone, silent or slow.
+    fn check_session(&mut self, ctx: &mut Context, logs: &Logs, members: &mut Members) {
+        let Some(session) = &mut self.session else {
+            return;
+        };
+        let Some(peer) = members.get(session.donor).filter(|peer| peer.is_accepted()) else {
+            return self.abort(ctx, None, AbortReason::LinkDown);
+        };
+        match session.retry_at() {
+            Some(at) if at <= ctx.now => self.request(ctx, logs, false),
+            Some(_) => {}
+            None if ctx.now.since_ms(session.progress_at()) >= peer.timeout_ms(SESSION_MS, 8) => {
+                self.abort(ctx, Some(members), AbortReason::Timeout);
+            }
+            None => {
+                session.count_overdue(ctx.now, logs, members);
+                if session.overdue_ms >= self.overdue_ms_max {
+                    // The limit doubles, so that a session also ends if all donors are slow, or only this one has the state.
+                    self.overdue_ms_max = self.overdue_ms_max.saturating_mul(2);
+                    // Ops are pulled from their writer, so the next session would return to this donor.
+                    if let Some(donor) = members.peers.get_mut(&session.donor) {
+                        donor.avoid_until = Some(ctx.now.plus_ms(AVOID_SLOW_MS));
+                    }
+                    self.abort(ctx, None, AbortReason::Timeout);
+                }
+            }
+        }
+    }
+
+    /// Ends the session with a peer after its link went down.
+    pub(crate) fn on_link_down(&mut self, ctx: &mut Context, peer: ReplicaId) {
+        self.donor.forget_peer(peer);
+        if self
+            .session
+            .as_ref()
+            .is_some_and(|session| session.donor == peer)
+        {
+            self.abort(ctx, None, AbortReason::LinkDown);
+        }
+    }
+}
+
+/// Selects the donor of a repair session for ops that are no longer retained.
+///
+/// All gateways pull a log from its writer, so all of them ask the writer first. If they waited for
+/// it, they would be served one after the other, although each finished session creates another
+/// donor. A deferred receiver therefore asks another peer at once. Upholds I10.
+impl Repair {
+    /// Starts a session for ops that a peer no longer retains. If this peer is unavailable, the
+    /// donor is another peer with such ops.
+    pub(crate) fn on_trimmed(
+        &mut self,
+        ctx: &mut Context,
+        logs: &Logs,
+        members: &Members,
+        from: ReplicaId,
+        trimmed: Vec<ReplicaId>,
+    ) {
+        if self.session.is_some() {
+            return;
+        }
+        let is_available = members
+            .get(from)
+            .is_some_and(|peer| peer.is_available(ctx.now));
+        let other = if is_available {
+            None
+        } else {
+            donor_of(ctx, logs, members, &trimmed)
+        };
+        self.start_for_trimmed(ctx, logs, other.unwrap_or(from), trimmed);
+    }
+
+    /// Asks another donor after a deferral, if one has ops of these logs.
+    fn retry_trimmed(
+        &mut self,
+        ctx: &mut Context,
+        logs: &Logs,
+        members: &Members,
+        trimmed: Vec<ReplicaId>,
+    ) {
+        if let Some(donor) = donor_of(ctx, logs, members, &trimmed) {
+            self.start_for_trimmed(ctx, logs, donor, trimmed);
+        }
+    }
+
+    fn start_for_trimmed(
+        &mut self,
+        ctx: &mut Context,
+        logs: &Logs,
+        donor: ReplicaId,
+        trimmed: Vec<ReplicaId>,
+    ) {
+        self.start(ctx, logs, donor, RepairReason::Trimmed);
+        if let Some(session) = &mut self.session {
+            session.trimmed = trimmed;
+        }
+    }
+}
+
+/// Returns the number of ops of these logs that a peer has and this replica does not.
+fn missing_ops(logs: &Logs, peer: ReplicaId, writers: &[ReplicaId]) -> u64 {
+    let lead = |writer: &ReplicaId| {
+        let claimed = logs.gateways.claimed(peer, writer)?;
+        Some(claimed.saturating_sub(logs.vector.seq(*writer)))
+    };
+    writers.iter().filter_map(lead).fold(0, u64::saturating_add)
+}
+
+/// Returns a random one of the available peers that have the most missing ops of these logs, or
+/// `None` if none has any.
+fn donor_of(
+    ctx: &mut Context,
+    logs: &Logs,
+    members: &Members,
+    writers: &[ReplicaId],
+) -> Option<ReplicaId> {
+    let available = members
+        .peers
+        .iter()
+        .filter(|(_, peer)| peer.is_available(ctx.now) && peer.phase() != Some(Phase::Joining));
+    let offers: Vec<_> = available
+        .map(|(peer, _)| (*peer, missing_ops(logs, *peer, writers)))
+        .collect();
+    let most = offers
+        .iter()
+        .map(|(_, ops)| *ops)
+        .max()
+        .filter(|ops| *ops > 0)?;
+    let best: Vec<_> = offers
+        .into_iter()
+        .filter(|(_, ops)| *ops == most)
+        .map(|(peer, _)| peer)
+        .collect();
+    ctx.pick(&best)
 }

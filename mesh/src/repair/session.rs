@@ -8,7 +8,7 @@ use covey_crdt::digest::Digest;
 use covey_crdt::id::ReplicaId;
 use covey_crdt::repair::{MergedReply, Walk, WalkSizes};
 
-use super::trimmed::missing_ops;
+use super::missing_ops;
 use crate::context::Context;
 use crate::input::MonoTime;
 use crate::limits::{MAINTENANCE_MS, REPLIES_PER_REQUEST, REQUEST_BYTES_MIN, RETRY_MS};

@@ -18,7 +18,7 @@ use tokio::sync::mpsc;
 use tokio::time::{MissedTickBehavior, interval};
 use tracing::{info, warn};
 
-use super::members::{Entry, Members};
+use super::members::{LiveEntry, LiveMembers};
 use super::service::{MemberChange, Membership, MembershipConfig};
 use super::tunnel::{Tunnel, forward};
 use crate::input::MonoTime;
@@ -94,7 +94,7 @@ impl Service {
     }
 
     async fn run_instances(&self, changes: &mpsc::Sender<MemberChange>) {
-        let mut members = Members::default();
+        let mut members = LiveMembers::default();
         let mut last_generation = 0;
         let mut settled_at = self.now();
         loop {
@@ -169,7 +169,7 @@ impl Service {
     async fn watch(
         &self,
         handle: &ChitchatHandle,
-        members: &mut Members,
+        members: &mut LiveMembers,
         settled_at: MonoTime,
         changes: &mpsc::Sender<MemberChange>,
     ) -> Ended {
@@ -196,7 +196,7 @@ impl Service {
                     }
                 }
             }
-            let entries: Vec<Entry> = live
+            let entries: Vec<LiveEntry> = live
                 .borrow_and_update()
                 .iter()
                 .filter_map(|(id, state)| self.entry(id, state))
@@ -215,13 +215,13 @@ impl Service {
     }
 
     /// Converts a live entry of another gateway.
-    fn entry(&self, id: &ChitchatId, state: &NodeState) -> Option<Entry> {
+    fn entry(&self, id: &ChitchatId, state: &NodeState) -> Option<LiveEntry> {
         let replica_id = state
             .get(REPLICA_ID_KEY)
             .and_then(|hex| u128::from_str_radix(hex, 16).ok())
             .map(ReplicaId);
         let address = canonical(id.gossip_advertise_addr);
-        (address != self.config.local.advertised).then_some(Entry {
+        (address != self.config.local.advertised).then_some(LiveEntry {
             address,
             generation: id.generation_id,
             replica_id,

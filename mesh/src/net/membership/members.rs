@@ -15,7 +15,7 @@ const ADDRESSES_MAX: usize = 4_096;
 
 /// A live entry of the membership service.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Entry {
+pub(super) struct LiveEntry {
     pub(super) address: SocketAddr,
     pub(super) generation: u64,
     /// `None` until the keys of the entry have arrived.
@@ -24,15 +24,15 @@ pub(super) struct Entry {
 
 /// The members at the last update.
 #[derive(Debug, Default)]
-pub(super) struct Members {
+pub(super) struct LiveMembers {
     live: BTreeMap<SocketAddr, (u64, ReplicaId)>,
     highest: BTreeMap<SocketAddr, u64>,
 }
 
-impl Members {
+impl LiveMembers {
     /// Updates the members from the live entries of the other gateways, and returns the changes. `may_remove` is
     /// `false` shortly after a restart of the service, when some entries have not arrived yet.
-    pub(super) fn update(&mut self, entries: &[Entry], may_remove: bool) -> Vec<MemberChange> {
+    pub(super) fn update(&mut self, entries: &[LiveEntry], may_remove: bool) -> Vec<MemberChange> {
         for entry in entries {
             if self.highest.len() < ADDRESSES_MAX || self.highest.contains_key(&entry.address) {
                 let highest = self.highest.entry(entry.address).or_default();
@@ -72,8 +72,8 @@ impl Members {
 
     /// Selects one entry per address: the highest generation. The current member is kept until the keys of the new
     /// generation have arrived.
-    fn select(&self, entries: &[Entry]) -> BTreeMap<SocketAddr, Entry> {
-        let mut selected: BTreeMap<SocketAddr, Entry> = BTreeMap::new();
+    fn select(&self, entries: &[LiveEntry]) -> BTreeMap<SocketAddr, LiveEntry> {
+        let mut selected: BTreeMap<SocketAddr, LiveEntry> = BTreeMap::new();
         for entry in entries {
             let is_current = self
                 .live
@@ -111,8 +111,8 @@ mod tests {
         SocketAddr::from(([10, 0, 0, host], 1))
     }
 
-    fn entry(host: u8, generation: u64, replica_id: u128) -> Entry {
-        Entry {
+    fn entry(host: u8, generation: u64, replica_id: u128) -> LiveEntry {
+        LiveEntry {
             address: address(host),
             generation,
             replica_id: (replica_id != 0).then_some(ReplicaId(replica_id)),
@@ -129,7 +129,7 @@ mod tests {
 
     #[test]
     fn a_member_is_reported_after_its_keys_have_arrived() {
-        let mut members = Members::default();
+        let mut members = LiveMembers::default();
         assert_eq!(members.update(&[entry(1, 5, 0)], true), []);
         assert_eq!(members.update(&[entry(1, 5, 1)], true), [up(1, 1)]);
         assert_eq!(members.update(&[entry(1, 5, 1)], true), []);
@@ -139,7 +139,7 @@ mod tests {
 
     #[test]
     fn after_a_restart_the_previous_generation_does_not_return() {
-        let mut members = Members::default();
+        let mut members = LiveMembers::default();
         assert_eq!(members.update(&[entry(1, 5, 1)], true), [up(1, 1)]);
         assert_eq!(members.update(&[entry(1, 5, 1), entry(1, 9, 0)], true), []);
         assert_eq!(
@@ -153,7 +153,7 @@ mod tests {
 
     #[test]
     fn a_service_that_has_just_restarted_removes_no_member() {
-        let mut members = Members::default();
+        let mut members = LiveMembers::default();
         assert_eq!(
             members.update(&[entry(1, 5, 1), entry(2, 5, 2)], true),
             [up(1, 1), up(2, 2)]
@@ -164,7 +164,7 @@ mod tests {
 
     #[test]
     fn a_replica_id_that_takes_a_higher_generation_stays_up() {
-        let mut members = Members::default();
+        let mut members = LiveMembers::default();
         assert_eq!(members.update(&[entry(1, 5, 1)], true), [up(1, 1)]);
         assert_eq!(members.update(&[entry(1, 6, 1)], true), []);
     }

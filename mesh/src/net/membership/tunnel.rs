@@ -20,7 +20,7 @@ use tokio::net::UdpSocket;
 use tokio::sync::watch;
 
 use super::scan::{MESSAGE_BYTES_MAX, scan};
-use crate::net::counters::Counters;
+use crate::net::counters::NetCounters;
 use crate::net::framing::{FrameError, prefix, read_bounded};
 
 /// A free port on the loopback interface.
@@ -148,7 +148,7 @@ impl Socket for Translated {
 /// the stream with an empty message, so that the peer can accept it.
 pub(super) async fn forward(
     tunnel: &Tunnel,
-    counters: &Counters,
+    counters: &NetCounters,
     connection: &Connection,
     is_dialler: bool,
     peer: SocketAddr,
@@ -181,7 +181,7 @@ pub(super) async fn forward(
 }
 
 async fn send_messages(
-    counters: &Counters,
+    counters: &NetCounters,
     proxy: &UdpSocket,
     chitchat: &mut watch::Receiver<Option<SocketAddr>>,
     send: &mut SendStream,
@@ -210,7 +210,7 @@ async fn send_messages(
 }
 
 async fn receive_messages(
-    counters: &Counters,
+    counters: &NetCounters,
     proxy: &UdpSocket,
     recv: &mut RecvStream,
 ) -> Result<(), FrameError> {

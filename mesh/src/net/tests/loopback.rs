@@ -15,7 +15,7 @@ use quinn::{Connection, ConnectionError, Endpoint, SendStream};
 use tokio::time::timeout;
 
 use crate::class::Class;
-use crate::net::clock::Clock;
+use crate::net::clock::SystemClock;
 use crate::net::framing::{Hello, prefix};
 use crate::net::identity::{Identity, SERVER_NAME};
 use crate::net::metrics::{LinkFailure, NetSnapshot};
@@ -99,7 +99,7 @@ struct Bad {
 }
 
 async fn linked(victim: &Mesh) -> Bad {
-    let (endpoint, connection) = dial(victim, Clock::start().wall()).await;
+    let (endpoint, connection) = dial(victim, SystemClock::start().wall()).await;
     let connection = connection.expect("connects");
     let advertised = endpoint.local_addr().expect("an address");
     let mut control = connection.open_uni().await.expect("opens");
@@ -174,7 +174,8 @@ fn a_link_has_the_highest_common_wire_version_and_other_peers_are_refused_with_t
             (oldest - 2, oldest - 1, None),
         ] {
             let (victim, theirs) = (victim(), WireVersions { min, max });
-            let (_endpoint, connection) = dial_with(&victim, Clock::start().wall(), theirs).await;
+            let (_endpoint, connection) =
+                dial_with(&victim, SystemClock::start().wall(), theirs).await;
             let connection = connection.expect("connects");
             let data = connection.handshake_data().expect("a handshake");
             let data = data.downcast::<HandshakeData>().expect("of rustls");
@@ -210,7 +211,7 @@ fn a_second_stream_of_a_class_or_one_without_class_closes_the_link() {
 fn a_hello_with_another_replica_id_is_refused() {
     run(async {
         let victim = victim();
-        let (endpoint, connection) = dial(&victim, Clock::start().wall()).await;
+        let (endpoint, connection) = dial(&victim, SystemClock::start().wall()).await;
         let connection = connection.expect("connects");
         let advertised = endpoint.local_addr().expect("an address");
         let hello = Hello {
@@ -232,7 +233,7 @@ fn a_hello_with_another_replica_id_is_refused() {
 fn a_member_without_hello_is_disconnected_after_the_timeout() {
     run(async {
         let victim = victim();
-        let (_endpoint, connection) = dial(&victim, Clock::start().wall()).await;
+        let (_endpoint, connection) = dial(&victim, SystemClock::start().wall()).await;
         let error = connection.expect("connects").closed().await;
         assert_eq!(failure(&error), LinkFailure::Protocol, "{error}");
         assert!(victim.metrics().links.is_empty());
@@ -248,7 +249,7 @@ fn a_member_without_hello_is_disconnected_after_the_timeout() {
 #[test]
 fn an_expired_certificate_is_reported_as_a_clock_problem() {
     run(async {
-        let now = Clock::start().wall().0;
+        let now = SystemClock::start().wall().0;
         for (hours, refused) in [(-26i64, true), (-22, false), (2, true)] {
             let victim = victim();
             let wall = WallMs(now.saturating_add_signed(hours * 3_600_000));
@@ -278,7 +279,7 @@ fn the_newer_of_two_links_of_a_member_is_kept() {
     run(async {
         let victim = victim();
         let first = linked(&victim).await;
-        let (_endpoint, second) = dial(&victim, Clock::start().wall()).await;
+        let (_endpoint, second) = dial(&victim, SystemClock::start().wall()).await;
         let second = second.expect("connects");
         let hello = Hello {
             replica_id: REPLICA_ID,

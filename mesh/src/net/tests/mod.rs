@@ -1,5 +1,4 @@
-//! Tests of the whole driver. Most of them run several gateways on a simulated network in virtual time: the second
-//! ring.
+//! Tests of the whole driver. Most of them run several gateways on a simulated network in virtual time.
 //!
 //! Real: the loop, links, QUIC, TLS, certificates and the node. Simulated: sockets (`network`, `socket`), clocks,
 //! randomness and the membership service (`platform`), the watchdog's threads (`process`). Sizes and times of all

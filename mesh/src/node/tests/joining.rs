@@ -1,7 +1,7 @@
 //! Hazards of joining: rule (e) and R7.
 
 use covey_crdt::codec::encode_request;
-use covey_crdt::repair::Request;
+use covey_crdt::repair::DiffRequest;
 use serde_bytes::ByteBuf;
 
 use super::*;
@@ -48,7 +48,7 @@ fn a_joining_gateway_refuses_to_be_a_donor_r7() {
     net.link(0, 1);
     net.run(300);
     net.sent.clear();
-    let request = ByteBuf::from(encode_request(&Request::default()));
+    let request = ByteBuf::from(encode_request(&DiffRequest::default()));
     net.deliver(
         0,
         1,
