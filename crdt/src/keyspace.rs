@@ -48,7 +48,7 @@ pub struct HashScheme(pub u8);
 
 impl HashScheme {
     /// XXH3-64 of a block's little-endian bytes, hashed again with the previous hash as seed.
-    pub const CHAINED_XXH3: Self = Self(1);
+    pub(crate) const CHAINED_XXH3: Self = Self(1);
 }
 
 /// Identifies a hash key without revealing it. Gateways with different keys must not mix coverage.

@@ -11,9 +11,9 @@ pub const RUN_BLOCKS_MAX: u32 = 4_096;
 /// Distance between anchors: the blocks of a chain that the chain store finds by their hashes.
 pub const ANCHOR_BLOCKS: u32 = 16;
 /// Capacity of a holder in blocks when the capacity of its engine is unknown. Labelled wherever it is used.
-pub const CAPACITY_BLOCKS_UNKNOWN: u32 = 1 << 24;
+pub(crate) const CAPACITY_BLOCKS_UNKNOWN: u32 = 1 << 24;
 /// Stored responses of one worker whose IDs are kept: the newest. They do not expire.
-pub const STORED_RESPONSES_MAX: u32 = 16_384;
+pub(crate) const STORED_RESPONSES_MAX: u32 = 16_384;
 /// Bytes of text that count as one token when a capacity in tokens applies to a byte keyspace (R12).
 pub const BYTES_PER_TOKEN: u64 = 4;
 /// Lanes of one worker.

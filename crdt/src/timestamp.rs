@@ -8,7 +8,7 @@
 use crate::id::ReplicaId;
 
 /// Largest time of a timestamp in milliseconds: 48 bits.
-pub const TIMESTAMP_MS_MAX: u64 = (1 << 48) - 1;
+pub(crate) const TIMESTAMP_MS_MAX: u64 = (1 << 48) - 1;
 
 /// A reading of a wall clock in milliseconds since the Unix epoch.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]

@@ -25,13 +25,13 @@ pub const PUSH_BYTES_PER_TURN: usize = 256 * 1024;
 /// Bytes of ops in the replies to one pull.
 pub const PULL_BYTES_MAX: usize = 256 * 1024;
 /// Logs in one pull.
-pub const PULL_LOGS_MAX: usize = 128;
+pub(crate) const PULL_LOGS_MAX: usize = 128;
 /// Chains in one request for content.
-pub const CONTENT_REQUEST_MAX: usize = 64;
+pub(crate) const CONTENT_REQUEST_MAX: usize = 64;
 /// Vector entries of gateway replica IDs in one exchange, 24 bytes each. The rest follows in the next one.
-pub const REPLICA_IDS_PER_FRAME: usize = 1_024;
+pub(crate) const REPLICA_IDS_PER_FRAME: usize = 1_024;
 /// Vector entries of feeds in one exchange. The rest follows in the next one.
-pub const FEEDS_PER_FRAME: usize = 128;
+pub(crate) const FEEDS_PER_FRAME: usize = 128;
 /// Largest number that a frame may contain. Sums over all rows of a frame cannot overflow.
 pub const SEQ_MAX: u64 = 1 << 52;
 
@@ -42,22 +42,22 @@ pub const PUSH_DELAY_MS: u64 = 2;
 /// Period of exchanges with each peer, in milliseconds (jittered by an eighth).
 pub const EXCHANGE_MS: u64 = 250;
 /// Exchanges contain the positions of feeds that this gateway does not read only once in this time, in milliseconds.
-pub const OTHER_FEEDS_MS: u64 = 10_000;
+pub(crate) const OTHER_FEEDS_MS: u64 = 10_000;
 /// For each further group of this many peers, information that several peers send is sent less often.
-pub const GROUP_PEERS: usize = 16;
+pub(crate) const GROUP_PEERS: usize = 16;
 /// Period of maintenance, in milliseconds.
 pub const MAINTENANCE_MS: u64 = 100;
 /// Period of summaries, in milliseconds (jittered by an eighth).
 pub const SUMMARY_MS: u64 = 1_000;
 /// Period of the search for idle placements and unlisted workers, in milliseconds.
-pub const EXPIRY_MS: u64 = 5_000;
+pub(crate) const EXPIRY_MS: u64 = 5_000;
 /// Period of repair sessions without a reason, in milliseconds (jittered by an eighth; P13).
 pub const PERIODIC_REPAIR_MS: u64 = 60_000;
 
 // --- Logs -------------------------------------------------------------------------------------------------------------
 
 /// A gap is pulled after this time, because the missing push may be on its way, in milliseconds.
-pub const PULL_GRACE_MS: u64 = 60;
+pub(crate) const PULL_GRACE_MS: u64 = 60;
 /// A pull or request without a reply is repeated after this time (at least two round trips), in milliseconds.
 pub const RETRY_MS: u64 = 400;
 /// Bytes of applied ops of gateways retained for pulls.
@@ -71,32 +71,32 @@ pub const LOG_AGE_MS: u64 = 120_000;
 /// Bytes of received ops that are not applied yet, for gateways' logs and for feeds each.
 pub const HELD_BYTES_MAX: usize = 16 * 1024 * 1024;
 /// Logs of gateways, and logs of feeds. Beyond that, logs that only peers name are ignored.
-pub const LOGS_MAX: usize = 16_384;
+pub(crate) const LOGS_MAX: usize = 16_384;
 /// Held ops without progress are dropped after this time and pulled again, in milliseconds.
-pub const HELD_AGE_MS: u64 = 5_000;
+pub(crate) const HELD_AGE_MS: u64 = 5_000;
 /// Local ops that wait while the gateway joins.
 pub const WAITING_MAX: usize = 4_096;
 /// Pushed items that are kept for blocked peers.
-pub const PUSH_QUEUE_MAX: usize = 8_192;
+pub(crate) const PUSH_QUEUE_MAX: usize = 8_192;
 /// Replica IDs in the vector. Older replica IDs are cut (P14).
 pub const REPLICA_IDS_MAX: usize = 4_096;
 /// Chain content without an op is dropped after this time, in milliseconds.
-pub const STAGED_MS: u64 = 5_000;
+pub(crate) const STAGED_MS: u64 = 5_000;
 /// Chunks of such content.
-pub const STAGED_MAX: usize = 16_384;
+pub(crate) const STAGED_MAX: usize = 16_384;
 
 // --- Peers ------------------------------------------------------------------------------------------------------------
 
 /// Linked peers. Further links are closed.
 pub const PEERS_MAX: usize = 256;
 /// Peers for which the node records the chain content that they have. Others receive all content with each op.
-pub const CONTENT_PEERS_MAX: usize = 64;
+pub(crate) const CONTENT_PEERS_MAX: usize = 64;
 /// After this time without reports, a gateway is no longer displayed, in milliseconds.
 pub const GONE_MS: u64 = 15 * 60_000;
 /// Gateways without a link that are displayed.
-pub const GONE_MAX: usize = 256;
+pub(crate) const GONE_MAX: usize = 256;
 /// A clock reading of a peer is used for this time, in milliseconds.
-pub const READING_MS: u64 = 5_000;
+pub(crate) const READING_MS: u64 = 5_000;
 /// Clock tolerance in milliseconds (eps). Ops that are further ahead of the local clock are held.
 pub const EPS_MS: u64 = 500;
 /// A gateway without a reachable peer is ready after this time, in milliseconds (R7).
@@ -109,9 +109,9 @@ pub const ALL_JOINING_MS: u64 = 1_000;
 /// Bytes of one repair reply, including the chain content that it needs.
 pub const REPLY_BYTES: usize = 96 * 1024;
 /// Replies that a donor sends to one request.
-pub const REPLIES_PER_REQUEST: u32 = 4;
+pub(crate) const REPLIES_PER_REQUEST: u32 = 4;
 /// Smallest size of a repair request in bytes. Shorter requests cost round trips.
-pub const REQUEST_BYTES_MIN: usize = 2_048;
+pub(crate) const REQUEST_BYTES_MIN: usize = 2_048;
 /// Smallest number of segments in one bucket when holders are compared.
 pub const BUCKET_SEGMENTS: usize = 16;
 /// Buckets of one holder.
@@ -121,11 +121,11 @@ pub const WINDOW_WORKERS: usize = 1_024;
 /// Receivers that a donor serves at the same time.
 pub const PERMITS_MAX: usize = 2;
 /// A receiver without requests for this time (at least eight round trips) loses its permit, in milliseconds.
-pub const PERMIT_IDLE_MS: u64 = 1_500;
+pub(crate) const PERMIT_IDLE_MS: u64 = 1_500;
 /// Delay that a donor without a free permit sends to a receiver, in milliseconds.
 pub const PERMIT_RETRY_MS: u64 = 300;
 /// Longest delay that a receiver accepts, in milliseconds.
-pub const RETRY_AFTER_MS_MAX: u64 = 10_000;
+pub(crate) const RETRY_AFTER_MS_MAX: u64 = 10_000;
 /// Bytes per second that a donor sends in repair sessions and feed transfers.
 pub const REPAIR_BYTES_PER_S: u64 = 32 * 1024 * 1024;
 /// A repair session without progress is aborted after this time (at least eight round trips), in milliseconds.
@@ -142,47 +142,47 @@ pub const FLAP_MS: u64 = 60_000;
 /// A worker that no live gateway has listed for this time is removed, in milliseconds (R5).
 pub const UNLISTED_MS: u64 = 60_000;
 /// The same for a worker of the saved replica that has not answered a probe since the start, in milliseconds.
-pub const RESTORED_UNLISTED_MS: u64 = 3_600_000;
+pub(crate) const RESTORED_UNLISTED_MS: u64 = 3_600_000;
 /// Load registers in one frame.
-pub const LOADS_PER_FRAME: usize = 256;
+pub(crate) const LOADS_PER_FRAME: usize = 256;
 /// Hashes of the pending prompts of one gateway at one worker.
 pub const PENDING_HASHES_PER_WORKER_MAX: usize = 256;
 /// Hashes of the pending prompts of one gateway at all workers.
 pub const PENDING_HASHES_MAX: usize = 8_192;
 /// Bytes of pending prompts after which no more of them are added to a frame.
-pub const PENDING_BYTES_PER_FRAME: usize = 8 * 1024;
+pub(crate) const PENDING_BYTES_PER_FRAME: usize = 8 * 1024;
 /// Bytes of a row of pending prompts besides its worker's name and its hashes, at most.
-pub const PENDING_ROW_BYTES: usize = 16;
+pub(crate) const PENDING_ROW_BYTES: usize = 16;
 
 // --- Feeds ------------------------------------------------------------------------------------------------------------
 
 /// An op that the publisher does not publish within this time is published by the standby, in milliseconds.
 pub const TAKEOVER_MS: u64 = 300;
 /// If ops of the local subscriber cannot be applied for this time, it starts a new generation, in milliseconds.
-pub const FEED_STUCK_MS: u64 = 2_000;
+pub(crate) const FEED_STUCK_MS: u64 = 2_000;
 /// A gateway owns feeds only after it has been clean and reachable for this time, in milliseconds.
 pub const SETTLE_MS: u64 = 3_000;
 /// A gateway that loses a feed continues to read it for this time, so that the successor can request its state, in
 /// milliseconds.
-pub const LINGER_MS: u64 = 10_000;
+pub(crate) const LINGER_MS: u64 = 10_000;
 /// Feeds that a gateway starts to read in one round of maintenance.
-pub const FEED_STARTS: usize = 16;
+pub(crate) const FEED_STARTS: usize = 16;
 /// A subscriber without a report for this time is stale, in milliseconds.
-pub const REPORT_MS: u64 = 2_000;
+pub(crate) const REPORT_MS: u64 = 2_000;
 /// Ops of one feed that were created here and are not published yet.
-pub const UNPUBLISHED_MAX: usize = 8_192;
+pub(crate) const UNPUBLISHED_MAX: usize = 8_192;
 /// Smallest delay between two generations that start because of conflicting states, in milliseconds. It doubles each time.
 pub const CONFLICT_MS: u64 = 5_000;
 /// Largest number of times that [`CONFLICT_MS`] doubles.
-pub const CONFLICT_DOUBLINGS: u32 = 6;
+pub(crate) const CONFLICT_DOUBLINGS: u32 = 6;
 /// Bytes of one chunk of a transfer.
-pub const TRANSFER_CHUNK_BYTES: usize = 96 * 1024;
+pub(crate) const TRANSFER_CHUNK_BYTES: usize = 96 * 1024;
 /// Transfers in progress in each direction.
-pub const TRANSFERS_MAX: usize = 8;
+pub(crate) const TRANSFERS_MAX: usize = 8;
 /// Bytes of one transfer.
-pub const TRANSFER_BYTES_MAX: usize = 64 * 1024 * 1024;
+pub(crate) const TRANSFER_BYTES_MAX: usize = 64 * 1024 * 1024;
 /// A transfer without progress is aborted after this time (at least eight round trips), in milliseconds.
-pub const TRANSFER_MS: u64 = 3_000;
+pub(crate) const TRANSFER_MS: u64 = 3_000;
 
 // --- Summaries --------------------------------------------------------------------------------------------------------
 
@@ -206,7 +206,7 @@ pub const SUMMARY_TEXT_BYTES_MAX: usize = 256;
 pub const SUMMARY_FEEDS: usize = 128;
 /// If a gateway reads more feeds than fit a summary, a feed without a report for this time is dropped from the view, in
 /// milliseconds.
-pub const FEED_SEEN_MS: u64 = 3_000;
+pub(crate) const FEED_SEEN_MS: u64 = 3_000;
 
 /// Sizes that the simulator reduces, so that small clusters reach the limits of large ones. The defaults are the constants
 /// above.

@@ -208,7 +208,7 @@ impl Chains {
 
     /// Returns the ancestor of `at` at a depth, or `at` itself if it is not deeper.
     #[must_use]
-    pub fn ancestor(&self, at: BlockRef, depth: u32) -> BlockRef {
+    pub(crate) fn ancestor(&self, at: BlockRef, depth: u32) -> BlockRef {
         let found = self.ascend(at).find(|at| self.start(at.run) < depth);
         found.map_or(BlockRef::ROOT, |at| BlockRef {
             run: at.run,
