@@ -35,6 +35,7 @@ const LABELS: &[&str] = &[
     "part",
     "peer",
     "phase",
+    "probe",
     "queue",
     "reason",
     "result",
