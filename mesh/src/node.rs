@@ -35,7 +35,12 @@ use crate::log::Logs;
 use crate::members::{LastExchange, Members};
 pub use crate::node_config::NodeConfig;
 use crate::observe::gossip::Observer;
+use crate::observe::inspection::{Page, Query};
 use crate::observe::mesh_event::{ClockState, MeshEvent, RepairReason};
+use crate::observe::pages;
+use crate::observe::report::Components;
+use crate::observe::status::Status;
+use crate::observe::summary::{MeshView, Summary};
 use crate::output::{NewReplicaId, Output};
 use crate::phase::Phase;
 use crate::repair::Repair;
@@ -438,6 +443,44 @@ impl Node {
     #[must_use]
     pub const fn vector(&self) -> &VersionVector {
         &self.logs.vector
+    }
+
+    /// Returns the status of the node and its peers.
+    #[must_use]
+    pub fn status(&self, now: MonoTime) -> Status {
+        self.components().status(now)
+    }
+
+    /// Returns the summary that the node sends to its peers, without workers.
+    #[must_use]
+    pub fn summary(&self, now: MonoTime) -> Summary {
+        self.components().summary(now)
+    }
+
+    /// Returns all data about the mesh. O(holders).
+    #[must_use]
+    pub fn view(&self, now: MonoTime) -> MeshView {
+        self.components().view(now)
+    }
+
+    /// Returns one page of the replica. The work is bounded by the size of the page and the number of replica IDs.
+    #[must_use]
+    pub fn inspect(&self, query: &Query) -> Page {
+        pages::page(&self.components(), query)
+    }
+
+    const fn components(&self) -> Components<'_> {
+        Components {
+            config: &self.config,
+            ctx: &self.ctx,
+            members: &self.members,
+            clock: &self.clock,
+            logs: &self.logs,
+            repair: &self.repair,
+            events: &self.events,
+            loads: &self.loads,
+            observer: &self.observer,
+        }
     }
 
     /// Returns the role of the gateway for a worker's feed.

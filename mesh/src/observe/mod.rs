@@ -6,7 +6,7 @@ pub(crate) mod directory;
 pub(crate) mod gossip;
 pub mod inspection;
 pub mod mesh_event;
-mod pages;
+pub(crate) mod pages;
 pub(crate) mod report;
 mod reported;
 pub(crate) mod routing_stats;

@@ -11,106 +11,102 @@ use covey_crdt::stored::FeedState;
 use covey_crdt::timestamp::Watermark;
 use covey_crdt::worker::WorkerRecord;
 
-use crate::node::Node;
 use crate::observe::inspection::{
     AfterStored, FeedRow, Hex64, Hex128, HolderRow, IncarnationRow, LogRow, Moment, PAGE_HOLDERS,
     PAGE_STORED, PAGE_WORKERS, Page, Query, SetRow, StatePage, StoredPage, TimestampRow,
     WatermarkRow, WorkerRow,
 };
+use crate::observe::report::Components;
 
-impl Node {
-    /// Returns one page of the replica. The work is bounded by the size of the page and the number of replica IDs.
-    #[must_use]
-    pub fn inspect(&self, query: &Query) -> Page {
-        match query {
-            Query::State { after } => Page::State(self.state_page(after.as_ref())),
-            Query::Stored { worker, after } => Page::Stored(self.stored_page(worker, *after)),
-        }
+pub(crate) fn page(node: &Components<'_>, query: &Query) -> Page {
+    match query {
+        Query::State { after } => Page::State(state_page(node, after.as_ref())),
+        Query::Stored { worker, after } => Page::Stored(stored_page(node, worker, *after)),
     }
+}
 
-    fn moment(&self) -> Moment {
-        Moment {
-            name: self.config.name.to_string(),
-            replica_id: Hex128(self.ctx.replica_id.0),
-            phase: self.repair.phase(),
-            digest: Hex128(self.logs.replica.digest().0),
-            wall_ms: self.ctx.wall.0,
-            logs: self.log_rows(),
-        }
+fn moment(node: &Components<'_>) -> Moment {
+    Moment {
+        name: node.config.name.to_string(),
+        replica_id: Hex128(node.ctx.replica_id.0),
+        phase: node.repair.phase(),
+        digest: Hex128(node.logs.replica.digest().0),
+        wall_ms: node.ctx.wall.0,
+        logs: log_rows(node),
     }
+}
 
-    fn log_rows(&self) -> Vec<LogRow> {
-        let mut rows: BTreeMap<ReplicaId, LogRow> = BTreeMap::new();
-        let replica_ids = self.logs.vector.replica_ids().chain(
-            self.observer
-                .directory
-                .iter()
-                .filter_map(|(_, entry)| Some((entry.replica_id?, 0))),
-        );
-        for (replica_id, seq) in replica_ids {
-            let known = self.observer.directory.of_replica_id(replica_id);
-            let own = (replica_id == self.ctx.replica_id).then(|| self.config.name.to_string());
-            let (held, gap_ms) = self.logs.gateways.gap(self.ctx.now, &replica_id);
-            let row = LogRow {
-                replica_id: Hex128(replica_id.0),
-                name: own.or_else(|| known.map(|(name, _)| name.to_string())),
-                left: known.is_some_and(|(_, entry)| entry.left),
-                seq,
-                held,
-                gap_ms,
-            };
-            rows.entry(replica_id).or_insert(row);
-        }
-        rows.into_values().collect()
-    }
-
-    fn state_page(&self, after: Option<&WorkerId>) -> StatePage {
-        let mut page = StatePage {
-            at: self.moment(),
-            workers: Vec::new(),
-            more: false,
-        };
-        let mut holders = 0;
-        for (id, record, views) in self.logs.replica.workers_after(after) {
-            if page.workers.len() >= PAGE_WORKERS || holders >= PAGE_HOLDERS {
-                page.more = true;
-                break;
-            }
-            holders += views.len();
-            page.workers.push(worker_row(id, record, &views));
-        }
-        page
-    }
-
-    fn stored_page(&self, worker: &WorkerId, after: Option<AfterStored>) -> StoredPage {
-        let mut page = StoredPage {
-            at: self.moment(),
-            feed: None,
-            sets: Vec::new(),
-            next: None,
-        };
-        let Some(feed) = self.logs.replica.feed(worker) else {
-            return page;
-        };
-        page.feed = Some(feed_row(feed));
-        let after = after.map(|last| (last.id.0, BlockHash(last.block.0)));
-        let sets = self
-            .logs
-            .replica
-            .stored_parts(worker, feed, after, PAGE_STORED);
-        let count: usize = sets.iter().map(|set| set.blocks.len()).sum();
-        let last = sets
+fn log_rows(node: &Components<'_>) -> Vec<LogRow> {
+    let mut rows: BTreeMap<ReplicaId, LogRow> = BTreeMap::new();
+    let replica_ids = node.logs.vector.replica_ids().chain(
+        node.observer
+            .directory
             .iter()
-            .rev()
-            .find_map(|set| set.blocks.last().map(|block| (set.id, *block)));
-        let next = last.filter(|_| count >= PAGE_STORED);
-        page.next = next.map(|(id, block)| AfterStored {
-            id: Hex64(id),
-            block: Hex64(block.0),
-        });
-        page.sets = sets.into_iter().map(set_row).collect();
-        page
+            .filter_map(|(_, entry)| Some((entry.replica_id?, 0))),
+    );
+    for (replica_id, seq) in replica_ids {
+        let known = node.observer.directory.of_replica_id(replica_id);
+        let own = (replica_id == node.ctx.replica_id).then(|| node.config.name.to_string());
+        let (held, gap_ms) = node.logs.gateways.gap(node.ctx.now, &replica_id);
+        let row = LogRow {
+            replica_id: Hex128(replica_id.0),
+            name: own.or_else(|| known.map(|(name, _)| name.to_string())),
+            left: known.is_some_and(|(_, entry)| entry.left),
+            seq,
+            held,
+            gap_ms,
+        };
+        rows.entry(replica_id).or_insert(row);
     }
+    rows.into_values().collect()
+}
+
+fn state_page(node: &Components<'_>, after: Option<&WorkerId>) -> StatePage {
+    let mut page = StatePage {
+        at: moment(node),
+        workers: Vec::new(),
+        more: false,
+    };
+    let mut holders = 0;
+    for (id, record, views) in node.logs.replica.workers_after(after) {
+        if page.workers.len() >= PAGE_WORKERS || holders >= PAGE_HOLDERS {
+            page.more = true;
+            break;
+        }
+        holders += views.len();
+        page.workers.push(worker_row(id, record, &views));
+    }
+    page
+}
+
+fn stored_page(node: &Components<'_>, worker: &WorkerId, after: Option<AfterStored>) -> StoredPage {
+    let mut page = StoredPage {
+        at: moment(node),
+        feed: None,
+        sets: Vec::new(),
+        next: None,
+    };
+    let Some(feed) = node.logs.replica.feed(worker) else {
+        return page;
+    };
+    page.feed = Some(feed_row(feed));
+    let after = after.map(|last| (last.id.0, BlockHash(last.block.0)));
+    let sets = node
+        .logs
+        .replica
+        .stored_parts(worker, feed, after, PAGE_STORED);
+    let count: usize = sets.iter().map(|set| set.blocks.len()).sum();
+    let last = sets
+        .iter()
+        .rev()
+        .find_map(|set| set.blocks.last().map(|block| (set.id, *block)));
+    let next = last.filter(|_| count >= PAGE_STORED);
+    page.next = next.map(|(id, block)| AfterStored {
+        id: Hex64(id),
+        block: Hex64(block.0),
+    });
+    page.sets = sets.into_iter().map(set_row).collect();
+    page
 }
 
 fn feed_row(feed: &FeedState) -> FeedRow {

@@ -6,21 +6,38 @@ use std::sync::Arc;
 
 use covey_crdt::id::{GatewayName, ReplicaId};
 
+use crate::clock::Clock;
+use crate::context::Context;
+use crate::events::Events;
 use crate::input::MonoTime;
 use crate::limits::SUMMARY_PEERS_MAX;
-use crate::members::Peer;
-use crate::node::Node;
+use crate::load::Loads;
+use crate::log::Logs;
+use crate::members::{Members, Peer};
+use crate::node_config::NodeConfig;
 use crate::observe::directory::KnownGateway;
-use crate::observe::gossip::{Received, worker_seen};
+use crate::observe::gossip::{Observer, Received, worker_seen};
 use crate::observe::reported::Reported;
 use crate::observe::status::{PeerStatus, Status};
 use crate::observe::summary::{GatewayReport, MeshView, PeerSeen, ReplicaCounts, Summary};
 use crate::phase::Phase;
+use crate::repair::Repair;
 
-impl Node {
-    /// Returns the status of the node and its peers.
-    #[must_use]
-    pub fn status(&self, now: MonoTime) -> Status {
+/// The components of a node that its reports read.
+pub(crate) struct Components<'a> {
+    pub(crate) config: &'a NodeConfig,
+    pub(crate) ctx: &'a Context,
+    pub(crate) members: &'a Members,
+    pub(crate) clock: &'a Clock,
+    pub(crate) logs: &'a Logs,
+    pub(crate) repair: &'a Repair,
+    pub(crate) events: &'a Events,
+    pub(crate) loads: &'a Loads,
+    pub(crate) observer: &'a Observer,
+}
+
+impl Components<'_> {
+    pub(crate) fn status(&self, now: MonoTime) -> Status {
         let (phase, counts) = (self.repair.phase(), self.logs.replica.counts());
         let shares_name = self
             .members
@@ -138,9 +155,7 @@ impl Node {
             .find(|seen| seen.name == self.config.name.as_str())
     }
 
-    /// Returns the summary that the node sends to its peers, without workers.
-    #[must_use]
-    pub fn summary(&self, now: MonoTime) -> Summary {
+    pub(crate) fn summary(&self, now: MonoTime) -> Summary {
         let (phase, counts) = (self.repair.phase(), self.logs.replica.counts());
         let mut peers: Vec<PeerSeen> = self.peers(now).into_iter().map(PeerSeen::from).collect();
         peers.sort_by_key(|peer| (peer.left, !peer.linked));
@@ -170,9 +185,7 @@ impl Node {
         }
     }
 
-    /// Returns all data about the mesh. O(holders).
-    #[must_use]
-    pub fn view(&self, now: MonoTime) -> MeshView {
+    pub(crate) fn view(&self, now: MonoTime) -> MeshView {
         let mut gateways = vec![self.own_report(now)];
         for (name, entry) in self
             .observer
@@ -209,7 +222,7 @@ impl Node {
     fn own_report(&self, now: MonoTime) -> GatewayReport {
         let mut summary = self.summary(now);
         let ids = self.logs.replica.records().map(|(id, _)| id);
-        let workers = ids.filter_map(|id| worker_seen(&self.logs, id));
+        let workers = ids.filter_map(|id| worker_seen(self.logs, id));
         GatewayReport {
             replica_id: self.ctx.replica_id,
             name: self.config.name.clone(),
