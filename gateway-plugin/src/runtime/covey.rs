@@ -18,7 +18,7 @@ use tokio::time::{MissedTickBehavior, interval};
 use super::mesh_adapter::{self, MeshSink};
 use super::registry::{self, Registry};
 use super::start_error::StartError;
-use super::subscribers::{self, FeedBoard, FeedShown, Inbox};
+use super::subscribers::{self, FeedBoard, Inbox, SubscriberView};
 use super::{client, peers, probes};
 use covey_router::Clock;
 use covey_router::Config;
@@ -187,8 +187,8 @@ impl Covey {
     /// Returns the feeds of this gateway's workers: the state of the subscribers, and the replicated
     /// state.
     #[must_use]
-    pub fn feeds_shown(&self) -> Vec<FeedShown> {
-        self.feeds.shown(&self.router)
+    pub fn subscribers(&self) -> Vec<SubscriberView> {
+        self.feeds.views(&self.router)
     }
 }
 

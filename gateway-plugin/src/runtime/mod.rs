@@ -28,7 +28,7 @@ pub use self::covey::Covey;
 pub use self::recorder::{RecordError, Recorded, Recorder};
 pub use self::registry::NOT_ALLOWED;
 pub use self::start_error::StartError;
-pub use self::subscribers::FeedShown;
+pub use self::subscribers::SubscriberView;
 
 /// Entry points to the decoders of this module, for fuzz targets.
 #[cfg(feature = "fuzzing")]

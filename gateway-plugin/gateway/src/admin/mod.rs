@@ -129,7 +129,7 @@ async fn serve_metrics(
 
 async fn serve_feeds(State(gateway): State<Arc<Gateway>>) -> Response {
     let body =
-        serde_json::to_string(&gateway.covey().feeds_shown()).expect("plain data serializes");
+        serde_json::to_string(&gateway.covey().subscribers()).expect("plain data serializes");
     ([(CONTENT_TYPE, "application/json")], body).into_response()
 }
 

@@ -12,9 +12,9 @@ use serde::Serialize;
 use super::runner::RunnerReport;
 use covey_router::Router;
 
-/// A feed as `/feeds` shows it.
+/// The subscriber of this gateway for a feed, with the replicated position, as `/feeds` shows it.
 #[derive(Clone, Debug, Default, Serialize)]
-pub struct FeedShown {
+pub struct SubscriberView {
     /// Name of the worker.
     pub worker: String,
     /// Role of this gateway for the feed.
@@ -63,23 +63,23 @@ impl FeedBoard {
     }
 
     /// Returns the feeds of the listed workers that have an event endpoint.
-    pub(in crate::runtime) fn shown(&self, router: &Router) -> Vec<FeedShown> {
+    pub(in crate::runtime) fn views(&self, router: &Router) -> Vec<SubscriberView> {
         let roster = router.roster();
         let workers = roster
             .workers()
             .filter(|worker| worker.description().events.is_some());
         workers
-            .map(|worker| self.show(worker.id(), router.link().feed(worker.id())))
+            .map(|worker| self.view(worker.id(), router.link().feed(worker.id())))
             .collect()
     }
 
-    fn show(&self, worker: &WorkerId, view: Option<FeedView>) -> FeedShown {
+    fn view(&self, worker: &WorkerId, view: Option<FeedView>) -> SubscriberView {
         let (role, report) = self.feeds.lock().get(worker).cloned().unwrap_or_default();
         let counters = report
             .as_ref()
             .map(|report| report.counters.clone())
             .unwrap_or_default();
-        FeedShown {
+        SubscriberView {
             worker: worker.to_string(),
             role,
             state: report.as_ref().map(|report| report.state.health),

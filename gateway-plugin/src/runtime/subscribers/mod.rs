@@ -24,7 +24,7 @@ use tokio::sync::watch;
 use tokio::task::JoinSet;
 
 pub(super) use self::board::FeedBoard;
-pub use self::board::FeedShown;
+pub use self::board::SubscriberView;
 pub(super) use self::connection::numbered;
 pub(super) use self::inbox::Inbox;
 use self::inbox::Target;

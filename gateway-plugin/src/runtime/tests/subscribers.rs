@@ -52,7 +52,7 @@ impl Publisher {
             }
         };
         let result = timeout(Duration::from_secs(30), publishing).await;
-        result.unwrap_or_else(|_| panic!("no blocks of {model}: {:?}", covey.feeds_shown()));
+        result.unwrap_or_else(|_| panic!("no blocks of {model}: {:?}", covey.subscribers()));
     }
 }
 

@@ -187,7 +187,7 @@ async fn a_router_finds_what_a_brute_force_search_finds_in_10_000_prompts() {
     let stored: usize = engines.iter().map(blocks).sum();
     for gateway in [&one, &two] {
         until("all events are applied", || {
-            let shown = gateway.running.gateway().covey().feeds_shown();
+            let shown = gateway.running.gateway().covey().subscribers();
             shown.iter().filter_map(|feed| feed.blocks).sum::<usize>() == stored && shown.len() == 4
         })
         .await;
