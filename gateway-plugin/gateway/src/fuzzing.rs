@@ -3,6 +3,7 @@
 use std::hint::black_box;
 use std::sync::Arc;
 
+use covey::request::Object;
 use covey::{Api, Work};
 
 use crate::config::{ApiKey, Secret};
@@ -41,7 +42,7 @@ pub fn apply_rules(body: &[u8]) -> Option<Vec<u8>> {
         has_prefill_workers: true,
     };
     let mut forwarded = body.to_vec();
-    if let Some(edit) = rules.check(body).ok()?.edit {
+    if let Some(edit) = rules.check(body, Object::parse(body).as_ref()).ok()?.edit {
         edit.apply(&mut forwarded);
     }
     Some(forwarded)

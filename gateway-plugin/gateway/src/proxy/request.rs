@@ -8,6 +8,7 @@ use std::sync::Arc;
 use axum::http::header::CONTENT_ENCODING;
 use axum::http::{HeaderMap, HeaderName, Method};
 use bytes::Bytes;
+use covey::request::Object;
 use covey::{Request, Router, Work};
 use xxhash_rust::xxh3::xxh3_64;
 
@@ -74,15 +75,25 @@ pub(crate) async fn prepare(
     );
     let work = move || {
         alias::resolve(&mut buffer.bytes, &gateway.config.load().aliases);
-        let mut checked = own_rules.check(&buffer.bytes)?;
+        let object = Object::parse(&buffer.bytes);
+        let mut checked = own_rules.check(&buffer.bytes, object.as_ref())?;
         let edited_from = checked.edit.is_some().then_some(buffer.bytes.len());
-        if let Some(edit) = checked.edit.take() {
+        let router = gateway.router();
+        let read = |body: &[u8], object: Option<Object<'_>>| {
+            // A fault in reading a prompt must not fail its request (I11).
+            let request = catch_unwind(AssertUnwindSafe(|| {
+                router.read_parsed(api, body, object.as_ref())
+            }));
+            request.unwrap_or_else(|_| router.read(None, body))
+        };
+        let request = if let Some(edit) = checked.edit.take() {
+            drop(object);
             edit.apply(&mut buffer.bytes);
-        }
-        let (router, body) = (gateway.router(), buffer.freeze());
-        // A fault in reading a prompt must not fail its request (I11).
-        let request = catch_unwind(AssertUnwindSafe(|| router.read(api, &body)));
-        let request = request.unwrap_or_else(|_| router.read(None, &body));
+            read(&buffer.bytes, None)
+        } else {
+            read(&buffer.bytes, object)
+        };
+        let body = buffer.freeze();
         Ok::<_, Fault>((
             Prepared {
                 request,

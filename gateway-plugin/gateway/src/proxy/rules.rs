@@ -131,36 +131,30 @@ impl Rules {
             || (self.has_prefill_workers && work == Work::Generation && !is_form)
     }
 
-    /// Checks a complete body that is not compressed.
+    /// Checks a complete body that is not compressed. `object` has its members, if it is a JSON object.
     ///
     /// # Errors
     /// [`Fault::BodyUnreadable`] or [`Fault::ForbiddenField`] if it cannot be edited as needed.
-    pub(crate) fn check(&self, body: &[u8]) -> Result<Checked, Fault> {
+    pub(crate) fn check(&self, body: &[u8], object: Option<&Object<'_>>) -> Result<Checked, Fault> {
         if (self.key.is_none() && !self.removes_transfers) || body.is_empty() {
             return Ok(Checked::default());
         }
         if self.removes_transfers && self.endpoint.is_form && form_may_transfer(body) {
             return Err(Fault::ForbiddenField);
         }
-        let Some(object) = Object::parse(body) else {
+        let Some(object) = object else {
             return if self.needs_body(body) {
                 Err(Fault::BodyUnreadable)
             } else {
                 Ok(Checked::default())
             };
         };
-        if NESTED
-            .iter()
-            .any(|path| self.is_forbidden_at(&object, path))
-        {
+        if NESTED.iter().any(|path| self.is_forbidden_at(object, path)) {
             return Err(Fault::ForbiddenField);
         }
-        let mut changes: Vec<_> = self
-            .removed_from(&object)
-            .map(|name| (name, None))
-            .collect();
+        let mut changes: Vec<_> = self.removed_from(object).map(|name| (name, None)).collect();
         changes.extend(
-            self.lowered_priority(&object)
+            self.lowered_priority(object)
                 .map(|priority| ("priority", priority)),
         );
         if let Some(key) = self.salt() {

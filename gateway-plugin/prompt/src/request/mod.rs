@@ -128,27 +128,42 @@ impl Request {
         format_of: impl Fn(Option<&str>) -> Cow<'f, PromptFormat>,
         now_us: &dyn Fn() -> u64,
     ) -> Self {
-        let mut request = match api {
-            Some(api) => Self::read_generation(api, body, format_of, now_us),
+        let request = match api {
+            Some(api) => Self::read_generation(api, body, &Document::of(body), format_of, now_us),
             None => {
                 let model = model_name(body);
                 let prompt = Prompt::unread(&format_of(model.as_deref()));
                 Self::new(None, model, prompt)
             }
         };
-        if !request.prompt.is_scorable {
-            request.unread_tokens = body.len() as u64 / BYTES_PER_TOKEN;
+        request.with_body_size(body.len())
+    }
+
+    /// Reads a body whose structure is known already, which saves one pass over it.
+    pub fn read_object<'f>(
+        api: Api,
+        object: &Object<'_>,
+        format_of: impl Fn(Option<&str>) -> Cow<'f, PromptFormat>,
+        now_us: &dyn Fn() -> u64,
+    ) -> Self {
+        Self::read_generation(api, object.body, &object.document, format_of, now_us)
+            .with_body_size(object.body.len())
+    }
+
+    const fn with_body_size(mut self, bytes: usize) -> Self {
+        if !self.prompt.is_scorable {
+            self.unread_tokens = bytes as u64 / BYTES_PER_TOKEN;
         }
-        request
+        self
     }
 
     fn read_generation<'f>(
         api: Api,
         bytes: &[u8],
+        document: &Document<'_>,
         format_of: impl Fn(Option<&str>) -> Cow<'f, PromptFormat>,
         now_us: &dyn Fn() -> u64,
     ) -> Self {
-        let document = Document::of(bytes);
         let body = Body::of(api, document.root());
         // SGLang's native API names no model, but only some workers may have its adapter.
         let model = body.model.string().or_else(|| {

@@ -17,7 +17,8 @@ const MEMBERS_MAX: usize = 1_024;
 /// A complete JSON object in UTF-8.
 #[derive(Debug)]
 pub struct Object<'a> {
-    body: &'a [u8],
+    pub(super) body: &'a [u8],
+    pub(super) document: Document<'a>,
     /// Position after the opening brace.
     start: usize,
     members: Vec<Member>,
@@ -71,6 +72,7 @@ impl<'a> Object<'a> {
         }
         Some(Self {
             body,
+            document,
             start: offset + 1,
             members,
         })

@@ -90,7 +90,7 @@ use crate::config::{Config, InvalidConfig, any_model};
 use crate::fleet::{Fleet, Ineligible, ModelCard, Needs, Pool, Roster, Worker, eligibility};
 use crate::policy::Policy;
 use crate::random::mix;
-use covey_prompt::{Api, Client, PromptFormat, Request, RequestKey, Unscorable};
+use covey_prompt::{Api, Client, Object, PromptFormat, Request, RequestKey, Unscorable};
 
 /// Time between two calls of [`Router::tick`].
 pub const TICK: Duration = Duration::from_millis(20);
@@ -208,6 +208,17 @@ impl Router {
     /// If [`Self::is_slow_to_read`] returns `true`, call this on a thread that may block.
     #[must_use]
     pub fn read(&self, api: Option<Api>, body: &[u8]) -> Request {
+        self.read_parsed(api, body, None)
+    }
+
+    /// Does the same as [`Self::read`]. If the caller has parsed this body, its `object` saves one pass over it.
+    #[must_use]
+    pub fn read_parsed(
+        &self,
+        api: Option<Api>,
+        body: &[u8],
+        object: Option<&Object<'_>>,
+    ) -> Request {
         let roster = self.roster();
         let format_of = |name: Option<&str>| match roster.models().find(name) {
             Some(model) => Cow::Borrowed(&model.format),
@@ -221,7 +232,11 @@ impl Router {
                 ))
             }
         };
-        let request = Request::read(api, body, format_of, &|| self.clock.now_us());
+        let now_us = &|| self.clock.now_us();
+        let request = match api.zip(object) {
+            Some((api, object)) => Request::read_object(api, object, format_of, now_us),
+            None => Request::read(api, body, format_of, now_us),
+        };
         if let Some(why) = request.prompt.untokenized {
             self.untokenized[why as usize].fetch_add(1, Ordering::Relaxed);
         }
